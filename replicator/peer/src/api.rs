@@ -26,15 +26,15 @@ pub struct CallContext<'a> {
 /// A volume's configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct VolumeConfig {
-    /// Its number in its resource.
+    /// The volume's number within its resource.
     pub number: u16,
     /// The rules for its state changes.
     pub rules: StateRules,
-    /// When the peer's writes may start.
+    /// When the peer's writes may start, relative to those of earlier epochs.
     pub ordering: WriteOrdering,
     /// The option `size`: how many sectors of the disk are used, or 0 for all.
     pub size_sectors: u64,
-    /// al-extents.
+    /// al-extents: the number of extents in the activity log.
     pub log_extents: u16,
     /// Bitmap pages that are cached in addition to those in use.
     pub cached_pages: usize,
@@ -42,8 +42,8 @@ pub struct VolumeConfig {
     pub resync_bytes_per_second: Option<u64>,
     /// The maximum amount that a resync or verify has in flight.
     pub resync_window_bytes: u64,
-    /// The rate that a resync or verify maintains during application I/O, at the applications' expense if necessary. With `None`,
-    /// it does not yield to them at all.
+    /// The minimum rate of a resync or verify during application I/O, even if that slows applications down. With `None`, a resync
+    /// or verify is never throttled for applications.
     pub resync_min_bytes_per_second: Option<u64>,
     /// A resync waits for [`crate::ReplicatedResource::allow_resync_start`] after [`VolumeEvent::BeforeResync`].
     pub waits_for_resync_handler: bool,
@@ -58,7 +58,7 @@ pub struct VolumeConfig {
     pub congestion: Option<CongestionPolicy>,
 }
 
-/// on-congestion, other than `block`.
+/// An on-congestion policy other than `block`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CongestionPolicy {
     /// The link is congested once this many bytes are in transit to the peer. 0 disables the check.
@@ -114,7 +114,7 @@ pub struct ConnectionParameters {
     pub dialect: WireFormat,
     /// This node resolves conflicts between concurrent writes.
     pub resolves_conflicts: bool,
-    /// When a write completes.
+    /// The replication protocol, which determines when a write completes.
     pub protocol: Protocol,
     /// Both nodes may be primary.
     pub two_primaries: bool,
@@ -126,7 +126,7 @@ pub struct ConnectionParameters {
     pub tentative: bool,
     /// csums-alg: a resync copies only blocks whose digests differ.
     pub csums: Option<Algorithm>,
-    /// verify-alg.
+    /// verify-alg: the digest algorithm for online verify.
     pub verify: Option<Algorithm>,
 }
 
@@ -164,8 +164,8 @@ pub enum EngineAction {
         /// The operation.
         io: MetadataIo,
     },
-    /// Write a superblock to stable storage, then call [`crate::ReplicatedResource::superblock_saved`]. The next superblock follows only
-    /// after that.
+    /// Write a superblock to stable storage, then call [`crate::ReplicatedResource::superblock_saved`]. No further superblock write
+    /// is requested until then.
     Superblock {
         /// The volume number.
         volume: u16,
@@ -243,16 +243,16 @@ pub enum VolumeEvent {
     HandshakeDecided(Box<SyncDecision>),
     /// A dry run reached this decision, which is not acted on.
     DryRunDecided(Box<SyncDecision>),
-    /// The peer was lost and must be fenced. Call [`crate::ReplicatedResource::mark_peer_fenced`] afterwards. I/O waits until then if the
-    /// fencing policy requires it.
+    /// The peer was lost and must be fenced. Call [`crate::ReplicatedResource::mark_peer_fenced`] afterwards. If the fencing policy
+    /// requires it, I/O is suspended until that call.
     FencePeer,
     /// The result of an administrative action.
     AdminResult(Result<(), StateChangeReply>),
     /// The peer has accepted or refused a graceful disconnect.
     DisconnectResult(Result<(), StateChangeReply>),
-    /// The peer is a primary that is leaving briefly, because its daemon restarts or its disk grows.
+    /// The peer is a primary that is disconnecting briefly, to restart its daemon or to grow its disk.
     PeerRestarting,
-    /// A returning primary has regained its role, or the peer has taken over.
+    /// After a daemon restart, either this node has become primary again or the peer has taken over.
     Returned {
         /// This node is primary.
         as_primary: bool,
@@ -264,7 +264,7 @@ pub enum VolumeEvent {
     },
     /// The peer's disk is larger than this node's.
     PeerGrew,
-    /// A limit on the used size of the disks was set on the peer.
+    /// The peer has set the option `size`, which limits how much of the disks is used.
     Limited {
         /// The limit, or 0 for none.
         sectors: u64,
@@ -273,7 +273,7 @@ pub enum VolumeEvent {
     BeforeResync,
     /// A resync has started.
     ResyncStarted {
-        /// Blocks to copy.
+        /// The number of blocks to copy.
         blocks: u64,
     },
     /// The resync has finished.
@@ -297,12 +297,12 @@ pub enum VolumeEvent {
     InitialSyncSkipped,
     /// A verify has finished.
     VerifyFinished {
-        /// Blocks that differ.
+        /// The number of blocks that differ.
         differing: u64,
     },
     /// A verify was aborted because the connection ended.
     VerifyAborted {
-        /// Blocks that were not compared.
+        /// The number of blocks that were not compared.
         unverified: u64,
     },
     /// The disk had an I/O error but stays attached, because no other copy of the data is available.

@@ -1,4 +1,4 @@
-//! Copies between buffer lists with different boundaries.
+//! Copying, zero detection and digests for data that is split across several buffers.
 
 use block::{Bufs, Pool};
 use replicator_wire::{Algorithm, Digest};
@@ -38,10 +38,10 @@ pub(crate) fn copy_into(to: &mut Bufs, offset: u64, from: &Bufs) {
 
 /// Whether all bytes are zeros.
 pub(crate) fn is_zero(bufs: &Bufs) -> bool {
-    bufs.iter().all(|buf| is_zeroes(buf))
+    bufs.iter().all(|buf| is_zero_slice(buf))
 }
 
-pub(crate) fn is_zeroes(bytes: &[u8]) -> bool {
+pub(crate) fn is_zero_slice(bytes: &[u8]) -> bool {
     // Fold whole chunks to avoid a branch per byte.
     bytes.chunks(256).all(|piece| piece.iter().fold(0, |all, byte| all | byte) == 0)
 }

@@ -47,8 +47,8 @@ impl std::fmt::Display for ExpectedAck {
 struct OutgoingEpoch {
     writes: u32,
     bytes: u64,
-    /// Some of its writes were refused, and the peer is a kernel module, which never acknowledges such an epoch even if it has
-    /// other writes.
+    /// The peer is a DRBD kernel module and has rejected one of the epoch's writes. DRBD never acknowledges such an epoch, even if
+    /// it accepted the other writes.
     expects_no_barrier_ack: bool,
 }
 
@@ -60,10 +60,11 @@ struct OutgoingEpoch {
 pub struct SentEpochs {
     /// The last epoch is the open one.
     epochs: VecDeque<OutgoingEpoch>,
+    /// The number of the oldest epoch in `epochs`.
     first: u64,
     /// The peer has answered a probe that followed the barriers of all epochs before this one.
     probed_up_to: u64,
-    /// The same bound for the probe in flight.
+    /// The value that `probed_up_to` takes when the probe in flight is answered.
     probing_up_to: Option<u64>,
 }
 
@@ -100,8 +101,8 @@ impl SentEpochs {
         Some(open.barrier())
     }
 
-    /// Removes a write that the peer refused and does not count. If `expects_no_barrier_ack` is set, the peer will not acknowledge the rest of
-    /// the epoch either.
+    /// Removes a write that the peer refused and does not count. If `expects_no_barrier_ack` is set, the peer will not acknowledge
+    /// the rest of the epoch either.
     pub fn remove_rejected_write(&mut self, epoch: WriteEpoch, expects_no_barrier_ack: bool) {
         let index = epoch.0.checked_sub(self.first).and_then(|i| usize::try_from(i).ok());
         if let Some(epoch) = index.and_then(|i| self.epochs.get_mut(i)) {
@@ -114,10 +115,10 @@ impl SentEpochs {
     /// Whether to send a probe on the data socket now. Call [`SentEpochs::handle_flush_probe_reply`] when its reply arrives.
     pub fn needs_flush_probe(&mut self) -> bool {
         let closed = self.epochs.len().saturating_sub(1);
-        let waits = |(n, epoch): (usize, &OutgoingEpoch)| {
+        let needs_probe = |(n, epoch): (usize, &OutgoingEpoch)| {
             epoch.expects_no_barrier_ack && self.first + n as u64 >= self.probed_up_to
         };
-        if self.probing_up_to.is_some() || !self.epochs.iter().take(closed).enumerate().any(waits) {
+        if self.probing_up_to.is_some() || !self.epochs.iter().take(closed).enumerate().any(needs_probe) {
             return false;
         }
         self.probing_up_to = Some(self.first + closed as u64);
@@ -126,8 +127,8 @@ impl SentEpochs {
 
     /// Handles the reply to the probe. Returns false if none was outstanding.
     pub fn handle_flush_probe_reply(&mut self) -> bool {
-        let Some(passed) = self.probing_up_to.take() else { return false };
-        self.probed_up_to = passed;
+        let Some(up_to) = self.probing_up_to.take() else { return false };
+        self.probed_up_to = up_to;
         self.drop_ackless_epochs();
         true
     }
@@ -138,8 +139,8 @@ impl SentEpochs {
     /// The epoch is not the oldest one, or has a different number of writes.
     pub fn acked(&mut self, ack: BarrierAck) -> Result<(), BadBarrierAck> {
         let BarrierAck { barrier, writes } = ack;
-        let bad = |expected| BadBarrierAck { barrier, writes, expected };
-        // The peer flushed these unacknowledged epochs before it received the one that it acknowledges now.
+        let mismatch = |expected| BadBarrierAck { barrier, writes, expected };
+        // Drop the earlier epochs that get no acknowledgement. The peer flushed them before it received this one.
         while self.epochs.len() > 2
             && self.epochs[0].expects_no_barrier_ack
             && WriteEpoch(self.first).barrier() != barrier
@@ -147,10 +148,11 @@ impl SentEpochs {
             self.pop_oldest_epoch();
         }
         // The last epoch is open, so no barrier was sent for it.
-        let oldest = (self.epochs.len() > 1).then(|| self.epochs[0].writes).ok_or(bad(ExpectedAck::None))?;
+        let oldest =
+            (self.epochs.len() > 1).then(|| self.epochs[0].writes).ok_or(mismatch(ExpectedAck::None))?;
         let id = WriteEpoch(self.first).barrier();
         if (barrier, writes) != (id, oldest) {
-            return Err(bad(ExpectedAck::Epoch(id, oldest)));
+            return Err(mismatch(ExpectedAck::Epoch(id, oldest)));
         }
         self.pop_oldest_epoch();
         self.drop_ackless_epochs();
@@ -207,7 +209,7 @@ struct IncomingEpoch {
     /// The number of writes to report in the acknowledgement.
     writes: u32,
     /// The number of writes that have not completed.
-    open: u32,
+    in_flight: u32,
 }
 
 /// The epochs that the peer has sent.
@@ -215,6 +217,7 @@ struct IncomingEpoch {
 pub struct ReceivedEpochs {
     /// The last epoch is the open one.
     epochs: VecDeque<IncomingEpoch>,
+    /// The number of the oldest epoch in `epochs`.
     first: u64,
     /// The first epoch is being flushed.
     is_flushing: bool,
@@ -233,16 +236,16 @@ impl ReceivedEpochs {
         }
         let last = self.epochs.len() - 1;
         self.epochs[last].writes += 1;
-        self.epochs[last].open += 1;
+        self.epochs[last].in_flight += 1;
         WriteEpoch(self.first + last as u64)
     }
 
-    /// Records a finished write. `counts` is false if it was refused in favor of a conflicting write.
-    pub fn record_write_done(&mut self, epoch: WriteEpoch, counts: bool) {
+    /// Records a finished write. `was_accepted` is false if it was rejected in favor of a conflicting write.
+    pub fn record_write_done(&mut self, epoch: WriteEpoch, was_accepted: bool) {
         let index = epoch.0.checked_sub(self.first).and_then(|i| usize::try_from(i).ok());
         if let Some(epoch) = index.and_then(|i| self.epochs.get_mut(i)) {
-            epoch.open = epoch.open.saturating_sub(1);
-            epoch.writes = epoch.writes.saturating_sub(u32::from(!counts));
+            epoch.in_flight = epoch.in_flight.saturating_sub(1);
+            epoch.writes = epoch.writes.saturating_sub(u32::from(!was_accepted));
         }
         self.drop_empty();
     }
@@ -264,14 +267,17 @@ impl ReceivedEpochs {
             WriteOrdering::Flush => epoch.0 <= self.first,
             WriteOrdering::Drain => {
                 let before = epoch.0.saturating_sub(self.first);
-                self.epochs.iter().take(usize::try_from(before).unwrap_or(usize::MAX)).all(|e| e.open == 0)
+                self.epochs
+                    .iter()
+                    .take(usize::try_from(before).unwrap_or(usize::MAX))
+                    .all(|e| e.in_flight == 0)
             }
         }
     }
 
     /// Whether to flush the oldest epoch now. Call [`ReceivedEpochs::durable`] afterwards.
     pub fn should_flush(&mut self) -> bool {
-        let ready = self.epochs.front().is_some_and(|e| e.barrier.is_some() && e.open == 0);
+        let ready = self.epochs.front().is_some_and(|e| e.barrier.is_some() && e.in_flight == 0);
         ready && !std::mem::replace(&mut self.is_flushing, true)
     }
 
@@ -283,7 +289,7 @@ impl ReceivedEpochs {
     /// Records that the oldest epoch is on stable storage, and returns its acknowledgement.
     pub fn durable(&mut self) -> Option<BarrierAck> {
         self.is_flushing = false;
-        self.epochs.front().filter(|e| e.barrier.is_some() && e.open == 0)?;
+        self.epochs.front().filter(|e| e.barrier.is_some() && e.in_flight == 0)?;
         let epoch = self.epochs.pop_front()?;
         self.first += 1;
         self.drop_empty();
@@ -292,7 +298,7 @@ impl ReceivedEpochs {
 
     /// Drops closed epochs without writes, which are not acknowledged.
     fn drop_empty(&mut self) {
-        let is_empty = |e: &IncomingEpoch| e.barrier.is_some() && e.writes == 0 && e.open == 0;
+        let is_empty = |e: &IncomingEpoch| e.barrier.is_some() && e.writes == 0 && e.in_flight == 0;
         while !self.is_flushing && self.epochs.front().is_some_and(is_empty) {
             self.epochs.pop_front();
             self.first += 1;
@@ -393,17 +399,17 @@ mod tests {
         let (a, b) = (received.write(), received.write());
         received.barrier(ack(0, 0).barrier);
         let c = received.write();
-        let may = |r: &ReceivedEpochs| {
+        let can_start = |r: &ReceivedEpochs| {
             [WriteOrdering::Flush, WriteOrdering::Drain, WriteOrdering::None].map(|o| r.can_start_write(c, o))
         };
-        assert_eq!((a, may(&received)), (b, [false, false, true]));
+        assert_eq!((a, can_start(&received)), (b, [false, false, true]));
         received.record_write_done(a, true);
         assert!(!received.should_flush());
         received.record_write_done(b, true);
-        assert_eq!(may(&received), [false, true, true]);
+        assert_eq!(can_start(&received), [false, true, true]);
         assert!(received.should_flush() && !received.should_flush());
         assert_eq!(received.durable(), Some(ack(0, 2)));
-        assert_eq!(may(&received), [true, true, true]);
+        assert_eq!(can_start(&received), [true, true, true]);
         assert_eq!(received.durable(), None);
     }
 }

@@ -43,13 +43,13 @@ impl GenerationRelation {
 /// One node's inputs to the comparison.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NodeGenerations {
-    /// Its generations.
+    /// The node's generations.
     pub uuids: Uuids,
-    /// It crashed as primary, and its bitmap marks the blocks that were in use then.
+    /// The node crashed as primary, and its bitmap marks the blocks that were being written at the time.
     pub crashed: bool,
-    /// It is primary now.
+    /// The node is primary now.
     pub primary: bool,
-    /// It is the node that breaks ties.
+    /// This node breaks ties.
     pub breaks_ties: bool,
 }
 
@@ -64,17 +64,17 @@ pub struct GenerationComparison {
     pub corrected_local: Option<Uuids>,
 }
 
-/// What the start of a resync adds to the generation that it starts from.
+/// The increment that a starting resync adds to the bitmap UUID.
 pub const RESYNC_STEP: u64 = 0x0001_0000_0000_0000;
 
 fn next_resync_uuid(uuid: Uuid) -> Uuid {
     Uuid((uuid.0 & !1).wrapping_add(RESYNC_STEP))
 }
 
-/// The generations from before the start of a resync that the other node never learned of.
-fn before_resync(mut uuids: Uuids, began_from: usize) -> Uuids {
-    uuids.bitmap = uuids.history[began_from];
-    if began_from == 0 {
+/// Reverts `uuids` to their values before a resync whose start the other node missed.
+fn before_resync(mut uuids: Uuids, history_index: usize) -> Uuids {
+    uuids.bitmap = uuids.history[history_index];
+    if history_index == 0 {
         uuids.history[0] = uuids.history[1];
     }
     uuids
@@ -100,15 +100,15 @@ fn continued_after_resync(source: &Uuids, target: &Uuids) -> bool {
         && source.history[1].is_same(target.history[1])
 }
 
-/// The generations of the node that continued, rebased on the current generation of `target`.
+/// Rebases the bitmap of a source that continued alone on the current generation of `target`.
 fn rebased_on(target: &Uuids, mut uuids: Uuids) -> Uuids {
     uuids.history = [uuids.bitmap, uuids.history[1]];
     uuids.bitmap = target.current;
     uuids
 }
 
-/// If `target` missed the start of a resync, the index in the history of `source` of the generation from which it started. DRBD
-/// does not detect this if `source` has started another generation since.
+/// Detects that `target` missed the start of a resync, and returns the index in `source.history` of the generation from which the
+/// resync started. DRBD does not detect this if `source` has started another generation since.
 fn missed_resync_start(source: &Uuids, target: &Uuids, rules: ComparisonRules) -> Option<usize> {
     let is_resync_base =
         |old: &Uuid| old.is_same(target.current) && next_resync_uuid(*old).is_same(source.bitmap);
@@ -120,7 +120,8 @@ fn in_history(uuid: Uuid, uuids: &Uuids) -> bool {
     uuids.history.iter().any(|old| old.is_same(uuid))
 }
 
-/// The rules by which two nodes compare generations. They differ if both nodes have the same generation.
+/// The rules by which two nodes compare generations. They differ mainly in the case that both nodes have the same current
+/// generation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ComparisonRules {
     /// DRBD's rules. The node that crashed is the source, although it may have lost its disk's cache. Blocks that are marked
@@ -140,114 +141,124 @@ pub enum ComparisonRules {
 
 /// Compares this node's generations with the peer's.
 pub fn compare(
-    own: &NodeGenerations,
+    local: &NodeGenerations,
     peer: &NodeGenerations,
     rules: ComparisonRules,
 ) -> GenerationComparison {
-    let (a, b) = (&own.uuids, &peer.uuids);
-    let is = |relation, rule| GenerationComparison { relation, rule, corrected_local: None };
+    let (a, b) = (&local.uuids, &peer.uuids);
+    let decided = |relation, rule| GenerationComparison { relation, rule, corrected_local: None };
     let (newer, older) =
         (GenerationRelation::Newer { full: false }, GenerationRelation::Older { full: false });
-    let fresh = |uuid: Uuid| uuid.is_same(Uuid::JUST_CREATED);
-    match (fresh(a.current), fresh(b.current)) {
-        (true, true) => return is(GenerationRelation::Equal, 10),
-        (true, false) => return is(GenerationRelation::Older { full: true }, 20),
-        (false, true) => return is(GenerationRelation::Newer { full: true }, 30),
+    let is_just_created = |uuid: Uuid| uuid.is_same(Uuid::JUST_CREATED);
+    match (is_just_created(a.current), is_just_created(b.current)) {
+        (true, true) => return decided(GenerationRelation::Equal, 10),
+        (true, false) => return decided(GenerationRelation::Older { full: true }, 20),
+        (false, true) => return decided(GenerationRelation::Newer { full: true }, 30),
         (false, false) => {}
     }
     match (a.current.is_none(), b.current.is_none()) {
-        (true, true) => return is(GenerationRelation::Unrelated, 100),
-        (true, false) => return is(GenerationRelation::Older { full: true }, 20),
-        (false, true) => return is(GenerationRelation::Newer { full: true }, 30),
+        (true, true) => return decided(GenerationRelation::Unrelated, 100),
+        (true, false) => return decided(GenerationRelation::Older { full: true }, 20),
+        (false, true) => return decided(GenerationRelation::Newer { full: true }, 30),
         (false, false) => {}
     }
     if a.current.is_same(b.current) {
-        return compare_same_current(own, peer, rules);
+        return compare_same_current(local, peer, rules);
     }
     // If each node claims to have continued from the other's generation, neither is newer.
     let (from_a, from_b) = (a.current.is_same(b.bitmap), b.current.is_same(a.bitmap));
     match (from_a, from_b) {
-        (true, true) => return is(GenerationRelation::SplitLongAgo, 100),
-        (true, false) => return is(older, 50),
-        (false, true) => return is(newer, 70),
+        (true, true) => return decided(GenerationRelation::SplitLongAgo, 100),
+        (true, false) => return decided(older, 50),
+        (false, true) => return decided(newer, 70),
         (false, false) => {}
     }
     if rules != ComparisonRules::Drbd {
         match (continued_after_resync(b, a), continued_after_resync(a, b)) {
-            (true, false) => return is(older, 51),
+            (true, false) => return decided(older, 51),
             (false, true) => {
-                return GenerationComparison { corrected_local: Some(rebased_on(b, *a)), ..is(newer, 71) };
+                return GenerationComparison {
+                    corrected_local: Some(rebased_on(b, *a)),
+                    ..decided(newer, 71)
+                };
             }
             _ => {}
         }
     }
     match (missed_resync_start(b, a, rules), missed_resync_start(a, b, rules)) {
-        (Some(_), None) => return is(older, 51),
+        (Some(_), None) => return decided(older, 51),
         (None, Some(from)) => {
-            return GenerationComparison { corrected_local: Some(before_resync(*a, from)), ..is(newer, 71) };
+            return GenerationComparison {
+                corrected_local: Some(before_resync(*a, from)),
+                ..decided(newer, 71)
+            };
         }
         _ => {}
     }
     match (in_history(a.current, b), in_history(b.current, a)) {
-        (true, true) => return is(GenerationRelation::SplitLongAgo, 100),
-        (true, false) => return is(GenerationRelation::Older { full: true }, 60),
-        (false, true) => return is(GenerationRelation::Newer { full: true }, 80),
+        (true, true) => return decided(GenerationRelation::SplitLongAgo, 100),
+        (true, false) => return decided(GenerationRelation::Older { full: true }, 60),
+        (false, true) => return decided(GenerationRelation::Newer { full: true }, 80),
         (false, false) => {}
     }
     if a.bitmap.is_same(b.bitmap) && !a.bitmap.is_none() {
         // Two nodes that each became the first primary have nothing in common, and no bitmap records their differences.
         if a.bitmap.is_same(Uuid::JUST_CREATED) {
-            return is(GenerationRelation::SplitLongAgo, 90);
+            return decided(GenerationRelation::SplitLongAgo, 90);
         }
-        let unchanged = if rules == ComparisonRules::Drbd { None } else { compare_one_unchanged(own, peer) };
-        return is(unchanged.unwrap_or(GenerationRelation::Split), 90);
+        let unchanged =
+            if rules == ComparisonRules::Drbd { None } else { compare_one_unchanged(local, peer) };
+        return decided(unchanged.unwrap_or(GenerationRelation::Split), 90);
     }
-    let shared = a.history.iter().any(|old| !old.is_none() && in_history(*old, b));
-    is(if shared { GenerationRelation::SplitLongAgo } else { GenerationRelation::Unrelated }, 100)
+    let shares_history = a.history.iter().any(|old| !old.is_none() && in_history(*old, b));
+    decided(
+        if shares_history { GenerationRelation::SplitLongAgo } else { GenerationRelation::Unrelated },
+        100,
+    )
 }
 
 /// Compares nodes with the same current generation, as after an interrupted resync, a crash or a plain link failure.
 fn compare_same_current(
-    own: &NodeGenerations,
+    local: &NodeGenerations,
     peer: &NodeGenerations,
     rules: ComparisonRules,
 ) -> GenerationComparison {
-    let (a, b) = (&own.uuids, &peer.uuids);
+    let (a, b) = (&local.uuids, &peer.uuids);
     let (newer, older) =
         (GenerationRelation::Newer { full: false }, GenerationRelation::Older { full: false });
-    let is = |relation, rule| GenerationComparison { relation, rule, corrected_local: None };
+    let decided = |relation, rule| GenerationComparison { relation, rule, corrected_local: None };
     let is_marked = a.bits_set + b.bits_set > 0;
-    let counts = rules == ComparisonRules::Drbd || is_marked && !own.crashed && !peer.crashed;
+    let keeps_direction = rules == ComparisonRules::Drbd || is_marked && !local.crashed && !peer.crashed;
     match (a.bitmap.is_none(), b.bitmap.is_none()) {
         (false, true) if missed_resync_end(a, b) => {
             // The resync had finished, so only what happened since then matters.
-            let relation = if counts { newer } else { compare_common_ancestor(own, peer, rules) };
-            GenerationComparison { corrected_local: Some(after_resync(*a)), ..is(relation, 34) }
+            let relation = if keeps_direction { newer } else { compare_common_ancestor(local, peer, rules) };
+            GenerationComparison { corrected_local: Some(after_resync(*a)), ..decided(relation, 34) }
         }
-        (false, true) => is(newer, 36),
+        (false, true) => decided(newer, 36),
         (true, false) if missed_resync_end(b, a) => {
-            is(if counts { older } else { compare_common_ancestor(own, peer, rules) }, 35)
+            decided(if keeps_direction { older } else { compare_common_ancestor(local, peer, rules) }, 35)
         }
-        (true, false) => is(older, 37),
+        (true, false) => decided(older, 37),
         _ => {
-            let crashed_under_primary = (own.crashed || peer.crashed) && (own.primary || peer.primary);
-            is(compare_common_ancestor(own, peer, rules), if crashed_under_primary { 41 } else { 40 })
+            let crashed_under_primary = (local.crashed || peer.crashed) && (local.primary || peer.primary);
+            decided(compare_common_ancestor(local, peer, rules), if crashed_under_primary { 41 } else { 40 })
         }
     }
 }
 
 /// Handles nodes that both started a new generation. If one wrote nothing, the data has not diverged.
-fn compare_one_unchanged(own: &NodeGenerations, peer: &NodeGenerations) -> Option<GenerationRelation> {
+fn compare_one_unchanged(local: &NodeGenerations, peer: &NodeGenerations) -> Option<GenerationRelation> {
     let discards_data = |side: &NodeGenerations| side.uuids.flags.has(UuidFlags::DISCARD_MY_DATA);
-    if discards_data(own) || discards_data(peer) {
+    if discards_data(local) || discards_data(peer) {
         // An administrator has chosen whose data survives.
         return None;
     }
     let is_unchanged = |side: &NodeGenerations| side.uuids.bits_set == 0 && !side.primary && !side.crashed;
-    match (is_unchanged(own), is_unchanged(peer)) {
+    match (is_unchanged(local), is_unchanged(peer)) {
         (false, true) => Some(GenerationRelation::Newer { full: false }),
         (true, false) => Some(GenerationRelation::Older { full: false }),
-        (true, true) if own.breaks_ties => Some(GenerationRelation::Newer { full: false }),
+        (true, true) if local.breaks_ties => Some(GenerationRelation::Newer { full: false }),
         (true, true) => Some(GenerationRelation::Older { full: false }),
         (false, false) => None,
     }
@@ -255,34 +266,34 @@ fn compare_one_unchanged(own: &NodeGenerations, peer: &NodeGenerations) -> Optio
 
 /// Compares nodes that had the same data when they were last connected.
 fn compare_common_ancestor(
-    own: &NodeGenerations,
+    local: &NodeGenerations,
     peer: &NodeGenerations,
     rules: ComparisonRules,
 ) -> GenerationRelation {
-    let source = |is_own| {
-        if is_own {
+    let source = |is_local| {
+        if is_local {
             GenerationRelation::Newer { full: false }
         } else {
             GenerationRelation::Older { full: false }
         }
     };
-    let crashed = own.crashed || peer.crashed;
-    let marked = rules != ComparisonRules::Drbd && own.uuids.bits_set + peer.uuids.bits_set > 0;
-    // Any other marks were left by a crash after a finished resync.
-    let found = |side: &NodeGenerations| side.uuids.flags.has(UuidFlags::FOUND_DIFFERING);
-    let is_found = matches!(rules, ComparisonRules::Plinth { reports_outdated_reason: true, .. })
-        && (found(own) || found(peer));
-    match (own.primary, peer.primary) {
+    let crashed = local.crashed || peer.crashed;
+    let marked = rules != ComparisonRules::Drbd && local.uuids.bits_set + peer.uuids.bits_set > 0;
+    // Bits that a verify did not set are left over from a crash after a finished resync.
+    let has_mismatch = |side: &NodeGenerations| side.uuids.flags.has(UuidFlags::FOUND_DIFFERING);
+    let has_verify_mismatch = matches!(rules, ComparisonRules::Plinth { reports_outdated_reason: true, .. })
+        && (has_mismatch(local) || has_mismatch(peer));
+    match (local.primary, peer.primary) {
         _ if !crashed && !marked => GenerationRelation::Equal,
         (true, true) if crashed => GenerationRelation::SplitLongAgo,
         (true, true) => GenerationRelation::Equal,
         // The primary is the source, because applications are using its data.
-        (true, false) | (false, true) => source(own.primary),
-        (false, false) if !crashed && is_found => GenerationRelation::Equal,
-        (false, false) if own.crashed == peer.crashed => source(!own.breaks_ties),
+        (true, false) | (false, true) => source(local.primary),
+        (false, false) if !crashed && has_verify_mismatch => GenerationRelation::Equal,
+        (false, false) if local.crashed == peer.crashed => source(!local.breaks_ties),
         // The node that crashed knows which blocks were in use.
         (false, false) => {
-            source(own.crashed != matches!(rules, ComparisonRules::Plinth { survivor_has_all: true, .. }))
+            source(local.crashed != matches!(rules, ComparisonRules::Plinth { survivor_has_all: true, .. }))
         }
     }
 }
@@ -330,8 +341,9 @@ mod tests {
         }
     }
 
-    /// Both sides' results for one pair.
-    fn both(a: NodeGenerations, b: NodeGenerations) -> (GenerationRelation, u8, u8) {
+    /// Compares from both sides and checks that they agree. Returns the relation of `a` under DRBD's rules, and each side's rule
+    /// number.
+    fn compare_both_ways(a: NodeGenerations, b: NodeGenerations) -> (GenerationRelation, u8, u8) {
         let (a, b) =
             (NodeGenerations { breaks_ties: true, ..a }, NodeGenerations { breaks_ties: false, ..b });
         for survivor_has_all in [false, true] {
@@ -351,34 +363,34 @@ mod tests {
     fn uuid_comparison_matches_recorded_drbd_decisions() {
         // Two new disks, then a new disk against a used one.
         assert_eq!(
-            both(node_generations(4, 0, [0; 2]), node_generations(4, 0, [0; 2])),
+            compare_both_ways(node_generations(4, 0, [0; 2]), node_generations(4, 0, [0; 2])),
             (GenerationRelation::Equal, 10, 10)
         );
         let used = node_generations(0x933f_da54_2c51_5087, 4, [0; 2]);
         assert_eq!(
-            both(node_generations(4, 0, [0; 2]), used),
+            compare_both_ways(node_generations(4, 0, [0; 2]), used),
             (GenerationRelation::Older { full: true }, 20, 30)
         );
         // The link failed during a write.
-        let continued_after_resync = node_generations(0x846c_89f4_ceaf_01fd, 0x8569_12a1_4d9d_072f, [0; 2]);
+        let continued = node_generations(0x846c_89f4_ceaf_01fd, 0x8569_12a1_4d9d_072f, [0; 2]);
         assert_eq!(
-            both(node_generations(0x8569_12a1_4d9d_072e, 0, [0; 2]), continued_after_resync),
+            compare_both_ways(node_generations(0x8569_12a1_4d9d_072e, 0, [0; 2]), continued),
             (OLDER, 50, 70)
         );
         // A primary crashed and is back.
         let crashed =
             node_generations(0x55a0_b823_59fe_3ae8, 0, [0x6e03_d148_ddd7_fe79, 0x6e02_d148_ddd7_fe79]);
-        assert_eq!(both(NodeGenerations { crashed: true, ..crashed }, crashed), (NEWER, 40, 40));
-        assert_eq!(both(crashed, crashed), (GenerationRelation::Equal, 40, 40));
+        assert_eq!(compare_both_ways(NodeGenerations { crashed: true, ..crashed }, crashed), (NEWER, 40, 40));
+        assert_eq!(compare_both_ways(crashed, crashed), (GenerationRelation::Equal, 40, 40));
         // Both nodes continued alone.
         let split = [0x55a1_b823_59fe_3ae9, 0x55a0_b823_59fe_3ae9];
         let local = node_generations(0xfe6a_24c1_04cc_8245, 0x2905_754e_a835_1415, split);
         let remote = node_generations(0x7587_6238_b311_9fe1, 0x2905_754e_a835_1414, split);
-        assert_eq!(both(local, remote), (GenerationRelation::Split, 90, 90));
+        assert_eq!(compare_both_ways(local, remote), (GenerationRelation::Split, 90, 90));
         // Both were the first primary of a new device.
         let first = |current| node_generations(current, 4, [0; 2]);
         assert_eq!(
-            both(first(0xfe6a_24c1_04cc_8245), first(0x7587_6238_b311_9fe1)),
+            compare_both_ways(first(0xfe6a_24c1_04cc_8245), first(0x7587_6238_b311_9fe1)),
             (GenerationRelation::SplitLongAgo, 90, 90)
         );
     }
@@ -388,31 +400,31 @@ mod tests {
         let plinth = ComparisonRules::Plinth { survivor_has_all: true, reports_outdated_reason: true };
         let mut marked = node_generations(0x1000, 0, [0; 2]);
         marked.uuids.bits_set = 3;
-        let left = marked;
+        let stale_bits = marked;
         marked.uuids.flags = UuidFlags::FOUND_DIFFERING;
         for (a, b) in [(marked, marked), (marked, node_generations(0x1000, 0, [0; 2]))] {
             assert_eq!(
-                (both(a, b).0, compare(&a, &b, plinth).relation),
+                (compare_both_ways(a, b).0, compare(&a, &b, plinth).relation),
                 (GenerationRelation::Equal, GenerationRelation::Equal)
             );
             assert_eq!(compare(&NodeGenerations { primary: true, ..a }, &b, plinth).relation, NEWER);
             assert_eq!(compare(&a, &NodeGenerations { primary: true, ..b }, plinth).relation, OLDER);
         }
-        assert_ne!(compare(&left, &left, plinth).relation, GenerationRelation::Equal);
+        assert_ne!(compare(&stale_bits, &stale_bits, plinth).relation, GenerationRelation::Equal);
     }
 
     #[test]
     fn secondary_without_writes_does_not_cause_split_brain() {
         let plinth = ComparisonRules::Plinth { survivor_has_all: true, reports_outdated_reason: true };
-        let began = |current, bits_set| {
+        let diverged = |current, bits_set| {
             let mut side = node_generations(current, 0x1000, [0; 2]);
             side.uuids.bits_set = bits_set;
             side
         };
-        let (local, remote, idle) = (began(0x2000, 3), began(0x3000, 1), began(0x4000, 0));
+        let (local, remote, idle) = (diverged(0x2000, 3), diverged(0x3000, 1), diverged(0x4000, 0));
         assert_eq!(compare(&local, &remote, plinth).relation, GenerationRelation::Split);
         assert_eq!(
-            (compare(&local, &idle, plinth).relation, both(idle, local).0),
+            (compare(&local, &idle, plinth).relation, compare_both_ways(idle, local).0),
             (NEWER, GenerationRelation::Split)
         );
         let used = NodeGenerations { primary: true, ..idle };
@@ -436,20 +448,20 @@ mod tests {
         // The source recorded the start, but the target never learned of it.
         let source = node_generations(new, old + RESYNC_STEP, [old, older]);
         let target = node_generations(old, 0, [older, 0]);
-        assert_eq!(both(target, source), (OLDER, 51, 71));
+        assert_eq!(compare_both_ways(target, source), (OLDER, 51, 71));
         assert_eq!(
             compare(&source, &target, ComparisonRules::Drbd).corrected_local,
             Some(uuids(new, old, [older, older]))
         );
         // The target finished, but the source never learned of it.
         let target = node_generations(new, 0, [old + RESYNC_STEP, old]);
-        assert_eq!(both(target, source), (OLDER, 35, 34));
+        assert_eq!(compare_both_ways(target, source), (OLDER, 35, 34));
         assert_eq!(
             compare(&source, &target, ComparisonRules::Drbd).corrected_local,
             Some(uuids(new, 0, [old + RESYNC_STEP, old]))
         );
         // The target has the new generation, and nothing of the resync in its history.
-        assert_eq!(both(node_generations(new, 0, [0; 2]), source), (OLDER, 37, 36));
+        assert_eq!(compare_both_ways(node_generations(new, 0, [0; 2]), source), (OLDER, 37, 36));
     }
 
     #[test]
@@ -459,9 +471,8 @@ mod tests {
         let source = node_generations(newest, old + RESYNC_STEP, [new, old]);
         let compare_with = |target: NodeGenerations| {
             assert_eq!(compare(&target, &source, plinth).relation, OLDER);
-            let GenerationComparison { relation, corrected_local: own, .. } =
-                compare(&source, &target, plinth);
-            (relation, own.map(|own| (own.bitmap.0, own.history[0].0)))
+            let GenerationComparison { relation, corrected_local, .. } = compare(&source, &target, plinth);
+            (relation, corrected_local.map(|uuids| (uuids.bitmap.0, uuids.history[0].0)))
         };
         // The target had finished when the link failed, or never learned that a resync started.
         assert_eq!(
@@ -475,17 +486,17 @@ mod tests {
     fn unrelated_data_is_never_merged() {
         let (a, b) =
             (node_generations(0x1000, 0, [0x2000, 0]), node_generations(0x3000, 0x4000, [0x5000, 0x6000]));
-        assert_eq!(both(a, b), (GenerationRelation::Unrelated, 100, 100));
+        assert_eq!(compare_both_ways(a, b), (GenerationRelation::Unrelated, 100, 100));
         assert_eq!(
-            both(a, node_generations(0x3000, 0, [0x2000, 0])),
+            compare_both_ways(a, node_generations(0x3000, 0, [0x2000, 0])),
             (GenerationRelation::SplitLongAgo, 100, 100)
         );
         assert_eq!(
-            both(a, node_generations(0x3000, 0, [0x1000, 0])),
+            compare_both_ways(a, node_generations(0x3000, 0, [0x1000, 0])),
             (GenerationRelation::Older { full: true }, 60, 80)
         );
         assert_eq!(
-            both(node_generations(0, 0, [0; 2]), node_generations(0, 0, [0; 2])).0,
+            compare_both_ways(node_generations(0, 0, [0; 2]), node_generations(0, 0, [0; 2])).0,
             GenerationRelation::Unrelated
         );
     }
@@ -511,7 +522,7 @@ mod tests {
 
         #[test]
         fn uuid_comparison_is_symmetric(a in any_node_generations(), b in any_node_generations()) {
-            both(a, b);
+            compare_both_ways(a, b);
         }
     }
 }

@@ -1,5 +1,5 @@
-//! Graceful disconnect. The peer is notified first, and a node that will be left behind learns that its data is outdated from
-//! then on. Shutting down a node therefore causes neither suspended I/O nor fencing.
+//! Graceful disconnect. The peer is notified first, and a node that will miss later writes marks its data as outdated. Shutting
+//! down a node therefore causes neither suspended I/O nor fencing.
 
 use replicator_wire::state::StateChangeReply;
 use replicator_wire::{ConnectionState as Conn, DataPacket, DiskState, MetaPacket, Role, StateChange};
@@ -10,20 +10,21 @@ use crate::resource::ReplicatedResource;
 /// The agreed terms of a disconnect.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct DisconnectTerms {
-    /// This node's data is outdated afterwards. `outdates_peer` is the same for the peer's data.
+    /// This node's data is outdated afterwards.
     pub outdates_local: bool,
+    /// The peer's data is outdated afterwards.
     pub outdates_peer: bool,
 }
 
 impl DisconnectTerms {
-    fn of(change: StateChange) -> DisconnectTerms {
+    fn from_change(change: StateChange) -> DisconnectTerms {
         DisconnectTerms {
             outdates_local: change.disk == Some(DiskState::Outdated),
             outdates_peer: change.peer_disk == Some(DiskState::Outdated),
         }
     }
 
-    fn change(self) -> StateChange {
+    fn to_change(self) -> StateChange {
         StateChange {
             connection: Some(Conn::Disconnecting),
             disk: self.outdates_local.then_some(DiskState::Outdated),
@@ -34,7 +35,8 @@ impl DisconnectTerms {
 }
 
 impl ReplicatedResource {
-    /// Disconnects with the peer's consent. [`VolumeEvent::DisconnectResult`] follows, and [`DisconnectReason::Requested`] if the peer agreed.
+    /// Disconnects with the peer's consent. Emits [`VolumeEvent::DisconnectResult`] and, if the peer agrees, a disconnect with
+    /// [`DisconnectReason::Requested`].
     pub fn disconnect_gracefully(&mut self, _: &mut CallContext<'_>) {
         if !self.is_connected() {
             return self.emit_disconnect_result(Ok(()));
@@ -42,11 +44,11 @@ impl ReplicatedResource {
         if self.is_state_change_pending() {
             return self.emit_disconnect_result(Err(StateChangeReply::IN_TRANSIENT_STATE));
         }
-        let plain = DisconnectTerms::default();
-        let terms = match self.check_disconnect_allowed(plain) {
-            Ok(()) => plain,
+        let no_outdate = DisconnectTerms::default();
+        let terms = match self.check_disconnect_allowed(no_outdate) {
+            Ok(()) => no_outdate,
             // A primary with a fencing policy must be sure that the peer will not continue with stale data.
-            Err(StateChangeReply::PRIMARY_NOP) => DisconnectTerms { outdates_peer: true, ..plain },
+            Err(StateChangeReply::PRIMARY_NOP) => DisconnectTerms { outdates_peer: true, ..no_outdate },
             Err(reply) => return self.emit_disconnect_result(Err(reply)),
         };
         self.send_disconnect_request(terms);
@@ -62,10 +64,11 @@ impl ReplicatedResource {
         self.commit_disconnect(DisconnectTerms { outdates_peer: false, ..terms });
         // Omit the role for a DRBD peer, which would take it as a promotion request.
         let role = (self.is_repromoting() && !self.uses_drbd_rules()).then_some(Role::Primary);
-        self.send_conn_state_request(StateChange { role, ..terms.change() });
+        self.send_conn_state_request(StateChange { role, ..terms.to_change() });
     }
 
-    /// Old peers use the packets for a volume's state change, in both directions.
+    /// Sends a connection state change request. Before protocol version 100, the request and its reply use the packets for a
+    /// volume's state change.
     fn send_conn_state_request(&mut self, change: StateChange) {
         let packet =
             if self.has_conn_state_packets() { DataPacket::ConnStChgReq } else { DataPacket::StateChgReq };
@@ -87,8 +90,9 @@ impl ReplicatedResource {
 
     /// Whether a volume state change request from an old peer is really about disconnecting.
     pub(crate) fn is_legacy_disconnect(&self, change: &StateChange) -> bool {
-        let ends = matches!(change.connection, Some(Conn::TearDown | Conn::Disconnecting | Conn::Connected));
-        ends && !self.has_conn_state_packets()
+        let is_disconnect =
+            matches!(change.connection, Some(Conn::TearDown | Conn::Disconnecting | Conn::Connected));
+        is_disconnect && !self.has_conn_state_packets()
     }
 
     /// Whether a volume state change reply from an old peer is really about disconnecting.
@@ -136,13 +140,14 @@ impl ReplicatedResource {
             };
         }
         self.clear_disconnect_terms();
-        let fences = matches!(reply, StateChangeReply::PRIMARY_NOP | StateChangeReply::FAILED_BY_PEER);
-        if fences && terms == DisconnectTerms::default() {
+        let requires_outdate =
+            matches!(reply, StateChangeReply::PRIMARY_NOP | StateChangeReply::FAILED_BY_PEER);
+        if requires_outdate && terms == DisconnectTerms::default() {
             // The peer is a primary that must be sure that this node will not continue with stale data.
             return self.send_disconnect_request(DisconnectTerms { outdates_local: true, ..terms });
         }
-        let cannot_outdate =
-            fences || matches!(reply, StateChangeReply::IS_DISKLESS | StateChangeReply::LOWER_THAN_OUTDATED);
+        let cannot_outdate = requires_outdate
+            || matches!(reply, StateChangeReply::IS_DISKLESS | StateChangeReply::LOWER_THAN_OUTDATED);
         if cannot_outdate && self.has_diskless_volume() {
             // As in DRBD, a diskless node leaves without consent, and the primary fences it like any lost peer.
             self.emit_disconnect_result(Ok(()));
@@ -158,9 +163,9 @@ impl ReplicatedResource {
             self.clear_disconnect_terms();
             return self.send_conn_state_reply(StateChangeReply::GRANTED);
         }
-        let terms = DisconnectTerms::of(change);
-        let ends = matches!(change.connection, Some(Conn::TearDown | Conn::Disconnecting));
-        let reply = match ends {
+        let terms = DisconnectTerms::from_change(change);
+        let is_disconnect = matches!(change.connection, Some(Conn::TearDown | Conn::Disconnecting));
+        let reply = match is_disconnect {
             true if self.has_volume_state_change() => Err(StateChangeReply::IN_TRANSIENT_STATE),
             true => self.check_disconnect_allowed(terms),
             false => Err(StateChangeReply::NOT_SUPPORTED),

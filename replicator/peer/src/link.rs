@@ -20,15 +20,8 @@ pub(crate) struct LinkState {
 }
 
 impl LinkState {
-    pub fn new(agreed: ConnectionParameters) -> LinkState {
+    pub fn new(parameters: ConnectionParameters) -> LinkState {
         let (sent, received) = (SentEpochs::default(), ReceivedEpochs::default());
-        LinkState {
-            parameters: agreed,
-            sent,
-            received,
-            flushes: 0,
-            last_progress_at: None,
-            is_disconnecting: false,
-        }
+        LinkState { parameters, sent, received, flushes: 0, last_progress_at: None, is_disconnecting: false }
     }
 }

@@ -8,7 +8,8 @@ use std::ops::Range;
 /// The kind of request that locks a range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum RangeLockKind {
-    /// A local application read. It must not see a write that the peer's applications cannot see yet.
+    /// A local application read. It waits for overlapping writes, so that it never returns data that the peer's applications cannot
+    /// see yet.
     Read,
     /// A local read that the peer serves. On the peer, it is already ordered after the peer's writes.
     RemoteRead,
@@ -25,21 +26,21 @@ pub enum RangeLockKind {
 }
 
 impl RangeLockKind {
-    /// Whether a `new` use has to wait for this one.
+    /// Whether a `new` lock must wait while this one is held.
     const fn excludes(self, new: RangeLockKind) -> bool {
         match (self, new) {
             (RangeLockKind::Read | RangeLockKind::RemoteRead, RangeLockKind::Read) => false,
             // The peer replies to the read only after that write has completed.
             (RangeLockKind::RemoteRead, RangeLockKind::PeerWrite) => false,
             (RangeLockKind::Yielding, RangeLockKind::PeerWrite) => false,
-            // These are writes that the peer sent before it read the requested blocks.
+            // The peer sent these writes before it read the requested blocks, so they must go first.
             (RangeLockKind::Fetching, RangeLockKind::PeerWrite | RangeLockKind::Resync) => false,
             (RangeLockKind::Fetching, RangeLockKind::Read) => false,
             _ => true,
         }
     }
 
-    /// Whether a `new` use must queue behind this one, which is still waiting. Peer writes do not queue behind local requests,
+    /// Whether a `new` lock must queue behind this one while this one is waiting. Peer writes do not queue behind local requests,
     /// because the peer does not know of those yet.
     const fn precedes(self, new: RangeLockKind) -> bool {
         match (self, new) {
@@ -56,14 +57,14 @@ pub struct RangeLockToken(pub u64);
 #[derive(Clone, Debug)]
 struct HeldRange {
     end: u64,
-    usage: RangeLockKind,
+    kind: RangeLockKind,
 }
 
 #[derive(Clone, Debug)]
 struct WaitingRange {
     token: RangeLockToken,
     range: Range<u64>,
-    usage: RangeLockKind,
+    kind: RangeLockKind,
 }
 
 /// A device's held and waiting range locks.
@@ -72,7 +73,7 @@ pub struct RangeLocks {
     held: BTreeMap<(u64, RangeLockToken), HeldRange>,
     waiting: VecDeque<WaitingRange>,
     /// An upper bound on the length of the held ranges. It is reset only when none is held.
-    longest: u64,
+    longest_len: u64,
 }
 
 fn overlap(a: &Range<u64>, b: &Range<u64>) -> bool {
@@ -81,13 +82,13 @@ fn overlap(a: &Range<u64>, b: &Range<u64>) -> bool {
 
 impl RangeLocks {
     /// Locks a range, or queues for it and returns false. In that case, [`RangeLocks::next_ready`] returns the token later.
-    pub fn acquire(&mut self, token: RangeLockToken, range: Range<u64>, usage: RangeLockKind) -> bool {
-        let behind = |w: &WaitingRange| overlap(&w.range, &range) && w.usage.precedes(usage);
-        if self.is_free(&range, usage) && !self.waiting.iter().any(behind) {
-            self.grant(token, &range, usage);
+    pub fn acquire(&mut self, token: RangeLockToken, range: Range<u64>, kind: RangeLockKind) -> bool {
+        let goes_first = |w: &WaitingRange| overlap(&w.range, &range) && w.kind.precedes(kind);
+        if self.is_free(&range, kind) && !self.waiting.iter().any(goes_first) {
+            self.grant(token, &range, kind);
             return true;
         }
-        self.waiting.push_back(WaitingRange { token, range, usage });
+        self.waiting.push_back(WaitingRange { token, range, kind });
         false
     }
 
@@ -97,33 +98,34 @@ impl RangeLocks {
             self.waiting.retain(|w| w.token != token);
         }
         if self.held.is_empty() {
-            self.longest = 0;
+            self.longest_len = 0;
         }
     }
 
-    /// Changes the use of a held range.
-    pub fn change(&mut self, token: RangeLockToken, start: u64, usage: RangeLockKind) {
+    /// Changes the kind of a held lock.
+    pub fn change(&mut self, token: RangeLockToken, start: u64, kind: RangeLockKind) {
         if let Some(held) = self.held.get_mut(&(start, token)) {
-            held.usage = usage;
+            held.kind = kind;
         }
     }
 
     /// Grants the next waiting lock that has become free. Call this after ranges were released or changed.
     pub fn next_ready(&mut self) -> Option<RangeLockToken> {
         let index = (0..self.waiting.len()).find(|&i| {
-            let one = &self.waiting[i];
-            let behind = |w: &WaitingRange| overlap(&w.range, &one.range) && w.usage.precedes(one.usage);
+            let candidate = &self.waiting[i];
+            let goes_first =
+                |w: &WaitingRange| overlap(&w.range, &candidate.range) && w.kind.precedes(candidate.kind);
             // The peer has already sent its write. If the local write went first, each would wait for the other.
             let yields = |w: &WaitingRange| {
-                (w.usage, one.usage) == (RangeLockKind::PeerWrite, RangeLockKind::Write)
-                    && overlap(&w.range, &one.range)
+                (w.kind, candidate.kind) == (RangeLockKind::PeerWrite, RangeLockKind::Write)
+                    && overlap(&w.range, &candidate.range)
             };
-            self.is_free(&one.range, one.usage)
-                && !self.waiting.iter().take(i).any(behind)
+            self.is_free(&candidate.range, candidate.kind)
+                && !self.waiting.iter().take(i).any(goes_first)
                 && !self.waiting.iter().skip(i).any(yields)
         })?;
-        let WaitingRange { token, range, usage } = self.waiting.remove(index)?;
-        self.grant(token, &range, usage);
+        let WaitingRange { token, range, kind } = self.waiting.remove(index)?;
+        self.grant(token, &range, kind);
         Some(token)
     }
 
@@ -132,26 +134,26 @@ impl RangeLocks {
         &self,
         range: &Range<u64>,
     ) -> impl Iterator<Item = (RangeLockToken, Range<u64>, RangeLockKind)> {
-        let (from, to) = (range.start.saturating_sub(self.longest), range.end);
+        let (from, to) = (range.start.saturating_sub(self.longest_len), range.end);
         let start = range.start;
         self.held
             .range((from, RangeLockToken(0))..(to, RangeLockToken(0)))
             .filter(move |(_, held)| held.end > start)
-            .map(|(&(at, token), held)| (token, at..held.end, held.usage))
+            .map(|(&(at, token), held)| (token, at..held.end, held.kind))
     }
 
-    /// Whether a waiting lock of the kind `usage` overlaps `range`.
-    pub fn awaits(&self, range: &Range<u64>, usage: RangeLockKind) -> bool {
-        self.waiting.iter().any(|w| w.usage == usage && overlap(&w.range, range))
+    /// Whether a waiting lock of this `kind` overlaps `range`.
+    pub fn awaits(&self, range: &Range<u64>, kind: RangeLockKind) -> bool {
+        self.waiting.iter().any(|w| w.kind == kind && overlap(&w.range, range))
     }
 
-    fn is_free(&self, range: &Range<u64>, usage: RangeLockKind) -> bool {
-        !self.holders(range).any(|(_, _, held)| held.excludes(usage))
+    fn is_free(&self, range: &Range<u64>, kind: RangeLockKind) -> bool {
+        !self.holders(range).any(|(_, _, held)| held.excludes(kind))
     }
 
-    fn grant(&mut self, token: RangeLockToken, range: &Range<u64>, usage: RangeLockKind) {
-        self.longest = self.longest.max(range.end - range.start);
-        self.held.insert((range.start, token), HeldRange { end: range.end, usage });
+    fn grant(&mut self, token: RangeLockToken, range: &Range<u64>, kind: RangeLockKind) {
+        self.longest_len = self.longest_len.max(range.end - range.start);
+        self.held.insert((range.start, token), HeldRange { end: range.end, kind });
     }
 }
 

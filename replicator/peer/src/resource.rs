@@ -26,21 +26,21 @@ use crate::volume::{
     VolumeContext,
 };
 
-/// The ID of a probe read, of which only the reply matters. No application read has this ID.
+/// The ID of a flush probe: a read whose reply shows that the peer has flushed the earlier epochs. No application read has this ID.
 const EPOCH_PROBE_ID: BlockId = BlockId::from_u64(0);
 
 /// The state machine of one resource.
 ///
 /// Its methods fall into four groups: queries (`state`, `uuids` ...), administrator and application requests (`attach`, `submit`,
-/// `promote` ...), events (`connected`, `received`, `disk_done` ...), and [`ReplicatedResource::poll_output`]. Call the last after each of
-/// the others, until it returns `None`.
+/// `promote` ...), events (`connected`, `received`, `disk_done` ...), and [`ReplicatedResource::poll_output`]. After each request
+/// or event, call `poll_output` until it returns `None`.
 #[derive(Default)]
 pub struct ReplicatedResource {
     volumes: BTreeMap<u16, ReplicatedVolume>,
     link: Option<LinkState>,
     /// ko-count times timeout: how long the peer may leave all requests unanswered.
     request_timeout: Option<Duration>,
-    out: VecDeque<EngineAction>,
+    actions: VecDeque<EngineAction>,
     /// The terms of a graceful disconnect, if one was agreed.
     pub(crate) disconnect_terms: Option<DisconnectTerms>,
     pub(crate) requested_disconnect: Option<DisconnectTerms>,
@@ -82,8 +82,8 @@ impl ReplicatedResource {
         self.request_timeout = timeout;
     }
 
-    pub(crate) fn push_action(&mut self, output: EngineAction) {
-        self.out.push_back(output);
+    pub(crate) fn push_action(&mut self, action: EngineAction) {
+        self.actions.push_back(action);
     }
 
     /// Records a disconnect. No other state change is requested on this connection afterwards.
@@ -159,12 +159,12 @@ impl ReplicatedResource {
         from: u64,
         max_runs: usize,
     ) -> Option<OutOfSyncBatch> {
-        self.with(cx, volume, |v, env| v.differing(env, from, max_runs)).flatten()
+        self.with_volume(cx, volume, |v, env| v.differing(env, from, max_runs)).flatten()
     }
 
     /// Returns the device UUID and snapshot ID from a volume's metadata, for a new snapshot. Assigns them if necessary.
     pub fn ensure_snapshot_ids(&mut self, cx: &mut CallContext<'_>, volume: u16) -> Option<[u64; 2]> {
-        self.with(cx, volume, ReplicatedVolume::ensure_snapshot_ids).flatten()
+        self.with_volume(cx, volume, ReplicatedVolume::ensure_snapshot_ids).flatten()
     }
 
     /// Whether a volume's latest superblock is on stable storage.
@@ -174,7 +174,7 @@ impl ReplicatedResource {
 
     /// Clears the snapshot ID `uuid` from the metadata, because no such snapshot remains.
     pub fn clear_snapshot_id(&mut self, cx: &mut CallContext<'_>, volume: u16, uuid: u64) {
-        self.with(cx, volume, |v, env| v.clear_snapshot_id(env, uuid));
+        self.with_volume(cx, volume, |v, env| v.clear_snapshot_id(env, uuid));
     }
 
     /// Whether a volume's disks were declared identical and have not been compared since.
@@ -209,7 +209,7 @@ impl ReplicatedResource {
         self.volumes.get(&volume).map_or(0, ReplicatedVolume::fast_path_readable_bytes)
     }
 
-    /// Whether a connection may start, because everything that the handshake reports is known.
+    /// Whether a connection may start, which requires that all volumes are ready for the handshake.
     pub fn can_connect(&mut self) -> bool {
         self.link.is_none() && self.volumes.values_mut().all(ReplicatedVolume::is_ready_for_handshake)
     }
@@ -226,10 +226,10 @@ impl ReplicatedResource {
 
     /// Whether nothing is in flight.
     pub fn is_idle(&self) -> bool {
-        self.volumes.values().all(ReplicatedVolume::is_idle) && self.out.is_empty()
+        self.volumes.values().all(ReplicatedVolume::is_idle) && self.actions.is_empty()
     }
 
-    /// Whether a volume was primary before its daemon restarted, and is waiting to consult its peer.
+    /// Whether a volume was primary before its daemon restarted, and is waiting to learn whether the peer has taken over.
     pub fn awaits_peer_to_repromote(&self, volume: u16) -> bool {
         self.volumes.get(&volume).is_some_and(ReplicatedVolume::is_repromoting)
     }
@@ -270,66 +270,66 @@ impl ReplicatedResource {
         volume: u16,
         disk: DiskAttachment,
     ) -> Result<(), IoError> {
-        self.with(cx, volume, |v, env| v.attach(env, disk)).unwrap_or(Ok(()))
+        self.with_volume(cx, volume, |v, env| v.attach(env, disk)).unwrap_or(Ok(()))
     }
 
-    /// Detaches a volume's disk. [`crate::VolumeEvent::Detached`] follows, or a refusal in [`crate::VolumeEvent::Answered`]. `forced`
-    /// detaches regardless of the consequences for the data.
+    /// Detaches a volume's disk. Emits [`crate::VolumeEvent::Detached`], or [`crate::VolumeEvent::AdminResult`] if the detach is
+    /// refused. `forced` detaches regardless of the consequences for the data.
     pub fn detach(&mut self, cx: &mut CallContext<'_>, volume: u16, forced: bool) {
-        self.with(cx, volume, |v, env| v.detach(env, forced));
+        self.with_volume(cx, volume, |v, env| v.detach(env, forced));
     }
 
     /// Submits an application request. It completes through [`EngineAction::Finish`].
     pub fn submit(&mut self, cx: &mut CallContext<'_>, volume: u16, request: Request) {
-        self.with(cx, volume, |v, env| v.submit(env, request));
+        self.with_volume(cx, volume, |v, env| v.submit(env, request));
         // A flush closes an epoch.
         self.send_flush_probe();
     }
 
-    /// Promotes a volume. `forced` does so regardless of the state of its data. [`crate::VolumeEvent::Answered`] follows.
+    /// Promotes a volume. `forced` does so regardless of the state of its data. [`crate::VolumeEvent::AdminResult`] follows.
     pub fn promote(&mut self, cx: &mut CallContext<'_>, volume: u16, forced: bool) {
-        self.with(cx, volume, |v, env| v.promote(env, forced));
+        self.with_volume(cx, volume, |v, env| v.promote(env, forced));
     }
 
     /// Demotes a volume.
     pub fn demote(&mut self, cx: &mut CallContext<'_>, volume: u16) {
-        self.with(cx, volume, ReplicatedVolume::demote);
+        self.with_volume(cx, volume, ReplicatedVolume::demote);
     }
 
-    /// Performs an administrative action on a volume. [`crate::VolumeEvent::Answered`] follows.
+    /// Performs an administrative action on a volume. [`crate::VolumeEvent::AdminResult`] follows.
     pub fn run_admin_action(&mut self, cx: &mut CallContext<'_>, volume: u16, action: AdminAction) {
-        self.with(cx, volume, |v, env| v.run_admin_action(env, action));
+        self.with_volume(cx, volume, |v, env| v.run_admin_action(env, action));
     }
 
-    /// Sets or clears a volume's user suspension, without an `Answered` event.
+    /// Sets or clears a volume's user suspension, without an `AdminResult` event.
     pub fn set_user_suspended(&mut self, cx: &mut CallContext<'_>, volume: u16, suspended: bool) {
-        self.with(cx, volume, |v, env| v.set_user_suspended(env, suspended));
+        self.with_volume(cx, volume, |v, env| v.set_user_suspended(env, suspended));
     }
 
     /// Records that all blocks of a volume are being copied, so it no longer matters whether the disks were identical.
     pub fn record_full_sync(&mut self, cx: &mut CallContext<'_>, volume: u16) {
-        self.with(cx, volume, |v, env| v.record_full_comparison(env));
+        self.with_volume(cx, volume, |v, env| v.record_full_comparison(env));
     }
 
     /// resync-after: pauses a volume's resync while another device is resyncing.
     pub fn set_resync_after_paused(&mut self, cx: &mut CallContext<'_>, volume: u16, paused: bool) {
-        self.with(cx, volume, |v, env| v.set_resync_after_paused(env, paused));
+        self.with_volume(cx, volume, |v, env| v.set_resync_after_paused(env, paused));
     }
 
-    /// Demotes this node while its daemon is down. Application requests wait for the next daemon.
+    /// Demotes this node for a daemon restart. Application requests wait for the next daemon.
     pub fn demote_for_restart(&mut self, cx: &mut CallContext<'_>) {
-        self.each(cx, ReplicatedVolume::demote_for_restart);
+        self.each_volume(cx, ReplicatedVolume::demote_for_restart);
     }
 
     /// Runs the due timers.
     pub fn tick(&mut self, cx: &mut CallContext<'_>) {
         self.check_request_timeout(cx.now);
-        self.each(cx, ReplicatedVolume::tick);
+        self.each_volume(cx, ReplicatedVolume::tick);
     }
 
     /// Lets a resync start after [`crate::VolumeEvent::BeforeResync`].
     pub fn allow_resync_start(&mut self, cx: &mut CallContext<'_>, volume: u16) {
-        self.with(cx, volume, ReplicatedVolume::allow_resync_start);
+        self.with_volume(cx, volume, ReplicatedVolume::allow_resync_start);
     }
 
     /// Updates the connection's negotiated parameters after an option change that applies to both nodes.
@@ -341,60 +341,60 @@ impl ReplicatedResource {
         (csums, verify): (Option<Algorithm>, Option<Algorithm>),
     ) {
         if let Some(link) = &mut self.link {
-            let agreed = &mut link.parameters;
-            (agreed.protocol, agreed.two_primaries) = (protocol, two_primaries);
-            (agreed.csums, agreed.verify) = (csums, verify);
-            agreed.policies = SplitBrainPolicies { rules: agreed.policies.rules, ..policies };
+            let parameters = &mut link.parameters;
+            (parameters.protocol, parameters.two_primaries) = (protocol, two_primaries);
+            (parameters.csums, parameters.verify) = (csums, verify);
+            parameters.policies = SplitBrainPolicies { rules: parameters.policies.rules, ..policies };
         }
     }
 
     // Events.
 
     /// The handshake has succeeded with these parameters.
-    pub fn connected(&mut self, cx: &mut CallContext<'_>, agreed: ConnectionParameters) {
-        self.link = Some(LinkState::new(agreed));
-        self.each(cx, |v, env| v.start_volume_handshake(env));
+    pub fn connected(&mut self, cx: &mut CallContext<'_>, parameters: ConnectionParameters) {
+        self.link = Some(LinkState::new(parameters));
+        self.each_volume(cx, |v, env| v.start_volume_handshake(env));
     }
 
     /// The connection was lost, or never existed. `connection` is the next state: StandAlone, or another attempt.
     pub fn disconnected(&mut self, cx: &mut CallContext<'_>, connection: Conn) {
         let Some(link) = self.link.take() else {
-            return self.each(cx, |v, env| v.set_unconnected_state(env, connection));
+            return self.each_volume(cx, |v, env| v.set_unconnected_state(env, connection));
         };
         (self.requested_disconnect, self.is_cancelling_disconnect) = (None, false);
         let terms = self.disconnect_terms.take().unwrap_or_default();
-        self.each(cx, |v, env| v.handle_connection_loss(env, &link, connection, terms));
+        self.each_volume(cx, |v, env| v.handle_connection_loss(env, &link, connection, terms));
     }
 
-    /// The absent peer is fenced, so I/O continues without it.
+    /// Records that the disconnected peer is fenced, so that I/O continues without it.
     pub fn mark_peer_fenced(&mut self, cx: &mut CallContext<'_>) {
-        self.each(cx, ReplicatedVolume::mark_peer_fenced);
+        self.each_volume(cx, ReplicatedVolume::mark_peer_fenced);
     }
 
     /// The same as [`ReplicatedResource::mark_peer_fenced`], for a peer whose disks are known to be inconsistent.
     pub fn mark_peer_inconsistent(&mut self, cx: &mut CallContext<'_>) {
-        self.each(cx, |v, env| v.handle_peer_fenced(env, DiskState::Inconsistent));
+        self.each_volume(cx, |v, env| v.handle_peer_fenced(env, DiskState::Inconsistent));
     }
 
     /// Marks this secondary's disks as outdated, because the unreachable peer is primary.
     pub fn outdate_self(&mut self, cx: &mut CallContext<'_>) {
-        self.each(cx, ReplicatedVolume::outdate_self);
+        self.each_volume(cx, ReplicatedVolume::outdate_self);
     }
 
     /// Writes a volume's superblock again, unchanged.
     pub fn rewrite_superblock(&mut self, cx: &mut CallContext<'_>, volume: u16) {
-        self.with(cx, volume, ReplicatedVolume::rewrite_superblock);
+        self.with_volume(cx, volume, ReplicatedVolume::rewrite_superblock);
     }
 
-    /// Demotes this node and fails its application requests, because others may continue without it. Call this only while
+    /// Demotes this node and fails its application requests, because the peer may continue without it. Call this only while
     /// disconnected.
     pub fn force_demote(&mut self, cx: &mut CallContext<'_>) {
-        self.each(cx, ReplicatedVolume::force_demote);
+        self.each_volume(cx, ReplicatedVolume::force_demote);
     }
 
     /// Completes a disk request.
     pub fn disk_done(&mut self, cx: &mut CallContext<'_>, volume: u16, token: DiskToken, request: Request) {
-        self.with(cx, volume, |v, env| v.disk_done(env, token, request));
+        self.with_volume(cx, volume, |v, env| v.disk_done(env, token, request));
         self.flush_and_ack_epochs(cx);
     }
 
@@ -406,13 +406,13 @@ impl ReplicatedResource {
         id: MetadataIoId,
         bytes: Option<&[u8]>,
     ) {
-        self.with(cx, volume, |v, env| v.metadata_done(env, id, bytes));
+        self.with_volume(cx, volume, |v, env| v.metadata_done(env, id, bytes));
         self.flush_and_ack_epochs(cx);
     }
 
     /// Completes a superblock write.
     pub fn superblock_saved(&mut self, cx: &mut CallContext<'_>, volume: u16, number: u64, ok: bool) {
-        self.with(cx, volume, |v, env| v.superblock_saved(env, number, ok));
+        self.with_volume(cx, volume, |v, env| v.superblock_saved(env, number, ok));
         self.flush_and_ack_epochs(cx);
     }
 
@@ -429,7 +429,7 @@ impl ReplicatedResource {
             }
             DataPacket::DataReply(head) if head.id == EPOCH_PROBE_ID => self.complete_flush_probe(cx),
             DataPacket::DataReply(head) if head.id == DISK_LOSS_PROBE_ID => {
-                self.with(cx, volume, ReplicatedVolume::handle_disk_loss_ack);
+                self.with_volume(cx, volume, ReplicatedVolume::handle_disk_loss_ack);
             }
             DataPacket::ConnStChgReq(change) => self.handle_disconnect_request(*change),
             DataPacket::StateChgReq(change) if self.is_legacy_disconnect(change) => {
@@ -439,16 +439,16 @@ impl ReplicatedResource {
             _ if !self.volumes.contains_key(&volume) => {
                 let reason =
                     format!("received a packet for volume {volume}, which is not configured on this node");
-                self.out.push_back(EngineAction::Disconnect(DisconnectReason::ProtocolViolation(reason)));
+                self.actions.push_back(EngineAction::Disconnect(DisconnectReason::ProtocolViolation(reason)));
             }
             packet => {
                 if matches!(packet, DataPacket::DataReply(_)) {
                     self.record_peer_reply(cx.now);
                 }
-                self.with(cx, volume, |v, env| dispatch_data_packet(v, env, packet, payload));
+                self.with_volume(cx, volume, |v, env| dispatch_data_packet(v, env, packet, payload));
                 let tentative = self.link.as_ref().is_some_and(|link| link.parameters.tentative);
                 if tentative && self.volumes.values().all(ReplicatedVolume::has_finished_dry_run) {
-                    self.out.push_back(EngineAction::Disconnect(DisconnectReason::Tentative));
+                    self.actions.push_back(EngineAction::Disconnect(DisconnectReason::Tentative));
                 }
             }
         }
@@ -465,17 +465,17 @@ impl ReplicatedResource {
         }
         match packet {
             MetaPacket::BarrierAck(ack) => return self.epoch_acked(cx, *ack),
-            MetaPacket::PingAck => return self.each(cx, ReplicatedVolume::handle_ping_ack),
+            MetaPacket::PingAck => return self.each_volume(cx, ReplicatedVolume::handle_ping_ack),
             MetaPacket::ConnStChgReply(reply) => return self.handle_disconnect_reply(*reply),
             MetaPacket::StateChgReply(reply) if self.awaits_disconnect_reply() => {
                 return self.handle_disconnect_reply(*reply);
             }
             MetaPacket::NegDreply(ack) if ack.id == EPOCH_PROBE_ID => {
-                self.with(cx, volume, |v, env| v.record_ack_seq(env, ack.seq));
+                self.with_volume(cx, volume, |v, env| v.record_ack_seq(env, ack.seq));
                 return self.complete_flush_probe(cx);
             }
             MetaPacket::NegDreply(ack) if ack.id == DISK_LOSS_PROBE_ID => {
-                self.with(cx, volume, |v, env| {
+                self.with_volume(cx, volume, |v, env| {
                     v.record_ack_seq(env, ack.seq);
                     v.handle_disk_loss_ack(env);
                 });
@@ -483,13 +483,13 @@ impl ReplicatedResource {
             }
             _ => {}
         }
-        self.with(cx, volume, |v, env| dispatch_meta_packet(v, env, packet));
+        self.with_volume(cx, volume, |v, env| dispatch_meta_packet(v, env, packet));
         self.flush_and_ack_epochs(cx);
     }
 
     /// The next action for the engine.
     pub fn poll_output(&mut self) -> Option<EngineAction> {
-        self.out.pop_front()
+        self.actions.pop_front()
     }
 
     // Helpers.
@@ -517,34 +517,46 @@ impl ReplicatedResource {
             let seconds = self.request_timeout.unwrap_or_default().as_secs();
             let reason =
                 format!("the peer did not reply to any request for {seconds} s (ko-count * timeout)");
-            self.out.push_back(EngineAction::Disconnect(DisconnectReason::ProtocolViolation(reason)));
+            self.actions.push_back(EngineAction::Disconnect(DisconnectReason::ProtocolViolation(reason)));
         }
     }
 
-    fn with<T>(
+    fn with_volume<T>(
         &mut self,
         cx: &mut CallContext<'_>,
         volume: u16,
         call: impl FnOnce(&mut ReplicatedVolume, &mut VolumeContext<'_, '_>) -> T,
     ) -> Option<T> {
         let volume = self.volumes.get_mut(&volume)?;
-        let (number, refuses) = (volume.config.number, volume.is_force_demoting());
+        let (number, fails_requests) = (volume.config.number, volume.is_force_demoting());
         Some(call(
             volume,
-            &mut VolumeContext { cx, link: &mut self.link, out: &mut self.out, volume: number, refuses },
+            &mut VolumeContext {
+                cx,
+                link: &mut self.link,
+                actions: &mut self.actions,
+                volume: number,
+                fails_requests,
+            },
         ))
     }
 
-    fn each(
+    fn each_volume(
         &mut self,
         cx: &mut CallContext<'_>,
         mut call: impl FnMut(&mut ReplicatedVolume, &mut VolumeContext<'_, '_>),
     ) {
         for volume in self.volumes.values_mut() {
-            let (number, refuses) = (volume.config.number, volume.is_force_demoting());
+            let (number, fails_requests) = (volume.config.number, volume.is_force_demoting());
             call(
                 volume,
-                &mut VolumeContext { cx, link: &mut self.link, out: &mut self.out, volume: number, refuses },
+                &mut VolumeContext {
+                    cx,
+                    link: &mut self.link,
+                    actions: &mut self.actions,
+                    volume: number,
+                    fails_requests,
+                },
             );
         }
     }
@@ -552,9 +564,9 @@ impl ReplicatedResource {
     fn epoch_acked(&mut self, cx: &mut CallContext<'_>, ack: BarrierAck) {
         let Some(link) = &mut self.link else { return };
         match link.sent.acked(ack) {
-            Ok(()) => self.each(cx, ReplicatedVolume::handle_peer_epoch_durable),
+            Ok(()) => self.each_volume(cx, ReplicatedVolume::handle_peer_epoch_durable),
             Err(error) => {
-                self.out.push_back(EngineAction::Disconnect(DisconnectReason::ProtocolViolation(
+                self.actions.push_back(EngineAction::Disconnect(DisconnectReason::ProtocolViolation(
                     error.to_string(),
                 )));
             }
@@ -568,16 +580,16 @@ impl ReplicatedResource {
             && let Some(extent) = Extent::new(0, 4096)
         {
             let packet = DataPacket::DataRequest(BlockRequest { extent, id: EPOCH_PROBE_ID });
-            self.out.push_back(EngineAction::Data { volume, packet, payload: Bufs::new() });
+            self.actions.push_back(EngineAction::Data { volume, packet, payload: Bufs::new() });
         }
     }
 
     fn complete_flush_probe(&mut self, cx: &mut CallContext<'_>) {
         if self.link.as_mut().is_some_and(|link| link.sent.handle_flush_probe_reply()) {
-            return self.each(cx, ReplicatedVolume::handle_peer_epoch_durable);
+            return self.each_volume(cx, ReplicatedVolume::handle_peer_epoch_durable);
         }
         let reason = "received a reply to a flush probe that was not sent".to_owned();
-        self.out.push_back(EngineAction::Disconnect(DisconnectReason::ProtocolViolation(reason)));
+        self.actions.push_back(EngineAction::Disconnect(DisconnectReason::ProtocolViolation(reason)));
     }
 
     /// Flushes the peer's epochs in order and acknowledges them.
@@ -585,15 +597,15 @@ impl ReplicatedResource {
         self.send_flush_probe();
         while let Some(link) = &mut self.link {
             if link.received.should_flush() {
-                self.each(cx, ReplicatedVolume::flush_for_peer);
+                self.each_volume(cx, ReplicatedVolume::flush_for_peer);
             }
             let Some(link) = &mut self.link else { return };
             if !link.received.is_flushing() || link.flushes > 0 {
                 return;
             }
             let Some(ack) = link.received.durable() else { return };
-            self.out.push_back(EngineAction::Meta { volume: 0, packet: MetaPacket::BarrierAck(ack) });
-            self.each(cx, ReplicatedVolume::epoch_ended);
+            self.actions.push_back(EngineAction::Meta { volume: 0, packet: MetaPacket::BarrierAck(ack) });
+            self.each_volume(cx, ReplicatedVolume::epoch_ended);
         }
     }
 }
@@ -601,8 +613,8 @@ impl ReplicatedResource {
 impl Drop for ReplicatedResource {
     /// Abandons the queued requests. The thread is stopping, so their submitters are gone too.
     fn drop(&mut self) {
-        for output in self.out.drain(..) {
-            if let EngineAction::Disk { request, .. } | EngineAction::Finish { request, .. } = output {
+        for action in self.actions.drain(..) {
+            if let EngineAction::Disk { request, .. } | EngineAction::Finish { request, .. } = action {
                 request.abandon();
             }
         }
@@ -615,7 +627,7 @@ fn dispatch_data_packet(
     packet: &DataPacket,
     payload: Bufs,
 ) {
-    let covering = |w: &replicator_wire::packet::RangeWrite| DataHead {
+    let to_data_head = |w: &replicator_wire::packet::RangeWrite| DataHead {
         extent: w.extent,
         id: w.id,
         seq: w.seq,
@@ -624,10 +636,10 @@ fn dispatch_data_packet(
     match packet {
         DataPacket::Data(head) => v.handle_peer_write(env, *head, PeerWriteOp::Write, payload),
         DataPacket::Trim(write) => {
-            v.handle_peer_write(env, covering(write), PeerWriteOp::Discard, Bufs::new());
+            v.handle_peer_write(env, to_data_head(write), PeerWriteOp::Discard, Bufs::new());
         }
         DataPacket::Zeroes(write) => {
-            v.handle_peer_write(env, covering(write), PeerWriteOp::Zeroes, Bufs::new());
+            v.handle_peer_write(env, to_data_head(write), PeerWriteOp::Zeroes, Bufs::new());
         }
         DataPacket::DataReply(head) => {
             v.handle_read_reply(env, head.extent, head.id, Some(&payload));
@@ -635,14 +647,14 @@ fn dispatch_data_packet(
         }
         DataPacket::RsDataReply(head) => v.handle_resync_data(env, head.extent, head.id, Some(payload)),
         DataPacket::DataRequest(request) => v.handle_peer_read(env, *request),
-        DataPacket::RsDataRequest(request) => v.serve(env, *request, SourceRequestKind::Data),
-        DataPacket::RsThinReq(request) => v.serve(env, *request, SourceRequestKind::ThinData),
+        DataPacket::RsDataRequest(request) => v.handle_source_request(env, *request, SourceRequestKind::Data),
+        DataPacket::RsThinReq(request) => v.handle_source_request(env, *request, SourceRequestKind::ThinData),
         DataPacket::CsumRsRequest(request) => {
             if let Some(digest) = payload.first().and_then(|digest| Digest::new(digest)) {
-                v.serve(env, *request, SourceRequestKind::Newer(digest));
+                v.handle_source_request(env, *request, SourceRequestKind::Newer(digest));
             }
         }
-        DataPacket::OvRequest(request) => v.serve(env, *request, SourceRequestKind::Digest),
+        DataPacket::OvRequest(request) => v.handle_source_request(env, *request, SourceRequestKind::Digest),
         DataPacket::OvReply(request) => v.handle_verify_digest(env, *request, &payload),
         DataPacket::RsDeallocated(extent) => v.handle_zero_blocks(env, *extent),
         DataPacket::Bitmap(_) | DataPacket::CompressedBitmap(_) => {
@@ -654,57 +666,57 @@ fn dispatch_data_packet(
         DataPacket::SyncUuid(uuid) => v.handle_sync_uuid(env, *uuid),
         DataPacket::StateChgReq(change) => v.handle_state_change_request(env, *change),
         DataPacket::OutOfSync(extent) => v.handle_out_of_sync(env, *extent),
-        other => env.out.push_back(EngineAction::Disconnect(DisconnectReason::ProtocolViolation(format!(
-            "unexpected packet on the data socket: {other:?}"
-        )))),
+        other => env.actions.push_back(EngineAction::Disconnect(DisconnectReason::ProtocolViolation(
+            format!("unexpected packet on the data socket: {other:?}"),
+        ))),
     }
 }
 
 fn dispatch_meta_packet(v: &mut ReplicatedVolume, env: &mut VolumeContext<'_, '_>, packet: &MetaPacket) {
-    let seq =
+    let record_seq =
         |v: &mut ReplicatedVolume, env: &mut VolumeContext<'_, '_>, seq: Seq| v.record_ack_seq(env, seq);
     match packet {
         MetaPacket::RecvAck(ack) | MetaPacket::WriteAck(ack) => {
             v.write_acked(env, ack, true);
-            seq(v, env, ack.seq);
+            record_seq(v, env, ack.seq);
         }
         MetaPacket::NegAck(ack) => {
             v.write_acked(env, ack, false);
-            seq(v, env, ack.seq);
+            record_seq(v, env, ack.seq);
         }
         MetaPacket::Superseded(ack) | MetaPacket::RetryWrite(ack) => {
             v.handle_write_superseded(env, ack, matches!(packet, MetaPacket::RetryWrite(_)));
-            seq(v, env, ack.seq);
+            record_seq(v, env, ack.seq);
         }
         MetaPacket::RsWriteAck(ack) => {
             v.resync_acked(env, ack);
-            seq(v, env, ack.seq);
+            record_seq(v, env, ack.seq);
         }
         MetaPacket::RsIsInSync(ack) => {
             v.handle_blocks_in_sync(env, ack.extent);
-            seq(v, env, ack.seq);
+            record_seq(v, env, ack.seq);
         }
         MetaPacket::NegRsDreply(ack) => {
             v.handle_source_read_error(env, ack.extent);
-            seq(v, env, ack.seq);
+            record_seq(v, env, ack.seq);
         }
         MetaPacket::RsCancel(ack) => {
             v.handle_resync_cancel(env, ack);
-            seq(v, env, ack.seq);
+            record_seq(v, env, ack.seq);
         }
         MetaPacket::OvResult(result) => {
             v.handle_verify_result(env, result);
-            seq(v, env, result.seq);
+            record_seq(v, env, result.seq);
         }
         MetaPacket::NegDreply(ack) => {
             v.handle_read_reply(env, ack.extent, ack.id, None);
-            seq(v, env, ack.seq);
+            record_seq(v, env, ack.seq);
         }
         MetaPacket::StateChgReply(reply) => v.handle_negotiation_reply(env, *reply),
         MetaPacket::Ping | MetaPacket::PingAck | MetaPacket::DelayProbe(_) => {}
-        other => env.out.push_back(EngineAction::Disconnect(DisconnectReason::ProtocolViolation(format!(
-            "unexpected packet on the meta socket: {other:?}"
-        )))),
+        other => env.actions.push_back(EngineAction::Disconnect(DisconnectReason::ProtocolViolation(
+            format!("unexpected packet on the meta socket: {other:?}"),
+        ))),
     }
     v.advance(env);
 }

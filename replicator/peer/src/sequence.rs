@@ -15,7 +15,7 @@ pub struct SeenSequences {
     /// Later numbers that have been seen, without wraparound.
     out_of_order: BTreeSet<u64>,
     /// `contiguous_end` without wraparound.
-    count: u64,
+    unwrapped_end: u64,
 }
 
 /// More sequence numbers are missing than a peer can have in flight.
@@ -37,10 +37,10 @@ impl SeenSequences {
         if self.out_of_order.len() >= OUT_OF_ORDER_MAX {
             return Err(SequenceGapError(seq));
         }
-        self.out_of_order.insert(self.count + u64::from(distance));
-        while self.out_of_order.first() == Some(&(self.count + 1)) {
+        self.out_of_order.insert(self.unwrapped_end + u64::from(distance));
+        while self.out_of_order.first() == Some(&(self.unwrapped_end + 1)) {
             self.out_of_order.pop_first();
-            self.count += 1;
+            self.unwrapped_end += 1;
             self.contiguous_end = self.contiguous_end.next();
         }
         Ok(())

@@ -1,8 +1,7 @@
 //! What a state implies, and which states are allowed.
 //!
-//! A peer that runs DRBD 8.4 acts on our state word, so both must draw the same conclusions: see [`sanitize_state`]. A change that an
-//! administrator or the peer requests is validated by [`check`] first. A spontaneous change, such as a link or disk failure, is
-//! not.
+//! A peer that runs DRBD 8.4 acts on our state word, so both must draw the same conclusions: see [`sanitize_state`]. [`check`]
+//! validates a change that an administrator or the peer requests. Changes that a link or disk failure causes are not validated.
 
 use replicator_wire::state::StateChangeReply;
 use replicator_wire::{ConnectionState as Conn, DiskState as Disk, ReplicaState, Role};
@@ -55,7 +54,7 @@ pub const fn is_suspended(state: &ReplicaState) -> bool {
 }
 
 /// The minimum and maximum states of the local and the peer's disk that a connection state allows.
-const fn bounds(connection: Conn) -> Option<[(Disk, Disk); 2]> {
+const fn disk_state_bounds(connection: Conn) -> Option<[(Disk, Disk); 2]> {
     use Disk::{Consistent, Diskless, Inconsistent, Outdated, UpToDate};
     const ONLY_UP_TO_DATE: (Disk, Disk) = (UpToDate, UpToDate);
     match connection {
@@ -115,23 +114,23 @@ pub fn sanitize_state(mut state: ReplicaState, rules: &StateRules) -> ReplicaSta
         (other, _) => other,
     };
     if (Conn::Connected..Conn::Ahead).contains(&state.connection) {
-        // Outdated data stays Outdated next to a diskless node. DRBD would treat it as UpToDate.
-        let has_two = state.disk >= Disk::Inconsistent && state.peer_disk >= Disk::Inconsistent;
+        // An Outdated disk stays Outdated if the other node is diskless. DRBD would treat it as UpToDate.
+        let both_have_disks = state.disk >= Disk::Inconsistent && state.peer_disk >= Disk::Inconsistent;
         for disk in [&mut state.disk, &mut state.peer_disk] {
-            if *disk == Disk::Consistent || *disk == Disk::Outdated && has_two {
+            if *disk == Disk::Consistent || *disk == Disk::Outdated && both_have_disks {
                 *disk = Disk::UpToDate;
             }
         }
     }
-    if let Some([own, peer]) = bounds(state.connection) {
-        state.disk = clamp_disk_state(state.disk, own);
+    if let Some([local, peer]) = disk_state_bounds(state.connection) {
+        state.disk = clamp_disk_state(state.disk, local);
         state.peer_disk = clamp_disk_state(state.peer_disk, peer);
     }
     let primary = state.role == Role::Primary;
-    let peer_unseen = state.connection < Conn::Connected && state.peer_disk > Disk::Outdated;
+    let needs_fencing = state.connection < Conn::Connected && state.peer_disk > Disk::Outdated;
     // A node without consistent data cannot continue anyway, and its peer may be the only one that can.
-    let peer_unseen = peer_unseen && state.disk >= Disk::Consistent;
-    if rules.fencing == FencingPolicy::ResourceAndStonith && primary && peer_unseen {
+    let needs_fencing = needs_fencing && state.disk >= Disk::Consistent;
+    if rules.fencing == FencingPolicy::ResourceAndStonith && primary && needs_fencing {
         state.suspended_fencing = true;
     }
     let no_data = state.disk < Disk::UpToDate && state.peer_disk < Disk::UpToDate;
@@ -139,12 +138,12 @@ pub fn sanitize_state(mut state: ReplicaState, rules: &StateRules) -> ReplicaSta
     state
 }
 
-/// Checks whether a settled state may be requested.
+/// Checks whether a state, as returned by [`sanitize_state`], may be requested.
 ///
 /// # Errors
 /// DRBD's code for the reason.
 pub fn check(state: &ReplicaState, rules: &StateRules) -> Result<(), StateChangeReply> {
-    let (own, peer, conn) = (state.disk, state.peer_disk, state.connection);
+    let (local, peer, conn) = (state.disk, state.peer_disk, state.connection);
     let primary = state.role == Role::Primary;
     let refused = |reply| Err(reply);
     let verifying = matches!(conn, Conn::VerifyS | Conn::VerifyT);
@@ -154,7 +153,7 @@ pub fn check(state: &ReplicaState, rules: &StateRules) -> Result<(), StateChange
     if state.role == Role::Secondary && rules.is_open {
         return refused(StateChangeReply::DEVICE_IN_USE);
     }
-    if primary && conn < Conn::Connected && own < Disk::UpToDate {
+    if primary && conn < Conn::Connected && local < Disk::UpToDate {
         return refused(StateChangeReply::NO_UP_TO_DATE_DISK);
     }
     if rules.fencing >= FencingPolicy::ResourceOnly
@@ -164,17 +163,18 @@ pub fn check(state: &ReplicaState, rules: &StateRules) -> Result<(), StateChange
     {
         return refused(StateChangeReply::PRIMARY_NOP);
     }
-    if conn > Conn::Connected && own < Disk::Inconsistent {
+    if conn > Conn::Connected && local < Disk::Inconsistent {
         return refused(StateChangeReply::NO_LOCAL_DISK);
     }
     if conn > Conn::Connected && peer < Disk::Inconsistent {
         return refused(StateChangeReply::NO_REMOTE_DISK);
     }
-    if (primary || conn > Conn::Connected) && own < Disk::UpToDate && peer < Disk::UpToDate {
+    if (primary || conn > Conn::Connected) && local < Disk::UpToDate && peer < Disk::UpToDate {
         return refused(StateChangeReply::NO_UP_TO_DATE_DISK);
     }
-    let serves = matches!(conn, Conn::Connected | Conn::WFBitMapS | Conn::SyncSource | Conn::PausedSyncS);
-    if serves && own == Disk::Outdated {
+    let must_be_up_to_date =
+        matches!(conn, Conn::Connected | Conn::WFBitMapS | Conn::SyncSource | Conn::PausedSyncS);
+    if must_be_up_to_date && local == Disk::Outdated {
         return refused(StateChangeReply::CONNECTED_OUTDATES);
     }
     if verifying && !rules.verifies {
@@ -194,16 +194,16 @@ pub fn check(state: &ReplicaState, rules: &StateRules) -> Result<(), StateChange
 /// # Errors
 /// DRBD's code for the reason.
 pub fn check_state_transition(old: &ReplicaState, wanted: &ReplicaState) -> Result<(), StateChangeReply> {
-    let begins = wanted.connection != old.connection;
-    let resync = matches!(wanted.connection, Conn::StartingSyncS | Conn::StartingSyncT) && begins;
-    let verify = matches!(wanted.connection, Conn::VerifyS | Conn::VerifyT) && begins;
+    let connection_changes = wanted.connection != old.connection;
+    let resync = matches!(wanted.connection, Conn::StartingSyncS | Conn::StartingSyncT) && connection_changes;
+    let verify = matches!(wanted.connection, Conn::VerifyS | Conn::VerifyT) && connection_changes;
     if (resync || verify) && old.connection < Conn::Connected {
         return Err(StateChangeReply::NEED_CONNECTION);
     }
     if (resync || verify) && old.connection > Conn::Connected {
         return Err(StateChangeReply::RESYNC_RUNNING);
     }
-    // Check this here, because settling removes the resync or verify from such a state, which would then pass.
+    // Check this here, because `sanitize_state` removes the resync or verify from such a state, so `check` would accept it.
     if (resync || verify) && old.disk < Disk::Inconsistent {
         return Err(StateChangeReply::NO_LOCAL_DISK);
     }
@@ -242,39 +242,39 @@ mod tests {
 
     #[test]
     fn settled_states_match_drbd_recordings() {
-        let settled = |connection, disk, peer| {
+        let sanitized = |connection, disk, peer| {
             let state = sanitize_state(connected(Role::Secondary, connection, disk, peer), &RULES);
             (state.connection, state.disk, state.peer_disk)
         };
         let (up_to_date, inconsistent) = (Disk::UpToDate, Disk::Inconsistent);
         // From recordings of a DRBD pair: before a resync, during it, and connected.
         assert_eq!(
-            settled(Conn::WFBitMapT, up_to_date, up_to_date),
+            sanitized(Conn::WFBitMapT, up_to_date, up_to_date),
             (Conn::WFBitMapT, Disk::Outdated, up_to_date)
         );
         assert_eq!(
-            settled(Conn::WFBitMapS, up_to_date, up_to_date),
+            sanitized(Conn::WFBitMapS, up_to_date, up_to_date),
             (Conn::WFBitMapS, up_to_date, Disk::Consistent)
         );
         assert_eq!(
-            settled(Conn::SyncTarget, Disk::Outdated, up_to_date),
+            sanitized(Conn::SyncTarget, Disk::Outdated, up_to_date),
             (Conn::SyncTarget, inconsistent, up_to_date)
         );
         assert_eq!(
-            settled(Conn::Connected, Disk::Consistent, up_to_date),
+            sanitized(Conn::Connected, Disk::Consistent, up_to_date),
             (Conn::Connected, up_to_date, up_to_date)
         );
         // A disk failure ends a resync and leaves the target with the data that it had.
         assert_eq!(
-            settled(Conn::WFBitMapT, Disk::Outdated, Disk::Failed),
+            sanitized(Conn::WFBitMapT, Disk::Outdated, Disk::Failed),
             (Conn::Connected, inconsistent, Disk::Failed)
         );
         assert_eq!(
-            settled(Conn::PausedSyncS, Disk::Failed, up_to_date),
+            sanitized(Conn::PausedSyncS, Disk::Failed, up_to_date),
             (Conn::Connected, Disk::Failed, inconsistent)
         );
         assert_eq!(
-            settled(Conn::SyncSource, Disk::Failed, inconsistent),
+            sanitized(Conn::SyncSource, Disk::Failed, inconsistent),
             (Conn::Connected, Disk::Failed, inconsistent)
         );
     }

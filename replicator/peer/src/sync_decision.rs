@@ -25,11 +25,11 @@ pub struct VolumeReport {
 /// The agreed split-brain policies, from this node's point of view.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SplitBrainPolicies {
-    /// With no primary.
+    /// after-sb-0pri: the policy if neither node is primary.
     pub no_primary: AfterSb0pri,
-    /// With one primary.
+    /// after-sb-1pri: the policy if one node is primary.
     pub one_primary: AfterSb1pri,
-    /// With two primaries.
+    /// after-sb-2pri: the policy if both nodes are primary.
     pub two_primaries: AfterSb2pri,
     /// The policies also apply to data that diverged long ago.
     pub always: bool,
@@ -87,15 +87,15 @@ pub enum ConnectRefusal {
     /// The peer is primary but has the older data.
     #[error("the peer would become SyncTarget, but it is primary")]
     PeerPrimaryHasOlderData,
-    /// The newer generation's data is inconsistent, and so is the older one's.
+    /// Both disks are inconsistent, so neither can be the resync source.
     #[error("I shall become SyncSource, but I am inconsistent!")]
     NoSource,
 }
 
-/// What both sides do.
+/// What both nodes do about their data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SyncVerdict {
-    /// Nothing.
+    /// The data is identical, so no resync is needed.
     Equal,
     /// A resync.
     Resync {
@@ -135,13 +135,13 @@ impl SyncDecision {
 }
 
 /// Decides for one volume.
-pub fn decide(own: &VolumeReport, peer: &VolumeReport, policies: &SplitBrainPolicies) -> SyncDecision {
-    let comparison = compare(&own.generations, &peer.generations, policies.rules);
+pub fn decide(local: &VolumeReport, peer: &VolumeReport, policies: &SplitBrainPolicies) -> SyncDecision {
+    let comparison = compare(&local.generations, &peer.generations, policies.rules);
     let done = |verdict, split_brain_resolution| SyncDecision { comparison, verdict, split_brain_resolution };
     let resync = |direction, full| Ok(SyncVerdict::Resync { direction, full });
     let mut split_brain_resolution = None;
-    let forced_direction = decide_by_disk_state(own.disk, peer.disk)
-        .or_else(|| decide_by_disk_failure(own, peer, &comparison, policies));
+    let forced_direction = decide_by_disk_state(local.disk, peer.disk)
+        .or_else(|| decide_by_disk_failure(local, peer, &comparison, policies));
     let (direction, full) = match forced_direction {
         _ if comparison.relation == GenerationRelation::Unrelated => {
             return done(Err(ConnectRefusal::Unrelated), None);
@@ -154,24 +154,24 @@ pub fn decide(own: &VolumeReport, peer: &VolumeReport, policies: &SplitBrainPoli
             GenerationRelation::Unrelated => return done(Err(ConnectRefusal::Unrelated), None),
             split => {
                 let long_ago = split == GenerationRelation::SplitLongAgo;
-                let by_policy = (!long_ago || policies.always).then(|| arbitrate(own, peer, policies));
+                let by_policy = (!long_ago || policies.always).then(|| arbitrate(local, peer, policies));
                 let by_policy = by_policy.flatten().map(|d| (d, SplitBrainResolution::Automatically));
-                let by_hand = match (own.discard, peer.discard) {
+                let manual = match (local.discard, peer.discard) {
                     (true, false) => Some((ResyncDirection::Target, SplitBrainResolution::Manually)),
                     (false, true) => Some((ResyncDirection::Source, SplitBrainResolution::Manually)),
                     _ => None,
                 };
-                let Some((direction, by)) = by_policy.or(by_hand) else {
+                let Some((direction, resolution)) = by_policy.or(manual) else {
                     return done(Err(ConnectRefusal::SplitBrain), None);
                 };
-                split_brain_resolution = Some(by);
+                split_brain_resolution = Some(resolution);
                 (direction, long_ago)
             }
         },
     };
     let (loser, source) = match direction {
-        ResyncDirection::Source => (peer, own),
-        ResyncDirection::Target => (own, peer),
+        ResyncDirection::Source => (peer, local),
+        ResyncDirection::Target => (local, peer),
     };
     if source.disk <= DiskState::Inconsistent {
         return done(Err(ConnectRefusal::NoSource), split_brain_resolution);
@@ -197,18 +197,18 @@ pub fn decide(own: &VolumeReport, peer: &VolumeReport, policies: &SplitBrainPoli
 }
 
 /// If only one disk is consistent, it is the source regardless of the generations.
-fn decide_by_disk_state(own: DiskState, peer: DiskState) -> Option<ResyncDirection> {
-    match (own > DiskState::Inconsistent, peer > DiskState::Inconsistent) {
+fn decide_by_disk_state(local: DiskState, peer: DiskState) -> Option<ResyncDirection> {
+    match (local > DiskState::Inconsistent, peer > DiskState::Inconsistent) {
         (true, false) if peer == DiskState::Inconsistent => Some(ResyncDirection::Source),
-        (false, true) if own == DiskState::Inconsistent => Some(ResyncDirection::Target),
+        (false, true) if local == DiskState::Inconsistent => Some(ResyncDirection::Target),
         _ => None,
     }
 }
 
-/// Handles equal generations if one disk failed or was detached while the other was written to. A disk that is outdated without a
-/// crash does not count, because it may only have missed the end of its resync.
+/// Chooses the direction if the generations are equal, but one disk failed or was detached while the other was written to. A disk
+/// that is outdated without a crash does not count, because it may only have missed the end of its resync.
 fn decide_by_disk_failure(
-    own: &VolumeReport,
+    local: &VolumeReport,
     peer: &VolumeReport,
     comparison: &GenerationComparison,
     policies: &SplitBrainPolicies,
@@ -221,11 +221,11 @@ fn decide_by_disk_failure(
     {
         return None;
     }
-    let failed = |one: &VolumeReport| one.disk == DiskState::Outdated && one.generations.crashed;
-    let is_intact = |one: &VolumeReport| one.disk == DiskState::UpToDate && !one.generations.crashed;
-    if failed(own) && is_intact(peer) {
+    let failed = |report: &VolumeReport| report.disk == DiskState::Outdated && report.generations.crashed;
+    let is_intact = |report: &VolumeReport| report.disk == DiskState::UpToDate && !report.generations.crashed;
+    if failed(local) && is_intact(peer) {
         Some(ResyncDirection::Target)
-    } else if failed(peer) && is_intact(own) {
+    } else if failed(peer) && is_intact(local) {
         Some(ResyncDirection::Source)
     } else {
         None
@@ -242,16 +242,16 @@ const fn is_full(relation: GenerationRelation) -> bool {
 
 /// Applies the split-brain policies. Returns `None` if they choose no winner.
 fn arbitrate(
-    own: &VolumeReport,
+    local: &VolumeReport,
     peer: &VolumeReport,
     policies: &SplitBrainPolicies,
 ) -> Option<ResyncDirection> {
-    let by_0pri_policy = || apply_after_sb_0pri(own, peer, policies.no_primary);
-    match (own.generations.primary, peer.generations.primary) {
+    let by_0pri_policy = || apply_after_sb_0pri(local, peer, policies.no_primary);
+    match (local.generations.primary, peer.generations.primary) {
         (false, false) => by_0pri_policy(),
         (true, true) => match policies.two_primaries {
             AfterSb2pri::Disconnect => None,
-            // A primary must demote for this, or the connection is refused later.
+            // The losing primary must be demoted, or the connection is refused later.
             AfterSb2pri::CallPriLostAfterSb | AfterSb2pri::ViolentlyAs0p => by_0pri_policy(),
         },
         (primary, _) => {
@@ -267,14 +267,14 @@ fn arbitrate(
 }
 
 fn apply_after_sb_0pri(
-    own: &VolumeReport,
+    local: &VolumeReport,
     peer: &VolumeReport,
     policy: AfterSb0pri,
 ) -> Option<ResyncDirection> {
     use ResyncDirection::{Source, Target};
-    let (a, b) = (&own.generations.uuids, &peer.generations.uuids);
-    // On a tie, the deciding node discards its data, as in DRBD.
-    let tie_break = || if own.generations.breaks_ties { Target } else { Source };
+    let (a, b) = (&local.generations.uuids, &peer.generations.uuids);
+    // On a tie, the node that resolves conflicts discards its data, as in DRBD.
+    let tie_break = || if local.generations.breaks_ties { Target } else { Source };
     let by_least_changes = || match a.bits_set.cmp(&b.bits_set) {
         std::cmp::Ordering::Less => Target,
         std::cmp::Ordering::Greater => Source,
@@ -319,13 +319,8 @@ mod tests {
             bits_set,
             ..Uuids::default()
         };
-        let side = NodeGenerations { uuids, crashed: false, primary: false, breaks_ties: false };
-        VolumeReport {
-            generations: side,
-            disk: DiskState::UpToDate,
-            discard: false,
-            is_newly_attached: false,
-        }
+        let generations = NodeGenerations { uuids, crashed: false, primary: false, breaks_ties: false };
+        VolumeReport { generations, disk: DiskState::UpToDate, discard: false, is_newly_attached: false }
     }
 
     fn mirrored(policies: &SplitBrainPolicies) -> SplitBrainPolicies {
@@ -333,7 +328,7 @@ mod tests {
     }
 
     /// Decides on both sides and checks that they agree.
-    fn both(
+    fn decide_both_ways(
         a: VolumeReport,
         b: VolumeReport,
         policies: &SplitBrainPolicies,
@@ -366,10 +361,11 @@ mod tests {
     fn split_brain_is_resolved_only_by_policy_or_discard_my_data() {
         let (a, b) = (volume_report(0x1000, 0x8001, 5), volume_report(0x2000, 0x8000, 3));
         let none = SplitBrainPolicies::default();
-        assert_eq!(both(a, b, &none), Err(ConnectRefusal::SplitBrain));
-        assert_eq!(both(a, VolumeReport { discard: true, ..b }, &none), resync(SOURCE));
+        assert_eq!(decide_both_ways(a, b, &none), Err(ConnectRefusal::SplitBrain));
+        assert_eq!(decide_both_ways(a, VolumeReport { discard: true, ..b }, &none), resync(SOURCE));
         assert!(
-            both(VolumeReport { discard: true, ..a }, VolumeReport { discard: true, ..b }, &none).is_err()
+            decide_both_ways(VolumeReport { discard: true, ..a }, VolumeReport { discard: true, ..b }, &none)
+                .is_err()
         );
         let loser = VolumeReport { discard: true, ..b };
         assert!(
@@ -393,10 +389,10 @@ mod tests {
             (AfterSb0pri::DiscardRemote, Some(SOURCE)),
         ] {
             let expected = direction.map_or(Err(ConnectRefusal::SplitBrain), resync);
-            assert_eq!(both(a, b, &with(policy)), expected, "{policy}");
+            assert_eq!(decide_both_ways(a, b, &with(policy)), expected, "{policy}");
         }
         let idle = volume_report(0x2000, 0x8000, 0);
-        assert_eq!(both(a, idle, &with(AfterSb0pri::DiscardZeroChanges)), resync(SOURCE));
+        assert_eq!(decide_both_ways(a, idle, &with(AfterSb0pri::DiscardZeroChanges)), resync(SOURCE));
     }
 
     #[test]
@@ -408,16 +404,16 @@ mod tests {
             disk,
             ..a
         };
-        assert_eq!(both(old(DiskState::Outdated), b, &plinth), resync(TARGET));
-        assert_eq!(both(old(DiskState::UpToDate), b, &plinth), resync(SOURCE));
+        assert_eq!(decide_both_ways(old(DiskState::Outdated), b, &plinth), resync(TARGET));
+        assert_eq!(decide_both_ways(old(DiskState::UpToDate), b, &plinth), resync(SOURCE));
         // The survivor of the crash has every completed write.
         let alive = VolumeReport { disk: DiskState::Outdated, ..b };
         let crashed = VolumeReport { generations: NodeGenerations { crashed: true, ..a.generations }, ..a };
-        assert_eq!(both(crashed, alive, &plinth), resync(TARGET));
+        assert_eq!(decide_both_ways(crashed, alive, &plinth), resync(TARGET));
         // The previous release lacks this rule.
         let rules = ComparisonRules::Plinth { survivor_has_all: true, reports_outdated_reason: false };
         assert_eq!(
-            both(old(DiskState::Outdated), b, &SplitBrainPolicies { rules, ..plinth }),
+            decide_both_ways(old(DiskState::Outdated), b, &SplitBrainPolicies { rules, ..plinth }),
             resync(SOURCE)
         );
     }
@@ -426,25 +422,35 @@ mod tests {
     fn primary_data_is_not_discarded_implicitly() {
         let (a, b) = (volume_report(0x1000, 0x8001, 1), volume_report(0x2000, 0x8000, 9));
         let a = VolumeReport { generations: NodeGenerations { primary: true, ..a.generations }, ..a };
-        let one = |one_primary| SplitBrainPolicies {
+        let with_1pri = |one_primary| SplitBrainPolicies {
             one_primary,
             no_primary: AfterSb0pri::DiscardLeastChanges,
             ..SplitBrainPolicies::default()
         };
-        assert_eq!(both(a, b, &one(AfterSb1pri::DiscardSecondary)), resync(SOURCE));
-        assert_eq!(both(a, b, &one(AfterSb1pri::Consensus)), Err(ConnectRefusal::SplitBrain));
-        let violently = one(AfterSb1pri::ViolentlyAs0p);
-        assert_eq!(both(a, b, &violently), Err(ConnectRefusal::LocalPrimaryHasOlderData));
-        assert_eq!(both(a, b, &SplitBrainPolicies { violently: true, ..violently }), resync(TARGET));
+        assert_eq!(decide_both_ways(a, b, &with_1pri(AfterSb1pri::DiscardSecondary)), resync(SOURCE));
+        assert_eq!(
+            decide_both_ways(a, b, &with_1pri(AfterSb1pri::Consensus)),
+            Err(ConnectRefusal::SplitBrain)
+        );
+        let violently = with_1pri(AfterSb1pri::ViolentlyAs0p);
+        assert_eq!(decide_both_ways(a, b, &violently), Err(ConnectRefusal::LocalPrimaryHasOlderData));
+        assert_eq!(
+            decide_both_ways(a, b, &SplitBrainPolicies { violently: true, ..violently }),
+            resync(TARGET)
+        );
         // A primary with older data, without a split brain.
         let newer = volume_report(0x2000, 0x1000, 9);
         assert_eq!(
-            both(a, newer, &SplitBrainPolicies::default()),
+            decide_both_ways(a, newer, &SplitBrainPolicies::default()),
             Err(ConnectRefusal::LocalPrimaryHasOlderData)
         );
         // The primary's applications are not using that data, because the disk was detached.
         assert_eq!(
-            both(VolumeReport { is_newly_attached: true, ..a }, newer, &SplitBrainPolicies::default()),
+            decide_both_ways(
+                VolumeReport { is_newly_attached: true, ..a },
+                newer,
+                &SplitBrainPolicies::default()
+            ),
             resync(TARGET)
         );
     }
@@ -452,9 +458,15 @@ mod tests {
     #[test]
     fn inconsistent_disk_is_never_source_despite_newer_generation() {
         let newer = VolumeReport { disk: DiskState::Inconsistent, ..volume_report(0x2000, 0x1000, 9) };
-        assert_eq!(both(volume_report(0x1000, 0, 0), newer, &SplitBrainPolicies::default()), resync(SOURCE));
+        assert_eq!(
+            decide_both_ways(volume_report(0x1000, 0, 0), newer, &SplitBrainPolicies::default()),
+            resync(SOURCE)
+        );
         let older = VolumeReport { disk: DiskState::Inconsistent, ..volume_report(0x1000, 0, 0) };
-        assert_eq!(both(older, newer, &SplitBrainPolicies::default()), Err(ConnectRefusal::NoSource));
+        assert_eq!(
+            decide_both_ways(older, newer, &SplitBrainPolicies::default()),
+            Err(ConnectRefusal::NoSource)
+        );
     }
 
     fn any_volume_report() -> impl Strategy<Value = VolumeReport> {
@@ -467,9 +479,9 @@ mod tests {
         ];
         let marks = (any::<bool>(), any::<bool>(), any::<bool>());
         (uuid(), uuid(), 0u64..3, disk, marks).prop_map(|(current, bitmap, bits, disk, marks)| {
-            let party = volume_report(current, bitmap, bits);
-            let side = NodeGenerations { crashed: marks.0, primary: marks.1, ..party.generations };
-            VolumeReport { generations: side, disk, discard: marks.2, is_newly_attached: false }
+            let report = volume_report(current, bitmap, bits);
+            let generations = NodeGenerations { crashed: marks.0, primary: marks.1, ..report.generations };
+            VolumeReport { generations, disk, discard: marks.2, is_newly_attached: false }
         })
     }
 
@@ -490,7 +502,7 @@ mod tests {
                 violently: policies.4,
                 rules: if policies.5 { PLINTH } else { ComparisonRules::Drbd },
             };
-            let verdict = both(a, b, &policies);
+            let verdict = decide_both_ways(a, b, &policies);
             // The source is never inconsistent, and a split brain needs an explicit decision.
             if let Ok(SyncVerdict::Resync { direction, .. }) = verdict {
                 let source = if direction == ResyncDirection::Source { a } else { b };

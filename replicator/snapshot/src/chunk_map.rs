@@ -1,4 +1,4 @@
-//! The map of where each chunk is. It has two bits per chunk, so a 4 KiB page covers 16384 chunks.
+//! The map that records where each chunk's snapshot data is stored. It has two bits per chunk, so a 4 KiB page covers 16384 chunks.
 //!
 //! Pages deliberately have no checksum. An entry changes only once, from "on the disk" to something else, and before the disk is
 //! written to. Every mixture of an old and a new page is therefore correct.
@@ -17,7 +17,7 @@ pub(crate) enum ChunkLocation {
     Disk,
     /// In the store.
     Store,
-    /// Lost.
+    /// Overwritten without a copy.
     Lost,
     /// The chunk was all zeroes.
     Zeroes,
@@ -32,8 +32,9 @@ impl ChunkLocation {
 #[derive(Debug, Default)]
 pub struct ChunkMap {
     pages: BTreeMap<u32, Box<[u8]>>,
-    /// The number of chunks in the store. `lost_chunks` counts the lost ones.
+    /// The number of chunks in the store.
     stored: u64,
+    /// The number of chunks that were overwritten without a copy.
     lost_chunks: u64,
 }
 
@@ -53,13 +54,13 @@ impl ChunkMap {
         u32::try_from(chunk / PAGE_CHUNKS).unwrap_or(u32::MAX)
     }
 
-    fn at(chunk: u64) -> (usize, u32) {
+    fn byte_and_shift(chunk: u64) -> (usize, u32) {
         let within = chunk % PAGE_CHUNKS;
         ((within / 4) as usize, (within % 4) as u32 * 2)
     }
 
     pub(crate) fn location(&self, chunk: u64) -> ChunkLocation {
-        let (byte, shift) = ChunkMap::at(chunk);
+        let (byte, shift) = ChunkMap::byte_and_shift(chunk);
         let page = self.pages.get(&ChunkMap::page_of(chunk));
         page.map_or(ChunkLocation::Disk, |page| ChunkLocation::ALL[usize::from(page[byte] >> shift & 3)])
     }
@@ -69,7 +70,7 @@ impl ChunkMap {
         if self.location(chunk) != ChunkLocation::Disk {
             return;
         }
-        let (byte, shift) = ChunkMap::at(chunk);
+        let (byte, shift) = ChunkMap::byte_and_shift(chunk);
         let blank = || vec![0; MAP_PAGE_BYTES as usize].into_boxed_slice();
         self.pages.entry(ChunkMap::page_of(chunk)).or_insert_with(blank)[byte] |= (location as u8) << shift;
         self.stored += u64::from(location == ChunkLocation::Store);

@@ -28,7 +28,7 @@ enum CopyStep {
     WriteMap,
     FlushMap,
     /// Records in the store that copying has stopped.
-    Mark,
+    RecordInvalidation,
     Done,
 }
 
@@ -36,10 +36,11 @@ enum CopyStep {
 pub(crate) struct CopyBatch {
     step: CopyStep,
     /// The number of requests in flight.
-    open: usize,
+    in_flight: usize,
     chunks: Vec<(u64, ChunkLocation)>,
-    /// The bytes that the batch adds to the store. `free_bytes` is the limit.
-    stored: u64,
+    /// The bytes that the batch adds to the store.
+    stored_bytes: u64,
+    /// The free space when the batch started, which limits `stored_bytes`.
     free_bytes: u64,
     /// Why a chunk could not be copied.
     pub copy_error: Option<IoError>,
@@ -66,9 +67,9 @@ impl CopyBatch {
         let requests: BatchRequests = chunks.iter().enumerate().map(read).collect();
         let batch = CopyBatch {
             step: CopyStep::Copy,
-            open: requests.len(),
+            in_flight: requests.len(),
             chunks: chunks.into_iter().map(|chunk| (chunk, ChunkLocation::Lost)).collect(),
-            stored: 0,
+            stored_bytes: 0,
             free_bytes: snapshot.free_space(),
             copy_error: None,
             invalidation_error: None,
@@ -78,44 +79,44 @@ impl CopyBatch {
     }
 
     /// Whether the batch contains any of these chunks.
-    pub fn has(&self, range: Range<u64>) -> bool {
+    pub fn contains_any(&self, range: Range<u64>) -> bool {
         let at = self.chunks.partition_point(|(chunk, _)| *chunk < range.start);
         self.chunks.get(at).is_some_and(|(chunk, _)| *chunk < range.end)
     }
 
-    /// Whether all its chunks may be overwritten.
+    /// Whether the batch has finished, so that its chunks may be overwritten on the disk.
     pub fn is_done(&self) -> bool {
         self.step == CopyStep::Done
     }
 
     /// Completes the request `index`, and returns the requests that follow.
     pub fn complete_request(&mut self, index: usize, request: Request, snapshot: &Snapshot) -> BatchRequests {
-        self.open -= 1;
+        self.in_flight -= 1;
         let failed = request.result.err();
         if self.step == CopyStep::Copy {
-            if let Some(write) = self.copied(index, request, snapshot) {
-                self.open += 1;
+            if let Some(write) = self.handle_chunk_io(index, request, snapshot) {
+                self.in_flight += 1;
                 return vec![(index, IoTarget::Store, write)];
             }
-        } else if self.step == CopyStep::Mark {
+        } else if self.step == CopyStep::RecordInvalidation {
             self.is_recorded = failed.is_none();
         } else if self.invalidation_error.is_none() {
             self.invalidation_error = failed;
         }
-        if self.open > 0 {
+        if self.in_flight > 0 {
             return BatchRequests::new();
         }
-        let requests = self.next(snapshot);
-        self.open = requests.len();
+        let requests = self.next_step(snapshot);
+        self.in_flight = requests.len();
         requests
     }
 
     /// Handles a chunk that was read from the disk or written to the store.
-    fn copied(&mut self, index: usize, request: Request, snapshot: &Snapshot) -> Option<Request> {
+    fn handle_chunk_io(&mut self, index: usize, request: Request, snapshot: &Snapshot) -> Option<Request> {
         let (chunk, location) = self.chunks.get_mut(index)?;
         let size = snapshot.header.chunk_bytes;
         if let Err(error) = request.result {
-            self.stored -= if *location == ChunkLocation::Store { size } else { 0 };
+            self.stored_bytes -= if *location == ChunkLocation::Store { size } else { 0 };
             *location = ChunkLocation::Lost;
             self.copy_error.get_or_insert(error);
             return None;
@@ -127,21 +128,21 @@ impl CopyBatch {
             *location = ChunkLocation::Zeroes;
             return None;
         }
-        if self.stored + size > self.free_bytes {
+        if self.stored_bytes + size > self.free_bytes {
             self.copy_error.get_or_insert(IoErrorKind::NoSpace.into());
             return None;
         }
-        self.stored += size;
+        self.stored_bytes += size;
         *location = ChunkLocation::Store;
         Some(Request::write(snapshot.layout.data + *chunk * size, request.bufs, false))
     }
 
-    fn next(&mut self, snapshot: &Snapshot) -> BatchRequests {
+    fn next_step(&mut self, snapshot: &Snapshot) -> BatchRequests {
         let write =
             |at: u64, bytes: &[u8], fua| Request::write(at, Bufs::from_iter([Buf::copy_of(bytes)]), fua);
-        if self.invalidation_error.is_some() && self.step != CopyStep::Mark {
+        if self.invalidation_error.is_some() && self.step != CopyStep::RecordInvalidation {
             snapshot.invalidate();
-            self.step = CopyStep::Mark;
+            self.step = CopyStep::RecordInvalidation;
             return vec![(
                 0,
                 IoTarget::Store,
@@ -149,7 +150,7 @@ impl CopyBatch {
             )];
         }
         match self.step {
-            CopyStep::Copy if self.stored > 0 => {
+            CopyStep::Copy if self.stored_bytes > 0 => {
                 self.step = CopyStep::FlushData;
                 vec![(0, IoTarget::Store, Request::flush())]
             }
@@ -162,7 +163,7 @@ impl CopyBatch {
                 self.step = CopyStep::FlushMap;
                 vec![(0, IoTarget::Store, Request::flush())]
             }
-            CopyStep::FlushMap | CopyStep::Mark | CopyStep::Done => {
+            CopyStep::FlushMap | CopyStep::RecordInvalidation | CopyStep::Done => {
                 self.step = CopyStep::Done;
                 BatchRequests::new()
             }

@@ -1,12 +1,13 @@
 //! The copy-on-write layer in front of the disk. It copies old data before a write overwrites it.
 //!
 //! ```text
-//!   write ─▶ are its chunks settled? ── yes ─────────────────────────────────────────────────▶ disk
-//!                  └── no ─▶ wait ─▶ batch: read, store, flush, map, flush ─▶ settled ─────┘
+//!   write ─▶ are its chunks copied? ─── yes ─────────────────────────────────────────────────▶ disk
+//!                  └── no ─▶ wait ─▶ batch: read, store, flush, map, flush ─▶ copied ──────┘
 //! ```
 //!
-//! Only one batch is in flight. Writes that arrive meanwhile share the next one, so a resync pays two flushes for several
-//! megabytes. A snapshot starts once no earlier write is in flight, and [`CowChannel::suspend_writes`] makes all later writes wait for that.
+//! Only one batch is in flight. Writes that arrive meanwhile share the next one, so a resync needs only two flushes for several
+//! megabytes. A snapshot starts once no earlier write is in flight. [`CowChannel::suspend_writes`] holds all later writes until
+//! then.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeSet, VecDeque};
@@ -26,7 +27,7 @@ const PASSTHROUGH_TOKEN: u64 = u64::MAX;
 /// An event to report to the administrator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SnapshotEvent {
-    /// The first failure to copy a chunk, because free space ran out or the disk or the store failed.
+    /// A chunk could not be copied for the first time, because free space ran out or the disk or the store failed.
     CopyFailed(IoError),
     /// Copying has stopped, because the store cannot even record what is missing.
     Invalidated {
@@ -56,12 +57,12 @@ impl Deref for CowHandle {
 type EventCallback = Box<dyn Fn(SnapshotEvent)>;
 
 struct CowInner {
-    me: Weak<CowInner>,
+    this: Weak<CowInner>,
     lower: Rc<dyn Channel>,
     thread: WeakContext,
-    /// The number of writes at the disk.
+    /// The number of writes that were forwarded to the disk and have not completed.
     writes_in_flight: Cell<usize>,
-    now: RefCell<CowState>,
+    state: RefCell<CowState>,
 }
 
 #[derive(Default)]
@@ -70,7 +71,7 @@ struct CowState {
     waiting: VecDeque<WaitingWrite>,
     /// Writes that arrived while a snapshot is about to start.
     suspended_writes: Option<VecDeque<Request>>,
-    /// The snapshot, if any, to activate once earlier writes have drained. `None` until that is decided.
+    /// The snapshot to activate once earlier writes have drained. `Some(None)` means that it was deleted before it started.
     next: Option<Option<ActiveSnapshot>>,
     batch: Option<CopyBatch>,
     /// The batch's serial number, which identifies completions of an abandoned earlier batch.
@@ -84,7 +85,7 @@ struct ActiveSnapshot {
     has_lost_chunks: bool,
 }
 
-/// A waiting write. Its chunks before `next` need no more copying.
+/// A write that waits for the chunks in `next..end` to be copied.
 struct WaitingWrite {
     request: Request,
     next: u64,
@@ -92,45 +93,45 @@ struct WaitingWrite {
 }
 
 impl CowChannel {
-    /// Creates a layer in front of `below`, which initially passes everything through.
-    pub fn new(below: Rc<dyn Channel>, context: &ChannelContext) -> CowChannel {
-        let inner = Rc::new_cyclic(|me| CowInner {
-            me: Weak::clone(me),
-            lower: below,
+    /// Creates a layer in front of `lower`, which initially passes everything through.
+    pub fn new(lower: Rc<dyn Channel>, context: &ChannelContext) -> CowChannel {
+        let inner = Rc::new_cyclic(|this| CowInner {
+            this: Weak::clone(this),
+            lower,
             thread: WeakContext::new(context),
             writes_in_flight: Cell::default(),
-            now: RefCell::default(),
+            state: RefCell::default(),
         });
         CowChannel(Rc::new(CowHandle(inner)))
     }
 
     /// Holds all writes while a snapshot is created, until [`CowChannel::start_snapshot`] or [`CowChannel::resume_writes`].
     pub fn suspend_writes(&self) {
-        self.0.now.borrow_mut().suspended_writes.get_or_insert_default();
+        self.0.state.borrow_mut().suspended_writes.get_or_insert_default();
     }
 
-    /// Preserves in `snapshot` the disk's contents from when [`CowChannel::suspend_writes`] was called, or else from now. The previously active
-    /// snapshot then depends on this one.
+    /// Starts copying to `snapshot`. It preserves the disk's contents as of the preceding [`CowChannel::suspend_writes`], or as of
+    /// now if writes are not suspended. The previously active snapshot then depends on this one.
     ///
     /// # Errors
     /// The store cannot be opened. Writes resume in that case.
     pub fn start_snapshot(
         &self,
         snapshot: &Arc<Snapshot>,
-        on_event: impl Fn(SnapshotEvent) + 'static,
+        event_callback: impl Fn(SnapshotEvent) + 'static,
     ) -> Result<(), IoError> {
         let store = self.0.thread.open(&*snapshot.store).inspect_err(|_| self.resume_writes())?;
         self.suspend_writes();
-        let (snapshot, on_event) = (Arc::clone(snapshot), Box::new(on_event));
-        self.0.now.borrow_mut().next =
-            Some(Some(ActiveSnapshot { snapshot, store, event_callback: on_event, has_lost_chunks: false }));
+        let (snapshot, event_callback) = (Arc::clone(snapshot), Box::new(event_callback));
+        self.0.state.borrow_mut().next =
+            Some(Some(ActiveSnapshot { snapshot, store, event_callback, has_lost_chunks: false }));
         self.0.advance();
         Ok(())
     }
 
     /// Resumes writes after [`CowChannel::suspend_writes`] without a new snapshot.
     pub fn resume_writes(&self) {
-        let held = self.0.now.borrow_mut().suspended_writes.take();
+        let held = self.0.state.borrow_mut().suspended_writes.take();
         held.into_iter().flatten().for_each(|request| self.0.submit_or_queue(request));
     }
 
@@ -138,7 +139,7 @@ impl CowChannel {
     pub fn remove_snapshot(&self, snapshot: &Arc<Snapshot>) {
         // Readers that still have it open must get errors, never newer data.
         snapshot.invalidate();
-        let mut state = self.0.now.borrow_mut();
+        let mut state = self.0.state.borrow_mut();
         let is_deleted = |active: &ActiveSnapshot| Arc::ptr_eq(&active.snapshot, snapshot);
         if state.next.as_ref().is_some_and(|next| next.as_ref().is_some_and(is_deleted)) {
             state.next = Some(None);
@@ -179,15 +180,15 @@ impl WaitingWrite {
 impl CowState {
     /// Removes and returns the writes that no longer need to wait.
     fn take_unblocked_writes(&mut self) -> Vec<Request> {
-        let mut settled = Vec::new();
+        let mut unblocked = Vec::new();
         for mut waiting in std::mem::take(&mut self.waiting) {
             if self.active.as_ref().is_none_or(|active| waiting.is_unblocked(&active.snapshot)) {
-                settled.push(waiting.request);
+                unblocked.push(waiting.request);
             } else {
                 self.waiting.push_back(waiting);
             }
         }
-        settled
+        unblocked
     }
 
     /// Starts a batch for the writes that have waited longest.
@@ -214,7 +215,7 @@ impl CowState {
 impl CowInner {
     /// Passes a write on, or queues it.
     fn submit_or_queue(&self, request: Request) {
-        let mut state = self.now.borrow_mut();
+        let mut state = self.state.borrow_mut();
         if let Some(held) = &mut state.suspended_writes {
             return held.push_back(request);
         }
@@ -224,7 +225,8 @@ impl CowInner {
         };
         let mut waiting = WaitingWrite::new(request, &active.snapshot);
         // For chunks of the current batch, the in-memory map may be ahead of stable storage.
-        let is_in_batch = state.batch.as_ref().is_some_and(|batch| batch.has(waiting.next..waiting.end));
+        let is_in_batch =
+            state.batch.as_ref().is_some_and(|batch| batch.contains_any(waiting.next..waiting.end));
         if !is_in_batch && waiting.is_unblocked(&active.snapshot) {
             drop(state);
             return self.forward_write(waiting.request);
@@ -236,25 +238,25 @@ impl CowInner {
 
     fn forward_write(&self, mut request: Request) {
         self.writes_in_flight.set(self.writes_in_flight.get() + 1);
-        self.frame(&mut request, PASSTHROUGH_TOKEN);
+        self.push_completion(&mut request, PASSTHROUGH_TOKEN);
         self.lower.submit(request);
     }
 
-    fn frame(&self, request: &mut Request, token: u64) {
+    fn push_completion(&self, request: &mut Request, token: u64) {
         // The upgrade succeeds, because the caller holds a reference to the layer.
-        if let Some(me) = self.me.upgrade() {
-            request.push_frame(me, token);
+        if let Some(this) = self.this.upgrade() {
+            request.push_frame(this, token);
         }
     }
 
-    fn send(&self, requests: BatchRequests) {
+    fn submit_batch_requests(&self, requests: BatchRequests) {
         let (serial, store) = {
-            let state = self.now.borrow();
+            let state = self.state.borrow();
             (state.serial, state.active.as_ref().map(|active| Rc::clone(&active.store)))
         };
         let Some(store) = store else { return };
         for (index, to, mut request) in requests {
-            self.frame(&mut request, u64::from(serial) << 32 | index as u64);
+            self.push_completion(&mut request, u64::from(serial) << 32 | index as u64);
             match to {
                 IoTarget::Disk => self.lower.submit(request),
                 IoTarget::Store => store.submit(request),
@@ -265,20 +267,20 @@ impl CowInner {
     /// Makes all progress that has become possible.
     fn advance(&self) {
         loop {
-            let mut state = self.now.borrow_mut();
+            let mut state = self.state.borrow_mut();
             if state.batch.is_some() {
                 return;
             }
-            let settled = state.take_unblocked_writes();
-            if !settled.is_empty() {
+            let unblocked = state.take_unblocked_writes();
+            if !unblocked.is_empty() {
                 drop(state);
-                settled.into_iter().for_each(|request| self.forward_write(request));
+                unblocked.into_iter().for_each(|request| self.forward_write(request));
                 continue;
             }
             if !state.waiting.is_empty() {
                 let requests = state.begin_batch(&self.thread.context);
                 drop(state);
-                return self.send(requests);
+                return self.submit_batch_requests(requests);
             }
             if self.writes_in_flight.get() > 0 {
                 return;
@@ -298,7 +300,7 @@ impl CowInner {
 
     /// Completes a request of the batch.
     fn complete_batch_request(&self, token: u64, request: Request) {
-        let mut state = self.now.borrow_mut();
+        let mut state = self.state.borrow_mut();
         let CowState { batch, active, serial, .. } = &mut *state;
         let (Some(current_batch), Some(active_snapshot)) = (&mut *batch, &mut *active) else { return };
         if u64::from(*serial) != token >> 32 {
@@ -311,9 +313,9 @@ impl CowInner {
         );
         if !current_batch.is_done() {
             drop(state);
-            return self.send(requests);
+            return self.submit_batch_requests(requests);
         }
-        let (copy_error, cut_off, is_recorded) =
+        let (copy_error, invalidation_error, is_recorded) =
             (current_batch.copy_error, current_batch.invalidation_error, current_batch.is_recorded);
         *batch = None;
         if let Some(error) = copy_error
@@ -321,7 +323,7 @@ impl CowInner {
         {
             (active_snapshot.event_callback)(SnapshotEvent::CopyFailed(error));
         }
-        if let Some(error) = cut_off {
+        if let Some(error) = invalidation_error {
             (active_snapshot.event_callback)(SnapshotEvent::Invalidated { error, is_recorded });
             *active = None;
         }
@@ -347,9 +349,9 @@ impl CompletionHandler for CowInner {
 impl Drop for CowHandle {
     /// Stops copying and fails all waiting writes.
     fn drop(&mut self) {
-        let CowState { waiting, suspended_writes: held, .. } = self.now.take();
+        let CowState { waiting, suspended_writes, .. } = self.state.take();
         let waiting = waiting.into_iter().map(|waiting| waiting.request);
-        for request in waiting.chain(held.into_iter().flatten()) {
+        for request in waiting.chain(suspended_writes.into_iter().flatten()) {
             self.thread.context.completions.push(request, Err(IoErrorKind::Gone.into()));
         }
     }

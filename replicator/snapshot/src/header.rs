@@ -31,13 +31,13 @@ pub struct SnapshotOrigin {
     pub disk: String,
     /// The device UUID in the disk's metadata.
     pub device_uuid: u64,
-    /// The snapshot ID, which the disk's metadata holds for as long as all overwritten data is copied.
+    /// The snapshot ID, which stays in the disk's metadata as long as no data is overwritten without a copy.
     pub snapshot_uuid: u64,
     /// The data generation.
     pub generation: u64,
     /// When the snapshot was taken, in Unix time.
     pub taken_at: u64,
-    /// How much of the data the peer never had.
+    /// The amount of data that was written only on this node, in bytes.
     #[serde(rename = "own_bytes")]
     pub diverged_bytes: u64,
 }
@@ -103,12 +103,12 @@ pub struct StoreLayout {
 
 impl StoreHeader {
     /// The header of a new store for a disk of `size_bytes`.
-    pub fn new(about: SnapshotOrigin, size_bytes: u64, block_bytes: u32) -> StoreHeader {
+    pub fn new(origin: SnapshotOrigin, size_bytes: u64, block_bytes: u32) -> StoreHeader {
         let mut chunk_bytes = CHUNK_BYTES;
         while size_bytes.div_ceil(chunk_bytes) > CHUNKS_MAX {
             chunk_bytes *= 2;
         }
-        StoreHeader { origin: about, size_bytes, block_bytes, chunk_bytes }
+        StoreHeader { origin, size_bytes, block_bytes, chunk_bytes }
     }
 
     /// Encodes the header, padded to [`HEADER_BYTES`].
@@ -127,8 +127,8 @@ impl StoreHeader {
     pub fn decode(bytes: &[u8]) -> Result<StoreHeader, StoreHeaderError> {
         let end = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
         let header: StoreHeader = from_bytes(&bytes[..end]).map_err(StoreHeaderError::Corrupt)?;
-        let invalid = |what, found, expected: &str| {
-            Err(StoreHeaderError::Size { field: what, found, expected: expected.to_owned() })
+        let invalid = |field, found, expected: &str| {
+            Err(StoreHeaderError::Size { field, found, expected: expected.to_owned() })
         };
         if !(512..=4096).contains(&header.block_bytes) || !header.block_bytes.is_power_of_two() {
             return invalid("block_bytes", header.block_bytes.into(), "a power of two from 512 to 4096");

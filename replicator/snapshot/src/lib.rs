@@ -7,8 +7,8 @@
 //! ```
 //!
 //! Each [`Snapshot`] has its own store, normally a sparse file. It holds a header, a map with two bits per chunk of the disk, and
-//! the copied chunks at the same relative offsets as on the disk. Nothing in it changes twice: a chunk is copied before it is
-//! first overwritten, and never changes afterwards.
+//! the copied chunks at the same relative offsets as on the disk. A chunk is copied once, before it is first overwritten, and the
+//! copy never changes afterwards.
 //!
 //! Invariants, which the tests check against disks that lose and tear writes:
 //!
@@ -16,8 +16,8 @@
 //!    correct after any crash, even with a torn page, because the store and the disk have the same data for any chunk in doubt.
 //! 2. Data that could not be copied reads as an error, never as newer data. The disk's users wait for copies, but never get
 //!    errors from them.
-//! 3. Only the newest snapshot of a disk copies. An older one finds later changes in the newer ones, which must therefore outlive
-//!    it.
+//! 3. Only the newest snapshot of a disk receives copies. An older snapshot reads chunks that were overwritten later from the
+//!    newer snapshots, which must therefore outlive it.
 
 mod chunk_map;
 mod copy_batch;

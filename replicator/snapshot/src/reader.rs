@@ -64,8 +64,8 @@ impl BlockDevice for SnapshotDevice {
             true => None,
             false => Some((self.disk)()?.open(context)?),
         };
-        Ok(Rc::new(SnapshotReader(Rc::new_cyclic(|me| ReaderInner {
-            me: RcWeak::clone(me),
+        Ok(Rc::new(SnapshotReader(Rc::new_cyclic(|this| ReaderInner {
+            this: RcWeak::clone(this),
             snapshot: Arc::clone(&self.snapshot),
             disk,
             thread: WeakContext::new(context),
@@ -81,7 +81,7 @@ impl BlockDevice for SnapshotDevice {
 struct SnapshotReader(Rc<ReaderInner>);
 
 struct ReaderInner {
-    me: RcWeak<ReaderInner>,
+    this: RcWeak<ReaderInner>,
     snapshot: Arc<Snapshot>,
     disk: Option<Rc<dyn Channel>>,
     thread: WeakContext,
@@ -93,7 +93,7 @@ struct ReaderInner {
 /// A caller's read with parts in flight.
 struct SnapshotRead {
     request: Request,
-    open: usize,
+    parts_in_flight: usize,
     result: Result<(), IoError>,
 }
 
@@ -114,7 +114,8 @@ impl ReaderInner {
     fn read(&self, request: Request) {
         let (start, end) = (request.offset, request.offset + request.len);
         // Count one extra part, so that the read does not complete while parts are still being created.
-        let key = self.reads.borrow_mut().insert(SnapshotRead { request, open: 1, result: Ok(()) });
+        let key =
+            self.reads.borrow_mut().insert(SnapshotRead { request, parts_in_flight: 1, result: Ok(()) });
         self.read_parts(key, start, end);
         self.part_done(key, Ok(()));
     }
@@ -130,7 +131,7 @@ impl ReaderInner {
         let (source, to) = self.snapshot.find(at);
         let (to, len) = (to.min(end), (to.min(end) - at) as usize);
         if let Some(read) = self.reads.borrow_mut().get_mut(key) {
-            read.open += 1;
+            read.parts_in_flight += 1;
         }
         let is_disk = matches!(source, ChunkSource::Disk);
         let (channel, from) = match source {
@@ -143,7 +144,7 @@ impl ReaderInner {
             }
             ChunkSource::Lost => (Err(IoError::at(IoErrorKind::Medium, at)), at),
         };
-        let reader = self.me.upgrade().ok_or(IoError::new(IoErrorKind::Gone));
+        let reader = self.this.upgrade().ok_or(IoError::new(IoErrorKind::Gone));
         let (channel, reader) = match channel.and_then(|channel| Ok((channel, reader?))) {
             Ok(both) => both,
             Err(error) => {
@@ -162,7 +163,7 @@ impl ReaderInner {
         if let Some(channel) = self.stores.borrow().get(&id) {
             return Ok(Rc::clone(channel));
         }
-        let opened = self.thread.open(&*snapshot.store)?;
+        let opened = self.thread.parts_in_flight(&*snapshot.store)?;
         self.stores.borrow_mut().insert(id, Rc::clone(&opened));
         Ok(opened)
     }
@@ -184,9 +185,9 @@ impl ReaderInner {
     fn part_done(&self, key: usize, result: Result<(), IoError>) {
         let mut reads = self.reads.borrow_mut();
         let Some(read) = reads.get_mut(key) else { return };
-        read.open -= 1;
+        read.parts_in_flight -= 1;
         read.result = read.result.and(result);
-        if read.open == 0 {
+        if read.parts_in_flight == 0 {
             let read = reads.remove(key);
             drop(reads);
             self.thread.context.completions.push(read.request, read.result);

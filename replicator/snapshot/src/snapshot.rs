@@ -64,15 +64,16 @@ pub(crate) enum ChunkSource {
 }
 
 impl Snapshot {
-    /// Creates a snapshot from a new or loaded store. Set `is_invalidated` if the block at [`StoreLayout::invalidation_marker`] is not zero.
+    /// Creates a snapshot from a new or loaded store. Set `is_invalidated` if the block at [`StoreLayout::invalidation_marker`] is
+    /// not zero.
     pub fn new(
         header: StoreHeader,
-        (map, is_cut_off): (ChunkMap, bool),
+        (map, is_invalidated): (ChunkMap, bool),
         store: Arc<dyn BlockDevice>,
         free_space: impl Fn() -> u64 + Send + Sync + 'static,
     ) -> Arc<Snapshot> {
         let layout = header.layout();
-        let state = Mutex::new(SnapshotState { map, is_invalidated: is_cut_off, newer: None });
+        let state = Mutex::new(SnapshotState { map, is_invalidated, newer: None });
         Arc::new(Snapshot { header, layout, store, free_space_fn: Box::new(free_space), state })
     }
 
@@ -103,7 +104,7 @@ impl Snapshot {
     /// Makes this snapshot depend on a newer one of the same disk, which receives all copies from now on.
     pub fn chain_to_newer(&self, newer: &Arc<Snapshot>) {
         let mut state = self.state();
-        // A reattached disk continues with the snapshot that it had.
+        // After a reattach, the newer snapshot may be this one, which must not be chained to itself.
         if !state.is_invalidated && !std::ptr::eq(self, Arc::as_ptr(newer)) {
             state.newer = Some(Arc::clone(newer));
         }

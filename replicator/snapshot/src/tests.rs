@@ -148,8 +148,8 @@ impl SimHost {
         for page in 0..layout.map_pages {
             map.load(page, &read(layout.map + u64::from(page) * MAP_PAGE_BYTES, MAP_PAGE_BYTES));
         }
-        let is_cut_off = read(layout.invalidation_marker, 512).iter().any(|byte| *byte != 0);
-        Snapshot::new(header, (map, is_cut_off), Arc::new(self.stores[store].clone()), || u64::MAX)
+        let is_invalidated = read(layout.invalidation_marker, 512).iter().any(|byte| *byte != 0);
+        Snapshot::new(header, (map, is_invalidated), Arc::new(self.stores[store].clone()), || u64::MAX)
     }
 
     fn cow_channel(&self) -> CowChannel {
@@ -177,8 +177,8 @@ fn random_bytes(random: &mut SeededRandom, len: u64) -> Vec<u8> {
     vec![byte; len as usize]
 }
 
-/// Returns a random change, which is usually short and sometimes long.
-fn change(random: &mut SeededRandom) -> Request {
+/// Returns a random write, discard or write-zeroes request, which is usually short and sometimes long.
+fn random_write(random: &mut SeededRandom) -> Request {
     let blocks = if random.next_u64().is_multiple_of(8) { 300 } else { 24 };
     let len = (1 + random.next_u64() % blocks) * 512;
     let offset = random.next_u64() % ((SIZE - len) / 512 + 1) * 512;
@@ -192,7 +192,7 @@ fn change(random: &mut SeededRandom) -> Request {
 }
 
 /// Fills the disk with random data followed by zeroes, and returns its contents.
-fn fill(host: &mut SimHost, random: &mut SeededRandom) -> Vec<u8> {
+fn fill_disk(host: &mut SimHost, random: &mut SeededRandom) -> Vec<u8> {
     let mut all = Vec::new();
     for _ in 0..SIZE / 4096 * 3 / 4 {
         all.extend(random_bytes(random, 4096));
@@ -208,13 +208,13 @@ fn fill(host: &mut SimHost, random: &mut SeededRandom) -> Vec<u8> {
 fn snapshot_contents_survive_crashes() {
     each_seed(16, |seed| {
         let (mut host, mut random) = (SimHost::new(seed, 1), SeededRandom::new(seed));
-        let before = fill(&mut host, &mut random);
+        let before = fill_disk(&mut host, &mut random);
         let mut snapshot = host.create_snapshot(0);
         for boot in 0..4 {
             let cow_channel = host.cow_channel();
             cow_channel.start_snapshot(&snapshot, |event| panic!("{event:?}")).unwrap();
             for _ in 0..random.next_u64() % 60 {
-                host.submit(&cow_channel, 0, change(&mut random));
+                host.submit(&cow_channel, 0, random_write(&mut random));
                 (0..random.next_u64() % 30).for_each(|_| host.step());
             }
             if boot == 2 {
@@ -239,7 +239,7 @@ fn snapshot_contents_survive_crashes() {
 fn chained_snapshots_each_preserve_their_point_in_time() {
     each_seed(16, |seed| {
         let (mut host, mut random) = (SimHost::new(seed, 2), SeededRandom::new(seed));
-        let first = fill(&mut host, &mut random);
+        let first = fill_disk(&mut host, &mut random);
         let cow_channel = host.cow_channel();
         let one = host.create_snapshot(0);
         cow_channel.start_snapshot(&one, |event| panic!("{event:?}")).unwrap();
@@ -257,7 +257,7 @@ fn chained_snapshots_each_preserve_their_point_in_time() {
         let two = host.create_snapshot(1);
         let mut later = Vec::new();
         for _ in 0..20 {
-            later.push(change(&mut random));
+            later.push(random_write(&mut random));
         }
         let n = later.len();
         later.into_iter().for_each(|request| host.submit(&cow_channel, 1, request));
@@ -279,12 +279,12 @@ fn chained_snapshots_each_preserve_their_point_in_time() {
 #[test]
 fn full_store_allows_writes_and_fails_reads_of_lost_chunks() {
     let (mut host, mut random) = (SimHost::new(1, 1), SeededRandom::new(1));
-    let before = fill(&mut host, &mut random);
+    let before = fill_disk(&mut host, &mut random);
     let snapshot = host.create_snapshot(0);
     let cow_channel = host.cow_channel();
     let events: Rc<RefCell<Vec<SnapshotEvent>>> = Rc::default();
-    let event_callback = Rc::clone(&events);
-    cow_channel.start_snapshot(&snapshot, move |event| event_callback.borrow_mut().push(event)).unwrap();
+    let recorded_events = Rc::clone(&events);
+    cow_channel.start_snapshot(&snapshot, move |event| recorded_events.borrow_mut().push(event)).unwrap();
     for chunk in 0..5 {
         host.free_bytes.store(if chunk < 3 { CHUNK } else { CHUNK - 1 }, Ordering::Relaxed);
         host.write(&cow_channel, chunk * CHUNK, &[0xee; 512]).unwrap();
@@ -315,12 +315,12 @@ fn full_store_allows_writes_and_fails_reads_of_lost_chunks() {
 #[test]
 fn store_failure_invalidates_snapshot_persistently() {
     let (mut host, mut random) = (SimHost::new(2, 1), SeededRandom::new(2));
-    fill(&mut host, &mut random);
+    fill_disk(&mut host, &mut random);
     let snapshot = host.create_snapshot(0);
     let cow_channel = host.cow_channel();
     let events: Rc<RefCell<Vec<SnapshotEvent>>> = Rc::default();
-    let event_callback = Rc::clone(&events);
-    cow_channel.start_snapshot(&snapshot, move |event| event_callback.borrow_mut().push(event)).unwrap();
+    let recorded_events = Rc::clone(&events);
+    cow_channel.start_snapshot(&snapshot, move |event| recorded_events.borrow_mut().push(event)).unwrap();
     host.write(&cow_channel, 0, &[0xee; 512]).unwrap();
     let fails = Fault::whole_device(FaultScope::Flushes, FaultEffect::Fail(IoErrorKind::Medium));
     host.stores[0].inject(fails.times(1));
@@ -341,8 +341,8 @@ fn invalidation_that_cannot_be_persisted_is_reported_to_caller() {
     let mut host = SimHost::new(3, 1);
     let (snapshot, cow_channel) = (host.create_snapshot(0), host.cow_channel());
     let events: Rc<RefCell<Vec<SnapshotEvent>>> = Rc::default();
-    let event_callback = Rc::clone(&events);
-    cow_channel.start_snapshot(&snapshot, move |event| event_callback.borrow_mut().push(event)).unwrap();
+    let recorded_events = Rc::clone(&events);
+    cow_channel.start_snapshot(&snapshot, move |event| recorded_events.borrow_mut().push(event)).unwrap();
     host.stores[0].inject(Fault::whole_device(FaultScope::Writes, FaultEffect::Fail(IoErrorKind::Medium)));
     host.write(&cow_channel, 0, &[0xee; 512]).unwrap();
     assert!(
@@ -367,9 +367,9 @@ fn invalid_store_header_is_rejected_with_expected_values() {
     assert!(refused(StoreHeader { size_bytes: u64::MAX - 511, ..good.clone() }).contains("at most 1 PiB"));
     assert!(refused(StoreHeader { block_bytes: 0, ..good.clone() }).contains("from 512 to 4096"));
     assert!(StoreHeader::decode(&[0; 4096]).is_err() && StoreHeader::decode(&[]).is_err());
-    let mut damaged = good.encode().unwrap();
-    damaged[20] ^= 1;
-    assert!(StoreHeader::decode(&damaged).unwrap_err().to_string().contains("checksum"));
+    let mut corrupt = good.encode().unwrap();
+    corrupt[20] ^= 1;
+    assert!(StoreHeader::decode(&corrupt).unwrap_err().to_string().contains("checksum"));
     let long =
         StoreHeader { origin: SnapshotOrigin { disk: "x".repeat(20_000), ..snapshot_origin(1) }, ..good };
     assert!(long.encode().unwrap_err().to_string().contains("path is too long"));

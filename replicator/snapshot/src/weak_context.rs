@@ -1,5 +1,5 @@
-//! A context for opening channels later that does not keep the thread's ring alive. Requests on the ring keep their layers alive,
-//! so the ring would otherwise wait for itself.
+//! A channel context that holds only a weak reference to the thread's I/O ring. Requests on the ring keep their layers alive, so a
+//! strong reference from a layer to the ring would form a cycle.
 
 use std::any::Any;
 use std::rc::{Rc, Weak};

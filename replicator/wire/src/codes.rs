@@ -2,8 +2,8 @@
 
 /// Defines an enum of named codes, with `code()`, `from_code()`, `word()`, `from_word()` and a `Display` that prints the keyword.
 macro_rules! codes {
-    ($(#[$about:meta])* $name:ident: $code:ty { $($(#[$doc:meta])* $variant:ident = $value:literal, $word:literal;)* }) => {
-        $(#[$about])*
+    ($(#[$type_doc:meta])* $name:ident: $code:ty { $($(#[$doc:meta])* $variant:ident = $value:literal, $word:literal;)* }) => {
+        $(#[$type_doc])*
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
         #[repr($code)]
         pub enum $name {
@@ -36,7 +36,7 @@ macro_rules! codes {
 
             /// The variant with this keyword.
             pub fn from_word(word: &str) -> Option<$name> {
-                $name::ALL.into_iter().find(|one| one.word() == word)
+                $name::ALL.into_iter().find(|variant_value| variant_value.word() == word)
             }
         }
 
@@ -65,8 +65,8 @@ macro_rules! codes {
 
 /// Defines a set of named bits. Unknown bits are preserved, because a later version may use them.
 macro_rules! flags {
-    ($(#[$about:meta])* $name:ident: $bits:ty { $($(#[$doc:meta])* $flag:ident = $value:literal;)* }) => {
-        $(#[$about])*
+    ($(#[$type_doc:meta])* $name:ident: $bits:ty { $($(#[$doc:meta])* $flag:ident = $value:literal;)* }) => {
+        $(#[$type_doc])*
         #[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
         pub struct $name($bits);
 
@@ -92,10 +92,10 @@ macro_rules! flags {
                 self.0 & other.0 == other.0
             }
 
-            /// This set, plus `other` if `yes` is true.
+            /// This set, plus `other` if `condition` is true.
             #[must_use]
-            pub const fn with(self, other: $name, yes: bool) -> Self {
-                if yes { $name(self.0 | other.0) } else { self }
+            pub const fn with(self, other: $name, condition: bool) -> Self {
+                if condition { $name(self.0 | other.0) } else { self }
             }
         }
 

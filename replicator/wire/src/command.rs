@@ -123,14 +123,14 @@ impl Command {
 
     /// Rejects a packet type that the negotiated version or features lack.
     #[inline]
-    pub(crate) fn check(self, dialect: &WireFormat) -> Result<(), WireError> {
-        let (agreed, needs) = match self.needs() {
+    pub(crate) fn check(self, format: &WireFormat) -> Result<(), WireError> {
+        let (is_negotiated, needs) = match self.needs() {
             Unconditional => return Ok(()),
-            Version(first, needs) => (dialect.version.get() >= first, needs),
-            VersionBelow(end, needs) => (dialect.version.get() < end, needs),
-            Feature(feature, needs) => (dialect.features.has(feature), needs),
+            Version(first, needs) => (format.version.get() >= first, needs),
+            VersionBelow(end, needs) => (format.version.get() < end, needs),
+            Feature(feature, needs) => (format.features.has(feature), needs),
         };
-        if agreed { Ok(()) } else { Err(WireError::NotNegotiated { command: self, needs }) }
+        if is_negotiated { Ok(()) } else { Err(WireError::NotNegotiated { command: self, needs }) }
     }
 }
 

@@ -38,12 +38,12 @@ impl Frame {
     /// # Errors
     /// The header belongs to another version, the packet type is unknown or was not negotiated, or the sizes are invalid.
     #[inline]
-    pub fn decode(dialect: &WireFormat, socket: SocketKind, header: &[u8]) -> Result<Frame, WireError> {
-        let header = dialect.read_header(header)?;
+    pub fn decode(format: &WireFormat, socket: SocketKind, header: &[u8]) -> Result<Frame, WireError> {
+        let header = format.read_header(header)?;
         let command = Command::from_code(header.code, socket);
         let command = command.ok_or(WireError::Unknown { code: header.code, socket })?;
-        command.check(dialect)?;
-        let parts = part_sizes(command, dialect, header.len);
+        command.check(format)?;
+        let parts = part_sizes(command, format, header.len);
         let length = |expected| WireError::Length { command, len: header.len, expected };
         let (fixed, digest, payload) = parts.map_err(length)?;
         Ok(Frame { command, volume: header.volume, fixed_len: fixed, digest, payload })
@@ -56,12 +56,12 @@ impl Frame {
     /// As for [`Frame::decode`].
     #[inline]
     pub fn split<'a>(
-        dialect: &WireFormat,
+        format: &WireFormat,
         socket: SocketKind,
         bytes: &'a [u8],
     ) -> Result<Option<SplitFrame<'a>>, WireError> {
-        let Some((header, rest)) = bytes.split_at_checked(dialect.header_len()) else { return Ok(None) };
-        let frame = Frame::decode(dialect, socket, header)?;
+        let Some((header, rest)) = bytes.split_at_checked(format.header_len()) else { return Ok(None) };
+        let frame = Frame::decode(format, socket, header)?;
         Ok(rest.split_at_checked(frame.head_len()).map(|(head, rest)| (frame, head, rest)))
     }
 
@@ -90,12 +90,12 @@ impl Frame {
 #[inline]
 pub(crate) fn check_parts(
     command: Command,
-    dialect: &WireFormat,
+    format: &WireFormat,
     (fixed, digest, payload): (u32, u32, u32),
 ) -> Result<u32, WireError> {
     let len = (fixed + digest).saturating_add(payload);
-    match part_sizes(command, dialect, len) {
-        Ok(right) if right == (fixed, digest, payload) => Ok(len),
+    match part_sizes(command, format, len) {
+        Ok(valid) if valid == (fixed, digest, payload) => Ok(len),
         Ok(_) => Err(WireError::Length { command, len, expected: "a different digest or payload size" }),
         Err(expected) => Err(WireError::Length { command, len, expected }),
     }
@@ -116,8 +116,8 @@ fn with_digest(len: u32) -> PartSizes {
 
 /// Fixed fields and data, with the sender's integrity digest between them.
 #[inline]
-fn with_data(len: u32, fixed: u32, dialect: &WireFormat, max: u32, expected: &'static str) -> PartSizes {
-    let digest = dialect.integrity.map_or(0, |algorithm| algorithm.digest_len() as u32);
+fn with_data(len: u32, fixed: u32, format: &WireFormat, max: u32, expected: &'static str) -> PartSizes {
+    let digest = format.integrity.map_or(0, |algorithm| algorithm.digest_len() as u32);
     match len.checked_sub(fixed + digest) {
         Some(data) if data <= max && data.is_multiple_of(SECTOR_BYTES) => Ok((fixed, digest, data)),
         _ => Err(expected),
@@ -125,17 +125,17 @@ fn with_data(len: u32, fixed: u32, dialect: &WireFormat, max: u32, expected: &'s
 }
 
 #[inline]
-fn part_sizes(command: Command, dialect: &WireFormat, len: u32) -> PartSizes {
-    let version = dialect.version.get();
-    let bitmap_max = dialect.bitmap_bytes_max() as u32;
+fn part_sizes(command: Command, format: &WireFormat, len: u32) -> PartSizes {
+    let version = format.version.get();
+    let bitmap_max = format.bitmap_bytes_max() as u32;
     match command {
         Command::Data | Command::DataReply | Command::RsDataReply => {
             let expected = "24 bytes, a digest if data-integrity-alg is set, and whole sectors up to the maximum request size";
-            with_data(len, 24, dialect, dialect.request_bytes_max(), expected)
+            with_data(len, 24, format, format.request_bytes_max(), expected)
         }
         Command::WriteSame => {
             let expected = "28 bytes, a digest if data-integrity-alg is set, and one logical block";
-            with_data(len, 28, dialect, BLOCK_BYTES, expected)
+            with_data(len, 28, format, BLOCK_BYTES, expected)
         }
         Command::Trim | Command::Zeroes => exactly(len, 28, "28 bytes"),
         Command::DataRequest | Command::RsDataRequest | Command::RsThinReq | Command::OvRequest => {
@@ -158,7 +158,7 @@ fn part_sizes(command: Command, dialect: &WireFormat, len: u32) -> PartSizes {
         }
         Command::Protocol | Command::ProtocolUpdate => Err("24 bytes and a name of 1 to 64 bytes"),
         Command::Uuids => exactly(len, 48, "48 bytes"),
-        Command::Sizes if dialect.features.has(Features::WSAME) => {
+        Command::Sizes if format.features.has(Features::WSAME) => {
             exactly(len, 56, "56 bytes, because the feature WSAME was negotiated")
         }
         Command::Sizes => exactly(len, 32, "32 bytes, because the feature WSAME was not negotiated"),
@@ -196,21 +196,21 @@ mod tests {
     use crate::wire_format::RawHeader;
     use crate::{Algorithm, ProtocolVersion};
 
-    fn decode(dialect: &WireFormat, command: Command, len: u32) -> Result<Frame, WireError> {
+    fn decode(format: &WireFormat, command: Command, len: u32) -> Result<Frame, WireError> {
         let mut bytes = [0; 16];
         let header = RawHeader { volume: 0, code: command.code(), len };
-        let n = dialect.write_header(header, &mut bytes).unwrap();
+        let n = format.write_header(header, &mut bytes).unwrap();
         let socket = [SocketKind::Data, SocketKind::Meta];
         let socket = socket.into_iter().find(|&s| Command::from_code(command.code(), s).is_some());
-        Frame::decode(dialect, socket.unwrap(), &bytes[..n])
+        Frame::decode(format, socket.unwrap(), &bytes[..n])
     }
 
     #[test]
     fn decoded_frame_lengths_never_exceed_buffer_limits() {
         for version in 86..=101 {
             for integrity in [None, Some(Algorithm::Sha512)] {
-                let dialect = WireFormat::new(ProtocolVersion::new(version).unwrap(), Features::ALL);
-                let dialect = dialect.with_integrity(integrity);
+                let format = WireFormat::new(ProtocolVersion::new(version).unwrap(), Features::ALL);
+                let format = format.with_integrity(integrity);
                 for command in Command::ALL {
                     let mut lens: Vec<u32> = (0..300).collect();
                     lens.extend([4064, 4080, 4088, 4096, 32_792, 65_535]);
@@ -218,10 +218,10 @@ mod tests {
                         lens.extend([(1 << 20) + 24, (1 << 20) + 88, (1 << 20) + 536, u32::MAX]);
                     }
                     for len in lens {
-                        let Ok(frame) = decode(&dialect, command, len) else { continue };
+                        let Ok(frame) = decode(&format, command, len) else { continue };
                         assert_eq!(frame.len(), len);
                         assert!(frame.fixed_len as usize <= FIXED_BYTES_MAX && frame.digest <= 64);
-                        assert!(frame.payload <= dialect.request_bytes_max());
+                        assert!(frame.payload <= format.request_bytes_max());
                     }
                 }
             }
@@ -230,27 +230,27 @@ mod tests {
 
     #[test]
     fn frame_splits_once_header_and_fixed_fields_have_arrived() {
-        let dialect = WireFormat::new(ProtocolVersion::MAX, Features::ALL);
+        let format = WireFormat::new(ProtocolVersion::MAX, Features::ALL);
         let mut stream = vec![0; 16 + 24 + 512];
         let mut header = [0; 16];
-        dialect.write_header(RawHeader { volume: 2, code: 0, len: 24 + 512 }, &mut header).unwrap();
+        format.write_header(RawHeader { volume: 2, code: 0, len: 24 + 512 }, &mut header).unwrap();
         stream[..16].copy_from_slice(&header);
         for len in 0..stream.len() {
-            let split = Frame::split(&dialect, SocketKind::Data, &stream[..len]).unwrap();
+            let split = Frame::split(&format, SocketKind::Data, &stream[..len]).unwrap();
             let rest = split.map(|(frame, head, rest)| (frame.volume, head.len(), rest.len()));
             assert_eq!(rest, len.checked_sub(40).map(|rest| (2, 24, rest)));
         }
-        assert!(Frame::split(&dialect, SocketKind::Meta, &stream).is_err());
+        assert!(Frame::split(&format, SocketKind::Meta, &stream).is_err());
     }
 
     #[test]
     fn digest_is_between_fixed_fields_and_payload() {
-        let dialect =
+        let format =
             WireFormat::new(ProtocolVersion::MAX, Features::ALL).with_integrity(Some(Algorithm::Sha1));
-        let frame = decode(&dialect, Command::Data, 24 + 20 + 4096).unwrap();
+        let frame = decode(&format, Command::Data, 24 + 20 + 4096).unwrap();
         assert_eq!((frame.fixed_len, frame.digest, frame.payload), (24, 20, 4096));
-        assert!(decode(&dialect, Command::Data, 24 + 4096).is_err(), "no digest");
-        let zeroes = decode(&dialect, Command::Zeroes, 28).unwrap();
+        assert!(decode(&format, Command::Data, 24 + 4096).is_err(), "no digest");
+        let zeroes = decode(&format, Command::Zeroes, 28).unwrap();
         assert_eq!((zeroes.digest, zeroes.payload), (0, 0), "a packet without data has no digest");
         let old = WireFormat::new(ProtocolVersion::MIN, Features::NONE).with_integrity(Some(Algorithm::Sha1));
         assert_eq!(decode(&old, Command::Data, 24 + 4096).unwrap().digest, 0);
@@ -258,9 +258,9 @@ mod tests {
 
     #[test]
     fn valid_packet_lengths_depend_on_version() {
-        let check = |version, features, command, len: u32, right: bool| {
-            let dialect = WireFormat::new(ProtocolVersion::new(version).unwrap(), features);
-            assert_eq!(decode(&dialect, command, len).is_ok(), right, "{command} {len} in {version}");
+        let check = |version, features, command, len: u32, is_valid: bool| {
+            let format = WireFormat::new(ProtocolVersion::new(version).unwrap(), features);
+            assert_eq!(decode(&format, command, len).is_ok(), is_valid, "{command} {len} in {version}");
         };
         let (none, all) = (Features::NONE, Features::ALL);
         check(86, none, Command::Protocol, 24, true);

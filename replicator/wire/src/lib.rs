@@ -20,15 +20,15 @@
 //! #     &[0x86, 0x20, 0xec, 0x20, 0, 0, 0, 0, 0, 0, 2, 0x18, 0, 0, 0, 0][..],
 //! #     &[0, 0, 0, 0, 0, 0, 0, 8, 1, 2, 3, 4, 5, 6, 7, 8, 0, 0, 0, 1, 0, 0, 1, 2], &[7; 512],
 //! # ].concat();
-//! let dialect = WireFormat::new(ProtocolVersion::MAX, Features::ALL);
-//! let Some((frame, head, rest)) = Frame::split(&dialect, SocketKind::Data, &stream)? else { panic!("incomplete packet") };
-//! let DataPacket::Data(write) = DataPacket::decode(&dialect, &frame, head)? else { panic!() };
+//! let format = WireFormat::new(ProtocolVersion::MAX, Features::ALL);
+//! let Some((frame, head, rest)) = Frame::split(&format, SocketKind::Data, &stream)? else { panic!("incomplete packet") };
+//! let DataPacket::Data(write) = DataPacket::decode(&format, &frame, head)? else { panic!() };
 //! // The head says where the next `frame.payload` bytes belong.
 //! assert_eq!((write.extent.sector().get(), write.extent.bytes()), (8, 512));
 //! assert_eq!(rest.len(), frame.payload as usize);
 //! // To send the packet, encode the same head and follow it with the payload from its own buffer.
 //! let mut buffer = PacketHead::default();
-//! let sent = DataPacket::Data(write).encode(&dialect, frame.volume, &[], &mut buffer)?;
+//! let sent = DataPacket::Data(write).encode(&format, frame.volume, &[], &mut buffer)?;
 //! assert_eq!(sent, &stream[..stream.len() - rest.len()]);
 //! # Ok::<(), plinth_replicator_wire::WireError>(())
 //! ```

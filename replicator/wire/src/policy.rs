@@ -3,7 +3,7 @@
 use crate::codes::codes;
 
 codes! {
-    /// When a write completes.
+    /// The replication protocol, which determines when a write completes.
     Protocol: u32 {
         /// When it is on the local disk and has been sent.
         A = 1, "A";

@@ -90,8 +90,8 @@ flags! {
     /// Plinth's extensions to DRBD's features. They travel in bytes of FEATURES that DRBD sends as zeroes and ignores (see
     /// [`PlinthOffer`]). The nodes use those that both support. A bit that is allocated here must never be reused.
     PlinthFeatures: u64 {
-        /// The node ends a temporary allowance for two primaries automatically, and learns from its peer whether an allowance is
-        /// temporary (`ConnectFlags::LENT`).
+        /// The node supports a temporary allow-two-primaries for a migration. It revokes the setting automatically, and understands
+        /// `ConnectFlags::LENT` from its peer.
         LENDS = 1;
         /// If the generations are equal, a disk that failed under a primary is resynced from an up-to-date one, whichever node is
         /// primary. Differences that a verify found are not copied between two secondaries.
@@ -131,8 +131,8 @@ impl PlinthOffer {
     pub(crate) fn decode(bytes: [u8; 16]) -> Option<PlinthOffer> {
         let [m0, m1, m2, m3, v0, v1, _, _, features @ ..] = bytes;
         let version = u16::from_be_bytes([v0, v1]);
-        let ours = [m0, m1, m2, m3] == Self::MAGIC && version > 0;
-        ours.then(|| PlinthOffer {
+        let is_plinth = [m0, m1, m2, m3] == Self::MAGIC && version > 0;
+        is_plinth.then(|| PlinthOffer {
             version,
             features: PlinthFeatures::from_bits(u64::from_be_bytes(features)),
         })

@@ -58,8 +58,8 @@ impl WireFormat {
     /// Sets the sender's data-integrity-alg. Versions before 87 have no integrity digests.
     #[must_use]
     pub const fn with_integrity(self, integrity: Option<Algorithm>) -> Self {
-        let known = self.version.get() >= crate::version::INTEGRITY;
-        WireFormat { integrity: if known { integrity } else { None }, ..self }
+        let is_supported = self.version.get() >= crate::version::INTEGRITY;
+        WireFormat { integrity: if is_supported { integrity } else { None }, ..self }
     }
 
     /// The size of each header.
@@ -182,13 +182,13 @@ impl WireFormat {
 mod tests {
     use super::*;
 
-    fn dialect(version: u32) -> WireFormat {
+    fn wire_format(version: u32) -> WireFormat {
         WireFormat::new(ProtocolVersion::new(version).unwrap(), Features::ALL)
     }
 
     fn encoded_header(version: u32, header: RawHeader) -> Vec<u8> {
         let mut out = [0xa5; HEADER_MAX];
-        let len = dialect(version).write_header(header, &mut out).unwrap();
+        let len = wire_format(version).write_header(header, &mut out).unwrap();
         out[..len].to_vec()
     }
 
@@ -205,13 +205,13 @@ mod tests {
         ];
         for (version, header, bytes) in cases {
             assert_eq!(encoded_header(version, header), bytes, "version {version}");
-            assert_eq!(dialect(version).read_header(bytes), Ok(header), "version {version}");
+            assert_eq!(wire_format(version).read_header(bytes), Ok(header), "version {version}");
         }
     }
 
     #[test]
     fn headers_of_other_versions_are_refused() {
-        let read = |version, bytes: &[u8]| dialect(version).read_header(bytes).unwrap_err().to_string();
+        let read = |version, bytes: &[u8]| wire_format(version).read_header(bytes).unwrap_err().to_string();
         let big = encoded_header(95, RawHeader { volume: 0, code: 0, len: 65_560 });
         let refused = "invalid header magic 0x835a0000: expected 0x83740267 (header 80)";
         assert_eq!(read(94, &big), refused);
@@ -220,7 +220,7 @@ mod tests {
         assert_eq!(read(101, &last), "invalid header padding 0x00000001: expected 0");
         last[0] = 0;
         assert_eq!(read(101, &last), "invalid header magic 0x0020ec20: expected 0x8620ec20 (header 100)");
-        let volume = dialect(99).write_header(RawHeader { volume: 1, code: 0, len: 0 }, &mut [0; 16]);
+        let volume = wire_format(99).write_header(RawHeader { volume: 1, code: 0, len: 0 }, &mut [0; 16]);
         let refused = "cannot address volume 1: protocol version 99 supports only volume 0";
         assert_eq!(volume.unwrap_err().to_string(), refused);
     }

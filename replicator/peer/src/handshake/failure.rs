@@ -71,8 +71,8 @@ pub enum HandshakeFailure {
 }
 
 impl HandshakeFailure {
-    /// Whether the failure persists until a configuration changes. As in DRBD, the node that finds something unacceptable stops.
-    /// The refused node retries, so that a change on the other side is enough.
+    /// Whether the failure persists until a configuration changes. As in DRBD, the node that rejects its peer goes to StandAlone.
+    /// The rejected node keeps retrying, so you only need to reconfigure the node that rejected it.
     pub fn is_final(&self) -> bool {
         match self {
             HandshakeFailure::Closed(_)

@@ -13,14 +13,14 @@
 //!   HandshakeOutcome::Connected, or HandshakeOutcome::Failed with what to do next
 //! ```
 //!
-//! If both nodes connect simultaneously, their first packets cross. Each node takes the other's connection and closes its own, so
-//! none is left. A random backoff decides which node retries first.
+//! If both nodes connect simultaneously, their first packets cross. Each node then adopts the peer's connection and closes its own,
+//! so both connections are lost. A random backoff decides which node retries first.
 //!
 //! The node that accepted the meta socket later resolves write conflicts between two primaries.
 //!
 //! The state machine handles one attempt. While it runs, the engine listens, passes it every connection from the peer's address,
-//! and executes what [`Handshake::poll_action`] returns. The engine reads at most [`Handshake::bytes_to_read`] bytes from a connection, so
-//! that whatever follows the handshake stays in the socket for the next reader.
+//! and executes what [`Handshake::poll_action`] returns. The engine reads at most [`Handshake::bytes_to_read`] bytes from a
+//! connection, so that whatever follows the handshake stays in the socket for the next reader.
 
 mod failure;
 mod negotiation;
@@ -71,8 +71,8 @@ pub enum HandshakeAction {
     Connect,
     /// Send these bytes.
     Send(SocketId, Vec<u8>),
-    /// Close the connection after sending the queued data. The peer must receive that data, so keep reading from it, or the
-    /// kernel resets the connection.
+    /// Close the connection after sending the queued data. Keep draining the socket meanwhile, or the kernel resets the connection
+    /// and the peer may not receive that data.
     Close(SocketId),
     /// The handshake has finished and takes no more input.
     Done(HandshakeOutcome),
@@ -118,7 +118,7 @@ enum HandshakeStage {
         pair: SocketPair,
         negotiation: Negotiation,
         until: Mono,
-        /// The meta socket has closed. The reason may still arrive on the data socket.
+        /// The meta socket has closed. A packet that shows why may still arrive on the data socket.
         is_meta_closed: bool,
     },
     Finished,
@@ -213,20 +213,19 @@ impl Handshake {
             HandshakeStage::Pairing(pairing) => {
                 pairing.received(now, entropy, conn, bytes, &mut self.actions);
             }
-            HandshakeStage::Negotiating { pair, negotiation, until, is_meta_closed: broken }
-                if pair.data == conn =>
-            {
+            HandshakeStage::Negotiating { pair, negotiation, until, is_meta_closed } if pair.data == conn => {
                 let step = negotiation.received(&self.config, entropy, bytes);
-                if !*broken && !matches!(step, Ok(NegotiationStep::Incomplete)) {
+                if !*is_meta_closed && !matches!(step, Ok(NegotiationStep::Incomplete)) {
                     *until = now + self.config.ping_timeout * 4;
                 }
-                self.step(entropy, step);
+                self.apply_step(entropy, step);
             }
             _ => {}
         }
     }
 
-    /// Handles a connection that has closed or failed. Deliver the bytes received before that first, as far as they are wanted.
+    /// Handles a connection that has closed or failed. First deliver any bytes that are still unread, up to
+    /// [`Handshake::bytes_to_read`].
     pub fn handle_closed(&mut self, now: Mono, entropy: &mut dyn Entropy, conn: SocketId) {
         match &mut self.stage {
             HandshakeStage::Pairing(pairing) => pairing.closed(now, entropy, conn),
@@ -235,8 +234,8 @@ impl Handshake {
                 self.fail(entropy, reason);
                 self.actions.retain(|action| *action != HandshakeAction::Close(conn));
             }
-            HandshakeStage::Negotiating { pair, until, is_meta_closed: broken, .. } if pair.meta == conn => {
-                *broken = true;
+            HandshakeStage::Negotiating { pair, until, is_meta_closed, .. } if pair.meta == conn => {
+                *is_meta_closed = true;
                 *until = now + self.config.ping_timeout;
             }
             _ => {}
@@ -247,7 +246,7 @@ impl Handshake {
     pub fn handle_deadline(&mut self, now: Mono, entropy: &mut dyn Entropy) {
         match &mut self.stage {
             HandshakeStage::Pairing(pairing) => {
-                if let Some(pair) = pairing.deadline(now, &mut self.actions) {
+                if let Some(pair) = pairing.handle_deadline(now, &mut self.actions) {
                     let hello = Hello::Features(self.config.offer).encode();
                     self.actions.push_back(HandshakeAction::Send(pair.data, hello));
                     let until = now + self.config.ping_timeout * 4;
@@ -259,11 +258,9 @@ impl Handshake {
                     };
                 }
             }
-            HandshakeStage::Negotiating { negotiation, until, is_meta_closed: broken, .. }
-                if *until <= now =>
-            {
+            HandshakeStage::Negotiating { negotiation, until, is_meta_closed, .. } if *until <= now => {
                 let awaited = negotiation.expected_packet();
-                let reason = if *broken {
+                let reason = if *is_meta_closed {
                     HandshakeFailure::Closed(awaited)
                 } else {
                     HandshakeFailure::Timeout(awaited)
@@ -279,26 +276,27 @@ impl Handshake {
         self.close_all();
     }
 
-    fn step(&mut self, entropy: &mut dyn Entropy, step: Result<NegotiationStep, HandshakeFailure>) {
-        let HandshakeStage::Negotiating { pair, is_meta_closed: broken, .. } = &self.stage else { return };
+    fn apply_step(&mut self, entropy: &mut dyn Entropy, step: Result<NegotiationStep, HandshakeFailure>) {
+        let HandshakeStage::Negotiating { pair, is_meta_closed, .. } = &self.stage else { return };
         let pair = *pair;
         match step {
-            Ok(NegotiationStep::Done(..)) if *broken => {
+            Ok(NegotiationStep::Done(..)) if *is_meta_closed => {
                 self.fail(entropy, HandshakeFailure::Closed("PROTOCOL"));
             }
             Ok(NegotiationStep::Incomplete) => {}
             Ok(NegotiationStep::Send(packets)) => {
                 self.actions.extend(packets.into_iter().map(|bytes| HandshakeAction::Send(pair.data, bytes)));
             }
-            Ok(NegotiationStep::Done(agreed, peer)) => {
-                let dialect = WireFormat::new(agreed.version, agreed.features).with_integrity(self.integrity);
+            Ok(NegotiationStep::Done(negotiated, peer)) => {
+                let format =
+                    WireFormat::new(negotiated.version, negotiated.features).with_integrity(self.integrity);
                 let connected = NegotiatedSockets {
                     data: pair.data,
                     meta: pair.meta,
-                    negotiated: agreed,
-                    sends: dialect,
+                    negotiated,
+                    sends: format,
                     // The algorithm names were compared, so the peer uses the same digest.
-                    receives: dialect,
+                    receives: format,
                     resolves_conflicts: pair.meta_accepted,
                     peer,
                 };

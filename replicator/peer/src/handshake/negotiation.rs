@@ -1,4 +1,4 @@
-//! The exchange on the data socket before the volumes are introduced.
+//! Negotiates features, authentication and protocol settings on the data socket, before any packet about a volume.
 
 use base::Entropy;
 use replicator_wire::auth::Challenge;
@@ -33,19 +33,19 @@ enum NegotiationStage {
 /// The state of the exchange, with the received part of the next packet.
 #[derive(Debug)]
 pub(super) struct Negotiation {
-    current_phase: NegotiationStage,
+    stage: NegotiationStage,
     bytes: Vec<u8>,
     /// The packet's length, as far as it is known.
     packet_len: usize,
 }
 
-fn dialect(agreed: &NegotiatedFeatures) -> WireFormat {
-    WireFormat::new(agreed.version, agreed.features)
+fn wire_format(negotiated: &NegotiatedFeatures) -> WireFormat {
+    WireFormat::new(negotiated.version, negotiated.features)
 }
 
 impl Negotiation {
     pub(super) fn new() -> Negotiation {
-        Negotiation { current_phase: NegotiationStage::Features, bytes: Vec::new(), packet_len: HELLO_HEADER }
+        Negotiation { stage: NegotiationStage::Features, bytes: Vec::new(), packet_len: HELLO_HEADER }
     }
 
     pub(super) fn bytes_to_read(&self) -> usize {
@@ -54,7 +54,7 @@ impl Negotiation {
 
     /// The name of the expected packet.
     pub(super) fn expected_packet(&self) -> &'static str {
-        match self.current_phase {
+        match self.stage {
             NegotiationStage::Features => "FEATURES",
             NegotiationStage::Challenge(..) => "AUTH_CHALLENGE",
             NegotiationStage::Response(..) => "AUTH_RESPONSE",
@@ -72,38 +72,42 @@ impl Negotiation {
         if self.bytes.len() < self.packet_len {
             return Ok(NegotiationStep::Incomplete);
         }
-        let (stage, step) = match &self.current_phase {
+        let (stage, step) = match &self.stage {
             NegotiationStage::Features => match Hello::decode(&self.bytes)? {
                 None => {
                     self.packet_len = FEATURES_BYTES;
                     return Ok(NegotiationStep::Incomplete);
                 }
-                Some((hello, _)) => features(config, entropy, &hello)?,
+                Some((hello, _)) => handle_features(config, entropy, &hello)?,
             },
-            NegotiationStage::Challenge(agreed, _)
-            | NegotiationStage::Response(agreed, _)
-            | NegotiationStage::Protocol(agreed) => {
-                let dialect = dialect(agreed);
-                let (header, head) = self.bytes.split_at(dialect.header_len());
-                let frame = Frame::decode(&dialect, SocketKind::Data, header)?;
-                self.in_sequence(frame.command)?;
+            NegotiationStage::Challenge(negotiated, _)
+            | NegotiationStage::Response(negotiated, _)
+            | NegotiationStage::Protocol(negotiated) => {
+                let format = wire_format(negotiated);
+                let (header, head) = self.bytes.split_at(format.header_len());
+                let frame = Frame::decode(&format, SocketKind::Data, header)?;
+                self.check_expected_command(frame.command)?;
                 if head.len() < frame.head_len() {
-                    self.packet_len = dialect.header_len() + frame.head_len();
+                    self.packet_len = format.header_len() + frame.head_len();
                     return Ok(NegotiationStep::Incomplete);
                 }
-                let packet = DataPacket::decode(&dialect, &frame, head)?;
-                match (&self.current_phase, packet) {
-                    (NegotiationStage::Challenge(agreed, own), DataPacket::AuthChallenge(peer)) => {
-                        challenged(config, *agreed, *own, &peer)?
-                    }
-                    (NegotiationStage::Response(agreed, own), DataPacket::AuthResponse(response)) => {
+                let packet = DataPacket::decode(&format, &frame, head)?;
+                match (&self.stage, packet) {
+                    (
+                        NegotiationStage::Challenge(negotiated, own_challenge),
+                        DataPacket::AuthChallenge(peer),
+                    ) => handle_challenge(config, *negotiated, *own_challenge, &peer)?,
+                    (
+                        NegotiationStage::Response(negotiated, own_challenge),
+                        DataPacket::AuthResponse(response),
+                    ) => {
                         let secret = config.secret.as_ref().ok_or(HandshakeFailure::PeerRequiresSecret)?;
-                        secret.check(own, &response)?;
-                        send_protocol_settings(config, *agreed)?
+                        secret.check(own_challenge, &response)?;
+                        send_protocol_settings(config, *negotiated)?
                     }
-                    (NegotiationStage::Protocol(agreed), DataPacket::Protocol(theirs)) => {
+                    (NegotiationStage::Protocol(negotiated), DataPacket::Protocol(theirs)) => {
                         settings::compare(&config.settings, &theirs)?;
-                        return Ok(NegotiationStep::Done(*agreed, *theirs));
+                        return Ok(NegotiationStep::Done(*negotiated, *theirs));
                     }
                     _ => {
                         return Err(HandshakeFailure::Unexpected {
@@ -116,18 +120,18 @@ impl Negotiation {
         };
         self.packet_len = match &stage {
             NegotiationStage::Features => HELLO_HEADER,
-            NegotiationStage::Challenge(agreed, _)
-            | NegotiationStage::Response(agreed, _)
-            | NegotiationStage::Protocol(agreed) => dialect(agreed).header_len(),
+            NegotiationStage::Challenge(negotiated, _)
+            | NegotiationStage::Response(negotiated, _)
+            | NegotiationStage::Protocol(negotiated) => wire_format(negotiated).header_len(),
         };
-        self.current_phase = stage;
+        self.stage = stage;
         self.bytes.clear();
         Ok(step)
     }
 
     /// Rejects an unexpected packet by its header, without waiting for the rest.
-    fn in_sequence(&self, found: Command) -> Result<(), HandshakeFailure> {
-        match (&self.current_phase, found) {
+    fn check_expected_command(&self, found: Command) -> Result<(), HandshakeFailure> {
+        match (&self.stage, found) {
             (NegotiationStage::Challenge(..), Command::AuthChallenge)
             | (NegotiationStage::Response(..), Command::AuthResponse)
             | (NegotiationStage::Protocol(_), Command::Protocol) => Ok(()),
@@ -140,7 +144,7 @@ impl Negotiation {
     }
 }
 
-fn features(
+fn handle_features(
     config: &HandshakeConfig,
     entropy: &mut dyn Entropy,
     hello: &Hello,
@@ -150,40 +154,40 @@ fn features(
         return Err(HandshakeFailure::Closed("FEATURES"));
     };
     let ours = &config.offer;
-    let versions =
+    let mismatch =
         HandshakeFailure::VersionMismatch { ours: (ours.min, ours.max), theirs: (theirs.min, theirs.max) };
-    let agreed = ours.negotiate(theirs).ok_or(versions)?;
-    if config.settings.flags.has(ConnectFlags::DRY_RUN) && agreed.version.get() < 92 {
-        return Err(HandshakeFailure::DryRun(agreed.version));
+    let negotiated = ours.negotiate(theirs).ok_or(mismatch)?;
+    if config.settings.flags.has(ConnectFlags::DRY_RUN) && negotiated.version.get() < 92 {
+        return Err(HandshakeFailure::DryRun(negotiated.version));
     }
     if config.secret.is_none() {
-        return send_protocol_settings(config, agreed);
+        return send_protocol_settings(config, negotiated);
     }
-    let own = Challenge::random(entropy);
-    let packet = packet(&DataPacket::AuthChallenge(Box::new(own)), &agreed)?;
-    Ok((NegotiationStage::Challenge(agreed, own), NegotiationStep::Send(vec![packet])))
+    let own_challenge = Challenge::random(entropy);
+    let packet = encode_packet(&DataPacket::AuthChallenge(Box::new(own_challenge)), &negotiated)?;
+    Ok((NegotiationStage::Challenge(negotiated, own_challenge), NegotiationStep::Send(vec![packet])))
 }
 
-fn challenged(
+fn handle_challenge(
     config: &HandshakeConfig,
-    agreed: NegotiatedFeatures,
-    own: Challenge,
+    negotiated: NegotiatedFeatures,
+    own_challenge: Challenge,
     peer: &Challenge,
 ) -> Result<(NegotiationStage, NegotiationStep), HandshakeFailure> {
     let secret = config.secret.as_ref().ok_or(HandshakeFailure::PeerRequiresSecret)?;
-    let response = secret.compute_response(&own, peer)?;
-    let packet = packet(&DataPacket::AuthResponse(Box::new(response)), &agreed)?;
-    Ok((NegotiationStage::Response(agreed, own), NegotiationStep::Send(vec![packet])))
+    let response = secret.compute_response(&own_challenge, peer)?;
+    let packet = encode_packet(&DataPacket::AuthResponse(Box::new(response)), &negotiated)?;
+    Ok((NegotiationStage::Response(negotiated, own_challenge), NegotiationStep::Send(vec![packet])))
 }
 
 fn send_protocol_settings(
     config: &HandshakeConfig,
-    agreed: NegotiatedFeatures,
+    negotiated: NegotiatedFeatures,
 ) -> Result<(NegotiationStage, NegotiationStep), HandshakeFailure> {
-    let packet = packet(&DataPacket::Protocol(Box::new(config.settings)), &agreed)?;
-    Ok((NegotiationStage::Protocol(agreed), NegotiationStep::Send(vec![packet])))
+    let packet = encode_packet(&DataPacket::Protocol(Box::new(config.settings)), &negotiated)?;
+    Ok((NegotiationStage::Protocol(negotiated), NegotiationStep::Send(vec![packet])))
 }
 
-fn packet(packet: &DataPacket, agreed: &NegotiatedFeatures) -> Result<Vec<u8>, HandshakeFailure> {
-    Ok(packet.encode(&dialect(agreed), 0, &[], &mut PacketHead::default())?.to_vec())
+fn encode_packet(packet: &DataPacket, negotiated: &NegotiatedFeatures) -> Result<Vec<u8>, HandshakeFailure> {
+    Ok(packet.encode(&wire_format(negotiated), 0, &[], &mut PacketHead::default())?.to_vec())
 }

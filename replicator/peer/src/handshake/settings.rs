@@ -39,8 +39,9 @@ pub(super) fn compare(ours: &ProtocolSettings, theirs: &ProtocolSettings) -> Res
         let option = "discard-my-data";
         return Err(SettingMismatch { option, ours: yes_no(true).to_owned(), theirs: "also yes".to_owned() });
     }
-    // A node that allows two primaries only for a migration drops that if the other node does not allow them.
-    let allows_temporarily = |one: &ProtocolSettings| one.two_primaries && one.flags.has(ConnectFlags::LENT);
+    // A temporary allow-two-primaries for a migration is no mismatch, because the node revokes it if its peer does not have it.
+    let allows_temporarily =
+        |settings: &ProtocolSettings| settings.two_primaries && settings.flags.has(ConnectFlags::LENT);
     let is_temporary = allows_temporarily(ours) || allows_temporarily(theirs);
     let differs = |(option, ours, theirs): &(&str, String, String)| {
         ours != theirs && (*option != "allow-two-primaries" || !is_temporary)

@@ -97,16 +97,16 @@ impl SocketPairing {
     }
 
     /// Starts the settling timer if both connections exist, and cancels it otherwise.
-    fn changed(&mut self, now: Mono) {
+    fn restart_settle_timer(&mut self, now: Mono) {
         self.settled_at = if self.is_complete() { now + self.settle_time } else { Mono::NEVER };
     }
 
-    /// Waits about connect-int for the peer's connection.
-    fn wait(&mut self, now: Mono, entropy: &mut dyn Entropy) {
+    /// Schedules the next outgoing connection after about connect-int, which gives the peer time to connect.
+    fn schedule_next_connect(&mut self, now: Mono, entropy: &mut dyn Entropy) {
         self.connect_at = now + with_jitter(self.connect_int, entropy);
     }
 
-    /// Backs off randomly after both nodes did the same thing simultaneously, so that one goes first.
+    /// Backs off randomly after the nodes' connections have crossed or one was lost, so that one node retries first.
     fn back_off(&mut self, now: Mono, entropy: &mut dyn Entropy) {
         let max_nanos = self.ping_timeout.as_nanos() as u64 * 2;
         self.connect_at = now + Duration::from_nanos(entropy.below(max_nanos.max(1)));
@@ -131,13 +131,13 @@ impl SocketPairing {
             return;
         };
         actions.push_back(HandshakeAction::Send(conn, first.encode()));
-        self.wait(now, entropy);
-        self.changed(now);
+        self.schedule_next_connect(now, entropy);
+        self.restart_settle_timer(now);
     }
 
     pub(super) fn connect_failed(&mut self, now: Mono, entropy: &mut dyn Entropy) {
         self.connecting = false;
-        self.wait(now, entropy);
+        self.schedule_next_connect(now, entropy);
     }
 
     pub(super) fn accepted(&mut self, now: Mono, conn: SocketId, actions: &mut VecDeque<HandshakeAction>) {
@@ -179,7 +179,7 @@ impl SocketPairing {
                 return;
             }
         };
-        self.changed(now);
+        self.restart_settle_timer(now);
         match replaced {
             Some(old) => {
                 actions.push_back(HandshakeAction::Close(old));
@@ -197,12 +197,12 @@ impl SocketPairing {
         let lost_meta = self.meta.take_if(|(meta, _)| *meta == conn).is_some();
         if lost_data || lost_meta {
             self.back_off(now, entropy);
-            self.changed(now);
+            self.restart_settle_timer(now);
         }
     }
 
     /// Runs the due timers. Returns the connections once they have been stable for long enough.
-    pub(super) fn deadline(
+    pub(super) fn handle_deadline(
         &mut self,
         now: Mono,
         actions: &mut VecDeque<HandshakeAction>,

@@ -37,8 +37,8 @@ pub enum AdminAction {
     PeerHasSpace,
     /// Apply a changed `size` limit from the configuration.
     LimitSize,
-    /// Promote this former primary again once it is known that the peer did not take over. The peer has until the given time to
-    /// connect, even if it was already absent before.
+    /// Promote this former primary again once it is known that the peer did not take over. Wait until the given time for the peer
+    /// to connect, even if it was already disconnected before the restart.
     Repromote(Mono),
     /// Declare both disks identical without copying, which skips the initial resync.
     SkipInitialSync,
@@ -58,7 +58,7 @@ impl ReplicatedVolume {
                 );
             }
             AdminAction::PauseSync(paused) => {
-                self.set(env, ReplicaState { paused_by_user: paused, ..self.state });
+                self.change_state_and_reply(env, ReplicaState { paused_by_user: paused, ..self.state });
             }
             AdminAction::SuspendIo(suspended) => {
                 if !suspended && self.state.suspended_fencing {
@@ -68,15 +68,15 @@ impl ReplicatedVolume {
                 if !suspended {
                     self.waiters.wake_if(self.io_policy.resume(&self.state));
                 }
-                self.before_resuming(env, suspended);
-                self.set(env, ReplicaState { suspended, ..self.state });
+                self.rewrite_superblock_on_resume(env, suspended);
+                self.change_state_and_reply(env, ReplicaState { suspended, ..self.state });
             }
             AdminAction::NewGeneration { clear_bitmap } => {
                 let result = if self.disk.is_some() { Ok(()) } else { Err(StateChangeReply::IS_DISKLESS) };
                 if result.is_ok() {
                     self.rotate_and_rebase_bitmap(env);
                     if clear_bitmap {
-                        self.clear_all();
+                        self.mark_all_in_sync();
                     }
                 }
                 self.queue_admin_reply(env, result);
@@ -93,59 +93,61 @@ impl ReplicatedVolume {
         }
     }
 
-    /// Sets or clears the user suspension without a waiting caller, so no `Answered` event follows.
+    /// Sets or clears the user suspension without a waiting caller, so no `AdminResult` event follows.
     pub fn set_user_suspended(&mut self, env: &mut VolumeContext<'_, '_>, suspended: bool) {
-        self.before_resuming(env, suspended);
-        self.change(env, ReplicaState { suspended, ..self.state });
+        self.rewrite_superblock_on_resume(env, suspended);
+        self.change_state(env, ReplicaState { suspended, ..self.state });
         self.thaw(env);
         self.advance(env);
     }
 
-    /// A snapshot taken during a suspension must have an older superblock than the writes that follow it.
-    fn before_resuming(&mut self, env: &mut VolumeContext<'_, '_>, stays_suspended: bool) {
+    /// Writes a new superblock revision when I/O resumes, so that a snapshot taken during the suspension has an older superblock
+    /// than the writes that follow.
+    fn rewrite_superblock_on_resume(&mut self, env: &mut VolumeContext<'_, '_>, stays_suspended: bool) {
         if self.state.suspended && !stays_suspended {
             self.rewrite_superblock(env);
         }
     }
 
-    /// The `fence-peer` handler found that the peer is primary. A primary cannot outdate the data that it is using.
+    /// Marks the local disk as outdated, because the `fence-peer` handler found that the peer is primary. Does nothing on a
+    /// primary, whose data is in use.
     pub fn outdate_self(&mut self, env: &mut VolumeContext<'_, '_>) {
         let ReplicaState { connection, role, disk, .. } = self.state;
         if connection < Conn::WFReportParams && role == Role::Secondary && disk > DiskState::Outdated {
-            self.change(env, ReplicaState { disk: DiskState::Outdated, ..self.state });
+            self.change_state(env, ReplicaState { disk: DiskState::Outdated, ..self.state });
             self.advance(env);
         }
     }
 
     /// Pauses a resync for another device's resync, or resumes it.
     pub fn set_resync_after_paused(&mut self, env: &mut VolumeContext<'_, '_>, paused: bool) {
-        self.change(env, ReplicaState { paused_after: paused, ..self.state });
+        self.change_state(env, ReplicaState { paused_after: paused, ..self.state });
         self.advance(env);
     }
 
-    fn set(&mut self, env: &mut VolumeContext<'_, '_>, new: ReplicaState) {
-        self.change(env, new);
+    fn change_state_and_reply(&mut self, env: &mut VolumeContext<'_, '_>, new: ReplicaState) {
+        self.change_state(env, new);
         self.queue_admin_reply(env, Ok(()));
         self.thaw(env);
         self.advance(env);
     }
 
     fn invalidate(&mut self, env: &mut VolumeContext<'_, '_>) {
-        let alone = self.state.connection == Conn::StandAlone && self.state.role == Role::Secondary;
-        if !alone || self.disk.is_none() {
+        let is_standalone = self.state.connection == Conn::StandAlone && self.state.role == Role::Secondary;
+        if !is_standalone || self.disk.is_none() {
             return self.request_full_resync(env, Conn::StartingSyncT);
         }
         self.mark_all_out_of_sync();
-        self.set(env, ReplicaState { disk: DiskState::Inconsistent, ..self.state });
+        self.change_state_and_reply(env, ReplicaState { disk: DiskState::Inconsistent, ..self.state });
     }
 
     fn invalidate_peer(&mut self, env: &mut VolumeContext<'_, '_>) {
-        let alone = self.state.connection == Conn::StandAlone && self.state.role == Role::Primary;
-        if !alone || self.disk.is_none() {
+        let is_standalone = self.state.connection == Conn::StandAlone && self.state.role == Role::Primary;
+        if !is_standalone || self.disk.is_none() {
             return self.request_full_resync(env, Conn::StartingSyncS);
         }
         self.mark_all_out_of_sync();
-        self.set(env, ReplicaState { peer_disk: DiskState::Inconsistent, ..self.state });
+        self.change_state_and_reply(env, ReplicaState { peer_disk: DiskState::Inconsistent, ..self.state });
     }
 
     fn declare_disks_identical(&mut self, env: &mut VolumeContext<'_, '_>) {
@@ -154,8 +156,8 @@ impl ReplicatedVolume {
         }
         let uuid = Uuid(env.cx.entropy.next_u64() | 1 << 63);
         self.record_sync_skipped(env);
-        self.save(env, |own| *own = Uuids { current: uuid, ..Uuids::default() });
-        self.clear_all();
+        self.update_superblock(env, |local| *local = Uuids { current: uuid, ..Uuids::default() });
+        self.mark_all_in_sync();
         let uuids = self.local_uuids(false);
         if let Some(mut uuids) = uuids {
             uuids.bitmap = Uuid::JUST_CREATED;
@@ -165,6 +167,6 @@ impl ReplicatedVolume {
         let is_connected = self.state.connection >= Conn::Connected;
         self.handshake.declared_in_sync(is_connected);
         let peer_disk = if is_connected { DiskState::UpToDate } else { self.state.peer_disk };
-        self.set(env, ReplicaState { disk: DiskState::UpToDate, peer_disk, ..self.state });
+        self.change_state_and_reply(env, ReplicaState { disk: DiskState::UpToDate, peer_disk, ..self.state });
     }
 }

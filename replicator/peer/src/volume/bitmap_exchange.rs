@@ -28,7 +28,7 @@ impl ReplicatedVolume {
     }
 
     /// Marks all blocks as in sync.
-    pub(super) fn clear_all(&mut self) {
+    pub(super) fn mark_all_in_sync(&mut self) {
         if let Some(disk) = &mut self.disk {
             let blocks = disk.metadata.bitmap().blocks();
             disk.full_sync = FullSyncMark::None;
@@ -36,7 +36,7 @@ impl ReplicatedVolume {
         }
     }
 
-    /// Drops the marks of a disk that is gone. Returns whether there were any.
+    /// Drops the queued bit changes after the disk is gone. Returns whether there were any.
     pub(super) fn drop_marks(&mut self) -> bool {
         self.waiters.wake_if(self.marks.is_clearing());
         !std::mem::take(&mut self.marks).is_empty()
@@ -57,7 +57,7 @@ impl ReplicatedVolume {
 
     /// Whether to stop reading the peer's packets.
     pub fn is_busy(&self) -> bool {
-        self.marks.is_full() || self.serving.is_full() || self.peer_writes.is_full()
+        self.marks.is_full() || self.source_requests.is_full() || self.peer_writes.is_full()
     }
 
     /// Starts sending this node's bitmap.
@@ -94,38 +94,39 @@ impl ReplicatedVolume {
         }
     }
 
-    /// Proceeds as far as pages are loaded. Returns whether there was progress.
+    /// Applies queued bit changes and advances the bitmap exchange, as far as the loaded pages allow. Returns whether there was
+    /// progress.
     pub(super) fn advance_bitmaps(&mut self, env: &mut VolumeContext<'_, '_>) -> bool {
-        let mut moved = self.advance_marks(env);
+        let mut made_progress = self.advance_marks(env);
         // The bitmap that is sent must include all queued marks.
         if !self.marks.is_empty() || self.is_superblock_pending() {
-            return moved;
+            return made_progress;
         }
         let connection = self.state.connection;
-        let sends = match connection {
+        let must_send = match connection {
             Conn::WFBitMapS => true,
             // The target replies with the union of both bitmaps.
             Conn::WFBitMapT => self.exchange.is_received(),
             _ => false,
         };
         if matches!(connection, Conn::StartingSyncS | Conn::StartingSyncT) {
-            return self.begin_full_resync(env) || moved;
+            return self.begin_full_resync(env) || made_progress;
         }
-        if sends && self.exchange.is_unsent() {
+        if must_send && self.exchange.is_unsent() {
             self.send_bitmap(env);
         }
-        moved |= self.advance_outgoing(env);
+        made_progress |= self.advance_outgoing(env);
         if self.exchange.is_complete() && self.are_bitmaps_idle() {
             match connection {
-                Conn::WFBitMapS => return self.try_start_sync_source(env) || moved,
+                Conn::WFBitMapS => return self.try_start_sync_source(env) || made_progress,
                 Conn::WFBitMapT => {
-                    self.change(env, ReplicaState { connection: Conn::WFSyncUUID, ..self.state });
+                    self.change_state(env, ReplicaState { connection: Conn::WFSyncUUID, ..self.state });
                 }
-                _ => return moved,
+                _ => return made_progress,
             }
             return true;
         }
-        moved
+        made_progress
     }
 
     /// Starts a requested full resync, now that all bits are set.
@@ -133,7 +134,7 @@ impl ReplicatedVolume {
         if self.state.connection == Conn::StartingSyncS {
             return self.try_start_sync_source(env);
         }
-        self.change(env, ReplicaState { connection: Conn::WFSyncUUID, ..self.state });
+        self.change_state(env, ReplicaState { connection: Conn::WFSyncUUID, ..self.state });
         if let Some(uuid) = self.exchange.take_deferred_peer_uuid() {
             self.handle_sync_uuid(env, uuid);
         }
@@ -147,9 +148,9 @@ impl ReplicatedVolume {
 
     /// Whether a flush covers the peer's writes from earlier connections. Starts one if necessary.
     fn is_source_durable(&mut self, env: &mut VolumeContext<'_, '_>) -> bool {
-        let is_old = |operation: &VolumeOperation| matches!(operation, VolumeOperation::PeerWrite(write) if write.is_stale());
+        let is_stale = |operation: &VolumeOperation| matches!(operation, VolumeOperation::PeerWrite(write) if write.is_stale());
         if self.exchange.needs_source_flush()
-            && !self.operations.iter().any(|(_, operation)| is_old(operation))
+            && !self.operations.iter().any(|(_, operation)| is_stale(operation))
         {
             let key = self.operations.insert(VolumeOperation::SourceFlush);
             self.exchange.source_flush_started(key);
@@ -182,7 +183,7 @@ impl ReplicatedVolume {
     }
 
     fn advance_outgoing(&mut self, env: &mut VolumeContext<'_, '_>) -> bool {
-        let mut moved = false;
+        let mut made_progress = false;
         while self.exchange.is_sending()
             && let Some(disk) = &mut self.disk
         {
@@ -196,7 +197,7 @@ impl ReplicatedVolume {
                     break;
                 }
             };
-            moved = true;
+            made_progress = true;
             let len = packet.payload() as usize;
             let mut payload = Bufs::new();
             if len > 0 {
@@ -206,7 +207,7 @@ impl ReplicatedVolume {
             }
             self.send_with_payload(env, packet, payload);
         }
-        moved
+        made_progress
     }
 
     /// Stops the exchange after a disconnect. Queued marks are still applied.

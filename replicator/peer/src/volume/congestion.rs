@@ -17,19 +17,23 @@ use crate::api::{DisconnectReason, EngineAction};
 use crate::link::LinkState;
 
 impl ReplicatedVolume {
-    /// Whether a write must wait. It waits for an old peer that has this node's bitmap and cannot be told of further blocks. It
-    /// also waits for a full link under protocol A, the only protocol in which writes do not wait for the peer anyway.
+    /// Whether a write must wait for the link. Writes wait during the bitmap exchange if the peer's version lacks OUT_OF_SYNC,
+    /// because the peer would not learn of their blocks. Under protocol A, they also wait while too much data is unacknowledged.
+    /// Protocols B and C need no such limit, because each write waits for the peer.
     pub(super) fn must_delay_write(&self, env: &VolumeContext<'_, '_>) -> bool {
         let supports_out_of_sync = |link: &LinkState| link.parameters.dialect.has_out_of_sync();
         if self.state.connection == Conn::WFBitMapS && !env.link.as_ref().is_none_or(supports_out_of_sync) {
             return true;
         }
         // With pull-ahead, the node goes Ahead before it reaches this limit.
-        let max_bytes =
-            self.config.congestion.map_or(0, |rule| rule.bytes * 2).max(self.config.unacked_write_bytes_max);
+        let max_bytes = self
+            .config
+            .congestion
+            .map_or(0, |policy| policy.bytes * 2)
+            .max(self.config.unacked_write_bytes_max);
         let is_full =
             |link: &LinkState| link.parameters.protocol == Protocol::A && link.sent.bytes() >= max_bytes;
-        self.mirrors() && env.link.as_ref().is_some_and(is_full)
+        self.replicates_to_peer() && env.link.as_ref().is_some_and(is_full)
     }
 
     /// Whether writes are waiting for the link, or would be if this node had not gone Ahead.
@@ -39,19 +43,19 @@ impl ReplicatedVolume {
 
     /// Resumes writes that were waiting for the link. Returns whether there were any.
     pub(super) fn resume_unsent_writes(&mut self, env: &mut VolumeContext<'_, '_>) -> bool {
-        let mut moved = false;
+        let mut made_progress = false;
         while !self.must_delay_write(env)
             && let Some(key) = self.waiters.pop(WaitReason::Link)
         {
-            moved = true;
+            made_progress = true;
             self.resume_operation(env, key);
         }
-        moved
+        made_progress
     }
 
     /// Goes Ahead or disconnects if too much is in transit to the peer. Called before each write.
     pub(super) fn check_congestion(&mut self, env: &mut VolumeContext<'_, '_>) {
-        let (Some(rule), Some(link), Some(disk)) =
+        let (Some(policy), Some(link), Some(disk)) =
             (self.config.congestion, env.link.as_ref(), self.disk.as_ref())
         else {
             return;
@@ -61,17 +65,17 @@ impl ReplicatedVolume {
             && matches!(self.state.connection, Conn::Connected | Conn::SyncSource)
             && self.state.disk == DiskState::UpToDate
             && self.state.peer_disk >= DiskState::Inconsistent;
-        let is_full = rule.bytes > 0 && link.sent.bytes() >= rule.bytes;
-        if !policy_applies || !is_full && disk.metadata.log().in_use() < rule.extents {
+        let is_full = policy.bytes > 0 && link.sent.bytes() >= policy.bytes;
+        if !policy_applies || !is_full && disk.metadata.log().in_use() < policy.extents {
             return;
         }
-        if rule.disconnects {
-            return env.out.push_back(EngineAction::Disconnect(DisconnectReason::Congested));
+        if policy.disconnects {
+            return env.actions.push_back(EngineAction::Disconnect(DisconnectReason::Congested));
         }
         self.ahead.begin(env.cx.now);
         self.exchange.restart();
-        self.change(env, ReplicaState { connection: Conn::Ahead, ..self.state });
-        self.cancel_served(env);
+        self.change_state(env, ReplicaState { connection: Conn::Ahead, ..self.state });
+        self.cancel_unstarted_source_requests(env);
     }
 
     /// Starts the resync of the marked blocks once the link has drained.
@@ -81,7 +85,7 @@ impl ReplicatedVolume {
             return false;
         }
         let is_drained = env.link.as_ref().is_some_and(|link| link.sent.bytes() == 0);
-        if !is_drained || !self.serving.is_empty() {
+        if !is_drained || !self.source_requests.is_empty() {
             return false;
         }
         self.ahead.poll_expired(env.cx.now) && self.try_start_sync_source(env)
@@ -106,7 +110,7 @@ impl ReplicatedVolume {
     }
 
     /// Tells the peer that its resync request is cancelled.
-    pub(super) fn send_cancellation(
+    pub(super) fn send_resync_cancel(
         &mut self,
         env: &mut VolumeContext<'_, '_>,
         extent: Extent,

@@ -52,10 +52,10 @@ impl ReplicatedVolume {
             disconnected.disk = DiskState::UpToDate;
         }
         if was_resync_unconfirmed && self.state.peer == Role::Primary {
-            // The source still considers this disk a resync target, and continues without consulting it.
+            // The source still considers this disk a resync target, and will continue alone without fencing this node.
             disconnected.disk = disconnected.disk.min(DiskState::Outdated);
         }
-        self.change(env, ReplicaState { connection, ..disconnected });
+        self.change_state(env, ReplicaState { connection, ..disconnected });
         // Under DRBD's rules, blocks that a verify found are copied only from a newer generation.
         let has_untracked_differences =
             link.parameters.policies.rules == ComparisonRules::Drbd && self.out_of_sync() != Some(0);
@@ -70,7 +70,7 @@ impl ReplicatedVolume {
     /// Updates the state while no peer is connected. `connection` says whether this node keeps trying.
     pub fn set_unconnected_state(&mut self, env: &mut VolumeContext<'_, '_>, connection: Conn) {
         if self.state.connection < Conn::WFReportParams {
-            self.change(env, ReplicaState { connection, ..self.state });
+            self.change_state(env, ReplicaState { connection, ..self.state });
         }
         self.advance(env);
     }
@@ -103,17 +103,17 @@ impl ReplicatedVolume {
             return;
         }
         let has_bitmap_base = self.disk.as_ref().is_none_or(|d| d.superblock.bitmap & !1 != 0);
-        if !self.mirrors() && self.state.disk == DiskState::UpToDate {
+        if !self.replicates_to_peer() && self.state.disk == DiskState::UpToDate {
             self.generation.schedule(has_bitmap_base);
         }
     }
 
-    /// The peer is fenced, so requests that waited for that continue without it.
+    /// Records that the peer is fenced, and resumes the requests that were waiting for the fencing.
     pub fn mark_peer_fenced(&mut self, env: &mut VolumeContext<'_, '_>) {
         self.handle_peer_fenced(env, DiskState::Outdated);
     }
 
-    /// The peer is fenced, and its disk is known to be in the state `peer_disk`.
+    /// Records that the peer is fenced and that its disk is in the state `peer_disk`.
     pub fn handle_peer_fenced(&mut self, env: &mut VolumeContext<'_, '_>, peer_disk: DiskState) {
         if self.state.connection >= Conn::Connected {
             return;
@@ -122,13 +122,13 @@ impl ReplicatedVolume {
         let disk =
             if self.state.disk == DiskState::Consistent { DiskState::UpToDate } else { self.state.disk };
         let state = ReplicaState { disk, peer_disk, suspended_fencing: false, ..self.state };
-        self.change(env, state);
+        self.change_state(env, state);
         self.thaw(env);
         self.continue_standalone(env);
         self.advance(env);
     }
 
-    /// Demotes this node because others may continue, or have continued, without it. All application requests fail, including
+    /// Demotes this node because the peer may continue, or has continued, without it. All application requests fail, including
     /// those already submitted to the disk. The data is only Consistent until the peer reconnects, unless the peer cannot have
     /// newer data.
     pub fn force_demote(&mut self, env: &mut VolumeContext<'_, '_>) {
@@ -137,7 +137,7 @@ impl ReplicatedVolume {
         }
         self.io_policy.begin_forced_demotion();
         self.generation.clear();
-        env.refuses = true;
+        env.fails_requests = true;
         for request in self.waiters.take_held() {
             finish(env, request, Ok(()));
         }
@@ -150,7 +150,7 @@ impl ReplicatedVolume {
             suspended_no_data: false,
             ..self.state
         };
-        self.change(env, state);
+        self.change_state(env, state);
         self.thaw(env);
         self.continue_standalone(env);
         self.advance(env);
@@ -160,19 +160,21 @@ impl ReplicatedVolume {
     pub(super) fn finish_forced_demotion(&mut self, env: &mut VolumeContext<'_, '_>) {
         if self.is_force_demoting() && self.pending().users == 0 {
             self.io_policy.end_forced_demotion();
-            env.refuses = false;
+            env.fails_requests = false;
         }
     }
 
     /// Marks the writes that the lost peer did not acknowledge as out of sync. Returns whether there were any.
     pub(super) fn mark_unacked_out_of_sync(&mut self, link: &LinkState) -> bool {
         let mut has_in_doubt_writes = self.mark_unflushed_out_of_sync(link);
-        let has_users = self.state.peer == Role::Primary;
+        let peer_was_primary = self.state.peer == Role::Primary;
         let keys: Vec<usize> = self.operations.iter().map(|(key, _)| key).collect();
         for &key in &keys {
             match self.operations.get_mut(key) {
                 Some(VolumeOperation::Write(write)) => {
-                    if let (Some(blocks), Some(disk)) = (write.record_peer_loss(has_users), &mut self.disk) {
+                    if let (Some(blocks), Some(disk)) =
+                        (write.record_peer_loss(peer_was_primary), &mut self.disk)
+                    {
                         has_in_doubt_writes |= disk.metadata.set(blocks).is_ok();
                     }
                 }
@@ -195,17 +197,21 @@ impl ReplicatedVolume {
                 self.start_read(env, key);
             }
         }
-        let waits = |operation: &VolumeOperation| match operation {
+        let needs_recheck = |operation: &VolumeOperation| match operation {
             VolumeOperation::Write(write) => write.is_peer_lost(),
             operation => matches!(operation, VolumeOperation::Flush(_)),
         };
-        let keys: Vec<usize> =
-            self.operations.iter().filter(|(_, operation)| waits(operation)).map(|(key, _)| key).collect();
+        let keys: Vec<usize> = self
+            .operations
+            .iter()
+            .filter(|(_, operation)| needs_recheck(operation))
+            .map(|(key, _)| key)
+            .collect();
         // Dequeue them first, because they queue themselves again. A request queued twice could finish while still listed, and
         // its key could be reused.
-        let stays = |key: &usize| keys.binary_search(key).is_err();
-        self.waiters.retain(WaitReason::Superblock, stays);
-        self.waiters.retain(WaitReason::Resume, stays);
+        let stays_queued = |key: &usize| keys.binary_search(key).is_err();
+        self.waiters.retain(WaitReason::Superblock, stays_queued);
+        self.waiters.retain(WaitReason::Resume, stays_queued);
         for key in keys {
             match self.operations.get(key) {
                 Some(VolumeOperation::Write(_)) => self.try_finish(env, key),

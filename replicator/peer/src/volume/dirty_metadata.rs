@@ -6,8 +6,8 @@
 //!   all blocks differ: set the superblock's flag ─▶ set all bits ─▶ the bits are on stable storage ─▶ clear the flag
 //! ```
 //!
-//! If a superblock says "primary", the activity log is applied before the disk is used again, which covers what the primary wrote
-//! alone.
+//! If a superblock says "primary", the activity log is applied before the disk is used again, which marks the blocks that the
+//! primary wrote without its peer.
 
 use replicator_ondisk::bitmap::BitmapVersion;
 use replicator_wire::Role;
@@ -21,7 +21,7 @@ pub(super) enum DirtyMetadata {
     None,
     /// The node is primary.
     Primary,
-    /// The node has demoted. This many completed writes must become durable.
+    /// The node was demoted. This many completed writes must become durable.
     UnflushedWrites(u64),
     /// These bitmap pages must reach stable storage.
     Pages(Vec<(u32, BitmapVersion)>),
@@ -36,10 +36,10 @@ impl DirtyMetadata {
 impl ReplicatedVolume {
     /// Whether the on-disk metadata is up to date for a secondary, and has no stale bits.
     pub fn is_metadata_clean(&mut self) -> bool {
-        let is_settled = |disk: &mut super::AttachedDisk| {
+        let is_clean = |disk: &mut super::AttachedDisk| {
             disk.dirty_metadata_state.is_none() && disk.metadata.bitmap().is_clean()
         };
-        self.disk.as_mut().is_none_or(is_settled) && !self.is_superblock_pending()
+        self.disk.as_mut().is_none_or(is_clean) && !self.is_superblock_pending()
     }
 
     /// Persists the dirty metadata after a demotion. Returns whether there was progress.
@@ -56,7 +56,7 @@ impl ReplicatedVolume {
                 {
                     return false;
                 }
-                disk.dirty_metadata_state = DirtyMetadata::UnflushedWrites(self.unflushed.covers());
+                disk.dirty_metadata_state = DirtyMetadata::UnflushedWrites(self.unflushed.completed_count());
                 self.unflushed.request_drain();
             }
             DirtyMetadata::UnflushedWrites(number) => {
@@ -73,7 +73,7 @@ impl ReplicatedVolume {
                     return false;
                 }
                 disk.dirty_metadata_state = DirtyMetadata::None;
-                self.save(env, |_| ());
+                self.update_superblock(env, |_| ());
             }
         }
         true
@@ -83,10 +83,10 @@ impl ReplicatedVolume {
     pub(super) fn persist_full_bitmap(&mut self, env: &mut VolumeContext<'_, '_>) -> bool {
         let are_bits_set = self.marks.is_empty();
         let Some(disk) = &mut self.disk else { return false };
-        let moved = disk.full_sync.advance(disk.metadata.bitmap(), are_bits_set);
-        if moved {
-            self.save(env, |_| ());
+        let made_progress = disk.full_sync.advance(disk.metadata.bitmap(), are_bits_set);
+        if made_progress {
+            self.update_superblock(env, |_| ());
         }
-        moved
+        made_progress
     }
 }

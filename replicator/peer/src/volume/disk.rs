@@ -1,7 +1,7 @@
 //! Attaching and detaching the local disk.
 //!
 //! A disk that is attached while the nodes are connected is not trusted until they have compared their generations. An orderly
-//! detach first persists everything. A failed disk is detached as it is, if the peer has the data.
+//! detach first persists everything. A failed disk is detached without that step, if the peer has the data.
 
 use block::{IoError, IoErrorKind, Request};
 use replicator_ondisk::{AttachedMetadata, Superblock, SuperblockFlags};
@@ -21,11 +21,12 @@ pub(super) struct AttachedDisk {
     /// The disk state according to its superblock.
     pub recorded_state: DiskState,
     pub superblock_writes: SuperblockWrites,
-    /// The peer was connected when the disk was last used, and its state since then is unknown.
+    /// The peer was connected when this disk was last used, and the peer's state since then is unknown.
     pub was_connected: bool,
     /// The disk belonged to a primary that crashed, and the peer has not been fully resynced since.
     pub crashed_primary: bool,
-    /// The crash flag was already set when this process attached the disk. That crash may have included the host.
+    /// The crash flag was already set when this process attached the disk. The whole host may have crashed then, not only the
+    /// daemon.
     pub crashed_before: bool,
     /// What must be persisted before the superblock's flags may be cleared.
     pub dirty_metadata_state: DirtyMetadata,
@@ -46,9 +47,9 @@ impl ReplicatedVolume {
         let metadata = AttachedMetadata::new(attachment.layout, blocks, extents, pages);
         let mut metadata = metadata.map_err(|_| IoError::new(IoErrorKind::Unsupported))?;
         metadata.bitmap().start_bit_count();
-        let (mut found, peer_disk) = generations::states(&superblock, &self.config.rules);
+        let (mut recorded_state, peer_disk) = generations::disk_states(&superblock, &self.config.rules);
         if self.disk_lifecycle.has_missed_writes() {
-            found = found.min(DiskState::Outdated);
+            recorded_state = recorded_state.min(DiskState::Outdated);
         }
         self.disk_lifecycle.attached();
         self.sector_size.attached(&attachment, self.state.role);
@@ -56,7 +57,7 @@ impl ReplicatedVolume {
             attachment,
             metadata,
             superblock,
-            recorded_state: found,
+            recorded_state,
             superblock_writes: SuperblockWrites::default(),
             was_connected: superblock.flags.has(SuperblockFlags::CONNECTED),
             crashed_primary: generations::is_crashed_primary(&superblock),
@@ -65,16 +66,16 @@ impl ReplicatedVolume {
             full_sync: FullSyncMark::None,
         });
         if superblock.flags.has(SuperblockFlags::FULL_SYNC) {
-            // A move of its bitmap was interrupted.
+            // The flag overrides the on-disk bitmap, for example after an interrupted bitmap move.
             self.mark_all_out_of_sync();
         }
         // If the handshake has started, the peer has already been told that this node is diskless.
         let new = if self.state.connection >= Conn::WFReportParams {
             ReplicaState { disk: DiskState::Attaching, ..self.state }
         } else {
-            ReplicaState { disk: found, peer_disk, ..self.state }
+            ReplicaState { disk: recorded_state, peer_disk, ..self.state }
         };
-        self.change(env, new);
+        self.change_state(env, new);
         self.advance(env);
         Ok(())
     }
@@ -87,14 +88,14 @@ impl ReplicatedVolume {
         }
         // The peer replies with its current generations.
         self.handshake.set_peer_uuids(None);
-        self.change(env, ReplicaState { disk: DiskState::Negotiating, ..self.state });
+        self.change_state(env, ReplicaState { disk: DiskState::Negotiating, ..self.state });
         self.send_sizes(env);
         self.send_uuids(env);
         self.send_replica_state(env);
         true
     }
 
-    /// The disk's own state, which applies if there is no peer to compare with or after the comparison.
+    /// The local disk's state. While the disk is Attaching or Negotiating, this is the state recorded in its superblock.
     pub(super) fn local_disk_state(&self) -> DiskState {
         match (self.state.disk, &self.disk) {
             (DiskState::Attaching | DiskState::Negotiating, Some(disk)) => disk.recorded_state,
@@ -102,12 +103,13 @@ impl ReplicatedVolume {
         }
     }
 
-    /// Detaches the disk once everything is persisted. The peer has agreed. [`VolumeEvent::Detached`] follows.
+    /// Starts a detach that is forced or already approved. The disk is released once everything is persisted.
+    /// [`VolumeEvent::Detached`] follows.
     pub(super) fn begin_disk_detach(&mut self, env: &mut VolumeContext<'_, '_>) {
         if self.disk.is_some() && self.disk_lifecycle.stage() == DetachStage::None {
             self.rewrite_superblock(env);
             self.disk_lifecycle.begin_detach();
-            self.change(env, ReplicaState { disk: DiskState::Failed, ..self.state });
+            self.change_state(env, ReplicaState { disk: DiskState::Failed, ..self.state });
         }
     }
 
@@ -141,7 +143,7 @@ impl ReplicatedVolume {
                 }
                 if !disk.dirty_metadata_state.is_none() && self.state.role != Role::Primary {
                     disk.dirty_metadata_state = DirtyMetadata::None;
-                    self.save(env, |_| ());
+                    self.update_superblock(env, |_| ());
                     return true;
                 }
             }
@@ -151,7 +153,7 @@ impl ReplicatedVolume {
         self.disk_lifecycle.detached();
         self.unflushed.discard();
         self.detach_writes_from_log();
-        self.change(env, ReplicaState { disk: DiskState::Diskless, ..self.state });
+        self.change_state(env, ReplicaState { disk: DiskState::Diskless, ..self.state });
         self.notify(env, VolumeEvent::Detached);
         if self.drop_marks() {
             self.thaw(env);
@@ -197,10 +199,11 @@ impl ReplicatedVolume {
         if self.disk.is_none() || self.disk_lifecycle.has_failed() {
             return;
         }
-        let alone = self.state.connection < Conn::Connected && self.state.peer_disk == DiskState::Outdated;
-        // This also applies to a secondary, which may have demoted a moment ago.
-        let has_more = self.disk.as_ref().is_some_and(|disk| disk.superblock.bitmap & !1 != 0);
-        self.disk_lifecycle.fail(alone && (self.state.role == Role::Primary || has_more));
+        let is_peer_outdated =
+            self.state.connection < Conn::Connected && self.state.peer_disk == DiskState::Outdated;
+        // A secondary can hold the only copy too, if it was demoted after writing without its peer.
+        let has_newer_data = self.disk.as_ref().is_some_and(|disk| disk.superblock.bitmap & !1 != 0);
+        self.disk_lifecycle.fail(is_peer_outdated && (self.state.role == Role::Primary || has_newer_data));
         if let Some(disk) = &mut self.disk {
             disk.metadata.fail();
         }
@@ -208,8 +211,8 @@ impl ReplicatedVolume {
             self.mark_outdated(env);
         }
         self.notify(env, VolumeEvent::DiskFailed);
-        self.change(env, ReplicaState { disk: DiskState::Failed, ..self.state });
-        self.change(env, ReplicaState { disk: DiskState::Diskless, ..self.state });
-        self.log_failed(env);
+        self.change_state(env, ReplicaState { disk: DiskState::Failed, ..self.state });
+        self.change_state(env, ReplicaState { disk: DiskState::Diskless, ..self.state });
+        self.resume_writes_without_log(env);
     }
 }

@@ -7,7 +7,7 @@ impl ReplicatedVolume {
     /// Resumes requests that were queued behind a write that is no longer displaced. Returns whether there were any.
     pub(super) fn advance_displaced(&mut self, env: &mut VolumeContext<'_, '_>) -> bool {
         let Some(behind) = self.displaced.take_unblocked() else { return false };
-        let moved = !behind.is_empty();
+        let made_progress = !behind.is_empty();
         for key in behind {
             match self.operations.get(key) {
                 Some(VolumeOperation::Write(_)) => self.begin_write(env, key),
@@ -20,6 +20,6 @@ impl ReplicatedVolume {
                 _ => {}
             }
         }
-        moved
+        made_progress
     }
 }

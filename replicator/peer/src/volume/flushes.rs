@@ -13,6 +13,7 @@ use crate::link::LinkState;
 #[derive(Debug)]
 pub(super) struct ApplicationFlush {
     request: Option<Request>,
+    /// The number of completed writes that the flush covers.
     covers: u64,
     /// The epoch that must be durable on the peer.
     epoch: Option<WriteEpoch>,
@@ -33,17 +34,21 @@ impl ApplicationFlush {
 impl ReplicatedVolume {
     pub(super) fn new_flush(&mut self, env: &mut VolumeContext<'_, '_>, request: Request) {
         // Protocols A and B do not wait for the peer's disk.
-        let waits = |link: &&LinkState| link.parameters.protocol == Protocol::C;
-        let epoch = env.link.as_ref().filter(waits).and_then(|l| l.sent.newest());
+        let waits_for_peer = |link: &&LinkState| link.parameters.protocol == Protocol::C;
+        let epoch = env.link.as_ref().filter(waits_for_peer).and_then(|l| l.sent.newest());
         if let Some(barrier) = env.link.as_mut().and_then(|l| l.sent.close()) {
-            env.out.push_back(EngineAction::Data {
+            env.actions.push_back(EngineAction::Data {
                 volume: 0,
                 packet: DataPacket::Barrier(barrier),
                 payload: Bufs::new(),
             });
         }
-        let flush =
-            ApplicationFlush { request: None, covers: self.unflushed.covers(), epoch, is_peer_lost: false };
+        let flush = ApplicationFlush {
+            request: None,
+            covers: self.unflushed.completed_count(),
+            epoch,
+            is_peer_lost: false,
+        };
         let key = self.operations.insert(VolumeOperation::Flush(flush));
         if self.has_disk() {
             return self.submit_disk_request(env, key, request);
@@ -87,9 +92,9 @@ impl ReplicatedVolume {
             return self.waiters.push(WaitReason::PeerEpoch, key);
         }
         // If the valid data is elsewhere, the next resync overwrites this node's copy, even if it was flushed.
-        let has_valid_copy = self.has_data() || self.mirrors();
-        if flush.is_peer_lost || !self.mirrors() {
-            // The only disk on which the data is durable must first record that it is the newer one.
+        let has_valid_copy = self.has_data() || self.replicates_to_peer();
+        if flush.is_peer_lost || !self.replicates_to_peer() {
+            // The only disk on which the data is durable must first record a new generation.
             if self.is_frozen() {
                 return self.waiters.push(WaitReason::Resume, key);
             }

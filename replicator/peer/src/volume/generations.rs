@@ -10,7 +10,7 @@ use crate::generation::RESYNC_STEP;
 use crate::state_rules::{FencingPolicy, StateRules};
 
 /// The generations in a superblock.
-pub(super) fn of(superblock: &Superblock) -> Uuids {
+pub(super) fn from_superblock(superblock: &Superblock) -> Uuids {
     Uuids {
         current: Uuid(superblock.current),
         bitmap: Uuid(superblock.bitmap),
@@ -31,11 +31,11 @@ pub(super) fn is_crashed_primary(superblock: &Superblock) -> bool {
 }
 
 /// The states of the local disk and the peer's disk according to a superblock.
-pub(super) fn states(superblock: &Superblock, rules: &StateRules) -> (DiskState, DiskState) {
+pub(super) fn disk_states(superblock: &Superblock, rules: &StateRules) -> (DiskState, DiskState) {
     let flags = superblock.flags;
     let peer =
         if flags.has(SuperblockFlags::PEER_OUTDATED) { DiskState::Outdated } else { DiskState::DUnknown };
-    let own = match (flags.has(SuperblockFlags::CONSISTENT), flags.has(SuperblockFlags::WAS_UP_TO_DATE)) {
+    let local = match (flags.has(SuperblockFlags::CONSISTENT), flags.has(SuperblockFlags::WAS_UP_TO_DATE)) {
         (false, _) => DiskState::Inconsistent,
         (true, false) => DiskState::Outdated,
         // With fencing, the disk is only Consistent until the peer connects or is known to have been unable to continue.
@@ -44,11 +44,11 @@ pub(super) fn states(superblock: &Superblock, rules: &StateRules) -> (DiskState,
         }
         (true, true) => DiskState::Consistent,
     };
-    (own, peer)
+    (local, peer)
 }
 
 /// Moves a generation into the history.
-fn retire(uuids: &mut Uuids, old: Uuid) {
+fn push_history(uuids: &mut Uuids, old: Uuid) {
     uuids.history = [old, uuids.history[0]];
 }
 
@@ -64,23 +64,27 @@ impl ReplicatedVolume {
             .with(UuidFlags::CRASHED_PRIMARY, disk.crashed_primary)
             .with(UuidFlags::INCONSISTENT, self.local_disk_state() == DiskState::Inconsistent)
             .with(UuidFlags::FOUND_DIFFERING, disk.superblock.flags.has(SuperblockFlags::VERIFY_MISMATCH));
-        Some(Uuids { bits_set, flags, ..of(&disk.superblock) })
+        Some(Uuids { bits_set, flags, ..from_superblock(&disk.superblock) })
     }
 
     /// Applies `change` to the generations, updates the flags from the state, and writes the superblock.
-    pub(super) fn save(&mut self, env: &mut VolumeContext<'_, '_>, change: impl FnOnce(&mut Uuids)) {
+    pub(super) fn update_superblock(
+        &mut self,
+        env: &mut VolumeContext<'_, '_>,
+        change: impl FnOnce(&mut Uuids),
+    ) {
         let state = self.state;
         let Some(disk) = &mut self.disk else { return };
         let before = disk.superblock;
-        let mut uuids = of(&before);
+        let mut uuids = from_superblock(&before);
         change(&mut uuids);
         let primary = state.role == Role::Primary;
-        let mark = u64::from(primary && uuids.current != Uuid::JUST_CREATED);
-        uuids.current = Uuid(uuids.current.0 & !1 | mark);
+        let primary_bit = u64::from(primary && uuids.current != Uuid::JUST_CREATED);
+        uuids.current = Uuid(uuids.current.0 & !1 | primary_bit);
         store_uuids(&mut disk.superblock, &uuids);
         if state.disk >= DiskState::Inconsistent {
             // A disk that is being attached or detached keeps its recorded state.
-            disk.superblock.flags = flags(&state, disk, before.flags);
+            disk.superblock.flags = flags_for_state(&state, disk, before.flags);
         } else if self.disk_lifecycle.stage() == DetachStage::Flushed {
             disk.superblock.flags = before.flags.with(SuperblockFlags::PRIMARY, primary);
         }
@@ -95,7 +99,8 @@ impl ReplicatedVolume {
         self.save_superblock(env);
     }
 
-    /// Marks a departing disk as outdated, because the others continue without it. If the write fails, nothing waits for it.
+    /// Marks a failing disk as outdated, because I/O continues on the peer's disk. This is best effort: nothing waits for the
+    /// superblock write.
     pub(super) fn mark_outdated(&mut self, env: &mut VolumeContext<'_, '_>) {
         if let Some(disk) = &mut self.disk {
             disk.superblock.flags = disk.superblock.flags.with(SuperblockFlags::WAS_UP_TO_DATE, false);
@@ -122,7 +127,7 @@ impl ReplicatedVolume {
         let Some(number) = disk.superblock_writes.begin() else { return };
         self.disk_lifecycle.io_submitted();
         let superblock = Box::new(disk.superblock);
-        env.out.push_back(EngineAction::Superblock { volume: self.config.number, number, superblock });
+        env.actions.push_back(EngineAction::Superblock { volume: self.config.number, number, superblock });
     }
 
     /// The device UUID and snapshot ID from the metadata. Missing ones are generated, and persisted before any further data is
@@ -183,20 +188,20 @@ impl ReplicatedVolume {
     pub(super) fn new_generation(&mut self, env: &mut VolumeContext<'_, '_>) {
         let new = Uuid(env.cx.entropy.next_u64() | 1 << 63);
         self.generation.clear();
-        self.save(env, |uuids| {
+        self.update_superblock(env, |uuids| {
             if uuids.bitmap.is_none() {
                 uuids.bitmap = uuids.current;
             } else {
                 // The bitmap stays relative to the same generation.
-                retire(uuids, uuids.current);
+                push_history(uuids, uuids.current);
             }
             uuids.current = new;
         });
     }
 
-    /// Starts a new generation, and makes the bitmap relative to the one that ends, regardless of its previous base.
+    /// Starts a new generation, and makes the bitmap relative to the previous generation, even if the bitmap already had a base.
     pub(super) fn rotate_and_rebase_bitmap(&mut self, env: &mut VolumeContext<'_, '_>) {
-        self.save(env, retire_bitmap_uuid);
+        self.update_superblock(env, retire_bitmap_uuid);
         self.new_generation(env);
     }
 
@@ -215,23 +220,23 @@ impl ReplicatedVolume {
     pub(super) fn record_source_sync_start(&mut self, env: &mut VolumeContext<'_, '_>) -> Uuid {
         let random = env.cx.entropy.next_u64();
         let mut new = Uuid::NONE;
-        self.save(env, |uuids| {
+        self.update_superblock(env, |uuids| {
             let from = uuids.bitmap;
-            let known = !from.is_none() && !from.is_same(Uuid::JUST_CREATED);
-            new = Uuid(if known { from.0.wrapping_add(RESYNC_STEP) } else { random });
+            let has_base = !from.is_none() && !from.is_same(Uuid::JUST_CREATED);
+            new = Uuid(if has_base { from.0.wrapping_add(RESYNC_STEP) } else { random });
             if !from.is_none() {
-                retire(uuids, from);
+                push_history(uuids, from);
             }
             uuids.bitmap = new;
         });
         new
     }
 
-    /// Makes the bitmap relative to `peer_uuid`. It must mark everything that this generation may lack.
+    /// Makes the bitmap relative to `peer_uuid`. The bitmap must mark every block in which the data of `peer_uuid` may differ.
     pub(super) fn rebase_bitmap(&mut self, env: &mut VolumeContext<'_, '_>, peer_uuid: Uuid) {
-        self.save(env, |uuids| {
+        self.update_superblock(env, |uuids| {
             if !uuids.bitmap.is_none() {
-                retire(uuids, uuids.bitmap);
+                push_history(uuids, uuids.bitmap);
             }
             uuids.bitmap = peer_uuid;
         });
@@ -239,24 +244,24 @@ impl ReplicatedVolume {
 
     /// Records the start of a resync to this node.
     pub(super) fn record_target_sync_start(&mut self, env: &mut VolumeContext<'_, '_>, uuid: Uuid) {
-        self.save(env, |uuids| (uuids.current, uuids.bitmap) = (uuid, Uuid::NONE));
+        self.update_superblock(env, |uuids| (uuids.current, uuids.bitmap) = (uuid, Uuid::NONE));
     }
 
     /// Records the end of a resync on the source.
     pub(super) fn record_source_sync_end(&mut self, env: &mut VolumeContext<'_, '_>) {
-        self.save(env, retire_bitmap_uuid);
+        self.update_superblock(env, retire_bitmap_uuid);
     }
 
     /// Records the end of a resync on the target, which adopts the peer's generations.
     pub(super) fn record_target_sync_end(&mut self, env: &mut VolumeContext<'_, '_>) {
         let Some(peer) = self.handshake.peer_uuids() else { return };
-        self.save(env, |uuids| {
-            let during = uuids.current;
+        self.update_superblock(env, |uuids| {
+            let sync_uuid = uuids.current;
             *uuids = Uuids { current: peer.current, ..peer };
             if !uuids.bitmap.is_none() {
-                retire(uuids, uuids.bitmap);
+                push_history(uuids, uuids.bitmap);
             }
-            uuids.bitmap = during;
+            uuids.bitmap = sync_uuid;
             retire_bitmap_uuid(uuids);
         });
     }
@@ -265,12 +270,12 @@ impl ReplicatedVolume {
 /// Retires the bitmap's generation, because the bitmap no longer tracks any changes.
 fn retire_bitmap_uuid(uuids: &mut Uuids) {
     if !uuids.bitmap.is_none() {
-        retire(uuids, uuids.bitmap);
+        push_history(uuids, uuids.bitmap);
         uuids.bitmap = Uuid::NONE;
     }
 }
 
-fn flags(state: &ReplicaState, disk: &AttachedDisk, before: SuperblockFlags) -> SuperblockFlags {
+fn flags_for_state(state: &ReplicaState, disk: &AttachedDisk, before: SuperblockFlags) -> SuperblockFlags {
     use replicator_wire::ConnectionState as Conn;
     let diskless_primary = state.peer_disk < DiskState::Inconsistent && state.peer == Role::Primary;
     let outdated = (DiskState::Inconsistent..=DiskState::Outdated).contains(&state.peer_disk);

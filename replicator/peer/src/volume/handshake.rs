@@ -33,7 +33,7 @@ impl ReplicatedVolume {
     /// Sends this node's sizes, generations and state.
     pub fn start_volume_handshake(&mut self, env: &mut VolumeContext<'_, '_>) {
         self.generation.handshake_started();
-        self.change(
+        self.change_state(
             env,
             ReplicaState { connection: Conn::WFReportParams, disk: self.local_disk_state(), ..self.state },
         );
@@ -69,8 +69,10 @@ impl ReplicatedVolume {
 
     pub fn handle_peer_uuids(&mut self, env: &mut VolumeContext<'_, '_>, uuids: &Uuids) {
         self.handshake.set_peer_uuids(Some(*uuids));
-        let fresh = self.uuids().is_some_and(|own| own.current.is_same(Uuid::JUST_CREATED));
-        if self.state.connection == Conn::Connected && fresh && uuids.flags.has(UuidFlags::SKIP_INITIAL_SYNC)
+        let is_just_created = self.uuids().is_some_and(|local| local.current.is_same(Uuid::JUST_CREATED));
+        if self.state.connection == Conn::Connected
+            && is_just_created
+            && uuids.flags.has(UuidFlags::SKIP_INITIAL_SYNC)
         {
             self.handle_skip_initial_sync(env, uuids);
             self.advance(env);
@@ -81,12 +83,12 @@ impl ReplicatedVolume {
     fn handle_skip_initial_sync(&mut self, env: &mut VolumeContext<'_, '_>, uuids: &Uuids) {
         self.record_sync_skipped(env);
         self.sector_size.adopt_peer_sector_size();
-        self.save(env, |own| {
-            *own = Uuids { current: uuids.current, ..Uuids::default() };
+        self.update_superblock(env, |local| {
+            *local = Uuids { current: uuids.current, ..Uuids::default() };
         });
-        self.clear_all();
+        self.mark_all_in_sync();
         let (disk, peer_disk) = (DiskState::UpToDate, DiskState::UpToDate);
-        self.change(env, ReplicaState { disk, peer_disk, ..self.state });
+        self.change_state(env, ReplicaState { disk, peer_disk, ..self.state });
         self.send_replica_state(env);
     }
 
@@ -106,10 +108,10 @@ impl ReplicatedVolume {
             disk => disk,
         };
         // The peer has received all data but has yet to end the resync, which may have been paused in between.
-        let ends_later = (old.connection, old.disk, old.peer_disk)
+        let peer_is_finishing = (old.connection, old.disk, old.peer_disk)
             == (Conn::Connected, DiskState::UpToDate, DiskState::UpToDate)
             && matches!(peer.connection, Conn::SyncTarget | Conn::PausedSyncT);
-        if ends_later && peer_disk == DiskState::Inconsistent {
+        if peer_is_finishing && peer_disk == DiskState::Inconsistent {
             peer_disk = DiskState::UpToDate;
         }
         peer_disk = self.handshake.correct_peer_disk(peer_disk, peer.connection);
@@ -151,16 +153,16 @@ impl ReplicatedVolume {
             let Some(connection) = self.apply_sync_decision(env, peer, peer_disk) else { return };
             new.connection = connection;
         }
-        let both = new.role == Role::Primary && new.peer == Role::Primary;
-        if both && !self.config.rules.two_primaries && old.peer != Role::Primary {
+        let both_primary = new.role == Role::Primary && new.peer == Role::Primary;
+        if both_primary && !self.config.rules.two_primaries && old.peer != Role::Primary {
             // Both nodes were promoted while they were disconnected.
-            return env.out.push_back(EngineAction::Disconnect(DisconnectReason::TwoPrimaries));
+            return env.actions.push_back(EngineAction::Disconnect(DisconnectReason::TwoPrimaries));
         }
         if old.connection == Conn::WFReportParams {
             // Requests that were waiting for the peer can continue.
             new.suspended_fencing = false;
         }
-        self.change(env, new);
+        self.change_state(env, new);
         self.recheck_yielded_writes(env);
         self.thaw(env);
         if old.connection == Conn::WFReportParams {
@@ -189,51 +191,54 @@ impl ReplicatedVolume {
                 && (peer_starts_resync || forced || [peer.disk, old.disk].contains(&DiskState::Negotiating))
     }
 
-    /// Compares what both nodes know about their data, and returns the decision.
+    /// Decides from both nodes' generations and disk states whether to resync, and in which direction.
     fn decide_sync(
         &mut self,
         env: &mut VolumeContext<'_, '_>,
         peer: &ReplicaState,
         peer_disk: DiskState,
     ) -> Option<SyncDecision> {
-        let (agreed, uuids) = (env.link.as_ref()?.parameters, self.handshake.peer_uuids()?);
+        let (parameters, uuids) = (env.link.as_ref()?.parameters, self.handshake.peer_uuids()?);
         // Both nodes must decide from the same reported values, even if more blocks were marked since.
         let reported = self.handshake.reported_bits();
-        let mut local_uuids = self.local_uuids(agreed.discard_my_data)?;
+        let mut local_uuids = self.local_uuids(parameters.discard_my_data)?;
         local_uuids.bits_set = reported.unwrap_or(local_uuids.bits_set);
         self.handshake.record_reported_bits(local_uuids.bits_set);
-        let side = |uuids: Uuids, primary, decides| NodeGenerations {
+        let generations = |uuids: Uuids, primary, breaks_ties| NodeGenerations {
             uuids,
             crashed: uuids.flags.has(UuidFlags::CRASHED_PRIMARY),
             primary,
-            breaks_ties: decides,
+            breaks_ties,
         };
-        let report = |side: NodeGenerations, disk, reported_disk| VolumeReport {
-            generations: side,
+        let report = |generations: NodeGenerations, disk, reported_disk| VolumeReport {
+            generations,
             disk,
-            discard: side.uuids.flags.has(UuidFlags::DISCARD_MY_DATA),
+            discard: generations.uuids.flags.has(UuidFlags::DISCARD_MY_DATA),
             is_newly_attached: reported_disk == DiskState::Negotiating,
         };
         let follows_crash = [&local_uuids, &uuids].iter().any(|u| u.flags.has(UuidFlags::CRASHED_PRIMARY));
         self.handshake.set_follows_crash(follows_crash);
-        let own = report(
-            side(local_uuids, self.state.role == Role::Primary, agreed.resolves_conflicts),
+        let local = report(
+            generations(local_uuids, self.state.role == Role::Primary, parameters.resolves_conflicts),
             self.local_disk_state(),
             self.state.disk,
         );
-        let other =
-            report(side(uuids, peer.role == Role::Primary, !agreed.resolves_conflicts), peer_disk, peer.disk);
-        // The peer corrects its own generations in the same way, without reporting that.
+        let other = report(
+            generations(uuids, peer.role == Role::Primary, !parameters.resolves_conflicts),
+            peer_disk,
+            peer.disk,
+        );
+        // The peer corrects its own generations without sending them again, so apply the same correction to the local copy.
         if let Some(corrected) =
-            compare(&other.generations, &own.generations, agreed.policies.rules).corrected_local
+            compare(&other.generations, &local.generations, parameters.policies.rules).corrected_local
         {
             let Uuids { bits_set, flags, .. } = uuids;
             self.handshake.set_peer_uuids(Some(Uuids { bits_set, flags, ..corrected }));
         }
-        Some(decide(&own, &other, &agreed.policies))
+        Some(decide(&local, &other, &parameters.policies))
     }
 
-    /// Decides what to do about the data. `None` means that the connection is closed.
+    /// Makes the resync decision and acts on it. Returns the new connection state, or `None` if the connection is refused.
     fn apply_sync_decision(
         &mut self,
         env: &mut VolumeContext<'_, '_>,
@@ -246,24 +251,24 @@ impl ReplicatedVolume {
         {
             decision.verdict = Ok(SyncVerdict::Resync { direction, full: false });
         }
-        let agreed = env.link.as_ref()?.parameters;
+        let parameters = env.link.as_ref()?.parameters;
         self.notify(env, VolumeEvent::HandshakeDecided(Box::new(decision)));
         if let Some(corrected) = decision.comparison.corrected_local {
-            self.save(env, |own| *own = Uuids { bits_set: 0, ..corrected });
+            self.update_superblock(env, |local| *local = Uuids { bits_set: 0, ..corrected });
         }
         match decision.verdict {
             Err(refusal) => {
-                env.out.push_back(EngineAction::Disconnect(DisconnectReason::Refused(refusal)));
+                env.actions.push_back(EngineAction::Disconnect(DisconnectReason::Refused(refusal)));
                 None
             }
             Ok(SyncVerdict::Equal) => Some(Conn::Connected),
             Ok(SyncVerdict::Resync { direction, full }) => {
-                self.evaluate_fallback(&agreed, &decision);
+                self.evaluate_fallback(&parameters, &decision);
                 if full {
                     self.mark_all_out_of_sync();
                     self.rebase_bitmap_on_target(env, direction);
                 }
-                if agreed.policies.rules == ComparisonRules::Drbd {
+                if parameters.policies.rules == ComparisonRules::Drbd {
                     self.mark_last_bitmap_word();
                 }
                 self.exchange.restart();
@@ -306,7 +311,7 @@ impl ReplicatedVolume {
     }
 
     /// Applies the consequences of a state change.
-    pub(super) fn changed(
+    pub(super) fn after_state_change(
         &mut self,
         env: &mut VolumeContext<'_, '_>,
         old: &ReplicaState,
@@ -329,13 +334,13 @@ impl ReplicatedVolume {
         if let Some(disk) = self.disk.as_mut().filter(|_| is_peer_state_known) {
             disk.was_connected = false;
         }
-        self.save(env, |_| ());
+        self.update_superblock(env, |_| ());
         if new.connection < Conn::Connected {
             let is_lost = old.connection >= Conn::Connected && new.peer_disk > DiskState::Outdated;
             // With this policy, I/O continues while the handler runs.
-            let outdates =
+            let runs_handler =
                 self.config.rules.fencing == FencingPolicy::ResourceOnly && new.role == Role::Primary;
-            if new.suspended_fencing && !old.suspended_fencing || is_lost && outdates {
+            if new.suspended_fencing && !old.suspended_fencing || is_lost && runs_handler {
                 self.notify(env, VolumeEvent::FencePeer);
             }
             return;
@@ -386,9 +391,9 @@ impl ReplicatedVolume {
             && new.connection == Conn::Connected;
         let paused = (old.paused_by_user, old.paused_after) != (new.paused_by_user, new.paused_after);
         // A full resync is not announced here, because both nodes start it together by agreement.
-        let starts = new.connection != old.connection
+        let starts_exchange = new.connection != old.connection
             && matches!(new.connection, Conn::WFBitMapS | Conn::WFBitMapT | Conn::Ahead);
-        if has_connected || disk_lost || synced || paused || starts || old.role != new.role {
+        if has_connected || disk_lost || synced || paused || starts_exchange || old.role != new.role {
             self.send_replica_state(env);
         }
     }

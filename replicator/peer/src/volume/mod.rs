@@ -27,10 +27,10 @@ mod displaced_writes;
 mod flushes;
 mod generations;
 mod handshake;
+mod in_flight_counts;
 mod out_of_sync_list;
 mod parts;
 mod peer_requests;
-mod pending;
 mod reads;
 mod resync;
 mod resync_source;
@@ -75,11 +75,11 @@ pub(crate) struct VolumeContext<'a, 'b> {
     pub cx: &'a mut CallContext<'b>,
     /// The connection, if it is established.
     pub link: &'a mut Option<LinkState>,
-    pub out: &'a mut VecDeque<EngineAction>,
+    pub actions: &'a mut VecDeque<EngineAction>,
     /// The volume's number.
     pub volume: u16,
     /// Application requests fail regardless of their result. See [`ReplicatedVolume::force_demote`].
-    pub refuses: bool,
+    pub fails_requests: bool,
 }
 
 /// An operation in flight.
@@ -93,7 +93,7 @@ enum VolumeOperation {
     PeerRead(peer_requests::PeerRead),
     /// Resync blocks that come from the peer.
     Fetch(resync::ResyncFetch),
-    /// Blocks that the peer requested.
+    /// A resync or verify request from the peer.
     Serve(resync_source::SourceRequest),
     /// Blocks that are compared with the peer's.
     Verify(verify::VerifyRequest),
@@ -144,7 +144,7 @@ pub(crate) struct ReplicatedVolume {
     peer_sequences: SeenSequences,
     peer_writes: parts::PeerWriteQueues,
     superseded: parts::SupersededWrites,
-    serving: parts::SourceRequests,
+    source_requests: parts::SourceRequests,
 
     // Resync and verify.
     exchange: parts::BitmapExchange,
@@ -182,7 +182,7 @@ impl ReplicatedVolume {
             peer_sequences: SeenSequences::default(),
             peer_writes: parts::PeerWriteQueues::default(),
             superseded: parts::SupersededWrites::default(),
-            serving: parts::SourceRequests::default(),
+            source_requests: parts::SourceRequests::default(),
             exchange: parts::BitmapExchange::default(),
             resync: None,
             resync_end: parts::ResyncEnd::default(),
@@ -205,20 +205,20 @@ impl ReplicatedVolume {
     }
 
     pub fn uuids(&self) -> Option<Uuids> {
-        self.disk.as_ref().map(|disk| generations::of(&disk.superblock))
+        self.disk.as_ref().map(|disk| generations::from_superblock(&disk.superblock))
     }
 
     /// The device's geometry. Its size is 0 until a disk or the peer provides one.
     pub fn geometry(&self) -> Geometry {
-        let own = self.disk.as_ref().map(|d| d.attachment.geometry);
+        let disk_geometry = self.disk.as_ref().map(|d| d.attachment.geometry);
         let block = self.sector_size.bytes();
         let bytes = self.sizes.device() * SECTOR_BYTES;
         Geometry {
             size_bytes: bytes - bytes % u64::from(block),
             logical_block_bytes: block,
-            physical_block_bytes: own.map_or(4096, |g| g.physical_block_bytes).max(block),
+            physical_block_bytes: disk_geometry.map_or(4096, |g| g.physical_block_bytes).max(block),
             optimal_io_bytes: 0,
-            discard_granularity_bytes: own.map_or(0, |g| g.discard_granularity_bytes),
+            discard_granularity_bytes: disk_geometry.map_or(0, |g| g.discard_granularity_bytes),
         }
     }
 
@@ -256,7 +256,7 @@ impl ReplicatedVolume {
             Some(VolumeOperation::PeerRead(_)) => self.peer_read_done(env, key, request, result),
             Some(VolumeOperation::Fetch(_)) => self.fetch_done(env, key, &request, result),
             Some(VolumeOperation::Verify(_)) => self.verify_read_done(env, key, &request, result),
-            Some(VolumeOperation::Serve(_)) => self.serve_read(env, key, request, result),
+            Some(VolumeOperation::Serve(_)) => self.source_read_done(env, key, request, result),
             Some(VolumeOperation::InternalFlush(_)) => self.handle_internal_flush(env, key, result),
             Some(VolumeOperation::ResyncFlush(_)) => self.handle_resync_flushed(env, key, result),
             Some(VolumeOperation::EpochFlush) => self.handle_epoch_flushed(env, key, result),
@@ -320,39 +320,39 @@ impl ReplicatedVolume {
     /// Makes all progress that has become possible. Call this at the end of each event.
     pub(crate) fn advance(&mut self, env: &mut VolumeContext<'_, '_>) {
         loop {
-            let mut moved = self.resume_after_superblock(env);
-            moved |= self.resume_granted_writes(env);
+            let mut made_progress = self.resume_after_superblock(env);
+            made_progress |= self.resume_granted_writes(env);
             while let Some(token) = self.ranges.next_ready() {
                 self.handle_range_granted(env, token);
-                moved = true;
+                made_progress = true;
             }
             if !self.is_frozen() && self.waiters.take_wakeup() {
                 self.thaw(env);
-                moved = true;
+                made_progress = true;
             }
-            moved |= self.advance_bitmaps(env);
-            moved |= self.advance_resync(env);
-            moved |= self.confirm_resync_end(env);
-            moved |= self.advance_ahead(env);
-            moved |= self.resume_unsent_writes(env);
-            moved |= self.advance_displaced(env);
-            moved |= self.advance_verify(env);
-            moved |= self.advance_repromotion(env);
-            moved |= self.advance_size(env);
-            moved |= self.advance_unflushed_writes(env);
-            moved |= self.persist_dirty_metadata(env);
-            moved |= self.persist_full_bitmap(env);
-            moved |= self.start_diskless_peer_writes(env);
-            moved |= self.flush_superseding_writes(env);
+            made_progress |= self.advance_bitmaps(env);
+            made_progress |= self.advance_resync(env);
+            made_progress |= self.confirm_resync_end(env);
+            made_progress |= self.advance_ahead(env);
+            made_progress |= self.resume_unsent_writes(env);
+            made_progress |= self.advance_displaced(env);
+            made_progress |= self.advance_verify(env);
+            made_progress |= self.advance_repromotion(env);
+            made_progress |= self.advance_size(env);
+            made_progress |= self.advance_unflushed_writes(env);
+            made_progress |= self.persist_dirty_metadata(env);
+            made_progress |= self.persist_full_bitmap(env);
+            made_progress |= self.start_diskless_peer_writes(env);
+            made_progress |= self.flush_superseding_writes(env);
             self.finish_forced_demotion(env);
-            moved |= self.announce_attached_disk(env);
-            moved |= self.advance_detach(env);
+            made_progress |= self.announce_attached_disk(env);
+            made_progress |= self.advance_detach(env);
             let Some(disk) = &mut self.disk else { break };
             while let Some(io) = disk.metadata.next_io() {
                 self.disk_lifecycle.io_submitted();
-                env.out.push_back(EngineAction::Metadata { volume: self.config.number, io });
+                env.actions.push_back(EngineAction::Metadata { volume: self.config.number, io });
             }
-            if !moved {
+            if !made_progress {
                 break;
             }
         }
@@ -373,7 +373,7 @@ impl ReplicatedVolume {
         }
     }
 
-    /// Resumes peer writes and resync data that may be waiting for a released range or for the end of the oldest epoch.
+    /// Resumes the peer writes and resync data that were waiting for the peer's oldest epoch to finish.
     pub fn epoch_ended(&mut self, env: &mut VolumeContext<'_, '_>) {
         self.start_peer_writes(env);
         self.advance(env);
@@ -382,8 +382,8 @@ impl ReplicatedVolume {
     // Shared helpers.
 
     /// Locks a range for an operation, or queues the operation and returns false.
-    fn lock_range_or_queue(&mut self, key: usize, sectors: Range<u64>, usage: RangeLockKind) -> bool {
-        self.ranges.acquire(RangeLockToken(key as u64), sectors, usage)
+    fn lock_range_or_queue(&mut self, key: usize, sectors: Range<u64>, kind: RangeLockKind) -> bool {
+        self.ranges.acquire(RangeLockToken(key as u64), sectors, kind)
     }
 
     fn release_range(&mut self, key: usize, sectors: &Range<u64>) {
@@ -393,7 +393,7 @@ impl ReplicatedVolume {
     fn submit_disk_request(&mut self, env: &mut VolumeContext<'_, '_>, key: usize, request: Request) {
         self.disk_lifecycle.io_submitted();
         let token = DiskToken(key as u64);
-        env.out.push_back(EngineAction::Disk { volume: self.config.number, token, request });
+        env.actions.push_back(EngineAction::Disk { volume: self.config.number, token, request });
     }
 
     fn send(&self, env: &mut VolumeContext<'_, '_>, packet: DataPacket) {
@@ -402,13 +402,13 @@ impl ReplicatedVolume {
 
     fn send_with_payload(&self, env: &mut VolumeContext<'_, '_>, packet: DataPacket, payload: Bufs) {
         if env.link.is_some() {
-            env.out.push_back(EngineAction::Data { volume: self.config.number, packet, payload });
+            env.actions.push_back(EngineAction::Data { volume: self.config.number, packet, payload });
         }
     }
 
     fn send_meta(&self, env: &mut VolumeContext<'_, '_>, packet: MetaPacket) {
         if env.link.is_some() {
-            env.out.push_back(EngineAction::Meta { volume: self.config.number, packet });
+            env.actions.push_back(EngineAction::Meta { volume: self.config.number, packet });
         }
     }
 
@@ -433,11 +433,11 @@ impl ReplicatedVolume {
     }
 
     fn notify(&self, env: &mut VolumeContext<'_, '_>, event: VolumeEvent) {
-        env.out.push_back(EngineAction::Event { volume: self.config.number, event });
+        env.actions.push_back(EngineAction::Event { volume: self.config.number, event });
     }
 
     fn abort_on_protocol_error(&self, env: &mut VolumeContext<'_, '_>, reason: String) {
-        env.out.push_back(EngineAction::Disconnect(DisconnectReason::ProtocolViolation(reason)));
+        env.actions.push_back(EngineAction::Disconnect(DisconnectReason::ProtocolViolation(reason)));
     }
 
     /// Handles an unexpected reply. It is normal after either node has lost its disk, and a protocol error otherwise.
@@ -448,7 +448,7 @@ impl ReplicatedVolume {
     }
 
     /// Changes the state and applies the consequences for the disk, the peer and event listeners.
-    fn change(&mut self, env: &mut VolumeContext<'_, '_>, new: ReplicaState) {
+    fn change_state(&mut self, env: &mut VolumeContext<'_, '_>, new: ReplicaState) {
         let old = self.state;
         let suspends = self.config.rules.suspend_without_data && !self.io_policy.fails_without_data();
         let new = sanitize_state(new, &StateRules { suspend_without_data: suspends, ..self.config.rules });
@@ -460,7 +460,7 @@ impl ReplicatedVolume {
         let has_grace_ended = self.io_policy.state_changed(env.cx.now, &old, &new);
         self.waiters.wake_if(has_grace_ended || is_suspended(&old) && !is_suspended(&new));
         self.notify(env, VolumeEvent::State { old, new });
-        self.changed(env, &old, &new);
+        self.after_state_change(env, &old, &new);
     }
 
     /// Whether requests must wait, because I/O is suspended or the nodes are still deciding which data is current.
@@ -473,8 +473,8 @@ impl ReplicatedVolume {
             || self.state.disk == DiskState::Negotiating
     }
 
-    /// Whether the disk's data may be read. It may not while the source of a finished resync could still continue without this
-    /// node.
+    /// Whether the local disk's data may be read. After a resync to this node, that requires the source's confirmation, because
+    /// until then the source could still continue alone.
     fn has_data(&self) -> bool {
         self.disk.is_some()
             && self.state.disk == DiskState::UpToDate
@@ -486,7 +486,7 @@ impl ReplicatedVolume {
     }
 
     /// Whether writes are replicated to the peer.
-    fn mirrors(&self) -> bool {
+    fn replicates_to_peer(&self) -> bool {
         let state = &self.state;
         state.connection >= Conn::Connected
             && (state.peer_disk == DiskState::UpToDate
@@ -501,7 +501,7 @@ impl Drop for ReplicatedVolume {
             VolumeOperation::Write(write) => write.into_request(),
             VolumeOperation::Read(read) => read.into_request(),
             VolumeOperation::Flush(flush) => flush.into_request(),
-            VolumeOperation::Split(whole) => Some(whole.into_request()),
+            VolumeOperation::Split(split) => Some(split.into_request()),
             _ => None,
         });
         requests.chain(self.waiters.take_held()).for_each(Request::abandon);

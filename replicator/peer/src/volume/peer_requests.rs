@@ -1,8 +1,8 @@
 //! Requests from the peer: its writes, in the order that it requires, and reads for a diskless peer.
 //!
-//! If both nodes are primary, writes to the same blocks may cross in transit. One node resolves the conflict for both. Its own
-//! write proceeds, and it rejects the peer's: as superseded if its own write covers it, and for a retry otherwise. The other node
-//! delays the deciding node's write until it has learned the outcome of its own.
+//! If both nodes are primary, writes to the same blocks may cross in transit. One node, the resolver, settles the conflict for
+//! both. Its own write proceeds, and it rejects the peer's write: with SUPERSEDED if its own write covers the whole range, and with
+//! RETRY_WRITE otherwise. The other node delays the resolver's write until it has received the reply to its own.
 
 use std::ops::Range;
 
@@ -35,8 +35,8 @@ pub(super) struct PeerWrite {
 
 impl PeerWrite {
     pub(super) fn overlaps(&self, other: &Range<u64>) -> bool {
-        let own = sectors(self.extent);
-        own.start < other.end && other.start < own.end
+        let local = sectors(self.extent);
+        local.start < other.end && other.start < local.end
     }
 
     /// Whether the write arrived on a connection that is gone.
@@ -77,7 +77,7 @@ impl ReplicatedVolume {
         &mut self,
         env: &mut VolumeContext<'_, '_>,
         head: DataHead,
-        change: PeerWriteOp,
+        op: PeerWriteOp,
         data: Bufs,
     ) {
         let DataHead { extent, id, seq, flags } = head;
@@ -94,14 +94,14 @@ impl ReplicatedVolume {
             return self.abort_on_protocol_error(env, error.to_string());
         }
         let (offset, len) = (extent.sector().byte(), u64::from(extent.bytes()));
-        let request = match change {
+        let request = match op {
             PeerWriteOp::Write => Request::write(offset, data, flags.has(DpFlags::FUA)),
             PeerWriteOp::Discard => Request::new(Op::WriteZeroes { unmap: true }, offset, len),
             PeerWriteOp::Zeroes => {
                 Request::new(Op::WriteZeroes { unmap: flags.has(DpFlags::DISCARD) }, offset, len)
             }
         };
-        let data_bytes = if change == PeerWriteOp::Write { len } else { 0 };
+        let data_bytes = if op == PeerWriteOp::Write { len } else { 0 };
         let (request, epoch) = (Some(request), Some(epoch));
         let is_unmarked = self.state.peer_disk < DiskState::Inconsistent;
         let write = PeerWrite { request, extent, id, seq, flags, epoch, data_bytes, is_unmarked };
@@ -116,25 +116,26 @@ impl ReplicatedVolume {
         self.advance(env);
     }
 
-    /// Starts the writes whose order is known. The deciding node must first have received all acknowledgements that the peer sent
-    /// before the write.
+    /// Starts the writes whose order is known. The node that resolves conflicts must first have received all acknowledgements that
+    /// the peer sent before the write.
     fn start_sequenced_writes(&mut self, env: &mut VolumeContext<'_, '_>) {
         while let Some(key) = self.peer_writes.first_unsequenced() {
             let Some(VolumeOperation::PeerWrite(write)) = self.operations.get(key) else {
                 self.peer_writes.pop_unsequenced();
                 continue;
             };
-            let both = self.state.role == Role::Primary && self.state.peer == Role::Primary;
-            let decides = both && env.link.as_ref().is_some_and(|l| l.parameters.resolves_conflicts);
-            if decides && !self.peer_sequences.has_all_before(write.seq) {
+            let both_primary = self.state.role == Role::Primary && self.state.peer == Role::Primary;
+            let resolves_conflicts =
+                both_primary && env.link.as_ref().is_some_and(|l| l.parameters.resolves_conflicts);
+            if resolves_conflicts && !self.peer_sequences.has_all_before(write.seq) {
                 return;
             }
             self.peer_writes.pop_unsequenced();
             let range = sectors(write.extent);
-            match self.overlaps_unacked_write(&range).filter(|_| decides) {
-                Some(WriteOverlap::Covered(own)) => self.superseded.add(key, own),
+            match self.overlaps_unacked_write(&range).filter(|_| resolves_conflicts) {
+                Some(WriteOverlap::Covered(local)) => self.superseded.add(key, local),
                 Some(WriteOverlap::Partial) => self.reject_peer_write(env, key, MetaPacket::RetryWrite),
-                None => self.accept(env, key, range),
+                None => self.accept_peer_write(env, key, range),
             }
         }
     }
@@ -142,10 +143,10 @@ impl ReplicatedVolume {
     /// Whether a peer write overlaps a local write that the peer has not acknowledged yet.
     fn overlaps_unacked_write(&self, range: &Range<u64>) -> Option<WriteOverlap> {
         let mut overlap = None;
-        for (token, own, usage) in self.ranges.holders(range) {
+        for (token, local, kind) in self.ranges.holders(range) {
             let key = token.0 as usize;
-            if usage == RangeLockKind::Write && self.is_write_unacked(key) {
-                if own.start <= range.start && range.end <= own.end {
+            if kind == RangeLockKind::Write && self.is_write_unacked(key) {
+                if local.start <= range.start && range.end <= local.end {
                     return Some(WriteOverlap::Covered(key));
                 }
                 overlap = Some(WriteOverlap::Partial);
@@ -175,7 +176,7 @@ impl ReplicatedVolume {
         self.send_meta(env, make_reply(ack));
     }
 
-    fn accept(&mut self, env: &mut VolumeContext<'_, '_>, key: usize, range: Range<u64>) {
+    fn accept_peer_write(&mut self, env: &mut VolumeContext<'_, '_>, key: usize, range: Range<u64>) {
         let Some(VolumeOperation::PeerWrite(write)) = self.operations.get(key) else { return };
         if write.flags.has(DpFlags::SEND_RECEIVE_ACK) {
             let (extent, id) = (write.extent, write.id);
@@ -225,8 +226,8 @@ impl ReplicatedVolume {
     /// Starts the writes of a diskless peer once stable storage records that only this node has them. Returns whether there was
     /// progress.
     ///
-    /// These writes bypass the activity log. All its slots may be held by writes that wait for the peer, which may in turn be
-    /// waiting for these.
+    /// These writes bypass the activity log. Otherwise they could deadlock: all log slots may be held by local writes that wait for
+    /// the peer, while the peer waits for these writes.
     pub(super) fn start_diskless_peer_writes(&mut self, env: &mut VolumeContext<'_, '_>) -> bool {
         if let Some(disk) = &mut self.disk {
             self.peer_writes.save_marks(disk.metadata.bitmap(), self.marks.is_empty());
@@ -285,8 +286,8 @@ impl ReplicatedVolume {
 
     /// Flushes this disk for an epoch that the peer has closed.
     pub fn flush_for_peer(&mut self, env: &mut VolumeContext<'_, '_>) {
-        let holds = self.defer_epoch_ack(env);
-        if let Some(link) = env.link.as_mut().filter(|_| holds) {
+        let is_deferred = self.defer_epoch_ack(env);
+        if let Some(link) = env.link.as_mut().filter(|_| is_deferred) {
             link.flushes += 1;
         }
         let volatile = self.disk.as_ref().is_some_and(|d| d.attachment.volatile_cache);

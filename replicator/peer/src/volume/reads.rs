@@ -10,18 +10,19 @@ use block::{Bufs, IoError, IoErrorKind, Request};
 use replicator_wire::packet::BlockRequest;
 use replicator_wire::{BlockId, ConnectionState as Conn, DataPacket, DiskState, Extent, Role};
 
-use super::submit::{finish, id, packet_bytes, split_block_id};
+use super::submit::{finish, make_block_id, packet_bytes, split_block_id};
 use super::{ReplicatedVolume, SECTOR_BYTES, VolumeContext, VolumeOperation, WaitReason, extent};
 use crate::buffer_copy;
 use crate::range_locks::{RangeLockKind, RangeLockToken};
 
-/// A read.
+/// An application's read.
 #[derive(Debug)]
 pub(super) struct ApplicationRead {
     request: Option<Request>,
     sectors: Range<u64>,
-    /// The bytes received from the peer so far. `has_peer_request` is set while a request for more is outstanding.
-    done: u64,
+    /// The bytes received from the peer so far.
+    received_bytes: u64,
+    /// A request to the peer is outstanding.
     has_peer_request: bool,
     /// The read was sent to the peer, so the peer's writes did not wait for it.
     was_sent_to_peer: bool,
@@ -51,9 +52,9 @@ impl ApplicationRead {
 impl ReplicatedVolume {
     pub fn fast_path_readable_bytes(&self) -> u64 {
         // A resync or verify must see application reads in order to pace itself.
-        let is_plain = self.state.role == Role::Primary && self.state.connection <= Conn::Connected;
+        let is_eligible = self.state.role == Role::Primary && self.state.connection <= Conn::Connected;
         let waits = self.is_frozen() || self.waiters.held_count() > 0 || self.is_force_demoting();
-        if is_plain && !waits && self.has_data() { self.sizes.device() * SECTOR_BYTES } else { 0 }
+        if is_eligible && !waits && self.has_data() { self.sizes.device() * SECTOR_BYTES } else { 0 }
     }
 
     pub(super) fn new_read(&mut self, env: &mut VolumeContext<'_, '_>, request: Request) {
@@ -62,7 +63,7 @@ impl ReplicatedVolume {
         let read = ApplicationRead {
             request: Some(request),
             sectors: sectors.clone(),
-            done: 0,
+            received_bytes: 0,
             has_peer_request: false,
             was_sent_to_peer: false,
             serial: 0,
@@ -103,11 +104,11 @@ impl ReplicatedVolume {
         }
         let serial = self.ids.next_serial();
         let Some(VolumeOperation::Read(read)) = self.operations.get_mut(key) else { return };
-        let from = read.sectors.start + read.done / SECTOR_BYTES;
+        let from = read.sectors.start + read.received_bytes / SECTOR_BYTES;
         let to = read.sectors.end.min(from + packet_bytes(env) / SECTOR_BYTES);
         (read.has_peer_request, read.was_sent_to_peer, read.serial) = (true, true, serial);
         self.ranges.change(RangeLockToken(key as u64), read.sectors.start, RangeLockKind::RemoteRead);
-        let id = id(serial, key);
+        let id = make_block_id(serial, key);
         if let Some(extent) = extent(&(from..to)) {
             self.send(env, DataPacket::DataRequest(BlockRequest { extent, id }));
         }
@@ -158,7 +159,7 @@ impl ReplicatedVolume {
                 format!("received a read reply that matches no request: {at:?}"),
             );
         };
-        let next = read.sectors.start + read.done / SECTOR_BYTES;
+        let next = read.sectors.start + read.received_bytes / SECTOR_BYTES;
         if !read.has_peer_request
             || read.serial != serial
             || next != at.sector().get()
@@ -173,8 +174,8 @@ impl ReplicatedVolume {
         let (Some(data), Some(request)) = (data, read.request.as_mut()) else {
             return self.complete_read(env, key, Err(IoErrorKind::Medium.into()));
         };
-        buffer_copy::copy_into(&mut request.bufs, read.done, data);
-        read.done += u64::from(at.bytes());
+        buffer_copy::copy_into(&mut request.bufs, read.received_bytes, data);
+        read.received_bytes += u64::from(at.bytes());
         if next + u64::from(at.bytes()) / SECTOR_BYTES == read.sectors.end {
             return self.complete_read(env, key, Ok(()));
         }

@@ -1,8 +1,8 @@
 //! Resync. The node with the older data requests blocks, and the other node sends them.
 //!
 //! ```text
-//!   target: Asked ─▶ data ─▶ written ─▶ durable ─▶ bits cleared ─▶ RS_WRITE_ACK
-//!   source:          read ─▶ sent ───────────────────────────────▶ bits cleared
+//!   target: request ─▶ data ─▶ written ─▶ durable ─▶ bits cleared ─▶ RS_WRITE_ACK
+//!   source:            read ─▶ sent ───────────────────────────────▶ bits cleared
 //! ```
 //!
 //! From the read on the source until the acknowledgement, no application on either node writes to these blocks, so older data
@@ -19,7 +19,7 @@ use replicator_wire::{
 };
 
 use super::parts::{FetchLimits, Resync};
-use super::submit::{id, packet_bytes};
+use super::submit::{make_block_id, packet_bytes};
 use super::{
     BLOCK_BYTES, BLOCK_SECTORS, ReplicatedVolume, SECTOR_BYTES, VolumeContext, VolumeOperation, extent,
     sectors, sparse,
@@ -51,15 +51,17 @@ enum FetchStage {
 /// A request for resync blocks from the peer.
 #[derive(Debug)]
 pub(super) struct ResyncFetch {
-    /// The serial number of the resync, and the request's own ID. Both are needed because keys are reused.
+    /// The serial number of the resync to which this fetch belongs.
     serial: u32,
+    /// The request's ID. The key does not identify a request, because keys are reused.
     id: BlockId,
     blocks: Range<u64>,
     sectors: Range<u64>,
     stage: FetchStage,
-    /// The writes to submit. `open` counts those at the disk.
+    /// The writes to submit.
     requests: Vec<Request>,
-    open: usize,
+    /// The number of disk requests in flight.
+    in_flight: usize,
     requested_at: Mono,
     /// The source has the same data, so nothing is written.
     is_same: bool,
@@ -90,12 +92,12 @@ impl ReplicatedVolume {
         self.new_resync();
         // Reset this even if the resync is paused before its first block.
         self.resync_end.target_started();
-        self.change(
+        self.change_state(
             env,
             ReplicaState { connection: Conn::SyncTarget, disk: DiskState::Inconsistent, ..self.state },
         );
         // The disk must be recorded as Inconsistent before anything is written to it.
-        self.save(env, |_| ());
+        self.update_superblock(env, |_| ());
         self.notify(env, VolumeEvent::ResyncStarted { blocks });
         self.advance(env);
     }
@@ -151,7 +153,7 @@ impl ReplicatedVolume {
         .min()
     }
 
-    /// Restarts at the first block, and keeps the requests in flight of an earlier resync on this connection.
+    /// Starts a pass at the first block. Requests from an earlier resync on this connection stay in flight.
     fn new_resync(&mut self) {
         match (&mut self.resync, &mut self.disk) {
             (Some(resync), Some(disk)) => resync.restart(disk.metadata.bitmap()),
@@ -161,37 +163,37 @@ impl ReplicatedVolume {
 
     /// Requests more blocks and finishes completed ones. Returns whether there was progress.
     pub(super) fn advance_resync(&mut self, env: &mut VolumeContext<'_, '_>) -> bool {
-        let mut moved = self.clear_served(env);
+        let mut made_progress = self.clear_acked_source_blocks(env);
         if self.resync.is_none() || !matches!(self.state.connection, Conn::SyncTarget | Conn::Behind) {
-            return moved;
+            return made_progress;
         }
-        moved |= self.submit_waiting_fetches(env);
+        made_progress |= self.submit_waiting_fetches(env);
         let is_running = |v: &ReplicatedVolume| {
             v.state.connection == Conn::SyncTarget && v.resync.as_ref().is_some_and(|r| !r.is_cancelled())
         };
         while is_running(self)
             && let Some(blocks) = self.next_fetch(env)
         {
-            moved = true;
+            made_progress = true;
             self.new_fetch(env, blocks);
         }
         self.flush_resync_writes(env);
         if !is_running(self) {
-            return moved;
+            return made_progress;
         }
-        let Some(resync) = &self.resync else { return moved };
+        let Some(resync) = &self.resync else { return made_progress };
         let is_pass_finished = resync.is_pass_finished() && self.are_bitmaps_idle();
         if is_pass_finished && !self.is_superblock_pending() {
-            let failed = resync.unreadable_blocks();
+            let unreadable = resync.unreadable_blocks();
             match self.out_of_sync() {
                 Some(0) => self.end_resync(env),
-                _ if failed > 0 => self.handle_unreadable_blocks(env, failed),
+                _ if unreadable > 0 => self.handle_unreadable_blocks(env, unreadable),
                 // Blocks were marked behind the cursor.
                 _ => self.new_resync(),
             }
             return true;
         }
-        moved
+        made_progress
     }
 
     /// The next blocks to request, if the window and the rate limit allow that.
@@ -219,7 +221,7 @@ impl ReplicatedVolume {
             sectors: sectors.clone(),
             stage: FetchStage::Locking,
             requests: Vec::new(),
-            open: 0,
+            in_flight: 0,
             requested_at: env.cx.now,
             is_same: false,
         };
@@ -231,12 +233,12 @@ impl ReplicatedVolume {
 
     /// Requests blocks. If digests are compared, first reads the local blocks.
     pub(super) fn request_blocks(&mut self, env: &mut VolumeContext<'_, '_>, key: usize) {
-        let agreed = env.link.as_ref().map(|link| link.parameters);
-        let compares = self.handshake.follows_crash() || !self.config.csums_after_crash_only;
+        let parameters = env.link.as_ref().map(|link| link.parameters);
+        let uses_checksums = self.handshake.follows_crash() || !self.config.csums_after_crash_only;
         let Some(VolumeOperation::Fetch(fetch)) = self.operations.get_mut(key) else { return };
         fetch.requested_at = env.cx.now;
-        if compares && agreed.is_some_and(|a| a.csums.is_some()) {
-            (fetch.stage, fetch.open) = (FetchStage::Reading, 1);
+        if uses_checksums && parameters.is_some_and(|a| a.csums.is_some()) {
+            (fetch.stage, fetch.in_flight) = (FetchStage::Reading, 1);
             let (start, len) =
                 (fetch.sectors.start, (fetch.sectors.end - fetch.sectors.start) * SECTOR_BYTES);
             let buf = env.cx.pool.get(len as usize);
@@ -246,7 +248,7 @@ impl ReplicatedVolume {
                 Request::read(start * SECTOR_BYTES, Bufs::from_iter([buf])),
             );
         }
-        let thin = agreed.is_some_and(|a| a.dialect.features.has(Features::THIN_RESYNC));
+        let thin = parameters.is_some_and(|a| a.dialect.features.has(Features::THIN_RESYNC));
         let discards = self.disk.as_ref().is_some_and(|d| d.attachment.discards);
         let packet = if thin && discards { DataPacket::RsThinReq } else { DataPacket::RsDataRequest };
         self.send_block_request(env, key, packet, Bufs::new());
@@ -320,7 +322,7 @@ impl ReplicatedVolume {
         if !matches!(rules, Some(ComparisonRules::Plinth { .. })) {
             return BlockId::SYNCER;
         }
-        id(self.ids.next_serial(), key)
+        make_block_id(self.ids.next_serial(), key)
     }
 
     pub(super) fn find_block_request(&self, at: Extent) -> Option<usize> {
@@ -376,9 +378,9 @@ impl ReplicatedVolume {
         let Some(VolumeOperation::Fetch(fetch)) = self.operations.get_mut(key) else { return };
         fetch.stage = FetchStage::Received;
         fetch.requests = match data {
-            Some(data) if discards => sparse::requests(env.cx.pool, at.sector().byte(), data),
+            Some(data) if discards => sparse::write_requests(env.cx.pool, at.sector().byte(), data),
             Some(data) => vec![Request::write(at.sector().byte(), data, false)],
-            None => vec![sparse::hole(at.sector().byte(), at.bytes().into())],
+            None => vec![sparse::hole_request(at.sector().byte(), at.bytes().into())],
         };
         if !self.write_fetched_blocks(env, key)
             && let Some(resync) = &mut self.resync
@@ -388,8 +390,8 @@ impl ReplicatedVolume {
         self.advance(env);
     }
 
-    /// Writes received blocks once the peer's writes to them, which are older, have completed. Returns false while they must
-    /// wait.
+    /// Writes the received blocks once all earlier peer writes to them have completed. Returns false if the fetch must keep
+    /// waiting.
     fn write_fetched_blocks(&mut self, env: &mut VolumeContext<'_, '_>, key: usize) -> bool {
         let Some(VolumeOperation::Fetch(fetch)) = self.operations.get(key) else { return true };
         let sectors = fetch.sectors.clone();
@@ -399,14 +401,14 @@ impl ReplicatedVolume {
         self.ranges.change(RangeLockToken(key as u64), sectors.start, RangeLockKind::Resync);
         let Some(VolumeOperation::Fetch(fetch)) = self.operations.get_mut(key) else { return true };
         let requests = std::mem::take(&mut fetch.requests);
-        (fetch.stage, fetch.open) = (FetchStage::Writing, requests.len());
+        (fetch.stage, fetch.in_flight) = (FetchStage::Writing, requests.len());
         requests.into_iter().for_each(|request| self.submit_disk_request(env, key, request));
         true
     }
 
     /// Whether an earlier peer write to these sectors has not reached the local disk yet.
     pub(super) fn awaits_peer_write(&self, sectors: &Range<u64>) -> bool {
-        self.ranges.holders(sectors).any(|(_, _, usage)| usage == RangeLockKind::PeerWrite)
+        self.ranges.holders(sectors).any(|(_, _, kind)| kind == RangeLockKind::PeerWrite)
             || self.ranges.awaits(sectors, RangeLockKind::PeerWrite)
     }
 
@@ -414,13 +416,13 @@ impl ReplicatedVolume {
         let Some(resync) = &mut self.resync else { return false };
         let waiting = resync.take_blocked_fetches();
         let before = waiting.len();
-        let left: Vec<usize> =
+        let still_blocked: Vec<usize> =
             waiting.into_iter().filter(|&key| !self.write_fetched_blocks(env, key)).collect();
-        let moved = left.len() < before;
+        let made_progress = still_blocked.len() < before;
         if let Some(resync) = &mut self.resync {
-            resync.restore_blocked_fetches(left);
+            resync.restore_blocked_fetches(still_blocked);
         }
-        moved
+        made_progress
     }
 
     /// Completes a disk read or write of resync blocks.
@@ -436,13 +438,13 @@ impl ReplicatedVolume {
         }
         let has_disk = self.has_disk();
         let Some(VolumeOperation::Fetch(fetch)) = self.operations.get_mut(key) else { return };
-        fetch.open -= 1;
-        if fetch.open > 0 {
+        fetch.in_flight -= 1;
+        if fetch.in_flight > 0 {
             return;
         }
-        // If its connection is gone, the source does not know that the data arrived.
-        let is_wanted = self.resync.as_ref().is_some_and(|resync| resync.serial() == fetch.serial);
-        if !is_wanted || !has_disk {
+        // If the fetch belongs to an earlier connection, the source does not know that the data arrived.
+        let is_current = self.resync.as_ref().is_some_and(|resync| resync.serial() == fetch.serial);
+        if !is_current || !has_disk {
             return self.drop_fetch(key);
         }
         if fetch.stage == FetchStage::Reading {
@@ -526,12 +528,12 @@ impl ReplicatedVolume {
         let rules = env.link.as_ref().map(|link| link.parameters.policies.rules);
         if matches!(rules, Some(ComparisonRules::Plinth { .. })) {
             self.new_resync();
-            let again = self.resync.as_mut().map(|resync| resync.schedule_retry(env.cx.now));
-            return self.notify(env, VolumeEvent::ResyncFailed { blocks, retry_delay: again });
+            let retry_delay = self.resync.as_mut().map(|resync| resync.schedule_retry(env.cx.now));
+            return self.notify(env, VolumeEvent::ResyncFailed { blocks, retry_delay });
         }
         self.resync = None;
         self.notify(env, VolumeEvent::ResyncFailed { blocks, retry_delay: None });
-        self.change(env, ReplicaState { connection: Conn::Connected, ..self.state });
+        self.change_state(env, ReplicaState { connection: Conn::Connected, ..self.state });
         self.send_replica_state(env);
     }
 
@@ -557,7 +559,7 @@ impl ReplicatedVolume {
         }
         if as_target {
             self.record_target_sync_end(env);
-            self.change(
+            self.change_state(
                 env,
                 ReplicaState { connection: Conn::Connected, disk: DiskState::UpToDate, ..self.state },
             );
@@ -569,15 +571,15 @@ impl ReplicatedVolume {
             }
         } else {
             self.record_source_sync_end(env);
-            self.change(
+            self.change_state(
                 env,
                 ReplicaState { connection: Conn::Connected, peer_disk: DiskState::UpToDate, ..self.state },
             );
             // The target may continue alone once it has the confirmation, so the end must be persisted on this disk first.
             self.resync_end.source_finished(is_drbd);
         }
-        if let Some(own) = self.uuids() {
-            self.handshake.resync_ended(own);
+        if let Some(local) = self.uuids() {
+            self.handshake.resync_ended(local);
         }
         if let Some(disk) = &mut self.disk {
             // Persist the cleared bits, or everything would be copied again after a crash.

@@ -36,8 +36,9 @@ pub(super) struct SourceRequest {
     extent: Extent,
     id: BlockId,
     kind: SourceRequestKind,
-    /// The request counts toward the bytes being served. `is_submitted` is set while the disk is reading it.
+    /// The request counts toward the bytes being served.
     is_started: bool,
+    /// The disk is reading the blocks.
     is_submitted: bool,
     /// False once the connection is gone.
     is_connected: bool,
@@ -60,7 +61,7 @@ impl ReplicatedVolume {
         }
         self.exchange.set_unsent_sync_uuid(None);
         let peer_disk = DiskState::Inconsistent;
-        self.change(env, ReplicaState { connection: Conn::SyncSource, peer_disk, ..self.state });
+        self.change_state(env, ReplicaState { connection: Conn::SyncSource, peer_disk, ..self.state });
         self.send(env, DataPacket::SyncUuid(uuid));
         let blocks = self.out_of_sync().unwrap_or_default();
         self.notify(env, VolumeEvent::ResyncStarted { blocks });
@@ -68,11 +69,11 @@ impl ReplicatedVolume {
     }
 
     /// Handles a block request from the peer.
-    pub fn serve(
+    pub fn handle_source_request(
         &mut self,
         env: &mut VolumeContext<'_, '_>,
         block_request: BlockRequest,
-        wants: SourceRequestKind,
+        kind: SourceRequestKind,
     ) {
         let range = sectors(block_request.extent);
         if range.is_empty() || range.end > self.sizes.device() {
@@ -81,25 +82,25 @@ impl ReplicatedVolume {
                 format!("the peer requested blocks beyond the end of the device: {:?}", block_request.extent),
             );
         }
-        if matches!(wants, SourceRequestKind::Digest)
+        if matches!(kind, SourceRequestKind::Digest)
             && let Some(verify) = &mut self.verify
         {
             verify.track_peer_request(&blocks(&range));
         }
         if self.state.connection == Conn::Ahead {
-            return self.send_cancellation(env, block_request.extent, block_request.id);
+            return self.send_resync_cancel(env, block_request.extent, block_request.id);
         }
-        let serve = SourceRequest {
+        let source_request = SourceRequest {
             extent: block_request.extent,
             id: block_request.id,
-            kind: wants,
+            kind,
             is_started: false,
             is_submitted: false,
             is_connected: true,
             pinned_pages: 0,
         };
-        let key = self.operations.insert(VolumeOperation::Serve(serve));
-        self.serving.add();
+        let key = self.operations.insert(VolumeOperation::Serve(source_request));
+        self.source_requests.add();
         if self.lock_range_or_queue(key, range, RangeLockKind::Resync) {
             self.start_serving(env, key);
         }
@@ -108,58 +109,58 @@ impl ReplicatedVolume {
 
     pub(super) fn start_serving(&mut self, env: &mut VolumeContext<'_, '_>, key: usize) {
         let competing = self.competing_io(env.cx.now);
-        let Some(VolumeOperation::Serve(serve)) = self.operations.get_mut(key) else { return };
-        let (offset, len) = (serve.extent.sector().byte(), serve.extent.bytes() as usize);
-        if !self.serving.start_or_queue(key, serve.extent, competing) {
+        let Some(VolumeOperation::Serve(source_request)) = self.operations.get_mut(key) else { return };
+        let (offset, len) = (source_request.extent.sector().byte(), source_request.extent.bytes() as usize);
+        if !self.source_requests.start_or_queue(key, source_request.extent, competing) {
             return;
         }
-        (serve.is_started, serve.is_submitted) = (true, true);
+        (source_request.is_started, source_request.is_submitted) = (true, true);
         let request = Request::read(offset, Bufs::from_iter([env.cx.pool.get(len)]));
         if self.has_disk() {
             return self.submit_disk_request(env, key, request);
         }
-        self.serve_read(env, key, request, Err(IoErrorKind::Gone.into()));
+        self.source_read_done(env, key, request, Err(IoErrorKind::Gone.into()));
     }
 
     /// Finishes a request and starts the next waiting ones.
     fn finish_serving(&mut self, env: &mut VolumeContext<'_, '_>, key: usize) {
         self.remove_served_request(key);
         let competing = self.competing_io(env.cx.now);
-        while let Some(next) = self.serving.first_waiting() {
+        while let Some(next) = self.source_requests.first_waiting() {
             let bytes = match self.operations.get(next) {
-                Some(VolumeOperation::Serve(serve)) => u64::from(serve.extent.bytes()),
+                Some(VolumeOperation::Serve(source_request)) => u64::from(source_request.extent.bytes()),
                 _ => 0,
             };
-            if !self.serving.has_credit(bytes, competing) {
+            if !self.source_requests.has_credit(bytes, competing) {
                 return;
             }
-            self.serving.pop_waiting();
+            self.source_requests.pop_waiting();
             self.start_serving(env, next);
         }
     }
 
     fn remove_served_request(&mut self, key: usize) {
-        let Some(VolumeOperation::Serve(serve)) = self.operations.try_remove(key) else { return };
-        self.serving.remove(serve.extent, serve.is_started);
-        self.release_range(key, &sectors(serve.extent));
+        let Some(VolumeOperation::Serve(source_request)) = self.operations.try_remove(key) else { return };
+        self.source_requests.remove(source_request.extent, source_request.is_started);
+        self.release_range(key, &sectors(source_request.extent));
     }
 
-    pub(super) fn serve_read(
+    pub(super) fn source_read_done(
         &mut self,
         env: &mut VolumeContext<'_, '_>,
         key: usize,
         request: Request,
         result: Result<(), IoError>,
     ) {
-        let Some(VolumeOperation::Serve(serve)) = self.operations.get_mut(key) else { return };
-        serve.is_submitted = false;
-        let (extent, id, wants) = (serve.extent, serve.id, serve.kind);
-        if !serve.is_connected {
+        let Some(VolumeOperation::Serve(source_request)) = self.operations.get_mut(key) else { return };
+        source_request.is_submitted = false;
+        let (extent, id, kind) = (source_request.extent, source_request.id, source_request.kind);
+        if !source_request.is_connected {
             return self.remove_served_request(key);
         }
         if self.state.connection == Conn::Ahead {
             self.remove_served_request(key);
-            return self.send_cancellation(env, extent, id);
+            return self.send_resync_cancel(env, extent, id);
         }
         if result.is_err() {
             self.finish_serving(env, key);
@@ -167,21 +168,21 @@ impl ReplicatedVolume {
             self.send_meta(env, MetaPacket::NegRsDreply(BlockAck { extent, id, seq }));
             return self.handle_sync_read_error(env);
         }
-        let agreed = env.link.as_ref().map(|link| link.parameters);
+        let parameters = env.link.as_ref().map(|link| link.parameters);
         let digest = |algorithm: Option<Algorithm>| algorithm.map(|a| buffer_copy::digest(a, &request.bufs));
-        match wants {
+        match kind {
             SourceRequestKind::ThinData if buffer_copy::is_zero(&request.bufs) => {
                 return self.send(env, DataPacket::RsDeallocated(extent));
             }
-            SourceRequestKind::Newer(other) if digest(agreed.and_then(|a| a.csums)) == Some(other) => {
+            SourceRequestKind::Newer(other) if digest(parameters.and_then(|a| a.csums)) == Some(other) => {
                 let seq = self.ids.next_seq();
                 self.send_meta(env, MetaPacket::RsIsInSync(BlockAck { extent, id, seq }));
                 // No acknowledgement follows. The peer keeps its own bit until the block is durable there.
-                self.serving.acknowledge(key);
+                self.source_requests.acknowledge(key);
                 return self.advance(env);
             }
             SourceRequestKind::Digest => {
-                let Some(digest) = digest(agreed.and_then(|a| a.verify)) else {
+                let Some(digest) = digest(parameters.and_then(|a| a.verify)) else {
                     return self.abort_on_protocol_error(
                         env,
                         "the peer requested a verify, but no verify-alg is configured".to_owned(),
@@ -208,7 +209,7 @@ impl ReplicatedVolume {
         extent: Extent,
         matches_reply: impl Fn(&SourceRequest) -> bool,
     ) -> Option<usize> {
-        let key = self.serving.find(extent)?;
+        let key = self.source_requests.find(extent)?;
         match self.operations.get(key) {
             Some(VolumeOperation::Serve(s)) if s.extent == extent && !s.is_submitted && matches_reply(s) => {
                 Some(key)
@@ -223,9 +224,9 @@ impl ReplicatedVolume {
             |s: &SourceRequest| s.id == ack.id && !matches!(s.kind, SourceRequestKind::Digest);
         match self
             .find_served_request(ack.extent, matches_reply)
-            .filter(|key| !self.serving.is_acknowledged(*key))
+            .filter(|key| !self.source_requests.is_acknowledged(*key))
         {
-            Some(key) => self.serving.acknowledge(key),
+            Some(key) => self.source_requests.acknowledge(key),
             None => {
                 return self.handle_unexpected_reply(
                     env,
@@ -252,41 +253,41 @@ impl ReplicatedVolume {
     }
 
     /// Clears the bits of acknowledged blocks, once their pages are loaded.
-    pub(super) fn clear_served(&mut self, env: &mut VolumeContext<'_, '_>) -> bool {
+    pub(super) fn clear_acked_source_blocks(&mut self, env: &mut VolumeContext<'_, '_>) -> bool {
         let size = self.sizes.device();
-        let mut moved = false;
-        for key in self.serving.take_acknowledged() {
-            let (Some(VolumeOperation::Serve(serve)), Some(disk)) =
+        let mut made_progress = false;
+        for key in self.source_requests.take_acknowledged() {
+            let (Some(VolumeOperation::Serve(source_request)), Some(disk)) =
                 (self.operations.get_mut(key), &mut self.disk)
             else {
                 continue;
             };
-            let (extent, pages) = (serve.extent, pages(serve.extent));
+            let (extent, pages) = (source_request.extent, pages(source_request.extent));
             let bitmap = disk.metadata.bitmap();
-            while pages.start + serve.pinned_pages < pages.end {
-                match bitmap.pin(pages.start + serve.pinned_pages) {
-                    Ok(_) => serve.pinned_pages += 1,
+            while pages.start + source_request.pinned_pages < pages.end {
+                match bitmap.pin(pages.start + source_request.pinned_pages) {
+                    Ok(_) => source_request.pinned_pages += 1,
                     Err(BitmapError::CacheFull) => break,
                     // The disk is failing, which ends all served requests.
-                    Err(_) => return moved,
+                    Err(_) => return made_progress,
                 }
             }
-            if pages.start + serve.pinned_pages < pages.end
+            if pages.start + source_request.pinned_pages < pages.end
                 || !pages.clone().all(|page| bitmap.is_ready(page))
             {
-                self.serving.acknowledge(key);
+                self.source_requests.acknowledge(key);
                 continue;
             }
             let _ = bitmap.clear(whole_blocks(&sectors(extent), size));
             pages.for_each(|page| bitmap.release(page));
             self.finish_serving(env, key);
-            moved = true;
+            made_progress = true;
         }
-        if !(moved || self.resync_end.has_target_report())
+        if !(made_progress || self.resync_end.has_target_report())
             || self.state.connection != Conn::SyncSource
-            || !self.serving.is_empty()
+            || !self.source_requests.is_empty()
         {
-            return moved;
+            return made_progress;
         }
         match self.out_of_sync() {
             Some(0) => self.end_resync(env),
@@ -294,39 +295,45 @@ impl ReplicatedVolume {
                 // The peer does not know of all blocks, so exchange the bitmaps again.
                 self.exchange.restart();
                 self.send_uuids(env);
-                self.change(env, ReplicaState { connection: Conn::WFBitMapS, ..self.state });
+                self.change_state(env, ReplicaState { connection: Conn::WFBitMapS, ..self.state });
             }
-            _ => return moved,
+            _ => return made_progress,
         }
         true
     }
 
     /// Cancels the requests that have not started, because this node is going Ahead.
-    pub(super) fn cancel_served(&mut self, env: &mut VolumeContext<'_, '_>) {
-        self.serving.clear_waiting();
-        let unread = |(key, operation): (usize, &VolumeOperation)| match operation {
-            VolumeOperation::Serve(serve) if !serve.is_started => Some((key, serve.extent, serve.id)),
+    pub(super) fn cancel_unstarted_source_requests(&mut self, env: &mut VolumeContext<'_, '_>) {
+        self.source_requests.clear_waiting();
+        let unstarted = |(key, operation): (usize, &VolumeOperation)| match operation {
+            VolumeOperation::Serve(source_request) if !source_request.is_started => {
+                Some((key, source_request.extent, source_request.id))
+            }
             _ => None,
         };
-        let unread: Vec<_> = self.operations.iter().filter_map(unread).collect();
-        for (key, extent, id) in unread {
+        let unstarted: Vec<_> = self.operations.iter().filter_map(unstarted).collect();
+        for (key, extent, id) in unstarted {
             self.remove_served_request(key);
-            self.send_cancellation(env, extent, id);
+            self.send_resync_cancel(env, extent, id);
         }
     }
 
     /// Drops the peer's requests after a disconnect.
     pub(super) fn stop_serving(&mut self) {
-        self.serving.stop();
+        self.source_requests.stop();
         let keys: Vec<usize> = self.operations.iter().map(|(key, _)| key).collect();
         for key in keys {
-            let Some(VolumeOperation::Serve(serve)) = self.operations.get_mut(key) else { continue };
-            let (first, held, out) = (pages(serve.extent).start, serve.pinned_pages, serve.is_submitted);
-            (serve.is_connected, serve.pinned_pages) = (false, 0);
+            let Some(VolumeOperation::Serve(source_request)) = self.operations.get_mut(key) else { continue };
+            let (first, pinned, is_submitted) = (
+                pages(source_request.extent).start,
+                source_request.pinned_pages,
+                source_request.is_submitted,
+            );
+            (source_request.is_connected, source_request.pinned_pages) = (false, 0);
             if let Some(disk) = &mut self.disk {
-                (first..first + held).for_each(|page| disk.metadata.bitmap().release(page));
+                (first..first + pinned).for_each(|page| disk.metadata.bitmap().release(page));
             }
-            if !out {
+            if !is_submitted {
                 self.remove_served_request(key);
             }
         }

@@ -1,7 +1,8 @@
 //! A returning primary: a node that was primary when its daemon stopped, and is to be promoted again.
 //!
-//! The peer may have been promoted and written to in the meantime. If it was connected, this node waits to consult it, and
-//! application I/O waits too. If it was already absent, it gets a few seconds to connect, because it may have continued since.
+//! The peer may have been promoted and written to in the meantime. If the peer was connected when the daemon stopped, the promotion
+//! and application I/O wait until it reconnects. If the peer was already disconnected, they wait only a few seconds, in case it has
+//! taken over since.
 
 use base::Mono;
 use replicator_wire::state::StateChangeReply;
@@ -39,22 +40,27 @@ impl ReplicatedVolume {
     }
 
     /// Determines whether a resync to this node, which the handshake has decided on, could be abandoned safely.
-    pub(super) fn evaluate_fallback(&mut self, agreed: &ConnectionParameters, decision: &SyncDecision) {
-        let own = self.disk.as_ref().is_some_and(|disk| disk.crashed_primary && !disk.crashed_before);
-        let peer = self
+    pub(super) fn evaluate_fallback(&mut self, parameters: &ConnectionParameters, decision: &SyncDecision) {
+        let daemon_crashed =
+            self.disk.as_ref().is_some_and(|disk| disk.crashed_primary && !disk.crashed_before);
+        let peer_has_changes = self
             .handshake
             .peer_uuids()
             .is_none_or(|u| u.bits_set > 0 || u.flags.has(UuidFlags::CRASHED_PRIMARY));
-        let is_crash_alone = matches!(decision.comparison.rule, 40 | 41) && own && !peer;
-        let has_all = matches!(agreed.policies.rules, ComparisonRules::Plinth { survivor_has_all: true, .. });
-        self.fallback.evaluate(has_all && is_crash_alone && self.local_disk_state() >= DiskState::Consistent);
+        let differs_only_by_crash =
+            matches!(decision.comparison.rule, 40 | 41) && daemon_crashed && !peer_has_changes;
+        let survivor_has_all =
+            matches!(parameters.policies.rules, ComparisonRules::Plinth { survivor_has_all: true, .. });
+        self.fallback.evaluate(
+            survivor_has_all && differs_only_by_crash && self.local_disk_state() >= DiskState::Consistent,
+        );
     }
 
     /// Falls back to the saved generations after the source is lost. Returns whether the disk is as usable as before the resync.
     pub(super) fn restore_fallback_uuids(&mut self, env: &mut VolumeContext<'_, '_>) -> bool {
         let (has_all_writes, uuids) = self.fallback.take();
         if let Some(before) = uuids {
-            self.save(env, |uuids| *uuids = before);
+            self.update_superblock(env, |uuids| *uuids = before);
         }
         has_all_writes && (Conn::WFBitMapT..=Conn::PausedSyncT).contains(&self.state.connection)
     }

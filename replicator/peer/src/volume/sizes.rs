@@ -57,7 +57,7 @@ impl ReplicatedVolume {
 
     /// Reports growth of the local disk since the handshake. Returns whether it sent anything.
     pub(super) fn advance_size(&mut self, env: &mut VolumeContext<'_, '_>) -> bool {
-        // The new space is copied from the primary, so wait while a returning primary is still consulting its peer.
+        // The new space is copied from the primary, so wait until a pending repromotion has finished.
         if self.state.connection != Conn::Connected || self.is_repromoting() {
             return false;
         }
@@ -65,20 +65,20 @@ impl ReplicatedVolume {
         if has_peer_update && self.sizes.is_peer_disk_larger() {
             self.notify(env, VolumeEvent::PeerGrew);
         }
-        let has_more = self.sizes.has_unreported_growth();
-        if has_more {
+        let has_grown = self.sizes.has_unreported_growth();
+        if has_grown {
             self.send_sizes(env);
         }
-        if has_more || has_peer_update {
+        if has_grown || has_peer_update {
             self.grow(env);
         }
-        has_more
+        has_grown
     }
 
     pub fn apply_size_update(&mut self, env: &mut VolumeContext<'_, '_>, sizes: &Sizes) {
         if let Err(error) = self.sector_size.peer_reported(sizes) {
             return env
-                .out
+                .actions
                 .push_back(EngineAction::Disconnect(DisconnectReason::PeerDiskTooSmall(error.to_string())));
         }
         let in_handshake = self.state.connection < Conn::Connected;
@@ -92,14 +92,16 @@ impl ReplicatedVolume {
         }
         // A diskless node takes the size of the peer's device.
         let current = Some(sizes.current.get()).filter(|current| *current > 0 && self.disk.is_none());
-        let Some(sectors) = current.or_else(|| known.both()) else { return };
+        let Some(sectors) = current.or_else(|| known.common_size()) else { return };
         if sectors < known.device() && self.state.disk >= DiskState::Outdated && self.has_agreed_size() {
             let reason = format!(
                 "The peer's disk size is too small! It has {} sectors, but the device has {}",
                 known.peer(),
                 known.device()
             );
-            return env.out.push_back(EngineAction::Disconnect(DisconnectReason::PeerDiskTooSmall(reason)));
+            return env
+                .actions
+                .push_back(EngineAction::Disconnect(DisconnectReason::PeerDiskTooSmall(reason)));
         }
         if env.link.as_ref().is_some_and(|link| link.parameters.tentative) {
             return;
@@ -124,7 +126,9 @@ impl ReplicatedVolume {
             let reason = format!(
                 "the local disk is too small: it holds {capacity} sectors, but the peer's device has {peer_device}"
             );
-            return env.out.push_back(EngineAction::Disconnect(DisconnectReason::PeerDiskTooSmall(reason)));
+            return env
+                .actions
+                .push_back(EngineAction::Disconnect(DisconnectReason::PeerDiskTooSmall(reason)));
         }
         if peer_device > device {
             self.set_size(peer_device);
@@ -143,19 +147,20 @@ impl ReplicatedVolume {
         }
     }
 
-    /// Grows the device if both disks are larger than it. A diskless node follows the peer's device size instead of its disk
+    /// Grows the device if both disks are larger than it. A diskless node does not grow here, because it adopts the peer's device
     /// size.
     fn grow(&mut self, env: &mut VolumeContext<'_, '_>) {
         if self.disk.is_none() {
             return;
         }
         let known = self.sizes;
-        let Some(sectors) = known.both().filter(|sectors| *sectors > known.device() && known.peer() > 0)
+        let Some(sectors) =
+            known.common_size().filter(|sectors| *sectors > known.device() && known.peer() > 0)
         else {
             return;
         };
         self.set_size(sectors);
-        self.save(env, |_| ());
+        self.update_superblock(env, |_| ());
         self.notify(env, VolumeEvent::Grew { sectors });
         if known.is_growth_clean() {
             return;
@@ -165,12 +170,15 @@ impl ReplicatedVolume {
             // A disk that is attached later gets these blocks along with all others that it missed.
             return;
         }
-        let decides = env.link.as_ref().is_some_and(|link| link.parameters.resolves_conflicts);
-        let is_source =
-            if self.state.role == self.state.peer { decides } else { self.state.role == Role::Primary };
+        let resolves_conflicts = env.link.as_ref().is_some_and(|link| link.parameters.resolves_conflicts);
+        let is_source = if self.state.role == self.state.peer {
+            resolves_conflicts
+        } else {
+            self.state.role == Role::Primary
+        };
         let connection = if is_source { Conn::StartingSyncS } else { Conn::StartingSyncT };
         self.exchange.restart();
-        self.change(env, ReplicaState { connection, ..self.state });
+        self.change_state(env, ReplicaState { connection, ..self.state });
     }
 
     /// Applies an administrator's size limit. The peer is notified once no resync is running.
@@ -188,7 +196,7 @@ impl ReplicatedVolume {
         }
         self.set_size(sectors);
         self.marks.set(device / BLOCK_SECTORS..sectors.div_ceil(BLOCK_SECTORS));
-        self.save(env, |_| ());
+        self.update_superblock(env, |_| ());
         self.notify(env, VolumeEvent::Grew { sectors });
         self.queue_admin_reply(env, Ok(()));
         self.advance(env);

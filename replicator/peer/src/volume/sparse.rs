@@ -8,7 +8,7 @@ use super::BLOCK_BYTES;
 use crate::buffer_copy;
 
 /// The requests that write `data` to a disk at the offset `start`.
-pub(super) fn requests(pool: &Pool, start: u64, data: Bufs) -> Vec<Request> {
+pub(super) fn write_requests(pool: &Pool, start: u64, data: Bufs) -> Vec<Request> {
     let runs = split_zero_runs(&data);
     if let [(_, false)] = &runs[..] {
         return vec![Request::write(start, data, false)];
@@ -16,7 +16,7 @@ pub(super) fn requests(pool: &Pool, start: u64, data: Bufs) -> Vec<Request> {
     let request = |(range, is_zero): &(Range<u64>, bool)| {
         let (at, len) = (start + range.start, range.end - range.start);
         match is_zero {
-            true => hole(at, len),
+            true => hole_request(at, len),
             false => Request::write(at, buffer_copy::copy(pool, &data, range.start, len), false),
         }
     };
@@ -24,7 +24,7 @@ pub(super) fn requests(pool: &Pool, start: u64, data: Bufs) -> Vec<Request> {
 }
 
 /// A request that punches a hole.
-pub(super) fn hole(at: u64, len: u64) -> Request {
+pub(super) fn hole_request(at: u64, len: u64) -> Request {
     Request::new(Op::WriteZeroes { unmap: true }, at, len)
 }
 
@@ -32,7 +32,7 @@ pub(super) fn hole(at: u64, len: u64) -> Request {
 fn split_zero_runs(data: &Bufs) -> Vec<(Range<u64>, bool)> {
     let mut runs: Vec<(Range<u64>, bool)> = Vec::new();
     let (mut at, mut block_is_zero) = (0, true);
-    let mut end = |at: u64, is_zero: bool| match runs.last_mut() {
+    let mut extend_runs = |at: u64, is_zero: bool| match runs.last_mut() {
         Some((range, was_zero)) if *was_zero == is_zero => range.end = at,
         last => {
             let start = last.map_or(0, |(range, _)| range.end);
@@ -44,16 +44,16 @@ fn split_zero_runs(data: &Bufs) -> Vec<(Range<u64>, bool)> {
         while !rest.is_empty() {
             let left = (BLOCK_BYTES - at % BLOCK_BYTES).min(rest.len() as u64);
             let (piece, after) = rest.split_at(left as usize);
-            block_is_zero = block_is_zero && buffer_copy::is_zeroes(piece);
+            block_is_zero = block_is_zero && buffer_copy::is_zero_slice(piece);
             at += left;
             rest = after;
             if at.is_multiple_of(BLOCK_BYTES) {
-                end(at, std::mem::replace(&mut block_is_zero, true));
+                extend_runs(at, std::mem::replace(&mut block_is_zero, true));
             }
         }
     }
     if !at.is_multiple_of(BLOCK_BYTES) {
-        end(at, block_is_zero);
+        extend_runs(at, block_is_zero);
     }
     runs
 }
@@ -75,7 +75,7 @@ mod tests {
             let data: Bufs = bytes.chunks(buffer_len).map(Buf::copy_of).collect();
             let mut disk = vec![9; bytes.len()];
             let mut holes = Vec::new();
-            for request in requests(&Pool::default(), 0, data) {
+            for request in write_requests(&Pool::default(), 0, data) {
                 let (from, to) = (request.offset as usize, (request.offset + request.len) as usize);
                 match request.op {
                     Op::Write { .. } => {
@@ -98,7 +98,7 @@ mod tests {
     fn data_without_zero_blocks_is_not_copied() {
         let data = Bufs::from_iter([Buf::copy_of(&[1; 8192])]);
         let address = data[0].as_ptr();
-        let requests = requests(&Pool::default(), 4096, data);
+        let requests = write_requests(&Pool::default(), 4096, data);
         assert_eq!((requests.len(), requests[0].offset, requests[0].bufs[0].as_ptr()), (1, 4096, address));
     }
 }

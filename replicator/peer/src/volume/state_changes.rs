@@ -11,7 +11,7 @@ use super::parts::PendingStateChange;
 use super::{ReplicatedVolume, VolumeContext};
 use crate::state_rules::{check, check_state_transition, sanitize_state};
 
-pub(super) fn with(state: &ReplicaState, change: StateChange) -> ReplicaState {
+pub(super) fn with_change(state: &ReplicaState, change: StateChange) -> ReplicaState {
     ReplicaState {
         role: change.role.unwrap_or(state.role),
         peer: change.peer.unwrap_or(state.peer),
@@ -36,7 +36,8 @@ impl ReplicatedVolume {
         self.request_change(env, StateChange { role: Some(Role::Secondary), ..StateChange::default() });
     }
 
-    /// Detaches the disk if the data stays accessible without it, or in any case if `forced` is set. [`VolumeEvent::Detached`] follows.
+    /// Detaches the disk if the data stays accessible without it, or in any case if `forced` is set. [`VolumeEvent::Detached`]
+    /// follows.
     pub fn detach(&mut self, env: &mut VolumeContext<'_, '_>, forced: bool) {
         if forced {
             self.begin_disk_detach(env);
@@ -75,7 +76,7 @@ impl ReplicatedVolume {
         if request.change.connection == Some(self.state.connection) {
             return self.queue_admin_reply(env, Err(StateChangeReply::RESYNC_RUNNING));
         }
-        let wanted = with(&self.state, request.change);
+        let wanted = with_change(&self.state, request.change);
         let new = sanitize_state(wanted, &self.config.rules);
         let checked =
             check_state_transition(&self.state, &wanted).and_then(|()| check(&new, &self.config.rules));
@@ -99,7 +100,7 @@ impl ReplicatedVolume {
             self.begin_disk_detach(env);
             return self.advance(env);
         }
-        let new = with(&self.state, request.change);
+        let new = with_change(&self.state, request.change);
         if new.role == Role::Secondary {
             self.unflushed.request_drain();
         }
@@ -111,7 +112,7 @@ impl ReplicatedVolume {
             self.state.role = Role::Secondary;
         }
         self.start_agreed_operation(request.change.connection, request.range);
-        self.change(env, new);
+        self.change_state(env, new);
         if request.change.role.is_some() {
             self.handle_repromotion_result(env, Ok(()));
         }
@@ -142,7 +143,7 @@ impl ReplicatedVolume {
         };
         let has_lost_disk = request.change.connection.is_some() && !self.has_disk();
         let reply = if has_lost_disk && reply.is_granted() {
-            // The disk is gone, or another one is being attached that would count as up to date before it had been compared.
+            // The disk is gone. If another one is being attached, the change would make it up to date without a comparison.
             self.send_replica_state(env);
             StateChangeReply::NO_LOCAL_DISK
         } else {
@@ -157,24 +158,28 @@ impl ReplicatedVolume {
 
     /// Handles the peer's state change request.
     pub fn handle_state_change_request(&mut self, env: &mut VolumeContext<'_, '_>, change: StateChange) {
-        let reply = self.grant(env, change.mirrored());
+        let reply = self.decide_peer_request(env, change.mirrored());
         self.send_meta(env, MetaPacket::StateChgReply(reply));
         self.advance(env);
     }
 
-    fn grant(&mut self, env: &mut VolumeContext<'_, '_>, change: StateChange) -> StateChangeReply {
+    fn decide_peer_request(
+        &mut self,
+        env: &mut VolumeContext<'_, '_>,
+        change: StateChange,
+    ) -> StateChangeReply {
         if env.link.as_ref().is_some_and(|link| link.is_disconnecting) {
             return StateChangeReply::IN_TRANSIENT_STATE;
         }
-        let decides = env.link.as_ref().is_some_and(|l| l.parameters.resolves_conflicts);
-        if self.admin.pending_change().is_some() && decides {
+        let resolves_conflicts = env.link.as_ref().is_some_and(|l| l.parameters.resolves_conflicts);
+        if self.admin.pending_change().is_some() && resolves_conflicts {
             return StateChangeReply::CONCURRENT_CHANGE;
         }
         let allows_two_primaries = env.link.as_ref().is_some_and(|link| link.parameters.two_primaries);
         if change.peer == Some(Role::Primary) && self.primary_return.retains_role() && !allows_two_primaries {
             return StateChangeReply::TWO_PRIMARIES;
         }
-        let wanted = with(&self.state, change);
+        let wanted = with_change(&self.state, change);
         let new = sanitize_state(wanted, &self.config.rules);
         if new == self.state {
             return StateChangeReply::NOTHING_TO_DO;
@@ -189,7 +194,7 @@ impl ReplicatedVolume {
         }
         self.start_agreed_operation(change.connection, 0..0);
         // The peer reports its new disk state itself, after its generations.
-        self.change(env, ReplicaState { peer_disk: self.state.peer_disk, ..new });
+        self.change_state(env, ReplicaState { peer_disk: self.state.peer_disk, ..new });
         StateChangeReply::GRANTED
     }
 }

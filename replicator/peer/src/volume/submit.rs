@@ -16,8 +16,10 @@ const PARTS_MAX: u32 = 16;
 #[derive(Debug)]
 pub(super) struct SplitWrite {
     request: Request,
+    /// The offset within the request of the next part to submit.
     next: u64,
-    open: u32,
+    /// The number of parts in flight.
+    in_flight: u32,
     result: Result<(), IoError>,
 }
 
@@ -27,7 +29,7 @@ impl SplitWrite {
     }
 }
 
-pub(super) fn id(serial: u32, key: usize) -> BlockId {
+pub(super) fn make_block_id(serial: u32, key: usize) -> BlockId {
     BlockId::from_u64(u64::from(serial) << 32 | key as u64)
 }
 
@@ -37,14 +39,14 @@ pub(super) fn split_block_id(id: BlockId) -> (u32, usize) {
 
 /// The most data that one packet to this peer may carry or request. Old protocol versions allow less.
 pub(super) fn packet_bytes(env: &VolumeContext<'_, '_>) -> u64 {
-    let agreed = env.link.as_ref().map(|link| link.parameters.dialect.request_bytes_max());
-    agreed.map_or(PART_BYTES, |max| PART_BYTES.min(max.into()))
+    let peer_max = env.link.as_ref().map(|link| link.parameters.dialect.request_bytes_max());
+    peer_max.map_or(PART_BYTES, |max| PART_BYTES.min(max.into()))
 }
 
 impl ReplicatedVolume {
     /// Submits an application request. It completes through [`EngineAction::Finish`].
     pub fn submit(&mut self, env: &mut VolumeContext<'_, '_>, request: Request) {
-        if let Err(error) = self.admit(&request) {
+        if let Err(error) = self.check_request(&request) {
             return finish(env, request, Err(error));
         }
         if request.len == 0 && request.op != Op::Flush {
@@ -54,13 +56,13 @@ impl ReplicatedVolume {
         if self.is_frozen() || self.waiters.held_count() > 0 {
             return self.waiters.hold(request);
         }
-        self.start(env, request);
+        self.start_request(env, request);
         self.advance(env);
     }
 
     /// Checks an application request. As in DRBD, a secondary cannot be read, because the primary may have changed the data
     /// without it.
-    fn admit(&self, request: &Request) -> Result<(), IoError> {
+    fn check_request(&self, request: &Request) -> Result<(), IoError> {
         let features = self.features();
         check(request, &self.geometry(), features)?;
         if request.op == Op::Read && features.read_only {
@@ -69,15 +71,15 @@ impl ReplicatedVolume {
         Ok(())
     }
 
-    fn start(&mut self, env: &mut VolumeContext<'_, '_>, request: Request) {
+    fn start_request(&mut self, env: &mut VolumeContext<'_, '_>, request: Request) {
         match request.op {
             Op::Read => self.new_read(env, request),
             Op::Flush => self.new_flush(env, request),
-            Op::Map => self.map(env, request),
+            Op::Map => self.report_all_mapped(env, request),
             Op::Discard if !self.peer_supports_discard(env) => finish(env, request, Ok(())),
             _ if request.len > self.part_bytes(env, request.op) => {
-                let whole = SplitWrite { request, next: 0, open: 0, result: Ok(()) };
-                let key = self.operations.insert(VolumeOperation::Split(whole));
+                let split = SplitWrite { request, next: 0, in_flight: 0, result: Ok(()) };
+                let key = self.operations.insert(VolumeOperation::Split(split));
                 self.submit_next_parts(env, key);
             }
             _ => self.new_write(env, request, None),
@@ -90,8 +92,8 @@ impl ReplicatedVolume {
             && let Some(request) = self.waiters.pop_held()
         {
             // The device may have become secondary or smaller in the meantime.
-            match self.admit(&request) {
-                Ok(()) => self.start(env, request),
+            match self.check_request(&request) {
+                Ok(()) => self.start_request(env, request),
                 Err(error) => finish(env, request, Err(error)),
             }
         }
@@ -115,7 +117,8 @@ impl ReplicatedVolume {
     }
 
     fn peer_supports_discard(&self, env: &VolumeContext<'_, '_>) -> bool {
-        !self.mirrors() || env.link.as_ref().is_none_or(|l| l.parameters.dialect.features.has(Features::TRIM))
+        !self.replicates_to_peer()
+            || env.link.as_ref().is_none_or(|l| l.parameters.dialect.features.has(Features::TRIM))
     }
 
     fn part_bytes(&self, env: &VolumeContext<'_, '_>, op: Op) -> u64 {
@@ -134,38 +137,39 @@ impl ReplicatedVolume {
         key: usize,
         result: Result<(), IoError>,
     ) {
-        if let Some(VolumeOperation::Split(whole)) = self.operations.get_mut(key) {
-            whole.open -= 1;
-            whole.result = whole.result.and(result);
+        if let Some(VolumeOperation::Split(split)) = self.operations.get_mut(key) {
+            split.in_flight -= 1;
+            split.result = split.result.and(result);
         }
         self.submit_next_parts(env, key);
     }
 
     fn submit_next_parts(&mut self, env: &mut VolumeContext<'_, '_>, key: usize) {
         loop {
-            let Some(VolumeOperation::Split(whole)) = self.operations.get(key) else { return };
-            let (op, next, len) = (whole.request.op, whole.next, whole.request.len);
-            if next == len || whole.open == PARTS_MAX || whole.result.is_err() {
+            let Some(VolumeOperation::Split(split)) = self.operations.get(key) else { return };
+            let (op, next, len) = (split.request.op, split.next, split.request.len);
+            if next == len || split.in_flight == PARTS_MAX || split.result.is_err() {
                 break;
             }
             let part = (len - next).min(self.part_bytes(env, op));
-            let Some(VolumeOperation::Split(whole)) = self.operations.get_mut(key) else { return };
-            let offset = whole.request.offset + next;
+            let Some(VolumeOperation::Split(split)) = self.operations.get_mut(key) else { return };
+            let offset = split.request.offset + next;
             let mut request = Request::new(op, offset, part);
             if matches!(op, Op::Write { .. }) {
-                request.bufs = buffer_copy::copy(env.cx.pool, &whole.request.bufs, next, part);
+                request.bufs = buffer_copy::copy(env.cx.pool, &split.request.bufs, next, part);
             }
-            whole.next += part;
-            whole.open += 1;
+            split.next += part;
+            split.in_flight += 1;
             self.new_write(env, request, Some(key));
         }
-        let is_finished = matches!(self.operations.get(key), Some(VolumeOperation::Split(w)) if w.open == 0);
-        if is_finished && let Some(VolumeOperation::Split(whole)) = self.operations.try_remove(key) {
-            finish(env, whole.request, whole.result);
+        let is_finished =
+            matches!(self.operations.get(key), Some(VolumeOperation::Split(w)) if w.in_flight == 0);
+        if is_finished && let Some(VolumeOperation::Split(split)) = self.operations.try_remove(key) {
+            finish(env, split.request, split.result);
         }
     }
 
-    fn map(&mut self, env: &mut VolumeContext<'_, '_>, mut request: Request) {
+    fn report_all_mapped(&mut self, env: &mut VolumeContext<'_, '_>, mut request: Request) {
         // Report everything as mapped, because allocation is specific to each disk.
         let (offset, len) = (request.offset, request.len);
         request.extents = vec![block::Extent { offset, len, state: block::ExtentState::Mapped }];
@@ -174,6 +178,6 @@ impl ReplicatedVolume {
 }
 
 pub(super) fn finish(env: &mut VolumeContext<'_, '_>, request: Request, result: Result<(), IoError>) {
-    let result = if env.refuses { Err(IoErrorKind::Fenced.into()) } else { result };
-    env.out.push_back(EngineAction::Finish { volume: env.volume, request, result });
+    let result = if env.fails_requests { Err(IoErrorKind::Fenced.into()) } else { result };
+    env.actions.push_back(EngineAction::Finish { volume: env.volume, request, result });
 }

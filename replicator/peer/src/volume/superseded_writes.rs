@@ -1,8 +1,8 @@
 //! Peer writes that a local write supersedes, so that they are never performed here.
 //!
-//! The peer's application considers such a write complete, and its flushes cover only the writes that the peer counts. The write
-//! is therefore acknowledged only once the superseding write is durable on this disk. This cannot deadlock, because that write
-//! has already been submitted to the disk.
+//! The peer's application considers such a write complete, but the peer's flushes do not cover it, because a rejected write is
+//! removed from its epoch. The write is therefore acknowledged only once the superseding write is durable on this disk. This cannot
+//! deadlock, because the superseding write has already been submitted to the disk.
 
 use block::{IoError, Request};
 use replicator_wire::MetaPacket;

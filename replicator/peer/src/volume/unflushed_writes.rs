@@ -11,18 +11,18 @@ use crate::link::LinkState;
 impl ReplicatedVolume {
     /// Removes durable writes, and flushes if something is waiting. Returns whether there was progress.
     pub(super) fn advance_unflushed_writes(&mut self, env: &mut VolumeContext<'_, '_>) -> bool {
-        let mut moved = false;
+        let mut made_progress = false;
         while let Some(blocks) = self.unflushed.pop_durable(env.link.as_ref()) {
             if let Some(disk) = &mut self.disk {
                 disk.metadata.end_write(&blocks);
-                moved = true;
+                made_progress = true;
             }
         }
         if let Some(flush) = self.unflushed.begin_flush(self.waiters.has_log_waiters(), self.has_disk()) {
             let key = self.operations.insert(VolumeOperation::InternalFlush(flush));
             self.submit_disk_request(env, key, Request::flush());
         }
-        moved
+        made_progress
     }
 
     pub(super) fn handle_internal_flush(

@@ -5,8 +5,8 @@
 //!   started by the peer:                read ─▶ OV_REPLY ─────────▶ range released
 //! ```
 //!
-//! Writes to these blocks wait from the read on the other node until the result, so a reported difference is never transient.
-//! Large pieces are compared first. If a piece differs, its blocks are compared individually.
+//! Writes to these blocks are delayed from the first read until the result is known, so a reported difference is never transient.
+//! Whole chunks are compared first. If a chunk differs, its blocks are compared individually.
 
 use std::ops::Range;
 
@@ -24,7 +24,7 @@ use crate::buffer_copy;
 use crate::generation::ComparisonRules;
 use crate::range_locks::{RangeLockKind, RangeLockToken};
 
-/// Blocks per piece.
+/// The number of blocks that one digest covers in the first comparison.
 const VERIFY_CHUNK_BLOCKS: u64 = 32;
 
 #[derive(Clone, Copy, Debug)]
@@ -64,27 +64,27 @@ impl ReplicatedVolume {
     /// Starts more comparisons and finishes completed ones. Returns whether there was progress.
     pub(super) fn advance_verify(&mut self, env: &mut VolumeContext<'_, '_>) -> bool {
         if self.state.connection == Conn::VerifyT {
-            let is_finished =
-                self.serving.is_empty() && self.verify.as_ref().is_some_and(OnlineVerify::is_peer_done);
+            let is_finished = self.source_requests.is_empty()
+                && self.verify.as_ref().is_some_and(OnlineVerify::is_peer_done);
             if is_finished {
                 self.end_verify(env);
-                self.change(env, ReplicaState { connection: Conn::Connected, ..self.state });
+                self.change_state(env, ReplicaState { connection: Conn::Connected, ..self.state });
             }
             return is_finished;
         }
         if self.state.connection != Conn::VerifyS {
             return false;
         }
-        let mut moved = false;
+        let mut made_progress = false;
         // DRBD counts each result as one block.
-        let drbd =
+        let is_drbd_peer =
             env.link.as_ref().is_some_and(|link| link.parameters.policies.rules == ComparisonRules::Drbd);
-        let piece = if drbd { 1 } else { VERIFY_CHUNK_BLOCKS };
-        while let Some(blocks) = self.next_check(env.cx.now, piece) {
-            moved = true;
+        let chunk_blocks = if is_drbd_peer { 1 } else { VERIFY_CHUNK_BLOCKS };
+        while let Some(blocks) = self.next_verify_blocks(env.cx.now, chunk_blocks) {
+            made_progress = true;
             let end = (blocks.end * BLOCK_SECTORS).min(self.sizes.device());
             let sectors = blocks.start * BLOCK_SECTORS..end;
-            let check = VerifyRequest {
+            let pending = VerifyRequest {
                 id: BlockId::SYNCER,
                 blocks,
                 sectors: sectors.clone(),
@@ -93,33 +93,33 @@ impl ReplicatedVolume {
                 is_submitted: false,
                 is_connected: true,
             };
-            let key = self.operations.insert(VolumeOperation::Verify(check));
+            let key = self.operations.insert(VolumeOperation::Verify(pending));
             if self.lock_range_or_queue(key, sectors, RangeLockKind::Fetching) {
                 self.send_verify_request(env, key);
             }
         }
-        moved |= self.read_blocks_to_verify(env);
+        made_progress |= self.read_blocks_to_verify(env);
         let is_finished = self.verify.as_ref().is_none_or(OnlineVerify::is_finished);
         if is_finished {
             self.end_verify(env);
-            self.change(env, ReplicaState { connection: Conn::Connected, ..self.state });
+            self.change_state(env, ReplicaState { connection: Conn::Connected, ..self.state });
             self.send_replica_state(env);
         }
-        moved || is_finished
+        made_progress || is_finished
     }
 
-    /// The next blocks to compare, at most `piece` of them.
-    fn next_check(&mut self, now: Mono, piece: u64) -> Option<Range<u64>> {
+    /// The next blocks to compare, at most `chunk_blocks` of them.
+    fn next_verify_blocks(&mut self, now: Mono, chunk_blocks: u64) -> Option<Range<u64>> {
         let competing = self.competing_io(now);
-        self.verify.as_mut()?.next_blocks(now, competing, piece, self.config.resync_window_bytes)
+        self.verify.as_mut()?.next_blocks(now, competing, chunk_blocks, self.config.resync_window_bytes)
     }
 
     pub(super) fn send_verify_request(&mut self, env: &mut VolumeContext<'_, '_>, key: usize) {
         let id = self.block_request_id(env, key);
-        let Some(VolumeOperation::Verify(check)) = self.operations.get_mut(key) else { return };
-        (check.stage, check.id, check.requested_at) = (VerifyStage::Requested, id, env.cx.now);
-        self.block_requests.insert(check.sectors.start, key);
-        if let Some(extent) = extent(&check.sectors) {
+        let Some(VolumeOperation::Verify(pending)) = self.operations.get_mut(key) else { return };
+        (pending.stage, pending.id, pending.requested_at) = (VerifyStage::Requested, id, env.cx.now);
+        self.block_requests.insert(pending.sectors.start, key);
+        if let Some(extent) = extent(&pending.sectors) {
             self.send(env, DataPacket::OvRequest(BlockRequest { extent, id }));
         }
     }
@@ -133,7 +133,7 @@ impl ReplicatedVolume {
     ) {
         let digest = digest.first().and_then(|bytes| Digest::new(bytes));
         let key = self.block_requests.find(request.extent).unwrap_or(usize::MAX);
-        let check = match self.operations.get_mut(key) {
+        let pending = match self.operations.get_mut(key) {
             Some(VolumeOperation::Verify(c))
                 if c.id == request.id
                     && matches!(c.stage, VerifyStage::Requested)
@@ -152,9 +152,9 @@ impl ReplicatedVolume {
             }
         };
         let Some(digest) = digest else { return };
-        check.stage = VerifyStage::DigestReceived(digest);
+        pending.stage = VerifyStage::DigestReceived(digest);
         if let Some(verify) = &mut self.verify {
-            verify.digest_received(&check.blocks);
+            verify.digest_received(&pending.blocks);
         }
         self.block_requests.remove(request.extent.sector().get());
         self.block_requests.queue_read(key);
@@ -167,33 +167,33 @@ impl ReplicatedVolume {
         if !matches!(self.operations.get(key), Some(VolumeOperation::Verify(c)) if c.sectors == sectors(at)) {
             return false;
         }
-        let Some(VolumeOperation::Verify(check)) = self.operations.try_remove(key) else { return false };
-        self.block_requests.remove(check.sectors.start);
-        self.release_range(key, &check.sectors);
+        let Some(VolumeOperation::Verify(pending)) = self.operations.try_remove(key) else { return false };
+        self.block_requests.remove(pending.sectors.start);
+        self.release_range(key, &pending.sectors);
         if let Some(verify) = &mut self.verify {
-            verify.peer_read_failed(&check.blocks);
+            verify.peer_read_failed(&pending.blocks);
         }
-        self.record_comparison(env, check.blocks, false);
+        self.record_comparison(env, pending.blocks, false);
         true
     }
 
     /// Reads the blocks for which the peer has sent a digest.
     fn read_blocks_to_verify(&mut self, env: &mut VolumeContext<'_, '_>) -> bool {
-        let mut moved = false;
+        let mut made_progress = false;
         for key in self.block_requests.take_unread() {
-            let Some(VolumeOperation::Verify(check)) = self.operations.get(key) else {
-                moved = true;
+            let Some(VolumeOperation::Verify(pending)) = self.operations.get(key) else {
+                made_progress = true;
                 continue;
             };
-            let range = check.sectors.clone();
+            let range = pending.sectors.clone();
             if self.awaits_peer_write(&range) {
                 self.block_requests.queue_read(key);
                 continue;
             }
-            moved = true;
+            made_progress = true;
             self.ranges.change(RangeLockToken(key as u64), range.start, RangeLockKind::Resync);
-            if let Some(VolumeOperation::Verify(check)) = self.operations.get_mut(key) {
-                check.is_submitted = true;
+            if let Some(VolumeOperation::Verify(pending)) = self.operations.get_mut(key) {
+                pending.is_submitted = true;
             }
             let buf = env.cx.pool.get(((range.end - range.start) * SECTOR_BYTES) as usize);
             self.submit_disk_request(
@@ -202,7 +202,7 @@ impl ReplicatedVolume {
                 Request::read(range.start * SECTOR_BYTES, Bufs::from_iter([buf])),
             );
         }
-        moved
+        made_progress
     }
 
     pub(super) fn verify_read_done(
@@ -212,28 +212,28 @@ impl ReplicatedVolume {
         request: &Request,
         result: Result<(), IoError>,
     ) {
-        let Some(VolumeOperation::Verify(check)) = self.operations.try_remove(key) else { return };
-        self.release_range(key, &check.sectors);
+        let Some(VolumeOperation::Verify(pending)) = self.operations.try_remove(key) else { return };
+        self.release_range(key, &pending.sectors);
         if result.is_err() {
             return self.fail_disk(env);
         }
         let algorithm = env.link.as_ref().and_then(|link| link.parameters.verify);
         let (VerifyStage::DigestReceived(digest), Some(algorithm), Some(extent)) =
-            (check.stage, algorithm, extent(&check.sectors))
+            (pending.stage, algorithm, extent(&pending.sectors))
         else {
             return;
         };
-        if !check.is_connected {
+        if !pending.is_connected {
             return;
         }
-        let count = check.blocks.end - check.blocks.start;
+        let count = pending.blocks.end - pending.blocks.start;
         let (now, competing) = (env.cx.now, self.competing_io(env.cx.now));
         if let Some(verify) = &mut self.verify {
             verify.blocks_read(
                 now,
                 competing,
                 count,
-                now.since(check.requested_at),
+                now.since(pending.requested_at),
                 self.config.resync_window_bytes,
             );
         }
@@ -243,10 +243,10 @@ impl ReplicatedVolume {
             // This result only ends the request. The differing blocks are reported individually later.
             reported_equal = true;
             if let Some(verify) = &mut self.verify {
-                verify.recheck_individually(check.blocks);
+                verify.recheck_individually(pending.blocks);
             }
         } else {
-            self.record_comparison(env, check.blocks, equal);
+            self.record_comparison(env, pending.blocks, equal);
         }
         let seq = self.ids.next_seq();
         self.send_meta(env, MetaPacket::OvResult(OvResult { extent, equal: reported_equal, seq }));
@@ -286,7 +286,7 @@ impl ReplicatedVolume {
         self.notify(env, VolumeEvent::VerifyFinished { differing: verify.differing() });
     }
 
-    /// Handles a peer state that ends the verify. Returns whether it is one.
+    /// Checks whether a state from the peer ends the verify that the peer started. If so, records that and returns true.
     pub(super) fn handle_peer_verify_done(&mut self, peer: &ReplicaState) -> bool {
         let is_finished = self.state.connection == Conn::VerifyT
             && peer.connection == Conn::Connected
@@ -302,10 +302,10 @@ impl ReplicatedVolume {
         self.block_requests.take_unread();
         let keys: Vec<usize> = self.operations.iter().map(|(key, _)| key).collect();
         for key in keys {
-            let Some(VolumeOperation::Verify(check)) = self.operations.get_mut(key) else { continue };
-            check.is_connected = false;
-            if !check.is_submitted {
-                let sectors = check.sectors.clone();
+            let Some(VolumeOperation::Verify(pending)) = self.operations.get_mut(key) else { continue };
+            pending.is_connected = false;
+            if !pending.is_submitted {
+                let sectors = pending.sectors.clone();
                 self.block_requests.remove(sectors.start);
                 self.operations.remove(key);
                 self.release_range(key, &sectors);

@@ -9,7 +9,7 @@ use replicator_wire::{
     BlockId, ConnectionState as Conn, DataPacket, DiskState, DpFlags, Features, Protocol, Seq, UuidFlags,
 };
 
-use super::submit::{finish, id, split_block_id};
+use super::submit::{finish, make_block_id, split_block_id};
 use super::{ReplicatedVolume, SECTOR_BYTES, VolumeContext, VolumeOperation, WaitReason, blocks, extent};
 use crate::api::EngineAction;
 use crate::buffer_copy;
@@ -21,8 +21,8 @@ use crate::range_locks::{RangeLockKind, RangeLockToken};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum WriteStatus {
     /// This side is not involved.
-    Out,
-    Open,
+    Unused,
+    InFlight,
     Done,
     Failed,
     /// The peer was lost before it acknowledged the write.
@@ -34,7 +34,7 @@ enum WriteStatus {
 struct ConflictOutcome {
     /// The write must be retried.
     needs_retry: bool,
-    /// The peer's write precedes this sequence number.
+    /// The sequence number of the conflict reply. The peer's conflicting write has a lower one.
     seq: Seq,
 }
 
@@ -69,21 +69,21 @@ impl ApplicationWrite {
     }
 
     pub(super) fn waits_for_peer(&self) -> bool {
-        self.peer == WriteStatus::Open
+        self.peer == WriteStatus::InFlight
     }
 
     /// Whether the write is at the local disk and has not completed.
     pub(super) fn is_at_disk(&self) -> bool {
-        self.disk == WriteStatus::Open
+        self.disk == WriteStatus::InFlight
     }
 
     pub(super) fn has_begun(&self) -> bool {
-        self.disk != WriteStatus::Out || self.peer != WriteStatus::Out
+        self.disk != WriteStatus::Unused || self.peer != WriteStatus::Unused
     }
 
     /// The write's blocks, if it was sent to the peer.
     pub(super) fn blocks_sent_to_peer(&self) -> Option<Range<u64>> {
-        (self.in_log && matches!(self.peer, WriteStatus::Open | WriteStatus::Done))
+        (self.in_log && matches!(self.peer, WriteStatus::InFlight | WriteStatus::Done))
             .then(|| blocks(&self.sectors))
     }
 
@@ -92,14 +92,14 @@ impl ApplicationWrite {
         self.peer == WriteStatus::PeerLost
     }
 
-    /// Records the loss of the peer. If the write was sent to it, returns the blocks that it may lack. `has_users` means that the
-    /// peer's applications may have seen the write already.
-    pub(super) fn record_peer_loss(&mut self, has_users: bool) -> Option<Range<u64>> {
-        if self.peer == WriteStatus::Out {
+    /// Records the loss of the peer. If the write was sent to it, returns the blocks that it may lack. `peer_was_primary` means
+    /// that the peer's applications may have seen the write already.
+    pub(super) fn record_peer_loss(&mut self, peer_was_primary: bool) -> Option<Range<u64>> {
+        if self.peer == WriteStatus::Unused {
             return None;
         }
         // A write that the peer rejected is not on its disk.
-        let may_be_on_peer = has_users && !self.conflict.is_some_and(|conflict| conflict.needs_retry);
+        let may_be_on_peer = peer_was_primary && !self.conflict.is_some_and(|conflict| conflict.needs_retry);
         if self.peer != WriteStatus::PeerLost {
             self.acked_before_peer_loss = may_be_on_peer.then_some(self.peer == WriteStatus::Done);
         }
@@ -114,7 +114,7 @@ impl ReplicatedVolume {
         &mut self,
         env: &mut VolumeContext<'_, '_>,
         request: Request,
-        whole: Option<usize>,
+        parent: Option<usize>,
     ) {
         let (op, start) = (request.op, request.offset / SECTOR_BYTES);
         let sectors = start..start + request.len / SECTOR_BYTES;
@@ -122,10 +122,10 @@ impl ReplicatedVolume {
             request: Some(request),
             op,
             sectors,
-            parent: whole,
+            parent,
             serial: self.ids.next_serial(),
-            disk: WriteStatus::Out,
-            peer: WriteStatus::Out,
+            disk: WriteStatus::Unused,
+            peer: WriteStatus::Unused,
             epoch: None,
             conflict: None,
             acked_before_peer_loss: None,
@@ -182,15 +182,15 @@ impl ReplicatedVolume {
 
     /// Whether a write was sent to the peer and has not been acknowledged.
     pub(super) fn is_write_unacked(&self, key: usize) -> bool {
-        matches!(self.operations.get(key), Some(VolumeOperation::Write(write)) if write.peer == WriteStatus::Open)
+        matches!(self.operations.get(key), Some(VolumeOperation::Write(write)) if write.peer == WriteStatus::InFlight)
     }
 
     /// Resumes the writes whose extents are now in the activity log. Returns whether there were any.
     pub(super) fn resume_granted_writes(&mut self, env: &mut VolumeContext<'_, '_>) -> bool {
-        let mut moved = false;
+        let mut made_progress = false;
         while let Some(granted) = self.disk.as_mut().and_then(|d| d.metadata.next_granted()) {
             self.waiters.remove_log_waiter();
-            moved = true;
+            made_progress = true;
             let key = granted.id as usize;
             if granted.result.is_err() {
                 self.fail_disk(env);
@@ -204,18 +204,18 @@ impl ReplicatedVolume {
                 self.send_write(env, key);
             }
         }
-        moved
+        made_progress
     }
 
     /// Resumes the writes that were waiting for the activity log of a failed disk, without a log.
-    pub(super) fn log_failed(&mut self, env: &mut VolumeContext<'_, '_>) {
+    pub(super) fn resume_writes_without_log(&mut self, env: &mut VolumeContext<'_, '_>) {
         self.unflushed.discard();
         while self.resume_granted_writes(env) {}
     }
 
     /// Submits a write that holds its range to the local disk and the peer.
     pub(super) fn send_write(&mut self, env: &mut VolumeContext<'_, '_>, key: usize) {
-        let (frozen, waits) = (self.is_frozen(), self.must_delay_write(env) && !self.mirrors());
+        let (frozen, waits) = (self.is_frozen(), self.must_delay_write(env) && !self.replicates_to_peer());
         let Some(VolumeOperation::Write(write)) = self.operations.get_mut(key) else { return };
         let sectors = write.sectors.clone();
         if self.displaced.queue_behind(key, &sectors) {
@@ -249,8 +249,8 @@ impl ReplicatedVolume {
         }
         let (op, serial) = (write.op, write.serial);
         self.check_congestion(env);
-        let mirrors = self.mirrors() && env.link.is_some();
-        let is_peer_up_to_date = mirrors && self.state.peer_disk == DiskState::UpToDate;
+        let replicates_to_peer = self.replicates_to_peer() && env.link.is_some();
+        let is_peer_up_to_date = replicates_to_peer && self.state.peer_disk == DiskState::UpToDate;
         if self.state.disk != DiskState::UpToDate && !is_peer_up_to_date {
             // A disk that is still waiting for its resync would lose this write again.
             if let Some(VolumeOperation::Write(write)) = self.operations.get_mut(key) {
@@ -258,19 +258,19 @@ impl ReplicatedVolume {
             }
             return self.finish_write(env, key);
         }
-        let (mut peer, mut epoch) = (WriteStatus::Out, None);
-        if mirrors {
-            (peer, epoch) = self.mirror(env, &request, id(serial, key), op);
+        let (mut peer, mut epoch) = (WriteStatus::Unused, None);
+        if replicates_to_peer {
+            (peer, epoch) = self.send_write_to_peer(env, &request, make_block_id(serial, key), op);
         } else {
             self.mark_unreplicated_write(env, &sectors);
         }
-        let disk = if self.has_disk() { WriteStatus::Open } else { WriteStatus::Out };
-        if disk == WriteStatus::Out && peer != WriteStatus::Out {
+        let disk = if self.has_disk() { WriteStatus::InFlight } else { WriteStatus::Unused };
+        if disk == WriteStatus::Unused && peer != WriteStatus::Unused {
             self.disk_lifecycle.record_missed_write();
         }
         let Some(VolumeOperation::Write(write)) = self.operations.get_mut(key) else { return };
         (write.disk, write.peer, write.epoch, write.conflict) = (disk, peer, epoch, None);
-        if disk == WriteStatus::Open {
+        if disk == WriteStatus::InFlight {
             self.submit_disk_request(env, key, discard_to_zeroes(request));
         } else {
             write.request = Some(request);
@@ -278,19 +278,19 @@ impl ReplicatedVolume {
         }
     }
 
-    /// Releases a write's range so that it restarts later, whatever its earlier progress. Without a range lock it must not go to
-    /// either side.
+    /// Releases a write's range lock and resets its progress, so that it restarts later. Until it has the lock again, it must not
+    /// be sent to the disk or to the peer.
     fn requeue_write(&mut self, key: usize, sectors: &Range<u64>) {
         if let Some(VolumeOperation::Write(write)) = self.operations.get_mut(key) {
             if write.has_begun() {
                 self.displaced.add(key, sectors);
             }
-            (write.disk, write.peer) = (WriteStatus::Out, WriteStatus::Out);
+            (write.disk, write.peer) = (WriteStatus::Unused, WriteStatus::Unused);
         }
         self.release_range(key, sectors);
     }
 
-    /// Releases the activity log extents of a write that waits for an older one, which may need them.
+    /// Releases the activity log extents of a write that waits for an older write, because the older write may need the log slots.
     fn release_log_extents(&mut self, key: usize) {
         let Some(VolumeOperation::Write(write)) = self.operations.get_mut(key) else { return };
         if std::mem::take(&mut write.in_log)
@@ -301,7 +301,7 @@ impl ReplicatedVolume {
     }
 
     /// Sends a write to the peer.
-    fn mirror(
+    fn send_write_to_peer(
         &mut self,
         env: &mut VolumeContext<'_, '_>,
         request: &Request,
@@ -317,19 +317,19 @@ impl ReplicatedVolume {
         link.last_progress_at.get_or_insert(env.cx.now);
         let data_bytes = if matches!(op, Op::Write { .. }) { request.len } else { 0 };
         let epoch = link.sent.write(data_bytes);
-        let (ack_flag, side) = match link.parameters.protocol {
+        let (ack_flag, peer_status) = match link.parameters.protocol {
             Protocol::A => (DpFlags::NONE, WriteStatus::Done),
-            Protocol::B => (DpFlags::SEND_RECEIVE_ACK, WriteStatus::Open),
-            Protocol::C => (DpFlags::SEND_WRITE_ACK, WriteStatus::Open),
+            Protocol::B => (DpFlags::SEND_RECEIVE_ACK, WriteStatus::InFlight),
+            Protocol::C => (DpFlags::SEND_WRITE_ACK, WriteStatus::InFlight),
         };
         let has_zeroes = link.parameters.dialect.features.has(Features::WZEROES);
         let flags = DpFlags::SYNC | ack_flag;
-        let covering = |flags| RangeWrite { extent, id, seq, flags };
+        let range_write = |flags| RangeWrite { extent, id, seq, flags };
         match op {
-            Op::Discard => self.send(env, DataPacket::Trim(covering(flags | DpFlags::DISCARD))),
+            Op::Discard => self.send(env, DataPacket::Trim(range_write(flags | DpFlags::DISCARD))),
             Op::WriteZeroes { unmap } if has_zeroes => {
                 let flags = (flags | DpFlags::ZEROES).with(DpFlags::DISCARD, unmap);
-                self.send(env, DataPacket::Zeroes(covering(flags)));
+                self.send(env, DataPacket::Zeroes(range_write(flags)));
             }
             _ => {
                 let payload = match op {
@@ -340,10 +340,10 @@ impl ReplicatedVolume {
                 self.send_with_payload(env, DataPacket::Data(DataHead { extent, id, seq, flags }), payload);
             }
         }
-        (side, Some(epoch))
+        (peer_status, Some(epoch))
     }
 
-    /// Marks the blocks of a write that the peer does not receive now as out of sync.
+    /// Marks the blocks of a write that is not replicated as out of sync.
     fn mark_unreplicated_write(&mut self, env: &mut VolumeContext<'_, '_>, sectors: &Range<u64>) {
         if !self.has_disk() {
             return;
@@ -384,7 +384,7 @@ impl ReplicatedVolume {
         let (serial, key) = split_block_id(ack.id);
         let Some(VolumeOperation::Write(write)) = self.operations.get_mut(key) else { return None };
         let is_match = write.serial == serial
-            && write.peer == WriteStatus::Open
+            && write.peer == WriteStatus::InFlight
             && extent(&write.sectors) == Some(ack.extent);
         is_match.then_some((key, write))
     }
@@ -407,7 +407,12 @@ impl ReplicatedVolume {
     }
 
     /// Handles the reply that the peer preferred its own write to the same blocks.
-    pub fn handle_write_superseded(&mut self, env: &mut VolumeContext<'_, '_>, ack: &BlockAck, again: bool) {
+    pub fn handle_write_superseded(
+        &mut self,
+        env: &mut VolumeContext<'_, '_>,
+        ack: &BlockAck,
+        needs_retry: bool,
+    ) {
         let Some((key, write)) = self.find_acked_write(ack) else {
             return self.abort_on_protocol_error(
                 env,
@@ -415,7 +420,7 @@ impl ReplicatedVolume {
             );
         };
         write.peer = WriteStatus::Done;
-        write.conflict = Some(ConflictOutcome { needs_retry: again, seq: ack.seq });
+        write.conflict = Some(ConflictOutcome { needs_retry, seq: ack.seq });
         if let (Some(epoch), Some(link)) = (write.epoch.take(), env.link.as_mut()) {
             link.sent.remove_rejected_write(epoch, link.parameters.policies.rules == ComparisonRules::Drbd);
         }
@@ -431,19 +436,19 @@ impl ReplicatedVolume {
 
     /// Whether the peer write to which this one yielded has completed locally.
     fn is_superseding_write_done(&self, write: &ApplicationWrite, conflict: ConflictOutcome) -> bool {
-        let overlaps = |operation: &VolumeOperation| matches!(operation, VolumeOperation::PeerWrite(peers) if peers.overlaps(&write.sectors));
+        let overlaps = |operation: &VolumeOperation| matches!(operation, VolumeOperation::PeerWrite(peer_write) if peer_write.overlaps(&write.sectors));
         self.peer_sequences.has_all_before(conflict.seq)
             && !self.operations.iter().any(|(_, operation)| overlaps(operation))
     }
 
     pub(super) fn try_finish(&mut self, env: &mut VolumeContext<'_, '_>, key: usize) {
         let Some(VolumeOperation::Write(write)) = self.operations.get(key) else { return };
-        if write.disk == WriteStatus::Open || write.peer == WriteStatus::Open {
+        if write.disk == WriteStatus::InFlight || write.peer == WriteStatus::InFlight {
             return;
         }
         // If the peer has lost its disk, only the order on this disk matters.
-        let both = self.state.peer_disk >= DiskState::Inconsistent;
-        if let Some(conflict) = write.conflict.filter(|_| both) {
+        let peer_has_disk = self.state.peer_disk >= DiskState::Inconsistent;
+        if let Some(conflict) = write.conflict.filter(|_| peer_has_disk) {
             let start = write.sectors.start;
             if !self.is_superseding_write_done(write, conflict) {
                 // Yield only now, because this write could have overwritten the peer's while it was at the disk.
@@ -459,7 +464,7 @@ impl ReplicatedVolume {
             if self.is_frozen() {
                 return self.waiters.push(WaitReason::Resume, key);
             }
-            if self.state.disk != DiskState::UpToDate || write.disk == WriteStatus::Out {
+            if self.state.disk != DiskState::UpToDate || write.disk == WriteStatus::Unused {
                 // The next resync would undo the write on this disk, or this disk was absent. Send it to the node that has the
                 // data, or fail it.
                 return match write.acked_before_peer_loss {
@@ -481,7 +486,7 @@ impl ReplicatedVolume {
         let is_on_peer = was_acked && self.state.peer_disk == DiskState::UpToDate && !is_crashed_primary;
         if let Some(VolumeOperation::Write(write)) = self.operations.get_mut(key) {
             (write.disk, write.peer) =
-                (WriteStatus::Out, if is_on_peer { WriteStatus::Done } else { WriteStatus::Failed });
+                (WriteStatus::Unused, if is_on_peer { WriteStatus::Done } else { WriteStatus::Failed });
         }
         self.finish_write(env, key);
     }
@@ -505,8 +510,8 @@ impl ReplicatedVolume {
             }
         }
         // A write that only this disk has also counts as failed if the disk is going to receive the peer's data.
-        let is_overruled = write.peer == WriteStatus::Failed && self.state.disk != DiskState::UpToDate;
-        let ok = write.disk == WriteStatus::Done && !is_overruled
+        let will_be_overwritten = write.peer == WriteStatus::Failed && self.state.disk != DiskState::UpToDate;
+        let ok = write.disk == WriteStatus::Done && !will_be_overwritten
             || write.peer == WriteStatus::Done && !failed_disk_stays_attached;
         let result = if ok {
             Ok(())
@@ -521,7 +526,7 @@ impl ReplicatedVolume {
         if let (Some(epoch), Some(link)) = (write.epoch, env.link.as_mut())
             && let Some(barrier) = link.sent.record_completion(epoch)
         {
-            env.out.push_back(EngineAction::Data {
+            env.actions.push_back(EngineAction::Data {
                 volume: 0,
                 packet: DataPacket::Barrier(barrier),
                 payload: Bufs::new(),
@@ -530,8 +535,8 @@ impl ReplicatedVolume {
         let Some(request) = write.request else { return };
         match write.parent {
             None => finish(env, request, result),
-            Some(whole) => {
-                self.part_done(env, whole, result);
+            Some(parent) => {
+                self.part_done(env, parent, result);
             }
         }
     }

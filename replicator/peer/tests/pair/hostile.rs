@@ -7,7 +7,7 @@ use std::time::Duration;
 use base::random::SeededRandom;
 use base::{Entropy, Mono};
 use block::{Bufs, Request};
-use plinth_replicator_peer::{AdminAction, EngineAction, VolumeEvent as Told};
+use plinth_replicator_peer::{AdminAction, EngineAction, VolumeEvent};
 use replicator_wire::packet::{BlockRequest, DataHead};
 use replicator_wire::{
     BlockId, ConnectionState as Conn, DataPacket, DpFlags, Extent, Features, Frame, MetaPacket,
@@ -26,13 +26,14 @@ struct HostilePeer {
     now: Mono,
     node: SimNode,
     users: Rc<CompletionCollector>,
-    /// The number of requests submitted. `completed` counts those that completed.
+    /// The number of requests submitted.
     submitted: u64,
+    /// The number of requests that have completed.
     completed: u64,
 }
 
 /// Returns random packet fields, mostly with small values.
-fn fields(random: &mut SeededRandom, len: usize) -> Vec<u8> {
+fn random_fields(random: &mut SeededRandom, len: usize) -> Vec<u8> {
     let mut bytes = Vec::new();
     while bytes.len() < len {
         let word = match random.below(12) {
@@ -50,7 +51,7 @@ fn fields(random: &mut SeededRandom, len: usize) -> Vec<u8> {
 }
 
 /// Returns a random decodable frame, and the bytes of its fields.
-fn any_packet(random: &mut SeededRandom, socket: SocketKind) -> (Frame, Vec<u8>) {
+fn random_packet(random: &mut SeededRandom, socket: SocketKind) -> (Frame, Vec<u8>) {
     loop {
         let len = random.pick(&[0, 4, 8, 16, 24, 25, 28, 32, 48, 56, 148, 24 + 4096, 24 + 8192, 100]);
         let code = random.below(0x38) as u16;
@@ -60,7 +61,7 @@ fn any_packet(random: &mut SeededRandom, socket: SocketKind) -> (Frame, Vec<u8>)
         header.extend((len as u32).to_be_bytes());
         header.extend([0; 4]);
         if let Ok(frame) = Frame::decode(&WIRE_FORMAT, socket, &header) {
-            return (frame, fields(random, frame.head_len()));
+            return (frame, random_fields(random, frame.head_len()));
         }
     }
 }
@@ -76,24 +77,25 @@ impl HostilePeer {
     fn random_step(&mut self) {
         match self.random.below(20) {
             0 if !self.node.resource.is_connected() => {
-                let agreed = pair::agreement(self.random.one_in(2), SimPlan::new(self.random.below(7)));
+                let parameters =
+                    pair::connection_parameters(self.random.one_in(2), SimPlan::new(self.random.below(7)));
                 if self.node.resource.can_connect() {
-                    self.node.call(self.now, |r, cx| r.connected(cx, agreed));
+                    self.node.call(self.now, |r, cx| r.connected(cx, parameters));
                 }
             }
             1 => self.submit_random_request(),
             2 => self.random_admin_action(),
             3 if self.random.one_in(10) => self.disconnect(),
             4..=6 => self.advance_time(us(300)),
-            7..=10 => self.echo(),
+            7..=10 => self.send_mirrored_state(),
             11..=13 => {
-                let (frame, head) = any_packet(&mut self.random, SocketKind::Meta);
+                let (frame, head) = random_packet(&mut self.random, SocketKind::Meta);
                 if let Ok(packet) = MetaPacket::decode(&frame, &head) {
                     self.node.call(self.now, |r, cx| r.handle_meta_packet(cx, 0, &packet));
                 }
             }
             _ => {
-                let (frame, head) = any_packet(&mut self.random, SocketKind::Data);
+                let (frame, head) = random_packet(&mut self.random, SocketKind::Data);
                 let Ok(packet) = DataPacket::decode(&WIRE_FORMAT, &frame, &head) else { return };
                 self.send_packet(&packet, frame.payload);
             }
@@ -113,16 +115,16 @@ impl HostilePeer {
     }
 
     /// Sends what a well-behaved peer might send now: a state or UUIDs that mirror this node's.
-    fn echo(&mut self) {
-        let own = self.node.resource.state(0).unwrap();
+    fn send_mirrored_state(&mut self) {
+        let local = self.node.resource.state(0).unwrap();
         let packet = match (self.random.below(3), self.node.resource.uuids(0)) {
             (0, Some(uuids)) => DataPacket::Uuids(uuids),
             _ => DataPacket::State(replicator_wire::ReplicaState {
-                role: own.peer,
-                peer: own.role,
-                disk: self.random.pick(&[own.disk, own.peer_disk, replicator_wire::DiskState::UpToDate]),
-                peer_disk: own.disk,
-                ..own
+                role: local.peer,
+                peer: local.role,
+                disk: self.random.pick(&[local.disk, local.peer_disk, replicator_wire::DiskState::UpToDate]),
+                peer_disk: local.disk,
+                ..local
             }),
         };
         self.send_packet(&packet, 0);
@@ -176,7 +178,7 @@ impl HostilePeer {
                         self.completed += self.users.take().len() as u64;
                     }
                     EngineAction::Disconnect(_) => self.disconnect(),
-                    EngineAction::Event { event: Told::Detached, .. } => self.node.attach(self.now),
+                    EngineAction::Event { event: VolumeEvent::Detached, .. } => self.node.attach(self.now),
                     _ => {}
                 }
             }

@@ -1,18 +1,18 @@
 //! The simulation's named invariants. A failure reports which one was violated.
 
-/// An invariant from the table in the parent module.
+/// An invariant from the table in `main.rs`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Invariant {
     /// The users of both nodes see one disk.
     SingleCopyView,
     /// A completed write is on both disks, if both are up to date.
-    OnBoth,
+    WriteOnBothDisks,
     /// If a disconnected node completes writes, its peer does not.
     SingleWriter,
     /// In the end, both disks are identical and report that they are in sync.
-    Same,
+    DisksIdentical,
     /// A replica's contents are a state that the primary had at some time.
-    InOrder,
+    EpochOrder,
     /// Every differing block is marked on at least one disk, even after both nodes lose power.
     DifferencesMarked,
     /// Flushed data survives when both nodes lose power.
@@ -22,9 +22,9 @@ pub enum Invariant {
     /// No node is promoted with inconsistent data.
     NoInconsistentPrimary,
     /// Diverged data is not merged until an administrator says how.
-    Split,
+    SplitBrainDetected,
     /// A verify finds exactly the blocks that differ.
-    Verified,
+    VerifyAccuracy,
     /// Every request completes, and both nodes end up connected and idle.
     Quiescence,
     /// Neither node sends a packet that its peer cannot understand.

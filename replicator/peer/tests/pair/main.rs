@@ -1,35 +1,35 @@
 //! A seeded simulation of two nodes with one replicated device. It has users on both nodes, slow and failing disks, links that
 //! lag and break, power failures, concurrent administrator actions, and a hostile peer.
 //!
-//! The table lists the invariants and what checks them. A capitalized name is a [`invariants::Invariant`] of this simulation. Each check
-//! except `Words` and `Bounds` has a mutation in [`mutation`], and a test confirms that the check detects it.
+//! The table lists the invariants and what checks them. A capitalized name is an [`invariants::Invariant`] of this simulation. Each
+//! check except `ValidPackets` and `Bounds` has a mutation in [`mutation`], and a test confirms that the check detects it.
 //!
 //! | | invariant | checked by |
 //! |---|---|---|
-//! | 1 | protocol C writes survive the loss of one node | `OnBoth` at each completion, `OneDisk` at each read and at the end |
+//! | 1 | protocol C writes survive the loss of one node | `WriteOnBothDisks` at each completion, `SingleCopyView` at each read and at the end |
 //! | 2 | flushed and FUA writes survive a power failure on both nodes | `Durable`, after blackouts |
-//! | 3 | a replica always holds a prefix of the epochs | `InOrder`, when a replica loses power |
-//! | 4 | users of two primaries see one disk, block by block | `OneDisk` |
-//! | 5 | conflicting writes end up the same on both nodes | `Same`, with two primaries |
-//! | 6 | a differing block has a bit set or is in an active log extent | `Marked`, after blackouts |
-//! | 7 | a bit is cleared only when the block is durable on both disks | `InOrder` and `Marked`, after blackouts in a resync |
-//! | 8 | a resync never overwrites newer data | `Same` and `OneDisk`, with link cuts |
+//! | 3 | a replica always holds a prefix of the epochs | `EpochOrder`, when a replica loses power |
+//! | 4 | users of two primaries see one disk, block by block | `SingleCopyView` |
+//! | 5 | conflicting writes end up the same on both nodes | `DisksIdentical`, with two primaries |
+//! | 6 | a differing block has a bit set or is in an active log extent | `DifferencesMarked`, after blackouts |
+//! | 7 | a bit is cleared only when the block is durable on both disks | `EpochOrder` and `DifferencesMarked`, after blackouts in a resync |
+//! | 8 | a resync never overwrites newer data | `DisksIdentical` and `SingleCopyView`, with link cuts |
 //! | 9 | the log precedes the write, may be torn, and can be applied twice | replicator/ondisk, tests `crash_simulation` and `changes` |
-//! | 10 | a resync target serves no stale data, and cannot continue alone | `OneDisk`, `Whole` |
-//! | 11 | both nodes decide alike, and resync if blocks differ | `Met`; `decide` and `generation` for all generations |
-//! | 12 | diverged data is not merged silently | `Split` |
-//! | 13 | lost or duplicated state packets do no harm | `AtRest`, with link breaks at any packet and duplicated states |
-//! | 14 | a disconnected node completes nothing before its peer is fenced | `Alone` |
+//! | 10 | a resync target serves no stale data, and cannot continue alone | `SingleCopyView`, `NoInconsistentPrimary` |
+//! | 11 | both nodes decide alike, and resync if blocks differ | `HandshakeAgreement`; property tests in `sync_decision` and `generation` |
+//! | 12 | diverged data is not merged silently | `SplitBrainDetected` |
+//! | 13 | lost or duplicated state packets do no harm | `Quiescence`, with link breaks at any packet and duplicated states |
+//! | 14 | a disconnected node completes nothing before its peer is fenced | `SingleWriter` |
 //! | 15 | a handler that crashes, hangs or succeeds too late is safe | replicator/engine, the fence handler tests |
-//! | 16 | a link that breaks at any step leaves no node stuck | `AtRest`, with flaps |
-//! | 17 | an error on one disk loses no write and corrupts no read | `NoError`, `OnBoth`, `OneDisk` |
-//! | 18 | discarded and zeroed ranges read the same on both nodes | `OnBoth`, `OneDisk` and `Same`, with discards |
-//! | 19 | growing can be interrupted at each step | replicator/ondisk, test `changes`; here both disks grow in use: `Same` |
-//! | 20 | a verify finds differing blocks, but none that are being written | `Verified` |
-//! | 21 | a digest covers the bytes that are sent | replicator/engine, module `stream`; a packet owns its data |
+//! | 16 | a link that breaks at any step leaves no node stuck | `Quiescence`, with flaps |
+//! | 17 | an error on one disk loses no write and corrupts no read | `NoError`, `WriteOnBothDisks`, `SingleCopyView` |
+//! | 18 | discarded and zeroed ranges read the same on both nodes | `WriteOnBothDisks`, `SingleCopyView` and `DisksIdentical`, with discards |
+//! | 19 | growing can be interrupted at each step | replicator/ondisk, test `changes`; here both disks grow in use: `DisksIdentical` |
+//! | 20 | a verify finds differing blocks, but none that are being written | `VerifyAccuracy` |
+//! | 21 | a digest covers the bytes that are sent | replicator/engine, module `framing`; a packet owns its data |
 //! | 22 | memory is bounded | `Bounds`, test `flooding_peer_gets_backpressure` |
 //! | 23 | no peer causes a panic or a write outside the data | `Bounds`, `hostile`; fuzzers `drbd-packets`, `drbd-bitmaps`, `replica` |
-//! | 24 | all of these hold with older peers | one seed in seven uses version 95, and one uses 100 (`Words`); handshake tests |
+//! | 24 | all of these hold with older peers | one seed in seven uses version 95, and one uses 100 (`ValidPackets`); handshake tests |
 //!
 //! `SEED=7 TRACE=1 cargo test -p plinth-replicator-peer --test pair` traces one seed.
 
@@ -45,39 +45,39 @@ mod single_node;
 use ::world::seeds::catch_panic;
 use ::world::{each_seed, each_seed_and};
 
-use simulation::{SimPlan, run, skip_initial_sync_on_connect, split};
+use simulation::{SimPlan, run, run_split_brain, skip_initial_sync_on_connect};
 
 /// The number of seeds tried for each mutation. At least one must detect it.
 const SEEDS: u64 = 25;
 
 /// Runs one simulation per seed, configured by `plan`.
-fn each(usual: u64, plan: impl Fn(SimPlan) -> SimPlan) {
-    each_and(usual, &[], plan);
+fn run_seeds(count: u64, plan: impl Fn(SimPlan) -> SimPlan) {
+    run_seeds_and(count, &[], plan);
 }
 
-/// Like `each`, but also runs the regression seeds in `more`.
-fn each_and(usual: u64, more: &[u64], plan: impl Fn(SimPlan) -> SimPlan) {
-    each_seed_and(usual, more, |seed| run(plan(SimPlan::new(seed))));
+/// Like `run_seeds`, but also runs the regression seeds in `regression_seeds`.
+fn run_seeds_and(count: u64, regression_seeds: &[u64], plan: impl Fn(SimPlan) -> SimPlan) {
+    each_seed_and(count, regression_seeds, |seed| run(plan(SimPlan::new(seed))));
 }
 
 #[test]
 fn single_primary_replicates_without_faults() {
-    each(20, |plan| SimPlan { discards: plan.seed.is_multiple_of(2), ..plan });
+    run_seeds(20, |plan| SimPlan { discards: plan.seed.is_multiple_of(2), ..plan });
 }
 
 #[test]
 fn single_primary_survives_link_failures() {
-    each(25, |plan| SimPlan { link_failures: 4, discards: plan.seed.is_multiple_of(3), ..plan });
+    run_seeds(25, |plan| SimPlan { link_failures: 4, discards: plan.seed.is_multiple_of(3), ..plan });
 }
 
 #[test]
 fn pair_survives_node_power_loss() {
-    each(25, |plan| SimPlan { crashes: 3, link_failures: 2, ..plan });
+    run_seeds(25, |plan| SimPlan { crashes: 3, link_failures: 2, ..plan });
 }
 
 #[test]
 fn pair_survives_simultaneous_power_loss() {
-    each_and(40, &[91, 170], |plan| {
+    run_seeds_and(40, &[91, 170], |plan| {
         let (primaries, crashes) = (1 + plan.seed as usize / 2 % 2, plan.seed as u32 % 2);
         SimPlan { primaries, blackouts: 2, link_failures: 3, crashes, ..plan }
     });
@@ -85,12 +85,12 @@ fn pair_survives_simultaneous_power_loss() {
 
 #[test]
 fn dual_primary_survives_link_failures_and_crashes() {
-    each(25, |plan| SimPlan { primaries: 2, link_failures: 2, crashes: 1, ..plan });
+    run_seeds(25, |plan| SimPlan { primaries: 2, link_failures: 2, crashes: 1, ..plan });
 }
 
 #[test]
 fn dual_primary_survives_demotion_and_rejoin_of_one_node() {
-    each_and(30, &[65, 144], |plan| SimPlan {
+    run_seeds_and(30, &[65, 144], |plan| SimPlan {
         primaries: 2,
         link_failures: 3,
         crashes: 1,
@@ -101,17 +101,22 @@ fn dual_primary_survives_demotion_and_rejoin_of_one_node() {
 
 #[test]
 fn dual_primary_resolves_conflicting_writes() {
-    each_and(25, &[51], |plan| SimPlan { primaries: 2, discards: plan.seed.is_multiple_of(2), ..plan });
+    run_seeds_and(25, &[51], |plan| SimPlan { primaries: 2, discards: plan.seed.is_multiple_of(2), ..plan });
 }
 
 #[test]
 fn pair_survives_link_failure_at_any_packet() {
-    each(40, |plan| SimPlan { primaries: 1 + plan.seed as usize % 2, flaps: 8, repeats: true, ..plan });
+    run_seeds(40, |plan| SimPlan {
+        primaries: 1 + plan.seed as usize % 2,
+        flaps: 8,
+        duplicates_states: true,
+        ..plan
+    });
 }
 
 #[test]
 fn pair_survives_one_way_lag_and_late_heartbeats() {
-    each(25, |plan| SimPlan {
+    run_seeds(25, |plan| SimPlan {
         primaries: 1 + plan.seed as usize % 2,
         lags: 4,
         timeouts: 2,
@@ -122,7 +127,7 @@ fn pair_survives_one_way_lag_and_late_heartbeats() {
 
 #[test]
 fn pair_survives_disk_errors_on_either_node() {
-    each_and(25, &[30, 33], |plan| SimPlan {
+    run_seeds_and(25, &[30, 33], |plan| SimPlan {
         primaries: 1 + plan.seed as usize % 2,
         disk_errors: 3,
         link_failures: plan.seed as u32 / 2 % 2,
@@ -132,22 +137,27 @@ fn pair_survives_disk_errors_on_either_node() {
 
 #[test]
 fn resize_survives_link_failures_and_crashes() {
-    each(20, |plan| SimPlan { grows: true, link_failures: 2, crashes: plan.seed as u32 % 2, ..plan });
+    run_seeds(20, |plan| SimPlan { grows: true, link_failures: 2, crashes: plan.seed as u32 % 2, ..plan });
 }
 
 #[test]
 fn online_verify_runs_concurrently_with_writes() {
-    each(20, |plan| SimPlan { primaries: 1 + plan.seed as usize % 2, verifies: 5, requests: 500, ..plan });
+    run_seeds(20, |plan| SimPlan {
+        primaries: 1 + plan.seed as usize % 2,
+        verifies: 5,
+        requests: 500,
+        ..plan
+    });
 }
 
 #[test]
 fn admin_actions_are_safe_during_io() {
-    each_and(25, &[143, 432], |plan| SimPlan { admin_actions: 4, ..plan });
+    run_seeds_and(25, &[143, 432], |plan| SimPlan { admin_actions: 4, ..plan });
 }
 
 #[test]
 fn admin_actions_are_safe_during_link_failures_and_crashes() {
-    each_and(25, &[106], |plan| {
+    run_seeds_and(25, &[106], |plan| {
         let (primaries, crashes) = if plan.seed % 2 == 0 { (1, 2) } else { (2, 0) };
         SimPlan { primaries, crashes, link_failures: 2, admin_actions: 4, ..plan }
     });
@@ -155,33 +165,35 @@ fn admin_actions_are_safe_during_link_failures_and_crashes() {
 
 #[test]
 fn verify_mismatches_are_resynced_under_drbd_rules() {
-    each(10, |plan| SimPlan { link_failures: 1, drbd: true, ..plan });
+    run_seeds(10, |plan| SimPlan { link_failures: 1, drbd: true, ..plan });
 }
 
 #[test]
 fn split_brain_data_is_not_merged() {
-    each_seed(10, |seed| split(SimPlan { splits: true, ..SimPlan::new(seed) }));
+    each_seed(10, |seed| run_split_brain(SimPlan { splits: true, ..SimPlan::new(seed) }));
 }
 
 #[test]
 fn initial_sync_can_be_skipped_during_handshake() {
-    each_seed(40, |seed| skip_initial_sync_on_connect(SimPlan { repeats: true, ..SimPlan::new(seed) }));
+    each_seed(40, |seed| {
+        skip_initial_sync_on_connect(SimPlan { duplicates_states: true, ..SimPlan::new(seed) })
+    });
 }
 
 #[test]
 fn each_mutation_is_detected_by_its_invariant() {
     let mut missed = Vec::new();
-    for (mutation, check, plan) in mutation::all() {
-        let live = if plan.splits { split } else { run };
+    for (mutation, invariant, plan) in mutation::all() {
+        let simulate = if plan.splits { run_split_brain } else { run };
         let mut reported = Vec::new();
         let is_found = (0..SEEDS).any(|seed| {
-            let reason = catch_panic(|| live(SimPlan { seed, ..plan })).err().unwrap_or_default();
-            let is_it = reason.starts_with(&format!("{check:?}: "));
+            let reason = catch_panic(|| simulate(SimPlan { seed, ..plan })).err().unwrap_or_default();
+            let matches_check = reason.starts_with(&format!("{invariant:?}: "));
             reported.push(reason.chars().take(100).collect::<String>());
-            is_it
+            matches_check
         });
         if !is_found {
-            missed.push(format!("{mutation:?} was not detected by {check:?}; failures: {reported:#?}"));
+            missed.push(format!("{mutation:?} was not detected by {invariant:?}; failures: {reported:#?}"));
         }
     }
     assert!(missed.is_empty(), "{}", missed.join("\n"));
@@ -189,5 +201,5 @@ fn each_mutation_is_detected_by_its_invariant() {
 
 #[test]
 fn ahead_mode_on_slow_link_returns_to_sync() {
-    each(25, |plan| SimPlan { link_failures: (plan.seed % 3) as u32, ahead: true, ..plan });
+    run_seeds(25, |plan| SimPlan { link_failures: (plan.seed % 3) as u32, ahead: true, ..plan });
 }

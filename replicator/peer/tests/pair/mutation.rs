@@ -7,7 +7,7 @@ use base::Entropy;
 use replicator_wire::{DataPacket, MetaPacket, UuidFlags, Uuids};
 
 use crate::invariants::Invariant;
-use crate::simulation::{PairSimulation, SimEvent, SimPlan, SimSocket, block_offset, us};
+use crate::simulation::{PairSimulation, SimEvent, SimPacket, SimPlan, block_offset, us};
 
 /// One injected bug.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -57,30 +57,31 @@ use Mutation::*;
 /// Returns each mutation, the check that must detect it, and a plan in which it has an effect.
 pub fn all() -> Vec<(Mutation, Invariant, SimPlan)> {
     let plan = SimPlan::new(0);
-    let two = SimPlan { primaries: 2, ..plan };
-    let alone = SimPlan { link_failures: 3, blackouts: 2, ..plan };
-    let of = |mutation, check, plan: SimPlan| (mutation, check, SimPlan { mutation: Some(mutation), ..plan });
+    let dual_primary = SimPlan { primaries: 2, ..plan };
+    let with_outages = SimPlan { link_failures: 3, blackouts: 2, ..plan };
+    let case =
+        |mutation, check, plan: SimPlan| (mutation, check, SimPlan { mutation: Some(mutation), ..plan });
     vec![
-        of(CompleteEarly, Invariant::OnBoth, plan),
-        of(SkipFlush, Invariant::Durable, SimPlan { blackouts: 2, link_failures: 2, ..plan }),
-        of(MixEpochs, Invariant::InOrder, SimPlan { crashes: 4, ..plan }),
-        of(SkipRetry, Invariant::Same, two),
-        of(DropLog, Invariant::DifferencesMarked, alone),
-        of(DropBitmap, Invariant::DifferencesMarked, SimPlan { requests: 400, ..alone }),
-        of(ClearEarly, Invariant::InOrder, SimPlan { link_failures: 5, crashes: 4, ..plan }),
-        of(LateResyncWrite, Invariant::Same, SimPlan { link_failures: 4, ..plan }),
-        of(ServeStale, Invariant::SingleCopyView, SimPlan { link_failures: 3, crashes: 2, ..two }),
-        of(HideInconsistent, Invariant::NoInconsistentPrimary, alone),
-        of(FakeEqualUuids, Invariant::HandshakeAgreement, SimPlan { link_failures: 3, ..plan }),
-        of(FakeEqualUuids, Invariant::Split, SimPlan { splits: true, ..plan }),
-        of(DropState, Invariant::Quiescence, SimPlan { link_failures: 2, ..plan }),
-        of(DropBarrier, Invariant::Quiescence, plan),
-        of(FenceEarly, Invariant::SingleWriter, SimPlan { link_failures: 3, ..two }),
-        of(DropDisconnectEvent, Invariant::Quiescence, SimPlan { link_failures: 2, ..plan }),
-        of(HideErrors, Invariant::OnBoth, SimPlan { disk_errors: 4, ..plan }),
-        of(SkipDiscard, Invariant::OnBoth, SimPlan { discards: true, ..plan }),
-        of(WrongDigest, Invariant::Verified, SimPlan { verifies: 2, ..plan }),
-        of(PropagateErrors, Invariant::NoError, SimPlan { disk_errors: 4, ..plan }),
+        case(CompleteEarly, Invariant::WriteOnBothDisks, plan),
+        case(SkipFlush, Invariant::Durable, SimPlan { blackouts: 2, link_failures: 2, ..plan }),
+        case(MixEpochs, Invariant::EpochOrder, SimPlan { crashes: 4, ..plan }),
+        case(SkipRetry, Invariant::DisksIdentical, dual_primary),
+        case(DropLog, Invariant::DifferencesMarked, with_outages),
+        case(DropBitmap, Invariant::DifferencesMarked, SimPlan { requests: 400, ..with_outages }),
+        case(ClearEarly, Invariant::EpochOrder, SimPlan { link_failures: 5, crashes: 4, ..plan }),
+        case(LateResyncWrite, Invariant::DisksIdentical, SimPlan { link_failures: 4, ..plan }),
+        case(ServeStale, Invariant::SingleCopyView, SimPlan { link_failures: 3, crashes: 2, ..dual_primary }),
+        case(HideInconsistent, Invariant::NoInconsistentPrimary, with_outages),
+        case(FakeEqualUuids, Invariant::HandshakeAgreement, SimPlan { link_failures: 3, ..plan }),
+        case(FakeEqualUuids, Invariant::SplitBrainDetected, SimPlan { splits: true, ..plan }),
+        case(DropState, Invariant::Quiescence, SimPlan { link_failures: 2, ..plan }),
+        case(DropBarrier, Invariant::Quiescence, plan),
+        case(FenceEarly, Invariant::SingleWriter, SimPlan { link_failures: 3, ..dual_primary }),
+        case(DropDisconnectEvent, Invariant::Quiescence, SimPlan { link_failures: 2, ..plan }),
+        case(HideErrors, Invariant::WriteOnBothDisks, SimPlan { disk_errors: 4, ..plan }),
+        case(SkipDiscard, Invariant::WriteOnBothDisks, SimPlan { discards: true, ..plan }),
+        case(WrongDigest, Invariant::VerifyAccuracy, SimPlan { verifies: 2, ..plan }),
+        case(PropagateErrors, Invariant::NoError, SimPlan { disk_errors: 4, ..plan }),
     ]
 }
 
@@ -92,32 +93,32 @@ impl fmt::Display for Mutation {
 
 impl PairSimulation {
     /// Whether `mutation` is currently active.
-    pub fn does(&self, mutation: Mutation) -> bool {
+    pub fn has_mutation(&self, mutation: Mutation) -> bool {
         self.mutation == Some(mutation)
     }
 
     /// Applies the active mutation to an outgoing packet. Returns `None` if the packet is dropped.
-    pub fn distort(&mut self, to: usize, wire: SimSocket) -> Option<SimSocket> {
-        let Some(lies) = self.mutation else { return Some(wire) };
-        Some(match (lies, wire) {
-            (DropState, SimSocket::Data(DataPacket::State(_), _)) if to == 1 => return None,
-            (DropBarrier, SimSocket::Data(DataPacket::Barrier(_), _)) => return None,
-            (SkipRetry, SimSocket::Meta(MetaPacket::RetryWrite(ack))) => {
-                SimSocket::Meta(MetaPacket::Superseded(ack))
+    pub fn mutate_outgoing_packet(&mut self, to: usize, packet: SimPacket) -> Option<SimPacket> {
+        let Some(mutation) = self.mutation else { return Some(packet) };
+        Some(match (mutation, packet) {
+            (DropState, SimPacket::Data(DataPacket::State(_), _)) if to == 1 => return None,
+            (DropBarrier, SimPacket::Data(DataPacket::Barrier(_), _)) => return None,
+            (SkipRetry, SimPacket::Meta(MetaPacket::RetryWrite(ack))) => {
+                SimPacket::Meta(MetaPacket::Superseded(ack))
             }
-            (FakeEqualUuids, SimSocket::Data(DataPacket::Uuids(reported), rest)) => {
-                let own = self.nodes[to].resource.uuids(0).unwrap_or(reported);
-                let equal = Uuids { bits_set: 0, flags: UuidFlags::NONE, ..own };
-                SimSocket::Data(DataPacket::Uuids(equal), rest)
+            (FakeEqualUuids, SimPacket::Data(DataPacket::Uuids(reported), rest)) => {
+                let local = self.nodes[to].resource.uuids(0).unwrap_or(reported);
+                let equal = Uuids { bits_set: 0, flags: UuidFlags::NONE, ..local };
+                SimPacket::Data(DataPacket::Uuids(equal), rest)
             }
-            (WrongDigest, SimSocket::Data(DataPacket::OvReply(request), mut digest)) => {
+            (WrongDigest, SimPacket::Data(DataPacket::OvReply(request), mut digest)) => {
                 let sectors = request.extent.sector().byte()..request.extent.end().byte();
                 if sectors.contains(&block_offset(5)) {
                     digest[0] ^= 1;
                 }
-                SimSocket::Data(DataPacket::OvReply(request), digest)
+                SimPacket::Data(DataPacket::OvReply(request), digest)
             }
-            (_, wire) => wire,
+            (_, packet) => packet,
         })
     }
 
@@ -128,12 +129,12 @@ impl PairSimulation {
                 self.nodes[to].disk.visible(head.extent.sector().byte(), bytes);
             }
             (Some(LateResyncWrite), DataPacket::RsDataReply(head)) => {
-                self.resynced.insert(head.extent.sector().byte(), bytes.to_vec());
+                self.resync_data.insert(head.extent.sector().byte(), bytes.to_vec());
             }
             (Some(LateResyncWrite), DataPacket::Data(head)) => {
                 let from = head.extent.sector().byte();
-                let met = self.resynced.range(..=from).next_back();
-                if let Some((&at, old)) = met.filter(|(at, old)| **at + old.len() as u64 > from) {
+                let preceding = self.resync_data.range(..=from).next_back();
+                if let Some((&at, old)) = preceding.filter(|(at, old)| **at + old.len() as u64 > from) {
                     let event = SimEvent::StaleWrite { to, at, bytes: old.clone() };
                     let after = us(1000 + self.random.below(3000));
                     self.time.after(after, event);

@@ -28,18 +28,18 @@ fn superblock_writes_are_serialized() {
             });
         }
         let newest = node.resource.uuids(0).unwrap().current;
-        let numbers = |node: &mut SimNode| -> Vec<_> {
+        let superblock_writes = |node: &mut SimNode| -> Vec<_> {
             let all = outputs(node).into_iter().filter_map(|output| match output {
                 EngineAction::Superblock { number, superblock, .. } => Some((number, superblock.current)),
                 _ => None,
             });
             all.collect()
         };
-        let first = numbers(&mut node);
+        let first = superblock_writes(&mut node);
         assert_eq!(first.len(), usize::from(last == 0), "{first:?}");
         last = first.first().map_or(last, |(number, _)| *number);
         node.call(Mono::ZERO, |r, cx| r.superblock_saved(cx, 0, last, true));
-        let next = numbers(&mut node);
+        let next = superblock_writes(&mut node);
         assert_eq!((next.len(), next[0].1), (1, newest.0));
         last = next[0].0;
     }
@@ -47,7 +47,7 @@ fn superblock_writes_are_serialized() {
 
 #[test]
 fn disconnect_request_uses_packet_that_peer_version_supports() {
-    for (seed, knows) in [(3, false), (5, true)] {
+    for (seed, has_conn_packets) in [(3, false), (5, true)] {
         let mut world = PairSimulation::new(SimPlan::new(seed));
         world.connect_and_promote();
         let now = world.time.now();
@@ -63,7 +63,7 @@ fn disconnect_request_uses_packet_that_peer_version_supports() {
             panic!("{packet:?}")
         };
         assert_eq!(requested.connection, Some(Conn::Disconnecting));
-        assert_eq!(matches!(packet, Some(DataPacket::ConnStChgReq(_))), knows, "{packet:?}");
+        assert_eq!(matches!(packet, Some(DataPacket::ConnStChgReq(_))), has_conn_packets, "{packet:?}");
     }
 }
 

@@ -5,17 +5,17 @@ use std::ops::Range;
 /// Sets the bits in `range`.
 pub(super) fn set(bytes: &mut [u8], range: Range<usize>) {
     let (first, last) = (range.start / 8, range.end / 8);
-    let (from, below) = (0xff << (range.start % 8), (1 << (range.end % 8)) - 1);
+    let (from, end_mask) = (0xff << (range.start % 8), (1 << (range.end % 8)) - 1);
     if first == last {
-        if below & from != 0 {
-            bytes[first] |= from & below;
+        if end_mask & from != 0 {
+            bytes[first] |= from & end_mask;
         }
         return;
     }
     bytes[first] |= from;
     bytes[first + 1..last].fill(0xff);
-    if below != 0 {
-        bytes[last] |= below;
+    if end_mask != 0 {
+        bytes[last] |= end_mask;
     }
 }
 

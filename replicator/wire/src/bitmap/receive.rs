@@ -73,7 +73,7 @@ impl BitmapDecoder {
                 return Ok(SetRuns::NONE);
             }
             DataPacket::Bitmap(_) => self.decode_plain(payload)?,
-            DataPacket::CompressedBitmap(_) => self.run_lengths(payload)?,
+            DataPacket::CompressedBitmap(_) => self.decode_run_lengths(payload)?,
             _ => return Err(BitmapError::Packet),
         };
         self.at = to;
@@ -92,7 +92,7 @@ impl BitmapDecoder {
         Ok((SetRuns(RunEncoding::Words { bytes: payload, start, at: 0, end }), end))
     }
 
-    fn run_lengths<'a>(&self, payload: &'a [u8]) -> Result<(SetRuns<'a>, u64), BitmapError> {
+    fn decode_run_lengths<'a>(&self, payload: &'a [u8]) -> Result<(SetRuns<'a>, u64), BitmapError> {
         let Some((&first, code)) = payload.split_first() else {
             return Err(BitmapError::Truncated { at: self.at });
         };

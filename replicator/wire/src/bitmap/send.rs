@@ -21,16 +21,22 @@ pub struct BitmapEncoder {
     compress: bool,
     packet_max: usize,
     /// The last packet was plain, so an empty one must end the bitmap.
-    open: bool,
+    needs_terminator: bool,
 }
 
 impl BitmapEncoder {
     /// Creates an encoder for a bitmap of `bits` bits. `compress` is the option use-rle. `None` if `bits` exceeds the largest
     /// device.
-    pub fn new(dialect: &WireFormat, bits: u64, compress: bool) -> Option<BitmapEncoder> {
-        let compress = compress && dialect.version.get() >= 90;
-        let packet_max = dialect.bitmap_bytes_max();
-        (bits <= BITS_MAX).then_some(BitmapEncoder { bits, at: 0, compress, packet_max, open: bits == 0 })
+    pub fn new(format: &WireFormat, bits: u64, compress: bool) -> Option<BitmapEncoder> {
+        let compress = compress && format.version.get() >= 90;
+        let packet_max = format.bitmap_bytes_max();
+        (bits <= BITS_MAX).then_some(BitmapEncoder {
+            bits,
+            at: 0,
+            compress,
+            packet_max,
+            needs_terminator: bits == 0,
+        })
     }
 
     /// Runs that end at or before this bit will not be requested again.
@@ -58,20 +64,20 @@ impl BitmapEncoder {
             (run.start < run.end).then_some(run)
         };
         if self.at == self.bits {
-            return std::mem::take(&mut self.open).then_some(DataPacket::Bitmap(0));
+            return std::mem::take(&mut self.needs_terminator).then_some(DataPacket::Bitmap(0));
         }
         if self.compress
-            && let Some(len) = self.run_lengths(&mut out[..self.packet_max], &mut next)
+            && let Some(len) = self.encode_run_lengths(&mut out[..self.packet_max], &mut next)
         {
-            self.open = false;
+            self.needs_terminator = false;
             return Some(DataPacket::CompressedBitmap(len as u32));
         }
-        self.open = true;
+        self.needs_terminator = true;
         Some(DataPacket::Bitmap(self.encode_plain(&mut out[..self.packet_max], &mut next) as u32))
     }
 
     /// Encodes as many runs as fit. Returns `None`, without advancing, if plain words would be more compact.
-    fn run_lengths(
+    fn encode_run_lengths(
         &mut self,
         out: &mut [u8],
         next: &mut impl FnMut(u64) -> Option<Range<u64>>,

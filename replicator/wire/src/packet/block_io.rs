@@ -88,66 +88,66 @@ pub struct DelayProbe {
 const OV_EQUAL: u64 = 0x1267;
 const OV_DIFFERENT: u64 = 0x1268;
 
-fn extent(read: &FieldReader<'_>, sector: u64, bytes: u32, max: u32) -> Result<Extent, WireError> {
+fn validate_extent(reader: &FieldReader<'_>, sector: u64, bytes: u32, max: u32) -> Result<Extent, WireError> {
     if bytes > max {
-        return Err(read.invalid_field("size", bytes, "at most the negotiated maximum"));
+        return Err(reader.invalid_field("size", bytes, "at most the negotiated maximum"));
     }
     Extent::new(sector, bytes).ok_or_else(|| {
         if bytes.is_multiple_of(512) {
-            read.invalid_field("sector", sector, "an extent that ends within 1 PiB")
+            reader.invalid_field("sector", sector, "an extent that ends within 1 PiB")
         } else {
-            read.invalid_field("size", bytes, "whole sectors of 512 bytes")
+            reader.invalid_field("size", bytes, "whole sectors of 512 bytes")
         }
     })
 }
 
 impl DataHead {
     #[inline]
-    pub(super) fn decode(read: &mut FieldReader<'_>, payload: u32) -> Result<Self, WireError> {
-        let sector = read.u64()?;
+    pub(super) fn decode(reader: &mut FieldReader<'_>, payload: u32) -> Result<Self, WireError> {
+        let sector = reader.u64()?;
         Ok(DataHead {
-            extent: extent(read, sector, payload, payload)?,
-            id: BlockId(read.array()?),
-            seq: Seq(read.u32()?),
-            flags: DpFlags::from_bits(read.u32()?),
+            extent: validate_extent(reader, sector, payload, payload)?,
+            id: BlockId(reader.array()?),
+            seq: Seq(reader.u32()?),
+            flags: DpFlags::from_bits(reader.u32()?),
         })
     }
 
     #[inline]
-    pub(super) fn encode(&self, dialect: &WireFormat, out: &mut PacketHead) {
+    pub(super) fn encode(&self, format: &WireFormat, out: &mut PacketHead) {
         out.u64(self.extent.sector().get());
         out.put(&self.id.0);
         out.u32(self.seq.0);
-        out.u32(self.flags.supported_in_version(dialect.version).bits());
+        out.u32(self.flags.supported_in_version(format.version).bits());
     }
 }
 
 impl RangeWrite {
-    pub(super) fn decode(read: &mut FieldReader<'_>, dialect: &WireFormat) -> Result<Self, WireError> {
-        let (sector, id) = (read.u64()?, BlockId(read.array()?));
-        let (seq, flags) = (Seq(read.u32()?), DpFlags::from_bits(read.u32()?));
-        let bytes = read.u32()?;
+    pub(super) fn decode(reader: &mut FieldReader<'_>, format: &WireFormat) -> Result<Self, WireError> {
+        let (sector, id) = (reader.u64()?, BlockId(reader.array()?));
+        let (seq, flags) = (Seq(reader.u32()?), DpFlags::from_bits(reader.u32()?));
+        let bytes = reader.u32()?;
         if bytes == 0 {
-            return Err(read.invalid_field("size", bytes, "at least one sector"));
+            return Err(reader.invalid_field("size", bytes, "at least one sector"));
         }
-        let extent = extent(read, sector, bytes, dialect.discard_bytes_max())?;
+        let extent = validate_extent(reader, sector, bytes, format.discard_bytes_max())?;
         Ok(RangeWrite { extent, id, seq, flags })
     }
 
-    pub(super) fn encode(&self, dialect: &WireFormat, out: &mut PacketHead) {
+    pub(super) fn encode(&self, format: &WireFormat, out: &mut PacketHead) {
         let RangeWrite { extent, id, seq, flags } = *self;
-        DataHead { extent, id, seq, flags }.encode(dialect, out);
+        DataHead { extent, id, seq, flags }.encode(format, out);
         out.u32(extent.bytes());
     }
 }
 
 impl BlockRequest {
-    pub(super) fn decode(read: &mut FieldReader<'_>, dialect: &WireFormat) -> Result<Self, WireError> {
-        let (sector, id, bytes) = (read.u64()?, BlockId(read.array()?), read.u32()?);
+    pub(super) fn decode(reader: &mut FieldReader<'_>, format: &WireFormat) -> Result<Self, WireError> {
+        let (sector, id, bytes) = (reader.u64()?, BlockId(reader.array()?), reader.u32()?);
         if bytes == 0 {
-            return Err(read.invalid_field("size", bytes, "at least one sector"));
+            return Err(reader.invalid_field("size", bytes, "at least one sector"));
         }
-        Ok(BlockRequest { extent: extent(read, sector, bytes, dialect.request_bytes_max())?, id })
+        Ok(BlockRequest { extent: validate_extent(reader, sector, bytes, format.request_bytes_max())?, id })
     }
 
     pub(super) fn encode(&self, out: &mut PacketHead) {
@@ -160,9 +160,13 @@ impl BlockRequest {
 
 impl BlockAck {
     #[inline]
-    pub(super) fn decode(read: &mut FieldReader<'_>) -> Result<Self, WireError> {
-        let (sector, id, bytes) = (read.u64()?, BlockId(read.array()?), read.u32()?);
-        Ok(BlockAck { extent: extent(read, sector, bytes, DISCARD_BYTES_MAX)?, id, seq: Seq(read.u32()?) })
+    pub(super) fn decode(reader: &mut FieldReader<'_>) -> Result<Self, WireError> {
+        let (sector, id, bytes) = (reader.u64()?, BlockId(reader.array()?), reader.u32()?);
+        Ok(BlockAck {
+            extent: validate_extent(reader, sector, bytes, DISCARD_BYTES_MAX)?,
+            id,
+            seq: Seq(reader.u32()?),
+        })
     }
 
     #[inline]
@@ -175,12 +179,14 @@ impl BlockAck {
 }
 
 impl OvResult {
-    pub(super) fn decode(read: &mut FieldReader<'_>) -> Result<Self, WireError> {
-        let BlockAck { extent, id, seq } = BlockAck::decode(read)?;
+    pub(super) fn decode(reader: &mut FieldReader<'_>) -> Result<Self, WireError> {
+        let BlockAck { extent, id, seq } = BlockAck::decode(reader)?;
         let equal = match id.to_u64() {
             OV_EQUAL => true,
             OV_DIFFERENT => false,
-            other => return Err(read.invalid_field("result", other, "0x1267 (equal) or 0x1268 (different)")),
+            other => {
+                return Err(reader.invalid_field("result", other, "0x1267 (equal) or 0x1268 (different)"));
+            }
         };
         Ok(OvResult { extent, equal, seq })
     }
@@ -192,8 +198,8 @@ impl OvResult {
 }
 
 impl DelayProbe {
-    pub(super) fn decode(read: &mut FieldReader<'_>) -> Result<Self, WireError> {
-        Ok(DelayProbe { number: read.u32()?, offset: read.u32()? })
+    pub(super) fn decode(reader: &mut FieldReader<'_>) -> Result<Self, WireError> {
+        Ok(DelayProbe { number: reader.u32()?, offset: reader.u32()? })
     }
 
     pub(super) fn encode(&self, out: &mut PacketHead) {
@@ -203,12 +209,12 @@ impl DelayProbe {
 }
 
 /// Decodes a bare extent: sector, size and padding.
-pub(super) fn decode_extent(read: &mut FieldReader<'_>) -> Result<Extent, WireError> {
-    let (sector, bytes) = (read.u64()?, read.u32()?);
+pub(super) fn decode_extent(reader: &mut FieldReader<'_>) -> Result<Extent, WireError> {
+    let (sector, bytes) = (reader.u64()?, reader.u32()?);
     if bytes == 0 {
-        return Err(read.invalid_field("size", bytes, "at least one sector"));
+        return Err(reader.invalid_field("size", bytes, "at least one sector"));
     }
-    extent(read, sector, bytes, DISCARD_BYTES_MAX)
+    validate_extent(reader, sector, bytes, DISCARD_BYTES_MAX)
 }
 
 pub(super) fn encode_extent(extent: Extent, out: &mut PacketHead) {

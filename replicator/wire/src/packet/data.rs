@@ -61,7 +61,7 @@ pub enum DataPacket {
     AuthResponse(Box<Digest>),
     /// Requests a change of a device's state.
     StateChgReq(StateChange),
-    /// Requests a change of the connection's state, or that of all its devices.
+    /// Requests a state change of the connection, or of all its volumes.
     ConnStChgReq(StateChange),
     /// A latency probe.
     DelayProbe(DelayProbe),
@@ -84,9 +84,9 @@ fn invalid_state_error(
     WireError::Field { command, field, value: value.into(), expected }
 }
 
-fn change(read: &mut FieldReader<'_>) -> Result<StateChange, WireError> {
-    let (mask, value) = (read.u32()?, read.u32()?);
-    StateChange::unpack(mask, value).map_err(|bad| invalid_state_error(read.command, bad))
+fn decode_state_change(reader: &mut FieldReader<'_>) -> Result<StateChange, WireError> {
+    let (mask, value) = (reader.u32()?, reader.u32()?);
+    StateChange::unpack(mask, value).map_err(|bad| invalid_state_error(reader.command, bad))
 }
 
 impl DataPacket {
@@ -95,73 +95,73 @@ impl DataPacket {
     /// # Errors
     /// A field has an invalid value.
     #[inline]
-    pub fn decode(dialect: &WireFormat, frame: &Frame, head: &[u8]) -> Result<DataPacket, WireError> {
+    pub fn decode(format: &WireFormat, frame: &Frame, head: &[u8]) -> Result<DataPacket, WireError> {
         check_head_length(frame, head)?;
-        let read = &mut FieldReader::new(frame.command, &head[..frame.fixed_len as usize]);
+        let reader = &mut FieldReader::new(frame.command, &head[..frame.fixed_len as usize]);
         Ok(match frame.command {
-            Command::Data => DataPacket::Data(DataHead::decode(read, frame.payload)?),
-            Command::DataReply => DataPacket::DataReply(DataHead::decode(read, frame.payload)?),
-            Command::RsDataReply => DataPacket::RsDataReply(DataHead::decode(read, frame.payload)?),
-            Command::Barrier => DataPacket::Barrier(BarrierId(read.array()?)),
+            Command::Data => DataPacket::Data(DataHead::decode(reader, frame.payload)?),
+            Command::DataReply => DataPacket::DataReply(DataHead::decode(reader, frame.payload)?),
+            Command::RsDataReply => DataPacket::RsDataReply(DataHead::decode(reader, frame.payload)?),
+            Command::Barrier => DataPacket::Barrier(BarrierId(reader.array()?)),
             Command::Bitmap => DataPacket::Bitmap(frame.payload),
             Command::CompressedBitmap => DataPacket::CompressedBitmap(frame.payload),
             Command::UnplugRemote => DataPacket::UnplugRemote,
-            Command::DataRequest => DataPacket::DataRequest(BlockRequest::decode(read, dialect)?),
-            Command::RsDataRequest => DataPacket::RsDataRequest(BlockRequest::decode(read, dialect)?),
-            Command::RsThinReq => DataPacket::RsThinReq(BlockRequest::decode(read, dialect)?),
-            Command::CsumRsRequest => DataPacket::CsumRsRequest(BlockRequest::decode(read, dialect)?),
-            Command::OvRequest => DataPacket::OvRequest(BlockRequest::decode(read, dialect)?),
-            Command::OvReply => DataPacket::OvReply(BlockRequest::decode(read, dialect)?),
-            Command::Trim => DataPacket::Trim(RangeWrite::decode(read, dialect)?),
-            Command::Zeroes => DataPacket::Zeroes(RangeWrite::decode(read, dialect)?),
-            Command::WriteSame => DataPacket::WriteSame(RangeWrite::decode(read, dialect)?, frame.payload),
-            _ => return DataPacket::decode_control_packet(dialect, frame, read),
+            Command::DataRequest => DataPacket::DataRequest(BlockRequest::decode(reader, format)?),
+            Command::RsDataRequest => DataPacket::RsDataRequest(BlockRequest::decode(reader, format)?),
+            Command::RsThinReq => DataPacket::RsThinReq(BlockRequest::decode(reader, format)?),
+            Command::CsumRsRequest => DataPacket::CsumRsRequest(BlockRequest::decode(reader, format)?),
+            Command::OvRequest => DataPacket::OvRequest(BlockRequest::decode(reader, format)?),
+            Command::OvReply => DataPacket::OvReply(BlockRequest::decode(reader, format)?),
+            Command::Trim => DataPacket::Trim(RangeWrite::decode(reader, format)?),
+            Command::Zeroes => DataPacket::Zeroes(RangeWrite::decode(reader, format)?),
+            Command::WriteSame => DataPacket::WriteSame(RangeWrite::decode(reader, format)?, frame.payload),
+            _ => return DataPacket::decode_control_packet(format, frame, reader),
         })
     }
 
     fn decode_control_packet(
-        dialect: &WireFormat,
+        format: &WireFormat,
         frame: &Frame,
-        read: &mut FieldReader<'_>,
+        reader: &mut FieldReader<'_>,
     ) -> Result<DataPacket, WireError> {
         let command = frame.command;
         Ok(match command {
             Command::SyncParam | Command::SyncParam89 => {
-                DataPacket::SyncParam(Box::new(SyncParam::decode(read, dialect)?))
+                DataPacket::SyncParam(Box::new(SyncParam::decode(reader, format)?))
             }
-            Command::Protocol => DataPacket::Protocol(Box::new(ProtocolSettings::decode(read, dialect)?)),
+            Command::Protocol => DataPacket::Protocol(Box::new(ProtocolSettings::decode(reader, format)?)),
             Command::ProtocolUpdate => {
-                DataPacket::ProtocolUpdate(Box::new(ProtocolSettings::decode(read, dialect)?))
+                DataPacket::ProtocolUpdate(Box::new(ProtocolSettings::decode(reader, format)?))
             }
-            Command::Uuids => DataPacket::Uuids(Uuids::decode(read)?),
-            Command::Sizes => DataPacket::Sizes(Sizes::decode(read, dialect)?),
+            Command::Uuids => DataPacket::Uuids(Uuids::decode(reader)?),
+            Command::Sizes => DataPacket::Sizes(Sizes::decode(reader, format)?),
             Command::State => DataPacket::State(
-                ReplicaState::unpack(read.u32()?).map_err(|bad| invalid_state_error(command, bad))?,
+                ReplicaState::unpack(reader.u32()?).map_err(|bad| invalid_state_error(command, bad))?,
             ),
-            Command::SyncUuid => DataPacket::SyncUuid(Uuid(read.u64()?)),
+            Command::SyncUuid => DataPacket::SyncUuid(Uuid(reader.u64()?)),
             Command::AuthChallenge => {
                 let expected = "64 to 128 bytes";
-                let challenge = Challenge::new(read.rest());
+                let challenge = Challenge::new(reader.rest());
                 let challenge = challenge.ok_or(WireError::Length { command, len: frame.len(), expected });
                 DataPacket::AuthChallenge(Box::new(challenge?))
             }
             Command::AuthResponse => {
-                let response = Digest::new(read.rest());
+                let response = Digest::new(reader.rest());
                 let expected = "1 to 64 bytes";
                 let response = response.ok_or(WireError::Length { command, len: frame.len(), expected });
                 DataPacket::AuthResponse(Box::new(response?))
             }
-            Command::StateChgReq => DataPacket::StateChgReq(change(read)?),
-            Command::ConnStChgReq => DataPacket::ConnStChgReq(change(read)?),
-            Command::DelayProbe => DataPacket::DelayProbe(DelayProbe::decode(read)?),
-            Command::OutOfSync => DataPacket::OutOfSync(block_io::decode_extent(read)?),
-            Command::RsDeallocated => DataPacket::RsDeallocated(block_io::decode_extent(read)?),
+            Command::StateChgReq => DataPacket::StateChgReq(decode_state_change(reader)?),
+            Command::ConnStChgReq => DataPacket::ConnStChgReq(decode_state_change(reader)?),
+            Command::DelayProbe => DataPacket::DelayProbe(DelayProbe::decode(reader)?),
+            Command::OutOfSync => DataPacket::OutOfSync(block_io::decode_extent(reader)?),
+            Command::RsDeallocated => DataPacket::RsDeallocated(block_io::decode_extent(reader)?),
             _ => return Err(WireError::Unknown { code: command.code(), socket: SocketKind::Data }),
         })
     }
 
     /// The packet type.
-    pub const fn command(&self, dialect: &WireFormat) -> Command {
+    pub const fn command(&self, format: &WireFormat) -> Command {
         match self {
             DataPacket::Data(_) => Command::Data,
             DataPacket::DataReply(_) => Command::DataReply,
@@ -176,7 +176,7 @@ impl DataPacket {
             DataPacket::CsumRsRequest(_) => Command::CsumRsRequest,
             DataPacket::OvRequest(_) => Command::OvRequest,
             DataPacket::OvReply(_) => Command::OvReply,
-            DataPacket::SyncParam(_) if dialect.version.get() < SYNC_PARAM89 => Command::SyncParam,
+            DataPacket::SyncParam(_) if format.version.get() < SYNC_PARAM89 => Command::SyncParam,
             DataPacket::SyncParam(_) => Command::SyncParam89,
             DataPacket::Protocol(_) => Command::Protocol,
             DataPacket::ProtocolUpdate(_) => Command::ProtocolUpdate,
@@ -218,15 +218,15 @@ impl DataPacket {
     #[inline]
     pub fn encode<'h>(
         &self,
-        dialect: &WireFormat,
+        format: &WireFormat,
         volume: u16,
         digest: &[u8],
         out: &'h mut PacketHead,
     ) -> Result<&'h [u8], WireError> {
-        out.begin(dialect.header_len());
+        out.begin(format.header_len());
         match self {
             DataPacket::Data(data) | DataPacket::DataReply(data) | DataPacket::RsDataReply(data) => {
-                data.encode(dialect, out);
+                data.encode(format, out);
             }
             DataPacket::Barrier(BarrierId(id)) => {
                 out.put(id);
@@ -239,12 +239,12 @@ impl DataPacket {
             | DataPacket::CsumRsRequest(request)
             | DataPacket::OvRequest(request)
             | DataPacket::OvReply(request) => request.encode(out),
-            DataPacket::SyncParam(param) => param.encode(dialect, out),
+            DataPacket::SyncParam(param) => param.encode(format, out),
             DataPacket::Protocol(settings) | DataPacket::ProtocolUpdate(settings) => {
-                settings.encode(dialect, out);
+                settings.encode(format, out);
             }
             DataPacket::Uuids(uuids) => uuids.encode(out),
-            DataPacket::Sizes(sizes) => sizes.encode(dialect, out),
+            DataPacket::Sizes(sizes) => sizes.encode(format, out),
             DataPacket::State(state) => out.u32(state.pack()),
             DataPacket::SyncUuid(uuid) => out.u64(uuid.0),
             DataPacket::AuthChallenge(challenge) => out.put(challenge),
@@ -259,10 +259,10 @@ impl DataPacket {
                 block_io::encode_extent(*extent, out);
             }
             DataPacket::Trim(write) | DataPacket::Zeroes(write) | DataPacket::WriteSame(write, _) => {
-                write.encode(dialect, out);
+                write.encode(format, out);
             }
         }
-        finish(out, dialect, (volume, self.command(dialect)), digest, self.payload())
+        finish(out, format, (volume, self.command(format)), digest, self.payload())
     }
 }
 

@@ -21,7 +21,7 @@ pub enum MetaPacket {
     RsWriteAck(BlockAck),
     /// Dual primary: a write of the replying node has completely superseded this one.
     Superseded(BlockAck),
-    /// Dual primary: the write conflicted with one of the replying node and must be resent.
+    /// Dual primary: the write conflicted with a write on the replying node, and must be resent.
     RetryWrite(BlockAck),
     /// The write failed.
     NegAck(BlockAck),
@@ -53,29 +53,32 @@ impl MetaPacket {
     #[inline]
     pub fn decode(frame: &Frame, head: &[u8]) -> Result<MetaPacket, WireError> {
         check_head_length(frame, head)?;
-        let read = &mut FieldReader::new(frame.command, head);
+        let reader = &mut FieldReader::new(frame.command, head);
         Ok(match frame.command {
             Command::Ping => MetaPacket::Ping,
             Command::PingAck => MetaPacket::PingAck,
-            Command::RecvAck => MetaPacket::RecvAck(BlockAck::decode(read)?),
-            Command::WriteAck => MetaPacket::WriteAck(BlockAck::decode(read)?),
-            Command::RsWriteAck => MetaPacket::RsWriteAck(BlockAck::decode(read)?),
-            Command::Superseded => MetaPacket::Superseded(BlockAck::decode(read)?),
-            Command::RetryWrite => MetaPacket::RetryWrite(BlockAck::decode(read)?),
-            Command::NegAck => MetaPacket::NegAck(BlockAck::decode(read)?),
-            Command::NegDreply => MetaPacket::NegDreply(BlockAck::decode(read)?),
-            Command::NegRsDreply => MetaPacket::NegRsDreply(BlockAck::decode(read)?),
-            Command::RsIsInSync => MetaPacket::RsIsInSync(BlockAck::decode(read)?),
-            Command::RsCancel => MetaPacket::RsCancel(BlockAck::decode(read)?),
-            Command::BarrierAck => {
-                MetaPacket::BarrierAck(BarrierAck { barrier: BarrierId(read.array()?), writes: read.u32()? })
+            Command::RecvAck => MetaPacket::RecvAck(BlockAck::decode(reader)?),
+            Command::WriteAck => MetaPacket::WriteAck(BlockAck::decode(reader)?),
+            Command::RsWriteAck => MetaPacket::RsWriteAck(BlockAck::decode(reader)?),
+            Command::Superseded => MetaPacket::Superseded(BlockAck::decode(reader)?),
+            Command::RetryWrite => MetaPacket::RetryWrite(BlockAck::decode(reader)?),
+            Command::NegAck => MetaPacket::NegAck(BlockAck::decode(reader)?),
+            Command::NegDreply => MetaPacket::NegDreply(BlockAck::decode(reader)?),
+            Command::NegRsDreply => MetaPacket::NegRsDreply(BlockAck::decode(reader)?),
+            Command::RsIsInSync => MetaPacket::RsIsInSync(BlockAck::decode(reader)?),
+            Command::RsCancel => MetaPacket::RsCancel(BlockAck::decode(reader)?),
+            Command::BarrierAck => MetaPacket::BarrierAck(BarrierAck {
+                barrier: BarrierId(reader.array()?),
+                writes: reader.u32()?,
+            }),
+            Command::StateChgReply => {
+                MetaPacket::StateChgReply(StateChangeReply(reader.u32()?.cast_signed()))
             }
-            Command::StateChgReply => MetaPacket::StateChgReply(StateChangeReply(read.u32()?.cast_signed())),
             Command::ConnStChgReply => {
-                MetaPacket::ConnStChgReply(StateChangeReply(read.u32()?.cast_signed()))
+                MetaPacket::ConnStChgReply(StateChangeReply(reader.u32()?.cast_signed()))
             }
-            Command::OvResult => MetaPacket::OvResult(OvResult::decode(read)?),
-            Command::DelayProbe => MetaPacket::DelayProbe(DelayProbe::decode(read)?),
+            Command::OvResult => MetaPacket::OvResult(OvResult::decode(reader)?),
+            Command::DelayProbe => MetaPacket::DelayProbe(DelayProbe::decode(reader)?),
             command => {
                 return Err(WireError::Unknown { code: command.code(), socket: SocketKind::Meta });
             }
@@ -112,11 +115,11 @@ impl MetaPacket {
     #[inline]
     pub fn encode<'h>(
         &self,
-        dialect: &WireFormat,
+        format: &WireFormat,
         volume: u16,
         out: &'h mut PacketHead,
     ) -> Result<&'h [u8], WireError> {
-        out.begin(dialect.header_len());
+        out.begin(format.header_len());
         match self {
             MetaPacket::Ping | MetaPacket::PingAck => {}
             MetaPacket::RecvAck(ack)
@@ -140,6 +143,6 @@ impl MetaPacket {
             MetaPacket::OvResult(result) => result.encode(out),
             MetaPacket::DelayProbe(probe) => probe.encode(out),
         }
-        finish(out, dialect, (volume, self.command()), &[], 0)
+        finish(out, format, (volume, self.command()), &[], 0)
     }
 }

@@ -33,21 +33,21 @@ fn check_head_length(frame: &Frame, head: &[u8]) -> Result<(), WireError> {
 #[inline]
 fn finish<'h>(
     head: &'h mut PacketHead,
-    dialect: &WireFormat,
+    format: &WireFormat,
     (volume, command): (u16, Command),
     digest: &[u8],
     payload: u32,
 ) -> Result<&'h [u8], WireError> {
-    command.check(dialect)?;
-    let fixed = (head.len() - dialect.header_len()) as u32;
+    command.check(format)?;
+    let fixed = (head.len() - format.header_len()) as u32;
     if digest.len() > DIGEST_BYTES_MAX {
         let expected = "a digest of at most 64 bytes";
         return Err(WireError::Length { command, len: digest.len() as u32, expected });
     }
     head.put(digest);
-    let len = check_parts(command, dialect, (fixed, digest.len() as u32, payload))?;
+    let len = check_parts(command, format, (fixed, digest.len() as u32, payload))?;
     if let Some(header) = head.header_mut() {
-        dialect.write_header(RawHeader { volume, code: command.code(), len }, header)?;
+        format.write_header(RawHeader { volume, code: command.code(), len }, header)?;
     }
     Ok(head.written())
 }

@@ -15,8 +15,8 @@ flags! {
         DISCARD_MY_DATA = 1;
         /// Both nodes only report what they would do.
         DRY_RUN = 2;
-        /// Two primaries are allowed only for a migration. The allowance ends if the other node does not have it. DRBD ignores
-        /// this flag.
+        /// Two primaries are allowed only for a migration. The sender revokes this if its peer does not allow two primaries. DRBD
+        /// ignores this flag.
         LENT = 0x4000_0000;
     }
 }
@@ -24,7 +24,7 @@ flags! {
 /// The settings that must match on both nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ProtocolSettings {
-    /// When a write completes.
+    /// The replication protocol, which determines when a write completes.
     pub protocol: Protocol,
     /// after-sb-0pri.
     pub after_sb_0pri: AfterSb0pri,
@@ -104,7 +104,7 @@ pub struct QueueLimits {
     pub physical_block: u32,
     /// The logical block size in bytes.
     pub logical_block: u32,
-    /// How many bytes the first physical block starts before the first logical one.
+    /// The alignment offset: the number of bytes by which the first physical block precedes the first logical block.
     pub alignment: u32,
     /// The smallest efficient request size in bytes.
     pub io_min: u32,
@@ -119,93 +119,101 @@ pub struct QueueLimits {
 }
 
 impl ProtocolSettings {
-    pub(super) fn decode(read: &mut FieldReader<'_>, dialect: &WireFormat) -> Result<Self, WireError> {
-        let numbers = [read.u32()?, read.u32()?, read.u32()?, read.u32()?, read.u32()?, read.u32()?];
+    pub(super) fn decode(reader: &mut FieldReader<'_>, format: &WireFormat) -> Result<Self, WireError> {
+        let numbers =
+            [reader.u32()?, reader.u32()?, reader.u32()?, reader.u32()?, reader.u32()?, reader.u32()?];
         let [protocol, sb0, sb1, sb2, flags, two_primaries] = numbers;
-        let integrity =
-            if dialect.version.get() >= INTEGRITY { name(read, "data-integrity-alg")? } else { None };
+        let integrity = if format.version.get() >= INTEGRITY {
+            decode_trailing_name(reader, "data-integrity-alg")?
+        } else {
+            None
+        };
         Ok(ProtocolSettings {
             protocol: Protocol::from_code(protocol)
-                .ok_or_else(|| read.invalid_field("protocol", protocol, "1 to 3 (A, B, C)"))?,
+                .ok_or_else(|| reader.invalid_field("protocol", protocol, "1 to 3 (A, B, C)"))?,
             after_sb_0pri: AfterSb0pri::from_code(sb0)
-                .ok_or_else(|| read.invalid_field("after-sb-0pri", sb0, "0 to 6"))?,
+                .ok_or_else(|| reader.invalid_field("after-sb-0pri", sb0, "0 to 6"))?,
             after_sb_1pri: AfterSb1pri::from_code(sb1)
-                .ok_or_else(|| read.invalid_field("after-sb-1pri", sb1, "0 or 7 to 10"))?,
+                .ok_or_else(|| reader.invalid_field("after-sb-1pri", sb1, "0 or 7 to 10"))?,
             after_sb_2pri: AfterSb2pri::from_code(sb2)
-                .ok_or_else(|| read.invalid_field("after-sb-2pri", sb2, "0, 9 or 10"))?,
+                .ok_or_else(|| reader.invalid_field("after-sb-2pri", sb2, "0, 9 or 10"))?,
             flags: ConnectFlags::from_bits(flags),
-            two_primaries: decode_bool(read, "allow-two-primaries", two_primaries)?,
+            two_primaries: decode_bool(reader, "allow-two-primaries", two_primaries)?,
             integrity: integrity.unwrap_or(AlgorithmName::NONE),
         })
     }
 
-    pub(super) fn encode(&self, dialect: &WireFormat, out: &mut PacketHead) {
+    pub(super) fn encode(&self, format: &WireFormat, out: &mut PacketHead) {
         out.u32(self.protocol.code());
         out.u32(self.after_sb_0pri.code());
         out.u32(self.after_sb_1pri.code());
         out.u32(self.after_sb_2pri.code());
         out.u32(self.flags.bits());
         out.u32(u32::from(self.two_primaries));
-        if dialect.version.get() >= INTEGRITY {
+        if format.version.get() >= INTEGRITY {
             out.put(self.integrity.terminated());
         }
     }
 }
 
-fn decode_bool(read: &FieldReader<'_>, field: &'static str, value: u32) -> Result<bool, WireError> {
+fn decode_bool(reader: &FieldReader<'_>, field: &'static str, value: u32) -> Result<bool, WireError> {
     match value {
         0 | 1 => Ok(value == 1),
-        _ => Err(read.invalid_field(field, value, "0 or 1")),
+        _ => Err(reader.invalid_field(field, value, "0 or 1")),
     }
 }
 
 /// Decodes a name that fills the rest of the packet.
-fn name(read: &mut FieldReader<'_>, field: &'static str) -> Result<Option<AlgorithmName>, WireError> {
-    let bytes = read.rest();
+fn decode_trailing_name(
+    reader: &mut FieldReader<'_>,
+    field: &'static str,
+) -> Result<Option<AlgorithmName>, WireError> {
+    let bytes = reader.rest();
     let first = bytes.first().copied().unwrap_or_default();
     let name = AlgorithmName::decode(bytes);
-    name.map(Some)
-        .ok_or_else(|| read.invalid_field(field, first, "up to 63 printable characters and a NUL terminator"))
+    name.map(Some).ok_or_else(|| {
+        reader.invalid_field(field, first, "up to 63 printable characters and a NUL terminator")
+    })
 }
 
 /// Decodes a name in a 64-byte field.
-fn name_field(read: &mut FieldReader<'_>, field: &'static str) -> Result<AlgorithmName, WireError> {
-    let bytes: [u8; NAME_BYTES_MAX] = read.array()?;
+fn decode_name_field(reader: &mut FieldReader<'_>, field: &'static str) -> Result<AlgorithmName, WireError> {
+    let bytes: [u8; NAME_BYTES_MAX] = reader.array()?;
     let name = AlgorithmName::decode(&bytes);
     name.ok_or_else(|| {
-        read.invalid_field(field, bytes[0], "up to 63 printable characters and a NUL terminator")
+        reader.invalid_field(field, bytes[0], "up to 63 printable characters and a NUL terminator")
     })
 }
 
 impl SyncParam {
-    pub(super) fn decode(read: &mut FieldReader<'_>, dialect: &WireFormat) -> Result<Self, WireError> {
-        let version = dialect.version.get();
+    pub(super) fn decode(reader: &mut FieldReader<'_>, format: &WireFormat) -> Result<Self, WireError> {
+        let version = format.version.get();
         let mut param = SyncParam {
-            resync_rate: read.u32()?,
+            resync_rate: reader.u32()?,
             verify: AlgorithmName::NONE,
             csums: AlgorithmName::NONE,
             controller: ResyncController::default(),
         };
         if version == 88 {
-            param.verify = name(read, "verify-alg")?.unwrap_or(AlgorithmName::NONE);
+            param.verify = decode_trailing_name(reader, "verify-alg")?.unwrap_or(AlgorithmName::NONE);
         }
         if version >= SYNC_PARAM89 {
-            param.verify = name_field(read, "verify-alg")?;
-            param.csums = name_field(read, "csums-alg")?;
+            param.verify = decode_name_field(reader, "verify-alg")?;
+            param.csums = decode_name_field(reader, "csums-alg")?;
         }
         if version >= BIG_HEADER {
             param.controller = ResyncController {
-                plan_ahead: read.u32()?,
-                delay_target: read.u32()?,
-                fill_target: read.u32()?,
-                max_rate: read.u32()?,
+                plan_ahead: reader.u32()?,
+                delay_target: reader.u32()?,
+                fill_target: reader.u32()?,
+                max_rate: reader.u32()?,
             };
         }
         Ok(param)
     }
 
-    pub(super) fn encode(&self, dialect: &WireFormat, out: &mut PacketHead) {
-        let version = dialect.version.get();
+    pub(super) fn encode(&self, format: &WireFormat, out: &mut PacketHead) {
+        let version = format.version.get();
         out.u32(self.resync_rate);
         if version == 88 {
             out.put(self.verify.terminated());
@@ -221,44 +229,45 @@ impl SyncParam {
     }
 }
 
-fn size(read: &mut FieldReader<'_>, field: &'static str) -> Result<Sector, WireError> {
-    let sectors = read.u64()?;
-    Sector::new(sectors).ok_or_else(|| read.invalid_field(field, sectors, "a sector count of at most 1 PiB"))
+fn decode_size(reader: &mut FieldReader<'_>, field: &'static str) -> Result<Sector, WireError> {
+    let sectors = reader.u64()?;
+    Sector::new(sectors)
+        .ok_or_else(|| reader.invalid_field(field, sectors, "a sector count of at most 1 PiB"))
 }
 
 impl Sizes {
-    pub(super) fn decode(read: &mut FieldReader<'_>, dialect: &WireFormat) -> Result<Self, WireError> {
+    pub(super) fn decode(reader: &mut FieldReader<'_>, format: &WireFormat) -> Result<Self, WireError> {
         Ok(Sizes {
-            disk: size(read, "disk size")?,
-            user_limit: size(read, "user size limit")?,
-            current: size(read, "device size")?,
-            max_request: read.u32()?,
-            queue_order: read.u16()?,
-            flags: SizesFlags::from_bits(read.u16()?),
-            limits: if dialect.features.has(Features::WSAME) {
-                QueueLimits::decode(read)?
+            disk: decode_size(reader, "disk size")?,
+            user_limit: decode_size(reader, "user size limit")?,
+            current: decode_size(reader, "device size")?,
+            max_request: reader.u32()?,
+            queue_order: reader.u16()?,
+            flags: SizesFlags::from_bits(reader.u16()?),
+            limits: if format.features.has(Features::WSAME) {
+                QueueLimits::decode(reader)?
             } else {
                 QueueLimits::default()
             },
         })
     }
 
-    pub(super) fn encode(&self, dialect: &WireFormat, out: &mut PacketHead) {
+    pub(super) fn encode(&self, format: &WireFormat, out: &mut PacketHead) {
         [self.disk, self.user_limit, self.current].into_iter().for_each(|size| out.u64(size.get()));
-        out.u32(self.max_request.min(dialect.request_bytes_max()));
+        out.u32(self.max_request.min(format.request_bytes_max()));
         out.u16(self.queue_order);
         out.u16(self.flags.bits());
-        if dialect.features.has(Features::WSAME) {
+        if format.features.has(Features::WSAME) {
             self.limits.encode(out);
         }
     }
 }
 
 impl QueueLimits {
-    fn decode(read: &mut FieldReader<'_>) -> Result<Self, WireError> {
-        let numbers = [read.u32()?, read.u32()?, read.u32()?, read.u32()?, read.u32()?];
+    fn decode(reader: &mut FieldReader<'_>) -> Result<Self, WireError> {
+        let numbers = [reader.u32()?, reader.u32()?, reader.u32()?, reader.u32()?, reader.u32()?];
         let [physical_block, logical_block, alignment, io_min, io_opt] = numbers;
-        let [discard, discard_zeroes, write_same, _] = read.array()?.map(|byte: u8| byte != 0);
+        let [discard, discard_zeroes, write_same, _] = reader.array()?.map(|byte: u8| byte != 0);
         Ok(QueueLimits {
             physical_block,
             logical_block,
@@ -279,13 +288,13 @@ impl QueueLimits {
 }
 
 impl Uuids {
-    pub(super) fn decode(read: &mut FieldReader<'_>) -> Result<Self, WireError> {
+    pub(super) fn decode(reader: &mut FieldReader<'_>) -> Result<Self, WireError> {
         Ok(Uuids {
-            current: Uuid(read.u64()?),
-            bitmap: Uuid(read.u64()?),
-            history: [Uuid(read.u64()?), Uuid(read.u64()?)],
-            bits_set: read.u64()?,
-            flags: UuidFlags::from_bits(read.u64()?),
+            current: Uuid(reader.u64()?),
+            bitmap: Uuid(reader.u64()?),
+            history: [Uuid(reader.u64()?), Uuid(reader.u64()?)],
+            bits_set: reader.u64()?,
+            flags: UuidFlags::from_bits(reader.u64()?),
         })
     }
 

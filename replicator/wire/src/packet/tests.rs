@@ -20,18 +20,18 @@ fn bytes(hex: &str) -> Vec<u8> {
 }
 
 /// Decodes a packet without its payload, and checks that it encodes back to the same bytes.
-fn data(dialect: &WireFormat, hex: &str) -> (u16, DataPacket, Vec<u8>) {
+fn round_trip_data(format: &WireFormat, hex: &str) -> (u16, DataPacket, Vec<u8>) {
     let all = bytes(hex);
-    let (header, head) = all.split_at(dialect.header_len());
-    let frame = Frame::decode(dialect, SocketKind::Data, header).unwrap();
-    let packet = DataPacket::decode(dialect, &frame, head).unwrap();
+    let (header, head) = all.split_at(format.header_len());
+    let frame = Frame::decode(format, SocketKind::Data, header).unwrap();
+    let packet = DataPacket::decode(format, &frame, head).unwrap();
     assert_eq!(packet.payload(), frame.payload);
     let digest = frame.digest_of(head);
-    assert_eq!(packet.encode(dialect, frame.volume, digest, &mut PacketHead::default()).unwrap(), all);
+    assert_eq!(packet.encode(format, frame.volume, digest, &mut PacketHead::default()).unwrap(), all);
     (frame.volume, packet, digest.to_vec())
 }
 
-fn meta(hex: &str) -> MetaPacket {
+fn round_trip_meta(hex: &str) -> MetaPacket {
     let all = bytes(hex);
     let frame = Frame::decode(&NEWEST_FORMAT, SocketKind::Meta, &all[..16]).unwrap();
     let packet = MetaPacket::decode(&frame, &all[16..]).unwrap();
@@ -46,21 +46,24 @@ fn write_and_ack_packets_match_drbd() {
     let flags = DpFlags::SYNC | DpFlags::SEND_WRITE_ACK;
     let write = "8620ec20 0000 0000 00001018 00000000 0000000000000050 40e559d67a8dffff 00000001 00000102";
     let head = DataHead { extent, id, seq: Seq(1), flags };
-    assert_eq!(data(&NEWEST_FORMAT, write), (0, DataPacket::Data(head), vec![]));
+    assert_eq!(round_trip_data(&NEWEST_FORMAT, write), (0, DataPacket::Data(head), vec![]));
     let ack = "8620ec20 0000 0016 00000018 00000000 0000000000000050 40e559d67a8dffff 00001000 00000011";
-    assert_eq!(meta(ack), MetaPacket::WriteAck(BlockAck { extent, id, seq: Seq(17) }));
+    assert_eq!(round_trip_meta(ack), MetaPacket::WriteAck(BlockAck { extent, id, seq: Seq(17) }));
     let barrier = "8620ec20 0000 0003 00000008 00000000 0a000000 00000000";
-    assert_eq!(data(&NEWEST_FORMAT, barrier).1, DataPacket::Barrier(BarrierId([10, 0, 0, 0])));
+    assert_eq!(round_trip_data(&NEWEST_FORMAT, barrier).1, DataPacket::Barrier(BarrierId([10, 0, 0, 0])));
     let ack = "8620ec20 0000 001c 00000008 00000000 0a000000 00000003";
     let done = BarrierAck { barrier: BarrierId([10, 0, 0, 0]), writes: 3 };
-    assert_eq!(meta(ack), MetaPacket::BarrierAck(done));
+    assert_eq!(round_trip_meta(ack), MetaPacket::BarrierAck(done));
     let zeroes = "8620ec20 0000 0036 0000001c 00000000 \
         0000000000000060 a0b245d87a8dffff 00000006 00000502 00002000";
-    let DataPacket::Zeroes(write) = data(&NEWEST_FORMAT, zeroes).1 else { panic!() };
+    let DataPacket::Zeroes(write) = round_trip_data(&NEWEST_FORMAT, zeroes).1 else { panic!() };
     assert_eq!((write.extent, write.seq), (Extent::new(96, 8192).unwrap(), Seq(6)));
     assert_eq!(write.flags, flags | DpFlags::ZEROES);
     let hole = "8620ec20 0000 0033 00000010 00000000 0000000000000880 00010000 00000000";
-    assert_eq!(data(&NEWEST_FORMAT, hole).1, DataPacket::RsDeallocated(Extent::new(2176, 65536).unwrap()));
+    assert_eq!(
+        round_trip_data(&NEWEST_FORMAT, hole).1,
+        DataPacket::RsDeallocated(Extent::new(2176, 65536).unwrap())
+    );
 }
 
 #[test]
@@ -69,12 +72,18 @@ fn resync_and_verify_packets_match_drbd() {
         58455c489b43aca90a7985b1db72a952";
     let expected = BlockRequest { extent: Extent::new(80, 4096).unwrap(), id: BlockId::SYNCER };
     let digest = bytes("58455c489b43aca90a7985b1db72a952");
-    assert_eq!(data(&NEWEST_FORMAT, request), (0, DataPacket::CsumRsRequest(expected), digest));
+    assert_eq!(round_trip_data(&NEWEST_FORMAT, request), (0, DataPacket::CsumRsRequest(expected), digest));
     let result = "8620ec20 0000 0020 00000018 00000000 0000000000000320 0000000000001268 00001000 00000066";
     let extent = Extent::new(800, 4096).unwrap();
-    assert_eq!(meta(result), MetaPacket::OvResult(OvResult { extent, equal: false, seq: Seq(102) }));
+    assert_eq!(
+        round_trip_meta(result),
+        MetaPacket::OvResult(OvResult { extent, equal: false, seq: Seq(102) })
+    );
     let uuid = "8620ec20 0001 000f 00000008 00000000 4ecf1ee21e0364b5";
-    assert_eq!(data(&NEWEST_FORMAT, uuid), (1, DataPacket::SyncUuid(Uuid(0x4ecf_1ee2_1e03_64b5)), vec![]));
+    assert_eq!(
+        round_trip_data(&NEWEST_FORMAT, uuid),
+        (1, DataPacket::SyncUuid(Uuid(0x4ecf_1ee2_1e03_64b5)), vec![])
+    );
 }
 
 #[test]
@@ -90,10 +99,10 @@ fn connection_setup_and_state_packets_match_drbd() {
         two_primaries: false,
         integrity: AlgorithmName::NONE,
     };
-    assert_eq!(data(&NEWEST_FORMAT, protocol).1, DataPacket::Protocol(Box::new(settings)));
+    assert_eq!(round_trip_data(&NEWEST_FORMAT, protocol).1, DataPacket::Protocol(Box::new(settings)));
     let sizes = "8620ec20 0000 000d 00000038 00000000 0000000000007fb0 0000000000000000 0000000000007fb0 \
         00100000 0000 0000 00000200 00000200 00000000 00000200 00000000 01000000";
-    let DataPacket::Sizes(sizes) = data(&NEWEST_FORMAT, sizes).1 else { panic!() };
+    let DataPacket::Sizes(sizes) = round_trip_data(&NEWEST_FORMAT, sizes).1 else { panic!() };
     assert_eq!((sizes.disk.get(), sizes.user_limit, sizes.max_request), (32688, Sector::ZERO, 1 << 20));
     assert!(sizes.limits.discard && !sizes.limits.discard_zeroes && sizes.limits.physical_block == 512);
     let uuids = "8620ec20 0000 000c 00000030 00000000 856912a14d9d072e 0000000000000004 \
@@ -104,17 +113,18 @@ fn connection_setup_and_state_packets_match_drbd() {
         flags: UuidFlags::SKIP_INITIAL_SYNC,
         ..Uuids::default()
     };
-    assert_eq!(data(&NEWEST_FORMAT, uuids).1, DataPacket::Uuids(expected));
-    let DataPacket::State(state) = data(&NEWEST_FORMAT, "8620ec20 0000 000e 00000004 00000000 00010ae6").1
+    assert_eq!(round_trip_data(&NEWEST_FORMAT, uuids).1, DataPacket::Uuids(expected));
+    let DataPacket::State(state) =
+        round_trip_data(&NEWEST_FORMAT, "8620ec20 0000 000e 00000004 00000000 00010ae6").1
     else {
         panic!()
     };
     assert_eq!((state.role, state.peer), (Role::Secondary, Role::Primary));
     assert_eq!((state.connection, state.disk), (ConnectionState::WFBitMapT, DiskState::Outdated));
-    let change = data(&NEWEST_FORMAT, "8620ec20 0000 002a 00000008 00000000 000001f0 00000010").1;
+    let change = round_trip_data(&NEWEST_FORMAT, "8620ec20 0000 002a 00000008 00000000 000001f0 00000010").1;
     let wanted = StateChange { connection: Some(ConnectionState::Disconnecting), ..StateChange::default() };
     assert_eq!(change, DataPacket::ConnStChgReq(wanted));
-    let granted = meta("8620ec20 0000 002b 00000004 00000000 00000001");
+    let granted = round_trip_meta("8620ec20 0000 002b 00000004 00000000 00000001");
     assert_eq!(granted, MetaPacket::ConnStChgReply(StateChangeReply::GRANTED));
 }
 
@@ -147,33 +157,33 @@ fn random_extent(random: &mut SeededRandom, max: u32) -> Extent {
     Extent::new(random.below(1 << 40), bytes).unwrap()
 }
 
-fn random_sizes(random: &mut SeededRandom, dialect: &WireFormat) -> Sizes {
+fn random_sizes(random: &mut SeededRandom, format: &WireFormat) -> Sizes {
     let limits =
         QueueLimits { physical_block: 4096, logical_block: 512, discard: true, ..QueueLimits::default() };
     Sizes {
         disk: Sector::new(random.below(1 << 41)).unwrap(),
         user_limit: Sector::ZERO,
         current: Sector::new(1 << 41).unwrap(),
-        max_request: dialect.request_bytes_max(),
+        max_request: format.request_bytes_max(),
         queue_order: 0,
         flags: SizesFlags::FORCED,
-        limits: if dialect.features.has(Features::WSAME) { limits } else { QueueLimits::default() },
+        limits: if format.features.has(Features::WSAME) { limits } else { QueueLimits::default() },
     }
 }
 
 /// Returns one packet of each kind, with fields that suit the version and features.
-fn one_of_each(random: &mut SeededRandom, dialect: &WireFormat) -> Vec<DataPacket> {
-    let max = dialect.request_bytes_max();
+fn one_of_each(random: &mut SeededRandom, format: &WireFormat) -> Vec<DataPacket> {
+    let max = format.request_bytes_max();
     let id = BlockId::from_u64(random.next_u64());
     let name = |name| AlgorithmName::new(name).unwrap();
-    let flags = DpFlags::from_bits(random.next_u64() as u32).supported_in_version(dialect.version);
+    let flags = DpFlags::from_bits(random.next_u64() as u32).supported_in_version(format.version);
     let seq = Seq(random.next_u64() as u32);
     let mut head = || DataHead { extent: random_extent(random, max), id, seq, flags };
     let (write, reply, resync) = (head(), head(), head());
     let request = BlockRequest { extent: random_extent(random, max), id };
-    let covering = random_extent(random, dialect.discard_bytes_max());
-    let covering = RangeWrite { extent: covering, id, seq, flags };
-    let version = dialect.version.get();
+    let range_write = random_extent(random, format.discard_bytes_max());
+    let range_write = RangeWrite { extent: range_write, id, seq, flags };
+    let version = format.version.get();
     let settings = ProtocolSettings {
         protocol: Protocol::ALL[random.below(3) as usize],
         after_sb_0pri: AfterSb0pri::ALL[random.below(7) as usize],
@@ -199,7 +209,7 @@ fn one_of_each(random: &mut SeededRandom, dialect: &WireFormat) -> Vec<DataPacke
         DataPacket::DataReply(reply),
         DataPacket::RsDataReply(resync),
         DataPacket::Barrier(BarrierId([1, 2, 3, 4])),
-        DataPacket::Bitmap(dialect.bitmap_bytes_max() as u32),
+        DataPacket::Bitmap(format.bitmap_bytes_max() as u32),
         DataPacket::CompressedBitmap(2 + random.below(4000) as u32),
         DataPacket::UnplugRemote,
         DataPacket::DataRequest(request),
@@ -212,7 +222,7 @@ fn one_of_each(random: &mut SeededRandom, dialect: &WireFormat) -> Vec<DataPacke
         DataPacket::Protocol(Box::new(settings)),
         DataPacket::ProtocolUpdate(Box::new(settings)),
         DataPacket::Uuids(Uuids { current: Uuid(random.next_u64()), bits_set: 7, ..Uuids::default() }),
-        DataPacket::Sizes(random_sizes(random, dialect)),
+        DataPacket::Sizes(random_sizes(random, format)),
         DataPacket::State(state),
         DataPacket::SyncUuid(Uuid(random.next_u64())),
         DataPacket::AuthChallenge(Box::new(Challenge::random(random))),
@@ -222,20 +232,20 @@ fn one_of_each(random: &mut SeededRandom, dialect: &WireFormat) -> Vec<DataPacke
         DataPacket::DelayProbe(probe),
         DataPacket::OutOfSync(request.extent),
         DataPacket::RsDeallocated(request.extent),
-        DataPacket::Trim(covering),
-        DataPacket::Zeroes(covering),
-        DataPacket::WriteSame(covering, 512),
+        DataPacket::Trim(range_write),
+        DataPacket::Zeroes(range_write),
+        DataPacket::WriteSame(range_write, 512),
     ]
 }
 
 /// Returns the length of a packet's digest.
-fn digest_len(packet: &DataPacket, dialect: &WireFormat) -> usize {
+fn digest_len(packet: &DataPacket, format: &WireFormat) -> usize {
     match packet {
         DataPacket::CsumRsRequest(_) | DataPacket::OvReply(_) => 16,
         DataPacket::Data(_)
         | DataPacket::DataReply(_)
         | DataPacket::RsDataReply(_)
-        | DataPacket::WriteSame(..) => dialect.integrity.map_or(0, crate::Algorithm::digest_len),
+        | DataPacket::WriteSame(..) => format.integrity.map_or(0, crate::Algorithm::digest_len),
         _ => 0,
     }
 }
@@ -244,24 +254,24 @@ fn digest_len(packet: &DataPacket, dialect: &WireFormat) -> usize {
 fn data_packets_round_trip_in_every_supporting_version() {
     let (mut random, mut buffer) = (SeededRandom::new(5), PacketHead::default());
     for version in 86..=101 {
-        let dialect = WireFormat::new(
+        let format = WireFormat::new(
             ProtocolVersion::new(version).unwrap(),
             Features::from_bits(random.below(16) as u32),
         );
-        let dialect = dialect.with_integrity(Some(crate::Algorithm::Sha1).filter(|_| version % 2 == 0));
+        let format = format.with_integrity(Some(crate::Algorithm::Sha1).filter(|_| version % 2 == 0));
         let volume = if version >= 100 { random.below(65536) as u16 } else { 0 };
         let mut sent = 0;
-        for packet in one_of_each(&mut random, &dialect) {
-            let digest = vec![0xd1; digest_len(&packet, &dialect)];
-            let head = match packet.encode(&dialect, volume, &digest, &mut buffer) {
+        for packet in one_of_each(&mut random, &format) {
+            let digest = vec![0xd1; digest_len(&packet, &format)];
+            let head = match packet.encode(&format, volume, &digest, &mut buffer) {
                 Ok(head) => head,
                 Err(WireError::NotNegotiated { .. }) => continue,
                 Err(other) => panic!("{packet:?} in {version}: {other}"),
             };
-            let (header, rest) = head.split_at(dialect.header_len());
-            let frame = Frame::decode(&dialect, SocketKind::Data, header).unwrap();
+            let (header, rest) = head.split_at(format.header_len());
+            let frame = Frame::decode(&format, SocketKind::Data, header).unwrap();
             assert_eq!((frame.volume, frame.payload), (volume, packet.payload()));
-            assert_eq!(DataPacket::decode(&dialect, &frame, rest), Ok(packet), "version {version}");
+            assert_eq!(DataPacket::decode(&format, &frame, rest), Ok(packet), "version {version}");
             assert_eq!(frame.digest_of(rest), digest);
             sent += 1;
         }
@@ -273,7 +283,7 @@ fn data_packets_round_trip_in_every_supporting_version() {
 fn meta_packets_round_trip_in_every_supporting_version() {
     let (mut random, mut buffer) = (SeededRandom::new(6), PacketHead::default());
     for version in 86..=101 {
-        let dialect = WireFormat::new(ProtocolVersion::new(version).unwrap(), Features::ALL);
+        let format = WireFormat::new(ProtocolVersion::new(version).unwrap(), Features::ALL);
         let extent = random_extent(&mut random, 1 << 20);
         let ack =
             BlockAck { extent, id: BlockId::from_u64(random.next_u64()), seq: Seq(random.next_u64() as u32) };
@@ -298,12 +308,12 @@ fn meta_packets_round_trip_in_every_supporting_version() {
         ];
         let mut sent = 0;
         for packet in packets {
-            let all = match packet.encode(&dialect, 0, &mut buffer) {
+            let all = match packet.encode(&format, 0, &mut buffer) {
                 Ok(all) => all,
                 Err(WireError::NotNegotiated { .. }) => continue,
                 Err(other) => panic!("{packet:?} in {version}: {other}"),
             };
-            let (frame, head, rest) = Frame::split(&dialect, SocketKind::Meta, all).unwrap().unwrap();
+            let (frame, head, rest) = Frame::split(&format, SocketKind::Meta, all).unwrap().unwrap();
             assert_eq!((MetaPacket::decode(&frame, head), rest), (Ok(packet), &[][..]), "version {version}");
             sent += 1;
         }

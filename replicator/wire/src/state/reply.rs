@@ -4,7 +4,7 @@
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct StateChangeReply(pub i32);
 
-macro_rules! answers {
+macro_rules! reply_codes {
     ($($(#[$doc:meta])* $name:ident = $code:literal;)*) => {
         impl StateChangeReply {
             $($(#[$doc])* pub const $name: StateChangeReply = StateChangeReply($code);)*
@@ -12,7 +12,7 @@ macro_rules! answers {
     };
 }
 
-answers! {
+reply_codes! {
     /// The state was already as requested.
     NOTHING_TO_DO = 2;
     /// The request was granted.

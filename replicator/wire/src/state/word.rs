@@ -61,23 +61,23 @@ fn connection(word: u32) -> Result<ConnectionState, InvalidStateField> {
 /// A device's state from one node's point of view.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
 pub struct ReplicaState {
-    /// Its role.
+    /// This node's role.
     pub role: Role,
-    /// Its peer's role.
+    /// The peer's role.
     pub peer: Role,
-    /// The connection.
+    /// The connection state.
     pub connection: ConnectionState,
-    /// Its disk.
+    /// The state of this node's disk.
     pub disk: DiskState,
-    /// Its peer's disk.
+    /// The state of the peer's disk.
     pub peer_disk: DiskState,
     /// I/O is suspended by the user.
     pub suspended: bool,
-    /// Its resync is paused because another one comes first.
+    /// The resync is paused until another device's resync has finished (resync-after).
     pub paused_after: bool,
-    /// Its resync is paused by the peer.
+    /// The resync is paused by the peer.
     pub paused_by_peer: bool,
-    /// Its resync is paused by the user.
+    /// The resync is paused by the user.
     pub paused_by_user: bool,
     /// I/O is suspended because no up-to-date data is accessible.
     pub suspended_no_data: bool,
@@ -91,19 +91,19 @@ impl ReplicaState {
     /// # Errors
     /// The error names the first field with a value that DRBD does not define.
     pub fn unpack(word: u32) -> Result<ReplicaState, InvalidStateField> {
-        let is = |field| extract_field(word, field) == 1;
+        let is_set = |field| extract_field(word, field) == 1;
         Ok(ReplicaState {
             role: role(word, ROLE, "role")?,
             peer: role(word, PEER, "peer role")?,
             connection: connection(word)?,
             disk: disk(word, DISK, "disk state")?,
             peer_disk: disk(word, PEER_DISK, "peer disk state")?,
-            suspended: is(SUSPENDED),
-            paused_after: is(PAUSED_AFTER),
-            paused_by_peer: is(PAUSED_BY_PEER),
-            paused_by_user: is(PAUSED_BY_USER),
-            suspended_no_data: is(SUSPENDED_NO_DATA),
-            suspended_fencing: is(SUSPENDED_FENCING),
+            suspended: is_set(SUSPENDED),
+            paused_after: is_set(PAUSED_AFTER),
+            paused_by_peer: is_set(PAUSED_BY_PEER),
+            paused_by_user: is_set(PAUSED_BY_USER),
+            suspended_no_data: is_set(SUSPENDED_NO_DATA),
+            suspended_fencing: is_set(SUSPENDED_FENCING),
         })
     }
 
@@ -126,15 +126,15 @@ impl ReplicaState {
 /// A request to change the fields that are `Some`, from the requester's point of view.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct StateChange {
-    /// Its role.
+    /// This node's role.
     pub role: Option<Role>,
-    /// Its peer's role.
+    /// The peer's role.
     pub peer: Option<Role>,
-    /// The connection.
+    /// The connection state.
     pub connection: Option<ConnectionState>,
-    /// Its disk.
+    /// The state of this node's disk.
     pub disk: Option<DiskState>,
-    /// Its peer's disk.
+    /// The state of the peer's disk.
     pub peer_disk: Option<DiskState>,
 }
 

@@ -14,16 +14,23 @@ use world::{RandomExt, each_seed};
 use super::super::{Handshake, HandshakeAction, HandshakeOutcome, SocketId};
 use super::{config, with_secret};
 
-/// Returns a random handshake packet, which may be invalid in context. It uses this node's protocol version if `own` is set, and
-/// otherwise any version.
-fn random_handshake_packet(random: &mut SeededRandom, own: bool, settings: ProtocolSettings) -> Vec<u8> {
-    let version =
-        if own { ProtocolVersion::MAX } else { ProtocolVersion::new(86 + random.below(16) as u32).unwrap() };
-    let dialect = WireFormat::new(version, Features::ALL);
+/// Returns a random handshake packet, which may be invalid in context. It uses this node's protocol version if `same_version` is
+/// set, and otherwise any version.
+fn random_handshake_packet(
+    random: &mut SeededRandom,
+    same_version: bool,
+    settings: ProtocolSettings,
+) -> Vec<u8> {
+    let version = if same_version {
+        ProtocolVersion::MAX
+    } else {
+        ProtocolVersion::new(86 + random.below(16) as u32).unwrap()
+    };
+    let format = WireFormat::new(version, Features::ALL);
     let packet = match random.below(9) {
         0 => return Hello::InitialData.encode(),
         1 => return Hello::InitialMeta.encode(),
-        2 | 3 if own => return Hello::Features(FeatureOffer::LOCAL).encode(),
+        2 | 3 if same_version => return Hello::Features(FeatureOffer::LOCAL).encode(),
         2 | 3 => {
             return Hello::Features(FeatureOffer { max: random.below(130) as u32, ..FeatureOffer::LOCAL })
                 .encode();
@@ -42,7 +49,7 @@ fn random_handshake_packet(random: &mut SeededRandom, own: bool, settings: Proto
             }))
         }
     };
-    packet.encode(&dialect, 0, &[], &mut PacketHead::default()).unwrap().to_vec()
+    packet.encode(&format, 0, &[], &mut PacketHead::default()).unwrap().to_vec()
 }
 
 #[test]
@@ -50,7 +57,7 @@ fn hostile_peer_cannot_leak_connections() {
     each_seed(600, |seed| {
         let random = &mut SeededRandom::new(seed);
         let config = if seed % 3 == 0 { with_secret("secret") } else { config() };
-        let (mut now, mut open, mut next) = (Mono::ZERO, BTreeSet::new(), 0);
+        let (mut now, mut open, mut last_id) = (Mono::ZERO, BTreeSet::new(), 0);
         let mut handshake = Handshake::new(now, config.clone());
         for _ in 0..200 {
             while let Some(action) = handshake.poll_action() {
@@ -59,31 +66,35 @@ fn hostile_peer_cannot_leak_connections() {
                         handshake.handle_connect_failed(now, random);
                     }
                     HandshakeAction::Connect => {
-                        next += 1;
-                        open.insert(SocketId(next));
-                        handshake.handle_connected(now, random, SocketId(next));
+                        last_id += 1;
+                        open.insert(SocketId(last_id));
+                        handshake.handle_connected(now, random, SocketId(last_id));
                     }
                     HandshakeAction::Send(conn, _) => assert!(open.contains(&conn)),
                     HandshakeAction::Close(conn) => assert!(open.remove(&conn), "{conn:?} is closed once"),
                     HandshakeAction::Done(outcome) => {
-                        let left = match &outcome {
+                        let expected_open = match &outcome {
                             HandshakeOutcome::Connected(both) => BTreeSet::from([both.data, both.meta]),
                             HandshakeOutcome::Failed { .. } => BTreeSet::new(),
                         };
-                        assert_eq!((&open, handshake.next_deadline()), (&left, Mono::NEVER), "{outcome:?}");
+                        assert_eq!(
+                            (&open, handshake.next_deadline()),
+                            (&expected_open, Mono::NEVER),
+                            "{outcome:?}"
+                        );
                         return;
                     }
                 }
             }
-            let any: Vec<SocketId> = open.iter().copied().collect();
+            let connections: Vec<SocketId> = open.iter().copied().collect();
             match random.below(12) {
                 0 | 1 => {
-                    next += 1;
-                    open.insert(SocketId(next));
-                    handshake.handle_accepted(now, SocketId(next));
+                    last_id += 1;
+                    open.insert(SocketId(last_id));
+                    handshake.handle_accepted(now, SocketId(last_id));
                 }
-                2 if !any.is_empty() => {
-                    let conn = random.pick(&any);
+                2 if !connections.is_empty() => {
+                    let conn = random.pick(&connections);
                     open.remove(&conn);
                     handshake.handle_closed(now, random, conn);
                 }
@@ -97,7 +108,7 @@ fn hostile_peer_cannot_leak_connections() {
                         let at = random.below(bytes.len() as u64) as usize;
                         bytes[at] ^= 1 << random.below(8);
                     }
-                    for conn in any {
+                    for conn in connections {
                         let mut rest = &bytes[..];
                         while let n @ 1.. = handshake.bytes_to_read(conn).min(rest.len()) {
                             handshake.handle_received(now, random, conn, &rest[..n]);

@@ -109,7 +109,7 @@ impl ReplayNode {
         bytes.len()
     }
 
-    fn wait(&mut self) {
+    fn advance_to_deadline(&mut self) {
         self.now = self.handshake.next_deadline();
         self.handshake.handle_deadline(self.now, &mut self.entropy);
         self.run_actions();
@@ -121,12 +121,12 @@ impl ReplayNode {
     }
 
     /// Asserts that the FEATURES packet matches a stock node's, except for Plinth's own information in the last 16 bytes.
-    fn sent_features(&mut self, conn: u64) {
+    fn assert_sent_features(&mut self, conn: u64) {
         let sent = self.sent(conn);
         assert_eq!((sent.len(), &sent[..64]), (80, &features()[..64]));
     }
 
-    fn is_connected(&self) -> &NegotiatedSockets {
+    fn assert_connected(&self) -> &NegotiatedSockets {
         match &self.outcome {
             Some(HandshakeOutcome::Connected(connected)) => connected,
             other => panic!("{other:?}"),
@@ -149,10 +149,10 @@ fn alice_connects_to_bob(config: HandshakeConfig, challenge: &str) -> ReplayNode
     alice.accepted(1, DATA);
     alice.connected(2);
     assert_eq!(alice.sent(2), bytes(META));
-    let met = alice.now;
-    alice.wait();
-    assert_eq!((alice.now - met).as_millis(), 500, "both connections stay for a ping-timeout");
-    alice.sent_features(1);
+    let paired_at = alice.now;
+    alice.advance_to_deadline();
+    assert_eq!((alice.now - paired_at).as_millis(), 500, "both connections stay for a ping-timeout");
+    alice.assert_sent_features(1);
     alice
 }
 
@@ -162,9 +162,9 @@ fn handshake_matches_recording() {
     assert_eq!(alice.receive(1, &features()), 0);
     assert_eq!(alice.sent(1), bytes(PROTOCOL_C));
     // SYNC_PARAM89 follows immediately, and must stay in the socket.
-    let follows = bytes(&format!("{PROTOCOL_C} 8620ec20 0000 0023 00000094 00000000 0000a000"));
-    assert_eq!(alice.receive(1, &follows), 20);
-    let connected = alice.is_connected();
+    let stream = bytes(&format!("{PROTOCOL_C} 8620ec20 0000 0023 00000094 00000000 0000a000"));
+    assert_eq!(alice.receive(1, &stream), 20);
+    let connected = alice.assert_connected();
     assert_eq!((connected.data, connected.meta), (SocketId(1), SocketId(2)));
     assert_eq!((connected.negotiated.version, connected.negotiated.plinth), (ProtocolVersion::MAX, None));
     assert!(!connected.resolves_conflicts && alice.closed.is_empty());
@@ -182,11 +182,11 @@ fn handshake_recovers_from_crossed_connections() {
     alice.accepted(3, META);
     alice.connected(4);
     assert_eq!(alice.sent(4), bytes(DATA));
-    alice.wait();
-    alice.sent_features(4);
+    alice.advance_to_deadline();
+    alice.assert_sent_features(4);
     alice.receive(4, &features());
     alice.receive(4, &bytes(PROTOCOL_C));
-    let connected = alice.is_connected();
+    let connected = alice.assert_connected();
     assert_eq!(
         (connected.data, connected.meta, connected.resolves_conflicts),
         (SocketId(4), SocketId(3), true)
@@ -195,37 +195,37 @@ fn handshake_recovers_from_crossed_connections() {
 
 #[test]
 fn shared_secret_handshake_matches_recording() {
-    let own = "a36aebafbfb171c147e79f18751583fe3fd5050ea8ab25ce56052d1d6840a115 \
+    let alice_challenge = "a36aebafbfb171c147e79f18751583fe3fd5050ea8ab25ce56052d1d6840a115 \
         afdcbd6b6a8fadffa58d62f5054e09f9a4907c43d17f6b43109b93933cde574a";
-    let mut alice = alice_connects_to_bob(with_secret("plinth-test-1"), own);
+    let mut alice = alice_connects_to_bob(with_secret("plinth-test-1"), alice_challenge);
     alice.receive(1, &features());
-    assert_eq!(alice.sent(1), bytes(&format!("{CHALLENGE} {own}")));
-    let bobs = "8dde71d00893882cc23b0b2eb8b1918fd3cbe5e58ea1eb2d6b5a22688084d03c \
+    assert_eq!(alice.sent(1), bytes(&format!("{CHALLENGE} {alice_challenge}")));
+    let bob_challenge = "8dde71d00893882cc23b0b2eb8b1918fd3cbe5e58ea1eb2d6b5a22688084d03c \
         47cb0f2364fc008733b215a43e05a1fd053431967ecea2af7b665ff43ca8ca76";
-    alice.receive(1, &bytes(&format!("{CHALLENGE} {bobs}")));
+    alice.receive(1, &bytes(&format!("{CHALLENGE} {bob_challenge}")));
     assert_eq!(alice.sent(1), bytes(&format!("{RESPONSE} e76c90ffefc30bc8dab872fb5783299837802abe")));
     alice.receive(1, &bytes(&format!("{RESPONSE} b4cb6f329359fa337c6dd96b6bb311c3b2b9fa73")));
     assert_eq!(alice.sent(1), bytes(PROTOCOL_C));
     alice.receive(1, &bytes(PROTOCOL_C));
-    alice.is_connected();
+    alice.assert_connected();
 }
 
 #[test]
 fn wrong_shared_secret_is_rejected() {
-    let own = "7a46b183f783ed5bf5693f6f98e257dd74b1d1c59480b3687347c7030864b012 \
+    let alice_challenge = "7a46b183f783ed5bf5693f6f98e257dd74b1d1c59480b3687347c7030864b012 \
         e1cd944d9d2e19ae694b85d728e574ff5c8d2d6eb91ab7e1c867f247a66e8c37";
     // This time, alice makes the data connection.
-    let mut alice = ReplayNode::new(with_secret("plinth-test-1"), own);
+    let mut alice = ReplayNode::new(with_secret("plinth-test-1"), alice_challenge);
     alice.connected(1);
     assert_eq!(alice.sent(1), bytes(DATA));
     alice.accepted(2, META);
-    alice.wait();
-    alice.sent_features(1);
+    alice.advance_to_deadline();
+    alice.assert_sent_features(1);
     alice.receive(1, &features());
-    assert_eq!(alice.sent(1), bytes(&format!("{CHALLENGE} {own}")));
-    let bobs = "ce0c526002038dc5b0107cafaeab4536fde324940c47c601c85d4d50e9b06a50 \
+    assert_eq!(alice.sent(1), bytes(&format!("{CHALLENGE} {alice_challenge}")));
+    let bob_challenge = "ce0c526002038dc5b0107cafaeab4536fde324940c47c601c85d4d50e9b06a50 \
         4efc168b81caa1edcf548c2a770fb55a184823b9fc074720aa3743ba8230e5ba";
-    alice.receive(1, &bytes(&format!("{CHALLENGE} {bobs}")));
+    alice.receive(1, &bytes(&format!("{CHALLENGE} {bob_challenge}")));
     assert_eq!(alice.sent(1), bytes(&format!("{RESPONSE} ad98b29d297b3fc7e39ac9687d4bab4f8f892798")));
     alice.receive(1, &bytes(&format!("{RESPONSE} 90b0e30d8a4a756e1537d76a253497b1ddf4f7bd")));
     alice.assert_standalone("authentication failed: the peer has a different shared-secret");
@@ -243,10 +243,10 @@ fn protocol_mismatch_is_rejected() {
 
 #[test]
 fn shared_secret_on_only_one_side_fails_handshake() {
-    let mut wants = alice_connects_to_bob(with_secret("x"), "");
-    wants.receive(1, &features());
-    wants.receive(1, &bytes(PROTOCOL_C));
-    wants.assert_standalone("this node requires a shared-secret, but the peer has none");
+    let mut with_auth = alice_connects_to_bob(with_secret("x"), "");
+    with_auth.receive(1, &features());
+    with_auth.receive(1, &bytes(PROTOCOL_C));
+    with_auth.assert_standalone("this node requires a shared-secret, but the peer has none");
     let mut without_secret = alice_connects_to_bob(config(), "");
     without_secret.receive(1, &features());
     without_secret.receive(1, &bytes(CHALLENGE));
@@ -277,20 +277,20 @@ fn version_86_peer_uses_old_header_format() {
     let protocol = "83740267 000b 0018 00000003 00000000 00000000 00000000 00000000 00000000";
     assert_eq!(alice.sent(1), bytes(protocol));
     alice.receive(1, &bytes(protocol));
-    assert_eq!(alice.is_connected().negotiated.version, ProtocolVersion::MIN);
+    assert_eq!(alice.assert_connected().negotiated.version, ProtocolVersion::MIN);
 }
 
 #[test]
 fn silent_peer_is_dropped_after_four_ping_timeouts() {
     let mut alice = alice_connects_to_bob(config(), "");
-    let asked = alice.now;
-    alice.wait();
-    assert_eq!((alice.now - asked).as_secs(), 2);
-    let Some(HandshakeOutcome::Failed { reason, next: AfterFailure::Retry(pause) }) = &alice.outcome else {
+    let sent_at = alice.now;
+    alice.advance_to_deadline();
+    assert_eq!((alice.now - sent_at).as_secs(), 2);
+    let Some(HandshakeOutcome::Failed { reason, next: AfterFailure::Retry(delay) }) = &alice.outcome else {
         panic!()
     };
     assert_eq!(reason.to_string(), "timed out waiting for the peer's FEATURES packet");
-    assert!((8..12).contains(&pause.as_secs()), "the delay must be about connect-int: {pause:?}");
+    assert!((8..12).contains(&delay.as_secs()), "the delay must be about connect-int: {delay:?}");
 }
 
 #[test]
@@ -304,6 +304,6 @@ fn invalid_and_silent_connections_are_closed() {
     }
     alice.run_actions();
     assert_eq!(alice.closed.len(), 13);
-    alice.wait();
+    alice.advance_to_deadline();
     assert_eq!(alice.closed.len(), 21);
 }

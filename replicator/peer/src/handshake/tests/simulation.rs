@@ -22,9 +22,9 @@ enum SimEvent {
     /// A node starts a new handshake.
     Start(usize),
     /// A connection from `from` reaches the other node, if that node is listening.
-    Arrives { from: usize, try_of: u64 },
+    ConnectArrives { from: usize, attempt: u64 },
     /// `from` learns the result of its connection attempt.
-    ConnectResult { from: usize, try_of: u64, link: Option<LinkId> },
+    ConnectResult { from: usize, attempt: u64, link: Option<LinkId> },
     /// All links break.
     LinksDown,
     /// From now on, connection attempts succeed or fail.
@@ -40,7 +40,7 @@ enum HandshakeImpl {
     Stock(Box<StockNodeModel>),
 }
 
-macro_rules! both {
+macro_rules! delegate {
     ($(fn $name:ident($($argument:ident: $kind:ty),*) $(-> $result:ty)?;)*) => {
         impl HandshakeImpl {
             $(fn $name(&mut self $(, $argument: $kind)*) $(-> $result)? {
@@ -53,7 +53,7 @@ macro_rules! both {
     };
 }
 
-both! {
+delegate! {
     fn poll_action() -> Option<HandshakeAction>;
     fn bytes_to_read(conn: SocketId) -> usize;
     fn handle_connected(now: Mono, entropy: &mut dyn Entropy, conn: SocketId);
@@ -85,9 +85,10 @@ struct SimNode {
     state: SimNodeState,
     /// Counts the node's attempts, so that results of an earlier attempt are ignored.
     attempts: u64,
+    /// For each link: this node's side, the unread bytes, and whether the link has closed.
     links: BTreeMap<LinkId, (LinkSide, VecDeque<u8>, bool)>,
     /// Links that broke before the node learned that they were established.
-    stillborn: BTreeSet<LinkId>,
+    closed_early: BTreeSet<LinkId>,
 }
 
 struct HandshakeSimulation {
@@ -121,7 +122,7 @@ impl HandshakeSimulation {
             state: SimNodeState::Waiting,
             attempts: 0,
             links: BTreeMap::new(),
-            stillborn: BTreeSet::new(),
+            closed_early: BTreeSet::new(),
         };
         let nodes = configs.map(node);
         let net = StreamNetwork::new(stream, seed);
@@ -134,8 +135,9 @@ impl HandshakeSimulation {
             reachable: true,
             latency,
         };
-        let apart = [Duration::ZERO, latency, Duration::from_secs(3)][world.random.below(3) as usize];
-        let second = world.random.time(Duration::ZERO, apart);
+        let max_start_offset =
+            [Duration::ZERO, latency, Duration::from_secs(3)][world.random.below(3) as usize];
+        let second = world.random.time(Duration::ZERO, max_start_offset);
         world.time.at(Mono::ZERO, SimEvent::Start(0));
         world.time.after(second, SimEvent::Start(1));
         world.time.after(Duration::from_secs(10), SimEvent::Ping);
@@ -143,7 +145,7 @@ impl HandshakeSimulation {
     }
 
     /// Schedules link cuts and network outages during the first 30 s.
-    fn accidents(&mut self) {
+    fn schedule_faults(&mut self) {
         for _ in 0..self.random.below(4) {
             let at = self.random.time(Duration::ZERO, Duration::from_secs(30));
             if self.random.one_in(2) {
@@ -165,15 +167,15 @@ impl HandshakeSimulation {
             });
             let deadline = deadlines.min().unwrap_or(Mono::NEVER).min(self.net.next_due());
             match self.time.next(deadline, Mono::ZERO + until) {
-                TimelineStep::Event(event) => self.happens(event),
-                TimelineStep::Deadline => self.deadline(),
+                TimelineStep::Event(event) => self.handle_event(event),
+                TimelineStep::Deadline => self.handle_timers_and_arrivals(),
                 TimelineStep::Finished => return,
             }
             (0..2).for_each(|node| self.run_node(node));
         }
     }
 
-    fn happens(&mut self, event: SimEvent) {
+    fn handle_event(&mut self, event: SimEvent) {
         let now = self.time.now();
         match event {
             SimEvent::Start(node) => {
@@ -186,7 +188,7 @@ impl HandshakeSimulation {
                 };
                 self.nodes[node].state = SimNodeState::Connecting(handshake);
             }
-            SimEvent::Arrives { from, try_of } => {
+            SimEvent::ConnectArrives { from, attempt } => {
                 let peer = &mut self.nodes[1 - from];
                 let link = match &mut peer.state {
                     SimNodeState::Connecting(handshake) if self.reachable => {
@@ -198,17 +200,17 @@ impl HandshakeSimulation {
                     }
                     _ => None,
                 };
-                self.time.after(self.latency, SimEvent::ConnectResult { from, try_of, link });
+                self.time.after(self.latency, SimEvent::ConnectResult { from, attempt, link });
             }
-            SimEvent::ConnectResult { from, try_of, link } => {
+            SimEvent::ConnectResult { from, attempt, link } => {
                 let node = &mut self.nodes[from];
                 match (&mut node.state, link) {
-                    (SimNodeState::Connecting(handshake), Some(link)) if node.attempts == try_of => {
-                        let ended = node.stillborn.remove(&link);
+                    (SimNodeState::Connecting(handshake), Some(link)) if node.attempts == attempt => {
+                        let ended = node.closed_early.remove(&link);
                         node.links.insert(link, (LinkSide::Caller, VecDeque::new(), ended));
                         handshake.handle_connected(now, &mut self.random, conn(link));
                     }
-                    (SimNodeState::Connecting(handshake), None) if node.attempts == try_of => {
+                    (SimNodeState::Connecting(handshake), None) if node.attempts == attempt => {
                         handshake.handle_connect_failed(now, &mut self.random);
                     }
                     (_, Some(link)) => self.net.close(now, link, LinkSide::Caller),
@@ -246,13 +248,13 @@ impl HandshakeSimulation {
         }
     }
 
-    fn deadline(&mut self) {
+    fn handle_timers_and_arrivals(&mut self) {
         let now = self.time.now();
         for (link, side, arrival) in self.net.arrivals(now) {
             let owner = self.owner(link, side);
             let node = &mut self.nodes[owner];
             let Some((_, bytes, ended)) = node.links.get_mut(&link) else {
-                node.stillborn.insert(link);
+                node.closed_early.insert(link);
                 continue;
             };
             match arrival {
@@ -284,8 +286,8 @@ impl HandshakeSimulation {
             let Some(action) = handshake.poll_action() else { return };
             match action {
                 HandshakeAction::Connect => {
-                    let try_of = self.nodes[node].attempts;
-                    self.time.after(self.latency, SimEvent::Arrives { from: node, try_of });
+                    let attempt = self.nodes[node].attempts;
+                    self.time.after(self.latency, SimEvent::ConnectArrives { from: node, attempt });
                 }
                 HandshakeAction::Send(to, bytes) => {
                     let link = LinkId(to.0);
@@ -319,8 +321,7 @@ impl HandshakeSimulation {
         }
     }
 
-    /// Delivers as many bytes as the state machine accepts. A close follows those bytes, or is delivered immediately if none are
-    /// accepted.
+    /// Delivers as many bytes as the state machine accepts. If the link has closed, then reports the close.
     fn feed(&mut self, node: usize) {
         let now = self.time.now();
         let links: Vec<LinkId> = self.nodes[node].links.keys().copied().collect();
@@ -361,8 +362,8 @@ impl HandshakeSimulation {
         assert_eq!((one.data, one.meta), (two.data, two.meta));
         assert_ne!(one.resolves_conflicts, two.resolves_conflicts, "exactly one node must resolve conflicts");
         assert_eq!((one.negotiated, one.sends), (two.negotiated, two.receives));
-        let plinths = self.nodes.iter().all(|node| node.config.offer.plinth.is_some());
-        assert_eq!(one.negotiated.plinth.is_some(), plinths);
+        let both_plinth = self.nodes.iter().all(|node| node.config.offer.plinth.is_some());
+        assert_eq!(one.negotiated.plinth.is_some(), both_plinth);
     }
 }
 
@@ -371,7 +372,7 @@ fn two_nodes_eventually_connect_despite_faults() {
     each_seed(300, |seed| {
         let config = if seed % 2 == 0 { config() } else { with_secret("one secret") };
         let mut world = HandshakeSimulation::new(seed, [config.clone(), config]);
-        world.accidents();
+        world.schedule_faults();
         world.run(Duration::from_secs(150));
         world.check_connected();
     });
@@ -385,7 +386,7 @@ fn node_connects_to_stock_drbd_despite_faults() {
         let ours = if seed % 10 == 0 { stock.clone() } else { config() };
         let mut world =
             HandshakeSimulation::new(seed, if seed % 2 == 0 { [ours, stock] } else { [stock, ours] });
-        world.accidents();
+        world.schedule_faults();
         world.run(Duration::from_secs(200));
         world.check_connected();
     });
@@ -397,14 +398,14 @@ fn handshake_succeeds_on_first_attempt_without_faults() {
     each_seed(200, |seed| {
         let mut world = HandshakeSimulation::new(seed, [config(), config()]);
         world.net.config.slow_one_in = 0;
-        let both = |world: &HandshakeSimulation| {
+        let both_connected = |world: &HandshakeSimulation| {
             world.nodes.iter().all(|node| matches!(node.state, SimNodeState::Connected(_)))
         };
-        let soon = (1..150).find(|tenths| {
+        let connected_after = (1..150).find(|tenths| {
             world.run(Duration::from_millis(tenths * 100));
-            both(&world)
+            both_connected(&world)
         });
-        tenths.push(soon.expect("connected within 15 s"));
+        tenths.push(connected_after.expect("connected within 15 s"));
         world.check_connected();
         assert!(world.nodes.iter().all(|node| node.attempts == 1));
     });
@@ -416,11 +417,11 @@ fn handshake_succeeds_on_first_attempt_without_faults() {
 #[test]
 fn temporary_two_primaries_for_migration_does_not_block_connect() {
     each_seed(40, |seed| {
-        let mut lender = config();
-        lender.settings.two_primaries = true;
-        lender.settings.flags = ConnectFlags::LENT;
-        let both = if seed % 2 == 0 { [lender, config()] } else { [config(), lender] };
-        let mut world = HandshakeSimulation::new(seed, both);
+        let mut migrating = config();
+        migrating.settings.two_primaries = true;
+        migrating.settings.flags = ConnectFlags::LENT;
+        let configs = if seed % 2 == 0 { [migrating, config()] } else { [config(), migrating] };
+        let mut world = HandshakeSimulation::new(seed, configs);
         world.run(Duration::from_secs(120));
         world.check_connected();
     });

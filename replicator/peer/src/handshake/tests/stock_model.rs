@@ -19,7 +19,8 @@ use super::super::{
 #[derive(Debug)]
 enum StockPhase {
     Connecting,
-    /// Both connections exist. The flag says whether the node connects again or accepts first if they do not last.
+    /// Both connections exist. If one of them closes during the check, the flag says whether the node connects (true) or accepts
+    /// (false) next.
     Checking(Mono, bool),
     Accepting(Mono),
     FirstPacket(SocketId, Mono, Vec<u8>),
@@ -33,7 +34,7 @@ pub(super) struct StockNodeModel {
     data: Option<SocketId>,
     meta: Option<(SocketId, bool)>,
     backlog: VecDeque<SocketId>,
-    ended: BTreeSet<SocketId>,
+    closed: BTreeSet<SocketId>,
     phase: StockPhase,
     actions: VecDeque<HandshakeAction>,
 }
@@ -45,7 +46,7 @@ impl StockNodeModel {
             data: None,
             meta: None,
             backlog: VecDeque::new(),
-            ended: BTreeSet::new(),
+            closed: BTreeSet::new(),
             phase: StockPhase::Connecting,
             actions: VecDeque::from([HandshakeAction::Connect]),
         }
@@ -53,8 +54,8 @@ impl StockNodeModel {
 
     pub(super) fn poll_action(&mut self) -> Option<HandshakeAction> {
         let action = self.actions.pop_front();
-        let StockPhase::Negotiating(talk) = &mut self.phase else { return action };
-        match action.or_else(|| talk.poll_action()) {
+        let StockPhase::Negotiating(handshake) = &mut self.phase else { return action };
+        match action.or_else(|| handshake.poll_action()) {
             Some(HandshakeAction::Done(HandshakeOutcome::Failed {
                 reason,
                 next: AfterFailure::Retry(_),
@@ -72,14 +73,14 @@ impl StockNodeModel {
             StockPhase::Checking(at, _) | StockPhase::Accepting(at) | StockPhase::FirstPacket(_, at, _) => {
                 *at
             }
-            StockPhase::Negotiating(talk) => talk.next_deadline(),
+            StockPhase::Negotiating(handshake) => handshake.next_deadline(),
         }
     }
 
     pub(super) fn bytes_to_read(&self, conn: SocketId) -> usize {
         match &self.phase {
             StockPhase::FirstPacket(first, _, bytes) if *first == conn => HELLO_HEADER - bytes.len(),
-            StockPhase::Negotiating(talk) => talk.bytes_to_read(conn),
+            StockPhase::Negotiating(handshake) => handshake.bytes_to_read(conn),
             _ => 0,
         }
     }
@@ -97,12 +98,12 @@ impl StockNodeModel {
             Hello::InitialMeta
         };
         self.actions.push_back(HandshakeAction::Send(conn, first.encode()));
-        self.check(now, entropy, false);
+        self.check_sockets(now, entropy, false);
     }
 
     pub(super) fn handle_connect_failed(&mut self, now: Mono, entropy: &mut dyn Entropy) {
         if matches!(self.phase, StockPhase::Connecting) {
-            self.check(now, entropy, false);
+            self.check_sockets(now, entropy, false);
         }
     }
 
@@ -119,12 +120,12 @@ impl StockNodeModel {
         now: Mono,
         entropy: &mut dyn Entropy,
         conn: SocketId,
-        more: &[u8],
+        received: &[u8],
     ) {
         match &mut self.phase {
-            StockPhase::Negotiating(talk) => talk.handle_received(now, entropy, conn, more),
+            StockPhase::Negotiating(handshake) => handshake.handle_received(now, entropy, conn, received),
             StockPhase::FirstPacket(_, _, bytes) => {
-                bytes.extend_from_slice(more);
+                bytes.extend_from_slice(received);
                 if bytes.len() == HELLO_HEADER {
                     let hello = Hello::decode(bytes).ok().flatten().map(|(hello, _)| hello);
                     self.handle_initial_packet(now, entropy, conn, hello);
@@ -136,22 +137,22 @@ impl StockNodeModel {
 
     pub(super) fn handle_closed(&mut self, now: Mono, entropy: &mut dyn Entropy, conn: SocketId) {
         match &mut self.phase {
-            StockPhase::Negotiating(talk) => talk.handle_closed(now, entropy, conn),
+            StockPhase::Negotiating(handshake) => handshake.handle_closed(now, entropy, conn),
             StockPhase::FirstPacket(first, ..) if *first == conn => {
                 self.handle_initial_packet(now, entropy, conn, None);
             }
-            _ => drop(self.ended.insert(conn)),
+            _ => drop(self.closed.insert(conn)),
         }
     }
 
     pub(super) fn handle_deadline(&mut self, now: Mono, entropy: &mut dyn Entropy) {
         match &mut self.phase {
             StockPhase::Connecting => {}
-            StockPhase::Negotiating(talk) => talk.handle_deadline(now, entropy),
-            StockPhase::Accepting(_) => self.check(now, entropy, true),
+            StockPhase::Negotiating(handshake) => handshake.handle_deadline(now, entropy),
+            StockPhase::Accepting(_) => self.check_sockets(now, entropy, true),
             &mut StockPhase::FirstPacket(conn, ..) => self.handle_initial_packet(now, entropy, conn, None),
             &mut StockPhase::Checking(_, connect) => {
-                self.drop_ended();
+                self.drop_closed();
                 match self.data.zip(self.meta) {
                     Some((data, (meta, meta_accepted))) => {
                         self.start_negotiation(now, SocketPair { data, meta, meta_accepted });
@@ -163,9 +164,9 @@ impl StockNodeModel {
         }
     }
 
-    fn drop_ended(&mut self) {
-        self.data.take_if(|data| self.ended.contains(data));
-        self.meta.take_if(|(meta, _)| self.ended.contains(meta));
+    fn drop_closed(&mut self) {
+        self.data.take_if(|data| self.closed.contains(data));
+        self.meta.take_if(|(meta, _)| self.closed.contains(meta));
     }
 
     fn connect(&mut self) {
@@ -185,7 +186,7 @@ impl StockNodeModel {
     }
 
     /// Both connections must last for one ping-timeout. If one is missing, the node continues immediately.
-    fn check(&mut self, now: Mono, entropy: &mut dyn Entropy, connect: bool) {
+    fn check_sockets(&mut self, now: Mono, entropy: &mut dyn Entropy, connect: bool) {
         if self.data.is_some() && self.meta.is_some() {
             self.phase = StockPhase::Checking(now + self.config.ping_timeout, connect);
         } else if connect {
@@ -202,19 +203,19 @@ impl StockNodeModel {
         conn: SocketId,
         hello: Option<Hello>,
     ) {
-        self.drop_ended();
-        let given_up = match hello {
+        self.drop_closed();
+        let replaced = match hello {
             Some(Hello::InitialData) => self.data.replace(conn),
             Some(Hello::InitialMeta) => self.meta.replace((conn, true)).map(|(meta, _)| meta),
             _ => Some(conn),
         };
-        if let Some(old) = given_up {
+        if let Some(old) = replaced {
             self.actions.push_back(HandshakeAction::Close(old));
             if entropy.below(2) == 1 {
                 return self.accept(now, entropy);
             }
         }
-        self.check(now, entropy, true);
+        self.check_sockets(now, entropy, true);
     }
 
     fn start_negotiation(&mut self, now: Mono, pair: SocketPair) {
@@ -228,7 +229,7 @@ impl StockNodeModel {
             is_meta_closed: false,
         };
         let config = self.config.clone();
-        let talk = Handshake { config, integrity: None, stage, actions: VecDeque::new() };
-        self.phase = StockPhase::Negotiating(Box::new(talk));
+        let handshake = Handshake { config, integrity: None, stage, actions: VecDeque::new() };
+        self.phase = StockPhase::Negotiating(Box::new(handshake));
     }
 }

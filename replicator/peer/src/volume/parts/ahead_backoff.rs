@@ -11,11 +11,13 @@ const RESYNC_BACKOFF_MAX: Duration = Duration::from_secs(64);
 /// The backoff state of Ahead mode.
 #[derive(Debug, Default)]
 pub struct AheadBackoff {
-    /// When this node last went Ahead. `delay` is the delay that follows.
+    /// When this node last went Ahead.
     since: Option<Mono>,
+    /// The current delay before the resync.
     delay: Duration,
-    /// When the delay ends. `has_expired` records that it has.
+    /// When the delay ends.
     deadline: Option<Mono>,
+    /// The deadline has passed.
     has_expired: bool,
 }
 

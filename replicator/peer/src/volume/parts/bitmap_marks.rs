@@ -21,7 +21,7 @@ struct QueuedBitChange {
 #[derive(Debug, Default)]
 pub struct BitmapMarks {
     queue: VecDeque<QueuedBitChange>,
-    /// How many of the queued changes clear bits. Writes set their bits without this queue, so they wait while there is any.
+    /// How many of the queued changes clear bits. Writes set their bits directly, so they must wait until this is 0.
     clears: usize,
     /// The pinned page of the first queued change.
     pinned: Option<u32>,

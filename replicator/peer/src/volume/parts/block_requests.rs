@@ -1,4 +1,4 @@
-//! This node's outstanding resync and verify requests. They are identified by their key.
+//! This node's outstanding resync and verify requests. Each is identified by its key in the volume's operation table.
 
 use std::collections::BTreeMap;
 
@@ -22,7 +22,7 @@ impl BlockRequests {
         self.by_sector.remove(&first_sector);
     }
 
-    /// The request that starts where a reply does.
+    /// Finds the request that starts at the same sector as `reply`.
     pub fn find(&self, reply: Extent) -> Option<usize> {
         self.by_sector.get(&reply.sector().get()).copied()
     }

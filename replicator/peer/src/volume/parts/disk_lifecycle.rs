@@ -12,7 +12,7 @@ pub enum DetachStage {
     Failed,
 }
 
-/// The disk's requests in flight, its detach, and the consequences for the next disk.
+/// Tracks the disk's requests in flight, the progress of a detach, and whether the next attached disk is outdated.
 #[derive(Debug, Default)]
 pub struct DiskLifecycle {
     stage: DetachStage,

@@ -11,7 +11,7 @@ use std::ops::Range;
 pub struct DisplacedWrites {
     writes: Vec<(usize, Range<u64>)>,
     /// Reads and writes that are queued behind a displaced write.
-    behind: Vec<usize>,
+    blocked: Vec<usize>,
     /// Some of the queued requests may be able to proceed.
     may_have_unblocked: bool,
 }
@@ -19,7 +19,7 @@ pub struct DisplacedWrites {
 impl DisplacedWrites {
     /// Records a write that has released its range.
     pub fn add(&mut self, key: usize, sectors: &Range<u64>) {
-        if !self.writes.iter().any(|(known, _)| *known == key) {
+        if !self.writes.iter().any(|(other, _)| *other == key) {
             self.writes.push((key, sectors.clone()));
         }
     }
@@ -27,27 +27,27 @@ impl DisplacedWrites {
     /// Removes a write that has regained its range or has finished.
     pub fn remove(&mut self, key: usize) {
         let before = self.writes.len();
-        self.writes.retain(|(known, _)| *known != key);
+        self.writes.retain(|(other, _)| *other != key);
         self.may_have_unblocked |= self.writes.len() < before;
     }
 
     /// Whether a request must wait for a displaced write.
-    fn precedes(&self, key: usize, sectors: &Range<u64>) -> bool {
-        let older = self.writes.iter().take_while(|(known, _)| *known != key);
+    fn must_wait(&self, key: usize, sectors: &Range<u64>) -> bool {
+        let older = self.writes.iter().take_while(|(other, _)| *other != key);
         older.into_iter().any(|(_, held)| held.start < sectors.end && sectors.start < held.end)
     }
 
     /// Queues a request if an older write must go first. The caller then releases whatever the request holds.
     pub fn queue_behind(&mut self, key: usize, sectors: &Range<u64>) -> bool {
-        let waits = self.precedes(key, sectors);
+        let waits = self.must_wait(key, sectors);
         if waits {
-            self.behind.push(key);
+            self.blocked.push(key);
         }
         waits
     }
 
     /// Takes the queued requests if a write has been removed since the last call.
     pub fn take_unblocked(&mut self) -> Option<Vec<usize>> {
-        std::mem::take(&mut self.may_have_unblocked).then(|| std::mem::take(&mut self.behind))
+        std::mem::take(&mut self.may_have_unblocked).then(|| std::mem::take(&mut self.blocked))
     }
 }

@@ -27,9 +27,9 @@ impl VolumeHandshake {
     }
 
     /// Records that a resync has given both nodes the same generations.
-    pub fn resync_ended(&mut self, own: Uuids) {
+    pub fn resync_ended(&mut self, local: Uuids) {
         if let Some(peer) = &mut self.peer_uuids {
-            *peer = own;
+            *peer = local;
         }
     }
 

@@ -1,7 +1,7 @@
 //! Decides whether application I/O waits or fails when a primary loses access to its data.
 //!
-//! A primary that has lost the peer that holds its only data starts a grace timer. A restarting daemon returns quickly, so
-//! application I/O waits for the timer before it fails.
+//! If only the peer has up-to-date data and the primary loses that peer, the primary starts a grace timer. A restarting daemon
+//! returns quickly, so application I/O waits for the timer before it fails.
 
 use std::time::Duration;
 

@@ -6,8 +6,9 @@ use replicator_ondisk::bitmap::BitmapVersion;
 /// Numbers the superblock's revisions and serializes their writes, because a disk may reorder two writes and leave the older one.
 #[derive(Debug, Default)]
 pub struct SuperblockWrites {
-    /// The latest revision. `durable` is the last one that is on stable storage.
+    /// The latest revision.
     latest: u64,
+    /// The latest revision that is on stable storage.
     durable: u64,
     is_in_flight: bool,
 }
@@ -43,7 +44,8 @@ impl SuperblockWrites {
     }
 }
 
-/// The progress of marking all blocks as out of sync. Until the bits are on stable storage, a superblock flag stands in for them.
+/// The progress of marking all blocks as out of sync. Until the bits are on stable storage, the superblock's FULL_SYNC flag
+/// replaces them.
 #[derive(Debug)]
 pub enum FullSyncMark {
     /// The bitmap on stable storage is authoritative.

@@ -1,13 +1,13 @@
-//! The parts of a volume. Each owns its state, and none knows the volume or emits an action.
+//! The components of a volume's state. None of them accesses the volume or emits an action.
 
 mod admin_requests;
 mod ahead_backoff;
+mod bitmap_exchange;
 mod bitmap_marks;
 mod block_requests;
 mod disk_lifecycle;
 mod disk_loss;
 mod displaced_writes;
-mod exchange;
 mod handshake;
 mod io_policy;
 mod metadata_writes;
@@ -30,12 +30,12 @@ mod wait_queues;
 
 pub use admin_requests::{AdminRequests, PendingStateChange};
 pub use ahead_backoff::AheadBackoff;
+pub use bitmap_exchange::{BitmapExchange, SendStep};
 pub use bitmap_marks::BitmapMarks;
 pub use block_requests::BlockRequests;
 pub use disk_lifecycle::{DetachStage, DiskLifecycle};
 pub use disk_loss::DiskLoss;
 pub use displaced_writes::DisplacedWrites;
-pub use exchange::{BitmapExchange, SendStep};
 pub use handshake::VolumeHandshake;
 pub use io_policy::IoPolicy;
 pub use metadata_writes::{FullSyncMark, SuperblockWrites};

@@ -14,15 +14,16 @@ use super::units::BLOCK_BYTES;
 pub struct OnlineVerify {
     /// The blocks that remain to be compared. On the serving node, those that the peer has not requested yet.
     remaining: Range<u64>,
-    /// Pieces that contain a difference.
-    pieces: VecDeque<Range<u64>>,
+    /// Chunks that differ, and whose blocks must be compared one by one.
+    differing_chunks: VecDeque<Range<u64>>,
     /// The number of blocks in flight.
     in_flight: u64,
-    /// How many of the blocks in flight the peer has read and this node has not.
+    /// The number of blocks in flight whose digest has arrived, but which this node has not read yet.
     unread: u64,
     window: ResyncWindow,
-    /// The number of differing blocks. `run` is the latest contiguous range of them.
+    /// The number of differing blocks.
     differing: u64,
+    /// The latest contiguous range of differing blocks.
     run: Range<u64>,
     /// The range from the first to the last compared block.
     span: Range<u64>,
@@ -35,10 +36,10 @@ impl OnlineVerify {
     pub fn new(blocks: &Range<u64>, device_blocks: u64, by_peer: bool) -> OnlineVerify {
         let start = blocks.start.min(device_blocks);
         let end = if blocks.end == 0 { device_blocks } else { blocks.end.min(device_blocks) };
-        let rest = start..end.max(start);
+        let remaining = start..end.max(start);
         // If the peer drives the verify, the span is learned from its requests.
-        let span = if by_peer { device_blocks..0 } else { rest.clone() };
-        OnlineVerify { remaining: rest, span, ..OnlineVerify::default() }
+        let span = if by_peer { device_blocks..0 } else { remaining.clone() };
+        OnlineVerify { remaining, span, ..OnlineVerify::default() }
     }
 
     /// The number of blocks that remain to be compared.
@@ -61,7 +62,7 @@ impl OnlineVerify {
 
     /// Whether a verify that this node drives has compared everything.
     pub fn is_finished(&self) -> bool {
-        self.remaining.is_empty() && self.pieces.is_empty() && self.in_flight == 0
+        self.remaining.is_empty() && self.differing_chunks.is_empty() && self.in_flight == 0
     }
 
     /// Tracks the peer's progress from its digest requests.
@@ -87,33 +88,34 @@ impl OnlineVerify {
         self.window.clear_deadline();
     }
 
-    /// The next blocks to compare, at most `piece` of them, if the window allows that.
+    /// The next blocks to compare, at most `chunk_blocks` of them, if the window allows that.
     pub fn next_blocks(
         &mut self,
         now: Mono,
         competing: CompetingIo,
-        piece: u64,
+        chunk_blocks: u64,
         window_max: u64,
     ) -> Option<Range<u64>> {
         // Pipeline: the peer works on the next blocks while this node reads.
-        let open = if competing == CompetingIo::None { self.in_flight - self.unread } else { self.in_flight };
+        let outstanding =
+            if competing == CompetingIo::None { self.in_flight - self.unread } else { self.in_flight };
         if self.unread * BLOCK_BYTES >= window_max {
             return None;
         }
-        self.window.next(now, competing, open * BLOCK_BYTES)?;
-        let blocks = match self.pieces.front_mut() {
-            Some(piece) => {
-                let block = piece.start..piece.start + 1;
-                piece.start += 1;
-                if piece.is_empty() {
-                    self.pieces.pop_front();
+        self.window.next(now, competing, outstanding * BLOCK_BYTES)?;
+        let blocks = match self.differing_chunks.front_mut() {
+            Some(chunk) => {
+                let block = chunk.start..chunk.start + 1;
+                chunk.start += 1;
+                if chunk.is_empty() {
+                    self.differing_chunks.pop_front();
                 }
                 block
             }
             None if self.remaining.is_empty() => return None,
             None => {
                 let start = self.remaining.start;
-                self.remaining.start = ((start / piece + 1) * piece).min(self.remaining.end);
+                self.remaining.start = ((start / chunk_blocks + 1) * chunk_blocks).min(self.remaining.end);
                 start..self.remaining.start
             }
         };
@@ -143,9 +145,9 @@ impl OnlineVerify {
         self.window.record_reply(now, competing, count * BLOCK_BYTES, latency, window_max);
     }
 
-    /// Queues a piece that differs, so that its blocks are compared one by one.
-    pub fn recheck_individually(&mut self, piece: Range<u64>) {
-        self.pieces.push_back(piece);
+    /// Queues a chunk that differs, so that its blocks are compared one by one.
+    pub fn recheck_individually(&mut self, chunk: Range<u64>) {
+        self.differing_chunks.push_back(chunk);
     }
 
     /// Counts differing blocks. If they start a new run, returns the previous one, which may be empty.

@@ -15,11 +15,13 @@ pub struct PeerWriteQueues {
     unsequenced: VecDeque<usize>,
     /// Writes that wait for the end of an epoch.
     behind_epoch: Vec<usize>,
-    /// Writes that start once their bits are on stable storage. Those in `awaiting_bitmap_write` are waiting for `pages`.
+    /// Writes of a diskless peer that wait for the next bitmap write, because their bits must be on stable storage first.
     unmarked: Vec<usize>,
+    /// Writes whose bits are in the bitmap write in flight.
     awaiting_bitmap_write: Vec<usize>,
+    /// The pages of that bitmap write that are not yet on stable storage.
     pages: Vec<(u32, BitmapVersion)>,
-    /// The total payload, including that of writes at the disk.
+    /// The total payload, including writes that are already submitted to the disk.
     bytes: u64,
 }
 

@@ -5,7 +5,8 @@
 pub struct PendingGeneration {
     /// The data has changed without the peer, and no generation records that yet.
     is_due: bool,
-    /// The connection was lost during a resync from this node. The target may have finished it, and then has this generation.
+    /// The connection was lost during a resync from this node. If the target finished the resync, it already has the current
+    /// generation.
     resync_may_have_finished: bool,
 }
 

@@ -7,7 +7,7 @@ use base::Mono;
 pub enum PrimaryReturn {
     #[default]
     No,
-    /// The node is leaving briefly.
+    /// The node was demoted for a daemon restart.
     Leaving,
     /// Promote as soon as that is safe, but not before this time unless the peer connects.
     Scheduled(Mono),
@@ -16,7 +16,7 @@ pub enum PrimaryReturn {
 }
 
 impl PrimaryReturn {
-    /// Whether the peer must not take over, because this node's applications are only waiting.
+    /// Whether the peer must not take over, because this node's applications are waiting for it to become primary again.
     pub fn retains_role(self) -> bool {
         matches!(self, PrimaryReturn::Leaving | PrimaryReturn::Scheduled(_))
     }

@@ -1,11 +1,11 @@
 //! How both nodes agree that a resync has ended.
 //!
-//! The target reports its new state, and the source confirms that once the end is on its stable storage. Until then the source
-//! could continue alone, so the target's data may not be read. DRBD sends no confirmation.
+//! The target reports its new state, and the source sends a confirmation once it has persisted the end of the resync. Until then
+//! the source could continue alone, so the target's data may not be read. DRBD sends no confirmation.
 
 use replicator_wire::{DiskState, ReplicaState};
 
-/// How many ping replies are followed by a state packet. The first reply may belong to an earlier ping.
+/// How many ping replies are followed by a state packet. One is not enough, because the first reply may belong to an earlier ping.
 const STATE_REPEATS: u8 = 2;
 
 /// The source's confirmation, as the target sees it.

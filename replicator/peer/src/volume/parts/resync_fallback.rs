@@ -1,5 +1,5 @@
-//! Tracks whether a resync target can do without the rest of the resync. If only its daemon crashed, its disk has every completed
-//! write, as the source's has. The disks then differ only in writes that never completed.
+//! Tracks whether a resync target can safely abandon its resync. If only the target's daemon crashed, both disks have every
+//! completed write. The disks then differ only in writes that never completed.
 
 use replicator_wire::Uuids;
 

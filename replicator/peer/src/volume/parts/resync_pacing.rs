@@ -1,5 +1,5 @@
-//! Flow control for a resync or verify. While the device is idle, it keeps as much in flight as the link and the disks can take.
-//! Otherwise, it keeps so little that applications hardly wait.
+//! Flow control for a resync or verify. While applications are idle, the window is as large as the link and the disks can sustain.
+//! During application I/O, it is small enough to add little latency.
 //!
 //! ```text
 //!   idle:  ▮▮▮▮▮▮▮▮▮▮▮▮▮▮▮▮▮▮▮▮▮▮   the window is always full
@@ -7,9 +7,9 @@
 //! ```
 //!
 //! Queueing anywhere on the path shows up as reply latency. The first request of a window, sent while nothing is in flight,
-//! measures the base latency of the link and the disks. The window grows while replies arrive close enough to the base latency,
-//! and shrinks while they do not. Each reply adjusts it in proportion, so that it is right once the whole window has been
-//! answered.
+//! measures the base latency of the link and the disks. The window grows while replies arrive close enough to the base latency, and
+//! shrinks while they do not. Each reply makes a proportional share of the adjustment, which is therefore complete after one
+//! window of replies.
 
 use std::time::Duration;
 
@@ -19,14 +19,14 @@ use super::units::BLOCK_BYTES;
 
 /// The device counts as in use for this long after an application request.
 const IDLE_THRESHOLD: Duration = Duration::from_secs(1);
-/// The allowed queueing delay while the device is idle, which the first application request then suffers. During application I/O,
-/// the limit is the base latency divided by `QUEUE_DELAY_DIVISOR`.
+/// The allowed queueing delay while the device is idle. The first application request may be delayed by this much.
 const QUEUE_DELAY_MAX: Duration = Duration::from_millis(50);
+/// During application I/O, the allowed queueing delay is the base latency divided by this.
 const QUEUE_DELAY_DIVISOR: u32 = 4;
 const QUEUE_DELAY_MIN: Duration = Duration::from_micros(25);
-/// A larger window must bring a benefit, because queued data falls out of the CPU cache. Above this size, the queueing delay is
-/// limited to `QUEUE_DELAY_FACTOR` the time of a reply plus a flush.
+/// The window size up to which queued data stays in the CPU cache. A larger window is used only if it improves throughput.
 const WINDOW_CACHED: u64 = 2 << 20;
+/// Above `WINDOW_CACHED`, the allowed queueing delay is this multiple of the base latency plus the flush time.
 const QUEUE_DELAY_FACTOR: u32 = 8;
 /// How often the window drains to remeasure the base latency while the device is idle.
 const IDLE_PROBE_INTERVAL: Duration = Duration::from_secs(10);
@@ -37,7 +37,7 @@ const BUSY_PAUSE_FACTOR: u32 = 3;
 const WINDOW_MIN: u64 = 4 * BLOCK_BYTES;
 const WINDOW_INITIAL: u64 = 64 * BLOCK_BYTES;
 const REQUEST_MAX: u64 = 1 << 20;
-/// The maximum request size during application I/O, because a thread does not interrupt a request for applications.
+/// The maximum request size during application I/O, because application requests cannot preempt one that a thread is processing.
 const BUSY_REQUEST_MAX: u64 = 128 << 10;
 /// The number of requests per window.
 const REQUESTS_PER_WINDOW: u64 = 4;
@@ -46,15 +46,16 @@ const REQUESTS_PER_WINDOW: u64 = 4;
 #[derive(Clone, Copy, Debug)]
 pub struct ResyncWindow {
     bytes: u64,
-    /// The base latency. `probed` is when it was measured.
+    /// The latency of a request that does not queue.
     base_latency: Option<Duration>,
-    probed: Mono,
+    /// When the base latency was measured.
+    probed_at: Mono,
     /// The duration of the disk's last flush. The data that a flush covers stays in flight until it completes.
     flush: Duration,
     /// The next reply measures the base latency.
     is_probing: bool,
     /// The current window during application I/O: its start time and the bytes not yet requested.
-    current_phase: Option<(Mono, u64)>,
+    busy_window: Option<(Mono, u64)>,
     /// The end of the pause in which only applications do I/O.
     pause_end: Option<Mono>,
     /// When to poll again if no reply arrives first.
@@ -66,23 +67,23 @@ pub struct ResyncWindow {
 pub enum CompetingIo {
     None,
     /// Applications on either node. The resync or verify still maintains this rate.
-    Users {
+    Applications {
         bytes_per_second: u64,
     },
 }
 
 impl Default for ResyncWindow {
     fn default() -> Self {
-        let (base_latency, current_phase, pause_end, due) = (None, None, None, None);
+        let (base_latency, busy_window, pause_end, deadline) = (None, None, None, None);
         ResyncWindow {
             bytes: WINDOW_INITIAL,
             base_latency,
             flush: Duration::ZERO,
-            probed: Mono::ZERO,
+            probed_at: Mono::ZERO,
             is_probing: false,
-            current_phase,
+            busy_window,
             pause_end,
-            deadline: due,
+            deadline,
         }
     }
 }
@@ -98,38 +99,44 @@ impl ResyncWindow {
         self.deadline = None;
     }
 
-    /// The maximum size of the next request, or `None` if the `open` bytes in flight are enough.
-    pub fn next(&mut self, now: Mono, competing: CompetingIo, open: u64) -> Option<u64> {
-        let most = if competing == CompetingIo::None { REQUEST_MAX } else { BUSY_REQUEST_MAX };
-        let part = 1 << (self.bytes / REQUESTS_PER_WINDOW).clamp(WINDOW_MIN, most).ilog2();
+    /// The maximum size of the next request, or `None` if `bytes_in_flight` already fills the window.
+    pub fn next(&mut self, now: Mono, competing: CompetingIo, bytes_in_flight: u64) -> Option<u64> {
+        let maximum = if competing == CompetingIo::None { REQUEST_MAX } else { BUSY_REQUEST_MAX };
+        let part = 1 << (self.bytes / REQUESTS_PER_WINDOW).clamp(WINDOW_MIN, maximum).ilog2();
         match competing {
             CompetingIo::None => {
-                (self.current_phase, self.pause_end, self.deadline) = (None, None, None);
-                let is_due = self.base_latency.is_none() || now.since(self.probed) >= IDLE_PROBE_INTERVAL;
-                if open == 0 {
+                (self.busy_window, self.pause_end, self.deadline) = (None, None, None);
+                let is_due = self.base_latency.is_none() || now.since(self.probed_at) >= IDLE_PROBE_INTERVAL;
+                if bytes_in_flight == 0 {
                     self.is_probing = is_due;
                     return Some(if is_due { WINDOW_MIN } else { part });
                 }
-                (!self.is_probing && !is_due && open + part <= self.bytes).then_some(part)
+                (!self.is_probing && !is_due && bytes_in_flight + part <= self.bytes).then_some(part)
             }
-            CompetingIo::Users { bytes_per_second } => {
-                self.next_quota_under_load(now, bytes_per_second, open, part)
+            CompetingIo::Applications { bytes_per_second } => {
+                self.next_quota_under_load(now, bytes_per_second, bytes_in_flight, part)
             }
         }
     }
 
-    fn next_quota_under_load(&mut self, now: Mono, least: u64, open: u64, part: u64) -> Option<u64> {
-        if let Some((_, left)) = self.current_phase.as_mut().filter(|(_, left)| *left >= part) {
+    fn next_quota_under_load(
+        &mut self,
+        now: Mono,
+        minimum: u64,
+        bytes_in_flight: u64,
+        part: u64,
+    ) -> Option<u64> {
+        if let Some((_, left)) = self.busy_window.as_mut().filter(|(_, left)| *left >= part) {
             *left -= part;
             return Some(part);
         }
-        if open > 0 {
+        if bytes_in_flight > 0 {
             return None;
         }
-        if let Some((began, _)) = self.current_phase.take() {
+        if let Some((began, _)) = self.busy_window.take() {
             let took = now.since(began);
-            let most = Duration::from_micros(self.bytes.saturating_mul(1_000_000) / least.max(1));
-            self.pause_end = Some(now + (took * BUSY_PAUSE_FACTOR).min(most.saturating_sub(took)));
+            let maximum = Duration::from_micros(self.bytes.saturating_mul(1_000_000) / minimum.max(1));
+            self.pause_end = Some(now + (took * BUSY_PAUSE_FACTOR).min(maximum.saturating_sub(took)));
         }
         self.deadline = self.pause_end.filter(|until| now < *until);
         if self.deadline.is_some() {
@@ -137,16 +144,16 @@ impl ResyncWindow {
         }
         self.pause_end = None;
         self.is_probing = true;
-        self.current_phase = Some((now, self.bytes.saturating_sub(WINDOW_MIN)));
+        self.busy_window = Some((now, self.bytes.saturating_sub(WINDOW_MIN)));
         Some(WINDOW_MIN)
     }
 
     /// Records the duration of a flush.
-    pub fn record_flush(&mut self, took: Duration) {
-        self.flush = took;
+    pub fn record_flush(&mut self, duration: Duration) {
+        self.flush = duration;
     }
 
-    /// Adjusts the window after the reply to a request of `bytes`, whose latency was `took`.
+    /// Adjusts the window after the reply to a request of `bytes`, which had the latency `took`.
     pub fn record_reply(
         &mut self,
         now: Mono,
@@ -156,19 +163,19 @@ impl ResyncWindow {
         bytes_max: u64,
     ) {
         if std::mem::take(&mut self.is_probing) {
-            (self.base_latency, self.probed) = (Some(took), now);
+            (self.base_latency, self.probed_at) = (Some(took), now);
         }
         let base_latency = self.base_latency.unwrap_or(took);
-        let (queue, least) = match competing {
+        let (queue, minimum) = match competing {
             CompetingIo::None if took < QUEUE_DELAY_MAX && self.bytes >= WINDOW_CACHED => {
                 (((base_latency + self.flush) * QUEUE_DELAY_FACTOR).min(QUEUE_DELAY_MAX), WINDOW_CACHED)
             }
             CompetingIo::None => (QUEUE_DELAY_MAX, 0),
-            CompetingIo::Users { bytes_per_second } => {
-                let least = took.as_micros().saturating_mul(bytes_per_second.into()) / 1_000_000;
+            CompetingIo::Applications { bytes_per_second } => {
+                let minimum = took.as_micros().saturating_mul(bytes_per_second.into()) / 1_000_000;
                 (
                     (base_latency / QUEUE_DELAY_DIVISOR).clamp(QUEUE_DELAY_MIN, QUEUE_DELAY_MAX),
-                    u64::try_from(least).unwrap_or(u64::MAX),
+                    u64::try_from(minimum).unwrap_or(u64::MAX),
                 )
             }
         };
@@ -176,7 +183,7 @@ impl ResyncWindow {
         let wanted = ((base_latency + queue).as_nanos() as u64).clamp(took / 2, took.saturating_mul(2));
         let change = u128::from(bytes) * u128::from(wanted) / u128::from(took);
         let grown = (self.bytes + u64::try_from(change).unwrap_or(u64::MAX)).saturating_sub(bytes);
-        self.bytes = grown.max(least).max(WINDOW_MIN).min(bytes_max.max(WINDOW_MIN));
+        self.bytes = grown.max(minimum).max(WINDOW_MIN).min(bytes_max.max(WINDOW_MIN));
     }
 }
 
@@ -197,7 +204,7 @@ impl ApplicationLoad {
             Some(bytes_per_second)
                 if self.last_request.is_some_and(|last| now.since(last) < IDLE_THRESHOLD) =>
             {
-                CompetingIo::Users { bytes_per_second }
+                CompetingIo::Applications { bytes_per_second }
             }
             _ => CompetingIo::None,
         }
@@ -226,22 +233,22 @@ mod tests {
         from: Mono,
         time: Duration,
     ) -> (u64, Duration) {
-        let (mut now, mut free, mut open, mut done) = (from, from, 0, 0);
+        let (mut now, mut free, mut bytes_in_flight, mut done) = (from, from, 0, 0);
         let mut in_flight: VecDeque<(Mono, Mono, u64)> = VecDeque::new();
         let mut queue = Duration::ZERO;
         while now < from + time {
-            while let Some(bytes) = window.next(now, competing, open) {
+            while let Some(bytes) = window.next(now, competing, bytes_in_flight) {
                 queue = free.since(now);
                 free = free.max(now) + Duration::from_nanos(bytes * 1_000_000_000 / path.bytes_per_second);
                 in_flight.push_back((free + path.delay, now, bytes));
-                open += bytes;
+                bytes_in_flight += bytes;
             }
             let Some((at, requested_at, bytes)) = in_flight.pop_front() else {
                 now = window.next_deadline().unwrap();
                 continue;
             };
             now = at;
-            open -= bytes;
+            bytes_in_flight -= bytes;
             done += bytes;
             window.record_reply(now, competing, bytes, now.since(requested_at), MAX);
         }
@@ -250,7 +257,7 @@ mod tests {
 
     #[test]
     fn resync_fills_the_link_and_keeps_application_latency_low() {
-        let users = CompetingIo::Users { bytes_per_second: 250 << 10 };
+        let applications = CompetingIo::Applications { bytes_per_second: 250 << 10 };
         let paths = [
             // Memory, a disk, a slow link, and a link around the world.
             (2_000 << 20, Duration::from_micros(100)),
@@ -263,19 +270,19 @@ mod tests {
             let start = Mono::from_nanos(1_000_000_000);
             let time = Duration::from_secs(30);
             let (speed, queue) = run(&mut window, &path, CompetingIo::None, start, time);
-            let most = bytes_per_second.min(MAX * 1_000 / delay.as_millis().max(1) as u64);
-            assert!(speed > most * 8 / 10, "rate {speed} is too far below the maximum {most}");
+            let maximum = bytes_per_second.min(MAX * 1_000 / delay.as_millis().max(1) as u64);
+            assert!(speed > maximum * 8 / 10, "rate {speed} is too far below the maximum {maximum}");
             assert!(queue <= QUEUE_DELAY_MAX * 2, "{queue:?}");
             // An application starts I/O.
-            let (speed, queue) = run(&mut window, &path, users, start + time, time);
+            let (speed, queue) = run(&mut window, &path, applications, start + time, time);
             let piece = Duration::from_nanos(WINDOW_MIN * 1_000_000_000 / bytes_per_second);
             assert!(
                 queue <= (delay + piece).min(QUEUE_DELAY_MAX) * 4,
                 "queueing delay {queue:?} is too long for a latency of {delay:?}"
             );
             assert!(
-                speed > most / 20,
-                "rate {speed} during application I/O is too far below the maximum {most}"
+                speed > maximum / 20,
+                "rate {speed} during application I/O is too far below the maximum {maximum}"
             );
         }
     }
@@ -297,15 +304,16 @@ mod tests {
 
     #[test]
     fn saturated_link_shrinks_window_to_minimum_rate() {
-        let (mut window, least) = (ResyncWindow::default(), 250 << 10);
-        let (users, mut now) = (CompetingIo::Users { bytes_per_second: least }, Mono::from_nanos(1));
-        assert!(window.next(now, users, 0).is_some());
-        window.record_reply(now, users, WINDOW_MIN, Duration::from_millis(1), MAX);
+        let (mut window, minimum) = (ResyncWindow::default(), 250 << 10);
+        let (applications, mut now) =
+            (CompetingIo::Applications { bytes_per_second: minimum }, Mono::from_nanos(1));
+        assert!(window.next(now, applications, 0).is_some());
+        window.record_reply(now, applications, WINDOW_MIN, Duration::from_millis(1), MAX);
         for _ in 0..1000 {
             // Every request queues behind application data.
             now = now + Duration::from_secs(1);
-            window.record_reply(now, users, WINDOW_MIN, Duration::from_secs(1), MAX);
+            window.record_reply(now, applications, WINDOW_MIN, Duration::from_secs(1), MAX);
         }
-        assert_eq!(window.bytes, least);
+        assert_eq!(window.bytes, minimum);
     }
 }

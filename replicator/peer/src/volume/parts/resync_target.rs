@@ -30,8 +30,8 @@ impl ResyncRateLimiter {
     /// Whether more may be requested under `limit`, in bytes per second.
     fn allows(&mut self, now: Mono, limit: Option<u64>) -> bool {
         let Some(limit) = limit else { return true };
-        let passed = now.since(self.since.unwrap_or(now));
-        let gained = (passed.as_micros().min(1_000_000) as u64 * limit / 1_000_000) as i64;
+        let elapsed = now.since(self.since.unwrap_or(now));
+        let gained = (elapsed.as_micros().min(1_000_000) as u64 * limit / 1_000_000) as i64;
         // The budget accumulates for at most a tenth of a second.
         self.budget_bytes = (self.budget_bytes + gained).min((limit / 10) as i64);
         self.since = Some(now);
@@ -43,8 +43,9 @@ impl ResyncRateLimiter {
 /// A flush of resync writes.
 #[derive(Debug)]
 pub struct ResyncFlush {
+    /// The number of written fetches that the flush covers.
     covers: usize,
-    began: Mono,
+    started_at: Mono,
     /// The serial number of the resync.
     serial: u32,
 }
@@ -61,8 +62,9 @@ pub struct FetchLimits {
 #[derive(Debug, Default)]
 struct ResyncPass {
     cursor: BitmapCursor,
-    /// The cursor has reached the end. `run_remainder` is the remainder of a run that was too long for one request.
+    /// The cursor has reached the end.
     is_at_end: bool,
+    /// The rest of a run that was too long for one request.
     run_remainder: Range<u64>,
     /// The peer has gone Ahead, so no more blocks are requested.
     is_cancelled: bool,
@@ -93,7 +95,7 @@ impl Resync {
         Resync { serial, ..Resync::default() }
     }
 
-    /// The number that tells this resync's operations from those of an earlier connection.
+    /// The number that distinguishes this resync's operations from those of an earlier connection.
     pub fn serial(&self) -> u32 {
         self.serial
     }
@@ -223,13 +225,13 @@ impl Resync {
         self.written.push(key);
     }
 
-    /// Starts one flush for everything written since the last one, unless that is still in flight.
+    /// Starts one flush for everything written since the last one, unless a flush is already in flight.
     pub fn begin_flush(&mut self, now: Mono) -> Option<ResyncFlush> {
         if self.written.is_empty() || self.is_flushing {
             return None;
         }
         self.is_flushing = true;
-        Some(ResyncFlush { covers: self.written.len(), began: now, serial: self.serial })
+        Some(ResyncFlush { covers: self.written.len(), started_at: now, serial: self.serial })
     }
 
     /// Returns how many written fetches a successful flush covers. `None` if it belongs to an earlier resync.
@@ -238,7 +240,7 @@ impl Resync {
             return None;
         }
         self.is_flushing = false;
-        self.window.record_flush(now.since(flush.began));
+        self.window.record_flush(now.since(flush.started_at));
         Some(flush.covers)
     }
 

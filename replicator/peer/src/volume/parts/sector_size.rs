@@ -17,7 +17,7 @@ use crate::api::DiskAttachment;
 pub struct SectorSize {
     local: u32,
     peer: Option<u32>,
-    /// The device has had data of this sector size since its disk was attached.
+    /// The sector size can no longer change, because the device has data that depends on it.
     is_fixed: bool,
 }
 
@@ -65,13 +65,13 @@ impl SectorSize {
         if new.connection < Conn::WFReportParams {
             self.peer = None;
         }
-        let has_peers_data = new.connection >= Conn::Connected && new.peer_disk == DiskState::UpToDate;
-        if has_peers_data && new.disk != DiskState::UpToDate {
+        let is_peer_up_to_date = new.connection >= Conn::Connected && new.peer_disk == DiskState::UpToDate;
+        if is_peer_up_to_date && new.disk != DiskState::UpToDate {
             // A resync replaces the data that the sector size came from. A primary keeps the size that its applications know.
             self.is_fixed &= new.disk != DiskState::Inconsistent || new.role == Role::Primary;
             self.adopt_peer_sector_size();
         }
-        self.is_fixed |= has_peers_data || new.disk == DiskState::UpToDate;
+        self.is_fixed |= is_peer_up_to_date || new.disk == DiskState::UpToDate;
     }
 
     /// Records the peer's sector size.

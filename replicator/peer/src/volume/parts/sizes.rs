@@ -49,22 +49,22 @@ impl KnownSizes {
         };
     }
 
-    /// Records an attached disk, and returns the device's size for now.
+    /// Records an attached disk, and returns the device's provisional size.
     pub fn attached(&mut self, attachment: &DiskAttachment, limit: u64) -> u64 {
         (self.capacity, self.limit) = (attachment.data_sectors, limit);
-        let agreed = attachment.superblock.size_sectors;
-        if self.device == 0 || agreed > 0 {
+        let recorded = attachment.superblock.size_sectors;
+        if self.device == 0 || recorded > 0 {
             self.device =
-                if agreed == 0 { min_limit(self.capacity, limit) } else { agreed.min(self.capacity) };
+                if recorded == 0 { min_limit(self.capacity, limit) } else { recorded.min(self.capacity) };
         }
         self.device
     }
 
-    /// The resync direction if one node grew alone and nothing else differs. The source is the primary, or else the node that
-    /// grew.
-    pub fn growth_resync_direction(&mut self, own: Role, peer: Role) -> Option<ResyncDirection> {
+    /// The direction of the resync that copies the new space, if only one node grew. The source is the primary, or else the node
+    /// that grew.
+    pub fn growth_resync_direction(&mut self, local: Role, peer: Role) -> Option<ResyncDirection> {
         let grown = self.uneven_growth.take()?;
-        let is_source = match (own, peer) {
+        let is_source = match (local, peer) {
             (Role::Primary, Role::Secondary) => true,
             (Role::Secondary, Role::Primary) => false,
             _ => grown == GrownNode::This,
@@ -124,8 +124,8 @@ impl KnownSizes {
         has_data: bool,
     ) -> bool {
         // A peer that has not grown yet reports only its current size, and will follow the node that has data.
-        let follows = in_handshake && has_data && peer_device > 0 && peer_device < self.device;
-        self.peer = if follows { self.device } else { sizes.disk.get() };
+        let peer_will_grow = in_handshake && has_data && peer_device > 0 && peer_device < self.device;
+        self.peer = if peer_will_grow { self.device } else { sizes.disk.get() };
         self.data = self.data.max(peer_device);
         self.is_clean |= sizes.flags.has(SizesFlags::NO_RESYNC);
         // During the handshake, the smaller limit applies. Once connected, the latest one does.
@@ -162,7 +162,7 @@ impl KnownSizes {
     }
 
     /// The usable size of the smaller disk.
-    pub fn both(&self) -> Option<u64> {
+    pub fn common_size(&self) -> Option<u64> {
         let smaller = [self.capacity, self.peer].into_iter().filter(|n| *n > 0).min();
         smaller.map(|sectors| self.clamp_to_limit(sectors))
     }

@@ -1,4 +1,5 @@
-//! Accounts for the peer's resync and verify requests, and limits the data that is read for them. They are identified by their key.
+//! Accounts for the peer's resync and verify requests, and limits the data that is read for them. Each request is identified by its
+//! key in the volume's operation table.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -8,9 +9,9 @@ use super::resync_pacing::CompetingIo;
 
 /// Maximum number of outstanding requests from the peer. Beyond it, the peer's packets are not read.
 const SOURCE_REQUESTS_MAX: usize = 20_000;
-/// Limits on data that was read for the peer and not yet acknowledged, while the device is idle and while it is in use. The peer
-/// does the flow control, but it cannot see applications that only read on this node.
+/// The limit on data that was read for the peer and not yet acknowledged, while the device is idle.
 const IDLE_BYTES_MAX: u64 = 32 << 20;
+/// The limit during application I/O. The peer does the flow control, but it cannot see applications that only read on this node.
 const BUSY_BYTES_MAX: u64 = 1 << 20;
 
 /// All outstanding block requests from the peer.
@@ -80,7 +81,7 @@ impl SourceRequests {
         self.waiting.clear();
     }
 
-    /// The started request that begins where a reply does.
+    /// Finds the started request that begins at the same sector as `reply`.
     pub fn find(&self, reply: Extent) -> Option<usize> {
         self.started.get(&reply.sector().get()).copied()
     }

@@ -10,8 +10,9 @@ struct SupersededWrite {
 #[derive(Debug, Default)]
 pub struct SupersededWrites {
     waiting: Vec<SupersededWrite>,
-    /// The peer writes that the flush in flight covers. `flush` is its key.
+    /// The peer writes that the flush in flight covers.
     covered: Vec<usize>,
+    /// The key of the flush in flight.
     flush: Option<usize>,
 }
 

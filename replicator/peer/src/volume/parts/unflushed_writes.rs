@@ -24,15 +24,16 @@ struct UnflushedWrite {
 #[derive(Debug, Default)]
 pub struct UnflushedWrites {
     writes: VecDeque<UnflushedWrite>,
-    /// The number of completed writes. `durable` counts those that are durable on the local disk.
+    /// The number of completed writes.
     completed: u64,
+    /// The number of completed writes that are durable on the local disk.
     durable: u64,
     is_flushing: bool,
     /// Something is waiting for the whole list to drain.
     must_drain: bool,
 }
 
-/// An internal flush.
+/// A flush that no application requested, which frees activity log extents.
 #[derive(Debug)]
 pub struct InternalFlush {
     covers: u64,
@@ -40,7 +41,7 @@ pub struct InternalFlush {
 
 impl UnflushedWrites {
     /// The number of completed writes that a flush starting now would cover.
-    pub fn covers(&self) -> u64 {
+    pub fn completed_count(&self) -> u64 {
         self.completed
     }
 

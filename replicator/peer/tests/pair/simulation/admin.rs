@@ -5,7 +5,7 @@ use plinth_replicator_peer::AdminAction;
 use replicator_wire::ConnectionState as Conn;
 use world::RandomExt;
 
-use super::{BLOCK, PairSimulation, SimEvent, SimPlan, block_offset, blocks, say, us};
+use super::{BLOCK, PairSimulation, SimEvent, SimPlan, block_offset, blocks, trace_event, us};
 use crate::invariants::Invariant;
 
 /// Declares both disks equal as soon as one node has connected.
@@ -15,44 +15,46 @@ pub fn skip_initial_sync_on_connect(plan: SimPlan) {
     world.run_admin_action(0, AdminAction::SkipInitialSync);
     world.run_until_idle("both are connected");
     let states = [0, 1].map(|node| world.state(node));
-    Invariant::Same.check(world.is_in_sync(), || format!("{plan:?}: {states:?}"));
+    Invariant::DisksIdentical.check(world.is_in_sync(), || format!("{plan:?}: {states:?}"));
 }
 
 impl PairSimulation {
     pub fn run_admin_action(&mut self, node: usize, action: AdminAction) {
-        say!(self, "{node}'s admin requests {action:?}");
+        trace_event!(self, "{node}'s admin requests {action:?}");
         let now = self.time.now();
         self.nodes[node].call(now, |r, cx| r.run_admin_action(cx, 0, action));
     }
 
     /// Corrupts blocks on one disk. A verify must find exactly those blocks, and the other node's data must repair them.
-    pub(super) fn plant(&mut self) {
-        let mut found: Vec<u64> = (0..5).map(|_| self.random.below(blocks().end)).collect();
-        found.sort_unstable();
-        found.dedup();
-        for &block in &found {
+    pub(super) fn corrupt_and_verify(&mut self) {
+        let mut corrupted: Vec<u64> = (0..5).map(|_| self.random.below(blocks().end)).collect();
+        corrupted.sort_unstable();
+        corrupted.dedup();
+        for &block in &corrupted {
             self.nodes[1].overwrite(block_offset(block), &[0xee; BLOCK as usize]);
         }
-        self.planted = found.len() as u64;
+        self.corrupted_blocks = corrupted.len() as u64;
         let before = self.verify_results.len();
-        let by = self.random.below(2) as usize;
-        self.run_admin_action(by, AdminAction::Verify(0..0));
+        let initiator = self.random.below(2) as usize;
+        self.run_admin_action(initiator, AdminAction::Verify(0..0));
         self.run_until_idle("a verify");
         let bits = self.nodes.each_mut().map(|node| node.resource.out_of_sync(0));
-        let is_found = self.verify_results[before..] == [self.planted; 2] && bits == [Some(self.planted); 2];
-        Invariant::Verified
-            .check(is_found, || format!("{:?}: {found:?}: {:?}, {bits:?}", self.plan, self.verify_results));
+        let is_found = self.verify_results[before..] == [self.corrupted_blocks; 2]
+            && bits == [Some(self.corrupted_blocks); 2];
+        Invariant::VerifyAccuracy.check(is_found, || {
+            format!("{:?}: {corrupted:?}: {:?}, {bits:?}", self.plan, self.verify_results)
+        });
         if self.plan.drbd {
             // The next connection resyncs the blocks from the primary.
             self.drop_connection();
             self.run_until_idle("another connection");
-            return self.check();
+            return self.check_disks_identical();
         }
-        let (by, action) =
-            if by == 0 { (0, AdminAction::InvalidatePeer) } else { (1, AdminAction::Invalidate) };
-        self.run_admin_action(by, action);
+        let (initiator, action) =
+            if initiator == 0 { (0, AdminAction::InvalidatePeer) } else { (1, AdminAction::Invalidate) };
+        self.run_admin_action(initiator, action);
         self.run_until_idle("a full resync");
-        self.check();
+        self.check_disks_identical();
     }
 
     /// Performs a random administrator action while the device is in use.
@@ -62,12 +64,12 @@ impl PairSimulation {
             return;
         }
         if self.random.one_in(5) {
-            say!(self, "{node}'s admin disconnects");
+            trace_event!(self, "{node}'s admin disconnects");
             let now = self.time.now();
             return self.nodes[node].call(now, |r, cx| r.disconnect_gracefully(cx));
         }
         if self.random.one_in(4) && !(self.plan.link_failures > 0 && self.is_primary[node]) {
-            say!(self, "{node}'s admin detaches the disk");
+            trace_event!(self, "{node}'s admin detaches the disk");
             let now = self.time.now();
             return self.nodes[node].call(now, |r, cx| r.detach(cx, 0, false));
         }
@@ -78,23 +80,24 @@ impl PairSimulation {
             4 => AdminAction::PauseSync(true),
             _ => AdminAction::SuspendIo(true),
         };
-        let loser = match action {
+        let sync_target = match action {
             AdminAction::Invalidate => Some(node),
             AdminAction::InvalidatePeer => Some(1 - node),
             _ => None,
         };
         // A primary that is the target of a full resync has no usable data if it loses its peer.
-        if self.plan.link_failures > 0 && loser.is_some_and(|loser| self.is_primary[loser]) {
+        if self.plan.link_failures > 0 && sync_target.is_some_and(|sync_target| self.is_primary[sync_target])
+        {
             return;
         }
         self.run_admin_action(node, action.clone());
         let after = self.random.time(us(100), us(10_000));
-        let goes_on = match action {
+        let resume_action = match action {
             AdminAction::PauseSync(_) => AdminAction::PauseSync(false),
             AdminAction::SuspendIo(_) => AdminAction::SuspendIo(false),
             _ => return,
         };
-        self.time.after(after, SimEvent::Resume(node, goes_on));
+        self.time.after(after, SimEvent::Resume(node, resume_action));
     }
 
     /// Resumes a paused resync or suspended I/O.
@@ -104,7 +107,7 @@ impl PairSimulation {
         }
         let fencing = self.nodes[node].resource.state(0).is_some_and(|s| s.suspended_fencing);
         if fencing && action == AdminAction::SuspendIo(false) {
-            // Resuming now would declare the peer fenced, which is not known yet.
+            // Resuming now would assert that the peer is fenced, which may not be true yet.
             self.time.after(us(5000), SimEvent::Resume(node, action));
         } else {
             self.run_admin_action(node, action);
@@ -112,7 +115,7 @@ impl PairSimulation {
     }
 
     /// Starts a verify as soon as both disks are in sync.
-    pub(super) fn verify_sometime(&mut self) {
+    pub(super) fn verify_when_in_sync(&mut self) {
         if !self.is_in_sync() || self.is_blackout {
             self.time.after(us(1000), SimEvent::Verify);
             return;

@@ -8,7 +8,7 @@ use plinth_replicator_peer::ReplicatedResource;
 use replicator_wire::ConnectionState as Conn;
 use world::RandomExt;
 
-use super::{PairSimulation, SimEvent, say, us};
+use super::{PairSimulation, SimEvent, trace_event, us};
 
 impl PairSimulation {
     /// Handles a node's request to continue after it has lost its peer.
@@ -32,7 +32,7 @@ impl PairSimulation {
             self.time.after(us(2000), SimEvent::Fence(node, incarnation));
             return;
         }
-        say!(self, "{node} is the first to report its peer as lost");
+        trace_event!(self, "{node} is the first to report its peer as lost");
         self.claim = Some(node);
         let after = self.random.time(us(50), us(5000));
         self.time.after(after, SimEvent::ForceDemote(1 - node, self.incarnations[1 - node]));
@@ -46,7 +46,7 @@ impl PairSimulation {
         {
             return;
         }
-        say!(self, "{node} demotes itself");
+        trace_event!(self, "{node} demotes itself");
         let now = self.time.now();
         self.nodes[node].call(now, |r, cx| {
             r.disconnected(cx, Conn::WFConnection);

@@ -4,13 +4,13 @@ use base::Entropy;
 use replicator_wire::{ConnectionState as Conn, DiskState, Role};
 use world::RandomExt;
 
-use super::{PairSimulation, SimEvent, say, us};
+use super::{PairSimulation, SimEvent, trace_event, us};
 use crate::invariants::Invariant;
 use crate::sim_node::SimNode;
 
 impl PairSimulation {
     /// Cuts the power of one node, once both nodes are in sync.
-    pub(super) fn accident(&mut self) {
+    pub(super) fn crash_random_node(&mut self) {
         if !self.is_in_sync() {
             self.time.after(us(2000), SimEvent::Crash);
             return;
@@ -25,17 +25,18 @@ impl PairSimulation {
     }
 
     pub(super) fn crash(&mut self, node: usize) {
-        say!(self, "{node} is off");
+        trace_event!(self, "{node} is off");
         let state = self.state(node);
         self.is_powered_off[node] = true;
         self.drop_connection();
         self.is_up[node] = false;
         self.nodes[node].crash();
         self.nodes[node].disk.clear_all();
-        self.pending_requests.retain(|_, (of, _)| *of != node);
+        self.pending_requests.retain(|_, (owner, _)| *owner != node);
         // A crashed node loses its claim to continue alone.
         self.claim.take_if(|claim| *claim == node);
-        // A crashed primary's last writes reach its disk in any order, and a copy of that disk inherits this.
+        // A crashed primary's last writes reach its disk in any order, and a resync copies that state to the peer. Check the order
+        // only if neither can have happened.
         let is_ordered = self.plan.primaries == 1 && self.plan.blackouts == 0;
         if is_ordered && (state.role, state.disk) == (Role::Secondary, DiskState::UpToDate) {
             self.check_order(node);
@@ -52,7 +53,7 @@ impl PairSimulation {
             self.time.after(us(500), SimEvent::Blackout);
             return;
         }
-        say!(self, "both are off");
+        trace_event!(self, "both are off");
         (self.is_blackout, self.was_target) = (true, is_target);
         for node in 0..2 {
             if !self.is_powered_off[node] {
@@ -60,11 +61,11 @@ impl PairSimulation {
             }
             self.nodes[node].recover();
         }
-        self.check_marked();
+        self.check_differences_marked();
     }
 
     pub(super) fn start(&mut self, node: usize) {
-        say!(self, "{node} starts");
+        trace_event!(self, "{node} starts");
         self.is_powered_off[node] = false;
         self.incarnations[node] += 1;
         let now = self.time.now();
@@ -94,9 +95,9 @@ impl PairSimulation {
         }
         // A disconnected node is promoted only if its peer is known to be off. A resync target can use its peer's data.
         let other_off = self.is_powered_off[1 - node] && !self.is_up[node];
-        let meets = state.connection == Conn::Connected
+        let is_connected = state.connection == Conn::Connected
             || state.connection == Conn::SyncTarget && state.peer_disk == DiskState::UpToDate;
-        if meets || other_off && self.plan.primaries == 1 {
+        if is_connected || other_off && self.plan.primaries == 1 {
             self.nodes[node].call(now, |r, cx| r.promote(cx, 0, false));
         }
         self.time.after(us(3000), SimEvent::Promote(node));

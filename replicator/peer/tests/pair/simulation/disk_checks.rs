@@ -3,7 +3,9 @@
 use replicator_wire::DiskState;
 use world::BlockRegister;
 
-use super::{BLOCK, EXTENT, EXTENTS, METADATA_BYTES, PairSimulation, SimPlan, block_offset, blocks, say};
+use super::{
+    BLOCK, EXTENT, EXTENTS, METADATA_BYTES, PairSimulation, SimPlan, block_offset, blocks, trace_event,
+};
 use crate::invariants::Invariant;
 
 impl PairSimulation {
@@ -13,23 +15,25 @@ impl PairSimulation {
     }
 
     /// Checks that both nodes report being in sync, that their disks are identical, and that the data matches the users' history.
-    pub(super) fn check(&mut self) {
+    pub(super) fn check_disks_identical(&mut self) {
         let plan = self.plan;
         for node in &mut self.nodes {
             let state = node.resource.state(0).unwrap();
-            let whole = (state.disk, state.peer_disk) == (DiskState::UpToDate, DiskState::UpToDate);
+            let both_up_to_date = (state.disk, state.peer_disk) == (DiskState::UpToDate, DiskState::UpToDate);
             let bits = node.resource.out_of_sync(0);
-            Invariant::Same.check(whole && bits == Some(0), || format!("{plan:?}: {state:?}, {bits:?}"));
+            Invariant::DisksIdentical
+                .check(both_up_to_date && bits == Some(0), || format!("{plan:?}: {state:?}, {bits:?}"));
         }
         let rest = EXTENTS * EXTENT..self.nodes[0].data_bytes().min(self.nodes[1].data_bytes());
         for at in blocks().map(block_offset).chain(rest.step_by(BLOCK as usize)) {
             let [a, b] = self.nodes.each_ref().map(|node| node.read(at, BLOCK));
-            Invariant::Same.check(a == b, || format!("{plan:?}: byte {at}: {:?} and {:?}", &a[..8], &b[..8]));
+            Invariant::DisksIdentical
+                .check(a == b, || format!("{plan:?}: byte {at}: {:?} and {:?}", &a[..8], &b[..8]));
         }
         let contents: Vec<_> = self.contents().collect();
         self.clock += 1;
         for (block, [content, _]) in contents {
-            self.has_read(block, content, self.clock, self.clock);
+            self.check_read(block, content, self.clock, self.clock);
         }
         if plan.grows {
             let grown = EXTENTS * EXTENT + METADATA_BYTES;
@@ -47,7 +51,7 @@ impl PairSimulation {
             newest = newest.max((began, block));
             oldest = oldest.min((replaced, block));
         }
-        Invariant::InOrder.check(newest.0 <= oldest.0, || {
+        Invariant::EpochOrder.check(newest.0 <= oldest.0, || {
             let SimPlan { seed, .. } = self.plan;
             format!(
                 "{seed}: {node} has the write started at {newest:?}, but not the one completed at {oldest:?}"
@@ -56,7 +60,7 @@ impl PairSimulation {
     }
 
     /// After both nodes lose power, checks that each differing block is marked on at least one disk.
-    pub(super) fn check_marked(&mut self) {
+    pub(super) fn check_differences_marked(&mut self) {
         let marks = self.nodes.each_ref().map(|node| replicator_kit::out_of_sync_predicate(&node.disk));
         for (block, [a, b]) in self.contents() {
             let is_marked = marks.iter().any(|marks| marks(block_offset(block) / BLOCK));
@@ -68,11 +72,12 @@ impl PairSimulation {
 
     /// Once both nodes are back in sync, checks that flushed data survived, and adopts the disk contents as the new baseline.
     pub(super) fn end_blackout(&mut self) {
-        say!(self, "both are back with the same data");
+        trace_event!(self, "both are back with the same data");
         self.is_blackout = false;
         let contents: Vec<_> = self.contents().collect();
         for (block, [a, b]) in contents {
-            Invariant::Same.check(a == b, || format!("{:?}: block {block} is {a} and {b}", self.plan));
+            Invariant::DisksIdentical
+                .check(a == b, || format!("{:?}: block {block} is {a} and {b}", self.plan));
             let register = self.registers.entry(block).or_default();
             let survives = register.survives(a);
             Invariant::Durable.check(survives.is_ok(), || format!("{:?}: {block}: {survives:?}", self.plan));

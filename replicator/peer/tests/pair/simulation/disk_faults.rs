@@ -7,28 +7,28 @@ use block::IoErrorKind;
 use world::RandomExt;
 use world::disk::{Fault, FaultEffect, FaultScope, InFlightPolicy};
 
-use super::{EXTENT, EXTENTS, METADATA_BYTES, PairSimulation, SimEvent, say, us};
+use super::{EXTENT, EXTENTS, METADATA_BYTES, PairSimulation, SimEvent, trace_event, us};
 
 /// The number of bytes by which a disk grows.
 const GROWTH_BYTES: u64 = 2 << 20;
 
 impl PairSimulation {
     /// Injects errors into one disk, once both disks are in sync.
-    pub(super) fn err(&mut self) {
+    pub(super) fn inject_disk_error(&mut self) {
         if !self.is_in_sync() || self.is_blackout {
-            self.time.after(us(1000), SimEvent::Err);
+            self.time.after(us(1000), SimEvent::DiskError);
             return;
         }
         // Never fail both disks, because data that is durable on neither would be lost with the second one.
         let any = self.random.below(2) as usize;
         let node = *self.failing_disk_node.get_or_insert(any);
-        let on =
+        let scope =
             self.random.pick(&[FaultScope::Reads, FaultScope::Writes, FaultScope::Flushes, FaultScope::All]);
         // Fail the data, the metadata, or both.
         let data = EXTENTS * EXTENT;
         let range = [0..data, data..u64::MAX, 0..u64::MAX][self.random.below(3) as usize].clone();
-        say!(self, "{node}'s disk fails: {on:?} of {range:?}");
-        let fault = Fault::whole_device(on, FaultEffect::Fail(IoErrorKind::Medium)).within(range).times(3);
+        trace_event!(self, "{node}'s disk fails: {scope:?} of {range:?}");
+        let fault = Fault::whole_device(scope, FaultEffect::Fail(IoErrorKind::Medium)).within(range).times(3);
         self.nodes[node].disk.inject(fault);
     }
 
@@ -36,13 +36,13 @@ impl PairSimulation {
     pub(super) fn handle_detach(&mut self, node: usize) {
         let disk = &self.nodes[node].disk;
         disk.clear_all();
-        self.failing_disk_node.take_if(|errs| *errs == node);
+        self.failing_disk_node.take_if(|failing| *failing == node);
         if std::mem::take(&mut self.has_failed[node]) {
-            // A failed disk is not reused as it is: it loses its cached writes.
+            // A failed disk loses its cached writes before it is reattached.
             disk.crash(InFlightPolicy::Drop);
         }
         if std::mem::take(&mut self.grows[node]) {
-            say!(self, "{node}'s disk grows");
+            trace_event!(self, "{node}'s disk grows");
             self.nodes[node].grow(EXTENTS * EXTENT + METADATA_BYTES + GROWTH_BYTES);
         }
         let after = self.random.time(us(100), us(10_000));

@@ -66,8 +66,9 @@ pub struct SimPlan {
     /// Users also issue discards.
     pub discards: bool,
     /// State packets are sometimes duplicated.
-    pub repeats: bool,
-    /// The node that loses the race after a cut is not powered off. It demotes itself, and returns when the link does.
+    pub duplicates_states: bool,
+    /// After a link failure, the node that loses the fencing race is not powered off. It demotes itself, and rejoins when the link
+    /// is restored.
     pub self_fences: bool,
     /// Each node treats its peer as the DRBD kernel module.
     pub drbd: bool,
@@ -84,7 +85,7 @@ impl SimPlan {
     }
 
     /// Whether the plan includes events that may cause an administrator's request to be rejected.
-    fn has_accidents(&self) -> bool {
+    fn has_faults(&self) -> bool {
         self.link_failures
             + self.crashes
             + self.admin_actions
@@ -98,7 +99,7 @@ impl SimPlan {
 }
 
 #[derive(Debug)]
-pub enum SimSocket {
+pub enum SimPacket {
     Data(DataPacket, Vec<u8>),
     Meta(MetaPacket),
 }
@@ -108,7 +109,7 @@ pub enum SimEvent {
     /// The nodes connect.
     Connect,
     /// A node notices that the connection is lost.
-    Notice(usize, u32),
+    NoticeDisconnect(usize, u32),
     /// The next packet on the given socket arrives.
     Deliver {
         to: usize,
@@ -123,10 +124,11 @@ pub enum SimEvent {
     },
     SubmitRequest(usize),
     LinkDown,
-    Heal,
-    /// Packets of one kind to one node become slow. `Quick` restores the normal speed.
+    LinkUp,
+    /// Packets to one node are delayed, on one socket or on both.
     Lag,
-    Quick,
+    /// All extra delays end.
+    EndLag,
     /// A node's ping times out.
     Timeout,
     /// A node reaches the end of a connection that its peer has closed.
@@ -145,7 +147,7 @@ pub enum SimEvent {
     AdminAction,
     Verify,
     /// A disk starts to fail.
-    Err,
+    DiskError,
     /// A disk is reattached.
     Attach(usize, u32),
     /// A disk grows.
@@ -162,17 +164,20 @@ pub struct PairSimulation {
     /// The active mutation, which is set once both nodes are ready.
     pub mutation: Option<Mutation>,
     /// Resync data, by byte offset.
-    pub resynced: BTreeMap<u64, Vec<u8>>,
-    /// The packets in transit to each node, on the meta socket and on the data socket. `arrivals` has the arrival time of each
-    /// queue's last packet, and `lags` has its extra delay.
-    sockets: [[VecDeque<SimSocket>; 2]; 2],
+    pub resync_data: BTreeMap<u64, Vec<u8>>,
+    /// The packets in transit to each node, on the meta socket and on the data socket.
+    sockets: [[VecDeque<SimPacket>; 2]; 2],
+    /// The arrival time of the last packet in each queue of `sockets`.
     arrivals: [[Mono; 2]; 2],
+    /// The extra delay of each queue of `sockets`.
     lags: [[Duration; 2]; 2],
-    /// The number of the current connection. `is_up` says whether each node considers it up.
+    /// The number of the current connection.
     connection_number: u32,
+    /// Whether each node considers the connection to be up.
     is_up: [bool; 2],
-    /// The number of packets until the connection breaks. `flaps` counts the further connections that will break this way.
+    /// The number of packets until the connection breaks.
     breaks_in: Option<u64>,
+    /// The number of further connections that will break after a random number of packets.
     flaps: u32,
     /// Nodes without power.
     is_powered_off: [bool; 2],
@@ -193,8 +198,9 @@ pub struct PairSimulation {
     postponements: u32,
     /// Whether each node was a resync target at the time of the blackout.
     was_target: [bool; 2],
-    /// The disks that will be larger when they are reattached. `has_failed` marks the disks that failed.
+    /// The disks that will be larger when they are reattached.
     grows: [bool; 2],
+    /// The disks that have failed.
     has_failed: [bool; 2],
     /// For each node, the value of `clock` when it last lost a primary peer while its own disk was not up to date.
     primary_lost_at: [u64; 2],
@@ -206,15 +212,16 @@ pub struct PairSimulation {
     clock: u64,
     requests_left: u32,
     refused: Vec<DisconnectReason>,
-    /// The number of blocks that were corrupted on one disk. `verify_results` has the result of each verify.
-    planted: u64,
+    /// The number of blocks that were corrupted on one disk.
+    corrupted_blocks: u64,
+    /// The number of differing blocks that each verify found.
     verify_results: Vec<u64>,
     /// The connection ended with a graceful disconnect.
     disconnected_gracefully: bool,
     /// Each node's handshake decision, with the number of the connection.
     handshake_decisions: [Option<(u32, Result<SyncVerdict, ConnectRefusal>)>; 2],
     /// The node that connects with discard-my-data.
-    discards: Option<usize>,
+    discard_my_data: Option<usize>,
     users: Rc<CompletionCollector>,
     config: VolumeConfig,
     trace: Trace,
@@ -244,18 +251,18 @@ fn blocks() -> std::ops::Range<u64> {
     0..EXTENTS * BLOCKS_PER_EXTENT
 }
 
-macro_rules! say {
-    ($self:ident, $($what:tt)*) => { $self.trace.log($self.time.now(), format_args!($($what)*)) };
+macro_rules! trace_event {
+    ($self:ident, $($args:tt)*) => { $self.trace.log($self.time.now(), format_args!($($args)*)) };
 }
-use say;
+use trace_event;
 
 pub use admin::skip_initial_sync_on_connect;
-pub use network::agreement;
-pub use split_brain::split;
+pub use network::connection_parameters;
+pub use split_brain::run_split_brain;
 
 pub fn run(plan: SimPlan) {
     let mut world = PairSimulation::new(plan);
-    world.live();
+    world.run_workload();
 }
 
 impl PairSimulation {
@@ -284,7 +291,7 @@ impl PairSimulation {
             random,
             nodes,
             mutation: None,
-            resynced: BTreeMap::new(),
+            resync_data: BTreeMap::new(),
             sockets: Default::default(),
             arrivals: Default::default(),
             lags: Default::default(),
@@ -312,29 +319,29 @@ impl PairSimulation {
             clock: 0,
             requests_left: plan.requests,
             refused: Vec::new(),
-            planted: 0,
+            corrupted_blocks: 0,
             verify_results: Vec::new(),
             disconnected_gracefully: false,
             handshake_decisions: [None; 2],
-            discards: None,
+            discard_my_data: None,
             users: Rc::default(),
             config,
             trace: Trace::from_trace_env(),
         }
     }
 
-    fn live(&mut self) {
+    fn run_workload(&mut self) {
         self.connect_and_promote();
         for node in 0..self.plan.primaries {
             self.time.after(us(10), SimEvent::SubmitRequest(node));
         }
-        self.plan_accidents();
+        self.schedule_faults();
         self.run_until_idle("all requests have completed");
         Invariant::ValidPackets
             .check(self.refused.is_empty(), || format!("{:?}: {:?}", self.plan, self.refused));
-        self.check();
+        self.check_disks_identical();
         if self.plan.admin_actions > 0 || self.plan.drbd {
-            self.plant();
+            self.corrupt_and_verify();
         }
     }
 
@@ -353,7 +360,7 @@ impl PairSimulation {
         }
     }
 
-    fn plan_accidents(&mut self) {
+    fn schedule_faults(&mut self) {
         let plan = self.plan;
         let all: [(u32, fn() -> SimEvent); 9] = [
             (plan.link_failures, || SimEvent::LinkDown),
@@ -362,7 +369,7 @@ impl PairSimulation {
             (plan.lags, || SimEvent::Lag),
             (plan.timeouts, || SimEvent::Timeout),
             (plan.blackouts, || SimEvent::Blackout),
-            (plan.disk_errors, || SimEvent::Err),
+            (plan.disk_errors, || SimEvent::DiskError),
             (plan.verifies, || SimEvent::Verify),
             (plan.grows.into(), || SimEvent::Grow(0)),
         ];
@@ -388,21 +395,21 @@ impl PairSimulation {
     }
 
     /// Runs until the simulation is idle.
-    pub fn run_until_idle(&mut self, what: &str) {
-        self.run_until(what, PairSimulation::is_quiescent);
+    pub fn run_until_idle(&mut self, goal: &str) {
+        self.run_until(goal, PairSimulation::is_quiescent);
     }
 
-    fn run_until(&mut self, what: &str, mut is_done: impl FnMut(&mut PairSimulation) -> bool) {
+    fn run_until(&mut self, goal: &str, mut is_done: impl FnMut(&mut PairSimulation) -> bool) {
         let end = self.time.now() + Duration::from_secs(100);
         loop {
             self.run_nodes();
             if is_done(self) {
                 return;
             }
-            let on = self.nodes.iter().zip(self.is_powered_off).filter(|(_, off)| !off);
-            let due = on.filter_map(|(n, _)| n.next_deadline()).min().unwrap_or(Mono::NEVER);
+            let powered_on = self.nodes.iter().zip(self.is_powered_off).filter(|(_, off)| !off);
+            let due = powered_on.filter_map(|(n, _)| n.next_deadline()).min().unwrap_or(Mono::NEVER);
             match self.time.next(due, end) {
-                TimelineStep::Event(event) => self.happen(event),
+                TimelineStep::Event(event) => self.handle_sim_event(event),
                 TimelineStep::Deadline => {}
                 TimelineStep::Finished => break,
             }
@@ -411,7 +418,7 @@ impl PairSimulation {
         Invariant::Quiescence.check(is_done(self), || {
             let SimPlan { seed, .. } = self.plan;
             format!(
-                "{seed}: {what}: timed out after 100 s: {states:?}, {:?}, {:?}",
+                "{seed}: {goal}: timed out after 100 s: {states:?}, {:?}, {:?}",
                 self.refused, self.pending_requests
             )
         });
@@ -437,13 +444,13 @@ impl PairSimulation {
 
     /// Whether both nodes are connected and up to date.
     fn is_in_sync(&self) -> bool {
-        let whole = |n: &SimNode| {
+        let is_up_to_date = |n: &SimNode| {
             n.resource.state(0).is_some_and(|s| {
                 (s.disk, s.peer_disk) == (DiskState::UpToDate, DiskState::UpToDate)
                     && s.connection == Conn::Connected
             })
         };
-        !self.is_connection_lost && self.is_up == [true; 2] && self.nodes.iter().all(whole)
+        !self.is_connection_lost && self.is_up == [true; 2] && self.nodes.iter().all(is_up_to_date)
     }
 
     /// Runs both nodes until neither can make progress at the current time.
@@ -468,38 +475,38 @@ impl PairSimulation {
         self.schedule_connect();
     }
 
-    fn happen(&mut self, event: SimEvent) {
+    fn handle_sim_event(&mut self, event: SimEvent) {
         let now = self.time.now();
         match event {
             SimEvent::Connect => self.connect(),
-            SimEvent::Notice(node, line) => self.notice(node, line),
-            SimEvent::Deliver { to, data, connection: line } => self.deliver(to, data, line),
+            SimEvent::NoticeDisconnect(node, connection) => self.notice_disconnect(node, connection),
+            SimEvent::Deliver { to, data, connection } => self.deliver(to, data, connection),
             SimEvent::StaleWrite { to, at, bytes } => self.nodes[to].overwrite(at, &bytes),
             SimEvent::SubmitRequest(node) => self.submit_random_request(node),
             SimEvent::LinkDown => self.fail_link(),
-            SimEvent::Heal => self.is_link_down = false,
+            SimEvent::LinkUp => self.is_link_down = false,
             SimEvent::Lag => self.lag(),
-            SimEvent::Quick => self.lags = Default::default(),
+            SimEvent::EndLag => self.lags = Default::default(),
             SimEvent::Timeout => self.time_out(),
-            SimEvent::PeerClosed(node, line) => self.handle_peer_close(node, line),
-            SimEvent::Crash => self.accident(),
+            SimEvent::PeerClosed(node, connection) => self.handle_peer_close(node, connection),
+            SimEvent::Crash => self.crash_random_node(),
             SimEvent::Blackout => self.black_out(),
             SimEvent::Start(node) => self.start(node),
             SimEvent::Fence(node, incarnation) => self.fence(node, incarnation),
             SimEvent::ForceDemote(node, incarnation) => self.force_demote(node, incarnation),
             SimEvent::PeerDemoted(node, incarnation) => self.handle_peer_demoted(node, incarnation),
             SimEvent::Promote(node) => self.promote(node),
-            SimEvent::Err => self.err(),
+            SimEvent::DiskError => self.inject_disk_error(),
             SimEvent::Attach(node, incarnation)
                 if self.incarnations[node] == incarnation && !self.is_powered_off[node] =>
             {
-                say!(self, "{node} reattaches its disk");
+                trace_event!(self, "{node} reattaches its disk");
                 self.nodes[node].attach(now);
             }
             SimEvent::Attach(..) => {}
             SimEvent::Grow(node) => self.grow(node),
             SimEvent::AdminAction => self.random_admin_action(),
-            SimEvent::Verify => self.verify_sometime(),
+            SimEvent::Verify => self.verify_when_in_sync(),
             SimEvent::Resume(node, action) => self.resume(node, action),
         }
     }

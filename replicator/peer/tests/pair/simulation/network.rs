@@ -13,7 +13,7 @@ use replicator_wire::{
 };
 use world::RandomExt;
 
-use super::{PairSimulation, SimEvent, SimPlan, SimSocket, say, us};
+use super::{PairSimulation, SimEvent, SimPacket, SimPlan, trace_event, us};
 use crate::mutation::Mutation;
 
 impl PairSimulation {
@@ -37,73 +37,73 @@ impl PairSimulation {
         {
             return;
         }
-        say!(self, "connected");
+        trace_event!(self, "connected");
         self.disconnected_gracefully = false;
         self.sockets = Default::default();
         self.connection_number += 1;
         (self.is_up, self.is_connection_lost) = ([true; 2], false);
         if self.flaps > 0 {
-            // Break during the initial exchange, during a resync, or long after it.
+            // Break during the initial exchange, during a resync, or much later.
             self.flaps -= 1;
-            let most = self.random.pick(&[20, 80, 1000]);
-            self.breaks_in = Some(self.random.below(most));
+            let max_packets = self.random.pick(&[20, 80, 1000]);
+            self.breaks_in = Some(self.random.below(max_packets));
         }
         let now = self.time.now();
         // Each connection determines again which node resolves conflicts.
-        let decides = self.connection_number as usize / 2 % 2;
+        let resolver = self.connection_number as usize / 2 % 2;
         for node in 0..2 {
-            let mut agreed = agreement(node == decides, self.plan);
-            agreed.discard_my_data = self.discards == Some(node);
-            self.nodes[node].call(now, |r, cx| r.connected(cx, agreed));
+            let mut parameters = connection_parameters(node == resolver, self.plan);
+            parameters.discard_my_data = self.discard_my_data == Some(node);
+            self.nodes[node].call(now, |r, cx| r.connected(cx, parameters));
         }
     }
 
-    pub(super) fn send(&mut self, to: usize, wire: SimSocket) {
+    pub(super) fn send(&mut self, to: usize, sim_packet: SimPacket) {
         // Packets sent on a broken connection are lost.
         if !self.is_up[1 - to] || self.is_connection_lost {
             return;
         }
         if self.breaks_in.take_if(|left| *left == 0).is_some() {
-            say!(self, "the link breaks before {wire:?}");
+            trace_event!(self, "the link breaks before {sim_packet:?}");
             return self.drop_connection();
         }
         self.breaks_in = self.breaks_in.map(|left| left - 1);
-        let Some(wire) = self.distort(to, wire) else { return };
-        say!(self, "{} sends {wire:?}", 1 - to);
-        if let SimSocket::Data(DataPacket::State(state), _) = &wire
-            && self.plan.repeats
+        let Some(sim_packet) = self.mutate_outgoing_packet(to, sim_packet) else { return };
+        trace_event!(self, "{} sends {sim_packet:?}", 1 - to);
+        if let SimPacket::Data(DataPacket::State(state), _) = &sim_packet
+            && self.plan.duplicates_states
             && self.random.one_in(3)
         {
-            let again = SimSocket::Data(DataPacket::State(*state), Vec::new());
-            self.schedule_delivery(to, again);
+            let duplicate = SimPacket::Data(DataPacket::State(*state), Vec::new());
+            self.schedule_delivery(to, duplicate);
         }
-        self.schedule_delivery(to, wire);
+        self.schedule_delivery(to, sim_packet);
     }
 
     /// Queues a packet for delivery. Each socket keeps its own order and has its own delay.
-    fn schedule_delivery(&mut self, to: usize, wire: SimSocket) {
-        let data = matches!(wire, SimSocket::Data(..));
+    fn schedule_delivery(&mut self, to: usize, sim_packet: SimPacket) {
+        let data = matches!(sim_packet, SimPacket::Data(..));
         let socket = usize::from(data);
         let delay = self.random.time(us(20), us(400)) + self.lags[to][socket];
         let at = (self.time.now() + delay).max(self.arrivals[to][socket]);
         self.arrivals[to][socket] = at;
-        self.sockets[to][socket].push_back(wire);
+        self.sockets[to][socket].push_back(sim_packet);
         self.time.at(at, SimEvent::Deliver { to, data, connection: self.connection_number });
     }
 
-    pub(super) fn deliver(&mut self, to: usize, data: bool, line: u32) {
-        if line != self.connection_number || !self.is_up[to] {
+    pub(super) fn deliver(&mut self, to: usize, data: bool, connection: u32) {
+        if connection != self.connection_number || !self.is_up[to] {
             return;
         }
         let now = self.time.now();
         if data && self.nodes[to].resource.is_busy() {
             // The busy node does not read its data socket.
-            self.time.after(us(200), SimEvent::Deliver { to, data, connection: line });
+            self.time.after(us(200), SimEvent::Deliver { to, data, connection });
             return;
         }
-        let Some(wire) = self.sockets[to][usize::from(data)].pop_front() else { return };
-        match wire {
-            SimSocket::Data(packet, mut bytes) => {
+        let Some(sim_packet) = self.sockets[to][usize::from(data)].pop_front() else { return };
+        match sim_packet {
+            SimPacket::Data(packet, mut bytes) => {
                 self.mutate_incoming_packet(to, &packet, &mut bytes);
                 let node = &mut self.nodes[to];
                 let mut payload = Bufs::new();
@@ -112,8 +112,8 @@ impl PairSimulation {
                 }
                 node.call(now, |r, cx| r.received(cx, 0, &packet, payload));
             }
-            SimSocket::Meta(MetaPacket::Ping) => self.send(1 - to, SimSocket::Meta(MetaPacket::PingAck)),
-            SimSocket::Meta(packet) => self.nodes[to].call(now, |r, cx| r.handle_meta_packet(cx, 0, &packet)),
+            SimPacket::Meta(MetaPacket::Ping) => self.send(1 - to, SimPacket::Meta(MetaPacket::PingAck)),
+            SimPacket::Meta(packet) => self.nodes[to].call(now, |r, cx| r.handle_meta_packet(cx, 0, &packet)),
         }
     }
 
@@ -121,7 +121,7 @@ impl PairSimulation {
         for node in 0..2 {
             if self.is_up[node] {
                 let after = self.random.time(us(10), us(3000));
-                self.time.after(after, SimEvent::Notice(node, self.connection_number));
+                self.time.after(after, SimEvent::NoticeDisconnect(node, self.connection_number));
             }
         }
         self.sockets = Default::default();
@@ -130,10 +130,10 @@ impl PairSimulation {
     }
 
     /// A node notices that its connection is lost.
-    pub(super) fn notice(&mut self, node: usize, line: u32) {
-        let forgets = self.does(Mutation::DropDisconnectEvent) && node == 0;
-        if line + 1 == self.connection_number && self.is_up[node] && !forgets {
-            say!(self, "{node} notices that the connection is gone");
+    pub(super) fn notice_disconnect(&mut self, node: usize, connection: u32) {
+        let drops_event = self.has_mutation(Mutation::DropDisconnectEvent) && node == 0;
+        if connection + 1 == self.connection_number && self.is_up[node] && !drops_event {
+            trace_event!(self, "{node} notices that the connection is gone");
             self.disconnect_node(node);
         }
     }
@@ -149,24 +149,24 @@ impl PairSimulation {
     }
 
     pub(super) fn fail_link(&mut self) {
-        say!(self, "the link is cut");
+        trace_event!(self, "the link is cut");
         self.is_link_down = true;
         self.drop_connection();
         let after = self.random.time(us(100), us(40_000));
-        self.time.after(after, SimEvent::Heal);
+        self.time.after(after, SimEvent::LinkUp);
     }
 
     /// Slows down one direction, on both connections or on only one.
     pub(super) fn lag(&mut self) {
         let (to, socket) = (self.random.below(2) as usize, self.random.below(3) as usize);
-        let late = self.random.time(us(1000), us(20_000));
-        say!(self, "packets to {to} on socket {socket} take {late:?} longer");
+        let delay = self.random.time(us(1000), us(20_000));
+        trace_event!(self, "packets to {to} on socket {socket} take {delay:?} longer");
         match self.lags[to].get_mut(socket) {
-            Some(one) => *one = late,
-            None => self.lags[to] = [late; 2],
+            Some(lag) => *lag = delay,
+            None => self.lags[to] = [delay; 2],
         }
         let after = self.random.time(us(1000), us(30_000));
-        self.time.after(after, SimEvent::Quick);
+        self.time.after(after, SimEvent::EndLag);
     }
 
     /// A node's ping times out, so it closes the connection. The packets that it has already sent still reach its peer.
@@ -175,7 +175,7 @@ impl PairSimulation {
         if self.is_connection_lost || self.is_up != [true; 2] {
             return;
         }
-        say!(self, "{node} timed out waiting for a ping reply");
+        trace_event!(self, "{node} timed out waiting for a ping reply");
         self.disconnect_node(node);
         let last = self.arrivals[1 - node].into_iter().max().unwrap_or_default().max(self.time.now());
         let after = last.since(self.time.now()) + self.random.time(Duration::ZERO, us(30_000));
@@ -183,9 +183,9 @@ impl PairSimulation {
     }
 
     /// A node has read everything from a connection that its peer has closed.
-    pub(super) fn handle_peer_close(&mut self, node: usize, line: u32) {
-        if line == self.connection_number && self.is_up[node] && !self.is_up[1 - node] {
-            say!(self, "{node} reaches the end of a closed connection");
+    pub(super) fn handle_peer_close(&mut self, node: usize, connection: u32) {
+        if connection == self.connection_number && self.is_up[node] && !self.is_up[1 - node] {
+            trace_event!(self, "{node} reaches the end of a closed connection");
             self.connection_number += 1;
             self.is_connection_lost = true;
             self.disconnect_node(node);
@@ -194,7 +194,7 @@ impl PairSimulation {
 }
 
 /// Returns the protocol version and features that both nodes use. Some seeds model an older node with fewer features.
-pub(super) fn dialect(plan: SimPlan) -> WireFormat {
+pub(super) fn wire_format(plan: SimPlan) -> WireFormat {
     let (version, features) = match plan.seed % 7 {
         3 => (ProtocolVersion::new(95), Features::NONE),
         5 => (ProtocolVersion::new(100), Features::TRIM),
@@ -203,15 +203,15 @@ pub(super) fn dialect(plan: SimPlan) -> WireFormat {
     WireFormat::new(version.unwrap_or(ProtocolVersion::MAX), features)
 }
 
-pub fn agreement(decides: bool, plan: SimPlan) -> ConnectionParameters {
+pub fn connection_parameters(resolves_conflicts: bool, plan: SimPlan) -> ConnectionParameters {
     let rules = if plan.drbd {
         ComparisonRules::Drbd
     } else {
         ComparisonRules::Plinth { survivor_has_all: true, reports_outdated_reason: true }
     };
     ConnectionParameters {
-        dialect: dialect(plan),
-        resolves_conflicts: decides,
+        dialect: wire_format(plan),
+        resolves_conflicts,
         protocol: if plan.ahead { Protocol::A } else { Protocol::C },
         two_primaries: plan.primaries == 2,
         policies: SplitBrainPolicies { rules, ..SplitBrainPolicies::default() },

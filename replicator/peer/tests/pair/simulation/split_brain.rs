@@ -9,10 +9,10 @@ use crate::invariants::Invariant;
 
 /// Lets each node write alone for a while. The nodes must then refuse to connect, and lose nothing, until an administrator
 /// chooses whose data to discard.
-pub fn split(plan: SimPlan) {
+pub fn run_split_brain(plan: SimPlan) {
     let mut world = PairSimulation::new(plan);
     world.connect_and_promote();
-    world.plan_accidents();
+    world.schedule_faults();
     world.is_link_down = true;
     world.drop_connection();
     world.run_until("both are disconnected", |world| world.is_up == [false; 2]);
@@ -28,31 +28,33 @@ pub fn split(plan: SimPlan) {
         // The history of one node's users does not apply to the other node's disk.
         world.registers.clear();
     }
-    let before = world.all();
-    Invariant::Split.check(before[0] != before[1], || "the data did not diverge".into());
+    let before = world.disk_contents();
+    Invariant::SplitBrainDetected.check(before[0] != before[1], || "the data did not diverge".into());
     world.is_link_down = false;
     world.run_until("the handshake has finished", |w| !w.refused.is_empty() || w.is_in_sync());
     world.run_until("both have handled the result", |w| w.is_up == [false; 2] || w.is_in_sync());
     let is_refused = matches!(world.refused[..], [DisconnectReason::Refused(ConnectRefusal::SplitBrain), ..]);
-    let has_all = world.all() == before;
-    Invariant::Split.check(is_refused && has_all, || format!("{plan:?}: {:?}, {has_all}", world.refused));
+    let is_unchanged = world.disk_contents() == before;
+    Invariant::SplitBrainDetected
+        .check(is_refused && is_unchanged, || format!("{plan:?}: {:?}, {is_unchanged}", world.refused));
     // An administrator discards one node's data.
     let loser = plan.seed as usize % 2;
     let now = world.time.now();
     world.nodes[loser].call(now, |r, cx| r.demote(cx, 0));
     world.refused.clear();
-    world.discards = Some(loser);
+    world.discard_my_data = Some(loser);
     world.run_until_idle("a resync");
-    let after = world.all();
-    Invariant::Split.check(after == [before[1 - loser].clone(), before[1 - loser].clone()], || {
-        format!("{plan:?}: the disks do not both have the winner's data")
-    });
+    let after = world.disk_contents();
+    Invariant::SplitBrainDetected
+        .check(after == [before[1 - loser].clone(), before[1 - loser].clone()], || {
+            format!("{plan:?}: the disks do not both have the winner's data")
+        });
     assert_eq!(world.state(loser).disk, DiskState::UpToDate);
 }
 
 impl PairSimulation {
     /// Returns the contents of both disks.
-    fn all(&self) -> [Vec<Vec<u8>>; 2] {
+    fn disk_contents(&self) -> [Vec<Vec<u8>>; 2] {
         self.nodes
             .each_ref()
             .map(|node| blocks().map(|block| node.read(block_offset(block), BLOCK)).collect())

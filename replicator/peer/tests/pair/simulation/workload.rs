@@ -6,7 +6,7 @@ use plinth_replicator_peer::state_rules::is_suspended;
 use replicator_wire::{ConnectionState as Conn, DiskState, Features, Role};
 use world::RandomExt;
 
-use super::{BLOCK, BLOCKS_PER_EXTENT, PairSimulation, SimEvent, block_offset, blocks, say, us};
+use super::{BLOCK, BLOCKS_PER_EXTENT, PairSimulation, SimEvent, block_offset, blocks, trace_event, us};
 use crate::invariants::Invariant;
 use crate::mutation::Mutation;
 
@@ -35,14 +35,14 @@ impl PairSimulation {
         let first = self.random.below(blocks().end);
         let count = 1 + self.random.below(BLOCKS_PER_EXTENT - first % BLOCKS_PER_EXTENT);
         let value = self.clock;
-        let (mut request, user_request) = self.request(first, count, value);
-        say!(self, "{node} submits {value}: {user_request:?}");
+        let (mut request, user_request) = self.random_request(first, count, value);
+        trace_event!(self, "{node} submits {value}: {user_request:?}");
         request.push_frame(self.users.clone(), value);
         self.pending_requests.insert(value, (node, user_request.clone()));
         let now = self.time.now();
         self.nodes[node].call(now, |r, cx| r.submit(cx, 0, request));
         if let UserRequest::Write { blocks, value } = user_request
-            && self.does(Mutation::CompleteEarly)
+            && self.has_mutation(Mutation::CompleteEarly)
         {
             self.record_write(node, &blocks, value, false);
         }
@@ -51,7 +51,7 @@ impl PairSimulation {
         self.time.after(after, SimEvent::SubmitRequest(node));
     }
 
-    fn request(&mut self, first: u64, count: u64, value: u64) -> (Request, UserRequest) {
+    fn random_request(&mut self, first: u64, count: u64, value: u64) -> (Request, UserRequest) {
         let blocks: Vec<u64> = (first..first + count).collect();
         let (offset, len) = (block_offset(first), count * BLOCK);
         let is_hole = self.plan.discards && self.random.one_in(4);
@@ -62,20 +62,23 @@ impl PairSimulation {
                 let request = Request::read(offset, Bufs::from_iter([buf]));
                 (request, UserRequest::Read { blocks, started_at: value })
             }
-            how => {
+            choice => {
                 for block in &blocks {
                     self.registers.entry(*block).or_default().record_write_start(value, value, is_hole);
                 }
                 let request = if is_hole {
                     // Issue no discards if the peer does not support them.
-                    let discards = super::network::dialect(self.plan).features.has(Features::TRIM);
-                    let op =
-                        if how == 5 && discards { Op::Discard } else { Op::WriteZeroes { unmap: how < 8 } };
+                    let discards = super::network::wire_format(self.plan).features.has(Features::TRIM);
+                    let op = if choice == 5 && discards {
+                        Op::Discard
+                    } else {
+                        Op::WriteZeroes { unmap: choice < 8 }
+                    };
                     Request::new(op, offset, len)
                 } else {
                     let words: Vec<u8> = value.to_le_bytes().repeat(len as usize / 8);
                     let buf = self.nodes[0].buffer(&words);
-                    Request::write(offset, Bufs::from_iter([buf]), how == 9)
+                    Request::write(offset, Bufs::from_iter([buf]), choice == 9)
                 };
                 (request, UserRequest::Write { blocks, value })
             }
@@ -85,58 +88,59 @@ impl PairSimulation {
     /// Handles a user request that a state machine has completed.
     pub(super) fn finish(&mut self, node: usize, request: Request, result: Result<(), IoError>) {
         let state = self.state(node);
-        let lies = self.does(Mutation::PropagateErrors) && state.disk < DiskState::Inconsistent;
-        let result = if lies { Err(block::IoErrorKind::Medium.into()) } else { result };
+        let injects_error =
+            self.has_mutation(Mutation::PropagateErrors) && state.disk < DiskState::Inconsistent;
+        let result = if injects_error { Err(block::IoErrorKind::Medium.into()) } else { result };
         // Errors are allowed if the only disk is failing, or was still waiting for its data from the peer.
-        let alone = state.connection < Conn::Connected || state.peer_disk != DiskState::UpToDate;
-        let may_fail =
-            self.plan.self_fences || alone && (self.plan.disk_errors > 0 || state.disk < DiskState::UpToDate);
+        let is_only_copy = state.connection < Conn::Connected || state.peer_disk != DiskState::UpToDate;
+        let may_fail = self.plan.self_fences
+            || is_only_copy && (self.plan.disk_errors > 0 || state.disk < DiskState::UpToDate);
         request.complete(result);
-        for (name, request) in self.users.take() {
+        for (id, request) in self.users.take() {
             if request.result.is_ok() {
-                self.finished(node, name, &request);
+                self.check_successful_request(node, id, &request);
                 continue;
             }
             // The peer's users may have overwritten this write, so it can neither be retried nor reported as successful.
-            let acked_before_peer_loss = name <= self.primary_lost_at[node]
-                && matches!(self.pending_requests.get(&name), Some((_, UserRequest::Write { .. })));
+            let predates_peer_loss = id <= self.primary_lost_at[node]
+                && matches!(self.pending_requests.get(&id), Some((_, UserRequest::Write { .. })));
             Invariant::NoError
-                .check(may_fail || acked_before_peer_loss, || format!("{:?}: {request:?}", self.plan));
+                .check(may_fail || predates_peer_loss, || format!("{:?}: {request:?}", self.plan));
             // It is unknown whether the data was written.
-            self.pending_requests.remove(&name);
+            self.pending_requests.remove(&id);
         }
     }
 
-    fn finished(&mut self, node: usize, name: u64, request: &Request) {
+    fn check_successful_request(&mut self, node: usize, id: u64, request: &Request) {
         self.clock += 1;
         let now = self.clock;
-        let Some((_, user_request)) = self.pending_requests.remove(&name) else {
+        let Some((_, user_request)) = self.pending_requests.remove(&id) else {
             panic!("{request:?} had already completed")
         };
-        say!(self, "{node} completes request {name}");
+        trace_event!(self, "{node} completes request {id}");
         match user_request {
-            UserRequest::Flush { started_at: begin } => {
+            UserRequest::Flush { started_at } => {
                 assert_eq!(request.op, Op::Flush);
-                self.registers.values_mut().for_each(|register| register.record_flush(begin));
+                self.registers.values_mut().for_each(|register| register.record_flush(started_at));
             }
             UserRequest::Write { blocks, value } => {
                 self.record_write(node, &blocks, value, request.op == Op::Write { fua: true });
             }
-            UserRequest::Read { blocks, started_at: begin } => {
+            UserRequest::Read { blocks, started_at } => {
                 for (&block, bytes) in blocks.iter().zip(request.bufs[0].chunks(BLOCK as usize)) {
                     let value = u64::from_le_bytes(bytes[..8].try_into().unwrap());
                     assert!(bytes.chunks(8).all(|word| word == &bytes[..8]), "{:?}: a torn block", self.plan);
-                    self.has_read(block, value, begin, now);
+                    self.check_read(block, value, started_at, now);
                 }
             }
         }
     }
 
     /// Checks an observed block value against that block's history.
-    pub(super) fn has_read(&mut self, block: u64, value: u64, begin: u64, now: u64) {
-        say!(self, "block {block} is {value}");
+    pub(super) fn check_read(&mut self, block: u64, value: u64, started_at: u64, now: u64) {
+        trace_event!(self, "block {block} is {value}");
         let register = self.registers.entry(block).or_default();
-        let legal = register.read(value, begin, now).and_then(|()| register.check());
+        let legal = register.read(value, started_at, now).and_then(|()| register.check());
         Invariant::SingleCopyView
             .check(legal.is_ok(), || format!("{:?}: block {block}: {legal:?}", self.plan));
     }
@@ -146,32 +150,33 @@ impl PairSimulation {
         for &block in blocks {
             self.registers.entry(block).or_default().record_write_success(value, self.clock, is_durable);
         }
-        let (own, other) = (self.state(node), self.state(1 - node));
-        if own.connection < Conn::Connected {
+        let (local, other) = (self.state(node), self.state(1 - node));
+        if local.connection < Conn::Connected {
             if self.plan.splits {
                 return;
             }
             // A suspended peer completes nothing, and neither does a peer that gets its data from this node. A peer that still
             // counts as a resync target, and has not noticed the disconnect, serves nothing from its disk.
-            let is_target = own.peer_disk == DiskState::Inconsistent && other.connection >= Conn::Connected;
-            let goes_on = !self.is_powered_off[1 - node]
+            let is_target = local.peer_disk == DiskState::Inconsistent && other.connection >= Conn::Connected;
+            let peer_can_write = !self.is_powered_off[1 - node]
                 && !is_target
                 && (other.role, other.disk) == (Role::Primary, DiskState::UpToDate)
                 && !is_suspended(&other);
-            return Invariant::SingleWriter.check(!goes_on, || {
-                format!("{:?}: {node} completes {value} alone: {own:?} and {other:?}", self.plan)
+            return Invariant::SingleWriter.check(!peer_can_write, || {
+                format!("{:?}: {node} completes {value} alone: {local:?} and {other:?}", self.plan)
             });
         }
-        let is_with_both = !self.plan.ahead
+        let is_replicated = !self.plan.ahead
             && !self.is_connection_lost
             && self.is_up == [true; 2]
-            && [own.disk, own.peer_disk, other.disk] == [DiskState::UpToDate; 3];
-        for block in blocks.iter().filter(|_| is_with_both) {
-            let has = self.nodes.each_ref().map(|node| node.peek(block_offset(*block)));
+            && [local.disk, local.peer_disk, other.disk] == [DiskState::UpToDate; 3];
+        for block in blocks.iter().filter(|_| is_replicated) {
+            let contents = self.nodes.each_ref().map(|node| node.peek(block_offset(*block)));
             let register = &self.registers[block];
-            Invariant::OnBoth.check(has.iter().all(|content| !register.is_older(*content, value)), || {
-                format!("{:?}: {value} has completed, but block {block} is {has:?}", self.plan)
-            });
+            Invariant::WriteOnBothDisks
+                .check(contents.iter().all(|content| !register.is_older(*content, value)), || {
+                    format!("{:?}: {value} has completed, but block {block} is {contents:?}", self.plan)
+                });
         }
     }
 }

@@ -20,14 +20,15 @@ pub struct BitmapExchange {
     outgoing: Option<OutgoingBitmap>,
     /// The decoder for the rest of the peer's bitmap.
     incoming: Option<BitmapDecoder>,
-    /// The peer's bitmap has been fully received. `is_sent` means that the local one has been fully sent.
+    /// The peer's bitmap has been fully received.
     is_received: bool,
+    /// The local bitmap has been fully sent.
     is_sent: bool,
     source_flush: SourceFlush,
     notification: Notification,
     /// The source's sync UUID, if it arrived before this node was ready for it.
     early_uuid: Option<Uuid>,
-    /// The sync UUID to send to the target once it is on this disk.
+    /// The sync UUID, which is sent to the target once it is in the local superblock.
     sync_uuid: Option<Uuid>,
 }
 
