@@ -100,14 +100,14 @@ struct PortGroupState {
 pub(crate) struct Alua {
     groups: BTreeMap<u16, PortGroupState>,
     /// If several nodes serve the LUN, the ports of all of them, and whether each is usable.
-    all: Vec<(u16, bool)>,
+    cluster_ports: Vec<(u16, bool)>,
     implicit: bool,
     explicit: bool,
 }
 
 impl Default for Alua {
     fn default() -> Self {
-        Alua { groups: BTreeMap::new(), all: Vec::new(), implicit: true, explicit: true }
+        Alua { groups: BTreeMap::new(), cluster_ports: Vec::new(), implicit: true, explicit: true }
     }
 }
 
@@ -125,8 +125,8 @@ impl Alua {
     }
 
     /// Sets the ports of all nodes. Returns whether they changed.
-    pub(crate) fn set_all(&mut self, all: Vec<(u16, bool)>) -> bool {
-        std::mem::replace(&mut self.all, all) != self.all
+    pub(crate) fn set_cluster_ports(&mut self, cluster_ports: Vec<(u16, bool)>) -> bool {
+        std::mem::replace(&mut self.cluster_ports, cluster_ports) != self.cluster_ports
     }
 
     /// The state of a group.
@@ -159,17 +159,17 @@ impl Alua {
         if extended {
             b.bytes(&[0x10, 0, 0, 0]);
         }
-        let own = self.groups.iter().map(|(&group, g)| (config.port_number(group), *g));
+        let local_groups = self.groups.iter().map(|(&group, g)| (config.port_number(group), *g));
         let down = PortGroupState {
             state: AccessState::Unavailable,
             preferred: false,
             cause: AluaStatusCode::Implicit,
         };
-        let all = self
-            .all
+        let cluster_groups = self
+            .cluster_ports
             .iter()
             .map(|&(id, is_usable)| (id, if is_usable { PortGroupState::default() } else { down }));
-        for (id, g) in all.chain(own.filter(|_| self.all.is_empty())) {
+        for (id, g) in cluster_groups.chain(local_groups.filter(|_| self.cluster_ports.is_empty())) {
             b.u8(u8::from(g.preferred) << 7 | g.state as u8);
             b.u8(SUPPORTED);
             b.u16(id);
@@ -285,7 +285,7 @@ pub(crate) const COMMANDS: &[CommandEntry] = &[
         usage: &[0xa3, 0xea, 0, 0, 0, 0, 0xff, 0xff, 0xff, 0xff, 0, 0x04],
         access: MediumAccess::Always,
         needs: UNIT_ANY_TIME,
-        seconds: 10,
+        timeout_seconds: 10,
         handler: report,
     },
     CommandEntry {
@@ -295,7 +295,7 @@ pub(crate) const COMMANDS: &[CommandEntry] = &[
         usage: &[0xa4, 0x0a, 0, 0, 0, 0, 0xff, 0xff, 0xff, 0xff, 0, 0x04],
         access: MediumAccess::Write,
         needs: UNIT_ANY_TIME,
-        seconds: 10,
+        timeout_seconds: 10,
         handler: set,
     },
 ];
@@ -320,7 +320,7 @@ fn set(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandError> {
     if list.is_empty() {
         return Ok(HandlerOutcome::Good);
     }
-    call.unit().set_target_port_groups(call.at.nexus.id, &list)?;
+    call.unit().set_target_port_groups(call.attached.nexus.id, &list)?;
     Ok(HandlerOutcome::Good)
 }
 
@@ -328,7 +328,7 @@ fn set(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandError> {
 mod tests {
     use super::*;
 
-    fn two() -> Alua {
+    fn two_groups() -> Alua {
         let mut a = Alua::default();
         a.add_group(1);
         a.add_group(2);
@@ -337,7 +337,7 @@ mod tests {
 
     #[test]
     fn port_groups_are_reported_in_basic_and_extended_format() {
-        let mut a = two();
+        let mut a = two_groups();
         assert!(a.set(2, AccessState::Standby, AluaStatusCode::Implicit));
         assert!(!a.set(2, AccessState::Standby, AluaStatusCode::Explicit), "no change");
         let group = |id: u8, state, cause| [state, 0x8f, 0, id, 0, cause, 0, 1, 0, 0, 0, id];
@@ -351,7 +351,7 @@ mod tests {
 
     #[test]
     fn explicit_state_changes_are_validated_before_any_is_applied() {
-        let mut a = two();
+        let mut a = two_groups();
         let list = |d: &[[u8; 4]]| [&[0; 4][..], &d.concat()].concat();
         assert_eq!(
             a.set_explicitly(&LuConfig::default(), &list(&[[1, 0, 0, 1], [2, 0, 0, 3]])),

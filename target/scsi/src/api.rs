@@ -142,7 +142,7 @@ pub enum AbortScope {
 /// What a task needs the engine to do next.
 #[derive(Debug)]
 pub enum TaskStep {
-    /// Run `op` on `on`, or on the task's own LUN; resume with [`TaskInput::Io`].
+    /// Run `op` on the LUN in `on`, or on the task's own LUN if that is `None`; resume with [`TaskInput::Io`].
     Io {
         /// Another LUN (third-party copy).
         on: Option<Arc<LogicalUnit>>,
@@ -156,7 +156,7 @@ pub enum TaskStep {
     /// The command is about to start an operation that continues without its initiator. Resume with [`TaskInput::Woken`] once the
     /// initiator is known to be running, or else with a failed [`TaskInput::Io`].
     Confirm,
-    /// Wait for the waker that the task took; resume with [`TaskInput::Woken`].
+    /// Wait until the waker that the task created is called; resume with [`TaskInput::Woken`].
     Wait,
     /// Sleep until this time; resume with [`TaskInput::Woken`].
     Pause(Mono),
@@ -195,7 +195,7 @@ pub enum TaskInput {
 /// Called once, from any thread, to resume a task that waits.
 pub type Waker = Box<dyn FnOnce() + Send>;
 
-/// What a step may use.
+/// The resources that the engine provides to each step of a task.
 pub struct StepContext<'a> {
     /// The current time.
     pub now: Mono,

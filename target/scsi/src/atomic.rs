@@ -1,5 +1,5 @@
 //! Commands that are atomic with respect to all others (SBC-3 5.2 COMPARE AND WRITE, 5.10 ORWRITE; SBC-4 5.48 WRITE ATOMIC). They
-//! lock their range exclusively, and reads detect them (see [`crate::read_write`]).
+//! lock their range exclusively, and a concurrent read detects them and is repeated (see [`crate::read_write`]).
 
 use block::{Buf, Bufs, Pool};
 
@@ -28,7 +28,7 @@ const fn entry(
         usage,
         access: MediumAccess::Write,
         needs: WRITES,
-        seconds: 30,
+        timeout_seconds: 30,
         handler,
     }
 }
@@ -183,20 +183,20 @@ enum AtomicStep {
 struct AtomicJob {
     range: ByteRange,
     fua: bool,
-    then: AtomicStep,
+    next_step: AtomicStep,
     in_flight: Option<AtomicWriteGuard>,
     /// The cluster-wide lock that replaces the local range lock if other nodes also write.
     lock: Option<ClusterRangeLock>,
 }
 
 impl AtomicJob {
-    fn job(range: ByteRange, fua: bool, then: AtomicStep) -> HandlerOutcome {
-        HandlerOutcome::Job(Box::new(AtomicJob { range, fua, then, in_flight: None, lock: None }))
+    fn job(range: ByteRange, fua: bool, next_step: AtomicStep) -> HandlerOutcome {
+        HandlerOutcome::Job(Box::new(AtomicJob { range, fua, next_step, in_flight: None, lock: None }))
     }
 
     fn acquire(&mut self, call: &mut CommandContext<'_>) -> TaskStep {
-        if let Some(then) = call.unit().lending().end(call.cx.now) {
-            return TaskStep::Pause(then);
+        if let Some(loans_expire_at) = call.unit().lending().end(call.cx.now) {
+            return TaskStep::Pause(loans_expire_at);
         }
         if call.unit().is_shared() {
             self.lock =
@@ -223,10 +223,10 @@ impl AtomicJob {
     }
 
     fn start_io(&mut self, call: &CommandContext<'_>) -> TaskStep {
-        match std::mem::replace(&mut self.then, AtomicStep::Finish) {
+        match std::mem::replace(&mut self.next_step, AtomicStep::Finish) {
             AtomicStep::Write(data) => self.write(call, data),
-            then => {
-                self.then = then;
+            next_step => {
+                self.next_step = next_step;
                 let len = (self.range.end - self.range.start) as u32;
                 TaskStep::Io { on: None, op: IoOp::Read { offset: self.range.start, len } }
             }
@@ -246,7 +246,7 @@ impl CommandJob for AtomicJob {
         match input {
             TaskInput::Start => Ok(self.acquire(call)),
             TaskInput::Io { result, mut bufs, .. } => {
-                match std::mem::replace(&mut self.then, AtomicStep::Finish) {
+                match std::mem::replace(&mut self.next_step, AtomicStep::Finish) {
                     AtomicStep::Finish => {
                         self.in_flight = None;
                         result.map_err(|e| Sense::from_io(&e, true, shift))?;

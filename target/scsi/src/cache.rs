@@ -17,7 +17,16 @@ const fn entry(
     access: MediumAccess,
     handler: crate::task::CommandHandler,
 ) -> CommandEntry {
-    CommandEntry { opcode, service_action: None, name, usage, access, needs: READS, seconds: 60, handler }
+    CommandEntry {
+        opcode,
+        service_action: None,
+        name,
+        usage,
+        access,
+        needs: READS,
+        timeout_seconds: 60,
+        handler,
+    }
 }
 
 /// This module's commands. The obsolete SYNC_NV bit is accepted and ignored.
@@ -80,7 +89,7 @@ impl SyncCacheJob {
     fn failed(&self, call: &CommandContext<'_>, error: IoError) -> CommandError {
         let sense = Sense::from_io(&error, true, call.unit().shift);
         if self.immediate {
-            call.unit().defer(call.at.nexus.id, sense);
+            call.unit().defer(call.attached.nexus.id, sense);
         }
         sense.into()
     }

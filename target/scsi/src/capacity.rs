@@ -15,7 +15,7 @@ pub(crate) const COMMANDS: &[CommandEntry] = &[
         usage: &[0x25, 0, 0xff, 0xff, 0xff, 0xff, 0, 0, 0x01, 0x04],
         access: MediumAccess::Always,
         needs: READS,
-        seconds: 10,
+        timeout_seconds: 10,
         handler: read_capacity_10,
     },
     CommandEntry {
@@ -25,7 +25,7 @@ pub(crate) const COMMANDS: &[CommandEntry] = &[
         usage: &[0x9e, 0x1f, 255, 255, 255, 255, 255, 255, 255, 255, 255, 255, 255, 255, 0x01, 0x04],
         access: MediumAccess::Always,
         needs: READS,
-        seconds: 10,
+        timeout_seconds: 10,
         handler: read_capacity_16,
     },
 ];

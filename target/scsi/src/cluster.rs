@@ -1,4 +1,5 @@
-//! A clustered LUN, whose state the cluster persists: its requests to the cluster, and the cluster's calls into it.
+//! A clustered LUN is one whose state the cluster persists. This module defines the LUN's requests to the cluster, and the
+//! methods that the cluster calls on the LUN.
 //!
 //! ```text
 //!   task ── ClusterRequest ──▶ LunCluster ── total order ──▶ every node that serves the LUN: LogicalUnit::install, hold, ...
@@ -78,7 +79,7 @@ pub enum ClusterRequest {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct LunSettings {
-    /// Mode parameters. Each is set only if MODE SELECT changed it from the configured value.
+    /// The mode parameter WCE. Like `swp` and `descriptor_sense`, it is set only if MODE SELECT changed the configured value.
     write_cache: Option<bool>,
     swp: Option<bool>,
     descriptor_sense: Option<bool>,
@@ -108,7 +109,7 @@ pub(crate) struct ClusterLink {
 }
 
 impl ClusterLink {
-    /// Submits a request, whose verdict calls `wake`.
+    /// Submits a request. `wake` is called when the verdict arrives.
     pub(crate) fn submit(
         &self,
         wake: Waker,
@@ -230,7 +231,7 @@ pub(crate) struct ClusterRangeLock {
 }
 
 impl ClusterRangeLock {
-    /// Requests the lock, whose verdict calls `wake`. Returns `None` if the LUN is not shared with other nodes.
+    /// Requests the lock. `wake` is called when the verdict arrives. Returns `None` if the LUN is not shared with other nodes.
     pub(crate) fn request(unit: &Arc<LogicalUnit>, bytes: std::ops::Range<u64>, wake: Waker) -> Option<Self> {
         let link = unit.shared_link()?;
         let number = link.next_lock();
@@ -238,7 +239,7 @@ impl ClusterRangeLock {
         Some(ClusterRangeLock { unit: Arc::clone(unit), number, pending_verdict: pending })
     }
 
-    /// Whether the cluster has refused the lock, which can be requested again.
+    /// Whether the cluster has refused the lock. A refused lock can be requested again.
     pub(crate) fn is_refused(&self) -> bool {
         self.pending_verdict.verdict().is_some_and(|verdict| verdict != ClusterVerdict::Committed)
     }
@@ -250,7 +251,7 @@ impl Drop for ClusterRangeLock {
     }
 }
 
-/// A guard on a byte range. No task of this node writes to the range, and reads that overlap the guard in time are repeated.
+/// A guard on a byte range. No task of this node writes to the range, and reads that run while the guard exists are repeated.
 #[derive(Debug)]
 pub struct RangeGuard {
     unit: Arc<LogicalUnit>,
@@ -283,7 +284,7 @@ impl LogicalUnit {
         state.reservations.lock().enable_clustering();
     }
 
-    /// Whether the LUN's commands are currently executed.
+    /// Whether this node currently executes the LUN's commands.
     pub fn is_served(&self) -> bool {
         self.cluster_link.get().is_none_or(|link| link.cluster.serves())
     }
@@ -365,7 +366,7 @@ impl LogicalUnit {
         let ports: Vec<(u16, bool)> = numbered.collect();
         let mut state = self.lock();
         state.reservations.lock().set_all_ports(ports.iter().map(|&(number, _)| number).collect());
-        if state.alua.set_all(ports) {
+        if state.alua.set_cluster_ports(ports) {
             state.raise(Asc::ALUA_STATE_CHANGED, None);
             drop(state);
             self.advance_epoch();
@@ -377,7 +378,8 @@ impl LogicalUnit {
         self.lock().nexuses.contains_key(&nexus)
     }
 
-    /// Locks a byte range for an atomic write on any node. If the flag is false, writes are in flight in the range, and `waker`
+    /// Locks a byte range for an atomic write on any node. If the returned flag is false, writes are in flight in the range, and
+    /// `waker`
     /// is called when they end.
     pub fn lock_range(
         self: &Arc<Self>,

@@ -23,7 +23,8 @@ pub struct ModePage {
     pub data: Vec<u8>,
 }
 
-/// Maximum length of a serial number, and of the vendor-specific part of a LUN's identifier. Both pages allow more (SPC-4 7.8),
+/// Maximum length of a serial number, and of the vendor-specific part of a LUN's identifier. Their VPD pages allow more (SPC-4
+/// 7.8),
 /// but initiators do not.
 pub const IDENTITY_MAX: usize = 128;
 
@@ -57,11 +58,11 @@ pub struct LuConfig {
     pub la_lba: u16,
     /// Optimal transfer length granularity in blocks, or 0 if none is specified.
     pub optimal_transfer_granularity: u16,
-    /// Optimal transfer length, blocks; 0 takes it from the device.
+    /// Optimal transfer length in blocks, or 0 to use the device's value.
     pub optimal_transfer_len: u32,
     /// Nominal rotation rate (VPD page B1h): 0 unknown, 1 non-rotating; None takes it from the device.
     pub rotation_rate: Option<u16>,
-    /// Thin-provisioned: UNMAP frees space and what is unmapped reads as zeroes.
+    /// Whether the LUN is thin-provisioned: UNMAP frees space, and unmapped blocks read as zeroes.
     pub thin: bool,
     /// The medium can be ejected.
     pub removable: bool,
@@ -81,9 +82,10 @@ pub struct LuConfig {
     pub mode_pages: Vec<ModePage>,
     /// Other nodes serve the disk at the same time. Commands whose effects those nodes would not see are unsupported.
     pub is_shared: bool,
-    /// The cluster persists the LUN's state ([`crate::LogicalUnit::tie`]).
+    /// The cluster persists the LUN's state ([`crate::LogicalUnit::attach_to_cluster`]).
     pub is_cluster_managed: bool,
-    /// This node's index among the serving nodes, from 0. It gives the node's ports their own numbers.
+    /// This node's index among the serving nodes, from 0. It makes the node's port numbers distinct from those of the other
+    /// nodes.
     pub node_index: u16,
 }
 
@@ -142,9 +144,9 @@ pub struct LuChange {
     pub lbppbe: Option<u8>,
     /// Lowest aligned logical block address.
     pub la_lba: Option<u16>,
-    /// Optimal transfer length granularity, blocks.
+    /// Optimal transfer length granularity in blocks.
     pub optimal_transfer_granularity: Option<u16>,
-    /// Optimal transfer length, blocks.
+    /// Optimal transfer length in blocks.
     pub optimal_transfer_len: Option<u32>,
     /// Nominal rotation rate.
     pub rotation_rate: Option<u16>,
@@ -221,7 +223,7 @@ pub enum ConfigError {
     State(String),
 }
 
-fn text(field: &'static str, value: &str, max: usize) -> Result<(), ConfigError> {
+fn check_text(field: &'static str, value: &str, max: usize) -> Result<(), ConfigError> {
     if value.len() <= max && value.bytes().all(|b| (0x20..0x7f).contains(&b)) {
         return Ok(());
     }
@@ -245,24 +247,24 @@ impl LuConfig {
         self.is_shared && !self.is_cluster_managed
     }
 
-    /// Whether all values fit their fields.
+    /// Checks that all values fit their fields.
     pub fn check(&self) -> Result<(), ConfigError> {
-        text("vendor_id", &self.vendor, 8)?;
-        text("product_id", &self.product, 16)?;
-        text("product_rev", &self.revision, 4)?;
-        text("scsi_sn", &self.serial, IDENTITY_MAX)?;
-        text("scsi_id", &self.scsi_id, IDENTITY_MAX)?;
+        check_text("vendor_id", &self.vendor, 8)?;
+        check_text("product_id", &self.product, 16)?;
+        check_text("product_rev", &self.revision, 4)?;
+        check_text("scsi_sn", &self.serial, IDENTITY_MAX)?;
+        check_text("scsi_id", &self.scsi_id, IDENTITY_MAX)?;
         if self.mode_pages.len() > CUSTOM_PAGES_MAX {
-            let got = self.mode_pages.len() as u64;
+            let actual = self.mode_pages.len() as u64;
             return Err(ConfigError::Number {
                 field: "the number of mode pages",
                 expected: "at most 32",
-                actual: got,
+                actual,
             });
         }
         self.mode_pages.iter().try_for_each(mode_pages::check)?;
-        let number = |field, expected, got: u64, ok: bool| {
-            if ok { Ok(()) } else { Err(ConfigError::Number { field, expected, actual: got }) }
+        let number = |field, expected, actual: u64, ok: bool| {
+            if ok { Ok(()) } else { Err(ConfigError::Number { field, expected, actual }) }
         };
         if self.kind == LuKind::Disk {
             let b = self.block_bytes;

@@ -16,7 +16,7 @@ pub(crate) const COMMANDS: &[CommandEntry] = &[
         usage: &[0x1c, 0x01, 0xff, 0xff, 0xff, 0x04],
         access: MediumAccess::Read,
         needs: UNIT,
-        seconds: 10,
+        timeout_seconds: 10,
         handler: receive,
     },
     CommandEntry {
@@ -26,7 +26,7 @@ pub(crate) const COMMANDS: &[CommandEntry] = &[
         usage: &[0x1d, 0xf7, 0, 0xff, 0xff, 0x04],
         access: MediumAccess::Write,
         needs: UNIT,
-        seconds: 30,
+        timeout_seconds: 30,
         handler: send,
     },
     CommandEntry {
@@ -36,7 +36,7 @@ pub(crate) const COMMANDS: &[CommandEntry] = &[
         usage: &[0x4d, 0x01, 0xff, 0xff, 0, 255, 255, 255, 255, 0x04],
         access: MediumAccess::Always,
         needs: UNIT_ANY_TIME,
-        seconds: 10,
+        timeout_seconds: 10,
         handler: log_sense,
     },
 ];

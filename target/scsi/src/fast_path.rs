@@ -39,12 +39,12 @@ impl ItNexusLun {
     /// The byte range of a command, if it passes all checks and transfers exactly `len` bytes.
     #[inline]
     fn fast_path_range(&self, write: bool, cdb: &[u8; 16], len: u32) -> Option<ByteRange> {
-        let (at, unit) = (&*self.attached, &*self.attached.unit);
+        let (attached, unit) = (&*self.attached, &*self.attached.unit);
         let &(_, refused) =
             FAST_PATH_OPCODES[usize::from(write)].iter().find(|(opcode, _)| *opcode == cdb[0])?;
         // A clustered LUN must check with the cluster before each step, so it never takes the fast path.
         if u128::from_le_bytes(*cdb) & refused != 0
-            || !at.checks_passed_at(write, unit.epoch())
+            || !attached.checks_passed_at(write, unit.epoch())
             || unit.cluster_link.get().is_some()
         {
             return None;
@@ -69,14 +69,14 @@ impl ItNexusLun {
         if self.attached.delays_read(range) {
             return None;
         }
-        let seen = unit.atomic_ended();
-        let found = device.read_now(range.start, len, lend && unit.lending().can_lend_to(host))?;
-        let may_send = !matches!(found, FastRead::ZeroCopy(_)) || unit.lending().lend(host, now);
-        (may_send && unit.atomic_begun() == seen).then_some(found)
+        let atomic_writes_ended = unit.atomic_ended();
+        let read = device.read_now(range.start, len, lend && unit.lending().can_lend_to(host))?;
+        let may_send = !matches!(read, FastRead::ZeroCopy(_)) || unit.lending().lend(host, now);
+        (may_send && unit.atomic_begun() == atomic_writes_ended).then_some(read)
     }
 
-    /// Tries a WRITE of `data` on the fast path. Returns whether it completed. Unless the nexus [is alone](ItNexusLun::is_sole_nexus), the
-    /// write needs `is_alive` to confirm its initiator once the range is locked.
+    /// Tries a WRITE of `data` on the fast path. Returns whether it completed. Unless this is the disk's [only
+    /// nexus](ItNexusLun::is_sole_nexus), `is_alive` must confirm that the initiator is still running once the range is locked.
     pub fn try_fast_write(
         &self,
         device: &dyn Channel,

@@ -5,8 +5,8 @@
 //! began before the nexus was told of the failure fails, and no initiator gets GOOD for lost data. All such flushes fail because
 //! concurrent ones may come from different programs.
 //!
-//! A nexus that has disconnected is told when its initiator port returns. It is also told the last failure again, unless it is
-//! certain to have received that reply.
+//! A nexus that has disconnected is told when its initiator port returns. The last failure is also reported again, unless the
+//! initiator is known to have received the reply that reported it.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
@@ -39,7 +39,7 @@ impl FlushErrorCount {
 #[derive(Debug)]
 pub(crate) struct ReportedFlushErrors {
     reported_failures: AtomicU64,
-    /// How many of them were reported in replies that are known to have arrived.
+    /// The number of failures that were reported in replies that are known to have arrived.
     delivered_failures: AtomicU64,
     /// The number of flushes that began since the last report.
     flushes: AtomicU32,
@@ -90,7 +90,7 @@ impl ReportedFlushErrors {
     }
 }
 
-/// How many failures each disconnected initiator port knows of. It holds as many ports as a LUN has registrations.
+/// How many failures each disconnected initiator port knows of. The table holds at most `REGISTRATIONS_MAX` ports.
 #[derive(Debug, Default)]
 pub(crate) struct FlushErrorsByPort(HashMap<InitiatorPort, u64>);
 
@@ -99,8 +99,8 @@ impl FlushErrorsByPort {
     pub(crate) fn record_disconnect(&mut self, port: &InitiatorPort, delivered: u64) {
         if self.0.len() >= REGISTRATIONS_MAX && !self.0.contains_key(port) {
             // Evict the port that knows of the most failures, because it has the fewest left to be told.
-            let Some(most) = self.0.iter().max_by_key(|e| *e.1).map(|e| e.0.clone()) else { return };
-            self.0.remove(&most);
+            let Some(evicted) = self.0.iter().max_by_key(|e| *e.1).map(|e| e.0.clone()) else { return };
+            self.0.remove(&evicted);
         }
         self.0.insert(port.clone(), delivered);
     }
@@ -121,11 +121,11 @@ pub(crate) enum DurableOperation {
 }
 
 impl DurableOperation {
-    /// What a step of a task of `at` forces to stable storage on the task's own LUN, if anything.
-    pub(crate) fn of(at: &AttachedNexus, step: &TaskStep) -> Option<DurableOperation> {
+    /// Classifies a task's step. Returns `None` unless the step forces data to stable storage on the task's own LUN.
+    pub(crate) fn of(attached: &AttachedNexus, step: &TaskStep) -> Option<DurableOperation> {
         match step {
             TaskStep::Io { on: None, op: IoOp::Flush } => {
-                Some(DurableOperation::Flush { reported_failures: at.reported_failures.flush() })
+                Some(DurableOperation::Flush { reported_failures: attached.reported_failures.flush() })
             }
             TaskStep::Io { on: None, op: IoOp::Write { fua: true, .. } } => Some(DurableOperation::Write),
             _ => None,
@@ -133,27 +133,27 @@ impl DurableOperation {
     }
 
     /// Counts a failure that is not reported even to the operation's own nexus.
-    pub(crate) fn record_unreported_failure(self, at: &AttachedNexus) {
-        at.unit.failures.add();
+    pub(crate) fn record_unreported_failure(self, attached: &AttachedNexus) {
+        attached.unit.failures.add();
     }
 
     /// Accounts for the operation's result, and turns a successful flush into an error if the nexus has missed a failure.
-    pub(crate) fn account_result(self, at: &AttachedNexus, input: TaskInput) -> TaskInput {
+    pub(crate) fn account_result(self, attached: &AttachedNexus, input: TaskInput) -> TaskInput {
         let TaskInput::Io { result, bufs, extents } = input else { return input };
-        let failures = &at.unit.failures;
+        let failures = &attached.unit.failures;
         let result = match (self, result) {
             (_, Err(e)) if e.kind == IoErrorKind::Unsupported => Err(e),
             (DurableOperation::Flush { .. }, Err(e)) => {
-                at.reported_failures.record_reported(failures.add());
+                attached.reported_failures.record_reported(failures.add());
                 Err(e)
             }
             (DurableOperation::Write, Err(e)) => {
-                at.reported_failures.report_newest_failure(failures.add());
+                attached.reported_failures.report_newest_failure(failures.add());
                 Err(e)
             }
             (DurableOperation::Flush { reported_failures: reported }, Ok(())) => {
                 let count = failures.count();
-                at.reported_failures.record_reported(count);
+                attached.reported_failures.record_reported(count);
                 if reported == count { Ok(()) } else { Err(IoError::new(IoErrorKind::Medium)) }
             }
             (DurableOperation::Write, Ok(())) => Ok(()),

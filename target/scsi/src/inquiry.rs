@@ -21,7 +21,7 @@ pub(crate) const COMMANDS: &[CommandEntry] = &[CommandEntry {
     usage: &[0x12, 0x01, 0xff, 0xff, 0xff, 0x04],
     access: MediumAccess::Always,
     needs: INQUIRY_LIKE,
-    seconds: 10,
+    timeout_seconds: 10,
     handler: inquiry,
 }];
 
@@ -36,10 +36,10 @@ fn inquiry(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandError
     let unit = call.unit();
     let mut state = unit.lock();
     let bytes = if evpd {
-        build_vpd_page(unit, &state, &call.at.nexus.target, page).ok_or(Sense::field(2))?
+        build_vpd_page(unit, &state, &call.attached.nexus.target, page).ok_or(Sense::field(2))?
     } else {
         // This reply carries the changed data, so the unit attention is no longer needed (SPC-4 6.6.1).
-        if let Some(entry) = state.nexuses.get_mut(&call.at.nexus.id) {
+        if let Some(entry) = state.nexuses.get_mut(&call.attached.nexus.id) {
             entry.attentions.withdraw(Asc::INQUIRY_DATA_CHANGED);
         }
         standard(unit.kind, &state)

@@ -108,13 +108,13 @@ impl LogicalUnit {
             state.defaults = state.config.clone();
         }
         let (new, old) = (state.config.clone(), before);
-        if identity(&new) != identity(&old) {
+        if inquiry_settings(&new) != inquiry_settings(&old) {
             state.raise(Asc::INQUIRY_DATA_CHANGED, None);
         }
         if (new.thin, new.lbppbe, new.la_lba) != (old.thin, old.lbppbe, old.la_lba) {
             state.raise(Asc::CAPACITY_CHANGED, None);
         }
-        if mode(&new) != mode(&old) {
+        if mode_settings(&new) != mode_settings(&old) {
             state.raise(Asc::MODE_PARAMETERS_CHANGED, None);
         }
         if new.online && !old.online {
@@ -221,7 +221,7 @@ impl LogicalUnit {
 }
 
 /// The settings that INQUIRY reports.
-fn identity(c: &LuConfig) -> impl PartialEq + '_ {
+fn inquiry_settings(c: &LuConfig) -> impl PartialEq + '_ {
     (
         (&c.vendor, &c.product, &c.revision, &c.serial, &c.scsi_id, c.naa, c.eui64),
         (
@@ -236,6 +236,6 @@ fn identity(c: &LuConfig) -> impl PartialEq + '_ {
 }
 
 /// The settings that MODE SENSE reports.
-fn mode(c: &LuConfig) -> impl PartialEq + '_ {
+fn mode_settings(c: &LuConfig) -> impl PartialEq + '_ {
     (c.write_cache, c.swp, c.descriptor_sense, c.read_only || c.is_protected, &c.mode_pages)
 }

@@ -42,8 +42,8 @@ pub struct LogicalUnit {
     pub(crate) state: Mutex<LogicalUnitState>,
 }
 
-/// Counts the atomic writes (COMPARE AND WRITE, ORWRITE, WRITE ATOMIC) that have begun and ended. A read was not torn if `begun`
-/// after it equals `ended` before it.
+/// Counts the atomic writes (COMPARE AND WRITE, ORWRITE, WRITE ATOMIC) that have begun and ended. A read was not torn if the
+/// value of `begun` after the read equals the value of `ended` before the read.
 #[derive(Debug, Default)]
 struct AtomicWriteCounters {
     begun: AtomicU64,
@@ -71,7 +71,7 @@ pub(crate) struct NexusEntry {
 #[derive(Debug)]
 pub(crate) struct LogicalUnitState {
     pub(crate) config: LuConfig,
-    /// The configuration before any MODE SELECT: default values.
+    /// The configuration before any MODE SELECT, which provides the default mode parameters.
     pub(crate) defaults: LuConfig,
     pub(crate) geometry: Geometry,
     pub(crate) nexuses: HashMap<NexusId, NexusEntry>,
@@ -101,7 +101,7 @@ impl LogicalUnitState {
         }
     }
 
-    /// Whether the medium can be used now.
+    /// Checks that the medium can be used now.
     pub(crate) fn ready(&self) -> Result<(), Sense> {
         self.loaded()?;
         self.reservations.activity().refusal()
@@ -212,7 +212,7 @@ impl LogicalUnit {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The epoch.
+    /// The current epoch, which advances with every change that could make an allowed command fail.
     #[inline]
     pub(crate) fn epoch(&self) -> u64 {
         self.epoch.load(Ordering::Acquire)
@@ -245,7 +245,7 @@ impl LogicalUnit {
         self.blocks.store(blocks, Ordering::Release);
     }
 
-    /// Whether the medium can be used.
+    /// Checks that the medium can be used.
     pub(crate) fn ready(&self) -> Result<(), CommandError> {
         Ok(self.lock().ready()?)
     }
@@ -258,13 +258,13 @@ impl LogicalUnit {
         self.advance_epoch();
     }
 
-    /// Marks an atomic write as in flight until the guard is dropped. Reads that overlap it in time are repeated.
+    /// Marks an atomic write as in flight until the guard is dropped. Reads that run concurrently with the write are repeated.
     pub(crate) fn atomic_write(&self) -> AtomicWriteGuard {
         self.atomics.begun.fetch_add(1, Ordering::SeqCst);
         AtomicWriteGuard(Arc::clone(&self.atomics))
     }
 
-    /// The lending state of the LUN's disk.
+    /// The state of zero-copy page loans on the LUN's disk.
     #[inline]
     pub(crate) fn lending(&self) -> &LoanState {
         &self.atomics.lending

@@ -23,7 +23,7 @@ pub(crate) const COMMANDS: &[CommandEntry] = &[
         usage: &[0x15, 0x11, 0, 0, 0xff, 0x04],
         access: MediumAccess::Write,
         needs: UNIT,
-        seconds: 30,
+        timeout_seconds: 30,
         handler: select,
     },
     CommandEntry {
@@ -33,7 +33,7 @@ pub(crate) const COMMANDS: &[CommandEntry] = &[
         usage: &[0x1a, 0x08, 0xff, 0xff, 0xff, 0x04],
         access: MediumAccess::Read,
         needs: SENSE_NEEDS,
-        seconds: 10,
+        timeout_seconds: 10,
         handler: sense,
     },
     CommandEntry {
@@ -43,7 +43,7 @@ pub(crate) const COMMANDS: &[CommandEntry] = &[
         usage: &[0x55, 0x11, 0, 0, 0, 0, 0, 0xff, 0xff, 0x04],
         access: MediumAccess::Write,
         needs: UNIT,
-        seconds: 30,
+        timeout_seconds: 30,
         handler: select,
     },
     CommandEntry {
@@ -53,7 +53,7 @@ pub(crate) const COMMANDS: &[CommandEntry] = &[
         usage: &[0x5a, 0x18, 0xff, 0xff, 0, 0, 0, 0xff, 0xff, 0x04],
         access: MediumAccess::Read,
         needs: SENSE_NEEDS,
-        seconds: 10,
+        timeout_seconds: 10,
         handler: sense,
     },
 ];
@@ -96,7 +96,7 @@ fn sense(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandError> 
         block_descriptor(unit, long)
     };
     let mut b = ParameterDataBuilder::default();
-    let device = device_specific(unit, &state, call.at.nexus.id);
+    let device = device_specific(unit, &state, call.attached.nexus.id);
     if is_ten_byte {
         b.u16(0);
         b.bytes(&[0, device, u8::from(long && !descriptor.is_empty()), 0]);
@@ -271,7 +271,7 @@ impl CommandJob for ModeSelectJob {
                 Ok(TaskStep::Done(call.good_reply()))
             }
             _ => {
-                call.unit().select(&self.change, call.at.nexus.id);
+                call.unit().select(&self.change, call.attached.nexus.id);
                 call.release_range();
                 // A clustered LUN persists the change, because to initiators a failover is not a power loss.
                 Ok(if call.unit().cluster_link.get().is_some() {

@@ -8,7 +8,8 @@ use crate::page_loans::InitiatorHostId;
 use crate::range_lock::ByteRange;
 use crate::{LogicalUnit, Nexus};
 
-/// Counts the nexuses of a disk: in the low half those that exist, and in the high half all that have attached.
+/// Counts the nexuses of a disk. The low 32 bits count those that exist now, and the high 32 bits count all that have ever
+/// attached.
 #[derive(Debug, Default)]
 pub(crate) struct NexusCount(AtomicU64);
 
@@ -22,11 +23,11 @@ pub(crate) struct AttachedNexus {
     pub(crate) unit: Arc<LogicalUnit>,
     pub(crate) nexus: Nexus,
     /// The LUN epochs at which reads and writes of this nexus last passed every check. 0 means never.
-    clear: [AtomicU64; 2],
+    passed_epochs: [AtomicU64; 2],
     /// The flush failures that were reported to the nexus.
     pub(crate) reported_failures: Arc<ReportedFlushErrors>,
     pub(crate) host: InitiatorHostId,
-    /// The disk's [`NexusCount`] after this nexus attached, if there was no other.
+    /// The disk's [`NexusCount`] after this nexus attached, if this nexus was the only one.
     count_if_sole: Option<u64>,
 }
 
@@ -38,15 +39,15 @@ impl Drop for AttachedNexus {
 
 impl AttachedNexus {
     pub(crate) fn new(unit: Arc<LogicalUnit>, nexus: Nexus, reported: Arc<ReportedFlushErrors>) -> Self {
-        let clear = [AtomicU64::new(0), AtomicU64::new(0)];
+        let passed_epochs = [AtomicU64::new(0), AtomicU64::new(0)];
         let host = InitiatorHostId::of(&nexus.initiator.name);
         let count = unit
             .nexus_count()
             .0
             .fetch_add(NexusCount::ONE_NEXUS, Ordering::SeqCst)
             .wrapping_add(NexusCount::ONE_NEXUS);
-        let alone = (count as u32 == 1).then_some(count);
-        AttachedNexus { unit, nexus, clear, reported_failures: reported, host, count_if_sole: alone }
+        let count_if_sole = (count as u32 == 1).then_some(count);
+        AttachedNexus { unit, nexus, passed_epochs, reported_failures: reported, host, count_if_sole }
     }
 
     #[inline]
@@ -60,15 +61,15 @@ impl AttachedNexus {
         !self.is_sole_nexus() && self.unit.ranges.delays_read(range, self.nexus.id)
     }
 
-    /// Whether a command of this class passed every check at `epoch`.
+    /// Whether a write (or a read, if `write` is false) passed every check at `epoch`.
     #[inline]
     pub(crate) fn checks_passed_at(&self, write: bool, epoch: u64) -> bool {
-        self.clear[usize::from(write)].load(Ordering::Relaxed) == epoch
+        self.passed_epochs[usize::from(write)].load(Ordering::Relaxed) == epoch
     }
 
-    /// Records that a command of this class passed every check at `epoch`.
+    /// Records that a write (or a read, if `write` is false) passed every check at `epoch`.
     pub(crate) fn mark_checks_passed(&self, write: bool, epoch: u64) {
-        self.clear[usize::from(write)].store(epoch, Ordering::Relaxed);
+        self.passed_epochs[usize::from(write)].store(epoch, Ordering::Relaxed);
     }
 }
 

@@ -37,7 +37,7 @@ pub(crate) struct Preconditions {
     pub(crate) thin: bool,
 }
 
-/// Inquiry-like: always answered.
+/// The preconditions of commands that are always answered, such as INQUIRY.
 pub(crate) const INQUIRY_LIKE: Preconditions = Preconditions {
     ignores_attention: true,
     medium: false,
@@ -74,13 +74,13 @@ pub(crate) struct CommandEntry {
     pub(crate) access: MediumAccess,
     pub(crate) needs: Preconditions,
     /// The nominal and recommended timeout in seconds (SPC-4 6.35.4), or 0 if not reported.
-    pub(crate) seconds: u16,
+    pub(crate) timeout_seconds: u16,
     pub(crate) handler: CommandHandler,
 }
 
 impl CommandEntry {
     /// Whether a LUN with this configuration supports the command.
-    pub(crate) fn exists(&self, config: &LuConfig) -> bool {
+    pub(crate) fn is_supported_by(&self, config: &LuConfig) -> bool {
         let needs = self.needs;
         (needs.allows_any_lun_kind || config.kind == LuKind::Disk)
             && (config.thin || !needs.thin)
@@ -113,7 +113,8 @@ impl CommandEntry {
         }
     }
 
-    /// Whether the command is an ordinary read (false) or write (true) of the medium. All commands of a class pass the same
+    /// The command's class: `Some(false)` for an ordinary read of the medium, `Some(true)` for an ordinary write, and otherwise
+    /// `None`. All commands of a class pass the same
     /// checks.
     pub(crate) fn class(&self) -> Option<bool> {
         match (self.access, self.needs.writable) {

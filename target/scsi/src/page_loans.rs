@@ -1,6 +1,7 @@
 //! Decides whether a read may be answered with the disk's own pages instead of a copy ([`block::PageLoan`]).
 //!
-//! Anything written to such pages before the reader receives them reaches the reader, even half of a block. A device therefore
+//! If lent pages are overwritten before the reader receives them, the reader gets the new data, possibly in only part of a block.
+//! A device therefore
 //! lends pages only if an administrator asks for it. This module is a safeguard for a disk that is not used as the administrator
 //! assumed: lending stops once another host has written to the disk, or anyone has written atomically. The first atomic write
 //! waits for outstanding loans, long enough for readers that do not stall.
@@ -29,7 +30,8 @@ impl InitiatorHostId {
     }
 }
 
-/// The lending state of a disk. A loan is recorded before it checks `writer`, and an atomic write sets `writer` before it checks
+/// The lending state of a disk. A read records its loan before it checks `writer`, and an atomic write sets `writer` before it
+/// checks
 /// for loans.
 #[derive(Debug, Default)]
 pub(crate) struct LoanState {

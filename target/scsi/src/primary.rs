@@ -14,7 +14,7 @@ pub(crate) const COMMANDS: &[CommandEntry] = &[
         usage: &[0x00, 0, 0, 0, 0, 0x04],
         access: MediumAccess::Always,
         needs: UNIT_ANY_TIME,
-        seconds: 10,
+        timeout_seconds: 10,
         handler: test_unit_ready,
     },
     CommandEntry {
@@ -24,7 +24,7 @@ pub(crate) const COMMANDS: &[CommandEntry] = &[
         usage: &[0x03, 0x01, 0, 0, 0xff, 0x04],
         access: MediumAccess::Always,
         needs: INQUIRY_LIKE,
-        seconds: 10,
+        timeout_seconds: 10,
         handler: request_sense,
     },
     CommandEntry {
@@ -34,7 +34,7 @@ pub(crate) const COMMANDS: &[CommandEntry] = &[
         usage: &[0xa0, 0, 0xff, 0, 0, 0, 0xff, 0xff, 0xff, 0xff, 0, 0x04],
         access: MediumAccess::Always,
         needs: INQUIRY_LIKE,
-        seconds: 10,
+        timeout_seconds: 10,
         handler: report_luns,
     },
 ];
@@ -50,7 +50,7 @@ fn request_sense(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, Comman
     let descriptor = flag(call.cdb(), 1, 0);
     let allocation_len = u32::from(u8_at(call.cdb(), 4));
     let mut state = call.unit().lock();
-    let pending = state.nexuses.get_mut(&call.at.nexus.id).and_then(|n| n.attentions.take());
+    let pending = state.nexuses.get_mut(&call.attached.nexus.id).and_then(|n| n.attentions.take());
     let sense = match pending {
         Some(asc) => Sense::new(SenseKey::UnitAttention, asc),
         None => state.current_sense(),
@@ -66,7 +66,7 @@ fn report_luns(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandE
     };
     let (bytes, allocation_len) = luns_reply(call.cdb(), &luns)?;
     let mut state = call.unit().lock();
-    if let Some(entry) = state.nexuses.get_mut(&call.at.nexus.id) {
+    if let Some(entry) = state.nexuses.get_mut(&call.attached.nexus.id) {
         entry.attentions.withdraw(Asc::LUNS_DATA_CHANGED);
     }
     Ok(HandlerOutcome::Data { bytes, allocation_len })

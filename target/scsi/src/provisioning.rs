@@ -26,7 +26,7 @@ pub(crate) const COMMANDS: &[CommandEntry] = &[
         usage: &[0x41, 0xf8, 255, 255, 255, 255, 0x1f, 255, 255, 0x04],
         access: MediumAccess::Write,
         needs: WRITES,
-        seconds: 120,
+        timeout_seconds: 120,
         handler: write_same,
     },
     CommandEntry {
@@ -36,7 +36,7 @@ pub(crate) const COMMANDS: &[CommandEntry] = &[
         usage: &[0x42, 0, 0, 0, 0, 0, 0x1f, 255, 255, 0x04],
         access: MediumAccess::Write,
         needs: Preconditions { thin: true, ..WRITES },
-        seconds: 60,
+        timeout_seconds: 60,
         handler: unmap,
     },
     CommandEntry {
@@ -46,7 +46,7 @@ pub(crate) const COMMANDS: &[CommandEntry] = &[
         usage: &[0x93, 0xf9, 255, 255, 255, 255, 255, 255, 255, 255, 255, 255, 255, 255, 0x3f, 0x04],
         access: MediumAccess::Write,
         needs: WRITES,
-        seconds: 120,
+        timeout_seconds: 120,
         handler: write_same,
     },
     CommandEntry {
@@ -56,7 +56,7 @@ pub(crate) const COMMANDS: &[CommandEntry] = &[
         usage: &[0x9e, 0x12, 255, 255, 255, 255, 255, 255, 255, 255, 255, 255, 255, 255, 0, 0x04],
         access: MediumAccess::Read,
         needs: READS,
-        seconds: 30,
+        timeout_seconds: 30,
         handler: get_lba_status,
     },
 ];
@@ -168,7 +168,8 @@ enum FillContent {
 struct FillJob {
     /// The remaining ranges, processed from last to first.
     ranges: Vec<ByteRange>,
-    /// Whether the last range has been requested from the range lock. Locking all of them at once would delay other nexuses' I/O in between.
+    /// Whether a lock on the last range has been requested. A single lock that spans all ranges would also delay other nexuses'
+    /// I/O to the blocks between them.
     is_locked: bool,
     fill: FillContent,
     stage: FillStage,

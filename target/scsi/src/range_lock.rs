@@ -7,8 +7,8 @@
 //! no request starves.
 //!
 //! ```text
-//!   acquire ──▶ Held ──────────────▶ release
-//!          └──▶ Waiting ──▶ granted ──▶ (waker called) ──▶ release
+//!   acquire ──▶ granted ───────────▶ release
+//!          └──▶ waiting ──▶ granted ──▶ (waker called) ──▶ release
 //! ```
 //!
 //! With no exclusive holders, no waiters and no writes by other nexuses, an acquire or release touches only its own slot.
@@ -43,7 +43,9 @@ impl RangeAccess {
     fn waits_for(self, earlier: RangeAccess) -> bool {
         match (earlier, self) {
             (RangeAccess::Exclusive, _) | (_, RangeAccess::Exclusive) => true,
-            (RangeAccess::Write(writer), RangeAccess::Read(own) | RangeAccess::Write(own)) => writer != own,
+            (RangeAccess::Write(writer), RangeAccess::Read(nexus) | RangeAccess::Write(nexus)) => {
+                writer != nexus
+            }
             (RangeAccess::Read(_), _) => false,
         }
     }
@@ -84,8 +86,8 @@ struct RangeLockTable {
 impl RangeLockTable {
     fn blocked(&self, range: ByteRange, access: RangeAccess, order: u64) -> bool {
         let is_uncontested = match access {
-            RangeAccess::Read(own) | RangeAccess::Write(own) => {
-                self.exclusives == 0 && (self.writes == 0 || self.writer == Some(own) || self.is_unordered)
+            RangeAccess::Read(nexus) | RangeAccess::Write(nexus) => {
+                self.exclusives == 0 && (self.writes == 0 || self.writer == Some(nexus) || self.is_unordered)
             }
             RangeAccess::Exclusive => false,
         };
@@ -97,8 +99,8 @@ impl RangeLockTable {
     fn insert(&mut self, entry: RangeLockEntry) -> RangeLockTicket {
         let order = entry.order;
         self.exclusives += usize::from(entry.access == RangeAccess::Exclusive);
-        if let RangeAccess::Write(own) = entry.access {
-            self.writer = (self.writes == 0 || self.writer == Some(own)).then_some(own);
+        if let RangeAccess::Write(nexus) = entry.access {
+            self.writer = (self.writes == 0 || self.writer == Some(nexus)).then_some(nexus);
             self.writes += 1;
         }
         self.waiting += usize::from(entry.waker.is_some());
@@ -131,7 +133,7 @@ impl RangeLockTable {
 #[derive(Default)]
 pub(crate) struct RangeLock {
     table: Mutex<RangeLockTable>,
-    /// A copy of the table's count, so that reads need no mutex while nothing is being written.
+    /// A copy of the table's `writes` count, so that reads need no mutex while nothing is being written.
     writes: AtomicUsize,
 }
 
@@ -154,7 +156,8 @@ impl RangeLock {
         self.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Acquires `range`, or queues for it. If the request is queued, the flag is false, and `waker` is called once when it is
+    /// Acquires `range`, or queues for it. If the request is queued, the returned flag is false, and `waker` is called once when
+    /// it is
     /// granted.
     pub(crate) fn acquire(
         &self,
@@ -193,8 +196,9 @@ impl RangeLock {
     pub(crate) fn release(&self, ticket: RangeLockTicket) {
         let wakers = {
             let mut t = self.lock();
-            let same = |e: &Option<RangeLockEntry>| e.as_ref().is_some_and(|e| e.order == ticket.order);
-            if !t.slots.get(ticket.slot).is_some_and(same) {
+            let matches_ticket =
+                |e: &Option<RangeLockEntry>| e.as_ref().is_some_and(|e| e.order == ticket.order);
+            if !t.slots.get(ticket.slot).is_some_and(matches_ticket) {
                 return;
             }
             let Some(entry) = t.slots[ticket.slot].take() else { return };

@@ -25,7 +25,7 @@ const fn entry(
         usage,
         access: if write { MediumAccess::Write } else { MediumAccess::Read },
         needs: if write { WRITES } else { READS },
-        seconds: 30,
+        timeout_seconds: 30,
         handler,
     }
 }
@@ -132,7 +132,7 @@ fn is_six_byte_cdb(cdb: &[u8]) -> bool {
     u8_at(cdb, 0) < 0x20
 }
 
-fn sent(call: &CommandContext<'_>) -> u64 {
+fn data_out_len(call: &CommandContext<'_>) -> u64 {
     call.command.data_out.iter().map(|b| b.len() as u64).sum()
 }
 
@@ -140,7 +140,7 @@ fn sent(call: &CommandContext<'_>) -> u64 {
 /// rest (FCP-4 9.4.2 case a, RFC 7143 11.4.5.1). A partial block is refused (case b).
 pub(crate) fn take_blocks(call: &mut CommandContext<'_>, len: u64) -> Result<Bufs, CommandError> {
     call.transfer_len = Some(len);
-    if sent(call) < len && !sent(call).is_multiple_of(1 << call.unit().shift) {
+    if data_out_len(call) < len && !data_out_len(call).is_multiple_of(1 << call.unit().shift) {
         return Err(Sense::illegal(Asc::INVALID_FIELD_IN_INFORMATION_UNIT).into());
     }
     let mut bufs = std::mem::take(&mut call.command.data_out);
@@ -151,7 +151,7 @@ pub(crate) fn take_blocks(call: &mut CommandContext<'_>, len: u64) -> Result<Buf
 /// Takes exactly `len` bytes of write data, for a command that cannot be executed in part. Any other amount is refused.
 pub(crate) fn take_exactly(call: &mut CommandContext<'_>, len: u64) -> Result<Bufs, CommandError> {
     call.transfer_len = Some(len);
-    if sent(call) != len {
+    if data_out_len(call) != len {
         return Err(Sense::illegal(Asc::INVALID_FIELD_IN_INFORMATION_UNIT).into());
     }
     Ok(std::mem::take(&mut call.command.data_out))
@@ -242,10 +242,10 @@ impl ReadWriteTransfer {
         input: TaskInput,
     ) -> Result<TaskStep, CommandError> {
         match &mut self.kind {
-            TransferKind::Read { total, atomic_writes_ended: seen, locked } => match input {
+            TransferKind::Read { total, atomic_writes_ended: ended_before, locked } => match input {
                 TaskInput::Io { result, bufs, .. } => {
                     result.map_err(|e| Sense::from_io(&e, false, call.unit().shift))?;
-                    if !*locked && call.unit().atomic_begun() != *seen {
+                    if !*locked && call.unit().atomic_begun() != *ended_before {
                         *locked = true;
                         if !call.lock_range(self.range, RangeAccess::Read(call.nexus_id())) {
                             return Ok(TaskStep::Wait);
@@ -256,14 +256,14 @@ impl ReadWriteTransfer {
                     truncate_bufs(&mut bufs, u64::from(call.command.expected_in).min(*total));
                     Ok(TaskStep::Done(data(bufs, *total)))
                 }
-                TaskInput::Start if call.at.delays_read(self.range) => {
+                TaskInput::Start if call.attached.delays_read(self.range) => {
                     *locked = true;
                     let is_held = call.lock_range(self.range, RangeAccess::Read(call.nexus_id()));
                     Ok(if is_held { read_step(self.range) } else { TaskStep::Wait })
                 }
                 TaskInput::Woken if *locked && !call.is_range_locked() => Ok(TaskStep::Wait),
                 _ => {
-                    *seen = call.unit().atomic_ended();
+                    *ended_before = call.unit().atomic_ended();
                     Ok(read_step(self.range))
                 }
             },
@@ -287,6 +287,6 @@ impl ReadWriteTransfer {
 }
 
 fn read_step(range: ByteRange) -> TaskStep {
-    // Fits: no transfer is above TRANSFER_BYTES_MAX.
+    // The length fits in a u32, because no transfer exceeds TRANSFER_BYTES_MAX.
     TaskStep::Io { on: None, op: IoOp::Read { offset: range.start, len: (range.end - range.start) as u32 } }
 }

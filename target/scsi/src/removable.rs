@@ -18,7 +18,7 @@ pub(crate) const COMMANDS: &[CommandEntry] = &[
         usage: &[0x1b, 0x01, 0, 0x0f, 0xf7, 0x04],
         access: MediumAccess::Write,
         needs: DISK,
-        seconds: 60,
+        timeout_seconds: 60,
         handler: start_stop,
     },
     CommandEntry {
@@ -28,7 +28,7 @@ pub(crate) const COMMANDS: &[CommandEntry] = &[
         usage: &[0x1e, 0, 0, 0, 0x03, 0x04],
         access: MediumAccess::CheckedByHandler,
         needs: DISK,
-        seconds: 10,
+        timeout_seconds: 10,
         handler: prevent_allow,
     },
     CommandEntry {
@@ -38,7 +38,7 @@ pub(crate) const COMMANDS: &[CommandEntry] = &[
         usage: &[0x37, 0, 0x1f, 0, 0, 0, 0, 255, 255, 0x04],
         access: MediumAccess::Read,
         needs: READS,
-        seconds: 10,
+        timeout_seconds: 10,
         handler: defects_10,
     },
     CommandEntry {
@@ -48,7 +48,7 @@ pub(crate) const COMMANDS: &[CommandEntry] = &[
         usage: &[0xb7, 0x1f, 255, 255, 255, 255, 255, 255, 255, 255, 0, 0x04],
         access: MediumAccess::Read,
         needs: READS,
-        seconds: 10,
+        timeout_seconds: 10,
         handler: defects_12,
     },
 ];
@@ -72,7 +72,7 @@ fn start_stop(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandEr
     }
     if start {
         if load_eject {
-            unit.load(call.at.nexus.id);
+            unit.load(call.attached.nexus.id);
         }
         return Ok(HandlerOutcome::Good);
     }
@@ -137,7 +137,7 @@ fn prevent_allow(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, Comman
         // 10b and 11b are obsolete.
         _ => return Err(Sense::field_bit(4, 1).into()),
     };
-    if let Some(entry) = call.unit().lock().nexuses.get_mut(&call.at.nexus.id) {
+    if let Some(entry) = call.unit().lock().nexuses.get_mut(&call.attached.nexus.id) {
         entry.prevents_removal = prevent;
     }
     Ok(HandlerOutcome::Good)

@@ -14,7 +14,7 @@ pub(crate) const COMMANDS: &[CommandEntry] = &[
         usage: &[0xa3, 0x0c, 0x87, 255, 255, 255, 255, 255, 255, 255, 0, 0x04],
         access: MediumAccess::Read,
         needs: UNIT_ANY_TIME,
-        seconds: 10,
+        timeout_seconds: 10,
         handler: operation_codes,
     },
     CommandEntry {
@@ -24,7 +24,7 @@ pub(crate) const COMMANDS: &[CommandEntry] = &[
         usage: &[0xa3, 0x0d, 0x80, 0, 0, 0, 255, 255, 255, 255, 0, 0x04],
         access: MediumAccess::Read,
         needs: UNIT_ANY_TIME,
-        seconds: 10,
+        timeout_seconds: 10,
         handler: task_management,
     },
 ];
@@ -36,9 +36,9 @@ fn operation_codes(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, Comm
     let allocation_len = be32(cdb, 6);
     let unit = call.unit();
     let config = unit.lock().config.clone();
-    let is_supported = |e: &&CommandEntry| e.exists(&config);
+    let is_supported = |e: &&CommandEntry| e.is_supported_by(&config);
     let bytes = match u8_at(cdb, 2) & 0x07 {
-        0 => all(opcodes::table().filter(is_supported), timeouts),
+        0 => all_commands_data(opcodes::table().filter(is_supported), timeouts),
         option @ 1..=3 => {
             let with_action = opcodes::table().any(|e| e.opcode == opcode && e.service_action.is_some());
             match option {
@@ -63,11 +63,11 @@ fn operation_codes(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, Comm
 fn timeouts_descriptor(e: &CommandEntry, b: &mut ParameterDataBuilder) {
     b.u16(0x000a);
     b.u16(0);
-    b.u32(u32::from(e.seconds));
-    b.u32(u32::from(e.seconds));
+    b.u32(u32::from(e.timeout_seconds));
+    b.u32(u32::from(e.timeout_seconds));
 }
 
-fn all(entries: impl Iterator<Item = &'static CommandEntry>, timeouts: bool) -> Vec<u8> {
+fn all_commands_data(entries: impl Iterator<Item = &'static CommandEntry>, timeouts: bool) -> Vec<u8> {
     let mut b = ParameterDataBuilder::default();
     b.u32(0);
     for e in entries {

@@ -44,7 +44,7 @@ const fn sanitize_entry(
         usage,
         access: MediumAccess::Write,
         needs,
-        seconds: u16::MAX,
+        timeout_seconds: u16::MAX,
         handler: sanitize,
     }
 }
@@ -58,7 +58,7 @@ pub(crate) const COMMANDS: &[CommandEntry] = &[
         usage: &[0x04, 0x30, 0, 0, 0, 0x04],
         access: MediumAccess::Write,
         needs: NEEDS,
-        seconds: u16::MAX,
+        timeout_seconds: u16::MAX,
         handler: format,
     },
     sanitize_entry(OVERWRITE, "SANITIZE, OVERWRITE", &[0x48, 0xa1, 0, 0, 0, 0, 0, 0xff, 0xff, 0x04], NEEDS),
@@ -288,7 +288,8 @@ fn start_sanitize(
         SanitizeState::Failed { kind: failed, .. } if failed == kind => {}
         other => other.refusal()?,
     }
-    // Refuse other commands before the initiator is confirmed, so that no takeover fits between the check and the start.
+    // Refuse other commands before the initiator is confirmed, so that no other initiator can take over between the confirmation
+    // and the start.
     *activity = SanitizeState::Starting { kind, before: activity.interrupted() };
     drop(activity);
     disk.advance_epoch();
@@ -390,9 +391,11 @@ impl Drop for SanitizeGuard {
     }
 }
 
-/// The bytes per operation for writing, mapping and zeroing, respectively.
+/// The number of bytes per write operation.
 const WRITE_CHUNK_BYTES: u64 = 1 << 20;
+/// The number of bytes per map query.
 const MAP_CHUNK_BYTES: u64 = 64 << 20;
+/// The number of bytes per write-zeroes or discard operation.
 const ZERO_CHUNK_BYTES: u64 = 1 << 30;
 
 struct SanitizeJob {

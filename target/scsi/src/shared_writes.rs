@@ -1,11 +1,12 @@
-//! Orders a fenced initiator's write in flight on one node before the I/O of its successor on another node of a shared LUN.
+//! Write ordering across the nodes that serve a shared LUN. If a fenced initiator has a write in flight on one node, that write
+//! must complete before its successor's I/O starts on another node.
 //!
-//! A node starts a command only after a *poll* that began at most [`POLL_VALIDITY`] before the command arrived. Every other server
-//! answers a poll by requesting a *barrier*, which is a cluster-wide range lock, for each of its writes whose initiator was last
-//! confirmed more than [`SILENCE_MAX`] ago. The group delivers the barriers before the answer.
+//! A node starts a command only after a *poll* that began at most [`POLL_VALIDITY`] before the command arrived. Before it answers
+//! a poll, every other serving node requests a *barrier* (a cluster-wide range lock) for each of its writes whose initiator was
+//! last confirmed more than [`SILENCE_MAX`] ago. The cluster delivers the barriers before the answer.
 //!
-//! A write without a barrier therefore has an initiator that was running less than the sum of both times before the command arrived. No
-//! node has to be punctual for that: a paused or failed server delays the poll, and with it the command.
+//! Therefore, if a write has no barrier, its initiator was running less than `POLL_VALIDITY + SILENCE_MAX` before the command
+//! arrived. This does not depend on any node answering in time: a paused or failed node delays the poll, and so the command.
 
 use std::ops::Range;
 use std::sync::{Arc, Weak};
@@ -19,10 +20,12 @@ use crate::{LogicalUnit, StepContext, TaskStep, Waker};
 
 /// After this long without a packet, an initiator may have been fenced.
 pub const SILENCE_MAX: Duration = Duration::from_millis(500);
-/// How long after its start a poll lets commands begin. A busy LUN polls again after half of that time. The sum with [`SILENCE_MAX`]
+/// How long a successful poll stays valid, measured from its start. A busy LUN polls again after half of that time. The sum with
+/// [`SILENCE_MAX`]
 /// stays below one second, because the kernel measures silence with a coarse clock.
 pub const POLL_VALIDITY: Duration = Duration::from_millis(450);
-/// A poll is sent as a lock on this range, which no disk has, because released nodes answer locks and ignore unknown messages.
+/// A poll is sent as a lock on this range, which no disk has, because nodes that run earlier releases answer locks and ignore
+/// unknown messages.
 pub const POLL_RANGE: Range<u64> = u64::MAX - 1..u64::MAX;
 /// Maximum number of tasks that a poll wakes. Further tasks retry on a timer.
 const WAITERS_MAX: usize = 256;
@@ -89,11 +92,12 @@ impl Drop for SharedWrite {
     }
 }
 
-/// This node's polls of the other servers.
+/// This node's polls of the other serving nodes.
 #[derive(Default)]
 pub(crate) struct PollState {
-    /// The start of the latest successful poll, and of the pending one.
+    /// When the latest successful poll began.
     last_success: Option<Mono>,
+    /// When the pending poll began.
     pending: Option<Mono>,
     /// Set if the pending poll may lack a barrier.
     may_lack_barrier: bool,

@@ -27,7 +27,7 @@ pub(crate) type CommandHandler = fn(&mut CommandContext<'_>) -> Result<HandlerOu
 
 /// A handler's context.
 pub(crate) struct CommandContext<'a> {
-    pub(crate) at: &'a Arc<AttachedNexus>,
+    pub(crate) attached: &'a Arc<AttachedNexus>,
     pub(crate) command: &'a mut Command,
     /// The target's inventory data, collected when the command arrived.
     pub(crate) prepared: &'a mut InventoryResults,
@@ -40,11 +40,11 @@ pub(crate) struct CommandContext<'a> {
 
 impl CommandContext<'_> {
     pub(crate) fn unit(&self) -> &Arc<LogicalUnit> {
-        &self.at.unit
+        &self.attached.unit
     }
 
     pub(crate) fn nexus_id(&self) -> NexusId {
-        self.at.nexus.id
+        self.attached.nexus.id
     }
 
     pub(crate) fn cdb(&self) -> &[u8] {
@@ -69,14 +69,14 @@ impl CommandContext<'_> {
     /// [`TaskStep::Wait`].
     pub(crate) fn lock_range(&mut self, range: ByteRange, access: RangeAccess) -> bool {
         self.release_range();
-        let (ticket, held) = self.at.unit.ranges.acquire(range, access, self.cx.waker);
+        let (ticket, held) = self.attached.unit.ranges.acquire(range, access, self.cx.waker);
         *self.range_lock = Some(ticket);
         held
     }
 
     /// Whether the lock requested with [`CommandContext::lock_range`] has been granted.
     pub(crate) fn is_range_locked(&self) -> bool {
-        self.range_lock.is_some_and(|t| self.at.unit.ranges.granted(t))
+        self.range_lock.is_some_and(|t| self.attached.unit.ranges.granted(t))
     }
 
     /// GOOD with parameter data, truncated to the allocation length (SPC-4 4.2.5.6) and to what the initiator accepts.
@@ -96,7 +96,7 @@ impl CommandContext<'_> {
     /// Releases the range lock.
     pub(crate) fn release_range(&mut self) {
         if let Some(ticket) = self.range_lock.take() {
-            self.at.unit.ranges.release(ticket);
+            self.attached.unit.ranges.release(ticket);
         }
     }
 }
@@ -139,7 +139,7 @@ pub(crate) enum HandlerOutcome {
     Done(ScsiReply),
     /// A READ or WRITE.
     Transfer(ReadWriteTransfer),
-    /// The command must wait, and restarts when the waker that it took is called.
+    /// The command must wait, and restarts when the waker that it created is called.
     Wait,
     /// A job with several operations. It is stepped with [`TaskInput::Start`] immediately.
     Job(Box<dyn CommandJob>),
@@ -184,7 +184,7 @@ enum TaskStage {
 
 /// One command in execution. The engine stores it by value in a slab.
 pub struct Task {
-    at: Arc<AttachedNexus>,
+    attached: Arc<AttachedNexus>,
     command: Command,
     prepared: InventoryResults,
     range_lock: Option<RangeLockTicket>,
@@ -207,22 +207,22 @@ impl std::fmt::Debug for Task {
 impl Drop for Task {
     fn drop(&mut self) {
         if let Some(ticket) = self.range_lock.take() {
-            self.at.unit.ranges.release(ticket);
+            self.attached.unit.ranges.release(ticket);
         }
     }
 }
 
 impl Task {
-    /// Creates a task for `command`, received through `at`.
-    pub fn new(at: &mut ItNexusLun, command: Command, inventory: &dyn LunInventory) -> Task {
+    /// Creates a task for `command`, received through `lun`.
+    pub fn new(lun: &mut ItNexusLun, command: Command, inventory: &dyn LunInventory) -> Task {
         let prepared = match command.cdb.first() {
             Some(0xa0) => InventoryResults::Luns(inventory.luns()),
             Some(0x83) => crate::copy::prepare(&command, inventory),
             _ => InventoryResults::None,
         };
-        let at = Arc::clone(&at.attached);
+        let attached = Arc::clone(&lun.attached);
         Task {
-            at,
+            attached,
             command,
             prepared,
             range_lock: None,
@@ -239,9 +239,9 @@ impl Task {
     pub fn step(&mut self, cx: &StepContext<'_>, input: TaskInput) -> TaskStep {
         let input = match self.durable_operation.take() {
             None => input,
-            Some(durable_operation) => durable_operation.account_result(&self.at, input),
+            Some(durable_operation) => durable_operation.account_result(&self.attached, input),
         };
-        let input = match self.at.unit.cluster_link.get() {
+        let input = match self.attached.unit.cluster_link.get() {
             None => input,
             Some(link) => match ClusterWait::before(&mut self.cluster_wait, link, cx, input) {
                 Ok(input) => input,
@@ -249,13 +249,13 @@ impl Task {
             },
         };
         if matches!(self.stage, TaskStage::Start)
-            && (self.at.unit.is_shared() || matches!(self.prepared, InventoryResults::Copy(_)))
+            && (self.attached.unit.is_shared() || matches!(self.prepared, InventoryResults::Copy(_)))
             && let Some(step) = self.await_polls(cx)
         {
             return step;
         }
         let mut call = CommandContext {
-            at: &self.at,
+            attached: &self.attached,
             command: &mut self.command,
             prepared: &mut self.prepared,
             cx,
@@ -265,26 +265,27 @@ impl Task {
         let result = advance(&mut self.stage, &mut call, input);
         self.transfer_len = call.transfer_len;
         let step = self.resolve_step(result);
-        if let (TaskStep::Persist, Some(link)) = (&step, self.at.unit.cluster_link.get()) {
+        if let (TaskStep::Persist, Some(link)) = (&step, self.attached.unit.cluster_link.get()) {
             return ClusterWait::persist(&mut self.cluster_wait, link, cx);
         }
-        self.durable_operation = DurableOperation::of(&self.at, &step);
+        self.durable_operation = DurableOperation::of(&self.attached, &step);
         step
     }
 
     /// Delays a command that reads or writes shared LUNs. See [`crate::shared_writes`].
     fn await_polls(&mut self, cx: &StepContext<'_>) -> Option<TaskStep> {
-        let is_gone = |unit: &Arc<LogicalUnit>| {
-            !Arc::ptr_eq(unit, &self.at.unit) && unit.is_shared() && !unit.is_served()
+        let is_unreachable = |unit: &Arc<LogicalUnit>| {
+            !Arc::ptr_eq(unit, &self.attached.unit) && unit.is_shared() && !unit.is_served()
         };
-        if self.prepared.units().any(is_gone) {
+        if self.prepared.units().any(is_unreachable) {
             self.prepared = InventoryResults::Copy(Box::new(Err(crate::copy::not_reachable())));
         }
         let uses_medium = opcodes::find(&self.command.cdb).is_some_and(|entry| {
             entry.needs.medium && matches!(entry.access, MediumAccess::Read | MediumAccess::Write)
         });
-        let own = uses_medium.then_some(&self.at.unit);
-        own.into_iter()
+        let own_unit = uses_medium.then_some(&self.attached.unit);
+        own_unit
+            .into_iter()
             .chain(self.prepared.units())
             .find_map(|unit| unit.await_poll(cx, &mut self.arrived_at))
     }
@@ -293,7 +294,7 @@ impl Task {
     /// other nexuses, which must be told.
     pub fn aborted_io_completed(&mut self, result: Result<(), IoError>) {
         if let (Some(durable_operation), Err(_)) = (self.durable_operation.take(), &result) {
-            durable_operation.record_unreported_failure(&self.at);
+            durable_operation.record_unreported_failure(&self.attached);
         }
     }
 
@@ -330,7 +331,7 @@ impl Task {
                     Some(len) if out > 0 => len,
                     _ => u64::from(out),
                 };
-                TaskStep::Done(refusal.reply(self.at.unit.descriptor_sense(), len))
+                TaskStep::Done(refusal.reply(self.attached.unit.descriptor_sense(), len))
             }
         };
         match step {
@@ -338,7 +339,7 @@ impl Task {
             TaskStep::Done(_) | TaskStep::Finished => {
                 self.stage = TaskStage::Ended;
                 if let Some(ticket) = self.range_lock.take() {
-                    self.at.unit.ranges.release(ticket);
+                    self.attached.unit.ranges.release(ticket);
                 }
             }
             _ => {}
@@ -360,12 +361,12 @@ fn advance(
             HandlerOutcome::Wait => return Ok(TaskStep::Wait),
             outcome => return Ok(TaskStep::Done(finish(outcome, call))),
         };
-        return continued(stage, call, TaskInput::Start);
+        return step_stage(stage, call, TaskInput::Start);
     }
-    continued(stage, call, input)
+    step_stage(stage, call, input)
 }
 
-fn continued(
+fn step_stage(
     stage: &mut TaskStage,
     call: &mut CommandContext<'_>,
     input: TaskInput,
@@ -380,7 +381,7 @@ fn continued(
 fn dispatch_command(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandError> {
     let entry = opcodes::find(&call.command.cdb);
     admit(call, entry)?;
-    let Some(entry) = entry else { return Err(unknown(call.command.cdb.first().copied())) };
+    let Some(entry) = entry else { return Err(unsupported_command(call.command.cdb.first().copied())) };
     check_cdb(entry, &call.command.cdb)?;
     (entry.handler)(call)
 }
@@ -391,14 +392,15 @@ fn admit(call: &mut CommandContext<'_>, entry: Option<&CommandEntry>) -> Result<
     let unit = call.unit();
     let epoch = unit.epoch();
     let class = entry.and_then(CommandEntry::class);
-    if class.is_some_and(|write| call.at.checks_passed_at(write, epoch)) {
+    if class.is_some_and(|write| call.attached.checks_passed_at(write, epoch)) {
         return Ok(());
     }
     let needs = entry.map(|e| e.needs).unwrap_or_default();
     let mut state = unit.lock();
-    let conflicts = entry.is_some() && state.reservations.lock().view(&call.at.nexus).conflicts(call.cdb());
+    let conflicts =
+        entry.is_some() && state.reservations.lock().view(&call.attached.nexus).conflicts(call.cdb());
     if !needs.ignores_attention
-        && let Some(attentions) = state.nexuses.get_mut(&call.at.nexus.id).map(|n| &mut n.attentions)
+        && let Some(attentions) = state.nexuses.get_mut(&call.attached.nexus.id).map(|n| &mut n.attentions)
     {
         // A reservation conflict ranks below resets and above every other condition (SAM-5 5.3.3).
         let pending = if conflicts { attentions.take_reset() } else { attentions.take() };
@@ -410,17 +412,17 @@ fn admit(call: &mut CommandContext<'_>, entry: Option<&CommandEntry>) -> Result<
         return Err(CommandError::Status(Status::ReservationConflict));
     }
     let Some(entry) = entry else { return Ok(()) };
-    if !entry.exists(&state.config) {
-        return Err(unknown(entry.service_action.map(|_| entry.opcode)));
+    if !entry.is_supported_by(&state.config) {
+        return Err(unsupported_command(entry.service_action.map(|_| entry.opcode)));
     }
     let deferred = state
         .nexuses
-        .get_mut(&call.at.nexus.id)
+        .get_mut(&call.attached.nexus.id)
         .and_then(|n| n.deferred.take_if(|_| !needs.ignores_attention));
     if let Some(sense) = deferred {
         return Err(sense.into());
     }
-    state.alua.state(call.at.nexus.target.portal_group).admit(call.cdb())?;
+    state.alua.state(call.attached.nexus.target.portal_group).admit(call.cdb())?;
     if needs.medium {
         state.loaded()?;
     }
@@ -428,21 +430,21 @@ fn admit(call: &mut CommandContext<'_>, entry: Option<&CommandEntry>) -> Result<
         state.reservations.activity().refusal()?;
     }
     if needs.writable
-        || (entry.changes_shared_settings(call.cdb()) && state.is_write_protected(call.at.nexus.id))
+        || (entry.changes_shared_settings(call.cdb()) && state.is_write_protected(call.attached.nexus.id))
     {
-        state.writable(call.at.nexus.id)?;
+        state.writable(call.attached.nexus.id)?;
     }
     if needs.writable {
-        unit.lending().record_writer(call.at.host);
+        unit.lending().record_writer(call.attached.host);
     }
     if let Some(write) = class {
-        call.at.mark_checks_passed(write, epoch);
+        call.attached.mark_checks_passed(write, epoch);
     }
     Ok(())
 }
 
-/// The error for an unsupported command. `known` is its operation code, if that has other service actions.
-fn unknown(known: Option<u8>) -> CommandError {
+/// The error for an unsupported command. Pass the operation code in `known` if only the service action may be unsupported.
+fn unsupported_command(known: Option<u8>) -> CommandError {
     match known {
         Some(opcode) if opcodes::known_opcode(opcode) => Sense::field_bit(1, 4).into(),
         _ => Sense::illegal(Asc::INVALID_OPERATION_CODE).into(),
@@ -453,7 +455,8 @@ fn unknown(known: Option<u8>) -> CommandError {
 /// and find no disk if that is treated as an error.
 const LUN_OF_SCSI_2: u8 = 0xe0;
 
-/// Length, reserved bits and NACA (SPC-4 4.2.5, SAM-5 5.2). Bits of the control byte other than NACA are ignored.
+/// Checks the CDB's length, reserved bits and NACA bit (SPC-4 4.2.5, SAM-5 5.2). Bits of the control byte other than NACA are
+/// ignored.
 pub(crate) fn check_cdb(entry: &CommandEntry, cdb: &[u8]) -> Result<(), Sense> {
     let n = entry.usage.len();
     if cdb.len() < n {

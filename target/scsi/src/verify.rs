@@ -19,7 +19,7 @@ const fn verify_entry(opcode: u8, name: &'static str, usage: &'static [u8]) -> C
         usage,
         access: MediumAccess::Read,
         needs: READS,
-        seconds: 60,
+        timeout_seconds: 60,
         handler: verify,
     }
 }
@@ -32,7 +32,7 @@ const fn write_entry(opcode: u8, name: &'static str, usage: &'static [u8]) -> Co
         usage,
         access: MediumAccess::Write,
         needs: WRITES,
-        seconds: 60,
+        timeout_seconds: 60,
         handler: write_and_verify,
     }
 }
@@ -68,7 +68,7 @@ fn byte_check(cdb: &[u8]) -> u8 {
 
 fn verify(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandError> {
     check_no_protection(call.cdb())?;
-    let (span, against) = match byte_check(call.cdb()) {
+    let (span, compare_mode) = match byte_check(call.cdb()) {
         // No data is transferred, so only the LUN's size limits the length.
         0 => {
             let span = LbaRange::of(call.cdb());
@@ -92,11 +92,11 @@ fn verify(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandError>
         return Ok(HandlerOutcome::Good);
     }
     let range = span.bytes(call.unit());
-    let lock = (!matches!(against, CompareMode::ReadOnly)).then_some(RangeAccess::Read(call.nexus_id()));
+    let lock = (!matches!(compare_mode, CompareMode::ReadOnly)).then_some(RangeAccess::Read(call.nexus_id()));
     Ok(HandlerOutcome::Job(Box::new(VerifyJob {
         range,
         at: range.start,
-        against,
+        compare_mode,
         write: WriteState::No,
         lock,
     })))
@@ -114,9 +114,9 @@ fn write_and_verify(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, Com
         return Ok(HandlerOutcome::Good);
     }
     range.end = range.start + total(&data);
-    let (against, lock) = (CompareMode::ReadOnly, Some(RangeAccess::Write(call.nexus_id())));
+    let (compare_mode, lock) = (CompareMode::ReadOnly, Some(RangeAccess::Write(call.nexus_id())));
     let write = WriteState::Pending { data, compare: check == 1 };
-    Ok(HandlerOutcome::Job(Box::new(VerifyJob { range, at: range.start, against, write, lock })))
+    Ok(HandlerOutcome::Job(Box::new(VerifyJob { range, at: range.start, compare_mode, write, lock })))
 }
 
 enum CompareMode {
@@ -138,7 +138,7 @@ enum WriteState {
 struct VerifyJob {
     range: ByteRange,
     at: u64,
-    against: CompareMode,
+    compare_mode: CompareMode,
     write: WriteState,
     lock: Option<RangeAccess>,
 }
@@ -156,7 +156,7 @@ impl CommandJob for VerifyJob {
                     result.map_err(|e| Sense::from_io(&e, true, shift))?;
                     self.write = WriteState::No;
                     if compare {
-                        self.against = CompareMode::Data(bufs);
+                        self.compare_mode = CompareMode::Data(bufs);
                     }
                     return Ok(self.read());
                 }
@@ -188,7 +188,7 @@ impl VerifyJob {
 
     fn compare(&mut self, read: &Bufs, call: &CommandContext<'_>) -> Result<(), Sense> {
         let miscompare = Err(Sense::new(SenseKey::Miscompare, Asc::MISCOMPARE_DURING_VERIFY));
-        match &mut self.against {
+        match &mut self.compare_mode {
             CompareMode::ReadOnly => Ok(()),
             CompareMode::Data(data) => {
                 if first_difference(data, read).is_some() {

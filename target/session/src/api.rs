@@ -153,7 +153,7 @@ pub enum ConnectionRefusal {
 pub enum TargetAction {
     /// [`crate::SessionMachine::take_tx`] has data, unless a send is already in flight.
     Transmit(ConnId),
-    /// [`crate::SessionMachine::take_rx`] provides buffers again, after it had returned none.
+    /// [`crate::SessionMachine::take_rx`] can provide buffers again, after an earlier call returned `None`.
     Resume(ConnId),
     /// Run the command. The engine replies with `task_done`, or with `task_aborted` after [`TargetAction::AbortTask`].
     Execute {
@@ -209,7 +209,8 @@ pub enum TargetAction {
         /// The thread that runs its session.
         thread: u32,
     },
-    /// The connection has ended and its ID is invalid: shut down the socket. This comes exactly once for every connection that
+    /// The connection has ended and its ID is invalid: shut down the socket. This action is emitted exactly once for every
+    /// connection that
     /// was accepted and not extracted, even after `conn_failed`.
     ///
     /// After an orderly end, all queued data has been sent. A connection that is dropped (NOP-In timeout, reinstatement) may be
@@ -245,7 +246,7 @@ pub enum TmfResponse {
     Rejected,
 }
 
-/// How a session is closed by management.
+/// How a management request closes a session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CloseMode {
     /// Ask the initiator to log out, and drop the session if it has not done so in time.
@@ -382,7 +383,7 @@ pub struct AuthPolicy {
     pub algorithms: Vec<Algorithm>,
 }
 
-/// Where a portal is reached, as SendTargets and redirects name it: an address, or a host name with a port.
+/// A portal's address in SendTargets responses and redirects: a socket address, or a host name with a port.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PortalAddress {
     /// An address.
@@ -454,7 +455,7 @@ pub enum LoginRefusal {
     },
 }
 
-/// Why an initiator is fenced from all targets.
+/// What is fenced when an initiator is refused by all targets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FenceScope {
     /// 0x0202, with [`base::INCARNATION_KEY`] set to [`base::INCARNATION_FENCED`]: this incarnation of a cluster node is fenced permanently.

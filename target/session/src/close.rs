@@ -20,13 +20,13 @@ const DRAIN_TIMEOUT_SECONDS: u64 = 2;
 const RECOVERY_R2T_SECONDS: u64 = 5;
 
 impl SessionMachine {
-    /// Ends a connection. It is no longer read and leaves its session. Depending on `ending`, it is closed immediately or once
+    /// Ends a connection. It is no longer read and leaves its session. Depending on `close_reason`, it is closed immediately or once
     /// its queue is sent.
-    pub(crate) fn end_conn(&mut self, cx: &mut MachineContext<'_>, id: ConnId, ending: CloseReason) {
+    pub(crate) fn end_conn(&mut self, cx: &mut MachineContext<'_>, id: ConnId, close_reason: CloseReason) {
         let Some(conn) = self.conns.get_mut(id) else { return };
         let previous_phase = conn.phase;
         conn.phase = ConnectionPhase::Closing;
-        match ending {
+        match close_reason {
             CloseReason::Protocol(reason) | CloseReason::Dropped(reason)
                 if previous_phase != ConnectionPhase::Closing =>
             {
@@ -39,14 +39,15 @@ impl SessionMachine {
         }
         self.untrack_unauthenticated(id);
         if previous_phase != ConnectionPhase::Closing {
-            self.detach(cx, id, ending);
+            self.detach(cx, id, close_reason);
         }
         let Some(conn) = self.conns.get_mut(id) else { return };
-        let drains = matches!(ending, CloseReason::Clean | CloseReason::Protocol(_)) && !conn.tx.is_idle();
+        let drains =
+            matches!(close_reason, CloseReason::Clean | CloseReason::Protocol(_)) && !conn.tx.is_idle();
         if drains {
             conn.close_by = conn.close_by.min(cx.now + Duration::from_secs(DRAIN_TIMEOUT_SECONDS));
             self.arm_conn(id);
-            self.announce(id);
+            self.request_transmit(id);
         } else {
             self.close_now(cx, id);
         }
@@ -65,7 +66,7 @@ impl SessionMachine {
     }
 
     /// Takes a connection out of its session (RFC 7143 7.1.4, 8.2).
-    fn detach(&mut self, cx: &mut MachineContext<'_>, id: ConnId, ending: CloseReason) {
+    fn detach(&mut self, cx: &mut MachineContext<'_>, id: ConnId, close_reason: CloseReason) {
         let Some(conn) = self.conns.get_mut(id) else { return };
         conn.text = None;
         let arriving = conn.rx.arriving.take();
@@ -77,8 +78,8 @@ impl SessionMachine {
         s.info.connections.retain(|c| c.id != id);
         s.barriers.retain(|(c, _)| *c != id);
         let level = s.recovery_level();
-        let clean = matches!(ending, CloseReason::Clean | CloseReason::Recovery);
-        let keeps_tasks = level >= 2 && ending != CloseReason::Clean && s.kind == SessionKind::Normal;
+        let clean = matches!(close_reason, CloseReason::Clean | CloseReason::Recovery);
+        let keeps_tasks = level >= 2 && close_reason != CloseReason::Clean && s.kind == SessionKind::Normal;
         let mut freed = 0;
         for (_, held) in &mut s.held {
             if let OutOfOrderItem::Pdu(c, _, data) = held
@@ -353,12 +354,12 @@ impl SessionMachine {
             for task in
                 self.tasks_of(id, |t| t.state == TaskState::ReceivingData && t.write.has_outstanding_r2t())
             {
-                let quiet = Duration::from_secs(RECOVERY_R2T_SECONDS);
+                let retry_delay = Duration::from_secs(RECOVERY_R2T_SECONDS);
                 let Some(t) = self.tasks.get_mut(task) else { continue };
-                if cx.now.since(t.last_data) >= quiet {
+                if cx.now.since(t.last_data) >= retry_delay {
                     t.last_data = cx.now;
                     t.write.stop_waiting();
-                    self.progress(cx, task);
+                    self.advance_task(cx, task);
                 }
             }
             self.arm_data_retry_timer(cx, id);

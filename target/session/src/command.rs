@@ -82,7 +82,7 @@ impl SessionMachine {
         if s.tasks.contains_key(&pdu.itt.0) {
             self.tasks.remove(task_id);
             self.reject(id, &bhs, RejectReason::TaskInProgress);
-            self.consume(cx, session, pdu.cmd_sn, pdu.immediate, OutOfOrderItem::Aborted);
+            self.consume_cmd_sn(cx, session, pdu.cmd_sn, pdu.immediate, OutOfOrderItem::Aborted);
             return;
         }
         let Some(task) = self.tasks.get_mut(task_id) else { return };
@@ -108,7 +108,7 @@ impl SessionMachine {
     }
 
     /// Consumes the CmdSN of a PDU that is not a command. If the number is not due yet, `held` is queued until it is.
-    pub(crate) fn consume(
+    pub(crate) fn consume_cmd_sn(
         &mut self,
         cx: &mut MachineContext<'_>,
         session: SessionId,
@@ -190,11 +190,11 @@ impl SessionMachine {
                 self.request_buffer_credit(cx, session);
             }
         }
-        self.progress(cx, id);
+        self.advance_task(cx, id);
     }
 
     /// Runs a command, fails it, or requests more data, depending on the state of its data.
-    pub(crate) fn progress(&mut self, cx: &mut MachineContext<'_>, id: TaskId) {
+    pub(crate) fn advance_task(&mut self, cx: &mut MachineContext<'_>, id: TaskId) {
         let Some(task) = self.tasks.get_mut(id).filter(|t| t.state == TaskState::ReceivingData) else {
             return;
         };
@@ -239,7 +239,7 @@ impl SessionMachine {
         }
         if sent {
             let (conn, session) = (task.conn, task.session);
-            self.announce(conn);
+            self.request_transmit(conn);
             self.arm_data_retry_timer(cx, session);
         }
     }
@@ -295,7 +295,7 @@ impl SessionMachine {
         task.last_data = cx.now;
         s.data_at = cx.now;
         task.write.end_data_out(pdu, stored);
-        self.progress(cx, task_id);
+        self.advance_task(cx, task_id);
     }
 
     /// Reports that a command has ended with `reply`.
@@ -383,7 +383,7 @@ impl SessionMachine {
             self.reply(conn, &ResponsePdu::Scsi(pdu), data);
         } else {
             let conn = task.conn;
-            self.announce(conn);
+            self.request_transmit(conn);
         }
     }
 
@@ -421,7 +421,7 @@ impl SessionMachine {
         }
     }
 
-    /// SAM-5 5.6 with TAS=1.
+    /// Frees an aborted task. If another nexus aborted it, sends TASK ABORTED first (SAM-5 5.6 with TAS=1).
     fn release_aborted(&mut self, cx: &mut MachineContext<'_>, id: TaskId) {
         let conn = self.tasks.get(id).filter(|t| t.owes_status).and_then(|t| self.conns.get(t.conn));
         if conn.is_some_and(|c| c.phase == ConnectionPhase::Full) {
@@ -485,11 +485,13 @@ impl SessionMachine {
     }
 }
 
-/// Maximum outstanding R2Ts per command, whatever was negotiated. Their numbers must be distinct in the tag's 6 bits.
+/// Maximum outstanding R2Ts per command, whatever was negotiated. Their numbers must stay distinct in the 6 bits that the target
+/// transfer tag has for them.
 const OUTSTANDING_R2T_MAX: u32 = 32;
 
-/// The target transfer tag of an R2T. A command is looked up by its own tag, so this tag only distinguishes R2Ts from each other
-/// and from those of earlier commands with the same tag. It has 20 bits of slot, 6 of generation and 6 of R2T number. It is never
+/// The target transfer tag of an R2T. A command is looked up by its initiator task tag, so the transfer tag only distinguishes
+/// its R2Ts from each other and from those of earlier commands with the same task tag. It has 20 bits of slot, 6 of generation
+/// and 6 of R2T number. It is never
 /// 0xffffffff, because there are far fewer than 2^20 slots.
 fn transfer_tag(id: TaskId, r2t_sn: u32) -> Tag {
     let (index, generation) = crate::slots::SlotId::parts(id);
@@ -566,14 +568,14 @@ fn new_task(s: &Session, conn: ConnId, pdu: &ScsiCommand, ahs: &Ahs<'_>) -> Task
 /// Whether a command's immediate data obeys the negotiated rules (RFC 7143 13.11, 13.14). If not, the command is failed.
 fn accepts_immediate(s: &Session, pdu: &ScsiCommand, write: &mut WriteData) -> bool {
     if pdu.data_len == 0 {
-        return write.healthy();
+        return write.is_healthy();
     }
     if !s.info.params.immediate_data {
         write.fail(DataOutError::UnexpectedUnsolicited);
     } else if pdu.data_len > s.info.params.first_burst_len.min(pdu.expected_len) {
         write.fail(DataOutError::LengthMismatch);
     }
-    write.healthy()
+    write.is_healthy()
 }
 
 /// The CHECK CONDITION for a failed data transfer (RFC 7143 11.4.7.2).

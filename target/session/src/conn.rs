@@ -36,7 +36,7 @@ pub(crate) enum ConnectionPhase {
     Closing,
 }
 
-/// MaxRecvDataSegmentLength before it is negotiated (RFC 7143 13.12), and in the login.
+/// MaxRecvDataSegmentLength during the login, and until it is negotiated (RFC 7143 13.12).
 pub(crate) const DEFAULT_SEGMENT: u32 = 8192;
 
 /// The state of one connection.
@@ -53,7 +53,7 @@ pub(crate) struct Conn {
     pub stat_sn: Serial,
     /// The initiator has acknowledged every StatSN before this one.
     pub acked: Serial,
-    /// Sent and not acknowledged (recovery level above 0 only).
+    /// Responses that were sent but not yet acknowledged (recovery level above 0 only).
     pub unacked: VecDeque<TxItem>,
     pub unacked_bytes: usize,
     /// Whether responses are retained until they are acknowledged.
@@ -65,13 +65,13 @@ pub(crate) struct Conn {
     pub pings: u32,
     pub ping_tag: u32,
     pub login_by: Mono,
-    /// The connection's entry among the unauthenticated connections, while it is one.
+    /// The connection's key in the table of unauthenticated connections, until it is removed from that table.
     pub unauthenticated_key: Option<UnauthenticatedKey>,
     pub close_by: Mono,
     /// The deadline of the timer that is currently armed for this connection.
     pub timer_at: Mono,
     /// Whether a `TargetAction::Transmit` is pending.
-    pub announced: bool,
+    pub transmit_requested: bool,
     /// PDUs received.
     pub pdus_in: u64,
 }
@@ -107,7 +107,7 @@ impl Conn {
             unauthenticated_key: None,
             close_by: Mono::NEVER,
             timer_at: Mono::NEVER,
-            announced: false,
+            transmit_requested: false,
             pdus_in: 0,
         }
     }

@@ -32,9 +32,9 @@ impl SessionMachine {
             return;
         }
         let mut freed = 0;
-        conn.unacked.retain(|out| {
-            let keep = !out.stat_sn.precedes(exp_stat_sn);
-            freed += if keep { 0 } else { out.payload.len() };
+        conn.unacked.retain(|item| {
+            let keep = !item.stat_sn.precedes(exp_stat_sn);
+            freed += if keep { 0 } else { item.payload.len() };
             keep
         });
         conn.unacked_bytes -= freed;
@@ -46,15 +46,15 @@ impl SessionMachine {
         let acked = conn.acked;
         let mut freed = 0;
         // Responses that were acknowledged while being sent need not be retained.
-        conn.unacked.retain(|out| {
-            let keep = !out.stat_sn.precedes(acked);
-            freed += if keep { 0 } else { out.payload.len() };
+        conn.unacked.retain(|item| {
+            let keep = !item.stat_sn.precedes(acked);
+            freed += if keep { 0 } else { item.payload.len() };
             keep
         });
         conn.unacked_bytes -= freed;
         while conn.unacked.len() > UNACKED_MAX || conn.unacked_bytes > UNACKED_BYTES_MAX {
-            let Some(out) = conn.unacked.pop_front() else { break };
-            conn.unacked_bytes -= out.payload.len();
+            let Some(item) = conn.unacked.pop_front() else { break };
+            conn.unacked_bytes -= item.payload.len();
         }
     }
 
@@ -99,16 +99,16 @@ impl SessionMachine {
         conn.unacked = rest.into();
         let wanted = last.since(first) + 1;
         let found = i32::try_from(resend.len()).unwrap_or(i32::MAX);
-        for mut out in resend {
-            conn.unacked_bytes -= out.payload.len();
-            if let TxItemKind::Data(plan) = &mut out.kind {
+        for mut item in resend {
+            conn.unacked_bytes -= item.payload.len();
+            if let TxItemKind::Data(plan) = &mut item.kind {
                 // Only the last Data-In carries the status.
                 let n = segments_of(plan.total, format);
                 set_resend_range(plan, n - 1, 1, format);
             }
-            conn.tx.push(out);
+            conn.tx.push(item);
         }
-        self.announce(id);
+        self.request_transmit(id);
         found == wanted
     }
 
@@ -117,18 +117,18 @@ impl SessionMachine {
         let Some(conn) = self.conns.get_mut(id) else { return false };
         let format = conn.format;
         let at = conn.unacked.iter().position(|o| matches!(&o.kind, TxItemKind::Data(p) if p.itt == pdu.itt));
-        let Some(mut out) = at.and_then(|at| conn.unacked.remove(at)) else { return false };
-        let TxItemKind::Data(plan) = &mut out.kind else { return false };
+        let Some(mut item) = at.and_then(|at| conn.unacked.remove(at)) else { return false };
+        let TxItemKind::Data(plan) = &mut item.kind else { return false };
         let count = segments_of(plan.total, format);
         let run = if pdu.run_len == 0 { count.saturating_sub(pdu.beg_run.0) } else { pdu.run_len };
         let valid = run > 0 && u64::from(pdu.beg_run.0) + u64::from(run) <= u64::from(count);
         if valid {
             set_resend_range(plan, pdu.beg_run.0, run, format);
-            conn.unacked_bytes -= out.payload.len();
-            conn.tx.push(out);
-            self.announce(id);
+            conn.unacked_bytes -= item.payload.len();
+            conn.tx.push(item);
+            self.request_transmit(id);
         } else {
-            conn.unacked.push_front(out);
+            conn.unacked.push_front(item);
         }
         valid
     }
@@ -206,19 +206,19 @@ impl SessionMachine {
                     task.write.stop_waiting();
                     task.last_data = cx.now;
                 }
-                self.progress(cx, task_id);
+                self.advance_task(cx, task_id);
             }
             _ => {}
         }
     }
 
-    /// Resends what a lost connection had sent or queued for a command, with this connection's numbers. Data-In before
-    /// `exp_data_sn` has arrived, provided that the segmentation is unchanged.
+    /// Resends what a lost connection had sent or queued for a command, with this connection's numbers. Data-In PDUs before
+    /// `exp_data_sn` are skipped because the initiator has them, assuming that the segmentation is unchanged.
     fn resend_orphans(&mut self, id: ConnId, orphans: Vec<TxItem>, exp_data_sn: Serial) {
         let Some(conn) = self.conns.get_mut(id) else { return };
         let format = conn.format;
-        for mut out in orphans {
-            let carries_status = match &mut out.kind {
+        for mut item in orphans {
+            let carries_status = match &mut item.kind {
                 TxItemKind::Single(_) => true,
                 TxItemKind::Data(plan) => {
                     let count = segments_of(plan.total, format);
@@ -228,10 +228,10 @@ impl SessionMachine {
                     plan.status.is_some()
                 }
             };
-            out.stat_sn = if carries_status { conn.next_stat_sn() } else { conn.stat_sn };
-            conn.tx.push(out);
+            item.stat_sn = if carries_status { conn.next_stat_sn() } else { conn.stat_sn };
+            conn.tx.push(item);
         }
-        self.announce(id);
+        self.request_transmit(id);
     }
 
     /// Retains a lost connection's responses for a later reassignment.

@@ -1,7 +1,8 @@
 //! The fast path: a READ or WRITE that its LUN completes synchronously creates no task. It goes straight from the received bytes
 //! to the send queue.
 //!
-//! Among the commands of the same receive, it overtakes only reads and writes with the SIMPLE attribute, and never a write to its
+//! Among the commands that arrive in one socket receive, a fast-path command overtakes only reads and writes with the SIMPLE
+//! attribute, and never a write to its
 //! own blocks. After any other PDU, the rest of the receive takes the slow path. Commands from earlier receives have already
 //! begun.
 
@@ -24,7 +25,7 @@ use crate::tx::{DataInPlan, Payload, TxItem, TxItemKind};
 
 /// Minimum Data-In size for a loan. Each lent segment costs two system calls, so smaller ones are cheaper to copy.
 const LENT_SEGMENT_MIN: u32 = 64 * 1024;
-/// Large copied reads are sent in groups of this many, up to the byte limit below. One send per read costs a quarter more.
+/// Large copied reads are sent in groups of this many, up to `BATCHED_BYTES_MAX`. Sending each read separately costs 25% more.
 const BATCHED_READS: u32 = 4;
 const BATCHED_BYTES_MAX: u32 = 1 << 20;
 /// After this many consecutive commands have fallen back to the slow path, the rest of the receive skips the fast path.
@@ -74,10 +75,10 @@ impl SessionMachine {
             let Some(conn) = self.conns.get_mut(id) else { return false };
             let session = conn.session.and_then(|session| self.sessions.get_mut(session));
             let Some(session) = session.filter(|session| is_steady_state(conn, session)) else { break };
-            let (next, any) = run(conn, session, cx.pool, units, bytes_max);
+            let (next, any) = serve_commands(conn, session, cx.pool, units, bytes_max);
             if any {
                 declined = 0;
-                self.announce(id);
+                self.request_transmit(id);
             }
             match next {
                 FastPathOutcome::Full => return true,
@@ -103,7 +104,7 @@ impl SessionMachine {
 fn is_steady_state(conn: &Conn, session: &Session) -> bool {
     (conn.phase, session.kind, session.state)
         == (ConnectionPhase::Full, SessionKind::Normal, TargetSessionState::LoggedIn)
-        && !conn.rx.is_paused
+        && !conn.rx.is_input_suspended
         && !conn.retains_responses
         && session.conns.len() == 1
         && session.held.is_empty()
@@ -113,7 +114,7 @@ fn is_steady_state(conn: &Conn, session: &Session) -> bool {
 }
 
 /// Answers consecutive commands. Returns why it stopped, and whether it answered any.
-fn run(
+fn serve_commands(
     conn: &mut Conn,
     session: &mut Session,
     pool: &Pool,
@@ -168,15 +169,15 @@ fn serve_next_command(
         return FastPathOutcome::Other;
     }
     let len = pdu.expected_len;
-    let gathered = if pdu.read && !conn.tx.ends_with_loan() {
+    let batch_bytes = if pdu.read && !conn.tx.ends_with_loan() {
         len.saturating_mul(BATCHED_READS).min(BATCHED_BYTES_MAX)
     } else {
         0
     };
-    if conn.tx.queued_bytes() >= bytes_max.max(gathered as usize) {
+    if conn.tx.queued_bytes() >= bytes_max.max(batch_bytes as usize) {
         return FastPathOutcome::Full;
     }
-    let out = if pdu.write {
+    let item = if pdu.write {
         let params = &session.info.params;
         let len_max = params.first_burst_len.min(conn.max_recv_segment).min(DIRECT_MIN);
         let is_whole =
@@ -217,7 +218,7 @@ fn serve_next_command(
             skip_digests: false,
         }
     };
-    conn.tx.push(out);
+    conn.tx.push(item);
     conn.rx.staging.consume(head + pdu.data_len as usize);
     conn.pdus_in += 1;
     if pdu.exp_stat_sn.within(conn.acked, conn.stat_sn.minus(1)) {

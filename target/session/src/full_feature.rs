@@ -14,7 +14,8 @@ use crate::state_machine::{CloseReason, SessionMachine};
 use crate::tmf::{TmfJob, TmfKind};
 use crate::tx::Payload;
 
-/// Maximum data per session in PDUs that wait for their CmdSN. PDUs wait only with several connections, and only briefly.
+/// Maximum bytes per session in PDUs that wait for their CmdSN. PDUs wait only if the session has several connections, and only
+/// briefly.
 const HELD_BYTES_MAX: usize = 256 * 1024;
 
 impl SessionMachine {
@@ -111,7 +112,7 @@ impl SessionMachine {
                 );
             }
             CmdSnVerdict::OutOfOrder => {
-                self.consume(cx, session, sn, immediate, OutOfOrderItem::Pdu(id, request, data));
+                self.consume_cmd_sn(cx, session, sn, immediate, OutOfOrderItem::Pdu(id, request, data));
             }
         }
     }
@@ -204,7 +205,7 @@ impl SessionMachine {
 
     fn stop_reading(&mut self, id: ConnId) {
         if let Some(conn) = self.conns.get_mut(id) {
-            conn.rx.is_paused = true;
+            conn.rx.is_input_suspended = true;
         }
     }
 

@@ -231,7 +231,7 @@ impl SessionMachine {
         };
         let Some(login) = conn.login.as_deref_mut() else { return Ok(()) };
         if let Some(thread) = login.handover_thread {
-            conn.rx.is_paused = true;
+            conn.rx.is_input_suspended = true;
             if conn.tx.is_idle() {
                 self.actions.push_back(TargetAction::Handover { conn: id, thread });
             }
@@ -329,10 +329,10 @@ impl SessionMachine {
         let mut bhs: Bhs = [0; BHS_LEN];
         ResponsePdu::Login(pdu).encode(&mut bhs);
         let payload = if data.is_empty() { Payload::None } else { Payload::Bytes(data) };
-        let mut out = TxItem::single(bhs, payload, conn.next_stat_sn());
-        out.skip_digests = true;
-        conn.tx.push(out);
-        self.announce(id);
+        let mut item = TxItem::single(bhs, payload, conn.next_stat_sn());
+        item.skip_digests = true;
+        conn.tx.push(item);
+        self.request_transmit(id);
     }
 
     /// Ends a login with a status.
@@ -356,7 +356,8 @@ impl SessionMachine {
     ) {
         let Some(conn) = self.conns.get_mut(id).filter(|c| c.phase == ConnectionPhase::Login) else { return };
         let peer = conn.peer.peer;
-        let initiator = conn.login_mut().initiator.as_ref().map_or("", |w| w.initiator.as_str());
+        let initiator =
+            conn.login_mut().initiator.as_ref().map_or("", |identity| identity.initiator.as_str());
         tracing::info!(%peer, initiator, status = status.text(), reason, "login refused");
         self.login_response(id, status, None, false, 0, text.as_bytes().to_vec());
         self.end_conn(cx, id, CloseReason::Protocol("login refused"));
@@ -402,7 +403,7 @@ impl SessionMachine {
         self.refuse_login_with_text(cx, id, status, "redirected", &text);
     }
 
-    /// Called when everything queued for a connection in its login has been sent.
+    /// Called when a connection that is still logging in has sent everything in its queue.
     pub(crate) fn login_sent(&mut self, id: ConnId) {
         let thread = self.conns.get(id).and_then(|c| c.login.as_ref()).and_then(|l| l.handover_thread);
         if let Some(thread) = thread {

@@ -28,7 +28,7 @@ use crate::tx::PduFormat;
 type LoginRejection = (LoginStatus, String);
 
 impl SessionMachine {
-    /// Checks the names that the first text must contain (RFC 7143 6.3), before anything is negotiated.
+    /// Checks the names that the first Login Request must contain (RFC 7143 6.3), before anything is negotiated.
     pub(crate) fn identify(
         &mut self,
         cx: &mut MachineContext<'_>,
@@ -142,7 +142,7 @@ impl SessionMachine {
             return Ok(());
         };
         if pdu.tsih != 0 {
-            self.may_join(session, pdu)?;
+            self.check_can_join(session, pdu)?;
             if let Some(conn) = self.conns.get_mut(id) {
                 conn.login_mut().joining_session = Some(session);
             }
@@ -151,7 +151,7 @@ impl SessionMachine {
     }
 
     /// Checks whether a session accepts another connection.
-    fn may_join(&self, session: SessionId, pdu: &LoginRequest) -> Result<(), LoginRejection> {
+    fn check_can_join(&self, session: SessionId, pdu: &LoginRequest) -> Result<(), LoginRejection> {
         let Some(s) = self.sessions.get(session).filter(|s| s.state != TargetSessionState::Ending) else {
             return Err((LoginStatus::SessionDoesNotExist, "the session is closing".into()));
         };
@@ -213,7 +213,7 @@ impl SessionMachine {
     fn recheck_admission(&mut self, cx: &mut MachineContext<'_>, id: ConnId) -> Result<(), LoginRejection> {
         let Some(login) = self.conns.get(id).and_then(|c| c.login.as_deref()) else { return Ok(()) };
         let Some(identity) = &login.initiator else { return Ok(()) };
-        let same = match &login.target {
+        let is_unchanged = match &login.target {
             None => cx.directory.discovery_auth() == login.policy,
             Some(original) => match cx.directory.login(identity, &original.name) {
                 Ok(current) => (current.tid, &current.auth) == (original.tid, &login.policy),
@@ -221,13 +221,13 @@ impl SessionMachine {
             },
         };
         let reason = "the accounts or the target changed during the login";
-        if same { Ok(()) } else { Err((LoginStatus::ServiceUnavailable, reason.into())) }
+        if is_unchanged { Ok(()) } else { Err((LoginStatus::ServiceUnavailable, reason.into())) }
     }
 
     fn suspend_login(&mut self, id: ConnId) {
         if let Some(conn) = self.conns.get_mut(id) {
             conn.login_mut().is_waiting = true;
-            conn.rx.is_paused = true;
+            conn.rx.is_input_suspended = true;
         }
     }
 
@@ -329,17 +329,17 @@ impl SessionMachine {
         session: SessionId,
     ) -> Result<Option<SessionId>, LoginRejection> {
         let Some(first) = self.conns.get_mut(id).and_then(|c| c.login_mut().first) else { return Ok(None) };
-        self.may_join(session, &first)?;
+        self.check_can_join(session, &first)?;
         let Some(s) = self.sessions.get(session) else { return Ok(None) };
         let identity = self.conns.get(id).and_then(|c| c.login.as_ref()).and_then(|l| l.initiator.as_ref());
-        if identity.is_none_or(|w| w.incarnation != s.info.incarnation) {
+        if identity.is_none_or(|identity| identity.incarnation != s.info.incarnation) {
             let reason = "the session belongs to another incarnation of the initiator's node".to_owned();
             return Err((LoginStatus::CannotIncludeInSession, reason));
         }
-        let same = |c: &&ConnId| {
+        let has_same_cid = |c: &&ConnId| {
             self.conns.get(**c).is_some_and(|c| c.cid == first.cid && c.phase == ConnectionPhase::Full)
         };
-        if let Some(old) = s.conns.iter().find(same).copied() {
+        if let Some(old) = s.conns.iter().find(has_same_cid).copied() {
             let victims = match s.recovery_level() {
                 2 => Vec::new(),
                 _ => self.tasks_of(session, |t| t.conn == old),
@@ -401,7 +401,7 @@ impl SessionMachine {
 
     fn resume_reading(&mut self, cx: &mut MachineContext<'_>, id: ConnId) {
         let Some(conn) = self.conns.get_mut(id) else { return };
-        if std::mem::take(&mut conn.rx.is_paused) {
+        if std::mem::take(&mut conn.rx.is_input_suspended) {
             self.pump(cx, id);
             self.resume(id);
         }

@@ -1,7 +1,8 @@
 //! Moves a session to another thread's state machine, without its initiator noticing.
 //!
-//! Only the session's numbers move. It must therefore have a single connection at recovery level 0, and at the time of the move
-//! no command, nothing to send and no receive in flight. The engine reaches that state by pausing receives.
+//! Only the session's parameters and sequence numbers move. The session must therefore have a single connection at recovery level
+//! 0. At the time of the move, it must have no command, nothing to send and no receive in flight. The engine reaches that state
+//! by pausing receives.
 
 use std::sync::Arc;
 
@@ -40,7 +41,7 @@ pub struct SessionHandover {
     stat_sn: Serial,
     acked: Serial,
     ping_tag: u32,
-    /// The received start of an incomplete PDU.
+    /// The bytes of an incomplete PDU that have been received so far.
     unread: Vec<u8>,
 }
 
@@ -68,13 +69,16 @@ impl SessionMachine {
             == (TargetSessionState::LoggedIn, ConnectionPhase::Full, Mono::NEVER)
             && (s.held.is_empty() && s.barriers.is_empty() && s.jobs.is_empty())
             && (s.successors.is_empty() && s.pending_connection_logins == 0)
-            && (conn.rx.is_between_pdus() && !conn.rx.out && !conn.rx.is_paused && conn.text.is_none())
+            && (conn.rx.is_between_pdus()
+                && !conn.rx.receive_in_flight
+                && !conn.rx.is_input_suspended
+                && conn.text.is_none())
             && s.tasks.values().copied().all(executes);
-        let logs_in =
+        let is_logging_in =
             |conn: &Conn| conn.login.as_ref().is_some_and(|login| login.key.as_ref() == Some(&s.info.key));
         match is_quiet {
             true if !s.tasks.is_empty() || !conn.tx.is_idle() => MigrationReadiness::AfterDrain,
-            true if !self.conns.iter().any(logs_in) => MigrationReadiness::Now,
+            true if !self.conns.iter().any(is_logging_in) => MigrationReadiness::Now,
             _ => MigrationReadiness::No,
         }
     }

@@ -43,7 +43,7 @@ enum RxStage {
 #[derive(Default)]
 pub(crate) struct Rx {
     pub staging: StagingBuffer,
-    pub out: bool,
+    pub receive_in_flight: bool,
     /// The command whose memory is lent to a receive, and the offset at which it starts.
     direct: Option<(TaskId, u32)>,
     stage: RxStage,
@@ -59,12 +59,12 @@ pub(crate) struct Rx {
     /// The LUN fields and blocks of the writes in this receive that the fast path has left to tasks.
     pub deferred_write_ranges: Vec<(u64, std::ops::Range<u64>)>,
     /// The engine was told to stop reading until a resume.
-    pub paused: bool,
-    /// Input must not be processed, because the login is waiting for something.
-    pub is_paused: bool,
+    pub awaits_resume: bool,
+    /// Input must not be processed, because a login or logout is waiting to complete.
+    pub is_input_suspended: bool,
 }
 
-/// A header with a `Default`.
+/// Wraps a BHS to implement `Default`, which a 48-byte array lacks.
 struct Bhs48(Bhs);
 
 impl Default for Bhs48 {
@@ -118,11 +118,11 @@ impl SessionMachine {
     pub fn take_rx(&mut self, cx: &mut MachineContext<'_>, id: ConnId) -> Option<RxBatch> {
         let limit = self.config.connection_tx_bytes_max;
         let conn = self.conns.get_mut(id)?;
-        if conn.rx.out || conn.phase == ConnectionPhase::Closing {
+        if conn.rx.receive_in_flight || conn.phase == ConnectionPhase::Closing {
             return None;
         }
-        if conn.rx.is_paused || conn.tx.queued_bytes() > limit {
-            conn.rx.paused = true;
+        if conn.rx.is_input_suspended || conn.tx.queued_bytes() > limit {
+            conn.rx.awaits_resume = true;
             return None;
         }
         let direct = conn.rx.direct_receive_span().and_then(|(task, at, left)| {
@@ -135,8 +135,8 @@ impl SessionMachine {
             conn.rx.direct = Some((task, at));
             Some(buf)
         });
-        conn.rx.out = true;
-        conn.rx.paused = false;
+        conn.rx.receive_in_flight = true;
+        conn.rx.awaits_resume = false;
         let staging = conn.rx.staging.lend_free_space(cx.pool, direct.is_some());
         Some(RxBatch { direct, staging })
     }
@@ -152,22 +152,22 @@ impl SessionMachine {
         let Some(conn) = self.conns.get_mut(id) else { return };
         let mut staged = n;
         let rx = &mut conn.rx;
-        rx.out = false;
+        rx.receive_in_flight = false;
         rx.deferred_write_ranges.clear();
-        let alone = batch.direct.is_none();
+        let is_staging_only = batch.direct.is_none();
         if let (Some(buf), Some((task, at))) = (batch.direct, rx.direct.take()) {
-            let got = n.min(buf.len());
+            let direct_len = n.min(buf.len());
             if conn.format.data_digest {
-                rx.crc.update(&buf[..got]);
+                rx.crc.update(&buf[..direct_len]);
             }
             if let Some(task) = self.tasks.get_mut(task) {
                 task.write.return_buffer(at, buf);
             }
-            rx.remaining = rx.remaining.saturating_sub(got as u32);
-            rx.sink = SegmentSink::Task { task, at: at + got as u32 };
-            staged -= got;
+            rx.remaining = rx.remaining.saturating_sub(direct_len as u32);
+            rx.sink = SegmentSink::Task { task, at: at + direct_len as u32 };
+            staged -= direct_len;
         }
-        rx.staging.return_buffer(batch.staging, staged, alone);
+        rx.staging.return_buffer(batch.staging, staged, is_staging_only);
         if n == 0 {
             self.end_conn(cx, id, CloseReason::ConnectionLost);
             return;
@@ -185,7 +185,7 @@ impl SessionMachine {
     #[inline]
     pub(crate) fn step(&mut self, cx: &mut MachineContext<'_>, id: ConnId) -> bool {
         let Some(conn) = self.conns.get_mut(id) else { return false };
-        if conn.phase == ConnectionPhase::Closing || conn.rx.is_paused {
+        if conn.phase == ConnectionPhase::Closing || conn.rx.is_input_suspended {
             return false;
         }
         match conn.rx.stage {
@@ -311,11 +311,11 @@ impl SessionMachine {
     pub(crate) fn resume(&mut self, id: ConnId) {
         let limit = self.config.connection_tx_bytes_max / 2;
         if let Some(conn) = self.conns.get_mut(id)
-            && conn.rx.paused
-            && !conn.rx.is_paused
+            && conn.rx.awaits_resume
+            && !conn.rx.is_input_suspended
             && conn.tx.queued_bytes() <= limit
         {
-            conn.rx.paused = false;
+            conn.rx.awaits_resume = false;
             self.actions.push_back(crate::TargetAction::Resume(id));
         }
     }

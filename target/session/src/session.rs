@@ -46,7 +46,7 @@ impl Hasher for TagHasher {
     }
 }
 
-/// A hash map for such keys.
+/// A hash map that uses [`TagHasher`].
 pub type IdMap<K, V> = HashMap<K, V, BuildHasherDefault<TagHasher>>;
 
 /// Whether a session is for commands or for discovery.

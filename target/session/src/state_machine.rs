@@ -187,7 +187,7 @@ impl SessionMachine {
         max_bytes: usize,
     ) -> Option<TxBatch> {
         let conn = self.conns.get_mut(id)?;
-        conn.announced = false;
+        conn.transmit_requested = false;
         let session = conn.session.and_then(|s| self.sessions.get_mut(s));
         let numbers = match &session {
             Some(session) => session.sequence_numbers(),
@@ -207,14 +207,14 @@ impl SessionMachine {
         Some(batch)
     }
 
-    /// Returns a batch from [`SessionMachine::take_tx`] after its first `n` bytes were sent. The remainder is handed out first next
-    /// time.
+    /// Returns a batch from [`SessionMachine::take_tx`] after its first `n` bytes were sent. The next call to `take_tx` returns
+    /// the unsent remainder first.
     pub fn tx_done(&mut self, cx: &mut MachineContext<'_>, id: ConnId, batch: TxBatch, n: usize) {
         let Some(conn) = self.conns.get_mut(id) else { return };
         let (unacked, bytes) = (&mut conn.unacked, &mut conn.unacked_bytes);
-        let spare = conn.tx.done(batch, n, |out| {
-            *bytes += out.payload.len();
-            unacked.push_back(out);
+        let spare = conn.tx.done(batch, n, |item| {
+            *bytes += item.payload.len();
+            unacked.push_back(item);
         });
         self.spare_batches.extend(spare.filter(|_| self.spare_batches.len() < SPARE_BATCHES));
         if conn.tx.is_idle() {
@@ -233,7 +233,7 @@ impl SessionMachine {
     fn after_send(&mut self, cx: &mut MachineContext<'_>, id: ConnId) {
         let Some(conn) = self.conns.get(id) else { return };
         if !conn.tx.is_idle() {
-            self.announce(id);
+            self.request_transmit(id);
         } else if conn.phase == ConnectionPhase::Closing {
             self.close_now(cx, id);
             return;
@@ -248,10 +248,10 @@ impl SessionMachine {
         let Some(conn) = self.conns.get_mut(id) else { return };
         let mut bhs: Bhs = [0; 48];
         pdu.encode(&mut bhs);
-        let mut out = TxItem::single(bhs, payload, conn.next_stat_sn());
-        out.retain = conn.retains_responses;
-        conn.tx.push(out);
-        self.announce(id);
+        let mut item = TxItem::single(bhs, payload, conn.next_stat_sn());
+        item.retain = conn.retains_responses;
+        conn.tx.push(item);
+        self.request_transmit(id);
     }
 
     /// Queues a PDU that carries the next StatSN without consuming it.
@@ -259,9 +259,9 @@ impl SessionMachine {
         let Some(conn) = self.conns.get_mut(id) else { return };
         let mut bhs: Bhs = [0; 48];
         pdu.encode(&mut bhs);
-        let out = TxItem::single(bhs, payload, conn.stat_sn);
-        conn.tx.push(out);
-        self.announce(id);
+        let item = TxItem::single(bhs, payload, conn.stat_sn);
+        conn.tx.push(item);
+        self.request_transmit(id);
     }
 
     /// Queues a Reject of the PDU whose header is `bhs` (RFC 7143 11.17).
@@ -275,12 +275,12 @@ impl SessionMachine {
         self.reply(id, &ResponsePdu::Reject(pdu), Payload::Bytes(bhs.to_vec()));
     }
 
-    pub(crate) fn announce(&mut self, id: ConnId) {
+    pub(crate) fn request_transmit(&mut self, id: ConnId) {
         if let Some(conn) = self.conns.get_mut(id)
-            && !conn.announced
+            && !conn.transmit_requested
             && conn.tx.ready()
         {
-            conn.announced = true;
+            conn.transmit_requested = true;
             self.actions.push_back(TargetAction::Transmit(id));
         }
     }

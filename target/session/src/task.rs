@@ -1,12 +1,12 @@
 //! The life cycle of a SCSI command.
 //!
 //! ```text
-//!   Arriving ──whole PDU──▶ Held (CmdSN not yet due) ──due──▶ Gathering ──all data──▶ Executing ──task_done──▶ (free)
-//!                  └───────────────due────────────────────────▲              │
-//!      aborted in any of these: (free) immediately                           └─aborted─▶ Aborting ──ended──▶ (free)
+//!   Arriving ──whole PDU──▶ Held (CmdSN not yet due) ──due──▶ ReceivingData ──complete──▶ Executing ──task_done──▶ (free)
+//!                  └───────────────due────────────────────────▲                  │
+//!      aborted in any of these: (free) immediately                               └─aborted─▶ Aborting ──ended──▶ (free)
 //! ```
 //!
-//! Task attributes may keep a command Dormant before it is Gathering ([`crate::task_order`]).
+//! Task attributes may keep a command Dormant before it enters ReceivingData ([`crate::task_order`]).
 
 use iscsi::pdu::Tag;
 use iscsi::serial::Serial;
@@ -51,7 +51,7 @@ pub(crate) struct Task {
     pub write: WriteData,
     /// Whether the task is in the session's queue for buffer space.
     pub waits_for_buffer: bool,
-    /// The bytes that the task takes from the session's budget.
+    /// The number of bytes that count against the session's write buffer limit.
     pub budget: usize,
     /// The bytes of the thread's buffer space reserved for the task.
     pub reserved_bytes: usize,

@@ -1,8 +1,8 @@
 //! Task attributes (SAM-5 8.4), applied among one session's commands for one LUN. An ORDERED command waits for all earlier
 //! commands, and a HEAD OF QUEUE command waits for none. Later commands wait for both kinds.
 //!
-//! A dormant command's data is not requested, so it takes no buffer space that an earlier command needs. It is enabled by a timer
-//! that expires immediately, so that a function that aborts several commands reaches all of them first.
+//! A dormant command's data is not requested, so it takes no buffer space that an earlier command needs. It is enabled from a
+//! timer that expires immediately, so that a task management function can abort all of its commands before any of them starts.
 
 use std::collections::VecDeque;
 
@@ -123,11 +123,11 @@ struct LunBarriers(SmallVec<[(u64, bool); 8]>);
 impl LunBarriers {
     /// Adds a task. Returns whether it must wait for the tasks added before it.
     fn add(&mut self, task: &Task) -> bool {
-        let Some((_, barred)) = self.0.iter_mut().find(|(lun, _)| iscsi::lun::same(*lun, task.lun)) else {
+        let Some((_, must_wait)) = self.0.iter_mut().find(|(lun, _)| iscsi::lun::same(*lun, task.lun)) else {
             self.0.push((task.lun, task.blocks_later_tasks));
             return false;
         };
-        *barred |= task.blocks_later_tasks;
-        *barred
+        *must_wait |= task.blocks_later_tasks;
+        *must_wait
     }
 }

@@ -40,8 +40,9 @@ impl SessionMachine {
             let incoming = TextAccumulator::new(TextLimits::NEGOTIATION);
             conn.text = Some(Box::new(TextExchange { itt: pdu.itt, ttt, incoming, response: None }));
         }
-        let same = |t: &&mut Box<TextExchange>| pdu.ttt.is_reserved() || (t.ttt, t.itt) == (pdu.ttt, pdu.itt);
-        let Some(exchange) = conn.text.as_mut().filter(same) else {
+        let matches_request =
+            |t: &&mut Box<TextExchange>| pdu.ttt.is_reserved() || (t.ttt, t.itt) == (pdu.ttt, pdu.itt);
+        let Some(exchange) = conn.text.as_mut().filter(matches_request) else {
             self.protocol_error(
                 cx,
                 id,
@@ -145,7 +146,7 @@ impl SessionMachine {
     fn send_targets(&self, cx: &MachineContext<'_>, id: ConnId, query: &str, out: &mut TextWriter) {
         let Some(conn) = self.conns.get(id) else { return };
         let Some(s) = conn.session.and_then(|s| self.sessions.get(s)) else { return };
-        let own = s.info.key.target.as_str();
+        let session_target = s.info.key.target.as_str();
         let wanted = match (s.kind, query) {
             (SessionKind::Discovery, "All") => None,
             (SessionKind::Discovery, "") | (SessionKind::Normal, "All") => {
@@ -153,8 +154,8 @@ impl SessionMachine {
                 return;
             }
             (SessionKind::Discovery, name) => Some(name.to_owned()),
-            (SessionKind::Normal, "") => Some(own.to_owned()),
-            (SessionKind::Normal, name) if same_name(name, own) => Some(own.to_owned()),
+            (SessionKind::Normal, "") => Some(session_target.to_owned()),
+            (SessionKind::Normal, name) if same_name(name, session_target) => Some(session_target.to_owned()),
             // A normal session gets no records of other targets.
             (SessionKind::Normal, _) => return,
         };

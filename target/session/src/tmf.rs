@@ -26,7 +26,7 @@ pub(crate) enum TmfKind {
     /// A task management function of this initiator.
     Function { conn: ConnId, itt: Tag, cold: bool },
     /// An abort that the engine asked for.
-    Outside { token: u64 },
+    EngineAbort { token: u64 },
     /// A logout of the connection `closes`, or of the session if that is `None`.
     Logout { conn: ConnId, itt: Tag, closes: Option<ConnId> },
     /// A login that replaces a connection.
@@ -39,7 +39,7 @@ pub(crate) struct TmfJob {
     pub kind: TmfKind,
     waiting: Vec<TaskId>,
     /// Whether the engine's reply is still outstanding.
-    engine: bool,
+    awaits_engine: bool,
     response: pdu::TmfResponse,
 }
 
@@ -112,7 +112,7 @@ impl SessionMachine {
         let is_expected = sn.within(s.exp_cmd_sn, s.max_cmd_sn()) && sn.precedes(pdu.cmd_sn);
         if found.is_none() && is_expected {
             // The command is lost or late. Count its number as received, so that it is ignored as a duplicate if it arrives.
-            self.consume(cx, session, sn, false, OutOfOrderItem::Aborted);
+            self.consume_cmd_sn(cx, session, sn, false, OutOfOrderItem::Aborted);
             self.send_tmf_response(id, pdu.itt, pdu::TmfResponse::Complete);
         } else {
             self.send_tmf_response(id, pdu.itt, pdu::TmfResponse::NoTask);
@@ -121,7 +121,7 @@ impl SessionMachine {
 
     fn abort_set(&mut self, cx: &mut MachineContext<'_>, id: ConnId, session: SessionId, pdu: &TmfRequest) {
         use pdu::TmfFunction as F;
-        let (function, all) = match pdu.function {
+        let (function, all_luns) = match pdu.function {
             F::AbortTaskSet => (TmfFunction::AbortTaskSet, false),
             F::ClearTaskSet => (TmfFunction::ClearTaskSet, false),
             F::LogicalUnitReset => (TmfFunction::LogicalUnitReset, false),
@@ -129,12 +129,12 @@ impl SessionMachine {
             _ => (TmfFunction::TargetColdReset, true),
         };
         let victims = self.tasks_of(session, |t| {
-            (all || lun::same(t.lun, pdu.lun)) && (t.immediate || t.cmd_sn.precedes(pdu.cmd_sn))
+            (all_luns || lun::same(t.lun, pdu.lun)) && (t.immediate || t.cmd_sn.precedes(pdu.cmd_sn))
         });
         let cold = function == TmfFunction::TargetColdReset;
         let kind = TmfKind::Function { conn: id, itt: pdu.itt, cold };
         let tmf = self.start_job(cx, session, kind, victims, true);
-        let lun = if all { 0 } else { pdu.lun };
+        let lun = if all_luns { 0 } else { pdu.lun };
         self.actions.push_back(TargetAction::Manage { tmf, session, lun, function });
     }
 
@@ -148,13 +148,8 @@ impl SessionMachine {
         awaits_engine: bool,
     ) -> TmfId {
         let response = pdu::TmfResponse::Complete;
-        let job = self.jobs.insert_with(|_| TmfJob {
-            session,
-            kind,
-            waiting: Vec::new(),
-            engine: awaits_engine,
-            response,
-        });
+        let job =
+            self.jobs.insert_with(|_| TmfJob { session, kind, waiting: Vec::new(), awaits_engine, response });
         let mut waiting = victims;
         // The job is not in the session's list yet, so it cannot complete before it is fully set up.
         waiting.retain(|task| !self.abort_task(cx, *task));
@@ -183,7 +178,7 @@ impl SessionMachine {
     }
 
     fn check_job(&mut self, cx: &mut MachineContext<'_>, id: TmfId) {
-        if self.jobs.get(id).is_none_or(|j| j.engine || !j.waiting.is_empty()) {
+        if self.jobs.get(id).is_none_or(|j| j.awaits_engine || !j.waiting.is_empty()) {
             return;
         }
         let Some(job) = self.jobs.remove(id) else { return };
@@ -197,7 +192,7 @@ impl SessionMachine {
                     self.session_down(cx, job.session);
                 }
             }
-            TmfKind::Outside { token } => self.actions.push_back(TargetAction::TasksAborted { token }),
+            TmfKind::EngineAbort { token } => self.actions.push_back(TargetAction::TasksAborted { token }),
             TmfKind::Logout { conn, itt, closes } => self.logout_done(cx, &job, conn, itt, closes),
             TmfKind::Login { conn, session } => {
                 if let Some(s) = self.sessions.get_mut(session) {
@@ -218,8 +213,8 @@ impl SessionMachine {
 
     /// Reports that the engine has finished a task management function.
     pub fn tmf_done(&mut self, cx: &mut MachineContext<'_>, id: TmfId, response: TmfResponse) {
-        let Some(job) = self.jobs.get_mut(id).filter(|j| j.engine) else { return };
-        job.engine = false;
+        let Some(job) = self.jobs.get_mut(id).filter(|j| j.awaits_engine) else { return };
+        job.awaits_engine = false;
         job.response = match response {
             TmfResponse::Complete => pdu::TmfResponse::Complete,
             TmfResponse::LunDoesNotExist => pdu::TmfResponse::NoLun,
@@ -257,7 +252,7 @@ impl SessionMachine {
         if let Some(lun) = lun.filter(|_| n > 0) {
             self.send_async(cx, session, AsyncEvent::TasksTerminated { lun });
         }
-        self.start_job(cx, session, TmfKind::Outside { token }, victims, false);
+        self.start_job(cx, session, TmfKind::EngineAbort { token }, victims, false);
         n
     }
 }

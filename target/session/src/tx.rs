@@ -1,8 +1,8 @@
 //! The send path: a queue of PDUs that are serialized only when the engine asks for a batch.
 //!
 //! ```text
-//!   push ──▶ queue ──gather──▶ batch (held by the engine) ──done(all)──▶ freed, or retained until acknowledged (level > 0)
-//!                                └──done(part)──▶ remainder ──gather──▶ the same batch without the bytes already sent
+//!   push ──▶ queue ──build───▶ batch (held by the engine) ──done(all)──▶ freed, or retained until acknowledged (level > 0)
+//!                                └──done(part)──▶ remainder ──build───▶ the same batch without the bytes already sent
 //! ```
 //!
 //! A read's reply is one entry, however many Data-In PDUs it becomes, and may span several batches. Its buffers move into the
@@ -27,7 +27,7 @@ pub(crate) enum Payload {
     None,
     Bytes(Vec<u8>),
     Bufs(Bufs),
-    /// This many zero bytes. This variant and the next are used only if responses are not retained and there is no data digest.
+    /// This many zero bytes. Like `Lent`, it is used only if responses are not retained and there is no data digest.
     Zeroes(u32),
     /// Lent pages and their length. The loan and all of its PDUs go into one batch.
     Lent(Option<PageLoan>, u32),
@@ -128,8 +128,8 @@ pub(crate) struct Tx {
     queue: VecDeque<TxItem>,
     queued_bytes: usize,
     unsent_batch: Option<TxBatch>,
-    out: bool,
-    /// Since when data has been waiting without any progress.
+    send_in_flight: bool,
+    /// When the pending send began or last made progress. `None` if no send is pending.
     pub since: Option<Mono>,
     lent: Vec<LentBuffer>,
     retained: Vec<TxItem>,
@@ -141,9 +141,9 @@ pub(crate) struct Tx {
 
 impl Tx {
     #[inline]
-    pub fn push(&mut self, out: TxItem) {
-        self.queued_bytes += out.cost();
-        self.queue.push_back(out);
+    pub fn push(&mut self, item: TxItem) {
+        self.queued_bytes += item.cost();
+        self.queue.push_back(item);
     }
 
     /// Discards everything that is not in a batch yet, for a connection that is being dropped. A PDU is never truncated.
@@ -171,12 +171,12 @@ impl Tx {
 
     /// Whether everything has been sent.
     pub fn is_idle(&self) -> bool {
-        self.queue.is_empty() && self.unsent_batch.is_none() && !self.out
+        self.queue.is_empty() && self.unsent_batch.is_none() && !self.send_in_flight
     }
 
     /// Whether a batch can be built now.
     pub fn ready(&self) -> bool {
-        !self.out && (self.unsent_batch.is_some() || !self.queue.is_empty())
+        !self.send_in_flight && (self.unsent_batch.is_some() || !self.queue.is_empty())
     }
 
     /// Builds the next batch in `spare`.
@@ -187,11 +187,11 @@ impl Tx {
         format: PduFormat,
         limits: (usize, usize),
     ) -> Option<TxBatch> {
-        if self.out {
+        if self.send_in_flight {
             return None;
         }
         if let Some(rest) = self.unsent_batch.take() {
-            self.out = true;
+            self.send_in_flight = true;
             return Some(rest);
         }
         if self.queue.is_empty() {
@@ -214,7 +214,7 @@ impl Tx {
             }
         }
         self.queue = queue;
-        self.out = true;
+        self.send_in_flight = true;
         Some(batch)
     }
 
@@ -288,7 +288,7 @@ impl Tx {
     /// Takes a batch back after its first `n` bytes were sent. If all of it was sent, returns the empty batch for reuse, and
     /// passes the entries that must be retained until acknowledged to `keep`.
     pub fn done(&mut self, mut batch: TxBatch, n: usize, keep: impl FnMut(TxItem)) -> Option<TxBatch> {
-        self.out = false;
+        self.send_in_flight = false;
         if n < batch.total {
             batch.advance(n);
             self.unsent_batch = Some(batch);

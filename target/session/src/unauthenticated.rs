@@ -11,7 +11,8 @@ use base::Mono;
 
 use crate::ConnId;
 
-/// After this time, an unauthenticated connection can also be evicted for an origin that has just as many. A login takes
+/// After this time, an unauthenticated connection can be evicted even if the new connection's origin has just as many
+/// connections. A login takes
 /// milliseconds.
 const EVICTION_AGE: Duration = Duration::from_secs(2);
 
@@ -61,13 +62,13 @@ impl UnauthenticatedConns {
 
     /// The connection to evict for a new one from `origin`, if any.
     pub fn eviction_candidate(&self, origin: PeerOrigin, now: Mono) -> Option<ConnId> {
-        let own = self.by_origin.get(&origin).map_or(0, BTreeMap::len);
+        let origin_count = self.by_origin.get(&origin).map_or(0, BTreeMap::len);
         // Among origins with equally many, pick the one with the oldest connection.
         let most = self
             .by_origin
             .values()
             .max_by_key(|conns| (conns.len(), std::cmp::Reverse(conns.keys().next())))?;
-        if most.len() > own + 1 {
+        if most.len() > origin_count + 1 {
             return most.values().next().map(|(id, _)| *id);
         }
         let oldest =

@@ -97,7 +97,7 @@ impl SessionMachine {
             let held = |id: &SessionId| self.sessions.get(*id).map_or(0, |s| s.reserved_bytes);
             let Some(least) = self.write_budget.waiting.iter().copied().min_by_key(held) else { break };
             match self.reserve_for_next_task(cx.now, least) {
-                ReserveOutcome::Reserved(task) => self.progress(cx, task),
+                ReserveOutcome::Reserved(task) => self.advance_task(cx, task),
                 ReserveOutcome::None => self.write_budget.waiting.retain(|id| *id != least),
                 ReserveOutcome::Blocked => {
                     self.arm_stall_check(cx.now);
@@ -189,7 +189,8 @@ impl SessionMachine {
         stuck.map(|(_, id, held)| (id, held))
     }
 
-    /// If a session is not sending requested data or not reading its replies, returns since when, and the bytes that it holds.
+    /// If a session is not sending requested data or not reading its replies, returns when the stall began, the session's ID, and
+    /// the bytes that it holds.
     fn stall_info(&self, s: &Session) -> Option<(Mono, SessionId, usize)> {
         let tasks = s.tasks.values().filter_map(|t| self.tasks.get(*t));
         let silent = tasks.filter(|t| t.state == TaskState::ReceivingData && t.write.expects_data_out());

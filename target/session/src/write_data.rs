@@ -3,7 +3,7 @@
 //! describes what has arrived.
 //!
 //! ```text
-//!   Flowing ──data lost, recovery level > 0────▶ Again ──all open sequences ended──▶ Flowing, R2Ts from `received`
+//!   Flowing ──data lost, recovery level > 0────▶ Recovering ──all open sequences ended──▶ Flowing, R2Ts from `received`
 //!      └─────data lost at level 0, or invalid──▶ Failed(fault) ──all open sequences ended──▶ CHECK CONDITION
 //! ```
 //!
@@ -150,7 +150,7 @@ impl WriteData {
     }
 
     /// Whether no error has occurred.
-    pub fn healthy(&self) -> bool {
+    pub fn is_healthy(&self) -> bool {
         self.flow == DataOutState::Flowing
     }
 
@@ -240,7 +240,7 @@ impl WriteData {
         self.resume_after_recovery();
     }
 
-    /// Stops waiting for announced or requested data, in order to request it again or finally fail.
+    /// Stops waiting for announced or requested data, so that the data is requested again or the command fails.
     pub fn stop_waiting(&mut self) {
         self.record_loss(true);
         self.unsolicited = None;

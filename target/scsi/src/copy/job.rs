@@ -36,10 +36,10 @@ const UNEXPECTED_INEXACT_SEGMENT: Asc = Asc(0x260a);
 
 /// The error for a LUN that a copy cannot use.
 pub(crate) fn not_reachable() -> Sense {
-    aborted(COPY_TARGET_NOT_REACHABLE)
+    copy_aborted(COPY_TARGET_NOT_REACHABLE)
 }
 
-fn aborted(asc: Asc) -> Sense {
+fn copy_aborted(asc: Asc) -> Sense {
     Sense::new(SenseKey::CopyAborted, asc)
 }
 
@@ -47,7 +47,7 @@ fn aborted(asc: Asc) -> Sense {
 struct CopyRangeGuard {
     unit: Arc<LogicalUnit>,
     ticket: RangeLockTicket,
-    /// Makes reads wait for an exclusive lock.
+    /// Set for an exclusive lock, so that concurrent reads wait for it.
     _atomic: Option<AtomicWriteGuard>,
 }
 
@@ -113,7 +113,7 @@ pub(super) struct CopyJob {
     list: CopyParameterList,
     record: CopyRecordId,
     /// The index of the current segment.
-    at: usize,
+    segment_index: usize,
     plan: Option<ResolvedSegment>,
     /// Bytes copied in the current segment.
     done: u64,
@@ -144,7 +144,7 @@ impl CommandJob for CopyJob {
             }
             Err(sense) => {
                 // The segment number goes into the third and fourth bytes (SPC-4 5.16.7.4).
-                let segment = u32::try_from(self.at).unwrap_or(u32::MAX) & 0xffff;
+                let segment = u32::try_from(self.segment_index).unwrap_or(u32::MAX) & 0xffff;
                 let sense = Sense { command_specific: Some(segment), ..sense };
                 self.range_guard = None;
                 self.record_end(Some(sense));
@@ -164,7 +164,7 @@ impl CopyJob {
             copy_manager: Arc::clone(unit),
             list,
             record,
-            at: 0,
+            segment_index: 0,
             plan: None,
             done: 0,
             total: 0,
@@ -178,7 +178,7 @@ impl CopyJob {
     fn record_end(&mut self, failed: Option<Sense>) {
         self.ended = true;
         let mut state = self.copy_manager.lock();
-        state.copies.progress(self.record, self.at, self.total);
+        state.copies.progress(self.record, self.segment_index, self.total);
         state.copies.end(self.record, failed);
     }
 
@@ -187,22 +187,22 @@ impl CopyJob {
             CopyPhase::Next => self.next(call),
             CopyPhase::Source => self.read(call),
             CopyPhase::Read => {
-                let bufs = completed(input)?;
+                let bufs = completed_buffers(input)?;
                 self.range_guard = None;
                 let bufs = self.trim(call, bufs)?;
                 self.lock_destination(call, bufs)
             }
             CopyPhase::Destination(bufs) => self.write(call, bufs),
             CopyPhase::ReadPartialBlock(bufs) => {
-                let block = completed(input)?;
+                let block = completed_buffers(input)?;
                 self.overlay(call, &bufs, &block)
             }
             CopyPhase::Write => {
-                completed(input)?;
+                completed_buffers(input)?;
                 self.range_guard = None;
                 self.done += self.chunk.1;
                 self.total += self.chunk.1;
-                self.copy_manager.lock().copies.progress(self.record, self.at, self.total);
+                self.copy_manager.lock().copies.progress(self.record, self.segment_index, self.total);
                 self.next(call)
             }
         }
@@ -211,7 +211,7 @@ impl CopyJob {
     /// Starts the next piece, of this segment or a later one.
     fn next(&mut self, call: &mut CommandContext<'_>) -> Result<TaskStep, Sense> {
         loop {
-            let Some(segment) = self.list.segments.get(self.at).copied() else {
+            let Some(segment) = self.list.segments.get(self.segment_index).copied() else {
                 return Ok(TaskStep::Done(call.good_reply()));
             };
             let plan = match self.plan.take() {
@@ -219,8 +219,8 @@ impl CopyJob {
                 None => self.plan(call, segment)?,
             };
             if self.done < plan.len {
-                usable(call, &plan.source, false)?;
-                usable(call, &plan.destination, true)?;
+                check_access(call, &plan.source, false)?;
+                check_access(call, &plan.destination, true)?;
                 self.chunk = plan.next_chunk(self.done);
                 let range = covering_blocks(&plan.source, plan.from + self.chunk.0, self.chunk.1);
                 let unit = Arc::clone(&plan.source);
@@ -231,7 +231,7 @@ impl CopyJob {
                     self.wait(CopyPhase::Source)
                 };
             }
-            self.at += 1;
+            self.segment_index += 1;
             self.done = 0;
         }
     }
@@ -270,7 +270,7 @@ impl CopyJob {
         let plan = self.current()?;
         let range = covering_blocks(&plan.source, plan.from + self.chunk.0, self.chunk.1);
         let op = IoOp::Read { offset: range.start, len: (range.end - range.start) as u32 };
-        let on = other(call.at, &plan.source);
+        let on = unless_own_unit(call.attached, &plan.source);
         self.phase = CopyPhase::Read;
         Ok(TaskStep::Io { on, op })
     }
@@ -282,7 +282,7 @@ impl CopyJob {
         let skip = (plan.from + offset) % (1u64 << plan.source.shift);
         let have: u64 = bufs.iter().map(|b| b.len() as u64).sum();
         if have < skip + len {
-            return Err(aborted(THIRD_PARTY_DEVICE_FAILURE));
+            return Err(copy_aborted(THIRD_PARTY_DEVICE_FAILURE));
         }
         if skip == 0 && have == len {
             return Ok(bufs);
@@ -295,7 +295,7 @@ impl CopyJob {
     }
 
     /// The range of the destination that the piece changes, and whether it changes a block only in part.
-    fn target(&self) -> Result<(ByteRange, bool), Sense> {
+    fn destination_range(&self) -> Result<(ByteRange, bool), Sense> {
         let plan = self.current()?;
         let (start, len) = (plan.to + self.chunk.0, self.chunk.1);
         let range = covering_blocks(&plan.destination, start, len);
@@ -303,9 +303,10 @@ impl CopyJob {
     }
 
     fn lock_destination(&mut self, call: &CommandContext<'_>, bufs: Bufs) -> Result<TaskStep, Sense> {
-        let (range, partly) = self.target()?;
+        let (range, is_partial_block) = self.destination_range()?;
         let unit = Arc::clone(&self.current()?.destination);
-        let access = if partly { RangeAccess::Exclusive } else { RangeAccess::Write(call.nexus_id()) };
+        let access =
+            if is_partial_block { RangeAccess::Exclusive } else { RangeAccess::Write(call.nexus_id()) };
         if self.lock_range(call, unit, range, access) {
             self.write(call, bufs)
         } else {
@@ -317,9 +318,9 @@ impl CopyJob {
         if !self.granted() {
             return self.wait(CopyPhase::Destination(bufs));
         }
-        let (range, partly) = self.target()?;
-        if partly {
-            let on = other(call.at, &self.current()?.destination);
+        let (range, is_partial_block) = self.destination_range()?;
+        if is_partial_block {
+            let on = unless_own_unit(call.attached, &self.current()?.destination);
             self.phase = CopyPhase::ReadPartialBlock(bufs);
             let op = IoOp::Read { offset: range.start, len: (range.end - range.start) as u32 };
             return Ok(TaskStep::Io { on, op });
@@ -330,14 +331,14 @@ impl CopyJob {
     fn write_to(&mut self, call: &CommandContext<'_>, offset: u64, bufs: Bufs) -> Result<TaskStep, Sense> {
         let destination = &self.current()?.destination;
         let op = IoOp::Write { offset, bufs, fua: destination.write_through() };
-        let on = other(call.at, destination);
+        let on = unless_own_unit(call.attached, destination);
         self.phase = CopyPhase::Write;
         Ok(TaskStep::Io { on, op })
     }
 
     /// Merges the piece into the block that was read for it.
     fn overlay(&mut self, call: &CommandContext<'_>, bufs: &Bufs, block: &Bufs) -> Result<TaskStep, Sense> {
-        let (range, _) = self.target()?;
+        let (range, _) = self.destination_range()?;
         let skip = (self.current()?.to + self.chunk.0 - range.start) as usize;
         let mut out: Buf = call.cx.pool.get((range.end - range.start) as usize);
         let old = block.iter().flat_map(|b| b.iter());
@@ -357,7 +358,7 @@ impl CopyJob {
                 let block = if of_destination { to_block } else { from_block };
                 let len = u64::from(count) * block;
                 if !len.is_multiple_of(from_block) || !len.is_multiple_of(to_block) {
-                    return Err(aborted(UNEXPECTED_INEXACT_SEGMENT));
+                    return Err(copy_aborted(UNEXPECTED_INEXACT_SEGMENT));
                 }
                 (0, 0, len)
             }
@@ -366,7 +367,7 @@ impl CopyJob {
             }
         };
         if len > u64::from(SEGMENT_BYTES_MAX) || from_offset >= from_block || to_offset >= to_block {
-            return Err(aborted(Asc::INVALID_FIELD_IN_PARAMETER_LIST));
+            return Err(copy_aborted(Asc::INVALID_FIELD_IN_PARAMETER_LIST));
         }
         let from = segment_offset(&source, s.source_lba, from_offset, len)?;
         let to = segment_offset(&destination, s.destination_lba, to_offset, len)?;
@@ -379,27 +380,27 @@ impl CopyJob {
         if id == THIS_UNIT {
             return Ok(Arc::clone(call.unit()));
         }
-        let cscd = self.list.cscds.get(usize::from(id)).ok_or(aborted(UNREACHABLE_COPY_TARGET))?;
+        let cscd = self.list.cscds.get(usize::from(id)).ok_or(copy_aborted(UNREACHABLE_COPY_TARGET))?;
         if cscd.device_type != 0 {
-            return Err(aborted(INCORRECT_COPY_TARGET_TYPE));
+            return Err(copy_aborted(INCORRECT_COPY_TARGET_TYPE));
         }
         let unit = cscd.unit.as_ref().filter(|u| is_disk(u)).ok_or_else(not_reachable)?;
         if cscd.block_bytes != 1 << unit.shift {
-            return Err(aborted(Asc::INVALID_FIELD_IN_PARAMETER_LIST));
+            return Err(copy_aborted(Asc::INVALID_FIELD_IN_PARAMETER_LIST));
         }
         Ok(Arc::clone(unit))
     }
 }
 
 /// The buffers of a successful operation. A failure ends the copy, with the device's sense code and the key COPY ABORTED.
-fn completed(input: TaskInput) -> Result<Bufs, Sense> {
+fn completed_buffers(input: TaskInput) -> Result<Bufs, Sense> {
     match input {
         TaskInput::Io { result: Ok(()), bufs, .. } => Ok(bufs),
         TaskInput::Io { result: Err(error), .. } if error.kind == IoErrorKind::Gone => Err(not_reachable()),
         TaskInput::Io { result: Err(error), .. } => {
             let sense = Sense::from_io(&error, false, 0);
             let medium = sense.asc == Asc::UNRECOVERED_READ_ERROR;
-            Err(aborted(if medium { THIRD_PARTY_DEVICE_FAILURE } else { sense.asc }))
+            Err(copy_aborted(if medium { THIRD_PARTY_DEVICE_FAILURE } else { sense.asc }))
         }
         _ => Err(Sense::new(SenseKey::HardwareError, Asc::INTERNAL_TARGET_FAILURE)),
     }
@@ -414,7 +415,7 @@ fn covering_blocks(unit: &LogicalUnit, start: u64, len: u64) -> ByteRange {
 /// The byte offset of a segment on a LUN. The whole segment must lie within the LUN.
 fn segment_offset(unit: &LogicalUnit, lba: u64, offset: u64, len: u64) -> Result<u64, Sense> {
     let size = unit.blocks();
-    let outside = aborted(Asc::NONE).at(lba);
+    let outside = copy_aborted(Asc::NONE).at(lba);
     if lba > size {
         return Err(outside);
     }
@@ -422,26 +423,26 @@ fn segment_offset(unit: &LogicalUnit, lba: u64, offset: u64, len: u64) -> Result
     if start + len > size << unit.shift { Err(outside) } else { Ok(start) }
 }
 
-/// The LUN, unless it is the task's own.
-fn other(at: &AttachedNexus, unit: &Arc<LogicalUnit>) -> Option<Arc<LogicalUnit>> {
-    (!Arc::ptr_eq(unit, &at.unit)).then(|| Arc::clone(unit))
+/// Returns `unit`, or `None` if it is the task's own LUN.
+fn unless_own_unit(attached: &AttachedNexus, unit: &Arc<LogicalUnit>) -> Option<Arc<LogicalUnit>> {
+    (!Arc::ptr_eq(unit, &attached.unit)).then(|| Arc::clone(unit))
 }
 
 /// Checks that the nexus may still read or write the LUN.
-fn usable(call: &CommandContext<'_>, unit: &LogicalUnit, write: bool) -> Result<(), Sense> {
-    let nexus = &call.at.nexus;
+fn check_access(call: &CommandContext<'_>, unit: &LogicalUnit, write: bool) -> Result<(), Sense> {
+    let nexus = &call.attached.nexus;
     let state = unit.lock();
     // Whatever would stop a READ(10) or WRITE(10) stops the copy.
     let as_command = [if write { 0x2a } else { 0x28 }];
     if state.reservations.lock().view(nexus).conflicts(&as_command) {
-        return Err(aborted(THIRD_PARTY_DEVICE_FAILURE));
+        return Err(copy_aborted(THIRD_PARTY_DEVICE_FAILURE));
     }
     let as_copy = |s: Sense| Sense { key: SenseKey::CopyAborted, ..s };
     state.alua.state(nexus.target.portal_group).admit(&as_command).map_err(as_copy)?;
     state.ready().map_err(as_copy)?;
     if write {
         state.writable(nexus.id).map_err(as_copy)?;
-        unit.lending().record_writer(call.at.host);
+        unit.lending().record_writer(call.attached.host);
     }
     Ok(())
 }

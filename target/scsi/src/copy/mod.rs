@@ -35,7 +35,7 @@ const SEGMENT_BYTES_MAX: u32 = 32 << 20;
 const RUNNING_MAX: usize = 16;
 /// Maximum number of finished copies per LUN whose results are retained.
 const RETAINED_RESULTS_MAX: usize = 64;
-/// log2 of DATA SEGMENT GRANULARITY, bytes.
+/// log2 of DATA SEGMENT GRANULARITY in bytes.
 const GRANULARITY: u8 = 9;
 /// Segment descriptor types, then CSCD descriptor types, in ascending order.
 const DESCRIPTOR_TYPES: [u8; 3] =
@@ -54,7 +54,7 @@ macro_rules! result {
             usage: &[0x84, $action, 0xff, 0, 0, 0, 0, 0, 0, 0, 0xff, 0xff, 0xff, 0xff, 0, 0x04],
             access: MediumAccess::Write,
             needs: NEEDS,
-            seconds: 10,
+            timeout_seconds: 10,
             handler: $handler,
         }
     };
@@ -69,7 +69,7 @@ pub(crate) const COMMANDS: &[CommandEntry] = &[
         usage: &[0x83, 0x00, 0, 0, 0, 0, 0, 0, 0, 0, 0xff, 0xff, 0xff, 0xff, 0, 0x04],
         access: MediumAccess::Write,
         needs: NEEDS,
-        seconds: 60,
+        timeout_seconds: 60,
         handler: extended_copy,
     },
     result!(0x00, "RECEIVE COPY STATUS(LID1)", results::status),
@@ -101,7 +101,7 @@ fn extended_copy(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, Comman
     let InventoryResults::Copy(list) = prepared else { return Ok(HandlerOutcome::Good) };
     // No parameter list: nothing to do, which is not an error (SPC-4 6.4).
     let Some(list) = (*list)? else { return Ok(HandlerOutcome::Good) };
-    let record = call.unit().lock().copies.begin(call.at.nexus.id, list.id, list.discards)?;
+    let record = call.unit().lock().copies.begin(call.attached.nexus.id, list.id, list.discards)?;
     Ok(HandlerOutcome::Job(Box::new(job::CopyJob::new(call.unit(), list, record))))
 }
 

@@ -96,7 +96,7 @@ pub(super) fn gather(bufs: &Bufs, len: usize) -> Result<Vec<u8>, Sense> {
 }
 
 /// Sense data that points at a byte of the list.
-fn at(asc: Asc, byte: usize) -> Sense {
+fn parameter_error(asc: Asc, byte: usize) -> Sense {
     Sense { asc, ..Sense::parameter(byte) }
 }
 
@@ -120,7 +120,7 @@ impl CopyParameterList {
         }
         // No supported descriptor type has inline data.
         if be32(bytes, 12) != 0 {
-            return Err(at(INLINE_DATA_LENGTH_EXCEEDED, 12));
+            return Err(parameter_error(INLINE_DATA_LENGTH_EXCEEDED, 12));
         }
         let (id, discards) = match (u8_at(bytes, 1) >> 3 & 3, u8_at(bytes, 0)) {
             (0, id) => (Some(id), false),
@@ -130,8 +130,8 @@ impl CopyParameterList {
             _ => return Err(Sense::parameter_bit(1, 4)),
         };
         let split = HEADER_BYTES + cscd_len;
-        let cscds = cscds(&bytes[HEADER_BYTES..split])?;
-        let segments = segments(&bytes[split..split + segment_len], split)?;
+        let cscds = parse_cscds(&bytes[HEADER_BYTES..split])?;
+        let segments = parse_segments(&bytes[split..split + segment_len], split)?;
         Ok(CopyParameterList { id, discards, cscds, segments })
     }
 
@@ -145,15 +145,15 @@ impl CopyParameterList {
     }
 }
 
-fn cscds(bytes: &[u8]) -> Result<Vec<Cscd>, Sense> {
+fn parse_cscds(bytes: &[u8]) -> Result<Vec<Cscd>, Sense> {
     if bytes.len() > CSCDS_MAX * CSCD_BYTES {
-        return Err(at(TOO_MANY_CSCDS, 2));
+        return Err(parameter_error(TOO_MANY_CSCDS, 2));
     }
     let mut out = Vec::with_capacity(bytes.len() / CSCD_BYTES);
     for (i, d) in bytes.chunks(CSCD_BYTES).enumerate() {
         let offset = HEADER_BYTES + i * CSCD_BYTES;
         if u8_at(d, 0) != IDENTIFICATION {
-            return Err(at(UNSUPPORTED_CSCD, offset));
+            return Err(parameter_error(UNSUPPORTED_CSCD, offset));
         }
         if d.len() < CSCD_BYTES {
             return Err(Sense::illegal(Asc::PARAMETER_LIST_LENGTH));
@@ -174,18 +174,18 @@ fn cscds(bytes: &[u8]) -> Result<Vec<Cscd>, Sense> {
     Ok(out)
 }
 
-fn segments(bytes: &[u8], base: usize) -> Result<Vec<SegmentDescriptor>, Sense> {
+fn parse_segments(bytes: &[u8], base: usize) -> Result<Vec<SegmentDescriptor>, Sense> {
     let mut out = Vec::new();
     let mut offset = 0;
     while offset < bytes.len() {
         if out.len() == SEGMENTS_MAX {
-            return Err(at(TOO_MANY_SEGMENTS, 8));
+            return Err(parameter_error(TOO_MANY_SEGMENTS, 8));
         }
         let d = &bytes[offset..];
         let expected = match d[0] {
             BLOCK_TO_BLOCK => 0x18,
             BLOCK_TO_BLOCK_OFFSET => 0x1c,
-            _ => return Err(at(UNSUPPORTED_SEGMENT, base + offset)),
+            _ => return Err(parameter_error(UNSUPPORTED_SEGMENT, base + offset)),
         };
         if d.len() < 4 + expected {
             return Err(Sense::illegal(Asc::PARAMETER_LIST_LENGTH));

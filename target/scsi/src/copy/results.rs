@@ -51,14 +51,14 @@ impl CopyResults {
         list_id: Option<u8>,
         discards: bool,
     ) -> Result<CopyRecordId, Sense> {
-        let same = |r: &CopyRecord| list_id.is_some() && r.nexus == nexus && r.list_id == list_id;
-        if self.records.iter().any(|r| same(r) && r.status == CopyStatus::Running) {
+        let has_same_id = |r: &CopyRecord| list_id.is_some() && r.nexus == nexus && r.list_id == list_id;
+        if self.records.iter().any(|r| has_same_id(r) && r.status == CopyStatus::Running) {
             return Err(Sense::illegal(OPERATION_IN_PROGRESS));
         }
         if self.records.iter().filter(|r| r.status == CopyStatus::Running).count() >= RUNNING_MAX {
             return Err(Sense::illegal(INSUFFICIENT_RESOURCES));
         }
-        self.records.retain(|r| !same(r));
+        self.records.retain(|r| !has_same_id(r));
         if self.records.len() >= RETAINED_RESULTS_MAX
             && let Some(oldest) = self.records.iter().position(|r| r.status != CopyStatus::Running)
         {
@@ -123,7 +123,7 @@ fn parameter_data(call: &CommandContext<'_>, mut b: ParameterDataBuilder) -> Han
 /// RECEIVE COPY STATUS(LID1) (SPC-4 6.30).
 pub(super) fn status(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandError> {
     let state = call.unit().lock();
-    let r = state.copies.find(call.at.nexus.id, u8_at(call.cdb(), 2))?;
+    let r = state.copies.find(call.attached.nexus.id, u8_at(call.cdb(), 2))?;
     let code = match r.status {
         CopyStatus::Running => 0x00,
         CopyStatus::Finished => 0x01,
@@ -150,7 +150,7 @@ pub(super) fn status(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, Co
 pub(super) fn data(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandError> {
     let running = {
         let state = call.unit().lock();
-        state.copies.find(call.at.nexus.id, u8_at(call.cdb(), 2))?.status == CopyStatus::Running
+        state.copies.find(call.attached.nexus.id, u8_at(call.cdb(), 2))?.status == CopyStatus::Running
     };
     if running {
         return Err(Sense::field(2).into());
@@ -190,7 +190,7 @@ pub(super) fn failure_details(call: &mut CommandContext<'_>) -> Result<HandlerOu
     let state = call.unit().lock();
     let mut b = ParameterDataBuilder::default();
     b.u32(0);
-    match &state.copies.find(call.at.nexus.id, u8_at(call.cdb(), 2))?.status {
+    match &state.copies.find(call.attached.nexus.id, u8_at(call.cdb(), 2))?.status {
         CopyStatus::Running => return Err(Sense::field(2).into()),
         CopyStatus::Finished => {}
         CopyStatus::Failed(sense) => {

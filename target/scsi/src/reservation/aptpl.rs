@@ -9,7 +9,7 @@ use super::{PersistentReservation, Registrant, ReservationType, Reservations, Ta
 use crate::InitiatorPort;
 
 const VERSION: u32 = 1;
-/// Longest iSCSI name, bytes (RFC 7143 4.2.7.1).
+/// Maximum length of an iSCSI name in bytes (RFC 7143 4.2.7.1).
 const NAME_BYTES_MAX: usize = 223;
 
 /// The persisted form of the reservations.
@@ -40,7 +40,8 @@ struct RegistrationImage {
 struct ReservationImage {
     #[serde(rename = "type")]
     kind: u8,
-    /// The index of the holder's registration. For the all registrants types, that of the nexus that reserved.
+    /// The index of the holder's registration. For the all registrants types, it is the registration of the nexus that made the
+    /// reservation.
     holder: usize,
 }
 
@@ -99,15 +100,16 @@ impl Reservations {
             .map(|r| RegistrationImage {
                 initiator: r.initiator.name.clone(),
                 isid: base::hex::encode(&r.initiator.isid),
-                portal_group: r.via.group,
-                target: self.targets.get(r.via.target).filter(|_| self.targets.len() > 1).cloned(),
+                portal_group: r.target_port.group,
+                target: self.targets.get(r.target_port.target).filter(|_| self.targets.len() > 1).cloned(),
                 key: format!("{:016x}", r.key),
             })
             .collect();
         let reservation = self.reservation.as_ref().map(|h| ReservationImage {
             kind: h.kind as u8,
-            // The nexus that created an all registrants reservation may have unregistered. Any registrant then stands in for it.
-            holder: self.position(&h.initiator, h.via).unwrap_or(0),
+            // The nexus that created an all registrants reservation may have unregistered. The first registrant is then recorded
+            // as the holder.
+            holder: self.position(&h.initiator, h.target_port).unwrap_or(0),
         });
         Some(AptplImage { version: VERSION, registrations, reservation })
     }
@@ -131,7 +133,7 @@ impl Reservations {
         for (i, r) in image.registrations.iter().enumerate() {
             let target = r.target.as_ref().map_or(0, |name| super::intern_target(&mut targets, name));
             let r = r.check(target).map_err(|error| ImageError::Registration(i, error))?;
-            if registrants.iter().any(|other| other.is(&r.initiator, r.via)) {
+            if registrants.iter().any(|other| other.is(&r.initiator, r.target_port)) {
                 return Err(ImageError::Registration(i, InvalidRegistration::DuplicateNexus));
             }
             registrants.push(r);
@@ -141,7 +143,11 @@ impl Reservations {
             Some(h) => {
                 let kind = ReservationType::from_code(h.kind).ok_or(ImageError::UnknownType)?;
                 let r = registrants.get(h.holder).ok_or(ImageError::UnregisteredHolder)?;
-                Some(PersistentReservation { kind, initiator: Arc::clone(&r.initiator), via: r.via })
+                Some(PersistentReservation {
+                    kind,
+                    initiator: Arc::clone(&r.initiator),
+                    target_port: r.target_port,
+                })
             }
         };
         self.targets = targets;
@@ -175,6 +181,6 @@ impl RegistrationImage {
             return Err(InvalidRegistration::ZeroKey);
         }
         let initiator = Arc::new(InitiatorPort { name: name.clone(), isid });
-        Ok(Registrant { initiator, via: TargetPortId { target, group: self.portal_group }, key })
+        Ok(Registrant { initiator, target_port: TargetPortId { target, group: self.portal_group }, key })
     }
 }

@@ -9,8 +9,8 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    InvalidReservations, PersistentReservation, Registrant, ReservationAttention,
-    ReservationError as Refused, ReservationType, Reservations, TargetPortId,
+    InvalidReservations, PersistentReservation, Registrant, ReservationAttention, ReservationError,
+    ReservationType, Reservations, TargetPortId,
 };
 use crate::cluster::{ClusterRequest, ClusterVerdict, PendingVerdict, retry_later};
 use crate::sense::CommandError;
@@ -145,11 +145,13 @@ impl Reservations {
         let registration = |r: &Registrant| Registration {
             initiator: r.initiator.name.clone(),
             isid: r.initiator.isid,
-            port: r.via.group,
+            port: r.target_port.group,
             key: r.key,
         };
-        // The nexus that created an all registrants reservation may have unregistered. Any registrant then stands in for it.
-        let holder = |h: &PersistentReservation| self.position(&h.initiator, h.via).unwrap_or(0) as u16;
+        // The nexus that created an all registrants reservation may have unregistered. The first registrant is then recorded as
+        // the holder.
+        let holder =
+            |h: &PersistentReservation| self.position(&h.initiator, h.target_port).unwrap_or(0) as u16;
         ReservationRegistry {
             generation: self.generation,
             aptpl: self.aptpl,
@@ -161,7 +163,7 @@ impl Reservations {
     fn load_registry(&mut self, registry: &ReservationRegistry) {
         let registrant = |r: &Registration| Registrant {
             initiator: Arc::new(InitiatorPort { name: r.initiator.clone(), isid: r.isid }),
-            via: TargetPortId { target: 0, group: r.port },
+            target_port: TargetPortId { target: 0, group: r.port },
             key: r.key,
         };
         self.registrants = registry.registrations.iter().map(registrant).collect();
@@ -170,7 +172,7 @@ impl Reservations {
             Some(PersistentReservation {
                 kind: ReservationType::from_code(kind)?,
                 initiator: Arc::clone(&r.initiator),
-                via: r.via,
+                target_port: r.target_port,
             })
         });
         (self.generation, self.aptpl) = (registry.generation, registry.aptpl);
@@ -208,7 +210,7 @@ impl Reservations {
         };
         let mut attentions = Vec::new();
         for r in &before {
-            let attention = match self.position(&r.initiator, r.via) {
+            let attention = match self.position(&r.initiator, r.target_port) {
                 None if cause == ChangeCause::Clear => ReservationAttention::ReservationsPreempted,
                 None if preempts => ReservationAttention::RegistrationsPreempted,
                 Some(_) if is_released => ReservationAttention::ReservationsReleased,
@@ -260,7 +262,8 @@ impl LogicalUnit {
 }
 
 /// Executes a reservation command from its CDB and parameter list.
-pub(super) type ReservationHandler = fn(&mut Reservations, &CommandContext<'_>, &[u8]) -> Result<(), Refused>;
+pub(super) type ReservationHandler =
+    fn(&mut Reservations, &CommandContext<'_>, &[u8]) -> Result<(), ReservationError>;
 
 /// Proposes a command's result until the cluster agrees or the command is refused.
 pub(super) struct ProposalJob {
@@ -277,7 +280,7 @@ impl ProposalJob {
     fn propose(&mut self, call: &CommandContext<'_>) -> Result<TaskStep, CommandError> {
         let shared = Arc::clone(&call.unit().lock().reservations);
         let mut current = shared.lock();
-        if current.busy(call.cx.waker) {
+        if current.wait_if_busy(call.cx.waker) {
             return Ok(TaskStep::Wait);
         }
         let mut next = current.scratch_copy();
@@ -296,7 +299,7 @@ impl ProposalJob {
             [0x5f, action, ..] if action & 0x1f == 0x05 => ChangeCause::PreemptAndAbort,
             _ => ChangeCause::Other,
         };
-        let (base, by, reserves) = (clustered.number, call.at.nexus.id, next.legacy.is_some());
+        let (base, by, reserves) = (clustered.number, call.attached.nexus.id, next.legacy.is_some());
         drop(current);
         let proposal = ReservationProposal { base, by, cause, registry, reserves };
         self.pending_verdict =
@@ -311,7 +314,7 @@ impl CommandJob for ProposalJob {
         match pending.verdict() {
             None => Ok(TaskStep::Wait),
             Some(ClusterVerdict::Committed) => Ok(TaskStep::Done(call.good_reply())),
-            Some(ClusterVerdict::Full) => Err(Refused::NoRegistrationResources.into()),
+            Some(ClusterVerdict::Full) => Err(ReservationError::NoRegistrationResources.into()),
             Some(ClusterVerdict::Retry) => {
                 self.pending_verdict = None;
                 Ok(retry_later(call.cx))

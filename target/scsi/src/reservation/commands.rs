@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::clustered::ProposalJob;
 use super::shared_disk::SharedDiskState;
-use super::{AptplImage, ReservationEffect, ReservationError as Refused, Reservations, TransportId};
+use super::{AptplImage, ReservationEffect, ReservationError, Reservations, TransportId};
 use crate::cdb::{be16, be32};
 use crate::opcodes::{CommandEntry, MediumAccess, Preconditions, UNIT};
 use crate::sanitize::InterruptedSanitize;
@@ -17,7 +17,7 @@ use crate::{AbortScope, ConfigError, LogicalUnit, NexusId, TaskInput, TaskStep};
 
 /// Only disks can be reserved.
 const NEEDS: Preconditions = Preconditions { allows_any_lun_kind: false, ..UNIT };
-/// The service action.
+/// The service action code of PREEMPT AND ABORT.
 const PREEMPT_AND_ABORT: u8 = 0x05;
 /// Maximum size of a PERSISTENT RESERVE OUT parameter list: one TransportID for each possible registration.
 const PARAMETERS_MAX: usize = 28 + base::limits::REGISTRATIONS_MAX * TransportId::BYTES_MAX;
@@ -36,7 +36,7 @@ const fn entry(
         usage,
         access: MediumAccess::CheckedByHandler,
         needs: NEEDS,
-        seconds: 10,
+        timeout_seconds: 10,
         handler,
     }
 }
@@ -112,20 +112,22 @@ pub(crate) const COMMANDS: &[CommandEntry] = &[
     persistent!(out 0x07, "REGISTER AND MOVE"),
 ];
 
-impl From<Refused> for CommandError {
-    fn from(refused: Refused) -> Self {
+impl From<ReservationError> for CommandError {
+    fn from(refused: ReservationError) -> Self {
         let sense = match refused {
-            Refused::Conflict => return CommandError::Status(crate::Status::ReservationConflict),
-            Refused::InvalidFieldInCdb(byte, None) => Sense::field(usize::from(byte)),
-            Refused::InvalidFieldInCdb(byte, Some(bit)) => Sense::field_bit(usize::from(byte), bit),
-            Refused::InvalidFieldInParameters(byte, None) => Sense::parameter(usize::from(byte)),
-            Refused::InvalidFieldInParameters(byte, Some(bit)) => {
+            ReservationError::Conflict => return CommandError::Status(crate::Status::ReservationConflict),
+            ReservationError::InvalidFieldInCdb(byte, None) => Sense::field(usize::from(byte)),
+            ReservationError::InvalidFieldInCdb(byte, Some(bit)) => Sense::field_bit(usize::from(byte), bit),
+            ReservationError::InvalidFieldInParameters(byte, None) => Sense::parameter(usize::from(byte)),
+            ReservationError::InvalidFieldInParameters(byte, Some(bit)) => {
                 Sense::parameter_bit(usize::from(byte), bit)
             }
-            Refused::ParameterListLength => Sense::illegal(Asc::PARAMETER_LIST_LENGTH),
+            ReservationError::ParameterListLength => Sense::illegal(Asc::PARAMETER_LIST_LENGTH),
             // INVALID RELEASE OF PERSISTENT RESERVATION
-            Refused::InvalidRelease => Sense::illegal(Asc(0x2604)),
-            Refused::NoRegistrationResources => Sense::illegal(Asc::INSUFFICIENT_REGISTRATION_RESOURCES),
+            ReservationError::InvalidRelease => Sense::illegal(Asc(0x2604)),
+            ReservationError::NoRegistrationResources => {
+                Sense::illegal(Asc::INSUFFICIENT_REGISTRATION_RESOURCES)
+            }
         };
         sense.into()
     }
@@ -135,7 +137,7 @@ impl From<Refused> for CommandError {
 /// another change is being persisted; the command must wait for it.
 fn change<T>(
     call: &CommandContext<'_>,
-    f: impl FnOnce(&mut Reservations) -> Result<T, Refused>,
+    f: impl FnOnce(&mut Reservations) -> Result<T, ReservationError>,
 ) -> Result<Option<T>, CommandError> {
     change_of(&reservations(call), call, f)
 }
@@ -144,10 +146,10 @@ fn change<T>(
 fn change_of<T>(
     shared: &SharedDiskState,
     call: &CommandContext<'_>,
-    f: impl FnOnce(&mut Reservations) -> Result<T, Refused>,
+    f: impl FnOnce(&mut Reservations) -> Result<T, ReservationError>,
 ) -> Result<Option<T>, CommandError> {
     let mut reservations = shared.lock();
-    if reservations.busy(call.cx.waker) {
+    if reservations.wait_if_busy(call.cx.waker) {
         return Ok(None);
     }
     let before = reservations.epoch();
@@ -166,27 +168,27 @@ fn reservations(call: &CommandContext<'_>) -> Arc<SharedDiskState> {
 
 fn reserve(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandError> {
     if call.unit().cluster_link.get().is_some() {
-        return Ok(ProposalJob::job(|r, call, _| r.reserve(&call.at.nexus, call.cdb()), Vec::new()));
+        return Ok(ProposalJob::job(|r, call, _| r.reserve(&call.attached.nexus, call.cdb()), Vec::new()));
     }
-    let done = change(call, |r| r.reserve(&call.at.nexus, call.cdb()))?;
+    let done = change(call, |r| r.reserve(&call.attached.nexus, call.cdb()))?;
     Ok(done.map_or(HandlerOutcome::Wait, |()| HandlerOutcome::Good))
 }
 
 fn release(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandError> {
     if call.unit().cluster_link.get().is_some() {
-        return Ok(ProposalJob::job(|r, call, _| r.release(&call.at.nexus, call.cdb()), Vec::new()));
+        return Ok(ProposalJob::job(|r, call, _| r.release(&call.attached.nexus, call.cdb()), Vec::new()));
     }
-    let done = change(call, |r| r.release(&call.at.nexus, call.cdb()))?;
+    let done = change(call, |r| r.release(&call.attached.nexus, call.cdb()))?;
     Ok(done.map_or(HandlerOutcome::Wait, |()| HandlerOutcome::Good))
 }
 
 fn handle_pr_in(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandError> {
     let shared = reservations(call);
     let mut reservations = shared.lock();
-    if reservations.busy(call.cx.waker) {
+    if reservations.wait_if_busy(call.cx.waker) {
         return Ok(HandlerOutcome::Wait);
     }
-    let bytes = reservations.handle_pr_in(&call.at.nexus, call.cdb())?;
+    let bytes = reservations.handle_pr_in(&call.attached.nexus, call.cdb())?;
     let unwritten = reservations.unwritten();
     drop(reservations);
     let allocation_len = u32::from(be16(call.cdb(), 7));
@@ -231,11 +233,11 @@ fn handle_pr_out(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, Comman
     let data = call.parameter_list(len, PARAMETERS_MAX)?;
     if call.unit().cluster_link.get().is_some() {
         return Ok(ProposalJob::job(
-            |r, call, data| r.handle_pr_out(&call.at.nexus, call.cdb(), data).map(drop),
+            |r, call, data| r.handle_pr_out(&call.attached.nexus, call.cdb(), data).map(drop),
             data,
         ));
     }
-    let (nexus, cdb) = (&call.at.nexus, call.cdb());
+    let (nexus, cdb) = (&call.attached.nexus, call.cdb());
     let shared = reservations(call);
     let Some(effect) = change_of(&shared, call, |r| r.propose(|r| r.handle_pr_out(nexus, cdb, &data)))?
     else {
@@ -294,7 +296,7 @@ impl CommandJob for CommitJob {
         if let TaskInput::Persisted(result) = input
             && let Some(ticket) = self.effect.persist.take()
         {
-            self.persisted(ticket, result, call.at.nexus.id)?;
+            self.persisted(ticket, result, call.attached.nexus.id)?;
         }
         if self.effect.persist.is_some() {
             return Ok(TaskStep::Persist);
@@ -326,7 +328,7 @@ struct DurableUnitState {
 
 impl LogicalUnit {
     /// The state that must be on stable storage before [`crate::TaskInput::Persisted`]: persistent reservations, if APTPL is set. The
-    /// caller must write the states in the order in which it took them.
+    /// caller must write the states in the order in which it obtained them.
     pub fn durable_state(&self) -> Vec<u8> {
         let shared = Arc::clone(&self.lock().reservations);
         let (image, interrupted) = (shared.lock().image_to_persist(), shared.activity().interrupted());

@@ -156,7 +156,7 @@ pub const RULES: &[ConflictRule] = &[
     rule(0xb7, Any, READS), // READ DEFECT DATA(12)
 ];
 
-/// Whether a nexus with this view gets RESERVATION CONFLICT for the command.
+/// Whether a nexus with the access `view` gets RESERVATION CONFLICT for the command.
 pub fn conflicts(view: NexusAccess, cdb: &[u8]) -> bool {
     let Some(&opcode) = cdb.first() else { return view != NexusAccess::Free };
     let row = RULES.iter().find(|r| r.opcode == opcode && r.selector.matches(cdb));

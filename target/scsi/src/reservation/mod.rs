@@ -1,7 +1,8 @@
 //! Reservations of one logical unit: SCSI-2 RESERVE and RELEASE (SPC-2 5.5) and persistent reservations (SPC-4 5.12).
 //!
 //! This is a pure state machine. It tracks the present nexuses, the registrations and the holder. A command changes it
-//! immediately, and returns an [`ReservationEffect`] that says whom to notify, whose tasks to abort, and whether the change must be durable
+//! immediately, and returns a [`ReservationEffect`] that says whom to notify, whose tasks to abort, and whether the change must
+//! be durable
 //! before GOOD.
 //!
 //! ```text
@@ -62,9 +63,9 @@ pub enum ReservationType {
     WriteExclusiveRegistrantsOnly = 5,
     /// Unregistered nexuses may not read or write.
     ExclusiveAccessRegistrantsOnly = 6,
-    /// Like the registrants only type, but every registrant is a holder.
+    /// Unregistered nexuses may not write, and every registrant is a holder.
     WriteExclusiveAllRegistrants = 7,
-    /// Like the registrants only type, but every registrant is a holder.
+    /// Unregistered nexuses may not read or write, and every registrant is a holder.
     ExclusiveAccessAllRegistrants = 8,
 }
 
@@ -180,7 +181,7 @@ impl NexusAccess {
         self != NexusAccess::Free && conflicts(self, cdb)
     }
 
-    /// Decodes a view that was stored in an atomic. An unknown number gives the strictest view.
+    /// Decodes a value that was stored in an atomic. An unknown number gives the most restricted access.
     pub fn from_number(n: u8) -> NexusAccess {
         match n {
             0 => NexusAccess::Free,
@@ -203,13 +204,13 @@ struct TargetPortId {
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Registrant {
     initiator: Arc<InitiatorPort>,
-    via: TargetPortId,
+    target_port: TargetPortId,
     key: u64,
 }
 
 impl Registrant {
-    fn is(&self, initiator: &InitiatorPort, via: TargetPortId) -> bool {
-        self.via == via && same_port(&self.initiator, initiator)
+    fn is(&self, initiator: &InitiatorPort, target_port: TargetPortId) -> bool {
+        self.target_port == target_port && same_port(&self.initiator, initiator)
     }
 }
 
@@ -225,7 +226,7 @@ struct PersistentReservation {
     /// The holder's initiator port and target port. For the all registrants types, they name the nexus that reserved, and have no
     /// meaning.
     initiator: Arc<InitiatorPort>,
-    via: TargetPortId,
+    target_port: TargetPortId,
 }
 
 /// The reservation state machine of one disk.
@@ -237,8 +238,8 @@ pub struct Reservations {
     aptpl: bool,
     legacy: Option<NexusId>,
     attached: Vec<Nexus>,
-    /// The names of the known targets. The first is empty if a file from an earlier release did not record it, and is then set by
-    /// the first nexus that attaches.
+    /// The names of the known targets. The first name is empty if the persisted state did not record it. The first nexus that
+    /// attaches then sets it.
     targets: Vec<String>,
     /// Portal groups of each target.
     groups: Vec<u16>,
@@ -290,18 +291,18 @@ impl Reservations {
         self.groups = groups;
     }
 
-    fn via(&self, nexus: &Nexus) -> TargetPortId {
+    fn target_port(&self, nexus: &Nexus) -> TargetPortId {
         let group = nexus.target.portal_group;
         match &self.cluster_state {
             // The port number identifies the port, whatever the target is called on this node.
             Some(clustered) => {
                 TargetPortId { target: 0, group: crate::config::port_number(clustered.node_index, group) }
             }
-            None => TargetPortId { target: number_of(&self.targets, &nexus.target.name), group },
+            None => TargetPortId { target: target_index(&self.targets, &nexus.target.name), group },
         }
     }
 
-    /// Attaches a nexus. If its ports have a registration, it applies from now on.
+    /// Attaches a nexus. If its ports are registered, that registration applies to the nexus from now on.
     pub fn attach(&mut self, nexus: &Nexus) {
         self.detach(nexus.id);
         intern_target(&mut self.targets, &nexus.target.name);
@@ -387,23 +388,23 @@ impl Reservations {
         })
     }
 
-    /// Records that the write requested by an [`ReservationEffect::persist`] has succeeded.
+    /// Records that the write requested by a [`ReservationEffect::persist`] has succeeded.
     pub fn persisted(&mut self, ticket: u64) {
         self.durable = self.durable.max(ticket);
-        // If there were further changes in the meantime, another write follows and settles this.
+        // If there were further changes in the meantime, another write follows and updates this flag.
         self.has_stored_registrations = self.aptpl || ticket != self.change;
     }
 
     /// Registrations, for management.
     pub fn registrations(&self) -> impl Iterator<Item = (&InitiatorPort, u16, u64)> {
-        self.registrants.iter().map(|r| (&*r.initiator, r.via.group, r.key))
+        self.registrants.iter().map(|r| (&*r.initiator, r.target_port.group, r.key))
     }
 
     /// The persistent reservation's type and, except for all registrants types, its holder.
     pub fn reservation(&self) -> Option<(ReservationType, Option<(&InitiatorPort, u16)>)> {
         self.reservation
             .as_ref()
-            .map(|h| (h.kind, (!h.kind.all_registrants()).then_some((&*h.initiator, h.via.group))))
+            .map(|h| (h.kind, (!h.kind.all_registrants()).then_some((&*h.initiator, h.target_port.group))))
     }
 
     /// Verifies the module's invariants. The error names the broken one.
@@ -415,14 +416,14 @@ impl Reservations {
         if r.iter().any(|x| x.key == 0) {
             return Err(InvalidReservations::ZeroKey);
         }
-        if r.iter().enumerate().any(|(i, x)| r[..i].iter().any(|y| y.is(&x.initiator, x.via))) {
+        if r.iter().enumerate().any(|(i, x)| r[..i].iter().any(|y| y.is(&x.initiator, x.target_port))) {
             return Err(InvalidReservations::DuplicateNexus);
         }
         if let Some(h) = &self.reservation {
             if r.is_empty() {
                 return Err(InvalidReservations::NoRegistrants);
             }
-            if !h.kind.all_registrants() && self.position(&h.initiator, h.via).is_none() {
+            if !h.kind.all_registrants() && self.position(&h.initiator, h.target_port).is_none() {
                 return Err(InvalidReservations::UnregisteredHolder);
             }
         }
@@ -432,12 +433,12 @@ impl Reservations {
         Ok(())
     }
 
-    fn position(&self, initiator: &InitiatorPort, via: TargetPortId) -> Option<usize> {
-        self.registrants.iter().position(|r| r.is(initiator, via))
+    fn position(&self, initiator: &InitiatorPort, target_port: TargetPortId) -> Option<usize> {
+        self.registrants.iter().position(|r| r.is(initiator, target_port))
     }
 
     fn find(&self, nexus: &Nexus) -> Option<&Registrant> {
-        self.position(&nexus.initiator, self.via(nexus)).map(|i| &self.registrants[i])
+        self.position(&nexus.initiator, self.target_port(nexus)).map(|i| &self.registrants[i])
     }
 
     fn is_held_by(&self, nexus: &Nexus) -> bool {
@@ -445,7 +446,9 @@ impl Reservations {
     }
 
     fn is_holder(&self, r: &Registrant) -> bool {
-        self.reservation.as_ref().is_some_and(|h| h.kind.all_registrants() || r.is(&h.initiator, h.via))
+        self.reservation
+            .as_ref()
+            .is_some_and(|h| h.kind.all_registrants() || r.is(&h.initiator, h.target_port))
     }
 
     /// All known target ports.
@@ -456,8 +459,8 @@ impl Reservations {
         let mut all: Vec<TargetPortId> = targets
             .flat_map(|target| groups.iter().map(move |&group| TargetPortId { target, group }))
             .collect();
-        all.extend(self.attached.iter().map(|n| self.via(n)));
-        all.extend(self.registrants.iter().map(|r| r.via));
+        all.extend(self.attached.iter().map(|n| self.target_port(n)));
+        all.extend(self.registrants.iter().map(|r| r.target_port));
         all.sort_unstable();
         all.dedup();
         all
@@ -478,18 +481,18 @@ impl Reservations {
 
     /// The current session of this registration, if there is one.
     fn session_of<'a>(&'a self, r: &'a Registrant) -> impl Iterator<Item = NexusId> + 'a {
-        self.attached.iter().filter(|n| r.is(&n.initiator, self.via(n))).map(|n| n.id)
+        self.attached.iter().filter(|n| r.is(&n.initiator, self.target_port(n))).map(|n| n.id)
     }
 }
 
 /// The index of a target. An unknown target gets the next free index.
-fn number_of(targets: &[String], name: &str) -> usize {
+fn target_index(targets: &[String], name: &str) -> usize {
     targets.iter().position(|t| t.is_empty() || t == name).unwrap_or(targets.len())
 }
 
 /// The index of a target, adding it if it is unknown.
 fn intern_target(targets: &mut Vec<String>, name: &str) -> usize {
-    let at = number_of(targets, name);
+    let at = target_index(targets, name);
     match targets.get_mut(at) {
         Some(unnamed) if unnamed.is_empty() => name.clone_into(unnamed),
         Some(_) => {}

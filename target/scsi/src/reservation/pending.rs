@@ -35,7 +35,7 @@ impl Reservations {
         &mut self,
         change: impl FnOnce(&mut Self) -> Result<ReservationEffect, ReservationError>,
     ) -> Result<ReservationEffect, ReservationError> {
-        let before = self.core();
+        let before = self.snapshot();
         let effect = change(self)?;
         if effect.persist.is_some() {
             self.pending.next = Some(self.exchange(before));
@@ -43,8 +43,8 @@ impl Reservations {
         Ok(effect)
     }
 
-    /// Whether a change is pending. If so, `waker` is called when it finishes.
-    pub(super) fn busy(&mut self, waker: &dyn Fn() -> Waker) -> bool {
+    /// Returns whether a change is pending. If so, registers a waker that is called when the change finishes.
+    pub(super) fn wait_if_busy(&mut self, waker: &dyn Fn() -> Waker) -> bool {
         let busy = self.pending.next.is_some()
             || self.cluster_state.as_ref().is_some_and(|clustered| clustered.is_unsettled);
         if busy {
@@ -60,7 +60,7 @@ impl Reservations {
         let before = self.exchange(next);
         self.epoch += 1;
         self.persisted(ticket);
-        let lost = before.registrants.iter().filter(|r| self.position(&r.initiator, r.via).is_none());
+        let lost = before.registrants.iter().filter(|r| self.position(&r.initiator, r.target_port).is_none());
         let sessions = lost.flat_map(|r| self.session_of(r)).collect();
         (sessions, std::mem::take(&mut self.pending.waiting))
     }
@@ -80,7 +80,7 @@ impl Reservations {
         image
     }
 
-    fn core(&self) -> ReservationSnapshot {
+    fn snapshot(&self) -> ReservationSnapshot {
         let (registrants, held) = (self.registrants.clone(), self.reservation.clone());
         ReservationSnapshot { registrants, reservation: held, generation: self.generation, aptpl: self.aptpl }
     }

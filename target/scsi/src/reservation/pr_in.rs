@@ -101,7 +101,7 @@ impl Reservations {
             None => out.extend([0, 0]),
         }
         out.extend([0; 4]);
-        out.extend(r.via.group.to_be_bytes());
+        out.extend(r.target_port.group.to_be_bytes());
         let length_at = out.len();
         out.extend([0; 4]);
         TransportId::write_port(&r.initiator, out);

@@ -95,34 +95,38 @@ impl Reservations {
         p: &PrOutParameters<'_>,
         ignore: bool,
     ) -> Result<ReservationEffect, ReservationError> {
-        let own = self.find(nexus).map(|r| r.key);
+        let current_key = self.find(nexus).map(|r| r.key);
         if !ignore {
-            if p.key != own.unwrap_or(0) {
+            if p.key != current_key.unwrap_or(0) {
                 return Err(ReservationError::Conflict);
             }
-            if own.is_some() && p.has(SPEC_I_PT) {
+            if current_key.is_some() && p.has(SPEC_I_PT) {
                 return Err(ReservationError::InvalidFieldInCdb(1, Some(4)));
             }
         }
-        let target_ports = if p.has(ALL_TG_PT) { self.known_target_ports() } else { vec![self.via(nexus)] };
-        let own_ports = target_ports.iter().map(|&via| (Arc::clone(&nexus.initiator), via));
+        let target_ports =
+            if p.has(ALL_TG_PT) { self.known_target_ports() } else { vec![self.target_port(nexus)] };
+        let sender_ports =
+            target_ports.iter().map(|&target_port| (Arc::clone(&nexus.initiator), target_port));
         if p.action_key == 0 {
-            let removed: Vec<usize> = own_ports.filter_map(|(i, via)| self.position(&i, via)).collect();
+            let removed: Vec<usize> =
+                sender_ports.filter_map(|(i, target_port)| self.position(&i, target_port)).collect();
             self.check_all_tg_pt_key(&removed, p, ignore)?;
             if removed.is_empty() {
                 return Ok(ReservationEffect::default());
             }
             return Ok(self.unregister(nexus, &removed, p.has(APTPL)));
         }
-        let mut ports: Vec<NexusPorts> = own_ports.collect();
-        let existing: Vec<usize> = ports.iter().filter_map(|(i, via)| self.position(i, *via)).collect();
+        let mut ports: Vec<NexusPorts> = sender_ports.collect();
+        let existing: Vec<usize> =
+            ports.iter().filter_map(|(i, target_port)| self.position(i, *target_port)).collect();
         self.check_all_tg_pt_key(&existing, p, ignore)?;
         for initiator in self.named_ports(p.transport_ids, BASIC_LIST_BYTES + 4)? {
-            for &via in &target_ports {
+            for &target_port in &target_ports {
                 // An already registered nexus keeps its registration (table 61: "each unregistered I_T nexus").
-                let known = ports.iter().any(|(i, h)| *h == via && super::same_port(i, &initiator));
-                if !known && self.position(&initiator, via).is_none() {
-                    ports.push((Arc::clone(&initiator), via));
+                let known = ports.iter().any(|(i, h)| *h == target_port && super::same_port(i, &initiator));
+                if !known && self.position(&initiator, target_port).is_none() {
+                    ports.push((Arc::clone(&initiator), target_port));
                 }
             }
             if ports.len() > self.capacity.saturating_add(target_ports.len()) {
@@ -132,8 +136,8 @@ impl Reservations {
         if self.registrants.len() + ports.len() - existing.len() > self.capacity {
             return Err(ReservationError::NoRegistrationResources);
         }
-        for (initiator, via) in ports {
-            self.set_key(initiator, via, p.action_key);
+        for (initiator, target_port) in ports {
+            self.set_key(initiator, target_port, p.action_key);
         }
         self.aptpl = p.has(APTPL);
         Ok(self.changed(ReservationEffect::default(), true))
@@ -146,26 +150,26 @@ impl Reservations {
         p: &PrOutParameters<'_>,
         ignore: bool,
     ) -> Result<(), ReservationError> {
-        let same = ignore || at.iter().all(|&i| self.registrants[i].key == p.key);
-        if same { Ok(()) } else { Err(ReservationError::Conflict) }
+        let keys_match = ignore || at.iter().all(|&i| self.registrants[i].key == p.key);
+        if keys_match { Ok(()) } else { Err(ReservationError::Conflict) }
     }
 
-    fn set_key(&mut self, initiator: Arc<InitiatorPort>, via: TargetPortId, key: u64) {
-        match self.position(&initiator, via) {
+    fn set_key(&mut self, initiator: Arc<InitiatorPort>, target_port: TargetPortId, key: u64) {
+        match self.position(&initiator, target_port) {
             Some(i) => self.registrants[i].key = key,
-            None => self.registrants.push(Registrant { initiator, via, key }),
+            None => self.registrants.push(Registrant { initiator, target_port, key }),
         }
     }
 
     /// The initiator ports of a TransportID list that starts at byte `base` of the parameter list.
     fn named_ports(&self, list: &[u8], base: usize) -> Result<Vec<Arc<InitiatorPort>>, ReservationError> {
-        let bad = |at: usize| {
+        let invalid_field = |at: usize| {
             ReservationError::InvalidFieldInParameters(u16::try_from(base + at).unwrap_or(u16::MAX), None)
         };
         let (mut ports, mut devices) = (Vec::new(), HashSet::new());
         let mut at = 0;
         while at < list.len() {
-            let (id, length) = TransportId::parse(&list[at..]).map_err(|e| bad(at + e.0))?;
+            let (id, length) = TransportId::parse(&list[at..]).map_err(|e| invalid_field(at + e.0))?;
             match id {
                 TransportId::Port(port) => ports.push(Arc::new(port)),
                 TransportId::Device(name) => {
@@ -177,7 +181,7 @@ impl Reservations {
                     }
                     let known = self.known_initiator_ports(&name);
                     if known.is_empty() {
-                        return Err(bad(at + 4));
+                        return Err(invalid_field(at + 4));
                     }
                     ports.extend(known);
                     devices.insert(name);
@@ -302,8 +306,8 @@ impl Reservations {
         abort: bool,
     ) -> Result<ReservationEffect, ReservationError> {
         self.authorize(nexus, p.key)?;
-        let own = self.via(nexus);
-        let is_own = |r: &Registrant| r.is(&nexus.initiator, own);
+        let sender_port = self.target_port(nexus);
+        let is_sender = |r: &Registrant| r.is(&nexus.initiator, sender_port);
         let all = self.reservation.as_ref().is_some_and(|h| h.kind.all_registrants());
         let takeover = match &self.reservation {
             None => false,
@@ -318,7 +322,7 @@ impl Reservations {
             .filter(|&i| {
                 let r = &self.registrants[i];
                 match takeover {
-                    Some(_) => (all || r.key == p.action_key) && !is_own(r),
+                    Some(_) => (all || r.key == p.action_key) && !is_sender(r),
                     None => r.key == p.action_key,
                 }
             })
@@ -326,8 +330,8 @@ impl Reservations {
         if takeover.is_none() && lost.is_empty() {
             return Err(ReservationError::Conflict);
         }
-        // Without a takeover, either the holder does not have this key, or all registrants hold and the reservation ends with the
-        // last of them.
+        // Without a takeover, either the holder does not have this key, or every registrant is a holder and the reservation ends
+        // when the last one is removed.
         let ends = takeover.is_none() && self.removal_ends_reservation(&lost);
         let mut effect = ReservationEffect::default();
         for r in self.remove(&lost) {
@@ -361,45 +365,47 @@ impl Reservations {
             return Err(ReservationError::ParameterListLength);
         }
         let (key, action_key, flags) = (be64(data, 0), be64(data, 8), data[17]);
-        let Some(own) = self.find(nexus) else { return Err(ReservationError::Conflict) };
+        let Some(registrant) = self.find(nexus) else { return Err(ReservationError::Conflict) };
         let Some(held) = self.reservation.clone().filter(|_| self.is_held_by(nexus)) else {
             return Err(ReservationError::InvalidFieldInCdb(1, Some(4)));
         };
         // An all registrants reservation cannot be moved.
-        if own.key != key || held.kind.all_registrants() {
+        if registrant.key != key || held.kind.all_registrants() {
             return Err(ReservationError::Conflict);
         }
         if action_key == 0 {
             return Err(ReservationError::InvalidFieldInParameters(8, None));
         }
-        let (group, own) = (be16(data, 18), self.via(nexus));
+        let (group, sender_port) = (be16(data, 18), self.target_port(nexus));
         // RELATIVE TARGET PORT IDENTIFIER is the portal group. Prefer the group of the same target.
-        let named = self.known_target_ports().into_iter().filter(|via| via.group == group);
-        let Some(via) = named.min_by_key(|via| via.target != own.target) else {
+        let named = self.known_target_ports().into_iter().filter(|target_port| target_port.group == group);
+        let Some(target_port) = named.min_by_key(|target_port| target_port.target != sender_port.target)
+        else {
             return Err(ReservationError::InvalidFieldInParameters(18, None));
         };
         let ports = self.named_ports(&data[BASIC_LIST_BYTES..], BASIC_LIST_BYTES)?;
         let [port] = ports.as_slice() else {
             return Err(ReservationError::InvalidFieldInParameters(24, None));
         };
-        if via == own && super::same_port(port, &nexus.initiator) {
+        if target_port == sender_port && super::same_port(port, &nexus.initiator) {
             return Err(ReservationError::InvalidFieldInParameters(24, None));
         }
-        let is_new = self.position(port, via).is_none();
+        let is_new = self.position(port, target_port).is_none();
         let unregisters = flags & UNREG != 0;
         if is_new && !unregisters && self.registrants.len() >= self.capacity {
             return Err(ReservationError::NoRegistrationResources);
         }
-        if unregisters && let Some(i) = self.position(&nexus.initiator, own) {
+        if unregisters && let Some(i) = self.position(&nexus.initiator, sender_port) {
             self.registrants.remove(i);
         }
-        self.set_key(Arc::clone(port), via, action_key);
-        self.reservation = Some(PersistentReservation { kind: held.kind, initiator: Arc::clone(port), via });
+        self.set_key(Arc::clone(port), target_port, action_key);
+        self.reservation =
+            Some(PersistentReservation { kind: held.kind, initiator: Arc::clone(port), target_port });
         self.aptpl = flags & APTPL != 0;
         Ok(self.changed(ReservationEffect::default(), true))
     }
 
-    /// A unit attention for every present registrant but `nexus`.
+    /// Adds a unit attention for every attached registrant except `nexus`.
     fn notify_registrants(
         &self,
         effect: &mut ReservationEffect,
@@ -414,12 +420,16 @@ impl Reservations {
     }
 
     fn reservation_for(&self, nexus: &Nexus, kind: ReservationType) -> PersistentReservation {
-        PersistentReservation { kind, initiator: Arc::clone(&nexus.initiator), via: self.via(nexus) }
+        PersistentReservation {
+            kind,
+            initiator: Arc::clone(&nexus.initiator),
+            target_port: self.target_port(nexus),
+        }
     }
 
     /// Finishes a command that changed something. RESERVE and RELEASE do not increment the generation (6.15.2).
-    fn changed(&mut self, mut effect: ReservationEffect, counts: bool) -> ReservationEffect {
-        if counts {
+    fn changed(&mut self, mut effect: ReservationEffect, increments_generation: bool) -> ReservationEffect {
+        if increments_generation {
             self.generation = self.generation.wrapping_add(1);
         }
         self.epoch += 1;

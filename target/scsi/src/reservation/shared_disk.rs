@@ -128,8 +128,8 @@ impl LogicalUnit {
         current.set_ports(groups);
         present.iter().for_each(|nexus| current.attach(nexus));
         drop(current);
-        // A new identity does not repair the data, so carry over a failed operation. A running one sets the state itself, and a
-        // starting one does so only later.
+        // A new identity does not repair the data, so carry over a failed operation. A running operation publishes its own state.
+        // One that is still starting does not publish it yet, so carry that over too.
         let activity = old.activity();
         match (activity, &mut *new.activity_lock()) {
             (SanitizeState::Failed { .. }, state)

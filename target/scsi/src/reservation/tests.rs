@@ -31,7 +31,7 @@ fn nexus(n: u8, portal_group: u16) -> Nexus {
     }
 }
 
-fn basic(key: u64, action_key: u64, flags: u8) -> Vec<u8> {
+fn basic_parameters(key: u64, action_key: u64, flags: u8) -> Vec<u8> {
     let mut v = key.to_be_bytes().to_vec();
     v.extend(action_key.to_be_bytes());
     v.extend([0, 0, 0, 0, flags, 0, 0, 0]);
@@ -46,34 +46,34 @@ fn cdb(action: u8, kind: u8, len: usize) -> [u8; 10] {
 
 type Outcome = Result<ReservationEffect, ReservationError>;
 
-fn out(r: &mut Reservations, who: &Nexus, action: u8, kind: u8, key: u64, action_key: u64) -> Outcome {
-    let data = basic(key, action_key, 0);
-    raw(r, who, action, kind, &data)
+fn pr_out(r: &mut Reservations, nexus: &Nexus, action: u8, kind: u8, key: u64, action_key: u64) -> Outcome {
+    let data = basic_parameters(key, action_key, 0);
+    pr_out_raw(r, nexus, action, kind, &data)
 }
 
-fn raw(r: &mut Reservations, who: &Nexus, action: u8, kind: u8, data: &[u8]) -> Outcome {
-    let result = r.handle_pr_out(who, &cdb(action, kind, data.len()), data);
+fn pr_out_raw(r: &mut Reservations, nexus: &Nexus, action: u8, kind: u8, data: &[u8]) -> Outcome {
+    let result = r.handle_pr_out(nexus, &cdb(action, kind, data.len()), data);
     assert_eq!(r.check(), Ok(()));
     result
 }
 
-fn fetch(r: &Reservations, who: &Nexus, action: u8) -> Vec<u8> {
-    r.handle_pr_in(who, &[0x5e, action, 0, 0, 0, 0, 0, 0xff, 0xff, 0]).unwrap()
+fn pr_in(r: &Reservations, nexus: &Nexus, action: u8) -> Vec<u8> {
+    r.handle_pr_in(nexus, &[0x5e, action, 0, 0, 0, 0, 0, 0xff, 0xff, 0]).unwrap()
 }
 
-fn keys(r: &Reservations, who: &Nexus) -> Vec<u64> {
-    let bytes = fetch(r, who, 0);
+fn keys(r: &Reservations, nexus: &Nexus) -> Vec<u64> {
+    let bytes = pr_in(r, nexus, 0);
     assert_eq!(u32::from_be_bytes(bytes[4..8].try_into().unwrap()) as usize, bytes.len() - 8);
     bytes[8..].chunks(8).map(|c| u64::from_be_bytes(c.try_into().unwrap())).collect()
 }
 
-fn generation(r: &Reservations, who: &Nexus) -> u32 {
-    u32::from_be_bytes(fetch(r, who, 0)[..4].try_into().unwrap())
+fn generation(r: &Reservations, nexus: &Nexus) -> u32 {
+    u32::from_be_bytes(pr_in(r, nexus, 0)[..4].try_into().unwrap())
 }
 
 /// Returns the key and type that READ RESERVATION reports.
-fn reserved_as(r: &Reservations, who: &Nexus) -> Option<(u64, u8)> {
-    let bytes = fetch(r, who, 1);
+fn reserved_as(r: &Reservations, nexus: &Nexus) -> Option<(u64, u8)> {
+    let bytes = pr_in(r, nexus, 1);
     (bytes.len() > 8).then(|| {
         assert_eq!((bytes.len(), bytes[7]), (24, 16));
         (u64::from_be_bytes(bytes[8..16].try_into().unwrap()), bytes[21])
@@ -81,12 +81,12 @@ fn reserved_as(r: &Reservations, who: &Nexus) -> Option<(u64, u8)> {
 }
 
 /// Three nexuses, registered with the keys 1, 2, 3.
-fn three() -> (Reservations, [Nexus; 3]) {
+fn three_registrants() -> (Reservations, [Nexus; 3]) {
     let mut r = Reservations::default();
     let n = [nexus(0, 1), nexus(1, 1), nexus(2, 1)];
-    for (i, who) in n.iter().enumerate() {
-        r.attach(who);
-        out(&mut r, who, REGISTER, 0, 0, i as u64 + 1).unwrap();
+    for (i, nexus) in n.iter().enumerate() {
+        r.attach(nexus);
+        pr_out(&mut r, nexus, REGISTER, 0, 0, i as u64 + 1).unwrap();
     }
     (r, n)
 }
@@ -96,19 +96,19 @@ fn register_follows_table_61() {
     let mut r = Reservations::default();
     let a = nexus(0, 1);
     r.attach(&a);
-    assert_eq!(out(&mut r, &a, REGISTER, 0, 0, 0), Ok(ReservationEffect::default()));
+    assert_eq!(pr_out(&mut r, &a, REGISTER, 0, 0, 0), Ok(ReservationEffect::default()));
     assert_eq!(generation(&r, &a), 0, "a no-op must not change the generation");
-    assert_eq!(out(&mut r, &a, REGISTER, 0, 7, 8), Err(ReservationError::Conflict));
-    out(&mut r, &a, REGISTER, 0, 0, 8).unwrap();
+    assert_eq!(pr_out(&mut r, &a, REGISTER, 0, 7, 8), Err(ReservationError::Conflict));
+    pr_out(&mut r, &a, REGISTER, 0, 0, 8).unwrap();
     assert_eq!((keys(&r, &a), generation(&r, &a)), (vec![8], 1));
-    assert_eq!(out(&mut r, &a, REGISTER, 0, 0, 9), Err(ReservationError::Conflict));
-    out(&mut r, &a, REGISTER, 0, 8, 9).unwrap();
+    assert_eq!(pr_out(&mut r, &a, REGISTER, 0, 0, 9), Err(ReservationError::Conflict));
+    pr_out(&mut r, &a, REGISTER, 0, 8, 9).unwrap();
     assert_eq!((keys(&r, &a), generation(&r, &a)), (vec![9], 2));
-    out(&mut r, &a, IGNORE, 0, 77, 10).unwrap();
+    pr_out(&mut r, &a, IGNORE, 0, 77, 10).unwrap();
     assert_eq!(keys(&r, &a), [10]);
-    out(&mut r, &a, REGISTER, 0, 10, 0).unwrap();
+    pr_out(&mut r, &a, REGISTER, 0, 10, 0).unwrap();
     assert_eq!((keys(&r, &a), generation(&r, &a)), (vec![], 4));
-    assert_eq!(out(&mut r, &a, IGNORE, 0, 1, 0), Ok(ReservationEffect::default()));
+    assert_eq!(pr_out(&mut r, &a, IGNORE, 0, 1, 0), Ok(ReservationEffect::default()));
 }
 
 #[test]
@@ -123,32 +123,33 @@ fn each_reservation_type_excludes_the_right_initiators() {
         (8, true, true, false, false),
     ];
     for (kind, reg_read, reg_write, read, write) in table {
-        let (mut r, [a, b, _]) = three();
+        let (mut r, [a, b, _]) = three_registrants();
         let unregistered = nexus(3, 1);
-        out(&mut r, &a, RESERVE, kind, 1, 0).unwrap();
-        let may =
-            |r: &Reservations, who: &Nexus| (!r.view(who).conflicts(&READ), !r.view(who).conflicts(&WRITE));
+        pr_out(&mut r, &a, RESERVE, kind, 1, 0).unwrap();
+        let may = |r: &Reservations, nexus: &Nexus| {
+            (!r.view(nexus).conflicts(&READ), !r.view(nexus).conflicts(&WRITE))
+        };
         assert_eq!(may(&r, &a), (true, true), "type {kind}: holder");
         assert_eq!(may(&r, &b), (reg_read, reg_write), "type {kind}: registered");
         assert_eq!(may(&r, &unregistered), (read, write), "type {kind}: not registered");
         let key = if kind >= 7 { 0 } else { 1 };
         assert_eq!(reserved_as(&r, &unregistered), Some((key, kind)));
         // Repeating the reservation has no effect. Another type or another nexus causes a conflict.
-        assert_eq!(out(&mut r, &a, RESERVE, kind, 1, 0), Ok(ReservationEffect::default()));
+        assert_eq!(pr_out(&mut r, &a, RESERVE, kind, 1, 0), Ok(ReservationEffect::default()));
         let other = if kind == 1 { 3 } else { 1 };
-        assert_eq!(out(&mut r, &a, RESERVE, other, 1, 0), Err(ReservationError::Conflict));
-        let again = out(&mut r, &b, RESERVE, kind, 2, 0);
+        assert_eq!(pr_out(&mut r, &a, RESERVE, other, 1, 0), Err(ReservationError::Conflict));
+        let again = pr_out(&mut r, &b, RESERVE, kind, 2, 0);
         assert_eq!(again.is_ok(), kind >= 7, "every registrant holds an all registrants reservation");
-        assert_eq!(out(&mut r, &unregistered, RESERVE, kind, 0, 0), Err(ReservationError::Conflict));
+        assert_eq!(pr_out(&mut r, &unregistered, RESERVE, kind, 0, 0), Err(ReservationError::Conflict));
     }
 }
 
 #[test]
 fn unregistering_the_holder_releases_the_reservation() {
     for kind in [1, 3, 5, 6] {
-        let (mut r, [a, b, c]) = three();
-        out(&mut r, &a, RESERVE, kind, 1, 0).unwrap();
-        let effect = out(&mut r, &a, REGISTER, 0, 1, 0).unwrap();
+        let (mut r, [a, b, c]) = three_registrants();
+        pr_out(&mut r, &a, RESERVE, kind, 1, 0).unwrap();
+        let effect = pr_out(&mut r, &a, REGISTER, 0, 1, 0).unwrap();
         assert_eq!(reserved_as(&r, &b), None, "type {kind}");
         let notified: Vec<_> = effect.attentions.iter().map(|x| x.0).collect();
         let expected = if kind >= 5 { vec![b.id, c.id] } else { vec![] };
@@ -156,17 +157,17 @@ fn unregistering_the_holder_releases_the_reservation() {
         assert!(effect.attentions.iter().all(|x| x.1 == ReservationAttention::ReservationsReleased));
     }
     for kind in [7, 8] {
-        let (mut r, [a, b, c]) = three();
-        out(&mut r, &a, RESERVE, kind, 1, 0).unwrap();
-        for (who, key) in [(&a, 1), (&c, 3)] {
-            assert_eq!(out(&mut r, who, REGISTER, 0, key, 0), Ok(ReservationEffect::default()));
+        let (mut r, [a, b, c]) = three_registrants();
+        pr_out(&mut r, &a, RESERVE, kind, 1, 0).unwrap();
+        for (nexus, key) in [(&a, 1), (&c, 3)] {
+            assert_eq!(pr_out(&mut r, nexus, REGISTER, 0, key, 0), Ok(ReservationEffect::default()));
             assert_eq!(
                 reserved_as(&r, &a),
                 Some((0, kind)),
                 "the other registrants still hold the reservation"
             );
         }
-        out(&mut r, &b, REGISTER, 0, 2, 0).unwrap();
+        pr_out(&mut r, &b, REGISTER, 0, 2, 0).unwrap();
         assert_eq!(reserved_as(&r, &a), None, "the last registrant has unregistered");
     }
 }
@@ -174,27 +175,27 @@ fn unregistering_the_holder_releases_the_reservation() {
 #[test]
 fn release_requires_holder_and_matching_type() {
     for kind in [1, 3, 5, 6, 7, 8] {
-        let (mut r, [a, b, c]) = three();
+        let (mut r, [a, b, c]) = three_registrants();
         assert_eq!(
-            out(&mut r, &a, RELEASE, kind, 1, 0),
+            pr_out(&mut r, &a, RELEASE, kind, 1, 0),
             Ok(ReservationEffect::default()),
             "nothing to release"
         );
-        out(&mut r, &a, RESERVE, kind, 1, 0).unwrap();
+        pr_out(&mut r, &a, RESERVE, kind, 1, 0).unwrap();
         let before = generation(&r, &a);
-        assert_eq!(out(&mut r, &a, RELEASE, kind, 9, 0), Err(ReservationError::Conflict), "wrong key");
+        assert_eq!(pr_out(&mut r, &a, RELEASE, kind, 9, 0), Err(ReservationError::Conflict), "wrong key");
         let wrong = if kind == 1 { 3 } else { 1 };
-        assert_eq!(out(&mut r, &a, RELEASE, wrong, 1, 0), Err(ReservationError::InvalidRelease));
+        assert_eq!(pr_out(&mut r, &a, RELEASE, wrong, 1, 0), Err(ReservationError::InvalidRelease));
         assert_eq!(
-            out(&mut r, &a, RELEASE, kind | 0x10, 1, 0),
+            pr_out(&mut r, &a, RELEASE, kind | 0x10, 1, 0),
             Err(ReservationError::InvalidRelease),
             "wrong scope"
         );
         if kind < 7 {
-            assert_eq!(out(&mut r, &b, RELEASE, kind, 2, 0), Ok(ReservationEffect::default()));
+            assert_eq!(pr_out(&mut r, &b, RELEASE, kind, 2, 0), Ok(ReservationEffect::default()));
             assert!(reserved_as(&r, &b).is_some(), "a non-holder released the reservation");
         }
-        let effect = out(&mut r, &a, RELEASE, kind, 1, 0).unwrap();
+        let effect = pr_out(&mut r, &a, RELEASE, kind, 1, 0).unwrap();
         assert_eq!(reserved_as(&r, &b), None);
         let notified = if kind >= 5 { vec![b.id, c.id] } else { vec![] };
         assert_eq!(effect.attentions.iter().map(|x| x.0).collect::<Vec<_>>(), notified, "type {kind}");
@@ -204,10 +205,10 @@ fn release_requires_holder_and_matching_type() {
 
 #[test]
 fn clear_notifies_every_registrant_except_the_sender() {
-    let (mut r, [a, b, c]) = three();
-    out(&mut r, &a, RESERVE, 3, 1, 0).unwrap();
-    assert_eq!(out(&mut r, &b, CLEAR, 0, 1, 0), Err(ReservationError::Conflict));
-    let effect = out(&mut r, &b, CLEAR, 0, 2, 0).unwrap();
+    let (mut r, [a, b, c]) = three_registrants();
+    pr_out(&mut r, &a, RESERVE, 3, 1, 0).unwrap();
+    assert_eq!(pr_out(&mut r, &b, CLEAR, 0, 1, 0), Err(ReservationError::Conflict));
+    let effect = pr_out(&mut r, &b, CLEAR, 0, 2, 0).unwrap();
     let raised = ReservationAttention::ReservationsPreempted;
     assert_eq!(effect.attentions, [(a.id, raised), (c.id, raised)]);
     assert_eq!((keys(&r, &a), reserved_as(&r, &a), generation(&r, &a)), (vec![], None, 4));
@@ -215,23 +216,30 @@ fn clear_notifies_every_registrant_except_the_sender() {
 
 #[test]
 fn preempt_without_a_reservation_removes_registrations() {
-    let (mut r, [a, b, _]) = three();
-    assert_eq!(out(&mut r, &b, PREEMPT, 3, 2, 0), Err(ReservationError::InvalidFieldInParameters(8, None)));
-    assert_eq!(out(&mut r, &b, PREEMPT, 3, 2, 99), Err(ReservationError::Conflict));
-    let effect = out(&mut r, &b, PREEMPT, 3, 2, 1).unwrap();
+    let (mut r, [a, b, _]) = three_registrants();
+    assert_eq!(
+        pr_out(&mut r, &b, PREEMPT, 3, 2, 0),
+        Err(ReservationError::InvalidFieldInParameters(8, None))
+    );
+    assert_eq!(pr_out(&mut r, &b, PREEMPT, 3, 2, 99), Err(ReservationError::Conflict));
+    let effect = pr_out(&mut r, &b, PREEMPT, 3, 2, 1).unwrap();
     assert_eq!(effect.attentions, [(a.id, ReservationAttention::RegistrationsPreempted)]);
     assert_eq!((keys(&r, &a), reserved_as(&r, &a), generation(&r, &a)), (vec![2, 3], None, 4));
     assert!(effect.abort.is_empty());
-    assert_eq!(out(&mut r, &a, PREEMPT, 3, 1, 2), Err(ReservationError::Conflict), "not registered any more");
+    assert_eq!(
+        pr_out(&mut r, &a, PREEMPT, 3, 1, 2),
+        Err(ReservationError::Conflict),
+        "not registered any more"
+    );
 }
 
 #[test]
 fn preempt_of_the_holder_takes_the_reservation_over() {
-    let (mut r, [a, b, c]) = three();
-    out(&mut r, &a, RESERVE, 5, 1, 0).unwrap();
-    assert_eq!(out(&mut r, &b, PREEMPT, 2, 2, 1), Err(ReservationError::InvalidFieldInCdb(2, Some(3))));
-    assert_eq!(out(&mut r, &b, PREEMPT, 0x13, 2, 1), Err(ReservationError::InvalidFieldInCdb(2, Some(7))));
-    let effect = out(&mut r, &b, PREEMPT_AND_ABORT, 6, 2, 1).unwrap();
+    let (mut r, [a, b, c]) = three_registrants();
+    pr_out(&mut r, &a, RESERVE, 5, 1, 0).unwrap();
+    assert_eq!(pr_out(&mut r, &b, PREEMPT, 2, 2, 1), Err(ReservationError::InvalidFieldInCdb(2, Some(3))));
+    assert_eq!(pr_out(&mut r, &b, PREEMPT, 0x13, 2, 1), Err(ReservationError::InvalidFieldInCdb(2, Some(7))));
+    let effect = pr_out(&mut r, &b, PREEMPT_AND_ABORT, 6, 2, 1).unwrap();
     assert_eq!(
         effect.attentions,
         [
@@ -242,25 +250,25 @@ fn preempt_of_the_holder_takes_the_reservation_over() {
     assert_eq!(effect.abort, [a.id]);
     assert_eq!((keys(&r, &a), reserved_as(&r, &a)), (vec![2, 3], Some((2, 6))));
     // If the type does not change, the remaining registrants are not notified.
-    let effect = out(&mut r, &c, PREEMPT, 6, 3, 2).unwrap();
+    let effect = pr_out(&mut r, &c, PREEMPT, 6, 3, 2).unwrap();
     assert_eq!(effect.attentions, [(b.id, ReservationAttention::RegistrationsPreempted)]);
     // The holder may preempt itself to change the type, and stays registered.
-    out(&mut r, &c, PREEMPT, 1, 3, 3).unwrap();
+    pr_out(&mut r, &c, PREEMPT, 1, 3, 3).unwrap();
     assert_eq!((keys(&r, &a), reserved_as(&r, &a)), (vec![3], Some((3, 1))));
 }
 
 #[test]
 fn preempt_takes_all_registrants_reservation_only_with_key_zero() {
-    let (mut r, [a, b, c]) = three();
-    out(&mut r, &a, RESERVE, 7, 1, 0).unwrap();
-    let effect = out(&mut r, &a, PREEMPT, 3, 1, 2).unwrap();
+    let (mut r, [a, b, c]) = three_registrants();
+    pr_out(&mut r, &a, RESERVE, 7, 1, 0).unwrap();
+    let effect = pr_out(&mut r, &a, PREEMPT, 3, 1, 2).unwrap();
     assert_eq!(effect.attentions, [(b.id, ReservationAttention::RegistrationsPreempted)]);
     assert_eq!(
         (keys(&r, &a), reserved_as(&r, &a)),
         (vec![1, 3], Some((0, 7))),
         "only a registration must be removed"
     );
-    let effect = out(&mut r, &c, PREEMPT_AND_ABORT, 3, 3, 0).unwrap();
+    let effect = pr_out(&mut r, &c, PREEMPT_AND_ABORT, 3, 3, 0).unwrap();
     assert_eq!(effect.attentions, [(a.id, ReservationAttention::RegistrationsPreempted)]);
     assert_eq!(effect.abort, [a.id]);
     assert_eq!((keys(&r, &a), reserved_as(&r, &a)), (vec![3], Some((3, 3))));
@@ -268,15 +276,15 @@ fn preempt_takes_all_registrants_reservation_only_with_key_zero() {
 
 #[test]
 fn preempt_removes_all_nexuses_with_the_same_key() {
-    let (mut r, [a, b, c]) = three();
-    out(&mut r, &b, REGISTER, 0, 2, 1).unwrap();
-    out(&mut r, &a, RESERVE, 1, 1, 0).unwrap();
-    let effect = out(&mut r, &c, PREEMPT_AND_ABORT, 1, 3, 1).unwrap();
+    let (mut r, [a, b, c]) = three_registrants();
+    pr_out(&mut r, &b, REGISTER, 0, 2, 1).unwrap();
+    pr_out(&mut r, &a, RESERVE, 1, 1, 0).unwrap();
+    let effect = pr_out(&mut r, &c, PREEMPT_AND_ABORT, 1, 3, 1).unwrap();
     assert_eq!(effect.abort, [a.id, b.id]);
     assert_eq!((keys(&r, &a), reserved_as(&r, &a)), (vec![3], Some((3, 1))));
     // A non-holder that preempts its own key loses its registration without a unit attention, and its tasks are not aborted.
-    let (mut r, [a, ..]) = three();
-    assert_eq!(out(&mut r, &a, PREEMPT_AND_ABORT, 1, 1, 1), Ok(ReservationEffect::default()));
+    let (mut r, [a, ..]) = three_registrants();
+    assert_eq!(pr_out(&mut r, &a, PREEMPT_AND_ABORT, 1, 1, 1), Ok(ReservationEffect::default()));
     assert_eq!(keys(&r, &a), [2, 3]);
 }
 
@@ -293,9 +301,12 @@ fn scsi2_reservations_and_registrations_exclude_each_other() {
     assert_eq!(r.reserve(&b, &reserve), Err(ReservationError::Conflict));
     assert_eq!(r.release(&b, &release), Ok(()), "RELEASE by a non-holder must have no effect");
     assert_eq!((r.view(&a), r.view(&b)), (NexusAccess::Free, NexusAccess::Legacy));
-    for who in [&a, &b] {
-        assert_eq!(out(&mut r, who, IGNORE, 0, 0, 1), Err(ReservationError::Conflict));
-        assert_eq!(r.handle_pr_in(who, &[0x5e, 0, 0, 0, 0, 0, 0, 0, 8, 0]), Err(ReservationError::Conflict));
+    for nexus in [&a, &b] {
+        assert_eq!(pr_out(&mut r, nexus, IGNORE, 0, 0, 1), Err(ReservationError::Conflict));
+        assert_eq!(
+            r.handle_pr_in(nexus, &[0x5e, 0, 0, 0, 0, 0, 0, 0, 8, 0]),
+            Err(ReservationError::Conflict)
+        );
     }
     r.release(&a, &release).unwrap();
     r.reserve(&b, &reserve).unwrap();
@@ -305,16 +316,16 @@ fn scsi2_reservations_and_registrations_exclude_each_other() {
     r.reset();
     assert_eq!(r.view(&b), NexusAccess::Free, "a reset must release the reservation");
 
-    out(&mut r, &a, IGNORE, 0, 0, 1).unwrap();
-    for who in [&a, &b] {
+    pr_out(&mut r, &a, IGNORE, 0, 0, 1).unwrap();
+    for nexus in [&a, &b] {
         assert_eq!(
-            r.reserve(who, &reserve),
+            r.reserve(nexus, &reserve),
             Err(ReservationError::Conflict),
             "registrations, no reservation"
         );
-        assert_eq!(r.release(who, &release), Err(ReservationError::Conflict));
+        assert_eq!(r.release(nexus, &release), Err(ReservationError::Conflict));
     }
-    out(&mut r, &a, RESERVE, 1, 1, 0).unwrap();
+    pr_out(&mut r, &a, RESERVE, 1, 1, 0).unwrap();
     assert_eq!((r.reserve(&a, &reserve), r.release(&a, &release)), (Ok(()), Ok(())), "CRH");
     assert_eq!(reserved_as(&r, &a), Some((1, 1)), "the persistent reservation must be unchanged");
     assert_eq!(r.reserve(&b, &reserve), Err(ReservationError::Conflict));
@@ -330,8 +341,8 @@ fn scsi2_reservations_and_registrations_exclude_each_other() {
 
 #[test]
 fn registration_survives_session_loss_and_reset() {
-    let (mut r, [a, b, _]) = three();
-    out(&mut r, &a, RESERVE, 3, 1, 0).unwrap();
+    let (mut r, [a, b, _]) = three_registrants();
+    pr_out(&mut r, &a, RESERVE, 3, 1, 0).unwrap();
     r.detach(a.id);
     r.reset();
     assert_eq!(r.view(&b), NexusAccess::ExclusiveAccess);
@@ -344,11 +355,11 @@ fn registration_survives_session_loss_and_reset() {
         NexusAccess::ExclusiveAccess,
         "the same initiator through another port is another nexus"
     );
-    out(&mut r, &back, RELEASE, 3, 1, 0).unwrap();
+    pr_out(&mut r, &back, RELEASE, 3, 1, 0).unwrap();
 }
 
 fn with_ids(key: u64, flags: u8, ids: &[Vec<u8>]) -> Vec<u8> {
-    let mut v = basic(0, key, flags);
+    let mut v = basic_parameters(0, key, flags);
     let all = ids.concat();
     v.extend((all.len() as u32).to_be_bytes());
     v.extend(all);
@@ -379,7 +390,7 @@ fn spec_i_pt_and_all_tg_pt_register_others() {
     r.attach(&nexus(3, 1));
     let unknown = with_ids(5, 0x08, &[device_id("iqn.nobody")]);
     assert!(matches!(
-        raw(&mut r, &a, REGISTER, 0, &unknown),
+        pr_out_raw(&mut r, &a, REGISTER, 0, &unknown),
         Err(ReservationError::InvalidFieldInParameters(32, None))
     ));
     assert!(keys(&r, &a).is_empty(), "nothing was changed");
@@ -388,14 +399,14 @@ fn spec_i_pt_and_all_tg_pt_register_others() {
     let ids = [port_id(&port(9)), device.clone(), port_id(&port(0)), device];
     let data = with_ids(5, 0x08 | 0x04, &ids);
     assert_eq!(
-        raw(&mut r, &a, IGNORE, 0, &data),
+        pr_out_raw(&mut r, &a, IGNORE, 0, &data),
         Err(ReservationError::InvalidFieldInParameters(20, Some(3))),
         "SPEC_I_PT is valid only for REGISTER"
     );
-    raw(&mut r, &a, REGISTER, 0, &data).unwrap();
+    pr_out_raw(&mut r, &a, REGISTER, 0, &data).unwrap();
     assert_eq!(keys(&r, &a), vec![5; 8], "four initiator ports on two target ports");
     assert_eq!(
-        raw(&mut r, &a, REGISTER, 0, &{
+        pr_out_raw(&mut r, &a, REGISTER, 0, &{
             let mut d = data.clone();
             d[..8].copy_from_slice(&5u64.to_be_bytes());
             d
@@ -403,7 +414,7 @@ fn spec_i_pt_and_all_tg_pt_register_others() {
         Err(ReservationError::InvalidFieldInCdb(1, Some(4))),
         "a registered nexus must not use SPEC_I_PT"
     );
-    let full = fetch(&r, &a, 3);
+    let full = pr_in(&r, &a, 3);
     let mut at = 8;
     let mut seen = Vec::new();
     while at < full.len() {
@@ -419,18 +430,18 @@ fn spec_i_pt_and_all_tg_pt_register_others() {
     expected.sort();
     assert_eq!(seen, expected);
     // Unregister on every target port at once.
-    raw(&mut r, &a, REGISTER, 0, &basic(5, 0, 0x04)).unwrap();
+    pr_out_raw(&mut r, &a, REGISTER, 0, &basic_parameters(5, 0, 0x04)).unwrap();
     assert_eq!(keys(&r, &a).len(), 6);
 }
 
 #[test]
 fn malformed_parameter_lists_are_refused() {
-    let (mut r, [a, ..]) = three();
+    let (mut r, [a, ..]) = three_registrants();
     let length = Err(ReservationError::ParameterListLength);
-    let good = basic(1, 5, 0);
-    assert_eq!(raw(&mut r, &a, REGISTER, 0, &good[..23]), length);
-    assert_eq!(raw(&mut r, &a, REGISTER, 0, &[&good[..], &[0]].concat()), length);
-    assert_eq!(raw(&mut r, &a, REGISTER, 0, &[]), length);
+    let good = basic_parameters(1, 5, 0);
+    assert_eq!(pr_out_raw(&mut r, &a, REGISTER, 0, &good[..23]), length);
+    assert_eq!(pr_out_raw(&mut r, &a, REGISTER, 0, &[&good[..], &[0]].concat()), length);
+    assert_eq!(pr_out_raw(&mut r, &a, REGISTER, 0, &[]), length);
     assert_eq!(
         r.handle_pr_out(&a, &cdb(REGISTER, 0, 24), &good[..10]),
         length,
@@ -438,11 +449,11 @@ fn malformed_parameter_lists_are_refused() {
     );
     let mut ids = with_ids(5, 0x08, &[port_id(&port(9))]);
     ids[27] += 4;
-    assert_eq!(raw(&mut r, &nexus(5, 1), REGISTER, 0, &ids), length, "list longer than the data");
-    assert_eq!(raw(&mut r, &a, MOVE, 0, &good[..20]), length);
-    assert_eq!(raw(&mut r, &a, 8, 0, &good), Err(ReservationError::InvalidFieldInCdb(1, Some(4))));
+    assert_eq!(pr_out_raw(&mut r, &nexus(5, 1), REGISTER, 0, &ids), length, "list longer than the data");
+    assert_eq!(pr_out_raw(&mut r, &a, MOVE, 0, &good[..20]), length);
+    assert_eq!(pr_out_raw(&mut r, &a, 8, 0, &good), Err(ReservationError::InvalidFieldInCdb(1, Some(4))));
     assert_eq!(
-        raw(&mut r, &a, RESERVE, 4, &basic(1, 0, 0)),
+        pr_out_raw(&mut r, &a, RESERVE, 4, &basic_parameters(1, 0, 0)),
         Err(ReservationError::InvalidFieldInCdb(2, Some(3)))
     );
     assert_eq!(r.handle_pr_out(&a, &[0x5f], &[]), Err(ReservationError::InvalidFieldInCdb(0, None)));
@@ -456,17 +467,23 @@ fn malformed_parameter_lists_are_refused() {
 fn registrations_are_limited_by_capacity() {
     let mut r = Reservations::new(3);
     for n in 0..3 {
-        out(&mut r, &nexus(n, 1), REGISTER, 0, 0, 1).unwrap();
+        pr_out(&mut r, &nexus(n, 1), REGISTER, 0, 0, 1).unwrap();
     }
-    assert_eq!(out(&mut r, &nexus(3, 1), REGISTER, 0, 0, 1), Err(ReservationError::NoRegistrationResources));
-    out(&mut r, &nexus(0, 1), REGISTER, 0, 1, 2).unwrap();
-    out(&mut r, &nexus(0, 1), REGISTER, 0, 2, 0).unwrap();
+    assert_eq!(
+        pr_out(&mut r, &nexus(3, 1), REGISTER, 0, 0, 1),
+        Err(ReservationError::NoRegistrationResources)
+    );
+    pr_out(&mut r, &nexus(0, 1), REGISTER, 0, 1, 2).unwrap();
+    pr_out(&mut r, &nexus(0, 1), REGISTER, 0, 2, 0).unwrap();
     let two = with_ids(7, 0x08, &[port_id(&port(9))]);
-    assert_eq!(raw(&mut r, &nexus(4, 1), REGISTER, 0, &two), Err(ReservationError::NoRegistrationResources));
+    assert_eq!(
+        pr_out_raw(&mut r, &nexus(4, 1), REGISTER, 0, &two),
+        Err(ReservationError::NoRegistrationResources)
+    );
     assert_eq!(r.registrations().count(), 2, "all or nothing");
     let many: Vec<_> = (20..60).map(|n| port_id(&port(n))).collect();
     assert_eq!(
-        raw(&mut r, &nexus(4, 1), REGISTER, 0, &with_ids(7, 0x08, &many)),
+        pr_out_raw(&mut r, &nexus(4, 1), REGISTER, 0, &with_ids(7, 0x08, &many)),
         Err(ReservationError::NoRegistrationResources)
     );
 }
@@ -483,20 +500,24 @@ fn move_to(key: u64, action_key: u64, flags: u8, group: u16, id: &[u8]) -> Vec<u
 
 #[test]
 fn register_and_move_transfers_the_reservation() {
-    let (mut r, [a, b, c]) = three();
+    let (mut r, [a, b, c]) = three_registrants();
     r.set_ports(vec![1, 2]);
     let d = nexus(6, 2);
     let to_d = port_id(&d.initiator);
     let good = move_to(1, 44, 0x02, 2, &to_d);
-    assert_eq!(raw(&mut r, &nexus(7, 1), MOVE, 0, &good), Err(ReservationError::Conflict), "not registered");
     assert_eq!(
-        raw(&mut r, &a, MOVE, 0, &good),
+        pr_out_raw(&mut r, &nexus(7, 1), MOVE, 0, &good),
+        Err(ReservationError::Conflict),
+        "not registered"
+    );
+    assert_eq!(
+        pr_out_raw(&mut r, &a, MOVE, 0, &good),
         Err(ReservationError::InvalidFieldInCdb(1, Some(4))),
         "nothing to move"
     );
-    out(&mut r, &a, RESERVE, 6, 1, 0).unwrap();
+    pr_out(&mut r, &a, RESERVE, 6, 1, 0).unwrap();
     assert_eq!(
-        raw(&mut r, &b, MOVE, 0, &move_to(2, 44, 0, 2, &to_d)),
+        pr_out_raw(&mut r, &b, MOVE, 0, &move_to(2, 44, 0, 2, &to_d)),
         Err(ReservationError::InvalidFieldInCdb(1, Some(4)))
     );
     let bad = [
@@ -511,25 +532,25 @@ fn register_and_move_transfers_the_reservation() {
         ),
     ];
     for (data, refusal) in bad {
-        assert_eq!(raw(&mut r, &a, MOVE, 0, &data), Err(refusal));
+        assert_eq!(pr_out_raw(&mut r, &a, MOVE, 0, &data), Err(refusal));
     }
-    raw(&mut r, &a, MOVE, 0, &good).unwrap();
+    pr_out_raw(&mut r, &a, MOVE, 0, &good).unwrap();
     assert_eq!((keys(&r, &a), reserved_as(&r, &a)), (vec![2, 3, 44], Some((44, 6))));
     assert_eq!(
         (r.view(&a), r.view(&c), r.view(&d)),
         (NexusAccess::ExclusiveAccess, NexusAccess::Free, NexusAccess::Free)
     );
     // Move to a nexus that is already registered, and keep the sender's registration.
-    raw(&mut r, &d, MOVE, 0, &move_to(44, 55, 0, 1, &port_id(&b.initiator))).unwrap();
+    pr_out_raw(&mut r, &d, MOVE, 0, &move_to(44, 55, 0, 1, &port_id(&b.initiator))).unwrap();
     assert_eq!((keys(&r, &a), reserved_as(&r, &a)), (vec![55, 3, 44], Some((55, 6))));
     assert_eq!(generation(&r, &a), 5);
 }
 
 #[test]
 fn allocation_length_truncates_data_but_not_length_fields() {
-    let (r, [a, ..]) = three();
+    let (r, [a, ..]) = three_registrants();
     for action in 0..4 {
-        let whole = fetch(&r, &a, action);
+        let whole = pr_in(&r, &a, action);
         for n in 0..whole.len() {
             let cut = r.handle_pr_in(&a, &[0x5e, action, 0, 0, 0, 0, 0, 0, n as u8, 0]).unwrap();
             assert_eq!(cut, whole[..n.min(whole.len())]);
@@ -539,23 +560,26 @@ fn allocation_length_truncates_data_but_not_length_fields() {
 
 #[test]
 fn report_capabilities_reflects_features_and_aptpl_state() {
-    let (mut r, [a, ..]) = three();
-    assert_eq!(fetch(&r, &a, 2), [0, 8, 0x1d, 0x90, 0xea, 0x01, 0, 0]);
-    raw(&mut r, &a, IGNORE, 0, &basic(0, 1, 1)).unwrap();
-    assert_eq!(fetch(&r, &a, 2)[3], 0x91, "APTPL is active");
+    let (mut r, [a, ..]) = three_registrants();
+    assert_eq!(pr_in(&r, &a, 2), [0, 8, 0x1d, 0x90, 0xea, 0x01, 0, 0]);
+    pr_out_raw(&mut r, &a, IGNORE, 0, &basic_parameters(0, 1, 1)).unwrap();
+    assert_eq!(pr_in(&r, &a, 2)[3], 0x91, "APTPL is active");
 }
 
 #[test]
 fn aptpl_changes_are_persisted_before_good_status() {
-    let (mut r, [a, b, _]) = three();
-    assert_eq!(out(&mut r, &b, REGISTER, 0, 2, 22).unwrap().persist, None, "APTPL was never requested");
-    let ticket = raw(&mut r, &a, REGISTER, 0, &basic(1, 11, 1)).unwrap().persist.expect("must be written");
+    let (mut r, [a, b, _]) = three_registrants();
+    assert_eq!(pr_out(&mut r, &b, REGISTER, 0, 2, 22).unwrap().persist, None, "APTPL was never requested");
+    let ticket = pr_out_raw(&mut r, &a, REGISTER, 0, &basic_parameters(1, 11, 1))
+        .unwrap()
+        .persist
+        .expect("must be written");
     // After a failed write, the next command persists the state, even if that command changes nothing.
-    out(&mut r, &a, RESERVE, 3, 11, 0).unwrap();
-    let again = out(&mut r, &a, RESERVE, 3, 11, 0).unwrap().persist.expect("not written yet");
+    pr_out(&mut r, &a, RESERVE, 3, 11, 0).unwrap();
+    let again = pr_out(&mut r, &a, RESERVE, 3, 11, 0).unwrap().persist.expect("not written yet");
     assert!(again > ticket);
     r.persisted(again);
-    assert_eq!(out(&mut r, &a, RESERVE, 3, 11, 0).unwrap().persist, None);
+    assert_eq!(pr_out(&mut r, &a, RESERVE, 3, 11, 0).unwrap().persist, None);
     let image = r.image().unwrap();
     let mut after = Reservations::default();
     after.restore(&image).unwrap();
@@ -565,17 +589,20 @@ fn aptpl_changes_are_persisted_before_good_status() {
     assert_eq!(generation(&after, &a), 0);
     assert_eq!(after.restore(&image), Err(ImageError::InUse));
     // Without APTPL, the persisted state must be erased.
-    let off = raw(&mut after, &a, REGISTER, 0, &basic(11, 12, 0)).unwrap().persist.expect("must be erased");
+    let off = pr_out_raw(&mut after, &a, REGISTER, 0, &basic_parameters(11, 12, 0))
+        .unwrap()
+        .persist
+        .expect("must be erased");
     assert_eq!(after.image(), None);
     after.persisted(off);
-    assert_eq!(out(&mut after, &a, RELEASE, 3, 12, 0).unwrap().persist, None);
+    assert_eq!(pr_out(&mut after, &a, RELEASE, 3, 12, 0).unwrap().persist, None);
 }
 
 #[test]
 fn corrupt_aptpl_image_is_rejected_with_error_location() {
-    let (mut r, [a, ..]) = three();
-    raw(&mut r, &a, IGNORE, 0, &basic(0, 1, 1)).unwrap();
-    out(&mut r, &a, RESERVE, 6, 1, 0).unwrap();
+    let (mut r, [a, ..]) = three_registrants();
+    pr_out_raw(&mut r, &a, IGNORE, 0, &basic_parameters(0, 1, 1)).unwrap();
+    pr_out(&mut r, &a, RESERVE, 6, 1, 0).unwrap();
     let good = serde_json::to_value(r.image().unwrap()).unwrap();
     let broken: [(&str, serde_json::Value, &str); 10] = [
         ("/version", 2.into(), "unknown format version 2"),
@@ -617,18 +644,18 @@ enum RandomStep {
 }
 
 fn step_strategy() -> impl Strategy<Value = RandomStep> {
-    let who = 0..5u8;
+    let nexus = 0..5u8;
     let fields = (0..8u8, prop_oneof![1..9u8, Just(0x11)], 0..4u64, 0..4u64, prop_oneof![0..16u8]);
     prop_oneof![
-        12 => (who.clone(), fields, 0..5u8).prop_map(|(who, (action, kind, key, action_key, flags), other)| {
-            RandomStep::Out { nexus: who, action, kind, key, action_key, flags, other }
+        12 => (nexus.clone(), fields, 0..5u8).prop_map(|(nexus, (action, kind, key, action_key, flags), other)| {
+            RandomStep::Out { nexus, action, kind, key, action_key, flags, other }
         }),
-        2 => (who.clone(), any::<[u8; 10]>(), proptest::collection::vec(any::<u8>(), 0..80))
-            .prop_map(|(who, cdb, data)| RandomStep::Raw { nexus: who, cdb, data }),
-        1 => who.clone().prop_map(RandomStep::Reserve),
-        1 => who.clone().prop_map(RandomStep::Release),
-        1 => who.clone().prop_map(RandomStep::Detach),
-        1 => who.prop_map(RandomStep::Attach),
+        2 => (nexus.clone(), any::<[u8; 10]>(), proptest::collection::vec(any::<u8>(), 0..80))
+            .prop_map(|(nexus, cdb, data)| RandomStep::Raw { nexus, cdb, data }),
+        1 => nexus.clone().prop_map(RandomStep::Reserve),
+        1 => nexus.clone().prop_map(RandomStep::Release),
+        1 => nexus.clone().prop_map(RandomStep::Detach),
+        1 => nexus.prop_map(RandomStep::Attach),
         1 => Just(RandomStep::Reset),
     ]
 }
@@ -643,7 +670,7 @@ fn list(action: u8, key: u64, action_key: u64, flags: u8, other: u8) -> Vec<u8> 
     if action == MOVE {
         return move_to(key, action_key, flags, u16::from(other % 2) + 1, &id);
     }
-    let mut v = basic(key, action_key, flags & 0x0d);
+    let mut v = basic_parameters(key, action_key, flags & 0x0d);
     if flags & 0x08 != 0 {
         v.extend((id.len() as u32).to_be_bytes());
         v.extend(id);
@@ -666,13 +693,13 @@ proptest! {
             let epoch = r.epoch();
             let views: Vec<_> = (0..5).map(|n| r.view(&nexus_of(n))).collect();
             let outcome = match m {
-                RandomStep::Out { nexus: who, action, kind, key, action_key, flags, other } => {
+                RandomStep::Out { nexus, action, kind, key, action_key, flags, other } => {
                     let data = list(action, key, action_key, flags, other);
-                    Some((nexus_of(who), r.handle_pr_out(&nexus_of(who), &cdb(action, kind, data.len()), &data)))
+                    Some((nexus_of(nexus), r.handle_pr_out(&nexus_of(nexus), &cdb(action, kind, data.len()), &data)))
                 }
-                RandomStep::Raw { nexus: who, cdb, data } => {
-                    let _ = r.handle_pr_in(&nexus_of(who), &cdb);
-                    Some((nexus_of(who), r.handle_pr_out(&nexus_of(who), &cdb, &data)))
+                RandomStep::Raw { nexus, cdb, data } => {
+                    let _ = r.handle_pr_in(&nexus_of(nexus), &cdb);
+                    Some((nexus_of(nexus), r.handle_pr_out(&nexus_of(nexus), &cdb, &data)))
                 }
                 RandomStep::Reserve(n) => { let _ = r.reserve(&nexus_of(n), &[0x16, 0, 0, 0, 0, 0]); None }
                 RandomStep::Release(n) => { let _ = r.release(&nexus_of(n), &[0x17, 0, 0, 0, 0, 0]); None }
@@ -686,9 +713,9 @@ proptest! {
                 Some((_, Err(_))) => {
                     prop_assert_eq!(&before, &(r.registrants.clone(), r.reservation.clone(), r.generation));
                 }
-                Some((who, Ok(effect))) => {
-                    prop_assert!(effect.attentions.iter().all(|a| a.0 != who.id), "the sender got a unit attention");
-                    prop_assert!(!effect.abort.contains(&who.id), "the sender's own tasks were aborted");
+                Some((nexus, Ok(effect))) => {
+                    prop_assert!(effect.attentions.iter().all(|a| a.0 != nexus.id), "the sender got a unit attention");
+                    prop_assert!(!effect.abort.contains(&nexus.id), "the sender's own tasks were aborted");
                     prop_assert!(effect.attentions.iter().all(|a| r.attached.iter().any(|n| n.id == a.0)));
                     if let Some(ticket) = effect.persist {
                         r.persisted(ticket);
@@ -715,9 +742,9 @@ proptest! {
 
     #[test]
     fn arbitrary_bytes_never_panic(action in 0..32u8, kind: u8, data in proptest::collection::vec(any::<u8>(), 0..300)) {
-        let (mut r, [a, ..]) = three();
-        let _ = raw(&mut r, &a, RESERVE, 5, &basic(1, 0, 0));
-        let _ = raw(&mut r, &a, action, kind, &data);
+        let (mut r, [a, ..]) = three_registrants();
+        let _ = pr_out_raw(&mut r, &a, RESERVE, 5, &basic_parameters(1, 0, 0));
+        let _ = pr_out_raw(&mut r, &a, action, kind, &data);
         let _ = TransportId::parse(&data);
         let mut id = vec![0x45, 0, 0, (data.len() & 0xfc) as u8];
         id.extend(&data);
@@ -752,7 +779,7 @@ fn check_access_matches_model(r: &Reservations) -> Result<(), TestCaseError> {
     }
     let count = holders.values().filter(|&&h| h).count();
     prop_assert!(count <= 1 || (kind >= 7 && count == holders.len()), "{} holders of type {}", count, kind);
-    let reserved = fetch(r, &unregistered, 1).len() > 8;
+    let reserved = pr_in(r, &unregistered, 1).len() > 8;
     prop_assert_eq!(reserved, count > 0, "a reservation has a registered holder");
     for n in (0..5).map(nexus_of).chain([unregistered]) {
         let entry = holders.get(&((*n.initiator).clone(), n.target.portal_group));

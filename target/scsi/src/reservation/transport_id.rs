@@ -8,7 +8,7 @@ use crate::InitiatorPort;
 const ISCSI: u8 = 0x5;
 /// The separator between the name and the ISID in a port name.
 const SEPARATOR: &str = ",i,0x";
-/// Longest iSCSI name, bytes (RFC 7143 4.2.7.1).
+/// Maximum length of an iSCSI name in bytes (RFC 7143 4.2.7.1).
 const NAME_BYTES_MAX: usize = 223;
 
 /// A TransportID.

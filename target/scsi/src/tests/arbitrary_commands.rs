@@ -58,7 +58,7 @@ struct RandomCommand {
     uses_second_nexus: bool,
 }
 
-fn sent() -> impl Strategy<Value = RandomCommand> {
+fn random_command() -> impl Strategy<Value = RandomCommand> {
     let expected_in = prop_oneof![Just(0), 1..600u32, Just(65536), Just(u32::MAX)];
     (cdb(), data(), expected_in, prop::bool::weighted(0.05), any::<bool>()).prop_map(
         |(cdb, out, expected_in, fails, second)| RandomCommand {
@@ -89,22 +89,22 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 96, ..ProptestConfig::default() })]
 
     #[test]
-    fn arbitrary_commands_get_valid_replies_and_leave_lun_usable(kind in 0..5u8, commands in prop::collection::vec(sent(), 1..60)) {
+    fn arbitrary_commands_get_valid_replies_and_leave_lun_usable(kind in 0..5u8, commands in prop::collection::vec(random_command(), 1..60)) {
         let rig = rig(kind);
-        let mut nexuses = [rig.attach_anyhow(1), rig.attach_anyhow(2)];
-        for sent in commands {
-            if sent.fails {
+        let mut nexuses = [rig.attach_maybe_not_ready(1), rig.attach_maybe_not_ready(2)];
+        for command in commands {
+            if command.fails {
                 *rig.fail.borrow_mut() = Some(IoErrorKind::Medium.into());
             }
-            let at = &mut nexuses[usize::from(sent.uses_second_nexus)];
-            let reply = rig.run(at, &sent.cdb, &sent.out, sent.expected_in);
+            let at = &mut nexuses[usize::from(command.uses_second_nexus)];
+            let reply = rig.run(at, &command.cdb, &command.out, command.expected_in);
             *rig.fail.borrow_mut() = None;
-            prop_assert!(reply.data.len() as u64 <= reply.transfer_len, "{:02x?}", sent);
-            prop_assert_eq!(reply.status == Status::CheckCondition, !reply.sense.is_empty(), "{:02x?}", sent);
+            prop_assert!(reply.data.len() as u64 <= reply.transfer_len, "{:02x?}", command);
+            prop_assert_eq!(reply.status == Status::CheckCondition, !reply.sense.is_empty(), "{:02x?}", command);
             prop_assert!(reply.sense.len() <= 252);
             rig.take_log();
         }
-        // Whatever was reserved, ejected or failed: INQUIRY is answered.
+        // INQUIRY must succeed after any reservation, ejection or failure.
         let inquiry = rig.run(&mut nexuses[0], &[0x12, 0, 0, 0, 96, 0], b"", 96);
         prop_assert_eq!(inquiry.expect_good().len(), 96);
     }
@@ -118,10 +118,10 @@ proptest! {
 
     /// A task may be dropped between any two steps: its range is free afterwards.
     #[test]
-    fn dropped_task_releases_its_range_lock(sent in sent(), steps in 0..6usize) {
+    fn dropped_task_releases_its_range_lock(command in random_command(), steps in 0..6usize) {
         let rig = rig(1);
         let mut at = rig.attach(1);
-        let mut task = rig.task(&mut at, &sent.cdb, &sent.out, sent.expected_in);
+        let mut task = rig.task(&mut at, &command.cdb, &command.out, command.expected_in);
         let mut input = TaskInput::Start;
         for _ in 0..steps {
             input = match rig.step(&mut task, input) {

@@ -143,14 +143,14 @@ fn copies_between_luns_with_different_block_sizes() {
     run_copy_across(&[&two, &one], &mut at, &list(3, 0, &cscds, &[counted])).expect_good();
     assert_eq!(two.peek(100 * 4096, 12288), [&data[..8192], &[0; 4096]].concat());
     let inexact = run_copy_across(&[&two, &one], &mut at, &list(3, 0, &cscds, &[blocks(0, 1, 9, 0, 0)]));
-    inexact.sense_is(0xa, 0x260a);
+    inexact.expect_sense(0xa, 0x260a);
 }
 
 #[test]
 fn results_are_kept_by_list_identifier_and_nexus() {
     let rig = rig(1, 512);
     let (mut a, mut b) = (rig.attach(1), rig.attach(2));
-    rig.run(&mut a, &results(0, 5), b"", 1024).sense_is(5, 0x2400);
+    rig.run(&mut a, &results(0, 5), b"", 1024).expect_sense(5, 0x2400);
     copy(&rig, &mut a, &list(5, 0, &[cscd(1, 512)], &[blocks(0, 0, 16, 0, 100)])).expect_good();
     assert_eq!(
         rig.run(&mut a, &results(0, 5), b"", 1024).expect_good(),
@@ -158,7 +158,7 @@ fn results_are_kept_by_list_identifier_and_nexus() {
     );
     assert_eq!(rig.run(&mut a, &results(1, 5), b"", 1024).expect_good(), [0; 4]);
     assert_eq!(rig.run(&mut a, &results(4, 5), b"", 1024).expect_good(), [0; 4]);
-    rig.run(&mut b, &results(0, 5), b"", 1024).sense_is(5, 0x2400);
+    rig.run(&mut b, &results(0, 5), b"", 1024).expect_sense(5, 0x2400);
     // The second of three segments fails.
     let l = list(
         5,
@@ -167,7 +167,7 @@ fn results_are_kept_by_list_identifier_and_nexus() {
         &[blocks(0, 0, 1, 0, 9), blocks(0, 0, 2, 0, 16383), blocks(0, 0, 1, 0, 9)],
     );
     let failed = copy(&rig, &mut a, &l);
-    failed.sense_is(0xa, 0x0000);
+    failed.expect_sense(0xa, 0x0000);
     assert_eq!(failed.sense[8..12], [0, 0, 0, 1], "index of the failed segment");
     assert_eq!(
         rig.run(&mut a, &results(0, 5), b"", 1024).expect_good(),
@@ -178,8 +178,8 @@ fn results_are_kept_by_list_identifier_and_nexus() {
     assert_eq!((details[56], &details[58..60], &details[60..]), (2, &[0, 18][..], &failed.sense[..]));
     rig.unit.detach(NexusId(1));
     let mut a = rig.attach(1);
-    rig.run(&mut a, &results(0, 5), b"", 1024).sense_is(5, 0x2400);
-    rig.run(&mut a, &results(2, 5), b"", 1024).sense_is(5, 0x2400);
+    rig.run(&mut a, &results(0, 5), b"", 1024).expect_sense(5, 0x2400);
+    rig.run(&mut a, &results(2, 5), b"", 1024).expect_sense(5, 0x2400);
 }
 
 #[test]
@@ -189,13 +189,13 @@ fn list_identifier_cannot_be_reused_while_active() {
     let l = list(7, 0, &[cscd(1, 512)], &[blocks(0, 0, 1, 0, 9)]);
     let mut task = rig.task(&mut a, &cdb(l.len()), &l, 0);
     let TaskStep::Io { .. } = rig.step(&mut task, TaskInput::Start) else { panic!("must read") };
-    copy(&rig, &mut a, &l).sense_is(5, 0x0016);
+    copy(&rig, &mut a, &l).expect_sense(5, 0x0016);
     copy(&rig, &mut b, &l).expect_good();
     assert_eq!(rig.run(&mut a, &results(0, 7), b"", 1024).expect_good()[4..7], [0, 0, 0]);
-    rig.run(&mut a, &results(1, 7), b"", 1024).sense_is(5, 0x2400);
+    rig.run(&mut a, &results(1, 7), b"", 1024).expect_sense(5, 0x2400);
     // Aborting the copy removes its result, and releases its range.
     drop(task);
-    rig.run(&mut a, &results(0, 7), b"", 1024).sense_is(5, 0x2400);
+    rig.run(&mut a, &results(0, 7), b"", 1024).expect_sense(5, 0x2400);
     copy(&rig, &mut a, &l).expect_good();
 }
 
@@ -207,9 +207,9 @@ fn malformed_lists_are_refused_as_a_whole() {
     let (c, s) = (cscd(1, 512), blocks(0, 0, 1, 0, 9));
     let good = list(1, 0, std::slice::from_ref(&c), std::slice::from_ref(&s));
     for n in 1..good.len() {
-        copy(&rig, &mut at, &good[..n]).sense_is(5, 0x1a00);
+        copy(&rig, &mut at, &good[..n]).expect_sense(5, 0x1a00);
     }
-    rig.run(&mut at, &cdb(good.len() + 1), &good, 0).sense_is(5, 0x1a00);
+    rig.run(&mut at, &cdb(good.len() + 1), &good, 0).expect_sense(5, 0x1a00);
     let with = |change: &dyn Fn(&mut Vec<u8>)| {
         let mut l = good.clone();
         change(&mut l);
@@ -228,9 +228,9 @@ fn malformed_lists_are_refused_as_a_whole() {
         ("LIST ID USAGE 01b", with(&|l| l[1] = 0x08), 0x2600),
         ("an identifier with LIST ID USAGE 11b", with(&|l| l[1] = 0x18), 0x2600),
     ];
-    for (what, l, asc) in cases {
+    for (case, l, asc) in cases {
         let reply = copy(&rig, &mut at, &l);
-        assert_eq!(reply.fixed_sense(), (5, asc), "{what}");
+        assert_eq!(reply.fixed_sense(), (5, asc), "{case}");
     }
     assert_eq!(rig.peek(9 * 512, 512), [0; 512]);
     // LU ID TYPE and NUL are obsolete.
@@ -256,12 +256,12 @@ fn invalid_or_unreachable_segment_aborts_the_copy() {
         ("offset", cscd(1, 512), bytes(0, 0, 1, (0, 512), (9, 0)), 0x2600),
         ("too long", cscd(1, 512), bytes(0, 0, u32::MAX, (0, 0), (9, 0)), 0x2600),
     ];
-    for (what, c, s, asc) in cases {
-        assert_eq!(copy(&rig, &mut at, &list(1, 0, &[c], &[s])).fixed_sense(), (0xa, asc), "{what}");
+    for (case, c, s, asc) in cases {
+        assert_eq!(copy(&rig, &mut at, &list(1, 0, &[c], &[s])).fixed_sense(), (0xa, asc), "{case}");
     }
     *rig.fail.borrow_mut() = Some(IoError::new(IoErrorKind::Medium));
     let l = list(1, 0, &[cscd(1, 512)], &[blocks(0, 0, 1, 0, 9)]);
-    copy(&rig, &mut at, &l).sense_is(0xa, 0x0d01);
+    copy(&rig, &mut at, &l).expect_sense(0xa, 0x0d01);
     // The failed copy has released everything that it held.
     copy(&rig, &mut at, &l).expect_good();
 }
@@ -274,20 +274,20 @@ fn copy_is_subject_to_access_rights_of_its_nexus() {
     let cscds = [cscd(1, 512), cscd(2, 512)];
     let (pull, push) =
         (list(1, 0, &cscds, &[blocks(0, 1, 1, 0, 9)]), list(1, 0, &cscds, &[blocks(1, 0, 1, 0, 9)]));
-    let go = |at: &mut ItNexusLun, l: &[u8]| run_copy_across(&[&two, &one], at, l);
+    let run_copy = |at: &mut ItNexusLun, l: &[u8]| run_copy_across(&[&two, &one], at, l);
     let register = [&[0; 8][..], &7u64.to_be_bytes(), &[0; 8]].concat();
     let hold = [&7u64.to_be_bytes()[..], &[0; 16]].concat();
     one.run(&mut other, &[0x5f, 6, 0, 0, 0, 0, 0, 0, 24, 0], &register, 0).expect_good();
     one.run(&mut other, &[0x5f, 1, 1, 0, 0, 0, 0, 0, 24, 0], &hold, 0).expect_good();
-    go(&mut at, &pull).expect_good();
-    go(&mut at, &push).sense_is(0xa, 0x0d01);
+    run_copy(&mut at, &pull).expect_good();
+    run_copy(&mut at, &push).expect_sense(0xa, 0x0d01);
     one.run(&mut other, &[0x5f, 3, 0, 0, 0, 0, 0, 0, 24, 0], &hold, 0).expect_good();
-    go(&mut at, &push).expect_good();
+    run_copy(&mut at, &push).expect_good();
     one.unit.update(&LuChange { read_only: Some(true), ..LuChange::default() }).unwrap();
-    go(&mut at, &push).sense_is(0xa, 0x2700);
-    go(&mut at, &pull).expect_good();
+    run_copy(&mut at, &push).expect_sense(0xa, 0x2700);
+    run_copy(&mut at, &pull).expect_good();
     one.unit.set_access_state(1, crate::alua::AccessState::Standby, false);
-    go(&mut at, &pull).sense_is(0xa, 0x040b);
+    run_copy(&mut at, &pull).expect_sense(0xa, 0x040b);
     one.unit.set_access_state(1, crate::alua::AccessState::ActiveOptimized, false);
 }
 
@@ -389,6 +389,6 @@ fn copy_counts_as_write_by_its_host_for_zero_copy_reads() {
     let rig = rig(1, 512);
     let (mut copier, reader) = (rig.attach(1), rig.attach(2));
     copy(&rig, &mut copier, &list(0, 3, &[cscd(1, 512)], &[blocks(0, 0, 8, 0, 100)])).expect_good();
-    let is_open = |at: &ItNexusLun| rig.unit.lending().can_lend_to(at.attached.host);
-    assert!(is_open(&copier) && !is_open(&reader));
+    let can_borrow = |at: &ItNexusLun| rig.unit.lending().can_lend_to(at.attached.host);
+    assert!(can_borrow(&copier) && !can_borrow(&reader));
 }

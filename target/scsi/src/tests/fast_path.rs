@@ -9,15 +9,15 @@ use block::{FastRead, PageLoan};
 
 use super::*;
 
-/// A channel that completes everything immediately, and lends pages if allowed. `meanwhile` simulates another thread during a
+/// A channel that completes everything immediately, and lends pages if allowed. `during_read` simulates another thread during a
 /// read.
 struct ImmediateChannel<'a> {
     at: Cell<Option<u64>>,
-    meanwhile: &'a dyn Fn(),
+    during_read: &'a dyn Fn(),
 }
 
-fn quick() -> ImmediateChannel<'static> {
-    ImmediateChannel { at: Cell::new(None), meanwhile: &|| {} }
+fn immediate_channel() -> ImmediateChannel<'static> {
+    ImmediateChannel { at: Cell::new(None), during_read: &|| {} }
 }
 
 impl Channel for ImmediateChannel<'_> {
@@ -27,7 +27,7 @@ impl Channel for ImmediateChannel<'_> {
 
     fn read_now(&self, offset: u64, _: u32, lend: bool) -> Option<FastRead> {
         self.at.set(Some(offset));
-        (self.meanwhile)();
+        (self.during_read)();
         Some(if lend { FastRead::ZeroCopy(PageLoan::new(())) } else { FastRead::Zeroes })
     }
 
@@ -37,17 +37,17 @@ impl Channel for ImmediateChannel<'_> {
     }
 }
 
-fn wide(mut cdb: Vec<u8>) -> [u8; 16] {
+fn padded_cdb(mut cdb: Vec<u8>) -> [u8; 16] {
     cdb.resize(16, 0);
     cdb.try_into().unwrap()
 }
 
 fn read(at: &ItNexusLun, device: &ImmediateChannel<'_>, lend: bool) -> Option<FastRead> {
-    at.try_fast_read(Mono::from_nanos(1), device, &wide(cdb10(0x28, 0, 8, 1)), 512, lend)
+    at.try_fast_read(Mono::from_nanos(1), device, &padded_cdb(cdb10(0x28, 0, 8, 1)), 512, lend)
 }
 
-fn writes(at: &ItNexusLun) -> bool {
-    at.try_fast_write(&quick(), &wide(cdb10(0x2a, 0, 8, 1)), &[1; 512], || true)
+fn try_write(at: &ItNexusLun) -> bool {
+    at.try_fast_write(&immediate_channel(), &padded_cdb(cdb10(0x2a, 0, 8, 1)), &[1; 512], || true)
 }
 
 fn task_reads(rig: &Rig, at: &mut ItNexusLun) -> TestReply {
@@ -80,10 +80,10 @@ fn fast_path_takes_exactly_the_plain_reads_and_writes() {
             let byte = 1 + random.below(cdb.len() as u64 - 1) as usize;
             cdb[byte] ^= 1 << random.below(8);
         }
-        let (device, data) = (quick(), [5; 1024]);
+        let (device, data) = (immediate_channel(), [5; 1024]);
         let is_done = match write {
-            true => at.try_fast_write(&device, &wide(cdb.clone()), &data, || true),
-            false => at.try_fast_read(Mono::ZERO, &device, &wide(cdb.clone()), 1024, false).is_some(),
+            true => at.try_fast_write(&device, &padded_cdb(cdb.clone()), &data, || true),
+            false => at.try_fast_read(Mono::ZERO, &device, &padded_cdb(cdb.clone()), 1024, false).is_some(),
         };
         rig.take_log();
         let reply = rig.run(&mut at, &cdb, if write { &data } else { b"" }, if write { 0 } else { 1024 });
@@ -108,19 +108,22 @@ fn lun_change_sends_next_command_to_slow_path() {
     for (number, change) in changes.into_iter().enumerate() {
         let rig = Rig::with_defaults();
         let (mut at, mut other) = (rig.attach(1), rig.attach(2));
-        assert!(read(&at, &quick(), false).is_none() && !writes(&at), "before any task has passed");
+        assert!(
+            read(&at, &immediate_channel(), false).is_none() && !try_write(&at),
+            "before any task has passed"
+        );
         task_reads(&rig, &mut at).expect_good();
-        assert!(!writes(&at), "a read must not enable the fast path for writes");
+        assert!(!try_write(&at), "a read must not enable the fast path for writes");
         task_writes(&rig, &mut at);
-        assert!(read(&at, &quick(), false).is_some() && writes(&at));
+        assert!(read(&at, &immediate_channel(), false).is_some() && try_write(&at));
         change(&rig, &mut other);
-        assert!(read(&at, &quick(), false).is_none() && !writes(&at), "{number}");
+        assert!(read(&at, &immediate_channel(), false).is_none() && !try_write(&at), "{number}");
     }
     let rig = Rig::new(LuConfig { write_cache: false, ..LuConfig::default() });
     let mut at = rig.attach(1);
     task_writes(&rig, &mut at);
     assert!(
-        !writes(&at) && rig.unit.ranges.is_free(),
+        !try_write(&at) && rig.unit.ranges.is_free(),
         "a write-through LUN needs FUA, so it must use the slow path"
     );
 }
@@ -131,12 +134,15 @@ fn fast_path_neither_tears_nor_overtakes_atomic_write() {
     let (mut at, other) = (rig.attach(1), RefCell::new(rig.attach(2)));
     task_reads(&rig, &mut at).expect_good();
     task_writes(&rig, &mut at);
-    let meanwhile = || drop(rig.finish(&mut compare_and_write(&rig, &mut other.borrow_mut())).expect_good());
-    assert!(read(&at, &ImmediateChannel { meanwhile: &meanwhile, ..quick() }, false).is_none());
+    let during_read =
+        || drop(rig.finish(&mut compare_and_write(&rig, &mut other.borrow_mut())).expect_good());
+    assert!(
+        read(&at, &ImmediateChannel { during_read: &during_read, ..immediate_channel() }, false).is_none()
+    );
     let mut comparing = compare_and_write(&rig, &mut other.borrow_mut());
-    assert!(matches!(rig.step(&mut comparing, TaskInput::Start), TaskStep::Io { .. }) && !writes(&at));
+    assert!(matches!(rig.step(&mut comparing, TaskInput::Start), TaskStep::Io { .. }) && !try_write(&at));
     drop(comparing);
-    assert!(writes(&at) && read(&at, &quick(), false).is_some());
+    assert!(try_write(&at) && read(&at, &immediate_channel(), false).is_some());
 }
 
 #[test]
@@ -144,10 +150,10 @@ fn zero_copy_reads_are_limited_to_the_only_writing_host() {
     let rig = Rig::with_defaults();
     let (mut one, mut two) = (rig.attach(1), rig.attach(2));
     let mut path = rig.unit.attach(&Nexus { id: NexusId(3), ..nexus(1) });
-    task_reads(&rig, &mut path).sense_is(6, 0x2900);
+    task_reads(&rig, &mut path).expect_sense(6, 0x2900);
     let lent = |at: &mut ItNexusLun| {
         task_reads(&rig, at).expect_good();
-        matches!(read(at, &quick(), true).unwrap(), FastRead::ZeroCopy(_))
+        matches!(read(at, &immediate_channel(), true).unwrap(), FastRead::ZeroCopy(_))
     };
     assert!(lent(&mut one) && lent(&mut two));
     task_writes(&rig, &mut one);
@@ -161,13 +167,13 @@ fn first_atomic_write_waits_for_zero_copy_reads_and_disables_them() {
     let rig = Rig::with_defaults();
     let mut at = rig.attach(1);
     task_reads(&rig, &mut at).expect_good();
-    assert!(matches!(read(&at, &quick(), true), Some(FastRead::ZeroCopy(_))));
+    assert!(matches!(read(&at, &immediate_channel(), true), Some(FastRead::ZeroCopy(_))));
     let mut atomic = compare_and_write(&rig, &mut at);
     let TaskStep::Pause(now) = rig.step(&mut atomic, TaskInput::Start) else {
         panic!("the atomic write did not wait")
     };
     assert_eq!(now.since(Mono::from_nanos(1)), Duration::from_secs(1));
-    assert!(matches!(read(&at, &quick(), true), Some(FastRead::Zeroes)));
+    assert!(matches!(read(&at, &immediate_channel(), true), Some(FastRead::Zeroes)));
     let cx = StepContext { now, pool: &Pool::default(), waker: &|| Box::new(|| {}) };
     assert!(matches!(atomic.step(&cx, TaskInput::Woken), TaskStep::Io { .. }));
 }
@@ -175,20 +181,21 @@ fn first_atomic_write_waits_for_zero_copy_reads_and_disables_them() {
 #[test]
 fn fast_path_does_not_overtake_another_nexus_or_write_for_a_silent_one() {
     let rig = Rig::with_defaults();
-    let silent =
-        |at: &ItNexusLun| at.try_fast_write(&quick(), &wide(cdb10(0x2a, 0, 8, 1)), &[1; 512], || false);
+    let try_unconfirmed_write = |at: &ItNexusLun| {
+        at.try_fast_write(&immediate_channel(), &padded_cdb(cdb10(0x2a, 0, 8, 1)), &[1; 512], || false)
+    };
     let mut one = rig.attach(1);
     task_writes(&rig, &mut one);
-    assert!(silent(&one), "the only nexus needs no liveness check");
+    assert!(try_unconfirmed_write(&one), "the only nexus needs no liveness check");
     let mut two = rig.attach(2);
     for at in [&mut one, &mut two] {
         task_writes(&rig, at);
         task_reads(&rig, at).expect_good();
     }
-    assert!(!silent(&one) && writes(&one));
+    assert!(!try_unconfirmed_write(&one) && try_write(&one));
     let mut stalled = rig.task(&mut one, &cdb10(0x2a, 0, 8, 1), &[1; 512], 0);
     assert!(matches!(rig.step(&mut stalled, TaskInput::Start), TaskStep::Io { .. }));
-    assert!(!writes(&two) && read(&two, &quick(), false).is_none());
+    assert!(!try_write(&two) && read(&two, &immediate_channel(), false).is_none());
     drop(stalled);
-    assert!(writes(&two) && read(&two, &quick(), false).is_some());
+    assert!(try_write(&two) && read(&two, &immediate_channel(), false).is_some());
 }

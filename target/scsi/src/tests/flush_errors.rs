@@ -1,3 +1,5 @@
+//! Tests that every nexus learns of a failed flush or FUA write.
+
 use super::*;
 use block::IoErrorKind;
 
@@ -8,9 +10,9 @@ fn failed_flush_is_reported_once_to_every_nexus() {
     let rig = Rig::with_defaults();
     let (mut a, mut b) = (rig.attach(1), rig.attach(2));
     *rig.fail.borrow_mut() = Some(IoErrorKind::Medium.into());
-    rig.run(&mut a, &SYNC, b"", 0).sense_is(3, 0x0c00);
+    rig.run(&mut a, &SYNC, b"", 0).expect_sense(3, 0x0c00);
     rig.run(&mut a, &SYNC, b"", 0).expect_good();
-    rig.run(&mut b, &SYNC, b"", 0).sense_is(3, 0x0c00);
+    rig.run(&mut b, &SYNC, b"", 0).expect_sense(3, 0x0c00);
     rig.run(&mut b, &SYNC, b"", 0).expect_good();
     // A nexus that attaches after the failure has lost nothing.
     rig.run(&mut rig.attach(3), &SYNC, b"", 0).expect_good();
@@ -37,7 +39,7 @@ fn all_concurrent_flushes_of_a_nexus_fail_if_one_fails() {
         assert!(matches!(rig.step(task, TaskInput::Start), TaskStep::Io { .. }));
     }
     *rig.fail.borrow_mut() = Some(IoErrorKind::Medium.into());
-    rig.run(&mut a, &SYNC, b"", 0).sense_is(3, 0x0c00);
+    rig.run(&mut a, &SYNC, b"", 0).expect_sense(3, 0x0c00);
     for task in &mut slow {
         let input = rig.io(IoOp::Flush);
         assert!(matches!(rig.step(task, input), TaskStep::Done(r) if r.status == Status::CheckCondition));
@@ -53,8 +55,8 @@ fn failure_of_aborted_flush_is_still_reported() {
     assert!(matches!(rig.step(&mut aborted, TaskInput::Start), TaskStep::Io { .. }));
     aborted.aborted_io_completed(Err(IoErrorKind::Medium.into()));
     drop(aborted);
-    rig.run(&mut a, &SYNC, b"", 0).sense_is(3, 0x0c00);
-    rig.run(&mut b, &SYNC, b"", 0).sense_is(3, 0x0c00);
+    rig.run(&mut a, &SYNC, b"", 0).expect_sense(3, 0x0c00);
+    rig.run(&mut b, &SYNC, b"", 0).expect_sense(3, 0x0c00);
     rig.run(&mut b, &SYNC, b"", 0).expect_good();
 }
 
@@ -66,13 +68,13 @@ fn failed_fua_write_is_reported_to_reconnecting_nexus() {
     rig.unit.detach(NexusId(2));
     *rig.fail.borrow_mut() = Some(IoErrorKind::Medium.into());
     let write = [0x2a, 0x08, 0, 0, 0, 0, 0, 0, 1, 0];
-    rig.run(&mut a, &write, &[1; 512], 0).sense_is(3, 0x0c00);
+    rig.run(&mut a, &write, &[1; 512], 0).expect_sense(3, 0x0c00);
     let mut b = rig.attach(2);
-    rig.run(&mut b, &SYNC, b"", 0).sense_is(3, 0x0c00);
+    rig.run(&mut b, &SYNC, b"", 0).expect_sense(3, 0x0c00);
     rig.run(&mut b, &SYNC, b"", 0).expect_good();
     // A failed write without FUA does not affect other nexuses.
     *rig.fail.borrow_mut() = Some(IoErrorKind::Medium.into());
-    rig.run(&mut a, &[0x2a, 0, 0, 0, 0, 0, 0, 0, 1, 0], &[1; 512], 0).sense_is(3, 0x0c00);
+    rig.run(&mut a, &[0x2a, 0, 0, 0, 0, 0, 0, 0, 1, 0], &[1; 512], 0).expect_sense(3, 0x0c00);
     rig.run(&mut b, &SYNC, b"", 0).expect_good();
 }
 
@@ -81,15 +83,15 @@ fn flush_error_is_reported_again_if_reply_may_be_lost() {
     let rig = Rig::with_defaults();
     let mut a = rig.attach(1);
     *rig.fail.borrow_mut() = Some(IoErrorKind::Medium.into());
-    rig.run(&mut a, &SYNC, b"", 0).sense_is(3, 0x0c00);
+    rig.run(&mut a, &SYNC, b"", 0).expect_sense(3, 0x0c00);
     rig.unit.detach(NexusId(1));
     let mut a = rig.attach(1);
-    rig.run(&mut a, &SYNC, b"", 0).sense_is(3, 0x0c00);
+    rig.run(&mut a, &SYNC, b"", 0).expect_sense(3, 0x0c00);
     rig.run(&mut a, &SYNC, b"", 0).expect_good();
     rig.unit.detach(NexusId(1));
     // The second reply may not have arrived either.
     let mut a = rig.attach(1);
-    rig.run(&mut a, &SYNC, b"", 0).sense_is(3, 0x0c00);
+    rig.run(&mut a, &SYNC, b"", 0).expect_sense(3, 0x0c00);
     rig.unit.logged_out(NexusId(1));
     rig.unit.detach(NexusId(1));
     rig.run(&mut rig.attach(1), &SYNC, b"", 0).expect_good();
@@ -100,7 +102,7 @@ fn flush_error_counts_as_delivered_after_a_full_command_window() {
     let rig = Rig::with_defaults();
     let mut a = rig.attach(1);
     *rig.fail.borrow_mut() = Some(IoErrorKind::Medium.into());
-    rig.run(&mut a, &SYNC, b"", 0).sense_is(3, 0x0c00);
+    rig.run(&mut a, &SYNC, b"", 0).expect_sense(3, 0x0c00);
     // More commands than fit into a session's window.
     (0..150).for_each(|_| drop(rig.run(&mut a, &SYNC, b"", 0).expect_good()));
     rig.unit.detach(NexusId(1));
@@ -114,7 +116,7 @@ fn failed_fua_write_does_not_consume_earlier_flush_error() {
     *rig.fail.borrow_mut() = Some(IoErrorKind::NoSpace.into());
     assert_eq!(rig.run(&mut a, &SYNC, b"", 0).status, Status::CheckCondition);
     *rig.fail.borrow_mut() = Some(IoErrorKind::Medium.into());
-    rig.run(&mut b, &[0x2a, 0x08, 0, 0, 0, 0, 0, 0, 1, 0], &[1; 512], 0).sense_is(3, 0x0c00);
-    rig.run(&mut b, &SYNC, b"", 0).sense_is(3, 0x0c00);
+    rig.run(&mut b, &[0x2a, 0x08, 0, 0, 0, 0, 0, 0, 1, 0], &[1; 512], 0).expect_sense(3, 0x0c00);
+    rig.run(&mut b, &SYNC, b"", 0).expect_sense(3, 0x0c00);
     rig.run(&mut b, &SYNC, b"", 0).expect_good();
 }

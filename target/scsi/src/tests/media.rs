@@ -31,13 +31,13 @@ fn compare_and_write_writes_only_on_match() {
     data[..1024].fill(2);
     data[700] = 9;
     let a = rig.run(&mut at, &caw(4, 2), &data, 0);
-    a.sense_is(0xe, 0x1d00);
+    a.expect_sense(0xe, 0x1d00);
     assert_eq!((a.sense[0], &a.sense[3..7]), (0xf0, &700u32.to_be_bytes()[..]), "offset of the difference");
     assert_eq!(rig.peek(4 * 512, 1024), vec![2; 1024]);
     for (wrong, asc) in [(512, 0x0e03), (1024, 0x0e03), (3072, 0x2400)] {
-        rig.run(&mut at, &caw(4, 2), &vec![2; wrong], 0).sense_is(5, asc);
+        rig.run(&mut at, &caw(4, 2), &vec![2; wrong], 0).expect_sense(5, asc);
     }
-    rig.run(&mut at, &caw(BLOCKS - 1, 2), &data, 0).sense_is(5, 0x2100);
+    rig.run(&mut at, &caw(BLOCKS - 1, 2), &data, 0).expect_sense(5, 0x2100);
     rig.run(&mut at, &caw(0, 0), b"", 0).expect_good();
 }
 
@@ -52,12 +52,12 @@ fn orwrite_merges_data_and_write_atomic_checks_limits() {
     let mut atomic = cdb16(0x9c, 0, 8, 8);
     rig.run(&mut at, &atomic, &[7; 4096], 0).expect_good();
     assert_eq!(rig.peek(4096, 4096), vec![7; 4096]);
-    rig.run(&mut at, &atomic, &[7; 512], 0).sense_is(5, 0x0e03);
-    rig.run(&mut at, &cdb16(0x9c, 0, 4, 8), &[7; 4096], 0).sense_is(5, 0x2400);
-    rig.run(&mut at, &cdb16(0x9c, 0, 8, 4), &[7; 2048], 0).sense_is(5, 0x2400);
-    rig.run(&mut at, &cdb16(0x9c, 0, 0, 264), &vec![7; 264 * 512], 0).sense_is(5, 0x2400);
+    rig.run(&mut at, &atomic, &[7; 512], 0).expect_sense(5, 0x0e03);
+    rig.run(&mut at, &cdb16(0x9c, 0, 4, 8), &[7; 4096], 0).expect_sense(5, 0x2400);
+    rig.run(&mut at, &cdb16(0x9c, 0, 8, 4), &[7; 2048], 0).expect_sense(5, 0x2400);
+    rig.run(&mut at, &cdb16(0x9c, 0, 0, 264), &vec![7; 264 * 512], 0).expect_sense(5, 0x2400);
     atomic[11] = 1;
-    rig.run(&mut at, &atomic, &[7; 4096], 0).sense_is(5, 0x2400);
+    rig.run(&mut at, &atomic, &[7; 4096], 0).expect_sense(5, 0x2400);
     rig.run(&mut at, &cdb16(0x9c, 0, 8, 0), b"", 0).expect_good();
 }
 
@@ -116,12 +116,12 @@ fn verify_detects_miscompares_and_read_errors() {
     rig.run(&mut at, &cdb10(0x2f, 0x06, 0, 3000), &[3; 512], 0).expect_good();
     let mut off = whole.clone();
     off[3000 * 512 - 1] = 0;
-    rig.run(&mut at, &cdb10(0x2f, 0x02, 0, 3000), &off, 0).sense_is(0xe, 0x1d00);
-    rig.run(&mut at, &cdb16(0x8f, 0x06, 0, 3001), &[3; 512], 0).sense_is(0xe, 0x1d00);
-    rig.run(&mut at, &cdb10(0x2f, 0x04, 0, 1), b"", 0).sense_is(5, 0x2400);
-    rig.run(&mut at, &cdb10(0x2f, 0x02, 0, 2), &[3; 512], 0).sense_is(5, 0x0e03);
+    rig.run(&mut at, &cdb10(0x2f, 0x02, 0, 3000), &off, 0).expect_sense(0xe, 0x1d00);
+    rig.run(&mut at, &cdb16(0x8f, 0x06, 0, 3001), &[3; 512], 0).expect_sense(0xe, 0x1d00);
+    rig.run(&mut at, &cdb10(0x2f, 0x04, 0, 1), b"", 0).expect_sense(5, 0x2400);
+    rig.run(&mut at, &cdb10(0x2f, 0x02, 0, 2), &[3; 512], 0).expect_sense(5, 0x0e03);
     *rig.fail.borrow_mut() = Some(IoError::new(IoErrorKind::Medium));
-    rig.run(&mut at, &cdb10(0x2f, 0, 0, 1), b"", 0).sense_is(3, 0x1100);
+    rig.run(&mut at, &cdb10(0x2f, 0, 0, 1), b"", 0).expect_sense(3, 0x1100);
     // Unneeded data is ignored.
     rig.run(&mut at, &cdb10(0x2f, 0, 0, 1), &[9; 512], 0).expect_good();
 }
@@ -140,7 +140,7 @@ fn write_and_verify_writes_with_fua() {
     assert_eq!(a.transfer_len, 1024);
     a.expect_good();
     assert_eq!(rig.peek(0, 1024), [vec![5; 512], vec![0; 512]].concat());
-    rig.run(&mut at, &cdb10(0x2e, 6, 0, 1), &[5; 512], 0).sense_is(5, 0x2400);
+    rig.run(&mut at, &cdb10(0x2e, 6, 0, 1), &[5; 512], 0).expect_sense(5, 0x2400);
 }
 
 fn unmap_list(ranges: &[(u64, u32)]) -> Vec<u8> {
@@ -185,7 +185,7 @@ fn unmapped_blocks_read_as_zeroes_and_are_holes() {
     status[12..14].copy_from_slice(&[0, 24]);
     let first = rig.run(&mut at, &status, b"", 24).expect_good();
     assert_eq!((first.len(), first[3]), (24, 20));
-    rig.run(&mut at, &cdb16(0x9e, 0x12, BLOCKS, 24), b"", 24).sense_is(5, 0x2100);
+    rig.run(&mut at, &cdb16(0x9e, 0x12, BLOCKS, 24), b"", 24).expect_sense(5, 0x2100);
 }
 
 #[test]
@@ -202,17 +202,17 @@ fn unmap_zeroes_ranges_of_different_lengths_if_the_device_cannot() {
 fn unmap_rejects_invalid_requests() {
     let rig = thin();
     let mut at = rig.attach(1);
-    run_unmap(&rig, &mut at, &unmap_list(&[(BLOCKS, 1)])).sense_is(5, 0x2100);
-    run_unmap(&rig, &mut at, &unmap_list(&[(u64::MAX, u32::MAX)])).sense_is(5, 0x2600);
-    run_unmap(&rig, &mut at, &unmap_list(&vec![(0, 0); 257])).sense_is(5, 0x2600);
+    run_unmap(&rig, &mut at, &unmap_list(&[(BLOCKS, 1)])).expect_sense(5, 0x2100);
+    run_unmap(&rig, &mut at, &unmap_list(&[(u64::MAX, u32::MAX)])).expect_sense(5, 0x2600);
+    run_unmap(&rig, &mut at, &unmap_list(&vec![(0, 0); 257])).expect_sense(5, 0x2600);
     run_unmap(&rig, &mut at, &unmap_list(&vec![(0, 1); 256])).expect_good();
-    rig.run(&mut at, &cdb10(0x42, 0, 0, 24), &[0; 7], 0).sense_is(5, 0x1a00);
-    rig.run(&mut at, &cdb10(0x42, 0, 0, 8), &[0, 22, 0, 16, 0, 0, 0, 0], 0).sense_is(5, 0x1a00);
-    rig.run(&mut at, &cdb10(0x42, 1, 0, 8), &[0; 8], 0).sense_is(5, 0x2400);
+    rig.run(&mut at, &cdb10(0x42, 0, 0, 24), &[0; 7], 0).expect_sense(5, 0x1a00);
+    rig.run(&mut at, &cdb10(0x42, 0, 0, 8), &[0, 22, 0, 16, 0, 0, 0, 0], 0).expect_sense(5, 0x1a00);
+    rig.run(&mut at, &cdb10(0x42, 1, 0, 8), &[0; 8], 0).expect_sense(5, 0x2400);
     rig.run(&mut at, &cdb10(0x42, 0, 0, 0), b"", 0).expect_good();
     let plain = Rig::with_defaults();
     let mut at = plain.attach(1);
-    run_unmap(&plain, &mut at, &unmap_list(&[(0, 1)])).sense_is(5, 0x2000);
+    run_unmap(&plain, &mut at, &unmap_list(&[(0, 1)])).expect_sense(5, 0x2000);
     assert_eq!(plain.run(&mut at, &cdb16(0x9e, 0x12, 0, 24), b"", 24).expect_good()[20], 0, "mapped");
 }
 
@@ -231,26 +231,26 @@ fn write_same_writes_patterns_and_zeroes_within_limits() {
     rig.run(&mut at, &cdb16(0x93, 0x09, 0, 8), b"", 0).expect_good();
     assert_eq!(rig.take_log(), ["WriteZeroes { offset: 0, len: 4096, unmap: true }"]);
     // A block count of zero is rejected because of WSNZ.
-    rig.run(&mut at, &cdb16(0x93, 0, BLOCKS - 10, 0), &pattern, 0).sense_is(5, 0x2400);
-    rig.run(&mut at, &cdb16(0x93, 0x10, 0, 1), &pattern, 0).sense_is(5, 0x2400);
-    rig.run(&mut at, &cdb16(0x93, 0, 0, 1), &pattern[..256], 0).sense_is(5, 0x0e03);
-    rig.run(&mut at, &cdb16(0x93, 0, 0, 1), &pattern.repeat(2), 0).sense_is(5, 0x0e03);
-    rig.run(&mut at, &cdb16(0x93, 0, BLOCKS, 0), &pattern, 0).sense_is(5, 0x2100);
+    rig.run(&mut at, &cdb16(0x93, 0, BLOCKS - 10, 0), &pattern, 0).expect_sense(5, 0x2400);
+    rig.run(&mut at, &cdb16(0x93, 0x10, 0, 1), &pattern, 0).expect_sense(5, 0x2400);
+    rig.run(&mut at, &cdb16(0x93, 0, 0, 1), &pattern[..256], 0).expect_sense(5, 0x0e03);
+    rig.run(&mut at, &cdb16(0x93, 0, 0, 1), &pattern.repeat(2), 0).expect_sense(5, 0x0e03);
+    rig.run(&mut at, &cdb16(0x93, 0, BLOCKS, 0), &pattern, 0).expect_sense(5, 0x2100);
     // If the device does not support writing zeroes, they are written as ordinary data.
     *rig.fail.borrow_mut() = Some(IoErrorKind::Unsupported.into());
     rig.run(&mut at, &cdb16(0x93, 0, 3, 2), &[0; 512], 0).expect_good();
     assert_eq!(rig.peek(3 * 512, 1024), vec![0; 1024]);
     let plain = Rig::with_defaults();
     let mut at = plain.attach(1);
-    plain.run(&mut at, &cdb16(0x93, 0x08, 0, 1), &[0; 512], 0).sense_is(5, 0x2400);
+    plain.run(&mut at, &cdb16(0x93, 0x08, 0, 1), &[0; 512], 0).expect_sense(5, 0x2400);
     // Here, a block count of zero means up to the end of the medium.
     plain.run(&mut at, &cdb16(0x93, 0, BLOCKS - 10, 0), &pattern, 0).expect_good();
     assert_eq!(plain.peek((BLOCKS - 10) * 512, 5120), pattern.repeat(10));
     let big = Rig::sized(LuConfig::default(), 512 << 20);
     let mut at = big.attach(1);
-    big.run(&mut at, &cdb16(0x93, 0, 0, 0), &[0; 512], 0).sense_is(5, 0x2400);
+    big.run(&mut at, &cdb16(0x93, 0, 0, 0), &[0; 512], 0).expect_sense(5, 0x2400);
     big.run(&mut at, &cdb16(0x93, 0, 0, 65_535), &[0; 512], 0).expect_good();
-    big.run(&mut at, &cdb16(0x93, 0, 0, 65_536), &[0; 512], 0).sense_is(5, 0x2400);
+    big.run(&mut at, &cdb16(0x93, 0, 0, 65_536), &[0; 512], 0).expect_sense(5, 0x2400);
 }
 
 #[test]
@@ -260,8 +260,8 @@ fn synchronize_cache_flushes_and_pre_fetch_checks_range() {
     rig.run(&mut at, &cdb10(0x35, 0, 0, 0), b"", 0).expect_good();
     assert_eq!(rig.take_log(), ["Flush"]);
     *rig.fail.borrow_mut() = Some(IoErrorKind::Other.into());
-    rig.run(&mut at, &cdb16(0x91, 0, 0, 0), b"", 0).sense_is(3, 0x0c00);
-    rig.run(&mut at, &cdb16(0x91, 0, BLOCKS, 0), b"", 0).sense_is(5, 0x2100);
+    rig.run(&mut at, &cdb16(0x91, 0, 0, 0), b"", 0).expect_sense(3, 0x0c00);
+    rig.run(&mut at, &cdb16(0x91, 0, BLOCKS, 0), b"", 0).expect_sense(5, 0x2100);
     // With IMMED, the status is returned first, and the next command reports the error as deferred.
     *rig.fail.borrow_mut() = Some(IoErrorKind::Other.into());
     rig.run(&mut at, &cdb10(0x35, 2, 0, 0), b"", 0).expect_good();
@@ -272,7 +272,7 @@ fn synchronize_cache_flushes_and_pre_fetch_checks_range() {
     let fetched = rig.run(&mut at, &cdb10(0x34, 0, 0, 8), b"", 0);
     assert_eq!(fetched.status, Status::ConditionMet);
     assert_eq!(rig.run(&mut at, &cdb16(0x90, 2, 0, 0), b"", 0).status, Status::ConditionMet);
-    rig.run(&mut at, &cdb16(0x90, 0, BLOCKS, 0), b"", 0).sense_is(5, 0x2100);
+    rig.run(&mut at, &cdb16(0x90, 0, BLOCKS, 0), b"", 0).expect_sense(5, 0x2100);
     let big = Rig::sized(LuConfig::default(), 64 << 20);
     let mut at = big.attach(1);
     big.run(&mut at, &cdb16(0x90, 0, 0, 0), b"", 0).expect_good();
@@ -287,7 +287,7 @@ fn eject_requires_removable_medium_and_no_removal_prevention() {
     let load = [0x1b, 0, 0, 0, 3, 0];
     rig.run(&mut at, &[0x1e, 0, 0, 0, 1, 0], b"", 0).expect_good();
     for nexus in [&mut at, &mut other] {
-        rig.run(nexus, &eject, b"", 0).sense_is(5, 0x5302);
+        rig.run(nexus, &eject, b"", 0).expect_sense(5, 0x5302);
     }
     assert!(rig.unit.removal_prevented());
     rig.unit.detach(NexusId(1));
@@ -295,23 +295,23 @@ fn eject_requires_removable_medium_and_no_removal_prevention() {
     rig.take_log();
     rig.run(&mut at, &eject, b"", 0).expect_good();
     assert_eq!(rig.take_log(), ["Flush"]);
-    rig.run(&mut at, &[0; 6], b"", 0).sense_is(2, 0x3a00);
-    rig.run(&mut other, &cdb10(0x28, 0, 0, 1), b"", 512).sense_is(2, 0x3a00);
-    rig.run(&mut at, &cdb10(0x2a, 0, 0, 1), &[0; 512], 0).sense_is(2, 0x3a00);
+    rig.run(&mut at, &[0; 6], b"", 0).expect_sense(2, 0x3a00);
+    rig.run(&mut other, &cdb10(0x28, 0, 0, 1), b"", 512).expect_sense(2, 0x3a00);
+    rig.run(&mut at, &cdb10(0x2a, 0, 0, 1), &[0; 512], 0).expect_sense(2, 0x3a00);
     rig.run(&mut at, &eject, b"", 0).expect_good();
     rig.run(&mut at, &[0x1e, 0, 0, 0, 1, 0], b"", 0).expect_good();
-    rig.run(&mut at, &load, b"", 0).sense_is(5, 0x5302);
+    rig.run(&mut at, &load, b"", 0).expect_sense(5, 0x5302);
     rig.run(&mut at, &[0x1e, 0, 0, 0, 0, 0], b"", 0).expect_good();
     rig.run(&mut at, &load, b"", 0).expect_good();
     rig.run(&mut at, &[0; 6], b"", 0).expect_good();
-    rig.run(&mut other, &[0; 6], b"", 0).sense_is(6, 0x2800);
+    rig.run(&mut other, &[0; 6], b"", 0).expect_sense(6, 0x2800);
     // Neither a power condition nor STOP alone ejects the medium.
     rig.run(&mut at, &[0x1b, 0, 0, 0, 0x12, 0], b"", 0).expect_good();
     rig.run(&mut at, &[0x1b, 0, 0, 0, 0, 0], b"", 0).expect_good();
     rig.run(&mut at, &[0; 6], b"", 0).expect_good();
     let fixed = Rig::with_defaults();
     let mut at = fixed.attach(1);
-    fixed.run(&mut at, &eject, b"", 0).sense_is(5, 0x2400);
+    fixed.run(&mut at, &eject, b"", 0).expect_sense(5, 0x2400);
     assert_eq!(fixed.run(&mut at, &cdb10(0x37, 0, 0x1d00_0000, 4), b"", 4).expect_good(), [0, 0x1d, 0, 0]);
     let defects = [0xb7, 0x1d, 0, 0, 0, 0, 0, 0, 0, 32, 0, 0];
     assert_eq!(fixed.run(&mut at, &defects, b"", 32).expect_good(), [0, 0x1d, 0, 0, 0, 0, 0, 0]);
@@ -335,7 +335,7 @@ fn reported_opcodes_and_task_management_functions_match_support() {
         let (right, wrong) = if has_sa { (2, 1) } else { (1, 2) };
         let one = report(&mut at, right, op, sa).expect_good();
         assert_eq!((one[1], one[4], one.len()), (3, op, 4 + usize::from(d[7])));
-        report(&mut at, wrong, op, sa).sense_is(5, 0x2400);
+        report(&mut at, wrong, op, sa).expect_sense(5, 0x2400);
     }
     assert_eq!(report(&mut at, 1, 0x42, 0).expect_good()[1], 1, "UNMAP must be unsupported on a thick LUN");
     assert_eq!(report(&mut at, 3, 0x48, 2).expect_good()[1], 1);
@@ -352,16 +352,16 @@ fn send_diagnostic_runs_self_test_and_log_sense_returns_pages() {
     let mut at = rig.attach(1);
     rig.run(&mut at, &[0x1d, 4, 0, 0, 0, 0], b"", 0).expect_good();
     assert_eq!(rig.take_log(), ["Read { offset: 0, len: 512 }", "Flush"]);
-    rig.run(&mut at, &[0x1d, 0x24, 0, 0, 0, 0], b"", 0).sense_is(5, 0x2400);
+    rig.run(&mut at, &[0x1d, 0x24, 0, 0, 0, 0], b"", 0).expect_sense(5, 0x2400);
     rig.run(&mut at, &[0x1d, 0x10, 0, 0, 4, 0], &[0; 4], 0).expect_good();
-    rig.run(&mut at, &[0x1d, 0x10, 0, 0, 4, 0], &[7, 0, 0, 0], 0).sense_is(5, 0x2600);
+    rig.run(&mut at, &[0x1d, 0x10, 0, 0, 4, 0], &[7, 0, 0, 0], 0).expect_sense(5, 0x2600);
     assert_eq!(rig.run(&mut at, &[0x1c, 1, 0, 0, 32, 0], b"", 32).expect_good(), [0, 0, 0, 1, 0]);
     let log = |at: &mut ItNexusLun, page: u8, sub: u8| {
         rig.run(at, &[0x4d, 0, 0x40 | page, sub, 0, 0, 0, 0, 255, 0], b"", 255)
     };
     assert_eq!(log(&mut at, 0, 0).expect_good(), [0, 0, 0, 2, 0, 0x2f]);
     assert_eq!(log(&mut at, 0x2f, 0).expect_good().len(), 12);
-    log(&mut at, 0x31, 0).sense_is(5, 0x2400);
+    log(&mut at, 0x31, 0).expect_sense(5, 0x2400);
 }
 
 fn overwrite(list: &[u8], byte1: u8) -> Vec<u8> {
@@ -391,10 +391,10 @@ fn sanitize_overwrites_everything() {
     let TaskStep::Io { op, .. } = rig.step(&mut task, TaskInput::Woken) else { panic!() };
     // Meanwhile, other commands fail with sense data that includes the progress. INQUIRY still works.
     for cdb in [&[0; 6][..], &cdb10(0x28, 0, 0, 1), &[0x1b, 0, 0, 0, 0, 0], &cdb10(0x35, 0, 0, 0)] {
-        rig.run(&mut other, cdb, b"", 512).sense_is(2, 0x041b);
+        rig.run(&mut other, cdb, b"", 512).expect_sense(2, 0x041b);
     }
-    rig.run(&mut other, &cdb10(0x2a, 0, 0, 1), &[0; 512], 512).sense_is(2, 0x041b);
-    rig.run(&mut other, &overwrite(&list, 0), &list, 0).sense_is(2, 0x041b);
+    rig.run(&mut other, &cdb10(0x2a, 0, 0, 1), &[0; 512], 512).expect_sense(2, 0x041b);
+    rig.run(&mut other, &overwrite(&list, 0), &list, 0).expect_sense(2, 0x041b);
     let sense = rig.run(&mut other, &[3, 0, 0, 0, 18, 0], b"", 18).expect_good();
     assert_eq!((sense[2], sense[12], sense[15]), (2, 4, 0x80));
     assert!(u16::from_be_bytes([sense[16], sense[17]]) > 0, "progress");
@@ -417,7 +417,7 @@ fn sanitize_overwrites_everything() {
     let block: Vec<u8> = b"abc".iter().copied().cycle().take(512).collect();
     assert_eq!(rig.peek(0, 8 << 20), block.repeat(BLOCKS as usize));
     assert_eq!(rig.take_log().iter().filter(|l| *l == "Flush").count(), 3);
-    rig.run(&mut other, &[0; 6], b"", 0).sense_is(6, 0x2903);
+    rig.run(&mut other, &[0; 6], b"", 0).expect_sense(6, 0x2903);
     rig.run(&mut other, &[0; 6], b"", 0).expect_good();
 }
 
@@ -432,12 +432,12 @@ fn sanitize_state_is_reported_on_every_path_to_the_disk() {
     assert!(matches!(rig.step(&mut task, TaskInput::Start), TaskStep::Confirm));
     assert!(matches!(rig.step(&mut task, TaskInput::Woken), TaskStep::Persist));
     assert!(other.unit.is_being_sanitized());
-    other.run(&mut by_other, &[0; 6], b"", 0).sense_is(2, 0x041b);
-    other.run(&mut by_other, &cdb10(0x2a, 0, 0, 1), &[0; 512], 512).sense_is(2, 0x041b);
-    other.run(&mut by_other, &overwrite(&list, 0), &list, 0).sense_is(2, 0x041b);
+    other.run(&mut by_other, &[0; 6], b"", 0).expect_sense(2, 0x041b);
+    other.run(&mut by_other, &cdb10(0x2a, 0, 0, 1), &[0; 512], 512).expect_sense(2, 0x041b);
+    other.run(&mut by_other, &overwrite(&list, 0), &list, 0).expect_sense(2, 0x041b);
     drop(task);
     assert!(!other.unit.is_being_sanitized());
-    other.run(&mut by_other, &cdb10(0x28, 0, 0, 1), b"", 512).sense_is(3, 0x3103);
+    other.run(&mut by_other, &cdb10(0x28, 0, 0, 1), b"", 512).expect_sense(3, 0x3103);
     rig.run(&mut at, &overwrite(&list, 0), &list, 0).expect_good();
     other.run(&mut by_other, &[0; 6], b"", 0).expect_good();
 }
@@ -451,27 +451,27 @@ fn sanitize_validates_parameters_and_failure_state_is_sticky() {
         assert_eq!(rig.run(&mut at, &overwrite(list, 0), list, 0).fixed_sense().0, 5, "{list:?}");
     }
     let long = vec![1; 517];
-    rig.run(&mut at, &overwrite(&long, 0), &long, 0).sense_is(5, 0x2400);
+    rig.run(&mut at, &overwrite(&long, 0), &long, 0).expect_sense(5, 0x2400);
     for action in [0, 2, 3, 4, 0x1e] {
-        rig.run(&mut at, &[0x48, action, 0, 0, 0, 0, 0, 0, 0, 0], b"", 0).sense_is(5, 0x2400);
+        rig.run(&mut at, &[0x48, action, 0, 0, 0, 0, 0, 0, 0, 0], b"", 0).expect_sense(5, 0x2400);
     }
     rig.run(&mut at, &[0x48, 0x1f, 0, 0, 0, 0, 0, 0, 0, 0], b"", 0).expect_good();
     let list = [1, 0, 0, 1, 9];
     // This bit is not ignored as a SCSI-2 LUN field, because the adjacent bits have a meaning in this command.
-    rig.run(&mut at, &overwrite(&list, 0x40), &list, 0).sense_is(5, 0x2400);
+    rig.run(&mut at, &overwrite(&list, 0x40), &list, 0).expect_sense(5, 0x2400);
     *rig.fail.borrow_mut() = Some(IoErrorKind::Medium.into());
-    rig.run(&mut at, &overwrite(&list, 0), &list, 0).sense_is(3, 0x0c00);
-    rig.run(&mut at, &cdb10(0x28, 0, 0, 1), b"", 512).sense_is(3, 0x3103);
-    rig.run(&mut at, &[0x48, 0x1f, 0, 0, 0, 0, 0, 0, 0, 0], b"", 0).sense_is(5, 0x2400);
+    rig.run(&mut at, &overwrite(&list, 0), &list, 0).expect_sense(3, 0x0c00);
+    rig.run(&mut at, &cdb10(0x28, 0, 0, 1), b"", 512).expect_sense(3, 0x3103);
+    rig.run(&mut at, &[0x48, 0x1f, 0, 0, 0, 0, 0, 0, 0, 0], b"", 0).expect_sense(5, 0x2400);
     // The failed state survives a restart.
     let again = Rig::with_defaults();
     again.unit.restore(&rig.unit.durable_state()).unwrap();
-    let mut at2 = again.attach_anyhow(1);
-    again.run(&mut at2, &cdb10(0x28, 0, 0, 1), b"", 512).sense_is(3, 0x3103);
+    let mut at2 = again.attach_maybe_not_ready(1);
+    again.run(&mut at2, &cdb10(0x28, 0, 0, 1), b"", 512).expect_sense(3, 0x3103);
     // With AUSE, the failure mode can be exited. Another sanitize also ends it, and runs in the background with IMMED.
     *rig.fail.borrow_mut() = Some(IoErrorKind::Medium.into());
     rig.run(&mut at, &overwrite(&list, 0xa0), &list, 0).expect_good();
-    rig.run(&mut at, &cdb10(0x28, 0, 0, 1), b"", 512).sense_is(3, 0x3103);
+    rig.run(&mut at, &cdb10(0x28, 0, 0, 1), b"", 512).expect_sense(3, 0x3103);
     rig.run(&mut at, &[0x48, 0x1f, 0, 0, 0, 0, 0, 0, 0, 0], b"", 0).expect_good();
     rig.run(&mut at, &cdb10(0x28, 0, 0, 1), b"", 512).expect_good();
     rig.run(&mut at, &overwrite(&list, 0x80), &list, 0).expect_good();
@@ -492,10 +492,10 @@ fn block_erase_overwrites_and_unmaps_and_format_zeroes() {
     assert_eq!(rig.peek(0, 8 << 20), vec![0; 8 << 20]);
     let status = rig.run(&mut at, &cdb16(0x9e, 0x12, 0, 256), b"", 256).expect_good();
     assert_eq!((status.len(), status[20]), (24, 1), "one hole");
-    rig.run(&mut at, &[0x48, 2, 0, 0, 0, 0, 0, 0, 8, 0], &[0; 8], 0).sense_is(5, 0x2400);
+    rig.run(&mut at, &[0x48, 2, 0, 0, 0, 0, 0, 0, 8, 0], &[0; 8], 0).expect_sense(5, 0x2400);
     fill(&rig, &mut at, 0, 8, 1);
     rig.run(&mut at, &[0x04, 0, 0, 0, 0, 0], b"", 0).expect_good();
     assert_eq!(rig.peek(0, 4096), vec![0; 4096]);
     rig.run(&mut at, &[0x04, 0x10, 0, 0, 0, 0], &[0, 2, 0, 0], 0).expect_good();
-    rig.run(&mut at, &[0x04, 0x10, 0, 0, 0, 0], &[0, 8, 0, 0], 0).sense_is(5, 0x2600);
+    rig.run(&mut at, &[0x04, 0x10, 0, 0, 0, 0], &[0, 8, 0, 0], 0).expect_sense(5, 0x2600);
 }

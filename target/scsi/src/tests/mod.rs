@@ -90,7 +90,7 @@ impl TestReply {
         self.data
     }
     #[track_caller]
-    pub(crate) fn sense_is(&self, key: u8, asc: u16) {
+    pub(crate) fn expect_sense(&self, key: u8, asc: u16) {
         assert_eq!(self.fixed_sense(), (key, asc), "{self:02x?}");
     }
 }
@@ -136,7 +136,7 @@ impl Rig {
     /// Attaches a nexus, and clears its initial unit attention.
     pub(crate) fn attach(&self, n: u64) -> ItNexusLun {
         let mut at = self.unit.attach(&nexus(n));
-        self.run(&mut at, &[0, 0, 0, 0, 0, 0], b"", 0).sense_is(6, 0x2900);
+        self.run(&mut at, &[0, 0, 0, 0, 0, 0], b"", 0).expect_sense(6, 0x2900);
         at
     }
 
@@ -150,7 +150,7 @@ impl Rig {
     }
 
     /// Attaches a nexus to a LUN that may not be ready.
-    pub(crate) fn attach_anyhow(&self, n: u64) -> ItNexusLun {
+    pub(crate) fn attach_maybe_not_ready(&self, n: u64) -> ItNexusLun {
         let mut at = self.unit.attach(&nexus(n));
         self.run(&mut at, &[3, 0, 0, 0, 18, 0], b"", 18).expect_good();
         at

@@ -18,7 +18,7 @@ fn pr_out_parameters(key: u64, action_key: u64, flags: u8) -> Vec<u8> {
 }
 
 #[track_caller]
-fn conflict(a: &TestReply) {
+fn expect_conflict(a: &TestReply) {
     assert_eq!(a.status, Status::ReservationConflict, "{a:02x?}");
     assert!(a.sense.is_empty() && a.data.is_empty());
 }
@@ -91,15 +91,15 @@ fn reservation_and_release_take_effect_immediately_for_others() {
     assert_eq!(registered.transfer_len, 24);
     registered.expect_good();
     rig.run(&mut a, &prout(1, 1), &pr_out_parameters(7, 0, 0), 0).expect_good();
-    conflict(&rig.run(&mut b, &write, &[2; 512], 0));
+    expect_conflict(&rig.run(&mut b, &write, &[2; 512], 0));
     for _ in 0..2 {
         rig.run(&mut b, &read, b"", 512).expect_good();
-        conflict(&rig.run(&mut b, &write, &[2; 512], 0));
+        expect_conflict(&rig.run(&mut b, &write, &[2; 512], 0));
     }
     rig.run(&mut a, &write, &[3; 512], 0).expect_good();
     rig.run(&mut a, &prout(2, 1), &pr_out_parameters(7, 0, 0), 0).expect_good();
     rig.run(&mut a, &prout(1, 3), &pr_out_parameters(7, 0, 0), 0).expect_good();
-    conflict(&rig.run(&mut b, &read, b"", 512));
+    expect_conflict(&rig.run(&mut b, &read, b"", 512));
     rig.run(&mut b, &TUR, b"", 0).expect_good();
     rig.run(&mut b, &[0x12, 0, 0, 0, 36, 0], b"", 36).expect_good();
     assert_eq!(rig.peek(0, 512), [3; 512]);
@@ -116,13 +116,13 @@ fn unit_attentions_follow_sam_precedence() {
     rig.run(&mut a, &prout(1, 6), &pr_out_parameters(7, 0, 0), 0).expect_good();
     rig.run(&mut a, &prout(4, 1), &pr_out_parameters(7, 7, 0), 0).expect_good();
     // The type change raises a unit attention for `b`, but the reservation conflict takes precedence.
-    conflict(&rig.run(&mut b, &cdb10(0x2a, 0, 0, 1), &[1; 512], 0));
+    expect_conflict(&rig.run(&mut b, &cdb10(0x2a, 0, 0, 1), &[1; 512], 0));
     rig.unit.reset(ResetKind::LogicalUnit);
-    rig.run(&mut b, &cdb10(0x2a, 0, 0, 1), &[1; 512], 0).sense_is(6, 0x2903);
-    conflict(&rig.run(&mut b, &cdb10(0x2a, 0, 0, 1), &[1; 512], 0));
-    rig.run(&mut a, &TUR, b"", 0).sense_is(6, 0x2903);
+    rig.run(&mut b, &cdb10(0x2a, 0, 0, 1), &[1; 512], 0).expect_sense(6, 0x2903);
+    expect_conflict(&rig.run(&mut b, &cdb10(0x2a, 0, 0, 1), &[1; 512], 0));
+    rig.run(&mut a, &TUR, b"", 0).expect_sense(6, 0x2903);
     rig.run(&mut a, &prout(3, 0), &pr_out_parameters(7, 0, 0), 0).expect_good();
-    rig.run(&mut b, &cdb10(0x2a, 0, 0, 1), &[1; 512], 0).sense_is(6, 0x2a03);
+    rig.run(&mut b, &cdb10(0x2a, 0, 0, 1), &[1; 512], 0).expect_sense(6, 0x2a03);
     rig.run(&mut b, &cdb10(0x2a, 0, 0, 1), &[1; 512], 0).expect_good();
 }
 
@@ -152,16 +152,16 @@ fn preempt_and_abort_waits_for_aborted_tasks_and_stable_storage() {
     assert_eq!(victims, AbortScope::Nexuses(vec![NexusId(1)]));
     let TaskStep::Done(reply) = rig.step(&mut report, TaskInput::Woken) else { panic!("must be done") };
     assert_eq!(TestReply::from(reply).data[4..16], [0, 0, 0, 8, 0, 0, 0, 0, 0, 0, 0, 8]);
-    conflict(&rig.run(&mut a, &cdb10(0x2a, 0, 0, 1), &[1; 512], 0));
+    expect_conflict(&rig.run(&mut a, &cdb10(0x2a, 0, 0, 1), &[1; 512], 0));
     let TaskStep::Done(reply) = rig.step(&mut task, TaskInput::Aborted) else { panic!("must be done") };
     TestReply::from(reply).expect_good();
-    rig.run(&mut a, &TUR, b"", 0).sense_is(6, 0x2a05);
+    rig.run(&mut a, &TUR, b"", 0).expect_sense(6, 0x2a05);
 
     let other = Rig::with_defaults();
     other.unit.restore(&before).unwrap();
     assert_eq!(other.unit.durable_state(), before);
     let mut a = other.attach(1);
-    conflict(&other.run(&mut a, &cdb10(0x2a, 0, 0, 1), &[1; 512], 0));
+    expect_conflict(&other.run(&mut a, &cdb10(0x2a, 0, 0, 1), &[1; 512], 0));
     let mut b = other.attach(2);
     other.run(&mut b, &cdb10(0x2a, 0, 0, 1), &[1; 512], 0).expect_good();
 }
@@ -174,18 +174,18 @@ fn reservation_change_that_cannot_be_persisted_is_rolled_back() {
     let mut task = rig.task(&mut a, &prout(0, 0), &pr_out_parameters(0, 7, 1), 0);
     assert!(matches!(rig.step(&mut task, TaskInput::Start), TaskStep::Persist));
     let TaskStep::Done(reply) = rig.step(&mut task, failed()) else { panic!("must be done") };
-    TestReply::from(reply).sense_is(4, 0x4400);
-    conflict(&rig.run(&mut a, &prout(2, 1), &pr_out_parameters(7, 0, 0), 0));
+    TestReply::from(reply).expect_sense(4, 0x4400);
+    expect_conflict(&rig.run(&mut a, &prout(2, 1), &pr_out_parameters(7, 0, 0), 0));
     rig.run(&mut a, &prout(0, 0), &pr_out_parameters(0, 7, 1), 0).expect_good();
     rig.run(&mut a, &prout(1, 1), &pr_out_parameters(7, 0, 0), 0).expect_good();
     // A RELEASE that fails to persist never allows others to write, even briefly.
     let mut b = rig.attach(2);
     let mut task = rig.task(&mut a, &prout(2, 1), &pr_out_parameters(7, 0, 0), 0);
     assert!(matches!(rig.step(&mut task, TaskInput::Start), TaskStep::Persist));
-    conflict(&rig.run(&mut b, &cdb10(0x2a, 0, 0, 1), &[1; 512], 0));
+    expect_conflict(&rig.run(&mut b, &cdb10(0x2a, 0, 0, 1), &[1; 512], 0));
     let TaskStep::Done(reply) = rig.step(&mut task, failed()) else { panic!("must be done") };
-    TestReply::from(reply).sense_is(4, 0x4400);
-    conflict(&rig.run(&mut b, &cdb10(0x2a, 0, 0, 1), &[1; 512], 0));
+    TestReply::from(reply).expect_sense(4, 0x4400);
+    expect_conflict(&rig.run(&mut b, &cdb10(0x2a, 0, 0, 1), &[1; 512], 0));
     // Repeating the RESERVE changes nothing, but persists the state again because stable storage may hold something else.
     assert_eq!(*rig.persisted.borrow(), 2);
     for written in [3, 3] {
@@ -220,20 +220,20 @@ fn scsi2_reservations_end_with_their_nexus_and_with_resets() {
     let (mut a, mut b) = (rig.attach(1), rig.attach(2));
     let (reserve, release) = ([0x16, 0, 0, 0, 0, 0], [0x17, 0, 0, 0, 0, 0]);
     rig.run(&mut a, &reserve, b"", 0).expect_good();
-    conflict(&rig.run(&mut b, &reserve, b"", 0));
-    conflict(&rig.run(&mut b, &TUR, b"", 0));
-    conflict(&rig.run(&mut b, &[0x1a, 0, 0x3f, 0, 255, 0], b"", 255));
+    expect_conflict(&rig.run(&mut b, &reserve, b"", 0));
+    expect_conflict(&rig.run(&mut b, &TUR, b"", 0));
+    expect_conflict(&rig.run(&mut b, &[0x1a, 0, 0x3f, 0, 255, 0], b"", 255));
     rig.run(&mut b, &release, b"", 0).expect_good();
-    conflict(&rig.run(&mut b, &cdb10(0x28, 0, 0, 1), b"", 512));
+    expect_conflict(&rig.run(&mut b, &cdb10(0x28, 0, 0, 1), b"", 512));
     rig.unit.detach(NexusId(1));
     rig.run(&mut b, &[0x56, 0, 0, 0, 0, 0, 0, 0, 0, 0], b"", 0).expect_good();
     let mut a = rig.attach_quietly(1);
-    conflict(&rig.run(&mut a, &TUR, b"", 0));
+    expect_conflict(&rig.run(&mut a, &TUR, b"", 0));
     rig.unit.reset(ResetKind::TargetWarm);
-    rig.run(&mut a, &TUR, b"", 0).sense_is(6, 0x2902);
+    rig.run(&mut a, &TUR, b"", 0).expect_sense(6, 0x2902);
     rig.run(&mut a, &reserve, b"", 0).expect_good();
     for bad in [0x10, 0x01, 0x0e] {
-        rig.run(&mut a, &[0x16, bad, 0, 0, 0, 0], b"", 0).sense_is(5, 0x2400);
+        rig.run(&mut a, &[0x16, bad, 0, 0, 0, 0], b"", 0).expect_sense(5, 0x2400);
     }
 }
 
@@ -246,10 +246,10 @@ fn persistent_reserve_in_has_four_service_actions() {
         if action < 4 {
             assert!(reply.expect_good().len() >= 8);
         } else {
-            reply.sense_is(5, 0x2400);
+            reply.expect_sense(5, 0x2400);
         }
     }
-    rig.run(&mut a, &prout(8, 0), &pr_out_parameters(0, 0, 0), 0).sense_is(5, 0x2400);
+    rig.run(&mut a, &prout(8, 0), &pr_out_parameters(0, 0, 0), 0).expect_sense(5, 0x2400);
 }
 
 #[test]
@@ -264,13 +264,13 @@ fn parameter_lists_of_every_length_are_answered() {
             if (n, declared) == (24, 24) {
                 reply.expect_good();
             } else {
-                reply.sense_is(5, 0x1a00);
+                reply.expect_sense(5, 0x1a00);
             }
         }
     }
     let mut huge = prout(7, 0);
     huge[5..9].fill(0xff);
-    rig.run(&mut a, &huge, &[0; 24], 0).sense_is(5, 0x1a00);
+    rig.run(&mut a, &huge, &[0; 24], 0).expect_sense(5, 0x1a00);
 }
 
 #[test]
@@ -288,9 +288,9 @@ fn alua_states_reject_commands_and_raise_unit_attentions() {
         rig.unit.set_access_state(1, state, false);
         assert_eq!(rig.unit.access_state(1), state);
         rig.run(&mut a, &[0x12, 0, 0, 0, 36, 0], b"", 36).expect_good();
-        rig.run(&mut a, &TUR, b"", 0).sense_is(6, 0x2a06);
-        rig.run(&mut a, &TUR, b"", 0).sense_is(2, asc);
-        rig.run(&mut a, &read, b"", 512).sense_is(2, asc);
+        rig.run(&mut a, &TUR, b"", 0).expect_sense(6, 0x2a06);
+        rig.run(&mut a, &TUR, b"", 0).expect_sense(2, asc);
+        rig.run(&mut a, &read, b"", 512).expect_sense(2, asc);
         let groups = [0xa3, 0x0a, 0, 0, 0, 0, 0, 0, 0, 64, 0, 0];
         let report = rig.run(&mut a, &groups, b"", 64).expect_good();
         assert_eq!((report.len(), report[4], report[16]), (28, state as u8, 0));
@@ -298,22 +298,22 @@ fn alua_states_reject_commands_and_raise_unit_attentions() {
     // If an initiator changes the state back itself, only the other initiators are notified.
     rig.unit.set_access_state(1, AccessState::Standby, true);
     let mut b = rig.attach_quietly(2);
-    rig.run(&mut a, &TUR, b"", 0).sense_is(6, 0x2a06);
+    rig.run(&mut a, &TUR, b"", 0).expect_sense(6, 0x2a06);
     let set = [0xa4, 0x0a, 0, 0, 0, 0, 0, 0, 0, 8, 0, 0];
     rig.run(&mut a, &set, &[0, 0, 0, 0, 1, 0, 0, 1], 0).expect_good();
     rig.run(&mut a, &read, b"", 512).expect_good();
-    rig.run(&mut b, &TUR, b"", 0).sense_is(6, 0x2a06);
+    rig.run(&mut b, &TUR, b"", 0).expect_sense(6, 0x2a06);
     let extended = rig.run(&mut a, &[0xa3, 0x2a, 0, 0, 0, 0, 0, 0, 0, 64, 0, 0], b"", 64).expect_good();
     assert_eq!(
         (extended[4], extended[8], extended[13]),
         (0x10, 0x81, 1),
         "preferred, non-optimized, explicit"
     );
-    rig.run(&mut a, &[0xa3, 0x4a, 0, 0, 0, 0, 0, 0, 0, 64, 0, 0], b"", 64).sense_is(5, 0x2400);
-    rig.run(&mut a, &set, &[0, 0, 0, 0, 0xf, 0, 0, 1], 0).sense_is(5, 0x2600);
+    rig.run(&mut a, &[0xa3, 0x4a, 0, 0, 0, 0, 0, 0, 0, 64, 0, 0], b"", 64).expect_sense(5, 0x2400);
+    rig.run(&mut a, &set, &[0, 0, 0, 0, 0xf, 0, 0, 1], 0).expect_sense(5, 0x2600);
     rig.unit.set_access_modes(true, false);
-    rig.run(&mut a, &TUR, b"", 0).sense_is(6, 0x3f03);
-    rig.run(&mut a, &set, &[0, 0, 0, 0, 0, 0, 0, 1], 0).sense_is(5, 0x2400);
+    rig.run(&mut a, &TUR, b"", 0).expect_sense(6, 0x3f03);
+    rig.run(&mut a, &set, &[0, 0, 0, 0, 0, 0, 0, 1], 0).expect_sense(5, 0x2400);
 }
 
 /// With two threads, a write that starts after RESERVE has completed and before RELEASE is sent never passes.
@@ -323,9 +323,9 @@ fn reservation_blocks_writes_from_another_thread() {
     let (unit, rounds) = (Arc::clone(&rig.unit), 300);
     // Odd while the reservation is definitely held.
     let phase = AtomicUsize::new(0);
-    let over = std::sync::atomic::AtomicBool::new(false);
+    let is_finished = std::sync::atomic::AtomicBool::new(false);
     let (mut holder, mut other) = (rig.attach(1), rig.attach(2));
-    let first = |at: &mut ItNexusLun, cdb: &[u8], out: &[u8]| -> TaskStep {
+    let first_step = |at: &mut ItNexusLun, cdb: &[u8], out: &[u8]| -> TaskStep {
         let inventory = TestInventory(Vec::new(), Vec::new());
         let waker = || -> Waker { Box::new(|| {}) };
         let pool = Pool::default();
@@ -333,28 +333,28 @@ fn reservation_blocks_writes_from_another_thread() {
         task.step(&StepContext { now: Mono::ZERO, pool: &pool, waker: &waker }, TaskInput::Start)
     };
     let good = |step: TaskStep| matches!(step, TaskStep::Done(ScsiReply { status: Status::Good, .. }));
-    assert!(good(first(&mut holder, &prout(6, 0), &pr_out_parameters(0, 7, 0))));
+    assert!(good(first_step(&mut holder, &prout(6, 0), &pr_out_parameters(0, 7, 0))));
     let (passed, stopped) = std::thread::scope(|threads| {
         threads.spawn(|| {
             for _ in 0..rounds {
-                assert!(good(first(&mut holder, &prout(1, 3), &pr_out_parameters(7, 0, 0))));
+                assert!(good(first_step(&mut holder, &prout(1, 3), &pr_out_parameters(7, 0, 0))));
                 phase.fetch_add(1, Ordering::SeqCst);
                 std::thread::yield_now();
                 phase.fetch_add(1, Ordering::SeqCst);
-                assert!(good(first(&mut holder, &prout(2, 3), &pr_out_parameters(7, 0, 0))));
+                assert!(good(first_step(&mut holder, &prout(2, 3), &pr_out_parameters(7, 0, 0))));
             }
-            over.store(true, Ordering::SeqCst);
+            is_finished.store(true, Ordering::SeqCst);
         });
         let writer = threads.spawn(|| {
             let (mut passed, mut stopped) = (0, 0);
             // The loop is bounded in case the other thread fails.
             for _ in 0..20_000_000 {
                 // Run at least once, even if the other thread finishes before this one starts.
-                if over.load(Ordering::SeqCst) && passed + stopped > 0 {
+                if is_finished.load(Ordering::SeqCst) && passed + stopped > 0 {
                     break;
                 }
                 let before = phase.load(Ordering::SeqCst);
-                let step = first(&mut other, &cdb10(0x2a, 0, 0, 1), &[1; 512]);
+                let step = first_step(&mut other, &cdb10(0x2a, 0, 0, 1), &[1; 512]);
                 let after = phase.load(Ordering::SeqCst);
                 match step {
                     TaskStep::Io { .. } => {

@@ -56,13 +56,13 @@ fn nexus_is_alone_until_another_one_reaches_its_disk() {
     let rig = Rig::with_defaults();
     let first = rig.attach(1);
     assert!(first.is_sole_nexus());
-    let beside = LogicalUnit::on_same_device(
+    let second_lun = LogicalUnit::on_same_device(
         &rig.unit,
         LuConfig::default(),
         rig.device.geometry(),
         rig.device.features(),
     );
-    let second = beside.attach(&nexus(2));
+    let second = second_lun.attach(&nexus(2));
     assert!(!first.is_sole_nexus() && !second.is_sole_nexus());
     drop(second);
     assert!(!first.is_sole_nexus(), "the other nexus may have written");

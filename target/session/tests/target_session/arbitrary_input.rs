@@ -23,9 +23,9 @@ fn serve(w: &mut Harness) {
                     let n = (command.expected_in as usize).min(10_000);
                     w.complete_good(task, &pattern(n), n as u64);
                 }
-                TargetAction::AbortTask { task } => w.m.task_aborted(cx!(w), task),
+                TargetAction::AbortTask { task } => w.machine.task_aborted(cx!(w), task),
                 TargetAction::Manage { tmf, .. } => {
-                    w.m.tmf_done(cx!(w), tmf, target_session::TmfResponse::Complete);
+                    w.machine.tmf_done(cx!(w), tmf, target_session::TmfResponse::Complete);
                 }
                 _ => {}
             }
@@ -35,7 +35,7 @@ fn serve(w: &mut Harness) {
     panic!("the engine never becomes idle");
 }
 
-fn attack(bytes: &[u8], chunk: usize, logged_in_first: bool, level: &str) {
+fn check_survives_input(bytes: &[u8], chunk: usize, logged_in_first: bool, level: &str) {
     let mut w = Harness::new();
     w.dir.0.borrow_mut().params.session.error_recovery_level = 2;
     let mut i = TestInitiator::new(&mut w);
@@ -48,7 +48,7 @@ fn attack(bytes: &[u8], chunk: usize, logged_in_first: bool, level: &str) {
             w.send(i.conn, piece);
             serve(&mut w);
         }
-        assert!(w.m.held_bytes() < HELD_MAX, "{} bytes are held", w.m.held_bytes());
+        assert!(w.machine.held_bytes() < HELD_MAX, "{} bytes are held", w.machine.held_bytes());
     }
     // Another initiator is still served normally.
     let mut other = TestInitiator::new(&mut w);
@@ -60,7 +60,7 @@ fn attack(bytes: &[u8], chunk: usize, logged_in_first: bool, level: &str) {
     serve(&mut w);
     assert_eq!(other.recv_data(&mut w).0.len(), 512);
     for conn in [i.conn, other.conn] {
-        w.m.conn_failed(cx!(w), conn);
+        w.machine.conn_failed(cx!(w), conn);
     }
     w.run_until_idle();
     serve(&mut w);
@@ -68,8 +68,8 @@ fn attack(bytes: &[u8], chunk: usize, logged_in_first: bool, level: &str) {
     serve(&mut w);
     w.wait(3600);
     w.assert_empty();
-    assert_eq!(w.m.held_bytes(), 0);
-    assert_eq!(w.m.next_deadline(), base::Mono::NEVER);
+    assert_eq!(w.machine.held_bytes(), 0);
+    assert_eq!(w.machine.next_deadline(), base::Mono::NEVER);
 }
 
 /// Returns a byte stream that an initiator could send after its login.
@@ -175,7 +175,7 @@ fn unmutated_stream_is_accepted_without_errors() {
         at += len;
     }
     w.send(i.conn, &retained);
-    let stats = w.m.session(s).unwrap().stats;
+    let stats = w.machine.session(s).unwrap().stats;
     assert_eq!((stats.commands, stats.format_errors, stats.bytes_in), (4, 0, 5000));
     serve(&mut w);
     assert!(w.closed(i.conn));
@@ -191,7 +191,7 @@ proptest! {
         chunk in 1usize..5000,
         first in any::<bool>(),
     ) {
-        attack(&bytes, chunk, first, "2");
+        check_survives_input(&bytes, chunk, first, "2");
     }
 
     #[test]
@@ -213,7 +213,7 @@ proptest! {
             bytes.extend_from_slice(&bhs);
             bytes.resize(bytes.len() + usize::from(bhs[4]) * 4 + len + padding(len as u32), 7);
         }
-        attack(&bytes, chunk, true, &level.to_string());
+        check_survives_input(&bytes, chunk, true, &level.to_string());
     }
 
     #[test]
@@ -232,7 +232,7 @@ proptest! {
         if cut.is_multiple_of(3) {
             bytes.drain(cut..(cut + 48).min(bytes.len()));
         }
-        attack(&bytes, chunk, true, &level.to_string());
+        check_survives_input(&bytes, chunk, true, &level.to_string());
     }
 
     #[test]
@@ -253,7 +253,7 @@ proptest! {
             bytes[at] = value;
         }
         let twice = [bytes.clone(), bytes].concat();
-        attack(&twice, chunk, false, "0");
+        check_survives_input(&twice, chunk, false, "0");
     }
 }
 
@@ -267,8 +267,8 @@ fn large_writes_that_send_no_data_hold_bounded_memory() {
         write.final_ = false;
         i.send(&mut w, &RequestPdu::ScsiCommand(write), &[1]);
     }
-    assert!(w.m.held_bytes() <= 36 << 20, "{} bytes are held", w.m.held_bytes());
-    w.m.conn_failed(cx!(w), i.conn);
+    assert!(w.machine.held_bytes() <= 36 << 20, "{} bytes are held", w.machine.held_bytes());
+    w.machine.conn_failed(cx!(w), i.conn);
     w.run_until_idle();
-    assert_eq!(w.m.held_bytes(), 0);
+    assert_eq!(w.machine.held_bytes(), 0);
 }

@@ -11,7 +11,7 @@ fn read_status_is_sent_in_last_data_in() {
     let (mut w, mut i, _) = logged_in(&[]);
     let read = i.read10(20_000);
     let itt = i.start(&mut w, read);
-    let (task, lun, command) = w.executed();
+    let (task, lun, command) = w.take_command();
     assert_eq!((lun, command.expected_in, command.expected_out), (1 << 48, 20_000, 0));
     assert_eq!(&command.cdb[..], &[0x28, 0, 0, 0, 0, 0, 0, 0, 8, 0]);
     let data = pattern(20_000);
@@ -27,16 +27,20 @@ fn a_4k_read_reply_is_one_header_and_one_buffer() {
     let (mut w, mut i, _) = logged_in(&[]);
     let read = i.read10(4096);
     i.start(&mut w, read);
-    let (task, ..) = w.executed();
+    let (task, ..) = w.take_command();
     let data_in = Din::Bufs(std::iter::once(block::Buf::copy_of(&pattern(4096))).collect());
-    w.m.task_done(cx!(w), task, ScsiReply { status: Status::Good, sense: None, data_in, transfer_len: 4096 });
-    let batch = w.m.take_tx(cx!(w), i.conn, 128, 1 << 20).unwrap();
+    w.machine.task_done(
+        cx!(w),
+        task,
+        ScsiReply { status: Status::Good, sense: None, data_in, transfer_len: 4096 },
+    );
+    let batch = w.machine.take_tx(cx!(w), i.conn, 128, 1 << 20).unwrap();
     assert_eq!(
         batch.segments,
         [Segment::Header { start: 0, len: 48 }, Segment::Buf { index: 0, start: 0, len: 4096 }]
     );
-    assert!(w.m.take_tx(cx!(w), i.conn, 128, 1 << 20).is_none(), "one send at a time");
-    w.m.tx_done(cx!(w), i.conn, batch, 4144);
+    assert!(w.machine.take_tx(cx!(w), i.conn, 128, 1 << 20).is_none(), "one send at a time");
+    w.machine.tx_done(cx!(w), i.conn, batch, 4144);
 }
 
 #[test]
@@ -45,7 +49,7 @@ fn long_reads_end_bursts_with_final_bit_and_survive_short_sends() {
     w.tx_chunk = 777;
     let read = i.read10(1_000_000);
     i.start(&mut w, read);
-    let (task, ..) = w.executed();
+    let (task, ..) = w.take_command();
     let data = pattern(1_000_000);
     w.complete_good(task, &data, 1_000_000);
     let mut got: Vec<u8> = vec![];
@@ -66,13 +70,13 @@ fn digests_are_sent_and_verified() {
     let (mut w, mut i, s) = logged_in(&[("HeaderDigest", "CRC32C"), ("DataDigest", "CRC32C")]);
     let write = i.write10(1001);
     i.send(&mut w, &RequestPdu::ScsiCommand(write), &pattern(1001));
-    let (task, _, command) = w.executed();
+    let (task, _, command) = w.take_command();
     assert!(bytes_of(&command) == pattern(1001));
     w.complete_good(task, &[], 1001);
     assert_eq!(i.recv_scsi(&mut w).0.residual, Residual::None);
     let read = i.read10(1001);
     i.start(&mut w, read);
-    let (task, ..) = w.executed();
+    let (task, ..) = w.take_command();
     w.complete_good(task, &pattern(1001), 1001);
     assert!(i.recv_data(&mut w).0 == pattern(1001));
     // A corrupted header closes the connection, and at error recovery level 0 also the session.
@@ -81,7 +85,7 @@ fn digests_are_sent_and_verified() {
     bytes[20] ^= 1;
     w.send(i.conn, &bytes);
     assert!(w.closed(i.conn) && w.session_down());
-    assert!(w.m.session(s).is_none());
+    assert!(w.machine.session(s).is_none());
 }
 
 #[test]
@@ -118,12 +122,12 @@ fn write_accepts_immediate_unsolicited_and_solicited_data() {
         i.data_out(&mut w, write.itt, r.ttt, 1, middle as u32, &data[middle..end], true);
         at = end;
     }
-    let (task, _, command) = w.executed();
+    let (task, _, command) = w.take_command();
     assert!(bytes_of(&command) == data);
     w.complete_good(task, &[], 40_000);
     let (p, _) = i.recv_scsi(&mut w);
     assert_eq!((p.itt, p.status, p.residual), (write.itt, 0, Residual::None));
-    let stats = w.m.session(s).unwrap().stats;
+    let stats = w.machine.session(s).unwrap().stats;
     assert_eq!((stats.commands, stats.bytes_in, stats.format_errors), (1, 40_000, 0));
 }
 
@@ -141,7 +145,7 @@ fn large_writes_are_received_directly_into_their_buffers() {
         let at = n * 262_144;
         i.data_out(&mut w, write.itt, r.ttt, n as u32, at as u32, piece, at + piece.len() == len);
     }
-    let (task, _, command) = w.executed();
+    let (task, _, command) = w.take_command();
     assert!(bytes_of(&command) == data);
     assert!(w.used_direct > 30, "{} receives in place", w.used_direct);
     w.complete_good(task, &[], len as u64);
@@ -158,13 +162,13 @@ fn commands_work_when_transferred_byte_by_byte() {
     for n in [1, 511, 4096, 5000] {
         let write = i.write10(n);
         i.send(&mut w, &RequestPdu::ScsiCommand(write), &pattern(n as usize));
-        let (task, _, command) = w.executed();
+        let (task, _, command) = w.take_command();
         assert!(bytes_of(&command) == pattern(n as usize));
         w.complete_good(task, &[], n.into());
         i.recv_scsi(&mut w);
         let read = i.read10(n);
         i.start(&mut w, read);
-        let (task, ..) = w.executed();
+        let (task, ..) = w.take_command();
         w.complete_good(task, &pattern(n as usize), n.into());
         assert!(i.recv_data(&mut w).0 == pattern(n as usize));
     }
@@ -183,7 +187,7 @@ fn residual_underflow_and_overflow_are_reported() {
     ] {
         let read = i.read10(expected);
         i.start(&mut w, read);
-        let (task, ..) = w.executed();
+        let (task, ..) = w.take_command();
         w.complete_good(task, &pattern(n), transfer);
         if n == 0 {
             assert_eq!(i.recv_scsi(&mut w).0.residual, residual);
@@ -192,14 +196,14 @@ fn residual_underflow_and_overflow_are_reported() {
         }
         let write = i.write10(expected);
         i.send(&mut w, &RequestPdu::ScsiCommand(write), &pattern(expected as usize));
-        let (task, ..) = w.executed();
+        let (task, ..) = w.take_command();
         w.complete_good(task, &[], transfer);
         assert_eq!(i.recv_scsi(&mut w).0.residual, residual);
     }
     // The target never sends more than the expected length.
     let read = i.read10(100);
     i.start(&mut w, read);
-    let (task, ..) = w.executed();
+    let (task, ..) = w.take_command();
     w.complete_good(task, &pattern(300), 300);
     let (data, last) = i.recv_data(&mut w);
     assert_eq!((data.len(), last.residual), (100, Residual::Overflow(200)));
@@ -210,7 +214,7 @@ fn check_condition_is_sent_after_data_in() {
     let (mut w, mut i, _) = logged_in(&[]);
     let read = i.read10(20_000);
     i.start(&mut w, read);
-    let (task, ..) = w.executed();
+    let (task, ..) = w.take_command();
     let sense = vec![0x70, 0, 3, 0, 0, 0, 0, 10, 0, 0, 0, 0, 0x11, 0, 0, 0, 0, 0];
     let data_in = Din::Bytes(pattern(9000));
     w.done(
@@ -236,13 +240,13 @@ fn wrong_data_sn_fails_the_command() {
         let r = i.recv_r2t(&mut w);
         i.data_out(&mut w, write.itt, r.ttt, first, 0, &pattern(512), false);
         i.data_out(&mut w, write.itt, r.ttt, second, 512, &pattern(512), true);
-        assert_eq!(w.executes(), 0, "{first} {second}");
+        assert_eq!(w.pending_commands(), 0, "{first} {second}");
         let (p, data) = i.recv_scsi(&mut w);
         assert_eq!((p.status, data[4], data[14], data[15]), (2, 0x0b, 0x47, 0x05));
         // The session continues.
         let read = i.read10(512);
         i.start(&mut w, read);
-        let (task, ..) = w.executed();
+        let (task, ..) = w.take_command();
         w.complete_good(task, &pattern(512), 512);
         i.recv_data(&mut w);
     }
@@ -272,7 +276,7 @@ fn data_that_violates_negotiated_parameters_fails_the_command() {
     let huge = i.write10(u32::MAX);
     i.start(&mut w, huge);
     assert_eq!(i.recv_scsi(&mut w).0.status, 2);
-    assert_eq!(w.executes(), 0);
+    assert_eq!(w.pending_commands(), 0);
 }
 
 #[test]
@@ -280,7 +284,7 @@ fn command_window_is_enforced() {
     let (mut w, mut i, s) = logged_in(&[]);
     let read = i.read10(512);
     i.start(&mut w, read);
-    let (task, ..) = w.executed();
+    let (task, ..) = w.take_command();
     w.complete_good(task, &pattern(512), 512);
     i.recv_data(&mut w);
     assert_eq!(i.max_cmd_sn, i.cmd_sn + 127);
@@ -291,7 +295,7 @@ fn command_window_is_enforced() {
     let mut low = i.read10(512);
     low.cmd_sn = read.cmd_sn;
     i.start(&mut w, low);
-    assert!(i.has_received_nothing(&w) && w.executes() == 0);
+    assert!(i.has_received_nothing(&w) && w.pending_commands() == 0);
     i.cmd_sn -= 2;
     // A full queue.
     let mut tags = vec![];
@@ -299,15 +303,15 @@ fn command_window_is_enforced() {
         let c = i.read10(512);
         tags.push(i.start(&mut w, c));
     }
-    assert_eq!(w.executes(), 128);
-    assert_eq!(w.m.session(s).unwrap().tasks, 128);
+    assert_eq!(w.pending_commands(), 128);
+    assert_eq!(w.machine.session(s).unwrap().tasks, 128);
     for tag in &tags[..128] {
-        let (task, ..) = w.executed();
+        let (task, ..) = w.take_command();
         w.complete_good(task, &[], 0);
         assert_eq!(i.recv_scsi(&mut w).0.itt, *tag);
     }
     assert_eq!(i.max_cmd_sn, i.exp_cmd_sn + 127);
-    assert_eq!(w.m.session(s).unwrap().tasks, 0);
+    assert_eq!(w.machine.session(s).unwrap().tasks, 0);
 }
 
 #[test]
@@ -319,7 +323,7 @@ fn immediate_commands_are_bounded_and_tags_unique() {
         c.cmd_sn = iscsi::serial::Serial(i.cmd_sn);
         c.immediate = true;
         i.start(&mut w, c);
-        assert_eq!(w.executes(), (n + 1).min(16));
+        assert_eq!(w.pending_commands(), (n + 1).min(16));
     }
     let (ResponsePdu::Reject(p), header) = i.recv(&mut w) else { panic!() };
     assert_eq!((p.reason, header.len()), (RejectReason::ImmediateCommandReject, 48));
@@ -330,7 +334,7 @@ fn immediate_commands_are_bounded_and_tags_unique() {
     assert_eq!(p.reason, RejectReason::TaskInProgress);
     let c = i.read10(512);
     i.start(&mut w, c);
-    assert_eq!(w.executes(), 17, "the CmdSN of the rejected command must be consumed");
+    assert_eq!(w.pending_commands(), 17, "the CmdSN of the rejected command must be consumed");
 }
 
 #[test]
@@ -342,7 +346,7 @@ fn extended_cdb_is_reassembled_from_ahs() {
     let mut pdu = i.command(&cdb[..16], true, false, 512);
     pdu.ahs_len = ahs.len() as u16;
     w.send(i.conn, &wire(&RequestPdu::ScsiCommand(pdu), &ahs, &[], false, false));
-    let (_, _, command) = w.executed();
+    let (_, _, command) = w.take_command();
     assert_eq!(&command.cdb[..], &cdb[..]);
 }
 
@@ -383,24 +387,24 @@ fn unread_replies_cause_backpressure_and_then_timeout() {
     w.tx_chunk = 0;
     let read = i.read10(200_000);
     i.start(&mut w, read);
-    let (task, ..) = w.executed();
+    let (task, ..) = w.take_command();
     w.complete_good(task, &pattern(200_000), 200_000);
     let read = i.read10(512);
     i.start(&mut w, read);
-    assert_eq!(w.executes(), 0, "the connection is not read while too much is queued");
+    assert_eq!(w.pending_commands(), 0, "the connection is not read while too much is queued");
     w.tx_chunk = usize::MAX;
     w.drain_tx(i.conn);
     w.run_until_idle();
-    assert_eq!(w.executes(), 1);
+    assert_eq!(w.pending_commands(), 1);
     // A peer that reads nothing is dropped.
-    let (task, ..) = w.executed();
-    w.m.task_done(
+    let (task, ..) = w.take_command();
+    w.machine.task_done(
         cx!(w),
         task,
         ScsiReply { status: Status::Good, sense: None, data_in: Din::None, transfer_len: 0 },
     );
     w.tx_chunk = 0;
-    let _batch = w.m.take_tx(cx!(w), i.conn, 128, 1 << 20).unwrap();
+    let _batch = w.machine.take_tx(cx!(w), i.conn, 128, 1 << 20).unwrap();
     w.wait(29);
     assert!(!w.closed(i.conn));
     w.wait(2);

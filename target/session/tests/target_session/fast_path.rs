@@ -42,13 +42,13 @@ fn receive(
     bytes_max: usize,
 ) -> bool {
     while !bytes.is_empty() {
-        let mut batch = w.m.take_rx(cx!(w), conn).unwrap();
+        let mut batch = w.machine.take_rx(cx!(w), conn).unwrap();
         let space = batch.direct.as_mut().unwrap_or(&mut batch.staging);
         let n = bytes.len().min(space.len()).min(w.rx_chunk);
         space[..n].copy_from_slice(&bytes[..n]);
         bytes = &bytes[n..];
-        w.m.rx_store(cx!(w), conn, batch, n);
-        if w.m.pump_fast_path(cx!(w), conn, units, bytes_max) {
+        w.machine.rx_store(cx!(w), conn, batch, n);
+        if w.machine.pump_fast_path(cx!(w), conn, units, bytes_max) {
             return true;
         }
     }
@@ -84,19 +84,19 @@ fn fast_and_slow_path_produce_same_bytes_and_statistics() {
             let data = if lun == 2 { vec![0; len as usize] } else { pattern(len as usize) };
             let (sent, read) = if write { (&data[..], &[][..]) } else { (&[][..], &data[..]) };
             slow.send(i.conn, &bytes(&i, pdu, sent));
-            let (task, ..) = slow.executed();
+            let (task, ..) = slow.take_command();
             slow.complete_good(task, read, len.into());
             send_fast(&mut w, &i, &mut units, &bytes(&i, pdu, sent));
             if write && i.data_digest {
-                let (task, ..) = w.executed();
+                let (task, ..) = w.take_command();
                 w.complete_good(task, &[], len.into());
             } else if write {
                 assert!(units.written.pop() == Some(data));
             }
-            assert_eq!(w.executes(), 0);
+            assert_eq!(w.pending_commands(), 0);
         }
         assert!(w.wires[&i.conn].inbox == slow.wires[&i.conn].inbox, "{keys:?} in pieces of {chunk}");
-        assert_eq!(w.m.session(session).unwrap().stats, slow.m.session(session).unwrap().stats);
+        assert_eq!(w.machine.session(session).unwrap().stats, slow.machine.session(session).unwrap().stats);
     }
 }
 
@@ -130,7 +130,7 @@ fn a_read_waits_for_an_ordered_command_of_an_earlier_receive() {
     let second = i.read10(512);
     send_fast(&mut w, &i, &mut units, &bytes(&i, second, &[]));
     w.wait(0);
-    assert_eq!((w.executes(), units.reads), (1, 0));
+    assert_eq!((w.pending_commands(), units.reads), (1, 0));
 }
 
 #[test]
@@ -139,7 +139,7 @@ fn writes_keep_their_order() {
     let (first, second, mut units) =
         (ScsiCommand { lun: 9 << 48, ..i.write10(512) }, i.write10(512), FastPathLuns::default());
     send_fast(&mut w, &i, &mut units, &[bytes(&i, first, &[1; 512]), bytes(&i, second, &[2; 512])].concat());
-    assert_eq!((w.executes(), units.written.len()), (2, 0));
+    assert_eq!((w.pending_commands(), units.written.len()), (2, 0));
 }
 
 #[test]
@@ -172,7 +172,7 @@ fn fast_path_is_off_during_task_management_and_at_recovery_level_1() {
     i.login(&mut w, &[("ErrorRecoveryLevel", "1")]);
     let read = i.read10(512);
     send_fast(&mut w, &i, &mut units, &bytes(&i, read, &[]));
-    assert_eq!((units.reads, w.executes()), (0, 1));
+    assert_eq!((units.reads, w.pending_commands()), (0, 1));
 }
 
 #[test]
@@ -182,9 +182,9 @@ fn fast_path_stops_at_send_limit_and_slow_path_continues() {
     let all: Vec<u8> = reads.iter().flat_map(|&pdu| bytes(&i, pdu, &[])).collect();
     let mut units = FastPathLuns::default();
     assert!(receive(&mut w, i.conn, &mut units, &all, 20_000));
-    w.m.pump(cx!(w), i.conn);
+    w.machine.pump(cx!(w), i.conn);
     w.run_until_idle();
-    assert_eq!((units.reads, w.executes()), (5, 5));
+    assert_eq!((units.reads, w.pending_commands()), (5, 5));
 }
 
 #[test]
@@ -194,7 +194,7 @@ fn zero_copy_read_requires_no_data_digest_and_uses_one_send() {
         let (mut w, mut i, _) = logged_in(keys);
         let read = ScsiCommand { lun: 3 << 48, ..i.read10(1 << 20) };
         receive(&mut w, i.conn, &mut FastPathLuns::default(), &bytes(&i, read, &[]), usize::MAX);
-        let batch = w.m.take_tx(cx!(w), i.conn, 128, 100_000).unwrap();
+        let batch = w.machine.take_tx(cx!(w), i.conn, 128, 100_000).unwrap();
         let pieces =
             batch.segments.iter().filter(|&&piece| piece == Segment::ZeroCopy { index: 0, len: 65536 });
         assert_eq!((pieces.count(), batch.loans.len()), (lent, lent.min(1)), "{keys:?}");
@@ -207,15 +207,15 @@ fn session_migrates_in_the_middle_of_a_pdu() {
         logged_in(&[("HeaderDigest", "CRC32C"), ("MaxRecvDataSegmentLength", "1024")]);
     let (read, write, mut units) = (i.read10(512), i.write10(8192), FastPathLuns::default());
     i.start(&mut w, read);
-    assert_eq!(w.m.leaving(session), MigrationReadiness::AfterDrain);
-    assert!(w.m.migrate_out(session).is_none());
-    let (task, ..) = w.executed();
+    assert_eq!(w.machine.leaving(session), MigrationReadiness::AfterDrain);
+    assert!(w.machine.migrate_out(session).is_none());
+    let (task, ..) = w.take_command();
     w.complete_good(task, &[7; 512], 512);
     i.recv_data(&mut w);
     let write = bytes(&i, write, &pattern(8192));
     send_fast(&mut w, &i, &mut units, &write[..7000]);
-    let moved = w.m.migrate_out(session).unwrap();
-    assert_eq!((w.m.sessions().count(), w.m.held_bytes(), w.session_down()), (0, 0, false));
+    let moved = w.machine.migrate_out(session).unwrap();
+    assert_eq!((w.machine.sessions().count(), w.machine.held_bytes(), w.session_down()), (0, 0, false));
 
     let mut w = Harness::with(w.dir.clone(), MachineConfig::default());
     let early = TestInitiator::new(&mut w);
@@ -224,8 +224,8 @@ fn session_migrates_in_the_middle_of_a_pdu() {
         w.action(|a| matches!(a, TargetAction::Handover { thread: 0, .. })).is_some(),
         "the login must be handed over to its session's thread"
     );
-    assert!(w.m.extract(early.conn).is_some() && w.wires.remove(&early.conn).is_some());
-    let (session, conn) = w.m.migrate_in(cx!(w), moved);
+    assert!(w.machine.extract(early.conn).is_some() && w.wires.remove(&early.conn).is_some());
+    let (session, conn) = w.machine.migrate_in(cx!(w), moved);
     w.wires.insert(conn, SimulatedLink::default());
     i.conn = conn;
     send_fast(&mut w, &i, &mut units, &write[7000..]);
@@ -234,7 +234,7 @@ fn session_migrates_in_the_middle_of_a_pdu() {
     let read = i.read10(4096);
     send_fast(&mut w, &i, &mut units, &bytes(&i, read, &[]));
     assert_eq!(i.recv_data(&mut w).1.data_sn, Serial(3));
-    let info = w.m.session(session).unwrap();
+    let info = w.machine.session(session).unwrap();
     assert_eq!((info.stats.commands, info.connections[0].id), (3, conn));
     i.logout(&mut w, LogoutReason::CloseSession, 0);
     assert!(w.session_down());
@@ -248,16 +248,16 @@ fn session_does_not_migrate_while_awaiting_initiator_or_closing() {
             let write = i.write10(4096);
             i.start(w, write);
         },
-        |w, i, _| drop(w.m.take_rx(cx!(w), i.conn)),
-        |w, _, session| w.m.close_session(cx!(w), session, CloseMode::AsyncLogout { seconds: 5 }),
+        |w, i, _| drop(w.machine.take_rx(cx!(w), i.conn)),
+        |w, _, session| w.machine.close_session(cx!(w), session, CloseMode::AsyncLogout { seconds: 5 }),
         |w, i, _| _ = i.tmf(w, iscsi::pdu::TmfFunction::LogicalUnitReset, Tag::RESERVED, 0),
         // A login that is about to replace the session.
         |w, _, _| TestInitiator::new(w).send_login(w, LoginStage::Operational, None, &text(&NAMES)),
     ];
     for (number, block) in blockers.into_iter().enumerate() {
         let (mut w, mut i, session) = logged_in(&[]);
-        assert_eq!(w.m.leaving(session), MigrationReadiness::Now);
+        assert_eq!(w.machine.leaving(session), MigrationReadiness::Now);
         block(&mut w, &mut i, session);
-        assert_eq!(w.m.leaving(session), MigrationReadiness::No, "{number}");
+        assert_eq!(w.machine.leaving(session), MigrationReadiness::No, "{number}");
     }
 }

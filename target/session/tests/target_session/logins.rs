@@ -56,8 +56,8 @@ fn status_in(w: &mut Harness, data: &[u8], stage: LoginStage) -> LoginStatus {
 const INCARNATION: &str = "mycluster/4/12/17";
 
 /// Fences the incarnation [`INCARNATION`].
-fn close_admission(w: &Harness) {
-    w.dir.0.borrow_mut().fenced = Box::new(|who| match &who.incarnation {
+fn fence_incarnation(w: &Harness) {
+    w.dir.0.borrow_mut().fenced = Box::new(|initiator| match &initiator.incarnation {
         Some(incarnation) if incarnation.to_string() == INCARNATION => Err(FenceScope::Incarnation),
         _ => Ok(()),
     });
@@ -69,7 +69,7 @@ fn fenced_incarnation_cannot_log_in() {
     let mut i = TestInitiator::new(&mut w);
     i.login(&mut w, &[(base::INCARNATION_KEY, INCARNATION)]);
     let id = w.session_up();
-    assert_eq!(w.m.session(id).unwrap().incarnation, Some(INCARNATION.parse().unwrap()));
+    assert_eq!(w.machine.session(id).unwrap().incarnation, Some(INCARNATION.parse().unwrap()));
     // The incarnation is fenced during its login. It makes no difference whether the first request or a later one names it.
     for first in [true, false] {
         w.dir.0.borrow_mut().fenced = Box::new(|_| Ok(()));
@@ -80,7 +80,7 @@ fn fenced_incarnation_cannot_log_in() {
         let (pdu, _) =
             i.login_step(&mut w, Operational, None, &text(if first { &names } else { &names[..2] }));
         assert!(pdu.status.is_success());
-        close_admission(&w);
+        fence_incarnation(&w);
         let rest = if first { vec![] } else { text(&names[2..]) };
         let (pdu, response) = i.login_step(&mut w, Operational, Some(FullFeature), &rest);
         assert_eq!(pdu.status, LoginStatus::AuthorizationFailure);
@@ -178,7 +178,7 @@ fn single_request_login_negotiates_keys_and_creates_session() {
         assert!(response.contains(expected), "{expected} in {response}");
     }
     let id = w.session_up();
-    let s = w.m.session(id).unwrap();
+    let s = w.machine.session(id).unwrap();
     assert_eq!(
         (s.tid, s.key.initiator.as_str(), s.connections.len(), s.params.max_burst_len),
         (1, INITIATOR, 1, 65536)
@@ -219,14 +219,14 @@ fn rejected_logins_return_matching_status() {
     assert_eq!(status_of(&kind, Operational), LoginStatus::SessionTypeNotSupported);
     let twice = text(&[NAMES[0], NAMES[1], NAMES[0]]);
     assert_eq!(status_of(&twice, Operational), LoginStatus::InitiatorError);
-    for (no, status) in [
+    for (refusal, status) in [
         (LoginRefusal::Removed, LoginStatus::TargetRemoved),
         (LoginRefusal::NotAuthorized, LoginStatus::AuthorizationFailure),
         (LoginRefusal::Unavailable, LoginStatus::ServiceUnavailable),
         (LoginRefusal::OutOfResources, LoginStatus::OutOfResources),
     ] {
         let mut w = Harness::new();
-        w.dir.0.borrow_mut().refusal = Some(no);
+        w.dir.0.borrow_mut().refusal = Some(refusal);
         assert_eq!(status_in(&mut w, &names, Operational), status);
         w.assert_empty();
     }
@@ -318,10 +318,10 @@ fn login_time_length_and_connection_limits_are_enforced() {
         local: "10.0.0.1:1".parse().unwrap(),
         portal_group: 1,
     };
-    assert_eq!(w.m.accept(cx!(w), peer), Err(ConnectionRefusal::TooManyUnauthenticated(2)));
+    assert_eq!(w.machine.accept(cx!(w), peer), Err(ConnectionRefusal::TooManyUnauthenticated(2)));
     a.login(&mut w, &[]);
     w.connect();
-    assert_eq!(w.m.accept(cx!(w), peer), Err(ConnectionRefusal::TooManyConnections(3)));
+    assert_eq!(w.machine.accept(cx!(w), peer), Err(ConnectionRefusal::TooManyConnections(3)));
 }
 
 #[test]
@@ -422,7 +422,7 @@ fn send_targets_lists_targets_according_to_session_type() {
     assert_eq!(pdu.transit, Some(FullFeature));
     assert_ne!(pdu.tsih, 0);
     assert!(w.actions.is_empty(), "a discovery session must not be reported to the engine");
-    let send_targets = |i: &mut TestInitiator, w: &mut Harness, what: &str, ttt: Tag| {
+    let send_targets = |i: &mut TestInitiator, w: &mut Harness, query: &str, ttt: Tag| {
         let pdu = TextRequest {
             immediate: false,
             final_: true,
@@ -435,7 +435,7 @@ fn send_targets_lists_targets_according_to_session_type() {
             data_len: 0,
         };
         i.cmd_sn += 1;
-        let data = if what == "-" { vec![] } else { text(&[("SendTargets", what)]) };
+        let data = if query == "-" { vec![] } else { text(&[("SendTargets", query)]) };
         i.send(w, &RequestPdu::Text(pdu), &data);
         let (ResponsePdu::Text(p), data) = i.recv(w) else { panic!() };
         (p, String::from_utf8(data).unwrap())
@@ -478,7 +478,7 @@ fn session_reinstatement_waits_for_the_old_tasks() {
     let (mut w, mut old, first) = logged_in(&[]);
     let read = old.read10(512);
     old.start(&mut w, read);
-    let (task, ..) = w.executed();
+    let (task, ..) = w.take_command();
     let mut new = TestInitiator::new(&mut w);
     new.send_login(&mut w, Operational, Some(FullFeature), &text(&NAMES));
     assert!(w.closed(old.conn));
@@ -486,7 +486,7 @@ fn session_reinstatement_waits_for_the_old_tasks() {
     assert!(
         matches!(w.action(|a| matches!(a, TargetAction::AbortTask { .. })), Some(TargetAction::AbortTask { task: t }) if t == task)
     );
-    w.m.task_aborted(cx!(w), task);
+    w.machine.task_aborted(cx!(w), task);
     w.run_until_idle();
     let order: Vec<bool> = w
         .actions
@@ -502,7 +502,7 @@ fn session_reinstatement_waits_for_the_old_tasks() {
     assert_ne!(response.tsih, 0);
     assert!(w.session_down());
     w.session_up();
-    w.m.task_done(
+    w.machine.task_done(
         cx!(w),
         task,
         scsi::ScsiReply {
@@ -527,7 +527,7 @@ fn session_supports_multiple_connections_up_to_the_limit() {
     let (mut w, mut i, s) = logged_in(&[("MaxConnections", "2"), ("ImmediateData", "Yes")]);
     let mut j = second_connection(&mut w, &i, 1);
     j.login(&mut w, &[]);
-    assert_eq!(w.m.session(s).unwrap().connections.len(), 2);
+    assert_eq!(w.machine.session(s).unwrap().connections.len(), 2);
     let third =
         second_connection(&mut w, &i, 2).login_step(&mut w, Operational, Some(FullFeature), &text(&NAMES)).0;
     assert_eq!(third.status, LoginStatus::TooManyConnections);
@@ -537,11 +537,11 @@ fn session_supports_multiple_connections_up_to_the_limit() {
     let mut late = j.write10(100);
     late.itt = Tag(1000);
     j.send(&mut w, &RequestPdu::ScsiCommand(late), &pattern(100));
-    assert_eq!(w.executes(), 0, "an earlier command is missing");
+    assert_eq!(w.pending_commands(), 0, "an earlier command is missing");
     i.start(&mut w, first);
-    assert_eq!(w.executes(), 2);
-    let (t1, _, c1) = w.executed();
-    let (t2, _, c2) = w.executed();
+    assert_eq!(w.pending_commands(), 2);
+    let (t1, _, c1) = w.take_command();
+    let (t2, _, c2) = w.take_command();
     assert_eq!((c1.cdb[0], c2.cdb[0]), (0x28, 0x2a));
     assert!(bytes_of(&c2) == pattern(100));
     w.complete_good(t2, &[], 100);
@@ -563,11 +563,11 @@ fn connection_reinstatement_waits_for_old_tasks_and_keeps_session() {
     let (mut w, mut i, s) = logged_in(&[("MaxConnections", "2")]);
     let read = i.read10(512);
     i.start(&mut w, read);
-    let (task, ..) = w.executed();
+    let (task, ..) = w.take_command();
     let mut again = second_connection(&mut w, &i, 0);
     again.send_login(&mut w, Operational, Some(FullFeature), &text(&NAMES));
     assert!(w.closed(i.conn) && again.has_received_nothing(&w));
-    w.m.task_aborted(cx!(w), task);
+    w.machine.task_aborted(cx!(w), task);
     w.run_until_idle();
     let mut response = again.recv_login(&mut w).0;
     if response.transit.is_none() {
@@ -575,10 +575,10 @@ fn connection_reinstatement_waits_for_old_tasks_and_keeps_session() {
     }
     assert_eq!((response.transit, response.tsih), (Some(FullFeature), i.tsih));
     assert!(!w.session_down());
-    assert_eq!(w.m.session(s).unwrap().connections.len(), 1);
+    assert_eq!(w.machine.session(s).unwrap().connections.len(), 1);
     let read = again.read10(512);
     again.start(&mut w, read);
-    let (task, ..) = w.executed();
+    let (task, ..) = w.take_command();
     w.complete_good(task, &pattern(512), 512);
     again.recv_data(&mut w);
 }
@@ -588,7 +588,7 @@ fn connection_loss_ends_session_at_recovery_level_0() {
     let (mut w, i, _) = logged_in(&[("MaxConnections", "2")]);
     let mut j = second_connection(&mut w, &i, 1);
     j.login(&mut w, &[]);
-    w.m.conn_failed(cx!(w), j.conn);
+    w.machine.conn_failed(cx!(w), j.conn);
     w.run_until_idle();
     assert!(w.closed(i.conn) && w.session_down());
     w.assert_empty();
@@ -613,13 +613,13 @@ fn new_connection_is_handed_over_to_thread_of_its_session() {
     assert!(j.has_received_nothing(&b));
     let Some(TargetAction::Handover { conn, thread }) = b.actions.pop() else { panic!() };
     assert_eq!((conn, thread), (j.conn, 0));
-    let transfer = b.m.extract(conn).unwrap();
+    let transfer = b.machine.extract(conn).unwrap();
     let peer = PeerInfo {
         peer: "10.0.0.9:1".parse().unwrap(),
         local: "10.0.0.1:1".parse().unwrap(),
         portal_group: 1,
     };
-    let adopted = a.m.adopt(cx!(a), peer, transfer).unwrap();
+    let adopted = a.machine.adopt(cx!(a), peer, transfer).unwrap();
     a.wires.insert(adopted, SimulatedLink::default());
     a.run_until_idle();
     j.conn = adopted;
@@ -629,5 +629,5 @@ fn new_connection_is_handed_over_to_thread_of_its_session() {
         response = j.login_step(&mut a, Operational, Some(FullFeature), &[]).0;
     }
     assert_eq!((response.transit, response.tsih), (Some(FullFeature), i.tsih));
-    assert_eq!(a.m.session(id).unwrap().connections.len(), 2);
+    assert_eq!(a.machine.session(id).unwrap().connections.len(), 2);
 }

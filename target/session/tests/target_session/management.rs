@@ -10,7 +10,7 @@ use target_session::{
     AsyncEvent, CloseMode, MachineConfig, MachineContext, TargetAction, TaskId, TmfFunction, TmfResponse,
 };
 
-fn aborts(w: &mut Harness) -> Vec<TaskId> {
+fn take_aborts(w: &mut Harness) -> Vec<TaskId> {
     let mut tasks = vec![];
     while let Some(TargetAction::AbortTask { task }) =
         w.action(|a| matches!(a, TargetAction::AbortTask { .. }))
@@ -20,7 +20,7 @@ fn aborts(w: &mut Harness) -> Vec<TaskId> {
     tasks
 }
 
-fn manage(w: &mut Harness) -> (target_session::TmfId, u64, TmfFunction) {
+fn take_tmf(w: &mut Harness) -> (target_session::TmfId, u64, TmfFunction) {
     match w.action(|a| matches!(a, TargetAction::Manage { .. })) {
         Some(TargetAction::Manage { tmf, lun, function, .. }) => (tmf, lun, function),
         _ => panic!("no task management function is pending"),
@@ -32,11 +32,11 @@ fn abort_task_aborts_running_and_not_yet_received_commands() {
     let (mut w, mut i, s) = logged_in(&[("ImmediateData", "No")]);
     let read = i.read10(512);
     let itt = i.start(&mut w, read);
-    let (task, ..) = w.executed();
+    let (task, ..) = w.take_command();
     let tmf = i.tmf(&mut w, F::AbortTask, itt, read.cmd_sn.0);
     assert!(i.has_received_nothing(&w), "the task still runs");
-    assert_eq!(aborts(&mut w), [task]);
-    w.m.task_aborted(cx!(w), task);
+    assert_eq!(take_aborts(&mut w), [task]);
+    w.machine.task_aborted(cx!(w), task);
     w.run_until_idle();
     assert_eq!(i.recv_tmf(&mut w), (tmf, R::Complete));
     assert!(i.has_received_nothing(&w), "no response for the aborted command");
@@ -47,11 +47,11 @@ fn abort_task_aborts_running_and_not_yet_received_commands() {
     i.tmf(&mut w, F::AbortTask, write.itt, write.cmd_sn.0);
     assert_eq!(i.recv_tmf(&mut w).1, R::Complete);
     i.data_out(&mut w, write.itt, r.ttt, 0, 0, &pattern(512), true);
-    assert!(i.has_received_nothing(&w) && w.executes() == 0);
+    assert!(i.has_received_nothing(&w) && w.pending_commands() == 0);
     // Abort a task that completes meanwhile, a task that never existed, and a task that has not arrived yet.
     let read = i.read10(512);
     i.start(&mut w, read);
-    let (task, ..) = w.executed();
+    let (task, ..) = w.take_command();
     i.tmf(&mut w, F::AbortTask, read.itt, read.cmd_sn.0);
     w.complete_good(task, &pattern(512), 512);
     assert_eq!(i.recv_tmf(&mut w).1, R::Complete, "the command's reply must be discarded");
@@ -61,11 +61,11 @@ fn abort_task_aborts_running_and_not_yet_received_commands() {
     i.tmf(&mut w, F::AbortTask, lost.itt, lost.cmd_sn.0);
     assert_eq!(i.recv_tmf(&mut w).1, R::Complete);
     i.start(&mut w, lost);
-    assert_eq!(w.executes(), 0, "the command was aborted before it arrived");
+    assert_eq!(w.pending_commands(), 0, "the command was aborted before it arrived");
     let read = i.read10(512);
     i.start(&mut w, read);
-    assert_eq!(w.executes(), 1, "the aborted command's CmdSN must be consumed");
-    assert_eq!(w.m.session(s).unwrap().tasks, 1);
+    assert_eq!(w.pending_commands(), 1, "the aborted command's CmdSN must be consumed");
+    assert_eq!(w.machine.session(s).unwrap().tasks, 1);
     assert_eq!(i.max_cmd_sn.wrapping_sub(i.exp_cmd_sn), 127);
 }
 
@@ -74,16 +74,16 @@ fn forced_session_close_waits_for_tasks_but_not_for_peer() {
     let (mut w, mut i, s) = logged_in(&[("ImmediateData", "No")]);
     let read = i.read10(512);
     i.start(&mut w, read);
-    let (task, ..) = w.executed();
+    let (task, ..) = w.take_command();
     let write = i.write10(512);
     i.start(&mut w, write);
     // The peer stops reading.
     w.tx_chunk = 0;
-    w.m.close_session(cx!(w), s, CloseMode::Drop);
+    w.machine.close_session(cx!(w), s, CloseMode::Drop);
     w.run_until_idle();
     assert!(w.closed(i.conn) && !w.session_down(), "the engine still runs a task");
-    assert_eq!(aborts(&mut w), [task]);
-    w.m.task_aborted(cx!(w), task);
+    assert_eq!(take_aborts(&mut w), [task]);
+    w.machine.task_aborted(cx!(w), task);
     w.run_until_idle();
     assert!(w.session_down());
     w.assert_empty();
@@ -101,26 +101,26 @@ fn task_set_functions_and_resets_abort_tasks_before_completing() {
         let (mut w, mut i, _) = logged_in(&[("ImmediateData", "No")]);
         let read = i.read10(512);
         i.start(&mut w, read);
-        let (running, ..) = w.executed();
+        let (running, ..) = w.take_command();
         let mut elsewhere = i.read10(512);
         elsewhere.lun = 2 << 48;
         i.start(&mut w, elsewhere);
-        let (other, ..) = w.executed();
+        let (other, ..) = w.take_command();
         let write = i.write10(512);
         i.start(&mut w, write);
         i.recv_r2t(&mut w);
         i.tmf(&mut w, f, Tag::RESERVED, 0);
-        let gone = aborts(&mut w);
-        assert_eq!(gone, if all { vec![running, other] } else { vec![running] });
-        let (tmf, lun, requested) = manage(&mut w);
+        let aborted = take_aborts(&mut w);
+        assert_eq!(aborted, if all { vec![running, other] } else { vec![running] });
+        let (tmf, lun, requested) = take_tmf(&mut w);
         assert_eq!((lun, requested), (if all { 0 } else { 1 << 48 }, function));
-        for task in gone {
+        for task in aborted {
             assert!(i.has_received_nothing(&w));
-            w.m.task_aborted(cx!(w), task);
+            w.machine.task_aborted(cx!(w), task);
         }
         w.run_until_idle();
         assert!(i.has_received_nothing(&w), "the engine is not done");
-        w.m.tmf_done(cx!(w), tmf, TmfResponse::Complete);
+        w.machine.tmf_done(cx!(w), tmf, TmfResponse::Complete);
         w.run_until_idle();
         assert_eq!(i.recv_tmf(&mut w).1, R::Complete);
         assert_eq!(w.closed(i.conn), f == F::TargetColdReset);
@@ -138,8 +138,8 @@ fn unsupported_and_excess_task_management_functions_are_rejected() {
     i.tmf(&mut w, F::TaskReassign, Tag(1), 0);
     assert_eq!(i.recv_tmf(&mut w).1, R::ReassignNotSupported);
     i.tmf(&mut w, F::LogicalUnitReset, Tag::RESERVED, 0);
-    let (tmf, ..) = manage(&mut w);
-    w.m.tmf_done(cx!(w), tmf, TmfResponse::LunDoesNotExist);
+    let (tmf, ..) = take_tmf(&mut w);
+    w.machine.tmf_done(cx!(w), tmf, TmfResponse::LunDoesNotExist);
     w.run_until_idle();
     assert_eq!(i.recv_tmf(&mut w).1, R::NoLun);
     // The number of pending task management functions is limited.
@@ -163,11 +163,11 @@ fn a_reset_waits_for_commands_that_were_sent_before_it() {
     j.tmf(&mut w, F::LogicalUnitReset, Tag::RESERVED, 0);
     assert!(!w.actions.iter().any(|a| matches!(a, TargetAction::Manage { .. })));
     i.start(&mut w, late);
-    let (task, ..) = w.executed();
-    assert_eq!(aborts(&mut w), [task]);
-    let (tmf, ..) = manage(&mut w);
-    w.m.tmf_done(cx!(w), tmf, TmfResponse::Complete);
-    w.m.task_aborted(cx!(w), task);
+    let (task, ..) = w.take_command();
+    assert_eq!(take_aborts(&mut w), [task]);
+    let (tmf, ..) = take_tmf(&mut w);
+    w.machine.tmf_done(cx!(w), tmf, TmfResponse::Complete);
+    w.machine.task_aborted(cx!(w), task);
     w.run_until_idle();
     assert_eq!(j.recv_tmf(&mut w).1, R::Complete);
 }
@@ -177,27 +177,28 @@ fn abort_on_behalf_of_another_nexus_reports_completion() {
     let (mut w, mut i, s) = logged_in(&[("ImmediateData", "No"), ("TaskReporting", "FastAbort")]);
     let read = i.read10(512);
     i.start(&mut w, read);
-    let (task, ..) = w.executed();
+    let (task, ..) = w.take_command();
     let own = i.read10(512);
     i.start(&mut w, own);
-    let (requester, ..) = w.executed();
+    let (requester, ..) = w.take_command();
     let write = i.write10(512);
     i.start(&mut w, write);
     i.recv_r2t(&mut w);
-    assert_eq!(w.m.abort_tasks(cx!(w), s, Some(1 << 48), Some(requester), 5), 2);
+    assert_eq!(w.machine.abort_tasks(cx!(w), s, Some(1 << 48), Some(requester), 5), 2);
     w.run_until_idle();
-    assert_eq!(aborts(&mut w), [task]);
-    let over = |w: &mut Harness| w.action(|a| matches!(a, TargetAction::TasksAborted { token: 5 })).is_some();
-    assert!(!over(&mut w));
-    w.m.task_aborted(cx!(w), task);
+    assert_eq!(take_aborts(&mut w), [task]);
+    let take_tasks_aborted =
+        |w: &mut Harness| w.action(|a| matches!(a, TargetAction::TasksAborted { token: 5 })).is_some();
+    assert!(!take_tasks_aborted(&mut w));
+    w.machine.task_aborted(cx!(w), task);
     w.run_until_idle();
-    assert!(over(&mut w) && w.m.session(s).unwrap().tasks == 1);
-    assert_eq!(w.m.abort_tasks(cx!(w), s, Some(7 << 48), None, 5), 0);
+    assert!(take_tasks_aborted(&mut w) && w.machine.session(s).unwrap().tasks == 1);
+    assert_eq!(w.machine.abort_tasks(cx!(w), s, Some(7 << 48), None, 5), 0);
     w.run_until_idle();
-    assert!(over(&mut w));
-    assert_eq!(w.m.abort_tasks(cx!(w), target_session::SessionId(99), None, None, 5), 0);
+    assert!(take_tasks_aborted(&mut w));
+    assert_eq!(w.machine.abort_tasks(cx!(w), target_session::SessionId(99), None, None, 5), 0);
     w.run_until_idle();
-    assert!(over(&mut w));
+    assert!(take_tasks_aborted(&mut w));
 }
 
 #[test]
@@ -232,7 +233,7 @@ fn pings_are_echoed_and_unanswered_pings_close_connection() {
     // Without an interval an idle connection needs no timer.
     let (w, ..) = logged_in(&[]);
     assert!(
-        w.m.next_deadline() < w.now + std::time::Duration::from_secs(60),
+        w.machine.next_deadline() < w.now + std::time::Duration::from_secs(60),
         "only the login timer may remain"
     );
 }
@@ -240,7 +241,7 @@ fn pings_are_echoed_and_unanswered_pings_close_connection() {
 #[test]
 fn management_can_request_logout_or_drop_connections() {
     let (mut w, mut i, s) = logged_in(&[]);
-    w.m.close_session(cx!(w), s, CloseMode::AsyncLogout { seconds: 10 });
+    w.machine.close_session(cx!(w), s, CloseMode::AsyncLogout { seconds: 10 });
     w.run_until_idle();
     let ResponsePdu::Async(p) = i.recv(&mut w).0 else { panic!() };
     assert_eq!((p.event, p.parameter3), (iscsi::pdu::AsyncEvent::LogoutRequest, 10));
@@ -251,19 +252,19 @@ fn management_can_request_logout_or_drop_connections() {
     let (mut w, mut i, s) = logged_in(&[]);
     let read = i.read10(512);
     i.start(&mut w, read);
-    let (task, ..) = w.executed();
-    w.m.close_session(cx!(w), s, CloseMode::DropNow);
+    let (task, ..) = w.take_command();
+    w.machine.close_session(cx!(w), s, CloseMode::DropNow);
     w.run_until_idle();
     let ResponsePdu::Async(p) = i.recv(&mut w).0 else { panic!() };
     assert_eq!(p.event, iscsi::pdu::AsyncEvent::SessionDrop);
     assert!(w.closed(i.conn) && !w.session_down(), "its task still runs");
-    assert_eq!(aborts(&mut w), [task]);
-    w.m.task_aborted(cx!(w), task);
+    assert_eq!(take_aborts(&mut w), [task]);
+    w.machine.task_aborted(cx!(w), task);
     w.run_until_idle();
     assert!(w.session_down());
     w.assert_empty();
     let (mut w, mut i, _) = logged_in(&[]);
-    w.m.drop_connection(cx!(w), i.conn);
+    w.machine.drop_connection(cx!(w), i.conn);
     w.run_until_idle();
     let ResponsePdu::Async(p) = i.recv(&mut w).0 else { panic!() };
     assert_eq!(p.event, iscsi::pdu::AsyncEvent::ConnectionDrop);
@@ -273,7 +274,7 @@ fn management_can_request_logout_or_drop_connections() {
 #[test]
 fn scsi_events_are_sent_as_async_messages() {
     let (mut w, mut i, s) = logged_in(&[]);
-    w.m.send_async(cx!(w), s, AsyncEvent::Scsi { lun: 1 << 48, sense: vec![0x70; 18] });
+    w.machine.send_async(cx!(w), s, AsyncEvent::Scsi { lun: 1 << 48, sense: vec![0x70; 18] });
     w.run_until_idle();
     let (ResponsePdu::Async(p), data) = i.recv(&mut w) else { panic!() };
     assert_eq!((p.lun, &data[..2], data.len()), (1 << 48, &[0, 18][..], 20));
@@ -284,10 +285,10 @@ fn logout_waits_for_running_tasks() {
     let (mut w, mut i, _) = logged_in(&[]);
     let read = i.read10(512);
     i.start(&mut w, read);
-    let (task, ..) = w.executed();
+    let (task, ..) = w.take_command();
     i.logout(&mut w, LogoutReason::CloseSession, 0);
     assert!(i.has_received_nothing(&w));
-    w.m.task_aborted(cx!(w), task);
+    w.machine.task_aborted(cx!(w), task);
     w.run_until_idle();
     let ResponsePdu::Logout(p) = i.recv(&mut w).0 else { panic!() };
     assert_eq!(p.response, LogoutResponse::Success);
@@ -303,7 +304,7 @@ fn unknown_and_malformed_pdus_are_rejected() {
     w.send(i.conn, &bytes);
     let (ResponsePdu::Reject(p), header) = i.recv(&mut w) else { panic!() };
     assert_eq!((p.reason, &header[..]), (RejectReason::CommandNotSupported, &bytes[..]));
-    assert_eq!(w.m.session(s).unwrap().stats.format_errors, 1);
+    assert_eq!(w.machine.session(s).unwrap().stats.format_errors, 1);
     // A PDU in the wrong direction, a login, a SNACK at level 0, and a format error.
     for bytes in [[0x21, 0x80], [0x43, 0x87], [0x10, 0x80], [0x01, 0x87]] {
         let (mut w, mut i, _) = logged_in(&[]);
@@ -336,7 +337,7 @@ fn idle_connections_hold_little_memory() {
             i.send(&mut w, &RequestPdu::ScsiCommand(write), &pattern(60_000));
             let r = i.recv_r2t(&mut w);
             i.data_out(&mut w, write.itt, r.ttt, 0, 60_000, &pattern(140_000), true);
-            let (task, ..) = w.executed();
+            let (task, ..) = w.take_command();
             w.complete_good(task, &[], 200_000);
             i.recv_scsi(&mut w);
         }
@@ -347,9 +348,9 @@ fn idle_connections_hold_little_memory() {
         all.push(i);
     }
     for i in &all {
-        let batch = w.m.take_rx(cx!(w), i.conn).unwrap();
+        let batch = w.machine.take_rx(cx!(w), i.conn).unwrap();
         assert_eq!(batch.staging.capacity(), 4096);
-        w.m.rx_done(cx!(w), i.conn, batch, 0);
+        w.machine.rx_done(cx!(w), i.conn, batch, 0);
     }
     w.run_until_idle();
     w.assert_empty();
@@ -360,20 +361,20 @@ fn task_aborted_by_another_nexus_gets_task_aborted_status() {
     let (mut w, mut i, s) = logged_in(&[("ImmediateData", "No")]);
     let (read, own, write) = (i.read10(512), i.read10(512), i.write10(512));
     i.start(&mut w, read);
-    let (task, ..) = w.executed();
+    let (task, ..) = w.take_command();
     i.start(&mut w, own);
-    let (self_aborted, ..) = w.executed();
+    let (self_aborted, ..) = w.take_command();
     i.start(&mut w, write);
     let r2t = i.recv_r2t(&mut w);
     let tmf = i.tmf(&mut w, F::AbortTask, own.itt, own.cmd_sn.0);
-    w.m.abort_tasks(cx!(w), s, Some(1 << 48), None, 5);
+    w.machine.abort_tasks(cx!(w), s, Some(1 << 48), None, 5);
     w.run_until_idle();
     let response = i.recv_scsi(&mut w).0;
     assert_eq!((response.itt, response.status), (write.itt, 0x40));
     i.data_out(&mut w, write.itt, r2t.ttt, 0, 0, &pattern(512), true);
     assert!(i.has_received_nothing(&w), "the read still runs");
-    w.m.task_aborted(cx!(w), task);
-    w.m.task_aborted(cx!(w), self_aborted);
+    w.machine.task_aborted(cx!(w), task);
+    w.machine.task_aborted(cx!(w), self_aborted);
     w.run_until_idle();
     let response = i.recv_scsi(&mut w).0;
     assert_eq!((response.itt, response.status), (read.itt, 0x40));
@@ -391,12 +392,12 @@ fn abort_matches_lun_in_any_addressing_method() {
         );
         i.start(&mut w, flat);
         i.start(&mut w, other);
-        let (task, ..) = w.executed();
+        let (task, ..) = w.take_command();
         match function {
             Some(function) => drop(i.tmf(&mut w, function, flat.itt, flat.cmd_sn.0)),
-            None => drop(w.m.abort_tasks(cx!(w), session, Some(1 << 48), None, 7)),
+            None => drop(w.machine.abort_tasks(cx!(w), session, Some(1 << 48), None, 7)),
         }
         w.run_until_idle();
-        assert_eq!(aborts(&mut w), [task], "{function:?}");
+        assert_eq!(take_aborts(&mut w), [task], "{function:?}");
     }
 }

@@ -22,7 +22,7 @@ fn at_level(level: &str) -> (Harness, TestInitiator, SessionId) {
     ];
     i.login(&mut w, &extra);
     let s = w.session_up();
-    assert_eq!(w.m.session(s).unwrap().params.error_recovery_level.to_string(), level);
+    assert_eq!(w.machine.session(s).unwrap().params.error_recovery_level.to_string(), level);
     (w, i, s)
 }
 
@@ -41,7 +41,7 @@ fn snack(i: &TestInitiator, kind: SnackType, itt: Tag, begin: u32, run_len: u32)
 fn read_done(w: &mut Harness, i: &mut TestInitiator, len: usize) -> (ScsiCommand, Vec<u8>, DataIn) {
     let read = i.read10(len as u32);
     i.start(w, read);
-    let (task, ..) = w.executed();
+    let (task, ..) = w.take_command();
     w.complete_good(task, &pattern(len), len as u64);
     let mut last = None;
     let mut all = vec![];
@@ -144,9 +144,9 @@ fn corrupt_data_is_requested_again_with_r2t() {
     let r = i.recv_r2t(&mut w);
     assert_eq!((r.offset, r.desired_len), (6000, 6000));
     i.data_out(&mut w, write.itt, r.ttt, 0, 6000, &data[6000..], true);
-    let (_, _, command) = w.executed();
+    let (_, _, command) = w.take_command();
     assert!(bytes_of(&command) == data);
-    assert_eq!(w.m.session(s).unwrap().stats.digest_errors, 1);
+    assert_eq!(w.machine.session(s).unwrap().stats.digest_errors, 1);
 }
 
 #[test]
@@ -186,7 +186,7 @@ fn tasks_can_be_reassigned_to_another_connection() {
     // Start three tasks: one is running, one has an unacknowledged reply, and one is receiving data.
     let running = i.read10(512);
     i.start(&mut w, running);
-    let (task, ..) = w.executed();
+    let (task, ..) = w.take_command();
     let exp = i.exp_stat_sn;
     let (read, ..) = read_done(&mut w, &mut i, 20_000);
     i.exp_stat_sn = exp;
@@ -194,7 +194,7 @@ fn tasks_can_be_reassigned_to_another_connection() {
     let write = i.write10(5000);
     i.start(&mut w, write);
     i.recv_r2t(&mut w);
-    w.m.conn_failed(cx!(w), i.conn);
+    w.machine.conn_failed(cx!(w), i.conn);
     w.run_until_idle();
     assert!(w.closed(i.conn) && !w.session_down(), "the session must be retained for recovery");
     // The running task completes while there is no connection.
@@ -214,13 +214,13 @@ fn tasks_can_be_reassigned_to_another_connection() {
     assert_eq!(reassign(&mut j, &mut w, write.itt), R::Complete);
     let r = j.recv_r2t(&mut w);
     j.data_out(&mut w, write.itt, r.ttt, 0, 0, &data, true);
-    let (task, _, command) = w.executed();
+    let (task, _, command) = w.take_command();
     assert!(bytes_of(&command) == data);
     assert_eq!(reassign(&mut j, &mut w, write.itt), R::StillAllegiant);
     w.complete_good(task, &[], 5000);
     j.recv_scsi(&mut w);
     assert_eq!(reassign(&mut j, &mut w, Tag(4711)), R::NoTask);
-    assert_eq!(w.m.session(s).unwrap().tasks, 0);
+    assert_eq!(w.machine.session(s).unwrap().tasks, 0);
 }
 
 #[test]
@@ -228,14 +228,14 @@ fn failed_session_is_retained_until_timeout() {
     let (mut w, mut i, _) = at_level("2");
     let read = i.read10(512);
     i.start(&mut w, read);
-    let (task, ..) = w.executed();
-    w.m.conn_failed(cx!(w), i.conn);
+    let (task, ..) = w.take_command();
+    w.machine.conn_failed(cx!(w), i.conn);
     w.run_until_idle();
     w.wait(21);
     assert!(!w.session_down());
     w.wait(2);
     assert!(w.action(|a| matches!(a, TargetAction::AbortTask { .. })).is_some());
-    w.m.task_aborted(cx!(w), task);
+    w.machine.task_aborted(cx!(w), task);
     w.run_until_idle();
     assert!(w.session_down());
     w.assert_empty();
@@ -250,10 +250,10 @@ fn data_retained_for_recovery_is_bounded() {
         i.exp_stat_sn = exp;
         let read = i.read10(16_384);
         i.start(&mut w, read);
-        let (task, ..) = w.executed();
+        let (task, ..) = w.take_command();
         w.complete_good(task, &pattern(16_384), 16_384);
         w.wires.get_mut(&i.conn).unwrap().inbox.clear();
     }
-    assert_eq!(w.m.session(s).unwrap().stats.commands, 1500);
-    assert!(w.m.held_bytes() < 10 << 20, "{} bytes held", w.m.held_bytes());
+    assert_eq!(w.machine.session(s).unwrap().stats.commands, 1500);
+    assert!(w.machine.held_bytes() < 10 << 20, "{} bytes held", w.machine.held_bytes());
 }

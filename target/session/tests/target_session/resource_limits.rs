@@ -11,7 +11,7 @@ fn from(ip: &str) -> PeerInfo {
 }
 
 fn connect(w: &mut Harness, ip: &str) -> Result<ConnId, ConnectionRefusal> {
-    let id = w.m.accept(cx!(w), from(ip))?;
+    let id = w.machine.accept(cx!(w), from(ip))?;
     w.wires.insert(id, SimulatedLink::default());
     w.run_until_idle();
     Ok(id)
@@ -108,7 +108,7 @@ fn buffer_credit_of_stalled_host_goes_to_waiting_session() {
     assert!(w.closed(a.conn));
     assert_eq!(b.recv_r2t(&mut w).desired_len, 512);
     w.wait(3600);
-    assert_eq!(w.m.sessions().count(), 1, "a session must stay open if no other one waits for buffers");
+    assert_eq!(w.machine.sessions().count(), 1, "a session must stay open if no other one waits for buffers");
 }
 
 #[test]
@@ -132,16 +132,16 @@ fn unread_reply_buffers_are_reclaimed_under_memory_pressure() {
     w.tx_chunk = 0;
     let read = i.read10(1 << 20);
     i.start(&mut w, read);
-    let (task, ..) = w.executed();
+    let (task, ..) = w.take_command();
     w.complete_good(task, &pattern(1 << 20), 1 << 20);
-    let batch = w.m.take_tx(cx!(w), i.conn, 256, 1 << 20).unwrap();
-    w.m.reclaim_buffers(cx!(w), 1);
+    let batch = w.machine.take_tx(cx!(w), i.conn, 256, 1 << 20).unwrap();
+    w.machine.reclaim_buffers(cx!(w), 1);
     w.run_until_idle();
     assert!(!w.closed(i.conn), "it may just be slow");
     w.wait(5);
-    w.m.reclaim_buffers(cx!(w), 1);
+    w.machine.reclaim_buffers(cx!(w), 1);
     w.run_until_idle();
     drop(batch);
     assert!(w.closed(i.conn));
-    assert_eq!(w.m.held_bytes(), 0);
+    assert_eq!(w.machine.held_bytes(), 0);
 }

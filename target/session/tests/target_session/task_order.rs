@@ -17,7 +17,7 @@ fn send(w: &mut Harness, i: &mut TestInitiator, mark: u8, attribute: TaskAttribu
 #[track_caller]
 fn expect_started<const N: usize>(w: &mut Harness, marks: [u8; N]) -> [TaskId; N] {
     w.wait(0);
-    let all: Vec<_> = (0..w.executes()).map(|_| w.executed()).collect();
+    let all: Vec<_> = (0..w.pending_commands()).map(|_| w.take_command()).collect();
     assert_eq!(all.iter().map(|(.., command)| command.cdb[1]).collect::<Vec<_>>(), marks);
     std::array::from_fn(|n| all[n].0)
 }
@@ -40,7 +40,7 @@ fn an_ordered_command_runs_alone_on_its_unit() {
     let [last] = expect_started(&mut w, [6]);
     w.complete_good(last, &[], 0);
     send(&mut w, &mut i, 8, Simple, 1);
-    assert_eq!(w.executes(), 1, "the next command must start without a timer");
+    assert_eq!(w.pending_commands(), 1, "the next command must start without a timer");
 }
 
 #[test]
@@ -71,10 +71,10 @@ fn ordered_write_waits_for_solicited_write_without_taking_credit() {
     for (pdu, byte, from) in [(first, 1, 0), (second, 2, 2048)] {
         w.wait(0);
         let r2t = i.recv_r2t(&mut w);
-        assert_eq!((r2t.itt, r2t.offset, w.executes()), (pdu.itt, from, 0));
+        assert_eq!((r2t.itt, r2t.offset, w.pending_commands()), (pdu.itt, from, 0));
         assert!(i.has_received_nothing(&w));
         i.data_out(&mut w, pdu.itt, r2t.ttt, 0, from, &vec![byte; 4096 - from as usize], true);
-        let (task, _, command) = w.executed();
+        let (task, _, command) = w.take_command();
         assert_eq!(bytes_of(&command), [byte; 4096]);
         w.complete_good(task, &[], 4096);
         assert_eq!(i.recv_scsi(&mut w).0.itt, pdu.itt);
@@ -105,13 +105,13 @@ fn aborting_task_set_does_not_start_its_dormant_commands() {
             send(&mut w, &mut i, mark, Ordered, 1);
         }
         if is_lost {
-            w.m.conn_failed(cx!(w), i.conn);
+            w.machine.conn_failed(cx!(w), i.conn);
         } else {
             i.tmf(&mut w, TmfFunction::AbortTaskSet, Tag::RESERVED, 0);
         }
         expect_started(&mut w, []);
         assert!(w.action(|action| matches!(action, TargetAction::AbortTask { .. })).is_none());
-        assert_eq!((w.session_down(), w.m.sessions().map(|s| s.tasks).sum::<u32>()), (is_lost, 0));
+        assert_eq!((w.session_down(), w.machine.sessions().map(|s| s.tasks).sum::<u32>()), (is_lost, 0));
     }
 }
 

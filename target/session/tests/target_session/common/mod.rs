@@ -72,8 +72,8 @@ impl LoginDirectory for MockDirectory {
     }
     fn login(&self, _: &LoginInitiator, target: &str) -> Result<TargetLogin, LoginRefusal> {
         let d = self.0.borrow();
-        if let Some(no) = &d.refusal {
-            return Err(no.clone());
+        if let Some(refusal) = &d.refusal {
+            return Err(refusal.clone());
         }
         if target != TARGET {
             return Err(LoginRefusal::NotFound);
@@ -90,8 +90,8 @@ impl LoginDirectory for MockDirectory {
             max_queue_cmd: d.queue,
         })
     }
-    fn admit(&self, who: &LoginInitiator) -> Result<(), FenceScope> {
-        (self.0.borrow().fenced)(who)
+    fn admit(&self, initiator: &LoginInitiator) -> Result<(), FenceScope> {
+        (self.0.borrow().fenced)(initiator)
     }
     fn register_session(&mut self, key: &SessionKey, thread: u32) -> RegisterOutcome {
         let mut d = self.0.borrow_mut();
@@ -107,8 +107,8 @@ impl LoginDirectory for MockDirectory {
         self.0.borrow().sessions.get(key).copied()
     }
     fn unregister_session(&mut self, key: &SessionKey, tsih: u16) {
-        let gone = self.0.borrow_mut().sessions.remove(key);
-        assert_eq!(gone.map(|p| p.tsih), Some(tsih));
+        let removed = self.0.borrow_mut().sessions.remove(key);
+        assert_eq!(removed.map(|p| p.tsih), Some(tsih));
     }
 }
 
@@ -122,7 +122,7 @@ pub struct SimulatedLink {
 }
 
 pub struct Harness {
-    pub m: SessionMachine,
+    pub machine: SessionMachine,
     pub pool: Pool,
     pub rng: SeededRandom,
     pub dir: MockDirectory,
@@ -150,7 +150,7 @@ impl Harness {
 
     pub fn with(dir: MockDirectory, config: MachineConfig) -> Self {
         Harness {
-            m: SessionMachine::new(config),
+            machine: SessionMachine::new(config),
             pool: Pool::default(),
             rng: SeededRandom::new(7),
             dir,
@@ -169,7 +169,7 @@ impl Harness {
             local: "10.0.0.1:3260".parse().unwrap(),
             portal_group: 1,
         };
-        let id = self.m.accept(cx!(self), peer).unwrap();
+        let id = self.machine.accept(cx!(self), peer).unwrap();
         self.wires.insert(id, SimulatedLink::default());
         id
     }
@@ -186,7 +186,7 @@ impl Harness {
             if wire.outbox.is_empty() || wire.closed {
                 return;
             }
-            let Some(mut batch) = self.m.take_rx(cx!(self), id) else { return };
+            let Some(mut batch) = self.machine.take_rx(cx!(self), id) else { return };
             let wire = self.wires.get_mut(&id).unwrap();
             let mut n = 0;
             let mut rest = &wire.outbox[..wire.outbox.len().min(self.rx_chunk)];
@@ -202,14 +202,14 @@ impl Harness {
             n += k;
             assert!(n > 0, "the receive batch has no free space");
             wire.outbox.drain(..n);
-            self.m.rx_done(cx!(self), id, batch, n);
+            self.machine.rx_done(cx!(self), id, batch, n);
             self.drain_tx(id);
         }
     }
 
     pub fn drain_tx(&mut self, id: ConnId) {
         while self.tx_chunk > 0 {
-            let Some(batch) = self.m.take_tx(cx!(self), id, 256, 256 * 1024) else { return };
+            let Some(batch) = self.machine.take_tx(cx!(self), id, 256, 256 * 1024) else { return };
             let mut bytes = vec![];
             for &s in &batch.segments {
                 bytes.extend_from_slice(batch.bytes(s));
@@ -217,7 +217,7 @@ impl Harness {
             assert_eq!(bytes.len(), batch.total);
             let n = bytes.len().min(self.tx_chunk);
             self.wires.get_mut(&id).unwrap().inbox.extend_from_slice(&bytes[..n]);
-            self.m.tx_done(cx!(self), id, batch, n);
+            self.machine.tx_done(cx!(self), id, batch, n);
         }
     }
 
@@ -229,7 +229,7 @@ impl Harness {
                 self.feed(id);
             }
             let mut any = false;
-            while let Some(action) = self.m.poll_action() {
+            while let Some(action) = self.machine.poll_action() {
                 any = true;
                 match action {
                     TargetAction::Transmit(id) => self.drain_tx(id),
@@ -250,7 +250,7 @@ impl Harness {
 
     pub fn wait(&mut self, seconds: u64) {
         self.now = self.now + Duration::from_secs(seconds);
-        self.m.tick(cx!(self));
+        self.machine.tick(cx!(self));
         self.run_until_idle();
     }
 
@@ -259,7 +259,7 @@ impl Harness {
     }
 
     /// Takes the next command that the state machine wants executed.
-    pub fn executed(&mut self) -> (TaskId, u64, scsi::Command) {
+    pub fn take_command(&mut self) -> (TaskId, u64, scsi::Command) {
         let at = self
             .actions
             .iter()
@@ -271,12 +271,12 @@ impl Harness {
         }
     }
 
-    pub fn executes(&self) -> usize {
+    pub fn pending_commands(&self) -> usize {
         self.actions.iter().filter(|a| matches!(a, TargetAction::Execute { .. })).count()
     }
 
     pub fn done(&mut self, task: TaskId, reply: ScsiReply) {
-        self.m.task_done(cx!(self), task, reply);
+        self.machine.task_done(cx!(self), task, reply);
         self.run_until_idle();
     }
 
@@ -307,7 +307,7 @@ impl Harness {
 
     /// Asserts that all sessions and connections are closed, and that nothing has leaked.
     pub fn assert_empty(&mut self) {
-        assert_eq!(self.m.sessions().count(), 0);
+        assert_eq!(self.machine.sessions().count(), 0);
         assert!(self.dir.0.borrow().sessions.is_empty());
         assert!(self.wires.values().all(|w| w.closed));
     }
@@ -478,13 +478,13 @@ impl TestInitiator {
         }
         let pdu = ResponsePdu::parse(&bhs).expect("the target must send a valid PDU");
         let sn = u32::from_be_bytes(bhs[24..28].try_into().unwrap());
-        let takes = match &pdu {
+        let consumes_stat_sn = match &pdu {
             ResponsePdu::R2t(_) => false,
             ResponsePdu::DataIn(d) => d.status.is_some(),
             ResponsePdu::NopIn(n) => !n.itt.is_reserved(),
             _ => true,
         };
-        if takes {
+        if consumes_stat_sn {
             if self.exp_stat_sn != 0 {
                 assert_eq!(sn, self.exp_stat_sn, "StatSN out of order in {pdu:?}");
             }
