@@ -11,7 +11,7 @@ use tempfile::TempDir;
 
 /// The LUN used for reads.
 pub const READ_LUN: u32 = 1;
-/// The LUN used for writes, of 128 MiB.
+/// The 128 MiB LUN used for writes.
 pub const WRITE_LUN: u32 = 2;
 /// The first of 64 LUNs of 16 MiB each.
 pub const FIRST_SMALL_LUN: u32 = 3;
@@ -81,8 +81,8 @@ impl BackingFiles {
         mib << 20
     }
 
-    /// Returns the backing file of a LUN, prepared for a measurement.
-    pub fn of(&self, store: BackingKind, lun: u32) -> Result<PathBuf> {
+    /// Prepares a LUN's backing file for a measurement and returns its path.
+    pub fn prepare(&self, store: BackingKind, lun: u32) -> Result<PathBuf> {
         let dir = if store == BackingKind::Tmpfs { self.in_memory.path() } else { &self.on_disk };
         let path = dir.join(format!("{}-{lun}", store.name()));
         if !path.exists() {

@@ -1,4 +1,4 @@
-//! The benchmark cases of the target's table, and the code that runs them.
+//! The cases of the target benchmark, and the code that runs them.
 
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
@@ -126,7 +126,7 @@ pub struct CaseResult {
 }
 
 /// Servers alternate in time slices of this length, each after an unmeasured warm-up, so that a longer disturbance of the host
-/// affects all of them.
+/// affects all servers.
 const TIME_SLICE: Duration = Duration::from_millis(100);
 const WARM_UP_TIME: Duration = Duration::from_millis(30);
 
@@ -191,7 +191,7 @@ pub fn run(
     Ok(rows)
 }
 
-/// Returns the only LUN of the bare ring server. The large file replaces all the small ones.
+/// Returns the only LUN of the bare ring server. In a case with many small LUNs, it serves the large read LUN instead.
 fn baseline_lun(case: &BenchCase) -> u32 {
     if case.pattern.write { WRITE_LUN } else { READ_LUN }
 }
@@ -233,7 +233,7 @@ pub struct IdleCost {
     /// The number of LUNs in the target.
     pub lun_count: u32,
     /// CPU time per second, in microseconds.
-    pub cpu_us_a_second: f64,
+    pub cpu_us_per_second: f64,
     /// Resident memory with the sessions logged in, in bytes.
     pub resident_bytes: u64,
     /// Resident memory before the logins, in bytes.
@@ -256,14 +256,14 @@ pub fn measure_idle(kind: ServerKind, paths: &BenchPaths, count: u32, lun_count:
     let (before, start) = (cpu::process_time(server.pid())?, Instant::now());
     std::thread::sleep(Duration::from_secs(3));
     let used = cpu::process_time(server.pid())? - before;
-    let cpu_us_a_second = used.as_secs_f64() * 1e6 / start.elapsed().as_secs_f64();
+    let cpu_us_per_second = used.as_secs_f64() * 1e6 / start.elapsed().as_secs_f64();
     let resident = cpu::resident_bytes(server.pid())?;
     drop(sessions);
     Ok(IdleCost {
         kind,
         sessions: count,
         lun_count,
-        cpu_us_a_second,
+        cpu_us_per_second,
         resident_bytes: resident,
         resident_bytes_before: resident_before,
     })

@@ -62,7 +62,7 @@ pub fn run(paths: &BenchPaths, plinth: &Path, time: Duration, rounds: u32) -> Re
 }
 
 /// Runs a client to completion and returns its output and CPU time.
-fn client(command: &mut Command) -> Result<(String, Duration)> {
+fn run_client(command: &mut Command) -> Result<(String, Duration)> {
     let before = cpu::children_time()?;
     let out = command
         .stdin(Stdio::null())
@@ -79,7 +79,7 @@ fn iscsi_perf(url: &str, depth: u32, time: Duration) -> Result<ClientResult> {
     let seconds = time.as_secs().max(1);
     let mut command = Command::new("iscsi-perf");
     command.args(["-m", &depth.to_string(), "-b", "8", "-t", &seconds.to_string(), "-r", url]);
-    let (text, used) = client(&mut command)?;
+    let (text, used) = run_client(&mut command)?;
     let average = text.rsplit_once("iops average ").context("no average in the output of iscsi-perf")?.1;
     let iops: f64 = average.split_whitespace().next().unwrap_or_default().parse()?;
     Ok(ClientResult { iops, cpu_us: used.as_secs_f64() * 1e6 / (iops * seconds as f64) })
@@ -89,7 +89,7 @@ fn iscsi_bench(plinth: &Path, url: &str, depth: u32, time: Duration) -> Result<C
     let seconds = time.as_secs().max(1).to_string();
     let mut command = Command::new(plinth);
     command.args(["iscsi", "bench", "--json", "--depth", &depth.to_string(), "--seconds", &seconds, url]);
-    let (text, used) = client(&mut command)?;
+    let (text, used) = run_client(&mut command)?;
     let json: Value =
         serde_json::from_str(&text).context("cannot parse the output of plinth iscsi bench --json")?;
     let number = |name: &str| json[name].as_f64().with_context(|| format!("no {name} in {text}"));
@@ -126,7 +126,7 @@ impl MountedDevice {
         name: &'static str,
         path: &Path,
         dir: &Path,
-        undo: CleanupCommand,
+        detach: CleanupCommand,
         node: Option<(Node, Target)>,
     ) -> Result<Self> {
         TestCommand::new("mkfs.ext4")
@@ -138,7 +138,7 @@ impl MountedDevice {
         std::fs::create_dir_all(&mount)?;
         TestCommand::new("mount").arg(path).arg(&mount).success()?;
         let unmount = ["umount".to_owned(), mount.display().to_string()];
-        Ok(Self { name, mount, _mounted: CleanupCommand(unmount.into()), _device: undo, _node: node })
+        Ok(Self { name, mount, _mounted: CleanupCommand(unmount.into()), _device: detach, _node: node })
     }
 
     /// Creates a loop device with direct I/O on a file.
@@ -150,8 +150,8 @@ impl MountedDevice {
         let output =
             TestCommand::new("losetup").args(["--find", "--show", "--direct-io=on"]).arg(&file).success()?;
         let path = output.stdout.trim().to_owned();
-        let undo = CleanupCommand(vec!["losetup".to_owned(), "-d".to_owned(), path.clone()]);
-        Self::new("loop device on a file", Path::new(&path), &dir, undo, None)
+        let detach = CleanupCommand(vec!["losetup".to_owned(), "-d".to_owned(), path.clone()]);
+        Self::new("loop device on a file", Path::new(&path), &dir, detach, None)
     }
 
     /// Creates a file-backed LUN on Plinth's target and attaches it through plinthd.
@@ -182,9 +182,9 @@ impl MountedDevice {
         // Write the whole file first, so that the measured I/O allocates no blocks.
         self.fio("write", "1m", time, true)?;
         for kind in ["randread", "randwrite"] {
-            let before = busy()?;
+            let before = total_busy_time()?;
             let (iops, ios) = self.fio(kind, "4k", time, false)?;
-            let cpu_us = (busy()? - before).as_secs_f64() * 1e6 / ios;
+            let cpu_us = (total_busy_time()? - before).as_secs_f64() * 1e6 / ios;
             println!("| {kind} | {} | {iops:.0} | {cpu_us:.1} |", self.name);
         }
         Ok(())
@@ -216,7 +216,7 @@ impl MountedDevice {
 }
 
 /// Returns the total busy time of all CPUs since boot.
-fn busy() -> Result<Duration> {
+fn total_busy_time() -> Result<Duration> {
     let text = std::fs::read_to_string("/proc/stat")?;
     let line = text.lines().next().context("/proc/stat is empty")?;
     let ticks: Vec<u64> = line.split_whitespace().skip(1).map(str::parse).collect::<Result<_, _>>()?;

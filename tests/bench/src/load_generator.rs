@@ -102,11 +102,11 @@ struct LoadSession {
     wire: Box<dyn WireProtocol>,
     size: u64,
     rx: Vec<u8>,
-    have: usize,
+    rx_len: usize,
     /// The number of data bytes that remain to be received and discarded.
     skip: usize,
     /// Whether the receive in flight discards its data.
-    dropping: bool,
+    discarding: bool,
     out: PendingOutput,
     in_flight: PendingOutput,
     sending: bool,
@@ -118,7 +118,8 @@ struct LoadSession {
 
 /// The kernel discards received data of at least this size without copying it.
 const DISCARD_BYTES_MIN: usize = 32 * 1024;
-const LATENCIES: usize = 200_000;
+/// The number of buckets in the latency histogram. Each covers one microsecond.
+const LATENCY_BUCKETS: usize = 200_000;
 
 /// Sessions that run one pattern.
 pub struct LoadGenerator {
@@ -152,9 +153,9 @@ impl LoadGenerator {
             wire,
             size,
             rx: vec![0; rx],
-            have: 0,
+            rx_len: 0,
             skip: 0,
-            dropping: false,
+            discarding: false,
             out: PendingOutput::default(),
             in_flight: PendingOutput::default(),
             sending: false,
@@ -171,15 +172,15 @@ impl LoadGenerator {
             random: 0x2545_f491_4f6c_dd1d,
             now,
             count: 0,
-            latencies: vec![0; LATENCIES],
+            latencies: vec![0; LATENCY_BUCKETS],
             pid,
         })
     }
 
-    /// Warms up for `warm`, measures for `time`, and closes the sessions.
-    pub fn run(mut self, warm: Duration, time: Duration) -> Result<LoadResult> {
+    /// Warms up for `warm_up`, measures for `time`, and closes the sessions.
+    pub fn run(mut self, warm_up: Duration, time: Duration) -> Result<LoadResult> {
         self.start()?;
-        self.measure(warm, time)
+        self.measure(warm_up, time)
     }
 
     /// Sends the first commands.
@@ -187,9 +188,9 @@ impl LoadGenerator {
         (0..self.sessions.len()).try_for_each(|s| self.receive(s).and_then(|()| self.fill(s)))
     }
 
-    /// Warms up for `warm`, then measures for `time`. Outstanding replies are not processed until the next call.
-    pub fn measure(&mut self, warm: Duration, time: Duration) -> Result<LoadResult> {
-        self.run_until(Instant::now() + warm)?;
+    /// Warms up for `warm_up`, then measures for `time`. Outstanding replies are not processed until the next call.
+    pub fn measure(&mut self, warm_up: Duration, time: Duration) -> Result<LoadResult> {
+        self.run_until(Instant::now() + warm_up)?;
         self.count = 0;
         self.latencies.fill(0);
         let (server, client, start) = (cpu::process_time(self.pid)?, cpu::thread_time()?, Instant::now());
@@ -212,7 +213,7 @@ impl LoadGenerator {
             seen += u64::from(n);
             seen >= rank
         });
-        found.unwrap_or(LATENCIES) as u32
+        found.unwrap_or(LATENCY_BUCKETS) as u32
     }
 
     fn run_until(&mut self, until: Instant) -> Result<()> {
@@ -229,7 +230,7 @@ impl LoadGenerator {
                     self.sessions[s].sending = false;
                     self.sessions[s].in_flight.clear();
                 } else {
-                    self.received(s, result as usize)?;
+                    self.handle_received(s, result as usize)?;
                     self.receive(s)?;
                 }
                 self.fill(s)?;
@@ -242,11 +243,11 @@ impl LoadGenerator {
 
     fn receive(&mut self, s: usize) -> Result<()> {
         let session = &mut self.sessions[s];
-        session.dropping = session.skip >= DISCARD_BYTES_MIN;
-        let (range, flags) = if session.dropping {
+        session.discarding = session.skip >= DISCARD_BYTES_MIN;
+        let (range, flags) = if session.discarding {
             (0..session.skip.min(session.rx.len()), libc::MSG_TRUNC)
         } else {
-            (session.have..session.rx.len(), 0)
+            (session.rx_len..session.rx.len(), 0)
         };
         let entry = ring::recv(s as u32, &mut session.rx[range], flags, (s as u64) << 1);
         // SAFETY: the session's buffer stays valid as long as the ring can use it, because the ring is dropped first.
@@ -254,13 +255,13 @@ impl LoadGenerator {
         Ok(())
     }
 
-    fn received(&mut self, s: usize, n: usize) -> Result<()> {
+    fn handle_received(&mut self, s: usize, n: usize) -> Result<()> {
         let session = &mut self.sessions[s];
-        if session.dropping {
+        if session.discarding {
             session.skip -= n;
             return Ok(());
         }
-        let end = session.have + n;
+        let end = session.rx_len + n;
         let mut at = 0;
         loop {
             let skipped = session.skip.min(end - at);
@@ -274,13 +275,13 @@ impl LoadGenerator {
             if let Some(tag) = completed {
                 let started = session.started.get(tag as usize).context("reply has an unknown tag")?;
                 let us = self.now.saturating_duration_since(*started).as_micros() as usize;
-                self.latencies[us.min(LATENCIES - 1)] += 1;
+                self.latencies[us.min(LATENCY_BUCKETS - 1)] += 1;
                 self.count += 1;
                 session.free.push(tag);
             }
         }
         session.rx.copy_within(at..end, 0);
-        session.have = end - at;
+        session.rx_len = end - at;
         Ok(())
     }
 

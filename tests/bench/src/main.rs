@@ -133,8 +133,9 @@ impl Arguments {
 
     fn bench_paths(&self, dir: PathBuf) -> Result<BenchPaths> {
         let tgt_dir = self.tgtd.parent().context("the path in --tgtd has no parent directory")?;
-        let plain = |path: PathBuf| Program { path, first: Vec::new() };
-        let part = |path: &PathBuf, name: &str| Program { path: path.clone(), first: vec![name.to_owned()] };
+        let plain = |path: PathBuf| Program { path, leading_args: Vec::new() };
+        let part =
+            |path: &PathBuf, name: &str| Program { path: path.clone(), leading_args: vec![name.to_owned()] };
         let stock = (ServerKind::Tgt, (plain(self.tgtd.clone()), plain(tgt_dir.join("tgtadm"))));
         let plinth =
             [(ServerKind::Before, self.before.clone()), (ServerKind::Plinth, self.plinth_binary().ok())]

@@ -13,7 +13,7 @@ enum GoalMetric {
     /// The server's CPU time per command.
     Cpu,
     /// Commands per second of the server's CPU time.
-    AtAFullCore,
+    IopsPerCore,
     /// Commands per second.
     Rate,
     /// The mean latency at queue depth 1.
@@ -24,7 +24,7 @@ impl GoalMetric {
     fn of(self, outcome: &LoadResult) -> f64 {
         match self {
             GoalMetric::Cpu => outcome.cpu_us(),
-            GoalMetric::AtAFullCore => 1.0 / outcome.cpu_us(),
+            GoalMetric::IopsPerCore => 1.0 / outcome.cpu_us(),
             GoalMetric::Rate => outcome.iops(),
             GoalMetric::Latency => 1.0 / outcome.iops(),
         }
@@ -33,7 +33,7 @@ impl GoalMetric {
     fn name(self) -> &'static str {
         match self {
             GoalMetric::Cpu => "CPU",
-            GoalMetric::AtAFullCore => "IOPS per core",
+            GoalMetric::IopsPerCore => "IOPS per core",
             GoalMetric::Rate => "IOPS",
             GoalMetric::Latency => "latency",
         }
@@ -47,10 +47,10 @@ type PerformanceGoal = (&'static str, GoalMetric, ServerKind, Option<&'static st
 const UNBOUNDED: f64 = f64::INFINITY;
 
 const GOALS: &[PerformanceGoal] = &[
-    ("null-read-4k-8x32", GoalMetric::AtAFullCore, Before, None, 1.6..=UNBOUNDED),
-    ("null-read-4k-qd32", GoalMetric::AtAFullCore, Before, None, 1.1..=UNBOUNDED),
-    ("tmpfs-read-4k-8x32", GoalMetric::AtAFullCore, Before, Some("null-read-4k-8x32"), 1.6..=UNBOUNDED),
-    ("tmpfs-read-4k-qd32", GoalMetric::AtAFullCore, Before, Some("null-read-4k-qd32"), 1.1..=UNBOUNDED),
+    ("null-read-4k-8x32", GoalMetric::IopsPerCore, Before, None, 1.6..=UNBOUNDED),
+    ("null-read-4k-qd32", GoalMetric::IopsPerCore, Before, None, 1.1..=UNBOUNDED),
+    ("tmpfs-read-4k-8x32", GoalMetric::IopsPerCore, Before, Some("null-read-4k-8x32"), 1.6..=UNBOUNDED),
+    ("tmpfs-read-4k-qd32", GoalMetric::IopsPerCore, Before, Some("null-read-4k-qd32"), 1.1..=UNBOUNDED),
     ("read-256k", GoalMetric::Cpu, Before, None, 0.0..=0.5),
     ("read-256k-zero-copy", GoalMetric::Cpu, Before, None, 0.0..=0.5),
     ("tmpfs-read-256k-zero-copy", GoalMetric::Cpu, Before, None, 0.0..=0.5),
@@ -76,9 +76,9 @@ const GOALS: &[PerformanceGoal] = &[
 pub fn report(rows: &[CaseResult], idle: &[IdleCost]) -> String {
     let kinds: Vec<ServerKind> =
         ServerKind::ALL.into_iter().filter(|&kind| rows.iter().any(|r| r.kind == kind)).collect();
-    let heads: String = kinds.iter().map(|kind| format!(" {} |", kind.name())).collect();
+    let headers: String = kinds.iter().map(|kind| format!(" {} |", kind.name())).collect();
     let mut out = format!(
-        "| 1,000 IOPS (server CPU, µs per I/O) |{heads} client CPU, µs per I/O | p99 latency, µs |\n"
+        "| 1,000 IOPS (server CPU, µs per I/O) |{headers} client CPU, µs per I/O | p99 latency, µs |\n"
     );
     let _ = writeln!(out, "|---|{}", "---:|".repeat(kinds.len() + 2));
     for case in CASES.iter().filter(|case| rows.iter().any(|row| row.case.name == case.name)) {
@@ -87,10 +87,12 @@ pub fn report(rows: &[CaseResult], idle: &[IdleCost]) -> String {
         let _ = write!(out, "| {} |", case.name);
         for &kind in &kinds {
             let cell = median_of(kind, LoadResult::iops).zip(median_of(kind, LoadResult::cpu_us));
-            let cell = cell.map(|(iops, cpu)| format!("{} ({})", short(iops / 1000.0), short(cpu)));
+            let cell = cell.map(|(iops, cpu)| {
+                format!("{} ({})", format_three_digits(iops / 1000.0), format_three_digits(cpu))
+            });
             let _ = write!(out, " {} |", cell.unwrap_or_default());
         }
-        let client = median_of(Plinth, LoadResult::client_us).map(short);
+        let client = median_of(Plinth, LoadResult::client_us).map(format_three_digits);
         let p99 = median_of(Plinth, |outcome| outcome.latency_us[1].into()).filter(|&us| us > 0.0);
         let _ = writeln!(
             out,
@@ -113,7 +115,7 @@ pub fn report(rows: &[CaseResult], idle: &[IdleCost]) -> String {
             i.sessions,
             i.kind.name(),
             i.lun_count,
-            i.cpu_us_a_second,
+            i.cpu_us_per_second,
             i.resident_bytes as f64 / 1_048_576.0,
             i.resident_bytes_before as f64 / 1_048_576.0
         );
@@ -134,8 +136,8 @@ fn median(mut all: Vec<f64>) -> Option<f64> {
     all.get(all.len() / 2).copied()
 }
 
-/// Formats a number with three digits.
-fn short(number: f64) -> String {
+/// Formats a number with about three significant digits.
+fn format_three_digits(number: f64) -> String {
     let decimals = usize::from(number < 100.0) + usize::from(number < 10.0);
     format!("{number:.decimals$}")
 }
@@ -145,7 +147,9 @@ fn evaluate_goal(
     (case, metric, other, other_case, acceptable): &PerformanceGoal,
 ) -> Option<String> {
     let pairs = case_results(rows, case, Plinth).zip(case_results(rows, other_case.unwrap_or(case), *other));
-    let mut ratios: Vec<f64> = pairs.map(|(ours, theirs)| metric.of(ours) / metric.of(theirs)).collect();
+    let mut ratios: Vec<f64> = pairs
+        .map(|(plinth_result, other_result)| metric.of(plinth_result) / metric.of(other_result))
+        .collect();
     ratios.sort_by(f64::total_cmp);
     let [lower, ratio, upper] = [1, 2, 3].map(|quarters| ratios.get(ratios.len() * quarters / 4).copied());
     let (lower, ratio, upper) = (lower?, ratio?, upper?);

@@ -15,9 +15,9 @@ use crate::cpu;
 use crate::load_generator::WireProtocol;
 use crate::protocols::{BareProtocol, IscsiProtocol};
 
-/// The core of every server.
+/// The CPU core that servers are pinned to.
 pub const SERVER_CORE: usize = 0;
-/// The core of every client.
+/// The CPU core that clients are pinned to.
 pub const CLIENT_CORE: usize = 1;
 /// The IQN of the only target.
 pub const TARGET: &str = "iqn.2026-11.bench.plinth:target";
@@ -57,13 +57,13 @@ pub struct Program {
     /// The executable.
     pub path: PathBuf,
     /// The arguments that select a command of a multi-call binary.
-    pub first: Vec<String>,
+    pub leading_args: Vec<String>,
 }
 
 impl Program {
     fn command(&self) -> Command {
         let mut c = Command::new(&self.path);
-        c.args(&self.first);
+        c.args(&self.leading_args);
         c
     }
 }
@@ -152,7 +152,7 @@ impl RunningServer {
             .join(":");
         let bsopts: &[&str] = if bsopts.is_empty() { &[] } else { &["--bsopts", &bsopts] };
         for lun in 1..=setup.lun_count {
-            let (file, lun) = (paths.files.of(setup.store, lun)?.display().to_string(), lun.to_string());
+            let (file, lun) = (paths.files.prepare(setup.store, lun)?.display().to_string(), lun.to_string());
             let new_lun = ["logicalunit", "--op", "new", "--tid", "1", "--lun", &lun, "-b", &file];
             run(adm, &control, &[&lld[..], &new_lun[..], setup.store.options(), bsopts].concat())?;
         }
@@ -171,7 +171,13 @@ impl RunningServer {
         let start =
             |command: &mut Command| spawn_pinned(command.args(["--store", store.name()]), &[SERVER_CORE]);
         let portal = SocketAddr::from((Ipv4Addr::LOCALHOST, testkit::ports::reserve_port()));
-        RunningServer::start_baseline_on(portal, &paths.files.of(store, lun)?, connections, spin_us, start)
+        RunningServer::start_baseline_on(
+            portal,
+            &paths.files.prepare(store, lun)?,
+            connections,
+            spin_us,
+            start,
+        )
     }
 
     /// Starts the bare ring server on `file`. `start` spawns the process and decides where it runs.

@@ -1,4 +1,4 @@
-//! Running the programs that steps consist of.
+//! Runs the external commands of a step.
 
 use std::process::{Command, Stdio};
 
@@ -9,7 +9,7 @@ pub fn command(line: &str) -> Command {
     let mut words = line.split_whitespace();
     let mut command = Command::new(words.next().unwrap_or(line));
     command.args(words).stdin(Stdio::null());
-    // `cargo run` describes this crate in the environment. Build scripts that watch those variables would run again, and everything
+    // `cargo run` sets variables that describe this crate. Build scripts that watch those variables would run again, and everything
     // that depends on them would be rebuilt, whenever a user switches between this runner and plain Cargo.
     for (name, _) in std::env::vars_os() {
         if name

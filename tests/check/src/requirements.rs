@@ -1,4 +1,4 @@
-//! The requirements of tests on the host. A test declares them in its name: `needs_root` or `needs_PROGRAM`.
+//! What tests require of the host. A test declares them in its name: `needs_root` or `needs_PROGRAM`.
 
 use std::os::unix::fs::MetadataExt;
 

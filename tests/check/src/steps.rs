@@ -108,7 +108,7 @@ fn tests() -> Result<String> {
     let patterns = SUITES.into_iter().chain(skips.iter().map(|skip| skip.pattern.as_str()));
     let filter: String = patterns.map(|pattern| format!(" --skip {pattern}")).collect();
     let result = if requirements::has_cargo_command("nextest") {
-        // One slot is for the tests that need root, which mostly wait.
+        // Add one slot for the tests that need root, because they mostly wait.
         let slots = std::thread::available_parallelism()?.get() + 1;
         cargo(&format!("nextest run --locked --workspace --tests --test-threads {slots} --{filter}"))
     } else {

@@ -59,12 +59,12 @@ impl LoggedDaemon {
     }
 
     /// Returns the last line that matches `wanted`.
-    pub fn last(&self, wanted: impl Fn(&str) -> bool) -> Option<String> {
+    pub fn last_line(&self, wanted: impl Fn(&str) -> bool) -> Option<String> {
         self.lines.lock().iter().rev().find(|(_, line)| wanted(line)).map(|(_, line)| line.clone())
     }
 
     /// Returns the output after `since`. Each line is prefixed with its offset from `since` in milliseconds.
-    pub fn since(&self, since: Instant) -> String {
+    pub fn output_since(&self, since: Instant) -> String {
         let mut text = String::new();
         for (at, line) in self.lines.lock().iter().filter(|(at, _)| *at >= since) {
             let _ = writeln!(text, "  {:5} {line}", (*at - since).as_millis());
@@ -73,11 +73,11 @@ impl LoggedDaemon {
     }
 
     /// Waits for the first line after `since` that matches `wanted`, and returns its arrival time.
-    pub fn first(
+    pub fn wait_for_line(
         &self,
         since: Instant,
         limit: Duration,
-        what: &str,
+        description: &str,
         wanted: impl Fn(&str) -> bool,
     ) -> Result<Instant> {
         let mut lines = self.lines.lock();
@@ -90,7 +90,7 @@ impl LoggedDaemon {
                 let tail: Vec<&str> =
                     lines.iter().rev().take(20).rev().map(|(_, line)| line.as_str()).collect();
                 bail!(
-                    "timed out after {limit:?} waiting for a log line about {what}; last lines:\n{}",
+                    "timed out after {limit:?} waiting for a log line about {description}; last lines:\n{}",
                     tail.join("\n")
                 );
             }

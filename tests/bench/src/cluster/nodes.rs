@@ -137,7 +137,7 @@ impl<'a> BenchCluster<'a> {
                 Ok(status.env("PLINTH_ROOT", self.node_directory(id)).output()?.ok())
             }
             ClusterStack::Corosync => {
-                let members = node.last(|line| line.contains("[QUORUM] Members["));
+                let members = node.last_line(|line| line.contains("[QUORUM] Members["));
                 let all = format!("[QUORUM] Members[{}]:", self.nodes.len());
                 Ok(members.is_some_and(|line| line.contains(&all)))
             }
@@ -151,7 +151,8 @@ impl<'a> BenchCluster<'a> {
         let killed = self.nodes[index].kill()?;
         let mut last = killed;
         for (_, node) in self.nodes.iter().enumerate().filter(|(n, _)| *n != index) {
-            let seen = node.first(killed, EVENT_TIMEOUT, "a new view", |line| self.tells_of_view(line))?;
+            let seen =
+                node.wait_for_line(killed, EVENT_TIMEOUT, "a new view", |line| self.reports_new_view(line))?;
             last = last.max(seen);
         }
         // If the budget was exceeded, print the logs to show why.
@@ -159,7 +160,7 @@ impl<'a> BenchCluster<'a> {
             for (id, node) in (1..).zip(&self.nodes).filter(|(other, _)| *other != id) {
                 eprint!(
                     "failover budget exceeded; log of node {id}, in ms since the kill:\n{}",
-                    node.since(killed)
+                    node.output_since(killed)
                 );
             }
         }
@@ -168,7 +169,7 @@ impl<'a> BenchCluster<'a> {
         Ok(last - killed)
     }
 
-    fn tells_of_view(&self, line: &str) -> bool {
+    fn reports_new_view(&self, line: &str) -> bool {
         match self.kind {
             ClusterStack::Plinth => line.contains("[SYNC] This node is within the primary component"),
             ClusterStack::Corosync => {
@@ -177,7 +178,7 @@ impl<'a> BenchCluster<'a> {
         }
     }
 
-    /// Returns the failover budget, according to the daemons' logs. Corosync logs its timeouts only after it has lost a node.
+    /// Returns the failover budget, according to the daemons' logs. Corosync logs its timeouts only after a node has failed.
     pub fn budget(&self) -> Result<Duration> {
         let number = |text: &str, before: &str| -> Option<u64> {
             let digits = text.split_once(before)?.1.split(|c: char| !c.is_ascii_digit()).next()?;
@@ -187,7 +188,7 @@ impl<'a> BenchCluster<'a> {
             ClusterStack::Plinth => "failover budget: ",
             ClusterStack::Corosync => "token timed out (",
         };
-        let line = self.nodes.iter().find_map(|n| n.last(|line| line.contains(marker)));
+        let line = self.nodes.iter().find_map(|n| n.last_line(|line| line.contains(marker)));
         let line = line.with_context(|| format!("no node logged {marker:?}"))?;
         let ms = match self.kind {
             ClusterStack::Plinth => number(&line, marker),

@@ -3,7 +3,7 @@
 //!
 //! Each host is a network namespace. One writer issues synchronous 4 KiB writes through Plinth's initiator with default settings.
 //! For a crash, the result is the time from the kill to the completion of the slowest write. For a move, it is the latency of
-//! that write. The intermediate steps are read from the log of the node that takes over.
+//! the slowest write. The intermediate steps are read from the log of the node that takes over.
 
 mod pacemaker;
 mod plinth_cluster;
@@ -25,7 +25,7 @@ use report::{FailoverTiming, STEPS};
 use writer::SyncWriter;
 
 const DISK_BYTES: u64 = 64 << 20;
-/// The session is healthy for this long, plus a varying fraction of it, before each crash or move.
+/// The minimum time that the session is healthy before each crash or move. Each run adds up to the same time again.
 const SETTLE_TIME: Duration = Duration::from_millis(600);
 
 /// The fault to inject on the node that runs the target.
@@ -142,7 +142,7 @@ pub fn run(args: &FailoverBenchArgs, dir: &Path) -> Result<()> {
     testkit::interrupt::install_handler()?;
     let programs = Programs::locate(Implementation::Ours, dir)?;
     if args.of.iter().any(|stack| *stack != FailoverStack::Plinth) {
-        pacemaker::unpacked()?;
+        pacemaker::unpack_packages()?;
     }
     let (mut results, mut failed) = (FailoverResults::default(), Vec::new());
     for (index, &stack) in args.of.iter().enumerate().take_while(|_| !testkit::interrupt::is_requested()) {
@@ -192,7 +192,7 @@ fn measure_cluster(
                 result.with_context(|| format!("{}, run {run}\n{}", fault.name(), cluster.logs()))?;
             let ms: Vec<u128> = steps.iter().map(Duration::as_millis).collect();
             eprintln!("{}, {}: {} ms {ms:?}", stack.name(), fault.name(), total.as_millis());
-            results.runs.push(FailoverTiming { stack, accident: fault, total, steps });
+            results.runs.push(FailoverTiming { stack, fault, total, steps });
         }
     }
     writer.stop()
@@ -214,18 +214,18 @@ fn measure_failover(
     let began = now();
     if fault == FailoverTrigger::Move {
         cluster.move_to(other)?;
-        let (from, to) = writer.longest()?;
+        let (from, to) = writer.slowest()?;
         return Ok((to - from, Vec::new()));
     }
     cluster.crash(owner, fault)?;
     // Wait for the write first, because polling the cluster would take CPU time from the takeover.
-    let (_, written) = writer.longest()?;
+    let (_, written) = writer.slowest()?;
     let lines = cluster.wait_for_takeover(other, began)?;
     let (mut steps, mut last) = (Vec::new(), began);
     for (step, marker) in STEPS.iter().zip(cluster.step_end_markers()) {
         let line = lines.iter().find(|line| line.at >= last && line.text.contains(marker));
         let at = line.with_context(|| format!("no log line marks the end of the step {step}"))?.at;
-        // The write may complete before the start is logged.
+        // The write may complete before the node logs that the target has started.
         steps.push(at.min(written).saturating_sub(last));
         last = at;
     }

@@ -1,4 +1,4 @@
-//! Formats the results as Markdown and compares Plinth's with its failover budget.
+//! Formats the results as Markdown and compares Plinth's times with its failover budget.
 
 use std::fmt::Write;
 use std::time::Duration;
@@ -9,16 +9,18 @@ use super::{FailoverStack, FailoverTrigger};
 
 /// The steps from a crash to the first write.
 pub const STEPS: [&str; 5] = ["detect", "agree", "fence", "start", "first I/O"];
-/// Plinth's time limits, in ms.
+/// Plinth's limit for the median time from a crash to the first write.
 const CRASH_MEDIAN_LIMIT_MS: u64 = 1000;
+/// Plinth's limit for the longest time from a crash to the first write.
 const CRASH_WORST_LIMIT_MS: u64 = 2000;
+/// Plinth's limit for the longest write stall during a clean move.
 const MOVE_WORST_LIMIT_MS: u64 = 300;
 
 /// The timing of one crash or move.
 #[derive(Debug)]
 pub struct FailoverTiming {
     pub stack: FailoverStack,
-    pub accident: FailoverTrigger,
+    pub fault: FailoverTrigger,
     pub total: Duration,
     /// For a crash, the duration of each of [`STEPS`].
     pub steps: Vec<Duration>,
@@ -48,7 +50,7 @@ fn cell(ms: Option<u64>) -> String {
     ms.map(|ms| ms.to_string()).unwrap_or_default()
 }
 
-/// Returns the table of all clusters, grouped by type of event.
+/// Returns the table of all clusters, grouped by fault.
 pub fn comparison(all: &[FailoverTiming]) -> String {
     let mut table = format!(
         "| fault | cluster | runs | median, ms | worst, ms | {} |\n|---|---|{}\n",
@@ -56,14 +58,14 @@ pub fn comparison(all: &[FailoverTiming]) -> String {
         "---:|".repeat(3 + STEPS.len())
     );
     let mut sorted: Vec<&FailoverTiming> = all.iter().collect();
-    sorted.sort_by_key(|timing| (timing.accident, timing.stack));
-    for runs in sorted.chunk_by(|a, b| (a.accident, a.stack) == (b.accident, b.stack)) {
+    sorted.sort_by_key(|timing| (timing.fault, timing.stack));
+    for runs in sorted.chunk_by(|a, b| (a.fault, a.stack) == (b.fault, b.stack)) {
         let totals = SortedTimes::of(runs, |timing| Some(timing.total));
         let step = |n: usize| cell(SortedTimes::of(runs, |timing| timing.steps.get(n).copied()).median());
         let _ = writeln!(
             table,
             "| {} | {} | {} | {} | {} | {} |",
-            runs[0].accident.name(),
+            runs[0].fault.name(),
             runs[0].stack.name(),
             runs.len(),
             cell(totals.median()),
@@ -79,7 +81,7 @@ pub fn comparison(all: &[FailoverTiming]) -> String {
 pub fn budget(all: &[FailoverTiming], budget: FailoverBudget) -> String {
     let plinth_runs = all.iter().filter(|timing| timing.stack == FailoverStack::Plinth);
     let (moves, crashes): (Vec<&FailoverTiming>, Vec<&FailoverTiming>) =
-        plinth_runs.partition(|timing| timing.accident == FailoverTrigger::Move);
+        plinth_runs.partition(|timing| timing.fault == FailoverTrigger::Move);
     let steps = |from: usize, to: usize| {
         SortedTimes::of(&crashes, |timing| Some(timing.steps.get(from..to)?.iter().sum()))
     };
@@ -125,7 +127,7 @@ mod tests {
     fn sample_timings() -> Vec<FailoverTiming> {
         let crash = |stack, steps: [u64; 5]| {
             let steps = steps.map(Duration::from_millis).to_vec();
-            FailoverTiming { stack, accident: FailoverTrigger::Kill, total: steps.iter().sum(), steps }
+            FailoverTiming { stack, fault: FailoverTrigger::Kill, total: steps.iter().sum(), steps }
         };
         let total = Duration::from_millis(120);
         vec![
@@ -134,7 +136,7 @@ mod tests {
             crash(FailoverStack::Plinth, [490, 60, 20, 20, 50]),
             FailoverTiming {
                 stack: FailoverStack::Plinth,
-                accident: FailoverTrigger::Move,
+                fault: FailoverTrigger::Move,
                 total,
                 steps: Vec::new(),
             },

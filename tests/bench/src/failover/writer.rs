@@ -19,7 +19,7 @@ const WRITE_INTERVAL: Duration = Duration::from_millis(2);
 #[derive(Default)]
 struct WriteStats {
     /// The start and end times of the slowest write.
-    longest: (Duration, Duration),
+    slowest: (Duration, Duration),
     /// The start time of the last completed write.
     last: Duration,
     stop_requested: bool,
@@ -48,8 +48,8 @@ impl SyncWriter {
                 let began = now();
                 file.write_all_at(block, number % 256 * BLOCK as u64).context("write failed")?;
                 let (ended, mut stats) = (now(), lock(&thread_stats));
-                if ended - began > stats.longest.1 - stats.longest.0 {
-                    stats.longest = (began, ended);
+                if ended - began > stats.slowest.1 - stats.slowest.0 {
+                    stats.slowest = (began, ended);
                 }
                 stats.last = began;
                 if stats.stop_requested {
@@ -75,14 +75,14 @@ impl SyncWriter {
     /// Resets the slowest write, so that earlier writes do not count.
     pub fn reset_slowest(&self) -> Result<()> {
         self.wait_for_progress()?;
-        lock(&self.stats).longest = Default::default();
+        lock(&self.stats).slowest = Default::default();
         Ok(())
     }
 
     /// Waits until writes complete again, then returns the start and end times of the slowest write since the last reset.
-    pub fn longest(&self) -> Result<(Duration, Duration)> {
+    pub fn slowest(&self) -> Result<(Duration, Duration)> {
         self.wait_for_progress()?;
-        Ok(lock(&self.stats).longest)
+        Ok(lock(&self.stats).slowest)
     }
 
     pub fn stop(self) -> Result<()> {

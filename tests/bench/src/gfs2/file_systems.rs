@@ -20,7 +20,7 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FileSystemKind {
     Ext4,
-    Through,
+    Passthrough,
     Fuse2fs,
     Nolock,
     /// GFS2 mounted on this number of nodes.
@@ -76,13 +76,13 @@ impl BenchNodes {
         TestCommand::new(self.programs.dir.join(name)).env("PLINTH_ROOT", node.root())
     }
 
-    pub fn subject(&self, kind: FileSystemKind) -> Result<MountedFileSystem<'_>> {
+    pub fn create_and_mount(&self, kind: FileSystemKind) -> Result<MountedFileSystem<'_>> {
         let (image, count) =
             (self.dir.join("image"), if let FileSystemKind::Cluster(count) = kind { count } else { 1 });
         sparse_file(&image, IMAGE_BYTES)?;
         let mkfs = self.plinth_command(&self.standalone, "mkfs.gfs2").args(["-O", "-q", "-J128"]);
         match kind {
-            FileSystemKind::Through => None,
+            FileSystemKind::Passthrough => None,
             FileSystemKind::Ext4 | FileSystemKind::Fuse2fs => Some(TestCommand::new("mkfs.ext4").args([
                 "-q",
                 "-E",
@@ -102,11 +102,11 @@ impl BenchNodes {
     }
 
     /// Runs `load`, kills the daemon that serves the mount, and mounts again. Returns the log messages about the journal replay
-    /// and the time of the mount.
+    /// and the duration of the second mount.
     pub fn crash(&mut self, load: impl FnOnce(&Path) -> Result<()>) -> Result<(String, Duration)> {
-        let mut mounted = self.subject(FileSystemKind::Nolock)?;
-        load(mounted.at(0))?;
-        std::fs::File::open(mounted.at(0))?.sync_all()?;
+        let mut mounted = self.create_and_mount(FileSystemKind::Nolock)?;
+        load(mounted.mount_point(0))?;
+        std::fs::File::open(mounted.mount_point(0))?.sync_all()?;
         let (at, image) =
             (std::mem::take(&mut mounted.mount_points).remove(0), std::mem::take(&mut mounted.image));
         drop(mounted);
@@ -130,7 +130,7 @@ impl BenchNodes {
 }
 
 impl MountedFileSystem<'_> {
-    pub fn at(&self, node: usize) -> &Path {
+    pub fn mount_point(&self, node: usize) -> &Path {
         &self.mount_points[node]
     }
 
@@ -141,7 +141,7 @@ impl MountedFileSystem<'_> {
     fn mount(&mut self) -> Result<()> {
         for (number, at) in self.mount_points.iter().enumerate() {
             let run = match self.kind {
-                FileSystemKind::Through => {
+                FileSystemKind::Passthrough => {
                     self.reactor = Some(passthrough::mount(&self.image, at)?);
                     continue;
                 }
@@ -199,7 +199,7 @@ impl MountedFileSystem<'_> {
     }
 
     /// Returns the peak resident memory of the first node's daemon, in MiB.
-    pub fn memory(&self) -> Result<f64> {
+    pub fn peak_memory_mib(&self) -> Result<f64> {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.node(0).pid()?))?;
         let kib = status.lines().find_map(|line| line.strip_prefix("VmHWM:")?.split_whitespace().next());
         Ok(kib.context("no VmHWM in the daemon's /proc status")?.parse::<f64>()? / 1024.0)

@@ -63,15 +63,15 @@ const ROWS: [&str; 11] = [
     "peak memory of the daemon, MiB",
 ];
 
-fn column(
+fn measure_column(
     mounted: &mut MountedFileSystem<'_>,
     args: &Gfs2BenchArgs,
     time: Duration,
 ) -> Result<[Option<f64>; 11]> {
-    let (at, files, mib) = (mounted.at(0).to_owned(), args.files, args.file_mib);
-    let has_names = mounted.kind != FileSystemKind::Through;
+    let (at, files, mib) = (mounted.mount_point(0).to_owned(), args.files, args.file_mib);
+    let has_directories = mounted.kind != FileSystemKind::Passthrough;
     let mut all = [None; 11];
-    if has_names {
+    if has_directories {
         all[0] = Some(workloads::create(&at.join("tree"), files)?);
         all[1] = Some(workloads::stat(&at.join("tree"), files)?);
         mounted.remount()?;
@@ -81,14 +81,14 @@ fn column(
     let large = at.join(passthrough::FILE_NAME);
     all[4] = Some(workloads::write(&large, mib)?);
     all[5] = Some(workloads::read(&large)?);
-    all[6] = Some(workloads::random(&large, true, time)?);
-    all[7] = Some(workloads::random(&large, false, time)?);
-    if has_names {
+    all[6] = Some(workloads::random_io(&large, true, time)?);
+    all[7] = Some(workloads::random_io(&large, false, time)?);
+    if has_directories {
         all[8] = Some(workloads::append(&at.join("log"), true, time)?);
-        all[9] = Some(workloads::small(&at.join("small"), true, time)?);
+        all[9] = Some(workloads::create_small_files(&at.join("small"), true, time)?);
     }
     if matches!(mounted.kind, FileSystemKind::Nolock | FileSystemKind::Cluster(_)) {
-        all[10] = Some(mounted.memory()?);
+        all[10] = Some(mounted.peak_memory_mib()?);
     }
     Ok(all)
 }
@@ -96,12 +96,14 @@ fn column(
 fn bench_single_node(bench: &BenchNodes, args: &Gfs2BenchArgs, time: Duration) -> Result<()> {
     let kinds = [
         FileSystemKind::Ext4,
-        FileSystemKind::Through,
+        FileSystemKind::Passthrough,
         FileSystemKind::Fuse2fs,
         FileSystemKind::Nolock,
         FileSystemKind::Cluster(1),
     ];
-    let measure = |kind| column(&mut bench.subject(kind)?, args, time).with_context(|| format!("{kind:?}"));
+    let measure = |kind| {
+        measure_column(&mut bench.create_and_mount(kind)?, args, time).with_context(|| format!("{kind:?}"))
+    };
     let columns = kinds.into_iter().map(measure).collect::<Result<Vec<_>>>()?;
     println!(
         "| one node | ext4 on a loop device | minimal FUSE | fuse2fs | lock_nolock | lock_dlm |\n|---|---:|---:|---:|---:|---:|"
@@ -116,7 +118,7 @@ fn bench_single_node(bench: &BenchNodes, args: &Gfs2BenchArgs, time: Duration) -
 }
 
 /// Runs `work` on both nodes concurrently and returns the sum of their rates.
-fn both(work: impl Fn(usize) -> Result<f64> + Sync) -> Result<f64> {
+fn on_both_nodes(work: impl Fn(usize) -> Result<f64> + Sync) -> Result<f64> {
     std::thread::scope(|scope| {
         let other = scope.spawn(|| work(1));
         Ok(work(0)? + other.join().ok().context("a workload thread panicked")??)
@@ -124,8 +126,8 @@ fn both(work: impl Fn(usize) -> Result<f64> + Sync) -> Result<f64> {
 }
 
 fn bench_two_nodes(bench: &BenchNodes, args: &Gfs2BenchArgs, time: Duration) -> Result<()> {
-    let mut mounted = bench.subject(FileSystemKind::Cluster(2))?;
-    let at = [0, 1].map(|node| mounted.at(node).to_owned());
+    let mut mounted = bench.create_and_mount(FileSystemKind::Cluster(2))?;
+    let at = [0, 1].map(|node| mounted.mount_point(node).to_owned());
     let tree = |node: usize| at[node].join("tree");
     let row = |name: &str, value: f64| println!("| {name} | {value:.0} |");
     println!("\n| two nodes | per second |\n|---|---:|");
@@ -135,48 +137,55 @@ fn bench_two_nodes(bench: &BenchNodes, args: &Gfs2BenchArgs, time: Duration) -> 
         workloads::walk(&tree(1))?,
     );
     row("the same a second time, on one node", workloads::walk(&tree(1))?);
-    row("the same on both nodes, per node", both(|node| workloads::walk(&tree(node)))? / 2.0);
+    row("the same on both nodes, per node", on_both_nodes(|node| workloads::walk(&tree(node)))? / 2.0);
     mounted.remount()?;
     let stop = AtomicBool::new(false);
     let cold = std::thread::scope(|scope| {
-        let writer = scope.spawn(|| workloads::stir(&tree(0), args.files, &stop));
+        let writer = scope.spawn(|| workloads::modify_tree(&tree(0), args.files, &stop));
         let walked = workloads::walk(&tree(1));
         stop.store(true, Ordering::Relaxed);
         anyhow::Ok((walked?, writer.join().ok().context("a workload thread panicked")??))
     })?;
     row("the same after a new mount, while the other node writes throughout that tree", cold.0);
     row("writes of the other node meanwhile", cold.1);
-    row("create + write, one node", workloads::small(&at[0].join("alone"), false, time)?);
+    row("create + write, one node", workloads::create_small_files(&at[0].join("alone"), false, time)?);
     row(
         "create + write, both nodes in separate directories, total",
-        both(|node| workloads::small(&at[node].join(format!("own{node}")), false, time))?,
+        on_both_nodes(|node| {
+            workloads::create_small_files(&at[node].join(format!("own{node}")), false, time)
+        })?,
     );
     let pinned = |node: usize, name: &str| {
-        mounted.pinned(node, || workloads::small(&at[node].join(format!("{name}{node}")), false, time))
+        mounted.pinned(node, || {
+            workloads::create_small_files(&at[node].join(format!("{name}{node}")), false, time)
+        })
     };
     row("create + write, one node on one core", pinned(0, "pinned")?);
-    row("create + write, both nodes on one core each, total", both(|node| pinned(node, "parallel"))?);
+    row(
+        "create + write, both nodes on one core each, total",
+        on_both_nodes(|node| pinned(node, "parallel"))?,
+    );
     row("appends to one file, one node", workloads::append(&at[0].join("one"), false, time)?);
     let (before, began) = (mounted.released_glocks()?, Instant::now());
     row(
         "appends to one file, both nodes, total",
-        both(|node| workloads::append(&at[node].join("one"), false, time))?,
+        on_both_nodes(|node| workloads::append(&at[node].join("one"), false, time))?,
     );
     row(
         "glock transfers during those appends",
         (mounted.released_glocks()? - before) as f64 / began.elapsed().as_secs_f64(),
     );
     row("fcntl locks and unlocks of one range, one node", workloads::lock(&at[0].join("one"), time)?);
-    row("the same on both nodes, total", both(|node| workloads::lock(&at[node].join("one"), time))?);
+    row("the same on both nodes, total", on_both_nodes(|node| workloads::lock(&at[node].join("one"), time))?);
     Ok(())
 }
 
 fn recovery(mut bench: BenchNodes, args: &Gfs2BenchArgs) -> Result<()> {
-    let (line, mounted) =
+    let (replay_log, mount_time) =
         bench.crash(|at| workloads::create(&at.join("tree"), args.files.min(15_000)).map(drop))?;
     println!(
-        "\nAfter kill -9 with a 128 MiB journal: {line}; the mount took {} ms in total.",
-        mounted.as_millis()
+        "\nAfter kill -9 with a 128 MiB journal: {replay_log}; the mount took {} ms in total.",
+        mount_time.as_millis()
     );
     Ok(())
 }

@@ -17,7 +17,7 @@ const FILES_PER_DIRECTORY: usize = 1000;
 const MIB: usize = 1 << 20;
 const PAGE: usize = 4096;
 
-fn name(tree: &Path, number: usize) -> PathBuf {
+fn file_path(tree: &Path, number: usize) -> PathBuf {
     tree.join(format!("{}/file{number}", number / FILES_PER_DIRECTORY))
 }
 
@@ -27,7 +27,10 @@ fn measure_rate(count: usize, mut operation: impl FnMut(usize) -> Result<()>) ->
     Ok(count as f64 / began.elapsed().as_secs_f64())
 }
 
-fn until(is_done: impl Fn() -> bool, mut operation: impl FnMut(usize) -> Result<()>) -> Result<f64> {
+fn measure_rate_until(
+    is_done: impl Fn() -> bool,
+    mut operation: impl FnMut(usize) -> Result<()>,
+) -> Result<f64> {
     let (began, mut count) = (Instant::now(), 0);
     while !is_done() {
         operation(count)?;
@@ -36,16 +39,16 @@ fn until(is_done: impl Fn() -> bool, mut operation: impl FnMut(usize) -> Result<
     Ok(count as f64 / began.elapsed().as_secs_f64())
 }
 
-fn timed(time: Duration, operation: impl FnMut(usize) -> Result<()>) -> Result<f64> {
+fn measure_rate_for(time: Duration, operation: impl FnMut(usize) -> Result<()>) -> Result<f64> {
     let began = Instant::now();
-    until(|| began.elapsed() >= time, operation)
+    measure_rate_until(|| began.elapsed() >= time, operation)
 }
 
 fn create_file(tree: &Path, number: usize) -> Result<File> {
     if number.is_multiple_of(FILES_PER_DIRECTORY) {
         fs::create_dir_all(tree.join((number / FILES_PER_DIRECTORY).to_string()))?;
     }
-    Ok(File::create_new(name(tree, number))?)
+    Ok(File::create_new(file_path(tree, number))?)
 }
 
 pub fn create(tree: &Path, files: usize) -> Result<f64> {
@@ -53,11 +56,11 @@ pub fn create(tree: &Path, files: usize) -> Result<f64> {
 }
 
 pub fn stat(tree: &Path, files: usize) -> Result<f64> {
-    measure_rate(files, |number| Ok(fs::metadata(name(tree, number)).map(drop)?))
+    measure_rate(files, |number| Ok(fs::metadata(file_path(tree, number)).map(drop)?))
 }
 
 pub fn unlink(tree: &Path, files: usize) -> Result<f64> {
-    measure_rate(files, |number| Ok(fs::remove_file(name(tree, number))?))
+    measure_rate(files, |number| Ok(fs::remove_file(file_path(tree, number))?))
 }
 
 pub fn walk(tree: &Path) -> Result<f64> {
@@ -72,15 +75,15 @@ pub fn walk(tree: &Path) -> Result<f64> {
     Ok(f64::from(count) / began.elapsed().as_secs_f64())
 }
 
-/// Alternately appends to a random file of the tree and creates a new file in the same directory as a random file.
-pub fn stir(tree: &Path, files: usize, is_done: &AtomicBool) -> Result<f64> {
+/// Alternates between appending to a random file of the tree and creating a file in a random directory of the tree.
+pub fn modify_tree(tree: &Path, files: usize, is_done: &AtomicBool) -> Result<f64> {
     let mut random = SeededRandom::new(1);
     let operation = |count: usize| {
-        let path = name(tree, random.below(files as u64) as usize);
+        let path = file_path(tree, random.below(files as u64) as usize);
         let path = if count.is_multiple_of(2) { path } else { path.with_extension(count.to_string()) };
         Ok(File::options().append(true).create(true).open(path)?.write_all(b"one more line\n")?)
     };
-    until(|| is_done.load(Ordering::Relaxed), operation)
+    measure_rate_until(|| is_done.load(Ordering::Relaxed), operation)
 }
 
 pub fn write(path: &Path, mib: u64) -> Result<f64> {
@@ -107,7 +110,7 @@ pub fn read(path: &Path) -> Result<f64> {
     Ok(measure_rate(mib, |_| Ok(file.read_exact(&mut bytes)?))? * MIB as f64 / 1e6)
 }
 
-pub fn random(path: &Path, writes: bool, time: Duration) -> Result<f64> {
+pub fn random_io(path: &Path, writes: bool, time: Duration) -> Result<f64> {
     let file = File::options().read(!writes).write(writes).open(path)?;
     file.sync_all()?;
     fadvise(&file, 0, None, Advice::Random)?;
@@ -120,12 +123,12 @@ pub fn random(path: &Path, writes: bool, time: Duration) -> Result<f64> {
         count.set(number + 1);
         Ok(if writes { file.write_all_at(&bytes, at) } else { file.read_exact_at(&mut bytes, at) }?)
     };
-    until(|| began.elapsed() >= time || count.get() == pages, operation)
+    measure_rate_until(|| began.elapsed() >= time || count.get() == pages, operation)
 }
 
 pub fn append(path: &Path, syncs: bool, time: Duration) -> Result<f64> {
     let mut file = File::options().append(true).create(true).open(path)?;
-    timed(time, |_| {
+    measure_rate_for(time, |_| {
         file.write_all(&[b'x'; 200])?;
         if syncs {
             file.sync_all()?;
@@ -134,8 +137,8 @@ pub fn append(path: &Path, syncs: bool, time: Duration) -> Result<f64> {
     })
 }
 
-pub fn small(tree: &Path, syncs: bool, time: Duration) -> Result<f64> {
-    timed(time, |number| {
+pub fn create_small_files(tree: &Path, syncs: bool, time: Duration) -> Result<f64> {
+    measure_rate_for(time, |number| {
         let mut file = create_file(tree, number)?;
         file.write_all(&[1; PAGE])?;
         if syncs {
@@ -147,7 +150,7 @@ pub fn small(tree: &Path, syncs: bool, time: Duration) -> Result<f64> {
 
 pub fn lock(path: &Path, time: Duration) -> Result<f64> {
     let file = File::options().write(true).open(path)?;
-    timed(time, |_| {
+    measure_rate_for(time, |_| {
         fcntl_lock(&file, FlockOperation::LockExclusive)?;
         Ok(fcntl_lock(&file, FlockOperation::Unlock)?)
     })

@@ -44,12 +44,12 @@ pub enum ForwardingMethod {
 
 impl ForwardingMethod {
     /// Returns whether replies bypass the director.
-    pub fn bypasses(self) -> bool {
+    pub fn replies_bypass_director(self) -> bool {
         matches!(self, ForwardingMethod::Dr | ForwardingMethod::Tun)
     }
 
     /// Returns the closest nftables equivalent.
-    pub fn in_nftables(self) -> OtherBalancer {
+    pub fn nftables_equivalent(self) -> OtherBalancer {
         match self {
             ForwardingMethod::Nat => OtherBalancer::Dnat,
             ForwardingMethod::Dr | ForwardingMethod::Tun => OtherBalancer::Fwd,
@@ -89,7 +89,7 @@ pub struct DirectorVariant {
 /// A row of the tables.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum DirectorKind {
-    Rival(OtherBalancer),
+    Baseline(OtherBalancer),
     Plinth(DirectorVariant),
 }
 
@@ -97,9 +97,9 @@ impl DirectorKind {
     pub fn forwarding_method(self) -> ForwardingMethod {
         match self {
             DirectorKind::Plinth(variant) => variant.method,
-            DirectorKind::Rival(OtherBalancer::Dnat) => ForwardingMethod::Nat,
-            DirectorKind::Rival(OtherBalancer::Bare | OtherBalancer::Fwd) => ForwardingMethod::Dr,
-            DirectorKind::Rival(OtherBalancer::Masquerade | OtherBalancer::Haproxy) => {
+            DirectorKind::Baseline(OtherBalancer::Dnat) => ForwardingMethod::Nat,
+            DirectorKind::Baseline(OtherBalancer::Bare | OtherBalancer::Fwd) => ForwardingMethod::Dr,
+            DirectorKind::Baseline(OtherBalancer::Masquerade | OtherBalancer::Haproxy) => {
                 ForwardingMethod::FullNat
             }
         }
@@ -112,11 +112,11 @@ impl fmt::Display for DirectorKind {
             DirectorKind::Plinth(DirectorVariant { path, sync, method }) => {
                 write!(f, "Plinth {}, {}{}", path.name(), method.name(), if *sync { ", sync" } else { "" })
             }
-            DirectorKind::Rival(OtherBalancer::Bare) => f.write_str("bare XDP"),
-            DirectorKind::Rival(OtherBalancer::Dnat) => f.write_str("nftables dnat"),
-            DirectorKind::Rival(OtherBalancer::Masquerade) => f.write_str("nftables dnat, masquerade"),
-            DirectorKind::Rival(OtherBalancer::Fwd) => f.write_str("nftables fwd"),
-            DirectorKind::Rival(OtherBalancer::Haproxy) => f.write_str("haproxy"),
+            DirectorKind::Baseline(OtherBalancer::Bare) => f.write_str("bare XDP"),
+            DirectorKind::Baseline(OtherBalancer::Dnat) => f.write_str("nftables dnat"),
+            DirectorKind::Baseline(OtherBalancer::Masquerade) => f.write_str("nftables dnat, masquerade"),
+            DirectorKind::Baseline(OtherBalancer::Fwd) => f.write_str("nftables fwd"),
+            DirectorKind::Baseline(OtherBalancer::Haproxy) => f.write_str("haproxy"),
         }
     }
 }
@@ -154,21 +154,21 @@ impl RunningDirector {
                     variant, net, setup, dir, capacity,
                 )?)));
             }
-            DirectorKind::Rival(OtherBalancer::Bare) => {
+            DirectorKind::Baseline(OtherBalancer::Bare) => {
                 return xdp_programs::attach_bare_director(net).map(|()| RunningDirector::Kernel);
             }
-            DirectorKind::Rival(OtherBalancer::Haproxy) => {
+            DirectorKind::Baseline(OtherBalancer::Haproxy) => {
                 return start_haproxy(net, setup.haproxy.context("haproxy has not been unpacked")?, dir)
                     .map(RunningDirector::Haproxy);
             }
-            DirectorKind::Rival(OtherBalancer::Fwd) => fwd_rules(net),
-            DirectorKind::Rival(OtherBalancer::Dnat) => nat_rules(""),
-            DirectorKind::Rival(OtherBalancer::Masquerade) => nat_rules("ct status dnat masquerade"),
+            DirectorKind::Baseline(OtherBalancer::Fwd) => fwd_rules(net),
+            DirectorKind::Baseline(OtherBalancer::Dnat) => nat_rules(""),
+            DirectorKind::Baseline(OtherBalancer::Masquerade) => nat_rules("ct status dnat masquerade"),
         };
         net.command(Host::Director, "nft").args(["-f", "-"]).input(&rules).success()?;
-        if !kind.forwarding_method().bypasses() {
+        if !kind.forwarding_method().replies_bypass_director() {
             // A NIC would have verified the checksums.
-            net.set(Host::Director, "netfilter/nf_conntrack_checksum", "0")?;
+            net.set_sysctl(Host::Director, "netfilter/nf_conntrack_checksum", "0")?;
         }
         Ok(RunningDirector::Kernel)
     }

@@ -1,7 +1,7 @@
 //! Measures a director's CPU cost per packet and per connection. Compares Plinth with nftables, haproxy and a bare XDP forwarder.
 //!
-//! The director has one core. The clients, the servers and the backup director share the second. The metric is the CPU time of
-//! the director's daemon and of the kernel threads that receive for the director. docs/reference/performance.md describes the
+//! The director has one core. The clients, the servers and the backup director share a second core. The metric is the CPU time of
+//! the director's daemon and of the kernel threads that receive packets for the director. docs/reference/performance.md describes the
 //! method.
 
 mod directors;
@@ -113,9 +113,9 @@ struct TrafficCounts {
 
 impl LoadKind {
     /// Returns whether to run this load on a director of this `kind`. Some combinations are not worth their time.
-    fn is_for(self, kind: DirectorKind) -> bool {
+    fn applies_to(self, kind: DirectorKind) -> bool {
         match (self, kind) {
-            (_, DirectorKind::Rival(OtherBalancer::Haproxy)) => self == LoadKind::Tcp,
+            (_, DirectorKind::Baseline(OtherBalancer::Haproxy)) => self == LoadKind::Tcp,
             // Each repeated run would prepend another header to the frame, until the headroom runs out.
             (LoadKind::Program | LoadKind::ProgramNew, _)
                 if kind.forwarding_method() == ForwardingMethod::Tun =>
@@ -125,7 +125,7 @@ impl LoadKind {
             (LoadKind::Apart | LoadKind::Program | LoadKind::ProgramNew, DirectorKind::Plinth(variant)) => {
                 variant.path == DataPath::Xdp && !variant.sync
             }
-            (LoadKind::Program | LoadKind::ProgramNew, DirectorKind::Rival(baseline)) => {
+            (LoadKind::Program | LoadKind::ProgramNew, DirectorKind::Baseline(baseline)) => {
                 baseline == OtherBalancer::Bare
             }
             (LoadKind::Million, DirectorKind::Plinth(DirectorVariant { path, sync, method })) => {
@@ -133,7 +133,7 @@ impl LoadKind {
                     && (method == ForwardingMethod::Nat
                         || (method, path) == (ForwardingMethod::Dr, DataPath::Xdp))
             }
-            (LoadKind::Million, DirectorKind::Rival(_)) => false,
+            (LoadKind::Million, DirectorKind::Baseline(_)) => false,
             _ => true,
         }
     }
@@ -141,8 +141,8 @@ impl LoadKind {
 
 impl LvsBenchArgs {
     /// Returns the directors to measure, ordered so that those that are compared are adjacent.
-    fn subjects(&self) -> Vec<DirectorKind> {
-        let mut all: Vec<DirectorKind> = self.rivals.iter().copied().map(DirectorKind::Rival).collect();
+    fn director_kinds(&self) -> Vec<DirectorKind> {
+        let mut all: Vec<DirectorKind> = self.rivals.iter().copied().map(DirectorKind::Baseline).collect();
         for (&path, &method) in
             self.paths.iter().flat_map(|path| self.methods.iter().map(move |method| (path, method)))
         {
@@ -156,12 +156,12 @@ impl LvsBenchArgs {
         all
     }
 
-    /// Returns the directors of a round, each with its loads. The million-connection load gets a separate director and connection
-    /// table.
+    /// Returns the directors of a round, each with its loads. The million-connection load runs on a director of its own, with
+    /// a larger connection table.
     fn round_plan(&self) -> Vec<(DirectorKind, Vec<LoadKind>)> {
         let mut plan = Vec::new();
-        for kind in self.subjects() {
-            let wanted = |load: &LoadKind| self.loads.contains(load) && load.is_for(kind);
+        for kind in self.director_kinds() {
+            let wanted = |load: &LoadKind| self.loads.contains(load) && load.applies_to(kind);
             let has_million = wanted(&LoadKind::Million);
             let small = [
                 LoadKind::Steady,
@@ -187,7 +187,7 @@ pub fn run(args: &LvsBenchArgs, dir: &Path) -> Result<()> {
     interop::apt::require(&[("iproute2", "ip"), ("nftables", "nft"), ("ethtool", "ethtool")])?;
     let mut plan = args.round_plan();
     ensure!(!plan.is_empty(), "none of the selected workloads applies to the selected directors");
-    let has_haproxy = plan.iter().any(|(kind, _)| *kind == DirectorKind::Rival(OtherBalancer::Haproxy));
+    let has_haproxy = plan.iter().any(|(kind, _)| *kind == DirectorKind::Baseline(OtherBalancer::Haproxy));
     let haproxy = has_haproxy.then(directors::unpack_haproxy).transpose()?;
     let programs = Programs::locate(Implementation::Ours, dir)?;
     let setup = DirectorSetup {
@@ -245,12 +245,12 @@ fn run_director_loads(
     record: &mut dyn FnMut(LoadKind, Sample),
 ) -> Result<()> {
     let dir = tempfile::tempdir_in(dir)?;
-    let net = BenchNetwork::create(kind.forwarding_method().bypasses())?;
-    let datagrams = UdpLoad::start(&net, kind.forwarding_method())?;
+    let net = BenchNetwork::create(kind.forwarding_method().replies_bypass_director())?;
+    let udp_load = UdpLoad::start(&net, kind.forwarding_method())?;
     let capacity =
         loads.contains(&LoadKind::Million).then_some(args.million + args.million / 20 + 2 * STEADY_FLOWS);
     let director = RunningDirector::start(kind, &net, setup, dir.path(), capacity)?;
-    let testbed = Testbed { net: &net, director: &director, datagrams: &datagrams, args };
+    let testbed = Testbed { net: &net, director: &director, udp_load: &udp_load, args };
     for &load in loads {
         let log = || director.as_plinth().map(|plinth| format!("; the daemon's log:\n{}\n", plinth.log()));
         record(
@@ -265,7 +265,7 @@ fn run_director_loads(
 struct Testbed<'a> {
     net: &'a BenchNetwork,
     director: &'a RunningDirector,
-    datagrams: &'a UdpLoad,
+    udp_load: &'a UdpLoad,
     args: &'a LvsBenchArgs,
 }
 
@@ -275,23 +275,23 @@ impl Testbed<'_> {
         self.net.set_separate_server_core(matches!(load, LoadKind::Apart | LoadKind::Tcp))?;
         let threads = self.net.pin()?;
         let steady = FlowRange { first: 0, count: STEADY_FLOWS };
-        let more = |count| FlowRange { first: 2 * STEADY_FLOWS, count };
+        let additional_flows = |count| FlowRange { first: 2 * STEADY_FLOWS, count };
         if load == LoadKind::Tcp {
             let mut connections = TcpLoad::listen(self.net)?;
-            self.warm(|| connections.run_for(Duration::ZERO).map(drop))?;
+            self.warm_up(|| connections.run_for(Duration::ZERO).map(drop))?;
             self.net.coalesce(true)?;
-            let sample = self.meter(&threads, true, || connections.run_for(time))?;
+            let sample = self.measure_cpu(&threads, true, || connections.run_for(time))?;
             return self.net.coalesce(false).map(|()| sample);
         }
-        self.warm(|| self.datagrams.open(steady))?;
+        self.warm_up(|| self.udp_load.open(steady))?;
         match load {
-            LoadKind::New => {
-                self.meter(&threads, true, || self.datagrams.send_once(more(self.args.new_flows)))
-            }
+            LoadKind::New => self.measure_cpu(&threads, true, || {
+                self.udp_load.send_once(additional_flows(self.args.new_flows))
+            }),
             LoadKind::Million => {
-                let flows = more(self.args.million);
-                self.datagrams.open(flows)?;
-                let sample = self.meter(&threads, false, || self.datagrams.send_for(flows, time))?;
+                let flows = additional_flows(self.args.million);
+                self.udp_load.open(flows)?;
+                let sample = self.measure_cpu(&threads, false, || self.udp_load.send_for(flows, time))?;
                 self.check(flows.count.into()).map(|()| sample)
             }
             LoadKind::Program => {
@@ -305,29 +305,29 @@ impl Testbed<'_> {
                 let sample = self.measure_xdp_test_runs(flows, flows.count)?;
                 self.check(flows.count.into()).map(|()| sample)
             }
-            _ => self.meter(&threads, false, || self.datagrams.send_for(steady, time)),
+            _ => self.measure_cpu(&threads, false, || self.udp_load.send_for(steady, time)),
         }
     }
 
     /// Warms up: the first packets resolve the neighbours and create the connections.
-    fn warm(&self, mut work: impl FnMut() -> Result<()>) -> Result<()> {
+    fn warm_up(&self, mut work: impl FnMut() -> Result<()>) -> Result<()> {
         work()?;
         let Some(plinth) = self.director.as_plinth() else { return Ok(()) };
-        plinth.warm(work).and_then(|()| plinth.wait_for_sync(1))
+        plinth.warm_up(work).and_then(|()| plinth.wait_for_sync(1))
     }
 
     fn measure_xdp_test_runs(&self, flows: FlowRange, packets: u32) -> Result<Sample> {
-        let ns = self.datagrams.measure_xdp_test_runs(self.net, flows, packets)?.into();
+        let ns = self.udp_load.measure_xdp_test_runs(self.net, flows, packets)?.into();
         let traffic = TrafficCounts { offered: packets.into(), delivered: 0 };
-        Ok(Sample { ns, process_ns: 0.0, trapped: None, traffic, memory: None })
+        Ok(Sample { ns, process_ns: 0.0, daemon_packets: None, traffic, memory: None })
     }
 
-    /// Measures the CPU time that the kernel `threads` and the director's process use for `work`. `new` is true if `work` creates
-    /// new connections.
-    fn meter(
+    /// Measures the CPU time that the kernel `threads` and the director's process use for `work`. `opens_connections` is true
+    /// if `work` creates connections.
+    fn measure_cpu(
         &self,
         threads: &[u32],
-        new: bool,
+        opens_connections: bool,
         work: impl FnOnce() -> Result<TrafficCounts>,
     ) -> Result<Sample> {
         let plinth = self.director.as_plinth();
@@ -336,19 +336,25 @@ impl Testbed<'_> {
             let kernel = threads.iter().copied().map(cpu::process_time).sum::<Result<Duration>>()?;
             Ok((kernel, process.map(cpu::process_time).transpose()?.unwrap_or_default()))
         };
-        let trapped = plinth.map(PlinthDirector::trapped).transpose()?;
+        let daemon_packets = plinth.map(PlinthDirector::daemon_packets).transpose()?;
         let before = used()?;
         let traffic = work()?;
-        plinth.filter(|_| new).map(|plinth| plinth.wait_for_sync(traffic.delivered)).transpose()?;
+        plinth
+            .filter(|_| opens_connections)
+            .map(|plinth| plinth.wait_for_sync(traffic.delivered))
+            .transpose()?;
         let after = used()?;
         ensure!(traffic.delivered > 0, "none of {} packets or connections was delivered", traffic.offered);
         let each = |time: Duration| time.as_nanos() as f64 / traffic.delivered as f64;
         let (kernel_ns, process_ns) = (each(after.0 - before.0), each(after.1 - before.1));
-        let trapped =
-            plinth.map(PlinthDirector::trapped).transpose()?.zip(trapped).map(|(now, then)| now - then);
+        let daemon_packets = plinth
+            .map(PlinthDirector::daemon_packets)
+            .transpose()?
+            .zip(daemon_packets)
+            .map(|(now, then)| now - then);
         let memory = plinth.map(PlinthDirector::memory).transpose()?;
-        self.check(if new { traffic.delivered } else { STEADY_FLOWS.into() })?;
-        Ok(Sample { ns: kernel_ns + process_ns, process_ns, trapped, traffic, memory })
+        self.check(if opens_connections { traffic.delivered } else { STEADY_FLOWS.into() })?;
+        Ok(Sample { ns: kernel_ns + process_ns, process_ns, daemon_packets, traffic, memory })
     }
 
     fn check(&self, connections: u64) -> Result<()> {

@@ -146,11 +146,11 @@ impl BenchNetwork {
         let hosts = HOSTS.iter().map(|host| Namespace::new(&format!("{host:?}"))).collect::<Result<_>>()?;
         let net = BenchNetwork { tag: format!("b{:x}n{serial:x}", std::process::id()), hosts };
         for host in HOSTS {
-            net.set(host, "ipv4/conf/all/rp_filter", "0")?;
-            net.set(host, "ipv4/conf/default/rp_filter", "0")?;
-            net.set(host, "ipv4/conf/all/arp_ignore", "1")?;
-            net.set(host, "ipv4/conf/all/arp_announce", "2")?;
-            net.set(host, "ipv4/ip_forward", if host == Host::Director { "1" } else { "0" })?;
+            net.set_sysctl(host, "ipv4/conf/all/rp_filter", "0")?;
+            net.set_sysctl(host, "ipv4/conf/default/rp_filter", "0")?;
+            net.set_sysctl(host, "ipv4/conf/all/arp_ignore", "1")?;
+            net.set_sysctl(host, "ipv4/conf/all/arp_announce", "2")?;
+            net.set_sysctl(host, "ipv4/ip_forward", if host == Host::Director { "1" } else { "0" })?;
         }
         let mut commands = String::new();
         for (one, other) in VETH_PAIRS {
@@ -245,7 +245,7 @@ impl BenchNetwork {
     }
 
     /// Writes a file under /proc/sys/net.
-    pub fn set(&self, host: Host, name: &str, value: &str) -> Result<()> {
+    pub fn set_sysctl(&self, host: Host, name: &str, value: &str) -> Result<()> {
         let path = format!("/proc/sys/net/{name}");
         self.run_in_namespace(host, || {
             std::fs::write(&path, value).with_context(|| format!("cannot set {path}"))
@@ -276,8 +276,9 @@ impl BenchNetwork {
     pub fn pin(&self) -> Result<Vec<u32>> {
         let threads = kernel_threads()?;
         let find = |wanted: &dyn Fn(&str) -> bool| threads.iter().find(|(_, name)| wanted(name)).map(|t| t.0);
-        let deferred = find(&|name| name == format!("ksoftirqd/{SERVER_CORE}"));
-        let mut directors = vec![deferred.context("kernel threads are not visible from this process")?];
+        let ksoftirqd = find(&|name| name == format!("ksoftirqd/{SERVER_CORE}"));
+        let mut director_threads =
+            vec![ksoftirqd.context("kernel threads are not visible from this process")?];
         for port in THREADED_PORTS {
             let start = format!("napi/{}-", self.name(port));
             let thread = find(&|name| name.starts_with(&start));
@@ -285,12 +286,12 @@ impl BenchNetwork {
                 let thread =
                     thread.with_context(|| format!("the kernel did not create a thread named {start}*"))?;
                 cpu::pin(Some(thread), SERVER_CORE)?;
-                directors.push(thread);
+                director_threads.push(thread);
             } else if let Some(thread) = thread {
                 cpu::pin(Some(thread), CLIENT_CORE)?;
             }
         }
-        Ok(directors)
+        Ok(director_threads)
     }
 }
 

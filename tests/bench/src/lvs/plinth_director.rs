@@ -18,7 +18,7 @@ use crate::cpu;
 use crate::server::{CLIENT_CORE, SERVER_CORE};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
-/// Longer than a director delays connection sync messages.
+/// A wait that exceeds the time for which a director delays connection sync messages.
 const SYNC_SETTLE_TIME: Duration = Duration::from_millis(50);
 /// The maximum number of warm-up runs. Packets that still reach the daemon afterwards are reported in the tables.
 const WARM_UPS_MAX: usize = 8;
@@ -95,17 +95,17 @@ impl PlinthDirector {
     }
 
     /// Returns the number of packets that reached the daemon.
-    pub fn trapped(&self) -> Result<u64> {
+    pub fn daemon_packets(&self) -> Result<u64> {
         status(&self.node, "/path/daemon/received")
     }
 
-    /// Repeats `work` until the BPF program handles it without the daemon, which needs a moment to pass new neighbours to the
+    /// Repeats `work` until the BPF program handles all of its packets. The daemon needs a moment to pass new neighbours to the
     /// program.
-    pub fn warm(&self, mut work: impl FnMut() -> Result<()>) -> Result<()> {
+    pub fn warm_up(&self, mut work: impl FnMut() -> Result<()>) -> Result<()> {
         for _ in (0..WARM_UPS_MAX).filter(|_| self.path != DataPath::Packet) {
-            let before = self.trapped()?;
+            let before = self.daemon_packets()?;
             work()?;
-            if self.trapped()? == before {
+            if self.daemon_packets()? == before {
                 break;
             }
             std::thread::sleep(2 * SYNC_SETTLE_TIME);
@@ -123,9 +123,12 @@ impl PlinthDirector {
             path.entries
         );
         let front = net.name(VethEnd::Front);
-        let taken =
+        let actual_path =
             path.interfaces.iter().find(|(name, ..)| *name == front).map_or("packet", |(_, hook, _)| hook);
-        ensure!(taken == self.path.name(), "packets use the unexpected data path {taken}: {path:?}");
+        ensure!(
+            actual_path == self.path.name(),
+            "packets use the unexpected data path {actual_path}: {path:?}"
+        );
         Ok(())
     }
 

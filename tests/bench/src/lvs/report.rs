@@ -1,4 +1,4 @@
-//! Formats the results as Markdown and compares Plinth's with its performance goals.
+//! Formats the results as Markdown and checks Plinth's results against its performance goals.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
@@ -19,7 +19,7 @@ pub struct Sample {
     /// The part of `ns` that the director's process used.
     pub process_ns: f64,
     /// The number of packets that reached Plinth's daemon.
-    pub trapped: Option<u64>,
+    pub daemon_packets: Option<u64>,
     pub traffic: TrafficCounts,
     /// Plinth's memory use, in bytes.
     pub memory: Option<u64>,
@@ -84,15 +84,15 @@ impl Samples {
 
     /// Returns the cost ratios of `row` to `other`, comparing samples from the same round.
     fn ratio(&self, row: (LoadKind, DirectorKind), other: (LoadKind, DirectorKind)) -> Option<SortedValues> {
-        let (own, other) = (self.0.get(&row)?, self.0.get(&other)?);
-        SortedValues::of(own.iter().filter_map(|(round, sample)| Some(sample.ns / other.get(round)?.ns)))
+        let (samples, other) = (self.0.get(&row)?, self.0.get(&other)?);
+        SortedValues::of(samples.iter().filter_map(|(round, sample)| Some(sample.ns / other.get(round)?.ns)))
     }
 
-    /// A table for each load.
+    /// Formats a table for each load.
     pub fn tables(&self, million: u32) -> String {
         let mut text = String::new();
         for load in self.0.keys().map(|(load, _)| *load).collect::<BTreeSet<_>>() {
-            let (what, unit) = match load {
+            let (title, unit) = match load {
                 LoadKind::Program | LoadKind::ProgramNew => continue,
                 LoadKind::Steady => ("UDP, 1,000 flows".to_owned(), "ns per packet"),
                 LoadKind::Apart => ("UDP, 1,000 flows, separate server core".to_owned(), "ns per packet"),
@@ -100,16 +100,17 @@ impl Samples {
                 LoadKind::Tcp => ("short TCP connections".to_owned(), "µs per connection"),
                 LoadKind::Million => (format!("UDP, {million} flows"), "ns per packet"),
             };
-            let more = match load {
+            let comparison_headers = match load {
                 LoadKind::Million => "ratio to 1,000 flows | goal | MiB | MiB with 1,000 flows",
                 LoadKind::Tcp => "ratio to nftables | goal | ratio to bare XDP | ratio to haproxy",
                 LoadKind::New => "ratio to nftables | goal | ratio to bare XDP",
                 _ => "ratio to nftables | goal | ratio to bare XDP | goal",
             };
-            let head =
-                format!("| {what} | {unit} | process CPU | packets to the daemon | delivered | {more} |");
+            let head = format!(
+                "| {title} | {unit} | process CPU | packets to the daemon | delivered | {comparison_headers} |"
+            );
             let _ = writeln!(text, "{head}\n|---|{}", "---:|".repeat(head.matches('|').count() - 2));
-            for row in self.0.keys().filter(|(own, _)| *own == load) {
+            for row in self.0.keys().filter(|(row_load, _)| *row_load == load) {
                 let _ = writeln!(
                     text,
                     "| {} | {} | {} |",
@@ -151,8 +152,9 @@ impl Samples {
         let delivered =
             self.sorted_values(row, |s| Some(s.traffic.delivered as f64 / s.traffic.offered as f64));
         let worst = delivered.map(|all| format!("{:.3}", all.0[0]));
-        let trapped = self.sorted_values(row, |s| Some(s.trapped? as f64 / s.traffic.delivered as f64));
-        [cost, process, trapped.map(|all| format!("{:.2}", all.median())), worst]
+        let daemon_packets =
+            self.sorted_values(row, |s| Some(s.daemon_packets? as f64 / s.traffic.delivered as f64));
+        [cost, process, daemon_packets.map(|all| format!("{:.2}", all.median())), worst]
             .map(Option::unwrap_or_default)
             .join(" | ")
     }
@@ -161,10 +163,10 @@ impl Samples {
         let (load, director) = row;
         let is_plinth = matches!(director, DirectorKind::Plinth(_));
         let ratio_to =
-            |baseline| self.ratio(row, (load, DirectorKind::Rival(baseline))).filter(|_| is_plinth);
+            |baseline| self.ratio(row, (load, DirectorKind::Baseline(baseline))).filter(|_| is_plinth);
         let plain = |baseline| ratio_to(baseline).map(|ratio| ratio.text(2)).unwrap_or_default();
         let nftables = format_goal_cells(
-            ratio_to(director.forwarding_method().in_nftables()),
+            ratio_to(director.forwarding_method().nftables_equivalent()),
             nftables_goal(load, director.forwarding_method()),
         );
         match load {

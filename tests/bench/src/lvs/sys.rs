@@ -34,13 +34,13 @@ impl BpfAttr {
     /// Each pointer in the attributes must be valid for as many bytes as `command` reads through it.
     unsafe fn call(&mut self, command: u32) -> io::Result<i32> {
         // SAFETY: the attributes are valid for this size. The caller guarantees the memory that they point to.
-        let done = unsafe { libc::syscall(libc::SYS_bpf, command, self.0.as_mut_ptr(), self.0.len()) };
-        if done < 0 { Err(io::Error::last_os_error()) } else { Ok(done as i32) }
+        let result = unsafe { libc::syscall(libc::SYS_bpf, command, self.0.as_mut_ptr(), self.0.len()) };
+        if result < 0 { Err(io::Error::last_os_error()) } else { Ok(result as i32) }
     }
 }
 
 /// Loads a program that runs on frames leaving through an entry of a device map.
-pub fn load_for_devices(code: &[Insn]) -> io::Result<OwnedFd> {
+pub fn load_devmap_program(code: &[Insn]) -> io::Result<OwnedFd> {
     let attr = BpfAttr::new(ProgramType::Xdp as u32).number(4, code.len() as u32).pointer(8, code.as_ptr());
     let mut attr = attr.pointer(16, c"Apache-2.0".as_ptr()).number(68, ATTACH_XDP_DEVMAP);
     // SAFETY: the code has the stated length, and the licence is NUL-terminated. The result is a new descriptor.
@@ -59,7 +59,7 @@ pub fn set_map_entry(map: &Map, index: u32, value: &[u32]) -> io::Result<()> {
 
 /// Test-runs an XDP program `repeat` times on a frame, as if `link` had received it. The frame is not transmitted. Returns the
 /// last verdict and the time per run in ns.
-pub fn run_at(program: &Program, link: u32, frame: &[u8], repeat: u32) -> io::Result<[u32; 2]> {
+pub fn test_run(program: &Program, link: u32, frame: &[u8], repeat: u32) -> io::Result<[u32; 2]> {
     let xdp_md = [0, frame.len() as u32, 0, link, 0, 0];
     let attr = BpfAttr::new(program.fd() as u32).number(8, frame.len() as u32).pointer(16, frame.as_ptr());
     let mut attr =

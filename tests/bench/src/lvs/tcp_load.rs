@@ -12,7 +12,7 @@ use rustix::net::{AddressFamily, SocketFlags, SocketType};
 use super::TrafficCounts;
 use super::net::{BenchNetwork, CLIENT, Host, SERVICE};
 
-/// The number of connections that perform each step as a batch.
+/// The number of connections in a batch. All of them take one step before any takes the next.
 const BATCH_SIZE: u16 = 64;
 const REQUEST: [u8; 64] = [b'q'; 64];
 const REPLY: [u8; 64] = [b'a'; 64];

@@ -15,8 +15,8 @@ use super::{TrafficCounts, sys};
 
 /// The number of frames generated from one trigger datagram. The director's thread wakes once for all of them.
 const FRAMES_PER_TRIGGER: u32 = 112;
-/// The number of frames that always fit in a veth ring. With more in flight, a slow director would drop some and be charged for
-/// their cost too.
+/// The number of frames that always fit in a veth ring. With more in flight, a slow director would drop frames, and their CPU
+/// time would inflate the cost per delivered frame.
 const IN_FLIGHT_MAX: u64 = 224;
 /// Frames in flight count as lost if none has arrived for this long.
 const LOSS_TIMEOUT: Duration = Duration::from_millis(200);
@@ -58,12 +58,16 @@ impl UdpLoad {
     pub fn start(net: &BenchNetwork, method: ForwardingMethod) -> Result<UdpLoad> {
         let shared_map = array(MapDefinition::ARRAY, SHARED_MAP_BYTES as u32, 1, MapDefinition::MMAPABLE)?;
         xdp_programs::sink(net, &shared_map, method)?;
-        let numberer = sys::load_for_devices(&xdp_programs::numberer(&shared_map)?.insns)
+        let flow_rewriter = sys::load_devmap_program(&xdp_programs::flow_rewriter(&shared_map)?.insns)
             .context("cannot load the load generator's XDP program")?;
         let trigger = net.run_in_namespace(Host::Client, || {
             let devices = array(MAP_TYPE_DEVMAP, 8, FRAMES_PER_TRIGGER, 0)?;
             for copy in 0..FRAMES_PER_TRIGGER {
-                sys::set_map_entry(&devices, copy, &[VethEnd::Out.index(), numberer.as_raw_fd() as u32])?;
+                sys::set_map_entry(
+                    &devices,
+                    copy,
+                    &[VethEnd::Out.index(), flow_rewriter.as_raw_fd() as u32],
+                )?;
             }
             xdp_programs::relays(net, &devices)?;
             Ok(UdpSocket::bind((CLIENT, 0))?)
@@ -151,7 +155,7 @@ impl UdpLoad {
         let director = xdp_programs::attached(net, VethEnd::Front)?;
         sys::set_map_entry(&program, 0, &[director.fd() as u32])?;
         self.select_flows(flows, FLOW_STRIDE);
-        let run = || Ok(sys::run_at(&feeder, VethEnd::Front.index(), &[0; FRAME_BYTES], packets)?);
+        let run = || Ok(sys::test_run(&feeder, VethEnd::Front.index(), &[0; FRAME_BYTES], packets)?);
         let [verdict, ns] = net.run_in_namespace(Host::Director, run)?;
         ensure!(verdict == XDP_REDIRECT, "the XDP program did not forward the packet: verdict {verdict}");
         Ok(ns)

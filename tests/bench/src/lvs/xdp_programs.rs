@@ -112,7 +112,7 @@ fn next_frame<'a>(a: &'a mut Asm, shared_map: &Map) -> &'a mut Asm {
 }
 
 /// Returns the program that rewrites each outgoing copy for the next flow. See [`relays`].
-pub fn numberer(shared_map: &Map) -> Result<Bytecode> {
+pub fn flow_rewriter(shared_map: &Map) -> Result<Bytecode> {
     let mut a = Asm::new();
     next_frame(&mut a, shared_map).exit(XDP_PASS);
     Ok(a.finish()?)
@@ -165,7 +165,7 @@ pub fn sink(net: &BenchNetwork, shared_map: &Map, method: ForwardingMethod) -> R
             .set(R7.u16(12), IPV4.to_be());
     }
     a.when(R7.u8(23).not(UDP), |a| a.exit(XDP_PASS));
-    if method.bypasses() {
+    if method.replies_bypass_director() {
         a.when(R7.u32(30).not(native(*SERVICE.ip())), |a| a.exit(XDP_DROP));
     }
     if method == ForwardingMethod::FullNat {

@@ -33,18 +33,19 @@ struct ReplicaResult {
     iops: f64,
     /// The median latency, in microseconds.
     median: f64,
+    /// The 99th percentile latency, in microseconds.
     tail_latency: f64,
     /// CPU time per request of the primary and of its peer, in microseconds.
     cpu: Option<(f64, f64)>,
 }
 
 impl ReplicaResult {
-    fn print(&self, load: &str, depth: u32, on: &str, first: &ReplicaResult) {
+    fn print(&self, load: &str, depth: u32, device: &str, baseline: &ReplicaResult) {
         let ReplicaResult { iops, median, tail_latency, cpu } = self;
         let cpu = cpu.map_or(" | ".to_owned(), |(local, peer)| format!("{local:.1} | {peer:.1}"));
-        let ratio = iops / first.iops;
+        let ratio = iops / baseline.iops;
         println!(
-            "| {load}, depth {depth} | {on} | {iops:.0} | {ratio:.2} | {median:.0} / {tail_latency:.0} | {cpu} |"
+            "| {load}, depth {depth} | {device} | {iops:.0} | {ratio:.2} | {median:.0} / {tail_latency:.0} | {cpu} |"
         );
     }
 }
@@ -76,11 +77,11 @@ pub enum ReplicaBenchmark {
 /// Runs the benchmark and prints the tables for docs/reference/performance.md.
 pub fn run(dir: &Path, time: Duration, rounds: u32, only: &[ReplicaBenchmark]) -> Result<()> {
     let wanted = |table: ReplicaBenchmark| only.is_empty() || only.contains(&table);
-    let memory = tempfile::Builder::new().prefix("plinth-bench-").tempdir_in("/dev/shm");
-    let memory = memory.context("cannot create a directory in /dev/shm")?;
-    let (memory, star) = (memory.path(), StarNetwork::create(2)?);
+    let tmpfs_dir = tempfile::Builder::new().prefix("plinth-bench-").tempdir_in("/dev/shm");
+    let tmpfs_dir = tmpfs_dir.context("cannot create a directory in /dev/shm")?;
+    let (tmpfs_dir, star) = (tmpfs_dir.path(), StarNetwork::create(2)?);
     star.run_in_namespace(PRIMARY_HOST, || {
-        let pair = ReplicaPair::start(&star, dir, memory)?;
+        let pair = ReplicaPair::start(&star, dir, tmpfs_dir)?;
         println!(
             "| 4 KiB random | device | IOPS | ratio to baseline | p50 / p99, µs | node CPU, µs | peer CPU, µs |"
         );
@@ -88,35 +89,39 @@ pub fn run(dir: &Path, time: Duration, rounds: u32, only: &[ReplicaBenchmark]) -
         for depth in DEPTHS {
             let writes = IoPattern { write: true, random: true, bytes: 4096, depth };
             if wanted(ReplicaBenchmark::Writes) {
-                mirrored(&star, &pair, memory, writes, (time, rounds))?;
+                measure_writes(&star, &pair, tmpfs_dir, writes, (time, rounds))?;
             }
             if wanted(ReplicaBenchmark::Resync) {
-                during_resync(&pair, writes, time, rounds)?;
+                measure_during_resync(&pair, writes, time, rounds)?;
             }
             if wanted(ReplicaBenchmark::Alone) {
                 pair.local.run("drbdadm disconnect r0")?;
                 let load = |lun| pair.load(lun, writes, time);
-                let [plain, alone] =
+                let [plain, disconnected] =
                     best_of_alternating(rounds, [&|| load(PLAIN_LUN), &|| load(REPLICATED_LUN)])?;
-                alone.print("writes", depth, "/dev/drbd0 with the peer disconnected", &plain);
+                disconnected.print("writes", depth, "/dev/drbd0 with the peer disconnected", &plain);
                 pair.local.run("drbdadm connect r0")?;
-                pair.settles()?;
+                pair.wait_until_in_sync()?;
             }
             if wanted(ReplicaBenchmark::Reads) {
-                reads(&pair, IoPattern { write: false, ..writes }, time, rounds)?;
+                measure_reads(&pair, IoPattern { write: false, ..writes }, time, rounds)?;
             }
         }
         if wanted(ReplicaBenchmark::Quorum) {
-            qemu_quorum::run(&star, memory, time, rounds)?;
+            qemu_quorum::run(&star, tmpfs_dir, time, rounds)?;
         }
         if wanted(ReplicaBenchmark::Copy) {
-            resync::run(&star, &pair, &memory.join("plain.img"), rounds)?;
+            resync::run(&star, &pair, &tmpfs_dir.join("plain.img"), rounds)?;
         }
         if wanted(ReplicaBenchmark::Log) {
-            log_cost(&pair, time, rounds)?;
+            measure_activity_log(&pair, time, rounds)?;
         }
         drop(pair);
-        if wanted(ReplicaBenchmark::Memory) { measure_huge_device(&star, &dir.join("huge"), memory, time) } else { Ok(()) }
+        if wanted(ReplicaBenchmark::Memory) {
+            measure_huge_device(&star, &dir.join("huge"), tmpfs_dir, time)
+        } else {
+            Ok(())
+        }
     })
 }
 
@@ -135,7 +140,7 @@ fn best_of_alternating<const N: usize>(
     Ok(best)
 }
 
-fn reads(pair: &ReplicaPair, reads: IoPattern, time: Duration, rounds: u32) -> Result<()> {
+fn measure_reads(pair: &ReplicaPair, reads: IoPattern, time: Duration, rounds: u32) -> Result<()> {
     let (load, second) =
         (|lun| pair.load(lun, reads, time), || pair.measure_on_second_session(REPLICATED_LUN, reads, time));
     let [plain, mirrored, second] =
@@ -146,16 +151,20 @@ fn reads(pair: &ReplicaPair, reads: IoPattern, time: Duration, rounds: u32) -> R
     Ok(())
 }
 
-fn mirrored(
+fn measure_writes(
     star: &StarNetwork,
     pair: &ReplicaPair,
-    memory: &Path,
+    tmpfs_dir: &Path,
     writes: IoPattern,
     schedule: (Duration, u32),
 ) -> Result<()> {
     let ((time, rounds), depth) = (schedule, writes.depth);
     let round_trip = || {
-        if depth == 1 { measure_baseline(star, memory, writes, time) } else { Ok(ReplicaResult::default()) }
+        if depth == 1 {
+            measure_baseline(star, tmpfs_dir, writes, time)
+        } else {
+            Ok(ReplicaResult::default())
+        }
     };
     let (load, second) =
         (|lun| pair.load(lun, writes, time), || pair.measure_on_second_session(REPLICATED_LUN, writes, time));
@@ -181,11 +190,11 @@ fn mirrored(
 /// Measures a server on the other host that receives 4 KiB, writes it to a file and replies.
 fn measure_baseline(
     star: &StarNetwork,
-    memory: &Path,
+    tmpfs_dir: &Path,
     writes: IoPattern,
     time: Duration,
 ) -> Result<ReplicaResult> {
-    let (file, address) = (memory.join("plain.img"), SocketAddr::from((PEER_HOST.address(), 7790)));
+    let (file, address) = (tmpfs_dir.join("plain.img"), SocketAddr::from((PEER_HOST.address(), 7790)));
     let start =
         |command: &mut std::process::Command| star.run_in_namespace(PEER_HOST, || Ok(command.spawn()?));
     let server = RunningServer::start_baseline_on(address, &file, 1, 50, start)
@@ -198,35 +207,35 @@ fn measure_baseline(
 }
 
 /// Measures writes during a full resync. Reports the round with the median increase in 99th percentile latency.
-fn during_resync(pair: &ReplicaPair, writes: IoPattern, time: Duration, rounds: u32) -> Result<()> {
+fn measure_during_resync(pair: &ReplicaPair, writes: IoPattern, time: Duration, rounds: u32) -> Result<()> {
     let (time, mut all) = (time.min(RESYNC_MEASURE_TIME), Vec::new());
     for _ in 0..rounds.max(1) {
-        let alone = pair.load(REPLICATED_LUN, writes, time)?;
+        let baseline = pair.load(REPLICATED_LUN, writes, time)?;
         pair.peer.run("drbdadm invalidate r0")?;
         let (before, began) = (pair.peer.out_of_sync()?, Instant::now());
         let row = pair.load(REPLICATED_LUN, writes, time)?;
         let (after, took) = (pair.peer.out_of_sync()?, began.elapsed());
         ensure!(after > 0, "the resync finished before the writes did; try a lower --seconds");
         let speed = before.saturating_sub(after) as f64 / 1e6 / took.as_secs_f64();
-        all.push((row.tail_latency / alone.tail_latency, speed, row, alone));
-        pair.settles()?;
+        all.push((row.tail_latency / baseline.tail_latency, speed, row, baseline));
+        pair.wait_until_in_sync()?;
     }
     all.sort_by(|a, b| a.0.total_cmp(&b.0));
-    let (p99_ratio, speed, row, alone) = all[all.len() / 2];
+    let (p99_ratio, speed, row, baseline) = all[all.len() / 2];
     let on =
         format!("/dev/drbd0 during a resync at {speed:.0} MB/s (p99: {p99_ratio:.1} times the baseline)");
-    row.print("writes", writes.depth, &on, &alone);
+    row.print("writes", writes.depth, &on, &baseline);
     Ok(())
 }
 
-/// Measures the activity log's cost for sequential writes. With few extents, the log is written for every 4 MiB. Once it holds
-/// all extents of the device, it is not written again.
-fn log_cost(pair: &ReplicaPair, time: Duration, rounds: u32) -> Result<()> {
+/// Measures the activity log's cost for sequential writes. A small log is written once for every 4 MiB of data. A log that holds
+/// all extents of the device is not written again.
+fn measure_activity_log(pair: &ReplicaPair, time: Duration, rounds: u32) -> Result<()> {
     let with = |extents: u32| -> Result<ReplicaResult> {
         pair.local.run("drbdadm detach r0")?;
         let disk = pair.local.disk.display();
         pair.local.run(&format!("drbdsetup attach 0 {disk} {disk} internal --al-extents={extents}"))?;
-        pair.settles()?;
+        pair.wait_until_in_sync()?;
         let pattern = IoPattern { write: true, random: false, bytes: 64 << 10, depth: 8 };
         // Write the whole device once.
         pair.load(REPLICATED_LUN, pattern, Duration::from_secs(2))?;
@@ -239,13 +248,13 @@ fn log_cost(pair: &ReplicaPair, time: Duration, rounds: u32) -> Result<()> {
 }
 
 /// Measures the daemon's peak memory with a 100 TiB device that receives random writes while it has no peer.
-fn measure_huge_device(star: &StarNetwork, dir: &Path, memory: &Path, time: Duration) -> Result<()> {
-    let make = |path: &Path| {
+fn measure_huge_device(star: &StarNetwork, dir: &Path, tmpfs_dir: &Path, time: Duration) -> Result<()> {
+    let create_file = |path: &Path| {
         std::fs::remove_file(path)?;
         sparse_file(path, 100 << 40)
     };
     std::fs::create_dir(dir)?;
-    let pair = ReplicaPair::on(star, dir, memory, make)?;
+    let pair = ReplicaPair::start_daemons(star, dir, tmpfs_dir, create_file)?;
     let peak_mib = || -> Result<u64> {
         let status = std::fs::read_to_string(format!("/proc/{}/status", pair.local.node.pid()?))?;
         let kib = status.split("VmHWM:").nth(1).and_then(|rest| rest.split_whitespace().next());
@@ -255,7 +264,7 @@ fn measure_huge_device(star: &StarNetwork, dir: &Path, memory: &Path, time: Dura
     for line in ["-- --force create-md r0", "up r0", "primary --force r0"] {
         pair.local.run(&format!("drbdadm {line}"))?;
     }
-    pair.serve(memory, make)?;
+    pair.create_luns(tmpfs_dir, create_file)?;
     let row =
         pair.load(REPLICATED_LUN, IoPattern { write: true, random: true, bytes: 4096, depth: 32 }, time)?;
     let (after, iops) = (peak_mib()?, row.iops);

@@ -16,11 +16,13 @@ use crate::cpu;
 use crate::load_generator::{IoPattern, LoadGenerator, LoadResult};
 use crate::protocols::IscsiProtocol;
 
-/// The primary's host, which also runs the client. `PEER_HOST` is the peer's host.
+/// The primary's host, which also runs the client.
 pub const PRIMARY_HOST: Host = Host(1);
+/// The secondary's host.
 pub const PEER_HOST: Host = Host(2);
-/// The target's LUNs: a plain file and the replicated device.
+/// The LUN on a plain file.
 pub const PLAIN_LUN: u32 = 1;
+/// The LUN on the replicated device.
 pub const REPLICATED_LUN: u32 = 2;
 
 const IQN: &str = "iqn.2026-11.org.plinth.bench:replica";
@@ -47,9 +49,9 @@ impl ReplicaNode {
         self.run("drbdsetup wait-sync 0").map(drop)
     }
 
-    fn wait_for_status(&self, what: &str) -> Result<()> {
-        let has_status = || Ok(self.run("drbdadm status r0")?.contains(what).then_some(()));
-        until(Duration::from_secs(120), what, has_status)
+    fn wait_for_status(&self, expected: &str) -> Result<()> {
+        let has_status = || Ok(self.run("drbdadm status r0")?.contains(expected).then_some(()));
+        until(Duration::from_secs(120), expected, has_status)
     }
 
     /// Returns the number of out-of-sync bytes.
@@ -68,28 +70,28 @@ pub struct ReplicaPair {
 
 impl ReplicaPair {
     /// Starts both nodes, completes the initial sync and creates the LUNs.
-    pub fn start(star: &StarNetwork, dir: &Path, memory: &Path) -> Result<ReplicaPair> {
-        let pair = ReplicaPair::on(star, dir, memory, fill)?;
+    pub fn start(star: &StarNetwork, dir: &Path, tmpfs_dir: &Path) -> Result<ReplicaPair> {
+        let pair = ReplicaPair::start_daemons(star, dir, tmpfs_dir, fill)?;
         for side in [&pair.local, &pair.peer] {
             side.run("drbdadm -- --force create-md r0")?;
             side.run("drbdadm up r0")?;
         }
         pair.local.wait_for_status("peer-disk:Inconsistent")?;
         pair.local.run("drbdadm primary --force r0")?;
-        pair.settles()?;
-        pair.serve(memory, fill)?;
+        pair.wait_until_in_sync()?;
+        pair.create_luns(tmpfs_dir, fill)?;
         Ok(pair)
     }
 
-    /// Starts only the daemons, with disks created by `make`.
-    pub fn on(
+    /// Starts only the daemons, with disks created by `create_file`.
+    pub fn start_daemons(
         star: &StarNetwork,
         dir: &Path,
-        memory: &Path,
-        make: fn(&Path) -> Result<()>,
+        tmpfs_dir: &Path,
+        create_file: fn(&Path) -> Result<()>,
     ) -> Result<ReplicaPair> {
         let programs = Programs::locate(Implementation::Ours, dir)?;
-        let disk = |name: &str| memory.join(format!("{name}.img"));
+        let disk = |name: &str| tmpfs_dir.join(format!("{name}.img"));
         let on = HOSTS.map(|(name, host)| {
             format!("    on {name} {{ disk {}; address {}:7789; }}\n", disk(name).display(), host.address())
         });
@@ -102,7 +104,7 @@ impl ReplicaPair {
                 std::fs::write(node_dir.join("root/etc/tgt/targets.conf"), "")?;
             }
             std::fs::write(node_dir.join("root/etc/drbd.conf"), &text)?;
-            make(&disk(name))?;
+            create_file(&disk(name))?;
             // The daemon's handlers also need the node name.
             let wrapper = vec!["env".to_owned(), format!("__DRBD_NODE__={name}")];
             let env = DaemonEnv { wrapper, namespace: Some(star.namespace(host)) };
@@ -111,10 +113,10 @@ impl ReplicaPair {
         Ok(ReplicaPair { local: start(HOSTS[0])?, peer: start(HOSTS[1])? })
     }
 
-    /// Creates the LUNs. `make` creates the plain LUN's file.
-    pub fn serve(&self, memory: &Path, make: fn(&Path) -> Result<()>) -> Result<()> {
-        let file = memory.join("plain.img");
-        make(&file)?;
+    /// Creates the LUNs. `create_file` creates the plain LUN's file.
+    pub fn create_luns(&self, tmpfs_dir: &Path, create_file: fn(&Path) -> Result<()>) -> Result<()> {
+        let file = tmpfs_dir.join("plain.img");
+        create_file(&file)?;
         for line in [
             format!("--mode portal --op new --param portal={}", SocketAddr::from(PORTAL)),
             format!("--mode target --op new --tid 1 -T {IQN}"),
@@ -128,20 +130,20 @@ impl ReplicaPair {
     }
 
     /// Runs a command on both nodes.
-    pub fn both(&self, line: &str) -> Result<()> {
+    pub fn run_on_both(&self, line: &str) -> Result<()> {
         self.local.run(line)?;
         self.peer.run(line).map(drop)
     }
 
     /// Waits until no resync or verify is running.
-    pub fn settles(&self) -> Result<()> {
+    pub fn wait_until_in_sync(&self) -> Result<()> {
         self.peer.wait_for_status("disk:UpToDate\n  peer role:Primary\n    replication:Established")?;
         self.local.wait_for_status("replication:Established peer-disk:UpToDate")
     }
 
     /// Measures a load on a LUN after half a second of warm-up. As the only session, it runs on the replicator's thread.
     pub fn load(&self, lun: u32, pattern: IoPattern, time: Duration) -> Result<ReplicaResult> {
-        self.has_no_sessions()?;
+        self.wait_for_sessions_to_close()?;
         self.measure(lun, pattern, time)
     }
 
@@ -152,12 +154,12 @@ impl ReplicaPair {
         pattern: IoPattern,
         time: Duration,
     ) -> Result<ReplicaResult> {
-        self.has_no_sessions()?;
+        self.wait_for_sessions_to_close()?;
         let _first = IscsiProtocol::login(PORTAL.into(), IQN, lun, 0)?;
         self.measure(lun, pattern, time)
     }
 
-    fn has_no_sessions(&self) -> Result<()> {
+    fn wait_for_sessions_to_close(&self) -> Result<()> {
         let show = || self.local.run("tgtadm --lld iscsi --mode conn --op show --tid 1");
         until(Duration::from_secs(10), "all sessions have closed", || {
             Ok(show()?.trim().is_empty().then_some(()))

@@ -50,8 +50,8 @@ fn file(node: &str, path: &Path) -> Result<[String; 2]> {
 }
 
 /// Runs the measurements and prints their rows.
-pub fn run(star: &StarNetwork, memory: &Path, time: Duration, rounds: u32) -> Result<()> {
-    let at = |name: &str| -> PathBuf { memory.join(name) };
+pub fn run(star: &StarNetwork, tmpfs_dir: &Path, time: Duration, rounds: u32) -> Result<()> {
+    let at = |name: &str| -> PathBuf { tmpfs_dir.join(name) };
     let (plain, both, peer_address) = (at("plain.sock"), at("both.sock"), PEER_HOST.address());
     let mut arguments = file("plain", &at("qemu-plain.img"))?.to_vec();
     arguments.extend(export("plain", unix(&plain)));

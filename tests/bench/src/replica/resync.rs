@@ -15,7 +15,7 @@ use super::pair::{PEER_HOST, ReplicaPair};
 
 /// Prints the table. `spare` is a file of the same size as the disks, which may be overwritten.
 pub fn run(star: &StarNetwork, pair: &ReplicaPair, spare: &Path, rounds: u32) -> Result<()> {
-    pair.both("drbdadm net-options --verify-alg=crc32c r0")?;
+    pair.run_on_both("drbdadm net-options --verify-alg=crc32c r0")?;
     let transfers: [(&str, &dyn Fn() -> Result<()>); 3] = [
         ("baseline: a disk copied to another one over TCP", &|| copy_over_tcp(star, &pair.local.disk, spare)),
         ("full resync", &|| pair.peer.run_to_completion("drbdadm invalidate r0")),
@@ -28,12 +28,12 @@ pub fn run(star: &StarNetwork, pair: &ReplicaPair, spare: &Path, rounds: u32) ->
             transfer()?;
             *speed = speed.max(SIZE_BYTES as f64 / 1e6 / began.elapsed().as_secs_f64());
             ensure!(pair.peer.out_of_sync()? == 0, "blocks are still out of sync after the transfer");
-            pair.settles()?;
+            pair.wait_until_in_sync()?;
         }
     }
     println!("\n| transfer of 2 GiB | MB/s | ratio to baseline |\n|---|---:|---:|");
-    for ((what, _), speed) in transfers.iter().zip(speeds) {
-        println!("| {what} | {speed:.0} | {:.2} |", speed / speeds[0]);
+    for ((label, _), speed) in transfers.iter().zip(speeds) {
+        println!("| {label} | {speed:.0} | {:.2} |", speed / speeds[0]);
     }
     Ok(())
 }

@@ -13,10 +13,12 @@ use rustix::time::{ClockId, clock_gettime};
 use super::lock_sessions;
 
 const LOCKS: u32 = 1_000_000;
-/// The numbers of locks in a lockspace that loses a node.
+/// The lock counts for which recovery from a node failure is measured.
 const HELD_LOCK_COUNTS: [u32; 3] = [10_000, 100_000, 1_000_000];
-/// The goals: local lock/unlock pairs per second on one core, and seconds to recover the largest number of locks.
-const GOALS: (f64, f64) = (1e6, 2.0);
+/// The goal for local lock/unlock pairs per second on one core.
+const LOCAL_RATE_GOAL: f64 = 1e6;
+/// The goal for recovering the largest number of locks, in seconds.
+const RECOVERY_SECONDS_GOAL: f64 = 2.0;
 const NOW: Mono = Mono::from_nanos(1_000_000_000);
 
 /// Returns this thread's CPU time in seconds, which excludes other load on the host.
@@ -45,7 +47,7 @@ impl DlmNodes {
         for node in 0..count {
             let me = NodeId(node as u32 + 1);
             nodes.all.push(Some(Lockspace::new(LockspaceConfig { me, id: 1, tail })));
-            nodes.members(vec![incarnation_of(node)], Vec::new(), Vec::new());
+            nodes.change_membership(vec![incarnation_of(node)], Vec::new(), Vec::new());
             nodes.each(|lockspace| {
                 lockspace.handle_group_event(
                     NOW,
@@ -62,7 +64,7 @@ impl DlmNodes {
         self.all.iter_mut().flatten().for_each(f);
     }
 
-    fn members(
+    fn change_membership(
         &mut self,
         joined: Vec<NodeIncarnation>,
         left: Vec<NodeId>,
@@ -127,9 +129,9 @@ fn lock(lockspace: &mut Lockspace, name: &[u8], mode: Mode) -> Option<LockId> {
     }
 }
 
-fn print_rate(what: &str, count: u32, seconds: f64) -> f64 {
+fn print_rate(label: &str, count: u32, seconds: f64) -> f64 {
     let rate = f64::from(count) / seconds;
-    println!("| {what} | {:.0} | {:.0} |", rate, 1e9 / rate);
+    println!("| {label} | {:.0} | {:.0} |", rate, 1e9 / rate);
     rate
 }
 
@@ -137,7 +139,7 @@ fn local() -> f64 {
     let mut nodes = DlmNodes::new(1, 0);
     let lockspace = nodes.node(0);
     let mut slowest = f64::MAX;
-    for (what, names) in [("lock and unlock, one resource", 1), ("lock and unlock, 1,000 resources", 1000)] {
+    for (label, names) in [("lock and unlock, one resource", 1), ("lock and unlock, 1,000 resources", 1000)] {
         let names: Vec<_> = (0..names).map(name).collect();
         let begin = thread_cpu_seconds();
         for n in 0..LOCKS {
@@ -145,7 +147,7 @@ fn local() -> f64 {
                 .expect("the lock is granted immediately");
             lockspace.unlock(NOW, id, Flags::NONE, 0, None).expect("the lock exists");
         }
-        slowest = slowest.min(print_rate(what, LOCKS, thread_cpu_seconds() - begin));
+        slowest = slowest.min(print_rate(label, LOCKS, thread_cpu_seconds() - begin));
     }
     let begin = thread_cpu_seconds();
     let all: Vec<LockId> = (0..LOCKS).filter_map(|n| lock(lockspace, &name(n), Mode::Pr)).collect();
@@ -215,7 +217,7 @@ fn recovery(locks: u32) -> (f64, f64) {
     nodes.deliver_all();
     nodes.all[0] = None;
     let begin = thread_cpu_seconds();
-    nodes.members(Vec::new(), vec![NodeId(1)], vec![incarnation_of(0)]);
+    nodes.change_membership(Vec::new(), vec![NodeId(1)], vec![incarnation_of(0)]);
     let rebuilt = thread_cpu_seconds();
     nodes.each(|lockspace| lockspace.handle_group_event(NOW, &GroupEvent::Fenced(incarnation_of(0))));
     nodes.deliver_all();
@@ -248,7 +250,7 @@ pub fn run(rounds: u32) -> Result<()> {
         last = end_to_end.max(best.0 + best.1);
     }
     let verdict = |is_met| if is_met { "met" } else { "**missed**" };
-    println!("\nGoal: more than 1 million local locks per second: {}.", verdict(rate > GOALS.0));
-    println!("Goal: recover 1 million locks in less than 2 s: {}.\n", verdict(last < GOALS.1));
+    println!("\nGoal: more than 1 million local locks per second: {}.", verdict(rate > LOCAL_RATE_GOAL));
+    println!("Goal: recover 1 million locks in less than 2 s: {}.\n", verdict(last < RECOVERY_SECONDS_GOAL));
     Ok(())
 }

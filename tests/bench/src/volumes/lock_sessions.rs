@@ -44,7 +44,7 @@ impl LockClient {
     }
 
     /// Submits all requests and waits for them to complete.
-    fn does(&self, requests: Vec<LockSessionRequest>) -> Result<Vec<LockId>> {
+    fn execute(&self, requests: Vec<LockSessionRequest>) -> Result<Vec<LockId>> {
         let count = requests.len();
         self.0.submit(requests)?;
         self.wait_for_grants(count)
@@ -67,8 +67,8 @@ fn lock(number: u32, mode: Mode) -> LockSessionRequest {
     LockSessionRequest::Lock { name, mode, flags: Flags::NONE, token: 0 }
 }
 
-/// Returns the numbers of `count` resource names that `master` masters, according to node 1.
-fn mastered(nodes: &Nodes, master: u32, count: u32) -> Result<Vec<u32>> {
+/// Returns the numbers of `count` resources whose master is node `master`, according to node 1.
+fn resources_mastered_by(nodes: &Nodes, master: u32, count: u32) -> Result<Vec<u32>> {
     let mut all = Vec::new();
     for number in 0..count * 20 + 100 {
         let contention = nodes
@@ -93,25 +93,25 @@ fn cluster(count: u32) -> Result<(Nodes, Vec<LockClient>)> {
 
 /// Returns the locks, conversions and unlocks per second on resources mastered by `master`, in batches of `batch`.
 fn rate((nodes, clients): &(Nodes, Vec<LockClient>), master: u32, batch: u32) -> Result<f64> {
-    let (client, names) = (&clients[0], mastered(nodes, master, batch)?);
+    let (client, names) = (&clients[0], resources_mastered_by(nodes, master, batch)?);
     let (began, mut count) = (Instant::now(), 0);
     while began.elapsed() < MEASURE_TIME {
-        let locks = client.does(names.iter().map(|number| lock(*number, Mode::Pr)).collect())?;
+        let locks = client.execute(names.iter().map(|number| lock(*number, Mode::Pr)).collect())?;
         let (flags, token, value) = (Flags::NONE, 0, None);
-        client.does(
+        client.execute(
             locks
                 .iter()
                 .map(|&lock| LockSessionRequest::Convert { lock, mode: Mode::Ex, flags, token, value })
                 .collect(),
         )?;
-        client.does(
+        client.execute(
             locks.iter().map(|&lock| LockSessionRequest::Unlock { lock, flags, token, value }).collect(),
         )?;
         count += 3 * batch;
     }
     let rate = f64::from(count) / began.elapsed().as_secs_f64();
     ensure!(
-        mastered(nodes, master, batch)? == names,
+        resources_mastered_by(nodes, master, batch)? == names,
         "resources moved to another master during the measurement"
     );
     Ok(rate)
@@ -139,13 +139,13 @@ pub fn rates(rounds: u32) -> Result<()> {
 }
 
 /// Spreads `locks` locks over three nodes, then fails and immediately fences one node. Returns the seconds until both survivors
-/// have been granted resources that it held.
+/// have been granted locks on resources that the failed node held.
 pub fn recovery(locks: u32) -> Result<f64> {
     let (nodes, clients) = cluster(3)?;
     for first in (0..locks).step_by(3 * BATCH as usize) {
         for (at, client) in (0..).zip(&clients) {
             let numbers = (first + at..locks.min(first + 3 * BATCH)).step_by(3);
-            client.does(numbers.map(|number| lock(number, Mode::Pr)).collect())?;
+            client.execute(numbers.map(|number| lock(number, Mode::Pr)).collect())?;
         }
     }
     let began = Instant::now();

@@ -34,16 +34,16 @@ const PATTERNS: [(&str, IoPattern); 4] = [
 
 /// Prints the table.
 pub fn run(dir: &Path, time: Duration, rounds: u32) -> Result<()> {
-    let memory = tempfile::Builder::new().prefix("plinth-bench-").tempdir_in("/dev/shm");
-    let memory = memory.context("cannot create a directory in /dev/shm")?;
-    let (node, portal) = serve(dir, memory.path())?;
+    let tmpfs_dir = tempfile::Builder::new().prefix("plinth-bench-").tempdir_in("/dev/shm");
+    let tmpfs_dir = tmpfs_dir.context("cannot create a directory in /dev/shm")?;
+    let (node, portal) = serve(dir, tmpfs_dir.path())?;
     // Write every LUN first, to allocate the thin volume's blocks and copy the origin's data into the snapshot.
     for lun in 1..=LUNS.len() as u32 {
         measure_load(&node, portal, lun, PATTERNS[3].1, time.max(Duration::from_secs(2)))?;
     }
     println!("| workload | LUN on | IOPS | MiB/s | ratio to the file | CPU, µs per I/O |");
     println!("|---|---|---:|---:|---:|---:|");
-    for (what, pattern) in PATTERNS {
+    for (label, pattern) in PATTERNS {
         let mut first = None;
         for (lun, (on, _)) in (1..).zip(LUNS) {
             let all = (0..rounds.max(1)).map(|_| measure_load(&node, portal, lun, pattern, time));
@@ -53,7 +53,7 @@ pub fn run(dir: &Path, time: Duration, rounds: u32) -> Result<()> {
             let (iops, cpu) = (best.iops(), best.cpu_us());
             let ratio = iops / *first.get_or_insert(iops);
             let speed = iops * f64::from(pattern.bytes) / f64::from(1 << 20);
-            println!("| {what} | {on} | {iops:.0} | {speed:.0} | {ratio:.2} | {cpu:.1} |");
+            println!("| {label} | {on} | {iops:.0} | {speed:.0} | {ratio:.2} | {cpu:.1} |");
         }
     }
     println!();
@@ -73,21 +73,21 @@ fn measure_load(
     load.run(Duration::from_millis(300), time)
 }
 
-fn serve(dir: &Path, memory: &Path) -> Result<(Node, SocketAddr)> {
+fn serve(dir: &Path, tmpfs_dir: &Path) -> Result<(Node, SocketAddr)> {
     let etc = dir.join("root/etc");
     std::fs::create_dir_all(etc.join("tgt"))?;
     std::fs::create_dir_all(etc.join("lvm"))?;
-    std::fs::create_dir_all(memory.join("disks"))?;
+    std::fs::create_dir_all(tmpfs_dir.join("disks"))?;
     // The node also runs a target.
     std::fs::write(etc.join("tgt/targets.conf"), "")?;
     // Regular files under /dev are not treated as disks.
     let scan = dir.join("disks");
-    std::os::unix::fs::symlink(memory.join("disks"), &scan)?;
+    std::os::unix::fs::symlink(tmpfs_dir.join("disks"), &scan)?;
     std::fs::write(etc.join("lvm/lvm.conf"), format!("devices {{ scan = [ \"{}\" ] }}\n", scan.display()))?;
     for disk in ["disks/a", "disks/b"] {
-        sparse_file(&memory.join(disk), (6 * SIZE_MIB) << 20)?;
+        sparse_file(&tmpfs_dir.join(disk), (6 * SIZE_MIB) << 20)?;
     }
-    sparse_file(&memory.join("plain.img"), SIZE_MIB << 20)?;
+    sparse_file(&tmpfs_dir.join("plain.img"), SIZE_MIB << 20)?;
     let node = Node::start(&Programs::locate(Implementation::Ours, dir)?, dir, None)?;
     let run = |line: &str| -> Result<()> {
         let (program, rest) = line.split_once(' ').context("the command has no arguments")?;
@@ -110,7 +110,7 @@ fn serve(dir: &Path, memory: &Path) -> Result<(Node, SocketAddr)> {
         run(&line)?;
     }
     for (lun, (_, on)) in (1..).zip(LUNS) {
-        let on = if on.starts_with('/') { on.into() } else { memory.join(on) };
+        let on = if on.starts_with('/') { on.into() } else { tmpfs_dir.join(on) };
         run(&format!(
             "tgtadm --lld iscsi --mode logicalunit --op new --tid 1 --lun {lun} -b {}",
             on.display()

@@ -11,7 +11,7 @@ pub const TEST_LINES_MAX: usize = 1000;
 /// Returns a message if the file is too long.
 pub fn check(source: &SourceFile) -> Option<String> {
     let max = if source.is_test() { TEST_LINES_MAX } else { LINES_MAX };
-    let lines = source.product().lines().count();
+    let lines = source.text_without_tests().lines().count();
     (lines > max).then(|| {
         format!(
             "{}: {lines} lines exceed the limit of {max}; split the file by responsibility",

@@ -22,32 +22,32 @@ impl Module {
         Ok(module)
     }
 
-    fn name(&mut self, segments: &[String]) {
-        let above = segments.iter().take_while(|w| *w == "super").count();
+    fn add_reference(&mut self, segments: &[String]) {
+        let super_count = segments.iter().take_while(|w| *w == "super").count();
         let base = match segments.first().map(String::as_str) {
             Some("crate") => &[][..],
             Some("self") => &self.path[..],
-            Some("super") => &self.path[..self.path.len().saturating_sub(above)],
+            Some("super") => &self.path[..self.path.len().saturating_sub(super_count)],
             // A submodule or another crate. A path into another crate matches no module.
             _ => &self.path[..],
         };
-        let rest = segments
-            .iter()
-            .skip(above.max(usize::from(segments.first().is_some_and(|w| w == "crate" || w == "self"))));
+        let rest = segments.iter().skip(
+            super_count.max(usize::from(segments.first().is_some_and(|w| w == "crate" || w == "self"))),
+        );
         self.referenced_paths.insert(base.iter().chain(rest).cloned().collect());
     }
 
-    fn add_use_tree(&mut self, tree: &UseTree, before: &mut Vec<String>) {
+    fn add_use_tree(&mut self, tree: &UseTree, prefix: &mut Vec<String>) {
         match tree {
             UseTree::Path(path) => {
-                before.push(path.ident.to_string());
-                self.add_use_tree(&path.tree, before);
-                before.pop();
+                prefix.push(path.ident.to_string());
+                self.add_use_tree(&path.tree, prefix);
+                prefix.pop();
             }
-            UseTree::Group(group) => group.items.iter().for_each(|item| self.add_use_tree(item, before)),
-            UseTree::Name(name) => self.name(&[&before[..], &[name.ident.to_string()]].concat()),
-            UseTree::Rename(name) => self.name(&[&before[..], &[name.ident.to_string()]].concat()),
-            UseTree::Glob(_) => self.name(before),
+            UseTree::Group(group) => group.items.iter().for_each(|item| self.add_use_tree(item, prefix)),
+            UseTree::Name(name) => self.add_reference(&[&prefix[..], &[name.ident.to_string()]].concat()),
+            UseTree::Rename(name) => self.add_reference(&[&prefix[..], &[name.ident.to_string()]].concat()),
+            UseTree::Glob(_) => self.add_reference(prefix),
         }
     }
 }
@@ -60,14 +60,14 @@ impl<'ast> Visit<'ast> for Module {
     fn visit_path(&mut self, path: &'ast Path) {
         let segments: Vec<String> = path.segments.iter().map(|s| s.ident.to_string()).collect();
         if segments.len() > 1 {
-            self.name(&segments);
+            self.add_reference(&segments);
         }
         visit::visit_path(self, path);
     }
 }
 
 /// Returns the imports that form a cycle between unrelated directories.
-pub fn circles(modules: &[Module]) -> Vec<String> {
+pub fn find_cycles(modules: &[Module]) -> Vec<String> {
     let all: BTreeSet<&[String]> = modules.iter().map(|m| &m.path[..]).collect();
     let mut uses: BTreeMap<&[String], BTreeMap<&[String], String>> = BTreeMap::new();
     for module in modules {
@@ -98,8 +98,8 @@ pub fn circles(modules: &[Module]) -> Vec<String> {
 
 /// Returns the directory of a module. A module with submodules belongs to its own directory.
 fn module_directory<'a>(path: &'a [String], all: &BTreeSet<&[String]>) -> &'a [String] {
-    let has_below = all.iter().any(|other| other.len() > path.len() && other.starts_with(path));
-    if has_below { path } else { &path[..path.len() - 1] }
+    let has_submodules = all.iter().any(|other| other.len() > path.len() && other.starts_with(path));
+    if has_submodules { path } else { &path[..path.len() - 1] }
 }
 
 #[cfg(test)]
@@ -110,7 +110,7 @@ mod tests {
         let module = |(path, text): &(&str, &str)| {
             Module::parse(path.split("::").map(str::to_owned).collect(), text).unwrap()
         };
-        circles(&files.iter().map(module).collect::<Vec<_>>())
+        find_cycles(&files.iter().map(module).collect::<Vec<_>>())
     }
 
     #[test]

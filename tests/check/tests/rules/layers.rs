@@ -47,25 +47,25 @@ impl Layer {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LayerPosition {
     layer: Layer,
-    step: u8,
+    sublayer: u8,
 }
 
 impl LayerPosition {
     /// Parses `L4` or `L4.1`.
     pub fn parse(text: &str) -> Option<Self> {
-        let (layer, step) = match text.split_once('.') {
+        let (layer, sublayer) = match text.split_once('.') {
             None => (text, u8::MAX),
-            Some((layer, step)) => (layer, step.parse().ok()?),
+            Some((layer, sublayer)) => (layer, sublayer.parse().ok()?),
         };
-        Some(Self { layer: Layer::parse(layer)?, step })
+        Some(Self { layer: Layer::parse(layer)?, sublayer })
     }
 }
 
 impl fmt::Display for LayerPosition {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.step {
+        match self.sublayer {
             u8::MAX => write!(f, "{:?}", self.layer),
-            step => write!(f, "{:?}.{step}", self.layer),
+            sublayer => write!(f, "{:?}.{sublayer}", self.layer),
         }
     }
 }

@@ -12,7 +12,7 @@ use std::fmt::Display;
 use anyhow::{Context, Result, ensure};
 use cargo_metadata::{DependencyKind, Metadata, MetadataCommand, Package};
 
-use crate::imports::{Module, circles};
+use crate::imports::{Module, find_cycles};
 use crate::layers::{Crate, Dependency};
 use crate::sources::SourceFile;
 
@@ -29,7 +29,8 @@ fn files_are_short_and_have_no_import_cycles() -> Result<()> {
         let sources = sources_of(&metadata, package)?;
         violations.extend(sources.iter().filter_map(file_lengths::check));
         let modules = sources.iter().filter_map(SourceFile::module).collect::<Result<Vec<Module>>>()?;
-        violations.extend(circles(&modules).into_iter().map(|cycle| format!("{}: {cycle}", package.name)));
+        violations
+            .extend(find_cycles(&modules).into_iter().map(|cycle| format!("{}: {cycle}", package.name)));
     }
     assert_none(&violations);
     Ok(())

@@ -34,7 +34,7 @@ impl SourceFile {
     }
 
     /// Returns the text without the trailing test module.
-    pub fn product(&self) -> &str {
+    pub fn text_without_tests(&self) -> &str {
         self.text.find("#[cfg(test)]\nmod tests {").map_or(&self.text, |at| &self.text[..at])
     }
 
@@ -45,34 +45,39 @@ impl SourceFile {
             return None;
         }
         let path = inner.strip_suffix("/mod").unwrap_or(inner).split('/').map(str::to_owned).collect();
-        Some(Module::parse(path, self.product()).with_context(|| self.display_path()))
+        Some(Module::parse(path, self.text_without_tests()).with_context(|| self.display_path()))
     }
 }
 
 /// Returns all source files of the crate in `directory`, sorted by path.
 pub fn sources(root: &Path, directory: &Path) -> Result<Vec<SourceFile>> {
-    let shown = directory.strip_prefix(root).unwrap_or(directory).display().to_string();
+    let crate_directory_name = directory.strip_prefix(root).unwrap_or(directory).display().to_string();
     let mut sources = Vec::new();
     for part in ["src", "tests", "benches", "examples"] {
-        walk(directory, part, &shown, &mut sources)?;
+        walk(directory, part, &crate_directory_name, &mut sources)?;
     }
     sources.sort_by(|a, b| a.path.cmp(&b.path));
     Ok(sources)
 }
 
-fn walk(directory: &Path, below: &str, shown: &str, found: &mut Vec<SourceFile>) -> Result<()> {
-    let at = directory.join(below);
+fn walk(
+    directory: &Path,
+    relative_dir: &str,
+    crate_directory_name: &str,
+    found: &mut Vec<SourceFile>,
+) -> Result<()> {
+    let at = directory.join(relative_dir);
     if !at.is_dir() {
         return Ok(());
     }
     for entry in fs::read_dir(&at).with_context(|| at.display().to_string())? {
         let entry = entry?;
-        let path = format!("{below}/{}", entry.file_name().to_string_lossy());
+        let path = format!("{relative_dir}/{}", entry.file_name().to_string_lossy());
         if entry.file_type()?.is_dir() {
-            walk(directory, &path, shown, found)?;
+            walk(directory, &path, crate_directory_name, found)?;
         } else if path.ends_with(".rs") {
             let text = fs::read_to_string(entry.path()).with_context(|| path.clone())?;
-            found.push(SourceFile::new(shown, &path, text));
+            found.push(SourceFile::new(crate_directory_name, &path, text));
         }
     }
     Ok(())

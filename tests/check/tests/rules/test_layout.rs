@@ -1,5 +1,5 @@
-//! Each test program costs a compilation and a link, so a crate has no empty one and at most one for integration tests. Because
-//! manifests switch the empty ones off, this also checks that no test is switched off with them.
+//! Each test program costs a compilation and a link, so a crate may have no empty test program and at most one for
+//! integration tests. Manifests disable the empty programs, so this module also checks that no disabled program contains a test.
 
 use cargo_metadata::Package;
 

@@ -28,7 +28,7 @@ pub fn corosync(token: Option<u32>) -> String {
     )
 }
 
-fn pairs(owner: &str, values: &[(&str, &str)]) -> String {
+fn nvpairs(owner: &str, values: &[(&str, &str)]) -> String {
     let pair = |(name, value): &(&str, &str)| {
         format!(r#"<nvpair id="{owner}-{name}" name="{name}" value="{value}"/>"#)
     };
@@ -39,7 +39,7 @@ fn primitive(id: &str, agent: &str, monitor: &str, values: &[(&str, &str)]) -> S
     format!(
         r#"<primitive id="{id}" {agent}><instance_attributes id="{id}-params">{}</instance_attributes>
 <operations><op id="{id}-monitor" name="monitor" interval="{monitor}"/></operations></primitive>"#,
-        pairs(id, values)
+        nvpairs(id, values)
     )
 }
 
@@ -80,7 +80,7 @@ pub fn cib() -> String {
         &[("pcmk_host_list", "node1 node2")],
     );
     // Only a starting node waits for dc-deadtime (20 s by default), so this does not affect takeovers.
-    let options = pairs("options", &[("dc-deadtime", "3s")]);
+    let options = nvpairs("options", &[("dc-deadtime", "3s")]);
     format!(
         r#"<cib validate-with="pacemaker-3.0" admin_epoch="0" epoch="1" num_updates="0"><configuration>
 <crm_config><cluster_property_set id="cib-bootstrap-options">{options}</cluster_property_set></crm_config>
@@ -90,6 +90,6 @@ pub fn cib() -> String {
 </configuration><status/></cib>
 "#,
         members.concat(),
-        pairs("defaults", &[("resource-stickiness", "100")])
+        nvpairs("defaults", &[("resource-stickiness", "100")])
     )
 }

@@ -32,7 +32,7 @@ const ENVIRONMENT: [&str; 4] = ["env", "-i", "PATH=/usr/sbin:/usr/bin", "TZ=UTC"
 const SECONDS_PER_DAY: u64 = 86_400;
 
 /// Returns the directory of the unpacked packages. Downloads them on first use.
-pub fn unpacked() -> Result<PathBuf> {
+pub fn unpack_packages() -> Result<PathBuf> {
     apt::require(&[("gawk", "gawk")])?;
     apt::unpacked(&PACKAGES, |root| {
         let programs = ["pacemakerd", "crm_mon", "corosync", "tgtd", "xtables-nft-multi"];
@@ -48,7 +48,7 @@ pub struct PacemakerHost {
     network: String,
     /// The arguments of boot.sh.
     arguments: [PathBuf; 6],
-    /// The parent of the host's init process, and the init process.
+    /// While the host runs: the parent of its init process, and the init process's ID.
     running: Option<(ChildGuard, Pid)>,
 }
 

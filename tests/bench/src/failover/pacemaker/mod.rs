@@ -20,7 +20,7 @@ use conf::{GROUP, LAST_RESOURCE};
 use host::PacemakerHost;
 use testkit::wait::until;
 
-pub use host::unpacked;
+pub use host::unpack_packages;
 
 /// The interval between status queries, which cost the cluster CPU time.
 const STATUS_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -37,7 +37,7 @@ pub struct PacemakerCluster<'a> {
 impl<'a> PacemakerCluster<'a> {
     /// Starts both hosts. If `token` is `None`, Corosync uses its default.
     pub fn start(star: &'a StarNetwork, programs: &Programs, dir: &Path, token: Option<u32>) -> Result<Self> {
-        let (packages, shared) = (unpacked()?, dir.join("shared"));
+        let (packages, shared) = (unpack_packages()?, dir.join("shared"));
         std::fs::create_dir_all(&shared)?;
         sparse_file(&shared.join("disk"), DISK_BYTES)?;
         let make = |id| PacemakerHost::create(star, id, &packages, dir, token);
@@ -116,7 +116,7 @@ impl ClusterUnderTest for PacemakerCluster<'_> {
         })
     }
 
-    /// Never chooses the DC, because losing it would also require an election.
+    /// Never chooses the designated controller (DC), because losing it would also require an election.
     fn victim(&self) -> Result<u8> {
         let owner = self.wait_until_healthy()?;
         if self.state(owner)?.contains("S_NOT_DC") {
