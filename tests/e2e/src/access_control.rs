@@ -23,15 +23,19 @@ pub fn register(registry: &mut CaseRegistry<'_, '_>) {
         "e2e::target::silent_connections_do_not_block_other_hosts",
         silent_connections_do_not_block,
     );
-    registry.add_on_two_hosts("e2e::target::stalled_writers_do_not_block_others", stopped_writers);
-    registry.add_on_two_hosts("e2e::target::login_names_are_folded_hidden_and_escaped", names);
-    registry.add_on_two_hosts("e2e::target::reservations_follow_the_disk", reservations);
-    registry.add_on_two_hosts("e2e::target::lun_counters_outlive_sessions", counters);
+    registry
+        .add_on_two_hosts("e2e::target::stalled_writers_do_not_block_others", stalled_writers_do_not_block);
+    registry.add_on_two_hosts(
+        "e2e::target::login_names_are_folded_hidden_and_escaped",
+        login_names_are_folded_hidden_and_escaped,
+    );
+    registry.add_on_two_hosts("e2e::target::reservations_follow_the_disk", reservations_follow_the_disk);
+    registry.add_on_two_hosts("e2e::target::lun_counters_outlive_sessions", lun_counters_outlive_sessions);
 }
 
-fn silent_connections_do_not_block(world: &TargetEnv) -> Result<()> {
-    let _target = world.target("silent", &[portal(TARGET), portal(TARGET_SECOND_LINK)], 64 * MIB, "")?;
-    world.net.run_in_namespace(|| {
+fn silent_connections_do_not_block(env: &TargetEnv) -> Result<()> {
+    let _target = env.target("silent", &[portal(TARGET), portal(TARGET_SECOND_LINK)], 64 * MIB, "")?;
+    env.net.run_in_namespace(|| {
         let many = limits::CONNECTIONS_UNAUTHENTICATED_MAX + 100;
         let _silent: Vec<TcpStream> = (0..many)
             .map(|_| Ok(TcpStream::connect_timeout(&portal(TARGET_SECOND_LINK), DEFAULT_TIMEOUT)?))
@@ -45,21 +49,21 @@ fn silent_connections_do_not_block(world: &TargetEnv) -> Result<()> {
     })
 }
 
-fn stopped_writers(world: &TargetEnv) -> Result<()> {
-    let _target = world.target("stopped", &[portal(TARGET), portal(TARGET_SECOND_LINK)], 64 * MIB, "")?;
-    world.net.run_in_namespace(|| {
+fn stalled_writers_do_not_block(env: &TargetEnv) -> Result<()> {
+    let _target = env.target("stopped", &[portal(TARGET), portal(TARGET_SECOND_LINK)], 64 * MIB, "")?;
+    env.net.run_in_namespace(|| {
         let data = vec![0x5a; 16 << 20];
         // Enough hosts to exceed the write buffer limits of all reactors together.
         let threads = std::thread::available_parallelism().map_or(1, usize::from);
         let hosts = 1 + threads * limits::REACTOR_WRITE_BYTES_MAX / (4 * data.len());
-        let mut stopped = Vec::new();
+        let mut stalled = Vec::new();
         for number in 0..u32::try_from(hosts)? {
             let mut client = RawInitiator::login(portal(TARGET_SECOND_LINK), 400 + number, IQN)?;
             client.clear_unit_attentions(1)?;
             for _ in 0..4 {
                 client.start(1, &rw(0x2a, 0, 32768, 0), &data, 0)?;
             }
-            stopped.push(client);
+            stalled.push(client);
         }
         let mut well_behaved = RawInitiator::login(portal(TARGET), 399, IQN)?;
         well_behaved.clear_unit_attentions(1)?;
@@ -92,12 +96,12 @@ fn login(to: SocketAddr, keys: &[(&str, &str)]) -> Result<(RawInitiator, [u8; 2]
     Ok((client, [response.head[36], response.head[37]]))
 }
 
-fn names(world: &TargetEnv) -> Result<()> {
-    let mut target = world.target("names", &[portal(TARGET)], 64 * MIB, "")?;
+fn login_names_are_folded_hidden_and_escaped(env: &TargetEnv) -> Result<()> {
+    let mut target = env.target("names", &[portal(TARGET)], 64 * MIB, "")?;
     target.add_target(2, OTHER_INITIATOR)?;
     let rule = ["--mode", "target", "--op", "bind", "--tid", "2", "-Q", "iqn.1998-01.com.vmware:ESX01"];
     target.admin(&rule)?;
-    world.net.run_in_namespace(|| {
+    env.net.run_in_namespace(|| {
         let status = |initiator: &str, target: &str| -> Result<[u8; 2]> {
             Ok(login(portal(TARGET), &[("InitiatorName", initiator), ("TargetName", target)])?.1)
         };
@@ -138,7 +142,7 @@ fn register_and_reserve(number: u32) -> Result<RawInitiator> {
 }
 
 /// Returns the status of a write from another initiator.
-fn write_by(number: u32, target: &str) -> Result<u8> {
+fn write_status(number: u32, target: &str) -> Result<u8> {
     let mut client = RawInitiator::login(portal(TARGET), number, target)?;
     client.clear_unit_attentions(1)?;
     Ok(client.write(1, 0, &[1; 512])?.status)
@@ -149,18 +153,18 @@ fn add_lun(target: &mut Target, tid: u32, path: &Path, params: &str) -> Result<(
         .add_lun(tid, &Lun { number: 1, path: path.to_owned(), params: params.to_owned(), ..Lun::default() })
 }
 
-fn reservations(world: &TargetEnv) -> Result<()> {
-    let same = "scsi_sn=SAME1,scsi_id=SAMEID1";
-    let mut target = world.target("reservations", &[portal(TARGET)], 64 * MIB, same)?;
-    let disk = world.scratch.join("reservations/lun1.img");
+fn reservations_follow_the_disk(env: &TargetEnv) -> Result<()> {
+    let identity = "scsi_sn=SAME1,scsi_id=SAMEID1";
+    let mut target = env.target("reservations", &[portal(TARGET)], 64 * MIB, identity)?;
+    let disk = env.scratch.join("reservations/lun1.img");
     target.add_target(2, OTHER_INITIATOR)?;
     let second = ["--mode", "logicalunit", "--tid", "2", "--lun", "1", "--op"];
     let path = disk.to_str().context("non-UTF-8 path")?;
     target.admin(&[&second[..], &["new", "-b", path, "--bsopts", "allow-in-use"]].concat())?;
-    target.admin(&[&second[..], &["update", "--params", same]].concat())?;
-    let mut holder = world.net.run_in_namespace(|| register_and_reserve(500))?;
-    world.net.run_in_namespace(|| {
-        let (one, two) = (write_by(501, IQN)?, write_by(501, OTHER_INITIATOR)?);
+    target.admin(&[&second[..], &["update", "--params", identity]].concat())?;
+    let mut holder = env.net.run_in_namespace(|| register_and_reserve(500))?;
+    env.net.run_in_namespace(|| {
+        let (one, two) = (write_status(501, IQN)?, write_status(501, OTHER_INITIATOR)?);
         ensure!(
             one == RESERVATION_CONFLICT && two == RESERVATION_CONFLICT,
             "status {one:#x} by one path, {two:#x} by the other"
@@ -175,46 +179,46 @@ fn reservations(world: &TargetEnv) -> Result<()> {
     };
     delete(&mut target, "2")?;
     delete(&mut target, "1")?;
-    add_lun(&mut target, 1, &disk, same)?;
+    add_lun(&mut target, 1, &disk, identity)?;
     ensure!(
-        world.net.run_in_namespace(|| write_by(502, IQN))? == RESERVATION_CONFLICT,
+        env.net.run_in_namespace(|| write_status(502, IQN))? == RESERVATION_CONFLICT,
         "the recreated LUN lost its reservation"
     );
     delete(&mut target, "1")?;
     std::fs::remove_file(&disk)?;
     sparse_file(&disk, 64 * MIB)?;
-    add_lun(&mut target, 1, &disk, same)?;
+    add_lun(&mut target, 1, &disk, identity)?;
     ensure!(
-        world.net.run_in_namespace(|| write_by(503, IQN))? == 0,
+        env.net.run_in_namespace(|| write_status(503, IQN))? == 0,
         "a new disk has the reservations of the old one"
     );
-    world.net.run_in_namespace(|| register_and_reserve(500))?;
+    env.net.run_in_namespace(|| register_and_reserve(500))?;
     // A corrupt reservation file takes only its own LUN offline.
-    let other = world.scratch.join("reservations/lun2.img");
+    let other = env.scratch.join("reservations/lun2.img");
     sparse_file(&other, 64 * MIB)?;
     add_lun(&mut target, 2, &other, "")?;
     target.kill()?;
-    let state_dir = world.scratch.join("reservations/root/var/lib/plinth/reservations");
+    let state_dir = env.scratch.join("reservations/root/var/lib/plinth/reservations");
     for file in std::fs::read_dir(&state_dir)? {
         std::fs::write(file?.path(), "{\"version\":1,")?;
     }
     target.restart()?;
     ensure!(
-        world.net.run_in_namespace(|| write_by(504, OTHER_INITIATOR))? == 0,
+        env.net.run_in_namespace(|| write_status(504, OTHER_INITIATOR))? == 0,
         "a corrupt reservation file affected another LUN"
     );
     let log = std::fs::read_to_string(target.log())?;
     ensure!(log.contains("move the file away"), "the log does not explain why the LUN is offline");
     ensure!(
-        world.net.run_in_namespace(|| write_by(505, IQN)).is_err(),
+        env.net.run_in_namespace(|| write_status(505, IQN)).is_err(),
         "a LUN with unknown reservations is served"
     );
     Ok(())
 }
 
-fn counters(world: &TargetEnv) -> Result<()> {
-    let target = world.target("counters", &[portal(TARGET)], 64 * MIB, "")?;
-    world.net.run_in_namespace(|| {
+fn lun_counters_outlive_sessions(env: &TargetEnv) -> Result<()> {
+    let target = env.target("counters", &[portal(TARGET)], 64 * MIB, "")?;
+    env.net.run_in_namespace(|| {
         let mut client = RawInitiator::login(portal(TARGET), 600, IQN)?;
         client.clear_unit_attentions(1)?;
         (0..50).try_for_each(|n| client.read(1, n * 8, 8).map(drop))

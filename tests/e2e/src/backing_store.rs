@@ -24,13 +24,19 @@ pub fn register(registry: &mut CaseRegistry<'_, '_>) {
         "e2e::target::full_disk_keeps_acknowledged_writes",
         full_disk_keeps_acknowledged_writes,
     );
-    registry.add_on_two_hosts("e2e::target::flush_fails_until_lost_writes_are_repeated", full);
+    registry.add_on_two_hosts(
+        "e2e::target::flush_fails_until_lost_writes_are_repeated",
+        flush_fails_until_lost_writes_are_repeated,
+    );
     registry.add_on_two_hosts("e2e::target::hung_disk_blocks_only_its_luns", hung_backing_store);
-    registry.add_on_two_hosts("e2e::target::write_same_works_without_zero_range", zeroes);
+    registry.add_on_two_hosts(
+        "e2e::target::write_same_works_without_zero_range",
+        write_same_works_without_zero_range,
+    );
     registry.add_on_two_hosts("e2e::target::attaches_file_on_attached_device", self_backed_lun);
 }
 
-/// A loop device and its original request size limit. Dropping it restores the limit, because other tests reuse the device.
+/// A loop device and its original request size limit. Dropping the device restores the limit, because other tests reuse the device.
 struct LoopDevice(PathBuf, String);
 
 impl LoopDevice {
@@ -97,11 +103,11 @@ impl Drop for FreezableFs {
 /// Creates a 64 MiB disk with only `capacity_mib` of space behind it. Returns the device, its backing file and that file's file
 /// system.
 fn overcommitted_disk(
-    world: &TargetEnv,
+    env: &TargetEnv,
     name: &str,
     capacity_mib: u32,
 ) -> Result<(LoopDevice, PathBuf, Tmpfs)> {
-    let small = Tmpfs::mount(&world.scratch.join(name).join("small"), capacity_mib)?;
+    let small = Tmpfs::mount(&env.scratch.join(name).join("small"), capacity_mib)?;
     let file = small.at().join("disk");
     sparse_file(&file, 64 * MIB as u64)?;
     let device = LoopDevice::on(&file)?;
@@ -110,16 +116,16 @@ fn overcommitted_disk(
     Ok((device, file, small))
 }
 
-fn login(world: &TargetEnv, number: u32, luns: u8) -> Result<RawInitiator> {
-    let mut client = world.net.run_in_namespace(|| RawInitiator::login(portal(TARGET), number, IQN))?;
+fn login(env: &TargetEnv, number: u32, luns: u8) -> Result<RawInitiator> {
+    let mut client = env.net.run_in_namespace(|| RawInitiator::login(portal(TARGET), number, IQN))?;
     (1..=luns).try_for_each(|lun| client.clear_unit_attentions(lun))?;
     Ok(client)
 }
 
-fn full_disk_keeps_acknowledged_writes(world: &TargetEnv) -> Result<()> {
-    let (device, file, _small) = overcommitted_disk(world, "full-for-many", 12)?;
-    let _target = world.target_on("full-for-many", &[portal(TARGET)], &device.0, "")?;
-    let mut clients = (0..8).map(|n| login(world, 400 + n, 1)).collect::<Result<Vec<_>>>()?;
+fn full_disk_keeps_acknowledged_writes(env: &TargetEnv) -> Result<()> {
+    let (device, file, _small) = overcommitted_disk(env, "full-for-many", 12)?;
+    let _target = env.target_on("full-for-many", &[portal(TARGET)], &device.0, "")?;
+    let mut clients = (0..8).map(|n| login(env, 400 + n, 1)).collect::<Result<Vec<_>>>()?;
     let backing_file = File::open(&file)?;
     let (block, mut outcomes) = (vec![0x5a; 128 << 10], [0; 2]);
     for round in 0..20 {
@@ -148,20 +154,20 @@ fn full_disk_keeps_acknowledged_writes(world: &TargetEnv) -> Result<()> {
     Ok(())
 }
 
-fn full(world: &TargetEnv) -> Result<()> {
-    let (device, file, small) = overcommitted_disk(world, "full-below", 8)?;
-    let mut target = world.target_on("full-below", &[portal(TARGET)], &device.0, "")?;
-    let mut client = login(world, 410, 1)?;
+fn flush_fails_until_lost_writes_are_repeated(env: &TargetEnv) -> Result<()> {
+    let (device, file, small) = overcommitted_disk(env, "full-below", 8)?;
+    let mut target = env.target_on("full-below", &[portal(TARGET)], &device.0, "")?;
+    let mut client = login(env, 410, 1)?;
     let data = vec![0x5a; MIB];
     let write_all = |client: &mut RawInitiator| -> Result<()> {
         (0..16).try_for_each(|n| client.write(1, n * 2048, &data)?.expect_good().map(drop))
     };
-    let fails = |client: &mut RawInitiator, when: &str| -> Result<()> {
+    let assert_flush_fails = |client: &mut RawInitiator, when: &str| -> Result<()> {
         ensure!(client.sync(1)?.status != 0, "a flush succeeded {when}");
         Ok(())
     };
     write_all(&mut client)?;
-    (0..3).try_for_each(|_| fails(&mut client, "after writes were lost"))?;
+    (0..3).try_for_each(|_| assert_flush_fails(&mut client, "after writes were lost"))?;
     // Taking the LUN offline and back online acknowledges the loss.
     let update = ["--mode", "logicalunit", "--op", "update", "--tid", "1", "--lun", "1", "--params"];
     for state in ["online=0", "online=1"] {
@@ -171,9 +177,9 @@ fn full(world: &TargetEnv) -> Result<()> {
     client.sync(1)?.expect_good().context("a flush after the LUN came back online")?;
 
     write_all(&mut client)?;
-    fails(&mut client, "after writes were lost again")?;
+    assert_flush_fails(&mut client, "after writes were lost again")?;
     TestCommand::new("mount").args(["-o", "remount,size=64m"]).arg(small.at()).success()?;
-    fails(&mut client, "with free space, but before the data was rewritten")?;
+    assert_flush_fails(&mut client, "with free space, but before the data was rewritten")?;
     write_all(&mut client)?;
     client.sync(1)?.expect_good().context("a flush after all data was rewritten")?;
     let mut found = vec![0; 16 * MIB];
@@ -183,8 +189,8 @@ fn full(world: &TargetEnv) -> Result<()> {
 }
 
 /// One reactor thread serves a file on a frozen file system, a loop device on that file system, and a healthy file.
-fn hung_backing_store(world: &TargetEnv) -> Result<()> {
-    let dir = world.scratch.join("hangs");
+fn hung_backing_store(env: &TargetEnv) -> Result<()> {
+    let dir = env.scratch.join("hangs");
     let memory = Tmpfs::mount(&dir.join("memory"), 128)?;
     let (image, healthy) = (memory.at().join("image"), memory.at().join("well"));
     sparse_file(&image, 96 * MIB as u64)?;
@@ -198,15 +204,15 @@ fn hung_backing_store(world: &TargetEnv) -> Result<()> {
     let options = TargetOptions {
         portals: vec![portal(TARGET)],
         persist: false,
-        namespace: Some(world.net.target.name().to_owned()),
+        namespace: Some(env.net.target.name().to_owned()),
         extra: ["-t", "1"].map(str::to_owned).into(),
     };
-    let mut target = Target::start(&world.programs, &dir, options)?;
+    let mut target = Target::start(&env.programs, &dir, options)?;
     target.add_target(1, IQN)?;
     for (number, path) in [(1, plain), (2, device.0.clone()), (3, healthy)] {
         target.add_lun(1, &Lun { number, path, ..Lun::default() })?;
     }
-    let (mut stuck, mut client) = (login(world, 420, 2)?, login(world, 421, 3)?);
+    let (mut stuck, mut client) = (login(env, 420, 2)?, login(env, 421, 3)?);
 
     freezer.freeze()?;
     let block = [7; 4096];
@@ -233,12 +239,12 @@ fn hung_backing_store(world: &TargetEnv) -> Result<()> {
     })
 }
 
-fn zeroes(world: &TargetEnv) -> Result<()> {
-    let memory = Tmpfs::mount(&world.scratch.join("zeroes"), 32)?;
+fn write_same_works_without_zero_range(env: &TargetEnv) -> Result<()> {
+    let memory = Tmpfs::mount(&env.scratch.join("zeroes"), 32)?;
     let file = memory.at().join("disk");
     std::fs::write(&file, vec![0x5a; 4 * MIB])?;
-    let _target = world.target_on("zeroes-target", &[portal(TARGET)], &file, "")?;
-    let mut client = login(world, 430, 1)?;
+    let _target = env.target_on("zeroes-target", &[portal(TARGET)], &file, "")?;
+    let mut client = login(env, 430, 1)?;
     // WRITE SAME(10) of 3 MiB at offset 1 MiB.
     client.command(1, &rw(0x41, 2048, 6144, 0), &[0; 512], 0)?.expect_good()?;
     let found = std::fs::read(&file)?;
@@ -251,14 +257,14 @@ fn zeroes(world: &TargetEnv) -> Result<()> {
 }
 
 /// The daemon must not deadlock on a device that it serves itself.
-fn self_backed_lun(world: &TargetEnv) -> Result<()> {
-    let node = world.node("on-itself")?;
+fn self_backed_lun(env: &TargetEnv) -> Result<()> {
+    let node = env.node("on-itself")?;
     let attach = |path: &Path| -> Result<PathBuf> {
         let path = path.to_str().context("non-UTF-8 path")?;
         let stdout = node.plinth(&["attach", path])?.success()?.stdout;
         Ok(PathBuf::from(stdout.lines().last().context("attach printed no device")?.trim()))
     };
-    let dir = world.scratch.join("on-itself");
+    let dir = env.scratch.join("on-itself");
     sparse_file(&dir.join("outer"), 128 * MIB as u64)?;
     let outer = attach(&dir.join("outer"))?;
     let mounted = FreezableFs::mount(&outer, &dir.join("mounted"))?;

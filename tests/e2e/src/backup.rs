@@ -61,8 +61,8 @@ impl BackupStream {
         Ok(self)
     }
 
-    /// Sends SIGKILL as soon as the backup has spawned its freeze process, or just afterwards if the host is too busy to observe
-    /// it.
+    /// Sends SIGKILL as soon as the backup has spawned its freeze process, or just after the freeze if the host is too busy to
+    /// observe that process.
     pub fn kill_at_freeze(self) -> Result<()> {
         let children = format!("/proc/{0}/task/{0}/children", self.command.pid());
         while fs::read(&children)?.is_empty() && !self.is_readable(1)? {}
@@ -84,7 +84,7 @@ impl BackupStream {
     }
 
     /// Asserts that the backup fails with a message containing `expected`, and writes fewer than `bytes` bytes.
-    pub fn fails(self, expected: &str, bytes: usize) -> Result<()> {
+    pub fn assert_fails(self, expected: &str, bytes: usize) -> Result<()> {
         let (succeeded, output, image) = self.finish()?;
         ensure!(!succeeded && output.contains(expected), "no failure with {expected:?}: {output}");
         ensure!(image.len() < bytes, "the image of a failed backup looks complete");
@@ -99,8 +99,8 @@ struct BackupHost {
 }
 
 impl BackupHost {
-    fn start(world: &TargetEnv, name: &str) -> Result<BackupHost> {
-        let dir = world.scratch.join(name);
+    fn start(env: &TargetEnv, name: &str) -> Result<BackupHost> {
+        let dir = env.scratch.join(name);
         let (etc, disks) = (dir.join("root/etc"), dir.join("disks"));
         for subdir in [&etc.join("lvm"), &etc.join("tgt"), &disks, &dir.join("mnt")] {
             fs::create_dir_all(subdir)?;
@@ -108,8 +108,7 @@ impl BackupHost {
         fs::write(etc.join("tgt/targets.conf"), "")?;
         fs::write(etc.join("lvm/lvm.conf"), format!("devices {{ scan = [ \"{}\" ] }}\n", disks.display()))?;
         sparse_file(&disks.join("one"), 1 << 30)?;
-        let host =
-            BackupHost { node: Node::start(&world.programs, &dir, Some(world.net.target.name()))?, dir };
+        let host = BackupHost { node: Node::start(&env.programs, &dir, Some(env.net.target.name()))?, dir };
         host.ok(&format!("vgcreate data {}/one", disks.display()))?;
         Ok(host)
     }
@@ -135,7 +134,7 @@ impl BackupHost {
         self.sh(&format!("\"$0\" {args}"))
     }
 
-    fn refuses(&self, args: &str, expected: &str) -> Result<()> {
+    fn assert_refused(&self, args: &str, expected: &str) -> Result<()> {
         let output = self.run(&format!("\"$0\" {args}"))?;
         ensure!(
             !output.ok() && output.text().contains(expected),
@@ -180,17 +179,20 @@ impl Drop for MountGuard {
 }
 
 /// Checks that the image contains unsynced data but no later writes, and that a freeze never outlives its command.
-fn file_system(world: &TargetEnv, kind: &str, (mib, check): (u32, &str)) -> Result<()> {
-    let host = BackupHost::start(world, &format!("backup-{kind}"))?;
+fn backs_up_mounted_file_system(env: &TargetEnv, kind: &str, (mib, check): (u32, &str)) -> Result<()> {
+    let host = BackupHost::start(env, &format!("backup-{kind}"))?;
     host.ok(&format!("lvcreate -y -L {mib}M -n home data"))?;
     let device = host.attach("home")?;
     host.sh(&format!("mkfs.{kind} -q {device}"))?;
     let mounted = MountGuard::new(&host, &device)?;
     host.sh("head -c 6M /dev/urandom > first && cp first mnt/file")?;
-    host.refuses("backup mnt mnt/image", "is on the volume")?;
-    host.refuses("restore --yes --sha256 $(sha256sum < first | cut -c-64) first data/home", "is mounted at")?;
+    host.assert_refused("backup mnt mnt/image", "is on the volume")?;
+    host.assert_refused(
+        "restore --yes --sha256 $(sha256sum < first | cut -c-64) first data/home",
+        "is mounted at",
+    )?;
     host.sh("fsfreeze -f mnt")?;
-    host.refuses("backup data/home image", "already frozen")?;
+    host.assert_refused("backup data/home image", "already frozen")?;
     host.sh("fsfreeze -u mnt")?;
     host.stream("mnt")?.kill_at_freeze()?;
     host.wait_for_cleanup()?;
@@ -225,7 +227,7 @@ fn backs_up_exported_lun(host: &BackupHost) -> Result<()> {
     let write = |file: &str| host.ok(&format!("iscsi copy --verify {file} iscsi://127.0.0.1/{IQN}/1"));
     write("old")?;
     let stream = host.stream("data/lun")?.wait_for_snapshot()?;
-    host.refuses("backup data/lun second", "of this volume is already running")?;
+    host.assert_refused("backup data/lun second", "of this volume is already running")?;
     host.ok("lvextend -L +4M data/lun")?;
     host.ok("lvcreate -s -L 20M -n before data/lun")?;
     write("new")?;
@@ -237,11 +239,11 @@ fn backs_up_exported_lun(host: &BackupHost) -> Result<()> {
 
     let stream = host.stream("--snapshot-size 4M data/lun")?.wait_for_snapshot()?;
     write("old")?;
-    stream.fails("the snapshot store is full", 20 * MIB)?;
+    stream.assert_fails("the snapshot store is full", 20 * MIB)?;
     host.ok("backup --verify --json data/lun image")?;
     host.sh("sha256sum -c image.sha256 && cmp -n 16M image old")?;
     ensure!(host.dir.join("image").metadata()?.blocks() * 512 < 14 * MIB as u64, "the image has no holes");
-    host.refuses("restore --yes image data/lun", "is used by")?;
+    host.assert_refused("restore --yes image data/lun", "is used by")?;
     host.wait_for_cleanup()
 }
 
@@ -250,16 +252,17 @@ fn interrupted_restore(host: &BackupHost) -> Result<()> {
     let name = json!({ "group": "data", "volume": "idle" });
     let request =
         json!({ "name": name, "bytes": 20 * MIB, "create": false, "verify": null, "is_trial": false });
-    let half = |socket: &Value| {
+    let send_first_2_mib = |socket: &Value| {
         let mut socket = UnixStream::connect(socket.as_str().context("no socket")?)?;
         socket.read_exact(&mut [0])?;
         socket.write_all(&vec![1; 2 * MIB])?;
-        host.refuses("attach /dev/data/idle", "/dev/data/idle")
+        host.assert_refused("attach /dev/data/idle", "/dev/data/idle")
     };
     let (mut client, mut sent) =
         (control::ControlClient::connect(&base::Root::new(host.node.root()))?, Ok(()));
-    let reply =
-        client.call_with::<Value>("volumes.restore", &request, WAIT_TIMEOUT, |socket| sent = half(&socket));
+    let reply = client.call_with::<Value>("volumes.restore", &request, WAIT_TIMEOUT, |socket| {
+        sent = send_first_2_mib(&socket)
+    });
     sent?;
     ensure!(reply.as_ref().is_err_and(|e| e.to_string().contains("partially written")), "{reply:?}");
     host.ok("backup data/idle half")?;
@@ -267,7 +270,7 @@ fn interrupted_restore(host: &BackupHost) -> Result<()> {
 }
 
 /// Checks the refusals, using the image created by [`backs_up_exported_lun`].
-fn refusals(host: &BackupHost) -> Result<()> {
+fn check_refusals(host: &BackupHost) -> Result<()> {
     let _small = Tmpfs::mount(&host.dir.join("small"), 1)?;
     host.ok("lvcreate -an -Zn -L 20M -n idle data")?;
     host.ok("lvcreate -an -Zn -L 4M -n short data")?;
@@ -295,7 +298,7 @@ fn refusals(host: &BackupHost) -> Result<()> {
         ),
         ("restore --yes --spool small --description image.json - data/idle < image", "No space left"),
     ] {
-        host.refuses(args, expected)?;
+        host.assert_refused(args, expected)?;
     }
     host.sh("test -z \"$(ls -A small)\" && test ! -e other")?;
     host.ok("backup data/idle - | cmp - idle")?;
@@ -314,17 +317,18 @@ fn refusals(host: &BackupHost) -> Result<()> {
 
 /// Registers the cases.
 pub fn register(registry: &mut CaseRegistry<'_, '_>) {
-    registry.add_on_two_hosts("e2e::backup::mounted_ext4_is_restored", |world| {
-        let is_clean = "e2fsck -fn DEVICE && e2fsck -fn image && ! dumpe2fs -h image | grep needs_recovery";
-        file_system(world, "ext4", (32, is_clean))
+    registry.add_on_two_hosts("e2e::backup::mounted_ext4_is_restored", |env| {
+        let check_command =
+            "e2fsck -fn DEVICE && e2fsck -fn image && ! dumpe2fs -h image | grep needs_recovery";
+        backs_up_mounted_file_system(env, "ext4", (32, check_command))
     });
-    registry.add_on_two_hosts("e2e::backup::exported_lun_and_refusals", |world| {
-        let host = BackupHost::start(world, "backup-unit")?;
+    registry.add_on_two_hosts("e2e::backup::exported_lun_and_refusals", |env| {
+        let host = BackupHost::start(env, "backup-unit")?;
         backs_up_exported_lun(&host).context("an exported LUN")?;
-        refusals(&host)
+        check_refusals(&host)
     });
-    registry.add_on_two_hosts("e2e::backup::mounted_xfs_is_restored", |world| {
+    registry.add_on_two_hosts("e2e::backup::mounted_xfs_is_restored", |env| {
         interop::apt::require(&[("xfsprogs", "mkfs.xfs")])?;
-        file_system(world, "xfs", (300, "xfs_repair -n DEVICE"))
+        backs_up_mounted_file_system(env, "xfs", (300, "xfs_repair -n DEVICE"))
     });
 }

@@ -18,7 +18,8 @@ const UEVENT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Registers the cases.
 pub fn register(registry: &mut CaseRegistry<'_, '_>) {
-    registry.add_on_two_hosts("e2e::initiator::dev_disk_links_follow_the_disk", names);
+    registry
+        .add_on_two_hosts("e2e::initiator::dev_disk_links_follow_the_disk", dev_disk_links_follow_the_disk);
 }
 
 /// Returns the target of a symbolic link, if the link exists.
@@ -26,10 +27,10 @@ fn link_target(link: &Path) -> Option<PathBuf> {
     std::fs::read_link(link).ok().and_then(|_| std::fs::canonicalize(link).ok())
 }
 
-fn names(world: &TargetEnv) -> Result<()> {
-    let _target = world.target("attached-names", &[portal(TARGET)], 64 * MIB, "")?;
-    let mut node = world.node("attached-names")?;
-    let disk = world.login(&node, PORTAL, &[])?;
+fn dev_disk_links_follow_the_disk(env: &TargetEnv) -> Result<()> {
+    let _target = env.target("attached-names", &[portal(TARGET)], 64 * MIB, "")?;
+    let mut node = env.node("attached-names")?;
+    let disk = env.login(&node, PORTAL, &[])?;
     let by_path = PathBuf::from(format!("/dev/disk/by-path/ip-{PORTAL}-iscsi-{IQN}-lun-1"));
     ensure!(link_target(&by_path).as_ref() == Some(&disk.device), "{} is not {disk:?}", by_path.display());
     let shown = node.plinth(&["devices"])?.success()?.stdout;

@@ -17,11 +17,17 @@ use crate::target_fixture::{IQN, TargetEnv, resident_kib};
 
 /// Registers the cases.
 pub fn register(registry: &mut CaseRegistry<'_, '_>) {
-    registry.add_on_two_hosts("e2e::target::survives_garbage", garbage);
-    registry.add_on_two_hosts("e2e::target::survives_mutated_pdus", mutated);
-    registry.add_on_two_hosts("e2e::target::limits_unauthenticated_connections", flood);
+    registry.add_on_two_hosts("e2e::target::survives_garbage", survives_garbage);
+    registry.add_on_two_hosts("e2e::target::survives_mutated_pdus", survives_mutated_pdus);
+    registry.add_on_two_hosts(
+        "e2e::target::limits_unauthenticated_connections",
+        limits_unauthenticated_connections,
+    );
     registry.add_on_two_hosts("e2e::target::drops_connection_that_stops_reading", stops_reading);
-    registry.add_on_two_hosts("e2e::target::slow_initiator_does_not_block_others", slow);
+    registry.add_on_two_hosts(
+        "e2e::target::slow_initiator_does_not_block_others",
+        slow_initiator_does_not_block_others,
+    );
 }
 
 /// A deterministic pseudo-random number generator.
@@ -45,7 +51,7 @@ impl Random {
 }
 
 /// Asserts that the daemon is alive, has not grown much, and serves a well-behaved initiator.
-fn healthy(target: &mut Target, initiator: u32, before_kib: u64) -> Result<()> {
+fn assert_healthy(target: &mut Target, initiator: u32, before_kib: u64) -> Result<()> {
     ensure!(target.is_running(), "the daemon died; its log:\n{}", interop::target::tail(&target.log(), 20));
     let mut client =
         RawInitiator::login(portal(TARGET), initiator, IQN).context("a well-behaved initiator afterwards")?;
@@ -56,10 +62,10 @@ fn healthy(target: &mut Target, initiator: u32, before_kib: u64) -> Result<()> {
     Ok(())
 }
 
-fn garbage(world: &TargetEnv) -> Result<()> {
-    let mut target = world.target("garbage", &[portal(TARGET)], 64 << 20, "")?;
+fn survives_garbage(env: &TargetEnv) -> Result<()> {
+    let mut target = env.target("garbage", &[portal(TARGET)], 64 << 20, "")?;
     let before = resident_kib(target.pid()?)?;
-    world.net.run_in_namespace(|| {
+    env.net.run_in_namespace(|| {
         let mut random = Random(0x5eed);
         for round in 0..300 {
             let mut client = RawInitiator::connect(portal(TARGET))?;
@@ -86,14 +92,14 @@ fn garbage(world: &TargetEnv) -> Result<()> {
             // The target may close before everything is sent.
             let _ = client.send_bytes(&bytes);
         }
-        healthy(&mut target, 30, before)
+        assert_healthy(&mut target, 30, before)
     })
 }
 
-fn mutated(world: &TargetEnv) -> Result<()> {
-    let mut target = world.target("mutated", &[portal(TARGET)], 64 << 20, "")?;
+fn survives_mutated_pdus(env: &TargetEnv) -> Result<()> {
+    let mut target = env.target("mutated", &[portal(TARGET)], 64 << 20, "")?;
     let before = resident_kib(target.pid()?)?;
-    world.net.run_in_namespace(|| {
+    env.net.run_in_namespace(|| {
         let mut random = Random(0xfeed);
         for round in 0..400 {
             let mut client = RawInitiator::login(portal(TARGET), 40 + round % 8, IQN)?;
@@ -120,14 +126,14 @@ fn mutated(world: &TargetEnv) -> Result<()> {
             // The response, if any, is irrelevant here.
             let _ = client.stream().read(&mut rest);
         }
-        healthy(&mut target, 50, before)
+        assert_healthy(&mut target, 50, before)
     })
 }
 
-fn flood(world: &TargetEnv) -> Result<()> {
-    let mut target = world.target("flood", &[portal(TARGET)], 64 << 20, "")?;
+fn limits_unauthenticated_connections(env: &TargetEnv) -> Result<()> {
+    let mut target = env.target("flood", &[portal(TARGET)], 64 << 20, "")?;
     let before = resident_kib(target.pid()?)?;
-    world.net.run_in_namespace(|| {
+    env.net.run_in_namespace(|| {
         let mut well_behaved = RawInitiator::login(portal(TARGET), 60, IQN)?;
         well_behaved.clear_unit_attentions(1)?;
         let count = limits::CONNECTIONS_UNAUTHENTICATED_MAX + 300;
@@ -135,19 +141,21 @@ fn flood(world: &TargetEnv) -> Result<()> {
             .map(|_| Ok(TcpStream::connect_timeout(&portal(TARGET), DEFAULT_TIMEOUT)?))
             .collect::<Result<_>>()?;
         until(DEFAULT_TIMEOUT, "connections above the limit are refused", || {
-            Ok((closed(&flood)? >= 200).then_some(()))
+            Ok((count_closed(&flood)? >= 200).then_some(()))
         })?;
-        read_on(&mut well_behaved, 200).context("during the flood")?;
-        ensure!(closed(&flood)? < count, "the refusals or the reads waited for the login timeout");
+        issue_reads(&mut well_behaved, 200).context("during the flood")?;
+        ensure!(count_closed(&flood)? < count, "the refusals or the reads waited for the login timeout");
         let timeout = Duration::from_secs(limits::LOGIN_SECONDS_MAX) + DEFAULT_TIMEOUT;
-        until(timeout, "the login timeout closes the rest", || Ok((closed(&flood)? == count).then_some(())))?;
+        until(timeout, "the login timeout closes the rest", || {
+            Ok((count_closed(&flood)? == count).then_some(()))
+        })?;
         drop(flood);
-        healthy(&mut target, 61, before)
+        assert_healthy(&mut target, 61, before)
     })
 }
 
 /// How many of the connections the target has closed.
-fn closed(connections: &[TcpStream]) -> Result<usize> {
+fn count_closed(connections: &[TcpStream]) -> Result<usize> {
     let mut count = 0;
     for mut stream in connections {
         stream.set_nonblocking(true)?;
@@ -162,14 +170,14 @@ fn closed(connections: &[TcpStream]) -> Result<usize> {
 }
 
 /// Issues `count` reads on one session, one at a time.
-fn read_on(client: &mut RawInitiator, count: u32) -> Result<()> {
+fn issue_reads(client: &mut RawInitiator, count: u32) -> Result<()> {
     (0..count).try_for_each(|number| client.read(1, number % 1000 * 8, 8).map(drop))
 }
 
-fn stops_reading(world: &TargetEnv) -> Result<()> {
-    let mut target = world.target("stops", &[portal(TARGET)], 256 << 20, "")?;
+fn stops_reading(env: &TargetEnv) -> Result<()> {
+    let mut target = env.target("stops", &[portal(TARGET)], 256 << 20, "")?;
     let before = resident_kib(target.pid()?)?;
-    world.net.run_in_namespace(|| {
+    env.net.run_in_namespace(|| {
         let mut well_behaved = RawInitiator::login(portal(TARGET), 70, IQN)?;
         well_behaved.clear_unit_attentions(1)?;
         let mut stuck = RawInitiator::login(portal(TARGET), 71, IQN)?;
@@ -178,42 +186,42 @@ fn stops_reading(world: &TargetEnv) -> Result<()> {
         for number in 0..64 {
             stuck.start(1, &rw(0x28, number * 512, 512, 0), &[], 256 << 10)?;
         }
-        read_on(&mut well_behaved, 2000).context("while another session does not read its responses")?;
+        issue_reads(&mut well_behaved, 2000).context("while another session does not read its responses")?;
         let held = resident_kib(target.pid()?)?;
         ensure!(
             held < before + (128 << 10),
             "the daemon holds {held} KiB for a connection that does not read, from {before}"
         );
-        // The target drops connection 71 once a send has made no progress for the time limit.
+        // The target drops the stuck connection once a send has made no progress for the time limit.
         let timeout = Duration::from_secs(limits::TX_STALL_SECONDS_MAX) + DEFAULT_TIMEOUT;
         until(timeout, "the stalled connection is dropped", || {
             well_behaved.read(1, 0, 8)?;
             std::thread::sleep(Duration::from_millis(250));
-            Ok((connections(&target)? <= 1).then_some(()))
+            Ok((count_sessions(&target)? <= 1).then_some(()))
         })?;
         drop(stuck);
         well_behaved.read(1, 0, 8).map(drop)
     })?;
-    world.net.run_in_namespace(|| healthy(&mut target, 72, before + (32 << 10)))
+    env.net.run_in_namespace(|| assert_healthy(&mut target, 72, before + (32 << 10)))
 }
 
 /// Returns the number of sessions that tgtadm shows.
-fn connections(target: &Target) -> Result<usize> {
+fn count_sessions(target: &Target) -> Result<usize> {
     let output = target.admin_output(&["--mode", "conn", "--op", "show", "--tid", "1"])?;
     ensure!(output.ok(), "{}", output.text());
     Ok(output.stdout.lines().filter(|l| l.starts_with("Session: ")).count())
 }
 
 /// One initiator issues large reads slowly. Both initiators must make progress independently.
-fn slow(world: &TargetEnv) -> Result<()> {
-    let _target = world.target("slow", &[portal(TARGET)], 256 << 20, "")?;
-    world.net.run_in_namespace(|| {
+fn slow_initiator_does_not_block_others(env: &TargetEnv) -> Result<()> {
+    let _target = env.target("slow", &[portal(TARGET)], 256 << 20, "")?;
+    env.net.run_in_namespace(|| {
         let mut well_behaved = RawInitiator::login(portal(TARGET), 80, IQN)?;
         well_behaved.clear_unit_attentions(1)?;
         let done = AtomicBool::new(false);
         std::thread::scope(|scope| -> Result<()> {
             let hog = scope.spawn(|| -> Result<u32> {
-                world.net.initiator.enter()?;
+                env.net.initiator.enter()?;
                 let mut hog = RawInitiator::login(portal(TARGET), 81, IQN)?;
                 hog.clear_unit_attentions(1)?;
                 let mut number = 0;
@@ -224,7 +232,7 @@ fn slow(world: &TargetEnv) -> Result<()> {
                 }
                 Ok(number)
             });
-            let read = read_on(&mut well_behaved, 5000);
+            let read = issue_reads(&mut well_behaved, 5000);
             done.store(true, Ordering::Relaxed);
             let slow = hog.join().map_err(|_| anyhow::anyhow!("the slow initiator panicked"))??;
             read.with_context(|| format!("alongside a slow initiator that completed {slow} reads"))

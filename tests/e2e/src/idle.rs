@@ -20,9 +20,9 @@ pub fn register(registry: &mut CaseRegistry<'_, '_>) {
         .add_on_two_hosts("e2e::target::thousand_idle_sessions_use_no_cpu_and_little_memory", many_sessions);
 }
 
-fn one_session(world: &TargetEnv) -> Result<()> {
-    let target = world.target("idle", &[portal(TARGET)], 64 << 20, "")?;
-    world.net.run_in_namespace(|| {
+fn one_session(env: &TargetEnv) -> Result<()> {
+    let target = env.target("idle", &[portal(TARGET)], 64 << 20, "")?;
+    env.net.run_in_namespace(|| {
         let mut client = RawInitiator::login(portal(TARGET), 20, IQN)?;
         client.clear_unit_attentions(1)?;
         for lba in 0..1000 {
@@ -37,9 +37,9 @@ fn one_session(world: &TargetEnv) -> Result<()> {
     })
 }
 
-fn many_sessions(world: &TargetEnv) -> Result<()> {
-    let target = world.target("many", &[portal(TARGET)], 64 << 20, "")?;
-    world.net.run_in_namespace(|| {
+fn many_sessions(env: &TargetEnv) -> Result<()> {
+    let target = env.target("many", &[portal(TARGET)], 64 << 20, "")?;
+    env.net.run_in_namespace(|| {
         let mut clients = Vec::new();
         for number in 0..1000 {
             let mut client = RawInitiator::login(portal(TARGET), 1000 + number, IQN)?;

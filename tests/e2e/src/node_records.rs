@@ -1,4 +1,4 @@
-//! Tests of the initiator's files, names and LUNs in typical use.
+//! Tests that the initiator resets a LUN after a daemon crash, but not after a clean logout.
 
 use anyhow::{Context, Result, ensure};
 use interop::node::Node;
@@ -17,28 +17,28 @@ pub fn register(registry: &mut CaseRegistry<'_, '_>) {
 }
 
 /// Returns the number of task management functions that the only session has sent.
-fn functions(node: &Node) -> Result<u32> {
+fn tmf_count(node: &Node) -> Result<u32> {
     let stats = node.iscsiadm_ok(&["-m", "session", "--stats"])?;
     let line = stats.lines().find_map(|l| l.trim().strip_prefix("tmfcmd_pdus: "));
     line.context("no tmfcmd_pdus")?.parse().context("tmfcmd_pdus")
 }
 
-fn resets_lun_after_daemon_crash(world: &TargetEnv) -> Result<()> {
-    let _target = world.target("resets", &[portal(TARGET)], 64 * MIB, "")?;
-    let mut node = world.node("resets")?;
+fn resets_lun_after_daemon_crash(env: &TargetEnv) -> Result<()> {
+    let _target = env.target("resets", &[portal(TARGET)], 64 * MIB, "")?;
+    let mut node = env.node("resets")?;
     let mut pattern = Pattern::new(3);
-    let disk = world.login(&node, PORTAL, &[])?;
+    let disk = env.login(&node, PORTAL, &[])?;
     pattern.write(&disk.device, 1)?;
-    ensure!(functions(&node)? == 0, "the first session reset the LUN");
+    ensure!(tmf_count(&node)? == 0, "the first session reset the LUN");
     node.kill()?;
     node.launch()?;
     node.wait_for_restored_session(IQN)?;
     pattern.write(&disk.device, 1)?;
-    ensure!(functions(&node)? == 1, "the LUN was not reset exactly once before the first write");
+    ensure!(tmf_count(&node)? == 1, "the LUN was not reset exactly once before the first write");
     pattern.compare(&disk.device, 1)?;
     node.logout(IQN, PORTAL)?;
-    let disk = world.login(&node, PORTAL, &[])?;
+    let disk = env.login(&node, PORTAL, &[])?;
     pattern.write(&disk.device, 1)?;
-    ensure!(functions(&node)? == 0, "the LUN was reset after a clean logout");
+    ensure!(tmf_count(&node)? == 0, "the LUN was reset after a clean logout");
     node.logout(IQN, PORTAL)
 }

@@ -201,9 +201,9 @@ impl RawInitiator {
         Ok(pdu)
     }
 
-    /// Sends a command and returns its task tag. Up to 8 KiB of `out` are sent as immediate data.
-    pub fn start(&mut self, lun: u8, cdb: &[u8], out: &[u8], read_bytes: u32) -> Result<u32> {
-        self.start_with_attribute(1, lun, cdb, out, read_bytes)
+    /// Sends a command and returns its task tag. Up to 8 KiB of `data_out` are sent as immediate data.
+    pub fn start(&mut self, lun: u8, cdb: &[u8], data_out: &[u8], read_bytes: u32) -> Result<u32> {
+        self.start_with_attribute(1, lun, cdb, data_out, read_bytes)
     }
 
     /// Like [`RawInitiator::start`], with a task attribute: 1 is SIMPLE, and 2 is ORDERED.
@@ -212,13 +212,15 @@ impl RawInitiator {
         attribute: u8,
         lun: u8,
         cdb: &[u8],
-        out: &[u8],
+        data_out: &[u8],
         read_bytes: u32,
     ) -> Result<u32> {
         self.tag = self.tag.wrapping_add(1);
-        let flags =
-            0x80 | attribute | if out.is_empty() { 0 } else { 0x20 } | if read_bytes > 0 { 0x40 } else { 0 };
-        let expected = if out.is_empty() { read_bytes } else { u32::try_from(out.len())? };
+        let flags = 0x80
+            | attribute
+            | if data_out.is_empty() { 0 } else { 0x20 }
+            | if read_bytes > 0 { 0x40 } else { 0 };
+        let expected = if data_out.is_empty() { read_bytes } else { u32::try_from(data_out.len())? };
         let mut pdu = Pdu::new(COMMAND, flags)
             .set(16, self.tag)
             .set(20, expected)
@@ -226,15 +228,21 @@ impl RawInitiator {
             .set(28, self.stat_sn);
         pdu.head[9] = lun;
         pdu.head[32..32 + cdb.len()].copy_from_slice(cdb);
-        pdu.data = out[..out.len().min(SEGMENT_BYTES)].to_vec();
+        pdu.data = data_out[..data_out.len().min(SEGMENT_BYTES)].to_vec();
         self.cmd_sn = self.cmd_sn.wrapping_add(1);
         self.send(&pdu)?;
         Ok(self.tag)
     }
 
     /// Runs a command to completion.
-    pub fn command(&mut self, lun: u8, cdb: &[u8], out: &[u8], read_bytes: u32) -> Result<CommandResult> {
-        let tag = self.start(lun, cdb, out, read_bytes)?;
+    pub fn command(
+        &mut self,
+        lun: u8,
+        cdb: &[u8],
+        data_out: &[u8],
+        read_bytes: u32,
+    ) -> Result<CommandResult> {
+        let tag = self.start(lun, cdb, data_out, read_bytes)?;
         let mut data = vec![0; read_bytes as usize];
         loop {
             let pdu = self.receive()?;
@@ -249,7 +257,7 @@ impl RawInitiator {
                         return Ok(CommandResult { status: pdu.head[3], sense: None, data });
                     }
                 }
-                R2T if pdu.field_u32(16) == tag => self.data_out(&pdu, out)?,
+                R2T if pdu.field_u32(16) == tag => self.data_out(&pdu, data_out)?,
                 RESPONSE if pdu.field_u32(16) == tag => {
                     ensure!(pdu.head[2] == 0, "iSCSI response {:#04x}", pdu.head[2]);
                     // Fixed-format sense data (SPC-4 4.5.3) follows a two-byte length.
@@ -275,9 +283,9 @@ impl RawInitiator {
         bail!("LUN {lun} keeps being reset")
     }
 
-    fn data_out(&mut self, r2t: &Pdu, out: &[u8]) -> Result<()> {
+    fn data_out(&mut self, r2t: &Pdu, data_out: &[u8]) -> Result<()> {
         let (begin, length) = (r2t.field_u32(40) as usize, r2t.field_u32(44) as usize);
-        let wanted = out.get(begin..begin + length).context("R2T beyond the command's data")?;
+        let wanted = data_out.get(begin..begin + length).context("R2T beyond the command's data")?;
         let count = wanted.chunks(SEGMENT_BYTES).count();
         for (number, chunk) in wanted.chunks(SEGMENT_BYTES).enumerate() {
             let last = if number + 1 == count { 0x80 } else { 0 };

@@ -20,7 +20,10 @@ const DISK_MIB: u64 = 96;
 /// Registers the cases.
 pub fn register(registry: &mut CaseRegistry<'_, '_>) {
     registry.add_on_two_hosts("smoke::replicator", replicator_smoke_test);
-    registry.add_on_two_hosts("e2e::replica::split_brain_needs_manual_recovery", split);
+    registry.add_on_two_hosts(
+        "e2e::replica::split_brain_needs_manual_recovery",
+        split_brain_needs_manual_recovery,
+    );
 }
 
 /// One of two nodes.
@@ -31,17 +34,17 @@ struct ReplicaNode {
 }
 
 /// Starts both nodes.
-fn start_pair(world: &TargetEnv, name: &str) -> Result<[ReplicaNode; 2]> {
-    let hosts = [("alice", &world.net.target, "10.77.0.1"), ("bob", &world.net.initiator, "10.77.0.2")];
-    let mut sides = Vec::new();
+fn start_pair(env: &TargetEnv, name: &str) -> Result<[ReplicaNode; 2]> {
+    let hosts = [("alice", &env.net.target, "10.77.0.1"), ("bob", &env.net.initiator, "10.77.0.2")];
+    let mut replicas = Vec::new();
     for (host, namespace, _) in hosts {
-        let dir = world.scratch.join(name).join(host);
+        let dir = env.scratch.join(name).join(host);
         let root = dir.join("root");
         std::fs::create_dir_all(root.join("etc"))?;
         let disk = dir.join("disk.img");
         sparse_file(&disk, DISK_MIB << 20)?;
         let on = hosts.map(|(host, _, address)| {
-            let disk = world.scratch.join(name).join(host).join("disk.img");
+            let disk = env.scratch.join(name).join(host).join("disk.img");
             format!("    on {host} {{ disk {}; address {address}:7789; }}\n", disk.display())
         });
         let text = format!(
@@ -50,22 +53,22 @@ fn start_pair(world: &TargetEnv, name: &str) -> Result<[ReplicaNode; 2]> {
         );
         std::fs::write(root.join("etc/drbd.conf"), text)?;
         // The daemon's handlers also need to know the host name.
-        let around = vec!["env".to_owned(), format!("__DRBD_NODE__={host}")];
-        let env = DaemonEnv { namespace: Some(namespace.name().to_owned()), wrapper: around };
-        let node = Node::start_in(&world.programs, &dir, env)?;
-        sides.push(ReplicaNode { name: host, node, disk });
+        let wrapper = vec!["env".to_owned(), format!("__DRBD_NODE__={host}")];
+        let daemon_env = DaemonEnv { namespace: Some(namespace.name().to_owned()), wrapper };
+        let node = Node::start_in(&env.programs, &dir, daemon_env)?;
+        replicas.push(ReplicaNode { name: host, node, disk });
     }
-    sides.try_into().ok().context("two hosts")
+    replicas.try_into().ok().context("two hosts")
 }
 
 impl ReplicaNode {
-    fn adm(&self, line: &str) -> TestCommand {
+    fn drbdadm(&self, line: &str) -> TestCommand {
         self.node.command("drbdadm").env("__DRBD_NODE__", self.name).args(line.split(' '))
     }
 
     /// Runs a drbdadm command that must succeed, and returns its stdout.
     fn ok(&self, line: &str) -> Result<String> {
-        let output = self.adm(line).output()?;
+        let output = self.drbdadm(line).output()?;
         ensure!(output.ok(), "{}: drbdadm {line}: exit code {:?}: {}", self.name, output.code, output.text());
         Ok(output.stdout)
     }
@@ -101,10 +104,10 @@ fn write(at: &Path, name: &str, byte: u8) -> Result<()> {
     Ok(file.sync_all()?)
 }
 
-fn replicator_smoke_test(world: &TargetEnv) -> Result<()> {
-    let [alice, mut bob] = start_pair(world, "moves")?;
-    for side in [&alice, &bob] {
-        side.create_and_up()?;
+fn replicator_smoke_test(env: &TargetEnv) -> Result<()> {
+    let [alice, mut bob] = start_pair(env, "moves")?;
+    for replica in [&alice, &bob] {
+        replica.create_and_up()?;
     }
     alice.wait_for_status("peer-disk:Inconsistent")?;
     let status = alice.node.plinth(&["replica", "status", "--json"])?.output()?;
@@ -112,13 +115,13 @@ fn replicator_smoke_test(world: &TargetEnv) -> Result<()> {
     alice.ok("primary --force r0")?;
     let device = alice.attach()?;
     make_file_system(&device)?;
-    let mounted = MountGuard::new(&device, &world.scratch.join("moves/mounted"))?;
+    let mounted = MountGuard::new(&device, &env.scratch.join("moves/mounted"))?;
     write(&mounted.at, "first", 1)?;
     alice.wait_for_status("peer-disk:UpToDate")?;
     // Cut and restore the link, then kill the peer's daemon.
-    world.net.link(false)?;
+    env.net.link(false)?;
     let cut = write(&mounted.at, "cut", 2);
-    world.net.link(true)?;
+    env.net.link(true)?;
     cut?;
     alice.wait_for_status("peer-disk:UpToDate")?;
     bob.node.kill()?;
@@ -126,7 +129,7 @@ fn replicator_smoke_test(world: &TargetEnv) -> Result<()> {
     bob.node.launch()?;
     alice.wait_for_status("peer-disk:UpToDate")?;
     ensure!(
-        bob.adm("primary r0").output()?.code == Some(11),
+        bob.drbdadm("primary r0").output()?.code == Some(11),
         "a second primary must be refused without allow-two-primaries"
     );
     mounted.unmount()?;
@@ -136,23 +139,23 @@ fn replicator_smoke_test(world: &TargetEnv) -> Result<()> {
     bob.ok("primary r0")?;
     let device = bob.attach()?;
     check_file_system(&device)?;
-    let mounted = MountGuard::new(&device, &world.scratch.join("moves/mounted"))?;
+    let mounted = MountGuard::new(&device, &env.scratch.join("moves/mounted"))?;
     for (name, byte) in [("first", 1), ("cut", 2), ("killed", 3)] {
         let found = std::fs::read(mounted.at.join(name))?;
         ensure!(found == vec![byte; 3 << 20], "{name} differs on the other node");
     }
     mounted.unmount()?;
     bob.detach()?;
-    for side in [&bob, &alice] {
-        side.ok("down r0")?;
+    for replica in [&bob, &alice] {
+        replica.ok("down r0")?;
     }
-    same(&alice, &bob)
+    assert_same_data(&alice, &bob)
 }
 
 /// Asserts that both disks hold the same data, ignoring their metadata.
-fn same(one: &ReplicaNode, other: &ReplicaNode) -> Result<()> {
-    let data = |side: &ReplicaNode| -> Result<Vec<u8>> {
-        let mut all = std::fs::read(&side.disk)?;
+fn assert_same_data(one: &ReplicaNode, other: &ReplicaNode) -> Result<()> {
+    let data = |replica: &ReplicaNode| -> Result<Vec<u8>> {
+        let mut all = std::fs::read(&replica.disk)?;
         all.truncate(((DISK_MIB - 1) << 20) as usize);
         Ok(all)
     };
@@ -160,30 +163,30 @@ fn same(one: &ReplicaNode, other: &ReplicaNode) -> Result<()> {
     Ok(())
 }
 
-fn split(world: &TargetEnv) -> Result<()> {
-    let [alice, bob] = start_pair(world, "split")?;
-    for side in [&alice, &bob] {
-        side.create_and_up()?;
+fn split_brain_needs_manual_recovery(env: &TargetEnv) -> Result<()> {
+    let [alice, bob] = start_pair(env, "split")?;
+    for replica in [&alice, &bob] {
+        replica.create_and_up()?;
     }
     alice.wait_for_status("peer-disk:Inconsistent")?;
     alice.ok("-- --clear-bitmap new-current-uuid r0")?;
     bob.wait_for_status("peer-disk:UpToDate")?;
-    for (side, byte) in [(&alice, 1_u8), (&bob, 2)] {
-        side.ok("disconnect r0")?;
-        side.ok("primary r0")?;
-        let device = side.attach()?;
+    for (replica, byte) in [(&alice, 1_u8), (&bob, 2)] {
+        replica.ok("disconnect r0")?;
+        replica.ok("primary r0")?;
+        let device = replica.attach()?;
         std::fs::write(&device, vec![byte; 8192])?;
-        side.detach()?;
+        replica.detach()?;
     }
-    for side in [&alice, &bob] {
-        side.ok("connect r0")?;
+    for replica in [&alice, &bob] {
+        replica.ok("connect r0")?;
     }
     // Neither node's data is discarded automatically.
-    for side in [&alice, &bob] {
-        let alone = || Ok((side.ok("cstate r0")? == "StandAlone\n").then_some(()));
-        until(SYNC_TIMEOUT, &format!("{} is StandAlone", side.name), alone)?;
+    for replica in [&alice, &bob] {
+        let alone = || Ok((replica.ok("cstate r0")? == "StandAlone\n").then_some(()));
+        until(SYNC_TIMEOUT, &format!("{} is StandAlone", replica.name), alone)?;
     }
-    let first = |side: &ReplicaNode| -> Result<u8> { Ok(std::fs::read(&side.disk)?[0]) };
+    let first = |replica: &ReplicaNode| -> Result<u8> { Ok(std::fs::read(&replica.disk)?[0]) };
     ensure!((first(&alice)?, first(&bob)?) == (1, 2), "data was resynced despite the split brain");
     bob.ok("secondary r0")?;
     bob.ok("-- --discard-my-data connect r0")?;
@@ -191,8 +194,8 @@ fn split(world: &TargetEnv) -> Result<()> {
     alice.wait_for_status("peer-disk:UpToDate")?;
     ensure!((first(&alice)?, first(&bob)?) == (1, 1), "the discarded data was not overwritten");
     alice.ok("secondary r0")?;
-    for side in [&bob, &alice] {
-        side.ok("down r0")?;
+    for replica in [&bob, &alice] {
+        replica.ok("down r0")?;
     }
-    same(&alice, &bob)
+    assert_same_data(&alice, &bob)
 }

@@ -16,22 +16,23 @@ const MIB: u64 = 1 << 20;
 
 /// Registers the cases.
 pub fn register(registry: &mut CaseRegistry<'_, '_>) {
-    registry.add_on_two_hosts("e2e::target::serves_ipv4_and_ipv6_portals", portals);
-    registry.add_on_two_hosts("e2e::target::configuration_survives_kill", configuration);
-    registry.add_on_two_hosts("e2e::target::synced_writes_survive_kill", synced);
-    registry.add_on_two_hosts("e2e::target::initiator_resumes_after_restart", resumes);
-    registry.add_on_two_hosts("e2e::target::session_survives_link_outage", link);
+    registry.add_on_two_hosts("e2e::target::serves_ipv4_and_ipv6_portals", serves_ipv4_and_ipv6_portals);
+    registry.add_on_two_hosts("e2e::target::configuration_survives_kill", configuration_survives_kill);
+    registry.add_on_two_hosts("e2e::target::synced_writes_survive_kill", synced_writes_survive_kill);
+    registry
+        .add_on_two_hosts("e2e::target::initiator_resumes_after_restart", initiator_resumes_after_restart);
+    registry.add_on_two_hosts("e2e::target::session_survives_link_outage", session_survives_link_outage);
     registry.add_on_two_hosts("e2e::target::full_thin_lun_reports_allocation_failure", full_disk);
-    registry.add_on_two_hosts("e2e::target::lun_grows_online", grows);
+    registry.add_on_two_hosts("e2e::target::lun_grows_online", lun_grows_online);
 }
 
-fn portals(world: &TargetEnv) -> Result<()> {
+fn serves_ipv4_and_ipv6_portals(env: &TargetEnv) -> Result<()> {
     let all = [portal(TARGET), portal(TARGET_2), portal(TARGET_6)];
-    let target = world.target("portals", &all, 64 * MIB, "")?;
+    let target = env.target("portals", &all, 64 * MIB, "")?;
     for (number, at) in target.portals().iter().enumerate() {
-        let listed = world.net.initiator.command("iscsi-ls").arg(format!("iscsi://{at}")).success()?;
+        let listed = env.net.initiator.command("iscsi-ls").arg(format!("iscsi://{at}")).success()?;
         ensure!(listed.stdout.contains(&format!("Target:{IQN} Portal:{at},1")), "{at}: {}", listed.text());
-        world.net.run_in_namespace(|| {
+        env.net.run_in_namespace(|| {
             let mut client = RawInitiator::login(*at, 100 + u32::try_from(number)?, IQN)?;
             client.clear_unit_attentions(1)?;
             client.read(1, 0, 8).map(drop)
@@ -57,9 +58,9 @@ fn show_without_sessions(target: &Target) -> Result<String> {
     Ok(lines.join("\n"))
 }
 
-fn configuration(world: &TargetEnv) -> Result<()> {
+fn configuration_survives_kill(env: &TargetEnv) -> Result<()> {
     let mut target =
-        world.target("configuration", &[portal(TARGET)], 64 * MIB, "vendor_id=ACME,thin_provisioning=1")?;
+        env.target("configuration", &[portal(TARGET)], 64 * MIB, "vendor_id=ACME,thin_provisioning=1")?;
     let account = ["--mode", "account", "--op"];
     target.admin(&[&account[..], &["new", "--user", "bob", "--password", "a-secret-of-bob"]].concat())?;
     target.admin(&[&account[..], &["bind", "--tid", "1", "--user", "bob"]].concat())?;
@@ -111,12 +112,12 @@ fn block(n: u32) -> Vec<u8> {
 }
 
 /// Writes and syncs consecutive blocks until the target is killed, for three rounds.
-fn synced(world: &TargetEnv) -> Result<()> {
-    let mut target = world.target("synced", &[portal(TARGET)], 64 * MIB, "")?;
+fn synced_writes_survive_kill(env: &TargetEnv) -> Result<()> {
+    let mut target = env.target("synced", &[portal(TARGET)], 64 * MIB, "")?;
     let mut from = 0;
     for round in 0..3 {
         let acknowledged = AtomicU32::new(from);
-        world.net.run_in_namespace(|| {
+        env.net.run_in_namespace(|| {
             let mut client = RawInitiator::login(portal(TARGET), 200 + round, IQN)?;
             client.clear_unit_attentions(1)?;
             std::thread::scope(|scope| {
@@ -141,7 +142,7 @@ fn synced(world: &TargetEnv) -> Result<()> {
         let count = acknowledged.into_inner();
 
         target.restart()?;
-        world.net.run_in_namespace(|| {
+        env.net.run_in_namespace(|| {
             let mut client = RawInitiator::login(portal(TARGET), 300 + round, IQN)?;
             client.clear_unit_attentions(1)?;
             for n in 0..count {
@@ -158,9 +159,9 @@ fn synced(world: &TargetEnv) -> Result<()> {
 }
 
 /// After a restart, a login with the same initiator name and ISID finds the same data and LUN identity.
-fn resumes(world: &TargetEnv) -> Result<()> {
-    let mut target = world.target("resumes", &[portal(TARGET)], 64 * MIB, "")?;
-    world.net.run_in_namespace(|| {
+fn initiator_resumes_after_restart(env: &TargetEnv) -> Result<()> {
+    let mut target = env.target("resumes", &[portal(TARGET)], 64 * MIB, "")?;
+    env.net.run_in_namespace(|| {
         let mut client = RawInitiator::login(portal(TARGET), 7, IQN)?;
         client.clear_unit_attentions(1)?;
         let before = client.command(1, &[0x12, 1, 0x83, 0, 255, 0], &[], 255)?.expect_good()?;
@@ -179,20 +180,20 @@ fn resumes(world: &TargetEnv) -> Result<()> {
     })
 }
 
-fn link(world: &TargetEnv) -> Result<()> {
-    let _target = world.target("link", &[portal(TARGET)], 64 * MIB, "")?;
-    world.net.run_in_namespace(|| {
+fn session_survives_link_outage(env: &TargetEnv) -> Result<()> {
+    let _target = env.target("link", &[portal(TARGET)], 64 * MIB, "")?;
+    env.net.run_in_namespace(|| {
         let mut client = RawInitiator::login(portal(TARGET), 8, IQN)?;
         client.clear_unit_attentions(1)?;
         client.write(1, 0, &block(1))?.expect_good()?;
-        world.net.link(false)?;
+        env.net.link(false)?;
         std::thread::scope(|scope| -> Result<()> {
             // The write is sent while the link is down. TCP delivers it once the link is back.
             let write =
                 scope.spawn(|| -> Result<()> { client.write(1, 8, &block(2))?.expect_good().map(drop) });
             std::thread::sleep(Duration::from_secs(3));
             ensure!(!write.is_finished(), "a write completed while the link was down");
-            world.net.link(true)?;
+            env.net.link(true)?;
             write.join().map_err(|_| anyhow::anyhow!("the writer panicked"))?
         })?;
         ensure!(client.read(1, 0, 16)? == [block(1), block(2)].concat(), "data mismatch");
@@ -200,12 +201,12 @@ fn link(world: &TargetEnv) -> Result<()> {
     })
 }
 
-fn full_disk(world: &TargetEnv) -> Result<()> {
-    let disk = Tmpfs::mount(&world.scratch.join("small"), 16)?;
+fn full_disk(env: &TargetEnv) -> Result<()> {
+    let disk = Tmpfs::mount(&env.scratch.join("small"), 16)?;
     let file = disk.at().join("lun.img");
     interop::target::sparse_file(&file, 64 * MIB)?;
-    let _target = world.target_on("full", &[portal(TARGET)], &file, "thin_provisioning=1")?;
-    world.net.run_in_namespace(|| {
+    let _target = env.target_on("full", &[portal(TARGET)], &file, "thin_provisioning=1")?;
+    env.net.run_in_namespace(|| {
         let mut client = RawInitiator::login(portal(TARGET), 9, IQN)?;
         client.clear_unit_attentions(1)?;
         let mut written = 0;
@@ -245,10 +246,10 @@ fn full_disk(world: &TargetEnv) -> Result<()> {
     })
 }
 
-fn grows(world: &TargetEnv) -> Result<()> {
-    let target = world.target("grows", &[portal(TARGET)], 64 * MIB, "")?;
-    let file = world.scratch.join("grows/lun1.img");
-    world.net.run_in_namespace(|| {
+fn lun_grows_online(env: &TargetEnv) -> Result<()> {
+    let target = env.target("grows", &[portal(TARGET)], 64 * MIB, "")?;
+    let file = env.scratch.join("grows/lun1.img");
+    env.net.run_in_namespace(|| {
         let mut client = RawInitiator::login(portal(TARGET), 10, IQN)?;
         client.clear_unit_attentions(1)?;
         ensure!(capacity(&mut client)? == 64 * MIB, "the initial capacity is not 64 MiB");

@@ -16,11 +16,17 @@ const MIB: u64 = 1 << 20;
 
 /// Registers the cases.
 pub fn register(registry: &mut CaseRegistry<'_, '_>) {
-    registry.add_on_two_hosts("e2e::target::chap_update_never_opens_target", secrets);
+    registry.add_on_two_hosts("e2e::target::chap_update_never_opens_target", chap_update_never_opens_target);
     registry.add_on_two_hosts("e2e::target::change_is_refused_when_state_disk_is_full", no_space);
-    registry.add_on_two_hosts("e2e::target::debian_service_restart_keeps_configuration", service);
-    registry.add_on_two_hosts("e2e::target::forced_update_drops_excluded_initiator", excluded);
-    registry.add_on_two_hosts("e2e::target::tgt_admin_skips_dead_file_systems", dead_files);
+    registry.add_on_two_hosts(
+        "e2e::target::debian_service_restart_keeps_configuration",
+        debian_service_restart_keeps_configuration,
+    );
+    registry.add_on_two_hosts(
+        "e2e::target::forced_update_drops_excluded_initiator",
+        forced_update_drops_excluded_initiator,
+    );
+    registry.add_on_two_hosts("e2e::target::tgt_admin_skips_dead_file_systems", skips_dead_file_systems);
 }
 
 /// A target daemon that persists its configuration, and its root directory.
@@ -31,8 +37,8 @@ struct AdminFixture<'a> {
 }
 
 impl<'a> AdminFixture<'a> {
-    fn start(world: &'a TargetEnv, name: &'static str) -> Result<Self> {
-        Ok(AdminFixture { env: world, name, target: world.target(name, &[portal(TARGET)], 16 * MIB, "")? })
+    fn start(env: &'a TargetEnv, name: &'static str) -> Result<Self> {
+        Ok(AdminFixture { env, name, target: env.target(name, &[portal(TARGET)], 16 * MIB, "")? })
     }
 
     fn file(&self, path: &str) -> std::path::PathBuf {
@@ -57,8 +63,8 @@ impl<'a> AdminFixture<'a> {
     }
 }
 
-fn secrets(world: &TargetEnv) -> Result<()> {
-    let mut admin = AdminFixture::start(world, "secrets")?;
+fn chap_update_never_opens_target(env: &TargetEnv) -> Result<()> {
+    let mut admin = AdminFixture::start(env, "secrets")?;
     let disk = admin.file("lun1.img").display().to_string();
     let conf = |n: u32| {
         format!("<target {IQN}>\nbacking-store {disk}\nincominguser joe secretsecret{n:03}\n</target>\n")
@@ -95,9 +101,9 @@ fn secrets(world: &TargetEnv) -> Result<()> {
     Ok(())
 }
 
-fn no_space(world: &TargetEnv) -> Result<()> {
-    let state = Tmpfs::mount(&world.scratch.join("no_space/root/var/lib/plinth"), 1)?;
-    let mut admin = AdminFixture::start(world, "no_space")?;
+fn no_space(env: &TargetEnv) -> Result<()> {
+    let state = Tmpfs::mount(&env.scratch.join("no_space/root/var/lib/plinth"), 1)?;
+    let mut admin = AdminFixture::start(env, "no_space")?;
     let block = [1; 4096];
     let fill = state.at().join("fill");
     let mut file = std::fs::File::create(&fill)?;
@@ -133,8 +139,8 @@ fn no_space(world: &TargetEnv) -> Result<()> {
 }
 
 /// Runs the commands of the systemd unit in Debian's tgt package.
-fn service(world: &TargetEnv) -> Result<()> {
-    let mut admin = AdminFixture::start(world, "service")?;
+fn debian_service_restart_keeps_configuration(env: &TargetEnv) -> Result<()> {
+    let mut admin = AdminFixture::start(env, "service")?;
     let made = "iqn.2026-11.a:made";
     let disk = admin.file("made.img");
     sparse_file(&disk, MIB)?;
@@ -147,7 +153,7 @@ fn service(world: &TargetEnv) -> Result<()> {
         let offline = admin.tgtadm("--op update --mode sys --name State -v offline")?;
         ensure!(offline.ok(), "{}", offline.text());
         admin.admin("", "--offline ALL")?.success()?;
-        let nothing = TestCommand::new(world.programs.dir.join("tgt-admin")).args(["--update", "ALL", "-f"]);
+        let nothing = TestCommand::new(env.programs.dir.join("tgt-admin")).args(["--update", "ALL", "-f"]);
         let control = admin.target.control().to_string();
         let nothing = nothing.args(["-c", "/dev/null", "-C", &control]);
         admin.target.environment(nothing).success()?;
@@ -165,8 +171,8 @@ fn service(world: &TargetEnv) -> Result<()> {
     Ok(())
 }
 
-fn excluded(world: &TargetEnv) -> Result<()> {
-    let admin = AdminFixture::start(world, "excluded")?;
+fn forced_update_drops_excluded_initiator(env: &TargetEnv) -> Result<()> {
+    let admin = AdminFixture::start(env, "excluded")?;
     let disk = admin.file("lun1.img").display().to_string();
     let conf =
         |from: &str| format!("<target {IQN}>\nbacking-store {disk}\ninitiator-address {from}\n</target>\n");
@@ -187,11 +193,11 @@ fn excluded(world: &TargetEnv) -> Result<()> {
 }
 
 /// The backing file of an attached disk is on a dead file system once the daemon that serves it has been killed.
-fn dead_files(world: &TargetEnv) -> Result<()> {
-    let admin = AdminFixture::start(world, "dead_files")?;
+fn skips_dead_file_systems(env: &TargetEnv) -> Result<()> {
+    let admin = AdminFixture::start(env, "dead_files")?;
     let file = admin.file("attached.img");
     sparse_file(&file, 64 * MIB)?;
-    let mut node = world.node("dead_files")?;
+    let mut node = env.node("dead_files")?;
     let attached = node.plinth(&["attach", &file.display().to_string()])?.success()?.stdout;
     node.kill()?;
     let disk = admin.file("new.img");

@@ -32,15 +32,18 @@ const MOVE_ATTEMPTS: usize = 8;
 /// Registers the cases.
 pub fn register(registry: &mut CaseRegistry<'_, '_>) {
     let seconds = registry.options.hardness.load_seconds;
-    registry.add_on_two_hosts("e2e::volumes::extend_snapshot_and_pvmove_under_load", move |world| {
-        changes(world, seconds)
+    registry.add_on_two_hosts("e2e::volumes::extend_snapshot_and_pvmove_under_load", move |env| {
+        extend_snapshot_and_pvmove_under_load(env, seconds)
     });
-    registry.add_on_two_hosts("e2e::volumes::pvmove_survives_daemon_kill", move |world| {
-        pvmove_survives_daemon_kill(world, seconds)
+    registry.add_on_two_hosts("e2e::volumes::pvmove_survives_daemon_kill", move |env| {
+        pvmove_survives_daemon_kill(env, seconds)
     });
-    registry.add_on_two_hosts("e2e::volumes::pool_and_snapshot_autoextend", grows);
-    registry.add_on_two_hosts("e2e::volumes::scan_is_no_user_of_an_attached_volume", scanned);
-    registry.add_on_two_hosts("smoke::volumes", copies);
+    registry.add_on_two_hosts("e2e::volumes::pool_and_snapshot_autoextend", pool_and_snapshot_autoextend);
+    registry.add_on_two_hosts(
+        "e2e::volumes::scan_is_no_user_of_an_attached_volume",
+        scan_does_not_block_deactivation,
+    );
+    registry.add_on_two_hosts("smoke::volumes", mirror_and_snapshot_merge);
 }
 
 /// A node with a volume group of two disks, and a target on one of its volumes.
@@ -50,8 +53,8 @@ struct StorageNode {
 }
 
 impl StorageNode {
-    fn start(world: &TargetEnv, name: &str) -> Result<StorageNode> {
-        let dir = world.scratch.join(name).join("storage");
+    fn start(env: &TargetEnv, name: &str) -> Result<StorageNode> {
+        let dir = env.scratch.join(name).join("storage");
         let (etc, disk_dir) = (dir.join("root/etc"), dir.join("disks"));
         for subdir in [&etc.join("tgt"), &etc.join("lvm"), &disk_dir] {
             std::fs::create_dir_all(subdir)?;
@@ -65,7 +68,7 @@ impl StorageNode {
         let disks = ["one", "two"].map(|name| disk_dir.join(name));
         disks.iter().try_for_each(|disk| sparse_file(disk, DISK_MIB << 20))?;
         let storage =
-            StorageNode { node: Node::start(&world.programs, &dir, Some(world.net.target.name()))?, disks };
+            StorageNode { node: Node::start(&env.programs, &dir, Some(env.net.target.name()))?, disks };
         let [one, two] = storage.disks.each_ref().map(|disk| disk.display().to_string());
         storage.ok(&format!("vgcreate data {one} {two}"))?;
         storage.ok(&format!("lvcreate -y -L {}M -n lun data {one}", VOLUME_SIZES_MIB[0]))?;
@@ -119,8 +122,8 @@ impl StorageNode {
 }
 
 /// An attached volume can be deactivated although its block device is among those that commands scan.
-fn scanned(world: &TargetEnv) -> Result<()> {
-    let storage = StorageNode::start(world, "scanned")?;
+fn scan_does_not_block_deactivation(env: &TargetEnv) -> Result<()> {
+    let storage = StorageNode::start(env, "scanned")?;
     storage.ok("lvcreate -y -L 8M -n home data")?;
     let link = storage.disks[0].with_file_name("attached");
     for scan_lvs in [0, 1] {
@@ -143,16 +146,16 @@ struct InitiatorNode {
 }
 
 impl InitiatorNode {
-    fn start(world: &TargetEnv, name: &str) -> Result<InitiatorNode> {
-        let node = world.node(name)?;
-        let disk = world.login(&node, PORTAL, &SESSION_SETTINGS)?;
+    fn start(env: &TargetEnv, name: &str) -> Result<InitiatorNode> {
+        let node = env.node(name)?;
+        let disk = env.login(&node, PORTAL, &SESSION_SETTINGS)?;
         ensure!(
             pattern::size(&disk.device)? == VOLUME_SIZES_MIB[0] << 20,
             "{} has an unexpected size",
             disk.device.display()
         );
         let log = KernelLog::new()?;
-        let dir = world.scratch.join(name).join("load");
+        let dir = env.scratch.join(name).join("load");
         let load = FioLoad::on_device(&disk.device, &dir)?;
         Ok(InitiatorNode { node, disk, log, load })
     }
@@ -170,13 +173,13 @@ impl InitiatorNode {
     }
 }
 
-fn changes(world: &TargetEnv, load_seconds: u64) -> Result<()> {
-    let storage = StorageNode::start(world, "volume-changes")?;
-    let mut user = InitiatorNode::start(world, "volume-changes")?;
+fn extend_snapshot_and_pvmove_under_load(env: &TargetEnv, load_seconds: u64) -> Result<()> {
+    let storage = StorageNode::start(env, "volume-changes")?;
+    let mut initiator = InitiatorNode::start(env, "volume-changes")?;
     storage.ok(&format!("lvextend -L {}M data/lun {}", VOLUME_SIZES_MIB[1], storage.disks[0].display()))?;
     let refused = storage.ok("lvextend -r -L +4M data/lun").err().map(|error| format!("{error:#}"));
     ensure!(refused.is_some_and(|text| text.contains("which is in use")), "-r ran on an exported volume");
-    let device = user.disk.device.clone();
+    let device = initiator.disk.device.clone();
     until(COMMAND_TIMEOUT, "the initiator sees the new size", || {
         Ok((pattern::size(&device)? == VOLUME_SIZES_MIB[1] << 20).then_some(()))
     })?;
@@ -185,18 +188,18 @@ fn changes(world: &TargetEnv, load_seconds: u64) -> Result<()> {
         Ok((field(&storage, "before", "data_percent")?.parse::<f32>()? >= 10.0).then_some(()))
     })?;
     storage.ok("lvremove -f data/before")?;
-    user.load.assert_running()?;
+    initiator.load.assert_running()?;
     storage.ok(&format!("pvmove {}", storage.disks[0].display()))?;
     storage.wait_until_moved_to(1)?;
-    user.finish(load_seconds, VOLUME_SIZES_MIB[1])
+    initiator.finish(load_seconds, VOLUME_SIZES_MIB[1])
 }
 
-fn pvmove_survives_daemon_kill(world: &TargetEnv, load_seconds: u64) -> Result<()> {
-    let mut storage = StorageNode::start(world, "volume-killed")?;
-    let mut user = InitiatorNode::start(world, "volume-killed")?;
+fn pvmove_survives_daemon_kill(env: &TargetEnv, load_seconds: u64) -> Result<()> {
+    let mut storage = StorageNode::start(env, "volume-killed")?;
+    let mut initiator = InitiatorNode::start(env, "volume-killed")?;
     let mut from = 0;
     for _ in 0..MOVE_ATTEMPTS {
-        user.load.assert_running()?;
+        initiator.load.assert_running()?;
         storage.ok(&format!("pvmove -b {}", storage.disks[from].display()))?;
         storage.node.kill()?;
         // This reads the on-disk metadata, which is the only state while the daemon is down.
@@ -205,7 +208,7 @@ fn pvmove_survives_daemon_kill(world: &TargetEnv, load_seconds: u64) -> Result<(
         storage.wait_until_moved_to(1 - from)?;
         from = 1 - from;
         if is_moving {
-            return user.finish(load_seconds, VOLUME_SIZES_MIB[0]);
+            return initiator.finish(load_seconds, VOLUME_SIZES_MIB[0]);
         }
     }
     anyhow::bail!("each of {MOVE_ATTEMPTS} moves finished before the daemon could be killed")
@@ -229,8 +232,8 @@ fn field(storage: &StorageNode, volume: &str, field: &str) -> Result<String> {
         .to_owned())
 }
 
-fn grows(world: &TargetEnv) -> Result<()> {
-    let storage = StorageNode::start(world, "volume-grows")?;
+fn pool_and_snapshot_autoextend(env: &TargetEnv) -> Result<()> {
+    let storage = StorageNode::start(env, "volume-grows")?;
     let conf = storage.node.root().join("etc/lvm/lvm.conf");
     let policy = "activation {\n thin_pool_autoextend_threshold = 70\n thin_pool_autoextend_percent = 100\n \
                   snapshot_autoextend_threshold = 70\n snapshot_autoextend_percent = 100\n}\n";
@@ -263,9 +266,9 @@ fn grows(world: &TargetEnv) -> Result<()> {
     storage.ok("vgck data").map(drop)
 }
 
-fn copies(world: &TargetEnv) -> Result<()> {
-    let storage = StorageNode::start(world, "volume-copies")?;
-    let is_in_sync = || {
+fn mirror_and_snapshot_merge(env: &TargetEnv) -> Result<()> {
+    let storage = StorageNode::start(env, "volume-copies")?;
+    let wait_until_in_sync = || {
         until(COMMAND_TIMEOUT, "the images are in sync", || {
             Ok((field(&storage, "two", "sync_percent")? == "100.00").then_some(()))
         })
@@ -277,9 +280,9 @@ fn copies(world: &TargetEnv) -> Result<()> {
     // The second image follows its metadata at the start of the empty disk.
     std::fs::File::options().write(true).open(&storage.disks[1])?.write_all_at(&[0; 4096], 6 << 20)?;
     storage.ok("lvchange -ay data/two")?;
-    is_in_sync()?;
+    wait_until_in_sync()?;
     storage.ok("lvchange -y --resync data/two")?;
-    is_in_sync()?;
+    wait_until_in_sync()?;
     storage.ok(&format!("lvconvert -y -m0 data/two {}", storage.disks[0].display()))?;
     pattern.compare(&attach(&storage, "two")?, 8)?;
     storage.ok("lvcreate -y -s -L 12M -n before data/two")?;

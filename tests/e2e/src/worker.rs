@@ -15,15 +15,15 @@ pub struct Worker<T> {
 impl<T: Send + 'static> Worker<T> {
     /// Starts a thread that calls `step` repeatedly. Each call should be short.
     pub fn start(mut state: T, mut step: impl FnMut(&mut T) -> Result<()> + Send + 'static) -> Worker<T> {
-        let ends = Arc::new(AtomicBool::new(false));
-        let stop_requested = ends.clone();
+        let stop_requested = Arc::new(AtomicBool::new(false));
+        let stop_flag = stop_requested.clone();
         let thread = std::thread::spawn(move || {
-            while !stop_requested.load(Ordering::Relaxed) {
+            while !stop_flag.load(Ordering::Relaxed) {
                 step(&mut state)?;
             }
             Ok(state)
         });
-        Worker { stop_requested: ends, thread: Some(thread) }
+        Worker { stop_requested, thread: Some(thread) }
     }
 }
 

@@ -78,7 +78,7 @@ fn full_status(client: &mut RawInitiator) -> Result<Vec<u8>> {
     client.command(LUN, &[0x5e, 3, 0, 0, 0, 0, 0, 4, 0, 0], &[], 1024)?.expect_good()
 }
 
-fn page(client: &mut RawInitiator, code: u8) -> Result<Vec<u8>> {
+fn vpd_page(client: &mut RawInitiator, code: u8) -> Result<Vec<u8>> {
     client.command(LUN, &[0x12, 1, code, 4, 0, 0], &[], 1024)?.expect_good()
 }
 
@@ -117,8 +117,8 @@ fn await_witness_vote(member: &Member) -> Result<()> {
 }
 
 /// Checks a crash right after GOOD, a paused node, and a power cut after which the outdated node starts first.
-pub fn travel(world: &ClusterEnv) -> Result<()> {
-    let dir = world.scratch.at().join("units");
+pub fn reservations_survive_crash_and_pause(env: &ClusterEnv) -> Result<()> {
+    let dir = env.scratch.at().join("units");
     for id in NODES {
         let etc = dir.join(format!("{id}/root/etc/tgt"));
         std::fs::create_dir_all(&etc)?;
@@ -126,11 +126,11 @@ pub fn travel(world: &ClusterEnv) -> Result<()> {
     }
     let disk = dir.join("disk");
     sparse_file(&disk, 1 << 20)?;
-    let _storage = world.storage("san")?;
-    let more = format!("<quorumd witness=\"{}\"/>", STORAGE.address());
+    let _storage = env.storage("san")?;
+    let extra_config = format!("<quorumd witness=\"{}\"/>", STORAGE.address());
     let mut cluster =
-        world.cluster("units", &ClusterSpec { extra_config: more, join: 1, ..ClusterSpec::nodes(2) })?;
-    cluster.settles(&NODES)?;
+        env.cluster("units", &ClusterSpec { extra_config, join: 1, ..ClusterSpec::nodes(2) })?;
+    cluster.wait_until_settled(&NODES)?;
     let lun = new_lun(&format!("{} --bsopts allow-in-use:cluster=disk1", disk.display()));
     let serial = format!("--mode logicalunit --op update --tid 1 --lun {LUN} --params scsi_sn=disk1");
     let export = |member: &Member| tgtadm(member, &lun).and_then(|()| tgtadm(member, &serial));
@@ -148,7 +148,7 @@ pub fn travel(world: &ClusterEnv) -> Result<()> {
     queued_format_of_a_dead_initiator(&cluster)?;
 
     let (mut one, mut two) = (login(&cluster, 1, 1)?, login(&cluster, 1, 2)?);
-    let identity = [page(&mut one, 0x80)?, page(&mut one, 0x83)?];
+    let identity = [vpd_page(&mut one, 0x80)?, vpd_page(&mut one, 0x83)?];
     reserve_out(&mut one, REGISTER, 0, 0xa1)?;
     reserve_out(&mut one, RESERVE, 0xa1, 0)?;
     reserve_out(&mut two, REGISTER, 0, 0xb1)?;
@@ -158,11 +158,14 @@ pub fn travel(world: &ClusterEnv) -> Result<()> {
     // Update the expected generation and second key.
     status[3] += 1;
     *status.iter_mut().find(|byte| **byte == 0xb1).context("the key is not in the status")? = 0xb2;
-    cluster.settles(&[2])?;
+    cluster.wait_until_settled(&[2])?;
     export(cluster.member(2))?;
     let mut one = login(&cluster, 2, 1)?;
     ensure!(full_status(&mut one)? == status, "the reservations changed after the crash");
-    ensure!([page(&mut one, 0x80)?, page(&mut one, 0x83)?] == identity, "the crash changed the identity");
+    ensure!(
+        [vpd_page(&mut one, 0x80)?, vpd_page(&mut one, 0x83)?] == identity,
+        "the crash changed the identity"
+    );
     ensure!(
         (write_status(&mut one)?, write_status(&mut login(&cluster, 2, 3)?)?) == (0, RESERVATION_CONFLICT),
         "the reservation is not enforced"
@@ -181,24 +184,24 @@ pub fn travel(world: &ClusterEnv) -> Result<()> {
         let ack = cluster.member(1).node.command("fence_ack_manual").arg("web2").input("absolutely\n");
         Ok(ack.output()?.ok().then_some(()))
     })?;
-    cluster.settles(&[1])?;
+    cluster.wait_until_settled(&[1])?;
     await_unit_output(cluster.member(1), "waiting for node 2, which may have newer reservations")?;
     ensure!(connect(&cluster, 1, 1).is_err(), "web1 serves stale reservations from before its crash");
     cluster.launch(2)?;
     let mut one = login(&cluster, 1, 1)?;
     ensure!(full_status(&mut one)? == status, "the reservations changed after the power cut");
 
-    cluster.settles(&NODES)?;
+    cluster.wait_until_settled(&NODES)?;
     await_unit_output(cluster.member(2), "1 (alone)")?;
     await_witness_vote(cluster.member(2))?;
     let stopped = PauseGuard::new(cluster.member(1).node.pid()?)?;
-    cluster.story.mark("SIGSTOP of web1");
+    cluster.timeline.mark("SIGSTOP of web1");
     one.start(LUN, &rw(0x2a, LBA, 1, 0), &[7; 512], 0)?;
-    cluster.settles(&[2])?;
+    cluster.wait_until_settled(&[2])?;
     export(cluster.member(2))?;
     let mut again = login(&cluster, 2, 1)?;
     drop(stopped);
-    cluster.story.mark("SIGCONT of web1");
+    cluster.timeline.mark("SIGCONT of web1");
     let received = one.receive().map(|pdu| pdu.opcode());
     let is_cut = |e: &anyhow::Error| {
         e.downcast_ref::<std::io::Error>().is_some_and(|e| e.kind() != std::io::ErrorKind::WouldBlock)
@@ -234,7 +237,7 @@ fn groups(client: &mut RawInitiator) -> Result<Vec<(u16, u8)>> {
 }
 
 /// Increments a counter with COMPARE AND WRITE. Returns how often the other node won the race.
-fn count(client: &mut RawInitiator) -> Result<u64> {
+fn increment_counter(client: &mut RawInitiator) -> Result<u64> {
     let (mut done, mut missed) = (0, 0);
     let [a, b, c, d] = LBA.to_be_bytes();
     while done < SWAPS {
@@ -263,10 +266,10 @@ fn reset(client: &mut RawInitiator) -> Result<()> {
     Ok(())
 }
 
-/// Checks that what one initiator does through one node applies to another initiator on the other node.
+/// Checks that reservations, resets and COMPARE AND WRITE take effect across both nodes.
 fn check_across_nodes(one: &mut RawInitiator, two: &mut RawInitiator) -> Result<()> {
     ensure!(
-        page(one, 0x80)? == page(two, 0x80)? && page(one, 0x83)? != page(two, 0x83)?,
+        vpd_page(one, 0x80)? == vpd_page(two, 0x80)? && vpd_page(one, 0x83)? != vpd_page(two, 0x83)?,
         "the nodes must report the same serial number and different ports"
     );
     for client in [&mut *one, &mut *two] {
@@ -275,8 +278,8 @@ fn check_across_nodes(one: &mut RawInitiator, two: &mut RawInitiator) -> Result<
     }
     let started = Instant::now();
     let missed = std::thread::scope(|scope| {
-        let other = scope.spawn(|| count(two));
-        anyhow::Ok(count(one)? + other.join().map_err(|_| anyhow!("a thread panicked"))??)
+        let other = scope.spawn(|| increment_counter(two));
+        anyhow::Ok(increment_counter(one)? + other.join().map_err(|_| anyhow!("a thread panicked"))??)
     })?;
     let each = started.elapsed().as_micros() * 2 / u128::from(2 * SWAPS + missed);
     println!(
@@ -329,22 +332,21 @@ fn retry_after_resets(
 }
 
 /// Kills each node in turn while Plinth's initiator writes over both paths.
-fn kills(world: &ClusterEnv, cluster: &mut TestCluster<'_>, dir: &Path) -> Result<()> {
-    let initiator =
-        Node::start(&world.programs, &dir.join("initiator"), Some(&world.star.namespace(INITIATOR)))?;
+fn kill_each_node_under_load(env: &ClusterEnv, cluster: &mut TestCluster<'_>, dir: &Path) -> Result<()> {
+    let initiator = Node::start(&env.programs, &dir.join("initiator"), Some(&env.star.namespace(INITIATOR)))?;
     let mut disks = Vec::new();
     for portal in NODES.map(|id| portal(id).to_string()) {
         initiator.record(IQN, &portal, &NOP_OUT_SETTINGS)?;
         disks.extend(initiator.login(IQN, &portal)?);
     }
     let writers = Writers::start(&only(disks)?.device, dir.join("load"));
-    for (run, victim) in (1..).zip(NODES.into_iter().cycle().take(2 * world.options.runs as usize)) {
-        dual_primary::both_paths(&initiator)?;
+    for (run, victim) in (1..).zip(NODES.into_iter().cycle().take(2 * env.options.runs as usize)) {
+        dual_primary::wait_for_both_paths(&initiator)?;
         let (mut victim_session, mut other) = (login(cluster, victim, 1)?, login(cluster, 3 - victim, 2)?);
         reserve_out(&mut victim_session, REGISTER, 0, run)?;
         let status = full_status(&mut victim_session)?;
         cluster.kill(victim)?;
-        cluster.settles(&[3 - victim])?;
+        cluster.wait_until_settled(&[3 - victim])?;
         retry_after_resets(cluster, 3 - victim, &mut other, |other| {
             let states: Vec<u8> = groups(other)?.into_iter().map(|(_, state)| state).collect();
             ensure!(
@@ -352,7 +354,7 @@ fn kills(world: &ClusterEnv, cluster: &mut TestCluster<'_>, dir: &Path) -> Resul
                 "without web{victim}: {states:?}"
             );
             ensure!(full_status(other)? == status, "the reservations changed without web{victim}");
-            count(other).map(drop).context("COMPARE AND WRITE on the surviving node")
+            increment_counter(other).map(drop).context("COMPARE AND WRITE on the surviving node")
         })?;
         cluster.launch(victim)?;
         dual_primary::wait_until_both_primary(cluster)?;
@@ -364,7 +366,7 @@ fn kills(world: &ClusterEnv, cluster: &mut TestCluster<'_>, dir: &Path) -> Resul
             "web{victim} reports different reservations"
         );
     }
-    dual_primary::both_paths(&initiator)?;
+    dual_primary::wait_for_both_paths(&initiator)?;
     let written =
         writers.finish().with_context(|| format!("the initiator's log:\n{}", tail(initiator.log(), 60)))?;
     for id in NODES {
@@ -374,7 +376,7 @@ fn kills(world: &ClusterEnv, cluster: &mut TestCluster<'_>, dir: &Path) -> Resul
         tgtadm(member, "--mode target --op delete --force --tid 1")?;
         drbdadm(member, "down r0")?;
     }
-    dual_primary::same(dir, &written)
+    dual_primary::assert_disks_identical(dir, &written)
 }
 
 /// Cuts node 1 off from the initiator, as a power switch would.
@@ -467,21 +469,21 @@ fn queued_writes_of_a_dead_initiator(cluster: &TestCluster<'_>) -> Result<()> {
 }
 
 /// Both primaries of a replicated device serve one LUN.
-pub fn shared(world: &ClusterEnv) -> Result<()> {
-    let dir = world.scratch.at().join("shared");
+pub fn reservations_hold_across_two_nodes(env: &ClusterEnv) -> Result<()> {
+    let dir = env.scratch.at().join("shared");
     NODES.iter().try_for_each(|id| std::fs::create_dir_all(dir.join(format!("disk{id}"))))?;
     dual_primary::prepare(&dir)?;
-    let _storage = world.storage("san")?;
-    let more = format!("<quorumd witness=\"{}\"/>", STORAGE.address());
-    let mut cluster = world.cluster(
+    let _storage = env.storage("san")?;
+    let extra_config = format!("<quorumd witness=\"{}\"/>", STORAGE.address());
+    let mut cluster = env.cluster(
         "shared",
         &ClusterSpec {
             device: StorageServer::fence_device_attributes(),
-            extra_config: more,
+            extra_config,
             ..ClusterSpec::nodes(2)
         },
     )?;
-    cluster.settles(&NODES)?;
+    cluster.wait_until_settled(&NODES)?;
     for member in &cluster.members {
         drbdadm(member, "-- --force create-md r0")?;
         drbdadm(member, "up r0")?;
@@ -502,5 +504,5 @@ pub fn shared(world: &ClusterEnv) -> Result<()> {
     check_across_nodes(&mut login(&cluster, 1, 1)?, &mut login(&cluster, 2, 2)?)?;
     stalled_write_of_a_dead_initiator(&cluster)?;
     queued_writes_of_a_dead_initiator(&cluster)?;
-    kills(world, &mut cluster, &dir)
+    kill_each_node_under_load(env, &mut cluster, &dir)
 }

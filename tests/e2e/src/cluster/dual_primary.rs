@@ -31,8 +31,9 @@ pub const BLOCK: usize = 4096;
 const BLOCKS: u64 = 64;
 const STRIDE_BYTES: u64 = 640 << 10;
 const WRITERS: u64 = 4;
-/// The part of the disk that fio uses, and the length of one fio run.
+/// The part of the disk that fio uses.
 const FIO_MIB: Range<u64> = 46..47;
+/// The length of one fio run.
 const FIO_SECONDS: u64 = 3;
 /// How long a network outage lasts.
 const OUTAGE_DURATION: Duration = Duration::from_secs(2);
@@ -122,7 +123,7 @@ fn verify_block(block: u64, found: &[u8], last: u64) -> Result<()> {
 }
 
 /// Returns the longest time that any writer waited for a completion between `from` and `to`.
-pub fn stall(all: &[WriteHistory], from: Instant, to: Instant) -> Duration {
+pub fn longest_stall(all: &[WriteHistory], from: Instant, to: Instant) -> Duration {
     let gaps = all.iter().flat_map(|written| written.completions.windows(2));
     let gaps = gaps.filter(|pair| pair[1] >= from && pair[0] <= to);
     gaps.map(|pair| pair[1] - pair[0]).max().unwrap_or_default()
@@ -197,7 +198,7 @@ pub fn wait_for_both_outputs(cluster: &TestCluster<'_>, command: &str, expected:
 }
 
 /// Asserts that both nodes report an encrypted connection.
-fn is_encrypted(cluster: &TestCluster<'_>) -> Result<()> {
+fn assert_encrypted(cluster: &TestCluster<'_>) -> Result<()> {
     for member in &cluster.members {
         let status: serde_json::Value =
             serde_json::from_str(&member.run("plinth replica status --json")?.stdout)?;
@@ -228,14 +229,14 @@ fn iqn(id: u8) -> String {
     format!("iqn.2026-11.org.plinth.e2e:web{id}")
 }
 
-pub fn both_paths(initiator: &Node) -> Result<()> {
+pub fn wait_for_both_paths(initiator: &Node) -> Result<()> {
     until(WAIT_TIMEOUT, "both paths are active", || {
         let paths = paths(initiator)?;
         Ok((paths.len() == 2 && paths.iter().all(|path| path.1 == "active")).then_some(()))
     })
 }
 
-/// Waits until the attachment of a force-detached device is back and readable.
+/// Waits until a force-detached device is attached again and readable.
 fn wait_until_reattached(member: &Member) -> Result<()> {
     until(WAIT_TIMEOUT, "the device is attached again", || {
         let status: serde_json::Value = serde_json::from_str(&member.run("plinth status --json")?.stdout)?;
@@ -257,34 +258,36 @@ fn inject_fault(
     match fault {
         "kill -9" => {
             cluster.kill(victim)?;
-            cluster.settles(&[3 - victim])?;
+            cluster.wait_until_settled(&[3 - victim])?;
             cluster.launch(victim)?;
         }
         "SIGSTOP" => {
             // Local users of the device take the same I/O path.
             cluster.member(victim).ok("plinth attach /dev/drbd0")?;
-            cluster.story.mark(format!("SIGSTOP of web{victim}"));
+            cluster.timeline.mark(format!("SIGSTOP of web{victim}"));
             let stopped = PauseGuard::new(cluster.member(victim).node.pid()?)?;
-            cluster.settles(&[3 - victim])?;
+            cluster.wait_until_settled(&[3 - victim])?;
             drop(stopped);
-            cluster.story.mark(format!("SIGCONT of web{victim}"));
+            cluster.timeline.mark(format!("SIGCONT of web{victim}"));
         }
         "a disk fills up" => {
             let member = cluster.member(victim);
-            cluster.story.mark(format!("the disk of web{victim} fills up"));
+            cluster.timeline.mark(format!("the disk of web{victim} fills up"));
             let full = fill(&disk(dir, victim), device, run)?;
             let state = drbdadm(member, "dstate r0")?;
             ensure!(state.trim() == "Diskless/UpToDate", "{state}\n{}", tail(member.node.log(), 20));
             std::fs::remove_file(full)?;
-            cluster.story.mark(format!("the disk of web{victim} has free space again"));
+            cluster.timeline.mark(format!("the disk of web{victim} has free space again"));
             drbdadm(member, "attach r0")?;
         }
         "the replication connection is cut" => {
-            cluster.story.mark("port 7789 is closed: both nodes stay in the cluster, but cannot replicate");
+            cluster
+                .timeline
+                .mark("port 7789 is closed: both nodes stay in the cluster, but cannot replicate");
             cluster.star.close(&[REPLICATION_PORT])?;
             std::thread::sleep(OUTAGE_DURATION);
             cluster.star.close(&[])?;
-            cluster.story.mark("port 7789 is open");
+            cluster.timeline.mark("port 7789 is open");
         }
         _ => {
             cluster.drop_traffic("web1 and web2 lose contact", &pairs_between(&[Host(1)], &[Host(2)]))?;
@@ -297,20 +300,20 @@ fn inject_fault(
 
 /// Cuts the link, cuts only the replication connection, kills a daemon, pauses a daemon and fills a disk. Each of the `runs`
 /// repeats these faults with different timing.
-pub fn loses_no_writes(world: &ClusterEnv) -> Result<()> {
-    let dir = world.scratch.at().join("dual");
+pub fn loses_no_writes(env: &ClusterEnv) -> Result<()> {
+    let dir = env.scratch.at().join("dual");
     let mount = |id| Tmpfs::mount(&dir.join(format!("disk{id}")), DISK_MIB as u32 + 1);
     let _disks = [mount(1)?, mount(2)?];
     prepare(&dir)?;
-    let _storage = world.storage("san")?;
-    let more = format!("<quorumd witness=\"{}\"/>", STORAGE.address());
+    let _storage = env.storage("san")?;
+    let extra_config = format!("<quorumd witness=\"{}\"/>", STORAGE.address());
     let spec = ClusterSpec {
         device: StorageServer::fence_device_attributes(),
-        extra_config: more,
+        extra_config,
         ..ClusterSpec::nodes(2)
     };
-    let mut cluster = world.cluster("dual", &spec)?;
-    cluster.settles(&NODES)?;
+    let mut cluster = env.cluster("dual", &spec)?;
+    cluster.wait_until_settled(&NODES)?;
     // Simulate a web2 that has not been upgraded yet.
     let permission = dir.join("1/root/etc/cluster/web2.plain");
     std::fs::write(&permission, "")?;
@@ -319,7 +322,7 @@ pub fn loses_no_writes(world: &ClusterEnv) -> Result<()> {
         drbdadm(member, "up r0")?;
     }
     wait_for_both_outputs(&cluster, "cstate", "Connected")?;
-    is_encrypted(&cluster)?;
+    assert_encrypted(&cluster)?;
     until(WAIT_TIMEOUT, "web2's permission to connect unencrypted is revoked", || {
         Ok((!permission.exists()).then_some(()))
     })?;
@@ -329,8 +332,7 @@ pub fn loses_no_writes(world: &ClusterEnv) -> Result<()> {
         drbdadm(member, "primary r0")?;
         export(member)?;
     }
-    let initiator =
-        Node::start(&world.programs, &dir.join("initiator"), Some(&world.star.namespace(INITIATOR)))?;
+    let initiator = Node::start(&env.programs, &dir.join("initiator"), Some(&env.star.namespace(INITIATOR)))?;
     let mut disks = Vec::new();
     for id in NODES {
         let portal = format!("{}:3260", Host(id).address());
@@ -339,11 +341,11 @@ pub fn loses_no_writes(world: &ClusterEnv) -> Result<()> {
     }
     // The initiator merges both paths into one disk, because both nodes report the same identity.
     let device = only(disks)?.device;
-    both_paths(&initiator)?;
+    wait_for_both_paths(&initiator)?;
 
     let writers = Writers::start(&device, dir.join("load"));
     let mut marks = Vec::new();
-    for run in 0..world.options.runs {
+    for run in 0..env.options.runs {
         let delay = Duration::from_millis(u64::from(run) * 137 % 1000);
         let victim = NODES[run as usize % 2];
         for fault in
@@ -353,8 +355,8 @@ pub fn loses_no_writes(world: &ClusterEnv) -> Result<()> {
             let started = Instant::now();
             inject_fault(&mut cluster, fault, (run, victim), (&dir, &device))?;
             wait_until_both_primary(&cluster).with_context(|| format!("after: {fault}"))?;
-            is_encrypted(&cluster).with_context(|| format!("after: {fault}"))?;
-            both_paths(&initiator).with_context(|| format!("after: {fault}"))?;
+            assert_encrypted(&cluster).with_context(|| format!("after: {fault}"))?;
+            wait_for_both_paths(&initiator).with_context(|| format!("after: {fault}"))?;
             if fault == "SIGSTOP" {
                 wait_until_reattached(cluster.member(victim))?;
             }
@@ -365,7 +367,7 @@ pub fn loses_no_writes(world: &ClusterEnv) -> Result<()> {
         format!("the initiator saw an error despite having two paths; log:\n{}", tail(initiator.log(), 200))
     })?;
     for (fault, from, to) in marks {
-        println!("    {fault}: requests stalled for {} ms", stall(&written, from, to).as_millis());
+        println!("    {fault}: requests stalled for {} ms", longest_stall(&written, from, to).as_millis());
     }
     for id in NODES {
         initiator.logout(&iqn(id), &format!("{}:3260", Host(id).address()))?;
@@ -380,11 +382,11 @@ pub fn loses_no_writes(world: &ClusterEnv) -> Result<()> {
         member.ok("tgtadm --lld iscsi --mode target --op delete --force --tid 1")?;
         drbdadm(member, "down r0")?;
     }
-    same(&dir, &written)
+    assert_disks_identical(&dir, &written)
 }
 
 /// Asserts that both disks are identical and contain every acknowledged write.
-pub fn same(dir: &Path, written: &[WriteHistory]) -> Result<()> {
+pub fn assert_disks_identical(dir: &Path, written: &[WriteHistory]) -> Result<()> {
     let data = |id: u8| -> Result<Vec<u8>> {
         let mut all = std::fs::read(disk(dir, id))?;
         // The rest of the disk is metadata.

@@ -63,18 +63,18 @@ pub struct ClusterSpec {
     /// The seconds that nodes have to join at startup before they are fenced.
     pub join: u32,
     /// The token timeout in milliseconds.
-    pub dead_ms: u64,
+    pub token_ms: u64,
 }
 
 impl ClusterSpec {
-    /// A plan for `nodes` nodes that use the test's fence agent.
+    /// Returns the parameters of a cluster of `nodes` nodes that use the test's fence agent.
     pub fn nodes(nodes: u8) -> Self {
         Self {
             nodes,
             device: format!("agent=\"{FENCE_AGENT}\""),
             extra_config: String::new(),
             join: 20,
-            dead_ms: TOKEN_MS,
+            token_ms: TOKEN_MS,
         }
     }
 
@@ -94,7 +94,7 @@ impl ClusterSpec {
              <heartbeat deadtime=\"{}ms\"/>\n  <fence_daemon post_join_delay=\"{}\"/>\n  \
              <clusternodes>\n{nodes}  </clusternodes>\n  \
              <fencedevices><fencedevice name=\"device\" {}/></fencedevices>\n  {}\n</cluster>\n",
-            self.dead_ms, self.join, self.device, self.extra_config
+            self.token_ms, self.join, self.device, self.extra_config
         )
     }
 }
@@ -223,7 +223,7 @@ pub struct TestCluster<'a> {
     /// The nodes' network.
     pub star: &'a StarNetwork,
     /// The timeline of the test.
-    pub story: &'a Timeline,
+    pub timeline: &'a Timeline,
     /// The nodes in order of ID, starting at 1.
     pub members: Vec<Member>,
     dir: PathBuf,
@@ -232,14 +232,14 @@ pub struct TestCluster<'a> {
 impl<'a> TestCluster<'a> {
     /// Starts all nodes concurrently, with their files in `dir`. Existing files in `dir/N/root` are preserved.
     pub fn start(
-        (star, story): (&'a StarNetwork, &'a Timeline),
+        (star, timeline): (&'a StarNetwork, &'a Timeline),
         programs: &Programs,
         dir: &Path,
         spec: &ClusterSpec,
     ) -> Result<Self> {
         star.drop_traffic(&[])?;
         (1..=spec.nodes).try_for_each(|id| star.cable(Host(id), true))?;
-        story.mark(format!("{} nodes start", spec.nodes));
+        timeline.mark(format!("{} nodes start", spec.nodes));
         std::fs::create_dir_all(dir.join("agents"))?;
         write_hosts(dir, &(1..=spec.nodes).collect::<Vec<_>>())?;
         let agent = dir.join("agents").join(FENCE_AGENT);
@@ -257,14 +257,14 @@ impl<'a> TestCluster<'a> {
             std::fs::write(etc.join("iscsi/initiatorname.iscsi"), initiator)?;
             // The daemon runs the drbd.conf handlers, which need to know their host name.
             let node_variable = format!("__DRBD_NODE__={}", name(id));
-            let around =
+            let wrapper =
                 ["env", &node_variable, "unshare", "--mount", "sh", "-c", DAEMON_WRAPPER].map(str::to_owned);
             let dir_argument = dir.to_str().context("the directory's path must be UTF-8")?.to_owned();
             let namespace = Some(star.namespace(Host(id)));
-            let env = DaemonEnv { namespace, wrapper: around.into_iter().chain([dir_argument]).collect() };
+            let env = DaemonEnv { namespace, wrapper: wrapper.into_iter().chain([dir_argument]).collect() };
             Ok(Member { id, node: Node::start_in(programs, &node_dir, env)? })
         };
-        let mut cluster = Self { star, story, members: Vec::new(), dir: dir.to_owned() };
+        let mut cluster = Self { star, timeline, members: Vec::new(), dir: dir.to_owned() };
         cluster.set_fence_device_works(true)?;
         let members = std::thread::scope(|scope| {
             let threads: Vec<_> = (1..=spec.nodes).map(|id| scope.spawn(move || start(id))).collect();
@@ -278,7 +278,7 @@ impl<'a> TestCluster<'a> {
 
     /// Rewrites /etc/hosts so that only the names of these nodes resolve.
     pub fn set_resolvable_nodes(&self, ids: &[u8]) -> Result<()> {
-        self.story.mark(format!("/etc/hosts lists the nodes {ids:?}"));
+        self.timeline.mark(format!("/etc/hosts lists the nodes {ids:?}"));
         write_hosts(&self.dir, ids)
     }
 
@@ -292,7 +292,7 @@ impl<'a> TestCluster<'a> {
     }
 
     /// Makes the fence device kill the daemons of the nodes that it turns off.
-    pub fn power(&self) -> Result<()> {
+    pub fn enable_power_control(&self) -> Result<()> {
         let at = self.dir.to_str().context("the directory's path must be UTF-8")?;
         Ok(std::fs::write(self.dir.join("agents").join(format!("{FENCE_AGENT}.power")), at)?)
     }
@@ -327,7 +327,7 @@ impl<'a> TestCluster<'a> {
     }
 
     /// Waits until exactly `ids` form a quorate view, all of them are usable, and no fencing is pending.
-    pub fn settles(&self, ids: &[u8]) -> Result<()> {
+    pub fn wait_until_settled(&self, ids: &[u8]) -> Result<()> {
         let wanted: BTreeSet<u32> = ids.iter().map(|&id| id.into()).collect();
         for &id in ids {
             let member = self.member(id);
@@ -339,7 +339,7 @@ impl<'a> TestCluster<'a> {
             });
             settled.with_context(|| format!("{last:?}\nlog:\n{}", tail(member.node.log(), 40)))?;
         }
-        self.story.mark(format!("{ids:?} are in one quorate view, and no fencing is pending"));
+        self.timeline.mark(format!("{ids:?} are in one quorate view, and no fencing is pending"));
         Ok(())
     }
 
@@ -348,13 +348,13 @@ impl<'a> TestCluster<'a> {
         QuorumMonitor::start(self.members.iter().map(|m| (m.id.into(), Root::new(m.node.root()))))
     }
 
-    /// Stops a watch, and asserts from the nodes' replies and logs that there were never two quorate partitions.
-    pub fn assert_no_split_brain(&self, watch: QuorumMonitor) -> Result<()> {
-        let replies = watch.stop_and_verify(self.budget()?)?;
+    /// Stops the monitor, and asserts from the nodes' replies and logs that there were never two quorate partitions.
+    pub fn assert_no_split_brain(&self, monitor: QuorumMonitor) -> Result<()> {
+        let replies = monitor.stop_and_verify(self.failover_budget()?)?;
         ensure!(replies > 0, "no node replied");
         let logs = self.members.iter().map(Member::log).collect::<Result<Vec<_>>>()?;
         let views = log::assert_no_split_brain(logs.iter().map(Vec::as_slice))?;
-        self.story.mark(format!(
+        self.timeline.mark(format!(
             "never two quorate partitions: {views} quorate views, {replies} replies from nodes"
         ));
         Ok(())
@@ -362,7 +362,7 @@ impl<'a> TestCluster<'a> {
 
     /// Records an action of the test in the timeline, and returns its time.
     pub fn mark(&self, what: impl Into<String>) -> Stopwatch {
-        Stopwatch { at: self.story.mark(what) }
+        Stopwatch { at: self.timeline.mark(what) }
     }
 
     /// Kills a node's daemon with SIGKILL.
@@ -374,7 +374,7 @@ impl<'a> TestCluster<'a> {
 
     /// Starts a node again.
     pub fn launch(&mut self, id: u8) -> Result<()> {
-        self.story.mark(format!("{} starts again", name(id)));
+        self.timeline.mark(format!("{} starts again", name(id)));
         self.member_mut(id).node.launch()
     }
 
@@ -395,7 +395,7 @@ impl<'a> TestCluster<'a> {
         let started = log::now();
         let text = self.member(id).ok(command)?;
         let lines: String = text.lines().map(|l| format!("\n      | {}", l.trim_end())).collect();
-        self.story.mark_at(started, format!("{}# {command}{lines}", name(id)));
+        self.timeline.mark_at(started, format!("{}# {command}{lines}", name(id)));
         Ok(text)
     }
 
@@ -411,17 +411,17 @@ impl<'a> TestCluster<'a> {
     }
 
     /// Returns the maximum time to detect a silent node, as logged by the daemon.
-    pub fn detection(&self) -> Result<Duration> {
+    pub fn detection_time(&self) -> Result<Duration> {
         Ok(self.failover_timing()?.0)
     }
 
     /// Returns the time to install a view without a dead node, as logged by the daemon.
-    pub fn budget(&self) -> Result<Duration> {
+    pub fn failover_budget(&self) -> Result<Duration> {
         Ok(self.failover_timing()?.1)
     }
 
-    /// Checks that every view of `ids` since then was quorate, and records their longest pause.
-    pub fn stayed_quorate(&self, ids: &[u8], since: &Stopwatch) -> Result<()> {
+    /// Checks that every view of the nodes `ids` after `since` was quorate, and records their longest pause.
+    pub fn assert_stayed_quorate(&self, ids: &[u8], since: &Stopwatch) -> Result<()> {
         let (mut longest, now) = (Duration::ZERO, log::now());
         for &id in ids {
             let lines = self.member(id).log()?;
@@ -429,7 +429,7 @@ impl<'a> TestCluster<'a> {
             ensure!(lost.is_none(), "{} lost quorum: {lost:?}", name(id));
             longest = longest.max(log::longest_pause(&lines, since.at, now));
         }
-        self.story.mark(format!("{ids:?} paused for at most {} ms", longest.as_millis()));
+        self.timeline.mark(format!("{ids:?} paused for at most {} ms", longest.as_millis()));
         Ok(())
     }
 
@@ -442,7 +442,7 @@ impl<'a> TestCluster<'a> {
             longest = longest
                 .max(self.member(id).wait_for_quorate_view(since.at, &wanted)?.saturating_sub(since.at));
         }
-        self.story.mark(format!("{ids:?} had a new view after {} ms", longest.as_millis()));
+        self.timeline.mark(format!("{ids:?} had a new view after {} ms", longest.as_millis()));
         Ok(longest)
     }
 }

@@ -26,15 +26,14 @@ const ACCOUNTS: [&str; 4] = [
     "outgoing_password=secret-of-the-san",
 ];
 
-fn connect(world: &ClusterEnv, initiator: u32) -> Result<RawInitiator> {
-    world.star.run_in_namespace(INITIATOR, || {
+fn connect(env: &ClusterEnv, initiator: u32) -> Result<RawInitiator> {
+    env.star.run_in_namespace(INITIATOR, || {
         RawInitiator::login(SocketAddr::from((ADDRESSES[0], 3260)), initiator, IQN)
     })
 }
 
-fn session(world: &ClusterEnv, initiator: u32) -> Result<RawInitiator> {
-    let mut client =
-        until(EVENT_TIMEOUT, "the target accepts a login", || Ok(connect(world, initiator).ok()))?;
+fn session(env: &ClusterEnv, initiator: u32) -> Result<RawInitiator> {
+    let mut client = until(EVENT_TIMEOUT, "the target accepts a login", || Ok(connect(env, initiator).ok()))?;
     client.clear_unit_attentions(LUN)?;
     Ok(client)
 }
@@ -54,29 +53,28 @@ fn fill(disk: &Tmpfs) -> Result<()> {
 }
 
 /// Checks registration, fencing of the owner and failover while no host has free space for a file.
-fn without_free_space(world: &ClusterEnv, pair: &mut HaPair<'_>, disks: &[Tmpfs]) -> Result<()> {
+fn without_free_space(env: &ClusterEnv, pair: &mut HaPair<'_>, disks: &[Tmpfs]) -> Result<()> {
     let owner = pair.wait_until_healthy()?;
     for initiator in [1, 2] {
         disks.iter().try_for_each(fill)?;
-        register(&mut session(world, initiator)?, initiator as u8)?;
+        register(&mut session(env, initiator)?, initiator as u8)?;
     }
     disks.iter().try_for_each(fill)?;
     pair.node_mut(owner).kill()?;
     pair.wait_for_takeover(3 - owner)?;
-    let keys =
-        session(world, 1)?.command(LUN, &[0x5e, 0, 0, 0, 0, 0, 0, 0, 24, 0], &[], 24)?.expect_good()?;
+    let keys = session(env, 1)?.command(LUN, &[0x5e, 0, 0, 0, 0, 0, 0, 0, 24, 0], &[], 24)?.expect_good()?;
     ensure!(keys == [[0, 0, 0, 2, 0, 0, 0, 16], [1; 8], [2; 8]].concat(), "unexpected keys: {keys:02x?}");
-    ensure!(connect(world, 3).is_err(), "an initiator without an access rule logged in after the failover");
+    ensure!(connect(env, 3).is_err(), "an initiator without an access rule logged in after the failover");
     pair.node_mut(owner).launch()?;
     pair.wait_until_healthy().context("a node starts on a full disk")?;
     disks.iter().try_for_each(|disk| Ok(std::fs::remove_file(disk.at().join("filler"))?))
 }
 
 /// Whether libiscsi can log in as `initiator` with the given CHAP secrets of the host and the target.
-fn can_log_in(world: &ClusterEnv, initiator: u32, [host_secret, target_secret]: [&str; 2]) -> Result<bool> {
+fn can_log_in(env: &ClusterEnv, initiator: u32, [host_secret, target_secret]: [&str; 2]) -> Result<bool> {
     let url = format!("iscsi://{}/{IQN}/{LUN}", ADDRESSES[0]);
     let inquiry = TestCommand::new("ip")
-        .args(["netns", "exec", &world.star.namespace(INITIATOR), "iscsi-inq", "-i"])
+        .args(["netns", "exec", &env.star.namespace(INITIATOR), "iscsi-inq", "-i"])
         .args([format!("{INITIATOR_PREFIX}:{initiator}"), url])
         .env("LIBISCSI_CHAP_USERNAME", "host")
         .env("LIBISCSI_CHAP_PASSWORD", format!("secret-of-{host_secret}"))
@@ -85,7 +83,7 @@ fn can_log_in(world: &ClusterEnv, initiator: u32, [host_secret, target_secret]: 
     Ok(inquiry.output()?.ok())
 }
 
-fn with_accounts(world: &ClusterEnv, pair: &HaPair<'_>) -> Result<()> {
+fn with_accounts(env: &ClusterEnv, pair: &HaPair<'_>) -> Result<()> {
     const VALID_CREDENTIALS: [&str; 2] = ["the-host", "the-san"];
     let pcs =
         |arguments: &[&str]| pair.node(1).plinth(&[&["pcs", "resource"], arguments].concat())?.success();
@@ -96,17 +94,17 @@ fn with_accounts(world: &ClusterEnv, pair: &HaPair<'_>) -> Result<()> {
             pcs(&["move", "san-disk-clone", &other, "--promoted"])?;
         }
         until(EVENT_TIMEOUT, "mutual CHAP is required", || {
-            Ok((connect(world, 1).is_err() && can_log_in(world, 1, VALID_CREDENTIALS)?).then_some(()))
+            Ok((connect(env, 1).is_err() && can_log_in(env, 1, VALID_CREDENTIALS)?).then_some(()))
         })?;
         pair.wait_until_healthy()?;
-        ensure!(connect(world, 1).is_err(), "a login without CHAP succeeded");
+        ensure!(connect(env, 1).is_err(), "a login without CHAP succeeded");
         for (initiator, secrets) in [
             (3, VALID_CREDENTIALS),
             (1, ["another", VALID_CREDENTIALS[1]]),
             (1, [VALID_CREDENTIALS[0], "another"]),
         ] {
             ensure!(
-                !can_log_in(world, initiator, secrets)?,
+                !can_log_in(env, initiator, secrets)?,
                 "initiator {initiator} logged in with {secrets:?}"
             );
         }
@@ -114,8 +112,9 @@ fn with_accounts(world: &ClusterEnv, pair: &HaPair<'_>) -> Result<()> {
     Ok(())
 }
 
-/// Checks that a change that cannot start is refused, DRBD's by-res device name is accepted, and a resize is not a failure.
-fn changed(world: &ClusterEnv, pair: &HaPair<'_>, disks: &[PathBuf]) -> Result<()> {
+/// Checks that an update fails if the resource then cannot start, that DRBD's by-res device name is accepted, and that a resize
+/// does not count as a resource failure.
+fn check_reconfiguration(env: &ClusterEnv, pair: &HaPair<'_>, disks: &[PathBuf]) -> Result<()> {
     let owner = pair.node(pair.wait_until_healthy()?);
     let update = |arguments| {
         owner.plinth(&["pcs", "resource", "update", "san-lun1", arguments, "--wait=60"])?.output()
@@ -127,10 +126,10 @@ fn changed(world: &ClusterEnv, pair: &HaPair<'_>, disks: &[PathBuf]) -> Result<(
     let owner = pair.node(pair.wait_until_healthy()?);
     let last_block = || -> Result<u32> {
         let data =
-            session(world, 1)?.command(LUN, &[0x25, 0, 0, 0, 0, 0, 0, 0, 0, 0], &[], 8)?.expect_good()?;
+            session(env, 1)?.command(LUN, &[0x25, 0, 0, 0, 0, 0, 0, 0, 0, 0], &[], 8)?.expect_good()?;
         Ok(u32::from_be_bytes(data[..4].try_into()?))
     };
-    for mib in (0..world.options.runs).map(|run| 6 + u64::from(run)) {
+    for mib in (0..env.options.runs).map(|run| 6 + u64::from(run)) {
         let before = last_block()?;
         disks.iter().try_for_each(|disk| File::options().write(true).open(disk)?.set_len(mib << 20))?;
         owner.plinth(&["drbdadm", "resize", "san"])?.success()?;
@@ -146,7 +145,7 @@ fn changed(world: &ClusterEnv, pair: &HaPair<'_>, disks: &[PathBuf]) -> Result<(
 fn adopts_replacement_disk(pair: &HaPair<'_>, disks: &[PathBuf], options: &str) -> Result<()> {
     let owner = pair.wait_until_healthy()?;
     let (other, disk) = (Host(3 - owner).address().to_string(), &disks[usize::from(2 - owner)]);
-    let pcs = |what| pair.node(owner).plinth(&["pcs", "node", what, &other, "--wait=60"])?.output();
+    let pcs = |verb| pair.node(owner).plinth(&["pcs", "node", verb, &other, "--wait=60"])?.output();
     ensure!(pcs("standby")?.ok(), "`pcs node standby` failed");
     let bytes = disk.metadata()?.len();
     File::create(disk)?.set_len(bytes)?;
@@ -157,24 +156,32 @@ fn adopts_replacement_disk(pair: &HaPair<'_>, disks: &[PathBuf], options: &str) 
     pair.wait_until_healthy().map(drop)
 }
 
-pub fn all(world: &ClusterEnv) -> Result<()> {
-    let dir = world.scratch.at().join("guarded");
+pub fn all(env: &ClusterEnv) -> Result<()> {
+    let dir = env.scratch.at().join("guarded");
     let states =
         (1..=WITNESS_HOST.0).map(|id| Tmpfs::mount(&dir.join(format!("{id}/root/var/lib/plinth")), 1));
     let states = states.collect::<Result<Vec<_>>>()?;
     let disks = [1, 2].map(|id| dir.join(format!("{id}/disk")));
     disks.iter().try_for_each(|disk| sparse_file(disk, 4 << 20))?;
-    let mut pair = HaPair::start(&world.star, &world.programs, &dir, disks.clone())?;
+    let mut pair = HaPair::start(&env.star, &env.programs, &dir, disks.clone())?;
     let options =
         format!("--witness {} --token 1000 --initiator {INITIATOR_PREFIX}:1", WITNESS_HOST.address());
-    let far = pair.init(1, &format!("{options} --address 10.80.0.50"))?;
-    ensure!(far.stdout.is_empty() && far.stderr.contains("in the subnet of 10.80.0.50"), "{}", far.text());
+    let wrong_subnet = pair.init(1, &format!("{options} --address 10.80.0.50"))?;
+    ensure!(
+        wrong_subnet.stdout.is_empty() && wrong_subnet.stderr.contains("in the subnet of 10.80.0.50"),
+        "{}",
+        wrong_subnet.text()
+    );
     pair.init_ok(1, &format!("{options} --initiator {INITIATOR_PREFIX}:2"))?;
-    let fewer = pair.init(1, &options)?;
-    ensure!(!fewer.ok() && fewer.stderr.contains("different access rules"), "{}", fewer.text());
-    without_free_space(world, &mut pair, &states).with_context(|| pair.logs())?;
-    changed(world, &pair, &disks).with_context(|| pair.logs())?;
+    let fewer_rules = pair.init(1, &options)?;
+    ensure!(
+        !fewer_rules.ok() && fewer_rules.stderr.contains("different access rules"),
+        "{}",
+        fewer_rules.text()
+    );
+    without_free_space(env, &mut pair, &states).with_context(|| pair.logs())?;
+    check_reconfiguration(env, &pair, &disks).with_context(|| pair.logs())?;
     adopts_replacement_disk(&pair, &disks, &format!("{options} --initiator {INITIATOR_PREFIX}:2"))
         .with_context(|| pair.logs())?;
-    with_accounts(world, &pair).with_context(|| pair.logs())
+    with_accounts(env, &pair).with_context(|| pair.logs())
 }

@@ -12,12 +12,12 @@ use interop::target::{sparse_file, tail};
 use testkit::command::TestCommand;
 
 use super::ClusterEnv;
-use super::dual_primary::{DISK_MIB, Writers, disk, same, stall};
+use super::dual_primary::{DISK_MIB, Writers, assert_disks_identical, disk, longest_stall};
 use super::storage_server::{QUORUM_IQN, StorageServer};
 use crate::raw_initiator::{RawInitiator, rw};
 use crate::target_fixture::PauseGuard;
 
-/// The token is long because tests run on busy hosts.
+/// The token timeout is long because tests run on busy hosts.
 const TOKEN_OPTION: &str = "--token 1000";
 /// Pre-existing data on the first node's disk, and its offset. The load does not write there.
 const EXISTING_DATA: (&[u8], u64) = (b"what the disk had before", 45 << 20);
@@ -28,22 +28,22 @@ const CHECK_CONDITION: u8 = 2;
 const FAULT_DELAY: Duration = Duration::from_millis(800);
 /// Each fault hits the node that runs the service at that time.
 pub const FAULTS: [&str; 4] = ["a move", "a move back", "power off", "SIGSTOP"];
-/// The faults of a second case.
+/// The faults of the case `survives_kills_and_partition`.
 pub const MORE_FAULTS: [&str; 4] = ["kill -9", "the link is cut", "SIGTERM", "kill -9 of the other node"];
 
 /// Starts four daemons, and returns them with the directory that holds their files and both disks.
-pub fn start<'w>(world: &'w ClusterEnv, name: &str) -> Result<(HaPair<'w>, std::path::PathBuf)> {
-    let dir = world.scratch.at().join(name);
+pub fn start<'w>(env: &'w ClusterEnv, name: &str) -> Result<(HaPair<'w>, std::path::PathBuf)> {
+    let dir = env.scratch.at().join(name);
     for id in [1, 2] {
         std::fs::create_dir_all(dir.join(format!("disk{id}")))?;
         sparse_file(&disk(&dir, id), DISK_MIB << 20)?;
     }
-    Ok((HaPair::start(&world.star, &world.programs, &dir, [disk(&dir, 1), disk(&dir, 2)])?, dir))
+    Ok((HaPair::start(&env.star, &env.programs, &dir, [disk(&dir, 1), disk(&dir, 2)])?, dir))
 }
 
 /// Opens a raw session to the service address and clears its unit attentions.
-fn session(world: &ClusterEnv) -> Result<RawInitiator> {
-    let mut client = world.star.run_in_namespace(INITIATOR, || {
+fn session(env: &ClusterEnv) -> Result<RawInitiator> {
+    let mut client = env.star.run_in_namespace(INITIATOR, || {
         RawInitiator::login(SocketAddr::from((ADDRESSES[0], 3260)), 7, IQN)
     })?;
     client.clear_unit_attentions(1)?;
@@ -51,8 +51,8 @@ fn session(world: &ClusterEnv) -> Result<RawInitiator> {
 }
 
 /// Returns what must not change: the identities of both LUNs, and the full reservation status with its generation.
-fn identity(world: &ClusterEnv) -> Result<Vec<Vec<u8>>> {
-    let mut client = session(world)?;
+fn identity(env: &ClusterEnv) -> Result<Vec<Vec<u8>>> {
+    let mut client = session(env)?;
     let mut all = Vec::new();
     for (lun, page) in [(0, 0x80), (0, 0x83), (1, 0x80), (1, 0x83)] {
         all.push(client.command_despite_resets(lun, &[0x12, 1, page, 4, 0, 0], 1024)?.expect_good()?);
@@ -62,9 +62,9 @@ fn identity(world: &ClusterEnv) -> Result<Vec<Vec<u8>>> {
 }
 
 /// Registers a key without APTPL. It does not reserve, because a reservation would block the load.
-fn register(world: &ClusterEnv) -> Result<()> {
+fn register(env: &ClusterEnv) -> Result<()> {
     let list = [&[0; 8][..], &RESERVATION_KEY, &[0; 8]].concat();
-    session(world)?.command(1, &[0x5f, 0, 0, 0, 0, 0, 0, 0, 24, 0], &list, 0)?.expect_good().map(drop)
+    session(env)?.command(1, &[0x5f, 0, 0, 0, 0, 0, 0, 0, 24, 0], &list, 0)?.expect_good().map(drop)
 }
 
 /// Checks that `plinth ha init` refuses to destroy data, and that a dry run changes nothing.
@@ -96,8 +96,8 @@ fn init_protects_data(pair: &HaPair<'_>, dir: &Path, options: &str) -> Result<()
 }
 
 /// A node that was paused during a takeover must not answer its pending commands with an error or with data.
-fn pause_owner(world: &ClusterEnv, pair: &HaPair<'_>, owner: u8) -> Result<()> {
-    let mut client = session(world)?;
+fn pause_owner(env: &ClusterEnv, pair: &HaPair<'_>, owner: u8) -> Result<()> {
+    let mut client = session(env)?;
     let stopped = PauseGuard::new(pair.node(owner).pid()?)?;
     for _ in 0..4 {
         client.start(1, &rw(0x28, 0, 1, 0), &[], 512)?;
@@ -122,7 +122,7 @@ fn is_timeout(error: &anyhow::Error) -> bool {
     matches!(kind, Some(std::io::ErrorKind::WouldBlock | std::io::ErrorKind::TimedOut))
 }
 
-fn inject_fault(world: &ClusterEnv, pair: &mut HaPair<'_>, fault: &str, owner: u8) -> Result<()> {
+fn inject_fault(env: &ClusterEnv, pair: &mut HaPair<'_>, fault: &str, owner: u8) -> Result<()> {
     let other = 3 - owner;
     match fault {
         "a move" | "a move back" => pair.move_to(other),
@@ -138,7 +138,7 @@ fn inject_fault(world: &ClusterEnv, pair: &mut HaPair<'_>, fault: &str, owner: u
         }
         "power off" => {
             // This session sends nothing and awaits nothing, so only the new owner can reset it.
-            let mut idle = session(world)?;
+            let mut idle = session(env)?;
             std::thread::sleep(Duration::from_millis(300));
             pair.power_off(owner)?;
             pair.wait_for_takeover(other)?;
@@ -146,36 +146,36 @@ fn inject_fault(world: &ClusterEnv, pair: &mut HaPair<'_>, fault: &str, owner: u
             ensure!(!is_timeout(&end), "an idle connection was not reset");
             pair.power_on(owner)
         }
-        "SIGSTOP" => pause_owner(world, pair, owner),
+        "SIGSTOP" => pause_owner(env, pair, owner),
         _ => {
-            world.star.drop_traffic(&pairs_between(&[Host(owner)], &[Host(other), WITNESS_HOST]))?;
+            env.star.drop_traffic(&pairs_between(&[Host(owner)], &[Host(other), WITNESS_HOST]))?;
             pair.wait_for_takeover(other)?;
-            world.star.drop_traffic(&[])
+            env.star.drop_traffic(&[])
         }
     }
 }
 
 /// Injects the faults under load, and prints a table of the stalls.
-fn endure(world: &ClusterEnv, pair: &mut HaPair<'_>, dir: &Path, faults: &[&str]) -> Result<()> {
+fn endure(env: &ClusterEnv, pair: &mut HaPair<'_>, dir: &Path, faults: &[&str]) -> Result<()> {
     let (_, device) = pair.log_in()?;
-    register(world)?;
-    let before = identity(world)?;
+    register(env)?;
+    let before = identity(env)?;
     ensure!(
         before.last().is_some_and(|status| status.windows(8).any(|key| key == RESERVATION_KEY)),
         "no registration"
     );
     let writers = Writers::start(&device, dir.join("load"));
     let mut marks = Vec::new();
-    for run in 0..world.options.runs {
+    for run in 0..env.options.runs {
         for &fault in faults {
             let owner = pair.wait_until_healthy()?;
             std::thread::sleep(FAULT_DELAY + Duration::from_millis(u64::from(run) * 137 % 500));
-            world.story.mark(format!("{fault}, with the service on node {owner}"));
+            env.timeline.mark(format!("{fault}, with the service on node {owner}"));
             let started = Instant::now();
-            inject_fault(world, pair, fault, owner)
+            inject_fault(env, pair, fault, owner)
                 .and_then(|()| pair.wait_until_healthy())
                 .with_context(|| fault.to_owned())?;
-            ensure!(identity(world)? == before, "the disk's identity or registration changed after {fault}");
+            ensure!(identity(env)? == before, "the disk's identity or registration changed after {fault}");
             marks.push((fault, started, Instant::now()));
         }
     }
@@ -186,7 +186,7 @@ fn endure(world: &ClusterEnv, pair: &mut HaPair<'_>, dir: &Path, faults: &[&str]
     for fault in faults {
         let own = marks.iter().filter(|mark| mark.0 == *fault);
         let mut stalls: Vec<u128> =
-            own.map(|(_, from, to)| stall(&written, *from, *to).as_millis()).collect();
+            own.map(|(_, from, to)| longest_stall(&written, *from, *to).as_millis()).collect();
         stalls.sort_unstable();
         println!(
             "    | {fault} | {} | {} | {} |",
@@ -197,12 +197,12 @@ fn endure(world: &ClusterEnv, pair: &mut HaPair<'_>, dir: &Path, faults: &[&str]
     }
     pair.initiator.iscsiadm_ok(&["-m", "node", "-T", IQN, "--logout"])?;
     pair.wait_until_healthy()?;
-    same(dir, &written)
+    assert_disks_identical(dir, &written)
 }
 
 /// Tests the HA target with a witness and two addresses.
-pub fn with_witness(world: &ClusterEnv, faults: &[&str]) -> Result<()> {
-    let (mut pair, dir) = start(world, "survives")?;
+pub fn with_witness(env: &ClusterEnv, faults: &[&str]) -> Result<()> {
+    let (mut pair, dir) = start(env, "survives")?;
     let options =
         format!("--address {}/24 --witness {} {TOKEN_OPTION}", ADDRESSES[1], WITNESS_HOST.address());
     init_protects_data(&pair, &dir, &options)?;
@@ -219,7 +219,7 @@ pub fn with_witness(world: &ClusterEnv, faults: &[&str]) -> Result<()> {
     );
     let at = format!("iscsi://{}", Host(3 - owner).address());
     let inquiry = TestCommand::new("ip")
-        .args(["netns", "exec", &world.star.namespace(INITIATOR), "iscsi-inq", &format!("{at}/{IQN}/1")])
+        .args(["netns", "exec", &env.star.namespace(INITIATOR), "iscsi-inq", &format!("{at}/{IQN}/1")])
         .output()?;
     ensure!(
         inquiry.text().contains("Service unavailable"),
@@ -229,14 +229,15 @@ pub fn with_witness(world: &ClusterEnv, faults: &[&str]) -> Result<()> {
     pair.node(owner).command("tgt-admin").args(["--delete", "ALL", "--force"]).success()?;
     ensure!(pair.log_in()?.0 == 2, "discovery does not list both addresses");
     pair.initiator.iscsiadm_ok(&["-m", "node", "-T", IQN, "--logout"])?;
-    endure(world, &mut pair, &dir, faults)?;
+    endure(env, &mut pair, &dir, faults)?;
     let mut preserved = vec![0; EXISTING_DATA.0.len()];
     std::fs::File::open(disk(&dir, 2))?.read_exact_at(&mut preserved, EXISTING_DATA.1)?;
     ensure!(preserved == EXISTING_DATA.0, "the existing data was lost");
     Ok(())
 }
 
-/// After such an update, a fence could remove the new key while its victim still writes with the old one.
+/// Checks that an update of a node's fence_scsi key is refused. Otherwise, fencing could remove the new key while the victim
+/// still writes with the old one.
 fn key_change_is_refused(pair: &HaPair<'_>, dir: &Path) -> Result<()> {
     let text = std::fs::read_to_string(pair.node(1).root().join("etc/cluster/cluster.conf"))?;
     // The first two matches are in the first node's method and in its `<unfence>`.
@@ -249,9 +250,9 @@ fn key_change_is_refused(pair: &HaPair<'_>, dir: &Path) -> Result<()> {
 }
 
 /// Tests the HA target with a quorum disk, and fencing by SCSI reservations on that disk.
-pub fn with_quorum_disk(world: &ClusterEnv) -> Result<()> {
-    let _storage: StorageServer = world.storage("san")?;
-    let (mut pair, dir) = start(world, "survives-disk")?;
+pub fn with_quorum_disk(env: &ClusterEnv) -> Result<()> {
+    let _storage: StorageServer = env.storage("san")?;
+    let (mut pair, dir) = start(env, "survives-disk")?;
     let portal = format!("{}:3260", interop::star_network::STORAGE.address());
     let mut name = String::new();
     for id in [1, 2] {
@@ -266,5 +267,5 @@ pub fn with_quorum_disk(world: &ClusterEnv) -> Result<()> {
     pair.init_ok(1, &format!("--quorum-disk {name} --overwrite {TOKEN_OPTION}"))?;
     pair.wait_until_healthy()?;
     key_change_is_refused(&pair, &dir)?;
-    endure(world, &mut pair, &dir, &["kill -9", "kill -9 of the other node"])
+    endure(env, &mut pair, &dir, &["kill -9", "kill -9 of the other node"])
 }

@@ -17,9 +17,9 @@ fn await_status(cluster: &TestCluster<'_>, id: u8, expected: &str) -> Result<()>
     result.with_context(|| last)
 }
 
-pub fn node_without_writable_state_drops_out(world: &ClusterEnv) -> Result<()> {
-    let mut cluster = world.cluster("room", &ClusterSpec::nodes(3))?;
-    cluster.settles(&[1, 2, 3])?;
+pub fn node_without_writable_state_drops_out(env: &ClusterEnv) -> Result<()> {
+    let mut cluster = env.cluster("room", &ClusterSpec::nodes(3))?;
+    cluster.wait_until_settled(&[1, 2, 3])?;
     let state_dir = cluster.member(2).node.root().join("var/lib/plinth/cluster");
     let moved_dir = state_dir.with_extension("away");
     std::fs::rename(&state_dir, &moved_dir)?;
@@ -30,12 +30,12 @@ pub fn node_without_writable_state_drops_out(world: &ClusterEnv) -> Result<()> {
     until(WAIT_TIMEOUT, "the node that cannot store its state reports that it has no quorum", is_inquorate)?;
     std::fs::remove_file(&state_dir)?;
     std::fs::rename(&moved_dir, &state_dir)?;
-    cluster.settles(&[1, 2]).context("after the state became writable again")
+    cluster.wait_until_settled(&[1, 2]).context("after the state became writable again")
 }
 
-pub fn names(world: &ClusterEnv) -> Result<()> {
-    let mut cluster = world.cluster("names", &ClusterSpec::nodes(2))?;
-    cluster.settles(&[1, 2])?;
+pub fn waits_for_unresolvable_node_names(env: &ClusterEnv) -> Result<()> {
+    let mut cluster = env.cluster("names", &ClusterSpec::nodes(2))?;
+    cluster.wait_until_settled(&[1, 2])?;
     cluster.member_mut(1).node.stop()?;
     cluster.set_resolvable_nodes(&[])?;
     cluster.launch(1)?;
@@ -48,5 +48,5 @@ pub fn names(world: &ClusterEnv) -> Result<()> {
     await_status(&cluster, 1, "cannot resolve node web2: ")
         .context("the node's own name resolves, but its peer's does not")?;
     cluster.set_resolvable_nodes(&[1, 2])?;
-    cluster.settles(&[1, 2]).context("after both names became resolvable")
+    cluster.wait_until_settled(&[1, 2]).context("after both names became resolvable")
 }

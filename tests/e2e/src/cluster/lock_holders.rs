@@ -15,22 +15,28 @@ use super::fixture::{ClusterSpec, TestCluster, WAIT_TIMEOUT};
 /// The number of waiting commands on one node, which exceeds its daemon's connection limit.
 const WAITING_COMMANDS: usize = 80;
 
-pub fn all(world: &ClusterEnv) -> Result<()> {
-    let cluster = world.cluster("holders", &ClusterSpec::nodes(3))?;
-    let dir = world.scratch.at().join("holders");
-    cluster.settles(&[1, 2, 3])?;
+pub fn all(env: &ClusterEnv) -> Result<()> {
+    let cluster = env.cluster("holders", &ClusterSpec::nodes(3))?;
+    let dir = env.scratch.at().join("holders");
+    cluster.wait_until_settled(&[1, 2, 3])?;
     for _ in 0..2 {
         cluster.member(1).ok("dlm_tool join again")?;
         cluster.member(1).ok("dlm_tool leave again")?;
     }
-    orphaned(&cluster, &dir)?;
+    lock_outlives_killed_wrapper(&cluster, &dir)?;
     deadlock(&cluster, &dir)?;
     graceful_leave_stops_holders(&cluster, &dir)?;
     quorum_loss_stops_holders(&cluster, &dir)
 }
 
 /// Starts `plinth lock` on a node, with a shell that runs `script`.
-fn holder(cluster: &TestCluster<'_>, node: u8, name: &str, script: &str, dir: &Path) -> Result<ChildGuard> {
+fn spawn_holder(
+    cluster: &TestCluster<'_>,
+    node: u8,
+    name: &str,
+    script: &str,
+    dir: &Path,
+) -> Result<ChildGuard> {
     let run = cluster.member(node).node.plinth(&["lock", name, "--", "sh", "-c", script])?;
     run.background(&dir.join(format!("{name}.log")))
 }
@@ -50,10 +56,10 @@ fn is_running(pid: Pid) -> bool {
 
 /// Killing `plinth lock` must not release a lock that its command still uses, and many waiters must not make the node
 /// unresponsive.
-fn orphaned(cluster: &TestCluster<'_>, dir: &Path) -> Result<()> {
+fn lock_outlives_killed_wrapper(cluster: &TestCluster<'_>, dir: &Path) -> Result<()> {
     let file = dir.join("orphan");
     let mut killed =
-        holder(cluster, 1, "kept", &format!("echo $$ > {}; exec sleep 600", file.display()), dir)?;
+        spawn_holder(cluster, 1, "kept", &format!("echo $$ > {}; exec sleep 600", file.display()), dir)?;
     let holder_pid = await_pid(&file)?;
     killed.0.kill()?;
     killed.0.wait()?;
@@ -86,7 +92,7 @@ fn deadlock(cluster: &TestCluster<'_>, dir: &Path) -> Result<()> {
         let script = format!(
             "touch {at}/{own}.has; until [ -e {at}/{other}.has ]; do sleep 0.1; done; {plinth} lock {other} -- true"
         );
-        holder(cluster, node, own, &script, dir)
+        spawn_holder(cluster, node, own, &script, dir)
     };
     let mut all = [both(1, "left", "right")?, both(2, "right", "left")?];
     let mut codes = Vec::new();
@@ -113,11 +119,11 @@ fn deadlock(cluster: &TestCluster<'_>, dir: &Path) -> Result<()> {
 /// A node leaves gracefully and is not fenced. Its lock holders must exit before other nodes get their locks, and holders on
 /// other nodes must be unaffected by the membership change.
 fn graceful_leave_stops_holders(cluster: &TestCluster<'_>, dir: &Path) -> Result<()> {
-    let mut unaffected = holder(cluster, 1, "calm", "sleep 600", dir)?;
+    let mut unaffected = spawn_holder(cluster, 1, "calm", "sleep 600", dir)?;
     for name in ["watched", "unwatched"] {
         let file = dir.join(name);
         let script = format!("trap '' TERM; echo $$ > {}; while :; do sleep 0.1; done", file.display());
-        let mut stubborn = holder(cluster, 2, name, &script, dir)?;
+        let mut stubborn = spawn_holder(cluster, 2, name, &script, dir)?;
         let holder_pid = await_pid(&file)?;
         if name == "unwatched" {
             stubborn.0.kill()?;
@@ -126,7 +132,7 @@ fn graceful_leave_stops_holders(cluster: &TestCluster<'_>, dir: &Path) -> Result
         cluster.member(1).ok(&format!("plinth lock -t 50 {name} -- true"))?;
         ensure!(!is_running(holder_pid), "two commands held the lock {name} concurrently");
         cluster.member(2).ok("cman_tool join -w -q")?;
-        cluster.settles(&[1, 2, 3])?;
+        cluster.wait_until_settled(&[1, 2, 3])?;
     }
     ensure!(unaffected.is_running(), "a command was terminated because another node left and rejoined");
     Ok(())
@@ -136,7 +142,7 @@ fn graceful_leave_stops_holders(cluster: &TestCluster<'_>, dir: &Path) -> Result
 fn quorum_loss_stops_holders(cluster: &TestCluster<'_>, dir: &Path) -> Result<()> {
     let file = dir.join("child");
     let mut lost =
-        holder(cluster, 3, "lost", &format!("sleep 600 & echo $! > {}; wait", file.display()), dir)?;
+        spawn_holder(cluster, 3, "lost", &format!("sleep 600 & echo $! > {}; wait", file.display()), dir)?;
     let child = await_pid(&file)?;
     let pairs = [1, 2].into_iter().flat_map(|id| [(Host(id), Host(3)), (Host(3), Host(id))]);
     cluster.drop_traffic("web3 is cut off", &pairs.collect::<Vec<_>>())?;

@@ -6,18 +6,18 @@ use anyhow::{Context, Result, ensure};
 use testkit::wait::until;
 
 use super::ClusterEnv;
-use super::fencing::has;
+use super::fencing::assert_contains;
 use super::fixture::{ClusterSpec, TestCluster, WAIT_TIMEOUT};
-use super::membership::has_lines;
+use super::membership::assert_has_lines;
 
 /// The number of commands per node that compete for the same lock.
 const ROUNDS: u32 = 10;
 
-pub fn cluster_locks_smoke_test(world: &ClusterEnv) -> Result<()> {
-    let mut cluster = world.cluster("locks", &ClusterSpec::nodes(3))?;
-    cluster.settles(&[1, 2, 3])?;
-    concurrent_increments(world, &cluster)?;
-    has_lines(
+pub fn cluster_locks_smoke_test(env: &ClusterEnv) -> Result<()> {
+    let mut cluster = env.cluster("locks", &ClusterSpec::nodes(3))?;
+    cluster.wait_until_settled(&[1, 2, 3])?;
+    concurrent_increments(env, &cluster)?;
+    assert_has_lines(
         &cluster.show(1, "dlm_tool ls")?,
         &["dlm lockspaces", "name          plinth", "flags         0x00000000", "members       1 2 3"],
     )?;
@@ -28,10 +28,10 @@ pub fn cluster_locks_smoke_test(world: &ClusterEnv) -> Result<()> {
 }
 
 /// All nodes increment a counter concurrently. Without the lock, some increments would be lost.
-fn concurrent_increments(world: &ClusterEnv, cluster: &TestCluster<'_>) -> Result<()> {
-    let count = world.scratch.at().join("locks/count");
+fn concurrent_increments(env: &ClusterEnv, cluster: &TestCluster<'_>) -> Result<()> {
+    let count = env.scratch.at().join("locks/count");
     std::fs::write(&count, "0")?;
-    let script = world.scratch.at().join("locks/count.sh");
+    let script = env.scratch.at().join("locks/count.sh");
     std::fs::write(&script, format!("n=$(cat {0}); sleep 0.01; echo $((n + 1)) > {0}\n", count.display()))?;
     let command = format!("plinth lock counter -- sh {}", script.display());
     thread::scope(|scope| {
@@ -60,7 +60,7 @@ fn holder_node_dies(cluster: &mut TestCluster<'_>) -> Result<()> {
         })?;
         let busy = one.run("plinth lock -t 0 vg -- true")?;
         ensure!(busy.code == Some(75), "the lock was taken from a running command: {busy:?}");
-        has(
+        assert_contains(
             &cluster.show(1, "plinth dlm holders vg")?,
             &["vg is held as EX by process", "(sleep) on node 3"],
         )?;
@@ -71,12 +71,15 @@ fn holder_node_dies(cluster: &mut TestCluster<'_>) -> Result<()> {
         one.wait_for_log(since.at, &["fencing node \"web3\""])?;
         let early = one.run("plinth lock -t 1 vg -- true")?;
         ensure!(early.code == Some(75), "the lock was taken before its holder was fenced: {early:?}");
-        has(&early.stderr, &["lock vg is blocked pending the fencing of node 3"])?;
-        has(&cluster.show(1, "plinth dlm holders vg")?, &["the fencing of node 3"])?;
-        has(&cluster.show(2, "plinth dlm explain")?, &["Recovery is waiting for the fencing of node 3"])?;
+        assert_contains(&early.stderr, &["lock vg is blocked pending the fencing of node 3"])?;
+        assert_contains(&cluster.show(1, "plinth dlm holders vg")?, &["the fencing of node 3"])?;
+        assert_contains(
+            &cluster.show(2, "plinth dlm explain")?,
+            &["Recovery is waiting for the fencing of node 3"],
+        )?;
         cluster.set_fence_device_works(true)?;
         one.ok("plinth lock -t 50 vg -- true")?;
-        has(
+        assert_contains(
             &cluster.show(1, "dlm_tool dump")?,
             &["left 3; to be fenced 3", "plinth node 3 was fenced or has left"],
         )?;

@@ -9,7 +9,7 @@ use super::fixture::{ClusterSpec, TestCluster};
 use super::log::LogLine;
 
 /// Asserts that `text` contains these lines, ignoring trailing whitespace.
-pub fn has_lines(text: &str, lines: &[&str]) -> Result<()> {
+pub fn assert_has_lines(text: &str, lines: &[&str]) -> Result<()> {
     for wanted in lines {
         ensure!(text.lines().any(|l| l.trim_end() == *wanted), "line {wanted:?} not found in:\n{text}");
     }
@@ -23,27 +23,32 @@ fn status_letters(cluster: &TestCluster<'_>, at: u8) -> Result<String> {
     Ok(text.lines().skip(1).filter_map(letter).collect())
 }
 
-pub fn nodes_join_and_leave(world: &ClusterEnv) -> Result<()> {
-    let cluster = world.cluster("together", &ClusterSpec::nodes(5))?;
+pub fn nodes_join_and_leave(env: &ClusterEnv) -> Result<()> {
+    let cluster = env.cluster("together", &ClusterSpec::nodes(5))?;
     for member in &cluster.members {
         member.ok("cman_tool wait -q -t 60")?;
     }
-    cluster.settles(&[1, 2, 3, 4, 5])?;
+    cluster.wait_until_settled(&[1, 2, 3, 4, 5])?;
     check_tool_output(&cluster)?;
     let (leaver, others) = (cluster.member(3), [1, 2, 4, 5]);
     cluster.show(3, "cman_tool leave")?;
-    cluster.settles(&others)?;
+    cluster.wait_until_settled(&others)?;
     ensure!(status_letters(&cluster, 1)? == "MMXMM", "{}", cluster.member(1).ok("cman_tool nodes")?);
     let after_leave = leaver.run("cman_tool status")?;
     ensure!(after_leave.code == Some(1) && after_leave.stderr.contains("is it running ?"), "{after_leave:?}");
     cluster.show(3, "cman_tool join -w -q -t 60")?;
-    cluster.settles(&cluster.ids())?;
+    cluster.wait_until_settled(&cluster.ids())?;
     ensure!(status_letters(&cluster, 5)? == "MMMMM", "{}", cluster.member(5).ok("cman_tool nodes")?);
     for id in [5, 4, 3, 2] {
         cluster.show(id, "cman_tool leave remove")?;
-        cluster.settles(&(1..id).collect::<Vec<_>>()).context("after the other nodes left permanently")?;
+        cluster
+            .wait_until_settled(&(1..id).collect::<Vec<_>>())
+            .context("after the other nodes left permanently")?;
     }
-    has_lines(&cluster.show(1, "cman_tool status")?, &["Expected votes: 1", "Total votes: 1", "Quorum: 1"])?;
+    assert_has_lines(
+        &cluster.show(1, "cman_tool status")?,
+        &["Expected votes: 1", "Total votes: 1", "Quorum: 1"],
+    )?;
     ensure!(
         cluster.fence_requests()?.is_empty(),
         "a node that left gracefully was fenced: {:?}",
@@ -56,7 +61,7 @@ pub fn nodes_join_and_leave(world: &ClusterEnv) -> Result<()> {
 fn check_tool_output(cluster: &TestCluster<'_>) -> Result<()> {
     let one = cluster.member(1);
     let status = cluster.show(1, "cman_tool status")?;
-    has_lines(
+    assert_has_lines(
         &status,
         &[
             "Config Version: 1",
@@ -76,9 +81,12 @@ fn check_tool_output(cluster: &TestCluster<'_>) -> Result<()> {
         ],
     )?;
     let nodes = cluster.show(1, "cman_tool nodes -a")?;
-    has_lines(&nodes, &["Node  Sts   Inc   Joined               Name", "       Addresses: 10.79.0.5"])?;
+    assert_has_lines(
+        &nodes,
+        &["Node  Sts   Inc   Joined               Name", "       Addresses: 10.79.0.5"],
+    )?;
     ensure!(status_letters(cluster, 1)? == "MMMMM", "{nodes}");
-    has_lines(
+    assert_has_lines(
         &one.ok("cman_tool services")?,
         &["fence domain", "member count  5", "members       1 2 3 4 5"],
     )?;
@@ -86,7 +94,7 @@ fn check_tool_output(cluster: &TestCluster<'_>) -> Result<()> {
     ensure!(list.starts_with("Cluster Status for mycluster @ "), "{list}");
     let row = |name, id, state| format!(" {name:40} {id:>4} {state}");
     let (local, other) = (row("web1", 1, "Online, Local"), row("web5", 5, "Online"));
-    has_lines(&list, &["Member Status: Quorate", &local, &other])?;
+    assert_has_lines(&list, &["Member Status: Quorate", &local, &other])?;
     one.ok("clustat -Q").map(drop)
 }
 
@@ -104,42 +112,42 @@ const EXPECTED_LOG_LINES: [&str; 10] = [
     "fenced: fence \"web5\" success",
 ];
 
-pub fn killed_node_is_fenced(world: &ClusterEnv) -> Result<()> {
-    let mut cluster = world.cluster("killed", &ClusterSpec::nodes(5))?;
+pub fn killed_node_is_fenced(env: &ClusterEnv) -> Result<()> {
+    let mut cluster = env.cluster("killed", &ClusterSpec::nodes(5))?;
     let (all, survivors) = (cluster.ids(), [1, 2, 3, 4]);
-    cluster.settles(&all)?;
-    let watch = cluster.start_quorum_monitor();
+    cluster.wait_until_settled(&all)?;
+    let monitor = cluster.start_quorum_monitor();
     let mut times = Vec::new();
-    for _ in 0..world.options.runs.max(1) {
+    for _ in 0..env.options.runs.max(1) {
         let since = cluster.kill(5)?;
         times.push(cluster.wait_for_failover(&survivors, &since)?);
         let since = since.at;
         cluster.member(1).wait_for_log(since, &[EXPECTED_LOG_LINES[EXPECTED_LOG_LINES.len() - 1]])?;
-        steps(&cluster.member(1).log()?, since, &EXPECTED_LOG_LINES)?;
+        find_lines_in_order(&cluster.member(1).log()?, since, &EXPECTED_LOG_LINES)?;
         cluster.member(1).wait_for_log(since, &["[TOTEM] lost the link to web5"])?;
-        cluster.settles(&survivors)?;
+        cluster.wait_until_settled(&survivors)?;
         cluster.launch(5)?;
-        cluster.settles(&all)?;
+        cluster.wait_until_settled(&all)?;
     }
-    cluster.assert_no_split_brain(watch)?;
+    cluster.assert_no_split_brain(monitor)?;
     let fence_requests = cluster.fence_requests()?;
     ensure!(
         fence_requests.iter().all(|a| a.ends_with("web5")),
         "other nodes were fenced: {fence_requests:?}"
     );
     times.sort();
-    cluster.story.mark(format!(
+    cluster.timeline.mark(format!(
         "new view after {} ms (median of {} runs; maximum {} ms); the budget is {} ms",
         times[times.len() / 2].as_millis(),
         times.len(),
         times[times.len() - 1].as_millis(),
-        cluster.budget()?.as_millis()
+        cluster.failover_budget()?.as_millis()
     ));
     Ok(())
 }
 
 /// Returns the first lines after `since` that start with `prefixes`, in that order. Does not wait.
-pub fn steps(lines: &[LogLine], since: Duration, prefixes: &[&str]) -> Result<Vec<LogLine>> {
+pub fn find_lines_in_order(lines: &[LogLine], since: Duration, prefixes: &[&str]) -> Result<Vec<LogLine>> {
     let mut rest = lines.iter().filter(|l| l.at >= since);
     let step = |prefix: &&str| {
         rest.find(|l| l.text.starts_with(*prefix)).cloned().with_context(|| {

@@ -85,7 +85,7 @@ pub struct ClusterEnv {
     /// In memory, because a node that waits a second for a busy disk is rightly declared dead.
     scratch: Tmpfs,
     options: ClusterOptions,
-    story: Timeline,
+    timeline: Timeline,
 }
 
 impl ClusterEnv {
@@ -101,7 +101,7 @@ impl ClusterEnv {
 
     /// Starts a cluster with its files in the directory `name`.
     fn cluster(&self, name: &str, spec: &ClusterSpec) -> Result<TestCluster<'_>> {
-        TestCluster::start((&self.star, &self.story), &self.programs, &self.scratch.at().join(name), spec)
+        TestCluster::start((&self.star, &self.timeline), &self.programs, &self.scratch.at().join(name), spec)
     }
 }
 
@@ -119,7 +119,7 @@ const CASES: &[Case] = &[
         3,
         unauthenticated::unauthenticated_traffic_is_ignored,
     ),
-    ("e2e::cluster::paused_node_is_fenced_by_storage", 3, paused_node::stopped),
+    ("e2e::cluster::paused_node_is_fenced_by_storage", 3, paused_node::paused_node_is_fenced_by_storage),
     ("e2e::cluster::quorum_disk_keeps_last_node_quorate", 4, |w| {
         quorum_disk::survives_three_failures(w, quorum_disk::KILL_ORDER)
     }),
@@ -129,9 +129,9 @@ const CASES: &[Case] = &[
     ("e2e::cluster::quorum_disk_master_dies_three_times", 4, |w| {
         quorum_disk::survives_three_failures(w, [1, 2, 3])
     }),
-    ("e2e::cluster::quorum_disk_breaks_tie", 4, quorum_disk::halves),
+    ("e2e::cluster::quorum_disk_breaks_tie", 4, quorum_disk::breaks_tie),
     ("e2e::cluster::one_of_two_nodes_survives_partition", 2, two_nodes::one_node_survives_partition),
-    ("e2e::cluster::lone_node_fences_peer_at_startup", 2, two_nodes::starts),
+    ("e2e::cluster::lone_node_fences_peer_at_startup", 2, two_nodes::lone_node_fences_peer_at_startup),
     ("smoke::cluster", 3, locks::cluster_locks_smoke_test),
     ("e2e::cluster::lock_lasts_as_long_as_its_command", 3, lock_holders::all),
     (
@@ -139,8 +139,8 @@ const CASES: &[Case] = &[
         3,
         host_failures::node_without_writable_state_drops_out,
     ),
-    ("e2e::cluster::waits_for_unresolvable_node_names", 2, host_failures::names),
-    ("e2e::upgrade::rolling_restart_goes_unnoticed", 3, upgrade::restarts),
+    ("e2e::cluster::waits_for_unresolvable_node_names", 2, host_failures::waits_for_unresolvable_node_names),
+    ("e2e::upgrade::rolling_restart_goes_unnoticed", 3, upgrade::rolling_restart),
     ("e2e::replica::dual_primary_loses_no_writes", 4, dual_primary::loses_no_writes),
     ("e2e::ha_target::fails_over_with_witness", 4, |w| {
         ha_target_failover::with_witness(w, &ha_target_failover::FAULTS)
@@ -150,16 +150,28 @@ const CASES: &[Case] = &[
     }),
     ("e2e::ha_target::fails_over_with_quorum_disk", 4, ha_target_failover::with_quorum_disk),
     ("e2e::ha_target::keeps_access_rules_on_full_disks", 4, ha_target_config::all),
-    ("e2e::ha_target::reservations_survive_crash_and_pause", 4, clustered_luns::travel),
-    ("e2e::ha_target::reservations_hold_across_two_nodes", 4, clustered_luns::shared),
-    ("e2e::volumes::clustered_group_survives_node_death", 2, replicated_volumes::shared),
+    (
+        "e2e::ha_target::reservations_survive_crash_and_pause",
+        4,
+        clustered_luns::reservations_survive_crash_and_pause,
+    ),
+    (
+        "e2e::ha_target::reservations_hold_across_two_nodes",
+        4,
+        clustered_luns::reservations_hold_across_two_nodes,
+    ),
+    (
+        "e2e::volumes::clustered_group_survives_node_death",
+        2,
+        replicated_volumes::clustered_group_survives_node_death,
+    ),
     ("e2e::volumes::groups_fail_over_and_need_quorum", 3, volume_failover::all),
 ];
 
 /// The cases that `--release` adds.
 const UPGRADES: &[Case] = &[
-    ("e2e::upgrade::rolling_upgrade_under_load", 3, upgrade::rolling),
-    ("e2e::upgrade::mixed_releases_fence_each_other", 3, upgrade::mixed),
+    ("e2e::upgrade::rolling_upgrade_under_load", 3, upgrade::rolling_upgrade),
+    ("e2e::upgrade::mixed_releases_fence_each_other", 3, upgrade::mixed_releases),
 ];
 
 /// The timeout of cases that first build an old release or a guest image.
@@ -188,7 +200,7 @@ fn add(registry: &mut CaseRegistry<'_, '_>, cases: &[Case], timeout: Duration) {
     }
 }
 
-/// Builds the world, runs `body` in it, prints the timeline and saves the daemons' logs.
+/// Builds the environment, runs `body` in it, prints the timeline and saves the daemons' logs.
 fn run(
     scratch: &Path,
     options: &ClusterOptions,
@@ -196,16 +208,16 @@ fn run(
     body: fn(&ClusterEnv) -> Result<()>,
 ) -> Result<()> {
     isolate_dev()?;
-    let world = ClusterEnv {
+    let env = ClusterEnv {
         programs: Programs::locate(Implementation::Ours, scratch)?,
         scratch: Tmpfs::mount(&scratch.join("cluster"), SCRATCH_MIB)?,
         star: StarNetwork::create(hosts)?,
         options: options.clone(),
-        story: Timeline::default(),
+        timeline: Timeline::default(),
     };
-    let result = body(&world);
-    let saved = logs(&world).and_then(|logs| {
-        world.story.print_and_clear(&logs)?;
+    let result = body(&env);
+    let saved = logs(&env).and_then(|logs| {
+        env.timeline.print_and_clear(&logs)?;
         save_logs(&logs, &testkit::suite::logs()?)
     });
     result.and(saved)
@@ -219,9 +231,9 @@ struct DaemonLog {
 }
 
 /// The logs of the case.
-fn logs(world: &ClusterEnv) -> Result<Vec<DaemonLog>> {
+fn logs(env: &ClusterEnv) -> Result<Vec<DaemonLog>> {
     let mut all = Vec::new();
-    for cluster in std::fs::read_dir(world.scratch.at())? {
+    for cluster in std::fs::read_dir(env.scratch.at())? {
         let cluster = cluster?;
         let nodes = (1..=NODES_MAX).map(|n| (cluster.path().join(n.to_string()), format!("web{n}")));
         for (dir, by) in nodes.chain([(cluster.path(), "san".to_owned())]) {

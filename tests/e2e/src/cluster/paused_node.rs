@@ -31,13 +31,13 @@ fn writer(device: &Path, log: &Path) -> Result<ChildGuard> {
         .background(log)
 }
 
-pub fn stopped(world: &ClusterEnv) -> Result<()> {
-    let storage = world.storage("san")?;
-    let cluster = world.cluster(
+pub fn paused_node_is_fenced_by_storage(env: &ClusterEnv) -> Result<()> {
+    let storage = env.storage("san")?;
+    let cluster = env.cluster(
         "stopped",
         &ClusterSpec { device: StorageServer::fence_device_attributes(), ..ClusterSpec::nodes(3) },
     )?;
-    cluster.settles(&[1, 2, 3])?;
+    cluster.wait_until_settled(&[1, 2, 3])?;
     let three = cluster.member(3);
     StorageServer::import(three, DATA_IQN, true)?.context("the disk is not attached")?;
     pause_and_resume(&cluster, &storage, false).context("the other nodes can report the eviction")?;
@@ -49,19 +49,19 @@ pub fn stopped(world: &ClusterEnv) -> Result<()> {
 fn pause_and_resume(cluster: &TestCluster<'_>, storage: &StorageServer, alone: bool) -> Result<()> {
     let three = cluster.member(3);
     let log = three.node.log().with_file_name("writer.log");
-    let mut writer = writer(&attached(three)?.device, &log)?;
+    let mut writer = writer(&wait_for_data_disk(three)?.device, &log)?;
     let content = || std::fs::read(&storage.data).context("cannot read the disk's backing file");
-    let empty = content()?;
-    until(WAIT_TIMEOUT, "the writer modifies the disk", || Ok((content()? != empty).then_some(())))?;
+    let initial = content()?;
+    until(WAIT_TIMEOUT, "the writer modifies the disk", || Ok((content()? != initial).then_some(())))?;
 
     let since = cluster.mark("SIGSTOP of web3, with writes in flight");
     let stopped = PauseGuard::new(three.node.pid()?)?;
     cluster.wait_for_failover(&[1, 2], &since)?;
-    cluster.settles(&[1, 2])?;
+    cluster.wait_until_settled(&[1, 2])?;
     cluster.member(1).wait_for_log(since.at, &["fence \"web3\" success"])?;
     // From here on, other nodes may use the blocks that web3 was writing.
     let fenced = content()?;
-    std::thread::sleep((since.at + cluster.detection()? * 2).saturating_sub(now()));
+    std::thread::sleep((since.at + cluster.detection_time()? * 2).saturating_sub(now()));
     ensure!(writer.is_running(), "the writer exited while its node was paused:\n{}", tail(&log, 20));
     if alone {
         cluster.drop_traffic(
@@ -76,27 +76,27 @@ fn pause_and_resume(cluster: &TestCluster<'_>, storage: &StorageServer, alone: b
     ensure!(!killed && !status.success(), "writes of a fenced node succeed: {status}, {killed}");
     let writer_log = std::fs::read_to_string(&log)?;
     let error = writer_log.lines().rfind(|l| l.contains("error")).unwrap_or_default();
-    cluster.story.mark(format!("the writer exited with {status}: {error}"));
+    cluster.timeline.mark(format!("the writer exited with {status}: {error}"));
     if alone {
         three.wait_for_log(resumed_at, &["the storage refuses this node"])?;
     }
     three.wait_for_log(resumed_at, &["this node was evicted from its cluster; ending its iSCSI sessions"])?;
     ensure!(content()? == fenced, "a write of a fenced node reached the storage");
-    cluster.story.mark("the disk is unchanged since web3 was fenced");
+    cluster.timeline.mark("the disk is unchanged since web3 was fenced");
     cluster.heal()?;
-    cluster.settles(&[1, 2, 3]).context("web3 rejoins")?;
+    cluster.wait_until_settled(&[1, 2, 3]).context("web3 rejoins")?;
     let node_status: serde_json::Value = serde_json::from_str(&three.run("plinth status --json")?.stdout)?;
     let evicted = &node_status["evicted"];
     ensure!(evicted["back"] == true, "plinth status does not report the eviction: {evicted}");
-    cluster.story.mark(format!("plinth status --json on web3: \"evicted\": {evicted}"));
+    cluster.timeline.mark(format!("plinth status --json on web3: \"evicted\": {evicted}"));
     // The node's new incarnation may use the disk.
-    let again = attached(three)?.device;
+    let again = wait_for_data_disk(three)?.device;
     ensure!(interop::node::readable(&again, WAIT_TIMEOUT)?, "{} cannot be read", again.display());
     Ok(())
 }
 
 /// Waits until the data disk is attached, and returns it.
-pub fn attached(member: &Member) -> Result<AttachedDisk> {
+pub fn wait_for_data_disk(member: &Member) -> Result<AttachedDisk> {
     until(WAIT_TIMEOUT, "the disk is attached", || {
         Ok(member.node.attached()?.into_iter().find(|d| d.iqn == DATA_IQN && d.state == "running"))
     })

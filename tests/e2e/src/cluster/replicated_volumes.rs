@@ -58,7 +58,7 @@ fn write(device: &File, at: u64, byte: u8) -> Result<()> {
     device.write_all_at(aligned(&mut buffer), at).with_context(|| format!("cannot write at offset {at}"))
 }
 
-fn has(device: &File, at: u64, byte: u8) -> Result<()> {
+fn assert_block(device: &File, at: u64, byte: u8) -> Result<()> {
     let mut buffer = vec![0; 2 * BLOCK];
     let block = aligned(&mut buffer);
     device.read_exact_at(block, at).with_context(|| format!("cannot read at offset {at}"))?;
@@ -67,10 +67,10 @@ fn has(device: &File, at: u64, byte: u8) -> Result<()> {
 }
 
 /// One node reads what the other writes, including in extents that are added while both have the volume open.
-fn extended(cluster: &TestCluster<'_>) -> Result<()> {
+fn extend_while_open(cluster: &TestCluster<'_>) -> Result<()> {
     let (one, two) = (attach(cluster.member(1))?, attach(cluster.member(2))?);
     write(&one, 0, 1)?;
-    has(&two, 0, 1)?;
+    assert_block(&two, 0, 1)?;
     cluster.member(1).ok("lvextend -L 12M vg0/shared")?;
     let devices: serde_json::Value = serde_json::from_str(&cluster.member(2).ok("plinth devices --json")?)?;
     let is_match =
@@ -86,13 +86,13 @@ fn extended(cluster: &TestCluster<'_>) -> Result<()> {
         })?;
     }
     write(&two, EXTENDED_OFFSET, 2)?;
-    has(&one, EXTENDED_OFFSET, 2)?;
+    assert_block(&one, EXTENDED_OFFSET, 2)?;
     drop((one, two));
     cluster.members.iter().try_for_each(detach)
 }
 
 /// Asserts that the command fails with a message containing `expected`.
-pub fn is_refused(member: &Member, command: &str, expected: &str) -> Result<()> {
+pub fn assert_refused(member: &Member, command: &str, expected: &str) -> Result<()> {
     let refused = member.run(command)?;
     let text = refused.text();
     ensure!(refused.code == Some(5) && text.contains(expected), "{command} on {}: {text}", member.name());
@@ -102,13 +102,13 @@ pub fn is_refused(member: &Member, command: &str, expected: &str) -> Result<()> 
 /// Once a shared volume is active exclusively on one node, the other node cannot activate or remove it.
 fn exclusive_activation(cluster: &TestCluster<'_>) -> Result<()> {
     let (one, two) = (cluster.member(1), cluster.member(2));
-    is_refused(one, "lvchange -aey vg0/shared", "in use on node 2")?;
+    assert_refused(one, "lvchange -aey vg0/shared", "in use on node 2")?;
     assert_volumes_on_both(cluster, &["shared:a"])?;
     let device = one.ok("plinth attach /dev/vg0/shared")?;
     testkit::command::TestCommand::new("mkfs.ext4").args(["-q", "-F", device.trim(), "8M"]).success()?;
     one.ok("plinth detach /dev/vg0/shared")?;
     for command in ["lvreduce -r -L 8M vg0/shared", "lvextend -r -L 16M vg0/shared"] {
-        is_refused(one, command, "Cannot resize the file system")?;
+        assert_refused(one, command, "Cannot resize the file system")?;
     }
     two.ok("lvchange -aln vg0/shared")?;
     one.ok("lvreduce -r -L 8M vg0/shared")?;
@@ -126,14 +126,14 @@ fn exclusive_activation(cluster: &TestCluster<'_>) -> Result<()> {
         "vgrename vg0 other",
         "vgexport vg0",
     ] {
-        is_refused(two, command, "in use on node 1")?;
+        assert_refused(two, command, "in use on node 1")?;
     }
-    is_refused(two, "vgremove -f vg0", "in use on node 1")?;
+    assert_refused(two, "vgremove -f vg0", "in use on node 1")?;
     one.ok("lvchange -ay vg0/shared").map(drop)
 }
 
 /// Renaming a volume that a node has attached preserves its block device.
-fn renamed(cluster: &TestCluster<'_>) -> Result<()> {
+fn rename_while_attached(cluster: &TestCluster<'_>) -> Result<()> {
     let (one, two) = (cluster.member(1), cluster.member(2));
     let before = one.ok("plinth attach /dev/vg0/shared")?;
     two.ok("lvrename vg0 shared other")?;
@@ -155,8 +155,8 @@ fn bring_up_replica(cluster: &TestCluster<'_>) -> Result<()> {
     wait_for_both_outputs(cluster, "dstate", "UpToDate/UpToDate")
 }
 
-/// Configures no filter. Each node scans only the directory of its own disk, and none of the test host's devices.
-fn settings(dir: &Path) -> Result<()> {
+/// Writes an lvm.conf without a filter. Each node scans only the directory of its own disk, and none of the test host's devices.
+fn write_lvm_conf(dir: &Path) -> Result<()> {
     for id in NODES {
         let etc = dir.join(id.to_string()).join("root/etc/lvm");
         std::fs::create_dir_all(&etc)?;
@@ -168,7 +168,7 @@ fn settings(dir: &Path) -> Result<()> {
 
 /// The backing disks also contain the PV's sectors. A primary must list the PV once, and a secondary must list nothing and not
 /// warn.
-fn only_primaries_have_it(cluster: &TestCluster<'_>, dir: &Path) -> Result<()> {
+fn only_primaries_list_the_pv(cluster: &TestCluster<'_>, dir: &Path) -> Result<()> {
     let (one, two) = (cluster.member(1), cluster.member(2));
     for (member, expected) in [(one, "/dev/drbd0"), (two, "")] {
         let output = member.run("pvs -a --noheadings -o pv_name")?;
@@ -180,9 +180,13 @@ fn only_primaries_have_it(cluster: &TestCluster<'_>, dir: &Path) -> Result<()> {
         );
     }
     let below = dir.join("disk2/image");
-    is_refused(two, &format!("pvremove -ff -y {}", below.display()), "it is a backing device of /dev/drbd0")?;
-    is_refused(two, "pvcreate -ff -y /dev/drbd0", "secondary")?;
-    is_refused(two, "lvcreate -an -l1 vg0", "not found")
+    assert_refused(
+        two,
+        &format!("pvremove -ff -y {}", below.display()),
+        "it is a backing device of /dev/drbd0",
+    )?;
+    assert_refused(two, "pvcreate -ff -y /dev/drbd0", "secondary")?;
+    assert_refused(two, "lvcreate -an -l1 vg0", "not found")
 }
 
 /// Commands that claim free disks or name groups wait for the cluster's global lock, and a removed group leaves no lockspace.
@@ -202,7 +206,7 @@ fn global_lock(cluster: &TestCluster<'_>, dir: &Path) -> Result<()> {
         "vgextend vg0 /dev/drbd0",
         "vgrename vg0 new",
     ] {
-        is_refused(
+        assert_refused(
             two,
             &format!("{command} --config global/wait_for_locks=0"),
             "global lock: in use on node 1",
@@ -212,7 +216,7 @@ fn global_lock(cluster: &TestCluster<'_>, dir: &Path) -> Result<()> {
     two.ok("vgcreate --shared scratch /dev/drbd0")?;
     drop(holder);
     two.ok("lvcreate -y -l1 -n used scratch")?;
-    is_refused(one, "pvremove -ff -y /dev/drbd0", "may be active on another node")?;
+    assert_refused(one, "pvremove -ff -y /dev/drbd0", "may be active on another node")?;
     two.ok("vgremove -f scratch")?;
     let lockspaces = two.ok("dlm_tool ls")?;
     ensure!(!lockspaces.contains("lvm_scratch"), "the lockspace outlived its group: {lockspaces}");
@@ -255,7 +259,7 @@ fn dies_with_the_lock(cluster: &mut TestCluster<'_>, dir: &Path) -> Result<()> {
     };
     names("(sleep) on node 1")?;
     let no_wait = "lvcreate --config global/wait_for_locks=0 -an -l1 -n no vg0";
-    is_refused(cluster.member(2), no_wait, "VG vg0: in use on node 1 (sleep")?;
+    assert_refused(cluster.member(2), no_wait, "VG vg0: in use on node 1 (sleep")?;
     let (line, log) = ("-an -l1 --setautoactivation n -n after vg0".split(' '), dir.join("waiter.log"));
     let mut waiter = cluster.member(2).node.command("lvcreate").args(line).background(&log)?;
     names("(lvcreate) on node 2")?;
@@ -266,7 +270,7 @@ fn dies_with_the_lock(cluster: &mut TestCluster<'_>, dir: &Path) -> Result<()> {
     ensure!(cluster.member(2).log()?.iter().any(is_fenced), "the lock was granted before web1 was fenced");
     drop(holder);
     cluster.launch(1)?;
-    cluster.settles(&NODES)?;
+    cluster.wait_until_settled(&NODES)?;
     wait_until_both_primary(cluster)
 }
 
@@ -277,48 +281,48 @@ fn await_both_see(cluster: &TestCluster<'_>, expected: &[&str]) -> Result<()> {
 
 /// One node works while the other is stopped. Then both hosts reboot, and the volumes return without any LVM command.
 fn stopped_and_rebooted(cluster: &mut TestCluster<'_>) -> Result<()> {
-    cluster.story.mark("web2 is stopped");
+    cluster.timeline.mark("web2 is stopped");
     cluster.member_mut(2).node.stop()?;
     let one = cluster.member(1);
     one.ok("lvcreate -y -l1 -n alone vg0")?;
     write(&attach(one)?, 0, 3)?;
     detach(one)?;
-    cluster.story.mark("web1 is stopped, and both hosts reboot");
+    cluster.timeline.mark("web1 is stopped, and both hosts reboot");
     cluster.member_mut(1).node.stop()?;
     for id in NODES {
         std::fs::remove_dir_all(cluster.member(id).node.root().join("run"))?;
         cluster.launch(id)?;
     }
-    cluster.settles(&NODES)?;
+    cluster.wait_until_settled(&NODES)?;
     cluster.members.iter().try_for_each(|member| drbdadm(member, "up r0").map(drop))?;
     wait_for_both_outputs(cluster, "dstate", "UpToDate/UpToDate")?;
     cluster.members.iter().try_for_each(|member| drbdadm(member, "primary r0").map(drop))?;
     await_both_see(cluster, &["after:", "alone:a", "shared:a"])?;
     let device = attach(cluster.member(2))?;
-    has(&device, 0, 3)?;
-    has(&device, EXTENDED_OFFSET, 2)?;
+    assert_block(&device, 0, 3)?;
+    assert_block(&device, EXTENDED_OFFSET, 2)?;
     drop(device);
     detach(cluster.member(2))
 }
 
 /// Tests a shared volume group: creation, extension, concurrent changes, and changes after the peer died holding its lock or was
 /// stopped.
-pub fn shared(world: &ClusterEnv) -> Result<()> {
-    let dir = world.scratch.at().join("volumes");
+pub fn clustered_group_survives_node_death(env: &ClusterEnv) -> Result<()> {
+    let dir = env.scratch.at().join("volumes");
     let mount = |id| Tmpfs::mount(&dir.join(format!("disk{id}")), DISK_MIB as u32 + 1);
     let _disks = [mount(1)?, mount(2)?];
     prepare(&dir)?;
-    settings(&dir)?;
-    let _storage = world.storage("san")?;
-    let more = format!("<quorumd witness=\"{}\"/>", STORAGE.address());
+    write_lvm_conf(&dir)?;
+    let _storage = env.storage("san")?;
+    let extra_config = format!("<quorumd witness=\"{}\"/>", STORAGE.address());
     let spec = ClusterSpec {
         device: StorageServer::fence_device_attributes(),
-        extra_config: more,
+        extra_config,
         ..ClusterSpec::nodes(2)
     };
-    let mut cluster = world.cluster("volumes", &spec)?;
+    let mut cluster = env.cluster("volumes", &spec)?;
     cluster.members.iter().try_for_each(|member| member.ok("lvmconf --enable-cluster").map(drop))?;
-    cluster.settles(&NODES)?;
+    cluster.wait_until_settled(&NODES)?;
     bring_up_replica(&cluster)?;
 
     let (one, two) = (cluster.member(1), cluster.member(2));
@@ -326,22 +330,22 @@ pub fn shared(world: &ClusterEnv) -> Result<()> {
     one.ok("pvcreate /dev/drbd0")?;
     one.ok("vgcreate -Ay -cy -s 1M vg0 /dev/drbd0")?;
     one.ok("lvcreate -y -L 8M -n shared vg0")?;
-    only_primaries_have_it(&cluster, &dir)?;
+    only_primaries_list_the_pv(&cluster, &dir)?;
     drbdadm(two, "primary r0")?;
     wait_until_both_primary(&cluster)?;
     await_both_see(&cluster, &["shared:a"])?;
-    extended(&cluster)?;
+    extend_while_open(&cluster)?;
 
     // Activate exclusively on one node. The other node's error names the holder.
     one.ok("lvchange -an vg0/shared")?;
     one.ok("lvchange -aey vg0/shared")?;
-    is_refused(two, "lvchange -aey vg0/shared", "in use on node 1")?;
+    assert_refused(two, "lvchange -aey vg0/shared", "in use on node 1")?;
     one.ok("lvchange -an vg0/shared")?;
     two.ok("lvchange -ay vg0/shared")?;
     assert_volumes_on_both(&cluster, &["shared:a"])?;
     exclusive_activation(&cluster)?;
     assert_volumes_on_both(&cluster, &["shared:a"])?;
-    renamed(&cluster)?;
+    rename_while_attached(&cluster)?;
 
     let names: Vec<String> = concurrent_creates(&cluster)?.iter().map(|name| format!("vg0/{name}")).collect();
     one.ok(&format!("lvremove {}", names.join(" ")))?;

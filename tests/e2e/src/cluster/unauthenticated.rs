@@ -9,7 +9,7 @@ use base::Entropy;
 use base::random::SeededRandom;
 
 use super::ClusterEnv;
-use super::fencing::has;
+use super::fencing::assert_contains;
 use super::fixture::{CLUSTER_KEY, ClusterSpec, Member, TestCluster, WAIT_TIMEOUT};
 use super::log::LogLine;
 use super::raw_packets::{PAYLOAD_OFFSET, PORT, PacketCapture, RawSender, datagram, receiver};
@@ -37,7 +37,7 @@ struct NodeSnapshot {
     resident_kib: u64,
 }
 
-fn state(cluster: &TestCluster<'_>, member: &Member) -> Result<NodeSnapshot> {
+fn snapshot(cluster: &TestCluster<'_>, member: &Member) -> Result<NodeSnapshot> {
     let pid = member.node.pid()?;
     Ok(NodeSnapshot {
         epoch: member.status()?.context("the node is not in a cluster")?.cluster.generation,
@@ -55,21 +55,21 @@ fn datagrams_read(snmp: &str) -> Option<u64> {
     snmp.lines().filter_map(|l| l.strip_prefix("Udp: ")).nth(1)?.split(' ').next()?.parse().ok()
 }
 
-/// Runs `act`, which sends datagrams to each node and returns how many. Asserts that no view changed, no node was fenced, and the
-/// nodes only discarded the datagrams.
+/// Runs `send_traffic`, which sends datagrams to each node and returns how many. Asserts that no view changed, no node was fenced,
+/// and the nodes only discarded the datagrams.
 fn assert_unaffected(
     cluster: &TestCluster<'_>,
     what: &str,
-    act: impl FnOnce() -> Result<u32> + Send,
+    send_traffic: impl FnOnce() -> Result<u32> + Send,
 ) -> Result<()> {
-    let before = cluster.members.iter().map(|m| state(cluster, m)).collect::<Result<Vec<_>>>()?;
+    let before = cluster.members.iter().map(|m| snapshot(cluster, m)).collect::<Result<Vec<_>>>()?;
     let since = cluster.mark(what).at;
-    let count = cluster.star.run_in_namespace(NON_MEMBER, act).with_context(|| what.to_owned())?;
+    let count = cluster.star.run_in_namespace(NON_MEMBER, send_traffic).with_context(|| what.to_owned())?;
     // Wait longer than it takes to declare a silent node dead.
-    std::thread::sleep(cluster.budget()?);
-    cluster.settles(&cluster.ids()).with_context(|| what.to_owned())?;
+    std::thread::sleep(cluster.failover_budget()?);
+    cluster.wait_until_settled(&cluster.ids()).with_context(|| what.to_owned())?;
     for (member, before) in cluster.members.iter().zip(before) {
-        let (name, after) = (member.name(), state(cluster, member)?);
+        let (name, after) = (member.name(), snapshot(cluster, member)?);
         let is_change =
             |l: &LogLine| l.at >= since && ["entering", "fencing"].iter().any(|w| l.text.contains(w));
         let changes: Vec<String> = member.log()?.into_iter().filter(is_change).map(|l| l.text).collect();
@@ -87,7 +87,7 @@ fn assert_unaffected(
         let grown = after.resident_kib.saturating_sub(before.resident_kib);
         ensure!(grown <= GROWTH_KIB_MAX, "{what}: {name} grew by {grown} KiB");
         let used = CLOCK_TICK * u32::try_from(after.cpu_ticks - before.cpu_ticks)?;
-        cluster.story.mark(format!(
+        cluster.timeline.mark(format!(
             "{name}: same view, no node fenced; {count} datagrams sent, {read} read, {} counted as foreign, no handshake, {} ms of \
              CPU, {grown} KiB",
             after.foreign_datagrams - before.foreign_datagrams,
@@ -97,13 +97,13 @@ fn assert_unaffected(
     Ok(())
 }
 
-pub fn unauthenticated_traffic_is_ignored(world: &ClusterEnv) -> Result<()> {
-    let storage = world.storage("san")?;
-    let cluster = world.cluster(
+pub fn unauthenticated_traffic_is_ignored(env: &ClusterEnv) -> Result<()> {
+    let storage = env.storage("san")?;
+    let cluster = env.cluster(
         "strangers",
         &ClusterSpec { device: StorageServer::fence_device_attributes(), ..ClusterSpec::nodes(3) },
     )?;
-    cluster.settles(&[1, 2, 3])?;
+    cluster.wait_until_settled(&[1, 2, 3])?;
     let captured = capture_traffic(&cluster)?;
     let nodes = [1, 2, 3].map(|id| Host(id).address());
 
@@ -125,7 +125,7 @@ pub fn unauthenticated_traffic_is_ignored(world: &ClusterEnv) -> Result<()> {
     assert_unaffected(&cluster, "garbage and oversize messages for the witness and fence services", || {
         servers.iter().try_for_each(|&to| send_witness_garbage(to)).map(|()| 0)
     })?;
-    has(&cluster.show(1, "plinth fence --drill")?, &["works"])?;
+    assert_contains(&cluster.show(1, "plinth fence --drill")?, &["works"])?;
     wrong_key(&cluster)?;
     drop(storage);
     Ok(())
@@ -198,7 +198,7 @@ fn capture_traffic(cluster: &TestCluster<'_>) -> Result<Vec<Vec<u8>>> {
         let captured = listening.join().map_err(|_| anyhow::anyhow!("the listener panicked"))?;
         rejoined.and(captured)
     })?;
-    cluster.settles(&[1, 2, 3])?;
+    cluster.wait_until_settled(&[1, 2, 3])?;
     ensure!(captured.len() > 50, "captured only {} datagrams in 3 s", captured.len());
     Ok(captured)
 }
@@ -208,22 +208,22 @@ fn wrong_key(cluster: &TestCluster<'_>) -> Result<()> {
     let three = cluster.member(3);
     let key = three.node.root().join("etc/cluster/key");
     three.ok("cman_tool leave")?;
-    cluster.settles(&[1, 2])?;
+    cluster.wait_until_settled(&[1, 2])?;
     let others = &cluster.members[..2];
-    let before = others.iter().map(|m| state(cluster, m)).collect::<Result<Vec<_>>>()?;
+    let before = others.iter().map(|m| snapshot(cluster, m)).collect::<Result<Vec<_>>>()?;
     std::fs::write(&key, [7; CLUSTER_KEY.len()])?;
     let since = cluster.mark("web3 joins with a different key").at;
     three.ok("cman_tool join")?;
     three.wait_for_log(since, &["[TOTEM] view ", ": nodes 3, not quorate"])?;
-    std::thread::sleep(cluster.budget()?);
+    std::thread::sleep(cluster.failover_budget()?);
     ensure!(three.run("clustat -Q")?.code == Some(1), "web3 is quorate with a different key");
     for (member, before) in others.iter().zip(before) {
-        let after = state(cluster, member)?;
+        let after = snapshot(cluster, member)?;
         ensure!(before.epoch == after.epoch, "a node with a different key changed a view");
     }
     three.ok("cman_tool leave")?;
     std::fs::write(&key, CLUSTER_KEY)?;
     cluster.mark("no view changed; web3 joins with the correct key");
     three.ok("cman_tool join")?;
-    cluster.settles(&[1, 2, 3])
+    cluster.wait_until_settled(&[1, 2, 3])
 }

@@ -28,11 +28,11 @@ enum UpgradeHost {
 
 /// A rolling restart with the same release. Even the restart of the quorum disk's master must go unnoticed, and a file system
 /// that was left mounted must lose nothing.
-pub fn restarts(world: &ClusterEnv) -> Result<()> {
-    let (mut storage, mut cluster) = start(world, &world.programs, "restarts")?;
+pub fn rolling_restart(env: &ClusterEnv) -> Result<()> {
+    let (mut storage, mut cluster) = start(env, &env.programs, "restarts")?;
     let since = now();
-    roll(
-        world,
+    upgrade_in_order(
+        env,
         (&mut storage, &mut cluster),
         &[UpgradeHost::Node(1), UpgradeHost::Storage, UpgradeHost::Node(2)],
     )?;
@@ -40,16 +40,16 @@ pub fn restarts(world: &ClusterEnv) -> Result<()> {
         |text: &str| ["quorum lost", "fenced: fenc"].iter().any(|pattern| text.contains(pattern));
     let disruption = cluster.member(3).log()?.into_iter().find(|l| l.at >= since && is_disruption(&l.text));
     ensure!(disruption.is_none(), "the restart affected web3: {disruption:?}");
-    left_mounted(world, &mut cluster, &storage.data)
+    restart_while_mounted(env, &mut cluster, &storage.data)
 }
 
-fn left_mounted(world: &ClusterEnv, cluster: &mut TestCluster<'_>, data: &Path) -> Result<()> {
+fn restart_while_mounted(env: &ClusterEnv, cluster: &mut TestCluster<'_>, data: &Path) -> Result<()> {
     let (device, at) = (disk(cluster.member(1))?, cluster.member(1).node.root().join("mnt"));
     std::fs::create_dir(&at)?;
     TestCommand::new("mkfs.ext4").arg("-qF").arg(&device).success()?;
     TestCommand::new("mount").arg(&device).arg(&at).success()?;
     std::fs::write(at.join("unsynced"), "data that was never synced")?;
-    let restarted = upgrade(world, cluster, 1);
+    let restarted = upgrade(env, cluster, 1);
     TestCommand::new("umount").arg(&at).success()?;
     restarted?;
     TestCommand::new("e2fsck").arg("-fy").arg(data).output()?;
@@ -59,15 +59,15 @@ fn left_mounted(world: &ClusterEnv, cluster: &mut TestCluster<'_>, data: &Path) 
 }
 
 /// Upgrades in both orders, because the oldest node leads the others and the storage server arbitrates between them.
-pub fn rolling(world: &ClusterEnv) -> Result<()> {
+pub fn rolling_upgrade(env: &ClusterEnv) -> Result<()> {
     use UpgradeHost::{Node, Storage};
-    let old = release(world)?;
+    let old = release(env)?;
     for (name, order) in [
         ("storage-first", [Storage, Node(1), Node(2), Node(3)]),
         ("storage-last", [Node(3), Node(2), Node(1), Storage]),
     ] {
-        let (mut storage, mut cluster) = start(world, &old, name)?;
-        roll(world, (&mut storage, &mut cluster), &order).context(name)?;
+        let (mut storage, mut cluster) = start(env, &old, name)?;
+        upgrade_in_order(env, (&mut storage, &mut cluster), &order).context(name)?;
         for id in NODES {
             cluster.show(id, "plinth lock upgraded -- true")?;
         }
@@ -76,54 +76,54 @@ pub fn rolling(world: &ClusterEnv) -> Result<()> {
 }
 
 /// Nodes of two releases fence each other, and share one configuration.
-pub fn mixed(world: &ClusterEnv) -> Result<()> {
-    let (_storage, mut cluster) = start(world, &release(world)?, "mixed")?;
-    upgrade(world, &mut cluster, 2)?;
-    let watch = cluster.start_quorum_monitor();
+pub fn mixed_releases(env: &ClusterEnv) -> Result<()> {
+    let (_storage, mut cluster) = start(env, &release(env)?, "mixed")?;
+    upgrade(env, &mut cluster, 2)?;
+    let monitor = cluster.start_quorum_monitor();
     for (version, id) in [(2, 1), (3, 2)] {
         configure(&cluster, id, version)?;
     }
     for (victim, survivors) in [(1, [2, 3]), (2, [1, 3]), (3, [1, 2])] {
         let since = cluster.kill(victim)?.at;
-        cluster.settles(&survivors)?;
+        cluster.wait_until_settled(&survivors)?;
         let fenced = format!("fence \"web{victim}\" success");
         until(WAIT_TIMEOUT, &fenced, || {
             let logs = [cluster.member(survivors[0]).log()?, cluster.member(survivors[1]).log()?];
             Ok(logs.iter().flatten().any(|l| l.at >= since && l.text.contains(&fenced)).then_some(()))
         })?;
         cluster.launch(victim)?;
-        cluster.settles(&NODES)?;
+        cluster.wait_until_settled(&NODES)?;
     }
-    cluster.assert_no_split_brain(watch)
+    cluster.assert_no_split_brain(monitor)
 }
 
-fn release(world: &ClusterEnv) -> Result<Programs> {
-    let revision = world.options.release.as_deref().context("--release is required")?;
-    Programs::of(&interop::release::binary(revision)?, &world.scratch.at().join("release"))
+fn release(env: &ClusterEnv) -> Result<Programs> {
+    let revision = env.options.release.as_deref().context("--release is required")?;
+    Programs::of(&interop::release::binary(revision)?, &env.scratch.at().join("release"))
 }
 
-fn start<'a>(world: &'a ClusterEnv, old: &Programs, name: &str) -> Result<(StorageServer, TestCluster<'a>)> {
-    let dir = |name: &str| world.scratch.at().join(name);
-    let storage = StorageServer::start(&world.star, old, &dir(&format!("san-{name}")), DATA_BYTES)?;
-    let more = format!("<quorumd interval=\"1\" tko=\"5\" votes=\"2\" label=\"{LABEL}\"/>");
-    let dead_ms = world.options.token.into();
+fn start<'a>(env: &'a ClusterEnv, old: &Programs, name: &str) -> Result<(StorageServer, TestCluster<'a>)> {
+    let dir = |name: &str| env.scratch.at().join(name);
+    let storage = StorageServer::start(&env.star, old, &dir(&format!("san-{name}")), DATA_BYTES)?;
+    let extra_config = format!("<quorumd interval=\"1\" tko=\"5\" votes=\"2\" label=\"{LABEL}\"/>");
+    let token_ms = env.options.token.into();
     let spec = ClusterSpec {
         device: StorageServer::fence_device_attributes(),
-        extra_config: more,
-        dead_ms,
+        extra_config,
+        token_ms,
         ..ClusterSpec::nodes(3)
     };
-    let cluster = TestCluster::start((&world.star, &world.story), old, &dir(name), &spec)?;
-    cluster.settles(&NODES)?;
+    let cluster = TestCluster::start((&env.star, &env.timeline), old, &dir(name), &spec)?;
+    cluster.wait_until_settled(&NODES)?;
     for member in &cluster.members {
         StorageServer::import(member, QUORUM_IQN, false)?;
         StorageServer::import(member, DATA_IQN, true)?;
     }
-    has_all_votes(&cluster)?;
+    wait_for_all_votes(&cluster)?;
     Ok((storage, cluster))
 }
 
-fn has_all_votes(cluster: &TestCluster<'_>) -> Result<()> {
+fn wait_for_all_votes(cluster: &TestCluster<'_>) -> Result<()> {
     cluster.members.iter().try_for_each(|member| {
         until(WAIT_TIMEOUT, &format!("{} counts the quorum disk", member.name()), || {
             Ok(member.run("cman_tool status")?.stdout.contains("Total votes: 5").then_some(()))
@@ -131,45 +131,45 @@ fn has_all_votes(cluster: &TestCluster<'_>) -> Result<()> {
     })
 }
 
-fn upgrade(world: &ClusterEnv, cluster: &mut TestCluster<'_>, id: u8) -> Result<()> {
+fn upgrade(env: &ClusterEnv, cluster: &mut TestCluster<'_>, id: u8) -> Result<()> {
     cluster.mark(format!("web{id} is upgraded"));
-    cluster.member_mut(id).node.upgrade(&world.programs)?;
-    cluster.settles(&NODES)?;
-    has_all_votes(cluster)
+    cluster.member_mut(id).node.upgrade(&env.programs)?;
+    cluster.wait_until_settled(&NODES)?;
+    wait_for_all_votes(cluster)
 }
 
-fn roll(
-    world: &ClusterEnv,
+fn upgrade_in_order(
+    env: &ClusterEnv,
     (storage, cluster): (&mut StorageServer, &mut TestCluster<'_>),
     order: &[UpgradeHost],
 ) -> Result<()> {
     let mut loads = cluster.members.iter().map(load).collect::<Result<Vec<_>>>()?;
-    let watch = cluster.start_quorum_monitor();
-    all_write(&storage.data, &mut loads)?;
+    let monitor = cluster.start_quorum_monitor();
+    wait_until_all_write(&storage.data, &mut loads)?;
     for &host in order {
         match host {
             UpgradeHost::Node(id) => {
                 let index = usize::from(id) - 1;
                 finish_load(cluster, id, loads.remove(index))?;
-                upgrade(world, cluster, id)?;
+                upgrade(env, cluster, id)?;
                 loads.insert(index, load(cluster.member(id))?);
             }
             UpgradeHost::Storage => {
                 cluster.mark("the storage server is upgraded");
-                storage.node.upgrade(&world.programs)?;
-                has_all_votes(cluster)?;
+                storage.node.upgrade(&env.programs)?;
+                wait_for_all_votes(cluster)?;
             }
         }
-        all_write(&storage.data, &mut loads)?;
+        wait_until_all_write(&storage.data, &mut loads)?;
     }
     for (id, load) in NODES.into_iter().zip(loads) {
         finish_load(cluster, id, load)?;
     }
-    cluster.assert_no_split_brain(watch)
+    cluster.assert_no_split_brain(monitor)
 }
 
 fn disk(member: &Member) -> Result<PathBuf> {
-    Ok(super::paused_node::attached(member)?.device)
+    Ok(super::paused_node::wait_for_data_disk(member)?.device)
 }
 
 fn load(member: &Member) -> Result<FioLoad> {
@@ -179,13 +179,13 @@ fn load(member: &Member) -> Result<FioLoad> {
 
 fn finish_load(cluster: &TestCluster<'_>, id: u8, load: FioLoad) -> Result<()> {
     let slowest = load.stop_and_verify().with_context(|| format!("the load of web{id}"))?.as_millis();
-    cluster.story.mark(format!("web{id}: no errors or mismatches; the slowest request took {slowest} ms"));
+    cluster.timeline.mark(format!("web{id}: no errors or mismatches; the slowest request took {slowest} ms"));
     Ok(())
 }
 
-/// Waits until three quarters of each node's part have changed in the LUN's backing file. By then fio has verified some of the
+/// Waits until three quarters of each node's range have changed in the LUN's backing file. By then fio has verified some of the
 /// data.
-fn all_write(data: &Path, loads: &mut [FioLoad]) -> Result<()> {
+fn wait_until_all_write(data: &Path, loads: &mut [FioLoad]) -> Result<()> {
     let before = std::fs::read(data)?;
     until(WAIT_TIMEOUT, "each node writes", || {
         loads.iter_mut().try_for_each(FioLoad::assert_running)?;

@@ -9,7 +9,7 @@ use testkit::wait::until;
 
 use super::ClusterEnv;
 use super::fixture::{ClusterSpec, Member, TestCluster, WAIT_TIMEOUT};
-use super::replicated_volumes::is_refused;
+use super::replicated_volumes::assert_refused;
 use super::storage_server::{DATA_IQN, StorageServer};
 
 const NODES: [u8; 3] = [1, 2, 3];
@@ -17,7 +17,7 @@ const NODES: [u8; 3] = [1, 2, 3];
 const CONCURRENT_CHANGES: u32 = 10;
 
 /// Gives each node a system ID and a private disk.
-fn settings(dir: &Path) -> Result<()> {
+fn write_lvm_conf(dir: &Path) -> Result<()> {
     for id in NODES {
         let (etc, disks) = (dir.join(format!("{id}/root/etc/lvm")), dir.join(format!("{id}/disks")));
         [&etc, &disks].into_iter().try_for_each(std::fs::create_dir_all)?;
@@ -32,21 +32,21 @@ fn settings(dir: &Path) -> Result<()> {
 }
 
 /// Whether a node has a device for `volume`.
-fn has(member: &Member, volume: &str) -> Result<bool> {
+fn has_volume(member: &Member, volume: &str) -> Result<bool> {
     Ok(member.ok("plinth devices")?.contains(&format!("/dev/{volume}")))
 }
 
 fn assert_active_on(cluster: &TestCluster<'_>, volume: &str, expected: &[u8]) -> Result<()> {
     let mut found = Vec::new();
     for member in &cluster.members {
-        found.extend(has(member, volume)?.then_some(member.id));
+        found.extend(has_volume(member, volume)?.then_some(member.id));
     }
     ensure!(found == expected, "{volume} is active on {found:?}, expected {expected:?}");
     Ok(())
 }
 
 /// In a volume group without locks or an owner, a volume that is in use on one node is refused on the other.
-fn unshared(cluster: &TestCluster<'_>, lun: &str) -> Result<()> {
+fn group_without_locks(cluster: &TestCluster<'_>, lun: &str) -> Result<()> {
     let (one, two) = (cluster.member(1), cluster.member(2));
     one.ok(&format!("vgcreate --systemid= -s 1M ha {lun}"))?;
     one.ok("lvcreate -y -l2 -n data ha")?;
@@ -54,16 +54,16 @@ fn unshared(cluster: &TestCluster<'_>, lun: &str) -> Result<()> {
     one.ok("lvcreate -an -V 8M -n other --thinpool ha/pool")?;
     for command in ["lvchange -ay ha/data", "lvchange -ay ha/other", "lvremove -f ha/data", "vgchange -cy ha"]
     {
-        is_refused(two, command, "in use on node 1")?;
+        assert_refused(two, command, "in use on node 1")?;
     }
     one.ok("lvchange -an ha/data")?;
     two.ok("lvchange -ay ha/data")?;
-    is_refused(one, "vgchange -ay ha", "ha/data is in use on node 2")?;
+    assert_refused(one, "vgchange -ay ha", "ha/data is in use on node 2")?;
     two.ok("vgchange -an ha")?;
     one.ok("lvremove -f ha/pool").map(drop)
 }
 
-/// Both nodes change that volume group concurrently. The loser of a race gets an error, and the winner's change is preserved.
+/// Both nodes change the volume group `ha` concurrently. The loser of a race gets an error, and the winner's change is preserved.
 fn concurrent_changes(cluster: &TestCluster<'_>) -> Result<()> {
     let add_tags = |member: &Member| {
         let mut added = Vec::new();
@@ -95,31 +95,31 @@ fn volume_group_fails_over(cluster: &mut TestCluster<'_>) -> Result<()> {
     let (one, two) = (cluster.member(1), cluster.member(2));
     one.ok("vgchange --systemid web1 ha")?;
     one.ok("vgchange -ay ha")?;
-    is_refused(one, "vgchange -y --systemid web2 ha", "must be deactivated")?;
-    is_refused(two, "vgchange -ay ha", "system ID web1")?;
+    assert_refused(one, "vgchange -y --systemid web2 ha", "must be deactivated")?;
+    assert_refused(two, "vgchange -ay ha", "system ID web1")?;
     two.ok("pvscan --cache -aay")?;
     assert_active_on(cluster, "ha/data", &[1])?;
     cluster.kill(1)?;
-    cluster.settles(&[2, 3])?;
+    cluster.wait_until_settled(&[2, 3])?;
     let two = cluster.member(2);
     two.ok("vgchange -y --config local/extra_system_ids=[\"web1\"] --systemid web2 ha")?;
     two.ok("vgchange -ay ha")?;
-    let since = cluster.story.mark("web2 has taken over the volume group");
+    let since = cluster.timeline.mark("web2 has taken over the volume group");
     cluster.launch(1)?;
-    cluster.settles(&NODES)?;
+    cluster.wait_until_settled(&NODES)?;
     let (one, two) = (cluster.member(1), cluster.member(2));
     one.wait_for_log(
         since,
         &["cannot reactivate the volume yet", "vg=ha lv=data ", "its system ID is web2"],
     )?;
-    is_refused(one, "vgchange -ay ha", "system ID web2")?;
+    assert_refused(one, "vgchange -ay ha", "system ID web2")?;
     assert_active_on(cluster, "ha/data", &[2])?;
     one.ok("vgchange -an ha")?;
     two.ok("vgremove -f ha").map(drop)
 }
 
 /// The third node cannot see the volume group, and has a local group and volume with the same names.
-fn not_seen_by_all(cluster: &TestCluster<'_>, dir: &Path, lun: &str) -> Result<()> {
+fn group_not_visible_to_all(cluster: &TestCluster<'_>, dir: &Path, lun: &str) -> Result<()> {
     let (one, two, three) = (cluster.member(1), cluster.member(2), cluster.member(3));
     let own = |id: u8| dir.join(format!("{id}/disks/own")).display().to_string();
     three.ok(&format!("vgcreate -s 1M vg {}", own(3)))?;
@@ -142,17 +142,17 @@ fn not_seen_by_all(cluster: &TestCluster<'_>, dir: &Path, lun: &str) -> Result<(
     one.ok(&format!("vgreduce vg {}", own(1))).map(drop)
 }
 
-/// A node outside the cluster reports that as the error, and is usable as soon as it has quorum.
+/// On a node outside the cluster, a command fails with "not in a cluster". It succeeds as soon as the node has quorum.
 fn just_joined(cluster: &TestCluster<'_>, dir: &Path) -> Result<()> {
     let three = cluster.member(3);
     let create = format!("vgcreate -cy -s 1M own {}", dir.join("3/disks/own").display());
     three.ok("cman_tool leave")?;
-    is_refused(three, &create, "not in a cluster")?;
+    assert_refused(three, &create, "not in a cluster")?;
     three.ok("cman_tool join -w -q")?;
     three.ok(&create)?;
     three.ok("lvcreate -y -l1 -n data own")?;
     three.ok("vgremove -f own")?;
-    cluster.settles(&NODES)
+    cluster.wait_until_settled(&NODES)
 }
 
 /// Starts the processes that Pacemaker's LVM-activate looks for, as their agents do. They run while the node is a cluster member.
@@ -177,11 +177,11 @@ fn placeholder_daemons(cluster: &TestCluster<'_>) -> Result<()> {
     let refused = three.run("clvmd")?;
     ensure!(refused.code == Some(1) && refused.stderr.contains("not in a cluster"), "{}", refused.text());
     three.ok("cman_tool join -w -q")?;
-    cluster.settles(&NODES)
+    cluster.wait_until_settled(&NODES)
 }
 
 /// Asserts the kind of volume group that LVM-activate would detect.
-fn has_kind(member: &Member, kind: &str) -> Result<()> {
+fn assert_group_kind(member: &Member, kind: &str) -> Result<()> {
     let output = member.ok(
         "vgs --foreign --nolocking --noheadings --nameprefixes --rows --config report/compact_output=0 -o \
          name,clustered,lock_type,systemid,tags vg",
@@ -191,16 +191,16 @@ fn has_kind(member: &Member, kind: &str) -> Result<()> {
 }
 
 /// As with lvmlockd, each node decides for itself which volumes are active on it.
-fn node_by_node(cluster: &TestCluster<'_>) -> Result<()> {
+fn per_node_activation(cluster: &TestCluster<'_>) -> Result<()> {
     let (one, two) = (cluster.member(1), cluster.member(2));
-    has_kind(one, "LVM2_VG_CLUSTERED='clustered'")?;
+    assert_group_kind(one, "LVM2_VG_CLUSTERED='clustered'")?;
     one.ok("vgchange -cn --locktype dlm vg")?;
-    has_kind(one, "LVM2_VG_LOCK_TYPE='dlm'")?;
+    assert_group_kind(one, "LVM2_VG_LOCK_TYPE='dlm'")?;
     [one, two].iter().try_for_each(|member| member.ok("vgchange --lockstart vg").map(drop))?;
     one.ok("lvchange -ay vg/data")?;
-    is_refused(two, "lvchange -asy vg/data", "in use on node 1")?;
+    assert_refused(two, "lvchange -asy vg/data", "in use on node 1")?;
     [one, two].iter().try_for_each(|member| member.ok("lvchange -asy vg/data").map(drop))?;
-    is_refused(two, "vgchange --lockstop vg", "must be deactivated")?;
+    assert_refused(two, "vgchange --lockstop vg", "must be deactivated")?;
     two.ok("lvchange -an vg/data")?;
     two.ok("vgchange --lockstop vg")?;
     assert_active_on(cluster, "vg/data", &[1])
@@ -217,7 +217,7 @@ fn without_quorum(cluster: &TestCluster<'_>) -> Result<()> {
     for command in
         ["lvcreate -an -l1 vg", "lvextend -l +1 vg/data", "lvchange -aey vg/data", "vgremove -f vg"]
     {
-        is_refused(one, command, "no quorum")?;
+        assert_refused(one, command, "no quorum")?;
     }
     ensure!(
         one.ok("lvs --noheadings -o lv_name vg")?.trim() == "data",
@@ -227,29 +227,29 @@ fn without_quorum(cluster: &TestCluster<'_>) -> Result<()> {
     assert_active_on(cluster, "vg/data", &[])?;
     cluster.set_fence_device_works(true)?;
     cluster.heal()?;
-    cluster.settles(&NODES)?;
+    cluster.wait_until_settled(&NODES)?;
     cluster.member(2).ok("lvchange -aey vg/data").map(drop)
 }
 
 /// Runs all checks of volume group failover.
-pub fn all(world: &ClusterEnv) -> Result<()> {
-    let dir = world.scratch.at().join("failover");
-    settings(&dir)?;
-    let _storage = world.storage("san")?;
-    let mut cluster = world.cluster("failover", &ClusterSpec::nodes(3))?;
-    cluster.settles(&NODES)?;
+pub fn all(env: &ClusterEnv) -> Result<()> {
+    let dir = env.scratch.at().join("failover");
+    write_lvm_conf(&dir)?;
+    let _storage = env.storage("san")?;
+    let mut cluster = env.cluster("failover", &ClusterSpec::nodes(3))?;
+    cluster.wait_until_settled(&NODES)?;
     for id in [1, 2] {
         StorageServer::import(cluster.member(id), DATA_IQN, false)?;
     }
     let devices = cluster.member(1).ok("plinth devices")?;
     let lun =
         devices.split_whitespace().find(|word| word.starts_with("/dev/disk/by-id/")).context("no LUN")?;
-    unshared(&cluster, lun).context("a group without locks")?;
+    group_without_locks(&cluster, lun).context("a group without locks")?;
     concurrent_changes(&cluster).context("concurrent changes")?;
     volume_group_fails_over(&mut cluster).context("a takeover")?;
-    not_seen_by_all(&cluster, &dir, lun).context("a group that one node does not see")?;
+    group_not_visible_to_all(&cluster, &dir, lun).context("a group that one node does not see")?;
     just_joined(&cluster, &dir).context("a node that has just joined")?;
     placeholder_daemons(&cluster).context("clvmd and lvmlockd")?;
-    node_by_node(&cluster).context("a shared group")?;
+    per_node_activation(&cluster).context("a shared group")?;
     without_quorum(&cluster).context("without quorum")
 }

@@ -12,7 +12,7 @@ use testkit::wait::until;
 /// The extra time that fio gets to read everything back at the end.
 const VERIFY_TIMEOUT: Duration = Duration::from_secs(240);
 
-/// The run time of a load that the test ends.
+/// The run time of a load that runs until the test stops it.
 const ENDLESS_SECONDS: u64 = 86_400;
 const JSON: &str = "--output-format=json";
 const DEEP_QUEUE_JOB: [&str; 5] =
@@ -149,8 +149,8 @@ pub struct KernelLog {
 impl KernelLog {
     /// Starts at the current end of the log.
     pub fn new() -> Result<Self> {
-        let begin_s = lines()?.iter().map(|(at, _)| *at).fold(0.0, f64::max);
-        Ok(Self { start_seconds: begin_s })
+        let start_seconds = lines()?.iter().map(|(at, _)| *at).fold(0.0, f64::max);
+        Ok(Self { start_seconds })
     }
 
     /// Returns the lines since the start that report errors of `device`.

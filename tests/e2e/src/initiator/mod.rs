@@ -45,31 +45,31 @@ pub struct LoadIntensity {
 /// Registers the cases.
 pub fn register(registry: &mut CaseRegistry<'_, '_>) {
     let intensity = registry.options.hardness;
-    registry.add_on_two_hosts("e2e::initiator::file_system_survives_target_kills", move |world| {
-        survives(world, intensity)
+    registry.add_on_two_hosts("e2e::initiator::file_system_survives_target_kills", move |env| {
+        file_system_survives_target_kills(env, intensity)
     });
     registry.add_on_two_hosts("e2e::initiator::io_fails_after_replacement_timeout", replacement_timeout);
-    registry.add_on_two_hosts("e2e::initiator::multipath_survives_path_loss", move |world| {
-        two_paths(world, intensity)
+    registry.add_on_two_hosts("e2e::initiator::multipath_survives_path_loss", move |env| {
+        multipath_survives_path_loss(env, intensity)
     });
-    registry.add_on_two_hosts("e2e::initiator::file_system_survives_daemon_kill", move |world| {
-        daemon_killed(world, intensity)
+    registry.add_on_two_hosts("e2e::initiator::file_system_survives_daemon_kill", move |env| {
+        file_system_survives_daemon_kill(env, intensity)
     });
-    registry.add_on_two_hosts("smoke::initiator", automatic);
+    registry.add_on_two_hosts("smoke::initiator", automatic_login_at_startup);
     registry
         .add_on_two_hosts("e2e::initiator::stuck_target_blocks_no_command", stuck_target_blocks_no_command);
     registry.add_on_two_hosts("e2e::initiator::uses_open_iscsi_records", adopts_open_iscsi_database);
 }
 
 /// Kills and restarts the target `kills` times, spread evenly over the load's duration.
-fn survives(world: &TargetEnv, intensity: LoadIntensity) -> Result<()> {
-    let mut target = world.target("survives", &[portal(TARGET)], 512 * MIB, "")?;
-    let node = world.node("survives")?;
+fn file_system_survives_target_kills(env: &TargetEnv, intensity: LoadIntensity) -> Result<()> {
+    let mut target = env.target("survives", &[portal(TARGET)], 512 * MIB, "")?;
+    let node = env.node("survives")?;
     let disk =
-        world.login(&node, PORTAL, &[&NOP_OUT_SETTINGS[..], &[(REPLACEMENT_TIMEOUT_KEY, "120")]].concat())?;
+        env.login(&node, PORTAL, &[&NOP_OUT_SETTINGS[..], &[(REPLACEMENT_TIMEOUT_KEY, "120")]].concat())?;
     let kernel = KernelLog::new()?;
     make_file_system(&disk.device)?;
-    let mounted = MountGuard::new(&disk.device, &world.scratch.join("survives/mnt"))?;
+    let mounted = MountGuard::new(&disk.device, &env.scratch.join("survives/mnt"))?;
     let mut load = FioLoad::on_files(&mounted.at)?;
     let pause = Duration::from_secs(intensity.load_seconds) / (intensity.kills + 1);
     for _ in 0..intensity.kills {
@@ -86,14 +86,14 @@ fn survives(world: &TargetEnv, intensity: LoadIntensity) -> Result<()> {
     ensure!(errors.is_empty(), "the kernel's log has errors of {}: {errors:#?}", disk.device.display());
     node.logout(IQN, PORTAL)?;
     // The synced data is in the target's backing file, whose file system must be consistent.
-    check_file_system(&world.scratch.join("survives/lun1.img"))
+    check_file_system(&env.scratch.join("survives/lun1.img"))
 }
 
-fn replacement_timeout(world: &TargetEnv) -> Result<()> {
-    let mut target = world.target("replacement-timeout", &[portal(TARGET)], 64 * MIB, "")?;
-    let node = world.node("replacement-timeout")?;
+fn replacement_timeout(env: &TargetEnv) -> Result<()> {
+    let mut target = env.target("replacement-timeout", &[portal(TARGET)], 64 * MIB, "")?;
+    let node = env.node("replacement-timeout")?;
     let disk =
-        world.login(&node, PORTAL, &[&NOP_OUT_SETTINGS[..], &[(REPLACEMENT_TIMEOUT_KEY, "4")]].concat())?;
+        env.login(&node, PORTAL, &[&NOP_OUT_SETTINGS[..], &[(REPLACEMENT_TIMEOUT_KEY, "4")]].concat())?;
     let mut pattern = Pattern::new(1);
     pattern.write(&disk.device, 8)?;
     target.kill()?;
@@ -116,12 +116,12 @@ fn replacement_timeout(world: &TargetEnv) -> Result<()> {
     node.logout(IQN, PORTAL)
 }
 
-fn two_paths(world: &TargetEnv, intensity: LoadIntensity) -> Result<()> {
-    let _target = world.target("two-paths", &[portal(TARGET), portal(TARGET_SECOND_LINK)], 256 * MIB, "")?;
-    let node = world.node("two-paths")?;
+fn multipath_survives_path_loss(env: &TargetEnv, intensity: LoadIntensity) -> Result<()> {
+    let _target = env.target("two-paths", &[portal(TARGET), portal(TARGET_SECOND_LINK)], 256 * MIB, "")?;
+    let node = env.node("two-paths")?;
     let values = [&NOP_OUT_SETTINGS[..], &[(REPLACEMENT_TIMEOUT_KEY, "3")]].concat();
-    let disk = world.login(&node, PORTAL, &values)?;
-    world.login(&node, SECOND_LINK_PORTAL, &values).context("the second portal")?;
+    let disk = env.login(&node, PORTAL, &values)?;
+    env.login(&node, SECOND_LINK_PORTAL, &values).context("the second portal")?;
     let both = |what| {
         until(DEFAULT_TIMEOUT, what, || {
             let paths = paths(&node)?;
@@ -129,15 +129,15 @@ fn two_paths(world: &TargetEnv, intensity: LoadIntensity) -> Result<()> {
         })
     };
     both("two active paths")?;
-    let mut load = FioLoad::on_device(&disk.device, &world.scratch.join("two-paths/load"))?;
+    let mut load = FioLoad::on_device(&disk.device, &env.scratch.join("two-paths/load"))?;
     std::thread::sleep(Duration::from_secs(2));
-    world.net.set_second_link(false)?;
+    env.net.set_second_link(false)?;
     let noticed = until(DEFAULT_TIMEOUT, "one failed path", || {
         let paths = paths(&node)?;
         Ok(paths.iter().any(|p| p.1 == "failed").then_some(paths))
     });
     load.assert_running()?;
-    world.net.set_second_link(true)?;
+    env.net.set_second_link(true)?;
     let cut = noticed?;
     ensure!(
         cut.iter().all(|p| (p.0 == SECOND_LINK_PORTAL) == (p.1 == "failed")),
@@ -159,12 +159,12 @@ fn two_paths(world: &TargetEnv, intensity: LoadIntensity) -> Result<()> {
     node.logout(IQN, PORTAL)
 }
 
-fn daemon_killed(world: &TargetEnv, intensity: LoadIntensity) -> Result<()> {
-    let _target = world.target("killed", &[portal(TARGET)], 512 * MIB, "")?;
-    let mut node = world.node("killed")?;
-    let disk = world.login(&node, PORTAL, &[("node.startup", "automatic")])?;
+fn file_system_survives_daemon_kill(env: &TargetEnv, intensity: LoadIntensity) -> Result<()> {
+    let _target = env.target("killed", &[portal(TARGET)], 512 * MIB, "")?;
+    let mut node = env.node("killed")?;
+    let disk = env.login(&node, PORTAL, &[("node.startup", "automatic")])?;
     make_file_system(&disk.device)?;
-    let mounted = MountGuard::new(&disk.device, &world.scratch.join("killed/mnt"))?;
+    let mounted = MountGuard::new(&disk.device, &env.scratch.join("killed/mnt"))?;
     let mut load = FioLoad::on_files(&mounted.at)?;
     std::thread::sleep(Duration::from_secs(intensity.load_seconds) / 3);
     load.assert_running()?;
@@ -180,10 +180,10 @@ fn daemon_killed(world: &TargetEnv, intensity: LoadIntensity) -> Result<()> {
     node.stop()
 }
 
-fn automatic(world: &TargetEnv) -> Result<()> {
-    let _target = world.target("automatic", &[portal(TARGET)], 64 * MIB, "")?;
-    let mut node = world.node("automatic")?;
-    let disk = world.login(&node, PORTAL, &[("node.startup", "automatic")])?;
+fn automatic_login_at_startup(env: &TargetEnv) -> Result<()> {
+    let _target = env.target("automatic", &[portal(TARGET)], 64 * MIB, "")?;
+    let mut node = env.node("automatic")?;
+    let disk = env.login(&node, PORTAL, &[("node.startup", "automatic")])?;
     let mut pattern = Pattern::new(2);
     pattern.write(&disk.device, 4)?;
     node.stop()?;
@@ -212,15 +212,15 @@ fn automatic(world: &TargetEnv) -> Result<()> {
     Ok(())
 }
 
-fn stuck_target_blocks_no_command(world: &TargetEnv) -> Result<()> {
-    let target = world.target("stuck", &[portal(TARGET)], 64 * MIB, "")?;
-    let node = world.node("stuck")?;
+fn stuck_target_blocks_no_command(env: &TargetEnv) -> Result<()> {
+    let target = env.target("stuck", &[portal(TARGET)], 64 * MIB, "")?;
+    let node = env.node("stuck")?;
     let times = [
         ("node.conn[0].timeo.login_timeout", "4"),
         ("node.conn[0].timeo.logout_timeout", "4"),
         ("node.session.initial_login_retry_max", "2"),
     ];
-    let disk = world.login(&node, PORTAL, &times)?;
+    let disk = env.login(&node, PORTAL, &times)?;
     let stopped = PauseGuard::new(target.pid()?)?;
     // Commands that need no response from the target must succeed, and the others must fail. `iscsiadm` runs with a timeout here.
     for args in [&["-m", "session", "-P", "3"][..], &["-m", "session", "--stats"], &["-m", "node", "-P", "1"]]
@@ -262,12 +262,12 @@ fn write_record(path: &Path, text: &str) -> Result<()> {
 
 /// A database written by open-iscsi 2.1.8 for a target with mutual CHAP must be found, used to log in at startup, and left
 /// unchanged.
-fn adopts_open_iscsi_database(world: &TargetEnv) -> Result<()> {
+fn adopts_open_iscsi_database(env: &TargetEnv) -> Result<()> {
     const OPEN_ISCSI_TARGET_IQN: &str = "iqn.2026-11.org.example:disks";
     let (record, found) = (include_str!("../../open-iscsi/node"), include_str!("../../open-iscsi/st_config"));
-    let mut target: Target = world.target("taken-over", &[portal(TARGET)], 64 * MIB, "")?;
+    let mut target: Target = env.target("taken-over", &[portal(TARGET)], 64 * MIB, "")?;
     target.add_target(2, OPEN_ISCSI_TARGET_IQN)?;
-    let path = world.scratch.join("taken-over/theirs.img");
+    let path = env.scratch.join("taken-over/theirs.img");
     sparse_file(&path, 64 * MIB)?;
     target.add_lun(2, &Lun { number: 1, path, ..Lun::default() })?;
     for (user, secret, outgoing) in [("bob", "secret-of-bob", false), ("carol", "secret-of-carol", true)] {
@@ -276,7 +276,7 @@ fn adopts_open_iscsi_database(world: &TargetEnv) -> Result<()> {
         target.admin(&[&bind[..], if outgoing { &["--outgoing"] } else { &[] }].concat())?;
     }
 
-    let iscsi = world.scratch.join("taken-over/node/root/etc/iscsi");
+    let iscsi = env.scratch.join("taken-over/node/root/etc/iscsi");
     let nodes = format!("nodes/{OPEN_ISCSI_TARGET_IQN}/10.77.0.1,3260,1");
     let file = iscsi.join(&nodes).join("default");
     write_record(&file, record)?;
@@ -285,7 +285,7 @@ fn adopts_open_iscsi_database(world: &TargetEnv) -> Result<()> {
     let link = discovered.join(format!("{OPEN_ISCSI_TARGET_IQN},10.77.0.1,3260,1,default"));
     std::os::unix::fs::symlink(format!("/etc/iscsi/{nodes}"), link)?;
 
-    let node: Node = world.node("taken-over")?;
+    let node: Node = env.node("taken-over")?;
     let disk = wait_for_running_disk(&node)?;
     ensure!(disk.iqn == OPEN_ISCSI_TARGET_IQN, "unexpected target: {disk:?}");
     ensure!(readable(&disk.device, Duration::from_secs(20))?, "the disk cannot be read");

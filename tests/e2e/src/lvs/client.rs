@@ -87,12 +87,13 @@ impl Flow {
         let length = self.with_flow_context((&self.socket).read(&mut buffer), "wait for the reply")?;
         let line = buffer[..length].split(|byte| *byte == b'\n').next().unwrap_or_default();
         let text = String::from_utf8_lossy(line);
-        let [server, peer, own, client] = text.split(' ').collect::<Vec<_>>()[..] else {
+        let [server, peer, local, client] = text.split(' ').collect::<Vec<_>>()[..] else {
             bail!("{} received the invalid reply {text:?} from {}", self.from, self.to)
         };
-        let (server, peer, own, client) = (server.parse()?, peer.parse()?, own.parse()?, client.parse().ok());
+        let (server, peer, local, client) =
+            (server.parse()?, peer.parse()?, local.parse()?, client.parse().ok());
         Ok((
-            ServerReply { server, peer, local: own, client },
+            ServerReply { server, peer, local, client },
             buffer.get(line.len() + 1..length).unwrap_or_default().to_vec(),
         ))
     }
@@ -121,11 +122,11 @@ impl Flow {
         Ok(reply)
     }
 
-    /// Reads and verifies the next `bytes` bytes of a download, at offset `before`.
-    pub fn verify_download(&self, before: usize, bytes: usize) -> Result<()> {
+    /// Reads and verifies the next `bytes` bytes of a download, starting at `offset`.
+    pub fn verify_download(&self, offset: usize, bytes: usize) -> Result<()> {
         let mut got = vec![0; bytes];
         self.with_flow_context((&self.socket).read_exact(&mut got), "download")?;
-        ensure!(got == pattern(before + bytes)[before..], "a download from {} is corrupt", self.to);
+        ensure!(got == pattern(offset + bytes)[offset..], "a download from {} is corrupt", self.to);
         Ok(())
     }
 
@@ -157,7 +158,7 @@ pub fn visit(protocol: Protocol, client: u16, to: SocketAddr) -> Result<u8> {
 }
 
 /// Like `visit`, but returns `None` if the connection is refused.
-pub fn knock(protocol: Protocol, client: u16, to: SocketAddr) -> Result<Option<u8>> {
+pub fn probe_unless_refused(protocol: Protocol, client: u16, to: SocketAddr) -> Result<Option<u8>> {
     match visit(protocol, client, to) {
         Err(e) if e.downcast_ref::<io::Error>().is_some_and(|e| e.kind() == ErrorKind::ConnectionRefused) => {
             Ok(None)

@@ -3,38 +3,41 @@
 use anyhow::{Result, ensure};
 
 use super::client::Protocol::{Tcp, Udp};
-use super::client::{Flow, connections_per_server, knock};
+use super::client::{Flow, connections_per_server, probe_unless_refused};
 use super::failover::instance;
 use super::fixture::LvsFixture;
 use super::load::ConnectionLoad;
 use super::net::{Address, Family, Host, SERVERS, VIP};
 use super::service_config::{ForwardingMethod, virtual_server};
-use super::{becomes, has, same, step};
+use super::{assert_contains, assert_equal, step, wait_for_value};
 use crate::worker::Worker;
 
 const CONFIG_FILE: &str = "keepalived.conf";
 
-pub fn reloads(rig: &mut LvsFixture) -> Result<()> {
-    rig.start()?;
-    let (director, web, names) = (rig.director(1), VIP.at(Family::V4, 80), VIP.at(Family::V4, 53));
-    let one_more = |n: u8| {
+pub fn reload_changes_only_differences(fixture: &mut LvsFixture) -> Result<()> {
+    fixture.start_director()?;
+    let (director, web, dns) = (fixture.director(1), VIP.at(Family::V4, 80), VIP.at(Family::V4, 53));
+    let extra_instance = |n: u8| {
         let own = format!("interface eth0;virtual_router_id {};advert_int 0.1;version 3", n + 100);
         format!("vrrp_instance MORE{n} {{;{own};virtual_ipaddress {{;10.1.0.{}/24;}};}};", n + 100)
             .replace(';', "\n")
     };
     let fixed = instance(100, 0.2)
-        + &(1..20).map(one_more).collect::<String>()
-        + &virtual_server(names, ForwardingMethod::Nat, "protocol UDP", &SERVERS, "");
+        + &(1..20).map(extra_instance).collect::<String>()
+        + &virtual_server(dns, ForwardingMethod::Nat, "protocol UDP", &SERVERS, "");
     let file =
         |servers: &[u8]| fixed.clone() + &virtual_server(web, ForwardingMethod::Nat, "", servers, "weight 1");
     director.apply_config(CONFIG_FILE, &file(&SERVERS))?;
-    becomes("the director has the address", &true, || rig.net.has_vip(1))?;
-    let more = || Ok(rig.net.run(Host::Director(1), "ip -4 address show eth0")?.matches("inet ").count());
-    becomes("its addresses", &21, more)?;
-    becomes("log lines for MASTER transitions", &20, || director.count_log_lines(&["vrrp: ", ": MASTER"]))?;
+    wait_for_value("the director has the address", &true, || fixture.net.has_vip(1))?;
+    let count_addresses =
+        || Ok(fixture.net.run(Host::Director(1), "ip -4 address show eth0")?.matches("inet ").count());
+    wait_for_value("its addresses", &21, count_addresses)?;
+    wait_for_value("log lines for MASTER transitions", &20, || {
+        director.count_log_lines(&["vrrp: ", ": MASTER"])
+    })?;
     step("a service is added", || {
         let (load, vrrp_lines) = (ConnectionLoad::start(&[web], 40)?, director.count_log_lines(&["vrrp: "])?);
-        let mut datagrams = Worker::start(Flow::open(Udp, 1, names)?, |flow| {
+        let mut datagrams = Worker::start(Flow::open(Udp, 1, dns)?, |flow| {
             std::thread::sleep(std::time::Duration::from_millis(1));
             flow.identify_server().map(drop)
         });
@@ -43,10 +46,14 @@ pub fn reloads(rig: &mut LvsFixture) -> Result<()> {
             CONFIG_FILE,
             &(file(&SERVERS) + &virtual_server(secure, ForwardingMethod::Route, "", &[1, 2], "weight 0")),
         )?;
-        same("the server chosen if all weights are 0", &knock(Tcp, 1, secure)?, &None)?;
+        assert_equal(
+            "the server chosen if all weights are 0",
+            &probe_unless_refused(Tcp, 1, secure)?,
+            &None,
+        )?;
         load.assert_none_lost()?;
         step("no datagram is lost", || datagrams.finish())?;
-        same("VRRP log lines", &director.count_log_lines(&["vrrp: "])?, &vrrp_lines)
+        assert_equal("VRRP log lines", &director.count_log_lines(&["vrrp: "])?, &vrrp_lines)
     })?;
     step("a server is removed from the file during 200 downloads", || {
         // More than a client buffers before it reads.
@@ -58,8 +65,8 @@ pub fn reloads(rig: &mut LvsFixture) -> Result<()> {
         };
         let downloads = (1..=200).map(begin).collect::<Result<Vec<_>>>()?;
         director.reload(CONFIG_FILE, &file(&[2, 3, 4]))?;
-        same("new connections", &connections_per_server(Tcp, 30, web)?, &[0, 10, 10, 10])?;
-        has(&director.status()?, &["leaving"])?;
+        assert_equal("new connections", &connections_per_server(Tcp, 30, web)?, &[0, 10, 10, 10])?;
+        assert_contains(&director.status()?, &["leaving"])?;
         downloads.into_iter().try_for_each(|flow| flow.verify_download(1000, BYTES - 1000))
     })?;
     let (good, table) = (file(&SERVERS), director.ok("ipvsadm -S -n")?);
@@ -76,18 +83,18 @@ pub fn reloads(rig: &mut LvsFixture) -> Result<()> {
         let line =
             output.text().split(&format!("{CONFIG_FILE}:")).nth(1).and_then(|rest| rest.chars().next());
         ensure!(!output.ok() && line.is_some_and(|c| c.is_ascii_digit()), "bad file {n}: {output:?}");
-        same(
+        assert_equal(
             "the table and the addresses after a bad file",
-            &(&director.ok("ipvsadm -S -n")?, more()?),
+            &(&director.ok("ipvsadm -S -n")?, count_addresses()?),
             &(&table, 21),
         )?;
     }
     Ok(())
 }
 
-pub fn hands(rig: &mut LvsFixture) -> Result<()> {
-    rig.start_single_director()?;
-    let (director, web) = (rig.director(1), VIP.at(Family::V4, 80));
+pub fn manual_changes_last_until_reload(fixture: &mut LvsFixture) -> Result<()> {
+    fixture.start_single_director()?;
+    let (director, web) = (fixture.director(1), VIP.at(Family::V4, 80));
     let file = |last: u8| {
         let (first, last) = (Address::server(1).ip(Family::V4), Address::server(last).ip(Family::V4));
         format!(
@@ -96,58 +103,58 @@ pub fn hands(rig: &mut LvsFixture) -> Result<()> {
         )
     };
     director.apply_config("ldirectord.cf", &file(3))?;
-    director.weighs(web, [Some(1), Some(1), Some(1), None])?;
+    director.wait_for_weights(web, [Some(1), Some(1), Some(1), None])?;
     step("a server is deleted manually", || {
         director.ok(&format!("ipvsadm -d -t {web} -r {}", ForwardingMethod::Route.server(1, web)))?;
-        let enough = rig.state(2).checks + 3;
-        becomes("three rounds", &true, || Ok(rig.state(2).checks >= enough))?;
-        same("new connections", &connections_per_server(Tcp, 8, web)?, &[0, 4, 4, 0])?;
-        has(&director.status()?, &["deleted"])
+        let enough = fixture.state(2).checks + 3;
+        wait_for_value("three rounds", &true, || Ok(fixture.state(2).checks >= enough))?;
+        assert_equal("new connections", &connections_per_server(Tcp, 8, web)?, &[0, 4, 4, 0])?;
+        assert_contains(&director.status()?, &["deleted"])
     })?;
     step("the file changes and is reloaded automatically", || {
         director.write("ldirectord.cf", &file(4))?;
-        director.weighs(web, [Some(1); 4])
+        director.wait_for_weights(web, [Some(1); 4])
     })?;
     for command in [format!("ipvsadm -D -t {web}"), "ipvsadm -C".into()] {
         step(&command, || {
             director.ok(&command)?;
-            has(&director.status()?, &["deleted manually"])?;
+            assert_contains(&director.status()?, &["deleted manually"])?;
             director.ok("plinth lvs reload")?;
-            director.weighs(web, [Some(1); 4])?;
-            same("new connections", &connections_per_server(Tcp, 8, web)?, &[2; 4])
+            director.wait_for_weights(web, [Some(1); 4])?;
+            assert_equal("new connections", &connections_per_server(Tcp, 8, web)?, &[2; 4])
         })?;
     }
-    rig.state(1).fails_each = 1;
-    step("quiescent=yes", || director.weighs(web, [0, 1, 1, 1].map(Some)))
+    fixture.state(1).fail_every = 1;
+    step("quiescent=yes", || director.wait_for_weights(web, [0, 1, 1, 1].map(Some)))
 }
 
 /// Checks a file that is unreadable at startup, an edit without a reload, and keepalived's signals.
-pub fn unloaded(rig: &mut LvsFixture) -> Result<()> {
-    rig.start_single_director()?;
+pub fn unloaded_files_and_signals(fixture: &mut LvsFixture) -> Result<()> {
+    fixture.start_single_director()?;
     let [web, mail] = [80, 25].map(|port| VIP.at(Family::V4, port));
     let file = |service, servers: &[u8]| virtual_server(service, ForwardingMethod::Nat, "", servers, "");
-    rig.director(1).apply_config(CONFIG_FILE, &file(web, &[1]))?;
-    rig.director(1).apply_config("late.conf", &file(mail, &[1]))?;
-    rig.daemon(1).stop()?;
-    rig.director(1).ok("plinth lvs withdraw")?;
-    rig.director(1).write("late.conf", "include missing.conf\n")?;
-    rig.daemon(1).launch()?;
-    let (director, first) = (rig.director(1), [Some(1), None, None, None]);
-    director.weighs(web, first)?;
-    has(&director.status()?, &["missing.conf"])?;
+    fixture.director(1).apply_config(CONFIG_FILE, &file(web, &[1]))?;
+    fixture.director(1).apply_config("late.conf", &file(mail, &[1]))?;
+    fixture.daemon(1).stop()?;
+    fixture.director(1).ok("plinth lvs withdraw")?;
+    fixture.director(1).write("late.conf", "include missing.conf\n")?;
+    fixture.daemon(1).launch()?;
+    let (director, first) = (fixture.director(1), [Some(1), None, None, None]);
+    director.wait_for_weights(web, first)?;
+    assert_contains(&director.status()?, &["missing.conf"])?;
     director.write("missing.conf", &file(mail, &[1]))?;
-    director.weighs(mail, first)?;
+    director.wait_for_weights(mail, first)?;
 
     director.write(CONFIG_FILE, &file(web, &[2]))?;
     let is_reported = || Ok(director.status()?.contains("has changed since it was read"));
-    becomes("the edit is reported", &true, is_reported)?;
+    wait_for_value("the edit is reported", &true, is_reported)?;
     director.ok("plinth lvs reload")?;
-    same("the edit is reported after a reload", &is_reported()?, &false)?;
+    assert_equal("the edit is reported after a reload", &is_reported()?, &false)?;
 
     for (signal, count) in ["USR1", "USR2", "RTMIN+2"].into_iter().zip(1..) {
         let kill = format!("kill -{signal} {}", director.node.pid()?);
         testkit::command::TestCommand::new("bash").args(["-c", &kill]).success()?;
-        becomes("ignored signals", &count, || director.count_log_lines(&["ignoring a signal"]))?;
+        wait_for_value("ignored signals", &count, || director.count_log_lines(&["ignoring a signal"]))?;
     }
-    director.weighs(mail, first)
+    director.wait_for_weights(mail, first)
 }

@@ -13,7 +13,7 @@ use testkit::netns::run_inside;
 use super::client::Protocol;
 use super::fixture::METRICS_PORT;
 use super::net::{Address, FAMILIES, SERVERS};
-use super::{WAIT_TIMEOUT, becomes};
+use super::{WAIT_TIMEOUT, wait_for_value};
 
 /// A director's daemon and network namespace.
 pub struct Director {
@@ -83,8 +83,8 @@ impl Director {
     }
 
     /// Waits until a TCP service lists its servers with these weights. `None` means that a server is not listed.
-    pub fn weighs(&self, service: SocketAddr, weights: [Option<u64>; 4]) -> Result<()> {
-        becomes(&format!("the weights of {service}"), &weights, || {
+    pub fn wait_for_weights(&self, service: SocketAddr, weights: [Option<u64>; 4]) -> Result<()> {
+        wait_for_value(&format!("the weights of {service}"), &weights, || {
             Ok(self.list("")?.column(Protocol::Tcp, service, WEIGHT_COLUMN))
         })
     }
@@ -124,7 +124,9 @@ impl Director {
 
     /// Waits for a log line that contains all of `phrases`.
     pub fn wait_for_log(&self, phrases: &[&str]) -> Result<()> {
-        becomes(&format!("a log line with {phrases:?}"), &true, || Ok(self.count_log_lines(phrases)? > 0))
+        wait_for_value(&format!("a log line with {phrases:?}"), &true, || {
+            Ok(self.count_log_lines(phrases)? > 0)
+        })
     }
 
     pub fn metrics(&self) -> Result<String> {
@@ -153,7 +155,7 @@ impl Director {
     }
 
     /// Returns the head of the director's status and the tail of its log.
-    pub fn account(&self) -> String {
+    pub fn diagnostics(&self) -> String {
         let status = self.status().unwrap_or_else(|error| format!("{error:#}"));
         format!("{}\n{}", status.lines().take(24).collect::<Vec<_>>().join("\n"), tail(self.node.log(), 12))
     }

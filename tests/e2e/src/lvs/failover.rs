@@ -13,14 +13,14 @@ use super::fixture::LvsFixture;
 use super::load::{ConnectionLoad, OutageProbe};
 use super::net::{Address, FLOATING_ADDRESSES, FULL_NAT_SOURCE, Family, Host, SERVERS, VIP};
 use super::service_config::{EQUAL_WEIGHTS, FORWARDING_METHODS, ForwardingMethod, service, virtual_server};
-use super::{becomes, same, step};
+use super::{assert_equal, step, wait_for_value};
 
 fn address(method: ForwardingMethod) -> SocketAddr {
     VIP.at(Family::V4, [53, 80, 443, 8080][method as usize])
 }
 
 /// The persistent service, which is also used to measure the outage.
-fn names() -> SocketAddr {
+fn dns_service() -> SocketAddr {
     VIP.at(Family::V4, 53)
 }
 
@@ -45,7 +45,7 @@ fn services() -> String {
     group
         + &tcp
         + &virtual_server(
-            names(),
+            dns_service(),
             ForwardingMethod::Route,
             "protocol UDP;persistence_timeout 3600",
             &SERVERS,
@@ -53,16 +53,17 @@ fn services() -> String {
         )
 }
 
-pub fn by_vrrp(rig: &mut LvsFixture) -> Result<()> {
+pub fn vrrp_failover(fixture: &mut LvsFixture) -> Result<()> {
     // Use a longer interval when other cases run in parallel, because a director may stall for a while.
-    let seconds = if rig.env.runs > 1 { 0.2 } else { 0.4 };
+    let seconds = if fixture.env.runs > 1 { 0.2 } else { 0.4 };
     for (id, priority) in [(1, 150), (2, 100)] {
-        rig.start()?;
+        fixture.start_director()?;
         let sync = "global_defs {\nlvs_sync_daemon eth1 VI\n}\n";
-        rig.director(id)
+        fixture
+            .director(id)
             .apply_config("keepalived.conf", &[sync, &instance(priority, seconds), &services()].concat())?;
     }
-    run_failures(rig, &format!("VRRP each {seconds} s"))
+    run_failures(fixture, &format!("VRRP each {seconds} s"))
 }
 
 /// A power switch that only kills the daemon, which is all that the cluster can observe.
@@ -76,8 +77,8 @@ while grep -qs "$root" "/proc/$pid/environ"; do kill -9 "$pid"; sleep 0.01; done
 "#;
 
 /// Starts both directors as the nodes of a cluster with these services.
-pub fn cluster(rig: &mut LvsFixture, services: &str) -> Result<()> {
-    let switch = rig.dir.join("fence_switch");
+pub fn cluster(fixture: &mut LvsFixture, services: &str) -> Result<()> {
+    let switch = fixture.dir.join("fence_switch");
     std::fs::write(&switch, POWER_SWITCH_SCRIPT)?;
     std::fs::set_permissions(&switch, std::fs::Permissions::from_mode(0o755))?;
     let name = |id| Address::director(id).ip(Family::V4);
@@ -92,22 +93,22 @@ pub fn cluster(rig: &mut LvsFixture, services: &str) -> Result<()> {
          <heartbeat deadtime=\"{}ms\"/>\n<fence_daemon post_join_delay=\"120\"/>\n<clusternodes>\n{}</clusternodes>\n\
          <fencedevices><fencedevice name=\"switch\" agent=\"{}\"/></fencedevices>\n\
          <rm>\n{services}\n</rm>\n</cluster>\n",
-        2 * rig.env.token_ms,
+        2 * fixture.env.token_ms,
         [1, 2].map(node).concat(),
         switch.display(),
     );
     for id in [1, 2] {
-        let etc = rig.dir.join(format!("{id}/root/etc/cluster"));
+        let etc = fixture.dir.join(format!("{id}/root/etc/cluster"));
         std::fs::create_dir_all(&etc)?;
         std::fs::write(etc.join("cluster.conf"), &conf)?;
         std::fs::write(etc.join("key"), "thirty-two bytes for these tests")?;
         std::fs::write(etc.join("nodename"), name(id).to_string())?;
-        rig.start()?;
+        fixture.start_director()?;
     }
     Ok(())
 }
 
-pub fn by_cluster(rig: &mut LvsFixture) -> Result<()> {
+pub fn cluster_failover(fixture: &mut LvsFixture) -> Result<()> {
     let floating = FLOATING_ADDRESSES.iter().zip(1..).map(|((address, device), n)| {
         let params = format!("ip=\"{}\" cidr_netmask=\"24\" nic=\"{device}\"", address.ip(Family::V4));
         format!("<primitive id=\"address{n}\" agent=\"ocf:plinth:IPaddr2\"><params {params}/></primitive>\n")
@@ -118,81 +119,93 @@ pub fn by_cluster(rig: &mut LvsFixture) -> Result<()> {
     let location = format!("<location rsc=\"director\" node=\"{first}\" score=\"1000\"/>");
     // The agent starts only on a node that has a table.
     for id in [1, 2] {
-        let dir = rig.dir.join(format!("{id}/root/etc/plinth/lvs"));
+        let dir = fixture.dir.join(format!("{id}/root/etc/plinth/lvs"));
         std::fs::create_dir_all(&dir)?;
         std::fs::write(dir.join("keepalived.conf"), services())?;
     }
-    cluster(rig, &format!("<group id=\"director\">\n{group}</group>\n{location}"))?;
-    run_failures(rig, "the cluster")
+    cluster(fixture, &format!("<group id=\"director\">\n{group}</group>\n{location}"))?;
+    run_failures(fixture, "the cluster")
 }
 
 /// Waits until director `id` has the address, no ARP entry points to the other director, and the other (if alive) has released
 /// it.
-fn wait_for_master(rig: &LvsFixture, id: u8, other_is_alive: bool) -> Result<()> {
-    becomes(&format!("director {id} has the address, and the other one"), &(true, false), || {
+fn wait_for_master(fixture: &LvsFixture, id: u8, other_is_alive: bool) -> Result<()> {
+    wait_for_value(&format!("director {id} has the address, and the other one"), &(true, false), || {
         Ok((
-            rig.net.has_vip(id)?,
-            rig.net.is_sent_to(3 - id)? || (other_is_alive && rig.net.has_vip(3 - id)?),
+            fixture.net.has_vip(id)?,
+            fixture.net.has_arp_entry_for(3 - id)? || (other_is_alive && fixture.net.has_vip(3 - id)?),
         ))
     })
 }
 
 /// Waits until a director counts `count` active connections for each service.
-fn wait_for_connections(rig: &LvsFixture, id: u8, services: &[SocketAddr], count: u16) -> Result<()> {
-    becomes(&format!("active connections of director {id}"), &vec![u64::from(count); services.len()], || {
-        let listing = rig.director(id).list("")?;
-        Ok(services
-            .iter()
-            .map(|&to| listing.column(Tcp, to, ACTIVE_COLUMN).into_iter().flatten().sum())
-            .collect())
-    })
+fn wait_for_connections(fixture: &LvsFixture, id: u8, services: &[SocketAddr], count: u16) -> Result<()> {
+    wait_for_value(
+        &format!("active connections of director {id}"),
+        &vec![u64::from(count); services.len()],
+        || {
+            let listing = fixture.director(id).list("")?;
+            Ok(services
+                .iter()
+                .map(|&to| listing.column(Tcp, to, ACTIVE_COLUMN).into_iter().flatten().sum())
+                .collect())
+        },
+    )
 }
 
-fn run_failures(rig: &mut LvsFixture, by: &str) -> Result<()> {
-    let (services, count) = (FORWARDING_METHODS.map(address), if rig.env.runs > 1 { 2000 } else { 500 });
-    becomes("all addresses of director 1", &FLOATING_ADDRESSES.len(), || {
-        let own = rig.net.run(Host::Director(1), "ip -4 address show")?;
+fn run_failures(fixture: &mut LvsFixture, by: &str) -> Result<()> {
+    let (services, count) = (FORWARDING_METHODS.map(address), if fixture.env.runs > 1 { 2000 } else { 500 });
+    wait_for_value("all addresses of director 1", &FLOATING_ADDRESSES.len(), || {
+        let own = fixture.net.run(Host::Director(1), "ip -4 address show")?;
         Ok(FLOATING_ADDRESSES
             .iter()
             .filter(|(address, _)| own.contains(&format!(" {}/", address.ip(Family::V4))))
             .count())
     })?;
-    wait_for_master(rig, 1, true)?;
-    let (probe, load) = (OutageProbe::start(names())?, ConnectionLoad::start(&services, count)?);
-    let persistent_servers = || (1..=6).map(|client| visit(Udp, client, names())).collect::<Result<Vec<_>>>();
+    wait_for_master(fixture, 1, true)?;
+    let (probe, load) = (OutageProbe::start(dns_service())?, ConnectionLoad::start(&services, count)?);
+    let persistent_servers =
+        || (1..=6).map(|client| visit(Udp, client, dns_service())).collect::<Result<Vec<_>>>();
     let mut expected = persistent_servers()?;
     expected.reverse();
-    let mut table =
-        format!("lvs: {by} on {}, {count} connections each by NAT, DR, TUN and full NAT", rig.path.name());
-    let mut after = |rig: &LvsFixture, what: &str, id: u8, other_is_alive: bool| {
-        wait_for_master(rig, id, other_is_alive)?;
+    let mut table = format!(
+        "lvs: {by} on {}, {count} connections each by NAT, DR, TUN and full NAT",
+        fixture.path.name()
+    );
+    let mut after = |fixture: &LvsFixture, what: &str, id: u8, other_is_alive: bool| {
+        wait_for_master(fixture, id, other_is_alive)?;
         load.assert_none_lost()?;
-        write!(table, "\n       {what:<10} silent for {:>5} ms, 0 lost", probe.silence()?.as_millis())?;
+        write!(
+            table,
+            "\n       {what:<10} silent for {:>5} ms, 0 lost",
+            probe.longest_silence()?.as_millis()
+        )?;
         // Reverse the order, so that rescheduling would assign different servers.
-        let found = (1..=6).rev().map(|client| visit(Udp, client, names())).collect::<Result<Vec<_>>>()?;
-        same("the servers of persistent clients", &found, &expected)?;
-        services
-            .iter()
-            .try_for_each(|&to| same("new connections", &connections_per_server(Tcp, 4, to)?, &[1; 4]))
+        let found =
+            (1..=6).rev().map(|client| visit(Udp, client, dns_service())).collect::<Result<Vec<_>>>()?;
+        assert_equal("the servers of persistent clients", &found, &expected)?;
+        services.iter().try_for_each(|&to| {
+            assert_equal("new connections", &connections_per_server(Tcp, 4, to)?, &[1; 4])
+        })
     };
-    for failure in ["kill -9", "power off"].into_iter().cycle().take(2 * rig.env.runs as usize) {
+    for failure in ["kill -9", "power off"].into_iter().cycle().take(2 * fixture.env.runs as usize) {
         step(failure, || {
-            wait_for_connections(rig, 2, &services, count)?;
-            becomes("templates of director 2", &7, || {
-                Ok(rig
+            wait_for_connections(fixture, 2, &services, count)?;
+            wait_for_value("templates of director 2", &7, || {
+                Ok(fixture
                     .director(2)
                     .list("--persistent-conn")?
-                    .column(Udp, names(), 1)
+                    .column(Udp, dns_service(), 1)
                     .into_iter()
                     .flatten()
                     .sum::<u64>())
             })?;
-            probe.silence()?;
+            probe.longest_silence()?;
             if failure == "power off" {
-                rig.net.unplug(1)?;
+                fixture.net.unplug(1)?;
             }
-            rig.daemon(1).kill()?;
-            after(rig, failure, 2, false)
+            fixture.daemon(1).kill()?;
+            after(fixture, failure, 2, false)
         })?;
         step(format!("the return after {failure}"), || {
             // Open connections that the first director has never seen.
@@ -201,13 +214,13 @@ fn run_failures(rig: &mut LvsFixture, by: &str) -> Result<()> {
                 .map(|&to| Flow::open_with_server_id(Tcp, 7, to))
                 .collect::<Result<Vec<_>>>()?;
             if failure == "power off" {
-                rig.net.reboot(1)?;
-                std::fs::remove_dir_all(rig.daemon(1).root().join("run"))?;
+                fixture.net.reboot(1)?;
+                std::fs::remove_dir_all(fixture.daemon(1).root().join("run"))?;
             }
-            rig.daemon(1).launch()?;
-            after(rig, "back", 1, true)?;
+            fixture.daemon(1).launch()?;
+            after(fixture, "back", 1, true)?;
             later.iter().try_for_each(|(flow, server)| {
-                same("a later connection", &flow.identify_server()?.server, server)
+                assert_equal("a later connection", &flow.identify_server()?.server, server)
             })
         })?;
     }
@@ -216,30 +229,32 @@ fn run_failures(rig: &mut LvsFixture, by: &str) -> Result<()> {
 }
 
 /// Blocked connection synchronization must be reported immediately, rather than discovered at failover.
-pub fn blocked(rig: &mut LvsFixture) -> Result<()> {
-    rig.start_single_director()?;
-    rig.start()?;
+pub fn blocked_sync_catches_up(fixture: &mut LvsFixture) -> Result<()> {
+    fixture.start_single_director()?;
+    fixture.start_director()?;
     let web = VIP.at(Family::V6, 80);
     for (id, role) in [(1, "master"), (2, "backup")] {
-        rig.director(id).restore(&service(Tcp, web, "-s rr", ForwardingMethod::Nat, &EQUAL_WEIGHTS))?;
-        rig.director(id).ok(&format!("ipvsadm --start-daemon {role} --mcast-interface eth1 --syncid 7"))?;
+        fixture.director(id).restore(&service(Tcp, web, "-s rr", ForwardingMethod::Nat, &EQUAL_WEIGHTS))?;
+        fixture
+            .director(id)
+            .ok(&format!("ipvsadm --start-daemon {role} --mcast-interface eth1 --syncid 7"))?;
     }
     let _before = ConnectionLoad::start(&[web], 10)?;
-    wait_for_connections(rig, 2, &[web], 10)?;
+    wait_for_connections(fixture, 2, &[web], 10)?;
     let first = Address::director(1).ip(Family::V4).to_string();
-    super::has(&rig.director(2).status()?, &[&first])?;
+    super::assert_contains(&fixture.director(2).status()?, &[&first])?;
     let chain = "chain forward { type filter hook forward priority 0; udp dport 8848 drop; }";
-    rig.net.nft(Host::Router, &format!("table bridge block {{\n{chain}\n}}"))?;
+    fixture.net.nft(Host::Router, &format!("table bridge block {{\n{chain}\n}}"))?;
     let _during = ConnectionLoad::start(&[web], 10)?;
     for (id, other) in [(1, 2), (2, 1)] {
-        rig.director(id).wait_for_log(&[
+        fixture.director(id).wait_for_log(&[
             "WARN",
             "lvs: ",
             &Address::director(other).ip(Family::V4).to_string(),
         ])?;
     }
-    let age = rig.director(2).metric("plinth_lvs_sync_peer_age_seconds", &[&first])?;
+    let age = fixture.director(2).metric("plinth_lvs_sync_peer_age_seconds", &[&first])?;
     ensure!(age > 1.0, "the metrics report that the other director was last seen {age} s ago");
-    rig.net.nft(Host::Router, "delete table bridge block")?;
-    wait_for_connections(rig, 2, &[web], 20)
+    fixture.net.nft(Host::Router, "delete table bridge block")?;
+    wait_for_connections(fixture, 2, &[web], 20)
 }

@@ -54,29 +54,30 @@ pub struct LvsFixture<'a> {
 
 impl<'a> LvsFixture<'a> {
     /// Builds the fixture without starting a daemon, and moves the calling thread into the clients' namespace.
-    pub fn create(world: &'a LvsEnv, path: ForwardingPath) -> Result<LvsFixture<'a>> {
-        let dir = world.scratch.at().to_owned();
+    pub fn create(env: &'a LvsEnv, path: ForwardingPath) -> Result<LvsFixture<'a>> {
+        let dir = env.scratch.at().to_owned();
         // Paths other than XDP get frames as containers send them: merged and without checksums.
         let net = LvsNetwork::create(path == ForwardingPath::Xdp).context("cannot create the network")?;
         net.host(Host::Clients).enter()?;
-        let mut rig = LvsFixture { env: world, path, dir, directors: Vec::new(), servers: Vec::new(), net };
+        let mut fixture = LvsFixture { env, path, dir, directors: Vec::new(), servers: Vec::new(), net };
         for id in SERVERS {
-            let tunnel = rig.net.run_in_namespace(Host::Server(id), Tunnel::start)?;
-            rig.servers.push(RealServer { state: Arc::default(), worker: None, tunnel });
-            rig.restart_director(id)?;
+            let tunnel = fixture.net.run_in_namespace(Host::Server(id), Tunnel::start)?;
+            fixture.servers.push(RealServer { state: Arc::default(), worker: None, tunnel });
+            fixture.start_server(id)?;
         }
-        Ok(rig)
+        Ok(fixture)
     }
 
     /// Starts the daemon of the next director.
-    pub fn start(&mut self) -> Result<()> {
+    pub fn start_director(&mut self) -> Result<()> {
         let id = self.directors.len() as u8 + 1;
-        let around = ["sh", "-c", &format!("exec \"$@\" --metrics 127.0.0.1:{METRICS_PORT}"), "sh"];
+        let wrapper = ["sh", "-c", &format!("exec \"$@\" --metrics 127.0.0.1:{METRICS_PORT}"), "sh"];
         if id > 1 {
             self.net.add_director()?;
         }
         let namespace = self.net.host(Host::Director(id)).name().to_owned();
-        let env = DaemonEnv { namespace: Some(namespace.clone()), wrapper: around.map(str::to_owned).into() };
+        let env =
+            DaemonEnv { namespace: Some(namespace.clone()), wrapper: wrapper.map(str::to_owned).into() };
         let node = Node::start_in(&self.env.programs, &self.dir.join(id.to_string()), env)?;
         self.directors.push(Director { node, namespace });
         self.director(id).ok(&format!("plinth lvs path --{}", self.path.name())).map(drop)
@@ -85,7 +86,7 @@ impl<'a> LvsFixture<'a> {
     /// Starts only the first director, with all addresses.
     pub fn start_single_director(&mut self) -> Result<()> {
         self.net.assign_all_vips(1)?;
-        self.start()
+        self.start_director()
     }
 
     pub fn director(&self, id: u8) -> &Director {
@@ -97,7 +98,7 @@ impl<'a> LvsFixture<'a> {
     }
 
     /// Asserts that the first director has XDP programs attached if and only if `path` is XDP.
-    pub fn is_on(&self, path: ForwardingPath) -> Result<()> {
+    pub fn assert_path(&self, path: ForwardingPath) -> Result<()> {
         let links = self.net.run(Host::Director(1), "ip link show")?;
         let (programs, status) = (links.matches(" xdp ").count(), self.director(1).status()?);
         ensure!(
@@ -105,7 +106,9 @@ impl<'a> LvsFixture<'a> {
             "not on {path:?}:\n{links}{status}"
         );
         let labels: &[&str] = if path == ForwardingPath::Packet { &["Path"] } else { &["eth0", "eth1"] };
-        labels.iter().try_for_each(|label| super::has(&status, &[&format!("{label}: {}", path.name())]))
+        labels
+            .iter()
+            .try_for_each(|label| super::assert_contains(&status, &[&format!("{label}: {}", path.name())]))
     }
 
     /// Returns a real server's counters and settings.
@@ -118,11 +121,12 @@ impl<'a> LvsFixture<'a> {
     }
 
     /// Stops a real server's process. Its host keeps running.
-    pub fn kill(&mut self, id: u8) {
+    pub fn kill_server(&mut self, id: u8) {
         self.servers[usize::from(id) - 1].worker = None;
     }
 
-    pub fn restart_director(&mut self, id: u8) -> Result<()> {
+    /// Starts or restarts a real server's process.
+    pub fn start_server(&mut self, id: u8) -> Result<()> {
         let real = &mut self.servers[usize::from(id) - 1];
         real.worker =
             Some(self.net.run_in_namespace(Host::Server(id), || real_server::start(id, real.state.clone()))?);
@@ -130,8 +134,12 @@ impl<'a> LvsFixture<'a> {
     }
 
     /// Returns the directors' status and logs, for an error message.
-    pub fn account(&self) -> String {
-        self.directors.iter().zip(1..).map(|(d, id)| format!("\ndirector {id}:\n{}", d.account())).collect()
+    pub fn diagnostics(&self) -> String {
+        self.directors
+            .iter()
+            .zip(1..)
+            .map(|(d, id)| format!("\ndirector {id}:\n{}", d.diagnostics()))
+            .collect()
     }
 
     /// Saves the daemons' logs, and asserts that none contains a panic.

@@ -8,7 +8,7 @@ use super::fixture::LvsFixture;
 use super::load::ConnectionLoad;
 use super::net::{Address, FAMILIES, Family, Host};
 use super::service_config::{EQUAL_WEIGHTS, FORWARDING_METHODS, ForwardingMethod, service};
-use super::{becomes, has, same, step};
+use super::{assert_contains, assert_equal, step, wait_for_value};
 
 const DIRECTOR: Host = Host::Director(1);
 /// A typical restrictive firewall that drops most incoming traffic.
@@ -22,8 +22,8 @@ const FIREWALL: &str = "table inet filter {
     }
 }";
 
-pub fn changes(rig: &mut LvsFixture) -> Result<()> {
-    rig.start_single_director()?;
+pub fn host_changes_keep_flows(fixture: &mut LvsFixture) -> Result<()> {
+    fixture.start_single_director()?;
     let all = || {
         FAMILIES.into_iter().flat_map(|family| {
             FORWARDING_METHODS.map(|method| (method, Address::pool(method as u8 + 1).at(family, 80)))
@@ -32,50 +32,51 @@ pub fn changes(rig: &mut LvsFixture) -> Result<()> {
     let rules = all().flat_map(|(method, to)| {
         [Tcp, Udp].map(|protocol| service(protocol, to, "-s rr", method, &EQUAL_WEIGHTS))
     });
-    rig.director(1).restore(&rules.collect::<String>())?;
+    fixture.director(1).restore(&rules.collect::<String>())?;
     let services: Vec<_> = all().map(|(_, address)| address).collect();
     let load = ConnectionLoad::start(&services, 4)?;
     let change = |what: &str, work: &dyn Fn() -> Result<()>| {
         step(what, || {
             work()?;
             load.assert_none_lost()?;
-            services
-                .iter()
-                .try_for_each(|&to| same("new connections", &connections_per_server(Tcp, 4, to)?, &[1; 4]))?;
+            services.iter().try_for_each(|&to| {
+                assert_equal("new connections", &connections_per_server(Tcp, 4, to)?, &[1; 4])
+            })?;
             services.iter().try_for_each(|&to| Flow::open(Udp, 1, to)?.echo(1000).map(drop))
         })
     };
-    change("the neighbour cache is flushed", &|| rig.net.ip(DIRECTOR, "neigh flush all\n"))?;
+    change("the neighbour cache is flushed", &|| fixture.net.ip(DIRECTOR, "neigh flush all\n"))?;
     change("a server's MAC address changes", &|| {
-        rig.net.sysctl(Host::Server(2), "ipv4/conf/eth0/arp_notify=1 ipv6/conf/eth0/ndisc_notify=1")?;
-        rig.net.ip(Host::Server(2), "link set eth0 address 02:00:00:00:02:99\n")
+        fixture.net.sysctl(Host::Server(2), "ipv4/conf/eth0/arp_notify=1 ipv6/conf/eth0/ndisc_notify=1")?;
+        fixture.net.ip(Host::Server(2), "link set eth0 address 02:00:00:00:02:99\n")
     })?;
-    change("reverse paths are checked", &|| rig.net.sysctl(DIRECTOR, "ipv4/conf/all/rp_filter=1"))?;
-    change("a firewall tracks connections", &|| rig.net.nft(DIRECTOR, FIREWALL))?;
+    change("reverse paths are checked", &|| fixture.net.sysctl(DIRECTOR, "ipv4/conf/all/rp_filter=1"))?;
+    change("a firewall tracks connections", &|| fixture.net.nft(DIRECTOR, FIREWALL))?;
     change("the director's MAC address changes", &|| {
-        rig.net.sysctl(DIRECTOR, "ipv4/conf/eth1/arp_notify=1 ipv6/conf/eth1/ndisc_notify=1")?;
-        rig.net.ip(DIRECTOR, "link set eth1 address 02:00:00:00:02:98\n")
+        fixture.net.sysctl(DIRECTOR, "ipv4/conf/eth1/arp_notify=1 ipv6/conf/eth1/ndisc_notify=1")?;
+        fixture.net.ip(DIRECTOR, "link set eth1 address 02:00:00:00:02:98\n")
     })?;
     change("the interface joins a bridge", &|| {
         let own = [Address::director(1), super::net::GATEWAY].map(|address| address.on("br0")).concat();
         let bridge = "link add br0 address 02:00:00:00:02:98 up type bridge mcast_snooping 0\n";
-        rig.net.ip(DIRECTOR, &format!("{bridge}{own}link set eth1 master br0\naddress flush dev eth1\n"))
+        fixture.net.ip(DIRECTOR, &format!("{bridge}{own}link set eth1 master br0\naddress flush dev eth1\n"))
     })
 }
 
 /// A program on the director connects to the virtual service, as a monitor would.
-pub fn clients_on_director(rig: &mut LvsFixture) -> Result<()> {
-    rig.start_single_director()?;
+pub fn clients_on_director(fixture: &mut LvsFixture) -> Result<()> {
+    fixture.start_single_director()?;
     // Servers reply from an address that the director also has. ip_vs needs the same setting.
-    rig.net.sysctl(DIRECTOR, "ipv4/conf/all/accept_local=1")?;
+    fixture.net.sysctl(DIRECTOR, "ipv4/conf/all/accept_local=1")?;
     for (family, method) in
         FAMILIES.into_iter().flat_map(|family| FORWARDING_METHODS.map(|method| (family, method)))
     {
         let (from, to) = (Address::director(1).at(family, 0), Address::pool(method as u8 + 1).at(family, 80));
-        rig.director(1)
+        fixture
+            .director(1)
             .restore(&[Tcp, Udp].map(|protocol| service(protocol, to, "-s rr", method, &[1])).concat())?;
         step(format!("{method:?}"), || {
-            rig.net.run_in_namespace(DIRECTOR, || {
+            fixture.net.run_in_namespace(DIRECTOR, || {
                 Flow::connect_from(Udp, from, to)?.echo(1000)?;
                 Flow::connect_from(Tcp, from, to)?.download(200_000)?;
                 Flow::connect_from(Tcp, from, to)?.upload(200_000)
@@ -86,9 +87,9 @@ pub fn clients_on_director(rig: &mut LvsFixture) -> Result<()> {
 }
 
 /// A full table must not evict existing connections, and can be enlarged while they continue.
-pub fn full(rig: &mut LvsFixture) -> Result<()> {
-    rig.start_single_director()?;
-    let (director, web) = (rig.director(1), Address::pool(1).at(Family::V4, 80));
+pub fn full_table_keeps_flows(fixture: &mut LvsFixture) -> Result<()> {
+    fixture.start_single_director()?;
+    let (director, web) = (fixture.director(1), Address::pool(1).at(Family::V4, 80));
     director.ok("plinth lvs path --connections 64")?;
     director.restore(
         &[Tcp, Udp]
@@ -97,14 +98,14 @@ pub fn full(rig: &mut LvsFixture) -> Result<()> {
     )?;
     let load = ConnectionLoad::start(&[web], 40)?;
     (1..=500).try_for_each(|client| Flow::open(Udp, client, web)?.send(b"who\n"))?;
-    becomes("the status reports a full table", &true, || {
+    wait_for_value("the status reports a full table", &true, || {
         Ok(director.status()?.contains("the table was full"))
     })?;
     load.assert_none_lost()?;
     let entries = director.list("-c")?.0.lines().skip(2).count();
     ensure!(entries == 64, "a table with a capacity of 64 has {entries} entries");
     director.ok("plinth lvs path --connections 1000")?;
-    has(&director.status()?, &["of 1000 entries"])?;
+    assert_contains(&director.status()?, &["of 1000 entries"])?;
     visit(Udp, 1, web)?;
     load.assert_none_lost()
 }

@@ -6,7 +6,7 @@ use super::director::ACTIVE_COLUMN;
 use super::failover::cluster;
 use super::fixture::LvsFixture;
 use super::net::{Address, Family, VIP};
-use super::{becomes, step};
+use super::{step, wait_for_value};
 use crate::raw_initiator::{Pdu, RawInitiator};
 
 const IQN: &str = "iqn.2026-11.org.plinth.e2e:balanced";
@@ -17,15 +17,15 @@ const LOGOUT_REQUESTED: u8 = 1;
 const LOGOUT: u8 = 0x46;
 
 /// Both nodes serve the target, and the first is also their director.
-pub fn drained(rig: &mut LvsFixture) -> Result<()> {
-    rig.net.assign_all_vips(1)?;
+pub fn drain_moves_iscsi_sessions(fixture: &mut LvsFixture) -> Result<()> {
+    fixture.net.assign_all_vips(1)?;
     let params = format!("<params iqn=\"{IQN}\" portals=\"10.2.0.11 10.2.0.12\"/>");
     let target = format!("<primitive id=\"target\" agent=\"ocf:plinth:iSCSITarget\">{params}</primitive>");
-    cluster(rig, &format!("<clone id=\"both\">{target}</clone>"))?;
-    let (director, portal) = (rig.director(1), VIP.at(Family::V4, 3260));
+    cluster(fixture, &format!("<clone id=\"both\">{target}</clone>"))?;
+    let (director, portal) = (fixture.director(1), VIP.at(Family::V4, 3260));
     let nodes = [1, 2].map(|id| Address::director(id).at(Family::V4, 3260));
     for node in nodes {
-        becomes(&format!("{node} serves the target"), &true, || {
+        wait_for_value(&format!("{node} serves the target"), &true, || {
             Ok(RawInitiator::login(node, 9, IQN).is_ok())
         })?;
     }
@@ -47,7 +47,7 @@ pub fn drained(rig: &mut LvsFixture) -> Result<()> {
             session.receive()?;
             session = RawInitiator::login(portal, 1, IQN)?;
             director.ok(&format!("plinth lvs drain {from} --timeout 30"))?;
-            becomes(&format!("the active connections of {to}"), &Some("1".to_owned()), || {
+            wait_for_value(&format!("the active connections of {to}"), &Some("1".to_owned()), || {
                 let listing = director.list("")?.0;
                 let row = listing.lines().find(|line| line.contains(&to.to_string()));
                 Ok(row.and_then(|row| row.split_whitespace().nth(ACTIVE_COLUMN + 2)).map(str::to_owned))

@@ -11,7 +11,7 @@ use super::client::Protocol::Tcp;
 use super::client::connections_per_server;
 use super::fixture::LvsFixture;
 use super::net::{Family, VIP};
-use super::{becomes, same, step};
+use super::{assert_equal, step, wait_for_value};
 
 /// A wrapper that gives ldirectord private mounts, because its paths for ipvsadm and for its PID file are fixed.
 const MOUNT_WRAPPER: &str = "mount -t tmpfs tmpfs /run && mount --bind \"$0\" /usr/sbin && exec perl \"$@\"";
@@ -37,9 +37,9 @@ fn unpacked() -> Result<PathBuf> {
     })
 }
 
-pub fn drives(rig: &mut LvsFixture) -> Result<()> {
-    rig.start_single_director()?;
-    let (root, web, log) = (unpacked()?, VIP.at(Family::V4, 80), rig.dir.join("ldirectord.log"));
+pub fn drives_ipvsadm(fixture: &mut LvsFixture) -> Result<()> {
+    fixture.start_single_director()?;
+    let (root, web, log) = (unpacked()?, VIP.at(Family::V4, 80), fixture.dir.join("ldirectord.log"));
     let file = |weight: u8| {
         format!(
             "supervised\nlogfile=\"{}\"\nchecktimeout=20\ncheckinterval=1\nquiescent=no\nvirtual={web}\n\
@@ -48,29 +48,33 @@ pub fn drives(rig: &mut LvsFixture) -> Result<()> {
             log.display()
         )
     };
-    let path = rig.director(1).write("stock.cf", &file(2))?;
-    let run = rig
+    let path = fixture.director(1).write("stock.cf", &file(2))?;
+    let run = fixture
         .director(1)
         .node
         .command("unshare")
         .args(["--mount", "sh", "-c", MOUNT_WRAPPER])
-        .arg(&rig.env.programs.dir);
+        .arg(&fixture.env.programs.dir);
     let run = run.arg(root.join(PROGRAM)).arg(path).arg("start").env("PERL5LIB", modules(&root)?);
     let stock = run.background(&log)?;
     let done = (|| {
-        rig.director(1).weighs(web, [Some(2), Some(1), Some(1), None])?;
-        same("new connections", &connections_per_server(Tcp, 8, web)?, &[4, 2, 2, 0])?;
-        rig.director(1).write("stock.cf", &file(5))?;
+        fixture.director(1).wait_for_weights(web, [Some(2), Some(1), Some(1), None])?;
+        assert_equal("new connections", &connections_per_server(Tcp, 8, web)?, &[4, 2, 2, 0])?;
+        fixture.director(1).write("stock.cf", &file(5))?;
         TestCommand::new("kill").args(["-HUP", &stock.pid().to_string()]).success()?;
-        step("its file changes", || rig.director(1).weighs(web, [Some(5), Some(1), Some(1), None]))?;
-        (1..=3).for_each(|id| rig.kill(id));
-        step("all servers die", || rig.director(1).weighs(web, [None, None, None, Some(1)]))?;
-        same("new connections", &connections_per_server(Tcp, 2, web)?, &[0, 0, 0, 2])?;
-        rig.restart_director(3)?;
-        step("one server recovers", || rig.director(1).weighs(web, [None, None, Some(1), None]))?;
+        step("its file changes", || {
+            fixture.director(1).wait_for_weights(web, [Some(5), Some(1), Some(1), None])
+        })?;
+        (1..=3).for_each(|id| fixture.kill_server(id));
+        step("all servers die", || fixture.director(1).wait_for_weights(web, [None, None, None, Some(1)]))?;
+        assert_equal("new connections", &connections_per_server(Tcp, 2, web)?, &[0, 0, 0, 2])?;
+        fixture.start_server(3)?;
+        step("one server recovers", || {
+            fixture.director(1).wait_for_weights(web, [None, None, Some(1), None])
+        })?;
         TestCommand::new("kill").arg(stock.pid().to_string()).success()?;
-        becomes("the table after ldirectord has exited", &String::new(), || {
-            rig.director(1).ok("ipvsadm -S -n")
+        wait_for_value("the table after ldirectord has exited", &String::new(), || {
+            fixture.director(1).ok("ipvsadm -S -n")
         })
     })();
     done.map_err(|error| error.context(format!("its log:\n{}\n", interop::target::tail(&log, 20))))

@@ -7,10 +7,10 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use base::lock;
 
-use super::becomes;
 use super::client::{Flow, Protocol, ServerReply};
 use super::net::Address;
 use super::service_config::family;
+use super::wait_for_value;
 use crate::worker::Worker;
 
 /// The number of connections that send a request at the same time.
@@ -38,27 +38,27 @@ impl ConnectionLoad {
             flow.identify_server().map(|reply| (flow, reply))
         };
         let all = (1..=count).flat_map(|client| services.iter().map(move |to| (client, to)));
-        let (flows, tally) =
+        let (flows, stats) =
             (all.map(open).collect::<Result<Vec<_>>>()?, Arc::new(Mutex::new(LoadStats::default())));
-        let (shared, count, mut at) = (tally.clone(), flows.len(), 0);
+        let (shared, count, mut at) = (stats.clone(), flows.len(), 0);
         let worker = Worker::start(flows, move |flows| {
             // Stop after the first lost connection, because each costs a full timeout and the case has already failed.
             if lock(&shared).lost_connections.is_empty() {
                 let batch = &flows[at..flows.len().min(at + BATCH)];
                 let sent = batch.iter().try_for_each(|(flow, _)| flow.send(b"who\n"));
                 let check_reply = |(flow, reply): &(Flow, ServerReply)| {
-                    super::same("a reply", &flow.receive_reply()?, reply)
+                    super::assert_equal("a reply", &flow.receive_reply()?, reply)
                 };
                 let lost = sent.and_then(|()| batch.iter().try_for_each(check_reply)).err();
                 at = (at + batch.len()) % flows.len();
-                let mut tally = lock(&shared);
-                tally.lost_connections.extend(lost.map(|error| format!("{error:#}")));
-                tally.replies += batch.len();
+                let mut stats = lock(&shared);
+                stats.lost_connections.extend(lost.map(|error| format!("{error:#}")));
+                stats.replies += batch.len();
             }
             std::thread::sleep(REQUEST_INTERVAL);
             Ok(())
         });
-        Ok(ConnectionLoad { count, stats: tally, _worker: worker })
+        Ok(ConnectionLoad { count, stats, _worker: worker })
     }
 
     /// Waits until each connection has had a new response from its own server, and asserts that none was ever lost.
@@ -66,13 +66,13 @@ impl ConnectionLoad {
         let enough = lock(&self.stats).replies + self.count + BATCH;
         // Each response has its own timeout, so wait longer than that.
         testkit::wait::until(2 * super::WAIT_TIMEOUT, "all connections have a reply", || {
-            let tally = lock(&self.stats);
+            let stats = lock(&self.stats);
             ensure!(
-                tally.lost_connections.is_empty(),
+                stats.lost_connections.is_empty(),
                 "a connection is lost: {}",
-                tally.lost_connections.concat()
+                stats.lost_connections.concat()
             );
-            Ok((tally.replies >= enough).then_some(()))
+            Ok((stats.replies >= enough).then_some(()))
         })
     }
 }
@@ -110,9 +110,9 @@ impl OutageProbe {
     }
 
     /// Waits for responses, and returns the longest silence since the previous call.
-    pub fn silence(&self) -> Result<Duration> {
+    pub fn longest_silence(&self) -> Result<Duration> {
         let enough = lock(&self.stats).replies + 5;
-        becomes("the virtual address responds", &true, || Ok(lock(&self.stats).replies >= enough))?;
+        wait_for_value("the virtual address responds", &true, || Ok(lock(&self.stats).replies >= enough))?;
         Ok(std::mem::take(&mut lock(&self.stats).longest))
     }
 }

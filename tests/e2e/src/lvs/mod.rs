@@ -51,30 +51,30 @@ pub struct LvsEnv {
 type CaseBody = fn(&mut LvsFixture) -> Result<()>;
 
 const CASES: &[(&str, CaseBody)] = &[
-    ("vrrp_failover_keeps_flows", failover::by_vrrp),
-    ("cluster_failover_keeps_flows", failover::by_cluster),
-    ("blocked_sync_catches_up", failover::blocked),
-    ("schedulers_match_ip_vs", scheduling::matrix),
-    ("thresholds_weights_and_flags", scheduling::limits),
-    ("persistence", persistence::kinds),
+    ("vrrp_failover_keeps_flows", failover::vrrp_failover),
+    ("cluster_failover_keeps_flows", failover::cluster_failover),
+    ("blocked_sync_catches_up", failover::blocked_sync_catches_up),
+    ("schedulers_match_ip_vs", scheduling::schedulers_match_ip_vs),
+    ("thresholds_weights_and_flags", scheduling::thresholds_weights_and_flags),
+    ("persistence", persistence::persistence_modes),
     ("firewall_marks", persistence::firewall_marks),
     ("transfers_are_intact", packets::transfers),
-    ("icmp_errors_and_path_mtu", packets::errors),
+    ("icmp_errors_and_path_mtu", packets::icmp_errors_and_path_mtu),
     ("fragments", packets::fragments),
-    ("local_real_servers", packets::local),
+    ("local_real_servers", packets::local_real_servers),
     ("restarts_keep_flows", restarts::all),
-    ("host_changes_keep_flows", host_network::changes),
+    ("host_changes_keep_flows", host_network::host_changes_keep_flows),
     ("clients_on_director", host_network::clients_on_director),
-    ("full_table_keeps_flows", host_network::full),
-    ("ldirectord_drives_ipvsadm", ldirectord::drives),
+    ("full_table_keeps_flows", host_network::full_table_keeps_flows),
+    ("ldirectord_drives_ipvsadm", ldirectord::drives_ipvsadm),
     ("health_checks_and_drain", health_checks::health_checks_and_drain),
-    ("drain_moves_iscsi_sessions", iscsi_drain::drained),
+    ("drain_moves_iscsi_sessions", iscsi_drain::drain_moves_iscsi_sessions),
     ("equal_checks_are_merged", health_checks::equal_checks_are_merged),
-    ("reload_changes_only_differences", config_reload::reloads),
-    ("manual_changes_last_until_reload", config_reload::hands),
+    ("reload_changes_only_differences", config_reload::reload_changes_only_differences),
+    ("manual_changes_last_until_reload", config_reload::manual_changes_last_until_reload),
     ("counters_and_metrics", scripting::counters),
-    ("save_and_restore", scripting::saved),
-    ("init_scripts", scripting::scripts),
+    ("save_and_restore", scripting::save_and_restore),
+    ("init_scripts", scripting::init_scripts),
     ("fixture_works_with_nftables", scripting::fixture_works_with_nftables),
 ];
 
@@ -82,7 +82,7 @@ const CASES: &[(&str, CaseBody)] = &[
 pub fn register(registry: &mut CaseRegistry<'_, '_>) {
     let options = &registry.options.clusters;
     registry.add("e2e::lvs::unloaded_files_and_signals", move |scratch| {
-        run(scratch, options, ForwardingPath::Packet, config_reload::unloaded)
+        run(scratch, options, ForwardingPath::Packet, config_reload::unloaded_files_and_signals)
     });
     for &(name, body) in CASES {
         for path in [ForwardingPath::Xdp, ForwardingPath::Tc, ForwardingPath::Packet] {
@@ -104,25 +104,25 @@ fn run(
     interop::apt::require(&[("nftables", "nft"), ("ethtool", "ethtool")])?;
     let limit = getrlimit(Resource::Nofile).maximum;
     setrlimit(Resource::Nofile, Rlimit { current: limit, maximum: limit })?;
-    let world = LvsEnv {
+    let env = LvsEnv {
         programs: Programs::locate(Implementation::Ours, scratch)?,
         scratch: Tmpfs::mount(&scratch.join("lvs"), 512)?,
         runs: options.runs,
         token_ms: options.token,
     };
-    let mut rig = LvsFixture::create(&world, path)?;
-    let done = body(&mut rig).map_err(|error| anyhow!("{error:#}{}", rig.account()));
-    done.and(rig.save_logs())
+    let mut fixture = LvsFixture::create(&env, path)?;
+    let done = body(&mut fixture).map_err(|error| anyhow!("{error:#}{}", fixture.diagnostics()));
+    done.and(fixture.save_logs())
 }
 
 /// Asserts that `found` equals `expected`.
-fn same<T: PartialEq + Debug>(what: &str, found: &T, expected: &T) -> Result<()> {
+fn assert_equal<T: PartialEq + Debug>(what: &str, found: &T, expected: &T) -> Result<()> {
     ensure!(found == expected, "{what}: found {found:?}, expected {expected:?}");
     Ok(())
 }
 
 /// Waits until `observe` returns `expected`.
-fn becomes<T: PartialEq + Debug>(
+fn wait_for_value<T: PartialEq + Debug>(
     what: &str,
     expected: &T,
     mut observe: impl FnMut() -> Result<T>,
@@ -133,7 +133,7 @@ fn becomes<T: PartialEq + Debug>(
 }
 
 /// Asserts that `text` contains all of `expected`.
-fn has(text: &str, expected: &[&str]) -> Result<()> {
+fn assert_contains(text: &str, expected: &[&str]) -> Result<()> {
     let missing = expected.iter().find(|word| !text.contains(**word));
     missing.map_or(Ok(()), |word| Err(anyhow!("no {word:?} in:\n{text}")))
 }

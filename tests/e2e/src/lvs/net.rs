@@ -116,15 +116,14 @@ pub struct LvsNetwork {
 }
 
 impl LvsNetwork {
-    pub fn create(is_plain: bool) -> Result<LvsNetwork> {
+    pub fn create(emulates_physical_nic: bool) -> Result<LvsNetwork> {
         let servers = SERVERS.iter().map(|_| Namespace::new("server")).collect::<Result<_>>()?;
         let (clients, router) = (Namespace::new("clients")?, Namespace::new("router")?);
-        let mut net =
-            LvsNetwork { clients, router, servers, directors: Vec::new(), emulates_physical_nic: is_plain };
+        let mut net = LvsNetwork { clients, router, servers, directors: Vec::new(), emulates_physical_nic };
         for host in [Host::Clients, Host::Router].into_iter().chain(SERVERS.map(Host::Server)) {
             net.sysctl(host, COMMON_SYSCTLS)?;
         }
-        net.router()?;
+        net.set_up_router()?;
         net.sysctl(Host::Clients, NONLOCAL_BIND_SYSCTL)?;
         let local = "route add local 10.100.0.0/16 dev lo\nroute add local fd00:100::/64 dev lo\n";
         let (own, default) = (Address(0, 2).on("eth0"), Address(0, 1).gateway(""));
@@ -149,7 +148,7 @@ impl LvsNetwork {
         self.director(self.directors.len() as u8)
     }
 
-    fn router(&self) -> Result<()> {
+    fn set_up_router(&self) -> Result<()> {
         self.sysctl(
             Host::Router,
             &format!("{FORWARDING_SYSCTLS} ipv4/conf/all/arp_ignore=1 ipv4/conf/all/arp_announce=2"),
@@ -242,8 +241,8 @@ impl LvsNetwork {
     }
 
     /// Whether the router or a server has an ARP entry that maps a floating address to director `id`.
-    pub fn is_sent_to(&self, id: u8) -> Result<bool> {
-        let leads_there = |line: &str| {
+    pub fn has_arp_entry_for(&self, id: u8) -> Result<bool> {
+        let points_to_director = |line: &str| {
             let words: Vec<&str> = line.split_whitespace().collect();
             let [ip, _, _, mac, ..] = words[..] else { return false };
             FLOATING_ADDRESSES.iter().any(|(address, _)| address.ip(Family::V4).to_string() == ip)
@@ -253,7 +252,7 @@ impl LvsNetwork {
             if self
                 .run_in_namespace(host, || Ok(std::fs::read_to_string("/proc/thread-self/net/arp")?))?
                 .lines()
-                .any(leads_there)
+                .any(points_to_director)
             {
                 return Ok(true);
             }

@@ -6,19 +6,19 @@ use std::sync::Arc;
 use anyhow::{Result, ensure};
 
 use super::client::Protocol::{Tcp, Udp};
-use super::client::{Flow, PROTOCOLS, Protocol, knock, visit};
+use super::client::{Flow, PROTOCOLS, Protocol, probe_unless_refused, visit};
 use super::fixture::LvsFixture;
 use super::net::{Address, FAMILIES, Family, Host, ONE_ARMED_VIP, VIP};
 use super::service_config::{FORWARDING_METHODS, ForwardingMethod, service, service_args};
 use super::tunnel::{Encapsulation, GUE_PORT};
-use super::{real_server, same, step};
+use super::{assert_equal, real_server, step};
 
 const LARGE_BYTES: usize = 1 << 20;
 
 /// Runs `work` with a one-server service for each forwarding method and address family. Each method gets its own client, because
 /// hosts cache the path MTU.
 fn each_method(
-    rig: &LvsFixture,
+    fixture: &LvsFixture,
     first: u8,
     protocol: Protocol,
     work: impl Fn(ForwardingMethod, u16, SocketAddr) -> Result<()>,
@@ -31,7 +31,7 @@ fn each_method(
                 .map(move |(method, n)| (method, n, Address::pool(n).at(family, 80)))
         })
     };
-    rig.director(1).restore(
+    fixture.director(1).restore(
         &all()
             .map(|(method, _, address)| service(protocol, address, "-s rr", method, &[1]))
             .collect::<String>(),
@@ -44,9 +44,9 @@ fn both_directions(client: u16, address: SocketAddr) -> Result<()> {
     Flow::open(Tcp, client, address)?.upload(LARGE_BYTES)
 }
 
-pub fn transfers(rig: &mut LvsFixture) -> Result<()> {
-    rig.start_single_director()?;
-    each_method(rig, 1, Tcp, |_, client, address| both_directions(client, address))?;
+pub fn transfers(fixture: &mut LvsFixture) -> Result<()> {
+    fixture.start_single_director()?;
+    each_method(fixture, 1, Tcp, |_, client, address| both_directions(client, address))?;
     let gue = format!("--tun-type gue --tun-port {GUE_PORT}");
     let tunnels = [
         (String::new(), Encapsulation::Ipip),
@@ -60,11 +60,12 @@ pub fn transfers(rig: &mut LvsFixture) -> Result<()> {
             n += 1;
             let (address, server) = (Address::pool(n).at(inner, 80), Address::server(2).at(outer, 80));
             step(format!("{encapsulation:?}, {inner:?} in {outer:?}"), || {
-                rig.director(1)
+                fixture
+                    .director(1)
                     .restore(&format!("-A -t {address}\n-a -t {address} -r {server} -i {options}\n"))?;
                 let flow = Flow::open(Tcp, 1, address)?;
                 ForwardingMethod::Tunnel.check_addresses(&flow, flow.identify_server()?)?;
-                let seen = rig.tunnel(2).take_encapsulations();
+                let seen = fixture.tunnel(2).take_encapsulations();
                 ensure!(seen.contains(encapsulation), "the server has unwrapped {seen:?}");
                 flow.upload(200_000)
             })?;
@@ -74,44 +75,44 @@ pub fn transfers(rig: &mut LvsFixture) -> Result<()> {
         [(ForwardingMethod::Route, 80), (ForwardingMethod::Tunnel, 53), (ForwardingMethod::FullNat, 443)]
     {
         for address in FAMILIES.map(|family| ONE_ARMED_VIP.at(family, port)) {
-            rig.director(1).restore(&service(Tcp, address, "-s rr", method, &[1, 1]))?;
+            fixture.director(1).restore(&service(Tcp, address, "-s rr", method, &[1, 1]))?;
             step(format!("{method:?} with one arm"), || both_directions(1, address))?;
         }
     }
-    rig.is_on(rig.path)
+    fixture.assert_path(fixture.path)
 }
 
-pub fn errors(rig: &mut LvsFixture) -> Result<()> {
-    rig.start_single_director()?;
+pub fn icmp_errors_and_path_mtu(fixture: &mut LvsFixture) -> Result<()> {
+    fixture.start_single_director()?;
     let towards_clients = |more: &str| {
         let routes = ["10.100.0.0/16 via 10.0.0.2", "fd00:100::/64 via fd00::2"];
-        rig.net.ip(Host::Router, &routes.map(|route| format!("route replace {route} {more}\n")).concat())
+        fixture.net.ip(Host::Router, &routes.map(|route| format!("route replace {route} {more}\n")).concat())
     };
     // The router sends its ICMP error to the virtual address, but only the real server can act on it.
     towards_clients("mtu lock 1300")?;
     step("a narrow path to the client", || {
-        each_method(rig, 1, Tcp, |_, client, to| Flow::open(Tcp, client, to)?.download(LARGE_BYTES))
+        each_method(fixture, 1, Tcp, |_, client, to| Flow::open(Tcp, client, to)?.download(LARGE_BYTES))
     })?;
     towards_clients("")?;
-    rig.net.ip(Host::Director(1), "link set eth1 mtu 1400\n")?;
-    rig.net.ip(Host::Router, "link set back1 mtu 1400\nlink set back mtu 1500\n")?;
+    fixture.net.ip(Host::Director(1), "link set eth1 mtu 1400\n")?;
+    fixture.net.ip(Host::Router, "link set back1 mtu 1400\nlink set back mtu 1500\n")?;
     step("a narrow path to the server", || {
-        each_method(rig, 11, Tcp, |_, client, to| Flow::open(Tcp, client, to)?.upload(LARGE_BYTES))
+        each_method(fixture, 11, Tcp, |_, client, to| Flow::open(Tcp, client, to)?.upload(LARGE_BYTES))
     })?;
-    rig.kill(1);
+    fixture.kill_server(1);
     for protocol in PROTOCOLS {
         step("a port without a listener", || {
-            each_method(rig, 21, protocol, |_, client, to| {
-                same("the responding server", &knock(protocol, client, to)?, &None)
+            each_method(fixture, 21, protocol, |_, client, to| {
+                assert_equal("the responding server", &probe_unless_refused(protocol, client, to)?, &None)
             })
         })?;
     }
     Ok(())
 }
 
-pub fn fragments(rig: &mut LvsFixture) -> Result<()> {
-    rig.start_single_director()?;
-    each_method(rig, 1, Udp, |method, client, address| {
+pub fn fragments(fixture: &mut LvsFixture) -> Result<()> {
+    fixture.start_single_director()?;
+    each_method(fixture, 1, Udp, |method, client, address| {
         // Send fragments both as the first datagram of a flow and as a later one.
         for sizes in [[3000, 100, 20_000], [1400, 1452, 1472], [60_000, 1473, 1]] {
             let flow = Flow::open(Udp, client, address)?;
@@ -134,11 +135,11 @@ pub fn fragments(rig: &mut LvsFixture) -> Result<()> {
     })
 }
 
-pub fn local(rig: &mut LvsFixture) -> Result<()> {
+pub fn local_real_servers(fixture: &mut LvsFixture) -> Result<()> {
     const LOCAL_SERVER_ID: u8 = 9;
-    rig.start_single_director()?;
-    rig.net.sysctl(Host::Director(1), super::net::NONLOCAL_BIND_SYSCTL)?;
-    let _server = rig
+    fixture.start_single_director()?;
+    fixture.net.sysctl(Host::Director(1), super::net::NONLOCAL_BIND_SYSCTL)?;
+    let _server = fixture
         .net
         .run_in_namespace(Host::Director(1), || real_server::start(LOCAL_SERVER_ID, Arc::default()))?;
     let own = Address::director(1);
@@ -154,16 +155,17 @@ pub fn local(rig: &mut LvsFixture) -> Result<()> {
         for protocol in PROTOCOLS {
             step(format!("{local} {flag}, {protocol:?}"), || {
                 let rules = service(protocol, address, "-s rr", ForwardingMethod::Route, &[1]);
-                rig.director(1)
+                fixture
+                    .director(1)
                     .restore(&format!("{rules}-a {} -r {local} {flag}\n", service_args(protocol, address)))?;
                 let flow = Flow::open(protocol, 1, address)?;
                 let reply = flow.identify_server()?;
-                same(
+                assert_equal(
                     "the server's reply",
                     &(reply.server, reply.peer, reply.local.port()),
                     &(LOCAL_SERVER_ID, flow.from, local.port()),
                 )?;
-                same("the next server", &visit(protocol, 1, address)?, &1)?;
+                assert_equal("the next server", &visit(protocol, 1, address)?, &1)?;
                 if protocol == Udp {
                     return flow.echo(5000).map(drop);
                 }
@@ -174,9 +176,9 @@ pub fn local(rig: &mut LvsFixture) -> Result<()> {
     }
     for family in FAMILIES {
         let address = VIP.at(family, 80);
-        rig.director(1).restore(&service(Tcp, address, "-s rr", ForwardingMethod::Nat, &[1]))?;
+        fixture.director(1).restore(&service(Tcp, address, "-s rr", ForwardingMethod::Nat, &[1]))?;
         let servers = [visit(Tcp, 1, address)?, visit(Tcp, 1, VIP.at(family, 443))?, visit(Udp, 1, address)?];
-        same(
+        assert_equal(
             "a service, another port and another protocol",
             &servers,
             &[1, LOCAL_SERVER_ID, LOCAL_SERVER_ID],
@@ -184,8 +186,8 @@ pub fn local(rig: &mut LvsFixture) -> Result<()> {
         step("a real server by its own address", || {
             Flow::open(Tcp, 1, ForwardingMethod::Nat.server(1, address))?.download(LARGE_BYTES)
         })?;
-        rig.director(1).ok(&format!("ipvsadm -D -t {address}"))?;
-        same("a service that is deleted", &visit(Tcp, 1, address)?, &LOCAL_SERVER_ID)?;
+        fixture.director(1).ok(&format!("ipvsadm -D -t {address}"))?;
+        assert_equal("a service that is deleted", &visit(Tcp, 1, address)?, &LOCAL_SERVER_ID)?;
     }
     Ok(())
 }

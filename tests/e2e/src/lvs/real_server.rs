@@ -38,7 +38,7 @@ pub struct ServerState {
     /// The number of HTTP requests.
     pub checks: u64,
     /// Every Nth HTTP request fails. With 0, none fails.
-    pub fails_each: u64,
+    pub fail_every: u64,
 }
 
 struct ClientConnection {
@@ -101,12 +101,14 @@ impl ServerSockets {
                     self.add_connection(stream, peer)?;
                 }
             } else if let Some(socket) = self.datagrams.iter().find(|s| s.as_raw_fd() == ready) {
-                let own_port = socket.local_addr()?.port();
-                let _ = sys::reply_to_datagram(socket, |datagram, peer, port, own| {
+                let local_port = socket.local_addr()?.port();
+                let _ = sys::reply_to_datagram(socket, |datagram, peer, port, local| {
                     lock(&self.state).clients += 1;
-                    let (peer, own) =
-                        (canonical_address((peer, port).into()), canonical_address((own, own_port).into()));
-                    [format!("{} {peer} {own} -\n", self.id).as_bytes(), datagram].concat()
+                    let (peer, local) = (
+                        canonical_address((peer, port).into()),
+                        canonical_address((local, local_port).into()),
+                    );
+                    [format!("{} {peer} {local} -\n", self.id).as_bytes(), datagram].concat()
                 });
             } else if let Some(mut peer) = self.peers.remove(&ready) {
                 if self.serve(&mut peer).unwrap_or(false) {
@@ -149,7 +151,7 @@ impl ServerSockets {
             ["GET", ..] => {
                 let mut state = lock(&self.state);
                 state.checks += 1;
-                let fails = state.checks.is_multiple_of(state.fails_each);
+                let fails = state.checks.is_multiple_of(state.fail_every);
                 let (status, body) = if fails { ("503 Unavailable", "sick") } else { ("200 OK", "fine") };
                 let reply =
                     format!("HTTP/1.0 {status}\r\nContent-Length: 5\r\nConnection: close\r\n\r\n{body}\n");

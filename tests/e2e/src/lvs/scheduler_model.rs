@@ -41,7 +41,7 @@ impl SchedulerModel {
         rows.reverse();
         let (all, step) = (0..rows.len(), rows.iter().fold(0, |so_far, row| gcd(so_far, row.weight)));
         let weight = |at: usize| rows[at].weight;
-        let mut turn = 0;
+        let mut cursor = 0;
         let order = match scheduler {
             "wrr" => {
                 let bars = (1..=all.clone().map(weight).max().unwrap_or(0) / step).rev().map(|n| n * step);
@@ -49,14 +49,14 @@ impl SchedulerModel {
                     .flat_map(|bar| all.clone().filter(move |&at| weight(at) >= bar).map(move |at| (bar, at)))
                     .collect();
                 // Adding the first server sets the current weight to its minimum, and adding more servers leaves it there.
-                turn = cycle.iter().take_while(|(bar, _)| *bar > step).count();
+                cursor = cycle.iter().take_while(|(bar, _)| *bar > step).count();
                 cycle.into_iter().map(|(_, at)| at).collect()
             }
             "sh" => all.flat_map(|at| std::iter::repeat_n(at, weight(at) as usize)).collect(),
             "mh" => maglev(&rows, step),
             _ => all.collect(),
         };
-        SchedulerModel { scheduler, rows, order, cursor: turn, bound_servers: Vec::new() }
+        SchedulerModel { scheduler, rows, order, cursor, bound_servers: Vec::new() }
     }
 
     /// Chooses the server for a new connection.
@@ -79,7 +79,7 @@ impl SchedulerModel {
             "sh" => ordered(bucket(folded(client))),
             "dh" => ordered(bucket(folded(to))),
             "mh" => ordered(siphash(2_654_435_761, folded(client))),
-            _ => self.nearby(),
+            _ => self.choose_by_locality(),
         };
         self.cursor += 1;
         self.rows.get_mut(at?)
@@ -98,7 +98,7 @@ impl SchedulerModel {
     }
 
     /// Implements lblc and lblcr.
-    fn nearby(&mut self) -> Option<usize> {
+    fn choose_by_locality(&mut self) -> Option<usize> {
         let load = |row: &ModelServer| (row.overhead(), row.weight);
         let any_is_idle = self.rows.iter().any(|row| row.active * 2 < row.weight);
         let known = self.least_loaded(self.bound_servers.iter().copied(), load);
@@ -158,9 +158,9 @@ fn siphash(key: u64, value: u32) -> usize {
     let mut v =
         [b"somepseu", b"dorandom", b"lygenera", b"tedbytes"].map(|text| u64::from_be_bytes(*text) ^ key);
     let round = |v: &mut [u64; 4]| {
-        for (sum, other, turn, half) in [(0, 1, 13, 32), (2, 3, 16, 0), (0, 3, 21, 0), (2, 1, 17, 32)] {
+        for (sum, other, rotation, half) in [(0, 1, 13, 32), (2, 3, 16, 0), (0, 3, 21, 0), (2, 1, 17, 32)] {
             v[sum] = v[sum].wrapping_add(v[other]);
-            v[other] = v[other].rotate_left(turn) ^ v[sum];
+            v[other] = v[other].rotate_left(rotation) ^ v[sum];
             v[sum] = v[sum].rotate_left(half);
         }
     };

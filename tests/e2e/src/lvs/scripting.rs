@@ -6,16 +6,16 @@ use anyhow::{Result, ensure};
 use testkit::command::TestCommand;
 
 use super::client::Protocol::{Tcp, Udp};
-use super::client::{Flow, connections_per_server, knock};
+use super::client::{Flow, connections_per_server, probe_unless_refused};
 use super::fixture::LvsFixture;
 use super::net::{Address, FAMILIES, Family, Host, VIP};
 use super::scheduler_model::SCHEDULERS;
 use super::service_config::{FORWARDING_METHODS, ForwardingMethod, service};
-use super::{becomes, has, same, step};
+use super::{assert_contains, assert_equal, step, wait_for_value};
 
-pub fn counters(rig: &mut LvsFixture) -> Result<()> {
-    rig.start_single_director()?;
-    let director = rig.director(1);
+pub fn counters(fixture: &mut LvsFixture) -> Result<()> {
+    fixture.start_single_director()?;
+    let director = fixture.director(1);
     let stats = |to| {
         let listing = director.list("--stats --exact")?;
         Ok([0, 1, 2, 3, 4].map(|column| listing.column(Udp, to, column)[0]))
@@ -37,27 +37,29 @@ pub fn counters(rig: &mut LvsFixture) -> Result<()> {
         }
         let back = u64::from(method.translates());
         let expected = [3, 15, 15 * back, 15 * (100 + headers), out_bytes * back].map(Some);
-        becomes(&format!("--stats of {method:?} to {to}"), &expected, || stats(to))?;
+        wait_for_value(&format!("--stats of {method:?} to {to}"), &expected, || stats(to))?;
         packets += 15;
     }
     for (name, expected) in
         [("connections", 24), ("incoming_packets", packets), ("outgoing_packets", packets / 2)]
     {
-        becomes(name, &f64::from(expected), || director.metric(&format!("node_ipvs_{name}_total"), &[]))?;
+        wait_for_value(name, &f64::from(expected), || {
+            director.metric(&format!("node_ipvs_{name}_total"), &[])
+        })?;
     }
     let first = Address::pool(1).at(Family::V4, 53);
-    becomes("--rate has packets", &true, || {
+    wait_for_value("--rate has packets", &true, || {
         let flow = Flow::open(Udp, 1, first)?;
         (0..20).try_for_each(|_| flow.identify_server().map(drop))?;
         Ok(director.list("--rate")?.column(Udp, first, 1)[0] > Some(0))
     })?;
     director.ok("ipvsadm -Z")?;
-    same("--stats after -Z", &stats(first)?, &[Some(0); 5])?;
-    step("a TCP connection", || connection(rig))
+    assert_equal("--stats after -Z", &stats(first)?, &[Some(0); 5])?;
+    step("a TCP connection", || connection(fixture))
 }
 
-fn connection(rig: &LvsFixture) -> Result<()> {
-    let director = rig.director(1);
+fn connection(fixture: &LvsFixture) -> Result<()> {
+    let director = fixture.director(1);
     for (method, port, closed) in
         [(ForwardingMethod::Nat, 80, "TIME_WAIT"), (ForwardingMethod::Route, 443, "FIN_WAIT")]
     {
@@ -73,8 +75,8 @@ fn connection(rig: &LvsFixture) -> Result<()> {
                 .find(|w| w.get(3) == Some(&&*from));
             Ok(words.map(|words| format!("{} {}", words[0], words[2..].join(" "))))
         };
-        same("-c", &row()?, &Some(format!("TCP ESTABLISHED {from} {to} {server}")))?;
-        has(&director.ok(&format!("plinth lvs explain {to} {from}"))?, &[&server.to_string()])?;
+        assert_equal("-c", &row()?, &Some(format!("TCP ESTABLISHED {from} {to} {server}")))?;
+        assert_contains(&director.ok(&format!("plinth lvs explain {to} {from}"))?, &[&server.to_string()])?;
         let labels = [
             format!("local_address=\"{}\"", to.ip()),
             format!("local_port=\"{port}\""),
@@ -85,18 +87,20 @@ fn connection(rig: &LvsFixture) -> Result<()> {
             labels.iter().map(String::as_str).chain(["proto=\"TCP\"", "local_mark=\"\""]).collect();
         for (name, expected) in [("connections_active", 1.0), ("connections_inactive", 0.0), ("weight", 3.0)]
         {
-            becomes(name, &expected, || director.metric(&format!("node_ipvs_backend_{name}"), &labels))?;
+            wait_for_value(name, &expected, || {
+                director.metric(&format!("node_ipvs_backend_{name}"), &labels)
+            })?;
         }
         drop(flow);
-        becomes("-c", &Some(format!("TCP {closed} {from} {to} {server}")), row)?;
+        wait_for_value("-c", &Some(format!("TCP {closed} {from} {to} {server}")), row)?;
     }
-    has(&director.metrics()?, &["\nplinth_lvs_"])?;
+    assert_contains(&director.metrics()?, &["\nplinth_lvs_"])?;
     let status: serde_json::Value = serde_json::from_str(&director.ok("plinth lvs status --json")?)?;
-    has(&status.to_string(), &["10.1.0.100:443"])
+    assert_contains(&status.to_string(), &["10.1.0.100:443"])
 }
 
-pub fn saved(rig: &mut LvsFixture) -> Result<()> {
-    rig.start_single_director()?;
+pub fn save_and_restore(fixture: &mut LvsFixture) -> Result<()> {
+    fixture.start_single_director()?;
     let tunnels = ["gre", "gre --tun-csum", "gue --tun-port 6080", "gue --tun-port 6080 --tun-remcsum"];
     let methods = FORWARDING_METHODS
         .map(|method| method.flag().to_owned())
@@ -124,13 +128,13 @@ pub fn saved(rig: &mut LvsFixture) -> Result<()> {
             }
         }
     }
-    let director = rig.director(1);
+    let director = fixture.director(1);
     director.restore(&rules)?;
     let dump = || Ok::<_, anyhow::Error>([director.ok("ipvsadm -S -n")?, director.list("--thresholds")?.0]);
     let before = dump()?;
-    same("the lines that are saved", &before[0].lines().count(), &rules.lines().count())?;
+    assert_equal("the lines that are saved", &before[0].lines().count(), &rules.lines().count())?;
     director.ok("ipvsadm -C")?;
-    same("the table after -C", &director.ok("ipvsadm -S -n")?, &String::new())?;
+    assert_equal("the table after -C", &director.ok("ipvsadm -S -n")?, &String::new())?;
     director.restore(&before[0])?;
     let (before, after) = (before.concat(), dump()?.concat());
     let changed = before.lines().zip(after.lines()).find(|(before, after)| before != after);
@@ -138,38 +142,42 @@ pub fn saved(rig: &mut LvsFixture) -> Result<()> {
     Ok(())
 }
 
-pub fn scripts(rig: &mut LvsFixture) -> Result<()> {
+pub fn init_scripts(fixture: &mut LvsFixture) -> Result<()> {
     interop::apt::require(&[("curl", "curl"), ("netbase", "/etc/services")])?;
-    rig.start()?;
-    let path = format!("{}:/usr/sbin:/usr/bin:/sbin:/bin", rig.env.programs.dir.display());
-    let script = |rig: &LvsFixture, action: &str| {
-        let run =
-            rig.director(1).node.command("sh").args(["-c", include_str!("director.sh"), "director", action]);
+    fixture.start_director()?;
+    let path = format!("{}:/usr/sbin:/usr/bin:/sbin:/bin", fixture.env.programs.dir.display());
+    let script = |fixture: &LvsFixture, action: &str| {
+        let run = fixture.director(1).node.command("sh").args([
+            "-c",
+            include_str!("director.sh"),
+            "director",
+            action,
+        ]);
         run.env("PATH", &path).success().map(|output| output.text())
     };
     for id in 1..=3 {
-        rig.net.run_in_namespace(Host::Server(id), || {
+        fixture.net.run_in_namespace(Host::Server(id), || {
             TestCommand::new("sh").args(["-c", include_str!("real-server.sh")]).success()
         })?;
     }
     let web = SocketAddr::from(([10, 1, 0, 77], 80));
-    same("the output of start", &script(rig, "start")?, &String::new())?;
-    same("new connections", &connections_per_server(Tcp, 12, web)?, &[2, 4, 6, 0])?;
-    rig.kill(2);
-    script(rig, "check")?;
-    same("after a check", &connections_per_server(Tcp, 12, web)?, &[3, 0, 9, 0])?;
-    rig.restart_director(2)?;
-    ["check", "save", "load"].into_iter().try_for_each(|action| script(rig, action).map(drop))?;
-    same("after a restart", &connections_per_server(Tcp, 12, web)?, &[2, 4, 6, 0])?;
+    assert_equal("the output of start", &script(fixture, "start")?, &String::new())?;
+    assert_equal("new connections", &connections_per_server(Tcp, 12, web)?, &[2, 4, 6, 0])?;
+    fixture.kill_server(2);
+    script(fixture, "check")?;
+    assert_equal("after a check", &connections_per_server(Tcp, 12, web)?, &[3, 0, 9, 0])?;
+    fixture.start_server(2)?;
+    ["check", "save", "load"].into_iter().try_for_each(|action| script(fixture, action).map(drop))?;
+    assert_equal("after a restart", &connections_per_server(Tcp, 12, web)?, &[2, 4, 6, 0])?;
     let rows = "10.1.0.77:80\n10.2.0.21:80 1 0\n10.2.0.22:80 2 0\n10.2.0.23:80 3 0\n";
-    becomes("the status", &rows.to_owned(), || script(rig, "status"))?;
-    script(rig, "stop")?;
-    same("the status", &script(rig, "status")?, &String::new())
+    wait_for_value("the status", &rows.to_owned(), || script(fixture, "status"))?;
+    script(fixture, "stop")?;
+    assert_equal("the status", &script(fixture, "status")?, &String::new())
 }
 
 /// Runs without a Plinth director, so a failure here is a fault of the fixture or of the host's kernel.
-pub fn fixture_works_with_nftables(rig: &mut LvsFixture) -> Result<()> {
-    rig.net.assign_all_vips(1)?;
+pub fn fixture_works_with_nftables(fixture: &mut LvsFixture) -> Result<()> {
+    fixture.net.assign_all_vips(1)?;
     for (family, word) in [(Family::V4, "ip"), (Family::V6, "ip6")] {
         let (nat, routed, server) =
             (VIP.at(family, 80), VIP.at(family, 443), Address::server(2).at(family, 8080));
@@ -183,17 +191,17 @@ pub fn fixture_works_with_nftables(rig: &mut LvsFixture) -> Result<()> {
             ours(nat),
             ours(routed)
         );
-        rig.net.nft(Host::Director(1), &rules)?;
+        fixture.net.nft(Host::Director(1), &rules)?;
         for (method, to, server) in [(ForwardingMethod::Nat, nat, 2), (ForwardingMethod::Route, routed, 3)] {
             let (stream, datagrams) = (Flow::open(Tcp, 1, to)?, Flow::open(Udp, 300, to)?);
             for (flow, reply) in [(&stream, stream.identify_server()?), (&datagrams, datagrams.echo(1000)?)] {
-                same("the server", &reply.server, &server)?;
+                assert_equal("the server", &reply.server, &server)?;
                 method.check_addresses(flow, reply)?;
             }
             stream.download(1 << 20)?;
             Flow::open(Tcp, 1, to)?.upload(1 << 20)?;
         }
-        same("a closed port", &knock(Udp, 1, VIP.at(family, 81))?, &None)?;
+        assert_equal("a closed port", &probe_unless_refused(Udp, 1, VIP.at(family, 81))?, &None)?;
     }
     Ok(())
 }

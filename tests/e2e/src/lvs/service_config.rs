@@ -42,8 +42,8 @@ impl ForwardingMethod {
 
     /// Asserts that a server sees the addresses that this forwarding method should produce.
     pub fn check_addresses(self, flow: &Flow, reply: ServerReply) -> Result<()> {
-        let own = if self.translates() { self.server(reply.server, flow.to) } else { flow.to };
-        let mut expected = ServerReply { server: reply.server, peer: flow.from, local: own, client: None };
+        let local = if self.translates() { self.server(reply.server, flow.to) } else { flow.to };
+        let mut expected = ServerReply { server: reply.server, peer: flow.from, local, client: None };
         if self == ForwardingMethod::FullNat {
             let sources =
                 [FULL_NAT_SOURCE, Address::director(1), super::net::GATEWAY].map(|a| a.ip(family(flow.to)));
@@ -75,25 +75,25 @@ pub fn service(
     format!("-A {name} {options}\n{}", SERVERS.into_iter().zip(weights).map(server).collect::<String>())
 }
 
-/// Returns a `virtual_server` with `rr`, for TCP unless `more` sets a protocol. `more` and `each` hold `;`-separated statements
-/// for the service and for each server.
+/// Returns a `virtual_server` with `rr`, for TCP unless `service_statements` sets a protocol. `server_statements` applies to each
+/// server. Statements are separated by `;`.
 pub fn virtual_server(
     address: SocketAddr,
     method: ForwardingMethod,
-    more: &str,
+    service_statements: &str,
     servers: &[u8],
-    each: &str,
+    server_statements: &str,
 ) -> String {
     let kind = ["NAT", "DR", "TUN", "FULLNAT"][method as usize];
-    let protocol = if more.contains("protocol") { "" } else { "protocol TCP;" };
+    let protocol = if service_statements.contains("protocol") { "" } else { "protocol TCP;" };
     let mut text = format!(
-        "virtual_server {} {} {{;lb_algo rr;lb_kind {kind};{protocol}{more};",
+        "virtual_server {} {} {{;lb_algo rr;lb_kind {kind};{protocol}{service_statements};",
         address.ip(),
         address.port()
     );
     for &id in servers {
         let server = method.server(id, address);
-        let _ = write!(text, "real_server {} {} {{;{each};}};", server.ip(), server.port());
+        let _ = write!(text, "real_server {} {} {{;{server_statements};}};", server.ip(), server.port());
     }
     (text + "};").replace(';', "\n")
 }

@@ -42,32 +42,32 @@ impl Tunnel {
         let device = sys::tun()?;
         ip(&["link", "set", "tun0", "up"])?;
         let gue = UdpSocket::bind((Ipv6Addr::UNSPECIFIED, GUE_PORT))?;
-        let mut ends = vec![(OwnedFd::from(gue), Encapsulation::Gue, false)];
+        let mut sockets = vec![(OwnedFd::from(gue), Encapsulation::Gue, false)];
         for family in [AddressFamily::INET, AddressFamily::INET6] {
-            for (number, wrapping) in
+            for (number, encapsulation) in
                 [(4, Encapsulation::Ipip), (41, Encapsulation::Ipip), (GRE, Encapsulation::Gre)]
             {
                 let protocol = NonZeroU32::new(number).map(Protocol::from_raw);
                 let socket = socket_with(family, SocketType::RAW, SocketFlags::CLOEXEC, protocol)?;
                 // Only an IPv4 raw socket receives the outer header.
-                ends.push((socket, wrapping, family == AddressFamily::INET));
+                sockets.push((socket, encapsulation, family == AddressFamily::INET));
             }
         }
-        ends.iter().try_for_each(|end| sockopt::set_socket_recv_buffer_size_force(&end.0, 8 << 20))?;
+        sockets.iter().try_for_each(|end| sockopt::set_socket_recv_buffer_size_force(&end.0, 8 << 20))?;
         let seen = Arc::new(Mutex::new(BTreeSet::new()));
         let (shared, mut buffer) = (seen.clone(), vec![0; 1 << 16]);
         let worker = Worker::start(device, move |device| {
-            let mut waits: Vec<_> = ends.iter().map(|end| PollFd::new(&end.0, PollFlags::IN)).collect();
+            let mut waits: Vec<_> = sockets.iter().map(|end| PollFd::new(&end.0, PollFlags::IN)).collect();
             rustix::io::retry_on_intr(|| poll(&mut waits, Some(&STOP_POLL_INTERVAL)))?;
-            for (_, (socket, wrapping, has_header)) in
-                waits.iter().zip(&ends).filter(|w| !w.0.revents().is_empty())
+            for (_, (socket, encapsulation, has_header)) in
+                waits.iter().zip(&sockets).filter(|w| !w.0.revents().is_empty())
             {
                 let Ok((length, _)) = recv(socket, &mut buffer[..], RecvFlags::DONTWAIT) else { continue };
                 let outer = if *has_header { usize::from(buffer[0] & 15) * 4 } else { 0 };
-                if let Some((wrapping, inner)) =
-                    buffer.get(outer..length).and_then(|p| unwrapped(*wrapping, p))
+                if let Some((encapsulation, inner)) =
+                    buffer.get(outer..length).and_then(|p| decapsulate(*encapsulation, p))
                 {
-                    lock(&shared).insert(wrapping);
+                    lock(&shared).insert(encapsulation);
                     device.write_all(inner)?;
                 }
             }
@@ -83,13 +83,13 @@ impl Tunnel {
 }
 
 /// Returns the inner packet, or `None` if the encapsulation is invalid.
-fn unwrapped(wrapping: Encapsulation, payload: &[u8]) -> Option<(Encapsulation, &[u8])> {
-    let (found, length, version) = match (wrapping, payload.first_chunk::<4>()?) {
-        (Encapsulation::Ipip, head) => (wrapping, 0, head[0] >> 4),
-        (Encapsulation::Gue, [0, 4, 0, 0]) => (wrapping, 4, 4),
-        (Encapsulation::Gue, [0, 41, 0, 0]) => (wrapping, 4, 6),
-        (Encapsulation::Gre, [0, 0, 8, 0]) => (wrapping, 4, 4),
-        (Encapsulation::Gre, [0, 0, 0x86, 0xdd]) => (wrapping, 4, 6),
+fn decapsulate(encapsulation: Encapsulation, payload: &[u8]) -> Option<(Encapsulation, &[u8])> {
+    let (found, length, version) = match (encapsulation, payload.first_chunk::<4>()?) {
+        (Encapsulation::Ipip, head) => (encapsulation, 0, head[0] >> 4),
+        (Encapsulation::Gue, [0, 4, 0, 0]) => (encapsulation, 4, 4),
+        (Encapsulation::Gue, [0, 41, 0, 0]) => (encapsulation, 4, 6),
+        (Encapsulation::Gre, [0, 0, 8, 0]) => (encapsulation, 4, 4),
+        (Encapsulation::Gre, [0, 0, 0x86, 0xdd]) => (encapsulation, 4, 6),
         (Encapsulation::Gre, [0x80, 0, 8, 0]) if internet_checksum(payload) == 0 => {
             (Encapsulation::SummedGre, 8, 4)
         }

@@ -13,7 +13,7 @@ fn button(title: &str) -> String {
 fn open_action(fixture: &WebUiFixture, title: &str, steps: &[&str]) -> Result<()> {
     fixture.browser.press(&button(title))?;
     fixture.browser.wait_for_text("dialog", steps)?;
-    fixture.browser.has_focus("#dismiss")
+    fixture.browser.wait_for_focus("#dismiss")
 }
 
 fn confirm(fixture: &WebUiFixture, result: &[&str]) -> Result<()> {
@@ -21,7 +21,7 @@ fn confirm(fixture: &WebUiFixture, result: &[&str]) -> Result<()> {
     fixture.browser.wait_for_text("dialog", &[&["done · requested by admin"], result].concat())?;
     fixture.browser.audit()?;
     fixture.browser.press_keys([ENTER])?;
-    fixture.browser.counts("dialog", 0)
+    fixture.browser.wait_for_count("dialog", 0)
 }
 
 pub fn all(fixture: &WebUiFixture) -> Result<()> {
@@ -32,13 +32,13 @@ pub fn all(fixture: &WebUiFixture) -> Result<()> {
     let is_drained = || anyhow::Ok(fixture.run_on_host("web2", "pcs status")?.contains("web3: standby"));
     open_action(fixture, "Drain web3", &["put web3 in standby", "pcs node standby web3"])?;
     browser.press_keys([ESCAPE])?;
-    browser.has_focus(&button("Drain web3"))?;
+    browser.wait_for_focus(&button("Drain web3"))?;
     ensure!(!is_drained()?, "the action ran without confirmation");
     open_action(fixture, "Drain web3", &["put web3 in standby"])?;
     confirm(fixture, &["web3 is in standby and runs no services"])?;
     ensure!(is_drained()?, "web3 is not in standby");
     browser.wait_for_text(HOST_ROWS, &["web3", "drained"])?;
-    browser.has_focus(&button("Undrain web3"))?;
+    browser.wait_for_focus(&button("Undrain web3"))?;
     open_action(fixture, "Undrain web3", &["take web3 out of standby"])?;
     confirm(fixture, &["web3 can run services again"])?;
     ensure!(!is_drained()?, "web3 is still in standby");
@@ -73,7 +73,7 @@ fn moves_service(fixture: &WebUiFixture) -> Result<()> {
     browser
         .wait_for_text("dialog", &[&format!("Move web to {to}?"), &format!("clusvcadm -r web -m {to}")])?;
     browser.wait_for_text("dialog .steps", &[&from, to])?;
-    fixture.show("dialog")?;
+    fixture.screenshot_and_audit("dialog")?;
     confirm(fixture, &[&format!("web is started on {to}")])?;
     ensure!(fixture.director()? == *to, "the address is not on {to}");
     browser.wait_for_text("#services .item", &[&format!("web started on {to} ")]).map(drop)

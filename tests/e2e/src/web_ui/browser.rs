@@ -30,13 +30,17 @@ pub const PHONE: (u32, u32) = (360, 740);
 
 pub struct Browser {
     session: WebDriverSession,
-    pictures: PathBuf,
+    screenshot_dir: PathBuf,
 }
 
 impl Browser {
-    pub fn start(namespace: &str, scratch: &Path, pictures: &Path) -> Result<Self> {
-        std::fs::create_dir_all(pictures).with_context(|| format!("cannot create {}", pictures.display()))?;
-        Ok(Self { session: WebDriverSession::start(namespace, scratch)?, pictures: pictures.to_owned() })
+    pub fn start(namespace: &str, scratch: &Path, screenshot_dir: &Path) -> Result<Self> {
+        std::fs::create_dir_all(screenshot_dir)
+            .with_context(|| format!("cannot create {}", screenshot_dir.display()))?;
+        Ok(Self {
+            session: WebDriverSession::start(namespace, scratch)?,
+            screenshot_dir: screenshot_dir.to_owned(),
+        })
     }
 
     pub fn open(&self, url: &str) -> Result<()> {
@@ -48,13 +52,13 @@ impl Browser {
         self.session.post("execute/sync", &json!({"script": body, "args": arguments}))
     }
 
-    pub fn window(&self, (width, height): (u32, u32)) -> Result<()> {
+    pub fn resize_window(&self, (width, height): (u32, u32)) -> Result<()> {
         let screen = json!({"width": width, "height": height, "deviceScaleFactor": 1, "mobile": false});
         self.session.devtools("Emulation.setDeviceMetricsOverride", &screen).map(drop)
     }
 
     /// Sets the system's preferred color scheme: `dark` or `light`.
-    pub fn prefer(&self, scheme: &str) -> Result<()> {
+    pub fn set_color_scheme(&self, scheme: &str) -> Result<()> {
         let media = json!({"features": [{"name": "prefers-color-scheme", "value": scheme}]});
         self.session.devtools("Emulation.setEmulatedMedia", &media).map(drop)
     }
@@ -66,17 +70,17 @@ impl Browser {
         Ok(serde_json::from_value(self.script(body, &[selector])?)?)
     }
 
-    /// Waits until the texts of `selector` satisfy `good`.
+    /// Waits until the texts of `selector` satisfy `condition`.
     pub fn wait(
         &self,
         selector: &str,
         what: &str,
-        mut good: impl FnMut(&[String]) -> bool,
+        mut condition: impl FnMut(&[String]) -> bool,
     ) -> Result<Vec<String>> {
         let mut last = Vec::new();
         let seen = until(WAIT_TIMEOUT, &format!("{selector}: {what}"), || {
             last = self.texts(selector)?;
-            if good(&last) {
+            if condition(&last) {
                 return Ok(Some(()));
             }
             std::thread::sleep(POLL_INTERVAL);
@@ -93,7 +97,7 @@ impl Browser {
     }
 
     /// Waits until exactly `number` elements match.
-    pub fn counts(&self, selector: &str, number: usize) -> Result<()> {
+    pub fn wait_for_count(&self, selector: &str, number: usize) -> Result<()> {
         self.wait(selector, &format!("{number} elements"), |texts| texts.len() == number).map(drop)
     }
 
@@ -140,12 +144,12 @@ impl Browser {
     }
 
     /// Waits until the focus is on an element that matches.
-    pub fn has_focus(&self, selector: &str) -> Result<()> {
-        self.counts(&format!(":is({selector}):focus"), 1)
+    pub fn wait_for_focus(&self, selector: &str) -> Result<()> {
+        self.wait_for_count(&format!(":is({selector}):focus"), 1)
     }
 
     /// Saves a screenshot of the window or of the whole page as NAME.png.
-    pub fn picture(&self, name: &str, whole: bool) -> Result<()> {
+    pub fn screenshot(&self, name: &str, whole: bool) -> Result<()> {
         let mut options = json!({"optimizeForSpeed": true});
         if whole {
             let all = "scrollTo(0, 0); return {x: 0, y: 0, width: document.body.clientWidth, height: document.body.clientHeight, scale: 1}";
@@ -155,7 +159,7 @@ impl Browser {
         let taken = self.session.devtools("Page.captureScreenshot", &options)?;
         let mut data = taken["data"].as_str().context("no picture")?.as_bytes().to_vec();
         let png = Base64::decode_in_place(&mut data).map_err(|error| anyhow!("the picture: {error}"))?;
-        Ok(std::fs::write(self.pictures.join(format!("{name}.png")), png)?)
+        Ok(std::fs::write(self.screenshot_dir.join(format!("{name}.png")), png)?)
     }
 
     /// Checks the invariants that the page must satisfy in any state. See audit.js.

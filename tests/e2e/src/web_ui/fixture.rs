@@ -25,10 +25,10 @@ pub fn state_of(subject: &str) -> String {
 }
 
 impl WebUiFixture {
-    pub fn start(scratch: &Path, pictures: &Path) -> Result<WebUiFixture> {
+    pub fn start(scratch: &Path, screenshot_dir: &Path) -> Result<WebUiFixture> {
         interop::apt::require(&[("chromium", "chromium"), ("chromium-driver", "chromedriver")])?;
         let demo = Demo::start(scratch, NODES)?;
-        let browser = Browser::start(demo.user_host.namespace.name(), scratch, pictures)?;
+        let browser = Browser::start(demo.user_host.namespace.name(), scratch, screenshot_dir)?;
         Ok(WebUiFixture { browser, status: demo.status()?, demo })
     }
 
@@ -44,14 +44,14 @@ impl WebUiFixture {
     /// Loads a host's web UI, and returns whether it asks for a login.
     pub fn open(&self, host: &str) -> Result<bool> {
         let known = self.status.hosts.iter().find(|one| one.name == host).context("no such machine")?;
-        self.browser.window(DESKTOP)?;
-        self.browser.prefer("light")?;
+        self.browser.resize_window(DESKTOP)?;
+        self.browser.set_color_scheme("light")?;
         self.browser.open(&known.page)?;
         self.shows_login_form()
     }
 
     pub fn shows_login_form(&self) -> Result<bool> {
-        self.browser.counts("#login, #headline", 1)?;
+        self.browser.wait_for_count("#login, #headline", 1)?;
         Ok(!self.browser.texts("#login")?.is_empty())
     }
 
@@ -76,9 +76,9 @@ impl WebUiFixture {
     }
 
     /// Takes a screenshot and audits the page.
-    pub fn show(&self, name: &str) -> Result<()> {
+    pub fn screenshot_and_audit(&self, name: &str) -> Result<()> {
         let whole = self.browser.texts("dialog")?.is_empty();
-        self.browser.picture(name, whole)?;
+        self.browser.screenshot(name, whole)?;
         self.browser.audit().with_context(|| format!("see {name}.png"))
     }
 
@@ -97,10 +97,10 @@ impl WebUiFixture {
         Ok(())
     }
 
-    pub fn picture_of_failure(&self, case: &str) -> String {
+    pub fn screenshot_failure(&self, case: &str) -> String {
         let name = format!("failed-{}", case.replace(|c: char| !c.is_ascii_alphanumeric(), "-"));
         let console = self.browser.console_errors().unwrap_or_default();
-        match self.browser.picture(&name, true) {
+        match self.browser.screenshot(&name, true) {
             Ok(()) => format!("see {name}.png; the console has {console:#?}"),
             Err(error) => format!("no screenshot ({error:#})"),
         }

@@ -22,14 +22,14 @@ const VIEW_STEPS: &[UiStep] = &[
     ("sections match the commands", views::sections),
     ("graphs show a write", views::graphs),
     ("themes and phone layout", views::themes),
-    ("lock waiters", views::lock),
-    ("storage host and read-only user", views::storage),
-    ("large cluster", views::large),
+    ("lock waiters", views::lock_waiters),
+    ("storage host and read-only user", views::storage_host_and_read_only_user),
+    ("large cluster", views::large_cluster),
 ];
 
 const CHANGE_STEPS: &[UiStep] = &[
     ("actions by keyboard", actions::all),
-    ("another node dies", node_failures::other),
+    ("another node dies", node_failures::other_node_dies),
     ("the serving node dies", node_failures::serving_node_dies),
 ];
 
@@ -47,6 +47,6 @@ fn run(scratch: &Path, steps: &[UiStep]) -> Result<()> {
     let fixture = WebUiFixture::start(scratch, &testkit::suite::logs()?)?;
     steps.iter().try_for_each(|(name, step)| {
         let result = step(&fixture).and_then(|()| fixture.assert_no_console_errors());
-        result.with_context(|| format!("{name}: {}", fixture.picture_of_failure(name)))
+        result.with_context(|| format!("{name}: {}", fixture.screenshot_failure(name)))
     })
 }

@@ -6,7 +6,7 @@ use super::browser::{DESKTOP, ESCAPE, PHONE};
 use super::fixture::{EVENTS, HOST_ROWS, PROBLEMS, WebUiFixture};
 
 /// Kills one of the two replica nodes. The page must update without a reload.
-pub fn other(fixture: &WebUiFixture) -> Result<()> {
+pub fn other_node_dies(fixture: &WebUiFixture) -> Result<()> {
     let browser = &fixture.browser;
     fixture.open_and_log_in("web1")?;
     fixture.demo.verb("kill web2").success()?;
@@ -22,14 +22,14 @@ pub fn other(fixture: &WebUiFixture) -> Result<()> {
     browser.wait_for_text(EVENTS, &["web2 was fenced in"])?;
     let title = browser.script("return document.title", &[])?;
     ensure!(!title.to_string().contains("No problems"), "the title is {title}");
-    fixture.show("degraded")?;
-    browser.prefer("dark")?;
-    browser.window(PHONE)?;
-    fixture.show("degraded-phone")?;
-    browser.window(DESKTOP)?;
+    fixture.screenshot_and_audit("degraded")?;
+    browser.set_color_scheme("dark")?;
+    browser.resize_window(PHONE)?;
+    fixture.screenshot_and_audit("degraded-phone")?;
+    browser.resize_window(DESKTOP)?;
     browser.press("[aria-label^='Why? web2 was fenced']")?;
     browser.wait_for_text("dialog", &["fenced", "plinth cluster explain web2"])?;
-    fixture.show("explain")?;
+    fixture.screenshot_and_audit("explain")?;
     browser.press_keys([ESCAPE])?;
 
     fixture.demo.verb("start web2").success()?;
@@ -38,27 +38,27 @@ pub fn other(fixture: &WebUiFixture) -> Result<()> {
     browser.wait_for_text(HOST_ROWS, &["web2 member"])?;
     browser.wait_for_text("#replicas tr", &["web2 Connected Primary / Primary UpToDate / UpToDate"])?;
     // The problem entry that had the focus has disappeared.
-    browser.has_focus("#verdict")
+    browser.wait_for_focus("#verdict")
 }
 
 pub fn serving_node_dies(fixture: &WebUiFixture) -> Result<()> {
     let browser = &fixture.browser;
     fixture.open_and_log_in("web3")?;
-    browser.counts("#file-systems tbody tr", 5)?;
+    browser.wait_for_count("#file-systems tbody tr", 5)?;
     fixture.demo.verb("kill web3").success()?;
     browser.wait_for_text(
         "#stale",
         &["No response from web3", "The data shown is from", "Try another host: web"],
     )?;
     browser.wait_for_text("#verdict", &["The current state is unknown", "Last known state: "])?;
-    browser.counts("#contents .mark.ok, .action:not([aria-disabled])", 0)?;
+    browser.wait_for_count("#contents .mark.ok, .action:not([aria-disabled])", 0)?;
     browser.press("[aria-label='Fence drill']")?;
-    browser.counts("dialog", 0)?;
-    fixture.show("stale")?;
+    browser.wait_for_count("dialog", 0)?;
+    fixture.screenshot_and_audit("stale")?;
 
     let other = browser.wait_for_text("#stale a", &["web"])?;
     browser.press("#stale a")?;
-    browser.counts("#stale a", 0)?;
+    browser.wait_for_count("#stale a", 0)?;
     if fixture.shows_login_form()? {
         fixture.log_in(&fixture.status.user, &fixture.status.password)?;
     }

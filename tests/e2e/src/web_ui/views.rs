@@ -11,11 +11,11 @@ const LOGOUT_SELECTOR: &str = "#bar button:last-child";
 pub fn login(fixture: &WebUiFixture) -> Result<()> {
     let (browser, status) = (&fixture.browser, &fixture.status);
     fixture.open("web3")?;
-    browser.has_focus("#user")?;
+    browser.wait_for_focus("#user")?;
     fixture.log_in(&status.user, "not the password")?;
     browser.wait_for_text("#refusal", &["Incorrect user name or password"])?;
-    browser.has_focus("#password")?;
-    fixture.show("login")?;
+    browser.wait_for_focus("#password")?;
+    fixture.screenshot_and_audit("login")?;
     browser.press_keys(status.password.chars())?;
     browser.press("#login button")?;
     browser.wait_for_text("#bar", &["demo on web3", &status.user])?;
@@ -23,7 +23,7 @@ pub fn login(fixture: &WebUiFixture) -> Result<()> {
     fixture.wait_until_healthy()?;
 
     browser.press(LOGOUT_SELECTOR)?;
-    browser.has_focus("#user")?;
+    browser.wait_for_focus("#user")?;
     let left = browser.script("return document.body.textContent", &[])?;
     ensure!(!left.to_string().contains("web3"), "after the logout the page has {left}");
     ensure!(fixture.open("web3")?, "the session has outlived its logout");
@@ -57,7 +57,7 @@ pub fn sections(fixture: &WebUiFixture) -> Result<()> {
         "#balancers .item",
         &[&format!("{}:80", fixture.status.address), "3 of 3 servers up"],
     )?;
-    browser.counts("#replicas tbody tr", 2)?;
+    browser.wait_for_count("#replicas tbody tr", 2)?;
     browser.wait_for_text(
         "#replicas tr",
         &["web2 Connected Primary / Primary UpToDate / UpToDate /dev/drbd0"],
@@ -106,18 +106,18 @@ fn explanations(fixture: &WebUiFixture) -> Result<()> {
             .with_context(|| format!("{:?}", browser.texts("dialog")))?;
         browser.wait("dialog pre", "an explanation", |texts| texts.concat().len() > 40)?;
         browser.press_keys([ESCAPE])?;
-        browser.has_focus(&state)?;
+        browser.wait_for_focus(&state)?;
     }
     // The clock in the top bar advances with each update.
     let before = browser.texts("#bar .moment")?;
     browser.wait("#bar .moment", "a later update", |now| now != before)?;
-    browser.has_focus(&state_of("Quorum"))
+    browser.wait_for_focus(&state_of("Quorum"))
 }
 
 pub fn graphs(fixture: &WebUiFixture) -> Result<()> {
     let browser = &fixture.browser;
     fixture.open_and_log_in("web1")?;
-    browser.counts("#targets .chart", 3)?;
+    browser.wait_for_count("#targets .chart", 3)?;
     let write = "while [ -e /run/writes ]; do dd if=/dev/zero of=/srv/www/zeros bs=1M count=1 conv=fsync,notrunc; sleep 0.2; done";
     fixture
         .run_on_host("web2", &format!("touch /run/writes; ({write}; rm /srv/www/zeros) >/dev/null 2>&1 &"))?;
@@ -140,15 +140,15 @@ pub fn graphs(fixture: &WebUiFixture) -> Result<()> {
     browser.tab_to("#targets .plot")?;
     let newest = browser.texts(moment)?;
     browser.press_keys([HOME])?;
-    browser.counts("#targets .cursor", 3)?;
+    browser.wait_for_count("#targets .cursor", 3)?;
     ensure!(browser.texts(moment)? != newest, "the Home key did not move the cursor");
     browser.press_keys([END])?;
-    browser.counts("#targets .cursor", 0)?;
+    browser.wait_for_count("#targets .cursor", 0)?;
     for section in ["replicas", "file-systems", "balancers"] {
         browser.press(&format!("#{section} .graphs .toggle"))?;
         browser.wait_for_text(&format!("#{section} .chart"), &["/s"])?;
     }
-    fixture.show("graphs")
+    fixture.screenshot_and_audit("graphs")
 }
 
 pub fn themes(fixture: &WebUiFixture) -> Result<()> {
@@ -156,17 +156,17 @@ pub fn themes(fixture: &WebUiFixture) -> Result<()> {
     let background = || browser.script("return getComputedStyle(document.body).backgroundColor", &[]);
     fixture.open_and_log_in("web1")?;
     let light = background()?;
-    fixture.show("desktop-light")?;
-    browser.prefer("dark")?;
+    fixture.screenshot_and_audit("desktop-light")?;
+    browser.set_color_scheme("dark")?;
     let dark = background()?;
     ensure!(light != dark, "both themes have the same background: {dark}");
-    fixture.show("desktop-dark")?;
-    browser.window(PHONE)?;
-    fixture.show("phone-dark")?;
-    browser.prefer("light")?;
+    fixture.screenshot_and_audit("desktop-dark")?;
+    browser.resize_window(PHONE)?;
+    fixture.screenshot_and_audit("phone-dark")?;
+    browser.set_color_scheme("light")?;
     browser.press(&state_of("web2"))?;
-    browser.counts("dialog pre", 1)?;
-    fixture.show("phone-explain")?;
+    browser.wait_for_count("dialog pre", 1)?;
+    fixture.screenshot_and_audit("phone-explain")?;
     browser.press_keys([ESCAPE])?;
 
     browser.press("[aria-label='Dark theme']")?;
@@ -177,7 +177,7 @@ pub fn themes(fixture: &WebUiFixture) -> Result<()> {
     Ok(())
 }
 
-pub fn lock(fixture: &WebUiFixture) -> Result<()> {
+pub fn lock_waiters(fixture: &WebUiFixture) -> Result<()> {
     let browser = &fixture.browser;
     fixture.open_and_log_in("web1")?;
     let hold = "sh -c 'touch /run/held; while [ -e /run/held ]; do sleep 0.2; done'";
@@ -193,7 +193,7 @@ pub fn lock(fixture: &WebUiFixture) -> Result<()> {
     browser.wait_for_text("#locks [data-title='Requested by']", &["web3", "PR"])?;
     browser.wait_for_text("#locks [data-title='Held by']", &["web2", "EX"])?;
     browser.wait_for_text(PROBLEMS, &[MARKUP])?;
-    fixture.show("lock")?;
+    fixture.screenshot_and_audit("lock")?;
     browser.press("#locks .state")?;
     browser.wait_for_text("dialog pre", &[MARKUP, "is held as EX"])?;
     browser.audit()?;
@@ -201,39 +201,39 @@ pub fn lock(fixture: &WebUiFixture) -> Result<()> {
     browser.wait_for_text("#locks", &["no waiters"])?;
     // The button that opened the dialog has disappeared.
     browser.press_keys([ESCAPE])?;
-    browser.has_focus("#locks")
+    browser.wait_for_focus("#locks")
 }
 
-pub fn storage(fixture: &WebUiFixture) -> Result<()> {
+pub fn storage_host_and_read_only_user(fixture: &WebUiFixture) -> Result<()> {
     let browser = &fixture.browser;
     fixture.open_and_log_in("san1")?;
     browser.wait("#contents a", "the sections of a storage host", |links| {
         links == ["Hosts", "Targets", "Timeline"]
     })?;
-    browser.counts(HOST_ROWS, 1)?;
-    browser.counts("#targets .chart", 3)?;
-    fixture.show("storage")?;
+    browser.wait_for_count(HOST_ROWS, 1)?;
+    browser.wait_for_count("#targets .chart", 3)?;
+    fixture.screenshot_and_audit("storage")?;
 
     fixture.run_on_host("web3", "echo only-looking | plinth web passwd guest --view-only --stdin")?;
     fixture.open("web3")?;
     fixture.log_in("guest", "only-looking")?;
     browser.wait_for_text("#bar", &["guest (view-only)"])?;
     browser.wait_for_text("#services .item", &["Can move to web"])?;
-    browser.counts(".action", 0)?;
+    browser.wait_for_count(".action", 0)?;
     browser.press(&state_of("web1"))?;
-    browser.counts("dialog pre", 1)?;
+    browser.wait_for_count("dialog pre", 1)?;
     fixture.run_on_host("web3", "plinth web remove guest")?;
     browser.wait_for_text("#refusal", &["Your session has ended"])?;
-    browser.counts("dialog, .card", 0)
+    browser.wait_for_count("dialog, .card", 0)
 }
 
-pub fn large(fixture: &WebUiFixture) -> Result<()> {
+pub fn large_cluster(fixture: &WebUiFixture) -> Result<()> {
     let browser = &fixture.browser;
     fixture.open_and_log_in("web1")?;
     let tail = format!("{MARKUP}{}", "W".repeat(40));
     browser.script(include_str!("large.js"), &[&tail])?;
     browser.wait_for_text("#headline", &["2 faults, 38 warnings"])?;
-    browser.counts(HOST_ROWS, 16)?;
+    browser.wait_for_count(HOST_ROWS, 16)?;
     browser.wait_for_text("#services .item:first-of-type", &["service444", "failed"])?;
     browser.wait_for_text("#replicas .meter", &["resync 99.9 % at 3 MiB/s, 2 min left"])?;
     browser.wait_for_text("#timeline li", &[MARKUP])?;
@@ -250,8 +250,8 @@ pub fn large(fixture: &WebUiFixture) -> Result<()> {
     browser.wait_for_text("#targets .pager", &["1–1 of 1"])?;
     browser.wait_for_text("#targets tr", &["host-997.", MARKUP, "2001:db8::997"])?;
     for size in [DESKTOP, (900, 700), PHONE] {
-        browser.window(size)?;
-        browser.picture(&format!("large-{}", size.0), false)?;
+        browser.resize_window(size)?;
+        browser.screenshot(&format!("large-{}", size.0), false)?;
         browser.audit().with_context(|| format!("{} px wide", size.0))?;
     }
     Ok(())

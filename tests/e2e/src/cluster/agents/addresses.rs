@@ -37,7 +37,7 @@ impl<'a> AgentHost<'a> {
             .stdout)
     }
 
-    fn has(&self, ip: &str) -> Result<bool> {
+    fn has_address(&self, ip: &str) -> Result<bool> {
         Ok(self.ip("-o addr")?.contains(&format!(" {ip}/")))
     }
 
@@ -108,9 +108,9 @@ fn address_moves([one, two, client]: &[AgentHost<'_>; 3], ip: &str) -> Result<()
             .run_in_namespace(client.host, || Ok(TcpStream::connect((to, server.local_addr()?.port()))?))?;
         anyhow::Ok([client_end, server.accept()?.0])
     };
-    let (ends, others) = (connect(ip.parse()?)?, connect(one.host.address().into())?);
+    let (service_sockets, unrelated_sockets) = (connect(ip.parse()?)?, connect(one.host.address().into())?);
     [Stop, Stop].into_iter().try_for_each(|operation| one.run_ok(operation, ip, ""))?;
-    for mut end in ends {
+    for mut end in service_sockets {
         end.set_read_timeout(Some(Duration::from_secs(20)))?;
         let read = end.read(&mut [0]).map_err(|e| e.kind());
         ensure!(
@@ -118,10 +118,10 @@ fn address_moves([one, two, client]: &[AgentHost<'_>; 3], ip: &str) -> Result<()
             "{end:?}: {read:?}"
         );
     }
-    for other in others {
+    for other in unrelated_sockets {
         ensure!(other.take_error()?.is_none(), "a connection to another address was reset");
     }
-    ensure!(!one.has(ip)?, "the address is still configured after the stop");
+    ensure!(!one.has_address(ip)?, "the address is still configured after the stop");
     two.run_ok(Start, ip, "")?;
     // Simulate the loss of three announcements.
     for _ in 0..3 {
@@ -132,47 +132,48 @@ fn address_moves([one, two, client]: &[AgentHost<'_>; 3], ip: &str) -> Result<()
     two.run_ok(Stop, ip, "")
 }
 
-/// An agent that finds an existing address does not announce it until the cluster has healed or the link has come back.
+/// An agent that finds its address already configured announces it only after the cluster has healed or the link has come back.
 fn existing_address([one, _, client]: &[AgentHost<'_>; 3]) -> Result<()> {
-    let (ip, next) = (SERVICE_ADDRESSES[0], AgentHost::new(one.star, one.host));
+    let (ip, new_agent) = (SERVICE_ADDRESSES[0], AgentHost::new(one.star, one.host));
     AgentHost::new(one.star, one.host).run_ok(Start, ip, "")?;
     client.set_stale_neighbor(ip)?;
-    next.run_ok(Monitor, ip, "")?;
-    next.renew_leases_for(Duration::from_millis(300));
+    new_agent.run_ok(Monitor, ip, "")?;
+    new_agent.renew_leases_for(Duration::from_millis(300));
     ensure!(client.ip("neigh")?.contains(UNUSED_MAC), "a probe announced the address");
-    next.agents.announce();
-    next.await_announcement(client, ip)?;
+    new_agent.agents.announce();
+    new_agent.await_announcement(client, ip)?;
 
-    let next = AgentHost::new(one.star, one.host);
-    next.run_ok(Monitor, ip, "monitor_link=on")?;
+    let new_agent = AgentHost::new(one.star, one.host);
+    new_agent.run_ok(Monitor, ip, "monitor_link=on")?;
     one.star.cable(one.host, false)?;
     for operation in [Monitor, Start] {
         ensure!(
-            next.run_expecting(operation, ip, "monitor_link=on", OcfCode::Error)? == "eth0 has no carrier"
+            new_agent.run_expecting(operation, ip, "monitor_link=on", OcfCode::Error)?
+                == "eth0 has no carrier"
         );
     }
     client.set_stale_neighbor(ip)?;
     one.star.cable(one.host, true)?;
-    next.await_announcement(client, ip)?;
-    next.run_ok(Stop, ip, "")
+    new_agent.await_announcement(client, ip)?;
+    new_agent.run_ok(Stop, ip, "")
 }
 
 fn leases_expire([one, two, _]: &[AgentHost<'_>; 3]) -> Result<()> {
-    let next = AgentHost::new(one.star, one.host);
+    let new_agent = AgentHost::new(one.star, one.host);
     for ip in SERVICE_ADDRESSES {
         one.run_ok(Start, ip, "lease=1")?;
-        next.run_ok(Monitor, ip, "lease=1")?;
+        new_agent.run_ok(Monitor, ip, "lease=1")?;
     }
     let later = ["10.79.0.51", "fd79::51"];
     later.iter().try_for_each(|ip| two.run_ok(Start, ip, "lease=1"))?;
     until(WAIT_TIMEOUT, "unrenewed leases expire", || {
-        next.renew_leases_for(Duration::from_millis(100));
-        Ok((!two.has(later[0])? && !two.has(later[1])?).then_some(()))
+        new_agent.renew_leases_for(Duration::from_millis(100));
+        Ok((!two.has_address(later[0])? && !two.has_address(later[1])?).then_some(()))
     })?;
     two.renew_leases_for(Duration::from_millis(200));
     for (ip, expired) in SERVICE_ADDRESSES.iter().zip(later) {
-        ensure!(one.has(ip)?, "{ip} was not renewed");
-        next.run_ok(Stop, ip, "lease=1")?;
+        ensure!(one.has_address(ip)?, "{ip} was not renewed");
+        new_agent.run_ok(Stop, ip, "lease=1")?;
         two.run_expecting(Monitor, expired, "lease=1", OcfCode::NotRunning)?;
     }
     let routes = [one, two].map(|host| host.ip("-6 route show fd79::/64").unwrap_or_default());
@@ -180,7 +181,7 @@ fn leases_expire([one, two, _]: &[AgentHost<'_>; 3]) -> Result<()> {
     Ok(())
 }
 
-fn many_addresses(world: &ClusterEnv, one: &AgentHost<'_>) -> Result<()> {
+fn many_addresses(env: &ClusterEnv, one: &AgentHost<'_>) -> Result<()> {
     let parameters = "nic=eth0 cidr_netmask=255.255.255.0 iflabel=san";
     let all: Vec<String> = (1..=21).map(|n| format!("10.80.0.{n}")).collect();
     let concurrently = |operation, all: &[String]| {
@@ -192,7 +193,7 @@ fn many_addresses(world: &ClusterEnv, one: &AgentHost<'_>) -> Result<()> {
                 .into_iter()
                 .try_for_each(|thread| thread.join().map_err(|_| anyhow!("a thread panicked"))?)
         })?;
-        world.story.mark(format!(
+        env.timeline.mark(format!(
             "{operation:?} of {} addresses: {} ms",
             all.len(),
             started.elapsed().as_millis()
@@ -224,24 +225,24 @@ fn invalid_parameters(one: &AgentHost<'_>) -> Result<()> {
         (SERVICE_ADDRESSES[0], "iflabel=muchtoolongforit", OcfCode::NotConfigured, "15 bytes"),
     ] {
         let reason = one.run_expecting(Start, ip, extra_parameters, code)?;
-        ensure!(reason.contains(expected) && !one.has(ip)?, "{extra_parameters}: {reason}");
+        ensure!(reason.contains(expected) && !one.has_address(ip)?, "{extra_parameters}: {reason}");
         one.run_ok(Stop, ip, extra_parameters)?;
     }
     Ok(())
 }
 
 /// Runs all checks of the address agent.
-pub fn all(world: &ClusterEnv) -> Result<()> {
-    let hosts = [Host(1), Host(2), NON_MEMBER].map(|host| AgentHost::new(&world.star, host));
+pub fn all(env: &ClusterEnv) -> Result<()> {
+    let hosts = [Host(1), Host(2), NON_MEMBER].map(|host| AgentHost::new(&env.star, host));
     for agent_host in &hosts {
-        world.star.cable(agent_host.host, true)?;
+        env.star.cable(agent_host.host, true)?;
         agent_host.ip(&format!("addr replace fd79::1:{}/64 dev eth0 nodad", agent_host.host.0))?;
     }
     let result = (|| {
         SERVICE_ADDRESSES.iter().try_for_each(|ip| address_moves(&hosts, ip).context(*ip))?;
         existing_address(&hosts).context("an existing address")?;
         leases_expire(&hosts).context("leases")?;
-        many_addresses(world, &hosts[0]).context("many")?;
+        many_addresses(env, &hosts[0]).context("many")?;
         invalid_parameters(&hosts[0])
     })();
     hosts.iter().try_for_each(|agent_host| agent_host.ip("-6 addr flush dev eth0 scope global").map(drop))?;

@@ -38,8 +38,8 @@ const SERVICES: &str = r#"
 fn prepare(pair: &AgentCluster<'_>) -> Result<()> {
     let (one, empty) = (pair.on(1), pair.dir.join("empty"));
     fs::create_dir(&empty)?;
-    pair.group("tagged", "--systemid=", &empty)?;
-    pair.group("owned", "--systemid=web1", &empty)?;
+    pair.create_volume_group("tagged", "--systemid=", &empty)?;
+    pair.create_volume_group("owned", "--systemid=web1", &empty)?;
     NODES.into_iter().try_for_each(|id| StorageServer::import(pair.on(id), DATA_IQN, false).map(drop))?;
     let devices = one.ok("plinth devices")?;
     let lun =
@@ -59,8 +59,8 @@ fn prepare(pair: &AgentCluster<'_>) -> Result<()> {
 
 fn assert_runs_on(pair: &AgentCluster<'_>, id: u8) -> Result<()> {
     let name = format!("web{id}");
-    pair.has("service:files", Started, &[&name])?;
-    pair.has("owned", Started, &[&name])?;
+    pair.wait_for_role("service:files", Started, &[&name])?;
+    pair.wait_for_role("owned", Started, &[&name])?;
     for node in NODES {
         let devices = pair.on(node).ok("plinth devices")?;
         for group in ["tagged", "owned"] {
@@ -83,7 +83,7 @@ fn assert_runs_on(pair: &AgentCluster<'_>, id: u8) -> Result<()> {
 
 /// Extends the volume group with a disk that only its owner sees, so that a relocation fails.
 fn missing_disk(pair: &AgentCluster<'_>) -> Result<()> {
-    let (two, disk) = (pair.on(2), pair.disk("2/disks/more", 16)?);
+    let (two, disk) = (pair.on(2), pair.create_disk("2/disks/more", 16)?);
     two.ok(&format!("vgextend tagged {disk}"))?;
     two.ok(&format!("lvcreate -y -L4M -n more tagged {disk}"))?;
     two.run("clusvcadm -r files -m web1")?;
@@ -104,17 +104,17 @@ fn remounts_after_forced_detach(pair: &AgentCluster<'_>) -> Result<()> {
     until(WAIT_TIMEOUT, "the monitor detects the detached disk", || {
         Ok(pair.status()?.failures.into_iter().find(|failure| failure.resource == "owned-fs"))
     })?;
-    pair.has("owned-fs", Started, &["web2"])?;
+    pair.wait_for_role("owned-fs", Started, &["web2"])?;
     Ok(fs::File::create(pair.resolved_for_host(2, "owned")?.join("new"))?.sync_all()?)
 }
 
 /// Runs all checks of the built-in agents.
-pub fn all(world: &ClusterEnv) -> Result<()> {
-    let _storage = world.storage_of("san", 56 << 20)?;
-    let mut pair = AgentCluster::start(world, "agents")?;
+pub fn all(env: &ClusterEnv) -> Result<()> {
+    let _storage = env.storage_of("san", 56 << 20)?;
+    let mut pair = AgentCluster::start(env, "agents")?;
     prepare(&pair)?;
     assert_runs_on(&pair, 1)?;
-    pair.has("shared-fs", Started, &["web1", "web2"])?;
+    pair.wait_for_role("shared-fs", Started, &["web1", "web2"])?;
     for directory in ["tagged", "owned", "shared"] {
         fs::write(pair.resolved_for_host(1, directory)?.join("note"), directory)?;
     }

@@ -26,26 +26,24 @@ pub struct AgentCluster<'a> {
 
 impl<'a> AgentCluster<'a> {
     /// Starts the cluster without services. Both nodes see the files in `disks`, and node N also sees those in `N/disks`.
-    pub fn start(world: &'a ClusterEnv, name: &str) -> Result<AgentCluster<'a>> {
-        let dir = world.scratch.at().join(name);
+    pub fn start(env: &'a ClusterEnv, name: &str) -> Result<AgentCluster<'a>> {
+        let dir = env.scratch.at().join(name);
         for id in NODES {
-            let (etc, both, own) =
+            let (etc, shared_disks, private_disks) =
                 (dir.join(format!("{id}/root/etc/lvm")), dir.join("disks"), dir.join(format!("{id}/disks")));
-            [&etc, &both, &own].into_iter().try_for_each(fs::create_dir_all)?;
+            [&etc, &shared_disks, &private_disks].into_iter().try_for_each(fs::create_dir_all)?;
             let conf = format!(
-                "devices {{ scan = [ {both:?}, {own:?} ] }}\nglobal {{ system_id_source = \"lvmlocal\" }}\nlocal {{ system_id = \"web{id}\" }}\n"
+                "devices {{ scan = [ {shared_disks:?}, {private_disks:?} ] }}\nglobal {{ system_id_source = \"lvmlocal\" }}\nlocal {{ system_id = \"web{id}\" }}\n"
             );
             fs::write(etc.join("lvm.conf"), conf)?;
             // The daemon starts its target only if targets.conf exists.
             fs::create_dir_all(etc.with_file_name("tgt"))?;
             fs::write(etc.with_file_name("tgt").join("targets.conf"), "")?;
         }
-        let more = "<cman two_node=\"1\" expected_votes=\"1\"/>".to_owned();
-        let cluster = world.cluster(
-            name,
-            &ClusterSpec { dead_ms: LONG_TOKEN_MS, extra_config: more, ..ClusterSpec::nodes(2) },
-        )?;
-        cluster.settles(&NODES)?;
+        let extra_config = "<cman two_node=\"1\" expected_votes=\"1\"/>".to_owned();
+        let cluster = env
+            .cluster(name, &ClusterSpec { token_ms: LONG_TOKEN_MS, extra_config, ..ClusterSpec::nodes(2) })?;
+        cluster.wait_until_settled(&NODES)?;
         Ok(AgentCluster { cluster, dir })
     }
 
@@ -54,15 +52,15 @@ impl<'a> AgentCluster<'a> {
     }
 
     /// Creates an empty disk at the path `name` in the cluster's directory.
-    pub fn disk(&self, name: &str, mib: u64) -> Result<String> {
+    pub fn create_disk(&self, name: &str, mib: u64) -> Result<String> {
         fs::File::create(self.dir.join(name))?.set_len(mib << 20)?;
         Ok(self.dir.join(name).display().to_string())
     }
 
     /// Creates an inactive volume group whose volume `data` holds an ext4 file system with the files of `content`.
-    pub fn group(&self, name: &str, options: &str, content: &Path) -> Result<()> {
+    pub fn create_volume_group(&self, name: &str, options: &str, content: &Path) -> Result<()> {
         let one = self.on(1);
-        one.ok(&format!("vgcreate {options} {name} {}", self.disk(&format!("disks/{name}"), 24)?))?;
+        one.ok(&format!("vgcreate {options} {name} {}", self.create_disk(&format!("disks/{name}"), 24)?))?;
         one.ok(&format!("lvcreate -y -L16M -n data {name}"))?;
         let device = one.ok(&format!("plinth attach /dev/{name}/data"))?;
         TestCommand::new("mkfs.ext4").args(["-q", "-d"]).arg(content).arg(device.trim()).success()?;
@@ -88,7 +86,7 @@ impl<'a> AgentCluster<'a> {
     }
 
     /// Waits until the cluster has settled with the resources whose names start with `name` in `role` on exactly `nodes`.
-    pub fn has(&self, name: &str, role: Role, nodes: &[&str]) -> Result<ManagerStatus> {
+    pub fn wait_for_role(&self, name: &str, role: Role, nodes: &[&str]) -> Result<ManagerStatus> {
         let mut last = ManagerStatus::default();
         let result = until(WAIT_TIMEOUT, &format!("{name} is {role:?} on {nodes:?}"), || {
             last = self.status()?;

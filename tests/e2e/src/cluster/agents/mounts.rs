@@ -82,29 +82,30 @@ fn assert_killed_by(mut user: ChildGuard, signal: i32) -> Result<()> {
     Ok(())
 }
 
-fn starts(one: &MountFixture) -> Result<()> {
-    one.stop_and_assert_clean(&[])?;
-    one.run_expecting("start", &[("device", "/dev/vg/none")], OCF_ERR_INSTALLED)?;
-    one.run_expecting("start", &[("CRM_meta_clone_max", "2")], OCF_ERR_CONFIGURED)?;
-    one.run_expecting("start", &[("force_unmount", "ture")], OCF_ERR_CONFIGURED)?;
+fn check_start(mount: &MountFixture) -> Result<()> {
+    mount.stop_and_assert_clean(&[])?;
+    mount.run_expecting("start", &[("device", "/dev/vg/none")], OCF_ERR_INSTALLED)?;
+    mount.run_expecting("start", &[("CRM_meta_clone_max", "2")], OCF_ERR_CONFIGURED)?;
+    mount.run_expecting("start", &[("force_unmount", "ture")], OCF_ERR_CONFIGURED)?;
     ensure!(
-        one.run_expecting("start", &[("fstype", "xfs")], OCF_ERR_GENERIC)?
+        mount
+            .run_expecting("start", &[("fstype", "xfs")], OCF_ERR_GENERIC)?
             .contains("ocf-exit-reason:mount: ")
     );
     for variables in [("run_fsck", "force"), ("fstype", "ext4")] {
-        one.run_expecting("start", &[variables], 0)?;
+        mount.run_expecting("start", &[variables], 0)?;
     }
     for depth in ["0", "10", "20"] {
-        one.agent("monitor", &[])?.env("OCF_CHECK_LEVEL", depth).success()?;
+        mount.agent("monitor", &[])?.env("OCF_CHECK_LEVEL", depth).success()?;
     }
-    ensure!(fs::read_dir(one.at.join(".Filesystem_status"))?.count() == 1, "no status file");
-    one.stop_and_assert_clean(&[])
+    ensure!(fs::read_dir(mount.at.join(".Filesystem_status"))?.count() == 1, "no status file");
+    mount.stop_and_assert_clean(&[])
 }
 
-fn stops_while_in_use(one: &MountFixture) -> Result<()> {
-    one.run_expecting("start", &[], 0)?;
-    let mut writer = one.spawn_user_process("exec > $0/log; echo unsynced; exec")?;
-    let output = one.run_expecting(
+fn stops_while_in_use(mount: &MountFixture) -> Result<()> {
+    mount.run_expecting("start", &[], 0)?;
+    let mut writer = mount.spawn_user_process("exec > $0/log; echo unsynced; exec")?;
+    let output = mount.run_expecting(
         "stop",
         &[("force_unmount", "false"), ("CRM_meta_timeout", "400")],
         OCF_ERR_GENERIC,
@@ -113,16 +114,19 @@ fn stops_while_in_use(one: &MountFixture) -> Result<()> {
         writer.is_running() && output.contains(&format!("Process {} (sleep)", writer.pid())),
         "unexpected output: {output}"
     );
-    fs::copy("/bin/sleep", one.at.join("sleep"))?;
-    let program = one.spawn_user_process("PATH=$0; exec")?;
-    let elsewhere = one.spawn_user_process("exec unshare --mount sh -c 'exec \"$@\" <$0/log' $0")?;
-    let mut bystander = one.spawn_user_process("exec unshare --mount")?;
-    let below = one.spawn_user_process("mkdir $0/below; mount -t tmpfs none $0/below; cd $0/below; exec")?;
+    fs::copy("/bin/sleep", mount.at.join("sleep"))?;
+    let program = mount.spawn_user_process("PATH=$0; exec")?;
+    let elsewhere = mount.spawn_user_process("exec unshare --mount sh -c 'exec \"$@\" <$0/log' $0")?;
+    let mut bystander = mount.spawn_user_process("exec unshare --mount")?;
+    let below =
+        mount.spawn_user_process("mkdir $0/below; mount -t tmpfs none $0/below; cd $0/below; exec")?;
     // This shell does not use the file system itself, but keeps starting readers while the file exists.
     let readers = "while [ -f $0/log ]; do sleep 600 <$0/log & sleep 0.05; done; wait";
-    let mut readers =
-        TestCommand::new("sh").args(["-c", readers]).arg(&one.at).background(&one.dir.join("users.log"))?;
-    one.stop_and_assert_clean(&[])?;
+    let mut readers = TestCommand::new("sh")
+        .args(["-c", readers])
+        .arg(&mount.at)
+        .background(&mount.dir.join("users.log"))?;
+    mount.stop_and_assert_clean(&[])?;
     [writer, program, elsewhere, below]
         .into_iter()
         .try_for_each(|user| assert_killed_by(user, libc::SIGTERM))?;
@@ -130,63 +134,64 @@ fn stops_while_in_use(one: &MountFixture) -> Result<()> {
         readers.wait(WAIT_TIMEOUT)?.0.success() && bystander.is_running(),
         "a process that did not use the file system was killed"
     );
-    one.run_expecting("start", &[], 0)?;
-    ensure!(fs::read(one.at.join("log"))? == b"unsynced\n", "unsynced data was lost");
+    mount.run_expecting("start", &[], 0)?;
+    ensure!(fs::read(mount.at.join("log"))? == b"unsynced\n", "unsynced data was lost");
     Ok(())
 }
 
-fn bind_mount(one: &MountFixture) -> Result<()> {
-    let bind = MountFixture { dir: one.dir.clone(), device: one.at.join("part"), at: one.dir.join("bound") };
+fn bind_mount(mount: &MountFixture) -> Result<()> {
+    let bind =
+        MountFixture { dir: mount.dir.clone(), device: mount.at.join("part"), at: mount.dir.join("bound") };
     let options = [("options", "bind"), ("fstype", "none")];
     fs::create_dir(&bind.device)?;
     bind.run_expecting("start", &options, 0)?;
     let (inside, mut outside) =
-        (bind.spawn_user_process("cd $0; exec")?, one.spawn_user_process("cd $0/part; exec")?);
+        (bind.spawn_user_process("cd $0; exec")?, mount.spawn_user_process("cd $0/part; exec")?);
     bind.run_expecting("stop", &options, 0)?;
     bind.run_expecting("monitor", &options, OCF_NOT_RUNNING)?;
     assert_killed_by(inside, libc::SIGTERM)?;
     ensure!(outside.is_running(), "a process that used only the underlying file system was killed");
-    one.run_expecting("monitor", &[], 0).map(drop)
+    mount.run_expecting("monitor", &[], 0).map(drop)
 }
 
 /// Kills the agent when the file system has been detached from its mount point but is still in use.
-fn interrupted_stop(one: &MountFixture) -> Result<()> {
-    let ignores_sigterm = one.spawn_user_process("trap '' TERM; cd $0; exec")?;
-    let stop = one.agent("stop", &[])?.background(&one.dir.join("stop.log"))?;
+fn interrupted_stop(mount: &MountFixture) -> Result<()> {
+    let ignores_sigterm = mount.spawn_user_process("trap '' TERM; cd $0; exec")?;
+    let stop = mount.agent("stop", &[])?.background(&mount.dir.join("stop.log"))?;
     until(WAIT_TIMEOUT, "the file system is detached from its mount point", || {
-        Ok((!one.at.join("log").exists()).then_some(()))
+        Ok((!mount.at.join("log").exists()).then_some(()))
     })?;
     drop(stop);
-    ensure!(one.run_expecting("monitor", &[], OCF_ERR_GENERIC)?.contains("still in use"));
-    one.stop_and_assert_clean(&[("fast_stop", "true"), ("CRM_meta_timeout", "30000")])?;
+    ensure!(mount.run_expecting("monitor", &[], OCF_ERR_GENERIC)?.contains("still in use"));
+    mount.stop_and_assert_clean(&[("fast_stop", "true"), ("CRM_meta_timeout", "30000")])?;
     assert_killed_by(ignores_sigterm, libc::SIGKILL)
 }
 
 /// Starts a process in another mount namespace that has the file system mounted and its working directory in it.
-fn container(one: &MountFixture) -> Result<ChildGuard> {
-    one.spawn_user_process("exec unshare --mount sh -c 'cd $0; exec \"$@\"' $0")
+fn spawn_container(mount: &MountFixture) -> Result<ChildGuard> {
+    mount.spawn_user_process("exec unshare --mount sh -c 'cd $0; exec \"$@\"' $0")
 }
 
 /// Checks mounts for which the device name does not identify the mount, or the directory does not identify the device.
-fn unidentified_mounts(one: &MountFixture) -> Result<()> {
+fn unidentified_mounts(mount: &MountFixture) -> Result<()> {
     let by_name = [("device", "UUID=0000-none")];
-    TestCommand::new("mount").args(["-t", "ext4"]).arg(&one.device).arg(&one.at).success()?;
-    let user = container(one)?;
-    one.stop_and_assert_clean(&by_name)?;
+    TestCommand::new("mount").args(["-t", "ext4"]).arg(&mount.device).arg(&mount.at).success()?;
+    let user = spawn_container(mount)?;
+    mount.stop_and_assert_clean(&by_name)?;
     assert_killed_by(user, libc::SIGTERM)?;
-    one.run_expecting("start", &[by_name[0], ("CRM_meta_clone_max", "2")], OCF_ERR_CONFIGURED)?;
+    mount.run_expecting("start", &[by_name[0], ("CRM_meta_clone_max", "2")], OCF_ERR_CONFIGURED)?;
 
-    one.run_expecting("start", &[], 0)?;
-    let user = container(one)?;
-    one.run_expecting("monitor", &[("device", "server:/export")], OCF_NOT_RUNNING)?;
-    TestCommand::new("umount").arg(&one.at).success()?;
-    ensure!(one.run_expecting("monitor", &[], OCF_ERR_GENERIC)?.contains("still in use"));
-    one.stop_and_assert_clean(&[])?;
+    mount.run_expecting("start", &[], 0)?;
+    let user = spawn_container(mount)?;
+    mount.run_expecting("monitor", &[("device", "server:/export")], OCF_NOT_RUNNING)?;
+    TestCommand::new("umount").arg(&mount.at).success()?;
+    ensure!(mount.run_expecting("monitor", &[], OCF_ERR_GENERIC)?.contains("still in use"));
+    mount.stop_and_assert_clean(&[])?;
     assert_killed_by(user, libc::SIGTERM)
 }
 
 /// Points the device's link at another device, as udev does with a UUID link when a snapshot appears.
-fn renamed(dir: &Path) -> Result<()> {
+fn changed_device_link(dir: &Path) -> Result<()> {
     let (first, second) = (MountFixture::ext4(dir, "first")?, MountFixture::ext4(dir, "second")?);
     let link = MountFixture { dir: dir.to_owned(), device: dir.join("link"), at: dir.join("linked") };
     // Keep the devices open so that they remain after the unmount.
@@ -208,10 +213,11 @@ fn renamed(dir: &Path) -> Result<()> {
 }
 
 /// A mount below the source of a bind mount also propagates below the bind mount.
-fn propagated_mount(one: &MountFixture) -> Result<()> {
-    let bind = MountFixture { dir: one.dir.clone(), device: one.at.join("part"), at: one.dir.join("bound") };
+fn propagated_mount(mount: &MountFixture) -> Result<()> {
+    let bind =
+        MountFixture { dir: mount.dir.clone(), device: mount.at.join("part"), at: mount.dir.join("bound") };
     let (options, below) = ([("options", "bind")], bind.device.join("below"));
-    TestCommand::new("mount").arg("--make-shared").arg(&one.at).success()?;
+    TestCommand::new("mount").arg("--make-shared").arg(&mount.at).success()?;
     bind.run_expecting("start", &options, 0)?;
     fs::create_dir(&below)?;
     TestCommand::new("mount").args(["-t", "tmpfs", "none"]).arg(&below).success()?;
@@ -222,15 +228,15 @@ fn propagated_mount(one: &MountFixture) -> Result<()> {
 }
 
 /// Checks a process whose only use of the file system is the path of its socket.
-fn listening(one: &MountFixture) -> Result<()> {
-    one.run_expecting("start", &[], 0)?;
-    let socket = std::os::fd::OwnedFd::from(std::os::unix::net::UnixListener::bind(one.at.join("s"))?);
+fn stops_despite_socket(mount: &MountFixture) -> Result<()> {
+    mount.run_expecting("start", &[], 0)?;
+    let socket = std::os::fd::OwnedFd::from(std::os::unix::net::UnixListener::bind(mount.at.join("s"))?);
     let user = ChildGuard(std::process::Command::new("sleep").arg("600").stdin(socket).spawn()?);
-    one.stop_and_assert_clean(&[])?;
+    mount.stop_and_assert_clean(&[])?;
     assert_killed_by(user, libc::SIGTERM)
 }
 
-fn ten_concurrently(world: &ClusterEnv, dir: &Path) -> Result<()> {
+fn ten_concurrently(env: &ClusterEnv, dir: &Path) -> Result<()> {
     let all = (0..10).map(|n| MountFixture::ext4(dir, &format!("m{n}"))).collect::<Result<Vec<_>>>()?;
     for action in ["start", "stop"] {
         let started = Instant::now();
@@ -238,28 +244,28 @@ fn ten_concurrently(world: &ClusterEnv, dir: &Path) -> Result<()> {
         for mut agent in agents.collect::<Result<Vec<_>>>()? {
             ensure!(agent.wait(WAIT_TIMEOUT)?.0.success(), "{}", fs::read_to_string(dir.join("ten.log"))?);
         }
-        world.story.mark(format!("{action} of 10 file systems: {} ms", started.elapsed().as_millis()));
+        env.timeline.mark(format!("{action} of 10 file systems: {} ms", started.elapsed().as_millis()));
         ensure!(all.iter().all(|mount| mount.at.join("lost+found").exists() == (action == "start")));
     }
     Ok(())
 }
 
 /// Runs all checks of the file system agent.
-pub fn all(world: &ClusterEnv) -> Result<()> {
-    let dir = world.scratch.at().join("mounts");
+pub fn all(env: &ClusterEnv) -> Result<()> {
+    let dir = env.scratch.at().join("mounts");
     fs::create_dir_all(&dir)?;
     let work = || {
         unshare_mounts()?;
-        let one = MountFixture::ext4(&dir, "one")?;
-        starts(&one)?;
-        stops_while_in_use(&one).context("in use")?;
-        bind_mount(&one).context("a bind mount")?;
-        propagated_mount(&one).context("a mount below a bind mount")?;
-        interrupted_stop(&one).context("an interrupted stop")?;
-        unidentified_mounts(&one).context("a mount that its parameters do not identify")?;
-        renamed(&dir).context("a changed device link")?;
-        listening(&one).context("a socket")?;
-        ten_concurrently(world, &dir)
+        let mount = MountFixture::ext4(&dir, "one")?;
+        check_start(&mount)?;
+        stops_while_in_use(&mount).context("in use")?;
+        bind_mount(&mount).context("a bind mount")?;
+        propagated_mount(&mount).context("a mount below a bind mount")?;
+        interrupted_stop(&mount).context("an interrupted stop")?;
+        unidentified_mounts(&mount).context("a mount that its parameters do not identify")?;
+        changed_device_link(&dir).context("a changed device link")?;
+        stops_despite_socket(&mount).context("a socket")?;
+        ten_concurrently(env, &dir)
     };
     std::thread::scope(|scope| scope.spawn(work).join()).map_err(|_| anyhow!("a thread panicked"))?
 }

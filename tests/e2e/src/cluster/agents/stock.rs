@@ -64,15 +64,15 @@ const AGENT_WRAPPER: &str = r#"export PATH="$HA_SBIN_DIR:DIR/bin:OURS:$PATH" HA_
 export LD_LIBRARY_PATH=STOCK/usr/lib/$(uname -m)-linux-gnu:STOCK/lib/$(uname -m)-linux-gnu:STOCK/usr/lib
 exec STOCK/usr/lib/ocf/resource.d/AGENT "$@""#;
 
-fn script(path: &Path, text: &str) -> Result<()> {
+fn write_script(path: &Path, text: &str) -> Result<()> {
     fs::create_dir_all(path.parent().context("the script's path has no parent directory")?)?;
     fs::write(path, format!("#!/bin/sh\n{text}\n"))?;
     Ok(fs::set_permissions(path, fs::Permissions::from_mode(0o755))?)
 }
 
-fn prepare(world: &ClusterEnv, pair: &AgentCluster<'_>, stock: &Path) -> Result<()> {
-    let substitutions = [("DIR", &*pair.dir), ("STOCK", stock), ("OURS", &world.programs.dir)];
-    let filled = |text: &str| {
+fn prepare(env: &ClusterEnv, pair: &AgentCluster<'_>, stock: &Path) -> Result<()> {
+    let substitutions = [("DIR", &*pair.dir), ("STOCK", stock), ("OURS", &env.programs.dir)];
+    let substitute = |text: &str| {
         // Replace whole words only, so that `HA_SBIN_DIR` is preserved.
         let text = text.replace("_DIR", "\0").replace("IQN", IQN).replace("ADDRESS", ADDRESS);
         substitutions
@@ -81,11 +81,14 @@ fn prepare(world: &ClusterEnv, pair: &AgentCluster<'_>, stock: &Path) -> Result<
             .replace('\0', "_DIR")
     };
     // Stub out systemctl, because LVM-activate would otherwise add a dependency to the host's real systemd.
-    script(&pair.dir.join("bin/systemctl"), "echo After=blk-availability.service")?;
+    write_script(&pair.dir.join("bin/systemctl"), "echo After=blk-availability.service")?;
     for id in NODES {
         let ocf = pair.on(id).node.root().join("usr/lib/ocf");
         for agent in AGENTS {
-            script(&ocf.join("resource.d").join(agent), &filled(&AGENT_WRAPPER.replace("AGENT", agent)))?;
+            write_script(
+                &ocf.join("resource.d").join(agent),
+                &substitute(&AGENT_WRAPPER.replace("AGENT", agent)),
+            )?;
         }
         symlink(stock.join("usr/lib/ocf/lib"), ocf.join("lib"))?;
         symlink("../../lib/heartbeat/ocf-shellfuncs", ocf.join("resource.d/heartbeat/.ocf-shellfuncs"))?;
@@ -97,21 +100,21 @@ fn prepare(world: &ClusterEnv, pair: &AgentCluster<'_>, stock: &Path) -> Result<
     }
     let content = pair.dir.join("content");
     fs::create_dir(&content)?;
-    fs::write(content.join("nginx.conf"), filled(NGINX))?;
+    fs::write(content.join("nginx.conf"), substitute(NGINX))?;
     fs::write(content.join("page"), "from the volume")?;
-    pair.group("web", "--systemid=web1", &content)?;
-    pair.disk("lun", 4)?;
-    pair.configure(&filled(SERVICES))
+    pair.create_volume_group("web", "--systemid=web1", &content)?;
+    pair.create_disk("lun", 4)?;
+    pair.configure(&substitute(SERVICES))
 }
 
 /// Asserts that a client reaches every resource on node `id`, and that nothing is left on the other node.
-fn serves(world: &ClusterEnv, pair: &AgentCluster<'_>, id: u8) -> Result<()> {
-    let status = pair.has("san-", Started, &[&format!("web{id}")])?;
+fn assert_serves_on(env: &ClusterEnv, pair: &AgentCluster<'_>, id: u8) -> Result<()> {
+    let status = pair.wait_for_role("san-", Started, &[&format!("web{id}")])?;
     ensure!(
         status.instances.iter().filter(|one| one.resource.starts_with("san-")).count() == 6,
         "{status:#?}"
     );
-    let page = world.star.run_in_namespace(NON_MEMBER, || {
+    let page = env.star.run_in_namespace(NON_MEMBER, || {
         let (mut server, mut page) = (TcpStream::connect((ADDRESS, 8080))?, String::new());
         server.set_read_timeout(Some(WAIT_TIMEOUT))?;
         server.write_all(b"GET /page HTTP/1.0\r\n\r\n")?;
@@ -134,8 +137,8 @@ fn serves(world: &ClusterEnv, pair: &AgentCluster<'_>, id: u8) -> Result<()> {
     Ok(())
 }
 
-fn is_promoted_by_scores(pair: &AgentCluster<'_>) -> Result<()> {
-    let status = pair.has("state", Started, &["web1", "web2"])?;
+fn check_promotion_by_scores(pair: &AgentCluster<'_>) -> Result<()> {
+    let status = pair.wait_for_role("state", Started, &["web1", "web2"])?;
     let first =
         status.instances.iter().find(|one| one.role == Some(Promoted)).context("no instance is promoted")?;
     let (high, low) = if first.node == "web1" { (1, 2) } else { (2, 1) };
@@ -145,7 +148,7 @@ fn is_promoted_by_scores(pair: &AgentCluster<'_>) -> Result<()> {
     let name = pair.on(low).ok("crm_node -n")?;
     pair.on(low).ok(&format!("crm_attribute --promotion=state -N {} -v 1000", name.trim()))?;
     pair.on(high).ok("crm_master -r state -D")?;
-    pair.has("state", Promoted, &[&format!("web{low}")])?;
+    pair.wait_for_role("state", Promoted, &[&format!("web{low}")])?;
     let state = fs::read_to_string(pair.on(low).node.root().join("run/Stateful-state.state"))?;
     ensure!(state == "Promoted\n" && pair.on(1).ok("crm_node -l")? == "1 web1 member\n2 web2 member\n");
     for (invalid, code) in
@@ -158,10 +161,10 @@ fn is_promoted_by_scores(pair: &AgentCluster<'_>) -> Result<()> {
 }
 
 /// Kills the nginx servers that the nodes started in the test's network namespaces.
-fn kill_servers(world: &ClusterEnv) -> Result<()> {
+fn kill_servers(env: &ClusterEnv) -> Result<()> {
     for id in NODES {
         let all =
-            TestCommand::new("ip").args(["netns", "pids", &world.star.namespace(Host(id))]).success()?.stdout;
+            TestCommand::new("ip").args(["netns", "pids", &env.star.namespace(Host(id))]).success()?.stdout;
         for pid in all
             .lines()
             .filter(|pid| fs::read(format!("/proc/{pid}/comm")).is_ok_and(|name| name == b"nginx\n"))
@@ -172,25 +175,25 @@ fn kill_servers(world: &ClusterEnv) -> Result<()> {
     Ok(())
 }
 
-fn run_scenario(world: &ClusterEnv, pair: &mut AgentCluster<'_>, stock: &Path) -> Result<()> {
-    prepare(world, pair, stock)?;
-    serves(world, pair, 1)?;
-    is_promoted_by_scores(pair).context("a promotable clone")?;
+fn run_scenario(env: &ClusterEnv, pair: &mut AgentCluster<'_>, stock: &Path) -> Result<()> {
+    prepare(env, pair, stock)?;
+    assert_serves_on(env, pair, 1)?;
+    check_promotion_by_scores(pair).context("a promotable clone")?;
     pair.cluster.show(1, "clusvcadm -r san -m web2")?;
-    serves(world, pair, 2)?;
+    assert_serves_on(env, pair, 2)?;
     pair.assert_no_failures()?;
-    kill_servers(world)?;
+    kill_servers(env)?;
     testkit::wait::until(WAIT_TIMEOUT, "the monitor detects that nginx has stopped", || {
         Ok(pair.status()?.failures.pop())
     })?;
-    serves(world, pair, 2).context("after nginx was killed")?;
+    assert_serves_on(env, pair, 2).context("after nginx was killed")?;
     NODES.into_iter().try_for_each(|id| pair.cluster.member_mut(id).node.stop())?;
     ensure!(pair.cluster.fence_requests()?.is_empty(), "a node was fenced");
     Ok(())
 }
 
 /// Runs all checks of Debian's agents.
-pub fn all(world: &ClusterEnv) -> Result<()> {
+pub fn all(env: &ClusterEnv) -> Result<()> {
     apt::require(&[("gawk", "gawk"), ("psmisc", "fuser"), ("procps", "pgrep"), ("kmod", "modprobe")])?;
     let stock = apt::unpacked(&["resource-agents", "pacemaker-resource-agents", "nginx"], |root| {
         let programs = ["usr/sbin/nginx", "usr/libexec/heartbeat/send_arp"].map(|program| root.join(program));
@@ -198,8 +201,8 @@ pub fn all(world: &ClusterEnv) -> Result<()> {
             TestCommand::new("ldd").args(programs).env("LD_LIBRARY_PATH", apt::libraries(root)?).output()?;
         Ok(found.ok() && !found.stdout.contains("not found"))
     })?;
-    let mut pair = AgentCluster::start(world, "stock")?;
-    let result = run_scenario(world, &mut pair, &stock);
+    let mut pair = AgentCluster::start(env, "stock")?;
+    let result = run_scenario(env, &mut pair, &stock);
     // Kill the servers before the nodes stop, because the servers use the nodes' file system.
-    result.and(kill_servers(world))
+    result.and(kill_servers(env))
 }

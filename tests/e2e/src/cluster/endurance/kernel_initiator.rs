@@ -21,15 +21,15 @@ struct KernelInitiator(GuestShell);
 
 /// Starts the guest's initiator, as a [`super::StartInitiator`] function.
 pub fn start(
-    world: &ClusterEnv,
+    env: &ClusterEnv,
     service: &TargetService<'_>,
     dir: &Path,
 ) -> Result<Box<dyn InitiatorUnderTest>> {
     let (image, tap) = (image::prepare()?, format!("guest-{}", service.mode.as_str()));
-    world.star.tap(&tap)?;
+    env.star.tap(&tap)?;
     let guest = GuestConfig {
         tap: Some(tap),
-        ..GuestConfig::new(GUEST_TIMEOUTS.0 + GUEST_TIMEOUTS.1 * world.options.runs)
+        ..GuestConfig::new(GUEST_TIMEOUTS.0 + GUEST_TIMEOUTS.1 * env.options.runs)
     };
     let portals: Vec<String> = service.portals(&[1, 2]).iter().map(ToString::to_string).collect();
     let values = [
@@ -42,7 +42,7 @@ pub fn start(
     let script = format!("{LOAD_SCRIPT}\n{}", include_str!("kernel.sh"));
     let logs = testkit::suite::logs()?.join(dir.file_name().unwrap_or_default());
     let shell =
-        world.star.run_in_switch_namespace(|| GuestShell::boot(&image, &logs, &values, &script, &guest))?;
+        env.star.run_in_switch_namespace(|| GuestShell::boot(&image, &logs, &values, &script, &guest))?;
     Ok(Box::new(KernelInitiator(shell)))
 }
 
@@ -51,7 +51,7 @@ impl InitiatorUnderTest for KernelInitiator {
         self.0.run_for(line, EVENT_TIMEOUT)
     }
 
-    fn has_all_paths(&mut self, _: &TargetService<'_>) -> Result<()> {
+    fn wait_for_all_paths(&mut self, _: &TargetService<'_>) -> Result<()> {
         self.run("has_all_paths").map(drop)
     }
 

@@ -17,7 +17,7 @@ use std::time::Instant;
 use anyhow::{Context, Result, anyhow, ensure};
 use interop::target::tail;
 
-use super::dual_primary::{disk, same};
+use super::dual_primary::{assert_disks_identical, disk};
 use super::gfs2::unshare_mounts;
 use super::{Case, ClusterEnv, ha_target_failover};
 use crate::initiator::fixture::check_file_system;
@@ -56,7 +56,7 @@ trait InitiatorUnderTest {
     /// Runs a function of [`LOAD_SCRIPT`] and returns its output.
     fn run(&mut self, line: &str) -> Result<String>;
     /// Waits until the initiator uses a path to each portal.
-    fn has_all_paths(&mut self, service: &TargetService<'_>) -> Result<()>;
+    fn wait_for_all_paths(&mut self, service: &TargetService<'_>) -> Result<()>;
     /// Waits until fio, which has been told to stop, exits successfully.
     fn wait_for_load_exit(&mut self) -> Result<()>;
     /// Remounts the file system to discard its caches.
@@ -75,32 +75,32 @@ fn default_faults(run: u32) -> Vec<NodeFault> {
 
 /// Runs an endurance test in a private mount namespace.
 fn run_isolated(
-    world: &ClusterEnv,
+    env: &ClusterEnv,
     label: &str,
     mode: SecondNodeRole,
     start: StartInitiator,
     faults_of_run: fn(u32) -> Vec<NodeFault>,
 ) -> Result<()> {
-    let faults: Vec<NodeFault> = (0..world.options.runs).flat_map(faults_of_run).collect();
+    let faults: Vec<NodeFault> = (0..env.options.runs).flat_map(faults_of_run).collect();
     let work = || {
         unshare_mounts()?;
-        let (pair, dir) = ha_target_failover::start(world, &format!("endures-{label}-{}", mode.as_str()))?;
-        let mut service = TargetService::create(world, pair, mode)?;
-        let initiator = start(world, &service, &dir).context("cannot start the initiator")?;
-        endure(world, &mut service, initiator, &faults)?;
-        same(&dir, &[])?;
+        let (pair, dir) = ha_target_failover::start(env, &format!("endures-{label}-{}", mode.as_str()))?;
+        let mut service = TargetService::create(env, pair, mode)?;
+        let initiator = start(env, &service, &dir).context("cannot start the initiator")?;
+        endure(env, &mut service, initiator, &faults)?;
+        assert_disks_identical(&dir, &[])?;
         check_file_system(&disk(&dir, 1))
     };
     std::thread::scope(|scope| scope.spawn(work).join().map_err(|_| anyhow!("the test thread panicked"))?)
 }
 
 fn endure(
-    world: &ClusterEnv,
+    env: &ClusterEnv,
     service: &mut TargetService<'_>,
     mut initiator: Box<dyn InitiatorUnderTest>,
     faults: &[NodeFault],
 ) -> Result<()> {
-    let unregistered = UnregisteredInitiator::record_baseline(world, service)?;
+    let unregistered = UnregisteredInitiator::record_baseline(env, service)?;
     let started = Instant::now();
     for (number, &fault) in faults.iter().enumerate() {
         // This order applies each kind of fault to both nodes.
@@ -109,10 +109,10 @@ fn endure(
             initiator.run("begins")?;
             let survivors = service.inject_fault(fault, victim)?;
             initiator.run(&format!("writes {number}"))?;
-            unregistered.finds_all_as_it_was(service, &survivors)?;
+            unregistered.assert_unchanged(service, &survivors)?;
             service.clear_fault(fault, victim)?;
-            initiator.has_all_paths(service)?;
-            unregistered.finds_all_as_it_was(service, &[1, 2])
+            initiator.wait_for_all_paths(service)?;
+            unregistered.assert_unchanged(service, &[1, 2])
         };
         let result = survives();
         result
@@ -132,12 +132,12 @@ fn endure(
     initiator.remount()?;
     initiator.run(&format!("has_files {}", faults.len()))?;
     initiator.tear_down(service)?;
-    unregistered.finds_all_as_it_was(service, &[1, 2])?;
+    unregistered.assert_unchanged(service, &[1, 2])?;
     println!(
         "    {} faults in {} s, with a token of {} ms",
         faults.len(),
         elapsed.as_secs(),
-        world.options.token
+        env.options.token
     );
     println!("    | fault | runs | longest request, median ms | worst ms |\n    |---|---:|---:|---:|");
     for kind in faults.iter().copied().collect::<BTreeSet<_>>() {

@@ -41,10 +41,10 @@ fn isid(portal: SocketAddr) -> [u8; 6] {
 
 /// Registers and reserves through raw sessions with the initiator's ISIDs before it logs in, because its disks do not support
 /// SG_IO.
-fn reserve(world: &ClusterEnv, portals: &[SocketAddr]) -> Result<()> {
+fn reserve(env: &ClusterEnv, portals: &[SocketAddr]) -> Result<()> {
     let registrations = portals.iter().map(|portal| (portal, REGISTER, [0, RESERVATION_KEY, 0]));
     for (&portal, action, list) in registrations.chain([(&portals[0], RESERVE, [RESERVATION_KEY, 0, 0])]) {
-        let mut client = world.star.run_in_namespace(INITIATOR, || {
+        let mut client = env.star.run_in_namespace(INITIATOR, || {
             RawInitiator::login_as(portal, INITIATOR_NAME, isid(portal), IQN)
         })?;
         client.clear_unit_attentions(LUN)?;
@@ -54,19 +54,23 @@ fn reserve(world: &ClusterEnv, portals: &[SocketAddr]) -> Result<()> {
     Ok(())
 }
 
-fn shell(notes: &Path, line: &str) -> TestCommand {
-    let run = TestCommand::new("bash").arg(notes.join("load.sh")).arg(line).limit(EVENT_TIMEOUT);
-    run.env("notes", notes).env("mnt", notes.join("mnt")).env("rate", "50").env("LC_ALL", "C")
+fn shell(load_directory: &Path, line: &str) -> TestCommand {
+    let run = TestCommand::new("bash").arg(load_directory.join("load.sh")).arg(line).limit(EVENT_TIMEOUT);
+    run.env("notes", load_directory)
+        .env("mnt", load_directory.join("mnt"))
+        .env("rate", "50")
+        .env("LC_ALL", "C")
 }
 
 /// Starts Plinth's initiator, as a [`super::StartInitiator`] function.
 pub fn start(
-    world: &ClusterEnv,
+    env: &ClusterEnv,
     service: &TargetService<'_>,
     dir: &Path,
 ) -> Result<Box<dyn InitiatorUnderTest>> {
-    let (node, portals, notes) = (&service.pair.initiator, service.portals(&[1, 2]), dir.join("load"));
-    reserve(world, &portals)?;
+    let (node, portals, load_directory) =
+        (&service.pair.initiator, service.portals(&[1, 2]), dir.join("load"));
+    reserve(env, &portals)?;
     let found = node.iscsiadm_ok(&["-m", "discovery", "-t", "st", "-p", &portals[0].to_string()])?;
     for (tag, portal) in (1..).zip(&portals) {
         ensure!(
@@ -80,13 +84,13 @@ pub fn start(
     let make =
         TestCommand::new("mkfs.ext4").args(["-q", "-F", "-b", "4096"]).arg(&device).arg(FILE_SYSTEM_SIZE);
     make.limit(EVENT_TIMEOUT).success()?;
-    let mounted = Some(MountGuard::new(&device, &notes.join("mnt"))?);
-    std::fs::write(notes.join("load.sh"), format!("{LOAD_SCRIPT}\neval \"$1\"\n"))?;
-    let fio = shell(&notes, "load").background(&notes.join("fio.err"))?;
+    let mounted = Some(MountGuard::new(&device, &load_directory.join("mnt"))?);
+    std::fs::write(load_directory.join("load.sh"), format!("{LOAD_SCRIPT}\neval \"$1\"\n"))?;
+    let fio = shell(&load_directory, "load").background(&load_directory.join("fio.err"))?;
     until(EVENT_TIMEOUT, "fio has created its files", || {
-        Ok(shell(&notes, "is_loaded").output()?.ok().then_some(()))
+        Ok(shell(&load_directory, "is_loaded").output()?.ok().then_some(()))
     })?;
-    Ok(Box::new(PlinthInitiator { fio, mounted, device, load_directory: notes, log }))
+    Ok(Box::new(PlinthInitiator { fio, mounted, device, load_directory, log }))
 }
 
 impl PlinthInitiator {
@@ -100,7 +104,7 @@ impl InitiatorUnderTest for PlinthInitiator {
         Ok(shell(&self.load_directory, line).success()?.stdout)
     }
 
-    fn has_all_paths(&mut self, service: &TargetService<'_>) -> Result<()> {
+    fn wait_for_all_paths(&mut self, service: &TargetService<'_>) -> Result<()> {
         until(EVENT_TIMEOUT, "all paths are active", || {
             let active = paths(&service.pair.initiator)?.into_iter().filter(|path| path.1 == "active");
             Ok((active.count() == service.portals(&[1, 2]).len()).then_some(()))

@@ -64,10 +64,10 @@ pub struct TargetService<'w> {
 
 impl<'w> TargetService<'w> {
     /// Sets up the service as described in docs/how-to/ha-target.md.
-    pub fn create(world: &'w ClusterEnv, pair: HaPair<'w>, mode: SecondNodeRole) -> Result<Self> {
-        pair.init_ok(1, &format!("--witness {} --token {}", WITNESS_HOST.address(), world.options.token))?;
+    pub fn create(env: &'w ClusterEnv, pair: HaPair<'w>, mode: SecondNodeRole) -> Result<Self> {
+        pair.init_ok(1, &format!("--witness {} --token {}", WITNESS_HOST.address(), env.options.token))?;
         pair.wait_until_healthy()?;
-        let service = TargetService { paused: None, pair, mode, star: &world.star };
+        let service = TargetService { paused: None, pair, mode, star: &env.star };
         if mode == SecondNodeRole::Active {
             service.activate_both()?;
         }

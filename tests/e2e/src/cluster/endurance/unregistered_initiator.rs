@@ -27,7 +27,7 @@ const QUERY_CDBS: [&[u8]; 5] = [
 /// The unregistered initiator, with the initial responses of each portal.
 pub struct UnregisteredInitiator<'w> {
     env: &'w ClusterEnv,
-    first: BTreeMap<SocketAddr, Vec<Vec<u8>>>,
+    baseline: BTreeMap<SocketAddr, Vec<Vec<u8>>>,
 }
 
 fn query_all(client: &mut RawInitiator) -> Result<Vec<Vec<u8>>> {
@@ -47,7 +47,7 @@ fn command_past_unit_attentions(
 }
 
 /// The states of all target port groups, in the order of their portal groups.
-fn states(client: &mut RawInitiator) -> Result<Vec<u8>> {
+fn alua_states(client: &mut RawInitiator) -> Result<Vec<u8>> {
     let data = command_past_unit_attentions(client, &[0xa3, 0x0a, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0], &[], 256)?
         .expect_good()?;
     let mut groups: Vec<(u8, u8)> = data[4..][..data[3].into()].chunks(12).map(|g| (g[3], g[0])).collect();
@@ -57,23 +57,23 @@ fn states(client: &mut RawInitiator) -> Result<Vec<u8>> {
 
 impl<'w> UnregisteredInitiator<'w> {
     /// Records the initial responses. Asserts that the main initiator is registered at each portal and holds the reservation.
-    pub fn record_baseline(world: &'w ClusterEnv, service: &TargetService<'_>) -> Result<Self> {
+    pub fn record_baseline(env: &'w ClusterEnv, service: &TargetService<'_>) -> Result<Self> {
         let (mut initiator, portals) =
-            (UnregisteredInitiator { env: world, first: BTreeMap::new() }, service.portals(&[1, 2]));
+            (UnregisteredInitiator { env, baseline: BTreeMap::new() }, service.portals(&[1, 2]));
         for (group, &portal) in (1..).zip(&portals) {
-            let first = query_all(&mut initiator.login(portal)?)?;
-            let (keys, held, key) = (&first[0], &first[1], RESERVATION_KEY.to_be_bytes());
+            let baseline = query_all(&mut initiator.login(portal)?)?;
+            let (keys, held, key) = (&baseline[0], &baseline[1], RESERVATION_KEY.to_be_bytes());
             ensure!(keys[8..][..keys[7].into()] == key.repeat(portals.len()), "keys: {:02x?}", &keys[..40]);
             ensure!(held[8..16] == key && held[21] == 5, "the reservation: {:02x?}", &held[..24]);
             ensure!(
-                initiator.first.values().all(|other| other[..4] == first[..4]),
+                initiator.baseline.values().all(|other| other[..4] == baseline[..4]),
                 "the portals report different reservations or serial numbers"
             );
             let port = format!("{IQN},t,0x{group:04x}");
-            ensure!(String::from_utf8_lossy(&first[4]).contains(&port), "{portal} is not the port {port}");
-            initiator.first.insert(portal, first);
+            ensure!(String::from_utf8_lossy(&baseline[4]).contains(&port), "{portal} is not the port {port}");
+            initiator.baseline.insert(portal, baseline);
         }
-        initiator.finds_all_as_it_was(service, &[1, 2]).map(|()| initiator)
+        initiator.assert_unchanged(service, &[1, 2]).map(|()| initiator)
     }
 
     fn login(&self, portal: SocketAddr) -> Result<RawInitiator> {
@@ -82,8 +82,8 @@ impl<'w> UnregisteredInitiator<'w> {
         })
     }
 
-    /// Asserts that `nodes`, which are all the serving nodes, give the same responses as at first.
-    pub fn finds_all_as_it_was(&self, service: &TargetService<'_>, nodes: &[u8]) -> Result<()> {
+    /// Asserts that `nodes`, which are all the serving nodes, give the same responses as in the baseline.
+    pub fn assert_unchanged(&self, service: &TargetService<'_>, nodes: &[u8]) -> Result<()> {
         for portal in service.portals(nodes) {
             // The other initiator resets the LUN when it loses a path, and commands aborted by the reset get no response.
             let result = until(EVENT_TIMEOUT, "all commands get a response", || {
@@ -99,11 +99,13 @@ impl<'w> UnregisteredInitiator<'w> {
 
     fn check_portal(&self, service: &TargetService<'_>, portal: SocketAddr, nodes: &[u8]) -> Result<()> {
         let mut client = self.login(portal)?;
-        for ((cdb, first), now) in QUERY_CDBS.iter().zip(&self.first[&portal]).zip(query_all(&mut client)?) {
+        for ((cdb, baseline), now) in
+            QUERY_CDBS.iter().zip(&self.baseline[&portal]).zip(query_all(&mut client)?)
+        {
             ensure!(
-                *first == now,
+                *baseline == now,
                 "the response to {cdb:02x?} changed from {:02x?} to {:02x?}",
-                &first[..200],
+                &baseline[..200],
                 &now[..200]
             );
         }
@@ -116,7 +118,7 @@ impl<'w> UnregisteredInitiator<'w> {
             let (expected, mut last) =
                 ([1, 2].map(|id| if nodes.contains(&id) { OPTIMIZED } else { UNAVAILABLE }), vec![]);
             let result = until(EVENT_TIMEOUT, "the ALUA states match the serving nodes", || {
-                last = states(&mut client)?;
+                last = alua_states(&mut client)?;
                 Ok((last == expected).then_some(()))
             });
             result.with_context(|| format!("last states: {last:?}"))?;

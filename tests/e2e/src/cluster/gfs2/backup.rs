@@ -10,7 +10,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow, ensure};
 use testkit::command::TestCommand;
 
-use super::fixture::{Gfs2Cluster, LONG_TOKEN_MS, MIB, SHORT_TOKEN_MS, pattern, refuses, wait_until};
+use super::fixture::{Gfs2Cluster, LONG_TOKEN_MS, MIB, SHORT_TOKEN_MS, assert_refused, pattern, wait_until};
 use crate::backup::BackupStream;
 use crate::cluster::ClusterEnv;
 use crate::cluster::fixture::{ClusterSpec, WAIT_TIMEOUT};
@@ -58,9 +58,9 @@ impl SyncedFileCounts {
     }
 
     /// Runs `work` while all nodes write.
-    fn during<T>(&self, shared: &Gfs2Cluster<'_>, work: impl FnOnce() -> Result<T>) -> Result<T> {
+    fn during<T>(&self, gfs2: &Gfs2Cluster<'_>, work: impl FnOnce() -> Result<T>) -> Result<T> {
         std::thread::scope(|scope| {
-            let mount_points = shared.mount_points().into_iter().enumerate();
+            let mount_points = gfs2.mount_points().into_iter().enumerate();
             let threads: Vec<_> =
                 mount_points.map(|(node, at)| scope.spawn(move || self.write(node, &at))).collect();
             let result = work();
@@ -73,7 +73,8 @@ impl SyncedFileCounts {
     }
 }
 
-/// Asserts that the files match one point in time between two counts: no file is missing that another file has recorded.
+/// Asserts that the files match one point in time between the counts `before` and `after`. If a file has recorded another file as
+/// synced, that other file must exist.
 fn assert_point_in_time(at: &Path, (before, after): ([u64; 3], [u64; 3])) -> Result<()> {
     let (mut complete, mut needed, mut all) = ([0; 3], before, 0);
     for node in 0..3 {
@@ -103,24 +104,24 @@ fn assert_point_in_time(at: &Path, (before, after): ([u64; 3], [u64; 3])) -> Res
 }
 
 /// Asserts that the image is clean. Stock `fsck.gfs2 -n` fails if a journal needs replay.
-fn is_clean(image: &Path) -> Result<()> {
+fn assert_clean(image: &Path) -> Result<()> {
     let report = gfs2_check::check(&mut gfs2_kit::FileDisk::open(image, false)?)?;
     ensure!(report.is_clean(), "{report:?}");
     TestCommand::new("fsck.gfs2").arg("-n").arg(image).limit(WAIT_TIMEOUT).success().map(drop)
 }
 
-fn stream(shared: &Gfs2Cluster<'_>, id: u8, options: &str) -> Result<BackupStream> {
-    BackupStream::start(&shared.on(id).node, &shared.dir, &format!("{options} {}", shared.at(id).display()))
+fn start_backup(gfs2: &Gfs2Cluster<'_>, id: u8, options: &str) -> Result<BackupStream> {
+    BackupStream::start(&gfs2.on(id).node, &gfs2.dir, &format!("{options} {}", gfs2.at(id).display()))
 }
 
-fn has_snapshot_store(shared: &Gfs2Cluster<'_>, id: u8) -> Result<bool> {
-    Ok(shared.on(id).ok("lvs")?.contains("backup_"))
+fn has_snapshot_store(gfs2: &Gfs2Cluster<'_>, id: u8) -> Result<bool> {
+    Ok(gfs2.on(id).ok("lvs")?.contains("backup_"))
 }
 
 /// Each of the nodes writes to every third page of the large file, so that all of them touch every chunk.
-fn overwrite(shared: &Gfs2Cluster<'_>, ids: &[u8]) -> Result<()> {
+fn overwrite(gfs2: &Gfs2Cluster<'_>, ids: &[u8]) -> Result<()> {
     ids.iter().try_for_each(|id| {
-        let file = File::options().write(true).open(shared.at(*id).join("large"))?;
+        let file = File::options().write(true).open(gfs2.at(*id).join("large"))?;
         for at in (u64::from(*id - 1) * 4096..LARGE_BYTES as u64).step_by(3 * 4096) {
             file.write_all_at(&[*id; 4096], at)?;
         }
@@ -128,95 +129,92 @@ fn overwrite(shared: &Gfs2Cluster<'_>, ids: &[u8]) -> Result<()> {
     })
 }
 
-fn mounted(world: &ClusterEnv, dead_ms: u64) -> Result<Gfs2Cluster<'_>> {
-    let shared = Gfs2Cluster::on_volume(world, ClusterSpec { dead_ms, ..ClusterSpec::nodes(3) }, 3)?;
-    shared.mount(&ALL_NODES, "rw")?;
-    fs::write(shared.at(2).join("large"), pattern(7, LARGE_BYTES))?;
-    Ok(shared)
+fn mounted_cluster(env: &ClusterEnv, token_ms: u64) -> Result<Gfs2Cluster<'_>> {
+    let gfs2 = Gfs2Cluster::on_volume(env, ClusterSpec { token_ms, ..ClusterSpec::nodes(3) }, 3)?;
+    gfs2.mount(&ALL_NODES, "rw")?;
+    fs::write(gfs2.at(2).join("large"), pattern(7, LARGE_BYTES))?;
+    Ok(gfs2)
 }
 
-pub fn restored(world: &ClusterEnv) -> Result<()> {
-    let (shared, load) = (mounted(world, LONG_TOKEN_MS)?, SyncedFileCounts::default());
-    let (image, description) = (shared.dir.join("backup"), shared.dir.join("backup.json"));
-    let (backup, counts) = load.during(&shared, || {
+pub fn image_is_consistent(env: &ClusterEnv) -> Result<()> {
+    let (gfs2, load) = (mounted_cluster(env, LONG_TOKEN_MS)?, SyncedFileCounts::default());
+    let (image, description) = (gfs2.dir.join("backup"), gfs2.dir.join("backup.json"));
+    let (backup, counts) = load.run_while_writing(&gfs2, || {
         load.await_progress(3)?;
-        world.story.mark("a backup is killed");
-        stream(&shared, 2, "")?.kill_at_freeze()?;
-        wait_until("the snapshot store is removed", || Ok(!has_snapshot_store(&shared, 1)?))?;
+        env.timeline.mark("a backup is killed");
+        start_backup(&gfs2, 2, "")?.kill_at_freeze()?;
+        wait_until("the snapshot store is removed", || Ok(!has_snapshot_store(&gfs2, 1)?))?;
         load.await_progress(3)?;
-        world.story.mark("web1 makes a backup");
+        env.timeline.mark("web1 makes a backup");
         let before = load.synced();
-        let backup =
-            stream(&shared, 1, &format!("--description {}", description.display()))?.wait_for_snapshot()?;
+        let backup = start_backup(&gfs2, 1, &format!("--description {}", description.display()))?
+            .wait_for_snapshot()?;
         let after = load.synced();
         load.await_progress(5)?;
         Ok((backup, (before, after)))
     })?;
-    overwrite(&shared, &ALL_NODES)?;
+    overwrite(&gfs2, &ALL_NODES)?;
     fs::write(&image, backup.image()?)?;
-    is_clean(&image)?;
-    ensure!(!has_snapshot_store(&shared, 3)?, "the snapshot store was not removed");
+    assert_clean(&image)?;
+    ensure!(!has_snapshot_store(&gfs2, 3)?, "the snapshot store was not removed");
 
     let restore = format!("plinth restore --yes --verify {} vg/data", image.display());
-    shared.unmount(&[1, 2])?;
-    refuses(&shared.on(1).run(&restore)?, "node 3: Logical volume /dev/vg/data is used by the GFS2")?;
-    refuses(
-        &shared.on(1).run(&format!("plinth backup vg/data {}.2", image.display()))?,
+    gfs2.unmount(&[1, 2])?;
+    assert_refused(&gfs2.on(1).run(&restore)?, "node 3: Logical volume /dev/vg/data is used by the GFS2")?;
+    assert_refused(
+        &gfs2.on(1).run(&format!("plinth backup vg/data {}.2", image.display()))?,
         "where it is mounted",
     )?;
-    shared.unmount(&[3])?;
-    shared.on(1).ok(&restore)?;
-    shared.mount(&ALL_NODES, "rw")?;
-    assert_point_in_time(&shared.at(3), counts)?;
-    ensure!(
-        fs::read(shared.at(2).join("large"))? == pattern(7, LARGE_BYTES),
-        "a later write is in the image"
-    );
+    gfs2.unmount(&[3])?;
+    gfs2.on(1).ok(&restore)?;
+    gfs2.mount(&ALL_NODES, "rw")?;
+    assert_point_in_time(&gfs2.at(3), counts)?;
+    ensure!(fs::read(gfs2.at(2).join("large"))? == pattern(7, LARGE_BYTES), "a later write is in the image");
 
-    world.story.mark("web3 activates the volume during a backup");
-    shared.unmount(&[3])?;
-    shared.on(3).ok("lvchange -aln vg/data")?;
-    let backup = stream(&shared, 1, "")?.wait_for_snapshot()?;
-    shared.on(3).ok("lvchange -aly vg/data")?;
-    shared.on(3).ok("lvchange -aln vg/data")?;
-    backup.fails("node 3: the volume was activated", VOLUME_BYTES)?;
-    world.story.mark("web2's snapshot store fills up");
-    let backup = stream(&shared, 1, "--snapshot-size 1M")?.wait_for_snapshot()?;
-    overwrite(&shared, &[2])?;
-    backup.fails("node 2: the snapshot store is full", VOLUME_BYTES)?;
-    shared.unmount_and_check(&[1, 2])
+    env.timeline.mark("web3 activates the volume during a backup");
+    gfs2.unmount(&[3])?;
+    gfs2.on(3).ok("lvchange -aln vg/data")?;
+    let backup = start_backup(&gfs2, 1, "")?.wait_for_snapshot()?;
+    gfs2.on(3).ok("lvchange -aly vg/data")?;
+    gfs2.on(3).ok("lvchange -aln vg/data")?;
+    backup.assert_fails("node 3: the volume was activated", VOLUME_BYTES)?;
+    env.timeline.mark("web2's snapshot store fills up");
+    let backup = start_backup(&gfs2, 1, "--snapshot-size 1M")?.wait_for_snapshot()?;
+    overwrite(&gfs2, &[2])?;
+    backup.assert_fails("node 2: the snapshot store is full", VOLUME_BYTES)?;
+    gfs2.unmount_and_check(&[1, 2])
 }
 
-pub fn fails_on_membership_change(world: &ClusterEnv) -> Result<()> {
-    let mut shared = mounted(world, SHORT_TOKEN_MS)?;
-    let backup = stream(&shared, 3, "")?.wait_for_snapshot()?;
-    overwrite(&shared, &ALL_NODES)?;
-    shared.cluster.kill(3)?;
-    backup.fails("node daemon", VOLUME_BYTES).context("the node that runs the backup dies")?;
-    overwrite(&shared, &[1, 2])?;
-    shared.cluster.settles(&[1, 2])?;
-    ensure!(has_snapshot_store(&shared, 1)?, "no snapshot store was left for the next backup to clean up");
+pub fn fails_on_membership_change(env: &ClusterEnv) -> Result<()> {
+    let mut gfs2 = mounted_cluster(env, SHORT_TOKEN_MS)?;
+    let backup = start_backup(&gfs2, 3, "")?.wait_for_snapshot()?;
+    overwrite(&gfs2, &ALL_NODES)?;
+    gfs2.cluster.kill(3)?;
+    backup.assert_fails("node daemon", VOLUME_BYTES).context("the node that runs the backup dies")?;
+    overwrite(&gfs2, &[1, 2])?;
+    gfs2.cluster.wait_until_settled(&[1, 2])?;
+    ensure!(has_snapshot_store(&gfs2, 1)?, "no snapshot store was left for the next backup to clean up");
 
-    let backup = stream(&shared, 1, "")?.wait_for_snapshot()?;
-    shared.restart_daemons(&[3])?;
-    backup.fails("node 3 has joined", VOLUME_BYTES)?;
-    shared.mount(&[3], "rw")?;
-    let status = shared.on(3).run("plinth status")?.text();
+    let backup = start_backup(&gfs2, 1, "")?.wait_for_snapshot()?;
+    gfs2.restart_daemons(&[3])?;
+    backup.assert_fails("node 3 has joined", VOLUME_BYTES)?;
+    gfs2.mount(&[3], "rw")?;
+    let status = gfs2.on(3).run("plinth status")?.text();
     ensure!(
-        !status.contains("backup_") && !has_snapshot_store(&shared, 3)?,
+        !status.contains("backup_") && !has_snapshot_store(&gfs2, 3)?,
         "a snapshot store remains: {status}"
     );
 
-    let backup = stream(&shared, 1, "")?.wait_for_snapshot()?;
-    overwrite(&shared, &ALL_NODES)?;
-    shared.cluster.kill(3)?;
-    overwrite(&shared, &[1, 2])?;
-    backup.fails("node 3 failed or became unreachable", VOLUME_BYTES)?;
+    let backup = start_backup(&gfs2, 1, "")?.wait_for_snapshot()?;
+    overwrite(&gfs2, &ALL_NODES)?;
+    gfs2.cluster.kill(3)?;
+    overwrite(&gfs2, &[1, 2])?;
+    backup.assert_fails("node 3 failed or became unreachable", VOLUME_BYTES)?;
 
-    let image = shared.dir.join("backup");
-    shared.on(2).ok(&format!("plinth backup --verify vg/data {}", image.display()))?;
-    TestCommand::new("sha256sum").args(["-c", "backup.sha256"]).dir(&shared.dir).success()?;
-    is_clean(&image)?;
-    ensure!(!has_snapshot_store(&shared, 1)?, "a snapshot store remains");
-    shared.unmount_and_check(&[1, 2])
+    let image = gfs2.dir.join("backup");
+    gfs2.on(2).ok(&format!("plinth backup --verify vg/data {}", image.display()))?;
+    TestCommand::new("sha256sum").args(["-c", "backup.sha256"]).dir(&gfs2.dir).success()?;
+    assert_clean(&image)?;
+    ensure!(!has_snapshot_store(&gfs2, 1)?, "a snapshot store remains");
+    gfs2.unmount_and_check(&[1, 2])
 }

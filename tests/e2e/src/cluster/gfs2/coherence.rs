@@ -15,8 +15,8 @@ use rustix::fs::{FallocateFlags, FlockOperation, IFlags, fallocate, flock, ioctl
 use rustix::io::{ReadWriteFlags, pwritev2};
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
-use super::content::{TestRandom, same, write_to_model};
-use super::fixture::{Gfs2Cluster, LONG_TOKEN_MS, MIB, fails, open, pattern, run_concurrently};
+use super::content::{TestRandom, assert_same_bytes, write_to_model};
+use super::fixture::{Gfs2Cluster, LONG_TOKEN_MS, MIB, assert_errno, open, pattern, run_concurrently};
 use super::script_runner::run_as_user;
 use super::sys::SharedMapping;
 use crate::cluster::ClusterEnv;
@@ -39,7 +39,7 @@ enum Call {
     AppendByFlag,
     Truncate,
     Allocate,
-    /// The kernel never refreshes the size in this call and the following ones, so they take a lock first.
+    /// The kernel never refreshes the file size for this variant and those below it, so they take a lock first.
     AppendAndGetOffset,
     SendTail,
     CopyTail,
@@ -96,7 +96,7 @@ impl Descriptors {
                     vec![0; len],
                 );
                 let read = self.file.read_at(&mut buffer, at as u64)?;
-                same(&buffer[..read], &model[at.min(size)..(at + len).min(size)], at)?;
+                assert_same_bytes(&buffer[..read], &model[at.min(size)..(at + len).min(size)], at)?;
             }
             Call::Write => {
                 self.file.write_all_at(bytes, at as u64).map(|()| write_to_model(model, at, bytes))?;
@@ -161,20 +161,20 @@ impl Descriptors {
             }
             _ => self.mapping.read(at, len)?,
         };
-        same(&tail, &model[at..], at)
+        assert_same_bytes(&tail, &model[at..], at)
     }
 }
 
 /// Moves the calling thread to the first processor that it may use.
-fn pin() -> Result<()> {
+fn pin_to_first_cpu() -> Result<()> {
     let (allowed, mut first) = (sched_getaffinity(None)?, CpuSet::new());
     first.set((0..CpuSet::MAX_CPU).find(|cpu| allowed.is_set(*cpu)).context("no CPU is available")?);
     Ok(sched_setaffinity(None, &first)?)
 }
 
 /// Runs `work` at a low priority on a processor that another thread keeps busy, while both nodes stat and touch the file.
-fn under_load(shared: &Gfs2Cluster<'_>, name: &str, work: impl FnOnce() -> Result<()> + Send) -> Result<()> {
-    let (stop, files) = (AtomicBool::new(false), BOTH_NODES.map(|id| open(&shared.at(id).join(name))));
+fn under_load(gfs2: &Gfs2Cluster<'_>, name: &str, work: impl FnOnce() -> Result<()> + Send) -> Result<()> {
+    let (stop, files) = (AtomicBool::new(false), BOTH_NODES.map(|id| open(&gfs2.at(id).join(name))));
     let running = || std::iter::from_fn(|| (!stop.load(Ordering::Relaxed)).then_some(()));
     std::thread::scope(|scope| {
         let disturb = |file: Result<File>| {
@@ -188,9 +188,11 @@ fn under_load(shared: &Gfs2Cluster<'_>, name: &str, work: impl FnOnce() -> Resul
             })
         };
         let mut others = Vec::from(files.map(disturb));
-        others.push(scope.spawn(|| pin().map(|()| running().for_each(|()| std::hint::spin_loop()))));
+        others.push(
+            scope.spawn(|| pin_to_first_cpu().map(|()| running().for_each(|()| std::hint::spin_loop()))),
+        );
         let worker = scope.spawn(|| {
-            pin()?;
+            pin_to_first_cpu()?;
             rustix::process::nice(3)?;
             work()
         });
@@ -201,9 +203,9 @@ fn under_load(shared: &Gfs2Cluster<'_>, name: &str, work: impl FnOnce() -> Resul
     })
 }
 
-fn exercise(shared: &Gfs2Cluster<'_>, seed: u64) -> Result<()> {
-    let (name, mounts) = (format!("random{seed}"), shared.mount_points());
-    under_load(shared, &name, || {
+fn exercise(gfs2: &Gfs2Cluster<'_>, seed: u64) -> Result<()> {
+    let (name, mounts) = (format!("random{seed}"), gfs2.mount_points());
+    under_load(gfs2, &name, || {
         let (mut random, mut model, mut history) = (TestRandom::new(seed), Vec::new(), Vec::new());
         let mut nodes = [Descriptors::new(&mounts[0], &name, 1)?, Descriptors::new(&mounts[1], &name, 2)?];
         for step in 0..STEPS {
@@ -216,16 +218,16 @@ fn exercise(shared: &Gfs2Cluster<'_>, seed: u64) -> Result<()> {
                 format!("seed {seed}:\n{}\n", history[history.len().saturating_sub(15)..].join("\n"))
             })?;
         }
-        mounts.iter().try_for_each(|mount| same(&fs::read(mount.join(&name))?, &model, 0))
+        mounts.iter().try_for_each(|mount| assert_same_bytes(&fs::read(mount.join(&name))?, &model, 0))
     })
 }
 
 /// Both nodes append concurrently, with calls that the kernel splits into several requests.
-fn appends_are_atomic(shared: &Gfs2Cluster<'_>, calls: usize) -> Result<()> {
+fn appends_are_atomic(gfs2: &Gfs2Cluster<'_>, calls: usize) -> Result<()> {
     const PIECES: usize = 600;
     run_concurrently(BOTH_NODES, |id| {
-        let (plain, piece) = (open(&shared.at(id).join("log"))?, [id; 5]);
-        let mut appender = File::options().append(true).open(shared.at(id).join("log"))?;
+        let (plain, piece) = (open(&gfs2.at(id).join("log"))?, [id; 5]);
+        let mut appender = File::options().append(true).open(gfs2.at(id).join("log"))?;
         let pieces = [IoSlice::new(&piece); PIECES];
         (0..calls).try_for_each(|call| {
             let written = match call % 2 {
@@ -236,7 +238,7 @@ fn appends_are_atomic(shared: &Gfs2Cluster<'_>, calls: usize) -> Result<()> {
             Ok(())
         })
     })?;
-    let log = fs::read(shared.at(1).join("log"))?;
+    let log = fs::read(gfs2.at(1).join("log"))?;
     ensure!(
         log.len() == 2 * calls * 5 * PIECES,
         "appends overwrote each other: the log has {} bytes",
@@ -250,16 +252,16 @@ fn appends_are_atomic(shared: &Gfs2Cluster<'_>, calls: usize) -> Result<()> {
 }
 
 /// Checks that a quota limit (reached through a mapping) and the immutable flag both hold against an unprivileged user.
-fn limits_are_enforced(shared: &Gfs2Cluster<'_>) -> Result<()> {
-    let (sparse, protected) = (open(&shared.at(1).join("sparse"))?, open(&shared.at(1).join("protected"))?);
+fn limits_are_enforced(gfs2: &Gfs2Cluster<'_>) -> Result<()> {
+    let (sparse, protected) = (open(&gfs2.at(1).join("sparse"))?, open(&gfs2.at(1).join("protected"))?);
     [&sparse, &protected]
         .into_iter()
         .try_for_each(|file| std::os::unix::fs::fchown(file, Some(1001), None))?;
     sparse.set_len(4 * MIB)?;
     ioctl_setflags(&protected, ioctl_getflags(&protected)? | IFlags::IMMUTABLE)?;
-    shared.ok(1, "gfs2_quota limit -u 1001 -l 1 -f")?;
-    let written = run_as_user(&shared.at(1), "@a", || {
-        fails(
+    gfs2.ok(1, "gfs2_quota limit -u 1001 -l 1 -f")?;
+    let written = run_as_user(&gfs2.at(1), "@a", || {
+        assert_errno(
             "clearing the immutable flag",
             ioctl_setflags(File::open("protected")?, IFlags::empty()),
             libc::EPERM,
@@ -271,7 +273,7 @@ fn limits_are_enforced(shared: &Gfs2Cluster<'_>) -> Result<()> {
             .count()
             * 4096)
     })?;
-    let stored = fs::read(shared.at(2).join("sparse"))?.iter().filter(|byte| **byte == 1).count();
+    let stored = fs::read(gfs2.at(2).join("sparse"))?.iter().filter(|byte| **byte == 1).count();
     ensure!(
         written > 0 && written <= MIB as usize && stored == written,
         "{written} bytes were accepted and {stored} stored"
@@ -279,12 +281,12 @@ fn limits_are_enforced(shared: &Gfs2Cluster<'_>) -> Result<()> {
     Ok(ioctl_setflags(&protected, IFlags::empty())?)
 }
 
-pub fn all(world: &ClusterEnv) -> Result<()> {
-    let (shared, runs) = (Gfs2Cluster::on_file(world, 2, LONG_TOKEN_MS)?, world.options.runs);
-    shared.mount(&BOTH_NODES, "quota=on")?;
-    (1..=u64::from(runs)).try_for_each(|seed| exercise(&shared, seed))?;
-    world.story.mark("the files match their models");
-    appends_are_atomic(&shared, 40 * runs as usize).context("concurrent appends")?;
-    limits_are_enforced(&shared).context("limits")?;
-    shared.unmount_and_check(&BOTH_NODES)
+pub fn all(env: &ClusterEnv) -> Result<()> {
+    let (gfs2, runs) = (Gfs2Cluster::on_file(env, 2, LONG_TOKEN_MS)?, env.options.runs);
+    gfs2.mount(&BOTH_NODES, "quota=on")?;
+    (1..=u64::from(runs)).try_for_each(|seed| exercise(&gfs2, seed))?;
+    env.timeline.mark("the files match their models");
+    appends_are_atomic(&gfs2, 40 * runs as usize).context("concurrent appends")?;
+    limits_are_enforced(&gfs2).context("limits")?;
+    gfs2.unmount_and_check(&BOTH_NODES)
 }

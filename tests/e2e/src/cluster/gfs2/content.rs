@@ -17,8 +17,8 @@ use crate::cluster::ClusterEnv;
 /// The number of steps per run.
 const STEPS: u32 = 280;
 const PAGE: usize = 4096;
-/// Size limits that each apply for a number of steps: about a dinode's capacity, several blocks, and more than a dinode
-/// addresses.
+/// File size limits, each of which applies for a number of steps. They range from about a dinode's capacity, through several
+/// blocks, to more than a dinode can address directly.
 const SIZES: [usize; 4] = [5000, 70_000, 300_000, 2_300_000];
 
 /// A seeded random number generator.
@@ -83,7 +83,7 @@ struct OpenFile {
     file: File,
 }
 
-pub fn same(found: &[u8], model: &[u8], at: usize) -> Result<()> {
+pub fn assert_same_bytes(found: &[u8], model: &[u8], at: usize) -> Result<()> {
     ensure!(found.len() == model.len(), "read {} bytes, expected {}", found.len(), model.len());
     if found != model {
         let index = found.iter().zip(model).take_while(|(found, model)| found == model).count();
@@ -120,13 +120,13 @@ impl OpenFile {
             FileOp::Read | FileOp::ReadDirect => {
                 let other = matches!(kind, FileOp::ReadDirect).then(|| direct(&self.path)).transpose()?;
                 let read = other.as_ref().unwrap_or(&self.file).read_at(buffer, at as u64)?;
-                same(&buffer[..read], &model[existing], at)?;
+                assert_same_bytes(&buffer[..read], &model[existing], at)?;
             }
             FileOp::ReadMapped | FileOp::WriteMapped if existing.is_empty() => {}
             FileOp::ReadMapped => {
-                same(&self.map(model, false)?.read(at, existing.len())?, &model[existing], at)?;
+                assert_same_bytes(&self.map(model, false)?.read(at, existing.len())?, &model[existing], at)?;
             }
-            FileOp::ReadAll => same(&std::fs::read(&self.path)?, model, 0)?,
+            FileOp::ReadAll => assert_same_bytes(&std::fs::read(&self.path)?, model, 0)?,
             FileOp::WriteMapped => {
                 self.map(model, true)?.write(at, &bytes[..existing.len()])?;
                 write_to_model(model, at, &bytes[..existing.len()]);
@@ -183,24 +183,24 @@ fn exercise(seed: u64, steps: u32, mounts: &[PathBuf], readers: &[PathBuf]) -> R
             format!("seed {seed}:\n{}\n", history[history.len().saturating_sub(25)..].join("\n"))
         })?;
     }
-    readers
-        .iter()
-        .try_for_each(|at| same(&std::fs::read(at.join(&name))?, &model, 0).context(at.display().to_string()))
+    readers.iter().try_for_each(|at| {
+        assert_same_bytes(&std::fs::read(at.join(&name))?, &model, 0).context(at.display().to_string())
+    })
 }
 
-pub fn all(world: &ClusterEnv) -> Result<()> {
-    let shared = Gfs2Cluster::of_three(world)?;
-    let (mount_points, steps) = (shared.mount_points(), STEPS * world.options.runs);
-    shared.mount(&[1], "lockproto=lock_nolock")?;
+pub fn all(env: &ClusterEnv) -> Result<()> {
+    let gfs2 = Gfs2Cluster::of_three(env)?;
+    let (mount_points, steps) = (gfs2.mount_points(), STEPS * env.options.runs);
+    gfs2.mount(&[1], "lockproto=lock_nolock")?;
     exercise(1, steps, &mount_points[..1], &mount_points[..1]).context("without a cluster")?;
-    shared.unmount(&[1])?;
-    shared.mount(&[1, 2, 3], "rw")?;
-    world.story.mark("each node uses its own file");
+    gfs2.unmount(&[1])?;
+    gfs2.mount(&[1, 2, 3], "rw")?;
+    env.timeline.mark("each node uses its own file");
     run_concurrently((2..).zip(mount_points.chunks(1)), |(seed, own)| {
         exercise(seed, steps, own, &mount_points)
     })?;
-    world.story.mark("all nodes use the same files");
+    env.timeline.mark("all nodes use the same files");
     run_concurrently(5..7, |seed| exercise(seed, steps, &mount_points, &mount_points))?;
-    world.story.mark("all files match their models");
-    shared.unmount_and_check(&[1, 2, 3])
+    env.timeline.mark("all files match their models");
+    gfs2.unmount_and_check(&[1, 2, 3])
 }

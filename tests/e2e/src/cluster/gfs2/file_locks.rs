@@ -10,7 +10,7 @@ use anyhow::{Context, Result, anyhow, ensure};
 use libc::{EAGAIN, F_GETLK, F_OFD_SETLK, F_RDLCK, F_SETLK, F_SETLKW, F_UNLCK, F_WRLCK};
 use rustix::fs::{FlockOperation as Flock, flock};
 
-use super::fixture::{Gfs2Cluster, fails, open, run_concurrently, wait_until};
+use super::fixture::{Gfs2Cluster, assert_errno, open, run_concurrently, wait_until};
 use super::sys::{self, FcntlLock, fcntl};
 use crate::cluster::ClusterEnv;
 
@@ -56,8 +56,8 @@ impl<T: Send + 'static> BlockingCall<T> {
     }
 }
 
-fn files(shared: &Gfs2Cluster<'_>, name: &str) -> Result<[File; 3]> {
-    let on = |id| open(&shared.at(id).join(name));
+fn files(gfs2: &Gfs2Cluster<'_>, name: &str) -> Result<[File; 3]> {
+    let on = |id| open(&gfs2.at(id).join(name));
     Ok([on(1)?, on(2)?, on(3)?])
 }
 
@@ -67,23 +67,23 @@ fn expect_conflict(file: &File, requested: FcntlLock, expected: Option<FcntlLock
     Ok(())
 }
 
-fn ranges(shared: &Gfs2Cluster<'_>) -> Result<()> {
-    let [a, b, c] = files(shared, "ranges")?;
+fn range_locks(gfs2: &Gfs2Cluster<'_>) -> Result<()> {
+    let [a, b, c] = files(gfs2, "ranges")?;
     fcntl(&a, F_SETLK, (F_WRLCK, 10, 10))?;
-    fails("the last byte of a locked range", fcntl(&b, F_SETLK, (F_RDLCK, 19, 5)), EAGAIN)?;
+    assert_errno("the last byte of a locked range", fcntl(&b, F_SETLK, (F_RDLCK, 19, 5)), EAGAIN)?;
     fcntl(&b, F_SETLK, (F_RDLCK, 20, 5))?;
     fcntl(&c, F_SETLK, (F_RDLCK, 22, 0))?;
     expect_conflict(&c, (F_RDLCK, 0, 0), Some((F_WRLCK, 10, 10)))?;
     expect_conflict(&a, (F_WRLCK, 1 << 40, 1), Some((F_RDLCK, 22, 0)))?;
     expect_conflict(&a, (F_RDLCK, 0, 0), None)?;
-    fails("upgrading a range that another node shares", fcntl(&b, F_SETLK, (F_WRLCK, 20, 5)), EAGAIN)?;
+    assert_errno("upgrading a range that another node shares", fcntl(&b, F_SETLK, (F_WRLCK, 20, 5)), EAGAIN)?;
     fcntl(&a, F_SETLK, (F_UNLCK, 13, 2))?;
     expect_conflict(&b, (F_WRLCK, 13, 2), None)?;
     expect_conflict(&b, (F_WRLCK, 14, 2), Some((F_WRLCK, 15, 5)))?;
     fcntl(&a, F_SETLK, (F_RDLCK, 10, 10))?;
     fcntl(&b, F_SETLK, (F_RDLCK, 12, 1))?;
-    let other = open(&shared.at(1).join("ranges"))?;
-    fails("another owner on the same node", fcntl(&other, F_OFD_SETLK, (F_WRLCK, 10, 1)), EAGAIN)?;
+    let other = open(&gfs2.at(1).join("ranges"))?;
+    assert_errno("another owner on the same node", fcntl(&other, F_OFD_SETLK, (F_WRLCK, 10, 1)), EAGAIN)?;
     // Closing any descriptor of the file releases the process's locks.
     drop(other);
     expect_conflict(&b, (F_WRLCK, 0, 20), None)?;
@@ -92,8 +92,8 @@ fn ranges(shared: &Gfs2Cluster<'_>) -> Result<()> {
     Ok(())
 }
 
-fn blocking_locks(shared: &Gfs2Cluster<'_>) -> Result<()> {
-    let [a, b, c] = files(shared, "waits")?;
+fn blocking_locks(gfs2: &Gfs2Cluster<'_>) -> Result<()> {
+    let [a, b, c] = files(gfs2, "waits")?;
     fcntl(&a, F_SETLK, WHOLE_FILE_LOCK)?;
     let waiter = BlockingCall::start(move || fcntl(&b, F_SETLKW, (F_WRLCK, 5, 1)).map(|_| b))?;
     let own = c.try_clone()?;
@@ -103,7 +103,7 @@ fn blocking_locks(shared: &Gfs2Cluster<'_>) -> Result<()> {
         Ok(sys::interrupt(other.0).is_err() || other.assert_blocked().is_err())
     })?;
     let (interrupted, _open) = other.join()??;
-    fails("an interrupted wait", interrupted, libc::EINTR)?;
+    assert_errno("an interrupted wait", interrupted, libc::EINTR)?;
     fcntl(&a, F_SETLK, (F_UNLCK, 6, 0))?;
     expect_conflict(&a, (F_WRLCK, 6, 0), None)?;
     waiter.assert_blocked()?;
@@ -112,11 +112,11 @@ fn blocking_locks(shared: &Gfs2Cluster<'_>) -> Result<()> {
     expect_conflict(&c, WHOLE_FILE_LOCK, Some((F_WRLCK, 5, 1)))
 }
 
-fn whole_file_locks(shared: &Gfs2Cluster<'_>) -> Result<()> {
-    let [a, b, c] = files(shared, "whole")?;
+fn whole_file_locks(gfs2: &Gfs2Cluster<'_>) -> Result<()> {
+    let [a, b, c] = files(gfs2, "whole")?;
     flock(&a, Flock::NonBlockingLockShared)?;
     flock(&b, Flock::NonBlockingLockShared)?;
-    fails(
+    assert_errno(
         "an exclusive flock while shared ones are held",
         flock(&c, Flock::NonBlockingLockExclusive),
         EAGAIN,
@@ -127,21 +127,25 @@ fn whole_file_locks(shared: &Gfs2Cluster<'_>) -> Result<()> {
     waiter.assert_blocked()?;
     drop(b);
     let c = waiter.join()??;
-    fails("a shared flock while an exclusive one is held", flock(&a, Flock::NonBlockingLockShared), EAGAIN)?;
+    assert_errno(
+        "a shared flock while an exclusive one is held",
+        flock(&a, Flock::NonBlockingLockShared),
+        EAGAIN,
+    )?;
     flock(&c, Flock::Unlock)?;
     Ok(flock(&a, Flock::NonBlockingLockExclusive)?)
 }
 
-fn holder_dies(shared: &Gfs2Cluster<'_>) -> Result<()> {
-    let [_, b, c] = files(shared, "held")?;
-    let holder = sys::holder(&shared.at(1).join("held"))?;
+fn holder_dies(gfs2: &Gfs2Cluster<'_>) -> Result<()> {
+    let [_, b, c] = files(gfs2, "held")?;
+    let holder = sys::holder(&gfs2.at(1).join("held"))?;
     expect_conflict(&b, WHOLE_FILE_LOCK, Some(WHOLE_FILE_LOCK))?;
     // A node that mounts later must learn about existing locks.
     drop(c);
-    shared.unmount(&[3])?;
-    shared.mount(&[3], "rw")?;
-    let c = open(&shared.at(3).join("held"))?;
-    fails("on a new mount", flock(&c, Flock::NonBlockingLockShared), EAGAIN)?;
+    gfs2.unmount(&[3])?;
+    gfs2.mount(&[3], "rw")?;
+    let c = open(&gfs2.at(3).join("held"))?;
+    assert_errno("on a new mount", flock(&c, Flock::NonBlockingLockShared), EAGAIN)?;
     let range = BlockingCall::start(move || fcntl(&b, F_SETLKW, WHOLE_FILE_LOCK))?;
     let whole = BlockingCall::start(move || Ok(flock(&c, Flock::LockExclusive)?))?;
     drop(holder);
@@ -150,8 +154,8 @@ fn holder_dies(shared: &Gfs2Cluster<'_>) -> Result<()> {
 }
 
 /// All nodes increment one counter under the lock.
-fn counter(shared: &Gfs2Cluster<'_>, increments: u32) -> Result<()> {
-    let files = files(shared, "counter")?;
+fn locked_counter(gfs2: &Gfs2Cluster<'_>, increments: u32) -> Result<()> {
+    let files = files(gfs2, "counter")?;
     files[0].write_all_at(&[0; 4], 0)?;
     let read = |file: &File| {
         let mut bytes = [0; 4];
@@ -170,28 +174,28 @@ fn counter(shared: &Gfs2Cluster<'_>, increments: u32) -> Result<()> {
     Ok(())
 }
 
-fn local(shared: &Gfs2Cluster<'_>) -> Result<()> {
-    shared.unmount(&[3])?;
-    let output = shared.run(3, &format!("mount.gfs2 -o localflocks {}", shared.device))?;
+fn local_flocks(gfs2: &Gfs2Cluster<'_>) -> Result<()> {
+    gfs2.unmount(&[3])?;
+    let output = gfs2.run(3, &format!("mount.gfs2 -o localflocks {}", gfs2.device))?;
     ensure!(
         output.ok() && output.stderr.contains("file locks taken on this node are not visible to other nodes"),
         "{}",
         output.text()
     );
-    let [a, _, c] = files(shared, "local")?;
+    let [a, _, c] = files(gfs2, "local")?;
     fcntl(&a, F_SETLK, WHOLE_FILE_LOCK)?;
     fcntl(&c, F_SETLK, WHOLE_FILE_LOCK)?;
-    fails("a conflict on the same node", fcntl(&c, F_OFD_SETLK, WHOLE_FILE_LOCK), EAGAIN)
+    assert_errno("a conflict on the same node", fcntl(&c, F_OFD_SETLK, WHOLE_FILE_LOCK), EAGAIN)
 }
 
-pub fn all(world: &ClusterEnv) -> Result<()> {
-    let shared = Gfs2Cluster::of_three(world)?;
-    shared.mount(&[1, 2, 3], "rw")?;
-    ranges(&shared).context("ranges")?;
-    blocking_locks(&shared).context("waits")?;
-    whole_file_locks(&shared).context("flock")?;
-    holder_dies(&shared).context("a holder dies")?;
-    counter(&shared, INCREMENTS * world.options.runs).context("a counter")?;
-    local(&shared).context("localflocks")?;
-    shared.unmount_and_check(&[1, 2, 3])
+pub fn all(env: &ClusterEnv) -> Result<()> {
+    let gfs2 = Gfs2Cluster::of_three(env)?;
+    gfs2.mount(&[1, 2, 3], "rw")?;
+    range_locks(&gfs2).context("ranges")?;
+    blocking_locks(&gfs2).context("waits")?;
+    whole_file_locks(&gfs2).context("flock")?;
+    holder_dies(&gfs2).context("a holder dies")?;
+    locked_counter(&gfs2, INCREMENTS * env.options.runs).context("a counter")?;
+    local_flocks(&gfs2).context("localflocks")?;
+    gfs2.unmount_and_check(&[1, 2, 3])
 }

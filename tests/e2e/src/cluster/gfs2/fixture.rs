@@ -19,10 +19,11 @@ use crate::cluster::{ClusterEnv, NODES_MAX};
 /// The name of the cluster's directory.
 const NAME: &str = "gfs2";
 pub const MIB: u64 = 1 << 20;
-/// The offset of a volume group's only volume.
+/// The offset of the volume group's only volume on its LUN.
 const VOLUME_OFFSET: u64 = MIB;
-/// Token timeouts in milliseconds: `LONG_TOKEN_MS` for tests in which no node dies, and `SHORT_TOKEN_MS` for tests that wait for a failure.
+/// The token timeout for tests in which no node dies.
 pub const LONG_TOKEN_MS: u64 = 10_000;
+/// The token timeout for tests that wait for a node failure.
 pub const SHORT_TOKEN_MS: u64 = 2500;
 
 fn mount_point(dir: &Path, id: u8) -> PathBuf {
@@ -30,29 +31,29 @@ fn mount_point(dir: &Path, id: u8) -> PathBuf {
 }
 
 /// Runs a case in a private mount namespace. Its mounts are detached when it finishes or is interrupted.
-pub fn in_private_mount_namespace(world: &ClusterEnv, case: fn(&ClusterEnv) -> Result<()>) -> Result<()> {
-    let dir = world.scratch.at().join(NAME);
+pub fn in_private_mount_namespace(env: &ClusterEnv, case: fn(&ClusterEnv) -> Result<()>) -> Result<()> {
+    let dir = env.scratch.at().join(NAME);
     // Ignore errors, because most of these directories are not mounted.
-    let tear_off = || (1..=NODES_MAX).for_each(|id| _ = sys::force_detach(&mount_point(&dir, id)));
-    let watched = || {
+    let detach_mounts = || (1..=NODES_MAX).for_each(|id| _ = sys::force_detach(&mount_point(&dir, id)));
+    let run_interruptibly = || {
         sys::unshare_mounts()?;
         let (runs, ended) = channel::<()>();
-        let (result, hung) = std::thread::scope(|scope| {
-            let thread = scope.spawn(move || (case(world), drop(runs)).0);
-            let mut hung = false;
+        let (result, interrupted) = std::thread::scope(|scope| {
+            let thread = scope.spawn(move || (case(env), drop(runs)).0);
+            let mut interrupted = false;
             while ended.recv_timeout(Duration::from_secs(1)) == Err(RecvTimeoutError::Timeout) {
                 if testkit::interrupt::is_requested() {
-                    hung = true;
-                    tear_off();
+                    interrupted = true;
+                    detach_mounts();
                 }
             }
-            (thread.join().unwrap_or_else(|_| Err(anyhow!("the case panicked"))), hung)
+            (thread.join().unwrap_or_else(|_| Err(anyhow!("the case panicked"))), interrupted)
         });
-        tear_off();
-        ensure!(!hung, "the test was interrupted, and its mounts were detached: {result:?}");
+        detach_mounts();
+        ensure!(!interrupted, "the test was interrupted, and its mounts were detached: {result:?}");
         result
     };
-    run_concurrently([()], |()| watched()).map(drop)
+    run_concurrently([()], |()| run_interruptibly()).map(drop)
 }
 
 /// Runs `work` for all items concurrently, each on its own thread.
@@ -73,7 +74,7 @@ pub fn wait_until(what: &str, mut condition: impl FnMut() -> Result<bool>) -> Re
 }
 
 /// Asserts that a call failed with `errno`.
-pub fn fails<T, E: Into<io::Error>>(what: &str, result: Result<T, E>, errno: i32) -> Result<()> {
+pub fn assert_errno<T, E: Into<io::Error>>(what: &str, result: Result<T, E>, errno: i32) -> Result<()> {
     let error = result.err().map(Into::into);
     let expected = io::Error::from_raw_os_error(errno);
     ensure!(
@@ -84,7 +85,7 @@ pub fn fails<T, E: Into<io::Error>>(what: &str, result: Result<T, E>, errno: i32
 }
 
 /// Asserts that a command failed with output containing `expected`.
-pub fn refuses(output: &Output, expected: &str) -> Result<()> {
+pub fn assert_refused(output: &Output, expected: &str) -> Result<()> {
     ensure!(
         !output.ok() && output.text().contains(expected),
         "expected a failure with {expected:?}, got: {}",
@@ -121,19 +122,19 @@ pub struct Gfs2Cluster<'a> {
 
 impl<'a> Gfs2Cluster<'a> {
     /// Creates an unmounted file system in a file that all nodes open, with one journal per node.
-    pub fn on_file(world: &'a ClusterEnv, nodes: u8, dead_ms: u64) -> Result<Self> {
-        let cluster = world.cluster(NAME, &ClusterSpec { dead_ms, ..ClusterSpec::nodes(nodes) })?;
-        let dir = world.scratch.at().join(NAME);
+    pub fn on_file(env: &'a ClusterEnv, nodes: u8, token_ms: u64) -> Result<Self> {
+        let cluster = env.cluster(NAME, &ClusterSpec { token_ms, ..ClusterSpec::nodes(nodes) })?;
+        let dir = env.scratch.at().join(NAME);
         let image = dir.join("image");
         sparse_file(&image, 96 * MIB)?;
-        cluster.settles(&cluster.ids())?;
+        cluster.wait_until_settled(&cluster.ids())?;
         Gfs2Cluster { cluster, dir, device: image.display().to_string(), image: (image, 0), _storage: None }
             .format(nodes)
     }
 
     /// Creates the file system on a clustered volume with 24 MiB per journal, on a 96 MiB LUN whose target is the fence device.
-    pub fn on_volume(world: &'a ClusterEnv, spec: ClusterSpec, journals: u8) -> Result<Self> {
-        let (dir, storage) = (world.scratch.at().join(NAME), world.storage_of("san-gfs2", 97 * MIB)?);
+    pub fn on_volume(env: &'a ClusterEnv, spec: ClusterSpec, journals: u8) -> Result<Self> {
+        let (dir, storage) = (env.scratch.at().join(NAME), env.storage_of("san-gfs2", 97 * MIB)?);
         for id in 1..=spec.nodes {
             let etc = dir.join(format!("{id}/root/etc/lvm"));
             std::fs::create_dir_all(&etc)?;
@@ -144,8 +145,8 @@ impl<'a> Gfs2Cluster<'a> {
         }
         let has_quorum_disk = spec.extra_config.contains("quorumd");
         let cluster =
-            world.cluster(NAME, &ClusterSpec { device: StorageServer::fence_device_attributes(), ..spec })?;
-        cluster.settles(&cluster.ids())?;
+            env.cluster(NAME, &ClusterSpec { device: StorageServer::fence_device_attributes(), ..spec })?;
+        cluster.wait_until_settled(&cluster.ids())?;
         let luns = run_concurrently(&cluster.members, |member| {
             member.ok("lvmconf --enable-cluster")?;
             has_quorum_disk.then(|| StorageServer::import(member, QUORUM_IQN, false)).transpose()?;
@@ -161,22 +162,22 @@ impl<'a> Gfs2Cluster<'a> {
         let image = (storage.data.clone(), VOLUME_OFFSET);
         // Attach first, because mkfs.gfs2 is slow through the daemon's control socket.
         one.ok("plinth attach /dev/vg/data")?;
-        let shared =
+        let gfs2 =
             Gfs2Cluster { cluster, dir, device: "/dev/vg/data".into(), image, _storage: Some(storage) }
                 .format(journals)?;
-        shared.on(1).ok("plinth detach /dev/vg/data")?;
-        Ok(shared)
+        gfs2.on(1).ok("plinth detach /dev/vg/data")?;
+        Ok(gfs2)
     }
 
     /// Creates a file system for three nodes that do not fail, on a file or a volume as the options select.
-    pub fn of_three(world: &'a ClusterEnv) -> Result<Self> {
-        match world.options.on_volume {
+    pub fn of_three(env: &'a ClusterEnv) -> Result<Self> {
+        match env.options.on_volume {
             true => Gfs2Cluster::on_volume(
-                world,
-                ClusterSpec { dead_ms: LONG_TOKEN_MS, ..ClusterSpec::nodes(3) },
+                env,
+                ClusterSpec { token_ms: LONG_TOKEN_MS, ..ClusterSpec::nodes(3) },
                 4,
             ),
-            false => Gfs2Cluster::on_file(world, 3, LONG_TOKEN_MS),
+            false => Gfs2Cluster::on_file(env, 3, LONG_TOKEN_MS),
         }
     }
 
@@ -230,7 +231,7 @@ impl<'a> Gfs2Cluster<'a> {
             self.ok(id, "umount.fuse.gfs2")?;
             self.cluster.launch(id)?;
         }
-        self.cluster.settles(&self.cluster.ids())?;
+        self.cluster.wait_until_settled(&self.cluster.ids())?;
         for &id in ids.iter().filter(|_| self.image.1 == VOLUME_OFFSET) {
             wait_until("the volume is active again", || {
                 Ok(self.on(id).ok("plinth devices")?.contains(&self.device))
@@ -241,7 +242,7 @@ impl<'a> Gfs2Cluster<'a> {
 
     /// Asserts that Plinth's checker finds no errors and no journal to replay in a copy of the device. Returns the unlinked
     /// inodes that are yet to be freed.
-    pub fn is_replayed(&self) -> Result<Vec<u64>> {
+    pub fn assert_replayed(&self) -> Result<Vec<u64>> {
         let (copy, mut device) = (self.dir.join("copy"), File::open(&self.image.0)?);
         device.seek(SeekFrom::Start(self.image.1))?;
         io::copy(&mut device, &mut File::create(&copy)?)?;
@@ -255,10 +256,10 @@ impl<'a> Gfs2Cluster<'a> {
         self.unmount(ids)?;
         // Inodes that a node had not yet freed are left to the next mount, and fsck.gfs2 reports them as errors.
         wait_until("all unlinked inodes are freed", || {
-            if self.is_replayed()?.is_empty() {
+            if self.assert_replayed()?.is_empty() {
                 return Ok(true);
             }
-            self.cluster.story.mark("unlinked inodes are left for the next mount to free");
+            self.cluster.timeline.mark("unlinked inodes are left for the next mount to free");
             self.mount(&ids[..1], "rw")?;
             self.unmount(&ids[..1]).map(|()| false)
         })?;

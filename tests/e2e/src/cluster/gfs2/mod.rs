@@ -22,9 +22,9 @@ pub use fixture::{run_concurrently, wait_until};
 pub use sys::unshare_mounts;
 
 pub const CASES: &[Case] = &[
-    ("e2e::gfs2::posix_calls_match_ext4", 3, |w| in_private_mount_namespace(w, posix::suite)),
+    ("e2e::gfs2::posix_calls_match_ext4", 3, |w| in_private_mount_namespace(w, posix::scripts_match_ext4)),
     ("e2e::gfs2::random_namespace_operations_match_ext4", 3, |w| {
-        in_private_mount_namespace(w, posix::random)
+        in_private_mount_namespace(w, posix::random_operations_match_ext4)
     }),
     ("e2e::gfs2::random_io_matches_model", 3, |w| in_private_mount_namespace(w, content::all)),
     ("e2e::gfs2::two_busy_nodes_match_one_model", 2, |w| in_private_mount_namespace(w, coherence::all)),
@@ -42,12 +42,14 @@ pub const CASES: &[Case] = &[
         in_private_mount_namespace(w, operations::synced_data_survives_kills)
     }),
     ("e2e::gfs2::failed_fence_blocks_only_locks_of_dead_node", 3, |w| {
-        in_private_mount_namespace(w, operations::unfenced)
+        in_private_mount_namespace(w, operations::failed_fence_blocks_only_locks_of_dead_node)
     }),
     ("e2e::gfs2::last_of_four_nodes_writes", 4, |w| {
         in_private_mount_namespace(w, operations::last_node_writes)
     }),
-    ("e2e::backup::gfs2_image_is_consistent", 3, |w| in_private_mount_namespace(w, backup::restored)),
+    ("e2e::backup::gfs2_image_is_consistent", 3, |w| {
+        in_private_mount_namespace(w, backup::image_is_consistent)
+    }),
     ("e2e::backup::gfs2_backup_fails_on_membership_change", 3, |w| {
         in_private_mount_namespace(w, backup::fails_on_membership_change)
     }),

@@ -62,15 +62,15 @@ fn run_script(
     ticks: bool,
 ) -> Result<Vec<Vec<String>>> {
     create_directory(&mounts[0].join(directory))?;
-    let (mut watcher, watched, mut all) = (TimestampTracker::default(), observer.join(directory), Vec::new());
-    watcher.changed_timestamps(&watched)?;
+    let (mut tracker, watched, mut all) = (TimestampTracker::default(), observer.join(directory), Vec::new());
+    tracker.changed_timestamps(&watched)?;
     for (line, at) in script.iter().zip(mounts.iter().cycle()) {
         if ticks {
             tick();
         }
         let result = step(&at.join(directory), line)?;
         all.push(
-            [vec![result], watcher.changed_timestamps(&watched).with_context(|| format!("after `{line}`"))?]
+            [vec![result], tracker.changed_timestamps(&watched).with_context(|| format!("after `{line}`"))?]
                 .concat(),
         );
     }
@@ -94,9 +94,9 @@ fn first_difference(script: &[String], actual: &[Vec<String>], expected: &[Vec<S
     ))
 }
 
-pub fn suite(world: &ClusterEnv) -> Result<()> {
-    let shared = Gfs2Cluster::of_three(world)?;
-    let (oracle, scripts) = (ReferenceExt4::mount(&shared.dir)?, posix_scripts::all());
+pub fn scripts_match_ext4(env: &ClusterEnv) -> Result<()> {
+    let gfs2 = Gfs2Cluster::of_three(env)?;
+    let (oracle, scripts) = (ReferenceExt4::mount(&gfs2.dir)?, posix_scripts::all());
     let run = |name: &str, mounts: &[PathBuf], observer: &Path| {
         let some = |first: usize| -> Result<Vec<_>> {
             let one = |n: usize| {
@@ -109,11 +109,11 @@ pub fn suite(world: &ClusterEnv) -> Result<()> {
         };
         let mut all = run_concurrently(0..THREADS, some).context(name.to_owned())?.concat();
         all.sort();
-        world.story.mark(format!("{name}: {} steps", scripts.iter().map(Vec::len).sum::<usize>()));
+        env.timeline.mark(format!("{name}: {} steps", scripts.iter().map(Vec::len).sum::<usize>()));
         anyhow::Ok(all)
     };
     let expected = run("ext4", std::slice::from_ref(&oracle.0), &oracle.0)?;
-    let (mount_points, mut mismatches) = (shared.mount_points(), Vec::new());
+    let (mount_points, mut mismatches) = (gfs2.mount_points(), Vec::new());
     let mut compare = |name: &str, mounts: &[PathBuf], observer: &Path| {
         for (n, actual) in run(name, mounts, observer)? {
             mismatches.extend(
@@ -123,23 +123,23 @@ pub fn suite(world: &ClusterEnv) -> Result<()> {
         }
         anyhow::Ok(())
     };
-    shared.mount(&[1], "acl,lockproto=lock_nolock")?;
+    gfs2.mount(&[1], "acl,lockproto=lock_nolock")?;
     compare("alone", &mount_points[..1], &mount_points[0])?;
-    shared.unmount(&[1])?;
-    shared.mount(&[1, 2, 3], "acl")?;
+    gfs2.unmount(&[1])?;
+    gfs2.mount(&[1, 2, 3], "acl")?;
     compare("one", &mount_points[..1], &mount_points[0])?;
     compare("turns", &mount_points[..2], &mount_points[2])?;
     ensure!(mismatches.is_empty(), "{}", mismatches.join("\n"));
-    shared.unmount_and_check(&[1, 2, 3])
+    gfs2.unmount_and_check(&[1, 2, 3])
 }
 
-/// Generates random steps over a small set of names that all start with `own`.
-fn generate(seed: u64, own: &str, steps: u32) -> Vec<String> {
+/// Generates random steps over a small set of names that all start with `prefix`.
+fn generate(seed: u64, prefix: &str, steps: u32) -> Vec<String> {
     let mut random = TestRandom::new(seed);
     let one = |_| {
         let mut path = || {
             let depth = [1, 1, 2, 2, 2, 3][random.below(6)];
-            (0..depth).map(|_| format!("{own}{}", random.below(3))).collect::<Vec<_>>().join("/")
+            (0..depth).map(|_| format!("{prefix}{}", random.below(3))).collect::<Vec<_>>().join("/")
         };
         let (a, b) = (path(), path());
         let (at, len) = (random.below(20_000), 1 + random.below(9000));
@@ -166,23 +166,24 @@ fn run_randomly(script: &[String], directories: &[PathBuf]) -> Result<Vec<Vec<St
     script.iter().map(|line| Ok(vec![step(&directories[random.below(directories.len())], line)?])).collect()
 }
 
-pub fn random(world: &ClusterEnv) -> Result<()> {
-    let shared = Gfs2Cluster::of_three(world)?;
-    let (oracle, mount_points) = (ReferenceExt4::mount(&shared.dir)?, shared.mount_points());
-    shared.mount(&[1, 2, 3], "rw")?;
+pub fn random_operations_match_ext4(env: &ClusterEnv) -> Result<()> {
+    let gfs2 = Gfs2Cluster::of_three(env)?;
+    let (oracle, mount_points) = (ReferenceExt4::mount(&gfs2.dir)?, gfs2.mount_points());
+    gfs2.mount(&[1, 2, 3], "rw")?;
     // Each variant lists the scripts that run concurrently in one directory, with the mounts that each script uses.
     let variants: [(&str, Vec<&[PathBuf]>); 3] = [
         ("one", vec![&mount_points[..1]]),
         ("any", vec![&mount_points]),
         ("all", mount_points.chunks(1).collect()),
     ];
-    for (round, (name, players)) in (1..).zip(variants) {
+    for (round, (name, mounts_per_script)) in (1..).zip(variants) {
         let model = oracle.0.join(name);
         [&model, &mount_points[0].join(name)]
             .into_iter()
             .try_for_each(|directory| create_directory(directory))?;
-        run_concurrently((0..).zip(players), |(player, mounts): (u64, _)| {
-            let script = generate(10 * round + player, &format!("p{player}-"), STEPS * world.options.runs);
+        run_concurrently((0..).zip(mounts_per_script), |(script_index, mounts): (u64, _)| {
+            let script =
+                generate(10 * round + script_index, &format!("p{script_index}-"), STEPS * env.options.runs);
             let actual = run_randomly(&script, &mounts.iter().map(|at| at.join(name)).collect::<Vec<_>>())?;
             let mismatches =
                 first_difference(&script, &actual, &run_randomly(&script, std::slice::from_ref(&model))?);
@@ -195,7 +196,7 @@ pub fn random(world: &ClusterEnv) -> Result<()> {
             let actual = contents(&at.join(name))?;
             ensure!(actual == expected, "{name}: {} has {actual:#?}, expected {expected:#?}", at.display());
         }
-        world.story.mark(format!("{name}: {} files are the same", expected.len()));
+        env.timeline.mark(format!("{name}: {} files are the same", expected.len()));
     }
-    shared.unmount_and_check(&[1, 2, 3])
+    gfs2.unmount_and_check(&[1, 2, 3])
 }

@@ -27,9 +27,9 @@ pub fn run_as_user<T: Send>(directory: &Path, user: &str, work: impl Fn() -> Res
         sys::unshare_working_directory()?;
         rustix::process::chdir(directory)?;
         rustix::process::umask(Mode::empty());
-        if let Some(&(_, id, more)) = USERS.iter().find(|(name, ..)| *name == user) {
+        if let Some(&(_, id, supplementary_gid)) = USERS.iter().find(|(name, ..)| *name == user) {
             let (uid, gid) = (Uid::from_raw(id), Gid::from_raw(id));
-            rustix::thread::set_thread_groups(&[Gid::from_raw(more)])?;
+            rustix::thread::set_thread_groups(&[Gid::from_raw(supplementary_gid)])?;
             rustix::thread::set_thread_res_gid(gid, gid, gid)?;
             rustix::thread::set_thread_res_uid(uid, uid, uid)?;
         }
@@ -83,15 +83,15 @@ fn digest(bytes: &[u8]) -> String {
     format!("{} bytes {:x}", bytes.len(), hasher.finish())
 }
 
-fn describe(of: &Metadata) -> String {
-    let size = if of.is_dir() { 0 } else { of.size() };
+fn describe(metadata: &Metadata) -> String {
+    let size = if metadata.is_dir() { 0 } else { metadata.size() };
     format!(
         "{:o} {}:{} links {} size {size} device {:x}",
-        of.mode(),
-        of.uid(),
-        of.gid(),
-        of.nlink(),
-        of.rdev()
+        metadata.mode(),
+        metadata.uid(),
+        metadata.gid(),
+        metadata.nlink(),
+        metadata.rdev()
     )
 }
 
@@ -128,7 +128,7 @@ const OPEN_FLAGS: [(&str, i32); 12] = [
 fn dispatch_namespace_op(words: &[&str], file: &mut Option<File>) -> io::Result<String> {
     let id = |word| number(word).map(|id| u32::try_from(id).ok());
     match *words {
-        ["make", kind, path, rights] => create_file_of_kind(kind, path, mode(rights)?)?,
+        ["make", kind, path, permissions] => create_file_of_kind(kind, path, mode(permissions)?)?,
         ["umask", mask] => _ = rustix::process::umask(mode(mask)?),
         ["symlink", target, path] => fs::symlink(target, path)?,
         ["readlink", path] => return Ok(digest(fs::readlink(path, [])?.as_bytes())),
@@ -140,7 +140,7 @@ fn dispatch_namespace_op(words: &[&str], file: &mut Option<File>) -> io::Result<
             let how = fs::RenameFlags::from_bits_retain(flags(how, &[("noreplace", 1), ("exchange", 2)])?);
             fs::renameat_with(CWD, old, CWD, new, how)?;
         }
-        ["chmod", path, rights] => fs::chmod(path, mode(rights)?)?,
+        ["chmod", path, permissions] => fs::chmod(path, mode(permissions)?)?,
         ["chown", path, uid, gid] => std::os::unix::fs::chown(path, id(uid)?, id(gid)?)?,
         ["lchown", path, uid, gid] => std::os::unix::fs::lchown(path, id(uid)?, id(gid)?)?,
         ["truncate", path, size] => sys::truncate(Path::new(path), number(size)?)?,
@@ -149,8 +149,9 @@ fn dispatch_namespace_op(words: &[&str], file: &mut Option<File>) -> io::Result<
             fs::utimensat(CWD, path, &times, AtFlags::SYMLINK_NOFOLLOW)?;
         }
         ["times", path] => {
-            let of = std::fs::symlink_metadata(path)?;
-            let times = [(of.atime(), of.atime_nsec()), (of.mtime(), of.mtime_nsec())];
+            let metadata = std::fs::symlink_metadata(path)?;
+            let times =
+                [(metadata.atime(), metadata.atime_nsec()), (metadata.mtime(), metadata.mtime_nsec())];
             return Ok(format!(
                 "{:?}",
                 times.map(|time| Some(time).filter(|time| time.0 < EXPLICIT_TIME_MAX))
@@ -159,10 +160,10 @@ fn dispatch_namespace_op(words: &[&str], file: &mut Option<File>) -> io::Result<
         ["stat", path] => return Ok(describe(&std::fs::metadata(path)?)),
         ["cat", path] => return Ok(digest(&std::fs::read(path)?)),
         ["ls", path] => return Ok(format!("{:?}", names(Path::new(path))?)),
-        ["open", path, how, ref rights @ ..] => {
+        ["open", path, how, ref permissions @ ..] => {
             let how = OFlags::from_bits_retain(flags(how, &OPEN_FLAGS)?) | OFlags::CLOEXEC;
             *file = None;
-            *file = Some(fs::open(path, how, mode(rights.first().unwrap_or(&"0644"))?)?.into());
+            *file = Some(fs::open(path, how, mode(permissions.first().unwrap_or(&"0644"))?)?.into());
         }
         _ => return dispatch_attribute_op(words, file.as_ref()),
     }
@@ -201,12 +202,12 @@ fn dispatch_attribute_op(words: &[&str], file: Option<&File>) -> io::Result<Stri
         ["acl", path, kind, digits] => {
             fs::setxattr(path, format!("system.posix_acl_{kind}"), &acl(digits), XattrFlags::empty())?;
         }
-        _ => return of_file(words, file.ok_or(rustix::io::Errno::BADF)?),
+        _ => return dispatch_file_op(words, file.ok_or(rustix::io::Errno::BADF)?),
     }
     Ok(String::new())
 }
 
-fn of_file(words: &[&str], mut file: &File) -> io::Result<String> {
+fn dispatch_file_op(words: &[&str], mut file: &File) -> io::Result<String> {
     const FLAGS: [(&str, i32); 5] =
         [("none", 0), ("sync", 8), ("immutable", 0x10), ("append", 0x20), ("noatime", 0x80)];
     let known_flags = fs::IFlags::from_bits_retain(FLAGS.iter().fold(0, |all, flag| all | flag.1 as u32));
@@ -230,7 +231,7 @@ fn of_file(words: &[&str], mut file: &File) -> io::Result<String> {
             return Ok(digest(&SharedMapping::new(file, len, false)?.read(0, len)?));
         }
         ["ftruncate", size] => fs::ftruncate(file, number(size)? as u64)?,
-        ["fchmod", rights] => fs::fchmod(file, mode(rights)?)?,
+        ["fchmod", permissions] => fs::fchmod(file, mode(permissions)?)?,
         ["fsync"] => file.sync_all()?,
         ["fstat"] => return Ok(describe(&file.metadata()?)),
         ["fallocate", how, at, len] => {
@@ -265,25 +266,25 @@ fn names(directory: &Path) -> io::Result<Vec<std::ffi::OsString>> {
 fn list_tree(directory: &Path) -> Result<Vec<(PathBuf, Metadata)>> {
     let (mut all, mut next) = (Vec::new(), vec![PathBuf::from(".")]);
     while let Some(path) = next.pop() {
-        let of =
+        let metadata =
             std::fs::symlink_metadata(directory.join(&path)).with_context(|| path.display().to_string())?;
-        if of.is_dir() {
+        if metadata.is_dir() {
             next.extend(names(&directory.join(&path))?.iter().map(|name| path.join(name)));
         }
-        all.push((path, of));
+        all.push((path, metadata));
     }
     Ok(all)
 }
 
 /// Returns one line for each file below a directory, with a digest of its contents.
 pub fn contents(directory: &Path) -> Result<Vec<String>> {
-    let line = |(path, of): (PathBuf, Metadata)| {
-        let bytes = if of.is_file() && of.len() < 1 << 24 {
+    let line = |(path, metadata): (PathBuf, Metadata)| {
+        let bytes = if metadata.is_file() && metadata.len() < 1 << 24 {
             std::fs::read(directory.join(&path))?
         } else {
             Vec::new()
         };
-        Ok(format!("{} {} {}", path.display(), describe(&of), digest(&bytes)))
+        Ok(format!("{} {} {}", path.display(), describe(&metadata), digest(&bytes)))
     };
     list_tree(directory)?.into_iter().map(line).collect()
 }
@@ -296,13 +297,20 @@ impl TimestampTracker {
     /// Returns one line for each file, which says which of its timestamps have changed.
     pub fn changed_timestamps(&mut self, directory: &Path) -> Result<Vec<String>> {
         let before = std::mem::take(&mut self.0);
-        let line = |(path, of): (PathBuf, Metadata)| {
-            let times = [(of.mtime(), of.mtime_nsec()), (of.ctime(), of.ctime_nsec())];
-            self.0.insert(of.ino(), times);
+        let line = |(path, metadata): (PathBuf, Metadata)| {
+            let times =
+                [(metadata.mtime(), metadata.mtime_nsec()), (metadata.ctime(), metadata.ctime_nsec())];
+            self.0.insert(metadata.ino(), times);
             let changed = |index: usize, word| {
-                before.get(&of.ino()).filter(|old| old[index] != times[index]).map_or("", |_| word)
+                before.get(&metadata.ino()).filter(|old| old[index] != times[index]).map_or("", |_| word)
             };
-            format!("{} {}{}{}", path.display(), describe(&of), changed(0, " mtime"), changed(1, " ctime"))
+            format!(
+                "{} {}{}{}",
+                path.display(),
+                describe(&metadata),
+                changed(0, " mtime"),
+                changed(1, " ctime")
+            )
         };
         Ok(list_tree(directory)?.into_iter().map(line).collect())
     }

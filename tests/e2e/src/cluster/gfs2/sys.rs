@@ -20,7 +20,7 @@ fn checked(result: impl Into<i64>) -> io::Result<i32> {
     i32::try_from(result.into()).ok().filter(|result| *result >= 0).ok_or_else(io::Error::last_os_error)
 }
 
-fn text(path: &Path) -> io::Result<CString> {
+fn c_path(path: &Path) -> io::Result<CString> {
     Ok(CString::new(path.as_os_str().as_bytes())?)
 }
 
@@ -42,14 +42,14 @@ pub fn unshare_mounts() -> io::Result<()> {
 
 /// Force-detaches a mount and aborts all calls that wait on it.
 pub fn force_detach(at: &Path) -> io::Result<()> {
-    let at = text(at)?;
+    let at = c_path(at)?;
     // SAFETY: the C string outlives the call.
     checked(unsafe { libc::umount2(at.as_ptr(), libc::MNT_FORCE | libc::MNT_DETACH) }).map(drop)
 }
 
 /// Calls truncate(2), which does not open the file.
 pub fn truncate(path: &Path, size: i64) -> io::Result<()> {
-    let path = text(path)?;
+    let path = c_path(path)?;
     // SAFETY: the C string outlives the call.
     checked(unsafe { libc::truncate(path.as_ptr(), size) }).map(drop)
 }
@@ -67,7 +67,7 @@ pub fn fcntl(file: &File, command: i32, (kind, l_start, l_len): FcntlLock) -> io
 
 /// Starts a process that holds both a flock and an fcntl lock on the whole file until it is killed.
 pub fn holder(path: &Path) -> io::Result<ChildGuard> {
-    let (path, mut command) = (text(path)?, Command::new("sleep"));
+    let (path, mut command) = (c_path(path)?, Command::new("sleep"));
     let take = move || {
         let lock = libc::flock { l_type: libc::F_WRLCK as i16, l_whence: 0, l_start: 0, l_len: 0, l_pid: 0 };
         // SAFETY: the C string and the lock outlive the calls.
@@ -106,7 +106,7 @@ pub struct FileHandle {
 impl FileHandle {
     pub fn of(path: &Path) -> io::Result<FileHandle> {
         let (path, mut handle, mut mount) =
-            (text(path)?, FileHandle { len: 32, kind: 0, bytes: [0; 32] }, 0i32);
+            (c_path(path)?, FileHandle { len: 32, kind: 0, bytes: [0; 32] }, 0i32);
         let call = libc::SYS_name_to_handle_at;
         // SAFETY: the handle's `len` field states its capacity.
         checked(unsafe {
@@ -130,10 +130,10 @@ pub struct SharedMapping(*mut libc::c_void, usize);
 
 impl SharedMapping {
     pub fn new(file: &File, len: usize, writes: bool) -> io::Result<SharedMapping> {
-        let rights = if writes { ProtFlags::READ | ProtFlags::WRITE } else { ProtFlags::READ };
+        let protection = if writes { ProtFlags::READ | ProtFlags::WRITE } else { ProtFlags::READ };
         // SAFETY: the kernel chooses an unused address range.
         Ok(SharedMapping(
-            unsafe { rustix::mm::mmap(null_mut(), len, rights, MapFlags::SHARED, file, 0) }?,
+            unsafe { rustix::mm::mmap(null_mut(), len, protection, MapFlags::SHARED, file, 0) }?,
             len,
         ))
     }
@@ -145,15 +145,15 @@ impl SharedMapping {
     }
 
     pub fn read(&mut self, at: usize, len: usize) -> io::Result<Vec<u8>> {
-        let (between, mut bytes) = (File::from(memfd_create("read", MemfdFlags::CLOEXEC)?), vec![0; len]);
-        between.write_all_at(&self.bytes()[at..at + len], 0)?;
-        between.read_exact_at(&mut bytes, 0).map(|()| bytes)
+        let (memfd, mut bytes) = (File::from(memfd_create("read", MemfdFlags::CLOEXEC)?), vec![0; len]);
+        memfd.write_all_at(&self.bytes()[at..at + len], 0)?;
+        memfd.read_exact_at(&mut bytes, 0).map(|()| bytes)
     }
 
     pub fn write(&mut self, at: usize, bytes: &[u8]) -> io::Result<()> {
-        let between = File::from(memfd_create("written", MemfdFlags::CLOEXEC)?);
-        between.write_all_at(bytes, 0)?;
-        between.read_exact_at(&mut self.bytes()[at..at + bytes.len()], 0)
+        let memfd = File::from(memfd_create("written", MemfdFlags::CLOEXEC)?);
+        memfd.write_all_at(bytes, 0)?;
+        memfd.read_exact_at(&mut self.bytes()[at..at + bytes.len()], 0)
     }
 
     pub fn sync(&self) -> io::Result<()> {

@@ -8,7 +8,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use anyhow::{Context, Result, ensure};
 use testkit::command::TestCommand;
 
-use super::fixture::{Gfs2Cluster, LONG_TOKEN_MS, MIB, fails, open, pattern, run_concurrently, wait_until};
+use super::fixture::{
+    Gfs2Cluster, LONG_TOKEN_MS, MIB, assert_errno, open, pattern, run_concurrently, wait_until,
+};
 use super::script_runner::run_as_user;
 use super::sys::{FileHandle, SharedMapping};
 use crate::cluster::ClusterEnv;
@@ -18,57 +20,57 @@ const MOUNT_OPTIONS: &str = "quota=on";
 /// The number of lines per node and run.
 const LINES: u32 = 400;
 
-fn inode_numbers(shared: &Gfs2Cluster<'_>, id: u8) -> Result<Vec<u64>> {
-    (0..100).map(|n| Ok(fs::metadata(shared.at(id).join(format!("many/{n}")))?.ino())).collect()
+fn inode_numbers(gfs2: &Gfs2Cluster<'_>, id: u8) -> Result<Vec<u64>> {
+    (0..100).map(|n| Ok(fs::metadata(gfs2.at(id).join(format!("many/{n}")))?.ino())).collect()
 }
 
 /// Inode numbers and file handles are the same on all nodes, and after a daemon restart.
-fn identities(shared: &mut Gfs2Cluster<'_>) -> Result<()> {
-    let directory = shared.at(1).join("many");
+fn inode_numbers_and_handles_are_stable(gfs2: &mut Gfs2Cluster<'_>) -> Result<()> {
+    let directory = gfs2.at(1).join("many");
     fs::create_dir(&directory)?;
     (0..100).try_for_each(|n| fs::write(directory.join(n.to_string()), n.to_string()))?;
     let (first, handle, deleted) = (
-        inode_numbers(shared, 1)?,
+        inode_numbers(gfs2, 1)?,
         FileHandle::of(&directory.join("7"))?,
         FileHandle::of(&directory.join("8"))?,
     );
     let directory_handle = FileHandle::of(&directory)?;
-    let opens = |shared: &Gfs2Cluster<'_>, id| {
+    let opens = |gfs2: &Gfs2Cluster<'_>, id| {
         let mut text = String::new();
         ensure!(
-            directory_handle.open(&shared.at(id))?.metadata()?.is_dir(),
+            directory_handle.open(&gfs2.at(id))?.metadata()?.is_dir(),
             "the directory's handle does not open a directory on web{id}"
         );
-        handle.open(&shared.at(id))?.read_to_string(&mut text)?;
+        handle.open(&gfs2.at(id))?.read_to_string(&mut text)?;
         ensure!(
-            text == "7" && inode_numbers(shared, id)? == first,
+            text == "7" && inode_numbers(gfs2, id)? == first,
             "file contents or inode numbers differ on web{id}"
         );
         Ok(())
     };
-    opens(shared, 2)?;
+    opens(gfs2, 2)?;
     ensure!(
-        FileHandle::of(&shared.at(2).join("many/7"))? == handle,
+        FileHandle::of(&gfs2.at(2).join("many/7"))? == handle,
         "the other node returns a different handle"
     );
-    shared.cluster.member_mut(1).node.stop()?;
-    shared.restart_daemons(&[1])?;
-    shared.mount(&[1], MOUNT_OPTIONS)?;
-    opens(shared, 1).context("after a restart")?;
-    fs::remove_file(shared.at(2).join("many/8"))?;
-    (0..20).try_for_each(|n| fs::write(shared.at(2).join(format!("many/new{n}")), "new"))?;
-    fails("the handle of a deleted file", deleted.open(&shared.at(1)), libc::ESTALE)
+    gfs2.cluster.member_mut(1).node.stop()?;
+    gfs2.restart_daemons(&[1])?;
+    gfs2.mount(&[1], MOUNT_OPTIONS)?;
+    opens(gfs2, 1).context("after a restart")?;
+    fs::remove_file(gfs2.at(2).join("many/8"))?;
+    (0..20).try_for_each(|n| fs::write(gfs2.at(2).join(format!("many/new{n}")), "new"))?;
+    assert_errno("the handle of a deleted file", deleted.open(&gfs2.at(1)), libc::ESTALE)
 }
 
-fn appends(shared: &Gfs2Cluster<'_>, lines: u32) -> Result<()> {
+fn appends(gfs2: &Gfs2Cluster<'_>, lines: u32) -> Result<()> {
     let line = |id: u8, n: u32| format!("{id} {n} {}\n", "x".repeat(n as usize % 90));
     run_concurrently(BOTH_NODES, |id| {
         let mut file =
-            File::options().read(id == 2).append(true).create(true).open(shared.at(id).join("log"))?;
+            File::options().read(id == 2).append(true).create(true).open(gfs2.at(id).join("log"))?;
         Ok((0..lines).try_for_each(|n| file.write_all(line(id, n).as_bytes()))?)
     })?;
     for (id, other) in [(1, 2), (2, 1)] {
-        let text = fs::read_to_string(shared.at(other).join("log"))?;
+        let text = fs::read_to_string(gfs2.at(other).join("log"))?;
         let own = text.split_inclusive('\n').filter(|line| !line.starts_with(&format!("{other} ")));
         ensure!(
             own.eq((0..lines).map(|n| line(id, n))),
@@ -79,18 +81,18 @@ fn appends(shared: &Gfs2Cluster<'_>, lines: u32) -> Result<()> {
 }
 
 /// Exactly one of the concurrent exclusive creates of a name succeeds, and a name that is being replaced by rename always exists.
-fn races(shared: &Gfs2Cluster<'_>) -> Result<()> {
+fn races(gfs2: &Gfs2Cluster<'_>) -> Result<()> {
     let created = run_concurrently(BOTH_NODES, |id| {
-        let make = |n| match File::create_new(shared.at(id).join(format!("many/once{n}"))) {
+        let make = |n| match File::create_new(gfs2.at(id).join(format!("many/once{n}"))) {
             Ok(_) => Ok(1),
-            refused => fails("O_EXCL", refused, libc::EEXIST).map(|()| 0),
+            refused => assert_errno("O_EXCL", refused, libc::EEXIST).map(|()| 0),
         };
         (0..50).map(make).sum::<Result<u32>>()
     })?;
     ensure!(created.iter().sum::<u32>() == 50, "50 names were created {created:?} times");
-    fs::write(shared.at(1).join("current"), "whole")?;
+    fs::write(gfs2.at(1).join("current"), "whole")?;
     run_concurrently(BOTH_NODES, |id| {
-        let (new, current) = (shared.at(id).join(format!("new{id}")), shared.at(id).join("current"));
+        let (new, current) = (gfs2.at(id).join(format!("new{id}")), gfs2.at(id).join("current"));
         for _ in 0..40 {
             fs::write(&new, "whole")?;
             fs::rename(&new, &current).context("rename")?;
@@ -105,9 +107,9 @@ fn races(shared: &Gfs2Cluster<'_>) -> Result<()> {
 }
 
 /// Writes to a long-lived mapping are visible in the other node's mapping without msync(2).
-fn mappings(shared: &Gfs2Cluster<'_>) -> Result<()> {
-    fs::write(shared.at(1).join("mapped"), [0; 9000])?;
-    let map = |id| anyhow::Ok(SharedMapping::new(&open(&shared.at(id).join("mapped"))?, 9000, true)?);
+fn mappings(gfs2: &Gfs2Cluster<'_>) -> Result<()> {
+    fs::write(gfs2.at(1).join("mapped"), [0; 9000])?;
+    let map = |id| anyhow::Ok(SharedMapping::new(&open(&gfs2.at(id).join("mapped"))?, 9000, true)?);
     let mut both = [map(1)?, map(2)?];
     for round in 0..20 {
         let bytes = pattern(round as u64, 5000);
@@ -121,12 +123,12 @@ fn mappings(shared: &Gfs2Cluster<'_>) -> Result<()> {
 }
 
 /// A file is read into its own mapping while the other node writes to it.
-fn read_into_own_mapping(shared: &Gfs2Cluster<'_>) -> Result<()> {
+fn read_into_own_mapping(gfs2: &Gfs2Cluster<'_>) -> Result<()> {
     const HALF: usize = 1 << 16;
-    let (path, first) = (shared.at(1).join("itself"), pattern(1, HALF));
+    let (path, first) = (gfs2.at(1).join("itself"), pattern(1, HALF));
     fs::write(&path, [&first[..], &vec![0; 2 * HALF]].concat())?;
     run_concurrently(BOTH_NODES, |id| {
-        let file = open(&shared.at(id).join("itself"))?;
+        let file = open(&gfs2.at(id).join("itself"))?;
         if id == 2 {
             return Ok((0..40).try_for_each(|n| file.write_all_at(&pattern(n, 100), 2 * HALF as u64))?);
         }
@@ -138,22 +140,22 @@ fn read_into_own_mapping(shared: &Gfs2Cluster<'_>) -> Result<()> {
         Ok(mapping.sync()?)
     })?;
     ensure!(
-        fs::read(shared.at(2).join("itself"))?[..2 * HALF] == first.repeat(2),
+        fs::read(gfs2.at(2).join("itself"))?[..2 * HALF] == first.repeat(2),
         "the file has the wrong contents"
     );
     Ok(())
 }
 
 /// Every kind of synchronous read fills a shared mapping, while the other node keeps taking the mapped file's glock.
-fn into_contended_mapping(shared: &Gfs2Cluster<'_>) -> Result<()> {
+fn read_into_contended_mapping(gfs2: &Gfs2Cluster<'_>) -> Result<()> {
     const SIZE: usize = 1 << 18;
     const ROUNDS: u64 = 240;
     let content = pattern(2, SIZE + ROUNDS as usize);
-    fs::write(shared.at(1).join("source"), &content)?;
-    fs::write(shared.at(1).join("mapped"), vec![0; 2 * SIZE])?;
+    fs::write(gfs2.at(1).join("source"), &content)?;
+    fs::write(gfs2.at(1).join("mapped"), vec![0; 2 * SIZE])?;
     let is_finished = AtomicBool::new(false);
     let read_all = |file: &File| {
-        let source = |flags| File::options().read(true).custom_flags(flags).open(shared.at(1).join("source"));
+        let source = |flags| File::options().read(true).custom_flags(flags).open(gfs2.at(1).join("source"));
         let (sources, mut mapping) =
             ([source(0)?, source(libc::O_DIRECT)?], SharedMapping::new(file, SIZE, true)?);
         for offset in 0..ROUNDS {
@@ -171,7 +173,7 @@ fn into_contended_mapping(shared: &Gfs2Cluster<'_>) -> Result<()> {
         Ok(())
     };
     run_concurrently(BOTH_NODES, |id| {
-        let file = open(&shared.at(id).join("mapped"))?;
+        let file = open(&gfs2.at(id).join("mapped"))?;
         if id == 1 {
             let result = read_all(&file);
             is_finished.store(true, Ordering::Relaxed);
@@ -180,7 +182,7 @@ fn into_contended_mapping(shared: &Gfs2Cluster<'_>) -> Result<()> {
         while !is_finished.load(Ordering::Relaxed) {
             file.write_all_at(b"x", SIZE as u64)?;
             // The source file's glock moves too, so that reads wait with their buffers pinned.
-            open(&shared.at(id).join("source"))?.write_all_at(&content[..1], 0)?;
+            open(&gfs2.at(id).join("source"))?.write_all_at(&content[..1], 0)?;
         }
         Ok(())
     })
@@ -188,13 +190,13 @@ fn into_contended_mapping(shared: &Gfs2Cluster<'_>) -> Result<()> {
 }
 
 /// One user writes on both nodes. Neither node allows more than the limit, whatever it knows about the other's usage.
-fn quotas(shared: &Gfs2Cluster<'_>) -> Result<()> {
-    fs::set_permissions(shared.at(1), fs::Permissions::from_mode(0o777))?;
-    shared.ok(1, "gfs2_quota limit -u 1001 -l 4 -f")?;
+fn quotas(gfs2: &Gfs2Cluster<'_>) -> Result<()> {
+    fs::set_permissions(gfs2.at(1), fs::Permissions::from_mode(0o777))?;
+    gfs2.ok(1, "gfs2_quota limit -u 1001 -l 4 -f")?;
     let fill = |id: u8| {
-        run_as_user(&shared.at(id), "@a", || {
+        run_as_user(&gfs2.at(id), "@a", || {
             let mut file = File::options().append(true).open(format!("quota{id}"))?;
-            fails(
+            assert_errno(
                 "beyond the limit",
                 (0..200).try_for_each(|_| file.write_all(&vec![1; 1 << 16])),
                 libc::EDQUOT,
@@ -203,7 +205,7 @@ fn quotas(shared: &Gfs2Cluster<'_>) -> Result<()> {
         })
     };
     for id in BOTH_NODES {
-        run_as_user(&shared.at(id), "@a", || Ok(File::create(format!("quota{id}"))?))?;
+        run_as_user(&gfs2.at(id), "@a", || Ok(File::create(format!("quota{id}"))?))?;
     }
     let sizes = run_concurrently(BOTH_NODES, fill)?;
     let sum: u64 = sizes.iter().sum();
@@ -211,76 +213,80 @@ fn quotas(shared: &Gfs2Cluster<'_>) -> Result<()> {
         sum > 3 * MIB && sizes.iter().all(|size| *size <= 4 * MIB),
         "a limit of 4 MiB allowed sizes of {sizes:?}"
     );
-    BOTH_NODES.into_iter().try_for_each(|id| shared.ok(id, "gfs2_quota sync -f").map(drop))?;
-    shared.ok(2, "gfs2_quota check -f").map(drop)
+    BOTH_NODES.into_iter().try_for_each(|id| gfs2.ok(id, "gfs2_quota sync -f").map(drop))?;
+    gfs2.ok(2, "gfs2_quota check -f").map(drop)
 }
 
 /// Node 1's kernel still caches the old owner, and on its own would let that user make the file setuid root.
-fn stale_owner_cannot_setuid(shared: &Gfs2Cluster<'_>) -> Result<()> {
-    let file = open(&shared.at(1).join("given"))?;
+fn stale_owner_cannot_setuid(gfs2: &Gfs2Cluster<'_>) -> Result<()> {
+    let file = open(&gfs2.at(1).join("given"))?;
     fchown(&file, Some(1001), Some(1001))?;
-    chown(shared.at(2).join("given"), Some(0), Some(0))?;
-    run_as_user(&shared.at(1), "@a", || {
-        fails("fchmod by the old owner", file.set_permissions(Permissions::from_mode(0o4755)), libc::EPERM)?;
-        fails("fchown by the old owner", fchown(&file, Some(1001), None), libc::EPERM)
+    chown(gfs2.at(2).join("given"), Some(0), Some(0))?;
+    run_as_user(&gfs2.at(1), "@a", || {
+        assert_errno(
+            "fchmod by the old owner",
+            file.set_permissions(Permissions::from_mode(0o4755)),
+            libc::EPERM,
+        )?;
+        assert_errno("fchown by the old owner", fchown(&file, Some(1001), None), libc::EPERM)
     })
 }
 
 /// Freed space is returned to the image: through `fstrim` on one node, and immediately with `discard` on another.
-fn discards(shared: &Gfs2Cluster<'_>) -> Result<()> {
-    let allocated = || anyhow::Ok(fs::metadata(&shared.image.0)?.blocks() * 512);
-    shared.mount(&[3], "quota=on,discard,dirsync")?;
+fn discards(gfs2: &Gfs2Cluster<'_>) -> Result<()> {
+    let allocated = || anyhow::Ok(fs::metadata(&gfs2.image.0)?.blocks() * 512);
+    gfs2.mount(&[3], "quota=on,discard,dirsync")?;
     for id in [1, 3] {
-        let path = shared.at(id).join("large");
+        let path = gfs2.at(id).join("large");
         fs::write(&path, pattern(1, 8 * MIB as usize))?;
-        shared.ok(id, "gfs2_tool sync")?;
+        gfs2.ok(id, "gfs2_tool sync")?;
         let before = allocated()?;
         fs::remove_file(path)?;
         wait_until("the image shrinks", || {
-            shared.ok(id, "gfs2_tool sync")?;
-            (id == 1).then(|| TestCommand::new("fstrim").arg(shared.at(id)).success()).transpose()?;
+            gfs2.ok(id, "gfs2_tool sync")?;
+            (id == 1).then(|| TestCommand::new("fstrim").arg(gfs2.at(id)).success()).transpose()?;
             Ok(allocated()? < before - 7 * MIB)
         })?;
     }
-    shared.unmount(&[3])
+    gfs2.unmount(&[3])
 }
 
-pub fn all(world: &ClusterEnv) -> Result<()> {
-    let mut shared = Gfs2Cluster::on_file(world, 3, LONG_TOKEN_MS)?;
-    shared.mount(&BOTH_NODES, MOUNT_OPTIONS)?;
-    quotas(&shared).context("quotas")?;
-    stale_owner_cannot_setuid(&shared).context("owners")?;
-    discards(&shared).context("discards")?;
-    identities(&mut shared).context("inode numbers and file handles")?;
-    appends(&shared, LINES * world.options.runs).context("appends")?;
-    races(&shared).context("races")?;
-    mappings(&shared).context("mappings")?;
-    read_into_own_mapping(&shared).context("a read into the file's own mapping")?;
-    into_contended_mapping(&shared).context("reads into a contended mapping")?;
-    shared.unmount_and_check(&BOTH_NODES)
+pub fn all(env: &ClusterEnv) -> Result<()> {
+    let mut gfs2 = Gfs2Cluster::on_file(env, 3, LONG_TOKEN_MS)?;
+    gfs2.mount(&BOTH_NODES, MOUNT_OPTIONS)?;
+    quotas(&gfs2).context("quotas")?;
+    stale_owner_cannot_setuid(&gfs2).context("owners")?;
+    discards(&gfs2).context("discards")?;
+    inode_numbers_and_handles_are_stable(&mut gfs2).context("inode numbers and file handles")?;
+    appends(&gfs2, LINES * env.options.runs).context("appends")?;
+    races(&gfs2).context("races")?;
+    mappings(&gfs2).context("mappings")?;
+    read_into_own_mapping(&gfs2).context("a read into the file's own mapping")?;
+    read_into_contended_mapping(&gfs2).context("reads into a contended mapping")?;
+    gfs2.unmount_and_check(&BOTH_NODES)
 }
 
 /// Corrupts an inode so that its block count is too low. Removing the file detects the corruption.
-pub fn corrupt_inode_withdraws_node(world: &ClusterEnv) -> Result<()> {
+pub fn corrupt_inode_withdraws_node(env: &ClusterEnv) -> Result<()> {
     const BLOCKS_AT: u64 = 64;
-    let shared = Gfs2Cluster::on_file(world, 2, LONG_TOKEN_MS)?;
-    shared.mount(&[1], "rw")?;
-    fs::write(shared.at(1).join("bad"), pattern(1, 40_000))?;
-    let block = fs::metadata(shared.at(1).join("bad"))?.ino();
-    shared.unmount(&[1])?;
-    let (image, at, mut original) = (open(&shared.image.0)?, block * 4096 + BLOCKS_AT, [0; 8]);
+    let gfs2 = Gfs2Cluster::on_file(env, 2, LONG_TOKEN_MS)?;
+    gfs2.mount(&[1], "rw")?;
+    fs::write(gfs2.at(1).join("bad"), pattern(1, 40_000))?;
+    let block = fs::metadata(gfs2.at(1).join("bad"))?.ino();
+    gfs2.unmount(&[1])?;
+    let (image, at, mut original) = (open(&gfs2.image.0)?, block * 4096 + BLOCKS_AT, [0; 8]);
     image.read_exact_at(&mut original, at)?;
     image.write_all_at(&3u64.to_be_bytes(), at)?;
-    shared.mount(&BOTH_NODES, "rw")?;
-    let since = world.story.mark("web1 removes the file");
-    fs::remove_file(shared.at(1).join("bad"))?;
-    shared.on(1).wait_for_log(since, &[&block.to_string(), "di_blocks", "fsck.gfs2"])?;
-    wait_until("the mount withdraws", || Ok(shared.on(1).ok("plinth gfs2 status")?.contains("withdrawn")))?;
-    fails("on the withdrawn mount", fs::write(shared.at(1).join("late"), "late"), libc::EIO)?;
-    fs::write(shared.at(2).join("good"), "good")?;
-    shared.unmount(&BOTH_NODES)?;
+    gfs2.mount(&BOTH_NODES, "rw")?;
+    let since = env.timeline.mark("web1 removes the file");
+    fs::remove_file(gfs2.at(1).join("bad"))?;
+    gfs2.on(1).wait_for_log(since, &[&block.to_string(), "di_blocks", "fsck.gfs2"])?;
+    wait_until("the mount withdraws", || Ok(gfs2.on(1).ok("plinth gfs2 status")?.contains("withdrawn")))?;
+    assert_errno("on the withdrawn mount", fs::write(gfs2.at(1).join("late"), "late"), libc::EIO)?;
+    fs::write(gfs2.at(2).join("good"), "good")?;
+    gfs2.unmount(&BOTH_NODES)?;
     image.write_all_at(&original, at)?;
-    shared.mount(&[1], "rw")?;
-    ensure!(fs::read(shared.at(1).join("good"))? == b"good", "the other node's write was lost");
-    shared.unmount_and_check(&[1])
+    gfs2.mount(&[1], "rw")?;
+    ensure!(fs::read(gfs2.at(1).join("good"))? == b"good", "the other node's write was lost");
+    gfs2.unmount_and_check(&[1])
 }

@@ -50,9 +50,9 @@ fn write(at: &Path, name: &str, progress: &Progress) -> io::Result<()> {
 
 impl Writer {
     /// Starts a writer on each of the nodes, and waits until all have synced some files.
-    pub fn start(shared: &Gfs2Cluster<'_>, ids: &[u8], name: &str) -> Result<Vec<Writer>> {
+    pub fn start(gfs2: &Gfs2Cluster<'_>, ids: &[u8], name: &str) -> Result<Vec<Writer>> {
         let start = |id: &u8| {
-            let (name, progress, at) = (format!("{name}{id}"), Arc::<Progress>::default(), shared.at(*id));
+            let (name, progress, at) = (format!("{name}{id}"), Arc::<Progress>::default(), gfs2.at(*id));
             let (thread_name, thread_progress) = (name.clone(), Arc::clone(&progress));
             Writer {
                 name,
@@ -89,11 +89,11 @@ impl Writer {
             .map_or(Ok(Ok(())), |thread| thread.join().map_err(|_| anyhow!("a writer panicked")))
     }
 
-    /// Stops the writer and asserts that the mount `at` has everything it synced. Errors are allowed only if it `has_lost` its
-    /// mount.
-    pub fn stop_and_verify(&mut self, at: &Path, has_lost: bool) -> Result<()> {
+    /// Stops the writer and asserts that the mount `at` has everything it synced. The writer may have failed only if
+    /// `mount_was_lost` is set.
+    pub fn stop_and_verify(&mut self, at: &Path, mount_was_lost: bool) -> Result<()> {
         let result = self.stop()?;
-        ensure!(has_lost || result.is_ok(), "{}: {result:?}", self.name);
+        ensure!(mount_was_lost || result.is_ok(), "{}: {result:?}", self.name);
         let (synced, log) = (self.synced(), fs::read(at.join(&self.name)).context(self.name.clone())?);
         let expected: Vec<u8> = (0..=synced).flat_map(|round| pattern(round, RECORD_BYTES)).collect();
         let has_all = log.len() >= synced as usize * RECORD_BYTES && expected.starts_with(&log);

@@ -15,21 +15,21 @@ pub fn register(registry: &mut CaseRegistry<'_, '_>) {
 }
 
 /// The switch kills the victim's daemon, so the victim never acknowledges the report that it was fenced.
-fn fence_live_member(world: &ClusterEnv) -> Result<()> {
-    let more = "<cman two_node=\"1\" expected_votes=\"1\"/>".to_owned();
-    let mut cluster = world.cluster("two", &ClusterSpec { extra_config: more, ..ClusterSpec::nodes(2) })?;
-    cluster.power()?;
-    cluster.settles(&[1, 2])?;
-    let watch = cluster.start_quorum_monitor();
+fn fence_live_member(env: &ClusterEnv) -> Result<()> {
+    let extra_config = "<cman two_node=\"1\" expected_votes=\"1\"/>".to_owned();
+    let mut cluster = env.cluster("two", &ClusterSpec { extra_config, ..ClusterSpec::nodes(2) })?;
+    cluster.enable_power_control()?;
+    cluster.wait_until_settled(&[1, 2])?;
+    let monitor = cluster.start_quorum_monitor();
     for (victim, survivor) in [(1, 2), (2, 1)] {
         cluster.member(survivor).ok(&format!("fence_node web{victim}"))?;
-        cluster.settles(&[survivor]).with_context(|| format!("after fencing web{victim}"))?;
+        cluster.wait_until_settled(&[survivor]).with_context(|| format!("after fencing web{victim}"))?;
         ensure!(!cluster.member_mut(victim).node.is_running(), "web{victim} still runs");
         let requests = cluster.fence_requests()?;
         let offs = requests.iter().filter(|action| **action == format!("off web{victim}")).count();
         ensure!(offs == 1, "web{victim} was not turned off exactly once: {requests:?}");
         cluster.launch(victim)?;
-        cluster.settles(&[1, 2])?;
+        cluster.wait_until_settled(&[1, 2])?;
     }
-    cluster.assert_no_split_brain(watch)
+    cluster.assert_no_split_brain(monitor)
 }

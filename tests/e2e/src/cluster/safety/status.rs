@@ -12,17 +12,17 @@ pub fn register(registry: &mut CaseRegistry<'_, '_>) {
     crate::cluster::add(
         registry,
         &[
-            ("e2e::status::blocked_lock_manager_port_is_reported", 2, lock_port),
-            ("e2e::status::missing_quorum_is_reported", 3, no_quorum),
+            ("e2e::status::blocked_lock_manager_port_is_reported", 2, blocked_lock_manager_port_is_reported),
+            ("e2e::status::missing_quorum_is_reported", 3, missing_quorum_is_reported),
         ],
         LONG_TIMEOUT,
     );
 }
 
 /// A firewall drops the lock manager's idle connection while the heartbeats continue.
-fn lock_port(world: &ClusterEnv) -> Result<()> {
-    let cluster = world.cluster("locks", &ClusterSpec::nodes(2))?;
-    cluster.settles(&[1, 2])?;
+fn blocked_lock_manager_port_is_reported(env: &ClusterEnv) -> Result<()> {
+    let cluster = env.cluster("locks", &ClusterSpec::nodes(2))?;
+    cluster.wait_until_settled(&[1, 2])?;
     let all_report = |is_reported: bool| {
         until(WAIT_TIMEOUT, "the status of both nodes", || {
             let statuses = [1, 2].map(|id| cluster.member(id).run("plinth status"));
@@ -37,17 +37,17 @@ fn lock_port(world: &ClusterEnv) -> Result<()> {
         cluster.member(id).ok("dlm_tool join jobs")?;
     }
     all_report(false)?;
-    world.star.close(&[21064])?;
+    env.star.close(&[21064])?;
     all_report(true)?;
-    world.star.close(&[])?;
+    env.star.close(&[])?;
     all_report(false)?;
     cluster.member(2).ok("plinth lock -l jobs -t 50 job -- true").map(drop)
 }
 
 /// The status must report the outage although the cluster has no services whose failure would reveal it.
-fn no_quorum(world: &ClusterEnv) -> Result<()> {
-    let mut cluster = world.cluster("quorum", &ClusterSpec::nodes(3))?;
-    cluster.settles(&[1, 2, 3])?;
+fn missing_quorum_is_reported(env: &ClusterEnv) -> Result<()> {
+    let mut cluster = env.cluster("quorum", &ClusterSpec::nodes(3))?;
+    cluster.wait_until_settled(&[1, 2, 3])?;
     cluster.set_fence_device_works(false)?;
     for (victim, problem) in [(3, "`fence_ack_manual web3`"), (2, "this node has no quorum")] {
         cluster.kill(victim)?;

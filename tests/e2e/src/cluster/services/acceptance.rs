@@ -11,22 +11,22 @@ use super::fixture::{ServiceFixture, domains, service};
 use crate::cluster::ClusterEnv;
 use crate::cluster::fixture::WAIT_TIMEOUT;
 use crate::cluster::log::now;
-use crate::cluster::membership::steps;
+use crate::cluster::membership::find_lines_in_order;
 
 const STARTING: &str = "Starting stopped service service:web";
 const STARTED: &str = "Service service:web started";
 const STOPPING: &str = "Stopping service service:web";
 const STOPPED: &str = "Service service:web is stopped";
 
-pub fn four(world: &ClusterEnv) -> Result<()> {
-    let file = world.scratch.at().join("classic/quorum.img");
-    std::fs::create_dir(world.scratch.at().join("classic"))?;
+pub fn last_of_four_nodes_runs_service(env: &ClusterEnv) -> Result<()> {
+    let file = env.scratch.at().join("classic/quorum.img");
+    std::fs::create_dir(env.scratch.at().join("classic"))?;
     sparse_file(&file, 1 << 20)?;
-    let make = TestCommand::new(world.programs.dir.join("mkqdisk"))
-        .env("PLINTH_ROOT", world.scratch.at().join("classic"));
+    let make = TestCommand::new(env.programs.dir.join("mkqdisk"))
+        .env("PLINTH_ROOT", env.scratch.at().join("classic"));
     make.arg("-c").arg(&file).args(["-l", "classic"]).input("y\n").success()?;
     let disk = format!("<quorumd interval=\"1\" tko=\"3\" votes=\"3\" device=\"{}\"/>", file.display());
-    let mut fixture = ServiceFixture::start(world, "classic", 4, &disk)?;
+    let mut fixture = ServiceFixture::start(env, "classic", 4, &disk)?;
     fixture.step("the service starts on the preferred node of its domain", |fixture| {
         let has_disk =
             |id| Ok(fixture.cluster.member(id).ok("cman_tool status")?.contains("Quorum device votes: 3"));
@@ -37,24 +37,24 @@ pub fn four(world: &ClusterEnv) -> Result<()> {
         }
         // Keep web1, the quorum disk's master, alive longest, because each new election would take seconds.
         fixture.configure(1, &(domains(&[4, 3, 2, 1]) + &service("web", "domain=\"back\"")))?;
-        fixture.did(1, &["up web 4"])?;
-        logs(fixture, 4, Duration::ZERO, &[STARTING, STARTED])?;
-        clustat(fixture, 2, &[], 4)
+        fixture.expect_actions(1, &["up web 4"])?;
+        assert_logs(fixture, 4, Duration::ZERO, &[STARTING, STARTED])?;
+        assert_clustat(fixture, 2, &[], 4)
     })?;
     fixture.step("a node without services stops", |fixture| {
         fixture.stop(2)?;
-        fixture.cluster.settles(&[1, 3, 4])?;
-        clustat(fixture, 1, &[2], 4)?;
+        fixture.cluster.wait_until_settled(&[1, 3, 4])?;
+        assert_clustat(fixture, 1, &[2], 4)?;
         fixture.boot(&[2])?;
-        fixture.did(2, &[])
+        fixture.expect_actions(2, &[])
     })?;
     fixture.step("a node without services crashes", |fixture| {
         let since = fixture.cluster.kill(2)?.at;
-        fixture.cluster.settles(&[1, 3, 4])?;
-        logs(fixture, 1, since, &["fencing node \"web2\"", "fence \"web2\" success"])?;
-        clustat(fixture, 1, &[2], 4)?;
+        fixture.cluster.wait_until_settled(&[1, 3, 4])?;
+        assert_logs(fixture, 1, since, &["fencing node \"web2\"", "fence \"web2\" success"])?;
+        assert_clustat(fixture, 1, &[2], 4)?;
         fixture.boot(&[2])?;
-        fixture.did(2, &["off - 2"])
+        fixture.expect_actions(2, &["off - 2"])
     })?;
     fixture.step("the owner stops: the service moves, and moves back", owner_stops)?;
     let since = now();
@@ -67,32 +67,32 @@ pub fn four(world: &ClusterEnv) -> Result<()> {
 fn owner_stops(fixture: &mut ServiceFixture) -> Result<()> {
     let since = fixture.stop(4)?;
     fixture.wait_until_running_on("web", &[3])?;
-    fixture.cluster.settles(&[1, 2, 3])?;
-    fixture.did(3, &["down web 4", "up web 3"])?;
-    logs(fixture, 4, since, &[STOPPING, STOPPED])?;
-    logs(fixture, 3, since, &[STARTING, STARTED])?;
-    clustat(fixture, 3, &[4], 3)?;
+    fixture.cluster.wait_until_settled(&[1, 2, 3])?;
+    fixture.expect_actions(3, &["down web 4", "up web 3"])?;
+    assert_logs(fixture, 4, since, &[STOPPING, STOPPED])?;
+    assert_logs(fixture, 3, since, &[STARTING, STARTED])?;
+    assert_clustat(fixture, 3, &[4], 3)?;
     let since = now();
     fixture.boot(&[4])?;
     fixture.wait_until_running_on("web", &[4])?;
-    fixture.did(4, &["down web 3", "up web 4"])?;
-    logs(fixture, 3, since, &[STOPPING, STOPPED])?;
-    logs(fixture, 4, since, &[STARTING, STARTED])?;
-    clustat(fixture, 2, &[], 4)
+    fixture.expect_actions(4, &["down web 3", "up web 4"])?;
+    assert_logs(fixture, 3, since, &[STOPPING, STOPPED])?;
+    assert_logs(fixture, 4, since, &[STARTING, STARTED])?;
+    assert_clustat(fixture, 2, &[], 4)
 }
 
 fn owner_crashes(fixture: &mut ServiceFixture, owner: u8) -> Result<()> {
     let (next, since) = (owner - 1, fixture.cluster.kill(owner)?.at);
     fixture.wait_until_running_on("web", &[next])?;
-    fixture.cluster.settles(&(1..owner).collect::<Vec<_>>())?;
-    fixture.did(next, &[&format!("off - {owner}"), &format!("up web {next}")])?;
+    fixture.cluster.wait_until_settled(&(1..owner).collect::<Vec<_>>())?;
+    fixture.expect_actions(next, &[&format!("off - {owner}"), &format!("up web {next}")])?;
     let taken = format!("Taking over service service:web from down member web{owner}");
-    logs(fixture, next, since, &[&format!("fence \"web{owner}\" success"), &taken, STARTED])?;
-    clustat(fixture, next, &(owner..=4).collect::<Vec<_>>(), next)
+    assert_logs(fixture, next, since, &[&format!("fence \"web{owner}\" success"), &taken, STARTED])?;
+    assert_clustat(fixture, next, &(owner..=4).collect::<Vec<_>>(), next)
 }
 
 /// Asserts that a node logs lines that end with `expected`, in this order.
-fn logs(fixture: &ServiceFixture, id: u8, since: Duration, expected: &[&str]) -> Result<()> {
+fn assert_logs(fixture: &ServiceFixture, id: u8, since: Duration, expected: &[&str]) -> Result<()> {
     let member = fixture.cluster.member(id);
     member.wait_for_log(since, &expected[expected.len() - 1..])?;
     let mut lines = member.log()?;
@@ -100,10 +100,10 @@ fn logs(fixture: &ServiceFixture, id: u8, since: Duration, expected: &[&str]) ->
         line.text =
             expected.iter().find(|w| line.text.ends_with(**w)).map_or(line.text.clone(), |w| (*w).to_owned());
     }
-    steps(&lines, since, expected).map(drop)
+    find_lines_in_order(&lines, since, expected).map(drop)
 }
 
-fn clustat(fixture: &ServiceFixture, at: u8, offline: &[u8], owner: u8) -> Result<()> {
+fn assert_clustat(fixture: &ServiceFixture, at: u8, offline: &[u8], owner: u8) -> Result<()> {
     fixture.wait_until_idle(at)?;
     let text = fixture.cluster.show(at, "clustat")?;
     let has = |expected: &str| text.lines().any(|line| line.split_whitespace().eq(expected.split(' ')));

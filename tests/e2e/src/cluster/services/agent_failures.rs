@@ -6,35 +6,38 @@ use testkit::wait::until;
 use super::failed_stops;
 use super::fixture::{ServiceFixture, domains, prefers, primitive, service};
 use crate::cluster::ClusterEnv;
-use crate::cluster::fencing::has;
+use crate::cluster::fencing::assert_contains;
 use crate::cluster::fixture::WAIT_TIMEOUT;
 use crate::cluster::log::now;
 
 const MONITOR_OP: &str = "<op name=\"monitor\" interval=\"200ms\"/>";
 
-pub fn all(world: &ClusterEnv) -> Result<()> {
-    let mut fixture = ServiceFixture::start(world, "failures", 3, "")?;
-    fixture.step("a failed service is recovered", |fixture| recovered(fixture))?;
+pub fn all(env: &ClusterEnv) -> Result<()> {
+    let mut fixture = ServiceFixture::start(env, "failures", 3, "")?;
+    fixture.step("a failed service is recovered", |fixture| failed_service_is_recovered(fixture))?;
     fixture.step("a single monitor timeout is not a failure", |fixture| monitor_timeout(fixture))?;
     fixture.step("a cleanup reports its result", |fixture| cleanup(fixture))?;
     fixture.step("failures expire while the cluster is idle", |fixture| failures_expire(fixture))?;
-    fixture.step("a unit that systemd has also started", enabled_twice)?;
+    fixture.step("a unit that systemd has also started", unit_also_enabled_in_systemd)?;
     failed_stops::all(&mut fixture)
 }
 
-fn recovered(fixture: &ServiceFixture) -> Result<()> {
+fn failed_service_is_recovered(fixture: &ServiceFixture) -> Result<()> {
     let watched = service("web", "domain=\"back\" max_restarts=\"1\" restart_expire_time=\"600\"")
         .replace("/></service>", "><action name=\"status\" interval=\"1\"/></script></service>");
     fixture.reset_with_config(&(domains(&[2, 3]) + &watched))?;
     let since = now();
-    std::fs::remove_file(fixture.sign("web", 2))?;
+    std::fs::remove_file(fixture.marker_file("web", 2))?;
     fixture.wait_until_running_on("web", &[2])?;
-    fixture.did(1, &["down web 2", "up web 2"])?;
+    fixture.expect_actions(1, &["down web 2", "up web 2"])?;
     fixture.cluster.member(2).wait_for_log(since, &["Recovering failed service service:web"])?;
-    has(&fixture.cluster.member(1).ok("clustat -x -s web")?, &["owner=\"web2\"", "restarts=\"1\""])?;
-    std::fs::remove_file(fixture.sign("web", 2))?;
+    assert_contains(
+        &fixture.cluster.member(1).ok("clustat -x -s web")?,
+        &["owner=\"web2\"", "restarts=\"1\""],
+    )?;
+    std::fs::remove_file(fixture.marker_file("web", 2))?;
     fixture.wait_until_running_on("web", &[3])?;
-    fixture.did(1, &["down web 2", "up web 3"])
+    fixture.expect_actions(1, &["down web 2", "up web 3"])
 }
 
 fn monitor_timeout(fixture: &ServiceFixture) -> Result<()> {
@@ -51,7 +54,7 @@ fn monitor_timeout(fixture: &ServiceFixture) -> Result<()> {
     )?;
     until(WAIT_TIMEOUT, "the monitor is retried", || Ok((!fixture.has_fault("db.2.monitor")).then_some(())))?;
     fixture.cluster.member(2).wait_for_log(since, &["monitor of db timed out; retrying"])?;
-    fixture.did(1, &[])?;
+    fixture.expect_actions(1, &[])?;
     ensure!(fixture.wait_until_idle(2)?.failures.is_empty(), "the timeout was counted as a failure");
     Ok(())
 }
@@ -61,23 +64,23 @@ fn cleanup(fixture: &ServiceFixture) -> Result<()> {
     fixture.reset_with_config("")?;
     faults
         .iter()
-        .try_for_each(|of| fixture.inject_fault(of, "echo ocf-exit-reason:no licence >&2; exit 1"))?;
+        .try_for_each(|fault| fixture.inject_fault(fault, "echo ocf-exit-reason:no licence >&2; exit 1"))?;
     let status = fixture.configure(1, &(primitive("app", "", "") + &prefers("app", &[1, 2, 3])))?;
     let tries = ["up app 1", "down app 1", "up app 2", "down app 2", "up app 3", "down app 3"];
-    fixture.did(1, &tries)?;
+    fixture.expect_actions(1, &tries)?;
     ensure!(status.failures.len() == 3, "{:?}", status.failures);
-    has(
+    assert_contains(
         &fixture.run_expecting(1, "plinth status", 3)?.stdout,
         &["(no licence)", "`pcs resource cleanup app`"],
     )?;
-    has(
+    assert_contains(
         &fixture.run_expecting(2, "clusvcadm -c app", 255)?.stderr,
         &["app start on web3 returned 'error' (no licence)", "app is stopped"],
     )?;
-    fixture.did(1, &tries)?;
-    faults.iter().try_for_each(|of| fixture.clear_fault(of))?;
+    fixture.expect_actions(1, &tries)?;
+    faults.iter().try_for_each(|fault| fixture.clear_fault(fault))?;
     fixture.run_expecting(2, "clusvcadm -c app", 0)?;
-    fixture.did(1, &["up app 1"])?;
+    fixture.expect_actions(1, &["up app 1"])?;
     ensure!(
         !fixture.cluster.member(2).ok("crm_mon -1f")?.contains("fail-count"),
         "fail counts remain after the cleanup"
@@ -90,13 +93,13 @@ fn failures_expire(fixture: &ServiceFixture) -> Result<()> {
         &(primitive("app", "migration-threshold=\"1\" failure-timeout=\"2s\"", MONITOR_OP)
             + &prefers("app", &[1, 2])),
     )?;
-    std::fs::remove_file(fixture.sign("app", 1))?;
+    std::fs::remove_file(fixture.marker_file("app", 1))?;
     // Wait without sending a request to any daemon.
     fixture.wait_for_journal_line("up app 1")?;
-    fixture.did(1, &["down app 1", "up app 2", "down app 2", "up app 1"])
+    fixture.expect_actions(1, &["down app 1", "up app 2", "down app 2", "up app 1"])
 }
 
-fn enabled_twice(fixture: &mut ServiceFixture) -> Result<()> {
+fn unit_also_enabled_in_systemd(fixture: &mut ServiceFixture) -> Result<()> {
     for member in &fixture.cluster.members {
         std::fs::create_dir_all(member.node.root().join("run/systemd/system"))?;
     }
@@ -105,7 +108,7 @@ fn enabled_twice(fixture: &mut ServiceFixture) -> Result<()> {
         prefers("unit", &[1])
     ))?;
     let since = fixture.stop(2)?;
-    std::fs::write(fixture.sign("unit", 2), "")?;
+    std::fs::write(fixture.marker_file("unit", 2), "")?;
     fixture.boot(&[2])?;
     fixture.wait_for_journal_line("up unit 1")?;
     fixture.wait_until_idle(1)?;

@@ -5,22 +5,22 @@ use ha_manager::api::PreviewRequest;
 
 use super::fixture::{ServiceFixture, domains, prefers, primitive, service};
 use crate::cluster::ClusterEnv;
-use crate::cluster::fencing::has;
+use crate::cluster::fencing::assert_contains;
 use crate::cluster::log::now;
 
-pub fn all(world: &ClusterEnv) -> Result<()> {
-    let mut fixture = ServiceFixture::start(world, "commands", 3, "")?;
+pub fn all(env: &ClusterEnv) -> Result<()> {
+    let mut fixture = ServiceFixture::start(env, "commands", 3, "")?;
     fixture.step("clusvcadm", |fixture| clusvcadm(fixture))?;
     fixture.step("a failed move leaves no constraint behind", |fixture| failed_move(fixture))?;
     fixture.step("a move's constraint is shown as a notice, and expires automatically", |fixture| {
-        expiring(fixture)
+        move_constraint_expires(fixture)
     })?;
     fixture.step("new parameters restart a resource, and a removed resource stops", |fixture| {
-        changes(fixture)
+        parameter_changes(fixture)
     })?;
     fixture.step("an instance joins a clone that another one depends on", |fixture| interleaving(fixture))?;
-    fixture.step("the owner of a frozen service dies", frozen)?;
-    fixture.step("an unmanaged resource does not silently block a shutdown", unmanaged)
+    fixture.step("the owner of a frozen service dies", frozen_service_loses_owner)?;
+    fixture.step("an unmanaged resource does not silently block a shutdown", unmanaged_resource_in_shutdown)
 }
 
 fn clusvcadm(fixture: &ServiceFixture) -> Result<()> {
@@ -49,8 +49,8 @@ fn clusvcadm(fixture: &ServiceFixture) -> Result<()> {
         (2, "clusvcadm -e zork", 252, "Service does not exist", &[]),
     ];
     for (at, command, code, expected, actions) in calls {
-        has(&fixture.run_expecting(at, command, code)?.stdout, &[expected])?;
-        fixture.did(at, actions)?;
+        assert_contains(&fixture.run_expecting(at, command, code)?.stdout, &[expected])?;
+        fixture.expect_actions(at, actions)?;
     }
     Ok(())
 }
@@ -63,35 +63,35 @@ fn failed_move(fixture: &ServiceFixture) -> Result<()> {
     )?;
     fixture.inject_fault("db.2.start", "printf 'ocf-exit-reason:no \\033[2Jdisk\\n' >&2; exit 1")?;
     let output = fixture.run_expecting(3, "clusvcadm -r db -m web2", 239)?;
-    has(&output.stderr, &["db start on web2 returned 'error' (no"])?;
-    fixture.did(3, &["down db 1", "up db 2", "down db 2", "up db 1"])?;
+    assert_contains(&output.stderr, &["db start on web2 returned 'error' (no"])?;
+    fixture.expect_actions(3, &["down db 1", "up db 2", "down db 2", "up db 1"])?;
     let text = fixture.cluster.show(1, "crm_mon -1f")?;
-    has(&text, &["Started web1", "Failed Resource Actions:\n  * db start on web2"])?;
+    assert_contains(&text, &["Started web1", "Failed Resource Actions:\n  * db start on web2"])?;
     ensure!(
         !text.contains("is kept") && !(text + &output.stderr).contains('\x1b'),
         "a constraint remains, or the agent's escape sequence was printed"
     );
     fixture.clear_fault("db.2.start")?;
     fixture.run_expecting(1, "clusvcadm -c db", 0)?;
-    fixture.did(1, &[])
+    fixture.expect_actions(1, &[])
 }
 
-fn expiring(fixture: &ServiceFixture) -> Result<()> {
+fn move_constraint_expires(fixture: &ServiceFixture) -> Result<()> {
     let with = |more: &str| {
         let left =
             format!("<location id=\"cli-prefer-db\" rsc=\"db\" node=\"web2\" score=\"INFINITY\" {more}/>");
         primitive("db", "", "") + &prefers("db", &[1]) + &left
     };
     fixture.configure(1, &with(""))?;
-    fixture.did(1, &["down db 1", "up db 2"])?;
+    fixture.expect_actions(1, &["down db 1", "up db 2"])?;
     let text = fixture.cluster.show(3, "crm_mon -1")?;
     ensure!(text.starts_with("Notices:\n  * db is kept on web2 by cli-prefer-db"), "{text}");
     fixture.configure(1, &with(&format!("expires=\"{}\"", now().as_secs() + 2)))?;
     fixture.wait_until_running_on("db", &[1])?;
-    fixture.did(1, &["down db 2", "up db 1"])
+    fixture.expect_actions(1, &["down db 2", "up db 1"])
 }
 
-fn changes(fixture: &ServiceFixture) -> Result<()> {
+fn parameter_changes(fixture: &ServiceFixture) -> Result<()> {
     let member = |id: &str, value: &str| primitive(id, "", &format!("<params value=\"{value}\"/>"));
     let group = |members: &[String]| {
         format!("<group id=\"all\">{}</group>{}", members.concat(), prefers("all", &[2]))
@@ -99,12 +99,12 @@ fn changes(fixture: &ServiceFixture) -> Result<()> {
     let (a, c) = (member("a", "x"), member("c", "x"));
     fixture.reset_with_config(&group(&[a.clone(), member("b", "old"), c.clone()]))?;
     fixture.configure(1, &group(&[a.clone(), member("b", "new"), c.clone()]))?;
-    fixture.did(1, &["down c 2 x", "down b 2 old", "up b 2 new", "up c 2 x"])?;
+    fixture.expect_actions(1, &["down c 2 x", "down b 2 old", "up b 2 new", "up c 2 x"])?;
     let invalid = fixture.draft(&group(&[a.clone(), member("b", "new"), c.replace("<params", "<parms")]))?;
-    has(&fixture.run_expecting(1, &format!("ccs_tool update {invalid}"), 1)?.text(), &["parms"])?;
-    fixture.did(1, &[])?;
+    assert_contains(&fixture.run_expecting(1, &format!("ccs_tool update {invalid}"), 1)?.text(), &["parms"])?;
+    fixture.expect_actions(1, &[])?;
     fixture.configure(1, &group(&[a, member("b", "new")]))?;
-    fixture.did(1, &["down c 2 x"])
+    fixture.expect_actions(1, &["down c 2 x"])
 }
 
 fn interleaving(fixture: &ServiceFixture) -> Result<()> {
@@ -118,11 +118,11 @@ fn interleaving(fixture: &ServiceFixture) -> Result<()> {
     };
     fixture.reset_with_config(&clones(1, 1))?;
     fixture.configure(1, &clones(1, 0))?;
-    fixture.did(1, &["up each-lower 3", "up each-upper 3"])?;
+    fixture.expect_actions(1, &["up each-lower 3", "up each-upper 3"])?;
     fixture.configure(1, &clones(0, 1))?;
     fixture.new_journal_lines()?;
     let warned = fixture.cluster.member(1).run(&format!("rg_test test {}", fixture.draft(&clones(0, 0))?))?;
-    has(&warned.stderr, &["upper restarts on all nodes", "interleave=\"1\""])?;
+    assert_contains(&warned.stderr, &["upper restarts on all nodes", "interleave=\"1\""])?;
     let steps: Vec<Vec<String>> = fixture.request(
         2,
         "services.preview",
@@ -133,7 +133,7 @@ fn interleaving(fixture: &ServiceFixture) -> Result<()> {
         .iter()
         .filter(|step| step.to_lowercase().contains("stop") && step.contains("each-upper"))
         .count();
-    fixture.did(1, &[])?;
+    fixture.expect_actions(1, &[])?;
     fixture.configure(1, &clones(0, 0))?;
     let stops =
         fixture.new_journal_lines()?.iter().filter(|line| line.starts_with("down each-upper")).count();
@@ -141,22 +141,22 @@ fn interleaving(fixture: &ServiceFixture) -> Result<()> {
     Ok(())
 }
 
-fn frozen(fixture: &mut ServiceFixture) -> Result<()> {
+fn frozen_service_loses_owner(fixture: &mut ServiceFixture) -> Result<()> {
     fixture.reset_with_config(&(domains(&[3, 2, 1]) + &service("cold", "domain=\"stay\"")))?;
     fixture.run_expecting(1, "clusvcadm -Z cold", 0)?;
     let since = fixture.cluster.kill(3)?.at;
-    fixture.cluster.settles(&[1, 2])?;
-    fixture.did(1, &["off - 3"])?;
+    fixture.cluster.wait_until_settled(&[1, 2])?;
+    fixture.expect_actions(1, &["off - 3"])?;
     let output = fixture.cluster.member(1).run("clustat")?;
-    has(&output.text(), &["[Z]", "Notice: service:cold is frozen"])?;
+    assert_contains(&output.text(), &["[Z]", "Notice: service:cold is frozen"])?;
     fixture.cluster.member(1).wait_for_log(since, &["service:cold is frozen"])?;
     fixture.run_expecting(2, "clusvcadm -U cold", 0)?;
-    fixture.did(1, &["up cold 2"])?;
+    fixture.expect_actions(1, &["up cold 2"])?;
     fixture.boot(&[3])?;
-    fixture.did(3, &[])
+    fixture.expect_actions(3, &[])
 }
 
-fn unmanaged(fixture: &mut ServiceFixture) -> Result<()> {
+fn unmanaged_resource_in_shutdown(fixture: &mut ServiceFixture) -> Result<()> {
     let group = |managed: u8| {
         let second = primitive("second", &format!("is-managed=\"{managed}\""), "");
         format!(
@@ -172,18 +172,18 @@ fn unmanaged(fixture: &mut ServiceFixture) -> Result<()> {
         since,
         &["these services keep running", "pair", "make them managed again", "plinth service release web3"],
     )?;
-    fixture.did(1, &[])?;
-    has(
+    fixture.expect_actions(1, &[])?;
+    assert_contains(
         &fixture.cluster.show(1, "crm_mon -1")?,
         &["plinth service release web3", "Started web3 (unmanaged)"],
     )?;
     fixture.configure(1, &group(1))?;
-    fixture.did(1, &[])?;
+    fixture.expect_actions(1, &[])?;
     // The first remedy: restart the node with the resource managed.
     fixture.boot(&[3])?;
     fixture.stop(3)?;
     fixture.wait_until_running_on("second", &[2])?;
-    fixture.did(1, &["down second 3", "down first 3", "up first 2", "up second 2"])?;
+    fixture.expect_actions(1, &["down second 3", "down first 3", "up first 2", "up second 2"])?;
     // The second remedy: power the node off and release it.
     fixture.boot(&[3])?;
     fixture.wait_until_running_on("second", &[3])?;
@@ -193,5 +193,5 @@ fn unmanaged(fixture: &mut ServiceFixture) -> Result<()> {
     fixture.power_off(3)?;
     fixture.new_journal_lines()?;
     fixture.run_expecting(1, "plinth service release web3", 0)?;
-    fixture.did(1, &["up first 2", "up second 2"])
+    fixture.expect_actions(1, &["up first 2", "up second 2"])
 }

@@ -7,25 +7,25 @@ use testkit::wait::until;
 
 use super::fixture::{ServiceFixture, domains, prefers, primitive, service};
 use crate::cluster::ClusterEnv;
-use crate::cluster::fencing::has;
+use crate::cluster::fencing::assert_contains;
 use crate::cluster::fixture::WAIT_TIMEOUT;
 
-pub fn all(world: &ClusterEnv) -> Result<()> {
-    let mut fixture = ServiceFixture::start(world, "daemons", 3, "")?;
-    fixture.step("a detached daemon restarts without affecting its services", detached)?;
+pub fn all(env: &ClusterEnv) -> Result<()> {
+    let mut fixture = ServiceFixture::start(env, "daemons", 3, "")?;
+    fixture.step("a detached daemon restarts without affecting its services", detached_daemon_restarts)?;
     fixture.step("a daemon is killed and restarts immediately", killed_daemon_restarts)?;
-    fixture.step("a host reboots before its failure is detected", rebooted)?;
+    fixture.step("a host reboots before its failure is detected", host_reboots_undetected)?;
     fixture.step("the owner is cut off", owner_is_partitioned)?;
 
     fixture.step("services that depend on each other lose their node", |fixture| {
-        chain(fixture, world.options.runs)
+        dependent_services_fail_over(fixture, env.options.runs)
     })?;
     fixture.step("all nodes stop, and one starts later than post_join_delay", slow_boot)
 }
 
 /// Services fail over when their node is killed, and only some of them fail back when it returns.
-pub fn failover(world: &ClusterEnv) -> Result<()> {
-    ServiceFixture::start(world, "failover", 3, "")?.step("failover and failback", failback)
+pub fn failover(env: &ClusterEnv) -> Result<()> {
+    ServiceFixture::start(env, "failover", 3, "")?.step("failover and failback", failback)
 }
 
 /// Configures one rgmanager service and one Pacemaker resource, which both stay on web3 once they run there.
@@ -36,22 +36,22 @@ fn sticky_services() -> String {
         + &prefers("db", &[3, 2])
 }
 
-fn detached(fixture: &mut ServiceFixture) -> Result<()> {
+fn detached_daemon_restarts(fixture: &mut ServiceFixture) -> Result<()> {
     fixture.reset_with_config(&sticky_services())?;
     fixture.run_expecting(3, "plinth service detach", 0)?;
     fixture.stop(3)?;
     fixture.wait_for_status(1, "web3 is detached", |status| status.nodes[2].state == NodeState::Detached)?;
-    has(&fixture.cluster.show(1, "crm_mon -1")?, &["Node web3: detached", "Started web3"])?;
+    assert_contains(&fixture.cluster.show(1, "crm_mon -1")?, &["Node web3: detached", "Started web3"])?;
     fixture.boot(&[3])?;
-    fixture.did(3, &[])?;
+    fixture.expect_actions(3, &[])?;
     fixture.run_expecting(1, "clusvcadm -R db", 0)?;
-    fixture.did(1, &["down db 3", "up db 3"])
+    fixture.expect_actions(1, &["down db 3", "up db 3"])
 }
 
 /// Waits until each resource runs on exactly one node. Which node that is depends on a race.
 fn wait_for_single_instances(fixture: &ServiceFixture) -> Result<()> {
-    fixture.cluster.settles(&[1, 2, 3])?;
-    fixture.is_participating(3)?;
+    fixture.cluster.wait_until_settled(&[1, 2, 3])?;
+    fixture.wait_until_online(3)?;
     let status = fixture.wait_until_idle(3)?;
     for (name, service_status) in ["web", "db"].into_iter().zip(&status.services) {
         let owners: Vec<u8> =
@@ -70,7 +70,7 @@ fn killed_daemon_restarts(fixture: &mut ServiceFixture) -> Result<()> {
     wait_for_single_instances(fixture)
 }
 
-fn rebooted(fixture: &mut ServiceFixture) -> Result<()> {
+fn host_reboots_undetected(fixture: &mut ServiceFixture) -> Result<()> {
     fixture.reset_with_config(&sticky_services())?;
     fixture.inject_fault("switch", "")?;
     fixture.cluster.kill(3)?;
@@ -90,7 +90,7 @@ fn owner_is_partitioned(fixture: &mut ServiceFixture) -> Result<()> {
     fixture.wait_until_running_on("db", &[])?;
     fixture.run_expecting(3, "clusvcadm -e web", 247)?;
     fixture.run_expecting(1, "clustat -s web", 117)?;
-    has(&fixture.cluster.show(1, "crm_mon -1")?, &["Notices:", "Node web3: UNCLEAN (offline)"])?;
+    assert_contains(&fixture.cluster.show(1, "crm_mon -1")?, &["Notices:", "Node web3: UNCLEAN (offline)"])?;
     fixture.clear_fault("switch")?;
     fixture.wait_until_running_on("web", &[2])?;
     fixture.wait_until_running_on("db", &[2])?;
@@ -99,7 +99,7 @@ fn owner_is_partitioned(fixture: &mut ServiceFixture) -> Result<()> {
     ensure!(position("off - 3").is_some() && position("off - 3") < position("up "), "{actions:?}");
     fixture.cluster.heal()?;
     fixture.boot(&[3])?;
-    fixture.did(3, &[])
+    fixture.expect_actions(3, &[])
 }
 
 fn failback(fixture: &mut ServiceFixture) -> Result<()> {
@@ -108,14 +108,14 @@ fn failback(fixture: &mut ServiceFixture) -> Result<()> {
     fixture.reset_with_config(&(sticky_services() + &moving))?;
     fixture.cluster.kill(3)?;
     ["web", "db", "back", "loose"].iter().try_for_each(|name| fixture.wait_until_running_on(name, &[2]))?;
-    fixture.cluster.settles(&[1, 2])?;
+    fixture.cluster.wait_until_settled(&[1, 2])?;
     fixture.wait_until_idle(1)?;
     fixture.new_journal_lines()?;
-    has(
+    assert_contains(
         &fixture.cluster.show(1, "plinth service explain web")?,
         &["nofailback", "Failover takes ", "; last time, fencing took "],
     )?;
-    has(&fixture.cluster.show(1, "plinth service explain db")?, &["stickiness"])?;
+    assert_contains(&fixture.cluster.show(1, "plinth service explain db")?, &["stickiness"])?;
     fixture.boot(&[3])?;
     fixture.wait_until_idle(3)?;
     let mut actions = fixture.new_journal_lines()?;
@@ -124,23 +124,23 @@ fn failback(fixture: &mut ServiceFixture) -> Result<()> {
     Ok(())
 }
 
-fn chain(fixture: &mut ServiceFixture, runs: u32) -> Result<()> {
+fn dependent_services_fail_over(fixture: &mut ServiceFixture, runs: u32) -> Result<()> {
     let link = |name: &str, more: &str| service(name, &format!("domain=\"back\" {more}"));
     let all = [link("c", "depend=\"service:b\""), link("b", "depend=\"service:a\""), link("a", "")];
     fixture.reset_with_config(&(domains(&[3, 2]) + &all.concat()))?;
     for _ in 0..runs {
         fixture.cluster.kill(3)?;
         fixture.wait_until_running_on("c", &[2])?;
-        fixture.cluster.settles(&[1, 2])?;
-        fixture.did(1, &["off - 3", "up a 2", "up b 2", "up c 2"])?;
+        fixture.cluster.wait_until_settled(&[1, 2])?;
+        fixture.expect_actions(1, &["off - 3", "up a 2", "up b 2", "up c 2"])?;
         fixture.boot(&[3])?;
-        fixture.did(3, &["down c 2", "down b 2", "down a 2", "up a 3", "up b 3", "up c 3"])?;
+        fixture.expect_actions(3, &["down c 2", "down b 2", "down a 2", "up a 3", "up b 3", "up c 3"])?;
     }
     Ok(())
 }
 
 fn slow_boot(fixture: &mut ServiceFixture) -> Result<()> {
-    fixture.plan.join = 1;
+    fixture.spec.join = 1;
     fixture.reset_with_config(&(sticky_services() + "<node name=\"web1\" standby=\"1\"/>"))?;
     for id in [3, 2, 1] {
         fixture.stop(id)?;

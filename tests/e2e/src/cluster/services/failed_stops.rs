@@ -5,22 +5,26 @@ use anyhow::{Result, ensure};
 use super::fixture::{ServiceFixture, prefers, primitive};
 
 pub fn all(fixture: &mut ServiceFixture) -> Result<()> {
-    fixture.step("after a failed stop, failover waits until the node is powered off", failed)?;
-    fixture.step("a stop hangs", |fixture| unfinished(fixture, 2, "sleep 600"))?;
-    fixture
-        .step("a stop is killed on the coordinator node", |fixture| unfinished(fixture, 1, "kill -9 $$"))?;
-    fixture.step("a stop fails during a shutdown", in_shutdown)
+    fixture.step(
+        "after a failed stop, failover waits until the node is powered off",
+        failed_stop_waits_for_fencing,
+    )?;
+    fixture.step("a stop hangs", |fixture| stop_never_completes(fixture, 2, "sleep 600"))?;
+    fixture.step("a stop is killed on the coordinator node", |fixture| {
+        stop_never_completes(fixture, 1, "kill -9 $$")
+    })?;
+    fixture.step("a stop fails during a shutdown", stop_fails_in_shutdown)
 }
 
-fn disk(nodes: &[u8]) -> String {
+fn disk_resource(nodes: &[u8]) -> String {
     primitive("disk", "", "<op name=\"stop\" timeout=\"2s\"/>") + &prefers("disk", nodes)
 }
 
-fn failed(fixture: &mut ServiceFixture) -> Result<()> {
-    fixture.reset_with_config(&disk(&[3]))?;
+fn failed_stop_waits_for_fencing(fixture: &mut ServiceFixture) -> Result<()> {
+    fixture.reset_with_config(&disk_resource(&[3]))?;
     fixture.inject_fault("disk.3.stop", "exit 1")?;
     fixture.inject_fault("switch", "")?;
-    fixture.update(1, &disk(&[2]))?;
+    fixture.update(1, &disk_resource(&[2]))?;
     fixture.wait_for_journal_line("stuck - 3")?;
     let output = fixture.cluster.member(1).run("clustat -s disk")?;
     ensure!(
@@ -32,15 +36,15 @@ fn failed(fixture: &mut ServiceFixture) -> Result<()> {
     expect_takeover(fixture, 3, 2)
 }
 
-fn unfinished(fixture: &mut ServiceFixture, owner: u8, code: &str) -> Result<()> {
-    fixture.reset_with_config(&disk(&[owner]))?;
+fn stop_never_completes(fixture: &mut ServiceFixture, owner: u8, code: &str) -> Result<()> {
+    fixture.reset_with_config(&disk_resource(&[owner]))?;
     fixture.inject_fault(&format!("disk.{owner}.stop"), code)?;
-    fixture.update(3, &disk(&[3]))?;
+    fixture.update(3, &disk_resource(&[3]))?;
     expect_takeover(fixture, owner, 3)
 }
 
-fn in_shutdown(fixture: &mut ServiceFixture) -> Result<()> {
-    fixture.reset_with_config(&disk(&[3, 2]))?;
+fn stop_fails_in_shutdown(fixture: &mut ServiceFixture) -> Result<()> {
+    fixture.reset_with_config(&disk_resource(&[3, 2]))?;
     fixture.inject_fault("disk.3.stop", "exit 1")?;
     fixture.signal(3)?;
     fixture.wait_for_journal_line("off - 3")?;
@@ -51,7 +55,7 @@ fn expect_takeover(fixture: &mut ServiceFixture, from: u8, to: u8) -> Result<()>
     fixture.wait_for_journal_line(&format!("off - {from}"))?;
     fixture.wait_until_running_on("disk", &[to])?;
     fixture.clear_fault(&format!("disk.{from}.stop"))?;
-    fixture.cluster.settles(&(1..=3).filter(|id| *id != from).collect::<Vec<_>>())?;
+    fixture.cluster.wait_until_settled(&(1..=3).filter(|id| *id != from).collect::<Vec<_>>())?;
     fixture.boot(&[from])?;
     fixture.wait_until_idle(from)?;
     fixture.wait_until_running_on("disk", &[to])

@@ -22,13 +22,13 @@ use crate::cluster::fixture::{ClusterSpec, TestCluster, WAIT_TIMEOUT};
 
 const AGENT_SCRIPT: &str = include_str!("agent.sh");
 const POWER_SWITCH_SCRIPT: &str = include_str!("power.sh");
-/// The names for [`service`]: each has its own file, because no two script resources may share one.
+/// The names that [`service`] accepts. Each has its own script file, because no two script resources may share one.
 const SERVICES: [&str; 6] = ["web", "cold", "back", "a", "b", "c"];
 
 /// A cluster whose agents and power switch record their actions in a journal.
 pub struct ServiceFixture<'a> {
     pub cluster: TestCluster<'a>,
-    pub plan: ClusterSpec,
+    pub spec: ClusterSpec,
     dir: PathBuf,
     version: Cell<u64>,
     /// The number of journal lines that the steps have consumed.
@@ -73,9 +73,14 @@ fn install(path: &Path, text: &str) -> Result<()> {
 }
 
 impl<'a> ServiceFixture<'a> {
-    /// Starts a cluster without services. `more` holds additional elements of cluster.conf.
-    pub fn start(world: &'a ClusterEnv, name: &str, nodes: u8, more: &str) -> Result<ServiceFixture<'a>> {
-        let dir = world.scratch.at().join(name);
+    /// Starts a cluster without services. `extra_config` holds additional elements of cluster.conf.
+    pub fn start(
+        env: &'a ClusterEnv,
+        name: &str,
+        nodes: u8,
+        extra_config: &str,
+    ) -> Result<ServiceFixture<'a>> {
+        let dir = env.scratch.at().join(name);
         install(
             &dir.join("agents/fence_power"),
             &POWER_SWITCH_SCRIPT.replace("@ALL@", &dir.display().to_string()),
@@ -88,19 +93,19 @@ impl<'a> ServiceFixture<'a> {
         }
         std::fs::create_dir(dir.join("faults"))?;
         std::fs::write(dir.join("journal"), "")?;
-        let plan = ClusterSpec {
+        let spec = ClusterSpec {
             device: "agent=\"fence_power\"".into(),
-            extra_config: more.into(),
+            extra_config: extra_config.into(),
             ..ClusterSpec::nodes(nodes)
         };
-        let cluster = world.cluster(name, &plan)?;
-        cluster.settles(&cluster.ids())?;
-        Ok(ServiceFixture { cluster, plan, dir, version: Cell::new(1), read: Cell::new(0) })
+        let cluster = env.cluster(name, &spec)?;
+        cluster.wait_until_settled(&cluster.ids())?;
+        Ok(ServiceFixture { cluster, spec, dir, version: Cell::new(1), read: Cell::new(0) })
     }
 
     /// Runs a step of the case, and asserts that no resource ever ran on two nodes at once.
     pub fn step(&mut self, what: &str, step: impl FnOnce(&mut Self) -> Result<()>) -> Result<()> {
-        self.cluster.story.mark(format!("== {what}"));
+        self.cluster.timeline.mark(format!("== {what}"));
         let result = step(self).and(assert_single_instance(&self.journal()?));
         let journal = self.journal()?;
         result.with_context(|| {
@@ -112,12 +117,12 @@ impl<'a> ServiceFixture<'a> {
     pub fn text(&self, inner: &str) -> String {
         let inner =
             inner.replace("@SCRIPTS@", &self.dir.join("scripts").display().to_string()).replace("><", ">\n<");
-        let plan = ClusterSpec {
-            extra_config: format!("{}\n<rm>\n{inner}\n</rm>", self.plan.extra_config),
-            ..self.plan.clone()
+        let spec = ClusterSpec {
+            extra_config: format!("{}\n<rm>\n{inner}\n</rm>", self.spec.extra_config),
+            ..self.spec.clone()
         };
         let version = format!("config_version=\"{}\"", self.version.get() + 1);
-        plan.configuration().replace("config_version=\"1\"", &version)
+        spec.configuration().replace("config_version=\"1\"", &version)
     }
 
     /// Writes [`ServiceFixture::text`] to a file and returns the path.
@@ -189,14 +194,19 @@ impl<'a> ServiceFixture<'a> {
     }
 
     /// Returns the marker file that exists while a resource runs on a node.
-    pub fn sign(&self, name: &str, id: u8) -> PathBuf {
+    pub fn marker_file(&self, name: &str, id: u8) -> PathBuf {
         self.dir.join(format!("{id}/root/run/runs-{name}"))
     }
 
     /// Waits until the agent's marker files show the resource on exactly these nodes.
     pub fn wait_until_running_on(&self, name: &str, nodes: &[u8]) -> Result<()> {
-        let now =
-            || self.cluster.ids().into_iter().filter(|&id| self.sign(name, id).exists()).collect::<Vec<_>>();
+        let now = || {
+            self.cluster
+                .ids()
+                .into_iter()
+                .filter(|&id| self.marker_file(name, id).exists())
+                .collect::<Vec<_>>()
+        };
         let found =
             until(WAIT_TIMEOUT, &format!("{name} runs on {nodes:?}"), || Ok((now() == nodes).then_some(())));
         let logs =
@@ -217,7 +227,7 @@ impl<'a> ServiceFixture<'a> {
     }
 
     /// Waits until the cluster has settled, and asserts that the new journal lines are exactly `expected`.
-    pub fn did(&self, at: u8, expected: &[&str]) -> Result<()> {
+    pub fn expect_actions(&self, at: u8, expected: &[&str]) -> Result<()> {
         self.wait_until_idle(at)?;
         let actions = self.new_journal_lines()?;
         ensure!(
@@ -234,24 +244,24 @@ impl<'a> ServiceFixture<'a> {
     }
 
     /// Makes the agent run the shell `code` first for `NAME.NODE.ACTION`. Any code for `switch` breaks the power switch.
-    pub fn inject_fault(&self, of: &str, code: &str) -> Result<()> {
+    pub fn inject_fault(&self, fault_name: &str, code: &str) -> Result<()> {
         std::fs::write(self.dir.join("fault.new"), code)?;
-        Ok(std::fs::rename(self.dir.join("fault.new"), self.dir.join("faults").join(of))?)
+        Ok(std::fs::rename(self.dir.join("fault.new"), self.dir.join("faults").join(fault_name))?)
     }
 
     /// Whether a fault still exists. A fault may remove itself.
-    pub fn has_fault(&self, of: &str) -> bool {
-        self.dir.join("faults").join(of).exists()
+    pub fn has_fault(&self, fault_name: &str) -> bool {
+        self.dir.join("faults").join(fault_name).exists()
     }
 
-    pub fn clear_fault(&self, of: &str) -> Result<()> {
-        Ok(std::fs::remove_file(self.dir.join("faults").join(of))?)
+    pub fn clear_fault(&self, fault_name: &str) -> Result<()> {
+        Ok(std::fs::remove_file(self.dir.join("faults").join(fault_name))?)
     }
 
     /// Runs a command that must exit with `code`.
     pub fn run_expecting(&self, at: u8, command: &str, code: i32) -> Result<Output> {
         let output = self.cluster.member(at).run(command)?;
-        self.cluster.story.mark(format!(
+        self.cluster.timeline.mark(format!(
             "web{at}# {command}\n      | {}",
             output.text().trim().replace('\n', "\n      | ")
         ));
@@ -266,13 +276,13 @@ impl<'a> ServiceFixture<'a> {
 
     /// Sends SIGTERM to a daemon and waits for it to exit.
     pub fn stop(&mut self, id: u8) -> Result<Duration> {
-        let since = self.cluster.story.mark(format!("web{id} is stopped"));
+        let since = self.cluster.timeline.mark(format!("web{id} is stopped"));
         self.cluster.member_mut(id).node.stop().map(|()| since)
     }
 
     /// Sends SIGTERM to a daemon without waiting.
     pub fn signal(&self, id: u8) -> Result<()> {
-        self.cluster.story.mark(format!("web{id} is asked to stop"));
+        self.cluster.timeline.mark(format!("web{id} is asked to stop"));
         let pid = rustix::process::Pid::from_raw(self.cluster.member(id).node.pid()?.try_into()?);
         Ok(rustix::process::kill_process(pid.context("invalid PID")?, rustix::process::Signal::TERM)?)
     }
@@ -284,10 +294,10 @@ impl<'a> ServiceFixture<'a> {
             until(WAIT_TIMEOUT, "the previous daemon has exited", || Ok((!node.is_running()).then_some(())))?;
             self.cluster.launch(id)?;
         }
-        ids.iter().try_for_each(|&id| self.is_participating(id))
+        ids.iter().try_for_each(|&id| self.wait_until_online(id))
     }
 
-    pub fn is_participating(&self, id: u8) -> Result<()> {
+    pub fn wait_until_online(&self, id: u8) -> Result<()> {
         let is_online = |node: &ha_manager::api::NodeStatus| {
             node.id.0 == u32::from(id) && node.state == NodeState::Online
         };

@@ -7,13 +7,13 @@ use anyhow::{Result, anyhow, ensure};
 
 use super::fixture::ServiceFixture;
 use crate::cluster::ClusterEnv;
-use crate::cluster::fencing::has;
+use crate::cluster::fencing::assert_contains;
 
 /// `--force` is needed because the test's agent provides no metadata.
 const AGENT: &str = "ocf:test:Agent --force";
 
-pub fn all(world: &ClusterEnv) -> Result<()> {
-    let mut fixture = ServiceFixture::start(world, "pcs", 3, "")?;
+pub fn all(env: &ClusterEnv) -> Result<()> {
+    let mut fixture = ServiceFixture::start(env, "pcs", 3, "")?;
     fixture.step("a group is created, moved and stopped", |fixture| group_is_moved(fixture))?;
     fixture.step("cleanup reports its result", |fixture| cleanup(fixture))?;
     fixture.step("a node stops and starts", |fixture| stop_and_start(fixture))?;
@@ -29,7 +29,7 @@ fn run_and_check(
     expected: &str,
     expected_actions: &[&str],
 ) -> Result<()> {
-    has(&fixture.run_expecting(at, command, code)?.text(), &[expected])?;
+    assert_contains(&fixture.run_expecting(at, command, code)?.text(), &[expected])?;
     let actions = fixture.new_journal_lines()?;
     ensure!(
         actions == expected_actions,
@@ -126,7 +126,7 @@ fn stop_and_start(fixture: &ServiceFixture) -> Result<()> {
     }
     fixture.run_expecting(2, &by(&ssh, "start --all --wait=300"), 0)?;
     fixture.wait_until_running_on("a", &[1])?;
-    fixture.did(3, &["up a 1"])?;
+    fixture.expect_actions(3, &["up a 1"])?;
     run_and_check(fixture, 3, "crm status", 0, "Started web1", &[])?;
     // The `plinth` binary provides this agent's metadata itself.
     run_and_check(
@@ -155,5 +155,7 @@ fn concurrent_commands(fixture: &ServiceFixture) -> Result<()> {
         threads.into_iter().try_for_each(|thread| thread.join().map_err(|_| anyhow!("a thread panicked"))?)
     })?;
     let config = fixture.run_expecting(2, "pcs resource config", 0)?.stdout;
-    ids.into_iter().flat_map(names).try_for_each(|name| has(&config, &[&format!("Resource: {name} ")]))
+    ids.into_iter()
+        .flat_map(names)
+        .try_for_each(|name| assert_contains(&config, &[&format!("Resource: {name} ")]))
 }

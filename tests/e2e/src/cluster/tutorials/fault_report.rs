@@ -21,9 +21,9 @@ struct FaultRow {
 pub struct FaultReport(Vec<FaultRow>);
 
 impl FaultReport {
-    pub fn add(&mut self, what: &str, nodes: &[gfs2_load::IoStats], client: &http_client::HttpStats) {
-        let at = self.0.iter().position(|row| row.fault == what).unwrap_or_else(|| {
-            self.0.push(FaultRow { fault: what.into(), ..FaultRow::default() });
+    pub fn add(&mut self, fault: &str, nodes: &[gfs2_load::IoStats], client: &http_client::HttpStats) {
+        let at = self.0.iter().position(|row| row.fault == fault).unwrap_or_else(|| {
+            self.0.push(FaultRow { fault: fault.into(), ..FaultRow::default() });
             self.0.len() - 1
         });
         let row = &mut self.0[at];
@@ -45,12 +45,11 @@ impl fmt::Display for FaultReport {
             "| fault | runs | I/O errors | longest I/O stall, s | HTTP requests | failed | longest HTTP stall, s |"
         )?;
         writeln!(f, "|---|---:|---:|---:|---:|---|---:|")?;
-        for FaultRow { fault: what, runs, io_errors, io_stall, requests, http_errors, http_stall } in &self.0
-        {
+        for FaultRow { fault, runs, io_errors, io_stall, requests, http_errors, http_stall } in &self.0 {
             let kinds: Vec<_> = http_errors.iter().map(|(error, count)| format!("{count} {error}")).collect();
             let failed = if kinds.is_empty() { "0".into() } else { kinds.join(", ") };
             let (io, http) = (io_stall.as_secs_f32(), http_stall.as_secs_f32());
-            writeln!(f, "| {what} | {runs} | {io_errors} | {io:.1} | {requests} | {failed} | {http:.1} |")?;
+            writeln!(f, "| {fault} | {runs} | {io_errors} | {io:.1} | {requests} | {failed} | {http:.1} |")?;
         }
         Ok(())
     }

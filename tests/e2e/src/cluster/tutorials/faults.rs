@@ -81,9 +81,9 @@ struct FaultFixture<'a> {
     table: FaultReport,
 }
 
-pub fn all(world: &ClusterEnv) -> Result<()> {
+pub fn all(env: &ClusterEnv) -> Result<()> {
     let (wanted, selects) =
-        (&world.options.faults, |prefix: &str, fault: &str| prefix == "all" || fault.starts_with(prefix));
+        (&env.options.faults, |prefix: &str, fault: &str| prefix == "all" || fault.starts_with(prefix));
     for prefix in wanted {
         let names: Vec<_> = FAULTS.iter().map(|fault| fault.0).collect();
         ensure!(
@@ -92,29 +92,31 @@ pub fn all(world: &ClusterEnv) -> Result<()> {
         );
     }
     let mut fixture =
-        FaultFixture { hosts: SimulatedHosts::start(world, "faults", 4)?, table: FaultReport::default() };
+        FaultFixture { hosts: SimulatedHosts::start(env, "faults", 4)?, table: FaultReport::default() };
     let mut steps = parser::chapter("Four nodes")?;
     steps.retain(|step| !SKIPPED_SECTIONS.contains(&step.section.as_str()));
     runner::run_steps(&fixture.hosts, &steps)?;
     gfs2_load::prepare(&fixture.hosts)?;
     let chosen = FAULTS.iter().filter(|fault| wanted.iter().any(|prefix| selects(prefix, fault.0)));
-    let mut runs = (0..world.options.runs).flat_map(|_| chosen.clone());
-    let result =
-        runs.try_for_each(|&(what, kind, victim)| fixture.run_fault(what, kind, victim).context(what));
-    let result = result.and_then(|()| fixture.is_clean());
-    world.story.mark(format!("effects on clients:\n\n{}", fixture.table));
+    let mut runs = (0..env.options.runs).flat_map(|_| chosen.clone());
+    let result = runs.try_for_each(|&(fault_name, kind, victim)| {
+        fixture.run_fault(fault_name, kind, victim).context(fault_name)
+    });
+    let result = result.and_then(|()| fixture.assert_file_system_clean());
+    env.timeline.mark(format!("effects on clients:\n\n{}", fixture.table));
     result
 }
 
 impl FaultFixture<'_> {
-    fn run_fault(&mut self, what: &str, kind: FaultKind, victim: FaultVictim) -> Result<()> {
+    fn run_fault(&mut self, fault_name: &str, kind: FaultKind, victim: FaultVictim) -> Result<()> {
         let (all, mut lost) = (self.hosts.nodes.clone(), Vec::new());
         let mut left = all.clone();
         let times = if matches!(victim, FaultVictim::AllButOne) { 3 } else { 1 };
         for _ in 0..times {
-            let (victims, before) = (self.choose(victim, &left)?, left.clone());
+            let (victims, before) = (self.choose_victims(victim, &left)?, left.clone());
             left.retain(|host| !victims.contains(host));
-            let row = if times == 1 { what.to_owned() } else { format!("{what}: {} left", left.len()) };
+            let row =
+                if times == 1 { fault_name.to_owned() } else { format!("{fault_name}: {} left", left.len()) };
             let after = if kind == FaultKind::KilledAndRestarted { &all } else { &left };
             self.under_load(&row, (&before, &left, after), |hosts| inject_fault(hosts, kind, &victims))?;
             lost.extend(victims);
@@ -122,54 +124,54 @@ impl FaultFixture<'_> {
         if lost.is_empty() || kind == FaultKind::KilledAndRestarted {
             return Ok(());
         }
-        self.under_load(&format!("{what}; recovery"), (&left, &left, &all), |hosts| {
+        self.under_load(&format!("{fault_name}; recovery"), (&left, &left, &all), |hosts| {
             undo_fault(hosts, kind, &lost)
         })
     }
 
-    /// Runs `act` with a load on the nodes `before`. The load must survive on those in `stay`, and `after` is the final
-    /// membership.
+    /// Runs `action` while the nodes in `before` are under load. The load must survive on the nodes in `survivors`. `after` is
+    /// the final membership.
     fn under_load(
         &mut self,
         row: &str,
-        (before, stay, after): (&[Host], &[Host], &[Host]),
-        act: impl FnOnce(&SimulatedHosts<'_>) -> Result<()>,
+        (before, survivors, after): (&[Host], &[Host], &[Host]),
+        action: impl FnOnce(&SimulatedHosts<'_>) -> Result<()>,
     ) -> Result<()> {
         let hosts = &self.hosts;
         let loads = run_concurrently(before, |host| Gfs2Load::start(hosts, *host))?;
         let (mut loads, mut lost): (Vec<_>, Vec<_>) =
-            loads.into_iter().partition(|load| stay.contains(&load.host));
+            loads.into_iter().partition(|load| survivors.contains(&load.host));
         let client = HttpClient::start(&hosts.env.star)?;
         client.wait_for_progress()?;
         hosts
             .env
-            .story
-            .mark(format!("== {row}; {:?} stay", stay.iter().map(|host| host.0).collect::<Vec<_>>()));
-        act(hosts)?;
-        self.settles(after)?;
+            .timeline
+            .mark(format!("== {row}; {:?} stay", survivors.iter().map(|host| host.0).collect::<Vec<_>>()));
+        action(hosts)?;
+        self.wait_until_settled(after)?;
         loads.iter_mut().try_for_each(Gfs2Load::wait_for_progress)?;
         client.wait_for_progress()?;
-        hosts.env.story.mark("all loads are making progress");
+        hosts.env.timeline.mark("all loads are making progress");
         let (nodes, client) = (run_concurrently(loads, |load| load.finish(hosts))?, client.finish()?);
         self.table.add(row, &nodes, &client);
         let errors: Vec<_> = nodes.iter().flat_map(|node| &node.errors).collect();
         ensure!(errors.is_empty(), "{row}: {errors:#?}");
         // Processes that hang on a failed node are terminated by that node's own services when it learns that it was fenced.
         lost.iter_mut().filter(|load| after.contains(&load.host)).try_for_each(|load| load.stop(hosts))?;
-        gfs2_load::verify(hosts, stay[0], before)
+        gfs2_load::verify(hosts, survivors[0], before)
     }
 
     /// Waits until exactly these nodes serve, no fencing is pending, and the director forwards to all of them.
-    fn settles(&self, nodes: &[Host]) -> Result<()> {
-        let shows = |host, line: &str, expected: &str| {
+    fn wait_until_settled(&self, nodes: &[Host]) -> Result<()> {
+        let wait_for_line = |host, line: &str, expected: &str| {
             runner::watch(&self.hosts, host, line, &["...", expected, "..."].map(String::from)).map(drop)
         };
         let names: Vec<_> = nodes.iter().map(|host| name(*host)).collect();
-        shows(nodes[0], "clustat", &format!("site {} started", names.join(",")))?;
-        shows(nodes[0], "fence_tool ls", "victim count 0")?;
-        shows(nodes[0], "cman_tool status", "Quorum device votes: 2")?;
+        wait_for_line(nodes[0], "clustat", &format!("site {} started", names.join(",")))?;
+        wait_for_line(nodes[0], "fence_tool ls", "victim count 0")?;
+        wait_for_line(nodes[0], "cman_tool status", "Quorum device votes: 2")?;
         run_concurrently(nodes, |host| {
-            shows(*host, "/etc/init.d/httpd status && cat /var/www/index.html", "Hello...")
+            wait_for_line(*host, "/etc/init.d/httpd status && cat /var/www/index.html", "Hello...")
         })?;
         let servers: Vec<_> = nodes.iter().map(|host| format!("{}:80", host.address())).collect();
         let listed = "ipvsadm -Ln | awk '/-> 10/ && $4 > 0 { print $2 }' | sort";
@@ -196,7 +198,7 @@ impl FaultFixture<'_> {
         })
     }
 
-    fn choose(&self, victim: FaultVictim, nodes: &[Host]) -> Result<Vec<Host>> {
+    fn choose_victims(&self, victim: FaultVictim, nodes: &[Host]) -> Result<Vec<Host>> {
         let (mut director, master) = (self.director(nodes[0])?, self.master(nodes)?);
         let mut others: Vec<_> =
             nodes.iter().copied().filter(|host| ![director, master].contains(host)).collect();
@@ -215,7 +217,7 @@ impl FaultFixture<'_> {
     }
 
     /// Asserts that the file system has no errors after all the faults.
-    fn is_clean(&self) -> Result<()> {
+    fn assert_file_system_clean(&self) -> Result<()> {
         let (hosts, first) = (&self.hosts, self.hosts.nodes[0]);
         hosts.ok(first, "clusvcadm -d director && clusvcadm -d site")?;
         // The volume starts after the volume group's metadata.

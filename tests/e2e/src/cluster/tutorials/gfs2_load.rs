@@ -1,6 +1,6 @@
 //! One node's load on GFS2: a verifying fio, and a ledger of synced files.
 //!
-//! fio uses a file of the node's own and a range of a file that all nodes write to, and the ledger's files share one directory.
+//! fio uses one private file per node and one range of a shared file. The ledger files of all nodes share one directory.
 //! Every node therefore needs glocks that a failed node held.
 
 use std::path::PathBuf;
@@ -70,20 +70,22 @@ pub fn verify(hosts: &SimulatedHosts<'_>, reader: Host, writers: &[Host]) -> Res
     hosts.ok(reader, &format!("cd {LOAD_DIR} && {FIO} --rw=read {all} && rm web?-*")).map(drop)
 }
 
-fn ledger(home: &std::path::Path) -> Result<Vec<(String, f64)>> {
+fn ledger(log_directory: &std::path::Path) -> Result<Vec<(String, f64)>> {
     let entry =
         |line: &str| line.split_once(' ').and_then(|(file, at)| Some((file.to_owned(), at.parse().ok()?)));
-    Ok(std::fs::read_to_string(home.join("ledger"))?.lines().filter_map(entry).collect())
+    Ok(std::fs::read_to_string(log_directory.join("ledger"))?.lines().filter_map(entry).collect())
 }
 
 impl Gfs2Load {
     pub fn start(hosts: &SimulatedHosts<'_>, host: Host) -> Result<Gfs2Load> {
-        let home = hosts.log_directory(host);
+        let log_directory = hosts.log_directory(host);
         ["ledger", "ledger.log", "fio.log", "fio.json"]
             .iter()
-            .try_for_each(|file| std::fs::write(home.join(file), ""))?;
+            .try_for_each(|file| std::fs::write(log_directory.join(file), ""))?;
         let begin = |line: &str, log: &str| {
-            hosts.shell(host, &format!("cd {LOAD_DIR} || exit 1\n{line}"))?.background(&home.join(log))
+            hosts
+                .shell(host, &format!("cd {LOAD_DIR} || exit 1\n{line}"))?
+                .background(&log_directory.join(log))
         };
         let fio = format!(
             "echo $$ > /run/fio.pid; exec {FIO} {FIO_STEADY_OPTIONS} --output=/var/log/fio.json {}",
@@ -91,7 +93,7 @@ impl Gfs2Load {
         );
         let (fio, ledger) =
             (begin(&fio, "fio.log")?, begin(&format!("rm -f /run/enough; {LEDGER_SCRIPT}"), "ledger.log")?);
-        let mut load = Gfs2Load { host, log_directory: home, fio, ledger };
+        let mut load = Gfs2Load { host, log_directory, fio, ledger };
         let opened = "ls -l /proc/$(cat /run/fio.pid)/fd | grep -c '[.]fio$'";
         wait_until("fio has opened its files", || {
             ensure!(load.fio.is_running(), "fio on {}: {}", name(host), load.log_tail("fio.log"));

@@ -1,5 +1,5 @@
 //! Simulated hosts that run commands like real ones. Each has its own processes, mounts, host name and network, and the package's
-//! files installed. The directory `machine` has the other files that a tutorial needs on a host.
+//! files installed. The directory `host_files` has the other files that a tutorial needs on a host.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -33,8 +33,9 @@ pub fn name(host: Host) -> String {
 }
 
 struct RunningHost {
-    /// Exits after the host's last process.
-    outside: ChildGuard,
+    /// The process that booted the host. It exits after the host's last process.
+    launcher: ChildGuard,
+    /// The PID of the host's init process.
     init: i32,
 }
 
@@ -48,10 +49,10 @@ pub struct SimulatedHosts<'a> {
 
 impl<'a> SimulatedHosts<'a> {
     /// Boots all hosts, unconfigured.
-    pub fn start(world: &'a ClusterEnv, dir_name: &str, nodes: u8) -> Result<Self> {
+    pub fn start(env: &'a ClusterEnv, dir_name: &str, nodes: u8) -> Result<Self> {
         apt::require(&[("busybox", "busybox"), ("curl", "curl")])?;
-        let (dir, nodes) = (world.scratch.at().join(dir_name), (1..=nodes).map(Host).collect());
-        let fixture = Self { env: world, nodes, dir, running: Mutex::default() };
+        let (dir, nodes) = (env.scratch.at().join(dir_name), (1..=nodes).map(Host).collect());
+        let fixture = Self { env, nodes, dir, running: Mutex::default() };
         let (power, mut hosts) = (fixture.dir.join("power"), String::from("127.0.0.1 localhost\n"));
         std::fs::create_dir_all(&power)?;
         for host in fixture.all() {
@@ -64,7 +65,7 @@ impl<'a> SimulatedHosts<'a> {
             fixture.log_directory(STORAGE).join("plinthd.log"),
             fixture.dir.join("plinthd.log"),
         )?;
-        world.star.drop_traffic(&[])?;
+        env.star.drop_traffic(&[])?;
         run_concurrently(fixture.all(), |host| fixture.power_on(host))?;
         Ok(fixture)
     }
@@ -113,20 +114,20 @@ impl<'a> SimulatedHosts<'a> {
         std::fs::create_dir_all(&log_dir)?;
         std::fs::write(&pid_file, "")?;
         star.renew(host)?;
-        let mut outside = TestCommand::new("flock")
+        let mut launcher = TestCommand::new("flock")
             .arg("-o")
             .arg(self.dir.join("power").join(name(host) + ".lock"))
             .args(["nsenter", &format!("--net=/run/netns/{}", star.namespace(host))])
             .args(["unshare", "--mount", "--uts", "--ipc", "--pid", "--kill-child", "sh"])
-            .args([source("tests/e2e/src/cluster/tutorials/machine/boot"), log_dir, name(host).into()])
+            .args([source("tests/e2e/src/cluster/tutorials/host_files/boot"), log_dir, name(host).into()])
             .args([our_binary()?.canonicalize()?, source("packaging/systemd")])
             .env("PATH", PATH)
             .background(&log)?;
         let init = until(WAIT_TIMEOUT, "a host boots", || {
-            ensure!(outside.is_running(), "{} failed to boot: {}", name(host), tail(&log, 10));
+            ensure!(launcher.is_running(), "{} failed to boot: {}", name(host), tail(&log, 10));
             Ok(std::fs::read_to_string(&pid_file)?.trim().parse().ok())
         })?;
-        self.running().insert(host, RunningHost { outside, init });
+        self.running().insert(host, RunningHost { launcher, init });
         Ok(())
     }
 
@@ -140,13 +141,13 @@ impl<'a> SimulatedHosts<'a> {
         self.env.star.cable(host, false)?;
         let Some(mut running) = self.running().remove(&host) else { return Ok(()) };
         // A fence agent may have powered it off already.
-        if running.outside.is_running() {
+        if running.launcher.is_running() {
             match kill_process(Pid::from_raw(running.init).context("invalid PID")?, Signal::KILL) {
                 Ok(()) | Err(rustix::io::Errno::SRCH) => {}
                 Err(error) => return Err(error.into()),
             }
         }
-        ensure!(!running.outside.wait(WAIT_TIMEOUT)?.1, "cannot kill all processes on {}", name(host));
+        ensure!(!running.launcher.wait(WAIT_TIMEOUT)?.1, "cannot kill all processes on {}", name(host));
         Ok(())
     }
 

@@ -14,11 +14,10 @@ use interop::star_network::{NON_MEMBER, StarNetwork};
 use crate::cluster::gfs2::wait_until;
 use crate::worker::Worker;
 
-/// The address and page, as in docs/start/cluster-tutorials.md.
+/// The virtual address, as in docs/start/cluster-tutorials.md.
 const ADDRESS: (Ipv4Addr, u16) = (Ipv4Addr::new(10, 79, 0, 80), 80);
 const EXPECTED_BODY: &str = "\r\n\r\nHello from GFS2\n";
 const REQUEST_INTERVAL: Duration = Duration::from_millis(40);
-/// The timeouts for connecting and for the response.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// This many consecutive successes must have covered all real servers.
@@ -37,8 +36,8 @@ pub struct HttpStats {
 }
 
 pub struct HttpClient {
-    began: Instant,
-    in_a_row: Arc<AtomicU32>,
+    started: Instant,
+    consecutive_successes: Arc<AtomicU32>,
     worker: Worker<Vec<JoinHandle<RequestOutcome>>>,
 }
 
@@ -63,8 +62,8 @@ fn request_page() -> RequestOutcome {
 
 impl HttpClient {
     pub fn start(star: &StarNetwork) -> Result<HttpClient> {
-        let in_a_row = Arc::new(AtomicU32::new(0));
-        let count = in_a_row.clone();
+        let consecutive_successes = Arc::new(AtomicU32::new(0));
+        let count = consecutive_successes.clone();
         let step = move |all: &mut Vec<JoinHandle<RequestOutcome>>| {
             let count = count.clone();
             all.push(std::thread::spawn(move || {
@@ -76,14 +75,14 @@ impl HttpClient {
             Ok(())
         };
         let worker = star.run_in_namespace(NON_MEMBER, || Ok(Worker::start(Vec::new(), step)))?;
-        Ok(HttpClient { began: Instant::now(), in_a_row, worker })
+        Ok(HttpClient { started: Instant::now(), consecutive_successes, worker })
     }
 
     /// Waits for a new series of consecutive successful responses.
     pub fn wait_for_progress(&self) -> Result<()> {
-        self.in_a_row.store(0, Ordering::Relaxed);
+        self.consecutive_successes.store(0, Ordering::Relaxed);
         wait_until("the client gets its pages", || {
-            Ok(self.in_a_row.load(Ordering::Relaxed) >= CONSECUTIVE_SUCCESSES)
+            Ok(self.consecutive_successes.load(Ordering::Relaxed) >= CONSECUTIVE_SUCCESSES)
         })
     }
 
@@ -91,7 +90,7 @@ impl HttpClient {
     pub fn finish(mut self) -> Result<HttpStats> {
         let (all, ended) = (self.worker.finish()?, Instant::now());
         let (mut stats, mut times) =
-            (HttpStats { requests: all.len(), ..HttpStats::default() }, vec![self.began, ended]);
+            (HttpStats { requests: all.len(), ..HttpStats::default() }, vec![self.started, ended]);
         for request in all {
             match request.join().map_err(|_| anyhow!("a request panicked"))? {
                 Ok(at) => times.push(at.min(ended)),

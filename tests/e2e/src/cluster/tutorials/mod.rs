@@ -1,5 +1,5 @@
-//! Runs the tutorials in docs/start/cluster-tutorials.md as written, and tests the second one's four nodes with faults under
-//! load.
+//! Runs the tutorials in docs/start/cluster-tutorials.md as written, and injects faults under load into the cluster of
+//! the four-node tutorial.
 
 mod fault_report;
 mod faults;
@@ -18,15 +18,15 @@ pub use faults::DEFAULT_FAULTS;
 use hosts::SimulatedHosts;
 
 pub const CASES: &[Case] = &[
-    ("e2e::walks::two_nodes", 2, two),
-    ("e2e::walks::four_nodes", 4, four),
+    ("e2e::walks::two_nodes", 2, two_node_tutorial),
+    ("e2e::walks::four_nodes", 4, four_node_tutorial),
     ("e2e::walks::faults_under_load", 4, faults::all),
 ];
 
-fn two(world: &ClusterEnv) -> Result<()> {
-    runner::run_steps(&SimulatedHosts::start(world, "two", 2)?, &parser::chapter("Two nodes")?)
+fn two_node_tutorial(env: &ClusterEnv) -> Result<()> {
+    runner::run_steps(&SimulatedHosts::start(env, "two", 2)?, &parser::chapter("Two nodes")?)
 }
 
-fn four(world: &ClusterEnv) -> Result<()> {
-    runner::run_steps(&SimulatedHosts::start(world, "four", 4)?, &parser::chapter("Four nodes")?)
+fn four_node_tutorial(env: &ClusterEnv) -> Result<()> {
+    runner::run_steps(&SimulatedHosts::start(env, "four", 4)?, &parser::chapter("Four nodes")?)
 }

@@ -34,11 +34,11 @@ fn steps(page: &str, title: &str) -> Result<Vec<TutorialStep>> {
     let chapter = (1..).zip(page.lines()).skip_while(|(_, text)| !is_title(text)).skip(1);
     let mut lines = chapter.take_while(|(_, text)| !text.starts_with("## "));
     while let Some((line, text)) = lines.next() {
-        let step = |on: &str, typed| TutorialStep {
+        let step = |on: &str, input| TutorialStep {
             line,
             section: section.into(),
             on: on.into(),
-            input: typed,
+            input,
             expected_output: vec![],
         };
         if text.starts_with("```") {
@@ -46,11 +46,11 @@ fn steps(page: &str, title: &str) -> Result<Vec<TutorialStep>> {
         } else if !in_block {
             section = text.strip_prefix("### ").unwrap_or(section);
         } else if let Some((on, command)) = split_prompt(text) {
-            let mut typed = command.to_owned();
-            while command.ends_with("<<EOF") && !typed.ends_with("\nEOF") {
-                typed = typed + "\n" + lines.next().with_context(|| format!("line {line}: no EOF"))?.1;
+            let mut input = command.to_owned();
+            while command.ends_with("<<EOF") && !input.ends_with("\nEOF") {
+                input = input + "\n" + lines.next().with_context(|| format!("line {line}: no EOF"))?.1;
             }
-            all.push(step(on, typed));
+            all.push(step(on, input));
         } else if let Some(event) = text.strip_prefix('(').and_then(|rest| rest.strip_suffix(')')) {
             all.push(step("", event.into()));
         } else {

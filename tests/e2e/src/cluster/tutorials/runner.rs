@@ -21,7 +21,7 @@ pub fn run_steps(simulation: &SimulatedHosts<'_>, steps: &[TutorialStep]) -> Res
     let mut mismatches = String::new();
     for step in steps {
         let first = step.input.lines().next().unwrap_or_default();
-        simulation.env.story.mark(if step.on.is_empty() {
+        simulation.env.timeline.mark(if step.on.is_empty() {
             first.into()
         } else {
             format!("{}# {first}", step.on)
@@ -84,7 +84,7 @@ pub fn watch(simulation: &SimulatedHosts<'_>, host: Host, line: &str, expected: 
     Ok(output)
 }
 
-/// Emulates `scp -p MACHINE:FILE FILE`, because the hosts have no sshd.
+/// Emulates `scp -p HOST:FILE FILE`, because the hosts have no sshd.
 fn copy(simulation: &SimulatedHosts<'_>, host: Host, arguments: &str) -> Result<()> {
     let read = || {
         arguments

@@ -43,10 +43,10 @@ pub struct OverlapFixture<'a> {
 
 impl<'a> OverlapFixture<'a> {
     /// Starts a cluster without services, and the replica r0, which is in sync and primary on the first node.
-    pub fn start(world: &'a ClusterEnv, primaries: u8) -> Result<OverlapFixture<'a>> {
+    pub fn start(env: &'a ClusterEnv, primaries: u8) -> Result<OverlapFixture<'a>> {
         let (mut data, mut roots) = (BTreeMap::new(), BTreeMap::new());
         for host in SERVERS {
-            let host_dir = world.scratch.at().join("overlap").join(host.0.to_string());
+            let host_dir = env.scratch.at().join("overlap").join(host.0.to_string());
             std::fs::create_dir_all(&host_dir)?;
             roots.insert(host, RootDisk::create(&host_dir.join("rootdisk"))?);
             if NODES.contains(&host) {
@@ -54,7 +54,7 @@ impl<'a> OverlapFixture<'a> {
             }
         }
         let fixture = OverlapFixture {
-            hosts: SimulatedHosts::start(world, "overlap", 2)?,
+            hosts: SimulatedHosts::start(env, "overlap", 2)?,
             data,
             roots,
             powered_off: Mutex::default(),
@@ -69,7 +69,7 @@ impl<'a> OverlapFixture<'a> {
             "set -e; {}\n{}\ndrbdadm create-md r0; lvmconf --enable-cluster; systemctl enable plinthd
              cman_tool join -w -q -t 60; drbdadm up r0",
             key("/etc/cluster/key"),
-            configuration(world.options.token, primaries)
+            configuration(env.options.token, primaries)
         );
         run_concurrently(NODES.to_vec(), |host| fixture.hosts.ok(host, &node))?;
         let start =
@@ -140,11 +140,11 @@ impl<'a> OverlapFixture<'a> {
 
     /// Applies the network and disk faults in `active`.
     fn apply(&self, active: &[Fault]) -> Result<()> {
-        let (star, mut lost, mut ports) = (&self.hosts.env.star, Vec::new(), Vec::new());
+        let (star, mut dropped_pairs, mut ports) = (&self.hosts.env.star, Vec::new(), Vec::new());
         let mut conditions = BTreeMap::from(NODES.map(|host| (host, DiskCondition::Working)));
         for &fault in active {
             match fault {
-                Fault::Partition(one, other) => lost.extend(pairs_between(&[one], &[other])),
+                Fault::Partition(one, other) => dropped_pairs.extend(pairs_between(&[one], &[other])),
                 Fault::ClosedPort(port) => ports.push(port),
                 Fault::Disk(host, condition) => drop(conditions.insert(host, condition)),
                 _ => {}
@@ -154,7 +154,7 @@ impl<'a> OverlapFixture<'a> {
         for host in SERVERS {
             star.cable(host, self.is_on(host) && !active.contains(&Fault::Unplugged(host)))?;
         }
-        star.drop_traffic(&lost).and_then(|()| star.close(&ports))
+        star.drop_traffic(&dropped_pairs).and_then(|()| star.close(&ports))
     }
 
     fn lose_power(&self, hosts: &[Host], random: &mut SeededRandom) -> Result<()> {

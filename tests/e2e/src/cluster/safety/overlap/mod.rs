@@ -66,9 +66,9 @@ trait StackUnderTest: Default + Sync {
     fn verify(&self, fixture: &OverlapFixture<'_>) -> Result<()>;
 }
 
-fn run<S: StackUnderTest>(world: &ClusterEnv) -> Result<()> {
+fn run<S: StackUnderTest>(env: &ClusterEnv) -> Result<()> {
     let (fixture, stack, stop) =
-        (OverlapFixture::start(world, S::PRIMARIES)?, S::default(), AtomicBool::new(false));
+        (OverlapFixture::start(env, S::PRIMARIES)?, S::default(), AtomicBool::new(false));
     stack.configure(&fixture)?;
     fixture.sync()?;
     std::thread::scope(|scope| {

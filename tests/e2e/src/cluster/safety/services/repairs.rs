@@ -10,8 +10,8 @@ use testkit::wait::until;
 use crate::cluster::dual_primary::{DISK_MIB, disk};
 use crate::cluster::{ClusterEnv, ha_target_failover};
 
-pub fn all(world: &ClusterEnv) -> Result<()> {
-    let (mut pair, dir) = ha_target_failover::start(world, "repairs")?;
+pub fn all(env: &ClusterEnv) -> Result<()> {
+    let (mut pair, dir) = ha_target_failover::start(env, "repairs")?;
     let options = format!("--witness {} --token 2000", WITNESS_HOST.address());
     pair.init_ok(1, &options)?;
     replace_disk(&pair, &dir, &options).context("a replaced disk")?;
@@ -22,7 +22,7 @@ fn plinth(pair: &HaPair<'_>, id: u8, line: &str) -> Result<testkit::command::Out
     pair.node(id).plinth(&line.split(' ').collect::<Vec<_>>())?.limit(EVENT_TIMEOUT).output()
 }
 
-fn succeeds(pair: &HaPair<'_>, id: u8, line: &str) -> Result<()> {
+fn run_ok(pair: &HaPair<'_>, id: u8, line: &str) -> Result<()> {
     let output = plinth(pair, id, line)?;
     ensure!(output.ok(), "`{line}` on node {id}: {}\n{}", output.text(), pair.logs());
     Ok(())
@@ -30,7 +30,7 @@ fn succeeds(pair: &HaPair<'_>, id: u8, line: &str) -> Result<()> {
 
 fn replace_disk(pair: &HaPair<'_>, dir: &Path, options: &str) -> Result<()> {
     let standby = 3 - pair.wait_until_healthy()?;
-    succeeds(pair, standby, "drbdadm detach san")?;
+    run_ok(pair, standby, "drbdadm detach san")?;
     std::fs::remove_file(disk(dir, standby))?;
     sparse_file(&disk(dir, standby), DISK_MIB << 20)?;
     pair.init_ok(1, options)?;
@@ -43,17 +43,19 @@ fn start_alone(pair: &mut HaPair<'_>) -> Result<()> {
     pair.power_off(3 - owner)?;
     pair.power_off(owner)?;
     pair.power_on(owner)?;
-    let shows = |what: &str, line: &str, condition: &dyn Fn(&str) -> bool| {
+    let wait_for_output = |what: &str, line: &str, condition: &dyn Fn(&str) -> bool| {
         until(EVENT_TIMEOUT, what, || Ok(condition(&plinth(pair, owner, line)?.stdout).then_some(())))
             .with_context(|| pair.logs())
     };
-    shows("the replica is up", "drbdadm dstate san", &|state| {
+    wait_for_output("the replica is up", "drbdadm dstate san", &|state| {
         state.contains("Consistent/") || state.contains("UpToDate/")
     })?;
-    succeeds(pair, owner, "drbdadm primary --force san")?;
+    run_ok(pair, owner, "drbdadm primary --force san")?;
     pair.wait_for_takeover(owner)?;
-    shows("pcs names the next step", "pcs status", &|status| status.contains("plinth unit accept"))?;
-    succeeds(pair, owner, "unit accept")?;
+    wait_for_output("pcs names the next step", "pcs status", &|status| {
+        status.contains("plinth unit accept")
+    })?;
+    run_ok(pair, owner, "unit accept")?;
     pair.log_in()?;
     pair.initiator.iscsiadm_ok(&["-m", "node", "--logout"]).map(drop)
 }
