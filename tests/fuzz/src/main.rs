@@ -119,7 +119,7 @@ fn run_and_report(harness: &Path, target: &FuzzTarget, seconds: u64, seed: u32) 
         return Ok(true);
     };
     let file = finding.strip_prefix(repository()?).unwrap_or(&finding).display();
-    let summary = reason(&log);
+    let summary = summarize_failure(&log);
     // Print in one call, because other workers also print.
     let log: String = log.iter().map(|line| format!("  | {line}\n")).collect();
     println!(
@@ -129,8 +129,8 @@ fn run_and_report(harness: &Path, target: &FuzzTarget, seconds: u64, seed: u32) 
     Ok(false)
 }
 
-/// Summarises the failure in one line, which may be all that remains of a run on another machine.
-fn reason(log: &[String]) -> String {
+/// Summarises the failure in one line, because the full log of a run on another host may not be available.
+fn summarize_failure(log: &[String]) -> String {
     let first = log.iter().position(|line| line.contains("panicked at") || line.contains("ERROR: libFuzzer"));
     log.iter().skip(first.unwrap_or(0)).take(2).map(|line| line.trim()).collect::<Vec<_>>().join(" ")
 }
@@ -222,7 +222,7 @@ fn fuzz_one(
     let reported = log.lines().find_map(|line| line.split("Test unit written to ").nth(1)).map(PathBuf::from);
     let new = files(&artifacts)?.into_iter().find(|file| !before.contains(file));
     let Some(file) = new.or(reported) else { bail!("the harness failed without a finding:\n{log}") };
-    if log.contains("libFuzzer: timeout") && is_quick(harness, target, &file)? {
+    if log.contains("libFuzzer: timeout") && finishes_within_cpu_limit(harness, target, &file)? {
         println!("{}: stopped early: an input timed out only because the host was busy", target.name);
         fs::remove_file(&file).with_context(|| format!("{}", file.display()))?;
         return Ok(None);
@@ -234,7 +234,7 @@ fn fuzz_one(
 
 /// Returns whether an input finishes within the limit in CPU time. libFuzzer uses wall-clock time, which also passes while other
 /// processes use the CPU.
-fn is_quick(harness: &Path, target: &FuzzTarget, input: &Path) -> Result<bool> {
+fn finishes_within_cpu_limit(harness: &Path, target: &FuzzTarget, input: &Path) -> Result<bool> {
     let output = Command::new("prlimit")
         .arg(format!("--cpu={INPUT_SECONDS_MAX}"))
         .arg(harness)

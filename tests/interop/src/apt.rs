@@ -22,11 +22,11 @@ const APT_LOCK_TIMEOUT: Duration = Duration::from_secs(120);
 /// A package name, and the program name or absolute path that shows that it is installed.
 pub type RequiredPackage<'a> = (&'a str, &'a str);
 
-fn is_installed(shown_by: &str) -> bool {
-    if shown_by.starts_with('/') {
-        std::path::Path::new(shown_by).exists()
+fn is_installed(installed_file: &str) -> bool {
+    if installed_file.starts_with('/') {
+        std::path::Path::new(installed_file).exists()
     } else {
-        find_program(shown_by).is_some()
+        find_program(installed_file).is_some()
     }
 }
 
@@ -67,13 +67,14 @@ fn is_being_installed(needs: &[RequiredPackage<'_>]) -> Result<bool> {
 /// Ensures that all of `needs` are installed.
 pub fn require(needs: &[RequiredPackage<'_>]) -> Result<()> {
     if needs.is_empty()
-        || (needs.iter().all(|(_, shown_by)| is_installed(shown_by)) && !is_being_installed(needs)?)
+        || (needs.iter().all(|(_, installed_file)| is_installed(installed_file))
+            && !is_being_installed(needs)?)
     {
         return Ok(());
     }
     let _lock = lock_apt()?;
     let missing: Vec<RequiredPackage<'_>> =
-        needs.iter().copied().filter(|(_, shown_by)| !is_installed(shown_by)).collect();
+        needs.iter().copied().filter(|(_, installed_file)| !is_installed(installed_file)).collect();
     if missing.is_empty() {
         return Ok(());
     }
@@ -88,19 +89,21 @@ pub fn require(needs: &[RequiredPackage<'_>]) -> Result<()> {
         bail!("missing packages: {}; cannot install them without apt-get", names.join(" "));
     }
     install(&names)?;
-    match missing.iter().find(|(_, shown_by)| !is_installed(shown_by)) {
+    match missing.iter().find(|(_, installed_file)| !is_installed(installed_file)) {
         None => Ok(()),
-        Some((package, shown_by)) => bail!("{package} was installed, but {shown_by} is still missing"),
+        Some((package, installed_file)) => {
+            bail!("{package} was installed, but {installed_file} is still missing")
+        }
     }
 }
 
 /// Unpacks packages into the user's cache directory, with any libraries that the host lacks, and returns the directory. Use this
 /// for packages that would start daemons if they were installed.
 ///
-/// The directory is named after the first package. It is rebuilt unless `works` returns true, because a library that the host had
+/// The directory is named after the first package. It is rebuilt unless `is_usable` returns true, because a library that the host had
 /// earlier may have been removed.
-pub fn unpacked(names: &[&str], works: impl Fn(&Path) -> Result<bool>) -> Result<PathBuf> {
-    cache::entry(names.first().context("no package specified")?, works, |work, root| {
+pub fn unpacked(names: &[&str], is_usable: impl Fn(&Path) -> Result<bool>) -> Result<PathBuf> {
+    cache::entry(names.first().context("no package specified")?, is_usable, |work, root| {
         // The set of missing libraries is unreliable while another process is installing packages.
         let lock = lock_apt()?;
         if download(names, work).is_err() {
@@ -144,7 +147,7 @@ pub(crate) fn update() -> Result<()> {
     update_locked()
 }
 
-/// apt waits for dpkg's lock, but not for that of its lists, which the system's daily update may hold.
+/// Retries while the package lists are locked, for example by the system's daily update. apt itself waits only for dpkg's lock.
 fn update_locked() -> Result<()> {
     until(APT_LOCK_TIMEOUT, "the lock of apt's package lists", || {
         let output = apt(&["update", "-qq"]).output()?;
@@ -166,7 +169,7 @@ fn install(names: &[&str]) -> Result<()> {
     if plain.ok() {
         return Ok(());
     }
-    let pinned = same_release(names)?;
+    let pinned = pin_qemu_versions(names)?;
     let pinned: Vec<&str> = pinned.iter().map(String::as_str).collect();
     apt(&[&options[..], &pinned].concat()).success().with_context(|| {
         format!("cannot install {}; output of a plain install:\n{}", names.join(" "), plain.text())
@@ -176,7 +179,7 @@ fn install(names: &[&str]) -> Result<()> {
 
 /// Returns `names` with every QEMU package pinned to the version of the first qemu-utils that the archive offers. Installed QEMU
 /// packages that must match are added.
-fn same_release(names: &[&str]) -> Result<Vec<String>> {
+fn pin_qemu_versions(names: &[&str]) -> Result<Vec<String>> {
     let offered = TestCommand::new("apt-cache").args(["madison", "qemu-utils"]).success()?.stdout;
     let version = offered.lines().next().and_then(|line| line.split('|').nth(1)).map(str::trim);
     let Some(version) = version else { bail!("apt-cache does not list qemu-utils") };

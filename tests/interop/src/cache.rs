@@ -7,7 +7,7 @@ use anyhow::{Context, Result};
 
 /// Returns the cache's directory `name`, and builds it first if it is missing or not usable.
 ///
-/// `build` gets an empty working directory and the empty directory to fill. That is renamed into place when it is complete, so
+/// `build` gets an empty working directory and the empty directory to fill. The latter is renamed into place once complete, so
 /// readers need no lock. One process builds an entry while the others wait.
 pub fn entry(
     name: &str,

@@ -122,7 +122,7 @@ impl<'a> HaPair<'a> {
     }
 
     /// Returns the node that runs the service according to node `id`, if the cluster has settled with `online` nodes.
-    fn owner_by(&self, id: u8, online: usize) -> Option<u8> {
+    fn owner_according_to(&self, id: u8, online: usize) -> Option<u8> {
         let status = self.request(id, "services.status", &json!({})).ok()?;
         let nodes = status["nodes"].as_array()?.iter().filter(|node| node["state"] == "online");
         let service = status["services"].as_array()?.iter().find(|service| service["name"] == "san")?;
@@ -133,10 +133,10 @@ impl<'a> HaPair<'a> {
 
     /// Waits until node `id` is the only node online and runs the service.
     pub fn wait_for_takeover(&self, id: u8) -> Result<()> {
-        let has = until(EVENT_TIMEOUT, "the other node runs the service", || {
-            Ok(self.owner_by(id, 1).filter(|owner| *owner == id))
+        let takeover = until(EVENT_TIMEOUT, "the other node runs the service", || {
+            Ok(self.owner_according_to(id, 1).filter(|owner| *owner == id))
         });
-        has.map(drop).with_context(|| self.logs())
+        takeover.map(drop).with_context(|| self.logs())
     }
 
     /// Waits until both nodes are in sync and able to run the service. Returns the node that runs it.
@@ -151,8 +151,8 @@ impl<'a> HaPair<'a> {
                     .is_some_and(|v| v["state"]["disk"] == v["state"]["peer_disk"] && v["progress"].is_null())
         };
         let owner = until(EVENT_TIMEOUT, "both nodes are healthy", || {
-            Ok(self.owner_by(1, 2).filter(|owner| {
-                self.owner_by(2, 2) == Some(*owner) && meets_min_score(1) && meets_min_score(2)
+            Ok(self.owner_according_to(1, 2).filter(|owner| {
+                self.owner_according_to(2, 2) == Some(*owner) && meets_min_score(1) && meets_min_score(2)
             }))
         });
         owner

@@ -39,7 +39,7 @@ pub fn register(suite: &mut Suite<'_>, kind: Implementation) {
         run(|target| chap(target, "bob", "not-the-right-secret", false))
     });
     round.add("chap_refuses_an_unknown_user", move || run(|target| chap(target, "eve", SECRET, false)));
-    round.add("chap_refuses_an_anonymous_login", move || run(no_name));
+    round.add("chap_refuses_an_anonymous_login", move || run(anonymous_login_is_refused));
     round.add("mutual_chap_accepts_the_right_secret", move || {
         run(|target| mutual(target, OTHER_SECRET, true))
     });
@@ -122,37 +122,37 @@ fn unknown_target_or_lun_is_refused(target: &Target) -> Result<()> {
     Ok(())
 }
 
-fn expect(output: &Output, good: bool) -> Result<()> {
+fn expect_login_result(output: &Output, should_succeed: bool) -> Result<()> {
     if output.timed_out {
         bail!("timed out: {}", output.text());
     }
     ensure!(
-        output.ok() == good,
+        output.ok() == should_succeed,
         "exit code {:?}, expected {}: {}",
         output.code,
-        if good { "0" } else { "a refusal" },
+        if should_succeed { "0" } else { "a refusal" },
         output.text()
     );
     ensure!(
-        good || !output.stdout.contains("Total size"),
+        should_succeed || !output.stdout.contains("Total size"),
         "the login was refused, but the capacity was read:\n{}",
         output.text()
     );
     Ok(())
 }
 
-fn chap(target: &Target, user: &str, secret: &str, good: bool) -> Result<()> {
+fn chap(target: &Target, user: &str, secret: &str, should_succeed: bool) -> Result<()> {
     let url = target.url(0, CHAP_IQN, 1).replace("iscsi://", &format!("iscsi://{user}%{secret}@"));
     // Only the initiator can request mutual authentication, so one-way CHAP works on a target that supports both.
-    expect(&tool("iscsi-readcapacity16").arg(url).output()?, good)
+    expect_login_result(&tool("iscsi-readcapacity16").arg(url).output()?, should_succeed)
 }
 
-fn no_name(target: &Target) -> Result<()> {
-    expect(&tool("iscsi-readcapacity16").arg(target.url(0, CHAP_IQN, 1)).output()?, false)
+fn anonymous_login_is_refused(target: &Target) -> Result<()> {
+    expect_login_result(&tool("iscsi-readcapacity16").arg(target.url(0, CHAP_IQN, 1)).output()?, false)
 }
 
-fn mutual(target: &Target, expected: &str, good: bool) -> Result<()> {
+fn mutual(target: &Target, expected: &str, should_succeed: bool) -> Result<()> {
     let url = target.url(0, CHAP_IQN, 1).replace("iscsi://", &format!("iscsi://bob%{SECRET}@"));
     let url = format!("{url}?target_user=carol&target_password={expected}");
-    expect(&tool("iscsi-readcapacity16").arg(url).output()?, good)
+    expect_login_result(&tool("iscsi-readcapacity16").arg(url).output()?, should_succeed)
 }

@@ -98,13 +98,13 @@ impl Node {
         self.wrapped_command(&[], name)
     }
 
-    fn wrapped_command(&self, around: &[String], name: &str) -> TestCommand {
+    fn wrapped_command(&self, wrapper: &[String], name: &str) -> TestCommand {
         let ours = self.programs.dir.join(name);
         let program = if ours.exists() { ours } else { PathBuf::from(name) };
         // Use nsenter instead of `ip netns exec`, as for the target.
         let network = self.env.namespace.iter().map(|name| format!("--net=/run/netns/{name}"));
         let entered = network.flat_map(|net| ["nsenter".to_owned(), net]);
-        let mut argv = entered.chain(around.iter().cloned()).map(OsString::from).chain([program.into()]);
+        let mut argv = entered.chain(wrapper.iter().cloned()).map(OsString::from).chain([program.into()]);
         let first = argv.next().unwrap_or_default();
         TestCommand::new(first).args(argv).env("PLINTH_ROOT", &self.root).limit(COMMAND_TIMEOUT)
     }
@@ -252,7 +252,7 @@ impl Node {
             }
         }
         // Once the process that holds its descriptors is gone, the kernel aborts a FUSE connection and all its pending requests.
-        for pid in holders(&self.root) {
+        for pid in attach_helper_pids(&self.root) {
             run_cleanup_command(TestCommand::new("kill").args(["-9", &pid.to_string()]));
         }
         // Another test may have been given the same loop device since. The helper detaches it only if it still has this tag.
@@ -318,7 +318,7 @@ fn is_bound(device: &Path) -> bool {
 }
 
 /// Returns the attach helper processes that have `root` in their command line.
-fn holders(root: &Path) -> Vec<u32> {
+fn attach_helper_pids(root: &Path) -> Vec<u32> {
     let Ok(processes) = std::fs::read_dir("/proc") else { return Vec::new() };
     let numbers = processes.filter_map(|e| e.ok()?.file_name().to_str()?.parse::<u32>().ok());
     let wanted = root.as_os_str().as_encoded_bytes();

@@ -76,7 +76,7 @@ impl Pattern {
         let mut read = Chunk::new();
         for number in 0..mib {
             file.read_exact(read.as_mut_slice()).with_context(|| format!("reading MiB {number}"))?;
-            differs(self.chunk(number), read.as_mut_slice(), number)?;
+            assert_chunk_equal(self.chunk(number), read.as_mut_slice(), number)?;
         }
         Ok(())
     }
@@ -104,7 +104,7 @@ pub fn zeroes(device: &Path, mib: u64) -> Result<()> {
     let (none, mut read) = (vec![0; CHUNK_BYTES], Chunk::new());
     for number in 0..mib {
         file.read_exact(read.as_mut_slice()).with_context(|| format!("reading MiB {number}"))?;
-        differs(&none, read.as_mut_slice(), number)?;
+        assert_chunk_equal(&none, read.as_mut_slice(), number)?;
     }
     Ok(())
 }
@@ -120,7 +120,7 @@ fn open(device: &Path, write: bool) -> Result<File> {
     file.with_context(|| format!("opening {}", device.display()))
 }
 
-fn differs(wanted: &[u8], read: &[u8], number: u64) -> Result<()> {
+fn assert_chunk_equal(wanted: &[u8], read: &[u8], number: u64) -> Result<()> {
     ensure!(wanted.len() == read.len(), "{} bytes instead of {}", read.len(), wanted.len());
     if wanted == read {
         return Ok(());

@@ -27,11 +27,11 @@ pub fn register(suite: &mut Suite<'_>, target: Implementation) {
     for (number, name) in LUNS {
         round.add(&format!("round_trip_through_{name}_unit"), move || {
             let scratch = tempfile::tempdir()?;
-            let rig = QemuImgFixture::start(target, scratch.path())?;
-            step("info", || rig.info(number))?;
-            step("convert, compare, convert back, compare", || rig.round_trip(number))?;
-            step("compare finds one changed byte", || rig.detects_difference(number))?;
-            if name == "thin" { step("convert a qcow2 image", || rig.qcow2()) } else { Ok(()) }
+            let fixture = QemuImgFixture::start(target, scratch.path())?;
+            step("info", || fixture.info(number))?;
+            step("convert, compare, convert back, compare", || fixture.round_trip(number))?;
+            step("compare finds one changed byte", || fixture.detects_difference(number))?;
+            if name == "thin" { step("convert a qcow2 image", || fixture.qcow2()) } else { Ok(()) }
         });
     }
 }

@@ -1,13 +1,13 @@
 //! Tests that sessions release their resources. It runs in its own process, because it counts descriptors and threads.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, clippy::unwrap_used)]
 
-#[path = "engine/rig.rs"]
+#[path = "engine/fixture.rs"]
 #[allow(dead_code)]
-mod rig;
+mod fixture;
 
+use fixture::EngineFixture;
 use initiator_engine::api::{ConnectParams, SessionLimits};
 use reactor::BlockingDevice;
-use rig::EngineFixture;
 use testkit::ports::reserve_port;
 use testkit::wait::wait_for_state;
 
@@ -17,27 +17,27 @@ fn count(what: &str) -> usize {
 
 #[test]
 fn closed_sessions_leak_no_descriptors_or_threads() {
-    let rig = EngineFixture::new(1);
+    let fixture = EngineFixture::new(1);
     let limits = SessionLimits { initial_login_retry_max: 1, ..SessionLimits::default() };
-    let good = ConnectParams { limits, ..rig.connect(0) };
+    let good = ConnectParams { limits, ..fixture.connect(0) };
     let missing = ConnectParams { target: Some("iqn.2001-04.com.example:missing".into()), ..good.clone() };
     let closed = ConnectParams { port: reserve_port(), ..good.clone() };
     let round = || {
         let sids = [0, 1, 2].map(|qualifier| {
-            rig.initiator.login(&ConnectParams { qualifier, connections: 2, ..good.clone() }).unwrap()
+            fixture.initiator.login(&ConnectParams { qualifier, connections: 2, ..good.clone() }).unwrap()
         });
-        let disk = BlockingDevice::open(rig.only_device()).unwrap();
+        let disk = BlockingDevice::open(fixture.only_device()).unwrap();
         disk.write(0, &[1; 4096], false).unwrap();
         for sid in sids {
-            rig.initiator.logout(sid).unwrap();
+            fixture.initiator.logout(sid).unwrap();
         }
         assert!(disk.read(0, 512).is_err());
-        rig.initiator.login(&missing).unwrap_err();
-        rig.initiator.login(&closed).unwrap_err();
-        rig.initiator.discover(&good).unwrap();
+        fixture.initiator.login(&missing).unwrap_err();
+        fixture.initiator.login(&closed).unwrap_err();
+        fixture.initiator.discover(&good).unwrap();
     };
     round();
-    // This only makes the baseline stricter: sockets that are still closing would raise it.
+    // Sockets that are still closing would raise the baseline, so this pause only makes the test stricter.
     std::thread::sleep(std::time::Duration::from_millis(200));
     let first = (count("fd"), count("task"));
     (0..20).for_each(|_| round());

@@ -49,10 +49,10 @@ pub struct TestCommand {
 impl TestCommand {
     /// Prepares to run `program` with a timeout of 30 seconds.
     pub fn new(program: impl AsRef<OsStr>) -> Self {
-        let shown = program.as_ref().to_string_lossy().into_owned();
+        let display_text = program.as_ref().to_string_lossy().into_owned();
         let mut command = Command::new(program);
         command.stdin(Stdio::null());
-        Self { command, display_text: shown, limit: Duration::from_secs(30), input: String::new() }
+        Self { command, display_text, limit: Duration::from_secs(30), input: String::new() }
     }
 
     /// Like [`TestCommand::new`], for a program that downloads packages. It runs on the host's network, because an isolated test has only
@@ -122,13 +122,13 @@ impl TestCommand {
 
     /// Runs the command to completion, and returns an error unless it exits with status 0.
     pub fn success(self) -> Result<Output> {
-        let (shown, limit) = (self.display_text.clone(), self.limit);
+        let (display_text, limit) = (self.display_text.clone(), self.limit);
         let output = self.output()?;
         if output.timed_out {
-            bail!("{shown}: timed out after {} s\n{}", limit.as_secs(), output.text());
+            bail!("{display_text}: timed out after {} s\n{}", limit.as_secs(), output.text());
         }
         if !output.ok() {
-            bail!("{shown}: exit code {:?}\n{}", output.code, output.text());
+            bail!("{display_text}: exit code {:?}\n{}", output.code, output.text());
         }
         Ok(output)
     }

@@ -29,12 +29,12 @@ impl Namespace {
         Ok(namespace)
     }
 
-    /// The name that `ip netns` knows it by.
+    /// Returns the namespace's name, as `ip netns` lists it.
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// Replaces it with an empty namespace of the same name, as a reboot would.
+    /// Replaces the namespace with an empty one of the same name, as a reboot would.
     pub fn recreate(&self) -> Result<()> {
         ip(&["netns", "del", &self.name])?;
         ip(&["netns", "add", &self.name])?;
@@ -43,7 +43,7 @@ impl Namespace {
 
     /// Runs `ip` commands in the namespace, one per line, and stops at the first that fails.
     pub fn ip(&self, commands: &str) -> Result<()> {
-        // `ip -n` would copy the mount table, which keeps file systems busy that other tests have just unmounted.
+        // `ip -n` would copy the mount table, so file systems that other tests have just unmounted would stay busy.
         let run = TestCommand::new("ip").args(["-batch", "-"]).input(&format!("{commands}\n"));
         self.run_inside(|| run.success()).map(drop).with_context(|| format!("ip commands:\n{commands}"))
     }

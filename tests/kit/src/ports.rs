@@ -30,7 +30,8 @@ pub fn reserve_port() -> u16 {
     panic!("no free port in {PORTS:?}");
 }
 
-/// Reads the kernel's socket tables. A trial bind would not do: a child that another thread forks keeps the socket until its exec.
+/// Reads the kernel's socket tables. A trial bind is unreliable: if another thread forks meanwhile, the child keeps the socket
+/// open until it execs.
 fn ports_in_use() -> HashSet<u16> {
     let local_port =
         |line: &str| u16::from_str_radix(line.split_whitespace().nth(1)?.split_once(':')?.1, 16).ok();

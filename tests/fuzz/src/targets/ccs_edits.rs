@@ -23,7 +23,7 @@ fn parameters(words: &[&str]) -> Option<Parameters> {
 }
 
 /// Applies the edit in `line`. Returns the new text if the edit succeeds.
-fn change(text: &str, line: &str) -> Option<String> {
+fn apply_edit(text: &str, line: &str) -> Option<String> {
     let words: Vec<&str> = line.split(' ').collect();
     match words.as_slice() {
         ["addnode", name, id, votes, rest @ ..] => {
@@ -50,10 +50,10 @@ fn change(text: &str, line: &str) -> Option<String> {
 
 fn run(bytes: &[u8]) {
     let all = String::from_utf8_lossy(bytes);
-    let (text, changes) = all.split_once("\n.\n").unwrap_or((&all, ""));
+    let (text, edits) = all.split_once("\n.\n").unwrap_or((&all, ""));
     let mut text = text.to_owned();
-    for line in changes.split('\n').take(16) {
-        let Some(changed) = change(&text, line) else { continue };
+    for line in edits.split('\n').take(16) {
+        let Some(changed) = apply_edit(&text, line) else { continue };
         if let Ok(before) = ha_conf::parse(&text) {
             let after = ha_conf::parse(&changed);
             // An edit may leave an invalid file, such as one that still uses a deleted fence device. The parser then reports the

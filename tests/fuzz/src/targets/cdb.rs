@@ -76,7 +76,7 @@ struct Executor {
 
 fn run(input: &[u8]) {
     let Some((&choice, mut rest)) = input.split_first() else { return };
-    let mut engine = Executor::new(choice);
+    let mut executor = Executor::new(choice);
     while let [mode, expected_in, cdb_len, data_len, tail @ ..] = rest {
         let (cdb, after) = tail.split_at(tail.len().min(usize::from(*cdb_len)));
         let (data, after) = after.split_at(after.len().min(usize::from(*data_len) * 8));
@@ -84,19 +84,19 @@ fn run(input: &[u8]) {
         if cdb.is_empty() {
             continue;
         }
-        engine.start(u64::from(mode & 3) % NEXUSES, cdb, data, u32::from(*expected_in) * 64);
-        if mode & 0x80 == 0 || engine.tasks.len() >= TASKS_MAX {
-            engine.drain();
+        executor.start(u64::from(mode & 3) % NEXUSES, cdb, data, u32::from(*expected_in) * 64);
+        if mode & 0x80 == 0 || executor.tasks.len() >= TASKS_MAX {
+            executor.drain();
         }
     }
-    engine.drain();
-    engine.durable();
+    executor.drain();
+    executor.assert_durable_state_restores();
 }
 
 impl Executor {
     fn new(choice: u8) -> Executor {
         let context = ChannelContext::in_memory_only();
-        let mut engine = Executor {
+        let mut executor = Executor {
             luns: Luns(Vec::new()),
             channels: Vec::new(),
             context,
@@ -122,9 +122,9 @@ impl Executor {
                 swp: choice & 32 != 0,
                 ..LuConfig::default()
             };
-            engine.luns.0.push(LogicalUnit::new(config, geometry, device.features()));
-            let Ok(channel) = device.open(&engine.context) else { panic!("cannot open the memory device") };
-            engine.channels.push(channel);
+            executor.luns.0.push(LogicalUnit::new(config, geometry, device.features()));
+            let Ok(channel) = device.open(&executor.context) else { panic!("cannot open the memory device") };
+            executor.channels.push(channel);
         }
         for id in 0..NEXUSES {
             let initiator = InitiatorPort {
@@ -133,15 +133,15 @@ impl Executor {
             };
             let target = TargetPort { name: "iqn.2001-04.com.example:t".into(), portal_group: 1 };
             let nexus = Nexus { id: NexusId(id), initiator: Arc::new(initiator), target: Arc::new(target) };
-            engine.paths.push(engine.luns.0[0].attach(&nexus));
-            drop(engine.luns.0[1].attach(&nexus));
+            executor.paths.push(executor.luns.0[0].attach(&nexus));
+            drop(executor.luns.0[1].attach(&nexus));
         }
         // Clear the initial unit attention of every nexus.
         for id in 0..NEXUSES {
-            engine.start(id, &[0; 6], &[], 0);
-            engine.drain();
+            executor.start(id, &[0; 6], &[], 0);
+            executor.drain();
         }
-        engine
+        executor
     }
 
     fn start(&mut self, nexus: u64, cdb: &[u8], data: &[u8], expected_in: u32) {
@@ -218,7 +218,7 @@ impl Executor {
                 TaskInput::Aborted
             }
             TaskStep::Persist => {
-                self.durable();
+                self.assert_durable_state_restores();
                 TaskInput::Persisted(Ok(()))
             }
             TaskStep::Confirm => TaskInput::Woken,
@@ -228,12 +228,12 @@ impl Executor {
                 TaskInput::Woken
             }
             TaskStep::Reply(reply) => {
-                check(&self.tasks[i], &reply);
+                assert_reply_valid(&self.tasks[i], &reply);
                 assert!(!std::mem::replace(&mut self.tasks[i].replied, true), "the task replied twice");
                 TaskInput::Replied
             }
             TaskStep::Done(reply) => {
-                check(&self.tasks[i], &reply);
+                assert_reply_valid(&self.tasks[i], &reply);
                 assert!(!self.tasks[i].replied, "the task replied twice");
                 return true;
             }
@@ -306,7 +306,7 @@ impl Executor {
     }
 
     /// Checks that the state persisted for APTPL can be restored.
-    fn durable(&self) {
+    fn assert_durable_state_restores(&self) {
         let state = self.luns.0[0].durable_state();
         let device = MemoryDevice::new(LUN_BYTES, 512);
         let again = LogicalUnit::new(self.luns.0[0].config(), device.geometry(), device.features());
@@ -316,7 +316,7 @@ impl Executor {
     }
 }
 
-fn check(running: &RunningTask, reply: &ScsiReply) {
+fn assert_reply_valid(running: &RunningTask, reply: &ScsiReply) {
     let task = &running.task;
     let len = match &reply.data_in {
         DataIn::None => 0,

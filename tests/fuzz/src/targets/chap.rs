@@ -37,7 +37,7 @@ fn run(input: &[u8]) {
     let mut random = SeededRandom::new(seed);
     let (initiator_account, target_account) =
         (account("alice", SECRET), account("target", b"another secret!!"));
-    let mut side = match choice & 1 {
+    let mut role = match choice & 1 {
         0 => ChapRole::Target(TargetAuth::new(
             vec![account("bob", b"x"), initiator_account],
             (choice & 2 != 0).then_some(target_account),
@@ -71,7 +71,7 @@ fn run(input: &[u8]) {
             }
         }
         let mut out = TextWriter::new();
-        let done = match &mut side {
+        let done = match &mut role {
             ChapRole::Target(auth) => {
                 let result = auth.step(&keys, &mut random, &mut out);
                 assert_eq!(auth.is_satisfied(), result == Ok(iscsi::chap::AuthProgress::Done));

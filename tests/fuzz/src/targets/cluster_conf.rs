@@ -18,18 +18,18 @@ fn run(input: &[u8]) {
     let text = String::from_utf8_lossy(input);
     let _ = read_input(&text);
     if let Err(problem) = FenceAgentMetadata::parse(&text) {
-        placed(&text, &problem);
+        assert_position_valid(&text, &problem);
     }
     let conf = match ha_conf::read(&text) {
         Ok(read) => {
-            read.notes.iter().for_each(|note| placed(&text, note));
+            read.notes.iter().for_each(|note| assert_position_valid(&text, note));
             let again = ha_conf::parse(&ha_conf::write(&read.conf));
             assert_eq!(again.as_ref(), Ok(&read.conf), "the configuration must round-trip");
             Some(read.conf)
         }
         Err(problems) => {
             assert!((1..=PROBLEMS_MAX + 1).contains(&problems.len()));
-            problems.iter().for_each(|problem| placed(&text, problem));
+            problems.iter().for_each(|problem| assert_position_valid(&text, problem));
             None
         }
     };
@@ -53,7 +53,7 @@ fn run(input: &[u8]) {
     }
 }
 
-pub(super) fn placed(text: &str, problem: &Diagnostic) {
+pub(super) fn assert_position_valid(text: &str, problem: &Diagnostic) {
     let line = text.split('\n').nth(problem.line as usize - 1);
     let inside = line.is_some_and(|line| problem.column as usize <= line.chars().count() + 1);
     assert!(inside && !problem.message.is_empty(), "{problem}");

@@ -30,7 +30,7 @@ fn run(input: &[u8]) {
                 strip_line_annotations(&dump_xml(&conf)),
                 "the XML dump must be unchanged by the round trip"
             );
-            every_option(&conf);
+            compute_all_options(&conf);
             warnings
         }
         Err(problems) => {
@@ -57,14 +57,14 @@ fn strip_line_annotations(text: &str) -> String {
 }
 
 /// Checks that the effective options of every volume can be computed.
-fn every_option(conf: &Configuration) {
-    let me = |resource: &replicator_conf::ResourceSection| NODE.host(resource).cloned();
+fn compute_all_options(conf: &Configuration) {
+    let local_host = |resource: &replicator_conf::ResourceSection| NODE.host(resource).cloned();
     for resource in &conf.resources {
         let _ = (conf.resource_options(resource), conf.startup_options(resource), NODE.peer(resource, None));
         for host in &resource.hosts {
             let _ = conf.net_options(resource, host);
             for volume in &host.volumes {
-                let _ = conf.disk_options(resource, volume, &me);
+                let _ = conf.disk_options(resource, volume, &local_host);
             }
         }
     }

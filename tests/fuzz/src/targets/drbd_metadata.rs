@@ -21,15 +21,15 @@ pub const TARGET: FuzzTarget = FuzzTarget {
 
 fn run(input: &[u8]) {
     match input.split_first() {
-        Some((b's', rest)) => superblock(rest),
-        Some((b'l', rest)) => log(rest),
-        Some((b'd', rest)) => dump(rest),
+        Some((b's', rest)) => fuzz_superblock(rest),
+        Some((b'l', rest)) => fuzz_activity_log(rest),
+        Some((b'd', rest)) => fuzz_dump(rest),
         _ => {}
     }
 }
 
 /// The input is the device size (eight bytes), the superblock, and then the only available blocks of the activity log.
-fn superblock(input: &[u8]) {
+fn fuzz_superblock(input: &[u8]) {
     let Some((size, block)) = input.split_first_chunk() else { return };
     let device_bytes = u64::from_be_bytes(*size);
     for location in [MetadataLocation::Internal, MetadataLocation::Flexible, MetadataLocation::Indexed(3)] {
@@ -80,7 +80,7 @@ fn assert_steps_within(steps: &[MetadataStep], area: std::ops::Range<u64>, layou
 }
 
 /// Builds activity log blocks by encoding transactions from the input, so that their checksums are valid.
-fn log(input: &[u8]) {
+fn fuzz_activity_log(input: &[u8]) {
     let field = |at: usize| input.get(at..).and_then(|rest| rest.first_chunk()).copied().unwrap_or([0; 2]);
     let number = |at| u16::from_be_bytes(field(at));
     let mut blocks = Vec::new();
@@ -107,7 +107,7 @@ fn log(input: &[u8]) {
     assert!(raw.transactions + raw.blank + raw.corrupt_blocks == input.len().div_ceil(4096));
 }
 
-fn dump(input: &[u8]) {
+fn fuzz_dump(input: &[u8]) {
     let Ok(mut read) = DumpReader::new(input.iter().copied()) else { return };
     let (superblock, stripes) = (read.superblock, read.stripes);
     let mut words: Vec<u64> = Vec::new();

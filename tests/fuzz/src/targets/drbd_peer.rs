@@ -17,7 +17,7 @@ use replicator_wire::{
 use crate::FuzzTarget;
 
 const DISK_BYTES: u64 = 16 << 20;
-const DIALECT: WireFormat = WireFormat::new(ProtocolVersion::MAX, Features::ALL);
+const WIRE_FORMAT: WireFormat = WireFormat::new(ProtocolVersion::MAX, Features::ALL);
 /// The maximum number of outputs that one step may cause.
 const OUTPUTS_MAX: usize = 100_000;
 
@@ -89,7 +89,7 @@ impl Node {
         match step % 16 {
             0 if self.resource.can_connect() => {
                 let agreed = ConnectionParameters {
-                    dialect: DIALECT,
+                    dialect: WIRE_FORMAT,
                     resolves_conflicts: step & 16 == 0,
                     protocol: Protocol::C,
                     two_primaries: step & 32 == 0,
@@ -120,7 +120,7 @@ impl Node {
         let mut header = [0; 16];
         header[..4].copy_from_slice(&0x8620_ec20_u32.to_be_bytes());
         (header[7], header[10], header[11]) = (code, words >> 6, words << 2);
-        let Ok(frame) = Frame::decode(&DIALECT, socket, &header) else { return };
+        let Ok(frame) = Frame::decode(&WIRE_FORMAT, socket, &header) else { return };
         let Some((head, after)) = rest.split_at_checked(frame.head_len()) else { return };
         *rest = after;
         if socket == SocketKind::Meta {
@@ -129,7 +129,7 @@ impl Node {
             }
             return;
         }
-        let Ok(packet) = DataPacket::decode(&DIALECT, &frame, head) else { return };
+        let Ok(packet) = DataPacket::decode(&WIRE_FORMAT, &frame, head) else { return };
         let payload = match (frame.payload, frame.digest_of(head)) {
             (0, []) => Bufs::new(),
             (0, digest) => Bufs::from_iter([Buf::copy_of(digest)]),

@@ -50,8 +50,8 @@ fn packets(input: &[u8]) {
         };
         assert!(frame.payload <= dialect.request_bytes_max() && frame.head_len() <= 148 + 64);
         match socket {
-            SocketKind::Data => data(&dialect, &frame, head),
-            SocketKind::Meta => meta(&dialect, &frame, head),
+            SocketKind::Data => check_data_packet(&dialect, &frame, head),
+            SocketKind::Meta => check_meta_packet(&dialect, &frame, head),
         }
         rest = after.get(frame.payload as usize..).unwrap_or_default();
     }
@@ -67,7 +67,7 @@ fn frame<'a>(
     Ok((Frame::decode(dialect, socket, header)?, head))
 }
 
-fn data(dialect: &WireFormat, first: &Frame, head: &[u8]) {
+fn check_data_packet(dialect: &WireFormat, first: &Frame, head: &[u8]) {
     let Ok(packet) = DataPacket::decode(dialect, first, head) else { return };
     let digest = first.digest_of(head);
     assert_eq!(packet.payload(), first.payload);
@@ -76,7 +76,7 @@ fn data(dialect: &WireFormat, first: &Frame, head: &[u8]) {
     let written = written.unwrap_or_else(|e| panic!("cannot encode the decoded packet {packet:?}: {e}"));
     // The first round trip drops flags that the version does not know. After that, the encoding must be stable.
     let (second, head) =
-        frame(dialect, SocketKind::Data, written).unwrap_or_else(|e| panic!("{packet:?}: {e}"));
+        split_frame(dialect, SocketKind::Data, written).unwrap_or_else(|e| panic!("{packet:?}: {e}"));
     let again = DataPacket::decode(dialect, &second, head).unwrap_or_else(|e| panic!("{packet:?}: {e}"));
     assert_eq!(
         (second.command, second.volume, second.digest_of(head)),
@@ -85,14 +85,14 @@ fn data(dialect: &WireFormat, first: &Frame, head: &[u8]) {
     assert_eq!(again.encode(dialect, first.volume, digest, &mut second_buffer), Ok(written));
 }
 
-fn meta(dialect: &WireFormat, first: &Frame, head: &[u8]) {
+fn check_meta_packet(dialect: &WireFormat, first: &Frame, head: &[u8]) {
     assert_eq!(first.payload, 0);
     let Ok(packet) = MetaPacket::decode(first, head) else { return };
     let mut buffer = PacketHead::default();
     let written = packet.encode(dialect, first.volume, &mut buffer);
     let written = written.unwrap_or_else(|e| panic!("cannot encode the decoded packet {packet:?}: {e}"));
     let (second, head) =
-        frame(dialect, SocketKind::Meta, written).unwrap_or_else(|e| panic!("{packet:?}: {e}"));
+        split_frame(dialect, SocketKind::Meta, written).unwrap_or_else(|e| panic!("{packet:?}: {e}"));
     assert_eq!((second, MetaPacket::decode(&second, head)), (*first, Ok(packet)));
 }
 
@@ -122,14 +122,14 @@ fn bitmaps(input: &[u8]) {
                 receiver.decode(&packet, payload).is_err(),
                 "a packet after the end of the bitmap must be rejected"
             );
-            resend(bits, &set);
+            assert_bitmap_round_trips(bits, &set);
             return;
         }
     }
 }
 
 /// Sends the whole bitmap and checks that the receiver gets at least as many set bits.
-fn resend(bits: u64, set: &[Range<u64>]) {
+fn assert_bitmap_round_trips(bits: u64, set: &[Range<u64>]) {
     let dialect = WireFormat::new(ProtocolVersion::MAX, Features::ALL);
     let (Some(mut sender), Some(mut receiver)) =
         (BitmapEncoder::new(&dialect, bits, true), BitmapDecoder::new(bits))

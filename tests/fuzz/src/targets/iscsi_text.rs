@@ -30,16 +30,16 @@ fn run(input: &[u8]) {
     if choice & 2 != 0 {
         negotiator.offer(&mut out);
     }
-    let repeats =
+    let duplicate_keys =
         if choice & 4 != 0 { DuplicateKeyPolicy::TargetRecords } else { DuplicateKeyPolicy::Refused };
     let mut accumulator = TextAccumulator::new(TextLimits { bytes: 4096, max_keys: 64 });
     let mut failed = false;
     while let [flags, len, tail @ ..] = rest {
         let (segment, after) = tail.split_at(tail.len().min(usize::from(*len)));
         rest = after;
-        let Ok(Some(text)) = accumulator.push(segment, flags & 0x80 != 0, repeats) else { continue };
+        let Ok(Some(text)) = accumulator.push(segment, flags & 0x80 != 0, duplicate_keys) else { continue };
         assert!(accumulator.is_empty());
-        values(&text);
+        check_values(&text);
         if failed {
             continue;
         }
@@ -106,7 +106,7 @@ fn assert_negotiated_values_valid(negotiator: &Negotiator, failed: bool) {
     }
 }
 
-fn values(text: &Text) {
+fn check_values(text: &Text) {
     let parsed = parse_records(text);
     assert!(parsed.records.len() + parsed.skipped.len() <= text.len());
     let mut settings = NegotiationSettings::default();

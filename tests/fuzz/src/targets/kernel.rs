@@ -81,20 +81,20 @@ fn netlink(input: &[u8]) {
         bytes += written.len();
         assert_eq!(Message::parse_next(&mut &written[..]).as_ref(), Some(&message));
         // The header sizes of generic netlink, address and link messages.
-        [4, 8, 16].iter().for_each(|&header| attributes(message.attributes(header), 0));
+        [4, 8, 16].iter().for_each(|&header| check_attributes(message.attributes(header), 0));
     }
     assert!(bytes <= input.len(), "parsed {bytes} bytes of messages from an input of {} bytes", input.len());
-    attributes(ReceivedAttributes::new(input), 0);
+    check_attributes(ReceivedAttributes::new(input), 0);
 }
 
-fn attributes(fields: ReceivedAttributes<'_>, depth: u32) {
+fn check_attributes(fields: ReceivedAttributes<'_>, depth: u32) {
     let mut again = Attributes::new();
     for (kind, payload) in fields {
         again = again.bytes(kind, payload);
         assert!(fields.get(kind).is_some());
         let _ = (fields.u16(kind), fields.u32(kind), fields.u64(kind), fields.text(kind));
         if depth < 4 {
-            attributes(ReceivedAttributes::new(payload), depth + 1);
+            check_attributes(ReceivedAttributes::new(payload), depth + 1);
         }
     }
     assert!(ReceivedAttributes::new(again.as_bytes()).eq(fields), "the attributes must round-trip");

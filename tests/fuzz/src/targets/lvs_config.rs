@@ -17,14 +17,14 @@ pub const KEEPALIVED: FuzzTarget = FuzzTarget {
     name: "keepalived-conf",
     description: "keepalived.conf",
     input_bytes_max: 4096,
-    run: |input| file("/a.conf", input),
+    run: |input| fuzz_config_file("/a.conf", input),
 };
 /// Applies the keepalived.conf target's checks to ldirectord.cf.
 pub const LDIRECTORD: FuzzTarget = FuzzTarget {
     name: "ldirectord-cf",
     description: "ldirectord.cf",
     input_bytes_max: 4096,
-    run: |input| file("/a.cf", input),
+    run: |input| fuzz_config_file("/a.cf", input),
 };
 /// The first input byte selects the probe. A server on the loopback interface sends the rest.
 pub const CHECK_REPLIES: FuzzTarget = FuzzTarget {
@@ -38,7 +38,7 @@ fn is_printable(text: &str) -> bool {
     !text.is_empty() && !text.contains(base::text::is_nonprinting)
 }
 
-fn file(path: &str, input: &[u8]) {
+fn fuzz_config_file(path: &str, input: &[u8]) {
     let files = [(path.into(), input.into()), ("/d/pool".into(), "real_server 10.0.0.1".into())].into();
     match lvs_conf::read(path, &mut InMemoryHost { files, hostname: "lb1".into(), ..InMemoryHost::default() })
     {

@@ -75,7 +75,7 @@ fn make_packet_info(a: u8, b: u8) -> PacketInfo {
 }
 
 /// Returns all entries, after checking that the counters agree with them.
-fn checked(table: &mut Table, now: Mono) -> Vec<Connection> {
+fn checked_entries(table: &mut Table, now: Mono) -> Vec<Connection> {
     let mut all = Vec::new();
     assert_eq!(table.walk(0, now, &mut all), Ok(None));
     assert!(all.len() <= TABLE_CAPACITY as usize);
@@ -96,9 +96,9 @@ fn checked(table: &mut Table, now: Mono) -> Vec<Connection> {
 fn table(input: &[u8]) {
     let (mut table, mut now, mut all) = (Table::new(TABLE_CAPACITY, 1), Mono::ZERO, Vec::<Connection>::new());
     for &[step, a, b] in input.as_chunks().0 {
-        let some = all.get(usize::from(a) % all.len().max(1)).copied();
+        let picked = all.get(usize::from(a) % all.len().max(1)).copied();
         // Changes to a service that does not exist are rejected.
-        match (step % 16, some) {
+        match (step % 16, picked) {
             (0, _) => drop(table.set_service(&service(a, b))),
             (1 | 2, _) => drop(table.set_server(&key(a), &server(a, b))),
             (3, _) if b < 224 => drop(table.remove_server(&key(a), server(a, b).address)),
@@ -131,14 +131,14 @@ fn table(input: &[u8]) {
             (10, _) => drop(table.predict(&key(b), &make_packet_info(a, b).tuple, now)),
             _ => _ = table.packet(&make_packet_info(a, b), now),
         }
-        all = checked(&mut table, now);
+        all = checked_entries(&mut table, now);
     }
     // Templates outlive their connections by a minute.
     for _ in 0..2 {
         now = now + Duration::from_secs(3600);
         assert!(table.maintain(now).is_ok());
     }
-    assert_eq!(checked(&mut table, now), []);
+    assert_eq!(checked_entries(&mut table, now), []);
 }
 
 /// The input is a sequence of records: a mode byte, a length, and that many bytes. Each is delivered raw, or as the body of a
@@ -150,24 +150,24 @@ fn sync(mut input: &[u8]) {
         SocketAddr::from(([10, 0, 0, 1], 8848)),
         Mono::ZERO,
     );
-    let mut both = [1, 2]
+    let mut directors = [1, 2]
         .map(|seed| (SyncStateMachine::new(&settings, None, seed, now), Table::new(TABLE_CAPACITY, seed)));
     for n in 0..4 {
         assert!(
-            both[0].1.set_service(&service(n, 4)).is_ok()
-                && both[0].1.set_server(&key(n), &server(20, 1)).is_ok()
+            directors[0].1.set_service(&service(n, 4)).is_ok()
+                && directors[0].1.set_server(&key(n), &server(20, 1)).is_ok()
         );
     }
     let mut head = Vec::new();
     for round in 0..6 {
-        let (state_machine, table) = &mut both[round % 2];
+        let (state_machine, table) = &mut directors[round % 2];
         state_machine.exchange_with_plane(table, now);
-        while let Some((_, bytes)) = both[round % 2].0.transmit(now) {
-            both[1 - round % 2].0.receive(from, &bytes, now);
+        while let Some((_, bytes)) = directors[round % 2].0.transmit(now) {
+            directors[1 - round % 2].0.receive(from, &bytes, now);
             head = bytes[..40].to_vec();
         }
     }
-    let [(mut state_machine, mut table), _] = both;
+    let [(mut state_machine, mut table), _] = directors;
     assert!(state_machine.view(now).peers[0].receives_from_us);
     while let [mode, length, rest @ ..] = input {
         let piece;
@@ -180,7 +180,7 @@ fn sync(mut input: &[u8]) {
         state_machine.exchange_with_plane(&mut table, now);
         assert!(std::iter::from_fn(|| state_machine.transmit(now)).take(1000).count() < 1000);
         assert!(state_machine.view(now).peers.len() <= lvs_sync::PEERS_MAX);
-        for c in checked(&mut table, now) {
+        for c in checked_entries(&mut table, now) {
             table.packet(&PacketInfo { tuple: c.tuple, ..make_packet_info(0, *length) }, now);
         }
     }

@@ -35,7 +35,7 @@ fn run(input: &[u8]) {
     while let [mode, op, tid, lun, flags, len, tail @ ..] = rest {
         if *mode == 255 {
             let Some((header, after)) = rest[1..].split_first_chunk::<HEADER_BYTES>() else { return };
-            rest = raw(&mut control, &mut backend, header, after);
+            rest = apply_raw_request(&mut control, &mut backend, header, after);
             continue;
         }
         let (payload, after) = tail.split_at(tail.len().min(usize::from(*len)));
@@ -61,10 +61,10 @@ fn run(input: &[u8]) {
         assert_eq!(decoded.as_ref(), Ok(&request));
         apply(&mut control, &mut backend, &request);
     }
-    saved(&control);
+    assert_state_round_trips(&control);
 }
 
-fn raw<'i>(
+fn apply_raw_request<'i>(
     control: &mut ControlState,
     backend: &mut FakeBackend,
     header: &[u8; HEADER_BYTES],
@@ -84,7 +84,7 @@ fn apply(control: &mut ControlState, backend: &mut FakeBackend, request: &MgmtRe
 }
 
 /// Checks that the accepted state can be saved and restored unchanged.
-fn saved(control: &ControlState) {
+fn assert_state_round_trips(control: &ControlState) {
     let state = control.saved();
     let json = state.to_json();
     let Ok(json) = json else { panic!("{json:?}") };

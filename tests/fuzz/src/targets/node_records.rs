@@ -17,9 +17,9 @@ pub const TARGET: FuzzTarget = FuzzTarget {
 
 fn run(input: &[u8]) {
     let text = String::from_utf8_lossy(input);
-    round::<NodeRecord>(&text);
-    round::<DiscoveryRecord>(&text);
-    round::<IfaceRecord>(&text);
+    assert_round_trips::<NodeRecord>(&text);
+    assert_round_trips::<DiscoveryRecord>(&text);
+    assert_round_trips::<IfaceRecord>(&text);
     let _ = IscsidConf::parse(&text);
     if let Ok(names) = InitiatorName::parse(&text)
         && !names.name.is_empty()
@@ -30,7 +30,7 @@ fn run(input: &[u8]) {
 
 /// Checks that a written record parses and is written again identically. Only the text can be compared, because writing omits the
 /// fields of an interface's other address family, as open-iscsi does.
-fn round<R: Record>(text: &str) {
+fn assert_round_trips<R: Record>(text: &str) {
     let Ok(record) = R::parse(text) else { return };
     let written = record.write();
     match R::parse(&written) {

@@ -18,9 +18,9 @@ fn run(input: &[u8]) {
     let mut rest = input;
     while let Some((bhs, after)) = rest.split_first_chunk::<BHS_LEN>() {
         let frame = SegmentLengths::of(bhs);
-        header(bhs, frame);
+        check_header(bhs, frame);
         let ahs = after.get(..frame.ahs_len).unwrap_or(after);
-        segments(ahs);
+        check_segments(ahs);
         if ahs.len() == frame.ahs_len {
             assert_eq!(
                 digest::header(bhs, ahs),
@@ -32,7 +32,7 @@ fn run(input: &[u8]) {
     }
 }
 
-fn header(bhs: &Bhs, frame: SegmentLengths) {
+fn check_header(bhs: &Bhs, frame: SegmentLengths) {
     assert!(frame.wire_len(false, false) <= frame.wire_len(true, true));
     assert_eq!(frame.wire_len(true, true) % 4, 0);
     let parsed = Pdu::parse(bhs);
@@ -62,7 +62,7 @@ fn header(bhs: &Bhs, frame: SegmentLengths) {
     }
 }
 
-fn segments(bytes: &[u8]) {
+fn check_segments(bytes: &[u8]) {
     if let Ok(ahs) = Ahs::parse(bytes) {
         let mut again = Vec::new();
         assert!(ahs.encode(&mut again).is_ok(), "{ahs:?}");

@@ -63,7 +63,7 @@ impl<'a> FuzzedReplies<'a> {
         self.take(1).first().copied().unwrap_or(0)
     }
 
-    fn to(&mut self, command: Command) -> CompletedCommand {
+    fn reply_to(&mut self, command: Command) -> CompletedCommand {
         let (cdb, len) = (command.cdb, command.data.len());
         let mut bufs = command.data.into_bufs();
         let mode = self.byte();
@@ -128,7 +128,7 @@ fn scan(cx: &mut DiskContext<'_>, replies: &mut FuzzedReplies<'_>) -> ScanResult
             return end.unwrap_or_default();
         }
         if let Some(command) = scan.poll_command(cx) {
-            scan.completed(cx, replies.to(command));
+            scan.completed(cx, replies.reply_to(command));
         }
         cx.now = cx.now.max(scan.next_deadline().min(cx.now + Duration::from_secs(1)));
     }
@@ -156,7 +156,7 @@ fn run(input: &[u8]) {
     for step in 0..STEPS_MAX {
         match disk.poll_action() {
             Some(DiskAction::Issue { token, command, .. }) => {
-                disk.completed(&mut cx, token, replies.to(command));
+                disk.completed(&mut cx, token, replies.reply_to(command));
             }
             Some(DiskAction::Finish { request, result }) => request.complete(result),
             Some(DiskAction::Reset { token, .. }) => {

@@ -4,7 +4,7 @@
 use ha_conf::rm::{Operation, Rm};
 use ha_services::{Action, PlannerState, Severity, explain, plan};
 
-use super::cluster_conf::placed;
+use super::cluster_conf::assert_position_valid;
 use crate::FuzzTarget;
 
 /// The input is one file.
@@ -19,10 +19,10 @@ fn run(input: &[u8]) {
     let text = String::from_utf8_lossy(input);
     let rm = match ha_conf::rm::read(&text) {
         Ok(read) => {
-            read.notes.iter().chain(&read.warnings).for_each(|note| placed(&text, note));
+            read.notes.iter().chain(&read.warnings).for_each(|note| assert_position_valid(&text, note));
             read.rm
         }
-        Err(problems) => return problems.iter().for_each(|problem| placed(&text, problem)),
+        Err(problems) => return problems.iter().for_each(|problem| assert_position_valid(&text, problem)),
     };
     let mut state = PlannerState::empty(&rm);
     plan_and_apply(&rm, &mut state);

@@ -22,7 +22,7 @@ pub const TARGET: FuzzTarget = FuzzTarget {
     run,
 };
 
-/// Limits the exchange, because a corrupt message may keep the managers talking forever.
+/// Limits the exchange, because a corrupt message may make the managers exchange messages forever.
 const MESSAGES_MAX: u8 = 200;
 const CONF: &str = r#"<cluster name="c" config_version="1"><clusternodes>
 <clusternode name="n1" nodeid="1"/><clusternode name="n2" nodeid="2"/></clusternodes><rm>

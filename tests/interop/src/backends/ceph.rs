@@ -64,7 +64,7 @@ ms max backoff = 0.5
     )
 }
 
-fn unpacked(root: &Path, run: TestCommand) -> Result<TestCommand> {
+fn with_unpacked_env(root: &Path, run: TestCommand) -> Result<TestCommand> {
     let python = root.join("usr/lib/python3/dist-packages");
     Ok(run.env("LD_LIBRARY_PATH", apt::libraries(root)?).env("PYTHONPATH", python))
 }
@@ -73,7 +73,9 @@ impl Ceph {
     pub fn start(network: Network) -> Result<Ceph> {
         let root = apt::unpacked(&PACKAGES, |root| {
             let works = |name| {
-                unpacked(root, TestCommand::new(root.join("usr/bin").join(name)))?.arg("--version").output()
+                with_unpacked_env(root, TestCommand::new(root.join("usr/bin").join(name)))?
+                    .arg("--version")
+                    .output()
             };
             Ok(["ceph-osd", "ceph-mon", "rbd", "ceph"]
                 .into_iter()
@@ -106,7 +108,7 @@ impl Ceph {
 
     /// Builds a command that runs a Ceph program as client.admin.
     pub fn tool(&self, name: &str) -> Result<TestCommand> {
-        Ok(unpacked(&self.root, self.network.run(self.root.join("usr/bin").join(name)))?
+        Ok(with_unpacked_env(&self.root, self.network.run(self.root.join("usr/bin").join(name)))?
             .env("CEPH_CONF", &self.conf))
     }
 
@@ -135,12 +137,12 @@ impl RemoteStore for Ceph {
         format!("bs-type rbd\nbacking-store {POOL}/{disk}\nbsopts \"conf={};id=san\"", self.conf)
     }
 
-    fn witness(&self, disk: &str) -> [String; 2] {
+    fn format_and_location(&self, disk: &str) -> [String; 2] {
         ["raw".into(), self.name(disk)]
     }
 
-    /// QEMU takes the image's lock for the change, and Plinth gets it back afterwards.
-    fn change(&mut self, disk: &str, command: &str) -> Result<()> {
+    /// QEMU takes the image's lock for the command, and Plinth gets it back afterwards.
+    fn run_qemu_io(&mut self, disk: &str, command: &str) -> Result<()> {
         self.network.run("qemu-io").args(["-f", "raw", "-c", command, &self.name(disk)]).success().map(drop)
     }
 

@@ -49,11 +49,13 @@ pub fn register(suite: &mut Suite<'_>, args: &Args) {
             .timeout(LONG_TIMEOUT);
         return;
     }
-    round.add("nbd_errors_are_reported", || with_nbd(QemuNbd::refusals));
-    round.add("nbd_backs_luns_replicas_and_volumes", || with_nbd(|nbd, programs| stacked(nbd, programs)));
+    round.add("nbd_errors_are_reported", || with_nbd(QemuNbd::errors_are_reported));
+    round.add("nbd_backs_luns_replicas_and_volumes", || {
+        with_nbd(|nbd, programs| run_stack_steps(nbd, programs))
+    });
     let images_and_stack = |ceph: &mut Ceph, programs: &Programs| {
         rbd_features::run(ceph, programs)?;
-        stacked(ceph, programs)
+        run_stack_steps(ceph, programs)
     };
     round
         .add("ceph_backs_luns_replicas_and_volumes", move || with_ceph(images_and_stack))
@@ -73,7 +75,7 @@ fn with_ceph(test: impl FnOnce(&mut Ceph, &Programs) -> Result<()>) -> Result<()
 }
 
 /// Each step continues with the state that the previous one left.
-fn stacked(store: &mut dyn RemoteStore, programs: &Programs) -> Result<()> {
+fn run_stack_steps(store: &mut dyn RemoteStore, programs: &Programs) -> Result<()> {
     type Step = fn(&mut StackFixture<'_>) -> Result<()>;
     let all: [(&str, Step); 6] = [
         ("data passes both ways between the store and a LUN, a replica, a volume and an attachment", |s| {
@@ -81,16 +83,18 @@ fn stacked(store: &mut dyn RemoteStore, programs: &Programs) -> Result<()> {
         }),
         ("devices, status and explain show the remote disks", |s| s.status_lists_devices()),
         ("the server is killed and restarted under load", |s| s.killed_under_load()),
-        ("a flush after a server crash persists earlier writes", |s| s.unflushed()),
-        ("the daemon restarts while the server is down, and all devices recover", |s| s.restarted()),
+        ("a flush after a server crash persists earlier writes", |s| s.flush_persists_earlier_writes()),
+        ("the daemon restarts while the server is down, and all devices recover", |s| {
+            s.daemon_restarts_during_outage()
+        }),
         ("pvmove and teardown", |s| s.migrates_off_remote_disks()),
     ];
     let name = store.network().name;
     let mut stack =
         StackFixture::build(store, programs).with_context(|| format!("{name}: cannot build the stack"))?;
     // An OSD has no cache to lose.
-    for (what, run) in all.into_iter().filter(|(what, _)| name == "nbd" || !what.starts_with("a flush")) {
-        step(what, || run(&mut stack).with_context(|| stack.logs()))?;
+    for (title, run) in all.into_iter().filter(|(title, _)| name == "nbd" || !title.starts_with("a flush")) {
+        step(title, || run(&mut stack).with_context(|| stack.logs()))?;
     }
     Ok(())
 }

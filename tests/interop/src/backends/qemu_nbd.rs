@@ -56,7 +56,7 @@ impl QemuNbd {
     }
 
     /// Tests invalid names, a read-only export, and an export that returns with a different size.
-    pub fn refusals(&mut self, programs: &Programs) -> Result<()> {
+    pub fn errors_are_reported(&mut self, programs: &Programs) -> Result<()> {
         let name = self.create_disk("odd")?;
         let node = Node::start(programs, &self.network.dir.join("odd"), Some(self.network.namespace.name()))?;
         let invalid =
@@ -101,11 +101,11 @@ impl RemoteStore for QemuNbd {
         format!("backing-store {}", self.name(disk))
     }
 
-    fn witness(&self, disk: &str) -> [String; 2] {
+    fn format_and_location(&self, disk: &str) -> [String; 2] {
         ["qcow2".into(), self.file(disk, "qcow2")]
     }
 
-    fn change(&mut self, disk: &str, command: &str) -> Result<()> {
+    fn run_qemu_io(&mut self, disk: &str, command: &str) -> Result<()> {
         self.servers.get_mut(disk).context("no such disk")?.1 = None;
         TestCommand::new("qemu-io")
             .args(["-f", "qcow2", "-c", command, &self.file(disk, "qcow2")])

@@ -24,15 +24,15 @@ pub fn run(ceph: &Ceph, programs: &Programs) -> Result<()> {
         persist: true,
         ..TargetOptions::loopback(1)?
     };
-    let mut rig =
+    let mut fixture =
         RbdFixture { ceph, programs, target: Target::start(programs, &network.dir.join("tgtd"), options)? };
-    rig.target.add_target(1, IQN)?;
+    fixture.target.add_target(1, IQN)?;
     ceph.create("one")?;
-    step("bstype rbd and bsopts appear in a dump and survive a kill", || rig.basic_lun())?;
-    step("a snapshot is read-only, and discarded blocks are released", || rig.snapshot())?;
-    step("a resize is detected", || rig.resized())?;
-    step("errors are reported", || rig.refusals())?;
-    step("a blocklisted client is refused until its LUN is reopened", || rig.blocklisted())?;
+    step("bstype rbd and bsopts appear in a dump and survive a kill", || fixture.basic_lun())?;
+    step("a snapshot is read-only, and discarded blocks are released", || fixture.snapshot())?;
+    step("a resize is detected", || fixture.resized())?;
+    step("errors are reported", || fixture.errors_are_reported())?;
+    step("a blocklisted client is refused until its LUN is reopened", || fixture.blocklisted())?;
     Ok(())
 }
 
@@ -93,7 +93,7 @@ impl RbdFixture<'_> {
         self.io(1, &["-c", "write -P 9 127M 1M", "-c", "read -P 9 127M 1M"]).success().map(drop)
     }
 
-    fn refusals(&self) -> Result<()> {
+    fn errors_are_reported(&self) -> Result<()> {
         self.ceph.create("cached")?;
         self.rbd("config image set cached rbd_cache true")?;
         let invalid = [

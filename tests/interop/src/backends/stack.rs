@@ -37,7 +37,7 @@ pub struct StackFixture<'a> {
     client: Node,
     node: Node,
     store: &'a mut dyn RemoteStore,
-    fronts: Vec<ExportedDevice>,
+    exported_devices: Vec<ExportedDevice>,
     /// The seed of the pattern that all devices contain.
     seed: u64,
 }
@@ -72,10 +72,10 @@ impl<'a> StackFixture<'a> {
             &store.network().dir.join("client"),
             Some(store.network().namespace.name()),
         )?;
-        let mut stack = StackFixture { client, node, store, fronts: Vec::new(), seed: 1 };
+        let mut stack = StackFixture { client, node, store, exported_devices: Vec::new(), seed: 1 };
         let devices = stack.devices(&names).with_context(|| stack.logs())?;
-        let fronts = disks.into_iter().zip(names).zip(devices).zip([0, 0, 1 << 20, 0]);
-        stack.fronts = fronts
+        let exported_devices = disks.into_iter().zip(names).zip(devices).zip([0, 0, 1 << 20, 0]);
+        stack.exported_devices = exported_devices
             .map(|(((disk, name), device), offset)| ExportedDevice { disk, name, offset, device })
             .collect();
         Ok(stack)
@@ -120,17 +120,19 @@ impl<'a> StackFixture<'a> {
         Ok(status["degraded"].to_string())
     }
 
-    /// Waits until the status reports every remote disk as degraded, or none if `are_named` is false.
-    fn wait_until(&self, are_named: bool) -> Result<()> {
-        let matches_expectation =
-            |degraded: &str| self.fronts.iter().all(|front| degraded.contains(&front.name) == are_named);
+    /// Waits until the status reports every remote disk as degraded, or none if `expect_degraded` is false.
+    fn wait_for_degraded(&self, expect_degraded: bool) -> Result<()> {
+        let matches_expectation = |degraded: &str| {
+            self.exported_devices.iter().all(|exported| degraded.contains(&exported.name) == expect_degraded)
+        };
         until(WAIT_TIMEOUT, "the status", || Ok(matches_expectation(&self.degraded()?).then_some(())))
             .with_context(|| self.degraded().unwrap_or_default())
     }
 
     /// Copies a device's data at offset `mib` directly from the store into a file, and returns the file's path.
-    fn witnessed(&self, front: &ExportedDevice, mib: u64) -> Result<PathBuf> {
-        let ([format, location], network) = (self.store.witness(front.disk), self.store.network());
+    fn copy_from_store(&self, exported: &ExportedDevice, mib: u64) -> Result<PathBuf> {
+        let ([format, location], network) =
+            (self.store.format_and_location(exported.disk), self.store.network());
         let (whole, part) = (network.dir.join("whole.raw"), network.dir.join("part.raw"));
         network
             .run("qemu-img")
@@ -138,62 +140,69 @@ impl<'a> StackFixture<'a> {
             .arg(&whole)
             .success()?;
         let mut bytes = vec![0; (WRITTEN_MIB << 20) as usize];
-        File::open(&whole)?.read_exact_at(&mut bytes, front.offset + (mib << 20))?;
+        File::open(&whole)?.read_exact_at(&mut bytes, exported.offset + (mib << 20))?;
         std::fs::write(&part, bytes)?;
         Ok(part)
     }
 
-    fn store_has_pattern(&self, front: &ExportedDevice, mib: u64, seed: u64) -> Result<()> {
+    fn store_has_pattern(&self, exported: &ExportedDevice, mib: u64, seed: u64) -> Result<()> {
         Pattern::new(seed)
-            .compare(&self.witnessed(front, mib)?, WRITTEN_MIB)
-            .with_context(|| format!("the store's {}", front.disk))
+            .compare(&self.copy_from_store(exported, mib)?, WRITTEN_MIB)
+            .with_context(|| format!("the store's {}", exported.disk))
     }
 
     pub fn data_matches_in_both_directions(&mut self) -> Result<()> {
-        for front in &self.fronts {
-            Pattern::new(self.seed).write(&front.device, WRITTEN_MIB).context(front.disk)?;
-            self.store_has_pattern(front, 0, self.seed)?;
-            self.store.change(front.disk, &format!("write -P 90 {} 1M", front.offset + (5 << 20)))?;
+        for exported in &self.exported_devices {
+            Pattern::new(self.seed).write(&exported.device, WRITTEN_MIB).context(exported.disk)?;
+            self.store_has_pattern(exported, 0, self.seed)?;
+            self.store
+                .run_qemu_io(exported.disk, &format!("write -P 90 {} 1M", exported.offset + (5 << 20)))?;
             let read = self.store.network().dir.join("read.raw");
-            let operands = [format!("if={}", front.device.display()), format!("of={}", read.display())];
+            let operands = [format!("if={}", exported.device.display()), format!("of={}", read.display())];
             dd(&[&operands[..], &["iflag=direct", "skip=5", "count=1"].map(Into::into)].concat())?;
             ensure!(
                 std::fs::read(&read)? == vec![90; 1 << 20],
                 "{}: the device does not return the data written to the store",
-                front.disk
+                exported.disk
             );
         }
         Ok(())
     }
 
     pub fn status_lists_devices(&mut self) -> Result<()> {
-        self.wait_until(false)?;
+        self.wait_for_degraded(false)?;
         let (devices, list) = (self.run("devices")?, self.run("remote list")?);
         let status = self.node.plinth(&["status"])?.output()?.stdout;
-        let attached = self.fronts[3].device.display().to_string();
-        for (front, user) in
-            self.fronts.iter().zip([&format!("{IQN} LUN 1"), "/dev/drbd0", "/dev/far/one", &attached])
-        {
-            let has =
-                |table: &str| table.lines().any(|line| line.starts_with(&front.name) && line.contains(user));
+        let attached = self.exported_devices[3].device.display().to_string();
+        for (exported, user) in self.exported_devices.iter().zip([
+            &format!("{IQN} LUN 1"),
+            "/dev/drbd0",
+            "/dev/far/one",
+            &attached,
+        ]) {
+            let has = |table: &str| {
+                table.lines().any(|line| line.starts_with(&exported.name) && line.contains(user))
+            };
             ensure!(
-                has(&devices) && has(&list) && status.contains(&front.name),
+                has(&devices) && has(&list) && status.contains(&exported.name),
                 "{user}:\n{devices}{list}{status}"
             );
-            let explained = self.run(&format!("explain {}", front.name))?;
+            let explained = self.run(&format!("explain {}", exported.name))?;
             ensure!(
                 explained.contains("64.0 MiB") && explained.ends_with("The disk is available.\n"),
                 "{explained}"
             );
         }
-        let result = self.node.plinth(&["remote", "remove", &self.fronts[2].name])?.output()?;
+        let result = self.node.plinth(&["remote", "remove", &self.exported_devices[2].name])?.output()?;
         ensure!(result.code == Some(28) && result.stderr.contains("/dev/far/one"), "{}", result.text());
         Ok(())
     }
 
     pub fn killed_under_load(&mut self) -> Result<()> {
-        let (stop, devices) =
-            (AtomicBool::new(false), self.fronts.iter().map(|f| f.device.clone()).collect::<Vec<_>>());
+        let (stop, devices) = (
+            AtomicBool::new(false),
+            self.exported_devices.iter().map(|f| f.device.clone()).collect::<Vec<_>>(),
+        );
         let seeds: Vec<AtomicU64> = devices.iter().map(|_| AtomicU64::new(self.seed)).collect();
         let load = |device: &Path, done: &AtomicU64| {
             while !stop.load(SeqCst) {
@@ -210,15 +219,18 @@ impl<'a> StackFixture<'a> {
         };
         let wait_for_progress = || {
             let before: Vec<u64> = seeds.iter().map(|seed| seed.load(SeqCst)).collect();
-            let have = || seeds.iter().zip(&before).all(|(seed, before)| seed.load(SeqCst) >= before + 2);
-            until(WAIT_TIMEOUT, "all loads make progress", || Ok((stop.load(SeqCst) || have()).then_some(())))
+            let have_progressed =
+                || seeds.iter().zip(&before).all(|(seed, before)| seed.load(SeqCst) >= before + 2);
+            until(WAIT_TIMEOUT, "all loads make progress", || {
+                Ok((stop.load(SeqCst) || have_progressed()).then_some(()))
+            })
         };
         std::thread::scope(|scope| {
             let loads: Vec<_> =
                 devices.iter().zip(&seeds).map(|(device, seed)| scope.spawn(|| load(device, seed))).collect();
             let outage = wait_for_progress().and_then(|()| {
                 self.store.kill();
-                let noticed = self.wait_until(true);
+                let noticed = self.wait_for_degraded(true);
                 self.store.restart().and(noticed).and_then(|()| wait_for_progress())
             });
             stop.store(true, SeqCst);
@@ -227,59 +239,64 @@ impl<'a> StackFixture<'a> {
                 .try_for_each(|load| load.join().map_err(|_| anyhow!("a load panicked"))?)
                 .and(outage)
         })?;
-        self.fronts
+        self.exported_devices
             .iter()
             .zip(&seeds)
-            .try_for_each(|(front, seed)| self.store_has_pattern(front, 0, seed.load(SeqCst)))?;
-        self.wait_until(false)
+            .try_for_each(|(exported, seed)| self.store_has_pattern(exported, 0, seed.load(SeqCst)))?;
+        self.wait_for_degraded(false)
     }
 
     /// Writes to unallocated space, because a killed qcow2 server loses unflushed allocations.
-    pub fn unflushed(&mut self) -> Result<()> {
+    pub fn flush_persists_earlier_writes(&mut self) -> Result<()> {
         let source = self.store.network().dir.join("source.raw");
         File::create(&source)?;
         Pattern::new(1000).write(&source, WRITTEN_MIB)?;
         // Keep the devices open, because the last close flushes a device.
-        let open = |front: &ExportedDevice| File::options().write(true).open(&front.device);
-        let held = self.fronts.iter().map(open).collect::<Result<Vec<_>, _>>()?;
-        for front in &self.fronts {
-            let operands = [format!("if={}", source.display()), format!("of={}", front.device.display())];
+        let open = |exported: &ExportedDevice| File::options().write(true).open(&exported.device);
+        let held = self.exported_devices.iter().map(open).collect::<Result<Vec<_>, _>>()?;
+        for exported in &self.exported_devices {
+            let operands = [format!("if={}", source.display()), format!("of={}", exported.device.display())];
             dd(&[&operands[..], &["oflag=direct", "seek=8"].map(Into::into)].concat())?;
         }
         self.store.kill();
         self.store.restart()?;
         held.iter().try_for_each(File::sync_all)?;
-        self.fronts.iter().try_for_each(|front| self.store_has_pattern(front, 8, 1000))
+        self.exported_devices.iter().try_for_each(|exported| self.store_has_pattern(exported, 8, 1000))
     }
 
-    pub fn restarted(&mut self) -> Result<()> {
+    pub fn daemon_restarts_during_outage(&mut self) -> Result<()> {
         self.seed = 2000;
-        self.fronts.iter().try_for_each(|front| Pattern::new(self.seed).write(&front.device, WRITTEN_MIB))?;
+        self.exported_devices
+            .iter()
+            .try_for_each(|exported| Pattern::new(self.seed).write(&exported.device, WRITTEN_MIB))?;
         // Devices that are in use are handed over to the next daemon.
-        let _held =
-            self.fronts.iter().map(|front| File::open(&front.device)).collect::<Result<Vec<_>, _>>()?;
+        let _held = self
+            .exported_devices
+            .iter()
+            .map(|exported| File::open(&exported.device))
+            .collect::<Result<Vec<_>, _>>()?;
         self.store.kill();
-        let (seed, lun) = (self.seed, self.fronts[0].device.clone());
-        let waits = std::thread::spawn(move || Pattern::new(seed).compare(&lun, WRITTEN_MIB));
-        let name = &self.fronts[0].name;
+        let (seed, lun) = (self.seed, self.exported_devices[0].device.clone());
+        let reader = std::thread::spawn(move || Pattern::new(seed).compare(&lun, WRITTEN_MIB));
+        let name = &self.exported_devices[0].name;
         let noticed =
             until(WAIT_TIMEOUT, "the LUN's read waits", || Ok(self.degraded()?.contains(name).then_some(())));
         let restarted = noticed.and_then(|()| self.node.stop()).and_then(|()| self.node.launch());
         self.store.restart().and(restarted)?;
         // The read may fail, because the LUN has no backing store for a while.
-        drop(waits.join());
-        for front in &self.fronts {
+        drop(reader.join());
+        for exported in &self.exported_devices {
             let mut last = Ok(());
-            let is_back = until(WAIT_TIMEOUT, front.disk, || {
-                last = Pattern::new(seed).compare(&front.device, WRITTEN_MIB);
+            let is_back = until(WAIT_TIMEOUT, exported.disk, || {
+                last = Pattern::new(seed).compare(&exported.device, WRITTEN_MIB);
                 Ok(last.as_ref().ok().copied())
             });
-            last.and(is_back).context(front.disk)?;
-            Pattern::new(seed + 1).write(&front.device, WRITTEN_MIB).context(front.disk)?;
-            self.store_has_pattern(front, 0, seed + 1)?;
+            last.and(is_back).context(exported.disk)?;
+            Pattern::new(seed + 1).write(&exported.device, WRITTEN_MIB).context(exported.disk)?;
+            self.store_has_pattern(exported, 0, seed + 1)?;
         }
         self.seed += 1;
-        self.wait_until(false)
+        self.wait_for_degraded(false)
     }
 
     pub fn migrates_off_remote_disks(&mut self) -> Result<()> {
@@ -289,16 +306,16 @@ impl<'a> StackFixture<'a> {
             offset: 1 << 20,
             device: PathBuf::new(),
         };
-        let old = &self.fronts[2].name;
+        let old = &self.exported_devices[2].name;
         self.run(&format!("vgextend far {}", next.name))?;
         self.run(&format!("pvmove -i 1 {old}"))?;
         self.run(&format!("vgreduce far {old}"))?;
         self.run(&format!("remote remove {old}"))?;
-        Pattern::new(self.seed).compare(&self.fronts[2].device, WRITTEN_MIB)?;
+        Pattern::new(self.seed).compare(&self.exported_devices[2].device, WRITTEN_MIB)?;
         self.store_has_pattern(&next, 0, self.seed)?;
         self.client.logout(IQN, "127.0.0.1:3260")?;
         let (detach, remove) =
-            (format!("detach {}", self.fronts[3].name), format!("remote remove {}", next.name));
+            (format!("detach {}", self.exported_devices[3].name), format!("remote remove {}", next.name));
         for command in
             ["tgt-admin --force --delete ALL", "drbdadm down r0", "vgchange -an far", &detach, &remove]
         {

@@ -42,9 +42,9 @@ pub trait RemoteStore {
     /// Returns the targets.conf lines for a LUN on the disk.
     fn backing_store(&self, disk: &str) -> String;
     /// Returns the disk's format and location, so that QEMU can read it independently of Plinth.
-    fn witness(&self, disk: &str) -> [String; 2];
+    fn format_and_location(&self, disk: &str) -> [String; 2];
     /// Runs the qemu-io `command` on the disk.
-    fn change(&mut self, disk: &str, command: &str) -> Result<()>;
+    fn run_qemu_io(&mut self, disk: &str, command: &str) -> Result<()>;
     /// Kills the server that holds the data with SIGKILL.
     fn kill(&mut self);
     fn restart(&mut self) -> Result<()>;

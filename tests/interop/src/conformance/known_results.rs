@@ -37,8 +37,8 @@ pub fn contradiction(test: &str, kind: LunKind) -> Option<&'static Contradiction
     CONTRADICTIONS.iter().find(|c| test.starts_with(c.tests) && c.kinds.contains(&kind))
 }
 
-/// Whether the suite is run with `--dataloss` and `--allow-sanitize` on `kind`. Without the first, the tool skips what writes
-/// to the medium, but also refuses to send PERSISTENT RESERVE OUT.
+/// Whether the suite is run with `--dataloss` and `--allow-sanitize` on `kind`. Without `--dataloss`, the tool skips
+/// tests that write to the medium, and also refuses to send PERSISTENT RESERVE OUT.
 pub fn data_loss(suite: &str, kind: LunKind) -> bool {
     kind != LunKind::ReadOnly
         || suite == "ReadOnly"

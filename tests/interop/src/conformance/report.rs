@@ -77,18 +77,18 @@ pub fn print(results: &Results, prints_baseline: bool) -> bool {
             cells: results.columns.iter().map(|(kind, c)| (*kind, c.get(test))).collect(),
         })
         .collect();
-    table(&rows, results);
-    details(&rows);
-    for death in &results.crashes {
-        println!("the target died in {death}");
+    print_table(&rows, results);
+    print_details(&rows);
+    for crash in &results.crashes {
+        println!("the target died in {crash}");
     }
     if prints_baseline {
-        baseline(&rows);
+        print_baseline(&rows);
     }
-    judgement(&rows, results) && results.crashes.is_empty()
+    print_verdict(&rows, results) && results.crashes.is_empty()
 }
 
-fn table(rows: &[Row<'_>], results: &Results) {
+fn print_table(rows: &[Row<'_>], results: &Results) {
     let width = rows.iter().map(|r| r.test.len()).max().unwrap_or(0);
     print!("{:width$} ", "test");
     results.columns.iter().for_each(|(kind, _)| print!(" {:>9}", kind.name()));
@@ -116,7 +116,7 @@ fn table(rows: &[Row<'_>], results: &Results) {
 }
 
 /// Prints why tests failed, were skipped or are excused, with one line per distinct reason.
-fn details(rows: &[Row<'_>]) {
+fn print_details(rows: &[Row<'_>]) {
     for row in rows {
         let mut reasons: Vec<(String, Vec<&str>)> = Vec::new();
         for (kind, outcome) in &row.cells {
@@ -127,13 +127,13 @@ fn details(rows: &[Row<'_>]) {
             }
         }
         for (reason, kinds) in reasons {
-            let (what, cause) = reason.split_once(' ').unwrap_or((&reason, ""));
-            println!("{what:7} {} on {}: {cause}", row.test, kinds.join(", "));
+            let (keyword, cause) = reason.split_once(' ').unwrap_or((&reason, ""));
+            println!("{keyword:7} {} on {}: {cause}", row.test, kinds.join(", "));
         }
     }
 }
 
-fn baseline(rows: &[Row<'_>]) {
+fn print_baseline(rows: &[Row<'_>]) {
     for (name, wanted) in [("FAILS", Verdict::Fails), ("SKIPS", Verdict::NeverFullyPassed)] {
         println!("const STOCK_{name}: &[&str] = &[");
         rows.iter().filter(|r| r.verdict() == wanted).for_each(|r| println!("    \"{}\",", r.test));
@@ -141,7 +141,7 @@ fn baseline(rows: &[Row<'_>]) {
     }
 }
 
-fn judgement(rows: &[Row<'_>], results: &Results) -> bool {
+fn print_verdict(rows: &[Row<'_>], results: &Results) -> bool {
     let count = |wanted: Verdict| rows.iter().filter(|r| r.verdict() == wanted).count();
     let (good, never, fails) =
         (count(Verdict::Passes), count(Verdict::NeverFullyPassed), count(Verdict::Fails));

@@ -56,10 +56,10 @@ pub fn run(target: Implementation, kinds: &[LunKind], is_wanted: &dyn Fn(&str) -
     let programs = Programs::locate(target, scratch.path())?;
     let mut results = Results { tests, columns: Vec::new(), crashes: Vec::new() };
     for &kind in kinds {
-        let mut round = KindRun::start(&programs, scratch.path(), kind)?;
-        round.run(&results.tests)?;
-        results.columns.push((kind, round.column));
-        results.crashes.extend(round.crashes);
+        let mut kind_run = KindRun::start(&programs, scratch.path(), kind)?;
+        kind_run.run(&results.tests)?;
+        results.columns.push((kind, kind_run.column));
+        results.crashes.extend(kind_run.crashes);
     }
     Ok(results)
 }
@@ -114,10 +114,10 @@ impl KindRun {
             return Ok(());
         }
         if !known_results::needs_process_per_test(suite) {
-            self.process(suite, suite, &mut pending)?;
+            self.run_tool(suite, suite, &mut pending)?;
         }
         while let Some(test) = pending.first().cloned() {
-            self.process(suite, &test, &mut pending)?;
+            self.run_tool(suite, &test, &mut pending)?;
             if pending.first() == Some(&test) {
                 pending.remove(0);
                 self.column.insert(test, TestOutcome::Failed("no verdict, even when run alone".to_owned()));
@@ -127,10 +127,10 @@ impl KindRun {
     }
 
     /// Runs one process of the tool, for a suite or a single test.
-    fn process(&mut self, suite: &str, what: &str, pending: &mut Vec<String>) -> Result<()> {
-        let log = self.logs.join(format!("{what}.log"));
+    fn run_tool(&mut self, suite: &str, selection: &str, pending: &mut Vec<String>) -> Result<()> {
+        let log = self.logs.join(format!("{selection}.log"));
         let limit = Duration::from_secs(if suite == "Sanitize" { 600 } else { 150 });
-        let mut run = TestCommand::new(TOOL).limit(limit).args(["-V", "-t", &format!("ALL.{what}")]);
+        let mut run = TestCommand::new(TOOL).limit(limit).args(["-V", "-t", &format!("ALL.{selection}")]);
         if known_results::data_loss(suite, self.kind) {
             run = run.args(["--dataloss", "--allow-sanitize"]);
         }
@@ -146,7 +146,11 @@ impl KindRun {
         }
         let died = !self.target.is_running();
         if died {
-            self.crashes.push(format!("{what} on {}: {}", self.kind.name(), tail(&self.target.log(), 5)));
+            self.crashes.push(format!(
+                "{selection} on {}: {}",
+                self.kind.name(),
+                tail(&self.target.log(), 5)
+            ));
             self.target.restart()?;
         }
         if let Some(test) = open {

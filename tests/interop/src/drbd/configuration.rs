@@ -52,14 +52,16 @@ struct Case {
 
 /// Registers the cases.
 pub fn register(round: &mut CaseGroup<'_, '_>) {
-    let good = || read(include_str!("good.txt"));
+    let good = || parse_cases(include_str!("good.txt"));
     round.add("configurations_are_read_like_stock", move || {
-        check_all(&good(), |case, binary| same(case, binary, "\n"))
+        check_all(&good(), |case, binary| assert_same_output(case, binary, "\n"))
     });
     round.add("configuration_with_crlf_is_read_like_stock", move || {
-        check_all(&good()[..1], |case, binary| same(case, binary, "\r\n"))
+        check_all(&good()[..1], |case, binary| assert_same_output(case, binary, "\r\n"))
     });
-    round.add("invalid_configurations_are_rejected", || check_all(&read(include_str!("bad.txt")), refused));
+    round.add("invalid_configurations_are_rejected", || {
+        check_all(&parse_cases(include_str!("bad.txt")), assert_rejected)
+    });
 }
 
 /// Checks every configuration, and reports all that fail.
@@ -77,7 +79,7 @@ fn check_all(cases: &[Case], check: fn(&Case, &Path) -> Result<()>) -> Result<()
 }
 
 /// Parses a file of cases. The file's first lines describe its format.
-fn read(text: &str) -> Vec<Case> {
+fn parse_cases(text: &str) -> Vec<Case> {
     let mut cases: Vec<Case> = Vec::new();
     let mut lines = text.lines().skip_while(|line| !line.starts_with("== ")).peekable();
     while let Some(line) = lines.next() {
@@ -122,23 +124,24 @@ fn run_drbdadm(program: TestCommand, dir: &Path, command: &str, node: &str) -> R
     program.env("__DRBD_NODE__", node).env("DRBD_DRIVER_VERSION_OVERRIDE", "8.4.0").output()
 }
 
-fn both(binary: &Path, dir: &Path, command: &str, node: &str) -> Result<(Output, Output)> {
+fn run_both_tools(binary: &Path, dir: &Path, command: &str, node: &str) -> Result<(Output, Output)> {
     let stock = run_drbdadm(TestCommand::new(STOCK_DRBDADM).args(["-p", "/bin/true"]), dir, command, node)?;
     Ok((stock, run_drbdadm(TestCommand::new(binary).arg("drbdadm"), dir, command, node)?))
 }
 
-fn same(case: &Case, binary: &Path, line_end: &str) -> Result<()> {
+fn assert_same_output(case: &Case, binary: &Path, line_end: &str) -> Result<()> {
     let dir = write_case_files(case, line_end)?;
     for node in NODES {
         for command in COMMANDS {
-            let (stock, ours) = both(binary, dir.path(), command, node)?;
+            let (stock, ours) = run_both_tools(binary, dir.path(), command, node)?;
             let is_same = (stock.code, &stock.stdout) == (ours.code, &ours.stdout);
             let differs = case.differences.iter().any(|(of, _)| of.split_once(' ') == Some((node, command)));
-            let anything = case.differences.iter().any(|(of, _)| of.strip_suffix(" *") == Some(node));
-            if anything && *command != "dump" {
+            let all_commands_differ =
+                case.differences.iter().any(|(of, _)| of.strip_suffix(" *") == Some(node));
+            if all_commands_differ && *command != "dump" {
                 continue;
             }
-            let differs = differs || anything;
+            let differs = differs || all_commands_differ;
             if is_same == differs {
                 let verdict = if differs { "is identical, but should differ" } else { "differs" };
                 bail!(
@@ -154,9 +157,9 @@ fn same(case: &Case, binary: &Path, line_end: &str) -> Result<()> {
     Ok(())
 }
 
-fn refused(case: &Case, binary: &Path) -> Result<()> {
+fn assert_rejected(case: &Case, binary: &Path) -> Result<()> {
     let dir = write_case_files(case, "\n")?;
-    let (stock, ours) = both(binary, dir.path(), "dump", "alice")?;
+    let (stock, ours) = run_both_tools(binary, dir.path(), "dump", "alice")?;
     ensure!(ours.code == Some(10), "Plinth exited with {:?}: {}", ours.code, ours.text());
     for text in &case.expected {
         ensure!(ours.stderr.contains(text.as_str()), "Plinth's output lacks {text:?}:\n{}", ours.stderr);
@@ -178,7 +181,7 @@ mod tests {
     #[test]
     fn there_are_enough_cases_and_all_disable_usage_count() {
         let all: Vec<Case> =
-            [include_str!("good.txt"), include_str!("bad.txt")].into_iter().flat_map(read).collect();
+            [include_str!("good.txt"), include_str!("bad.txt")].into_iter().flat_map(parse_cases).collect();
         assert!(all.len() >= 60, "{}", all.len());
         for case in &all {
             assert!(case.files.first().is_some_and(|(name, _)| name == "drbd.conf"), "{}", case.name);

@@ -88,14 +88,14 @@ impl DrbdmetaPair<'_> {
     }
 
     /// Runs a tool, which must succeed, and returns its standard output.
-    fn done(&self, tool: Tool, image: &Path, location: &str, args: &[&str]) -> Result<String> {
+    fn run_ok(&self, tool: Tool, image: &Path, location: &str, args: &[&str]) -> Result<String> {
         let output = self.run(tool, image, location, args)?;
         ensure!(output.ok(), "{tool:?} {args:?}: {:?}\n{}", output.code, output.text());
         Ok(output.stdout)
     }
 
     /// Runs the same command with both tools on their own images. The exit codes and the resulting images must match.
-    fn same(&self, images: [&Path; 2], location: &str, args: &[&str]) -> Result<()> {
+    fn assert_same_result(&self, images: [&Path; 2], location: &str, args: &[&str]) -> Result<()> {
         let codes: Vec<Option<i32>> = TOOLS
             .iter()
             .zip(images)
@@ -150,22 +150,24 @@ fn assert_images_equal_outside(stock: &Path, ours: &Path, part: Range<u64>) -> R
 }
 
 /// Strips from a dump the lines with its time and origin, and the flags, which the stock tool prints as 0.
-fn facts(dump: &str) -> String {
-    let is_fact = |line: &&str| !line.contains("flags 0x");
-    dump.lines().skip_while(|l| !l.starts_with("version")).filter(is_fact).collect::<Vec<_>>().join("\n")
+fn comparable_dump(dump: &str) -> String {
+    let is_compared = |line: &&str| !line.contains("flags 0x");
+    dump.lines().skip_while(|l| !l.starts_with("version")).filter(is_compared).collect::<Vec<_>>().join("\n")
 }
 
 /// Registers the cases.
 pub fn register(round: &mut CaseGroup<'_, '_>) {
     round.add("metadata_is_created_like_stock", || create(&DrbdmetaPair::new(&our_binary()?)?));
-    round.add("metadata_is_changed_like_stock", || change(&DrbdmetaPair::new(&our_binary()?)?));
-    round.add("metadata_dumps_are_interchangeable", || restore(&DrbdmetaPair::new(&our_binary()?)?));
-    round.add("activity_log_is_applied_like_stock", || crash(&DrbdmetaPair::new(&our_binary()?)?));
-    round.add("metadata_follows_a_growing_device", || grow(&DrbdmetaPair::new(&our_binary()?)?));
+    round.add("metadata_is_changed_like_stock", || check_changes(&DrbdmetaPair::new(&our_binary()?)?));
+    round.add("metadata_dumps_are_interchangeable", || {
+        check_dump_and_restore(&DrbdmetaPair::new(&our_binary()?)?)
+    });
+    round.add("activity_log_is_applied_like_stock", || check_apply_al(&DrbdmetaPair::new(&our_binary()?)?));
+    round.add("metadata_follows_a_growing_device", || check_resize(&DrbdmetaPair::new(&our_binary()?)?));
     round.add("metadata_errors_match_stock", || errors_match_stock(&DrbdmetaPair::new(&our_binary()?)?));
 }
 
-fn create(both: &DrbdmetaPair<'_>) -> Result<()> {
+fn create(pair: &DrbdmetaPair<'_>) -> Result<()> {
     let stripes: [&[&str]; 3] = [
         &[],
         &["--al-stripes", "4", "--al-stripe-size-kB", "64"],
@@ -178,24 +180,26 @@ fn create(both: &DrbdmetaPair<'_>) -> Result<()> {
                 continue;
             }
             for options in stripes.into_iter().take(if bytes > 1 << 36 { 1 } else { 3 }) {
-                let images = [both.image("stock", bytes)?, both.image("ours", bytes)?];
+                let images = [pair.image("stock", bytes)?, pair.image("ours", bytes)?];
                 let args = [&["create-md"], options].concat();
-                let what = || format!("{bytes} bytes, {location}, {options:?}");
-                both.same([&images[0], &images[1]], location, &args).with_context(what)?;
+                let describe_case = || format!("{bytes} bytes, {location}, {options:?}");
+                pair.assert_same_result([&images[0], &images[1]], location, &args)
+                    .with_context(describe_case)?;
                 let run_tool = |tool, image| {
-                    both.run(tool, image, location, &["dump-md"]).map(|o| (o.code, facts(&o.stdout)))
+                    pair.run(tool, image, location, &["dump-md"])
+                        .map(|o| (o.code, comparable_dump(&o.stdout)))
                 };
                 let (stock, ours) = (run_tool(Tool::Stock, &images[1])?, run_tool(Tool::Plinth, &images[0])?);
-                ensure!(stock == ours, "{}: dumps differ:\n{stock:?}\n{ours:?}", what());
+                ensure!(stock == ours, "{}: dumps differ:\n{stock:?}\n{ours:?}", describe_case());
             }
         }
     }
     Ok(())
 }
 
-fn change(both: &DrbdmetaPair<'_>) -> Result<()> {
+fn check_changes(pair: &DrbdmetaPair<'_>) -> Result<()> {
     for location in ["internal", "flex-external"] {
-        let images = [both.image("stock", 64 * MIB)?, both.image("ours", 64 * MIB)?];
+        let images = [pair.image("stock", 64 * MIB)?, pair.image("ours", 64 * MIB)?];
         for line in [
             "create-md",
             "outdate",
@@ -215,10 +219,10 @@ fn change(both: &DrbdmetaPair<'_>) -> Result<()> {
             "get-gi",
         ] {
             let args: Vec<&str> = line.split(' ').collect();
-            both.same([&images[0], &images[1]], location, &args)?;
+            pair.assert_same_result([&images[0], &images[1]], location, &args)?;
             for query in ["get-gi", "dstate", "read-dev-uuid"] {
                 let run_query =
-                    |tool, image| both.run(tool, image, location, &[query]).map(|o| (o.code, o.stdout));
+                    |tool, image| pair.run(tool, image, location, &[query]).map(|o| (o.code, o.stdout));
                 let (stock, ours) =
                     (run_query(Tool::Stock, &images[1])?, run_query(Tool::Plinth, &images[0])?);
                 ensure!(stock == ours, "{query} after {line}: stock {stock:?}, ours {ours:?}");
@@ -229,7 +233,7 @@ fn change(both: &DrbdmetaPair<'_>) -> Result<()> {
 }
 
 /// Writes the metadata of a device that has been in use, with a random bitmap.
-fn used(
+fn write_used_metadata(
     image: &Path,
     bytes: u64,
     stripes: LogStripes,
@@ -268,24 +272,24 @@ fn used(
     Ok((superblock, layout))
 }
 
-fn restore(both: &DrbdmetaPair<'_>) -> Result<()> {
+fn check_dump_and_restore(pair: &DrbdmetaPair<'_>) -> Result<()> {
     let flags = SuperblockFlags::CONSISTENT.with(SuperblockFlags::LOG_CLEAN, true);
     for bytes in [4 * MIB + 512, 300 * MIB + 1536, 1024 * MIB, 40 * 1024 * MIB] {
-        let original = both.image("original", bytes)?;
-        let (superblock, layout) = used(&original, bytes, LogStripes::default(), flags)?;
+        let original = pair.image("original", bytes)?;
+        let (superblock, layout) = write_used_metadata(&original, bytes, LogStripes::default(), flags)?;
         let dump = |tool, name: &str| -> Result<PathBuf> {
-            let path = both.dir.path().join(name);
-            std::fs::write(&path, both.done(tool, &original, "internal", &["dump-md"])?)?;
+            let path = pair.dir.path().join(name);
+            std::fs::write(&path, pair.run_ok(tool, &original, "internal", &["dump-md"])?)?;
             Ok(path)
         };
         let (theirs, ours) = (dump(Tool::Stock, "stock.txt")?, dump(Tool::Plinth, "ours.txt")?);
         let (a, b) = (std::fs::read_to_string(&theirs)?, std::fs::read_to_string(&ours)?);
-        ensure!(facts(&a) == facts(&b), "the dumps of {bytes} bytes differ");
+        ensure!(comparable_dump(&a) == comparable_dump(&b), "the dumps of {bytes} bytes differ");
         for tool in TOOLS {
-            both.done(tool, &original, "internal", &["verify-dump", &ours.to_string_lossy()])?;
+            pair.run_ok(tool, &original, "internal", &["verify-dump", &ours.to_string_lossy()])?;
             for (text, flags) in [(&ours, flags), (&theirs, SuperblockFlags(0))] {
-                let image = both.image("restored", bytes)?;
-                both.done(tool, &image, "internal", &["restore-md", &text.to_string_lossy()])?;
+                let image = pair.image("restored", bytes)?;
+                pair.run_ok(tool, &image, "internal", &["restore-md", &text.to_string_lossy()])?;
                 // Adjust the fields that a dump does not contain.
                 let expected = Superblock { flags, log_extents: 257, ..superblock }.encode(&layout);
                 File::options().write(true).open(&original)?.write_all_at(&expected, layout.superblock)?;
@@ -300,7 +304,7 @@ fn restore(both: &DrbdmetaPair<'_>) -> Result<()> {
 }
 
 /// Logs writes to random extents, like a primary that then crashes.
-fn write(
+fn log_random_writes(
     image: &Path,
     layout: &MetadataLayout,
     slots: u16,
@@ -332,7 +336,7 @@ fn write(
     Ok(())
 }
 
-fn crash(both: &DrbdmetaPair<'_>) -> Result<()> {
+fn check_apply_al(pair: &DrbdmetaPair<'_>) -> Result<()> {
     let mut random = SeededRandom::new(9);
     let primary = SuperblockFlags(SuperblockFlags::PRIMARY.0 | SuperblockFlags::CONSISTENT.0);
     for (bytes, stripes, slots, count) in [
@@ -346,23 +350,25 @@ fn crash(both: &DrbdmetaPair<'_>) -> Result<()> {
         for flags in [primary, SuperblockFlags::CONSISTENT] {
             // The stock tool leaves a torn block unchanged if the log has no transactions.
             for torn in [false, true].into_iter().take(if count == 0 { 1 } else { 2 }) {
-                let what = || format!("{bytes} bytes, {slots} slots, {count} writes, {flags:?}, torn {torn}");
-                let images = [both.image("stock", bytes)?, both.image("ours", bytes)?];
-                let (_, layout) = used(&images[0], bytes, stripes, flags)?;
-                write(&images[0], &layout, slots, count, &mut random)?;
+                let describe_case =
+                    || format!("{bytes} bytes, {slots} slots, {count} writes, {flags:?}, torn {torn}");
+                let images = [pair.image("stock", bytes)?, pair.image("ours", bytes)?];
+                let (_, layout) = write_used_metadata(&images[0], bytes, stripes, flags)?;
+                log_random_writes(&images[0], &layout, slots, count, &mut random)?;
                 if torn {
                     let block = layout.log + random.below(stripes.log_blocks().into()) * 4096;
                     File::options().write(true).open(&images[0])?.write_all_at(&[0xee; 512], block + 1024)?;
                 }
                 copy(&images[0], &images[1])?;
-                let run_tool = |tool, image| both.run(tool, image, "internal", &["apply-al"]);
+                let run_tool = |tool, image| pair.run(tool, image, "internal", &["apply-al"]);
                 let (stock, ours) = (run_tool(Tool::Stock, &images[0])?, run_tool(Tool::Plinth, &images[1])?);
                 let marked =
                     |o: &Output| o.stderr.lines().find(|l| l.starts_with("Marked")).map(str::to_owned);
                 let (a, b) = ((stock.code, marked(&stock)), (ours.code, marked(&ours)));
-                ensure!(a == b, "{}: stock {a:?}, ours {b:?}", what());
-                assert_images_equal(&images[0], &images[1]).with_context(what)?;
-                both.same([&images[0], &images[1]], "internal", &["apply-al"]).with_context(what)?;
+                ensure!(a == b, "{}: stock {a:?}, ours {b:?}", describe_case());
+                assert_images_equal(&images[0], &images[1]).with_context(describe_case)?;
+                pair.assert_same_result([&images[0], &images[1]], "internal", &["apply-al"])
+                    .with_context(describe_case)?;
             }
         }
     }
@@ -370,24 +376,24 @@ fn crash(both: &DrbdmetaPair<'_>) -> Result<()> {
 }
 
 /// Compares the dumped bits instead of the images' bytes, because the stock tool misplaces the bitmap if the new one is larger.
-fn grow(both: &DrbdmetaPair<'_>) -> Result<()> {
+fn check_resize(pair: &DrbdmetaPair<'_>) -> Result<()> {
     let flags = SuperblockFlags::CONSISTENT.with(SuperblockFlags::LOG_CLEAN, true);
     for (before, after) in
         [(64, 80), (64, 100), (129, 200), (900, 5000)].map(|(before, after)| (before * MIB, after * MIB))
     {
-        let images = [both.image("stock", before)?, both.image("ours", before)?];
+        let images = [pair.image("stock", before)?, pair.image("ours", before)?];
         for (tool, image) in TOOLS.into_iter().zip(&images) {
-            used(image, before, LogStripes::default(), flags)?;
-            both.done(tool, image, "internal", &["set-gi", "5"])?;
+            write_used_metadata(image, before, LogStripes::default(), flags)?;
+            pair.run_ok(tool, image, "internal", &["set-gi", "5"])?;
             let bits = |text: &str| text.split_once("\nbm {").map(|parts| parts.1.to_owned());
-            let dumped = bits(&both.done(Tool::Plinth, image, "internal", &["dump-md"])?);
+            let dumped = bits(&pair.run_ok(Tool::Plinth, image, "internal", &["dump-md"])?);
             File::options().write(true).open(image)?.set_len(after)?;
             // Each tool uses the other tool's record to find the old location of the metadata.
             let code =
-                both.run(TOOLS[usize::from(tool == Tool::Stock)], image, "internal", &["get-gi"])?.code;
+                pair.run(TOOLS[usize::from(tool == Tool::Stock)], image, "internal", &["get-gi"])?.code;
             ensure!(code == Some(1), "metadata was found although the device has grown: {code:?}");
-            both.done(tool, image, "internal", &["check-resize"])?;
-            let moved = bits(&both.done(Tool::Plinth, image, "internal", &["dump-md"])?);
+            pair.run_ok(tool, image, "internal", &["check-resize"])?;
+            let moved = bits(&pair.run_ok(Tool::Plinth, image, "internal", &["dump-md"])?);
             let is_larger = before.div_ceil(128 * MIB) != after.div_ceil(128 * MIB);
             ensure!(
                 moved == dumped || (tool == Tool::Stock && is_larger),
@@ -398,10 +404,10 @@ fn grow(both: &DrbdmetaPair<'_>) -> Result<()> {
     Ok(())
 }
 
-fn errors_match_stock(both: &DrbdmetaPair<'_>) -> Result<()> {
-    let small = both.image("small", 69120)?;
-    let empty = both.image("empty", 64 * MIB)?;
-    let absent = both.dir.path().join("absent");
+fn errors_match_stock(pair: &DrbdmetaPair<'_>) -> Result<()> {
+    let small = pair.image("small", 69120)?;
+    let empty = pair.image("empty", 64 * MIB)?;
+    let absent = pair.dir.path().join("absent");
     for (image, location, line) in [
         (&small, "internal", "create-md"),
         (&small, "flex-external", "create-md"),
@@ -426,16 +432,16 @@ fn errors_match_stock(both: &DrbdmetaPair<'_>) -> Result<()> {
         (&empty, "internal", "restore-md /nonexistent"),
     ] {
         let args: Vec<&str> = line.split(' ').collect();
-        let codes = TOOLS.map(|tool| both.run(tool, image, location, &args).ok().and_then(|o| o.code));
+        let codes = TOOLS.map(|tool| pair.run(tool, image, location, &args).ok().and_then(|o| o.code));
         ensure!(codes[0] == codes[1] && codes[0].is_some(), "{location} {line}: exit codes {codes:?}");
     }
     for (program, args) in [("mkfs.ext4", &["-q", "-F"][..]), ("mkswap", &[])] {
-        let image = both.image("data", 64 * MIB)?;
+        let image = pair.image("data", 64 * MIB)?;
         TestCommand::new(program).args(args).arg(&image).success()?;
         let before = blocks(&image)?;
         for tool in TOOLS {
             for location in ["internal", "flex-external"] {
-                let code = both.run(tool, &image, location, &["create-md"])?.code;
+                let code = pair.run(tool, &image, location, &["create-md"])?.code;
                 ensure!(
                     code == Some(40) && blocks(&image)? == before,
                     "{tool:?} on an image formatted by {program}: {code:?}"

@@ -24,7 +24,7 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 pub fn register(round: &mut CaseGroup<'_, '_>) {
     round.add("drbdsetup_options_match_stock", || options(&our_binary()?));
     round.add("pair_output_matches_recorded_drbd", pair_output_matches_recording);
-    round.add("resource_agent_moves_the_primary", agent);
+    round.add("resource_agent_moves_the_primary", agent_moves_primary);
 }
 
 /// Returns the commands that the stock tool's help lists.
@@ -38,7 +38,7 @@ fn commands() -> Result<Vec<String>> {
 }
 
 /// Returns the lines of an XML description as a set, ignoring the order of an option's choices.
-fn facts(xml: &str) -> BTreeSet<(String, String)> {
+fn option_lines(xml: &str) -> BTreeSet<(String, String)> {
     let mut option = String::new();
     let mut found = BTreeSet::new();
     for line in xml.lines().map(str::trim) {
@@ -56,7 +56,7 @@ fn options(binary: &Path) -> Result<()> {
     for command in all {
         let stock = TestCommand::new(STOCK_DRBDSETUP).args(["xml-help", &command]).success()?.stdout;
         let ours = TestCommand::new(binary).args(["drbdsetup", "xml-help", &command]).success()?.stdout;
-        let (stock, ours) = (facts(&stock), facts(&ours));
+        let (stock, ours) = (option_lines(&stock), option_lines(&ours));
         let missing: Vec<_> = stock.difference(&ours).collect();
         let more: Vec<_> = ours.difference(&stock).collect();
         ensure!(
@@ -86,8 +86,8 @@ fn start(dir: &Path) -> Result<[Node; 2]> {
         std::fs::create_dir_all(dir.join("root/etc"))?;
         std::fs::write(dir.join("root/etc/drbd.conf"), &text)?;
         // The daemon's handlers also need the node name.
-        let around = vec!["env".to_owned(), format!("__DRBD_NODE__={name}")];
-        let node = Node::start_in(&programs, &dir, DaemonEnv { wrapper: around, ..DaemonEnv::default() })?;
+        let wrapper = vec!["env".to_owned(), format!("__DRBD_NODE__={name}")];
+        let node = Node::start_in(&programs, &dir, DaemonEnv { wrapper, ..DaemonEnv::default() })?;
         adm(&node, name, "drbdadm -- --force create-md r0").success()?;
         Ok::<_, anyhow::Error>(node)
     };
@@ -109,7 +109,7 @@ fn ocf(node: &Node, name: &str, dir: &Path, action: &str) -> Result<(Option<i32>
     Ok((result.code, result.text()))
 }
 
-fn agent() -> Result<()> {
+fn agent_moves_primary() -> Result<()> {
     let dir = tempfile::Builder::new().prefix("plinth-agent-").tempdir()?;
     for program in ["crm_master", "crm_resource"] {
         std::os::unix::fs::symlink("/bin/true", dir.path().join(program))?;
@@ -127,7 +127,7 @@ fn agent() -> Result<()> {
     adm(&alice, "alice", "drbdadm primary --force r0").success()?;
     adm(&alice, "alice", "drbdsetup wait-sync 0 --wfc-timeout=60").success()?;
     expect_code(&alice, "alice", "demote", 0)?;
-    for (node, name, others) in [(&alice, "alice", &bob), (&bob, "bob", &alice)] {
+    for (node, name, peer) in [(&alice, "alice", &bob), (&bob, "bob", &alice)] {
         expect_code(node, name, "promote", 0)?;
         expect_code(node, name, "monitor", 8)?;
         let device = node.root().join("dev/drbd0");
@@ -135,7 +135,7 @@ fn agent() -> Result<()> {
         ensure!(name == "alice" || found == "alice\n", "{name} read {found:?}");
         let write = format!("echo {name} | dd of={} conv=notrunc,fsync status=none", device.display());
         TestCommand::new("sh").args(["-ec", &write]).success()?;
-        let refused = adm(others, "the other", "drbdsetup primary 0").output()?;
+        let refused = adm(peer, "the other", "drbdsetup primary 0").output()?;
         ensure!(refused.code == Some(11), "both nodes are primary: {}", refused.text());
         expect_code(node, name, "demote", 0)?;
         ensure!(!device.is_symlink(), "{} still exists", device.display());
@@ -189,13 +189,13 @@ fn pair_output_matches_recording() -> Result<()> {
         let expected: String = std::iter::from_fn(|| lines.next_if(|line| !is_step(line)))
             .map(|line| format!("{line}\n"))
             .collect();
-        let what = || format!("{part}: {line}");
+        let describe_step = || format!("{part}: {line}");
         match kind {
-            "! " => drop(adm(node, name, command).success().with_context(what)?),
+            "! " => drop(adm(node, name, command).success().with_context(describe_step)?),
             "~ " => {
                 let wanted = format!("{command}\n{expected}");
                 let mut last = String::new();
-                let found = until(WAIT_TIMEOUT, &what(), || {
+                let found = until(WAIT_TIMEOUT, &describe_step(), || {
                     last = output_of(node, name, "drbdadm status r0")?;
                     Ok(last.contains(wanted.trim_end()).then_some(()))
                 });
@@ -203,7 +203,11 @@ fn pair_output_matches_recording() -> Result<()> {
             }
             _ => {
                 let ours = output_of(node, name, command)?;
-                ensure!(ours == expected, "{}\nstock output:\n{expected}Plinth's output:\n{ours}", what());
+                ensure!(
+                    ours == expected,
+                    "{}\nstock output:\n{expected}Plinth's output:\n{ours}",
+                    describe_step()
+                );
                 steps += 1;
             }
         }

@@ -120,7 +120,7 @@ impl DrbdFixture {
         std::fs::write(dir.join("peer.conf"), configuration(specs, dir, me.trim(), &theirs))?;
         let node = Node::start(programs, dir, None)?;
         let (logs, dir) = (logs.to_owned(), dir.to_owned());
-        let rig = DrbdFixture {
+        let fixture = DrbdFixture {
             node: RwLock::new(node),
             shell: Mutex::new(None),
             cached_states: Mutex::new(None),
@@ -131,12 +131,12 @@ impl DrbdFixture {
             links,
             forwards,
         };
-        rig.boot()?;
-        rig.plinth_drbdadm("-- --force create-md all")?;
-        rig.peer("drbdadm -- --force create-md all")?;
-        rig.plinth_drbdadm("up all")?;
-        rig.peer("drbdadm up all")?;
-        Ok(rig)
+        fixture.boot()?;
+        fixture.plinth_drbdadm("-- --force create-md all")?;
+        fixture.peer("drbdadm -- --force create-md all")?;
+        fixture.plinth_drbdadm("up all")?;
+        fixture.peer("drbdadm up all")?;
+        Ok(fixture)
     }
 
     /// Cuts the guest's power and boots it again. Its disks keep their contents.
@@ -229,27 +229,27 @@ impl DrbdFixture {
     pub fn resource(&self, name: &str) -> Result<ResourcePair<'_>> {
         let minor = self.specs.iter().position(|spec| spec.name == name);
         let minor = minor.with_context(|| format!("no resource {name}"))?;
-        Ok(ResourcePair { rig: self, minor, name: self.specs[minor].name })
+        Ok(ResourcePair { fixture: self, minor, name: self.specs[minor].name })
     }
 }
 
 /// One resource on both nodes.
 #[derive(Clone, Copy)]
 pub struct ResourcePair<'a> {
-    pub rig: &'a DrbdFixture,
+    pub fixture: &'a DrbdFixture,
     minor: usize,
     pub name: &'static str,
 }
 
 impl ResourcePair<'_> {
-    /// Runs `drbdadm WORDS RESOURCE` on the Plinth node.
+    /// Runs `drbdadm ARGS RESOURCE` on the Plinth node.
     pub fn plinth_drbdadm(&self, args: &str) -> Result<String> {
-        self.rig.plinth_drbdadm(&format!("{args} {}", self.name))
+        self.fixture.plinth_drbdadm(&format!("{args} {}", self.name))
     }
 
-    /// Runs `drbdadm WORDS RESOURCE` in the guest.
+    /// Runs `drbdadm ARGS RESOURCE` in the guest.
     pub fn peer(&self, args: &str) -> Result<String> {
-        self.rig.peer(&format!("drbdadm {args} {}", self.name))
+        self.fixture.peer(&format!("drbdadm {args} {}", self.name))
     }
 
     /// The device in the guest.
@@ -259,61 +259,63 @@ impl ResourcePair<'_> {
 
     /// Attaches Plinth's device as a block device of this host.
     pub fn attach(&self) -> Result<PathBuf> {
-        let result = self.rig.with_node(|n| n.plinth(&["attach", &self.device()]))?.success()?;
+        let result = self.fixture.with_node(|n| n.plinth(&["attach", &self.device()]))?.success()?;
         let device = result.stdout.split_whitespace().find(|word| word.starts_with("/dev/loop"));
         Ok(device.with_context(|| format!("no loop device in {:?}", result.stdout))?.into())
     }
 
     pub fn detach(&self) -> Result<()> {
-        self.rig.with_node(|n| n.plinth(&["detach", &self.device()]))?.success().map(drop)
+        self.fixture.with_node(|n| n.plinth(&["detach", &self.device()]))?.success().map(drop)
     }
 
     /// Cuts or restores the link.
-    pub fn link(&self, up: bool) -> Result<()> {
-        for relay in lock(&self.rig.links[self.minor]).iter_mut() {
+    pub fn set_link(&self, up: bool) -> Result<()> {
+        for relay in lock(&self.fixture.links[self.minor]).iter_mut() {
             if up { relay.restore()? } else { relay.cut() }
         }
-        lock(&self.rig.cached_states).take();
+        lock(&self.fixture.cached_states).take();
         Ok(())
     }
 
     /// Returns the state reported by Plinth and by the kernel.
     pub fn states(&self) -> Result<[VolumeState; 2]> {
-        let ours = self.rig.with_node(|n| n.root().join("run/plinth/proc/drbd"));
+        let ours = self.fixture.with_node(|n| n.root().join("run/plinth/proc/drbd"));
         // The file does not exist while the daemon is starting.
         let ours = std::fs::read_to_string(ours).unwrap_or_default();
-        let theirs = self.rig.peer_states()?;
+        let theirs = self.fixture.peer_states()?;
         let found =
             |text: &str| parse(text, self.minor).with_context(|| format!("no such device in:\n{text}"));
         Ok([found(&ours)?, found(&theirs)?])
     }
 
     /// Waits until both nodes are up to date with `roles` (Plinth's first), then checks that their disks are identical.
-    pub fn same(&self, roles: [&str; 2]) -> Result<()> {
-        self.both(roles, ["UpToDate"; 2])?;
-        if !["protocol A", "protocol B"].iter().any(|name| self.rig.specs[self.minor].net.contains(name)) {
+    pub fn wait_until_identical(&self, roles: [&str; 2]) -> Result<()> {
+        self.wait_until_connected(roles, ["UpToDate"; 2])?;
+        if !["protocol A", "protocol B"].iter().any(|name| self.fixture.specs[self.minor].net.contains(name))
+        {
             return self.compare();
         }
-        // These protocols complete a write before the peer's disk has it. Nothing copies a lost write later, so that still fails.
+        // These protocols complete a write before the peer's disk has it. Waiting cannot hide a lost write, because nothing
+        // copies it later.
         let converged = until(WAIT_TIMEOUT, "the peer's disk catches up", || Ok(self.compare().ok()));
         converged.or_else(|_| self.compare())
     }
 
     /// Waits until both nodes report that they are connected, with these roles and disk states (Plinth's first).
-    pub fn both(&self, roles: [&str; 2], disks: [&str; 2]) -> Result<()> {
+    pub fn wait_until_connected(&self, roles: [&str; 2], disks: [&str; 2]) -> Result<()> {
         let swapped = |pair: [&str; 2]| [pair[1].to_owned(), pair[0].to_owned()];
         let mut last = None;
         let what = format!("{}: both are connected, {roles:?}, {disks:?}", self.name);
         let found = until(WAIT_TIMEOUT, &what, || {
             std::thread::sleep(Duration::from_millis(200));
             let Ok([ours, theirs]) = self.states() else { return Ok(None) };
-            let good = [&ours, &theirs].iter().all(|s| s.connection == "Connected")
+            let is_expected = [&ours, &theirs].iter().all(|s| s.connection == "Connected")
                 && ours.roles == roles
                 && ours.disks == disks
                 && theirs.roles == swapped(roles)
                 && theirs.disks == swapped(disks);
             last = Some([ours, theirs]);
-            Ok(good.then_some(()))
+            Ok(is_expected.then_some(()))
         });
         found.with_context(|| format!("{last:?}"))
     }
@@ -324,12 +326,12 @@ impl ResourcePair<'_> {
         let [own, peer] = connections;
         let (volume, transition) = (format!("block drbd{}: conn(", self.minor), format!("-> {own} )"));
         until(WAIT_TIMEOUT, &format!("{}: {connections:?} in the logs", self.name), || {
-            let log = std::fs::read_to_string(self.rig.with_node(|node| node.log().to_owned()))
+            let log = std::fs::read_to_string(self.fixture.with_node(|node| node.log().to_owned()))
                 .context("plinthd's log")?;
             if !log.lines().any(|line| line.contains(&volume) && line.contains(&transition)) {
                 return Ok(None);
             }
-            let count = self.rig.peer(&format!("dmesg | grep -c '{volume}.*-> {peer} )' || true"))?;
+            let count = self.fixture.peer(&format!("dmesg | grep -c '{volume}.*-> {peer} )' || true"))?;
             Ok((count.trim() != "0").then_some(()))
         })
     }
@@ -337,7 +339,7 @@ impl ResourcePair<'_> {
     /// Corrupts blocks of one disk without its node's knowledge.
     pub fn corrupt(&self, ours: bool, blocks: &[u64]) -> Result<()> {
         let side = if ours { "ours" } else { "peer" };
-        let path = self.rig.dir.join(format!("{side}{}.img", self.minor));
+        let path = self.fixture.dir.join(format!("{side}{}.img", self.minor));
         let file = std::fs::File::options().write(true).open(path)?;
         blocks.iter().try_for_each(|block| file.write_all_at(b"spoilt", block * 4096 + 100))?;
         Ok(())
@@ -345,7 +347,7 @@ impl ResourcePair<'_> {
 
     /// The data of one disk, without its metadata.
     fn data(&self, side: &str) -> Result<Vec<u8>> {
-        let file = std::fs::File::open(self.rig.dir.join(format!("{side}{}.img", self.minor)))?;
+        let file = std::fs::File::open(self.fixture.dir.join(format!("{side}{}.img", self.minor)))?;
         let bytes = file.metadata()?.len();
         let mut block = vec![0; BLOCK];
         file.read_exact_at(&mut block, (bytes & !4095) - 4096)?;

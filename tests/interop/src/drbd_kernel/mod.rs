@@ -33,8 +33,8 @@ pub fn register(suite: &mut Suite<'_>, args: &Args) {
 fn run(deaths: u32) -> Result<()> {
     let (image, scratch, logs) = (image::prepare()?, tempfile::tempdir()?, logs()?);
     let programs = Programs::locate(Implementation::Ours, scratch.path())?;
-    let rig = fixture::DrbdFixture::start(&programs, image, scratch.path(), &logs, scenarios::SPECS)?;
-    let result = scenarios::run(&rig, deaths);
+    let fixture = fixture::DrbdFixture::start(&programs, image, scratch.path(), &logs, scenarios::SPECS)?;
+    let result = scenarios::run(&fixture, deaths);
     // This saves the daemon's log, which is needed most after a failure.
-    result.and(rig.finish(&logs))
+    result.and(fixture.finish(&logs))
 }

@@ -40,19 +40,20 @@ pub const SPECS: &[ResourceSpec] = &[
 ];
 
 /// Runs one scenario on each resource concurrently, and then the crash scenarios.
-pub fn run(rig: &DrbdFixture, deaths: u32) -> Result<()> {
+pub fn run(fixture: &DrbdFixture, deaths: u32) -> Result<()> {
     type Scenario = fn(ResourcePair<'_>) -> Result<()>;
     let scenarios: [(&str, &str, Scenario); 6] = [
         ("cut", "the link is cut", resyncs_after_link_cut),
         ("moves", "a file system moves between the nodes", takes_over_from_kernel),
-        ("both", "two primaries", both_write),
-        ("digests", "protocol B, digests, verify", digests),
-        ("behind", "protocol A, a full bitmap", behind),
+        ("both", "two primaries", two_primaries_write),
+        ("digests", "protocol B, digests, verify", verify_finds_corruption),
+        ("behind", "protocol A, a full bitmap", lagging_peer_resyncs),
         ("ahead", "a congested link", pulls_ahead_when_congested),
     ];
     let results = std::thread::scope(|scope| {
-        let threads = scenarios
-            .map(|(resource, name, run)| scope.spawn(move || step(name, || run(rig.resource(resource)?))));
+        let threads = scenarios.map(|(resource, name, run)| {
+            scope.spawn(move || step(name, || run(fixture.resource(resource)?)))
+        });
         threads.map(|thread| thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
     });
     let failures: Vec<_> =
@@ -60,17 +61,19 @@ pub fn run(rig: &DrbdFixture, deaths: u32) -> Result<()> {
     ensure!(failures.is_empty(), "{}", failures.join("\n\n"));
 
     let killed =
-        || step("our daemon is killed while both write", || writes_survive_crash(rig, DrbdFixture::kill));
+        || step("our daemon is killed while both write", || writes_survive_crash(fixture, DrbdFixture::kill));
     killed()?;
     for _ in 0..deaths {
         killed()?;
-        step("our daemon is killed during resyncs", || in_resyncs(rig, DrbdFixture::kill))?;
+        step("our daemon is killed during resyncs", || resyncs_survive_crash(fixture, DrbdFixture::kill))?;
         step("the kernel loses power while both write", || {
-            writes_survive_crash(rig, DrbdFixture::cut_power)
+            writes_survive_crash(fixture, DrbdFixture::cut_power)
         })?;
-        step("the kernel loses power during resyncs", || in_resyncs(rig, DrbdFixture::cut_power))?;
+        step("the kernel loses power during resyncs", || {
+            resyncs_survive_crash(fixture, DrbdFixture::cut_power)
+        })?;
         step("both crash while writing, and swap disks", || {
-            writes_survive_crash(rig, DrbdFixture::exchange_disks)
+            writes_survive_crash(fixture, DrbdFixture::exchange_disks)
         })?;
     }
     Ok(())
@@ -79,44 +82,44 @@ pub fn run(rig: &DrbdFixture, deaths: u32) -> Result<()> {
 /// The initial sync goes from Plinth to the kernel. The link is then cut while Plinth writes, and only the changed blocks are
 /// resynced.
 fn resyncs_after_link_cut(pair: ResourcePair<'_>) -> Result<()> {
-    pair.both(BOTH_SECONDARY, ["Inconsistent"; 2])?;
+    pair.wait_until_connected(BOTH_SECONDARY, ["Inconsistent"; 2])?;
     pair.plinth_drbdadm("primary --force")?;
     let device = pair.attach()?;
     scatter(&device, 1, 60, 5000)?;
-    pair.same(PRIMARY_SECONDARY)?;
+    pair.wait_until_identical(PRIMARY_SECONDARY)?;
     std::thread::scope(|scope| -> Result<()> {
         let writer = scope.spawn(|| scatter(&device, 2, 200, 2000));
         std::thread::sleep(Duration::from_millis(300));
-        pair.link(false)?;
+        pair.set_link(false)?;
         writer.join().ok().context("the writer panicked")?
     })?;
     // On a fast host, the writer may have finished before the cut.
     scatter(&device, 4, 50, 2000)?;
     let before = pair.states()?[1].received;
-    pair.link(true)?;
-    pair.same(PRIMARY_SECONDARY)?;
+    pair.set_link(true)?;
+    pair.wait_until_identical(PRIMARY_SECONDARY)?;
     let copied = pair.states()?[1].received - before;
     ensure!(copied > 0 && copied <= 8000, "{copied} KiB were resynced, expected 1 to 8000");
     // Repeat, disconnecting with drbdadm instead.
     pair.peer("disconnect")?;
     scatter(&device, 3, 20, 5000)?;
     pair.peer("connect")?;
-    pair.same(PRIMARY_SECONDARY)?;
+    pair.wait_until_identical(PRIMARY_SECONDARY)?;
     pair.detach()?;
     pair.plinth_drbdadm("secondary")?;
-    pair.same(BOTH_SECONDARY)
+    pair.wait_until_identical(BOTH_SECONDARY)
 }
 
 /// The initial sync comes from the kernel, which creates a file system. Plinth then becomes primary and verifies it.
 fn takes_over_from_kernel(pair: ResourcePair<'_>) -> Result<()> {
-    pair.both(BOTH_SECONDARY, ["Inconsistent"; 2])?;
+    pair.wait_until_connected(BOTH_SECONDARY, ["Inconsistent"; 2])?;
     pair.peer("primary --force")?;
     let device = pair.device();
-    let sums = pair.rig.peer(&format!(
+    let sums = pair.fixture.peer(&format!(
         "mkfs.ext4 -q {device} && mkdir -p /mnt/moves && mount {device} /mnt/moves && cd /mnt/moves && \
          for n in 1 2 3 4; do head -c 700001 /dev/urandom >f$n; done && sha256sum f* && cd / && umount /mnt/moves"
     ))?;
-    pair.same(["Secondary", "Primary"])?;
+    pair.wait_until_identical(["Secondary", "Primary"])?;
     pair.peer("secondary")?;
     pair.plinth_drbdadm("primary")?;
     let device = pair.attach()?;
@@ -128,35 +131,35 @@ fn takes_over_from_kernel(pair: ResourcePair<'_>) -> Result<()> {
         ensure!(found.starts_with(sum), "{file} differs on Plinth: checksum {found}, expected {sum}");
     }
     pair.detach()?;
-    pair.same(PRIMARY_SECONDARY)
+    pair.wait_until_identical(PRIMARY_SECONDARY)
 }
 
 /// Both nodes write, first mostly to different blocks and then to the same blocks.
-fn both_write(pair: ResourcePair<'_>) -> Result<()> {
-    pair.both(BOTH_SECONDARY, ["Inconsistent"; 2])?;
+fn two_primaries_write(pair: ResourcePair<'_>) -> Result<()> {
+    pair.wait_until_connected(BOTH_SECONDARY, ["Inconsistent"; 2])?;
     pair.plinth_drbdadm("-- --clear-bitmap new-current-uuid")?;
-    pair.same(BOTH_SECONDARY)?;
+    pair.wait_until_identical(BOTH_SECONDARY)?;
     pair.plinth_drbdadm("primary")?;
     pair.peer("primary")?;
-    pair.same(["Primary"; 2])?;
+    pair.wait_until_identical(["Primary"; 2])?;
     let device = pair.attach()?;
     for blocks in [3000, 16] {
-        pair.rig.peer(&format!("scatter {} 40 {blocks} & both=$!", pair.device()))?;
+        pair.fixture.peer(&format!("scatter {} 40 {blocks} & both=$!", pair.device()))?;
         scatter(&device, blocks, 100, blocks)?;
-        pair.rig.peer("wait $both")?;
-        pair.same(["Primary"; 2])?;
+        pair.fixture.peer("wait $both")?;
+        pair.wait_until_identical(["Primary"; 2])?;
     }
     pair.detach()
 }
 
 /// A verify from either side finds exactly the differing blocks, and a checksum-based resync repairs them.
-fn digests(pair: ResourcePair<'_>) -> Result<()> {
-    pair.both(BOTH_SECONDARY, ["Inconsistent"; 2])?;
+fn verify_finds_corruption(pair: ResourcePair<'_>) -> Result<()> {
+    pair.wait_until_connected(BOTH_SECONDARY, ["Inconsistent"; 2])?;
     pair.peer("primary --force")?;
-    pair.same(["Secondary", "Primary"])?;
-    pair.rig.peer(&format!("scatter {} 20 4000", pair.device()))?;
+    pair.wait_until_identical(["Secondary", "Primary"])?;
+    pair.fixture.peer(&format!("scatter {} 20 4000", pair.device()))?;
     pair.peer("secondary")?;
-    pair.same(BOTH_SECONDARY)?;
+    pair.wait_until_identical(BOTH_SECONDARY)?;
     // Each node finds the corruption on the other's disk. If there is a primary, DRBD resyncs the blocks from it at the next
     // connection.
     for ours in [true, false] {
@@ -171,97 +174,97 @@ fn digests(pair: ResourcePair<'_>) -> Result<()> {
         })?;
         adm(ours, "disconnect")?;
         adm(ours, "connect")?;
-        pair.same(roles)?;
+        pair.wait_until_identical(roles)?;
         adm(!ours, "secondary")?;
-        pair.same(BOTH_SECONDARY)?;
+        pair.wait_until_identical(BOTH_SECONDARY)?;
     }
     Ok(())
 }
 
 /// Tests a peer that lags behind. At this bitmap size, the kernel module drops the last bits on every attach. Its writes to those
 /// blocks must still reach Plinth.
-fn behind(pair: ResourcePair<'_>) -> Result<()> {
-    pair.both(BOTH_SECONDARY, ["Inconsistent"; 2])?;
+fn lagging_peer_resyncs(pair: ResourcePair<'_>) -> Result<()> {
+    pair.wait_until_connected(BOTH_SECONDARY, ["Inconsistent"; 2])?;
     pair.plinth_drbdadm("primary --force")?;
     let device = pair.attach()?;
-    pair.same(PRIMARY_SECONDARY)?;
+    pair.wait_until_identical(PRIMARY_SECONDARY)?;
     scatter(&device, 5, 100, 4096)?;
-    pair.same(PRIMARY_SECONDARY)?;
+    pair.wait_until_identical(PRIMARY_SECONDARY)?;
     pair.detach()?;
     pair.plinth_drbdadm("secondary")?;
-    pair.same(BOTH_SECONDARY)?;
+    pair.wait_until_identical(BOTH_SECONDARY)?;
     pair.plinth_drbdadm("disconnect")?;
     pair.peer("primary")?;
     let last = pair.bytes()? / 4096 - 1;
     let write = "dd if=/dev/urandom bs=4k count=1 oflag=direct";
     for block in [9, last] {
-        pair.rig.peer(&format!("{write} of={} seek={block}", pair.device()))?;
+        pair.fixture.peer(&format!("{write} of={} seek={block}", pair.device()))?;
     }
     for command in ["secondary", "down", "up"] {
         pair.peer(command)?;
     }
     pair.plinth_drbdadm("connect")?;
-    pair.same(BOTH_SECONDARY)
+    pair.wait_until_identical(BOTH_SECONDARY)
 }
 
 /// The writing node pulls ahead of a congested link, and later resyncs the blocks that it only marked in its bitmap.
 fn pulls_ahead_when_congested(pair: ResourcePair<'_>) -> Result<()> {
-    pair.both(BOTH_SECONDARY, ["Inconsistent"; 2])?;
+    pair.wait_until_connected(BOTH_SECONDARY, ["Inconsistent"; 2])?;
     pair.plinth_drbdadm("-- --clear-bitmap new-current-uuid")?;
-    pair.same(BOTH_SECONDARY)?;
+    pair.wait_until_identical(BOTH_SECONDARY)?;
     pair.plinth_drbdadm("primary")?;
     let device = pair.attach()?;
     scatter(&device, 7, 200, 4000)?;
     pair.wait_for_logged_states(["Ahead", "Behind"])?;
-    pair.same(PRIMARY_SECONDARY)?;
+    pair.wait_until_identical(PRIMARY_SECONDARY)?;
     pair.detach()?;
     pair.plinth_drbdadm("secondary")?;
     pair.peer("primary")?;
-    pair.rig
+    pair.fixture
         .peer(&format!("dd if=/dev/urandom of={} bs=64k count=60 conv=fsync & writer=$!", pair.device()))?;
     pair.wait_for_logged_states(["Behind", "Ahead"])?;
-    pair.rig.peer("wait $writer")?;
-    pair.same(["Secondary", "Primary"])
+    pair.fixture.peer("wait $writer")?;
+    pair.wait_until_identical(["Secondary", "Primary"])
 }
 
 /// Returns two resources that are in sync, regardless of which scenarios ran before.
-fn two(rig: &DrbdFixture) -> Result<[ResourcePair<'_>; 2]> {
-    let pairs = [rig.resource("cut")?, rig.resource("moves")?];
+fn two_synced_pairs(fixture: &DrbdFixture) -> Result<[ResourcePair<'_>; 2]> {
+    let pairs = [fixture.resource("cut")?, fixture.resource("moves")?];
     for pair in &pairs {
         if pair.states()?[0].disks[0] == "Inconsistent" {
-            pair.both(BOTH_SECONDARY, ["Inconsistent"; 2])?;
+            pair.wait_until_connected(BOTH_SECONDARY, ["Inconsistent"; 2])?;
             pair.plinth_drbdadm("-- --clear-bitmap new-current-uuid")?;
-            pair.same(BOTH_SECONDARY)?;
+            pair.wait_until_identical(BOTH_SECONDARY)?;
         }
     }
     Ok(pairs)
 }
 
 /// A node crashes and restarts while each node writes to a different device. Every acknowledged write must end up on both disks.
-fn writes_survive_crash(rig: &DrbdFixture, die: fn(&DrbdFixture) -> Result<()>) -> Result<()> {
-    let [cut, moves] = two(rig)?;
+fn writes_survive_crash(fixture: &DrbdFixture, crash: fn(&DrbdFixture) -> Result<()>) -> Result<()> {
+    let [cut, moves] = two_synced_pairs(fixture)?;
     cut.plinth_drbdadm("primary")?;
     moves.plinth_drbdadm("secondary")?;
     moves.peer("primary")?;
     let device = cut.attach()?;
-    rig.peer(&format!("scatter {} 1000 6000 & writer=$!", moves.device()))?;
+    fixture.peer(&format!("scatter {} 1000 6000 & writer=$!", moves.device()))?;
     std::thread::scope(|scope| {
         let writer = scope.spawn(|| scatter(&device, 6, 400, 5000));
         std::thread::sleep(Duration::from_secs(1));
-        die(rig)?;
+        crash(fixture)?;
         writer.join().ok().context("the writer panicked")?
     })?;
-    cut.same(PRIMARY_SECONDARY)?;
+    cut.wait_until_identical(PRIMARY_SECONDARY)?;
     cut.detach()?;
     cut.plinth_drbdadm("secondary")?;
-    rig.peer("kill ${writer:-} 2>/dev/null; wait; sleep 1")?;
+    fixture.peer("kill ${writer:-} 2>/dev/null; wait; sleep 1")?;
     moves.peer("secondary")?;
-    moves.same(BOTH_SECONDARY)
+    moves.wait_until_identical(BOTH_SECONDARY)
 }
 
 /// A node crashes during full resyncs in both directions.
-fn in_resyncs(rig: &DrbdFixture, die: fn(&DrbdFixture) -> Result<()>) -> Result<()> {
-    let [cut, moves] = two(rig)?;
+fn resyncs_survive_crash(fixture: &DrbdFixture, crash: fn(&DrbdFixture) -> Result<()>) -> Result<()> {
+    let [cut, moves] = two_synced_pairs(fixture)?;
     cut.plinth_drbdadm("primary")?;
     cut.plinth_drbdadm("invalidate-remote")?;
     moves.peer("primary")?;
@@ -272,11 +275,11 @@ fn in_resyncs(rig: &DrbdFixture, die: fn(&DrbdFixture) -> Result<()>) -> Result<
         });
         Ok(are_syncing.then_some(()))
     })?;
-    die(rig)?;
-    cut.same(PRIMARY_SECONDARY)?;
+    crash(fixture)?;
+    cut.wait_until_identical(PRIMARY_SECONDARY)?;
     cut.plinth_drbdadm("secondary")?;
     if moves.states()?[1].roles[0] == "Primary" {
         moves.peer("secondary")?;
     }
-    moves.same(BOTH_SECONDARY)
+    moves.wait_until_identical(BOTH_SECONDARY)
 }

@@ -62,8 +62,8 @@ impl<'a> DaemonMount<'a> {
     /// Creates the directory `name` with every kind of content, including a subdirectory `many` with `entries` entries.
     pub fn fill(&self, name: &str, entries: usize) -> Result<()> {
         let top = directory(&self.at, name)?;
-        contents(&top).context("contents")?;
-        directories(&top, entries).context("directories")?;
+        create_files(&top).context("contents")?;
+        create_directories(&top, entries).context("directories")?;
         create_special_files(&top).context("special files")?;
         let limit = ["limit", "-u", &OWNER_UID.to_string(), "-l", QUOTA_MIB, "-f"];
         self.node.command("gfs2_quota").args(limit).arg(&self.at).success()?;
@@ -139,7 +139,7 @@ fn file(at: &Path, name: &str, offset: u64, len: usize) -> Result<PathBuf> {
     Ok(path)
 }
 
-fn contents(top: &Path) -> Result<()> {
+fn create_files(top: &Path) -> Result<()> {
     // With 4 KiB blocks: the bytes that fit in a stuffed inode, the pointers in an inode, and the pointers in an indirect block.
     let (stuffed, direct, indirect) = (3864, 483u64, 509u64);
     let sizes = directory(top, "sizes")?;
@@ -170,7 +170,7 @@ fn contents(top: &Path) -> Result<()> {
     Ok(journaled.write_all(&content)?)
 }
 
-fn directories(top: &Path, entries: usize) -> Result<()> {
+fn create_directories(top: &Path, entries: usize) -> Result<()> {
     let many = directory(top, "many")?;
     let name = |number: usize| format!("{number:0width$}", width = 1 + number % 60);
     let gone = entries..entries + entries / 4;

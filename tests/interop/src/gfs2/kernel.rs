@@ -9,7 +9,7 @@ use testkit::command::{TestCommand, find_program};
 use testkit::wait::until;
 
 use super::daemon_mount::{ACL_UID, DaemonMount, LINES, MOUNT_OPTIONS, OWNER_UID};
-use super::{clean, make_file_system};
+use super::{assert_fsck_clean, make_file_system};
 use crate::kernel::guest::GuestConfig;
 use crate::kernel::image::Image;
 use crate::kernel::shell::GuestShell;
@@ -52,7 +52,7 @@ fn permission_check_command() -> String {
     )
 }
 
-fn same(ours: &str, theirs: &str) -> Result<()> {
+fn assert_same_tree(ours: &str, theirs: &str) -> Result<()> {
     let [ours, theirs] = [ours, theirs].map(|text| text.lines().collect::<BTreeSet<_>>());
     let only =
         |one: &BTreeSet<&str>, other| format!("{:#?}", one.difference(other).take(10).collect::<Vec<_>>());
@@ -66,7 +66,11 @@ fn same(ours: &str, theirs: &str) -> Result<()> {
 }
 
 /// Checks that the first `synced` files of a load are intact in `directory`. `run` executes the check on the side under test.
-fn has_load(directory: &str, synced: usize, run: impl FnOnce(&str) -> Result<String>) -> Result<()> {
+fn assert_load_intact(
+    directory: &str,
+    synced: usize,
+    run: impl FnOnce(&str) -> Result<String>,
+) -> Result<()> {
     let written = format!("for i in $(seq {synced}); do seq $i $((i * {LINES})); done | md5sum");
     let written = TestCommand::new("sh").args(["-c", &written]).success()?.stdout;
     let read = run(&format!("cd {directory} && cat $(seq {synced}) | md5sum"))?;
@@ -112,7 +116,7 @@ pub fn run(image: &Image, scratch: &Path, logs: &Path, entries: usize) -> Result
     let written = served.run(DESCRIBE_TREE_SCRIPT, timeout)?;
     served.check_quota_usage(&[])?;
     served.unmount()?;
-    clean(&whole).context("after Plinth wrote to it")?;
+    assert_fsck_clean(&whole).context("after Plinth wrote to it")?;
 
     make_file_system(&cut, 120, 4096, 1)?;
     let served = DaemonMount::mount(&mut node, &cut)?;
@@ -131,31 +135,31 @@ pub fn run(image: &Image, scratch: &Path, logs: &Path, entries: usize) -> Result
     for (name, device, ours) in [("whole", "vda", written), ("cut", "vdb", replayed)] {
         shell
             .run(&format!("mount -t gfs2 -o {MOUNT_OPTIONS} /dev/{device} /mnt/{name} && cd /mnt/{name}"))?;
-        same(&ours, &shell.run_for(DESCRIBE_TREE_SCRIPT, timeout)?)
+        assert_same_tree(&ours, &shell.run_for(DESCRIBE_TREE_SCRIPT, timeout)?)
             .with_context(|| format!("{name}, as the kernel reads it"))?;
     }
     shell.run("dmesg | grep 'vdb.*Replayed [1-9]'").context("the kernel had nothing to replay")?;
-    has_load("load", ours_synced, |line| shell.run(line))?;
+    assert_load_intact("load", ours_synced, |line| shell.run(line))?;
     shell.run(&format!("cd /mnt/whole && {} && {WORKLOAD_SCRIPT}", permission_check_command()))?;
     let whole_seen = shell.run_for(DESCRIBE_TREE_SCRIPT, timeout)?;
     shell.run(&format!("cd /mnt/cut && umount /mnt/whole && {WORKLOAD_SCRIPT}"))?;
     let of_theirs = format!("cd theirs && {DESCRIBE_TREE_SCRIPT}");
     let cut_seen = shell.run(&of_theirs)?;
     let theirs_synced = cut_power_during_writes(shell)?;
-    clean(&whole).context("after the kernel wrote to it")?;
+    assert_fsck_clean(&whole).context("after the kernel wrote to it")?;
 
     for (disk, line, theirs) in [(&whole, DESCRIBE_TREE_SCRIPT, whole_seen), (&cut, &of_theirs, cut_seen)] {
         let served = DaemonMount::mount(&mut node, disk)?;
-        same(&served.run(line, timeout)?, &theirs)
+        assert_same_tree(&served.run(line, timeout)?, &theirs)
             .with_context(|| format!("{}, as Plinth reads it", disk.display()))?;
         if *disk == cut {
-            has_load("their-load", theirs_synced, |line| served.run(line, timeout))?;
+            assert_load_intact("their-load", theirs_synced, |line| served.run(line, timeout))?;
         }
         // The kernel does not count root's usage.
         served.check_quota_usage(&[0])?;
         served.fill("ours-again", ENTRIES)?;
         served.unmount()?;
-        clean(disk).with_context(|| format!("{}, after both wrote to it", disk.display()))?;
+        assert_fsck_clean(disk).with_context(|| format!("{}, after both wrote to it", disk.display()))?;
     }
     node.stop()
 }

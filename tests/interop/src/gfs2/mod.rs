@@ -70,7 +70,7 @@ fn make_file_system(image: &Path, mib: u64, block_bytes: u32, journals: u32) -> 
 }
 
 /// Checks that neither Plinth's checker nor the stock fsck.gfs2 finds a fault.
-fn clean(image: &Path) -> Result<()> {
+fn assert_fsck_clean(image: &Path) -> Result<()> {
     let report = gfs2_check::check(&mut FileDisk::open(image, false)?)?;
     ensure!(report.is_clean(), "our checker: {:#?}", report.faults);
     let stock =
@@ -84,17 +84,17 @@ fn plinth_mkfs_passes_stock_fsck(scratch: &Path) -> Result<()> {
     for (block_bytes, journals) in [(512, 2), (1024, 1), (2048, 5), (4096, 1), (4096, 30)] {
         let what = || format!("block size {block_bytes}, {journals} journals");
         make_file_system(&image, 400, block_bytes, journals)?;
-        clean(&image).with_context(what)?;
+        assert_fsck_clean(&image).with_context(what)?;
         let mut mount = mounted(&image)?;
         fill(&mut mount, b"ours", 3000)?;
         mount.close()?;
-        clean(&image).with_context(|| format!("{}, filled", what()))?;
+        assert_fsck_clean(&image).with_context(|| format!("{}, filled", what()))?;
         std::fs::File::options().write(true).open(&image)?.set_len(700 << 20)?;
         let mut mount = mounted(&image)?;
         mount.grow()?;
         mount.add_journal(8)?;
         mount.close()?;
-        clean(&image).with_context(|| format!("{}, grown, with an added journal", what()))?;
+        assert_fsck_clean(&image).with_context(|| format!("{}, grown, with an added journal", what()))?;
     }
     std::fs::remove_file(image)?;
     Ok(())
@@ -117,7 +117,7 @@ fn stock_mkfs_passes_fsck_after_writes(scratch: &Path) -> Result<()> {
         let mut mount = mounted(&image)?;
         fill(&mut mount, b"ours", 3000)?;
         mount.close()?;
-        clean(&image).with_context(|| format!("block size {block_bytes}"))?;
+        assert_fsck_clean(&image).with_context(|| format!("block size {block_bytes}"))?;
     }
     std::fs::remove_file(image)?;
     Ok(())

@@ -41,7 +41,7 @@ fn difference(line: &str, ours: &Output, stock: &Output) -> Option<String> {
 }
 
 /// Runs the command lines with both tools, each on its own file `image` created by `prepare`.
-fn play(scratch: &Path, lines: &[String], prepare: &dyn Fn(&Path) -> Result<()>) -> Result<()> {
+fn compare_calls(scratch: &Path, lines: &[String], prepare: &dyn Fn(&Path) -> Result<()>) -> Result<()> {
     let (ours, stock) = (tempfile::tempdir_in(scratch)?, tempfile::tempdir_in(scratch)?);
     prepare(ours.path())?;
     prepare(stock.path())?;
@@ -57,7 +57,7 @@ fn play(scratch: &Path, lines: &[String], prepare: &dyn Fn(&Path) -> Result<()>)
     Ok(())
 }
 
-fn empty(dir: &Path) -> Result<()> {
+fn create_empty_image(dir: &Path) -> Result<()> {
     Ok(FileDisk::create(&dir.join("image"), 600 << 20).map(drop)?)
 }
 
@@ -72,7 +72,7 @@ pub fn mkfs(scratch: &Path) -> Result<()> {
         ["image 20000", "image 100", "image 999999", "image x", "nothing", "."]
             .map(|rest| format!("{made} {rest}")),
     );
-    play(scratch, &lines, &empty)
+    compare_calls(scratch, &lines, &create_empty_image)
 }
 
 pub fn tune(scratch: &Path) -> Result<()> {
@@ -82,9 +82,9 @@ pub fn tune(scratch: &Path) -> Result<()> {
     let checks = "-q -n image|-q -y image|-q -pf image|-n -y image|-z|-n nothing|-n";
     let tunes = tunes.split('|').map(|rest| format!("tunegfs2 {rest}"));
     let lines: Vec<String> = tunes.chain(checks.split('|').map(|rest| format!("fsck.gfs2 {rest}"))).collect();
-    play(scratch, &lines, &|dir| {
+    compare_calls(scratch, &lines, &|dir| {
         FileDisk::create(&dir.join("zeroes"), 1 << 20)?;
-        empty(dir)?;
+        create_empty_image(dir)?;
         ensure!(
             run(dir, false, &format!("mkfs.gfs2 -O -J 8 -t c:f -o format=1801 -U {UUID} image"))?.ok(),
             "mkfs.gfs2 failed"
@@ -95,7 +95,7 @@ pub fn tune(scratch: &Path) -> Result<()> {
 
 pub fn edit(scratch: &Path) -> Result<()> {
     let dir = tempfile::tempdir_in(scratch)?;
-    empty(dir.path())?;
+    create_empty_image(dir.path())?;
     ensure!(run(dir.path(), false, "mkfs.gfs2 -O -J 8 -j 2 -t c:f image")?.ok(), "mkfs.gfs2 failed");
     let all = "sb|size|master|root|jindex|per_node|journals|journal1|inum|statfs|rindex|quota|rg 1|rgs|rgcount|rgflags 1|17|4132|19|30|0xea60|sb master\
         |root blocktype|root blockalloc|root blockrg|root blockbits|30 blockalloc|60000 blockalloc|17 blockalloc|16 blockrg\

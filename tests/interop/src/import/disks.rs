@@ -24,7 +24,7 @@ const BOB: &str = "authmethod=CHAP username=bob password=SECRET-of-bob";
 const ALICE: &str =
     "authmethod=CHAP username=alice password=SECRET-of-alice username_in=store password_in=SECRET#of-store";
 
-pub fn same() -> Result<()> {
+pub fn kernel_sees_same_disks() -> Result<()> {
     let (star, dir, image) = (StarNetwork::create(1)?, tempfile::tempdir()?, image::prepare()?);
     let (dir, namespace) = (dir.path(), star.namespace(Host(1)));
     let (stock, shown) = tgt(dir, &namespace)?;
@@ -48,13 +48,13 @@ pub fn same() -> Result<()> {
         ("127.0.0.1:3261", 3261, "public", "eve", "", 1),
         (&tgt, 3260, "tgt", "eve", "", 2),
     ];
-    let mut see = |portal: &str, target: &str, initiator: &str, account: &str| {
+    let mut list_disks = |portal: &str, target: &str, initiator: &str, account: &str| {
         guest.run_for(
             &format!("see {portal} {IQN_PREFIX}:{target} {IQN_PREFIX}:{initiator} {account}"),
             COMMAND_TIMEOUT,
         )
     };
-    let before: Vec<String> = logins.iter().map(|l| see(l.0, l.2, l.3, l.4)).collect::<Result<_>>()?;
+    let before: Vec<String> = logins.iter().map(|l| list_disks(l.0, l.2, l.3, l.4)).collect::<Result<_>>()?;
     drop(stock);
     let node = Node::start(&Programs::locate(Implementation::Ours, dir)?, dir, Some(&namespace))?;
     until(COMMAND_TIMEOUT, "plinthd has the targets", || {
@@ -62,7 +62,7 @@ pub fn same() -> Result<()> {
         Ok((shown.matches(IQN_PREFIX).count() >= 3).then_some(()))
     })?;
     for ((_, port, target, initiator, account, disks), before) in logins.into_iter().zip(before) {
-        let after = see(&format!("10.0.2.2:{port}"), target, initiator, account)?;
+        let after = list_disks(&format!("10.0.2.2:{port}"), target, initiator, account)?;
         ensure!(
             before.matches("wwid=naa.6").count() == disks,
             "{initiator} at {target} should see {disks} disks:\n{before}"
@@ -70,7 +70,7 @@ pub fn same() -> Result<()> {
         ensure!(after == before, "{initiator} at {target} saw\n{before}and sees\n{after}");
         print!("{initiator} at {target}:\n{after}");
     }
-    let elsewhere = see("10.0.2.2:3260", "public", "eve", "")?;
+    let elsewhere = list_disks("10.0.2.2:3260", "public", "eve", "")?;
     ensure!(
         elsewhere.starts_with("refused"),
         "a target is reachable through a portal that it is not bound to: {elsewhere}"
@@ -163,8 +163,8 @@ fn configfs(saved: &Value) -> String {
             );
         }
         for acl in each(group, "node_acls") {
-            let own = format!("{at}/acls/{}", attribute_text(&acl["node_wwn"]));
-            out += &format!("mkdir {own}\n");
+            let acl_dir = format!("{at}/acls/{}", attribute_text(&acl["node_wwn"]));
+            out += &format!("mkdir {acl_dir}\n");
             for name in ["userid", "password"] {
                 let both = [
                     (format!("chap_{name}"), name.to_owned()),
@@ -172,11 +172,11 @@ fn configfs(saved: &Value) -> String {
                 ];
                 out.extend(
                     both.iter()
-                        .filter_map(|(key, file)| Some(put(format!("{own}/auth/{file}"), acl.get(key)?))),
+                        .filter_map(|(key, file)| Some(put(format!("{acl_dir}/auth/{file}"), acl.get(key)?))),
                 );
             }
             for mapped in each(acl, "mapped_luns") {
-                let lun = format!("{own}/lun_{}", mapped["index"]);
+                let lun = format!("{acl_dir}/lun_{}", mapped["index"]);
                 out += &format!("mkdir {lun}\nln -s {at}/lun/lun_{} {lun}/disk\n", mapped["tpg_lun"]);
                 out += &put(format!("{lun}/write_protect"), &mapped["write_protect"]);
             }

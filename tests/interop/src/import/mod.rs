@@ -28,7 +28,9 @@ pub fn register(suite: &mut Suite<'_>) {
     round.add("heartbeat_group_runs", || nodes::service(&[sample!("ha.cf"), sample!("haresources")]));
     round.add("pacemaker_group_runs", || nodes::service(&[sample!("corosync.conf"), sample!("cib.xml")]));
     round.add("drbd_disks_need_no_resync", nodes::replica);
-    round.add("qemu_sees_the_same_disks_as_from_lio_and_tgt", disks::same).timeout(LONG_TIMEOUT);
+    round
+        .add("qemu_sees_the_same_disks_as_from_lio_and_tgt", disks::kernel_sees_same_disks)
+        .timeout(LONG_TIMEOUT);
 }
 
 /// Imports `files`, given as names and texts, into the root under `dir`. Everything in them must be converted.

@@ -18,7 +18,7 @@ const SERVICE: Host = Host(201);
 const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Rewrites a sample to use the test network's addresses. Its fence devices point only to the nodes' own loopback interface.
-fn placed(text: &str) -> String {
+fn with_test_addresses(text: &str) -> String {
     let text = text.replace("192.0.2.200", &SERVICE.address().to_string()).replace("192.0.2.9", "127.0.0.1");
     HOSTS.iter().fold(text, |text, host| {
         let address = host.address().to_string();
@@ -41,7 +41,7 @@ fn start(star: &StarNetwork, dir: &Path) -> Result<Vec<Node>> {
 /// Checks that the service address in `files` starts on the second node, as the files specify.
 pub fn service(files: &[(&str, &str)]) -> Result<()> {
     let (star, dir) = (StarNetwork::create(2)?, tempfile::tempdir()?);
-    let files: Vec<_> = files.iter().map(|(name, text)| (*name, placed(text))).collect();
+    let files: Vec<_> = files.iter().map(|(name, text)| (*name, with_test_addresses(text))).collect();
     HOSTS.iter().try_for_each(|host| import(&dir.path().join(host.0.to_string()), &files).map(drop))?;
     TestCommand::new(our_binary()?).arg("keygen").env("PLINTH_ROOT", dir.path().join("1/root")).success()?;
     std::fs::copy(dir.path().join("1/root/etc/cluster/key"), dir.path().join("2/root/etc/cluster/key"))?;
@@ -64,23 +64,24 @@ pub fn service(files: &[(&str, &str)]) -> Result<()> {
 pub fn replica() -> Result<()> {
     let (star, dir) = (StarNetwork::create(2)?, tempfile::tempdir()?);
     for host in HOSTS {
-        let (own, disk) = (dir.path().join(host.0.to_string()), dir.path().join(format!("{}.img", host.0)));
+        let (node_dir, disk) =
+            (dir.path().join(host.0.to_string()), dir.path().join(format!("{}.img", host.0)));
         sparse_file(&disk, 8 << 20)?;
         for args in [&["create-md"][..], &["set-gi", "123456789ABCDEF0:0:0:0:1:1"]] {
             let meta = TestCommand::new(our_binary()?)
                 .args(["drbdmeta", "--force", "43", "v08"])
                 .arg(&disk)
                 .arg("internal");
-            meta.args(args).env("PLINTH_ROOT", own.join("root")).success()?;
+            meta.args(args).env("PLINTH_ROOT", node_dir.join("root")).success()?;
         }
         let (name, text) = sample!("drbd.conf");
-        let text = placed(text).replace("/srv/r0.img", &disk.to_string_lossy());
-        let report = star.run_in_namespace(host, || import(&own, &[(name, text)]))?;
+        let text = with_test_addresses(text).replace("/srv/r0.img", &disk.to_string_lossy());
+        let report = star.run_in_namespace(host, || import(&node_dir, &[(name, text)]))?;
         ensure!(report.contains("generation 123456789ABCDEF0"), "{report}");
     }
     let nodes = start(&star, dir.path())?;
-    let drbdadm = |node: &Node, word: &str| {
-        Ok::<_, anyhow::Error>(node.command("drbdadm").args([word, "r0"]).success()?.stdout)
+    let drbdadm = |node: &Node, command: &str| {
+        Ok::<_, anyhow::Error>(node.command("drbdadm").args([command, "r0"]).success()?.stdout)
     };
     nodes.iter().try_for_each(|node| drbdadm(node, "up").map(drop))?;
     until(WAIT_TIMEOUT, "both disks are up to date", || {

@@ -44,10 +44,10 @@ pub fn register<'a>(suite: &mut Suite<'a>, args: &'a Args) {
     round.add("qemu_works_with_lio", || run(PeerKind::Lio, args.mib)).timeout(LONG_TIMEOUT);
 }
 
-fn run(against: PeerKind, mib: u64) -> Result<()> {
+fn run(peer_kind: PeerKind, mib: u64) -> Result<()> {
     let scratch = tempfile::tempdir()?;
     let ours = Programs::locate(Implementation::Ours, scratch.path())?;
-    let peer = PeerTarget::start(against, &ours, &scratch.path().join("peer"), &logs()?, mib)?;
+    let peer = PeerTarget::start(peer_kind, &ours, &scratch.path().join("peer"), &logs()?, mib)?;
     let mut round = steps::PeerFixture::start(peer, &ours, &scratch.path().join("node"), mib)?;
     step("discovery", || round.discovery())?;
     step("wrong secrets are refused, each with its exit code", || round.wrong_secrets())?;

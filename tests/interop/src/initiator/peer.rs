@@ -36,9 +36,9 @@ enum PeerProcess {
 
 impl PeerTarget {
     /// Starts the target with a LUN slightly larger than `mib` MiB.
-    pub fn start(against: PeerKind, ours: &Programs, dir: &Path, logs: &Path, mib: u64) -> Result<Self> {
+    pub fn start(peer_kind: PeerKind, ours: &Programs, dir: &Path, logs: &Path, mib: u64) -> Result<Self> {
         let size_bytes = (mib + 16) << 20;
-        match against {
+        match peer_kind {
             PeerKind::Lio => {
                 let config =
                     LioConfig { iqn: IQN, size_bytes, account: ACCOUNT, target_account: TARGET_ACCOUNT };

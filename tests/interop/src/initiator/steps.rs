@@ -42,7 +42,7 @@ impl PeerFixture {
         Ok(())
     }
 
-    fn settings(&self, secret: &str, target_secret: &str, digest: &str) -> Result<()> {
+    fn configure_record(&self, secret: &str, target_secret: &str, digest: &str) -> Result<()> {
         let values = [
             ("node.session.auth.authmethod", "CHAP"),
             ("node.session.auth.username", ACCOUNT.0),
@@ -59,7 +59,7 @@ impl PeerFixture {
     pub fn wrong_secrets(&self) -> Result<()> {
         let wrong = "no-such-secret-here";
         for (secret, target_secret, wanted) in [(wrong, TARGET_ACCOUNT.1, 24), (ACCOUNT.1, wrong, 19)] {
-            self.settings(secret, target_secret, "None")?;
+            self.configure_record(secret, target_secret, "None")?;
             let output = self.node.iscsiadm(&["-m", "node", "-T", IQN, "-p", &self.portal, "--login"])?;
             ensure!(
                 output.code == Some(wanted),
@@ -99,7 +99,7 @@ impl PeerFixture {
 
     /// Checks that patterns survive another login and read as zeroes after an unmap.
     pub fn patterns(&mut self, digest: &str) -> Result<()> {
-        self.settings(ACCOUNT.1, TARGET_ACCOUNT.1, digest)?;
+        self.configure_record(ACCOUNT.1, TARGET_ACCOUNT.1, digest)?;
         self.seed += 1;
         let mut pattern = Pattern::new(self.seed);
         let disk = self.login(digest)?;
@@ -123,7 +123,7 @@ impl PeerFixture {
 
     /// Checks that a repeated login and a repeated logout each have their own exit code.
     pub fn repeated_login_and_logout(&self) -> Result<()> {
-        self.settings(ACCOUNT.1, TARGET_ACCOUNT.1, "None")?;
+        self.configure_record(ACCOUNT.1, TARGET_ACCOUNT.1, "None")?;
         let disk = self.login("None")?;
         let node = ["-m", "node", "-T", IQN, "-p", self.portal.as_str()];
         let again = self.node.iscsiadm(&[&node[..], &["--login"]].concat())?;

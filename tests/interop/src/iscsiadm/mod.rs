@@ -75,22 +75,25 @@ fn compare(dir: &Path, verbose: bool) -> Result<()> {
         target.add_target(tid, name)?;
     }
     let port = target.portals()[0].port();
-    let stage = IscsiadmFixture::set(dir, port)?;
+    let fixture = IscsiadmFixture::new(dir, port)?;
     let steps = script::steps();
     let (mut same, mut intended, mut wrong) = (0, 0, 0);
     for (count, step) in (1..).zip(&steps) {
-        let verdict = stage.step(step, verbose).with_context(|| step.line.clone())?;
+        let verdict = fixture.step(step, verbose).with_context(|| step.line.clone())?;
         match verdict {
             None if step.difference.is_some() => intended += 1,
             None => same += 1,
             Some(text) => {
                 wrong += 1;
                 println!("iscsiadm {}: {text}", step.line);
-                database::replace(&stage.stock_path.join("etc/iscsi"), &stage.plinth_path.join("etc/iscsi"))?;
+                database::replace(
+                    &fixture.stock_path.join("etc/iscsi"),
+                    &fixture.plinth_path.join("etc/iscsi"),
+                )?;
             }
         }
         if count % CALLS_PER_SWAP == 0 {
-            stage.exchange()?;
+            fixture.swap_databases()?;
         }
     }
     println!("\nIntended differences:");
@@ -103,7 +106,7 @@ fn compare(dir: &Path, verbose: bool) -> Result<()> {
     }
     println!("\n{same} identical, {intended} differ as intended, {wrong} wrong");
     ensure!(wrong == 0, "{wrong} calls differ from stock iscsiadm");
-    stress::concurrent_updates(&stage.binary).context("concurrent updates of one record")
+    stress::concurrent_updates(&fixture.binary).context("concurrent updates of one record")
 }
 
 struct IscsiadmFixture {
@@ -115,7 +118,7 @@ struct IscsiadmFixture {
 }
 
 impl IscsiadmFixture {
-    fn set(dir: &Path, port: u16) -> Result<IscsiadmFixture> {
+    fn new(dir: &Path, port: u16) -> Result<IscsiadmFixture> {
         let (stock, ours) = (dir.join("stock"), dir.join("ours"));
         for root in [&stock, &ours] {
             for part in ["etc/iscsi", "run/lock"] {
@@ -187,7 +190,7 @@ impl IscsiadmFixture {
     }
 
     /// Swaps the databases, so that each tool continues with what the other wrote.
-    fn exchange(&self) -> Result<()> {
+    fn swap_databases(&self) -> Result<()> {
         let (stock, ours) = (self.stock_path.join("etc/iscsi"), self.plinth_path.join("etc/iscsi"));
         let spare = self.plinth_path.join("spare");
         std::fs::create_dir_all(&spare)?;

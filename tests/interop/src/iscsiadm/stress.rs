@@ -25,7 +25,7 @@ const KEYS: [&str; 12] = [
 
 /// Both tools concurrently update different keys of one record in /etc/iscsi. No update may be lost.
 pub fn concurrent_updates(ours: &Path) -> Result<()> {
-    let adm = |own: bool| match own {
+    let adm = |is_plinth: bool| match is_plinth {
         true => (ours, &["iscsiadm"][..]),
         false => (Path::new("iscsiadm"), &[][..]),
     };

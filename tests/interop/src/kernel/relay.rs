@@ -29,7 +29,7 @@ struct ListenerThread {
 impl Relay {
     /// Starts a relay to `to`.
     pub fn start(to: SocketAddr) -> Result<Self> {
-        let reserved = bound(0)?;
+        let reserved = bind_loopback(0)?;
         let port = SocketAddrV4::try_from(rustix::net::getsockname(&reserved)?)?.port();
         let mut relay = Self { to, port, _reserved: reserved, open: Arc::default(), listening: None };
         relay.restore()?;
@@ -60,11 +60,11 @@ impl Relay {
         if self.listening.is_some() {
             return Ok(());
         }
-        let socket = bound(self.port)?;
+        let socket = bind_loopback(self.port)?;
         listen(&socket, 16)?;
         let ended = Arc::new(AtomicBool::new(false));
-        let (to, open, over) = (self.to, Arc::clone(&self.open), Arc::clone(&ended));
-        let thread = std::thread::spawn(move || accept(&socket.into(), to, &open, &over));
+        let (to, open, stop_flag) = (self.to, Arc::clone(&self.open), Arc::clone(&ended));
+        let thread = std::thread::spawn(move || accept(&socket.into(), to, &open, &stop_flag));
         self.listening = Some(ListenerThread { ended, thread });
         Ok(())
     }
@@ -77,7 +77,7 @@ impl Drop for Relay {
 }
 
 /// Returns a socket bound to `port` on 127.0.0.1, or to a free port if `port` is 0.
-fn bound(port: u16) -> Result<OwnedFd> {
+fn bind_loopback(port: u16) -> Result<OwnedFd> {
     let socket = socket_with(AddressFamily::INET, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
     // Several sockets may be bound to the port as long as only one of them listens.
     sockopt::set_socket_reuseaddr(&socket, true)?;

@@ -46,7 +46,7 @@ impl Drop for ScenarioTarget {
 }
 
 impl ScenarioEnv {
-    fn stage(&self, name: &str, portals: usize, params: &str) -> Result<ScenarioTarget> {
+    fn start_target(&self, name: &str, portals: usize, params: &str) -> Result<ScenarioTarget> {
         let dir = self.scratch.join(name);
         let logs = self.logs.join(name);
         std::fs::create_dir_all(&logs).with_context(|| format!("cannot create {}", logs.display()))?;
@@ -62,46 +62,49 @@ impl ScenarioEnv {
         Ok(ScenarioTarget { target, file, logs })
     }
 
-    fn boot(&self, stage: &ScenarioTarget, script: &str, values: &[(&str, String)]) -> Result<Guest> {
+    fn boot(&self, scenario: &ScenarioTarget, script: &str, values: &[(&str, String)]) -> Result<Guest> {
         let mut all = vec![("iqn", IQN.to_owned())];
         all.extend(values.iter().cloned());
-        Guest::boot(&self.image, &stage.logs, &all, script, &GuestConfig::new(GUEST_LIFETIME))
+        Guest::boot(&self.image, &scenario.logs, &all, script, &GuestConfig::new(GUEST_LIFETIME))
     }
 
     /// Kills and restarts the target while a file system on its LUN is under load.
     pub fn recovery(&self) -> Result<()> {
-        let mut stage = self.stage("recovery", 1, "")?;
+        let mut scenario = self.start_target("recovery", 1, "")?;
         let account = ["--mode", "account", "--op"];
         for (user, secret) in [("bob", "in-the-kernel-round"), ("carol", "said-by-the-target")] {
-            stage.target.admin(&[&account[..], &["new", "--user", user, "--password", secret]].concat())?;
+            scenario
+                .target
+                .admin(&[&account[..], &["new", "--user", user, "--password", secret]].concat())?;
         }
-        stage.target.admin(&[&account[..], &["bind", "--tid", "1", "--user", "bob"]].concat())?;
-        stage
+        scenario.target.admin(&[&account[..], &["bind", "--tid", "1", "--user", "bob"]].concat())?;
+        scenario
             .target
             .admin(&[&account[..], &["bind", "--tid", "1", "--user", "carol", "--outgoing"]].concat())?;
         for digest in ["HeaderDigest", "DataDigest"] {
             let update =
                 ["--mode", "target", "--op", "update", "--tid", "1", "--name", digest, "--value", "CRC32C"];
-            stage.target.admin(&update)?;
+            scenario.target.admin(&update)?;
         }
-        let port = stage.target.portals()[0].port().to_string();
-        let mut guest = self.boot(&stage, include_str!("../../guest/recovery.sh"), &[("port", port)])?;
+        let port = scenario.target.portals()[0].port().to_string();
+        let mut guest = self.boot(&scenario, include_str!("../../guest/recovery.sh"), &[("port", port)])?;
         for cut in ["written 10", "written 30"] {
             guest.mark(cut, STEP_TIMEOUT)?;
-            stage.target.kill()?;
+            scenario.target.kill()?;
             std::thread::sleep(Duration::from_secs(3));
-            stage.target.restart()?;
+            scenario.target.restart()?;
         }
         guest.finish()?;
-        clean(&stage.file)
+        assert_fsck_clean(&scenario.file)
     }
 
     /// Cuts each of a LUN's two paths in turn while files are being written.
     pub fn multipath(&self) -> Result<()> {
-        let stage = self.stage("multipath", 2, "")?;
-        let mut relays = [Relay::start(stage.target.portals()[0])?, Relay::start(stage.target.portals()[1])?];
+        let scenario = self.start_target("multipath", 2, "")?;
+        let mut relays =
+            [Relay::start(scenario.target.portals()[0])?, Relay::start(scenario.target.portals()[1])?];
         let values = [("port1", relays[0].port().to_string()), ("port2", relays[1].port().to_string())];
-        let mut guest = self.boot(&stage, include_str!("../../guest/multipath.sh"), &values)?;
+        let mut guest = self.boot(&scenario, include_str!("../../guest/multipath.sh"), &values)?;
         guest.mark("both paths", STEP_TIMEOUT)?;
         for relay in &mut relays {
             guest.mark("wrote", STEP_TIMEOUT)?;
@@ -114,17 +117,18 @@ impl ScenarioEnv {
             guest.mark("both paths", STEP_TIMEOUT)?;
         }
         guest.finish()?;
-        clean(&stage.file)
+        assert_fsck_clean(&scenario.file)
     }
 
     /// Checks that a registration and a reservation with APTPL survive kill -9 and a restart.
     pub fn reservations(&self) -> Result<()> {
-        let mut stage = self.stage("reservations", 1, "")?;
-        let port = stage.target.portals()[0].port().to_string();
-        let mut guest = self.boot(&stage, include_str!("../../guest/reservations.sh"), &[("port", port)])?;
+        let mut scenario = self.start_target("reservations", 1, "")?;
+        let port = scenario.target.portals()[0].port().to_string();
+        let mut guest =
+            self.boot(&scenario, include_str!("../../guest/reservations.sh"), &[("port", port)])?;
         guest.mark("reserved", STEP_TIMEOUT)?;
-        stage.target.kill()?;
-        stage.target.restart()?;
+        scenario.target.kill()?;
+        scenario.target.restart()?;
         guest.send("restarted")?;
         guest.finish()
     }
@@ -171,7 +175,7 @@ fn attach_tests() -> Result<PathBuf> {
 }
 
 /// Checks the LUN's backing file with the host's e2fsck.
-fn clean(file: &Path) -> Result<()> {
+fn assert_fsck_clean(file: &Path) -> Result<()> {
     let check =
         TestCommand::new("e2fsck").args(["-f", "-n"]).arg(file).limit(Duration::from_secs(120)).output()?;
     ensure!(check.ok(), "e2fsck -fn on the host: exit code {:?}\n{}", check.code, check.text());

@@ -227,27 +227,27 @@ pub fn register(round: &mut CaseGroup<'_, '_>) {
     round.add("calls_of_ansible_and_linstor", || with_daemon(ANSIBLE_AND_LINSTOR_CALLS));
 }
 
-/// Runs the calls on a rig's devices, with a node daemon.
+/// Runs the calls on a fixture's devices, with a node daemon.
 fn with_daemon(calls: Calls) -> Result<()> {
-    let rig = LvmFixture::new(&[64, 64])?;
-    let etc = rig.dir().join("root/etc/lvm");
+    let fixture = LvmFixture::new(&[64, 64])?;
+    let etc = fixture.dir().join("root/etc/lvm");
     std::fs::create_dir_all(&etc)?;
-    let filter: String = rig.devices.iter().map(|device| format!("\"a|^{}$|\", ", device.path)).collect();
+    let filter: String = fixture.devices.iter().map(|device| format!("\"a|^{}$|\", ", device.path)).collect();
     std::fs::write(etc.join("lvm.conf"), format!("devices {{ global_filter = [ {filter}\"r|.*|\" ] }}\n"))?;
-    let programs = Programs::locate(Implementation::Ours, rig.dir())?;
-    let node = Node::start(&programs, rig.dir(), None)?;
+    let programs = Programs::locate(Implementation::Ours, fixture.dir())?;
+    let node = Node::start(&programs, fixture.dir(), None)?;
     for (line, expected) in calls {
-        run_and_check(&rig, &node, line, expected)
+        run_and_check(&fixture, &node, line, expected)
             .with_context(|| format!("{line}; the log is {}", node.log().display()))?;
     }
     println!("       {} calls", calls.len());
     Ok(())
 }
 
-fn run_and_check(rig: &LvmFixture, node: &Node, line: &str, expected: &[&str]) -> Result<()> {
+fn run_and_check(fixture: &LvmFixture, node: &Node, line: &str, expected: &[&str]) -> Result<()> {
     // No shell quoting is needed, because no argument contains a space.
     let with_devices = |text: &str| {
-        let named = rig.devices.iter().enumerate();
+        let named = fixture.devices.iter().enumerate();
         named.fold(text.to_owned(), |text, (at, device)| text.replace(&format!("P{at}"), &device.path))
     };
     let words: Vec<String> = line.split_whitespace().map(with_devices).collect();

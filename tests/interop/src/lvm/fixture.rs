@@ -102,15 +102,15 @@ impl LvmFixture {
 
     /// Like `new`, but commands scan only a directory of symlinks to the devices. Scanning /dev takes half of their run time.
     pub fn with_symlinked_devices(sizes: &[u64]) -> Result<LvmFixture> {
-        let mut rig = LvmFixture::new(sizes)?;
-        let directory = rig.path("links");
+        let mut fixture = LvmFixture::new(sizes)?;
+        let directory = fixture.path("links");
         std::fs::create_dir(&directory)?;
-        for (number, device) in rig.devices.iter_mut().enumerate() {
+        for (number, device) in fixture.devices.iter_mut().enumerate() {
             device.path = format!("{}/{number}", directory.display());
             std::os::unix::fs::symlink(&device.node, &device.path)?;
         }
-        rig.configure(&format!("scan=[\"{}\"] sysfs_scan=0", directory.display()))?;
-        Ok(rig)
+        fixture.configure(&format!("scan=[\"{}\"] sysfs_scan=0", directory.display()))?;
+        Ok(fixture)
     }
 
     fn at(dir: tempfile::TempDir, sizes: &[u64]) -> Result<LvmFixture> {
@@ -130,9 +130,9 @@ impl LvmFixture {
         devices.sort_by(|one, other| one.path.cmp(&other.path));
         devices.iter_mut().zip(sizes).try_for_each(|(device, mib)| device.resize(mib << 20))?;
         let filter: String = devices.iter().map(|device| format!("\"a|^{}$|\",", device.path)).collect();
-        let rig = LvmFixture { dir, devices };
-        rig.configure(&format!("scan=[\"/dev\"] global_filter=[{filter}\"r|.*|\"]"))?;
-        Ok(rig)
+        let fixture = LvmFixture { dir, devices };
+        fixture.configure(&format!("scan=[\"/dev\"] global_filter=[{filter}\"r|.*|\"]"))?;
+        Ok(fixture)
     }
 
     /// Writes lvm.conf. `devices` holds the settings that select the devices.
@@ -183,12 +183,12 @@ impl LvmFixture {
         Ok(result.stdout)
     }
 
-    /// Returns the directory of the rig's configuration.
+    /// Returns the directory of the fixture's configuration.
     pub fn dir(&self) -> &Path {
         self.dir.path()
     }
 
-    /// Returns the path of a file that is removed with the rig.
+    /// Returns the path of a file that is removed with the fixture.
     pub fn path(&self, name: &str) -> PathBuf {
         self.dir.path().join(name)
     }

@@ -7,6 +7,7 @@
 mod client_programs;
 mod command_lines;
 mod commands;
+mod device_sets;
 mod fixture;
 mod lv_types;
 mod many_lvs;
@@ -14,11 +15,10 @@ mod power_cuts;
 mod random_changes;
 mod sequences;
 mod shell;
-mod twins;
 
+pub use device_sets::Twin;
 pub use fixture::{Device, LvmFixture};
 pub use shell::LvmOutput;
-pub use twins::Twin;
 
 use testkit::suite::Suite;
 

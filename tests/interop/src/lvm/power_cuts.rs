@@ -12,7 +12,7 @@ use clvm_metadata::vg::Flags;
 use std::os::unix::fs::FileExt;
 use testkit::interrupt;
 
-use super::twins::Twin;
+use super::device_sets::Twin;
 use crate::case_group::CaseGroup;
 
 const DISKS: usize = 5;
@@ -20,7 +20,7 @@ const DISK_MIB: u64 = 24;
 
 /// Registers the cases.
 pub fn register(round: &mut CaseGroup<'_, '_>) {
-    round.add("lvm2_recovers_from_a_power_cut_at_any_write", all);
+    round.add("lvm2_recovers_from_a_power_cut_at_any_write", cut_power_at_every_write);
 }
 
 /// The devices that receive the state after a power cut.
@@ -72,14 +72,14 @@ impl CrashedDevices {
         for group in &found {
             let name = &group.name;
             if group.flags.has(&Flags::EXPORTED) {
-                self.does(&format!("vgimport {name}"))?;
+                self.run_ok(&format!("vgimport {name}"))?;
             }
             // lvm2 cannot finish a pvmove without device-mapper.
             if group.lvs.iter().any(|lv| lv.name == "pvmove0") {
                 return Ok(());
             }
-            self.does(&format!("vgck --updatemetadata {name}"))?;
-            self.does(&format!("vgchange --addtag next {name}"))?;
+            self.run_ok(&format!("vgck --updatemetadata {name}"))?;
+            self.run_ok(&format!("vgchange --addtag next {name}"))?;
         }
         for line in ["vgck", "vgs", "lvs -a", "pvs --segments"] {
             let result = self.twin.lvm2(line)?;
@@ -95,14 +95,14 @@ impl CrashedDevices {
         Ok(())
     }
 
-    fn does(&mut self, line: &str) -> Result<()> {
+    fn run_ok(&mut self, line: &str) -> Result<()> {
         let result = self.twin.lvm2(line)?;
         ensure!(result.ok(), "{line}: {}", result.diagnostics.join("\n"));
         Ok(())
     }
 }
 
-fn all() -> Result<()> {
+fn cut_power_at_every_write() -> Result<()> {
     let host = SimHost::new(DISKS, DISK_MIB << 20);
     let first = host.after(host.blank(), COMMON_SETUP);
     let mut found = CrashedDevices { twin: Twin::new(&[DISK_MIB; DISKS])?, images: host.blank() };
@@ -118,9 +118,9 @@ fn all() -> Result<()> {
         }
         let old = groups(&host.scan(&disks));
         let mut fault = None;
-        power_cuts(&disks, &ran.events, &mut random, |number, left, images| {
+        power_cuts(&disks, &ran.events, &mut random, |number, surviving, images| {
             // Alternate between the two kinds of cut, because the lvm2 checks are slow.
-            let is_chosen = match left {
+            let is_chosen = match surviving {
                 SurvivingWrites::Everything => number % 2 == 0,
                 SurvivingWrites::Last => number % 2 == 1,
                 _ => false,
@@ -130,7 +130,7 @@ fn all() -> Result<()> {
             }
             let now = host.scan(images).assembled;
             let recovered = found.load_images(images).and_then(|()| found.check_with_lvm2(&old, &now));
-            fault = recovered.with_context(|| format!("write {number}, {left:?}")).err();
+            fault = recovered.with_context(|| format!("write {number}, {surviving:?}")).err();
             cuts += 1;
         });
         faults.extend(fault.map(|fault| describe_failure(case, &fault)));

@@ -125,11 +125,11 @@ fn step(random: &mut SeededRandom, vg: &VolumeGroup, number: usize) -> Step {
             let line = format!("lvchange --addtag t{count} --deltag t1 vgx/{lv}");
             Step { line, change: group::tag_lv(vg, &lv, &[&format!("t{count}")], &["t1"]) }
         }
-        (_, Some(_)) => of_pvs(random, vg),
+        (_, Some(_)) => random_pv_step(random, vg),
     }
 }
 
-fn of_pvs(random: &mut SeededRandom, vg: &VolumeGroup) -> Step {
+fn random_pv_step(random: &mut SeededRandom, vg: &VolumeGroup) -> Step {
     let device = pick(random, &vg.pvs).map(|pv| pv.device.clone()).unwrap_or_default();
     match random.below(5) {
         4 => {
@@ -174,33 +174,33 @@ fn with_same_ids_and_times(mut ours: VolumeGroup, theirs: &VolumeGroup) -> Volum
 }
 
 fn sequence(seed: u64, changes: usize) -> Result<()> {
-    let rig = LvmFixture::new(&SIZES)?;
+    let fixture = LvmFixture::new(&SIZES)?;
     // A small metadata area, so that the ring buffer soon wraps around.
     let plan = PvLayout { metadata_bytes: 60 << 10, alignment: 64 << 10, ..PvLayout::default() };
     let mut random = SeededRandom::new(seed);
-    let pvs = new_pvs(&rig, &mut random, &plan)?;
+    let pvs = new_pvs(&fixture, &mut random, &plan)?;
     let devices: Vec<&str> = pvs.iter().map(|pv| pv.device.as_str()).collect();
-    rig.run_without_warnings(&format!("vgcreate -s 1m vgx {}", devices.join(" ")))?;
+    fixture.run_without_warnings(&format!("vgcreate -s 1m vgx {}", devices.join(" ")))?;
     let (mut refused, mut made) = (0, 0);
     for number in 0..changes {
-        let before = rig.group()?.group;
+        let before = fixture.group()?.group;
         let Step { line, change } = step(&mut random, &before, number);
         let context = || format!("change {number}: {line}");
         if let Ok(next) = &change
             && random.below(4) == 0
         {
-            rig.commit(next)?;
-            rig.check("vgx").with_context(context)?;
+            fixture.commit(next)?;
+            fixture.check("vgx").with_context(context)?;
             ensure!(
-                rig.group()?.group == *next,
+                fixture.group()?.group == *next,
                 "{}: the group differs from the one that Plinth wrote",
                 context()
             );
             made += 1;
             continue;
         }
-        let result = rig.lvm(&line)?;
-        let theirs = rig.group().with_context(context)?.group;
+        let result = fixture.lvm(&line)?;
+        let theirs = fixture.group().with_context(context)?.group;
         match change {
             Ok(ours) if result.ok() => {
                 made += 1;

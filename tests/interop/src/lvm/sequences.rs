@@ -12,7 +12,7 @@ use clvm_metadata::assemble::AssembledGroups;
 use testkit::interrupt;
 
 use super::Args;
-use super::twins::{Step, StepOutcome, ToolAssignment, Twin, Twins};
+use super::device_sets::{DeviceSetPair, Step, StepOutcome, ToolAssignment, Twin};
 use crate::case_group::CaseGroup;
 
 /// Device sizes in MiB. They have few extents, so that all kinds of fragmentation occur.
@@ -34,13 +34,13 @@ fn all(seeds: &[u64], args: &Args) -> Result<()> {
     let [next, done, made, refused] = [(); 4].map(|()| AtomicU64::new(0));
     let faults = Mutex::new(Vec::new());
     let one = || -> Result<()> {
-        let mut twins = Twins::new(&SIZES)?;
+        let mut sets = DeviceSetPair::new(&SIZES)?;
         while let Some(seed) = seeds.get(next.fetch_add(1, Ordering::Relaxed) as usize) {
-            match sequence(&mut twins, *seed, args.lines) {
-                Ok((yes, no)) => {
+            match sequence(&mut sets, *seed, args.lines) {
+                Ok((applied, rejected)) => {
                     done.fetch_add(1, Ordering::Relaxed);
-                    made.fetch_add(yes, Ordering::Relaxed);
-                    refused.fetch_add(no, Ordering::Relaxed);
+                    made.fetch_add(applied, Ordering::Relaxed);
+                    refused.fetch_add(rejected, Ordering::Relaxed);
                 }
                 // The interrupt also stopped lvm2, so this is not a real failure.
                 Err(_) if interrupt::is_requested() => return Ok(()),
@@ -69,14 +69,14 @@ fn all(seeds: &[u64], args: &Args) -> Result<()> {
     Ok(())
 }
 
-fn sequence(twins: &mut Twins, seed: u64, lines: usize) -> Result<(u64, u64)> {
-    twins.clear()?;
+fn sequence(sets: &mut DeviceSetPair, seed: u64, lines: usize) -> Result<(u64, u64)> {
+    sets.clear()?;
     let mut random = SeededRandom::new(seed);
     let (mut steps, mut outcomes) = (Vec::new(), Vec::new());
     let fault = loop {
         let has_diverged = outcomes.last() == Some(&StepOutcome::Diverged);
         if steps.len() == lines || has_diverged {
-            match if has_diverged { Ok(()) } else { twins.check() } {
+            match if has_diverged { Ok(()) } else { sets.check() } {
                 Ok(()) => {
                     let made = outcomes.iter().filter(|outcome| **outcome == StepOutcome::Succeeded).count();
                     return Ok((made as u64, (outcomes.len() - made) as u64));
@@ -84,37 +84,41 @@ fn sequence(twins: &mut Twins, seed: u64, lines: usize) -> Result<(u64, u64)> {
                 Err(fault) => break fault,
             }
         }
-        let step = ExistingObjects::of(&twins.0[0])?.step(&mut random, steps.len());
+        let step = ExistingObjects::of(&sets.0[0])?.step(&mut random, steps.len());
         steps.push(step);
-        match twins.step(&steps[steps.len() - 1]) {
-            Ok(what) => outcomes.push(what),
+        match sets.step(&steps[steps.len() - 1]) {
+            Ok(outcome) => outcomes.push(outcome),
             Err(fault) => break fault,
         }
     };
     if interrupt::is_requested() {
         return Err(fault);
     }
-    let (steps, fault) = shorter(twins, steps, fault);
+    let (steps, fault) = shrink(sets, steps, fault);
     let shown: String = steps.iter().map(|step| format!("\n    {:?}: {}", step.tools, step.line)).collect();
     bail!("seed {seed}: {fault:#}\nafter{shown}")
 }
 
 /// Returns the category of a failure: its message up to the first colon.
-fn kind(fault: &anyhow::Error) -> String {
+fn failure_category(fault: &anyhow::Error) -> String {
     fault.to_string().split(':').next().unwrap_or_default().to_owned()
 }
 
 /// Shrinks a failing sequence by removing steps, first halves and then ever smaller parts.
-fn shorter(twins: &mut Twins, mut steps: Vec<Step>, mut fault: anyhow::Error) -> (Vec<Step>, anyhow::Error) {
-    let wanted = kind(&fault);
+fn shrink(
+    sets: &mut DeviceSetPair,
+    mut steps: Vec<Step>,
+    mut fault: anyhow::Error,
+) -> (Vec<Step>, anyhow::Error) {
+    let wanted = failure_category(&fault);
     let mut part = steps.len().div_ceil(2);
     while part > 0 {
         let mut at = 0;
         while at < steps.len() {
             let mut fewer = steps.clone();
             fewer.drain(at..(at + part).min(steps.len()));
-            match twins.play(&fewer) {
-                Err((last, error)) if kind(&error) == wanted => {
+            match sets.play(&fewer) {
+                Err((last, error)) if failure_category(&error) == wanted => {
                     fewer.truncate(last + 1);
                     (steps, fault) = (fewer, error);
                 }
@@ -147,12 +151,13 @@ impl ExistingObjects {
     }
 
     fn step(&self, random: &mut SeededRandom, number: usize) -> Step {
-        let who = if random.below(2) == 0 { ToolAssignment::Lvm2First } else { ToolAssignment::PlinthFirst };
+        let tools =
+            if random.below(2) == 0 { ToolAssignment::Lvm2First } else { ToolAssignment::PlinthFirst };
         let size = ["1m", "512k", "2m"][random.below(3) as usize];
         if number == 0 {
-            return Step { line: format!("vgcreate -y -s {size} va P0 P1 P2"), tools: who };
+            return Step { line: format!("vgcreate -y -s {size} va P0 P1 P2"), tools };
         }
-        let mut picker = ArgumentPicker { scene: self, random };
+        let mut picker = ArgumentPicker { objects: self, random };
         let line = match picker.below(40) {
             0..=9 => picker.create(),
             10..=14 => picker.resize(),
@@ -162,13 +167,13 @@ impl ExistingObjects {
             22..=31 => picker.group_command(size),
             _ => return Step { line: picker.plinth_only_command(), tools: ToolAssignment::PlinthOnly },
         };
-        Step { line, tools: who }
+        Step { line, tools }
     }
 }
 
 /// Chooses random arguments, mostly existing objects and sometimes missing ones.
 struct ArgumentPicker<'d> {
-    scene: &'d ExistingObjects,
+    objects: &'d ExistingObjects,
     random: &'d mut SeededRandom,
 }
 
@@ -186,7 +191,7 @@ impl ArgumentPicker<'_> {
     }
 
     fn group(&mut self) -> String {
-        let groups = &self.scene.groups;
+        let groups = &self.objects.groups;
         if groups.is_empty() || self.random.below(20) == 0 {
             return self.choose(&["va", "vb"]).to_owned();
         }
@@ -194,12 +199,12 @@ impl ArgumentPicker<'_> {
     }
 
     fn volume(&mut self) -> String {
-        let scene = self.scene;
+        let objects = self.objects;
         let named = |group: &VolumeGroup| {
             let shown = group.lvs.iter().zip(group.visible()).filter(|(_, is_visible)| *is_visible);
             shown.map(|(lv, _)| format!("{}/{}", group.name, lv.name)).collect::<Vec<_>>()
         };
-        let all: Vec<String> = scene.groups.iter().flat_map(named).collect();
+        let all: Vec<String> = objects.groups.iter().flat_map(named).collect();
         if all.is_empty() || self.below(20) == 0 {
             return format!("{}/{}", self.group(), self.name());
         }
@@ -208,11 +213,11 @@ impl ArgumentPicker<'_> {
 
     /// Chooses a device, usually one in `group`, or a free one if `group` is `None`.
     fn device(&mut self, group: Option<&str>) -> String {
-        let owner = group.and_then(|name| self.scene.groups.iter().position(|group| group.name == name));
-        let owners = self.scene.owners.iter().enumerate();
+        let owner = group.and_then(|name| self.objects.groups.iter().position(|group| group.name == name));
+        let owners = self.objects.owners.iter().enumerate();
         let fitting: Vec<usize> = owners.filter(|(_, of)| **of == owner).map(|(at, _)| at).collect();
         if fitting.is_empty() || self.below(8) == 0 {
-            return format!("P{}", self.below(self.scene.owners.len() as u64));
+            return format!("P{}", self.below(self.objects.owners.len() as u64));
         }
         format!("P{}", fitting[self.below(fitting.len() as u64) as usize])
     }
@@ -295,7 +300,7 @@ impl ArgumentPicker<'_> {
     }
 
     fn change(&mut self) -> String {
-        let what = self.choose(&[
+        let choice = self.choose(&[
             "--addtag t1",
             "--addtag t2",
             "--deltag t1",
@@ -311,18 +316,18 @@ impl ArgumentPicker<'_> {
             "-r 128",
             "-r auto",
         ]);
-        format!("lvchange -y {what} {}", self.volume())
+        format!("lvchange -y {choice} {}", self.volume())
     }
 
     /// Returns a random command for PVs or groups.
     fn group_command(&mut self, size: &str) -> String {
         let group = self.group();
-        let own = self.device(Some(&group));
+        let member = self.device(Some(&group));
         let free = self.device(None);
         let tag = self.choose(&["t1", "t2"]);
         match self.below(20) {
             0 => format!("vgextend -y {group} {free}"),
-            1..=3 => format!("vgreduce {group} {own}"),
+            1..=3 => format!("vgreduce {group} {member}"),
             4 => format!("vgrename {group} {}", self.choose(&["va", "vb", "vc"])),
             5 => format!("vgcreate -y -s {size} {} {free}", self.choose(&["va", "vb"])),
             6 => format!("vgremove -f {group}"),
@@ -336,11 +341,11 @@ impl ArgumentPicker<'_> {
                 "vgchange --alloc {} {group}",
                 self.choose(&["contiguous", "cling", "normal", "anywhere"])
             ),
-            11 => format!("pvchange -x{} {own}", self.choose(&["n", "y", "y"])),
-            12 => format!("pvchange --addtag {tag} {own}"),
-            13 => format!("pvchange --metadataignore {} {own}", self.choose(&["y", "n"])),
-            14 => format!("pvresize -y --setphysicalvolumesize {}m {own}", 8 + self.below(9)),
-            15 => format!("pvresize {own}"),
+            11 => format!("pvchange -x{} {member}", self.choose(&["n", "y", "y"])),
+            12 => format!("pvchange --addtag {tag} {member}"),
+            13 => format!("pvchange --metadataignore {} {member}", self.choose(&["y", "n"])),
+            14 => format!("pvresize -y --setphysicalvolumesize {}m {member}", 8 + self.below(9)),
+            15 => format!("pvresize {member}"),
             16 => format!(
                 "pvcreate -y {} {free}",
                 self.choose(&["", "--metadatacopies 2", "--metadatasize 2m", "--metadatacopies 0"])
@@ -354,7 +359,7 @@ impl ArgumentPicker<'_> {
     /// Returns a random command for which lvm2 would need device-mapper.
     fn plinth_only_command(&mut self) -> String {
         let (group, volume, name) = (self.group(), self.volume(), self.name());
-        let own = self.device(Some(&group));
+        let member = self.device(Some(&group));
         let size = 1 + self.below(8);
         match self.below(8) {
             0 => format!("lvcreate -y -an --type raid1 -l {size} -n {name} {group}"),
@@ -363,7 +368,7 @@ impl ArgumentPicker<'_> {
             3 => format!("lvcreate -y -an -V {size}m --thinpool {volume} -n {name}"),
             4 => format!("lvconvert -y -m1 {volume}"),
             5 => format!("lvconvert -y -m0 {volume}"),
-            _ => format!("pvmove {own}"),
+            _ => format!("pvmove {member}"),
         }
     }
 }

@@ -53,11 +53,11 @@ impl Drop for LvmShell {
 }
 
 impl LvmShell {
-    /// Starts a shell that sees the rig's devices.
-    pub fn new(rig: &LvmFixture) -> Result<LvmShell> {
-        let dir = rig.path("shell");
+    /// Starts a shell that sees the fixture's devices.
+    pub fn new(fixture: &LvmFixture) -> Result<LvmShell> {
+        let dir = fixture.path("shell");
         std::fs::create_dir_all(&dir)?;
-        let conf = std::fs::read_to_string(rig.path("lvm.conf"))?;
+        let conf = std::fs::read_to_string(fixture.path("lvm.conf"))?;
         let log = "log { report_command_log=1 command_log_sort=\"log_seq_num\" command_log_selection=\"all\" \
                    command_log_cols=\"log_type,log_ret_code,log_message\" }\n";
         std::fs::write(dir.join("lvm.conf"), conf + log)?;

@@ -86,7 +86,7 @@ impl LvmKernelFixture {
         let etc = dir.join("root/etc/lvm");
         std::fs::create_dir_all(&etc)?;
         std::fs::write(etc.join("lvm.conf"), format!("devices {{ scan = [ \"{}\" ] }}\n", disks.display()))?;
-        let rig = LvmKernelFixture {
+        let fixture = LvmKernelFixture {
             programs: programs.clone(),
             image,
             dir: dir.to_owned(),
@@ -95,8 +95,8 @@ impl LvmKernelFixture {
             node: RefCell::default(),
             shell: RefCell::default(),
         };
-        rig.start_plinth()?;
-        Ok(rig)
+        fixture.start_plinth()?;
+        Ok(fixture)
     }
 
     /// Starts Plinth's daemon, as after a reboot.
@@ -162,7 +162,7 @@ impl LvmKernelFixture {
     }
 
     /// Recreates all groups on Plinth, discarding the disks' previous contents.
-    pub fn renew(&self) -> Result<()> {
+    pub fn recreate_groups(&self) -> Result<()> {
         if self.shell.borrow().is_some() {
             self.peer("lvm vgchange -an")?;
         }
@@ -186,7 +186,7 @@ impl LvmKernelFixture {
     }
 
     /// Writes to a volume on Plinth while one disk of its group is missing. Returns the volume's resulting checksum.
-    pub fn write_without(&self, (group, number): (&str, usize), volume: &str) -> Result<String> {
+    pub fn write_while_degraded(&self, (group, number): (&str, usize), volume: &str) -> Result<String> {
         let (disk, elsewhere) = (self.disk(group, number), self.dir.join("away"));
         std::fs::rename(&disk, &elsewhere)?;
         let written = self.with_node(|node| {
@@ -281,17 +281,17 @@ impl LvmKernelFixture {
 
     fn state(&self, side: ActiveHost, group: &str) -> Result<GroupState> {
         let lines = self.report_when_idle(side, group)?;
-        let mut sums = BTreeMap::new();
+        let mut checksums = BTreeMap::new();
         for line in &lines {
             let mut fields = line.split(':');
             let name = fields.next().unwrap_or_default();
             // A pool has no data to read.
             if fields.nth(1).is_some_and(|attributes| !attributes.starts_with('t')) {
-                sums.insert(name.to_owned(), self.checksum(side, &format!("{group}/{name}"), None)?);
+                checksums.insert(name.to_owned(), self.checksum(side, &format!("{group}/{name}"), None)?);
             }
         }
-        ensure!(!sums.is_empty(), "{group} has no volumes: {lines:?}");
-        Ok(GroupState { lines, checksums: sums })
+        ensure!(!checksums.is_empty(), "{group} has no volumes: {lines:?}");
+        Ok(GroupState { lines, checksums })
     }
 
     /// Hands a group over to the side `to`, which must report the same state and read the same data.
@@ -318,7 +318,7 @@ impl LvmKernelFixture {
     }
 
     /// Reads an inactive LV directly from the disks. This also works for sub-LVs.
-    pub fn raw(&self, group: &str, name: &str) -> Result<Vec<u8>> {
+    pub fn read_lv_from_disks(&self, group: &str, name: &str) -> Result<Vec<u8>> {
         let result = self.lvm(
             ActiveHost::Plinth,
             &format!(

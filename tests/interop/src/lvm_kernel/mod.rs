@@ -22,8 +22,9 @@ pub fn register(suite: &mut Suite<'_>) {
 fn run() -> Result<()> {
     let (image, scratch) = (image::prepare()?, tempfile::tempdir()?);
     let programs = Programs::locate(Implementation::Ours, scratch.path())?;
-    let rig = fixture::LvmKernelFixture::start(&programs, image, scratch.path(), &logs()?, lv_types::SPECS)?;
-    let result = lv_types::run(&rig).and_then(|()| power_loss::run(&rig));
+    let fixture =
+        fixture::LvmKernelFixture::start(&programs, image, scratch.path(), &logs()?, lv_types::SPECS)?;
+    let result = lv_types::run(&fixture).and_then(|()| power_loss::run(&fixture));
     // This saves the daemon's log, which is needed most after a failure.
-    result.and(rig.finish())
+    result.and(fixture.finish())
 }

@@ -13,7 +13,7 @@ use testkit::wait::until;
 
 use super::fixture::ActiveHost::{self, Kernel, Plinth};
 use super::fixture::LvmKernelFixture;
-use super::lv_types::{SPECS, check_pool, same_images};
+use super::lv_types::{SPECS, assert_images_equal, check_pool};
 use crate::case_group::step;
 
 /// The volumes that are written.
@@ -24,17 +24,17 @@ const BLOCK: usize = 64 << 10;
 const BLOCKS_MIN: usize = 8;
 
 /// Runs all power loss scenarios.
-pub fn run(rig: &LvmKernelFixture) -> Result<()> {
-    step("power loss: the kernel, during writes, a move and a merge", || kernel(rig))?;
-    step("power loss: Plinth, and the kernel takes over", || plinth_loses_power(rig))?;
+pub fn run(fixture: &LvmKernelFixture) -> Result<()> {
+    step("power loss: the kernel, during writes, a move and a merge", || kernel_loses_power(fixture))?;
+    step("power loss: Plinth, and the kernel takes over", || plinth_loses_power(fixture))?;
     step("power loss: the kernel, between the two commits that finish a move", || {
-        power_loss_at_pvmove_end(rig)
+        power_loss_at_pvmove_end(fixture)
     })
 }
 
 /// Creates new groups, active on Plinth.
-fn prepare(rig: &LvmKernelFixture) -> Result<()> {
-    rig.renew()?;
+fn prepare(fixture: &LvmKernelFixture) -> Result<()> {
+    fixture.recreate_groups()?;
     for line in [
         "lvcreate -y -i 3 -L 6M -n striped plain",
         "lvcreate -y -L 30M -n linear plain",
@@ -46,21 +46,21 @@ fn prepare(rig: &LvmKernelFixture) -> Result<()> {
         "lvcreate -y -T -L 40M --poolmetadatasize 2M thin/pool",
         "lvcreate -y -V 8M --thinpool thin/pool -n one",
     ] {
-        rig.lvm(Plinth, line)?;
+        fixture.lvm(Plinth, line)?;
     }
     for (seed, volume) in (1..).zip(["plain/linear", "raid/r1", "cow/merged", "thin/one"]) {
-        rig.scatter(Plinth, volume, seed)?;
+        fixture.scatter(Plinth, volume, seed)?;
     }
-    rig.lvm(Plinth, "lvcreate -y -kn -s -n shares thin/one")?;
-    SPECS.iter().try_for_each(|spec| rig.report_when_idle(Plinth, spec.name).map(drop))
+    fixture.lvm(Plinth, "lvcreate -y -kn -s -n shares thin/one")?;
+    SPECS.iter().try_for_each(|spec| fixture.report_when_idle(Plinth, spec.name).map(drop))
 }
 
 /// Checksums of volumes that are not written.
 type ExpectedChecksums = [(&'static str, String); 3];
 
 /// Returns the checksums that the volumes must keep, including those about to be moved or merged with their snapshots.
-fn expected_checksums(rig: &LvmKernelFixture, side: ActiveHost) -> Result<ExpectedChecksums> {
-    let sum = |volume: &str| rig.checksum(side, volume, None);
+fn expected_checksums(fixture: &LvmKernelFixture, side: ActiveHost) -> Result<ExpectedChecksums> {
+    let sum = |volume: &str| fixture.checksum(side, volume, None);
     Ok([
         ("plain/linear", sum("plain/linear")?),
         ("cow/merged", sum("cow/back")?),
@@ -69,24 +69,25 @@ fn expected_checksums(rig: &LvmKernelFixture, side: ActiveHost) -> Result<Expect
 }
 
 /// Starts a snapshot merge and a pvmove. The power is cut before they finish.
-fn start_merge_and_pvmove(rig: &LvmKernelFixture, side: ActiveHost) -> Result<()> {
+fn start_merge_and_pvmove(fixture: &LvmKernelFixture, side: ActiveHost) -> Result<()> {
     let disk = match side {
-        Plinth => rig.disk("plain", 0).display().to_string(),
-        Kernel => rig.guest_disk_name("plain", 0)?,
+        Plinth => fixture.disk("plain", 0).display().to_string(),
+        Kernel => fixture.guest_disk_name("plain", 0)?,
     };
-    rig.lvm(side, "lvconvert -b --merge cow/back")?;
-    rig.lvm(side, &format!("pvmove -b -n linear {disk}")).map(drop)
+    fixture.lvm(side, "lvconvert -b --merge cow/back")?;
+    fixture.lvm(side, &format!("pvmove -b -n linear {disk}")).map(drop)
 }
 
 /// Waits until the pvmove has finished.
-fn wait_for_pvmove(rig: &LvmKernelFixture, side: ActiveHost) -> Result<()> {
+fn wait_for_pvmove(fixture: &LvmKernelFixture, side: ActiveHost) -> Result<()> {
     if side == Kernel {
         // lvm2 resumes a move only on request.
-        rig.lvm(Kernel, "pvmove -i 1")?;
+        fixture.lvm(Kernel, "pvmove -i 1")?;
     }
     let mut all = String::new();
     let finished = until(Duration::from_secs(60), "the move has finished", || {
-        all = rig.lvm(side, "lvs -a --noheadings -o lv_name,lv_attr,segtype,copy_percent,devices plain")?;
+        all =
+            fixture.lvm(side, "lvs -a --noheadings -o lv_name,lv_attr,segtype,copy_percent,devices plain")?;
         Ok((!all.contains("pvmove")).then_some(()))
     });
     finished.context(all)
@@ -100,91 +101,94 @@ fn block(number: usize) -> String {
 
 /// Activates all groups on the surviving side and checks that it has all persisted data.
 fn check(
-    rig: &LvmKernelFixture,
+    fixture: &LvmKernelFixture,
     side: ActiveHost,
     checksums: &ExpectedChecksums,
     synced: &BTreeMap<String, usize>,
 ) -> Result<()> {
     for spec in SPECS {
-        rig.lvm(side, &format!("vgchange -ay {}", spec.name))?;
+        fixture.lvm(side, &format!("vgchange -ay {}", spec.name))?;
         if side == Plinth {
             // The power may have failed between writing two copies of the metadata.
-            rig.lvm(Plinth, &format!("vgck --updatemetadata {}", spec.name))?;
-            rig.lvm(Plinth, &format!("vgck {}", spec.name))?;
+            fixture.lvm(Plinth, &format!("vgck --updatemetadata {}", spec.name))?;
+            fixture.lvm(Plinth, &format!("vgck {}", spec.name))?;
         }
     }
     for spec in SPECS {
-        rig.report_when_idle(side, spec.name)?;
+        fixture.report_when_idle(side, spec.name)?;
     }
     for (volume, blocks) in synced {
         let all: String = (0..*blocks).map(block).collect();
         let expected = TestCommand::new("md5sum").input(&all).success()?.stdout;
-        let found = rig.checksum(side, volume, Some(*blocks))?;
+        let found = fixture.checksum(side, volume, Some(*blocks))?;
         ensure!(expected.starts_with(&found), "{volume} lacks some of the {blocks} synced blocks");
     }
-    wait_for_pvmove(rig, side)?;
+    wait_for_pvmove(fixture, side)?;
     for (volume, sum) in checksums {
-        ensure!(rig.checksum(side, volume, None)? == *sum, "the data of {volume} has changed");
+        ensure!(fixture.checksum(side, volume, None)? == *sum, "the data of {volume} has changed");
     }
     for spec in SPECS {
-        rig.lvm(side, &format!("vgchange -an {}", spec.name))?;
+        fixture.lvm(side, &format!("vgchange -an {}", spec.name))?;
     }
-    same_images(rig, "r1")?;
-    check_pool(rig)
+    assert_images_equal(fixture, "r1")?;
+    check_pool(fixture)
 }
 
-fn kernel(rig: &LvmKernelFixture) -> Result<()> {
-    prepare(rig)?;
+fn kernel_loses_power(fixture: &LvmKernelFixture) -> Result<()> {
+    prepare(fixture)?;
     for spec in SPECS {
-        rig.lvm(Plinth, &format!("vgchange -an {}", spec.name))?;
-        rig.activate(spec.name, Kernel)?;
+        fixture.lvm(Plinth, &format!("vgchange -an {}", spec.name))?;
+        fixture.activate(spec.name, Kernel)?;
     }
-    let checksums = expected_checksums(rig, Kernel)?;
+    let checksums = expected_checksums(fixture, Kernel)?;
     for (number, volume) in VOLUMES.iter().enumerate() {
-        rig.peer(&format!("count_up /dev/{volume} {number} & true"))?;
+        fixture.peer(&format!("count_up /dev/{volume} {number} & true"))?;
     }
     let counts = || -> Result<Option<Vec<usize>>> {
-        let output = rig.peer("cat /tmp/safe-* || true")?;
+        let output = fixture.peer("cat /tmp/safe-* || true")?;
         let counts: Vec<usize> = output.lines().filter_map(|line| line.parse().ok()).collect();
         let has_enough = counts.len() == VOLUMES.len() && counts.iter().all(|count| *count >= BLOCKS_MIN);
         Ok(has_enough.then_some(counts))
     };
     until(Duration::from_secs(60), "all volumes have some blocks", counts)?;
-    start_merge_and_pvmove(rig, Kernel)?;
+    start_merge_and_pvmove(fixture, Kernel)?;
     let synced = until(Duration::from_secs(10), "all volumes still have their blocks", counts)?;
     let synced = VOLUMES.iter().map(ToString::to_string).zip(synced).collect();
-    rig.cut_kernel_power();
-    check(rig, Plinth, &checksums, &synced)
+    fixture.cut_kernel_power();
+    check(fixture, Plinth, &checksums, &synced)
 }
 
 /// Cuts the power between the two commits that end a pvmove. lvm2 stops at that point if the move's LV is open.
-fn power_loss_at_pvmove_end(rig: &LvmKernelFixture) -> Result<()> {
-    rig.renew()?;
-    rig.lvm(Plinth, "lvcreate -y -L 4M -n linear plain")?;
-    rig.scatter(Plinth, "plain/linear", 1)?;
-    let checksums = rig.checksum(Plinth, "plain/linear", None)?;
-    rig.lvm(Plinth, "vgchange -an plain")?;
-    rig.activate("plain", Kernel)?;
-    let (disk, hold) = (rig.guest_disk_name("plain", 0)?, "/dev/mapper/plain-pvmove0");
-    rig.peer(&format!(
+fn power_loss_at_pvmove_end(fixture: &LvmKernelFixture) -> Result<()> {
+    fixture.recreate_groups()?;
+    fixture.lvm(Plinth, "lvcreate -y -L 4M -n linear plain")?;
+    fixture.scatter(Plinth, "plain/linear", 1)?;
+    let checksums = fixture.checksum(Plinth, "plain/linear", None)?;
+    fixture.lvm(Plinth, "vgchange -an plain")?;
+    fixture.activate("plain", Kernel)?;
+    let (disk, hold) = (fixture.guest_disk_name("plain", 0)?, "/dev/mapper/plain-pvmove0");
+    fixture.peer(&format!(
         "(until [ -e {hold} ]; do sleep 0.1; done; sleep 600 <{hold}) >/dev/null 2>&1 & true"
     ))?;
-    let output =
-        rig.peer(&format!("lvm pvmove --config activation/retry_deactivation=0 -i +3 {disk} 2>&1 || true"))?;
-    rig.cut_kernel_power();
-    let left = rig.lvm(Plinth, "lvs -a --noheadings -o lv_name,segtype plain")?;
+    let output = fixture
+        .peer(&format!("lvm pvmove --config activation/retry_deactivation=0 -i +3 {disk} 2>&1 || true"))?;
+    fixture.cut_kernel_power();
+    let left = fixture.lvm(Plinth, "lvs -a --noheadings -o lv_name,segtype plain")?;
     ensure!(
         left.contains("pvmove0") && left.contains("error"),
         "lvm2 left an unexpected state:\n{output}\n{left}"
     );
-    rig.lvm(Plinth, "vgchange -ay plain")?;
-    wait_for_pvmove(rig, Plinth)?;
-    ensure!(rig.checksum(Plinth, "plain/linear", None)? == checksums, "the data of plain/linear has changed");
+    fixture.lvm(Plinth, "vgchange -ay plain")?;
+    wait_for_pvmove(fixture, Plinth)?;
+    ensure!(
+        fixture.checksum(Plinth, "plain/linear", None)? == checksums,
+        "the data of plain/linear has changed"
+    );
     Ok(())
 }
 
 /// Writes blocks until the device fails or is full, and counts those that have been synced.
-fn count_up(device: &Path, synced: &AtomicUsize) -> Result<()> {
+fn write_numbered_blocks(device: &Path, synced: &AtomicUsize) -> Result<()> {
     let file = File::options().write(true).open(device)?;
     for number in 0.. {
         let written = file.write_all_at(block(number).as_bytes(), (number * BLOCK) as u64);
@@ -196,25 +200,25 @@ fn count_up(device: &Path, synced: &AtomicUsize) -> Result<()> {
     Ok(())
 }
 
-fn plinth_loses_power(rig: &LvmKernelFixture) -> Result<()> {
-    prepare(rig)?;
-    let checksums = expected_checksums(rig, Plinth)?;
-    let devices = VOLUMES.iter().map(|volume| rig.attach(volume)).collect::<Result<Vec<_>>>()?;
+fn plinth_loses_power(fixture: &LvmKernelFixture) -> Result<()> {
+    prepare(fixture)?;
+    let checksums = expected_checksums(fixture, Plinth)?;
+    let devices = VOLUMES.iter().map(|volume| fixture.attach(volume)).collect::<Result<Vec<_>>>()?;
     let counts: Vec<AtomicUsize> = devices.iter().map(|_| AtomicUsize::new(0)).collect();
     std::thread::scope(|scope| -> Result<()> {
         let writers = std::iter::zip(&devices, &counts)
-            .map(|(device, synced)| scope.spawn(|| count_up(device, synced)));
+            .map(|(device, synced)| scope.spawn(|| write_numbered_blocks(device, synced)));
         let writers: Vec<_> = writers.collect();
         let enough = until(Duration::from_secs(60), "all volumes have some blocks", || {
             Ok(counts.iter().all(|count| count.load(Ordering::SeqCst) >= BLOCKS_MIN).then_some(()))
         });
-        let enough = enough.and_then(|()| start_merge_and_pvmove(rig, Plinth));
-        rig.cut_plinth_power()?;
+        let enough = enough.and_then(|()| start_merge_and_pvmove(fixture, Plinth));
+        fixture.cut_plinth_power()?;
         writers.into_iter().try_for_each(|writer| writer.join().ok().context("a writer panicked")?)?;
         enough
     })?;
-    rig.start_plinth()?;
+    fixture.start_plinth()?;
     let synced =
         std::iter::zip(VOLUMES, counts).map(|(volume, count)| (volume.to_owned(), count.into_inner()));
-    check(rig, Kernel, &checksums, &synced.collect())
+    check(fixture, Kernel, &checksums, &synced.collect())
 }

@@ -46,23 +46,23 @@ pub struct Director {
 
 impl Director {
     /// Starts a director with an empty table.
-    pub fn start(who: Forwarder) -> Result<Director> {
+    pub fn start(forwarder: Forwarder) -> Result<Director> {
         let (net, directory) =
             (LvsNetwork::new()?, tempfile::Builder::new().prefix("plinth-lvs-").tempdir()?);
-        if who == Forwarder::Xdp {
-            net.suit_xdp()?;
+        if forwarder == Forwarder::Xdp {
+            net.configure_for_xdp()?;
         }
         let mut node = None;
-        if who != Forwarder::Stock {
+        if forwarder != Forwarder::Stock {
             let ours = Node::start(
                 &Programs::locate(Implementation::Ours, directory.path())?,
                 directory.path(),
                 Some(net.director.name()),
             )?;
-            ours.plinth(&["lvs", "path", &format!("--{}", who.name())])?.success()?;
+            ours.plinth(&["lvs", "path", &format!("--{}", forwarder.name())])?.success()?;
             node = Some(ours);
         }
-        Ok(Director { node, net, forwarder: who, _directory: directory })
+        Ok(Director { node, net, forwarder, _directory: directory })
     }
 
     /// Runs a program of the host in the director's namespace.
@@ -139,8 +139,10 @@ pub fn compare(stock: &Transcript, ours: &Transcript) -> Result<()> {
     ensure!(!ours.is_empty(), "the transcript is empty");
     let mut differences = Vec::new();
     for (title, result) in ours {
-        let (_, wanted) =
-            stock.iter().find(|(own, _)| own == title).with_context(|| format!("stock lacks: {title}"))?;
+        let (_, wanted) = stock
+            .iter()
+            .find(|(stock_title, _)| stock_title == title)
+            .with_context(|| format!("stock lacks: {title}"))?;
         differences.extend((wanted != result).then(|| first_difference(title, wanted, result)));
     }
     if !differences.is_empty() {

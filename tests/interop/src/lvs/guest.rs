@@ -125,6 +125,7 @@ fn stock_ipvsadm_files() -> Result<Vec<PathBuf>> {
     let root = apt::unpacked(&["ipvsadm"], |root| Ok(!libraries(root)?.contains("not found")))?;
     let listed = libraries(&root)?;
     ensure!(!listed.contains("not found"), "Debian's ipvsadm lacks a library:\n{listed}");
-    let own = listed.split_whitespace().map(PathBuf::from).filter(|path| path.starts_with(&root));
-    Ok(own.chain(program(&root)).collect())
+    let unpacked_libraries =
+        listed.split_whitespace().map(PathBuf::from).filter(|path| path.starts_with(&root));
+    Ok(unpacked_libraries.chain(program(&root)).collect())
 }

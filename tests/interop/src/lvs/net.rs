@@ -35,18 +35,18 @@ const SETTINGS: &[(&str, &str)] = &[
 
 /// Returns an IPv4 address or its IPv6 counterpart.
 pub fn address(octets: [u8; 4], is_ipv6: bool) -> IpAddr {
-    let twin = Ipv6Addr::from_bits((0xfd00 << 112) | u128::from(u32::from_be_bytes(octets)));
-    if is_ipv6 { twin.into() } else { octets.into() }
+    let ipv6 = Ipv6Addr::from_bits((0xfd00 << 112) | u128::from(u32::from_be_bytes(octets)));
+    if is_ipv6 { ipv6.into() } else { octets.into() }
 }
 
 /// Returns a command line for `ip`, followed by its IPv6 counterpart.
-fn both(line: &str) -> String {
-    let twin = |word: &str| match word.split_once('/') {
+fn for_both_families(line: &str) -> String {
+    let ipv6 = |word: &str| match word.split_once('/') {
         Some((net, bits)) => format!("fd00::{net}/{}", bits.parse::<u8>().unwrap_or(32) + 96),
         None if word.starts_with("10.") => format!("fd00::{word}"),
         None => word.to_owned(),
     };
-    format!("{line}\n{}\n", line.split(' ').map(twin).collect::<Vec<_>>().join(" "))
+    format!("{line}\n{}\n", line.split(' ').map(ipv6).collect::<Vec<_>>().join(" "))
 }
 
 /// The hosts. Dropping it deletes their namespaces.
@@ -70,9 +70,11 @@ impl LvsNetwork {
         let servers = (1..=SERVERS).map(|n| host(&format!("server{n}"))).collect::<Result<_>>()?;
         let net = LvsNetwork { client: host("client")?, director: host("director")?, servers };
         net.director.connect("eth0", &net.client, "eth0", "")?;
-        let end = |link: &str, address: String| both(&format!("address add {address}/24 dev {link}"));
-        let local = |net: u8| both(&format!("route add local 10.{net}.0.0/16 dev lo"));
-        let via = |net: u8, gateway: &str| both(&format!("route add 10.{net}.0.0/16 via {gateway}"));
+        let end =
+            |link: &str, address: String| for_both_families(&format!("address add {address}/24 dev {link}"));
+        let local = |net: u8| for_both_families(&format!("route add local 10.{net}.0.0/16 dev lo"));
+        let via =
+            |net: u8, gateway: &str| for_both_families(&format!("route add 10.{net}.0.0/16 via {gateway}"));
         let mut of_client = [end("eth0", "10.9.0.2".into()), local(7), local(8), via(6, "10.9.0.1")].concat();
         let mut of_director =
             [end("eth0", "10.9.0.1".into()), local(6), via(7, "10.9.0.2"), via(8, "10.9.0.2")].concat();
@@ -120,7 +122,7 @@ impl LvsNetwork {
 
     /// Stops clients and servers from sending resets. On a busy host, a retransmitted segment may reach a closed socket, and the
     /// reset would shorten the connection's timeout at the director.
-    pub fn send_no_resets(&self) -> Result<()> {
+    pub fn drop_tcp_resets(&self) -> Result<()> {
         let table =
             "table inet calm { chain out { type filter hook output priority 0; tcp flags rst drop; }; }";
         let nft = || TestCommand::new("nft").arg(table).limit(COMMAND_TIMEOUT).success();
@@ -128,7 +130,7 @@ impl LvsNetwork {
     }
 
     /// Configures the veth peers as XDP requires: with complete checksums, and a queue for redirected frames.
-    pub fn suit_xdp(&self) -> Result<()> {
+    pub fn configure_for_xdp(&self) -> Result<()> {
         let ethtool = || {
             TestCommand::new("ethtool")
                 .args(["-K", "eth0", "tx", "off", "gro", "on"])

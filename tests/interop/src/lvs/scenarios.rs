@@ -75,7 +75,7 @@ pub const FORWARDING_METHODS: &[Scenario] = &[
 struct ScenarioRun<'a> {
     director: &'a Director,
     servers: &'a Servers,
-    play: Scenario,
+    scenario: Scenario,
     /// The scenario's number, from 1. It is used as the firewall mark and as part of the addresses.
     number: u8,
     random: u64,
@@ -86,8 +86,8 @@ struct ScenarioRun<'a> {
 }
 
 impl ScenarioRun<'_> {
-    fn has(&self, option: &str) -> bool {
-        self.play.0.split(' ').any(|word| word == option)
+    fn has_option(&self, option: &str) -> bool {
+        self.scenario.0.split(' ').any(|word| word == option)
     }
 
     fn below(&mut self, limit: usize) -> usize {
@@ -96,24 +96,29 @@ impl ScenarioRun<'_> {
     }
 
     fn service(&self, host: u8) -> SocketAddr {
-        let maps = self.play.1 == NAT && !self.has("-f");
-        SocketAddr::new(address([10, 6, self.number, host], self.has("-6")), if maps { 8000 } else { PORT })
+        let maps = self.scenario.1 == NAT && !self.has_option("-f");
+        SocketAddr::new(
+            address([10, 6, self.number, host], self.has_option("-6")),
+            if maps { 8000 } else { PORT },
+        )
     }
 
     fn key(&self) -> String {
-        match (self.has("-f"), self.has("-6")) {
+        match (self.has_option("-f"), self.has_option("-6")) {
             (true, true) => format!("-f {} -6", self.number),
             (true, false) => format!("-f {}", self.number),
-            _ => format!("{} {}", if self.has("-u") { "-u" } else { "-t" }, self.service(1)),
+            _ => format!("{} {}", if self.has_option("-u") { "-u" } else { "-t" }, self.service(1)),
         }
     }
 
     /// Returns an `-a`, `-e` or `-d` line for each change, with its additional options.
     fn lines(&self, changes: &[(&str, u8, &str)]) -> String {
         let line = |(command, n, options): &(&str, u8, &str)| {
-            let method = self.play.1[usize::from(n - 1) % self.play.1.len()];
-            let server =
-                SocketAddr::new(address([10, 9, *n, 2], self.has("-6") != method.contains("other")), PORT);
+            let method = self.scenario.1[usize::from(n - 1) % self.scenario.1.len()];
+            let server = SocketAddr::new(
+                address([10, 9, *n, 2], self.has_option("-6") != method.contains("other")),
+                PORT,
+            );
             let method = method.replace(" other", "").replace("gue", &format!("gue --tun-port {GUE_PORT}"));
             format!(
                 "{command} {} -r {server} {} {options}\n",
@@ -129,8 +134,8 @@ impl ScenarioRun<'_> {
     }
 
     /// Returns the lines that create the service. If `has_changes` is true, the fourth server is added later.
-    fn beginning(&self, has_changes: bool) -> String {
-        let options: Vec<&str> = self.play.0.split(' ').skip(1).filter(|word| *word != "-6").collect();
+    fn setup_lines(&self, has_changes: bool) -> String {
+        let options: Vec<&str> = self.scenario.0.split(' ').skip(1).filter(|word| *word != "-6").collect();
         let servers = if has_changes {
             self.lines(&[("-a", 1, "-w 4"), ("-a", 2, "-w 6"), ("-a", 3, "-w 2")])
         } else {
@@ -142,9 +147,9 @@ impl ScenarioRun<'_> {
     /// Opens `count` connections. About a third of the TCP connections stay open.
     fn connections(&mut self, count: u16, bytes: usize) -> Result<()> {
         for _ in 0..count {
-            let net = if self.play.1 == NAT { 8 } else { 7 };
-            let client = address([10, net, self.number, 1 + self.below(200) as u8], self.has("-6"));
-            let host = if self.has("-f") { 1 + self.below(16) as u8 } else { 1 };
+            let net = if self.scenario.1 == NAT { 8 } else { 7 };
+            let client = address([10, net, self.number, 1 + self.below(200) as u8], self.has_option("-6"));
+            let host = if self.has_option("-f") { 1 + self.below(16) as u8 } else { 1 };
             let (from, to) = (SocketAddr::new(client, 10_000 + self.opened), self.service(host));
             let server = self
                 .connection(from, to, bytes)
@@ -161,7 +166,7 @@ impl ScenarioRun<'_> {
     }
 
     fn connection(&mut self, from: SocketAddr, to: SocketAddr, bytes: usize) -> Result<Option<u8>> {
-        if self.has("-u") {
+        if self.has_option("-u") {
             return self.servers.exchange_datagram(from, to);
         }
         let Some(mut pair) = self.servers.connect(from, to)? else { return Ok(None) };
@@ -185,7 +190,7 @@ impl ScenarioRun<'_> {
         self.change(&[
             ("-e", 1, "-w 40"),
             ("-e", 2, "-w 25"),
-            ("-e", 3, if self.has("-p") { "-w 1" } else { "-w 0" }),
+            ("-e", 3, if self.has_option("-p") { "-w 1" } else { "-w 0" }),
         ])?;
         self.connections(part, 0)?;
         for pair in self.open_connections.extract_if(.., |pair| pair.server == 4) {
@@ -197,7 +202,7 @@ impl ScenarioRun<'_> {
 
     /// Summarises the `-c` listing as row counts by state and server, and a digest of all rows. Plinth's templates are never
     /// ASSURED.
-    fn listed(&self) -> Result<String> {
+    fn connection_summary(&self) -> Result<String> {
         let listing = self.director.ipvsadm_ok("-Lnc", "")?.replace("ASSURED", "NONE");
         let is_own = |client: &str| match client.parse().map(|client: SocketAddr| client.ip()) {
             Ok(IpAddr::V4(ip)) => ip.octets()[2] == self.number,
@@ -210,7 +215,7 @@ impl ScenarioRun<'_> {
             .map(|r| [r[0], r[2], r[5], r[3], r[4]])
             .collect();
         // ip_vs keeps the removed server's template alongside its replacement.
-        let removed = address([10, 9, 4, 2], self.has("-6")).to_string();
+        let removed = address([10, 9, 4, 2], self.has_option("-6")).to_string();
         rows.retain(|row| row[1] != "NONE" || !row[2].contains(&removed));
         ensure!(!rows.is_empty(), "no connection is listed");
         rows.sort_unstable();
@@ -246,9 +251,9 @@ impl ScenarioRun<'_> {
             self.director.ipvsadm_ok(&format!("-Ln {} --persistent-conn --nosort", self.key()), "")?;
         let mut seen = vec![("servers", self.server_sequence.clone()), ("table", table)];
         if usize::from(self.number) <= LISTED_SCENARIOS {
-            seen.push(("connections", self.listed()?));
+            seen.push(("connections", self.connection_summary()?));
         }
-        if self.has("-u") {
+        if self.has_option("-u") {
             seen.push(("counters", self.wait_for_counters()?));
         }
         Ok(seen)
@@ -257,10 +262,10 @@ impl ScenarioRun<'_> {
 
 /// Runs the scenarios with `count` connections and interleaved changes, or with a few connections that carry data if `count` is
 /// `None`.
-pub fn play(director: &Director, plays: &[Scenario], count: Option<u16>) -> Result<Transcript> {
+pub fn play(director: &Director, scenarios: &[Scenario], count: Option<u16>) -> Result<Transcript> {
     let most = getrlimit(Resource::Nofile).maximum;
     setrlimit(Resource::Nofile, Rlimit { current: most, maximum: most })?;
-    let marked = (1..).zip(plays).filter(|(_, play)| play.0.starts_with("-f"));
+    let marked = (1..).zip(scenarios).filter(|(_, scenario)| scenario.0.starts_with("-f"));
     let rule = |n: u8| {
         format!(
             "ip daddr 10.6.{n}.0/24 meta mark set {n}; ip6 daddr {}/120 meta mark set {n}; ",
@@ -273,28 +278,35 @@ pub fn play(director: &Director, plays: &[Scenario], count: Option<u16>) -> Resu
     );
     let output = director.run("nft", "-f -", &table)?;
     ensure!(output.ok(), "nft: {}", output.text());
-    director.net.send_no_resets()?;
+    director.net.drop_tcp_resets()?;
     let servers = Servers::start(&director.net)?;
-    let stage = |(number, play): (u8, &Scenario)| {
-        let (held, seen) = (Vec::new(), String::new());
+    let scenario_run = |(number, scenario): (u8, &Scenario)| {
+        let (open_connections, seen) = (Vec::new(), String::new());
         ScenarioRun {
             director,
             servers: &servers,
-            play: *play,
+            scenario: *scenario,
             number,
             random: number.into(),
-            open_connections: held,
+            open_connections,
             opened: 0,
             server_sequence: seen,
         }
     };
-    let stages: Vec<ScenarioRun<'_>> = (1..).zip(plays).map(stage).collect();
-    director
-        .ipvsadm_ok("-R", &stages.iter().map(|stage| stage.beginning(count.is_some())).collect::<String>())?;
+    let runs: Vec<ScenarioRun<'_>> = (1..).zip(scenarios).map(scenario_run).collect();
+    director.ipvsadm_ok(
+        "-R",
+        &runs.iter().map(|scenario_run| scenario_run.setup_lines(count.is_some())).collect::<String>(),
+    )?;
     let mut transcript = Transcript::new();
-    for mut stage in stages {
-        let name = format!("scenario {} ({} {})", stage.number, stage.play.0, stage.play.1.join(", "));
-        let seen = director.net.client.run_inside(|| stage.run(count)).context(name.clone())?;
+    for mut scenario_run in runs {
+        let name = format!(
+            "scenario {} ({} {})",
+            scenario_run.number,
+            scenario_run.scenario.0,
+            scenario_run.scenario.1.join(", ")
+        );
+        let seen = director.net.client.run_inside(|| scenario_run.run(count)).context(name.clone())?;
         transcript.extend(seen.into_iter().map(|(what, output)| (format!("{name}: {what}"), output)));
     }
     director.check_path()?;

@@ -40,7 +40,7 @@ fn ready(sockets: &[impl AsFd]) -> Result<Option<usize>> {
 }
 
 /// Returns the index of the server that the client reached, or `None` if the client was refused.
-fn hearer(
+fn reached_server(
     sockets: &[impl AsFd],
     error: impl Fn() -> std::io::Result<Option<std::io::Error>>,
 ) -> Result<Option<usize>> {
@@ -79,7 +79,7 @@ impl Servers {
             Err(e) => return Err(e.into()),
         }
         let client = TcpStream::from(socket);
-        let Some(n) = hearer(&self.tcp, || client.take_error())? else { return Ok(None) };
+        let Some(n) = reached_server(&self.tcp, || client.take_error())? else { return Ok(None) };
         let (server, seen) = self.tcp[n].accept()?;
         ensure!(
             (seen.ip().to_canonical(), seen.port()) == (from.ip(), from.port()),
@@ -98,7 +98,7 @@ impl Servers {
         client.connect(to)?;
         client.set_read_timeout(Some(SOCKET_TIMEOUT))?;
         client.send(b"question")?;
-        let Some(n) = hearer(&self.udp, || client.take_error())? else { return Ok(None) };
+        let Some(n) = reached_server(&self.udp, || client.take_error())? else { return Ok(None) };
         let (_, seen) = self.udp[n].recv_from(&mut bytes)?;
         self.udp[n].send_to(b"the answer", seen)?;
         let length = client.recv(&mut bytes).context("no reply")?;

@@ -65,7 +65,7 @@ impl Container {
             self.buildah()
                 .args(["from", "--pull-never", &option, "--name", name, "localhost/plinth"])
                 .success()?;
-            // Otherwise buildah would mount its own directory there instead of the test's.
+            // Remove the image's volume, or buildah would mount its own directory over the test's.
             self.buildah().args(["config", "--volume=/var/lib/plinth-", name]).success()?;
         }
         Ok(())
@@ -108,7 +108,7 @@ impl Drop for RunningContainer {
     }
 }
 
-/// Runs the case on the Debian in `base`, with the package in `job`.
+/// Runs the case on the Debian system in `base`, with the package in `job`.
 pub fn run(base: &Path, job: &Path, scratch: &Path) -> Result<()> {
     apt::require(&[("buildah", "buildah"), ("golang-github-containers-common", DEFAULT_PROFILE)])?;
     let (star, dir) = (StarNetwork::create(2)?, scratch.join("container"));

@@ -47,7 +47,7 @@ pub fn register(suite: &mut Suite<'_>) {
             pack(scratch.path(), &job)?;
             test(&job, scratch.path())
         };
-        // The first case also bootstraps a Debian.
+        // The first case also bootstraps a Debian system.
         round.add(name, case).timeout(2 * LONG_TIMEOUT);
     };
     add("deb_coexists_with_unpacked_stock_packages", |job, dir| in_chroot(false, job, dir, NAMES));
@@ -61,14 +61,15 @@ pub fn register(suite: &mut Suite<'_>) {
     });
 }
 
-/// Runs `script` in a chroot of [`debian::whole`] or [`debian::bare`], with the packages in `job`.
-fn in_chroot(is_whole: bool, job: &Path, dir: &Path, script: &str) -> Result<()> {
-    let root = if is_whole { debian::bootable_system()? } else { debian::minimal_system()? };
+/// Runs `script` in a chroot of [`debian::bootable_system`] or [`debian::minimal_system`], with the packages in `job`.
+fn in_chroot(is_bootable: bool, job: &Path, dir: &Path, script: &str) -> Result<()> {
+    let root = if is_bootable { debian::bootable_system()? } else { debian::minimal_system()? };
     let (log, overlay) = (logs()?.join("chroot.log"), dir.join("chroot"));
     fs::create_dir(&overlay)?;
-    let script = format!("{LIBRARY}others='{}' whole={is_whole}\n{script}", debian::REPLACED_PACKAGES);
-    let alone = ["--mount", "--net", "--uts", "--pid", "--kill-child", "sh", "-ec", CHROOT_SCRIPT, "sh"];
-    let run = TestCommand::new("unshare").args(alone).args([&root, &overlay, job]).arg(script);
+    let script = format!("{LIBRARY}others='{}' whole={is_bootable}\n{script}", debian::REPLACED_PACKAGES);
+    let unshare_args =
+        ["--mount", "--net", "--uts", "--pid", "--kill-child", "sh", "-ec", CHROOT_SCRIPT, "sh"];
+    let run = TestCommand::new("unshare").args(unshare_args).args([&root, &overlay, job]).arg(script);
     ensure!(run.limit(STEP_TIMEOUT).to_log(&log)?.0 == Some(0), "{}:\n{}", log.display(), tail(&log, 25));
     Ok(())
 }

@@ -24,16 +24,16 @@ const BLOCK: usize = 4096;
 const BLOCKS: usize = 4096;
 
 /// Returns drbd.conf. Each side reaches the other at an address that QEMU provides.
-fn configuration(host: &str, disk: &Path, [hosts, guests]: [String; 2]) -> String {
+fn configuration(host: &str, disk: &Path, [host_address, guest_address]: [String; 2]) -> String {
     format!(
         "global {{ usage-count no; }}\nresource r0 {{\n device minor 0; meta-disk internal;\n net {{ connect-int 1; ping-timeout 100; }}\n \
          disk {{ c-plan-ahead 0; resync-rate 200M; c-min-rate 0; }}\n startup {{ become-primary-on guest; }}\n \
-         on {host} {{ disk {}; address {hosts}; }}\n on guest {{ disk /dev/own/r0; address {guests}; }}\n}}\n",
+         on {host} {{ disk {}; address {host_address}; }}\n on guest {{ disk /dev/own/r0; address {guest_address}; }}\n}}\n",
         disk.display()
     )
 }
 
-/// Runs the case with the Debian in `system` and the packages in `job`.
+/// Runs the case with the Debian system in `system` and the packages in `job`.
 pub fn run(system: &Path, job: &Path, dir: &Path, logs: &Path) -> Result<()> {
     let kernel = image::prepare()?;
     let programs = Programs::locate(Implementation::Ours, dir)?;
@@ -59,15 +59,15 @@ pub fn run(system: &Path, job: &Path, dir: &Path, logs: &Path) -> Result<()> {
     let library = [LIBRARY, &values, include_str!("../../guest/package/machine.sh")].concat();
     fs::write(job.join("first.sh"), library.clone() + include_str!("../../guest/package/first.sh"))?;
     fs::write(job.join("second.sh"), library + include_str!("../../guest/package/second.sh"))?;
-    let [jobs, root, own] = ["job.img", "root.img", "own.img"].map(|name| dir.join(name));
+    let [jobs, root, guest_disk] = ["job.img", "root.img", "own.img"].map(|name| dir.join(name));
     debian::image(job, &jobs, "2G")?;
     debian::image(system, &root, "2G")?;
-    sparse_file(&own, 64 << 20)?;
+    sparse_file(&guest_disk, 64 << 20)?;
     let guest_config = GuestConfig {
         memory_mib: 1536,
         forwards: vec![(remote.port(), 7789), (portal.port(), 3260)],
         disks: vec![jobs],
-        persistent_disks: vec![root, own],
+        persistent_disks: vec![root, guest_disk],
         runs_as_init: true,
         ..GuestConfig::new(GUEST_LIFETIME)
     };
@@ -77,7 +77,7 @@ pub fn run(system: &Path, job: &Path, dir: &Path, logs: &Path) -> Result<()> {
     };
 
     let mut guest = boot("first")?;
-    through_the_upgrade(&mut guest, &peer, &portal.to_string())?;
+    write_during_upgrade(&mut guest, &peer, &portal.to_string())?;
     guest.mark("switched off", GUEST_LIFETIME)?;
     guest.finish()?;
     [dir.join("lun1.img"), copy].iter().try_for_each(|disk| assert_cleanly_unmounted(disk))?;
@@ -87,7 +87,7 @@ pub fn run(system: &Path, job: &Path, dir: &Path, logs: &Path) -> Result<()> {
 }
 
 /// Writes through a session to the guest's target while the package is upgraded.
-fn through_the_upgrade(guest: &mut Guest, peer: &Node, portal: &str) -> Result<()> {
+fn write_during_upgrade(guest: &mut Guest, peer: &Node, portal: &str) -> Result<()> {
     guest.mark("log in", GUEST_LIFETIME)?;
     peer.record(GUEST_IQN, portal, &[])?;
     let disks = peer.login(GUEST_IQN, portal)?;

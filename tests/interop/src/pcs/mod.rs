@@ -112,14 +112,14 @@ fn install_agents(root: &Path) -> Result<()> {
 /// Registers the cases.
 pub fn register<'a>(suite: &mut Suite<'a>, args: &'a Args) {
     let mut round = CaseGroup::new(suite, "pcs", &[]);
-    for (tool, recorded, least) in TRANSCRIPTS {
+    for (tool, recorded, identical_min) in TRANSCRIPTS {
         round.add(&format!("{tool}_matches_recorded_stock_output"), move || {
             let text = if args.record {
                 record(&stock::StockTools::unpack()?, tool, recorded)?
             } else {
                 recorded.to_owned()
             };
-            compare(&our_binary()?, tool, &text, least)
+            compare(&our_binary()?, tool, &text, identical_min)
         });
     }
 }
@@ -137,7 +137,7 @@ fn record(stock: &stock::StockTools, tool: &str, old: &str) -> Result<String> {
     Ok(text)
 }
 
-fn compare(binary: &Path, tool: &str, transcript: &str, least: usize) -> Result<()> {
+fn compare(binary: &Path, tool: &str, transcript: &str, identical_min: usize) -> Result<()> {
     let root = tempfile::tempdir()?;
     install_agents(root.path())?;
     std::fs::write(root.path().join("copy"), CLUSTER)?;
@@ -171,6 +171,6 @@ fn compare(binary: &Path, tool: &str, transcript: &str, least: usize) -> Result<
     }
     println!("{tool}: {same} of {} calls have identical output", calls.len());
     ensure!(wrong.is_empty(), "these calls do not match the transcript:{wrong}");
-    ensure!(same >= least, "only {same} calls have identical output");
+    ensure!(same >= identical_min, "only {same} calls have identical output");
     Ok(())
 }

@@ -44,10 +44,10 @@ impl StockTools {
         apt::require(&[("python3", "/usr/bin/python3"), ("util-linux", "unshare")])?;
         apt::update()?;
         let directory = tempfile::tempdir()?;
-        let own = ["pcs", "crmsh", "pacemaker", "pacemaker-cli-utils", "pacemaker-common"];
+        let packages = ["pcs", "crmsh", "pacemaker", "pacemaker-cli-utils", "pacemaker-common"];
         let planned = TestCommand::new("apt-get")
             .args(["install", "--simulate", "--no-install-recommends"])
-            .args(own)
+            .args(packages)
             .success()?
             .stdout;
         let missing = planned.lines().filter_map(|line| line.strip_prefix("Inst ")?.split(' ').next());
@@ -56,7 +56,7 @@ impl StockTools {
         });
         TestCommand::online("apt-get")
             .args(["download", "-q"])
-            .args(own)
+            .args(packages)
             .args(needed)
             .dir(directory.path())
             .limit(Duration::from_secs(300))
@@ -81,11 +81,11 @@ impl StockTools {
             .dir(self.0.path());
         let result = run.input(&serde_json::to_string(calls)?).limit(Duration::from_secs(900)).success()?;
         let outputs: Vec<CallOutput> = serde_json::from_str(&result.stdout).with_context(|| result.text())?;
-        Ok(outputs.iter().map(tidied).collect())
+        Ok(outputs.iter().map(normalize_output).collect())
     }
 }
 
-fn tidied((code, out, err): &CallOutput) -> CallOutput {
+fn normalize_output((code, out, err): &CallOutput) -> CallOutput {
     let lines = |text: &str| -> Vec<String> {
         let plain = text
             .split('\x1b')

@@ -12,12 +12,12 @@ fn elements<'a, 'i>(node: Node<'a, 'i>) -> impl Iterator<Item = Node<'a, 'i>> {
     node.children().filter(Node::is_element)
 }
 
-/// Returns an nvpair set with the attributes of `node` that `counts` accepts.
-fn pairs(set: &str, id: &str, node: Node, counts: impl Fn(&str) -> bool) -> String {
+/// Returns an nvpair set with the attributes of `node` that `is_included` accepts.
+fn pairs(set: &str, id: &str, node: Node, is_included: impl Fn(&str) -> bool) -> String {
     let pair = |a: roxmltree::Attribute| {
         format!("<nvpair id=\"{id}-{0}\" name=\"{0}\" value=\"{1}\"/>", a.name(), a.value())
     };
-    let all: String = node.attributes().filter(|a| counts(a.name())).map(pair).collect();
+    let all: String = node.attributes().filter(|a| is_included(a.name())).map(pair).collect();
     format!("<{set} id=\"{id}-set\">{all}</{set}>")
 }
 

@@ -46,11 +46,11 @@ pub fn reason(rm: &Rm, ours: &Placement, theirs: &Placement) -> Result<&'static 
         .min_by_key(|(_, explanation)| explanation.placement_order)
         .ok_or("Pacemaker has resources that Plinth lacks")?;
     let members = &rm.resources[rm.services[service].resources.clone()];
-    let tied = colocation_traits(rm, service, ours, theirs);
+    let colocations = colocation_traits(rm, service, ours, theirs);
     let theirs = theirs.get(&members[0].name).map_or(&[][..], Vec::as_slice);
     let has =
         |candidate: &Candidate, text: &str| candidate.terms.iter().any(|term| term.reason.contains(text));
-    let dislikes =
+    let has_negative_location =
         |c: &Candidate| c.terms.iter().any(|t| t.score < Score::ZERO && t.reason.starts_with("location"));
     let count = |candidate: &Candidate| theirs.iter().filter(|(node, _)| *node == candidate.node).count();
     let is_promoted = |candidate: &Candidate| theirs.contains(&(candidate.node.clone(), true));
@@ -64,7 +64,10 @@ pub fn reason(rm: &Rm, ours: &Placement, theirs: &Placement) -> Result<&'static 
             NEGATIVE_SCORE_LIFTED,
             moved.iter().any(|c| c.verdict.contains("below 0") && has(c, "preference of ")),
         ),
-        (COLOCATION_OUTWEIGHS, moved.iter().any(|c| c.chosen && dislikes(c) && has(c, "there (colocation"))),
+        (
+            COLOCATION_OUTWEIGHS,
+            moved.iter().any(|c| c.chosen && has_negative_location(c) && has(c, "there (colocation")),
+        ),
         (PLACED_NOWHERE, theirs.is_empty() && moved.iter().any(|c| c.terms.iter().any(|term| !term.counted))),
         (
             PROMOTED_WITHOUT_COLOCATION,
@@ -73,8 +76,8 @@ pub fn reason(rm: &Rm, ours: &Placement, theirs: &Placement) -> Result<&'static 
         (DEPENDENT_PREFERENCES, moved.iter().chain(&promoted).any(|c| has(c, "preference of "))),
         (CLONED_GROUP_LOCATION, members.len() > 1 && promoted.iter().any(|c| c.chosen && has(c, "location"))),
     ];
-    let remarks = |words: &str| explanation.notes.iter().any(|remark| remark.contains(words));
-    let bare = |c: &Candidate| {
+    let has_note = |words: &str| explanation.notes.iter().any(|remark| remark.contains(words));
+    let score_without_stickiness = |c: &Candidate| {
         let terms = c.terms.iter().filter(|term| term.counted && !term.reason.contains("stickiness"));
         terms.fold(Score::ZERO, |sum, term| sum + term.score)
     };
@@ -83,18 +86,20 @@ pub fn reason(rm: &Rm, ours: &Placement, theirs: &Placement) -> Result<&'static 
         (IGNORED_PREFERENCE, moved.iter().chain(&promoted).any(|c| c.terms.iter().any(|term| !term.counted))),
         (
             STICKINESS_TIE,
-            remarks("first placement") && moved.len() > 1 && moved.iter().all(|c| bare(c) == bare(moved[0])),
+            has_note("first placement")
+                && moved.len() > 1
+                && moved.iter().all(|c| score_without_stickiness(c) == score_without_stickiness(moved[0])),
         ),
-        (DOUBLE_COLOCATION, tied.to_two),
+        (DOUBLE_COLOCATION, colocations.shares_dependent_with_other_service),
         (UNMET_ORDERING, is_theirs("it is ordered after")),
-        (UNSTARTABLE_SERVICE, tied.to_unstarted),
+        (UNSTARTABLE_SERVICE, colocations.involves_stopped_resource),
         (ANTI_COLOCATION_BROKEN, is_theirs("runs there (colocation")),
-        (PARTIAL_GROUP, members.len() > 1 && remarks("target-role is Stopped")),
+        (PARTIAL_GROUP, members.len() > 1 && has_note("target-role is Stopped")),
         (
             MEMBER_PREFERENCE,
             members[1..].iter().any(|one| moved.iter().any(|c| has(c, &format!("{}: ", one.name)))),
         ),
-        (PROMOTED_COLOCATION, tied.when_promoted),
+        (PROMOTED_COLOCATION, colocations.applies_to_promoted_role),
     ];
     kinds
         .into_iter()
@@ -106,16 +111,18 @@ pub fn reason(rm: &Rm, ours: &Placement, theirs: &Placement) -> Result<&'static 
 /// Properties of a service's colocations.
 struct ColocationTraits {
     /// A resource that must run with both this service and another one runs only under Pacemaker.
-    to_two: bool,
+    shares_dependent_with_other_service: bool,
     /// The service is colocated, in either direction, with a resource that neither scheduler runs.
-    to_unstarted: bool,
-    when_promoted: bool,
+    involves_stopped_resource: bool,
+    /// The service has a colocation for its promoted role.
+    applies_to_promoted_role: bool,
 }
 
 fn colocation_traits(rm: &Rm, service: usize, ours: &Placement, theirs: &Placement) -> ColocationTraits {
     let of = |resource: usize| rm.resources[resource].service;
     let runs = |all: &Placement, resource: usize| all.contains_key(&rm.resources[resource].name);
-    let its = || rm.colocations.iter().filter(|c| of(c.resource) == service || of(c.with) == service);
+    let own_colocations =
+        || rm.colocations.iter().filter(|c| of(c.resource) == service || of(c.with) == service);
     let has_other = |c: &Colocation| {
         let same = rm
             .colocations
@@ -125,15 +132,17 @@ fn colocation_traits(rm: &Rm, service: usize, ours: &Placement, theirs: &Placeme
     };
     let other = |c: &Colocation| if of(c.with) == service { c.resource } else { c.with };
     ColocationTraits {
-        to_two: its().any(|c| {
+        shares_dependent_with_other_service: own_colocations().any(|c| {
             c.score == Score::ALWAYS
                 && of(c.with) == service
                 && has_other(c)
                 && runs(theirs, c.resource)
                 && !runs(ours, c.resource)
         }),
-        to_unstarted: its().any(|c| !runs(ours, other(c)) && !runs(theirs, other(c))),
-        when_promoted: its().any(|c| of(c.resource) == service && c.role == Role::Promoted),
+        involves_stopped_resource: own_colocations()
+            .any(|c| !runs(ours, other(c)) && !runs(theirs, other(c))),
+        applies_to_promoted_role: own_colocations()
+            .any(|c| of(c.resource) == service && c.role == Role::Promoted),
     }
 }
 

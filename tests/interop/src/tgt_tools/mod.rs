@@ -72,7 +72,7 @@ pub(crate) enum DifferenceSource {
 }
 
 impl DifferenceSource {
-    fn concerns(self, pair: ToolDaemonPair) -> bool {
+    fn applies_to(self, pair: ToolDaemonPair) -> bool {
         match self {
             DifferenceSource::Daemon => pair.daemon() == Implementation::Ours,
             DifferenceSource::Tool => pair.tools() == Implementation::Ours,
@@ -193,24 +193,30 @@ pub fn register(suite: &mut Suite<'_>, verbose: bool) {
 
 fn check(pair: ToolDaemonPair, verbose: bool) -> Result<()> {
     let (scratch, steps) = (tempfile::tempdir()?, script::steps());
-    let reference = play(ToolDaemonPair::StockStock, &steps, scratch.path(), verbose)?;
-    let actual = play(pair, &steps, scratch.path(), verbose)?;
+    let reference = run_script(ToolDaemonPair::StockStock, &steps, scratch.path(), verbose)?;
+    let actual = run_script(pair, &steps, scratch.path(), verbose)?;
     print_differences(&steps);
     let wrong = compare(pair, &steps, &reference, &actual);
     ensure!(wrong == 0, "{wrong} calls differ from stock tgt");
     Ok(())
 }
 
-fn play(pair: ToolDaemonPair, steps: &[Step], scratch: &Path, verbose: bool) -> Result<Vec<CallOutput>> {
-    let mut stage = TgtFixture::set(pair, &scratch.join(pair.name())).with_context(|| pair.name())?;
+fn run_script(
+    pair: ToolDaemonPair,
+    steps: &[Step],
+    scratch: &Path,
+    verbose: bool,
+) -> Result<Vec<CallOutput>> {
+    let mut fixture = TgtFixture::new(pair, &scratch.join(pair.name())).with_context(|| pair.name())?;
     let mut all = Vec::new();
     for step in steps {
-        let actual =
-            stage.run(step).with_context(|| format!("{}: {} {}", pair.name(), step.program(), step.line))?;
+        let actual = fixture
+            .run(step)
+            .with_context(|| format!("{}: {} {}", pair.name(), step.program(), step.line))?;
         if verbose {
             println!("[{}] $ {} {}\n{}", pair.name(), step.program(), step.line, actual.text());
         }
-        if !stage.target.is_running() {
+        if !fixture.target.is_running() {
             bail!("{}: the daemon exited during: {} {}", pair.name(), step.program(), step.line);
         }
         all.push(actual);
@@ -229,7 +235,7 @@ struct TgtFixture {
 }
 
 impl TgtFixture {
-    fn set(pair: ToolDaemonPair, dir: &Path) -> Result<TgtFixture> {
+    fn new(pair: ToolDaemonPair, dir: &Path) -> Result<TgtFixture> {
         std::fs::create_dir_all(dir)?;
         let options = TargetOptions::loopback(1)?;
         let spare = TargetOptions::loopback(1)?;
@@ -239,12 +245,12 @@ impl TgtFixture {
         let target = Target::start(&daemon, &dir.join("target"), options)?;
         let control = target.control().to_string();
         let ports = portals.iter().map(|p| p.port().to_string()).collect();
-        let stage = TgtFixture { tools, target, dir: dir.join("files"), control, ports, initiator: None };
-        std::fs::create_dir_all(&stage.dir)?;
+        let fixture = TgtFixture { tools, target, dir: dir.join("files"), control, ports, initiator: None };
+        std::fs::create_dir_all(&fixture.dir)?;
         for (name, megabytes) in [("d1", 100), ("d2", 10), ("d3", 10), ("d4", 10), ("d5", 10)] {
-            crate::target::sparse_file(&stage.dir.join(name), megabytes << 20)?;
+            crate::target::sparse_file(&fixture.dir.join(name), megabytes << 20)?;
         }
-        Ok(stage)
+        Ok(fixture)
     }
 
     /// Replaces `$D` with the directory, `$P` with the portal's port and `$Q` with a free port.
@@ -370,9 +376,9 @@ fn compare(pair: ToolDaemonPair, steps: &[Step], reference: &[CallOutput], actua
         steps.iter().zip(reference).zip(actual).filter(|((s, _), _)| !s.ignores_output)
     {
         // A difference for tools and daemon together takes precedence over one for either alone.
-        let concerning = || step.differences.iter().filter(|d| d.by.concerns(pair));
+        let applicable = || step.differences.iter().filter(|d| d.by.applies_to(pair));
         let difference =
-            concerning().find(|d| d.by == DifferenceSource::Both).or_else(|| concerning().next());
+            applicable().find(|d| d.by == DifferenceSource::Both).or_else(|| applicable().next());
         let verdict = match difference {
             None if expected == actual => {
                 same += 1;

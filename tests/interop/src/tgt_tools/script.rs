@@ -2,9 +2,9 @@
 
 use super::{DifferenceSource, Step, StepAction};
 
-fn step(what: StepAction, line: &str) -> Step {
+fn step(action: StepAction, line: &str) -> Step {
     Step {
-        action: what,
+        action,
         line: line.to_owned(),
         differences: Vec::new(),
         ignores_output: false,

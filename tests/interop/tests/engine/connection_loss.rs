@@ -10,7 +10,7 @@ use initiator_engine::api::{ConnectParams, SessionLimits};
 use reactor::BlockingDevice;
 use testkit::wait::{wait_for, wait_for_state};
 
-use crate::rig::{EngineFixture, MIB};
+use crate::fixture::{EngineFixture, MIB};
 
 /// Writer threads that remember what they wrote and continuously verify it.
 struct Load {
@@ -26,16 +26,16 @@ impl Load {
             let (stop, rounds, device) = (Arc::clone(&stop), Arc::clone(&rounds), Arc::clone(device));
             std::thread::spawn(move || {
                 let disk = BlockingDevice::open(device).unwrap();
-                let mut held = [0u8; 64];
+                let mut expected = [0u8; 64];
                 let mut round = 0u64;
                 while !stop.load(Ordering::Relaxed) {
                     round += 1;
                     let block = (round * 29 % 64) as usize;
                     let at = thread * 8 * MIB + block as u64 * 16384;
                     let before = disk.read(at, 16384).unwrap();
-                    assert!(before.iter().all(|&b| b == held[block]), "thread {thread}, block {block}");
-                    held[block] = (round % 251) as u8 + 1;
-                    disk.write(at, &[held[block]; 16384], false).unwrap();
+                    assert!(before.iter().all(|&b| b == expected[block]), "thread {thread}, block {block}");
+                    expected[block] = (round % 251) as u8 + 1;
+                    disk.write(at, &[expected[block]; 16384], false).unwrap();
                     if round.is_multiple_of(16) {
                         disk.flush().unwrap();
                     }
@@ -47,7 +47,7 @@ impl Load {
     }
 
     /// Waits until `more` further iterations have completed.
-    fn proceed(&self, more: u64) {
+    fn wait_for_iterations(&self, more: u64) {
         let want = self.rounds.load(Ordering::Relaxed) + more;
         wait_for("the load makes progress", || self.rounds.load(Ordering::Relaxed) >= want);
     }
@@ -62,18 +62,18 @@ impl Load {
 
 #[test]
 fn target_restart_causes_no_io_errors() {
-    let mut rig = EngineFixture::new(1);
-    let sid = rig.initiator.login(&rig.connect(0)).unwrap();
-    let load = Load::start(&rig.only_device());
+    let mut fixture = EngineFixture::new(1);
+    let sid = fixture.initiator.login(&fixture.connect(0)).unwrap();
+    let load = Load::start(&fixture.only_device());
     for _ in 0..3 {
-        load.proceed(100);
-        rig.target.kill().unwrap();
-        wait_for("the session fails", || rig.initiator.sessions().unwrap()[0].session_state == "FAILED");
-        rig.target.restart().unwrap();
+        load.wait_for_iterations(100);
+        fixture.target.kill().unwrap();
+        wait_for("the session fails", || fixture.initiator.sessions().unwrap()[0].session_state == "FAILED");
+        fixture.target.restart().unwrap();
     }
-    load.proceed(100);
+    load.wait_for_iterations(100);
     load.finish();
-    let session = &rig.initiator.sessions().unwrap()[0];
+    let session = &fixture.initiator.sessions().unwrap()[0];
     assert_eq!((session.sid, &session.session_state[..]), (sid, "LOGGED_IN"));
 }
 
@@ -128,79 +128,79 @@ impl TcpRelay {
 
 #[test]
 fn io_continues_when_one_of_two_paths_fails() {
-    let rig = EngineFixture::new(2);
-    let relays = [0, 1].map(|i| TcpRelay::to(rig.target.portals()[i]));
+    let fixture = EngineFixture::new(2);
+    let relays = [0, 1].map(|i| TcpRelay::to(fixture.target.portals()[i]));
     for relay in &relays {
-        let connect = ConnectParams { port: relay.address.port(), ..rig.connect(0) };
-        rig.initiator.login(&connect).unwrap();
+        let connect = ConnectParams { port: relay.address.port(), ..fixture.connect(0) };
+        fixture.initiator.login(&connect).unwrap();
     }
     let states = || {
-        let disks = rig.initiator.disks().unwrap();
+        let disks = fixture.initiator.disks().unwrap();
         assert_eq!(disks.len(), 1, "expected one disk with two paths: {disks:?}");
         disks[0].paths.iter().map(|p| p.state.clone()).collect::<Vec<_>>()
     };
     assert_eq!(states(), ["active", "active"]);
-    let load = Load::start(&rig.only_device());
+    let load = Load::start(&fixture.only_device());
     for round in 0..4 {
-        load.proceed(50);
+        load.wait_for_iterations(50);
         let relay = &relays[round % 2];
         relay.cut();
-        load.proceed(50);
+        load.wait_for_iterations(50);
         wait_for_state("a failed path", states, |states| states.contains(&"failed".to_owned()));
         relay.restore();
         wait_for_state("both paths are active", states, |states| *states == ["active", "active"]);
     }
     load.finish();
-    let disk = &rig.initiator.disks().unwrap()[0];
+    let disk = &fixture.initiator.disks().unwrap()[0];
     assert!(disk.paths.iter().all(|p| p.done > 0), "{disk:?}");
 }
 
 #[test]
 fn replacement_timeout_fails_requests_and_logout_still_works() {
-    let mut rig = EngineFixture::new(1);
+    let mut fixture = EngineFixture::new(1);
     let limits = SessionLimits { replacement_timeout: 1, ..SessionLimits::default() };
-    let sid = rig.initiator.login(&ConnectParams { limits, ..rig.connect(0) }).unwrap();
-    let disk = BlockingDevice::open(rig.only_device()).unwrap();
+    let sid = fixture.initiator.login(&ConnectParams { limits, ..fixture.connect(0) }).unwrap();
+    let disk = BlockingDevice::open(fixture.only_device()).unwrap();
     disk.write(0, &[7; 4096], true).unwrap();
-    rig.target.kill().unwrap();
+    fixture.target.kill().unwrap();
     assert!(disk.read(0, 4096).is_err());
-    assert_eq!(rig.initiator.sessions().unwrap()[0].luns[1].state, "offline");
-    rig.target.restart().unwrap();
+    assert_eq!(fixture.initiator.sessions().unwrap()[0].luns[1].state, "offline");
+    fixture.target.restart().unwrap();
     // The session keeps retrying, and recovers.
     wait_for("the session recovers", || disk.read(0, 4096).is_ok());
     assert!(disk.read(0, 4096).unwrap().iter().all(|&b| b == 7));
-    rig.target.kill().unwrap();
-    rig.initiator.logout(sid).unwrap();
-    assert!(rig.registry.names().is_empty());
+    fixture.target.kill().unwrap();
+    fixture.initiator.logout(sid).unwrap();
+    assert!(fixture.registry.names().is_empty());
 }
 
 /// Stops or continues the target's process.
-fn signal(rig: &EngineFixture, signal: rustix::process::Signal) {
-    let pid = i32::try_from(rig.target.pid().unwrap()).unwrap();
+fn signal(fixture: &EngineFixture, signal: rustix::process::Signal) {
+    let pid = i32::try_from(fixture.target.pid().unwrap()).unwrap();
     rustix::process::kill_process(rustix::process::Pid::from_raw(pid).unwrap(), signal).unwrap();
 }
 
 #[test]
 fn hung_target_is_detected_and_logout_still_works() {
     use rustix::process::Signal;
-    let rig = EngineFixture::new(1);
+    let fixture = EngineFixture::new(1);
     let limits = SessionLimits {
         noop_out_interval: 1,
         noop_out_timeout: 1,
         logout_timeout: 1,
         ..SessionLimits::default()
     };
-    let sid = rig.initiator.login(&ConnectParams { limits, ..rig.connect(0) }).unwrap();
-    let device = rig.only_device();
-    signal(&rig, Signal::STOP);
+    let sid = fixture.initiator.login(&ConnectParams { limits, ..fixture.connect(0) }).unwrap();
+    let device = fixture.only_device();
+    signal(&fixture, Signal::STOP);
     let reader = std::thread::spawn(move || BlockingDevice::open(device).unwrap().read(0, 4096).map(drop));
-    wait_for("the session fails", || rig.initiator.sessions().unwrap()[0].session_state == "FAILED");
-    assert_eq!(rig.initiator.sessions().unwrap()[0].luns[1].state, "blocked");
-    signal(&rig, Signal::CONT);
+    wait_for("the session fails", || fixture.initiator.sessions().unwrap()[0].session_state == "FAILED");
+    assert_eq!(fixture.initiator.sessions().unwrap()[0].luns[1].state, "blocked");
+    signal(&fixture, Signal::CONT);
     reader.join().unwrap().unwrap();
 
-    signal(&rig, Signal::STOP);
-    rig.initiator.logout(sid).unwrap();
-    assert!(rig.initiator.sessions().unwrap().is_empty() && rig.registry.names().is_empty());
-    signal(&rig, Signal::CONT);
+    signal(&fixture, Signal::STOP);
+    fixture.initiator.logout(sid).unwrap();
+    assert!(fixture.initiator.sessions().unwrap().is_empty() && fixture.registry.names().is_empty());
+    signal(&fixture, Signal::CONT);
 }

@@ -7,17 +7,17 @@ use initiator_engine::DiskChange;
 use reactor::BlockingDevice;
 use testkit::wait::wait_for;
 
-use crate::rig::{EngineFixture, MIB};
+use crate::fixture::{EngineFixture, MIB};
 
 #[test]
 fn disk_appears_at_login_serves_threads_and_disappears_at_logout() {
-    let rig = EngineFixture::new(1);
-    let connect = rig.connect(0);
-    let sid = rig.initiator.login(&connect).unwrap();
-    let events = rig.events.first(1);
+    let fixture = EngineFixture::new(1);
+    let connect = fixture.connect(0);
+    let sid = fixture.initiator.login(&connect).unwrap();
+    let events = fixture.events.wait_for_count(1);
     let DiskChange::Added { device: name, sid: by } = &events[0] else { panic!("{events:?}") };
     assert_eq!(*by, sid);
-    let device = rig.device(name);
+    let device = fixture.device(name);
     assert!(name.starts_with("/dev/disk/by-id/scsi-"), "{name}");
     let alias = format!(
         "/dev/disk/by-path/ip-{}:{}-iscsi-{}-lun-1",
@@ -25,7 +25,7 @@ fn disk_appears_at_login_serves_threads_and_disappears_at_logout() {
         connect.port,
         connect.target.as_ref().unwrap()
     );
-    assert!(Arc::ptr_eq(&rig.device(&alias), &device));
+    assert!(Arc::ptr_eq(&fixture.device(&alias), &device));
     assert_eq!(device.geometry().size_bytes, 64 * MIB);
 
     // Each thread has its own region and patterns, with sizes from one block to several bursts.
@@ -54,9 +54,12 @@ fn disk_appears_at_login_serves_threads_and_disappears_at_logout() {
     let back = disk.read(0, 8192).unwrap();
     assert!(back[..4096].iter().all(|&b| b == 1) && back[4096..].iter().all(|&b| b == 0));
 
-    rig.initiator.logout(sid).unwrap();
-    assert_eq!(rig.events.first(2)[1], DiskChange::Removed { device: name.clone(), fenced: false });
-    assert!(rig.registry.names().is_empty());
+    fixture.initiator.logout(sid).unwrap();
+    assert_eq!(
+        fixture.events.wait_for_count(2)[1],
+        DiskChange::Removed { device: name.clone(), fenced: false }
+    );
+    assert!(fixture.registry.names().is_empty());
     assert_eq!(disk.read(0, 512).unwrap_err().kind, IoErrorKind::Gone);
     assert!(
         BlockingDevice::open(device).and_then(|d| d.read(0, 512).map_err(std::io::Error::other)).is_err()
@@ -74,55 +77,60 @@ impl ResizeWatcher for ResizeRecorder {
 
 #[test]
 fn added_resized_and_removed_luns_are_detected() {
-    let mut rig = EngineFixture::new(1);
-    let sid = rig.initiator.login(&rig.connect(0)).unwrap();
-    let first = rig.only_device();
+    let mut fixture = EngineFixture::new(1);
+    let sid = fixture.initiator.login(&fixture.connect(0)).unwrap();
+    let first = fixture.only_device();
     let sizes = Arc::new(ResizeRecorder::default());
     let watcher: Weak<ResizeRecorder> = Arc::downgrade(&sizes);
     first.watch_size(watcher);
 
-    rig.add_lun(2, 8 * MIB);
-    rig.initiator.rescan(sid).unwrap();
-    assert_eq!(rig.initiator.disks().unwrap().len(), 2);
+    fixture.add_lun(2, 8 * MIB);
+    fixture.initiator.rescan(sid).unwrap();
+    assert_eq!(fixture.initiator.disks().unwrap().len(), 2);
 
     // Without a rescan, the target reports a grown or deleted LUN in response to the next command.
     let disk = BlockingDevice::open(Arc::clone(&first)).unwrap();
-    std::fs::OpenOptions::new().write(true).open(rig.file(1)).unwrap().set_len(80 * MIB).unwrap();
+    std::fs::OpenOptions::new().write(true).open(fixture.file(1)).unwrap().set_len(80 * MIB).unwrap();
     wait_for("the new size", || {
         disk.read(0, 512).unwrap();
         first.geometry().size_bytes == 80 * MIB
     });
     assert_eq!(*sizes.0.lock().unwrap(), [80 * MIB]);
 
-    rig.target.admin(&["--mode", "logicalunit", "--op", "delete", "--tid", "1", "--lun", "2"]).unwrap();
+    fixture.target.admin(&["--mode", "logicalunit", "--op", "delete", "--tid", "1", "--lun", "2"]).unwrap();
     wait_for("the deleted LUN disappears", || {
         disk.read(0, 512).unwrap();
-        rig.initiator.disks().unwrap().len() == 1
+        fixture.initiator.disks().unwrap().len() == 1
     });
 }
 
 #[test]
 fn replaced_lun_with_same_number_is_a_new_disk() {
-    let mut rig = EngineFixture::new(1);
-    let sid = rig.initiator.login(&rig.connect(0)).unwrap();
-    let (old, name) = (rig.only_device(), rig.initiator.disks().unwrap()[0].device.clone());
+    let mut fixture = EngineFixture::new(1);
+    let sid = fixture.initiator.login(&fixture.connect(0)).unwrap();
+    let (old, name) = (fixture.only_device(), fixture.initiator.disks().unwrap()[0].device.clone());
     BlockingDevice::open(Arc::clone(&old)).unwrap().write(0, &[1; 512], true).unwrap();
-    rig.target.admin(&["--mode", "logicalunit", "--op", "delete", "--tid", "1", "--lun", "1"]).unwrap();
-    std::fs::remove_file(rig.file(1)).unwrap();
-    rig.add_lun(1, 32 * MIB);
-    rig.initiator.rescan(sid).unwrap();
-    let disks = rig.initiator.disks().unwrap();
+    fixture.target.admin(&["--mode", "logicalunit", "--op", "delete", "--tid", "1", "--lun", "1"]).unwrap();
+    std::fs::remove_file(fixture.file(1)).unwrap();
+    fixture.add_lun(1, 32 * MIB);
+    fixture.initiator.rescan(sid).unwrap();
+    let disks = fixture.initiator.disks().unwrap();
     assert!(disks.len() == 1 && disks[0].device == name, "unchanged identifiers must mean the same disk");
     assert_eq!((disks[0].size_bytes, old.geometry().size_bytes), (32 * MIB, 32 * MIB));
 
     let update =
         ["--mode", "logicalunit", "--op", "update", "--tid", "1", "--lun", "1", "--params", "scsi_sn=2"];
-    rig.target.admin(&update).unwrap();
-    rig.initiator.rescan(sid).unwrap();
-    let disks = rig.initiator.disks().unwrap();
+    fixture.target.admin(&update).unwrap();
+    fixture.initiator.rescan(sid).unwrap();
+    let disks = fixture.initiator.disks().unwrap();
     assert!(disks.len() == 1 && disks[0].device != name, "{disks:?} after {name}");
     let by_path = &disks[0].aliases[0];
-    assert!(Arc::ptr_eq(&rig.device(by_path), &rig.only_device()), "{by_path} still refers to the old disk");
+    assert!(
+        Arc::ptr_eq(&fixture.device(by_path), &fixture.only_device()),
+        "{by_path} still refers to the old disk"
+    );
     assert_eq!(BlockingDevice::open(old).unwrap().read(0, 512).unwrap_err().kind, IoErrorKind::Gone);
-    assert!(BlockingDevice::open(rig.only_device()).unwrap().read(0, 512).unwrap().iter().all(|&b| b == 0));
+    assert!(
+        BlockingDevice::open(fixture.only_device()).unwrap().read(0, 512).unwrap().iter().all(|&b| b == 0)
+    );
 }

@@ -5,19 +5,20 @@ use std::net::TcpListener;
 use initiator_engine::api::{Account, ConnectParams, InitiatorErrorKind, SessionLimits};
 use testkit::ports::reserve_port;
 
-use crate::rig::{EngineFixture, IQN};
+use crate::fixture::{EngineFixture, IQN};
 
 #[test]
 fn session_is_listed_accurately_and_duplicate_login_fails() {
-    let rig = EngineFixture::new(1);
-    let connect = ConnectParams { keys: vec![("HeaderDigest".into(), "CRC32C".into())], ..rig.connect(0) };
-    let sid = rig.initiator.login(&connect).unwrap();
+    let fixture = EngineFixture::new(1);
+    let connect =
+        ConnectParams { keys: vec![("HeaderDigest".into(), "CRC32C".into())], ..fixture.connect(0) };
+    let sid = fixture.initiator.login(&connect).unwrap();
     assert_eq!(sid, 1);
-    let again = rig.initiator.login(&connect).unwrap_err();
+    let again = fixture.initiator.login(&connect).unwrap_err();
     assert_eq!(again.kind, InitiatorErrorKind::SessionExists, "{again}");
-    let other = rig.initiator.login(&ConnectParams { qualifier: 1, ..connect.clone() }).unwrap();
+    let other = fixture.initiator.login(&ConnectParams { qualifier: 1, ..connect.clone() }).unwrap();
 
-    let sessions = rig.initiator.sessions().unwrap();
+    let sessions = fixture.initiator.sessions().unwrap();
     assert_eq!(
         sessions.iter().map(|s| s.sid).collect::<Vec<_>>(),
         [sid, other],
@@ -38,54 +39,54 @@ fn session_is_listed_accurately_and_duplicate_login_fails() {
     let kinds: Vec<_> = s.luns.iter().map(|u| (u.lun, u.device_type, u.device.is_some())).collect();
     assert_eq!(kinds, [(0, 0x0c, false), (1, 0, true)]);
 
-    rig.initiator.logout(sid).unwrap();
-    assert_eq!(rig.initiator.logout(sid).unwrap_err().kind, InitiatorErrorKind::NoSession);
-    rig.initiator.logout(other).unwrap();
-    assert!(rig.initiator.sessions().unwrap().is_empty());
+    fixture.initiator.logout(sid).unwrap();
+    assert_eq!(fixture.initiator.logout(sid).unwrap_err().kind, InitiatorErrorKind::NoSession);
+    fixture.initiator.logout(other).unwrap();
+    assert!(fixture.initiator.sessions().unwrap().is_empty());
 }
 
 #[test]
 fn mutual_chap_works_and_wrong_secret_is_rejected() {
-    let mut rig = EngineFixture::new(1);
+    let mut fixture = EngineFixture::new(1);
     fn account<'a>(rest: &[&'a str]) -> Vec<&'a str> {
         [&["--mode", "account"], rest].concat()
     }
     for (user, secret) in [("bob", "to-the-target"), ("carol", "to-the-initiator")] {
-        rig.target.admin(&account(&["--op", "new", "--user", user, "--password", secret])).unwrap();
+        fixture.target.admin(&account(&["--op", "new", "--user", user, "--password", secret])).unwrap();
     }
-    rig.target.admin(&account(&["--op", "bind", "--tid", "1", "--user", "bob"])).unwrap();
-    rig.target.admin(&account(&["--op", "bind", "--tid", "1", "--user", "carol", "--outgoing"])).unwrap();
+    fixture.target.admin(&account(&["--op", "bind", "--tid", "1", "--user", "bob"])).unwrap();
+    fixture.target.admin(&account(&["--op", "bind", "--tid", "1", "--user", "carol", "--outgoing"])).unwrap();
     let of = |user: &str, secret: &str| Some(Account { user: user.into(), secret: secret.into() });
     let good = ConnectParams {
         account: of("bob", "to-the-target"),
         target_account: of("carol", "to-the-initiator"),
-        ..rig.connect(0)
+        ..fixture.connect(0)
     };
-    let sid = rig.initiator.login(&good).unwrap();
-    let shown = format!("{:?}", rig.initiator.sessions().unwrap());
+    let sid = fixture.initiator.login(&good).unwrap();
+    let shown = format!("{:?}", fixture.initiator.sessions().unwrap());
     assert!(shown.contains("bob") && !shown.contains("to-the"), "{shown}");
-    rig.initiator.logout(sid).unwrap();
+    fixture.initiator.logout(sid).unwrap();
 
     for bad in [
         ConnectParams { account: None, target_account: None, ..good.clone() },
         ConnectParams { account: of("bob", "something-else"), ..good.clone() },
         ConnectParams { account: of("eve", "to-the-target"), ..good.clone() },
     ] {
-        let error = rig.initiator.login(&bad).unwrap_err();
+        let error = fixture.initiator.login(&bad).unwrap_err();
         assert_eq!(error.kind, InitiatorErrorKind::Authentication, "{error}");
     }
     // The target fails to authenticate itself, which no initiator credentials could fix.
     let impostor = ConnectParams { target_account: of("carol", "something-else"), ..good.clone() };
-    assert_eq!(rig.initiator.login(&impostor).unwrap_err().kind, InitiatorErrorKind::FatalLogin);
-    assert!(rig.initiator.sessions().unwrap().is_empty(), "failed logins must leave no session");
+    assert_eq!(fixture.initiator.login(&impostor).unwrap_err().kind, InitiatorErrorKind::FatalLogin);
+    assert!(fixture.initiator.sessions().unwrap().is_empty(), "failed logins must leave no session");
 }
 
 #[test]
 fn connection_failures_report_matching_error_kind() {
-    let rig = EngineFixture::new(1);
+    let fixture = EngineFixture::new(1);
     let limits = SessionLimits { login_timeout: 1, initial_login_retry_max: 2, ..SessionLimits::default() };
-    let connect = ConnectParams { limits, ..rig.connect(0) };
-    let kind = |connect: &ConnectParams| rig.initiator.login(connect).unwrap_err().kind;
+    let connect = ConnectParams { limits, ..fixture.connect(0) };
+    let kind = |connect: &ConnectParams| fixture.initiator.login(connect).unwrap_err().kind;
 
     // An unused port refuses the connection. A listener that never replies makes the login time out.
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -103,29 +104,30 @@ fn connection_failures_report_matching_error_kind() {
         kind(&ConnectParams { target: Some("disk".into()), ..connect.clone() }),
         InitiatorErrorKind::FatalLogin
     );
-    let mismatch = rig.initiator.login(&ConnectParams { group: 7, ..connect.clone() }).unwrap_err();
+    let mismatch = fixture.initiator.login(&ConnectParams { group: 7, ..connect.clone() }).unwrap_err();
     assert_eq!(mismatch.kind, InitiatorErrorKind::FatalLogin);
     assert!(mismatch.message.contains("expected 7, received 1"), "{mismatch}");
     let device = Some("no-such-dev".into());
     assert_eq!(kind(&ConnectParams { device, ..connect.clone() }), InitiatorErrorKind::TransportTimeout);
-    assert!(rig.initiator.sessions().unwrap().is_empty());
+    assert!(fixture.initiator.sessions().unwrap().is_empty());
 
     // Connect by host name, from an explicit source address.
     let source = Some("127.0.0.9".parse().unwrap());
-    let sid = rig.initiator.login(&ConnectParams { host: "localhost".into(), source, ..connect }).unwrap();
-    assert_eq!(rig.initiator.sessions().unwrap()[0].local, source);
-    rig.initiator.logout(sid).unwrap();
+    let sid =
+        fixture.initiator.login(&ConnectParams { host: "localhost".into(), source, ..connect }).unwrap();
+    assert_eq!(fixture.initiator.sessions().unwrap()[0].local, source);
+    fixture.initiator.logout(sid).unwrap();
 }
 
 #[test]
 fn discovery_lists_all_targets_and_portals() {
-    let mut rig = EngineFixture::new(2);
-    rig.target.add_target(2, "iqn.2001-04.com.example:more").unwrap();
-    let connect = rig.connect(0);
-    let found = rig.initiator.discover(&connect).unwrap();
+    let mut fixture = EngineFixture::new(2);
+    fixture.target.add_target(2, "iqn.2001-04.com.example:more").unwrap();
+    let connect = fixture.connect(0);
+    let found = fixture.initiator.discover(&connect).unwrap();
     let mut all: Vec<_> = found.iter().map(|f| (f.target.as_str(), f.port, f.group)).collect();
     all.sort_unstable();
-    let mut want: Vec<_> = rig
+    let mut want: Vec<_> = fixture
         .target
         .portals()
         .iter()
@@ -134,13 +136,13 @@ fn discovery_lists_all_targets_and_portals() {
     want.sort_unstable();
     assert_eq!(all, want);
     assert!(found.iter().all(|f| f.host == connect.host));
-    assert!(rig.initiator.sessions().unwrap().is_empty(), "a discovery must leave no session");
+    assert!(fixture.initiator.sessions().unwrap().is_empty(), "a discovery must leave no session");
 }
 
 /// Data must arrive intact with digests, multiple connections, small bursts and IPv6.
 #[test]
 fn data_is_intact_with_any_negotiated_parameters() {
-    let rig = EngineFixture::with(|options| {
+    let fixture = EngineFixture::with(|options| {
         let port = options.portals[0].port();
         options.portals.push(std::net::SocketAddr::new("::1".parse().unwrap(), port));
     });
@@ -158,9 +160,9 @@ fn data_is_intact_with_any_negotiated_parameters() {
         (0, 1, keys(&small)),
         (1, 2, keys(&[("MaxConnections", "2")])),
     ] {
-        let connect = ConnectParams { connections, keys, ..rig.connect(portal) };
-        let sid = rig.initiator.login(&connect).unwrap();
-        let device = rig.only_device();
+        let connect = ConnectParams { connections, keys, ..fixture.connect(portal) };
+        let sid = fixture.initiator.login(&connect).unwrap();
+        let device = fixture.only_device();
         std::thread::scope(|scope| {
             for thread in 0..4u64 {
                 let device = std::sync::Arc::clone(&device);
@@ -175,6 +177,6 @@ fn data_is_intact_with_any_negotiated_parameters() {
                 });
             }
         });
-        rig.initiator.logout(sid).unwrap();
+        fixture.initiator.logout(sid).unwrap();
     }
 }

@@ -5,6 +5,6 @@
 
 mod connection_loss;
 mod disks;
+mod fixture;
 mod incarnations;
 mod logins;
-mod rig;

@@ -56,7 +56,8 @@ pub(super) fn run(name: &str, timeout: Duration, captures: bool) -> Result<()> {
 fn wait(child: &mut Child, timeout: Duration) -> Result<Option<ExitStatus>> {
     let status = wait_while(child, Instant::now() + timeout, || !interrupt::is_requested())?;
     if status.is_none() {
-        // Only the case gets SIGTERM: it needs its daemons to unmount their file systems and detach their loop devices.
+        // Send SIGTERM only to the case, because its daemons must still run while it unmounts file systems and detaches loop
+        // devices.
         let is_cleaning_up = case_process(child).is_some_and(|case| kill_process(case, Signal::TERM).is_ok());
         if wait_while(child, Instant::now() + CLEANUP_TIMEOUT, || is_cleaning_up)?.is_none() {
             kill_process_group(Pid::from_child(child), Signal::KILL)?;

@@ -102,14 +102,14 @@ fn run_in_process(suite: Suite<'_>, name: &str) -> ExitCode {
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("error: {error:#}{}", origin(&error));
+            eprintln!("error: {error:#}{}", test_code_locations(&error));
             ExitCode::FAILURE
         }
     }
 }
 
 /// With `RUST_BACKTRACE=1`, the lines of test code that an error came through. An OS error alone does not say which call failed.
-fn origin(error: &anyhow::Error) -> String {
+fn test_code_locations(error: &anyhow::Error) -> String {
     let frames = error.backtrace().to_string();
     let locations = frames.lines().filter_map(|line| line.trim_start().strip_prefix("at "));
     let ours = locations.filter(|at| !at.starts_with("/rustc/") && !at.contains("/registry/"));

@@ -51,25 +51,25 @@ pub(super) struct InitiatorEnv {
     pool: Pool,
     random: SeededRandom,
     now: Mono,
-    wires: Vec<FuzzConnection>,
+    open_conns: Vec<FuzzConnection>,
     opened: BTreeSet<ConnId>,
     cmd_sn: u32,
     /// Commands in flight, with the sizes of their buffers in bytes.
-    running: BTreeMap<u64, usize>,
-    managing: BTreeSet<u64>,
+    commands_in_flight: BTreeMap<u64, usize>,
+    tmfs_in_flight: BTreeSet<u64>,
     next: u64,
     ended: bool,
     /// Whether new connections are refused.
     pub refuses_connections: bool,
     /// Whether logins are answered correctly.
-    pub honest: bool,
+    pub accepts_logins: bool,
     /// The maximum number of bytes per receive.
     pub receive_bytes_max: usize,
 }
 
 macro_rules! cx {
-    ($world:expr) => {
-        &mut SessionContext { now: $world.now, pool: &$world.pool, entropy: &mut $world.random }
+    ($env:expr) => {
+        &mut SessionContext { now: $env.now, pool: &$env.pool, entropy: &mut $env.random }
     };
 }
 
@@ -116,15 +116,15 @@ impl InitiatorEnv {
             pool,
             random,
             now,
-            wires: Vec::new(),
+            open_conns: Vec::new(),
             opened: BTreeSet::new(),
             cmd_sn: 1,
-            running: BTreeMap::new(),
-            managing: BTreeSet::new(),
+            commands_in_flight: BTreeMap::new(),
+            tmfs_in_flight: BTreeSet::new(),
             next: 0,
             ended: false,
             refuses_connections: false,
-            honest: choice & 1 != 0,
+            accepts_logins: choice & 1 != 0,
             receive_bytes_max: usize::MAX,
         }
     }
@@ -132,15 +132,15 @@ impl InitiatorEnv {
     /// Runs the state machine's actions and consumes its output until it is idle.
     pub fn run_until_idle(&mut self) {
         for _ in 0..10_000 {
-            let mut any = false;
+            let mut progressed = false;
             while let Some(action) = self.session.poll_action() {
-                any = true;
+                progressed = true;
                 self.execute_action(action);
             }
-            for at in 0..self.wires.len() {
-                any |= self.listen(at);
+            for at in 0..self.open_conns.len() {
+                progressed |= self.consume_output(at);
             }
-            if !any {
+            if !progressed {
                 return;
             }
         }
@@ -155,25 +155,30 @@ impl InitiatorEnv {
         match action {
             SessionAction::Connect { conn, .. } => {
                 assert!(self.opened.insert(conn), "{conn:?} was opened twice");
-                if self.refuses_connections || self.wires.len() > 8 {
+                if self.refuses_connections || self.open_conns.len() > 8 {
                     self.session.connect_failed(cx!(self), conn, "refused");
                 } else {
                     let negotiator = Some(Negotiator::leading(Role::Target, NegotiationSettings::default()));
-                    self.wires.push(FuzzConnection { id: conn, stat_sn: 1, tags: Vec::new(), negotiator });
+                    self.open_conns.push(FuzzConnection {
+                        id: conn,
+                        stat_sn: 1,
+                        tags: Vec::new(),
+                        negotiator,
+                    });
                     self.session.connected(cx!(self), conn);
                 }
             }
             SessionAction::Close(conn) => {
                 assert!(self.opened.remove(&conn), "{conn:?} was already closed");
-                self.wires.retain(|w| w.id != conn);
+                self.open_conns.retain(|c| c.id != conn);
             }
             SessionAction::Completed { token, completed } => {
-                let bytes = self.running.remove(&token);
+                let bytes = self.commands_in_flight.remove(&token);
                 let returned = completed.bufs.iter().map(|b| b.len()).sum::<usize>();
                 assert_eq!(bytes, Some(returned), "command {token} completed twice, or its buffers changed");
             }
             SessionAction::Managed { token, .. } => {
-                assert!(self.managing.remove(&token), "a task management function completed twice");
+                assert!(self.tmfs_in_flight.remove(&token), "a task management function completed twice");
             }
             SessionAction::Ended(_) => {
                 assert!(!self.ended, "the session ended twice");
@@ -190,8 +195,8 @@ impl InitiatorEnv {
     }
 
     /// Consumes the state machine's output on a connection. Returns false if there is none.
-    fn listen(&mut self, at: usize) -> bool {
-        let Some(id) = self.wires.get(at).map(|w| w.id) else { return false };
+    fn consume_output(&mut self, at: usize) -> bool {
+        let Some(id) = self.open_conns.get(at).map(|c| c.id) else { return false };
         let mut bytes = Vec::new();
         while let Some(batch) = self.session.take_tx(cx!(self), id, 64, 256 * 1024) {
             batch.segments.iter().for_each(|&s| bytes.extend_from_slice(batch.bytes(s)));
@@ -212,15 +217,15 @@ impl InitiatorEnv {
     }
 
     fn handle_request(&mut self, at: usize, bhs: &Bhs, request: &RequestPdu, data: &[u8]) {
-        let Some(wire) = self.wires.get_mut(at) else { return };
+        let Some(connection) = self.open_conns.get_mut(at) else { return };
         let tag = u32::from_be_bytes([bhs[16], bhs[17], bhs[18], bhs[19]]);
-        if !wire.tags.contains(&tag) {
-            wire.tags.push(tag);
+        if !connection.tags.contains(&tag) {
+            connection.tags.push(tag);
         }
         if let RequestPdu::ScsiCommand(c) = request {
             self.cmd_sn = c.cmd_sn.0.wrapping_add(1);
         }
-        if let (RequestPdu::Login(_), true) = (request, self.honest) {
+        if let (RequestPdu::Login(_), true) = (request, self.accepts_logins) {
             self.accept_login(at, bhs, data);
         }
     }
@@ -228,7 +233,9 @@ impl InitiatorEnv {
     /// Accepts a login without authentication.
     fn accept_login(&mut self, at: usize, bhs: &Bhs, data: &[u8]) {
         let Ok(RequestPdu::Login(p)) = RequestPdu::parse(bhs) else { return };
-        let Some(negotiator) = self.wires.get_mut(at).and_then(|w| w.negotiator.as_mut()) else { return };
+        let Some(negotiator) = self.open_conns.get_mut(at).and_then(|c| c.negotiator.as_mut()) else {
+            return;
+        };
         let text = Text::parse(data.to_vec(), TextLimits::NEGOTIATION, DuplicateKeyPolicy::Refused);
         let text = text.unwrap_or_else(|e| panic!("the initiator sent invalid login text: {e}"));
         let mut out = TextWriter::new();
@@ -243,20 +250,24 @@ impl InitiatorEnv {
         head[15] = 7;
         head[16..20].copy_from_slice(&bhs[16..20]);
         if p.transit == Some(LoginStage::FullFeature)
-            && let Some(wire) = self.wires.get_mut(at)
+            && let Some(connection) = self.open_conns.get_mut(at)
         {
-            wire.negotiator = None;
+            connection.negotiator = None;
         }
         self.send(at, head, 0, out.as_bytes());
     }
 
     /// Fills in a header's sequence numbers and sends the PDU. The numbers are correct if `number` is 0.
     fn send(&mut self, at: usize, mut head: Bhs, number: u8, data: &[u8]) {
-        let Some(wire) = self.wires.get_mut(at) else { return };
+        let Some(connection) = self.open_conns.get_mut(at) else { return };
         let off = |n: u8| u32::from(n).wrapping_sub(2);
-        let stat_sn = if number & 3 == 0 { wire.stat_sn } else { wire.stat_sn.wrapping_add(off(number & 3)) };
+        let stat_sn = if number & 3 == 0 {
+            connection.stat_sn
+        } else {
+            connection.stat_sn.wrapping_add(off(number & 3))
+        };
         if number & 4 == 0 {
-            wire.stat_sn = wire.stat_sn.wrapping_add(1);
+            connection.stat_sn = connection.stat_sn.wrapping_add(1);
         }
         let expected =
             if number >> 6 == 0 { self.cmd_sn } else { self.cmd_sn.wrapping_add(off(number >> 6)) };
@@ -273,8 +284,8 @@ impl InitiatorEnv {
 
     /// Sends a target PDU on connection `which`.
     pub fn send_pdu(&mut self, which: usize, shape: &PduShape, data: &[u8]) {
-        let Some(at) = which.checked_rem(self.wires.len()) else { return };
-        let tags = &self.wires[at].tags;
+        let Some(at) = which.checked_rem(self.open_conns.len()) else { return };
+        let tags = &self.open_conns[at].tags;
         let tag = match usize::from(shape.tag & 0x7f).checked_rem(tags.len()) {
             Some(i) if shape.tag < 0x80 => tags[i],
             _ if shape.tag & 1 == 0 => u32::MAX,
@@ -300,8 +311,8 @@ impl InitiatorEnv {
 
     /// Delivers raw bytes on connection `which`.
     pub fn feed(&mut self, which: usize, mut bytes: &[u8]) {
-        let Some(at) = which.checked_rem(self.wires.len()) else { return };
-        let id = self.wires[at].id;
+        let Some(at) = which.checked_rem(self.open_conns.len()) else { return };
+        let id = self.open_conns[at].id;
         while !bytes.is_empty() {
             // If the state machine is not reading or the connection is closed, drop the remaining bytes.
             let Some(mut batch) = self.session.take_rx(cx!(self), id) else { return };
@@ -318,7 +329,7 @@ impl InitiatorEnv {
     }
 
     pub fn submit(&mut self, read: bool, len: usize, seconds: u64) {
-        if self.running.len() >= COMMANDS_MAX || self.ended {
+        if self.commands_in_flight.len() >= COMMANDS_MAX || self.ended {
             return;
         }
         let bufs = if len == 0 { Vec::new() } else { vec![Buf::zeroed(len)] };
@@ -329,7 +340,7 @@ impl InitiatorEnv {
         };
         let command = Command { lun: 0, cdb: [0x28; 16], data, timeout: Duration::from_secs(seconds) };
         self.next += 1;
-        self.running.insert(self.next, len);
+        self.commands_in_flight.insert(self.next, len);
         self.session.submit(cx!(self), self.next, command);
     }
 
@@ -349,21 +360,21 @@ impl InitiatorEnv {
     }
 
     pub fn fail_connection(&mut self, which: usize) {
-        if let Some(at) = which.checked_rem(self.wires.len()) {
-            let id = self.wires[at].id;
+        if let Some(at) = which.checked_rem(self.open_conns.len()) {
+            let id = self.open_conns[at].id;
             self.session.conn_failed(cx!(self), id, "lost");
         }
     }
 
     pub fn manage(&mut self, function: u8) {
-        if self.ended || self.managing.len() >= COMMANDS_MAX {
+        if self.ended || self.tmfs_in_flight.len() >= COMMANDS_MAX {
             return;
         }
         if function & 3 == 3 {
             return self.session.logout(cx!(self));
         }
         self.next += 1;
-        self.managing.insert(self.next);
+        self.tmfs_in_flight.insert(self.next);
         let function =
             if function & 1 == 0 { TmfFunction::LogicalUnitReset } else { TmfFunction::TargetWarmReset };
         self.session.manage(cx!(self), self.next, function, 0);
@@ -380,8 +391,12 @@ impl InitiatorEnv {
             self.run_until_idle();
         }
         assert!(self.ended, "the logout did not end the session: {:?}", self.session.info());
-        assert!(self.running.is_empty(), "commands {:?} never completed", self.running);
-        assert!(self.managing.is_empty(), "task management functions {:?} never completed", self.managing);
+        assert!(self.commands_in_flight.is_empty(), "commands {:?} never completed", self.commands_in_flight);
+        assert!(
+            self.tmfs_in_flight.is_empty(),
+            "task management functions {:?} never completed",
+            self.tmfs_in_flight
+        );
         assert!(self.opened.is_empty(), "connections {:?} were never closed", self.opened);
     }
 }

@@ -19,13 +19,13 @@ pub const TARGET: FuzzTarget = FuzzTarget {
 
 fn run(input: &[u8]) {
     let Some((&choice, mut rest)) = input.split_first() else { return };
-    let mut world = InitiatorEnv::new(choice);
-    world.run_until_idle();
+    let mut env = InitiatorEnv::new(choice);
+    env.run_until_idle();
     while let [op, tail @ ..] = rest {
-        rest = operate(&mut world, *op, tail);
-        world.run_until_idle();
+        rest = operate(&mut env, *op, tail);
+        env.run_until_idle();
     }
-    world.finish();
+    env.finish();
 }
 
 /// Takes the next `N` bytes, padded with zeroes at the end of the input.
@@ -38,7 +38,7 @@ fn take_array<const N: usize>(rest: &[u8]) -> ([u8; N], &[u8]) {
 
 /// Performs one operation and returns the remaining input. The low 4 bits of `op` select the operation, and the high 4 bits the
 /// connection.
-fn operate<'i>(world: &mut InitiatorEnv, op: u8, rest: &'i [u8]) -> &'i [u8] {
+fn operate<'i>(env: &mut InitiatorEnv, op: u8, rest: &'i [u8]) -> &'i [u8] {
     let which = usize::from(op >> 4);
     match op & 15 {
         // Half of all operations send a PDU.
@@ -46,43 +46,43 @@ fn operate<'i>(world: &mut InitiatorEnv, op: u8, rest: &'i [u8]) -> &'i [u8] {
             let ([opcode, flags, response, status, tag, number, a, b, c, len], rest) = take_array(rest);
             let (data, rest) = rest.split_at(rest.len().min(len.into()));
             let shape = PduShape { opcode, flags, response, status, tag, number, header_fields: [a, b, c] };
-            world.send_pdu(which, &shape, data);
+            env.send_pdu(which, &shape, data);
             rest
         }
         8 => {
             let ([len], rest) = take_array(rest);
             let (bytes, rest) = rest.split_at(rest.len().min(len.into()));
-            world.feed(which, bytes);
+            env.feed(which, bytes);
             rest
         }
         9 | 10 => {
             let ([len, seconds], rest) = take_array(rest);
-            world.submit(op & 15 == 9, usize::from(len) * 512, seconds.into());
+            env.submit(op & 15 == 9, usize::from(len) * 512, seconds.into());
             rest
         }
         11 => {
             let ([seconds], rest) = take_array(rest);
-            world.wait(seconds.into());
+            env.wait(seconds.into());
             rest
         }
         12 => {
-            world.fail_connection(which);
+            env.fail_connection(which);
             rest
         }
         13 => {
             let ([mode], rest) = take_array(rest);
-            world.refuses_connections = mode & 1 != 0;
-            world.honest = mode & 2 != 0;
+            env.refuses_connections = mode & 1 != 0;
+            env.accepts_logins = mode & 2 != 0;
             rest
         }
         14 => {
             let ([function], rest) = take_array(rest);
-            world.manage(function);
+            env.manage(function);
             rest
         }
         _ => {
             let ([piece], rest) = take_array(rest);
-            world.receive_bytes_max = usize::from(piece).max(1) * 8;
+            env.receive_bytes_max = usize::from(piece).max(1) * 8;
             rest
         }
     }

@@ -141,22 +141,22 @@ pub(super) struct TargetEnv {
     random: SeededRandom,
     directory: SingleTargetDirectory,
     now: Mono,
-    wires: Vec<FuzzConnection>,
+    connections: Vec<FuzzConnection>,
     tasks: Vec<RunningTask>,
     tmfs: Vec<TmfId>,
-    up: Vec<SessionId>,
+    active_sessions: Vec<SessionId>,
     aborts: u64,
     rx_chunk: usize,
     tx_chunk: usize,
 }
 
 macro_rules! cx {
-    ($world:expr) => {
+    ($env:expr) => {
         &mut MachineContext {
-            now: $world.now,
-            pool: &$world.pool,
-            entropy: &mut $world.random,
-            directory: &mut $world.directory,
+            now: $env.now,
+            pool: &$env.pool,
+            entropy: &mut $env.random,
+            directory: &mut $env.directory,
         }
     };
 }
@@ -175,25 +175,25 @@ impl TargetEnv {
             },
         };
         let nop_interval = if choice & 128 != 0 { 5 } else { 0 };
-        let mut world = TargetEnv {
+        let mut env = TargetEnv {
             state_machine: SessionMachine::new(MachineConfig::default()),
             pool: Pool::default(),
             random: SeededRandom::new(choice.into()),
             directory: SingleTargetDirectory { auth, nop_interval, sessions: BTreeMap::new(), next_tsih: 1 },
             now: Mono::from_nanos(1),
-            wires: Vec::new(),
+            connections: Vec::new(),
             tasks: Vec::new(),
             tmfs: Vec::new(),
-            up: Vec::new(),
+            active_sessions: Vec::new(),
             aborts: 0,
             rx_chunk: 4096,
             tx_chunk: 65536,
         };
-        world.connect();
+        env.connect();
         if choice & 1 != 0 {
-            world.login(choice);
+            env.login(choice);
         }
-        world
+        env
     }
 
     fn login(&mut self, choice: u8) {
@@ -221,15 +221,19 @@ impl TargetEnv {
         self.send_pdu(0, Opcode::LoginRequest, true, [t_and_stages, 0, 1, 0], text.as_bytes());
         self.run_until_idle();
         let in_session = match choice & 96 {
-            0 => self.up.len() == 1,
-            64 => !self.wires[0].closed,
+            0 => self.active_sessions.len() == 1,
+            64 => !self.connections[0].closed,
             _ => true,
         };
-        assert!(in_session, "the login did not succeed: {choice:#x} {:02x?}", self.wires[0].from_target);
+        assert!(
+            in_session,
+            "the login did not succeed: {choice:#x} {:02x?}",
+            self.connections[0].from_target
+        );
     }
 
     pub(super) fn connect(&mut self) {
-        if self.wires.iter().filter(|wire| !wire.closed).count() == CONNECTIONS_MAX {
+        if self.connections.iter().filter(|connection| !connection.closed).count() == CONNECTIONS_MAX {
             return;
         }
         let at = |port| SocketAddr::from((Ipv4Addr::LOCALHOST, port));
@@ -237,7 +241,7 @@ impl TargetEnv {
         let Ok(id) = self.state_machine.accept(cx!(self), peer) else {
             panic!("a connection was refused although no limit was reached")
         };
-        self.wires.push(FuzzConnection {
+        self.connections.push(FuzzConnection {
             id,
             to_target: Vec::new(),
             from_target: Vec::new(),
@@ -250,14 +254,14 @@ impl TargetEnv {
         });
     }
 
-    fn wire(&self, which: usize) -> Option<usize> {
-        let open: Vec<usize> = (0..self.wires.len()).filter(|&i| !self.wires[i].closed).collect();
+    fn open_connection_index(&self, which: usize) -> Option<usize> {
+        let open: Vec<usize> = (0..self.connections.len()).filter(|&i| !self.connections[i].closed).collect();
         (!open.is_empty()).then(|| open[which % open.len()])
     }
 
     pub(super) fn send(&mut self, which: usize, bytes: &[u8]) {
-        if let Some(i) = self.wire(which) {
-            self.wires[i].to_target.extend_from_slice(bytes);
+        if let Some(i) = self.open_connection_index(which) {
+            self.connections[i].to_target.extend_from_slice(bytes);
         }
     }
 
@@ -270,12 +274,12 @@ impl TargetEnv {
         fields: [u8; 4],
         data: &[u8],
     ) {
-        let Some(i) = self.wire(which) else { return };
+        let Some(i) = self.open_connection_index(which) else { return };
         let [flags, number, tag, extra] = fields;
-        let wire = &mut self.wires[i];
+        let connection = &mut self.connections[i];
         let mut bhs: Bhs = [0; BHS_LEN];
         let mut put = |at: usize, v: u32| bhs[at..at + 4].copy_from_slice(&v.to_be_bytes());
-        let ttt = wire.tags[usize::from(tag >> 4) % wire.tags.len()].0;
+        let ttt = connection.tags[usize::from(tag >> 4) % connection.tags.len()].0;
         let off = |n: u8| [0u32, 0, 0, 0, 0, 1, 2, u32::MAX][usize::from(n & 7)];
         put(8, u32::from(extra & 3) << 16);
         put(16, if tag & 15 == 15 { u32::MAX } else { u32::from(tag & 15) });
@@ -289,12 +293,12 @@ impl TargetEnv {
                 _ => ttt,
             },
         );
-        put(24, wire.exp_cmd_sn.wrapping_add(off(number)));
-        put(28, wire.exp_stat_sn.wrapping_sub(off(number >> 5)));
+        put(24, connection.exp_cmd_sn.wrapping_add(off(number)));
+        put(28, connection.exp_stat_sn.wrapping_sub(off(number >> 5)));
         match opcode {
             Opcode::ScsiCommand if flags & 0x20 != 0 => put(32, 0x2a00_0000),
             Opcode::ScsiCommand => put(32, 0x2800_0000),
-            Opcode::TmfRequest => put(32, wire.exp_cmd_sn.wrapping_sub(u32::from(number >> 3 & 3))),
+            Opcode::TmfRequest => put(32, connection.exp_cmd_sn.wrapping_sub(u32::from(number >> 3 & 3))),
             Opcode::DataOut => {
                 put(36, u32::from(number >> 3 & 3));
                 put(40, u32::from(extra) * 64);
@@ -312,25 +316,25 @@ impl TargetEnv {
         bhs[0] = opcode as u8 | if immediate { 0x40 } else { 0 };
         bhs[1] = flags;
         set_data_len(&mut bhs, data.len() as u32);
-        let out = &mut wire.to_target;
+        let out = &mut connection.to_target;
         out.extend_from_slice(&bhs);
         // Two values of `number` corrupt the digests.
         let digests = opcode != Opcode::LoginRequest;
-        if wire.header_digest && digests {
+        if connection.header_digest && digests {
             let corruption = u8::from(number == 0x1e);
             out.extend(digest::header(&bhs, &[]).map(|b| b ^ corruption));
         }
         if !data.is_empty() {
             out.extend_from_slice(data);
             out.resize(out.len() + iscsi::pdu::padding(data.len() as u32), 0);
-            if wire.data_digest && digests {
+            if connection.data_digest && digests {
                 let corruption = u8::from(number == 0x1d);
                 out.extend(digest::data([data]).map(|b| b ^ corruption));
             }
         }
     }
 
-    pub(super) fn chunks(&mut self, rx: usize, tx: usize) {
+    pub(super) fn set_chunk_sizes(&mut self, rx: usize, tx: usize) {
         (self.rx_chunk, self.tx_chunk) = (rx.max(1), tx);
     }
 
@@ -342,8 +346,8 @@ impl TargetEnv {
 
     /// Ends a connection, through a close by the peer or through an error.
     pub(super) fn close_connection(&mut self, which: usize, by_peer: bool) {
-        let Some(i) = self.wire(which) else { return };
-        let id = self.wires[i].id;
+        let Some(i) = self.open_connection_index(which) else { return };
+        let id = self.connections[i].id;
         match self.state_machine.take_rx(cx!(self), id) {
             Some(batch) if by_peer => self.state_machine.rx_done(cx!(self), id, batch, 0),
             _ => self.state_machine.conn_failed(cx!(self), id),
@@ -351,7 +355,7 @@ impl TargetEnv {
     }
 
     fn session(&self, which: usize) -> Option<SessionId> {
-        (!self.up.is_empty()).then(|| self.up[which % self.up.len()])
+        (!self.active_sessions.is_empty()).then(|| self.active_sessions[which % self.active_sessions.len()])
     }
 
     pub(super) fn close_session(&mut self, which: usize, mode: CloseMode) {
@@ -361,8 +365,8 @@ impl TargetEnv {
     }
 
     pub(super) fn drop_connection(&mut self, which: usize) {
-        if let Some(i) = self.wire(which) {
-            self.state_machine.drop_connection(cx!(self), self.wires[i].id);
+        if let Some(i) = self.open_connection_index(which) {
+            self.state_machine.drop_connection(cx!(self), self.connections[i].id);
         }
     }
 
@@ -430,7 +434,7 @@ impl TargetEnv {
         for round in 0.. {
             assert!(round < 100_000, "the state machine never becomes idle");
             let mut progressed = false;
-            for i in 0..self.wires.len() {
+            for i in 0..self.connections.len() {
                 progressed |= self.feed(i);
             }
             while let Some(action) = self.state_machine.poll_action() {
@@ -444,19 +448,19 @@ impl TargetEnv {
     }
 
     fn feed(&mut self, i: usize) -> bool {
-        let id = self.wires[i].id;
+        let id = self.connections[i].id;
         let mut progressed = false;
-        while !self.wires[i].to_target.is_empty() && !self.wires[i].closed {
+        while !self.connections[i].to_target.is_empty() && !self.connections[i].closed {
             let Some(mut batch) = self.state_machine.take_rx(cx!(self), id) else { break };
             let mut n = 0;
-            let bytes: Vec<u8> = self.wires[i].to_target.iter().copied().take(self.rx_chunk).collect();
+            let bytes: Vec<u8> = self.connections[i].to_target.iter().copied().take(self.rx_chunk).collect();
             for buffer in batch.direct.iter_mut().chain([&mut batch.staging]) {
                 let piece = buffer.len().min(bytes.len() - n);
                 buffer[..piece].copy_from_slice(&bytes[n..n + piece]);
                 n += piece;
             }
             assert!(n > 0, "the receive batch has no buffer space");
-            self.wires[i].to_target.drain(..n);
+            self.connections[i].to_target.drain(..n);
             self.state_machine.rx_store(cx!(self), id, batch, n);
             if self.state_machine.pump_fast_path(cx!(self), id, &mut FastPathLuns, 16 * 1024) {
                 self.state_machine.pump(cx!(self), id);
@@ -469,7 +473,7 @@ impl TargetEnv {
 
     /// Sends the pending output. A `tx_chunk` of 0 simulates a blocked socket.
     fn drain(&mut self, i: usize) {
-        let id = self.wires[i].id;
+        let id = self.connections[i].id;
         while self.tx_chunk > 0 {
             let Some(batch) = self.state_machine.take_tx(cx!(self), id, 128, 64 * 1024) else { return };
             let mut bytes = Vec::new();
@@ -479,16 +483,16 @@ impl TargetEnv {
             assert_eq!(bytes.len(), batch.total);
             assert!(!bytes.is_empty(), "the send batch is empty");
             bytes.truncate(self.tx_chunk);
-            self.wires[i].from_target.extend_from_slice(&bytes);
+            self.connections[i].from_target.extend_from_slice(&bytes);
             self.state_machine.tx_done(cx!(self), id, batch, bytes.len());
-            self.wires[i].read();
+            self.connections[i].read();
         }
     }
 
     fn execute_action(&mut self, action: TargetAction) {
         match action {
             TargetAction::Transmit(id) => {
-                if let Some(i) = self.wires.iter().position(|wire| wire.id == id) {
+                if let Some(i) = self.connections.iter().position(|connection| connection.id == id) {
                     self.drain(i);
                 }
             }
@@ -512,19 +516,19 @@ impl TargetEnv {
             TargetAction::TasksAborted { token } => assert!(token <= self.aborts),
             TargetAction::SessionUp { session } => {
                 // The session may already have ended. In that case, `SessionDown` follows.
-                assert!(!self.up.contains(&session), "a session came up twice");
-                self.up.push(session);
+                assert!(!self.active_sessions.contains(&session), "a session came up twice");
+                self.active_sessions.push(session);
             }
             TargetAction::SessionDown { session, .. } => {
-                let at = self.up.iter().position(|&up| up == session);
+                let at = self.active_sessions.iter().position(|&active| active == session);
                 assert!(at.is_some(), "a session went down without having been up");
-                self.up.retain(|&up| up != session);
+                self.active_sessions.retain(|&active| active != session);
             }
             TargetAction::Handover { .. } => panic!("unexpected handover: there is only one thread"),
             TargetAction::Close(id) => {
-                let wire = self.wires.iter_mut().find(|wire| wire.id == id);
+                let connection = self.connections.iter_mut().find(|connection| connection.id == id);
                 assert!(
-                    wire.is_some_and(|wire| !std::mem::replace(&mut wire.closed, true)),
+                    connection.is_some_and(|connection| !std::mem::replace(&mut connection.closed, true)),
                     "a connection was closed twice"
                 );
             }
@@ -533,10 +537,10 @@ impl TargetEnv {
 
     /// Ends all connections and tasks, and checks that nothing is left.
     pub(super) fn finish(mut self) {
-        self.chunks(65536, 65536);
-        for i in 0..self.wires.len() {
-            if !self.wires[i].closed {
-                self.state_machine.conn_failed(cx!(self), self.wires[i].id);
+        self.set_chunk_sizes(65536, 65536);
+        for i in 0..self.connections.len() {
+            if !self.connections[i].closed {
+                self.state_machine.conn_failed(cx!(self), self.connections[i].id);
             }
         }
         self.run_until_idle();
@@ -550,9 +554,9 @@ impl TargetEnv {
             self.wait(4000);
             self.run_until_idle();
         }
-        assert!(self.wires.iter().all(|wire| wire.closed), "a connection was never closed");
+        assert!(self.connections.iter().all(|connection| connection.closed), "a connection was never closed");
         assert!(
-            self.up.is_empty() && self.state_machine.sessions().next().is_none(),
+            self.active_sessions.is_empty() && self.state_machine.sessions().next().is_none(),
             "a session never ended"
         );
         assert!(self.directory.sessions.is_empty(), "a session is still registered");

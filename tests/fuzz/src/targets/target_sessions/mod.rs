@@ -33,12 +33,12 @@ const OPCODES: [Opcode; 8] = [
 
 fn run(input: &[u8]) {
     let Some((&choice, mut rest)) = input.split_first() else { return };
-    let mut world = TargetEnv::new(choice);
+    let mut env = TargetEnv::new(choice);
     while let [op, tail @ ..] = rest {
-        rest = operate(&mut world, *op, tail);
-        world.run_until_idle();
+        rest = operate(&mut env, *op, tail);
+        env.run_until_idle();
     }
-    world.finish();
+    env.finish();
 }
 
 /// Takes up to `n` bytes.
@@ -48,7 +48,7 @@ fn take(rest: &[u8], n: usize) -> (&[u8], &[u8]) {
 
 /// Performs one operation and returns the remaining input. The low 4 bits of `op` select the operation, and the high 4 bits the
 /// connection or task.
-fn operate<'i>(world: &mut TargetEnv, op: u8, rest: &'i [u8]) -> &'i [u8] {
+fn operate<'i>(env: &mut TargetEnv, op: u8, rest: &'i [u8]) -> &'i [u8] {
     let which = usize::from(op >> 4);
     match op & 15 {
         // About half of all operations send a PDU. The bytes select its opcode, flags, sequence number offsets, tag, data length
@@ -56,7 +56,7 @@ fn operate<'i>(world: &mut TargetEnv, op: u8, rest: &'i [u8]) -> &'i [u8] {
         0..=6 => {
             let ([kind, flags, number, tag, len, extra], rest) = take_array(rest);
             let (data, rest) = take(rest, usize::from(len));
-            world.send_pdu(
+            env.send_pdu(
                 which,
                 OPCODES[usize::from(kind & 7)],
                 kind & 0x40 != 0,
@@ -68,12 +68,12 @@ fn operate<'i>(world: &mut TargetEnv, op: u8, rest: &'i [u8]) -> &'i [u8] {
         7 => {
             let ([len], rest) = take_array(rest);
             let (bytes, rest) = take(rest, usize::from(len));
-            world.send(which, bytes);
+            env.send(which, bytes);
             rest
         }
         8 | 9 => {
             let ([mode, len], rest) = take_array(rest);
-            world.finish_task(which, mode, u32::from(len) * 64);
+            env.finish_task(which, mode, u32::from(len) * 64);
             rest
         }
         10 => {
@@ -84,41 +84,41 @@ fn operate<'i>(world: &mut TargetEnv, op: u8, rest: &'i [u8]) -> &'i [u8] {
                 2 => TmfResponse::Rejected,
                 _ => TmfResponse::Complete,
             };
-            world.finish_tmf(which, response);
+            env.finish_tmf(which, response);
             rest
         }
         11 => {
             let ([seconds], rest) = take_array(rest);
-            world.wait(u64::from(seconds));
+            env.wait(u64::from(seconds));
             rest
         }
         12 => {
-            world.connect();
+            env.connect();
             rest
         }
         13 => {
             let ([mode], rest) = take_array(rest);
-            world.close_connection(which, mode & 1 != 0);
+            env.close_connection(which, mode & 1 != 0);
             rest
         }
         14 => {
             let ([rx, tx], rest) = take_array(rest);
-            world.chunks(usize::from(rx) * 16, usize::from(tx) * 16);
+            env.set_chunk_sizes(usize::from(rx) * 16, usize::from(tx) * 16);
             rest
         }
         _ => {
             let ([mode, seconds], rest) = take_array(rest);
             match mode & 7 {
-                0 => world.close_session(which, CloseMode::DropNow),
-                1 => world.close_session(which, CloseMode::AsyncLogout { seconds: seconds.into() }),
-                2 => world.drop_connection(which),
-                3 => world.send_async(
+                0 => env.close_session(which, CloseMode::DropNow),
+                1 => env.close_session(which, CloseMode::AsyncLogout { seconds: seconds.into() }),
+                2 => env.drop_connection(which),
+                3 => env.send_async(
                     which,
                     AsyncEvent::Scsi { lun: 1 << 48, sense: vec![0x70; usize::from(seconds)] },
                 ),
-                4 => world.send_async(which, AsyncEvent::TasksTerminated { lun: 1 << 48 }),
-                5 => world.close_session(which, CloseMode::Drop),
-                _ => world.abort_tasks(which, (mode & 8 != 0).then_some(u64::from(seconds & 3) << 48)),
+                4 => env.send_async(which, AsyncEvent::TasksTerminated { lun: 1 << 48 }),
+                5 => env.close_session(which, CloseMode::Drop),
+                _ => env.abort_tasks(which, (mode & 8 != 0).then_some(u64::from(seconds & 3) << 48)),
             }
             rest
         }

@@ -41,13 +41,13 @@ const CASES: &[(&str, Case)] = &[
     ("virtual_mac_fails_over", |pair| {
         fails_over_in_both_directions(pair, V4, &format!("{FAST_TIMING}; use_vmac"))
     }),
-    ("sync_group_follows_a_tracked_file", group),
+    ("sync_group_follows_a_tracked_file", sync_group_follows_file),
     ("wrong_password_is_logged_once", wrong_password),
-    ("address_moves_after_freeze_kill_or_link_loss", accidents),
-    ("second_owner_is_reported", filtered),
-    ("client_follows_after_a_partition", heals),
-    ("nopreempt_ignores_a_restart", restarts),
-    ("nopreempt_ignores_weights_but_not_faults", weights),
+    ("address_moves_after_freeze_kill_or_link_loss", address_moves_after_failures),
+    ("second_owner_is_reported", second_owner_is_reported),
+    ("client_follows_after_a_partition", client_follows_after_partition),
+    ("nopreempt_ignores_a_restart", nopreempt_ignores_restart),
+    ("nopreempt_ignores_weights_but_not_faults", nopreempt_ignores_weights),
     ("reload_keeps_running_instances", reload),
 ];
 
@@ -74,7 +74,7 @@ fn instance(id: u8, vip: &str, priority: u8, more: &str) -> String {
     lines.replace(';', "\n")
 }
 
-fn file(priority: u8, more: &str) -> String {
+fn ipv4_instance(priority: u8, more: &str) -> String {
     instance(51, V4, priority, more)
 }
 
@@ -98,7 +98,7 @@ fn fails_over_in_both_directions(pair: &mut RouterPair, vip: &str, more: &str) -
     Ok(())
 }
 
-fn group(pair: &mut RouterPair) -> Result<()> {
+fn sync_group_follows_file(pair: &mut RouterPair) -> Result<()> {
     let both = |priority, more: &str| {
         "vrrp_sync_group G {\ngroup {\nV51\nV52\n}\n}\n".to_owned()
             + &instance(51, V4, priority, &format!("{FAST_TIMING}; {more}"))
@@ -117,8 +117,8 @@ fn group(pair: &mut RouterPair) -> Result<()> {
 }
 
 fn wrong_password(pair: &mut RouterPair) -> Result<()> {
-    pair.start_keepalived(&file(100, PASSWORD))?;
-    pair.configure_plinth(&file(150, &PASSWORD.replace("longer", "wrong")))?;
+    pair.start_keepalived(&ipv4_instance(100, PASSWORD))?;
+    pair.configure_plinth(&ipv4_instance(150, &PASSWORD.replace("longer", "wrong")))?;
     let view =
         pair.until("three rejected adverts", |view| view.counters.refused.get("password") >= Some(&3))?;
     let message = "rejected an advert from 10.9.0.2: its auth_pass does not match";
@@ -126,9 +126,9 @@ fn wrong_password(pair: &mut RouterPair) -> Result<()> {
     Ok(())
 }
 
-fn accidents(pair: &mut RouterPair) -> Result<()> {
-    pair.configure_plinth(&file(150, FAST_TIMING))?;
-    pair.start_keepalived(&file(100, FAST_TIMING))?;
+fn address_moves_after_failures(pair: &mut RouterPair) -> Result<()> {
+    pair.configure_plinth(&ipv4_instance(150, FAST_TIMING))?;
+    pair.start_keepalived(&ipv4_instance(100, FAST_TIMING))?;
     pair.lan.wait_until_served_by(VIP, Plinth)?;
     pair.lan.cable(Plinth, false)?;
     pair.lan.wait_until_served_by(VIP, Stock).context("link down")?;
@@ -145,9 +145,9 @@ fn accidents(pair: &mut RouterPair) -> Result<()> {
     pair.lan.wait_until_served_by(VIP, Plinth).context("restarted")
 }
 
-fn filtered(pair: &mut RouterPair) -> Result<()> {
-    pair.configure_plinth(&file(150, FAST_TIMING))?;
-    pair.start_keepalived(&file(100, FAST_TIMING))?;
+fn second_owner_is_reported(pair: &mut RouterPair) -> Result<()> {
+    pair.configure_plinth(&ipv4_instance(150, FAST_TIMING))?;
+    pair.start_keepalived(&ipv4_instance(100, FAST_TIMING))?;
     pair.lan.wait_until_served_by(VIP, Plinth)?;
     pair.lan.drop_packets(&[&format!("iifname port1 {ADVERT_FILTER}")])?;
     pair.lan.wait_for_owners(VIP, &[Plinth, Stock])?;
@@ -172,14 +172,14 @@ fn filtered(pair: &mut RouterPair) -> Result<()> {
 }
 
 /// Heals a partition in which the losing router announced last, unseen by the winner. Periodic announcements are disabled.
-fn heals(pair: &mut RouterPair) -> Result<()> {
+fn client_follows_after_partition(pair: &mut RouterPair) -> Result<()> {
     let more =
         format!("{FAST_TIMING}; garp_master_delay 0; garp_lower_prio_delay 0; garp_master_refresh 3600");
     // Without this option, keepalived steps down without sending an advert.
-    pair.start_keepalived(&file(100, &format!("{more}; higher_prio_send_advert true")))?;
+    pair.start_keepalived(&ipv4_instance(100, &format!("{more}; higher_prio_send_advert true")))?;
     let rounds: [(u8, RouterKind, RouterKind); 2] = [(150, Plinth, Stock), (50, Stock, Plinth)];
     for (priority, winner, loser) in rounds {
-        pair.configure_plinth(&file(priority, &more))?;
+        pair.configure_plinth(&ipv4_instance(priority, &more))?;
         for _ in 0..2 {
             // A delayed announcement from the winner may arrive after the loser's. In that case, partition again.
             until(WAIT_TIMEOUT, "the client follows the losing router", || {
@@ -196,11 +196,11 @@ fn heals(pair: &mut RouterPair) -> Result<()> {
     Ok(())
 }
 
-fn restarts(pair: &mut RouterPair) -> Result<()> {
+fn nopreempt_ignores_restart(pair: &mut RouterPair) -> Result<()> {
     let more = format!("{STEADY_TIMING}; nopreempt");
-    pair.start_keepalived(&file(100, &more))?;
+    pair.start_keepalived(&ipv4_instance(100, &more))?;
     pair.lan.wait_until_served_by(VIP, Stock)?;
-    pair.configure_plinth(&file(150, &more))?;
+    pair.configure_plinth(&ipv4_instance(150, &more))?;
     for _ in 0..2 {
         pair.node.stop()?;
         pair.node.launch()?;
@@ -213,16 +213,16 @@ fn restarts(pair: &mut RouterPair) -> Result<()> {
     Ok(())
 }
 
-fn weights(pair: &mut RouterPair) -> Result<()> {
+fn nopreempt_ignores_weights(pair: &mut RouterPair) -> Result<()> {
     let (more, broken) = (format!("{STEADY_TIMING}; nopreempt"), pair.path("broken"));
     let with = |weight: i32| {
         let test = format!("script \"/usr/bin/test ! -e {}\"", broken.display());
         format!("vrrp_script api {{\n{test}\ntimeout 60\nweight {weight}\n}}\n")
-            + &file(150, &format!("{more}; track_script {{; api; }}"))
+            + &ipv4_instance(150, &format!("{more}; track_script {{; api; }}"))
     };
     pair.configure_plinth(&with(-60))?;
     pair.lan.wait_until_served_by(VIP, Plinth)?;
-    pair.start_keepalived(&file(100, &more))?;
+    pair.start_keepalived(&ipv4_instance(100, &more))?;
     std::fs::write(&broken, "")?;
     let sent = pair.until("the weight takes effect", |view| view.effective_priority == 90)?.counters.sent;
     pair.until("keepalived could have preempted", |view| view.counters.sent > sent + 4)?;

@@ -98,11 +98,15 @@ impl RouterPair {
         Ok(serde_json::from_value(serde_json::from_str::<serde_json::Value>(&result)?["routers"].take())?)
     }
 
-    /// Waits until Plinth's first VRRP instance satisfies `holds`, and returns its state.
-    pub fn until(&self, what: &str, holds: impl Fn(&VrrpInstanceView) -> bool) -> Result<VrrpInstanceView> {
+    /// Waits until Plinth's first VRRP instance satisfies `condition`, and returns its state.
+    pub fn until(
+        &self,
+        what: &str,
+        condition: impl Fn(&VrrpInstanceView) -> bool,
+    ) -> Result<VrrpInstanceView> {
         until(WAIT_TIMEOUT, what, || {
             std::thread::sleep(Duration::from_millis(200));
-            Ok(self.views()?.into_iter().next().filter(&holds))
+            Ok(self.views()?.into_iter().next().filter(&condition))
         })
     }
 

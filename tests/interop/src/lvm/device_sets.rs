@@ -34,18 +34,18 @@ pub struct Twin {
     last: Vec<Option<FoundPv>>,
 }
 
-/// Which tool runs a line on which twin.
+/// Which tool runs a line on which device set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ToolAssignment {
-    /// lvm2 on the first twin, and Plinth on the second.
+    /// lvm2 on the first set, and Plinth on the second.
     Lvm2First,
-    /// Plinth on the first twin, and lvm2 on the second.
+    /// Plinth on the first set, and lvm2 on the second.
     PlinthFirst,
     /// Plinth on both, because lvm2 would need device-mapper.
     PlinthOnly,
 }
 
-/// A command line.
+/// A command line, and the tools that run it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Step {
     pub line: String,
@@ -59,15 +59,15 @@ pub enum StepOutcome {
     Succeeded,
     /// Both tools rejected the command.
     Refused,
-    /// Only Plinth rejected the command, as intended. The twins differ from now on.
+    /// Only Plinth rejected the command, as intended. The two sets differ from now on.
     Diverged,
 }
 
 impl Twin {
-    /// Creates a twin with devices of these sizes in MiB.
+    /// Creates a set of devices of these sizes in MiB.
     pub fn new(sizes: &[u64]) -> Result<Twin> {
-        let rig = LvmFixture::with_symlinked_devices(sizes)?;
-        Ok(Twin { shell: LvmShell::new(&rig)?, rig, last: Vec::new() })
+        let fixture = LvmFixture::with_symlinked_devices(sizes)?;
+        Ok(Twin { shell: LvmShell::new(&fixture)?, rig: fixture, last: Vec::new() })
     }
 
     /// Runs a line with lvm2.
@@ -85,12 +85,13 @@ impl Twin {
             clvm_ctl::run(&words, t)
         });
         let is_usual = |line: &&str| IGNORED_WARNINGS.iter().any(|usual| line.contains(usual));
-        let trouble = err.lines().filter(|line| !is_usual(line)).map(|line| line.trim().to_owned()).collect();
-        LvmOutput { code, rows: out.lines().map(str::to_owned).collect(), diagnostics: trouble }
+        let diagnostics =
+            err.lines().filter(|line| !is_usual(line)).map(|line| line.trim().to_owned()).collect();
+        LvmOutput { code, rows: out.lines().map(str::to_owned).collect(), diagnostics }
     }
 
     /// Scans the devices and returns whether they changed since the last scan.
-    fn is_changed(&mut self) -> Result<bool> {
+    fn rescan_for_changes(&mut self) -> Result<bool> {
         let found = self.rig.scan()?;
         Ok(found != std::mem::replace(&mut self.last, found.clone()))
     }
@@ -192,41 +193,44 @@ fn difference(one: &[String], other: &[String]) -> String {
 }
 
 /// Both sets of devices.
-pub struct Twins(pub [Twin; 2]);
+pub struct DeviceSetPair(pub [Twin; 2]);
 
-impl Twins {
-    /// Creates both twins with devices of these sizes in MiB.
-    pub fn new(sizes: &[u64]) -> Result<Twins> {
-        Ok(Twins([Twin::new(sizes)?, Twin::new(sizes)?]))
+impl DeviceSetPair {
+    /// Creates both sets with devices of these sizes in MiB.
+    pub fn new(sizes: &[u64]) -> Result<DeviceSetPair> {
+        Ok(DeviceSetPair([Twin::new(sizes)?, Twin::new(sizes)?]))
     }
 
-    /// Erases the devices of both twins.
+    /// Erases the devices of both sets.
     pub fn clear(&self) -> Result<()> {
         self.0.iter().try_for_each(Twin::clear)
     }
 
-    /// Runs a step and checks that the twins are still identical. The first words of an error give its category.
+    /// Runs a step and checks that the two sets are still identical. The first words of an error give its category.
     pub fn step(&mut self, step: &Step) -> Result<StepOutcome> {
         let [first, second] = &mut self.0;
-        let (theirs, own) =
+        let (theirs, plinth_set) =
             if step.tools == ToolAssignment::PlinthFirst { (second, first) } else { (first, second) };
-        let ours = own.run_plinth(&step.line);
+        let ours = plinth_set.run_plinth(&step.line);
         let lvm2 = if step.tools == ToolAssignment::PlinthOnly {
             theirs.run_plinth(&step.line)
         } else {
             theirs.lvm2(&step.line)?
         };
-        let is_kernel = |result: &LvmOutput| {
+        let needs_device_mapper = |result: &LvmOutput| {
             result.diagnostics.iter().any(|words| NO_DM_ERRORS.iter().any(|kernel| words.contains(kernel)))
         };
-        let lvm2 =
-            if !lvm2.ok() && ours.ok() && is_kernel(&lvm2) { theirs.run_plinth(&step.line) } else { lvm2 };
+        let lvm2 = if !lvm2.ok() && ours.ok() && needs_device_mapper(&lvm2) {
+            theirs.run_plinth(&step.line)
+        } else {
+            lvm2
+        };
         // If a percentage is one extent less than the total of a RAID's images, lvm2 treats it as the size of each image.
         let is_raid = |lv: &LogicalVolume| lv.segments.iter().any(|segment| segment.type_name() == "raid1");
         let is_named = |lv: &&LogicalVolume| step.line.ends_with(&format!("/{}", lv.name));
         let is_share_of_raid = || {
             step.line.contains('%')
-                && own.groups().iter().flat_map(|group| &group.lvs).filter(is_named).any(is_raid)
+                && plinth_set.groups().iter().flat_map(|group| &group.lvs).filter(is_named).any(is_raid)
         };
         let is_intended = |words: &String| {
             INTENDED_REJECTIONS.iter().any(|refused| words.contains(refused))
@@ -247,7 +251,7 @@ impl Twins {
         }
         let [first, second] = &mut self.0;
         // Compare only after a change. A rejected command usually changes nothing.
-        if first.is_changed()? | second.is_changed()? {
+        if first.rescan_for_changes()? | second.rescan_for_changes()? {
             let (one, other) = (first.report(&[VOLUME_REPORT])?, second.report(&[VOLUME_REPORT])?);
             ensure!(one == other, "twins differ: {}", difference(&one, &other));
             let (one, other) = (first.groups(), second.groups());
@@ -257,7 +261,7 @@ impl Twins {
         Ok(if ours.ok() { StepOutcome::Succeeded } else { StepOutcome::Refused })
     }
 
-    /// Runs all of lvm2's checks on both twins.
+    /// Runs all of lvm2's checks on both sets.
     pub fn check(&mut self) -> Result<()> {
         self.0.iter_mut().try_for_each(Twin::check)
     }

@@ -27,7 +27,7 @@ impl DiskEvents {
     }
 
     /// Waits until at least `count` changes have been reported, and returns all of them.
-    pub fn first(&self, count: usize) -> Vec<DiskChange> {
+    pub fn wait_for_count(&self, count: usize) -> Vec<DiskChange> {
         let all = self.all.lock().unwrap();
         let fewer = |all: &mut Vec<DiskChange>| all.len() < count;
         let (all, late) = self.event_added.wait_timeout_while(all, Duration::from_secs(20), fewer).unwrap();
@@ -73,9 +73,9 @@ impl EngineFixture {
         let initiator =
             Initiator::start(&reactor_thread, Arc::clone(&registry), move |change| watch.add(change))
                 .unwrap();
-        let mut rig = EngineFixture { dir, target, registry, reactor_thread, initiator, events };
-        rig.add_lun(1, 64 * MIB);
-        rig
+        let mut fixture = EngineFixture { dir, target, registry, reactor_thread, initiator, events };
+        fixture.add_lun(1, 64 * MIB);
+        fixture
     }
 
     pub fn file(&self, number: u64) -> std::path::PathBuf {
