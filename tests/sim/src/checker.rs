@@ -35,7 +35,7 @@ enum ReservationChange {
 
 enum CommandKind {
     Read(ReadToken),
-    Write { token: WriteToken, view: Option<(u64, bool)> },
+    Write { token: WriteToken, permission: Option<(u64, bool)> },
     Flush(FlushToken),
     Ready,
     Change(ReservationChange),
@@ -57,24 +57,24 @@ struct Reservations {
 }
 
 impl Reservations {
-    fn may_write(&self, who: usize) -> bool {
+    fn may_write(&self, initiator: usize) -> bool {
         match self.holder {
             None => true,
             // Write Exclusive, or Write Exclusive - Registrants Only (SPC-4 5.13.1).
-            Some((holder, kind)) => holder == who || (kind == 5 && self.registered[who]),
+            Some((holder, kind)) => holder == initiator || (kind == 5 && self.registered[initiator]),
         }
     }
 
-    fn apply(&mut self, who: usize, change: ReservationChange) {
+    fn apply(&mut self, initiator: usize, change: ReservationChange) {
         match change {
-            ReservationChange::Register => self.registered[who] = true,
+            ReservationChange::Register => self.registered[initiator] = true,
             ReservationChange::Unregister => {
-                self.registered[who] = false;
-                if self.holder.is_some_and(|h| h.0 == who) {
+                self.registered[initiator] = false;
+                if self.holder.is_some_and(|h| h.0 == initiator) {
                     self.holder = None;
                 }
             }
-            ReservationChange::Reserve(kind) => self.holder = Some((who, kind)),
+            ReservationChange::Reserve(kind) => self.holder = Some((initiator, kind)),
             ReservationChange::Release(_) => self.holder = None,
             ReservationChange::Clear => {
                 self.holder = None;
@@ -83,7 +83,7 @@ impl Reservations {
             ReservationChange::Preempt { victim, kind, .. } => {
                 self.registered[victim] = false;
                 if self.holder.is_some_and(|h| h.0 == victim) {
-                    self.holder = Some((who, kind));
+                    self.holder = Some((initiator, kind));
                 }
             }
         }
@@ -106,7 +106,7 @@ pub enum Verdict {
 /// The model of the LUNs' data and reservations, and the outstanding commands.
 pub struct CommandChecker {
     oracles: Vec<Oracle>,
-    items: BTreeMap<u64, TrackedCommand>,
+    outstanding: BTreeMap<u64, TrackedCommand>,
     next: u64,
     reservations: Reservations,
     /// The model is known to match the LUN.
@@ -114,11 +114,11 @@ pub struct CommandChecker {
     /// Incremented whenever the reservations may change.
     version: u64,
     /// A reservation command is in flight.
-    busy: bool,
+    is_reservation_busy: bool,
     /// The initiator that read the keys, and the keys.
     keys_read: Option<(usize, Vec<u64>)>,
     /// The reservation is being read.
-    reading: bool,
+    is_reading_reservation: bool,
     /// The disks may fail.
     pub errors_expected: bool,
     /// The number of commands with each outcome: GOOD, refused, failed and resolved.
@@ -127,82 +127,82 @@ pub struct CommandChecker {
 
 impl CommandChecker {
     /// Creates a model for the given numbers of LUNs and initiators.
-    pub fn new(units: usize, initiators: usize) -> Self {
+    pub fn new(lun_count: usize, initiators: usize) -> Self {
         CommandChecker {
-            oracles: (0..units).map(|_| Oracle::new(BLOCK as usize).strict()).collect(),
-            items: BTreeMap::new(),
+            oracles: (0..lun_count).map(|_| Oracle::new(BLOCK as usize).strict()).collect(),
+            outstanding: BTreeMap::new(),
             next: 0,
             reservations: Reservations { registered: vec![false; initiators], holder: None },
             is_model_certain: true,
             version: 0,
-            busy: false,
+            is_reservation_busy: false,
             keys_read: None,
-            reading: false,
+            is_reading_reservation: false,
             errors_expected: false,
             outcome_counts: [0; 4],
         }
     }
 
-    fn item(&mut self, initiator: usize, unit: u32, work: CommandKind) -> u64 {
+    fn track(&mut self, initiator: usize, lun: u32, kind: CommandKind) -> u64 {
         self.next += 1;
-        self.items.insert(self.next, TrackedCommand { initiator, lun: unit, kind: work });
+        self.outstanding.insert(self.next, TrackedCommand { initiator, lun, kind });
         self.next
     }
 
     fn command_request(
         &mut self,
         initiator: usize,
-        unit: u32,
-        work: CommandKind,
+        lun: u32,
+        kind: CommandKind,
         cdb: [u8; 16],
         read: u32,
         data: Vec<u8>,
     ) -> CommandRequest {
-        CommandRequest { token: self.item(initiator, unit, work), lun: unit, cdb, read, data }
+        CommandRequest { token: self.track(initiator, lun, kind), lun, cdb, read, data }
     }
 
     /// READ(16).
-    pub fn read(&mut self, initiator: usize, unit: u32, blocks: Range<u64>) -> CommandRequest {
-        let token = self.oracles[unit as usize].read(blocks.clone());
+    pub fn read(&mut self, initiator: usize, lun: u32, blocks: Range<u64>) -> CommandRequest {
+        let token = self.oracles[lun as usize].read(blocks.clone());
         let read = ((blocks.end - blocks.start) * BLOCK) as u32;
         self.command_request(
             initiator,
-            unit,
+            lun,
             CommandKind::Read(token),
-            transfer(0x88, 0, &blocks),
+            transfer_cdb(0x88, 0, &blocks),
             read,
             Vec::new(),
         )
     }
 
     /// WRITE(16), with or without FUA.
-    pub fn write(&mut self, initiator: usize, unit: u32, blocks: Range<u64>, fua: bool) -> CommandRequest {
-        let (token, data) = self.oracles[unit as usize].write(blocks.clone(), fua);
-        let work = CommandKind::Write { token, view: self.view(initiator, unit) };
+    pub fn write(&mut self, initiator: usize, lun: u32, blocks: Range<u64>, fua: bool) -> CommandRequest {
+        let (token, data) = self.oracles[lun as usize].write(blocks.clone(), fua);
+        let kind = CommandKind::Write { token, permission: self.write_permission(initiator, lun) };
         self.command_request(
             initiator,
-            unit,
-            work,
-            transfer(0x8a, if fua { 0x08 } else { 0 }, &blocks),
+            lun,
+            kind,
+            transfer_cdb(0x8a, if fua { 0x08 } else { 0 }, &blocks),
             0,
             data,
         )
     }
 
     /// WRITE SAME(16) of a block of zeroes.
-    pub fn zero(&mut self, initiator: usize, unit: u32, blocks: Range<u64>) -> CommandRequest {
-        let token = self.oracles[unit as usize].zero(blocks.clone());
-        let work = CommandKind::Write { token, view: self.view(initiator, unit) };
+    pub fn zero(&mut self, initiator: usize, lun: u32, blocks: Range<u64>) -> CommandRequest {
+        let token = self.oracles[lun as usize].zero(blocks.clone());
+        let kind = CommandKind::Write { token, permission: self.write_permission(initiator, lun) };
         let cdb = cdb::write_same(blocks.start, (blocks.end - blocks.start) as u32, false);
-        self.command_request(initiator, unit, work, cdb, 0, vec![0; BLOCK as usize])
+        self.command_request(initiator, lun, kind, cdb, 0, vec![0; BLOCK as usize])
     }
 
     /// SYNCHRONIZE CACHE(10) of the whole LUN.
-    pub fn flush(&mut self, initiator: usize, unit: u32) -> CommandRequest {
-        let token = self.oracles[unit as usize].flush();
+    pub fn flush(&mut self, initiator: usize, lun: u32) -> CommandRequest {
+        let token = self.oracles[lun as usize].flush();
         self.command_request(
             initiator,
-            unit,
+            lun,
             CommandKind::Flush(token),
             cdb::synchronize_cache(),
             0,
@@ -211,21 +211,21 @@ impl CommandChecker {
     }
 
     /// TEST UNIT READY.
-    pub fn ready(&mut self, initiator: usize, unit: u32) -> CommandRequest {
-        self.command_request(initiator, unit, CommandKind::Ready, cdb::test_unit_ready(), 0, Vec::new())
+    pub fn test_unit_ready(&mut self, initiator: usize, lun: u32) -> CommandRequest {
+        self.command_request(initiator, lun, CommandKind::Ready, cdb::test_unit_ready(), 0, Vec::new())
     }
 
-    fn view(&self, initiator: usize, unit: u32) -> Option<(u64, bool)> {
-        (unit == RESERVED_LUN && self.is_model_certain && !self.busy)
+    fn write_permission(&self, initiator: usize, lun: u32) -> Option<(u64, bool)> {
+        (lun == RESERVED_LUN && self.is_model_certain && !self.is_reservation_busy)
             .then(|| (self.version, self.reservations.may_write(initiator)))
     }
 
     /// Returns the next reservation command for `initiator`, unless one is in flight.
     pub fn reservation(&mut self, initiator: usize, random: &mut SeededRandom) -> Option<CommandRequest> {
-        if self.busy {
+        if self.is_reservation_busy {
             return None;
         }
-        self.busy = true;
+        self.is_reservation_busy = true;
         if !self.is_model_certain || random.below(3) == 0 {
             return Some(self.read_keys(initiator));
         }
@@ -277,7 +277,7 @@ impl CommandChecker {
 
     /// Returns the READ RESERVATION that follows READ KEYS when the reservations are read back.
     pub fn read_reservation(&mut self, initiator: usize) -> Option<CommandRequest> {
-        if std::mem::replace(&mut self.reading, true) {
+        if std::mem::replace(&mut self.is_reading_reservation, true) {
             return None;
         }
         Some(self.command_request(
@@ -292,13 +292,13 @@ impl CommandChecker {
 
     /// Returns the initiator that has read the keys and must read the reservation next.
     pub fn reader(&self) -> Option<usize> {
-        self.keys_read.as_ref().map(|k| k.0).filter(|_| !self.reading)
+        self.keys_read.as_ref().map(|k| k.0).filter(|_| !self.is_reading_reservation)
     }
 
     /// Checks the result of a command.
     pub fn check_completion(&mut self, token: u64, end: &CommandEnd) -> Result<Verdict, Failure> {
-        let Some(item) = self.items.remove(&token) else { fail!("command {token} completed twice") };
-        let TrackedCommand { initiator, lun: unit, kind: work } = item;
+        let Some(command) = self.outstanding.remove(&token) else { fail!("command {token} completed twice") };
+        let TrackedCommand { initiator, lun, kind } = command;
         let key = match end {
             CommandEnd::Status { status: 0x02, sense, .. } => sense_key(sense),
             _ => None,
@@ -315,20 +315,20 @@ impl CommandChecker {
             }
             CommandEnd::Status { status, sense, .. } => {
                 fail!(
-                    "initiator {initiator}, LUN {unit}: unexpected status {status:#04x}, sense {sense:02x?} for {}",
-                    work.name()
+                    "initiator {initiator}, LUN {lun}: unexpected status {status:#04x}, sense {sense:02x?} for {}",
+                    kind.name()
                 )
             }
         };
         self.outcome_counts[outcome as usize] += 1;
         let conflict = matches!(end, CommandEnd::Status { status: 0x18, .. });
-        match work {
-            CommandKind::Read(t) => self.check_read_completion(initiator, unit, t, outcome, end)?,
-            CommandKind::Write { token, view } => {
-                self.check_write_completion((initiator, unit), token, view, outcome, conflict)?;
+        match kind {
+            CommandKind::Read(t) => self.check_read_completion(initiator, lun, t, outcome, end)?,
+            CommandKind::Write { token, permission } => {
+                self.check_write_completion((initiator, lun), token, permission, outcome, conflict)?;
             }
             CommandKind::Flush(t) => {
-                let oracle = &mut self.oracles[unit as usize];
+                let oracle = &mut self.oracles[lun as usize];
                 match outcome {
                     Outcome::Good => oracle.flush_done(t, true),
                     Outcome::Failed => oracle.flush_done(t, false),
@@ -339,7 +339,7 @@ impl CommandChecker {
                 return Ok(match (end, outcome) {
                     (_, Outcome::Good) => Verdict::Ready,
                     (CommandEnd::Status { sense, .. }, Outcome::Refused) if key == Some(6) => {
-                        Verdict::Attention(additional(sense))
+                        Verdict::Attention(additional_sense_code(sense))
                     }
                     _ => Verdict::Unknown,
                 });
@@ -351,12 +351,12 @@ impl CommandChecker {
                 (Outcome::Good, CommandEnd::Status { data, .. }) => {
                     self.keys_read = Some((initiator, parse_keys(data)?));
                 }
-                _ => self.busy = false,
+                _ => self.is_reservation_busy = false,
             },
             CommandKind::ReadReservation => {
                 let (_, keys) = self.keys_read.take().unwrap_or_default();
-                self.reading = false;
-                self.busy = false;
+                self.is_reading_reservation = false;
+                self.is_reservation_busy = false;
                 if let (Outcome::Good, CommandEnd::Status { data, .. }) = (outcome, end) {
                     self.check_reservation_state(&keys, data)?;
                 }
@@ -367,13 +367,14 @@ impl CommandChecker {
 
     fn check_write_completion(
         &mut self,
-        (initiator, unit): (usize, u32),
+        (initiator, lun): (usize, u32),
         token: WriteToken,
-        view: Option<(u64, bool)>,
+        permission: Option<(u64, bool)>,
         outcome: Outcome,
         conflict: bool,
     ) -> Result<(), Failure> {
-        if let Some((_, is_allowed)) = view.filter(|v| v.0 == self.version && !self.busy) {
+        if let Some((_, is_allowed)) = permission.filter(|v| v.0 == self.version && !self.is_reservation_busy)
+        {
             if is_allowed && conflict {
                 fail!("initiator {initiator}: a permitted write was refused; {:?}", self.reservations);
             }
@@ -381,7 +382,7 @@ impl CommandChecker {
                 fail!("initiator {initiator} wrote despite {:?}", self.reservations);
             }
         }
-        let oracle = &mut self.oracles[unit as usize];
+        let oracle = &mut self.oracles[lun as usize];
         match outcome {
             Outcome::Refused => oracle.write_rejected(token),
             o => oracle.write_done(token, o == Outcome::Good),
@@ -392,16 +393,16 @@ impl CommandChecker {
     fn check_read_completion(
         &mut self,
         initiator: usize,
-        unit: u32,
+        lun: u32,
         token: ReadToken,
         outcome: Outcome,
         end: &CommandEnd,
     ) -> Result<(), Failure> {
-        let oracle = &mut self.oracles[unit as usize];
+        let oracle = &mut self.oracles[lun as usize];
         match (outcome, end) {
             (Outcome::Good, CommandEnd::Status { data, .. }) => oracle
                 .read_done(token, data)
-                .map_err(|v| Failure(format!("initiator {initiator}, LUN {unit}: {v}"))),
+                .map_err(|v| Failure(format!("initiator {initiator}, LUN {lun}: {v}"))),
             _ => {
                 oracle.read_failed(token);
                 Ok(())
@@ -416,7 +417,7 @@ impl CommandChecker {
         outcome: Outcome,
         conflict: bool,
     ) -> Result<(), Failure> {
-        self.busy = false;
+        self.is_reservation_busy = false;
         self.version += 1;
         match outcome {
             Outcome::Good => self.reservations.apply(initiator, change),
@@ -433,17 +434,17 @@ impl CommandChecker {
         let mut found =
             Reservations { registered: vec![false; self.reservations.registered.len()], holder: None };
         for &k in keys {
-            let Some(who) = (0..found.registered.len()).find(|&i| key(i) == k) else {
+            let Some(initiator) = (0..found.registered.len()).find(|&i| key(i) == k) else {
                 fail!("READ KEYS returned key {k:#x}, which no initiator registered");
             };
-            found.registered[who] = true;
+            found.registered[initiator] = true;
         }
         if data.len() >= 24 && u32::from_be_bytes([data[4], data[5], data[6], data[7]]) == 16 {
             let k = data[8..16].iter().fold(0, |k, &b| k << 8 | u64::from(b));
-            let Some(who) = (0..found.registered.len()).find(|&i| key(i) == k) else {
+            let Some(initiator) = (0..found.registered.len()).find(|&i| key(i) == k) else {
                 fail!("the reservation's key {k:#x} belongs to no initiator");
             };
-            found.holder = Some((who, data[21] & 0x0f));
+            found.holder = Some((initiator, data[21] & 0x0f));
         }
         if self.is_model_certain && found != self.reservations {
             fail!("reservations are {found:?}, expected {:?}", self.reservations);
@@ -455,20 +456,20 @@ impl CommandChecker {
     }
 
     /// Checks a LUN's disk after a power loss. `medium` reads a block from stable storage.
-    pub fn crashed(
+    pub fn check_after_power_loss(
         &mut self,
-        unit: usize,
+        lun: usize,
         blocks: u64,
         medium: impl Fn(u64, &mut [u8]),
     ) -> Result<(), Failure> {
         let mut bytes = vec![0; BLOCK as usize];
         for b in 0..blocks {
             medium(b, &mut bytes);
-            if let Err(v) = self.oracles[unit].check_after_crash(b, &bytes) {
-                fail!("LUN {unit} after the crash: {v}");
+            if let Err(v) = self.oracles[lun].check_after_crash(b, &bytes) {
+                fail!("LUN {lun} after the crash: {v}");
             }
         }
-        self.oracles[unit].crashed();
+        self.oracles[lun].crashed();
         Ok(())
     }
 
@@ -481,8 +482,8 @@ impl CommandChecker {
     }
 
     /// Returns the number of outstanding commands.
-    pub fn open(&self) -> usize {
-        self.items.len()
+    pub fn outstanding_count(&self) -> usize {
+        self.outstanding.len()
     }
 }
 
@@ -522,12 +523,12 @@ fn parse_keys(data: &[u8]) -> Result<Vec<u64>, Failure> {
 }
 
 /// The additional sense code, of either format.
-fn additional(sense: &[u8]) -> u8 {
+fn additional_sense_code(sense: &[u8]) -> u8 {
     let at = if sense.first().is_some_and(|b| b & 0x7f >= 0x72) { 2 } else { 12 };
     sense.get(at).copied().unwrap_or(0)
 }
 
-fn transfer(opcode: u8, flags: u8, blocks: &Range<u64>) -> [u8; 16] {
+fn transfer_cdb(opcode: u8, flags: u8, blocks: &Range<u64>) -> [u8; 16] {
     let mut cdb = [0; 16];
     (cdb[0], cdb[1]) = (opcode, flags);
     cdb[2..10].copy_from_slice(&blocks.start.to_be_bytes());

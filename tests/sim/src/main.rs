@@ -48,7 +48,7 @@ struct Arguments {
 /// An ordered list of simulations to run.
 struct Soak {
     /// The scenarios, with the number of seeds for each.
-    plans: Vec<(AnyScenario, u64)>,
+    scenarios: Vec<(AnyScenario, u64)>,
     start: u64,
     mutation: Option<AnyMutation>,
     schedule: Option<Schedule>,
@@ -60,9 +60,9 @@ type FirstFailure = Option<(u64, AnyScenario, Box<FailedSeed>)>;
 
 impl Soak {
     fn nth_run(&self, mut n: u64) -> Option<(AnyScenario, u64)> {
-        for &(plan, seeds) in &self.plans {
+        for &(scenario, seeds) in &self.scenarios {
             if n < seeds {
-                return Some((plan, self.start.wrapping_add(n)));
+                return Some((scenario, self.start.wrapping_add(n)));
             }
             n -= seeds;
         }
@@ -76,17 +76,17 @@ impl Soak {
         let total = Mutex::new(RunSummary::default());
         let work = || loop {
             let n = next.fetch_add(1, Relaxed);
-            let Some((plan, seed)) = self.nth_run(n) else { return };
+            let Some((scenario, seed)) = self.nth_run(n) else { return };
             if lock(&first).as_ref().is_some_and(|f| f.0 < n) {
                 return;
             }
-            bar.set_message(plan.name());
-            match run::scheduled(plan, seed, self.mutation, self.schedule.clone(), self.trace) {
+            bar.set_message(scenario.name());
+            match run::scheduled(scenario, seed, self.mutation, self.schedule.clone(), self.trace) {
                 Ok(summary) => lock(&total).add(&summary),
                 Err(failed) => {
                     let mut first = lock(&first);
                     if first.as_ref().is_none_or(|f| n < f.0) {
-                        *first = Some((n, plan, failed));
+                        *first = Some((n, scenario, failed));
                     }
                 }
             }
@@ -104,8 +104,8 @@ impl Soak {
     }
 
     /// Prints the failure and the command to replay it.
-    fn explain(&self, plan: AnyScenario, failed: &FailedSeed) {
-        let (name, seed) = (plan.name(), failed.seed);
+    fn explain(&self, scenario: AnyScenario, failed: &FailedSeed) {
+        let (name, seed) = (scenario.name(), failed.seed);
         println!("{name}: seed {seed} failed: {}", failed.failure);
         println!("trace {:016x}, {} events", failed.summary.hash, failed.summary.events);
         let mutation = self.mutation.iter().map(|m| format!(" --mutation {}", m.name())).collect::<String>();
@@ -116,7 +116,7 @@ impl Soak {
         if self.schedule.is_some() {
             return;
         }
-        if let Some(small) = shrink(plan, self.mutation, failed) {
+        if let Some(small) = shrink(scenario, self.mutation, failed) {
             let left = small.schedule.0.len();
             println!("{left} of its {} faults are enough to reproduce it: {}", small.before, small.failure);
             small.schedule.0.iter().for_each(|fault| println!("  {}", fault.describe()));
@@ -125,7 +125,7 @@ impl Soak {
     }
 }
 
-fn plans(names: &[String]) -> Result<Vec<AnyScenario>> {
+fn scenarios(names: &[String]) -> Result<Vec<AnyScenario>> {
     let known = || AnyScenario::all().map(AnyScenario::name).collect::<Vec<_>>().join(", ");
     let find = |name: &String| {
         AnyScenario::by_name(name)
@@ -154,12 +154,12 @@ fn main() -> Result<ExitCode> {
         Some(seed) => seed,
         None => SystemTime::now().duration_since(UNIX_EPOCH)?.as_nanos() as u64 >> 8,
     };
-    let seeds = |plan: AnyScenario| match arguments.scenario[..] {
-        [] => plan.seed_count(arguments.seeds),
+    let seeds = |scenario: AnyScenario| match arguments.scenario[..] {
+        [] => scenario.seed_count(arguments.seeds),
         _ => arguments.seeds,
     };
     let soak = Soak {
-        plans: plans(&arguments.scenario)?.into_iter().map(|p| (p, seeds(p))).collect(),
+        scenarios: scenarios(&arguments.scenario)?.into_iter().map(|p| (p, seeds(p))).collect(),
         start,
         mutation: arguments.mutation.as_deref().map(mutation).transpose()?,
         schedule: arguments.schedule,
@@ -171,15 +171,15 @@ fn main() -> Result<ExitCode> {
     }
     let processors = std::thread::available_parallelism().map_or(1, |n| n.get());
     let jobs = if arguments.trace { 1 } else { arguments.jobs.unwrap_or(processors).max(1) };
-    let total = soak.plans.iter().map(|p| p.1).sum();
+    let total = soak.scenarios.iter().map(|p| p.1).sum();
     // The bar is drawn only on a terminal.
     let bar = ProgressBar::with_draw_target(Some(total), ProgressDrawTarget::stderr())
         .with_style(ProgressStyle::with_template("{bar:40} {pos}/{len} {msg} {elapsed}, {eta} left")?);
     let began = Instant::now();
     let (summary, first) = soak.run(jobs, &bar);
-    if let Some((_, plan, failed)) = first {
+    if let Some((_, scenario, failed)) = first {
         bar.abandon();
-        soak.explain(plan, &failed);
+        soak.explain(scenario, &failed);
         return Ok(ExitCode::FAILURE);
     }
     bar.finish_and_clear();

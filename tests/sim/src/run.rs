@@ -1,4 +1,4 @@
-//! Runs and replays seeds. A [`AnyScenario`] is a scenario of any simulation, and a [`AnyMutation`] is a mutation of any component.
+//! Runs and replays seeds. An [`AnyScenario`] is a scenario of any simulation, and an [`AnyMutation`] is a mutation of any component.
 
 use world::catch_panic;
 
@@ -85,8 +85,8 @@ impl AnyScenario {
     /// Returns the scenario's description.
     pub fn description(self) -> &'static str {
         match self {
-            AnyScenario::Target(s) => s.about,
-            AnyScenario::Host(s) => s.about,
+            AnyScenario::Target(s) => s.description,
+            AnyScenario::Host(s) => s.description,
             AnyScenario::Cluster(s) => s.description,
             AnyScenario::Lvs => lvs::DESCRIPTION,
         }
@@ -138,14 +138,14 @@ pub struct FailedSeed {
 }
 
 fn run_scenario(
-    plan: AnyScenario,
+    scenario: AnyScenario,
     seed: u64,
     bug: Option<AnyMutation>,
     schedule: Option<Schedule>,
     verbose: bool,
 ) -> Result<RunSummary, (Failure, RunSummary)> {
     let setup_failed = |e| (e, RunSummary::default());
-    match plan {
+    match scenario {
         AnyScenario::Target(s) => {
             let mutation = bug.and_then(|w| if let AnyMutation::Target(m) = w { Some(m) } else { None });
             single_target::TargetSim::new(s, seed, mutation, verbose).map_err(setup_failed)?.run()
@@ -167,24 +167,24 @@ fn run_scenario(
 
 /// Runs one seed. A panic anywhere in the simulation also counts as a failure.
 pub fn run_seed(
-    plan: AnyScenario,
+    scenario: AnyScenario,
     seed: u64,
     bug: Option<AnyMutation>,
     verbose: bool,
 ) -> Result<RunSummary, Box<FailedSeed>> {
-    scheduled(plan, seed, bug, None, verbose)
+    scheduled(scenario, seed, bug, None, verbose)
 }
 
 /// Runs one seed, with `schedule` in place of the seed's faults. Only clusters have a schedule.
 pub fn scheduled(
-    plan: AnyScenario,
+    scenario: AnyScenario,
     seed: u64,
     bug: Option<AnyMutation>,
     schedule: Option<Schedule>,
     verbose: bool,
 ) -> Result<RunSummary, Box<FailedSeed>> {
     let failed = |failure, summary| Box::new(FailedSeed { seed, failure, summary });
-    match catch_panic(|| run_scenario(plan, seed, bug, schedule, verbose)) {
+    match catch_panic(|| run_scenario(scenario, seed, bug, schedule, verbose)) {
         Ok(Ok(summary)) => Ok(summary),
         Ok(Err((failure, summary))) => Err(failed(failure, summary)),
         Err(message) => Err(failed(Failure(format!("panic: {message}")), RunSummary::default())),
@@ -193,9 +193,9 @@ pub fn scheduled(
 
 /// The first of `seeds` that fails.
 pub fn first_failure(
-    plan: AnyScenario,
+    scenario: AnyScenario,
     seeds: impl IntoIterator<Item = u64>,
     bug: Option<AnyMutation>,
 ) -> Option<Box<FailedSeed>> {
-    seeds.into_iter().find_map(|seed| run_seed(plan, seed, bug, false).err())
+    seeds.into_iter().find_map(|seed| run_seed(scenario, seed, bug, false).err())
 }

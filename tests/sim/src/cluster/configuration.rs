@@ -91,7 +91,7 @@ impl ConfigHistory {
 
 impl ClusterSim {
     /// Makes a node propose a new configuration, and possibly a second node concurrently.
-    pub(super) fn change_text(&mut self, node: NodeId, other: u32, random_value: u32) {
+    pub(super) fn propose_configs(&mut self, node: NodeId, other: u32, random_value: u32) {
         self.propose_change(node, random_value as usize);
         if let Some(other) = self.ids().into_iter().find(|id| id.0 == other) {
             self.propose_change(other, random_value as usize / 2);
@@ -100,14 +100,14 @@ impl ClusterSim {
 
     fn propose_change(&mut self, id: NodeId, random_value: usize) {
         let host = &self.hosts[&id];
-        let Some(node) = host.node.as_ref().filter(|_| host.paused <= self.now()) else { return };
+        let Some(node) = host.node.as_ref().filter(|_| host.paused_until <= self.now()) else { return };
         let mut conf = node.conf().clone();
         conf.version += 1 + random_value as u64 % 2;
         let n = random_value / 8 % conf.nodes.len();
-        // Leave the votes of the node that gets reinstalled alone. If it had as many as all others, they would wait for an
-        // operator.
-        let forgets = self.scenario.renewals && n == conf.nodes.len() - 1;
-        if !conf.cman.two_node && random_value % 4 < 2 && !forgets {
+        // Do not change the votes of the node that gets reinstalled. If it had as many votes as all other nodes together, they
+        // would wait for an operator.
+        let is_reinstalled = self.scenario.reinstalls && n == conf.nodes.len() - 1;
+        if !conf.cman.two_node && random_value % 4 < 2 && !is_reinstalled {
             conf.nodes[n].votes = 1 + random_value as u32 / 4 % 2;
         }
         self.texts.count += 1;
@@ -167,7 +167,7 @@ impl ClusterSim {
             self.texts.proposed.get(&(id, incarnation)).and_then(|all| all.get(ticket as usize - 1)).cloned();
         let Some(text) = proposed else { return };
         let checked = match result {
-            Ok(change) if change.deferred.is_empty() => self.all_have(id, change.to),
+            Ok(change) if change.deferred.is_empty() => self.check_all_have_version(id, change.to),
             Ok(_) => Ok(()),
             Err(ConfRejection::OutcomeUnknown(_)) => Ok(()),
             Err(_) => self.texts.record_rejection(text),
@@ -175,7 +175,7 @@ impl ClusterSim {
         self.check(checked);
     }
 
-    fn all_have(&self, id: NodeId, version: u64) -> Result<(), Failure> {
+    fn check_all_have_version(&self, id: NodeId, version: u64) -> Result<(), Failure> {
         // A node that joins in the next view receives the text before it participates.
         let view = self.hosts[&id].reported_view.as_ref();
         for member in view.into_iter().flat_map(|v| v.active()) {
@@ -202,7 +202,7 @@ impl ClusterSim {
         }
     }
 
-    pub(super) fn goes_by_one_text(&self) -> bool {
+    pub(super) fn all_use_same_config(&self) -> bool {
         let texts = || self.hosts.values().filter_map(|m| m.node.as_ref()).map(Node::text);
         texts().all(|text| Some(text) == texts().next())
     }

@@ -21,11 +21,11 @@ impl ClusterSim {
     }
 
     /// Injects one fault.
-    pub(super) fn accident(&mut self, fault: &ScheduledFault) {
-        let ScheduledFault { kind, node, parameter: what, ms, .. } = *fault;
+    pub(super) fn inject_fault(&mut self, fault: &ScheduledFault) {
+        let ScheduledFault { kind, node, parameter, ms, .. } = *fault;
         let Some(node) = self.existing_node(node.0) else { return };
         let time = u64::from(ms) * MS;
-        self.trace_event("fault", &[kind as u64, u64::from(node.0), u64::from(what), u64::from(ms)]);
+        self.trace_event("fault", &[kind as u64, u64::from(node.0), u64::from(parameter), u64::from(ms)]);
         match kind {
             FaultKind::Crash => self.crash_and_reboot(node, time),
             FaultKind::ProcessExit => {
@@ -40,24 +40,24 @@ impl ClusterSim {
             }
             FaultKind::Blackout => {
                 for id in self.ids() {
-                    let rest = self.random.below(time + 1);
-                    self.crash_and_reboot(id, rest);
+                    let downtime = self.random.below(time + 1);
+                    self.crash_and_reboot(id, downtime);
                 }
             }
             FaultKind::Pause | FaultKind::Freeze => {
                 let (now, leases) = (self.now(), self.disk.is_some());
                 let host = self.host_mut(node);
-                if kind == FaultKind::Freeze && host.paused <= now && !leases {
+                if kind == FaultKind::Freeze && host.paused_until <= now && !leases {
                     host.stop_clock(time);
                 }
-                host.paused = host.paused.max(now + time);
+                host.paused_until = host.paused_until.max(now + time);
             }
-            FaultKind::Noise => self.net.weather = NetworkConditions::noisy(u64::from(what)),
-            FaultKind::Storage => self.devices.set(true, what),
-            FaultKind::Power => self.devices.set(false, what),
+            FaultKind::Noise => self.net.weather = NetworkConditions::noisy(u64::from(parameter)),
+            FaultKind::Storage => self.devices.set(true, parameter),
+            FaultKind::Power => self.devices.set(false, parameter),
             FaultKind::SlowStore => self.host_mut(node).slow = time,
             FaultKind::Calendar => {
-                let hours = i64::from(what) * if ms % 2 == 1 { -3600 } else { 3600 };
+                let hours = i64::from(parameter) * if ms % 2 == 1 { -3600 } else { 3600 };
                 self.host_mut(node).calendar += hours;
             }
             FaultKind::DiskCut => {
@@ -67,32 +67,32 @@ impl ClusterSim {
             }
             FaultKind::DiskErrors => {
                 if let Some(disk) = &mut self.disk {
-                    disk.errors_per_mille = u64::from(what);
+                    disk.errors_per_mille = u64::from(parameter);
                 }
             }
             FaultKind::ConnectionCut => {
                 self.cut_replication_connection(node, Duration::from_nanos(time));
                 self.cut_dlm_connections(node, Duration::from_nanos(time));
             }
-            FaultKind::Medium => self.inject_replica_disk_fault(node, what, Duration::from_nanos(time)),
+            FaultKind::Medium => self.inject_replica_disk_fault(node, parameter, Duration::from_nanos(time)),
             FaultKind::Leave => self.leave(node, time),
-            FaultKind::Configure => self.change_text(node, what, ms),
+            FaultKind::Configure => self.propose_configs(node, parameter, ms),
             FaultKind::ClearAll => self.clear_faults(),
-            _ => self.partition(kind, node, what, time),
+            _ => self.partition(kind, node, parameter, time),
         }
     }
 
-    fn crash_and_reboot(&mut self, node: NodeId, rest: u64) {
+    fn crash_and_reboot(&mut self, node: NodeId, downtime: u64) {
         self.crash(node);
-        self.push(rest.max(WRITE_DRAIN_TIME), ClusterEvent::Boot(node));
+        self.push(downtime.max(WRITE_DRAIN_TIME), ClusterEvent::Boot(node));
     }
 
-    fn leave(&mut self, node: NodeId, rest: u64) {
+    fn leave(&mut self, node: NodeId, downtime: u64) {
         let runs = self.hosts[&node].node.is_some();
-        if runs && self.hosts[&node].paused <= self.now() {
+        if runs && self.hosts[&node].paused_until <= self.now() {
             // The node releases everything it holds before it leaves.
             let host = self.host_mut(node);
-            (host.is_stopping, host.downtime) = (true, rest.max(WRITE_DRAIN_TIME));
+            (host.is_stopping, host.downtime) = (true, downtime.max(WRITE_DRAIN_TIME));
             let incarnation = host.incarnation;
             self.push(WRITE_DRAIN_TIME, ClusterEvent::Leave { node, incarnation });
         }
@@ -114,16 +114,16 @@ impl ClusterSim {
         self.net.cut(self.time.now(), from, to);
     }
 
-    fn partition(&mut self, kind: FaultKind, node: NodeId, what: u32, every: u64) {
+    fn partition(&mut self, kind: FaultKind, node: NodeId, parameter: u32, every: u64) {
         self.cut_count += 1;
         let (now, all) = (self.time.now(), self.ids());
         let others: Vec<NodeId> = all.iter().copied().filter(|&n| n != node).collect();
-        let other = self.existing_node(what).filter(|&o| o != node);
+        let other = self.existing_node(parameter).filter(|&o| o != node);
         match kind {
             FaultKind::Halves => {
-                let inside = |id: &NodeId| what & 1 << (id.0 - 1) != 0;
-                let (side, rest): (Vec<NodeId>, Vec<NodeId>) = all.into_iter().partition(inside);
-                for (&a, &b) in side.iter().flat_map(|a| rest.iter().map(move |b| (a, b))) {
+                let inside = |id: &NodeId| parameter & 1 << (id.0 - 1) != 0;
+                let (side, other_side): (Vec<NodeId>, Vec<NodeId>) = all.into_iter().partition(inside);
+                for (&a, &b) in side.iter().flat_map(|a| other_side.iter().map(move |b| (a, b))) {
                     self.cut_link(a, b);
                     self.cut_link(b, a);
                 }
@@ -142,8 +142,8 @@ impl ClusterSim {
                 peers.iter().for_each(|&o| self.net.flap(now, node, o, Duration::from_nanos(every)));
             }
             _ => others.iter().for_each(|&o| {
-                self.net.cut_path(now, node, o, what as usize);
-                self.net.cut_path(now, o, node, what as usize);
+                self.net.cut_path(now, node, o, parameter as usize);
+                self.net.cut_path(now, o, node, parameter as usize);
             }),
         }
     }
@@ -153,7 +153,7 @@ impl ClusterSim {
         self.clear_faults();
         self.faulty_node = None;
         for id in self.ids() {
-            self.host_mut(id).host_failure = false;
+            self.host_mut(id).stays_down = false;
             if self.hosts[&id].node.is_none() {
                 self.host_mut(id).powered = true;
                 let after = self.random.below(S);
@@ -166,10 +166,10 @@ impl ClusterSim {
     pub(super) fn kill_permanently(&mut self, node: NodeId) -> Result<(), Failure> {
         let Some(node) = self.existing_node(node.0) else { return Ok(()) };
         self.crash(node);
-        self.host_mut(node).host_failure = true;
+        self.host_mut(node).stays_down = true;
         let end = self.now() + QDISK_TAKEOVER_TIMEOUT;
         let has_resumed = |m: &super::SimHost| m.node.as_ref().is_some_and(Node::is_active);
-        while !self.hosts.values().filter(|m| !m.host_failure).all(has_resumed) {
+        while !self.hosts.values().filter(|m| !m.stays_down).all(has_resumed) {
             if self.now() >= end {
                 let states: Vec<String> = self.ids().into_iter().map(|id| self.state(id)).collect();
                 fail!(

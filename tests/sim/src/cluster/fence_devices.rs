@@ -62,7 +62,7 @@ impl FenceDevices {
     }
 
     /// Records that the storage accepted a write from `node` that is persisted at `until`.
-    pub fn is_busy(&mut self, node: NodeId, until: u64) {
+    pub fn record_write_in_flight(&mut self, node: NodeId, until: u64) {
         let busy = self.busy.entry(node).or_default();
         *busy = until.max(*busy);
     }
@@ -117,8 +117,9 @@ pub(super) fn configuration(n: u32, kind: u64, mutation: Option<Mutation>) -> Cl
 /// Randomizes the settings that an administrator may choose: votes, tie-breaking and delays.
 pub(super) fn vary(conf: &mut ClusterConf, scenario: &Scenario, random: &mut SeededRandom) {
     let n = conf.nodes.len();
-    // A single node that is faulty, is reinstalled or is left alone must not have as many votes as all others.
-    let equal = scenario.single_faulty_node || scenario.last || scenario.renewals || scenario.story.is_some();
+    // Keep the votes equal if the scenario singles out one node, which must not have as many votes as all others together.
+    let equal =
+        scenario.single_faulty_node || scenario.last || scenario.reinstalls || scenario.script.is_some();
     if n > 2 && !equal && random.below(4) == 0 {
         conf.nodes.iter_mut().for_each(|node| node.votes = random.below(4) as u32);
         conf.nodes[n - 1].votes += 1;
@@ -138,14 +139,14 @@ pub(super) fn vary(conf: &mut ClusterConf, scenario: &Scenario, random: &mut See
 
 impl ClusterSim {
     /// Returns the bound that covers a node up to this incarnation and epoch.
-    fn until(&self, node: NodeId, incarnation: Incarnation, epoch: Epoch) -> NodeIncarnation {
+    fn incarnation_bound(&self, node: NodeId, incarnation: Incarnation, epoch: Epoch) -> NodeIncarnation {
         NodeIncarnation { cluster: CLUSTER.into(), node, incarnation, epoch }
     }
 
     /// Returns the node's incarnation that is currently using the storage.
     pub(super) fn active_incarnation(&self, id: NodeId) -> Option<NodeIncarnation> {
         let host = &self.hosts[&id];
-        host.uses.map(|epoch| self.until(id, Incarnation(host.incarnation), epoch))
+        host.uses.map(|epoch| self.incarnation_bound(id, Incarnation(host.incarnation), epoch))
     }
 
     pub(super) fn send_fence_request(&mut self, by: NodeId, run: &FenceRun) {
@@ -178,7 +179,13 @@ impl ClusterSim {
     }
 
     /// A device performs the requested action, and replies later.
-    pub(super) fn affect(&mut self, by: NodeId, incarnation: u64, run: &FenceRun, reply_delay: u64) {
+    pub(super) fn perform_fence_action(
+        &mut self,
+        by: NodeId,
+        incarnation: u64,
+        run: &FenceRun,
+        reply_delay: u64,
+    ) {
         let (id, node) = (run.id, run.node);
         let storage = run.device == STORAGE;
         if storage && self.devices.refuses(&run.by) {
@@ -213,7 +220,7 @@ impl ClusterSim {
         if storage {
             if !on {
                 let incarnation = run.incarnation.unwrap_or(Incarnation(u64::MAX));
-                let last = self.until(node, incarnation, run.epoch);
+                let last = self.incarnation_bound(node, incarnation, run.epoch);
                 record_latest(&mut self.devices.closed, last);
             }
         } else if on {
@@ -223,7 +230,7 @@ impl ClusterSim {
         } else {
             // Fail if the victim rejoined and was admitted while the requester knew of its own pending request.
             let requester = &self.hosts[&by];
-            let awake = requester.incarnation == incarnation && requester.paused <= self.now();
+            let awake = requester.incarnation == incarnation && requester.paused_until <= self.now();
             let active = awake && requester.node.as_ref().is_some_and(Node::is_active);
             let knows = |since| active && requester.uses.is_some_and(|own| own < since);
             if self.hosts[&node].uses.is_some_and(|since| since > run.epoch && knows(since)) {
@@ -245,7 +252,9 @@ impl ClusterSim {
     pub(super) fn write(&mut self, id: NodeId) {
         let host = &self.hosts[&id];
         let stops = host.is_stopping && self.mutation != Some(Mutation::KeepState);
-        if let Some(writer) = self.active_incarnation(id).filter(|_| host.paused <= self.now() && !stops) {
+        if let Some(writer) =
+            self.active_incarnation(id).filter(|_| host.paused_until <= self.now() && !stops)
+        {
             let after = self.random.below(MS);
             self.push(after, ClusterEvent::Write(writer));
         }
@@ -256,7 +265,7 @@ impl ClusterSim {
         let id = writer.node;
         if !self.devices.refuses(&writer) {
             let takes = self.random.below(WRITE_LATENCY_MAX);
-            self.devices.is_busy(id, self.time.now().as_nanos() + takes);
+            self.devices.record_write_in_flight(id, self.time.now().as_nanos() + takes);
             self.push(takes, ClusterEvent::WritePersisted(writer));
         } else if self.active_incarnation(id).as_ref() == Some(&writer) {
             self.push(
@@ -277,7 +286,7 @@ impl ClusterSim {
     }
 
     /// I3, I6: checks an incarnation that a node considers fenced.
-    pub(super) fn is_fenced(
+    pub(super) fn check_fenced(
         &mut self,
         at: NodeId,
         node: NodeId,
@@ -287,7 +296,7 @@ impl ClusterSim {
         self.trace_event("fenced", &[u64::from(at.0), u64::from(node.0), epoch.0]);
         // If the victim was never seen, use its current incarnation.
         let last = incarnation
-            .map(|incarnation| self.until(node, incarnation, epoch))
+            .map(|incarnation| self.incarnation_bound(node, incarnation, epoch))
             .or_else(|| self.active_incarnation(node));
         let Some(last) = last else { return };
         let uses = self.active_incarnation(node).filter(|writer| writer.is_covered_by(&last));

@@ -11,8 +11,8 @@ use crate::Failure;
 /// The name of the group.
 pub(super) const GROUP: &str = "work";
 
-/// Encodes the event that an incarnation was fenced, which all nodes must receive in one order along with the messages.
-fn number(member: &NodeIncarnation) -> u64 {
+/// Encodes the fencing of an incarnation as a message number, because all nodes must receive it in order with the messages.
+fn fenced_event_number(member: &NodeIncarnation) -> u64 {
     1 << 63 | u64::from(member.node.0) << 56 | (member.incarnation.0 & 0xff_ffff) << 32 | member.epoch.0
 }
 
@@ -21,7 +21,7 @@ impl ClusterSim {
     pub(super) fn send_group_message(&mut self, id: NodeId) -> Option<u64> {
         self.messages += 1;
         let message = u64::from(id.0) << 32 | self.messages;
-        let awake = self.hosts[&id].paused <= self.now();
+        let awake = self.hosts[&id].paused_until <= self.now();
         let active = awake && self.hosts[&id].node.as_ref().is_some_and(Node::is_active);
         let bytes = message.to_le_bytes();
         let taken = active.then(|| self.with(id, |n, cx| n.send(cx, GROUP, &bytes).is_ok())).flatten();
@@ -46,7 +46,7 @@ impl ClusterSim {
                     &[u64::from(id.0), u64::from(member.node.0), member.epoch.0],
                 );
                 if !self.left_group.contains(&member) {
-                    let result = self.checks.delivered(id, number(&member));
+                    let result = self.checks.check_delivery(id, fenced_event_number(&member));
                     self.check(result);
                 }
                 record_latest(&mut self.taken_over, member);
@@ -72,7 +72,7 @@ impl ClusterSim {
     pub(super) fn use_group_state(&mut self, id: NodeId) {
         let host = &self.hosts[&id];
         // A node whose clock was stopped cannot detect that its lease has expired.
-        let Some(member) = host.active_as.as_ref().filter(|_| host.paused <= self.now() && !host.froze)
+        let Some(member) = host.active_as.as_ref().filter(|_| host.paused_until <= self.now() && !host.froze)
         else {
             return;
         };
@@ -110,7 +110,7 @@ impl ClusterSim {
             }
         }
         self.trace_event("message", &[u64::from(id.0), message]);
-        let result = self.checks.delivered(id, message);
+        let result = self.checks.check_delivery(id, message);
         self.check(result);
     }
 }

@@ -33,7 +33,7 @@ pub(super) struct SimHost {
     pub incarnation: u64,
     /// The state that would survive a crash.
     pub stored: PersistedMembership,
-    /// The mark that is stored alongside that state for the next start.
+    /// The record that the node reads at its next start. It is stored alongside `stored`.
     pub mark: StartupRecord,
     /// Writes in flight to stable storage.
     pub writes: VecDeque<PersistedMembership>,
@@ -43,21 +43,23 @@ pub(super) struct SimHost {
     pub files: ConfigFile,
     /// The last view that the node reported. Its outputs refer to this view until it reports the next.
     pub reported_view: Option<View>,
-    /// When the node last started, and when it stopped if it is down.
+    /// When the node last started.
     pub started_at: u64,
+    /// When the node stopped, if it is down.
     pub stopped_at: Option<u64>,
-    /// The host never boots again.
-    pub host_failure: bool,
+    /// The host does not boot again until all faults have ended.
+    pub stays_down: bool,
     /// The process has exited, and the host refuses datagrams sent to it.
     pub ended: bool,
     /// The host is paused until this time.
-    pub paused: u64,
-    /// The epoch in which the incarnation that uses the storage joined.
+    pub paused_until: u64,
+    /// While the node uses the storage, the epoch in which its incarnation joined.
     pub uses: Option<Epoch>,
     /// The node is stopping its storage clients and issues no more writes.
     pub is_stopping: bool,
-    /// The incarnation as which the client may act until the node revokes it, and the group's members.
+    /// The incarnation as which the client may act until the node revokes it.
     pub active_as: Option<NodeIncarnation>,
+    /// The members of the client's group.
     pub members: Vec<NodeId>,
     /// The events passed from the node to its replicator.
     pub replica_state: super::replica::ReplicaSharedState,
@@ -97,9 +99,9 @@ impl SimHost {
             reported_view: None,
             started_at: 0,
             stopped_at: Some(0),
-            host_failure: false,
+            stays_down: false,
             ended: false,
-            paused: 0,
+            paused_until: 0,
             uses: None,
             is_stopping: false,
             active_as: None,
@@ -163,7 +165,7 @@ impl SimHost {
         self.writes.clear();
         (self.disk, self.reported_view) = (None, None);
         self.files.crash(self.random.below(8) as usize);
-        (self.node, self.uses, self.paused) = (None, None, 0);
+        (self.node, self.uses, self.paused_until) = (None, None, 0);
         (self.is_stopping, self.froze, self.active_as) = (false, false, None);
         self.members.clear();
     }
@@ -220,7 +222,7 @@ impl SimHost {
     /// Returns when the host's next timer expires.
     pub fn next_deadline(&self) -> u64 {
         let disk = if self.disk.is_some() { self.disk_deadline } else { u64::MAX };
-        if self.node.is_some() { self.deadline.min(disk).max(self.paused) } else { u64::MAX }
+        if self.node.is_some() { self.deadline.min(disk).max(self.paused_until) } else { u64::MAX }
     }
 
     /// Whether a timer of the quorum disk state machine has expired.

@@ -34,7 +34,7 @@ pub(super) struct InvariantChecker {
 impl InvariantChecker {
     /// I1, I7: checks a view that a node installed. `froze` means its clock was stopped for a while, and `running` lists the
     /// running nodes.
-    pub fn viewed(
+    pub fn check_view(
         &mut self,
         node: NodeId,
         view: &View,
@@ -55,10 +55,10 @@ impl InvariantChecker {
         // anything over, which [`super::fence_devices`] checks.
         let later = self.quorate.filter(|(last, _)| last.epoch > epoch);
         let out = later.is_some_and(|id| self.views[&id].member(node).is_none());
-        if view.quorate && first && !(froze && out) { self.quorate(view, running) } else { Ok(()) }
+        if view.quorate && first && !(froze && out) { self.check_quorate_view(view, running) } else { Ok(()) }
     }
 
-    fn quorate(&mut self, view: &View, running: &[(NodeId, Incarnation)]) -> Result<(), Failure> {
+    fn check_quorate_view(&mut self, view: &View, running: &[(NodeId, Incarnation)]) -> Result<(), Failure> {
         let before = self.quorate.and_then(|id| self.views.get(&id));
         if let Some(last) = before.filter(|last| last.id.epoch >= view.id.epoch) {
             // In a two-node cluster, a node that outlives its peer may start again without knowing the peer's last view.
@@ -84,7 +84,7 @@ impl InvariantChecker {
     }
 
     /// I7: checks a message that a node received.
-    pub fn delivered(&mut self, node: NodeId, message: u64) -> Result<(), Failure> {
+    pub fn check_delivery(&mut self, node: NodeId, message: u64) -> Result<(), Failure> {
         if self.cursors.contains_key(&node) {
             self.check_position(node, message)?;
         } else {

@@ -6,21 +6,21 @@
 //!
 //! | | invariant | checked in | violated by |
 //! |---|---|---|---|
-//! | I1 | at most one partition is quorate: quorate views form a sequence, and each builds on its predecessor | `invariants::viewed` | `ForceQuorum`, `ForgetStored` |
-//! | | in a two-node cluster, a node that starts alone continues only after its peer has stopped | `viewed` | `FalseSwitch` |
+//! | I1 | at most one partition is quorate: quorate views form a sequence, and each builds on its predecessor | `invariants::check_view` | `ForceQuorum`, `ForgetStored` |
+//! | | in a two-node cluster, a node that starts alone continues only after its peer has stopped | `check_solo_start` | `FalsePowerOff` |
 //! | | one node at a time holds the quorum device | `quorum_disk` | `LongLease` |
-//! | I3, I6 | an incarnation counts as fenced only when it can no longer write; a device timeout is not a success | `fence_devices::is_fenced` | `TimeoutIsSuccess` |
+//! | I3, I6 | an incarnation counts as fenced only when it can no longer write; a device timeout is not a success | `fence_devices::check_fenced` | `TimeoutIsSuccess` |
 //! | I4 | a node that discarded its state or was fenced starts a new incarnation only after the old one has stopped writing | `handle_node_event` | `KeepState` |
-//! | I5 | once an incarnation counts as fenced, none of its writes reaches stable storage, not even one in flight | `fence_devices::reached` | `SkipDrain` |
-//! | I7 | all nodes see the same views and the same message order, without gaps | `invariants::delivered` | `SwapMessages`, `LoseMessage` |
-//! | | no group client acts on state that was taken over from it | `group_client` | `ActLate` |
-//! | I8 | nodes do not fence each other until none is left | `fence_devices::affect` | `ShootAtOnce` |
+//! | I5 | once an incarnation counts as fenced, none of its writes reaches stable storage, not even one in flight | `fence_devices::check_persisted_write` | `SkipDrain` |
+//! | I7 | all nodes see the same views and the same message order, without gaps | `invariants::check_delivery` | `SwapMessages`, `LoseMessage` |
+//! | | no group client acts on state that was taken over from it | `group_client` | `ActWithoutLease` |
+//! | I8 | nodes do not fence each other until none is left | `fence_devices::perform_fence_action` | `FenceWithoutDelay` |
 //! | I10 | all nodes use the same cluster.conf, and an online change applies to all nodes or to none | `configuration` | `WriteEarly` |
-//! | I14 | the cluster converges after the faults end; after one node dies, the others continue within their stated budget | `wait_for_convergence`, `lose_one` | `SlowStorage` |
+//! | I14 | the cluster converges after the faults end; after one node dies, the others continue within their stated budget | `wait_for_convergence`, `check_failover_budget` | `SlowStorage` |
 //! | | the last node stays quorate if all others have left permanently | `scripted_faults` | `KeepVotes` |
-//! | I15 | one faulty node does not separate the others | `viewed` | `WaitForSlow` |
+//! | I15 | one faulty node does not separate the others | `check_view` | `WaitForSlow` |
 //! | | a paused node is not mistaken for one that has exited | `scripted_faults` | `RefuseForPaused` |
-//! | I16 | a stale or torn slot of the quorum disk never counts as alive | `quorum_disk` | `OldSlots` |
+//! | I16 | a stale or torn slot of the quorum disk never counts as alive | `quorum_disk` | `StaleSlotsLookFresh` |
 
 mod configuration;
 mod faults;
@@ -137,7 +137,7 @@ enum ClusterEvent {
 
 impl ClusterEvent {
     /// Returns the node that must be running to process the event.
-    fn needs(&self) -> Option<NodeId> {
+    fn required_node(&self) -> Option<NodeId> {
         match self {
             ClusterEvent::Datagram { to, .. } | ClusterEvent::Refusal { to, .. } => Some(*to),
             ClusterEvent::Persisted { node, .. }
@@ -147,9 +147,9 @@ impl ClusterEvent {
             | ClusterEvent::LeaveGroup { node, .. }
             | ClusterEvent::Configured { node, .. }
             | ClusterEvent::Refused { node, .. } => Some(*node),
-            ClusterEvent::Disk(event) => event.needs(),
-            ClusterEvent::Replica(event) => event.needs(),
-            ClusterEvent::Volumes(event) => event.needs(),
+            ClusterEvent::Disk(event) => event.required_node(),
+            ClusterEvent::Replica(event) => event.required_node(),
+            ClusterEvent::Volumes(event) => event.required_node(),
             ClusterEvent::Effect { .. }
             | ClusterEvent::Write(_)
             | ClusterEvent::WritePersisted(_)
@@ -184,8 +184,9 @@ pub struct ClusterSim {
     /// The cluster has converged at least once.
     formed: bool,
     messages: u64,
-    /// The latest incarnations that were taken over from, and the incarnations that had already left the group.
+    /// The latest incarnations whose state another node has taken over.
     taken_over: Vec<NodeIncarnation>,
+    /// The incarnations that have left the group.
     left_group: Vec<NodeIncarnation>,
     /// A message that is held back on one node ([`Mutation::SwapMessages`]).
     held_message: Option<u64>,
@@ -207,13 +208,13 @@ impl ClusterSim {
         let mut random = SeededRandom::new(seed);
         let n = scenario.nodes[random.below(scenario.nodes.len() as u64) as usize];
         // A node that starts alone can continue only if it can power its peer off.
-        let power = u64::from(scenario.story == Some(FaultScript::Starts));
+        let power = u64::from(scenario.script == Some(FaultScript::Starts));
         let mut conf = fence_devices::configuration(n, random.below(3).max(power), mutation);
         conf.cman = Cman { two_node: n == 2, ..Cman::default() };
-        if !scenario.budget && scenario.story != Some(FaultScript::Starts) {
+        if !scenario.budget && scenario.script != Some(FaultScript::Starts) {
             fence_devices::vary(&mut conf, scenario, &mut random);
         }
-        if scenario.moments {
+        if scenario.brief_cuts {
             conf.fence_daemon.post_fail_delay = 3;
         }
         let disk = match scenario.disk {
@@ -231,7 +232,7 @@ impl ClusterSim {
         let slower = if n > 8 { 2 } else { 1 };
         let (keepalive, deadtime) = (Some(100 * slower), Some(500 * slower));
         conf.timers = Timers { keepalive, deadtime, ..Timers::default() };
-        if scenario.story == Some(FaultScript::Ended) {
+        if scenario.script == Some(FaultScript::Ended) {
             conf.timers = Timers { keepalive: Some(250), deadtime: Some(10_000), ..Timers::default() };
         }
         let ids = (1..=n).map(NodeId);
@@ -281,7 +282,7 @@ impl ClusterSim {
 
     /// Runs the simulation to its end.
     pub fn run(&mut self) -> Result<RunSummary, (Failure, RunSummary)> {
-        let result = self.live();
+        let result = self.run_to_end();
         let summary = RunSummary {
             hash: self.trace.hash(),
             events: self.trace.events(),
@@ -292,20 +293,20 @@ impl ClusterSim {
         result.map(|()| summary).map_err(|failure| (failure, summary))
     }
 
-    fn live(&mut self) -> Result<(), Failure> {
+    fn run_to_end(&mut self) -> Result<(), Failure> {
         self.wait_for_convergence()?;
         self.wait_for_replica_recovery()?;
         self.formed = true;
         for fault in self.schedule.clone().0 {
             self.exchange_messages_for(u64::from(fault.after_ms) * MS)?;
-            if let Some(script) = self.scenario.story {
+            if let Some(script) = self.scenario.script {
                 self.run_scripted_fault(script, &fault)?;
             } else if self.scenario.last {
                 self.kill_permanently(fault.node)?;
             } else if self.scenario.budget {
                 self.check_failover_budget(fault.node)?;
             } else {
-                self.accident(&fault);
+                self.inject_fault(&fault);
             }
         }
         self.exchange_messages_for(S)?;
@@ -316,7 +317,7 @@ impl ClusterSim {
         }
         self.wait_for_convergence()?;
         self.compare_replicas()?;
-        self.volumes_come_to_rest()?;
+        self.quiesce_volumes()?;
         self.check_final_messages()
     }
 
@@ -354,20 +355,20 @@ impl ClusterSim {
     fn has_converged(&mut self) -> bool {
         let n = self.hosts.len();
         // A pending fence request may still power a node off.
-        if self.time.planned().any(|what| matches!(what, ClusterEvent::Effect { .. })) {
+        if self.time.planned().any(|event| matches!(event, ClusterEvent::Effect { .. })) {
             return false;
         }
         let converged_view = |m: &SimHost| {
             let node = m.node.as_ref().filter(|n| n.is_active());
             let view = node.and_then(Node::view).filter(|v| v.quorate && v.members.len() == n);
-            let is_participating = m.uses.is_some() && m.members.len() == n && m.paused <= self.now();
+            let is_participating = m.uses.is_some() && m.members.len() == n && m.paused_until <= self.now();
             view.filter(|_| is_participating).map(|v| v.id)
         };
         let views: Vec<_> = self.hosts.values().map(converged_view).collect();
         if views.iter().any(|v| v.is_none() || *v != views[0]) {
             return false;
         }
-        if !self.goes_by_one_text() {
+        if !self.all_use_same_config() {
             return false;
         }
         let ids = self.ids();
@@ -394,8 +395,8 @@ impl ClusterSim {
         self.hosts.keys().copied().collect()
     }
 
-    fn trace_event(&mut self, what: &'static str, numbers: &[u64]) {
-        self.trace.record(self.time.now(), what, numbers);
+    fn trace_event(&mut self, name: &'static str, numbers: &[u64]) {
+        self.trace.record(self.time.now(), name, numbers);
     }
 
     /// Returns the simulation time in nanoseconds.
@@ -403,8 +404,8 @@ impl ClusterSim {
         self.time.now().as_nanos()
     }
 
-    fn push(&mut self, after: u64, what: ClusterEvent) {
-        self.time.after(Duration::from_nanos(after), what);
+    fn push(&mut self, after: u64, event: ClusterEvent) {
+        self.time.after(Duration::from_nanos(after), event);
     }
 
     fn check(&mut self, result: Result<(), Failure>) {
@@ -441,8 +442,8 @@ impl ClusterSim {
             let (due, id) = due.unwrap_or((u64::MAX, NodeId(0)));
             let (due, replica_due) = (Mono::from_nanos(due), self.replica_deadline());
             match self.time.next(due.min(replica_due), Mono::from_nanos(until)) {
-                TimelineStep::Event(what) => self.happen(what),
-                TimelineStep::Deadline if replica_due < due => self.at_replica(None),
+                TimelineStep::Event(event) => self.dispatch_event(event),
+                TimelineStep::Deadline if replica_due < due => self.handle_replica_event(None),
                 TimelineStep::Deadline => self.tick(id)?,
                 TimelineStep::Finished => return Ok(()),
             }
@@ -464,22 +465,22 @@ impl ClusterSim {
         Ok(())
     }
 
-    fn happen(&mut self, what: ClusterEvent) {
-        let paused_until = what.needs().map_or(0, |id| self.hosts[&id].paused);
+    fn dispatch_event(&mut self, event: ClusterEvent) {
+        let paused_until = event.required_node().map_or(0, |id| self.hosts[&id].paused_until);
         if paused_until > self.now() {
             if let (ClusterEvent::Datagram { to, path, from, .. }, Some(Mutation::RefuseForPaused)) =
-                (&what, self.mutation)
+                (&event, self.mutation)
             {
                 self.send_refusal(*to, *path, *from);
             }
             // A socket buffer is limited, so a paused node loses some datagrams.
-            if !matches!(what, ClusterEvent::Datagram { .. }) || self.random.below(4) > 0 {
-                self.push(paused_until - self.now(), what);
+            if !matches!(event, ClusterEvent::Datagram { .. }) || self.random.below(4) > 0 {
+                self.push(paused_until - self.now(), event);
             }
             return;
         }
         let is_current = |id: &NodeId, incarnation: u64| self.hosts[id].incarnation == incarnation;
-        match what {
+        match event {
             ClusterEvent::Datagram { to, path, from, bytes } => {
                 let taken = self.with(to, |node, cx| node.handle_datagram(cx, path, from, &bytes));
                 if taken.is_none() && self.hosts[&to].ended {
@@ -506,24 +507,24 @@ impl ClusterSim {
                     (host.uses, host.is_stopping) = (None, false);
                 }
                 // The node could not rejoin the group yet while other groups still hold state.
-                let parts = self.random.below(3) == 0 && self.volumes.is_none();
+                let rejoins_group = self.random.below(3) == 0 && self.volumes.is_none();
                 self.host_mut(node).active_as = None;
                 self.with(node, |n, cx| {
-                    if parts {
+                    if rejoins_group {
                         n.leave_group(cx, GROUP);
                     } else {
                         n.released(cx, GROUP);
                     }
                     n.confirm_state_discarded(cx);
-                    if parts {
+                    if rejoins_group {
                         // The join is refused if the node is leaving. It then joins at its next start.
                         let _ = n.join(cx, GROUP);
                     }
                 });
             }
-            ClusterEvent::Refused { node, incarnation, fenced: what } if is_current(&node, incarnation) => {
+            ClusterEvent::Refused { node, incarnation, fenced } if is_current(&node, incarnation) => {
                 // The node may have rejoined since.
-                if self.hosts[&node].node.as_ref().is_some_and(|n| n.incarnation().is_covered_by(&what)) {
+                if self.hosts[&node].node.as_ref().is_some_and(|n| n.incarnation().is_covered_by(&fenced)) {
                     self.trace_event("refused", &[u64::from(node.0)]);
                     self.with(node, |n, cx| n.refused(cx));
                 }
@@ -547,14 +548,14 @@ impl ClusterSim {
             | ClusterEvent::Configured { .. }
             | ClusterEvent::Refused { .. } => {}
             ClusterEvent::Effect { by, incarnation, run, reply_delay } => {
-                self.affect(by, incarnation, &run, reply_delay);
+                self.perform_fence_action(by, incarnation, &run, reply_delay);
             }
             ClusterEvent::Write(writer) => self.handle_storage_write(writer),
             ClusterEvent::WritePersisted(writer) => self.check_persisted_write(&writer),
             ClusterEvent::Boot(id) => self.boot(id),
-            ClusterEvent::Disk(event) => self.at_disk(event),
-            ClusterEvent::Replica(event) => self.at_replica(Some(event)),
-            ClusterEvent::Volumes(event) => self.at_volumes(event),
+            ClusterEvent::Disk(event) => self.handle_disk_event(event),
+            ClusterEvent::Replica(event) => self.handle_replica_event(Some(event)),
+            ClusterEvent::Volumes(event) => self.handle_volume_event(event),
         }
     }
 
@@ -574,7 +575,7 @@ impl ClusterSim {
     fn boot(&mut self, id: NodeId) {
         let (now, paths) = (self.now(), self.paths);
         let host = self.host_mut(id);
-        if host.node.is_some() || !host.powered || host.host_failure {
+        if host.node.is_some() || !host.powered || host.stays_down {
             return;
         }
         host.start(now, paths);
@@ -582,8 +583,8 @@ impl ClusterSim {
         self.trace_event("boot", &[u64::from(id.0), incarnation]);
         self.with(id, |node, cx| node.join(cx, GROUP));
         self.open_disk(id);
-        self.replica_starts(id);
-        self.volumes_start(id);
+        self.start_replica(id);
+        self.start_volumes(id);
     }
 
     fn crash(&mut self, id: NodeId) {
@@ -602,7 +603,7 @@ impl ClusterSim {
         if let Some(disk) = &mut self.disk {
             disk.drop_lease(id);
         }
-        self.volumes_stop(id);
+        self.stop_volumes(id);
     }
 
     /// Calls a node and executes its outputs.
@@ -614,8 +615,8 @@ impl ClusterSim {
         for datagram in datagrams {
             let Some(to) = DatagramNetwork::owner(datagram.to) else { continue };
             if self.mutation == Some(Mutation::WaitForSlow) {
-                let until = self.hosts[&to].paused;
-                let own = &mut self.host_mut(id).paused;
+                let until = self.hosts[&to].paused_until;
+                let own = &mut self.host_mut(id).paused_until;
                 *own = until.max(*own);
             }
             let arrivals = self.net.delivery_delays(self.time.now(), id, to, datagram.path, &mut self.random);
@@ -665,7 +666,7 @@ impl ClusterSim {
     fn handle_node_event(&mut self, id: NodeId, event: NodeEvent) {
         match event {
             NodeEvent::View(view) => {
-                self.viewed(id, &view);
+                self.check_view(id, &view);
                 self.notify_quorum_disk(id);
             }
             NodeEvent::Group { group, event: group_event } if group == replica::GROUP => {
@@ -675,7 +676,7 @@ impl ClusterSim {
                 if self.queue_volume_group_event(id, &group, &group_event) => {}
             NodeEvent::Group { event: group_event, .. } => self.handle_group_event(id, group_event),
             NodeEvent::Fenced { node, incarnation, epoch } => {
-                self.is_fenced(id, node, incarnation, epoch);
+                self.check_fenced(id, node, incarnation, epoch);
                 let by = self.hosts[&id].node.as_ref();
                 if by.is_some_and(|n| n.has_incarnation_ended(node, incarnation)) {
                     // The fenced node may still believe that it holds the device, but that has no effect.
@@ -699,7 +700,7 @@ impl ClusterSim {
             }
             NodeEvent::Evicted { .. } => {
                 self.trace_event("evicted", &[u64::from(id.0)]);
-                if self.scenario.moments {
+                if self.scenario.brief_cuts {
                     self.check(Err(Failure(format!("node {id} was evicted, although no node was fenced"))));
                 }
                 self.checks.forget(id);
@@ -718,14 +719,14 @@ impl ClusterSim {
         }
     }
 
-    fn viewed(&mut self, id: NodeId, view: &View) {
+    fn check_view(&mut self, id: NodeId, view: &View) {
         let numbers = [u64::from(id.0), view.id.epoch.0, view.members.len() as u64, u64::from(view.quorate)];
         self.trace_event("view", &numbers);
         self.host_mut(id).reported_view = Some(view.clone());
         let froze = self.hosts[&id].froze;
         let running =
             self.hosts.values().filter(|m| m.node.is_some()).map(|m| (m.id, Incarnation(m.incarnation)));
-        let result = self.checks.viewed(id, view, froze, &running.collect::<Vec<_>>());
+        let result = self.checks.check_view(id, view, froze, &running.collect::<Vec<_>>());
         self.check(result);
         self.check_solo_start(id, view);
         if view.member(id).is_none_or(|m| m.standing != MemberStanding::Continuing) && view.quorate {
@@ -756,7 +757,7 @@ impl ClusterSim {
             return;
         }
         let is_active = |m: &&SimHost| {
-            m.id != id && m.paused <= self.now() && m.node.as_ref().is_some_and(Node::is_active)
+            m.id != id && m.paused_until <= self.now() && m.node.as_ref().is_some_and(Node::is_active)
         };
         if let Some(other) = self.hosts.values().find(is_active).map(|m| m.id) {
             let text = format!(

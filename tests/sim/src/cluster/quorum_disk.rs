@@ -26,16 +26,16 @@ pub(super) enum QuorumDiskEvent {
     /// Part of a write is persisted, unless the node has issued other I/O since, because its new session ended the old one.
     Persisted { node: NodeId, number: u64, offset: u64, data: Vec<u8> },
     /// The node receives the completion of a read.
-    HasRead { node: NodeId, incarnation: u64, result: Result<Vec<u8>, String> },
+    ReadCompleted { node: NodeId, incarnation: u64, result: Result<Vec<u8>, String> },
     /// The node receives the completion of a write.
     WriteCompleted { node: NodeId, incarnation: u64, result: Result<(), String> },
 }
 
 impl QuorumDiskEvent {
     /// Returns the node that must be running to process the event.
-    pub fn needs(&self) -> Option<NodeId> {
+    pub fn required_node(&self) -> Option<NodeId> {
         match self {
-            QuorumDiskEvent::HasRead { node, .. } | QuorumDiskEvent::WriteCompleted { node, .. } => {
+            QuorumDiskEvent::ReadCompleted { node, .. } | QuorumDiskEvent::WriteCompleted { node, .. } => {
                 Some(*node)
             }
             QuorumDiskEvent::Read { .. } | QuorumDiskEvent::Persisted { .. } => None,
@@ -268,7 +268,7 @@ impl ClusterSim {
         let awake = self
             .hosts
             .values()
-            .filter(|m| m.paused + timeout <= self.now() && m.started_at + timeout <= self.now());
+            .filter(|m| m.paused_until + timeout <= self.now() && m.started_at + timeout <= self.now());
         let seen = awake.filter_map(|m| Some((m.id, m.disk_status(self.now())?.nodes)));
         let wrong =
             seen.into_iter().find_map(|(id, nodes)| Some((id, *nodes.iter().find(|n| dead.contains(n))?)));
@@ -294,7 +294,7 @@ impl ClusterSim {
     }
 
     /// Handles an event at the quorum disk.
-    pub(super) fn at_disk(&mut self, event: QuorumDiskEvent) {
+    pub(super) fn handle_disk_event(&mut self, event: QuorumDiskEvent) {
         match event {
             QuorumDiskEvent::Read { node, incarnation, offset, bytes, since } => {
                 let Some(disk) = &self.disk else { return };
@@ -316,7 +316,10 @@ impl ClusterSim {
                 let bad = cut || self.random.below(1000) < disk.errors_per_mille;
                 let result = found.filter(|_| !bad).ok_or_else(|| "path failed".to_owned());
                 let after = self.random.below(3 * MS);
-                self.push(after, ClusterEvent::Disk(QuorumDiskEvent::HasRead { node, incarnation, result }));
+                self.push(
+                    after,
+                    ClusterEvent::Disk(QuorumDiskEvent::ReadCompleted { node, incarnation, result }),
+                );
             }
             QuorumDiskEvent::Persisted { node, number, offset, data } => {
                 let Some(disk) = &mut self.disk else { return };
@@ -328,7 +331,7 @@ impl ClusterSim {
                     to.copy_from_slice(&data);
                 }
             }
-            QuorumDiskEvent::HasRead { node, incarnation, result }
+            QuorumDiskEvent::ReadCompleted { node, incarnation, result }
                 if self.hosts[&node].incarnation == incarnation =>
             {
                 self.with_disk(node, |disk, cx| disk.read_done(cx, result));
@@ -338,7 +341,7 @@ impl ClusterSim {
             {
                 self.with_disk(node, |disk, cx| disk.write_done(cx, result));
             }
-            QuorumDiskEvent::HasRead { .. } | QuorumDiskEvent::WriteCompleted { .. } => {}
+            QuorumDiskEvent::ReadCompleted { .. } | QuorumDiskEvent::WriteCompleted { .. } => {}
         }
     }
 }

@@ -12,11 +12,11 @@ pub struct Scenario {
     /// The possible cluster sizes, of which the seed chooses one.
     pub nodes: &'static [u32],
     /// The number of faults.
-    pub accidents: u32,
+    pub fault_count: u32,
     /// Nodes crash and restart with their persisted state.
     pub crashes: bool,
     /// Nodes are reinstalled and lose all their persisted state.
-    pub renewals: bool,
+    pub reinstalls: bool,
     /// Nodes pause for a while and then resume without noticing.
     pub pauses: bool,
     /// The network is partitioned: into halves, between single pairs, in one direction, or so that a node receives nothing.
@@ -34,7 +34,7 @@ pub struct Scenario {
     /// One node crashes at a time, and the others must continue within their stated failover budget.
     pub budget: bool,
     /// Two nodes lose contact for less than the delay before fencing, which must have no consequences.
-    pub moments: bool,
+    pub brief_cuts: bool,
     /// Two of three nodes have a dual-primary replicated device.
     pub replica: bool,
     /// All nodes use the volumes of one volume group.
@@ -44,7 +44,7 @@ pub struct Scenario {
     /// All nodes but one die, one after the other.
     pub last: bool,
     /// A script that replaces the random faults.
-    pub story: Option<FaultScript>,
+    pub script: Option<FaultScript>,
 }
 
 /// Whether there is a quorum disk.
@@ -62,9 +62,9 @@ const BASELINE: Scenario = Scenario {
     name: "cluster-calm",
     description: "nodes join, send messages, leave and rejoin",
     nodes: &[2, 3, 4, 5],
-    accidents: 4,
+    fault_count: 4,
     crashes: false,
-    renewals: false,
+    reinstalls: false,
     pauses: false,
     partitions: false,
     noise: false,
@@ -73,12 +73,12 @@ const BASELINE: Scenario = Scenario {
     configures: true,
     single_faulty_node: false,
     budget: false,
-    moments: false,
+    brief_cuts: false,
     replica: false,
     volumes: false,
     disk: QuorumDiskUse::No,
     last: false,
-    story: None,
+    script: None,
 };
 
 /// All scenarios.
@@ -96,16 +96,16 @@ pub const ALL: &[Scenario] = &[
         name: "cluster-moments",
         description: "two nodes briefly lose contact, and neither is evicted",
         nodes: &[2],
-        accidents: 8,
+        fault_count: 8,
         leaves: false,
-        moments: true,
+        brief_cuts: true,
         ..BASELINE
     },
     Scenario {
         name: "cluster-one",
         description: "one node is slow, unreachable or down, and the others keep their membership",
         nodes: &[3, 4, 5],
-        accidents: 8,
+        fault_count: 8,
         crashes: true,
         pauses: true,
         partitions: true,
@@ -118,7 +118,7 @@ pub const ALL: &[Scenario] = &[
         name: "cluster-partitions",
         description: "the network partitions in every way and loses datagrams",
         nodes: &[3, 4, 5],
-        accidents: 12,
+        fault_count: 12,
         partitions: true,
         noise: true,
         leaves: false,
@@ -128,7 +128,7 @@ pub const ALL: &[Scenario] = &[
         name: "cluster-two",
         description: "two nodes that can fence each other, with all kinds of faults",
         nodes: &[2],
-        accidents: 10,
+        fault_count: 10,
         crashes: true,
         pauses: true,
         partitions: true,
@@ -140,7 +140,7 @@ pub const ALL: &[Scenario] = &[
         name: "cluster-disk",
         description: "nodes share a quorum disk that is slow, tears and loses writes, and becomes unreachable",
         nodes: &[2, 3, 4, 5],
-        accidents: 14,
+        fault_count: 14,
         crashes: true,
         pauses: true,
         partitions: true,
@@ -152,7 +152,7 @@ pub const ALL: &[Scenario] = &[
         name: "cluster-last",
         description: "nodes with a quorum disk fail one by one, and the last one stays quorate",
         nodes: &[2, 3, 4],
-        accidents: 3,
+        fault_count: 3,
         leaves: false,
         disk: QuorumDiskUse::Always,
         last: true,
@@ -162,37 +162,37 @@ pub const ALL: &[Scenario] = &[
         name: "cluster-leavers",
         description: "nodes leave permanently one by one, and the last one stays quorate",
         nodes: &[3, 4, 5],
-        story: Some(FaultScript::PermanentLeaves),
+        script: Some(FaultScript::PermanentLeaves),
         ..BASELINE
     },
     Scenario {
         name: "cluster-alone",
         description: "one of two nodes starts while its peer is off or unreachable",
         nodes: &[2],
-        accidents: 2,
-        story: Some(FaultScript::Starts),
+        fault_count: 2,
+        script: Some(FaultScript::Starts),
         ..BASELINE
     },
     Scenario {
         name: "cluster-ended",
         description: "exited processes are detected immediately, and paused ones are not declared dead",
         nodes: &[3, 4, 5],
-        accidents: 6,
-        story: Some(FaultScript::Ended),
+        fault_count: 6,
+        script: Some(FaultScript::Ended),
         ..BASELINE
     },
     Scenario {
         name: "cluster-fenced",
         description: "an operator fences a live member, and the others keep or regain quorum",
         nodes: &[2, 2, 2, 3],
-        story: Some(FaultScript::Fenced),
+        script: Some(FaultScript::Fenced),
         ..BASELINE
     },
     Scenario {
         name: "cluster-everything",
         description: "two to five nodes, occasionally sixteen, with all kinds of faults",
         nodes: &[2, 3, 4, 5, 2, 3, 4, 5, 16],
-        accidents: 16,
+        fault_count: 16,
         crashes: true,
         pauses: true,
         partitions: true,
@@ -205,9 +205,9 @@ pub const ALL: &[Scenario] = &[
         name: "cluster-renewal",
         description: "nodes crash, and one is reinstalled without its persisted state",
         nodes: &[3, 4, 5],
-        accidents: 10,
+        fault_count: 10,
         crashes: true,
-        renewals: true,
+        reinstalls: true,
         partitions: true,
         leaves: false,
         ..BASELINE
@@ -216,7 +216,7 @@ pub const ALL: &[Scenario] = &[
         name: "cluster-sixteen",
         description: "sixteen nodes, with all kinds of faults",
         nodes: &[16],
-        accidents: 8,
+        fault_count: 8,
         crashes: true,
         pauses: true,
         partitions: true,
@@ -228,7 +228,7 @@ pub const ALL: &[Scenario] = &[
         name: "cluster-replica",
         description: "two of three nodes write to one replicated device, with all kinds of faults",
         nodes: &[3],
-        accidents: 8,
+        fault_count: 8,
         crashes: true,
         pauses: true,
         partitions: true,
@@ -241,7 +241,7 @@ pub const ALL: &[Scenario] = &[
         name: "cluster-volumes",
         description: "nodes change one volume group and use its volumes, with all kinds of faults",
         nodes: &[2, 3, 4, 5],
-        accidents: 8,
+        fault_count: 8,
         crashes: true,
         pauses: true,
         partitions: true,

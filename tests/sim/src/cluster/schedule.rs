@@ -131,8 +131,8 @@ pub(super) fn generate_schedule(
     bad: Option<NodeId>,
 ) -> Schedule {
     let mut draw = FaultGenerator { random, nodes, paths, faulty_node: bad };
-    let indexes = 0..scenario.accidents;
-    if scenario.moments {
+    let indexes = 0..scenario.fault_count;
+    if scenario.brief_cuts {
         return world::Schedule(indexes.map(|n| draw.link_toggle_fault(n % 2 == 1)).collect());
     }
     if scenario.last {
@@ -142,9 +142,9 @@ pub(super) fn generate_schedule(
             |n| ScheduledFault { after_ms: 1000, kind: FaultKind::Crash, node: node(n), parameter: 0, ms: 0 };
         return world::Schedule(indexes.take(nodes as usize - 1).map(crash).collect());
     }
-    if let Some(script) = scenario.story {
+    if let Some(script) = scenario.script {
         let first = draw.below(nodes);
-        let all = if script == FaultScript::PermanentLeaves { nodes - 1 } else { scenario.accidents };
+        let all = if script == FaultScript::PermanentLeaves { nodes - 1 } else { scenario.fault_count };
         return world::Schedule(
             (0..all).map(|n| draw.scripted_fault(script, 1 + (first + n) % nodes)).collect(),
         );
@@ -207,7 +207,7 @@ impl FaultGenerator<'_> {
                     &[Halves, PairCut, OneWayCut, InboundCut, OutboundCut, Path, Flap]
                 },
             ),
-            (s.renewals, &[Renew]),
+            (s.reinstalls, &[Renew]),
             (s.noise, &[Noise]),
             (s.devices, &[Storage, Power, SlowStore, Calendar]),
             (s.disk != QuorumDiskUse::No, &[DiskCut, DiskErrors]),
@@ -225,7 +225,7 @@ impl FaultGenerator<'_> {
         // Always reinstall the same node. If several lose their state, the cluster cannot know what was agreed.
         let node = if kind == Renew { NodeId(self.nodes) } else { node };
         let other = 1 + (node.0 + self.below(self.nodes - 1)) % self.nodes;
-        let (what, ms) = match kind {
+        let (parameter, ms) = match kind {
             Crash | ProcessExit | Renew | FaultKind::Blackout => (0, self.below(4000)),
             Pause if s.replica || s.volumes => (0, self.below(6000)),
             Pause | Freeze | Leave => (0, self.below(2000)),
@@ -245,18 +245,18 @@ impl FaultGenerator<'_> {
             Calendar => (self.below(10_000), self.below(2)),
             InboundCut | OutboundCut | DiskCut | ClearAll => (0, 0),
         };
-        ScheduledFault { after_ms, kind, node, parameter: what, ms }
+        ScheduledFault { after_ms, kind, node, parameter, ms }
     }
 }
 
 impl ScheduledFault {
     /// Describes the fault in prose.
     pub fn describe(&self) -> String {
-        let ScheduledFault { after_ms, kind, node, parameter: what, ms } = *self;
+        let ScheduledFault { after_ms, kind, node, parameter, ms } = *self;
         let behavior =
-            ["works", "fails", "hangs", "replies late"].get(what as usize).copied().unwrap_or("works");
+            ["works", "fails", "hangs", "replies late"].get(parameter as usize).copied().unwrap_or("works");
         let side = || {
-            let nodes = (0..32).filter(|n| what & 1 << n != 0).map(|n: u32| (n + 1).to_string());
+            let nodes = (0..32).filter(|n| parameter & 1 << n != 0).map(|n: u32| (n + 1).to_string());
             nodes.collect::<Vec<_>>().join(", ")
         };
         let text = match kind {
@@ -269,34 +269,38 @@ impl ScheduledFault {
             FaultKind::Pause => format!("node {node} pauses for {ms} ms"),
             FaultKind::Freeze => format!("node {node} pauses for {ms} ms, and its clock stops"),
             FaultKind::Halves => format!("nodes {} are partitioned from the others", side()),
-            FaultKind::PairCut => format!("nodes {node} and {what} cannot reach each other"),
-            FaultKind::OneWayCut => format!("node {node} cannot reach node {what}"),
+            FaultKind::PairCut => format!("nodes {node} and {parameter} cannot reach each other"),
+            FaultKind::OneWayCut => format!("node {node} cannot reach node {parameter}"),
             FaultKind::InboundCut => format!("node {node} cannot receive"),
             FaultKind::OutboundCut => format!("node {node} cannot send"),
-            FaultKind::Path => format!("address {what} of node {node} is unreachable"),
-            FaultKind::Flap if what == 0 => format!("the links of node {node} flap every {ms} ms"),
-            FaultKind::Flap => format!("the link between nodes {node} and {what} flaps every {ms} ms"),
+            FaultKind::Path => format!("address {parameter} of node {node} is unreachable"),
+            FaultKind::Flap if parameter == 0 => format!("the links of node {node} flap every {ms} ms"),
+            FaultKind::Flap => format!("the link between nodes {node} and {parameter} flaps every {ms} ms"),
             FaultKind::Noise => {
-                format!("{what} in 1000 datagrams are lost, and others are delayed or duplicated")
+                format!("{parameter} in 1000 datagrams are lost, and others are delayed or duplicated")
             }
             FaultKind::Storage => format!("storage fencing {behavior}"),
             FaultKind::Power => format!("power fencing {behavior}"),
             FaultKind::SlowStore => format!("writes to the stable storage of node {node} take up to {ms} ms"),
             FaultKind::Calendar if ms % 2 == 1 => {
-                format!("the wall clock of node {node} jumps back by {what} hours")
+                format!("the wall clock of node {node} jumps back by {parameter} hours")
             }
-            FaultKind::Calendar => format!("the wall clock of node {node} jumps forward by {what} hours"),
+            FaultKind::Calendar => {
+                format!("the wall clock of node {node} jumps forward by {parameter} hours")
+            }
             FaultKind::DiskCut => format!("node {node} cannot reach the quorum disk"),
-            FaultKind::DiskErrors => format!("{what} in 1000 reads and writes fail on the quorum disk"),
+            FaultKind::DiskErrors => format!("{parameter} in 1000 reads and writes fail on the quorum disk"),
             FaultKind::Leave => format!("node {node} leaves and rejoins after {ms} ms"),
-            FaultKind::Configure if what == 0 => format!("node {node} changes cluster.conf"),
-            FaultKind::Configure => format!("nodes {node} and {what} change cluster.conf concurrently"),
+            FaultKind::Configure if parameter == 0 => format!("node {node} changes cluster.conf"),
+            FaultKind::Configure => format!("nodes {node} and {parameter} change cluster.conf concurrently"),
             FaultKind::ConnectionCut => {
                 format!("the replication or lock manager connections of node {node} break for {ms} ms")
             }
             FaultKind::Medium => {
-                let behavior =
-                    ["fails", "hangs"].get((what as usize).wrapping_sub(1)).copied().unwrap_or("is slow");
+                let behavior = ["fails", "hangs"]
+                    .get((parameter as usize).wrapping_sub(1))
+                    .copied()
+                    .unwrap_or("is slow");
                 format!("the replicated disk of node {node} {behavior}")
             }
             FaultKind::ClearAll => "all ongoing faults end".to_owned(),
@@ -319,8 +323,8 @@ impl FromStr for ScheduledFault {
         let kind = parts.next().and_then(|name| FAULT_NAMES.iter().find(|k| k.1 == name)).map(|k| k.0);
         let numbers: Vec<u32> = parts.filter_map(|n| n.parse().ok()).collect();
         match (kind, &numbers[..]) {
-            (Some(kind), &[node, what, ms, after_ms]) => {
-                Ok(ScheduledFault { after_ms, kind, node: NodeId(node), parameter: what, ms })
+            (Some(kind), &[node, parameter, ms, after_ms]) => {
+                Ok(ScheduledFault { after_ms, kind, node: NodeId(node), parameter, ms })
             }
             _ => Err(format!("invalid fault {text:?}: expected KIND-NODE-WHAT-MS-AFTER")),
         }

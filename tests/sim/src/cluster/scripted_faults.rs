@@ -62,14 +62,14 @@ impl ClusterSim {
     fn wait(
         &mut self,
         limit: u64,
-        what: &str,
+        failure_text: &str,
         condition: impl Fn(&ClusterSim) -> bool,
     ) -> Result<(), Failure> {
         let end = self.now() + limit;
         while !condition(self) {
             if self.now() >= end {
                 let states: Vec<String> = self.ids().into_iter().map(|id| self.state(id)).collect();
-                fail!("after {} s, {what}: {}", limit / S, states.join("; "));
+                fail!("after {} s, {failure_text}: {}", limit / S, states.join("; "));
             }
             self.exchange_messages_for(50 * MS)?;
         }
@@ -77,20 +77,23 @@ impl ClusterSim {
     }
 
     fn leave_permanently(&mut self, node: NodeId) -> Result<(), Failure> {
-        if self.hosts.values().filter(|m| !m.host_failure).count() < 2 || self.hosts[&node].host_failure {
+        if self.hosts.values().filter(|m| !m.stays_down).count() < 2 || self.hosts[&node].stays_down {
             return Ok(());
         }
         let host = self.host_mut(node);
         // The node does not restart automatically.
-        (host.host_failure, host.uses) = (true, None);
+        (host.stays_down, host.uses) = (true, None);
         let keeps = self.mutation == Some(Mutation::KeepVotes);
         self.with(node, |n, cx| if keeps { n.leave(cx) } else { n.resign(cx) });
-        let what = format!("the remaining nodes have no quorum, although node {node} left permanently");
+        let failure_text =
+            format!("the remaining nodes have no quorum, although node {node} left permanently");
         let has_resumed = |m: &SimHost| {
             let view = m.node.as_ref().and_then(Node::view);
             is_active(m) && view.is_some_and(|v| v.member(node).is_none())
         };
-        self.wait(LEAVE_TIMEOUT, &what, |c| c.hosts.values().filter(|m| !m.host_failure).all(has_resumed))
+        self.wait(LEAVE_TIMEOUT, &failure_text, |c| {
+            c.hosts.values().filter(|m| !m.stays_down).all(has_resumed)
+        })
     }
 
     /// Starts a node while its peer `absent` is unavailable. The peer is permanently off, since the same moment or earlier, or only
@@ -103,11 +106,11 @@ impl ClusterSim {
             self.exchange_messages_for(rest)?;
         } else {
             self.crash(absent);
-            self.host_mut(absent).host_failure = true;
+            self.host_mut(absent).stays_down = true;
         }
         if kind == FaultKind::Crash {
-            let what = format!("node {other} has not resumed without node {absent}");
-            self.wait(STARTUP_FENCE_TIMEOUT, &what, |c| is_active(&c.hosts[&other]))?;
+            let failure_text = format!("node {other} has not resumed without node {absent}");
+            self.wait(STARTUP_FENCE_TIMEOUT, &failure_text, |c| is_active(&c.hosts[&other]))?;
         }
         self.crash(other);
         let in_fence_race = self.hosts[&other].mark.last == LastPeerState::Race;
@@ -117,8 +120,9 @@ impl ClusterSim {
             // Whichever node wins the fence race, only one may be quorate at a time.
             self.exchange_messages_for(PARTITION_DURATION)?;
         } else {
-            let what = format!("node {other} started alone and has not become active without node {absent}");
-            self.wait(STARTUP_FENCE_TIMEOUT, &what, |c| is_active(&c.hosts[&other]))?;
+            let failure_text =
+                format!("node {other} started alone and has not become active without node {absent}");
+            self.wait(STARTUP_FENCE_TIMEOUT, &failure_text, |c| is_active(&c.hosts[&other]))?;
         }
         self.end_all_faults();
         self.wait_for_convergence()
@@ -132,7 +136,7 @@ impl ClusterSim {
             others.map(view).collect::<Vec<_>>()
         };
         let before = views(self);
-        self.host_mut(node).paused = self.now() + time;
+        self.host_mut(node).paused_until = self.now() + time;
         self.exchange_messages_for(time + S)?;
         if views(self) != before {
             fail!("node {node} was paused for {} ms, and the other nodes continued without it", time / MS);
@@ -152,7 +156,7 @@ impl ClusterSim {
             fail!("node {requester} refused the request to fence node {victim}");
         }
         // The victim does not boot when the switch turns it back on.
-        self.host_mut(victim).host_failure = true;
+        self.host_mut(victim).stays_down = true;
         self.run_until(self.now() + delay)?;
         match kind {
             FaultKind::Crash => self.crash(victim),
@@ -168,10 +172,12 @@ impl ClusterSim {
             // Either side may win a fence race; the invariants check that only one does.
             self.exchange_messages_for(FAILOVER_TIMEOUT)?;
         } else {
-            let what =
+            let failure_text =
                 format!("the other nodes have not resumed without node {victim}, which was to be fenced");
             let others_active = |c: &ClusterSim| c.hosts.values().filter(|m| m.id != victim).all(is_active);
-            self.wait(FAILOVER_TIMEOUT, &what, |c| c.devices.is_fenced(&incarnation) && others_active(c))?;
+            self.wait(FAILOVER_TIMEOUT, &failure_text, |c| {
+                c.devices.is_fenced(&incarnation) && others_active(c)
+            })?;
         }
         self.end_all_faults();
         self.wait_for_convergence()
@@ -181,13 +187,14 @@ impl ClusterSim {
         let died = Incarnation(self.hosts[&node].incarnation);
         self.crash(node);
         self.host_mut(node).ended = true;
-        let what = format!("the other nodes are still waiting for node {node}, whose process has exited");
+        let failure_text =
+            format!("the other nodes are still waiting for node {node}, whose process has exited");
         let has_resumed = |m: &SimHost| {
             let view = m.node.as_ref().and_then(Node::view);
             let without = view.is_some_and(|v| v.member(node).is_none_or(|m| m.incarnation > died));
             is_active(m) && without
         };
-        self.wait(EXIT_DETECTION_TIMEOUT, &what, |c| {
+        self.wait(EXIT_DETECTION_TIMEOUT, &failure_text, |c| {
             c.hosts.values().filter(|m| m.id != node).all(has_resumed)
         })?;
         self.exchange_messages_for(S)?;

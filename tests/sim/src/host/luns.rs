@@ -46,12 +46,12 @@ impl Host {
     }
 
     /// Notifies the disks of all of a session's paths.
-    pub(super) fn notify_paths(&mut self, at: usize, what: fn(&mut Disk, &mut DiskContext<'_>, PathId)) {
+    pub(super) fn notify_paths(&mut self, at: usize, notify: fn(&mut Disk, &mut DiskContext<'_>, PathId)) {
         let mut cx = DiskContext { now: self.now, pool: &self.pool };
         for path in self.sessions[at].paths.values() {
             let disk = self.paths.get(path).and_then(|p| self.disks.get_mut(&p.2));
             if let Some(disk) = disk {
-                what(disk, &mut cx, *path);
+                notify(disk, &mut cx, *path);
             }
         }
     }

@@ -147,7 +147,7 @@ impl Host {
     /// Starts a host whose randomness comes from `seed`. Its sessions are named after their portals, so they match those of the
     /// previous host.
     pub fn start(now: Mono, config: HostConfig, seed: u64) -> Self {
-        let carriers = config.portals.iter().map(|_| HostSession {
+        let sessions = config.portals.iter().map(|_| HostSession {
             session: None,
             retry_at: now,
             up: false,
@@ -158,7 +158,7 @@ impl Host {
             conns: BTreeSet::new(),
         });
         Host {
-            sessions: carriers.collect(),
+            sessions: sessions.collect(),
             config,
             now,
             pool: Pool::default(),
@@ -204,8 +204,8 @@ impl Host {
         });
         let disks = self.disks.values().map(Disk::next_deadline);
         let pending_buffers = self.pending_buffers.iter().map(|r| r.at);
-        let calls = self.connect_attempts.iter().map(|c| c.due);
-        sessions.chain(disks).chain(pending_buffers).chain(calls).min().unwrap_or(Mono::NEVER)
+        let attempts = self.connect_attempts.iter().map(|c| c.due);
+        sessions.chain(disks).chain(pending_buffers).chain(attempts).min().unwrap_or(Mono::NEVER)
     }
 
     /// Takes the connection attempts that are due. Answer each with [`Host::complete_connect`], or postpone it with [`Host::postpone_connect`].
@@ -216,17 +216,17 @@ impl Host {
     }
 
     /// Postpones a connection attempt that has had no answer yet.
-    pub fn postpone_connect(&mut self, call: ConnectAttempt, until: Mono) {
-        self.connect_attempts.push(ConnectAttempt { due: until, ..call });
+    pub fn postpone_connect(&mut self, attempt: ConnectAttempt, until: Mono) {
+        self.connect_attempts.push(ConnectAttempt { due: until, ..attempt });
     }
 
     /// Completes a connection attempt with a link, or as refused.
-    pub fn complete_connect(&mut self, now: Mono, call: ConnectAttempt, link: Option<LinkId>) {
+    pub fn complete_connect(&mut self, now: Mono, attempt: ConnectAttempt, link: Option<LinkId>) {
         self.now = now;
-        let (at, conn) = call.id;
+        let (at, conn) = attempt.id;
         match link {
             Some(link) => {
-                self.links.insert(call.id, link);
+                self.links.insert(attempt.id, link);
                 self.sockets.insert(link, Socket::new(at, conn));
                 session!(self, at, connected, conn);
             }
@@ -488,7 +488,7 @@ impl Host {
     pub fn kill(mut self, now: Mono, open: usize) -> Result<(), Failure> {
         self.now = now;
         self.leaving = true;
-        let (mut void, mut silence) =
+        let (mut dummy_net, mut dummy_trace) =
             (StreamNetwork::new(world::streams::StreamConfig::default(), 0), Trace::default());
         self.sockets.values_mut().for_each(Socket::fail);
         for at in 0..self.sessions.len() {
@@ -496,7 +496,7 @@ impl Host {
         }
         let limit = self.now + Duration::from_secs(3600);
         while !self.is_logged_out() {
-            self.pump(self.now, &mut void, &mut silence)?;
+            self.pump(self.now, &mut dummy_net, &mut dummy_trace)?;
             self.connect_attempts.clear();
             if self.now > limit {
                 fail!("the host's sessions did not end after losing their connections");
@@ -506,7 +506,7 @@ impl Host {
                 .max(self.now + Duration::from_nanos(1))
                 .min(self.now + Duration::from_secs(1));
         }
-        self.pump(self.now, &mut void, &mut silence)?;
+        self.pump(self.now, &mut dummy_net, &mut dummy_trace)?;
         self.check_no_leaks(open)
     }
 

@@ -2,7 +2,7 @@
 //! receives against RFC 7143 and against its own requests.
 //!
 //! ```text
-//!   Idle ── connect ──▶ Login ── final response ──▶ Up ── link ends ──▶ Idle (commands in flight stay unresolved, in `limbo`)
+//!   Idle ── connect ──▶ Login ── final response ──▶ Up ── link ends ──▶ Idle (commands in flight stay unresolved, in `unresolved`)
 //!                                                    └── logout ──▶ Leaving ──▶ Idle
 //! ```
 //!
@@ -145,8 +145,8 @@ pub struct Initiator {
     max_cmd_sn: Serial,
     next_itt: u32,
     tasks: BTreeMap<u32, PendingCommand>,
-    managing: BTreeMap<u32, (PendingTmf, Mono)>,
-    limbo: Vec<(u64, u32)>,
+    pending_tmfs: BTreeMap<u32, (PendingTmf, Mono)>,
+    unresolved: Vec<(u64, u32)>,
     events: Vec<InitiatorEvent>,
     /// The LUNs to which the session has sent a command.
     accessed_luns: BTreeSet<u32>,
@@ -177,8 +177,8 @@ impl Initiator {
             max_cmd_sn: Serial(0),
             next_itt: 1,
             tasks: BTreeMap::new(),
-            managing: BTreeMap::new(),
-            limbo: Vec::new(),
+            pending_tmfs: BTreeMap::new(),
+            unresolved: Vec::new(),
             events: Vec::new(),
             accessed_luns: BTreeSet::new(),
             logout_requested: false,
@@ -224,21 +224,21 @@ impl Initiator {
     }
 
     /// Restarts the initiator as a new incarnation.
-    pub fn reborn(&mut self, now: Mono, net: &mut StreamNetwork) {
+    pub fn reincarnate(&mut self, now: Mono, net: &mut StreamNetwork) {
         self.abandon_session(now, net);
         self.epoch = self.epoch.map(|e| e + 1);
         self.fenced = false;
     }
 
     fn resolve(&mut self) {
-        for (token, unit) in std::mem::take(&mut self.limbo) {
-            self.events.push(InitiatorEvent::Ended { token, lun: unit, result: CommandEnd::Resolved });
+        for (token, lun) in std::mem::take(&mut self.unresolved) {
+            self.events.push(InitiatorEvent::Ended { token, lun, result: CommandEnd::Resolved });
         }
     }
 
     /// Returns the number of outstanding commands and task management functions.
     pub fn in_flight(&self) -> usize {
-        self.tasks.len() + self.limbo.len() + self.managing.len()
+        self.tasks.len() + self.unresolved.len() + self.pending_tmfs.len()
     }
 
     /// Returns the current link.
@@ -261,9 +261,9 @@ impl Initiator {
         self.settings.header_digest && self.settings.data_digest
     }
 
-    /// Records a command to `unit`, and returns whether it is the session's first.
-    pub fn greets(&mut self, unit: u32) -> bool {
-        self.accessed_luns.insert(unit)
+    /// Records a command to `lun`, and returns whether it is the session's first.
+    pub fn record_lun_access(&mut self, lun: u32) -> bool {
+        self.accessed_luns.insert(lun)
     }
 
     /// Logs out once nothing is in flight any more.
@@ -278,7 +278,7 @@ impl Initiator {
             SessionPhase::Login { deadline, .. } | SessionPhase::Leaving { deadline, .. } => deadline,
             SessionPhase::Up { .. } => {
                 let tasks = self.tasks.values().filter(|t| !t.aborting).map(|t| t.deadline);
-                tasks.chain(self.managing.values().map(|m| m.1)).min().unwrap_or(Mono::NEVER)
+                tasks.chain(self.pending_tmfs.values().map(|m| m.1)).min().unwrap_or(Mono::NEVER)
             }
             SessionPhase::LoggedOut => Mono::NEVER,
         }
@@ -300,7 +300,7 @@ impl Initiator {
                 self.drop_link(now, net);
             }
             SessionPhase::Up { .. } => {
-                if self.managing.values().any(|m| m.1 <= now) {
+                if self.pending_tmfs.values().any(|m| m.1 <= now) {
                     self.drop_link(now, net);
                     return None;
                 }
@@ -327,8 +327,8 @@ impl Initiator {
         self.rx.clear();
         self.out.clear();
         let tasks = std::mem::take(&mut self.tasks);
-        self.limbo.extend(tasks.into_values().map(|t| (t.request.token, t.request.lun)));
-        self.managing.clear();
+        self.unresolved.extend(tasks.into_values().map(|t| (t.request.token, t.request.lun)));
+        self.pending_tmfs.clear();
         self.events.push(InitiatorEvent::Down);
     }
 
@@ -399,7 +399,7 @@ impl Initiator {
     }
 
     /// Sends a task management function. ABORT TASK targets a random one of the initiator's commands.
-    pub fn manage(&mut self, now: Mono, net: &mut StreamNetwork, function: TmfFunction, unit: u32) {
+    pub fn manage(&mut self, now: Mono, net: &mut StreamNetwork, function: TmfFunction, lun: u32) {
         if function == TmfFunction::AbortTask {
             let candidates: Vec<u32> =
                 self.tasks.iter().filter(|(_, t)| !t.aborting).map(|(&itt, _)| itt).collect();
@@ -408,7 +408,7 @@ impl Initiator {
                 self.abort(now, itt);
             }
         } else {
-            self.tmf(now, function, unit, None);
+            self.tmf(now, function, lun, None);
         }
         self.flush(now, net);
     }
@@ -416,16 +416,16 @@ impl Initiator {
     fn abort(&mut self, now: Mono, itt: u32) {
         let Some(t) = self.tasks.get_mut(&itt) else { return };
         t.aborting = true;
-        let (unit, cmd_sn) = (t.request.lun, t.cmd_sn);
-        self.tmf(now, TmfFunction::AbortTask, unit, Some((itt, cmd_sn)));
+        let (lun, cmd_sn) = (t.request.lun, t.cmd_sn);
+        self.tmf(now, TmfFunction::AbortTask, lun, Some((itt, cmd_sn)));
     }
 
-    fn tmf(&mut self, now: Mono, function: TmfFunction, unit: u32, reference: Option<(u32, Serial)>) {
+    fn tmf(&mut self, now: Mono, function: TmfFunction, lun: u32, reference: Option<(u32, Serial)>) {
         let itt = self.itt();
         let request = TmfRequest {
             immediate: true,
             function,
-            lun: iscsi::lun::encode(unit).unwrap_or(0),
+            lun: iscsi::lun::encode(lun).unwrap_or(0),
             itt: Tag(itt),
             ref_itt: reference.map_or(Tag::RESERVED, |r| Tag(r.0)),
             cmd_sn: self.cmd_sn,
@@ -436,9 +436,8 @@ impl Initiator {
         let mut bhs = [0; BHS_LEN];
         request.encode(&mut bhs);
         self.queue_pdu(&bhs, &[]);
-        let managing =
-            PendingTmf { function, lun: unit, reference: reference.map(|r| r.0), before: self.cmd_sn };
-        self.managing.insert(itt, (managing, now + REPLY_TIMEOUT));
+        let pending = PendingTmf { function, lun, reference: reference.map(|r| r.0), before: self.cmd_sn };
+        self.pending_tmfs.insert(itt, (pending, now + REPLY_TIMEOUT));
     }
 
     fn logout(&mut self, now: Mono) {

@@ -310,7 +310,7 @@ impl Initiator {
     }
 
     fn managed(&mut self, itt: Tag, response: TmfResponse) -> Result<(), Failure> {
-        let Some((m, _)) = self.managing.remove(&itt.0) else {
+        let Some((m, _)) = self.pending_tmfs.remove(&itt.0) else {
             fail!("received a task management response for tag {:#x}, which matches no request", itt.0);
         };
         let aborted: Vec<u32> = match (m.function, response) {
@@ -344,7 +344,7 @@ impl Initiator {
 
     /// Whether a task management function that affects several tasks is outstanding. It may or may not affect commands sent now.
     pub fn is_managing(&self) -> bool {
-        self.managing.values().any(|m| m.0.function != TmfFunction::AbortTask)
+        self.pending_tmfs.values().any(|m| m.0.function != TmfFunction::AbortTask)
     }
 }
 

@@ -114,7 +114,7 @@ impl Clients {
         let tuple = Tuple { protocol: Protocol::Tcp, source, destination: VIP };
         let found = match send(director, tuple, TcpFlags::SYN, now) {
             PacketVerdict::Forward(found) => found,
-            PacketVerdict::Reject if balance.is_closed() => {
+            PacketVerdict::Reject if balance.may_refuse_clients() => {
                 self.outcome_counts[1] += 1;
                 return Ok(());
             }
@@ -138,7 +138,7 @@ impl Clients {
 impl BalancerConfig {
     /// Whether a client may be refused. The hashing schedulers refuse the clients of a server with weight 0, and ovf refuses all
     /// clients when every server has as many connections as its weight.
-    fn is_closed(&self) -> bool {
+    fn may_refuse_clients(&self) -> bool {
         match self.scheduler {
             Scheduler::Sh | Scheduler::Dh | Scheduler::Mh => self.weights.contains(&0),
             Scheduler::Ovf => true,

@@ -65,7 +65,7 @@ impl Director {
         now: Mono,
     ) -> Director {
         let peer = |ip: &IpAddr| SocketAddr::new(*ip, address(node).port());
-        let reach = match instance.peers.is_empty() {
+        let transport = match instance.peers.is_empty() {
             true => SyncTransport::Group { interface: INTERFACE.into(), address: IPVS_SYNC_GROUP, ttl: 1 },
             false => SyncTransport::Peers {
                 local: address(node),
@@ -77,7 +77,7 @@ impl Director {
         Director {
             table: Table::new(TABLE_CAPACITY, seed),
             sync: lvs_sync::SyncStateMachine::new(
-                &SyncSettings { id: 1, transport: reach, bytes_max: 0 },
+                &SyncSettings { id: 1, transport, bytes_max: 0 },
                 None,
                 seed,
                 now,
@@ -108,7 +108,7 @@ impl Director {
         })
     }
 
-    pub fn cable(&mut self, is_up: bool, now: Mono) {
+    pub fn set_link_up(&mut self, is_up: bool, now: Mono) {
         self.link_changes += 1;
         let link =
             TrackedLink { is_up, changes: self.link_changes, addresses: vec![address(self.node).ip()] };

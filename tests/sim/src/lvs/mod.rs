@@ -214,7 +214,7 @@ impl LvsSim {
                 host.is_leaving = true;
             }
             _ => {
-                director.cable(false, now);
+                director.set_link_up(false, now);
                 host.is_plugged = false;
                 self.disturb("cut", at);
             }
@@ -239,7 +239,7 @@ impl LvsSim {
             (host.director, host.is_plugged) = (Some(director), false);
         }
         if let (Some(director), false) = (&mut host.director, host.is_plugged) {
-            director.cable(true, now);
+            director.set_link_up(true, now);
             host.is_plugged = true;
         }
         Ok(())

@@ -9,7 +9,7 @@ use iscsi::pdu::TmfFunction;
 use world::disk::{Fault, FaultEffect, FaultId, FaultScope};
 
 use super::path_history::PathHistory;
-use super::requests::is_absence;
+use super::requests::is_path_error;
 use super::{BLOCKS, ERROR_DELAY_MAX, FaultKind, SanSim};
 use crate::host::{ConnectAttempt, Host};
 use crate::{Failure, fail};
@@ -31,7 +31,7 @@ pub(super) enum PortalMode {
 pub(super) struct Portal {
     pub address: SocketAddr,
     pub node: usize,
-    pub gate: PortalMode,
+    pub mode: PortalMode,
     pub health: PathHistory,
 }
 
@@ -50,13 +50,13 @@ impl SanSim {
     }
 
     /// Injects a random fault.
-    pub(super) fn accident(&mut self) -> Result<(), Failure> {
-        self.next_accident = match self.random.below(6) {
+    pub(super) fn inject_random_fault(&mut self) -> Result<(), Failure> {
+        self.next_fault = match self.random.below(6) {
             0 | 1 => self.random_deadline(100, 30_000),
             2 => self.random_deadline(30_000, 10_000_000),
             _ => Mono::NEVER,
         };
-        let list = self.scenario.accidents;
+        let list = self.scenario.fault_kinds;
         let fault_kind = list[self.random.below(list.len() as u64) as usize];
         self.trace.record(self.time.now(), "random fault", &[fault_kind as u64]);
         let replacement = self.config.timeouts.replacement;
@@ -67,19 +67,19 @@ impl SanSim {
                 let portal = self.random.below(self.portals.len() as u64) as usize;
                 let node = self.portals[portal].node;
                 let others = |(i, p): (usize, &super::Portal)| {
-                    i != portal && p.node == node && p.gate == PortalMode::Open
+                    i != portal && p.node == node && p.mode == PortalMode::Open
                 };
                 if self.portals.iter().enumerate().any(others) {
-                    let time = self.length(2 * replacement);
+                    let time = self.random_duration(2 * replacement);
                     self.take_portal_down(portal, time);
                 }
             }
             FaultKind::Blackout => {
-                let time = self.length(replacement * 2 / 3);
+                let time = self.random_duration(replacement * 2 / 3);
                 self.take_node_down(time);
             }
             FaultKind::LongBlackout => {
-                let time = replacement + Duration::from_secs(10) + self.length(replacement);
+                let time = replacement + Duration::from_secs(10) + self.random_duration(replacement);
                 self.take_node_down(time);
             }
             FaultKind::Kill => self.crash(false)?,
@@ -97,7 +97,7 @@ impl SanSim {
     }
 
     /// Returns a random duration: short, medium, or up to `most`.
-    fn length(&mut self, most: Duration) -> Duration {
+    fn random_duration(&mut self, most: Duration) -> Duration {
         let most = match self.random.below(3) {
             0 => Duration::from_millis(50),
             1 => Duration::from_secs(3),
@@ -123,7 +123,7 @@ impl SanSim {
         let most = if self.random.below(2) == 0 { 500 } else { 20_000_000 };
         let callee = self.random_deadline(1, most);
         self.net.cut(link, caller, callee);
-        self.hurt(portal);
+        self.record_fault(portal);
         self.portals[portal].health.record_fault_end(self.time.now());
     }
 
@@ -137,21 +137,21 @@ impl SanSim {
         if direction != 1 {
             self.net.stop(link, LinkSide::Callee);
         }
-        let time = self.length(Duration::from_secs(90));
+        let time = self.random_duration(Duration::from_secs(90));
         self.time.after(time, FaultEnd::ResumeLink(link));
-        self.hurt(portal);
+        self.record_fault(portal);
         self.portals[portal].health.record_fault_end(self.time.now());
     }
 
-    fn hurt(&mut self, portal: usize) {
+    fn record_fault(&mut self, portal: usize) {
         let recovery = self.recovery();
-        self.portals[portal].health.hurt(self.time.now(), recovery);
+        self.portals[portal].health.record_fault(self.time.now(), recovery);
     }
 
-    fn hurt_node(&mut self, node: usize) {
+    fn record_node_fault(&mut self, node: usize) {
         for p in 0..self.portals.len() {
             if self.portals[p].node == node {
-                self.hurt(p);
+                self.record_fault(p);
             }
         }
     }
@@ -163,7 +163,7 @@ impl SanSim {
 
     /// Takes a portal down for `time`.
     fn take_portal_down(&mut self, portal: usize, time: Duration) {
-        if self.portals[portal].gate != PortalMode::Open {
+        if self.portals[portal].mode != PortalMode::Open {
             return;
         }
         let silent = self.random.below(2) == 0;
@@ -172,7 +172,7 @@ impl SanSim {
             "shut",
             &[portal as u64, u64::from(silent), time.as_micros() as u64],
         );
-        self.portals[portal].gate = if silent { PortalMode::Silent } else { PortalMode::Refuses };
+        self.portals[portal].mode = if silent { PortalMode::Silent } else { PortalMode::Refuses };
         let links: Vec<LinkId> = self.routes.iter().filter(|r| *r.1 == portal).map(|r| *r.0).collect();
         for link in links {
             if silent {
@@ -183,7 +183,7 @@ impl SanSim {
                 self.net.cut(link, caller, callee);
             }
         }
-        self.hurt(portal);
+        self.record_fault(portal);
         self.time.after(time, FaultEnd::Open(portal));
     }
 
@@ -213,10 +213,10 @@ impl SanSim {
             let noticed_at = self.random_deadline(1, 2_000);
             self.net.cut(link, noticed_at, self.time.now());
         }
-        let rest = self.length(Duration::from_secs(20));
-        self.nodes[node].crash(self.time.now(), power, rest, &mut self.trace);
+        let downtime = self.random_duration(Duration::from_secs(20));
+        self.nodes[node].crash(self.time.now(), power, downtime, &mut self.trace);
         self.time.cancel_all(|e| matches!(e, FaultEnd::Clear { node: n, .. } if *n == node && !power));
-        self.hurt_node(node);
+        self.record_node_fault(node);
         if power {
             for (i, disk) in self.nodes[node].disks.iter().enumerate() {
                 self.requests.record_power_loss(node * self.scenario.lun_count + i, BLOCKS, disk)?;
@@ -234,8 +234,8 @@ impl SanSim {
         let fault = self.nodes[node].disks[disk].inject(Fault::whole_device(on, effect).times(times));
         self.trace.record(self.time.now(), "fault", &[node as u64, disk as u64]);
         self.failing[node * self.scenario.lun_count + disk] |= effect != FaultEffect::Stall;
-        let time = self.length(Duration::from_secs(40));
-        self.hurt_node(node);
+        let time = self.random_duration(Duration::from_secs(40));
+        self.record_node_fault(node);
         self.time.after(time, FaultEnd::Clear { node, disk, fault });
     }
 
@@ -244,23 +244,23 @@ impl SanSim {
         let functions =
             [TmfFunction::LogicalUnitReset, TmfFunction::ClearTaskSet, TmfFunction::TargetWarmReset];
         let function = functions[self.random.below(3) as usize];
-        let unit = self.random.below(self.scenario.lun_count as u64) as u32;
+        let lun = self.random.below(self.scenario.lun_count as u64) as u32;
         let Some(other) = &mut self.other else { return };
         if other.is_up() && !other.is_managing() {
-            self.trace.record(self.time.now(), "reset", &[u64::from(function.code()), u64::from(unit)]);
-            other.manage(self.time.now(), &mut self.net, function, unit);
+            self.trace.record(self.time.now(), "reset", &[u64::from(function.code()), u64::from(lun)]);
+            other.manage(self.time.now(), &mut self.net, function, lun);
         }
     }
 
     fn kill_host(&mut self) -> Result<(), Failure> {
         let Some(host) = self.host.take() else { return Ok(()) };
         self.summary.crashes += 1;
-        self.trace.record(self.time.now(), "host dies", &[self.requests.open() as u64]);
+        self.trace.record(self.time.now(), "host dies", &[self.requests.outstanding_count() as u64]);
         for link in self.routes.keys().copied().collect::<Vec<_>>() {
             let noticed_at = self.random_deadline(1, 2_000);
             self.net.cut(link, self.time.now(), noticed_at);
         }
-        host.kill(self.time.now(), self.requests.open())?;
+        host.kill(self.time.now(), self.requests.outstanding_count())?;
         self.requests.record_host_crash();
         self.host_restart_at = self.random_deadline(5_000, 2_000_000);
         Ok(())
@@ -272,13 +272,13 @@ impl SanSim {
             FaultEnd::ResumeLink(link) => {
                 // A link to a silent portal stays frozen until the portal reopens.
                 let portal = self.routes.get(&link).map(|&p| &self.portals[p]);
-                if portal.is_none_or(|p| p.gate != PortalMode::Silent) {
+                if portal.is_none_or(|p| p.mode != PortalMode::Silent) {
                     self.net.resume(link);
                 }
             }
             FaultEnd::Open(portal) => {
                 self.trace.record(self.time.now(), "open", &[portal as u64]);
-                self.portals[portal].gate = PortalMode::Open;
+                self.portals[portal].mode = PortalMode::Open;
                 self.portals[portal].health.record_fault_end(self.time.now());
                 let links: Vec<LinkId> =
                     self.routes.iter().filter(|r| *r.1 == portal).map(|r| *r.0).collect();
@@ -293,7 +293,7 @@ impl SanSim {
 
     /// Ends all faults and injects no more.
     pub(super) fn end_all_faults(&mut self) -> Result<(), Failure> {
-        self.peace = true;
+        self.faults_ended = true;
         self.trace.record(self.time.now(), "faults end", &[]);
         self.net.config.slow_one_in = 0;
         self.time.cancel_all(|_| true).iter().for_each(|ending| self.end_fault(ending));
@@ -303,7 +303,7 @@ impl SanSim {
     /// Restarts the targets and the host if that is due.
     pub(super) fn restart(&mut self) -> Result<(), Failure> {
         for node in 0..self.nodes.len() {
-            if self.nodes[node].restart(self.time.now(), self.peace, &mut self.trace)? {
+            if self.nodes[node].restart(self.time.now(), self.faults_ended, &mut self.trace)? {
                 self.clear_node_fault(node);
             }
         }
@@ -327,25 +327,25 @@ impl SanSim {
 
     /// Accepts, refuses or ignores the host's connection attempts.
     pub(super) fn handle_connect_attempts(&mut self) {
-        let calls: Vec<ConnectAttempt> =
+        let attempts: Vec<ConnectAttempt> =
             self.host.as_mut().map(|h| h.take_due_connects(self.time.now())).unwrap_or_default();
-        for call in calls {
-            let Some(at) = self.portals.iter().position(|p| p.address == call.to) else { continue };
+        for attempt in attempts {
+            let Some(at) = self.portals.iter().position(|p| p.address == attempt.to) else { continue };
             let portal = self.portals[at];
             let Some(host) = &mut self.host else { return };
             let target = self.nodes[portal.node].target();
-            match (portal.gate, target) {
+            match (portal.mode, target) {
                 (PortalMode::Silent, _) => {
-                    host.postpone_connect(call, self.time.now() + Duration::from_secs(1));
+                    host.postpone_connect(attempt, self.time.now() + Duration::from_secs(1));
                 }
                 (PortalMode::Open, Some(target)) => {
                     let link = self.net.connect();
                     self.trace.record(self.time.now(), "connect", &[at as u64, link.0]);
                     self.routes.insert(link, at);
                     target.accept(self.time.now(), link, &mut self.net);
-                    host.complete_connect(self.time.now(), call, Some(link));
+                    host.complete_connect(self.time.now(), attempt, Some(link));
                 }
-                _ => host.complete_connect(self.time.now(), call, None),
+                _ => host.complete_connect(self.time.now(), attempt, None),
             }
         }
     }
@@ -366,27 +366,27 @@ impl SanSim {
         if !self.host.as_mut().is_some_and(Host::take_lost_paths) {
             return;
         }
-        for unit in 0..self.loads.len() {
-            let lost = self.all_paths_down_for(unit / self.scenario.lun_count);
+        for lun in 0..self.loads.len() {
+            let lost = self.all_paths_down_for(lun / self.scenario.lun_count);
             if lost.is_some_and(|l| l >= self.config.timeouts.replacement) {
-                self.requests.mark_possibly_lost(unit);
+                self.requests.mark_possibly_lost(lun);
             }
         }
     }
 
     /// Checks an error, which is valid only if all paths to the LUN have been down for the replacement timeout.
-    pub(super) fn check_io_error(&self, unit: usize, token: u64, kind: IoErrorKind) -> Result<(), Failure> {
+    pub(super) fn check_io_error(&self, lun: usize, token: u64, kind: IoErrorKind) -> Result<(), Failure> {
         // A failing disk causes errors, and a failed flush may cause one later.
-        if self.failing[unit] {
+        if self.failing[lun] {
             return Ok(());
         }
-        if !is_absence(kind) {
-            fail!("LUN {unit}: request {token} failed with {kind:?}, although the disk is healthy");
+        if !is_path_error(kind) {
+            fail!("LUN {lun}: request {token} failed with {kind:?}, although the disk is healthy");
         }
-        let lost = self.all_paths_down_for(unit / self.scenario.lun_count);
+        let lost = self.all_paths_down_for(lun / self.scenario.lun_count);
         if lost.is_none_or(|l| l < self.config.timeouts.replacement) {
             fail!(
-                "LUN {unit}: request {token} failed with {kind:?} before the replacement timeout; time without any path: {lost:?}"
+                "LUN {lun}: request {token} failed with {kind:?} before the replacement timeout; time without any path: {lost:?}"
             );
         }
         Ok(())
@@ -399,17 +399,17 @@ impl SanSim {
         for node in 0..self.nodes.len() {
             let runs = self.nodes[node].is_running();
             let is_unreachable =
-                self.portals.iter().all(|p| p.node != node || p.gate != PortalMode::Open || !runs);
-            let since = *self.dark[node].get_or_insert(self.time.now());
+                self.portals.iter().all(|p| p.node != node || p.mode != PortalMode::Open || !runs);
+            let since = *self.unreachable_since[node].get_or_insert(self.time.now());
             if !is_unreachable {
-                self.dark[node] = None;
+                self.unreachable_since[node] = None;
             } else if self.time.now().since(since) > timeout {
-                for unit in node * self.scenario.lun_count..(node + 1) * self.scenario.lun_count {
-                    if let Some((token, waited)) = self.requests.oldest(unit, self.time.now())
+                for lun in node * self.scenario.lun_count..(node + 1) * self.scenario.lun_count {
+                    if let Some((token, waited)) = self.requests.oldest(lun, self.time.now())
                         && waited > ERROR_DELAY_MAX
                     {
                         fail!(
-                            "LUN {unit}: request {token} has been waiting for {waited:?}; no portal has been available for {:?}",
+                            "LUN {lun}: request {token} has been waiting for {waited:?}; no portal has been available for {:?}",
                             self.time.now().since(since)
                         );
                     }

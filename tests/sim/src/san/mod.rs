@@ -1,7 +1,7 @@
 //! The host simulation: block requests on real initiator sessions and disks, against real targets.
 //!
 //! ```text
-//!   users ─▶ Host: Disk ─ Sessions ─▶ portals ─ Net ─▶ TargetNode: Target ─ FaultDevices
+//!   load ──▶ Host: Disk ─ Sessions ─▶ portals ─ Net ─▶ TargetNode: Target ─ FaultDevices
 //!     └─ checked by RequestChecker (data, buffers, exactly-once completion) and PathHistory (whether an error is allowed)
 //! ```
 //!
@@ -74,12 +74,12 @@ pub struct SanSim {
     requests: RequestChecker,
     loads: Vec<LunWorkload>,
     requests_issued: u64,
-    next_accident: Mono,
+    next_fault: Mono,
     /// For each target, since when none of its portals has accepted connections.
-    dark: Vec<Option<Mono>>,
+    unreachable_since: Vec<Option<Mono>>,
     /// For each LUN, whether errors have been injected into its disk.
     failing: Vec<bool>,
-    peace: bool,
+    faults_ended: bool,
     summary: RunSummary,
 }
 
@@ -100,14 +100,14 @@ impl SanSim {
         let portal = |i: usize| Portal {
             address: address(i),
             node: i / scenario.portals,
-            gate: PortalMode::Open,
+            mode: PortalMode::Open,
             health: PathHistory::new(Mono::ZERO),
         };
         let portals: Vec<Portal> = (0..scenario.nodes * scenario.portals).map(portal).collect();
-        let shared = scenario.accidents.contains(&FaultKind::Power) && random.below(4) == 0;
+        let shared = scenario.fault_kinds.contains(&FaultKind::Power) && random.below(4) == 0;
         let config = host_config(scenario, &portals, shared, mutation, &mut random);
-        let units = scenario.nodes * scenario.lun_count;
-        let other = scenario.accidents.contains(&FaultKind::Reset).then(|| Initiator::new(0, None, seed));
+        let lun_count = scenario.nodes * scenario.lun_count;
+        let other = scenario.fault_kinds.contains(&FaultKind::Reset).then(|| Initiator::new(0, None, seed));
         let mut world = SanSim {
             scenario: *scenario,
             time: Timeline::default(),
@@ -122,26 +122,26 @@ impl SanSim {
             host_restart_at: Mono::NEVER,
             host_starts: 1,
             other,
-            requests: RequestChecker::new(units, shared),
-            loads: (0..units).map(|_| LunWorkload::new(&mut random)).collect(),
+            requests: RequestChecker::new(lun_count, shared),
+            loads: (0..lun_count).map(|_| LunWorkload::new(&mut random)).collect(),
             requests_issued: 0,
-            next_accident: Mono::NEVER,
-            dark: vec![None; scenario.nodes],
-            failing: vec![false; units],
+            next_fault: Mono::NEVER,
+            unreachable_since: vec![None; scenario.nodes],
+            failing: vec![false; lun_count],
             random,
-            peace: false,
+            faults_ended: false,
             summary: RunSummary::default(),
         };
         world.trace.record(Mono::ZERO, "shared", &[u64::from(shared)]);
-        if !scenario.accidents.is_empty() {
-            world.next_accident = world.random_deadline(500, 20_000);
+        if !scenario.fault_kinds.is_empty() {
+            world.next_fault = world.random_deadline(500, 20_000);
         }
         Ok(world)
     }
 
     /// Runs to the end.
     pub fn run(&mut self) -> Result<RunSummary, (Failure, RunSummary)> {
-        let outcome = self.live();
+        let outcome = self.run_to_end();
         self.summary.hash = self.trace.hash();
         self.summary.events = self.trace.events();
         let ends = self.requests.completions;
@@ -149,7 +149,7 @@ impl SanSim {
         outcome.map(|()| self.summary).map_err(|e| (e, self.summary))
     }
 
-    fn live(&mut self) -> Result<(), Failure> {
+    fn run_to_end(&mut self) -> Result<(), Failure> {
         let limit = Mono::ZERO + Duration::from_secs(7200);
         while self.requests_issued < self.scenario.requests {
             if self.time.now() > limit {
@@ -159,12 +159,12 @@ impl SanSim {
         }
         self.end_all_faults()?;
         let limit = self.time.now() + RECOVERY_TIMEOUT + self.config.timeouts.replacement;
-        self.until(limit, "requests did not finish", |w| w.requests.open() == 0)?;
-        self.until(limit, "paths did not recover", SanSim::all_usable)?;
+        self.run_until(limit, "requests did not finish", |w| w.requests.outstanding_count() == 0)?;
+        self.run_until(limit, "paths did not recover", SanSim::all_usable)?;
         self.read_everything();
-        self.until(limit, "the final reads did not finish", |w| w.requests.open() == 0)?;
+        self.run_until(limit, "the final reads did not finish", |w| w.requests.outstanding_count() == 0)?;
         self.flush_everything();
-        self.until(limit, "the final flushes did not finish", |w| w.requests.open() == 0)?;
+        self.run_until(limit, "the final flushes did not finish", |w| w.requests.outstanding_count() == 0)?;
         self.log_out()
     }
 
@@ -176,19 +176,19 @@ impl SanSim {
             other.request_logout();
         }
         let limit = self.time.now() + RECOVERY_TIMEOUT;
-        self.until(limit, "logouts did not finish", |w| {
+        self.run_until(limit, "logouts did not finish", |w| {
             w.host.as_ref().is_none_or(Host::is_logged_out)
                 && w.other.as_ref().is_none_or(Initiator::is_logged_out)
         })?;
         let deadline = self.time.now() + Duration::from_secs(40);
-        self.until(deadline, "the target's sessions and connections did not close", |w| {
+        self.run_until(deadline, "the target's sessions and connections did not close", |w| {
             w.nodes.iter().all(TargetNode::is_idle)
         })?;
         self.nodes.iter().try_for_each(TargetNode::check_no_leaks)?;
         self.host.take().map_or(Ok(()), |mut h| h.check_no_leaks(0))
     }
 
-    fn until(
+    fn run_until(
         &mut self,
         limit: Mono,
         what: &str,
@@ -207,14 +207,14 @@ impl SanSim {
     fn state(&self) -> String {
         let paths: Vec<String> =
             self.host.iter().flat_map(|h| h.disks().map(|d| format!("{d}: {:?}", h.paths(d)))).collect();
-        format!("{} requests outstanding, {paths:?}, {:?}", self.requests.open(), self.portals)
+        format!("{} requests outstanding, {paths:?}, {:?}", self.requests.outstanding_count(), self.portals)
     }
 
     /// Whether every disk has all its paths, and all are usable.
     fn all_usable(&mut self) -> bool {
         let Some(host) = &self.host else { return false };
-        (0..self.scenario.nodes * self.scenario.lun_count).all(|unit| {
-            let paths = host.paths(&designator(unit));
+        (0..self.scenario.nodes * self.scenario.lun_count).all(|lun| {
+            let paths = host.paths(&designator(lun));
             paths.len() == self.scenario.portals && paths.iter().all(|p| p.usable)
         })
     }
@@ -231,10 +231,10 @@ impl SanSim {
         self.host.iter().map(Host::next_deadline).for_each(&mut or);
         self.other.iter().map(Initiator::next_deadline).for_each(&mut or);
         or(self.host_restart_at);
-        if !self.peace {
+        if !self.faults_ended {
             self.loads.iter().map(|l| l.next).for_each(&mut or);
             or(self.time.next_due());
-            or(self.next_accident);
+            or(self.next_fault);
         }
         // Always advance the time, so that a timer that is immediately due again cannot stall it.
         let now = self.time.now();
@@ -247,13 +247,13 @@ impl SanSim {
         self.pump()?;
         self.tick_other()?;
         self.check_completions()?;
-        if !self.peace {
+        if !self.faults_ended {
             self.load();
             while let Some(ending) = self.time.take_due() {
                 self.end_fault(&ending);
             }
-            if self.next_accident <= self.time.now() {
-                self.accident()?;
+            if self.next_fault <= self.time.now() {
+                self.inject_random_fault()?;
             }
         }
         self.restart()?;
@@ -316,16 +316,16 @@ impl SanSim {
         for (token, request) in finished {
             let error = request.result.err();
             self.trace.record(self.time.now(), "ended", &[token, u64::from(error.is_some())]);
-            let (unit, reports_loss) = self.requests.ended(token, &request)?;
-            self.schedule_next_request(unit, error.is_some());
+            let (lun, reports_loss) = self.requests.ended(token, &request)?;
+            self.schedule_next_request(lun, error.is_some());
             if let Some(e) = error {
                 if !reports_loss {
-                    self.check_io_error(unit, token, e.kind)?;
+                    self.check_io_error(lun, token, e.kind)?;
                 }
             } else if matches!(request.op, Op::Flush | Op::Write { fua: true }) {
-                let node = unit / self.scenario.lun_count;
-                let disk = &self.nodes[node].disks[unit % self.scenario.lun_count];
-                self.requests.check_medium(unit, BLOCKS, disk)?;
+                let node = lun / self.scenario.lun_count;
+                let disk = &self.nodes[node].disks[lun % self.scenario.lun_count];
+                self.requests.check_medium(lun, BLOCKS, disk)?;
             }
         }
         Ok(())
@@ -333,8 +333,8 @@ impl SanSim {
 }
 
 /// Returns the name under which a host knows a LUN, as udev's scsi_id writes it.
-fn designator(unit: usize) -> String {
-    format!("36{unit:031x}")
+fn designator(lun: usize) -> String {
+    format!("36{lun:031x}")
 }
 
 fn node(scenario: &Scenario, n: usize, seed: u64, random: &mut SeededRandom) -> Result<TargetNode, Failure> {

@@ -25,7 +25,7 @@ impl PathHistory {
     }
 
     /// Records a fault, which lasts until [`PathHistory::record_fault_end`].
-    pub fn hurt(&mut self, now: Mono, recovery: Duration) {
+    pub fn record_fault(&mut self, now: Mono, recovery: Duration) {
         if self.possibly_down_since(now, recovery).is_none() {
             self.down_since = Some(now);
         }
@@ -59,9 +59,9 @@ mod tests {
         let mut h = PathHistory::new(at(0));
         assert_eq!(h.possibly_down_since(at(9), recovery), Some(at(0)));
         assert_eq!(h.possibly_down_since(at(10), recovery), None);
-        h.hurt(at(20), recovery);
+        h.record_fault(at(20), recovery);
         h.record_fault_end(at(21));
-        h.hurt(at(25), recovery);
+        h.record_fault(at(25), recovery);
         assert_eq!(h.possibly_down_since(at(90), recovery), Some(at(20)));
         h.record_fault_end(at(90));
         assert_eq!(h.possibly_down_since(at(99), recovery), Some(at(20)));

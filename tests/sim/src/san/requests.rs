@@ -6,7 +6,7 @@
 //!
 //! Acknowledged writes can be lost without a client crash in only one way: the host cannot replay them, because other hosts also
 //! write or because it has abandoned the LUN. Reads may then return older data, and the next flush must fail unless all the data
-//! is there after all. [`LunModel`] checks reads by the first rule and flushes by the second.
+//! is there after all. [`LunModel`] checks both the reads and that flush.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -59,11 +59,11 @@ struct PossibleLoss {
 
 impl LunModel {
     /// Applies an operation to both oracles.
-    fn both<T>(&mut self, mut what: impl FnMut(&mut Oracle) -> T) -> T {
+    fn both<T>(&mut self, mut operation: impl FnMut(&mut Oracle) -> T) -> T {
         if let Some(loss) = &mut self.loss {
-            what(&mut loss.oracle);
+            operation(&mut loss.oracle);
         }
-        what(&mut self.oracle)
+        operation(&mut self.oracle)
     }
 }
 
@@ -88,10 +88,10 @@ pub struct RequestChecker {
 }
 
 impl RequestChecker {
-    /// Creates a model of `units` LUNs.
-    pub fn new(units: usize, shared: bool) -> Self {
+    /// Creates a model of `lun_count` LUNs.
+    pub fn new(lun_count: usize, shared: bool) -> Self {
         RequestChecker {
-            luns: (0..units)
+            luns: (0..lun_count)
                 .map(|_| LunModel { oracle: Oracle::new(BLOCK as usize), loss: None, may_report_before: 0 })
                 .collect(),
             open: BTreeMap::new(),
@@ -101,12 +101,12 @@ impl RequestChecker {
         }
     }
 
-    fn track(&mut self, now: Mono, unit: usize, work: RequestKind, request: Request) -> (u64, Request) {
+    fn track(&mut self, now: Mono, lun: usize, kind: RequestKind, request: Request) -> (u64, Request) {
         self.next += 1;
         let open = InFlightRequest {
-            lun: unit,
+            lun,
             submitted_at: now,
-            kind: work,
+            kind,
             op: request.op,
             range: (request.offset, request.len),
             bufs: buffer_ranges(&request),
@@ -119,29 +119,29 @@ impl RequestChecker {
     pub fn read(
         &mut self,
         now: Mono,
-        unit: usize,
+        lun: usize,
         blocks: Range<u64>,
         pieces: u64,
         pool: &Pool,
     ) -> (u64, Request) {
-        let token = self.luns[unit].both(|o| o.read(blocks.clone()));
+        let token = self.luns[lun].both(|o| o.read(blocks.clone()));
         let bufs =
             split_range(&blocks, pieces).map(|r| pool.get_zeroed(((r.end - r.start) * BLOCK) as usize));
         let request = Request::read(blocks.start * BLOCK, bufs.collect());
-        self.track(now, unit, RequestKind::Read(token), request)
+        self.track(now, lun, RequestKind::Read(token), request)
     }
 
     /// A write from `pieces` buffers.
     pub fn write(
         &mut self,
         now: Mono,
-        unit: usize,
+        lun: usize,
         blocks: Range<u64>,
         pieces: u64,
         fua: bool,
         pool: &Pool,
     ) -> (u64, Request) {
-        let (token, data) = self.luns[unit].both(|o| o.write(blocks.clone(), fua));
+        let (token, data) = self.luns[lun].both(|o| o.write(blocks.clone(), fua));
         let bufs = split_range(&blocks, pieces).map(|r| {
             let at = |b: u64| ((b - blocks.start) * BLOCK) as usize;
             let mut buf = pool.get(at(r.end) - at(r.start));
@@ -149,27 +149,27 @@ impl RequestChecker {
             buf
         });
         let request = Request::write(blocks.start * BLOCK, bufs.collect(), fua);
-        self.track(now, unit, RequestKind::Write(token), request)
+        self.track(now, lun, RequestKind::Write(token), request)
     }
 
     /// A discard or a write of zeroes.
-    pub fn zero(&mut self, now: Mono, unit: usize, blocks: Range<u64>, op: Op) -> (u64, Request) {
-        let token = self.luns[unit].both(|o| o.zero(blocks.clone()));
-        let work = if op == Op::Discard { RequestKind::Discard(token) } else { RequestKind::Write(token) };
+    pub fn zero(&mut self, now: Mono, lun: usize, blocks: Range<u64>, op: Op) -> (u64, Request) {
+        let token = self.luns[lun].both(|o| o.zero(blocks.clone()));
+        let kind = if op == Op::Discard { RequestKind::Discard(token) } else { RequestKind::Write(token) };
         let request = Request::new(op, blocks.start * BLOCK, (blocks.end - blocks.start) * BLOCK);
-        self.track(now, unit, work, request)
+        self.track(now, lun, kind, request)
     }
 
     /// A flush.
-    pub fn flush(&mut self, now: Mono, unit: usize) -> (u64, Request) {
-        let token = self.luns[unit].both(Oracle::flush);
-        self.track(now, unit, RequestKind::Flush(token), Request::flush())
+    pub fn flush(&mut self, now: Mono, lun: usize) -> (u64, Request) {
+        let token = self.luns[lun].both(Oracle::flush);
+        self.track(now, lun, RequestKind::Flush(token), Request::flush())
     }
 
     /// Checks a completed request. Returns its LUN, and whether it is a flush that had a loss to report.
     pub fn ended(&mut self, token: u64, request: &Request) -> Result<(usize, bool), Failure> {
         let Some(open) = self.open.remove(&token) else { fail!("request {token} completed twice") };
-        let InFlightRequest { lun: unit, kind: work, .. } = open;
+        let InFlightRequest { lun, kind, .. } = open;
         if open.op != request.op
             || open.range != (request.offset, request.len)
             || open.bufs != buffer_ranges(request)
@@ -186,16 +186,16 @@ impl RequestChecker {
         } else {
             self.completions.failed += 1;
         }
-        let model = &mut self.luns[unit];
+        let model = &mut self.luns[lun];
         let is_medium_error = request.result.is_err_and(|e| e.kind == IoErrorKind::Medium);
         let reports_loss = request.op == Op::Flush && is_medium_error && token < model.may_report_before;
-        match work {
+        match kind {
             RequestKind::Read(t) if ok => {
                 let data = request.bufs.iter().map(|b| &b[..]).collect::<Vec<_>>().concat();
                 if let Some(loss) = &mut model.loss {
                     loss.oracle.read_failed(t);
                 }
-                model.oracle.read_done(t, &data).map_err(|v| Failure(format!("LUN {unit}: {v}")))?;
+                model.oracle.read_done(t, &data).map_err(|v| Failure(format!("LUN {lun}: {v}")))?;
             }
             RequestKind::Read(t) => model.both(|o| o.read_failed(t)),
             RequestKind::Write(t) => model.both(|o| o.write_done(t, ok)),
@@ -217,33 +217,33 @@ impl RequestChecker {
                 }
             }
         }
-        Ok((unit, reports_loss))
+        Ok((lun, reports_loss))
     }
 
     /// Checks that all data covered by flushes is on stable storage, whatever else the disk holds.
-    pub fn check_medium(&self, unit: usize, blocks: u64, disk: &FaultDevice) -> Result<(), Failure> {
+    pub fn check_medium(&self, lun: usize, blocks: u64, disk: &FaultDevice) -> Result<(), Failure> {
         let mut bytes = vec![0; BLOCK as usize];
         for b in 0..blocks {
             disk.medium(b * BLOCK, &mut bytes);
-            if let Err(v) = self.luns[unit].oracle.check_after_crash(b, &bytes) {
-                fail!("LUN {unit}, stable storage: {v}");
+            if let Err(v) = self.luns[lun].oracle.check_after_crash(b, &bytes) {
+                fail!("LUN {lun}, stable storage: {v}");
             }
         }
         Ok(())
     }
 
     /// A disk lost its power.
-    pub fn record_power_loss(&mut self, unit: usize, blocks: u64, disk: &FaultDevice) -> Result<(), Failure> {
-        self.check_medium(unit, blocks, disk)?;
+    pub fn record_power_loss(&mut self, lun: usize, blocks: u64, disk: &FaultDevice) -> Result<(), Failure> {
+        self.check_medium(lun, blocks, disk)?;
         if self.shared {
-            self.mark_possibly_lost(unit);
+            self.mark_possibly_lost(lun);
         }
         Ok(())
     }
 
     /// Marks acknowledged but unflushed writes as possibly lost. If they are lost, the next flush must report it.
-    pub fn mark_possibly_lost(&mut self, unit: usize) {
-        let (model, next) = (&mut self.luns[unit], self.next + 1);
+    pub fn mark_possibly_lost(&mut self, lun: usize) {
+        let (model, next) = (&mut self.luns[lun], self.next + 1);
         match &mut model.loss {
             Some(loss) => (loss.since, loss.reported_until) = (next, u64::MAX),
             None => {
@@ -275,31 +275,31 @@ impl RequestChecker {
     }
 
     /// Returns the number of outstanding requests.
-    pub fn open(&self) -> usize {
+    pub fn outstanding_count(&self) -> usize {
         self.open.len()
     }
 
     /// Returns the number of outstanding requests on one LUN.
-    pub fn open_of(&self, unit: usize) -> usize {
-        self.open.values().filter(|o| o.lun == unit).count()
+    pub fn outstanding_on(&self, lun: usize) -> usize {
+        self.open.values().filter(|o| o.lun == lun).count()
     }
 
     /// Whether `blocks` overlap an outstanding write on the LUN.
-    pub fn overlaps_pending_write(&self, unit: usize, blocks: &Range<u64>) -> bool {
+    pub fn overlaps_pending_write(&self, lun: usize, blocks: &Range<u64>) -> bool {
         let (from, to) = (blocks.start * BLOCK, blocks.end * BLOCK);
         let overlaps = |o: &InFlightRequest| o.range.0 < to && from < o.range.0 + o.range.1;
-        self.open.values().any(|o| o.lun == unit && !matches!(o.kind, RequestKind::Read(_)) && overlaps(o))
+        self.open.values().any(|o| o.lun == lun && !matches!(o.kind, RequestKind::Read(_)) && overlaps(o))
     }
 
     /// Returns the LUN's oldest outstanding request and its age.
-    pub fn oldest(&self, unit: usize, now: Mono) -> Option<(u64, Duration)> {
-        let outstanding = self.open.iter().filter(|(_, o)| o.lun == unit);
+    pub fn oldest(&self, lun: usize, now: Mono) -> Option<(u64, Duration)> {
+        let outstanding = self.open.iter().filter(|(_, o)| o.lun == lun);
         outstanding.map(|(&t, o)| (t, now.since(o.submitted_at))).max_by_key(|o| o.1)
     }
 }
 
 /// Whether an error kind correctly reports that no path to the LUN was available in time.
-pub fn is_absence(kind: IoErrorKind) -> bool {
+pub fn is_path_error(kind: IoErrorKind) -> bool {
     matches!(kind, IoErrorKind::Gone | IoErrorKind::TimedOut | IoErrorKind::Other)
 }
 

@@ -35,7 +35,7 @@ pub struct Scenario {
     /// The name used on the command line.
     pub name: &'static str,
     /// A one-line description.
-    pub about: &'static str,
+    pub description: &'static str,
     /// The number of targets.
     pub nodes: usize,
     /// The number of portals per target. The host has a session with each.
@@ -47,18 +47,18 @@ pub struct Scenario {
     /// `node.session.timeo.replacement_timeout`.
     pub replacement: Duration,
     /// The faults to choose from, with equal probability.
-    pub accidents: &'static [FaultKind],
+    pub fault_kinds: &'static [FaultKind],
 }
 
 const BASELINE: Scenario = Scenario {
     name: "host-calm",
-    about: "a host with its sessions and disks, without faults",
+    description: "a host with its sessions and disks, without faults",
     nodes: 1,
     portals: 2,
     lun_count: 2,
     requests: 400,
     replacement: Duration::from_secs(120),
-    accidents: &[],
+    fault_kinds: &[],
 };
 
 use FaultKind::{Blackout, Cut, Fail, Freeze, HostCrash, Kill, LongBlackout, Portal, Power, Reset, Stall};
@@ -68,53 +68,53 @@ pub const ALL: &[Scenario] = &[
     BASELINE,
     Scenario {
         name: "host-cuts",
-        about: "a host whose connections break, stall, or fail in one direction",
+        description: "a host whose connections break, stall, or fail in one direction",
         portals: 1,
-        accidents: &[Cut, Cut, Freeze, Stall, Reset],
+        fault_kinds: &[Cut, Cut, Freeze, Stall, Reset],
         ..BASELINE
     },
     Scenario {
         name: "host-paths",
-        about: "a host with several paths, one of which stays up",
+        description: "a host with several paths, one of which stays up",
         nodes: 2,
         lun_count: 1,
         portals: 3,
-        accidents: &[Portal, Portal, Cut, Freeze, Stall, Reset],
+        fault_kinds: &[Portal, Portal, Cut, Freeze, Stall, Reset],
         ..BASELINE
     },
     Scenario {
         name: "host-power",
-        about: "a host whose target is killed or loses power",
-        accidents: &[Power, Power, Kill, Cut, HostCrash],
+        description: "a host whose target is killed or loses power",
+        fault_kinds: &[Power, Power, Kill, Cut, HostCrash],
         ..BASELINE
     },
     Scenario {
         name: "host-blackout",
-        about: "a host that loses all paths for less than the replacement timeout",
-        accidents: &[Blackout, Blackout, Cut, Kill],
+        description: "a host that loses all paths for less than the replacement timeout",
+        fault_kinds: &[Blackout, Blackout, Cut, Kill],
         ..BASELINE
     },
     Scenario {
         name: "host-replacement",
-        about: "a host that loses all paths for longer than the replacement timeout",
+        description: "a host that loses all paths for longer than the replacement timeout",
         replacement: Duration::from_secs(20),
-        accidents: &[LongBlackout, Blackout, Cut, Power],
+        fault_kinds: &[LongBlackout, Blackout, Cut, Power],
         ..BASELINE
     },
-    // No power losses here: if a disk fails a write that is replayed after one, older data is correct, but the checker does not
-    // know that.
+    // No power losses here: if a disk fails a write that is replayed after a power loss, reads may correctly return older
+    // data, but the checker would reject it.
     Scenario {
         name: "host-disk",
-        about: "a host whose LUNs fail and stall",
-        accidents: &[Fail, Fail, Stall, Reset],
+        description: "a host whose LUNs fail and stall",
+        fault_kinds: &[Fail, Fail, Stall, Reset],
         ..BASELINE
     },
     Scenario {
         name: "host-everything",
-        about: "a host with all kinds of faults",
+        description: "a host with all kinds of faults",
         nodes: 2,
         replacement: Duration::from_secs(60),
-        accidents: &[Cut, Freeze, Portal, Blackout, LongBlackout, Kill, Power, Stall, Reset, HostCrash],
+        fault_kinds: &[Cut, Freeze, Portal, Blackout, LongBlackout, Kill, Power, Stall, Reset, HostCrash],
         ..BASELINE
     },
 ];

@@ -14,15 +14,15 @@ pub(super) enum FenceProgress {
     None,
     /// The target was asked and has not confirmed it.
     Requested,
-    /// The initiator is fenced, and keeps retrying as the same incarnation until `reborn`.
-    Fenced { reborn: Mono },
+    /// The initiator is fenced, and keeps retrying as the same incarnation until `rejoin_at`.
+    Fenced { rejoin_at: Mono },
 }
 
 impl TargetSim {
     /// Returns when the next fenced initiator comes back as a new incarnation.
-    pub(super) fn next_birth(&self) -> Mono {
+    pub(super) fn next_rejoin_at(&self) -> Mono {
         let restarts = self.fences.iter().filter_map(|f| match f {
-            FenceProgress::Fenced { reborn } => Some(*reborn),
+            FenceProgress::Fenced { rejoin_at } => Some(*rejoin_at),
             _ => None,
         });
         restarts.min().unwrap_or(Mono::NEVER)
@@ -47,16 +47,17 @@ impl TargetSim {
                     let Some(incarnation) = self.initiators[i].incarnation() else { continue };
                     if self.node.target().is_some_and(|t| t.fence(&incarnation)) {
                         self.trace.record(self.time.now(), "fenced", &[i as u64]);
-                        self.fences[i] = FenceProgress::Fenced { reborn: self.random_deadline(100, 40_000) };
+                        self.fences[i] =
+                            FenceProgress::Fenced { rejoin_at: self.random_deadline(100, 40_000) };
                         // From here on, none of the initiator's commands may take effect.
                         self.initiators[i].abandon_session(self.time.now(), &mut self.net);
                         self.check_initiator_events(i)?;
                     }
                 }
-                FenceProgress::Fenced { reborn } if reborn <= self.time.now() => {
+                FenceProgress::Fenced { rejoin_at } if rejoin_at <= self.time.now() => {
                     self.trace.record(self.time.now(), "rejoin", &[i as u64]);
                     self.fences[i] = FenceProgress::None;
-                    self.initiators[i].reborn(self.time.now(), &mut self.net);
+                    self.initiators[i].reincarnate(self.time.now(), &mut self.net);
                     self.check_initiator_events(i)?;
                 }
                 FenceProgress::Fenced { .. } => {}

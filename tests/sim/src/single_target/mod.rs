@@ -84,7 +84,7 @@ impl TargetSim {
             config.evict_after_flush_error = false;
             FaultDevice::new(config)
         };
-        let disks: Vec<FaultDevice> = (0..scenario.units).map(disk).collect();
+        let disks: Vec<FaultDevice> = (0..scenario.lun_count).map(disk).collect();
         let mut params =
             NegotiationSettings { max_recv_len: 512 << random.below(8), ..NegotiationSettings::default() };
         params.session.max_outstanding_r2t = 1 + random.below(4) as u16;
@@ -107,11 +107,11 @@ impl TargetSim {
             initiators: (0..scenario.initiators)
                 .map(|i| Initiator::new(i, (scenario.fences && i > 0).then_some(1), seed))
                 .collect(),
-            attention_phases: vec![vec![UnitAttentionPhase::No; scenario.units]; scenario.initiators],
+            attention_phases: vec![vec![UnitAttentionPhase::No; scenario.lun_count]; scenario.initiators],
             next_load: vec![Mono::ZERO; scenario.initiators],
             next_fault: Mono::ZERO,
             fences: vec![fencing::FenceProgress::None; scenario.initiators],
-            checker: CommandChecker::new(scenario.units, scenario.initiators),
+            checker: CommandChecker::new(scenario.lun_count, scenario.initiators),
             random,
             faults_ended: false,
             summary: RunSummary::default(),
@@ -123,39 +123,50 @@ impl TargetSim {
 
     /// Runs to the end.
     pub fn run(&mut self) -> Result<RunSummary, (Failure, RunSummary)> {
-        let outcome = self.live();
+        let outcome = self.run_to_end();
         self.summary.hash = self.trace.hash();
         self.summary.events = self.trace.events();
         self.summary.outcome_counts = self.checker.outcome_counts;
         outcome.map(|()| self.summary).map_err(|e| (e, self.summary))
     }
 
-    fn live(&mut self) -> Result<(), Failure> {
+    fn run_to_end(&mut self) -> Result<(), Failure> {
         let end = Mono::ZERO + self.scenario.time;
         while self.time.now() < end {
             self.step(true)?;
         }
         self.end_faults()?;
         let limit = self.time.now() + RECOVERY_TIMEOUT;
-        self.until(limit, "commands did not finish", |w| {
-            w.checker.open() == 0 && w.initiators.iter().all(|i| i.in_flight() == 0) && w.all_ready()
+        self.run_until(limit, "commands did not finish", |w| {
+            w.checker.outstanding_count() == 0
+                && w.initiators.iter().all(|i| i.in_flight() == 0)
+                && w.all_ready()
         })?;
         self.read_everything()?;
-        self.until(limit, "the final reads did not finish", |w| w.checker.open() == 0)?;
+        self.run_until(limit, "the final reads did not finish", |w| w.checker.outstanding_count() == 0)?;
         self.initiators.iter_mut().for_each(Initiator::request_logout);
-        self.until(limit, "logouts did not finish", |w| w.initiators.iter().all(Initiator::is_logged_out))?;
+        self.run_until(limit, "logouts did not finish", |w| {
+            w.initiators.iter().all(Initiator::is_logged_out)
+        })?;
         let deadline = self.time.now() + Duration::from_secs(40);
-        self.until(deadline, "the cleanup of sessions and connections did not finish", |w| w.node.is_idle())?;
+        self.run_until(deadline, "the cleanup of sessions and connections did not finish", |w| {
+            w.node.is_idle()
+        })?;
         self.node.check_no_leaks()
     }
 
-    fn until(&mut self, limit: Mono, what: &str, done: impl Fn(&TargetSim) -> bool) -> Result<(), Failure> {
+    fn run_until(
+        &mut self,
+        limit: Mono,
+        what: &str,
+        done: impl Fn(&TargetSim) -> bool,
+    ) -> Result<(), Failure> {
         while !done(self) {
             if self.time.now() >= limit {
-                let flight: Vec<usize> = self.initiators.iter().map(Initiator::in_flight).collect();
+                let in_flight: Vec<usize> = self.initiators.iter().map(Initiator::in_flight).collect();
                 let tasks = self.node.target().map_or(0, |t| t.tasks());
                 fail!(
-                    "{what} within {RECOVERY_TIMEOUT:?} after the faults ended: {flight:?} in flight, {tasks} tasks, {:?}",
+                    "{what} within {RECOVERY_TIMEOUT:?} after the faults ended: {in_flight:?} in flight, {tasks} tasks, {:?}",
                     self.attention_phases
                 );
             }
@@ -182,9 +193,9 @@ impl TargetSim {
 
     fn read_everything(&mut self) -> Result<(), Failure> {
         let reader = self.random.below(self.initiators.len() as u64) as usize;
-        for unit in 0..self.scenario.units as u32 {
+        for lun in 0..self.scenario.lun_count as u32 {
             for from in (0..BLOCKS).step_by(32) {
-                let request = self.checker.read(reader, unit, from..(from + 32).min(BLOCKS));
+                let request = self.checker.read(reader, lun, from..(from + 32).min(BLOCKS));
                 self.initiators[reader].send(self.time.now(), &mut self.net, request);
             }
         }
@@ -196,7 +207,7 @@ impl TargetSim {
         let mut next = self.net.next_due();
         let mut or = |t: Mono| next = next.min(t);
         or(self.node.next_deadline());
-        or(self.next_birth());
+        or(self.next_rejoin_at());
         self.initiators.iter().map(Initiator::next_deadline).for_each(&mut or);
         if load {
             self.next_load.iter().copied().for_each(&mut or);
@@ -286,35 +297,35 @@ impl TargetSim {
                     }
                 }
                 InitiatorEvent::Down => self.attention_phases[i].fill(UnitAttentionPhase::No),
-                InitiatorEvent::Managed { function, lun: unit } => {
+                InitiatorEvent::Managed { function, lun } => {
                     self.trace.record(
                         self.time.now(),
                         "managed",
-                        &[i as u64, u64::from(function.code()), u64::from(unit)],
+                        &[i as u64, u64::from(function.code()), u64::from(lun)],
                     );
                 }
-                InitiatorEvent::Ended { token, lun: unit, result: end } => {
+                InitiatorEvent::Ended { token, lun, result: end } => {
                     let kind = match &end {
                         crate::initiator::CommandEnd::Status { status, .. } => u64::from(*status),
                         crate::initiator::CommandEnd::Resolved => 0x100,
                     };
                     self.trace.record(self.time.now(), "ended", &[i as u64, token, kind]);
                     let verdict = self.checker.check_completion(token, &end)?;
-                    self.check_unit_attention(i, unit as usize, verdict)?;
+                    self.check_unit_attention(i, lun as usize, verdict)?;
                 }
             }
         }
         Ok(())
     }
 
-    fn check_unit_attention(&mut self, i: usize, unit: usize, verdict: Verdict) -> Result<(), Failure> {
-        let phase = &mut self.attention_phases[i][unit];
+    fn check_unit_attention(&mut self, i: usize, lun: usize, verdict: Verdict) -> Result<(), Failure> {
+        let phase = &mut self.attention_phases[i][lun];
         match (*phase, verdict) {
             // The first command of a nexus reports a reset or power-on (SAM-5 5.14, 29h).
             (UnitAttentionPhase::First, Verdict::Attention(0x29)) => *phase = UnitAttentionPhase::No,
             (UnitAttentionPhase::First, v @ (Verdict::Ready | Verdict::Attention(_))) => {
                 fail!(
-                    "initiator {i}, LUN {unit}: the first command of a new nexus returned {v:?} instead of unit attention 29h"
+                    "initiator {i}, LUN {lun}: the first command of a new nexus returned {v:?} instead of unit attention 29h"
                 )
             }
             (UnitAttentionPhase::Retrying, Verdict::Ready) => *phase = UnitAttentionPhase::Done,
@@ -329,12 +340,12 @@ impl TargetSim {
 
     /// Clears each LUN's unit attentions before the LUN is used.
     fn clear_unit_attentions(&mut self, i: usize) {
-        for unit in 0..self.scenario.units {
-            if self.attention_phases[i][unit] == UnitAttentionPhase::No && self.initiators[i].may_send() {
-                let first = self.initiators[i].greets(unit as u32);
-                self.attention_phases[i][unit] =
+        for lun in 0..self.scenario.lun_count {
+            if self.attention_phases[i][lun] == UnitAttentionPhase::No && self.initiators[i].may_send() {
+                let first = self.initiators[i].record_lun_access(lun as u32);
+                self.attention_phases[i][lun] =
                     if first { UnitAttentionPhase::First } else { UnitAttentionPhase::Retrying };
-                let request = self.checker.ready(i, unit as u32);
+                let request = self.checker.test_unit_ready(i, lun as u32);
                 self.initiators[i].send(self.time.now(), &mut self.net, request);
             }
         }
@@ -347,12 +358,12 @@ impl TargetSim {
     /// Sends an initiator's next command or task management function.
     fn load(&mut self, i: usize) {
         self.next_load[i] = self.random_deadline(5, 800);
-        let unit = self.random.below(self.scenario.units as u64) as u32;
+        let lun = self.random.below(self.scenario.lun_count as u64) as u32;
         let initiator = &mut self.initiators[i];
         if !initiator.may_send() || initiator.in_flight() >= 12 || initiator.is_managing() {
             return;
         }
-        if self.attention_phases[i][unit as usize] != UnitAttentionPhase::Done {
+        if self.attention_phases[i][lun as usize] != UnitAttentionPhase::Done {
             return;
         }
         if self.scenario.management && self.random.below(60) == 0 {
@@ -366,19 +377,19 @@ impl TargetSim {
             self.trace.record(
                 self.time.now(),
                 "manage",
-                &[i as u64, u64::from(function.code()), u64::from(unit)],
+                &[i as u64, u64::from(function.code()), u64::from(lun)],
             );
-            return initiator.manage(self.time.now(), &mut self.net, function, unit);
+            return initiator.manage(self.time.now(), &mut self.net, function, lun);
         }
         let from = self.random.below(BLOCKS);
         let blocks = from..(from + 1 + self.random.below(TRANSFER_MAX)).min(BLOCKS);
         let request = match self.random.below(100) {
-            0..40 => self.checker.read(i, unit, blocks),
+            0..40 => self.checker.read(i, lun, blocks),
             40..75 => {
                 let fua = self.random.below(4) == 0;
-                self.checker.write(i, unit, blocks, fua)
+                self.checker.write(i, lun, blocks, fua)
             }
-            75..80 => self.checker.zero(i, unit, blocks),
+            75..80 => self.checker.zero(i, lun, blocks),
             80..92
                 if self.scenario.reservations && self.attention_phases[i][0] == UnitAttentionPhase::Done =>
             {
@@ -387,7 +398,7 @@ impl TargetSim {
                     None => return,
                 }
             }
-            _ => self.checker.flush(i, unit),
+            _ => self.checker.flush(i, lun),
         };
         self.trace.record(self.time.now(), "submit", &[i as u64, request.token, u64::from(request.cdb[0])]);
         self.initiators[i].send(self.time.now(), &mut self.net, request);
@@ -476,8 +487,8 @@ impl TargetSim {
         let rest = self.random_deadline(500, 20_000) - self.time.now();
         self.node.crash(self.time.now(), power, rest, &mut self.trace);
         if power {
-            for (unit, disk) in self.node.disks.iter().enumerate() {
-                self.checker.crashed(unit, BLOCKS, |b, out| disk.medium(b * BLOCK, out))?;
+            for (lun, disk) in self.node.disks.iter().enumerate() {
+                self.checker.check_after_power_loss(lun, BLOCKS, |b, out| disk.medium(b * BLOCK, out))?;
             }
         } else {
             self.time.cancel_all(|_| true);

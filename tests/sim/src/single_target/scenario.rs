@@ -8,11 +8,11 @@ pub struct Scenario {
     /// The name used on the command line.
     pub name: &'static str,
     /// A one-line description.
-    pub about: &'static str,
+    pub description: &'static str,
     /// The number of initiators.
     pub initiators: usize,
     /// The number of LUNs, each on its own disk.
-    pub units: usize,
+    pub lun_count: usize,
     /// The duration of the load, in virtual time.
     pub time: Duration,
     /// Links are cut, noticed by both ends or by only one.
@@ -37,9 +37,9 @@ pub struct Scenario {
 
 const BASELINE: Scenario = Scenario {
     name: "calm",
-    about: "no faults: checks the protocol, the data and task management",
+    description: "no faults: checks the protocol, the data and task management",
     initiators: 3,
-    units: 2,
+    lun_count: 2,
     time: Duration::from_millis(150),
     cuts: false,
     flips: false,
@@ -57,7 +57,7 @@ pub const ALL: &[Scenario] = &[
     BASELINE,
     Scenario {
         name: "network",
-        about: "links break, slow down and flip bits",
+        description: "links break, slow down and flip bits",
         cuts: true,
         flips: true,
         stalls: true,
@@ -65,21 +65,21 @@ pub const ALL: &[Scenario] = &[
     },
     Scenario {
         name: "power",
-        about: "the node loses power, and disks tear and lose unflushed writes",
+        description: "the node loses power, and disks tear and lose unflushed writes",
         power: true,
         cuts: true,
         ..BASELINE
     },
     Scenario {
         name: "kill",
-        about: "the target is killed and restarted",
+        description: "the target is killed and restarted",
         kills: true,
         cuts: true,
         ..BASELINE
     },
     Scenario {
         name: "disk",
-        about: "disks fail and stall",
+        description: "disks fail and stall",
         errors: true,
         stalls: true,
         power: true,
@@ -87,7 +87,7 @@ pub const ALL: &[Scenario] = &[
     },
     Scenario {
         name: "reservations",
-        about: "persistent reservations with broken links, kills and power losses",
+        description: "persistent reservations with broken links, kills and power losses",
         initiators: 4,
         reservations: true,
         cuts: true,
@@ -97,7 +97,7 @@ pub const ALL: &[Scenario] = &[
     },
     Scenario {
         name: "fences",
-        about: "initiators are fenced while they write, disks stall, and the target crashes",
+        description: "initiators are fenced while they write, disks stall, and the target crashes",
         initiators: 4,
         fences: true,
         reservations: true,
@@ -108,7 +108,7 @@ pub const ALL: &[Scenario] = &[
     },
     Scenario {
         name: "everything",
-        about: "all kinds of faults",
+        description: "all kinds of faults",
         initiators: 4,
         cuts: true,
         flips: true,

@@ -52,7 +52,7 @@ use machine;
 
 /// The name of the only target.
 pub const TARGET: &str = "iqn.2026-11.plinth.sim:target";
-/// Its portal group.
+/// The target's portal group.
 const PORTAL_GROUP: u16 = 1;
 
 /// The configuration of a target node.
@@ -66,7 +66,7 @@ pub struct TargetConfig {
     pub block_bytes: u32,
     /// The number used in the first LUN's name. LUN names are unique across the simulation.
     pub first_lun: usize,
-    /// Whether writes from different sessions are ordered. That would hide the faults of a fence, or of an initiator.
+    /// Whether writes from different sessions are ordered. Ordering would hide bugs in fencing or in an initiator.
     pub orders_writes: bool,
     /// The deliberate bug, if any.
     pub mutation: Option<Mutation>,

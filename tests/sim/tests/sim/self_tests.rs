@@ -55,25 +55,25 @@ fn a_failing_seed_replays_exactly() {
         ("host-power", AnyMutation::Host(host::Mutation::HideLoss)),
     ];
     for (name, mutation) in cases {
-        let plan = AnyScenario::by_name(name).unwrap();
-        let first = first_failure(plan, 0..SEEDS, Some(mutation)).unwrap();
-        let again = run_seed(plan, first.seed, Some(mutation), false).unwrap_err();
+        let scenario = AnyScenario::by_name(name).unwrap();
+        let first = first_failure(scenario, 0..SEEDS, Some(mutation)).unwrap();
+        let again = run_seed(scenario, first.seed, Some(mutation), false).unwrap_err();
         assert_eq!(first, again);
     }
 }
 
 #[test]
 fn a_failing_schedule_shrinks_and_replays() {
-    let plan = AnyScenario::by_name("cluster-everything").unwrap();
+    let scenario = AnyScenario::by_name("cluster-everything").unwrap();
     let mutation = Some(AnyMutation::Cluster(cluster::Mutation::TimeoutIsSuccess));
-    let failed = first_failure(plan, 0..SEEDS, mutation).unwrap();
-    let small = shrink(plan, mutation, &failed).unwrap();
+    let failed = first_failure(scenario, 0..SEEDS, mutation).unwrap();
+    let small = shrink(scenario, mutation, &failed).unwrap();
     let descriptions: Vec<String> = small.schedule.0.iter().map(ScheduledFault::describe).collect();
     let left = descriptions.len();
     // The failure needs a hung fence device and a fault that separates a node from the others.
     assert!((2..=6).contains(&left) && left < small.before, "{descriptions:?}");
     let text = small.schedule.to_string().parse().unwrap();
-    let again = scheduled(plan, failed.seed, mutation, Some(text), false).unwrap_err();
+    let again = scheduled(scenario, failed.seed, mutation, Some(text), false).unwrap_err();
     assert_eq!(again.failure, small.failure);
 }
 
@@ -92,7 +92,7 @@ fn assert_detected(name: &str, mutation: AnyMutation, expected: &str) {
     panic!("none of {SEEDS} seeds of {name} detects {mutation:?} with a failure that contains {expected:?}");
 }
 
-macro_rules! wrong {
+macro_rules! any_mutation {
     (target $mutation:ident) => {
         AnyMutation::Target(target::Mutation::$mutation)
     };
@@ -112,13 +112,13 @@ macro_rules! mutations {
         $(
             #[test]
             fn $test() {
-                assert_detected($scenario, wrong!($side $mutation), $expected);
+                assert_detected($scenario, any_mutation!($side $mutation), $expected);
             }
         )*
 
         #[test]
         fn every_mutation_has_a_test() {
-            let tested = [$(wrong!($side $mutation)),*];
+            let tested = [$(any_mutation!($side $mutation)),*];
             let untested: Vec<AnyMutation> = AnyMutation::all().filter(|m| !tested.contains(m)).collect();
             assert!(untested.is_empty(), "{untested:?}");
         }

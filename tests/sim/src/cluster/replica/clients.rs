@@ -36,16 +36,17 @@ enum ClientRequest {
 /// The clients' outstanding requests and the history of each block.
 pub(super) struct ReplicaClients {
     registers: BTreeMap<u64, BlockRegister>,
-    /// The outstanding requests, with the node of each.
+    /// The outstanding requests, each with the index of the node that issued it.
     outstanding: BTreeMap<u64, (usize, ClientRequest)>,
-    /// The writes that were never acknowledged since the last handshake, with the node of each.
+    /// The writes that were never acknowledged since the last handshake, each with the index of the node that issued it.
     unacknowledged: BTreeMap<u64, usize>,
     /// The logical clock of the history, which counts the clients' actions.
     clock: u64,
     is_durable: bool,
     completions: Rc<CompletionCollector>,
-    /// `only_write` stops the clients' reads, and `is_stopped` then stops all their requests.
+    /// The clients issue no more reads.
     pub only_write: bool,
+    /// The clients issue no more requests.
     pub is_stopped: bool,
     /// The number of successful completions on each node since the last reset.
     pub completion_counts: [u32; 2],
@@ -93,7 +94,7 @@ impl ReplicaClients {
     }
 
     /// Whether `value` is an unacknowledged write of the other node.
-    fn is_open(&self, value: u64, reader: usize) -> bool {
+    fn is_unacknowledged_peer_write(&self, value: u64, reader: usize) -> bool {
         let writer = self
             .outstanding
             .get(&value)
@@ -103,23 +104,24 @@ impl ReplicaClients {
     }
 
     /// Records and checks a read of a block.
-    pub fn has_read(&mut self, block: u64, value: u64, begin: u64) -> Result<(), Failure> {
+    pub fn check_read(&mut self, block: u64, value: u64, begin: u64) -> Result<(), Failure> {
         let register = self.registers.entry(block).or_default();
-        let legal = register.read(value, begin, self.clock);
-        legal.map_err(|reason| Failure(format!("clients do not see a single disk: block {block}: {reason}")))
+        let checked = register.read(value, begin, self.clock);
+        checked
+            .map_err(|reason| Failure(format!("clients do not see a single disk: block {block}: {reason}")))
     }
 
     /// Checks a block's final on-disk value against the history.
-    pub fn has_now(&mut self, block: u64, value: u64) -> Result<(), Failure> {
+    pub fn check_final_value(&mut self, block: u64, value: u64) -> Result<(), Failure> {
         self.clock += 1;
-        self.has_read(block, value, self.clock)
+        self.check_read(block, value, self.clock)
     }
 
     /// Checks that the history of each block is linearizable.
     pub fn check(&self) -> Result<(), Failure> {
         self.registers.iter().try_for_each(|(block, register)| {
-            let legal = register.check();
-            legal.map_err(|reason| {
+            let checked = register.check();
+            checked.map_err(|reason| {
                 Failure(format!("clients do not see a single disk: block {block}: {reason}"))
             })
         })
@@ -149,9 +151,9 @@ impl ReplicaClients {
                     if bytes[8..] != bytes[..bytes.len() - 8] {
                         return Err(Failure(format!("block {block} contains parts of two writes")));
                     }
-                    let value = first(bytes);
-                    let is_seen = !(is_connected && self.is_open(value, node));
-                    if is_seen { self.has_read(block, value, begin) } else { Ok(()) }
+                    let value = block_value(bytes);
+                    let is_seen = !(is_connected && self.is_unacknowledged_peer_write(value, node));
+                    if is_seen { self.check_read(block, value, begin) } else { Ok(()) }
                 })
             }
         }
@@ -159,7 +161,7 @@ impl ReplicaClients {
 }
 
 /// Returns the first eight bytes of a block as a number.
-pub(super) fn first(bytes: &[u8]) -> u64 {
+pub(super) fn block_value(bytes: &[u8]) -> u64 {
     bytes.first_chunk().map_or(0, |word| u64::from_le_bytes(*word))
 }
 
@@ -173,37 +175,37 @@ impl ReplicaSim {
         let most = if self.random.one_in(20) { 400_000 } else { 12_000 };
         let after = self.random.time(us(0), us(most));
         cluster.plan(after, ReplicaEvent::ClientRequest(node));
-        let open = self.users.outstanding.values().filter(|(of, _)| *of == node).count();
+        let open = self.clients.outstanding.values().filter(|(of, _)| *of == node).count();
         // The I/O gate is closed unless the node is primary.
         let is_open = self.nodes[node].state().role == Role::Primary && !self.is_new;
-        if self.users.is_stopped || !is_open || open >= IN_FLIGHT_MAX {
+        if self.clients.is_stopped || !is_open || open >= IN_FLIGHT_MAX {
             return;
         }
-        let users = &mut self.users;
-        users.clock += 1;
-        let id = users.clock;
+        let clients = &mut self.clients;
+        clients.clock += 1;
+        let id = clients.clock;
         let first = self.random.below(blocks().end);
         let count = 1 + self.random.below(BLOCKS_PER_EXTENT - first % BLOCKS_PER_EXTENT);
         let all: Vec<u64> = (first..first + count).collect();
         let len = (count * BLOCK) as usize;
-        let (mut request, kind) = if !users.only_write && self.random.one_in(2) {
+        let (mut request, kind) = if !clients.only_write && self.random.one_in(2) {
             (
                 Request::read(block_offset(first), Bufs::from_iter([Buf::zeroed(len)])),
                 ClientRequest::Read(all, id),
             )
         } else {
             for block in &all {
-                users.registers.entry(*block).or_default().record_write_start(id, id, false);
+                clients.registers.entry(*block).or_default().record_write_start(id, id, false);
             }
             let bytes = Buf::copy_of(&id.to_le_bytes().repeat(len / 8));
-            let request = Request::write(block_offset(first), Bufs::from_iter([bytes]), users.is_durable);
+            let request = Request::write(block_offset(first), Bufs::from_iter([bytes]), clients.is_durable);
             (request, ClientRequest::Write(all))
         };
         cluster
             .trace
             .log(cluster.time.now(), format_args!("replica {node}: client request {id} submitted: {kind:?}"));
-        request.push_frame(users.completions.clone(), id);
-        users.outstanding.insert(id, (node, kind));
+        request.push_frame(clients.completions.clone(), id);
+        clients.outstanding.insert(id, (node, kind));
         self.nodes[node].call(cluster.time.now(), |r, cx| r.submit(cx, 0, request));
     }
 
@@ -216,14 +218,14 @@ impl ReplicaSim {
         result: Result<(), IoError>,
     ) {
         request.complete(result);
-        for (id, request) in self.users.completions.take() {
-            let value = request.bufs.first().map_or(0, |bytes| first(bytes));
+        for (id, request) in self.clients.completions.take() {
+            let value = request.bufs.first().map_or(0, |bytes| block_value(bytes));
             let line =
                 format_args!("replica {node}: client request {id} completed: {:?}, {value}", request.result);
             cluster.trace.log(cluster.time.now(), line);
             let is_connected = self.nodes[node].state().connection >= ConnectionState::Connected;
-            let legal = self.users.check_completion(id, &request, is_connected);
-            cluster.check(legal);
+            let checked = self.clients.check_completion(id, &request, is_connected);
+            cluster.check(checked);
         }
     }
 }

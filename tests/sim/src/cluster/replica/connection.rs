@@ -19,14 +19,15 @@ use world::RandomExt;
 use super::node::RunningReplica;
 use super::{ClusterSim, NODES, ReplicaEvent, ReplicaSim, us};
 
-/// The ping interval, and the time without a reply after which the connection is closed.
+/// The interval between pings.
 const PING_INTERVAL: Duration = Duration::from_millis(500);
+/// The time without a reply after which the connection is closed.
 const PING_TIMEOUT: Duration = Duration::from_millis(1800);
 /// The retransmission interval.
 const RETRANSMIT_INTERVAL: Duration = Duration::from_millis(40);
 
 #[derive(Debug)]
-pub(super) enum SocketKind {
+pub(super) enum SocketPacket {
     Data(DataPacket, Bufs),
     Meta(MetaPacket),
 }
@@ -35,23 +36,28 @@ pub(super) enum SocketKind {
 #[derive(Default)]
 pub(super) struct ReplicaConnection {
     /// Which nodes still have their end open.
-    has: [bool; 2],
-    /// The packets in flight to each node on the meta and data sockets, and the arrival time of the last of them.
-    sockets: [[VecDeque<SocketKind>; 2]; 2],
+    is_open: [bool; 2],
+    /// The packets in flight to each node on the meta and data sockets.
+    sockets: [[VecDeque<SocketPacket>; 2]; 2],
+    /// The arrival time of the last packet on each of these sockets.
     arrivals: [[Mono; 2]; 2],
 }
 
 impl RunningReplica {
     /// Returns the time of the next ping.
     pub fn next_ping_at(&self) -> Mono {
-        if self.connection.or(self.greets).is_some() { self.listened + PING_INTERVAL } else { Mono::NEVER }
+        if self.connection.or(self.handshaking).is_some() {
+            self.pinged_at + PING_INTERVAL
+        } else {
+            Mono::NEVER
+        }
     }
 }
 
-fn agreement(decides: bool) -> ConnectionParameters {
+fn connection_parameters(resolves_conflicts: bool) -> ConnectionParameters {
     ConnectionParameters {
         dialect: WireFormat::new(ProtocolVersion::MAX, Features::ALL),
-        resolves_conflicts: decides,
+        resolves_conflicts,
         protocol: Protocol::C,
         two_primaries: true,
         policies: SplitBrainPolicies {
@@ -67,7 +73,7 @@ fn agreement(decides: bool) -> ConnectionParameters {
 
 impl ReplicaSim {
     /// Whether the network currently delivers from one node to the other.
-    fn carries(&mut self, cluster: &ClusterSim, from: usize) -> bool {
+    fn can_deliver(&mut self, cluster: &ClusterSim, from: usize) -> bool {
         let now = cluster.time.now();
         now >= self.cut_until
             && !cluster.net.delivery_delays(now, NODES[from], NODES[1 - from], 0, &mut self.random).is_empty()
@@ -77,7 +83,7 @@ impl ReplicaSim {
         let state = self.nodes[node].state();
         self.is_running(cluster, node)
             && self.nodes[node].live.as_mut().is_some_and(|live| {
-                live.connection.or(live.greets).is_none()
+                live.connection.or(live.handshaking).is_none()
                     && live.guard.may_connect(&[(0, state)])
                     && live.state_machine.resource.can_connect()
             })
@@ -95,75 +101,81 @@ impl ReplicaSim {
     pub fn connect(&mut self, cluster: &mut ClusterSim) {
         self.is_connect_scheduled = false;
         let ready = self.can_connect_now(cluster, 0) && self.can_connect_now(cluster, 1);
-        if !(ready && self.carries(cluster, 0) && self.carries(cluster, 1)) {
+        if !(ready && self.can_deliver(cluster, 0) && self.can_deliver(cluster, 1)) {
             return;
         }
-        self.users.record_handshake();
+        self.clients.record_handshake();
         self.count += 1;
-        let line = self.count;
-        self.lines.insert(line, ReplicaConnection { has: [true; 2], ..ReplicaConnection::default() });
+        let connection = self.count;
+        self.connections
+            .insert(connection, ReplicaConnection { is_open: [true; 2], ..ReplicaConnection::default() });
         for node in 0..2 {
             if let Some(live) = &mut self.nodes[node].live {
-                (live.greets, live.last_reply_at, live.listened) =
-                    (Some(line), cluster.time.now(), cluster.time.now());
+                (live.handshaking, live.last_reply_at, live.pinged_at) =
+                    (Some(connection), cluster.time.now(), cluster.time.now());
             }
             let after = self.random.time(us(100), us(5000));
-            cluster.plan(after, ReplicaEvent::Join { node, connection: line });
+            cluster.plan(after, ReplicaEvent::Join { node, connection });
         }
     }
 
-    pub fn join(&mut self, cluster: &mut ClusterSim, node: usize, line: u32) {
-        let Some(live) = self.nodes[node].live.as_mut().filter(|live| live.greets == Some(line)) else {
+    pub fn join(&mut self, cluster: &mut ClusterSim, node: usize, connection: u32) {
+        let Some(live) = self.nodes[node].live.as_mut().filter(|live| live.handshaking == Some(connection))
+        else {
             return;
         };
-        (live.greets, live.connection) = (None, Some(line));
-        cluster.trace.log(cluster.time.now(), format_args!("replica {node}: connection {line} established"));
-        self.nodes[node].call(cluster.time.now(), |r, cx| r.connected(cx, agreement(node == 0)));
+        (live.handshaking, live.connection) = (None, Some(connection));
+        cluster
+            .trace
+            .log(cluster.time.now(), format_args!("replica {node}: connection {connection} established"));
+        self.nodes[node].call(cluster.time.now(), |r, cx| r.connected(cx, connection_parameters(node == 0)));
     }
 
-    pub(super) fn send(&mut self, cluster: &mut ClusterSim, from: usize, wire: SocketKind) {
+    pub(super) fn send(&mut self, cluster: &mut ClusterSim, from: usize, wire: SocketPacket) {
         let to = 1 - from;
         let Some(number) = self.nodes[from].live.as_ref().and_then(|live| live.connection) else { return };
-        let Some(line) = self.lines.get_mut(&number) else { return };
-        let data = matches!(wire, SocketKind::Data(..));
+        let Some(connection) = self.connections.get_mut(&number) else { return };
+        let data = matches!(wire, SocketPacket::Data(..));
         cluster.trace.log(cluster.time.now(), format_args!("replica {from}: sends {wire:?}"));
         let late = self.random.time(us(20), us(400));
-        let last = &mut line.arrivals[to][usize::from(data)];
+        let last = &mut connection.arrivals[to][usize::from(data)];
         *last = (cluster.time.now() + late).max(*last);
-        line.sockets[to][usize::from(data)].push_back(wire);
+        connection.sockets[to][usize::from(data)].push_back(wire);
         cluster.time.at(
             *last,
             super::ClusterEvent::Replica(ReplicaEvent::PacketArrived { to, connection: number, data }),
         );
     }
 
-    pub fn deliver_packet(&mut self, cluster: &mut ClusterSim, to: usize, line: u32, data: bool) {
+    pub fn deliver_packet(&mut self, cluster: &mut ClusterSim, to: usize, connection: u32, data: bool) {
         let Some(live) = self.nodes[to].live.as_ref() else { return };
-        if live.connection != Some(line) {
-            if live.greets == Some(line) {
+        if live.connection != Some(connection) {
+            if live.handshaking == Some(connection) {
                 // The packet is read after the handshake has finished.
-                cluster.plan(us(200), ReplicaEvent::PacketArrived { to, connection: line, data });
+                cluster.plan(us(200), ReplicaEvent::PacketArrived { to, connection, data });
             }
             return;
         }
         // A state machine that must first read more metadata does not read its data socket.
         if data && live.state_machine.resource.is_busy() {
-            return cluster.plan(us(200), ReplicaEvent::PacketArrived { to, connection: line, data });
+            return cluster.plan(us(200), ReplicaEvent::PacketArrived { to, connection, data });
         }
-        if !self.carries(cluster, 1 - to) {
-            return cluster
-                .plan(RETRANSMIT_INTERVAL, ReplicaEvent::PacketArrived { to, connection: line, data });
+        if !self.can_deliver(cluster, 1 - to) {
+            return cluster.plan(RETRANSMIT_INTERVAL, ReplicaEvent::PacketArrived { to, connection, data });
         }
-        let socket = self.lines.get_mut(&line).map(|line| &mut line.sockets[to][usize::from(data)]);
+        let socket = self
+            .connections
+            .get_mut(&connection)
+            .map(|connection| &mut connection.sockets[to][usize::from(data)]);
         let now = cluster.time.now();
         match socket.and_then(VecDeque::pop_front) {
-            Some(SocketKind::Data(packet, payload)) => {
+            Some(SocketPacket::Data(packet, payload)) => {
                 self.nodes[to].call(now, |r, cx| r.received(cx, 0, &packet, payload));
             }
-            Some(SocketKind::Meta(MetaPacket::Ping)) => {
-                self.send(cluster, to, SocketKind::Meta(MetaPacket::PingAck));
+            Some(SocketPacket::Meta(MetaPacket::Ping)) => {
+                self.send(cluster, to, SocketPacket::Meta(MetaPacket::PingAck));
             }
-            Some(SocketKind::Meta(packet)) => {
+            Some(SocketPacket::Meta(packet)) => {
                 self.nodes[to].call(now, |r, cx| r.handle_meta_packet(cx, 0, &packet));
             }
             None => {}
@@ -175,16 +187,16 @@ impl ReplicaSim {
         let now = cluster.time.now();
         let Some(live) = &mut self.nodes[node].live else { return };
         let was_connected = live.connection.is_some();
-        let Some(line) = live.connection.take().or(live.greets.take()) else { return };
-        let last = self.lines.get(&line).map(|line| line.arrivals[1 - node]);
+        let Some(connection) = live.connection.take().or(live.handshaking.take()) else { return };
+        let last = self.connections.get(&connection).map(|connection| connection.arrivals[1 - node]);
         let last = last.into_iter().flatten().max().unwrap_or(now).max(now);
         cluster.time.at(
             last + us(50),
-            super::ClusterEvent::Replica(ReplicaEvent::Closed { node: 1 - node, connection: line }),
+            super::ClusterEvent::Replica(ReplicaEvent::Closed { node: 1 - node, connection }),
         );
-        self.drop_connection(Some(line), node);
+        self.drop_connection(Some(connection), node);
         if was_connected {
-            cluster.trace.log(now, format_args!("replica {node}: closes connection {line}"));
+            cluster.trace.log(now, format_args!("replica {node}: closes connection {connection}"));
             self.nodes[node].call(now, |r, cx| r.disconnected(cx, Conn::WFConnection));
         }
     }
@@ -192,40 +204,45 @@ impl ReplicaSim {
     /// Drops a node's end of the connection without notifying the peer.
     pub fn drop_connection(&mut self, number: Option<u32>, node: usize) {
         let Some(number) = number else { return };
-        if let Some(line) = self.lines.get_mut(&number) {
-            line.has[node] = false;
-            if line.has == [false; 2] {
-                self.lines.remove(&number);
+        if let Some(connection) = self.connections.get_mut(&number) {
+            connection.is_open[node] = false;
+            if connection.is_open == [false; 2] {
+                self.connections.remove(&number);
             }
         }
     }
 
-    pub fn closed(&mut self, cluster: &mut ClusterSim, node: usize, line: u32) {
-        let has =
-            self.nodes[node].live.as_ref().is_some_and(|live| live.connection.or(live.greets) == Some(line));
-        if !has {
+    pub fn closed(&mut self, cluster: &mut ClusterSim, node: usize, connection: u32) {
+        let is_open = self.nodes[node]
+            .live
+            .as_ref()
+            .is_some_and(|live| live.connection.or(live.handshaking) == Some(connection));
+        if !is_open {
             return;
         }
-        let unread =
-            self.lines.get(&line).is_some_and(|line| line.sockets[node].iter().any(|s| !s.is_empty()));
-        if unread || !self.carries(cluster, 1 - node) {
-            return cluster.plan(RETRANSMIT_INTERVAL, ReplicaEvent::Closed { node, connection: line });
+        let unread = self
+            .connections
+            .get(&connection)
+            .is_some_and(|connection| connection.sockets[node].iter().any(|s| !s.is_empty()));
+        if unread || !self.can_deliver(cluster, 1 - node) {
+            return cluster.plan(RETRANSMIT_INTERVAL, ReplicaEvent::Closed { node, connection });
         }
         self.close_peer_link(cluster, node);
     }
 
     /// Pings the peer, and closes the connection if the peer has not replied for too long.
-    pub fn listen(&mut self, cluster: &mut ClusterSim, node: usize) {
+    pub fn ping_peer(&mut self, cluster: &mut ClusterSim, node: usize) {
         let now = cluster.time.now();
         let Some(live) = &mut self.nodes[node].live else { return };
         if now < live.next_ping_at() {
             return;
         }
-        live.listened = now;
-        let (line, last_reply) = (live.connection.or(live.greets), live.last_reply_at);
-        let other = self.nodes[1 - node].live.as_ref().and_then(|other| other.connection.or(other.greets));
-        let peer_replies = other == line && self.is_running(cluster, 1 - node);
-        if peer_replies && self.carries(cluster, node) && self.carries(cluster, 1 - node) {
+        live.pinged_at = now;
+        let (connection, last_reply) = (live.connection.or(live.handshaking), live.last_reply_at);
+        let other =
+            self.nodes[1 - node].live.as_ref().and_then(|other| other.connection.or(other.handshaking));
+        let peer_replies = other == connection && self.is_running(cluster, 1 - node);
+        if peer_replies && self.can_deliver(cluster, node) && self.can_deliver(cluster, 1 - node) {
             if let Some(live) = &mut self.nodes[node].live {
                 live.last_reply_at = now;
             }

@@ -13,13 +13,13 @@ impl ClusterSim {
     /// Breaks the replication connection and blocks reconnection for `time`. `node` notices immediately.
     pub(in crate::cluster) fn cut_replication_connection(&mut self, node: NodeId, time: Duration) {
         let Some(node) = NODES.iter().position(|&n| n == node) else { return };
-        self.replicated(|pair, cluster| {
+        self.with_replicas(|pair, cluster| {
             pair.cut_until = cluster.time.now() + time;
             if pair.is_running(cluster, node) {
                 pair.close_peer_link(cluster, node);
             }
         });
-        self.at_replica(None);
+        self.handle_replica_event(None);
     }
 
     /// Makes a node's disk fail a few requests (1), hang (2), or slow down by `time` (3) until the faults are cleared.
@@ -44,6 +44,6 @@ impl ClusterSim {
             pair.cut_until = now;
             pair.nodes.iter().for_each(|node| node.disk.clear_all());
         }
-        self.at_replica(None);
+        self.handle_replica_event(None);
     }
 }

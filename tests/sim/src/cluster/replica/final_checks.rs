@@ -2,7 +2,7 @@
 
 use replicator_wire::{ConnectionState as Conn, DiskState, Role};
 
-use super::clients::{block_offset, blocks, first};
+use super::clients::{block_offset, block_value, blocks};
 use super::{ClusterSim, ReplicaSim};
 use crate::cluster::{MS, S};
 use crate::{Failure, fail};
@@ -26,19 +26,23 @@ impl ReplicaSim {
             let [a, b] = self.nodes.each_ref().map(|node| {
                 let mut bytes = [0; 8];
                 node.disk.visible(block_offset(block), &mut bytes);
-                first(&bytes)
+                block_value(&bytes)
             });
             if a != b {
                 fail!("the disks differ: block {block} is {a} and {b}");
             }
-            self.users.has_now(block, a)?;
+            self.clients.check_final_value(block, a)?;
         }
-        self.users.check()
+        self.clients.check()
     }
 }
 
 impl ClusterSim {
-    fn until_replicas(&mut self, what: &str, condition: impl Fn(&ReplicaSim) -> bool) -> Result<(), Failure> {
+    fn wait_for_replicas(
+        &mut self,
+        what: &str,
+        condition: impl Fn(&ReplicaSim) -> bool,
+    ) -> Result<(), Failure> {
         let end = self.now() + RECOVERY_TIMEOUT;
         while !self.replica_pair.as_ref().is_none_or(|pair| condition(pair)) {
             if self.now() >= end {
@@ -53,14 +57,14 @@ impl ClusterSim {
 
     /// Waits until both nodes are in sync and serve their clients.
     pub(in crate::cluster) fn wait_for_replica_recovery(&mut self) -> Result<(), Failure> {
-        self.until_replicas("the nodes are not both primary", ReplicaSim::is_healthy)?;
+        self.wait_for_replicas("the nodes are not both primary", ReplicaSim::is_healthy)?;
         if let Some(pair) = &mut self.replica_pair {
-            pair.users.completion_counts = [0; 2];
+            pair.clients.completion_counts = [0; 2];
         }
-        self.until_replicas("not all clients are being served", |pair| {
-            pair.users.completion_counts.iter().all(|&completions| completions >= 5)
+        self.wait_for_replicas("not all clients are being served", |pair| {
+            pair.clients.completion_counts.iter().all(|&completions| completions >= 5)
         })?;
-        self.replica_pair.as_ref().map_or(Ok(()), |pair| pair.users.check())
+        self.replica_pair.as_ref().map_or(Ok(()), |pair| pair.clients.check())
     }
 
     /// Stops the clients and compares both disks.
@@ -71,13 +75,13 @@ impl ClusterSim {
         self.wait_for_replica_recovery()?;
         // Only write from now on, so that lost writes show up only in the disks' contents.
         if let Some(pair) = &mut self.replica_pair {
-            pair.users.only_write = true;
+            pair.clients.only_write = true;
         }
         self.exchange_messages_for(200 * MS)?;
         if let Some(pair) = &mut self.replica_pair {
-            pair.users.is_stopped = true;
+            pair.clients.is_stopped = true;
         }
-        self.until_replicas("some client I/O has not completed", |pair| pair.users.is_idle())?;
+        self.wait_for_replicas("some client I/O has not completed", |pair| pair.clients.is_idle())?;
         self.exchange_messages_for(200 * MS)?;
         self.replica_pair.as_mut().map_or(Ok(()), |pair| pair.compare())
     }

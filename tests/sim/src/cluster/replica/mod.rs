@@ -1,8 +1,8 @@
 //! Simulates a dual-primary replicated device on two of three nodes. The third node has no disk and only votes.
 //!
 //! ```text
-//!   users ─▶ replicator_cluster::ResourceGuard ─▶ replicator_peer::ReplicatedResource ─▶ disk, packets to the other node
-//!                     ▲ ClusterVerdict
+//!   clients ─▶ replicator_cluster::ResourceGuard ─▶ replicator_peer::ReplicatedResource ─▶ disk, packets to the other node
+//!                       ▲ ClusterVerdict
 //!   ha_node::Node ─ GroupEvent ─▶ replicator_cluster::ReplicaArbiter ─ messages ─▶ ha_node::Node
 //! ```
 //!
@@ -11,10 +11,10 @@
 //!
 //! | invariant | checked in | violated by |
 //! |---|---|---|
-//! | the clients of both nodes see one disk: no acknowledged write is lost, and no read returns stale data | `clients` | `AnswerLate` |
+//! | the clients of both nodes see one disk: no acknowledged write is lost, and no read returns stale data | `clients` | `CompleteWithoutLease` |
 //! | there is never a split brain | `node`, when the nodes refuse each other | `KeepPrimary` |
 //! | both disks are identical in the end | `final_checks` | `LoseCopy` |
-//! | both nodes are primary again after the faults have ended | `final_checks` | `LoseWord` |
+//! | both nodes are primary again after the faults have ended | `final_checks` | `LoseFenceVerdict` |
 
 mod clients;
 mod connection;
@@ -50,7 +50,7 @@ pub(super) enum ReplicaEvent {
     Connect,
     /// A node has finished its part of the handshake.
     Join { node: usize, connection: u32 },
-    /// The next packet on that socket arrives.
+    /// The next packet arrives on the data socket (if `data` is set) or on the meta socket.
     PacketArrived { to: usize, connection: u32, data: bool },
     /// The peer has closed the connection, and all earlier packets have been read.
     Closed { node: usize, connection: u32 },
@@ -70,7 +70,7 @@ pub(super) enum ListenerMessage {
 
 impl ReplicaEvent {
     /// Returns the node that must be running to process the event.
-    pub fn needs(&self) -> Option<NodeId> {
+    pub fn required_node(&self) -> Option<NodeId> {
         match self {
             ReplicaEvent::Connect => None,
             ReplicaEvent::Message { node, .. }
@@ -96,13 +96,13 @@ pub(super) struct ReplicaSharedState {
 pub(super) struct ReplicaSim {
     nodes: [ReplicaNode; 2],
     /// The connections that have at least one open end.
-    lines: BTreeMap<u32, ReplicaConnection>,
+    connections: BTreeMap<u32, ReplicaConnection>,
     /// The number of connections so far.
     count: u32,
     is_connect_scheduled: bool,
     /// No connection can be made before this time.
     cut_until: Mono,
-    users: ReplicaClients,
+    clients: ReplicaClients,
     /// The disks are new, and nothing has been written yet.
     is_new: bool,
     random: SeededRandom,
@@ -120,11 +120,11 @@ impl ReplicaSim {
         ReplicaSim {
             nodes: NODES
                 .map(|id| ReplicaNode::new(cluster.hosts[&id].clock(), random.next_u64(), is_volatile)),
-            lines: BTreeMap::new(),
+            connections: BTreeMap::new(),
             count: 0,
             is_connect_scheduled: false,
             cut_until: Mono::ZERO,
-            users: ReplicaClients::new(is_volatile),
+            clients: ReplicaClients::new(is_volatile),
             is_new: true,
             random,
         }
@@ -132,7 +132,7 @@ impl ReplicaSim {
 
     /// Whether a node is running and not paused.
     fn is_running(&self, cluster: &ClusterSim, node: usize) -> bool {
-        self.nodes[node].live.is_some() && cluster.hosts[&NODES[node]].paused <= cluster.now()
+        self.nodes[node].live.is_some() && cluster.hosts[&NODES[node]].paused_until <= cluster.now()
     }
 
     /// Runs both nodes until neither can make progress.
@@ -154,13 +154,13 @@ impl ReplicaSim {
     /// Returns when the next timer expires.
     fn next_deadline(&self, cluster: &ClusterSim) -> Mono {
         let of = |node: usize| {
-            let paused = Mono::from_nanos(cluster.hosts[&NODES[node]].paused);
-            self.nodes[node].next_deadline().max(paused)
+            let paused_until = Mono::from_nanos(cluster.hosts[&NODES[node]].paused_until);
+            self.nodes[node].next_deadline().max(paused_until)
         };
         of(0).min(of(1))
     }
 
-    fn happen(&mut self, cluster: &mut ClusterSim, event: ReplicaEvent) {
+    fn dispatch_event(&mut self, cluster: &mut ClusterSim, event: ReplicaEvent) {
         match event {
             ReplicaEvent::Message { node, incarnation, message } => {
                 if cluster.hosts[&NODES[node]].incarnation == incarnation {
@@ -168,11 +168,11 @@ impl ReplicaSim {
                 }
             }
             ReplicaEvent::Connect => self.connect(cluster),
-            ReplicaEvent::Join { node, connection: line } => self.join(cluster, node, line),
-            ReplicaEvent::PacketArrived { to, connection: line, data } => {
-                self.deliver_packet(cluster, to, line, data);
+            ReplicaEvent::Join { node, connection } => self.join(cluster, node, connection),
+            ReplicaEvent::PacketArrived { to, connection, data } => {
+                self.deliver_packet(cluster, to, connection, data);
             }
-            ReplicaEvent::Closed { node, connection: line } => self.closed(cluster, node, line),
+            ReplicaEvent::Closed { node, connection } => self.closed(cluster, node, connection),
             ReplicaEvent::ClientRequest(node) => self.issue_request(cluster, node),
             ReplicaEvent::Attach { node, incarnation } => {
                 if cluster.hosts[&NODES[node]].incarnation == incarnation {
@@ -186,7 +186,7 @@ impl ReplicaSim {
 
 impl ClusterSim {
     /// Calls the replica pair, if the scenario has one.
-    fn replicated<T>(&mut self, call: impl FnOnce(&mut ReplicaSim, &mut ClusterSim) -> T) -> Option<T> {
+    fn with_replicas<T>(&mut self, call: impl FnOnce(&mut ReplicaSim, &mut ClusterSim) -> T) -> Option<T> {
         let mut pair = self.replica_pair.take()?;
         let result = call(&mut pair, self);
         self.replica_pair = Some(pair);
@@ -203,27 +203,27 @@ impl ClusterSim {
     }
 
     /// Delivers an event to the pair. `None` means that a timer has expired.
-    pub(super) fn at_replica(&mut self, event: Option<ReplicaEvent>) {
-        self.replicated(|pair, cluster| match event {
-            Some(event) => pair.happen(cluster, event),
+    pub(super) fn handle_replica_event(&mut self, event: Option<ReplicaEvent>) {
+        self.with_replicas(|pair, cluster| match event {
+            Some(event) => pair.dispatch_event(cluster, event),
             None => pair.run_until_idle(cluster),
         });
     }
 
     /// Starts the replicator of a node whose host has booted.
-    pub(super) fn replica_starts(&mut self, id: NodeId) {
+    pub(super) fn start_replica(&mut self, id: NodeId) {
         let Some(node) = NODES.iter().position(|&n| n == id).filter(|_| self.replica_pair.is_some()) else {
             return;
         };
         self.with(id, |n, cx| n.join(cx, GROUP));
-        self.replicated(|pair, cluster| pair.start(cluster, node));
+        self.with_replicas(|pair, cluster| pair.start(cluster, node));
     }
 
     /// Stops the replicator of a node whose host has lost power.
     pub(super) fn stop_replica(&mut self, id: NodeId) {
         let Some(node) = NODES.iter().position(|&n| n == id) else { return };
         self.host_mut(id).replica_state = ReplicaSharedState::default();
-        self.replicated(|pair, cluster| pair.crash(cluster, node));
+        self.with_replicas(|pair, cluster| pair.crash(cluster, node));
     }
 
     /// Handles a group event on a node, and queues it for the listener thread.
@@ -249,7 +249,7 @@ impl ClusterSim {
         self.time.at(at, ClusterEvent::Replica(ReplicaEvent::Message { node, incarnation, message }));
     }
 
-    /// Whether a node may complete client requests now, as in `ha_engine::Group::may_act`.
+    /// Whether a node may complete client requests now, as in `ha_engine::Group::has_lease`.
     fn has_lease(&self, node: usize) -> bool {
         let host = &self.hosts[&NODES[node]];
         let until =

@@ -11,17 +11,17 @@ use replicator_cluster::{
 use replicator_kit::{InjectedFaults, SimReplica, create};
 use replicator_ondisk::{MetadataLayout, Superblock};
 use replicator_peer::state_rules::{FencingPolicy, UNCONFIGURED_STATE};
-use replicator_peer::{AdminAction, EngineAction, ReplicatedResource, VolumeConfig, VolumeEvent as Told};
+use replicator_peer::{AdminAction, EngineAction, ReplicatedResource, VolumeConfig, VolumeEvent};
 use replicator_wire::{ConnectionState as Conn, DiskState, ReplicaState};
 use world::disk::InFlightPolicy;
 use world::{FaultConfig, FaultDevice, RandomExt, SkewedClock};
 
-use super::connection::SocketKind;
+use super::connection::SocketPacket;
 use super::{ClusterSim, GROUP, ListenerMessage, Mutation, NODES, ReplicaEvent, ReplicaSim, us};
 use crate::Failure;
 
 const NAME: &str = "r0";
-/// The size of a disk's data area, which has more extents than the activity log has slots.
+/// The number of extents in a disk's data area. It exceeds the number of slots in the activity log.
 pub(super) const EXTENTS: u64 = 9;
 pub(super) const EXTENT: u64 = 4 << 20;
 /// The size of a disk's metadata area.
@@ -49,12 +49,14 @@ pub(super) struct RunningReplica {
     pub state_machine: SimReplica<LoseWrites>,
     pub guard: ResourceGuard,
     arbiter: ReplicaArbiter,
-    /// The established connection, the connection in handshake, and when the peer last replied.
+    /// The established connection.
     pub connection: Option<u32>,
-    pub greets: Option<u32>,
+    /// The connection whose handshake is in progress.
+    pub handshaking: Option<u32>,
+    /// When the peer last replied.
     pub last_reply_at: Mono,
     /// When the peer was last pinged.
-    pub listened: Mono,
+    pub pinged_at: Mono,
     /// When the guard was last polled.
     polled_at: Mono,
     has_failed: bool,
@@ -89,9 +91,10 @@ impl ReplicaNode {
     /// Returns when the node's next timer expires, in simulation time.
     pub fn next_deadline(&self) -> Mono {
         let Some(live) = &self.live else { return Mono::NEVER };
-        let own = live.state_machine.next_deadline().unwrap_or(Mono::NEVER).min(live.arbiter.next_deadline());
+        let deadline =
+            live.state_machine.next_deadline().unwrap_or(Mono::NEVER).min(live.arbiter.next_deadline());
         let guard = if live.guard.has_pending() { live.polled_at + RECHECK_INTERVAL } else { Mono::NEVER };
-        self.clock.global(own).min(guard).min(live.next_ping_at())
+        self.clock.global(deadline).min(guard).min(live.next_ping_at())
     }
 
     pub fn attach(&mut self, now: Mono) {
@@ -119,18 +122,18 @@ impl ReplicaSim {
     /// Starts a node as `Replicator::restore` does: the device is configured as before, and should become primary again.
     pub fn start(&mut self, cluster: &mut ClusterSim, node: usize) {
         let now = cluster.time.now();
-        let own = &mut self.nodes[node];
-        let local = own.clock.local(now);
-        own.disk.clear_all();
-        let state_machine = SimReplica::start(own.disk.clone(), config(), self.random.next_u64(), local);
+        let replica = &mut self.nodes[node];
+        let local = replica.clock.local(now);
+        replica.disk.clear_all();
+        let state_machine = SimReplica::start(replica.disk.clone(), config(), self.random.next_u64(), local);
         let mut live = RunningReplica {
             state_machine,
             guard: ResourceGuard::default(),
             arbiter: ReplicaArbiter::default(),
             connection: None,
-            greets: None,
+            handshaking: None,
             last_reply_at: now,
-            listened: now,
+            pinged_at: now,
             polled_at: now,
             has_failed: false,
         };
@@ -139,7 +142,7 @@ impl ReplicaSim {
         // The node's state from its previous run may be stale.
         live.state_machine.call(local, ReplicatedResource::force_demote);
         let actions = live.arbiter.register_resource(local, NAME, NODES[1 - node]);
-        own.live = Some(live);
+        replica.live = Some(live);
         self.execute_actions(cluster, node, actions);
         let after = self.random.time(us(100), us(5000));
         cluster.plan(after, ReplicaEvent::ClientRequest(node));
@@ -149,18 +152,18 @@ impl ReplicaSim {
         let Some(mut live) = self.nodes[node].live.take() else { return };
         live.state_machine.crash();
         self.nodes[node].disk.clear_all();
-        self.drop_connection(live.connection.or(live.greets), node);
-        self.users.mark_requests_lost(node);
+        self.drop_connection(live.connection.or(live.handshaking), node);
+        self.clients.mark_requests_lost(node);
         cluster.trace.log(cluster.time.now(), format_args!("replica {node}: off"));
     }
 
     /// Runs one loop iteration of a node. Returns whether it made progress.
     pub fn run_iteration(&mut self, cluster: &mut ClusterSim, node: usize) -> bool {
         let now = cluster.time.now();
-        let own = &mut self.nodes[node];
-        let local = own.clock.local(now);
-        let Some(live) = &mut own.live else { return false };
-        if cluster.mutation == Some(Mutation::LoseCopy) && node == 1 && self.users.only_write {
+        let replica = &mut self.nodes[node];
+        let local = replica.clock.local(now);
+        let Some(live) = &mut replica.live else { return false };
+        if cluster.mutation == Some(Mutation::LoseCopy) && node == 1 && self.clients.only_write {
             live.state_machine.faults = Some(LoseWrites);
         }
         let mut moved = live.state_machine.process_completions(local);
@@ -176,7 +179,7 @@ impl ReplicaSim {
             self.execute_engine_action(cluster, node, output);
         }
         self.execute_actions(cluster, node, actions);
-        self.listen(cluster, node);
+        self.ping_peer(cluster, node);
         self.poll_guard(cluster, node);
         moved
     }
@@ -205,13 +208,13 @@ impl ReplicaSim {
     fn execute_engine_action(&mut self, cluster: &mut ClusterSim, node: usize, output: EngineAction) {
         match output {
             EngineAction::Data { packet, payload, .. } => {
-                self.send(cluster, node, SocketKind::Data(packet, payload));
+                self.send(cluster, node, SocketPacket::Data(packet, payload));
             }
-            EngineAction::Meta { packet, .. } => self.send(cluster, node, SocketKind::Meta(packet)),
+            EngineAction::Meta { packet, .. } => self.send(cluster, node, SocketPacket::Meta(packet)),
             EngineAction::Finish { request, result, .. } => {
-                let may_act = cluster.has_lease(node);
+                let has_lease = cluster.has_lease(node);
                 let Some(live) = &mut self.nodes[node].live else { return request.abandon() };
-                if let Some((request, result)) = live.guard.deliver_or_hold(request, result, may_act) {
+                if let Some((request, result)) = live.guard.deliver_or_hold(request, result, has_lease) {
                     self.finish(cluster, node, request, result);
                 }
             }
@@ -227,12 +230,12 @@ impl ReplicaSim {
         }
     }
 
-    fn handle_event(&mut self, cluster: &mut ClusterSim, node: usize, event: &Told) {
+    fn handle_event(&mut self, cluster: &mut ClusterSim, node: usize, event: &VolumeEvent) {
         let now = cluster.time.now();
         cluster.trace.log(now, format_args!("replica {node}: {event:?}"));
         match event {
-            Told::FencePeer => cluster.queue_listener_message(node, ListenerMessage::AwaitingVerdict),
-            Told::State { new, .. }
+            VolumeEvent::FencePeer => cluster.queue_listener_message(node, ListenerMessage::AwaitingVerdict),
+            VolumeEvent::State { new, .. }
                 if self.is_new
                     && node == 0
                     && new.connection == Conn::Connected
@@ -242,17 +245,17 @@ impl ReplicaSim {
                 self.is_new = false;
                 self.nodes[node].call(now, |r, cx| r.run_admin_action(cx, 0, AdminAction::SkipInitialSync));
             }
-            Told::DiskFailed => {
+            VolumeEvent::DiskFailed => {
                 if let Some(live) = &mut self.nodes[node].live {
                     live.has_failed = true;
                 }
             }
-            Told::Detached => {
-                let own = &mut self.nodes[node];
-                own.disk.clear_all();
-                if own.live.as_mut().is_some_and(|live| std::mem::take(&mut live.has_failed)) {
+            VolumeEvent::Detached => {
+                let replica = &mut self.nodes[node];
+                replica.disk.clear_all();
+                if replica.live.as_mut().is_some_and(|live| std::mem::take(&mut live.has_failed)) {
                     // The failed disk does not return unchanged: data that was only in its cache is lost.
-                    own.disk.crash(InFlightPolicy::Drop);
+                    replica.disk.crash(InFlightPolicy::Drop);
                 }
                 let incarnation = cluster.hosts[&NODES[node]].incarnation;
                 let after = self.random.time(us(100_000), us(2_000_000));

@@ -34,7 +34,7 @@ pub(super) struct Activation {
 }
 
 impl VolumeSim {
-    pub fn go_on_with_activation(
+    pub fn handle_activation_event(
         &mut self,
         cluster: &mut ClusterSim,
         node: NodeId,
@@ -149,8 +149,8 @@ impl VolumeSim {
         activation: &mut Activation,
     ) {
         let Some((volume, _)) = activation.volume else { return };
-        let legal = self.check_not_active_elsewhere(cluster, node, volume);
-        cluster.check(legal);
+        let checked = self.check_not_active_elsewhere(cluster, node, volume);
+        cluster.check(checked);
         let found = self.disks.read();
         let table = found.group.lvs.iter().find(|lv| lv.uuid == volume).map(extents);
         if let (Some(live), Some(table)) = (self.nodes.get_mut(&node), table) {

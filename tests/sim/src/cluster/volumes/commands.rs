@@ -1,7 +1,7 @@
 //! Simulates commands that change the volume group, like lvcreate, lvextend, lvreduce and lvremove.
 //!
 //! ```text
-//!   lock ─▶ read ─▶ plan ─▶ ask(Suspend) ─▶ texts, headers, headers ─▶ ask(Reload) ─▶ unlock
+//!   lock ─▶ read ─▶ plan ─▶ broadcast Suspend ─▶ commit the metadata ─▶ broadcast Reload ─▶ unlock
 //! ```
 
 use std::collections::BTreeSet;
@@ -48,20 +48,21 @@ pub(super) struct Command {
     step: CommandStep,
     /// The command's locks, starting with the volume group's.
     locks: Vec<u64>,
-    /// The metadata that was read, and the metadata to be written.
+    /// The metadata that was read.
     current: Option<Rc<ParsedMetadata>>,
+    /// The metadata to be written.
     next: Option<VolumeGroup>,
     /// The last request that was sent to all nodes.
     request_id: Option<u64>,
     commit: Option<MetadataCommit>,
     /// The writes in flight.
-    open: BTreeSet<u64>,
+    writes_in_flight: BTreeSet<u64>,
     /// The new metadata has been committed.
     is_committed: bool,
 }
 
 impl VolumeSim {
-    pub fn go_on_with_command(&mut self, cluster: &mut ClusterSim, node: NodeId, event: ClientEvent) {
+    pub fn handle_command_event(&mut self, cluster: &mut ClusterSim, node: NodeId, event: ClientEvent) {
         let command = self.nodes.get_mut(&node).and_then(|live| live.command.take());
         let command = match (command, event) {
             (None, ClientEvent::Timer) => self.begin_command(cluster, node),
@@ -86,7 +87,7 @@ impl VolumeSim {
             next: None,
             request_id: None,
             commit: None,
-            open: BTreeSet::new(),
+            writes_in_flight: BTreeSet::new(),
             is_committed: false,
         })
     }
@@ -147,8 +148,8 @@ impl VolumeSim {
                 self.commit(cluster, node, &mut command);
             }
             (CommandStep::Writes, ClientEvent::WriteCompleted(number, true)) => {
-                command.open.remove(number);
-                if command.open.is_empty() {
+                command.writes_in_flight.remove(number);
+                if command.writes_in_flight.is_empty() {
                     self.write_next_step(cluster, node, &mut command);
                 }
             }
@@ -159,8 +160,8 @@ impl VolumeSim {
                 if command.request_id == Some(*request_id) =>
             {
                 if command.is_committed {
-                    let legal = self.all_have(cluster, &command);
-                    cluster.check(legal);
+                    let checked = self.check_tables_current(cluster, &command);
+                    cluster.check(checked);
                     self.changes += 1;
                 }
                 self.finish_command(cluster, node, &mut command);
@@ -195,12 +196,12 @@ impl VolumeSim {
         let names: Vec<&str> = group.lvs.iter().map(|lv| lv.name.as_str()).collect();
         let name =
             names.get(self.random.below(names.len().max(1) as u64) as usize).copied().unwrap_or("none");
-        let what = self.random.below(10);
+        let choice = self.random.below(10);
         let mut context = ChangeContext::new(&mut self.random, 1, "web1");
-        let next: ChangeResult = match what {
+        let next: ChangeResult = match choice {
             _ if names.len() < 2 => create(group, &CreateLv::linear(group, size), &mut context),
             0..3 if names.len() < VOLUMES_MAX => {
-                let layout = if what == 0 {
+                let layout = if choice == 0 {
                     LvLayout::Striped { stripes: 2, stripe_size: 128 }
                 } else {
                     LvLayout::LINEAR
@@ -291,7 +292,7 @@ impl VolumeSim {
             for (offset, bytes) in [(write.offset, one), (write.offset + first as u64, other)] {
                 if !bytes.is_empty() {
                     let bytes = WritePayload::Text { device: write.device, offset, bytes: bytes.to_vec() };
-                    command.open.extend(self.write(cluster, node, bytes));
+                    command.writes_in_flight.extend(self.write(cluster, node, bytes));
                 }
             }
         }
@@ -316,7 +317,7 @@ impl VolumeSim {
     }
 
     /// Checks that every node that can still write has tables that match the on-disk metadata.
-    fn all_have(&self, cluster: &ClusterSim, command: &Command) -> Result<(), Failure> {
+    fn check_tables_current(&self, cluster: &ClusterSim, command: &Command) -> Result<(), Failure> {
         let group = &self.disks.read().group;
         if command.next.as_ref().is_some_and(|next| next.seqno < group.seqno) {
             // The command's node was paused before reading the replies, and was fenced. The disks hold a later change that is yet

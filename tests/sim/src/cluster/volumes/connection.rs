@@ -14,15 +14,17 @@ use crate::Failure;
 
 /// The delay before reconnecting to an unreachable node.
 const RECONNECT_DELAY: Duration = Duration::from_millis(500);
-/// The retransmission interval, and the time after which the connection breaks.
+/// The retransmission interval.
 const RETRANSMIT_INTERVAL: Duration = Duration::from_millis(40);
+/// The time without any delivery after which the connection breaks.
 const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// One connection.
 struct DlmConnection {
     ends: [NodeId; 2],
-    /// The frames in flight to each end, and the arrival time of the last of them.
-    flight: [VecDeque<Vec<u8>>; 2],
+    /// The frames in flight to each end.
+    in_flight: [VecDeque<Vec<u8>>; 2],
+    /// The arrival time of the last frame at each end.
     last: [Mono; 2],
     /// Since when the network has failed to deliver.
     stalled_since: Option<Mono>,
@@ -41,20 +43,20 @@ pub(super) struct DlmConnections {
     /// No connection can be made before this time.
     cut_until: Mono,
     /// If the sender is ahead of the receiver, close the connection instead of reading the frame later.
-    is_impatient: bool,
+    closes_on_early_frame: bool,
 }
 
 impl DlmConnections {
     /// Creates an empty set of connections.
-    pub fn new(is_impatient: bool) -> DlmConnections {
-        DlmConnections { is_impatient, ..DlmConnections::default() }
+    pub fn new(closes_on_early_frame: bool) -> DlmConnections {
+        DlmConnections { closes_on_early_frame, ..DlmConnections::default() }
     }
 }
 
 impl VolumeSim {
-    fn carries(&mut self, cluster: &ClusterSim, from: NodeId, to: NodeId) -> bool {
+    fn can_deliver(&mut self, cluster: &ClusterSim, from: NodeId, to: NodeId) -> bool {
         let now = cluster.time.now();
-        now >= self.lines.cut_until
+        now >= self.connections.cut_until
             && !cluster.net.delivery_delays(now, from, to, 0, &mut self.random).is_empty()
     }
 
@@ -76,9 +78,9 @@ impl VolumeSim {
 
     pub fn connect(&mut self, cluster: &mut ClusterSim, node: NodeId, peer: NodeId) {
         let peer_incarnation = self.nodes.get(&peer).map(|live| live.incarnation);
-        let is_awake = cluster.hosts[&peer].paused <= cluster.now();
-        let reaches = self.carries(cluster, node, peer) && self.carries(cluster, peer, node);
-        let line = self.number();
+        let is_awake = cluster.hosts[&peer].paused_until <= cluster.now();
+        let reaches = self.can_deliver(cluster, node, peer) && self.can_deliver(cluster, peer, node);
+        let connection = self.number();
         let Some(live) = self.nodes.get_mut(&node) else { return };
         let Some(incarnation) = peer_incarnation.filter(|_| is_awake && reaches) else {
             live.connecting.remove(&peer);
@@ -93,33 +95,35 @@ impl VolumeSim {
             return;
         };
         live.connecting.remove(&peer);
-        let (flight, last) = Default::default();
-        self.lines.all.insert(line, DlmConnection { ends: [node, peer], flight, last, stalled_since: None });
+        let (in_flight, last) = Default::default();
+        self.connections
+            .all
+            .insert(connection, DlmConnection { ends: [node, peer], in_flight, last, stalled_since: None });
         let after = self.random.time(us(50), us(5000));
         cluster.schedule_volume_event(
             after,
-            VolumeEvent::Accept { node: peer, incarnation, peer: node, connection: line },
+            VolumeEvent::Accept { node: peer, incarnation, peer: node, connection },
         );
-        self.establish(cluster, node, peer, line);
+        self.establish(cluster, node, peer, connection);
     }
 
-    /// The called node accepts the connection.
-    pub fn accept(&mut self, cluster: &mut ClusterSim, node: NodeId, peer: NodeId, line: u64) {
-        if self.lines.all.contains_key(&line) {
-            self.establish(cluster, node, peer, line);
+    /// Accepts a connection that `peer` initiated.
+    pub fn accept(&mut self, cluster: &mut ClusterSim, node: NodeId, peer: NodeId, connection: u64) {
+        if self.connections.all.contains_key(&connection) {
+            self.establish(cluster, node, peer, connection);
         }
     }
 
-    fn establish(&mut self, cluster: &mut ClusterSim, node: NodeId, peer: NodeId, line: u64) {
+    fn establish(&mut self, cluster: &mut ClusterSim, node: NodeId, peer: NodeId, connection: u64) {
         if let Some(old) = self.nodes.get(&node).and_then(|live| live.links.get(&peer)).copied() {
             self.handle_connection_closed(cluster, node, peer);
             self.break_connection(cluster, old);
         }
         cluster
             .trace
-            .log(cluster.time.now(), format_args!("{node}: connection {line} to {peer} established"));
+            .log(cluster.time.now(), format_args!("{node}: connection {connection} to {peer} established"));
         let Some(live) = self.nodes.get_mut(&node) else { return };
-        live.links.insert(peer, line);
+        live.links.insert(peer, connection);
         let unsent = live.unsent.remove(&peer).unwrap_or_default();
         unsent.into_iter().for_each(|frame| self.send(cluster, node, peer, frame));
     }
@@ -132,13 +136,13 @@ impl VolumeSim {
         };
         let frame = self.distort(cluster.mutation, frame);
         // The connection may already have broken.
-        let Some(line) = self.lines.all.get_mut(&number) else { return };
+        let Some(connection) = self.connections.all.get_mut(&number) else { return };
         let usual = self.random.time(us(30), us(600));
         let after = if self.random.one_in(50) { usual * 40 } else { usual };
-        let end = line.endpoint_index(to);
-        let at = line.last[end].max(cluster.time.now() + after);
-        line.last[end] = at;
-        line.flight[end].push_back(frame);
+        let end = connection.endpoint_index(to);
+        let at = connection.last[end].max(cluster.time.now() + after);
+        connection.last[end] = at;
+        connection.in_flight[end].push_back(frame);
         cluster
             .time
             .at(at, super::ClusterEvent::Volumes(VolumeEvent::FrameArrived { to, from, connection: number }));
@@ -147,19 +151,20 @@ impl VolumeSim {
     pub fn deliver_frame(&mut self, cluster: &mut ClusterSim, to: NodeId, from: NodeId, number: u64) {
         let Some(live) = self.nodes.get(&to) else { return };
         let link = live.links.get(&from).copied();
-        if !self.lines.all.contains_key(&number) || link.is_some_and(|link| link > number) {
+        if !self.connections.all.contains_key(&number) || link.is_some_and(|link| link > number) {
             return;
         }
-        let reads = link == Some(number) && (self.lines.is_impatient || live.dlm.can_accept_frames(from));
+        let reads = link == Some(number)
+            && (self.connections.closes_on_early_frame || live.dlm.can_accept_frames(from));
         if !reads {
             // The receiver has not accepted the connection yet, or must first receive the events that the sender has seen.
             return cluster
                 .schedule_volume_event(us(1000), VolumeEvent::FrameArrived { to, from, connection: number });
         }
-        let (now, carries) = (cluster.time.now(), self.carries(cluster, from, to));
-        let Some(line) = self.lines.all.get_mut(&number) else { return };
-        if !carries {
-            if now.since(*line.stalled_since.get_or_insert(now)) > STALL_TIMEOUT {
+        let (now, can_deliver) = (cluster.time.now(), self.can_deliver(cluster, from, to));
+        let Some(connection) = self.connections.all.get_mut(&number) else { return };
+        if !can_deliver {
+            if now.since(*connection.stalled_since.get_or_insert(now)) > STALL_TIMEOUT {
                 return self.break_connection(cluster, number);
             }
             return cluster.schedule_volume_event(
@@ -167,9 +172,9 @@ impl VolumeSim {
                 VolumeEvent::FrameArrived { to, from, connection: number },
             );
         }
-        line.stalled_since = None;
-        let end = line.endpoint_index(to);
-        let Some(frame) = line.flight[end].pop_front() else { return };
+        connection.stalled_since = None;
+        let end = connection.endpoint_index(to);
+        let Some(frame) = connection.in_flight[end].pop_front() else { return };
         cluster.trace_event("frame", &[u64::from(from.0), u64::from(to.0), frame.len() as u64]);
         if let Some(Err(error)) = self.call_locks(cluster, to, |dlm, now| dlm.handle_frame(now, from, &frame))
         {
@@ -183,8 +188,10 @@ impl VolumeSim {
 
     /// Breaks a connection. Frames in flight are lost, and each end notices later.
     fn break_connection(&mut self, cluster: &mut ClusterSim, number: u64) {
-        let Some(line) = self.lines.all.remove(&number) else { return };
-        for (node, peer) in [(line.ends[0], line.ends[1]), (line.ends[1], line.ends[0])] {
+        let Some(connection) = self.connections.all.remove(&number) else { return };
+        for (node, peer) in
+            [(connection.ends[0], connection.ends[1]), (connection.ends[1], connection.ends[0])]
+        {
             let most = if self.random.one_in(8) { 2_000_000 } else { 60_000 };
             let after = self.random.time(us(10), us(most));
             cluster.schedule_volume_event(after, VolumeEvent::Notice { node, peer, connection: number });
@@ -193,13 +200,13 @@ impl VolumeSim {
 
     /// Breaks all connections of a node.
     pub fn break_all_connections(&mut self, cluster: &mut ClusterSim, node: NodeId) {
-        let affected = self.lines.all.iter().filter(|(_, line)| line.ends.contains(&node));
+        let affected = self.connections.all.iter().filter(|(_, connection)| connection.ends.contains(&node));
         let affected: Vec<u64> = affected.map(|(number, _)| *number).collect();
         affected.into_iter().for_each(|number| self.break_connection(cluster, number));
     }
 
-    pub fn notice(&mut self, cluster: &mut ClusterSim, node: NodeId, peer: NodeId, line: u64) {
-        if self.nodes.get(&node).is_some_and(|live| live.links.get(&peer) == Some(&line)) {
+    pub fn notice(&mut self, cluster: &mut ClusterSim, node: NodeId, peer: NodeId, connection: u64) {
+        if self.nodes.get(&node).is_some_and(|live| live.links.get(&peer) == Some(&connection)) {
             self.handle_connection_closed(cluster, node, peer);
         }
     }
@@ -243,8 +250,8 @@ impl VolumeSim {
 impl ClusterSim {
     /// Breaks the connections of a node's lock manager, and blocks all new connections for `time`.
     pub(in crate::cluster) fn cut_dlm_connections(&mut self, node: NodeId, time: Duration) {
-        self.clustered(|volumes, cluster| {
-            volumes.lines.cut_until = cluster.time.now() + time;
+        self.with_volumes(|volumes, cluster| {
+            volumes.connections.cut_until = cluster.time.now() + time;
             volumes.break_all_connections(cluster, node);
         });
     }

@@ -164,17 +164,17 @@ fn scan(disk: &BTreeMap<u64, Sector>) -> Option<FoundPv> {
 /// Parses the disks, and checks that a reader finds exactly one unambiguous volume group.
 fn find(sectors: &[BTreeMap<u64, Sector>]) -> Result<ParsedMetadata, Failure> {
     let devices: Vec<Option<FoundPv>> = sectors.iter().map(scan).collect();
-    let survey = AssembledGroups::of(&devices);
+    let assembled = AssembledGroups::of(&devices);
     let is_corrupt =
         |fault: &AreaFault| !matches!(fault, AreaFault::Stale { .. } | AreaFault::Unfinished { .. });
-    let of_groups = survey.groups.iter().flat_map(|group| &group.findings);
+    let of_groups = assembled.groups.iter().flat_map(|group| &group.findings);
     if let Some(problem) =
-        survey.orphan_findings.iter().chain(of_groups).find(|finding| is_corrupt(&finding.fault))
+        assembled.orphan_findings.iter().chain(of_groups).find(|finding| is_corrupt(&finding.fault))
     {
         fail!("a metadata scan found a problem on disk {}: {}", problem.at.device, problem.fault);
     }
-    let [found] = &survey.groups[..] else {
-        fail!("a metadata scan found {} volume groups", survey.groups.len());
+    let [found] = &assembled.groups[..] else {
+        fail!("a metadata scan found {} volume groups", assembled.groups.len());
     };
     let group = found.group.clone();
     let owned_extents =

@@ -17,21 +17,22 @@ pub(super) struct VolumeEngine {
     pub tasks: VecDeque<(Option<BroadcastId>, VolumeTask)>,
     /// The number of the first task, if it has started.
     started_task: Option<u64>,
-    /// The suspended volumes, and whether all volumes are suspended.
+    /// The UUIDs of the suspended volumes.
     suspended: Vec<String>,
-    all_wait: bool,
+    /// Whether all volumes are suspended.
+    all_suspended: bool,
     /// The table of each active volume.
     pub tables: BTreeMap<Uuid, Vec<Extent>>,
 }
 
 impl VolumeEngine {
     pub fn is_suspended(&self, volume: Uuid) -> bool {
-        self.all_wait || self.suspended.contains(&volume.to_string())
+        self.all_suspended || self.suspended.contains(&volume.to_string())
     }
 
     /// Whether no task is queued and no volume is suspended.
     pub fn is_idle(&self) -> bool {
-        self.tasks.is_empty() && !self.all_wait && self.suspended.is_empty()
+        self.tasks.is_empty() && !self.all_suspended && self.suspended.is_empty()
     }
 }
 
@@ -45,7 +46,7 @@ impl VolumeSim {
         if let VolumeTask::Suspend { volumes, .. } = first {
             let skips = cluster.mutation == Some(Mutation::SkipSuspend);
             if engine.started_task.is_none() && !skips {
-                engine.all_wait |= volumes.is_empty();
+                engine.all_suspended |= volumes.is_empty();
                 engine.suspended.extend_from_slice(volumes);
             }
             engine.started_task = Some(task);
@@ -82,7 +83,7 @@ impl VolumeSim {
             }
             None => false,
         });
-        engine.all_wait = false;
+        engine.all_suspended = false;
         engine.suspended.clear();
         self.finish_task(cluster, node);
     }

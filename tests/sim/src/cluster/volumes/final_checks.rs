@@ -15,13 +15,13 @@ const PROGRESS_MIN: u32 = 10;
 impl VolumeSim {
     /// Describes any work that has not finished yet.
     fn describe_unfinished_work(&mut self) -> Option<String> {
-        if let Some((token, own)) = self.locks.all.first_key_value() {
-            return Some(format!("lock {token} still exists: {own:?}"));
+        if let Some((token, lock)) = self.locks.all.first_key_value() {
+            return Some(format!("lock {token} still exists: {lock:?}"));
         }
         for (node, live) in &mut self.nodes {
             let counts = live.dlm.lockspace(LOCKSPACE).map(|space| Lockspace::counts(space));
-            let (locks, own, _) = counts.unwrap_or_default();
-            if locks + own > 0 {
+            let (locks, local_locks, _) = counts.unwrap_or_default();
+            if locks + local_locks > 0 {
                 return Some(format!("node {node} still has {locks} locks"));
             }
             let (.., change) = live.dlm.list().into_iter().next()?;
@@ -41,7 +41,7 @@ impl VolumeSim {
 
     /// Collects each node's explanation of why a lock is not granted.
     fn explain(&mut self, cluster: &ClusterSim) -> String {
-        let Some(name) = self.locks.all.first_key_value().map(|(_, own)| own.name.clone()) else {
+        let Some(name) = self.locks.all.first_key_value().map(|(_, lock)| lock.name.clone()) else {
             return String::new();
         };
         let nodes: Vec<NodeId> = self.nodes.keys().copied().collect();
@@ -54,14 +54,14 @@ impl VolumeSim {
 
 impl ClusterSim {
     /// Checks that all clients are served again, finish their work and leave nothing behind.
-    pub(in crate::cluster) fn volumes_come_to_rest(&mut self) -> Result<(), Failure> {
+    pub(in crate::cluster) fn quiesce_volumes(&mut self) -> Result<(), Failure> {
         let Some(volumes) = &mut self.volumes else { return Ok(()) };
         (volumes.changes, volumes.activations) = (0, 0);
         let end = self.now() + PROGRESS_TIMEOUT;
         while self.volumes.as_ref().is_some_and(|v| v.changes.min(v.activations) < PROGRESS_MIN) {
             if self.now() >= end {
                 let explanation =
-                    self.clustered(|volumes, cluster| volumes.explain(cluster)).unwrap_or_default();
+                    self.with_volumes(|volumes, cluster| volumes.explain(cluster)).unwrap_or_default();
                 fail!(
                     "{} s after the last fault, volume clients are still waiting{explanation}",
                     PROGRESS_TIMEOUT / S
@@ -75,7 +75,7 @@ impl ClusterSim {
         {
             if self.now() >= end {
                 let explanation =
-                    self.clustered(|volumes, cluster| volumes.explain(cluster)).unwrap_or_default();
+                    self.with_volumes(|volumes, cluster| volumes.explain(cluster)).unwrap_or_default();
                 fail!(
                     "{} s after they stopped starting new work, volume clients are still waiting: {pending}{explanation}",
                     PROGRESS_TIMEOUT / S

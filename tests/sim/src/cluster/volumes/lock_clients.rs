@@ -20,7 +20,7 @@ pub(super) struct LockClient {
 }
 
 impl VolumeSim {
-    pub fn go_on_with_other(
+    pub fn handle_lock_client_event(
         &mut self,
         cluster: &mut ClusterSim,
         node: NodeId,

@@ -6,7 +6,7 @@ use std::time::Duration;
 use base::{Mono, NodeId, NodeIncarnation};
 use clvm_cluster::{BroadcastAction, Broadcaster};
 use clvm_metadata::Uuid;
-use ha_dlm::{Dlm, LockEvent as Heard, Lockspace};
+use ha_dlm::{Dlm, LockEvent, Lockspace};
 use ha_node::group::{GroupEvent, GroupSendError};
 use world::RandomExt;
 
@@ -28,9 +28,11 @@ pub(super) struct RunningNode {
     pub dlm: Dlm,
     pub broadcaster: Broadcaster,
     pub engine: VolumeEngine,
-    /// The connections to other lock managers, the pending connection attempts, and the frames that wait for a connection.
+    /// The connections to other lock managers.
     pub links: BTreeMap<NodeId, u64>,
+    /// The peers with a pending connection attempt.
     pub connecting: BTreeSet<NodeId>,
+    /// The frames that wait for a connection.
     pub unsent: BTreeMap<NodeId, Vec<Vec<u8>>>,
     /// The messages waiting to be sent to the groups.
     outbox: VecDeque<(NodeThread, Vec<u8>)>,
@@ -39,7 +41,7 @@ pub(super) struct RunningNode {
     pub writes_in_flight: BTreeMap<u64, Option<Uuid>>,
     /// Whether each thread was told to release its state and has not done so yet.
     must_release: [bool; 2],
-    /// Whether each thread will get no more events after that, because its node is leaving the cluster.
+    /// Whether each thread will get no more events after it has released its state, because its node is leaving the cluster.
     is_leaving: [bool; 2],
     pub command: Option<Command>,
     pub activations: [Option<Activation>; ACTIVATIONS],
@@ -293,13 +295,13 @@ impl VolumeSim {
         }
     }
 
-    fn handle_dlm_event(&mut self, cluster: &mut ClusterSim, node: NodeId, event: Heard) {
+    fn handle_dlm_event(&mut self, cluster: &mut ClusterSim, node: NodeId, event: LockEvent) {
         match event {
-            Heard::Done(done) => self.done(cluster, node, &done),
-            Heard::Joined => self.joined(cluster, node),
-            Heard::Lost { .. } => {
-                let legal = self.locks.mark_locks_lost(node);
-                cluster.check(legal);
+            LockEvent::Done(done) => self.done(cluster, node, &done),
+            LockEvent::Joined => self.joined(cluster, node),
+            LockEvent::Lost { .. } => {
+                let checked = self.locks.mark_locks_lost(node);
+                cluster.check(checked);
                 let Some(live) = self.nodes.get_mut(&node) else { return };
                 live.is_joined = false;
                 live.must_release[NodeThread::Locks as usize] = true;
@@ -313,12 +315,12 @@ impl VolumeSim {
                 all.into_iter().for_each(|client| self.schedule_client_step(cluster, node, client, 20_000));
                 self.release(cluster, node);
             }
-            Heard::Deadlock(cycle) => {
+            LockEvent::Deadlock(cycle) => {
                 cluster.check(Err(crate::Failure(format!(
                     "a deadlock was reported although there is none: {cycle:?}"
                 ))));
             }
-            Heard::Blocks { .. } | Heard::Retired => {}
+            LockEvent::Blocks { .. } | LockEvent::Retired => {}
         }
     }
 

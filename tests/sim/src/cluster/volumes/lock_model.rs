@@ -70,8 +70,9 @@ struct ValueBlockHistory {
     used: Mono,
     /// The number of values that may have been forgotten, because the resource was unused for a long time.
     forgettable_count: usize,
-    /// The last lock granted in a mode that relies on the value, and the value that its holder wrote after it was fenced.
+    /// The last lock granted in a mode that relies on the value.
     granted: u64,
+    /// The value that the holder of `granted` wrote after it was fenced.
     late_value: Option<u64>,
 }
 
@@ -86,11 +87,11 @@ pub(super) struct LockModel {
 impl LockModel {
     /// Removes a node's locks once the work that relied on them has stopped.
     pub fn remove_locks(&mut self, node: NodeId, only_lost: bool) {
-        self.all.retain(|_, own| own.node != node || only_lost && own.state != ClientLockState::Lost);
+        self.all.retain(|_, lock| lock.node != node || only_lost && lock.state != ClientLockState::Lost);
     }
 
     /// Records a grant or release. The value of a resource that was unused for a long time may have been forgotten.
-    fn uses(&mut self, now: Mono, name: &str) {
+    fn record_use(&mut self, now: Mono, name: &str) {
         let values = self.values.entry(name.to_owned()).or_default();
         if now.since(values.used) >= RESOURCE_RETENTION {
             values.forgettable_count = values.all.len();
@@ -105,11 +106,11 @@ impl LockModel {
 
     /// Marks all of a node's locks as lost. Its pending requests must have completed before.
     pub fn mark_locks_lost(&mut self, node: NodeId) -> Result<(), Failure> {
-        for (token, own) in self.all.iter_mut().filter(|(_, own)| own.node == node) {
-            if matches!(own.state, ClientLockState::Requested { .. } | ClientLockState::Releasing) {
-                fail!("node {node} lost its locks, but request {token} for {} never completed", own.name);
+        for (token, lock) in self.all.iter_mut().filter(|(_, lock)| lock.node == node) {
+            if matches!(lock.state, ClientLockState::Requested { .. } | ClientLockState::Releasing) {
+                fail!("node {node} lost its locks, but request {token} for {} never completed", lock.name);
             }
-            own.state = ClientLockState::Lost;
+            lock.state = ClientLockState::Lost;
         }
         Ok(())
     }
@@ -145,7 +146,7 @@ impl VolumeSim {
         let (incarnation, writer, now) =
             (live.incarnation, live.active_incarnation.clone()?, cluster.time.now());
         let state = ClientLockState::Requested { may_queue: !flags.has(Flags::NOQUEUE) };
-        let own = ClientLock {
+        let lock = ClientLock {
             node,
             incarnation,
             holder: writer,
@@ -155,14 +156,14 @@ impl VolumeSim {
             id: None,
             state,
         };
-        self.locks.all.insert(token, own);
+        self.locks.all.insert(token, lock);
         let flags = flags | Flags::VALBLK;
         let request = LockRequest { name: name.as_bytes(), mode, flags, pid: client.pid(), token };
         cluster.trace.log(now, format_args!("{node}: {client:?} requests {mode:?} on {name}: {token}"));
         match self.query_locks(cluster, node, |space, now| space.lock(now, &request)) {
             Some(Ok(LockReply::Done(done))) => self.done(cluster, node, &done),
             Some(Ok(LockReply::Pending(id))) => {
-                self.locks.all.entry(token).and_modify(|own| own.id = Some(id));
+                self.locks.all.entry(token).and_modify(|lock| lock.id = Some(id));
             }
             _ => {
                 self.locks.all.remove(&token);
@@ -174,22 +175,23 @@ impl VolumeSim {
 
     /// Releases a client's lock, and optionally writes the value block.
     pub fn unlock(&mut self, cluster: &mut ClusterSim, node: NodeId, token: u64, value: Option<u64>) {
-        let held = |own: &&ClientLock| own.state == ClientLockState::Held;
-        let Some((own, id)) = self.locks.all.get(&token).filter(held).and_then(|own| Some((own, own.id?)))
+        let held = |lock: &&ClientLock| lock.state == ClientLockState::Held;
+        let Some((lock, id)) =
+            self.locks.all.get(&token).filter(held).and_then(|lock| Some((lock, lock.id?)))
         else {
             return;
         };
         // A value from a node that does not know it was fenced is ignored, unless it reaches a master that does not know either.
-        let is_over = self.is_incarnation_defunct(cluster, (node, own.incarnation, &own.holder));
-        let Some(own) = self.locks.all.get_mut(&token) else { return };
-        own.state = ClientLockState::Releasing;
-        let value = value.filter(|_| own.mode.writes());
-        let by = (node, own.incarnation, own.holder.clone());
+        let is_defunct = self.is_incarnation_defunct(cluster, (node, lock.incarnation, &lock.holder));
+        let Some(lock) = self.locks.all.get_mut(&token) else { return };
+        lock.state = ClientLockState::Releasing;
+        let value = value.filter(|_| lock.mode.writes());
+        let by = (node, lock.incarnation, lock.holder.clone());
         let now = cluster.time.now();
         cluster.trace.log(now, format_args!("{node}: releases {token}, {value:?}"));
-        let values = self.locks.values.entry(own.name.clone()).or_default();
-        values.all.extend(value.filter(|_| !is_over).map(|value| (value, Some(by))));
-        if is_over && values.granted == token {
+        let values = self.locks.values.entry(lock.name.clone()).or_default();
+        values.all.extend(value.filter(|_| !is_defunct).map(|value| (value, Some(by))));
+        if is_defunct && values.granted == token {
             values.late_value = value;
         }
         let value = value.map(bytes);
@@ -209,8 +211,8 @@ impl VolumeSim {
     pub fn done(&mut self, cluster: &mut ClusterSim, node: NodeId, done: &Completion) {
         let twice = cluster.mutation == Some(Mutation::AnswerTwice) && self.random.one_in(20);
         for _ in 0..=u32::from(twice) {
-            let legal = self.check_completion(cluster, node, done);
-            cluster.check(legal);
+            let checked = self.check_completion(cluster, node, done);
+            cluster.check(checked);
         }
     }
 
@@ -222,27 +224,27 @@ impl VolumeSim {
     ) -> Result<(), Failure> {
         let (token, now) = (done.token, cluster.time.now());
         cluster.trace.log(now, format_args!("{node}: {token} completed with {:?}", done.status));
-        let Some(own) = self.locks.all.get_mut(&token).filter(|own| own.node == node) else {
+        let Some(lock) = self.locks.all.get_mut(&token).filter(|lock| lock.node == node) else {
             fail!("node {node} received a second completion for request {token}: {:?}", done.status);
         };
-        let (client, name) = (own.client, own.name.clone());
-        let event = match (own.state, done.status) {
-            (ClientLockState::Requested { .. }, LockStatus::Granted) if done.mode == Some(own.mode) => {
-                (own.state, own.id) = (ClientLockState::Held, Some(done.lock));
-                let own = own.clone();
-                if self.is_incarnation_defunct(cluster, (node, own.incarnation, &own.holder)) {
+        let (client, name) = (lock.client, lock.name.clone());
+        let event = match (lock.state, done.status) {
+            (ClientLockState::Requested { .. }, LockStatus::Granted) if done.mode == Some(lock.mode) => {
+                (lock.state, lock.id) = (ClientLockState::Held, Some(done.lock));
+                let lock = lock.clone();
+                if self.is_incarnation_defunct(cluster, (node, lock.incarnation, &lock.holder)) {
                     // The lock was granted before the node was fenced, and the node does not know about the fencing.
                     ClientEvent::Granted(None)
                 } else {
-                    self.locks.uses(now, &name);
-                    self.excludes(cluster, &own)?;
-                    if let Some(values) = self.locks.values.get_mut(&name).filter(|_| own.mode > Mode::Cr) {
+                    self.locks.record_use(now, &name);
+                    self.check_compatible(cluster, &lock)?;
+                    if let Some(values) = self.locks.values.get_mut(&name).filter(|_| lock.mode > Mode::Cr) {
                         let arrived =
                             values.late_value.take().filter(|late| done.value == Some(bytes(*late)));
                         values.all.extend(arrived.map(|late| (late, None)));
                         values.granted = token;
                     }
-                    ClientEvent::Granted(self.value(cluster, &own, done)?)
+                    ClientEvent::Granted(self.check_value_block(cluster, &lock, done)?)
                 }
             }
             (ClientLockState::Requested { may_queue: false }, LockStatus::WouldBlock) => {
@@ -251,7 +253,7 @@ impl VolumeSim {
             }
             (ClientLockState::Releasing, LockStatus::Unlocked) => {
                 self.locks.all.remove(&token);
-                self.locks.uses(now, &name);
+                self.locks.record_use(now, &name);
                 let values = self.locks.values.entry(name).or_default();
                 let is_own = |by: &mut Option<WriterId>| by.as_ref().is_some_and(|by| by.0 == node);
                 values
@@ -296,26 +298,26 @@ impl VolumeSim {
     }
 
     /// Checks that no other client holds an incompatible lock.
-    fn excludes(&self, cluster: &ClusterSim, own: &ClientLock) -> Result<(), Failure> {
-        for other in self.locks.all.values().filter(|other| other.name == own.name) {
+    fn check_compatible(&self, cluster: &ClusterSim, lock: &ClientLock) -> Result<(), Failure> {
+        for other in self.locks.all.values().filter(|other| other.name == lock.name) {
             let is_held = matches!(other.state, ClientLockState::Held | ClientLockState::Lost);
-            let key = |own: &ClientLock| (own.node, own.client);
-            if !is_held || key(other) == key(own) || other.mode.is_compatible(own.mode) {
+            let key = |lock: &ClientLock| (lock.node, lock.client);
+            if !is_held || key(other) == key(lock) || other.mode.is_compatible(lock.mode) {
                 continue;
             }
-            let (node, mode, name) = (other.node, other.mode, &own.name);
+            let (node, mode, name) = (other.node, other.mode, &lock.name);
             if other.state == ClientLockState::Held && cluster.has_lock_lease(node) {
                 fail!(
                     "node {} was granted {:?} on {name} while node {node}, which has a valid lease, holds {mode:?}",
-                    own.node,
-                    own.mode
+                    lock.node,
+                    lock.mode
                 );
             }
             if !self.is_incarnation_defunct(cluster, (node, other.incarnation, &other.holder)) {
                 fail!(
                     "node {} was granted {:?} on {name} while node {node}, which is not fenced, holds {mode:?}",
-                    own.node,
-                    own.mode
+                    lock.node,
+                    lock.mode
                 );
             }
         }
@@ -324,17 +326,17 @@ impl VolumeSim {
 
     /// Checks and returns the value block, if the client may rely on it. It must be the last value written, except that values
     /// from failed writers may be missing.
-    fn value(
+    fn check_value_block(
         &self,
         cluster: &ClusterSim,
-        own: &ClientLock,
+        lock: &ClientLock,
         done: &Completion,
     ) -> Result<Option<u64>, Failure> {
-        let Some(value) = done.value.filter(|_| !done.is_value_invalid && own.mode > Mode::Cr) else {
+        let Some(value) = done.value.filter(|_| !done.is_value_invalid && lock.mode > Mode::Cr) else {
             return Ok(None);
         };
         let read = value.first_chunk().map_or(0, |number| u64::from_le_bytes(*number));
-        let values = &self.locks.values[&own.name];
+        let values = &self.locks.values[&lock.name];
         let mut least = values.all.len();
         while let Some((number, by)) = least.checked_sub(1).map(|last| &values.all[last]) {
             if *number == read {
@@ -354,24 +356,28 @@ impl VolumeSim {
         let last = values.all.last().map_or(0, |last| last.0);
         fail!(
             "node {} read {read} from the value block of {}, but {last} was written last",
-            own.node,
-            own.name
+            lock.node,
+            lock.name
         )
     }
 
     /// Checks that a writer of metadata holds the volume group's lock, or held it when its node failed.
-    pub fn may_write_texts(&self, cluster: &ClusterSim, writer: &NodeIncarnation) -> Result<(), Failure> {
-        let has = |own: &ClientLock| {
-            own.holder == *writer
-                && own.name == super::commands::VG_LOCK
-                && own.mode == Mode::Ex
-                && own.state != ClientLockState::Releasing
+    pub fn check_metadata_writer(
+        &self,
+        cluster: &ClusterSim,
+        writer: &NodeIncarnation,
+    ) -> Result<(), Failure> {
+        let has = |lock: &ClientLock| {
+            lock.holder == *writer
+                && lock.name == super::commands::VG_LOCK
+                && lock.mode == Mode::Ex
+                && lock.state != ClientLockState::Releasing
         };
         if self
             .locks
             .all
             .values()
-            .any(|own| has(own) && !matches!(own.state, ClientLockState::Requested { .. }))
+            .any(|lock| has(lock) && !matches!(lock.state, ClientLockState::Requested { .. }))
         {
             return Ok(());
         }

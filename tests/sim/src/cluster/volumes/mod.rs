@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   clients: commands, activations, others (`commands`, `activation`, `lock_clients`)
-//!     │ lock, unlock                      │ ask(Suspend), ask(Reload)              │ metadata texts, data
+//!     │ lock, unlock                      │ broadcast Suspend, Reload              │ metadata texts, data
 //!     ▼                                   ▼                                        ▼
 //!   ha_dlm::Dlm ─ frames, `connection`   clvm_cluster::Broadcaster ─ `engine`    the shared disks, `disks`
 //!     ▲ GroupEvent                        ▲ GroupEvent                             ▲ rejects fenced nodes
@@ -21,7 +21,7 @@
 //! | each lock request completes exactly once | `lock_model` | `AnswerTwice` |
 //! | no client waits forever, and no lock, request or task is left in the end | `final_checks` | `LoseUnlock` |
 //! | the volume group's seqno increases with each text | `disks` | `KeepGroup` |
-//! | the disks always hold the complete old or the complete new volume group | `disks` | `CommitAtOnce` |
+//! | the disks always hold the complete old or the complete new volume group | `disks` | `CommitUnordered` |
 //! | no node writes metadata without the volume group's lock | `write_path` | `WriteUnlocked` |
 //! | no write lands on an extent that the on-disk metadata does not assign to its volume | `write_path` | `SkipSuspend` |
 //! | a volume is exclusively active on at most one node | `activation` | `ActivateBusy` |
@@ -100,7 +100,7 @@ pub(super) enum VolumeEvent {
     RetrySend { node: NodeId, incarnation: u64 },
     /// A lock manager tries to connect to another one.
     Connect { node: NodeId, incarnation: u64, peer: NodeId },
-    /// The called lock manager accepts the connection.
+    /// A lock manager accepts a connection that `peer` initiated.
     Accept { node: NodeId, incarnation: u64, peer: NodeId, connection: u64 },
     /// The next frame arrives.
     FrameArrived { to: NodeId, from: NodeId, connection: u64 },
@@ -126,7 +126,7 @@ pub(super) enum VolumeEvent {
 
 impl VolumeEvent {
     /// Returns the node that must be running to process the event.
-    pub fn needs(&self) -> Option<NodeId> {
+    pub fn required_node(&self) -> Option<NodeId> {
         match self {
             VolumeEvent::Write(_) | VolumeEvent::WritePersisted(_) | VolumeEvent::StopNode { .. } => None,
             VolumeEvent::Group { node, .. }
@@ -174,7 +174,7 @@ pub(super) struct VolumeSharedState {
 /// The state of the clustered volume simulation.
 pub(super) struct VolumeSim {
     nodes: BTreeMap<NodeId, RunningNode>,
-    lines: DlmConnections,
+    connections: DlmConnections,
     disks: SharedDisks,
     locks: LockModel,
     /// The events waiting to be delivered to clients.
@@ -183,8 +183,9 @@ pub(super) struct VolumeSim {
     count: u64,
     /// Clients start no new work.
     is_quiescing: bool,
-    /// The numbers of successful changes and activations.
+    /// The number of successful changes.
     changes: u32,
+    /// The number of successful activations.
     activations: u32,
     /// The volume group as each node first read it ([`Mutation::KeepGroup`]).
     first_read_groups: BTreeMap<NodeId, VolumeGroup>,
@@ -201,7 +202,7 @@ impl VolumeSim {
         let mut random = SeededRandom::new(seed ^ 0x6c76_6d32);
         VolumeSim {
             nodes: BTreeMap::new(),
-            lines: DlmConnections::new(random.one_in(2)),
+            connections: DlmConnections::new(random.one_in(2)),
             disks: SharedDisks::new(&mut random),
             locks: LockModel::default(),
             client_events: VecDeque::new(),
@@ -219,10 +220,10 @@ impl VolumeSim {
         self.count
     }
 
-    fn happen(&mut self, cluster: &mut ClusterSim, event: VolumeEvent) {
-        let start = event.incarnation();
-        if event.needs().is_some_and(|node| {
-            self.nodes.get(&node).is_none_or(|live| start.is_some_and(|start| start != live.incarnation))
+    fn dispatch_event(&mut self, cluster: &mut ClusterSim, event: VolumeEvent) {
+        let incarnation = event.incarnation();
+        if event.required_node().is_some_and(|node| {
+            self.nodes.get(&node).is_none_or(|live| incarnation.is_some_and(|n| n != live.incarnation))
         }) {
             return;
         }
@@ -241,13 +242,13 @@ impl VolumeSim {
                 }
             }
             VolumeEvent::Connect { node, peer, .. } => self.connect(cluster, node, peer),
-            VolumeEvent::Accept { node, peer, connection: line, .. } => {
-                self.accept(cluster, node, peer, line);
+            VolumeEvent::Accept { node, peer, connection, .. } => {
+                self.accept(cluster, node, peer, connection);
             }
-            VolumeEvent::FrameArrived { to, from, connection: line } => {
-                self.deliver_frame(cluster, to, from, line);
+            VolumeEvent::FrameArrived { to, from, connection } => {
+                self.deliver_frame(cluster, to, from, connection);
             }
-            VolumeEvent::Notice { node, peer, connection: line } => self.notice(cluster, node, peer, line),
+            VolumeEvent::Notice { node, peer, connection } => self.notice(cluster, node, peer, connection),
             VolumeEvent::ClientStep { node, client, number, .. } => {
                 self.handle_client_timer(node, client, number);
             }
@@ -257,8 +258,8 @@ impl VolumeSim {
             VolumeEvent::Reload { node, task, .. } => self.reload(cluster, node, task),
             VolumeEvent::Write(write) => self.handle_storage_write(cluster, write),
             VolumeEvent::WritePersisted(write) => self.persist_write(cluster, write),
-            VolumeEvent::WriteCompleted { node, number, succeeded: is_good, .. } => {
-                self.complete_write(cluster, node, number, is_good);
+            VolumeEvent::WriteCompleted { node, number, succeeded, .. } => {
+                self.complete_write(cluster, node, number, succeeded);
             }
         }
         self.run_until_idle(cluster);
@@ -273,16 +274,16 @@ impl VolumeSim {
         event: ClientEvent,
     ) {
         match client {
-            ClientId::Command => self.go_on_with_command(cluster, node, event),
-            ClientId::Activation(at) => self.go_on_with_activation(cluster, node, at, event),
-            ClientId::Other(at) => self.go_on_with_other(cluster, node, at, event),
+            ClientId::Command => self.handle_command_event(cluster, node, event),
+            ClientId::Activation(at) => self.handle_activation_event(cluster, node, at, event),
+            ClientId::Other(at) => self.handle_lock_client_event(cluster, node, at, event),
         }
     }
 }
 
 impl ClusterSim {
     /// Calls the volume simulation, if the scenario has one.
-    fn clustered<T>(&mut self, call: impl FnOnce(&mut VolumeSim, &mut ClusterSim) -> T) -> Option<T> {
+    fn with_volumes<T>(&mut self, call: impl FnOnce(&mut VolumeSim, &mut ClusterSim) -> T) -> Option<T> {
         let mut volumes = self.volumes.take()?;
         let result = call(&mut volumes, self);
         self.volumes = Some(volumes);
@@ -294,25 +295,26 @@ impl ClusterSim {
     }
 
     /// Delivers an event to the volume simulation.
-    pub(super) fn at_volumes(&mut self, event: VolumeEvent) {
-        self.clustered(|volumes, cluster| volumes.happen(cluster, event));
+    pub(super) fn handle_volume_event(&mut self, event: VolumeEvent) {
+        self.with_volumes(|volumes, cluster| volumes.dispatch_event(cluster, event));
     }
 
     /// Starts the threads of a node whose host has booted.
-    pub(super) fn volumes_start(&mut self, id: NodeId) {
+    pub(super) fn start_volumes(&mut self, id: NodeId) {
         if self.volumes.is_none() {
             return;
         }
         for thread in [NodeThread::Locks, NodeThread::Volumes] {
             self.with(id, |n, cx| n.join(cx, &thread.group()));
         }
-        self.clustered(|volumes, cluster| volumes.start(cluster, id));
+        self.with_volumes(|volumes, cluster| volumes.start(cluster, id));
     }
 
     /// Stops the threads of a node that has lost power or whose process has exited.
-    pub(super) fn volumes_stop(&mut self, id: NodeId) {
+    pub(super) fn stop_volumes(&mut self, id: NodeId) {
         self.host_mut(id).threads = VolumeSharedState::default();
-        if self.scenario.volumes && self.clustered(|volumes, cluster| volumes.stop(cluster, id)).is_none() {
+        if self.scenario.volumes && self.with_volumes(|volumes, cluster| volumes.stop(cluster, id)).is_none()
+        {
             let incarnation = self.hosts[&id].incarnation;
             self.schedule_volume_event(Duration::ZERO, VolumeEvent::StopNode { node: id, incarnation });
         }

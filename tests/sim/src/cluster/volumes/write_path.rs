@@ -55,28 +55,27 @@ impl VolumeSim {
                 after,
                 VolumeEvent::WriteCompleted { node, incarnation, number, succeeded: false },
             );
-            let subject = write.writer;
-            cluster
-                .push(super::super::MS, super::ClusterEvent::Refused { node, incarnation, fenced: subject });
+            let fenced = write.writer;
+            cluster.push(super::super::MS, super::ClusterEvent::Refused { node, incarnation, fenced });
             return;
         }
         let longest = if self.random.one_in(40) { WRITE_LATENCY_MAX } else { super::super::MS };
         let takes = self.random.below(longest);
-        cluster.devices.is_busy(node, cluster.time.now().as_nanos() + takes);
+        cluster.devices.record_write_in_flight(node, cluster.time.now().as_nanos() + takes);
         cluster.schedule_volume_event(Duration::from_nanos(takes), VolumeEvent::WritePersisted(write));
     }
 
     pub fn persist_write(&mut self, cluster: &mut ClusterSim, write: InFlightWrite) {
         cluster.check_persisted_write(&write.writer);
         let InFlightWrite { node, incarnation, writer, number, bytes } = write;
-        let legal = match bytes {
+        let checked = match bytes {
             WritePayload::Text { device, offset, bytes } => {
-                let has_lock = self.may_write_texts(cluster, &writer);
+                let has_lock = self.check_metadata_writer(cluster, &writer);
                 has_lock.and_then(|()| self.disks.write(device, offset, &bytes))
             }
             WritePayload::Data { volume, extent } => self.check_extent_owner(node, volume, extent),
         };
-        cluster.check(legal);
+        cluster.check(checked);
         let after = self.random.time(us(10), us(200));
         cluster.schedule_volume_event(
             after,
@@ -92,20 +91,20 @@ impl VolumeSim {
         }
         let name = |uuid| disks.group.lvs.iter().find(|lv| lv.uuid == uuid).map(|lv| lv.name.clone());
         let owner_name = owner.and_then(name).unwrap_or_else(|| "no volume".into());
-        let subject = name(volume).unwrap_or_else(|| "a removed volume".into());
+        let volume_name = name(volume).unwrap_or_else(|| "a removed volume".into());
         Err(Failure(format!(
-            "node {node} wrote data of {subject} to extent {extent} of disk {pv}, which belongs to {owner_name}"
+            "node {node} wrote data of {volume_name} to extent {extent} of disk {pv}, which belongs to {owner_name}"
         )))
     }
 
     /// Delivers the result of a write to its node.
-    pub fn complete_write(&mut self, cluster: &mut ClusterSim, node: NodeId, number: u64, is_good: bool) {
+    pub fn complete_write(&mut self, cluster: &mut ClusterSim, node: NodeId, number: u64, succeeded: bool) {
         let Some(live) = self.nodes.get_mut(&node) else { return };
         if live.writes_in_flight.remove(&number) == Some(None) {
             self.client_events.push_back((
                 node,
                 ClientId::Command,
-                ClientEvent::WriteCompleted(number, is_good),
+                ClientEvent::WriteCompleted(number, succeeded),
             ));
         }
         self.advance_task(cluster, node);

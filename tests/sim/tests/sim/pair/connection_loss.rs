@@ -6,9 +6,9 @@ use initiator_scsi::CommandOutcome;
 use initiator_session::{SessionAction, SessionEndReason};
 use target_session::{AsyncEvent, CloseMode};
 
-use super::fixture::{PairFixture, config, near};
+use super::fixture::{PairFixture, call_initiator, config};
 use super::pattern;
-use super::target_end::{TargetEnd, far};
+use super::target_end::{TargetEnd, call_target};
 
 /// Writes and reads back, retrying whatever is lost, and then logs out.
 fn write_and_read_back(cut_after: Option<u64>) -> u64 {
@@ -36,7 +36,7 @@ fn write_and_read_back(cut_after: Option<u64>) -> u64 {
             if reads.iter().all(|t| good(&r, t)) {
                 let cuts = usize::from(cut_after.is_some() && r.cut_after.is_none());
                 let downs = r.actions.iter().filter(|a| matches!(a, SessionAction::Down { .. })).count();
-                assert!(downs <= cuts && r.ups() == downs + 1);
+                assert!(downs <= cuts && r.login_count() == downs + 1);
                 let moved = r.bytes_transferred;
                 r.finish();
                 return moved;
@@ -85,7 +85,7 @@ fn several_connections_carry_one_session() {
     r.cut(last);
     r.wait(Duration::from_secs(1));
     assert!(r.done.contains_key(&token));
-    assert_eq!(r.ups(), 2);
+    assert_eq!(r.login_count(), 2);
     assert_eq!(r.s.info().connections.len(), 3);
     r.clear_unit_attentions();
     r.finish();
@@ -120,7 +120,7 @@ fn timed_out_command_is_aborted_while_others_continue() {
     r.expect_good(fine);
     r.wait(Duration::from_secs(31));
     assert_eq!(r.outcome(stuck).outcome, CommandOutcome::TimedOut);
-    assert_eq!((r.ups(), r.s.info().stats.tmf_cmd_pdus), (1, 1));
+    assert_eq!((r.login_count(), r.s.info().stats.tmf_cmd_pdus), (1, 1));
     let fine = r.read(0, 512);
     r.expect_good(fine);
     r.finish();
@@ -135,7 +135,7 @@ fn lun_reset_aborts_only_commands_of_that_lun() {
     let stuck = r.read(0, 512);
     let elsewhere = r.submit(1, [0; 16], initiator_scsi::CommandData::None);
     r.run_until_idle();
-    near!(r, manage, 7, TmfFunction::LogicalUnitReset, 0);
+    call_initiator!(r, manage, 7, TmfFunction::LogicalUnitReset, 0);
     r.run_until_idle();
     let answered = r
         .actions
@@ -156,7 +156,7 @@ fn silent_target_times_out_and_session_recovers() {
     r.up();
     let before = r.s.info().stats.noop_rx_pdus;
     r.wait(Duration::from_secs(60));
-    assert_eq!(r.ups(), 1);
+    assert_eq!(r.login_count(), 1);
     assert!(r.s.info().stats.noop_rx_pdus >= before + 11);
     r.stalled = true;
     let token = r.write(0, &pattern(1, 4096));
@@ -170,7 +170,7 @@ fn silent_target_times_out_and_session_recovers() {
     assert_eq!(timed_out, 1);
     r.stalled = false;
     r.wait(Duration::from_secs(21));
-    assert_eq!((r.ups(), r.s.info().stats.recoveries), (2, 1));
+    assert_eq!((r.login_count(), r.s.info().stats.recoveries), (2, 1));
     r.clear_unit_attentions();
     r.finish();
 }
@@ -184,7 +184,7 @@ fn pings_of_the_target_are_answered() {
     let mut r = PairFixture::with(c, far, 1);
     r.up();
     r.wait(Duration::from_secs(60));
-    assert_eq!(r.ups(), 1);
+    assert_eq!(r.login_count(), 1);
     assert!(r.s.info().stats.noop_rx_pdus >= 15);
     r.finish();
 }
@@ -198,13 +198,13 @@ fn initiator_logs_in_again_after_target_closes_session() {
         let token = r.read(0, 512);
         r.run_until_idle();
         let id = r.target.m.sessions().next().unwrap().id;
-        far!(r.target, r.now, close_session, id, how);
+        call_target!(r.target, r.now, close_session, id, how);
         let waits = r.read(0, 512);
         r.run_until_idle();
         let now = r.now;
         r.target.release(now, |_| 0);
         r.wait(Duration::from_secs(8));
-        assert_eq!(r.ups(), 2, "{how:?} {:?}", r.actions);
+        assert_eq!(r.login_count(), 2, "{how:?} {:?}", r.actions);
         if matches!(how, CloseMode::AsyncLogout { .. }) {
             // The command in flight had time to complete.
             r.expect_good(token);
@@ -214,7 +214,7 @@ fn initiator_logs_in_again_after_target_closes_session() {
         r.clear_unit_attentions();
         // The session must not keep retrying if the target was removed after it closed the session.
         let id = r.target.m.sessions().next().unwrap().id;
-        far!(r.target, r.now, close_session, id, how);
+        call_target!(r.target, r.now, close_session, id, how);
         r.target.dir.refusal = Some(target_session::LoginRefusal::Removed);
         r.wait(Duration::from_secs(30));
         assert_eq!(r.ended, Some(SessionEndReason::Dropped));
@@ -228,7 +228,7 @@ fn async_lun_events_are_forwarded() {
     r.up();
     let id = r.target.m.sessions().next().unwrap().id;
     let sense = vec![0x70, 0, 6, 0, 0, 0, 0, 10, 0, 0, 0, 0, 0x2a, 9, 0, 0, 0, 0];
-    far!(r.target, r.now, send_async, id, AsyncEvent::Scsi { lun: 1 << 48, sense: sense.clone() });
+    call_target!(r.target, r.now, send_async, id, AsyncEvent::Scsi { lun: 1 << 48, sense: sense.clone() });
     r.run_until_idle();
     let Some(SessionAction::LunEvent { lun, sense: got }) = r.actions.last() else {
         panic!("{:?}", r.actions)

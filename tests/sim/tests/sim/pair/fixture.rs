@@ -15,7 +15,7 @@ use iscsi::address::TargetAddress;
 use iscsi::isid::Isid;
 use iscsi::params::NegotiationSettings;
 
-use super::target_end::{TARGET, TargetEnd, far};
+use super::target_end::{TARGET, TargetEnd, call_target};
 
 /// An initiator socket, with the data and buffers that its kernel holds.
 struct Socket {
@@ -57,13 +57,13 @@ pub struct PairFixture {
     open: u32,
 }
 
-macro_rules! near {
+macro_rules! call_initiator {
     ($r:expr, $method:ident $(, $arg:expr)*) => {{
         let mut cx = initiator_session::SessionContext { now: $r.now, pool: &$r.pool, entropy: &mut $r.rng };
         $r.s.$method(&mut cx $(, $arg)*)
     }};
 }
-pub(crate) use near;
+pub(crate) use call_initiator;
 
 pub fn config() -> SessionConfig {
     SessionConfig {
@@ -143,9 +143,9 @@ impl PairFixture {
                     };
                     assert!(self.sockets.insert(conn, socket).is_none(), "a connection ID was used twice");
                     if self.refuses_connections {
-                        near!(self, connect_failed, conn, "connection refused");
+                        call_initiator!(self, connect_failed, conn, "connection refused");
                     } else {
-                        near!(self, connected, conn);
+                        call_initiator!(self, connected, conn);
                     }
                 }
                 SessionAction::Transmit(conn) => self.sockets.get_mut(&conn).unwrap().transmit = true,
@@ -190,9 +190,9 @@ impl PairFixture {
     pub fn cut(&mut self, conn: ConnId) {
         let Some(socket) = self.sockets.get_mut(&conn).filter(|s| !s.closed) else { return };
         if let Some(far) = socket.target_conn.take() {
-            far!(self.target, self.now, conn_failed, far);
+            call_target!(self.target, self.now, conn_failed, far);
         }
-        near!(self, conn_failed, conn, "connection reset");
+        call_initiator!(self, conn_failed, conn, "connection reset");
     }
 
     pub fn cut_all(&mut self) {
@@ -207,20 +207,20 @@ impl PairFixture {
             // The kernel returns its batches late, with no bytes or some bytes transferred.
             if let Some(batch) = socket.receiving.take() {
                 let n = self.rng.below(2) as usize * batch.staging.len().min(3);
-                near!(self, rx_done, conn, batch, n);
+                call_initiator!(self, rx_done, conn, batch, n);
             } else if let Some(batch) = socket.sending.take() {
                 let n = self.rng.below(batch.total as u64 + 1) as usize;
-                near!(self, tx_done, conn, batch, n);
+                call_initiator!(self, tx_done, conn, batch, n);
             } else {
                 let socket = self.sockets.remove(&conn).unwrap();
                 if let Some(far) = socket.target_conn {
-                    far!(self.target, self.now, conn_failed, far);
+                    call_target!(self.target, self.now, conn_failed, far);
                 }
             }
             return true;
         }
         if socket.receiving.is_none() {
-            socket.receiving = near!(self, take_rx, conn);
+            socket.receiving = call_initiator!(self, take_rx, conn);
         }
         let socket = self.sockets.get_mut(&conn).unwrap();
         let at_eof = socket.ended && socket.to_initiator.is_empty();
@@ -235,13 +235,13 @@ impl PairFixture {
                 socket.receiving = Some(batch);
                 return any;
             }
-            pour(&mut socket.to_initiator, &mut batch, n);
-            near!(self, rx_done, conn, batch, n);
+            fill_batch(&mut socket.to_initiator, &mut batch, n);
+            call_initiator!(self, rx_done, conn, batch, n);
             any = true;
         }
         let socket = self.sockets.get_mut(&conn).unwrap();
         if socket.sending.is_none() && std::mem::take(&mut socket.transmit) {
-            socket.sending = near!(self, take_tx, conn, 64, 256 * 1024);
+            socket.sending = call_initiator!(self, take_tx, conn, 64, 256 * 1024);
             any = true;
         } else if let Some(batch) = socket.sending.take() {
             let bytes: Vec<u8> = batch.segments.iter().flat_map(|&s| batch.bytes(s).to_vec()).collect();
@@ -253,7 +253,7 @@ impl PairFixture {
                 return any;
             }
             socket.to_target.extend_from_slice(&bytes[..n]);
-            near!(self, tx_done, conn, batch, n);
+            call_initiator!(self, tx_done, conn, batch, n);
             any = true;
         }
         any
@@ -264,19 +264,19 @@ impl PairFixture {
         let socket = self.sockets.get_mut(&conn).unwrap();
         let Some(id) = socket.target_conn else { return false };
         if !self.stalled && !socket.to_target.is_empty() && std::mem::take(&mut socket.rearm_target) {
-            if let Some(mut batch) = far!(self.target, self.now, take_rx, id) {
-                let n = pour(&mut socket.to_target, &mut batch, usize::MAX);
+            if let Some(mut batch) = call_target!(self.target, self.now, take_rx, id) {
+                let n = fill_batch(&mut socket.to_target, &mut batch, usize::MAX);
                 socket.rearm_target = true;
-                far!(self.target, self.now, rx_done, id, batch, n);
+                call_target!(self.target, self.now, rx_done, id, batch, n);
             }
             any = true;
         }
         if let Some(at) = self.target.transmit.iter().position(|&c| c == id) {
             self.target.transmit.swap_remove(at);
-            if let Some(batch) = far!(self.target, self.now, take_tx, id, 128, 256 * 1024) {
+            if let Some(batch) = call_target!(self.target, self.now, take_tx, id, 128, 256 * 1024) {
                 batch.segments.iter().for_each(|&s| socket.to_initiator.extend_from_slice(batch.bytes(s)));
                 let n = batch.total;
-                far!(self.target, self.now, tx_done, id, batch, n);
+                call_target!(self.target, self.now, tx_done, id, batch, n);
             }
             any = true;
         }
@@ -298,7 +298,7 @@ impl PairFixture {
         for iterations in 0.. {
             assert!(iterations < 1_000_000, "endless loop without time advancing");
             if self.s.next_deadline() <= self.now {
-                near!(self, tick);
+                call_initiator!(self, tick);
             }
             let mut any = self.execute_actions() | self.target.execute_actions(self.now);
             let ids: Vec<ConnId> = self.sockets.keys().copied().collect();
@@ -341,7 +341,7 @@ impl PairFixture {
         self.submitted += 1;
         let lun = iscsi::lun::encode(lun).unwrap();
         let command = Command { lun, cdb, data, timeout: Duration::from_secs(30) };
-        near!(self, submit, token, command);
+        call_initiator!(self, submit, token, command);
         token
     }
 
@@ -384,20 +384,20 @@ impl PairFixture {
         }
     }
 
-    pub fn ups(&self) -> usize {
+    pub fn login_count(&self) -> usize {
         self.actions.iter().filter(|a| matches!(a, SessionAction::Up)).count()
     }
 
     pub fn up(&mut self) {
         self.run_until_idle();
-        assert_eq!(self.ups(), 1, "{:?} {:?}", self.ended, self.actions);
+        assert_eq!(self.login_count(), 1, "{:?} {:?}", self.ended, self.actions);
         self.clear_unit_attentions();
     }
 
     /// Logs out, and asserts that no connection or command is left.
     pub fn finish(&mut self) {
         if self.ended.is_none() {
-            near!(self, logout);
+            call_initiator!(self, logout);
             self.wait(Duration::from_secs(20));
         }
         assert!(self.ended.is_some());
@@ -408,7 +408,7 @@ impl PairFixture {
 }
 
 /// Moves at most `max` bytes from the wire into a receive batch.
-fn pour(wire: &mut Vec<u8>, batch: &mut RxBatch, max: usize) -> usize {
+fn fill_batch(wire: &mut Vec<u8>, batch: &mut RxBatch, max: usize) -> usize {
     let mut done = 0;
     for to in batch.direct.iter_mut().chain([&mut batch.staging]) {
         let n = to.len().min(wire.len() - done).min(max - done);

@@ -10,7 +10,7 @@ use iscsi::discovery::SendTargetsResponse;
 use iscsi::pdu::LoginStatus;
 use target_session::{AuthPolicy, LoginRefusal, PortalAddress, TargetListing};
 
-use super::fixture::{PairFixture, config, near};
+use super::fixture::{PairFixture, call_initiator, config};
 use super::target_end::TargetEnd;
 
 fn account(user: &str, secret: &str) -> Account {
@@ -156,7 +156,7 @@ fn follows_redirections_and_remembers_the_permanent_ones() {
         assert_eq!(r.s.info().current.port, 3262);
         r.cut_all();
         r.wait(Duration::from_secs(1));
-        assert_eq!(r.ups(), 2);
+        assert_eq!(r.login_count(), 2);
         let again: &[u16] = if permanent { &[3261, 3262] } else { &[3260, 3261, 3262] };
         assert_eq!(ports(&r)[3..], *again);
         r.finish();
@@ -205,13 +205,13 @@ fn discovers_thousands_of_targets_and_logs_out() {
 fn a_logout_ends_a_session_in_any_state() {
     // While connecting, while logging in, and while waiting to reconnect.
     let mut r = PairFixture::new(config());
-    near!(r, logout);
+    call_initiator!(r, logout);
     r.finish();
     assert_eq!(r.ended, Some(SessionEndReason::LoggedOut));
     let mut r = PairFixture::new(config());
     r.stalled = true;
     r.run_until_idle();
-    near!(r, logout);
+    call_initiator!(r, logout);
     r.finish();
     assert_eq!(r.ended, Some(SessionEndReason::LoggedOut));
     let mut r = PairFixture::new(config());
@@ -219,14 +219,14 @@ fn a_logout_ends_a_session_in_any_state() {
     r.refuses_connections = true;
     r.cut_all();
     r.wait(Duration::from_secs(3));
-    near!(r, logout);
+    call_initiator!(r, logout);
     r.finish();
     assert_eq!(r.ended, Some(SessionEndReason::LoggedOut));
     // With a target that does not respond.
     let mut r = PairFixture::new(config());
     r.up();
     r.stalled = true;
-    near!(r, logout);
+    call_initiator!(r, logout);
     r.wait(Duration::from_secs(14));
     r.finish();
     assert_eq!(r.ended, Some(SessionEndReason::LogoutTimedOut));

@@ -12,7 +12,7 @@ use base::Entropy;
 use base::random::SeededRandom;
 use initiator_session::SessionEndReason;
 
-use fixture::{PairFixture, config, near};
+use fixture::{PairFixture, call_initiator, config};
 
 fn pattern(seed: u64, len: usize) -> Vec<u8> {
     let mut bytes = vec![0; len];
@@ -31,7 +31,7 @@ fn logs_in_reads_what_it_wrote_and_logs_out() {
         let read = r.read(i as u64 * 4096, len);
         assert!(r.expect_good(read) == data, "a read of {len} bytes returned different data");
     }
-    near!(r, logout);
+    call_initiator!(r, logout);
     r.run_until_idle();
     assert_eq!(r.ended, Some(SessionEndReason::LoggedOut));
     r.finish();
@@ -44,7 +44,7 @@ fn session_recovers_after_connection_loss() {
     r.up();
     r.cut_all();
     r.wait(Duration::from_secs(1));
-    assert_eq!(r.ups(), 2);
+    assert_eq!(r.login_count(), 2);
     r.clear_unit_attentions();
     r.finish();
 }

@@ -128,14 +128,14 @@ pub struct TargetEnd {
     pub ran: Vec<Vec<u8>>,
 }
 
-macro_rules! far {
+macro_rules! call_target {
     ($f:expr, $now:expr, $method:ident $(, $arg:expr)*) => {{
         let pool = $f.context.pool.clone();
         let mut cx = target_session::MachineContext { now: $now, pool: &pool, entropy: &mut $f.rng, directory: &mut $f.dir };
         $f.m.$method(&mut cx $(, $arg)*)
     }};
 }
-pub(crate) use far;
+pub(crate) use call_target;
 
 impl TargetEnd {
     pub fn new(units: usize) -> TargetEnd {
@@ -182,13 +182,13 @@ impl TargetEnd {
             local: ([10, 0, 0, 1], port).into(),
             portal_group: 1,
         };
-        far!(self, now, accept, peer).unwrap()
+        call_target!(self, now, accept, peer).unwrap()
     }
 
     /// Executes the state machine's actions. Returns whether there were any.
     pub fn execute_actions(&mut self, now: Mono) -> bool {
         if self.m.next_deadline() <= now {
-            far!(self, now, tick);
+            call_target!(self, now, tick);
         }
         let mut any = false;
         while let Some(action) = self.m.poll_action() {
@@ -205,10 +205,12 @@ impl TargetEnd {
                 }
                 TargetAction::AbortTask { task } => {
                     self.held.retain(|h| h.0 != task);
-                    far!(self, now, task_aborted, task);
+                    call_target!(self, now, task_aborted, task);
                 }
                 TargetAction::Manage { .. } if self.ignores_tmfs => {}
-                TargetAction::Manage { tmf, .. } => far!(self, now, tmf_done, tmf, TmfResponse::Complete),
+                TargetAction::Manage { tmf, .. } => {
+                    call_target!(self, now, tmf_done, tmf, TmfResponse::Complete);
+                }
                 TargetAction::SessionUp { session } => {
                     let key = Arc::clone(&self.m.session(session).unwrap().key);
                     let nexus = Nexus {
@@ -251,7 +253,7 @@ impl TargetEnd {
         let entry = self.nexuses.get_mut(&session).and_then(|(_, nexus_luns)| nexus_luns.get_mut(unit));
         let Some(entry) = entry else {
             let reply = scsi::no_such_lun(&command, &inventory);
-            return far!(self, now, task_done, id, reply);
+            return call_target!(self, now, task_done, id, reply);
         };
         let mut task = scsi::Task::new(entry, command, &inventory);
         let mut input = TaskInput::Start;
@@ -265,7 +267,7 @@ impl TargetEnd {
                 other => panic!("{other:?}"),
             };
         };
-        far!(self, now, task_done, id, reply);
+        call_target!(self, now, task_done, id, reply);
     }
 
     fn io(&self, unit: usize, op: IoOp) -> TaskInput {
