@@ -200,7 +200,7 @@ groups:
           summary: "{{ $labels.instance }}: {{ $labels.server }} of {{ $labels.service }} is down"
 
       - alert: PlinthLvsTableFull
-        expr: plinth_lvs_entries > 0.9 * plinth_lvs_room
+        expr: plinth_lvs_entries > 0.9 * plinth_lvs_capacity
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }}: the connection table is nearly full; once it is full, new connections are dropped"

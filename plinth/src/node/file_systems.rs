@@ -155,13 +155,15 @@ impl Subsystem for FileSystems {
             ("journal_used_blocks", "Used blocks in this node's journal", |m| m.journal_blocks.0 as u64),
             ("open_files", "Open files", |m| m.open_files),
         ];
-        let counters: [(&str, &str, Getter); 7] = [
+        let lock_releases: Getter = |m| m.counts.lock_releases;
+        let counters: [(&str, &str, Getter); 8] = [
             ("requests", "Requests from the kernel", |m| m.counts.requests),
             ("blocks_read", "Metadata blocks read because of cache misses", |m| m.counts.blocks_read),
             ("commits", "Transactions", |m| m.counts.commits),
             ("lock_requests", "Requests to the lock manager", |m| m.counts.lock_requests),
             ("lock_waits", "Number of times that a request waited for a glock", |m| m.counts.lock_waits),
-            ("lock_moves", "Glocks released", |m| m.counts.lock_releases),
+            ("lock_releases", "Glocks released", lock_releases),
+            ("lock_moves", "Deprecated: use plinth_gfs2_lock_releases_total", lock_releases),
             ("replays", "Journals replayed", |m| m.counts.replays),
         ];
         let mounts = context.state::<MountManager>().list();

@@ -109,10 +109,14 @@ fn encode_fence_metrics(
     admission: &Admission,
 ) -> Result<(), fmt::Error> {
     let incarnations: usize = admission.closed().iter().map(|c| c.last.len()).sum();
-    let help = "Fenced incarnations of cluster nodes, counting only the latest ones";
-    encoder
-        .encode_descriptor("fenced_lives", help, None, MetricType::Gauge)?
-        .encode_gauge(&(incarnations as i64))?;
+    for (name, help) in [
+        ("fenced_incarnations", "Fenced incarnations of cluster nodes, counting only the latest ones"),
+        ("fenced_lives", "Deprecated: use plinth_target_fenced_incarnations"),
+    ] {
+        encoder
+            .encode_descriptor(name, help, None, MetricType::Gauge)?
+            .encode_gauge(&(incarnations as i64))?;
+    }
     encoder
         .encode_descriptor("fenced_logins", "Logins refused because of a fence", None, MetricType::Counter)?
         .encode_counter::<NoLabelSet, u64, f64>(&admission.refused(), None)

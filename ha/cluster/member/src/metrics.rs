@@ -172,7 +172,7 @@ type Counter = (&'static str, &'static str, Vec<(Labels, u64)>);
 
 fn counters(snapshot: &ClusterMetrics) -> Vec<Counter> {
     let unlabeled = |n| vec![(Vec::new(), n)];
-    let retransmit_count =
+    let retransmissions: Vec<(Labels, u64)> =
         snapshot.links.iter().map(|(name, .., n)| (vec![("node", name.clone())], *n)).collect();
     vec![
         ("cluster_view_changes", "Views installed on this node", unlabeled(snapshot.counts.views)),
@@ -181,7 +181,16 @@ fn counters(snapshot: &ClusterMetrics) -> Vec<Counter> {
             "Messages delivered to this node in total order",
             unlabeled(snapshot.counts.messages),
         ),
-        ("cluster_link_repetitions", "Datagrams retransmitted on the current link", retransmit_count),
+        (
+            "cluster_link_retransmissions",
+            "Datagrams retransmitted on the current link",
+            retransmissions.clone(),
+        ),
+        (
+            "cluster_link_repetitions",
+            "Deprecated: use plinth_cluster_link_retransmissions_total",
+            retransmissions,
+        ),
         (
             "cluster_foreign_datagrams",
             "Datagrams received from senders that are not nodes of this cluster",

@@ -103,12 +103,12 @@ fn encode_table_and_sync_metrics(
         "Connections and templates in the connection table",
         view(|v| v.entries).map(signed),
     )?;
-    gauge(
-        encoder,
-        "room",
-        "Capacity of the connection table, in connections and templates",
-        view(|v| v.capacity).filter(|(_, capacity)| *capacity > 0).map(signed),
-    )?;
+    for (name, help) in [
+        ("capacity", "Capacity of the connection table, in connections and templates"),
+        ("room", "Deprecated: use plinth_lvs_capacity"),
+    ] {
+        gauge(encoder, name, help, view(|v| v.capacity).filter(|(_, capacity)| *capacity > 0).map(signed))?;
+    }
     counter(
         encoder,
         "dropped_full",
