@@ -111,7 +111,7 @@ pub fn create(skeleton: &Skeleton) -> Result<String, EditError> {
     }
     out += "  </clusternodes>\n\n  <fencedevices>\n";
     if let Some(agent) = &skeleton.agent {
-        out += "    <!-- what the agent needs to know comes here, and at each node -->\n";
+        out += "    <!-- Add the fence agent parameters here and to the device element of each node. -->\n";
         out += &format!("    <fencedevice name=\"fence1\" agent=\"{}\"/>\n", escape(agent));
     }
     out += "  </fencedevices>\n\n  <rm>\n    <failoverdomains/>\n    <resources/>\n  </rm>\n</cluster>\n";
