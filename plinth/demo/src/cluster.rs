@@ -63,7 +63,7 @@ pub fn run(directory: &DemoDir, params: ClusterParams, arguments: &Arguments) ->
         });
     result.and(locked_dir.remove())?;
     if progress_format != ProgressFormat::Json {
-        say!("The demo has stopped. Its machines and disks have been removed.");
+        say!("The demo has stopped. Its hosts and disks have been removed.");
     }
     Ok(())
 }
@@ -118,7 +118,7 @@ impl Demo {
             ),
         };
         let names: Vec<String> = params.hosts().into_iter().map(|(name, _)| name).collect();
-        title(0, &format!("Start the machines and connect them to a switch: {}", names.join(", ")));
+        title(0, &format!("Start the hosts and connect them to a switch: {}", names.join(", ")));
         names.iter().try_for_each(|name| self.with_rack(|rack| rack.power_on(name)).map(drop))?;
         for (number, step) in (1..).zip(&steps) {
             title(number, step.title);
@@ -229,14 +229,13 @@ impl ControlHandler for Demo {
 
 fn welcome_message(overview: &Overview, demo: &str, elapsed: Duration) -> String {
     let (subject, examples): (_, &[_]) = match overview.bare {
-        true => (
-            "The machines are",
-            &[("on web1", "open a shell on web1"), ("status", "show the machines' addresses")],
-        ),
+        true => {
+            ("The hosts are", &[("on web1", "open a shell on web1"), ("status", "show the hosts' addresses")])
+        }
         false => (
             "The SAN is",
             &[
-                ("status", "show the state of the machines"),
+                ("status", "show the state of the hosts"),
                 ("on web1 pcs status", "run a command on web1; omit it to get a shell"),
                 ("load", "send requests to the web site and report the results"),
                 ("kill web1", "power off web1; `start web1` powers it on"),

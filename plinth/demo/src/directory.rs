@@ -125,7 +125,7 @@ impl DemoDir {
         for console in entries.iter().filter(|path| path.extension().is_some_and(|end| end == CONSOLE)) {
             while let Err(e) = lock::acquire(console) {
                 let should_retry = matches!(e, LockError::Busy { .. }) && Instant::now() < deadline;
-                ensure!(should_retry, "a demo machine did not power off: {e}");
+                ensure!(should_retry, "a demo host did not power off: {e}");
                 std::thread::sleep(Duration::from_millis(20));
             }
         }

@@ -121,13 +121,13 @@ pub fn steps(params: ClusterParams) -> Vec<Step> {
     );
     vec![
         step(
-            "Generate the cluster key, which authenticates the machines",
+            "Generate the cluster key, which authenticates the hosts",
             first,
             "mkdir -p /etc/cluster\nplinth keygen",
         ),
         key("Copy the key to the other nodes", &nodes[1..], "/etc/cluster/key"),
         key(
-            "Copy the key to the storage machine, which fences failed nodes",
+            "Copy the key to the storage host, which fences failed nodes",
             &storage,
             "/etc/cluster/keys/demo",
         ),
@@ -145,7 +145,7 @@ pub fn steps(params: ClusterParams) -> Vec<Step> {
             first,
             &file("/srv/www/index.html", INDEX_HTML),
         ),
-        step("Check that every machine is healthy", &all, HEALTH_CHECK_SCRIPT),
+        step("Check that every host is healthy", &all, HEALTH_CHECK_SCRIPT),
     ]
 }
 

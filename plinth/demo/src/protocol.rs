@@ -71,7 +71,5 @@ impl DemoHostInfo {
 pub fn find<'a>(hosts: impl Iterator<Item = &'a DemoHostInfo>, name: &str) -> anyhow::Result<usize> {
     let names: Vec<&str> = hosts.map(|host| host.name.as_str()).collect();
     let index = names.iter().position(|candidate| *candidate == name);
-    index.ok_or_else(|| {
-        anyhow::anyhow!("unknown machine {name:?}; the demo's machines are {}", names.join(", "))
-    })
+    index.ok_or_else(|| anyhow::anyhow!("unknown host {name:?}; the demo's hosts are {}", names.join(", ")))
 }

@@ -21,7 +21,7 @@ const DEVICES: [(&str, &str); 2] = [("/dev/fuse", "fuse"), ("/dev/net/tun", "tun
 pub fn root() -> Result<()> {
     ensure!(
         rustix::process::geteuid().is_root(),
-        "root is required to create and enter the namespaces of the cluster's machines; run this with sudo"
+        "root is required to create and enter the namespaces of the cluster's hosts; run this with sudo"
     );
     Ok(())
 }

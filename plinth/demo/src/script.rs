@@ -47,7 +47,7 @@ QUOTED_PASSWORD=$(printf %s "$PASSWORD" | sed "s/'/'\\\\''/g")
 # Runs the commands from standard input on each of the given hosts.
 on() {{
     commands=$(cat)
-    for machine; do printf '%s\n' "$commands" | $SSH "$machine" sh -e; done
+    for host; do printf '%s\n' "$commands" | $SSH "$host" sh -e; done
 }}
 "#,
         host_names.join(", "),
@@ -73,7 +73,7 @@ fn script(params: ClusterParams) -> String {
             StepAction::Copy { from, file, to } => {
                 let receiver = plan::install_secret_command(to).join(" ");
                 format!(
-                    "for machine in {on}; do\n    $SSH {from} cat {file} | $SSH \"$machine\" {receiver}\ndone\n"
+                    "for host in {on}; do\n    $SSH {from} cat {file} | $SSH \"$host\" {receiver}\ndone\n"
                 )
             }
         };
@@ -112,7 +112,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn password_reaches_the_machines_unchanged_and_bad_addresses_are_refused() {
+    fn password_reaches_the_hosts_unchanged_and_bad_addresses_are_refused() {
         let dir = tempfile::tempdir().unwrap();
         let (file, ssh) = (dir.path().join("script"), dir.path().join("ssh"));
         print(ClusterParams { nodes: 2, token_ms: 2000 }, &file).unwrap();

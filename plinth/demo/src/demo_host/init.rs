@@ -36,7 +36,7 @@ pub fn main(_: &[OsString]) -> i32 {
 fn run() -> Result<()> {
     ensure!(
         getpid().is_init(),
-        "this command only runs as the init process of a `plinth demo --cluster` machine"
+        "this command only runs as the init process of a `plinth demo --cluster` host"
     );
     let socket = UnixDatagram::bind("/dev/log").context("/dev/log")?;
     socket.set_nonblocking(true)?;

@@ -68,7 +68,7 @@ pub fn killed_demo_leaves_no_device(scratch: &Path) -> Result<()> {
     let (first, second) = (LoopDevice::busy_on(&demo, "web1")?, LoopDevice::busy_on(&demo, "web2")?);
     demo.verb("kill web1").success()?;
     first.wait_until_detached()?;
-    ensure!(second.is_attached(), "the other machine has lost its device");
+    ensure!(second.is_attached(), "the other host has lost its device");
     refuses(demo.verb("on web1 true"), 1, "web1 is off")?;
     refuses(demo.verb("status"), 3, "web1: powered off")?;
     demo.verb("start web1").success()?;
@@ -136,7 +136,7 @@ pub fn refusals(scratch: &Path) -> Result<()> {
     host.is_clean("plinth-demo")?;
 
     let demo = Demo::launch(&host, "demo", &BARE_ARGS)?.ready()?;
-    refuses(demo.verb("kill web9"), 1, "the demo's machines are san1, web1, web2")?;
+    refuses(demo.verb("kill web9"), 1, "the demo's hosts are san1, web1, web2")?;
     refuses(demo.verb("start web1"), 1, "web1 is already on")?;
     refuses(demo.verb("reconnect web1"), 1, "is already plugged in")?;
     refuses(demo.on("web1", "exit 7"), 7, "")?;
