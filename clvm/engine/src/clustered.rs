@@ -183,7 +183,7 @@ pub fn remapped_lvs(old: &VolumeGroup, next: &VolumeGroup) -> Vec<Uuid> {
         for lv in &old.lvs {
             let mut is_stacked_on_it = false;
             lv.segments.iter().for_each(|segment| {
-                segment.for_each_underlying_lv(|below| is_stacked_on_it |= below == name)
+                segment.for_each_underlying_lv(|below| is_stacked_on_it |= below == name);
             });
             if is_stacked_on_it && !moved.contains(&lv.name.as_str()) {
                 moved.push(&lv.name);

@@ -163,7 +163,7 @@ impl ReaderInner {
         if let Some(channel) = self.stores.borrow().get(&id) {
             return Ok(Rc::clone(channel));
         }
-        let opened = self.thread.parts_in_flight(&*snapshot.store)?;
+        let opened = self.thread.open(&*snapshot.store)?;
         self.stores.borrow_mut().insert(id, Rc::clone(&opened));
         Ok(opened)
     }

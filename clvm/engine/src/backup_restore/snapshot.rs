@@ -117,7 +117,7 @@ impl BackupSnapshot {
         state.node_area = Some(node_area.clone());
         let snapshot = Arc::clone(self);
         let body = move || {
-            snapshot.run_copy_loop(&node_area).unwrap_or_else(|e| snapshot.invalidate_snapshot(&e.message))
+            snapshot.run_copy_loop(&node_area).unwrap_or_else(|e| snapshot.invalidate_snapshot(&e.message));
         };
         let snapshot = Arc::clone(self);
         let check = move || {

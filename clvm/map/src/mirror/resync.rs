@@ -351,7 +351,7 @@ impl ResyncWorker {
         }
         let next = Rc::clone(update);
         let then: Continuation = Box::new(move |worker, done| {
-            worker.finish_log_write(&next, live, failed_before | failed_images(&done))
+            worker.finish_log_write(&next, live, failed_before | failed_images(&done));
         });
         let superblocks = if update.superblocks.is_empty() { 0 } else { live };
         self.submit_to_images(

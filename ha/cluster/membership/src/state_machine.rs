@@ -395,7 +395,7 @@ impl Membership {
         self.interrupt();
         let promised = self.promised;
         self.update_own_row(|row| {
-            (row.forfeits, row.quorum_request) = (Some(promised), row.quorum_request + 1)
+            (row.forfeits, row.quorum_request) = (Some(promised), row.quorum_request + 1);
         });
         self.evaluate_view(cx);
     }

@@ -13,9 +13,8 @@
 //! view that is quorate only through the device ends before another partition can get the device:
 //!
 //! 1. The holder releases the device, or its lease expires on its own clock, before it does anything else. It immediately stops
-//! acting in the view, and leaves any round that relies on its promise ([`ha_membership::Membership::revoke_view_quorum`]). Nothing
-//! more is agreed
-//!    in that view, because every message needs all members.
+//!    acting in the view, and leaves any round that relies on its promise ([`ha_membership::Membership::revoke_view_quorum`]).
+//!    Nothing more is agreed in that view, because every message needs all members.
 //! 2. The other members stop as soon as the holder tells them, or when they lose their links to it, which also covers a failed
 //!    holder. A view that is being agreed on at that time ends as soon as it begins. [`crate::Timing::handover`] bounds this
 //!    time, regardless of which node starts the next round, and when.

@@ -179,6 +179,10 @@ fn devices_that_never_fence_produce_warnings() {
         let expected = reason.map(|reason| format!("4: this device can never fence: {reason}"));
         assert_eq!(diagnostics.first(), expected.as_ref(), "{to}");
     }
+}
+
+#[test]
+fn storage_fencing_without_matching_unfencing_produces_warnings() {
     let lun = two_node_config("").replace("fence_apc", "/sbin/fence_scsi");
     assert!(
         formatted(&accepted(&lun).warnings)[0].contains("web1 is fenced by fence_scsi, but has no <unfence>")

@@ -215,7 +215,7 @@ impl ServiceIndex {
     }
 
     pub fn get(&self, key: &ServiceKey) -> io::Result<&IndexedService> {
-        self.all.get(key).ok_or_else(|| invalid_input(format!("service {key} not found")))
+        self.all.get(key).ok_or_else(|| invalid_input(format!("service {key} does not exist")))
     }
 
     /// Returns the source addresses of replies to clients of `family`. An unspecified address matches any source.
@@ -397,9 +397,7 @@ impl ServiceIndex {
         let slot = self.slot(maps, (*key, server.address)).ok_or_else(full)?;
         let is_new = !indexed.list.contains(&slot);
         if is_new && indexed.list.len() >= SERVERS_MAX {
-            return Err(invalid_input(format!(
-                "cannot add the real server: {key} has reached the limit of {SERVERS_MAX} servers"
-            )));
+            return Err(invalid_input(format!("{key} already has the maximum of {SERVERS_MAX} servers")));
         }
         prepare(slot);
         let ((method, port), store) =

@@ -354,7 +354,7 @@ impl Plane for Table {
     fn path(&mut self) -> PathView {
         let problem = |(server, _)| {
             format!(
-                "full NAT has no free source address and port for {server}; add a route to it, or more local addresses"
+                "full NAT has no free source address and port for {server}: add a route to the server, or more local addresses"
             )
         };
         PathView {

@@ -176,7 +176,7 @@ fn split_brain_data_is_not_merged() {
 #[test]
 fn initial_sync_can_be_skipped_during_handshake() {
     each_seed(40, |seed| {
-        skip_initial_sync_on_connect(SimPlan { duplicates_states: true, ..SimPlan::new(seed) })
+        skip_initial_sync_on_connect(SimPlan { duplicates_states: true, ..SimPlan::new(seed) });
     });
 }
 
