@@ -155,7 +155,7 @@ fn discarded_data_is_readable_until_snapshot_is_dropped_needs_root() {
     drbdadm(&bob, "primary r0");
     let device = attach(&bob, &["attach", "/dev/drbd0"]);
     while_mounted(&bob, &device, "ro", |mount_dir| {
-        assert!(mount_dir.join("invoices").exists() && !mount_dir.join("orders").exists())
+        assert!(mount_dir.join("invoices").exists() && !mount_dir.join("orders").exists());
     });
 }
 

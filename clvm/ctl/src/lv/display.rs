@@ -28,9 +28,9 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
         let rows = lvs.into_iter().map(|lv| ReportRow { lv: Some(lv), ..row }).collect();
         for row in report::select_rows(session, ReportKind::Lvs, rows)? {
             if session.args.has("colon") {
-                print_colon_format(session, &row)
+                print_colon_format(session, &row);
             } else {
-                print_full_format(session, &row)
+                print_full_format(session, &row);
             }
         }
     }
