@@ -76,7 +76,7 @@ fn check_data_packet(dialect: &WireFormat, first: &Frame, head: &[u8]) {
     let written = written.unwrap_or_else(|e| panic!("cannot encode the decoded packet {packet:?}: {e}"));
     // The first round trip drops flags that the version does not know. After that, the encoding must be stable.
     let (second, head) =
-        split_frame(dialect, SocketKind::Data, written).unwrap_or_else(|e| panic!("{packet:?}: {e}"));
+        frame(dialect, SocketKind::Data, written).unwrap_or_else(|e| panic!("{packet:?}: {e}"));
     let again = DataPacket::decode(dialect, &second, head).unwrap_or_else(|e| panic!("{packet:?}: {e}"));
     assert_eq!(
         (second.command, second.volume, second.digest_of(head)),
@@ -92,7 +92,7 @@ fn check_meta_packet(dialect: &WireFormat, first: &Frame, head: &[u8]) {
     let written = packet.encode(dialect, first.volume, &mut buffer);
     let written = written.unwrap_or_else(|e| panic!("cannot encode the decoded packet {packet:?}: {e}"));
     let (second, head) =
-        split_frame(dialect, SocketKind::Meta, written).unwrap_or_else(|e| panic!("{packet:?}: {e}"));
+        frame(dialect, SocketKind::Meta, written).unwrap_or_else(|e| panic!("{packet:?}: {e}"));
     assert_eq!((second, MetaPacket::decode(&second, head)), (*first, Ok(packet)));
 }
 

@@ -58,7 +58,7 @@ impl SyncedFileCounts {
     }
 
     /// Runs `work` while all nodes write.
-    fn during<T>(&self, gfs2: &Gfs2Cluster<'_>, work: impl FnOnce() -> Result<T>) -> Result<T> {
+    fn run_while_writing<T>(&self, gfs2: &Gfs2Cluster<'_>, work: impl FnOnce() -> Result<T>) -> Result<T> {
         std::thread::scope(|scope| {
             let mount_points = gfs2.mount_points().into_iter().enumerate();
             let threads: Vec<_> =
