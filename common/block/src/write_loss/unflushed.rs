@@ -2,7 +2,7 @@
 //! as there are few.
 
 use std::sync::OnceLock;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::SeqCst};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed, Ordering::SeqCst};
 
 /// The maximum number of individually recorded writes. Beyond it, only the range that encloses all writes is known.
 pub(super) const WRITE_RECORDS_MAX: usize = 256 * 1024;
@@ -13,6 +13,9 @@ const GROWTH_STEPS: usize = (WRITE_RECORDS_MAX / WRITE_RECORDS_INITIAL).ilog2() 
 const SECTOR: u64 = 512;
 /// The number of low bits of a record that hold the sector count. The bits above them hold the first sector.
 const COUNT_BITS: u32 = 21;
+/// A slot without a record. The last counted slot is empty until the thread that reserved it has stored its record, and that store
+/// would overwrite any write that was merged into the slot.
+const EMPTY: u64 = 0;
 
 #[derive(Debug)]
 pub(super) struct UnflushedLog {
@@ -36,8 +39,14 @@ impl WriteRecords {
         let growth = (at / WRITE_RECORDS_INITIAL).checked_ilog2().map_or(0, |n| n as usize + 1);
         let before = if growth == 0 { 0 } else { WRITE_RECORDS_INITIAL << (growth - 1) };
         let len = before.max(WRITE_RECORDS_INITIAL);
-        let part = self.0.get(growth)?.get_or_init(|| (0..len).map(|_| AtomicU64::new(0)).collect());
+        let part = self.0.get(growth)?.get_or_init(|| (0..len).map(|_| AtomicU64::new(EMPTY)).collect());
         part.get(at - before)
+    }
+
+    /// Empties the first `count` slots.
+    fn clear(&self, count: usize) {
+        let slots = self.0.iter().filter_map(OnceLock::get).flat_map(|part| part.iter());
+        slots.take(count).for_each(|slot| slot.store(EMPTY, Relaxed));
     }
 }
 
@@ -98,6 +107,7 @@ impl UnflushedLog {
     }
 
     pub fn clear(&self) {
+        self.records.clear(self.count.load(SeqCst));
         self.count.store(0, SeqCst);
         self.start.store(u64::MAX, SeqCst);
         self.end.store(0, SeqCst);
@@ -118,7 +128,7 @@ fn unpack(packed: u64) -> (u64, u64) {
 /// Merges two records, if `next` starts within `last` or at its end.
 fn join(last: u64, next: u64) -> Option<u64> {
     let ((a, a_len), (b, b_len)) = (unpack(last), unpack(next));
-    if b < a || b > a + a_len {
+    if last == EMPTY || b < a || b > a + a_len {
         return None;
     }
     pack(a, (b + b_len - a).max(a_len))
@@ -136,6 +146,19 @@ mod tests {
 
     fn record_sectors(unflushed: &UnflushedLog, first: u64, count: u64) {
         unflushed.record(first * SECTOR, count * SECTOR);
+    }
+
+    #[test]
+    fn write_is_not_merged_into_a_slot_that_another_thread_has_reserved() {
+        for first in [0, 16] {
+            let unflushed = UnflushedLog::default();
+            record_sectors(&unflushed, 8, 8);
+            unflushed.clear();
+            let reserved = unflushed.records.get(unflushed.count.fetch_add(1, SeqCst)).unwrap();
+            record_sectors(&unflushed, first, 8);
+            reserved.store(pack(100 * SECTOR, SECTOR).unwrap(), SeqCst);
+            assert_eq!(recorded_sectors(&unflushed), [(100, 1), (first, 8)]);
+        }
     }
 
     #[test]
