@@ -73,12 +73,16 @@ fn has_no_writer(pipe: &OwnedFd) -> bool {
     poll(&mut [PollFd::new(pipe, PollFlags::empty())], Some(&PIPE_POLL_TIMEOUT)).is_ok_and(|ready| ready > 0)
 }
 
-/// Calls `on_exit` on a separate thread once a process has exited.
+/// Calls `on_exit` on a separate thread once a process has exited. Fails if the process cannot be watched, because reporting it as
+/// exited would release the locks of a running process.
 pub(crate) fn watch_process_exit(pid: u32, on_exit: impl FnOnce() + Send + 'static) -> std::io::Result<()> {
-    let open = move || pidfd_open(Pid::from_raw(i32::try_from(pid).ok()?)?, PidfdFlags::empty()).ok();
+    let pid = i32::try_from(pid).ok().and_then(Pid::from_raw).ok_or(rustix::io::Errno::INVAL)?;
+    let process = match pidfd_open(pid, PidfdFlags::empty()) {
+        Err(rustix::io::Errno::SRCH) => None,
+        opened => Some(opened?),
+    };
     let body = move || {
-        // A process that cannot be opened has already exited.
-        if let Some(process) = open() {
+        if let Some(process) = process {
             wait(&process, PollFlags::IN);
         }
         on_exit();
@@ -114,6 +118,13 @@ mod tests {
         watch_process_exit(child.id(), move || sender.send(()).unwrap()).unwrap();
         receiver.recv().unwrap();
         assert_eq!(command(child.id()), "");
+    }
+
+    #[test]
+    fn process_that_cannot_be_watched_is_not_reported_as_exited() {
+        let (sender, receiver) = channel();
+        assert!(watch_process_exit(0, move || sender.send(()).unwrap()).is_err());
+        assert!(receiver.recv().is_err());
     }
 
     #[test]
