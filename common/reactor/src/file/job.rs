@@ -40,10 +40,12 @@ impl FileJob {
         let mut extents = Vec::new();
         let is_flush_or_fua = matches!(self.op, Op::Flush | Op::Write { fua: true })
             || (self.file.options.sync && matches!(self.op, Op::Write { .. }));
-        let errors_before = if is_flush_or_fua { self.file.disk.writeback_monitor.error_count() } else { 0 };
+        let needs_sync = self.needs_sync();
+        let errors_before =
+            if is_flush_or_fua || needs_sync { self.file.disk.writeback_monitor.error_count() } else { 0 };
         let result = match self.op {
             Op::Read | Op::Write { .. } => self.transfer(),
-            Op::Flush => retry_on_eintr(|| rustix::fs::fdatasync(self.fd())).map_err(|e| self.error(e)),
+            Op::Flush => self.fdatasync().map_err(|e| self.error(e)),
             Op::Discard => self.discard(),
             Op::WriteZeroes { unmap } => self.zero(unmap),
             Op::Map => query_extents(self.fd(), self.offset, self.len).map(|found| extents = found),
@@ -54,7 +56,38 @@ impl FileJob {
         {
             self.file.disk.writeback_monitor.record_failure(errors_before, *error);
         }
+        let result = if needs_sync { result.and_then(|()| self.sync_zeroes(errors_before)) } else { result };
         OffloadResult { key: self.key, bufs: self.bufs, extents, result }
+    }
+
+    /// Whether the operation zeroes a range of a device without a volatile cache. O_DSYNC is not guaranteed to cover `fallocate`.
+    /// A discard that may leave the old data needs no sync.
+    fn needs_sync(&self) -> bool {
+        self.file.options.sync
+            && match self.op {
+                Op::WriteZeroes { .. } => true,
+                Op::Discard => self.file.features.discard_zeroes,
+                Op::Read | Op::Write { .. } | Op::Flush | Op::Map => false,
+            }
+    }
+
+    /// Puts the zeroed range on stable storage. `errors_before` is the writeback error count from before the range was zeroed.
+    fn sync_zeroes(&self, errors_before: u64) -> Result<(), IoError> {
+        let monitor = &self.file.disk.writeback_monitor;
+        self.fdatasync()
+            .map_err(|e| io_error(e.raw_os_error(), Some(self.offset)))
+            .inspect_err(|error| monitor.record_failure(errors_before, *error))?;
+        // The kernel may have reported the writeback error to a concurrent call instead.
+        if monitor.error_count() != errors_before {
+            return Err(IoError::at(IoErrorKind::Medium, self.offset));
+        }
+        Ok(())
+    }
+
+    fn fdatasync(&self) -> Result<(), Errno> {
+        #[cfg(test)]
+        self.file.fdatasync_calls.fetch_add(1, Ordering::Relaxed);
+        retry_on_eintr(|| rustix::fs::fdatasync(self.fd()))
     }
 
     fn fd(&self) -> BorrowedFd<'_> {
@@ -275,4 +308,31 @@ fn query_extents(fd: BorrowedFd<'_>, offset: u64, len: u64) -> Result<Vec<Extent
         at = hole;
     }
     Ok(found)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+    use std::sync::atomic::Ordering;
+
+    use block::Op;
+
+    use crate::{BlockingDevice, FileDevice, FileOptions};
+
+    #[test]
+    fn zeroes_are_synced_only_without_volatile_cache() {
+        for sync in [false, true] {
+            let file = tempfile::NamedTempFile::new().unwrap();
+            file.as_file().set_len(1 << 20).unwrap();
+            let options = FileOptions { sync, ..FileOptions::default() };
+            let device = Arc::new(FileDevice::open(file.path(), options).unwrap());
+            let user = BlockingDevice::open(device.clone() as _).unwrap();
+            for op in [Op::WriteZeroes { unmap: false }, Op::WriteZeroes { unmap: true }, Op::Discard] {
+                user.write(4096, &[1; 4096], false).unwrap();
+                user.apply(op, 4096, 4096).unwrap();
+                let calls = device.0.fdatasync_calls.swap(0, Ordering::Relaxed);
+                assert_eq!(calls, u64::from(sync), "{op:?}, sync: {sync}");
+            }
+        }
+    }
 }

@@ -135,6 +135,8 @@ pub(crate) struct FileShared {
     /// Set if only a region of the disk is locked.
     region: Option<region::DiskClaim>,
     watchers: ResizeWatchers,
+    #[cfg(test)]
+    fdatasync_calls: AtomicU64,
 }
 
 /// A block device backed by a regular file or a kernel block device. Clones share the open file.
@@ -255,6 +257,8 @@ impl FileDevice {
             zeroes_by_discard: AtomicBool::new(false),
             region,
             watchers: ResizeWatchers::default(),
+            #[cfg(test)]
+            fdatasync_calls: AtomicU64::new(0),
         })))
     }
 
