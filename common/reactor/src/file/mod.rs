@@ -382,7 +382,7 @@ impl FileShared {
         let writeback_error = self.disk.writeback_monitor.writeback_error();
         if let Some(error) = &writeback_error {
             tracing::error!(path = %self.path.display(), %error, "data could not be written back; writes since the last flush may be lost, and flushes fail until the data is rewritten \
-                 or the device is reopened");
+                 or the loss is accepted");
         }
         writeback_error
     }
