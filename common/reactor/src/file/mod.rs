@@ -135,6 +135,8 @@ pub(crate) struct FileShared {
     /// Set if only a region of the disk is locked.
     region: Option<region::DiskClaim>,
     watchers: ResizeWatchers,
+    #[cfg(test)]
+    fdatasync_calls: AtomicU64,
 }
 
 /// A block device backed by a regular file or a kernel block device. Clones share the open file.
@@ -255,6 +257,8 @@ impl FileDevice {
             zeroes_by_discard: AtomicBool::new(false),
             region,
             watchers: ResizeWatchers::default(),
+            #[cfg(test)]
+            fdatasync_calls: AtomicU64::new(0),
         })))
     }
 
@@ -378,7 +382,7 @@ impl FileShared {
         let writeback_error = self.disk.writeback_monitor.writeback_error();
         if let Some(error) = &writeback_error {
             tracing::error!(path = %self.path.display(), %error, "data could not be written back; writes since the last flush may be lost, and flushes fail until the data is rewritten \
-                 or the device is reopened");
+                 or the loss is accepted");
         }
         writeback_error
     }
