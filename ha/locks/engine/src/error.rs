@@ -97,7 +97,7 @@ pub enum LockFailure {
     /// The thread that connects to the given node could not be started.
     #[error("cannot start a thread to query node {0}: {1}")]
     ConnectThread(NodeId, Errno),
-    /// The thread that waits for the exit of the given process could not be started.
+    /// The given process could not be opened, or the thread that waits for its exit could not be started.
     #[error("cannot watch process {0}: {1}")]
     WatchThread(u32, Errno),
     /// A command's descriptor at the given path could not be opened.
