@@ -299,13 +299,19 @@ impl VolumeEngine {
         };
         self.backups.invalidate_before_suspend(&active_group, volumes);
         let mut suspended = SuspendedVolumes::default();
-        for active_lv in active_group.objects.lvs.iter().rev() {
-            if volumes.is_empty() || volumes.contains(&active_lv.spec.uuid) {
-                suspended.add(&active_lv.outer)?;
-                suspended.add(&active_lv.base)?;
-            }
-        }
+        let result = (active_group.objects.lvs.iter().rev())
+            .filter(|active_lv| volumes.is_empty() || volumes.contains(&active_lv.spec.uuid))
+            .flat_map(|active_lv| [&active_lv.outer, &active_lv.base])
+            .try_for_each(|volume| suspended.add(volume));
         let mut suspension = lock(&self.remote_suspension);
+        // If an earlier change has not been reloaded, its volumes still have stale tables. Dropping either set could resume them,
+        // because the sets may overlap.
+        if let Some((latest_position, earlier, _)) = suspension.volumes.get_mut(&group) {
+            *latest_position = position.max(*latest_position);
+            earlier.merge(suspended);
+            return result;
+        }
+        result?;
         // The change may have finished in the meantime.
         if suspension.finished_positions.get(&group).is_none_or(|finished| *finished < position) {
             suspension

@@ -49,6 +49,15 @@ impl SuspendedVolumes {
         flush(volume)
     }
 
+    /// Takes over the volumes of `other` without resuming any.
+    pub fn merge(&mut self, mut other: SuspendedVolumes) {
+        for volume in std::mem::take(&mut other.0) {
+            if !self.0.iter().any(|held| Arc::ptr_eq(held, &volume)) {
+                self.0.push(volume);
+            }
+        }
+    }
+
     /// Resumes every volume except the thin volumes of `objects`.
     fn resume_all_but_thin(&mut self, objects: &GroupObjects) {
         let is_thin = |volume: &Arc<MappedVolume>| {

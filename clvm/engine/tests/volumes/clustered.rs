@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, Weak};
+use std::time::Duration;
 
 use base::random::SeededRandom;
 use block::{BlockDevice, MemoryDevice, Registry};
@@ -477,6 +478,36 @@ fn late_reload_does_not_resume_next_change() {
     volumes.mark_suspends_processed(106);
     volumes.suspend_for_peer(group, &[], 107).unwrap();
     assert_eq!(volumes.suspended_vgs(), ["vg"]);
+}
+
+#[test]
+fn next_suspend_does_not_resume_volumes_that_await_reload() {
+    let mut pair = NodePair::new();
+    for name in ["one", "two"] {
+        pair.change(0, linear(name, 4)).unwrap();
+        pair.activate(1, name);
+    }
+    let (volumes, group) = (&pair.nodes[1].1, pair.group.uuid);
+    let [one, two] = ["one", "two"].map(|name| pair.group.lv(name).unwrap().uuid);
+    // The reloads at positions 102 and 104 have failed or are still queued.
+    for (volume, position) in [(one, 101), (two, 103), (two, 105)] {
+        volumes.suspend_for_peer(group, &[volume], position).unwrap();
+    }
+    let is_reloading = &AtomicBool::new(false);
+    std::thread::scope(|scope| {
+        for name in ["one", "two"] {
+            let device = pair.device(1, name);
+            scope.spawn(move || {
+                BlockingDevice::open(device).unwrap().write(0, &[1; 4096], false).unwrap();
+                assert!(is_reloading.load(Ordering::SeqCst), "{name} resumed before the reload");
+            });
+        }
+        // Give the writes a chance to complete if a volume has resumed.
+        std::thread::sleep(Duration::from_millis(200));
+        is_reloading.store(true, Ordering::SeqCst);
+        volumes.reload(group, 106).unwrap();
+    });
+    assert_eq!(volumes.suspended_vgs(), Vec::<String>::new());
 }
 
 #[test]
