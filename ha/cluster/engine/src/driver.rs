@@ -126,7 +126,7 @@ pub(super) struct Driver {
     /// The settings that `device` was started with.
     device_settings: Option<Quorumd>,
     /// Whether the previous quorum device is still stopping.
-    is_device_stopping: bool,
+    pub is_device_stopping: bool,
     /// The problems that the last lookup of the node names found.
     address_problems: Vec<AddressProblem>,
     is_resolving_names: bool,
@@ -456,5 +456,81 @@ impl Driver {
                 "cannot start a thread for the fence agent: {e}"
             ))));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs::File;
+    use std::os::unix::fs::FileExt;
+    use std::path::Path;
+    use std::time::Instant;
+
+    use base::{NodeId, Root};
+    use ha_conf::qdisk::{Header, Layout, StatusBlock};
+    use testkit::ports::reserve_port;
+    use testkit::wait::wait_for;
+
+    use super::*;
+    use crate::setup::NodeSettings;
+    use crate::{CONF_PATH, KEY_PATH, NODE_NAME_PATH};
+
+    /// Creates the driver of the first of two nodes, with a quorum disk in `dir`.
+    fn driver_with_quorum_disk(dir: &Path) -> Driver {
+        let (disk, layout) = (dir.join("disk"), Layout::new(512).unwrap());
+        let file = File::create(&disk).unwrap();
+        file.set_len(1 << 20).unwrap();
+        let header = Header { label: "votes".into(), host: "web1".into(), created_s: 7, sector: Some(512) };
+        file.write_all_at(&header.encode(layout), layout.header()).unwrap();
+        for node in (1..=16).map(NodeId) {
+            file.write_all_at(&StatusBlock::unused(node, 7).encode(layout), layout.slot(node).unwrap())
+                .unwrap();
+        }
+        let conf = format!(
+            "<cluster name='c' config_version='1'><cman port='{}'/><totem token='500'/>\
+             <quorumd device='{}' votes='1' interval='1' tko='3'/><clusternodes>\
+             <clusternode name='127.0.0.1' nodeid='1'/><clusternode name='127.0.0.2' nodeid='2'/></clusternodes></cluster>",
+            reserve_port(),
+            disk.display()
+        );
+        let root = Root::new(dir.join("n1"));
+        std::fs::create_dir_all(root.join("/etc/cluster")).unwrap();
+        std::fs::write(root.join(CONF_PATH), conf).unwrap();
+        std::fs::write(root.join(KEY_PATH), [9; 32]).unwrap();
+        std::fs::write(root.join(NODE_NAME_PATH), "127.0.0.1\n").unwrap();
+        let mut settings = NodeSettings::read(&root).unwrap();
+        settings.begin_incarnation().unwrap();
+        let inbox = Arc::new(Inbox::new().unwrap());
+        Driver::new(settings.complete().unwrap(), inbox, DaemonServices::default()).unwrap()
+    }
+
+    #[test]
+    fn queued_renewal_does_not_restore_votes_of_replaced_quorum_disk() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut driver = driver_with_quorum_disk(dir.path());
+        let deadline = Instant::now() + Duration::from_secs(60);
+        while driver.node.quorum().total < 2 {
+            assert!(Instant::now() < deadline, "the node did not get the disk's vote");
+            with_cx(|cx| driver.execute_output(cx));
+            driver.sleep().unwrap();
+            with_cx(|cx| driver.handle_wakeup(cx));
+        }
+        wait_for("queued renewals", || driver.inbox.lock().as_ref().is_some_and(|tasks| tasks.len() >= 3));
+        // This makes the driver treat `<quorumd>` as changed.
+        driver.device_settings = None;
+        let tasks = driver.inbox.lock().as_mut().map(mem::take).unwrap();
+        with_cx(|cx| {
+            driver.update_quorum_device(cx);
+            for work in tasks {
+                work(&mut driver, cx);
+            }
+            while driver.node.poll_output().is_some() {}
+            // If a renewal has restored the lease, it expires now.
+            cx.now = cx.now + Duration::from_secs(10);
+            driver.node.set_device(cx, None);
+        });
+        let has_expired = std::iter::from_fn(|| driver.node.poll_output())
+            .any(|output| matches!(output, NodeOutput::Log(line) if line.contains("lost contact with quorum device")));
+        assert!(!has_expired, "the node held the disk again after it had withdrawn the votes");
     }
 }

@@ -9,6 +9,7 @@
 //! Only the I/O thread waits for the disk. If the disk hangs, the state machine still notices when its lease expires.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -58,6 +59,7 @@ pub(super) struct QuorumDiskThread {
     queue: SyncSender<QdiskMessage>,
     status: Arc<Mutex<QuorumDeviceStatus>>,
     absent: Arc<Mutex<Vec<NodeId>>>,
+    is_stopping: Arc<AtomicBool>,
 }
 
 impl QuorumDiskThread {
@@ -67,11 +69,13 @@ impl QuorumDiskThread {
         let status =
             Arc::new(Mutex::new(QuorumDeviceStatus { device, state, ..QuorumDeviceStatus::default() }));
         let (queue, receiver) = sync_channel(QUEUE_CAPACITY);
-        let handle =
-            QuorumDiskThread { queue: queue.clone(), status: Arc::clone(&status), absent: Arc::default() };
-        if let Err(e) =
-            start_threads(settings, node, context, (queue, receiver), status, Arc::clone(&handle.absent))
-        {
+        let handle = QuorumDiskThread {
+            queue: queue.clone(),
+            status: Arc::clone(&status),
+            absent: Arc::default(),
+            is_stopping: Arc::default(),
+        };
+        if let Err(e) = start_threads(settings, node, context, (queue, receiver), status, &handle) {
             tracing::error!(error = %e, "qdiskd: cannot start the quorum disk thread");
             handle.status.lock().unwrap_or_else(PoisonError::into_inner).state =
                 format!("cannot start the quorum disk thread: {e}");
@@ -113,6 +117,7 @@ impl QuorumDeviceHandle for QuorumDiskThread {
     }
 
     fn stop(self: Box<Self>) {
+        self.is_stopping.store(true, Ordering::Release);
         let (done_tx, done_rx) = sync_channel(1);
         self.send(QdiskMessage::Stop(done_tx));
         // If the disk hangs, nothing is written, and the lease expires instead.
@@ -126,7 +131,7 @@ fn start_threads(
     context: &QuorumDeviceContext,
     (queue, receiver): (SyncSender<QdiskMessage>, Receiver<QdiskMessage>),
     status: Arc<Mutex<QuorumDeviceStatus>>,
-    absent: Arc<Mutex<Vec<NodeId>>>,
+    handle: &QuorumDiskThread,
 ) -> std::io::Result<()> {
     let sender = queue.clone();
     let on_done = move |result| {
@@ -154,11 +159,12 @@ fn start_threads(
         is_handing_over: false,
         next_master_waiter: None,
         stop_waiter: None,
+        is_stopping: Arc::clone(&handle.is_stopping),
         io,
         queue,
         inbox: Arc::clone(&context.inbox),
         status,
-        absent,
+        absent: Arc::clone(&handle.absent),
         absent_since: BTreeMap::new(),
         liveness: Arc::clone(&context.liveness),
         _heuristic_threads: heuristic_threads,
@@ -196,6 +202,8 @@ struct QdiskWorker {
     /// The channel of the caller that waits for the next master. Dropping it wakes that caller.
     next_master_waiter: Option<SyncSender<()>>,
     stop_waiter: Option<SyncSender<()>>,
+    /// Whether `stop` has been called. The node has withdrawn the disk's votes by then.
+    is_stopping: Arc<AtomicBool>,
     io: SyncSender<QdiskIoRequest>,
     queue: SyncSender<QdiskMessage>,
     inbox: Arc<Inbox>,
@@ -364,9 +372,16 @@ impl QdiskWorker {
         }
     }
 
-    /// Runs `work` on the cluster thread.
+    /// Runs `work` on the cluster thread, unless the node has stopped using this disk by then.
     fn queue_on_cluster_thread(&self, work: impl FnOnce(&mut Node, &mut Cx<'_>) + Send + 'static) {
-        self.inbox.push(Box::new(move |driver: &mut Driver, cx: &mut Cx<'_>| work(&mut driver.node, cx)));
+        let is_stopping = Arc::clone(&self.is_stopping);
+        self.inbox.push(Box::new(move |driver: &mut Driver, cx: &mut Cx<'_>| {
+            // The driver's flag covers the time until another thread calls `stop`. This thread's flag covers the time after
+            // `stop` has returned, when the node may be using another device.
+            if !driver.is_device_stopping && !is_stopping.load(Ordering::Acquire) {
+                work(&mut driver.node, cx);
+            }
+        }));
     }
 
     fn execute_output(&mut self, output: QdiskOutput) {
@@ -398,11 +413,12 @@ impl QdiskWorker {
                     return;
                 }
                 let queue = self.queue.clone();
-                self.queue_on_cluster_thread(move |node, cx| {
-                    node.set_device(cx, None);
+                self.queue_on_cluster_thread(|node, cx| node.set_device(cx, None));
+                // Confirm even if that call is skipped, because the driver has then withdrawn the votes itself.
+                self.inbox.push(Box::new(move |_, _| {
                     // If the queue is full, the lease expires instead.
                     let _ = queue.try_send(QdiskMessage::VoteReleased);
-                });
+                }));
             }
             QdiskOutput::RecordStored(number) => {
                 self.queue_on_cluster_thread(move |node, cx| node.record_stored(cx, number));

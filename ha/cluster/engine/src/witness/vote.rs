@@ -203,7 +203,7 @@ impl VoteWorker {
         let shared = Arc::clone(&self.shared);
         self.inbox.push(Box::new(move |driver: &mut Driver, cx: &mut Cx<'_>| {
             // The node may be using another device by now.
-            if !shared.lock_state().is_stopping {
+            if !driver.is_device_stopping && !shared.lock_state().is_stopping {
                 work(&mut driver.node, cx);
             }
         }));
