@@ -85,6 +85,12 @@ pub(crate) struct RemoteSuspension {
     finished_positions: BTreeMap<Uuid, u64>,
     /// The suspended volumes by VG, with the position of the suspend request.
     volumes: BTreeMap<Uuid, (u64, SuspendedVolumes, health::InFlight)>,
+    /// The position of the latest suspend request that was accepted, by VG. Its volumes may still be draining.
+    suspend_positions: BTreeMap<Uuid, u64>,
+    /// The position of the latest reload request, by VG.
+    reload_positions: BTreeMap<Uuid, u64>,
+    /// The VG that is being reloaded.
+    reloading_group: Option<Uuid>,
 }
 
 /// The previous state of activation locks: whether each was exclusive, or `None` if it was not held.
@@ -290,8 +296,19 @@ impl VolumeEngine {
     /// position in the cluster's message order.
     ///
     /// # Errors
-    /// In-flight requests do not drain.
+    /// In-flight requests do not drain, or the VG is being reloaded.
     pub fn suspend_for_peer(&self, group: Uuid, volumes: &[Uuid], position: u64) -> Result<(), VolumeError> {
+        {
+            let mut suspension = lock(&self.remote_suspension);
+            // The reload would resume the volumes. Do not wait for it, because that would block the requests for other VGs.
+            if suspension.reloading_group == Some(group) {
+                return Err(VolumeError::busy(
+                    "an earlier change to the volume group is still being loaded; try again",
+                ));
+            }
+            let latest_position = suspension.suspend_positions.entry(group).or_default();
+            *latest_position = position.max(*latest_position);
+        }
         let Some(active_group) =
             lock(&self.groups).iter().find(|active_group| active_group.vg.uuid == group).cloned()
         else {
@@ -328,7 +345,8 @@ impl VolumeEngine {
         suspension.finished_positions.retain(|_, finished| *finished > position);
     }
 
-    /// Reloads a VG's volumes from the on-disk metadata, and resumes their I/O.
+    /// Reloads a VG's volumes from the on-disk metadata, and resumes their I/O. Does nothing if a later change has begun to
+    /// suspend the VG, because that change's reload follows.
     ///
     /// # Errors
     /// If the disks cannot be read, the volumes stay suspended. If a volume now uses a PV that is missing on this node, I/O has
@@ -339,8 +357,30 @@ impl VolumeEngine {
             if position > suspension.processed_position {
                 suspension.finished_positions.insert(group, position);
             }
+            suspension.reload_positions.insert(group, position);
         }
         let _guard = self.changes.lock();
+        self.reload_unless_superseded(group, || self.reload_and_resume(group, position)).unwrap_or(Ok(()))
+    }
+
+    /// Runs `reload`, and refuses suspend requests for the VG until it returns. Returns `None` instead if another node has
+    /// suspended the VG and has not requested a reload yet, because a table swap would resume the volumes during that node's
+    /// change. The caller must hold the `changes` lock.
+    fn reload_unless_superseded<T>(&self, group: Uuid, reload: impl FnOnce() -> T) -> Option<T> {
+        {
+            let mut suspension = lock(&self.remote_suspension);
+            if suspension.suspend_positions.get(&group) > suspension.reload_positions.get(&group) {
+                return None;
+            }
+            suspension.reloading_group = Some(group);
+        }
+        let result = reload();
+        lock(&self.remote_suspension).reloading_group = None;
+        Some(result)
+    }
+
+    /// Switches a VG to its on-disk metadata, and resumes the volumes that were suspended before `position`.
+    fn reload_and_resume(&self, group: Uuid, position: u64) -> Result<(), VolumeError> {
         let active_group =
             lock(&self.groups).iter().find(|active_group| active_group.vg.uuid == group).cloned();
         let warning =
@@ -456,7 +496,8 @@ impl VolumeEngine {
         if !scan.group(active_group.vg.uuid).is_some_and(|found| is_changed(&found.group)) {
             return false;
         }
-        let result = self.reload_from_disk(active_group);
+        let reload = || self.reload_from_disk(active_group);
+        let Some(result) = self.reload_unless_superseded(polled_group.vg.uuid, reload) else { return true };
         result
             .inspect_err(|e| {
                 tracing::error!(vg = %polled_group.vg.name, error = %e, "cannot apply changed metadata to the active volumes");

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use base::random::SeededRandom;
-use block::{BlockDevice, MemoryDevice, Registry};
+use block::{BlockDevice, Geometry, MemoryDevice, Registry, ResizeWatcher};
 use clvm_metadata::label::{Label, PvLayout};
 use clvm_metadata::text::TextFormat;
 use clvm_metadata::vg::{CreationInfo, Flags};
@@ -61,6 +61,8 @@ struct MockPeer {
     other: Mutex<Weak<VolumeEngine>>,
     position: AtomicU64,
     is_disconnected: AtomicBool,
+    /// Whether the test delivers the reload requests itself.
+    is_reload_delayed: AtomicBool,
     /// The volumes that were suspended on the other node.
     suspended: Mutex<Vec<Uuid>>,
     /// The volumes that this node has locked, and whether each lock is exclusive.
@@ -98,6 +100,9 @@ impl PeerNodes for MockPeer {
     }
 
     fn reload(&self, group: Uuid) -> Vec<String> {
+        if self.is_reload_delayed.load(Ordering::Relaxed) {
+            return Vec::new();
+        }
         self.other().reload(group, self.next_position()).err().map(|e| e.message).into_iter().collect()
     }
 
@@ -508,6 +513,54 @@ fn next_suspend_does_not_resume_volumes_that_await_reload() {
         volumes.reload(group, 106).unwrap();
     });
     assert_eq!(volumes.suspended_vgs(), Vec::<String>::new());
+}
+
+/// Creates a pair whose first node has extended LV "one" to 20 MiB. The second node uses the LV, and has not reloaded it.
+fn pair_awaiting_reload() -> NodePair {
+    let mut pair = NodePair::new();
+    pair.change(0, linear("one", 4)).unwrap();
+    pair.activate(1, "one");
+    pair.nodes[0].2.is_reload_delayed.store(true, Ordering::Relaxed);
+    let result = pair.change(0, |group, context| {
+        let (size, choice, stripes) = (SizeSpec::Extents(5), PvSelection::all(group), None);
+        let request = ExtendLv { name: "one", size, is_added: false, stripes, choice, allocation: None };
+        extend(group, &request, context)
+    });
+    result.unwrap();
+    pair
+}
+
+#[test]
+fn late_reload_does_not_swap_table_that_next_change_has_suspended() {
+    let pair = pair_awaiting_reload();
+    let (volumes, group, device) = (&pair.nodes[1].1, pair.group.uuid, pair.device(1, "one"));
+    volumes.suspend_for_peer(group, &[], 105).unwrap();
+    volumes.reload(group, 104).unwrap();
+    assert_eq!(device.geometry().size_bytes, 16 * MIB, "the late reload swapped the table and resumed I/O");
+    volumes.reload(group, 106).unwrap();
+    assert_eq!(device.geometry().size_bytes, 20 * MIB);
+    assert_eq!(volumes.suspended_vgs(), Vec::<String>::new());
+}
+
+#[test]
+fn suspend_is_refused_during_reload() {
+    /// Requests the next change's suspension during the table swap, and records whether it was refused as busy.
+    struct NextChange(Arc<VolumeEngine>, Uuid, AtomicBool);
+    impl ResizeWatcher for NextChange {
+        fn resized(&self, _: Geometry) {
+            let result = self.0.suspend_for_peer(self.1, &[], 105);
+            self.2.store(result.is_err_and(|e| e.is_busy), Ordering::Relaxed);
+        }
+    }
+    let pair = pair_awaiting_reload();
+    let (volumes, group) = (&pair.nodes[1].1, pair.group.uuid);
+    let next_change = Arc::new(NextChange(Arc::clone(volumes), group, AtomicBool::new(false)));
+    let watcher: Weak<NextChange> = Arc::downgrade(&next_change);
+    pair.device(1, "one").watch_size(watcher);
+    volumes.reload(group, 104).unwrap();
+    assert!(next_change.2.load(Ordering::Relaxed), "the suspend request was accepted during the reload");
+    volumes.suspend_for_peer(group, &[], 107).unwrap();
+    assert_eq!(volumes.suspended_vgs(), ["vg"]);
 }
 
 #[test]
