@@ -173,9 +173,10 @@ impl ResyncWorker {
             worker.is_flushing.set(false);
             let failed = failed_images(&done);
             let end = |state: &mut super::MirrorState| {
-                (images(failed).for_each(|image| state.fail(image)), failed != 0)
+                images(failed).for_each(|image| state.fail(image));
+                (failed & state.live() != 0, failed != 0)
             };
-            worker.shared.change(end);
+            worker.flush_failed.set(worker.shared.change(end));
             then(worker, failed == 0);
         });
         self.submit_to_images(live, ImageArea::Data, |_| Request::flush(), then);

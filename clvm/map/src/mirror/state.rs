@@ -16,6 +16,8 @@ pub const IMAGES_MAX: usize = 32;
 const CONCURRENT_COPIES_MAX: usize = 4;
 /// The number of copied regions that triggers a flush.
 const UNFLUSHED_MAX: usize = 64;
+/// The image number of a move's source.
+const MOVE_SOURCE: usize = 0;
 
 /// The state of an image.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -217,6 +219,12 @@ impl MirrorState {
             self.touched.set(region, true);
             self.unreadable.set(region, false);
         }
+        if !self.has_log && failed & (1 << MOVE_SOURCE) != 0 {
+            // Until a move is committed, an abort or a restart returns to the source. The destination alone therefore cannot
+            // acknowledge a write.
+            let destinations = self.images_in_state(ImageState::InSync) & !(1 << MOVE_SOURCE);
+            images(destinations).for_each(|image| self.image_states[image] = ImageState::Recovering);
+        }
         if self.images_in_state(ImageState::InSync) & targets & !failed == 0 {
             // It is unknown which images have the write, so the regions must be resynced.
             regions.clone().for_each(|region| _ = self.stale.set(region, true));
@@ -238,10 +246,11 @@ impl MirrorState {
         std::mem::take(&mut self.has_waiter) || !self.regions_being_copied.is_empty()
     }
 
-    /// Marks an image as failed, unless it is the last one in sync.
+    /// Marks an image as failed, unless it is the last one in sync or the source of a move, which has no log to record that.
     pub fn fail(&mut self, image: usize) {
         let (in_sync, image_bit) = (self.images_in_state(ImageState::InSync), 1 << image);
-        if self.live() & image_bit == 0 || in_sync == image_bit {
+        let is_move_source = !self.has_log && image == MOVE_SOURCE;
+        if self.live() & image_bit == 0 || in_sync == image_bit || is_move_source {
             return;
         }
         self.image_states[image] = ImageState::Failed;

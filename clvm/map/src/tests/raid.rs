@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use base::random::SeededRandom;
 use base::{Entropy, Mono};
-use block::{BlockDevice, ChannelContext, IoErrorKind, Op, Request};
+use block::{BlockDevice, ChannelContext, IoError, IoErrorKind, Op, Request};
 use world::disk::{
     Fault, FaultEffect, FaultScope, FlushToken, InFlightPolicy, Oracle, ReadToken, WriteToken,
 };
@@ -183,6 +183,18 @@ impl RaidSimulation {
         }
     }
 
+    /// Runs one request to completion, without the oracle.
+    fn run(&mut self, request: Request) -> Result<(), IoError> {
+        let token = self.users[0].submit(request);
+        for _ in 0..100_000 {
+            self.step();
+            if let Some(done) = self.users[0].take_completed(token) {
+                return done.result;
+            }
+        }
+        panic!("the request waits forever; {:?}", self.mirror.progress());
+    }
+
     /// Runs until all images are in sync.
     fn recover(&mut self) {
         let mut steps = 0;
@@ -346,6 +358,54 @@ fn move_to_failing_disk_does_not_disrupt_io() {
         let progress = world.mirror.progress();
         assert!(progress.images == [ImageState::InSync, ImageState::Failed] && !progress.is_done());
         world.check();
+    });
+}
+
+#[test]
+fn uncommitted_move_fails_write_that_source_missed() {
+    each_seed(10, |seed| {
+        let mut world = RaidSimulation::new(seed, build_move);
+        world.recover();
+        let fault = Fault::whole_device(FaultScope::Writes, FaultEffect::Fail(IoErrorKind::Medium));
+        world.disks[0].fault_device.inject(fault);
+        assert!(world.run(Request::write(0, bufs(&[7; 512], &[]), false)).is_err());
+        assert_eq!(world.mirror.progress().images[0], ImageState::InSync);
+        world.disks[0].fault_device.clear_all();
+        world.recover();
+    });
+}
+
+#[test]
+fn uncommitted_move_keeps_source_after_read_error() {
+    each_seed(10, |seed| {
+        let mut world = RaidSimulation::new(seed, build_move);
+        world.recover();
+        let fault = Fault::whole_device(FaultScope::Reads, FaultEffect::Fail(IoErrorKind::Gone));
+        world.disks[0].fault_device.inject(fault);
+        assert_eq!(world.run(Request::read(0, bufs(&[0; 512], &[]))), Ok(()));
+        assert!(world.mirror.progress().is_done());
+    });
+}
+
+#[test]
+fn failed_flush_of_last_in_sync_image_is_retried_at_next_pass() {
+    each_seed(10, |seed| {
+        let mut world = RaidSimulation::new(seed, build_move);
+        // A flush reaches the source only if the source has unflushed writes.
+        world.resync_worker.halt();
+        assert_eq!(world.run(Request::write(0, bufs(&[7; 512], &[]), false)), Ok(()));
+        let fault = Fault::whole_device(FaultScope::Flushes, FaultEffect::Fail(IoErrorKind::Medium));
+        world.disks[0].fault_device.inject(fault);
+        world.resync_worker.resume();
+        let mut steps = 0;
+        while !world.resync_worker.is_idle() || world.resync_worker.next_deadline().is_some() {
+            world.step();
+            steps += 1;
+            assert!(steps < 100_000, "the flush is retried without a delay");
+        }
+        assert!(!world.mirror.progress().is_done());
+        world.resync_worker.clear_dirty_marks();
+        assert!(!world.resync_worker.is_idle(), "the flush is not retried");
     });
 }
 
