@@ -373,18 +373,20 @@ fn move_progress_change(group: &ActiveGroup) -> Option<(String, ChangeResult)> {
     let vg = &group.vg;
     for moving in pvmove::active_moves(vg) {
         let lv = vg.lv(&moving.name)?;
+        let Some(active_lv) = group.objects.active_lv(lv.uuid) else { continue };
+        // Returns `None` for a segment that has already been moved.
         let is_done = |segment: usize| -> Option<bool> {
+            if !matches!(active_lv.spec.segments.get(segment)?, (_, SegmentSpec::Moving(..))) {
+                return None;
+            }
             let start = u64::from(lv.segments[segment].start_extent) * u64::from(vg.extent_size);
             let images = &group.objects.images;
             let images =
                 images.iter().find(|images| images.lv == lv.uuid && images.byte_range.0 == bytes_of(start));
-            Some(images?.mirror.progress().is_done())
+            // A segment whose source or destination is missing has no image set, and has not been copied.
+            Some(images.is_some_and(|images| images.mirror.progress().is_done()))
         };
-        // Segments without images have already been moved.
         let segments: Vec<Option<bool>> = (0..lv.segments.len()).map(is_done).collect();
-        if group.objects.active_lv(lv.uuid).is_none() {
-            continue;
-        }
         if segments.iter().all(|segment| *segment != Some(false)) {
             return Some((format!("{} has finished", moving.name), pvmove::finish(vg, &moving.name)));
         }

@@ -6,10 +6,11 @@ use clvm_metadata::vg::SegmentArea;
 use clvm_volume::create::{CreateLv, LvLayout, create};
 use clvm_volume::group::tag_group;
 use clvm_volume::pv_selection::PvSelection;
-use clvm_volume::pvmove::{PvMoveRequest, start_move};
+use clvm_volume::pvmove::{PvMoveRequest, active_moves, start_move};
 use clvm_volume::resize::{ExtendLv, extend};
 use clvm_volume::{ChangeContext, SizeSpec, remove, rename};
 use plinth_clvm_engine::ReplicatedDevice;
+use plinth_clvm_engine::api::ActivateRequest;
 
 use crate::node::{MIB, TestNode};
 use crate::writer::{BackgroundWriter, assert_filled_with};
@@ -135,6 +136,48 @@ fn io_continues_while_volume_is_extended_and_moved() {
     std::fs::write(&path, vec![0; (40 * MIB) as usize]).unwrap();
     node.activate("vgx", &["other"]).unwrap();
     assert_filled_with(&node, "/dev/vgx/other", 8 * MIB, round);
+}
+
+#[test]
+fn move_does_not_finish_while_destination_is_missing() {
+    // Each destination holds one of the two extents.
+    let mut node = TestNode::new(&[16, 8, 8]);
+    node.create("vgx");
+    node.change("vgx", |group, context| {
+        let (request, choice) =
+            (CreateLv::linear(group, SizeSpec::Extents(2)), PvSelection::all(group).only(&[0]));
+        create(group, &CreateLv { name: Some("lin"), choice, ..request }, context)
+    });
+    node.activate("vgx", &["lin"]).unwrap();
+    for offset in [0, 4 * MIB] {
+        node.open("/dev/vgx/lin").write(offset, &[5; 4096], true).unwrap();
+    }
+    node.deactivate("vgx").unwrap();
+    node.change("vgx", |group, context| {
+        let from = (0, std::iter::once(0..100).collect());
+        start_move(
+            group,
+            &PvMoveRequest { from, lv: None, choice: PvSelection::all(group), allocation: None },
+            context,
+        )
+    });
+    std::fs::remove_file(&node.disks[2]).unwrap();
+    let request = ActivateRequest {
+        group: "vgx".into(),
+        volumes: vec!["lin".into()],
+        devices: node.devices(),
+        partial: true,
+        ..ActivateRequest::default()
+    };
+    node.volumes.activate(&request).unwrap();
+    let seqno = node.group("vgx").seqno;
+    node.start_background_worker();
+    node.wait_until("the copied extent is committed", |node| node.group("vgx").seqno > seqno);
+    let moves = active_moves(&node.group("vgx"));
+    assert!(moves.len() == 1 && moves[0].moved_extents == 1, "{moves:?}");
+    for offset in [0, 4 * MIB] {
+        assert_eq!(node.open("/dev/vgx/lin").read(offset, 4096).unwrap()[..], [5; 4096]);
+    }
 }
 
 #[test]
