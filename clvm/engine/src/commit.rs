@@ -1,19 +1,22 @@
 //! Commits new metadata for a VG, and opens the devices that it needs.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use base::lock;
 use clvm_metadata::{Uuid, VolumeGroup};
 use clvm_store::ScanResult;
 use clvm_store::commit::{CommitError, MetadataChange, check, commit_group};
 use clvm_store::zeroing::zero_stripe_starts;
-use clvm_volume::mapping;
+use clvm_volume::mapping::{self, AreaStart, MappingTarget};
 
 use crate::api::CommitRequest;
 use crate::clustered::{ClusterChange, check_devices, new_merge_origins};
 use crate::devices::{OpenPv, parse_device_map};
 use crate::error::VolumeError;
 use crate::group::{ActivationMode, ActiveGroup};
+use crate::mirrors_and_snapshots::ImageSet;
+use crate::spec::{AreaLocation, SegmentSpec, bytes_of};
 use crate::table_swap::DesiredGroup;
 use crate::volumes::VolumeEngine;
 
@@ -236,8 +239,48 @@ impl VolumeEngine {
         requested_lvs
             .retain(|uuid, _| vg.lvs.iter().zip(&visible).any(|(lv, visible)| lv.uuid == *uuid && *visible));
         let pvs = self.open_required_pvs((&vg, Some(&group)), &scan, &requested_lvs)?;
-        self.apply_desired(Some(group), DesiredGroup { vg, pvs, requested_lvs }, write)
+        // A destination can miss a write until the volumes are suspended, so check it immediately before the metadata write.
+        let switched = moves_switched_to_destination(&group, &vg);
+        let checked_write = || check_destinations_in_sync(&switched).and_then(|()| write());
+        self.apply_desired(Some(group), DesiredGroup { vg, pvs, requested_lvs }, checked_write)
     }
+}
+
+/// Returns the image sets of the moving segments that `next` maps to their destination alone.
+fn moves_switched_to_destination(group: &ActiveGroup, next: &VolumeGroup) -> Vec<Arc<ImageSet>> {
+    if !group.objects.images.iter().any(|images| images.is_moving()) {
+        return Vec::new();
+    }
+    let mut unmirrored: Vec<(Uuid, std::ops::Range<u64>)> = Vec::new();
+    let volumes = next.lvs.iter().filter_map(|lv| mapping::volume(next, &lv.name).ok());
+    for segment in volumes.flat_map(|volume| volume.table) {
+        let areas = match &segment.target {
+            MappingTarget::Linear(area) => std::slice::from_ref(area),
+            MappingTarget::Striped(_, areas) => &areas[..],
+            _ => continue,
+        };
+        let bytes = bytes_of(segment.sectors) / areas.len().max(1) as u64;
+        for area in areas {
+            let AreaStart::Pv { uuid, sector } = area else { continue };
+            let start = bytes_of(*sector);
+            unmirrored.push((*uuid, start..start.saturating_add(bytes)));
+        }
+    }
+    let is_switched = |images: &&Arc<ImageSet>| {
+        let SegmentSpec::Moving(_, [_, AreaLocation::Pv(pv, offset)]) = &images.spec else { return false };
+        unmirrored.iter().any(|(uuid, range)| uuid == pv && range.contains(offset))
+    };
+    group.objects.images.iter().filter(is_switched).cloned().collect()
+}
+
+/// Fails unless the destination of each of these moving segments has all of its data.
+fn check_destinations_in_sync(moves: &[Arc<ImageSet>]) -> Result<(), VolumeError> {
+    let Some(images) = moves.iter().find(|images| !images.mirror.progress().is_done()) else { return Ok(()) };
+    Err(VolumeError::new(format!(
+        "cannot switch the pvmove segment at byte {} to its destination, which is not in sync; if the destination has failed, run \
+         `pvmove --abort`",
+        images.byte_range.0
+    )))
 }
 
 /// Returns the PVs that an LV needs, including those of its origin and snapshots.

@@ -6,7 +6,7 @@ use clvm_metadata::vg::SegmentArea;
 use clvm_volume::create::{CreateLv, LvLayout, create};
 use clvm_volume::group::tag_group;
 use clvm_volume::pv_selection::PvSelection;
-use clvm_volume::pvmove::{PvMoveRequest, active_moves, start_move};
+use clvm_volume::pvmove::{PvMoveRequest, abort, active_moves, finish, mark_segment_moved, start_move};
 use clvm_volume::resize::{ExtendLv, extend};
 use clvm_volume::{ChangeContext, SizeSpec, remove, rename};
 use plinth_clvm_engine::ReplicatedDevice;
@@ -178,6 +178,36 @@ fn move_does_not_finish_while_destination_is_missing() {
     for offset in [0, 4 * MIB] {
         assert_eq!(node.open("/dev/vgx/lin").read(offset, 4096).unwrap()[..], [5; 4096]);
     }
+}
+
+#[test]
+fn commit_refuses_switch_to_destination_that_is_not_in_sync() {
+    // Each destination holds one of the two extents.
+    let mut node = TestNode::new(&[16, 8, 8]);
+    node.create("vgx");
+    node.change("vgx", |group, context| {
+        let (request, choice) =
+            (CreateLv::linear(group, SizeSpec::Extents(2)), PvSelection::all(group).only(&[0]));
+        create(group, &CreateLv { name: Some("lin"), choice, ..request }, context)
+    });
+    node.activate("vgx", &["lin"]).unwrap();
+    node.open("/dev/vgx/lin").write(4 * MIB, &[5; 4096], true).unwrap();
+    // Without the background worker, only the first segment is copied.
+    let moving = node.change("vgx", |group, context| {
+        let from = (0, std::iter::once(0..100).collect());
+        start_move(
+            group,
+            &PvMoveRequest { from, lv: None, choice: PvSelection::all(group), allocation: None },
+            context,
+        )
+    });
+    for next in [finish(&moving, "pvmove0"), mark_segment_moved(&moving, "pvmove0", 1)] {
+        let error = node.commit(moving.seqno, &next.unwrap()).unwrap_err();
+        assert!(error.message.contains("not in sync"), "{error}");
+        assert_eq!(node.group("vgx").seqno, moving.seqno);
+    }
+    node.change("vgx", |group, _| abort(group, "pvmove0"));
+    assert_eq!(node.open("/dev/vgx/lin").read(4 * MIB, 4096).unwrap()[..], [5; 4096]);
 }
 
 #[test]
