@@ -175,7 +175,10 @@ impl Copier {
             }
         }
         let unlinked_areas = std::mem::take(&mut plan.unlinked_areas);
-        let areas = unlinked_areas.iter().map(|(at, bytes)| (NON_DATA_TOKEN, write(*at, bytes, false)));
+        let areas = unlinked_areas
+            .iter()
+            .chain(&plan.cleared_area)
+            .map(|(at, bytes)| (NON_DATA_TOKEN, write(*at, bytes, false)));
         let reads = runs.iter().enumerate().map(|(index, run)| {
             let start = run.origin_chunk * chunk;
             let len = (run.chunks * chunk).min(self.store.size_bytes - start);

@@ -28,6 +28,8 @@ pub(crate) struct ExceptionTable {
     next_free: u64,
     /// The contents of the area that receives the next exception.
     area: Vec<u8>,
+    /// On disk, that area holds the remains of a torn write after its last exception.
+    has_stale_entries: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,6 +45,9 @@ pub(crate) struct ExceptionPlan {
     pub pairs: Vec<(u64, u64)>,
     /// The areas that are written along with the data. No reader reaches them yet.
     pub unlinked_areas: Vec<(u64, Vec<u8>)>,
+    /// The current area without its stale entries, if it has any. It must be on stable storage before the commit, because a torn
+    /// commit could otherwise make those entries reachable after their store chunks have been reused.
+    pub cleared_area: Option<(u64, Vec<u8>)>,
     /// The area whose write commits the plan.
     pub commit_area: (u64, Vec<u8>),
     next_free: u64,
@@ -51,7 +56,14 @@ pub(crate) struct ExceptionPlan {
 impl ExceptionTable {
     pub fn new(chunk_bytes: u64) -> ExceptionTable {
         let area = vec![0; chunk_bytes as usize];
-        ExceptionTable { chunk_bytes, runs: BTreeMap::new(), count: 0, next_free: 2, area }
+        ExceptionTable {
+            chunk_bytes,
+            runs: BTreeMap::new(),
+            count: 0,
+            next_free: 2,
+            area,
+            has_stale_entries: false,
+        }
     }
 
     fn exceptions_per_area(&self) -> u64 {
@@ -78,7 +90,9 @@ impl ExceptionTable {
             let (origin_chunk, store_chunk) = read_exception(&self.area, at);
             if store_chunk == 0 {
                 // Clear the rest of the area: it may hold the remains of a torn write, which must not reappear.
-                self.area[(at * EXCEPTION_BYTES) as usize..].fill(0);
+                let rest = &mut self.area[(at * EXCEPTION_BYTES) as usize..];
+                self.has_stale_entries = rest.iter().any(|&byte| byte != 0);
+                rest.fill(0);
                 return Ok(false);
             }
             let refused =
@@ -184,7 +198,8 @@ impl ExceptionTable {
         let offset_of = |index: usize| self.area_chunk(first + index as u64) * self.chunk_bytes;
         let mut areas = areas.into_iter().enumerate().map(|(index, bytes)| (offset_of(index), bytes));
         let commit_area = areas.next()?;
-        Some(ExceptionPlan { pairs, unlinked_areas: areas.collect(), commit_area, next_free })
+        let cleared_area = self.has_stale_entries.then(|| (commit_area.0, self.area.clone()));
+        Some(ExceptionPlan { pairs, unlinked_areas: areas.collect(), cleared_area, commit_area, next_free })
     }
 
     /// Applies a plan that is now on stable storage.
@@ -192,6 +207,7 @@ impl ExceptionTable {
         plan.pairs.iter().for_each(|&(origin_chunk, store_chunk)| self.insert(origin_chunk, store_chunk));
         self.count += plan.pairs.len() as u64;
         self.next_free = plan.next_free;
+        self.has_stale_entries = false;
         self.area = plan.unlinked_areas.into_iter().next_back().unwrap_or(plan.commit_area).1;
     }
 

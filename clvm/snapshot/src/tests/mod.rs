@@ -4,6 +4,7 @@ mod clustered;
 mod copy_on_write;
 mod merges;
 mod threads;
+mod torn_areas;
 
 use std::cell::RefCell;
 use std::rc::Rc;
