@@ -26,9 +26,10 @@ pub(crate) struct ExceptionTable {
     count: u64,
     /// The first free chunk of the store.
     next_free: u64,
-    /// The contents of the area that receives the next exception.
+    /// The contents of the area that receives the next exception or, after [`ExceptionTable::load_last_area`], of the full area
+    /// before it.
     area: Vec<u8>,
-    /// On disk, that area holds the remains of a torn write after its last exception.
+    /// On disk, the area that receives the next exception may hold the remains of a torn write.
     has_stale_entries: bool,
 }
 
@@ -167,12 +168,22 @@ impl ExceptionTable {
         }
     }
 
+    /// Returns the contents of the area that receives the next exception. At an area boundary, that area is empty, even if a merge
+    /// has loaded the previous one.
+    fn current_area(&self) -> Vec<u8> {
+        if self.count.is_multiple_of(self.exceptions_per_area()) {
+            vec![0; self.chunk_bytes as usize]
+        } else {
+            self.area.clone()
+        }
+    }
+
     /// Allocates store chunks for as many of `origin_chunks` as fit in a store of `chunks` chunks. Returns `None` if the store is
     /// full.
     pub fn plan(&self, origin_chunks: impl Iterator<Item = u64>, chunks: u64) -> Option<ExceptionPlan> {
         let first = self.count / self.exceptions_per_area();
         let (mut count, mut next_free) = (self.count, self.next_free);
-        let (mut areas, mut pairs) = (vec![self.area.clone()], Vec::new());
+        let (mut areas, mut pairs) = (vec![self.current_area()], Vec::new());
         for origin_chunk in origin_chunks {
             // A reader expects another area after a full one.
             let fills_area = (count + 1).is_multiple_of(self.exceptions_per_area());
@@ -198,7 +209,7 @@ impl ExceptionTable {
         let offset_of = |index: usize| self.area_chunk(first + index as u64) * self.chunk_bytes;
         let mut areas = areas.into_iter().enumerate().map(|(index, bytes)| (offset_of(index), bytes));
         let commit_area = areas.next()?;
-        let cleared_area = self.has_stale_entries.then(|| (commit_area.0, self.area.clone()));
+        let cleared_area = self.has_stale_entries.then(|| (commit_area.0, self.current_area()));
         Some(ExceptionPlan { pairs, unlinked_areas: areas.collect(), cleared_area, commit_area, next_free })
     }
 
@@ -317,6 +328,26 @@ mod tests {
         }
         assert!(table.count == 0 && table.runs.is_empty());
         assert_eq!(table.used(), (2 * 4096, 2 * 4096));
+    }
+
+    #[test]
+    fn copy_after_merge_stopped_at_area_boundary_starts_an_empty_area() {
+        let full_area = ExceptionTable::new(4096).plan(1000..1256, 1000).unwrap().commit_area.1;
+        let mut torn_area = vec![0; 4096];
+        torn_area[512..528].fill(1);
+        let mut table = ExceptionTable::new(4096);
+        assert_eq!(table.load(&full_area, 1000), Ok(true));
+        assert_eq!(table.load(&torn_area, 1000), Ok(false));
+        assert_eq!(table.last_area(), Some(4096));
+        assert!(table.load_last_area(&full_area));
+
+        let plan = table.plan(7..8, 1000).unwrap();
+        assert_eq!(plan.cleared_area, Some((258 * 4096, vec![0; 4096])));
+        let mut reopened = ExceptionTable::new(4096);
+        assert_eq!(reopened.load(&full_area, 1000), Ok(true));
+        assert_eq!(reopened.next_area(), plan.commit_area.0);
+        assert_eq!(reopened.load(&plan.commit_area.1, 1000), Ok(false));
+        assert_eq!((reopened.count, reopened.find(7).0), (257, Some(259)));
     }
 
     #[test]
