@@ -1,5 +1,5 @@
-//! The requests that the commands send to the node daemon. For each request, the daemon reports the path of a data socket. It
-//! replies with its warnings after it has cleaned up.
+//! The requests that the commands send to the node daemon. For each request, the daemon first reports the path of a data socket. After
+//! the transfer, the daemon cleans up and replies with its warnings.
 //!
 //! The diagram shows the traffic on the data socket. `─▶` points from the command to the daemon.
 //!

@@ -24,8 +24,7 @@ use crate::sys;
 
 /// The command name under which the binary runs [`main`].
 pub const COMMAND: &str = "freeze-helper";
-/// The maximum duration of a freeze. The node daemon thaws a GFS2 file system after the same time, in case the helper is killed
-/// too.
+/// The maximum duration of a freeze. For GFS2, the node daemon enforces the same limit, in case the helper is killed too.
 const FREEZE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A file system that is frozen until this is dropped.
@@ -75,7 +74,8 @@ impl Drop for FreezeGuard {
     }
 }
 
-/// Freezes a file system if the argument is true, and thaws it otherwise. A thaw returns whether the file system was still frozen.
+/// A function that freezes a file system if its argument is true, and thaws it otherwise. After a thaw, the result says whether the
+/// file system was still frozen.
 type FreezeFn = Box<dyn Fn(bool) -> Result<bool>>;
 
 fn freeze_fn(kind: &str, device: DeviceNumber, mount_point: &Path) -> Result<FreezeFn> {

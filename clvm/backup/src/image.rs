@@ -28,7 +28,7 @@ pub fn parent_directory(path: &Path) -> &Path {
 /// A sparse file that is being written and does not have its final name yet.
 pub struct SparseImage {
     pub file: File,
-    /// The file's temporary name. It has one from the start if the file system does not support `O_TMPFILE`.
+    /// The file's temporary name. If the file system does not support `O_TMPFILE`, the file has this name from its creation.
     partial_path: Option<PathBuf>,
     pub bytes: u64,
     unsynced_bytes: u64,

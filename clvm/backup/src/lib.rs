@@ -6,8 +6,8 @@
 //!   restore: image ─ verified ─▶ command ─ socket ─▶ serve ─▶ clvm_engine::backup_restore::RestoreCoordinator: exclusive use of the volume
 //! ```
 //!
-//! The daemon makes and undoes all changes to volumes, and a helper process freezes and thaws the file system. Each cleans up
-//! when its connection to the command closes, so a killed command leaves nothing behind.
+//! The daemon makes and undoes all changes to volumes, and a helper process freezes and thaws the file system. Both processes clean up
+//! when their connection to the command closes, so a killed command leaves nothing behind.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 pub mod api;

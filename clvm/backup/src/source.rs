@@ -18,7 +18,7 @@ pub const GFS2: &str = "gfs2";
 #[derive(Clone, Debug)]
 pub struct SourceFileSystem {
     device: String,
-    /// The device number that its files report.
+    /// The device number (`st_dev`) that the files on this file system report.
     pub number: DeviceNumber,
     pub mount_point: PathBuf,
     pub kind: String,

@@ -206,7 +206,8 @@ impl Broadcaster {
     fn on_fenced(&mut self, node: NodeId) -> Vec<BroadcastAction> {
         self.awaiting_fence.remove(&node);
         if self.members.contains(&node) {
-            // The fenced incarnation is an earlier one of a current member, which could join only after that fencing.
+            // The event refers to an earlier incarnation of a current member. The node could rejoin only after that incarnation had
+            // been fenced.
             return Vec::new();
         }
         let mut actions = self.stop_waiting_for(node, None);

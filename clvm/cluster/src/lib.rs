@@ -15,8 +15,8 @@
 //!    requester is fenced, because it may write until then.
 //! 3. Each request completes exactly once.
 //!
-//! This crate does not prevent two nodes from changing a VG concurrently, or a node from activating a volume during a change. The
-//! VG lock does both.
+//! This crate does not prevent two nodes from changing a VG concurrently, or a node from activating a volume during a change. The VG
+//! lock prevents both.
 
 mod broadcast;
 mod message;

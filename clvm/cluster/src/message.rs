@@ -47,7 +47,7 @@ pub enum VolumeTask {
     },
 }
 
-/// A step that each node runs for the node that backs up or restores a volume. Snapshot IDs are random.
+/// A backup or restore step that each node runs on behalf of the coordinating node. Snapshot IDs are random.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum BackupStep {
     /// Prepare for a snapshot. If the volume is inactive, the node only ensures that it stays inactive.
@@ -107,8 +107,8 @@ pub(crate) enum BroadcastMessage {
 }
 
 impl VolumeTask {
-    /// Whether the task must run without waiting for a volume change in progress on this node. That change may itself be waiting
-    /// for other nodes to run such a task.
+    /// Whether the task must run without waiting for a volume change that is in progress on this node. Waiting could deadlock, because
+    /// the local change may itself be waiting for other nodes to run the same kind of task.
     pub fn bypasses_change_lock(&self) -> bool {
         matches!(
             self,

@@ -27,7 +27,8 @@ impl ActivateArg {
     }
 }
 
-/// Whether activation works as with lvmlockd: each node activates and deactivates for itself, exclusively unless `-asy` is given.
+/// Whether activation works as with lvmlockd: each node activates and deactivates LVs only for itself. Activation is then exclusive
+/// unless `-asy` is given.
 pub fn is_activated_per_node(group: &VolumeGroup) -> bool {
     group.is_shared() && !group.flags.has(&Flags::CLUSTERED)
 }

@@ -121,9 +121,9 @@ pub fn deactivation_error(reason: &str) -> CommandError {
     ))
 }
 
-/// Returns the backing disks of stacked devices, which commands must not use directly. If no daemon is running, the list comes
-/// from its saved state: the next daemon restores the replicated devices, and a direct write to a backing disk would make the
-/// replica differ from its peer.
+/// Returns the backing disks of stacked devices, which commands must not use directly. If no daemon is running, the list comes from
+/// the daemon's saved state. The disks are off limits even then, because the next daemon restores the replicated devices, and a direct
+/// write to a backing disk would make the replica differ from its peer.
 ///
 /// # Errors
 /// No daemon is running, and the saved state is corrupt or cannot be read.

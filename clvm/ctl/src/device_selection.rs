@@ -1,7 +1,7 @@
 //! Decides which devices a command scans, and under which names.
 //!
-//! A command reads a device of the node daemon through the daemon, not through its attachment. It does not read logical volumes
-//! unless `devices/scan_lvs` is set. It keeps no attachment open, because the command would then count as a user of the volume.
+//! A command reads the node daemon's devices through the daemon, not through their attachments. Logical volumes are scanned only if
+//! `devices/scan_lvs` is set. A command never keeps an attachment open, because it would then count as a user of the volume.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
@@ -217,8 +217,8 @@ impl CommandSession<'_, '_> {
         Ok(selection)
     }
 
-    /// Refuses a VG with a PV that appears on two disks, unless lvm.conf allows it. `action` names the operation in the message.
-    /// If `accepts_in_use` is set, a duplicated PV is accepted if active volumes already use it.
+    /// Refuses a VG that has a PV on two disks, unless lvm.conf allows duplicate PVs. `action` names the operation in the error
+    /// message. With `accepts_in_use`, a duplicate PV that active volumes already use is not an error.
     ///
     /// # Errors
     /// The VG has such a PV. The message names the disks and says what to do.

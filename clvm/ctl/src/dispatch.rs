@@ -40,7 +40,7 @@ pub fn run_on(open: &OpenDeviceFn, args: &[String], t: &mut Terminal<'_>) -> i32
     match result {
         Ok(()) => 0,
         Err(CommandError { code, lines }) => {
-            // Only an error from reading the settings still has lines to print. The session has printed all others.
+            // The session has already printed its errors. Lines remain here only if the settings could not be read.
             lines.iter().for_each(|line| t.print_stderr(&format!("  {line}\n")));
             code
         }

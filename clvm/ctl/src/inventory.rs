@@ -48,7 +48,7 @@ pub struct ActivationStates {
 }
 
 impl ActivationStates {
-    /// Combines the daemon's replies with the state of device-mapper, which it reads.
+    /// Reads the state of device-mapper, and combines it with the daemon's replies.
     pub fn of(daemon: DaemonState, active: Vec<ActiveVolume>, orphaned: Vec<Attachment>) -> ActivationStates {
         let active = active.into_iter().map(|active| (active.uuid.clone(), active)).collect();
         ActivationStates { daemon, active, kernel: DeviceMapperLvs::read(), orphaned_attachments: orphaned }
@@ -82,7 +82,7 @@ impl ActivationStates {
             || self.orphaned_attachment(group, lv).is_some()
     }
 
-    /// Returns the state for the attribute letters of `lvs`.
+    /// Returns the runtime state from which `lvs` derives the LV's attribute letters.
     pub fn state(&self, group: &VolumeGroup, lv: &LogicalVolume) -> LvRuntimeState {
         if matches!(self.daemon, DaemonState::NotQueried | DaemonState::Unresponsive(_)) {
             return LvRuntimeState::UNKNOWN;

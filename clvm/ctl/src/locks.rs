@@ -110,8 +110,9 @@ impl CommandSession<'_, '_> {
         is_locking.then(|| self.configured_timeout())
     }
 
-    /// How long to wait for a cluster lock. A member with quorum takes cluster locks even with `--nolocking`, because other nodes
-    /// rely on them. If there is no quorum or no cluster, `--nolocking` skips them, so that an operator can recover a shared VG.
+    /// How long to wait for a cluster lock, or `None` if this command takes no cluster locks. A member with quorum takes them even
+    /// with `--nolocking`, because other nodes rely on them. If there is no quorum or no cluster, `--nolocking` skips them, so that an
+    /// operator can recover a shared VG.
     fn cluster_lock_timeout(&self) -> Option<Duration> {
         let is_quorate = || {
             let cluster = tool::request::<GetClusterStatus>(&self.t.root, &(), tool::SHORT_REQUEST_TIMEOUT);
@@ -224,8 +225,8 @@ impl CommandSession<'_, '_> {
         // Lock in a fixed order to avoid deadlocks between commands.
         paths.sort_unstable();
         paths.dedup();
-        // Only these commands must wait for a pool's pending messages: an origin must remain until its snapshots have been
-        // created.
+        // Only lvremove and lvconvert must wait for a pool's pending messages, because an origin must not be removed before its
+        // snapshots have been created.
         let waits_for_pool = ["lvremove", "lvconvert"].contains(&self.command.name);
         let deadline = Instant::now() + POOL_MESSAGE_TIMEOUT;
         let (mut locks, mut inventory) = loop {

@@ -114,7 +114,7 @@ pub struct CommandSession<'s, 't> {
     pending_notices: Vec<&'static str>,
     /// The UUID of the VG to change, in case several VGs have the same name.
     pub target_vg_uuid: Option<Uuid>,
-    /// What `--select` or a tag selected before the lock was taken. The selection is checked again once the VG is locked.
+    /// The objects that `--select` or a tag selected before the lock was taken. The selection is checked again once the VG is locked.
     pub selected: Option<SelectedObjects>,
     /// The names of foreign VGs, each with the error to report if the user names it.
     pub foreign_vgs: Vec<(String, CommandError)>,
@@ -357,7 +357,8 @@ impl<'s, 't> CommandSession<'s, 't> {
         }
     }
 
-    /// Restores the last known device names of missing PVs before a VG is written, unless another of its PVs has that name now.
+    /// Restores the last known device name of each missing PV before a VG is written. A name is not restored if another PV of the VG
+    /// now has it.
     pub fn restore_missing_pv_names(&self, group: &mut VolumeGroup) {
         for index in 0..group.pvs.len() {
             let name = self

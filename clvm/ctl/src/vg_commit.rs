@@ -125,7 +125,7 @@ impl CommandSession<'_, '_> {
         let Some(group) = next.or(old) else { return Ok(()) };
         self.check_change(inventory, old, next)?;
         let backups = MetadataBackups::of(&self.conf)?;
-        // No backup is expected for a VG that is being removed or was restored from a backup.
+        // Do not warn about a missing backup if an empty VG is being removed, or if the VG is being restored from a backup.
         let expects_backup = next.is_some() || old.is_some_and(|old| !old.lvs.is_empty());
         let skips_backup = !backups.is_on() || self.args.yes_no_value("autobackup") == Some(false);
         if expects_backup && skips_backup && self.command.name != "vgcfgrestore" {
@@ -145,7 +145,7 @@ impl CommandSession<'_, '_> {
             })?;
         }
         let from = old.map_or(0, |old| old.seqno);
-        // A change of several steps increments the sequence number only once.
+        // Increment the sequence number only once, even if the change was planned in several steps.
         let mut next = next.map(|next| VolumeGroup { seqno: from + 1, ..next.clone() });
         next.iter_mut().for_each(|next| self.restore_missing_pv_names(next));
         let text = next
@@ -257,7 +257,7 @@ pub fn devices<'g>(
     groups.flat_map(|group| &group.pvs).filter_map(pv_device).collect()
 }
 
-/// Refuses to remove a volume or any of its extents while it is still attached and its users are waiting for the node daemon to
+/// Refuses a change that removes an attached volume or any of its extents while the volume's users are waiting for the node daemon to
 /// restart.
 ///
 /// # Errors

@@ -36,7 +36,7 @@ impl VolumeService {
         lock(&self.running).engine.clone()
     }
 
-    /// Announces the restored volumes and starts the background worker. `join` runs in between.
+    /// Announces the restored volumes, calls `join`, and then starts the background worker.
     ///
     /// # Errors
     /// `join` failed.

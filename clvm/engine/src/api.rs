@@ -18,8 +18,8 @@ control::operations! {
     WriteDevice = "volumes.write": DeviceRange => Done;
     /// Writes a changed VG to its devices and applies it to its active volumes. Returns the warnings.
     Commit = "volumes.commit": CommitRequest => StringList;
-    /// Like [`Commit`], but also zeroes the start of new metadata volumes once the change has passed its checks. It is a separate
-    /// operation so that an older daemon rejects it instead of ignoring the volumes.
+    /// Like [`Commit`], but also zeroes the start of new metadata volumes once the change has passed its checks. This is a separate
+    /// operation so that an older daemon rejects it instead of silently skipping the zeroing.
     CommitZeroing = "volumes.commit-zeroing": ZeroingCommit => StringList;
     /// Returns the names of the devices that active volumes use, by PV UUID.
     ListOpenPvs = "volumes.open-pvs": () => BTreeMap<String, String>;
@@ -195,8 +195,8 @@ pub struct ActiveVolume {
     pub is_shared: bool,
     /// A description of each user that has the volume open.
     pub users: Vec<String>,
-    /// The LVs that are built on this one, if it has no device of its own. Older daemons do not report this, so read it through
-    /// [`ActiveVolume::upper_volumes`].
+    /// The LVs that are built on this LV. Empty if this LV has a device of its own. Older daemons do not report this, so read it
+    /// through [`ActiveVolume::upper_volumes`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub upper_volumes: Option<Vec<String>>,
     /// The sync progress of a raid, a mirror or a move, in hundredths of a percent.
@@ -226,7 +226,7 @@ pub struct ActiveVolume {
 }
 
 impl ActiveVolume {
-    /// Returns the names of the LVs that are built on this one, if it has no device of its own.
+    /// Returns the names of the LVs that are built on this LV. The list is empty if this LV has a device of its own.
     pub fn upper_volumes(&self) -> Vec<&str> {
         match &self.upper_volumes {
             Some(names) => names.iter().map(String::as_str).collect(),
@@ -259,8 +259,8 @@ pub enum ProblemKind {
     Other,
 }
 
-/// Classifies a problem message from a previous-release daemon, which sends no [`ProblemKind`]. The constants are that
-/// release's text and must not follow changes to the current messages.
+/// Classifies a problem message from a daemon of the previous release, which sends no [`ProblemKind`]. The constants hold that
+/// release's wording, so do not update them when the current messages change.
 fn problem_from_previous_release(message: &str) -> ProblemKind {
     const RESERVATION_CONFLICT: &str = "it is in use here";
     const INVALID_SNAPSHOT: &str = "snapshot is invalid";

@@ -25,8 +25,8 @@ const STATE_FILE: &str = "/run/plinth/volumes-started.json";
 /// The retry interval after a failure.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The UUIDs of the clustered VGs that boot activation skips, because it or a command has already decided which of their volumes
-/// are active on this node.
+/// The UUIDs of the clustered VGs that boot activation skips. For these VGs, an earlier boot activation or a command has already
+/// decided which volumes are active on this node.
 #[derive(Default, Serialize, Deserialize)]
 pub(crate) struct BootActivatedGroups {
     groups: BTreeSet<String>,

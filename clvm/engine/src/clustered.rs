@@ -81,7 +81,7 @@ pub trait PeerNodes: Send + Sync {
 pub(crate) struct RemoteSuspension {
     /// All suspend requests up to this position in the cluster's message order have been processed.
     processed_position: u64,
-    /// The positions of later changes that have already finished, by VG.
+    /// The positions of changes after `processed_position` that have already finished, by VG.
     finished_positions: BTreeMap<Uuid, u64>,
     /// The suspended volumes by VG, with the position of the suspend request.
     volumes: BTreeMap<Uuid, (u64, SuspendedVolumes, health::InFlight)>,
@@ -143,8 +143,8 @@ pub(crate) fn new_merge_origins(before: &VolumeGroup, next: &VolumeGroup) -> Vec
     next.lvs.iter().filter(|lv| is_merging(lv) && !was_merging(lv)).map(|lv| lv.uuid).collect()
 }
 
-/// Whether a change alters the VG's locks (their type or the VG's name) or its exported state. No other node may have a volume
-/// active during such a change, because it would hold the wrong locks or use an exported VG.
+/// Whether a change alters the VG's exported state or its locks, which depend on the lock type and the VG's name. No other node may
+/// have a volume active during such a change, because that node would hold the wrong locks or use an exported VG.
 pub fn alters_locks_or_export(before: &VolumeGroup, next: &VolumeGroup) -> bool {
     let has = |flags: &Flags| before.flags.has(flags) != next.flags.has(flags);
     has(&Flags::CLUSTERED)
@@ -241,8 +241,8 @@ impl VolumeEngine {
             .map_err(|e| VolumeError::new(e.to_string()))
     }
 
-    /// Runs a request. If it needs the other nodes just before this node has joined them, waits and retries once. No other change
-    /// is blocked during the wait.
+    /// Runs a request. If the request fails because this node has not joined the other nodes yet, waits for the join and retries once.
+    /// No other change is blocked during the wait.
     pub(crate) fn retry_after_join<T>(
         &self,
         request: impl Fn() -> Result<T, VolumeError>,
@@ -325,8 +325,8 @@ impl VolumeEngine {
     /// Reloads a VG's volumes from the on-disk metadata, and resumes their I/O.
     ///
     /// # Errors
-    /// If the disks cannot be read, the volumes stay suspended. If a volume now uses a PV that is missing on this node, I/O has
-    /// resumed despite the error.
+    /// The disks cannot be read, in which case the volumes stay suspended. Or a volume now uses a PV that is missing on this node, in
+    /// which case I/O has resumed despite the error.
     pub fn reload(&self, group: Uuid, position: u64) -> Result<(), VolumeError> {
         {
             let mut suspension = lock(&self.remote_suspension);
@@ -349,16 +349,16 @@ impl VolumeEngine {
         warning.map_or(Ok(()), |message| Err(VolumeError::new(message)))
     }
 
-    /// Returns the devices that may be PVs: those in the registry, and the paths that lvm.conf selects. The backing disks of
-    /// replicated devices are excluded even before those are up, because a write to such a disk would not reach the peer.
+    /// Returns the devices that may be PVs: the devices in the registry, and the paths that lvm.conf selects. The backing disks of a
+    /// replicated device are excluded even before that device is up, because a write to such a disk would not reach the peer.
     fn candidates(&self) -> Result<[Vec<String>; 2], VolumeError> {
         let unknown = |reason| {
             VolumeError::new(format!("cannot determine the backing disks of replicated devices: {reason}"))
         };
         let backing_disks = UnderlyingDevices::new(self.host.configured_backing_disks().map_err(unknown)?);
         let registered = self.devices();
-        // Skip attachments, because reading one would make this daemon a user of its own device. Scan their partitions, which are
-        // reachable in no other way.
+        // Skip attachments, because reading one would make this daemon a user of its own device. Do scan the partitions of an
+        // attachment, because there is no other way to reach them.
         let attached = AttachedDevices::new(self.host.attached());
         let is_scanned = |candidate: &PvCandidate| match attached.presents(candidate.identity) {
             Some(AttachedAs::Whole(_)) => false,
@@ -399,8 +399,8 @@ impl VolumeEngine {
         ScanRules { devices_file: None, ..rules }
     }
 
-    /// Scans the PVs of an active VG, including those that no active volume uses. Other devices are scanned only while a PV is
-    /// still missing: the VG may have gained PVs, and other hosts use different device names.
+    /// Scans the PVs of an active VG, including PVs that no active volume uses. If a PV is not on the known devices, the scan extends
+    /// to the host's other devices, because the VG may have gained PVs, and other hosts use different device names.
     pub(crate) fn scan_active_vg(&self, active_group: &ActiveGroup) -> ScanResult {
         let is_complete = |scan: &ScanResult| {
             let mut pvs = scan.group(active_group.vg.uuid).into_iter().flat_map(|found| &found.group.pvs);
@@ -588,7 +588,8 @@ impl VolumeEngine {
             .map(drop)
     }
 
-    /// Takes the activation locks of LVs, and returns their previous state. If one is refused, none is taken.
+    /// Takes the activation locks of LVs, and returns the locks' previous modes. If any lock is refused, all are restored to their
+    /// previous modes.
     pub(crate) fn claim(
         &self,
         vg: &VolumeGroup,
@@ -696,8 +697,8 @@ impl VolumeEngine {
             }
             groups
         };
-        // Fence before waiting for a change in progress, because it may be waiting for other nodes. Fence again afterwards,
-        // because it may have activated more volumes.
+        // Fence the volumes before waiting for a change in progress, because that change may be waiting for other nodes. Fence again
+        // afterwards, because the change may have activated more volumes.
         fence();
         let guard = self.changes.lock();
         let groups = fence();

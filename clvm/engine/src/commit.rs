@@ -18,7 +18,7 @@ use crate::table_swap::DesiredGroup;
 use crate::volumes::VolumeEngine;
 
 impl VolumeEngine {
-    /// Returns the device names of a VG's PVs: from the request, or else those already in use.
+    /// Returns the device names of a VG's PVs. The names in `given` override the names under which the PVs are already open.
     pub(crate) fn pv_device_names(
         &self,
         uuid: Option<Uuid>,

@@ -175,13 +175,13 @@ impl PvDevices {
         )
     }
 
-    /// Scans these devices. Skips those that do not exist or that underlie other devices, because a VG's metadata may hold device
-    /// names from other hosts.
+    /// Scans the named devices. Skips devices that do not exist or that underlie other devices, because a VG's metadata may hold
+    /// device names from other hosts.
     pub fn scan<'n>(&self, names: impl Iterator<Item = &'n String>) -> ScanResult {
         self.scan_with_rules(names, &ScanRules::default())
     }
 
-    /// Like [`PvDevices::scan`], but applies `rules`. Use it for devices that the daemon selects, rather than a command.
+    /// Like [`PvDevices::scan`], but applies `rules`. Use this if the daemon, not a command, selected the devices.
     pub fn scan_with_rules<'n>(
         &self,
         names: impl Iterator<Item = &'n String>,

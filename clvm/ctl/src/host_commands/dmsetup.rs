@@ -1,5 +1,6 @@
-//! `plinth dmsetup`: answers the queries of Pacemaker's LVM-activate agent, and dependency queries, for the node daemon's volumes
-//! without reading any disk. All other calls are passed to the host's dmsetup, so this command can precede it in `PATH`.
+//! `plinth dmsetup`: answers two kinds of queries about the node daemon's volumes without reading any disk: the `info` queries of
+//! Pacemaker's LVM-activate agent, and `deps` queries. All other calls are passed to the host's dmsetup, so this command can come
+//! first in `PATH`.
 
 use std::num::NonZeroU8;
 use std::os::unix::process::CommandExt;
@@ -13,8 +14,8 @@ use tool::Terminal;
 use crate::daemon::DaemonState;
 
 const DMSETUP_PATHS: [&str; 2] = ["/usr/sbin/dmsetup", "/sbin/dmsetup"];
-/// Overrides the exit code for "the activation state is unknown". The LVM agents in ha/services/agents/src/volumes.rs set it, because
-/// the host's dmsetup also exits with 1.
+/// The environment variable that overrides the exit code for "the activation state is unknown". The LVM agents in
+/// ha/services/agents/src/volumes.rs set it because the default code, 1, is ambiguous: the host's dmsetup also exits with 1.
 const UNKNOWN_STATE_VARIABLE: &str = "PLINTH_DMSETUP_UNKNOWN_STATE_CODE";
 const USAGE: &str = "usage: plinth dmsetup info -c --noheadings [--noflush] -S 'vg_name=VG [&& lv_name=LV]'\n\
     \x20      plinth dmsetup deps -o blkdevname VG-LV\n\
@@ -92,8 +93,8 @@ fn format_info_row(volume: &ActiveVolume) -> String {
     format!("{name}:-1:-1:L---:{}:::LVM-{uuid}\n", volume.users.len())
 }
 
-/// Returns the volume of an attachment whose node daemon has exited. It still counts as active on this node, because its users
-/// resume when the daemon restarts.
+/// Returns the volume of an attachment whose node daemon has exited. The volume still counts as active on this node, because its
+/// users' I/O resumes when the daemon restarts.
 fn orphaned_volume(attachment: &Attachment) -> Option<ActiveVolume> {
     let (group, name) = attachment.name.strip_prefix("/dev/")?.split_once('/')?;
     Some(ActiveVolume { group: group.to_owned(), name: name.to_owned(), ..ActiveVolume::default() })

@@ -72,7 +72,8 @@ pub fn check_contents_fit(
     Ok(())
 }
 
-/// The size in the superblock of allocation group 1. After `xfs_growfs`, the primary superblock may be current only in the log.
+/// Returns the file system size that the superblock of XFS allocation group 1 declares. After `xfs_growfs`, the primary superblock on
+/// disk may be stale, with its update only in the log.
 fn xfs_secondary_bytes(device: &dyn Device, head: &[u8]) -> Option<u64> {
     // struct xfs_dsb: sb_blocksize, sb_agblocks.
     let read_u32 =
@@ -82,7 +83,7 @@ fn xfs_secondary_bytes(device: &dyn Device, head: &[u8]) -> Option<u64> {
     declared_bytes("xfs", &secondary).filter(|_| secondary.starts_with(b"XFSB"))
 }
 
-/// The size that the superblock in `head` declares, for contents with this signature.
+/// Returns the size that the superblock in `head` declares. `signature` selects the superblock format.
 fn declared_bytes(signature: &str, head: &[u8]) -> Option<u64> {
     let fold = |number: u64, byte: &u8| number << 8 | u64::from(*byte);
     let read_le =
@@ -102,10 +103,10 @@ fn declared_bytes(signature: &str, head: &[u8]) -> Option<u64> {
         "btrfs" => read_le(65536 + 0xc9 + 8, 8),
         // union swap_header: last_page, with pages of 4 KiB.
         "swap" if head.get(4086..4096)? == b"SWAPSPACE2" => Some((read_le(1028, 4)? + 1) * 4096),
-        // The boot sector: bytes per sector, and sectors. NTFS has a backup boot sector after them.
+        // The boot sector: bytes per sector, and sector count. NTFS has a backup boot sector after the counted sectors.
         "ntfs" => read_le(11, 2)?.checked_mul(read_le(40, 8)?.checked_add(1)?),
         "vfat" => Some(read_le(11, 2)? * read_le(19, 2)?.max(read_le(32, 4)?)),
-        // The four primary partitions: first sector, and sectors.
+        // The four primary partition entries: first sector, and sector count.
         "dos" => (0..4).try_fold(0, |end: u64, entry| {
             let position = 446 + 16 * entry;
             Some(end.max((read_le(position + 8, 4)? + read_le(position + 12, 4)?) * SECTOR_BYTES))

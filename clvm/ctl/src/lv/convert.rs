@@ -45,7 +45,7 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
     change_mirror_count(session, requested)
 }
 
-/// Changes the number of mirrors. `None` requests a raid1 with the current number of mirrors, or with one if the LV is linear.
+/// Changes the number of mirrors. If `requested` is `None`, a raid1 keeps its mirror count, and a linear LV gets one mirror.
 fn change_mirror_count(
     session: &mut CommandSession<'_, '_>,
     requested: Option<(ValueSign, u32)>,
@@ -153,7 +153,7 @@ fn without_images(
     }
     let live = with_live_state(inventory, group, name);
     let next = (0..count).try_fold(live.clone(), |next, _| remove_image_on(&next, name, &pv_indices))?;
-    // If only one image remains, it becomes the volume itself and loses its name, so also compare the segments.
+    // The last remaining image is folded into the volume and loses its own name, so identify it by its segments.
     let remains = |image: &str| {
         next.lv(image).is_some()
             || live.lv(image).map(|lv| &lv.segments) == next.lv(name).map(|lv| &lv.segments)
@@ -314,7 +314,7 @@ fn merge_one_snapshot(
     Ok(())
 }
 
-/// Merges a thin snapshot. It needs no copying and replaces its origin immediately. Neither volume may be in use.
+/// Merges a thin snapshot by replacing its origin with it. No data is copied, so the merge is immediate. Neither volume may be in use.
 fn merge_thin_snapshot(
     session: &mut CommandSession<'_, '_>,
     inventory: &Inventory,

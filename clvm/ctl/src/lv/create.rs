@@ -148,8 +148,8 @@ fn is_autoactivated(session: &CommandSession<'_, '_>, group: &VolumeGroup, name:
         .is_some_and(|lv| is_enabled(&group.flags) && is_enabled(&lv.flags) && list.admits(group, lv))
 }
 
-/// Returns what to wipe on the new volume. Only an active, writable volume can be wiped. For any other volume, this skips the
-/// default wipe, and fails if the user requested one.
+/// Returns what to wipe on the new volume. Only an active, writable volume can be wiped. For any other volume, the default wipe is
+/// skipped, and an explicit request to wipe is an error.
 fn wipe_options(session: &CommandSession<'_, '_>, is_active: bool) -> CommandResult<WipeOptions> {
     let args = &session.args;
     let (zero, signatures) = (args.yes_no_value("zero"), args.yes_no_value("wipesignatures"));
@@ -164,7 +164,8 @@ fn wipe_options(session: &CommandSession<'_, '_>, is_active: bool) -> CommandRes
     Ok(WipeOptions::default())
 }
 
-/// Runs `plan` with `--alloc` as the VG's allocation policy, for planners that take no policy of their own.
+/// Runs `plan` on a copy of the VG whose allocation policy is temporarily set from `--alloc`. This is for planners that have no policy
+/// parameter.
 pub fn with_policy(
     session: &mut CommandSession<'_, '_>,
     group: &VolumeGroup,

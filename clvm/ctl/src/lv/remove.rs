@@ -36,7 +36,7 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
             return result;
         }
         let plan = plan_lv_removals(session, &inventory, group, &confirmed)?;
-        // A volume that could not be removed was reported, and must also fail the command.
+        // The plan has already reported each volume that cannot be removed, but the command must still exit with an error.
         if !confirmed.iter().all(|lv| plan.lvs_to_remove.contains(lv)) {
             result = Err(CommandError::already_reported(5));
         }

@@ -113,7 +113,7 @@ enum FsPolicy {
     Resize,
     /// The user has waived the check.
     Ignore,
-    /// The volume is of a type, such as a snapshot or a pool, whose size is unrelated to that of a file system.
+    /// The volume's size is unrelated to the size of any file system, as with a snapshot or a pool.
     NotApplicable,
 }
 

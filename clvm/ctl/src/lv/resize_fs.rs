@@ -34,7 +34,7 @@ pub struct ResizableFs {
     mount_point: Option<PathBuf>,
     /// Skip the file system check before resizing.
     skips_fsck: bool,
-    /// Set if the volume was attached only for this resize: the root directory of the daemon that must detach it.
+    /// The root directory of the daemon that must detach the volume. Set only if the volume was attached just for this resize.
     temp_attachment_root: Option<base::Root>,
     /// Keeps the volume activated exclusively until the file system's tools have finished.
     exclusive: Option<ExclusiveActivation>,

@@ -51,7 +51,7 @@ pub fn run(
     }
     let names = [name.to_owned()];
     deactivate(session, inventory, group, &names)?;
-    // Zero the logs of all images but the first. Such an image counts as new, and is fully resynced.
+    // Zero the logs of all images but the first. An image with a zeroed log counts as new, and is fully resynced.
     let logs: Vec<String> = raid.legs.iter().skip(1).filter_map(|leg| leg.metadata.clone()).collect();
     let logs = if session.is_test() { &[] } else { &logs[..] };
     let result = session.commit(inventory, Some(group), Some(&next)).and_then(|()| {

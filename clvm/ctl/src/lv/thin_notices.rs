@@ -7,7 +7,7 @@ use crate::inventory::VgView;
 use crate::session::CommandSession;
 use crate::units::Units;
 
-/// The maximum number of chunks in a pool: as many as the largest metadata volume can map, at 64 bytes each.
+/// The maximum number of chunks in a pool: the maximum size of a metadata volume, divided by 64 bytes per chunk mapping.
 const CHUNKS_MAX: u64 = 255 * ((1 << 14) - 64) * 4096 / 64;
 
 /// Prints the maximum size of a pool with this chunk size.

@@ -21,7 +21,8 @@ pub struct ParsedArgs {
 
 #[cfg(test)]
 thread_local! {
-    /// The options that commands on this thread have read. An option that takes a value counts only if its value was read.
+    /// The options that commands on this thread have queried. An option that takes a value is recorded only if the command read the
+    /// value, not if it only tested for the option.
     pub static READS: std::cell::RefCell<std::collections::BTreeSet<String>> = std::cell::RefCell::default();
 }
 
@@ -40,7 +41,7 @@ impl ParsedArgs {
         &self.options
     }
 
-    /// Gives an option a value unless the command line has one.
+    /// Sets an option's default value. A value on the command line takes precedence.
     pub fn set_default(&mut self, name: &'static str, value: String) {
         self.options.insert(0, (name, value));
     }

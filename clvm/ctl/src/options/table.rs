@@ -6,14 +6,16 @@ use OptionSupport::*;
 /// How an option is handled. There is no default, so that no option is ignored by accident.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OptionSupport {
-    /// Implemented, with its help text. It is accepted only in the [modes](super::modes) that list it, and a test checks that
-    /// those modes read it.
+    /// The option is implemented, and the string is its help text. The option is accepted only in the [modes](super::modes) that list
+    /// it, and a test checks that those modes read it.
     Read(&'static str),
-    /// Implemented, with its help text. It affects only prompts, output or waiting, so every mode accepts it.
+    /// The option is implemented, and the string is its help text. The option affects only prompts, output or waiting, so every mode
+    /// accepts it.
     Advisory(&'static str),
-    /// Accepted and ignored, with the reason why that is safe.
+    /// The option is accepted and ignored. The string explains why ignoring it is safe.
     Ignored(&'static str),
-    /// Accepted only with values that request the existing behavior, with the reason.
+    /// The option is accepted only with the listed values, which request what the command does anyway. The string explains the
+    /// restriction.
     Only(&'static [&'static str], &'static str),
     /// Rejected, with a hint for the user.
     Unsupported(&'static str),

@@ -67,8 +67,8 @@ fn read_le(bytes: &[u8], position: usize, count: usize) -> u64 {
         .map_or(0, |field| field.iter().rev().fold(0, |sum, byte| sum << 8 | u64::from(*byte)))
 }
 
-/// Appends the lines for a list of areas that starts at byte `position`, numbered from `first`. Returns the position and the
-/// number that follow the list.
+/// Appends the lines that describe a list of areas. The list starts at byte `position`, and its entries are numbered from `first`.
+/// Returns the byte position after the list, and the next entry number.
 fn describe_areas(
     lines: &mut Vec<String>,
     header_name: &str,

@@ -53,8 +53,8 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
     }
     let users = visible_lvs_above(&next, &name);
     if users.is_empty() {
-        // The move affects only hidden volumes that no visible volume uses, such as the pool metadata spare. The daemon would
-        // never start it.
+        // The move affects only hidden volumes that no visible volume uses, such as the pool metadata spare. The daemon would never
+        // start such a move.
         return move_offline(session, &inventory, group, &operands);
     }
     // The daemon moves only active volumes, so activate the others temporarily.

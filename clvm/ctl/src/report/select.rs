@@ -112,7 +112,7 @@ impl SelectExpr {
         }
     }
 
-    /// Rejects comparisons that do not fit the type of their field. With `!=` or `!`, they would match every row.
+    /// Rejects comparisons that do not fit the type of their field. Negated with `!=` or `!`, such a comparison would match every row.
     ///
     /// # Errors
     /// The selection contains such a comparison.
@@ -287,7 +287,7 @@ impl<'t> SelectParser<'t> {
         Ok(SelectOperand::List(items, requires_all, may_have_others))
     }
 
-    /// Reads a regular expression. An unquoted one includes any single `|` and any parenthesized parts.
+    /// Reads a regular expression. Without quotes, it may still contain a single `|` and balanced parentheses: neither ends it.
     fn parse_pattern(&mut self, field: &ReportField) -> SelectResult<String> {
         let rest = self.rest.trim_start();
         if rest.starts_with(['"', '\'']) {
@@ -462,8 +462,8 @@ fn compare(value: &FieldValue, operator: Operator, operand: &SelectOperand) -> b
     }
 }
 
-/// Returns the range of numbers that `text` denotes in a field with values like `value`. Only a partial time denotes more than
-/// one number.
+/// Parses `text` as the same type as `value`, and returns the range of numbers that it denotes. The range holds a single number,
+/// except for a partial time such as `2026-12`.
 fn range_of(value: &FieldValue, text: &str, local: LocalTime) -> Option<RangeInclusive<f64>> {
     let size = || {
         options::size(text, 'm')

@@ -216,7 +216,7 @@ fn modes_list_only_implemented_options_of_their_command() {
 #[test]
 fn command_lines_of_ansible_ganeti_and_the_resource_agents_are_accepted() {
     let (host, _server) = host_with_every_kind_of_volume();
-    // What the packages install, and what administrators commonly set.
+    // Settings from the lvm.conf that packages install, and settings that administrators commonly change.
     let conf = host.test_dir.text("/etc/lvm/lvm.conf");
     let common = "devices { issue_discards = 1 obtain_device_list_from_udev = 1 } global { use_lvmetad = 1 mirror_segtype_default = \"mirror\" }
                   activation { raid_fault_policy = \"warn\" udev_sync = 0 } dmeventd { } log { syslog = 1 }";

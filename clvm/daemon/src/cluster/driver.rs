@@ -142,7 +142,7 @@ struct WorkerJob {
     epoch: u64,
     /// The job's position in the process group's total order.
     position: u64,
-    /// `None` is a marker, which means that all suspend tasks before `position` have been processed.
+    /// The requester and the task. A job with `None` only marks that all suspend tasks before `position` have been processed.
     task: Option<(Option<BroadcastId>, VolumeTask)>,
 }
 
@@ -339,7 +339,7 @@ impl SharedVolumesDriver {
         let worker = if task.bypasses_change_lock() { &self.suspend_jobs } else { &self.change_jobs };
         let send_error = worker.try_send(WorkerJob { epoch, position, task: Some((requester, task)) }).err();
         if is_reload {
-            // If the queue is full, the marker can be dropped, because any later marker implies it.
+            // If the queue is full, the marker can be dropped, because any later marker covers this position too.
             let _ = self.suspend_jobs.try_send(WorkerJob { epoch, position, task: None });
         }
         let reason = match send_error? {

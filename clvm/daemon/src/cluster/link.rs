@@ -121,8 +121,8 @@ impl VolumeClusterLink {
 
     /// Runs a task on all nodes, and returns the nodes on which it failed.
     ///
-    /// This polls instead of blocking, to avoid a deadlock. The cluster thread reads no input while it releases all volumes, and
-    /// the release may be waiting for the change that called this function.
+    /// This polls instead of blocking, to avoid a deadlock. The cluster thread reads no input while it releases all volumes, and it
+    /// may be waiting there for this function's caller to finish its change.
     pub fn request(&self, task: VolumeTask) -> Result<NodeErrors, RequestError> {
         self.wait_for_valid_lease();
         let (reply_sender, replies) = sync_channel(1);

@@ -59,7 +59,8 @@ impl VolumeClusterLink {
         })
     }
 
-    /// Checks the lease, because a node that was paused may be granted a lock that has since passed to another node.
+    /// Checks that this node holds a valid lease. A node that was paused may receive the grant of a lock that has since passed to
+    /// another node.
     fn check_lease(&self) -> Result<(), VolumeError> {
         let message = "this node's cluster partition has no quorum";
         if self.wait_for_valid_lease() { Ok(()) } else { Err(VolumeError::new(message)) }

@@ -7,8 +7,8 @@
 //!      └─────────────────────────────────────────────────────────────────────┘
 //! ```
 //!
-//! Two worker threads are needed to avoid a deadlock. A local change may wait for other nodes to suspend their volumes, while a
-//! change on one of those nodes waits for this node to suspend its volumes.
+//! Two worker threads are needed to avoid a deadlock. A change on this node may wait for another node to suspend volumes, while a
+//! change on that node waits for this node to do the same.
 
 mod driver;
 mod host;

@@ -54,7 +54,7 @@ pub struct ClusterPeers(pub Arc<VolumeClusterLink>);
 
 impl PeerNodes for ClusterPeers {
     fn suspend(&self, group: Uuid, volumes: Vec<Uuid>) -> Result<(), VolumeError> {
-        // An empty list means all volumes.
+        // If the volumes do not fit in one message, send an empty list, which suspends all volumes.
         let named = if volumes.len() > SUSPEND_VOLUMES_MAX { &[][..] } else { &volumes };
         let volumes = named.iter().map(Uuid::to_string).collect();
         match self.0.request(VolumeTask::Suspend { group: group.to_string(), volumes }) {

@@ -89,7 +89,7 @@ impl<'a> BackupCoordinator<'a> {
         let size_bytes = device.map_or(0, |device| device.geometry().size_bytes);
         self.remove_snapshot_stores()?;
         let nodes = self.copy_lock.peers.as_ref().map_or_else(|| vec![0], |peers| peers.nodes().1);
-        // An area may be larger than the volume, because its records take a sixteenth of the space.
+        // The upper limit exceeds the volume's size, because records take up a sixteenth of an area.
         let area_bytes =
             (size_bytes / AREA_SIZE_DIVISOR).max(AREA_BYTES_MIN).min(size_bytes + size_bytes / 8);
         let cow_store = self.create_store(store_bytes, area_bytes.saturating_mul(nodes.len() as u64))?;
@@ -218,7 +218,8 @@ impl<'a> BackupCoordinator<'a> {
     /// A node's part is invalid, or its state is unknown.
     pub fn check(&self, done: u64) -> Result<(), VolumeError> {
         let all_nodes = self.copy_lock.run_on_all_nodes(BackupStep::Check { id: self.id, done });
-        // Check locally afterwards: if a node failed instead of replying, the membership change has invalidated this node's part.
+        // Check the local part last. If a node failed instead of replying, the membership change has invalidated the local part by
+        // then.
         self.check_local_snapshot(done).and(all_nodes)
     }
 

@@ -204,7 +204,8 @@ impl VolumeEngine {
         nodes: &[u32],
         may_be_mounted: bool,
     ) -> Result<(), VolumeError> {
-        // Under this lock, an activation either completes first or sees the snapshot.
+        // Take the `changes` lock, so that a concurrent activation either completes before the snapshot is registered or sees the
+        // snapshot.
         let guard = self.changes.lock();
         let group = self.vg_of_active_lv(lv);
         let snapshot = BackupSnapshot::new(id, group.as_ref().is_none_or(|group| is_clustered(&group.vg)));

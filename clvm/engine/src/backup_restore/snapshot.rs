@@ -16,7 +16,8 @@ use task::Worker;
 
 use crate::error::VolumeError;
 
-/// The longest that writes wait for one copy. The store may be on another disk, which could hang.
+/// The maximum time that writes wait for one copy to the store. A limit is needed because the store may be on another disk, which
+/// could hang.
 const COPY_STALL_TIMEOUT: Duration = Duration::from_secs(20);
 /// The interval between checks for a stalled copy.
 const STALL_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -55,7 +56,8 @@ fn perform_io(device: &BlockingDevice, request: StoreRequest<'_>) -> Result<Buf,
     }
 }
 
-/// The devices that a node uses for a snapshot, and the node's area in the store. It exists only where the volume is active.
+/// The devices that a node uses for a snapshot, and the node's area in the store. Only nodes on which the volume is active have a
+/// `NodeArea`.
 #[derive(Clone, Debug)]
 pub(super) struct NodeArea {
     pub volume: Arc<MappedVolume>,
