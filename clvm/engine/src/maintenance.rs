@@ -32,13 +32,13 @@ use crate::volumes::VolumeEngine;
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// A raid region's dirty mark is cleared after this long without writes.
 const DIRTY_CLEAR_DELAY: Duration = Duration::from_secs(5);
-/// The thin pool commit interval, the same as in the kernel. If the process dies, uncommitted mappings are lost, and users that
-/// outlive the process lose the data in those chunks.
+/// The thin pool commit interval, the same as in the kernel. If the process dies, uncommitted mappings are lost. Users that outlive
+/// the process then lose the data in the affected chunks.
 const POOL_COMMIT_INTERVAL: Duration = Duration::from_secs(1);
 /// The retry interval for failed work.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
-/// The interval between checks of VG ownership. It is longer than a takeover takes. The checks are infrequent, and read only
-/// disks that are in use anyway.
+/// The interval between checks of VG ownership. A takeover by another host takes less time than this. The checks are infrequent, and
+/// read only disks that are in use anyway.
 const OWNER_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// How long the worker waits for a command to release the lock of a VG that it needs to change.
 const VG_LOCK_TIMEOUT: Duration = Duration::from_secs(2);
@@ -261,7 +261,7 @@ impl VolumeEngine {
         }
     }
 
-    /// Commits the metadata change that follows from completed work.
+    /// Commits the metadata change that records completed background work.
     fn commit_change(&self, group: &ActiveGroup, description: &str, next: ChangeResult) {
         if self.reload_if_changed(group) {
             return;
@@ -360,7 +360,7 @@ impl ActiveGroup {
     }
 }
 
-/// Returns the next metadata change that follows from completed work: a description, and the changed VG.
+/// Returns the next metadata change that records completed background work: a description, and the changed VG.
 fn next_metadata_change(group: &ActiveGroup) -> Option<(String, ChangeResult)> {
     move_progress_change(group)
         .or_else(|| merge_done_change(group))

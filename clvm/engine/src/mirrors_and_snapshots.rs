@@ -1,5 +1,5 @@
-//! The runtime objects of volumes besides their tables: mirrored image sets, snapshot stores, and the origin and snapshot devices
-//! on top of those stores.
+//! The objects that active volumes need in addition to their tables: mirrored image sets, snapshot stores, and the origin and snapshot
+//! devices on top of those stores.
 
 use std::sync::{Arc, Mutex, PoisonError};
 

@@ -30,7 +30,7 @@ fn owner_of(group: &VolumeGroup) -> &str {
 }
 
 impl VolumeEngine {
-    /// Returns why this host must not use a VG. Returns `None` if it may, or if the disks cannot be read now.
+    /// Returns why this host must not use a VG. Returns `None` if the host may use the VG, or if the disks cannot be read now.
     fn ownership_loss_in_scan(&self, scan: &ScanResult, ownership: &GroupOwnership<'_>) -> Option<String> {
         let Some(found) = scan.group(ownership.uuid) else {
             let is_scan_complete = scan.devices.len() == ownership.devices.len() && scan.warnings.is_empty();
@@ -49,7 +49,7 @@ impl VolumeEngine {
         (!is_ours).then(|| format!("another host has taken it over: its system ID is {current_owner}"))
     }
 
-    /// Returns why this host must stop using an active VG, if it must.
+    /// Returns why this host must stop using an active VG, or `None` if it may continue.
     fn ownership_loss_reason(&self, group: &ActiveGroup) -> Option<String> {
         let devices: BTreeSet<&String> = group.pvs.values().map(|pv| &pv.name).collect();
         let scan = self.devices.scan(devices.iter().copied());
@@ -103,8 +103,8 @@ impl VolumeEngine {
         }
     }
 
-    /// Deactivates all volumes of a VG without writing to its disks, if this host no longer owns the VG. Returns whether that was
-    /// the case.
+    /// If this host no longer owns a VG, deactivates all of the VG's volumes without writing to its disks. Returns whether the volumes
+    /// were deactivated.
     ///
     /// # Errors
     /// One of the volumes is in use.

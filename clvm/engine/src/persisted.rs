@@ -1,4 +1,4 @@
-//! The state saved for the next daemon: the volumes that were active when this one exited, and the devices of their PVs.
+//! The state that a daemon saves for its successor: the volumes that were active when the daemon exited, and the devices of their PVs.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,8 @@ use state::{StateError, Stored};
 use crate::api::{ActivateRequest, ClusterActivation};
 use crate::group::{ActivationMode, ActiveGroup};
 
-/// The state file. It does not survive a reboot, after which `vgchange -aay` or [`crate::boot_activation`] decides what is activated.
+/// The state file. It does not survive a reboot. After a reboot, `vgchange -aay` or [`crate::boot_activation`] decides which volumes
+/// are activated.
 pub const STATE_FILE: &str = "/run/plinth/volumes.json";
 
 /// The saved state of a VG with active volumes.
@@ -69,7 +70,7 @@ impl PersistedGroup {
         let by_uuid = group.vg.by_uuid();
         let volume = |(uuid, mode): (&clvm_metadata::Uuid, &ActivationMode)| {
             let lv = *by_uuid.get(uuid)?;
-            // Skip backup snapshot stores, because no backup outlives the daemon.
+            // Skip the snapshot stores of backups, because a backup ends when the daemon exits.
             crate::backup_restore::backup_source_uuid(lv).is_none().then(|| PersistedVolume {
                 name: lv.name.clone(),
                 uuid: uuid.to_string(),

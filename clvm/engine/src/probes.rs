@@ -12,7 +12,7 @@ use health::{FailureScope, InFlight, Probe, ProbeSubject};
 use crate::devices::{OpenPv, address};
 use crate::group::ActiveGroup;
 
-/// The stall timeout of a change. It is longer than a change waits for another node to be fenced.
+/// The stall timeout of a change. It exceeds the time that a change may spend waiting for another node to be fenced.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(90);
 /// How long a PV may take to return its label.
 const PV_TIMEOUT: Duration = Duration::from_secs(30);
@@ -36,7 +36,7 @@ pub(crate) fn suspension_probe() -> Probe {
     )
 }
 
-/// Serializes changes, and reports one that does not finish.
+/// Serializes VG changes, and reports a change that stalls.
 pub(crate) struct ChangeLock {
     mutex: Mutex<()>,
     probe: Probe,

@@ -29,7 +29,7 @@ const METADATA_WRITE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Reservation names, each with the volume that it protects.
 pub(crate) type ReservationMap = BTreeMap<String, String>;
 
-/// The reservations that a change needs. On drop, only those of active volumes are kept.
+/// The reservations that a change needs. Dropping the guard releases each reservation that no active volume needs.
 pub(crate) struct ReservationGuard<'v>(&'v VolumeEngine, ReservationMap);
 
 impl Drop for ReservationGuard<'_> {
@@ -38,7 +38,7 @@ impl Drop for ReservationGuard<'_> {
     }
 }
 
-/// Returns the LV that represents the unit of exclusive use: a thin volume's pool, a snapshot's origin, or else the LV itself.
+/// Returns the LV whose reservation covers `lv`: a thin volume's pool, a snapshot's origin, or else `lv` itself.
 fn exclusive_unit<'g>(vg: &'g VolumeGroup, lv: &'g LogicalVolume) -> &'g LogicalVolume {
     let pool = lv.segments.first().and_then(|segment| match &segment.kind {
         SegmentKind::Thin(thin) => Some(thin.pool.as_str()),
@@ -79,8 +79,8 @@ impl VolumeEngine {
         self.reservations_for(&group.vg, &lvs, &|pv| Some(group.pvs.get(&pv)?.name.clone()))
     }
 
-    /// Takes the reservations of volumes that are being activated. Those of deactivated volumes are released when the result is
-    /// dropped.
+    /// Takes the reservations of the volumes that are being activated. Dropping the result releases the reservations of the volumes
+    /// that were deactivated.
     ///
     /// # Errors
     /// Another node is using one of the volumes.
@@ -142,7 +142,7 @@ impl VolumeEngine {
     /// Takes reservations.
     ///
     /// # Errors
-    /// Another node holds one of them. Any that this call acquired are released.
+    /// Another node holds one of the reservations. The reservations that this call has already acquired are released.
     pub(crate) fn reserve(&self, reservations: ReservationMap) -> Result<ReservationGuard<'_>, VolumeError> {
         let reserved = ReservationGuard(self, reservations);
         for (name, volume) in &reserved.1 {

@@ -19,7 +19,7 @@ use crate::error::VolumeError;
 
 /// The timeout for starting a worker, or for its in-flight work to finish.
 const WORKER_TIMEOUT: Duration = Duration::from_secs(20);
-/// The number of passes that clear dirty marks before an image set is closed.
+/// The maximum number of passes that clear dirty marks before an image set is closed.
 const DIRTY_CLEAR_PASSES: usize = 4;
 /// How often a waiting caller checks whether a worker has become idle.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);

@@ -85,8 +85,8 @@ impl LvSpec {
     }
 }
 
-/// Converts sectors to bytes, saturating because sizes come from disk. A saturated size fits on no device, so it is refused
-/// later.
+/// Converts sectors to bytes. The multiplication saturates, because the sizes are read from disk. A saturated size is too large for
+/// every device, so a later check rejects it.
 pub(crate) fn bytes_of(sectors: u64) -> u64 {
     sectors.saturating_mul(SECTOR_BYTES)
 }
@@ -94,7 +94,7 @@ pub(crate) fn bytes_of(sectors: u64) -> u64 {
 /// Returns whether a PV is present.
 pub(crate) type IsPvPresentFn<'a> = dyn Fn(Uuid) -> bool + 'a;
 
-/// Returns the specifications of the `wanted` LVs and all their dependencies, in dependency order, lowest first.
+/// Returns the specifications of the `wanted` LVs and all their dependencies. Each LV comes after the LVs that it is stacked on.
 ///
 /// # Errors
 /// One of the LVs cannot be activated here.

@@ -22,7 +22,7 @@ pub(crate) struct GroupBuilder<'a> {
     old: &'a GroupObjects,
     pvs: &'a BTreeMap<Uuid, OpenPv>,
     pub objects: GroupObjects,
-    /// The existing volumes that get a new table, in dependency order, lowest first.
+    /// The existing volumes that get a new table. Each volume comes after the volumes that it is stacked on.
     pub pending: Vec<(Arc<MappedVolume>, MappingTable)>,
     /// The next table of each LV's base volume, by LV UUID.
     tables: HashMap<Uuid, MappingTable>,

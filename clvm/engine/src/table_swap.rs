@@ -75,8 +75,8 @@ fn drain_timeout_error() -> VolumeError {
     VolumeError::busy("timed out draining I/O to a volume: an underlying disk is not responding")
 }
 
-/// Flushes a volume while its underlying devices still accept I/O, because the change may move the volume to other devices. A
-/// device whose flush fails stays marked as unflushed.
+/// Flushes a volume before a change, which may move the volume to other devices. At this point the underlying devices still accept
+/// I/O. A device whose flush fails stays marked as unflushed.
 fn flush(volume: &MappedVolume) -> Result<(), VolumeError> {
     // Bypass the volume's I/O gate.
     let ungated = MappedVolume::new((*volume.table()).clone());
@@ -149,8 +149,8 @@ fn suspend(
     specs: &[LvSpec],
     (changed_pvs, snapshot_origins): (&[Uuid], &[Uuid]),
 ) -> Result<(SuspendedVolumes, PausedResyncs), VolumeError> {
-    // A pool is closed if it is deactivated or its options change. A chunk that it allocated after its last commit would be lost, so
-    // its volumes must stop first.
+    // A pool is closed if it is deactivated or its options change. Its thin volumes must be suspended first, because any chunk
+    // allocated after the pool's last commit would be lost.
     let is_closed = |pool: &&Arc<ActivePool>| {
         let next = specs.iter().find(|spec| spec.uuid == pool.lv).and_then(|spec| spec.segments.first());
         !matches!(next, Some((_, SegmentSpec::Pool(next_spec))) if *next_spec == pool.spec)
@@ -174,8 +174,8 @@ fn suspend(
             images.lv == active_lv.spec.uuid
                 && (!is_retained(images, specs) || uses_any_pv(&images.spec, changed_pvs))
         };
-        // Commit only a pool that is being closed. Committing another pool is unnecessary, and could wait for an earlier commit
-        // that is blocked on a volume suspended for another node.
+        // Commit a pool only if it is being closed. For other pools the commit is unnecessary. It could also get stuck behind an
+        // earlier commit, which may be blocked on a volume that is suspended for another node's change.
         let pool =
             objects.pools.iter().find(|pool| pool.lv == active_lv.spec.uuid && closed.contains(&pool.lv));
         if let Some(Err(e)) = pool.map(|pool| pool.commit()) {
@@ -228,7 +228,7 @@ fn check_extents_in_bounds(desired: &DesiredGroup, spec: &LvSpec) -> Result<(), 
     Ok(())
 }
 
-/// Switches a VG to the desired state. `write` writes the metadata while the volumes are suspended. If it or any earlier step
+/// Switches a VG to the desired state. `write` writes the metadata while the volumes are suspended. If `write` or any earlier step
 /// fails, nothing changes.
 pub(crate) fn swap_tables<T>(
     group: &mut ActiveGroup,
@@ -264,7 +264,7 @@ pub(crate) fn swap_tables<T>(
     }
     let empty_table = MappingTable::new(&[], false).map_err(|e| VolumeError::new(e.to_string()))?;
     if removed_volumes.iter().any(|volume| !volume.unflushed_removed_devices(&empty_table).is_empty()) {
-        // Do not wait for a failed disk. Writers that needed durability had to request flushes themselves.
+        // Do not wait for a failed disk. Writers that needed durability were responsible for flushing their own data.
         tracing::error!(vg = %group.vg.name, "deactivating a volume with unflushed data, which may be lost");
     }
     let result = write()?;
@@ -274,12 +274,12 @@ pub(crate) fn swap_tables<T>(
     paused.0.clear();
     (group.vg, group.pvs, group.requested_lvs, group.objects) =
         (desired.vg, desired.pvs, desired.requested_lvs, objects);
-    // Resume first, because a change to a pool waits for any commit in progress, and that commit may be blocked on a suspended
-    // volume below the pool. Thin volumes stay suspended, because they must be idle while they are snapshotted.
+    // Resume the volumes before processing the pool messages. A message waits for any pool commit in progress, and that commit may be
+    // blocked on a suspended volume below the pool. Thin volumes stay suspended, because they must be idle while they are snapshotted.
     suspended.resume_all_but_thin(&group.objects);
     start_resync_workers(group, resync_thread);
     for pool in &group.objects.pools {
-        // Only log a failure. It is retried later, and an activation that depends on the messages reports it.
+        // Only log a failure. The messages are retried later, and an activation that depends on them reports the error.
         if let Err(e) = pool.process_messages(&group.vg) {
             tracing::error!(vg = %group.vg.name, error = %e, "cannot update the thin pool");
         }

@@ -112,7 +112,8 @@ impl ActivePool {
         result.map_err(failed)
     }
 
-    /// Wraps a thin volume so that its completed writes survive this process, for users that outlive it.
+    /// Wraps a thin volume so that its completed writes survive the death of this process. Users that outlive the process depend on
+    /// that.
     pub fn durable_thin_device(&self, thin: Arc<dyn BlockDevice>) -> Arc<dyn BlockDevice> {
         let chunk_bytes = u64::from(self.spec.options.chunk_sectors) * 512;
         Arc::new(DurableThin::new(thin, chunk_bytes, Arc::clone(&self.unmap_generation)))
@@ -126,8 +127,8 @@ impl ActivePool {
         }
     }
 
-    /// Commits the metadata, bypassing the gates of the pool's volumes. The caller must hold `VolumeEngine::changes`, so that their
-    /// tables cannot be replaced meanwhile.
+    /// Commits the metadata, bypassing the I/O gates of the pool's volumes. The caller must hold `VolumeEngine::changes`, so that the
+    /// tables of these volumes cannot be replaced during the commit.
     pub fn commit(&self) -> Result<(), VolumeError> {
         self.with_pool_io(Pool::commit)
     }
@@ -147,7 +148,7 @@ impl ActivePool {
     /// Processes the pool's messages in the VG metadata, unless that has already been done.
     pub fn process_messages(&self, vg: &VolumeGroup) -> Result<(), VolumeError> {
         let Some((lv, pool)) = find_pool_in_vg(vg, self.lv) else { return Ok(()) };
-        // Pick up the current size, so that usage is reported against it.
+        // Make the pool adopt the current size of its volumes, so that usage is reported against that size.
         self.with_pool_io(Pool::grow)?;
         let found = self.pool.status().transaction_id;
         let wanted = pool.transaction_id;

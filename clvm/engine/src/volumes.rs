@@ -35,15 +35,16 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The engine's interface to the rest of the node daemon: queries and notifications.
 pub trait VolumeHost: Send + Sync {
-    /// Returns the replicated devices. A scan cannot tell from a disk's contents that it backs one of them.
+    /// Returns the replicated devices. The engine has to ask, because a disk's contents do not show that the disk backs a replicated
+    /// device.
     fn stacked(&self) -> Vec<ReplicatedDevice>;
     /// Returns the disks that are configured to back replicated devices, even if those devices do not exist yet. May read files.
     ///
     /// # Errors
     /// The disks cannot be determined. The message says why.
     fn configured_backing_disks(&self) -> Result<Vec<String>, HostError>;
-    /// Waits until the engine has joined the other nodes ([`VolumeEngine::set_peer_nodes`]), provided that it can be expected to
-    /// join within `timeout`. Returns false if this node is not in a cluster.
+    /// Waits until the engine has joined the other nodes ([`VolumeEngine::set_peer_nodes`]). Waits only if the join can be expected
+    /// within `timeout`. Returns false if this node is not in a cluster.
     ///
     /// # Errors
     /// The node is in a cluster, but the engine has not joined.
@@ -96,7 +97,7 @@ pub struct VolumeEngine {
     pub(crate) devices: PvDevices,
     pub(crate) resync_thread: ResyncThread,
     pub(crate) host: Arc<dyn VolumeHost>,
-    /// Serializes changes. Queries are answered while it is held.
+    /// Serializes changes. Queries do not wait for this lock.
     pub(crate) changes: ChangeLock,
     pub(crate) groups: Mutex<Vec<ActiveGroup>>,
     /// The VGs with volumes that are waiting to be reactivated.
@@ -234,8 +235,8 @@ impl VolumeEngine {
                 requested_lvs.entry(uuid).and_modify(|mode| mode.read_only = is_listed);
                 continue;
             }
-            // Only a refresh changes the access mode of an active volume. An origin that is reactivated along with a new snapshot
-            // stays exclusive, even after the snapshot is removed.
+            // Only a refresh changes whether an active volume is read-only. If an origin is activated again together with a new
+            // snapshot, the origin stays exclusive, even after the snapshot is removed.
             let mode = match requested_lvs.get(&uuid) {
                 Some(before) => {
                     let exclusive = exclusive || before.exclusive && !crate::can_be_shared(&vg, name);
@@ -252,8 +253,8 @@ impl VolumeEngine {
             }
         }
         check_not_mapped(&vg, &new, &is_present)?;
-        // Downgrade an exclusive lock only after the activation has succeeded, because another node could prevent upgrading it
-        // again.
+        // Downgrade an exclusive lock only after the activation has succeeded. Undoing an earlier downgrade would need an upgrade,
+        // which another node could block.
         let was_active =
             |uuid: &Uuid| active_group.as_ref().is_some_and(|group| group.requested_lvs.contains_key(uuid));
         let (weakened, new): (Vec<Uuid>, Vec<Uuid>) =
@@ -596,7 +597,8 @@ impl VolumeEngine {
             .for_each(|name| self.host.device_added(&name));
     }
 
-    /// Returns the volumes that were active under the previous daemon and are not active yet: the device name and the reason.
+    /// Returns the device name of each volume that was active under the previous daemon and is not active yet, with the reason for the
+    /// delay.
     pub fn awaiting_reactivation(&self) -> Vec<(String, String)> {
         let pending = lock(&self.awaiting_reactivation);
         let volumes = pending
@@ -670,7 +672,7 @@ fn groups_by_pv(groups: &[ActiveGroup]) -> HashMap<String, Vec<String>> {
     users
 }
 
-/// Refuses volumes that are active in device-mapper, or whose pool, origin or snapshots are.
+/// Refuses to activate a volume if the volume, its pool, its origin or one of its snapshots is active in device-mapper.
 fn check_not_mapped(
     vg: &VolumeGroup,
     lvs: &[Uuid],

@@ -53,7 +53,7 @@ fn run_next_commands(host: &SimHost, disks: &[DiskImage], found: &[VolumeGroup],
         "{line}: the PV is marked as used, but belongs to no VG"
     );
     if is_old {
-        // An administrator who saw no result repeats the command.
+        // If the command had no visible effect, an administrator would run it again.
         let again = host.run(disks, line);
         assert_eq!(again.code, 0, "{line}, repeated: {}", again.output);
     }

@@ -17,7 +17,8 @@ use crate::split_request::SplitRequest;
 use crate::table::MappingTable;
 use crate::write_guard::WriteGuard;
 
-/// The current table and write guard. `generation` is incremented whenever either changes, so channels only need to check it.
+/// The current table and write guard. `generation` is incremented whenever either changes, so a channel detects a change by checking
+/// only `generation`.
 #[derive(Debug)]
 pub(crate) struct CurrentTable {
     generation: AtomicU64,
@@ -119,7 +120,7 @@ pub(crate) struct TableView {
 
 impl TableView {
     fn new(current: &CurrentTable) -> TableView {
-        // Read the generation first. Pairing a newer table with an older generation only causes another reload.
+        // Read the generation before the table. If the table is replaced in between, the only effect is one extra reload.
         let generation = current.generation();
         let table = current.table();
         let target_channels = table.targets.iter().map(|_| OnceCell::new()).collect();
@@ -204,8 +205,8 @@ impl TableChannel {
     }
 }
 
-/// The volume's gate calls this when it reopens. An idle channel then releases the old table, and the disks that the volume no
-/// longer uses.
+/// The volume's gate sends a notification when it reopens. The notification makes even an idle channel release the old table, and with
+/// it the disks that the volume no longer uses.
 impl Notifiable for TableChannel {
     fn on_notify(self: Rc<Self>) {
         if self.current.generation() != self.view.borrow().generation {

@@ -1,8 +1,8 @@
 //! A wrapper for a thin-provisioned volume whose users outlive this process.
 //!
-//! If a thin volume keeps new mappings in memory until a flush, they are lost when the process dies, together with the data
-//! written there. A mounted file system would continue with the next process and silently lose that data. A write to a chunk that
-//! may have no persisted mapping therefore completes only after a flush. One flush serves all waiting writes, and later writes to
+//! If a thin volume keeps new mappings in memory until a flush, the death of the process loses those mappings and the data in their
+//! chunks. A mounted file system would continue with the next process and silently lose that data. Therefore, if a chunk's mapping may
+//! not be persisted yet, a write to the chunk completes only after a flush. One flush serves all waiting writes, and later writes to
 //! the chunk have no extra cost.
 
 use std::cell::{Cell, RefCell};
@@ -35,15 +35,15 @@ struct PersistedChunks {
 }
 
 impl DurableThin {
-    /// Wraps `lower`, which allocates chunks of `chunk_bytes`. Any code that invalidates its mappings, for example by sharing
-    /// them with a snapshot, must increment `unmap_generation` before and after doing so.
+    /// Wraps `lower`, which allocates chunks of `chunk_bytes`. Any code that invalidates the mappings of `lower`, for example by
+    /// sharing them with a snapshot, must increment `unmap_generation` before and after doing so.
     pub fn new(
         lower: Arc<dyn BlockDevice>,
         chunk_bytes: u64,
         unmap_generation: Arc<AtomicU64>,
     ) -> DurableThin {
         let chunks = lower.geometry().size_bytes.div_ceil(chunk_bytes.max(1));
-        // Every write beyond the tracked chunks is flushed.
+        // Chunks beyond `CHUNKS_MAX` are not tracked, so every write to them needs a flush.
         let chunks = u32::try_from(chunks).unwrap_or(u32::MAX).min(CHUNKS_MAX);
         let persisted =
             Mutex::new((unmap_generation.load(Ordering::SeqCst), RegionBitmap::new(chunks, false)));
@@ -59,7 +59,7 @@ impl DurableThin {
     }
 }
 
-/// The maximum number of tracked chunks, which takes a 32 MiB bitmap.
+/// The maximum number of tracked chunks. Their bitmap takes 32 MiB.
 const CHUNKS_MAX: u32 = 1 << 28;
 
 impl PersistedChunks {
@@ -127,7 +127,7 @@ struct Inner {
     completions: CompletionQueue,
     /// Finished writes that wait for the next flush, each with the value of `unmap_generation` at its submission.
     waiting: RefCell<Vec<(u64, Request)>>,
-    /// The writes that the flush in flight covers.
+    /// The writes that complete when the current flush finishes.
     flushing_writes: RefCell<Vec<(u64, Request)>>,
     is_flushing: Cell<bool>,
 }

@@ -1,8 +1,8 @@
 //! Tracks whether a device has writes that no flush has covered.
 //!
-//! Time is counted in flushes. A write records the time at which it finished. A successful flush covers everything recorded up to
-//! the time at which it started. All threads share this state. A write costs only two loads if another write has been recorded
-//! since the last flush.
+//! The tracker uses a logical clock that advances whenever a flush starts. A write records the time at which it finished. A successful
+//! flush covers all writes recorded up to the flush's start time. All threads share this state. Recording a write costs only two
+//! atomic loads if another write has been recorded since the last flush.
 
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 

@@ -4,8 +4,8 @@ use block::Op;
 
 use crate::table::{IndexedSegment, IndexedTarget, MappingTable};
 
-/// A *piece*: the part of a request that is contiguous on one target. Within the request it may consist of several runs, which
-/// are the chunks of a stripe.
+/// A *piece*: the part of a request that is contiguous on one target. A piece of a striped segment need not be contiguous in the
+/// request: it consists of one *run* for each chunk that it covers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct TargetRange {
     pub to: RangeTarget,
@@ -124,8 +124,8 @@ impl MappingTable {
     }
 }
 
-/// Returns the piece of the range `from..to` of a striped segment that is on stripe `number`. The range starts at offset `at` in
-/// the request.
+/// Returns the piece that stripe `number` holds of the range `from..to` in a striped segment. The range starts at offset `at` in the
+/// request.
 fn stripe_piece(
     chunk: u64,
     stripes: usize,

@@ -8,7 +8,7 @@ use block::{Bufs, ChannelContext, CompletionHandler, Extent, ExtentState, IoErro
 use crate::channel::{TableView, serve_zero_or_error};
 use crate::range_mapping::{RangeTarget, TargetRange};
 
-/// Only this much of a split [`Op::Map`] is examined. The rest is reported as mapped.
+/// The maximum number of bytes that a split [`Op::Map`] request examines. The rest of its range is reported as mapped.
 const MAP_BYTES_MAX: u64 = 64 << 20;
 
 /// A split request that is waiting for its pieces.
@@ -191,7 +191,7 @@ fn for_each_buf_range_mut(
     }
 }
 
-/// Translates the extents that a piece found to offsets within the whole request.
+/// Converts the extents that a piece returned from target offsets to offsets within the whole request.
 fn translate_extents(piece: TargetRange, part: &Request) -> impl Iterator<Item = Extent> {
     let mut extents = part.extents.iter().peekable();
     let mut all = Vec::new();

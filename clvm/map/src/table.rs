@@ -190,7 +190,7 @@ impl MappingTable {
         })
     }
 
-    /// Returns the index of a device, and checks that `bytes` bytes fit on it, starting at the offset in `at`.
+    /// Returns the index of the device in `at`. Also checks that `bytes` bytes, starting at `at.offset`, fit on the device.
     fn target_index(
         &mut self,
         at: &DeviceOffset,

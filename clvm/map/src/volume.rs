@@ -121,13 +121,13 @@ impl MappedVolume {
     }
 
     /// Sets a guard that is consulted before each write, whichever table is in use. Suspend the volume during this call, or else
-    /// the guard may miss writes. A guard that is removed must wake its waiters.
+    /// the guard may miss writes. After a guard is removed, it must wake the writes that are waiting for it.
     pub fn set_guard(&self, guard: Option<Arc<dyn WriteGuard>>) {
         self.ungated.current.set_guard(guard);
     }
 
-    /// Returns the volume without its gate. A guard uses it to read the old data while a write waits. A read through the gate
-    /// could deadlock, because a suspension blocks the read and waits for the write.
+    /// Returns the volume without its gate. A guard uses this device to read the old data while a write waits. A read through the gate
+    /// could deadlock: a suspension would block the read, and wait for the write, which itself waits for the read.
     pub fn ungated(&self) -> Arc<dyn BlockDevice> {
         Arc::clone(&self.ungated) as Arc<dyn BlockDevice>
     }

@@ -1,4 +1,4 @@
-//! A hook that must see a volume's data before it is overwritten.
+//! A hook that delays a write until it has seen the data that the write will overwrite.
 
 use std::fmt;
 use std::ops::Range;

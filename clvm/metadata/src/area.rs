@@ -5,9 +5,9 @@
 //!   | header | ... | committed text | next text ...  (wraps around to 512)
 //! ```
 //!
-//! The header points to the committed text and, during a commit, to the precommitted text. It is one sector, so it is written
-//! atomically. A new text starts at the first sector after the committed one, so both exist until the header changes. Both texts
-//! fit if neither is larger than [`text_bytes_max`].
+//! The header points to the committed text and, during a commit, to the precommitted text. The header is one sector, so it is written
+//! atomically. A new text starts at the first sector after the committed text, so both texts exist until the header changes. Both fit
+//! if neither is larger than [`text_bytes_max`].
 
 use std::ops::Range;
 
@@ -83,7 +83,7 @@ pub enum AreaError {
     },
 }
 
-/// Returns the maximum size of a text in an area of this size, such that the next text never overlaps it.
+/// Returns the maximum size of a text in an area of `area_bytes`. The limit ensures that two consecutive texts never overlap.
 pub fn text_bytes_max(area_bytes: u64) -> u64 {
     let half = area_bytes.saturating_sub(SECTOR_BYTES) / 2;
     half.saturating_sub(SECTOR_BYTES).min(TEXT_BYTES_MAX)

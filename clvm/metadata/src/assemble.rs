@@ -1,8 +1,8 @@
 //! Assembles volume groups from the scans of several devices.
 //!
-//! Each metadata area holds a copy of its VG's text. The committed copy with the highest seqno is current, whichever area holds
-//! it. A commit that was interrupted between areas has therefore taken effect if any area has it. A precommitted text is used
-//! only if no area has an intact committed one. Discrepancies are reported as [`AreaFinding`]s. The next commit repairs them, and
+//! Each metadata area holds a copy of its VG's text. The committed copy with the highest seqno is current, whichever area holds it. An
+//! interrupted commit has therefore taken effect if at least one area has committed the new text. A precommitted text is used only if
+//! no area has an intact committed text. Discrepancies are reported as [`AreaFinding`]s. The next commit repairs them, and
 //! [`AssembledGroup::repair`] does so without changing the VG. Removed PVs are handled by [`AssembledGroup::removed_pv_areas`].
 
 use std::collections::HashMap;
@@ -197,8 +197,7 @@ fn select_current_text<'c>(
     let seqno =
         |candidate: &CandidateText| parsed[candidate.parsed].as_ref().map_or(0, |(group, _)| group.seqno);
     let of_area = |at: AreaRef| devices[at.device].as_ref().and_then(|pv| pv.areas.get(at.area));
-    // A precommitted text in an area without a committed one belongs to a VG whose creation was interrupted, so it does not
-    // count.
+    // Ignore a precommitted text if its area has no committed text: it belongs to a VG whose creation was interrupted.
     let is_fallback = |c: &CandidateText| {
         of_area(c.at).is_some_and(|area| area.protected_text().is_some_and(|k| k.text == c.text))
     };
@@ -225,7 +224,7 @@ fn select_current_text<'c>(
 }
 
 impl AssembledGroup {
-    /// Returns the areas to which this VG's text is written: the areas in use on its present PVs.
+    /// Returns the areas to which this VG's text is written: all areas of its present PVs, except the ignored ones.
     pub fn targets(&self, devices: &[Option<FoundPv>]) -> Vec<CommitTarget> {
         targets(&self.group, devices)
     }
@@ -261,7 +260,7 @@ impl AssembledGroup {
     }
 }
 
-/// Returns the areas in use on the present PVs of `group`.
+/// Returns the metadata areas of the present PVs of `group`, except the ignored ones.
 pub fn targets(group: &VolumeGroup, devices: &[Option<FoundPv>]) -> Vec<CommitTarget> {
     let mut targets = Vec::new();
     for (device, found) in devices.iter().enumerate() {

@@ -4,18 +4,18 @@
 //!   new texts, after the committed ones ─▶ flush ─▶ headers point to both ─▶ flush ─▶ headers point to the new text ─▶ flush
 //! ```
 //!
-//! A header is one sector. Until the last step, it points to the old text, which is never overwritten. Each area therefore holds
-//! a complete old or new text, whichever of the unflushed writes reached stable storage. The change takes effect as soon as one
-//! area has the new text ([`crate::assemble`]). The label is never written: nothing in it changes, and a PV without its label is
-//! lost.
+//! A header is one sector. Until the last step, it points to the old text, which is never overwritten. Each area therefore holds a
+//! complete old or new text, no matter which of the unflushed writes reached stable storage. The change takes effect as soon as one
+//! area has the new text ([`crate::assemble`]). A commit never writes the label, because nothing in the label changes and a PV without
+//! its label is lost.
 //!
-//! **A removal always fits.** lvm2 refuses a text that is larger than half of the area even if it has shrunk, so a full VG cannot
-//! be emptied. If space is short, [`text_for`] omits the creator information (who wrote the text and why), which other programs
-//! always write. After the removal of an LV, PV or tag, the new text is therefore smaller than the old one, and fits wherever the
-//! old one did.
+//! **A removal always fits.** lvm2 refuses a text that is larger than half of the area even if the text has shrunk, so lvm2 cannot
+//! empty a full VG. Other programs always write the creator information (who wrote the text and why), but [`text_for`] omits it if
+//! space is short. After the removal of an LV, PV or tag, the new text is therefore smaller than the old text, and fits wherever the
+//! old text did.
 //!
-//! Texts from lvm2 before 2.02.178 may be larger than half of the area. A smaller text is then accepted as long as both fit.
-//! Callers warn the user once an area is [`FILL_WARNING_PERCENT`] percent full.
+//! A text written by lvm2 before 2.02.178 may be larger than half of the area. A smaller text may replace such a text as long as both
+//! fit in the area. Callers warn the user once an area is [`FILL_WARNING_PERCENT`] percent full.
 
 use std::sync::Arc;
 
@@ -185,8 +185,8 @@ impl MetadataCommit {
         if self.targets.is_empty() { Err(CommitPlanError::NoArea) } else { Ok(()) }
     }
 
-    /// Aborts the commit. Returns the writes after which no header points to the new text, or `None` if it is too late because an
-    /// area may have committed it.
+    /// Aborts the commit. Returns the writes that remove the new text from all headers. Returns `None` if it is too late, because an
+    /// area may already have committed the new text.
     pub fn revert(mut self) -> Option<Vec<MetadataWrite>> {
         let phase = std::mem::replace(&mut self.phase, CommitPhase::Done);
         match phase {

@@ -126,7 +126,7 @@ impl Copier {
         })
     }
 
-    /// Starts copying some of these chunks, unless a copy is already in progress.
+    /// Starts copying one batch of the `wanted` chunks, unless a copy is already in progress.
     pub fn start(&self, wanted: impl Iterator<Item = Range<u64>> + Clone) -> CopyStart {
         if self.job.borrow().is_some() {
             return CopyStart::InProgress;

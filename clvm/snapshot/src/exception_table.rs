@@ -5,15 +5,15 @@
 //!   header    area 0   n chunks           area 1   n chunks          n = chunk bytes / 16
 //! ```
 //!
-//! An area holds pairs of origin and store chunk numbers, terminated by zeroes. A reader continues with the next area after a
-//! full one, so the next area must be written first.
+//! An area holds pairs of origin and store chunk numbers, terminated by zeroes. When a reader finds a full area, it continues with the
+//! next area. The next area must therefore be on disk before the current area is written as full.
 
 use std::collections::BTreeMap;
 
 use crate::CowStoreError;
 
 const EXCEPTION_BYTES: u64 = 16;
-/// The highest chunk number of an origin: 2^63 bytes in the smallest chunks.
+/// The highest chunk number of an origin: 2^63 bytes divided by the smallest chunk size.
 const CHUNK_MAX: u64 = 1 << 51;
 
 /// The in-memory exception table.
@@ -41,7 +41,7 @@ struct ChunkRun {
 pub(crate) struct ExceptionPlan {
     /// Pairs of origin and store chunk numbers.
     pub pairs: Vec<(u64, u64)>,
-    /// The areas that are written along with the data. No reader reaches them yet.
+    /// The areas that are written along with the data. Readers cannot reach them until `commit_area` is written.
     pub unlinked_areas: Vec<(u64, Vec<u8>)>,
     /// The area whose write commits the plan.
     pub commit_area: (u64, Vec<u8>),

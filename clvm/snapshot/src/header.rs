@@ -2,7 +2,7 @@
 
 use crate::{CHUNK_SECTORS_MAX, CHUNK_SECTORS_MIN};
 
-/// How much of the first chunk is read and written. It is enough for any block size.
+/// The number of bytes of the first chunk that are read and written as the header. It is a whole number of blocks on any disk.
 pub const HEADER_BYTES: usize = 4096;
 
 const MAGIC: u32 = u32::from_le_bytes(*b"SnAp");

@@ -23,10 +23,10 @@
 //! 5. [`CowStore::usage`] reports how full a store is and whether it is still valid. Stores and origins may grow at any time.
 //!
 //! Invariants, which the tests check against disks that lose and tear writes:
-//! 1. A chunk is overwritten only after its old contents, and then its exception, are on stable storage in the store. In a torn
-//!    area, the exceptions before the first missing one are valid, and the rest are ignored.
-//! 2. A store that cannot save a chunk is marked invalid on stable storage before the chunk is overwritten. Writes to the origin
-//!    wait for that, and do not fail because of it.
+//! 1. A chunk is overwritten only after the store has its old contents and its exception on stable storage. The contents are persisted
+//!    first. In a torn area, the exceptions before the first missing one are valid, and the rest are ignored.
+//! 2. If a store cannot save a chunk, the store is marked invalid on stable storage before the chunk is overwritten. Writes to the
+//!    origin wait for that mark, but do not fail.
 //! 3. Only one thread copies into a store at a time, and notifies the others when it has finished. A request that needs no copy
 //!    takes one shared lock per store.
 

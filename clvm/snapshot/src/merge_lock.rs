@@ -28,7 +28,8 @@ impl MergeRangeLock {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Registers a write. Returns `None` if it overlaps the range being merged, and signals `notifier` once that range is released.
+    /// Registers a write. If the write overlaps the range being merged, returns `None` and signals `notifier` once that range is
+    /// released.
     pub fn begin_write(&self, bytes: Range<u64>, notifier: &ChannelNotifier) -> Option<usize> {
         let mut state = self.lock_state();
         if ranges_overlap(&state.locked, &bytes) {

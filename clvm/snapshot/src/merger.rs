@@ -22,7 +22,7 @@ use crate::merge_lock::MergeRangeLock;
 use crate::merging_origin::MergingOrigin;
 use crate::store::CowStore;
 
-/// The amount merged in one step, unless a chunk is larger.
+/// The maximum number of bytes merged in one step. A step always merges at least one chunk.
 const STEP_BYTES: u64 = 1 << 20;
 
 /// A running merge. Dropping it stops the merge.
@@ -56,7 +56,7 @@ struct ExceptionRun {
 enum MergeStep {
     /// Reading the area that holds the last exceptions.
     ReadArea,
-    /// Waiting for in-flight writes to the range of the next exceptions.
+    /// Waiting for the in-flight writes that overlap the next run of exceptions.
     DrainWrites,
     Read,
     Write,

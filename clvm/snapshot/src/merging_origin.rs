@@ -38,9 +38,8 @@ impl MergingOrigin {
         }
     }
 
-    /// Runs the merge on the thread of `context`, until the merge is complete or the returned handle is dropped. A later call
-    /// resumes a stopped merge, and writes to the range that was being merged wait until then. Only one thread may merge at a
-    /// time.
+    /// Runs the merge on the thread of `context`, until the merge is complete or the returned handle is dropped. A later call resumes
+    /// a stopped merge. Until then, writes to the range that was being merged are blocked. Only one thread may merge at a time.
     ///
     /// # Errors
     /// A device cannot be opened.

@@ -124,7 +124,7 @@ impl RemapChannel {
     }
 }
 
-/// Calls `each` on corresponding slices of `bufs`, starting at byte `skip`, and of `other`.
+/// Pairs the bytes of `bufs`, from offset `skip` on, with the bytes of `other`. Calls `each` on every pair of corresponding slices.
 fn for_each_slice_pair(
     bufs: &mut Bufs,
     skip: u64,

@@ -12,7 +12,7 @@ use crate::exception_table::{ExceptionPlan, ExceptionTable};
 use crate::header::{CowHeader, CowStoreError, HEADER_BYTES};
 use crate::{SECTOR_BYTES, StoreIoFn, StoreRequest};
 
-/// The amount copied in one batch, unless a chunk is larger.
+/// The maximum number of bytes copied in one batch. A batch always has at least one chunk.
 const BATCH_BYTES: u64 = 4 << 20;
 
 /// The COW store of one snapshot.
@@ -44,8 +44,8 @@ pub enum StoreValidity {
     Invalid {
         /// The cause, or `None` if the store was already invalid when it was opened.
         cause: Option<IoError>,
-        /// Whether the store's header records this. If not, the caller must record it, or the store would later be treated as
-        /// valid.
+        /// Whether the store's on-disk header marks it as invalid. If not, the caller must write that mark, or the store would later
+        /// be treated as valid.
         is_persisted: bool,
     },
 }

@@ -1,5 +1,5 @@
-//! Metadata backups in lvm2's format: `backup/NAME` holds a VG's current metadata, and `archive/NAME_00012-1804289383.vg` its
-//! metadata before each change.
+//! Metadata backups in lvm2's format. `backup/NAME` holds a VG's current metadata. Each archive, such as
+//! `archive/NAME_00012-1804289383.vg`, holds the metadata from before one change.
 //!
 //! An archive is removed when it is older than `retain_days` and the VG has more than `retain_min` archives. To find such
 //! archives without listing a directory of 100,000 files, `archive/.queue` holds a queue of archive numbers for each VG, and only
@@ -47,7 +47,7 @@ pub struct ArchiveFile {
     pub time: u64,
 }
 
-/// Who creates a backup or archive, as recorded in its header.
+/// The program run that creates a backup or archive, as recorded in the file's header.
 #[derive(Clone, Copy, Debug)]
 pub struct BackupCreator<'a> {
     /// The header fields. The description is replaced with one that quotes `command`.
@@ -199,7 +199,7 @@ impl ArchiveId {
         let (group, rest) = file.strip_suffix(".vg")?.rsplit_once('_')?;
         let (number, random) = rest.split_once('-')?;
         let entry = ArchiveId { number: number.parse().ok()?, random: random.parse().ok()? };
-        // The queue stores only the numbers, so accept a name only if they reproduce it exactly.
+        // The queue stores only the numbers, so accept a file name only if it can be rebuilt exactly from them.
         (entry.file(group) == file).then(|| (group.to_owned(), entry))
     }
 

@@ -269,7 +269,7 @@ fn set_in_use_flag(scan: &ScanResult, at: usize, is_used: bool, warnings: &mut C
     let (device, sector) = (&scan.devices[at], label.sector * SECTOR_BYTES);
     let mut label = label.clone().used(is_used);
     if !is_used {
-        // A size override applied only while the PV was in the VG.
+        // Reset the size, because a size override applies only while the PV is in the VG.
         label.device_bytes = device.size_bytes() - device.size_bytes() % SECTOR_BYTES;
     }
     if let Err(error) = device.write(sector, &label.encode()).and_then(|()| device.flush()) {

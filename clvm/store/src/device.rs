@@ -37,7 +37,8 @@ pub trait Device: Send + Sync {
     }
     /// Closes the device until the next read or write, so that this process does not count as its user.
     fn close(&self) {}
-    /// Returns the stacking level: 1 for a device of the node daemon, which may be backed by a file or kernel device.
+    /// Returns the stacking level: 0 for a file or kernel device, and 1 for a device of the node daemon, which may be stacked on
+    /// either.
     fn layer(&self) -> u8 {
         0
     }

@@ -1,5 +1,5 @@
-//! Logical volumes that lvm2 has active in the kernel's device-mapper. The kernel keeps using its own table, so Plinth must
-//! neither change such a volume nor activate it a second time.
+//! Logical volumes that lvm2 has activated in the kernel's device-mapper. The kernel keeps using its own table, so Plinth must neither
+//! change such a volume nor activate it a second time.
 
 use std::collections::HashSet;
 use std::fs;

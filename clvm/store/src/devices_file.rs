@@ -1,7 +1,7 @@
 //! The devices file, `/etc/lvm/devices/system.devices`: the list of the disks that LVM may use. See lvmdevices(8).
 //!
-//! An entry names a disk by a hardware identifier (`IDTYPE`, `IDNAME`) and records its PV (`PVID`). If the identifier is only a
-//! device name, or the node daemon provides the disk, the entry matches by its PV.
+//! An entry names a disk by a hardware identifier (`IDTYPE`, `IDNAME`) and records the UUID of its PV (`PVID`). If the identifier is
+//! only a device name, or the node daemon provides the disk, the entry is matched by the PV's UUID.
 
 use std::io::{self, Read};
 use std::path::PathBuf;
@@ -138,7 +138,7 @@ impl DevicesFile {
         self.entries.iter().any(|entry| entry.has_hardware_id(device) != Some(false))
     }
 
-    /// Returns whether each device, given with the UUID of its PV, is listed.
+    /// Returns, for each device, whether the file lists it. `devices` pairs each device with the UUID of its PV.
     pub fn lists(&self, devices: &[(&dyn Device, Option<Uuid>)]) -> Vec<bool> {
         let mut listed = vec![false; devices.len()];
         self.entries.iter().flat_map(|entry| entry.select(devices)).for_each(|index| listed[index] = true);

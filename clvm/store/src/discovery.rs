@@ -1,8 +1,8 @@
 //! Finds the files and kernel devices that may be PVs.
 //!
-//! A device that underlies another is represented by the upper one. Examples are a path of a multipath device, a member of an md
-//! array, the backing disk of a replicated device, and the file behind a loop device. Such a device looks like a PV, but a write
-//! to it would bypass the device that is in use.
+//! If one device is stacked on another, only the upper device is a candidate. Examples of lower devices are a path of a multipath
+//! device, a member of an md array, the backing disk of a replicated device, and the file behind a loop device. A lower device looks
+//! like a PV, but a write to it would bypass the device that is in use.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -60,9 +60,9 @@ pub struct PvCandidate {
     pub identity: DiskIdentity,
 }
 
-/// Returns the candidates in the `devices/scan` directories that the filters accept: devices by number, then files by name. If
-/// `only` has paths from `--devices`, all other devices are skipped. A device is also skipped if sysfs shows that another device
-/// is stacked on it, or if it is in `underlying`.
+/// Returns the candidates in the `devices/scan` directories that the filters accept. Block devices come first, sorted by number, and
+/// then files, sorted by name. If `only` has paths from `--devices`, all other devices are skipped. A device is also skipped if sysfs
+/// shows that another device is stacked on it, or if it is in `underlying`.
 ///
 /// # Errors
 /// A filter is invalid.
@@ -150,8 +150,8 @@ fn is_link(name: &str) -> bool {
     !name.starts_with("/dev/mapper/") && fs::symlink_metadata(name).is_ok_and(|m| m.file_type().is_symlink())
 }
 
-/// Whether a device is a logical volume in device-mapper, which is not scanned unless `devices/scan_lvs` is set, because its
-/// content belongs to its user.
+/// Whether a device must be skipped because it is a logical volume in device-mapper. A volume's contents belong to its user, so it is
+/// scanned only if `devices/scan_lvs` is set.
 fn is_hidden_volume(device: DiskIdentity, conf: &LvmConf) -> bool {
     device.attribute("dm/uuid").is_some_and(|uuid| uuid.starts_with("LVM-"))
         && !conf.is_on("devices/scan_lvs")

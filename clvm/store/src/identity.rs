@@ -66,7 +66,7 @@ impl DiskIdentity {
     }
 }
 
-/// The kernel block devices that present devices of the node daemon (`plinth attach`).
+/// The kernel block devices through which `plinth attach` exposes devices of the node daemon.
 #[derive(Clone, Debug, Default)]
 pub struct AttachedDevices(HashMap<DiskIdentity, String>);
 
@@ -86,7 +86,7 @@ impl AttachedDevices {
         AttachedDevices(attachments.into_iter().filter_map(entry).collect())
     }
 
-    /// Returns the daemon's device that `identity` presents, if it belongs to an attachment.
+    /// If `identity` is an attached block device or one of its partitions, returns the daemon's device behind it.
     pub fn presents(&self, identity: DiskIdentity) -> Option<AttachedAs<'_>> {
         if self.0.is_empty() {
             return None;

@@ -1,7 +1,7 @@
 //! Host-local VG locks. As in lvm2, they are files in `global/locking_dir`.
 //!
-//! Waiters queue fairly. Every process locks `V_NAME:aux` first, and a writer keeps it until it has the VG lock, so later readers
-//! wait behind the writer. The error for a timeout names the processes that hold the lock.
+//! Waiters queue fairly. Every process locks `V_NAME:aux` first. A writer holds that lock until it has the VG lock, so later readers
+//! wait behind the writer. A timeout error names the processes that hold the VG lock.
 
 use std::fs::{File, OpenOptions};
 use std::io;

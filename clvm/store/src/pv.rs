@@ -82,7 +82,7 @@ pub fn resize(device: &dyn Device, found: &FoundPv, label: &Label) -> io::Result
         let is_ignored = old.header.as_ref().is_ok_and(|header| header.is_ignored);
         device.write(new.offset, &AreaHeader { is_ignored, ..AreaHeader::default() }.encode(new))?;
         device.flush()?;
-        // Fill the area before the label points to it, because lvm2 cannot fill an empty second area.
+        // Write the text to the area before the label points to it, because lvm2 cannot fill an empty second area.
         if let Some(Ok(copy)) = &old.committed {
             let target = CommitTarget { device: 0, area: *new, protected_text: None };
             let mut commit = MetadataCommit::new(&copy.text, vec![target]).map_err(io::Error::other)?;

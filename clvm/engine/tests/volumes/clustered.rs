@@ -465,7 +465,8 @@ fn late_reload_does_not_resume_next_change() {
     pair.change(0, linear("one", 4)).unwrap();
     pair.activate(1, "one");
     let (volumes, group) = (&pair.nodes[1].1, pair.group.uuid);
-    // A late reload: the cluster may have stopped waiting for its sender, and the next change has already begun.
+    // A reload arrives late, after the next change has begun. This can happen if the cluster has stopped waiting for the reload's
+    // sender.
     volumes.suspend_for_peer(group, &[], 105).unwrap();
     volumes.reload(group, 104).unwrap();
     assert_eq!(volumes.suspended_vgs(), ["vg"]);

@@ -100,7 +100,7 @@ fn change_that_lost_a_race_zeroes_nothing() {
     let mut random = SeededRandom::new(9);
     let mut context = ChangeContext::new(&mut random, 1_800_000_000, "node2");
     let late = add_image(&planned_from, "old", &PvSelection::all(&planned_from), &mut context).unwrap();
-    // The faster change takes the extent that the slower change planned to use for its first log.
+    // The change that wins the race allocates the extent that `late` planned to use for its first raid log.
     node.change("vgx", linear("new", 1));
     node.activate("vgx", &["new"]).unwrap();
     let user = node.open("/dev/vgx/new");

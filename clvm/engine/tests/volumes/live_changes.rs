@@ -152,7 +152,7 @@ fn failed_commit_leaves_volume_unchanged() {
     node.open("/dev/vgx/lin").write(0, &[5; 4096], true).unwrap();
     let group = node.group("vgx");
     let mut next = extended(&group);
-    // The new seqno is not the next one.
+    // The seqno has not been incremented.
     next.seqno = group.seqno;
     assert!(node.commit(group.seqno, &next).is_err());
     let next = extended(&group);

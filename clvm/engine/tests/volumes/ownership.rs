@@ -86,7 +86,7 @@ fn volume_can_be_deactivated_after_its_pv_is_wiped() {
     assert!(node.registry.names().is_empty() && deactivate_inaccessible_vg(&node).is_empty());
     std::fs::write(&node.disks[0], before).unwrap();
     node.activate("vgx", &["one"]).unwrap();
-    // If only the command fails to find the group, the volume is deactivated normally.
+    // If the command cannot find the group but the daemon can, the volume is deactivated normally.
     assert_eq!(deactivate_inaccessible_vg(&node), ["/dev/vgx/one"]);
     // A volume that is awaiting reactivation can be deactivated too.
     node.activate("vgx", &["one"]).unwrap();
@@ -201,7 +201,8 @@ fn thin_pool_autoextends_before_it_is_full() {
     assert!(
         node.active("pool").autoextend_summary.unwrap().contains("autoextends by 50% when it is 70% full")
     );
-    // The worker's metadata reaches one disk before the other. This activation waits until the worker's change has finished.
+    // The worker's metadata reaches one disk before the other. Activate the volume again, because an activation waits until the
+    // worker's change has finished.
     node.activate("vgx", &["thin"]).unwrap();
     commit_from_other_host(&node, &tag_group(&node.group("vgx"), &["elsewhere"], &[]).unwrap());
     // A write that exceeds the pool's capacity waits until the pool has grown.

@@ -154,7 +154,7 @@ fn snapshot_cannot_be_reduced_below_used_size() {
     (0..6).for_each(|at| user.write(at * MIB, &vec![5; MIB as usize], true).unwrap());
     let used_bytes = node.active("snap").used_bytes.unwrap();
     assert!((6 * MIB..7 * MIB).contains(&used_bytes), "{used_bytes}");
-    // The command that planned the change saw a lower snapshot usage.
+    // Simulate a command that planned the change while the snapshot's usage was still lower.
     let group = node.group("vgx");
     let reduced = clvm_volume::resize::reduce(&group, "snap", 1, Some(0)).unwrap();
     let refused = node.commit(group.seqno, &reduced).unwrap_err();

@@ -172,7 +172,7 @@ impl Inner {
     }
 }
 
-/// Encodes a read's completion token: the images that have failed it, and the image being tried.
+/// Encodes a read's completion token: the images on which the read has failed, and the image being tried.
 fn token(tried: ImageMask, image: usize) -> u64 {
     tried | (image as u64) << 32
 }

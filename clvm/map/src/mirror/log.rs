@@ -22,9 +22,9 @@ const BITMAP_AT: usize = 4096;
 const BITS_AT: usize = 256;
 /// The unit in which the bitmap is written.
 const PAGE: usize = 4096;
-/// The maximum number of regions of a device, which takes a 1 MiB bitmap.
+/// The maximum number of regions of a device. Their bitmap takes 1 MiB.
 pub const REGIONS_MAX: u64 = 8 << 20;
-/// The maximum size of the log. A metadata volume is read up to here.
+/// The maximum size of the log, and so the maximum number of bytes that are read from a metadata volume.
 pub const LOG_BYTES_MAX: usize = BITMAP_AT + (BITS_AT + (REGIONS_MAX / 8) as usize).next_multiple_of(PAGE);
 /// The value of a progress offset that means "finished".
 const OFFSET_FINISHED: u64 = u64::MAX;
@@ -35,7 +35,7 @@ const SECTOR: u64 = 512;
 pub struct RaidParameters {
     /// The size of each image.
     pub size_bytes: u64,
-    /// The region size of the bitmap. A raid that already has a bitmap keeps its own.
+    /// The region size for a new bitmap. An existing bitmap keeps its own region size.
     pub region_bytes: u64,
     /// Assume that the images are in sync if they have no log yet.
     pub is_synced: bool,
@@ -154,8 +154,8 @@ pub(crate) struct LogUpdate {
     marked_regions: Vec<u32>,
 }
 
-/// Derives a raid's state from the logs of its images, and returns it with the log to continue from. A missing image is `None` in
-/// `found`. Images in `are_new` that have no log are rebuilt from the others.
+/// Derives a raid's state from the logs of its images. Returns the state and the in-memory log for later updates. A missing image is
+/// `None` in `found`. An image that is flagged in `are_new` and has no log is rebuilt from the other images.
 pub(crate) fn recover_state(
     parameters: RaidParameters,
     found: &[Option<Vec<u8>>],

@@ -46,7 +46,7 @@ pub struct MirrorImage {
     pub data: Arc<dyn BlockDevice>,
     /// The image's metadata volume, which holds its log.
     pub metadata: Arc<dyn BlockDevice>,
-    /// The image is new and must be rebuilt from the others. Its own log takes precedence over this flag.
+    /// The image is new and must be rebuilt from the others. If the image has a log, the log takes precedence over this flag.
     pub is_new: bool,
 }
 
@@ -81,7 +81,7 @@ impl MirrorStatus {
     }
 }
 
-/// A mirrored device. It needs a [`ResyncWorker`]: without one, nothing is copied, and writes to a raid1 wait.
+/// A mirrored device. It needs a [`ResyncWorker`]: without a worker, no region is copied, and writes to a raid1 are blocked.
 #[derive(Clone, Debug)]
 pub struct MirrorDevice(Arc<SharedMirror>);
 

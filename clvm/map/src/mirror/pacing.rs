@@ -1,4 +1,4 @@
-//! Paces the resync: at full speed while the device is idle, and otherwise slowly enough that users hardly wait.
+//! Paces the resync. It runs at full speed while the device is idle, and otherwise slowly enough to add little latency to user I/O.
 //!
 //! ```text
 //!   idle:  ▮▮▮▮▮▮▮▮▮▮▮▮▮▮▮▮▮▮▮▮▮▮   several regions concurrently
@@ -49,8 +49,8 @@ impl ResyncPacer {
         self.last_user_io = Some(now);
     }
 
-    /// Checks whether a region of `bytes` may start while `copies_in_flight` others are being copied. If not, returns the time at
-    /// which it may, or `None` if it must wait for the others.
+    /// Checks whether the copy of a region of `bytes` may start while `copies_in_flight` other regions are being copied. If not, the
+    /// error holds the earliest start time, or `None` if the copy must wait for the other copies to finish.
     pub fn try_start(
         &mut self,
         now: Mono,

@@ -19,7 +19,7 @@ const COPY_BYTES_MAX: u64 = 1 << 20;
 
 type ImageChannels = (Rc<dyn Channel>, Option<Rc<dyn Channel>>);
 
-/// The resync and log worker of a mirrored device. It runs when notified, and clears idle dirty marks on request.
+/// The resync and log worker of a mirrored device. It runs when notified. On request, it clears the dirty marks of idle regions.
 pub struct ResyncWorker {
     id: Cell<u64>,
     shared: Arc<SharedMirror>,
@@ -111,7 +111,7 @@ impl ResyncWorker {
     /// has no I/O in flight.
     pub fn halt(&self) {
         self.is_paused.set(true);
-        // Release the writes that wait for regions which will not be copied now.
+        // Unblock the writes that are waiting for copies, because those copies will not start now.
         let copies = self.waiting_copies.take();
         self.shared.change(|state| {
             copies.into_iter().for_each(|region| state.abandon_copy(region));
@@ -146,7 +146,8 @@ impl ResyncWorker {
         if self.flush_failed.take() {
             self.step();
         }
-        // Skip this pass during a flush. The pass resets the record of written regions, which the flush needs when it completes.
+        // Skip this pass during a flush. A pass resets `MirrorState::touched`, and the completion of the flush still needs that
+        // bitmap.
         if self.is_flushing.get() {
             return;
         }
@@ -378,7 +379,8 @@ impl ResyncWorker {
         self.is_writing_log.set(false);
         self.shared.change(|_| ((), true));
         if !update.superblocks.is_empty() {
-            // Try to record the failure on a failed image too, because it may be the only image present at the next start.
+            // Try to record the failure in the failed image's own superblock too, because that image may be the only one present at
+            // the next start.
             let write_superblock = |image: usize| {
                 Request::write(0, Bufs::from_iter([Buf::copy_of(&update.superblocks[image])]), true)
             };

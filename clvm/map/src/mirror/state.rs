@@ -49,7 +49,7 @@ pub(crate) struct WriteRange {
 pub(crate) enum IoAdmission {
     /// Start it on these images.
     Admit(ImageMask),
-    /// Wait, and notify the worker, because the request needs a mark or a copy that has not been requested yet.
+    /// The request must wait for a dirty mark or a region copy that nothing has requested before. The caller must notify the worker.
     Mark,
     Wait,
     Refused(IoError),
@@ -76,7 +76,7 @@ pub(crate) struct MirrorState {
     pub marks_requested: RegionBitmap,
     /// The regions whose marks are being written to the log.
     pub marking: RegionBitmap,
-    /// The regions written since the last check for idle marks.
+    /// The regions written since the last call of `idle_regions`.
     pub touched: RegionBitmap,
     writes_in_flight: Vec<WriteRange>,
     /// A write is waiting for another write to finish.
@@ -152,8 +152,8 @@ impl MirrorState {
         }
     }
 
-    /// Checks whether a read may start. If in-sync images may differ in a region, a write was in flight during a crash. Data that
-    /// a user has read must survive the failure of the image that supplied it, so the region is resynced first.
+    /// Checks whether a read may start. In-sync images can differ in a region if a write was in flight during a crash. Such a region
+    /// is resynced before the read, because data that a user has read must survive the failure of the image that supplied it.
     pub fn begin_read(&mut self, range: &WriteRange) -> IoAdmission {
         if self.images_in_state(ImageState::InSync).count_ones() < 2 {
             return IoAdmission::Admit(self.readable(range.regions.clone()));
@@ -286,7 +286,8 @@ impl MirrorState {
         }
     }
 
-    /// Returns the copied regions if a flush is due: a read is waiting for one, there are many, or no more copies follow.
+    /// Returns the copied regions if a flush is due: a read is waiting for one of them, `UNFLUSHED_MAX` have accumulated, or no more
+    /// copies follow.
     pub fn regions_to_flush(&self) -> Vec<u32> {
         let is_urgent = self.unflushed.iter().any(|region| self.urgent.get(*region));
         let is_last = self.regions_being_copied.is_empty() && self.next_copy().is_none();

@@ -143,8 +143,8 @@ fn value() -> impl Strategy<Value = Value<'static>> {
 
 fn item() -> impl Strategy<Value = Item<'static>> {
     let list = (prop::collection::vec(value(), 0..7), 0..4u8).prop_map(|(values, per_line)| {
-        // A partial line ends the list, and an empty list does not show its line length, so `per_line` cannot exceed the number
-        // of values.
+        // Limit `per_line` to the number of values, because a larger number would not survive a round trip. A partial line ends the
+        // list, and the text of an empty list does not show the line length.
         let per_line = usize::from(per_line).min(values.len()) as u8;
         Item::List { values, per_line }
     });

@@ -1,13 +1,13 @@
 //! A fast path for entries in the form that lvm2 writes to disk. Almost all entries of a text of several megabytes have this
 //! form.
 //!
-//! This is not a second grammar. Whatever it accepts, [`super::grammar`] parses identically. Everything else, including all
-//! errors, is left to the grammar.
+//! This is not a second grammar. [`super::grammar`] gives the same result for every entry that the fast path accepts. Everything else,
+//! including all errors, is left to the grammar.
 
 use super::grammar::EntryHead;
 use super::{Item, Value};
 
-/// The number of digits that always fit in an `i64`.
+/// The maximum number of decimal digits that is guaranteed to fit in an `i64`.
 const DIGITS_MAX: usize = 18;
 
 /// The characters that may appear in names.
@@ -88,7 +88,7 @@ fn list(inside: &str) -> Option<(&str, Item<'_>)> {
     }
 }
 
-/// Whether the grammar gives the same result for whatever the fast path accepts.
+/// Whether the fast path either rejects `text` or parses it exactly as the grammar does.
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) fn matches_grammar(text: &str) -> bool {
     head(text).is_none_or(|parsed| super::grammar::head(text) == Ok(parsed))

@@ -75,8 +75,8 @@ fn key(text: &str) -> ParseResult<'_, Cow<'_, str>> {
     }
 }
 
-/// Parses a word up to whitespace or one of `ends`. All terminators are ASCII, so it scans bytes, which matters for texts of
-/// several megabytes.
+/// Parses a word up to whitespace or one of `ends`. All terminators are ASCII, so the parser can scan bytes instead of characters. The
+/// speedup matters for texts of several megabytes.
 fn word<'t>(ends: &'static [u8]) -> impl Parser<&'t str, Output = &'t str, Error = SyntaxError> {
     move |text: &'t str| {
         let is_end = |byte: &u8| byte.is_ascii_whitespace() || ends.contains(byte);

@@ -50,7 +50,8 @@ pub struct Entry<'t> {
     pub item: Item<'t>,
     /// The entry's position relative to the previous one.
     pub position: LinePosition,
-    /// The entry is written as `key=value`. Cache policy settings have no spaces, and are indented with a tab even on disk.
+    /// The entry is written as `key=value`, without spaces. Cache policy settings have this form, and are indented with a tab even on
+    /// disk.
     pub is_compact_syntax: bool,
 }
 
@@ -137,7 +138,7 @@ impl Section<'_> {
 }
 
 impl Entry<'_> {
-    /// Removes all nested comments. Those in a backup file annotate the values next to them, and do not belong on disk.
+    /// Removes all nested comments. A backup file's comments only annotate the adjacent values, and do not belong in the on-disk text.
     pub fn strip_nested_comments(&mut self) {
         if let Item::Section(section) = &mut self.item {
             section.entries.retain(|entry| entry.key != COMMENT);

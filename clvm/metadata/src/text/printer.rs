@@ -6,7 +6,7 @@ use super::{COMMENT, Entry, Item, LinePosition, Section, UnknownEntry, Value};
 
 /// The tab stop at which comments start, if the line is short enough.
 const COMMENT_TAB: usize = 6;
-/// Deeper sections are not indented any further.
+/// The maximum indentation level. Sections that are nested more deeply are not indented any further.
 const INDENT_MAX: usize = 5;
 
 /// The destination of a text, which determines its formatting.
@@ -282,7 +282,7 @@ impl<'u> TextPrinter<'u> {
     }
 
     pub fn push_number(&mut self, number: i128) {
-        // All numbers in a text are below 2^64, and a wider division takes ten times as long.
+        // Convert to `u64`: all numbers in a text are below 2^64, and a 128-bit division takes ten times as long.
         let (mut digits, mut at, mut rest) = ([0; 20], 20, number.unsigned_abs() as u64);
         loop {
             at -= 1;

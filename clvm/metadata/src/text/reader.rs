@@ -38,7 +38,8 @@ impl<'t> TextReader<'t> {
         TextError { line: 1 + read.iter().filter(|&&byte| byte == b'\n').count(), message: message.into() }
     }
 
-    /// Reads the next item. It is inlined so that the result is not moved through memory, which dominated the parse time.
+    /// Reads the next item. This function is inlined to avoid moving its result through memory. Without inlining, those moves
+    /// dominated the parse time.
     #[inline(always)]
     pub fn next(&mut self) -> Result<ParseEvent<'t>, TextError> {
         let (position, start) = match self.rest.as_bytes() {

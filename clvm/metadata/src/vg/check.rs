@@ -10,8 +10,8 @@ use super::{LogicalVolume, Segment, SegmentArea, VolumeGroup};
 pub const NAME_BYTES_MAX: usize = 127;
 /// The maximum depth of stacked LVs.
 pub const LAYERS_MAX: usize = 32;
-/// The limit, in sectors, on both the offset and the total size of a PV's extents. It follows from a device's size in bytes
-/// fitting in 63 bits.
+/// The limit, in sectors, on both the offset and the total size of a PV's extents. It equals 2^63 bytes, because a device's size in
+/// bytes must fit in 63 bits.
 const SECTORS_MAX: u64 = 1 << 54;
 
 /// An inconsistency in a VG.

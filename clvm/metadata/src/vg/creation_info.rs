@@ -32,7 +32,8 @@ impl CreationInfo {
         CreationInfo { time, formatted_time: local.long(time), ..self }
     }
 
-    /// Returns a copy that has only the time. This is at most as long as the creator information that any other program writes.
+    /// Returns a copy that has only the time. When printed, the copy is never longer than the creator information that any other
+    /// program writes.
     #[must_use]
     pub fn time_only(&self) -> CreationInfo {
         CreationInfo { time: self.time, ..CreationInfo::default() }

@@ -2,8 +2,8 @@
 
 /// A set of flags of a VG, a PV or an LV.
 ///
-/// Some flags are stored in the `status` field: a version of lvm2 that does not know one of them refuses the VG. The others are
-/// stored in `flags`, where unknown ones are tolerated.
+/// Some flags are stored in the `status` field, and the others in the `flags` field. lvm2 refuses a VG with an unknown flag in
+/// `status`, but tolerates unknown flags in `flags`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Flags {
     bits: u32,
@@ -87,8 +87,8 @@ impl Flags {
         }
     }
 
-    /// Returns the flag names for one of the two fields. If `is_guarded`, `WRITE` becomes `WRITE_LOCKED`, so that tools that do
-    /// not know about locks or system IDs find nothing writable.
+    /// Returns the flag names for one of the two fields. If `is_guarded` is set, `WRITE` becomes `WRITE_LOCKED`. Tools that do not
+    /// know about locks or system IDs then treat the VG and its LVs as read-only.
     pub(super) fn names(&self, field: FlagField, is_guarded: bool) -> impl Iterator<Item = &str> {
         let is_write_locked = is_guarded && self.has(&Flags::WRITE);
         let bits = if is_write_locked {

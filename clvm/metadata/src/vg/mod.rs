@@ -227,7 +227,8 @@ impl VolumeGroup {
                 return false;
             }
             match stores.get(lv.name.as_str()) {
-                // A hidden origin is the empty, virtual origin of a sparse volume, which is larger than its storage.
+                // A hidden origin belongs to a sparse volume, which is a volume larger than its storage. Such an origin is empty and
+                // virtual.
                 Some(snapshot) => !snapshot.is_merging || !self.lv(&snapshot.origin).is_some_and(is_flagged),
                 None => is_flagged(lv),
             }

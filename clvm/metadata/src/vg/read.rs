@@ -43,7 +43,7 @@ impl<'r, 't> SectionFields<'r, 't> {
         }
     }
 
-    /// Keeps the last entry as an unrecognized one.
+    /// Stores the entry that was just read as an unrecognized entry.
     pub fn keep_unknown(&mut self, found: ParseEvent<'t>) -> ReadResult<()> {
         if let Some(mut entry) = self.reader.entry(found)? {
             entry.strip_nested_comments();

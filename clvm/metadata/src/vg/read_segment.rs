@@ -6,7 +6,7 @@ use super::segment_types::fields::{ReadContext, ReadResult};
 use super::segment_types::{SegmentKind, SegmentType};
 use crate::text::{ParseEvent, TextReader};
 
-/// Reads the segment of `lv` whose key has just been read.
+/// Reads a segment of `lv`. The reader must be positioned just after the start of the segment's section.
 pub(super) fn read(reader: &mut TextReader<'_>, lv: &str, key: &str, pvs: &[String]) -> ReadResult<Segment> {
     let mut fields = SectionFields::new(reader, lv, key);
     let (mut start, mut count) = (None, None);

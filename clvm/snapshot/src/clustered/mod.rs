@@ -5,14 +5,14 @@
 //! ```
 //!
 //! Nodes need no lock or message per chunk, because they all follow two rules:
-//! 1. A node overwrites a chunk only once it knows that some node's record covers it. A record is written after the data that it
-//!    refers to.
-//! 2. To get a chunk's old contents, a node reads the volume first and the records afterwards. If no record covers the chunk, no
-//!    node had started to overwrite it when it was read. Otherwise the record has the old contents.
+//! 1. A node overwrites a chunk only after it knows that a record in some node's area lists the chunk. A record is written after the
+//!    data that it refers to.
+//! 2. To get a chunk's old contents, a node reads the volume first and the records afterwards. If no record lists the chunk, no node
+//!    had started to overwrite the chunk at the time of the read. Otherwise the record points to the old contents.
 //!
-//! Two nodes may both copy a chunk, and both copies are correct. A node that cannot follow the first rule writes anyway. Data
-//! read from the snapshot is therefore valid only once all nodes have confirmed that they followed the rule. The snapshot does
-//! not survive a crash.
+//! Two nodes may both copy a chunk, and both copies are correct. If a node cannot save a chunk, it overwrites the chunk anyway, which
+//! breaks the first rule. Data read from the snapshot is therefore valid only after all nodes have confirmed that they followed that
+//! rule. The snapshot does not survive a crash.
 
 mod record;
 

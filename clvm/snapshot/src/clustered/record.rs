@@ -7,7 +7,7 @@
 
 use super::BATCH_MAX;
 
-/// The size of a record, which is a whole block on any disk.
+/// The size of a record. It is a whole number of blocks on any disk.
 pub const RECORD_BYTES: usize = 4096;
 const MAGIC: &[u8; 8] = b"PlnthCow";
 const VERSION: u32 = 1;

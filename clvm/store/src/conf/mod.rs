@@ -1,7 +1,7 @@
 //! Reads lvm.conf, and supplies the defaults of settings that it omits.
 //!
 //! Every setting that lvm2 knows can be parsed. The `support` module classifies each one as implemented, safe to ignore, or
-//! unsupported. An unsupported setting fails the commands that it would affect.
+//! unsupported. A command fails if an unsupported setting would affect it.
 
 mod settings;
 mod support;
@@ -204,7 +204,8 @@ impl LvmConf {
         changed.collect()
     }
 
-    /// Settings with a value that is not implemented: the name, the command modes that it would affect, and a hint.
+    /// Returns the settings whose configured value is not implemented. Each entry has the setting's name, the command modes that it
+    /// would affect, and a hint.
     pub fn unsupported(&self) -> Vec<(&'static str, &'static [&'static str], &'static str)> {
         let changed =
             support::UNSUPPORTED.iter().filter(|(name, ..)| self.changed().any(|changed| changed == *name));

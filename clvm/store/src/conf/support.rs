@@ -99,8 +99,8 @@ const IGNORED_SETTINGS: &[(&str, &str)] = &[
     ),
 ];
 
-/// Settings for which only the default value is implemented. Each entry has the setting's name, the command modes (as prefixes)
-/// that fail with any other value, and a hint.
+/// Settings for which only the default value is implemented. Each entry has the setting's name, the command modes that fail if the
+/// setting has any other value, and a hint. The command modes are matched by prefix.
 ///
 /// Only commands whose result the setting would change are refused, so that existing volumes stay usable.
 pub(super) const UNSUPPORTED: &[(&str, &[&str], &str)] = &[

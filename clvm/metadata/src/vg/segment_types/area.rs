@@ -49,7 +49,7 @@ pub(super) fn read_areas(
         };
         let extent = u32::try_from(*extent)
             .map_err(|_| fields.error(format_args!("{key} has an invalid extent {extent} for {name}")))?;
-        // PV names contain their index, so the first guess is usually right.
+        // A PV's name usually contains its index, as in `pv0`, so try that index before searching.
         let guess = name.strip_prefix("pv").and_then(|number| number.parse().ok());
         let guess = guess.filter(|&at| pvs.get(at).is_some_and(|pv| pv == name));
         areas.push(match guess.or_else(|| pvs.iter().position(|pv| pv == name)) {

@@ -20,11 +20,11 @@ pub enum SegmentSupport {
 pub struct SegmentType {
     /// The name in the metadata. A trailing `*` matches any suffix.
     pub name: &'static str,
-    /// Creates the empty fields that the parser fills, given the name.
+    /// Creates the empty fields of a segment with the given type name. The parser then fills them in.
     pub(in crate::vg) new_kind: fn(&str) -> SegmentKind,
     /// What Plinth can do with volumes of this type.
     pub support: SegmentSupport,
-    /// The first letter of `lv_attr`. With `None`, the LV's role decides.
+    /// The first letter of `lv_attr`. If this is `None`, the LV's role determines the letter.
     pub volume_letter: Option<char>,
     /// The seventh letter of `lv_attr`: the kind of device-mapper target.
     pub target_letter: char,
@@ -50,7 +50,7 @@ pub struct SegmentType {
     pub resizes_file_system: bool,
 }
 
-/// The descriptor of unrecognized types, and the defaults of all others.
+/// The descriptor of unrecognized types. It also supplies the default values for all other descriptors.
 const UNKNOWN: SegmentType = SegmentType {
     name: "*",
     new_kind: |name| SegmentKind::Other(name.to_owned()),

@@ -1,6 +1,7 @@
-//! The roles that an LV can have for a segment of another LV.
+//! The roles in which a segment can use another LV.
 
-/// What a segment uses an LV for. If an LV has several roles, the earliest variant decides its first letter in `lv_attr`.
+/// The purpose for which a segment uses an LV. If an LV has several roles, the role that is declared first here determines the first
+/// letter of the LV's `lv_attr`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum LvRole {
     /// The origin of a copy-on-write snapshot.
