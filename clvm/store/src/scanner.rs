@@ -51,7 +51,7 @@ pub struct DuplicatePv {
     pub ignored: String,
     /// The name of the device that represents the PV in reports.
     pub chosen: String,
-    /// Whether active volumes use the chosen device. If they do not, the original cannot be told from the copy.
+    /// Whether active volumes use the chosen device. If none does, the scan cannot determine which device is the original.
     pub is_in_use: bool,
 }
 
@@ -158,7 +158,7 @@ pub fn scan_with_rules(
         )
     });
     for (at, (device, result)) in devices.into_iter().zip(results).enumerate() {
-        // Do not count an unreadable device as unlisted, because the devices file may list it by its PV.
+        // Do not count an unreadable device as unlisted, because the devices file may list it by its PV UUID, which is unknown.
         if matches!(result, Some(Ok(_))) && listed.as_ref().is_some_and(|listed| !listed[at]) {
             scanned.unlisted.push(device.name().to_owned());
         } else {
@@ -315,8 +315,8 @@ impl ScanResult {
         }
     }
 
-    /// Whether two devices with the same PV are paths to the same disk: they have the same WWID, or `other` is the backing store
-    /// of a target from which the node daemon has imported `first`.
+    /// Whether two devices with the same PV are paths to the same disk. That is the case if they have the same WWID, or if the node
+    /// daemon has imported `first` from a target whose backing store is `other`.
     fn is_same_disk(&self, first: usize, other: usize) -> bool {
         let is_identical = self.pvs[first] == self.pvs[other];
         let (first, other) = (&self.devices[first], &self.devices[other]);

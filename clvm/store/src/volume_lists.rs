@@ -11,8 +11,8 @@ pub const AUTO_ACTIVATION_LIST: &str = "activation/auto_activation_volume_list";
 /// The setting that lists the volumes which are activated read-only.
 const READ_ONLY_LIST: &str = "activation/read_only_volume_list";
 
-/// Returns the host's tags: its name if `tags/hosttags` is set, and each section under `tags` that applies to all hosts or lists
-/// this host.
+/// Returns the host's tags. The host name is a tag if `tags/hosttags` is set. The name of a section under `tags` is a tag if the
+/// section has no `host_list`, or if that list includes this host.
 pub fn host_tags(conf: &LvmConf) -> Vec<String> {
     let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
     let applies_to_host = |tag: &&str| {

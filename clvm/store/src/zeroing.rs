@@ -1,7 +1,7 @@
 //! Zeroes the start of new pool metadata, snapshot stores and raid logs, so that old data in their extents is not read as a header.
 //!
-//! The extents are known to be free only in the metadata that the change was planned from. Call [`zero_stripe_starts`] only while
-//! holding the group's lock, and after checking that the disks still have that metadata.
+//! The extents are known to be free only in the version of the VG metadata on which the change is based. Call [`zero_stripe_starts`]
+//! only while holding the VG's lock, and after checking that the disks still have that version.
 
 use std::collections::HashSet;
 use std::io;

@@ -166,7 +166,8 @@ impl Pool {
         Ok(())
     }
 
-    /// Runs a step, and retries it whenever it had to wait, commit or load blocks first.
+    /// Runs `step` until it succeeds or fails. Between attempts, does what the step needs first: waiting, committing or loading
+    /// blocks.
     pub(crate) fn until_done<T>(
         &self,
         io: &mut PoolIoFn<'_>,

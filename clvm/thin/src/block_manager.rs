@@ -1,10 +1,10 @@
 //! The metadata block manager: the cache of blocks that were read, the blocks that the current transaction created, and all
 //! reference counts.
 //!
-//! No block that the last commit uses is overwritten before the next commit is on stable storage. A [`MetadataUpdate`] is one
-//! step of a transaction. It keeps its changes separate from the block manager's state until it finishes, and is applied
-//! completely or not at all. If a block is not in memory, the step stops and returns the block's number. The caller then reads
-//! the block and retries.
+//! A block that the last commit uses is never overwritten before the next commit is on stable storage. A [`MetadataUpdate`] is one
+//! step of a transaction. A step keeps its changes separate from the block manager's state until it finishes, so it is applied
+//! completely or not at all. If a block is not in memory, the step stops and returns the block's number. The caller then reads the
+//! block and retries.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -339,7 +339,7 @@ impl MetadataUpdate<'_> {
         Err(MetadataError::Full)
     }
 
-    /// Whether this transaction created the block and it is not shared, so that it may be modified in place.
+    /// Whether a block may be modified in place: this transaction created it, and it is not shared.
     pub fn is_shadowed(&self, at: u64) -> MetadataResult<bool> {
         let is_fresh = self.new_blocks_by_number.contains_key(&at) || self.base.fresh.contains(&at);
         Ok(is_fresh && self.count(at)? == 1)

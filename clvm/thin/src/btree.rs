@@ -11,7 +11,8 @@ use crate::btree_node::{BtreeNode, BtreeNodeMut};
 use crate::layout::{BLOCK_BYTES, BlockBytes, BlockKind};
 use crate::{data_space_map, mapping};
 
-/// The maximum depth of a tree. Even with three entries per node, such a tree would have more keys than there are blocks.
+/// The maximum depth of a tree. Even with only three entries per node, a tree of this depth would have more keys than there are
+/// blocks.
 const DEPTH_MAX: usize = 24;
 /// The maximum number of missing blocks that are requested at once.
 const MISSING_MAX: usize = 1024;
@@ -297,8 +298,8 @@ impl BtreeKind {
         self.release_subtree(update, root, DEPTH_MAX)
     }
 
-    /// Collects the blocks that must be read before the tree can be freed. They are requested together, because a step restarts
-    /// after each read.
+    /// Collects the blocks that must be read before the tree can be freed. The caller requests them all together, because the step
+    /// restarts from the beginning after each request.
     fn collect_unread_blocks(
         self,
         update: &MetadataUpdate<'_>,

@@ -24,8 +24,8 @@ use crate::layout::{BLOCK_BYTES, BlockKind};
 use crate::pool::{InFlightCounts, Pool};
 use crate::state::{PendingMapping, WaitReason};
 
-/// Marks the completion token of a fast-path request. Such a token is the request's original offset, with flags in its `LOW_BITS`
-/// low bits.
+/// Marks the completion token of a fast-path request. Such a token holds the request's offset in the volume, with flags in the lowest
+/// `LOW_BITS` bits.
 pub(crate) const FAST_PATH_FLAG: u64 = 2;
 /// The bit of a fast-path token that holds the request's phase.
 pub(crate) const PHASE_FLAG: u64 = 1;
@@ -245,8 +245,8 @@ impl ChannelState {
                 Err(WaitReason::Missing(blocks)) => self.wait_for_blocks(job, blocks, &mut deferred),
                 Err(WaitReason::Commit) => {
                     self.register_for_wakeup();
-                    // The request completes only after the commit that it triggered, so that its thread cannot go idle during
-                    // that commit.
+                    // Keep the request pending until the commit that it triggered has finished. Otherwise, the thread could go idle
+                    // during the commit.
                     self.add_pending_op(job.split());
                     let started = self.committer.start(self, job.split());
                     if started != Ok(true) {

@@ -132,9 +132,9 @@ pub(crate) struct Superblock {
     /// The data block size in sectors.
     pub chunk_sectors: u32,
     pub metadata_blocks: u64,
-    /// Feature flags that older programs may ignore.
+    /// Flags of features that an older program may ignore.
     pub compat_flags: u32,
-    /// Feature flags that restrict older programs to reading.
+    /// Flags of features that make the pool read-only for an older program.
     pub ro_compat_flags: u32,
 }
 

@@ -1,7 +1,8 @@
 //! The thin volumes of a pool, and their block mappings.
 //!
-//! A block is treated as shared if its volume took part in a snapshot after the block was mapped. This is decided by comparing
-//! timestamps from a clock that each snapshot increments.
+//! A block counts as shared if its volume was the origin or the result of a snapshot operation after the block was mapped. To detect
+//! that, the pool compares the timestamps of the mapping and of the volume. Both come from a logical clock that each snapshot
+//! increments.
 
 use std::ops::Range;
 
@@ -56,7 +57,7 @@ pub enum MessageRefusal {
         /// The expected ID.
         expected: u64,
     },
-    /// The pool's clock is exhausted by too many snapshots.
+    /// The pool's logical clock has reached its limit, because too many snapshots were taken.
     #[error("the pool's timestamp has reached its limit after {TIME_MAX} snapshots")]
     TimestampExhausted,
 }
@@ -168,14 +169,15 @@ impl MetadataUpdate<'_> {
         Ok(())
     }
 
-    /// Applies `edit_tree` to a volume's mapping tree, after unsharing the path to its root.
+    /// Applies `edit_tree` to a volume's mapping tree. First unshares the nodes of the volumes tree that lead to the mapping tree's
+    /// root.
     fn with_root(
         &mut self,
         volume: u32,
         edit_tree: impl FnOnce(&mut Self, u64) -> MetadataResult<u64>,
     ) -> MetadataResult<()> {
-        // A held metadata snapshot may share the path to the volume's root. Copy that path first, so that the root's reference
-        // count includes the snapshot before the mappings change.
+        // A held metadata snapshot may share the nodes that lead to the volume's root. Copy those nodes first, so that the root's
+        // reference count includes the metadata snapshot before any mapping changes.
         let old = root(self, self.superblock.mappings, volume)?;
         self.superblock.mappings =
             VOLUMES_TREE.insert(self, self.superblock.mappings, volume.into(), &old.to_le_bytes())?;

@@ -112,7 +112,8 @@ pub(crate) fn format_metadata(total: u64, chunk_sectors: u32) -> MetadataResult<
     Ok(blocks)
 }
 
-/// Loads the reference counts of all metadata blocks. Like any step, it fails with `Missing` if a block is not in memory.
+/// Loads the reference counts of all metadata blocks. Like any step, this fails with `MetadataError::Missing` if a block that it needs
+/// is not in memory.
 pub(crate) fn load_counts(
     view: &impl BlockSource,
     superblock: &Superblock,

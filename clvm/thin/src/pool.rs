@@ -42,8 +42,9 @@ impl Default for PoolOptions {
     }
 }
 
-/// The counts of a volume's requests in flight on the data device, by the phase in which they started. A commit that frees blocks
-/// switches the phase, and then waits for the requests of the old phase.
+/// The number of a channel's requests in flight on the data device, with one counter for each of two phases. A request is counted in
+/// the phase in which it started. A commit that frees blocks switches to the other phase, and then waits for the requests of the old
+/// phase.
 #[derive(Debug, Default)]
 pub(crate) struct InFlightCounts([AtomicUsize; 2]);
 
@@ -169,7 +170,7 @@ impl Pool {
         }
     }
 
-    /// Whether all requests of this phase have finished. If not, waiters are woken when they have.
+    /// Whether all requests of this phase have finished. If they have not, the completion of the last one wakes the waiting threads.
     pub(crate) fn is_phase_drained(&self, phase: usize) -> bool {
         self.is_draining.store(true, Ordering::SeqCst);
         let is_drained = lock(&self.in_flight_counts)
@@ -186,8 +187,9 @@ impl Pool {
         self.write().grow(data, metadata_blocks(&*self.metadata))
     }
 
-    /// The fast path. Starts a request whose range is mapped contiguously. For a write, the blocks must not be shared, and for an
-    /// FUA write, the mappings must be committed. Returns the offset on the data device and the request's phase.
+    /// The fast path: counts a request as in flight, and returns its offset on the data device and its phase. Returns `None` unless
+    /// the request's range is mapped contiguously. A write also requires unshared blocks, and an FUA write requires that the volume's
+    /// mappings are committed.
     pub(crate) fn route(
         &self,
         volume: u32,
@@ -214,7 +216,7 @@ impl Pool {
         Some((target * self.chunk_bytes + bytes.start % self.chunk_bytes, state.phase))
     }
 
-    /// Looks up one block. If it can be read or written in place, starts a request and returns its phase.
+    /// Looks up one block. If the block can be read or written in place, also counts a request as in flight and returns its phase.
     pub(crate) fn locate(
         &self,
         volume: u32,
@@ -233,8 +235,8 @@ impl Pool {
         })
     }
 
-    /// Reserves a new data block for a volume block, unless that already has an unshared data block. Also returns the phase of
-    /// the request that copies the old contents.
+    /// Reserves a new data block for a volume block. Also counts the copy of the old contents as a request in flight, and returns its
+    /// phase. Returns `None` if the volume block already has an unshared data block.
     pub(crate) fn reserve(
         &self,
         volume: u32,

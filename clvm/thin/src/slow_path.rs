@@ -23,7 +23,8 @@ impl ChannelState {
         self.splits.borrow().get(split).map_or(Op::Flush, |split| split.request.op)
     }
 
-    /// Calls `each` with a slice of the user's buffers and the matching slice of `other`, which starts at volume offset `at`.
+    /// Calls `each` for each of the user's buffers, with the part that overlaps `other` and the matching part of `other`. `at` is the
+    /// volume offset at which `other` starts.
     fn copy(&self, split: usize, at: u64, mut other: &mut [u8], each: impl Fn(&mut [u8], &mut [u8])) {
         let mut splits = self.splits.borrow_mut();
         let Some(split) = splits.get_mut(split) else { return };

@@ -16,7 +16,8 @@ use crate::range_set::BlockRangeSet;
 /// The maximum number of freed block ranges. Beyond it, further changes must wait for a commit.
 const FREED_MAX: usize = 64 << 10;
 
-/// Why a pool's metadata has become read-only. Mapped blocks can still be read, and written unless a snapshot shares them.
+/// Why a pool's metadata has become read-only. Mapped blocks can still be read. They can also be written, unless a snapshot shares
+/// them.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReadOnlyCause {
     /// The metadata is full. It becomes writable again once its device has grown.
@@ -31,7 +32,7 @@ pub enum ReadOnlyCause {
     /// A write or flush of the metadata or of the data failed.
     #[error("the pool metadata could not be written: {0}")]
     Io(IoError),
-    /// A newer program has enabled features that a write by this one would break.
+    /// A newer program has enabled features that Plinth would break if it changed the metadata.
     #[error("the pool metadata is read-only because it uses unsupported features ({0:#x})")]
     Features(u32),
 }
@@ -264,7 +265,8 @@ impl PoolState {
     /// Removes a batch of a volume's mappings. Returns where to continue, or `None` if the range is done.
     pub fn unmap(&mut self, volume: u32, blocks: Range<u64>) -> StepResult<Option<u64>> {
         if self.provisioning.iter().any(|(owner, block)| *owner == volume && blocks.contains(block)) {
-            // Wait for the block that is being filled, or it would be mapped again with its old contents.
+            // Wait until the block has been filled. Otherwise, the fill would map the block again after the unmap, with its old
+            // contents.
             return Err(WaitReason::Wakeup);
         }
         let next = self.update_metadata(|update| update.unmap(volume, blocks))?;

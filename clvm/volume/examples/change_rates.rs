@@ -15,7 +15,7 @@ use plinth_clvm_volume::{ChangeContext, ChangeResult, SizeSpec, pv_selection::Pv
 const LVS: usize = 10_000;
 const ROUNDS: u32 = 100;
 
-/// Returns this thread's CPU time in nanoseconds, which excludes other load on the host.
+/// Returns this thread's CPU time in nanoseconds. Unlike wall-clock time, it excludes other load on the host.
 fn thread_cpu_ns() -> u64 {
     let times = std::fs::read_to_string("/proc/thread-self/schedstat").expect("a kernel with schedstat");
     times.split(' ').next().and_then(|spent| spent.parse().ok()).expect("a number")

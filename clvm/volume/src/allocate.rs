@@ -48,7 +48,7 @@ pub(crate) struct AllocationRequest<'g> {
 pub(crate) struct LegLocation {
     /// The PV of its first extent.
     pub first: usize,
-    /// The PV of its last extent, and the extent that follows it.
+    /// The PV of the leg's last extent, and the number of the next extent on that PV.
     pub end: (usize, u32),
 }
 
@@ -177,7 +177,7 @@ impl Allocator<'_> {
         self.allocate_from(candidates)
     }
 
-    /// Allocates the largest area on each leg's own PV. If not every leg has one, uses areas on the PVs of any leg.
+    /// Allocates the largest free area on each leg's own PV. If one of those PVs has no free area, falls back to the PVs of any leg.
     fn cling(&mut self) {
         let request = self.request;
         let mut is_by_leg = true;
@@ -235,8 +235,8 @@ impl Allocator<'_> {
         }
     }
 
-    /// Selects one area for each leg: the area directly after the leg's end, or else the largest area on a PV that `is_preferred`
-    /// accepts. Each PV serves one leg. Returns areas for all legs, or none.
+    /// Selects one area for each leg. An area qualifies if it directly follows the leg's end, or if it is the largest area on a PV
+    /// that `is_preferred` accepts for the leg. Each PV serves at most one leg. Returns an empty list unless every leg gets an area.
     fn select_area_per_leg(
         &mut self,
         is_preferred: Option<&dyn Fn(usize, usize) -> bool>,
@@ -262,9 +262,9 @@ impl Allocator<'_> {
         legs.into_iter().collect::<Option<_>>().unwrap_or_default()
     }
 
-    /// Selects one area per PV, and returns the largest of them, one for each leg. On each PV, it selects the smallest area that
-    /// is large enough, or else the largest area. With `preferred_pvs`, it instead selects the smallest area on each of those
-    /// PVs, or an area directly after the LV. With `is_same_site`, only one area per site is selected.
+    /// Selects one candidate area on each PV, and returns the largest candidates, one for each leg. A PV's candidate is its smallest
+    /// area that is large enough, or else its largest area. With `preferred_pvs`, the candidates are instead the smallest area on each
+    /// of those PVs, or an area that directly follows the LV. With `is_same_site`, each site keeps only one candidate.
     fn select_area_per_pv(
         &mut self,
         preferred_pvs: Option<&[usize]>,
@@ -327,7 +327,7 @@ impl Allocator<'_> {
                         at += 1;
                         continue;
                     }
-                    // Areas beyond the number of legs are examined, but not reserved.
+                    // Once there is a candidate for each leg, further areas are examined, but not reserved.
                     let reserved = if candidates.len() < legs { needed } else { 0 };
                     candidates.push(CandidateArea {
                         pv: *pv,
@@ -425,7 +425,7 @@ pub(crate) fn leg_locations(group: &VolumeGroup, lv: &LogicalVolume) -> Option<V
     let (first, last) = (first.areas(), last.areas());
     let location = |(leg, area): (usize, &SegmentArea)| {
         let (pv_of_end, extent) = pv(area)?;
-        // If the LV started with fewer legs, the other legs have no PV to cling to.
+        // If the first segment has fewer legs than the last one, the additional legs have no PV to cling to.
         let first = first.get(leg).map_or(Some(usize::MAX), |area| pv(area).map(|(pv, _)| pv))?;
         Some(LegLocation { first, end: (pv_of_end, extent + count) })
     };

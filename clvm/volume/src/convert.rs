@@ -171,8 +171,8 @@ pub fn repair(
     Ok((repaired, count))
 }
 
-/// `lvconvert -m0` or `-m-1`: removes one image, which must be on `pv` if that is given. It prefers an image that is not in sync,
-/// and otherwise removes the last one. If only one image remains, the LV becomes linear.
+/// `lvconvert -m0` or `-m-1`: removes one image. If `pv` is given, only the images on that PV are candidates. Removes a candidate that
+/// is not in sync if there is one, and otherwise the last candidate. If only one image remains, the LV becomes linear.
 ///
 /// # Errors
 /// The LV is not a raid1 or has no image on `pv`, or no in-sync image would remain.
@@ -202,7 +202,7 @@ pub fn images<'g>(group: &'g VolumeGroup, name: &str) -> Vec<&'g str> {
     }
 }
 
-/// Records which images of a running raid are in sync. `current` lists their positions.
+/// Records which images of a running raid are in sync. `current` lists the positions of the in-sync images.
 ///
 /// The metadata lags behind the running raid: it records a finished rebuild late, and never records a failed image.
 pub fn with_current_images(group: &VolumeGroup, name: &str, current: &[usize]) -> VolumeGroup {

@@ -196,7 +196,7 @@ pub(crate) struct GrowRequest<'l> {
     /// The number of LV extents to add.
     pub extents: u32,
     pub legs: usize,
-    /// The legs are stripes that share the extents, rather than images that each hold all of them.
+    /// Whether the legs are stripes, which each hold a part of the extents. Otherwise they are images, which each hold all extents.
     pub is_striped: bool,
     pub allows_fewer: bool,
 }

@@ -70,7 +70,7 @@ pub enum VgChangeError {
     /// The LV would be too large. The fields are its size, the extent size and the limit.
     #[error("Volume too large ({0}) for extent size {1}. Upper limit is less than {2}.")]
     TooLarge(String, String, String),
-    /// The size is zero, or a percentage of no free extents.
+    /// The size is zero extents, either as given or as a percentage of zero free extents.
     #[error("Calculated size of logical volume is 0 extents. Needs to be larger.")]
     CalculatedSizeZero,
     /// There are fewer extents than stripes.
@@ -85,7 +85,7 @@ pub enum VgChangeError {
     /// There are free extents, but not where the allocation policy requires them.
     #[error("Insufficient suitable {0}allocatable extents for logical volume {1}: {2} more required")]
     Unsuitable(&'static str, String, u64),
-    /// No suitable extents were found, although any number would have been enough.
+    /// No suitable extent was found for a request that would have accepted any number of extents.
     #[error("Insufficient suitable {0}allocatable extents found for logical volume {1}.")]
     NoSuitableExtents(&'static str, String),
     /// The VG has reached its limit on the number of LVs.
@@ -189,7 +189,7 @@ pub enum VgChangeError {
     /// The new size is zero.
     #[error("New size of 0 not permitted.")]
     SizeZero,
-    /// An origin cannot be reduced, because its snapshots cover all of it.
+    /// An origin cannot be reduced, because its snapshots depend on the whole origin.
     #[error("Snapshot origin volumes cannot be reduced in size yet.")]
     ReduceOrigin,
     /// A pool cannot be reduced, because its chunks may be anywhere.

@@ -83,7 +83,8 @@ pub(crate) fn for_each_pv(segment: &Segment, mut visit: impl FnMut(usize, u32, u
             visit(*pv, *extent, segment.area_extents());
         }
     }
-    // In an unrecognized type, a list like ["pv0", 5] also refers to extents. Assume the worst case, the segment's whole length.
+    // A segment of an unrecognized type can also refer to extents, with a list such as ["pv0", 5]. Assume the worst case: each such
+    // reference covers the segment's whole length.
     if !matches!(segment.kind, SegmentKind::Other(_)) {
         return;
     }

@@ -243,8 +243,9 @@ pub fn partial(group: &VolumeGroup) -> Vec<&LogicalVolume> {
     }
 }
 
-/// `vgreduce --removemissing`: removes the PVs that have the MISSING flag. If LVs have data on them, the change is refused, which
-/// preserves the LVs in case the PVs return. With `is_forced`, those LVs are removed, except for raids that have another image.
+/// `vgreduce --removemissing`: removes the PVs that have the MISSING flag. If LVs have data on these PVs, the change is refused, so
+/// that the LVs are preserved in case the PVs return. With `is_forced`, those LVs are removed instead, except for raids that still
+/// have another image.
 ///
 /// # Errors
 /// LVs have data on the missing PVs, or no PV would be left.
@@ -333,8 +334,8 @@ fn replace_with_error_segment(group: &mut VolumeGroup, name: &str) {
     lv.segments = vec![Segment::new(0, extents, SegmentKind::Other("error".to_owned()))];
 }
 
-/// Fails if a PV is missing. Operations that change tags or the owner, or that add PVs, skip this check, because a takeover or a
-/// repair starts with them.
+/// Fails if a PV is missing. Operations that change tags, change the owner or add PVs skip this check, because they are the first step
+/// of a takeover or a repair.
 ///
 /// # Errors
 /// A PV is missing.

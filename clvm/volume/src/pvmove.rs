@@ -7,10 +7,10 @@
 //!   abort:                                lv ─▶ pv1 where a piece was moved, pv0 elsewhere
 //! ```
 //!
-//! Each step is one commit. A piece is one stripe or image of a segment on the source PV. Between commits, a mirror writes to
-//! both the source and the destination, so that either outcome is correct at any moment. After a crash, the metadata shows which
-//! moves were in progress ([`active_moves`]), and copying restarts at the first piece that was not moved. lvm2 can continue a
-//! move that Plinth started, and vice versa.
+//! Each step is one commit. A piece is one stripe or image of a segment on the source PV. Between commits, a mirror writes to both the
+//! source and the destination, so that no write is lost whether the move is later finished or aborted. After a crash, the metadata
+//! shows which moves were in progress ([`active_moves`]), and copying restarts at the first piece that was not moved. lvm2 can
+//! continue a move that Plinth started, and vice versa.
 
 use std::ops::Range;
 
@@ -81,8 +81,8 @@ pub fn active_moves(group: &VolumeGroup) -> Vec<ActiveMove> {
     group.lvs.iter().filter(|lv| lv.flags.has(&Flags::PVMOVE)).filter_map(describe_move).collect()
 }
 
-/// Returns the LV that lvm2 leaves behind if it is interrupted between the two commits that end a move. It is hidden, has no
-/// extents, and is not referenced.
+/// Returns the name of a leftover pvmove LV. lvm2 leaves such an LV behind if it is interrupted between the two commits that end a
+/// move. The LV is hidden and has no extents, and no other LV refers to it.
 pub fn leftover_pvmove_lv(group: &VolumeGroup) -> Option<&str> {
     let is_error = |segment: &Segment| matches!(&segment.kind, SegmentKind::Other(kind) if kind == "error");
     let is_used = |name: &str| {
@@ -221,7 +221,7 @@ fn lv_with_sub_lvs(group: &VolumeGroup, name: &str) -> Vec<String> {
     all
 }
 
-/// Returns the PVs that hold the other images of any raid with an image on `from`. They are excluded as destinations, because two
+/// For each raid that has an image on `from`, returns the PVs of its other images. These PVs are excluded as destinations, because two
 /// images on one PV would fail together.
 fn sibling_image_pvs(group: &VolumeGroup, from: usize) -> Vec<usize> {
     let pvs_of = |name: &str| {
@@ -314,7 +314,7 @@ fn split_at_range_boundaries(group: &mut VolumeGroup, from: usize, range: &Range
     }
 }
 
-/// Splits the segments whose pieces would span two destination areas. Returns whether there were any.
+/// Splits the segments whose pieces would span two destination areas. Returns whether any segment was split.
 fn split_at_destination_boundaries(
     group: &mut VolumeGroup,
     pieces: &[MovedArea],

@@ -9,8 +9,7 @@ use crate::{ChangeResult, VgChangeError};
 /// The name of the spare LV for repairs of pool metadata.
 pub(crate) const SPARE_LV_NAME: &str = "lvol0_pmspare";
 
-/// `lvremove`: removes an LV and everything that depends on it, such as an origin's snapshots or a pool's thin volumes.
-/// [`dependents`] lists those.
+/// `lvremove`: removes an LV and all its [`dependents`], such as an origin's snapshots or a pool's thin volumes.
 ///
 /// The removal of a thin volume leaves a pending message for its pool: see [`crate::thin::clear_pool_messages`].
 ///
@@ -111,7 +110,7 @@ fn queue_thin_deletion(
     pool: &str,
     device: u32,
 ) -> Result<(), VgChangeError> {
-    // A snapshot that the pool has not created yet would end up empty.
+    // Refuse if the pool has yet to create a snapshot of this volume, because that snapshot would end up empty.
     if crate::thin::pending_thin_volumes(group, pool).any(|thin| thin.origin.as_deref() == Some(name)) {
         return Err(VgChangeError::SnapshotPending(pool.to_owned(), name.to_owned()));
     }
@@ -127,8 +126,8 @@ fn queue_thin_deletion(
     };
     let pending_count = pool.messages.len();
     pool.messages.retain(|message| !matches!(message, ThinMessage::Create(created) if created == name));
-    // All pending messages belong to one transaction. If a create message was dropped above, the pool may have processed it
-    // already, so queue the deletion even though the device may not exist.
+    // All pending messages belong to one transaction. Queue the deletion even if a create message was dropped above. The device may
+    // not exist in that case, but the pool may also have processed the message already.
     if pending_count == 0 {
         pool.transaction_id += 1;
     }

@@ -42,8 +42,8 @@ fn extent_holding_lv<'g>(group: &'g VolumeGroup, name: &str) -> Result<&'g Logic
     }
 }
 
-/// Returns the number of physical extents that an LV uses, including all images and their metadata. A percentage of the VG refers
-/// to this number.
+/// Returns the number of physical extents that an LV uses, including all images and their metadata. A size that is given as a
+/// percentage of the VG is compared with this number.
 fn physical_extents_used(group: &VolumeGroup, lv: &LogicalVolume) -> u32 {
     let Some(SegmentKind::Raid(raid)) = lv.segments.first().map(|segment| &segment.kind) else {
         return lv.extents();
@@ -188,8 +188,8 @@ fn limit_store(
     if max_extents > old { Ok(max_extents - old) } else { Err(VgChangeError::LargestStore(old)) }
 }
 
-/// `lvreduce`: reduces an LV to `extents`. The data beyond them is lost, and this function cannot tell whether it is in use. For
-/// a snapshot store, `store_used` gives the number of sectors in use.
+/// `lvreduce`: reduces an LV to `extents`. The data beyond the new end is lost, and this function cannot tell whether that data is in
+/// use. For a snapshot store, `store_used` gives the number of sectors in use.
 ///
 /// # Errors
 /// The new size is not smaller, or the LV cannot be reduced.
@@ -275,7 +275,7 @@ fn round_up_to_stripes(lv: &LogicalVolume, extents: u32) -> u32 {
     last.start_extent + (extents - last.start_extent).next_multiple_of(stripes)
 }
 
-/// Replaces an LV in the VG, and resizes the pool whose data volume it is.
+/// Replaces an LV in the VG. If the LV is a pool's data volume, also resizes the pool.
 fn replace(mut group: VolumeGroup, lv: &LogicalVolume) -> ChangeResult {
     let extents = lv.extents();
     for other in &mut group.lvs {

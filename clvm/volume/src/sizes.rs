@@ -37,7 +37,7 @@ impl SizeSpec {
         self.count(group, choice, context, |hundredths| hundredths / 100)
     }
 
-    /// Converts the amount to extents for resizing an existing LV. A percentage is rounded up too.
+    /// Converts the amount to extents for resizing an existing LV. Both a size and a percentage are rounded up.
     ///
     /// # Errors
     /// The result is zero or too large.
@@ -91,7 +91,8 @@ impl SizeSpec {
     }
 }
 
-/// Formats a size with two decimals, in the largest unit that does not exceed it. A `<` prefix means that it was rounded up.
+/// Formats a size with two decimals, in the largest unit that gives a value of at least 1. A `<` prefix means that the value was
+/// rounded up.
 pub fn display_size(sectors: u64) -> String {
     let bytes = u128::from(sectors) * 512;
     let units = [(60, "EiB"), (50, "PiB"), (40, "TiB"), (30, "GiB"), (20, "MiB"), (10, "KiB")];

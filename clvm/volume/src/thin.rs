@@ -1,9 +1,9 @@
 //! Thin pools and thin volumes.
 //!
-//! A pool has its own on-disk state, with a transaction ID that the VG metadata records too. A change is first written to the VG,
-//! as messages with the next ID. The pool then processes them, and finally [`clear_pool_messages`] removes them from the VG.
-//! After a crash between these steps, the pool has either processed the messages already, or is one ID behind and must still
-//! process them.
+//! A pool has its own on-disk state, which includes a transaction ID. The VG metadata records that ID too. A change is first written
+//! to the VG, as pool messages together with the next transaction ID. The pool then processes the messages, and finally
+//! [`clear_pool_messages`] removes them from the VG. After a crash between these steps, the pool has either processed the messages
+//! already, or is one ID behind and must still process them.
 
 use std::ops::Range;
 
@@ -56,7 +56,7 @@ pub struct PoolLayout {
     pub has_spare: bool,
 }
 
-/// Creates a thin pool, and the spare LV that repairs of its metadata need.
+/// Creates a thin pool, and the spare LV that is needed to repair the pool's metadata.
 ///
 /// # Errors
 /// There is not enough free space.
@@ -149,8 +149,8 @@ pub fn create_pool_with(
     finish_change(next)
 }
 
-/// Selects where a pool's metadata goes. It prefers a PV without the pool's data that has a large enough free area, and among
-/// those PVs the one that is least useful for data, because its free area is the smallest.
+/// Selects where a pool's metadata goes. Prefers a PV that holds none of the pool's data and has a large enough free area. Among such
+/// PVs, picks the one with the smallest free area, because it is the least useful for data.
 fn select_metadata_area(
     group: &VolumeGroup,
     choice: &PvSelection,
@@ -210,7 +210,7 @@ fn pool_mut<'g>(group: &'g mut VolumeGroup, name: &str) -> Result<&'g mut ThinPo
 /// Creates a thin volume.
 ///
 /// # Errors
-/// The LV named as the pool is not one, or has no free device ID.
+/// The LV that `request.pool` names is not a thin pool, or the pool has no free device ID.
 pub fn create_thin(
     group: &VolumeGroup,
     request: &CreateThin<'_>,
@@ -284,7 +284,8 @@ fn thin<'g>(group: &'g VolumeGroup, name: &str) -> Option<&'g Thin> {
     }
 }
 
-/// `lvconvert --merge` of a thin snapshot: it replaces its origin, whose contents are discarded. Neither volume may be in use.
+/// `lvconvert --merge` of a thin snapshot: the snapshot replaces its origin, and the origin's contents are discarded. Neither volume
+/// may be in use.
 ///
 /// # Errors
 /// The LV is not a thin snapshot, or its origin no longer exists.

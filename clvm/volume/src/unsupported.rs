@@ -21,7 +21,8 @@ fn unsupported_type(lv: &LogicalVolume) -> Option<&str> {
     lv.segments.iter().find(is_unsupported).map(Segment::type_name)
 }
 
-/// The names that an opaque segment may refer to. Any string in it counts, because its fields are not known.
+/// Returns the LV names that an opaque segment may refer to. Every string in the segment counts, because the meaning of its fields is
+/// unknown.
 fn opaque_references(segment: &Segment) -> Vec<&str> {
     if !matches!(segment.kind, SegmentKind::Other(_)) {
         return Vec::new();
@@ -39,7 +40,8 @@ pub(crate) fn is_referenced(group: &VolumeGroup, name: &str) -> bool {
     group.lvs.iter().flat_map(|lv| &lv.segments).any(|segment| opaque_references(segment).contains(&name))
 }
 
-/// Every volume that has an unsupported segment, is a component of one, or is built from one. The value is the segment type.
+/// Returns the affected volumes, each with the unsupported segment type that affects it. A volume is affected if it has an unsupported
+/// segment, or if it is a component of, or is stacked on, a volume that has one.
 pub fn affected(group: &VolumeGroup) -> BTreeMap<&str, &str> {
     let roots: BTreeMap<&str, &str> =
         group.lvs.iter().filter_map(|lv| Some((lv.name.as_str(), unsupported_type(lv)?))).collect();

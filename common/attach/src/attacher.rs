@@ -1,8 +1,8 @@
 //! The table of attachments: serializes changes to each attachment, and decides which attachments are handed over to the next
 //! daemon.
 //!
-//! Invariant: only one caller at a time works on an attachment, after taking it out of the table. Other callers wait, with a
-//! timeout, and the list still shows the attachment's previous state.
+//! Invariant: only one caller at a time works on an attachment, and that caller first takes the attachment out of the table. Other
+//! callers wait, with a timeout. Meanwhile, the list of attachments shows the attachment's previous state.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -29,7 +29,8 @@ const ATTACHMENTS_MAX: usize = 256;
 pub const REACTOR_JOB_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a caller waits for another caller that is working on the same attachment.
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long a device may stay open before it counts as in use, because udev briefly opens every new device to probe it.
+/// How long a device may stay open before it counts as in use. The grace period is needed because udev briefly opens every new device
+/// to probe it.
 const UDEV_PROBE_GRACE: Duration = Duration::from_secs(2);
 
 /// The timeout for a device's final flush.
@@ -60,7 +61,7 @@ pub trait AttachedDevice: fmt::Debug + Send {
     /// Detaches the device from the kernel. Without `force`, an error leaves it unchanged. `timeout` applies to the final
     /// flush.
     fn detach(&mut self, force: bool, timeout: Duration) -> Result<(), AttachError>;
-    /// Completes the requests in flight, waiting no later than `deadline`, and leaves the rest to the next daemon.
+    /// Waits until the requests in flight have completed or `deadline` has passed. Leaves all remaining requests to the next daemon.
     fn hand_over(&mut self, deadline: Instant);
 }
 
@@ -310,9 +311,9 @@ fn view(attached: &dyn AttachedDevice) -> Attachment {
     }
 }
 
-/// Selects the best backend for this kernel. If FUSE can resend requests (Linux 6.9), FUSE survives a daemon restart without
-/// delay, and it passes every error code through. On older kernels, NBD survives a restart, although slowly, whereas FUSE fails
-/// requests.
+/// Selects the best backend for this kernel. Since Linux 6.9, that is FUSE: the kernel can resend requests, so I/O resumes without
+/// delay after a daemon restart, and FUSE passes every error code through. On older kernels, it is NBD if available: after a restart,
+/// NBD resumes I/O, although slowly, whereas FUSE fails requests.
 fn best_backend() -> Backend {
     let release = rustix::system::uname().release().to_string_lossy().into_owned();
     let mut numbers = release.split(|c: char| !c.is_ascii_digit()).map(|n| n.parse().unwrap_or(0u32));

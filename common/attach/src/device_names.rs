@@ -14,8 +14,8 @@ pub fn names_of(registry: &Registry, name: &str) -> Vec<String> {
     names
 }
 
-/// Returns the registry's spelling of a name: `/dev/VG/LV` for a volume's `/dev/mapper/VG-LV`, or a remote disk's registered
-/// name. Other names are unchanged.
+/// Returns a name as the registry spells it. A volume's `/dev/mapper/VG-LV` becomes `/dev/VG/LV`, and a remote disk's name becomes the
+/// name under which the disk is registered. Other names are unchanged.
 pub fn registered_name(registry: &Registry, name: String) -> String {
     if remote::is_name(&name) {
         return registry

@@ -159,8 +159,9 @@ impl Attacher {
 
     /// Attaches `device` as `name`. If `name` is already attached, returns that attachment, and resumes it if it was waiting.
     ///
-    /// On resuming, the kernel resends the requests that the earlier daemon did not answer. No I/O of that daemon may still be in
-    /// flight to the disk. (Reinstating an iSCSI session ends the old session's tasks.)
+    /// When an attachment resumes, the kernel resends the requests that the earlier daemon did not answer. The caller must ensure that
+    /// none of the earlier daemon's I/O is still in flight to the disk. (For iSCSI, session reinstatement ends the old session's
+    /// tasks.)
     #[allow(
         clippy::needless_pass_by_value,
         reason = "the attachment retains the device; cloning it is an implementation detail"

@@ -1,9 +1,10 @@
 //! Symbolic links to attached disks and their partitions, under the /dev/disk names that udev gives to kernel disks. A logical
 //! volume gets lvm2's names: `/dev/VG/LV` and `/dev/mapper/VG-LV`.
 //!
-//! An existing link belongs to another program and is left alone. Each link is recorded before it is created, so that the next
-//! daemon can remove the links of a dead daemon. If the record is lost, as with a container's /run, a stale link is recognized by
-//! its target: a loop or NBD device that no longer serves an attachment. udev never gives these names to such devices.
+//! If a link already exists, it is assumed to belong to another program and is left alone. Each link is recorded before it is created,
+//! so that the next daemon can remove the links of a dead daemon. The record can be lost, as with a container's /run. A stale link is
+//! then recognized by its target: a loop or NBD device that no longer serves an attachment. udev never creates links with these names
+//! for loop or NBD devices.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -30,7 +31,7 @@ const EVENT_BYTES_MAX: usize = 8192;
 /// The state that is persisted for the next daemon.
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct LinkTable {
-    /// The names below /dev/disk of each block device.
+    /// The link names of each block device, relative to /dev/disk.
     names: BTreeMap<PathBuf, BTreeSet<PathBuf>>,
     /// The created links and their targets.
     #[serde(rename = "made")]
@@ -210,7 +211,8 @@ impl DiskLinks {
     }
 
     /// Whether `link`, which is not in the table, is stale. It is stale if it points to a loop or NBD device that is not an
-    /// attachment, or to one of this daemon's attachments, because their valid links are all in the table.
+    /// attachment. It is also stale if it points to one of this daemon's attachments, because all of their valid links are in the
+    /// table.
     fn is_stale_link(&self, link: &Path, attached: &BTreeMap<PathBuf, BTreeSet<PathBuf>>) -> bool {
         let Ok(to) = fs::read_link(link) else { return false };
         let Some(name) =
@@ -256,8 +258,8 @@ fn remove(link: &Path) {
     link.ancestors().skip(1).take(2).all(|dir| fs::remove_dir(dir).is_ok());
 }
 
-/// Returns the links for the device name `name`, relative to /dev/disk. Other kinds of names have no links. The name can contain
-/// text that a target supplied.
+/// Returns the links for the device name `name`, relative to /dev/disk. Only names under /dev/disk and names of logical volumes have
+/// links. `name` can contain text that a target supplied.
 fn links_for(name: &str) -> Vec<PathBuf> {
     let Some((kind, link_name)) = name.strip_prefix("/dev/disk/").and_then(|rest| rest.split_once('/'))
     else {

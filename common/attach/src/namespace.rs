@@ -14,9 +14,10 @@ use crate::usage;
 
 /// Ensures that, when this process exits, its FUSE connections close before its mount namespace is torn down.
 ///
-/// The kernel defers both steps of an exiting process, and runs them in reverse order. The process would therefore unmount first,
-/// and wait for a connection that only it keeps open. If an open file holds the last reference to the namespace, the unmounts are
-/// deferred once more, until all files are closed.
+/// When a process exits, the kernel defers both closing its files and tearing down its namespace, and runs the two steps in reverse
+/// order. The process would therefore unmount first, and wait for a FUSE connection that only the process itself keeps open. To
+/// prevent that, this function keeps the namespace's file open. If an open file holds the last reference to the namespace, the kernel
+/// defers the unmounts once more, until all files are closed.
 pub fn pin() -> io::Result<()> {
     static NAMESPACE: OnceLock<File> = OnceLock::new();
     let namespace = File::open("/proc/self/ns/mnt")?;
@@ -45,8 +46,8 @@ fn other_namespaces() -> Option<Vec<PathBuf>> {
     Some(processes)
 }
 
-/// Returns the IDs of the attachments in `dir` whose only mounts are in this process's namespace, provided that no other process
-/// is left in it.
+/// Returns the IDs of the attachments in `dir` that are mounted only in this process's namespace. Returns an empty list if another
+/// process is still in that namespace.
 pub fn orphaned(dir: &Path) -> Vec<String> {
     let Some(other_processes) = other_namespaces() else { return Vec::new() };
     let own_mounts = usage::own_mounts();

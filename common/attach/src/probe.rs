@@ -21,7 +21,8 @@ struct ProbedDevice {
     name: String,
 }
 
-/// Reports a channel whose writes are refused as fenced. Such a channel stays fenced after its storage has returned.
+/// Reports a health failure while a channel's writes fail with `IoErrorKind::Fenced`. Such a channel stays fenced even after its
+/// storage has returned.
 struct FenceReport {
     probe: Probe,
     failure: String,

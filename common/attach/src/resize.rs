@@ -15,7 +15,7 @@ pub struct ResizeThread(Sender<Arc<SizeWatcher>>);
 
 /// Watches one device until it is dropped.
 pub struct SizeWatcher {
-    /// Whether the watcher is queued. It is queued at most once, so the number of devices bounds the queue.
+    /// Whether the watcher is in the queue. A watcher is queued at most once, so the queue is never longer than the number of devices.
     queued: AtomicBool,
     queue: Sender<Arc<SizeWatcher>>,
     apply: Box<dyn Fn(Geometry) + Send + Sync>,

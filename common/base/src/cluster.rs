@@ -56,8 +56,8 @@ pub enum MemberStanding {
     Continuing,
     /// The member has no state, because it has just started or has discarded its state.
     Fresh,
-    /// The member has state from a quorate view, but others continued without it. It cannot participate until it has discarded
-    /// that state.
+    /// The member has state from a quorate view, but the other members have since continued without this member. It cannot participate
+    /// until it has discarded that state.
     Stale,
 }
 
@@ -81,7 +81,7 @@ pub struct View {
     pub quorate: bool,
     /// The members, sorted by node ID.
     pub members: Vec<Member>,
-    /// The incarnations that have left: they were in the newest quorate view that any member knows, but are not in this view.
+    /// The incarnations that have left. They were in the newest quorate view known to any member, but are not in this view.
     pub left: Vec<(NodeId, Incarnation)>,
     /// The nodes in `left` that announced their departure.
     pub left_cleanly: Vec<NodeId>,

@@ -1,4 +1,5 @@
-//! A latency histogram of fixed size: powers of two of microseconds, no allocation, mergeable.
+//! A fixed-size latency histogram whose bucket bounds are powers of two, in microseconds. It never allocates, and histograms can be
+//! merged.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! The identifier with which a cluster node presents its incarnation to storage outside the cluster.
+//! The identifier of a cluster node's incarnation, which the node presents to storage outside the cluster.
 
 use std::fmt;
 use std::str::FromStr;
@@ -7,7 +7,7 @@ use crate::{Epoch, Incarnation, NodeId};
 
 /// The login key with which an iSCSI initiator states its node's incarnation (RFC 7143 13.27, X- keys).
 pub const INCARNATION_KEY: &str = "X-dev.plinth.life";
-/// The value of that key in a Login Response that permanently rejects an incarnation.
+/// The value of [`INCARNATION_KEY`] in a Login Response that permanently rejects an incarnation.
 pub const INCARNATION_FENCED: &str = "Fenced";
 /// The maximum length of a cluster name. cman stores 16 bytes, including the terminating NUL.
 const CLUSTER_NAME_BYTES_MAX: usize = 15;
@@ -29,8 +29,8 @@ pub struct NodeIncarnation {
 }
 
 impl NodeIncarnation {
-    /// Whether fencing `fenced` also fences this incarnation. That is the case if both belong to the same node, and this one
-    /// neither started nor rejoined after `fenced`.
+    /// Whether fencing `fenced` also fences this incarnation. That is the case if both belong to the same node, and neither the
+    /// incarnation number nor the epoch of `self` is greater than that of `fenced`.
     pub fn is_covered_by(&self, fenced: &NodeIncarnation) -> bool {
         (&self.cluster, self.node) == (&fenced.cluster, fenced.node)
             && self.incarnation <= fenced.incarnation
@@ -116,7 +116,7 @@ mod tests {
         for earlier in ["c/4/12/17", "c/4/12/0", "c/4/11/9"] {
             assert!(parse_incarnation(earlier).is_covered_by(&fenced), "{earlier}");
         }
-        // A later start that has not joined yet, the same start after rejoining, and other nodes.
+        // Not covered: a later start that has not joined yet, the same start after rejoining, and other nodes.
         for other in ["c/4/13/0", "c/4/12/18", "c/5/12/17", "d/4/12/17"] {
             assert!(!parse_incarnation(other).is_covered_by(&fenced), "{other}");
         }

@@ -3,8 +3,8 @@
 /// 100%, in hundredths of a percent.
 pub const HUNDRED_PERCENT: u32 = 10_000;
 
-/// Returns `part` as a fraction of `whole` in hundredths of a percent, as LVM2 prints it. The result is rounded, but never to 0%
-/// or 100%: those are returned only if they are exact. If `whole` is 0, the result is 100%.
+/// Returns `part` as a fraction of `whole` in hundredths of a percent, as LVM2 prints it. The result is rounded, but it is 0% or 100%
+/// only if that value is exact. If `whole` is 0, the result is 100%.
 pub fn basis_points(part: u64, whole: u64) -> u32 {
     if part >= whole {
         return HUNDRED_PERCENT;

@@ -14,8 +14,8 @@ pub trait Stored: Serialize + DeserializeOwned {
     /// The version that is written.
     const VERSION: u32;
 
-    /// Upgrades the fields of `version` to the next version, or explains why that is impossible. It is called once for each step
-    /// up to [`Self::VERSION`].
+    /// Upgrades `fields` from `version` to the next version, or returns why that is impossible. Loading a file calls this once for
+    /// each version step up to [`Self::VERSION`].
     fn next(version: u32, fields: Map<String, Value>) -> Result<Map<String, Value>, UpgradeError> {
         let _ = fields;
         Err(UpgradeError::UnknownVersion(version))

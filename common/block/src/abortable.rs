@@ -16,7 +16,7 @@ pub struct AbortableChannel {
     is_aborted: Cell<bool>,
 }
 
-/// The requests in flight. Their completion frames refer to this struct, because a reference to the channel would form a cycle.
+/// The requests in flight. Their completion frames refer to this struct instead of the channel, which avoids a reference cycle.
 struct InFlightRequests {
     completions: CompletionQueue,
     /// The original requests, whose buffers the device holds. An entry is `None` if its request has already been failed.
@@ -90,7 +90,7 @@ impl CompletionHandler for InFlightRequests {
 }
 
 impl Drop for AbortableChannel {
-    /// The thread is exiting, so no completion handler is left to run.
+    /// Abandons the requests in flight, because the thread is exiting and will run no more completion handlers.
     fn drop(&mut self) {
         let mut requests = self.in_flight.requests.borrow_mut();
         if !self.is_aborted.get() {

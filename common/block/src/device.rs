@@ -82,8 +82,8 @@ pub trait BlockDevice: Send + Sync + fmt::Debug {
     }
     /// Acknowledges a data loss and accepts the device's current content.
     fn accept_loss(&self) {}
-    /// Releases the caller's use of the device. If that closes the device, flushes it and waits at most `timeout`. If data could
-    /// not be written, [`BlockDevice::write_loss`] reports that to the next user.
+    /// Releases the caller's use of the device. If that closes the device, also flushes it and waits at most `timeout` for the flush.
+    /// If data could not be written, [`BlockDevice::write_loss`] reports the loss to the next user.
     fn flush_and_release(&self, timeout: Duration) {
         let _ = timeout;
     }
@@ -100,8 +100,8 @@ pub trait Channel {
     fn cancel(&self, token: u64) {
         let _ = token;
     }
-    /// The fast path: reads synchronously if that needs no waiting. After `None`, the caller must submit a request, which also
-    /// reports any error. If `lend` is set, the result may be a [`crate::PageLoan`].
+    /// The fast path: reads synchronously if that is possible without waiting. If this returns `None`, the caller must submit a normal
+    /// request. Only that request reports errors. If `lend` is set, the result may be a [`crate::PageLoan`].
     fn read_now(&self, offset: u64, len: u32, lend: bool) -> Option<FastRead> {
         let _ = (offset, len, lend);
         None

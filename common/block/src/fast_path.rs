@@ -16,8 +16,8 @@ pub enum FastRead {
     ZeroCopy(PageLoan),
 }
 
-/// An opaque reference to the device's own pages. The ring of the channel's thread can send them once. A write to those pages
-/// changes the data that is sent, until the peer has received it.
+/// An opaque reference to the device's own pages. The ring of the channel's thread can send the pages once. Until the peer has
+/// received the data, a write to these pages changes what is sent.
 pub struct PageLoan(Box<dyn Any>);
 
 impl PageLoan {

@@ -11,7 +11,7 @@ pub trait Notifiable {
     /// Checks for new events after a notification. Runs on the channel's own thread.
     fn on_notify(self: Rc<Self>);
 
-    /// Reports that the thread will handle no notifications until its next request for the channel.
+    /// Called when the thread stops handling notifications. The pause lasts until the thread submits its next request on this channel.
     fn on_pause(&self) {}
 }
 
@@ -72,8 +72,8 @@ impl NotifyReceiver {
         channels.push(channel);
     }
 
-    /// Declares that the thread will handle no notifications until its next request, so that others need not wait for its
-    /// channels.
+    /// Declares that the thread will handle no notifications until it submits its next request. Other threads then need not wait for
+    /// this thread's channels.
     pub fn pause(&self) {
         self.all().iter().for_each(|c| c.on_pause());
     }

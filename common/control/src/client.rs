@@ -14,8 +14,8 @@ use crate::wire::{WireReply, WireRequest, read_line, write_line};
 use crate::{Failure, Operation, SOCKET, VERSION, VIEW_SOCKET};
 
 /// The reason why a control request failed.
-// The messages include the cause. `r#source` keeps thiserror from also returning it as `Error::source`, which anyhow would print
-// again.
+// The messages already include the cause. Spelling the field `r#source` keeps thiserror from also returning it from `Error::source`.
+// Otherwise, anyhow would print the cause twice.
 #[derive(Debug, thiserror::Error)]
 pub enum CallError {
     /// No daemon is listening, or this user may not connect.

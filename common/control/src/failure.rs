@@ -32,7 +32,8 @@ pub struct Failure {
     pub kind: FailureKind,
     /// The message, which says what failed, where, and how to correct it.
     pub message: String,
-    /// The version that is already in use, if an update was refused because it is not newer. The previous release does not send it.
+    /// If an update was refused because it is not newer, the version that is already in use. A daemon of the previous release does not
+    /// send this field.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub current_version: Option<u64>,
 }

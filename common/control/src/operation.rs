@@ -5,7 +5,8 @@ use serde::{Deserialize, Serialize};
 
 /// An operation of the control socket. Declare one with [`operations!`](crate::operations).
 ///
-/// The name and both JSON formats are shared with the previous release's commands and daemon. New fields must be optional.
+/// The previous release's commands and daemon use the same name and the same JSON formats for request and reply. New fields must
+/// therefore be optional.
 pub trait Operation {
     /// The name on the wire, such as `iscsi.login`.
     const NAME: &'static str;

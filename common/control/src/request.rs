@@ -38,7 +38,7 @@ impl<'a> ControlRequest<'a> {
         handle: impl FnOnce(O::Request, &mut Self) -> Result<O::Reply, Failure>,
     ) -> Result<Value, Failure> {
         debug_assert_eq!(self.op, O::NAME);
-        // Released commands send either `null` or `{}` if there are no arguments.
+        // If there are no arguments, the commands of existing releases send either `null` or `{}`. Accept both.
         if TypeId::of::<O::Request>() == TypeId::of::<()>() {
             self.body = Value::Null;
         }

@@ -28,8 +28,8 @@ pub fn invalidate_attributes(fuse: impl AsFd, node: u64) -> Result<bool, Errno> 
     invalidate_inode(fuse, node, -1, 0)
 }
 
-/// Invalidates the attributes and the cached pages of `bytes`. Dirty pages are written first. The call blocks uninterruptibly
-/// until the FUSE requests for those pages are answered, so the process that serves the file system must not make it.
+/// Invalidates the attributes and the cached pages of `bytes`. Dirty pages are written first. The call blocks uninterruptibly until
+/// the FUSE requests for those pages are answered. The process that serves the file system must therefore not call this function.
 pub fn invalidate_pages(fuse: impl AsFd, node: u64, bytes: &Range<u64>) -> Result<bool, Errno> {
     let Ok(offset) = i64::try_from(bytes.start) else { return Ok(true) };
     invalidate_inode(fuse, node, offset, i64::try_from(bytes.end).map_or(0, |end| end - offset))

@@ -1,11 +1,11 @@
-//! Reads the kernel's requests, on the reactor of the file systems that serve them.
+//! Reads the kernel's requests. The server runs on the same reactor as the file systems that handle the requests.
 //!
 //! Write data is received into buffers that can go to a device without a copy, and read data is sent from the buffers that the
 //! device filled. /dev/fuse is read and written with plain system calls, which never block (O_NONBLOCK) and copy immediately. The
 //! ring only reports readiness.
 //!
-//! Invariants: each request gets one reply. A connection is read until the kernel ends it or it is retired, and its file stays
-//! open until its last request has been answered.
+//! Invariants: each request gets one reply. The server reads from a connection until the kernel ends the connection or
+//! [`FuseServer::retire`] is called. The connection's file stays open until its last request has been answered.
 
 use std::borrow::Cow;
 use std::io::IoSliceMut;
@@ -51,8 +51,8 @@ pub trait FileSystem {
         0
     }
 
-    /// The maximum number of unanswered requests. If requests can wait for each other, the limit must exceed the number that can
-    /// wait at the same time.
+    /// The maximum number of unanswered requests. If requests can wait for each other, the limit must exceed the number of requests
+    /// that can be waiting at the same time.
     fn in_flight_max(&self) -> u32 {
         IN_FLIGHT_MAX
     }

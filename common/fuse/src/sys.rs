@@ -5,7 +5,7 @@ use std::os::fd::{AsRawFd, BorrowedFd};
 
 use rustix::io::Errno;
 
-/// Writes `head`, followed by `unreadable` bytes at address 0. The kernel fails with EFAULT when it reaches those.
+/// Writes `head`, followed by `unreadable` bytes from address 0. The kernel fails with EFAULT when it tries to read those bytes.
 pub(crate) fn write_with_unreadable_tail(
     fd: BorrowedFd<'_>,
     head: &[u8],

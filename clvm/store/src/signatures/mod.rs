@@ -18,7 +18,7 @@ const WINDOW_BYTES: u64 = 32 << 10;
 /// The size of a ZFS label, which has a configuration list at 16 KiB, and a ring of uberblocks in its second half.
 const ZFS_LABEL_BYTES: u64 = 256 << 10;
 const ZFS_UBERBLOCK_MAGIC: u64 = 0x00ba_b10c;
-/// The name of the first pair of the configuration list, with its length.
+/// The name of the first name-value pair in the configuration list, preceded by the name's length.
 const ZFS_FIRST_PAIR: &[u8] = b"\0\0\0\x07version";
 
 /// A signature that was found.

@@ -10,7 +10,8 @@ pub enum MagicPosition {
 }
 
 impl MagicPosition {
-    /// The offset on a device of `size` bytes. Formats with metadata at the end do not fit on devices below 1 MiB.
+    /// Returns the offset on a device of `size` bytes. A position at the end yields `None` on a device below 1 MiB, because such
+    /// formats do not fit on it.
     pub fn offset(self, size: u64) -> Option<u64> {
         match self {
             MagicPosition::Start(offset) => Some(offset),
@@ -60,7 +61,7 @@ const PROMISE_RAID: &[u8] = b"Promise Technology, Inc.";
 const STRATIS: &[u8] = b"!Stra0tis\x86\xff\x02^\x41rh";
 const LUKS2_BACKUP: &[u8] = b"SKUL\xba\xbe";
 
-/// Of two entries with the same offset, the first one names the signature.
+/// The known magics. If two entries match at the same offset, the signature gets the name of the first.
 pub const MAGICS: &[Magic] = &[
     // Members of arrays.
     at(0, MD_MAGIC, MD_MEMBER),

@@ -136,8 +136,8 @@ fn mappings_match_model_and_reference_counts_are_correct() {
     });
 }
 
-/// Cuts the power at each write, keeping a random subset of the unflushed writes. Returns how many of the images contained a pool
-/// and were passed to `check`.
+/// Simulates a power cut at each write, which keeps a random subset of the unflushed writes. Passes each resulting image that contains
+/// a pool to `check`, and returns the number of those images.
 pub(super) fn cut_power_at_each_write(
     log: &LoggingDevice,
     random: &mut SeededRandom,

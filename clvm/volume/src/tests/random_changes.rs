@@ -38,8 +38,8 @@ fn extent_locations(group: &VolumeGroup) -> BTreeMap<(String, u64), AreaStart> {
     locations
 }
 
-/// Applies a random change. Returns its result, and the name of the LV that it may have removed or moved. An empty name means any
-/// LV.
+/// Applies a random change. Returns the result, and the name of the LV that the change may have removed or moved. An empty name stands
+/// for any LV.
 fn step(
     random: &mut SeededRandom,
     group: &VolumeGroup,

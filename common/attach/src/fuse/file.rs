@@ -14,8 +14,8 @@ use reactor::Ring;
 
 use crate::errno;
 
-/// Effectively infinite, so that the kernel caches the file's attributes until it is forced to refresh them. The kernel can then
-/// report a loop device's backing file even if no daemon replies.
+/// How long the kernel may cache the file's attributes. The time is effectively infinite, so the kernel refreshes them only when
+/// forced to. The kernel can therefore report a loop device's backing file even if no daemon replies.
 const ATTRIBUTE_CACHE_TTL: Duration = Duration::from_secs(1 << 31);
 
 /// The file. Requests in flight on the device also hold a reference to it.
@@ -91,8 +91,9 @@ impl FileSystem for DeviceFile {
             Operation::Fsync { .. } => self.submit(Request::flush(), reply),
             Operation::Fallocate { .. } if self.0.read_only => reply.error(libc::EROFS),
             Operation::Fallocate { offset, len, mode, .. } => match fallocate_op(mode) {
-                // A loop device sends discards this way. If the device can no longer discard, zeroing would turn `fstrim` into a write of
-                // all free space. After this error the kernel drops a discard, and writes the zeroes itself if it needs them.
+                // A loop device sends a discard as a hole punch. If the device no longer supports discard, reject the request, because
+                // zeroing would make `fstrim` write all free space. After this error, the kernel drops a discard, and writes the
+                // zeroes itself if the request was for zeroes.
                 Some(Op::WriteZeroes { unmap: true }) if !self.0.device.features().discard => {
                     reply.error(libc::EOPNOTSUPP);
                 }
@@ -120,8 +121,9 @@ impl FileSystem for DeviceFile {
     }
 }
 
-/// Maps a loop device's fallocate mode (`lo_fallocate`) to an operation. The loop driver punches a hole for a discard and for
-/// zeroes that may be unmapped, and otherwise zeroes the range. A hole must read as zeroes, which a discard does not guarantee.
+/// Maps a loop device's fallocate mode (`lo_fallocate`) to an operation. The loop driver punches a hole for a discard, and for a
+/// write-zeroes request that allows unmapping. For other write-zeroes requests, it zeroes the range. A hole punch maps to
+/// `Op::WriteZeroes`, because a hole must read as zeroes, which `Op::Discard` does not guarantee.
 fn fallocate_op(mode: u32) -> Option<Op> {
     const HOLE: u32 = (libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE) as u32;
     const ZERO: u32 = libc::FALLOC_FL_ZERO_RANGE as u32;

@@ -5,9 +5,9 @@
 //!                                     └────── the helper process also holds both ends ─────────────┘
 //! ```
 //!
-//! The file system therefore outlives this daemon, and the kernel's requests wait for the next daemon. Since Linux 6.9, the
-//! kernel resends requests that a killed daemon had read but not answered. Older kernels fail those requests, because on those
-//! kernels the daemon reads from its own clone of the FUSE descriptor, which closes when the daemon exits.
+//! The file system therefore outlives this daemon, and the kernel's requests wait for the next daemon. Since Linux 6.9, the kernel
+//! resends requests that a killed daemon had read but not answered. Older kernels cannot resend. On them, the daemon reads from its
+//! own clone of the FUSE descriptor. The clone closes when the daemon exits, which fails the unanswered requests.
 
 mod file;
 
@@ -277,7 +277,7 @@ impl AttachedDevice for LoopDevice {
     fn detach(&mut self, force: bool, timeout: Duration) -> Result<(), AttachError> {
         let mode = match (force, self.is_waiting()) {
             (true, _) => "force",
-            // No device could complete a flush, and nothing has been written since the last flush.
+            // Skip the flush: a waiting attachment has no device to complete it, and nothing has been written since the last flush.
             (false, true) => "idle",
             (false, false) => "flush",
         };

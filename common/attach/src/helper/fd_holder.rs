@@ -8,9 +8,9 @@
 //! | `drop KEY` | `ok` |
 //! | `list` | the keys, one per line |
 //!
-//! The process exits when it holds nothing and no client is connected. While no daemon is connected, it releases any device whose
-//! only mounts are in a namespace that has no other process left. Nobody could unmount such devices, and `sync` would wait for
-//! them forever.
+//! The process exits when it holds nothing and no client is connected. While no daemon is connected, it also releases orphaned
+//! devices. A device is orphaned if all of its mounts are in the holder's mount namespace, and no other process is left in that
+//! namespace. Nobody could unmount such a device, and `sync` would wait for it forever.
 
 use std::collections::BTreeMap;
 use std::os::fd::OwnedFd;

@@ -1,5 +1,5 @@
-//! Jobs on loop devices, each of which runs as a process. Standard input is the backing file, and standard output is a socket to
-//! the daemon. The job sends `ok REPLY` or `errno NUMBER`, and the daemon acknowledges with a line.
+//! Jobs on loop devices. Each job runs as its own process. Standard input is the backing file, and standard output is a socket to the
+//! daemon. The job sends `ok REPLY` or `errno NUMBER`, and the daemon acknowledges with a line.
 
 use std::io::{self, BufRead, BufReader, Write};
 use std::os::fd::{AsFd, OwnedFd};

@@ -1,10 +1,10 @@
 //! The helper: the daemon's own binary, run as a separate process under the name [`COMMAND`].
 //!
-//! The helper makes the calls that the daemon must not make. A system call on a device that the daemon serves waits for the
-//! daemon. If the daemon made such a call itself, the call would still block after a kill -9, and the dead process would keep
+//! The helper makes the system calls that the daemon must not make. A system call on an attached device blocks until the daemon serves
+//! the request. If the daemon made such a call itself, the call would keep blocking after a kill -9, and the dead process would keep
 //! files open that the next daemon needs. Each job on a loop device is therefore a short-lived process ([`loop_jobs`], started by
-//! [`job_runner`]). A long-lived process ([`fd_holder`], with the client [`holder_client`]) holds the kernel's connections for as
-//! long as they exist.
+//! [`job_runner`]). A long-lived process ([`fd_holder`], with the client [`holder_client`]) keeps the kernel's FUSE connections open
+//! for as long as they exist.
 
 mod fd_holder;
 pub mod holder_client;

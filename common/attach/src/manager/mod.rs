@@ -1,7 +1,7 @@
 //! Attaches devices from the registry as the host's block devices.
 //!
-//! A name is a registry name, a file path, or the name of a remote disk. A file is opened for its attachment, and leaves the
-//! registry when it is detached. If an earlier daemon left a device attached because it was in use, that attachment waits until
+//! A name is a registry name, a file path, or the name of a remote disk. A file is opened and registered when it is attached, and
+//! unregistered when it is detached. If an earlier daemon left a device attached because it was in use, that attachment waits until
 //! its device reappears.
 
 mod device_locks;
@@ -112,7 +112,8 @@ pub struct AttachmentManager {
     registry: Arc<Registry>,
     attacher: Attacher,
     links: DiskLinks,
-    /// Per-device locks for attaching and detaching, keyed by registry name, because a flush may take a minute.
+    /// Locks that serialize attaching and detaching, keyed by registry name. Each device has its own lock, because a flush may take a
+    /// minute.
     device_locks: DeviceLocks,
     /// Files that are in the registry only because they are attached.
     files: Mutex<BTreeSet<String>>,
@@ -147,7 +148,8 @@ impl AttachmentManager {
         };
         manager.prune_device_links();
         for waiting in manager.list().into_iter().filter(|a| a.waiting) {
-            // Resume only files, which are named by their canonical path. The initiator's disks return with their session.
+            // Resume only files here, which are recognized by a name that is a canonical path. The iSCSI initiator's disks are resumed
+            // when their session returns.
             if std::fs::canonicalize(&waiting.name).is_ok_and(|path| path == Path::new(&waiting.name)) {
                 manager.resume(&waiting);
             }
@@ -173,8 +175,8 @@ impl AttachmentManager {
     pub fn attach(&self, name: &str, options: AttachOptions) -> Result<Attachment, AttachmentError> {
         let _guard = self.device_locks.acquire(&self.key(name));
         if let Some(existing) = self.find(name) {
-            // A read-only disk satisfies a read-write request. A file does not, because it was opened in the mode that was
-            // requested.
+            // An inherently read-only disk satisfies a read-write request. A read-only file does not, because it was opened read-only
+            // at an earlier caller's request.
             let is_inherently_read_only = !self.files().contains(&existing.name)
                 && self.registry.get(&existing.name).is_some_and(|device| device.features().read_only);
             check_options_match(&existing, options, is_inherently_read_only)?;
@@ -238,7 +240,7 @@ impl AttachmentManager {
         self.links.set(&a.path, names_of(&self.registry, &a.name).iter().map(String::as_str));
     }
 
-    /// Updates the links of all block devices; a disk has one for each of its paths. Attachments that are waiting for their disk
+    /// Updates the links of all block devices. A disk has one link for each of its paths. Attachments that are waiting for their disk
     /// keep their links.
     pub fn update_device_links(&self) {
         self.list().iter().filter(|a| !a.waiting).for_each(|a| self.create_links(a));
@@ -283,7 +285,7 @@ impl AttachmentManager {
         if let Some(device) = self.registry.get(&name) {
             return Ok((name, device));
         }
-        // Other hosts may write to a block device, and this host's page cache would hide that.
+        // Use direct I/O for a block device, because other hosts may write to it, and this host's page cache would hide their writes.
         let options =
             FileOptions { direct: !path.is_file(), read_only: options.read_only, ..FileOptions::default() };
         let device: Arc<dyn BlockDevice> =
@@ -407,7 +409,7 @@ impl AttachmentManager {
         }
     }
 
-    /// Returns the path of each attached file, with the result of [`health_checks::file_identity`] from when the file was opened.
+    /// Returns the path of each attached file, with the [`health_checks::file_identity`] that the path had when the file was opened.
     fn identities(&self) -> BTreeMap<String, (u64, u64)> {
         lock(&self.identities).clone()
     }

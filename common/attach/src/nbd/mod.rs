@@ -1,9 +1,9 @@
 //! The NBD backend: the kernel's network block device, connected through a socket pair.
 //!
-//! When this daemon exits, the kernel's device remains and holds all requests, and the next daemon gives it a new socket. The
-//! driver resends the old socket's requests when it next checks them, which it does every 30 s (`nbd_xmit_timeout` in
-//! drivers/block/nbd.c, since Linux 5.8). No request timeout is ever set, because a slow device would then lose its new
-//! connection too, and a device may be arbitrarily slow.
+//! When this daemon exits, the kernel's device remains and holds all requests, and the next daemon gives the device a new socket. The
+//! driver checks unanswered requests every 30 s, and then resends those that it had sent on the old socket (`nbd_xmit_timeout` in
+//! drivers/block/nbd.c, since Linux 5.8). The daemon never sets a request timeout. A device may be arbitrarily slow, and with a
+//! timeout, a slow device would lose its new connection too.
 //!
 //! The driver reports every error as EIO.
 

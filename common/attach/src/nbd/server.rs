@@ -38,7 +38,7 @@ pub struct ConnectionConfig {
     pub device: Arc<dyn BlockDevice>,
     /// Whether writes are rejected.
     pub read_only: bool,
-    /// Dropped with the connection, which tells the receiver that the connection has ended.
+    /// Dropped with the connection. The channel's receiver then disconnects, and so learns that the connection has ended.
     pub _alive: SyncSender<()>,
 }
 

@@ -47,8 +47,8 @@ fn sectors(device: &Path) -> u64 {
     attribute(device, "size").unwrap()
 }
 
-/// Returns a function that tells whether the current attachment of `device` has been detached. Another test may reuse its number
-/// immediately, but the kernel then gives it a new disk sequence number.
+/// Returns a function that tells whether the current attachment of `device` has been detached. Another test may reuse the device
+/// number immediately, so the function also checks the disk sequence number, which the kernel changes on reuse.
 fn detach_check(device: &Path) -> impl Fn() -> bool {
     let sequence = attribute(device, "diskseq");
     move || sectors(device) == 0 || attribute(device, "diskseq") != sequence
@@ -209,8 +209,8 @@ fn attached_once_whoever_asks() {
 }
 
 fn force_ends_what_waits_for_ever() {
-    // Create more than 256 file systems without a device. Beyond that count, the kernel's name for a FUSE connection differs from
-    // its device number.
+    // Create more than 256 file systems that have no backing device, so that the FUSE mount gets a minor number above 255. The
+    // kernel's name for the FUSE connection then differs from its device number.
     let _many: Vec<_> = (0..300).map(|_| detached_tmpfs()).collect();
     let fixture = AttachFixture::new();
     let device = TestDevice::new(64 << 20, 512);

@@ -84,7 +84,7 @@ impl BlockDevice for GatedDevice {
     }
 }
 
-/// Disables a channel's fast path, because the gate's packed state never has this value.
+/// A value for `fast_path_state` that disables the fast path. It never matches the gate's packed state.
 const CLOSED: u64 = u64::MAX;
 
 /// A channel's gate state. Requests in flight hold a reference to it.

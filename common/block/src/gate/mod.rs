@@ -149,8 +149,8 @@ impl Gate {
         }
     }
 
-    /// Changes the gate's state. Returns false and changes nothing if `to` has an older epoch, or would lift a fence in the
-    /// fence's own epoch.
+    /// Changes the gate's state. Returns false and changes nothing if `to` has an older epoch. Lifting a fence also requires a newer
+    /// epoch than the fence's.
     #[must_use]
     pub fn set(&self, to: GateState) -> bool {
         let (epoch, state) = match to {
@@ -176,8 +176,8 @@ impl Gate {
         true
     }
 
-    /// Calls `done` once all requests that passed before the gate's last transition have completed. It runs either immediately,
-    /// or on the thread that completes the last such request.
+    /// Calls `done` once all requests that passed before the gate's last transition have completed. `done` runs either immediately, or
+    /// on the thread that completes the last such request.
     pub fn when_drained(&self, done: impl FnOnce() + Send + 'static) {
         let mut transitions = self.transitions();
         let count = transitions.count;

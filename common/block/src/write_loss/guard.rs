@@ -7,7 +7,8 @@ use std::sync::Arc;
 use super::{FlushStart, WriteLossTracker};
 use crate::{Channel, CompletionHandler, FastRead, IoError, IoErrorKind, Op, Request};
 
-/// Returns the error of a writeback that has failed since the last check by any of the device's channels.
+/// A function that checks for a failed writeback. It returns the error if a writeback has failed since any of the device's channels
+/// last checked.
 pub type WritebackErrorCheck = Box<dyn Fn() -> Option<IoError>>;
 
 impl WriteLossTracker {

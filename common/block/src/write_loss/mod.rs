@@ -1,8 +1,8 @@
 //! Tracks data that a device accepted but failed to write to stable storage.
 //!
-//! The kernel reports a failed writeback once per open file, to the first caller, and then has nothing left to write. Of several
-//! concurrent flushes and FUA writes only one fails, and the next flush succeeds although the data is lost. [`WriteLossTracker`] remembers
-//! the failure. For all channels of a device and for any error, it guarantees:
+//! The kernel reports a failed writeback only once per open file, to the first caller, and does not retry the write. If several
+//! flushes and FUA writes run concurrently, only one of them fails. The next flush then succeeds, although the data is lost.
+//! [`WriteLossTracker`] remembers the failure. For all channels of a device and for any error, it guarantees:
 //!
 //! * A flush or FUA write fails if a loss was detected while it was in flight.
 //! * Flushes fail until all lost data has been rewritten or discarded.
@@ -16,8 +16,9 @@
 //!   flush ─▶ device ─▶ writeback error? ─▶ epoch unchanged, nothing lost? ─ yes ─▶ earlier writes are durable
 //! ```
 //!
-//! A write records itself as unflushed before it reads the epoch, and a loss increments the epoch before it reads those records.
-//! At least one of the two therefore sees the other's update, provided that all of these accesses are sequentially consistent.
+//! A write records itself as unflushed before it reads the loss epoch. The code that handles a loss increments the epoch before it
+//! reads those records. At least one of the two therefore sees the other's update, provided that all of these accesses are
+//! sequentially consistent.
 
 mod guard;
 mod ranges;
@@ -59,7 +60,7 @@ struct LossState {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct FlushStart {
     epoch: u64,
-    /// Whether no data was lost.
+    /// Whether no lost data was pending when the flush started.
     clean: bool,
     /// Whether this flush incremented `flush_generation`.
     advanced_generation: bool,

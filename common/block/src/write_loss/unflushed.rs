@@ -1,5 +1,5 @@
-//! Records the writes without FUA since a flush. Many threads can record without a lock. Writes are tracked individually as long
-//! as there are few.
+//! Records the non-FUA writes since the last flush. Many threads can record writes concurrently, without a lock. Writes are tracked
+//! individually as long as there are few.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::SeqCst};

@@ -75,9 +75,9 @@ pub struct Attributes {
 /// The result of a lookup.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Entry {
-    /// The ID that the kernel uses for the node until it forgets it. 0 is a negative entry, which may be cached.
+    /// The node ID, which the kernel uses until it forgets the node. An ID of 0 marks a negative entry, which the kernel may cache.
     pub node: u64,
-    /// The node ID and generation together identify one file forever.
+    /// The node's generation. The pair of node ID and generation is never reused for another file.
     pub generation: u64,
     /// The node's attributes.
     pub attributes: Attributes,
