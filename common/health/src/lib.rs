@@ -1,8 +1,8 @@
 //! The health verdict of a process, based on whether its requests make progress.
 //!
-//! A subsystem creates a [`Probe`] for each thread, device or connection that can stall, and records in it when its oldest
-//! unanswered request was submitted. [`verdict`] reads all probes directly, so it works even while a subsystem is stuck. `plinth
-//! status`, the web UI, the metrics, the resource monitors, the witness vote and the watchdog all read that verdict.
+//! A subsystem creates a [`Probe`] for each thread, device or connection that can stall. The probe records when the oldest unanswered
+//! request was submitted. [`verdict`] reads all probes directly, so it works even while a subsystem is stuck. `plinth status`, the web
+//! UI, the metrics, the resource monitors, the witness vote and the watchdog all read that verdict.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod channel;
@@ -77,8 +77,8 @@ impl Probe {
         Probe(inner)
     }
 
-    /// Records when the oldest unanswered request was submitted, or that there is none. A thread that must keep running passes
-    /// the current time in each iteration of its loop.
+    /// Records when the oldest unanswered request was submitted. `None` means that there is no such request. To be monitored for
+    /// stalls itself, a thread passes the current time in each iteration of its loop.
     pub fn set_oldest(&self, submitted: Option<Instant>) {
         lock(&self.0.state).oldest = submitted;
     }
@@ -168,7 +168,7 @@ impl Verdict {
         self.readings.iter().filter(|reading| !reading.is_healthy())
     }
 
-    /// Returns a problem that forbids the node to renew its witness vote or feed its watchdog, if there is one.
+    /// Returns a problem, if there is one, that must stop the node from renewing its witness vote and feeding its watchdog.
     pub fn node_problem(&self) -> Option<&ProbeReading> {
         self.problems().find(|reading| reading.subject.scope == FailureScope::Node)
     }

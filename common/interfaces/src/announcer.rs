@@ -13,8 +13,8 @@ const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
 const ALL_NODES_MAC: [u8; 6] = [0x33, 0x33, 0, 0, 0, 1];
 const ICMPV6: u8 = 58;
 
-/// Sends ARP and neighbour discovery packets. Its socket receives nothing, and stays open because closing it takes the kernel
-/// tens of milliseconds.
+/// Sends ARP and neighbour discovery packets. The socket is used only for sending. It stays open between packets, because the kernel
+/// takes tens of milliseconds to close it.
 #[derive(Default)]
 pub struct Announcer(Option<OwnedFd>);
 
@@ -31,8 +31,8 @@ impl Announcer {
         })
     }
 
-    /// Requests the link-layer address of `neighbour`, with `ip` as the sender. A router that ignores unsolicited announcements
-    /// still learns the sender of a request for its own address (RFC 826, RFC 4861 7.2.3).
+    /// Requests the link-layer address of `neighbour`, with `ip` as the sender. Even a router that ignores unsolicited announcements
+    /// learns the sender's address when the request is for the router's own address (RFC 826, RFC 4861 7.2.3).
     pub fn solicit(&mut self, link: &Link, ip: IpAddr, neighbour: IpAddr) -> io::Result<()> {
         let Some(mac) = link.mac else { return Ok(()) };
         let (to, protocol, packet) = match (ip, neighbour) {

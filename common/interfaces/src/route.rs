@@ -126,7 +126,7 @@ impl RtnetlinkSocket {
 
     /// Makes the kernel resolve or reconfirm a neighbour, as if it had a packet to send there. Does not wait for the reply.
     pub fn solicit(&self, link: u32, ip: IpAddr) -> io::Result<()> {
-        // The request would turn an administrator's permanent entry into a dynamic one.
+        // Skip confirmed entries, because the request would turn an administrator's permanent entry into a dynamic one.
         if self.neighbour(link, ip)?.is_some_and(|known| known.is_confirmed) {
             return Ok(());
         }

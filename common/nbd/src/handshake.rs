@@ -90,7 +90,7 @@ impl Export {
         }
     }
 
-    /// Explains why `new` cannot replace this export, if it cannot.
+    /// Returns the reason why `new` is incompatible with this export, or `None` if `new` can replace it.
     pub(crate) fn incompatibility(&self, new: &Export) -> Option<ClientError> {
         let used = self.flags & (Export::FUA | Export::TRIM | Export::WRITE_ZEROES);
         if new.bytes != self.bytes {

@@ -1,14 +1,14 @@
-//! In-doubt writes: those that were in flight when a connection broke. The server may still execute them after newer writes from
-//! the next connection, and the protocol cannot cancel them. The client therefore monitors the sectors that have since received
-//! different data. If such a sector contains the old write's data again, a stale write has overwritten it, and reading it fails
-//! until it is rewritten.
+//! In-doubt writes: writes that were in flight when a connection broke. The server may still execute them after newer writes from the
+//! next connection, and the protocol cannot cancel them. The client therefore monitors the sectors of an in-doubt write that have
+//! since received different data. If such a sector contains the in-doubt write's data again, the server has executed that stale write
+//! late. Reads of the sector then fail until it is rewritten.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use crate::change::{ChangeContent, DataChange};
 
 pub(crate) const SECTOR: u64 = 512;
-/// The memory limit for in-doubt writes. Beyond it, the oldest are no longer monitored.
+/// The memory limit for in-doubt writes. If it is exceeded, the client stops monitoring the oldest writes.
 const IN_DOUBT_BYTES_MAX: u64 = 128 << 20;
 const IN_DOUBT_WRITES_MAX: usize = 1024;
 

@@ -6,8 +6,9 @@
 //!                      └─ handshake, on a thread that may block          └─ in_doubt: writes that an old connection may still execute
 //! ```
 //!
-//! Invariants: a flush succeeds only if the server that answered it has every previously acknowledged write. If that cannot be
-//! achieved, the loss is recorded in [`block::WriteLossTracker`]. No request waits much longer than the address's timeout.
+//! Invariants: a flush succeeds only if the server that answered it has every previously acknowledged write. If the client cannot
+//! restore those writes, it records the loss in [`block::WriteLossTracker`]. No request waits much longer than
+//! [`ExportAddress::timeout`].
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 

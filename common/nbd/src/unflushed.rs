@@ -13,12 +13,13 @@ const UNFLUSHED_BYTES_MAX: u64 = 48 << 20;
 
 #[derive(Default)]
 pub(crate) struct UnflushedWrites {
-    /// The retained writes by start offset, each with its mark. A flush with that mark or a higher one covers the write.
+    /// The retained writes, by start offset, each with its mark. A flush covers a write if the flush's mark is at least the write's
+    /// mark.
     pieces: BTreeMap<u64, (DataChange, u64)>,
     /// The total memory cost of all writes ever recorded. It only grows, so its values also serve as marks that order writes and
     /// flushes.
     recorded: u64,
-    /// The highest mark whose writes have been discarded.
+    /// The mark up to which writes have been discarded.
     flushed: u64,
 }
 

@@ -15,7 +15,7 @@ use crate::Message;
 
 /// The timeout for the kernel's reply.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
-/// The kernel returns up to this much per receive, if the buffer is large enough.
+/// The receive buffer size. The kernel returns at most this many bytes per receive call.
 const BUFFER_BYTES: usize = 32 * 1024;
 /// How many times a dump is attempted if concurrent changes keep interrupting it.
 const DUMP_ATTEMPTS_MAX: u32 = 10;

@@ -40,7 +40,7 @@ pub(crate) enum ImageHealth {
 struct PendingRequest {
     request: Request,
     since: Mono,
-    /// The lengths of the request's buffers, which librbd holds.
+    /// The lengths of the request's buffers, recorded because librbd holds the buffers themselves.
     lengths: Vec<usize>,
     write_buffers: Option<Arc<Vec<DetachedBuf>>>,
     /// The completed bytes of a discard or write-zeroes range.
@@ -149,7 +149,7 @@ impl RbdDriver {
         };
         let (sender, offset) = (self.completions.sender(), pending.request.offset + pending.done_bytes);
         self.in_flight.insert(sequence, pending);
-        // The mailbox has space for all calls. Sending fails only after the device is closed.
+        // The mailbox has space for the results of all calls in flight. Sending fails only after the device is closed.
         self.image.start(
             offset,
             call,

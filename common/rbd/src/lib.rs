@@ -5,9 +5,9 @@
 //!   control thread (may block forever): opens the image, queries its size, closes it
 //! ```
 //!
-//! librbd's cache is off, so an acknowledged write is on the OSDs and visible to all nodes. librbd cannot cancel a request. After
-//! a timeout, all requests therefore fail until librbd has finished the old ones, so that an old write never overwrites a newer
-//! one.
+//! librbd's cache is off, so an acknowledged write is on the OSDs and visible to all nodes. librbd cannot cancel a request. After a
+//! timeout, all new requests therefore fail until librbd has finished the timed-out requests. This ensures that an old write never
+//! overwrites a newer write.
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 

@@ -100,7 +100,7 @@ fn check(code: c_int, context: impl FnOnce() -> String) -> io::Result<()> {
 
 type UpdateCallback = Box<dyn Fn() + Send + Sync>;
 
-/// An open image with its own client. Opening it, [`Image::size`] and dropping it block on the cluster.
+/// An open image with its own client. Opening the image, dropping it and calling [`Image::size`] all block until the cluster replies.
 pub(crate) struct Image {
     f: &'static Functions,
     cluster: Handle,
@@ -193,7 +193,7 @@ impl Image {
             (c"rbd_cache", c"false"),
             (c"rbd_persistent_cache_mode", c"disabled"),
             (c"rbd_non_blocking_aio", c"true"),
-            // A request that librados times out may still be executed.
+            // Disable librados's own timeout, because a request that has timed out there may still be executed.
             (c"rados_osd_op_timeout", c"0"),
             (c"client_mount_timeout", MOUNT_TIMEOUT),
         ];

@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use crate::ring::{FileTable, Ring};
 
-/// A descriptor that is registered in a ring's file table if a slot was free, so that operations need not take a file reference.
-/// Operations in flight keep their handle alive, so its number is never reused while they run.
+/// A descriptor for use with a ring. If the ring's file table has a free slot, the descriptor is registered there, so that operations
+/// need not take a file reference. Operations in flight keep their handle alive, so its number is never reused while they run.
 pub struct Handle {
     fd: Arc<OwnedFd>,
     slot: Option<u32>,

@@ -85,9 +85,9 @@ pub fn shutdown(socket: impl AsFd) {
     let _ = net::shutdown(socket, net::Shutdown::Both);
 }
 
-/// Aborts a connection whose stream may end at any point, so that undelivered data never reaches the peer. If everything was
-/// acknowledged, the stream ends gracefully, otherwise with a reset. Without this, the kernel would keep sending for minutes, and
-/// a stale write could overwrite a newer one made over another path.
+/// Aborts a connection so that undelivered data never reaches the peer. The stream may be cut off at any point. It ends gracefully if
+/// the peer has acknowledged all data, and with a reset otherwise. Without the abort, the kernel would keep sending for minutes, and a
+/// stale write could overwrite a newer write that was sent over another path.
 pub fn abort_connection(socket: impl AsFd) {
     if unacknowledged(socket.as_fd()) == 0 {
         // The peer may still read what it has received. If this fails, the connection ends with a reset.

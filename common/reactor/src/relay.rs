@@ -123,8 +123,8 @@ struct RelayChannel {
     ring: Weak<Ring>,
 }
 
-/// Opens a channel on the calling thread to `device`, which otherwise works only on the thread of `reactor`. Such a device's
-/// [`BlockDevice::open`] calls this if [`ReactorThread::is_current`] is false. The context's host must be a [`Ring`].
+/// Opens a channel on the calling thread to a `device` that only the thread of `reactor` can use directly. Such a device calls this
+/// from [`BlockDevice::open`] if [`ReactorThread::is_current`] is false. The context's host must be a [`Ring`].
 pub fn relay(
     device: Arc<dyn BlockDevice>,
     reactor: &ReactorThread,

@@ -33,8 +33,8 @@ const SPARE_MESSAGES_MAX: usize = 1024;
 const WRITER_STALL_TIMEOUT: Duration = Duration::from_millis(100);
 /// The number of completion queue polls per clock read while spinning.
 const POLLS_PER_CLOCK_READ: u32 = 32;
-/// If idle periods appear slightly too long for spinning, one in this many waits spins anyway, because sleeping inflates the
-/// measured periods by the wakeup latency.
+/// If idle periods appear slightly too long for spinning, the thread still spins once in this many waits. Sleeping adds the wakeup
+/// latency to the measured periods, so they may really be short enough.
 const SPIN_RETRY_PERIOD: u32 = 16;
 
 /// A completed socket operation, or a wakeup for messages.
@@ -222,8 +222,8 @@ impl Ring {
         &self.context.completions
     }
 
-    /// Runs the handlers of completed block requests and returns their number. In each loop iteration, an engine calls this until
-    /// no work is left: plain writes are batched, and executed only when nothing else is pending.
+    /// Runs the handlers of completed block requests and returns their number. In each loop iteration, an engine calls this until no
+    /// work is left, because plain writes are batched and run only when no other completion is pending.
     pub fn complete(&self) -> usize {
         let n = self.context.completions.run();
         if n > 0 || self.queued_writes.borrow().is_empty() {
@@ -233,8 +233,8 @@ impl Ring {
         self.context.completions.run()
     }
 
-    /// Declares that the thread's loop will not run until its next request, so that other threads do not wait for its channels to
-    /// handle notifications.
+    /// Declares that this thread will not run its loop until it submits its next request. Other threads then do not wait for this
+    /// thread's channels to handle notifications.
     pub(crate) fn pause_notifications(&self) {
         self.context.notifications.pause();
     }

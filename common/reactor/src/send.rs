@@ -58,7 +58,8 @@ fn send_zero_copy(
     more: bool,
 ) -> Result<usize, Errno> {
     if !socket.has_set_nonblocking.replace(true) {
-        // A splice has no flag that makes the socket non-blocking. The ring's operations still wait as before.
+        // splice(2) has no flag that makes the socket non-blocking, so set O_NONBLOCK on the socket. The ring's operations still wait
+        // as before.
         rustix::io::ioctl_fionbio(socket, true)?;
     }
     loan.ok_or(Errno::INVAL)?.send(socket.as_fd(), len, more)

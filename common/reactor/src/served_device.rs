@@ -1,4 +1,4 @@
-//! A [`BlockDevice`] whose requests a handler on a reactor serves.
+//! A [`BlockDevice`] that is served by a handler on a reactor.
 //!
 //! ```text
 //!   on the reactor's thread  LocalChannel::submit ───────────────────────▶ DeviceInbox ─▶ the handler's `poll`
@@ -6,8 +6,8 @@
 //!                                             CompletionQueue ◀──────────────┴───────────────────┘
 //! ```
 //!
-//! The device is shared between threads. Its [`LocalChannel`] belongs to the reactor's thread, which looks it up by the device's
-//! number.
+//! The device is shared between threads, but its [`LocalChannel`] belongs to the reactor's thread. That thread looks up the channel by
+//! the device's number.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{HashMap, VecDeque};

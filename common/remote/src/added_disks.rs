@@ -78,7 +78,7 @@ impl AddedDisks {
             let list: PersistedRemotes = state::read(&host.root().join(REMOTES_FILE))?.unwrap_or_default();
             let (disks, host) = (Arc::clone(self), Arc::downgrade(host));
             task::detach("remotes", move || disks.keep_reopening(&host))?;
-            // The thread waits for the lock, so it sees the list.
+            // The new thread blocks on the `persisted` lock until the list has been stored here.
             *persisted = Some(list);
         }
         Ok(())
@@ -155,7 +155,7 @@ impl AddedDisks {
         lock(&self.persisted).clone().unwrap_or_default().added
     }
 
-    /// Applies `change` and persists the result, and then calls `on_persisted` under the same lock.
+    /// Applies `change`, persists the result, and then calls `on_persisted` while still holding the lock.
     fn update(
         &self,
         host: &impl DiskHost,

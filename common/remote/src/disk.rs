@@ -161,7 +161,7 @@ impl BlockDevice for RemoteDisk {
             return;
         };
         if disk.view().problem.is_some() {
-            // A flush would keep the disk open while its server is unreachable. Closing it records any loss.
+            // Skip the flush, because it would keep the disk open while its server is unreachable. Closing the disk records any loss.
             return;
         }
         let (done_sender, done) = sync_channel::<()>(0);

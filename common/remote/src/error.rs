@@ -22,7 +22,7 @@ pub enum RemoteErrorReason {
     /// The name is not a valid image name.
     #[error(transparent)]
     RbdAddress(rbd::AddressError),
-    /// The server timed out so recently that no new attempt was made.
+    /// No attempt was made, because the server timed out a moment ago.
     #[error("not retrying yet, because the server did not answer a moment ago")]
     RecentlyUnresponsive,
     /// The process has reached this limit on remote disks.

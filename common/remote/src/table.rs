@@ -18,8 +18,8 @@ use crate::name::RemoteAddress;
 pub const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 /// The recommended timeout for [`close_all`].
 pub const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long opens fail immediately after a server has timed out. A daemon with many disks on that server thus waits only once at
-/// startup.
+/// How long opens fail immediately after a server has timed out. At startup, a daemon with many disks on that server therefore waits
+/// for only one timeout.
 const FAIL_FAST_WINDOW: Duration = Duration::from_secs(3);
 /// How long [`close_unhealthy_disks`] waits before it closes a disk. Meanwhile, sessions are closed and a server may still recover.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(2);
@@ -37,8 +37,8 @@ struct ThreadExitGuard(Arc<WaitCell<()>>);
 struct DiskEntry {
     disk: RemoteAddress,
     open: Weak<RemoteDisk>,
-    /// The current attempt to open the disk, which its waiters and the opening thread keep alive. A disk that opens after all
-    /// waiters have timed out is closed again.
+    /// The current attempt to open the disk. The opening thread and the callers that wait for it hold the strong references. If the
+    /// disk opens after all callers have timed out, it is closed again.
     attempt: Weak<OpenOutcome>,
     closed: Arc<WaitCell<()>>,
     loss_tracker: Arc<WriteLossTracker>,

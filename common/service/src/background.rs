@@ -105,8 +105,8 @@ fn tighten_umask() {
 /// Prevents the daemon from inheriting the caller's descriptors, such as a script's lock.
 #[allow(unsafe_code)]
 fn cloexec_inherited_fds() {
-    // SAFETY: this only marks descriptors close-on-exec, and closes none. Kernels before Linux 5.11 do not support the call, so
-    // the daemon inherits the descriptors on them.
+    // SAFETY: this only marks descriptors close-on-exec, and closes none. Kernels before Linux 5.11 do not support the call. On those
+    // kernels, the daemon inherits the descriptors.
     unsafe { libc::syscall(libc::SYS_close_range, 3, u32::MAX, libc::CLOSE_RANGE_CLOEXEC) };
 }
 
@@ -114,7 +114,7 @@ fn cloexec_inherited_fds() {
 fn spawn_in_background(options: StartOptions<'_>) -> Result<()> {
     let program = std::env::current_exe().context("cannot find the path of this executable")?;
     cloexec_inherited_fds();
-    // Pass the daemon's name as the first argument, because a copy of or link to the executable may have another command's name.
+    // Pass the daemon's name as the first argument, because the executable may be a copy or link that is named after another command.
     let mut child = Command::new(program)
         .arg0(options.name)
         .args(options.arguments)

@@ -1,5 +1,5 @@
-//! Unmounts attached disks when the host shuts down, because no later daemon will serve them. systemd unmounts `_netdev` file
-//! systems before this daemon stops, but all others afterwards, when their devices no longer respond.
+//! Unmounts attached disks when the host shuts down, because no later daemon will serve them. systemd unmounts `_netdev` file systems
+//! before this daemon stops. It unmounts all other file systems afterwards, when their devices no longer respond.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};

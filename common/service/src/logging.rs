@@ -53,8 +53,8 @@ pub fn init_command_logging() {
     }
 }
 
-/// Starts logging to `sink`. If the sink is standard error, `terminal` says whether that is a terminal, and each line gets a
-/// timestamp. `terminal` is `None` for a sink that adds its own timestamps.
+/// Starts logging to `sink`. `terminal` is `None` if the sink adds its own timestamps. Otherwise the sink is standard error, each line
+/// gets a timestamp, and `terminal` says whether standard error is a terminal.
 fn init_log_output(level: LevelFilter, sink: impl LogSink, terminal: Option<bool>) {
     if LEVEL.get().is_some() {
         return;
@@ -83,8 +83,8 @@ pub fn flush() {
     }
 }
 
-/// Prints `text` on standard error, after any lines logged there. In a foreground daemon, a stalled reader delays this no longer
-/// than it delays [`flush`].
+/// Prints `text` on standard error, after any lines logged there. In a foreground daemon, a stalled reader blocks this call for no
+/// longer than the timeout of [`flush`].
 pub fn print_stderr(text: &str) {
     match LOG_QUEUE.get() {
         Some(queue) if IN_FOREGROUND.load(Ordering::Acquire) => queue.push(format!("{text}\n").into_bytes()),
@@ -123,7 +123,8 @@ fn level(debug: bool) -> LevelFilter {
     if debug { LevelFilter::DEBUG } else { LevelFilter::INFO }
 }
 
-/// Writes to standard error directly, because a stalled reader would make `std`'s lock block all other threads.
+/// Writes to standard error without `std`'s lock, because a write to a stalled reader would hold that lock and block all other
+/// threads.
 struct StandardError;
 
 impl LogSink for StandardError {

@@ -19,8 +19,8 @@ use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
 
-/// The maximum number of connections. A further connection closes the oldest, so that idle clients can neither use up the
-/// descriptors that initiators need nor lock out Prometheus.
+/// The maximum number of connections. At the limit, a new connection replaces the oldest. Idle clients therefore can neither use up
+/// the descriptors that initiators need nor lock out Prometheus.
 const CONNECTIONS_MAX: usize = 64;
 /// The maximum number of scrapes that gather metrics concurrently. Further scrapes wait.
 const SCRAPES_MAX: usize = 2;

@@ -1,9 +1,9 @@
 //! What a panic does to a daemon.
 //!
 //! A thread that has panicked may have left shared state half changed, and its requests are never answered. The daemon therefore
-//! aborts. Everything that it acknowledged survives a crash, its supervisor restarts it, and its cluster takes over. A thread
-//! that holds no such state calls [`isolate_thread`]; its panic is then only reported in the health verdict, until the daemon
-//! restarts.
+//! aborts. This is safe because everything that the daemon acknowledged survives a crash, the supervisor restarts the daemon, and the
+//! cluster takes over. A thread that holds no such state calls [`isolate_thread`]. If that thread panics, the daemon keeps running,
+//! and the health verdict reports the panic until the daemon restarts.
 
 use std::cell::Cell;
 use std::panic::PanicHookInfo;

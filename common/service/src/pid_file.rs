@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use crate::lock::{self, LockError};
 
-/// A locked pid file. The lock is released however the process exits. Dropping this removes the file.
+/// A locked pid file. The lock is released when the process exits for any reason. Dropping this removes the file.
 #[derive(Debug)]
 pub struct PidFile {
     path: PathBuf,

@@ -111,7 +111,7 @@ impl Program<'_> {
     fn command(&self) -> io::Result<(Command, File)> {
         let (read_end, write_end) = pipe_with(PipeFlags::CLOEXEC)?;
         fcntl_setfl(&read_end, OFlags::NONBLOCK)?;
-        // With a smaller pipe, the program only blocks occasionally.
+        // Ignore a failure: with a smaller pipe, the program merely blocks occasionally.
         let _ = fcntl_setpipe_size(&read_end, PIPE_BYTES);
         let mut command = Command::new(self.path);
         command.args(self.arguments).envs(self.variables.iter().copied()).process_group(0).current_dir("/");

@@ -1,8 +1,8 @@
 //! Files that can be replaced even on a full disk, because a node must write its state to take over from another node.
 //!
-//! Two spare files, `<name>.spare` and `<name>.spare2`, reserve blocks for each file. If no new file can be created, the first
-//! spare is overwritten and exchanged with the file. The old file may be too small for the next write, so the second spare then
-//! becomes the first. This does not help on a copy-on-write file system.
+//! Two spare files, `<name>.spare` and `<name>.spare2`, reserve blocks for each file. If no new file can be created, the new content
+//! is written to the first spare, which is then exchanged with the file. The old file is now the first spare, but may be too small for
+//! the next write, so the second spare replaces it. Spare files do not help on a copy-on-write file system.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
@@ -21,7 +21,7 @@ const GROWTH_BYTES: usize = 16 << 10;
 pub fn write_with_reserve(path: &Path, text: &[u8], mode: u32) -> io::Result<()> {
     match write_durably(path, text, mode) {
         Ok(()) => {
-            // The text is durable either way, and the next write tries again.
+            // Ignore a failure: the text is already durable, and the next write tries again to allocate the spares.
             let _ = SPARES
                 .iter()
                 .try_for_each(|suffix| preallocate_spare(&with_suffix(path, suffix), text.len(), mode));
@@ -60,7 +60,8 @@ fn write_via_spare(path: &Path, text: &[u8]) -> io::Result<()> {
         exchanged => exchanged?,
     }
     sync_parent_dir(path)?;
-    // The second spare exists only the first time. After that, the file and the first spare are both large enough.
+    // This rename uses up the second spare, so it fails on later exchanges. By then, the file and the first spare are both large
+    // enough.
     let _ = fs::rename(second, spare);
     Ok(())
 }

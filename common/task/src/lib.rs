@@ -6,8 +6,8 @@
 //! | a loop that runs until it is stopped | [`Worker::start`] | on [`Worker::stop`], or when the `Worker` is dropped |
 //! | a periodic check | [`Worker::every`] | likewise, or when the check returns `Break` |
 //!
-//! Each task has its own named thread, and not a slot in an asynchronous runtime, because control-plane work blocks on disks, locks
-//! and child processes. One task that hangs must not delay fencing or membership.
+//! Each task runs on its own named thread instead of in an asynchronous runtime, because control-plane work blocks on disks, locks and
+//! child processes. One task that hangs must not delay fencing or membership.
 //!
 //! [`running`] lists the tasks for the daemon's metrics. A task that can stall also reports its progress to a `health::Probe`, and
 //! `service::panics` decides what a panic does.

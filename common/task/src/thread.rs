@@ -38,8 +38,8 @@ impl<T> Task<T> {
         self.0.thread().id() == std::thread::current().id()
     }
 
-    /// Waits for the task's result. Returns `None` if the task panicked, which the panic hook has already reported. A task cannot
-    /// wait for itself, so it also gets `None`; this happens when it drops the last reference to its owner.
+    /// Waits for the task's result. Returns `None` if the task panicked, which the panic hook has already reported. Also returns
+    /// `None` if the task tries to join itself, which happens when it drops the last reference to its owner.
     pub fn join(self) -> Option<T> {
         if self.is_current() { None } else { self.0.join().ok() }
     }

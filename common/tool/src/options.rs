@@ -32,8 +32,8 @@ impl ParsedArgs {
         Some(parsed_args)
     }
 
-    /// Returns the argument of the option's last occurrence, which is empty if it takes none. Returns `None` if the option was
-    /// not given.
+    /// Returns the argument of the option's last occurrence, or an empty string if that occurrence has no argument. Returns `None` if
+    /// the option was not given.
     pub fn option(&self, letter: char) -> Option<&str> {
         self.options.iter().rfind(|o| o.0 == letter).map(|o| o.1.as_str())
     }

@@ -86,8 +86,8 @@ impl DatagramNetwork {
         }
     }
 
-    /// Returns the delays after which a datagram that is sent now arrives. There is no delay for a lost datagram, and there are
-    /// two for a duplicated one.
+    /// Returns one delivery delay for each copy of a datagram that is sent now. The list is empty if the datagram is lost, and has two
+    /// entries if it is duplicated.
     pub fn delivery_delays(
         &self,
         now: Mono,

@@ -16,8 +16,8 @@ pub struct BlockRegister {
 #[derive(Clone, Copy, Debug)]
 struct RegisterValue {
     write_started_at: u64,
-    /// The earliest end of an operation that wrote or read the value. An unacknowledged write has none, and may take effect at
-    /// any later time.
+    /// The earliest end of an operation that wrote or read the value. An unacknowledged write has no end, so it may take effect at any
+    /// later time.
     first_end: u64,
     last_begin: u64,
     /// The time at which the write was acknowledged.

@@ -84,10 +84,9 @@ impl<A: Clone, F, R: FnMut(&Schedule<A>) -> Option<F>> Shrinker<A, F, R> {
 }
 
 impl<A: Clone> Schedule<A> {
-    /// Shrinks a schedule that failed with `failure`. It first removes unnecessary faults, and then halves each of the fields in
-    /// `numbers`, in the given order, in the remaining faults. `run` is called at most `tries` times. It simulates a candidate
-    /// schedule, and returns the failure if it fails in the same way. Returns the smallest failing schedule found, and its
-    /// failure.
+    /// Shrinks a schedule that failed with `failure`. First removes unnecessary faults. Then halves each field in `numbers`, in the
+    /// given order, in the remaining faults. `run` simulates a candidate schedule, and returns the failure if the candidate fails in
+    /// the same way. It is called at most `tries` times. Returns the smallest failing schedule found, and its failure.
     pub fn shrink<F>(
         self,
         failure: F,

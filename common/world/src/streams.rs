@@ -154,7 +154,7 @@ impl StreamNetwork {
         n
     }
 
-    /// Flips a bit in one of every `one_in` later fragments towards the callee. 0 disables this.
+    /// From now on, flips a bit in one of every `one_in` fragments that are sent to the callee. 0 disables this.
     pub fn set_bit_flip_rate(&mut self, link: LinkId, one_in: u64) {
         if let Some(l) = self.links.get_mut(&link) {
             l.flip_one_in = one_in;

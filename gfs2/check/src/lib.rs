@@ -5,8 +5,8 @@
 //! ```
 //!
 //! The check is read-only. It needs memory for two copies of the bitmaps and one record per inode. A journal that needs replay is
-//! itself a fault, and may cause others. To check the state after recovery, replay the journal first, on a
-//! [`gfs2_ondisk::Overlay`] if the disk must not change.
+//! itself a fault, and may cause other faults. To check the state after recovery, replay the journal first. If the disk must not
+//! change, replay the journal on a [`gfs2_ondisk::Overlay`].
 //!
 //! A stock kernel can mount and use a file system that has no faults. Unlinked inodes that a crashed kernel left allocated are
 //! reported, but are not faults.

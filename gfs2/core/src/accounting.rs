@@ -40,8 +40,8 @@ pub struct LocalAccounting {
     dirty_blocks: BTreeSet<usize>,
     /// Owners that had no limit when the quota file was last read for them.
     pub unlimited: BTreeSet<Owner>,
-    /// The wait for the quota file's glock has timed out. Until the glock is granted, owners in [`LocalAccounting::unlimited`]
-    /// allocate blocks without reading the file.
+    /// Whether the wait for the quota file's glock has timed out. If so, owners in [`LocalAccounting::unlimited`] allocate blocks
+    /// without reading the file until the glock is granted.
     pub is_quota_file_overdue: bool,
 }
 

@@ -1,12 +1,12 @@
 //! The block allocator.
 //!
-//! Files stay near their directory, and data stays near its inode. Subdirectories of the root, and of directories marked as top
-//! directories, go to groups with free space. To avoid contention, each node has its own share of the resource groups. Outside its
-//! share, a node prefers groups whose glock it already holds, then groups that no other node has taken from it, and finally the
-//! group that it lost longest ago.
+//! Files stay near their directory, and data stays near its inode. A directory that is created in the root or in a top directory goes
+//! to a group with free space. To avoid contention, each node has its own share of the resource groups. Outside its share, a node
+//! first tries groups whose glock it already holds. It then tries groups that no other node has taken from it, and finally the groups
+//! that were taken from it, least recently taken first.
 //!
-//! A few free blocks of a group are *spare*: they are reserved for the next inodes, and hold data only if no other space is left.
-//! This allows their glocks to be prefetched in batches, and inodes that are listed together to be read in one request.
+//! A few free blocks of a group are *spare*: they are reserved for the next inodes, and hold data only if no other space is left. The
+//! node can therefore prefetch the glocks of new inodes in batches. It can also read inodes that are listed together in one request.
 
 use std::collections::BTreeSet;
 use std::ops::Range;

@@ -241,8 +241,8 @@ impl FsChange<'_> {
         Ok(*budget > 0)
     }
 
-    /// Prunes below one block of pointers, whose first pointer leads to data block `first`. Returns true if the block is now
-    /// empty.
+    /// Prunes the subtree below the pointer block `at`, whose first pointer leads to data block `first`. Returns true if the pointer
+    /// block is now empty.
     fn prune_below(
         &mut self,
         inode: &mut Dinode,

@@ -134,7 +134,7 @@ impl<'a> FsChange<'a> {
         Ok(data_writes)
     }
 
-    /// Whether the change has reached its recommended size. An operation that can continue in another change should do so.
+    /// Whether the change has reached its recommended size. If so, an operation that can be split should continue in a new change.
     pub(crate) fn is_large(&self) -> bool {
         self.modified.len() > self.fs.log.len() / 8
     }

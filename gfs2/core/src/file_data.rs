@@ -222,8 +222,8 @@ pub fn write(change: &mut FsChange<'_>, at: u64, offset: u64, bytes: &[u8]) -> O
     write_from(change, at, offset, bytes.len(), |len| bytes[..len].to_vec())
 }
 
-/// Like `write`, for `len` bytes that are not contiguous. If the data goes through the journal, `copy_prefix` is called with a
-/// length, and returns that many bytes from the start of the data.
+/// Like `write`, for `len` bytes that are not contiguous in memory. If the data goes through the journal, this calls `copy_prefix(n)`,
+/// which must return the first `n` bytes of the data.
 pub fn write_from(
     change: &mut FsChange<'_>,
     at: u64,
@@ -410,7 +410,7 @@ pub fn punch(change: &mut FsChange<'_>, at: u64, offset: u64, len: u64) -> OpRes
     Ok(is_done)
 }
 
-/// Sets the size of a file. If it returns false, call [`continue_truncate`] until that returns true.
+/// Sets the size of a file. If this returns false, the caller must call [`continue_truncate`] repeatedly until it returns true.
 pub fn truncate(change: &mut FsChange<'_>, at: u64, size: u64) -> OpResult<bool> {
     let mut inode = writable_inode(change, at, Some(size))?;
     let geometry = change.geometry();

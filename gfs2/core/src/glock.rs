@@ -17,8 +17,8 @@ pub enum Glock {
     Live,
     /// Shared by every node that changes anything.
     Freeze,
-    /// Shared by nodes whose kernel may cache file ownership for a limited time. A node that holds it exclusively can change a
-    /// file's owner without waiting for those caches to expire.
+    /// Held in shared mode by nodes whose kernel may cache file ownership for a limited time. A node that holds this glock exclusively
+    /// can change a file's owner without waiting for those caches to expire.
     Owners,
     /// Shared by all nodes that have mounted a file system with this UUID. 0 stands for any UUID.
     Mounted(u64),
@@ -30,7 +30,7 @@ pub enum Glock {
     Group(u64),
     /// Shared by nodes that have this file open but do not hold its inode glock.
     Open(u64),
-    /// The node that holds it grants the fcntl(2) and flock(2) locks of this file.
+    /// The node that holds this glock grants the file's fcntl(2) and flock(2) locks.
     Ranges(u64),
 }
 
@@ -132,7 +132,7 @@ impl FileSystem {
         self.grants.get(&glock).map_or(0, |grant| grant.uses.get())
     }
 
-    /// If the glock is not held in mode `needed`, stops the operation and requests mode `wanted`.
+    /// Checks that the glock is held in at least mode `needed`. If it is not, stops the operation with a request for mode `wanted`.
     pub(crate) fn require(&self, glock: Glock, needed: GlockMode, wanted: GlockMode) -> OpResult<()> {
         if self.granted_mode(glock) >= Some(needed) { Ok(()) } else { Err(OpError::Lock(glock, wanted)) }
     }
@@ -152,7 +152,7 @@ impl FileSystem {
     }
 
     /// Limits operations to `mode`. The glock may be demoted only after [`FileSystem::last_checkpointed`] has reached
-    /// [`FileSystem::dirtied`]: a block must be live in at most one journal.
+    /// [`FileSystem::dirtied`], because at most one journal may hold a copy of a block that still needs replay.
     pub fn restrict(&mut self, glock: Glock, mode: Option<GlockMode>) {
         self.grants.entry(glock).and_modify(|grant| grant.mode = mode);
         if let Glock::Group(at) = glock {

@@ -22,7 +22,7 @@
 //! The tests check these invariants on disks that lose unflushed writes:
 //! 1. A journaled block is written in place only after its transaction has been committed completely.
 //! 2. A freed block is not reused until the journal records it as free, because a crash would return the block to its old owner.
-//! 3. A freed metadata block has a revoke for as long as the journal holds a copy of the block.
+//! 3. When a metadata block is freed, the journal keeps a revoke record for it for as long as the journal holds a copy of the block.
 //! 4. File data reaches the disk before the transaction that references its blocks, so stale data is never exposed.
 //!
 //! [`Disk`]: gfs2_ondisk::Disk

@@ -217,7 +217,8 @@ impl FileSystem {
         let is_empty = log.head == first;
         let checkpointed =
             log.commits.keys().next().map_or(log.number - u64::from(!is_empty), |oldest| oldest - 1);
-        // A clean header would prevent the replay of blocks that are still live.
+        // Do not mark the journal as clean while it holds blocks that have not been written in place, because a clean header prevents
+        // their replay.
         let commit_reason = if commit_reason == CommitReason::Unmount && !(is_empty && log.commits.is_empty())
         {
             CommitReason::FreeSpace
@@ -313,8 +314,8 @@ impl FileSystem {
         self.release_freed_blocks();
     }
 
-    /// Makes blocks freed by durable commits allocatable, unless a checkpoint in flight could still overwrite them with an older
-    /// copy.
+    /// Makes the blocks that durable commits have freed available for allocation. Does nothing while a checkpoint is in flight,
+    /// because the checkpoint could still overwrite them with an older copy.
     fn release_freed_blocks(&mut self) {
         if self.log.checkpoint.is_empty() {
             let done = self.log.last_durable;

@@ -87,7 +87,7 @@ pub struct FileSystem {
     pub(crate) log: JournalLog,
     pub(crate) accounting: LocalAccounting,
     pub(crate) grants: IntMap<Glock, GlockGrant>,
-    /// For each file, by dinode block: the offset up to which its blocks past the end of file are known to be zeroed.
+    /// Maps a file's dinode block to the offset up to which the file's blocks past its end are known to be zeroed.
     pub(crate) zeroed: IntMap<u64, u64>,
     /// The last owner that exceeded its warning level or limit. The flag is true if the owner exceeded its limit.
     pub(crate) quota_excess: Option<(Owner, bool)>,
@@ -185,8 +185,8 @@ impl FileSystem {
         Glock::Inode(self.system.quota.addr)
     }
 
-    /// Whether the wait for the quota file's glock has timed out. If so, owners that had no limit allocate blocks without reading
-    /// the file.
+    /// Whether the wait for the quota file's glock has timed out. If so, owners that had no limit when the quota file was last read
+    /// allocate blocks without reading it.
     pub fn is_quota_file_overdue(&self) -> bool {
         self.accounting.is_quota_file_overdue
     }
@@ -271,7 +271,7 @@ impl FileSystem {
         self.groups.forget_full_groups();
     }
 
-    /// Forgets which ranges past the end of files are zeroed, because a node may have failed in the middle of a write.
+    /// Forgets which ranges past the end of a file are known to be zeroed, because a node may have failed in the middle of a write.
     pub fn forget_zeroed_ranges(&mut self) {
         self.zeroed.clear();
     }

@@ -104,8 +104,8 @@ pub fn merge_statfs_changes(change: &mut FsChange<'_>) -> OpResult<()> {
     Ok(())
 }
 
-/// Merges the quota and statfs changes of a node that no longer has the file system mounted. Its journal must have been replayed,
-/// and no node may be using it. Returns true when finished.
+/// Merges the quota and statfs changes of a node that no longer has the file system mounted. That node's journal must have been
+/// replayed, and must not be in use by any node. Returns true when finished.
 pub fn merge_departed_node(change: &mut FsChange<'_>, jid: usize) -> OpResult<bool> {
     let system = &change.fs.system;
     let (node, master) = (*system.nodes.get(jid).ok_or(UserError::NotFound)?, system.statfs.addr);

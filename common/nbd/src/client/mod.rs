@@ -25,7 +25,7 @@ const COMMANDS_MAX: usize = 128;
 const RANGE_BYTES_MAX: u64 = 1 << 20;
 /// Once a send batch has reached this size, no further commands are added to it.
 const SEND_BYTES_MAX: usize = 1 << 20;
-/// How long a write may stay unflushed. During this time it may be replayed, which could overwrite another client's write.
+/// How long a write may stay unflushed. An unflushed write may be replayed, and the replay could overwrite another client's write.
 const FLUSH_DELAY: Duration = Duration::from_secs(1);
 /// How long in-doubt writes are monitored after a reconnect.
 const IN_DOUBT_WINDOW: Duration = Duration::from_secs(300);
@@ -46,7 +46,7 @@ enum CommandOrigin {
 #[derive(Clone, Debug)]
 enum CommandKind {
     Read,
-    /// A flush. Once it is sent, it holds the [`UnflushedWrites::mark`] that identifies the writes it covers.
+    /// A flush. Once the flush is sent, the value is the [`UnflushedWrites::mark`] that identifies the writes it covers.
     Flush(u64),
     Change {
         content: ChangeContent,
@@ -242,7 +242,7 @@ impl NbdClient {
         Some(Command { start: first.start - max_len, end: first.start, ..first.clone() })
     }
 
-    /// Handles a lost connection. No more data may arrive from it.
+    /// Handles a lost connection. The caller must not pass in any more data from that connection.
     pub fn on_connection_lost(&mut self, now: Mono) {
         (self.is_connected, self.is_flushing, self.replaying_bytes) = (false, false, 0);
         self.disconnected_at.get_or_insert(now);
@@ -261,8 +261,8 @@ impl NbdClient {
         self.expire(now);
     }
 
-    /// Handles a new connection. Fails if its export differs from the previous one, in which case the connection must not be
-    /// used.
+    /// Handles a new connection. Fails if its export is incompatible with the previous connection's export. The caller must then not
+    /// use the connection.
     pub fn connected(&mut self, now: Mono, export: &Export) -> Result<(), ClientError> {
         if let Some(difference) = self.export.incompatibility(export) {
             return Err(difference);
@@ -351,7 +351,7 @@ impl NbdClient {
         self.flush_at = Mono::NEVER;
     }
 
-    /// Returns, once, the reason why acknowledged writes may be lost. Call it before running completions.
+    /// Takes the reason why acknowledged writes may be lost, so that it is returned only once. Call this before running completions.
     pub fn take_write_loss(&mut self) -> Option<IoError> {
         self.loss.take()
     }

@@ -132,8 +132,8 @@ impl NbdClient {
                 let stale_overwrite = self.stale_overwrite().map(|at| IoError::at(IoErrorKind::Medium, at));
                 result = stale_overwrite.map_or(result, Err);
             }
-            // A server that implements FUA with a flush may have reported other writes' failures on this write, and will not
-            // report them again.
+            // If a server implements FUA with a flush, this error may belong to other writes. The server will not report their failure
+            // again.
             (CommandKind::Change { fua, .. }, Err(e)) if fua || origin == CommandOrigin::Replay => {
                 self.record_loss(e);
             }

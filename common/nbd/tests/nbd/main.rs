@@ -78,7 +78,8 @@ fn reconnect_to_changed_export_is_refused() {
     w.connect();
 }
 
-/// Makes the server execute an old connection's write late, after the next connection has resent that write and made a newer one.
+/// Makes the server execute an old connection's write late, after the client has reconnected, resent that write and sent a newer
+/// write.
 fn stale_overwrite_world() -> World {
     let mut w = World::new(ALL_FLAGS);
     let old = w.submit(simulation::write(2, 2, 1, false));

@@ -170,7 +170,7 @@ fn build(fd: types::Fd, op: &FileOp) -> squeue::Entry {
 
 /// Handles the kernel's result for `op` by completing, failing or continuing it.
 pub(crate) fn completed(ring: &Ring, mut op: Box<FileOp>, result: i32) {
-    // Clone the `Rc`, not `shared`, whose reference count all threads would contend on.
+    // Clone the `Rc` instead of `shared`, because all threads would contend on the reference count of `shared`.
     let file = Rc::clone(&op.file);
     let shared = &file.shared;
     let at = op.request.offset + op.done;

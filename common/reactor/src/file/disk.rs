@@ -1,9 +1,9 @@
 //! The state that all open files of one disk share. Two LUNs on one file are the same disk, so a data loss affects both.
 //!
-//! A disk's state is kept while the disk is open. If the disk has lost data, its state is also kept after the close, because the
-//! kernel neither restores the data nor reports the loss when the disk is reopened. Unflushed writes are flushed on the final
-//! close ([`DiskRef::flush_on_close`]), because no caller would see a later writeback error. Process exit skips that flush, and
-//! discards all of this state.
+//! A disk's state is kept while the disk is open. If the disk has lost data, its state is also kept after it is closed, because the
+//! kernel neither restores the data nor reports the loss when the disk is reopened. The final close flushes any unflushed writes
+//! ([`DiskRef::flush_on_close`]), because no caller would see a later writeback error. If the process exits, that flush is skipped and
+//! all of this state is discarded.
 
 use std::collections::HashMap;
 use std::fs::{File, Metadata};
@@ -132,7 +132,7 @@ impl Drop for DiskRef {
         let Some(id) = &self.id else { return };
         let monitor = std::mem::take(&mut self.writeback_monitor);
         let mut all = disk_states();
-        // New references are created under this lock, and exactly one of several concurrent drops is the last.
+        // New references are created only under this lock. If several drops run concurrently, exactly one of them gets the monitor.
         let Some(last) = Arc::into_inner(monitor) else { return };
         let closed = |state: &&DiskState| state.writeback_monitor.strong_count() == 0;
         if self.loss_tracker.pending().is_none() {

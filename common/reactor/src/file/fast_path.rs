@@ -11,7 +11,8 @@ use super::{FileShared, IoPath};
 use crate::Ring;
 use crate::zero_copy::LOAN_BYTES_MIN;
 
-/// Larger copies take the slow path, which is 10% faster with libiscsi, whose commands arrive one at a time.
+/// The largest read that the fast path copies. For larger reads, the slow path is 10% faster with libiscsi, whose commands arrive one
+/// at a time.
 const COPY_BYTES_MAX: usize = 64 << 10;
 
 /// Reads from the page cache. With a `window`, the result may be a zero-copy loan of the pages.

@@ -15,7 +15,7 @@ use crate::ring::{DetachedBufs, OffloadResult};
 
 /// The size of each write if a range can only be zeroed by writing.
 const ZEROES_BYTES: usize = 256 * 1024;
-/// The unit in which a discarded range is checked: the smallest chunk of a thin pool.
+/// A block of zeroes against which a discarded range is compared. Its size is the smallest chunk size of a thin pool.
 static ZERO_BLOCK: [u8; 64 << 10] = [0; 64 << 10];
 /// The maximum number of extents that one [`Op::Map`] reports. The rest of the range is reported as mapped.
 const EXTENTS_MAX: usize = 4096;

@@ -147,14 +147,14 @@ impl fmt::Debug for FileDevice {
     }
 }
 
-/// How long after its start a daemon waits for the files of a killed predecessor. A ring briefly outlives its process, and keeps
-/// that process's files open.
+/// How long after its start a daemon waits for a killed predecessor's files to be released. An io_uring briefly outlives its process,
+/// and keeps that process's files open.
 pub const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(5);
 /// The delay between attempts to open such a file.
 const TAKEOVER_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 impl FileDevice {
-    /// Opens `path` for a daemon that started at `started`. Shortly after the start, it waits for a file that is in use.
+    /// Opens `path` for a daemon that started at `started`. If the file is in use, retries until [`TAKEOVER_TIMEOUT`] after the start.
     pub fn open_at_startup(
         path: &Path,
         options: &FileOptions,
@@ -299,7 +299,8 @@ fn open_file(path: &Path, options: &FileOptions, is_block_device: bool) -> Resul
     })
 }
 
-/// Locks the file. Two writers would each trust data that the other has overwritten, but readers may share the file.
+/// Locks the file. Readers may share the lock. A writer locks exclusively, because two writers would each rely on data that the other
+/// has overwritten.
 fn lock(file: &File, path: &Path, options: &FileOptions, is_block_device: bool) -> Result<(), FileError> {
     if !options.exclusive || is_block_device {
         return Ok(());

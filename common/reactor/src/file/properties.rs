@@ -14,7 +14,7 @@ use super::IoPath;
 pub(super) struct IoPaths {
     pub reads: IoPath,
     pub writes: IoPath,
-    /// Whether cached pages can be spliced into a pipe without a lock that a blocked write may hold.
+    /// Whether cached pages can be spliced into a pipe without taking a lock that a blocked write may hold.
     pub splices: bool,
 }
 
@@ -37,7 +37,7 @@ impl IoPaths {
             return Ok(IoPaths { reads: IoPath::Inline, writes: IoPath::Inline, splices: true });
         }
         if kind == EXT4 {
-            // Otherwise a read that misses the cache blocks while it looks up the block mapping on disk.
+            // Cache the extent map. Otherwise a read that misses the page cache blocks while it looks up the block mapping on disk.
             // SAFETY: no memory is passed. Reads are still correct if this fails.
             let _ = unsafe { libc::ioctl(file.as_raw_fd(), EXT4_IOC_PRECACHE_EXTENTS) };
         }
@@ -48,7 +48,8 @@ impl IoPaths {
         };
         // Only XFS and btrfs support non-blocking buffered writes.
         let writes = if matches!(kind, XFS | BTRFS) { IoPath::Ring } else { IoPath::Writer };
-        // The kernel reports page residency only to users who may use O_NOATIME. To others, it reports every page as cached.
+        // The kernel reports page residency only to users who may open the file with O_NOATIME. To other users, it reports every page
+        // as cached.
         let reports_residency = rustix::fs::fcntl_getfl(file)?.contains(rustix::fs::OFlags::NOATIME);
         Ok(IoPaths {
             reads,
@@ -114,7 +115,7 @@ impl QueueLimits {
     pub fn of_device(rdev: u64) -> QueueLimits {
         let (major, minor) = (rustix::fs::major(rdev), rustix::fs::minor(rdev));
         let number = |name: &str| -> Option<u32> {
-            // A partition has no queue directory. Its disk's is one level up.
+            // A partition has no queue directory. It uses its disk's queue directory, one level up.
             ["", "../"].iter().find_map(|up| {
                 let path = format!("/sys/dev/block/{major}:{minor}/{up}queue/{name}");
                 std::fs::read_to_string(path).ok()?.trim().parse().ok()

@@ -1,5 +1,5 @@
-//! Finds out which pages of a file are cached. The kernel reports this only for a mapping, so this module creates one that can be
-//! neither read nor written.
+//! Finds out which pages of a file are cached. The kernel reports this only for mapped files, so this module maps the file without
+//! read or write access.
 
 use std::cell::RefCell;
 use std::ffi::c_void;
@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use rustix::mm::{MapFlags, ProtFlags, mmap, munmap};
 
-/// A mapping starts at a multiple of this, and covers every query that starts before the next multiple.
+/// Each mapping starts at a multiple of this size, and covers every query that starts before the next multiple.
 const STRIDE: u64 = 1 << 30;
 /// The maximum size of a query.
 const QUERY_BYTES_MAX: usize = 1 << 20;

@@ -6,8 +6,8 @@
 //!                 └───────────────── the queue's next job ◀──────────────────────┘
 //! ```
 //!
-//! Each file has its own queue with a thread limit, so a hung disk cannot occupy other files' threads. (A ring's kernel
-//! threads are few and shared, so writes to different files could block each other there.)
+//! Each file has its own queue with a thread limit, so a hung disk cannot occupy other files' threads. io_uring's kernel threads lack
+//! this isolation: they are few and shared, so writes to different files could block each other.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};

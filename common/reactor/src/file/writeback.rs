@@ -1,9 +1,9 @@
 //! Detects writeback errors.
 //!
-//! The kernel remembers each file's last writeback error, and reports it once per open file, to the next call that waits for
-//! writeback. This module opens the file a second time and uses that descriptor for nothing else, so it sees every error, even
-//! one that another caller has already received through the main descriptor. The check waits on a range that cannot contain
-//! pages, so it costs one system call and never blocks.
+//! The kernel remembers each file's last writeback error. It reports the error once per open file, to the next call that waits for
+//! writeback. This module opens the file a second time and uses that descriptor for nothing else. It therefore sees every error, even
+//! if another caller has already received the error through the main descriptor. The check waits on a range that cannot contain pages,
+//! so it costs one system call and never blocks.
 
 use std::fs::File;
 use std::io;
@@ -59,8 +59,8 @@ impl WritebackMonitor {
         self.poll_errors(|state| state.writeback_error.take())
     }
 
-    /// Records the failure of a flush or FUA write that started when the error count was `error_count`. If the kernel has
-    /// recorded no error since, the failure did not come from writeback, and only the caller knows about it. Examples are a
+    /// Records the failure of a flush or FUA write. `error_count` is the error count from when the operation started. If the kernel
+    /// has recorded no error since then, the failure did not come from writeback, and only the caller knows about it. Examples are a
     /// failed disk cache flush and an aborted journal.
     pub fn record_failure(&self, error_count: u64, error: IoError) {
         self.poll_errors(|state| {

@@ -140,7 +140,8 @@ pub enum FaultScope {
     Reads,
     /// Writes, discards and zeroing.
     Writes,
-    /// Flushes, and the flush that is part of a FUA write. That write's data is then in doubt, as after a failed flush.
+    /// Flushes, and the flush that is part of a FUA write. If a FUA write's flush fails, its data is in doubt, as after any failed
+    /// flush.
     Flushes,
     /// Like `Flushes`, but with the semantics of the kernel's page cache: the error is reported once, to any one of the
     /// concurrent flushes and FUA writes.
@@ -247,9 +248,9 @@ pub enum InFlightPolicy {
 pub struct CrashReport {
     /// The blocks that had an unflushed version.
     pub unflushed: u64,
-    /// Of those, the blocks whose newest version was persisted.
+    /// The unflushed blocks whose newest version was persisted.
     pub persisted: u64,
-    /// Of those, the blocks for which an older unflushed version was persisted.
+    /// The unflushed blocks for which an older unflushed version was persisted.
     pub older: u64,
     /// Writes that were in flight.
     pub in_flight: u64,

@@ -143,8 +143,8 @@ impl FaultDevice {
         self.0.lock().inject(fault)
     }
 
-    /// Clears a fault. The requests that it stalled complete at the next [`Self::advance`], or with [`Timing::Manual`] when the
-    /// test releases them.
+    /// Clears a fault. The requests that it stalled complete at the next [`Self::advance`]. With [`Timing::Manual`], they complete
+    /// when the test releases them.
     pub fn clear(&self, fault: FaultId) {
         self.0.lock().clear(fault);
     }

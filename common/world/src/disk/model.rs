@@ -8,9 +8,9 @@
 //!             └── after a crash: the medium's version or any of these, as the crash policy allows
 //! ```
 //!
-//! Invariants: `visible` is the medium overlaid with the newest version of each block. A completed flush or FUA write moves a
-//! version to the medium and discards the older ones. A block's versions have increasing sequence numbers, and if one is an
-//! orphan (a version that a flush failed to write), all of them are.
+//! Invariants: `visible` is the medium overlaid with the newest version of each block. A completed flush or FUA write moves a version
+//! to the medium and discards the older versions. A block's versions have increasing sequence numbers. An *orphan* is a version that a
+//! flush failed to write. If one version of a block is an orphan, all of its versions are.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -429,7 +429,8 @@ impl DiskModel {
         seq
     }
 
-    /// Writes a block's newest version whose sequence number is at most `seq` to the medium, and discards the older ones.
+    /// Finds the block's newest version with a sequence number of at most `seq`, writes it to the medium, and discards the older
+    /// versions.
     fn destage_block(&mut self, block: u64, seq: u64) {
         let size = self.block_bytes();
         let Some(versions) = self.cache.get_mut(&block) else { return };
@@ -453,8 +454,8 @@ impl DiskModel {
         }
     }
 
-    /// Simulates a failed flush: each block either reaches the medium now or never will. Blocks with a write in flight are
-    /// unchanged, because that write completes after this failure, so the next flush covers it.
+    /// Simulates a failed flush: each block either reaches the medium now or never will. Blocks with a write in flight are skipped.
+    /// Such a write completes after this failure, so the next flush covers it.
     fn simulate_failed_flush(&mut self, blocks: &[u64], error: IoError) {
         self.writeback_error = Some(error);
         for &b in blocks {

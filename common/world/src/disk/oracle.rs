@@ -8,8 +8,8 @@
 //! - After a crash, a block may contain `v` unless a *durable* write supersedes it.
 //! - A write is durable once it has completed with FUA, or once a flush that was submitted after its completion has completed.
 //! - A failed write may or may not have happened.
-//! - After a failed flush, the same applies to all non-durable writes that were submitted before the flush completed, and no
-//!   later flush changes that. A failed FUA write is a failed flush of its own blocks.
+//! - If a flush fails, every non-durable write that was submitted before the flush completed also may or may not have happened. No
+//!   later flush changes that. A failed FUA write counts as a failed flush of its own blocks.
 //! - A *strict* oracle trusts a successful flush regardless of earlier failures, as [`block::WriteLossTracker`] guarantees.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -71,8 +71,9 @@ struct WriteRecord {
 }
 
 impl WriteRecord {
-    /// Records that a flush of this write's block, submitted at `submitted_at`, has failed. Unless the oracle is `strict`, this
-    /// also overrides a flush that succeeded in the meantime, because that flush may have found nothing left to write.
+    /// Records the failure of a flush that was submitted at `submitted_at` and covers this write's block. Unless the oracle is
+    /// `strict`, the write is in doubt even if another flush succeeded in the meantime, because that other flush may have found
+    /// nothing left to write.
     fn mark_in_doubt(&mut self, submitted_at: u64, strict: bool) {
         if self.durable_since.is_none_or(|since| since > submitted_at && !strict) {
             self.durable_since = None;
@@ -96,7 +97,7 @@ impl Default for BlockHistory {
 }
 
 impl BlockHistory {
-    /// Whether write `i` is superseded by a write that `selects` selects. `None` refers to the base content.
+    /// Whether write `i` is superseded by a write for which `selects` returns true. If `i` is `None`, checks the base content instead.
     fn superseded(&self, i: Option<usize>, selects: impl Fn(&WriteRecord) -> bool) -> bool {
         let until = match i {
             None => Some(0),

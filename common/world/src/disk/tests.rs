@@ -330,8 +330,8 @@ fn writes_tear_only_at_configured_granularity() {
 /// A seeded random workload. Its methods return `Err` if the oracle finds a violation.
 struct Workload {
     device: FaultDevice,
-    /// If set, the nodes access the disk through [`WriteLossTracker`]. The value says whether the disk reports writeback errors
-    /// to it.
+    /// If set, the nodes access the disk through a [`WriteLossTracker`]. The value says whether the disk reports writeback errors to
+    /// the tracker.
     loss_tracking: Option<bool>,
     nodes: Vec<Node>,
     oracle: Oracle,
@@ -423,7 +423,7 @@ impl Workload {
 
     fn process_completions(&mut self) -> Result<(), Violation> {
         let mut done: Vec<_> = self.nodes.iter().flat_map(Node::done).collect();
-        // Reads that complete together with a failed flush can see its evictions, so process the failures first.
+        // A read that completes together with a failed flush can see the evictions that the failure caused, so process failures first.
         done.sort_by_key(|(_, r)| (r.result.is_ok(), r.op == Op::Read));
         for (token, request) in done {
             let ok = request.result.is_ok();
