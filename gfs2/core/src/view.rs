@@ -35,7 +35,7 @@ pub trait BlockView {
         self.file_system().system.geometry
     }
 
-    /// Returns a block of the inode or resource group at `owner_addr`, and checks that it is of this kind.
+    /// Returns block `at` of the inode or resource group at `owner_addr`, and checks that its metadata type is `kind`.
     fn metadata(&self, owner_addr: u64, at: u64, kind: MetaType) -> OpResult<&[u8]> {
         let block = self.owned(owner(owner_addr, kind), at, self.requested_mode())?;
         if kind.is(block) { Ok(block) } else { Err(wrong_metatype_error(at, kind, block)) }
@@ -96,7 +96,8 @@ impl BlockView for ReadOnlyView<'_> {
     }
 }
 
-/// Wraps a view to request glocks in shared mode, so that other nodes can keep reading blocks that an operation does not modify.
+/// Wraps a view so that missing glocks are requested in shared mode. Other nodes can then keep reading the blocks that an operation
+/// does not modify.
 #[derive(Clone, Copy)]
 pub struct SharedModeView<'a>(pub &'a dyn BlockView);
 

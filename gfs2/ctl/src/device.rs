@@ -338,8 +338,8 @@ fn io_error_at(at: u64) -> impl FnOnce(io::Error) -> IoError {
     }
 }
 
-/// Widens a byte range to whole sectors. Calls `work` with their offset, an aligned buffer, and the position of the range in that
-/// buffer.
+/// Widens a byte range to whole sectors. Calls `work` with the offset of the first sector, an aligned buffer for the sectors, and the
+/// position of the original range in that buffer.
 fn with_aligned_sectors(
     sector: u32,
     at: u64,

@@ -17,7 +17,7 @@ const GLOCKS_MAX: usize = 50_000;
 const PATH_WALK_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long the FUSE connection may take to end after an unmount. It stays open if the file system is also mounted elsewhere.
 const FUSE_CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
-/// How long a freeze lasts if its command does not confirm it.
+/// The file system thaws automatically if the client does not confirm the freeze within this time.
 const FREEZE_CONFIRM_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The reason why an administrative request failed.

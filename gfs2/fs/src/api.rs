@@ -80,7 +80,7 @@ pub struct MountRequest {
     pub pid_namespace: Option<u64>,
 }
 
-/// Identifies the PID namespace of this process. Requests carry the process IDs of the namespace in which the mount was made.
+/// Identifies the PID namespace of this process. FUSE requests carry process IDs from the namespace in which the mount was made.
 pub fn pid_namespace() -> Option<u64> {
     std::fs::metadata("/proc/self/ns/pid").ok().map(|link| std::os::unix::fs::MetadataExt::ino(&link))
 }
@@ -112,8 +112,8 @@ pub enum MountProgress {
     AlreadyMounted(DeviceNumber),
     /// The device is claimed for as long as the caller stays connected to this socket.
     Claimed(PathBuf),
-    /// This path cannot be opened. The request fails with a message that begins with the path. The previous release does not
-    /// send this report, and ignores it.
+    /// This path cannot be opened. The request fails with a message that begins with the path. Daemons of the previous release do not
+    /// send this report, and its clients ignore it.
     CannotOpen(String),
 }
 

@@ -52,7 +52,8 @@ impl Dispatcher {
                 });
             }),
             Operation::Setattr(changes) => self.spawn(async move |this| {
-                // The kernel applies this reply even if an invalidation overtakes it.
+                // On a cluster mount, do not let the kernel cache these attributes, because it applies this reply even if an
+                // invalidation overtakes the reply.
                 let valid = if this.is_shared() { Duration::ZERO } else { LONG_CACHE_TIMEOUT };
                 send_result(reply, this.setattr(file, &changes, caller).await, |r, inode| {
                     r.attributes(&converter.attributes(&inode), valid);
@@ -130,8 +131,8 @@ impl Dispatcher {
         const GET_FLAGS: u32 = 0x6601;
         const GET_XFLAGS: u32 = 0x581f;
         const TRIM: u32 = 0x5879;
-        // The kernel checks the caller's permissions and the mount's flags only for these two exact command numbers. It passes on
-        // the same commands with any other argument size unchecked.
+        // The kernel checks the caller's permissions and the mount's flags only for these two exact command numbers. It does not check
+        // the same commands with any other argument size, so match the whole number.
         const SET_FLAGS: u32 = libc::FS_IOC_SETFLAGS as u32;
         const SET_XFLAGS: u32 = 0x401c_5820;
         let flags_set = |reply: Reply, ()| {
@@ -161,7 +162,8 @@ impl Dispatcher {
                 send_result(reply, set.await, flags_set);
             }
             (_, Some(xflags)) if command == SET_XFLAGS => {
-                // GFS2 has no extent size hints and no project IDs. The third field is read-only.
+                // GFS2 has no extent size hints and no project IDs, so those fields must be zero. The third field, `fsx_nextents`, is
+                // read-only.
                 let has_no_extras =
                     [1, 3, 4].iter().all(|field| input.as_chunks().0.get(*field) == Some(&[0; 4]));
                 let flags = |inode: &Dinode| {

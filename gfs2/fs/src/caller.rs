@@ -1,4 +1,4 @@
-//! Reads from /proc what FUSE requests omit about their caller: signals, groups and capabilities.
+//! Reads a caller's signals, groups and capabilities from /proc, because FUSE requests omit them.
 
 use fuse::wire::Request;
 use gfs2_node::{Caller, Capability};
@@ -48,8 +48,8 @@ impl CallingProcess {
         CallingProcess { uid, gid, pid }
     }
 
-    /// Reads one of the thread's files in /proc. Empty if the thread has exited or is outside the daemon's namespace. The
-    /// thread's name may not be UTF-8.
+    /// Reads one of the thread's files in /proc. Returns an empty string if the thread has exited or is outside the daemon's
+    /// namespace. The conversion is lossy because the thread's name may not be valid UTF-8.
     fn read(&self, name: &str) -> String {
         String::from_utf8_lossy(&std::fs::read(format!("/proc/{}/{name}", self.pid)).unwrap_or_default())
             .into_owned()

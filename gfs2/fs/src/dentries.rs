@@ -1,12 +1,12 @@
 //! Tracks the kernel's cached location of directories that another node may move.
 //!
-//! The kernel keeps one dentry per directory, and cannot move it to another parent while any rename is in progress. A lookup of the
-//! new name then fails with ESTALE, and every retry fails too if the lookup is part of the rename in progress. The old dentry is
-//! therefore invalidated before the kernel learns the new name.
+//! The kernel keeps one dentry per directory, and cannot move that dentry to another parent while any rename is in progress. A lookup
+//! of the directory's new name then fails with ESTALE. If the lookup is part of the rename in progress, every retry fails too. The
+//! mount therefore invalidates the old dentry before the kernel learns the new name.
 //!
-//! The invalidation needs the old parent's lock. A rename that holds this lock fails once, and the kernel retries it. During the
-//! retry, the kernel sends a request about that parent without holding the lock, and the reply is delayed until the old dentry is
-//! gone.
+//! The invalidation needs the old parent's lock. A rename that holds this lock fails once, and the kernel retries the rename. During
+//! the retry, the kernel sends a request about the old parent without holding the lock. The mount delays its reply until the old
+//! dentry is gone.
 
 use std::collections::BTreeMap;
 

@@ -105,7 +105,7 @@ pub fn open(
     let file = File::open(path).map_err(io_error)?;
     let sector =
         if is_block { rustix::fs::ioctl_blksszget(&file).map_err(|e| io_error(e.into()))? } else { 512 };
-    // Other users of a loop device's backing file lock that file.
+    // For a loop device, lock its backing file, because other users of that file lock the file itself.
     let backing_file = loop_backing_file(Path::new(path))
         .filter(|_| sharing != DeviceSharing::Unknown)
         .map(File::open)

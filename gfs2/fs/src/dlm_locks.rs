@@ -1,11 +1,11 @@
 //! Maps glocks to locks of the lock manager.
 //!
-//! A node waits for a glock with a new lock, not with a conversion. The lock manager serves conversions first, so two nodes that
-//! passed a glock back and forth by conversion would starve a third. A released glock stays as an NL lock until the new lock is
-//! granted, which preserves its value block.
+//! To wait for a glock, a node requests a new lock instead of converting its old one. The lock manager serves conversions first, so
+//! two nodes that passed a glock back and forth by conversion would starve a third. After releasing a glock, the node keeps the old
+//! lock in NL mode until the new lock is granted. This preserves the value block.
 //!
-//! The exception is an upgrade from shared to exclusive, which waits with a conversion to keep the node's cache. That conversion
-//! is cancelled as soon as it blocks another node.
+//! The exception is an upgrade from shared to exclusive, which uses a conversion so that the node keeps its cache. That conversion is
+//! cancelled as soon as the lock blocks another node.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -18,8 +18,8 @@ use ha_locks::session::{LockSessionEvent, LockSessionRequest, TOKEN_MAX};
 
 /// The delay before a temporarily refused request is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
-/// The number of trailing hex digits of a glock's number that are ignored when its master is chosen. Blocks within about one
-/// resource group thus share a master.
+/// When the lock manager chooses a glock's master, it ignores this many trailing hex digits of the glock's number. Blocks within about
+/// one resource group thus share a master.
 pub const MASTER_IGNORED_DIGITS: u8 = 4;
 
 fn dlm_mode(mode: Option<GlockMode>) -> ha_dlm::Mode {

@@ -136,8 +136,8 @@ impl ReactorHost {
         }
     }
 
-    /// How long the kernel may cache attributes. The cache must expire with the lease, because the node then counts as fenced, even
-    /// if its daemon is frozen and cannot invalidate anything.
+    /// How long the kernel may cache attributes. The cache must expire with the lease, because the node counts as fenced from then on.
+    /// A frozen daemon would be unable to invalidate the cache itself.
     pub fn attribute_timeout(&self) -> Duration {
         self.session.borrow().as_ref().map_or(LONG_CACHE_TIMEOUT, |session| {
             session.lease_expiry().since(clock::now()).min(LONG_CACHE_TIMEOUT)
@@ -232,7 +232,7 @@ impl gfs2_node::NodeHost for ReactorHost {
                 let has_lease = session.as_ref().is_none_or(|session| clock::now() < session.lease_expiry());
                 (!inbox.has_lost_glocks.load(Ordering::Acquire)).then_some(has_lease)
             };
-            // Another node may have added groups to a device that has grown.
+            // Reread the device's size, because the device may have grown and another node may have added resource groups.
             let opened = device
                 .refresh()
                 .map_err(std::io::Error::other)

@@ -1,8 +1,8 @@
 //! The helper process that invalidates the kernel's cached pages. It is the daemon's own binary, run as [`COMMAND`].
 //!
-//! An invalidation call waits for FUSE requests, and no signal can interrupt it. If the daemon made the call, the thread would
-//! survive kill -9. It would keep the FUSE connection open while waiting for that connection to end. The helper aborts the
-//! connection when the daemon dies, even if a daemon thread is still blocked on a file of its own mount. Both processes are the
+//! An invalidation call waits for FUSE requests, and no signal can interrupt it. If the daemon made the call, the calling thread would
+//! survive kill -9. That thread would wait for the FUSE connection to end, while itself keeping the connection open. The helper aborts
+//! the connection when the daemon dies, even if a daemon thread is still blocked on a file of its own mount. Both processes are the
 //! same build, so their protocol has no version.
 
 use std::collections::VecDeque;
@@ -124,8 +124,8 @@ struct InvalidationQueue {
     busy: usize,
 }
 
-/// Invalidates pages. On failure it shuts down the reply socket, which withdraws the mount, because stale pages could otherwise
-/// be read after their glock is released.
+/// Invalidates pages. On failure, shuts down the reply socket so that the mount withdraws. Otherwise stale pages could be read after
+/// their glock is released.
 fn invalidate_pages(node: u64, bytes: &Range<u64>) {
     match fuse::notify::invalidate_pages(stdout(), node, bytes) {
         // Kernels return these errors for a connection that has ended, and therefore has no pages.

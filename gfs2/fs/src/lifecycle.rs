@@ -32,7 +32,7 @@ const REACTOR_CALL_TIMEOUT: Duration = Duration::from_secs(10);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a status request waits for the number of free blocks, which needs a glock.
 const STATFS_TIMEOUT: Duration = Duration::from_millis(50);
-/// The number of health checks per scan of all glocks.
+/// All glocks are scanned once in this many health checks.
 const GLOCK_SCAN_PERIOD: u64 = 5;
 
 /// The reason why work on the mount's thread failed.
@@ -246,7 +246,7 @@ impl MountHandle {
             // If the mount's thread has exited, it cannot write either.
             let _ = weak.upgrade().map(|mount| mount.spawn(withdraw).recv());
         });
-        // A mount with glocks learns of the loss from its own session.
+        // A mount with glocks needs no handler, because its own lock manager session reports the loss.
         if self.lockspace.is_none() {
             claim.on_loss(&on_loss).map_err(io::Error::other)?;
         }

@@ -37,8 +37,8 @@ fn range(lock: &Lock) -> gfs2_node::RangeLock {
 impl Dispatcher {
     /// Whether a file that is opened with these flags bypasses the page cache.
     ///
-    /// On a cluster mount, files bypass it by default. A cached read gets the page first and the file size afterwards, so it can
-    /// return zeros if another node has just appended or truncated. splice(2) does not request the size at all.
+    /// On a cluster mount, files bypass the page cache by default. A cached read gets the page first and the file size afterwards, so
+    /// it can return zeros if another node has just appended or truncated. splice(2) does not request the size at all.
     fn is_uncached(&self, flags: u32) -> bool {
         let uses_page_cache = match flags as i32 & libc::O_ACCMODE {
             libc::O_RDONLY => self.node.settings().uses_page_cache || !self.host.can_map_uncached.get(),
@@ -56,7 +56,7 @@ impl Dispatcher {
         let bits = [(is_mappable, HANDLE_MAPPABLE), (uid == 0, HANDLE_PRIVILEGED)];
         let handle =
             bits.iter().filter(|bit| bit.0).fold(self.handles.get() << HANDLE_BITS, |all, bit| all | bit.1);
-        // Without a flush, close(2) does not report a failed writeback.
+        // A mappable file needs FLUSH requests. Without them, close(2) does not report a failed writeback.
         let more = [
             (is_uncached, OpenOut::DIRECT_IO | OpenOut::PARALLEL_DIRECT_WRITES),
             (!self.has_cluster_locks && !is_mappable, OpenOut::NOFLUSH),
@@ -118,7 +118,8 @@ impl Dispatcher {
         uid: u32,
     ) -> Result<(), NodeError> {
         let keeps_size = has_flag(mode, libc::FALLOC_FL_KEEP_SIZE);
-        // The kernel leaves clearing setuid and setgid to the file system, and does not flag the request as it does for a write.
+        // The kernel leaves it to the file system to clear setuid and setgid. Unlike a write request, this request has no flag that
+        // says so.
         if uid != 0 && self.node.stat(file).await?.mode & (libc::S_ISUID | libc::S_ISGID) != 0 {
             self.node
                 .set(file, &SetattrRequest { clears_set_id: true, ..SetattrRequest::default() }, &Root)
@@ -145,7 +146,8 @@ impl Dispatcher {
             return self.node.unlock(file, &range(&lock)).await;
         }
         self.node.lock(file, &range(&lock), wait_id).await?;
-        // The new holder must see the file size that the previous holder left, even in system calls that do not request the size.
+        // Update the kernel's file size. The new lock holder must see the size that the previous holder left, even in system calls
+        // that do not request the size.
         self.node.sync_size(file, thread).await
     }
 

@@ -1,4 +1,4 @@
-//! Finds the buffer of an uncached read in the caller's memory, if it lies in a shared mapping of a GFS2 file. See [`crate::writeback`].
+//! Finds out whether the buffer of an uncached read lies in a shared mapping of a GFS2 file, and where. See [`crate::writeback`].
 
 use std::fs::File;
 use std::io;
@@ -34,8 +34,8 @@ pub enum ReadDestination {
 
 /// The parts of a read's buffer that are in shared mappings.
 pub struct MappedBuffer {
-    /// The caller's /proc/PID/mem. It is opened before the inspection, so it cannot refer to a program that the caller has executed
-    /// since then.
+    /// The caller's /proc/PID/mem. The file is opened before the inspection. If the caller executes another program afterwards, the
+    /// file cannot refer to that program's memory.
     memory: File,
     segments: Vec<BufferSegment>,
 }
@@ -102,7 +102,7 @@ fn buffers(call: &Syscall, memory: &File) -> Option<Vec<Range<u64>>> {
 /// The file offset at which `call` started to read. `fdinfo` describes its descriptor.
 fn position(call: &Syscall, fdinfo: &str) -> Option<u64> {
     match (call.number, call.arguments[3]) {
-        // The kernel updates the descriptor's position when the call returns.
+        // The kernel updates the descriptor's position only when the call returns, so it still shows the start offset.
         (libc::SYS_read | libc::SYS_readv, _) | (libc::SYS_preadv2, u64::MAX) => {
             syscall_inspect::field(fdinfo, "pos:")?.parse().ok()
         }
@@ -110,8 +110,8 @@ fn position(call: &Syscall, fdinfo: &str) -> Option<u64> {
     }
 }
 
-/// The parts of `buffers` that lie in `mappings` and receive the byte range `wanted`, which is relative to the start of the call's
-/// data.
+/// Returns the parts of `buffers` that receive the byte range `wanted` and lie in `mappings`. `wanted` is relative to the start of the
+/// call's data.
 fn mapped_segments(buffers: &[Range<u64>], wanted: Range<u64>, mappings: &[Mapping]) -> Vec<BufferSegment> {
     let (mut segments, mut filled) = (Vec::new(), 0u64);
     for buffer in buffers {

@@ -18,8 +18,8 @@ const RELOADS_MAX: usize = 32;
 
 /// Raises the size of `node`, and passes the outcome to `on_done` as soon as it is known.
 ///
-/// The kernel sets the size first and then locks the last page. A request that waits for this outcome may hold that page, so the call
-/// counts as done once its thread sleeps uninterruptibly.
+/// The kernel sets the size first and then locks the last page. A request that is waiting for the outcome may hold that page's lock.
+/// The call therefore counts as done as soon as its thread is in uninterruptible sleep.
 pub fn grow(node: u64, size: u64, on_done: impl FnOnce(bool)) {
     let ((id_sender, id), (sender, result)) = (sync_channel(1), sync_channel(1));
     std::thread::scope(|scope| {

@@ -1,7 +1,7 @@
-//! Reads from /proc what FUSE requests do not say about the system call that caused them.
+//! Inspects the system call that caused a FUSE request. The request omits these details, so they are read from /proc.
 //!
-//! Reading most of these files takes a lock of the inspected process, which may itself be waiting for this mount. They are
-//! therefore read on a separate thread, through [`in_background`].
+//! Reading most of these /proc files takes a lock of the inspected process, and that process may itself be waiting for this mount. The
+//! files are therefore read on a separate thread, through [`in_background`].
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, TryRecvError, sync_channel};
@@ -28,8 +28,8 @@ pub const ASYNC_BLOCK_TIMEOUT: Duration = Duration::from_millis(20);
 /// RWF_NOAPPEND
 const NO_APPEND: u64 = 0x20;
 
-/// The system call numbers of pwritev2, including those of 32-bit x86 and Arm programs. No 64-bit system call uses those two
-/// numbers.
+/// The system call numbers of pwritev2: the native one, and those for 32-bit x86 and Arm programs. No 64-bit system call uses the two
+/// 32-bit numbers.
 const PWRITEV2: [libc::c_long; 3] = [libc::SYS_pwritev2, 379, 393];
 
 static THREADS: AtomicUsize = AtomicUsize::new(0);
@@ -174,7 +174,8 @@ impl Syscall {
     }
 }
 
-/// Whether `thread` is copying the content of this inode. A call that reads another file may be faulting in its buffer.
+/// Whether `thread` is in a system call that reads from this inode. A call that reads another file does not count, because it may be
+/// faulting in its buffer.
 pub fn is_reading(thread: u32, inode: u64) -> bool {
     let source = Syscall::of(thread, ASYNC_BLOCK_TIMEOUT).and_then(|call| call.source());
     let info = source.and_then(|descriptor| read(thread, &format!("fdinfo/{descriptor}")));
@@ -186,13 +187,13 @@ pub fn is_io_uring_thread(thread: u32) -> bool {
     read(thread, "comm").is_some_and(|name| name.starts_with("iou-"))
 }
 
-/// Whether `thread` is asleep outside of FUSE after a short pause.
+/// Pauses briefly, then returns whether `thread` is asleep on something other than FUSE.
 fn is_idle(thread: u32) -> bool {
     std::thread::sleep(Duration::from_millis(5));
     state(thread) == Some('S') && read(thread, "wchan").is_some_and(|function| !is_fuse_wait(&function))
 }
 
-/// Where the write that `thread` has requested is meant to go.
+/// Determines whether the write that `thread` has requested is an append or a write at an offset.
 pub fn placement(thread: u32, has_append_flag: bool, timeout: Duration) -> Placement {
     if is_io_uring_thread(thread) {
         // The kernel completes an append synchronously, so a worker that is idle again has sent an overwrite.
@@ -201,7 +202,7 @@ pub fn placement(thread: u32, has_append_flag: bool, timeout: Duration) -> Place
     Syscall::of(thread, timeout).map_or(Placement::Unknown, |call| call.placement(has_append_flag))
 }
 
-/// Identifies the write call that `thread` is in. Reading it takes no lock that a thread in a synchronous write could be waiting
+/// Identifies the write call that `thread` is in. The /proc read takes no lock that a thread in a synchronous write could be waiting
 /// for.
 pub fn write_call(thread: u32) -> Option<WriteCall> {
     Some(WriteCall { thread, serial: field(&read(thread, "io")?, "syscw:")?.parse().ok()? })
@@ -209,8 +210,8 @@ pub fn write_call(thread: u32) -> Option<WriteCall> {
 
 /// Whether a write call has returned. The result is valid only if the mount has no request from that call in flight.
 ///
-/// The kernel's `syscw` counter omits io_uring and AIO calls, so an idle thread also counts as returned. Within a call, the thread
-/// sleeps only while it waits for a FUSE request that the mount is about to read.
+/// The kernel's `syscw` counter omits io_uring and AIO calls, so the call also counts as returned if its thread is idle. During a
+/// call, the thread sleeps only while it waits for a FUSE request that the mount is about to read.
 pub fn has_returned(call: WriteCall) -> bool {
     write_call(call.thread) != Some(call) || is_idle(call.thread)
 }

@@ -1,6 +1,7 @@
 //! Watches the writeback of shared mappings for two ways in which data could be lost without an error.
 //!
-//! - Writeback fails after the program has closed the file, so no system call reports it. The log and the health status report it.
+//! - Writeback fails after the program has closed the file, so no system call reports the error. The mount reports it in the log and
+//!   in the health status instead.
 //! - A program reads a file into a shared mapping. An uncached read pins the destination page. If the kernel writes back and
 //!   evicts that page meanwhile, the data lands in a page that no longer belongs to the file. After any writeback, the mount
 //!   therefore inspects the next read of each thread. If the read's buffer is in a mapping, the mount also stores the data through
@@ -20,7 +21,8 @@ use crate::api::DeviceNumber;
 
 /// How long a thread may take from pinning its buffer to sending the request.
 const PIN_TIME_MAX: Duration = Duration::from_secs(10);
-/// Like `PIN_TIME_MAX`, for asynchronous reads. If such a read is at risk, it fails, because its data cannot be stored again.
+/// Like `PIN_TIME_MAX`, for asynchronous reads. If the buffer of such a read may have been evicted, the read fails, because its data
+/// cannot be stored again.
 const ASYNC_PIN_TIME_MAX: Duration = Duration::from_secs(1);
 /// A READ or WRITE that takes this long counts as a stall if the kernel's queue is full. A stall can delay asynchronous reads whose
 /// buffers are already pinned.
@@ -83,7 +85,7 @@ pub fn record_eviction(file: FileId) {
     lock(&MAPPINGS).pages.record_eviction(file.block());
 }
 
-/// The inodes that may have lost the pinned buffer of an asynchronous read that was queued at `queued`.
+/// Returns the inodes whose evicted pages may include the pinned buffer of an asynchronous read that was queued at `queued`.
 pub fn evicted_inodes(queued: Mono) -> Vec<u64> {
     lock(&MAPPINGS).pages.evicted_inodes(queued)
 }

@@ -127,7 +127,7 @@ impl FileReader<'_> {
         let table = self.read_all(at)?;
         let mut leaves: Vec<u64> = pointers(&table).collect();
         leaves.dedup();
-        // Bound the walk. Chains are short, because they start only after the table has reached its full size.
+        // Bound the walk. Leaf chains are short, because they start only after the hash table has reached its full size.
         let mut budget = leaves.len() * 2 + 1024;
         for mut leaf in leaves {
             while leaf != 0 && budget > 0 {

@@ -118,7 +118,7 @@ fn exercise<D: Disk>(mount: &mut BlockingMount<D>) -> Result<(), BlockingOpError
 
 /// Patches a valid file system as `input` specifies. Then checks it, repairs it, or mounts and uses it.
 ///
-/// If corrupt metadata makes the code under test panic.
+/// Panics if corrupt metadata makes the code under test panic.
 pub fn fuzz(input: &[u8]) {
     static IMAGE: OnceLock<ValidImage> = OnceLock::new();
     let valid_image = IMAGE.get_or_init(build_valid_image);

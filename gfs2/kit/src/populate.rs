@@ -112,7 +112,7 @@ impl<D: Disk> TreeBuilder<'_, D> {
                 self.mount.change(&[], set)?;
             }
         }
-        // rw-rw-r--, and rw- for user 1001.
+        // An access ACL that gives mode rw-rw-r--, and rw- to user 1001.
         let mut acl = 2u32.to_le_bytes().to_vec();
         for (tag, permissions, id) in
             [(1u16, 6u16, u32::MAX), (2, 6, 1001), (4, 4, u32::MAX), (16, 6, u32::MAX), (32, 4, u32::MAX)]

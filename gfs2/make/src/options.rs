@@ -22,7 +22,8 @@ pub struct MkfsOptions {
     pub journal_mib: Option<u64>,
     /// The size of a resource group in MiB. `None` means 256, or more for very large file systems.
     pub group_mib: Option<u64>,
-    /// The device's stripe unit and stripe width in blocks. Each group starts on a stripe unit, on the next disk in turn.
+    /// The device's stripe unit and stripe width in blocks. Each resource group starts on a stripe unit boundary, and successive
+    /// groups start on successive disks.
     pub stripe: Option<(u64, u64)>,
     /// The size of each node's `quota_change` file in MiB.
     pub quota_change_mib: u64,

@@ -213,7 +213,7 @@ impl MkfsPlan {
         self.writes.push(PlannedWrite::Block(dinode.inum.addr, block));
     }
 
-    /// Allocates a file and its pointer tree. The caller adds the data blocks, which the returned tree locates.
+    /// Allocates a file and its pointer tree. The caller must write the data blocks, whose addresses are in the returned tree.
     fn allocate_file(
         &mut self,
         template: &InodeTemplate,

@@ -1,8 +1,8 @@
-//! Pointer trees for files without holes that occupy one run of blocks.
+//! Builds the pointer tree of a file that has no holes and occupies one run of blocks.
 
 use gfs2_ondisk::{Dinode, Geometry, HEADER_BYTES, MetaType};
 
-/// A run of blocks: the dinode, the levels of indirect blocks from the top, and the data.
+/// The layout of a file in one run of blocks: first the dinode, then the indirect blocks from the top level down, then the data.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PointerTree {
     pub first: u64,

@@ -14,8 +14,8 @@ use crate::node::{Node, NodeError};
 use crate::permissions::{Caller, Capability};
 use crate::safety_rules::{SafetyRule, is_enforced};
 
-/// How long requests are rechecked after a change of mode or owner. This limits how long a caller may stall between two requests of
-/// one system call.
+/// How long requests are rechecked after a change of mode or owner. The recheck covers a caller that stalls for up to this long
+/// between two requests of one system call.
 const RECHECK_PERIOD: Duration = Duration::from_secs(60);
 const SET_ID: u32 = 0o6000;
 
@@ -38,7 +38,7 @@ impl AccessMask {
 pub(crate) struct ReportedAccess {
     mode_and_owner: (u32, u32, u32),
     changed: Option<Box<AccessChange>>,
-    /// The kernel's last request for the access ACL found one.
+    /// The file had an access ACL when the kernel last requested it.
     pub has_acl: bool,
 }
 
@@ -114,8 +114,8 @@ impl Node {
             state.access.changed.as_deref().map(|changed| (*changed, state.access.has_acl))
         });
         let Some((changed, has_acl)) = changed.flatten() else { return Ok(()) };
-        // The kernel takes a program's privileges from its cached mode and owner. While invalidations keep overtaking replies, they
-        // may be outdated.
+        // The kernel takes a set-ID program's privileges from the cached mode and owner. These may be outdated for as long as
+        // invalidations keep overtaking replies.
         let may_run_as_old_owner = changed.was_set_id
             && wanted == AccessMask::EXECUTE
             && self.is_contended(file.glock(), now)

@@ -60,7 +60,8 @@ impl Node {
         let (mut totals_at, mut quotas_at) = (self.host.now(), self.host.now());
         loop {
             self.sleep(MERGE_INTERVAL).await?;
-            // An upgrade of the shared files' glocks would block users' read access to them until the failed node is fenced.
+            // Wait until failed nodes are fenced. Until then, an upgrade of the shared files' glocks would block users from reading
+            // those files.
             self.until(WaitTopic::State, || self.recovery.borrow().awaiting_fence.is_empty()).await?;
             let (now, (totals, quotas)) = (self.host.now(), self.fs.borrow().has_unmerged_changes());
             let enforces_quotas = self.is_shared() && self.fs.borrow().options().quotas == QuotaMode::On;
@@ -91,12 +92,12 @@ impl Node {
         Ok(())
     }
 
-    /// Merges the statfs changes, unless new grants are blocked. The node that blocks them may be waiting for the freeze to end,
-    /// while the freeze waits for this merge.
+    /// Merges the statfs changes, unless new grants are blocked. Waiting for a grant could then deadlock: the node that blocks grants
+    /// may be waiting for the freeze to end, while the freeze waits for this merge.
     async fn merge_unless_blocked(&self) -> Result<(), NodeError> {
         // Returns the glock that the merge lacks, if any.
         let try_merge = |fs: &mut FileSystem| {
-            // A node that is freezing or unmounting itself has already made its last change.
+            // If this node is itself freezing the file system or unmounting, it has already made its last change.
             if !fs.has_unmerged_changes().0 || self.is_frozen.get() {
                 return Ok(None);
             }

@@ -23,7 +23,7 @@ impl Node {
         if !self.is_frozen.get() {
             self.merge_quota_and_statfs().await?;
         }
-        // Merge what users changed in the meantime. No other task can run between this and the freeze.
+        // Merge the statfs changes that users made during the merge above. No other task can run between this change and the freeze.
         if !self.is_frozen.get() && self.fs.borrow().has_unmerged_changes().0 {
             self.start_change(OpContext::INTERNAL, quota::merge_statfs_changes).await?;
         }

@@ -1,8 +1,9 @@
 //! Makes appends atomic across nodes.
 //!
-//! The kernel splits a system call into several WRITE requests after 256 pages or buffers, and does not mark the last one. The node
-//! therefore keeps the glock until the call has returned. The kernel also does not pass on `RWF_APPEND`: it only sets the offset to its
-//! own `i_size`, which may be outdated. If an offset may be such a size, the node asks the host whether the caller meant to append.
+//! The kernel splits a system call into several WRITE requests after 256 pages or buffers, and does not mark the last request. The
+//! node therefore keeps the glock until the call has returned. The kernel also does not pass on `RWF_APPEND`: it only sets the offset
+//! to its own `i_size`, which may be outdated. If an offset could have come from an outdated `i_size`, the node asks the host whether
+//! the caller meant to append.
 
 use std::time::Duration;
 
@@ -15,7 +16,7 @@ use crate::node::{Node, NodeError};
 use crate::safety_rules::{SafetyRule, is_enforced};
 use crate::write::WriteOptions;
 
-/// A direct write of fewer bytes than this cannot fill a request, so it ends its system call.
+/// A direct write request of fewer bytes than this cannot be full, so it is the last request of its system call.
 const FULL_REQUEST_MIN: u64 = 256;
 /// How often to check whether a call has returned, while another node waits.
 const POLL_INTERVAL: Duration = Duration::from_micros(300);
@@ -44,14 +45,14 @@ pub enum Placement {
     Unknown,
 }
 
-/// A call that may send more requests.
+/// A write system call that may send more WRITE requests.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct OpenCall {
     call: WriteCall,
     late_requests: u32,
 }
 
-/// Keeps a file's glock on this node until it is dropped, or for [`HOLD_TIMEOUT`].
+/// Keeps a file's glock on this node until the guard is dropped. Another node waits for at most [`HOLD_TIMEOUT`].
 pub(crate) struct GlockHold<'a>(&'a Node, FileId);
 
 impl Drop for GlockHold<'_> {
@@ -71,7 +72,7 @@ impl Node {
         GlockHold(self, file)
     }
 
-    /// Whether [`WriteOptions::call`] matters for this request: it may begin or continue an append of several requests.
+    /// Whether this request needs [`WriteOptions::call`], because it may begin or continue an append that spans several requests.
     pub fn needs_write_call(&self, file: FileId, (offset, len): (u64, u64), options: &WriteOptions) -> bool {
         let is_needed = self.update_referenced(file, |state| {
             let extends = options.appends || offset.saturating_add(len) > state.size.low;
@@ -158,8 +159,8 @@ impl Node {
         Ok(true)
     }
 
-    /// Refuses a write of unknown placement if it would overwrite data at the point where the kernel believed the file to end.
-    /// The kernel has the right size afterwards, so the caller can repeat the write.
+    /// Refuses a write of unknown placement if it would overwrite data at the offset where the kernel believed the file to end.
+    /// Updates the kernel's size before refusing, so that the caller can repeat the write.
     pub(crate) async fn refuse_blind_overwrite(
         &self,
         file: FileId,

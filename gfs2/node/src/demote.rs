@@ -17,10 +17,10 @@ use crate::safety_rules::{SafetyRule, is_enforced};
 
 /// A glock that is unused for this long counts as idle.
 const GLOCK_IDLE_TIME: Duration = Duration::from_micros(500);
-/// Limits how much of its own wait a node adds to its hold time. Otherwise two busy nodes would hold the glock for longer and
-/// longer.
+/// A node extends its hold time to match how long it waited for the glock, up to this limit. Without the limit, two busy nodes would
+/// hold the glock for longer and longer.
 const WAIT_CREDIT_MAX: Duration = Duration::from_millis(20);
-/// The upper limit of the hold time that prevents ping-pong.
+/// The upper limit of a glock's hold time. The hold time keeps a glock from bouncing between nodes.
 const HOLD_TIME_MAX: Duration = Duration::from_millis(200);
 /// How long a demotion waits for operations that have pinned the glock.
 const PIN_TIMEOUT: Duration = Duration::from_millis(500);
@@ -61,8 +61,8 @@ impl Node {
         self.until(WaitTopic::Glock(glock), || !self.peek(glock, |entry| entry.has_task)).await
     }
 
-    /// Lets operations keep using a wanted glock until it is idle or its hold time expires, and at least until its cached
-    /// directory entries expire.
+    /// Lets operations keep using a glock that another node wants, until the glock is idle or its hold time expires. If the other node
+    /// wants it exclusively, first waits for the glock's cached directory entries to expire.
     async fn await_idle_or_hold_expiry(&self, glock: Glock) -> Result<(), NodeError> {
         let (topic, is_hold_expired) =
             (WaitTopic::Glock(glock), || self.peek(glock, |entry| entry.is_hold_expired));
@@ -137,7 +137,7 @@ impl Node {
         Ok(())
     }
 
-    /// Returns at a moment when nothing prevents the release of a glock whose hold time has expired.
+    /// Waits until nothing prevents the release of a glock. The glock's hold time has already expired.
     async fn await_release(&self, glock: Glock) -> Result<(), NodeError> {
         let may_release = || self.peek(glock, |entry| entry.requested.is_none() && !entry.is_sticky);
         loop {
@@ -151,7 +151,7 @@ impl Node {
         }
     }
 
-    /// Flushes everything in memory that needs a higher mode of the glock than `to`.
+    /// Flushes all cached state that this node may not keep once the glock is demoted to `to`.
     async fn flush_for_demote(&self, glock: Glock, to: Option<GlockMode>) -> Result<(), NodeError> {
         match glock {
             // After a thaw, this node continues to make changes.

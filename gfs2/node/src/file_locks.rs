@@ -21,7 +21,7 @@ use crate::safety_rules::{SafetyRule, is_enforced};
 const VERSION: u8 = 1;
 /// The maximum number of locks that one node holds on one file.
 const RANGES_MAX: usize = 1 << 16;
-/// The maximum number of one file's locks in a message. No further file is added to a message that has this many locks, so a
+/// The maximum number of locks of one file in a message. Files are added to a message until it has at least this many locks, so a
 /// message needs space for twice as many.
 const MESSAGE_RANGES_MAX: usize = 1024;
 
@@ -64,11 +64,11 @@ enum FileLockMessage {
     CleanupNeeded,
 }
 
-/// The next part of a lock list that is too long for one message. It follows an empty [`FileLockMessage::Locks`] in the same
-/// message, where older releases ignore it.
+/// The next part of a lock list that is too long for one message. It is appended to an empty [`FileLockMessage::Locks`], so older
+/// releases ignore it.
 ///
-/// Every part but the last ends with [`placeholders`] for the rest, which the next part replaces. So a node that knows only the
-/// first parts refuses too many locks, and never too few.
+/// Every part but the last ends with [`placeholders`] that cover the remaining locks. The next part replaces the placeholders. A node
+/// that has received only the first parts may therefore refuse a lock unnecessarily, but never grants a conflicting one.
 #[derive(Debug, Serialize, Deserialize)]
 struct Continuation {
     file: u64,
@@ -77,7 +77,7 @@ struct Continuation {
     ranges: Vec<RangeLock>,
 }
 
-/// For fcntl and for flock, one lock that conflicts with everything that `ranges` conflict with.
+/// Returns at most one fcntl lock and one flock lock. Together they conflict with every lock that `ranges` conflict with.
 fn placeholders(ranges: &[RangeLock]) -> impl Iterator<Item = RangeLock> {
     let join = |merged: RangeLock, next: RangeLock| RangeLock {
         start: merged.start.min(next.start),
@@ -167,7 +167,8 @@ impl FileLocks {
 }
 
 impl FileLockTable {
-    /// The messages for some of the unpublished files, with their numbers. `last_sent` counts all of them immediately.
+    /// Builds the messages for some of the unpublished files, and returns them with their numbers. Advances `last_sent` past all of
+    /// these messages before they are sent.
     fn next_messages(&mut self) -> Vec<(u64, Vec<u8>)> {
         let (mut files, mut continuations, mut count) = (Vec::new(), Vec::new(), 0);
         while let Some(file) = (count < MESSAGE_RANGES_MAX).then(|| self.unpublished.pop_first()).flatten() {
@@ -264,7 +265,7 @@ pub fn fuzz(bytes: &[u8]) {
 }
 
 impl Node {
-    /// Returns at a moment when this node holds the glock that lets it decide a file's locks.
+    /// Waits until this node holds the file's [`Glock::Ranges`] exclusively, which allows it to grant locks on the file.
     async fn acquire_ranges_glock(&self, file: FileId) -> Result<(), NodeError> {
         let glock = Glock::Ranges(file.0);
         let missing_glock = || OpError::Lock(glock, GlockMode::Exclusive);
@@ -444,7 +445,8 @@ impl Node {
 
     pub(crate) fn handle_broadcast(&self, from: NodeId, bytes: &[u8]) {
         match decode(bytes) {
-            // Sessions in the lockspace that are not mounts prefix their messages with number 0.
+            // Sessions that are not mounts also broadcast in this lockspace. Their messages start with a lock list that has message
+            // number 0.
             Some((FileLockMessage::Locks(0, _), _)) => {}
             Some((FileLockMessage::Locks(number, _), _)) if Some(from) == self.settings.node => {
                 self.ranges.borrow_mut().last_delivered = number;

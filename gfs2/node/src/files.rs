@@ -75,7 +75,7 @@ impl Node {
             .await
     }
 
-    /// Updates atime, but only if that takes no glock from another node and needs no waiting.
+    /// Updates atime, unless the update would have to wait or take a glock from another node.
     pub fn touch_atime(&self, file: FileId) {
         let (now, (atime, directory_atime)) = (self.host.time(), self.atime.get());
         if atime == Atime::Never || self.settings.is_read_only || !self.holds_glock_exclusively(file.glock())
@@ -154,8 +154,8 @@ impl Node {
         }
     }
 
-    /// Reads up to `len` bytes. `is_cached` means that they go into the page cache. The caller must pass them on before it awaits
-    /// anything.
+    /// Reads up to `len` bytes. `is_cached` means that the data goes into the kernel's page cache. The caller must pass the data on
+    /// before it awaits anything else.
     pub async fn read(
         &self,
         file: FileId,
@@ -294,7 +294,8 @@ impl Node {
         self.change(OpContext::default(), set).await
     }
 
-    /// Returns when a file is on stable storage. Other nodes' changes already are, because those nodes have released the glock.
+    /// Returns when this node's changes to a file are on stable storage. Other nodes' changes are already on stable storage, because
+    /// those nodes have released the glock.
     pub async fn sync(&self, file: FileId, is_content: bool) -> Result<(), NodeError> {
         let (dirtied, done) = {
             let fs = self.fs.borrow();

@@ -21,7 +21,7 @@ const CONTENTION_WINDOW: Duration = Duration::from_secs(5);
 pub(crate) struct GlockEntry {
     /// The mode granted by the lock manager.
     pub held: Option<GlockMode>,
-    /// Operations may use the glock, because no journal has any of its blocks to replay.
+    /// Operations may use the glock, because none of the blocks that it protects are waiting for a journal replay.
     pub is_usable: bool,
     /// The pending request's mode, and when it was sent.
     pub requested: Option<(GlockMode, Mono)>,
@@ -49,7 +49,7 @@ pub(crate) struct GlockEntry {
     pub last_wait: Duration,
     /// How often the glock has moved to another node, and when it last did.
     pub migrations: (u32, Mono),
-    /// Until when the kernel may use cached entries of this directory.
+    /// The time until which the kernel may use cached entries of this directory.
     pub dentry_lease_until: Mono,
     pub value: Option<GlockValue>,
     /// Changes whenever the glock's inode may have been freed.
@@ -68,7 +68,7 @@ pub(crate) fn is_cached(glock: Glock) -> bool {
     matches!(glock, Glock::Inode(_) | Glock::Group(_) | Glock::Freeze | Glock::Owners | Glock::Ranges(_))
 }
 
-/// The glocks that one operation keeps while it waits for more. A demotion waits for them only for a limited time.
+/// The glocks that one operation has pinned while it waits for more. A demotion waits only a limited time for a pinned glock.
 pub(crate) struct PinnedGlocks<'a> {
     node: &'a Node,
     pinned: Vec<Glock>,
@@ -140,7 +140,7 @@ impl Node {
         let GlockEntry { held, requested, is_usable, is_hold_expired, .. } =
             self.peek(glock, GlockEntry::clone);
         if held < Some(mode) && requested.is_none() && !is_hold_expired {
-            // Upgrade with a try request, because two nodes that both waited while holding the glock shared would deadlock.
+            // Upgrade with a try request. If two nodes held the glock shared and both waited for an upgrade, they would deadlock.
             self.request_glock(
                 glock,
                 mode,
@@ -203,7 +203,8 @@ impl Node {
         waited.map(drop)
     }
 
-    /// Runs an operation. If it writes back pages of a glock that is being released, it may still use that glock.
+    /// Runs an operation. If `glock` is being released and the kernel is writing back its pages, the operation may still use that
+    /// glock.
     pub(crate) fn with_writeback_glock<T>(
         &self,
         glock: Option<Glock>,
@@ -330,7 +331,8 @@ impl Node {
         self.until(WaitTopic::Glock(glock), || self.peek(glock, |entry| entry.drops == 0)).await
     }
 
-    /// Changes the value of an exclusively held glock whose inode was freed, so that nodes that knew the inode check the bitmap.
+    /// Changes the value block of an exclusively held glock after its inode was freed. Nodes that still reference the inode then check
+    /// the bitmap.
     pub(crate) fn mark_freed_in_lvb(&self, glock: Glock) {
         if self.is_shared() && is_enforced(SafetyRule::SignalFreed) {
             let (value, era) = (self.unique_glock_value(), self.next_number());

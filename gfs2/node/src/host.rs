@@ -45,8 +45,8 @@ pub enum NodeEvent {
     AwaitingFence(Vec<NodeId>),
     /// A node has left or was fenced. Reported before any of its glocks is granted.
     Fenced(NodeId),
-    /// A node's broadcast. If the sender releases a glock after it has received its own broadcast, the broadcast is delivered
-    /// before that glock is granted.
+    /// A node's broadcast. If the sender releases a glock after receiving its own broadcast, other nodes receive the broadcast before
+    /// they are granted that glock.
     Broadcast(NodeId, Vec<u8>),
     /// This node has lost all of its glocks.
     GlocksLost,
@@ -91,8 +91,8 @@ pub trait NodeHost {
     fn invalidate_pages(&self, number: u64, file: FileId, ranges: Vec<Range<u64>>);
     /// Raises the kernel's size of a file to at least `size`. This does not wait for requests in flight.
     fn grow_size(&self, number: u64, file: FileId, size: u64);
-    /// Makes the kernel request a file's attributes until it applies a reply. This is the only way to reduce its size, and it
-    /// needs a `thread` that has a descriptor of the file.
+    /// Makes the kernel request a file's attributes until it applies a reply. This is the only way to reduce the kernel's size of the
+    /// file. `thread` must have a descriptor of the file.
     fn reload_size(&self, number: u64, file: FileId, thread: u32);
     /// Whether a system call is known to have returned. The node polls this until it returns true.
     fn has_returned(&self, call: WriteCall) -> bool;

@@ -1,5 +1,5 @@
-//! The files that the kernel references. Their IDs derive from the disk, and the kernel keeps using an ID after another node has
-//! freed the file.
+//! Tracks the files that the kernel references. A file's ID is derived from its on-disk inode. The kernel keeps using the ID even
+//! after another node has freed the file.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -60,7 +60,7 @@ pub(crate) struct ReferencedInode {
     pub may_reopen: bool,
     /// No other node can have the file open, because this node created it and has held its glock since.
     pub is_private: bool,
-    /// The glock of the directory whose entry for this file the kernel last cached, and when it did.
+    /// The glock of the directory in which the kernel last cached an entry for this file, and the time when the entry was cached.
     pub dentry_lease: Option<(Glock, Mono)>,
     pub opens: u32,
     /// How many of the opens allow writable mappings.
@@ -69,7 +69,7 @@ pub(crate) struct ReferencedInode {
     pub has_pages: bool,
     /// Pages that the kernel has locked for requests, by request number.
     pub locked_pages: Vec<(u64, Range<u64>)>,
-    /// Bytes that uncached writes have changed while the kernel may still have older pages of them, by request number.
+    /// The byte ranges of uncached writes, by request number. The kernel may still have outdated pages for these ranges.
     pub bypassed: Vec<(u64, Range<u64>)>,
     pub size: KernelSize,
     pub access: ReportedAccess,
@@ -85,7 +85,7 @@ pub(crate) struct InodeTable {
     pub invalidations: BTreeMap<u64, FileId>,
     /// Size notifications in flight, by number, with their outcome once it is known.
     pub resizes: BTreeMap<u64, Option<bool>>,
-    /// Blocks of holes that the kernel has cached and that a mapping may have dirtied.
+    /// For each file, the number of hole blocks that the kernel has cached and that a mapping may have dirtied.
     pub cached_hole_blocks: BTreeMap<FileId, u64>,
 }
 
@@ -121,8 +121,8 @@ impl Node {
             .collect()
     }
 
-    /// Reads a file's inode after checking that the file still exists. Every operation calls this first, because a freed dinode
-    /// looks unchanged.
+    /// Reads a file's inode after checking that the file still exists. Every operation calls this first, because the dinode itself
+    /// does not show that it has been freed.
     pub(crate) fn inode(&self, view: &dyn BlockView, file: FileId) -> OpResult<Dinode> {
         let (fs, at) = (view.file_system(), file.block());
         let stale = OpError::Refused(UserError::Stale);

@@ -1,7 +1,8 @@
 //! Invalidates the kernel's caches of files and directory entries before a glock is released.
 //!
-//! Attributes are invalidated immediately. Page invalidation waits for each locked page, and a page stays locked while its
-//! request waits for the glock's next grant. Such a page holds no stale data, so a second call invalidates the ranges around it.
+//! Attributes are invalidated immediately. Page invalidation waits for each locked page, and a page stays locked while its request
+//! waits for the glock's next grant. Such a page holds no stale data, so the node starts a second invalidation that skips the locked
+//! pages.
 //!
 //! Invalidating a directory entry needs the kernel's lock on the directory, which a process may hold while it waits for the
 //! directory's glock. Entries are therefore cached only for a short time, and the node waits for them to expire.
@@ -52,9 +53,9 @@ fn pages_of(bytes: Range<u64>) -> Range<u64> {
 impl Node {
     /// How long the kernel may cache an entry that was just found in `directory`.
     ///
-    /// While the entry is cached, the kernel checks chmod(2) and the sticky bit against the owner from the lookup, without a
-    /// request. A directory's own glock protects its cached owner. For a file, [`Glock::Owners`] does so instead of the file's
-    /// glock, because every writer would otherwise have to wait after another node's lookup. See [`Node::await_owner_cache_expiry`].
+    /// While the entry is cached, the kernel sends no request to check chmod(2) and the sticky bit: it uses the owner from the lookup.
+    /// A directory's own glock protects its cached owner. A file's cached owner is protected by [`Glock::Owners`]. With the file's own
+    /// glock, every writer would have to wait after another node's lookup. See [`Node::await_owner_cache_expiry`].
     pub(crate) fn grant_dentry_lease(&self, directory: FileId, inode: &Dinode) -> Option<Duration> {
         let now = self.is_shared().then(|| self.host.now())?;
         let owner_glock = if inode.is_directory() { Glock::Inode(inode.inum.addr) } else { Glock::Owners };
@@ -86,9 +87,9 @@ impl Node {
         }
     }
 
-    /// Whether the kernel may have reached a file through an entry that another node has changed. This happens if the entry's
-    /// timeout started late because its process was not scheduled. Returns true only once per entry. The lookup that follows is not
-    /// cached, so it does not count.
+    /// Whether the kernel may have reached a file through an entry that another node has changed. This happens if the entry's timeout
+    /// started late because the calling process was not scheduled. Returns true only once per entry. The repeated lookup does not make
+    /// it return true again, because that lookup is not cached.
     pub(crate) fn may_have_stale_dentry(&self, file: FileId) -> bool {
         let Some(Some((directory, since))) = self.update_referenced(file, |state| state.dentry_lease) else {
             return false;
@@ -99,9 +100,9 @@ impl Node {
         may_be_stale
     }
 
-    /// Returns when no other node's kernel can still use a file's previous owner. That is the case once the entries cached before
-    /// this node got the glock have expired, or once no other node caches entries. So only the first of many changes waits,
-    /// briefly, and none waits for a failed node.
+    /// Waits until no other node's kernel can still use a file's previous owner. The wait ends when the entries that were cached
+    /// before this node got the glock have expired, or when no other node caches entries. In a series of owner changes, only the first
+    /// one waits, and only briefly. No change waits for a failed node.
     pub(crate) async fn await_owner_cache_expiry(&self, file: FileId) -> Result<(), NodeError> {
         let is_private = self.update_referenced(file, |state| state.is_private) == Some(true);
         let expires_at = self.peek(file.glock(), |entry| entry.since) + DENTRY_EXPIRY;
@@ -154,7 +155,7 @@ impl Node {
         }
     }
 
-    /// Invalidates everything that the kernel caches of the inode at `at` and that needs a higher mode than `to`.
+    /// Invalidates the parts of the kernel's cache of the inode at `at` that may not remain once the glock is demoted to `to`.
     pub(crate) async fn invalidate_kernel_cache(
         &self,
         at: u64,

@@ -1,4 +1,5 @@
-//! Runs commits and checkpoints. At most one of each is in flight, and all waiting tasks share it.
+//! Runs commits and checkpoints. At most one commit and one checkpoint are in flight, and each serves all tasks that are waiting for
+//! one.
 
 use std::cell::Cell;
 
@@ -12,7 +13,7 @@ use crate::safety_rules::{SafetyRule, is_enforced};
 pub(crate) struct JournalState {
     is_committing: Cell<bool>,
     is_checkpointing: Cell<bool>,
-    /// The last commit that contains more than the timestamps of overwritten data.
+    /// The last commit that fdatasync needs, because it contains more than the timestamps of overwritten data.
     last_structural_commit: Cell<u64>,
     /// The journal's background task has been woken by a change, and commits periodically until the file system is idle.
     is_timer_armed: Cell<bool>,
@@ -27,7 +28,7 @@ impl Node {
         }
     }
 
-    /// Records a change that is needed to find file data again, so that fdatasync must commit it.
+    /// Records that the latest change is needed to read file data back, so fdatasync must commit it.
     pub(crate) fn mark_datasync_needed(&self) {
         self.journal.last_structural_commit.set(self.fs.borrow().newest());
     }

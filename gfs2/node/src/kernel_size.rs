@@ -5,8 +5,8 @@
 //!   was built. The caller, such as `lseek(SEEK_END)`, then continues with the old size.
 //! - Page faults, writeback, splice, `copy_file_range`, AIO, append offsets and `SEEK_END` locks use `i_size` without asking.
 //!
-//! So the node tracks bounds of `i_size` and pushes the size itself: before it answers a request for an open file, and shortly after
-//! another node took the glock of an open file.
+//! The node therefore tracks a lower and an upper bound of `i_size`, and pushes the size to the kernel itself. It does so before it
+//! replies to a request for an open file, and shortly after another node has taken the glock of an open file.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -20,9 +20,9 @@ use crate::inode_table::FileId;
 use crate::node::{Node, NodeError};
 use crate::safety_rules::{SafetyRule, is_enforced};
 
-/// How long after losing the glock of an open file the node fetches the size again. Each fetch costs the writer a journal flush.
+/// The delay between losing the glock of an open file and fetching its size again. Each fetch costs the writer a journal flush.
 const REFRESH_DELAY: Duration = Duration::from_millis(25);
-/// How long a write may take from reading `i_size` to arriving at the node.
+/// The maximum time from when the kernel reads `i_size` for a write until the write arrives at the node.
 const REQUEST_DELAY_MAX: Duration = Duration::from_secs(1);
 /// The maximum number of earlier sizes that are remembered for one file.
 const FORMER_SIZES_MAX: usize = 256;
@@ -38,9 +38,9 @@ pub(crate) struct KernelSize {
     actual: u64,
     /// Counts the times that `actual` decreased.
     shrink_count: u64,
-    /// If the next write may carry an outdated `i_size` as its offset: the lowest such offset.
+    /// The lowest offset that the next write may have taken from an outdated `i_size`. `None` if the offset cannot be outdated.
     stale_floor: Option<u64>,
-    /// Earlier sizes that the kernel may have had, and until when a write may carry them as its offset.
+    /// Earlier sizes that the kernel may have had, each with the time until which a write may carry that size as its offset.
     former_sizes: VecDeque<(u64, Mono)>,
     is_refresh_scheduled: bool,
     /// A thread that recently had a descriptor of the file.
@@ -136,7 +136,7 @@ impl Node {
 
     /// The attributes for a GETATTR reply to `thread`, and whether the kernel may cache them.
     ///
-    /// If the file is open, the kernel has its size when this returns, even if it discards the reply.
+    /// If the file is open, the kernel has the file's size when this returns, even if the kernel then discards the reply.
     pub async fn getattr(&self, file: FileId, thread: u32) -> Result<(Dinode, bool), NodeError> {
         let inode = self.stat(file).await?;
         self.report(&inode);

@@ -1,9 +1,9 @@
 //! Space for shared writable mappings.
 //!
-//! FUSE does not tell the file system when a program dirties a mapped page, and writeback cannot signal that program. The only moment
-//! to refuse is the page fault that reads a hole. The node counts the hole blocks that the kernel has cached. If they might exceed
-//! the free space, the node makes the kernel write those pages back, and fails the fault (SIGBUS) if the new pages still do not
-//! fit.
+//! FUSE does not tell the file system when a program dirties a mapped page, and writeback cannot signal that program. The only chance
+//! to report a lack of space is the page fault that reads a hole. The node counts the hole blocks that the kernel has cached. If these
+//! blocks might exceed the free space, the node makes the kernel write their pages back. If the new pages still do not fit, the node
+//! fails the fault (SIGBUS).
 
 use gfs2_core::file_data::{self, DataLocation};
 use gfs2_core::{BlockView, FsChange, OpResult, QuotaMode, UserError, quota};
@@ -45,8 +45,8 @@ impl Node {
         Ok(available)
     }
 
-    /// Fails if the holes that a fault reads could not be allocated at writeback. It allocates nothing, because the program may only
-    /// read them. `is_read_call` is called before a refusal, because a read(2) of holes needs no space.
+    /// Fails if there would be no space at writeback for the holes that a fault reads. Allocates nothing, because the program might
+    /// never write to the holes. Calls `is_read_call` before refusing, because a read(2) of holes needs no space.
     pub async fn admit_fault(
         &self,
         file: FileId,

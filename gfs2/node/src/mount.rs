@@ -231,7 +231,8 @@ impl Node {
         !journals.is_empty()
     }
 
-    /// Returns when no other node would use one of this node's glocks before its journal is replayed.
+    /// Releases the journal glocks and runs a recovery barrier. When this returns, no other node will use one of this node's glocks
+    /// before this node's journal is replayed.
     async fn hand_over_journals(&self) {
         let had_any = self.drop_journals().await;
         self.drop_glock_and_wait(Glock::Live).await;
@@ -246,7 +247,8 @@ impl Node {
         self.wait(WaitTopic::State, || self.recovery.borrow().has_left).await;
     }
 
-    /// Makes the kernel write back the dirty pages of all open files. `sync` does not reach them, and [`Node::close`] would lose them.
+    /// Makes the kernel write back the dirty pages of all open files. `sync` does not write these pages, and [`Node::close`] would
+    /// lose them.
     pub async fn write_back_mappings(&self) -> Result<(), NodeError> {
         let open: Vec<_> = self
             .files
@@ -291,8 +293,8 @@ impl Node {
         }
         let Some(jid) = self.recovery.borrow().jid else { return self.check_mounted() };
         self.commit().await?;
-        // If the cleanup could block on a fence or a thaw, leave it to other nodes. They find the work in the bitmaps and in this
-        // node's files.
+        // If the cleanup might have to wait for a fence or a thaw, leave it to other nodes. They find the remaining work in the
+        // bitmaps and in this node's per-node files.
         let could_block = || {
             let is_frozen = self.peek(Glock::Freeze, |entry| entry.held.is_none() && entry.migrations.0 > 0);
             !self.recovery.borrow().awaiting_fence.is_empty() || is_frozen && self.fs.borrow().is_clean()

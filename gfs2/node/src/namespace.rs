@@ -14,7 +14,8 @@ use crate::node::{Node, NodeError};
 use crate::retry::OpContext;
 use crate::safety_rules::{SafetyRule, is_enforced};
 
-/// How long a listing waits for the glocks of its files. The attributes of a file whose glock is late need a separate request.
+/// How long a listing waits for the glocks of its files. If a file's glock is not granted in time, the kernel needs a separate request
+/// for that file's attributes.
 const READDIR_GLOCK_TIMEOUT: Duration = Duration::from_millis(20);
 const SETUID: u32 = 0o4000;
 /// The maximum time between two removals of one streak.

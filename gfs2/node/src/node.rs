@@ -71,7 +71,7 @@ pub struct NodeOptions {
     pub commit: Duration,
     /// How long this node's statfs changes may remain invisible to other nodes.
     pub statfs_quantum: Duration,
-    /// How long this node's changes to quotas that are far from their limits may remain invisible to other nodes.
+    /// How long this node's quota changes may remain invisible to other nodes, if those quotas are far from their limits.
     pub quota_quantum: Duration,
     /// The size of the metadata cache in bytes, excluding blocks that the journal still needs.
     pub cached_bytes: usize,

@@ -1,7 +1,7 @@
 //! Decides which node frees an unlinked inode, and when.
 //!
-//! Before a node releases the glock of a file that it has open, it takes [`Glock::Open`] shared. A node that wants to free the
-//! file requests that glock exclusively, and gets it when the last other node has closed the file or is fenced. Inodes that a
+//! Before a node releases the inode glock of a file that it has open, it takes [`Glock::Open`] shared. A node that wants to free the
+//! file requests `Open` exclusively. The request is granted when every other node has closed the file or is fenced. Inodes that a
 //! departed node had not freed are found in the bitmaps.
 
 use std::cell::{Cell, RefCell};
@@ -103,8 +103,8 @@ impl Node {
         if self.is_shared() && !is_private {
             let window = UNLINK_BATCH_WINDOW.as_nanos() as u64;
             self.sleep(Duration::from_nanos(window - self.host.now().as_nanos() % window)).await?;
-            // Take the inode's glock first. A node that has the file open takes `Open` as it releases that glock, and no node can
-            // open the file afterwards.
+            // Take the inode's glock first. A node that has the file open takes `Open` before it releases the inode's glock, and no
+            // node can open the file afterwards.
             let is_linked = |change: &mut FsChange<'_>| {
                 change.require_exclusive(file.glock())?;
                 Ok(self.inode(change, file)?.links > 0)

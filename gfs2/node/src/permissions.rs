@@ -76,7 +76,8 @@ impl Node {
         )
     }
 
-    /// Refuses new flags that the caller may not set. Root needs the capability too, as on other file systems.
+    /// Refuses new flags that the caller may not set. As on other file systems, even root needs CAP_LINUX_IMMUTABLE to change the
+    /// immutable and append-only flags.
     pub(crate) fn check_flags_permitted(
         &self,
         caller: &dyn Caller,

@@ -1,13 +1,13 @@
 //! Recovers the journals of departed nodes.
 //!
-//! A node holds the glock of its journal. Whenever a node may have gone, every other node stops using new grants and runs a
-//! recovery *round*: while holding [`Glock::Control`], it tries the journals' glocks, and replays each journal that it gets.
-//! Glocks that it already held stay in use, because no other journal contains their blocks. Control's value block records which
-//! journals have been taken since they were last found clean.
+//! Each node holds the glock of its own journal. Whenever a node may have gone, every other node stops using new grants and runs a
+//! recovery *round*. In a round, the node holds [`Glock::Control`], tries to lock each journal, and replays the journals that it could
+//! lock. The glocks that the node already held stay in use, because no other journal contains their blocks. Control's value block
+//! records which journals have been taken since they were last found clean.
 //!
-//! The cluster reports a node's departure. A node that withdraws but stays in the cluster, mounts, or adds resource groups runs a
-//! *recovery barrier* instead: it takes [`Glock::Live`] exclusively. Every other node releases that glock only after it has stopped
-//! using new grants in the same way.
+//! The cluster reports when a node departs. A node runs a *recovery barrier* instead when it mounts, adds resource groups, or
+//! withdraws without leaving the cluster. To run the barrier, it takes [`Glock::Live`] exclusively. Every other node releases that
+//! glock only after it has stopped using new grants, as it does after a departure.
 
 use base::{Mono, NodeId};
 use gfs2_core::{Glock, GlockMode, quota};
@@ -22,7 +22,7 @@ use crate::node::{Node, NodeError};
 use crate::retry::OpContext;
 use crate::safety_rules::{SafetyRule, is_enforced};
 
-/// The first byte of Control's value. One bit follows for each journal, as far as they fit.
+/// The first byte of Control's value. The remaining bytes hold one bit per journal, for as many journals as fit.
 const VERSION: u8 = 1;
 
 #[derive(Debug, Default)]
@@ -223,8 +223,8 @@ impl Node {
     /// to clean up after their nodes. Returns `None` if a spectator found a journal that needs replay, which only other nodes can
     /// do.
     pub(crate) async fn run_recovery_round(&self, checks_all: bool) -> Result<Option<Vec<usize>>, NodeError> {
-        // This can fail if a node crashed while adding groups and left the rindex partly written. That node's journal is among
-        // the known ones.
+        // The reload can fail if a node crashed while adding groups and left the rindex partly written. The round can still replay
+        // that node's journal, because the journal is already known.
         let reloaded = self.reload_system_files().await;
         let (mut locked_journals, mut is_complete) = (Vec::new(), true);
         let (journals, own_jid) = (self.fs.borrow().system().journals.len(), self.recovery.borrow().jid);
@@ -237,8 +237,8 @@ impl Node {
                 continue;
             }
             let needs_cleanup = self.recover(jid).await?;
-            // A spectator never marks a journal as clean, because nobody has checked that it reads the same device as the nodes
-            // that mounted after it.
+            // A spectator never marks a journal as clean, because nobody has checked that the spectator uses the same device as the
+            // nodes that mounted later.
             if needs_cleanup || !self.settings.is_spectator {
                 self.set_journal_needs_check(jid, needs_cleanup);
             }
@@ -272,8 +272,8 @@ impl Node {
         });
     }
 
-    /// Schedules cleanup after a node that unmounted and left work. Its journal is clean, so this waits for pending fences
-    /// instead of making grants wait for them.
+    /// Schedules the cleanup work that an unmounted node has left. That node's journal is clean, so the cleanup first waits for
+    /// pending fences. Otherwise new grants would be blocked until those fences complete.
     pub(crate) fn schedule_node_cleanup(&self) {
         self.start(async |node| {
             if node.until(WaitTopic::State, || node.recovery.borrow().awaiting_fence.is_empty()).await.is_ok()
@@ -307,8 +307,8 @@ impl Node {
         self.sweep_unlinked_inodes().await
     }
 
-    /// Runs `work` with Control held and no other round running, at a time when every refused glock has a live holder. While a
-    /// node awaits fencing, a glock may be refused only because that node might have held it.
+    /// Runs `work` with Control held, while no other round is running and no node awaits fencing. Every glock that `work` is refused
+    /// then has a live holder. While a node awaits fencing, a glock may be refused merely because that node might have held it.
     pub(crate) async fn with_recovery_quiesced(
         &self,
         mut work: impl AsyncFnMut() -> Result<bool, NodeError>,

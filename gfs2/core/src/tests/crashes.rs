@@ -31,7 +31,7 @@ enum Mutation {
 struct VolatileDisk<'a> {
     size: u64,
     cache: SparseBytes,
-    /// The persisted data, and the sectors that may or may not have been persisted.
+    /// The persisted data, and the unflushed sectors, which may or may not survive a power cut.
     storage: &'a RefCell<VolatileDiskState>,
 }
 

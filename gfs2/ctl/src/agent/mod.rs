@@ -57,8 +57,8 @@ fn run_action(action: &str, t: &mut Terminal<'_>) -> Result<OcfCode, OcfError> {
     }
 }
 
-/// Whether the resource is a GFS2 file system. If no type is configured, the current mount decides, even while it is being
-/// unmounted. If nothing is mounted before a start, the device's content decides.
+/// Whether the resource is a GFS2 file system. If no type is configured, the type of the current mount is used, even while that mount
+/// is being unmounted. If nothing is mounted, a start or a validation detects the type from the device's content.
 fn is_gfs2(p: &Parameters, is_before_start: bool, t: &Terminal<'_>) -> Result<bool, OcfError> {
     if p.is_bind() || !["", "auto"].contains(&p.kind.as_str()) {
         return Ok(!p.is_bind() && ["gfs2", TYPE].contains(&p.kind.as_str()));
@@ -126,7 +126,8 @@ fn monitor(p: &Parameters, t: &Terminal<'_>) -> Result<OcfCode, OcfError> {
             OpenSuperblock::open(t, &p.device, DeviceAccess::Inspect)
                 .map_err(|reason| generic(format!("{reason:#}")))?,
         ),
-        // A write would block until the thaw, and a freeze for a backup is not a failure.
+        // Skip the write check while the file system is frozen. The write would block until the thaw, and a freeze for a backup is not
+        // a failure.
         20 if mount.mount_state() != Some(MountState::Frozen) => check_write_and_read(&p.status_file)?,
         _ => {}
     }

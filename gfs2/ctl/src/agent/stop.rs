@@ -63,7 +63,7 @@ pub fn stop(p: &Parameters, t: &mut Terminal<'_>) -> Result<OcfCode, OcfError> {
                 let mounts = blocking_entries(&p.directory, number)?;
                 let result = unmount(&mounts, p.kills_users && is_grace_over);
                 if !mounts.is_empty() && mount_table()?.iter().all(|entry| !mounts.contains(entry)) {
-                    // A withdrawn file system is unmounted even though closing it fails.
+                    // If the file system is withdrawn, closing it fails but the unmount still takes effect, so only print the error.
                     result.unwrap_or_else(|OcfError(_, reason)| t.print_stderr(&format!("{reason}\n")));
                     continue;
                 }

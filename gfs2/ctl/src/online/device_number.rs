@@ -1,8 +1,8 @@
 //! Mounts a file system with a chosen device number, because file servers such as NFS put the device number into their file
 //! handles.
 //!
-//! The kernel gives the lowest free number to each file system that has no block device. Empty tmpfs mounts therefore occupy all
-//! lower numbers until the mount is done.
+//! The kernel gives the lowest free number to each file system that has no block device. This module therefore occupies all lower
+//! numbers with empty tmpfs mounts until the real mount exists.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -12,7 +12,8 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// The highest minor number that can be requested. Occupying each lower number takes one file descriptor.
 pub const MINOR_MAX: u32 = 4000;
-/// Retries are needed because another process may mount or unmount something in between.
+/// The maximum number of mount attempts. An attempt can get the wrong number if another process mounts or unmounts something at the
+/// same time.
 const MOUNT_ATTEMPTS_MAX: u32 = 8;
 
 fn mount_empty_tmpfs() -> io::Result<(OwnedFd, u32)> {

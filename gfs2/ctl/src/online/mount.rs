@@ -22,7 +22,7 @@ pub const USAGE: i32 = 1;
 const FAILED: i32 = 32;
 /// The kernel's readahead in KiB, which equals the size of one FUSE request.
 const READ_AHEAD: &str = "1024";
-/// The number of seconds after which a wait is reported.
+/// How many seconds the mount may wait before the command prints the reason.
 const WAIT_REPORT_SECONDS: u32 = 3;
 
 const HELP: &str = "Usage: mount.gfs2 DEVICE DIRECTORY [-fnrsvw] [-o OPTION,...]
@@ -72,8 +72,8 @@ fn has_selinux() -> bool {
         && std::fs::read("/proc/self/attr/current").is_ok_and(|label| label.contains(&b':'))
 }
 
-/// Finds a mount point of the root of the file system with device number `number`. Returns `None` if `path` already is such a mount
-/// point.
+/// Finds a mount point that shows the root directory of the file system with device number `number`. Returns `None` if that root
+/// directory is already mounted at `path`.
 fn other_mount_point(number: DeviceNumber, path: &Path) -> Option<Gfs2MountPoint> {
     let all = crate::mounts::all().ok()?;
     let is_visible =

@@ -7,13 +7,13 @@ use rustix::mount::MountAttrFlags as Attributes;
 use self::OptionEffect::{Flag, Ignored, Rejected, Value, Warning};
 use super::device_number::MINOR_MAX;
 
-/// What an option does. A name that ends with `=` takes a value.
+/// What an option does. In `OPTIONS`, a name that ends with `=` takes a value.
 enum OptionEffect {
     Flag(fn(&mut ParsedMountOptions)),
     Value(fn(&mut ParsedMountOptions, &str) -> anyhow::Result<()>),
     /// The option is accepted silently, because programs cannot tell the difference.
     Ignored,
-    /// The option has no effect, and the actual behaviour is at least as safe.
+    /// The option has no effect and causes a warning. The actual behaviour is at least as safe as the requested one.
     Warning(&'static str),
     Rejected(&'static str),
 }
@@ -23,7 +23,7 @@ const NOSUID: Attributes = Attributes::MOUNT_ATTR_NOSUID;
 const NOEXEC: Attributes = Attributes::MOUNT_ATTR_NOEXEC;
 const NOSYMFOLLOW: Attributes = Attributes::MOUNT_ATTR_NOSYMFOLLOW;
 
-/// Names are separated by spaces. The first match counts.
+/// The known options. Each entry has one or more names, separated by spaces. The first matching entry applies.
 const OPTIONS: &[(&str, OptionEffect)] = &[
     ("remount", Flag(|o| o.is_remount = true)),
     ("ro", Flag(|o| o.request.ro = true)),
@@ -224,8 +224,8 @@ impl ParsedMountOptions {
     /// The first option that differs from `old` but cannot change while the file system is mounted. `minor` is the mount's current
     /// minor device number.
     pub fn changed_immutable_option(&self, old: &MountRequest, minor: u32) -> Option<&'static str> {
-        // This pattern has no `..`, so that a new option does not compile until it is listed here. Compare it below, unless a
-        // remount may change it.
+        // This pattern has no `..`, so that a new option does not compile until it is listed here. Also add the new option to
+        // `differences`, unless a remount may change it.
         let MountRequest {
             device: _,
             path: _,

@@ -9,7 +9,7 @@ use tool::{ExitError, ParsedArgs, Terminal};
 use super::mount_point::Gfs2MountPoint;
 use crate::cli_common;
 
-/// How long to wait for other nodes with quota=on to merge their changes, which they do every second.
+/// How long to wait for other nodes to merge their usage changes. Nodes mounted with quota=on merge every second.
 const QUOTA_MERGE_DELAY: std::time::Duration = std::time::Duration::from_secs(3);
 
 const HELP: &str = "Usage: gfs2_quota ACTION [OPTION...] -f DIRECTORY
@@ -97,7 +97,8 @@ impl QuotaContext<'_> {
         Ok(blocks.div_ceil(self.block_bytes))
     }
 
-    /// Owners whose usage in the quota file differs from their files, each with the recorded and the actual usage.
+    /// Returns the owners whose usage in the quota file differs from the blocks that their files use, each with the recorded and the
+    /// actual usage.
     fn mismatches(&self, t: &Terminal<'_>) -> Result<Vec<(QuotaOwner, i64, u64)>, ExitError> {
         let mut all: BTreeMap<QuotaOwner, (i64, u64)> = BTreeMap::new();
         for (owner, blocks) in self.mount_point.request::<Vec<(QuotaOwner, u64)>>(t, AdminCommand::Usage)? {
@@ -177,7 +178,7 @@ fn run_command(parsed: &ParsedArgs, t: &mut Terminal<'_>) -> Result<i32, ExitErr
             );
         }
     };
-    // `reset -u anna` must not remove everybody's limits.
+    // Reject options that the action would ignore. For example, `reset -u anna` must not remove everybody's limits.
     let accepts = |letter| match letter {
         'l' => ["limit", "warn"].contains(&action.as_str()),
         _ => ["get", "limit", "warn", "sync", "list"].contains(&action.as_str()),

@@ -9,7 +9,7 @@ use tool::{ExitError, Terminal};
 use super::mount_point::Gfs2MountPoint;
 use super::options::ParsedMountOptions;
 
-/// The options that are in effect, and those that result from applying `text` to them.
+/// Returns the mount's current options, and the new options after `text` is applied to them.
 fn apply(
     text: &str,
     mount_point: &Gfs2MountPoint,
@@ -89,7 +89,8 @@ pub fn bind(text: &str, existing: &Gfs2MountPoint, path: &Path, t: &Terminal<'_>
     }
     rustix::mount::mount_bind(&existing.at, path)
         .map_err(|e| format!("cannot bind {at} to {}: {e}", path.display()))?;
-    // As with separate mounts, what is mounted below one mount point does not appear below the other.
+    // Make the bind mount private, so that submounts of one mount point do not appear below the other. Separate mounts behave the same
+    // way.
     let made_private = rustix::mount::mount_change(path, MountPropagationFlags::PRIVATE);
     let result = made_private
         .map_err(|e| format!("{}: {e}", path.display()).into())

@@ -1,6 +1,6 @@
-//! Entries in util-linux's utab file. An entry makes systemd unmount the file system before it stops the daemon. It also makes
-//! umount(8) look up the mount's type and find `umount.fuse.gfs2`. Otherwise umount(8) would use statfs(2), which reports only
-//! `fuse`.
+//! Maintains entries in util-linux's utab file. An entry makes systemd unmount the file system before stopping the daemon. The entry
+//! also makes umount(8) look up the mount's type and find `umount.fuse.gfs2`. Without it, umount(8) would use statfs(2), which reports
+//! only `fuse`.
 
 use std::fs::{self, File};
 use std::io;

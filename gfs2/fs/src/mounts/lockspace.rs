@@ -7,7 +7,8 @@ use std::time::Duration;
 use base::lock;
 use ha_locks::LockManager;
 
-/// Leaving is retried, because it fails until the lock masters have confirmed the release of this node's last locks.
+/// The number of retries for leaving a lockspace. Leaving fails until the lock masters have confirmed the release of this node's last
+/// locks.
 const LEAVE_TRIES: u32 = 50;
 const LEAVE_RETRY_DELAY: Duration = Duration::from_millis(20);
 

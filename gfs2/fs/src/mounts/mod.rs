@@ -64,7 +64,7 @@ pub trait MountHost {
     fn locks(&self) -> Result<(Arc<LockManager>, String), Failure>;
     /// This node's state in its cluster.
     fn cluster(&self) -> ClusterState;
-    /// Returns a check of whether `device`, which was opened as `name`, is still in the registry under any name.
+    /// Returns a function that checks whether `device`, which was opened as `name`, is still in the registry under any name.
     fn check_registered(&self, name: &str, device: &Arc<dyn BlockDevice>) -> DeviceCheck;
     /// A directory for sockets.
     fn socket_directory(&self) -> PathBuf;
@@ -176,7 +176,7 @@ impl MountManager {
         self.all().iter().filter(is_shared).map(|mount| mount.options.path.clone()).collect()
     }
 
-    /// Mounts a file system. The client that receives the progress steps hands over the FUSE connection.
+    /// Mounts a file system. The client receives progress through `report`, and hands over the FUSE connection.
     fn mount(
         &self,
         host: &dyn MountHost,
@@ -286,8 +286,8 @@ impl MountManager {
         Ok(true)
     }
 
-    /// Describes the dead and withdrawn mounts. A withdrawn mount gets the same message that its health probe reports up to a
-    /// second later.
+    /// Describes the dead and withdrawn mounts. For a withdrawn mount, the message is the same as its health probe's, but the probe
+    /// may lag by up to a second.
     pub fn failures(&self, root: &Root, mounts: &[api::MountStatus]) -> Vec<String> {
         let withdrawn = mounts.iter().filter_map(|mount| {
             let failure = probes::withdrawn(&mount.options, mount.withdraw_reason.as_ref()?);

@@ -1,4 +1,4 @@
-//! File systems that the kernel mounts, which means all except GFS2. mount(8) handles their options and helpers.
+//! Handles the file systems that the kernel serves: every type except GFS2. mount(8) handles their options and helpers.
 
 mod disk;
 pub mod mount_copies;
@@ -44,7 +44,7 @@ fn is_on_disk(entry: &MountEntry, disk: DeviceNumber) -> bool {
     entry.number == disk || (entry.kind == BTRFS && device_number(&entry.source) == Some(disk))
 }
 
-/// The mount at the resource's directory, unless it is a mount of another disk.
+/// Returns the mount at the resource's directory. Ignores mounts of other disks.
 fn find_mount(p: &Parameters, t: &Terminal<'_>) -> Result<Option<MountEntry>, OcfError> {
     let wanted = is_local(p).then(|| device_number(Path::new(&p.device))).flatten();
     let is_network_fs =

@@ -19,7 +19,7 @@ use crate::mounts::MountEntry;
 /// The internal action that unmounts the copies. It runs in a child process, because entering a namespace cannot be undone.
 pub const ACTION: &str = "unmount-copies";
 
-/// For each namespace in which a disk is mounted: one of its processes, and its mounts of the disk.
+/// One entry for each namespace in which a disk is mounted: a process in that namespace, and the namespace's mounts of the disk.
 pub struct MountCopies(Vec<(Process, Vec<MountEntry>)>);
 
 impl MountCopies {
@@ -61,7 +61,7 @@ impl MountCopies {
 /// Implements [`ACTION`]: unmounts the copies in the namespace of process `pid`.
 pub fn unmount(pid: &str, number: &str) -> io::Result<()> {
     let pid = pid.parse().map_err(io::Error::other)?;
-    // The other namespace's /proc may not show this process.
+    // Open /proc/self before entering the other namespace, because that namespace's /proc may not show this process.
     let (proc_self, namespace) =
         (File::open("/proc/self")?, File::open(Process(pid).proc_directory().join("ns/mnt"))?);
     move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Mount))?;

@@ -31,7 +31,8 @@ pub fn stop(p: &Parameters, t: &mut Terminal<'_>) -> Result<OcfCode, OcfError> {
             && !submounts.is_empty()
             && all.iter().any(|entry| *entry != mount && entry.number == mount.number)
         {
-            // These submounts may have propagated from the file system's other mounts, and unmounting them would propagate back.
+            // These submounts may have propagated from the file system's other mounts. Make the mount private, so that unmounting them
+            // does not propagate back.
             mount_change(&mount.at, MountPropagationFlags::PRIVATE | MountPropagationFlags::REC)
                 .map_err(|e| generic(format!("{}: {}", mount.at.display(), std::io::Error::from(e))))?;
         }
@@ -56,8 +57,8 @@ pub fn stop(p: &Parameters, t: &mut Terminal<'_>) -> Result<OcfCode, OcfError> {
                     busy_disk = MountedDisk::of(&mount, p);
                 }
             }
-            // If the disk cannot be opened, there is no way to tell when it is free, so a whole file system is not detached
-            // lazily.
+            // Never detach a whole file system lazily here: its disk cannot be opened, so there is no way to tell when the disk is
+            // free.
             None => unmount_entry(&mount, !is_whole, p, &mut termination, t)?,
         }
     }
@@ -98,7 +99,8 @@ fn unmount_entry(
         let reason =
             termination.evict(&users, format!("{}: {}.", entry.at.display(), std::io::Error::from(e)), t);
         if may_detach && (have_exited || termination.has_grace_period_expired()) {
-            // A forced unmount aborts requests that wait for a server, through all mounts of the file system.
+            // A forced unmount aborts the requests that are waiting for a server, including those made through other mounts of the
+            // file system.
             let force = if have_exited || p.is_bind() { UnmountFlags::empty() } else { UnmountFlags::FORCE };
             if unmount(&entry.at, UnmountFlags::DETACH | force).is_ok() {
                 continue;

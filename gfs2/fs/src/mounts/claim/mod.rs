@@ -7,9 +7,9 @@
 //! 1. Mounts that share a lockspace use the same device. Otherwise a node would replay the journal of a failed node on a copy.
 //! 2. Users of the same device share a lockspace. This keeps out `lock_nolock`, another lock table, fsck.gfs2 and mkfs.gfs2.
 //!
-//! Users announce themselves with a shared lock, and are admitted one at a time under a gate lock. Spectators cannot reply to a
-//! challenge, and neither can mounts of older releases that do not take claims. Both are detected through their `Mounted` glock,
-//! and they exclude every user outside their lockspace.
+//! Each user announces itself by holding a shared lock. New users are admitted one at a time, under a gate lock. Spectators cannot
+//! reply to a challenge, and neither can mounts of older releases that do not take claims. Both kinds of mount are detected through
+//! their `Mounted` glock. While one exists, every user outside its lockspace is refused.
 
 mod session;
 mod stamp;
@@ -86,7 +86,7 @@ pub enum ClaimUsage {
     Exclusive,
 }
 
-/// The right to use a device, until it is dropped. It is empty on a node outside any cluster.
+/// The right to use a device. Dropping the claim releases it. On a node outside any cluster, the claim holds no locks.
 #[derive(Default)]
 pub struct Claim {
     sessions: Vec<ClaimSession>,
@@ -254,7 +254,7 @@ impl Admission {
         Ok(Some(session))
     }
 
-    /// Waits until the list of a lock's holders is certain to be complete.
+    /// Returns the holders of the lock `name`. Waits until that list is certain to be complete.
     fn holders(&self, session: &ClaimSession, name: &str) -> Result<Vec<LockParty>, ClaimError> {
         loop {
             self.check_not_abandoned()?;

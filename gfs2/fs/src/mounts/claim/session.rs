@@ -14,8 +14,8 @@ use super::stamp::StampDevice;
 use crate::dlm_locks::MASTER_IGNORED_DIGITS;
 use crate::mounts::lockspace::{Lockspace, LockspaceUser};
 
-/// The prefix of claim messages. Mounts receive these broadcasts too, and every release parses the first four bytes as an empty
-/// list of byte-range locks. The last byte is the version.
+/// The prefix of claim messages. Mounts receive these broadcasts too, and mounts of every release parse the first four bytes as an
+/// empty list of byte-range locks. The last byte is the version.
 const PREFIX: &[u8] = b"\x01\0\0\0claim\x01";
 pub const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -178,7 +178,7 @@ impl ClaimSession {
         Ok(claim_session)
     }
 
-    /// Waits for at most [`POLL_INTERVAL`] until `take` finds something.
+    /// Waits until `take` returns a value, for at most [`POLL_INTERVAL`].
     fn poll<T>(&self, mut take: impl FnMut(&mut ClaimEvents) -> Option<T>) -> Result<Option<T>, ClaimError> {
         let mut found = None;
         let is_pending = |events: &mut ClaimEvents| {
@@ -213,7 +213,7 @@ impl ClaimSession {
         }
     }
 
-    /// Waits for a lock until `check_abandoned` fails.
+    /// Waits for a lock. Stops waiting if `check_abandoned` fails.
     pub fn lock(
         &self,
         name: &str,
@@ -237,7 +237,8 @@ impl ClaimSession {
         .map(drop)
     }
 
-    /// Sends a challenge. Returns the reply if one comes within [`POLL_INTERVAL`], or has come since the last call with `nonce`.
+    /// Sends a challenge, and waits up to [`POLL_INTERVAL`] for the reply. A late reply to an earlier call with the same `nonce` also
+    /// counts.
     pub fn challenge(
         &self,
         uuid: [u8; 16],
@@ -262,7 +263,7 @@ impl ClaimSession {
         lock(&self.shared.events).responder = Some(Arc::new(responder));
     }
 
-    /// Fails if the locks are lost already.
+    /// Registers the handler that runs if the locks are lost. Fails if they are lost already.
     pub fn on_loss(&self, handler: LossHandler) -> Result<(), ClaimError> {
         let mut events = lock(&self.shared.events);
         events.on_loss = Some(handler);

@@ -15,7 +15,7 @@ use super::{Claim, LossHandler};
 /// The timeout for the tool to connect, and for the daemon to release the claim.
 const TOOL_CLAIM_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Holds `claim` for the process that connects to `path` after `announce` was called.
+/// Listens at `path` and calls `announce`. Then holds `claim` for the process that connects.
 pub(crate) fn hold_for_tool(claim: Claim, path: &Path, announce: impl FnOnce()) -> io::Result<()> {
     path.parent().map_or(Ok(()), |dir| std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir))?;
     // A killed daemon may have left the socket behind.
