@@ -12,12 +12,14 @@ use crate::glocks::PinnedGlocks;
 use crate::host::LogLevel;
 use crate::node::{LEASE_POLL_INTERVAL, Node, NodeError};
 
-/// How often an operation may find no journal or disk space, despite a checkpoint each time, before it fails with ENOSPC.
+/// The maximum number of retries, each after a checkpoint, for an operation that finds no journal or disk space. After that, the
+/// operation fails with ENOSPC.
 const NO_SPACE_RETRIES_MAX: u32 = 16;
-/// How often one operation may be retried for missing blocks. On a corrupt disk, two inodes that share a block could evict it
-/// from each other forever.
+/// The maximum number of times that one operation is retried to load missing blocks. On a corrupt disk, two inodes that share a block
+/// could otherwise take turns evicting that block from the cache forever.
 const READS_MAX: u32 = 1 << 17;
-/// How long an owner without a quota limit waits for the quota file, whose glock may be held by a failed node that is not fenced yet.
+/// How long a user or group without a quota limit waits for the quota file. The file's glock may be held by a failed node that is not
+/// fenced yet.
 const QUOTA_FILE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// On whose behalf an operation runs.
@@ -30,7 +32,8 @@ pub(crate) struct OpContext {
     /// The kernel is writing back pages of this glock's file, possibly because the glock is about to be released.
     pub writeback_glock: Option<Glock>,
     pub is_change: bool,
-    /// The operation cleans up after another node. Corruption that made that node withdraw must not withdraw all others too.
+    /// The operation cleans up after another node. If it finds corruption, this node does not withdraw. Otherwise, the corruption that
+    /// made one node withdraw would make all the others withdraw too.
     pub is_peer_cleanup: bool,
 }
 
@@ -55,7 +58,8 @@ struct RetryState<'a> {
 }
 
 impl Node {
-    /// Retries an operation until it lacks nothing. No other task runs between the last attempt and the caller's next step.
+    /// Retries an operation until it has everything that it needs, such as blocks and glocks. No other task runs between the last
+    /// attempt and the caller's next step.
     pub(crate) async fn attempt<T>(
         &self,
         context: OpContext,
@@ -157,7 +161,8 @@ impl Node {
         glock == fs.quota_glock() && !fs.is_quota_file_overdue()
     }
 
-    /// Waits for the quota file. After [`QUOTA_FILE_TIMEOUT`], owners that had no limit continue without it until it is granted.
+    /// Waits for the quota file's glock. After [`QUOTA_FILE_TIMEOUT`], users and groups that had no limit continue without the quota
+    /// file until the glock is granted.
     async fn await_quota_file(&self, pins: &mut PinnedGlocks<'_>, glock: Glock) -> Result<(), NodeError> {
         let deadline = self.host.now() + QUOTA_FILE_TIMEOUT;
         if self
@@ -247,7 +252,8 @@ impl Node {
         Ok(())
     }
 
-    /// Finishes a file's truncation or, with `gap`, zeroes its gap up to that offset. Stops if the file is freed in the meantime.
+    /// Finishes a file's truncation. If `gap` is given, zeroes the file's gap up to that offset instead. Stops if the file is freed in
+    /// the meantime.
     pub(crate) async fn finish_resize(
         &self,
         context: OpContext,

@@ -14,7 +14,7 @@ pub(crate) enum SafetyRule {
     InvalidatePages,
     /// Invalidation skips the pages of requests that are waiting for the glock.
     SkipLockedPages,
-    /// Grants wait for the replay of journals.
+    /// A newly granted glock is not used until the journals have been replayed.
     Barrier,
     /// A refused journal glock is requested again if the glock's master may have been a failed node that was awaiting fencing.
     AwaitFence,
@@ -34,25 +34,25 @@ pub(crate) enum SafetyRule {
     ReplayOnWithdraw,
     /// A freeze reaches all nodes.
     FreezeAll,
-    /// Another node's request is not lost while a glock is being demoted.
+    /// Another node's demote request is not lost while a glock is being demoted.
     KeepDemoteRequest,
     /// Byte-range locks are published before their glock is released.
     Publish,
     /// A change of a file's owner does not complete while another node's kernel can still use the old owner.
     AwaitOwner,
-    /// A cached directory entry keeps its expiry time in the directory that it is moved to.
+    /// When a rename moves a cached directory entry, the entry's expiry time moves with it to the new directory.
     MoveLeases,
-    /// GETATTR for an open file sets the kernel's size, because the kernel may discard the reply.
+    /// GETATTR for an open file also pushes the size into the kernel, because the kernel may discard the reply.
     PushSize,
     /// The kernel has a file's size before it gets a page of it.
     SizeBeforePages,
-    /// The size of an open file follows other nodes' writes without a request.
+    /// The kernel's size of an open file is updated after other nodes' writes, even if the kernel does not request it.
     TrackSize,
     /// The node keeps the glock until the system call of an append has returned.
     HoldAppend,
     /// A write whose offset may be an outdated end of file is checked for `RWF_APPEND`.
     CheckPlacement,
-    /// Requests are checked against a mode that the kernel may have discarded.
+    /// The node checks a request's access permissions again, because the kernel may have discarded the file's latest mode.
     RecheckAccess,
     /// The writeback of an older page does not undo an uncached write.
     MaskWriteback,

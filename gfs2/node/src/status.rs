@@ -78,7 +78,7 @@ impl Node {
         read(self.fs.borrow().system())
     }
 
-    /// What blocks requested glocks, other than their current holders.
+    /// Describes what prevents requested glocks from being granted, other than their current holders.
     pub fn blocked_by(&self) -> Option<String> {
         let (recovery, now) = (self.recovery.borrow(), self.host.now());
         let describe = |(node, since): &(_, _)| {

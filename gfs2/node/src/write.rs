@@ -1,4 +1,4 @@
-//! Writes to files: one request of the kernel, in as many transactions as it needs.
+//! Handles the kernel's write requests, splitting each into as many transactions as it needs.
 
 use std::ops::Range;
 
@@ -27,7 +27,7 @@ pub struct WriteOptions {
     pub clears_set_id: bool,
     /// The caller is exempt from quota limits.
     pub is_privileged: bool,
-    /// The system call that the request belongs to, if [`Node::needs_write_call`].
+    /// The system call that the request belongs to. It is set if [`Node::needs_write_call`] returns true.
     pub call: Option<WriteCall>,
 }
 
@@ -50,7 +50,7 @@ struct RemainingWrite {
 /// The result of one transaction.
 enum WriteOutcome {
     Written(WrittenRange),
-    /// Nothing was written, because the offset does not tell where the caller wants its data.
+    /// Nothing was written, because it is unclear whether the caller wants to append or to write at the offset.
     Ambiguous,
     /// This many bytes of mapped pages are outdated and must not be written.
     Skipped(usize),
@@ -65,7 +65,7 @@ struct WrittenRange {
     inode: Dinode,
 }
 
-/// What the transactions of one request have done together.
+/// The combined result of all transactions of one request.
 #[derive(Default)]
 struct WriteSummary {
     len: usize,
@@ -164,7 +164,8 @@ impl Node {
         let writeback_glock = options.is_mapped.then(|| file.glock());
         let context =
             OpContext { is_privileged: options.is_privileged, writeback_glock, ..OpContext::default() };
-        // The next request of an open call may wait for blocks before its first transaction.
+        // If this request continues an unfinished system call, hold the glock from the start, because the request may have to wait for
+        // blocks before its first transaction.
         let continues = options.call.is_some()
             && self.update_referenced(file, |state| state.open_call.is_some()) == Some(true);
         let (mut summary, mut hold, mut last_inode) =
@@ -268,7 +269,7 @@ impl Node {
         Ok(WriteOutcome::Written(WrittenRange { at, len, grows_file, has_cleared_set_id, inode }))
     }
 
-    /// The first part of the writeback range `bytes` that may be written. If the part starts at `bytes.start`, it is never empty.
+    /// Returns the first part of the writeback range `bytes` that may be written. A part that starts at `bytes.start` is never empty.
     fn writable_part(&self, inode: &Dinode, bytes: Range<u64>) -> Range<u64> {
         // The kernel's size may be too large after another node truncated the file.
         if bytes.start >= inode.size {
@@ -322,7 +323,7 @@ impl Node {
                 state.bypassed.push((rest.number, written.at..written.at + written.len as u64));
             }
         });
-        // Between two transactions, another node may have overwritten the first one.
+        // Between two transactions of this request, another node may have overwritten the data of the earlier transaction.
         let may_be_overwritten =
             options.is_cached && !options.is_mapped && summary.len > 0 && self.is_shared();
         summary.has_stale_pages |= options.is_cached && is_relocated || may_be_overwritten;

@@ -48,7 +48,7 @@ record! {
         depth: u16 = 146 "di_depth";
         /// For a directory, the number of entries.
         entries: u32 = 148 "di_entries";
-        /// The block that holds the extended attributes, or the pointers to such blocks.
+        /// The block that holds either the extended attributes or pointers to the blocks that hold them.
         attributes: u64 = 168 "di_eattr";
         /// Nanoseconds of `atime`.
         atime_ns: u32 = 176 "di_atime_nsec";

@@ -71,7 +71,8 @@ pub struct DirentIter<'a> {
     next: usize,
 }
 
-/// The records of block `number`, from byte `start` on: [`crate::Dinode::BYTES`] or [`crate::Leaf::BYTES`].
+/// Iterates over the records of block `number`. `start` is the offset of the first record: [`crate::Dinode::BYTES`] or
+/// [`crate::Leaf::BYTES`].
 pub fn entries(number: u64, block: &[u8], start: usize) -> DirentIter<'_> {
     DirentIter { number, block, start, next: start }
 }

@@ -65,7 +65,8 @@ impl Geometry {
         self.block_bytes / 16
     }
 
-    /// The number of blocks that one bitmap block describes. A group's first block describes fewer than the others.
+    /// The number of blocks whose state fits in one bitmap block. A group's first block holds fewer states, because its header is
+    /// larger.
     pub fn bitmap_blocks(self, is_first: bool) -> u32 {
         let header = if is_first { crate::resource_group::Group::BYTES } else { HEADER_BYTES };
         ((self.block_bytes - header) * 4) as u32

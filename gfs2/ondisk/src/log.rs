@@ -22,7 +22,7 @@ record! {
         tail: u32 = 36 "lh_tail";
         /// This header's position in the journal.
         blkno: u32 = 40 "lh_blkno";
-        /// The CRC-32 of the header up to and including this field, which counts as 0.
+        /// The CRC-32 of the header up to and including this field, computed with this field set to 0.
         hash: u32 = 44 "lh_hash";
         /// The CRC-32C of the rest of the block, without the final inversion. 0 if an older kernel wrote the header.
         crc: u32 = 48 "lh_crc";
@@ -107,8 +107,8 @@ record! {
 pub const METADATA: u32 = 300;
 /// Blocks whose older copies must not be replayed.
 pub const REVOKES: u32 = 301;
-/// Copies of data blocks. Each entry is a target address and an escape flag. The flag is set if the copy's first word was the magic
-/// number and is omitted.
+/// Copies of data blocks. Each entry is a target address and an escape flag. The flag is set if the block starts with the magic
+/// number, which is then omitted from the copy.
 pub const JDATA: u32 = 302;
 
 impl Descriptor {

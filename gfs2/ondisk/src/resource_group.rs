@@ -168,7 +168,8 @@ impl Index {
         })
     }
 
-    /// The data blocks that the group's bitmap block number `part` describes: the first one, and their count.
+    /// Returns the address of the first data block that bitmap block number `part` describes, and the number of blocks that it
+    /// describes.
     pub fn bitmap_range(&self, geometry: Geometry, part: u32) -> (u64, u32) {
         let (first, others) = (geometry.bitmap_blocks(true), geometry.bitmap_blocks(false));
         let (skip, capacity) = match part {

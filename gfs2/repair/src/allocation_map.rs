@@ -8,7 +8,7 @@ use crate::RepairError;
 
 pub struct GroupBitmaps {
     pub index: Index,
-    /// Neither the group's header nor the rindex gave its location.
+    /// The group's location is a guess, because neither its header nor the rindex provided it.
     pub is_guessed: bool,
     /// The next generation, if the header is intact.
     pub generation: Option<u64>,
@@ -23,8 +23,8 @@ pub struct GroupBitmaps {
 #[derive(Default)]
 pub struct AllocationMap {
     pub groups: Vec<GroupBitmaps>,
-    /// Where the next allocation starts: the round, the group, and the index in the group. Round 0 takes only blocks that are also
-    /// free on disk.
+    /// Where the next allocation starts: the round, the group, and the index in the group. Round 0 takes only unclaimed blocks that
+    /// the on-disk bitmap also marks as free. Round 1 takes any unclaimed block.
     cursor: (u8, usize, u32),
     /// A referenced block that lies where a group's header was guessed to be.
     pub misplaced: Option<u64>,

@@ -36,7 +36,7 @@ impl RepairRun<'_> {
             .collect()
     }
 
-    /// Assigns each multiply claimed block that belongs to an intact directory to that directory.
+    /// If a block with several claims belongs to an intact directory, makes that directory its owner.
     pub fn claim_directory_blocks(&mut self) -> RepairResult {
         if self.duplicates.0.is_empty() {
             return Ok(());
@@ -147,7 +147,7 @@ impl RepairRun<'_> {
         if self.outcome != before { self.write_directory(directory) } else { Ok(()) }
     }
 
-    /// The correct target of `.` or `..`. Returns `None` for the parent of a lost directory, which is not known yet.
+    /// Returns the correct target of `.` or `..`. Returns `None` for `..` in a lost directory, whose parent is not known yet.
     fn dot_entry_target(&self, at: u64, name: &[u8]) -> Option<Inum> {
         let parent =
             if name == b"." || self.is_master_or_root(at) { at } else { self.inodes.get(&at)?.parent.0 };

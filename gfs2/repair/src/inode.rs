@@ -9,7 +9,7 @@ use crate::RepairPass;
 use crate::pointer_tree::{TreeWalk, WalkMode};
 use crate::run::{RepairResult, RepairRun, differences, fault, resembles};
 
-/// The limit for plausible inode numbers and generations. It is low enough that further numbers can be assigned.
+/// The upper limit for plausible inode numbers and generations. It leaves headroom for assigning further numbers.
 pub const NUMBER_MAX: u64 = 1 << 62;
 pub const DIRENT_FORMAT: u32 = 1200;
 pub const RINDEX_FORMAT: u32 = 1100;
@@ -53,7 +53,8 @@ fn has_own_dot_entry(at: u64, block: &[u8]) -> bool {
     entries.any(|entry| entry.name == b"." && entry.dirent.inum.addr == at)
 }
 
-/// The file type: a directory if most of the evidence says so, and otherwise the type in the mode or in the directory entry.
+/// Determines the file type. The inode is a directory if most of the evidence says so. Otherwise, the type comes from the mode or,
+/// failing that, from the directory entry.
 fn kind_of(at: u64, raw: &Dinode, block: &[u8], dirent_kind: Option<InodeType>) -> InodeType {
     let (by_mode, by_count) = (raw.is_directory(), raw.entries != 0);
     let is_directory = if by_mode == by_count {

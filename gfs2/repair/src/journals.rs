@@ -43,7 +43,7 @@ impl RepairRun<'_> {
         Ok(journals)
     }
 
-    /// The journal with these blocks, if they can form a valid one.
+    /// Returns the location of the journal whose blocks `walk` lists, or `None` if those blocks have holes or an invalid total size.
     fn valid_journal_location(&self, addr: u64, walk: &TreeWalk) -> Option<JournalLocation> {
         let bytes = walk.mapped_blocks.len() as u64 * self.geometry.bytes();
         let is_whole = walk.blocks_before_first_hole() == walk.mapped_blocks.len()
@@ -128,7 +128,7 @@ impl RepairRun<'_> {
                 && size.is_multiple_of(bytes)
                 && *size < self.blocks * bytes / 2
         };
-        // mkfs makes the first group just as large as a journal needs.
+        // mkfs sizes the first group to fit a journal, so that group's size indicates the journal size.
         let first = self.map.groups.first().map_or(1, |group| u64::from(group.index.data) * bytes);
         let default_size = peer_size.unwrap_or((1 << first.ilog2()).clamp(BYTES_MIN, 128 * MIB));
         let size = match &valid_journal {

@@ -11,8 +11,9 @@
 //! 2. A block with two owners is never modified. An owner that needs to change it gets a copy.
 //! 3. New blocks reach stable storage before anything points to them, and bitmaps are written last. An interrupted repair can be
 //!    run again. Until it completes, the lock protocol starts with `fsck_`, which prevents mounting.
-//! 4. Each step depends on the earlier ones. A declined repair is therefore made in memory, and so are all later repairs. Only
-//!    counts that nothing else depends on can be declined individually. A dry run works in memory from the start.
+//! 4. Each step depends on the earlier ones. A declined repair is therefore made in memory only, and so are all later repairs. The
+//!    exception is the repair of a count that nothing else depends on, which can be declined individually. A dry run works in memory
+//!    from the start.
 //!
 //! Memory use: six bits per block, about 150 bytes per inode, the entries of one directory, up to [`DUPLICATE_CLAIMS_MAX`] multiply claimed
 //! blocks, and up to [`OVERLAY_BYTES_MAX`] of unwritten repairs.
@@ -117,7 +118,7 @@ pub struct RepairOutcome {
     pub unrepaired: u64,
     /// The block and inode totals with all repairs applied.
     pub totals: StatfsChange,
-    /// The lock protocol still starts with `fsck_`, because repairs have begun and the bitmaps do not reflect them.
+    /// The lock protocol still starts with `fsck_`, because some repairs have been written but are not yet reflected in the bitmaps.
     pub has_fsck_marker: bool,
 }
 

@@ -79,7 +79,7 @@ impl RepairRun<'_> {
         self.tolerate_no_space(first, done).map(drop)
     }
 
-    /// Finds or creates lost+found in the root. If a non-directory has that name, appends a number.
+    /// Finds or creates lost+found in the root directory. If a non-directory has that name, uses lost+found.N instead.
     fn find_or_create_lost_found(&mut self) -> RepairResult<u64> {
         let root = self.superblock.root.addr;
         let directory = self.directory(root)?;

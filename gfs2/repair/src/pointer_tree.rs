@@ -132,8 +132,8 @@ impl RepairRun<'_> {
         Ok(Ok((block, is_changed)))
     }
 
-    /// Claims block `at`, which block `from` points to, for the inode. `changed` is the corrected content, if it differs. Returns
-    /// the block's new address, or 0 if it is discarded.
+    /// Claims block `at` for the inode. Block `from` holds the pointer to it. `changed` is the block's corrected content, if it needed
+    /// a correction. Returns the address that the pointer must now hold, which is 0 if the block is discarded.
     pub fn claim_for_inode(
         &mut self,
         walk: &mut TreeWalk,
@@ -188,8 +188,8 @@ impl RepairRun<'_> {
         Ok(walk)
     }
 
-    /// Walks the pointers of one block. They have `levels_below` levels of indirect blocks under them, and map the data from
-    /// logical block `first` on. Returns whether any pointer changed.
+    /// Walks the pointers in block `from`. `levels_below` is the number of levels of indirect blocks between these pointers and the
+    /// data, and `first` is the first logical block that they map. Returns whether any pointer changed.
     fn walk_pointers(
         &mut self,
         walk: &mut TreeWalk,

@@ -1,8 +1,8 @@
 //! Repairs the usage counts in the quota file.
 //!
-//! A file system that is mounted without quotas counts nothing, and the kernel does not count root's writes. A differing count is
-//! therefore not corruption in itself. A count is corrected if a limit depends on it, if its value is impossible, or if it was
-//! being maintained and a repair changed what it counts.
+//! Usage is not counted while a file system is mounted without quotas, and the kernel does not count root's writes. A count that
+//! differs from the actual usage is therefore not corruption in itself. A count is corrected if a limit depends on it, if its value is
+//! impossible, or if it was being maintained and a repair has changed the owner's usage.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,7 +15,7 @@ const RECORD: u64 = Quota::BYTES as u64;
 /// The offset of `qu_value` in a record, after the two limits. The field never spans two blocks.
 const VALUE_AT: u64 = 16;
 
-/// The nodes' unmerged changes: for each owner, their sum and the disk offsets of their records.
+/// The nodes' unmerged quota changes. Maps each owner to the sum of its changes and the disk offsets of the change records.
 type UnmergedChanges = BTreeMap<Owner, (i64, Vec<u64>)>;
 
 impl RepairRun<'_> {

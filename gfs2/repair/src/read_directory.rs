@@ -22,7 +22,7 @@ pub struct RecoveredEntry {
     pub kind: u16,
     /// The block that holds the entry, or 0 for a new entry.
     pub entry_block: u64,
-    /// No record chain led to the entry, so it may be one that was removed.
+    /// The entry was found outside the record chains, so it may be the remnant of a removed entry.
     pub is_salvaged: bool,
 }
 
@@ -45,8 +45,8 @@ pub fn prefix(hash: u32, bits: u16) -> u32 {
     hash.checked_shr(32 - u32::from(bits)).unwrap_or(0)
 }
 
-/// The name that matches the hash in the record at byte `at`. With `tries_all`, tries every length instead of trusting the
-/// record's.
+/// Returns the name in the record at byte `at`, if the name matches the record's hash. With `tries_all`, tries every name length
+/// instead of trusting `de_name_len`.
 fn hashed_name(block: &[u8], at: usize, tries_all: bool) -> Option<&[u8]> {
     let dirent = Dirent::read(&block[at..]);
     let rest = block.get(at + Dirent::BYTES..).filter(|_| dirent.inum.addr != 0)?;
@@ -58,7 +58,8 @@ fn hashed_name(block: &[u8], at: usize, tries_all: bool) -> Option<&[u8]> {
     candidates.find(|name| dirents::hash(name) == dirent.hash)
 }
 
-/// Finds records from byte `from` on whose hashes match their names. With `follows_lengths`, trusts plausible record lengths.
+/// Searches the block from byte `from` for records whose hash matches their name. With `follows_lengths`, trusts plausible record
+/// lengths.
 fn salvage(block: &[u8], from: usize, suspect: Option<usize>, follows_lengths: bool) -> Vec<(usize, &[u8])> {
     let (mut found, mut at) = (Vec::new(), from);
     while at + Dirent::BYTES < block.len() {
@@ -321,7 +322,7 @@ impl RepairRun<'_> {
         Ok(table)
     }
 
-    /// Reads the leaf at `at`, which block `from` points to and which covers `count` table slots from `slot` on.
+    /// Reads the leaf at `at`. Block `from` points to it, and it covers `count` hash table slots starting at `slot`.
     fn read_leaf(
         &mut self,
         directory: &mut RecoveredDirectory,

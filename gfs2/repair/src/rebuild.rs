@@ -1,4 +1,5 @@
-//! Writes directories and files: in place if possible, and otherwise into new blocks, which one final write of the inode links in.
+//! Writes directories and files, in place if possible. Otherwise the content goes into new blocks, and one final write of the inode
+//! switches to them.
 
 use std::collections::BTreeMap;
 
@@ -23,7 +24,8 @@ fn entry_bytes(entries: &[&RecoveredEntry]) -> usize {
     entries.iter().map(|entry| dirents::needed(entry.name.len())).sum()
 }
 
-/// Splits entries, sorted by hash and sharing `bits` leading bits, into leaves. Adds one chain of leaves per hash prefix.
+/// Splits entries into leaves, and adds one chain of leaves per hash prefix to `chains`. The entries must be sorted by hash, and their
+/// hashes must share the first `bits` bits.
 fn split_into_leaves<'n>(
     entries: &'n [&'n RecoveredEntry],
     bits: u16,
@@ -61,7 +63,8 @@ impl RepairRun<'_> {
         total
     }
 
-    /// Builds a pointer tree over `level` from `spare` blocks, with its top level in the inode's `block`. Returns the height.
+    /// Builds a pointer tree over the blocks in `level`, taking indirect blocks from `spare`. The top level is stored in the inode's
+    /// `block`. Returns the tree's height.
     fn build_pointer_tree(
         &mut self,
         mut level: Vec<u64>,

@@ -11,7 +11,8 @@ use crate::read_directory::RecoveredEntry;
 use crate::run::{RepairResult, RepairRun, fault};
 use crate::{RepairError, RepairPass};
 
-/// The maximum number of extra links to directories that are considered when their parents are chosen. Further links are simply removed.
+/// The maximum number of extra links to directories that the scan remembers as candidates for their parents. Any further links are
+/// removed without being considered.
 const DUPLICATE_LINKS_MAX: usize = 1 << 20;
 
 /// An entry that refers to a directory.
@@ -160,7 +161,7 @@ impl RepairRun<'_> {
         Ok(())
     }
 
-    /// Examines unclaimed blocks for leaves that name their directory, and for inodes whose bitmap is lost.
+    /// Searches the unclaimed blocks for leaves that record which directory they belong to, and for inodes whose bitmap block is lost.
     fn scan_unclaimed_blocks(&mut self, scan: &mut ReferenceScan) -> RepairResult {
         let mut leaves: HashMap<u64, Vec<u64>> = HashMap::new();
         for number in 0..self.map.groups.len() {
@@ -199,7 +200,8 @@ impl RepairRun<'_> {
         Ok(())
     }
 
-    /// Places a directory under the parent with the most credible entry, unless that parent is one of its descendants.
+    /// Makes the directory that holds `link` the target's parent, if `link` is more credible than the entry in the current parent.
+    /// Never places a directory under one of its own descendants.
     fn choose_parent(&mut self, link: DirectoryLink) {
         let Some(summary) = self.inodes.get(&link.target) else { return };
         let weight = |parent: u64, is_trusted: bool| (parent != 0, is_trusted, parent == summary.dotdot);

@@ -1,6 +1,6 @@
 //! Locates the resource groups from the rindex and their headers or, if both are lost, from their neighbours.
 //!
-//! A guessed location is accepted only if nothing that the reference scan finds points into the group's header blocks.
+//! A guessed location is accepted only if the reference scan finds no pointer into the group's header blocks.
 
 use std::collections::BTreeMap;
 
@@ -21,7 +21,8 @@ const INODE_BYTES: u64 = 150;
 #[derive(Clone, Copy)]
 struct LocatedGroup {
     index: Index,
-    /// The address of the next group according to the header, if that is intact. The last group has its own address here.
+    /// The address of the next group according to this group's header, if the header is intact. The last group has its own address
+    /// here.
     next: Option<u64>,
     is_guessed: bool,
 }
@@ -107,8 +108,8 @@ impl RepairRun<'_> {
         Ok(())
     }
 
-    /// Adds the groups on which the rindex and the headers agree, and then those that only one of the two describes. Returns whether the
-    /// rindex lists them all.
+    /// Adds the groups on which the rindex and the headers agree, and then the groups that only one of these sources describes.
+    /// Returns whether the rindex lists all groups that were found.
     fn add_listed_groups(&mut self, entries: &[Index], layout: &mut GroupLayout) -> RepairResult<bool> {
         let mut candidates = Vec::new();
         for index in entries {
@@ -245,7 +246,8 @@ impl RepairRun<'_> {
         let ends: Vec<u64> = starts.iter().skip(1).copied().chain([end]).collect();
         let mut all = Vec::new();
         for (start, end) in starts.into_iter().zip(ends) {
-            // Larger groups are recognized by their bitmap blocks.
+            // Split the range at the median distance only if groups are small. Larger groups have separate bitmap blocks, which were
+            // searched for above.
             let small = stride.filter(|stride| rgrp_header_blocks_for(self.geometry, *stride as u32) == 1);
             let is_journal = journals.iter().any(|(at, _)| (start..start + PADDING_BLOCKS).contains(at));
             let count = small

@@ -35,7 +35,7 @@ pub struct RepairRun<'a> {
     pub inodes: BTreeMap<u64, InodeSummary>,
     /// The blocks that were claimed more than once, and the number of extra claims.
     pub duplicates: (HashSet<u64>, usize),
-    /// The multiply claimed blocks that a directory keeps, each with that directory.
+    /// Maps each block that has several claims, and that a directory keeps, to that directory.
     pub directory_owners: HashMap<u64, u64>,
     /// Leaves that no hash table points to, by the directory that they claim to belong to.
     pub orphaned_leaves: HashMap<u64, Vec<u64>>,
@@ -77,7 +77,8 @@ pub fn differences(at: u64, fields: &[Field], found: &[u8], expected: &[u8]) -> 
     faults
 }
 
-/// Fails unless `more` bytes can be allocated in addition to the `used` ones. A failed allocation later would abort the process.
+/// Fails unless `more` bytes can be allocated in addition to the `used` bytes. The check is made in advance because a failed
+/// allocation would abort the process.
 pub fn require_memory(used: u64, more: u64) -> RepairResult {
     let mut trial = Vec::<u8>::new();
     let reserved = trial.try_reserve_exact(usize::try_from(more + OVERHEAD_BYTES).unwrap_or(usize::MAX));
@@ -195,7 +196,8 @@ impl<'a> RepairRun<'a> {
         Ok(decision == RepairDecision::Yes)
     }
 
-    /// Offers a repair that the caller makes in any case. If it is declined, it and all later repairs are made only in memory.
+    /// Offers a repair that the caller makes whatever the answer is. If the repair is declined, it and all later repairs are made only
+    /// in memory.
     pub fn offer_required_repair(&mut self, fault: FieldFault, remedy: &'static str) -> RepairResult {
         self.disk.is_dry_run |= !self.confirm_repair(&Finding { fault, remedy, is_risky: false })?;
         Ok(())

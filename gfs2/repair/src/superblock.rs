@@ -13,7 +13,7 @@ use crate::run::{IO_BYTES_MAX, RepairResult, RepairRun, differences, fault, rese
 /// How far to search for an inode that reveals the block size. The first journal's inode is near the start.
 const SEARCHED_BYTES_MAX: u64 = 64 << 20;
 
-/// The block size, if the bytes at offset `offset` start a dinode whose own address matches that offset.
+/// Returns the block size, if `bytes` start with a dinode whose recorded block number is consistent with the disk offset `offset`.
 fn block_size_from_dinode(offset: u64, bytes: &[u8]) -> Option<Geometry> {
     let addr = MetaType::Dinode.is(bytes).then(|| Dinode::read(bytes).inum.addr)?;
     let size = offset.checked_div(addr).filter(|size| size * addr == offset)?;

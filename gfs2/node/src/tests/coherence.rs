@@ -19,7 +19,7 @@ use crate::{
     WriteCall, WriteOptions,
 };
 
-/// How long a caller on a busy node may take to run again, in microseconds.
+/// The maximum scheduling delay of a caller on a busy node, in microseconds.
 const DELAY: u64 = 20_000;
 const RECORD: usize = 100;
 
@@ -125,8 +125,8 @@ fn open_file_size_is_pushed_to_kernel() {
     world::each_seed(5, an_open_file_is_resized);
 }
 
-/// Simulates one system call that is split into three requests. It uses either O_APPEND or RWF_APPEND, which is not visible in
-/// the requests.
+/// Simulates one appending system call that is split into three requests. The call uses O_APPEND if `has_flag` is set. Otherwise it
+/// uses RWF_APPEND, which is not visible in the requests.
 async fn append_in_pieces(mount: &SimMount, file: FileId, tag: u8, has_flag: bool) {
     let (node, call) = (mount.node(), WriteCall { thread: USER, serial: tag.into() });
     let mut offset = mount.inode(file, |inode| inode.i_size);
@@ -255,7 +255,7 @@ fn exec_is_denied_while_kernel_may_cache_stale_set_id_bit() {
     assert_eq!(execute(), Ok(()));
 }
 
-/// A program dirties a page between the kernel's invalidation for an uncached write and that write.
+/// A program dirties a page after the kernel has invalidated it for an uncached write, but before the node performs that write.
 pub fn a_page_is_mapped_and_written(seed: u64) {
     let (world, [a, _], file) = shared_file(seed);
     let content = world.on(&a, async move |mount| {

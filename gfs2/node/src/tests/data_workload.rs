@@ -13,7 +13,7 @@ use crate::{FileId, NodeError, Root, SetattrRequest, UserError, WriteOptions};
 
 /// A length that exceeds the size of every file.
 const WHOLE_FILE_BYTES: usize = 1 << 22;
-/// The size of a record in the shared log file. No sector is smaller, so a full disk never truncates a record.
+/// The size of a record in the shared log file. A record is smaller than any sector, so a full disk never truncates it.
 const RECORD: usize = 104;
 
 pub fn bufs(bytes: &[u8]) -> Bufs {

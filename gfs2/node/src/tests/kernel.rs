@@ -1,8 +1,8 @@
 //! A model of a node's kernel. It caches attributes and pages until they are invalidated, and keeps a page locked while a request
 //! for it is outstanding.
 //!
-//! Like fs/fuse, it discards a GETATTR reply if the inode's attribute version changed between the request and the moment at which
-//! the caller runs again. It also uses `i_size` without revalidation for faults, writeback and the offset of an append.
+//! Like fs/fuse, the model discards a GETATTR reply if the inode's attribute version changed after the request was sent and before the
+//! caller runs again. It also uses `i_size` without revalidation for faults, writeback and the offset of an append.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -100,8 +100,8 @@ impl SimMount {
         change(self.kernel.borrow_mut().inodes.entry(file).or_default())
     }
 
-    /// Sends GETATTR for a caller that runs again up to `delay` microseconds after the reply. Returns the reply, and whether the
-    /// kernel applied it.
+    /// Sends GETATTR. The caller resumes up to `delay` microseconds after the reply. Returns the reply, and whether the kernel applied
+    /// it.
     pub async fn getattr(&self, file: FileId, thread: u32, delay: u64) -> Result<(Dinode, bool), NodeError> {
         let (node, version) = (self.node(), self.inode(file, |inode| inode.version));
         let (attributes, may_cache) = node.getattr(file, thread).await?;

@@ -12,7 +12,7 @@ pub type MountIndex = usize;
 
 #[derive(Debug, Default)]
 struct LockResource {
-    /// For each holder, the granted mode and the highest blocked mode that it has been notified of since the grant.
+    /// For each holder: its granted mode, and the highest mode in the demote requests that it has been sent since the grant.
     holders: BTreeMap<MountIndex, (Option<GlockMode>, Option<GlockMode>)>,
     queue: VecDeque<(MountIndex, GlockMode)>,
     /// A shared holder that waits, ahead of the queue, to convert to exclusive. The conversion fails as soon as another node also

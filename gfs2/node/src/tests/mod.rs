@@ -1,5 +1,5 @@
-//! Simulation tests. Nodes, each with a kernel and users, share a disk that loses and tears writes, and a lock manager with
-//! random latency.
+//! Simulation tests. Each simulated node has a kernel and users. The nodes share a disk that loses and tears writes, and a lock
+//! manager with random latency.
 //!
 //! `SEED=7 TRACE=1 cargo test -p plinth-gfs2-node simulated_cluster -- --nocapture` traces one simulation, and `SEEDS=10000` runs many.
 

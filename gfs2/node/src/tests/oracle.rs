@@ -17,7 +17,8 @@ use crate::{FileId, RangeLock};
 #[derive(Debug)]
 struct PossibleValues<T> {
     current: Vec<T>,
-    /// The values to which the item may revert if a mount crashes, each with that mount and the sequence number of its change.
+    /// The values to which the item may revert after a crash. Each entry holds the mount that made a change, the change's sequence
+    /// number, and the values that become possible again if that mount crashes.
     revertible: Vec<(MountIndex, u64, Vec<T>)>,
 }
 
@@ -85,7 +86,8 @@ struct FileContent {
     states: PossibleValues<Bytes>,
     editor: Option<MountIndex>,
     edit: Option<Edit>,
-    /// The states that have become possible, for checking reads in flight.
+    /// Every state that has become possible, in order. A read is also checked against the states that were added while it was in
+    /// flight.
     history: Vec<Bytes>,
 }
 
@@ -117,7 +119,8 @@ pub struct Oracle {
     contents: BTreeMap<FileId, FileContent>,
     /// When each kernel's cached directory entries expire.
     pub leases: BTreeMap<(Key, MountIndex), Mono>,
-    /// The acknowledged records of the shared log file. A record that could still be lost includes the mount that appended it.
+    /// The acknowledged records of the shared log file, by tag. While a record could still be lost, its entry names the mount that
+    /// appended it.
     pub records: BTreeMap<u64, (Option<MountIndex>, u64)>,
     pub locks: Vec<(MountIndex, FileId, RangeLock)>,
 }
@@ -272,8 +275,7 @@ impl Oracle {
         assert!(fits, "{mount} finds {file:?} with {size} bytes, not {sizes:?}");
     }
 
-    /// Records that a node's changes up to `sequence` are persisted: those to the data of `file`, or all changes if `file` is
-    /// `None`.
+    /// Records that a node's changes up to `sequence` are persisted. If `file` is given, this applies only to that file's data.
     pub fn synced(&mut self, mount: MountIndex, sequence: u64, file: Option<FileId>) {
         if let Some(file) = file {
             return self.content(file).states.synced(mount, sequence);

@@ -250,7 +250,7 @@ fn glock_requests_are_not_lost_in_any_order() {
     world::each_seed(5, glock_requests_cross);
 }
 
-/// One node is fenced while the master of its journal's glock is still unfenced.
+/// Two nodes fail. The first is fenced while the second, which is the master of the first node's journal glock, is not fenced yet.
 pub fn two_nodes_fail(seed: u64) {
     let world = cluster(seed, 3);
     let [a, b, c] = [1, 2, 3].map(|id| world.mount(id));

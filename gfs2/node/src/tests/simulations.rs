@@ -53,7 +53,7 @@ impl Simulation {
         Simulation { world, workload, nodes }
     }
 
-    /// Mounts on nodes that have no mount, and starts users on mounts that have none.
+    /// Mounts the file system on nodes that have no mount, and starts users on mounts that have no users.
     fn populate(&self) {
         let (world, workload) = (&self.world, self.workload);
         for id in 1..=self.nodes {

@@ -32,8 +32,8 @@ use super::{BuiltInFencer, DaemonServices, DiskIds, EventWatcher, FenceAgentErro
 
 /// The retry interval for host names that do not resolve.
 const RESOLVE_RETRY_INTERVAL: Duration = Duration::from_secs(5);
-/// How long the cluster thread sleeps if the inbox is locked. The holder has normal priority, and may need the CPU to release the
-/// lock.
+/// How long the cluster thread sleeps if the inbox is locked. The thread that holds the lock has normal priority, and may need the CPU
+/// to release it.
 const INBOX_LOCK_BACKOFF: Duration = Duration::from_millis(1);
 
 /// A closure to run on the cluster thread.

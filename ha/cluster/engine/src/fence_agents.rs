@@ -110,8 +110,8 @@ pub(super) fn check_external(run: &FenceRun) -> Result<(), ExternalFenceError> {
     Ok(())
 }
 
-/// Returns why an `on` action for another node must be skipped, or `None` if it may run. Unless the agent is known to control
-/// power, the node may still be running, and restoring its access would let it write. `declared` is the device's kind according to
+/// Returns why an `on` action for another node must be skipped, or `None` if it may run. Unless the agent is known to control power,
+/// the node may still be running, and restoring the node's access would let it write. `declared` is the device's kind according to
 /// cluster.conf.
 ///
 /// # Errors
@@ -140,9 +140,9 @@ fn reason_to_skip_on(
     })
 }
 
-/// Fails if the victim must be powered off but this agent only cuts it off. In a two-node cluster, the victim would then keep
-/// running the services that its peer is about to start. An agent without metadata is trusted unless cluster.conf declares it a
-/// fabric agent.
+/// Fails if the victim must be powered off but this agent only cuts it off from storage or the network. In a two-node cluster, the
+/// victim would then keep running the services that its peer is about to start. An agent without metadata is trusted unless
+/// cluster.conf declares it a fabric agent.
 fn ensure_agent_powers_off(
     run: &FenceRun,
     name: &str,
@@ -318,7 +318,7 @@ pub fn check_power_switch(agent: &str) -> Result<(), AgentProgramError> {
 /// What the agents on this node say about the fence devices in a cluster.conf.
 #[derive(Debug)]
 pub struct AgentFindings {
-    /// The devices that leave a fenced node off.
+    /// Notes about the devices that do not power a fenced node on again.
     pub notes: Vec<Diagnostic>,
     /// The devices that can never work.
     pub warnings: Vec<Diagnostic>,

@@ -165,7 +165,7 @@ impl Engine {
     ) -> Result<Result<Group, GroupJoinError>, NodeUnavailable> {
         self.start.check_running()?;
         let (name, queue) = (group.to_owned(), Arc::new(GroupEventQueue::default()));
-        // Create the handle now, so that dropping it leaves the group again if the request times out.
+        // Create the handle before sending the request. If the request times out, the handle is dropped, which leaves the group again.
         let member = Group { name: name.clone(), queue: Arc::clone(&queue), inbox: Arc::clone(&self.inbox) };
         let (reply_tx, reply_rx) = sync_channel(1);
         self.inbox.push(Box::new(move |driver, cx| {

@@ -75,8 +75,8 @@ const PROBLEM_QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 /// [`Node::confirm_state_discarded`] is called, either directly or later through [`Engine::call`].
 pub type EventWatcher = Box<dyn FnMut(&mut Node, &mut Cx<'_>, &NodeEvent) + Send>;
 
-/// Runs a fence agent that is built into the daemon, given the request and the victim's name. It runs on its own thread and may
-/// take up to [`FenceRun::limit`]. If it returns `None`, the agent is not built in, and an external program is used.
+/// Runs a fence agent that is built into the daemon, given the request and the victim's name. The call runs on its own thread and may
+/// take up to [`FenceRun::limit`]. `None` means that the agent is not built in, so an external program is used.
 pub type BuiltInFencer = Arc<dyn Fn(&FenceRun, &str) -> Option<Result<(), FenceAgentError>> + Send + Sync>;
 
 /// Returns the IDs of the disks that this node has logged in to. It must return the same `Arc` until the IDs change. It runs on the
@@ -119,7 +119,7 @@ pub struct DaemonServices {
     pub node_problem: NodeProblem,
     /// Whether this node has iSCSI sessions, or is about to log in. May block.
     pub uses_iscsi: Arc<dyn Fn() -> bool + Send + Sync>,
-    /// The disks that `fence_scsi` must cover if it has no `devices`.
+    /// The disks that `fence_scsi` must cover if its `devices` parameter is not set.
     pub disk_ids: DiskIds,
 }
 

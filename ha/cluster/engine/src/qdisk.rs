@@ -278,7 +278,7 @@ impl QdiskWorker {
             }
             QdiskMessage::IoDone(result) => self.handle_io_result(result),
             QdiskMessage::VoteReleased => self.with_state_machine(Qdisk::confirm_release),
-            // The last node keeps the votes, because it needs them to leave.
+            // Hand over only if another node is a candidate. The last node keeps the disk's votes, because it needs them to leave.
             QdiskMessage::HandOverMaster(done) if self.disk.as_ref().is_some_and(Qdisk::has_candidate) => {
                 if self.disk.as_ref().is_some_and(Qdisk::claims) {
                     tracing::info!("qdiskd: this node is about to leave; handing over the master role");
@@ -430,7 +430,7 @@ impl QdiskWorker {
         let since = |id: NodeId| (id, self.absent_since.get(&id).copied().unwrap_or(now));
         self.absent_since =
             self.partition.members.keys().copied().filter(is_absent_from_disk).map(since).collect();
-        // A new member has to find the disk, and write `tko_up` times before it counts.
+        // Allow a grace period, because a new member has to find the disk and write `tko_up` times before it counts as present.
         let Quorumd { interval, tko, tko_up, .. } = self.settings;
         let grace = Duration::from_secs(interval.max(1).into()) * tko.max(tko_up).saturating_add(2);
         let overdue = self.absent_since.iter().filter(|(_, since)| now >= **since + grace);

@@ -20,7 +20,7 @@ use super::quorum_device::QuorumDeviceContext;
 
 /// The number of requests between header checks, which detect a disk that was wiped or reused.
 const HEADER_CHECK_INTERVAL: u32 = 16;
-/// The timeout for probing a device. A hung device is probed again only after it has responded.
+/// The timeout for probing a device. A hung device is not probed again until its pending probe has finished.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A request to the I/O thread.
@@ -278,8 +278,9 @@ impl QdiskIoWorker {
     }
 }
 
-/// Opens the disk. A device that this daemon has attached, or a partition of one, is accessed directly instead of through the
-/// kernel. Attachments stop before the quorum disk does, and a request to a stopped attachment would keep the daemon from exiting.
+/// Opens the disk. If this daemon has attached the device, or the device is a partition of such an attachment, I/O bypasses the
+/// kernel. This is necessary because attachments stop before the quorum disk does, and a request to a stopped attachment would keep
+/// the daemon from exiting.
 fn open(
     registry: &Registry,
     attached_as: &AttachedAs,

@@ -30,12 +30,12 @@ pub(super) trait QuorumDeviceHandle: Send {
     fn fenced(&self, node: NodeId, incarnation: Option<Incarnation>);
     /// Returns the device's status for display.
     fn status(&self) -> QuorumDeviceStatus;
-    /// Returns the members that have not been writing to the device, although this node can.
+    /// Returns the members that have not been writing to the device while this node has had access to it.
     fn absent_members(&self) -> Vec<NodeId> {
         Vec::new()
     }
-    /// Prepares for this node to leave. If the other nodes would then have to wait for the device's votes, hands the master role to
-    /// one of them now. Drops `done` afterwards.
+    /// Prepares for this node to leave. If its departure would make the other nodes wait for the device's votes, hands the master role
+    /// to one of them now. Drops `done` when it has finished.
     fn hand_over_master(&self, _done: SyncSender<()>) {}
     /// Releases the device. The node no longer holds it, and continues without it.
     fn stop(self: Box<Self>);

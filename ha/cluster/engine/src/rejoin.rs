@@ -1,5 +1,6 @@
-//! Notifies the storage servers that can fence this node (`fence_plinth`) when it has rejoined the cluster. A server refuses fenced
-//! incarnations forever. Initiators that it can identify only by name are refused until this notification arrives.
+//! When this node has rejoined the cluster, notifies the storage servers that can fence it (`fence_plinth`). A server refuses fenced
+//! incarnations forever. If a server can identify an initiator only by name, it refuses that initiator until this notification
+//! arrives.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -1,9 +1,9 @@
 //! Decides which keys `fence_scsi` removes. Removing a key that is not registered succeeds, so a fence with the wrong key would
 //! report success while the victim keeps writing.
 //!
-//! The fencing node cannot know every key that the victim has. There is one default key for each initiator, and the same device name
-//! can mean a kernel disk on one node and a Plinth disk on another. A path can also keep a key from an earlier configuration. A fence
-//! therefore removes every key that does not belong to another node.
+//! The fencing node cannot know every key that the victim has. A node has one default key for each initiator (Plinth's and the
+//! kernel's), and the same device name can mean a kernel disk on one node and a Plinth disk on another. A path can also keep a key
+//! from an earlier configuration. A fence therefore removes every key that does not belong to another node.
 //!
 //! The victim could also be registered with another node's key. To rule that out, a node *claims* its keys when it registers: it
 //! removes all earlier registrations of those keys. A startup fence keeps only keys that have been claimed (see
@@ -16,8 +16,8 @@ use base::NodeId;
 use ha_node::FenceRun;
 use md5::{Digest, Md5};
 
-/// How long a member waits for the others to register when `fence_scsi` is added to a running cluster. Only then does it reserve a
-/// disk or claim a key, because either action would fail the writes of a member that has not registered yet.
+/// How long a member waits for the others to register when `fence_scsi` is added to a running cluster. The member reserves a disk or
+/// claims a key only after this wait, because either action would fail the writes of a member that has not registered yet.
 pub const REGISTRATION_WINDOW: Duration = Duration::from_secs(2);
 
 /// The initiator through which a node reaches a disk.
@@ -44,7 +44,7 @@ pub enum ScsiKeyError {
          run `fence_ack_manual`"
     )]
     Unexplained(u64),
-    /// A disk has a member's key, but that member has not registered with it.
+    /// A member's key is registered on a disk, but that member did not register it.
     #[error(
         "key {key:#x} belongs to node {owner}, which has not registered with this disk, so the missing node may be using it; check the \
          <unfence> devices of node {owner}, or turn the missing node off and run `fence_ack_manual`"
@@ -141,7 +141,7 @@ impl VictimKeys {
     }
 
     /// Returns the keys that the node must claim on a disk. `registered` lists the disk's keys before the node registered. The node
-    /// claims its keys for both initiators, because a fence of another node keeps both.
+    /// claims its keys for both initiators, because both keys are left on the disk when another node is fenced.
     pub fn claimed(&self, registered: &[u64]) -> Vec<u64> {
         let mut keys = vec![self.alternate, self.primary];
         keys.dedup();
@@ -149,8 +149,8 @@ impl VictimKeys {
         keys
     }
 
-    /// Returns the key that the node's own paths use while it claims its keys. The paths thus stay registered, which keeps the
-    /// reservation in place.
+    /// Returns the temporary key that the node's own paths switch to while the node claims its keys. This keeps the paths registered,
+    /// and so keeps the reservation in place.
     pub fn temporary(&self) -> u64 {
         temporary_key(self.primary)
     }
@@ -158,9 +158,9 @@ impl VictimKeys {
     /// Returns the keys to remove from a disk that has the keys `registered`. The node is fenced once this set is empty.
     ///
     /// # Errors
-    /// Fails if a registered key belongs to a member that has not claimed it yet. Also fails if the node has never been a member and the
-    /// disk was last used with another configuration. The node may still be running with that configuration, using a key that now
-    /// belongs to another node.
+    /// Fails if a registered key belongs to a member that has not claimed it yet. Also fails if the victim has never been a member and
+    /// the disk was last used with another configuration. In that case, the victim may still be running with that configuration, using
+    /// a key that now belongs to another node.
     pub fn to_remove(&self, registered: &[u64]) -> Result<BTreeSet<u64>, ScsiKeyError> {
         if let Some((&key, &owner)) = self.unclaimed.iter().find(|(key, _)| registered.contains(key)) {
             return Err(ScsiKeyError::Unclaimed { key, owner });

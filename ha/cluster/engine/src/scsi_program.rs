@@ -1,7 +1,7 @@
 //! Verifies the external `fence_scsi` program, which handles kernel disks.
 //!
-//! That program reports success whenever the key that it is given is absent, even if the victim has another key or the disk has
-//! no reservation. So the disks are read before and after it runs, with `sg_persist`, which the program also uses.
+//! That program reports success whenever the given key is absent, even if the victim has another key or the disk has no reservation.
+//! This module therefore reads the disks before and after the program runs. It does so with `sg_persist`, which the program also uses.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -126,8 +126,8 @@ impl<'a> KernelDisks<'a> {
         // Run the program even if a disk is unreadable, because its error describes the cause better.
         register(self.time_left())?;
         let keys_to_claim = keys_to_claim?;
-        // Register each path here too. The program skips registration if this node's key holds the reservation, even if another
-        // registrant with the same key is the holder.
+        // Register each path here too. The program skips registration whenever the reservation is held under this node's key, even if
+        // the holder is another registrant with the same key.
         let mut paths = BTreeSet::new();
         let mut claims = Vec::new();
         for &device in &self.devices {
@@ -210,7 +210,7 @@ impl<'a> KernelDisks<'a> {
     pub fn check_ready(&self) -> Result<(), KernelDiskError> {
         self.check_reserved()?;
         let (run, me) = (self.run, self.run.by.node);
-        // A drill also has a request about this node itself.
+        // Handle requests whose target is this node itself, which a drill also makes.
         let configured = run.other_keys.iter().filter(|(node, _)| *node == me).map(|(_, key)| key.as_ref());
         let configured = configured.chain((run.node == me).then(|| run.parameters.get("key")));
         let local_keys: Vec<u64> =
@@ -293,7 +293,7 @@ pub(crate) fn parameters(run: &FenceRun, key: u64) -> Parameters {
     let mut parameters = run.parameters.clone();
     // The program compares keys as text, so use the form that `sg_persist` prints: lowercase, without leading zeros.
     parameters.insert("key".into(), format!("{key:x}"));
-    // It splits `devices` only at commas, and takes any value of `aptpl` as true.
+    // The program splits `devices` only at commas, and treats any value of `aptpl` as true.
     parameters.entry("devices".into()).and_modify(|devices| *devices = run.devices().join(","));
     if is_aptpl_off(run) {
         parameters.remove("aptpl");

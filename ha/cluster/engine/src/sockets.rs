@@ -1,8 +1,8 @@
 //! The node's UDP sockets: one for each local address, and a connected one for each peer address.
 //!
-//! Linux delivers a datagram to the socket that is connected to its sender in preference to an unconnected one. Traffic from
-//! unknown senders therefore fills a separate queue, and heartbeats get through even during a flood. A connected socket also
-//! reports when the peer's host refuses datagrams because nothing listens there any more.
+//! Linux prefers to deliver a datagram to a socket that is connected to the sender. Traffic from unknown senders therefore fills only
+//! the queue of the unconnected socket, and heartbeats get through even during a flood. A connected socket also reports when the
+//! peer's host refuses datagrams because nothing listens there any more.
 
 use std::collections::BTreeMap;
 use std::io;

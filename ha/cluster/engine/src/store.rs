@@ -84,8 +84,8 @@ impl state::Stored for PersistedNodeState {
     }
 }
 
-/// Parses the state file. Returns the next incarnation and what the previous one stored. Content that no node would write is an
-/// error.
+/// Parses the state file. Returns the next incarnation, and the state that the previous incarnation stored. Fails if the file contains
+/// values that no node would write.
 pub(crate) fn read(bytes: &[u8]) -> io::Result<(u64, PersistedMembership, StartupRecord)> {
     let read = || {
         let PersistedNodeState { incarnation, epoch, quorum_state, views, startup_record } =
@@ -125,9 +125,9 @@ fn unix_time() -> u64 {
 
 /// Returns the incarnation to start with. `next` is the one that follows from the state file.
 ///
-/// A reinstalled node took its first incarnation from a clock that may have been behind. Until it has been a member, it therefore
-/// advances its incarnation past the current time and past any that the peers have reported. Other nodes must not skip ahead,
-/// because the peers recognize an outdated copy of the state file by its incarnation.
+/// A reinstalled node took its first incarnation from a clock that may have been behind. Until such a node has been a member, it
+/// therefore advances its incarnation past the current time, and past any earlier incarnation that the peers have reported. A node
+/// that has been a member must not skip ahead, because the peers recognize an outdated copy of the state file by its incarnation.
 fn next_incarnation(
     next: u64,
     stored: &PersistedMembership,
@@ -207,8 +207,8 @@ impl Store {
         state::write_reserved(&self.path, &state, 0o600)
     }
 
-    /// Starts the writer thread. It calls `on_durable` once a write is durable, which also covers all earlier writes. A failed write is
-    /// retried until it succeeds or is superseded.
+    /// Starts the writer thread. Once a write is durable, the thread calls `on_durable` with its number, which also acknowledges all
+    /// earlier writes. A failed write is retried until it succeeds or is superseded.
     pub fn start(mut self, on_durable: impl Fn(u64) + Send + 'static) -> io::Result<StoreWriter> {
         let queue = Arc::new(WriteQueue::default());
         let writer = StoreWriter(Arc::clone(&queue));
@@ -379,7 +379,7 @@ mod tests {
         assert!(Store::open(path.clone()).is_err());
     }
 
-    /// A state file from the previous release. It was written after two of three nodes, which had a quorum disk, had continued
+    /// A state file from the previous release. It comes from a three-node cluster with a quorum disk, after two nodes had continued
     /// without the third.
     const VERSION_0: &str = r#"{"life":1797856782,"epoch":4,"knowledge":[24,3,3,1,1,2,1,3,1,2,0,0,1,4,2,1,1,2,1,2,0,1,3,0,0,0,1,1,0,4,235,203,91,80,144,40,38,164,218,90,5,60,91,205,190,63],"views":[2,3,1,2,1,142,188,164,217,6,2,142,188,164,217,6,0,26,4,1,2,1,142,188,164,217,6,2,142,188,164,217,6,0,30]}"#;
 

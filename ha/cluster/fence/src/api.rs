@@ -77,9 +77,9 @@ pub enum FenceOutput {
         verb: DeviceAction,
         /// The target node.
         node: NodeId,
-        /// For storage fencing: the storage permanently refuses every incarnation of the node that joined at or before this epoch
-        /// (see [`FenceOutput::Unfenced`]), so a delayed request cannot harm a later one. The storage also rejects fence requests
-        /// from a node that it has fenced, which tells that node to discard its state.
+        /// For storage fencing: the storage permanently refuses every incarnation of the node that joined at or before this epoch (see
+        /// [`FenceOutput::Unfenced`]). A delayed request therefore cannot harm a later incarnation. The storage also rejects fence
+        /// requests from a node that it has fenced. Such a rejection tells that node to discard its state.
         epoch: Epoch,
         /// For storage fencing: later incarnations of the node are unaffected, whatever epoch they claim. If the victim's
         /// incarnation is unknown, this is `None`, and all incarnations that joined at or before `epoch` are fenced.
@@ -90,7 +90,7 @@ pub enum FenceOutput {
         /// The timeout, after which the request counts as failed.
         limit: Duration,
     },
-    /// Broadcast to the group `fence`, whose members each pass the message to [`crate::Fence::delivered`]. It must not be
+    /// Broadcast this message to the group `fence`. Each member passes it to [`crate::Fence::delivered`]. The message must not be
     /// dropped: if the group cannot accept it yet, queue it and retry in order.
     Broadcast(Vec<u8>),
     /// This incarnation of the node and all earlier ones are fenced. Emitted on every member, once per incarnation.
@@ -156,7 +156,7 @@ pub struct FenceRecord {
     pub unix: u64,
     /// The kind of proof.
     pub proof: FenceProof,
-    /// The node, method and devices that were used, or who acknowledged the fence.
+    /// A description of the node, method and devices that were used, or of who acknowledged the fence.
     pub by: String,
     /// Whether the attempt succeeded.
     pub success: bool,

@@ -1,8 +1,8 @@
-//! Tracks the disks that each node has logged in to. Without `devices`, `fence_scsi` acts on the fencing node's disks. That fences
-//! the victim only if those disks include all of the victim's.
+//! Tracks the disks that each node has logged in to. If its `devices` parameter is not set, `fence_scsi` acts on the fencing node's
+//! disks. That fences the victim only if those disks include all of the victim's disks.
 //!
-//! The reports are not part of the agreed state, whose format earlier releases share. A member therefore rebroadcasts the reports
-//! before it sends the agreed state to a joining node.
+//! The disk reports are not part of the agreed state, because that state uses the same format as earlier releases. A member therefore
+//! rebroadcasts the reports before it sends the agreed state to a joining node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -12,7 +12,8 @@ use base::NodeId;
 use crate::Fence;
 use crate::state::FenceBroadcast;
 
-/// The maximum number of disks in a report, which must fit into a broadcast. A cluster with more needs `devices`.
+/// The maximum number of disks in a report, limited so that the report fits into a broadcast. A cluster with more disks must set
+/// `devices`.
 const DISKS_MAX: usize = 8192;
 
 /// The disks of this node, and the latest report about each node.
@@ -61,8 +62,8 @@ impl Fence {
         }
     }
 
-    /// Records a report about `node`. A report that another member has repeated may be outdated, so it never replaces an existing
-    /// one.
+    /// Records a report about `node`. A report that was relayed by another member may be outdated, so it never replaces an existing
+    /// report.
     pub(crate) fn record_disks(&mut self, from: NodeId, node: NodeId, disks: &BTreeSet<u64>) {
         if self.conf.node(node).is_some() && (from == node || !self.disks.by_node.contains_key(&node)) {
             self.disks.by_node.insert(node, disks.clone());

@@ -9,7 +9,7 @@ use base::{Mono, NodeId};
 use crate::plan::{self, PlannedCheck};
 use crate::{Cx, DeviceAction, DrillCheck, Fence, FenceOutput, FenceRefusal};
 
-/// The maximum number of concurrent agents. Each is a process, and the host has other work.
+/// The maximum number of concurrent agents. It is low because each agent is a process, and the host has other work to do.
 const CONCURRENT_CHECKS_MAX: usize = 4;
 
 #[derive(Debug)]
@@ -47,7 +47,7 @@ impl Fence {
             .map(|d| (d.results.len(), d.results.len() + d.outstanding.len() + d.waiting.len()))
     }
 
-    /// Starts the checks whose device is idle, because a power switch accepts only one session at a time.
+    /// Starts the waiting checks, but only one per device at a time, because a power switch accepts only one session.
     pub(crate) fn advance_drill(&mut self, cx: Cx) {
         let Some(mut drill) = self.drill.take() else { return };
         let timed_out =

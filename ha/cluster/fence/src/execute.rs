@@ -16,7 +16,7 @@ const ABANDONED_REQUESTS_MAX: usize = 64;
 const ERROR_CHARS_MAX: usize = 300;
 
 impl Fence {
-    /// Sends the broadcasts that the lowest eligible member makes on behalf of all.
+    /// If this node is the eligible member with the lowest ID, sends the broadcasts that it makes on behalf of all members.
     pub(crate) fn send_leader_broadcasts(&mut self, cx: Cx) {
         let (Some(shared), Some(view)) = (&self.shared, &self.view) else { return };
         let eligible_executors = shared.eligible_executors(view);
@@ -304,14 +304,14 @@ impl Fence {
         JobStage::Pause(since + slow_start.max_wait(), DelayReason::PostJoin)
     }
 
-    /// Returns the deadline for `node` to rejoin, if other nodes have just returned and it may follow.
+    /// Returns the deadline for `node` to rejoin, if other nodes have just returned and `node` may be about to return too.
     fn rejoin_deadline(&self, node: NodeId) -> Option<Mono> {
         let (since, _) = self.awaited_members.as_ref().filter(|(_, missing)| missing.contains(&node))?;
         Some(*since + Duration::from_secs(self.conf.fence_daemon.post_join_delay.into()))
     }
 
-    /// Starts a job that powers a fenced node on again. This is needed if another member did not finish doing so, or if quorum was
-    /// lost in between.
+    /// Starts a job that powers a fenced node on again. This is needed if another member did not finish powering it on, or if quorum
+    /// was lost between the power-off and the power-on.
     fn start_power_on_job(&mut self, cx: Cx, node: NodeId, method: &str) {
         let method_plan =
             plan::fence_plans(&self.conf, node, false).into_iter().find(|candidate| candidate.name == method);
@@ -488,9 +488,9 @@ impl Fence {
     /// Reports that request `id` failed because the storage server is unreachable, on a node that uses no iSCSI disk. Call this
     /// instead of [`Fence::device_done`].
     ///
-    /// If the victim has rejoined, the storage is only asked to discard its old writes that are still in flight. If that server is
-    /// only the witness of a two-node cluster, no such write can interfere with a takeover. The victim's return is then proof
-    /// enough, as with power fencing.
+    /// If the victim has rejoined, the storage is only asked to discard the victim's old writes that are still in flight. If the
+    /// server is only the witness of a two-node cluster, no such write can interfere with a takeover. The victim's return is then
+    /// sufficient proof of the fence, as it is with power fencing.
     pub fn unused_storage_unreachable(&mut self, cx: Cx, id: u64, reason: String) {
         let is_unnecessary = |(node, job): &(&NodeId, &FenceJob)| {
             let victim = self.shared.as_ref().and_then(|shared| shared.victims.get(node));
@@ -661,7 +661,7 @@ impl Fence {
         self.send_broadcast(FenceBroadcast::Failed { member_incarnation, record });
     }
 
-    /// Times out overdue device requests. A timeout is a failure, whatever the device does later.
+    /// Times out overdue device requests. A timeout counts as a failure, regardless of what the device does later.
     pub(crate) fn expire(&mut self, cx: Cx) {
         let expired: Vec<u64> = self
             .power_off_requests
@@ -697,7 +697,7 @@ impl Fence {
         }
     }
 
-    /// Abandons the jobs after loss of quorum. The outcome of a running request is unknown until it reports.
+    /// Abandons the jobs after loss of quorum. The outcome of a running request stays unknown until its device reports a result.
     pub(crate) fn abandon(&mut self, cx: Cx) {
         for node in self.jobs.keys().copied().collect::<Vec<_>>() {
             self.track_abandoned_request(node);

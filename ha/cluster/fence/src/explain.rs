@@ -70,9 +70,9 @@ impl Fence {
         self.shared.as_ref().is_some_and(usable)
     }
 
-    /// Returns a member's current incarnation, if all members know it and it has not been fenced. This and [`Fence::awaiting_fence`]
-    /// change only with delivered messages and quorate views, so all members get the same result at the same position in the
-    /// total order.
+    /// Returns a member's current incarnation, if that incarnation is known to all members and has not been fenced. The results of
+    /// this method and of [`Fence::awaiting_fence`] change only with delivered messages and quorate views. All members therefore get
+    /// the same result at the same position in the total order.
     pub fn live_incarnation(&self, node: NodeId) -> Option<NodeIncarnation> {
         let (shared, view) = self.agreed_state()?;
         let member = shared.members.get(&node).filter(|_| shared.is_in_view(view, node))?;

@@ -156,8 +156,8 @@ impl World {
 }
 
 /// Interprets `input` as events, each with a type byte and a two-byte length. Nothing may panic or grow without bound. An invalid
-/// message must change nothing, and a valid one must make the same change on all members. The exception is that the faulty member
-/// may supply a joining node's state.
+/// message must change nothing, and a valid one must make the same change on all members. The members may disagree only if the faulty
+/// member supplied a joining node's state.
 ///
 /// | byte | event |
 /// |---|---|

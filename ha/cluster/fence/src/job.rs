@@ -27,12 +27,12 @@ const RETRY_MAX: Duration = Duration::from_secs(30);
 pub(crate) enum DelayReason {
     /// The node may still rejoin (`post_fail_delay`).
     PostFail,
-    /// Other nodes have just joined, and the victim may be about to (`post_join_delay`).
+    /// Other nodes have just joined, and the victim may be about to join too (`post_join_delay`).
     PostJoin,
     /// The device has a `delay`.
     Delay,
-    /// An abandoned job's request may still power off the node. The request is not repeated, because the second one could hit the
-    /// node after it has rejoined. A node that has rejoined is not admitted until this pause ends.
+    /// An abandoned job's request may still power off the node. The request is not repeated, because a second request could power off
+    /// the node after it has rejoined. A node that has rejoined is not admitted until this pause ends.
     RequestPending,
     /// Another member may still be turning the node's power supplies on one by one, so one supply could come on while this job
     /// turns another off.
@@ -70,7 +70,7 @@ pub(crate) struct FenceJob {
     pub rounds: u32,
     /// When the current method began.
     pub started_at: Mono,
-    /// Whether the job is past its proof steps. The remaining steps only restore power, which needs no quorum.
+    /// Whether the job has passed the steps that prove the fence. The remaining steps only restore power, which needs no quorum.
     pub is_proven: bool,
     /// Whether the job was abandoned, so that its remaining steps prove nothing.
     pub is_abandoned: bool,
@@ -132,7 +132,8 @@ impl FenceJob {
         self.step > 0 || matches!(self.stage, JobStage::RequestPending { .. })
     }
 
-    /// If this job has cut some or all of the node's power, returns the method that must restore it should the job be dropped.
+    /// Returns the method that must restore the node's power if this job is dropped. Returns `None` unless the job has cut some or all
+    /// of that power.
     pub fn power_restore_method(&self) -> Option<String> {
         let method_plan = self
             .current()
@@ -168,9 +169,9 @@ impl FenceJob {
         completes_proof
     }
 
-    /// Switches to restoring power, because the victim or the quorum is gone. Returns false if the method has several power
-    /// supplies. One supply could then come on while another member turns off the rest, and that member would wrongly consider the
-    /// node fenced.
+    /// Switches to restoring power, because the node is no longer a victim or quorum was lost. Does nothing and returns false if the
+    /// method has several power supplies. Otherwise, one supply could come on while another member turns off the rest, and that member
+    /// would wrongly consider the node fenced.
     pub fn switch_to_power_restore(&mut self, now: Mono) -> bool {
         if self.current().is_none_or(|method_plan| method_plan.proof_steps > 1) {
             return false;
@@ -196,7 +197,8 @@ impl FenceJob {
         }
     }
 
-    /// Returns the outstanding request and what its late success would prove, if it is the last request that the proof needs.
+    /// If the outstanding request is the last one needed to prove the fence, returns its ID and the details for reporting a late
+    /// success.
     pub fn decisive_request(&self, node: NodeId, by: String) -> Option<(u64, AbandonedRequest)> {
         let JobStage::RequestPending { id, .. } = self.stage else { return None };
         let method_plan = self

@@ -1,6 +1,5 @@
-//! Fencing: a node that failed while it had state is provably fenced before another node takes over its resources. This sans-IO
-//! state machine builds on the views and ordered broadcasts of ha/cluster/membership (group `fence`), and outputs requests to fence
-//! devices.
+//! Fencing: if a node fails while it has state, it is provably fenced before another node takes over its resources. This sans-IO state
+//! machine builds on the views and ordered broadcasts of ha/cluster/membership (group `fence`). It outputs requests for fence devices.
 //!
 //! ```text
 //!            Hello             unfenced by its devices
@@ -18,7 +17,8 @@
 //! Invariants:
 //! * [`FenceOutput::Fenced`] follows a device's success, an operator's confirmation, or the node's own return without state. It is
 //!   emitted on every member, in the same order, once per incarnation. A timeout is a failure.
-//! * A device is told to turn something off only in a quorate view, and only by the member that all have agreed on.
+//! * A device is told to turn something off only in a quorate view, and only by the member that all members have agreed on as the
+//!   victim's executor.
 //! * A success applies to the incarnation that was the victim when the method began, not to a later one.
 //! * No device harms a node that has rejoined. Only the storage, which distinguishes incarnations, is asked to refuse the old
 //!   one.

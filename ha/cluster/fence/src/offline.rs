@@ -1,7 +1,7 @@
 //! Fences a node that is not a member, at an operator's request. This is the usual way to test a power switch.
 //!
-//! Nothing waits for such a node, so the members need not agree on anything. The node that received the request tries each method
-//! once, and keeps the result in its own history.
+//! Nothing waits for such a node to be fenced, so the members need not agree on anything. The node that received the request tries
+//! each method once, and keeps the result in its own history.
 
 use std::collections::BTreeMap;
 

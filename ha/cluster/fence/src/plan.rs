@@ -50,9 +50,9 @@ impl DeviceStep {
 }
 
 impl MethodPlan {
-    /// Whether a success leaves nothing running on the node, instead of only cutting it off from storage. A device that is also
-    /// among the node's `unfence` devices counts as only cutting it off. For other agents of unknown type, the metadata is
-    /// checked when they run ([`crate::FenceOutput::Run`]).
+    /// Whether a success powers the node off, instead of only cutting it off from storage. A device that is also among the node's
+    /// `unfence` devices is assumed to only cut the node off. For other agents of unknown type, the metadata is checked when they run
+    /// ([`crate::FenceOutput::Run`]).
     pub fn powers_node_off(&self, unfence: &[MethodDevice]) -> bool {
         let unfences = |s: &DeviceStep| unfence.iter().any(|d| d.name == s.device);
         self.steps
@@ -197,9 +197,9 @@ pub(crate) fn unfence_plan(conf: &ClusterConf, node: NodeId) -> MethodPlan {
     method_plan
 }
 
-/// Returns the head start that `me` gives its peer in a two-node cluster. Both nodes are quorate when they lose contact, so the
-/// one that should lose waits until it has been fenced itself. A node that has stalled also waits, because its peer may already
-/// be fencing it.
+/// Returns the head start that `me` gives its peer in a two-node cluster. Both nodes stay quorate when they lose contact. The node
+/// with the higher ID should lose the race, so it waits to give its peer time to fence it. A node that has stalled also waits, because
+/// its peer may already be fencing it.
 ///
 /// A configured `delay`, even of 0, replaces this rule. Storage fencing needs no delay, because the storage rejects requests from
 /// a node that it has fenced.

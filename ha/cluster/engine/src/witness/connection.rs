@@ -89,7 +89,7 @@ impl ClientConnection {
                 PollOutcome::RequestReceived(cluster, request)
             }
             Err(error) => {
-                // The error message is only a hint for administrators, so drop whatever the socket does not accept now.
+                // The refusal frame is only a hint for administrators, so discard any part of it that cannot be sent immediately.
                 self.output = error.refusal_frame().unwrap_or_default();
                 self.flush();
                 PollOutcome::Closed(Some(error))

@@ -51,9 +51,9 @@ fn list_parameter<'a>(
 
 /// Sends the request to each of the device's storage servers. All of them must confirm.
 ///
-/// The servers are contacted in the order of cluster.conf, each after the previous one has confirmed. If two nodes fence each
-/// other concurrently, the first server picks the winner and the loser gets no further, so the remaining servers never refuse
-/// both.
+/// The servers are contacted in the order of cluster.conf, each after the previous one has confirmed. If two nodes fence each other
+/// concurrently, the first server picks the winner and refuses the loser. The loser never reaches the remaining servers, so they never
+/// refuse both nodes.
 pub fn fence_plinth(run: &FenceRun, key: &ClusterKey) -> Result<(), FenceAgentError> {
     let deadline = Instant::now() + run.limit;
     let servers = list_parameter(run, "ipaddr", SERVERS_MAX)?;

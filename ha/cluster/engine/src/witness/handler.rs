@@ -17,14 +17,14 @@ use crate::enable_realtime;
 /// The cap on a fence request's timeout, regardless of what the client asks for.
 const FENCE_TIMEOUT_MAX: Duration = Duration::from_secs(60);
 
-/// The error of the storage behind [`Admission`]. The node that sent the request receives its text.
+/// An error from the storage that implements [`Admission`]. The error's text is sent to the node that made the request.
 pub type AdmissionError = Box<dyn std::error::Error + Send + Sync>;
 
 /// The interface through which this host's storage refuses nodes. All methods may block, because they are called on worker
 /// threads.
 pub trait Admission: Send + Sync {
-    /// Permanently refuses `last` and all earlier incarnations, as well as any sessions of `initiators` that do not identify their
-    /// node. Returns `Ok` only once none of their I/O is in flight.
+    /// Permanently refuses `last` and all earlier incarnations. Also refuses any session of `initiators` that does not identify its
+    /// node. Returns `Ok` only once no I/O from these incarnations and sessions is in flight.
     fn close(
         &self,
         last: &NodeIncarnation,

@@ -7,8 +7,8 @@
 //! ```
 //!
 //! A client without a key can keep a connection for only a few seconds, and gets no further than the handshake. The number of
-//! unauthenticated connections is limited. At the limit, the address with the most of them loses its oldest one, so that one host
-//! cannot lock out others. Authenticated connections have a separate limit.
+//! unauthenticated connections is limited. At the limit, the server closes the oldest connection of the address that has the most, so
+//! that one host cannot lock out others. Authenticated connections have a separate limit.
 
 use std::collections::BTreeMap;
 use std::io;

@@ -27,7 +27,7 @@ const STOP_TIMEOUT: Duration = Duration::from_millis(100);
 /// The timeout for a request that waits for the witness's disk.
 const PERSIST_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Each request has a shorter timeout, so the thread itself is stuck if an iteration takes this long.
+/// The thread counts as stuck if an iteration takes this long, because each of its requests has a shorter timeout.
 const STALL_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The cluster thread's requests, and the witness thread's status.

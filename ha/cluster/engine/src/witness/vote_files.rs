@@ -1,8 +1,8 @@
 //! The files in which a witness persists each cluster's state.
 //!
-//! A state file has companions such as `NAME.spare` and `NAME.new`, whose names could collide with another cluster's file. A
-//! cluster with a dot in its name therefore gets its own directory. Earlier releases stored all clusters side by side; their
-//! files are copied when first read.
+//! A state file has companions such as `NAME.spare` and `NAME.new`, whose names could collide with another cluster's file. A cluster
+//! with a dot in its name therefore gets its own directory. Earlier releases stored the files of all clusters in one directory. Such a
+//! file is copied to its new location when it is first read.
 
 use std::path::{Path, PathBuf};
 

@@ -1,5 +1,5 @@
-//! Tests with two nodes on real sockets and a sender of unauthenticated traffic. The agreed state must not change, and the nodes
-//! must neither reply nor compute a handshake.
+//! Tests with two nodes on real sockets and a sender of unauthenticated traffic. The agreed state must not change, and the nodes must
+//! neither reply to that sender nor compute a handshake for it.
 
 use std::net::{SocketAddr, UdpSocket};
 use std::time::{Duration, Instant};
