@@ -2,7 +2,8 @@
 //!
 //! A broadcast is delivered once every member has acknowledged it. If one of two nodes powers off the other, the report of that
 //! success is never acknowledged, and the survivor cannot regain quorum without it. The survivor therefore handles such
-//! broadcasts itself. The originals stay queued and are delivered in the next quorate view, in which a duplicate fences nobody.
+//! broadcasts itself. The originals stay queued and are delivered in the next quorate view. There they are duplicates, and cause no
+//! further fencing.
 
 use crate::state::FenceBroadcast;
 use crate::{Fence, FenceOutput, FenceProof};

@@ -11,7 +11,7 @@ use crate::{FenceRecord, MemberStanding, View};
 /// The maximum number of records in the fence history.
 pub(crate) const HISTORY_MAX: usize = 128;
 
-/// One period of a node's membership. A node that discards its state begins a new one without restarting.
+/// One period of a node's membership. A node that discards its state begins a new period without restarting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct MemberIncarnation {
     pub incarnation: Incarnation,
@@ -81,7 +81,7 @@ pub(crate) struct AgreedFenceState {
     /// The nodes that have been members since the cluster started.
     #[serde(rename = "seen")]
     pub ever_joined: BTreeSet<NodeId>,
-    /// Whether startup fencing has decided about the nodes that were never seen.
+    /// Whether startup fencing has decided which of the nodes that never joined must be fenced.
     #[serde(rename = "screened")]
     pub is_startup_checked: bool,
     pub history: VecDeque<FenceRecord>,
@@ -97,10 +97,10 @@ pub(crate) enum FenceBroadcast {
         #[serde(rename = "gone")]
         failed: Vec<(NodeId, Incarnation)>,
     },
-    /// The shared state as of the hello from `to`.
+    /// A snapshot of the shared state, taken when the hello from `to` was delivered.
     State { epoch: Epoch, to: NodeId, shared: Box<AgreedFenceState> },
-    /// These incarnations are gone. The flag in each entry is true if the node announced a clean leave. In a fence race, a node
-    /// that was never unfenced becomes a victim too, because it could also fence its peer and continue.
+    /// These incarnations have left the view. The flag in each entry is true if the node announced a clean leave. `race` is set in a
+    /// fence race. A lost node then becomes a victim even if it was never unfenced, because it too could fence its peer and continue.
     Lost {
         epoch: Epoch,
         #[serde(rename = "lives")]
@@ -123,7 +123,7 @@ pub(crate) enum FenceBroadcast {
         member_incarnation: Option<MemberIncarnation>,
         record: FenceRecord,
     },
-    /// The node is proven fenced. `power_on` names the method that was used, if it also powers the node on again.
+    /// The node is proven fenced. If the method that fenced the node also powers it on again, `power_on` names that method.
     Done {
         #[serde(rename = "life")]
         member_incarnation: Option<MemberIncarnation>,
@@ -131,7 +131,7 @@ pub(crate) enum FenceBroadcast {
         #[serde(rename = "wake")]
         power_on: Option<String>,
     },
-    /// The sender takes over powering the node on from the member that was responsible.
+    /// The sender takes over the task of powering the node on, which belonged to another member.
     #[serde(rename = "Wake")]
     PowerOn(NodeId),
     /// The node has been powered on, or cannot be.
@@ -147,8 +147,8 @@ pub(crate) enum FenceBroadcast {
     Usable(MemberIncarnation),
     /// The sender has released everything and is leaving.
     Leave(MemberIncarnation),
-    /// A switch powered off the node at the sender's request, and nobody is restoring power with that method. The sender will
-    /// restore it.
+    /// A power switch turned the node off at the sender's request, and no member is powering it on again with `method`. The sender
+    /// will do so.
     #[serde(rename = "Off")]
     PoweredOff { node: NodeId, method: String },
     /// The sender has run the `unfence` devices of `config_version`. This message does not change [`AgreedFenceState`], because
@@ -213,8 +213,8 @@ impl AgreedFenceState {
         shared
     }
 
-    /// Whether the member's entry describes the incarnation that is in this view. A fresh member has no valid entry until it
-    /// sends its hello, even if it had one before.
+    /// Whether the member's entry describes the incarnation that is in this view. For a fresh member, an entry from before its hello
+    /// is not valid.
     pub fn is_in_view(&self, view: &View, id: NodeId) -> bool {
         let (Some(entry), Some(in_view)) = (self.members.get(&id), view.member(id)) else { return false };
         let is_current =
@@ -267,7 +267,7 @@ impl AgreedFenceState {
         vec![FenceEffect::Victim(node)]
     }
 
-    /// Removes `node` as the executor of all victims.
+    /// Unassigns `node` from every victim that it is responsible for fencing.
     fn clear_executor(&mut self, node: NodeId) {
         for victim in self.victims.values_mut().filter(|v| v.executor == Some(node)) {
             victim.executor = None;
@@ -429,7 +429,7 @@ impl AgreedFenceState {
         effects
     }
 
-    /// Makes the first member that reports a lost node that node's executor.
+    /// Makes the first member that reports a lost node responsible for fencing that node.
     fn assign_executor(
         &mut self,
         view: &View,

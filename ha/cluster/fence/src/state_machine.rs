@@ -33,8 +33,8 @@ pub(crate) struct JoinProgress {
     failed: BTreeSet<(NodeId, Incarnation)>,
 }
 
-/// A fence race, in which this node of a two-node cluster continues alone to fence its peer. Holds the state that both had agreed
-/// on before.
+/// A fence race, in which this node of a two-node cluster continues alone to fence its peer. Holds the state that both nodes had
+/// agreed on before the race.
 #[derive(Debug)]
 pub(crate) struct FenceRace {
     shared: Option<AgreedFenceState>,
@@ -56,7 +56,7 @@ pub struct Fence {
     pub(crate) me: NodeId,
     pub(crate) conf: ClusterConf,
     pub(crate) view: Option<View>,
-    /// The last quorate view. Messages belong to it until the next quorate view, regardless of any views in between.
+    /// The last quorate view. Messages are applied in this view until the next quorate view, even if inquorate views come in between.
     last_quorate_view: Option<View>,
     pub(crate) race: Option<FenceRace>,
     /// Set if the fence race began because this node started alone.
@@ -79,12 +79,12 @@ pub struct Fence {
     pub(crate) victim_known_since: BTreeMap<NodeId, Mono>,
     /// When the lease of each lost node expires. Until then, the node may not know that it was declared lost.
     pub(crate) lease_expiries: BTreeMap<NodeId, Mono>,
-    /// Set when returning nodes restore quorum: the time, and the former members that are still missing and may be about to
-    /// return too.
+    /// Set when returning nodes restore quorum. Holds the time at which quorum returned, and the former members that are still
+    /// missing. Those members may be about to return too.
     pub(crate) awaited_members: Option<(Mono, BTreeSet<NodeId>)>,
     /// The nodes that may merely be slow if they are missing at cluster startup.
     pub(crate) slow_starts: BTreeMap<NodeId, SlowStartReason>,
-    /// When each node was last known to be in the process of being powered on.
+    /// For each node, the last time that it was seen in the shared list of nodes to power on again.
     pub(crate) power_on_seen_at: BTreeMap<NodeId, Mono>,
     /// The members that announced a clean leave.
     pub(crate) clean_leavers: BTreeSet<(NodeId, MemberIncarnation)>,
@@ -92,10 +92,10 @@ pub struct Fence {
     pub(crate) abandoned_requests: BTreeMap<u64, AbandonedRequest>,
     /// The outstanding device requests that may still power off a node.
     pub(crate) power_off_requests: BTreeMap<u64, PowerOffRequest>,
-    /// Late successes of abandoned requests, held back while another request may still power off the node.
+    /// Abandoned requests that succeeded late. Each success is held back while another request may still power off the node.
     pub(crate) deferred_successes: BTreeMap<NodeId, AbandonedRequest>,
-    /// The nodes that an abandoned method has powered off, fully or at one of several supplies, each with the method's name. That
-    /// method powers the node on again, regardless of how the fence is eventually completed.
+    /// The nodes that an abandoned method has powered off, each with the method's name. This includes nodes that lost only one of
+    /// several power supplies. The same method powers the node on again, regardless of how the fence is eventually completed.
     pub(crate) pending_power_on: BTreeSet<(NodeId, String)>,
     /// Nodes that an operator confirmed to be off while the starting cluster still waited for them.
     pub(crate) confirmed_off: BTreeMap<NodeId, FenceRecord>,
@@ -271,8 +271,8 @@ impl Fence {
         }
     }
 
-    /// Reports that a node that is about to be lost sent a heartbeat recently, and holds a lease until `until`. No device is run
-    /// against it before then.
+    /// Reports that `node`, which is about to be declared lost, sent a heartbeat recently and holds a lease until `until`. No fence
+    /// device is run against the node before then.
     pub fn record_peer_lease(&mut self, node: NodeId, until: Mono) {
         self.lease_expiries.insert(node, until);
     }
@@ -364,7 +364,7 @@ impl Fence {
             self.undelivered.remove(n);
         }
         if let FenceBroadcast::Lost { race, .. } = &mut broadcast {
-            // The flag is valid only during the race, when no other node receives the message.
+            // The `race` flag is valid only during the race, when no other node receives the message.
             *race &= self.is_in_race();
         }
         if self.shared.is_some() {

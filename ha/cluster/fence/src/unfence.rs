@@ -1,11 +1,11 @@
 //! Unfencing: a node runs its `unfence` devices before it is used, and again when cluster.conf changes them.
 //!
-//! In the second case the node is already writing. If it were fenced while it registers with a disk, the registration could arrive
-//! after the fence and undo it. If the node fails before it reports that it has finished, a fence through those devices therefore
-//! waits until the node's own request has timed out.
+//! In the second case, the node is already writing. If the node were fenced while it registers with a disk, the registration could
+//! arrive after the fence and undo the fence. A node may also fail before it reports that unfencing has finished. A fence through the
+//! same devices then waits until the node's unfence request has timed out.
 //!
-//! `fence_scsi` also succeeds if the key that it removes is not registered, so all nodes must agree on each other's keys. A node
-//! uses that agent only with the cluster's configuration, and a configuration cannot change the key of a node that may be
+//! `fence_scsi` succeeds even if the key to remove is not registered, so all nodes must agree on each other's keys. A node therefore
+//! uses that agent only once it has the cluster's configuration. A new configuration cannot change the key of a node that may be
 //! running.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,8 +21,9 @@ use crate::{Cx, Fence};
 
 /// Which nodes have registered their `fence_scsi` keys.
 ///
-/// A node that is absent at startup may be running with an earlier configuration, in which it has a key that now belongs to another
-/// node. That key is safe to keep only after its owner has registered, which removes all earlier registrations of the key.
+/// A node that is absent at startup may be running with an earlier configuration, and using a key that now belongs to another node. A
+/// fence may leave that key on the disk only after the new owner has registered, because registering removes all earlier registrations
+/// of the key.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Registrations {
     /// Whether this node has not been unfenced yet, so that it has no I/O in flight.
@@ -39,15 +40,16 @@ pub struct Registrations {
     pub other_disks: BTreeMap<NodeId, BTreeSet<u64>>,
 }
 
-/// Tracks changes to members' `unfence` devices. Nodes apply a configuration at different times, so a report can precede its
-/// change.
+/// Tracks changes to members' `unfence` devices. Nodes apply a configuration at different times, so a member may report that it has
+/// run the new devices before this node has seen the change.
 #[derive(Debug, Default)]
 pub(crate) struct Unfencing {
     /// The `config_version` that last changed a member's devices.
     required: BTreeMap<NodeId, (MemberIncarnation, u64)>,
     /// The `config_version` whose devices a member has run.
     reported: BTreeMap<NodeId, (MemberIncarnation, u64)>,
-    /// Each node's keys in the last earlier configuration that gave it any. Removing a device does not remove its registration.
+    /// Each node's keys in the most recent earlier configuration that gave the node any keys. They are retained because removing a
+    /// device from the configuration does not remove its registration from the disk.
     earlier_keys: BTreeMap<NodeId, ReservationKeys>,
     /// Whether this node's configuration may differ from the cluster's.
     is_conf_in_doubt: bool,
@@ -227,7 +229,7 @@ impl Fence {
         earlier.iter().any(|(node, failed)| fences.get(node) == Some(failed))
     }
 
-    /// Tells the members that this node's devices have succeeded.
+    /// Tells the members that this node's `unfence` devices have succeeded.
     pub(crate) fn report_unfenced(&mut self, member_incarnation: MemberIncarnation) {
         self.unfencing.error = None;
         self.jobs.remove(&self.me);

@@ -56,8 +56,8 @@ impl Default for Timers {
 }
 
 impl Timers {
-    /// Returns the larger value of each timer. Two nodes with different settings both use these, so that neither declares the
-    /// other dead prematurely.
+    /// Returns the larger value of each timer. Two nodes with different settings both use the larger values, so that neither declares
+    /// the other dead prematurely.
     pub(crate) fn max_per_timer(self, other: Timers) -> Timers {
         Timers {
             keepalive: self.keepalive.max(other.keepalive),
@@ -119,8 +119,8 @@ pub enum LinkEvent {
         /// The message's content.
         bytes: Vec<u8>,
     },
-    /// The peer tried to connect with an older incarnation than one already seen. Either its incarnation did not increase across
-    /// a restart, or two nodes have the same ID. Reported once per incarnation.
+    /// The peer tried to connect with an incarnation that is older than the latest one seen. Either its incarnation did not increase
+    /// across a restart, or two nodes have the same ID. Reported once per incarnation.
     Refused {
         /// The peer's node ID.
         peer: NodeId,

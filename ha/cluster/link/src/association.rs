@@ -78,7 +78,8 @@ pub(crate) struct Association {
 }
 
 impl Association {
-    /// Creates an association with `paths` paths, of which `path` carried the handshake. `peer_hello` holds the timers for both ends.
+    /// Creates an association with `paths` paths. `path` is the index of the path that carried the handshake. `peer_hello` holds the
+    /// timers that both ends use.
     pub fn new(
         now: Mono,
         id: u64,
@@ -257,8 +258,8 @@ impl Association {
         self.paths.get(self.active).map_or(self.timers.keepalive, |path| path.timeout(&self.timers))
     }
 
-    /// Switches from a path that no longer carries messages to the first one that does. If none does, the paths are tried in
-    /// turn, each after the previous one has timed out.
+    /// If the active path is unhealthy, switches to the first healthy path. If no path is healthy, each retransmission timeout moves
+    /// on to the next path.
     fn select_path(&mut self, has_timed_out: bool) {
         if self.paths.get(self.active).is_some_and(Path::is_healthy) {
             return;
@@ -288,8 +289,8 @@ impl Association {
         }
     }
 
-    /// Records that the peer's host refuses datagrams on this path. If it has refused them on all paths for a while, and nothing
-    /// has arrived meanwhile, the peer has exited. A peer that is merely stalled causes no refusals.
+    /// Records that the peer's host refuses datagrams on this path. The peer counts as exited once its host has refused datagrams on
+    /// all paths for a while and nothing has arrived meanwhile. A peer that is merely stalled causes no refusals.
     pub fn record_refusal(&mut self, now: Mono, path: usize) -> Result<(), CloseCause> {
         if let Some(path) = self.paths.get_mut(path) {
             path.record_refusal(now);
@@ -409,7 +410,8 @@ impl Association {
             sack: self.incoming.sack(),
             segment,
         };
-        // The acknowledgement counts only on its own path, because another path may be broken without this end knowing it yet.
+        // A pending acknowledgement counts as sent only if it goes out on `ack_path`, because another path may be broken without this
+        // end knowing it yet.
         if body.write(&mut scratch.body) && path == self.ack_path {
             (self.unacknowledged, self.ack_now, self.ack_at) = (0, false, Mono::NEVER);
         }

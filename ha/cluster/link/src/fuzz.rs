@@ -8,7 +8,7 @@ use base::{Incarnation, Mono, NodeId};
 
 use crate::{ClusterKey, Cx, LinkConfig, LinkEvent, Links, PeerConfig, Timers};
 
-/// The maximum number of datagrams sent in reply to one. More indicates an endless loop.
+/// The maximum number of datagrams sent in reply to one datagram. A higher count indicates an endless loop.
 const REPLIES_MAX: usize = 4096;
 
 fn address(id: u32) -> SocketAddr {

@@ -41,8 +41,8 @@ impl Links {
         links
     }
 
-    /// Handles an untrusted datagram that arrived at the local address with index `path`. Only its authentication identifies the
-    /// sender, because `_from` can be forged. Replies go to the configured addresses.
+    /// Handles an untrusted datagram that arrived at the local address with index `path`. The sender is identified only by
+    /// authenticating the datagram, because `_from` can be forged. Replies go to the configured addresses.
     pub fn handle_datagram(&mut self, cx: &mut Cx<'_>, path: usize, _from: SocketAddr, bytes: &[u8]) {
         self.expire(cx);
         match wire::parse(bytes) {
@@ -168,24 +168,25 @@ impl Links {
         }
     }
 
-    /// Closes all links, so that the peers learn immediately that this incarnation has ended. No further events follow. The
-    /// caller should still send the remaining datagrams, which are repeated for `deadtime` if the links are still driven.
+    /// Closes all links, so that the peers learn immediately that this incarnation has ended. No further events follow. The caller
+    /// should still send the remaining datagrams. If it keeps calling [`Links::tick`], the close notifications are repeated for
+    /// `deadtime`.
     pub fn close(&mut self, cx: &mut Cx<'_>) {
         for mut peer in std::mem::take(&mut self.peers) {
             peer.send_close(cx.now, &mut self.shared, CloseReason::Closing);
         }
     }
 
-    /// Returns the send time of the last datagram that `peer` is known to have received, and the peer's `deadtime`. The peer's
-    /// timeout cannot expire before their sum, whatever is lost from now on. Returns `None` if there is no association or nothing
-    /// has been echoed yet.
+    /// Returns the send time of the last datagram that `peer` is known to have received, and the peer's `deadtime`. The peer cannot
+    /// time this node out before that send time plus `deadtime`, even if all further datagrams are lost. Returns `None` if there is no
+    /// association or nothing has been echoed yet.
     pub fn last_acked_by_peer(&self, peer: NodeId) -> Option<(Mono, Duration)> {
         let association = self.peers.iter().find(|p| p.id == peer)?.association.as_ref()?;
         Some((association.last_acked_send_time()?, association.deadtime()))
     }
 
-    /// Returns the time at which this incarnation of `peer` is declared dead unless a datagram arrives, or `None` if it already
-    /// has been.
+    /// Returns the time at which this incarnation of `peer` is declared dead unless a datagram arrives. Returns `None` if it has
+    /// already been declared dead.
     pub fn dead_at(&self, peer: NodeId, incarnation: Incarnation) -> Option<Mono> {
         let association = self.peers.iter().find(|p| p.id == peer)?.association.as_ref()?;
         (association.incarnation == incarnation).then(|| association.dead_at())

@@ -20,11 +20,11 @@ use crate::wire::{SEGMENT_BYTES_MAX, SelectiveAck, WINDOW_MAX};
 
 const INITIAL_WINDOW: usize = 32;
 const WINDOW_MIN: usize = 4;
-/// The number of later segments that must overtake a segment before it counts as lost.
+/// A segment counts as lost once the peer acknowledges a segment that was sent at least this many transmissions later.
 const REORDER_THRESHOLD: u64 = 3;
 /// The maximum number of times that the retransmission timeout is doubled.
 const BACKOFF_MAX: u32 = 4;
-/// An empty queue frees its buffer if that is larger than this.
+/// The largest buffer that an empty queue retains. A larger buffer is freed.
 const RETAINED_BUFFER_BYTES: usize = 64 * 1024;
 
 /// The type of a record in the stream.
@@ -69,7 +69,8 @@ pub(crate) struct Outgoing {
     /// Above this size, the window grows by only one segment per window of acknowledged segments.
     slow_start_threshold: usize,
     acks_since_growth: usize,
-    /// The window has already been reduced for losses of segments up to this position in transmission order.
+    /// The position in transmission order at which the window was last reduced. Losing a segment up to this position does not reduce
+    /// the window again.
     recovery_order: u64,
     /// Up to this sequence number, transmission order differs from sequence order.
     reordered_until: u64,

@@ -1,7 +1,7 @@
 //! One path of an association: whether it works in both directions, and its round-trip time.
 //!
-//! Each datagram echoes the newest timestamp that its sender has received on the path, and says how long ago that was. Each end
-//! therefore knows how long both directions have been silent. A path works while both silences are short.
+//! Each datagram echoes the newest timestamp that its sender has received on the path, and says how long ago that timestamp arrived.
+//! Each end therefore knows how long each direction has been silent. A path is up while neither direction has been silent for long.
 
 use std::time::Duration;
 
@@ -10,11 +10,11 @@ use base::Mono;
 use crate::Timers;
 use crate::wire::DatagramBody;
 
-/// How long an acknowledgement waits to be piggybacked. This is added to the retransmission timeout.
+/// How long an acknowledgement waits for an outgoing datagram to piggyback on. This delay is added to the retransmission timeout.
 pub(crate) const ACK_DELAY: Duration = Duration::from_millis(5);
 const RTO_MIN: Duration = Duration::from_millis(10);
-/// The cap on the retransmission timeout. Datagrams that queued in a stalled peer's socket look like a slow network, which must
-/// not inflate the timeout further.
+/// The cap on the retransmission timeout. Datagrams that waited in a stalled peer's socket look like a slow network, and must not
+/// inflate the timeout beyond this value.
 const RTO_MAX: Duration = Duration::from_millis(250);
 
 /// If a host refuses datagrams for this long, and for at least two heartbeat intervals, its node has exited.
@@ -34,7 +34,7 @@ pub(crate) struct Path {
     stamp_received_at: Mono,
     /// The newest of this end's timestamps that the peer has echoed.
     echo: u64,
-    /// The silence that the peer last reported for this path.
+    /// How long the peer had received no new timestamp on this path, according to its latest datagram.
     reported_silence: Duration,
     pub is_up: bool,
     /// When a segment timed out on this path. Cleared when a later timestamp is echoed.

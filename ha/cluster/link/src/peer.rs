@@ -39,7 +39,7 @@ pub(crate) struct Peer {
     candidate: Option<Box<Association>>,
     /// The highest incarnation of the peer seen so far.
     highest_incarnation: Incarnation,
-    /// An older incarnation that has tried to connect since then.
+    /// An incarnation older than `highest_incarnation` that tried to connect and was refused.
     refused: Option<Incarnation>,
     /// The nonce that a fresh reply must carry. It changes after each use.
     challenge: u64,
@@ -208,8 +208,8 @@ impl Peer {
         if std::mem::replace(&mut self.refused, refused) != refused && !is_current {
             shared.event(LinkEvent::Refused { peer: self.id, incarnation, latest: self.highest_incarnation });
         }
-        // While the later incarnation is connected, the sender is a second host with the same ID. It gets no reply, so that it
-        // cannot advance its incarnation and displace the first.
+        // If the later incarnation is still connected, the sender is a second host with the same ID. That host gets no reply, so that
+        // it cannot advance its incarnation and displace the connected host.
         if !is_current && self.association.is_none() {
             shared.send_handshake(
                 self.id,

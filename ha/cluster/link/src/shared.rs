@@ -13,8 +13,8 @@ use crate::{Datagram, LinkEvent, MESSAGE_BYTES_MAX, Timers};
 /// The maximum number of queued handshake and close datagrams. Further ones are dropped, as a network might do.
 const DATAGRAMS_MAX: usize = 256;
 const KEEPALIVE_MIN: Duration = Duration::from_millis(1);
-/// The limit on received message bytes that the caller has not taken yet. Above it, segments are not accepted, which slows the
-/// peers down.
+/// The limit on received message bytes that the caller has not taken yet. Above this limit, incoming segments are dropped, which slows
+/// the peers down.
 const EVENT_BYTES_MAX: usize = 16 * MESSAGE_BYTES_MAX;
 
 /// A close notification. It is repeated because it is never acknowledged.

@@ -39,7 +39,7 @@ pub(crate) const SEGMENT_BYTES_MAX: usize = BODY_BYTES_MAX - BODY_MIN - 8 - 8 * 
 const PIGGYBACK_WORDS_MAX: usize = 4;
 /// The maximum number of words in an acknowledgement.
 pub(crate) const ACK_WORDS_MAX: usize = 16;
-/// The maximum number of segments in flight, which is as many as an acknowledgement can cover.
+/// The maximum number of segments in flight: one per bit of `SelectiveAck::bitmap`.
 pub(crate) const WINDOW_MAX: usize = 64 * ACK_WORDS_MAX;
 
 const _: () = assert!(BODY_MIN + 8 * ACK_WORDS_MAX + 8 <= BODY_BYTES_MAX);

@@ -228,8 +228,8 @@ impl ClusterMember {
         self.start(host).map_err(|error| Failure::new(REFUSED, error))
     }
 
-    /// Leaves the cluster after moving the node's services away. With `force`, the services are stopped instead, as the node
-    /// leaves.
+    /// Leaves the cluster after moving the node's services to other nodes. With `force`, the services are not moved, but are stopped
+    /// while the node leaves.
     pub(crate) fn leave(&self, host: &impl MemberHost, request: LeaveRequest) -> Result<(), Failure> {
         if request.force {
             self.leave_now(host, request)

@@ -56,8 +56,8 @@ struct MembershipState {
     is_refusal_unreported: bool,
     /// The incarnation whose resources must be released, and the delay after the release.
     to_release: Option<(NodeIncarnation, Duration)>,
-    /// Set if sessions must log in as the current incarnation: true for all automatic sessions, false for only those being
-    /// retried.
+    /// Set if sessions must log in as the current incarnation. `true` selects all automatic sessions, and `false` selects only the
+    /// sessions that are being retried.
     pending_login: Option<bool>,
     stopped: bool,
 }
@@ -149,8 +149,8 @@ impl Membership {
         self.changed.notify_all();
     }
 
-    /// Ends the current incarnation, because the other nodes continued without this one. `incarnation` is the one that the cluster
-    /// node reports, and is used only if none has been recorded here.
+    /// Ends the current incarnation, because the other nodes continued without this node. `incarnation` comes from the cluster's state
+    /// machine, and is used only if no incarnation has been recorded here.
     pub fn end_incarnation(&self, incarnation: NodeIncarnation, reason: &str) {
         let mut state = self.state();
         let is_new_eviction =

@@ -33,8 +33,8 @@ pub trait QuorumJudge {
     /// Reports that the view has been installed.
     fn installed(&mut self, view: &View);
 
-    /// Whether the view that this node judged last contains only this node, and may continue because all other nodes are proven
-    /// fenced. Those nodes may have been in later views than this node knows of.
+    /// Whether the last evaluated view contains only this node, and may continue because all other nodes are proven fenced. The fenced
+    /// nodes may have been in later views that this node does not know of.
     fn outlives_fenced_peers(&self) -> bool {
         false
     }
@@ -93,8 +93,8 @@ pub struct PersistedMembership {
     /// The judge's encoded state.
     #[serde(rename = "knowledge")]
     pub quorum_state: Vec<u8>,
-    /// The encoded quorate views that this node has seen and that other nodes may depend on. They survive a restart of this node,
-    /// and tell any node that holds the state of an earlier view that its state is stale.
+    /// The encoded quorate views that this node has seen and that other nodes may depend on. They survive a restart of this node. A
+    /// node that holds the state of an earlier view learns from them that its state is stale.
     pub views: Vec<u8>,
 }
 

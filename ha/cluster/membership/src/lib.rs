@@ -13,8 +13,8 @@
 //! node to be excluded.
 //!
 //! *Messages* are entries in one log, which only quorate views extend. The lowest continuing member, the sequencer, numbers them.
-//! An entry is delivered once every active member of the view has it. A view change cuts the log at the end of the shortest log
-//! among the members, which is never before an entry that any node has delivered. Senders resubmit their entries beyond the cut.
+//! An entry is delivered once every active member of the view has it. A view change cuts the log at the end of the shortest log among
+//! the members. The cut never removes an entry that any node has delivered. Senders resubmit their entries that were beyond the cut.
 //!
 //! Invariants:
 //! * A node promises only increasing epochs, and persists each promise before sending it.

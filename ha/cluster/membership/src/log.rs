@@ -55,7 +55,7 @@ impl PrimaryView {
         InstalledView { view: self.view, members: self.members.clone(), have: self.log_end() }
     }
 
-    /// Describes the view as it is known to a node that has none of its log.
+    /// Describes the view as an [`AcceptedView`], as if this node had none of its log entries.
     pub fn as_accepted(&self) -> AcceptedView {
         AcceptedView {
             view: self.view,

@@ -56,8 +56,8 @@ fn connected_component(mutual: &[NodeMask], rest: NodeMask) -> NodeMask {
     }
 }
 
-/// Compares sets by votes, then by size, then by the number of nodes that were together before. A tie goes to the set with the
-/// lowest nodes, that is, the set that contains the lowest node that is not in both.
+/// Compares sets by votes, then by size, then by the number of nodes in `incumbents`. In a tie, the lowest node that is in only one of
+/// the sets decides in favor of that set.
 fn is_better(weight: &[u32], incumbents: NodeMask, a: NodeMask, b: NodeMask) -> bool {
     let score = |set: NodeMask| {
         let votes = (0..16).filter(|n| set & 1 << n != 0).map(|n| node_score(weight, n)).sum::<u64>();
@@ -142,7 +142,8 @@ mod tests {
         assert_eq!(split(&mesh(3, &[(0, 2)]), &[1, 1, 1], 0b110), [0b110, 0b001]);
     }
 
-    /// Tries all sets. Whether a set is fully connected follows from the set without its lowest node, which is visited earlier.
+    /// Tries all sets. A set is fully connected if its lowest node reaches the rest and the rest is fully connected. The rest has
+    /// already been visited at that point.
     fn best_by_exhaustive_search(
         mutual: &[NodeMask],
         weight: &[u32],

@@ -50,7 +50,8 @@ pub struct Membership {
     pub(crate) persist_number: u64,
     /// Whether this node continued alone after the others were fenced, and has not shared a view with any of them since.
     pub(crate) has_continued_alone: bool,
-    /// Whether this node must form a view alone, with a higher epoch than the other nodes have seen, before it merges with them.
+    /// Whether this node must form a view of itself alone before it merges with other nodes. That view's epoch must exceed every epoch
+    /// that those nodes have seen.
     pub(crate) must_renew_view: bool,
     /// This node's undelivered entries, oldest first.
     pub(crate) pending: VecDeque<(u64, EntryBody)>,
@@ -133,8 +134,8 @@ impl Membership {
             return;
         }
         if self.view.as_ref().is_some_and(|v| v.member(peer).is_some()) {
-            // Messages in flight may be lost, so a new link to the same node does not repair the view. Notify the nodes whose links
-            // are intact too, because the lowest node proposes the next view and may be one of them.
+            // Messages in flight may be lost, so a new link to the same node does not repair the view. Also notify the nodes whose
+            // links are intact, because the lowest node proposes the next view and may not have lost any link itself.
             self.needs_new_view = true;
             self.interrupt();
             self.update_own_row(|row| row.quorum_request += 1);
@@ -385,8 +386,8 @@ impl Membership {
         self.evaluate_view(cx);
     }
 
-    /// Reports that this node has lost the basis for the quorum of the current view, or of the view being agreed on. The view
-    /// stops immediately on this node and on each node that learns of this, and quorum is judged again.
+    /// Reports that this node has lost the votes that made the current view, or the view being agreed on, quorate. The view stops
+    /// immediately on this node and on each node that is notified, and quorum is evaluated again.
     pub fn revoke_view_quorum(&mut self, cx: &mut Cx<'_>) {
         if !matches!(self.phase, ViewChangePhase::Operational | ViewChangePhase::Gather { .. }) {
             self.abandon_round(cx);
@@ -417,7 +418,8 @@ impl Membership {
             self.promised = ViewId { epoch: stored.epoch, proposer: u32::MAX };
         }
         let (local_member, known) = ((self.config.me, self.config.incarnation), self.known_views());
-        // If a view lists this incarnation and this incarnation never accepted it, the view was never installed.
+        // Skip views that list this incarnation. Either this node already knows such a view, or it never accepted the view, which was
+        // therefore never installed.
         let is_new =
             |a: &AcceptedView| !a.members.contains(&local_member) && !known.iter().any(|s| s.view == a.view);
         self.past_views.extend(decode_views(&stored.views).into_iter().filter(is_new));

@@ -18,7 +18,8 @@ pub(crate) const ATTEMPTS_MAX: usize = 64;
 
 /// No node ever promises an epoch this high, so a stored one indicates corruption.
 pub(crate) const EPOCH_MAX: u64 = 1 << 62;
-/// No node misses this many views. A peer that names a later epoch is corrupt, and would exhaust the epochs.
+/// An upper bound on the number of views that a node can miss. A peer whose epoch is further ahead is corrupt, and accepting that
+/// epoch would exhaust the epoch range.
 const MISSED_VIEWS_MAX: u64 = 1 << 32;
 
 /// The phase of a view change.
@@ -297,8 +298,8 @@ impl Membership {
         });
     }
 
-    /// Merges newer rows, and forwards each to the peers that do not receive it directly. A node sends its own row to every peer
-    /// that the row lists. If a link fails, the node's next row omits that peer.
+    /// Merges newer rows, and forwards each row to the peers that do not receive it directly. A node sends its own row directly to
+    /// every peer in the row's `reaches`. If a link fails, the node's next row omits that peer.
     pub(crate) fn merge_rows(&mut self, from: NodeId, rows: Vec<StatusRow>) {
         let mut updated = Vec::new();
         for row in rows.into_iter().take(NODES_MAX) {
@@ -330,9 +331,9 @@ impl Membership {
         }
     }
 
-    /// Makes a joining node wait until it reaches all members of the existing view, because links come up one at a time. The node
-    /// is not counted until then. Otherwise a node with many votes could displace a member that it merely does not reach yet.
-    /// Returns true while the node waits.
+    /// Makes a joining node wait until it has links to all members of the existing view, because links come up one at a time. Until
+    /// then, the node is left out when partitions are computed. Otherwise a node with many votes could displace a member to which it
+    /// merely has no link yet. Returns true while the node waits.
     fn wait_for_view_members(&mut self, now: Mono) -> bool {
         let me = self.config.me;
         let linked = |r: &&StatusRow| self.links.get(&r.node) == Some(&r.incarnation);
@@ -384,9 +385,9 @@ impl Membership {
         !members.eq(partition.iter().copied()) || view.members.iter().any(needs_new_view)
     }
 
-    /// Schedules a view of this node alone with an epoch above `seen`, before it merges with other nodes. A node that continued
-    /// alone after the others were fenced may meet one whose earlier incarnations saw later views. Those views would make this
-    /// node's state look stale.
+    /// Schedules a view that contains only this node and has an epoch above `seen`. The view must be installed before this node merges
+    /// with other nodes. If this node continued alone after the others were fenced, an earlier incarnation of a returning node may
+    /// have seen later views. Those views would make this node's state look stale.
     fn schedule_solo_view(&mut self, cx: &Cx<'_>, seen: Epoch) {
         if !matches!(self.phase, ViewChangePhase::Operational | ViewChangePhase::Gather { .. }) {
             self.abandon_round(cx);
@@ -408,8 +409,8 @@ impl Membership {
         seen.any(|attempt| attempt.view >= local)
     }
 
-    /// Immediately proposes a view of the reachable nodes, because this node's judge knows something that the others' judges do
-    /// not.
+    /// Immediately proposes a view of the reachable nodes. Use this when only the local [`crate::QuorumJudge`] has the information
+    /// that the next view needs.
     pub fn force_view_proposal(&mut self, cx: &mut Cx<'_>) {
         let is_idle = matches!(self.phase, ViewChangePhase::Operational | ViewChangePhase::Gather { .. });
         if is_idle && !self.is_storage_stalled && !self.must_renew_view {
@@ -439,12 +440,12 @@ impl Membership {
         let omits_live_member =
             view.is_some_and(|v| v.members.iter().filter(is_left_out).any(|m| stays(m) && may_be_alive(m)));
         let skew_delay = match (omits_live_member, self.has_vote_majority(members)) {
-            // A faulty node loses all its links within one `detection_skew`. If it recovers sooner, it regains them within one
-            // more. This applies to every round, because the same node may have made the previous round fail. If the node is dead,
-            // the wait ends once all members have noticed.
+            // A faulty node loses all its links within one `detection_skew`. If it recovers before that, it regains the links within
+            // another `detection_skew`. The delay applies to every round, because the same node may have made the previous round fail.
+            // If the node is dead, the wait ends once all members have noticed.
             (true, true) => self.config.detection_skew * 2,
-            // A minority is unlikely to get quorum, so it can wait longer. The faulty node may tell one peer that it cannot hear it
-            // and then fall silent, so the others find out only by a timeout.
+            // A minority is unlikely to get quorum, so it can wait longer. The faulty node may report a timeout to one peer and then
+            // fall silent. The other nodes then detect the failure only through their own timeouts.
             (true, false) => self.config.detection_skew + self.config.silence,
             _ => Duration::ZERO,
         };
@@ -710,7 +711,8 @@ impl Membership {
             return;
         }
         if round.until <= cx.now {
-            // This node was paused, and the others may have continued without it. The view would then begin after a later one.
+            // This node was paused, and the others may have continued without it. This view would then be installed after a newer
+            // view.
             self.abandon_round(cx);
             return;
         }

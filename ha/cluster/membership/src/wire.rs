@@ -30,7 +30,8 @@ pub(crate) struct StatusRow {
     /// Whether the node is leaving the cluster.
     #[serde(rename = "leaves")]
     pub is_leaving: bool,
-    /// Whether the node has found an existing view and does not reach all its members yet. It is not counted until it does.
+    /// Whether the node has found an existing view and does not reach all its members yet. While this is set, the other nodes leave
+    /// the node out when they compute partitions.
     #[serde(rename = "waits")]
     pub is_waiting: bool,
     /// Increases when the node wants quorum to be judged again.
@@ -73,7 +74,7 @@ pub(crate) struct Promise {
     pub installed: Option<InstalledView>,
     /// The views accepted after `installed`, oldest first.
     pub attempts: Vec<AcceptedView>,
-    /// The views seen in earlier incarnations, before a reset, or without taking part.
+    /// The views that the participant saw in earlier incarnations, before a reset, or while it was not an active member.
     #[serde(rename = "past")]
     pub past_views: Vec<AcceptedView>,
     #[serde(rename = "knowledge")]
@@ -97,7 +98,7 @@ pub(crate) struct Install {
     /// Each participant's `quorum_request` counter when the view was judged.
     #[serde(rename = "wishes")]
     pub quorum_requests: Vec<(NodeId, u64)>,
-    /// The member that sends the groups to those that do not know them, before any other entry.
+    /// The member that sends the group memberships to the members that lack them. They are sent before any other entry.
     #[serde(rename = "teacher")]
     pub groups_sender: Option<NodeId>,
 }

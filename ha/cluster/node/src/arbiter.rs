@@ -1,10 +1,10 @@
 //! Judges views by quorum, and arbitrates the fence races of two-node clusters.
 //!
-//! In a two-node cluster, neither node is a majority. When the nodes lose contact, each may try to fence the other, and the one
-//! that succeeds is quorate. If they reconnect before a fence device has been run, both continue as before. After that point, one
-//! of them may be powered off at any time. The judges' state therefore records who was in a *fence race*, and both nodes agree on
-//! which one discards its state: the one that is proven fenced, or else the only one against which fencing was started, or else the
-//! one with the higher ID.
+//! In a two-node cluster, neither node is a majority. When the nodes lose contact, each may try to fence the other, and the node that
+//! succeeds is quorate. If they reconnect before a fence device has been run, both continue as before. Once a device has been run, one
+//! of the nodes may be powered off at any time. The judges' state therefore records which nodes were in a *fence race*, so that both
+//! nodes agree on the loser, which discards its state. A node that is proven fenced loses. Otherwise, if fencing was started against
+//! only one node, that node loses. Otherwise the node with the higher ID loses.
 //!
 //! A node that *starts* alone also enters a fence race ([`crate::startup`]), because its peer may be running and quorate.
 //!
@@ -15,9 +15,9 @@
 //! 1. The holder releases the device, or its lease expires on its own clock, before it does anything else. It immediately stops
 //!    acting in the view, and leaves any round that relies on its promise ([`ha_membership::Membership::revoke_view_quorum`]).
 //!    Nothing more is agreed in that view, because every message needs all members.
-//! 2. The other members stop as soon as the holder tells them, or when they lose their links to it, which also covers a failed
-//!    holder. A view that is being agreed on at that time ends as soon as it begins. [`crate::Timing::handover`] bounds this
-//!    time, regardless of which node starts the next round, and when.
+//! 2. The other members stop as soon as the holder tells them, or when they lose their links to it, which also covers a failed holder.
+//!    If a view is being agreed on at that moment, it ends as soon as it is installed. [`crate::Timing::handover`] bounds the time
+//!    until all members have stopped, regardless of which node starts the next round, and when.
 //! 3. The next holder waits until the lease has expired on every clock, and then for the handover time, before it claims the
 //!    device (`ha_quorum::disk`).
 //!
@@ -97,7 +97,7 @@ pub(crate) fn drop_oldest_attempts(encoded: &[u8]) -> Option<Vec<u8>> {
 pub(crate) struct Arbiter {
     me: NodeId,
     pub quorum: Quorum,
-    /// This node's own fence race. It ends with the next quorate view in which no member has to discard its state because of it.
+    /// This node's own fence race. The race ends with the next quorate view in which no member has to discard its state for losing it.
     race: Option<FenceRace>,
     /// Whether the current view has no other member.
     is_alone: bool,
@@ -117,7 +117,7 @@ pub(crate) struct Arbiter {
     device: (Option<NodeId>, Option<NodeId>),
     /// Whether the pending view needs the device.
     needs_device: bool,
-    /// The highest cluster.conf version among those that the views' judges reported and the one that this node uses.
+    /// The highest cluster.conf version that this node uses or that any judge has reported in a view change.
     pub highest_version: HighestVersion,
     /// The highest cluster.conf version that this node may vote for, or has voted for without knowing the outcome.
     highest_pending_version: HighestVersion,

@@ -42,7 +42,7 @@ impl CounterTracker {
     /// Records that the link to a node has ended. If the node fell silent, this happens `deadtime` after its last heartbeat.
     pub fn record_link_down(&mut self, now: Mono, node: NodeId, deadtime: Duration) {
         let last_received = self.last_received.entry(node).or_insert(now);
-        // The entry is from an earlier late heartbeat, and the node has sent heartbeats since.
+        // An entry this old is left over from an earlier late heartbeat. The node has sent heartbeats since, so reset the entry.
         if now.since(*last_received) > deadtime * 2 {
             *last_received = now;
         }

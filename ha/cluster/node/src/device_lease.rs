@@ -14,7 +14,7 @@ pub(crate) struct QuorumDeviceLease {
     /// The lease's expiry, or `None` if this node does not hold the device.
     pub until: Option<Mono>,
     /// The writes to stable storage that the device must also persist, oldest first, each with a deadline. If the device misses a
-    /// deadline, this node releases it.
+    /// deadline, this node releases the device.
     waiting: VecDeque<(u64, Mono)>,
     /// The last write that is on local stable storage.
     last_stored_locally: u64,
@@ -42,8 +42,8 @@ impl QuorumDeviceLease {
         self.last_stored_locally >= number && (self.until.is_none() || self.last_persisted >= number)
     }
 
-    /// Records that a write is on stable storage. Returns the latest write that may now be reported as complete, together with
-    /// all earlier ones.
+    /// Records that a write is on local stable storage. Returns the number up to which all writes may now be reported as complete, if
+    /// that number has advanced.
     pub fn mark_stored_locally(&mut self, number: u64) -> Option<u64> {
         self.last_stored_locally = self.last_stored_locally.max(number);
         let last = self.waiting.front().map_or(u64::MAX, |first| first.0 - 1).min(self.last_stored_locally);

@@ -97,8 +97,8 @@ fn explain_failure_impact(node: &Node, id: NodeId) -> Option<String> {
     if !quorum.quorate {
         return Some(format!("If {name} failed now, the cluster would remain blocked."));
     }
-    // The node's own votes are lost immediately. If it holds the device, so are the device's votes, until another member takes
-    // it.
+    // The node's own votes are lost immediately. If the node holds the quorum device, the device's votes are lost too, until another
+    // member takes over the device.
     let device = quorum.device.unwrap_or(0);
     let after_takeover = quorum.total.saturating_sub(conf.node(id)?.votes);
     let remaining =

@@ -31,10 +31,10 @@
 //! resources and left. Only then do the other nodes learn that they may take over. Until then, the users may still act and send,
 //! so that they can flush and hand over.
 //!
-//! *Messages* pass through every node of the view, whichever groups it is in. Each starts with its format version ([`VERSION`]).
-//! A node from a release without groups stores and forwards them, but is a member of no group. The other nodes'
-//! groups work as if it were absent, and none of their resources can move to it. A message with an unknown version is not
-//! delivered. A later release may send such messages once all members have announced support for them.
+//! *Messages* pass through every node of the view, whichever groups the node has joined. Each message starts with its format version
+//! ([`VERSION`]). A node that runs a release without groups stores and forwards the messages, but is a member of no group. The other
+//! nodes' groups work as if that node were absent, and none of their resources can move to it. A message with an unknown version is
+//! not delivered. A later release may use a new version once all members have announced support for it.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -104,8 +104,8 @@ pub struct GroupMembers {
     pub joined: Vec<NodeIncarnation>,
     /// The nodes that left and may still act. [`GroupEvent::Fenced`] follows for each.
     pub left: Vec<NodeId>,
-    /// For each node that was lost or is being fenced, whether or not it was a member, the last incarnation that may still act.
-    /// [`GroupEvent::Fenced`] follows for each.
+    /// The last incarnation that may still act, for each node that was lost or is being fenced. This includes nodes that were not in
+    /// the group. [`GroupEvent::Fenced`] follows for each.
     pub awaiting_fence: Vec<NodeIncarnation>,
 }
 
@@ -176,7 +176,7 @@ pub(crate) enum PendingGroupOp {
 struct JoinedGroup {
     /// The members and their incarnations.
     members: BTreeMap<NodeId, NodeIncarnation>,
-    /// Set once the user has been told that it may act: the epoch at which this incarnation joined, and the view's epoch.
+    /// The epoch at which this incarnation joined, and the view's epoch. Set once the user has been told that it may act.
     active: Option<(Epoch, Epoch)>,
     /// Whether the user was evicted and has not released its resources yet.
     is_release_pending: bool,

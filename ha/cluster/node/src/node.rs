@@ -110,7 +110,8 @@ fn rules(conf: &ClusterConf) -> QuorumRules {
     QuorumRules {
         votes: conf.nodes.iter().map(|n| (n.id, n.votes)).collect(),
         device: conf.device_votes().unwrap_or(0),
-        // Expecting fewer votes than exist could make two partitions quorate. `two_node` configurations set it to 1.
+        // Ignore `expected_votes` unless it exceeds the sum of all votes, because a lower value could make two partitions quorate.
+        // `two_node` configurations set `expected_votes` to 1.
         expected: cman.expected_votes.filter(|&e| e > conf.all_votes()),
         two_node: cman.two_node,
         wait_for_all: cman.wait_for_all.unwrap_or(false),
@@ -334,8 +335,8 @@ impl Node {
     }
 
     /// Leaves the cluster. All users of the cluster must have stopped, except for group members, which receive
-    /// [`crate::group::GroupEvent::Ended`]. Once those have left their groups and hold nothing, the other nodes learn that this node
-    /// need not be fenced. [`NodeEvent::Left`] follows.
+    /// [`crate::group::GroupEvent::Ended`]. Once the group members have released their resources and left their groups, the other
+    /// nodes learn that this node need not be fenced. [`NodeEvent::Left`] follows.
     pub fn leave(&mut self, cx: &mut Cx<'_>) {
         self.check_leases(cx);
         if !matches!(self.leave_stage, LeaveStage::Staying | LeaveStage::Resigning(_)) {
@@ -456,10 +457,11 @@ impl Node {
             if let Some(event) = self.links.poll_event() {
                 self.handle_link_event(cx, event);
             } else if let Some(output) = self.configuration.poll_output() {
-                // Drain these before the next view, because they refer to the members of the current one.
+                // Drain the configuration's outputs before the next view, because they refer to the members of the current view.
                 self.handle_conf_output(cx, output);
             } else if self.fence.set_conf_agreed(fence_cx(cx), self.configuration.has_agreed_fencing()) {
-                // This must follow the configuration's outputs, which have passed the file to `fence`.
+                // This check must come after the configuration's outputs are drained, because those outputs pass the new file to
+                // `fence`.
             } else if let Some(output) = self.membership.poll_output() {
                 self.handle_membership_output(cx, output);
             } else if let Some(output) = self.fence.poll_output() {

@@ -1,5 +1,5 @@
-//! Builds the replies to the requests in [`crate::api`]. It follows the node's outputs to track what the node itself does not
-//! keep: when members joined, and the latest fencing log lines.
+//! Builds the replies to the requests in [`crate::api`]. The reporter watches the node's outputs to track what the node itself does
+//! not retain: when members joined, and the latest fencing log lines.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 

@@ -1,8 +1,7 @@
 //! Decides how a starting node treats the nodes that it does not find.
 //!
-//! Nodes that were shut down gracefully, or that were still running when this node left, are probably just slow to start, so this
-//! node waits longer for them. That does not prove that they are down, because they may have run without this node in the
-//! meantime.
+//! This node waits longer for nodes that were shut down gracefully, or that were still running when it left, because they are probably
+//! just slow to start. It cannot assume that they are down, because they may have run without this node in the meantime.
 //!
 //! If one node of a `two_node` cluster starts alone, its peer may be off, or may be cut off and quorate. The node therefore
 //! fences its peer first, as RHCS does. It uses only power fencing, because storage fencing would leave the peer quorate. Two
@@ -29,8 +28,8 @@ use serde::{Deserialize, Serialize};
 /// The head start that decides which node fences first. A node that was alone goes before one that was not, and the lower node goes
 /// before the higher one. The head start exceeds the difference in boot time between hosts that are powered on together.
 const HEAD_START: Duration = Duration::from_secs(20);
-/// The minimum and maximum backoff. The minimum applies after the second unclean shutdown in a row, and doubles with each further
-/// one.
+/// The minimum and maximum backoff. The backoff starts at the minimum after the second unclean shutdown in a row, and doubles with
+/// each further unclean shutdown.
 const RESTART_BACKOFF_RANGE: (Duration, Duration) = (Duration::from_secs(60), Duration::from_secs(3600));
 
 /// The last state that a node of a two-node cluster saw.
@@ -55,10 +54,11 @@ pub enum LastPeerState {
 pub struct StartupRecord {
     /// The last state that the node saw.
     pub last: LastPeerState,
-    /// The number of consecutive incarnations that ended uncleanly while alone, counting this one as if it ended now.
+    /// The number of consecutive incarnations that ended uncleanly while the node was alone. The current incarnation is counted as if
+    /// it crashed now.
     #[serde(rename = "falls")]
     pub unclean_shutdowns: u32,
-    /// The nodes that have not shared a view with this node since either they or this node left cleanly.
+    /// The nodes that were separated from this node by a clean leave of either side, and have not shared a view with it since.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     #[serde(rename = "parted")]
     pub separated_cleanly: BTreeSet<NodeId>,

@@ -103,7 +103,7 @@ pub struct FenceRun {
     pub epoch: Epoch,
     /// For storage fencing: later incarnations are unaffected, whatever epoch they claim. `None` covers all incarnations.
     pub incarnation: Option<Incarnation>,
-    /// Whether the node must end up powered off. An agent that only cuts off storage or the network then fails without doing
+    /// Whether the node must end up powered off. If set, an agent that only cuts off storage or the network fails without doing
     /// anything.
     pub power: bool,
     /// The incarnation that this node presents to storage. A node that the storage refuses may not fence others.

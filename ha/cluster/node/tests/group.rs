@@ -28,7 +28,7 @@ struct Lock {
     active: bool,
     /// The position in the total order at which this node joined. State sent for an earlier join is ignored.
     join_position: u64,
-    /// While this node has just joined and lacks the queue: the nodes that know the queue or may still act on it.
+    /// The nodes that know the queue or may still act on it. Non-empty only while this node has just joined and lacks the queue.
     state_sources: BTreeSet<NodeId>,
     /// The events buffered since this node joined.
     buffered: Vec<GroupEvent>,

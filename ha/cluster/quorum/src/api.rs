@@ -34,9 +34,9 @@ impl Voters {
 pub struct ExpectedOverride {
     /// The expected votes. They are never fewer than the votes that were present when the override was set.
     pub expected: u32,
-    /// Whether the override was set while the partition had no quorum. Such an override counts immediately. Any other override only
-    /// determines the voters from the next view on, because the nodes that received it may lose contact with each other before
-    /// then.
+    /// Whether the override was set while the partition had no quorum. Such an override takes effect immediately. An override that was
+    /// set with quorum only determines the voters from the next view on, because the nodes that received it may lose contact with each
+    /// other before that view.
     #[serde(rename = "decides")]
     pub decides_quorum: bool,
 }
@@ -52,8 +52,8 @@ pub struct VoterHistory {
     /// The manual override of the expected votes, which lasts until the next quorate view.
     #[serde(rename = "by_hand")]
     pub manual_override: Option<ExpectedOverride>,
-    /// The nodes that have no stored state although others do. They are new or have lost their storage, so until there is quorum
-    /// again they cannot report which views they took part in.
+    /// The nodes that have no stored state, in a cluster where other nodes do. Such a node is new or has lost its storage. Until there
+    /// is quorum again, it cannot report which views it took part in.
     #[serde(rename = "forgot")]
     pub stateless_nodes: BTreeSet<NodeId>,
 }

@@ -2,10 +2,10 @@
 //!
 //! The set of voters is itself agreed state. A quorate view may remove the votes of nodes that were fenced or left cleanly, so
 //! that the last of four nodes with a quorum disk stays quorate. All members of the view persist the new [`Voters`] before it is
-//! installed. A node does not always know whether a view that it stored was installed. Until it finds out, that view's voters count
-//! in addition to the earlier ones ([`VoterHistory::attempts`]), and a partition needs a majority of each set. Two partitions
-//! therefore cannot both be quorate: a quorate view's members either are a majority of every voter set that another partition may
-//! use, or have told that partition about a newer set.
+//! installed. A node does not always know whether a view that it stored was installed. Until the node finds out, that view's voter set
+//! applies in addition to the earlier sets ([`VoterHistory::attempts`]), and a partition needs a majority of each set. Two partitions
+//! therefore cannot both be quorate. Either a quorate view's members are a majority of every voter set that another partition may use,
+//! or they have told that partition about a newer set.
 //!
 //! In a two-node cluster, neither node is a majority. The remaining node may fence ([`QuorumDecision::may_fence`]), and becomes
 //! quorate only once its peer is proven fenced, so there are never two quorate partitions. The same applies to a node that starts

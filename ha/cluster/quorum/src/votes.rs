@@ -131,8 +131,9 @@ impl Quorum {
         QuorumDecision { quorate, may_fence: true, outlives_fenced_peers, encoded_state: encode(&history) }
     }
 
-    /// Whether `members` have a majority of every voter set that any partition may use. If some members have no stored state, the
-    /// others must be numerous enough that no agreement could have been reached without one of them.
+    /// Whether `members` have a majority of every voter set that any partition may use. If some members have no stored state, there is
+    /// a second condition: those members and the absent voters together must be too few for quorum. Every earlier agreement then
+    /// included a member that still has its state.
     fn has_enough_votes(&self, history: &VoterHistory, members: &[NodeId], device: bool) -> bool {
         let silent = |id: &NodeId| !members.contains(id) || history.stateless_nodes.contains(id);
         let manual_override = deciding_override(history);
@@ -274,8 +275,8 @@ impl Quorum {
         }
     }
 
-    /// Records that `node` is proven fenced, and returns true if quorum must be judged again. For a current member, the fence hit
-    /// an earlier incarnation and proves nothing about this one.
+    /// Records that `node` is proven fenced, and returns true if quorum must be judged again. If `node` is a current member, the fence
+    /// hit an earlier incarnation and proves nothing about the current incarnation.
     pub fn fenced(&mut self, node: NodeId) -> bool {
         !self.present.contains(&node) && self.fenced.insert(node)
     }
@@ -286,14 +287,15 @@ impl Quorum {
         voters.filter(|(id, votes)| *votes > 0 && !self.present.contains(id)).map(|v| v.0).collect()
     }
 
-    /// Returns the members whose votes were removed when they left or were fenced, if this partition lacks quorum even with the
-    /// device's votes.
+    /// Returns the members whose votes were removed when they left or were fenced. The result is empty unless this partition would
+    /// lack quorum even with the device's votes.
     pub fn excluded(&self) -> Vec<NodeId> {
         let Some(voters) = self.excluding_voters() else { return Vec::new() };
         self.present.iter().copied().filter(|id| voters.excludes(*id)).collect()
     }
 
-    /// Returns the latest voter set that excludes a member. A quorum device stores the last set only as an attempt.
+    /// Returns the latest voter set that excludes a member. The search includes `attempts`, because a quorum device stores the latest
+    /// set only as an attempt.
     fn excluding_voters(&self) -> Option<&Voters> {
         if self.quorate || self.would_stay_quorate(true) {
             return None;

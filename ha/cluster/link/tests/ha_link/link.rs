@@ -515,7 +515,7 @@ fn corrupt_datagrams_are_ignored() {
     assert_eq!(net.changes(), [""; 0]);
 }
 
-/// This happens during a rolling restart with a new cluster.conf.
+/// Peers have different timers during a rolling restart with a new cluster.conf.
 #[test]
 fn longer_timers_apply_when_peers_disagree() {
     let slow = Timers { keepalive: 1000 * MS, warntime: 5000 * MS, deadtime: 10_000 * MS };

@@ -329,8 +329,8 @@ impl World {
         }
     }
 
-    /// Checks that a node that receives nothing notices within the dead time. The other end gets a few more keepalives, because the
-    /// close notification may be lost.
+    /// Checks that a node that receives nothing detects the silence within the dead time. Its peer is allowed a few more keepalive
+    /// intervals, because the close notification may be lost.
     fn assert_silence_detected(&self) {
         for (&id, node) in &self.nodes {
             for (&peer, end) in node.associations.iter().filter(|_| !node.paused) {

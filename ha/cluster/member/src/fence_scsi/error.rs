@@ -26,7 +26,8 @@ pub(super) enum ScsiFenceError {
     NoDisks,
     #[error("{}: no such disk on this node", .0.join(", "))]
     MissingDisks(Vec<String>),
-    /// The node may be missing a disk. Without `devices`, it must then not register until startup fencing has finished.
+    /// The node may be missing a disk. Unless `devices` lists the disks, the node must not register until startup fencing has
+    /// finished.
     #[error(
         "a target in `iscsiadm -m node` has no session or a LUN that did not respond, so this node may be missing a disk; log in \
          or rescan, list the disks in \

@@ -155,8 +155,8 @@ impl LunPath<'_> {
 
     /// Removes the victim's keys and aborts its outstanding commands.
     pub fn preempt(&self, local_key: u64, victim: &VictimKeys, deadline: Instant) -> Result<(), LunError> {
-        // If this node had been fenced, the fencing node would still be registered. An empty list means that the target lost all
-        // registrations.
+        // An empty key list means that the target lost all registrations. It cannot mean that this node was fenced, because the
+        // fencing node would then still be registered.
         if self.was_registered && self.keys()?.is_empty() {
             tracing::warn!(lun = %self.name, "fence_scsi: all registrations were lost; registering this node again");
             self.reserve(ReserveAction::RegisterAndIgnore, 0, local_key, false)?;

@@ -57,8 +57,8 @@ pub struct ScsiFenceAgent<'a> {
 impl ScsiFenceAgent<'_> {
     /// Performs the action that `run` requests.
     pub fn run(&self, run: &FenceRun) -> Result<(), FenceAgentError> {
-        // If a joining node finds that its key is gone, the fence hit its earlier incarnation, so the node must not be evicted
-        // again.
+        // If a joining node finds that its key is gone, the key was removed to fence its earlier incarnation. The node must not be
+        // evicted again for that.
         let is_earlier_incarnation = run.verb == DeviceAction::Off && run.registrations.is_joining;
         self.perform(run).map_err(|error| match error {
             ScsiFenceError::Lun(LunError { fault: LunFault::Fenced(_), .. }) if !is_earlier_incarnation => {
@@ -183,8 +183,8 @@ impl ScsiFenceAgent<'_> {
         if registered.is_empty() { Err(last_error) } else { Ok(registered) }
     }
 
-    /// Runs `operation` on each disk, through the first path that responds. Without `devices`, these disks must include those of
-    /// all other nodes.
+    /// Runs `operation` on each disk, through the first path that responds. Without the `devices` parameter, `disks` must include
+    /// every disk that another node uses.
     fn on_each_disk(
         &self,
         run: &FenceRun,
@@ -240,8 +240,8 @@ impl ScsiFenceAgent<'_> {
     }
 }
 
-/// Without `devices`, checks that the disks with the IDs `covered` include those of all other nodes. All nodes count because the
-/// victim may have logged in to another node's disk since its last report.
+/// Checks that `covered` includes the ID of every disk that another node uses, unless `devices` lists the disks. The check is not
+/// limited to the victim's disks, because the victim may have logged in to another node's disk since its last report.
 fn check_coverage(run: &FenceRun, covered: &BTreeSet<u64>) -> Result<(), ScsiFenceError> {
     if !run.devices().is_empty() {
         return Ok(());
@@ -255,8 +255,8 @@ fn check_coverage(run: &FenceRun, covered: &BTreeSet<u64>) -> Result<(), ScsiFen
     }
 }
 
-/// Removes the registrations of `keys` (see [`VictimKeys::claimed`]), except those of `paths`. Every command fails if this node has been
-/// fenced in the meantime.
+/// Removes the registrations of `keys` (see [`VictimKeys::claimed`]), except the registrations made through `paths`. Every command
+/// fails if this node has been fenced in the meantime.
 fn claim(paths: &[LunPath<'_>], local_keys: &VictimKeys, keys: &[u64], aptpl: bool) -> Result<(), LunError> {
     let Some(first) = paths.first().filter(|_| !keys.is_empty()) else { return Ok(()) };
     let (primary, temporary) = (local_keys.primary, local_keys.temporary());

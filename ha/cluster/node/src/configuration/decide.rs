@@ -10,10 +10,10 @@ use super::{Ballot, ConfVersion};
 
 /// Returns the version to use, and the member that supplies its text.
 ///
-/// A prepared text is chosen if an absent node may have committed it. In that case, all members of the view in which it was offered
-/// have stored it. At least one of them is present now, because both that view and this one are quorate. Conversely, suppose that a
-/// present member was active in that view or a later one, and has neither the text nor a newer cluster.conf. Then no node has
-/// committed the text.
+/// A prepared text is chosen if an absent node may have committed it. A commit means that all members of the view in which the text
+/// was offered have stored it. At least one of those members is present now, because both that view and the current view are quorate.
+/// Conversely, no node has committed the text if a present member was active in that view or a later view, but has neither the text
+/// nor a newer cluster.conf.
 pub(super) fn decide(reports: &BTreeMap<NodeId, VersionReport>) -> Option<(ConfVersion, NodeId)> {
     let holders = |v: ConfVersion| reports.values().filter(|r| r.file == v).count();
     // Among texts with the same number, prefer the one that most members have.

@@ -10,12 +10,12 @@
 //! that it has voted for alongside its cluster.conf until it knows the outcome ([`ConfRecord`]).
 //!
 //! *Each quorate view* begins with every member reporting its versions. If any member knows the cluster's version from an earlier
-//! view, the cluster keeps that version, regardless of what joining nodes have. If all members have just started, the highest
-//! version wins ([`decide`]). That is either a file's version or a prepared one that may have been committed before a power
-//! failure. It is offered to all members again, and is committed once all have it.
+//! view, the cluster keeps that version, regardless of what joining nodes have. If all members have just started, the highest version
+//! wins ([`decide`]). The winner is either a member's file or a prepared text that may have been committed before a power failure. Its
+//! text is offered to all members again, and is committed once all members have it.
 //!
-//! *A node that was absent* fetches the text over its link from a member that uses it, before the node is in any view
-//! ([`fetch`]). Otherwise it might not know a node that was added in the meantime, and could never share a view with it.
+//! *A node that was absent* fetches the text over a link from a member that uses it ([`fetch`]). It does so before it joins any view.
+//! Otherwise it might not know about a node that was added in the meantime, and could never share a view with that node.
 //!
 //! Invariants:
 //! * The version that a node uses only increases, even across restarts. The one exception, described next, is a different text
@@ -83,7 +83,7 @@ impl HighestVersion {
             Ordering::Greater => self,
             Ordering::Less => other,
             Ordering::Equal if self == other => self,
-            // No text has this digest, so none of the conflicting texts may be offered again.
+            // The texts conflict. Store a digest that matches no text, so that neither may be offered again.
             Ordering::Equal => HighestVersion(ConfVersion { digest: [0; 16], ..self.0 }),
         }
     }

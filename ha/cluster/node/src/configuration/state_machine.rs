@@ -85,7 +85,7 @@ struct VoteRound {
     new: VersionedConf,
     members: Vec<NodeId>,
     yes_votes: BTreeSet<NodeId>,
-    /// The addresses from this node's preparation, if it needed one.
+    /// The addresses that this node resolved while preparing its vote. `None` if no preparation was needed.
     addresses: Option<Addresses>,
 }
 
@@ -122,7 +122,7 @@ pub(crate) struct Configuration {
     group: BTreeSet<NodeId>,
     is_report_sent: bool,
     reports: BTreeMap<NodeId, VersionReport>,
-    /// The version that the cluster uses. `None` until this node knows it, and after it has lost the other members.
+    /// The version that the cluster uses. `None` until this node learns it, and again after losing contact with the other members.
     pub(super) current: Option<ConfVersion>,
     /// The highest version that had been issued when the current view began.
     pub highest_version: HighestVersion,
@@ -210,8 +210,8 @@ impl Configuration {
         all.fold(HighestVersion::default(), |highest, v| highest.merge(v.into()))
     }
 
-    /// Whether `from` may offer `version`. A new text needs a number that has not been issued, but a node may offer the file that
-    /// it already has.
+    /// Whether `from` may offer `version`. A new text needs a version number that has not been issued yet. However, a node may offer
+    /// the file that it already has.
     fn may_offer(&self, from: NodeId, version: ConfVersion) -> bool {
         self.highest_version.allows(version) || self.member_versions.get(&from) == Some(&version)
     }

@@ -196,7 +196,7 @@ fn change_is_aborted_if_a_member_fails_before_voting() {
     world.install_view(&[1, 2, 3], &[1, 2]);
     assert_eq!(world.texts(), [&one; 3]);
     assert!(world.nodes.values().all(|(_, file)| file.record.prepared.is_none()));
-    // This also holds if node 3 returns to nodes that no longer know of the proposal.
+    // The aborted version number can be used again, even by node 3.
     assert_eq!(world.propose(3, &text(2, "again")).unwrap().to, 2);
 }
 
@@ -278,7 +278,7 @@ fn version_used_by_an_absent_node_is_not_reused() {
         "{message}"
     );
     assert_eq!(world.texts()[..2], [&one; 2]);
-    // The configuration comes back with node 3.
+    // When node 3 rejoins, the other nodes adopt its configuration.
     world.node(1).highest_version = highest.merge(ConfVersion::of(4, "lost").into());
     world.node(2).highest_version = world.node(1).highest_version;
     world.install_view(&[1, 2, 3], &[1, 2]);

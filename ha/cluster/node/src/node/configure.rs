@@ -57,7 +57,7 @@ impl Node {
         self.configuration.text()
     }
 
-    /// Explains why the next cluster.conf may need a version higher than the current one plus one.
+    /// Returns a warning if absent nodes may have a later cluster.conf, which the next version number must also exceed.
     pub fn used_version_warning(&self) -> Option<String> {
         self.configuration.used_version_warning()
     }
@@ -166,8 +166,9 @@ impl Node {
 
     /// Returns a node whose `fence_scsi` key differs in `next`.
     fn node_with_changed_key(&self, cx: &Cx<'_>, next: &ClusterConf, members: &[NodeId]) -> Option<NodeId> {
-        // If this node's file contradicts the cluster's, its keys were never registered, so the other members check the keys that
-        // are in use. If no member knows those keys, the key of any node that is not fenced yet may be wrong.
+        // If this node's file contradicts the cluster's, the keys in that file were never registered. This node then leaves the check
+        // to the members that know the keys in use. If there is no such member, the key of any node that is not fenced yet may be
+        // wrong.
         if self.configuration.has_conflicting_conf(self.me) {
             let is_unchecked = members.iter().all(|member| self.configuration.has_conflicting_conf(*member));
             let mut victims = self.fence.victims(fence_cx(cx)).into_iter().map(|victim| victim.node);
@@ -191,7 +192,7 @@ impl Node {
         let mut quorum = self.arbiter.quorum.clone();
         quorum.set_rules(next);
         let device = self.device_holder().is_some();
-        // The previous voters judge the first view, whose members then agree on the new voters.
+        // Evaluate two views. The first is decided by the previous voters and agrees on the new voters, which decide the second.
         for _ in 0..2 {
             let states = [(self.me, quorum.encoded_state())];
             let input = QuorumInput { members, left_cleanly: &[], reported_states: &states, continues: true };

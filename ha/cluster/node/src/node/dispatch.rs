@@ -101,7 +101,8 @@ impl Node {
             MembershipOutput::Deliver { group, from, bytes, position } if group == FENCE_GROUP => {
                 if !self.evicted {
                     self.fence.delivered(fence_cx(cx), from, &bytes);
-                    // Do this here, so that all members of a group learn of it at the same position in the total order.
+                    // Update the groups immediately, so that all their members see the fencing change at the same position in the
+                    // total order.
                     self.groups.handle_fencing_change(&self.fence, position);
                     self.emit_group_events();
                 }
@@ -152,7 +153,8 @@ impl Node {
         let quorate = view.quorate && !must_discard_state;
         self.log(log_lines::primary_component(quorate).into());
         for &(id, incarnation) in &view.left {
-            // A node that does not reply, or whose partition has too few votes, is left out even though its heartbeats arrive.
+            // A node can be left out of the view even though its heartbeats arrive, if it does not reply or its partition has too few
+            // votes. Such a node may still hold a lease.
             if let Some(until) = self.links.dead_at(id, incarnation) {
                 self.fence.record_peer_lease(id, until);
             }

@@ -73,8 +73,8 @@ impl Node {
         self.lease.map(|lease| lease.until)
     }
 
-    /// Checks whether this node was paused beyond its lease while it was alone. No peer would tell it if other nodes have started
-    /// without it in the meantime, so it acts again only in a later view.
+    /// Checks whether this node was paused beyond its lease while it was the only member. Other nodes may have started without it in
+    /// the meantime, and it has no peer that would report this. The node therefore acts again only in a later view.
     pub(super) fn check_lease_expiry(&mut self, cx: &Cx<'_>) {
         let has_expired = self.lease.take_if(|lease| lease.until <= cx.now).is_some();
         if has_expired && self.view().is_some_and(|v| v.active().all(|id| id == self.me)) {

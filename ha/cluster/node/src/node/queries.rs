@@ -78,7 +78,7 @@ impl Node {
         }
     }
 
-    /// Returns the members whose votes no longer count, if that keeps this partition from quorum.
+    /// Returns the members whose votes no longer count, if their exclusion keeps this partition from being quorate.
     pub(crate) fn excluded_voters(&self) -> Vec<NodeId> {
         self.arbiter.quorum.excluded()
     }

@@ -7,9 +7,9 @@ use super::{Node, fence_cx};
 use crate::{Cx, device_lease};
 
 impl Node {
-    /// Reports that this node holds the quorum device until `until` on its own clock. `None` means that it no longer holds the
-    /// device. At most one node may hold the device at a time, and [`crate::Timing::handover`] must pass between holders. Once this
-    /// returns, nothing on this node relies on device votes that it does not have.
+    /// Reports that this node holds the quorum device until `until` on its own clock. `None` means that it no longer holds the device.
+    /// At most one node may hold the device at a time, and [`crate::Timing::handover`] must pass between holders. If the node has lost
+    /// the device, nothing on this node relies on the device's votes once this call returns.
     pub fn set_device(&mut self, cx: &mut Cx<'_>, until: Option<Mono>) {
         self.check_leases(cx);
         match (self.device_lease.until, until.filter(|until| *until > cx.now)) {

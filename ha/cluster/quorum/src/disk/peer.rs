@@ -43,7 +43,7 @@ pub(super) struct PeerSlot {
     pub last: Option<StatusBlock>,
     /// Whether the slot is torn or was written by another node, so that the node's current status is unknown.
     is_status_unknown: bool,
-    /// The end of the read that first showed the latest write. That write began earlier.
+    /// The end time of the read that first showed the latest write. The write itself began before this time.
     changed_at: Mono,
     /// Whether there has been no new write for longer than any claim lasts.
     is_stale: bool,
@@ -51,14 +51,14 @@ pub(super) struct PeerSlot {
     writes_seen: u32,
     /// Whether enough writes have been seen for the node to count as up.
     pub up: bool,
-    /// Set if the incarnation that wrote last is proven fenced. The value is true once a read has completed since the fence,
-    /// because that read showed the incarnation's final write.
+    /// Set if the incarnation that wrote last is proven fenced. The value becomes true once a read has completed since the fence. That
+    /// read has shown the incarnation's final write.
     fenced: Option<bool>,
     /// Whether the slot holds an eviction notice.
     evicted: bool,
     /// Whether this node has scheduled an eviction notice for the slot.
     is_eviction_requested: bool,
-    /// Whether the last read was the first to show that the node was the master until a moment ago.
+    /// Whether the node's `WAS_MASTER` flag first appeared in the latest read.
     pub just_resigned: bool,
 }
 
@@ -157,7 +157,8 @@ impl PeerSlot {
         self.fenced.is_some()
     }
 
-    /// Returns the node's claim if it may be the master or be about to become it. No other node may then be the master.
+    /// Returns the node's claim if the node may be the master or may be about to become the master. While there is such a claim, no
+    /// other node may be the master.
     pub fn claims(&self) -> Option<DiskClaim> {
         match &self.last {
             _ if self.is_stale => None,
@@ -168,7 +169,7 @@ impl PeerSlot {
         }
     }
 
-    /// Returns the handover time that a master publishes: how long its partition continues without it.
+    /// Returns the handover time that a master publishes: how long its partition may continue after losing the master.
     pub fn handover(&self) -> Duration {
         let handover_ms = self.last.as_ref().map_or(0, |s| s.argument);
         Duration::from_millis(handover_ms.into()).min(HANDOVER_MAX)
@@ -188,8 +189,8 @@ impl PeerSlot {
         self.up && !self.is_stale && self.last.as_ref().is_some_and(is_eligible)
     }
 
-    /// Whether the node's slot says that it is running, but the node has been silent for too long. This node's own I/O has been
-    /// working since `since`.
+    /// Whether the peer's slot says that it is running, but the peer has been silent for too long. `since` is the time since which the
+    /// local node's own I/O has been working.
     pub fn is_overdue(&self, since: Mono, now: Mono, claim_timeout: Duration) -> bool {
         let stopped_writing = self.is_stale && self.state() >= SlotState::Initializing;
         stopped_writing && !self.evicted && !self.is_eviction_requested && now >= since + claim_timeout

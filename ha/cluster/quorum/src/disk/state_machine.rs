@@ -66,7 +66,7 @@ pub struct Qdisk {
     pub(super) vote: Option<(NodeId, u16, ElectionMessage)>,
     /// The earliest time at which this node may bid.
     pub(super) wait_until: Mono,
-    /// How long the last master's partition continues without it.
+    /// How long the last master's partition may continue after losing its master.
     pub(super) handover: Duration,
     /// The time since which no other node can have been the master.
     pub(super) free_since: Option<Mono>,
@@ -491,7 +491,8 @@ impl Qdisk {
         self.partition.handover.max(self.config.handover)
     }
 
-    /// Returns the handover time for the slot's message argument, which qdiskd does not use while there is no message.
+    /// Returns the handover time in milliseconds. It is published in the slot's message argument, which qdiskd does not use while the
+    /// slot has no message.
     fn handover_ms(&self) -> u32 {
         u32::try_from(self.own_handover().as_millis()).unwrap_or(u32::MAX)
     }
@@ -539,7 +540,8 @@ impl Qdisk {
         self.advance_election(cx);
     }
 
-    /// Adopts a record from any slot if it is newer. `index` is its position if it is in this node's own slot.
+    /// Adopts a record from any slot if it is newer. If the record comes from this node's own slot, `index` is its position in that
+    /// slot.
     fn adopt_record(&mut self, record: QdiskRecord, index: Option<usize>) {
         if record.order <= self.records[self.newest_index].order {
             return;

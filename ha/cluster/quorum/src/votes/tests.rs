@@ -235,8 +235,8 @@ fn auto_tie_breaker_and_wait_for_all_affect_quorum() {
     assert!(c.install_view(&[2, 3]));
 }
 
-/// Two fully installed views are never both quorate, wherever view changes are interrupted and whichever node holds the device.
-/// The device preserves its holder's state for the next holder.
+/// Two fully installed views are never both quorate, no matter where view changes are interrupted or which node holds the device. The
+/// device preserves its holder's state for the next holder.
 #[test]
 fn two_partitions_are_never_both_quorate() {
     let mut by_device = 0;

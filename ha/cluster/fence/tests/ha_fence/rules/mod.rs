@@ -218,7 +218,7 @@ fn fencing_waits_for_more_nodes_after_quorum_returns() {
     c.view(true, &[(1, CONTINUING), (2, CONTINUING), (3, CONTINUING), (4, FRESH)]);
     assert!(c.runs.is_empty(), "{:?}", c.runs);
     assert!(c.at(1).is_usable(NodeId(4)));
-    // The wait is bounded, and does not apply to a node that rejoined and then fails.
+    // The wait is bounded. It also does not apply to a node that rejoins and then fails again.
     c.advance(2);
     assert_eq!(c.take_run().node, 5);
     c.view(true, &[(1, CONTINUING), (2, CONTINUING), (3, CONTINUING)]);

@@ -5,7 +5,8 @@ use plinth_ha_fence::DeviceAction;
 
 use super::cluster::{CONTINUING, Cluster, FRESH, conf};
 
-/// Without the wait, the node could return and be admitted before the switch turns it off.
+/// A late storage fence must wait for the pending power-off. Otherwise the node could return and be admitted before the switch turns
+/// it off.
 #[test]
 fn late_success_waits_for_pending_power_switch() {
     for replies in [true, false] {

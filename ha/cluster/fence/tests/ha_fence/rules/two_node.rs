@@ -55,7 +55,7 @@ fn assert_late_power_off_is_undone(restarts: bool) {
     complete_alone(&mut c, &san, Err("no route to host"));
     let power = c.take_run();
     assert_eq!((power.device.as_str(), power.verb), ("ipmi", DeviceAction::Off));
-    // The nodes reconnect, node 2 without state, before the switch acts.
+    // The nodes reconnect before the switch acts. Node 2 rejoins without state.
     c.view(true, &[(1, CONTINUING), (2, if restarts { CONTINUING } else { MemberStanding::Stale })]);
     if restarts {
         c.start(2);

@@ -180,7 +180,8 @@ impl World {
         let victim = &self.nodes[&node];
         let refused = self.refused.get(&node).copied().unwrap_or(0);
         let writing_epoch = victim.admitted_epoch.filter(|e| e.0 > refused);
-        // Consider the targeted incarnation or one that no member saw, but not one that was admitted later.
+        // Check the incarnation that the fence names, or any incarnation if no member saw the node. Ignore an incarnation that was
+        // admitted later.
         let targeted = writing_epoch.filter(|&e| incarnation.is_none() || e <= epoch);
         let is_already_reported = self.nodes.values().any(|n| n.fenced.contains(&(node, epoch)));
         assert!(

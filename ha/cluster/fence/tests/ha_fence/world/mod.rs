@@ -83,7 +83,7 @@ struct Node {
     /// Broadcasts that are not yet ordered. `None` is a request to join the group.
     pending: VecDeque<Option<Vec<u8>>>,
     partition: u32,
-    /// The epoch at which the node was admitted, if it has not released its resources since and so may still write.
+    /// The epoch at which the node was admitted. Set while the node may still write, which is until it releases its resources.
     admitted_epoch: Option<Epoch>,
     /// The latest view delivered to the node.
     view: Option<View>,
