@@ -20,7 +20,7 @@ pub enum FenceAction {
     Off,
     /// Unfence the node.
     On,
-    /// Off, then on. The action succeeds if the off step does.
+    /// Turn the node off, then on again. The action succeeds if turning the node off succeeds.
     Reboot,
     /// Report whether the node's power or storage access is on.
     Status,
@@ -84,8 +84,8 @@ pub enum AgentInputError {
     Long,
 }
 
-/// Builds the agent's standard input. `action` overrides any action in `parameters`. As in fenced, the victim's name `node` is
-/// passed as `nodename` unless `parameters` sets that.
+/// Builds the agent's standard input. `action` overrides any action in `parameters`. Like the fenced daemon, this passes the victim's
+/// name (`node`) as `nodename`, unless `parameters` already sets `nodename`.
 pub fn input(parameters: &Parameters, action: FenceAction, node: &str) -> Result<String, AgentInputError> {
     let action = action.to_string();
     let passed = parameters.iter().map(|(name, value)| (name.as_str(), value.as_str()));

@@ -190,7 +190,7 @@ pub fn check_agents(text: &str, mut probe_agent: impl FnMut(&Parameters) -> Agen
         warn_missing_unfence(&mut diagnostics, xml, node, |device| {
             let Some(AgentProbe::Metadata(metadata)) = devices.get(&device.name) else { return None };
             let agent = conf.parameters(device).map(|p| agent_name(&p).to_owned()).ok()?;
-            // Agents that are recognized by name have already been reported.
+            // `check_node` has already warned about the fabric agents that it recognizes by name.
             (metadata.is_fabric() && !is_storage_fence_agent(&agent)).then_some(agent)
         });
         let methods = children_named(xml, "fence")
@@ -218,8 +218,8 @@ pub fn check_agents(text: &str, mut probe_agent: impl FnMut(&Parameters) -> Agen
     diagnostics.finish(text).map_or_else(|problems| problems, |(_, warnings)| warnings)
 }
 
-/// Returns a note for each fence device if neither its agent nor `text` says whether it controls power. A node that such a device
-/// fences is not turned on again. Calls `probe_agent` only for devices whose kind is not declared.
+/// Returns a note for each fence device of unknown kind: neither its agent nor `text` says whether it controls power. A node that such
+/// a device fences is not turned on again. Calls `probe_agent` only for devices whose kind is not declared.
 pub fn unknown_agents(text: &str, mut probe_agent: impl FnMut(&Parameters) -> AgentProbe) -> Vec<Diagnostic> {
     let (Ok(parsed), Ok(document)) = (read(text), open(text)) else { return Vec::new() };
     let (conf, mut diagnostics) = (parsed.conf, Diagnostics::default());

@@ -30,7 +30,7 @@ pub(crate) const BUILT_IN: [BuiltInFenceAgent; 2] = [
         is_storage_fencing: true,
         parameters: &[("ipaddr", true), ("initiator", false)],
     },
-    // Includes the parameters of the RHCS program, which is run for kernel disks.
+    // The list includes the parameters of RHCS's fence_scsi program, which the daemon runs for kernel disks.
     BuiltInFenceAgent {
         name: SCSI_AGENT,
         is_storage_fencing: true,
@@ -148,8 +148,8 @@ impl ClusterConf {
             .then_some(FenceKind::Power)
     }
 
-    /// Returns the agents that power off `node`, if each of its methods has such an agent. Only the agents' names are checked, so
-    /// the caller must confirm the result with their metadata.
+    /// Returns the agents that power off `node`, or `None` unless each of the node's methods has such an agent. Only the agents' names
+    /// are checked, so the caller must confirm the result with the agents' metadata.
     pub fn assumed_power_agents(&self, node: &ClusterNode) -> Option<Vec<String>> {
         let of_method = |method: &Method| -> Vec<String> {
             method.devices.iter().filter_map(|device| self.assumed_power_agent(device)).collect()
@@ -159,7 +159,7 @@ impl ClusterConf {
         (all_control_power && node.unfence.is_empty()).then(|| methods.concat())
     }
 
-    /// The agent of `device`, unless its name shows that it does not control power.
+    /// Returns the agent of `device`, or `None` if the agent's name shows that it does not control power.
     fn assumed_power_agent(&self, device: &MethodDevice) -> Option<String> {
         let mut parameters = self.parameters(device).ok()?;
         let name = agent_name(&parameters);

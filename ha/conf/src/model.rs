@@ -111,7 +111,7 @@ impl Timers {
         self.deadtime.or(self.token).unwrap_or(TOKEN_DEFAULT_MS).max(1)
     }
 
-    /// The upper limit for the heartbeat interval. It allows three heartbeats to be lost before a node is declared dead.
+    /// The upper limit for the heartbeat interval. At this interval, three heartbeats can be lost before a node is declared dead.
     pub fn keepalive_max(&self) -> u32 {
         (self.dead_after() / 4).max(1)
     }
@@ -229,8 +229,8 @@ impl Quorumd {
         }
     }
 
-    /// qdiskd's default `tko`: half the number of intervals that fit in the token timeout. qdiskd itself counts seconds, which is
-    /// correct only for an interval of 1.
+    /// Returns qdiskd's default `tko`: half the number of intervals that fit in the token timeout. qdiskd itself counts seconds
+    /// instead of intervals, which is correct only for an interval of 1 s.
     pub(crate) fn default_tko(interval: u32, token_ms: u32) -> u32 {
         let intervals = token_ms / interval.max(1).saturating_mul(1000).max(1);
         (intervals.saturating_sub(1) / 2).max(1)
@@ -263,8 +263,8 @@ pub struct Heuristic {
 }
 
 impl Heuristic {
-    /// Returns the default `interval` and `tko`, which allow as many attempts as fit in `tolerance_s` seconds. That is how long a
-    /// node may go without writing to the quorum disk (qdisk(5), 3.2).
+    /// Returns the default `interval` and `tko`, which allow as many attempts as fit in `tolerance_s` seconds. `tolerance_s` is how
+    /// long a node may go without writing to the quorum disk (qdisk(5), 3.2).
     pub(crate) fn timed(tolerance_s: u32) -> (u32, u32) {
         let interval = match tolerance_s {
             0..=4 => 1,

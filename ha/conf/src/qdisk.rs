@@ -6,8 +6,9 @@
 //! └─ shared header (32 bytes) + data; block = max(4096, sector); each write is one sector
 //! ```
 //!
-//! The shared header is little-endian and has two CRC-32 checksums: one of the header itself, with that field zeroed, and one of
-//! the data. The data is big-endian, except for the incarnation, which is in host byte order (little-endian here).
+//! The shared header is little-endian and has two CRC-32 checksums. The first covers the header itself, with that checksum's field
+//! zeroed. The second covers the data. The data is big-endian, except for the incarnation, which is in host byte order (little-endian
+//! here).
 //!
 //! A slot proves that its node is alive only if it is intact, belongs to that node, and has been rewritten since it was last read
 //! ([`slot_liveness`]). A torn slot, a stale slot that reappears, and a slot that is read for the first time prove nothing.
@@ -506,7 +507,7 @@ pub enum SlotLiveness {
     New,
 }
 
-/// Compares the `current` read of a slot with the `previous` intact one.
+/// Compares the `current` read of a slot with `previous`, the last intact read of that slot.
 pub fn slot_liveness(
     previous: Option<&StatusBlock>,
     current: &Result<StatusBlock, BlockError>,

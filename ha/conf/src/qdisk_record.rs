@@ -6,8 +6,8 @@
 //!                  │ status │ first record     │ second record    │
 //! ```
 //!
-//! A block write may be torn between sectors. Each slot therefore holds two records, and a new record overwrites the
-//! older one, which leaves the other intact. The current state is the record with the highest `order` among all slots.
+//! A block write may be torn between sectors, so each slot holds two records. A new record overwrites the older record and leaves the
+//! newer record intact. The current state is the record with the highest `order` among all slots.
 
 use base::crc32::crc32;
 

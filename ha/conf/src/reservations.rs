@@ -41,7 +41,7 @@ impl ClusterConf {
         (!keys.is_empty()).then_some(ReservationKeys(keys))
     }
 
-    /// Whether the `unfence` devices of `node` register with all of `disks`, a list from [`reserved_disks`].
+    /// Whether the `unfence` devices of `node` register a key on every disk in `disks`, which is a list from [`reserved_disks`].
     pub fn registers_with(&self, node: &ClusterNode, disks: &[&str]) -> bool {
         let devices = node.unfence.iter().filter_map(|device| self.parameters(device).ok());
         let devices: Vec<Parameters> = devices.filter(|all| agent_name(all) == SCSI_AGENT).collect();
@@ -135,7 +135,7 @@ impl ClusterConf {
     }
 
     /// Returns the keys that `node` registers through the device `name`. If that device is not in the node's `unfence` section,
-    /// returns the keys of all devices that are.
+    /// returns the keys of all devices in that section.
     fn registered_keys(&self, node: &ClusterNode, name: &str) -> Vec<ReservationKey> {
         let unfences_with_device = node.unfence.iter().any(|device| device.name == name);
         let devices = node.unfence.iter().filter(|device| !unfences_with_device || device.name == name);

@@ -1,5 +1,5 @@
 //! Validates combinations of settings in a cluster.conf. Finds contradictions, dangling references, and settings that would give
-//! quorum to two partitions at once, or never to any.
+//! quorum to two partitions at once or make quorum impossible.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -274,8 +274,8 @@ fn check_quorum_disk(diagnostics: &mut Diagnostics, disk: Xml, conf: &ClusterCon
     }
 }
 
-/// Checks the timings of qdisk(5), 3.3.1. Plinth does not require a new master to be elected within the token timeout, because
-/// nodes that need the disk's votes wait for them.
+/// Checks the timings of qdisk(5), 3.3.1. Plinth does not require a new master to be elected within the token timeout, because nodes
+/// that need the disk's votes wait for the election.
 fn check_quorum_disk_timings(
     diagnostics: &mut Diagnostics,
     root: Xml,

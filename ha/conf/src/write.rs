@@ -1,5 +1,5 @@
-//! Serializes a configuration as XML. Settings without effect were dropped during parsing; text edits such as [`crate::add_node`]
-//! preserve them.
+//! Serializes a configuration as XML. The output omits settings without effect, because parsing drops them. To preserve them, use a
+//! text edit such as [`crate::add_node`].
 
 use std::fmt::Write;
 
@@ -7,7 +7,7 @@ use crate::edit::attributes;
 use crate::xml::escape;
 use crate::{ClusterConf, ClusterNode, FenceDaemon, MethodDevice, Quorumd};
 
-/// Formats `conf` as cluster.conf. If `conf` is valid, [`crate::parse`] returns it unchanged.
+/// Formats `conf` as cluster.conf. If `conf` is valid, [`crate::parse`] turns the text back into an equal configuration.
 pub fn write(conf: &ClusterConf) -> String {
     let mut out = "<?xml version=\"1.0\"?>\n".to_owned();
     let _ = writeln!(out, "<cluster name=\"{}\" config_version=\"{}\">", escape(&conf.name), conf.version);

@@ -20,7 +20,7 @@ pub(crate) fn open(text: &str) -> Result<Document<'_>, Diagnostic> {
         let message = format!("the document is too large ({} bytes); the maximum is {BYTES_MAX}", text.len());
         return Err(Diagnostic { line: 1, column: 1, message, summary: None });
     }
-    // An attribute cannot contain `<`, so the text between two `<` holds the attributes of at most one element.
+    // An attribute cannot contain `<`, so the text from one `<` to the next holds the attributes of at most one element.
     let mut start: usize = 0;
     for part in text.split('<') {
         if part.matches('=').take(ATTRIBUTES_MAX + 1).count() > ATTRIBUTES_MAX {

@@ -65,7 +65,7 @@ impl<'a> ClustatServiceRow<'a> {
     }
 
     fn last_owner(&self) -> String {
-        // An idle service that still has owners either failed on those nodes, or was running on them when they failed.
+        // If an idle service still has owners, then either the service failed on those nodes, or the nodes failed while running it.
         let stale_owners = (self.is_idle() && !self.service_status.owners.is_empty())
             .then(|| self.service_status.owners.join(","));
         escape_unprintable(

@@ -342,7 +342,8 @@ fn result_of(e: &CallError) -> RgmanagerResult {
         .map_or(FAILURE, |(_, outcome)| *outcome)
 }
 
-/// The nodes on which the service runs. For a promotable clone, only the nodes on which it is promoted, if there are any.
+/// Returns the nodes on which the service runs. If a promotable clone is promoted anywhere, returns only the nodes on which it is
+/// promoted.
 fn active_nodes(snapshot: &ServiceSnapshot, name: &str) -> Vec<String> {
     let Some(service) = snapshot.service(name) else { return Vec::new() };
     let first =

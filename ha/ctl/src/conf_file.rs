@@ -47,7 +47,8 @@ pub fn read(path: &Path) -> Result<String, ConfFileError> {
     ha_conf::text(&bytes).map_err(|problem| ConfFileError::Encoding(path.into(), problem))
 }
 
-/// Locks the directory of `path`, so that no other configuration command changes files in it until the result is dropped.
+/// Locks the directory of `path`. Other configuration commands cannot change files in that directory until the returned file is
+/// dropped.
 pub fn lock(path: &Path) -> Result<File, ConfFileError> {
     let dir = path.parent().filter(|d| !d.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let locked = File::open(dir)

@@ -165,7 +165,8 @@ fn format_lockspace(s: &LockspaceStatus) -> String {
     text
 }
 
-/// The node list for `-n`. The sequence numbers are 0, because Plinth does not record in which change a node joined.
+/// Formats the node list for `-n`. The sequence numbers are 0, because Plinth does not record the membership change in which a node
+/// joined.
 fn format_nodes(s: &LockspaceStatus) -> String {
     let mut all: Vec<(u32, bool)> = s.members.iter().map(|id| (*id, true)).collect();
     all.extend(s.fencing.iter().filter(|id| !s.members.contains(id)).map(|id| (*id, false)));

@@ -18,7 +18,7 @@ use tool::{POLL_INTERVAL, ParsedArgs, Terminal, time};
 const EXIT_FAILED: i32 = 255;
 /// The disk counts as in use if a running node wrote its slot at most this long ago.
 const IN_USE_SLOT_AGE_MAX: Duration = Duration::from_secs(60);
-/// How long to watch an older slot for updates, in case the clocks differ.
+/// How long to watch a slot with an older timestamp for updates, in case the writer's clock differs from this host's.
 const SLOT_WATCH_TIME: Duration = Duration::from_secs(3);
 
 const USAGE: &str =
@@ -204,7 +204,7 @@ fn list(
         let disk = match OpenQuorumDisk::open(&path, false) {
             Ok(disk) => disk,
             Err(error) => {
-                // When scanning all devices, stay quiet: every host has some that cannot be opened.
+                // Do not report errors when scanning all devices, because every host has some devices that cannot be opened.
                 if with_slots || !operands.is_empty() {
                     t.print_stderr(&format!("mkqdisk: {error:#}\n"));
                 }

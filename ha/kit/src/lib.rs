@@ -30,7 +30,7 @@ fn incarnation_of(node: NodeId) -> NodeIncarnation {
 struct TotalOrder {
     position: u64,
     groups: BTreeMap<String, BTreeMap<NodeId, Sender<GroupEvent>>>,
-    /// The event channels of the failed nodes, through which [`Nodes::evict`] notifies them.
+    /// The event channels of the failed nodes. [`Nodes::evict`] uses them to notify those nodes.
     evicted: Vec<(NodeId, Sender<GroupEvent>)>,
     awaiting_fence: BTreeSet<NodeId>,
 }
@@ -163,7 +163,7 @@ impl Nodes {
         &self.all[node as usize - 1].0
     }
 
-    /// Simulates the failure of `node`: the other nodes continue without it, and it is not notified.
+    /// Simulates the failure of `node`. The other nodes continue without it, and `node` itself is not notified.
     pub fn lose(&self, node: u32) {
         let (node, mut order) = (NodeId(node), lock(&self.order));
         order.awaiting_fence.insert(node);

@@ -216,8 +216,8 @@ impl ConfGenerator {
         self.push_line(format!("<primitive {id}{}>{ops}</primitive>", attributes.concat()));
     }
 
-    /// Returns the attribute `name`, which refers to `service` or occasionally to one of its members. For a promotable service,
-    /// it may also set the attribute `role` to `promoted`.
+    /// Formats the attribute called `name`, which refers to `service` or occasionally to one of its members. For a promotable service,
+    /// the result may also set the attribute called `role` to the value `promoted`.
     fn constraint_operand(&mut self, service: usize, name: &str, role: &str, promoted: &str) -> String {
         let member = if self.one_in(5) { self.below(self.services[service].names.len()) } else { 0 };
         let role = if self.services[service].is_promotable {

@@ -63,7 +63,7 @@ pub enum SecureStreamError {
     /// The peer's handshake message is malformed.
     #[error("{0} violated the encryption protocol; install the same Plinth release on both nodes")]
     Malformed(String),
-    /// A record is not the next one that the peer encrypted.
+    /// A record was modified, or is not the next record in the peer's sequence.
     #[error("data on the encrypted connection was modified in transit")]
     Changed,
 }

@@ -27,7 +27,7 @@ pub(crate) fn handshake_params(node: u32) -> HandshakeParams {
     }
 }
 
-/// Feeds `bytes` to a handshake, as much as it accepts each time. Returns the result, and leaves the unused input in `bytes`.
+/// Feeds `bytes` to a handshake in chunks of at most `chunk_len` bytes. Returns the result, and leaves the unused input in `bytes`.
 pub(crate) fn feed(
     handshake: &mut StreamHandshake,
     params: &HandshakeParams,

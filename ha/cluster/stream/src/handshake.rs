@@ -1,5 +1,5 @@
-//! The handshake. Each message starts with an 8-byte header that is the same in all versions: `PLNS`, the version, the kind and
-//! the body length. DRBD's first packet is at least as long, so after 8 bytes each end knows which protocol the other speaks.
+//! The handshake. Each message starts with an 8-byte header that is the same in all versions: `PLNS`, the version, the kind and the
+//! body length. DRBD's first packet also has at least 8 bytes, so 8 bytes are enough to identify the peer's protocol.
 
 use base::{Entropy, NodeId, NodeIncarnation};
 use ha_link::ClusterKey;
@@ -61,7 +61,7 @@ impl HandshakeParams {
         .encode()
     }
 
-    /// Checks that the peer is the expected node, in an incarnation that may still act.
+    /// Checks that the peer is the expected node, and that its incarnation is not known to have ended.
     fn check(&self, remote: &HandshakePayload) -> Result<(), SecureStreamError> {
         if let Some(reason) = &remote.refusal {
             return Err(SecureStreamError::Refused(self.peer_name(), reason.clone()));
@@ -107,7 +107,7 @@ pub struct EstablishedStream {
     pub cipher: Cipher,
     /// Encrypts outgoing data.
     pub sealer: Sealer,
-    /// Decrypts incoming data. It may already hold some.
+    /// Decrypts incoming data. It may already hold received data.
     pub opener: Opener,
 }
 

@@ -9,7 +9,7 @@ use crate::keys::Cipher;
 const TAG_INCARNATION: u8 = 1;
 /// The node's name in cluster.conf.
 const TAG_NAME: u8 = 2;
-/// From the initiator, the supported ciphers in order of preference. From the responder, the chosen one.
+/// The initiator lists its supported ciphers in order of preference. The responder replies with the cipher that it chose.
 const TAG_CIPHERS: u8 = 3;
 /// The highest version that the sender supports. A later version uses it to detect a downgrade attack.
 const TAG_HIGHEST_VERSION: u8 = 4;

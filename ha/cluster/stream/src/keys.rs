@@ -1,4 +1,5 @@
-//! The keys for one direction: one cipher, a sequence number for each record, and a rekey before the numbers could run out.
+//! The encryption state for one direction of a stream. Each record gets a sequence number, and the key is replaced before the numbers
+//! can run out.
 
 use aes_gcm::Aes256Gcm;
 use aes_gcm::aead::inout::InOutBuf;
@@ -7,7 +8,7 @@ use chacha20poly1305::ChaCha20Poly1305;
 
 /// The size of a record's authentication tag.
 pub(crate) const AUTH_TAG_BYTES: usize = 16;
-/// The number of records per key. That is at most 2 GiB, whereas AES-GCM tolerates 64 GiB.
+/// The number of records per key. They hold at most 2 GiB, well below the 64 GiB that AES-GCM tolerates.
 pub(crate) const KEY_RECORDS_MAX: u64 = if cfg!(test) { 5 } else { 1 << 17 };
 
 /// The cipher that encrypts records.
@@ -105,8 +106,8 @@ impl DirectionKeys {
         tag.ok().map(Into::into)
     }
 
-    /// Returns the next sequence number. After the last one, it derives a new key from which the previous one cannot be computed
-    /// (The Noise Protocol Framework, 4.2, REKEY).
+    /// Returns the next sequence number. When the current key's numbers are used up, first derives a new key. The old key cannot be
+    /// computed from the new key (The Noise Protocol Framework, 4.2, REKEY).
     fn next_sequence_number(&mut self) -> Option<u64> {
         if self.number == KEY_RECORDS_MAX {
             let mut key = [0; 32];
@@ -128,8 +129,7 @@ impl DirectionKeys {
         self.encrypt_with_sequence(number, head, bytes)
     }
 
-    /// Decrypts the next record, in place or into another buffer. Returns false if it is not the record that the peer encrypted
-    /// next.
+    /// Decrypts the next record, in place or into another buffer. Returns false if the record was modified or is out of sequence.
     pub fn open(&mut self, head: &[u8], bytes: InOutBuf<'_, '_, u8>, tag: &[u8; AUTH_TAG_BYTES]) -> bool {
         let Some(number) = self.next_sequence_number() else { return false };
         let nonce = nonce(number);

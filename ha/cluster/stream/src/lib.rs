@@ -1,4 +1,4 @@
-//! An encrypted stream between two cluster nodes, for example over TCP, that is mutually authenticated with the cluster key. This
+//! An encrypted stream between two cluster nodes, for example over TCP. The nodes authenticate each other with the cluster key. This
 //! crate is sans-IO: it consumes and produces bytes.
 //!
 //! ```text
@@ -9,12 +9,12 @@
 //!     │ ◀────────────────────────────────── records ─ │
 //! ```
 //!
-//! The session keys come from a handshake with ephemeral keys, so an attacker who later learns the cluster key cannot read
-//! recorded traffic. Each record must be the next one in its direction, or the stream ends, so nothing can be modified, dropped,
+//! The session keys come from a handshake with ephemeral keys, so an attacker who later learns the cluster key cannot read recorded
+//! traffic. The stream ends if a record is not the next in its direction's sequence. Nothing can therefore be modified, dropped,
 //! replayed or reordered. An observer sees only when data is sent, and how much.
 //!
-//! If the handshake fails, both ends learn why. Until the keys are proven, the peer's stated reason is only a hint for the log
-//! and has no other effect. In particular, it never causes a fallback to plaintext.
+//! If the handshake fails, both ends learn why. Until the peer has proven that it has the key, the reason that it states is only a
+//! hint for the log. In particular, that reason never causes a fallback to plaintext.
 //!
 //! Unknown handshake fields and record kinds are skipped, so that later versions can add them.
 //!

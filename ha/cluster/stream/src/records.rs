@@ -130,7 +130,7 @@ pub struct Opener {
     end: usize,
     /// The number of bytes at `start` that were decrypted in place and have not been read.
     plaintext_len: usize,
-    /// The number of bytes to skip after that plaintext, which are the record's authentication tag.
+    /// The length of the authentication tag that follows the plaintext and must be skipped.
     trailer_len: usize,
 }
 
@@ -167,8 +167,8 @@ impl Opener {
         SendableOpener { plaintext: plaintext.to_vec(), ciphertext: sealed.to_vec(), keys: self.keys }
     }
 
-    /// Lends out the buffer for the next receive, until [`Opener::return_buffer`] returns it. Returns `None` if there is data to read,
-    /// because reading needs the buffer.
+    /// Lends out the buffer for the next receive. The caller gives it back with [`Opener::return_buffer`]. Returns `None` if there is
+    /// data to read, because reading needs the buffer.
     pub fn lend_buffer(&mut self) -> Option<RxBatch> {
         if self.plaintext_len > 0 || !matches!(self.complete_record(), Ok(None)) {
             return None;
@@ -243,7 +243,7 @@ impl Opener {
         Ok(None)
     }
 
-    /// Reads as many of the stream's next bytes as fit in `to`, from at most one record. Returns 0 if none are available.
+    /// Reads up to `to.len()` bytes of plaintext, from at most one record. Returns 0 if no bytes are available.
     pub fn read(&mut self, to: &mut [u8]) -> Result<usize, SecureStreamError> {
         loop {
             if to.is_empty() {

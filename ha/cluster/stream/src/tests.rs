@@ -99,8 +99,8 @@ proptest! {
     }
 }
 
-/// Runs a failing handshake after `change` has altered the parameters (the initiator's, then the responder's). Returns the errors
-/// of both ends in the same order.
+/// Runs a handshake that must fail, after `change` has altered the parameters `[initiator, responder]`. Returns the initiator's error
+/// and the responder's error.
 fn failing_handshake(change: impl FnOnce(&mut [HandshakeParams; 2])) -> (String, String) {
     let (mut params, mut random) = (param_pair(), random());
     change(&mut params);

@@ -8,9 +8,9 @@
 //!     ◀─────────────── reply ───────────────────
 //! ```
 //!
-//! The handshake is `Noise_NNpsk0` (ha/cluster/link). Its first message proves the key but may be a replay, so the server does
-//! nothing but reply to it. A request is accepted only if it is encrypted with the resulting session keys, which no recording can
-//! contain. A frame is a 2-byte big-endian length followed by that many bytes.
+//! The handshake is `Noise_NNpsk0` (ha/cluster/link). Its first message proves that the sender had the key, but may be a replay, so
+//! the server does nothing but reply to it. The server accepts a request only if it is encrypted with the new session keys, which
+//! rules out recorded requests. A frame is a 2-byte big-endian length followed by that many bytes.
 
 use std::collections::BTreeMap;
 
@@ -97,7 +97,7 @@ impl FrameBuffer {
         self.0.extend_from_slice(bytes);
     }
 
-    /// Whether no part of a further frame is buffered.
+    /// Whether the buffer is empty, so that it holds not even part of a frame.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }

@@ -10,7 +10,8 @@ pub struct FencedIncarnations {
     /// The incarnations that are being fenced. If two nodes fence each other concurrently, the first request succeeds and the
     /// second is refused.
     fencing: Vec<NodeIncarnation>,
-    /// The last fenced incarnation of each node, by cluster. The node gets no vote until it has discarded its state.
+    /// The last fenced incarnation of each node, by cluster name and node ID. A fenced node does not get the vote until it has
+    /// discarded its state.
     fenced: BTreeMap<(String, NodeId), NodeIncarnation>,
 }
 

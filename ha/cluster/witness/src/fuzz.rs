@@ -11,7 +11,7 @@ use crate::lease::{PersistedLease, VoteLease};
 use crate::{IncarnationId, VoteRequest, WitnessReply, WitnessRequest};
 
 const CLUSTER: &str = "fuzz";
-/// Length values from here upwards encode a pause.
+/// A length prefix of this value or more encodes a pause instead of a request.
 const PAUSE_LENGTH_BASE: u16 = 0x2000;
 
 fn keys() -> ClusterKeys {
@@ -39,7 +39,7 @@ fn unauthenticated(bytes: &[u8], chunk_len: usize) {
     }
 }
 
-/// Nodes that request the vote, each with its own view of how long it holds it.
+/// A simulated witness and three nodes that request its vote. Each node tracks its own lease expiry.
 struct World {
     now: Mono,
     lease: VoteLease,
@@ -73,7 +73,7 @@ impl World {
             );
             return;
         }
-        // A node adopts a shorter lease before it requests one.
+        // A node shortens its own lease before it requests the shorter lease from the witness.
         let end = self.now + Duration::from_millis(request.lease_ms.into());
         self.node_leases[index].0 = self.node_leases[index].0.min(end);
         let number = self.next_number();
@@ -109,10 +109,10 @@ impl World {
     }
 }
 
-/// Interprets `input` as a byte that selects the sender, followed by its data. An even byte selects an unauthenticated client,
-/// which may get only a refusal. An odd byte selects nodes with the key, whose requests each have a two-byte length prefix. A
-/// length of [`PAUSE_LENGTH_BASE`] or more encodes a pause, which lasts for the excess over that base in milliseconds. A one-byte
-/// request restarts the witness. Nothing may panic, and at most one node may hold the vote.
+/// Interprets `input` as a byte that selects the sender, followed by the sender's data. An even byte selects an unauthenticated
+/// client, which must never be accepted. An odd byte selects nodes that have the key. Each of their requests has a two-byte length
+/// prefix. A length of [`PAUSE_LENGTH_BASE`] + N encodes a pause of N milliseconds. A one-byte request restarts the witness. Nothing
+/// may panic, and at most one node may hold the vote.
 pub fn fuzz_witness(input: &[u8]) {
     let Some((&sender, mut rest)) = input.split_first() else { return };
     if sender % 2 == 0 {

@@ -14,9 +14,9 @@ const LONE_NODE_LEASE: Duration = Duration::from_secs(10);
 const LEASE_MIN: Duration = Duration::from_secs(1);
 /// The minimum lease in a two-node cluster.
 const TWO_NODE_LEASE_MIN: Duration = Duration::from_millis(500);
-/// A lease is renewed after this fraction of its duration has passed (1 in `RENEWAL_DIVISOR`).
+/// The divisor for the renewal interval: a lease is renewed after 1/`RENEWAL_DIVISOR` of its duration.
 const RENEWAL_DIVISOR: u32 = 4;
-/// The head start of each node over the next higher one when several request the vote concurrently.
+/// If several nodes request the vote concurrently, each node waits this much longer than the node with the next lower ID.
 const HEAD_START: Duration = Duration::from_millis(50);
 /// The maximum number of head starts that a node waits for.
 const HEAD_STARTS_MAX: u32 = 4;
@@ -53,14 +53,14 @@ pub enum VoteOutcome {
 pub struct VoteHolder {
     /// The lease duration while other nodes are present that could take over.
     lease: Duration,
-    /// Whether the partition may have other members, which continue for a while without this node.
+    /// Whether the cluster has more than two nodes. If so, other members of the partition may continue for a while without this node.
     has_more_than_two_nodes: bool,
     head_start: Duration,
     partition: LocalPartition,
     until: Option<Mono>,
     next_request: Mono,
-    /// The earliest retry after a refusal. A refused node abandons its view, which changes its partition again. If it retried
-    /// immediately, it would never reach the next view.
+    /// The earliest time to retry after a refusal. A refused node abandons its view, and that changes its partition again. If the node
+    /// retried immediately, it would never reach the next view.
     refused_until: Mono,
     /// The outstanding request and its send time.
     pending_request: Option<(Mono, VoteRequest)>,
@@ -76,7 +76,8 @@ impl VoteHolder {
             if nodes.len() > 2 { (deadtime * 2).max(LEASE_MIN) } else { deadtime.max(TWO_NODE_LEASE_MIN) };
         VoteHolder {
             lease: lease.min(Duration::from_millis(LEASE_MS_MAX.into())),
-            // With two nodes, the one that takes over is all that is left of the previous holder's partition.
+            // With two nodes, no handover is needed: the node that takes over is the only remaining member of the previous holder's
+            // partition.
             has_more_than_two_nodes: nodes.len() > 2,
             head_start: HEAD_START * rank.min(HEAD_STARTS_MAX),
             partition: LocalPartition::default(),
@@ -92,8 +93,8 @@ impl VoteHolder {
         self.partition = partition;
         match self.until {
             None => self.next_request = self.refused_until.max(now + self.head_start),
-            // A node that could take over is now present, and should not have to wait out the long lease of a node that was
-            // alone.
+            // This node still has the long lease of a lone node. Renew now, so that the peer that has joined need not wait out that
+            // lease to take over.
             Some(until) if until > now + self.current_lease_duration() => self.next_request = now,
             Some(_) => {}
         }
@@ -123,8 +124,8 @@ impl VoteHolder {
         (self.current_lease_duration() / RENEWAL_DIVISOR).max(RETRY_DELAY)
     }
 
-    /// Shortens the current lease if it would outlast the next one, and returns the new expiry. The node must adopt that expiry
-    /// before it sends the request, because the witness shortens the lease when the request arrives.
+    /// Shortens the current lease if it would outlast the lease that the next request asks for, and returns the new expiry. The node
+    /// must adopt that expiry before it sends the request, because the witness shortens the lease when the request arrives.
     pub fn shorten(&mut self, now: Mono) -> Option<Mono> {
         let expiry = now + self.current_lease_duration();
         let current = self.until.as_mut().filter(|until| **until > expiry)?;
@@ -163,17 +164,18 @@ impl VoteHolder {
         let lease = Duration::from_millis(request.lease_ms.into());
         match reply {
             WitnessReply::Granted { memory } => {
-                // Count from before the request, because the witness counts from a later time.
+                // Start the lease at the send time, because the witness starts its own timer later, when the request arrives.
                 let until = sent_at + lease;
                 self.until = Some(until);
-                // Renew at this rate even for a longer lease, because the node may have dropped the vote for a moment.
+                // Renew at the normal interval even during a lone node's longer lease, because the node may have dropped the vote for
+                // a moment.
                 self.next_request = sent_at + self.lease / RENEWAL_DIVISOR;
                 VoteOutcome::Held(until, (!request.holds_vote).then_some(memory))
             }
             WitnessReply::HeldByOther { by, remaining_ms } => {
                 self.until = None;
                 let remaining = Duration::from_millis(remaining_ms.into());
-                // A member of this partition that holds the vote keeps it for all members.
+                // If another member of this partition holds the vote, the vote counts for this node too.
                 let is_local_partition = by.is_some_and(|by| self.partition.members.contains_key(&by));
                 let delay = if is_local_partition {
                     self.lease / 2
@@ -232,8 +234,8 @@ mod tests {
         IncarnationId { node: NodeId(node), incarnation: Incarnation(1), epoch: Epoch(1) }
     }
 
-    /// Sends a request if the node wants to, with a latency of `latency` milliseconds in each direction. Returns whether it then
-    /// holds the vote.
+    /// Sends a request if one is due, with a latency of `latency` milliseconds in each direction. Returns whether the node then holds
+    /// the vote.
     fn request_if_due(
         holder: &mut VoteHolder,
         lease: &mut VoteLease,

@@ -2,17 +2,19 @@
 //!
 //! At most one node relies on the vote at any time:
 //!
-//! * The holder counts its lease from before its request. The witness counts from when it received the request, and adds 2% for
-//!   clocks that drift by 1%, so the holder stops first. A holder that wants a shorter lease adopts it before requesting it.
-//! * The holder's requests are numbered. A request from another connection that arrives after a newer one has no effect.
-//! * The members of the holder's view rely on its vote until they notice that it is gone. The witness also waits for that
-//!   (`handover_ms`) before it grants the vote to another node.
-//! * A witness that has just started does not know who holds the vote. It waits for as long as any node could still rely on the
-//!   vote. To know how long that is, it persists each new longest duration before it grants a lease of that length. Only the
-//!   current holder gets the vote immediately. A node claims to be the holder only after its handshake with this witness instance,
-//!   when the previous instance can no longer grant the vote to others.
-//! * A holder that starts afresh, in a new incarnation or after a release, need not wait for its own lease. It waits only for the
-//!   handover, during which its former partition may continue.
+//! * The holder starts its lease timer before it sends the request. The witness starts its timer when it receives the request, and
+//!   adds 2% to allow for clocks that drift by 1%. The holder's lease therefore expires first. A holder that wants a shorter lease
+//!   shortens its own timer before it sends the request.
+//! * The holder's requests are numbered. A delayed request from another connection has no effect if a newer request has already
+//!   arrived.
+//! * The members of the holder's view rely on its vote until they notice that the vote is gone. The witness also waits for this
+//!   handover time (`handover_ms`) before it grants the vote to another node.
+//! * A witness that has just started does not know who holds the vote, so it waits until no node can still rely on an earlier grant.
+//!   The wait is based on the longest duration ever granted, which the witness persists before it grants a lease of that length. Only
+//!   the current holder gets the vote immediately. A node claims to be the holder only after its handshake with the new witness
+//!   instance. By then, the previous instance can no longer grant the vote to other nodes.
+//! * If the holder requests the vote again in a new incarnation or after a release, it need not wait for its old lease to expire. It
+//!   waits only for the handover time, during which its former partition may continue.
 
 use std::time::Duration;
 
@@ -48,7 +50,7 @@ pub struct VoteLease {
     /// The value of [`PersistedLease::longest_ms`] that is on disk.
     stored_ms: u64,
     grant: Option<LeaseGrant>,
-    /// The time until which a previous witness instance may have granted the vote.
+    /// The time until which a grant by a previous witness instance may still be valid.
     unknown_until: Mono,
 }
 
@@ -57,7 +59,7 @@ pub struct VoteLease {
 pub struct VoteUnavailable {
     /// The holder, if it is known.
     pub by: Option<NodeId>,
-    /// The longest time for which the vote remains taken.
+    /// The maximum time until the vote becomes available, unless the holder renews it.
     pub remaining: Duration,
 }
 
@@ -126,8 +128,8 @@ impl VoteLease {
         Ok(duration_ms > self.stored_ms)
     }
 
-    /// Releases the vote, which the holder no longer relies on. The other members of its partition may still do so until the
-    /// handover ends.
+    /// Releases the vote, because the holder no longer relies on it. The other members of the holder's partition may rely on it until
+    /// the handover ends.
     pub fn release(&mut self, now: Mono, by: IncarnationId, number: u64) {
         if self.is_newer_request(by, number)
             && let Some(grant) = &mut self.grant

@@ -49,11 +49,11 @@ impl IncarnationId {
 pub struct VoteRequest {
     /// The requesting node.
     pub by: IncarnationId,
-    /// A sequence number that increases with each of the incarnation's requests about the vote, across all its connections.
+    /// A sequence number that increases with each vote-related request of this incarnation, across all its connections.
     pub number: u64,
-    /// How long the node relies on the vote, in milliseconds from before the request.
+    /// How long the node relies on the vote, in milliseconds. The node starts this timer before it sends the request.
     pub lease_ms: u32,
-    /// How long the other members of its partition may continue after that, in milliseconds.
+    /// How long the other members of the node's partition may continue after the lease has expired, in milliseconds.
     pub handover_ms: u32,
     /// Whether the node holds the vote at this moment, by its own clock.
     #[serde(rename = "holds")]
@@ -71,7 +71,7 @@ pub enum WitnessRequest {
         verb: DeviceAction,
         /// The latest incarnation that the action applies to.
         last: IncarnationId,
-        /// The node's initiators that do not identify their node when they log in.
+        /// The names of the victim's initiators that do not identify their node when they log in.
         initiators: Vec<String>,
         /// The timeout in milliseconds, after which the request has failed.
         limit_ms: u32,
@@ -118,7 +118,7 @@ pub enum WitnessReply {
     HeldByOther {
         /// The holder, if it is known.
         by: Option<NodeId>,
-        /// The longest time for which the vote remains taken, in milliseconds.
+        /// The maximum time in milliseconds until the vote becomes available, unless the holder renews it.
         #[serde(rename = "left_ms")]
         remaining_ms: u32,
     },

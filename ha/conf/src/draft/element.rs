@@ -138,8 +138,8 @@ impl Element {
         element
     }
 
-    /// Serializes the element. `indent` is its own indentation, `step` is the indentation per level in the enclosing elements,
-    /// and `line_ending` is the line ending.
+    /// Serializes the element. `indent` is the element's own indentation, and `step` is the indentation per level in the enclosing
+    /// elements.
     pub(super) fn write(&self, out: &mut String, indent: &str, step: &str, line_ending: &str) {
         out.extend(["<", &self.tag]);
         self.attributes.iter().for_each(|a| out.extend([a.leading_text.as_str(), &a.source_text]));

@@ -1,8 +1,8 @@
 //! Edits fence devices and the nodes' fence methods.
 //!
-//! Pacemaker lists on each device the nodes that it fences, whereas cluster.conf lists on each node the devices that fence it. A
-//! fencing level is stored as a method named after the level's number. A device that is in none of a node's levels gets a method
-//! named after the device.
+//! In Pacemaker, each device lists the nodes that it fences. In cluster.conf, each node lists the devices that fence it. A fencing
+//! level is stored as a method named after the level's number. If a device is in none of a node's levels, it gets a method named after
+//! the device.
 
 use super::{Draft, Element};
 

@@ -32,7 +32,7 @@ fn conflict(subject: &str) -> DraftError {
     DraftError::Conflict(subject.to_owned())
 }
 
-/// Applies the changes from `old` to `new` to `current`.
+/// Updates `current` with the differences between `old` and `new`.
 fn merge(current: &mut Element, old: &Element, new: &Element) -> Result<(), DraftError> {
     if old == new || current == new {
         return Ok(());

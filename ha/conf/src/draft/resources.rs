@@ -145,8 +145,8 @@ impl Draft {
         Ok(self.remove_constraints_of(&removed))
     }
 
-    /// Moves primitives into a group, creating the group if necessary. Returns the IDs of the constraints that were deleted
-    /// together with groups that became empty.
+    /// Moves primitives into a group, creating the group if necessary. Groups that become empty are deleted together with their
+    /// constraints. Returns the IDs of those constraints.
     pub fn group(
         &mut self,
         group: &str,
@@ -180,8 +180,8 @@ impl Draft {
         Ok(self.remove_constraints_of(&emptied))
     }
 
-    /// Moves a resource out of its group or clone. Returns the IDs of the constraints that were deleted together with parents
-    /// that became empty.
+    /// Moves a resource out of its group or clone. Parents that become empty are deleted together with their constraints. Returns the
+    /// IDs of those constraints.
     pub fn release(&mut self, id: &str) -> Result<Vec<String>, DraftError> {
         let mut emptied = Vec::new();
         let taken = extract(self.rm_mut(), id, &mut emptied).ok_or_else(|| unknown_resource(id))?;

@@ -1,5 +1,4 @@
-//! Parses the constraints that relate a service to a node or to another service: `location`, `colocation`, `order`, and
-//! rgmanager's
+//! Parses the constraints that relate a service to a node or to another service: `location`, `colocation`, `order`, and rgmanager's
 //! `depend`.
 
 use std::ops::Range;

@@ -3,7 +3,8 @@
 use super::Role;
 use super::reader::RmReader;
 
-/// Requires `to` to come after `from`. `line` locates the constraint, and is `None` for an order that a service itself implies.
+/// An ordering edge: `to` must come after `from`. `line` is the constraint's line number, or `None` if the service itself implies the
+/// order.
 struct Edge {
     from: usize,
     to: usize,

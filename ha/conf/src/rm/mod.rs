@@ -1,8 +1,8 @@
 //! Parses the `rm` section of cluster.conf. Services in rgmanager's and in Pacemaker's syntax become one model ([`Rm`]).
 //!
-//! The section is parsed separately, so that a mistake in a service cannot keep a node out of the cluster. Mistakes that
-//! rgmanager tolerates in its own syntax, such as an unknown attribute or a missing domain, are warnings, so that files that work
-//! with rgmanager are accepted. In Pacemaker's syntax, every unknown name is an error.
+//! The section is parsed separately, so that a mistake in a service cannot keep a node out of the cluster. rgmanager tolerates some
+//! mistakes in its own syntax, such as an unknown attribute or a missing domain. These mistakes are only warnings, so that files that
+//! work with rgmanager are accepted. In Pacemaker's syntax, every unknown name is an error.
 
 mod constraints;
 mod cycles;
@@ -101,8 +101,8 @@ pub fn is_default(name: &str) -> bool {
     primitives::DEFAULTS.contains(&name) || ignored::names(ignored::META).any(|known| known == name)
 }
 
-/// Parses the services in the cluster.conf `text`. If the rest of the file is invalid, returns its problems. Otherwise an error
-/// lists all problems in the services.
+/// Parses the services in the cluster.conf `text`. If the file is invalid outside the `rm` section, fails with those problems.
+/// Otherwise, if the services are invalid, fails with all of their problems.
 pub fn read(text: &str) -> Result<ParsedRm, Vec<Diagnostic>> {
     let host =
         |node: crate::ClusterNode| Host { id: node.id, name: node.name, standby: false, maintenance: false };

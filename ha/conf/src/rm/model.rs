@@ -55,7 +55,7 @@ impl Rm {
         &self.services[self.resources[resource].service]
     }
 
-    /// Whether each instance of `order.then` waits only for the instance on its own node.
+    /// Whether each instance of `order.then` waits only for the instance of `order.first` on the same node.
     pub fn is_interleaved(&self, order: &Order) -> bool {
         self.service_of(order.first.start).clone.is_some()
             && self.service_of(order.then.start).clone.is_some_and(|clone| clone.interleave)
@@ -190,7 +190,7 @@ pub struct CloneSettings {
     pub node_max: usize,
     /// `globally-unique`: instances are numbered, and each number runs only once.
     pub unique: bool,
-    /// Whether an instance that is ordered after another clone waits only for that clone's instance on the same node.
+    /// If this clone is ordered after another clone: whether each instance waits only for the other clone's instance on the same node.
     pub interleave: bool,
     /// Whether instances start and stop one at a time.
     pub ordered: bool,
@@ -285,7 +285,7 @@ pub struct Meta {
     pub stickiness: Score,
     /// `migration-threshold`: the number of failures that bans the resource from a node.
     pub threshold: Option<usize>,
-    /// `failure-timeout`: the time after the last failure on a node at which all failures there expire.
+    /// `failure-timeout`: all of the resource's failures on a node expire this long after its last failure there.
     pub failure_timeout_ms: Option<u64>,
     /// `target-role="Stopped"`.
     pub stopped: bool,

@@ -58,7 +58,8 @@ impl RmReader {
         self.check_attributes_allowing(node, known, &[]);
     }
 
-    /// Like [`RmReader::check_attributes`], but also accepts the attributes in `others`. Error messages do not list those.
+    /// Like [`RmReader::check_attributes`], but also accepts the attributes in `others`. Error messages list only the attributes in
+    /// `known`.
     pub fn check_attributes_allowing(&mut self, node: Xml, known: &[&[&str]], others: &[&str]) {
         let all = || known.iter().flat_map(|names| names.iter().copied());
         let accepted = || all().chain(others.iter().copied());

@@ -173,7 +173,8 @@ fn cluster(nodes: u32, attributes: &str, rest: &str) -> String {
     )
 }
 
-/// Checks that each case is rejected. A case has the arguments of [`cluster`], then the error's column and the start of its message.
+/// Checks that each case is rejected. A case consists of the three arguments of [`cluster`] and the expected error, which is written
+/// as the column followed by the start of the message.
 fn assert_rejected(cases: &[(u32, &str, &str, &str)]) {
     for &(nodes, attributes, rest, expected) in cases {
         let problems = parse(&cluster(nodes, attributes, rest)).unwrap_err();

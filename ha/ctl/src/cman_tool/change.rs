@@ -64,7 +64,8 @@ fn join(args: &CmanToolArgs, t: &mut Terminal<'_>) -> Result<(), ExitError> {
     }
     match perform::<JoinCluster>(&t.root, &()) {
         Ok(()) => {}
-        // plinthd joins automatically at startup, so this is no error if the caller only wants to wait for membership.
+        // plinthd joins automatically at startup, so having joined already is not an error if the caller only wants to wait for
+        // membership.
         Err(CallError::Refused(failure)) if failure.kind == JOINED => {
             if !args.wait && !args.quorate {
                 return Err("Node is already active".into());

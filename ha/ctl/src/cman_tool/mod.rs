@@ -150,7 +150,7 @@ fn parse_args(args: &[String], t: &mut Terminal<'_>) -> Result<CmanToolArgs, Exi
             Some((_, operation)) => options.operation = Some(*operation),
             None if word == "remove" => options.remove = true,
             None if word == "force" => options.force = true,
-            // Handles `-r 36`: getopt treats a separate word after an option with an optional argument as an operand.
+            // Handles `-r 36`. The argument of `-r` is optional, so getopt treats the separate word `36` as an operand.
             None if options.version == Some(0) && word.parse::<u32>().is_ok() => {
                 options.version = Some(number('r', &word)?);
             }

@@ -28,11 +28,11 @@ const EXIT_USAGE: i32 = 2;
 const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a membership change may delay grants.
 const MEMBERSHIP_CHANGE_GRACE: Duration = Duration::from_secs(1);
-/// How long to wait before reporting what blocks the lock. Waiting for another holder is not reported.
+/// How long to wait before reporting what blocks the lock. Nothing is reported if the request is only waiting for another holder.
 const DELAY_REPORT_AFTER: Duration = Duration::from_secs(3);
 /// While the request is pending, the interval between checks for a blocker other than a holder.
 const DELAY_POLL_INTERVAL: Duration = Duration::from_secs(10);
-/// The timeout that is sent if the wait is unlimited. It never expires, because each request renews it.
+/// The timeout that is sent to the daemon if the wait is unlimited. It never expires, because each request renews it.
 const FOREVER_MS: u64 = 86_400_000;
 /// The environment variable that holds the lock value block as text. It is unset if the value has been lost.
 const ENV_LOCK_VALUE: &str = "PLINTH_LOCK_VALUE";
@@ -238,8 +238,8 @@ fn export_value_block(name: &str, held: &GrantedLock, command: &mut Command, t: 
 
 fn run_under_lock(args: &LockArgs, t: &mut Terminal<'_>) -> Result<i32, ExitError> {
     args.check()?;
-    // The lock is held as long as either pipe is open for writing. Only this process holds the private pipe. The command's
-    // processes inherit the other one, so they keep the lock, as with flock(1).
+    // The lock is held as long as either pipe is open for writing. Only this process holds the private pipe. The command's processes
+    // inherit the second pipe, so they also keep the lock held, as with flock(1).
     let (private_pipe, inherited) =
         (std::io::pipe().map_err(|e| unavailable(&e))?, InheritedPipe::new().map_err(|e| unavailable(&e))?);
     let held = args.acquire([private_pipe.0.as_raw_fd(), inherited.reader.as_raw_fd()], t)?;

@@ -26,7 +26,7 @@ pub(super) struct CommandExit {
     pub has_descendants: bool,
 }
 
-/// A pipe whose write end child processes inherit.
+/// A pipe whose write end is inherited by child processes.
 pub(super) struct InheritedPipe {
     pub reader: PipeReader,
     writer: PipeWriter,
@@ -72,7 +72,7 @@ fn forward_signals(mut signals: Signals, process: &OwnedFd) {
 }
 
 impl SupervisedCommand {
-    /// Starts the command. Every process that inherits the pipe counts as part of it.
+    /// Starts the command. Every process that inherits the pipe counts as part of the command.
     pub fn start(
         command: &mut Command,
         root: &base::Root,

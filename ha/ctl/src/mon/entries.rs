@@ -243,8 +243,8 @@ impl<'a> ListingBuilder<'a> {
         PrimitiveOrGroup { group, lines: self.members.iter().map(member).collect(), disabled }
     }
 
-    /// Whether a request, `autostart` or `recovery` disabled the service. The daemon also reports a service as disabled if only
-    /// its first member is stopped, so that case is excluded here.
+    /// Whether the service was disabled by an administrator's request, by `autostart` or by its `recovery` policy. The daemon also
+    /// reports a service as disabled if only its first member is stopped, so that case is excluded here.
     fn is_service_disabled(&self) -> bool {
         self.service_status.is_some_and(|status| status.state == ServiceState::Disabled)
             && !self.members[0].0.meta.stopped
@@ -273,7 +273,7 @@ pub fn counts(entries: &[ServiceListing]) -> (usize, usize, usize) {
     (count(|_| true), count(ResourceLine::is_disabled), count(|line| line.blocked))
 }
 
-/// The resources that run on `node`, each with only that node listed.
+/// Returns the resources that run on `node`. In each returned line, `nodes` contains only `node`.
 pub fn resources_on(entries: &[ServiceListing], node: &str) -> Vec<ResourceLine> {
     let on_node = entries
         .iter()

@@ -28,9 +28,9 @@ pub struct ServiceSnapshot {
     pub now_unix: u64,
     /// The `@id` of each entry in [`Rm::locations`], or an empty string if it has none.
     pub location_ids: Vec<String>,
-    /// The IDs of the elements that themselves set `target-role="Stopped"`. [`Rm`] records this only on their primitives.
+    /// The IDs of the elements that set `target-role="Stopped"` directly. [`Rm`] records this setting only on their primitives.
     pub stopped_ids: BTreeSet<String>,
-    /// Whether `stop-all-resources` is set. [`Rm`] also records this only on the primitives.
+    /// Whether `stop-all-resources` is set. [`Rm`] also records this setting only on the primitives.
     pub stops_all: bool,
 }
 

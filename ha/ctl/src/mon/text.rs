@@ -240,7 +240,7 @@ fn add_unit(
     visible.into_iter().for_each(|line| add_resource_line(list, depth + 1, line));
 }
 
-/// The role of an instance that has no special condition, and so can be listed in short form.
+/// Returns an instance's role if the instance can be listed in short form, which requires that it has no special condition.
 fn short_form_role(unit: &PrimitiveOrGroup) -> Option<&'static str> {
     let role = unit.lines.first()?.role;
     let is_plain =

@@ -223,8 +223,8 @@ fn operation(task: Operation, took_ms: u64, code: OcfCode) -> Element {
         .with("queue-time", "0ms")
 }
 
-/// The start or promotion that gave an instance its role. `None` if it was found running, or if a start cannot be distinguished
-/// from a demotion.
+/// Returns the start or promote operation that gave an instance its role. Returns `None` if the instance was found already running, or
+/// if a start cannot be distinguished from a demotion.
 fn role_operation(snapshot: &ServiceSnapshot, instance: &InstanceStatus) -> Option<Element> {
     let clone = snapshot.rm.service_of(snapshot.rm.resources_by_name(&instance.resource)?.start).clone;
     let task = match instance.role? {

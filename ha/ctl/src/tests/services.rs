@@ -14,7 +14,7 @@ const CONF: &str = r#"<cluster name="c" config_version="1">
 <service name="san" domain="d"><script ref="tgt"/><ip address="10.9.0.5"/></service>
 </rm></cluster>"#;
 
-/// Runs a command. `FILE`, in `line` and in the error output, stands for a file that contains `conf`.
+/// Runs a command on a file that contains `conf`. In `line` and in the error output, `FILE` stands for that file's path.
 fn run(command: super::CommandFn, conf: &str, line: &str) -> CommandOutput {
     let host = TestHost::without_daemon();
     host.write_file("/tmp/c.conf", conf);

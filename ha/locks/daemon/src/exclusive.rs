@@ -89,8 +89,8 @@ fn start_join(manager: &Arc<LockManager>, exclusive: &Arc<ExclusiveLocks>) -> st
     Ok(*joining.insert(Instant::now()))
 }
 
-/// Joins the lockspace. Waiting here also delays the volumes of other volume groups, so this waits only while the join is likely
-/// to succeed.
+/// Joins the lockspace. A wait here also delays the volumes of other volume groups, so this function waits only while the join is
+/// likely to succeed.
 fn join(
     host: &dyn LockHost,
     manager: &Arc<LockManager>,

@@ -39,7 +39,7 @@ fn lowest_node_becomes_master_and_is_replaced_on_failure() {
 
     w.crash(1);
     let took = w.wait_for_master(2);
-    // Allow for tko and a half intervals, clock drift, and one interval each for the bid and its votes.
+    // Allow for `tko` plus half an interval, for clock drift, and for one interval each for the bid and its votes.
     assert!((3500..9000).contains(&took), "{took} ms");
     w.run(seconds(8));
     assert!(
@@ -174,8 +174,8 @@ fn stale_foreign_and_torn_slots_are_not_heartbeats() {
     }
 }
 
-/// Under any faults of the disk, the nodes and their clocks, there is at most one holder, and it knows the state that earlier
-/// holders persisted. After the faults end, a master is elected again.
+/// Under any faults of the disk, the nodes and their clocks, at most one node holds the disk's votes. That node knows the state that
+/// earlier holders persisted. After the faults end, a master is elected again.
 #[test]
 fn quorum_disk_never_has_two_holders() {
     let mut masters = 0;

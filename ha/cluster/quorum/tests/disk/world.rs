@@ -1,5 +1,5 @@
-//! Simulated hosts that share a disk. The disk is slow, hangs, and tears, loses and delays writes. Nodes are paused, disconnected
-//! from the disk and restarted, and their clocks drift.
+//! Simulated hosts that share a disk. The disk can be slow or hang, and its writes can be torn, lost or delayed. Nodes are paused,
+//! disconnected from the disk and restarted, and their clocks drift.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
