@@ -19,9 +19,9 @@
 //! master, which queues and grants all of its locks. *Every member knows the master of every shard*, because masters change only
 //! through group events, which all members receive in the same order.
 //!
-//! There is no resource directory. The first request for an unused name goes straight to its master, and is granted without a
-//! message if that is this node. This is safe for every caller, not only for those that know that a name is new: a shard's master
-//! is the master of every name that the shard will ever contain, so no other node can have granted a lock on it.
+//! There is no resource directory. The first request for an unused name goes straight to its master. If this node is the master, the
+//! request is granted without a message. This is safe even if the caller does not know whether the name is new. A shard's master is
+//! the master of every name that the shard will ever contain, so no other node can have granted a lock on that name.
 //!
 //! A master hands a shard over to a node that uses it much more than all others. A node that mounts a file system tends to lock
 //! neighbouring block numbers, so a lockspace can exclude the last bytes of each name from the hash ([`LockspaceConfig::tail`]).

@@ -62,7 +62,8 @@ impl PeerChannel {
         self.outgoing.clear();
     }
 
-    /// Stops sending and receiving. Buffered frames are kept, because their sender may already have seen this node's next join.
+    /// Stops sending and receiving. Keeps the buffered incoming frames, because their sender may have sent them after it saw this node
+    /// rejoin.
     pub fn close(&mut self) {
         self.since = None;
         self.outgoing.clear();

@@ -195,7 +195,7 @@ pub struct MembershipChange {
     pub removed: usize,
     /// How many of those failed.
     pub failed: usize,
-    /// The number of membership changes so far, and the number that this node has finished recovering from.
+    /// The number of membership changes so far, and the number of changes that this node has finished recovering from.
     pub sequence: (u64, u64),
     /// The failed nodes that are not fenced yet.
     pub fencing: Vec<NodeId>,

@@ -108,7 +108,7 @@ pub struct GrantedLock {
     pub lock: u64,
     /// The value block, or `None` if none has been written.
     pub value: Option<Vec<u8>>,
-    /// A node that may have written a newer value has failed.
+    /// The value block may be outdated, because a failed node may have written a newer value.
     #[serde(rename = "is_value_lost")]
     pub is_value_invalid: bool,
 }
@@ -155,7 +155,7 @@ pub struct LockspaceStatus {
     pub removed: usize,
     /// How many of those failed.
     pub failed: usize,
-    /// The number of membership changes so far, and the number whose recovery has finished.
+    /// The number of membership changes so far, and the number of changes whose recovery has finished.
     pub changes: (u64, u64),
     /// The failed nodes, whose locks remain until they are fenced.
     pub fencing: Vec<u32>,

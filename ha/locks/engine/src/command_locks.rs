@@ -30,7 +30,7 @@ pub(crate) struct CommandLock {
     writes: bool,
     /// The request waits for other holders, and not only for its master's reply.
     queues: bool,
-    /// Set when the lock's users must be terminated. They have all exited once this is the only reference.
+    /// Set when the lock's users must be terminated. Once this is the only strong reference, all users have exited.
     is_lost: Arc<AtomicBool>,
     done: Option<Completion>,
     /// Wakes the caller that is currently waiting for the result.
@@ -91,8 +91,8 @@ impl Driver {
         }
     }
 
-    /// The resource's name and the request's completion. Returns `None` if the request is pending, and drops `waker` when it
-    /// completes. Fails if the ticket is no longer known.
+    /// Returns the resource's name and the request's completion. If the request is still pending, returns `None` and stores `waker`,
+    /// which is dropped when the request completes. Fails if the ticket is no longer known.
     pub fn poll_claim(
         &mut self,
         ticket: u64,

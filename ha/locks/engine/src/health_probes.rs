@@ -15,7 +15,8 @@ const THREAD_STALL_TIMEOUT: Duration = Duration::from_secs(20);
 const DISCONNECTED_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(crate) struct HealthProbes {
-    /// Every node that shares a lockspace waits for a stuck lock manager, so this counts against the whole node.
+    /// The probe of the lock manager's thread. A stall counts as a failure of the whole node, because it blocks every node that shares
+    /// a lockspace with this node.
     pub thread: Probe,
     disconnected: BTreeMap<NodeId, Probe>,
     next_check: Mono,

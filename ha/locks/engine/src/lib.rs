@@ -6,9 +6,9 @@
 //!   TCP, encrypted ──────────▶ └─────────────────────┘ ──▶ a writer for each member
 //! ```
 //!
-//! Each pair of members has one connection, which the node with the lower ID opens, encrypted with the cluster key
-//! ([`ha_stream`]). If it breaks, the state machine reports its locks to the peer again. A node also opens a connection to query
-//! a lockspace that it has not joined.
+//! Each pair of members has one connection, encrypted with the cluster key ([`ha_stream`]). The node with the lower ID opens it. If
+//! the connection breaks, the state machine reports its locks to the peer again. A node also opens a connection to query a lockspace
+//! that it has not joined.
 //!
 //! Locks belong to a process ([`LockManager::lock`]), or to a command and everything that it has started ([`LockManager::claim`]). They are
 //! released when their owner exits, however it exits. If this node loses a lockspace, it loses all of its locks there, and their

@@ -29,15 +29,15 @@ const MAGIC: [u8; 4] = *b"PLLK";
 const VERSION: u8 = 1;
 /// The maximum size of a message, whether it is a frame or a reply.
 const MESSAGE_MAX: usize = ha_dlm::wire::FRAME_BYTES_MAX + 1;
-/// The maximum number of bytes queued for a writer. Recovery queues all of a node's locks and value blocks in one burst, and each
-/// takes less than 200 bytes. With a lower limit, the connection would end, and the next one would fail in the same way. A peer
-/// that accepts no data times out much earlier, after [`IO_TIMEOUT`].
+/// The maximum number of bytes queued for a writer. Recovery queues all of a node's locks and value blocks in one burst, at less than
+/// 200 bytes each. With a lower limit, that burst would end the connection, and every reconnect would fail in the same way. A peer
+/// that accepts no data is detected much earlier, by [`IO_TIMEOUT`].
 const WAITING_BYTES_MAX: usize = 200 * (ha_dlm::LOCAL_LOCKS_MAX + ha_dlm::IDLE_RESOURCES_MAX);
 /// The timeout for each step of the handshake, and for the peer to accept data.
 const IO_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A connection is closed after the peer has acknowledged nothing for this long, even if the connection is idle. If a firewall is
-/// the cause, the failed reconnects then reveal it. Otherwise it would stall locks unnoticed.
+/// A connection is closed after the peer has acknowledged nothing for this long, even if the connection is idle. If a firewall blocks
+/// the traffic, the failed reconnects then reveal the problem. Without this timeout, the firewall would stall lock requests unnoticed.
 const DEAD_PEER_TIMEOUT: Duration = Duration::from_secs(15);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 

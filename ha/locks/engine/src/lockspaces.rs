@@ -27,7 +27,8 @@ pub(crate) struct LockspaceEntry {
     pub member: Arc<dyn GroupMember>,
     pub broadcasts: SyncSender<Vec<u8>>,
     pub is_joined: bool,
-    /// The group has been activated on this node. That is a separate event after the join, and requests are refused until then.
+    /// The group has been activated on this node. Activation is a separate event that follows the join, and requests are refused until
+    /// it arrives.
     was_active: bool,
     /// The failed incarnations that await fencing and may still hold locks.
     pub awaiting_fence: Vec<base::NodeIncarnation>,

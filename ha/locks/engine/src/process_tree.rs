@@ -12,7 +12,7 @@ use rustix::process::{Pid, Signal, kill_process};
 
 /// How long the processes have to exit after SIGTERM.
 const SIGTERM_GRACE: Duration = Duration::from_secs(1);
-/// How often to look for survivors after SIGKILL, because killed processes may have started others in the meantime.
+/// The maximum number of SIGKILL rounds. One round may not be enough, because a process may start children before it is killed.
 const KILL_ROUNDS: usize = 100;
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 

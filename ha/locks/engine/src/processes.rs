@@ -46,9 +46,9 @@ fn wait(fd: impl AsFd, events: PollFlags) {
     while poll(&mut fds, None).is_err_and(|e| e == rustix::io::Errno::INTR) {}
 }
 
-/// Calls `on_exit` on a separate thread once neither pipe has a writer. The first pipe belongs to `plinth lock`, which terminates
-/// its command if the lock is lost. After `plinth lock` has exited, this thread does that instead, for all processes that have
-/// the second pipe.
+/// Calls `on_exit` on a separate thread once neither pipe has a writer. The `supervisor` pipe belongs to `plinth lock`, which
+/// terminates its command if the lock is lost. If the lock is lost after `plinth lock` has exited, this thread terminates all
+/// processes that still hold the `inherited` pipe.
 pub(crate) fn watch_pipes(
     [supervisor, inherited]: [OwnedFd; 2],
     is_lost: Arc<AtomicBool>,
@@ -68,7 +68,7 @@ pub(crate) fn watch_pipes(
     task::detach("lock-holder", body)
 }
 
-/// Whether a pipe has no writer left. Waits briefly for that.
+/// Whether a pipe has no writer left. Waits up to `PIPE_POLL_TIMEOUT` for the last writer to close the pipe.
 fn has_no_writer(pipe: &OwnedFd) -> bool {
     poll(&mut [PollFd::new(pipe, PollFlags::empty())], Some(&PIPE_POLL_TIMEOUT)).is_ok_and(|ready| ready > 0)
 }

@@ -60,15 +60,16 @@ pub enum LockSessionEvent {
     Refused { token: u64, reason: LockRefusal },
     /// This lock blocks another request for `mode`.
     Blocks { lock: LockId, token: u64, mode: Mode },
-    /// These nodes have failed and are not fenced yet. This is a session's first event if there are any, and precedes any reply
-    /// that depends on their failure.
+    /// These nodes have failed and are not fenced yet. If such nodes exist when a session opens, this is the session's first event. It
+    /// precedes any reply that depends on their failure.
     AwaitingFence(Vec<NodeId>),
     /// A node has left or was fenced. Delivered before any of its locks is granted.
     Fenced(NodeId),
     /// A broadcast from a session of that node. If the sender receives its own broadcast and then releases a lock, the broadcast
     /// is delivered before the next grant of that lock.
     Broadcast(NodeId, Vec<u8>),
-    /// The session has lost all of its locks, and gets no more. Other nodes can get them once the session is dropped.
+    /// The session has lost all of its locks, and cannot acquire new ones. Other nodes can acquire the lost locks once the session is
+    /// dropped.
     Lost,
 }
 

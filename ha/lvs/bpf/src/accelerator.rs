@@ -25,7 +25,7 @@ use crate::sys::{ProgramType, TestRunResult};
 
 /// Upper bound on the kernel memory for one IPv6 connection. Memory for IPv4 connections is preallocated.
 const INET6_BYTES: u64 = 2 * 192;
-/// How long a packet-processing error stays in the status output.
+/// How long an error from packet processing stays in the status output.
 const ERROR_RETENTION_MS: u64 = 60_000;
 
 /// A connection table in the kernel, and the programs on network interfaces that use it to forward packets. It operates in the

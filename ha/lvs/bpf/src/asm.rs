@@ -519,8 +519,8 @@ impl Asm {
         self
     }
 
-    /// Defines a function with its own registers and stack. Its one or two arguments arrive in R6 and R7, and point to objects of
-    /// the sizes in `bytes`.
+    /// Defines a function with its own registers and stack. The function takes one or two pointers, which `body` finds in R6 and R7.
+    /// `bytes` lists the sizes of the objects that they point to.
     ///
     /// The verifier checks the function once for all callers. The function must be emitted after its callers, and is omitted if
     /// it has none.

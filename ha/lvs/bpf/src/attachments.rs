@@ -121,8 +121,8 @@ fn detach_all(hooks: &Hooks, should_detach: impl Fn(u32) -> bool) -> io::Result<
     results.into_iter().collect()
 }
 
-/// Detaches the programs of any daemon from all interfaces, which also frees their table. For use by a daemon that forwards by
-/// another method.
+/// Detaches Plinth's programs from all interfaces, whichever daemon attached them. This also frees their connection table. A daemon
+/// calls this function if it forwards packets without BPF.
 pub fn withdraw() -> io::Result<()> {
     detach_all(&Hooks::open()?, |_| true)
 }

@@ -27,8 +27,8 @@ const BATCH_RECORDS: u32 = 4096;
 const SWEEP_BATCHES: usize = 8;
 /// The number of batches per call of `sweep` if the table is nearly full or many entries are due.
 const SWEEP_BATCHES_MAX: usize = 32;
-/// Interval between the starts of two sweep rounds, per million entries of capacity. It scales with the capacity because scanning
-/// empty buckets also takes time.
+/// Interval between the starts of two sweep rounds, per million entries of capacity. The interval scales with the capacity, because
+/// scanning empty buckets also takes time.
 const SWEEP_INTERVAL_MS: u64 = 1000;
 /// The interval grows by up to this factor if no entry is known to expire sooner and no timeout is short.
 const SWEEP_BACKOFF_MAX: u64 = 5;
@@ -96,7 +96,7 @@ pub(crate) struct SweepProgress {
     dying: [Vec<Key>; 2],
     set_cursor: Option<u32>,
     next_set_sweep_ms: u64,
-    /// Number of sets retained in this round and in the previous round.
+    /// Number of lblc and lblcr server sets retained in this round and in the previous round.
     sets: [u32; 2],
 }
 
@@ -383,7 +383,8 @@ impl ConnectionAccess<'_> {
             .verdict)
     }
 
-    /// Returns the number of connections that did not fit. An entry that packets keep changing is in use locally, and is kept.
+    /// Adopts connections received from another director, and returns how many did not fit. If packets keep changing an existing
+    /// entry, that entry is in use locally and is not replaced.
     pub fn adopt(self, services: &mut ServiceIndex, connections: &[Connection]) -> io::Result<usize> {
         let mut dropped = 0;
         for remote in connections.iter().filter(|remote| is_self_consistent(remote)) {
@@ -408,7 +409,7 @@ impl ConnectionAccess<'_> {
             let left_ms =
                 if is_ended { 0 } else { flow.entry.expires_ms().saturating_sub(self.now_ms).max(1) };
             let Some(connection) = services.connection(&flow, left_ms) else { continue };
-            // Only the last update in each lifetime of a connection is reported.
+            // Report only the last update of each connection. If a connection ends and its tuple is reused, report both connections.
             let name = (connection.tuple, connection.is_template, connection.server);
             let position = *positions.entry(name).or_insert(connections.len());
             match connections.get_mut(position) {

@@ -35,7 +35,7 @@ const DIRECT_ACTION: u32 = 1;
 const CLSACT: u32 = 0xffff_fff1;
 const CLSACT_HANDLE: u32 = 0xffff_0000;
 const INGRESS: u32 = 0xffff_fff2;
-/// The priority of our filter. It follows the priorities that tc(8) assigns automatically, so that an administrator's filters run
+/// The priority of our filter. It sorts after the priorities that tc(8) assigns automatically, so that an administrator's filters run
 /// first.
 const FILTER_PRIORITY: u32 = 0xc1b5;
 const FILTER_HANDLE: u32 = 1;

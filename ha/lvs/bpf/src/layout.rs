@@ -21,8 +21,8 @@ pub(crate) const HASH_BUCKETS_MAX: usize = 4096;
 /// The row number that means "no server".
 pub(crate) const NO_SERVER: u32 = 0xffff;
 
-/// The mutable state of an entry, packed into one word so that a single compare-and-exchange updates it. The winner of that
-/// exchange adjusts the server's counters.
+/// The mutable state of an entry, packed into one word so that a single compare-and-exchange updates it. The processor whose exchange
+/// succeeds adjusts the server's counters.
 ///
 /// ```text
 ///   63                      24 23           8 7     4 3     0
@@ -79,7 +79,7 @@ pub(crate) mod request {
     pub const REPLACE: u8 = 4;
     /// Removes the entry if it still has the given word.
     pub const REMOVE: u8 = 5;
-    /// Removes the entry here and on the other directors if it still has the given server.
+    /// Removes the entry, here and on the other directors, if it still refers to the given server.
     pub const FINISH: u8 = 6;
     /// Expires, extends or re-announces the entry, whichever is due.
     pub const SWEEP: u8 = 7;
@@ -121,7 +121,8 @@ pub(crate) mod plan {
 pub(crate) const SYNC_TIME_SHIFT: u64 = 8;
 /// The time by which a template is extended if it still has connections when it expires.
 pub(crate) const TEMPLATE_EXTENSION_MS: u64 = 60_000;
-/// For lblc and lblcr: after this time, an unused destination is forgotten, and an unchanged set loses one server.
+/// For lblc and lblcr: a destination that is unused for this long is forgotten. A server set that is unchanged for this long loses one
+/// server.
 pub(crate) const LBLC_EXPIRY_MS: u64 = 24 * 3600 * 1000;
 
 record! {
@@ -151,7 +152,7 @@ record! {
         spare: [u32; 3],
     }
 
-    /// The record stored instead of an entry under a connection's reply tuple.
+    /// The record that is stored under a connection's reply tuple, in place of an `Entry`. It holds the connection's key.
     struct Reply {
         word: u64,
         key: Key,
@@ -229,7 +230,8 @@ record! {
         list: ServerList,
         /// The low 8 bits of each bucket's index in `list`.
         order: [u8; HASH_BUCKETS_MAX],
-        /// The high 2 bits, four buckets per byte. A plan with 16-bit indexes would exceed 8 KiB and take twice the memory.
+        /// The high 2 bits of each bucket's index in `list`, packed four to a byte. With 16-bit indexes, a plan would exceed 8 KiB and
+        /// take twice the memory.
         order_high: [u8; HASH_BUCKETS_MAX / 4],
     }
 
@@ -331,7 +333,7 @@ record! {
         list: ServerList,
     }
 
-    /// The number of packet program runs on one processor. Each processor's row has its own cache line.
+    /// Counts the runs of packet programs on one processor. Each processor's row has its own cache line.
     struct Readers {
         /// Finished runs in the high 32 bits, current ones in the low 32 bits.
         runs: u64,
@@ -352,8 +354,8 @@ record! {
         marks: [u64; 2],
         /// Timeouts in ms, indexed by state.
         timeouts: [u64; 16],
-        /// The state transition table, indexed by TCP flags, plus 32 if the director sees replies, or plus 64 for a reply. Each
-        /// element holds the next state in four bits per old state.
+        /// The state transition table. The index is the packet's TCP flags, plus 32 for a client's packet if the director also sees
+        /// the replies, or plus 64 for a reply. Each element has four bits per old state, which hold the next state.
         transitions: [u64; 96],
         /// An all-zero set.
         empty_set: ServerSet,

@@ -29,10 +29,11 @@ pub(crate) const SETS_MAX: u32 = 24_576;
 pub(crate) const PREFIXES_MAX: u32 = 65_536;
 /// The size of the change ring, which is enough for about 80,000 changes.
 const CHANGE_RING_BYTES: u32 = 8 << 20;
-/// Spare records, because several processors may all see space for one more connection.
+/// Number of extra records in a connection map. They are needed because several processors may concurrently find space for one more
+/// connection, and all insert one.
 const SPARE_RECORDS: u32 = 4096;
 
-/// Base operands that name fields for [`MappedArray::word`].
+/// Base operands for selecting a field in [`MappedArray::word`], as in `SERVER.weight()`.
 pub(crate) const GLOBAL_STATE: MemOperand<GlobalState> = R0.to();
 pub(crate) const READERS: MemOperand<Readers> = R0.to();
 pub(crate) const SERVER: MemOperand<ServerRow> = R0.to();
@@ -175,8 +176,8 @@ impl Maps {
         // A connection also needs a reply record, and a template needs a reference count. The spare records are omitted if they
         // would double the number of buckets.
         let records = (2 * capacity + SPARE_RECORDS).min((2 * capacity).next_power_of_two());
-        // Preallocation halves the time to create a connection. For IPv6 it would take twice as much memory, which would often go
-        // unused.
+        // Preallocation halves the time to create a connection. The IPv6 map is not preallocated, because it would take twice as much
+        // memory, which would often go unused.
         let flows = |name, family| {
             let flags = if family == Family::Inet { 0 } else { MapDefinition::NO_PREALLOC };
             map(name, MapDefinition::HASH, [key_bytes(family), entry_bytes(family)], records, flags)

@@ -20,8 +20,8 @@ use crate::services::{ServiceIndex, update_overload};
 const QUERIES_PER_CALL_MAX: usize = 64;
 /// Number of calls of `refresh` between reads of a large routing table.
 const LARGE_TABLE_READ_PERIOD: u32 = 1200;
-/// For a smaller routing table, `refresh` skips one read per this many routes, because reading the table is most of an idle
-/// director's work.
+/// For a routing table that does not count as large, `refresh` waits one more call between reads for every this many routes. Reading
+/// the table is most of an idle director's work.
 const ROUTES_PER_SKIPPED_CALL: usize = 2048;
 
 /// A host that runs one or more real servers.
@@ -91,8 +91,8 @@ impl ServerHost {
         Some(RouteNextHop { link: route.link, gateway: route.gateway, mtu: Some(route.mtu) })
     }
 
-    /// Looks up the host's route and has the kernel confirm the neighbour. The kernel would otherwise forget the neighbour,
-    /// because it sends nothing there itself.
+    /// Looks up the host's route, and asks the kernel to confirm the next hop's neighbour entry. The kernel would otherwise drop that
+    /// entry, because its own stack sends nothing to the neighbour.
     fn resolve_next_hop(
         &mut self,
         kernel: &RtnetlinkSocket,

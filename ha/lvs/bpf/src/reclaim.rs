@@ -4,8 +4,8 @@
 //! would then read or change another connection's entry. Three rules prevent that:
 //!
 //! - A packet program never deletes an element that another program can have found. It passes the packet to the daemon instead.
-//! - It counts itself in its processor's [`Readers`](crate::layout::Readers) row while it holds pointers, and it inserts nothing while
-//!   [`GlobalState::is_reclaiming`](crate::layout::GlobalState::is_reclaiming) is set.
+//! - A packet program registers its run in its processor's [`Readers`](crate::layout::Readers) row while it holds pointers. It inserts
+//!   nothing while [`GlobalState::is_reclaiming`](crate::layout::GlobalState::is_reclaiming) is set.
 //! - The daemon deletes only inside [`Maps::reclaim`], which allows insertions again after every run that overlapped a deletion has ended.
 
 use std::io;

@@ -1,8 +1,8 @@
 //! The host's routes to clients, as a single prefix table.
 //!
-//! The program needs a copy of the routes for two reasons. The kernel's route lookup is available only to GPL programs, and the
-//! previous hop of a client's packet can be forged and need not be the return path. Any route that the copy cannot express is
-//! left to the kernel, and those packets reach the daemon.
+//! The program needs a copy of the routes for two reasons. First, the kernel's route lookup is available only to GPL programs. Second,
+//! the program cannot simply reply to the previous hop of a client's packet, because that hop can be forged and need not be on the
+//! return path. Any route that the copy cannot express is left to the kernel, and its packets reach the daemon.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -172,7 +172,7 @@ impl ClientRoutes {
             .filter(|r| r.affects_replies(sources))
         {
             if rule.header[7] == FR_ACT_TO_TBL {
-                // A mark that selects a local route is for packets to a service, not for replies.
+                // Ignore local routes that a firewall mark selects, because they are meant for packets to a service, not for replies.
                 let is_by_mark = rule.fields.get(FRA_FWMARK).is_some();
                 routes
                     .iter()

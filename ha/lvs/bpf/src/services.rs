@@ -36,7 +36,8 @@ pub(crate) struct IndexedService {
 #[derive(Default)]
 pub(crate) struct ServiceIndex {
     pub all: BTreeMap<ServiceKey, IndexedService>,
-    /// The unused service rows, least recently used first, because a running program may still refer to a row's previous service.
+    /// The unused service rows. The row that has been free longest is reused first, because a running program may still refer to a
+    /// row's previous service.
     free_rows: VecDeque<usize>,
     /// The key of each server, indexed by its row, which is also called its slot. A removed server keeps its row until no other
     /// row is free.
@@ -145,8 +146,8 @@ impl IndexedService {
         plan
     }
 
-    /// Adjusts the cursor after any change to the servers. `passed` maps the old number of servers that rr has passed to the new
-    /// number.
+    /// Adjusts the round-robin cursor after any change to the servers. `passed` maps the cursor's old position in the server list to
+    /// its new position.
     fn move_cursor(&self, maps: &Maps, passed: impl Fn(usize) -> usize) {
         let weights = self.weights(maps);
         let _ = maps.services.word(self.row, SERVICE.cursor()).fetch_update(AcqRel, Acquire, |cursor| {
@@ -159,7 +160,8 @@ impl IndexedService {
         });
     }
 
-    /// Keeps a removed server's counters in the service's totals, and avoids adding them twice if the server returns.
+    /// Updates the service's carried counters. When a server is removed, `with` adds its counters, so that they stay in the service's
+    /// totals. When the server returns, `with` subtracts them, so that they are not counted twice.
     fn carry_over_counters(&self, maps: &Maps, slot: usize, with: fn(u64, u64) -> u64) {
         let carried =
             Counters::from(maps.services.get(self.row).carried).zip(server_stats(maps, slot).counters, with);

@@ -178,8 +178,8 @@ impl Map {
         self.fd.as_raw_fd()
     }
 
-    /// Returns attributes that refer to this map. Fails unless the kernel reads and writes keys and values of exactly these
-    /// sizes.
+    /// Returns attributes that refer to this map. Fails unless the kernel would access exactly `key_bytes` bytes for a key and
+    /// `value_bytes` bytes for a value.
     fn attr(&self, key_bytes: usize, value_bytes: usize) -> io::Result<BpfAttr> {
         let MapDefinition { kind, name, .. } = &self.definition;
         let sizes = (self.definition.key_bytes as usize, self.definition.value_bytes as usize);

@@ -7,7 +7,7 @@ use lvs_model::desired::Script;
 
 use crate::script::run_script;
 
-/// How long a running script delays the next script.
+/// The maximum time that the next script waits for a running script to finish.
 const NEXT_SCRIPT_DELAY_MAX: Duration = Duration::from_secs(60);
 /// How long a notify script may run. The limit is generous, because a script that promotes a database must not be killed halfway.
 const NOTIFY_SCRIPT_TIMEOUT: Duration = Duration::from_secs(3600);

@@ -2,7 +2,8 @@
 //!
 //! - A new check is due immediately, and its first result is its verdict. Its later runs have their own phase within the
 //!   interval.
-//! - A check that goes down soon after coming up needs more successes each time. The penalty decays while its results are stable.
+//! - Each time a check goes down soon after coming up, it needs more successes to come up again. This penalty decays while the check's
+//!   results are stable.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,8 +15,8 @@ use lvs_model::check::{Check, CheckHealth, Probe};
 /// Maximum number of checks in flight.
 pub const IN_FLIGHT_MAX: usize = 256;
 const INTERVAL_MIN: Duration = Duration::from_millis(10);
-/// A check's flap count, which counts its changes from up to down, drops by one after this long without a change in results, or
-/// after [`FLAP_DECAY_INTERVALS`] intervals if that is longer.
+/// A check's flap count is the number of its changes from up to down. The count drops by one each time the results stay the same for
+/// this long, or for [`FLAP_DECAY_INTERVALS`] intervals if that is longer.
 const FLAP_DECAY_TIME: Duration = Duration::from_secs(60);
 const FLAP_DECAY_INTERVALS: u32 = 20;
 /// Successes required in addition to `rise`, indexed by the flap count.

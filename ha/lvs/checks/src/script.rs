@@ -156,7 +156,7 @@ pub(crate) fn is_writable_by_others(file: &std::fs::Metadata) -> bool {
     file.mode() & 0o002 != 0 || (file.mode() & 0o020 != 0 && file.gid() != 0)
 }
 
-/// Returns how a user other than root could change the file that this path resolves to, if that is possible.
+/// Checks whether a user other than root could change the file that `program` resolves to. Returns the reason if the path is insecure.
 pub(crate) fn find_insecure_path(program: &Path) -> Option<InsecurePath> {
     let mut paths = vec![program.to_owned()];
     for _ in 0..SYMLINKS_MAX {

@@ -8,8 +8,8 @@
 //! | waiting conversion | when it is first in its queue and no granted mode conflicts |
 //! | waiting request | when no conversion is waiting, it is first in its queue, and no granted mode conflicts |
 //!
-//! NOORDER ignores the queue order, and EXPEDITE ignores everything. A conversion deadlock, in which each of two locks holds what
-//! the other waits for, is detected when the second conversion arrives.
+//! NOORDER ignores the queue order. EXPEDITE ignores both the queues and the granted modes. In a conversion deadlock, each of two
+//! converting locks holds a mode that blocks the other. The master detects it when the second conversion arrives.
 
 use base::Mono;
 
@@ -145,7 +145,8 @@ impl LockTable {
     pub fn request(&mut self, now: Mono, l: u32) {
         let r = self.lock(l).resource;
         if self.is_idle(r) && self.resource(r).value.number == 0 {
-            // During a rebuild, start from 0, because holders may still report lower sequence numbers.
+            // During a rebuild, start the value's sequence number at 0, because holders may still report numbers below
+            // `max_dropped_sequence`.
             let is_complete = matches!(self.gate, GrantGate::Open | GrantGate::NoLease);
             let (number, valid) =
                 (if is_complete { self.max_dropped_sequence } else { 0 }, !self.may_have_lost_values);
@@ -280,7 +281,8 @@ impl LockTable {
         }
     }
 
-    /// Adopts `value` if it is newer. A report of the same value can still mark it as invalid.
+    /// Adopts `value` if it is newer than the stored value. If their sequence numbers are equal and `value` is invalid, marks the
+    /// stored value as invalid.
     pub fn merge_value_block(&mut self, r: u32, value: ValueBlock) {
         let known = &mut self.resource_mut(r).value;
         if value.number > known.number && value.number < VALUE_SEQUENCE_MAX {

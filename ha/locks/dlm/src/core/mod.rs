@@ -100,7 +100,7 @@ pub(crate) struct Lock {
     pub resource: u32,
     pub next: u32,
     pub previous: u32,
-    /// Counts the uses of this slot, to distinguish the lock from earlier ones.
+    /// Counts the uses of this slot, to distinguish the lock from earlier locks in the same slot.
     pub generation: u32,
     /// The ID that the holder's node assigned.
     pub id: u64,
@@ -220,7 +220,7 @@ pub(crate) struct LockTable {
     pub effects: Vec<HolderNotification>,
     /// The grant state of the shard that is being processed.
     pub gate: GrantGate,
-    /// A resource that looks new in this shard may be an old one whose value was lost.
+    /// Whether the shard that is being processed may have lost value blocks. If so, a resource that looks new may have existed before.
     pub may_have_lost_values: bool,
     /// Resources to reexamine once grants are allowed.
     pub stalled: Vec<u32>,

@@ -4,11 +4,11 @@
 //! long wait. The first member, which is the one with the lowest node ID, collects the wait-for graph from all members three
 //! times, and keeps the edges that were in every round.
 //!
-//! *Every reported deadlock is real.* An edge is identified by the waiting request and by the blocking lock's last request. If it
-//! appears in two replies, it therefore existed for the whole time between them. Each round starts only after all replies to the
-//! previous one have arrived, so all remaining edges existed at one moment, and a cycle of waits never resolves itself. A holder
-//! may have released a lock before its master knows. Such a lock is never counted in a cycle: either the holder's reply lists it
-//! as released, or the master learns of the release before the next round.
+//! *Every reported deadlock is real.* An edge is identified by the waiting request and by the blocking lock's last request. An edge
+//! that appears in two replies therefore existed for the whole time between them. Each round starts only after all replies to the
+//! previous round have arrived, so there was a moment at which all remaining edges existed together. A cycle of waits never resolves
+//! itself, so a cycle among those edges is a deadlock. A holder may have released a lock before its master knows. Such a lock is never
+//! counted in a cycle: either the holder's reply lists it as released, or the master learns of the release before the next round.
 //!
 //! *Each deadlock has one victim.* The next search starts only after the victim's master has confirmed the cancellation. Only the
 //! first member chooses victims, and a master accepts a victim only from the node that it currently regards as the first member.
@@ -54,7 +54,7 @@ pub(super) struct DeadlockSearch {
     released_locks: BTreeSet<(NodeId, u64)>,
     /// The master of a victim, until it confirms the cancellation.
     victim_master: Option<NodeId>,
-    /// This node cancelled the victim as its master, and must now search again.
+    /// This node is the victim's master and has cancelled the victim, so it must now search again.
     is_repeat_pending: bool,
 }
 
@@ -96,7 +96,7 @@ impl Lockspace {
         }
     }
 
-    /// Starts the next search if one is due, because a member's reply may have ended the last one.
+    /// Starts the next search if one is due. Called after a member's reply, which may have ended the previous search.
     pub(super) fn continue_deadlock_search(&mut self, now: Mono) {
         if std::mem::take(&mut self.search.is_repeat_pending) {
             self.start_deadlock_search(now);
@@ -303,7 +303,8 @@ fn find_cycle(graph: &WaitGraph) -> Option<Vec<WaitEdge>> {
     for (waiter, blocker) in graph.keys() {
         edges_by_process.entry(waiter.process).or_default().push((waiter, blocker));
     }
-    // Visit each process once. If no cycle was reachable from it, no other path finds one through it.
+    // Visit each process once. If no cycle was reachable from a process, reaching that process by another path cannot reveal a cycle
+    // either.
     let mut seen = BTreeSet::new();
     for start in edges_by_process.keys() {
         let mut path: Vec<(Process, usize)> = vec![(*start, 0)];

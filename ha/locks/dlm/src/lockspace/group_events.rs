@@ -40,7 +40,7 @@ pub(super) struct PendingJoin {
     had_state_source: bool,
     /// The number of this node's last state request.
     last_state_request: u64,
-    /// The last state request that the group delivered, and the unfenced nodes at that time.
+    /// The number of this node's last state request that the group delivered, and the nodes that awaited fencing at that time.
     delivered_state_request: Option<(u64, Vec<NodeIncarnation>)>,
     backlog: Vec<GroupEvent>,
 }
@@ -183,7 +183,7 @@ impl Lockspace {
         self.transfer_shards(now, &moves, !is_first);
     }
 
-    /// Adds the current members, and the failed nodes that are not among them.
+    /// Adds the current members, and the failed nodes in `awaiting_fence` that are not current members.
     fn add_members(&mut self, all: &[MemberEntry], awaiting_fence: &[NodeIncarnation]) {
         self.awaiting_fence = awaiting_fence.to_vec();
         for &MemberEntry { node, is_synced, is_leaving, last_state_request } in all {

@@ -53,7 +53,7 @@ impl Lockspace {
             status == LockStatus::Granted && flags.has(Flags::VALBLK) && effect == ValueBlockEffect::Read;
         lock.status_flags = lock.status_flags & (ORPHANED | DEMOTED) | status_flags & (DEMOTED | ALTMODE);
         lock.since = now;
-        // The value is as the master reported it, so the local grant state must not invalidate it.
+        // Open the gate so that `complete` keeps the value's validity as the master reported it.
         self.core.gate = GrantGate::Open;
         let lock = self.core.lock_mut(l);
         if is_retained {

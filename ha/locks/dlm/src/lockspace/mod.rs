@@ -27,8 +27,8 @@ use recovery::ShardRebuild;
 
 /// The maximum number of this node's locks in a lockspace.
 pub const LOCAL_LOCKS_MAX: usize = 4 << 20;
-/// A master refuses new locks once it has this many in total. Locks that others already hold are always accepted, because a new
-/// master must know about them.
+/// The total number of locks at which a master refuses new requests. A master always accepts reports of locks that are already
+/// granted, because a new master must know about them.
 pub const LOCKS_MAX: usize = 16 << 20;
 /// How long a resource without locks is retained, with its value block.
 const IDLE_RESOURCE_TTL: Duration = Duration::from_secs(10);

@@ -41,7 +41,7 @@ impl Lockspace {
         let masters = self.members.eligible_masters();
         let others: Vec<NodeId> = masters.iter().copied().filter(|id| *id != self.me).collect();
         if others.is_empty() || masters.contains(&self.me) && self.is_retiring {
-            // Either no other member stays, or the group has not yet delivered this node's announcement that it is leaving.
+            // Either all other members are leaving too, or the group has not yet delivered this node's `Leave` broadcast.
             return self.finish_retiring_if_done();
         }
         let needs_rebalance = std::mem::take(&mut self.needs_rebalance);

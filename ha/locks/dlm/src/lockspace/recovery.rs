@@ -11,8 +11,8 @@
 //! members. From then on, each holder reports its granted and waiting locks to the new master. Late messages from the previous
 //! master have no effect, because they carry an earlier epoch.
 //!
-//! There is therefore one master at a time, and a rebuild needs no coordinator. If another event interrupts a rebuild, only the
-//! shards that it affects start over. A shard whose master stays keeps the reports that it has received.
+//! There is therefore one master at a time, and a rebuild needs no coordinator. If another event interrupts a rebuild, only the shards
+//! that the event affects start over. If a shard's master does not change, the master keeps the reports that it has received.
 //!
 //! A [`ShardRebuild`] is one rebuild as its master sees it: the shards, and the incarnations whose locks are not known yet. The
 //! master stops waiting for a member when its `LocksReported` message arrives, and for a failed node when it is fenced. Nothing
@@ -112,8 +112,8 @@ impl Lockspace {
         self.advance_rebuilds(now);
     }
 
-    /// Stops mastering a shard. Only this node's own locks remain, as any holder would store them. `is_complete` means that this
-    /// node knew all of the shard's value blocks.
+    /// Stops mastering a shard. Keeps only this node's own locks, in the form in which a holder stores locks that another node
+    /// masters. `is_complete` means that this node knew all of the shard's value blocks.
     fn stop_mastering(&mut self, shard: u16, to: NodeId, is_complete: bool) {
         for r in self.core.shard_resources(shard) {
             let resource = self.core.resource(r);
@@ -185,9 +185,9 @@ impl Lockspace {
         self.advance_rebuilds(now);
     }
 
-    /// Stops waiting for an incarnation that will not report, or that will report again from the start. It may have been the
-    /// previous master and known the values of idle resources. Returns the resources whose values it could write, as far as they
-    /// are known.
+    /// Stops waiting for an incarnation that will not report, or that will report again from the start. Sets `may_have_lost_values` in
+    /// the affected shards, because the incarnation may have been the previous master, which knew the values of idle resources.
+    /// Returns the resources whose value blocks the incarnation is known to have had write access to.
     pub(super) fn stop_awaiting_report(&mut self, holder: u8) -> Vec<(u8, ResourceName)> {
         let mut writers = Vec::new();
         for rebuild in self.shard_rebuilds.iter_mut().filter(|rebuild| rebuild.awaits & 1 << holder != 0) {

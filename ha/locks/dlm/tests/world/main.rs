@@ -114,7 +114,7 @@ fn exclusive_locks_are_granted_in_order() {
     });
 }
 
-/// Returns parameters with which processes keep their locks while they wait for more.
+/// Returns parameters that make processes keep their locks while they wait for more.
 fn greedy(params: SimParameters) -> SimParameters {
     let (modes, release_delay) = (Modes::Exclusive, ms(50));
     SimParameters {

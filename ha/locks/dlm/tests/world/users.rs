@@ -1,4 +1,5 @@
-//! Simulated processes that acquire and release locks, and their combined state, which is more complete than any node's view.
+//! Simulated processes that acquire and release locks. `Users` tracks the locks of all processes, so it knows more than any single
+//! node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -24,8 +24,8 @@ pub(super) fn load_contribution(a: &mut Asm, to: Reg, word: impl Operand) -> &mu
     a.set(R5, to).set(to, 1).shl(to, R5)
 }
 
-/// Stores in `to` the time at which `flow` must be announced to the other directors again. That time is before half of its
-/// lifetime has passed, with a margin for a late sweep.
+/// Stores in `to` the time at which `flow` must be announced to the other directors again. That time is after 3/8 of the remaining
+/// lifetime, so that even a late sweep announces the flow before half of it has passed.
 pub(super) fn schedule_sync(a: &mut Asm, flow: MemOperand<Flow>, to: MemOperand<Entry>) -> &mut Asm {
     a.set(R1, flow.entry().word()).shr(R1, word::EXPIRY_SHIFT).mul(R1, 3);
     a.set(R2, flow.now()).mul(R2, 5).add(R1, R2).shr(R1, 3 + SYNC_TIME_SHIFT).set(to.next_sync_at(), R1)
@@ -161,7 +161,7 @@ impl CodeEmitter<'_> {
         })
     }
 
-    /// Adds [`FLOW`] to (`sign` = 1) or subtracts it from (`sign` = -1) the counters of its server and of the table.
+    /// Adds [`FLOW`] to the counters of its server and of the table if `sign` is 1, or subtracts it if `sign` is -1.
     fn account(self, a: &mut Asm, server: MemOperand<ServerRow>, sign: i32) -> &mut Asm {
         a.either(
             FLOW.key().kind().has(kind::TEMPLATE),
@@ -194,8 +194,7 @@ impl CodeEmitter<'_> {
         a.function("insert", self.family_functions.insert, &flow, |a| self.insert(a));
         a.function("link", self.family_functions.link, &flow, |a| self.link(a));
         a.function("end", self.family_functions.end, &flow, |a| self.remove_entry(a));
-        // Called if the connection could not be inserted. It marks the reserved reply record as dead, and a sweep deletes it
-        // later.
+        // Called if the connection could not be inserted. Marks the reserved reply record as dead, so that a later sweep deletes it.
         a.function("abandon", self.family_functions.abandon, &flow, |a| {
             self.unlink(a, |a| a.set(R1.u64(0), word::DEAD)).exit(verdict::DONE)
         });
@@ -251,8 +250,9 @@ impl CodeEmitter<'_> {
         .exit(verdict::DROP)
     }
 
-    /// Creates the reply record for a new entry. If a client has reached the same server from the same port through two services,
-    /// the newer connection gets the reply record, and the older connection reclaims it with each of its packets.
+    /// Creates the reply record for a new entry. Two connections have the same reply tuple if a client reaches the same server from
+    /// the same port through two services. The newer connection then gets the reply record. On each of its packets, the older
+    /// connection recreates its own record if the tuple has become free.
     fn link(self, a: &mut Asm) -> &mut Asm {
         let (server, other): (MemOperand<ServerRow>, MemOperand<Reply>) = (R8.to(), R7.to());
         let displace = |a: &mut Asm, done| {

@@ -1,8 +1,8 @@
 //! The main function for XDP and tc. It decides which frames belong to the load balancer, and whether the program can forward
 //! them.
 //!
-//! A frame is neither changed nor counted until it is certain to be forwarded. A passed frame reaches the daemon through the
-//! trap, or goes from XDP to the tc program.
+//! A frame is neither changed nor counted until it is certain to be forwarded. If the XDP program passes a frame, the frame goes on to
+//! the tc program. If the tc program passes it, it reaches the daemon through the trap.
 
 use lvs_model::Scheduling;
 
@@ -195,8 +195,8 @@ impl FrameEmitter<'_> {
                 a.add(R1, R4).add(R1, i32::from(self.ip_bytes())).set(LARGEST_PACKET_BYTES, R1)
             });
         } else {
-            // If a virtual NIC left the checksum incomplete, the field holds the sum of the pseudo header. Only tc can ensure
-            // that it gets completed.
+            // If a virtual NIC left the checksum incomplete, the field holds the sum of the pseudo header. Pass such a frame, because
+            // only the tc program can ensure that the checksum gets completed.
             a.set(R4, R1).add(R4, R7).swap(R4, 16);
             fold(a.each(0..2 * self.emitter.address_word_indexes().len(), |a, n| {
                 a.add(R4, self.addresses().nth(n))

@@ -15,8 +15,8 @@ use crate::layout::{
 
 const PLAN: MemOperand<Plan> = R7.to();
 const SERVER: MemOperand<ServerRow> = R8.to();
-/// The square of this value is the number of full NAT sources (address and port) that are tried per connection. That is enough
-/// until 97% of all sources are in use.
+/// The square root of the number of full NAT sources (address and port) that are tried per connection. The resulting 256 attempts are
+/// enough to find a free source until 97% of all sources are in use.
 const SOURCE_ATTEMPTS_SQRT: usize = 16;
 
 /// Gives `entry` the forwarding method of [`SERVER`].
@@ -53,7 +53,8 @@ impl CodeEmitter<'_> {
         let look_up_name = |a: &mut Asm| {
             a.map(R1, &self.maps.names).point(R2, NAME).call(BpfHelper::MapLookup).jump_if(R0.not(0), found);
         };
-        // The firewall runs after this program, and a mark that it sets would take precedence over any address.
+        // If this address family has a firewall mark service, a packet program passes the packet. The firewall runs after the program,
+        // and a mark that it sets takes precedence over a match by address.
         self.global_state(a, R1, GLOBAL_STATE.marks().nth(self.family as usize));
         a.all(&[R1.u64(0).not(0), CONTEXT.request().is(0)], |a| a.goto(pass));
         a.clear(NAME).set(NAME.is_inet6(), u8::from(self.is_inet6()));

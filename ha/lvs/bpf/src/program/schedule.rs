@@ -1,7 +1,7 @@
 //! The schedulers, each equivalent to its counterpart in `lvs_table`. They store their choice in [`Scan::best`].
 //!
-//! A loop over servers is written as a function that handles a few servers and is called until it has seen them all. The verifier
-//! checks every iteration of a loop, but checks a function only once.
+//! A loop over servers is split up: one function handles a few servers, and is called repeatedly until it has seen them all. This
+//! saves the verifier work, because it checks every iteration of a loop, but checks a function only once.
 
 use lvs_model::{SERVERS_MAX, Scheduler};
 use lvs_table::{BUCKETS, GOLDEN_RATIO_32, MH_BUCKETS, MH_KEY};
@@ -251,7 +251,7 @@ impl CodeEmitter<'_> {
         a.exit(0)
     }
 
-    /// Takes the server in the client's bucket for the offset in [`Scan::level`], if that server accepts connections.
+    /// Looks up the client's hash bucket, using the offset in [`Scan::level`]. Selects that bucket's server if it accepts connections.
     fn probe(self, a: &mut Asm) -> &mut Asm {
         a.set(R5, SCAN.hashed()).either(
             PLAN.scheduler().is(Scheduler::Mh as u8),
@@ -313,8 +313,8 @@ impl CodeEmitter<'_> {
         continue_scan(a, self.shared.shift, set.list()).set(set.changed(), FLOW.now())
     }
 
-    /// Picks the least loaded server in `set`, and returns from the BPF function. Falls through if there is none, or if it has
-    /// more active connections than its weight while another server is less than half loaded.
+    /// Picks the least loaded server in `set`, and returns from the BPF function. Falls through instead in two cases: the set has no
+    /// usable server, or the picked server has more active connections than its weight while another server is less than half loaded.
     fn pick_from_server_set(self, a: &mut Asm, set: MemOperand<ServerSet>) -> &mut Asm {
         let (shared, chosen, is_not_prediction) =
             (self.shared, SCAN.bucket(), CONTEXT.request().not(request::PREDICT));

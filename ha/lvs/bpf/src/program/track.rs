@@ -54,7 +54,7 @@ fn jump_if_must_reschedule(a: &mut Asm, replaced: Label) -> &mut Asm {
         a.set(R2, R9).and(R2, word::STATE);
         a.when(R2.not(FlowState::Udp as u8), |a| expect_syn(a, keep_server));
         a.jump_if(SERVER.service().is(0), replaced);
-        // An entry without a state was created for this same packet, by a program that then passed it.
+        // A connection in state `None` was created for this same packet, by an earlier program that then passed the packet on.
         a.each([FlowState::Udp, FlowState::None], |a, state| a.jump_if(R2.is(state as u8), keep_server));
         a.jump_if(SERVER.weight().is(0), replaced)
             .jump_if(MAIN_CONTEXT.flow().entry().serial().not(0), keep_server);
@@ -162,7 +162,7 @@ impl CodeEmitter<'_> {
         load_contribution(a, R2, old).sub(R1, R2).when(R1.not(0), |a| a.atomic_add(server.load(), R1))
     }
 
-    /// Emits the function for a packet that does more than extend its connection's lifetime.
+    /// Emits the `step` function, which handles a packet that changes more than its connection's expiry time.
     pub(super) fn emit_step(self, a: &mut Asm) {
         let server: MemOperand<ServerRow> = R9.to();
         a.function("step", self.family_functions.step, &[size_of::<Work>(), entry_bytes(self.family)], |a| {

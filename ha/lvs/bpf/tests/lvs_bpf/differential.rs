@@ -195,8 +195,8 @@ impl DifferentialPair {
         self.apply_to_both("set_service", |plane| plane.set_service(&service)).unwrap();
     }
 
-    /// Returns a random server that no other service shares. If two connections have the same reply tuple, the program does not
-    /// hand the tuple back to the older connection until its next packet.
+    /// Returns a random server that no other service shares. A shared server could give two connections the same reply tuple, and the
+    /// program hands that tuple back to the older connection only on that connection's next packet.
     fn server(&mut self, key: ServiceKey) -> Server {
         let gue = |checksum| ForwardMethod::Tunnel(Tunnel::Gue { port: 6080, checksum });
         let gre = |checksum| ForwardMethod::Tunnel(Tunnel::Gre { checksum });

@@ -135,7 +135,7 @@ fn exchange_data(ends: &[TcpStream; 2], bytes: usize) {
     }
 }
 
-/// Tests each forwarding method, and returns the largest mean size of client packets among the services.
+/// Tests each forwarding method. Computes each service's mean size of client packets, and returns the largest mean.
 fn test_all_forward_methods(hook: Hook, offloads: bool) -> u64 {
     let network = TestNetwork::new(offloads);
     let mut plane = open(&network.director, hook, 1000);
@@ -144,8 +144,8 @@ fn test_all_forward_methods(hook: Hook, offloads: bool) -> u64 {
         // Remove the tc program, so that XDP must handle everything.
         network.director.sh("tc qdisc del dev e1 clsact; tc qdisc del dev e2 clsact; tc qdisc add dev e1 ingress; tc qdisc add dev e2 ingress
             for name in e1 e2; do tc filter add dev $name ingress prio 49589 protocol all u32 match u32 0 0 flowid 1:1; done");
-        // One complete checksum in 65,536 looks incomplete. Drop such a segment so that it is retransmitted, because the
-        // director's own TCP would reply with a reset.
+        // One complete checksum in 65,536 looks incomplete, so XDP passes that segment to the director's own TCP stack, which would
+        // reply with a reset. Drop the segment instead, so that it is retransmitted.
         network.director.sh("nft 'add table inet t; add chain inet t c { type filter hook prerouting priority 0; }; add rule inet t c meta l4proto tcp drop'");
     }
     for family in FAMILIES {

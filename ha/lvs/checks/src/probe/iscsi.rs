@@ -11,7 +11,7 @@ use super::random;
 use crate::failure::{ProbeFailure, ProbeResult, fail};
 use crate::stream::ProbeStream;
 
-/// Maximum number of PDUs in a login, and before the logout response.
+/// Maximum number of PDUs to read during the login, and again while waiting for the logout response.
 const PDUS_MAX: usize = 16;
 
 pub(super) async fn probe_iscsi(
@@ -25,7 +25,7 @@ pub(super) async fn probe_iscsi(
     if let Some(target) = target {
         text.pair("TargetName", target);
     }
-    // A target that requires a secret can choose CHAP, and so does not have to reject the login.
+    // Also offer CHAP, so that a target that requires a secret can choose it instead of rejecting the login.
     text.pair("AuthMethod", "None,CHAP");
     // Use a random ISID, because a login with the ISID of an existing session would end that session.
     let [a, b, c, d, e] = random()?;
