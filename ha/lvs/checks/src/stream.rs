@@ -20,7 +20,7 @@ const CHUNK_BYTES: usize = 16 << 10;
 pub(crate) struct ProbeStream {
     tcp: TcpStream,
     tls: Option<Box<ClientConnection>>,
-    /// Received data, consumed up to `at`.
+    /// The received data. The bytes before offset `at` have been consumed.
     bytes: Vec<u8>,
     at: usize,
     received: usize,
@@ -165,7 +165,7 @@ impl ProbeStream {
         Ok(array)
     }
 
-    /// Reads a line without its terminator, which the last line may lack. Returns `None` at the end of the stream.
+    /// Reads a line and strips its terminator. The last line need not have a terminator. Returns `None` at the end of the stream.
     pub(crate) async fn next_line(&mut self) -> ProbeResult<Option<Vec<u8>>> {
         let mut seen = 0;
         let length = loop {

@@ -64,7 +64,7 @@ pub(crate) fn name_of(ip: IpAddr) -> Option<String> {
     let address = SocketAddrAny::from(SocketAddr::new(ip, 0));
     let mut name = [0u8; 1025];
     let (capacity, none) = (name.len() as libc::socklen_t, std::ptr::null_mut());
-    // SAFETY: the address has that length, and at most `capacity` bytes of `name` are written.
+    // SAFETY: `from` is valid for `length` bytes, and at most `capacity` bytes of `name` are written.
     let error = unsafe {
         let (from, length) = (address.as_ptr().cast(), address.addr_len());
         libc::getnameinfo(from, length, name.as_mut_ptr().cast(), capacity, none, 0, libc::NI_NAMEREQD)

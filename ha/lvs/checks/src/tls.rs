@@ -128,8 +128,8 @@ impl ServerCertVerifier for CertificateVerifier {
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        // ECDSA with P-521, Ed448, and RSASSA-PSS keys (RFC 8446 4.2.3). The library cannot verify them, so they are offered only
-        // if nothing is verified.
+        // ECDSA with P-521, Ed448, and RSASSA-PSS keys (RFC 8446 4.2.3). rustls cannot verify these schemes, so they are offered only
+        // if the server's certificate is not verified.
         let unverifiable = [0x0603, 0x0808, 0x0809, 0x080a, 0x080b].map(SignatureScheme::from);
         let mut schemes = self.algorithms.supported_schemes();
         schemes.extend(unverifiable.into_iter().filter(|_| self.trusted.is_none()));

@@ -6,7 +6,8 @@ use crate::host_access::{FILE_BYTES_MAX, FileError, HostAccess};
 /// The maximum length of a line, without its comment and after variable substitution.
 pub(crate) const LINE_BYTES_MAX: usize = 8192;
 
-/// Reads a file and normalises its line endings to `\n`. Invalid UTF-8 becomes U+FFFD, because comments may be in any encoding.
+/// Reads a file and normalises its line endings to `\n`. Invalid UTF-8 becomes U+FFFD instead of an error, because comments may be in
+/// any encoding.
 pub(crate) fn read(path: &str, files: &mut dyn HostAccess) -> std::result::Result<Option<String>, FileError> {
     let Some(bytes) = files.read(path)? else { return Ok(None) };
     if bytes.len() > FILE_BYTES_MAX {

@@ -1,7 +1,7 @@
 //! Parsers for keepalived.conf and ldirectord.cf, with the same defaults as those programs.
 //!
-//! An unknown keyword is an error. A keyword that has no effect here produces one notice. An unsupported keyword that would
-//! affect where traffic goes, or the result of a check, is an error that names a workaround.
+//! An unknown keyword is an error. A keyword that has no effect in Plinth produces one notice. An unsupported keyword is an error if
+//! it would affect where traffic goes or the result of a check. That error names a workaround.
 
 mod diagnostics;
 mod encoding;

@@ -45,7 +45,7 @@ fn next_char(rest: &mut &str) -> Option<char> {
     c
 }
 
-/// Whether a `{` before `rest` starts a repetition count. In Perl, any other `{` is a literal.
+/// Whether the `{` that precedes `rest` starts a repetition count. In Perl, any other `{` is a literal.
 fn is_repetition_count(rest: &str) -> bool {
     rest.split_once('}').is_some_and(|(count, _)| {
         count.starts_with(|c: char| c.is_ascii_digit())

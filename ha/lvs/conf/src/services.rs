@@ -109,7 +109,8 @@ pub(crate) fn persistence(
     }
 }
 
-/// Sets a server's port to the port at which packets for `key` arrive, and checks that the server is valid for that service.
+/// Sets a server's port to the port on which it will receive the packets of service `key`. Also checks that the server is valid for
+/// that service.
 pub(crate) fn adapt_server_to_service(
     server: &mut Server,
     key: ServiceKey,

@@ -1,4 +1,4 @@
-//! Requests whose reply delivers its services in chunks.
+//! Sends requests for which the daemon returns the list of services in chunks.
 
 use base::Root;
 use control::{CallError, ControlClient, Operation};

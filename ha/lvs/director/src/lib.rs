@@ -6,9 +6,9 @@
 //!   health checks ──┘            └─▶ effects: log lines, scripts, logout requests to iSCSI sessions
 //! ```
 //!
-//! - A manual change, made with ipvsadm, overrides a file until that file changes. The exception is a deleted service, which returns
-//!   at any reload, because an administrator who cleared the table expects a reload to restore it.
-//! - Only a manual change removes a server while it has connections. A server that is down, or was removed from its file, gets
+//! - A manual change, made with ipvsadm, overrides a file until that file changes. The exception is a manually deleted service: any
+//!   reload restores it, because an administrator who cleared the table expects a reload to restore the table.
+//! - Only a manual change immediately removes a server that has connections. A server that is down, or was removed from its file, gets
 //!   weight 0 first.
 //! - Services in the plane that this director never created are left alone, because the kernel's ip_vs may have other users.
 
@@ -41,7 +41,7 @@ use crate::server_state::{ServiceHistory, ServicePlan};
 /// Why the services of a set of files are rejected.
 #[derive(Debug, thiserror::Error)]
 pub enum ServiceConfigError {
-    /// A service has settings that no plane could implement.
+    /// A service has settings that are invalid for every data plane.
     #[error("{location}: {key}: {problem}")]
     Invalid {
         /// `FILE:LINE`
@@ -119,7 +119,7 @@ pub struct Director {
     server_count: usize,
     actual_timeouts: Option<Timeouts>,
     rates: RateEstimator,
-    /// Why the plane rejected each service in the last round. The key `None` stands for the timeouts.
+    /// The plane's error for each service that it rejected in the last round. An error about the timeouts has the key `None`.
     faults: BTreeMap<Option<ServiceKey>, String>,
     effects: Vec<DirectorEffect>,
 }
@@ -185,8 +185,8 @@ impl Director {
         Ok(())
     }
 
-    /// Applies the files that could be read at startup, if others could not. The previous daemon's other services stay unchanged
-    /// until [`Self::set_files`].
+    /// Applies the readable files when other files could not be read at startup. The previous daemon's services that are not in
+    /// `files` stay unchanged until [`Self::set_files`].
     pub fn set_partial_files(&mut self, files: &[LoadedConfigFile]) -> Result<(), ServiceConfigError> {
         let desired = merge_services(files)?;
         let is_unchanged = |path: &String| {
@@ -261,7 +261,7 @@ impl Director {
         self.rates.total()
     }
 
-    /// The changes that the plane currently rejects.
+    /// The error messages for the changes that the plane currently rejects.
     pub fn faults(&self) -> impl Iterator<Item = &String> {
         self.faults.values()
     }

@@ -18,7 +18,7 @@ fn failed(error: PlaneError) -> TableChangeError {
     TableChangeError::Failed(error.0)
 }
 
-/// A service as defined by its file and the manual changes together, before health checks are applied.
+/// A service's definition from its file with the manual changes merged in, before health checks are applied.
 pub(crate) struct MergedService<'a> {
     pub service: &'a Service,
     pub file: Option<&'a DesiredService>,
@@ -42,7 +42,7 @@ impl Director {
         let service = manual.and_then(|manual| manual.service.as_ref()).or(file.map(|file| &file.service))?;
         let mut servers: Vec<Server> = file.iter().flat_map(|f| &f.servers).map(|s| s.server).collect();
         for (address, server) in manual.iter().flat_map(|manual| &manual.servers) {
-            // Skip the search for a service without a file: it may have many servers, and none can appear twice.
+            // Skip the search if the service is not from a file. Such a service may have many servers, and no server can appear twice.
             match (file.and_then(|_| servers.iter().position(|s| s.address == *address)), server) {
                 (Some(at), Some(server)) => servers[at] = *server,
                 (Some(at), None) => drop(servers.remove(at)),
@@ -116,7 +116,7 @@ impl Director {
         }
     }
 
-    /// Whether ipvsadm lists the service. It does not list a service that is only finishing its connections.
+    /// Whether ipvsadm lists the service. A removed service that is still draining its connections is not listed.
     pub(crate) fn is_listed(&self, key: &ServiceKey) -> bool {
         match self.plans.get(key) {
             Some(plan) => !plan.is_leaving,
@@ -177,8 +177,8 @@ impl Director {
         };
     }
 
-    /// Returns the manual changes to a service. For a service that another program created, returns the changes that would adopt
-    /// it.
+    /// Returns the manual changes to a service. If another program created the service, returns its current settings and servers as
+    /// manual changes, so that the director can adopt it.
     fn manual_changes_of(&self, key: &ServiceKey) -> ManualChanges {
         let overridden_file = self.desired.get(key).map(|(path, _)| path.clone());
         let unmanaged =

@@ -27,7 +27,7 @@ fn growth(now: Counters, before: Counters) -> Counters {
 }
 
 impl RateEstimator {
-    /// Adds to the total what a service has counted since it was last seen.
+    /// Adds the increase in a service's counters since they were last read to the total.
     pub fn add_to_total(&mut self, stats: &ServiceStats) {
         let before = self.last_counters.insert(stats.service.key, stats.counters).unwrap_or_default();
         self.total = self.total.zip(growth(stats.counters, before), u64::saturating_add);

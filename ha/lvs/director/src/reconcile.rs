@@ -49,7 +49,7 @@ impl Director {
         self.actual.get(key).filter(|_| self.is_listed(key)).map(with_servers)
     }
 
-    /// The services that were removed from their file and are only finishing their connections.
+    /// The services that were removed from their file and are still draining their connections.
     pub fn closed_services(&self) -> BTreeSet<ServiceKey> {
         self.plans.iter().filter(|(_, plan)| plan.is_leaving).map(|(key, _)| *key).collect()
     }
@@ -147,7 +147,8 @@ impl Director {
             self.discard_service_state(key);
             return Ok(());
         }
-        // While weights change, the service has both its old and its new flags, so that no client is refused in between.
+        // While weights change, keep flag-1 and flag-3 set if either the old or the new service has them, so that no client is refused
+        // in between.
         let service = plan.effective_service();
         let mut interim = service.clone();
         interim.flags.fallback |= old_flags.fallback;
@@ -177,7 +178,7 @@ impl Director {
             actual.servers.iter().map(|s| (s.server.address, s.server)).collect();
         let mut changed: Vec<Server> = plan.servers.iter().map(|planned| planned.server).collect();
         changed.retain(|server| current.get(&server.address) != Some(server));
-        // Enable the replacement servers before disabling the others. New servers keep their order.
+        // Enable the replacement servers before setting existing servers to weight 0. New servers keep their order.
         changed.sort_by_key(|server| server.weight == 0 && current.contains_key(&server.address));
         let mut result = Ok(());
         for server in changed {

@@ -15,7 +15,7 @@ pub struct RetainedState {
     pub(crate) manual_changes: Vec<(ServiceKey, ManualChanges)>,
     pub(crate) timeouts: Option<Timeouts>,
     pub(crate) daemons: BTreeMap<SyncDaemonRole, sync::SyncSettings>,
-    /// Checksums of the files that the manual changes were applied on top of.
+    /// The checksum of each file, by path. The manual changes apply to these versions of the files.
     #[serde(rename = "prints")]
     pub(crate) checksums: BTreeMap<String, u32>,
     /// The services in the plane that this director created.
@@ -54,9 +54,10 @@ pub(crate) struct ManualChanges {
     /// The file that defines the changed service, or `None` if ipvsadm created the service.
     #[serde(rename = "over")]
     pub overridden_file: Option<String>,
-    /// ipvsadm deleted the file's service. A service added since then inherits nothing from the file.
+    /// Whether ipvsadm deleted the service that the file defines. If ipvsadm has added the service again, it inherits nothing from the
+    /// file.
     pub is_deleted: bool,
-    /// The service's settings, unless they match its file.
+    /// The service's settings, or `None` if they match its file.
     pub service: Option<Service>,
     /// The added, changed and deleted servers, oldest first. `None` marks a deleted server.
     pub servers: Vec<(SocketAddr, Option<Server>)>,

@@ -14,14 +14,14 @@ use crate::DirectorEffect;
 use crate::manual_changes::MergedService;
 use crate::retained_state::DrainedServer;
 
-/// Number of steps in a slow start. Meanwhile, all weights are multiplied by this number, because a weight of 1 could not
-/// otherwise ramp up.
+/// Number of steps in a slow start. During a slow start, all of the service's weights are multiplied by this number, because a weight
+/// of 1 could not otherwise ramp up.
 const SLOW_START_STEPS: u32 = 10;
 /// How long a removed server keeps its connections if no file specifies a drain timeout any more.
 const DEFAULT_DRAIN_TIMEOUT: Duration = Duration::from_secs(900);
 /// Number of hash buckets of the sh scheduler. They are assigned to the first servers in the list.
 const SH_BUCKETS: usize = 256;
-/// If a service has more than this many servers of weight 0 for each server in use, mh may give no bucket to the servers in use.
+/// Maximum number of weight-0 servers per server in use. Above this ratio, mh may give no bucket to the servers in use.
 const UNUSED_PER_USED_MAX: usize = 7;
 const ISCSI_PORT: u16 = 3260;
 
@@ -100,8 +100,9 @@ impl ServicePlan {
     /// of rotation.
     ///
     /// Such a server stays in the plane with weight 0, so that its connections survive. If keepalived would have removed the server,
-    /// it gets no hash bucket (flag-3). If ipvsadm still lists it, it keeps its buckets and only its own clients move (flag-1),
-    /// unless servers of weight 0 could fill all buckets. A server whose configured weight is 0 behaves as in ip_vs.
+    /// it gets no hash bucket (flag-3). If ipvsadm still lists the server, it keeps its buckets and only its own clients move
+    /// (flag-1). However, flag-3 is also set if servers of weight 0 could fill all buckets. A server whose configured weight is 0
+    /// behaves as in ip_vs.
     pub fn effective_service(&self) -> Service {
         let mut service = self.service.clone();
         if matches!(service.scheduler, Scheduler::Sh | Scheduler::Mh | Scheduler::Dh) {
@@ -141,7 +142,7 @@ impl PlannedServer {
     }
 }
 
-/// The history of a service, as far as it affects the plan.
+/// The past state of a service that affects its next plan.
 #[derive(Debug, Default)]
 pub(crate) struct ServiceHistory {
     servers: BTreeMap<SocketAddr, ServerHistory>,
@@ -281,7 +282,7 @@ impl ServiceHistory {
         PlannedServer { server, state, listed: Some(server.weight), is_out_of_rotation }
     }
 
-    /// Determines whether the service has its quorum, and queues the log lines and scripts for a change.
+    /// Determines whether the service has its quorum. If it has gained or lost the quorum, queues the log lines and scripts.
     fn update_quorum(
         &mut self,
         file: &DesiredService,
@@ -293,7 +294,7 @@ impl ServiceHistory {
         let had_quorum = self.has_quorum.unwrap_or(!file.servers.iter().any(|server| server.alpha));
         let needed = if had_quorum { quorum.saturating_sub(hysteresis) } else { quorum + hysteresis }.max(1);
         let (has_quorum, key) = (sum >= needed, file.service.key);
-        // Name the real servers, because in a cluster "quorum" alone would be mistaken for the cluster's quorum.
+        // The messages say "of real servers", because in a cluster "quorum" alone would be mistaken for the cluster's quorum.
         let (lost_text, regained_text) = match file.quorum {
             0 | 1 => ("has no available real server", "has an available real server again"),
             _ => ("has lost its quorum of real servers", "has regained its quorum of real servers"),
@@ -358,8 +359,8 @@ impl ServiceHistory {
         }
     }
 
-    /// Handles the servers in `actual` that are no longer configured. Adds those that are still draining to `plan`. Returns the
-    /// others, which must be removed, each with whether it still has active connections.
+    /// Handles the servers in `actual` that are no longer configured. A server that is still draining is added to `plan`. The others
+    /// must be removed, and are returned with a flag that is true if the server still has active connections.
     pub fn retain_draining_servers(
         &mut self,
         plan: &mut ServicePlan,

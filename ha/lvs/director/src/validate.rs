@@ -1,4 +1,4 @@
-//! Rejects settings that no plane could implement.
+//! Rejects settings that are invalid for every data plane.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;

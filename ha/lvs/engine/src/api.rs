@@ -21,13 +21,13 @@ pub mod op {
     };
 
     control::operations! {
-        /// Applies ipvsadm's changes, and returns the error of each. A rejected change does not stop the others.
+        /// Applies ipvsadm's changes, and returns an optional error for each change. A rejected change does not stop the others.
         Change = "lvs.change": Vec<TableChange> => Vec<Option<TableChangeError>>;
-        /// Returns the table, or one of its services. Lists of its services may arrive first, as progress messages.
+        /// Returns the table, or one of its services. The services may arrive before the reply, in chunks sent as progress messages.
         Table = "lvs.table": Option<ServiceKey> => TableView;
         /// Streams lists of [`lvs_model::Connection`] as progress messages.
         Connections = "lvs.connections": () => Done;
-        /// Returns the status. Lists of its services may arrive first, as progress messages.
+        /// Returns the status. The services may arrive before the reply, in chunks sent as progress messages.
         Status = "lvs.status": () => DirectorStatus;
         /// Explains which server a client is sent to.
         Explain = "lvs.explain": ExplainClientRequest => ClientExplanation;
@@ -48,7 +48,7 @@ pub mod op {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum DataPathKind {
-    /// For each interface, the fastest of the next three that works.
+    /// For each interface, the fastest of `Xdp`, `Tc` and `Packet` that works.
     #[default]
     Auto,
     /// The BPF program, in the interface's driver.
@@ -149,8 +149,8 @@ pub struct DirectorStatus {
     /// may be incomplete.
     #[serde(default)]
     pub absent_addresses: Vec<IpAddr>,
-    /// A message for each service whose recent new connections were all stopped by the firewall or routing, if the blocking may be
-    /// intentional. Other blocked services are listed in `problems`.
+    /// One message for each blocked service, if the blocking may be intentional. A service is blocked if the firewall or routing
+    /// stopped all of its recent new connections. Other blocked services are listed in `problems`.
     #[serde(default)]
     pub blocked: Vec<String>,
     /// The status of each virtual router.
@@ -162,7 +162,7 @@ pub struct DirectorStatus {
 /// The status of a director's data path.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct PathStatus {
-    /// The data path in use. It differs from the setting if that is `auto` and no program could be loaded.
+    /// The data path in use. It differs from the configured path if `auto` is configured and no BPF program could be loaded.
     #[serde(rename = "way")]
     pub kind: DataPathKind,
     /// Why no BPF program could be loaded.

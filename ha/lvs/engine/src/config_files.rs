@@ -54,7 +54,7 @@ pub struct WatchedFiles {
 struct AppliedFile {
     path: String,
     desired: DesiredConfig,
-    /// The file, and all others that were opened to read it.
+    /// The file itself, and all other files that were opened while parsing it.
     source_files: Vec<PathBuf>,
     stamps: Vec<FileStamp>,
     differs: bool,
@@ -62,7 +62,7 @@ struct AppliedFile {
 
 impl AppliedFile {
     /// Whether the file now describes a different configuration. The file is parsed again only after one of `source_files` has
-    /// changed. The results are compared because some changes, such as a renewed certificate, need no reload.
+    /// changed. The old and new configurations are then compared, because some changes, such as a renewed certificate, need no reload.
     fn differs(&mut self) -> bool {
         let current = stamps(&self.source_files);
         if current != self.stamps {
@@ -82,8 +82,8 @@ fn stamps(paths: &[PathBuf]) -> Vec<FileStamp> {
 }
 
 impl WatchedFiles {
-    /// Reports a change only once the files are unchanged since the previous call, because an editor may be halfway through
-    /// writing them.
+    /// Whether the files have changed since they were loaded. A change is reported only after two consecutive calls have seen the same
+    /// stamps, because an editor may be halfway through writing the files.
     pub fn has_changed(&mut self) -> bool {
         let current = stamps(&self.paths);
         std::mem::replace(&mut self.last_stamps, current) == self.last_stamps
@@ -133,7 +133,7 @@ pub fn listed(root: &Root) -> Result<Vec<String>, ConfigError> {
     Ok(entries(root)?.iter().map(|entry| target(entry).display().to_string()).collect())
 }
 
-/// Creates a link to `path` and returns it. Returns `None` if `path` is already one of the director's files.
+/// Creates a link to `path`, and returns the link's path. Returns `None` if `path` is already one of the director's files.
 pub fn link(root: &Root, path: &str) -> Result<Option<PathBuf>, ConfigError> {
     if listed(root)?.iter().any(|listed| listed == path) {
         return Ok(None);
@@ -172,7 +172,7 @@ pub fn unlink(link: &Path) -> Result<(), ConfigError> {
     removed.map_err(|e| ConfigError::Io(link.into(), e))
 }
 
-/// Summarises these files, if they can be used together.
+/// Checks that these files can be used together, and returns their summary.
 pub fn check(paths: &[String]) -> Result<LoadedFilesSummary, ConfigError> {
     read(paths, &mut WatchedFiles::default()).map(|config| config.loaded)
 }

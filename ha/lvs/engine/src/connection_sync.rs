@@ -1,4 +1,4 @@
-//! Decides which directors this director syncs connections with, and tracks whether it has received theirs.
+//! Decides which directors this director syncs connections with, and tracks whether their connections have been received.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -1,4 +1,5 @@
-//! The data path: a plane, which stores the connections, and its trap, which diverts packets from the kernel's stack to the daemon.
+//! The data path, which consists of a plane and a trap. The plane stores the connections. The trap diverts packets from the kernel's
+//! stack to the daemon.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, RandomState};
@@ -17,7 +18,7 @@ use crate::api::{DataPathKind, PathSettings, PathStatus};
 use crate::error::DataPathError;
 use crate::lock;
 
-/// Number of connections loaded into a plane per lock acquisition, because packets wait meanwhile.
+/// Number of connections loaded into a plane per lock acquisition. It is limited because packets wait while the lock is held.
 const CONNECTIONS_PER_BATCH: usize = 2048;
 
 pub struct DataPath {
@@ -33,7 +34,8 @@ pub struct DataPath {
 }
 
 impl DataPath {
-    /// Opens a data path when none existed before. If the host cannot support a trap, nothing else is set up either.
+    /// Opens a data path when none existed before. A trial trap is started first, so that nothing is set up on a host that cannot
+    /// support a trap.
     pub fn open_first(settings: &PathSettings) -> Result<DataPath, DataPathError> {
         if settings.kind == DataPathKind::Kernel {
             return DataPath::open(settings);
@@ -120,7 +122,7 @@ impl DataPath {
         trap.set(services).map_err(DataPathError::Io)
     }
 
-    /// Captures these services' packets in addition to the others. Returns false if [`Self::capture_services`] must be called first.
+    /// Adds these services to the set whose packets are captured. Returns false if [`Self::capture_services`] must be called first.
     pub fn extend_capture(&mut self, services: &[(Service, Vec<Server>)]) -> Result<bool, DataPathError> {
         if let Some(table) = &self.table {
             let sources = source_addresses(services)?;

@@ -63,8 +63,8 @@ pub trait DirectorHost: Send + Sync {
     fn key(&self) -> Result<Option<Vec<u8>>, HostError>;
     /// The other nodes of the cluster, or `None` if the node is not in a cluster.
     fn peers(&self) -> Result<Option<sync::SyncSettings>, HostError>;
-    /// Asks the iSCSI sessions with these connections to log out. Each connection is given as the target's end and the remote
-    /// end.
+    /// Asks the iSCSI sessions that use these connections to log out. Each connection is a pair of the target's address and the remote
+    /// address.
     fn request_logout(&self, connections: &[(SocketAddr, SocketAddr)]) -> Result<(), HostError>;
 }
 
@@ -134,8 +134,8 @@ impl Engine {
                     );
                 }
             }
-            // An active thread wakes up on each tick anyway. Waking it for every change would make the cost of a change grow with
-            // the table.
+            // Wake only an idle thread, because an active thread wakes up on each tick anyway. Waking it for every change would make
+            // the cost of a change grow with the table.
             if !was_active {
                 self.shared_flags.wake();
             }
@@ -226,7 +226,7 @@ impl Engine {
         self.with_runtime(|runtime| runtime.load(config))
     }
 
-    /// Looks up the cluster's nodes and key, once there is a plane that needs them.
+    /// Looks up the cluster's nodes and key. The lookup is skipped while there is no plane, because only a plane needs them.
     fn refresh_sync_peers(&self) {
         let has_plane = lock(&self.runtime).plane().is_some();
         let peers = has_plane.then(|| connection_sync::SyncPeers::of(self.node.as_ref()));
@@ -323,7 +323,7 @@ fn run_blocking_work_thread(engine: &Weak<Engine>) {
         stall_timeout: STALL_TIMEOUT,
         remedy: "check the name service and the file systems behind `ls -lL /etc/plinth/lvs`".into(),
     });
-    // Without the watcher, the director's thread notices a flush on its next tick.
+    // If the watcher cannot be opened, the director's thread still notices an nftables flush on its next tick.
     let flushes =
         FlushWatcher::open().inspect_err(|e| tracing::debug!(error = %e, "lvs: cannot watch nftables")).ok();
     loop {

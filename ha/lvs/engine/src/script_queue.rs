@@ -1,5 +1,5 @@
-//! Runs scripts and other jobs sequentially, outside the director's rounds, so that a hung script cannot keep a dead server in
-//! the table.
+//! Runs scripts and other jobs sequentially. They run outside the director's reconciliation rounds, so that a hung script cannot keep
+//! a dead server in the table.
 
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::time::Duration;

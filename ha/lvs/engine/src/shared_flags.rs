@@ -1,4 +1,4 @@
-//! State that threads share without the director's lock, which can be held for seconds if the table is large.
+//! State that threads share without taking the director's lock. That lock can be held for seconds if the table is large.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -24,7 +24,7 @@ impl SharedFlags {
         }
     }
 
-    /// Wakes the director's thread. If a wakeup is already pending, it has the same effect.
+    /// Wakes the director's thread. The send may fail if a wakeup is already pending, which is harmless.
     pub fn wake(&self) {
         let _ = self.wake_sender.try_send(());
     }

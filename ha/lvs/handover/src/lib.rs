@@ -35,8 +35,8 @@ struct HandoverShared {
     wake_fd: OwnedFd,
 }
 
-/// Keeps a plane in sync with the planes of other directors. When dropped, it spends up to one second sending them the remaining
-/// changes, and takes the plane's lock to do so.
+/// Keeps a plane in sync with the planes of other directors. Dropping it sends the remaining changes to those directors, which takes
+/// up to one second and acquires the plane's lock.
 pub struct Handover {
     shared_state: Arc<HandoverShared>,
     thread: Option<Task>,
@@ -90,7 +90,7 @@ impl Handover {
 impl Drop for Handover {
     fn drop(&mut self) {
         self.shared_state.is_stopping.store(true, Ordering::Release);
-        // If this fails, the thread wakes for its next hello.
+        // If this write fails, the thread still wakes up when its next hello is due.
         let _ = rustix::io::write(&self.shared_state.wake_fd, &1u64.to_ne_bytes());
         if self.thread.take().is_some_and(|thread| thread.join().is_none()) {
             tracing::error!("lvs: the connection sync thread panicked");

@@ -71,7 +71,7 @@ fn bind(transport: &SyncTransport, address: SocketAddr, link: u32) -> io::Result
     let family = if address.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     let fd = rustix::net::socket_with(family, SocketType::DGRAM, flags, None)?;
-    // Without the privilege to exceed the system's limit, that limit has to suffice. Dropped datagrams are retransmitted.
+    // Exceeding the system's buffer size limit requires privileges. Without them, use the limit: dropped datagrams are retransmitted.
     sockopt::set_socket_recv_buffer_size_force(&fd, BUFFER_BYTES)
         .or_else(|_| sockopt::set_socket_recv_buffer_size(&fd, BUFFER_BYTES))?;
     sockopt::set_socket_send_buffer_size_force(&fd, BUFFER_BYTES)

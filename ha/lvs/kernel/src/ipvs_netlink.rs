@@ -81,7 +81,7 @@ const DROUTE: u32 = 3;
 const IPIP: u8 = 0;
 const GUE: u8 = 1;
 const GRE: u8 = 2;
-/// Indexed by the kernel's number.
+/// The tunnel checksum modes, indexed by the value of the kernel's `TUN_FLAGS` attribute.
 const CHECKSUMS: [TunnelChecksum; 3] = [TunnelChecksum::None, TunnelChecksum::Outer, TunnelChecksum::Remote];
 
 fn af(family: Family) -> u16 {
@@ -280,7 +280,8 @@ pub(crate) fn read_server(reply: ReceivedAttributes<'_>) -> Option<ServerStats> 
         active,
         inactive,
         templates: fields.u32(dest::PERSIST_CONNS)?,
-        // The kernel does not expose its overload flag, which may also be set between the two thresholds.
+        // This is an approximation, because the kernel does not expose its overload flag. That flag may also be set while the
+        // connection count is between the two thresholds.
         is_overloaded: server.upper > 0 && active.saturating_add(inactive) >= server.upper,
         counters: counters(fields.nested(dest::STATS64)?)?,
     })

@@ -1,5 +1,5 @@
-//! The ip_vs plane. Where ip_vs behaves differently from what [`lvs_model::Plane`] describes, its own behaviour applies. The one
-//! adjustment is that a template expires when its server has weight 0.
+//! The ip_vs plane. Where ip_vs differs from the description of [`lvs_model::Plane`], the behaviour of ip_vs applies. This plane
+//! changes one ip_vs default: a template expires when its server has weight 0.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -204,7 +204,8 @@ impl Plane for Ipvs {
             .map_err(failed("cannot set timeouts"))
     }
 
-    /// ip_vs expires connections only for a removed server, and then expires all of them. The server is therefore removed briefly.
+    /// Removes the server briefly, because ip_vs can expire connections only for a removed server. It then expires all of that
+    /// server's connections.
     fn expire_connections(
         &mut self,
         service: &ServiceKey,

@@ -61,7 +61,7 @@ impl TableChange {
     }
 }
 
-/// The role of a sync daemon in ipvsadm. Plinth's own sync sends and receives in both roles.
+/// The role of a sync daemon in ipvsadm. Plinth's own connection sync both sends and receives, regardless of the role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum SyncDaemonRole {

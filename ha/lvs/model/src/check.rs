@@ -47,7 +47,7 @@ pub struct CheckSocketOptions {
 pub enum Probe {
     /// Whether the server accepts a TCP connection.
     Tcp,
-    /// Whether any of this many echo requests is answered. They share the timeout.
+    /// Whether the server answers any of the given number of echo requests. The timeout covers all requests together.
     Ping(u32),
     /// Whether a datagram is answered, or at least not refused.
     Udp(Udp),
@@ -75,14 +75,14 @@ pub enum Probe {
     Script {
         /// The program.
         script: Script,
-        /// Exit codes 2 to 255 are also successes, and request the weights 0 to 253.
+        /// If set, exit codes 2 to 255 also count as success, and set the server's weight to 0 to 253 respectively.
         sets_weight: bool,
     },
     /// Reads a number from a file. A missing file counts as 0.
     File {
         /// The file.
         path: String,
-        /// The number times this factor is added to `weight`. If the factor is 0, any nonzero number is a failure.
+        /// The file's number is multiplied by this factor and added to `weight`. If the factor is 0, any nonzero number is a failure.
         factor: i32,
         /// Inverts the number's effect.
         reverse: bool,
@@ -91,8 +91,8 @@ pub enum Probe {
     },
     /// Passes if none of these files exists.
     Maintenance(Vec<String>),
-    /// Alternates between the probe and the given number of [`Probe::Tcp`] runs. The probe always runs first, and again after a
-    /// failure.
+    /// Alternates between one run of the inner probe and the given number of [`Probe::Tcp`] runs. The inner probe always runs first,
+    /// and again after a failure.
     #[serde(rename = "seldom")]
     Interleaved(Box<Probe>, u32),
 }

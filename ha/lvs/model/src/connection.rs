@@ -167,7 +167,7 @@ pub struct Connection {
     pub expires_ms: u32,
     /// Whether this is a template.
     pub is_template: bool,
-    /// The connection was received from another director, and none of its packets has arrived here since.
+    /// Whether the connection was received from another director, and this director has not seen any of its packets since.
     pub is_adopted: bool,
 }
 

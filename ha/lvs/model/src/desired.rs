@@ -50,9 +50,9 @@ pub struct DesiredService {
     pub sorry: Option<Server>,
     /// List the sorry server with weight 0 while it is not needed.
     pub lists_idle_sorry_server: bool,
-    /// The required sum of the weights of the servers that are up.
+    /// The minimum total weight of the servers that are up.
     pub quorum: u32,
-    /// How far the sum must exceed the quorum to gain it, or fall short to lose it.
+    /// How far the total weight must rise above `quorum` to gain the quorum, or fall below `quorum` to lose it.
     pub hysteresis: u32,
     /// Runs when the quorum is gained.
     pub quorum_up: Option<Script>,
@@ -94,7 +94,7 @@ impl DesiredService {
 pub struct DesiredServer {
     /// The server's settings while it is up.
     pub server: Server,
-    /// The health checks. The server is up if all of them are.
+    /// The health checks. The server is up if all of its checks are up.
     pub checks: Vec<Check>,
     /// The server counts as down until the checks' first verdict.
     pub alpha: bool,

@@ -3,7 +3,8 @@
 //! All planes make the same decisions as ip_vs with its defaults, with these exceptions:
 //!
 //! - A template that refers to a server of weight 0 is valid only while that server has active connections.
-//! - A SYN for a connection whose server has weight 0 or was removed is rescheduled. So is a UDP packet whose server was removed.
+//! - A SYN is rescheduled if its connection's server has weight 0 or was removed. A UDP packet is rescheduled if its server was
+//!   removed.
 //! - With flag-3, sh, mh and dh give no hash bucket to a server of weight 0.
 //! - If the table is full, a new connection is dropped and counted. No existing connection is ever evicted for it.
 
@@ -36,8 +37,8 @@ pub trait Plane: Send {
     fn remove_server(&mut self, service: &ServiceKey, server: SocketAddr) -> Result<(), PlaneError>;
     /// Sets the timeouts. They apply from each connection's next packet.
     fn set_timeouts(&mut self, timeouts: Timeouts) -> Result<(), PlaneError>;
-    /// Deletes connections of a server. In a series of calls, all but the first may be deferred until the plane is next read or
-    /// [`Self::maintain`] is called.
+    /// Deletes the connections of a server that are in `scope`. If this is called several times in a row, the plane may defer all
+    /// calls but the first until it is next read or [`Self::maintain`] is called.
     fn expire_connections(
         &mut self,
         service: &ServiceKey,
@@ -73,16 +74,17 @@ pub trait Plane: Send {
     ///
     /// - new UDP connections and templates;
     /// - TCP connections that became established, or changed state after that;
-    /// - any of these whose lifetime was extended by packets, before half of the last announced lifetime has passed.
+    /// - any of these whose lifetime was extended by packets. Such an entry is returned before half of its last announced lifetime has
+    ///   passed.
     ///
-    /// A connection ended by [`Self::expire_connections`] has no time left. Adopted connections are never included.
+    /// A connection ended by [`Self::expire_connections`] is returned with no time left. Adopted connections are never included.
     fn changes(&mut self, now: Mono) -> Result<ConnectionChanges, PlaneError>;
     /// Applies connections received from another director. Each is added or replaced, or ended if it has no time left. Returns
     /// how many did not fit.
     ///
-    /// An entry is not replaced if it saw a packet here more recently than on the other director. A connection with an unknown server
-    /// is kept as if that server had been removed. If a connection arrives with `is_adopted` set, the sender had itself adopted it,
-    /// so it is added only if there is no entry for it.
+    /// An entry is not replaced if this director saw a packet for it more recently than the other director did. A connection with an
+    /// unknown server is kept as if that server had been removed. If a connection arrives with `is_adopted` set, the sender had itself
+    /// adopted it. Such a connection is added only if there is no entry for it.
     fn adopt(&mut self, connections: &[Connection], now: Mono) -> Result<usize, PlaneError>;
 
     /// Expires connections, and tracks the host's interfaces and routes. Does a bounded amount of work, and is called four times
@@ -90,7 +92,8 @@ pub trait Plane: Send {
     fn maintain(&mut self, now: Mono) -> Result<(), PlaneError>;
     /// The interface for packets that reach the daemon, or `None` if the kernel handles all packets.
     fn flows(&mut self) -> Option<&mut dyn Flows>;
-    /// Removes the plane's state from the kernel. A plane that is only dropped keeps running there, for the next daemon.
+    /// Removes the plane's state from the kernel. If a plane is dropped without this call, it keeps running in the kernel, and the
+    /// next daemon takes it over.
     fn close(&mut self) -> Result<(), PlaneError>;
 }
 
@@ -146,8 +149,8 @@ pub struct FlowMatch {
     pub direction: Direction,
     /// The connection's forwarding information.
     pub forwarding: ForwardingInfo,
-    /// The handshake had not completed before this packet. With full NAT, the packet then carries the client's address if there
-    /// is space for it.
+    /// Whether the handshake was still incomplete before this packet. With full NAT, such a packet carries the client's address if
+    /// there is space for it.
     pub is_in_handshake: bool,
 }
 

@@ -73,7 +73,7 @@ pub enum ServiceKey {
         /// The packets' destination.
         address: SocketAddr,
     },
-    /// TCP and UDP packets with a firewall mark. Takes precedence over a service by address.
+    /// TCP and UDP packets with a firewall mark. Takes precedence over a service that matches by address.
     Mark {
         /// The mark, which is never 0.
         mark: u32,
@@ -282,8 +282,8 @@ pub enum TunnelChecksum {
 /// A real server of a service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Server {
-    /// Identifies the server within its service. Port 0 means the port that the client requested. Only a tunnel can reach another
-    /// address family.
+    /// The address that identifies the server within its service. Port 0 means the port that the client requested. The address family
+    /// may differ from the service's only if the forwarding method is a tunnel.
     pub address: SocketAddr,
     /// The forwarding method.
     pub forward: ForwardMethod,
@@ -291,7 +291,7 @@ pub struct Server {
     pub weight: u32,
     /// The connection count at which the server stops getting new connections, or 0 for no limit.
     pub upper: u32,
-    /// The count below which it gets new connections again, or 0 for three quarters of `upper`.
+    /// The connection count below which an overloaded server gets new connections again, or 0 for three quarters of `upper`.
     pub lower: u32,
 }
 

@@ -151,7 +151,7 @@ pub struct Instance {
     pub starts_as_master: bool,
     /// `priority`: 1 to 255.
     pub priority: u8,
-    /// `advert_int`: whole seconds up to 255 in version 2, hundredths up to 40.95 in version 3.
+    /// `advert_int`. Version 2 allows whole seconds up to 255 s. Version 3 allows multiples of 10 ms up to 40.95 s.
     pub advert_ms: u32,
     /// `down_timer_adverts`: the number of adverts that must be missed before the master counts as down.
     pub down_adverts: u8,
@@ -440,7 +440,7 @@ pub struct SyncGroup {
     pub location: String,
     /// `group`
     pub members: Vec<String>,
-    /// What every member tracks in addition to its own list.
+    /// The objects that every member tracks in addition to its own list.
     pub tracks: Vec<Track>,
     /// `sync_group_tracking_weight`. Without it, weights are ignored in a group of several instances: a weighted interface is
     /// tracked as if it had no weight, and any other weighted object is not tracked.
@@ -454,8 +454,9 @@ pub struct SyncGroup {
 pub struct Track {
     /// The tracked object.
     pub object: Tracked,
-    /// The entry's weight, or else the definition's. With 0, a failure causes a fault. A positive weight is added to the priority
-    /// while the object is healthy, and a negative weight while it fails. A file's number is multiplied by the weight.
+    /// The entry's weight, which defaults to the definition's weight. With weight 0, a failure causes a fault. A positive weight is
+    /// added to the priority while the object is healthy. A negative weight is added while the object is failing. For a file, the
+    /// number in the file is multiplied by the weight.
     pub weight: i32,
     /// `reverse`: swaps success and failure.
     pub is_reversed: bool,
@@ -498,7 +499,8 @@ pub struct TrackedScript {
     pub rise: u32,
     /// `fall`
     pub fall: u32,
-    /// `init_fail`: the script counts as failed initially. Otherwise its first run decides, and instances wait for that run.
+    /// `init_fail`: the script counts as failed initially. Without it, the first run determines the script's state, and instances wait
+    /// for that run.
     pub starts_failed: bool,
 }
 

@@ -47,7 +47,7 @@ pub enum PacketEgress {
     Pass,
     /// The packet was rewritten for a real server on this host, and is reinjected.
     LocalHost,
-    /// The packet is sent along the route to this address, regardless of its header.
+    /// The packet is sent along the route to this address, regardless of the destination in its header.
     To(IpAddr),
 }
 

@@ -12,7 +12,7 @@ impl OnesComplementSum {
         OnesComplementSum::default().bytes(bytes)
     }
 
-    /// The sum of the pseudo header for a `protocol` payload of length `bytes`.
+    /// The sum of the pseudo header for a payload of `bytes` bytes with the given protocol.
     pub fn pseudo(source: IpAddr, destination: IpAddr, protocol: u8, bytes: usize) -> OnesComplementSum {
         OnesComplementSum(u64::from(protocol) + bytes as u64).address(source).address(destination)
     }
@@ -51,8 +51,8 @@ impl OnesComplementSum {
         sum as u16
     }
 
-    /// The checksum for a header that was summed with its checksum field at 0. For data that includes a correct checksum, the
-    /// result is 0.
+    /// Returns the checksum to store, if the data was summed with its checksum field set to 0. If the data included a correct
+    /// checksum, the result is 0.
     pub fn checksum(self) -> u16 {
         !self.folded()
     }

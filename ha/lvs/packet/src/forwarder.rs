@@ -18,7 +18,7 @@ use crate::{
     ForwarderContext, ForwarderCounters, Headers, Ip, PacketEgress, PacketOrigin, RouteInfo, nat, tunnel,
 };
 
-/// Maximum number of servers for which a router has reported a reduced tunnel MTU.
+/// Maximum number of entries in `reduced_mtus`: one per server for which a router has reported a reduced tunnel MTU.
 const REDUCED_MTUS_MAX: usize = 4096;
 /// How long a reduced MTU is remembered (RFC 1191 6.3).
 const REDUCED_MTU_EXPIRY: Duration = Duration::from_secs(600);
@@ -39,8 +39,8 @@ impl Datagram<'_> {
         self.fragments.map_or(self.bytes.len(), |fragments| fragments.largest)
     }
 
-    /// Whether the datagram may be fragmented. This host may always fragment its own UDP datagrams, and would have done so if it
-    /// had known the route.
+    /// Whether the datagram may be fragmented. A UDP datagram that this host sent may always be fragmented, because the host would
+    /// have fragmented it if it had known the route.
     fn is_fragmentable(&self) -> bool {
         self.ip.may_fragment || self.origin.is_local && self.ip.protocol == number::UDP
     }
@@ -69,7 +69,7 @@ fn outgoing_tuple(flow: &FlowMatch) -> Tuple {
 pub struct Forwarder {
     reassembly: Reassembly,
     reduced_mtus: BTreeMap<IpAddr, (usize, Mono)>,
-    /// A separate rate limit, because a flood of refusals must not keep senders from learning the MTU.
+    /// MTU errors have their own rate limit, because a flood of port unreachable errors must not keep senders from learning the MTU.
     mtu_error_limiter: IcmpRateLimiter,
     other_error_limiter: IcmpRateLimiter,
     /// The identification for the fragments and tunnel packets that this host creates.
@@ -251,7 +251,8 @@ impl Forwarder {
         Some(())
     }
 
-    /// Forwards a datagram within its connection. `translate` rewrites its endpoints, and keeps it within the given MTU.
+    /// Forwards a datagram within its connection. `translate` rewrites the datagram's endpoints, and must not grow it beyond the MTU
+    /// that it is given.
     fn forward_in_flow(
         &mut self,
         cx: &mut ForwarderContext<'_>,
@@ -262,7 +263,7 @@ impl Forwarder {
         let Datagram { bytes, ip, .. } = *datagram;
         let (endpoints, is_inbound) = (outgoing_tuple(flow), flow.direction == Direction::Inbound);
         let next_hop = if is_inbound { flow.forwarding.destination.ip() } else { endpoints.destination.ip() };
-        // There are many clients, so the route to a client is looked up only if it may matter.
+        // There are many clients, so look up the route to a client only if the packet could exceed its MTU.
         let route = if is_inbound {
             cx.routes.to(next_hop)
         } else if datagram.largest_packet_bytes() > family_min_mtu(next_hop) {
@@ -404,8 +405,8 @@ impl Forwarder {
     }
 }
 
-/// The largest packet from `client` that fits into a tunnel. If that is below the minimum MTU of the client's address family, the
-/// outer packet is fragmented instead (RFC 2473 7.1).
+/// The size of the largest packet from `client` that fits into a tunnel. The result is never below the minimum MTU of the client's
+/// address family. If a packet of that size does not fit, the outer packet is fragmented instead (RFC 2473 7.1).
 fn tunnel_inner_mtu(mtu: usize, tunnel: Tunnel, server: IpAddr, client: IpAddr) -> usize {
     let min = if client.is_ipv4() { MTU_MIN } else { family_min_mtu(client) };
     mtu.saturating_sub(tunnel::tunnel_bytes(tunnel, server)).max(min)

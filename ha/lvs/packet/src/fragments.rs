@@ -176,8 +176,8 @@ fn later_fragment_header(header: &[u8]) -> Vec<u8> {
 /// Passes the whole `packet`, or fragments of at most `limit` bytes, to `emit`. Returns `None` if the headers leave no space for
 /// data.
 ///
-/// `id` is the identification for IPv6. It is also used for IPv4 if the packet's identification is 0, because a raw socket would
-/// then give each fragment a different value.
+/// `id` is the fragment identification for IPv6. It is also used for IPv4 if the packet's identification is 0, because a raw socket
+/// would replace the 0 with a different value in each fragment.
 pub(crate) fn fragment_packet(
     packet: &[u8],
     limit: usize,

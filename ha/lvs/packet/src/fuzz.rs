@@ -78,7 +78,8 @@ fn fix_lengths_and_checksums(packet: &mut [u8]) {
     }
 }
 
-/// `bytes` is a sequence of packets, each preceded by two bytes of choices and its length.
+/// Forwards the packets in `bytes`. Each packet is preceded by two bytes that control the mocks, and by its length as a big-endian
+/// `u16`.
 pub fn fuzz(mut bytes: &[u8]) {
     let (mut forwarder, mut output, mut now) = (Forwarder::new(0), OutputPackets::default(), Mono::ZERO);
     while let Some((&[flow_choices, route_choices, high, low], rest)) = bytes.split_first_chunk() {

@@ -16,7 +16,7 @@ pub const ERROR_BURST_MAX: u32 = 50;
 /// After a burst, one more error is allowed per this interval.
 const ERROR_RATE_INTERVAL: Duration = Duration::from_millis(1);
 
-/// The packet size that every IPv6 link carries (RFC 8200 5), or every IPv4 host accepts (RFC 791).
+/// The packet size that every IPv6 link must carry (RFC 8200 5), or that every IPv4 host must accept (RFC 791).
 pub(crate) fn family_min_mtu(ip: IpAddr) -> usize {
     if ip.is_ipv4() { 576 } else { 1280 }
 }

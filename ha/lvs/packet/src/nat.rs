@@ -67,8 +67,8 @@ fn erase_client_option(options: &mut [u8]) {
     }
 }
 
-/// Removes any client address option that the client itself put into a TCP segment. Then inserts the option for `client`, if that is
-/// given and the packet stays within `limit`.
+/// Removes any client address option that the client itself put into a TCP segment. Then, if `client` is `Some`, inserts an option
+/// with that address, unless the packet would exceed `limit` bytes.
 pub(crate) fn write_client_option(
     packet: &mut Vec<u8>,
     headers: &Headers,

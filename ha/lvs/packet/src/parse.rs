@@ -64,7 +64,8 @@ pub struct Ip {
     pub may_fragment: bool,
     /// The position in the datagram, if the packet is a fragment.
     pub fragment: Option<Fragment>,
-    /// For IPv6: the offset at which a fragment header is or would be, and the offset of the next-header byte that refers to it.
+    /// For IPv6: the offset of the fragment header, and the offset of the next-header byte that refers to it. If the packet has no
+    /// fragment header, these offsets say where to insert one.
     pub(crate) fragment_header_offsets: (usize, usize),
 }
 
@@ -134,8 +135,8 @@ impl Ip {
             let at = ip.header_bytes;
             let extension = || packet.get(at..)?.first_chunk::<8>();
             match ip.protocol {
-                // With segments left, the packet has not reached its final destination, and its checksum covers a different
-                // address.
+                // If the Segments Left field is nonzero, the packet has not reached its final destination, and its checksum covers a
+                // different address.
                 number::ROUTING if extension()?[3] != 0 => return Some(ip),
                 number::HOP_BY_HOP | number::ROUTING | number::DESTINATION_OPTIONS => {
                     ip.header_bytes += 8 + usize::from(extension()?[1]) * 8;

@@ -27,8 +27,8 @@ pub fn tunnel_bytes(tunnel: Tunnel, server: IpAddr) -> usize {
     encapsulation_bytes(tunnel) + if server.is_ipv4() { 20 } else { 40 }
 }
 
-/// The source port is the same for all packets of a connection, so that routers keep them on one path and the server keeps them
-/// on one processor.
+/// Returns the outer UDP source port. It is the same for all packets of a connection, so that routers keep them on one path and the
+/// server keeps them on one processor.
 fn source_port(tuple: &Tuple) -> u16 {
     let sum = OnesComplementSum::default().address(tuple.source.ip()).add_word(tuple.source.port());
     0xc000 | sum.add_word(tuple.destination.port()).folded().wrapping_mul(40503) >> 2
@@ -67,7 +67,7 @@ pub(crate) fn wrap(tunnel: Tunnel, outer: Header, tuple: &Tuple, inner: &[u8], b
             write_u16(payload, 2, port);
             write_u16(payload, 4, bytes as u16);
             payload[9] = kind;
-            // The inner checksum is already complete, so nothing is left for the remote end to do.
+            // `Remote` is handled like `Outer`: the inner checksum is already complete, so the remote end has nothing left to compute.
             if checksum != TunnelChecksum::None {
                 let sum = OnesComplementSum::pseudo(outer.source, outer.destination, protocol, bytes)
                     .bytes(payload);

@@ -1,4 +1,4 @@
-//! Keeps the addresses, routes and macvlans of master instances on the host, and those of other instances off it.
+//! Adds the addresses, routes and macvlans of master instances to the host, and removes those of all other instances.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -48,7 +48,7 @@ pub struct AddressManager {
     configured: BTreeSet<KernelObject>,
     /// The objects that may exist on the host, each with its instance and whether this daemon created it.
     installed: BTreeMap<KernelObject, (String, bool)>,
-    /// The objects that belong to no instance, each with whether a failure to add it has been logged.
+    /// The static addresses and routes, which belong to no instance. The flag is true if a failure to add the object has been logged.
     static_objects: BTreeMap<KernelObject, bool>,
 }
 
@@ -106,7 +106,8 @@ impl AddressManager {
         })
     }
 
-    /// Sets the instances. Any object that is new to this daemon may have been left on the host by an earlier daemon.
+    /// Sets the instances. A newly configured object is recorded as possibly installed, because an earlier daemon may have left it on
+    /// the host.
     pub fn set(&mut self, instances: &[Instance]) {
         let before = std::mem::take(&mut self.configured);
         for instance in instances {
@@ -226,7 +227,8 @@ impl AddressManager {
             if let Err(e) = self.install(&object, instance, was_created_here, should_renew) {
                 let (reason, is_fault) =
                     (format!("cannot add {object}: {e}"), !matches!(object, KernelObject::Route { .. }));
-                // A link that has just disappeared is a separate fault, which clears as soon as the link returns.
+                // If the link has just disappeared, do not report this failure as a fault. A missing link is a separate fault, which
+                // clears as soon as the link returns.
                 let is_gone = matches!(e.raw_os_error(), Some(libc::ENODEV | libc::ENETDOWN));
                 failures.push(InstanceFailure {
                     instance: instance.name.clone(),
@@ -361,8 +363,8 @@ impl AddressManager {
     }
 }
 
-/// Makes each of the two interfaces use ARP only for its own addresses, and makes the macvlan accept packets whose replies leave
-/// through the base interface.
+/// Makes the macvlan and its base interface each use ARP only for their own addresses. Also makes the macvlan accept packets whose
+/// replies leave through the base interface.
 fn isolate_macvlan_arp(name: &str, parent: &str) -> io::Result<()> {
     let settings = [
         ("ipv4", name, "arp_ignore", "1"),

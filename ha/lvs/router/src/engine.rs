@@ -88,7 +88,8 @@ impl VrrpEngine {
         }
     }
 
-    /// Static addresses and routes outlive the daemon, because an upgrade must not take the host off its network.
+    /// Returns the configuration to apply at shutdown. It keeps the static addresses and routes, because an upgrade must not take the
+    /// host off its network.
     fn only_statics(&self) -> VrrpConfig {
         let VrrpConfig { static_addresses, static_routes, .. } = self.config.clone();
         VrrpConfig { static_addresses, static_routes, ..VrrpConfig::default() }
@@ -121,7 +122,8 @@ impl VrrpEngine {
     }
 
     fn run_iteration(&mut self, has_new_config: bool) -> Mono {
-        // Read the clock first, so that every packet that had arrived by then is processed before a timer counts as expired.
+        // Read the clock before receiving, so that every packet that has arrived by `now` is processed before a timer counts as
+        // expired.
         let now = now();
         let should_renew = has_new_config || now >= self.renew_at;
         let should_rescan = self.events.drain() || should_renew;
@@ -234,7 +236,7 @@ impl VrrpEngine {
     fn send(&self, name: &str, packet: &VrrpPacket) -> io::Result<()> {
         let from_macvlan = |instance: &&Instance| !instance.vmac_xmit_base && instance.peers.is_empty();
         let macvlan = self.instance(name).filter(from_macvlan).and_then(|instance| instance.vmac.as_ref());
-        // The last advert is sent after the macvlan has been removed.
+        // Fall back to the base interface, because the last advert is sent after the macvlan has been removed.
         let link = macvlan.and_then(|name| self.address_manager.link(name).ok());
         match link.or(self.address_manager.link(&packet.interface).ok()).filter(|link| link.carries) {
             Some(link) => self.sockets.send(link.index, packet),

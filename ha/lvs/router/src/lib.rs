@@ -34,8 +34,8 @@ pub struct Routers {
 }
 
 impl Routers {
-    /// Starts with no routers, and needs no privileges until there is one. No router becomes master while `may_take_over` returns
-    /// false. `may_take_over` must not block.
+    /// Starts the VRRP thread without any routers. No privileges are needed until a router is configured. No router becomes master
+    /// while `may_take_over` returns false. `may_take_over` must not block.
     pub fn start(may_take_over: Arc<dyn Fn() -> bool + Send + Sync>) -> io::Result<Routers> {
         let shared = Arc::new(VrrpShared::new()?);
         let engine = VrrpEngine::new(shared.clone(), may_take_over)?;

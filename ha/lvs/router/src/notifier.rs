@@ -11,8 +11,8 @@ use lvs_model::desired::Script;
 /// Maximum number of queued scripts per instance or group.
 const QUEUED_SCRIPTS_MAX: usize = 64;
 
-/// The queued scripts by instance or group name, and the condition that a queue has finished. A name has an entry while its thread is
-/// running.
+/// The queued scripts by instance or group name, and a condition variable that is notified when a queue has finished. The map has an
+/// entry for a name while that name's thread is running.
 type Queues = (Mutex<BTreeMap<String, VecDeque<Script>>>, Condvar);
 
 #[derive(Default)]

@@ -21,7 +21,8 @@ const IFLA_LINKINFO: u16 = 18;
 const IFLA_INFO_KIND: u16 = 1;
 const IFLA_INFO_DATA: u16 = 2;
 const IFLA_MACVLAN_MODE: u16 = 1;
-/// In private mode, another master's adverts, which have the same MAC address, would not reach the base interface.
+/// VEPA mode is used because in private mode, the base interface would not receive another master's adverts. Those adverts have the
+/// same MAC address as the macvlan.
 const MACVLAN_MODE_VEPA: u32 = 2;
 const EVENTS_MAX: usize = 4096;
 

@@ -19,7 +19,8 @@ use crate::sys::{self, ReceivedDatagram};
 const READS_MAX: usize = 2048;
 /// Large enough for an advert with 255 IPv6 addresses.
 const PACKET_BYTES_MAX: usize = 8192;
-/// Adverts for a peer that does not answer ARP wait in the send buffer, and must not block other adverts.
+/// The socket buffer size. It is large because adverts for a peer that does not answer ARP wait in the send buffer, and must not block
+/// other adverts.
 const BUFFER_BYTES: usize = 4 << 20;
 /// Network control (RFC 4594 3.2).
 const TRAFFIC_CLASS: i32 = 0xc0;
@@ -78,7 +79,7 @@ impl FamilySockets {
         for (name, value) in options {
             sys::set_option(&adverts, level, *name, &value.to_ne_bytes())?;
         }
-        // In a container, the host's limit applies.
+        // In a container, forcing the buffer size fails, so fall back to a size within the host's limit.
         sockopt::set_socket_send_buffer_size_force(&adverts, BUFFER_BYTES)
             .or_else(|_| sockopt::set_socket_send_buffer_size(&adverts, BUFFER_BYTES))?;
         sockopt::set_socket_recv_buffer_size_force(&adverts, BUFFER_BYTES)

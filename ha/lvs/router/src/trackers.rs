@@ -1,4 +1,4 @@
-//! Polls tracked scripts, files and processes. Each has its own thread, so that one that hangs delays nothing else.
+//! Polls tracked scripts, files and processes. Each tracker has its own thread, so that a hung tracker delays nothing else.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read, Write};

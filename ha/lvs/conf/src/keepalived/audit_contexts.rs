@@ -24,7 +24,8 @@ const SERVER: &str = "real_server 10.0.0.1 80 {;";
 const HEAVY_SERVER: &str = "real_server 10.0.0.2 80 {;weight 9;};";
 const GET: &str = "HTTP_GET {;url {;path /;};};";
 
-/// Builds contexts that try the keywords of `table` at the end of each of the unclosed `blocks`.
+/// Builds one context for each entry of `blocks`, which holds the parts of an unclosed block. The context tries the keywords of
+/// `table` at the end of that block.
 fn contexts_in_blocks<T>(table: &KeywordTable<T>, blocks: &[&[&str]]) -> Vec<AuditContext> {
     let context = |parts: &&[&str]| {
         let unclosed = parts.concat();
@@ -45,7 +46,7 @@ fn contexts_in_blocks<T>(table: &KeywordTable<T>, blocks: &[&[&str]]) -> Vec<Aud
     blocks.iter().map(context).collect()
 }
 
-/// For each table of keywords, the files in which to try them.
+/// Returns, for each keyword table, the files in which to try its keywords.
 pub(crate) fn contexts() -> Vec<Vec<AuditContext>> {
     let by_mark = "virtual_server fwmark 1 {;lvs_method TUN;";
     let mut all = vec![

@@ -331,8 +331,8 @@ fn statuses(text: &str) -> ValueResult<(u16, u16)> {
     Ok((low, value::number(high, low..=599)?))
 }
 
-/// Parses hexadecimal bytes into pairs of value and mask. The digit `x` is a wildcard, and is 0 in the mask. If a word has an odd
-/// number of digits, its last digit is a separate byte.
+/// Parses hexadecimal bytes into pairs of value and mask. The digit `x` is a wildcard, so its four bits are 0 in the mask. If a word
+/// has an odd number of digits, its last digit is a separate byte.
 fn hex_bytes(args: &mut KeywordArgs<'_>) -> Result<Vec<(u8, u8)>> {
     let mut bytes = Vec::new();
     while let Some(text) = args.optional() {

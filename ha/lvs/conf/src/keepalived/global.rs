@@ -149,7 +149,7 @@ pub(super) const TABLE: KeywordTable<GlobalDefs> =
     KeywordTable { name: "global_defs", parts: &[KEYWORDS, GlobalDefs::DEFAULTS, OTHER_KEYWORDS] };
 
 const KEYWORDS: Keywords<GlobalDefs> = &[
-    // keepalived uses the router ID only for mail and SNMP. Every file sets it, so it produces no notice.
+    // keepalived uses the router ID only for mail and SNMP. Plinth ignores the keyword without a notice, because every file sets it.
     (
         "router_id lvs_id",
         Set(|_, a| {
@@ -246,7 +246,7 @@ pub(super) fn group(args: &mut KeywordArgs<'_>, is_v4: bool) -> Result<IpAddr> {
     }
 }
 
-/// Only validates the arguments. The keyword already took effect when the lines were read.
+/// Only validates the arguments, because the preprocessor has already applied the keyword.
 fn include_check(_: &mut GlobalDefs, args: &mut KeywordArgs<'_>) -> Result {
     let kinds = [("readable", ()), ("match", ()), ("wildcard_match", ()), ("brace_match", ())];
     while args.has_more() {

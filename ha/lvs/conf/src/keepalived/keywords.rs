@@ -19,7 +19,7 @@ pub(super) enum KeywordAction<T> {
     Set(fn(&mut T, &mut KeywordArgs<'_>) -> Result),
     /// The keyword has no effect, for the given reason.
     Skip(&'static str),
-    /// The file is rejected, with the given workaround.
+    /// The keyword is unsupported, so the file is rejected. The text describes a workaround.
     Reject(&'static str),
 }
 
@@ -247,7 +247,7 @@ impl<'a> KeywordArgs<'a> {
     }
 
     /// Skips the statement and returns true if its next value differs from one of `names` only in case. keepalived does not recognise
-    /// such a value, so the statement had no effect there either.
+    /// such a value, so the statement has no effect in keepalived either.
     pub fn skip_if_miscased(&mut self, names: &[&str]) -> bool {
         let correct_spelling =
             |text: &str| names.iter().find(|name| name.eq_ignore_ascii_case(text) && **name != text);
@@ -258,7 +258,7 @@ impl<'a> KeywordArgs<'a> {
         true
     }
 
-    /// In a list, whether no value of the current line has been consumed yet.
+    /// Whether the next value is the first on its line. Applies only within a list.
     pub fn begins_line(&self) -> bool {
         std::ptr::eq(self.last, self.keyword)
     }

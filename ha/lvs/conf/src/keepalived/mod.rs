@@ -1,4 +1,5 @@
-//! Parses keepalived.conf: first into lines, then into words and blocks, and finally by each block's keyword table.
+//! Parses keepalived.conf in three passes: preprocess the text into lines, split the lines into words and blocks, and interpret each
+//! block with its keyword table.
 
 mod addresses;
 #[cfg(test)]
@@ -27,7 +28,7 @@ use crate::diagnostics::{Error, Notices, Result, SourceLocation};
 use crate::host_access::HostAccess;
 use crate::services::ServiceCollector;
 
-/// The user that scripts run as, if this user exists and the file names no other.
+/// The default user for scripts. It applies only if the user exists and the file does not name another user.
 const SCRIPT_USER: &str = "keepalived_script";
 
 #[derive(Default)]
@@ -68,7 +69,8 @@ const TOP_LEVEL: KeywordTable<KeepalivedFile> = KeywordTable {
     ]],
 };
 
-/// Orders the blocks so that each is parsed after those that it can refer to, regardless of its position in the file.
+/// Returns a top-level block's sort key. Each block is parsed after the blocks that it can refer to, regardless of its position in the
+/// file.
 fn rank(line: &syntax_tree::ConfigLine) -> u8 {
     match line.tokens.first().map_or("", |word| &word.raw) {
         "vrrp_script" => 1,

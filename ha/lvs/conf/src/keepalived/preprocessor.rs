@@ -23,7 +23,7 @@ const LOOP_ITERATIONS_MAX: i64 = 65_536;
 pub(super) struct Preprocessor<'a> {
     files: &'a mut dyn HostAccess,
     notices: &'a mut Notices,
-    /// The name that `@` conditions compare with, unless the file sets `$_INSTANCE`.
+    /// The host name that `@` conditions are compared with, unless the file sets `$_INSTANCE`.
     host: String,
     /// The location of the first `@` condition, and whether any condition has named this host.
     conditions: Option<(SourceLocation, bool)>,

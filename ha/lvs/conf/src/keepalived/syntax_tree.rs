@@ -12,7 +12,8 @@ pub(super) struct ConfigToken {
 }
 
 impl ConfigToken {
-    /// Whether the word begins a `//` comment. keepalived has no such comments, but ignores the words after a statement's values.
+    /// Whether the word begins a `//` comment. keepalived has no such comment syntax, but the comments work there because it ignores
+    /// the words after a statement's values.
     pub fn starts_slash_comment(&self) -> bool {
         self.raw.starts_with("//")
     }
@@ -42,8 +43,8 @@ struct SyntaxTreeBuilder {
     lines: Vec<ConfigLine>,
     /// The enclosing blocks, each with the location of its `{` and the indentation of that line.
     outer: Vec<(Vec<ConfigLine>, SourceLocation, usize)>,
-    /// The first `{` whose `}` is indented less. If a `}` is missing, this is the likely location, although the imbalance is detected
-    /// much later.
+    /// The first `{` that is indented more than its matching `}`. If a `}` is missing, it probably belongs to this `{`, although the
+    /// parser detects the imbalance much later.
     unclosed: Option<SourceLocation>,
     /// The first `}` that is indented more than its `{`. If there is an extra `}`, this is the likely one.
     surplus: Option<SourceLocation>,

@@ -13,7 +13,7 @@ use super::keywords::{KeywordArgs, KeywordTable};
 use crate::diagnostics::{Error, Notices, Result, SourceLocation, hint};
 use crate::value::{self, COUNT_MAX};
 
-/// The maximum weight, which is added to a priority.
+/// The maximum weight of a tracked object. Weights are added to an instance's priority.
 const WEIGHT_MAX: i32 = 254;
 
 /// The definitions of all objects that can be tracked.
@@ -22,7 +22,7 @@ pub(super) struct TrackerDefinitions {
     /// Each definition's weight, and whether it has `reverse`.
     weights: BTreeMap<Tracked, (i32, bool)>,
     locations: BTreeMap<Tracked, SourceLocation>,
-    /// Scripts that cannot run. That is an error only if something tracks them.
+    /// The scripts that cannot run, each with its error. The error is reported only if something tracks the script.
     unusable: BTreeMap<Tracked, Error>,
     pub scripts: BTreeMap<String, TrackedScript>,
     pub files: BTreeMap<String, TrackedFile>,
@@ -205,7 +205,8 @@ impl TrackerDefinitions {
         Ok(Track { object: reference.object.clone(), weight, is_reversed: reverse.unwrap_or(is_reversed) })
     }
 
-    /// Moves each definition that an instance or a group of `config` tracks into `config`, and reports unused scripts and processes.
+    /// Moves the definitions that `config`'s instances and groups track into `config`. Reports the scripts and processes that nothing
+    /// tracks.
     pub fn move_into(mut self, config: &mut VrrpConfig, notices: &mut Notices) {
         let tracks = config
             .instances

@@ -14,7 +14,7 @@ use crate::perl_regex;
 use crate::value::{self, DEFAULT_INITIATOR_NAME};
 use crate::value_error::ValueError;
 
-/// Service names, each with the port from which it is inferred.
+/// The values of `service=`, each with the port that selects it if the section does not name a service.
 const SERVICES: [(&str, u16); 22] = [
     ("ftp", 21),
     ("smtp", 25),
@@ -85,8 +85,8 @@ impl<'a> CheckBuilder<'a> {
         matches!(self.key, ServiceKey::Port { protocol: Protocol::Udp, .. })
     }
 
-    /// Builds the checks for a server. `server` and `pair` are the address and the optional request and response from its `real=`
-    /// line.
+    /// Builds the checks for a server. `server` is the address from its `real=` line. `pair` is the request and response from that
+    /// line, if it has them.
     pub fn build(
         &self,
         server: SocketAddr,
@@ -414,7 +414,7 @@ fn maintenance_check(
     interval_ms: u32,
     resolver: &mut CachingResolver<'_>,
 ) -> Check {
-    // The name comes from a name server, and must not escape the directory.
+    // Validate the name, because it comes from a name server and must not form a path outside the directory.
     let name = resolver.name_of(server.ip()).as_deref().and_then(value::server_name);
     let short = name.as_ref().and_then(|name| name.split_once('.')).map(|(short, _)| short.to_owned());
     let directory = directory.trim_end_matches('/');

@@ -36,7 +36,7 @@ struct LdirectordFile {
     global: LdirectordSettings,
     sections: Vec<VirtualSection>,
     is_in_section: bool,
-    /// The line on which each keyword was set, at the top level or in the section with the given number.
+    /// The line on which each keyword was set. The key is the section's number (`None` for the top level) and the keyword.
     keyword_lines: BTreeMap<(Option<usize>, String), usize>,
     notices: Notices,
 }
@@ -65,8 +65,8 @@ pub(crate) fn read(path: &str, text: &str, files: &mut dyn HostAccess) -> Result
     })
 }
 
-/// Strips the comment from a line. A `#` inside quoted text is not a comment. Quoted text may itself contain quotes, as in a
-/// `receive` for JSON, so a `#` directly after a quote is also not a comment if another quote follows.
+/// Strips the comment from a line. A `#` inside quoted text does not start a comment. Neither does a `#` directly after a quote if
+/// another quote follows, because quoted text may itself contain quotes, as in a `receive` for JSON.
 fn without_comment(line: &str) -> &str {
     let mut quotes = 0usize;
     for (at, c) in line.char_indices().take(encoding::LINE_BYTES_MAX) {

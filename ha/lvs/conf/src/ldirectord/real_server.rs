@@ -49,12 +49,13 @@ pub(super) fn real(
         value::choice(next_word(&mut rest), &FORWARDING_METHODS)?,
         1,
     );
-    // ldirectord ignores a `-w` here, so some guides include it.
+    // Some guides put `-w` before the weight, which works because ldirectord ignores it.
     rest = rest.strip_prefix("-w").map_or(rest, str::trim_start);
     if rest.starts_with(|c: char| c.is_ascii_digit() || c == '-') {
         server.weight = value::number(next_word(&mut rest), 0..=WEIGHT_MAX)?;
     }
-    // ldirectord's manual shows thresholds in quotes and angle brackets, but the program expects them without.
+    // Accept thresholds with or without quotes and angle brackets. ldirectord's manual shows these delimiters, but ldirectord itself
+    // expects bare thresholds.
     loop {
         let (before, last) = rest.rsplit_once(char::is_whitespace).unwrap_or(("", rest));
         let is_separate_word =

@@ -48,7 +48,7 @@ pub(super) enum CheckType {
     Perl,
     On,
     Off,
-    /// The given number of connect checks between two negotiate checks.
+    /// Runs the given number of connect checks between two negotiate checks.
     Combined(u32),
 }
 
@@ -103,7 +103,7 @@ pub(super) enum SettingAction {
     Set(fn(&mut LdirectordSettings, &DeferredValue) -> ValueResult<()>),
     /// The keyword has no effect, for the given reason.
     Skip(&'static str),
-    /// The file is rejected, with the given workaround.
+    /// The keyword is unsupported, so the file is rejected. The text describes a workaround.
     Reject(&'static str),
 }
 

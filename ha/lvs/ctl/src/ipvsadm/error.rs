@@ -7,8 +7,8 @@ pub enum CommandLineError {
     NoCommand,
     /// The line is invalid. Exits with status 2.
     InvalidUsage(String),
-    /// The line has an unknown option or requests an unsupported feature. Exits with status 255, except that a restore continues with
-    /// the next line.
+    /// The line has an unknown option or requests an unsupported feature. Exits with status 255. During a restore, processing
+    /// continues with the next line instead.
     Refused(String),
 }
 

@@ -158,7 +158,7 @@ pub(super) fn flags(service: &Service) -> Option<String> {
     (!names.is_empty()).then(|| names.join(","))
 }
 
-/// Formats the mask as `-M` takes it, unless it is all ones.
+/// Formats the mask as an argument for `-M`. Returns `None` if the mask is all ones.
 pub(super) fn mask(persistence: Persistence) -> Option<String> {
     match persistence.mask {
         IpAddr::V4(mask) => (!mask.is_broadcast()).then(|| mask.to_string()),

@@ -31,7 +31,7 @@ pub(super) enum IpvsadmCommand {
     Version,
 }
 
-/// An option that may be given once per line. If several are invalid, the first in this order is reported.
+/// An option that may be given once per line. If a line has several invalid options, the error names the first in declaration order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum OptionKind {
     Numeric,
@@ -213,7 +213,7 @@ pub(super) struct ArgToken<'a> {
     pub(super) last_arg: &'a str,
 }
 
-/// Iterates over the recognised words of a line, or popt's error messages.
+/// Iterates over the recognised words of a line. An invalid word yields the error message that popt would print.
 pub(super) struct ArgTokenizer<'a> {
     rest: Iter<'a, &'a str>,
     last_arg: &'a str,
@@ -283,7 +283,7 @@ mod tests {
     use super::*;
     use crate::ipvsadm::{NameResolver, read};
 
-    /// A valid line for each command that takes options, with the words that these options depend on.
+    /// A valid line for each command that takes options. Some lines also include the arguments that an option depends on.
     const LINES: [&str; 19] = [
         "--add-service -u 10.0.0.1:80",
         "--add-service -f 1 -p",

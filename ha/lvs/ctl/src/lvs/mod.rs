@@ -279,7 +279,8 @@ fn explain(
     }
 }
 
-/// Waits until the server has no active connections or `limit` has passed. Without a limit, it does not wait.
+/// Waits until the server has no active connections or `limit` has passed. If `limit` is `None`, reports the current count without
+/// waiting.
 fn wait_for_drain(
     server: DrainedServer,
     limit: Option<Duration>,

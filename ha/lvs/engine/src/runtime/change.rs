@@ -1,5 +1,5 @@
-//! Applies ipvsadm's changes. A change to one service refreshes the statistics, updates the trap and writes the journal for that
-//! service only.
+//! Applies ipvsadm's changes. If a change affects one service, the statistics, the trap and the journal are updated only for that
+//! service.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -45,7 +45,7 @@ impl DirectorRuntime {
         // None if a change concerns the whole table, or if there is no table yet.
         let keys: Option<BTreeSet<ServiceKey>> = changes.iter().map(TableChange::service).collect();
         let keys = keys.filter(|_| self.path.is_some());
-        // ip_vs may have the services of another program.
+        // ip_vs may also hold services that another program created.
         let is_kernel = self.settings.path.kind == DataPathKind::Kernel;
         let refreshed = match &keys {
             Some(keys) if !is_kernel => keys.iter().try_for_each(|key| self.refresh_service_stats(key)),
@@ -101,7 +101,8 @@ impl DirectorRuntime {
         Ok(recorded?)
     }
 
-    /// Like `commit_services`. A sync error counts only if a change starts a sync daemon.
+    /// Like `commit_services`, for the whole table. A connection sync error is returned only if one of the changes starts a sync
+    /// daemon.
     fn commit_table(&mut self, changes: &[TableChange]) -> Result<(), CommitError> {
         let starts_daemon = changes.iter().any(|change| matches!(change, TableChange::StartDaemon(..)));
         let (synced, captured, saved) = (self.reconcile_sync(), self.update_capture(), self.save());

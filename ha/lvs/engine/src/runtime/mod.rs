@@ -57,7 +57,7 @@ pub struct DirectorRuntime {
     loaded: LoadedFilesSummary,
     configured_sync: Option<sync::SyncSettings>,
     path: Option<DataPath>,
-    /// When fetching the previous daemon's connections began. The trap is not started meanwhile.
+    /// When this daemon began to fetch the previous daemon's connections. The trap is not started during the fetch.
     initial_sync_since: Option<Instant>,
     empty_since: Option<Instant>,
     /// The number of connections dropped because the table was full, and the time of the last drop.
@@ -450,8 +450,8 @@ impl DirectorRuntime {
         self.is_stopped = true;
         self.update_readiness();
         self.checker = None;
-        // Stop processing packets first. The next daemon would reset any connection that started after the last sync to the other
-        // directors, or after the table was saved.
+        // Stop processing packets first. Otherwise a connection could start after the last sync to the other directors or after the
+        // table was saved, and the next daemon would reset it.
         self.path.iter_mut().for_each(DataPath::pause_processing);
         self.conn_sync = ConnectionSync::default();
         if self.path.is_some() {

@@ -13,7 +13,7 @@ use crate::api::{DirectorStatus, RealServerState, ServiceReport};
 use crate::data_path::DataPath;
 use crate::error::DataPathError;
 
-/// How long a connection dropped by a full table is reported as a problem.
+/// How long the status reports a problem after a connection was dropped because the table was full.
 const TABLE_FULL_REPORT_TIME: Duration = Duration::from_secs(60);
 
 impl DirectorRuntime {
@@ -40,7 +40,7 @@ impl DirectorRuntime {
             return Ok(self.director.table_for_service(&key));
         }
         if self.path.is_none() && self.settings.path.kind == crate::api::DataPathKind::Kernel {
-            // ip_vs may have the services of another program.
+            // ip_vs may hold services that another program created.
             let path = DataPath::open(&self.settings.path)?;
             let stats = crate::lock(&path.plane).stats();
             path.close(&[], true)?;

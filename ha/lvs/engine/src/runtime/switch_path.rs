@@ -28,8 +28,8 @@ fn require_interface(name: &str) -> Result<(), SwitchPathError> {
     Err(SwitchPathError::UnknownInterface(name.into()))
 }
 
-/// Validates the interface of a new sync daemon. The daemon starts only with the first service, which would be too late to reject the
-/// change.
+/// Validates the interface of a new sync daemon. The sync daemon does not start until there is a service, and by then it is too late
+/// to reject the change.
 pub fn check_daemon(change: &TableChange) -> Result<(), TableChangeError> {
     match change {
         TableChange::StartDaemon(_, settings) => match &settings.transport {

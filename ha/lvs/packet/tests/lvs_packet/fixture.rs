@@ -195,8 +195,8 @@ pub fn with_ttl(mut packet: Vec<u8>, ttl: u8) -> Vec<u8> {
     with_fixed_header(packet)
 }
 
-/// Adds a timestamp option and an option that is copied into fragments (IPv4), or hop-by-hop, routing and destination headers
-/// (IPv6).
+/// For IPv4, adds a timestamp option and an option that is copied into fragments. For IPv6, adds hop-by-hop, routing and destination
+/// headers.
 pub fn with_extras(mut packet: Vec<u8>) -> Vec<u8> {
     if packet[0] >> 4 == 4 {
         packet[0] = 0x47;
