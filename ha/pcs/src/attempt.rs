@@ -12,7 +12,8 @@ use crate::host_info::HostInfo;
 pub struct CommandReport {
     /// The text for standard output.
     pub out: String,
-    /// Whether `out` may be used as input again. If so, its control characters are escaped only on a terminal.
+    /// Whether the user may feed `out` back to a command as input. If so, control characters in `out` are escaped only when it is
+    /// printed to a terminal.
     pub is_exact: bool,
     /// The messages for standard error.
     pub messages: Vec<ReportMessage>,
@@ -163,8 +164,8 @@ impl CommandAttempt<'_> {
         }
     }
 
-    /// Returns whether `id` is a fence device, which runs on no particular node. If so, warns that `setting`, such as "a
-    /// location", is ignored.
+    /// Returns whether `id` is a fence device. If so, warns that `setting` (such as "a location") is ignored, because a fence device
+    /// runs on no particular node.
     pub fn skip_if_fence_device(&mut self, id: &str, setting: &str) -> bool {
         let is_device = self.conf.resource(id).is_none() && self.conf.device(id).is_some();
         if is_device {

@@ -6,7 +6,7 @@ use crate::arguments::{NameValuePairs, assign, attributes};
 use crate::attempt::CommandAttempt;
 use crate::error::{Result, quoted, refuse};
 
-/// Properties that the cluster reports itself. Files written for Pacemaker contain them.
+/// Properties whose values the cluster reports and users cannot set. Files written for Pacemaker contain them.
 pub const REPORTED_PROPERTIES: [&str; 3] = ["cluster-infrastructure", "cluster-name", "dc-version"];
 
 impl CommandAttempt<'_> {

@@ -31,7 +31,7 @@ fn ports(entries: &[&Element]) -> Vec<String> {
     all
 }
 
-/// The nodes that a device fences, each with its ports. The ports are empty if they equal the node's name.
+/// The nodes that a device fences, each with its comma-separated ports. The port list is empty if the only port is the node's name.
 fn fenced_hosts(conf: &Draft, name: &str) -> NameValuePairs {
     let host = |(node, entries): (&str, Vec<&Element>)| {
         (node.to_owned(), Some(ports(&entries).join(",")).filter(|ports| ports != node).unwrap_or_default())
@@ -239,8 +239,8 @@ impl CommandAttempt<'_> {
         self.conf.nodes().map(|node| node.text("name").to_owned()).collect()
     }
 
-    /// Returns the nodes that the device should fence, each with its port, if any. Of `pcmk_host_list` and `pcmk_host_map`, a
-    /// parameter that is not given keeps its current value.
+    /// Returns the nodes that the device should fence, each with its port, if any. If `given` omits `pcmk_host_list` or
+    /// `pcmk_host_map`, the omitted parameter keeps its current value.
     fn hosts(&self, name: &str, given: &mut NameValuePairs) -> Result<NameValuePairs> {
         let [list, map] = ["pcmk_host_list", "pcmk_host_map"].map(|name| take_pair(given, name));
         take_pair(given, "pcmk_host_check");

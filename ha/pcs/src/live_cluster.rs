@@ -287,7 +287,7 @@ impl Session<'_, '_> {
         }
     }
 
-    /// Returns the cluster's state if it has this resource and this node, along with the node's name as configured.
+    /// Returns the cluster's state and the node's name as configured. Fails if the resource or the node does not exist.
     fn snapshot_for_resource(
         &self,
         id: Option<&str>,

@@ -18,7 +18,7 @@ use crate::session::Session;
 const HOSTNAME_PATH: &str = "/proc/sys/kernel/hostname";
 const START_COMMAND: [&str; 3] = ["pcs", "cluster", "start"];
 
-/// Returns the selected nodes other than this node: the members if `are_members` is set, otherwise the non-members.
+/// Returns the selected remote nodes. The result has only cluster members if `are_members` is true, and only non-members otherwise.
 fn selected_remote_nodes<'a>(
     cluster: &'a ClusterStatus,
     node_names: &[String],
@@ -96,7 +96,8 @@ impl Session<'_, '_> {
         }
     }
 
-    /// Whether none of `node_names` is this node, as far as that can be determined outside the cluster.
+    /// Whether this node is known to be absent from `node_names`. Returns false if the node's name cannot be determined without a
+    /// running cluster.
     fn excludes_local_node(&self, node_names: &[String]) -> Result<bool> {
         let read = |path: &Path| std::fs::read_to_string(path).ok();
         let local_node =

@@ -133,8 +133,8 @@ impl CommandAttempt<'_> {
         }))
     }
 
-    /// Warns about enclosing or contained resources that keep a resource from starting or from being managed, although its own
-    /// attribute allows it.
+    /// Warns about each enclosing or contained resource whose attribute `name` has one of the values in `value`. Such a resource keeps
+    /// `id` from starting or from being managed, even if the attribute of `id` allows it.
     pub fn warn_of_blocking_relatives(&mut self, id: &str, name: &str, value: &[&str]) {
         let path = self.conf.path_to_resource(id);
         let inner = path.last().map(|resource| nested_resources(resource)).unwrap_or_default();
@@ -146,8 +146,8 @@ impl CommandAttempt<'_> {
         all.into_iter().for_each(|warning| self.report.warn(warning));
     }
 
-    /// Returns `id` together with its parent if that is a clone, or with its child if `id` is a clone. The two are enabled
-    /// together.
+    /// Returns `id` and the resource that is enabled together with it: its parent if the parent is a clone, or its child if `id` is a
+    /// clone.
     pub fn with_paired_clone(&self, id: &str) -> Vec<String> {
         let outer = self.conf.parent(id).filter(|parent| is_clone(parent));
         let inside = self

@@ -266,9 +266,9 @@ impl<'a, 't> Session<'a, 't> {
                 Err(CallError::Refused(failure))
                     if is_update_conflict(&failure) && begin.elapsed() < COMMIT_RETRY_TIMEOUT =>
                 {
-                    // Raising the version of an outdated text would undo the changes made in between. So skip a version only if
-                    // it is refused twice while no change is in flight and none has been committed: a failed change has then used
-                    // it up.
+                    // Raising the version of an outdated text would undo the changes committed since the text was read. Therefore,
+                    // skip a version only if the cluster refuses it twice while no other change is in flight or has been committed. In
+                    // that case, a failed change has used up the version.
                     let refused = Some((version, version_in_use(&failure)));
                     if std::mem::replace(&mut last_refusal, refused) == refused {
                         used_version = used_version.max(version_in_use(&failure));
@@ -308,7 +308,7 @@ impl<'a, 't> Session<'a, 't> {
     }
 }
 
-/// Writes a copy of the configuration, which contains the passwords of fence devices.
+/// Writes a copy of the configuration. A new file gets mode 0600, because the configuration contains the passwords of fence devices.
 pub fn write(path: &Path, text: &str) -> Result {
     let written = match std::fs::metadata(path) {
         Ok(old) if !old.is_file() => std::fs::write(path, text),

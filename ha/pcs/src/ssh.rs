@@ -5,7 +5,8 @@ use std::process::{Command, Stdio};
 
 use crate::session::Session;
 
-/// The environment variable that names an alternative program and its options. The program is passed the node and the command.
+/// The environment variable that names a program, with options, to use instead of ssh. The node and the command are appended to its
+/// arguments.
 const ENV_SSH: &str = "PLINTH_SSH";
 /// ssh runs for all nodes concurrently, so it cannot prompt for passwords.
 const DEFAULT_SSH_COMMAND: &str = "ssh -o BatchMode=yes -o ConnectTimeout=10 -o ServerAliveInterval=10";

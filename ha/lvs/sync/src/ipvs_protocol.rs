@@ -1,7 +1,7 @@
 //! Parses version 1 of the ip_vs sync protocol. Plinth never sends it, and accepts it only if no key is configured.
 //!
-//! This lets a director that replaces a stock director keep its connections. A stock director announces every connection with
-//! traffic, starting at the third packet.
+//! Parsing it lets a Plinth director take over the connections of a stock director that it replaces. A stock director announces every
+//! connection that has traffic, starting at the connection's third packet.
 //!
 //! ```text
 //! datagram  0, sync id: u8, length: u16, count: u8, 1, 0 0, ENTRY.. (each padded to a multiple of four bytes)
@@ -19,8 +19,8 @@ use crate::services::ServiceCache;
 
 const FORWARD_METHOD_MASK: u32 = 7;
 const TEMPLATE: u32 = 0x1000;
-/// Flags of connections that cannot continue here: sequence numbers shifted for FTP, an unknown client port, and one-packet
-/// scheduling.
+/// The flags of connections that Plinth cannot take over: those with sequence numbers shifted for FTP, with an unknown client port, or
+/// with one-packet scheduling.
 const UNSUPPORTED_FLAGS: u32 = 0x0600 | 0x0800 | 0x2000;
 /// The port of an invalidated template.
 const INVALIDATED_PORT: u16 = 0xffff;

@@ -5,8 +5,8 @@
 //! forwards. If there are more changes than the stream can hold, another walk follows. [`wire`] defines the datagrams, and
 //! [`ipvs_protocol`] parses those of ip_vs.
 //!
-//! When a director dies, the others do not know which connections had packets since its last update. The survivors therefore
-//! restart the full timeout of each connection that they adopted.
+//! When a director dies, the survivors do not know which of its connections had packets since its last update. They therefore restart
+//! the full timeout of each connection that they adopted.
 //!
 //! The driver of a [`SyncStateMachine`] passes it each datagram. After each datagram, and at the state machine's deadline, the
 //! driver calls `exchange_with_plane` and sends what `transmit` returns. Only `exchange_with_plane` needs the plane, and only

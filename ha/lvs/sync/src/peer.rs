@@ -23,7 +23,7 @@ pub(crate) struct TableWalk {
 /// The session between two directors. It lasts until the peer's token changes.
 #[derive(Default)]
 pub(crate) struct PeerSession {
-    /// The peer's token, or 0 until it has addressed this director.
+    /// The token that the peer generated for this director, or 0 until the peer has addressed this director.
     pub echo: u64,
     /// The peer has echoed our token.
     pub is_verified: bool,
@@ -50,11 +50,12 @@ pub(crate) struct Peer {
     pub reachability_confirmed_at: Option<Mono>,
     /// When the peer's stream last made progress.
     pub stream_progress_at: Mono,
-    /// The peer was silent, and its changes from that time have not all arrived.
+    /// The peer is back after a silence, and some of the changes that it made meanwhile have not arrived yet.
     pub has_unreceived_changes: bool,
     /// A status should be sent to the peer.
     pub is_status_due: bool,
-    /// The peer has announced connections that it forwards, and this director has not extended their timeouts since.
+    /// The peer has announced connections that it forwards. Cleared when the peer goes silent and this director starts extending their
+    /// timeouts.
     pub has_forwarded: bool,
     /// The peer has left. It is remembered only so that its last datagrams are not mistaken for a new peer's.
     pub has_left: bool,

@@ -36,7 +36,8 @@ fn gue_port(forward: ForwardMethod) -> Option<u16> {
     if let ForwardMethod::Tunnel(Tunnel::Gue { port, .. }) = forward { Some(port) } else { None }
 }
 
-/// Whether a plane can hold this connection. No other connection is sent, or passed to a plane.
+/// Whether the connection's fields are consistent, so that a plane can hold it. An inconsistent connection is never sent to a peer or
+/// passed to a plane.
 pub(crate) fn is_self_consistent(c: &Connection) -> bool {
     let Tuple { protocol, source, destination } = c.tuple;
     let matches_service = match c.service {
@@ -111,7 +112,7 @@ fn decode_connection(r: &mut DatagramReader<'_>) -> Option<Connection> {
     (flags < 128 && is_self_consistent(&c)).then_some(c)
 }
 
-/// Encodes connections into chunks of at most `bytes_max` bytes, each with its number of connections.
+/// Encodes connections into chunks of at most `bytes_max` bytes. Returns each chunk with the number of connections in it.
 pub(crate) fn pack(connections: &[Connection], bytes_max: usize) -> Vec<(Arc<[u8]>, usize)> {
     let (mut chunks, mut chunk, mut count) = (Vec::new(), Vec::new(), 0);
     for connection in connections.iter().filter(|c| is_self_consistent(c)) {

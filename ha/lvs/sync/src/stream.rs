@@ -8,13 +8,13 @@ use base::Mono;
 
 use crate::wire::Data;
 
-/// Maximum number of datagrams in flight: as many as a status has acknowledgement bits for.
+/// Maximum number of datagrams in flight: one per bit of `Status::received_bitmap`.
 const WINDOW: usize = u128::BITS as usize;
 /// Maximum number of datagrams queued for one peer, including those in flight.
 const BACKLOG_MAX: usize = 4096;
 const RETRANSMIT_TIMEOUT_MIN: Duration = Duration::from_millis(20);
 const RETRANSMIT_TIMEOUT_MAX: Duration = Duration::from_millis(500);
-/// After waiting this long behind a gap, received data is applied anyway, because the sender may be dead.
+/// How long a received chunk waits for a missing earlier chunk. It is then applied out of order, because the sender may be dead.
 const GAP_TIMEOUT: Duration = Duration::from_millis(100);
 
 pub(crate) struct RecordChunk {

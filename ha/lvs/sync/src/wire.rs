@@ -13,8 +13,8 @@
 //!         Without a key: CRC-32C.
 //! ```
 //!
-//! ip_vs expects the datagram's length in the third and fourth bytes, which are zero here. It therefore drops these datagrams,
-//! and its own datagrams never start with the same four bytes.
+//! ip_vs expects the datagram's length in the third and fourth bytes, which are zero here. ip_vs therefore drops Plinth's datagrams,
+//! and an ip_vs datagram never starts with Plinth's four magic bytes.
 //!
 //! *sender* is a random number that identifies one incarnation of a director. A status with *receiver* 0 is a hello to all
 //! directors. When a director receives a status from a new sender, it generates a random *token* for that sender. Until the token

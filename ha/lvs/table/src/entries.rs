@@ -15,8 +15,8 @@ const TICK_MS: u64 = 64;
 /// The size of the timer wheel. An entry that is due beyond the wheel's range is examined once per revolution.
 const WHEEL_TICKS: u64 = 1 << 14;
 
-/// An entry's number plus one, or 0 for none. Empty chain heads are thus zeros, so their pages take no memory until they are
-/// used.
+/// An entry's number plus one, or 0 for no entry. An empty chain head is therefore 0, and a page of heads takes no memory until one of
+/// them is used.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 struct EntryLink(u32);
 
@@ -30,7 +30,7 @@ impl EntryLink {
     }
 }
 
-/// Identifies an entry, and never matches a later entry with the same number.
+/// A reference to an entry. It never resolves to a later entry that reuses the same number.
 #[derive(Clone, Copy)]
 pub(crate) struct EntryHandle {
     number: u32,
@@ -58,7 +58,7 @@ pub(crate) struct Entry {
     pub expires_ms: u64,
     /// When the other directors' copies expire.
     pub peer_copies_expire_ms: u64,
-    /// When to announce the entry again, if it has been extended.
+    /// When to announce the entry to the other directors again, if its timeout has been extended by then.
     pub reannounce_at_ms: u64,
 }
 
@@ -185,8 +185,8 @@ impl EntryStore {
         self.chain(0, tuple).find(|n| self[*n].tuple == *tuple && self[*n].is_template == is_template)
     }
 
-    /// Finds a connection by its reply tuple. If a client has reached the same server from the same port through two services,
-    /// returns the newest.
+    /// Finds a connection by its reply tuple. Two connections share a reply tuple if a client reaches the same server from the same
+    /// port through two services. The newer connection is then returned.
     pub fn find_reply(&self, tuple: &Tuple) -> Option<usize> {
         self.chain(1, tuple).find(|n| self[*n].reply() == Some(*tuple))
     }
@@ -261,8 +261,8 @@ impl EntryStore {
         }
     }
 
-    /// Makes the entry due at `at_ms`, unless it is due earlier. A packet that only extends its connection therefore does not
-    /// touch the wheel.
+    /// Reschedules the entry's timer for `at_ms`, unless the timer is already due earlier. A packet that only extends its connection's
+    /// timeout therefore does not touch the wheel.
     pub fn expedite(&mut self, number: usize, at_ms: u64) {
         if self.tick_of(at_ms) < self.slots[number].tick {
             self.postpone(number, at_ms);

@@ -14,10 +14,10 @@ use crate::real_server::ServerPool;
 use crate::table::{Table, VirtualService, millis};
 use crate::tcp_state::next_state;
 
-/// The source ports for full NAT. They are below the ports that the kernel assigns to the host's own connections, including those
-/// of health checks.
+/// The source ports for full NAT. They are below the ephemeral ports that the kernel assigns to the host's own connections, such as
+/// health checks.
 pub const FULL_NAT_PORTS: RangeInclusive<u16> = 1024..=32_767;
-/// Number of random source address and port pairs that full NAT tries per connection. This is enough until 97% of the pairs are
+/// Maximum number of random (source address, port) pairs that full NAT tries per connection. This is enough until 97% of the pairs are
 /// in use.
 const SOURCE_ATTEMPTS_MAX: usize = 256;
 /// Number of timers that each new connection processes, so that expiry keeps up with any connection rate.

@@ -1,5 +1,5 @@
-//! The hash buckets of sh, dh and mh. An *order* maps each bucket to a server's index in its service's list. It is empty if no
-//! bucket has a server.
+//! The hash buckets of the sh, dh and mh schedulers. An *order* is a table that maps each bucket to an index into the service's server
+//! list. The order is empty if no bucket has a server.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -14,7 +14,7 @@ pub const BUCKETS: usize = 256;
 pub const MH_BUCKETS: usize = 4093;
 /// The hash multiplier of sh and dh.
 pub const GOLDEN_RATIO_32: u32 = 0x61c8_8647;
-/// Both halves of the key with which mh hashes clients.
+/// The value of both halves of the SipHash key with which mh hashes clients.
 pub const MH_KEY: u64 = 2_654_435_761;
 const MH_SKIP_KEY: u64 = 2_654_446_892;
 /// While the mh table is filled, a server takes fewer than `1 << MH_TURN_BITS` buckets per turn.
@@ -88,8 +88,8 @@ pub fn dh_order(servers: usize) -> Vec<u16> {
     (0..servers as u16).cycle().take(BUCKETS).collect()
 }
 
-/// Builds the Maglev table (Eisenbud and others, 2016). Each server is given with its last nonzero weight since it was added, so
-/// that the other servers' clients do not move while it is quiesced. `is_inet6` is the service's address family.
+/// Builds the Maglev table (Eisenbud and others, 2016). `servers` holds each server's last nonzero weight since it was added, so that
+/// quiescing one server does not move the clients of the others. `is_inet6` is the service's address family.
 pub fn mh_order(servers: &[(SocketAddr, u32)], is_inet6: bool) -> Vec<u16> {
     let weights = || servers.iter().map(|(_, weight)| *weight);
     let Some(max_weight) = weights().max().filter(|max_weight| *max_weight > 0) else { return Vec::new() };
@@ -118,7 +118,8 @@ pub fn mh_order(servers: &[(SocketAddr, u32)], is_inet6: bool) -> Vec<u16> {
     order
 }
 
-/// ip_vs interprets a server's address in the service's address family, even if a tunnel leads to the other family.
+/// Interprets a server's address in the service's address family. ip_vs does the same, even for a tunneled server whose address is of
+/// the other family.
 fn as_family(ip: IpAddr, is_inet6: bool) -> IpAddr {
     match ip {
         IpAddr::V6(ip) if !is_inet6 => ((ip.to_bits() >> 96) as u32).to_be_bytes().into(),

@@ -1,4 +1,4 @@
-//! lblc and lblcr: remembers the servers that each destination has used.
+//! The lblc and lblcr schedulers, which remember the servers chosen for each destination.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -8,9 +8,10 @@ use lvs_model::SERVERS_MAX;
 use crate::real_server::ServerPool;
 
 const MINUTE_MS: u64 = 60_000;
-/// After this time, an unused destination is forgotten, and an unchanged set loses one server.
+/// A destination is forgotten after it has been unused for this long. A server set shrinks by one server after it has been unchanged
+/// for this long.
 const LBLC_EXPIRY_MS: u64 = 24 * 60 * MINUTE_MS;
-/// With more destinations than this, those unused for six minutes are evicted.
+/// If there are more destinations than this, destinations that have been unused for six minutes are evicted.
 const EVICTION_THRESHOLD: usize = 16_384;
 /// Maximum number of remembered destinations.
 const DESTINATIONS_MAX: usize = EVICTION_THRESHOLD * 3 / 2;
@@ -101,7 +102,8 @@ impl DestinationServers {
     }
 }
 
-/// Whether the server has more active connections than its weight, while another server has fewer than half of its own weight.
+/// Whether the server has more active connections than its weight, while another server's active connections are below half of that
+/// server's weight.
 fn should_shed_load(pool: ServerPool<'_>, index: usize) -> bool {
     pool.at(index).active > pool.weight(index)
         && pool.available().any(|other| u64::from(pool.at(other).active) * 2 < pool.weight(other).into())

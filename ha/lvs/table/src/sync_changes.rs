@@ -10,8 +10,8 @@ pub const CHANGES_MAX: usize = 65_536;
 
 /// Whether the entry `local` takes precedence over the entry `remote` that another director sent for the same tuple.
 ///
-/// The director that saw the connection's packets most recently wins, and the remaining timeout shows when that was. A table that
-/// outlived its daemon, or a delayed stream, therefore cannot revive old state.
+/// The director that saw the connection's packets most recently wins. The remaining timeout shows how long ago each director saw a
+/// packet. Old state therefore cannot be revived by a delayed stream, or by a table that outlived its daemon.
 pub fn local_entry_wins(local: &Connection, remote: &Connection, timeouts: &Timeouts) -> bool {
     let is_same_server = (local.service, local.server) == (remote.service, remote.server);
     let idle_ms = |c: &Connection| i64::from(timeouts.of(c.state)) * 1000 - i64::from(c.expires_ms);
@@ -76,14 +76,15 @@ impl Table {
             pending.changed.push(self.entries.handle(number));
             self.entries[number].is_queued = true;
         } else {
-            // A walk will announce the entry, with a lifetime that is not known here.
+            // The queue is full, so a table walk will announce the entry instead. The lifetime that the walk will announce is not
+            // known here.
             self.entries[number].peer_copies_expire_ms = 0;
             self.entries[number].reannounce_at_ms = 0;
         }
     }
 
-    /// Announces an entry again if it would outlive the other directors' copies and its announcement is due. Returns when the
-    /// entry must be examined again.
+    /// Announces an entry again if it would outlive the other directors' copies and `reannounce_at_ms` has been reached. Returns the
+    /// time at which the entry must next be examined.
     pub(crate) fn announce_if_due(&mut self, number: usize, now_ms: u64) -> u64 {
         let Entry { expires_ms, peer_copies_expire_ms, reannounce_at_ms, is_shared, is_adopted, .. } =
             self.entries[number];
@@ -114,7 +115,8 @@ impl Table {
         self.remove(number);
     }
 
-    /// Removes an expired entry. The other directors know its expiry time, unless a change is still queued for them.
+    /// Removes an expired entry. The removal is announced only if a change to the entry is still queued, because otherwise the other
+    /// directors already know its expiry time.
     pub(crate) fn remove_expired(&mut self, number: usize) {
         if self.entries[number].is_queued { self.remove_and_announce(number) } else { self.remove(number) }
     }

@@ -49,7 +49,7 @@ pub struct Table {
     pub(crate) random: SeededRandom,
     pub(crate) pending_changes: Option<PendingChanges>,
     pub(crate) dropped_full: u64,
-    /// The last server for which full NAT found no source, and when.
+    /// The most recent server for which full NAT found no free source address and port, and the time of that failure.
     pub(crate) source_exhausted: Option<(SocketAddr, u64)>,
 }
 
@@ -149,7 +149,7 @@ impl Table {
         }
     }
 
-    /// Finds the template of the client of `tuple`, whether or not it is valid.
+    /// Finds the persistence template for the client of `tuple`. The template may be expired or otherwise unusable.
     pub(crate) fn template(&self, service: usize, tuple: &Tuple) -> Option<usize> {
         let service = &self.services[service].service;
         let tuple = Connection::template_tuple(&service.key, tuple.source.ip(), service.persistence?.mask);

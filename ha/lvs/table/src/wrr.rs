@@ -31,7 +31,7 @@ impl Wrr {
         }
     }
 
-    /// Returns the index of the next of `servers` servers. `weight` must return 0 for an overloaded server.
+    /// Picks the next server from a list of length `servers`, and returns its index. `weight` must return 0 for an overloaded server.
     pub fn pick(&mut self, servers: usize, weight: impl Fn(usize) -> u32) -> Option<usize> {
         if self.first_level == 0 {
             return None;

@@ -1,7 +1,7 @@
 //! Finds the services whose new connections reach this host but not the scheduler, and explains how to repair that.
 //!
-//! At each [`Checkpoint`], the rules add the service of a first packet to a set whose elements expire. The last checkpoint that
-//! has seen a service shows which part of the host stops its packets.
+//! At each [`Checkpoint`], the rules record the service of a connection's first packet in a set whose elements expire. The last
+//! checkpoint that has seen a service shows which part of the host stops its packets.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -71,7 +71,7 @@ pub enum Obstacle {
     Output,
 }
 
-/// A service that has recently lost its new connections to the host's firewall or routing.
+/// A service whose new connections the host's firewall or routing has recently blocked.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BlockedService {
     /// The service.

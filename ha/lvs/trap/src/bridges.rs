@@ -7,8 +7,8 @@ use std::path::Path;
 
 use netlink::{Message, Socket};
 
-/// This directory exists once br_netfilter is loaded. Its sysctls are not conclusive, because each bridge also has its own
-/// setting.
+/// This directory exists once br_netfilter is loaded. The sysctls in it do not show whether bridged frames are filtered, because each
+/// bridge also has its own setting.
 const BRIDGE_SYSCTL_DIR: &str = "/proc/sys/net/bridge";
 /// The size of `struct ifinfomsg`.
 const HEADER_BYTES: usize = 16;
@@ -18,7 +18,7 @@ const HEADER_BYTES: usize = 16;
 pub struct Bridges {
     /// The bridges' names, by index.
     pub links: BTreeMap<u32, String>,
-    /// The host's MAC addresses. Those of bridge ports are omitted, because ports come and go with guests and containers.
+    /// The host's MAC addresses. The addresses of bridge ports are omitted, because ports come and go with guests and containers.
     pub macs: BTreeSet<[u8; 6]>,
 }
 

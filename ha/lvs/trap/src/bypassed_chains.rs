@@ -1,4 +1,4 @@
-//! Finds the administrator's firewall chains that service traffic would pass with ip_vs, but may bypass with the trap.
+//! Finds the administrator's firewall chains that service traffic would traverse with ip_vs, but may bypass with the trap.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::{fs, io};

@@ -7,10 +7,11 @@ use std::time::Duration;
 use base::Mono;
 use lvs_model::{ALL_SERVERS_MAX, Family, Protocol, Server, Service, ServiceKey};
 
-/// How long a server's replies are still captured after it has left the table. A client would reset an untranslated reply.
+/// How long a server's replies are still captured after the server is removed from the table. Otherwise a reply would reach the client
+/// untranslated, and the client would send a reset.
 const SERVER_LINGER: Duration = Duration::from_secs(900);
-/// How long a service's packets are still captured after it has left the table. The kernel would answer them with a reset. A
-/// reload with `ipvsadm -C` and `-R` briefly removes all services.
+/// How long a service's packets are still captured after the service is removed from the table. Otherwise the kernel would answer them
+/// with a reset. This covers a reload with `ipvsadm -C` and `-R`, which briefly removes all services.
 const SERVICE_LINGER: Duration = Duration::from_secs(60);
 const LINGERING_MAX: usize = 4 * ALL_SERVERS_MAX;
 
@@ -38,7 +39,7 @@ impl<T> Default for LingeringMembers<T> {
 }
 
 impl<T: Copy + Ord> LingeringMembers<T> {
-    /// Adds to `new` the members that only `old` has, so that they linger.
+    /// Starts the linger time of each member that is in `old` but not in `new`, and adds all lingering members to `new`.
     fn retain_lingering(&mut self, old: &BTreeSet<T>, new: &mut BTreeSet<T>, now: Mono) {
         self.0.retain(|member, _| !new.contains(member));
         for member in old.difference(new) {
@@ -49,7 +50,7 @@ impl<T: Copy + Ord> LingeringMembers<T> {
         new.extend(self.0.keys());
     }
 
-    /// Adds `new` to `set`, and leaves in `new` only what `set` did not have.
+    /// Adds the members of `new` to `set`. Afterwards, `new` holds only the members that were not in `set` before.
     fn add(&mut self, set: &mut BTreeSet<T>, new: &mut BTreeSet<T>) {
         new.retain(|member| {
             self.0.remove(member);

@@ -24,12 +24,14 @@ const HEADER_BYTES: usize = 20;
 const LOOPBACK_INDEX: u32 = 1;
 const CLSACT: u32 = 0xffff_fff1;
 const CLSACT_HANDLE: u32 = 0xffff_0000;
-/// If `lo` has an `ingress` qdisc instead of `clsact`, this parent selects its only hook, which works as well.
+/// The tc parent for egress. If `lo` has an `ingress` qdisc instead of `clsact`, this parent selects that qdisc's only hook, which
+/// also works.
 const EGRESS: u32 = 0xffff_fff3;
 /// The filter's priority and protocol.
 const FILTER: u32 = 0xc1b6 << 16 | (libc::ETH_P_ALL as u16).to_be() as u32;
 
-/// Builds a u32 filter that redirects a frame to `link` if the word at `offset` from its IP header has `value` under `mask`.
+/// Builds a u32 filter that redirects a frame to `link` if `word & mask == value`, where `word` is at `offset` from the frame's IP
+/// header.
 pub fn redirect(offset: i32, mask: u32, value: u32, direction: u32, link: u32) -> Attributes {
     // struct tc_u32_sel with one struct tc_u32_key, struct tc_mirred
     let key = [mask.to_be_bytes(), value.to_be_bytes(), offset.to_ne_bytes(), [0; 4]];

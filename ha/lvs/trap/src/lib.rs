@@ -1,4 +1,5 @@
-//! Moves the packets that the daemon forwards itself from the kernel's stack to the forwarder, and out again.
+//! Diverts the packets that the daemon forwards itself from the kernel's network stack to the forwarder, and sends the forwarder's
+//! output.
 //!
 //! ```text
 //!   input: first packets ───────────────┐ dup        mirred                ┌─▶ raw socket: to a server or a client
@@ -8,10 +9,10 @@
 //!
 //! Design notes:
 //!
-//! - nftables rules see the firewall's marks and verdicts, and the host's own packets, while AF_PACKET sees none of these. Not
-//!   every kernel has netfilter queues. A routing rule would need `ip_forward`, and would not apply to the host's own addresses,
-//!   which are looked up first.
-//! - For a device without offloads, the kernel segments merged packets and completes checksums.
+//! - The trap uses nftables rules, because they see the firewall's marks and verdicts and the host's own packets. AF_PACKET sees none
+//!   of these. Netfilter queues are missing from some kernels. A routing rule would need `ip_forward`, and would not apply to the
+//!   host's own addresses, because the kernel looks those up first.
+//! - The TAP device has no offloads, so the kernel segments merged packets and completes checksums before the daemon reads them.
 //! - The rules drop the packets that they have copied, and both the rules and the device outlive the daemon. Clients therefore
 //!   get no reset while the daemon is down.
 //! - The rules record clients that connect to a real server directly, and those clients get their replies without the daemon.
@@ -100,8 +101,8 @@ pub struct TrapView {
     pub problems: Vec<String>,
 }
 
-/// Diverts the packets of services to the daemon, and forwards them as a plane decides. After the trap is dropped, the kernel
-/// drops those packets. The trap operates in the calling thread's network namespace.
+/// Diverts the packets of services to the daemon, and forwards them as a plane decides. Once the `Trap` value has been dropped, the
+/// kernel discards those packets. The trap operates in the calling thread's network namespace.
 pub struct Trap {
     plane: SharedPlane,
     scheduling: Scheduling,
@@ -162,8 +163,8 @@ impl Trap {
         if self.generation.is_some() { Ok(()) } else { self.repair_rules() }
     }
 
-    /// Like [`Self::set`], but keeps all other services, at a cost that does not depend on their number. Returns false if it has done
-    /// nothing because no table has been set yet.
+    /// Like [`Self::set`], but keeps all other services. The cost does not depend on how many other services exist. If no table has
+    /// been set yet, does nothing and returns false.
     pub fn add(&mut self, services: &[(Service, Vec<Server>)]) -> io::Result<bool> {
         let Some(capture_tracker) = &mut self.capture_tracker else { return Ok(false) };
         let new = capture_tracker.add(services);
@@ -188,8 +189,8 @@ impl Trap {
         self.generation.is_some() && !self.nft.has_table()
     }
 
-    /// Deletes rules that were loaded from a saved ruleset: without the device they would drop the packets of former services.
-    /// Returns whether there were any.
+    /// Deletes our rules if they were loaded from a saved ruleset and the TAP device does not exist. Such rules would drop the packets
+    /// of former services. Returns whether any rules were deleted.
     pub fn remove_stale_rules() -> io::Result<bool> {
         // A host without nftables has no rules.
         let Some(nft) = Nft::open().ok().filter(Nft::has_table) else { return Ok(false) };
@@ -238,7 +239,8 @@ impl Trap {
             (self.bridges, self.generation) = (bridges, None);
         }
         let before = self.nft.generation()?;
-        // Most changes are to other programs' rules. A change that affects only one of our sets is repaired a little later.
+        // Most ruleset changes affect only other programs' rules, so skip the rewrite while our handles are unchanged. A change to
+        // only one of our sets is therefore repaired later, once `RULE_REWRITE_INTERVAL` has passed.
         let is_intact = |(handles, at): &(Vec<u64>, Mono)| {
             clock::now().since(*at) < RULE_REWRITE_INTERVAL
                 && self.nft.handles().is_ok_and(|now| now == *handles)
@@ -251,7 +253,7 @@ impl Trap {
                 tracing::warn!("lvs: the director's nftables rules were flushed; restoring them");
             }
             let text = rules::text(capture_set, device.mac, &self.bridges, self.scheduling);
-            // Tables from another version, or for another device, cannot be updated in place.
+            // If the tables were written by another version or for another device, they cannot be updated in place, so recreate them.
             self.nft.run(&text).or_else(|_| self.nft.run(&(rules::removal() + &text)))?;
             self.generation = Some(before.wrapping_add(1));
             let handles = self.nft.handles().ok().filter(|_| self.nft.generation().ok() == self.generation);

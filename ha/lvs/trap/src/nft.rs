@@ -83,7 +83,7 @@ impl Nft {
             .ok_or_else(|| io::Error::other("nftables did not report the ruleset generation"))
     }
 
-    /// The handles that distinguish our rules from any written before or after them.
+    /// Returns the handles of our tables and rules. They change whenever the rules are rewritten.
     pub fn handles(&self) -> io::Result<Vec<u64>> {
         let name = Attributes::new().text(NFTA_TABLE_NAME, TABLE_NAME);
         let mut rules = Vec::new();

@@ -1,4 +1,5 @@
-//! The output path: raw sockets, whose packets the kernel routes to the given address regardless of their header.
+//! The output path. It uses raw sockets, so the kernel routes each packet to the address given in the send call, regardless of the
+//! packet's IP header.
 
 use std::collections::HashMap;
 use std::io;
@@ -19,8 +20,7 @@ use crate::sys::OutgoingPacket;
 use crate::tap_device::gateway;
 use crate::{error_context, sys};
 
-/// The send buffer is large because packets that wait for a dead neighbour count against the buffer, and must leave space for
-/// other packets.
+/// The send buffer is large, because packets that wait for a dead neighbour count against it and must not crowd out other packets.
 const SEND_BUFFER_BYTES: usize = 32 << 20;
 /// Maximum number of cached routes.
 const CACHED_ROUTES_MAX: usize = 8192;
@@ -42,7 +42,7 @@ fn open_raw_socket(family: Family) -> io::Result<OwnedFd> {
     } else {
         sys::set_option(&socket, libc::IPPROTO_IPV6, libc::IPV6_FREEBIND, 1)?;
     }
-    // Root in a container is limited to what the host allows any user.
+    // Root in a container cannot force the size, and gets at most what the host allows an ordinary user.
     sockopt::set_socket_send_buffer_size_force(&socket, SEND_BUFFER_BYTES)
         .or_else(|_| sockopt::set_socket_send_buffer_size(&socket, SEND_BUFFER_BYTES))?;
     Ok(socket)
@@ -103,7 +103,7 @@ fn mtu_between(from: IpAddr, to: IpAddr, mark: u32) -> io::Result<u32> {
 /// A cache of the kernel's routes.
 pub struct RouteCache {
     kernel: RtnetlinkSocket,
-    /// Keyed by destination and, for replies only, by source and mark.
+    /// The key is the destination. For replies, it also includes the source and the mark.
     routes: HashMap<(Option<(IpAddr, u32)>, IpAddr), RouteInfo>,
     mark: u32,
 }

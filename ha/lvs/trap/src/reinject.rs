@@ -23,7 +23,8 @@ const FILTER_REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 
 const INGRESS: u32 = 0xffff_0000;
 const TC_H_INGRESS: u32 = 0xffff_fff1;
-/// The offset of the frame's source address from the IP header. The address starts with the interface index.
+/// The offset of the frame's source MAC address, relative to the IP header. `reinject` writes the interface index at the start of that
+/// address.
 const LINK_INDEX_OFFSET: i32 = -8;
 
 pub struct Reinjector {

@@ -20,14 +20,15 @@ const PRIORITY_EARLY: i32 = -310;
 const PRIORITY_LATE: i32 = 1000;
 /// Before the administrator's `input` chains.
 const PRIORITY_FIRST: i32 = -1000;
-/// After all of those chains. Only the confirmation of tracked connections comes later.
+/// After all of the administrator's `input` chains. Only conntrack's confirmation of connections comes later.
 const PRIORITY_LAST: i32 = i32::MAX - 1;
 /// Maximum number of recorded flows that go directly to a real server. Replies to further flows go through the daemon.
 const DIRECT_FLOWS_MAX: usize = 65_536;
-/// The largest segments on `lo` are a few bytes larger than a TAP device accepts. The kernel only ever lowers the MSS option.
+/// The MSS for connections over `lo`, whose largest segments would otherwise be a few bytes too large for a TAP device. The rule that
+/// sets it never raises an MSS, because the kernel only lowers that option.
 const LOOPBACK_MSS: u32 = 65_400;
-/// The prefix of VRRP's MAC addresses. These addresses always count as local, because a failover adds one and its frames must be
-/// served before the rules are rewritten.
+/// The prefix of VRRP's virtual MAC addresses. They always count as local, because a failover adds such an address, and frames sent to
+/// it must be served even before the rules are rewritten.
 const VIRTUAL_MACS: u32 = 0x0000_5e00;
 
 /// This bit is set in every interface index mask. Otherwise, if a mask equaled an interface's index, nft would list it as that
@@ -217,7 +218,8 @@ impl FamilyRules {
         self.inbound_hooks(mac, bridges, scheduling);
         self.outbound_hooks();
         self.add_handoff_chains();
-        // Nothing jumps here. The rule's mere existence makes the kernel reassemble fragments, without tracking connections.
+        // No rule jumps to this chain. The mere existence of a `tproxy` rule makes the kernel reassemble fragments, without tracking
+        // connections.
         self.table.chain("reassembly", "", &["meta l4proto udp tproxy to :1".into()]);
         self.table.text()
     }
@@ -248,7 +250,7 @@ impl FamilyRules {
         }
     }
 
-    /// In an ICMP error, the destination of the packet that caused it.
+    /// The nft expression for the destination address of the packet that an ICMP error quotes.
     fn quoted_destination(&self) -> String {
         self.select_by_family("@th,192,32", "@th,256,128")
     }
@@ -259,7 +261,8 @@ impl FamilyRules {
         [format!("{host} . th {side}port @{set} {action}"), format!("{host} @{set}_all_ports {action}")]
     }
 
-    /// A flow's key in the `direct` set. `side` is the server's side.
+    /// The nft expression for a flow's key in the `direct` set. `side` says whether the server is the source (`s`) or the destination
+    /// (`d`).
     fn flow(&self, side: char) -> String {
         let (ip, other) = (self.ip, if side == 's' { 'd' } else { 's' });
         format!("{ip} {side}addr . meta l4proto . th {side}port . {ip} {other}addr . th {other}port")
@@ -289,9 +292,9 @@ impl FamilyRules {
         self.match_set('d', "servers", &format!("update @direct {{ {} }}", self.flow('d'))).to_vec()
     }
 
-    /// A packet that can start a connection is tracked, routed, and captured at the end of `input`, as with ip_vs. Later segments
-    /// and replies are captured untracked at the end of `prerouting`, because they belong to connections that the firewall has
-    /// admitted.
+    /// Adds the `prerouting` and `input` chains. A packet that can start a connection is tracked, routed, and captured at the end of
+    /// `input`, as with ip_vs. Later segments and replies are not tracked, and are captured at the end of `prerouting`, because they
+    /// belong to connections that the firewall has already admitted.
     fn inbound_hooks(&mut self, mac: [u8; 6], bridges: &Bridges, scheduling: Scheduling) {
         let reinjected = format!("@ll,0,48 {}", hex(&mac));
         let mut exemptions = vec!["iif lo accept".to_owned(), "meta pkttype != host accept".into()];
@@ -352,7 +355,7 @@ impl FamilyRules {
 
     fn outbound_hooks(&mut self) {
         let sent = format!("meta priority {}", class(SENT));
-        // The same ports may have belonged to a direct flow earlier.
+        // Remove the flow from the `direct` set, because an earlier direct flow may have used the same ports.
         let forget = format!("meta l4proto {{ 6, 17 }} delete @direct {{ {} }}", self.flow('d'));
         self.table.chain("forwarded", "", &[forget, format!("{sent} meta priority set 0:0")]);
         let early = [format!("{sent} notrack")];

@@ -1,7 +1,7 @@
 //! The metadata that the rules and the daemon exchange about a packet.
 //!
-//! In the kernel it is stored in the packet's priority, because the mark belongs to the administrator. On the way into the
-//! device, the priority and the mark are written over the frame's MAC addresses:
+//! In the kernel, the metadata is stored in the packet's priority, because the mark belongs to the administrator. On the way into the
+//! TAP device, the rules overwrite the frame's MAC addresses with the priority and the mark:
 //!
 //! ```text
 //!   kind: 4 bits │ flags: 4 │ ingress interface: 24 │ mark: 32 │ 0: 32 │ Ethernet type: 16
@@ -15,7 +15,8 @@ pub const CAPTURED: u32 = 0xb000_0000;
 pub const MAY_FRAGMENT: u32 = 0x0100_0000;
 /// The packet is a copy, and the kernel also processes the original.
 pub const COPY: u32 = 0x0200_0000;
-/// The packet was captured before routing, because it may be a real server's reply. Its mark must not start a connection.
+/// The packet was captured before routing, because it may be a real server's reply. Its mark must not be used to select a service for
+/// a new connection.
 pub const REPLY: u32 = 0x0400_0000;
 /// The index of the incoming interface, or 0 if this host sent the packet.
 pub const LINK_MASK: u32 = 0x00ff_ffff;

@@ -22,12 +22,13 @@ pub const NAME: &str = "plinth-lvs";
 const MTU: u32 = 65_521;
 /// Maximum number of packets queued for the daemon.
 const QUEUE_MAX: u32 = 4096;
-/// The number of the routing table for replies from servers on a loopback address, and the priority of the rules that select it.
+/// The ID of the routing table for replies from servers on a loopback address. The routing rules that select the table use the same
+/// number as their priority.
 const LOOPBACK_ROUTE_TABLE: u32 = 19_542;
-/// The kernel does not learn the path MTU for a route that is selected by port. With a locked MTU, packets are small and may be
-/// fragmented.
+/// The locked MTU of the route in that table. The kernel does not learn the path MTU for a route that is selected by port, so the lock
+/// keeps packets small and allows them to be fragmented.
 const LOOPBACK_MTU: u32 = 1280;
-/// Attaching is retried, because a program that is just being spawned briefly holds the previous daemon's descriptor.
+/// Attaching is retried, because a child process that is being spawned briefly holds a copy of the previous daemon's descriptor.
 const ATTACH_ATTEMPTS_MAX: u32 = 100;
 const ATTACH_RETRY_DELAY: Duration = Duration::from_millis(20);
 
@@ -145,7 +146,7 @@ impl TapDevice {
             set_sysctl("ipv6", "disable_ipv6", "0")?;
             self.add_route(libc::AF_INET6, &octets(gateway(Family::Inet6)), libc::RT_TABLE_MAIN.into())?;
         }
-        // The kernel routes nothing from 127.0.0.1 to a client, except through a device that allows it.
+        // The kernel routes packets from 127.0.0.1 to a client only through a device that has `route_localnet` set.
         let endpoints = capture
             .servers
             .iter()

@@ -10,7 +10,7 @@ use crate::ms;
 /// The refresh interval if the configuration sets none. A refresh repairs the neighbours' caches after a partition that healed
 /// unnoticed.
 const DEFAULT_REFRESH_INTERVAL: Duration = Duration::from_secs(30);
-/// The delay before replying to another host's claim of an address, because a new master's advert may arrive just after its
+/// The delay before replying when another host claims an address. That host may be a new master whose advert arrives just after its
 /// announcement.
 const CLAIM_REPLY_DELAY: Duration = Duration::from_millis(50);
 /// The initial pause between replies to claims. If two hosts own an address, they reply to each other with increasing pauses.

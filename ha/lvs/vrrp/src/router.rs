@@ -1,5 +1,5 @@
-//! One instance: its timers, and how adverts affect them (RFC 9568 6.4). [`crate::VrrpStateMachine`] changes the states, one group at a
-//! time.
+//! One VRRP instance: its timers, and how adverts affect them (RFC 9568 6.4). [`crate::VrrpStateMachine`] makes the state transitions,
+//! for all instances of a group at once.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -45,7 +45,7 @@ pub enum NoPreemptReason {
 #[derive(Debug)]
 pub struct Router {
     pub instance: Instance,
-    /// The tracks of the instance and of its sync group that apply to the instance.
+    /// The objects that this instance tracks, including those that it inherits from its sync group.
     pub tracks: Vec<Track>,
     pub state: VrrpState,
     pub since: Mono,
@@ -53,7 +53,7 @@ pub struct Router {
     pub cause: String,
     pub tracking: TrackingResult,
     pub probation: Probation,
-    /// An operation that failed on the host, and until when that counts as a fault.
+    /// The error of an operation that failed on this host, and the time until which the error counts as a fault.
     pub host_failure: Option<(String, Mono)>,
     pub starts_at: Mono,
     /// When a backup considers the master down and tries to take the addresses.
@@ -126,7 +126,7 @@ impl Router {
         self.master_interval * self.instance.down_adverts.into() + self.skew()
     }
 
-    /// Enters another state. If the instance stops being master, that is counted under the reason `kind`.
+    /// Enters `state`. If the instance was master, the transition is counted in `counters.released` under the reason `kind`.
     pub fn enter_state(&mut self, state: VrrpState, kind: &str, cause: &str, now: Mono, outbox: &mut Outbox) {
         let before = std::mem::replace(&mut self.state, state);
         (self.since, self.cause) = (now, cause.to_owned());
@@ -193,8 +193,9 @@ impl Router {
                 self.emit(VrrpAction::Announce(repeat), outbox);
             }
         }
-        // After a partition heals, the neighbours may still cache this router's MAC address, and the winner may never have
-        // received its adverts. An advert with the lowest priority makes the winner announce, and cannot depose any master.
+        // After a partition heals, the neighbours may still cache this router's MAC address. The new master may never have received
+        // this router's adverts, so send a reminder: an advert with the lowest priority. It makes the master announce its addresses,
+        // and cannot depose any master.
         if let Some((_, left)) = self.yield_reminders.take_if(|(at, _)| *at <= now)
             && self.instance.vmac.is_none()
             && self.master.is_some_and(|master| master.priority > 1)

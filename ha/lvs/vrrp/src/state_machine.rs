@@ -41,8 +41,8 @@ fn is_same_router(a: &Instance, b: &Instance) -> bool {
     (&a.interface, a.id, a.is_v6()) == (&b.interface, b.id, b.is_v6())
 }
 
-/// Returns the tracks that apply to an instance. Weights are dropped if they could make a group's instances disagree, and for an
-/// address owner, whose priority is fixed.
+/// Returns the tracks that apply to an instance. Weights are dropped in two cases: if they could make the instances of a sync group
+/// disagree, and if the instance is an address owner, whose priority is fixed.
 fn tracks(instance: &Instance, group: Option<&SyncGroup>) -> Vec<Track> {
     let has_weights =
         instance.priority != OWNER_PRIORITY && group.is_none_or(|g| g.tracks_weights || g.members.len() < 2);
@@ -305,8 +305,8 @@ impl InstanceGroup {
         }
     }
 
-    /// Demotes the group to backup if a master's address leases have expired. It then listens before it takes over again, like a
-    /// starting router.
+    /// Demotes the group to backup if the address leases of one of its masters have expired. Like a starting router, the group then
+    /// listens for adverts before it takes over again.
     fn detect_stall(&mut self, now: Mono, outbox: &mut Outbox) {
         let is_lease_expired =
             |router: &Router| now > router.sent_at + ms(router.instance.advert_ms) + lease(&router.instance);

@@ -54,7 +54,7 @@ enum TrackerVerdict {
 #[derive(Debug, Default)]
 pub struct HostState {
     pub links: BTreeMap<String, TrackedLink>,
-    /// The virtual addresses of all instances. They are not used as the source of adverts if another address is available.
+    /// The virtual addresses of all instances. Adverts use one as their source only if no other address is available.
     virtual_addresses: BTreeSet<IpAddr>,
     verdicts: BTreeMap<Tracked, TrackerVerdict>,
 }
@@ -232,7 +232,8 @@ impl HostState {
     }
 }
 
-/// Keeps an instance whose scripts or processes fail repeatedly from taking the addresses back each time.
+/// Flap damping. If an instance's scripts or processes fail repeatedly, this keeps it from taking the addresses back after each
+/// recovery.
 #[derive(Debug, Default)]
 pub struct Probation {
     pub failures: u32,

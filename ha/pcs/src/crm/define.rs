@@ -12,7 +12,7 @@ use crate::attempt::{CommandAttempt, ExpectedState};
 use crate::error::{Error, Result, refuse, refuse_all};
 use crate::host_info::HostInfo;
 
-/// The statement kinds in display order, which is also an order in which they can be loaded.
+/// The statement kinds in display order. Statements can also be loaded in this order.
 pub const STATEMENT_KINDS: [&str; 12] = [
     "node",
     "primitive",
@@ -141,7 +141,8 @@ fn topology(attempt: &mut CommandAttempt, args: &[String]) -> Result {
     Ok(())
 }
 
-/// Expands an agent's name. Without a provider, it is `heartbeat`, or `plinth` if only that provider has the agent.
+/// Expands an agent's name to its full form. If the name has no provider, the provider is `heartbeat`, or `plinth` if only `plinth`
+/// has the agent.
 pub fn agent_name(host: &dyn HostInfo, name: &str) -> String {
     let ([bare] | ["ocf", bare]) = name.split(':').collect::<Vec<_>>()[..] else { return name.into() };
     let [heartbeat_agent, plinth_agent] =
@@ -344,8 +345,8 @@ fn location(attempt: &mut CommandAttempt, id: &str, args: &[String]) -> Result {
     add_constraint(attempt, new.with("score", &parse_score(score)?.to_string()), &options)
 }
 
-/// Sets the attribute `name` of `constraint` to the resource in `word`, and the attribute `suffix_name` to the part after its
-/// colon.
+/// Parses `word` as `RESOURCE[:SUFFIX]`. Sets the attribute `name` of `constraint` to the resource, and the attribute `suffix_name` to
+/// the suffix.
 fn with_resource_operand(
     attempt: &CommandAttempt,
     constraint: Element,
@@ -387,7 +388,7 @@ fn colocation(attempt: &mut CommandAttempt, id: &str, args: &[String]) -> Result
     let (plain, options) = split(args)?;
     let [score, all @ ..] = &plain[..] else { return Err(Error::Usage) };
     for (id, pair) in adjacent_pairs(attempt, id, all)? {
-        // With two resources, the first follows the second. In a set, each resource follows the previous one.
+        // With two resources, the first is placed with the second. With more, each resource is placed with the previous one.
         let (dependent, with) = if all.len() == 2 { (&pair[0], &pair[1]) } else { (&pair[1], &pair[0]) };
         let new = with_resource_operand(
             attempt,

@@ -106,7 +106,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     shell.session.finish(&result, USAGE)
 }
 
-/// Runs a command as far as it can run without access to the host.
+/// Runs a command without access to the host. A command that sends requests to the cluster or the host is rejected.
 pub fn run_offline(attempt: &mut CommandAttempt, words: &[String]) -> Result {
     let (level, words) = level_of(words).ok_or(Error::Usage)?;
     match find(level, words)? {
@@ -176,7 +176,7 @@ impl CrmShell<'_, '_> {
         self.commit()
     }
 
-    /// Runs the lines of `text`, which follow `before` earlier lines. Returns whether to continue reading.
+    /// Runs the lines of `text`. `before` is the number of input lines that precede `text`. Returns whether to continue reading.
     fn lines(&mut self, text: &str, before: usize, is_interactive: bool) -> Result<bool> {
         let begin = if before == 0 || is_interactive { 0 } else { before + 1 };
         for (number, words) in script(text).map_err(|error| error.at(begin))? {

@@ -19,7 +19,7 @@ pub fn stop(session: &mut Session, line: &PcsCommandLine, args: &[String]) -> Re
     session.leave(args, line.has("--all"))
 }
 
-/// Strips the scope argument. A Pacemaker scope that covers the whole configuration means the whole file.
+/// Strips `scope=configuration`, which means the whole file. Any other scope is refused.
 fn without_scope(args: &[String]) -> Result<Vec<&str>> {
     let mut args = strs(args);
     args.retain(|word| *word != "scope=configuration");

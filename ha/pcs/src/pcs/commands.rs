@@ -27,7 +27,8 @@ pub enum PcsHandler {
 pub struct PcsCommand {
     /// The command's words. `|` separates synonyms.
     pub name: &'static str,
-    /// The syntax of the arguments. The command accepts the options named here, and those common to its kind.
+    /// The syntax of the arguments. The command accepts the options named here, and the options common to all commands with the same
+    /// kind of handler.
     pub syntax: &'static str,
     /// The help text. Empty for an alias of another command.
     pub help: &'static str,

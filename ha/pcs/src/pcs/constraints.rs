@@ -26,7 +26,7 @@ fn check_resource(attempt: &CommandAttempt, id: &str) -> Result {
     }
 }
 
-/// The attributes that make two constraints duplicates, regardless of their score or kind.
+/// The attributes that are compared to detect duplicate constraints. The score and the kind are not compared.
 fn significant_attributes(constraint: &Element) -> Vec<&str> {
     let roles =
         ["role", "rsc-role", "with-rsc-role"].map(|name| role(constraint.text(name)).unwrap_or("Started"));

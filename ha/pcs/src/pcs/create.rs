@@ -63,7 +63,7 @@ pub fn agent_name(host: &dyn HostInfo, name: &str, report: &mut CommandReport) -
         !agent.starts_with("service:")
             && agent.rsplit(':').next().is_some_and(|base_name| base_name.eq_ignore_ascii_case(name))
     });
-    // A Plinth agent must not make a name ambiguous that is otherwise unique.
+    // If several agents match, ignore Plinth's own, so that they do not make an otherwise unique name ambiguous.
     if found.len() > 1 {
         found.retain(|agent| !agent.starts_with("ocf:plinth:"));
     }

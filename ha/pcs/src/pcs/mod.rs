@@ -87,7 +87,8 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     session.finish(&result, &usage)
 }
 
-/// Runs a command as far as it can run without access to the host.
+/// Runs a command without access to the host. A `Request` command is rejected, and the cluster step of a `Prepared` command is
+/// skipped.
 pub fn run_offline(attempt: &mut CommandAttempt, args: &[String]) -> Result {
     let line = PcsCommandLine::read(args)?;
     line.common_options()?;

@@ -71,7 +71,8 @@ pub fn check_no_duplicate_ops(ops: &[Element]) -> Result {
     }
 }
 
-/// Replaces the first op that has the same name and applies to the same instances with `new`.
+/// Replaces an op with `new`: the first one that has the same name and applies to the same instances. Adds `new` if there is no such
+/// op.
 pub fn replace(primitive: &mut Element, new: Element) {
     let fits = |op: &Element| op.tag() == "op" && has_same_name_and_scope(op, &new);
     let old = primitive.child_or_insert(fits, new.clone());

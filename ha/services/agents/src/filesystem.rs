@@ -32,7 +32,7 @@ fn translate_rgmanager_parameters(call: &AgentCall) -> Vec<(String, String)> {
         ("directory", text("mountpoint")),
         ("fstype", kind.to_owned()),
         ("options", text("options")),
-        // On by default, because processes that keep the mount busy would get the node fenced.
+        // On by default. Otherwise a process that keeps the mount busy would get the node fenced.
         ("force_unmount", bool_parameter(call, "force_unmount").unwrap_or(true).to_string()),
         (
             "run_fsck",

@@ -94,7 +94,7 @@ impl Agents {
         }
     }
 
-    /// Delays a start while `is_prerequisite_pending` reports that a prerequisite is still pending, for at most half of the start's timeout.
+    /// Delays each start while `is_prerequisite_pending` returns true, for at most half of the start's timeout.
     #[must_use]
     pub fn with_start_delay(
         self,

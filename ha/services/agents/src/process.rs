@@ -36,8 +36,8 @@ pub struct ProcessResult {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum ProcessEffect {
     ReadOnly,
-    /// The change must not take effect after its deadline. The process is killed if the daemon exits, and waited for if it hangs
-    /// in the kernel.
+    /// The process changes the resource, and must not do so after its deadline. It is therefore killed if the daemon exits. If it
+    /// hangs in the kernel after a timeout, [`run`] waits for it.
     Change,
 }
 
@@ -59,7 +59,7 @@ impl ProcessGroupGuard {
 
 impl Drop for ProcessGroupGuard {
     fn drop(&mut self) {
-        // Kill the guard before its pipe closes.
+        // Kill the guard first. If its pipe closed while it was alive, it would kill the whole group.
         let _ = self.0.kill().and_then(|()| self.0.wait());
     }
 }
@@ -92,8 +92,8 @@ impl OutputCapture {
         }
     }
 
-    /// Returns the output. A daemon that inherited the pipe would get SIGPIPE without a reader, so `cat` takes over as the
-    /// reader. It can outlive this process, and exits after the last writer.
+    /// Returns the output. If a daemon started by the agent still has the pipe open, `cat` takes over as the reader, so that the
+    /// daemon does not get SIGPIPE. `cat` can outlive this process, and exits when the last writer closes the pipe.
     fn finish(mut self) -> String {
         self.read();
         if let Some(pipe) = self.pipe {

@@ -1,5 +1,5 @@
-//! Records which instances may be running on this node, for agents that cannot tell. Each has an empty marker file, which lasts
-//! until reboot.
+//! Records which instances may be running on this node, for agents that cannot determine that themselves. Each such instance has an
+//! empty marker file, which disappears at reboot.
 
 use std::path::PathBuf;
 use std::{fs, io};

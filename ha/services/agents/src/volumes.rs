@@ -1,6 +1,7 @@
 //! Volume groups: rgmanager's `lvm` and `ocf:plinth:LVM-activate`, implemented with Plinth's lvm commands.
 //!
-//! The only metadata that a start changes is the group's owner, and only if all of the group's disks are present.
+//! The only metadata that a start changes is the group's owner. If one of the group's disks is missing, a start fails without changing
+//! anything, unless `partial_activation` is set.
 
 use std::time::Instant;
 
@@ -12,8 +13,8 @@ use crate::parameters::{
     StepResult, config_error, error, flag, is_probe, meta, nonempty_parameter, required, roles_unsupported,
 };
 
-/// Tells `plinth dmsetup` (clvm/ctl/src/host_commands/dmsetup.rs) which code to exit with if it cannot query the daemon. The agent
-/// runs its own executable, so both sides are always of the same release.
+/// The environment variable that tells `plinth dmsetup` (clvm/ctl/src/host_commands/dmsetup.rs) which code to exit with if it cannot
+/// query the daemon. The agent runs that command from its own executable, so both are always of the same release.
 const UNKNOWN_STATE_VARIABLE: &str = "PLINTH_DMSETUP_UNKNOWN_STATE_CODE";
 /// `EX_TEMPFAIL`, which the host's dmsetup does not use.
 const UNKNOWN_STATE_CODE: i32 = 75;
@@ -290,7 +291,7 @@ impl LvmAgent<'_> {
         if self.is_active()? {
             return Err(result.err().unwrap_or_else(|| error(format!("{} is still active", self.path()))));
         }
-        // Only warn: the next start takes over a leftover tag, and lost disks must not get the node fenced.
+        // Only warn. The next start takes over a leftover tag, and failing the stop because of lost disks would get the node fenced.
         if let Err(failed) = self.release_tag() {
             tracing::warn!(path = %self.path(), error = %failed.reason, "cannot release the ownership tag; it may still be set");
         }

@@ -26,13 +26,13 @@ pub const PEERS_MAX: usize = 64;
 pub const DISCOVERY_TIME: Duration = Duration::from_secs(1);
 /// The longest wait for the other directors' tables, even if they are still arriving.
 pub const JOIN_TIMEOUT: Duration = Duration::from_secs(120);
-/// The longest that a leaving director waits for the others to receive everything.
+/// The maximum time that a leaving director waits for its peers to receive its remaining changes.
 pub const LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
 const HELLO_INTERVAL: Duration = Duration::from_millis(250);
 const INITIAL_HELLO_INTERVAL: Duration = Duration::from_millis(50);
 /// Number of goodbyes sent, because some may be lost.
 const GOODBYES: usize = 3;
-/// Fits into a packet on any IPv6 link.
+/// The default datagram size, which fits into one packet on any IPv6 link.
 const DATAGRAM_BYTES_DEFAULT: usize = 1232;
 const DATAGRAM_BYTES_MIN: usize = 256;
 const DATAGRAM_BYTES_MAX: usize = 8952;
@@ -72,7 +72,7 @@ pub struct SyncStateMachine {
     next_walk_step_at: Mono,
     /// The end of the back-off after a plane error.
     backoff_until: Mono,
-    /// The cursor of the walk that extends adopted entries.
+    /// The cursor of the table walk that extends the timeouts of adopted entries.
     extend_walk_cursor: Option<u64>,
     services: ServiceCache,
     ipvs_queue: Vec<ipvs_protocol::IpvsSyncEntry>,
@@ -263,7 +263,8 @@ impl SyncStateMachine {
             false,
             format!("connected to the director at {}, which has {} entries", peer.address.ip(), peer.entries),
         );
-        // This director may have found no peer only because its network was not up yet, so resume waiting for the table.
+        // If the network was not up yet at startup, this director may have stopped waiting without finding a peer. Resume waiting for
+        // the peer's table.
         if !self.has_joined && peer.is_synced && peer.entries > 0 {
             self.joining_since.get_or_insert(now);
         }

@@ -13,7 +13,8 @@ use crate::report::{IncidentKind, SyncReport};
 use crate::services::ends_udp_or_template;
 
 const CHANGE_POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// Without a peer, changes are fetched only so that they are not stale when a peer appears.
+/// The poll interval while there is no peer. Changes are then fetched only to keep stale ones from being sent to a peer that appears
+/// later.
 const IDLE_CHANGE_POLL_INTERVAL: Duration = Duration::from_millis(250);
 const WALK_INTERVAL: Duration = Duration::from_millis(1);
 const PLANE_RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -133,8 +134,8 @@ impl SyncStateMachine {
             let mut count = 0;
             while let Some(data) = peer.session.inbound.ready(now).filter(|_| count < ADOPT_MAX) {
                 let (number, mut connections) = (data.number, data.connections.clone());
-                // The director that forwarded these connections may have died, and the peer that relays them may not know that
-                // yet.
+                // The peer only relays these connections, and may not know yet that the director that forwarded them has died. Extend
+                // their timeouts in case it has.
                 for relayed in connections.iter_mut().filter(|c| c.is_adopted) {
                     self.services.refresh(plane, now)?;
                     self.services.extend_expiry(relayed);

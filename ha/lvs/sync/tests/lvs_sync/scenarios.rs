@@ -185,7 +185,7 @@ fn delayed_update_does_not_replace_a_newer_entry() {
     assert_eq!([0, 1].map(|node| site.send(node, new.tuple, 0)), [Some(new); 2]);
 }
 
-/// A director forwards a connection's last packet, and dies before its next update to the other directors is due.
+/// A director forwards a packet of a connection, and then dies before its next update to the other directors is due.
 #[test]
 fn entries_do_not_expire_early_on_survivor_or_new_director() {
     let mut site = SimulatedSite::pair(None);

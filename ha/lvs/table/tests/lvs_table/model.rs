@@ -64,7 +64,8 @@ impl Model {
         };
     }
 
-    /// Chooses a server. Schedulers that have their own tests only need to choose one with a non-zero weight.
+    /// Chooses a server. For a scheduler that has its own tests, the model accepts the table's choice, `actual`, if that server has a
+    /// non-zero weight.
     fn choose(&mut self, scheduler: Scheduler, actual: Option<SocketAddr>) -> Option<SocketAddr> {
         let available: Vec<Server> = self.list.iter().copied().filter(|s| s.weight > 0).collect();
         available.first()?;

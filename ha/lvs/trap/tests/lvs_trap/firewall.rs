@@ -184,7 +184,8 @@ fn blocked_service_names_a_command_that_repairs_it_needs_root() {
     let mut net = TestNetwork::new();
     for family in FAMILIES {
         let server = at(family, 2, 2, 8080);
-        // A service by port, one for all ports and one by mark, with an address that is not local and behind a closed firewall.
+        // Test a service for one port, one for all ports, and one for a mark. Each has an address that is not local, and the firewall
+        // drops its packets.
         for (host, port) in [(3, Some(80)), (4, Some(0)), (5, None)] {
             let key = port.map_or(ServiceKey::Mark { mark: 7, family }, |port| ServiceKey::Port {
                 protocol: Protocol::Udp,

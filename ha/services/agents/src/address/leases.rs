@@ -73,7 +73,8 @@ impl HeldAddress {
 /// Announces `ip` to all neighbours, and to the default gateway if that is on `link`.
 fn announce(announcer: &mut Announcer, link: &Link, ip: IpAddr) -> io::Result<()> {
     announcer.send(link, ip)?;
-    // Only the default route covers a documentation address (RFC 5737, RFC 3849). Nothing is sent to it.
+    // Find the default route by looking up a documentation address (RFC 5737, RFC 3849), which no other route covers. No packet is
+    // sent to that address.
     let remote: IpAddr = match ip {
         IpAddr::V4(_) => [198, 51, 100, 1].into(),
         IpAddr::V6(_) => [0x2001, 0xdb8, 0, 0, 0, 0, 0, 1].into(),

@@ -99,7 +99,8 @@ impl AddressAgent {
 
     fn start(&self, spec: AddressSpec) -> StepResult {
         let ip = spec.ip;
-        // Reset connections left from an earlier run that ended when its lease expired. Their peers abandoned them long ago.
+        // If the address's lease expired during an earlier run, its connections are still open. Reset them, because their peers
+        // abandoned them long ago.
         if InterfaceSnapshot::query()?.find_ip(ip, None).next().is_none() {
             reset(ip);
         }

@@ -1,5 +1,5 @@
-//! Resets the TCP connections of an address through sock_diag(7). The kernel keeps them after the address is removed, so their
-//! peers would hang.
+//! Resets the TCP connections of an address through sock_diag(7). The kernel keeps connections open after their address is removed, so
+//! their peers would otherwise hang.
 
 use std::io;
 use std::net::IpAddr;
