@@ -52,7 +52,8 @@ pub fn logout_reply_timeout(connect: &ConnectParams) -> Duration {
     Duration::from_secs(u64::from(connect.limits.logout_timeout)) + DAEMON_TIMEOUT_MARGIN
 }
 
-/// Runs `work` on all `jobs` concurrently. Passes the results to `report` in job order, without waiting for later jobs.
+/// Runs `work` on all `jobs` concurrently. Passes the results to `report` in job order, each as soon as its job and all earlier jobs
+/// have finished.
 pub fn run_concurrently<J: Sync, T: Send>(
     jobs: &[J],
     work: &(impl Fn(&J) -> Result<T, AdmError> + Sync),

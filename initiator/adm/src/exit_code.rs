@@ -28,7 +28,8 @@ pub enum AdmExitCode {
     FatalLogin = 19,
     NoDaemon = 20,
     NothingFound = 21,
-    /// No session has the given ID. EINVAL, which open-iscsi returns in one place, has the same value.
+    /// No session has the given ID. This code is also used for EINVAL, which has the same value and which open-iscsi returns in one
+    /// place.
     Sysfs = 22,
     HostNotFound = 23,
     Authentication = 24,

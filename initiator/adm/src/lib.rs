@@ -1,8 +1,8 @@
 //! The initiator's commands, `iscsiadm` and `iscsi-iname`, and open-iscsi's record database.
 //!
-//! Each command is a function from its arguments, starting with the name it was invoked by, to its exit code. The Plinth binary
-//! calls it. Options, messages and exit codes match open-iscsi's (docs/migration/open-iscsi.md lists the differences). The node
-//! daemon uses [`startup::startup_records`] to read the records of the sessions that it creates automatically.
+//! Each command is a function that the Plinth binary calls. It takes the arguments, starting with the name that the command was
+//! invoked by, and returns the exit code. Options, messages and exit codes match open-iscsi's (docs/migration/open-iscsi.md lists the
+//! differences). The node daemon uses [`startup::startup_records`] to read the records of the sessions that it creates automatically.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod daemon_client;

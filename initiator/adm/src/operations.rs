@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::startup::LoginParams;
 
-/// The daemon does not run the initiator. The other kinds are the variants of [`InitiatorErrorKind`].
+/// The failure kind if the daemon does not run the initiator. The other failure kinds are the variants of [`InitiatorErrorKind`].
 pub const NO_ENGINE: FailureKind = FailureKind::new("no_engine");
 
 control::operations! {
@@ -33,7 +33,8 @@ control::operations! {
 pub struct LoginReply {
     /// The session ID.
     pub sid: Sid,
-    /// The block devices of the session's disks. No command uses them, so their format cannot make a login fail.
+    /// The block devices of the session's disks. No command uses this field, so it is not deserialized, and its format cannot make a
+    /// login fail.
     #[serde(skip_deserializing)]
     pub attached: Vec<Attachment>,
     /// Problems that did not prevent the session, such as a disk that could not be attached.

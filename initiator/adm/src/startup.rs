@@ -38,7 +38,7 @@ fn yes() -> bool {
 /// A record that the daemon should log in to at startup, with its sessions.
 #[derive(Debug)]
 pub struct StartupRecord {
-    /// The record's description for messages: `iqn... at 10.0.0.1:3260 by default`, or its path.
+    /// The record's description for messages: `iqn... at 10.0.0.1:3260 via iface default`, or the path of an unreadable record.
     pub record: String,
     /// `node.leading_login`: among the records with this setting, one session per target is enough.
     pub leading: bool,
@@ -95,8 +95,8 @@ impl RecordSessionKey {
 }
 
 /// Returns every node record below `root` whose startup is `automatic` or `onboot`, or that is listed in `restored_sessions`.
-/// Unreadable records are included with their errors, because they may have been meant to start. An error result concerns the
-/// whole database.
+/// Unreadable records are included with their errors, because they may have been meant to start. The function itself fails only for an
+/// error that affects the whole database.
 pub fn startup_records(
     root: &Root,
     restored_sessions: &[RecordSessionKey],

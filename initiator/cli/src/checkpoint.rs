@@ -1,4 +1,4 @@
-//! Records a copy's progress in a file, so that an interrupted copy can resume, including its checksum.
+//! Records a copy's progress and checksum state in a file, so that an interrupted copy can resume.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -67,8 +67,8 @@ impl Checkpoint {
         Checkpoint { path: path.to_owned(), from: end(from), to: end(to), size_bytes }
     }
 
-    /// Returns the offset and hash state to resume from. `None` if there is no checkpoint, or if the destination was newly
-    /// created (`is_new_destination`), so that the copied data is gone.
+    /// Returns the offset and hash state to resume from. Returns `None` if there is no checkpoint. Also returns `None` if the
+    /// destination was newly created (`is_new_destination`), because the data copied earlier is then gone.
     pub fn load(&self, is_new_destination: bool) -> Result<Option<(u64, Sha256)>> {
         let shown = self.path.display();
         let advice = "remove the state file to start over";

@@ -1,4 +1,5 @@
-//! Identifies the file or disk behind a name. Two names may refer to the same one, and a name may later refer to a different one.
+//! Identifies the file or disk behind a name. Two names may refer to the same file or disk, and one name may refer to different files
+//! or disks over time.
 
 use std::fs::Metadata;
 use std::io;
@@ -6,7 +7,7 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
-/// Whether it is a block device, its device number, and its inode number (0 for a block device).
+/// Identifies a file or block device: whether it is a block device, its device number, and its inode number (0 for a block device).
 type FileNumbers = (bool, u64, u64);
 
 /// The identity of a file, block device or LUN.
@@ -26,7 +27,7 @@ impl Identity {
         Identity { fingerprint: wwid.filter(|w| !w.is_empty()), ..Identity::default() }
     }
 
-    /// The identity of a source file or block device. A file that has been modified since counts as a different file.
+    /// The identity of a source file or block device. If the file is modified later, it counts as a different file.
     pub fn from_source_file(path: &Path) -> io::Result<Identity> {
         let written = |meta: &Metadata| format!("written {}.{:09}", meta.mtime(), meta.mtime_nsec());
         Identity::of(path, |meta| Some(written(meta)))

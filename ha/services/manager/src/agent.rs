@@ -1,4 +1,4 @@
-//! Requests to resource agents and their results, in OCF's terms for every kind of agent.
+//! Requests to resource agents and their results. OCF's operations and result codes are used for every kind of agent.
 
 use ha_conf::rm::{Operation, Score};
 use serde::{Deserialize, Serialize};

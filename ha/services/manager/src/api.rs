@@ -28,9 +28,9 @@ pub enum AdminRequest {
     Stop {
         service: String,
     },
-    /// Move the service to `node`, or to any other node. For a promotable clone, move the promoted role. No constraint remains:
-    /// an rgmanager service stays until a node joins or leaves, and a Pacemaker-style service is placed by its scores again as
-    /// soon as it has arrived.
+    /// Move the service to `node`, or to any other node if `node` is omitted. For a promotable clone, move the promoted role. The move
+    /// leaves no constraint behind. An rgmanager service stays on its new node until a node joins or leaves. A Pacemaker-style service
+    /// is placed by its scores again as soon as the move has finished.
     Move {
         service: String,
         node: Option<String>,
@@ -54,7 +54,7 @@ pub enum AdminRequest {
     /// Prevent services from starting on any node.
     Lock,
     Unlock,
-    /// All members stop their services in order, and accept none until they rejoin. This prepares for all of them to leave.
+    /// Stop all services in order, so that all members can then leave. A halted member accepts no services until it rejoins.
     Halt,
     /// Undo `Halt`.
     Resume,
@@ -151,7 +151,7 @@ pub struct ExplainReply {
 pub struct FailoverPhases {
     /// The maximum time until the node is declared dead.
     pub detect_ms: u64,
-    /// The maximum time until the other nodes agree on that.
+    /// The maximum time until the other nodes agree that the node is dead.
     pub agree_ms: u64,
     /// The `post_fail_delay`.
     pub delay_ms: u64,

@@ -12,8 +12,8 @@ use serde::{Deserialize, Serialize};
 use crate::agent::AgentCall;
 use crate::wire::InstanceKey;
 
-/// The minimum grace period without quorum. Quorum is briefly absent while a view is replaced, and while a witness or quorum disk
-/// changes sides.
+/// The minimum grace period without quorum. Quorum is briefly absent during a view change, and while the vote of a witness or quorum
+/// disk moves to another partition.
 const QUORUM_GRACE_MIN: Duration = Duration::from_secs(3);
 /// The grace period with `two_node`. The survivor has no quorum until its fence delay has passed and a power switch has fenced
 /// its peer.
@@ -40,7 +40,8 @@ pub struct Catalog {
     pub(crate) config_error: Option<String>,
     resources: BTreeMap<String, usize>,
     services: BTreeMap<String, usize>,
-    /// For each service, its constraint group: the first of the services that constraints tie it to, directly or indirectly.
+    /// For each service, the ID of its constraint group. A group consists of the services that constraints tie together, directly or
+    /// indirectly. Its ID is the lowest service index in it.
     constraint_groups: Vec<usize>,
 }
 
@@ -57,7 +58,7 @@ pub(crate) struct AgentSpec {
     intervals_ms: [Option<u64>; 2],
     /// The digest of the settings whose change requires a restart.
     pub digest: u32,
-    /// The name of an rgmanager resource that several services share. It runs as long as any of them does.
+    /// The name of the rgmanager resource, if several services share it. The resource runs as long as any of those services runs.
     pub shared: Option<String>,
     /// The first resource of the service.
     pub root: String,
@@ -80,14 +81,14 @@ impl AgentSpec {
         }
     }
 
-    /// Keeps the parameters that the resource was started with, but takes the timeouts and intervals from `newer`. A slow stop
-    /// can thus be given more time.
+    /// Copies the timeouts and intervals from `newer`, so that an administrator can give a slow stop more time. Keeps the parameters
+    /// that the resource was started with.
     pub fn copy_timings_from(&mut self, newer: &AgentSpec) {
         (self.timeouts_ms, self.intervals_ms) = (newer.timeouts_ms, newer.intervals_ms);
     }
 }
 
-/// The problems in a cluster.conf. The message is that of the first one.
+/// The problems in a cluster.conf. Only the first problem is displayed.
 #[derive(Debug, thiserror::Error)]
 #[error("{}", .0.first().map(ToString::to_string).unwrap_or_default())]
 pub struct CatalogError(pub Vec<ha_conf::Diagnostic>);
@@ -253,8 +254,8 @@ impl Catalog {
     }
 }
 
-/// Returns the default monitor interval. Each rgmanager agent has one, whereas Pacemaker monitors only resources that have an
-/// `op`.
+/// Returns the default monitor interval. Only rgmanager resources have a default, because Pacemaker does not monitor a resource that
+/// has no `op`.
 fn default_interval_ms(resource: &Resource) -> Option<u64> {
     resource.definition?;
     match resource.agent.as_str() {

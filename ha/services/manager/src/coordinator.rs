@@ -16,7 +16,7 @@ use crate::planner_input::{ClockReadings, NodeConditions, PlanSnapshot};
 use crate::replicated_state::ReplicatedState;
 use crate::wire::{BATCH_BYTES_MAX, ManagerMessage};
 
-/// The delay before a fence that has not happened is requested again.
+/// The delay before the coordinator repeats a fence request if the node has not been fenced.
 const FENCE_RETRY_DELAY: Duration = Duration::from_secs(10);
 /// The size of an order, excluding its resource's name.
 const ORDER_BYTES: usize = 24;
@@ -31,7 +31,7 @@ pub(crate) struct Coordinator {
     awaits_delivery: bool,
     /// When each fence was requested.
     fence_requested_at: BTreeMap<NodeId, Mono>,
-    /// The steps of the last plan. A new plan is logged only if it has a step that is not among them.
+    /// The steps of the last plan. A new plan is logged only if it has a step that the last plan did not have.
     logged: BTreeSet<Action>,
 }
 
@@ -117,8 +117,8 @@ impl Coordinator {
         self.fence_requested_at
             .retain(|node, requested_at| has_reported(*node) && at.mono < *requested_at + FENCE_RETRY_DELAY);
         for step in &snapshot.plan.steps {
-            // Fence only members that have probed with the current configuration, because a different one may not require the
-            // fence. The cluster fences failed nodes on its own.
+            // Fence only members that have probed with the current configuration, because another configuration may not require the
+            // fence. Failed nodes need no request, because the cluster fences them automatically.
             let is_current =
                 |node| replicated.member(node).is_some_and(|member| member.probed == Some(catalog.version));
             if let Action::Fence(node) = step.action
@@ -211,7 +211,7 @@ pub(crate) fn moving_services<'a>(
     })
 }
 
-/// Ends a move once nothing more can be done for it, whatever the outcome.
+/// Ends a move, successful or not, once the service's constraint group has settled.
 fn finish_move(
     replicated: &ReplicatedState,
     catalog: &Catalog,

@@ -8,13 +8,14 @@
 //!            └─▶ orders for this node ─▶ worker ─▶ agents ─▶ done, failed, probe results ──┘
 //! ```
 //!
-//! Only one node plans, so that releases with different placement rules can share a cluster. All nodes have the state and know
-//! what is in flight, so the next coordinator continues where the last one stopped. The invariants are:
+//! Only one node computes plans, so that releases with different placement rules can share a cluster. Every node has the replicated
+//! state, including the orders in flight, so a new coordinator can continue where the previous coordinator stopped. The invariants
+//! are:
 //!
 //! - An order is valid only if nothing that affects plans has happened since its plan was computed.
 //! - Only a node itself reports what runs on it. Nothing starts until every member has reported for the current configuration.
-//! - A fence proves only that a node's *daemon* can do no damage. A node also counts as fenced when it rejoins after a daemon
-//!   restart, and its services survive such a restart. The cluster then waits for the node's own report.
+//! - A fence proves only that a node's *daemon* can do no damage. A node also counts as fenced when it rejoins after a daemon restart,
+//!   although its services survive the restart. In that case, the cluster waits for the node to report what runs on it.
 //! - A slow agent delays only its constraint group, which consists of the agent's service and all services that constraints tie
 //!   to it.
 //! - An evicted node stops its services before it rejoins. A node without quorum stops them after a grace period.

@@ -70,7 +70,7 @@ impl LocalStop {
                 _ => NoQuorum::Stop,
             };
             rm.hosts.iter_mut().for_each(|host| host.maintenance &= reason != LocalStopReason::Evicted);
-            // There is no cluster to fence this node, and no other policy may block a stop.
+            // Override `on-fail`: no cluster is available to fence this node, and no other `on-fail` policy may block a stop.
             rm.resources
                 .iter_mut()
                 .flat_map(|resource| &mut resource.ops)

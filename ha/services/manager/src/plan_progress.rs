@@ -14,7 +14,7 @@ pub(crate) struct PlanProgress {
 }
 
 impl PlanProgress {
-    /// Prepares a plan for execution. Steps that are not `allowed` never start, nor do those that depend on them. Probe and fence
+    /// Prepares a plan for execution. A step never starts if it is not `allowed`, or if it depends on such a step. Probe and fence
     /// steps never start here either, because their completion leads to a new plan.
     pub fn new(plan: &Plan, allowed: impl Fn(Operation, &Instance) -> bool) -> PlanProgress {
         let mut progress = PlanProgress::default();

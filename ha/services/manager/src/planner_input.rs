@@ -28,7 +28,7 @@ pub enum NodeCondition {
     PoweredOff,
 }
 
-/// Each node's [`NodeCondition`], and the time since which it has applied.
+/// Each node's [`NodeCondition`], and the time at which the node entered that condition.
 #[derive(Default)]
 pub(crate) struct NodeConditions(BTreeMap<NodeId, (NodeCondition, Mono)>);
 
@@ -49,7 +49,7 @@ impl NodeConditions {
         matches!(self.0.get(&node), Some((NodeCondition::PoweredOff, _)))
     }
 
-    /// Returns the deadline for waiting for cluster members that do not have the state yet.
+    /// Returns the time until which to wait for cluster members that have not received the replicated state yet.
     pub fn join_deadline(&self, replicated: &ReplicatedState, now: Mono) -> Option<Mono> {
         let is_new = |node| !replicated.member(node).is_some_and(|member| member.has_state);
         let new = self
@@ -148,7 +148,7 @@ impl<'a> PlannerInput<'a> {
 
     fn add_instance_faults(&mut self, replicated: &ReplicatedState, catalog: &Catalog) {
         for (instance, run) in &mut self.state.running {
-            // A failed probe is no reason to restart a resource that runs well elsewhere.
+            // A failed probe on one node must not restart a resource that is healthy on another node.
             let is_suspect =
                 |run: &RunningInstance| run.flaw == Some(StopReason::LeftOver) || run.failed.is_some();
             if is_suspect(run) {
@@ -197,7 +197,7 @@ pub(crate) struct PlanSnapshot {
     /// The constraint groups that have operations in flight. Their part of the plan is speculative, and is not started. `None`
     /// stands for all groups.
     pub busy: BTreeSet<Option<usize>>,
-    /// The busy groups, and those that have planned steps.
+    /// The busy constraint groups, and the groups that have planned steps.
     pub unsettled_groups: BTreeSet<Option<usize>>,
     pub vacant: Vec<NodeId>,
     pub nodes: BTreeMap<NodeId, NodePresence>,
@@ -243,7 +243,7 @@ impl PlanSnapshot {
         }
     }
 
-    /// Whether nothing is left to do for a constraint group or, with `None`, for any.
+    /// Whether nothing is left to do for a constraint group. `None` checks all groups.
     pub fn is_settled(&self, constraint_group: Option<usize>) -> bool {
         match constraint_group {
             Some(_) => {
@@ -253,7 +253,7 @@ impl PlanSnapshot {
         }
     }
 
-    /// Whether a step of this constraint group or, with `None`, of any group is ready to start.
+    /// Whether a step of this constraint group is ready to start. `None` checks all groups.
     pub fn has_ready_step(&self, catalog: &Catalog, constraint_group: Option<usize>) -> bool {
         let mut progress = PlanProgress::new(&self.plan, |_, _| true);
         std::iter::from_fn(|| progress.next()).any(|(_, one)| {

@@ -1,5 +1,5 @@
-//! The replicated state that all managers share. Only group events change it. It does not depend on the configuration, because
-//! nodes receive that at different times.
+//! The replicated state that all managers share. Only group events change it. It does not depend on the configuration, because nodes
+//! receive a new configuration at different times.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -65,7 +65,7 @@ pub(crate) struct Member {
     /// Whether the member has reported its running resources for any version.
     pub has_reported: bool,
     pub is_leaving: bool,
-    /// Whether an administrator is about to make the member leave, together with all others.
+    /// Whether an administrator has halted the member's services, in preparation for all members leaving.
     pub is_halted: bool,
 }
 
@@ -74,8 +74,8 @@ pub(crate) enum Absence {
     /// The node has not been fenced yet.
     #[serde(rename = "Lost")]
     AwaitingFence,
-    /// The node's daemon is fenced. If it counts as fenced only because a new daemon has started, the node's services are still
-    /// running.
+    /// The node's daemon is fenced. The node's services are still running if the daemon counts as fenced only because a new daemon has
+    /// started.
     Fenced,
     /// The node left with its services running. `are_services_known` is false if the list of those services has been lost.
     Detached {
@@ -97,7 +97,7 @@ pub(crate) struct LastTransition {
     pub at_ms: u64,
     /// The time of the last start.
     pub started_ms: u64,
-    /// The node on which the resource ran before, and how it ended there.
+    /// The node on which the resource ran before, and why it stopped running there.
     pub before: Option<(NodeId, StopCause)>,
 }
 
@@ -216,8 +216,8 @@ impl ReplicatedState {
         }
     }
 
-    /// Increments the serial of the settings, and raises it to at least the current time. If two sets of nodes have changed the
-    /// same settings at different times, the later change therefore wins.
+    /// Increments the serial of the settings, and raises it to at least the current time. Using the time ensures that the later change
+    /// wins if two sets of nodes have changed the settings separately.
     fn bump_settings_serial(&mut self) {
         self.settings.serial = self.settings.serial.saturating_add(1).max(self.state.now_ms);
     }
@@ -244,7 +244,7 @@ impl ReplicatedState {
         if adds_entry && sizes.iter().any(|&size| size >= ENTRIES_MAX) {
             return false;
         }
-        // A joining node does not apply these messages, so their timestamps must not count either.
+        // A joining node does not apply `NoState` and `StateChunk`, so their timestamps must not advance the replicated clock either.
         if !matches!(message, ManagerMessage::NoState { .. } | ManagerMessage::StateChunk { .. }) {
             self.state.now_ms = self.state.now_ms.max(at_ms);
         }

@@ -24,11 +24,11 @@ use crate::state_transfer::{StateTransfer, state_chunks};
 use crate::wire::{self, AdminChange, InstanceKey, ManagerMessage};
 use crate::worker::{PendingOrder, Worker, WorkerContext};
 
-/// How long a daemon that has found services running waits for its cluster before `no-quorum-policy` applies.
+/// How long a new daemon that finds services running waits for its cluster before it applies `no-quorum-policy`.
 const START_GRACE: Duration = Duration::from_secs(60);
-/// The timeout after which a leaving node that sees no progress stops its services on its own.
+/// How long a leaving node waits without progress before it stops its services without the coordinator.
 const LEAVE_STALL_TIMEOUT: Duration = Duration::from_secs(20);
-/// A leaving node also stops its services on its own after this long without quorum.
+/// How long a leaving node waits without quorum before it stops its services without the coordinator.
 const LEAVE_GRACE: Duration = Duration::from_secs(1);
 
 /// The current time and lease state.
@@ -82,7 +82,7 @@ pub struct Manager {
     catalog: Catalog,
     persisted_settings: AdminSettings,
     join_state: JoinState,
-    /// The nodes that were lost before this node first had the shared state. `None` once it has had the state.
+    /// The nodes that failed before this node first received the replicated state. `None` once this node has received it.
     lost_before_join: Option<BTreeSet<NodeId>>,
     shutdown_state: ShutdownState,
     /// `None` while the node is active, or else the end of the grace period.
@@ -95,7 +95,8 @@ pub struct Manager {
     local_stop_state: LocalStop,
     /// The configuration version and cleanup count for which this node has reported that probing is complete.
     probed: Option<(u64, u64)>,
-    /// The requests that a caller waits for, each with its service and whether the group has delivered it.
+    /// The requests that callers are waiting for. Each entry holds the affected service, and whether the group has delivered the
+    /// request.
     pending_requests: BTreeMap<Ticket, (Option<String>, bool)>,
     last_request_ticket: u64,
     service_log: service_log::ServiceLog,
@@ -180,8 +181,8 @@ impl Manager {
         }
     }
 
-    /// Begins the daemon's shutdown. [`ManagerAction::LeaveGroup`] follows once its services have stopped or, with `detach`, once no agent is
-    /// changing anything.
+    /// Begins the daemon's shutdown. [`ManagerAction::LeaveGroup`] follows once this node's services have stopped. With `detach`, it
+    /// follows as soon as no agent is changing a resource.
     pub fn begin_shutdown(&mut self, now: TimeAndLease, detach: bool) {
         if self.shutdown_state == ShutdownState::Serving {
             self.shutdown_state =
@@ -190,7 +191,7 @@ impl Manager {
         }
     }
 
-    /// Leaves immediately, even if resources are still running. The other nodes do not take those over.
+    /// Leaves immediately, even if resources are still running. The other nodes do not take over those resources.
     pub fn abandon(&mut self) {
         if self.shutdown_state != ShutdownState::Left {
             self.shutdown_state = ShutdownState::Abandoning;
@@ -346,8 +347,8 @@ impl Manager {
         }
     }
 
-    /// Schedules new probes after `change`. It probes only the resources that an administrator may have touched, because all
-    /// services wait for a probe.
+    /// Schedules new probes after `change`. Only the resources that an administrator may have touched are probed, because every probe
+    /// delays all services.
     fn request_reprobe(&mut self, change: &AdminChange) {
         let catalog = &self.catalog;
         match change {
@@ -369,8 +370,8 @@ impl Manager {
         // Messages that were queued before the node had the state are obsolete.
         self.outbox.messages.retain(|message| matches!(message, ManagerMessage::NoState { .. }));
         self.outbox.broadcast(ManagerMessage::Hello(self.persisted_settings.clone()));
-        // The state was lost with the failed nodes. Any other absent node may have detached with its services running, and a node
-        // that left voluntarily is never fenced.
+        // The replicated state was lost with the failed nodes. Any other absent node may have detached with its services running. Such
+        // a node left voluntarily, so it is never fenced.
         if let Some(lost) = self.lost_before_join.take().filter(|lost| is_new_group && !lost.is_empty()) {
             let others = self.catalog.rm.hosts.iter().map(|host| host.id).filter(|id| !lost.contains(id));
             self.outbox.broadcast(ManagerMessage::MaybeDetached(others.collect()));
@@ -559,7 +560,7 @@ impl Manager {
         if let JoinState::Joined(replicated) = &self.join_state
             && (detaches || !replicated.settings.detached.is_empty())
         {
-            // Wait for a node that has just joined, because it may become the only one that knows about detached nodes.
+            // Wait until a newly joined node has the state, because it may become the only node that knows about detached nodes.
             if let Some(until) = self.node_conditions.join_deadline(replicated, now.mono).filter(|_| {
                 !matches!(self.shutdown_state, ShutdownState::ShuttingDown | ShutdownState::Abandoning)
             }) {
@@ -570,7 +571,8 @@ impl Manager {
         if let JoinState::Joined(replicated) = &self.join_state
             && detaches
         {
-            // This node will not learn which others detach after it, and it may be the first to return.
+            // Record every member with running resources as detached. This node will not learn which of them detach later, and it may
+            // be the first to return.
             let nodes = replicated.members.iter().map(|member| member.node);
             self.persisted_settings
                 .detached

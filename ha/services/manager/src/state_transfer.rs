@@ -1,5 +1,5 @@
-//! State transfer to a node that joins the group. The coordinator sends the state as of the last membership change, and the
-//! joining node replays all events since then. If no member has any state, all start with the same empty state.
+//! State transfer to a node that joins the group. The coordinator sends the state as of the last membership change, and the joining
+//! node replays all events since then. If no member has a state, all members start with the same empty state.
 
 use std::collections::BTreeSet;
 

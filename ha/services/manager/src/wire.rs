@@ -92,8 +92,8 @@ pub(crate) enum AdminChange {
     Halt(bool),
 }
 
-/// A message between managers. `sequence` identifies the group's membership, and `generation` is the state generation that the coordinator
-/// planned from.
+/// A message between managers. `sequence` identifies a membership change of the group. `generation` is the generation of the state
+/// from which the coordinator computed its plan.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum ManagerMessage {
     /// The sender has no state.
@@ -185,7 +185,7 @@ pub(crate) enum ManagerMessage {
     Departed {
         runs_nothing: bool,
     },
-    /// The state was lost with the last node that had it, so these nodes may have detached.
+    /// These nodes may have detached. That is no longer known, because the state was lost with the last node that had it.
     #[serde(rename = "Doubt")]
     MaybeDetached(Vec<NodeId>),
 }

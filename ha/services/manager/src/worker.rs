@@ -1,4 +1,5 @@
-//! Manages the resources on this node: executes orders, probes and monitors. Each instance runs at most one agent at a time.
+//! Manages the resources on this node: executes orders, and runs probes and monitors. At most one agent runs for each instance at a
+//! time.
 
 mod results;
 
@@ -17,8 +18,8 @@ use crate::wire::{AgentFailure, InstanceKey, ManagerMessage, ProbeResult};
 
 /// The maximum number of concurrent agents that change a resource's state.
 const CONCURRENT_CHANGES_MAX: usize = 64;
-/// The maximum number of concurrent probes and monitors. The limit is separate, so that hung ones cannot keep a service from
-/// starting.
+/// The maximum number of concurrent probes and monitors. They have their own limit, so that hung probes and monitors cannot keep a
+/// service from starting.
 const CONCURRENT_MONITORS_MAX: usize = 32;
 /// The delay before checking again whether the node holds a valid lease.
 const LEASE_POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -36,7 +37,7 @@ struct InstanceSlot {
     next_monitor_at: Mono,
     /// When the current series of monitor timeouts began, and the number of timeouts in it.
     monitor_timeouts: Option<(Mono, u32)>,
-    /// The failure that was last reported to the other nodes, until the instance recovers.
+    /// The failure that was last reported to the other nodes. It is cleared when the instance recovers.
     agent_failure: Option<AgentFailure>,
 }
 
@@ -272,7 +273,8 @@ impl Worker {
         };
         let mut available: Vec<_> =
             self.slots.iter().filter(|(_, slot)| slot.run.is_none() && has_work(slot)).collect();
-        // Probes come first because everything waits for them. Monitors that are always due must not starve the others.
+        // Run probes first, because everything waits for them. Then run monitors in order of their due times, so that a monitor that
+        // is always due cannot starve the others.
         available.sort_by_key(|(_, slot)| (slot.probed_config.is_some(), slot.next_monitor_at));
         let available: Vec<InstanceKey> = available.into_iter().map(|(key, _)| key.clone()).collect();
         let mut calls = Vec::new();
@@ -412,8 +414,8 @@ impl Worker {
             .filter(|slot| slot.entry.as_ref().is_some_and(|entry| entry.spec.shared == spec.shared))
     }
 
-    /// Assigns shared resources after probing. A probe finds such a resource once for each service, but it belongs only to the
-    /// services that are running.
+    /// Assigns shared resources to services after probing. Probes find a shared resource once for each service that uses it, but it
+    /// belongs only to the services that are running.
     pub fn assign_shared_resources(&mut self, outbox: &mut ManagerOutbox) {
         let has_root =
             |entry: &LedgerEntry| self.is_up(&InstanceKey { resource: entry.spec.root.clone(), number: 0 });

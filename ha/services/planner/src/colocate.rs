@@ -1,4 +1,4 @@
-//! Brings together the services that one service must be colocated with.
+//! Places two or more services on the same node if another service must be colocated with all of them.
 //!
 //! In a colocation, the *dependent* service follows the *primary* one, which is placed first. Two primaries of the same dependent
 //! can therefore choose different nodes, which leaves the dependent *stranded* without a node. This pass repeats the placement
@@ -23,7 +23,8 @@ pub(crate) struct ColocationPin {
     pub node: usize,
 }
 
-/// Returns the result of `place` with the pins that start stranded services. Calls `place` at most twice per node, plus once.
+/// Returns the result of `place`, called with the pins that allow stranded services to start. Calls `place` once without pins, and
+/// then at most twice per node.
 pub(crate) fn place_with_pins(
     facts: &PlacementFacts,
     now: &Placement,
@@ -82,7 +83,8 @@ fn is_stranded(facts: &PlacementFacts, next: &Placement, service: &Service) -> b
         && colocations(facts, service).all(|c| nodes(&next[c.with], c.with_role, |_| true) != 0)
 }
 
-/// Returns the nodes that the service and its primaries all accept: its current one first, then by their combined scores.
+/// Returns the nodes that the service and all of its primaries accept. The service's current node comes first, and the rest are sorted
+/// by combined score.
 fn candidates(facts: &PlacementFacts, now: &Placement, service: &Service) -> Vec<usize> {
     let (hosts, exclusions, mut parts) = (facts.rm.hosts.len(), NodeExclusions::empty(facts.rm), Vec::new());
     let involved = colocations(facts, service).flat_map(|c| [c.resource, c.with]);

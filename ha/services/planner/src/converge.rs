@@ -11,7 +11,7 @@ use crate::ordering::{NodeExclusions, enforce_ordering};
 use crate::placement::{Placement, has_same_instances};
 use crate::placement_pass::{PlacementTrace, place};
 
-/// The maximum number of placements that are tried, after which the last one is used. Two or three are usual.
+/// The maximum number of placements that are tried. If none is stable, the last is used. Two or three tries are usually enough.
 const ROUNDS_MAX: usize = 32;
 
 pub(crate) struct PlacementDecision {
@@ -20,7 +20,8 @@ pub(crate) struct PlacementDecision {
     /// The desired placement.
     pub next: Placement,
     pub trace: PlacementTrace,
-    /// Whether the trace comes from a round that assumed an earlier placement to be reached.
+    /// Whether the trace comes from a round after the first. Such a round assumes that the previous round's placement has been
+    /// reached.
     pub is_from_later_round: bool,
 }
 
@@ -55,8 +56,8 @@ fn round(
     place_with_pins(facts, now, |pins| place_until_stable(facts, now, pins, traced_service))
 }
 
-/// Alternates between placing the services and applying the order constraints, until nothing changes. This terminates, because
-/// each pass except the last either excludes a resource from a node or lifts an order's exclusion, which happens only once per
+/// Alternates between placing the services and applying the order constraints, until nothing changes. The loop terminates because each
+/// pass except the last either excludes a resource from a node or lifts an order's exclusion. An exclusion is lifted at most once per
 /// order.
 fn place_until_stable(
     facts: &PlacementFacts,

@@ -38,9 +38,9 @@ pub(crate) struct ConstraintIndex {
     pub locations: Vec<Vec<usize>>,
     /// The colocations of each dependent resource.
     pub colocations: Vec<Vec<usize>>,
-    /// The colocations of each primary service, highest-priority dependent first.
+    /// For each service, the colocations in which it is the primary. The dependent with the highest priority comes first.
     pub dependents: Vec<Vec<usize>>,
-    /// The orders, by the first resource of their `then` side.
+    /// The order constraints, indexed by the first resource of their `then` side.
     pub orders: Vec<Vec<usize>>,
 }
 
@@ -55,7 +55,7 @@ impl ConstraintIndex {
         let mut dependents =
             by(rm.services.len(), &mut rm.colocations.iter().map(|c| rm.resources[c.with].service));
         for list in &mut dependents {
-            // Mandatory colocations come first, so that preferences cannot get in their way.
+            // Mandatory colocations come first, so that optional colocations cannot prevent them from being satisfied.
             list.sort_by_key(|&index| {
                 let c = &rm.colocations[index];
                 (c.score != Score::ALWAYS, std::cmp::Reverse(rm.service_of(c.resource).priority))

@@ -15,9 +15,10 @@ pub(crate) struct FailureEffects {
     pub bans: Vec<(usize, NodeMask, PlacementReason)>,
     /// The nodes that a failure put in standby, each with the resource that failed there.
     pub standby: Vec<(usize, usize)>,
-    /// By service and node: the time of the failure that makes the service prefer any other node.
+    /// For each service and node, the time of the failure after which the service prefers any other node.
     pub avoided_since: BTreeMap<(usize, usize), u64>,
-    /// The (independent subtree, node) pairs whose last failure exceeded the limit and so counts for the whole service.
+    /// The (independent subtree, node) pairs whose last failure exceeded the subtree's limit. Such a failure counts as a failure of
+    /// the whole service.
     pub escalated: Vec<(usize, usize)>,
     pub recheck_ms: Option<u64>,
 }
@@ -50,7 +51,8 @@ pub(crate) fn evaluate_failures(
             failure_effects.apply_primitive_failures(rm, resource, node, failures, state.now_ms);
         }
     }
-    // Go in reverse order, because a subtree comes after the root to which it escalates failures.
+    // Iterate in reverse, so that each subtree escalates its failures before its root is evaluated. A subtree has a higher index than
+    // its root.
     while let Some(((resource, node), mut failures)) = scopes.pop_last() {
         failures.sort_by_key(|failure| failure.at_ms);
         let root = rm.service_of(resource).resources.start;

@@ -1,7 +1,7 @@
 //! Builds the graph of steps that leads from the current placement to the desired one.
 //!
-//! Upward steps (start, promote) wait for each other in the order of the configuration's events, and downward steps (demote,
-//! stop) in the reverse order. No downward step waits for an upward one, so the graph has no cycle.
+//! Upward steps (start, promote) wait for each other in the order of `Rm::events`. Downward steps (demote, stop) wait for each other
+//! in the reverse order. No downward step waits for an upward step, so the graph has no cycle.
 
 use std::cmp::Reverse;
 use std::ops::Range;
@@ -94,7 +94,7 @@ impl Graph<'_> {
     }
 
     /// Adds a step for an instance. If `fence` is set, fencing the node already stops the instance. The new step is then only a
-    /// barrier, which keeps the instance's position in all orders.
+    /// barrier, so that order constraints on the instance still apply.
     fn add_resource_step(
         &mut self,
         resource: usize,
@@ -204,7 +204,8 @@ impl Graph<'_> {
         }
     }
 
-    /// Chains one instance's steps after `before` in the order of `sequence`, and returns the last ones.
+    /// Chains one instance's steps in the order of `sequence`, starting after the steps in `before`. Returns the steps at the end of
+    /// the chain.
     fn chain_steps(
         &mut self,
         sequence: &Sequence,

@@ -133,8 +133,8 @@ pub(crate) fn enforce_ordering(
     is_feasible
 }
 
-/// Records whether `instance` already has `role` and keeps it. `needs` is the resource that it depends on, with that resource's
-/// instances.
+/// Records whether `instance` already has `role` and keeps it. `needs` holds the resource that `instance` depends on, and that
+/// resource's instances.
 fn mark_retained(
     instance: &mut PlacedInstance,
     role: Role,

@@ -1,9 +1,9 @@
 //! One placement pass over all services. Each service gets the best nodes that it is allowed to use. It is placed after the
 //! services that it follows or avoids.
 //!
-//! Mandatory rules (`INFINITY`, `-INFINITY`, `exclusive`) exclude nodes. Preferences are added one by one, and any that would
-//! exclude every node is skipped. They come from a group's later members, from finite colocations, and from the services that
-//! follow or avoid this one.
+//! Mandatory rules (`INFINITY`, `-INFINITY`, `exclusive`) exclude nodes. Preferences are added one at a time, and a preference is
+//! skipped if it would exclude every node. Preferences come from a group's later members, from colocations with finite scores, and
+//! from the services that follow or avoid the service being placed.
 
 use std::cmp::Reverse;
 
@@ -48,7 +48,7 @@ struct PlacementPass<'a> {
     unplaced_running: [[usize; 2]; NODES_MAX],
     /// For each node, the number of non-clone services that have been placed there, in the same format.
     placed: [[usize; 2]; NODES_MAX],
-    /// For each service, the last search for dependents that visited it.
+    /// For each service, the number of the last search for dependents that visited the service. `searches` counts those searches.
     last_visit: Vec<usize>,
     searches: usize,
     traced_service: Option<usize>,
@@ -134,7 +134,8 @@ impl PlacementPass<'_> {
         sum
     }
 
-    /// Returns the nodes that a non-clone service occupies in `placement`, each with 1 if the service is exclusive and otherwise 0.
+    /// Returns the nodes that a non-clone service occupies in `placement`. Each node is paired with 1 if the service is exclusive, or
+    /// 0 if it is not.
     fn occupied_nodes(
         &self,
         service: &Service,
@@ -148,8 +149,8 @@ impl PlacementPass<'_> {
         (0..NODES_MAX).filter(move |&node| has(on, node)).map(move |node| (node, kind))
     }
 
-    /// Returns the placement order: by priority, then exclusive services, then by the score on the current node. Each service
-    /// comes after those that it follows or avoids.
+    /// Returns the order in which services are placed. They are sorted by priority, then with exclusive services first, then by their
+    /// score on their current node. Each service comes after the services that it follows or avoids.
     fn placement_order(&self) -> Vec<usize> {
         let rm = self.rm;
         let mut waiting: Vec<(usize, bool)> =
@@ -217,7 +218,8 @@ impl PlacementPass<'_> {
         parts
     }
 
-    /// Returns the nodes that `exclusive` rules out. A service is never displaced by one that is not already on its node.
+    /// Returns the nodes that `exclusive` rules out. A running service can only be displaced by another service that already runs on
+    /// the same node.
     fn exclusive_ban(&mut self, service: &Service) -> Option<ScorePart> {
         let mut current_nodes = 0;
         for (node, kind) in self.occupied_nodes(service, self.now) {
@@ -256,8 +258,8 @@ impl PlacementPass<'_> {
         }
     }
 
-    /// Adds the preferences of the services that follow or avoid the service of `leader`, and transitively those of their
-    /// dependents.
+    /// Adds the preferences of the dependents of `leader`'s service, which are the services that follow or avoid it. The preferences
+    /// of their own dependents are added recursively.
     fn add_dependent_preferences(&mut self, sum: &mut Scores, leader: usize, role: Role) {
         let (rm, dependents) = (self.rm, &self.facts.constraints.dependents);
         let service = rm.resources[leader].service;

@@ -50,9 +50,9 @@ pub(crate) enum PlacementReason {
     NoFailback(usize),
     Stickiness,
     Colocation(usize),
-    /// The preference of this colocation's dependent.
+    /// A preference of the dependent service in this colocation.
     Dependent(usize),
-    /// This colocation's dependent must not be touched, and must not share a node with this resource.
+    /// The dependent in this colocation must be left unchanged, and must not share a node with this resource.
     Avoided(usize),
     /// The `first` side of this order does not run.
     Order(usize),

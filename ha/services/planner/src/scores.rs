@@ -12,7 +12,7 @@ use crate::reasons::PlacementReason;
 const DOMAIN_MEMBER_SCORE: i64 = 1000;
 /// The score for each step of priority from 100 to 1.
 const PRIORITY_STEP_SCORE: i64 = 10;
-/// The score for staying under `nofailback`, which equals the largest difference between priorities.
+/// The score that `nofailback` adds to the current node. It equals the largest score difference between two priorities.
 const NO_FAILBACK_SCORE: i64 = 100 * PRIORITY_STEP_SCORE;
 
 /// A score for each node.
@@ -63,8 +63,8 @@ impl Scores {
         is_possible
     }
 
-    /// Scales these preferences for a service that is followed or avoided with `weight`. If a dependent avoids both a node and a
-    /// service, that does not make the service prefer the node.
+    /// Scales a dependent's preferences by `weight`, for the primary service that the dependent follows or avoids. If the dependent
+    /// avoids both a node and the primary, the primary does not gain a preference for that node.
     pub fn weighted(&self, weight: Score) -> Scores {
         Scores(self.0.map(|score| {
             if weight < Score::ZERO && score < Score::ZERO { Score::ZERO } else { score.weighted(weight) }
@@ -181,7 +181,8 @@ fn add_move_score_parts(facts: &PlacementFacts, resource: usize, role: Role, par
     let is_promotable = service.clone.is_some_and(|clone| clone.promoted_max.is_some());
     let applies = resource == service.resources.start && is_promotable == (role == Role::Promoted);
     let Some(target) = facts.state.moves.get(&service.name).filter(|_| applies) else { return };
-    // If the service has failed on the destination, moving straight back is better than going through a third node.
+    // If the service has failed on the destination, ignore the move. Returning directly to the original node is better than going
+    // through a third node.
     let destination = facts.rm.hosts.iter().position(|host| target.to == Some(host.id));
     let mut bans = facts.bans[service.resources.clone()].iter().flatten();
     let has_failed = |reason| {

@@ -38,13 +38,13 @@ pub struct PlannerState {
     pub moves: BTreeMap<String, MoveTarget>,
     /// Whether services are locked, so that nothing starts on a node on which it is not already running.
     pub locked: bool,
-    /// Whether to skip moves that only balance the load, which Pacemaker would make. Such a move is an outage, and each
-    /// interrupted plan would pick different services for it.
+    /// Whether to skip moves that only balance the load. Pacemaker makes such moves, but each causes an outage, and every plan that
+    /// follows an interrupted plan would move different services.
     #[serde(rename = "stays_put")]
     pub skip_rebalancing: bool,
 }
 
-/// Where an administrator wants a service, or the promoted role of a promotable clone.
+/// The node on which an administrator wants a service to run. For a promotable clone, this applies to the promoted role.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MoveTarget {
     /// The node to move to, if possible.
@@ -85,8 +85,8 @@ pub struct RunningInstance {
     pub role: Role,
     /// The operation that failed, and the instance's role at the time.
     pub failed: Option<(Operation, Role)>,
-    /// The instance's position in the start order, which is higher than that of every instance that was already running.
-    /// Resources that are removed from the configuration are stopped in reverse start order.
+    /// The instance's position in the start order. It is higher than the serial of every instance that was already running at its
+    /// start. Resources that are removed from the configuration are stopped in reverse start order.
     pub serial: u64,
     /// Why the instance cannot stay as it is, although nothing has failed.
     pub flaw: Option<StopReason>,
@@ -124,8 +124,8 @@ pub struct Failure {
     pub severity: Severity,
     /// The time of the failure.
     pub at_ms: u64,
-    /// Whether the node has rejoined since the failure. If so, the failure no longer counts against the node, but a service that
-    /// the failure disabled stays disabled.
+    /// Whether the node has rejoined since the failure. If so, the failure no longer counts against the node. However, if the failure
+    /// disabled a service, that service stays disabled.
     pub forgiven: bool,
 }
 

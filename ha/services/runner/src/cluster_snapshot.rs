@@ -19,7 +19,7 @@ pub(crate) struct ClusterSnapshot {
     pub me: NodeId,
     /// `config_version`.
     pub version: u64,
-    /// The text of cluster.conf, if its version differs from the known one.
+    /// The text of cluster.conf, or `None` if the caller already has this version.
     pub text: Option<String>,
     pub is_quorate: bool,
     pub node_conditions: BTreeMap<NodeId, NodeCondition>,
@@ -64,7 +64,8 @@ impl ClusterSnapshot {
     }
 }
 
-/// Returns the agents that determine whether a fence has powered off its victim, or `None` if the victim may still be running.
+/// Returns the fence agents that must all be power switches for the victim to count as powered off. Returns `None` if the victim may
+/// still be running regardless of the agents.
 fn power_fence_agents(conf: &ClusterConf, record: &FenceRecord) -> Option<Vec<String>> {
     match record.proof {
         FenceProof::Acknowledged if record.success => Some(Vec::new()),

@@ -1,6 +1,7 @@
 //! Applies the health verdict to the outcomes of the built-in storage agents.
 //!
-//! A device that has *failed* returns errors, so its resource can be stopped and started again: the monitor fails immediately.
+//! A device that has *failed* returns errors, so its resource can still be stopped and started again. The monitor therefore fails
+//! immediately.
 //!
 //! A device that has *stalled* also blocks the stop, and a failed stop fences the node. Fencing helps only if another node can
 //! take the service over. The monitor therefore fails only if such a node exists, and only after multipath or the replicator has

@@ -43,7 +43,7 @@ const FAILED_STOP_GRACE: Duration = Duration::from_secs(30);
 /// Returns the cluster engine while this node is in a cluster.
 pub type EngineSource = Box<dyn Fn() -> Option<Arc<Engine>> + Send + Sync>;
 
-/// The built-in agents' validation of a change from one cluster.conf to another.
+/// A function with which the built-in agents validate a change from one cluster.conf to another.
 pub type ConfChangeCheck = fn(&str, &str) -> Result<(), Box<dyn std::error::Error + Send + Sync>>;
 
 /// The cell in which a daemon keeps its runner.

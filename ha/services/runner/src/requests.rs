@@ -18,7 +18,7 @@ use crate::cluster_snapshot::{CLUSTER_QUERY_TIMEOUT, ClusterSnapshot};
 use crate::session::{RunnerSessionShared, RunnerSessionState};
 use crate::{Runner, lock, unix_ms};
 
-/// The minimum interval between a waiting caller's checks, each of which may compute a plan.
+/// The minimum interval between two checks by a waiting caller. Each check may compute a plan.
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(10);
 /// The interval between progress reports.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
@@ -117,8 +117,8 @@ impl Runner {
         self.running_session().map(|shared| shared.inner().manager.status(shared.now()))
     }
 
-    /// Validates a proposed cluster.conf. An error in `rm` would stop the management of all services, so such a file cannot
-    /// replace one that has services. If there are none, the error is only returned as a warning.
+    /// Validates a proposed cluster.conf. If services are currently configured, a file with an error in `rm` is rejected, because the
+    /// error would stop the management of all services. Otherwise, the error is returned as a warning.
     pub fn check(&self, text: &str) -> Result<Option<String>, ConfRejection> {
         (self.check)(&self.configuration().unwrap_or_default(), text).map_err(ConfRejection::Agent)?;
         let catalog = Catalog::read(text).ok();

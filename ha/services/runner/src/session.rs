@@ -36,7 +36,7 @@ const UNSENT_MESSAGES_MAX: usize = 64 * 1024;
 const SEND_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 /// The timeout for sending the last messages and persisting the last settings.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
-/// The interval between checks for new notices, and the interval at which old ones are logged again.
+/// The interval between checks for new notices, and the interval at which notices that still apply are logged again.
 const NOTICE_INTERVALS: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(600));
 
 /// Why a session did not start.
@@ -335,8 +335,8 @@ impl<'a> Session<'a> {
                 continue;
             }
             let mut actions = inner.manager.poll(shared.now());
-            // Queue the settings under the same lock, so that a caller that waits for a request sees that they have not been
-            // persisted yet.
+            // Queue the settings while still holding the lock. A caller that is waiting for its request then sees that the settings
+            // have not been persisted yet.
             for action in actions.extract_if(.., |action| matches!(action, ManagerAction::PersistSettings(_)))
             {
                 inner.pending_persist.0 =
@@ -353,7 +353,8 @@ impl<'a> Session<'a> {
 
     fn refresh_snapshot(&mut self, version: u64) {
         let Some(mut snapshot) = ClusterSnapshot::of(&self.engine, version) else {
-            // Do not plan from outdated information. Either the node learns that it has left, or it is queried again.
+            // Do not plan from outdated information. Retry the query until it succeeds or this node learns that it has left the
+            // cluster.
             if self.engine.is_running() {
                 self.shared.inner().needs_state_refresh = true;
                 std::thread::sleep(POLL_INTERVAL / 4);

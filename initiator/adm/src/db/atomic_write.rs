@@ -8,13 +8,13 @@ use std::path::{Path, PathBuf};
 
 /// The prefix of temporary file names, which is followed by a number. open-iscsi ignores such names in these directories.
 const TEMP_FILE_PREFIX: &str = ".plinth-new";
-/// The maximum number of files and directories that are synced individually. Each takes milliseconds, so beyond this it is faster
-/// to sync the whole file system.
+/// The maximum number of files and directories that are synced individually. Each sync takes milliseconds, so with more files it is
+/// faster to sync the whole file system.
 const INDIVIDUAL_SYNCS_MAX: usize = 16;
 
-/// Files that are staged to be renamed into place together. Until then they are in the directory `staging`, in which open-iscsi
-/// does not mistake them for records. After any failure, each file is either the old or the new version. Use this only under the
-/// database lock, because temporary names are reused.
+/// A set of files that are renamed into place together. Until then, they are in the directory `staging`, where open-iscsi does not
+/// mistake them for records. After any failure, each file is either the old or the new version. Use this only under the database lock,
+/// because temporary names are reused.
 #[derive(Debug)]
 pub struct StagedFiles {
     staging: PathBuf,

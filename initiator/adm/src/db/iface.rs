@@ -56,7 +56,7 @@ impl Database {
     }
 }
 
-/// Returns a built-in interface. Except for [`DEFAULT`], its transport has the same name.
+/// Returns a built-in interface. Its transport has the same name as the interface, unless the interface is [`DEFAULT`].
 fn built_in(name: &str) -> IfaceRecord {
     let mut iface = IfaceRecord::default_iface();
     if name != DEFAULT {

@@ -20,7 +20,7 @@ use super::atomic_write::StagedFiles;
 const LOCK_DIR: &str = "/run/lock/iscsi";
 /// The timeout for acquiring the lock, as in open-iscsi.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(30);
-/// The age at which a link is stale, because no command holds the lock this long.
+/// The age at which a link counts as stale. No command holds the lock for this long.
 const STALE_LINK_AGE: Duration = Duration::from_secs(10);
 const LOCK_RETRY_DELAY: Duration = Duration::from_millis(10);
 
@@ -124,7 +124,7 @@ impl Drop for DatabaseLock {
     }
 }
 
-/// Returns the link's age, using the ctime that creating a link updates.
+/// Returns the link's age. It is based on the ctime, because creating a hard link updates the ctime.
 fn link_age(link: &Path) -> Duration {
     let Ok(metadata) = std::fs::symlink_metadata(link) else { return Duration::ZERO };
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();

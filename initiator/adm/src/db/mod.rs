@@ -10,8 +10,8 @@
 //!   /etc/iscsi/ifaces/IFACE                                an interface record
 //! ```
 //!
-//! Changes require the [`DatabaseLock`], and are durable after [`Database::commit`]. A record is replaced atomically. A name that comes
-//! from the network either forms exactly one path component, or is rejected.
+//! Changes require the [`DatabaseLock`], and are durable after [`Database::commit`]. A record is replaced atomically. A name that
+//! comes from the network is rejected unless it forms exactly one path component.
 
 mod atomic_write;
 mod discovery;

@@ -176,8 +176,8 @@ impl Database {
         self.write_file(lock, &stored.path, &stored.node.write())
     }
 
-    /// Removes the portal's record without a portal group tag when a tagged record is written. `-o new` creates such a record
-    /// alongside a discovered one.
+    /// When a record with a portal group tag is written, removes the untagged record for the same portal. `-o new` creates an untagged
+    /// record alongside a discovered record.
     fn remove_untagged(&self, lock: &DatabaseLock, path: &Path, node: &NodeRecord) -> Result<(), DbError> {
         if node.tpgt == GROUP_UNKNOWN {
             return Ok(());
@@ -230,8 +230,8 @@ impl Database {
         Ok(())
     }
 
-    /// Returns the path of the link from a record's origin to its portal's directory, or `None` if that origin has no links. Like
-    /// open-iscsi, it also returns none for a record without a portal group tag.
+    /// Returns the path of the link that points from the directory of a record's origin to the directory of its portal. Returns `None`
+    /// if that origin has no links. As in open-iscsi, a record without a portal group tag has no link either.
     fn link_of(&self, node: &NodeRecord) -> Result<Option<PathBuf>, DbError> {
         let dir = match node.discovery_type {
             _ if node.tpgt == GROUP_UNKNOWN => return Ok(None),
@@ -330,8 +330,8 @@ fn record_from_path(path: &Path) -> Option<NodeRecord> {
     Some(node)
 }
 
-/// Drops each record without a portal group tag that has the same target, portal and interface as a tagged record. `-o new` after
-/// a discovery creates such a pair, which stands for one session.
+/// Drops each record without a portal group tag if a tagged record has the same target, portal and interface. Running `-o new` after a
+/// discovery creates such a pair of records, and both describe the same session.
 pub fn drop_untagged_duplicates(nodes: Vec<StoredNode>) -> Vec<NodeRecord> {
     let (tagged, untagged): (Vec<NodeRecord>, Vec<NodeRecord>) =
         nodes.into_iter().map(|s| s.node).partition(|n| n.tpgt != GROUP_UNKNOWN);

@@ -264,8 +264,8 @@ impl Iscsiadm<'_, '_> {
         Ok(())
     }
 
-    /// Returns the interfaces to use for a discovery: those named on the command line, or else all that have a record, or else
-    /// the default interface.
+    /// Returns the interfaces to use for a discovery. These are the interfaces named on the command line. If none is named, they are
+    /// all interfaces that have a record. If none has a record, the default interface is used.
     fn discovery_ifaces(&mut self) -> Result<Vec<IfaceRecord>, EarlyExit> {
         let named = self.options.ifaces.clone();
         let mut ifaces = Vec::new();

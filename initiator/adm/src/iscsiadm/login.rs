@@ -16,7 +16,7 @@ use crate::operations::{Login, LoginReply};
 use crate::session_params;
 use crate::startup::LoginParams;
 
-/// The wait for a no-wait login, which is just long enough for the request to reach the daemon.
+/// The reply timeout for a `--no_wait` login. It is just long enough for the request to reach the daemon.
 const NO_WAIT: Duration = Duration::from_millis(10);
 
 /// A session to create.

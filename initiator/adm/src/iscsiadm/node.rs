@@ -231,8 +231,8 @@ impl Iscsiadm<'_, '_> {
         result
     }
 
-    /// Warns about empty records, for operations in which their settings matter. A plain listing does not warn, because programs
-    /// treat any output on standard error as a failure.
+    /// Warns about empty records. Call this only for operations that use the records' settings. A plain listing does not warn, because
+    /// programs treat any output on standard error as a failure.
     pub(super) fn warn_empty_records(&mut self, nodes: &NodeRecords, filter: &RecordFilter) {
         for stored in nodes.readable.iter().filter(|s| s.empty && filter.matches_node(&s.node)) {
             let path = stored.path.display();

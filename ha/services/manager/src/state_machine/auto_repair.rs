@@ -21,11 +21,11 @@ const NO_TICKET: u64 = 0;
 pub(super) struct AutoRepair {
     /// The number of automatic cleanups of each resource.
     retries: BTreeMap<String, u8>,
-    /// Detached nodes whose release has been sent.
+    /// The detached nodes for which this node has already sent `AdminChange::Release`.
     released: BTreeSet<NodeId>,
 }
 
-/// Returns the services that a chain of mandatory orders puts after `service`.
+/// Returns the services that must start after `service` because of mandatory order constraints, directly or indirectly.
 fn dependents(rm: &Rm, service: usize) -> BTreeSet<usize> {
     let (mut found, mut pending) = (BTreeSet::new(), vec![service]);
     while let Some(first) = pending.pop() {
@@ -40,8 +40,8 @@ fn dependents(rm: &Rm, service: usize) -> BTreeSet<usize> {
 }
 
 impl Manager {
-    /// Retries the failed starts that depend on a newly promoted resource. A start often fails because the replica below it has
-    /// lost its data. Once that replica is promoted on this node again, the failure says nothing about the next start.
+    /// Retries the failed starts of resources that depend on a newly promoted resource. A start often fails because the underlying
+    /// replica has lost its data. Once that replica is promoted on this node again, the next start may succeed.
     pub(super) fn retry_dependents(&mut self, key: &InstanceKey, succeeded: Operation) {
         if succeeded == Operation::Start {
             self.auto_repair.retries.remove(&key.resource);

@@ -260,8 +260,8 @@ impl Manager {
         Ok(ExplainReply { explanation, failover_plans, budget })
     }
 
-    /// Estimates the duration of the steps for a service's constraint group from the last run of each resource's slowest
-    /// instance. Returns `None` if there are no steps.
+    /// Estimates how long the steps for a service's constraint group will take. Each step is assumed to take as long as the last
+    /// operation of the resource's slowest instance. Returns `None` if there are no steps.
     fn estimate_duration_ms(&self, replicated: &ReplicatedState, plan: &Plan, service: usize) -> Option<u64> {
         let step_ms = |step: usize| match &plan.steps[step].action {
             Action::Agent(_, one)

@@ -15,7 +15,7 @@ use crate::wire::{AgentFailure, InstanceKey, ManagerMessage};
 
 /// The minimum number of consecutive monitor timeouts that counts as a failure.
 const MONITOR_TIMEOUTS_MAX: u32 = 3;
-/// The minimum time for which monitors must have been timing out before that counts as a failure.
+/// How long monitors must keep timing out before the timeouts count as a failure.
 const MONITOR_GRACE: Duration = Duration::from_secs(60);
 /// Replaces `MONITOR_GRACE` on a host under CPU, memory or I/O pressure.
 const LOADED_MONITOR_GRACE: Duration = Duration::from_secs(300);
@@ -107,8 +107,8 @@ impl Worker {
     ) {
         let (result, digest) = (agent_failure(run, outcome, context.now), run.spec.digest);
         let (Some(order), Some(slot)) = (run.order, self.slots.get_mut(key)) else { return };
-        // If the agent refused to start the resource, a refused stop counts as a success. Otherwise, an invalid parameter would
-        // get one node after another fenced.
+        // If the agent refused to start the resource, a refused stop counts as a success. Otherwise, an invalid parameter would cause
+        // every node to be fenced in turn.
         let never_ran = slot
             .agent_failure
             .as_ref()
@@ -134,7 +134,7 @@ impl Worker {
             (Operation::Stop, _) => {
                 (slot.entry, slot.agent_failure) = (None, None);
                 if context.catalog.digest(&key.resource).is_some_and(|new| new != digest) {
-                    // The resource has not been probed here with its new parameters, and must not start elsewhere until it has.
+                    // The resource must not start on another node until it has been probed on this node with its new parameters.
                     slot.probed_config = None;
                     outbox.broadcast(ManagerMessage::Probing);
                 }

@@ -1,5 +1,5 @@
-//! A model of the cluster below the managers: totally ordered messages, power fencing, and nodes whose rejoin proves that their
-//! previous incarnation has ended.
+//! A model of the cluster layer that the managers run on. It provides totally ordered messages and power fencing. When a node rejoins,
+//! that proves that its previous incarnation has ended.
 
 use std::collections::{BTreeMap, BTreeSet};
 

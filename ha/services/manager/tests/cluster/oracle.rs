@@ -10,7 +10,7 @@ use crate::agents::{ActualResource, InstanceName};
 use crate::group::MemberState;
 use crate::world::{World, id, ms};
 
-/// How long an action can be queued behind a hung monitor, during which its prerequisites may be lost.
+/// How long an action can be queued behind a hung monitor. The action's prerequisites may be lost during that time.
 const QUEUE_DELAY_MAX: Duration = Duration::from_secs(130);
 
 /// Returns whether two adjacent resources are of a kind that starts and stops concurrently.
@@ -220,7 +220,7 @@ impl World {
         }
     }
 
-    /// Checks that a service that runs nowhere is unable to run. All services must be enabled and all failures cleaned up.
+    /// Checks that every service that can run is running. All services must be enabled, and all failures must be cleaned up.
     pub fn assert_runnable_services_run(&self) {
         let (rm, members) = (self.rm(), self.nodes_in_state(MemberState::In));
         let mut state = PlannerState::empty(rm);
@@ -234,7 +234,8 @@ impl World {
                     .insert(Instance { resource: resource.clone(), number: *number, node: id(node) }, run);
             }
         }
-        // Skip constrained services: one service's placement decides whether others can run, and administrators have moved some.
+        // Skip constrained services. One service's placement decides whether others can run, and administrators have moved some
+        // services.
         let is_unconstrained = |resource: &str| {
             let at = rm.resources.iter().position(|one| one.name == resource).unwrap();
             let service = rm.resources[at].service;

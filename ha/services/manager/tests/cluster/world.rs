@@ -90,7 +90,7 @@ pub struct World {
     pub group: Group,
     /// Whether faults are being injected: agents fail and hang, and fencing is slow.
     pub is_injecting_faults: bool,
-    /// Whether a cluster that forms powers off the missing nodes.
+    /// Whether a newly formed cluster powers off the nodes that are missing.
     pub startup_fencing: bool,
     /// Scripted agent results: the exit code and the duration, by resource and operation.
     pub script: BTreeMap<(String, &'static str), (plinth_ha_manager::agent::OcfCode, u64)>,

@@ -4,7 +4,7 @@ use ha_conf::draft::Draft;
 use ha_conf::rm::{self, ParsedRm, ResourceType};
 use ha_kit::services::cluster;
 
-/// Contains each element once on its own line, followed by the resources that constraints can refer to.
+/// Contains each element once, on its own line. At the end are the resources that constraints can refer to.
 const RM: &str = r#"<rm>
 <node name="n1"/>
 <op-defaults/>

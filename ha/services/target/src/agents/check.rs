@@ -14,7 +14,7 @@ pub struct InvalidResource {
     cause: ParameterError,
 }
 
-/// The start calls of all targets and LUNs, as far as the file determines them.
+/// Returns the start calls of all targets and LUNs in a cluster.conf. The calls contain only the values that come from the file.
 fn start_calls(text: &str) -> Vec<AgentCall> {
     let Ok(rm::ParsedRm { rm, .. }) = rm::read(text) else { return Vec::new() };
     let targets_and_luns =

@@ -1,5 +1,6 @@
-//! Tracks the connections of the cluster's targets. Each node publishes them for its open targets, so that the next owner can
-//! reset the stale connections ([`super::tickle`]). Nothing waits for these lists, because a late list only delays an initiator.
+//! Tracks the connections of the cluster's targets. Each node publishes a connection list for each of its open targets, so that the
+//! target's next owner can reset the stale connections ([`super::tickle`]). Nothing waits for these lists, because a late list only
+//! delays an initiator.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -70,7 +71,7 @@ struct DrainNotice {
 struct ConnectionLists {
     /// The last reported connections of each target.
     reported: BTreeMap<String, Vec<ConnectionAddresses>>,
-    /// The targets that are open on this node, each with the worker that tickles its stale connections, if it had any.
+    /// The targets that are open on this node. If a target had stale connections, its entry holds the worker that tickles them.
     open: BTreeMap<String, Option<Worker>>,
     /// The open targets whose connection list needs to be sent.
     changed: BTreeSet<String>,
@@ -164,8 +165,8 @@ fn drain_locally(host: &dyn TargetHost, connections: &[ConnectionAddresses]) -> 
     session_count
 }
 
-/// Starts a thread that asks sessions to log out, and returns its queue. The target may be busy, and must not delay the group's
-/// events.
+/// Starts a thread that asks sessions to log out, and returns its queue. A separate thread is needed because a busy target must not
+/// delay the group's events.
 fn start_drain_worker(host: Weak<dyn TargetHost>) -> SyncSender<Vec<ConnectionAddresses>> {
     let (sender, receiver) = sync_channel::<Vec<ConnectionAddresses>>(DRAINS_MAX);
     let work = move || {

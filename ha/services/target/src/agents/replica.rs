@@ -1,8 +1,9 @@
-//! The agent for a replicated resource's role: a promotable clone, or rgmanager's `drbd`, which is primary while it runs.
+//! The agent that manages a replicated resource's role. It runs either as a promotable clone or as rgmanager's `drbd` resource, which
+//! is primary whenever it is started.
 //!
-//! If the nodes lose their connection, the cluster decides which one continues, regardless of `fencing` in drbd.conf. A secondary
-//! that has missed writes therefore knows it, and is never promoted. The service manager also owns the role: the replicator does
-//! not become primary again on its own.
+//! If the nodes lose their connection, the cluster decides which node continues, regardless of `fencing` in drbd.conf. A secondary
+//! therefore knows when it has missed writes, and is then never promoted. Only the service manager changes the role: the replicator
+//! does not become primary again automatically.
 
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
@@ -201,8 +202,8 @@ impl ReplicaAgent<'_> {
         services::has_cluster_peer(&**self.host, self.replica.name(), self.file)
     }
 
-    /// Marks the resource as a service. Returns whether fencing is on, so that the cluster decides which replica continues. That
-    /// is the case if `has_peer` is set, or if a connection attempt has identified the peer as a cluster node.
+    /// Marks the resource as a service. Returns whether fencing is on, which means that the cluster decides which replica continues.
+    /// Fencing is on if `has_peer` is set, or if a connection attempt has identified the peer as a cluster node.
     fn enable_fencing(&self, has_peer: bool) -> Result<bool, AgentOutcome> {
         let name = self.replica.name();
         let Some(replicator) = self.host.replicas().replicator() else { return Ok(false) };
@@ -270,8 +271,8 @@ impl ReplicaAgent<'_> {
         }
     }
 
-    /// Brings the resource up with its disks and connection, and waits briefly for the peer, which determines whether the data is
-    /// current.
+    /// Brings the resource up with its disks and connection. Then waits briefly for the peer, because the peer's state determines
+    /// whether the local data is current.
     fn up(&self) -> Result<(), AgentOutcome> {
         let is_up = |r: &ResourceStatus| r.connection.is_some() && all_volumes(r, |v| v.disk.is_some());
         if !self.status()?.is_some_and(|r| is_up(&r)) {
@@ -340,8 +341,8 @@ impl ReplicaAgent<'_> {
                     "{name} is {state} on this node, and the peer may have newer data; see `plinth replica explain {name}`"
                 )));
             } else if r.peer_role() == Role::Primary && self.replica.primaries_max() == 1 {
-                // A dead peer appears as primary until the cluster's verdict arrives, which accompanies the service manager's
-                // order.
+                // A dead peer appears as primary until the cluster reports its failure to the replicator. That report arrives together
+                // with the service manager's order to promote.
                 self.pause(POLL_INTERVAL, "the peer is primary")?;
             } else if has_fencing && is_unknown {
                 if claimed.is_none_or(|at| at.elapsed() > RETRY_DELAY) {
@@ -390,7 +391,7 @@ impl ReplicaAgent<'_> {
         Ok(())
     }
 
-    /// Demotes the resource. This also applies to a secondary, which may be waiting to become primary again.
+    /// Demotes the resource. A secondary is demoted too, because it may be waiting to become primary again.
     fn demote(&self) -> Result<OcfCode, AgentOutcome> {
         while let Some(r) = self.status()? {
             match self.detach(&r).and_then(|()| self.apply_to_volumes(&r, &DeviceAction::Secondary)) {
@@ -427,8 +428,8 @@ impl ReplicaAgent<'_> {
         };
         let r = loop {
             let Some(r) = self.status()? else {
-                // A disconnected primary needs this node's consent, and a group member consents only for resources whose peer it
-                // has identified.
+                // Identify the peer although the resource is down. A disconnected primary needs this node's consent to continue, and a
+                // group member consents only for resources whose peer it has identified.
                 if self.host.replicas().is_in_group() {
                     identify_peer();
                 }
@@ -446,8 +447,8 @@ impl ReplicaAgent<'_> {
         }
         let config = self.host.replicas().config();
         if !all_volumes(&r, |v| !config.is_primary(v.minor)) {
-            // The replica was primary until the daemon exited or it demoted itself. Demote it explicitly, or it would become
-            // primary again as soon as the peer allows it.
+            // The replica was primary until the daemon exited or the replica demoted itself. Demote it explicitly. Otherwise, it would
+            // become primary again as soon as the peer allowed it.
             self.apply_to_volumes(&r, &DeviceAction::Secondary).map_err(error)?;
         }
         Ok(OcfCode::Ok)

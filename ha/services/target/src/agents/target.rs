@@ -17,7 +17,7 @@ use super::configured::{self, ConfiguredTargets};
 use super::parameters::{self, ParameterError};
 use super::{TARGET_AGENT, TargetHost, connections, error, portals, replica};
 
-/// A target of this node's engine, which may not exist yet.
+/// A target in this node's target engine. The target may not exist yet.
 struct ManagedTarget<'a> {
     host: &'a dyn TargetHost,
     daemon: TargetHandle,

@@ -1,4 +1,4 @@
-//! Resets the TCP connections that an address had on another host.
+//! Resets the TCP connections that were established to a service address while another host had that address.
 //!
 //! An initiator that is waiting for a reply sends nothing, so it would not notice the dead connection until its next ping. An
 //! out-of-window segment (a "tickle") makes it send an ACK with its sequence numbers (RFC 9293 3.10.7.4). This host does not know
@@ -24,7 +24,8 @@ const ADDRESS_TIMEOUT: Duration = Duration::from_secs(600);
 const POLL_INTERVAL_BOUNDS: (Duration, Duration) = (Duration::from_millis(2), Duration::from_millis(200));
 const HEADER_BYTES: usize = 20;
 const PROTOCOL_TCP: u8 = 6;
-/// FIN and ACK. Linux answers a bare ACK only twice a second, and the first answer may go to the old host.
+/// The TCP flags FIN and ACK. A bare ACK is not enough, because Linux answers those only twice a second, and the first answer may go
+/// to the old host.
 const FLAGS: u8 = 0x11;
 
 struct StaleConnection {

@@ -203,8 +203,8 @@ fn run_step_command(root: &Root, args: &[&str], input: &str) -> anyhow::Result<F
     run_captured(command, input, false).with_context(|| args.join(" "))
 }
 
-/// Runs `command` and returns the file that holds its output. If `may_prompt` is set, it may prompt on the terminal, and so stays in
-/// this process group.
+/// Runs `command` and returns the file that holds its output. If `may_prompt` is set, the command stays in this process group, so that
+/// it can prompt on the terminal.
 fn run_captured(mut command: Command, input: &str, may_prompt: bool) -> anyhow::Result<File> {
     let files = || Ok::<_, std::io::Error>([scratch(input)?, scratch("")?, scratch("")?]);
     let [input, out, err] = files()?;
@@ -272,7 +272,7 @@ fn check_engines_running(root: &Root, daemon: &dyn DaemonQueries, wanted: &[Stri
     )))
 }
 
-/// Checks that the target accepts logins. A running target defers them until the reservations of its LUNs are known.
+/// Checks that the target accepts logins. A running target defers logins until it knows the reservations of its LUNs.
 fn check_accepts_logins(root: &Root, daemon: &dyn DaemonQueries) -> Result<(), NotReady> {
     match daemon.lun_state(root)?.unknown {
         Some(reason) => {

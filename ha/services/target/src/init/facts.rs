@@ -63,7 +63,8 @@ pub struct HostFacts {
     pub off_subnet_addresses: Vec<IpAddr>,
     /// The contents of the configuration files, by path.
     pub files: BTreeMap<String, String>,
-    /// A node's own cluster key, or the fingerprints of the keys that a witness serves, by path.
+    /// Keys by path. A node reports its own cluster key, and a witness reports the fingerprints of the keys of the clusters that it
+    /// serves.
     pub keys: BTreeMap<String, Vec<u8>>,
     /// The running engines, or `None` if no daemon is running.
     pub engines: Option<Vec<String>>,
@@ -295,7 +296,7 @@ fn attached_device_path(
     daemon: &dyn DaemonQueries,
     name: &str,
 ) -> anyhow::Result<Option<String>> {
-    // Without a daemon, the name refers to a device of the kernel.
+    // If no daemon is running, the name refers to a kernel block device.
     let all = daemon.devices(root).unwrap_or_default();
     let found = all.into_iter().find(|d| d.names.iter().any(|known| known == name));
     let Some(device) = found else { return Ok(None) };

@@ -12,7 +12,7 @@ use super::InitOptions;
 pub const CLUSTER_CONF: &str = ha_engine::CONF_PATH;
 pub const DRBD_CONF: &str = "/etc/drbd.conf";
 pub const TARGETS_CONF: &str = "/etc/tgt/targets.conf";
-/// The path of a new cluster.conf until the cluster has adopted it.
+/// The path at which a new cluster.conf is stored until the cluster has adopted it.
 pub const PENDING_CLUSTER_CONF: &str = "/etc/cluster/cluster.conf.next";
 /// The line in drbd.conf that includes the resource's file.
 pub const INCLUDE: &str = "include \"drbd.d/*.res\";\n";
@@ -27,7 +27,8 @@ pub fn resource_path(name: &str) -> String {
     format!("/etc/drbd.d/{name}.res")
 }
 
-/// Returns the key if `reveal_key` is set, otherwise its hash. A witness reveals only enough of its clusters' keys to compare them.
+/// Returns the key if `reveal_key` is set, or else its hash. A witness reveals only the hashes of its clusters' keys, which is enough
+/// to compare them.
 pub fn fingerprint_or_key(key: Vec<u8>, reveal_key: bool) -> Vec<u8> {
     if reveal_key { key } else { Sha256::digest(&key).to_vec() }
 }

@@ -7,7 +7,7 @@ use anyhow::{anyhow, bail};
 use super::InitOptions;
 use super::facts::HostFacts;
 
-/// This host's node name in a new cluster: its host name if both nodes resolve that to this host, otherwise its address.
+/// Returns this host's node name for a new cluster. That is the host name if both nodes resolve it to this host, or else `address`.
 pub fn local_node_name(local_facts: &HostFacts, peer: &HostFacts, address: IpAddr) -> String {
     let is_found = peer.resolved.get(&local_facts.host).is_some_and(|all| all.contains(&address));
     if is_found && local_facts.local_names.contains(&local_facts.host) {

@@ -1,9 +1,9 @@
 //! Derives the missing steps from the facts about the hosts. Every check that could reject the command runs here, before the
 //! first step.
 //!
-//! A disk belongs to the resource once it has metadata and the host has the resource's file. The file is written after the disk
-//! is wiped and before the metadata is created. A run that was interrupted at any point therefore never mistakes foreign data for
-//! its own.
+//! A disk belongs to the resource once it has metadata and the host has the resource's file. The file is written after the disk is
+//! wiped and before the metadata is created. Therefore, wherever a run is interrupted, the next run never mistakes foreign data for
+//! the resource's data.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
