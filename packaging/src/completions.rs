@@ -19,8 +19,8 @@ _plinth() {
 }
 "#;
 
-/// Generates the completion script. `commands` maps each command to its completions, and `tools` lists the names to register it
-/// for.
+/// Generates the completion script. `commands` maps each command to its completions. The script registers itself for the command names
+/// in `tools`.
 pub fn bash(commands: &BTreeMap<String, CompletionWords>, tools: &[String]) -> String {
     let mut out =
         String::from("# Completions for plinth and its tools, generated from their help texts.\n\n");

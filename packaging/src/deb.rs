@@ -16,7 +16,7 @@ const SCRIPTS: &[(&str, &str)] = &[
     ("postrm", include_str!("../debian/postrm")),
 ];
 
-/// Builds `plinth` and `plinth-dbgsym` in `out`, and returns the path of the first.
+/// Builds `plinth` and `plinth-dbgsym` in `out`, and returns the path of the `plinth` package.
 pub fn pack(package: &Package, out: &Path) -> Result<PathBuf> {
     let architecture = output(Command::new("dpkg").arg("--print-architecture"))?;
     let architecture = architecture.trim();

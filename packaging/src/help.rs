@@ -23,7 +23,7 @@ pub struct CompletionWords {
     pub options: BTreeSet<String>,
     /// The command's subcommands.
     pub commands: BTreeSet<String>,
-    /// The values of each option for which the help names at least two.
+    /// The possible values of each option. An option is included only if the help names at least two values for it.
     pub values: BTreeMap<String, BTreeSet<String>>,
 }
 

@@ -158,7 +158,7 @@ fn add_help(tree: &StagingDir, commands: &Commands) -> Result<()> {
     for (name, summary) in std::iter::once(main).chain(subjects) {
         let is_tool = commands.tools.iter().any(|t| t == name);
         let command = if is_tool || name == "plinth" { name.to_owned() } else { format!("plinth {name}") };
-        // Prefix the tools' pages too, because the stock packages may be installed with pages of the same name.
+        // Give the tools' pages the `plinth-` prefix too, because installed stock packages may have pages with the tools' names.
         let page = if name.starts_with("plinth") { name.to_owned() } else { format!("plinth-{name}") };
         let subject = ManPageSubject { page: &page, command: &command, summary };
         let text = manual::page(subject, VERSION, &commands.helps_of(&command));

@@ -9,11 +9,11 @@ use anyhow::{Context as _, Result};
 use crate::output;
 use crate::package::{Package, SCRIPT_FUNCTIONS, StagingDir, VERSION};
 
-/// Builds `plinth` and `plinth-debuginfo` in `out`, and returns the path of the first. `work` is rpmbuild's directory.
+/// Builds `plinth` and `plinth-debuginfo` in `out`, and returns the path of the `plinth` package. `work` is rpmbuild's directory.
 pub fn pack(package: &Package, work: &Path, out: &Path) -> Result<PathBuf> {
     let architecture = output(Command::new("rpm").args(["--eval", "%{_arch}"]))
         .context("rpm and rpmbuild are required (install rpm on Debian, or rpm-build elsewhere)")?;
-    // All other directories belong to the system.
+    // The package owns only the directories with `/plinth` in their path. All others belong to the system.
     let directories = package.paths(&["-type", "d"])?.into_iter().filter(|path| path.contains("/plinth"));
     let files = package.paths(&["!", "-type", "d"])?.into_iter().map(|path| entry(&path));
     let entries: Vec<String> = directories.map(|path| format!("%dir \"{path}\"")).chain(files).collect();

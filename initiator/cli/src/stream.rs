@@ -99,7 +99,7 @@ impl Sink {
 
     fn finish(self, len: u64) -> io::Result<()> {
         match self {
-            // A trailing hole exists only once the length is set.
+            // Seeking does not extend the file, so set its length to create any trailing hole.
             Sink::File { file, .. } => file.set_len(len).and_then(|()| file.sync_all()),
             Sink::Stream(mut stdout) => stdout.flush(),
         }
@@ -212,7 +212,7 @@ impl WriteArgs {
     }
 }
 
-/// Fills `buf` and returns the length, which is short only at the end of the input.
+/// Fills `buf` and returns the number of bytes read. That is less than `buf.len()` only at the end of the input.
 fn fill(input: &mut dyn io::Read, buf: &mut [u8]) -> io::Result<usize> {
     let mut have = 0;
     while have < buf.len() {

@@ -70,7 +70,7 @@ impl FromStr for Url {
             return url_error(format!("{text} does not begin with {SCHEME}"));
         }
         let rest = text.get(SCHEME.len()..).unwrap_or_default();
-        // Split at the last @. The password may contain a slash or an @, but the names after it contain no @.
+        // Split at the last @. The password may contain a slash or an @, but the host, target name and LUN contain no @.
         let (login, address) = match rest.rsplit_once('@') {
             Some((login, address)) => (Some(login), address),
             None => (None, rest),

@@ -60,9 +60,9 @@ pub struct UnitInfo {
     pub lun: u64,
     /// Peripheral device type (SPC-4 6.4.2): 0 is a disk.
     pub device_type: u8,
-    /// The best designator from VPD page 0x83, in the format of udev's `scsi_id`: the type digit, then the name (`3600...` for
-    /// NAA, `2...` for EUI-64, `1...` for T10). Without one, it is the serial number from page 0x80 (`S...`). It is empty if the
-    /// LUN has no distinguishing identifier, and such a path is never combined with another.
+    /// The best designator from VPD page 0x83, in the format of udev's `scsi_id`: the type digit, then the name (`3600...` for NAA,
+    /// `2...` for EUI-64, `1...` for T10). If the LUN has no designator, this is the serial number from page 0x80 (`S...`). If the LUN
+    /// has no distinguishing identifier at all, this is empty, and its path is never combined with another path.
     pub designator: String,
     /// Whether the designator is a hash of this LUN's unique SCSI ID, which makes it unique even without an IEEE company ID.
     pub is_name_derived: bool,
@@ -95,9 +95,9 @@ pub struct UnitInfo {
 }
 
 impl UnitInfo {
-    /// Whether the designator is globally unique. It is not if it consists of per-target counters (tgt's default, which is the
-    /// same on every host), or of a serial number that a vendor may reuse. In that case, two paths reach the same LUN only if
-    /// they lead to the same target.
+    /// Whether the designator is globally unique. Per-target counters are not unique (tgt's default is the same on every host), and
+    /// neither is a serial number that a vendor may reuse. With such a designator, two paths reach the same LUN only if they lead to
+    /// the same target.
     pub fn is_globally_unique(&self) -> bool {
         // The IEEE company identifier (SPC-4 7.8.6.5 and 7.8.6.6).
         let company = match self.designator.get(..2) {

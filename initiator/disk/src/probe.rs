@@ -222,7 +222,7 @@ impl LunProbe {
 
     /// Retries the current step after `delay`, unless the retry limit is reached.
     fn retry_after(&mut self, cx: &DiskContext<'_>, delay: Duration, reason: &str) {
-        // A timeout takes so long that it counts for more than a busy response.
+        // A timeout takes much longer than a busy response, so it uses up a third of the retry limit.
         self.retries += if delay.is_zero() { RETRIES_MAX / 3 } else { 1 };
         self.not_before = cx.now + delay;
         if self.retries > RETRIES_MAX {

@@ -9,7 +9,7 @@ pub(crate) enum SafetyRule {
     OrderWrites,
     /// Newer writes wait for stale writes from lost paths.
     WaitForStaleWrites,
-    /// A recovered session does not terminate stale writes.
+    /// Stale writes are still tracked after their session has recovered, because a login may not terminate them.
     OutliveLogins,
     /// Newer writes wait for older writes that are being replayed.
     WaitForReplays,
@@ -35,7 +35,7 @@ pub(crate) enum SafetyRule {
     DropStaleFlush,
     /// The result of a read that was sent before a loss is discarded.
     DropStaleRead,
-    /// A flush counts only after all flushes sent before it have completed.
+    /// A successful flush takes effect only after all flushes sent before it have completed.
     FlushInOrder,
     /// On a LUN without FUA support, a FUA write is a write followed by a flush.
     SyncForFua,

@@ -117,7 +117,7 @@ struct BenchRunner {
     cpu_at_start: Duration,
     next_block: Cell<u64>,
     random: RefCell<SeededRandom>,
-    /// When the request of each token was submitted.
+    /// The submission time of each request, indexed by its token.
     submitted_at: RefCell<Vec<Mono>>,
     in_flight: Cell<u32>,
     results: RefCell<BenchResult>,

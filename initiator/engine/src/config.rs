@@ -134,10 +134,10 @@ fn timeouts(limits: &SessionLimits) -> SessionTimeouts {
 
 /// Returns the ISID of the session that `connect` describes.
 ///
-/// The ISID must be the same after a restart. Together with the initiator name, it identifies this initiator to the target, so
-/// that a login replaces the previous session, and persistent reservations are kept (RFC 7143 4.4.3.1, SPC-4 5.13.2). It must
-/// also differ between sessions with the same portal group, or one login would terminate the other session (6.3.5). Whether two
-/// portals share a group is known only after the login, so the ISID is derived from the configured portal and not from the group.
+/// The ISID must be the same after a restart. Together with the initiator name, it identifies this initiator to the target, so that a
+/// login replaces the previous session, and persistent reservations are kept (RFC 7143 4.4.3.1, SPC-4 5.13.2). Two sessions with the
+/// same portal group must have different ISIDs, or the login of one would terminate the other (6.3.5). A portal's group is known only
+/// after the login, so the ISID is derived from the configured portal instead.
 pub(crate) fn isid(connect: &ConnectParams) -> Isid {
     let mut hash = Sha256::new();
     let port = connect.port.to_string();

@@ -24,7 +24,8 @@ use crate::sessions::SessionLun;
 /// Peripheral device type of a disk (SPC-4 6.4.2).
 const DEVICE_TYPE_DISK: u8 = 0;
 
-/// The maximum number of remembered LUNs whose disks were removed with stale writes. Beyond it, the oldest is forgotten.
+/// The maximum length of `stale_luns`, the list of LUNs whose disks were removed with stale writes. Beyond it, the oldest entry is
+/// dropped.
 const STALE_LUNS_MAX: usize = 4096;
 
 /// The prefixes of stock tgt's default designators, which are followed by the target and LUN numbers.
@@ -36,7 +37,7 @@ pub(crate) struct DiskIdentity {
     designator: String,
     /// The target, if the designator is unique only within it.
     target_scope: Option<String>,
-    /// The start of the cluster node that the disk's sessions belong to: their incarnation, with the epoch set to 0. Sessions of
+    /// Identifies one start of the cluster node: the incarnation of the disk's sessions, with the epoch set to 0. Sessions from
     /// another start get a separate disk, so that they never carry a fenced incarnation's writes.
     node_start: Option<NodeIncarnation>,
 }
@@ -56,8 +57,8 @@ impl DiskIdentity {
         format!("{}\n{}", self.designator, self.target_scope.as_deref().unwrap_or_default())
     }
 
-    /// Returns the disk's name in the registry. It is udev's name, plus the target if the designator is one that every tgt host
-    /// uses.
+    /// Returns the disk's name in the registry, which is the name that udev would use. If the designator is tgt's default, the target
+    /// name is appended, because every tgt host uses the same designators.
     fn name(&self) -> String {
         let id = file_name(&self.designator);
         let is_tgt_default = TGT_DESIGNATOR_PREFIXES.iter().any(|prefix| self.designator.starts_with(prefix));

@@ -7,8 +7,8 @@
 //!     └── one send per connection and loop iteration
 //! ```
 //!
-//! The state machines do not refer to each other. Each command in flight has a [`CommandOwner`] in one table, and its key there is the
-//! command's token. A state machine that is called is scheduled for polling, so its actions are run before the loop iteration
+//! The state machines do not refer to each other. One table holds the [`CommandOwner`] of each command in flight, and the table's key
+//! serves as the command's token. Calling a state machine schedules it for polling, so its actions are run before the loop iteration
 //! ends.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
@@ -52,7 +52,7 @@ pub(crate) struct InitiatorEngine {
 
     pub sessions: Slab<SessionEntry>,
     pub last_sid: Sid,
-    /// This node's latest incarnation that has ended.
+    /// The most recent of this node's incarnations that have ended.
     pub last_ended_incarnation: Option<NodeIncarnation>,
     pub sockets: Slab<SessionSocket>,
     /// Distinguishes successive uses of a slot in `sockets`.
@@ -61,7 +61,7 @@ pub(crate) struct InitiatorEngine {
     pub paths: Slab<PathEntry>,
     pub disks: Slab<DiskEntry>,
     pub identities: HashMap<DiskIdentity, u32>,
-    /// The LUN resets in flight, each with the requesting disk and its token.
+    /// The LUN resets in flight, each with the key of the requesting disk and that disk's token.
     pub resets: Slab<(u32, u64)>,
     /// The targets that may still execute an earlier process's writes. A target is removed once a scan has created the disks for
     /// all of its LUNs.

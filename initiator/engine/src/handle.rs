@@ -102,9 +102,9 @@ impl Initiator {
         Ok(Initiator { engine: engine?, markers: LoginMarkers::default(), change_feed: feed })
     }
 
-    /// Enables the marker files under `root` that record which targets have sessions. If an earlier process was killed, its
-    /// targets may still execute its writes, so their LUNs are reset before anything newer is written. Call this before the first
-    /// login.
+    /// Enables the marker files under `root` that record which targets have sessions. If an earlier process was killed, the marked
+    /// targets may still execute that process's writes, so their LUNs are reset before anything newer is written. Call this before the
+    /// first login.
     pub fn enable_login_markers(&mut self, root: &Root) -> Result<(), InitiatorError> {
         let (markers, leftover_targets) = LoginMarkers::open(root);
         self.markers = markers;
@@ -128,7 +128,7 @@ impl Initiator {
             return Ok(());
         }
         match resolve_with_timeout(&connect.host, connect.port, seconds(connect.limits.login_timeout)) {
-            // `Busy` says nothing about the name, and the session retries the lookup.
+            // `Busy` does not mean that the name is invalid, and the session retries the lookup.
             Ok(_) | Err(LookupError::Busy) => Ok(()),
             Err(error) => Err(error_of(InitiatorErrorKind::HostNotFound, error.to_string())),
         }
@@ -193,7 +193,7 @@ impl Initiator {
         ))
     }
 
-    /// Logs out, whatever the session's state is. Requests fail on the disks that have no other path.
+    /// Logs out, whatever the session's state is. If a disk has no other path, its requests fail.
     pub fn logout(&self, sid: Sid) -> Result<(), InitiatorError> {
         let (reply_tx, reply_rx) = sync_channel(1);
         let (limit, target) = self.call_engine(move |engine| {
@@ -222,9 +222,9 @@ impl Initiator {
         Ok(())
     }
 
-    /// Ends the sessions of all incarnations up to `last`. Their disks' requests fail from now on, and those incarnations cannot
-    /// log in again. Waits until the targets have confirmed the logouts, or the logouts have timed out. Returns false if a
-    /// session has still not ended, so that its target may still execute its commands.
+    /// Ends the sessions of all incarnations up to `last`. Requests to their disks fail from now on, and those incarnations cannot log
+    /// in again. Waits until the targets have confirmed the logouts, or the logouts have timed out. Returns false if a session has
+    /// still not ended. The target may then still execute that session's commands.
     pub fn end_incarnations(&self, last: &NodeIncarnation) -> Result<bool, InitiatorError> {
         let last = last.clone();
         let ending = self.call_engine(move |engine| engine.end_incarnations(&last))?;
@@ -291,7 +291,7 @@ impl Initiator {
         self.call_engine(|engine| engine.disk_views())
     }
 
-    /// The [IDs](DiskView::id) of all disks. Does not block, and returns the same allocation until they change.
+    /// The [IDs](DiskView::id) of all disks. Does not block, and returns the same `Arc` until the set of IDs changes.
     pub fn disk_ids(&self) -> Arc<std::collections::BTreeSet<u64>> {
         Arc::clone(&base::lock(&self.change_feed.disk_ids))
     }

@@ -5,7 +5,8 @@
 //!   the node discards its state ──────────────┘                                       └─▶ DiskChange::Fenced, if a target reported it
 //! ```
 //!
-//! A write from one incarnation never reaches the LUN through a session of the next, because a disk never has paths of both.
+//! A write from one incarnation never reaches the LUN through a session of the next incarnation, because a disk never has paths from
+//! both.
 
 use std::sync::mpsc::{Receiver, sync_channel};
 
@@ -16,7 +17,7 @@ use crate::api::{InitiatorError, InitiatorErrorKind};
 use crate::event_loop::{InitiatorEngine, with_session};
 
 impl InitiatorEngine {
-    /// Fails if `incarnation` has ended and may therefore not log in.
+    /// Fails if `incarnation` has ended, because an ended incarnation must not log in.
     pub fn reject_ended_incarnation(
         &self,
         incarnation: Option<&NodeIncarnation>,
@@ -75,7 +76,7 @@ impl InitiatorEngine {
         let paths: Vec<u32> = entry.luns.iter().filter_map(|u| u.path).collect();
         for path in paths {
             let Some(disk) = self.paths.get(path as usize).map(|p| p.disk) else { continue };
-            // The next incarnation gets a new disk, even if this one takes a while to disappear.
+            // The next incarnation gets a new disk, even if removing this disk takes a while.
             self.identities.retain(|_, known| *known != disk);
             if let Some(disk) = self.disks.get_mut(disk as usize) {
                 disk.fenced = true;

@@ -62,7 +62,7 @@ pub(crate) struct SessionEntry {
     /// Whether every LUN has answered the latest scan.
     pub is_scanned: bool,
     pub scan: Option<Box<ActiveScan>>,
-    /// If set, another scan must follow, and these callers wait for it.
+    /// If set, another scan is needed. The list holds the callers that are waiting for that scan.
     pub rescan_waiters: Option<Vec<ReplySender<()>>>,
     /// The reason why this side ended the session before it could be used.
     pub local_error: Option<InitiatorError>,
@@ -178,8 +178,8 @@ impl InitiatorEngine {
         Ok(())
     }
 
-    /// Handles a login whose caller has timed out. A session that is up is kept, and any other is logged out. Returns whether it
-    /// is up.
+    /// Handles a login whose caller has timed out. Keeps the session if it is up, and logs it out otherwise. Returns whether the
+    /// session is up.
     pub fn stop_waiting(&mut self, sid: Sid) -> bool {
         let Ok(key) = self.session_of(sid) else { return false };
         let entry = &mut self.sessions[key as usize];
@@ -295,8 +295,8 @@ impl InitiatorEngine {
 
     fn session_ended(&mut self, key: u32, end: &SessionEndReason) {
         let was_up = self.sessions.get(key as usize).is_some_and(|s| s.was_up);
-        // If the session never logged in and the node has not joined its cluster yet, the target has fenced an earlier
-        // incarnation. The node's next incarnation may still log in.
+        // Do not treat this node as fenced if the session never logged in and the node has not joined its cluster yet. In that case,
+        // the target has fenced an earlier incarnation, and the node's next incarnation may still log in.
         if let SessionEndReason::Failed(LoginFailure::Fenced(incarnation)) = end
             && (was_up || incarnation.epoch != Epoch(0))
         {
@@ -439,8 +439,8 @@ impl InitiatorEngine {
         }
     }
 
-    /// Handles an asynchronous message about a LUN (RFC 7143 11.9.1). The LUN would report the same event as a unit attention,
-    /// but its next command may be a long time away.
+    /// Handles an asynchronous message about a LUN (RFC 7143 11.9.1). The LUN would also report the event as a unit attention, but
+    /// only in reply to a command, and the next command may not be sent for a long time.
     fn on_lun_event(&mut self, key: u32, lun: u64, sense: &[u8]) {
         let Some(entry) = self.sessions.get(key as usize) else { return };
         tracing::info!(
@@ -549,8 +549,8 @@ fn describe_end_reason(end: &SessionEndReason) -> String {
     }
 }
 
-/// Maps a login failure to the exit code of open-iscsi 2.1.8. There, a refused connection counts as a timeout, and a target that
-/// fails to authenticate or violates the protocol is a fatal error.
+/// Maps a login failure to the exit code of open-iscsi 2.1.8. open-iscsi reports a refused connection as a timeout. It reports a fatal
+/// error if the target fails to authenticate or violates the protocol.
 fn login_error(failure: &LoginFailure, tcp_connected: bool) -> InitiatorError {
     let kind = match failure {
         LoginFailure::Connect { .. } => InitiatorErrorKind::TransportTimeout,

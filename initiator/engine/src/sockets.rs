@@ -108,7 +108,8 @@ impl InitiatorEngine {
         let Some(entry) = self.sessions.get(socket.session as usize) else { return };
         match found {
             Ok(mut all) => {
-                // Addresses are taken from the end of the list. Rotate it, so that each attempt starts with a different one.
+                // `dial` takes addresses from the end of the list. Rotate the list, so that each attempt starts with a different
+                // address.
                 let len = all.len();
                 all.reverse();
                 all.rotate_left(entry.attempts.saturating_sub(1) as usize % len.max(1));

@@ -19,7 +19,7 @@ const RETRY_DELAY_BOUNDS: (Duration, Duration) = (Duration::from_secs(1), Durati
 pub struct DesiredSession {
     /// The login parameters from the record, as read at daemon startup.
     pub login: LoginParams,
-    /// `node.leading_login`: among the records that set it, one session per target is enough.
+    /// `node.leading_login`: if several records for one target set this, only one of them needs a session.
     pub leading: bool,
 }
 

@@ -160,7 +160,7 @@ impl RunningInitiator {
             let leading = record.leading;
             match record.logins {
                 Ok(logins) => desired.extend(logins.into_iter().map(|login| {
-                    // Restore a session that existed before, even if the target has another session.
+                    // Restore a session that existed before, even if it is a leading login and the target already has another session.
                     let existed =
                         RecordSessionKey::of(&login.connect).is_some_and(|key| persisted.contains(&key));
                     DesiredSession { login, leading: leading && !existed }

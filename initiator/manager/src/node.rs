@@ -29,7 +29,7 @@ pub trait NodeServices: Send + Sync {
     fn incarnation(&self) -> Result<Option<NodeIncarnation>, InitiatorError>;
     /// Reports that a target has refused `incarnation` because it is fenced. Must not block.
     fn report_fenced(&self, incarnation: &NodeIncarnation);
-    /// Offers a new disk to the LUNs of this node's own iSCSI target that are waiting for it as their backing store.
+    /// Offers a new disk to this node's own iSCSI target, whose LUNs may be waiting for the disk as their backing store.
     fn disk_added(&self, device: &str);
     /// Describes a LUN or mount that uses the disk, if there is one.
     fn user_of(&self, device: &str) -> Option<String>;
@@ -62,7 +62,7 @@ pub trait DiskAttachments: Send + Sync {
     fn resume(&self, device: &str) -> Option<Attachment>;
     /// Describes what is using the disk's block device, as a phrase that follows the device name in a message.
     fn in_use(&self, device: &str) -> Option<String>;
-    /// Flushes the disks, and returns the names of those that succeeded within `timeout`.
+    /// Flushes the disks, and returns the names of the disks whose flush succeeded within `timeout`.
     fn flush(&self, attachments: &[Attachment], timeout: Duration) -> Vec<String>;
     /// Detaches a disk.
     fn detach(&self, device: &str, force: bool) -> Result<(), DetachError>;

@@ -48,7 +48,7 @@ struct DiskPolicy {
     attach: bool,
     /// Whether to attach them as soon as they appear, rather than only on a rescan.
     scan: bool,
-    /// The disks that have been attached once. A rescan skips them, so a manually detached disk stays detached.
+    /// The disks that have been attached before. A rescan skips them, so a manually detached disk stays detached.
     attached: BTreeSet<String>,
 }
 
@@ -199,7 +199,8 @@ impl SessionManager {
         Ok(())
     }
 
-    /// Offers a new disk to the exported LUNs and the attachments that are waiting for it, and attaches it if the policy says so.
+    /// Offers a new disk to the exported LUNs and attachments that are waiting for it. Also attaches the disk if the session's policy
+    /// requests that.
     fn offer(&self, device: &str, sid: Sid) -> Option<Result<Attachment, AttachmentFailure>> {
         let policy = self.policy_of(sid);
         self.offer_and_attach(device, sid, policy.attach && policy.scan)
@@ -323,7 +324,7 @@ impl SessionManager {
                     tracing::error!(%device, error = %e, "cannot attach the disk");
                 }
             }
-            // A failure is logged, and keeps the node from reporting that it has released everything.
+            // If the detach fails, the error is logged, and the node does not report that it has released everything.
             DiskChange::Removed { fenced: true, .. } => drop(self.attachments.detach_removed()),
             DiskChange::Removed { device, fenced: false } => {
                 // A different disk may appear under the same name.

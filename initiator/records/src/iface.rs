@@ -1,7 +1,7 @@
 //! Interface records, which determine how connections leave the host.
 //!
-//! Software iSCSI uses the name, the network device, the address and the initiator name. The other keys configure adapters with
-//! their own iSCSI engine. They are preserved, so that the records of such hosts stay complete.
+//! Software iSCSI uses only the interface name, the network device, the address and the initiator name. The other keys configure
+//! adapters with their own iSCSI engine. Plinth preserves those keys, so that records stay complete on hosts with such adapters.
 
 use crate::field::{KeyAttribute, RecordField, fields};
 use crate::record::{Record, RecordEntry};
@@ -186,8 +186,8 @@ impl IfaceRecord {
         IfaceRecord::named(BoundedString::literal(DEFAULT))
     }
 
-    /// Whether the record has the IPv6 keys instead of the IPv4 keys. open-iscsi's library decides this by the name, and rejects
-    /// the other keys. Plinth does the same, so that open-iscsi can read the records.
+    /// Whether the record has the IPv6 keys instead of the IPv4 keys. open-iscsi's library checks whether the interface name contains
+    /// `ipv6`, and rejects the keys of the other address family. Plinth does the same, so that open-iscsi can read the records.
     pub fn is_v6(&self) -> bool {
         self.name.contains("ipv6")
     }

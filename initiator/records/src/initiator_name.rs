@@ -15,7 +15,7 @@ pub struct InitiatorName {
 }
 
 impl InitiatorName {
-    /// Parses the file's text. As in open-iscsi, the first line counts if a key appears twice.
+    /// Parses the file's text. As in open-iscsi, the first value wins if a key appears twice.
     pub fn parse(text: &str) -> Result<InitiatorName, LineError> {
         let mut names = InitiatorName::default();
         for line in lines(text, "") {

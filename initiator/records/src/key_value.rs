@@ -72,7 +72,7 @@ pub fn lines<'a>(
     })
 }
 
-/// Why a line is not `key = value`. The message follows the quoted line.
+/// Why a line is not `key = value`. In an error message, this text follows the quoted line.
 #[derive(Debug, thiserror::Error)]
 enum MalformedLine {
     #[error("is too long")]

@@ -7,7 +7,7 @@ use crate::record::{Record, SetError, ShowOptions};
 use crate::value::RecordValue;
 use crate::{DiscoveryRecord, IfaceRecord, InitiatorName, IscsidConf, NodeRecord};
 
-/// Sets `value` to the first candidate derived from `seed` that it accepts.
+/// Derives candidate strings from `seed`, and sets `value` to the first one that is valid for it.
 fn set_arbitrary_value(value: &mut dyn RecordValue, seed: u32) -> bool {
     let candidates = [
         seed.to_string(),

@@ -6,8 +6,8 @@ pub(crate) fn u8_at(b: &[u8], at: usize) -> Option<u8> {
     b.get(at).copied()
 }
 
-/// Returns a page up to the end given by its length field, which has `width` bytes at `at` and counts the bytes that follow it.
-/// If less data was received, the page ends there.
+/// Truncates a page to the size that its length field gives. The field is `width` bytes wide, starts at offset `at`, and counts the
+/// bytes that follow it. If less data was received, the page ends with the received data.
 pub(crate) fn length_prefixed(b: &[u8], at: usize, width: usize) -> Option<&[u8]> {
     let n = match width {
         1 => usize::from(u8_at(b, at)?),

@@ -112,10 +112,10 @@ pub enum CommandOutcome {
         /// Whether any part of the command was sent, so that the LUN may have executed it.
         sent: bool,
     },
-    /// A LUN reset or a task abort terminated the command without a response. The LUN may have executed it, but will not execute
-    /// any more of it.
+    /// A LUN reset or a task abort terminated the command without a response. The LUN may have executed the command, but is no longer
+    /// executing it.
     Aborted,
-    /// The command timed out and was aborted. The LUN may have executed it, but will not execute any more of it.
+    /// The command timed out and was aborted. The LUN may have executed the command, but is no longer executing it.
     TimedOut,
 }
 

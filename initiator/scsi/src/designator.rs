@@ -1,8 +1,8 @@
 //! Recognizes designators that identify a LUN uniquely without an IEEE company ID.
 //!
-//! Plinth's target has no company ID. A LUN's NAA name is a hash of its SCSI ID. That ID is either unique to the installation, or
-//! set by the administrator to the same value on all paths to one disk. However, the administrator may also have kept tgt's
-//! default, which every host derives from the target ID and LUN. Different disks then have the same name.
+//! Plinth's target has no company ID, so it uses a hash of the LUN's SCSI ID as the NAA name. The SCSI ID is either unique to the
+//! installation, or set by the administrator to the same value on all paths to one disk. However, the administrator may also have kept
+//! tgt's default SCSI ID, which every host derives from the target ID and LUN. Different disks then have the same NAA name.
 
 use sha2::{Digest, Sha256};
 

@@ -3,7 +3,7 @@
 
 use crate::big_endian::{be16, be32, be64, length_prefixed, text, u8_at};
 
-/// Returns the parameter data of page `code`, or `None` if `b` is another page, which some devices return.
+/// Returns the parameter data of page `code`, or `None` if `b` is another page. Some devices return a page that was not requested.
 fn page(b: &[u8], code: u8) -> Option<&[u8]> {
     if u8_at(b, 1)? != code {
         return None;

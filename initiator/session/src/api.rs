@@ -136,7 +136,7 @@ pub enum SessionAction {
     },
     /// `take_tx` has data to send, unless a send is already in flight.
     Transmit(ConnId),
-    /// `take_rx` returns buffers again, after it had returned none.
+    /// `take_rx`, which had returned `None`, has buffers again.
     Resume(ConnId),
     /// The connection has ended and its ID is invalid: shut down the socket, or stop connecting. This comes exactly once for each
     /// [`SessionAction::Connect`]. The engine must still return every outstanding batch through `rx_done` or `tx_done` once the kernel

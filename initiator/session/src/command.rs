@@ -23,8 +23,8 @@ impl Session {
     /// Submits a command with less than 4 GiB of data. It is queued until the target's window and `commands_max` allow it. If the
     /// session is not up, the command completes as `ConnectionLost`, with `sent` false.
     pub fn submit(&mut self, cx: &mut SessionContext<'_>, token: u64, command: Command) {
-        // During a logout that the target requested, commands are queued, because the session counts as up until it is reported
-        // down.
+        // During a logout that the target requested, queue the command. The engine treats the session as up until it receives
+        // `SessionAction::Down`.
         let up = self.phase == SessionPhase::Up
             || (self.phase == SessionPhase::LoggingOut && !self.is_local_logout);
         if !up {

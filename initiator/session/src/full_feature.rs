@@ -203,7 +203,7 @@ impl Session {
                 self.actions.push_back(SessionAction::LunEvent { lun: p.lun, sense: sense.to_vec() });
             }
             AsyncEvent::LogoutRequest => {
-                // Allow half of the time for the commands in flight, and half for the logout.
+                // Allow half of the target's time limit for the commands in flight, and half for the logout.
                 if self.phase == SessionPhase::Up && self.requested_logout_deadline.is_none() {
                     self.requested_logout_deadline = Some(cx.now + seconds(p.parameter3) / 2);
                     self.is_ended_by_target = true;

@@ -32,11 +32,11 @@ pub(crate) struct LoginState {
     /// Whether the target chose CHAP algorithm 7 (SHA-256), and was sent a response that uses it.
     pub uses_sha256: bool,
     stage: LoginStage,
-    /// The stage to which the last request asked to transit.
+    /// The next stage that the last Login Request asked for, if it requested a transition.
     requested_stage: Option<LoginStage>,
     incoming: TextAccumulator,
     outgoing: OutgoingText,
-    /// Whether the request that ends the current text asks to transit to the next stage.
+    /// Whether the last Login Request of the current text will request a transition to the next stage.
     wants_transit: bool,
     has_offered_keys: bool,
     exchanges: u32,
@@ -111,7 +111,7 @@ impl LoginState {
             requested_stage: None,
             incoming: TextAccumulator::new(TextLimits::NEGOTIATION),
             outgoing: out.finish(),
-            // Without credentials, the first request may already ask to transit.
+            // Without credentials, the first request may already request the transition to the next stage.
             wants_transit: credentials.initiator.is_none(),
             has_offered_keys: false,
             exchanges: 0,
@@ -195,7 +195,7 @@ impl LoginState {
         let mut out = TextWriter::new();
         self.receive_login_text(cx, &text, &mut out)?;
         if let Some(next) = p.transit {
-            // If the target sent further keys, they are unknown to this side. They need no answer, and the stage is over.
+            // Any further keys from the target are unknown to the initiator. They need no answer, because the stage has ended.
             if !self.authenticated || !self.negotiator.is_complete() {
                 return Err(protocol_error("a login stage ended before all proposed keys were answered"));
             }

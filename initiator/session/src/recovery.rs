@@ -25,12 +25,12 @@ use crate::tasks::TagUse;
 use crate::tx::PduFormat;
 use crate::{ConnId, LoginFailure, Session, SessionAction, SessionContext, SessionEndReason};
 
-/// The maximum number of consecutive redirections. More count as a loop.
+/// The maximum number of consecutive redirections. A longer chain is treated as a loop.
 const REDIRECTS_MAX: u32 = 8;
 /// A session that was up for this long counts as healthy.
 const HEALTHY_UPTIME: Duration = Duration::from_millis(500);
-/// For this long after a healthy session is lost, the retry delay does not grow, because a cluster fails a target over within
-/// that time.
+/// For this long after a healthy session is lost, the retry delay does not grow, because a clustered target fails over within that
+/// time.
 const FAST_RECONNECT_PERIOD: Duration = Duration::from_secs(2);
 
 impl Session {
@@ -153,7 +153,7 @@ impl Session {
         self.close(conn);
         self.free_dead_conns();
         if matches!(failure, LoginFailure::Fenced(_)) {
-            // Whichever connection received this, no login of this incarnation will ever be admitted again.
+            // Even if only an additional connection was refused, the target will never admit this incarnation again.
             self.down_reason = Some(failure.to_string());
             self.end_session(SessionEndReason::Failed(failure));
             return;
@@ -198,9 +198,9 @@ impl Session {
         }
     }
 
-    /// Works around tgt, which treats CHAP algorithm 7 as SHA1 (it is SHA-256), and rejects the correct response as an initiator
-    /// error. If other algorithms are allowed, only those are offered from now on. This allows no new downgrade attack, because a
-    /// peer that can provoke the fallback could have chosen those algorithms anyway.
+    /// Works around tgt, which treats CHAP algorithm 7 (SHA-256) as SHA1, and rejects the correct response as an initiator error. If
+    /// other algorithms are allowed, this stops offering SHA-256. The fallback allows no new downgrade attack, because a peer that can
+    /// provoke it could have chosen the other algorithms anyway.
     fn disable_chap_sha256(&mut self) -> bool {
         let algorithms = &mut self.config.credentials.algorithms;
         if algorithms.is_empty() {
@@ -234,8 +234,8 @@ impl Session {
         self.redirects = 0;
     }
 
-    /// Handles a failed connection, or a protocol violation on it. `login_failure` is the failure to report before the full feature
-    /// phase.
+    /// Handles a failed connection, or a protocol violation on it. `login_failure` is reported if the connection has not reached the
+    /// full feature phase.
     pub(crate) fn on_connection_lost(
         &mut self,
         cx: &mut SessionContext<'_>,

@@ -19,7 +19,7 @@ use crate::conn::ConnectionPhase;
 use crate::tasks::LentBufferId;
 use crate::{ConnId, LoginFailure, Session, SessionContext};
 
-/// The minimum remainder of a data segment that is received directly into the command's buffer.
+/// If at least this many bytes of a data segment remain, they are received directly into the command's buffer.
 const DIRECT_MIN: u32 = 16 * 1024;
 
 /// The reason for dropping a connection, for the log.

@@ -104,7 +104,7 @@ pub struct Session {
     /// The reason why the session is not logged in.
     pub(crate) down_reason: Option<String>,
 
-    /// Whether the last connection attempt has a shorter timeout than a login.
+    /// Whether the last connection attempt uses the short fast-reconnect timeout instead of the login timeout.
     has_short_connect_timeout: bool,
     next_conn: u32,
     next_cid: u16,

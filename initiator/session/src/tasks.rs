@@ -1,7 +1,7 @@
 //! The commands in flight, indexed by their initiator task tag.
 //!
-//! A tag consists of a slot index and a generation, so that a response to a completed command matches nothing. Tags with the top
-//! bit of the lower half set belong to tasks other than SCSI commands ([`TagUse`]).
+//! A tag consists of a slot index and a generation, so that a response to a completed command matches nothing. Tags with
+//! `NON_SCSI_BIT` set belong to tasks other than SCSI commands ([`TagUse`]).
 
 use base::Mono;
 use block::{Buf, Bufs};
@@ -57,7 +57,7 @@ pub(crate) enum Direction {
 struct BufferSlot {
     /// The buffer's end offset within the transfer.
     end: u32,
-    /// 0 if the command holds the buffer. Otherwise its index in a send batch, plus 1.
+    /// 0 if the command holds the buffer. Otherwise, one more than the buffer's index in the send batch.
     lent: u32,
 }
 
@@ -169,8 +169,9 @@ impl Task {
         }
     }
 
-    /// Lends a receive the memory for the `left` bytes at offset `at`, but only up to the end of one buffer. Returns `None` if
-    /// that is less than `min_len` bytes. Also returns the buffer's slot and original view.
+    /// Lends part of one buffer to a receive operation. The part starts at offset `at`, and ends after `left` bytes or at the end of
+    /// that buffer. Returns `None` if it would be shorter than `min_len` bytes. The returned ID records the buffer's slot and original
+    /// view.
     pub fn lend_rx_buffer(&mut self, at: u32, left: u32, min_len: u32) -> Option<(Buf, LentBufferId)> {
         let (slot, offset, available) = self.locate(at)?;
         let n = available.min(left as usize);

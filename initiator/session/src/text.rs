@@ -14,7 +14,7 @@ use crate::tasks::TagUse;
 use crate::tx::PduFormat;
 use crate::{ConnId, Session, SessionAction, SessionContext};
 
-/// The maximum number of responses in one exchange: the longest accepted text, in pieces of 512 bytes.
+/// The maximum number of Text Responses in one exchange: enough for the 16 MiB text limit at 512 bytes each.
 const RESPONSES_MAX: u32 = 32 * 1024;
 
 /// A text exchange in progress.
@@ -35,8 +35,8 @@ impl Session {
         self.start_text_exchange(cx, conn, true, &out);
     }
 
-    /// Handles a negotiation request (RFC 7143 11.9.1 event 4). This side has nothing to change, so it restates the current
-    /// value.
+    /// Handles a negotiation request (RFC 7143 11.9.1 event 4). The initiator has nothing to change, so it declares its current
+    /// MaxRecvDataSegmentLength again.
     pub(crate) fn renegotiate(&mut self, cx: &mut SessionContext<'_>, index: usize) {
         if self.exchange.is_some() {
             return;
@@ -100,7 +100,7 @@ impl Session {
         if exchange.responses > RESPONSES_MAX {
             return Err("a text reply is split into too many Text Responses".into());
         }
-        // Targets from the RFC 3720 era send each piece of a long reply like a complete one, without the C bit.
+        // Targets from the RFC 3720 era omit the C bit on the pieces of a long reply, so use the F bit to find the last piece.
         let duplicate_keys =
             if exchange.discovery { DuplicateKeyPolicy::TargetRecords } else { DuplicateKeyPolicy::Refused };
         let text =

@@ -14,8 +14,8 @@ use crate::{
 fn connection_deadline(c: &Conn, timeouts: &SessionTimeouts) -> Mono {
     match (c.phase, c.ping) {
         (ConnectionPhase::Opening | ConnectionPhase::Login, _) => c.login_deadline,
-        // Any input proves that the target is alive. Until the ping has been sent, progress in sending counts too, because much
-        // data may be queued before the ping.
+        // Any input proves that the target is alive. Until the ping has been sent, progress in sending also restarts the timeout,
+        // because a lot of data may be queued ahead of the ping.
         (ConnectionPhase::Full, Some(ping)) => {
             ping.sent.unwrap_or(ping.queued.max(c.last_tx)).max(c.last_rx) + timeouts.ping
         }

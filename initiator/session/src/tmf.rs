@@ -117,7 +117,8 @@ impl Session {
 
     /// Checks for timed-out commands, and aborts the earliest one.
     pub(crate) fn check_command_timeouts(&mut self, cx: &mut SessionContext<'_>) {
-        // Timeouts are checked again after the function in flight. If the session is not up, its commands end with it.
+        // If a function is in flight, `next_tmf` checks again when it has finished. If the session is not up, its commands complete
+        // when it ends.
         if self.tmf.is_some() || self.phase != SessionPhase::Up {
             self.next_timeout_check = Mono::NEVER;
             return;
@@ -231,7 +232,8 @@ impl Session {
         self.complete_terminated_tasks(cx, lun, tmf.cmd_sn);
     }
 
-    /// Completes the commands before `cmd_sn`, on one LUN or on all, which were terminated without a response.
+    /// Completes the commands that the target terminated without a response. These are the commands whose CmdSN precedes `cmd_sn`, on
+    /// `lun` or, if it is `None`, on all LUNs.
     pub(crate) fn complete_terminated_tasks(
         &mut self,
         cx: &SessionContext<'_>,

@@ -44,7 +44,7 @@ pub(crate) enum TxItem {
     Pdu { bhs: Bhs, data: Vec<u8> },
 }
 
-/// The maximum data segment length, even if the target accepts more, so that other PDUs can be interleaved.
+/// The maximum data segment length, even if the target accepts more. The limit lets other PDUs be interleaved with a large transfer.
 pub(crate) const SEGMENT_MAX: u32 = base::limits::RECV_DATA_SEGMENT_MAX;
 
 /// A connection's PDU format, and its limits for unsolicited data.
@@ -317,7 +317,7 @@ impl Tx {
         batch.end_data(len as usize, digest.then_some(crc));
     }
 
-    /// Takes back a batch whose first `n` bytes were sent. If that was all of it, returns the batch for [`Tx::return_tx_buffers`].
+    /// Takes back a batch whose first `n` bytes were sent. If the whole batch was sent, returns it for [`Tx::return_tx_buffers`].
     pub fn on_batch_sent(&mut self, mut batch: TxBatch, n: usize) -> Option<TxBatch> {
         self.is_batch_lent = false;
         if n >= batch.total {

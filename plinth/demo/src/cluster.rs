@@ -162,7 +162,7 @@ impl Demo {
         })
     }
 
-    /// The tail of a demo host's log, for an error message, because the file is removed when the demo ends.
+    /// Returns the last lines of a demo host's log. Error messages include them, because the log is removed when the demo ends.
     fn log_tail(&self, name: &str) -> String {
         let path = self.directory.root(name).join(init::LOG.trim_start_matches('/'));
         let Ok(log) = std::fs::read_to_string(path) else { return String::new() };

@@ -87,7 +87,7 @@ pub fn stop(directory: &DemoDir, json: bool) -> Result<()> {
             Err(e) if !existed || !is_no_demo_error(&e) => return Err(e),
             _ if !directory.is_used() => break,
             _ if !directory.is_locked() => {
-                // Lock the directory first, because the demo may have cleaned up since the check.
+                // Create and lock the directory before removing it, because the demo may have cleaned up since the check.
                 directory.create_and_lock()?.remove()?;
                 break;
             }

@@ -11,7 +11,8 @@ use anyhow::{Context as _, Result, bail, ensure};
 use service::lock::{self, LockError};
 use tool::output::escape_for_shell;
 
-/// The lock file that the demo process holds. It also marks the directory as a demo's, and thus safe to empty.
+/// The lock file that the demo process holds. Its presence also shows that a demo owns the directory, so the contents are safe to
+/// remove.
 const LOCK: &str = "demo.lock";
 const CONSOLE: &str = "console";
 /// How long the demo hosts of a killed demo may take to power off.
@@ -24,7 +25,7 @@ pub struct DemoDir {
     cluster_dir: PathBuf,
 }
 
-/// This process's exclusive hold on the directory.
+/// Holds this process's exclusive lock on the directory.
 #[derive(Debug)]
 pub struct LockedDemoDir {
     directory: DemoDir,

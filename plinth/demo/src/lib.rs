@@ -8,8 +8,8 @@
 //! ```
 //! A demo host is a set of namespaces that acts as a separate host. The outer host is the one that runs the demo process.
 //!
-//! Invariant: the kernel objects that the demo creates are unnamed, and exist only while a pipe from the demo process is open.
-//! Only files outlast that process, however it ends.
+//! Invariant: the kernel objects that the demo creates are unnamed, and exist only while a pipe from the demo process is open. However
+//! the demo process ends, it leaves only files behind.
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 

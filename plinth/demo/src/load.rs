@@ -16,7 +16,7 @@ use crate::directory::DemoDir;
 use crate::serve::NODE_HEADER;
 
 const EXIT_FAILED: i32 = 3;
-/// The timeout for a silent connection. A request that reached a demo host as it died is never answered.
+/// The timeout for a silent connection. If a demo host dies just after a request reaches it, the request is never answered.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The maximum number of outstanding requests. Each needs a file descriptor.
 const IN_FLIGHT_MAX: u64 = 900;

@@ -11,7 +11,8 @@ use crate::process::{self, COMMAND_TIMEOUT, ChildGuard};
 /// entire range.
 const RANGES: [[u8; 3]; 3] = [[10, 77, 0], [172, 29, 77], [192, 168, 177]];
 const SUBNETS_PER_RANGE: u8 = 32;
-/// Routes with a shorter prefix are treated as default routes, which cover all or half of the address space.
+/// Routes with a shorter prefix are ignored, because they are treated as default routes. Such routes cover all or half of the address
+/// space.
 const PREFIX_MIN: u32 = 8;
 /// The last byte of the outer host's address.
 const HOST_OCTET: u8 = 1;
@@ -87,7 +88,7 @@ impl Switch {
             namespace_holder.read_line().is_some(),
             "cannot create a network namespace; a container must be privileged"
         );
-        // If several demos start concurrently, only one can create the interface that belongs to a subnet.
+        // If several demos start concurrently, only one of them can create a subnet's interface. The others try the next subnet.
         for (interface, subnet) in free_subnets(&routes()?) {
             let cable =
                 format!("link add {interface} type veth peer name host netns {}", namespace_holder.id());

@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result, anyhow, bail};
 use crate::input;
 use crate::plan::PlannedFile;
 
-/// Any of the files may contain passwords.
+/// Only the owner may read the files, because any of them may contain passwords.
 const MODE: u32 = 0o600;
 /// The maximum number of backups of one file.
 const BACKUPS_MAX: usize = 100;
@@ -41,7 +41,7 @@ pub fn apply(files: &mut [PlannedFile]) -> Result<()> {
     Ok(())
 }
 
-/// Saves a backup next to the file, under a name that no other version uses.
+/// Saves a backup next to the file. An identical backup is reused, and a different one is never overwritten.
 fn save_backup(path: &Path, bytes: &[u8]) -> io::Result<PathBuf> {
     for number in 0..BACKUPS_MAX {
         let mut name = path.as_os_str().to_owned();

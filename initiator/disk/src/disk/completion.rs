@@ -25,7 +25,7 @@ const ABORTED_RETRY_COST: u32 = 12;
 const HARDWARE_RETRY_COST: u32 = 20;
 /// How long a path is paused after a reservation conflict.
 const CONFLICT_RETRY_DELAY: Duration = Duration::from_secs(5);
-/// How long a path is paused after the LUN reports that it has no medium there.
+/// How long a path is paused after the LUN reports on that path that it has no medium.
 const NO_MEDIUM_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 impl Disk {
@@ -80,12 +80,13 @@ impl Disk {
     /// Retains a written chunk if the target could lose it with its cache.
     fn retain_write(&mut self, cx: &DiskContext<'_>, key: usize, bufs: &Bufs) {
         let job = &self.jobs[key];
-        // While older writes are retained, a durable write must be retained too, because their replay would overwrite it.
+        // While older writes are retained, a durable write must be retained too. Otherwise, replaying the older writes would overwrite
+        // it.
         let volatile =
             self.info.features.volatile_cache && job.command_kind != CommandKind::Write { fua: true };
         let must_retain = match job.request.op {
             Op::Write { .. } | Op::WriteZeroes { .. } => true,
-            // Only a shared LUN retains discards, because its retained writes are compared instead of replayed.
+            // Only a shared LUN retains discards, because its retained writes are read back and compared instead of replayed.
             Op::Discard => self.config.shared,
             _ => false,
         };
@@ -145,8 +146,8 @@ impl Disk {
             // The LUN may have dropped the data that it could not write, and may report success for the next flush.
             if self.config.shared {
                 self.discard_retained_writes();
-                // Only a user's flush reports the loss. A FUA write's error covers that write alone, and an internal flush has no
-                // user.
+                // Only a user's flush reports the loss. A FUA write's error applies to that write alone, and an internal flush has no
+                // caller to report to.
                 if self.jobs[key].request.op == Op::Flush && self.jobs[key].origin == JobOrigin::User {
                     self.fail_pending_flushes();
                 }
@@ -196,8 +197,8 @@ impl Disk {
                 } else {
                     CONFLICT_RETRY_DELAY
                 };
-                // Another path is an alternative even while it is paused, because the node that takes over may be busy. If the
-                // LUN is unavailable on this path, a path that may still recover counts as an alternative too.
+                // Another path counts as an alternative even while it is paused, because the target node that takes over may be busy.
+                // If the LUN is unavailable on this path, a path that may still recover counts as an alternative too.
                 let is_absent = matches!(disposition, Disposition::Unavailable(_));
                 let may_recover =
                     |p: &DiskPath| is_absent && matches!(p.state, PathState::Probing | PathState::Down);
@@ -205,7 +206,7 @@ impl Disk {
                     |p: &DiskPath| (p.is_usable() || may_recover(p)) && p.excluded_until <= cx.now;
                 let has_alternative = self.paths.iter().any(|p| p.id != path && is_alternative(p));
                 match self.paths.iter_mut().find(|p| p.id == path).filter(|_| has_alternative) {
-                    // Each path is a separate registrant, so an unregistered path leaves the I/O to the registered ones.
+                    // Each path registers separately for a reservation, so pause this path and let the registered paths carry the I/O.
                     Some(p) => {
                         p.paused_until = p.paused_until.max(cx.now + delay);
                         p.excluded_until = cx.now + delay;
@@ -289,8 +290,8 @@ impl Disk {
         })
     }
 
-    /// Repeats the flushes that overtook the failed flush at position `send_sequence`. They may have succeeded only because a LUN
-    /// reports a failure once, and then has nothing left to write.
+    /// Repeats the flushes that overtook the failed flush at position `send_sequence`. Their success cannot be trusted: a LUN reports
+    /// a failure only once, and then has nothing left to write.
     fn retry_overtaking_flushes(&mut self, send_sequence: u64) {
         for key in std::mem::take(&mut self.overtaking_flushes) {
             if self.jobs[key].send_sequence > send_sequence {
@@ -380,7 +381,7 @@ impl Disk {
         let job = &self.jobs[key];
         let Some(path) = self.paths.iter_mut().find(|p| p.id == job.path) else { return };
         if path.state == PathState::Up {
-            // Either the session's loss is reported next, or the LUN was reset.
+            // Either the session was lost and `path_down` is about to follow, or the LUN was reset.
             path.paused_until = path.paused_until.max(cx.now + LOST_COMMAND_DELAY);
         }
         if sent && job.number != 0 && job.command_kind != CommandKind::Sync {

@@ -29,8 +29,8 @@ pub(super) enum Disposition {
     Access(PathAccessState),
     /// A reservation excludes this path, but may admit another one.
     Reserved(IoError),
-    /// On this path, the LUN has no medium, or is offline or write-protected. For example, the target node may have just started
-    /// and not have its replicated device yet. Another path may work.
+    /// On this path, the LUN has no medium, or is offline or write-protected. For example, the target node may have just started, and
+    /// its replicated device may not be available yet. Another path may work.
     Unavailable(IoError),
     /// The LUN no longer exists on this path.
     LunGone,

@@ -15,7 +15,7 @@ use super::unsupported::UnsupportedFeatures;
 use super::write_order::ByteSpan;
 use crate::{PathId, UnitInfo};
 
-/// The maximum READ or WRITE size if the LUN reports no limit. Other initiators send no more than this by default.
+/// The maximum READ or WRITE size if the LUN reports no limit. Other initiators send no larger commands by default.
 const TRANSFER_DEFAULT: u64 = 1 << 20;
 /// The maximum READ or WRITE size, so that one request cannot fill a session or the memory for retained writes.
 const TRANSFER_MAX: u64 = 4 << 20;

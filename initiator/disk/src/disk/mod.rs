@@ -19,8 +19,8 @@
 //! 4. No read returns data that is older than an acknowledged write.
 //!
 //! The state machine assumes that a LUN reports a unit attention on a path before it completes a later command on that path
-//! (SAM-5 5.14), and that a session delivers responses in order. With several connections or paths, flushes may complete in any
-//! order. Each flush therefore counts only after all flushes sent before it have completed ([`completion`]).
+//! (SAM-5 5.14), and that a session delivers responses in order. With several connections or paths, flushes may complete in any order.
+//! A successful flush therefore takes effect only after all flushes sent before it have completed ([`completion`]).
 
 mod completion;
 mod disposition;
@@ -73,7 +73,7 @@ pub struct Disk {
     last_path_index: usize,
     /// The serial number of the latest command, which is part of its token.
     serial: u32,
-    /// The number of commands ever sent for jobs, which excludes probes.
+    /// The total number of commands sent for jobs. Probe commands are not counted.
     commands_sent: u64,
     /// The number of job commands in flight, excluding those that a reset has aborted.
     commands_in_flight: usize,
@@ -93,7 +93,8 @@ pub struct Disk {
     lost_replays: u32,
     /// Whether anything was replayed since the last cache loss.
     has_replayed_since_loss: bool,
-    /// The index in `retained` up to which all writes are either on stable storage, or discarded and recorded in `has_unreported_loss`.
+    /// The index of the newest resolved write in `retained`. Every write up to this index is either on stable storage, or was
+    /// discarded and recorded in `has_unreported_loss`.
     resolved_index: u64,
     /// Whether acknowledged writes may have been lost, and no flush has reported that yet. If so, the next flush fails.
     has_unreported_loss: bool,
@@ -210,7 +211,7 @@ impl Disk {
                 RecoveryPhase::Draining if self.commands_in_flight > 0 && is_enforced(SafetyRule::Drain) => {
                     return;
                 }
-                // The reset would abort the replay, and would then be reported as another loss.
+                // Wait for the reset. It would abort the replay, and the LUN would then report it as another cache loss.
                 RecoveryPhase::Draining if self.is_resetting() => return,
                 RecoveryPhase::Draining => {
                     self.start_replay();
@@ -290,7 +291,7 @@ impl Disk {
         if self.recovery_phase == RecoveryPhase::Serving { &mut self.ready } else { &mut self.replays }
     }
 
-    /// Rechecks the blocked writes, after something that they may have waited for has finished.
+    /// Moves the blocked writes that no longer have to wait for an earlier write to the ready queue.
     fn recheck_blocked_writes(&mut self) {
         for _ in 0..self.blocked_writes.len() {
             let Some(key) = self.blocked_writes.pop_front() else { return };

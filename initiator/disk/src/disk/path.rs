@@ -9,7 +9,7 @@ use crate::{PathAccessState, PathId, PathSelector, PathView};
 
 /// The initial and maximum backoff after BUSY. It doubles each time.
 const BUSY_BACKOFF: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(640));
-/// The queue depth grows by one after this many successful commands per slot.
+/// The queue depth grows by one after `depth * QUEUE_RAMP_UP_COMMANDS` successful commands.
 const QUEUE_RAMP_UP_COMMANDS: u32 = 8;
 
 /// The state of a path's session.
@@ -72,7 +72,7 @@ pub(super) struct DiskPath {
     pub(super) probe: Option<Box<LunProbe>>,
     /// Distinguishes this probe's responses from those of earlier probes.
     pub(super) probe_serial: u32,
-    /// The position of the probe's start in the order of sending: job commands with a lower `send_sequence` preceded it.
+    /// The next `send_sequence` at the time the probe started. Job commands with a lower value were sent before the probe.
     pub(super) probe_start_seq: u64,
     pub(super) done: u64,
     pub(super) failed: u64,
@@ -132,7 +132,7 @@ impl DiskPath {
     /// completion.
     pub(super) fn on_command_sent(&mut self, now: Mono, bytes: u64) -> u64 {
         if self.commands == 0 && now.since(self.last_completion_at) > Duration::from_secs(1) {
-            // A path that was slow a while ago may be worth another try.
+            // Lower the cost of an idle path, because a path that was slow a while ago may be worth another try.
             self.cost /= 2;
         }
         self.commands += 1;
@@ -184,8 +184,8 @@ impl DiskPath {
     }
 }
 
-/// Selects the path for a command of `bytes`, among the usable paths with the best access state. Returns `None` if no path is
-/// usable or those paths are all full, because waiting for one is faster than using a non-optimized path.
+/// Selects the path for a command of `bytes`, among the usable paths with the best access state. Returns `None` if no path is usable,
+/// or if all of the best paths are full. Waiting for a full path is faster than using a non-optimized path.
 pub(super) fn select_path(
     paths: &[DiskPath],
     now: Mono,

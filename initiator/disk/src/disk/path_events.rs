@@ -14,7 +14,7 @@ use crate::{DiskAction, DiskContext, PathAccessState, PathId, UnitInfo};
 
 /// The bit that is set in the tokens of probe commands.
 pub(super) const PROBE_TOKEN_BIT: u64 = 1 << 63;
-/// The largest serial number of a command or probe. In a token, it lies between the probe bit and the key.
+/// The largest serial number of a command or probe. A token stores the serial number in the bits between the probe bit and the key.
 pub(super) const SERIAL_MAX: u32 = (1 << 30) - 1;
 /// How long a path is paused after a command was lost on a session that appears to be up.
 pub(super) const LOST_COMMAND_DELAY: Duration = Duration::from_millis(50);

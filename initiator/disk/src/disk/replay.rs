@@ -11,9 +11,9 @@
 //! retained and replayed like any other. The result of a read or flush that was sent before the loss was detected is discarded.
 //! Replaying rewrites all unflushed data before any request continues.
 //!
-//! With [`crate::DiskConfig::shared`], other initiators may have written since, so nothing is rewritten. Instead, all unflushed
-//! data is read back and compared. After a mere disconnect it is intact, and a flush makes it durable as usual. If anything
-//! differs, it was lost or overwritten by another initiator, and the next flush fails.
+//! With [`crate::DiskConfig::shared`], other initiators may have overwritten the same blocks, so nothing is rewritten. Instead, all
+//! unflushed data is read back and compared. If only the connection was lost, the data is intact, and a flush makes it durable as
+//! usual. If any data differs, it was lost or overwritten by another initiator, and the next flush fails.
 
 use std::time::Duration;
 
@@ -32,7 +32,7 @@ const REPLAYS_MAX: usize = 8;
 /// How long a write is retained before the disk flushes automatically, as kernels do with dirty pages. An idle disk thus retains
 /// nothing.
 const AUTO_FLUSH_DELAY: Duration = Duration::from_secs(30);
-/// How many consecutive replays may be lost, without a request being served, before the retained writes are discarded.
+/// The retained writes are discarded if cache losses undo more than this many replays before a user's request succeeds.
 const LOST_REPLAYS_MAX: u32 = 32;
 
 /// The phase of cache loss recovery.
@@ -51,15 +51,15 @@ impl Disk {
         if self.retained.is_empty() && (self.commands_in_flight == 0 || !self.info.features.volatile_cache) {
             return;
         }
-        // Count only the cache losses that undid a replay. Nothing is undone by repeated resets while the LUN's disk hangs, or by
-        // one reset that each path reports in turn.
+        // Count a cache loss only if something was replayed since the previous one. This excludes repeated resets while the LUN's disk
+        // hangs, and a single reset that each path reports in turn.
         self.lost_replays += u32::from(std::mem::take(&mut self.has_replayed_since_loss));
         self.stop_replay();
         self.recovery_phase = RecoveryPhase::Draining;
         if self.lost_replays > LOST_REPLAYS_MAX {
             self.discard_retained_writes();
         }
-        // A reset aborts commands without a response. Probe each busy path, whose unit attention reveals whether a reset
+        // A reset aborts commands without a response. Probe each busy path, because the probe gets a unit attention if a reset
         // happened.
         for p in self.paths.iter_mut().filter(|p| p.commands > 0) {
             p.schedule_probe(Mono::ZERO, ProbeNeeded::Access);

@@ -18,8 +18,8 @@ use crate::safety_rules::{SafetyRule, is_enforced};
 
 /// The maximum memory for one disk's retained writes.
 const RETAINED_BYTES_MAX: usize = 64 << 20;
-/// The lower limit that applies while the thread uses more than half of its buffer budget, which many disks share. One write of
-/// the maximum size still fits.
+/// The reduced limit that applies while the thread uses more than half of its buffer budget. Many disks share that budget. One write
+/// of the maximum size still fits.
 const RETAINED_BYTES_LOW_MEMORY: usize = 8 << 20;
 /// The overhead charged for each entry, so that the number of entries is bounded too.
 const ENTRY_BYTES: usize = 256;
@@ -47,7 +47,7 @@ pub(super) struct RetainedWrite {
     pub(super) number: u64,
     pub(super) span: ByteSpan,
     pub(super) content: WriteContent,
-    /// The index, from 0, of the chunk that was being filled when the entry was added.
+    /// The zero-based index of the chunk that was being filled when the entry was added.
     chunk: u64,
 }
 
@@ -337,7 +337,7 @@ mod tests {
         assert!(log.is_half_full(&pool));
         log.discard_flushed(log.newest() - 1);
         assert!(!log.is_half_full(&pool));
-        // Even if others are using the memory, one write of the maximum size still fits.
+        // Even if other users occupy the buffer pool, one write of the maximum size still fits.
         let others = pool.get(REACTOR_BUFFER_BYTES_MAX / 2 + 1);
         log.clear();
         assert!(

@@ -5,9 +5,9 @@
 //! the same blocks, from this disk or from the LUN's next user, restores old data. Therefore neither a retry of the write nor a
 //! newer write to the same blocks is sent until the stale write has been terminated.
 //!
-//! A LOGICAL UNIT RESET on a working path terminates it, because the response arrives only after all earlier tasks have stopped
-//! (SAM-5 7.8). Session reinstatement should do the same (RFC 7143 6.3.5), but stock tgt lets the old tasks continue. ABORT TASK
-//! SET affects only the new session in tgt, and the kernel's target rejects it.
+//! A LOGICAL UNIT RESET on a working path terminates a stale write, because the response arrives only after all earlier tasks have
+//! stopped (SAM-5 7.8). Session reinstatement should do the same (RFC 7143 6.3.5), but stock tgt lets the old tasks continue. ABORT
+//! TASK SET does not help either: in tgt it affects only the new session, and the kernel's target rejects it.
 //!
 //! ```text
 //!   a write goes stale ─▶ a path works, and the lost path's data has arrived ─▶ suspend and drain the other paths
@@ -30,8 +30,8 @@ use crate::{DiskAction, DiskContext, PathId, ResetOutcome};
 
 /// The time after which a stale write expires if a reset is not possible. It is twice the usual command timeout of initiators.
 const STALE_WRITE_EXPIRY: Duration = Duration::from_secs(60);
-/// How long a target may take to read data that it has received on a connection that is still open. A connection that was
-/// replaced is already closed.
+/// How long a target may take to read data that has already arrived on an open connection. This period does not apply if a new session
+/// has replaced the connection, because the connection is then already closed.
 const ARRIVAL_GRACE_PERIOD: Duration = Duration::from_secs(1);
 /// How long the commands on other paths may take to finish before a reset aborts them too.
 const RESET_DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
@@ -91,8 +91,8 @@ impl Disk {
         writes.push(stale);
     }
 
-    /// Records that the target may still execute writes of an earlier `Disk` for this LUN. They were sent on a session that the
-    /// session of `path` replaces.
+    /// Records that the target may still execute writes of an earlier `Disk` for this LUN. Those writes were sent on the session that
+    /// the current session of `path` replaces.
     pub fn expect_stale_writes(&mut self, cx: &mut DiskContext<'_>, path: PathId) {
         let span = ByteSpan { start: 0, end: u64::MAX };
         self.add_stale_write(StaleWrite { number: 0, span, path, session: 0, since: cx.now });
@@ -166,7 +166,8 @@ impl Disk {
         self.resets.in_flight_since.is_some() || self.resets.selected_path.is_some()
     }
 
-    /// Returns when the LUN should be reset, if a request is waiting for a stale write.
+    /// Returns the time at which the LUN should be reset, or `None` if a reset is in flight or no request is waiting for a stale
+    /// write.
     fn lun_reset_deadline(&self) -> Option<Mono> {
         if self.resets.in_flight_since.is_some() || self.order.stale.is_empty() {
             return None;

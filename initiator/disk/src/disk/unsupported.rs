@@ -16,7 +16,8 @@ pub(super) struct UnsupportedFeatures {
     status: bool,
     /// FUA.
     fua: bool,
-    /// SYNCHRONIZE CACHE. A LUN with a volatile cache must support it (SBC-3 4.15), so this LUN has none.
+    /// SYNCHRONIZE CACHE. A LUN with a volatile cache must support this command (SBC-3 4.15), so a LUN that rejects it has no volatile
+    /// cache.
     cache: bool,
 }
 

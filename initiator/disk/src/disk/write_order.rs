@@ -80,7 +80,7 @@ impl WriteOrder {
             || (!self.stale.is_empty() && self.conflicts_with_stale_write(number, span))
     }
 
-    /// Whether this write must wait for a stale write: either its own earlier attempt, or that of an earlier write.
+    /// Whether this write must wait for a stale write. The stale write may be a previous attempt of this write or of an earlier write.
     pub(super) fn conflicts_with_stale_write(&self, number: u64, span: &ByteSpan) -> bool {
         is_enforced(SafetyRule::WaitForStaleWrites)
             && self.stale.iter().any(|stale| stale.number <= number && stale.span.overlaps(span))

@@ -89,8 +89,7 @@ enum RequestKind {
     Read(ReadToken),
     Write(WriteToken),
     Discard(WriteToken),
-    /// A flush, with the state at its submission: the lost blocks, the number of losses reported, and the number of losses that
-    /// had occurred.
+    /// A flush, with three values recorded at its submission: `unreported_lost_blocks`, `reported_losses` and `data_losses`.
     Flush(FlushToken, BTreeSet<u64>, u32, u32),
     Map,
 }
@@ -141,7 +140,7 @@ struct Simulation {
     /// Blocks whose last write was lost with the cache. A flush must report their loss.
     unreported_lost_blocks: BTreeSet<u64>,
     discarded: BTreeSet<u64>,
-    /// For each block, the latest request number at the time that its last write completed.
+    /// For each block, the number of the most recently submitted request when the block's last write completed.
     write_completed_at: BTreeMap<u64, u64>,
     completion_slot: Rc<CompletionSlot>,
     is_finishing: bool,

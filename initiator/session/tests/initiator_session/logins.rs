@@ -31,7 +31,7 @@ fn respond(target: &mut ScriptedTarget, request: &LoginRequest, status: LoginSta
     target.send_pdu(&ResponsePdu::Login(response), text.as_bytes());
 }
 
-/// Stock tgt behaves this way.
+/// Stock tgt chooses algorithm 7 (SHA-256), and then rejects the correct response.
 #[test]
 fn login_retries_with_other_chap_algorithms_if_chosen_one_fails() {
     for (algorithms, expected_offer) in [

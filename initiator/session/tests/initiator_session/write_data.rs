@@ -79,7 +79,7 @@ fn outstanding_r2ts_are_served_in_order() {
         })
         .collect();
     assert_eq!(all, expected);
-    // Those R2Ts are complete, so the target may send as many again.
+    // All eight R2Ts have been served, so the target may send new ones.
     send_r2t(&mut target, write, 8, 200, 400_000, 512);
     assert_eq!(target.requests().len(), 1);
     assert!(!target.closed);

@@ -48,7 +48,7 @@ fn run() -> Result<()> {
             return power_off();
         }
         if let Ok(bytes) = socket.recv(&mut message) {
-            // A full disk loses log lines, but must not power the demo host off.
+            // Ignore errors: if the disk is full, log lines are lost, but the demo host must not power off.
             let _ = log(&String::from_utf8_lossy(&message[..bytes]));
         }
         reap();

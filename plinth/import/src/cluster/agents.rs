@@ -6,8 +6,8 @@ use crate::targets::TARGETS_CONF;
 
 /// Agents for daemons whose functions are part of plinthd.
 const REDUNDANT_AGENTS: [&str; 3] = ["ocf:heartbeat:lvmlockd", "ocf:heartbeat:clvm", "ocf:lvm2:clvmd"];
-/// An agent that does nothing in Plinth. A resource that uses it keeps its constraints, so its dependents still wait for its
-/// dependencies.
+/// An agent that does nothing in Plinth. A resource that uses this agent keeps its constraints, so the resources ordered after it
+/// still wait for the resources ordered before it.
 const NO_OP_AGENT: &str = "ocf:pacemaker:controld";
 /// The init scripts and systemd units of other iSCSI targets.
 const TARGET_SERVICES: [&str; 6] =

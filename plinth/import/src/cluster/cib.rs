@@ -280,8 +280,8 @@ impl<'a> CibReader<'a, '_> {
         }
     }
 
-    /// Converts a resource. `wrap` nests it in its future parents, which affect what settings are valid. Returns `None` if the
-    /// resource was omitted, which is reported in a note.
+    /// Converts a resource. `wrap` nests an element in the resource's future parents, because they determine which settings are valid.
+    /// Returns `None` if the resource was omitted, and reports the omission in a note.
     fn resource(&mut self, node: Xml<'a, 'a>, wrap: &dyn Fn(Element) -> Element) -> Option<Element> {
         let template = node
             .attribute("template")

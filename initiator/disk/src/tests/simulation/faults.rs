@@ -62,7 +62,7 @@ impl Simulation {
         let arrivals = self
             .time
             .cancel_all(|e| matches!(e, SimulationEvent::CommandArrival { session: s, .. } if *s == session));
-        // A prefix of the commands in transit still arrives, late and in order.
+        // The first few commands in transit still arrive, late but in order.
         let received = self.random.below(arrivals.len() as u64 + 1) as usize;
         let mut arrival_at = self.time.now();
         for event in arrivals.into_iter().take(received) {
@@ -107,8 +107,8 @@ impl Simulation {
         if self.paths[path].generation != generation {
             return;
         }
-        // The login replaces the target's old sessions. Unless the target lets their tasks continue, it waits for their last
-        // operations.
+        // The login replaces the target's old sessions. Unless the target lets the old tasks continue, the login waits until their
+        // last disk operations have completed.
         for session in std::mem::take(&mut self.paths[path].old_sessions) {
             if self.keeps_old_tasks { self.target.close(session) } else { self.target.logout(session) }
         }
