@@ -36,7 +36,7 @@ const fn subcommand_only(name: &'static str, summary: &'static str, run: Run) ->
 /// `lvs` link, `lvs` is lvm2's command.
 pub const BALANCER: &str = "balancer";
 
-/// The public commands: Plinth's own first, then the compatible tools by the package that they replace.
+/// The public commands. Plinth's own commands come first, followed by the compatible tools, grouped by the package that they replace.
 pub static GROUPS: &[Group] = &[
     Group {
         heading: "Commands for everyday use",

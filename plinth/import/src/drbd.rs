@@ -68,8 +68,8 @@ pub fn plan(inputs: &[InputFile], host_info: &HostInfo, plan: &mut ImportPlan) {
              `systemctl enable plinth-drbd`");
 }
 
-/// Returns the configuration that the host should have. Plans to write it if the host's current configuration lacks anything that
-/// the files `input_paths` define.
+/// Returns the configuration that the host should have. If the files in `input_paths` define anything that the host's current
+/// configuration lacks, also plans to write a new drbd.conf.
 fn merged_config(
     input_paths: &[String],
     host_info: &HostInfo,

@@ -198,7 +198,8 @@ pub fn bytes(path: &Path) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Decodes a file lossily. Invalid bytes are harmless in comments, and a plan rejects any file that would contain them.
+/// Decodes a file lossily. Invalid bytes in a comment do no harm. If invalid bytes would end up in a generated file,
+/// `ImportPlan::write` rejects that file.
 pub fn decoded(bytes: &[u8]) -> String {
     ha_conf::text(bytes).unwrap_or_else(|_| String::from_utf8_lossy(bytes).into_owned())
 }

@@ -61,7 +61,7 @@ struct Arguments {
     json: bool,
 }
 
-/// The properties of the host on which a plan depends.
+/// The host properties that an import plan depends on.
 struct HostInfo {
     root: Root,
     variables: BTreeMap<String, String>,
@@ -125,8 +125,8 @@ fn build_plan(inputs: &[InputFile], host_info: &HostInfo, plan: &mut ImportPlan)
     plan.finalize();
 }
 
-/// For the fuzzer: returns the files, with their paths, that importing `texts` on an empty host would create, and the report.
-/// File kinds that can include other files are skipped.
+/// For the fuzzer: simulates importing `texts` on an empty host. Returns the path and content of each file that would be created, and
+/// the report. Skips the kinds of input that can include other files.
 #[cfg(feature = "fuzzing")]
 pub fn preview_import(texts: &[&[u8]]) -> (Vec<(PathBuf, String)>, String) {
     let root = Root::new("/nonexistent");

@@ -86,7 +86,7 @@ impl ImportPlan {
         self.note(NoteLevel::Error, text.as_ref());
     }
 
-    /// Adds one note that lists all `names` that have no effect, unless there are none.
+    /// Adds one note that lists `names`, which have no effect, under `heading`. Does nothing if `names` is empty.
     pub fn note_no_effect<T: AsRef<str>>(&mut self, heading: &str, names: impl IntoIterator<Item = T>) {
         let names: BTreeSet<String> = names.into_iter().map(|name| name.as_ref().to_owned()).collect();
         if !names.is_empty() {

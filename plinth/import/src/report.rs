@@ -108,8 +108,8 @@ fn format_diff(file: &PlannedFile) -> Vec<String> {
     out
 }
 
-/// Computes a diff in linear time, though not a minimal one. If two lines differ, the old line is removed unless it occurs later
-/// in the new text.
+/// Computes a diff in linear time. The diff may not be minimal. Where the old and the new line differ, the old line is marked as
+/// removed unless it occurs later in the new text.
 fn diff_lines<'a>(old: &[&'a str], new: &[&'a str]) -> Vec<(char, &'a str)> {
     let mut remaining: BTreeMap<&str, usize> = BTreeMap::new();
     new.iter().for_each(|line| *remaining.entry(line).or_default() += 1);

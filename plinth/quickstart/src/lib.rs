@@ -50,8 +50,8 @@ pub fn quoted_current_exe() -> String {
     std::env::current_exe().map_or_else(|_| "plinth".into(), |path| escape_for_shell(&path.to_string_lossy()))
 }
 
-/// Runs the target until SIGINT or SIGTERM. The running program must have the commands `tgt-admin` and `tgtadm`. `full_program` is
-/// how the user runs the complete `plinth`, for the hint about the cluster demo.
+/// Runs the target until SIGINT or SIGTERM. The running program must provide the commands `tgt-admin` and `tgtadm`. `full_program` is
+/// the command that runs the complete `plinth`. The welcome message shows it in the hint about the cluster demo.
 pub fn run(dir: &Path, &TargetOptions { size, port }: &TargetOptions, full_program: &str) -> Result<()> {
     service::logging::start(false);
     fs::create_dir_all(dir).with_context(|| dir.display().to_string())?;

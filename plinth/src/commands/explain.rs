@@ -121,8 +121,8 @@ fn device_problems(status: &DaemonStatus, name: &str) -> Vec<String> {
     status.degraded.iter().filter(is_about).cloned().collect()
 }
 
-/// The fallback for a problem without a subject. The previous release sends no subjects, and messages that are relayed from
-/// resource agents or health probes can name any device.
+/// Whether the text of a problem that has no subject mentions `device`. This fallback is needed for two reasons: the previous release
+/// sends no subjects, and a message relayed from a resource agent or health probe can name any device.
 fn untyped_problem_mentions(problem: &str, device: &str) -> bool {
     problem.contains(device)
 }

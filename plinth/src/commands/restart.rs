@@ -104,7 +104,7 @@ impl NodeSnapshot {
             format!("the GFS2 file system at {} would stop with the daemon: unmount it first", m.options.path)
         };
         let mut blockers: Vec<String> = mounts.iter().map(mount_blocker).collect();
-        // The next daemon follows cluster.conf, whether or not the current one has joined the cluster.
+        // If cluster.conf exists, the next daemon joins the cluster, even if the current daemon has not joined it.
         let is_member = crate::node::cluster::is_configured(&common.root());
         let fragile_devices = attach::fragile_devices(&common.root());
         blockers.extend(self.status.attachments.iter().filter_map(|a| {

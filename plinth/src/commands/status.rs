@@ -128,7 +128,7 @@ fn format_status(s: &DaemonStatus) -> String {
         format!("{} is {} ({backend}{notes})", a.path.display(), a.name)
     });
     for (name, lines) in &s.sections {
-        // "Page" is a released JSON key.
+        // The web UI's section has the key "Page", which cannot be renamed because it is part of the released JSON format.
         section(&mut text, if name == "Page" { "Web UI" } else { name }, lines, Clone::clone);
     }
     section(&mut text, "Problems", &s.degraded, Clone::clone);

@@ -54,8 +54,8 @@ impl NodeContext {
         })
     }
 
-    /// Returns the node's single `T`, creating it on first use. A subsystem keeps its state in such a value, and exposes its
-    /// interface to others as a public type with a few methods.
+    /// Returns the node's only instance of `T`, creating it on first use. A subsystem keeps its state in such an instance. To offer an
+    /// interface to other subsystems, it uses a public type with a few methods as `T`.
     pub fn state<T: Any + Default + Send + Sync>(&self) -> Arc<T> {
         let mut states = lock(&self.states);
         let state = states.entry(TypeId::of::<T>()).or_insert_with(|| Arc::new(T::default()));

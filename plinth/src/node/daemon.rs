@@ -70,8 +70,8 @@ impl Daemon {
         Ok(Daemon { subsystems, servers, pid_file })
     }
 
-    /// Hands over the services, which have their own timeouts, and then stops the daemon within `limit`. On a timeout, the error
-    /// names what the daemon was waiting for.
+    /// Hands the services over, and then stops the daemon within `limit`. The handover does not count against `limit`, because the
+    /// services have their own timeouts. If `limit` is exceeded, the error names what the daemon was waiting for.
     pub fn stop(self, limit: Duration) -> Result<()> {
         let Daemon { subsystems, servers, pid_file } = self;
         subsystems.hand_over();

@@ -9,7 +9,8 @@ use super::target;
 
 type UserFinder = fn(&NodeContext, &str) -> Vec<String>;
 
-/// Finds the users of a remote disk, which may not be in the registry. The remote disk subsystem sets it.
+/// The function that finds the users of a remote disk, because such a disk may not be in the registry. The remote disk subsystem sets
+/// this function when it starts.
 #[derive(Default)]
 pub struct RemoteUserFinder(pub OnceLock<UserFinder>);
 

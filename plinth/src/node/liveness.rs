@@ -17,7 +17,8 @@ use super::metrics::gauge;
 
 /// How often the reactor thread is asked to respond.
 const PING_INTERVAL: Duration = Duration::from_secs(2);
-/// A reactor never blocks on a disk, so this is far more than even a busy host needs.
+/// How long the reactor may take to respond before it counts as stalled. A reactor never blocks on a disk, so this is far more than
+/// even a busy host needs.
 const REACTOR_STALL_TIMEOUT: Duration = Duration::from_secs(20);
 /// The maximum number of status requests that may be waiting for a stuck subsystem.
 const COLLECTORS_MAX: usize = 16;
@@ -48,7 +49,7 @@ pub fn watch_reactor(context: &Arc<NodeContext>) -> std::io::Result<()> {
 pub struct StatusCollectors {
     /// Each running request holds a clone, so the reference count tracks their number.
     running: Arc<()>,
-    /// The step that the last request timed out in.
+    /// The step in which the last request timed out. Empty if that request did not time out.
     timed_out_step: Mutex<&'static str>,
 }
 

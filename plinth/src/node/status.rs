@@ -89,7 +89,8 @@ pub enum ProblemSubject {
 pub struct ProblemSubjects(BTreeMap<String, ProblemSubject>);
 
 impl ProblemSubjects {
-    /// Records that `problem` is about the device `name`. Returns `problem`, for the caller to add to its group.
+    /// Records that `problem` is about the device `name`. Returns `problem`, so that the caller can add it to one of the lists in
+    /// [`Problems`].
     #[must_use]
     pub fn device(&mut self, name: &str, problem: String) -> String {
         self.0.insert(problem.clone(), ProblemSubject::Device { name: name.to_owned() });
@@ -106,7 +107,7 @@ impl ProblemSubjects {
     }
 }
 
-/// The end of a node's incarnation, because it was fenced or the other nodes continued without it.
+/// Records that a node's incarnation has ended, either because the node was fenced or because the other nodes continued without it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EvictionRecord {
     /// The incarnation that ended, as `CLUSTER/NODE/INCARNATION/EPOCH`.

@@ -92,7 +92,7 @@ pub trait Subsystem: Sync {
 pub struct EnablingConfig {
     /// A description of the subsystem for users.
     pub description: &'static str,
-    /// Whether the files under a root enable it.
+    /// Returns whether the configuration files under the given root enable the subsystem.
     pub is_enabled_by: fn(&Root) -> bool,
     /// Advice on how to enable it.
     pub advice: String,

@@ -30,8 +30,8 @@ use super::volumes::LogicalVolumes;
 use super::web::Web;
 use super::witness::Witness;
 
-/// All subsystems in stop order: users of devices before their providers, and the cluster after everything that it protects. They
-/// start in the same order, because users wait for devices that appear later.
+/// All subsystems, in stop order. The users of a device stop before its provider, and the cluster stops after everything that it
+/// protects. The subsystems also start in this order, which works because a user waits for a device that has not appeared yet.
 pub static SUBSYSTEMS: &[&dyn Subsystem] = &[
     &Services,
     &Lvs,
@@ -70,7 +70,7 @@ pub fn is_read_only_op(op: &str) -> bool {
     op == GetStatus::NAME || SUBSYSTEMS.iter().any(|subsystem| subsystem.views().contains(&op))
 }
 
-/// Whether `pattern` equals `op`, or is a prefix of it that ends in a dot.
+/// Whether `pattern` matches `op`, either exactly or, if `pattern` ends in a dot, as a prefix.
 fn covers(pattern: &str, op: &str) -> bool {
     op == pattern || (pattern.ends_with('.') && op.starts_with(pattern))
 }
@@ -193,7 +193,8 @@ impl Subsystems {
         }
     }
 
-    /// The current status. If a subsystem does not respond, it contains only the health verdict and that subsystem's name.
+    /// The current status. If a subsystem does not respond, the result contains only the health verdict and the name of that
+    /// subsystem.
     pub fn status(&self) -> DaemonStatus {
         let base = DaemonStatus {
             version: env!("CARGO_PKG_VERSION").into(),

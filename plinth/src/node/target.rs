@@ -55,7 +55,7 @@ impl RunningTarget {
         units.map(|(target, lun)| format!("{target} LUN {lun}")).collect()
     }
 
-    /// Reports that the device with these names has appeared, so that LUNs which were missing it open it.
+    /// Reports that the device with these names has appeared, so that the LUNs that are waiting for it can open it.
     pub fn on_device_added(&self, names: &[String]) {
         if let Some(daemon) = self.handle() {
             names.iter().for_each(|name| daemon.on_device_available(name));
@@ -70,7 +70,8 @@ impl RunningTarget {
         }
     }
 
-    /// Reopens the device `name` once this node may use it again, because earlier handles stay invalid permanently.
+    /// Reopens the device `name` after this node has regained access to it. This is necessary because handles that were opened earlier
+    /// stay invalid permanently.
     pub fn renew(&self, name: &str) {
         if let Some(daemon) = self.handle() {
             daemon.on_device_available(name);
@@ -152,7 +153,8 @@ impl Subsystem for Target {
     }
 
     fn stop(&self, context: &NodeContext, _limit: Duration) {
-        // Attached devices have been left to the next daemon, and sessions end next, so I/O errors no longer reach any client.
+        // It is safe to close these disks now, because I/O errors no longer reach any client. The attached devices have been left to
+        // the next daemon, and the target's sessions end next.
         remote::close_unhealthy_disks();
         if let Some(daemon) = context.state::<RunningTarget>().take() {
             daemon.stop();

@@ -1,4 +1,5 @@
-//! Logical volumes (clvm/daemon). Active volumes stay active until they are deactivated, so the next daemon restores them.
+//! Logical volumes (clvm/daemon). A volume stays active until it is explicitly deactivated, so after a restart the next daemon
+//! restores the volumes that were active.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -192,7 +193,7 @@ impl Subsystem for LogicalVolumes {
         let host = Arc::new(VolumeEnvironment(Arc::downgrade(context)));
         let engine = VolumeEngine::new(context.root.clone(), Arc::clone(&context.registry), host);
         context.state::<VolumeService>().prepare(engine);
-        // This also covers a cluster whose cluster.conf is created after the daemon has started.
+        // The subscription also covers a cluster whose cluster.conf is created after the daemon has started.
         let node = Arc::downgrade(context);
         context.state::<Membership>().subscribe(move || {
             if let Some(Err(e)) = node.upgrade().map(|context| join_cluster(&context)) {

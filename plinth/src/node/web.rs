@@ -1,4 +1,5 @@
-//! The web UI (web). It is a control socket client like any command. This module handles only the requests that no command uses.
+//! Runs the web UI (web). The web UI queries the daemon through the control socket, as any command does. This module handles only the
+//! requests that are specific to the web UI.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;

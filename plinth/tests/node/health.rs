@@ -1,4 +1,4 @@
-//! `plinth status` reports outages of the target, and the repairs that it names work.
+//! Tests that `plinth status` reports outages of the target, and that the fixes it suggests work.
 
 use std::net::TcpListener;
 

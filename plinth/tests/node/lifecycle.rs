@@ -119,7 +119,8 @@ fn socket_activation_and_sd_notify_work() {
             match notify_socket.recv(&mut buf) {
                 Ok(len) if buf[..len].starts_with(prefix.as_bytes()) => return,
                 Ok(_) => {}
-                // The kernel does not restart a receive that has a timeout after the process was briefly stopped.
+                // If the process is briefly stopped during a receive that has a timeout, the kernel returns EINTR instead of
+                // restarting the receive.
                 Err(e) if e.kind() == std::io::ErrorKind::Interrupted => {}
                 Err(e) => panic!("waiting for {prefix}: {e}"),
             }

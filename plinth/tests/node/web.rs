@@ -101,7 +101,7 @@ impl San {
     }
 }
 
-/// The service's script. It records that it is running in a file under the node's root directory.
+/// The service's script. While the service is running, a marker file exists under the node's root directory.
 const SCRIPT: &str = "#!/bin/sh\nf=${PLINTH_ROOT:?}/runs\ncase $1 in start) touch $f;; stop) rm -f $f;; *) test -e $f || exit 3;; esac\n";
 
 fn owner(overview: &Value) -> Option<&str> {

@@ -43,7 +43,7 @@ pub enum HealthLevel {
     Bad,
 }
 
-/// The subject of an explanation. The UI sends back the value of an `explain` field.
+/// The subject of an explanation. To request an explanation, the UI posts the `explain` field of an object that it has received.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExplainTopic {
     pub kind: TopicKind,
@@ -131,8 +131,8 @@ data! {
         pub at_ms: u64,
         /// The host that serves the UI.
         pub machine: String,
-        /// Hosts whose data is missing or stale, because they have not finished polling since a viewer connected. Repeat the
-        /// request.
+        /// Hosts whose data is missing or stale, because they have not finished polling since a viewer connected. If this list is not
+        /// empty, repeat the request.
         pub pending: Vec<String>,
         /// The worst level in `problems`.
         pub level: HealthLevel,
@@ -169,7 +169,7 @@ data! {
         pub votes: u32,
         pub expected_votes: u32,
         pub quorum_votes: u32,
-        /// How many more nodes, whichever they are, can fail simultaneously without losing quorum.
+        /// How many more nodes can fail simultaneously without a loss of quorum, regardless of which nodes fail.
         #[serde(rename = "may_lose")]
         pub tolerated_failures: Option<u32>,
         /// The epoch of the current view.
@@ -204,7 +204,7 @@ data! {
         /// For a node: `member`, `joining`, `stale`, `away`, `unclean` (away and not fenced yet) or `fenced`. For other hosts:
         /// `up` or `silent`.
         pub state: String,
-        /// Why the host is not reporting its status. While it is not, its objects are omitted from all lists.
+        /// Why the host is not reporting its status. While this is set, the host's objects are omitted from all lists.
         pub silent: Option<String>,
         /// Whether it is in standby, and so takes no services.
         pub drained: bool,
@@ -426,8 +426,8 @@ data! {
         pub machine: String,
         /// The object's name: [`Target::name`], `RESOURCE/VOLUME`, [`FileSystem::name`] or [`Balancer::name`].
         pub name: String,
-        /// The names of the values that follow the time in each point. The suffix gives the unit: `_bytes` or `_ops` per second,
-        /// or `_us`.
+        /// The names of the values that follow the time in each point. A name's suffix gives the unit: `_bytes` is bytes per second,
+        /// `_ops` is operations per second, and `_us` is microseconds.
         pub columns: Vec<String>,
         /// `[at_ms, value...]`, oldest first, at irregular intervals. A latency is null if there were no requests.
         pub points: Vec<Vec<Option<f64>>>,

@@ -234,8 +234,8 @@ fn placements(
         let takes_over = failover_plans
             .iter()
             .any(|(_, after)| after.planned.iter().any(|placement| placement.node == *name));
-        // A service that is colocated with a promoted replica has a negative score on the secondary, but can move there with the
-        // role.
+        // A service that is colocated with a promoted replica has a negative score on the secondary. It can still move there, together
+        // with the primary role.
         let follows = takes_over && !candidate.chosen && candidate.score < Score::ZERO;
         let allowed = is_online(name) && (candidate.score >= Score::ZERO || follows);
         let terms =

@@ -40,7 +40,7 @@ pub fn cluster(before: Option<&ClusterFacts>, now: Option<&ClusterFacts>) -> Vec
     for node in previous.iter().filter(|node| lacks(&current, node)) {
         emit(EventKind::View, HealthLevel::Warn, format!("{} left the cluster", node.name));
     }
-    // If there were no members before, only this node has joined; the others were already there.
+    // If the previous poll saw no members, report only this node as having joined, because the other nodes were already members.
     for node in current
         .iter()
         .filter(|node| lacks(&previous, node) && (!previous.is_empty() || node.id == view.cluster.me))

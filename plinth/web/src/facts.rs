@@ -35,8 +35,8 @@ pub struct NodeFacts {
 }
 
 impl NodeFacts {
-    /// Why reading this node's disks could block indefinitely, if it could. Each attempt would leave another request blocked in
-    /// the daemon.
+    /// Returns the reason if a read from this node's disks could block indefinitely. Each attempted read would then leave another
+    /// request blocked in the daemon.
     pub fn disk_read_block_reason(&self) -> Option<String> {
         let unreachable_disk =
             self.disks.iter().flatten().find(|disk| !disk.paths.iter().any(|path| path.is_usable()));

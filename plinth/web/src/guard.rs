@@ -108,8 +108,8 @@ fn check(method: &Method, headers: &HeaderMap, is_encrypted: bool) -> Result<(),
     let host = text(headers, "host").unwrap_or_default();
     let (name, _) =
         ha_conf::server(host).ok_or_else(|| ApiError::Invalid("missing or invalid Host header".into()))?;
-    // Prevent DNS rebinding: another site's name could resolve to loopback. With TLS, the browser detects the certificate
-    // mismatch.
+    // Prevent DNS rebinding, in which another site's name resolves to loopback. With TLS this check is unnecessary, because the
+    // browser detects the certificate mismatch.
     let is_loopback =
         name.eq_ignore_ascii_case("localhost") || name.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback());
     if !is_encrypted && !is_loopback {

@@ -22,7 +22,7 @@ use crate::report::HostReport;
 const MESSAGE_PREFIX: &[u8] = b"plinth web 1\n";
 const BYTES_MAX: usize = 8 << 20;
 
-/// A request to another host. Its reply is a [`PeerReply`] with the documented value.
+/// A request to another host. The reply is a [`PeerReply`] that contains the value described for each variant.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum PeerRequest {
@@ -165,8 +165,8 @@ impl PeerChannel {
         Ok(PeerChannel { socket, cipher })
     }
 
-    /// Accepts a connection, and returns the cluster whose key the caller used. The caller is authenticated only by its first
-    /// message, because the handshake could be a replay.
+    /// Accepts a connection, and returns the cluster whose key the caller used. The handshake could be a replay, so the caller is not
+    /// authenticated until its first message has been received.
     pub async fn accept(stream: TcpStream, keys: &ClusterKeys) -> Result<(PeerChannel, String), PeerError> {
         let mut socket = FramedSocket::new(stream);
         let hello = socket.read(first).await?;

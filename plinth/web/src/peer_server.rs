@@ -30,8 +30,8 @@ const CONNECTIONS_PER_CLIENT_MAX: usize = 16;
 const PEER_TIMEOUT: Duration = Duration::from_secs(10);
 /// The interval between rereads of the keys, and between attempts to listen.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
-/// Each reply repeats the samples from this long before the previous reply, because a sample may have been taken while that reply
-/// was being built.
+/// How far the samples in a reply reach back before the previous reply. The overlap is needed because a sample may have been taken
+/// while the previous reply was being built.
 const OVERLAP_MS: u64 = 1000;
 
 /// The requester's relationship to this host.

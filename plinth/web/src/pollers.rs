@@ -70,7 +70,7 @@ type PollResult = Result<(), PollError>;
 struct PollerState {
     /// The position in the replicator's event log.
     next_event: Option<u64>,
-    /// A summary of the state on which the cached replies are based. They are refreshed when it changes.
+    /// A summary of the state on which the cached replies are based. The replies are refreshed when this summary changes.
     cache_fingerprint: String,
     /// When each cached reply expires.
     next_poll_at: BTreeMap<String, Instant>,
@@ -80,7 +80,7 @@ struct PollerState {
 
 struct Poller {
     subsystem: &'static str,
-    /// The poller runs only if the viewer presence is at least this.
+    /// The minimum viewer presence at which the poller runs.
     min_presence: ViewerPresence,
     /// The poll interval in seconds while there are no viewers.
     idle_interval_s: u32,
@@ -229,7 +229,7 @@ fn placements(cache: &StatusCache, state: &mut PollerState) -> PollResult {
     if state.cache_fingerprint != cache_fingerprint {
         state.cache_fingerprint = cache_fingerprint;
         state.next_poll_at.clear();
-        // Do not load the service manager during a failover.
+        // Do not put extra load on the service manager during a failover.
         if !status.settled {
             return Ok(());
         }
@@ -285,8 +285,8 @@ fn replicas(cache: &StatusCache, state: &mut PollerState) -> PollResult {
     Ok(())
 }
 
-/// Polls the volumes. The delay doubles after each failure, because the commands time out on a hung disk while the daemon stays
-/// blocked.
+/// Polls the volumes. The delay between reads of the volume groups doubles after each failure. The reason is that on a hung disk,
+/// `vgs` and `lvs` time out but their requests stay blocked in the daemon.
 fn volumes(cache: &StatusCache, state: &mut PollerState) -> PollResult {
     let active: Vec<clvm_engine::api::ActiveVolume> = query::<ListVolumes>(cache)?.unwrap_or_default();
     let cache_fingerprint: String = active.iter().map(|volume| volume.uuid.as_str()).collect();

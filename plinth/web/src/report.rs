@@ -105,7 +105,8 @@ impl HostReport {
             .chain(self.targets.iter().map(|target| &target.explain))
             .chain(self.disks.iter().map(|disk| &disk.explain))
             .chain(self.balancers.iter().map(|balancer| &balancer.explain));
-        // These topics take no name. A lock wait has often ended by the time it is requested.
+        // Host and lock topics are always accepted, because their commands take no name. Also, a lock wait has often ended by the time
+        // its explanation is requested.
         matches!(requested.kind, TopicKind::Host | TopicKind::Locks) || all.any(|known| known == requested)
     }
 }

@@ -43,7 +43,7 @@ pub enum ViewerPresence {
 struct PollRecord {
     /// When the poller's outstanding request began.
     started_at: Option<Instant>,
-    /// The value of [`PollingState::generation`] at the start of its last completed poll.
+    /// The value of [`PollingState::generation`] when the poller's last completed poll began.
     completed_generation: Option<u64>,
     problem: Option<String>,
 }

@@ -15,8 +15,8 @@ const FAILURE_EXPIRY: Duration = Duration::from_secs(900);
 /// The maximum number of clients that are tracked separately. All others share one entry.
 const CLIENTS_MAX: usize = 4096;
 
-/// The key that identifies a client. All loopback addresses count as one client, and so does an IPv6 /64, because a single host
-/// can use all of its addresses.
+/// The key that identifies a client. All loopback addresses count as one client. All addresses in an IPv6 /64 also count as one
+/// client, because a single host can use any of them.
 fn client_key(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         address if address.is_loopback() => Ipv4Addr::LOCALHOST.into(),
@@ -30,8 +30,8 @@ fn client_key(address: IpAddr) -> IpAddr {
 pub struct LoginThrottle(HashMap<IpAddr, (u32, Instant)>);
 
 impl LoginThrottle {
-    /// Counts an attempt as failed before it is checked, so that concurrent attempts gain nothing. If the client is throttled,
-    /// returns how long it must wait.
+    /// Counts an attempt as failed before the password is checked, so that concurrent attempts cannot bypass the limit. If the client
+    /// is throttled, returns how long it must wait.
     pub fn begin_attempt(&mut self, from: IpAddr, now: Instant) -> Result<(), Duration> {
         self.0.retain(|_, (_, last)| now - *last < FAILURE_EXPIRY);
         let has_capacity = self.0.len() < CLIENTS_MAX || self.0.contains_key(&client_key(from));

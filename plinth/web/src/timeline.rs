@@ -16,7 +16,7 @@ const EVENTS_PER_KIND_MAX: usize = 100;
 /// The maximum number of events in a reply.
 pub const EVENTS_MAX: usize = 1000;
 const TEXT_CHARS_MAX: usize = 400;
-/// The minimum interval between writes, and the basis of the timeout for the final write.
+/// The minimum interval between writes. The timeout for the final write is a multiple of this interval.
 const WRITE_INTERVAL: Duration = Duration::from_secs(1);
 /// Identical cluster events from several nodes within this window are merged.
 const MERGE_WINDOW_MS: u64 = 5000;
@@ -173,8 +173,8 @@ impl Timeline {
     }
 }
 
-/// Merges the timelines of several hosts, newest first. A cluster event that several hosts saw is attributed to the first of
-/// them.
+/// Merges the timelines of several hosts, newest first. If several hosts saw the same cluster event, it is attributed to the host that
+/// comes first in `hosts`.
 pub fn merge(hosts: Vec<(String, Vec<Event>)>) -> Vec<Event> {
     let mut all: Vec<Event> = Vec::new();
     let mut seen: HashMap<String, Vec<u64>> = HashMap::new();

@@ -35,14 +35,14 @@ impl ReplicaArbiter {
         self.rules.has_resources()
     }
 
-    /// Disables demotion for lack of quorum, for a two-node cluster without a third vote. In such a cluster, the survivor also
-    /// lacks quorum until it has fenced its peer, however long that takes. Neither node demotes, because mounts and volumes have
-    /// no other path and the loser is about to be fenced.
+    /// Disables demotion for lack of quorum, for a two-node cluster without a third vote. In such a cluster, even the survivor lacks
+    /// quorum until it has fenced its peer, however long that takes. Neither node demotes, for two reasons: mounts and volumes have no
+    /// other path to switch to, and the losing node is about to be fenced anyway.
     pub fn set_two_node(&mut self, two_node: bool) {
         self.two_node = two_node;
     }
 
-    /// When this node lost its lease, if the demotion for that loss is still pending.
+    /// Returns the time at which this node lost its lease, if the resulting demotion is still pending.
     fn demotion_pending_since(&self) -> Option<Mono> {
         self.lease_lost_at.filter(|_| !self.has_demoted && !self.two_node)
     }

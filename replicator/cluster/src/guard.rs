@@ -38,8 +38,8 @@ pub struct ResourceGuard {
     pub two_primaries: bool,
     may_connect: bool,
     is_peer_fenced: bool,
-    /// A `Withdraw` verdict sets this, and `PeerIsMember` or `Demote` clears it. The value is whether all volumes were UpToDate
-    /// when the node withdrew.
+    /// A `Withdraw` verdict sets this to `Some`. A `PeerIsMember` or `Demote` verdict clears it, and so does a `Continue` step. The
+    /// inner value says whether all volumes were UpToDate when the node withdrew.
     withdrawn: Option<bool>,
     /// Volumes to promote again.
     volumes_to_repromote: BTreeSet<u16>,
@@ -49,7 +49,8 @@ pub struct ResourceGuard {
 }
 
 impl ResourceGuard {
-    /// Whether the nodes may connect. They may not while a verdict is pending, because both could be primary with different data.
+    /// Whether the nodes may connect. Connecting is not allowed while a verdict is pending, because both nodes could be primary with
+    /// different data.
     pub fn may_connect(&self, states: &[(u16, ReplicaState)]) -> bool {
         self.may_connect && !awaits_cluster_verdict(states)
     }
@@ -107,7 +108,8 @@ impl ResourceGuard {
         Some(step)
     }
 
-    /// Returns the reply if it may be delivered now, and otherwise holds it. Errors are never held, because they promise nothing.
+    /// Returns the reply if it may be delivered now, and otherwise holds it. An error is never held, because it guarantees nothing
+    /// about the data.
     pub fn deliver_or_hold(
         &mut self,
         request: Request,
@@ -163,8 +165,8 @@ impl Drop for ResourceGuard {
     }
 }
 
-/// Whether this node continues once its peer is fenced. If its data is up to date, no newer data exists, because the absent peer
-/// has demoted.
+/// Whether this node should continue alone once its peer is fenced. If this node's data is up to date, no newer data exists, because
+/// the absent peer has demoted.
 fn continues_alone(states: &[(u16, ReplicaState)]) -> bool {
     let all_up_to_date = states.iter().all(|(_, state)| state.disk == DiskState::UpToDate);
     // The verdict can be repeated, so check that this node has not already continued.

@@ -6,7 +6,8 @@
 //!                                    └────────────── "the peer is unreachable" ────────────────────────┘
 //! ```
 //!
-//! Each node has one [`ReplicaArbiter`], and both reach the same decision. Each resource has one [`ResourceGuard`].
+//! Each node has one [`ReplicaArbiter`], and the arbiters of both nodes reach the same decision. Each resource has one
+//! [`ResourceGuard`].
 
 mod arbiter;
 mod guard;

@@ -24,9 +24,10 @@ pub enum ArbiterAction {
     Release,
 }
 
-/// The sender has lost its replication link to the peer. Each group message is a type byte, followed by a resource name.
+/// Message type: the sender has lost its replication link to the peer. Every group message consists of a type byte followed by a
+/// resource name.
 const MSG_PEER_LOST: u8 = b'l';
-/// The sender has demoted, so its peer may continue alone.
+/// Message type: the sender has demoted, so its peer may continue alone.
 const MSG_YIELDED: u8 = b'g';
 
 #[derive(Debug)]
@@ -121,7 +122,8 @@ impl ArbitrationRules {
         match event {
             GroupEvent::Active { incarnation, .. } => {
                 self.me = Some(incarnation.node);
-                // This event repeats with each view. A decision in progress continues.
+                // This event repeats with each view. If the lease was already valid, deliver no verdicts, so that a decision in
+                // progress continues.
                 if std::mem::replace(&mut self.has_lease, true) {
                     Vec::new()
                 } else {

@@ -32,7 +32,7 @@ pub fn quoted(text: &str) -> String {
     out
 }
 
-/// Prints the whole configuration, with the status of `node` in each resource.
+/// Prints the whole configuration. A comment before each resource says whether the resource is ignored or stacked on `node`.
 pub fn dump(configuration: &Configuration, node: &LocalHost<'_>) -> String {
     let mut out = ConfigPrinter::default();
     out.write_line(format_args!("# {}", base::text::escape_unprintable(&configuration.file)));

@@ -128,8 +128,8 @@ impl<'a> ConstraintReader<'a, '_> {
         let rules: Vec<Xml> = children_named(node, "rule").map(resolve_id_ref).collect();
         for rule in if rules.is_empty() { vec![node] } else { rules } {
             let score = rule.attribute("score").unwrap_or_default();
-            // Stop the resource only if a ban cannot be imported. Dropping a preference is safe, even if resources run only on
-            // nodes that a location allows.
+            // Stop the resource only if a ban cannot be imported. Dropping a preference is safe even in an opt-in cluster, where a
+            // resource runs only on the nodes that a location constraint allows.
             let is_ban = score.starts_with('-') || rule.has_attribute("score-attribute");
             let resources_to_stop: Vec<&str> =
                 resources.iter().map(String::as_str).filter(|_| is_ban).collect();
@@ -163,7 +163,7 @@ impl<'a> ConstraintReader<'a, '_> {
         }
     }
 
-    /// The nodes that a location or its rule matches.
+    /// The nodes that match a location constraint or one of its rules.
     fn nodes(&mut self, rule: Xml<'a, 'a>) -> Result<Vec<String>> {
         if rule.has_attribute("score-attribute") {
             bail!("scores taken from node attributes are not supported");
@@ -275,7 +275,8 @@ impl<'a> ConstraintReader<'a, '_> {
             .unwrap_or("0");
         let mut pairs = self.operand_pairs(node, [("rsc", "rsc-role"), ("with-rsc", "with-rsc-role")]);
         let sets = self.resource_sets(node, "role");
-        // Within a set, each member is placed relative to those before it. A set is placed relative to the next set.
+        // Within a sequential set, each member is placed relative to the members before it. Each set is placed relative to the next
+        // set.
         for (members, _) in sets.iter().filter(|(_, is_sequential)| *is_sequential) {
             for index in 1..members.len() {
                 pairs.extend(product(
@@ -345,7 +346,7 @@ impl<'a> ConstraintReader<'a, '_> {
                     .find(|item| Some(item.0) == action)
                     .map(|item| item.1)
             };
-            // A symmetrical stop order is equivalent to the reverse start order.
+            // A symmetrical constraint that stops A before B is equivalent to one that starts B before A.
             if let Some((one, other)) = opposite(first.1).zip(opposite(then.1)).filter(|_| is_symmetrical) {
                 (first, then) = ((then.0, Some(other)), (first.0, Some(one)));
             }
@@ -365,7 +366,8 @@ impl<'a> ConstraintReader<'a, '_> {
     }
 }
 
-/// The members that relate to a neighboring set: the first or `last` member of a sequential set, otherwise all of them.
+/// The members of a set that are paired with a neighboring set. For a sequential set, this is the last member if `last` is true, and
+/// otherwise the first. For any other set, it is all members.
 fn boundary_members<'s, 'a>(
     (members, is_sequential): &'s (Vec<ConstraintOperand<'a>>, bool),
     last: bool,

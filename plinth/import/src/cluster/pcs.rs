@@ -1,5 +1,5 @@
-//! Converts pcs commands, as printed by `pcs config --output-format=cmd` and similar. They only edit the new file; nothing is
-//! executed.
+//! Converts pcs commands, such as those that `pcs config --output-format=cmd` prints. The commands are not executed; they are only
+//! applied as edits to the new cluster.conf.
 
 use anyhow::{Result, anyhow, bail};
 
@@ -8,7 +8,7 @@ use super::{agents, stonith};
 use crate::input::InputFile;
 use crate::plan::ImportPlan;
 
-/// Strips `-f` with its CIB copy, the shell's command terminator, and options that have no effect.
+/// Removes `-f` and the CIB file that it names, a trailing `;`, and options that have no effect.
 fn strip_irrelevant_args(mut words: Vec<String>) -> Vec<String> {
     if let Some(last) = words.last_mut().filter(|last| last.ends_with(';')) {
         last.pop();

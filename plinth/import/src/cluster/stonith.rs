@@ -7,7 +7,7 @@ use super::builder::ClusterConfBuilder;
 
 pub type Pairs = Vec<(String, String)>;
 
-/// Agents that need only a node's name to find it.
+/// Agents that can identify a node from its name alone.
 const NAME_BASED_AGENTS: [&str; 4] = ["fence_scsi", "fence_sbd", "fence_kdump", "fence_plinth"];
 const HOST_PARAMETERS: [&str; 2] = ["pcmk_host_list", "pcmk_host_map"];
 
@@ -73,8 +73,8 @@ fn try_add_fence_device(
 fn can_identify_nodes(builder: &ClusterConfBuilder<'_>, id: &str) -> bool {
     let uses = builder.draft.fenced_by(id);
     let has_ports = uses.iter().all(|(_, uses)| uses.iter().all(|used| used.get("port").is_some()));
-    // An agent for a host's own controller (`port_as_ip`) uses its address as the port, and powers off that host regardless of the
-    // requested node.
+    // An agent with the `port_as_ip` parameter talks to one host's own controller, and uses the controller's address as the port. It
+    // powers off that host regardless of which node was requested.
     let is_switch = |agent: &str| match builder.host_info.fence_agent(agent) {
         ha_conf::AgentProbe::Metadata(metadata) => {
             metadata.parameters.iter().all(|parameter| parameter.name != "port_as_ip")
@@ -86,8 +86,8 @@ fn can_identify_nodes(builder: &ClusterConfBuilder<'_>, id: &str) -> bool {
     })
 }
 
-/// Adds a fencing level for one node. If the level is incomplete, none of its devices may be used alone, because a device may
-/// control only one of two power supplies.
+/// Adds a fencing level for one node. If the level cannot be imported completely, none of its devices may be used alone, because a
+/// device may control only one of two power supplies.
 pub fn add_level(builder: &mut ClusterConfBuilder<'_>, node: &str, index: &str, devices: &str) {
     let names: Vec<&str> = devices.split([',', ' ']).filter(|name| !name.is_empty()).collect();
     let fences = |name: &&str| {

@@ -110,8 +110,8 @@ impl TargetsConfModel {
         out
     }
 
-    /// Writes each password next to its user if possible. A stock tgt-admin does not know the `account` directive, so it would
-    /// otherwise set up the target without a password.
+    /// Writes each password on the same line as its user, if possible. A stock tgt-admin does not know the `account` directive. If the
+    /// password appeared only there, tgt-admin would set up the target without a password.
     fn write_users(
         &self,
         out: &mut String,

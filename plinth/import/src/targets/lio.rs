@@ -19,7 +19,7 @@ type Map = BTreeMap<String, Value>;
 
 /// The product ID of all tcmu-runner LUNs.
 const TCMU: &str = "TCMU device";
-/// The iSCSI keys with LIO's defaults. A key that still has its default is left for Plinth's target to choose.
+/// The iSCSI keys and LIO's default for each. A key that still has its default is not imported, so Plinth's target chooses the value.
 const KEYS: [(&str, &str); 12] = [
     ("HeaderDigest", ""),
     ("DataDigest", ""),

@@ -103,7 +103,8 @@ pub(super) fn convert(
     Ok(Some(conf))
 }
 
-/// Dropping the last discovery user would open discovery to everyone, so the import fails instead.
+/// The error for a discovery user whose password is unknown. The import fails, because dropping the last discovery user would open
+/// discovery to everyone.
 fn unknown_discovery_password(user: &str) -> Error {
     anyhow!(
         "discovery requires CHAP, but tgtd does not reveal the password: add `incomingdiscoveryuser {user} PASSWORD` to targets.conf"
@@ -117,7 +118,8 @@ fn report_refused_targets(parsed_conf: &TargetsConf, plan: &mut ImportPlan) {
         .for_each(|(name, reason)| plan.note_not_imported(format!("target {name}: {reason}")));
 }
 
-/// Returns the targets with the IDs that tgt-admin would assign in an empty daemon. A dump lists LUNs in numerical order.
+/// Returns the targets with the IDs that tgt-admin would assign in an empty daemon. A dump lists LUNs in numerical order, so the LUNs
+/// of a dump are numbered from 1 in file order.
 fn assign_target_ids(parsed_conf: &TargetsConf, is_dump: bool) -> Vec<(String, TargetSection)> {
     let names: std::collections::BTreeSet<&String> =
         parsed_conf.targets.keys().chain(parsed_conf.refused.keys()).collect();

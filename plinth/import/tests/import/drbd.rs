@@ -6,7 +6,7 @@ use crate::{TestHost, assert_contains, sample};
 
 const BYTES: usize = 1 << 20;
 
-/// Returns the import's output for a disk whose superblock `edit` has modified. Asserts that the import leaves the disk
+/// Creates a disk, lets `edit` modify its superblock, runs the import and returns the output. Asserts that the import leaves the disk
 /// unchanged.
 fn import_with_superblock(host: &TestHost, edit: impl FnOnce(&mut [u8]), code: i32) -> String {
     let layout =

@@ -29,7 +29,8 @@ use host::DaemonHost;
 /// The subsystem that runs the cluster engine.
 pub struct Cluster;
 
-/// The quorum disk subsystem. The quorum disk may be an iSCSI LUN, so this node resigns as master before its sessions end.
+/// The quorum disk subsystem. On shutdown, this node resigns as the quorum disk's master before its iSCSI sessions end, because the
+/// quorum disk may be an iSCSI LUN.
 pub struct QuorumDisk;
 
 impl Subsystem for QuorumDisk {

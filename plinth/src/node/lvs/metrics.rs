@@ -175,8 +175,8 @@ fn encode_router_metrics(status: &DirectorStatus, encoder: &mut DescriptorEncode
     )
 }
 
-/// Writes the metrics under node_exporter's names. Does nothing for the kernel's ip_vs, because node_exporter already exports its
-/// metrics, and sums would count them twice.
+/// Writes the metrics under node_exporter's names. Does nothing if the data path is the kernel's ip_vs. In that case node_exporter
+/// already exports these metrics, so a sum over both sources would count them twice.
 pub fn write_ipvs_metrics(status: &DirectorStatus, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
     if status.path.as_ref().is_none_or(|path| path.kind == DataPathKind::Kernel) {
         return Ok(());

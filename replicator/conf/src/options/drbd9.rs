@@ -77,7 +77,8 @@ const HANDLERS: &[Drbd9Keyword] = &[
     ignored("disconnected", "this handler is never called"),
 ];
 
-/// Looks up `word` among the DRBD 9 keywords of `section`, or among those outside option sections.
+/// Looks up `word` among the DRBD 9 keywords of `section`. If `section` is `None`, searches the keywords that appear outside option
+/// sections.
 pub fn find_keyword(section: Option<OptionSection>, word: &str) -> Option<Drbd9Keyword> {
     let keywords = match section {
         None => BLOCKS,

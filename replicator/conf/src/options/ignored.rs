@@ -2,7 +2,7 @@
 
 use super::OptionSpec;
 
-/// The option names, each group with the reason.
+/// Groups of option names, each with the reason why those options have no effect.
 pub const IGNORED_OPTIONS: &[(&[&str], &str)] = &[
     (
         &["max-epoch-size", "max-buffers", "unplug-watermark", "max-bio-bvecs", "cpu-mask"],

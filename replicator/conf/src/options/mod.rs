@@ -86,7 +86,7 @@ pub struct OptionSpec {
     pub description: &'static str,
 }
 
-/// The current option for a keyword of the old `syncer` section.
+/// Returns the option that has replaced a keyword of the old `syncer` section.
 pub fn from_syncer_keyword(word: &str) -> Option<&'static OptionSpec> {
     let (_, section, name) = SYNCER.iter().find(|(old, ..)| *old == word)?;
     section.option(name)
@@ -97,7 +97,7 @@ pub(crate) fn syncer_keywords() -> Vec<&'static str> {
     SYNCER.iter().map(|(word, ..)| *word).collect()
 }
 
-/// The boolean option that `word` disables with a `no-` prefix.
+/// If `word` is the `no-` form of a boolean option, returns that option.
 pub fn negated(section: OptionSection, word: &str) -> Option<&'static OptionSpec> {
     let name = word.strip_prefix("no-").filter(|name| NEGATED.contains(name))?;
     section.option(name)
