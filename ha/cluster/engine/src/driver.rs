@@ -338,9 +338,11 @@ impl Driver {
             device.stop();
             inbox.push(Box::new(|driver, _| driver.is_device_stopping = false));
         };
-        let thread = task::detach("device-end", body);
-        // If the thread could not start, the device is not released explicitly, and its lease expires instead.
-        self.is_device_stopping = thread.is_ok();
+        // If the thread cannot start, the old device may keep running. The flag then stays set, so that its renewals are ignored.
+        self.is_device_stopping = true;
+        if let Err(error) = task::detach("device-end", body) {
+            tracing::error!(%error, "cannot stop the quorum device; this node counts no quorum device until plinthd is restarted");
+        }
         // Trigger the next loop iteration immediately, to handle the outputs that the loss of the device has caused.
         self.inbox.push(Box::new(|_, _| {}));
     }
