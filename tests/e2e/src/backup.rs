@@ -261,7 +261,7 @@ fn interrupted_restore(host: &BackupHost) -> Result<()> {
     let (mut client, mut sent) =
         (control::ControlClient::connect(&base::Root::new(host.node.root()))?, Ok(()));
     let reply = client.call_with::<Value>("volumes.restore", &request, WAIT_TIMEOUT, |socket| {
-        sent = send_first_2_mib(&socket)
+        sent = send_first_2_mib(&socket);
     });
     sent?;
     ensure!(reply.as_ref().is_err_and(|e| e.to_string().contains("partially written")), "{reply:?}");
