@@ -192,6 +192,9 @@ impl VolumeEngine {
         }
         let active_group = lock(&self.groups).iter().find(|group| group.vg.uuid == uuid).cloned();
         active_group.iter().try_for_each(|active_group| self.check_same_disks(active_group, &scan))?;
+        if let (Some(active_group), Some(next)) = (&active_group, next) {
+            check_no_merge_cancelled(active_group, next)?;
+        }
         let refused = |e: CommitError| {
             let name = before.or(next).map_or(&*request.group, |group| &group.name);
             VolumeError::new(format!("VG {name}: {e}"))
@@ -238,6 +241,23 @@ impl VolumeEngine {
         let pvs = self.open_required_pvs((&vg, Some(&group)), &scan, &requested_lvs)?;
         self.apply_desired(Some(group), DesiredGroup { vg, pvs, requested_lvs }, write)
     }
+}
+
+/// Refuses a change that keeps a snapshot but cancels its merge on this node. The merger stops asynchronously, so it could overwrite
+/// an exception area after writes to the snapshot's store have resumed.
+fn check_no_merge_cancelled(group: &ActiveGroup, next: &VolumeGroup) -> Result<(), VolumeError> {
+    for layer in &group.objects.snapshot_layers {
+        let Some(merge) = &layer.merge else { continue };
+        let Some(store) = next.lvs.iter().find(|lv| lv.uuid == merge.lv) else { continue };
+        let snapshot = clvm_volume::snapshot::snapshot_of_cow_store(next, &store.name);
+        if snapshot.is_none_or(|snapshot| !snapshot.is_merging) {
+            return Err(VolumeError::busy(format!(
+                "Cannot cancel the running merge of snapshot {}/{}. Wait until the merge has finished, or deactivate its origin first.",
+                group.vg.name, store.name
+            )));
+        }
+    }
+    Ok(())
 }
 
 /// Returns the PVs that an LV needs, including those of its origin and snapshots.

@@ -270,13 +270,17 @@ pub fn mark_image_rebuilt(group: &VolumeGroup, image: &str) -> ChangeResult {
 /// copied back.
 ///
 /// # Errors
-/// The LV is not a snapshot, or another snapshot of the origin is being merged.
+/// The LV is not a snapshot, its origin is hidden, or another snapshot of the origin is being merged.
 pub fn merge_snapshot(group: &VolumeGroup, name: &str) -> ChangeResult {
     let mut next = begin_change(group)?;
     let lv = find_convertible_lv(group, name)?;
     let Some(snapshot) = crate::snapshot::snapshot_of_cow_store(group, name) else {
         return Err(wrong_type_error(lv));
     };
+    // A snapshot with a hidden origin (a sparse volume) stays visible, so it could be written during the merge.
+    if group.lv(&snapshot.origin).is_none_or(|origin| !origin.flags.has(&Flags::VISIBLE)) {
+        return Err(VgChangeError::NoOrigin(name.to_owned()));
+    }
     if crate::snapshot::all(group).any(|other| other.origin == snapshot.origin && other.is_merging) {
         return Err(VgChangeError::Merging(snapshot.origin.clone()));
     }

@@ -132,6 +132,37 @@ fn snapshot_preserves_point_in_time_and_merges_into_origin() {
 }
 
 #[test]
+fn merge_cannot_be_cancelled_while_origin_is_active() {
+    let mut node = TestNode::new(&[64]);
+    node.create("vgx");
+    node.change("vgx", |group, context| {
+        let request = CreateLv::linear(group, SizeSpec::Extents(2));
+        create(group, &CreateLv { name: Some("lin"), ..request }, context)
+    });
+    let mut backup = node.change("vgx", |group, context| {
+        let choice = PvSelection::all(group);
+        let (size, name) = (SizeSpec::Extents(2), Some("snap"));
+        let request =
+            CreateSnapshot { name, origin: "lin", size, chunk_size: 8, choice, is_read_only: false };
+        create_snapshot(group, &request, context)
+    });
+    node.activate("vgx", &["lin"]).unwrap();
+    // The merge cannot finish, because the background worker is not running.
+    let merging = node.change("vgx", |group, _| merge_snapshot(group, "snap"));
+    backup.seqno = merging.seqno + 1;
+    let refused = node.commit(merging.seqno, &backup).unwrap_err();
+    assert!(refused.is_busy && refused.message.contains("running merge of snapshot vgx/snap"), "{refused}");
+    assert_eq!(node.group("vgx").seqno, merging.seqno, "the refused change was written");
+    node.deactivate("vgx").unwrap();
+    node.commit(merging.seqno, &backup).unwrap();
+    // Removing the origin also ends the merge, and is allowed.
+    node.activate("vgx", &["lin"]).unwrap();
+    node.change("vgx", |group, _| merge_snapshot(group, "snap"));
+    node.change("vgx", |group, _| remove::remove(group, "lin"));
+    assert!(node.registry.names().is_empty());
+}
+
+#[test]
 fn snapshot_cannot_be_reduced_below_used_size() {
     let mut node = TestNode::new(&[64]);
     node.create("vgx");

@@ -171,6 +171,10 @@ fn snapshot_limits_and_dependencies_are_enforced() {
     let mut context = ChangeContext::new(&mut random, 1, "node1");
     assert_eq!(extend(&two, &request, &mut context).unwrap().lv("snap").unwrap().extents(), 21);
     assert_eq!(context.notices, ["Reached maximum COW size 21.00 MiB (21 extents)."]);
+    // The origin of a sparse volume is hidden.
+    let mut sparse = two.clone();
+    sparse.lv_mut("org").unwrap().flags.set(&Flags::VISIBLE, false);
+    assert_eq!(refusal(merge_snapshot(&sparse, "snap")), "\"snap\" is not a mergeable logical volume.");
     let merging = merge_snapshot(&two, "snap").unwrap();
     assert_eq!(merging.visible(), [true, false, false]);
     assert_eq!(snapshot_merged(&merging, "snap").unwrap().lvs, group.lvs);
