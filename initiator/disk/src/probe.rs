@@ -357,6 +357,11 @@ impl LunProbe {
         self.attentions
     }
 
+    /// Returns whether the LUN has reported a power-on or reset, and removes it from [`LunProbe::attentions`].
+    pub(crate) fn take_reset(&mut self) -> bool {
+        std::mem::take(&mut self.attentions.reset)
+    }
+
     /// The access state that was found.
     pub(crate) fn probed_access_state(&self) -> Option<PathAccessState> {
         self.access

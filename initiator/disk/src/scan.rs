@@ -19,9 +19,6 @@ pub struct ScanResult {
     pub luns: Vec<UnitInfo>,
     /// The LUN fields of the LUNs whose probe failed, with the reason.
     pub failed: Vec<(u64, String)>,
-    /// The LUN fields of the LUNs that reported a power-on or reset during the scan. They report it only once, so a disk that
-    /// uses such a LUN in this session must be notified ([`crate::Disk::on_lun_reset`]).
-    pub reset: Vec<u64>,
 }
 
 /// Why a session's LUNs cannot be listed.
@@ -68,6 +65,7 @@ pub struct LunScan {
     listed: bool,
     outcome: Option<Result<ScanResult, ScanError>>,
     partial_result: ScanResult,
+    reset_lun: Option<u64>,
 }
 
 impl Default for LunScan {
@@ -89,6 +87,7 @@ impl LunScan {
             listed: false,
             outcome: None,
             partial_result: ScanResult::default(),
+            reset_lun: None,
         }
     }
 
@@ -116,12 +115,23 @@ impl LunScan {
     pub fn completed(&mut self, cx: &mut DiskContext<'_>, completed: CompletedCommand) {
         if let Some(probe) = &mut self.probe {
             probe.completed(cx, &completed);
+            if probe.take_reset() {
+                self.reset_lun = Some(probe.lun());
+            }
             if probe.is_finished() {
                 self.on_probe_finished();
             }
         } else if std::mem::take(&mut self.is_command_in_flight) {
             self.on_report_luns_done(cx, &completed);
         }
+    }
+
+    /// Takes the LUN field of the LUN that reported a power-on or reset. Call it after every [`LunScan::completed`].
+    ///
+    /// A LUN reports a reset only once. A disk that uses the LUN in this session must be notified
+    /// ([`crate::Disk::on_lun_reset`]) before it receives another completion, or a flush could succeed without a replay.
+    pub fn take_reset(&mut self) -> Option<u64> {
+        self.reset_lun.take()
     }
 
     /// Returns the time at which [`LunScan::poll_command`] continues after a pause. The scan pauses before it retries a LUN that is
@@ -156,6 +166,10 @@ impl LunScan {
             // Devices older than SPC-3 need not support the command. They have one LUN.
             (Status::CheckCondition, SenseKey::IllegalRequest) => self.start_probing(vec![0]),
             (Status::CheckCondition, SenseKey::UnitAttention) => {
+                // REPORT LUNS is addressed to LUN 0.
+                if sense.code() == 0x29 {
+                    self.reset_lun = Some(0);
+                }
                 self.retry_report_luns(cx, Duration::ZERO, ScanError::Sense(sense));
             }
             (Status::CheckCondition, _) => {
@@ -198,9 +212,6 @@ impl LunScan {
     fn on_probe_finished(&mut self) {
         let Some(probe) = self.probe.take() else { return };
         let lun = probe.lun();
-        if probe.attentions().reset {
-            self.partial_result.reset.push(lun);
-        }
         match probe.result() {
             Ok(info) => self.partial_result.luns.push(info),
             Err(ProbeFailure::NoLun) => {}

@@ -208,8 +208,6 @@ impl InitiatorEngine {
                 "cannot probe the LUN"
             );
         }
-        self.notify_lun_resets(session, &scanned.reset);
-        let Some(entry) = self.sessions.get_mut(session as usize) else { return };
         // A LUN that is listed but does not respond keeps its previous state.
         let is_unresponsive = |lun| scanned.failed.iter().any(|f| f.0 == lun);
         let is_same_lun = |old: &UnitInfo, new: &UnitInfo| {
@@ -250,9 +248,9 @@ impl InitiatorEngine {
         }
     }
 
-    /// Notifies the disks of resets that their LUNs reported only to a scan.
-    fn notify_lun_resets(&mut self, session: u32, luns: &[u64]) {
-        let affected = self.paths.iter().filter(|(_, p)| p.session == session && luns.contains(&p.lun));
+    /// Notifies the disks on a LUN of a reset that the LUN reported only to a scan.
+    pub fn notify_lun_reset(&mut self, session: u32, lun: u64) {
+        let affected = self.paths.iter().filter(|(_, p)| p.session == session && p.lun == lun);
         let disks: Vec<u32> = affected.map(|(_, p)| p.disk).collect();
         for disk in disks {
             with_disk!(self, disk, on_lun_reset);

@@ -436,6 +436,9 @@ impl InitiatorEngine {
         if let Some(active_scan) = entry.scan.as_mut().filter(|s| s.number == number) {
             let mut cx = initiator_disk::DiskContext { now: self.now, pool: self.ring.pool() };
             active_scan.scan.completed(&mut cx, completed);
+            if let Some(lun) = active_scan.scan.take_reset() {
+                self.notify_lun_reset(key, lun);
+            }
         }
     }
 

@@ -135,7 +135,7 @@ impl Disk {
     }
 
     /// Handles a power-on or reset that the LUN reported to a scan or a raw command instead of to this disk. See
-    /// [`crate::ScanResult::reset`].
+    /// [`crate::LunScan::take_reset`].
     pub fn on_lun_reset(&mut self, cx: &mut DiskContext<'_>) {
         self.on_reset_reported();
         self.drive_probes(cx);
@@ -209,7 +209,15 @@ impl Disk {
         if probe.is_finished() {
             self.apply_probe_result(cx, id, &probe);
         } else {
+            // The probe has consumed the unit attention, so a flush on this path would succeed although the cache was lost.
+            // A path without I/O reports the reset when its probe finishes, so that a new session causes only one replay.
+            let carries_io = p.state == PathState::Up || p.commands > 0;
+            let (is_reset, send_sequence) = (carries_io && probe.take_reset(), p.probe_start_seq);
             p.probe = Some(probe);
+            if is_reset {
+                self.on_reset_reported();
+                self.mark_aborted_by_reset(id, send_sequence);
+            }
         }
         self.drive_probes(cx);
         self.pump(cx);

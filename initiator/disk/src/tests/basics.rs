@@ -194,6 +194,11 @@ impl Rig {
         self.disk.expect_stale_writes(cx!(self), PathId(path));
     }
 
+    pub(crate) fn refresh(&mut self) {
+        self.disk.refresh(cx!(self));
+        self.run();
+    }
+
     pub(crate) fn remove(&mut self, path: u32) {
         self.disk.remove_path(cx!(self), PathId(path));
         self.run();

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use block::{Buf, Bufs, IoError, IoErrorKind, Op, Request};
-use initiator_scsi::{CommandOutcome, Status};
+use block::{Buf, Bufs, IoError, IoErrorKind, Op, Pool, Request};
+use initiator_scsi::{CommandOutcome, CompletedCommand, Status};
 use scsi::alua::AccessState;
 use scsi::{LuChange, LuConfig};
 
@@ -429,6 +429,50 @@ fn reset_recovery_does_not_wait_for_aborted_commands() {
     rig.wait(Duration::from_millis(10));
     assert_eq!(rig.finished.len(), 2);
     rig.finished.clear();
+}
+
+#[test]
+fn reset_reported_to_an_unfinished_probe_is_replayed_before_a_flush() {
+    let mut rig = rig(1);
+    rig.write(0, 512, 1).unwrap();
+    rig.opcodes();
+    // INQUIRY succeeds, TEST UNIT READY reports the reset, and BUSY then pauses the probe.
+    rig.script.extend([None, check_condition(0x6, 0x2900), with_status(Status::Busy)]);
+    rig.refresh();
+    assert_eq!(rig.run_request(Request::flush()).1, Ok(()));
+    assert_eq!(rig.opcodes(), [0x12, 0x2a, 0x35], "the retained write must be replayed before the flush");
+    rig.write(512, 512, 2).unwrap();
+    rig.opcodes();
+    rig.wait(Duration::from_secs(1));
+    assert!(!rig.opcodes().contains(&0x2a), "the end of the probe must not report the reset again");
+}
+
+#[test]
+fn power_on_reported_to_a_new_session_causes_one_replay() {
+    let mut rig = rig(2);
+    rig.write(0, 512, 1).unwrap();
+    rig.down(0);
+    rig.opcodes();
+    rig.script.extend([None, check_condition(0x6, 0x2900)]);
+    rig.up(0);
+    assert_eq!(rig.run_request(Request::flush()).1, Ok(()));
+    assert_eq!(rig.opcodes().iter().filter(|&&c| c == 0x2a).count(), 1);
+}
+
+#[test]
+fn scan_reports_a_reset_before_it_finishes() {
+    let pool = Pool::default();
+    let mut cx = DiskContext { now: base::Mono::ZERO, pool: &pool };
+    let mut scan = LunScan::new();
+    // REPORT LUNS reports a reset and is then rejected, so the scan probes LUN 0. The probe receives two unit attentions.
+    for (key, asc, want) in
+        [(0x6, 0x2900, Some(0)), (0x5, 0x2000, None), (0x6, 0x2903, Some(0)), (0x6, 0x2a09, None)]
+    {
+        let bufs = scan.poll_command(&mut cx).unwrap().data.into_bufs();
+        scan.completed(&mut cx, CompletedCommand { outcome: check_condition(key, asc).unwrap(), bufs });
+        assert_eq!(scan.take_reset(), want, "{asc:x}");
+        assert_eq!(scan.finish(), None);
+    }
 }
 
 #[test]

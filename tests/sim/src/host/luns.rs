@@ -106,11 +106,6 @@ impl Host {
             self.sessions[at].scan_at = self.now + pause;
         }
         let Ok(scanned) = result else { return Ok(()) };
-        for lun in scanned.reset {
-            if let Some((disk, mut cx)) = self.disk_at(at, lun) {
-                disk.on_lun_reset(&mut cx);
-            }
-        }
         for unit in scanned.luns {
             if self.sessions[at].paths.contains_key(&unit.lun) {
                 continue;
@@ -248,6 +243,11 @@ impl Host {
                 self.sessions[at].scanning = false;
                 if let Some(scan) = &mut self.sessions[at].scan {
                     scan.completed(&mut cx, completed);
+                    if let Some(lun) = scan.take_reset()
+                        && let Some((disk, mut cx)) = self.disk_at(at, lun)
+                    {
+                        disk.on_lun_reset(&mut cx);
+                    }
                 }
             }
             CommandIssuer::Disk { disk, token } => {
