@@ -5,7 +5,7 @@ use crate::model::{
 };
 use crate::options::{DiskOptions, NetOptions, OptionSection, ResourceOptions, StartupOptions};
 
-/// Inherits the options that `settings` does not contain. As in DRBD, each inherited option is prepended.
+/// Copies the options that `settings` lacks from `from`. As in DRBD, each inherited option is prepended.
 pub(crate) fn inherit(settings: &mut Settings, from: &[Setting]) {
     let mut all: Vec<&Setting> = Vec::new();
     for setting in from {
@@ -137,7 +137,7 @@ fn apply<E>(settings: &[Setting], mut set: impl FnMut(&str, &str) -> Result<(), 
 }
 
 impl HostSection {
-    /// Whether one of its names is `name`.
+    /// Whether this section is for the host `name`. A floating section matches its IP address.
     pub fn matches_name(&self, name: &str) -> bool {
         match &self.identity {
             HostIdentity::Names(names) | HostIdentity::Stacked { names, .. } => {

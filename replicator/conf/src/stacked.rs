@@ -6,7 +6,7 @@ use crate::diagnostics::DiagnosticSink;
 use crate::model::{Configuration, HostIdentity, HostSection, MetaDisk, ResourceSection, VolumeSection};
 use crate::validate::host_name;
 
-/// What a stacked resource takes from its lower resource: host names, volume numbering and device paths.
+/// The values that a stacked resource inherits from its lower resource: host names, volume numbering and device paths.
 struct LowerResource {
     names: Vec<String>,
     explicit: bool,

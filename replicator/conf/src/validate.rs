@@ -1,4 +1,4 @@
-//! Consistency checks: duplicate use of exclusive items, and incompatible options.
+//! Consistency checks that detect incompatible options, and minors, disks, metadata slots or addresses that are used twice.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -41,7 +41,7 @@ struct ExclusiveItems<'c>(BTreeMap<(String, String), ItemOwner<'c>>);
 struct ItemOwner<'c> {
     resource: &'c str,
     location: &'c SourceLocation,
-    /// Other owners may use other parts of the item.
+    /// The item is a disk with indexed metadata, so other owners may use its other slots.
     is_shared: bool,
 }
 

@@ -16,7 +16,7 @@ pub const EXIT_OTHER_ERROR: i32 = 20;
 pub struct RequestFailure {
     /// The exit code and the message.
     pub exit_error: ExitError,
-    /// The message comes from the node, and is printed without a prefix as drbdsetup does.
+    /// The message comes from the node daemon. As in drbdsetup, it is printed without a prefix.
     pub from_daemon: bool,
     /// The node has not attached the disk, so tools may access it directly.
     pub disk_is_unattached: bool,
@@ -47,7 +47,7 @@ impl From<CallError> for RequestFailure {
     }
 }
 
-/// Whether the request succeeds if its object does not exist.
+/// Whether the request counts as successful if its device or resource does not exist.
 fn ignores_missing_object(request: &ReplicatorRequest) -> bool {
     matches!(
         request,
@@ -74,7 +74,7 @@ pub fn send_and_print(request: &ReplicatorRequest, t: &mut Terminal<'_>) -> Resu
     }
 }
 
-/// Sends a query that users with read-only access may send too.
+/// Sends a query, which requires only read-only access to the daemon.
 pub fn query<O: Operation>(
     t: &Terminal<'_>,
     request: &O::Request,
@@ -93,7 +93,8 @@ pub fn current_events(t: &Terminal<'_>) -> Result<api::EventBatch, CallError> {
     query::<op::Events>(t, &api::EventsRequest::default(), SHORT_REQUEST_TIMEOUT)
 }
 
-/// Returns the events from `next` on. Waits for one for at most `limit`, and never longer than [`api::EVENTS_POLL_TIMEOUT`].
+/// Returns the events starting at position `next`. If there are none yet, waits for up to `limit`, capped at
+/// [`api::EVENTS_POLL_TIMEOUT`].
 pub fn poll_events_since(
     t: &Terminal<'_>,
     next: u64,

@@ -1,5 +1,5 @@
-//! Replicated devices in a cluster: the group through which nodes decide which replica continues, and the effects on the devices'
-//! users.
+//! Connects replicated devices to the cluster. It runs the group through which the nodes decide which replica continues, and forwards
+//! device events to the devices' users.
 //!
 //! ```text
 //!   cluster ─ GroupEvent ─▶ ┌ "replica-cluster" ┐ ─ ClusterVerdict ─▶ replicator ─▶ the device's I/O gate
@@ -133,7 +133,7 @@ pub struct ClusterWorkerHandle {
 }
 
 impl ClusterWorkerHandle {
-    /// Creates the link with which the replicator is started. The thread does not run yet.
+    /// Creates the handle and its link, which is needed to start the replicator. Does not start the thread.
     pub fn new(host: &Arc<dyn ReplicaHost>) -> ClusterWorkerHandle {
         let (inbox, inputs) = channel();
         let peers = PeerResolver::new(host.root(), host.incarnation_source());

@@ -1,7 +1,7 @@
 //! A worker thread with a queue that never blocks the sender.
 //!
-//! An item replaces an equal one that is still queued, and goes to the back. So the queue is bounded by the number of distinct items, and
-//! their last occurrences keep their order.
+//! Pushing an item removes any equal item from the queue, and appends the new one. The queue length is therefore bounded by the number
+//! of distinct items, and queued items are handled in the order of their latest push.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Condvar, Mutex, PoisonError};

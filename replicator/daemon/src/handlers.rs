@@ -31,7 +31,8 @@ pub fn run_handler(root: &Root, name: &str, minor: u32) -> Option<i32> {
             let output = finished.last(HANDLER_OUTPUT_BYTES_MAX);
             if finished.status.code() == Some(handler::EXIT_HANDLER_NOT_RUN) {
                 tracing::warn!(minor, handler = name, output = %ha_conf::fence_agent::sanitize(output.trim()), "handler was not run");
-                // A handler that could not run does not veto a resync, but has not fenced or unfenced anything either.
+                // A handler that could not run must not veto a resync, so `before-resync-*` counts as successful. Every other handler
+                // counts as failed, because it has not fenced or unfenced anything.
                 return Some(i32::from(!name.starts_with("before-resync")));
             }
             if !finished.status.success() && !output.trim().is_empty() {

@@ -1,7 +1,7 @@
 //! Tells the users of replicated devices when a device opens, closes or changes.
 //!
-//! This has its own thread because it waits for the target. The target may be waiting for requests that only the cluster's verdict can
-//! end, so the thread that delivers verdicts must never wait for it.
+//! Notifications run on their own thread because they wait for the target. The target may in turn be waiting for requests that can
+//! finish only after the cluster's verdict. The thread that delivers verdicts must therefore never wait for the target.
 
 use std::collections::BTreeMap;
 use std::iter;
@@ -44,7 +44,7 @@ pub fn start(
     })
 }
 
-/// Notifies the users that are waiting for a device that now has its disk, or for that disk's divergence snapshots.
+/// Called when a device has got its disk. Notifies the users that are waiting for the device or for a readable divergence snapshot.
 pub fn disk_appeared(host: &dyn ReplicaHost, replicator: &Replicator, minor: u32) {
     let snapshots = replicator.list_divergence_snapshots().map(|list| list.snapshots).unwrap_or_else(|e| {
         tracing::warn!(minor, error = %e, "cannot notify the users of the device's divergence snapshots");

@@ -33,7 +33,7 @@ pub enum PeerError {
         "cluster.conf lists the peer, but no node with the local address {0}; add this node to cluster.conf"
     )]
     UnknownLocalAddress(HostAddress),
-    /// A node's name does not resolve, so that node may have the address.
+    /// The name of a cluster node does not resolve, so the address might belong to that node.
     #[error(
         "cannot determine whether {address} is a cluster node: cannot resolve {name}: {cause}; use the peer's name from cluster.conf \
          after `on` in drbd.conf, or add that name to /etc/hosts"
@@ -54,7 +54,7 @@ pub struct PeerResolver {
     incarnation: IncarnationSource,
     /// The last peer address and node found for each resource.
     last_resolved: Mutex<BTreeMap<String, (HostAddress, NodeId)>>,
-    /// Each node's latest incarnation that has ended.
+    /// For each node, the latest incarnation that is known to have ended.
     ended: Mutex<BTreeMap<NodeId, NodeIncarnation>>,
     /// The peers outside this cluster for which a warning has been logged.
     foreign_peers: Mutex<BTreeMap<String, HostAddress>>,
@@ -71,9 +71,9 @@ impl PeerResolver {
         }
     }
 
-    /// Returns the node that is a resource's peer, and whether it was newly found. `None` if the peer is not in this cluster, or
-    /// there is no cluster. Fails if that cannot be determined, because a name service outage must not result in an unencrypted
-    /// connection.
+    /// Returns the cluster node that is a resource's peer, and whether the result differs from the previous lookup. Returns `None` if
+    /// the peer is not in this cluster, or if there is no cluster. Fails if the peer's membership cannot be determined, because a name
+    /// service outage must not result in an unencrypted connection.
     pub fn find(&self, resource: &str, peer: &HostAddress) -> Result<Option<(NodeId, bool)>, PeerError> {
         if !ha_engine::is_configured(&self.root) {
             return Ok(None);
@@ -184,8 +184,8 @@ impl PeerResolver {
         (!name.contains('/')).then(|| self.root.join(format!("/etc/cluster/{name}.plain")))
     }
 
-    /// Removes a node's permission for unencrypted connections once it has proven that it can encrypt, so that the administrator
-    /// need not remember to.
+    /// Removes a node's permission for unencrypted connections after the node has proven that it can encrypt. The administrator then
+    /// does not have to remove the permission by hand.
     pub fn revoke_plaintext(&self, node: NodeId) {
         let Ok(conf) = ha_engine::configured(&self.root) else { return };
         let node = conf.nodes.iter().find(|known| known.id == node);
@@ -237,7 +237,7 @@ impl PeerResolver {
     }
 }
 
-/// Finds the node that has a name that resolves to `host_address`.
+/// Finds the node whose name, or one of whose alternative names, resolves to `host_address`.
 fn find_node_by_address(conf: &ClusterConf, host_address: &HostAddress) -> Result<Option<NodeId>, PeerError> {
     let Ok(ip) = host_address.ip.parse::<IpAddr>() else { return Ok(None) };
     let mut unresolved = None;

@@ -16,7 +16,7 @@ pub const FILE: &str = "/run/plinth/proc/drbd";
 const BUSY_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// The maximum age of the counters while devices are idle.
 const IDLE_REFRESH_INTERVAL: Duration = Duration::from_secs(5);
-/// The pause after an update, for each byte of the file: about 2 ms for each device.
+/// How long to pause after an update, per byte of the file. This amounts to about 2 ms per device.
 const PAUSE_PER_BYTE: Duration = Duration::from_micros(10);
 
 /// Keeps the file up to date as long as `replicator` exists, and then removes it.
@@ -38,7 +38,7 @@ pub fn publish(root: &Root, replicator: &Arc<Replicator>) -> io::Result<()> {
                     }
                 }
             }
-            // The cost of an update grows with the number of devices, so updates must become less frequent.
+            // Pause in proportion to the file size, because the cost of an update grows with the number of devices.
             std::thread::sleep(
                 BUSY_REFRESH_INTERVAL.min(PAUSE_PER_BYTE * u32::try_from(last.len()).unwrap_or(u32::MAX)),
             );

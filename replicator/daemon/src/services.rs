@@ -48,7 +48,8 @@ fn find_in(cluster_conf: &str, name: &str) -> Option<String> {
     })
 }
 
-/// Whether a resource's peer is a node of this cluster. Without a connection, its address comes from the file `drbd_conf`.
+/// Whether a resource's peer is a node of this cluster. If no connection is configured, the peer's address is read from the file
+/// `drbd_conf`.
 pub fn has_cluster_peer(host: &dyn ReplicaHost, name: &str, drbd_conf: &str) -> Result<bool, PeerError> {
     let (Some(replicator), Some(link)) = (host.replicas().replicator(), host.replicas().link()) else {
         return Ok(false);
@@ -62,7 +63,8 @@ pub fn has_cluster_peer(host: &dyn ReplicaHost, name: &str, drbd_conf: &str) -> 
     peer.map_or(Ok(false), |peer| link.is_cluster_peer(name, &peer))
 }
 
-/// Enables the fencing of a service before `request` promotes it by hand. Does nothing for other requests.
+/// If `request` manually promotes a resource that is a service, enables fencing for the resource first. Does nothing for other
+/// requests.
 pub(crate) fn guard_promotion(
     host: &dyn ReplicaHost,
     request: &ReplicatorRequest,

@@ -71,7 +71,7 @@ impl ReplicationEngine {
         });
     }
 
-    /// Promotes a device again, once it is known that the peer did not take over.
+    /// Schedules the promotion of a former primary device. The promotion happens once it is known that the peer did not take over.
     pub fn schedule_repromotion(&mut self, minor: u32, peer: PeerConsultation) -> Result<(), RequestRefusal> {
         self.refresh_now();
         let (key, number) = self.find_minor(minor)?;
@@ -157,9 +157,9 @@ impl ReplicationEngine {
         self.reply_to_waiters(key, completed, &reply);
     }
 
-    /// Whether a promotion must still wait for the peer, which gets a few seconds to connect. Without this wait, a node that has
-    /// just started could miss newer data, or take the device from a primary that left only briefly. After that time the promotion
-    /// proceeds, as DRBD users expect, and the log warns of the risk.
+    /// Whether a promotion must still wait for the peer, which has a few seconds to connect. Without this wait, a node that has just
+    /// started could miss newer data, or take over from a primary that disconnected only briefly. When the wait times out, the
+    /// promotion proceeds, as DRBD users expect, and a warning about the risk is logged.
     fn must_wait_for_peer(&self, key: u32, volume: u16) -> bool {
         let Some(resource) = self.resources.get(key as usize).filter(|r| !r.is_guarded()) else {
             return false;
@@ -235,7 +235,7 @@ impl ReplicationEngine {
                         Some(AdminAction::SkipInitialSync)
                     }
                     ConnectionState::StandAlone => Some(AdminAction::NewGeneration { clear_bitmap }),
-                    // Data that has been replicated before is known to be equal only after a resync.
+                    // Once data has been replicated, only a resync can establish that both disks are equal.
                     _ => return Err(RequestRefusal::new(151, "Need to be StandAlone".into()).at(minor)),
                 }
             }

@@ -120,7 +120,7 @@ pub struct VolumeStatus {
     pub state: ReplicaState,
     /// The write ordering method: `flush`, `drain` or `none`.
     pub write_ordering: String,
-    /// The peer's last known state from before the disk was attached.
+    /// The peer's last known state, as recorded before this node attached its disk.
     #[serde(rename = "peer_was")]
     pub last_peer_state: LastPeerState,
     /// How much may differ from the peer's disk; `None` until the whole bitmap has been counted.
@@ -364,7 +364,7 @@ pub struct DivergedWrites {
     pub bytes: u64,
     /// The written ranges up to `listed_to`, in order.
     pub ranges: Vec<DeviceRange>,
-    /// The offset up to which ranges are listed. This is the end of the device unless there are too many ranges.
+    /// The offset up to which ranges are listed: the end of the device, or an earlier offset if there are too many ranges.
     pub listed_to: u64,
     /// The size of the device.
     pub size_bytes: u64,
@@ -387,7 +387,8 @@ pub struct DivergenceSnapshots {
     pub snapshots: Vec<DivergenceSnapshot>,
     /// What could not be retained since the daemon started, and why.
     pub problems: Vec<String>,
-    /// The entries of `problems` that concern one resource. Absent if there are no problems, and in the previous release's replies.
+    /// The entries of `problems` that concern a specific resource. `None` if there are no problems, or if the reply comes from a
+    /// daemon of the previous release.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub resource_problems: Option<Vec<ResourceProblem>>,
 }
@@ -433,7 +434,7 @@ pub struct DivergenceSnapshot {
     pub is_complete: bool,
     /// The disk that holds the unchanged data; `None` if it has not been attached since the daemon started.
     pub disk: Option<String>,
-    /// The device's current disk, if that is a different disk or its metadata does not refer to this snapshot.
+    /// The device's current disk. Set only if it is not the snapshot's disk, or if its metadata does not refer to this snapshot.
     pub other_disk: Option<String>,
     /// The file that holds the copied data.
     pub file: String,

@@ -29,7 +29,7 @@ pub(crate) struct BackingDisk {
     pub file: Option<FileDevice>,
     /// The image file without the page cache. See [`local_disk::open_uncached`].
     pub uncached: Option<FileDevice>,
-    /// Keeps the path of a local disk monitored until it is dropped.
+    /// The disk's path is monitored until this handle is dropped. Only local disks have one.
     pub open_path: Option<Arc<OpenPath>>,
 }
 
@@ -82,7 +82,8 @@ fn open(registry: &Registry, path: &str, location: MetadataLocation) -> Result<O
         return Ok(OpenedDisk { device, file: None });
     }
     if is_volume(path) && Path::new(path).exists() {
-        // The path leads to a kernel device that an earlier daemon attached. A read from it would wait for this daemon.
+        // The path leads to a kernel device that an earlier daemon attached. Reading from that device would block on this daemon
+        // itself.
         return Err(RequestRefusal::new(104, format!("{path}: this node has no active volume of that name")));
     }
     // After a detach or a daemon exit, an io_uring may still hold the disk briefly.

@@ -152,8 +152,8 @@ pub enum ReplicaEvent {
 }
 
 impl EngineResource {
-    /// Whether the cluster decides which node continues. It does if the peer is a cluster node and the resource is a service,
-    /// allows two primaries or sets `fencing resource-and-stonith`.
+    /// Whether the resource is guarded, which means that the cluster decides which node continues. This requires that the peer is a
+    /// cluster node. In addition, the resource must be a service, allow two primaries, or set `fencing resource-and-stonith`.
     pub fn is_guarded(&self) -> bool {
         let connection = self.connection.as_ref();
         let two_primaries = connection.map_or(self.guard.two_primaries, |c| c.options.allow_two_primaries);
@@ -248,9 +248,9 @@ impl ReplicationEngine {
         }
     }
 
-    /// Passes an application request to the state machine. If the I/O gate closed just after the request passed it, the request
-    /// fails as fenced, like all later ones. A "read-only" or medium error would not tell an initiator that another path leads to
-    /// the data.
+    /// Passes an application request to the state machine. If the I/O gate has closed since it admitted the request, the request fails
+    /// with `Fenced`, like all later requests. A "read-only" or medium error would not tell an initiator that the data is available on
+    /// another path.
     pub fn submit_user_request(&mut self, key: u32, volume: u16, request: Request) {
         match self.volume(key, volume).filter(|volume| volume.volume_gate.is_open()) {
             Some(volume) => volume.read_path.on_request_start(&request),
@@ -352,8 +352,8 @@ impl ReplicationEngine {
         let Ok(key) = self.find(name) else { return ServiceFencing::Off };
         let Some(resource) = self.resources.get(key as usize) else { return ServiceFencing::Off };
         let is_peer_primary = resource.states().iter().any(|(_, state)| state.peer == Role::Primary);
-        // The peer is only certain to follow the cluster's verdicts after a reconnect. A reconnect is needed if the peer is
-        // primary, or if the nodes connected before cluster.conf named them.
+        // The peer is certain to follow the cluster's verdicts only after a reconnect. A reconnect is needed if the peer is primary,
+        // or if the nodes connected before they were listed in cluster.conf.
         let reconnects = !resource.is_guarded()
             && resource.state_machine.is_connected()
             && (is_peer_primary || !resource.guard.has_peer);
@@ -400,7 +400,7 @@ impl ReplicationEngine {
         is_guarded
     }
 
-    /// Releases held replies, opens gates and promotes volumes as far as allowed. Returns the next deadline.
+    /// Delivers held replies, opens I/O gates and promotes volumes, wherever this is now allowed. Returns the next deadline.
     pub fn poll_guard(&mut self, key: u32) -> Mono {
         let (now, has_lease) = (self.now, self.cluster.has_lease());
         let Some(resource) = self.resources.get_mut(key as usize) else { return Mono::NEVER };

@@ -1,7 +1,8 @@
 //! Saves [`PersistedConfig`] at a cost that is proportional to each change, not to the number of resources.
 //!
-//! A small configuration is rewritten whole. Changes to a large one are appended to a journal, which is merged into the main file when
-//! it outgrows that file and when the daemon stops. Each entry names the main file that it extends, so a stale journal is ignored.
+//! A small configuration is rewritten in full on every change. Changes to a large configuration are appended to a journal. The journal
+//! is merged into the main file when it grows larger than that file, and when the daemon stops. Each entry holds the checksum of the
+//! main file that it extends, so a stale journal is ignored.
 
 use std::collections::BTreeMap;
 use std::io::{self, Write};
@@ -119,7 +120,7 @@ fn io_error(path: &Path, operation: &'static str) -> impl FnOnce(io::Error) -> S
     move |source| StateError::Io { path, operation, source }
 }
 
-/// The writer of both files.
+/// Writes the main file and the journal.
 #[derive(Debug, Default)]
 pub struct ConfigJournal {
     saved: PersistedConfig,
@@ -147,7 +148,7 @@ impl ConfigJournal {
             .collect()
     }
 
-    /// Saves the result of the last [`ConfigJournal::changes_since_save`].
+    /// Saves `change`, which must be the result of the latest call to [`ConfigJournal::changes_since_save`].
     ///
     /// # Errors
     /// A file cannot be written. The next call then writes everything.

@@ -79,7 +79,7 @@ pub(crate) struct PeerConnection {
     pub tentative: bool,
     pub stage: ConnectionStage,
     pub listener: Option<SocketId>,
-    /// drbd.conf or `connect` allows two primaries on this node, so the setting is permanent.
+    /// Whether drbd.conf or `connect` on this node allows two primaries permanently.
     pub allows_two_primaries: bool,
     /// A temporary allowance for two primaries, for a migration.
     pub temporary_grant: Option<DualPrimaryGrant>,
@@ -646,7 +646,8 @@ impl ReplicationEngine {
         self.unsent.push(conn);
     }
 
-    /// Whether the peer has responded since this check started. A host that lost power looks connected until a timeout expires.
+    /// Starts or continues a liveness check, and returns whether the peer has responded since the check started. The check is needed
+    /// because a host that lost power looks connected until a timeout expires.
     pub fn has_peer_responded(&mut self, key: u32) -> bool {
         let now = self.now;
         let Some(link) = self.established_link_mut(key) else { return true };

@@ -1,8 +1,9 @@
 //! Detects disks that hang or are replaced.
 //!
-//! Once a second, the engine finds each disk's oldest request and reports it to the disk's health probe. After `disk-timeout`,
-//! the disk is detached if the peer is up to date. As with any detach, the peer must agree, so the two nodes never both lose
-//! their disks. Ages are counted in rounds instead of clock time, so a process that was paused does not blame its disks.
+//! Once a second, the engine finds each disk's oldest request and reports its age to the disk's health probe. Each such check is a
+//! round. After `disk-timeout`, the disk is detached if the peer is up to date. As with any detach, the peer must agree, so the two
+//! nodes never both lose their disks. Ages are counted in rounds instead of clock time, so a pause of the process is not mistaken for
+//! a stalled disk.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
@@ -27,12 +28,12 @@ const STALL_ROUNDS: u64 = 10;
 const DEFAULT_TIMEOUT_ROUNDS: u64 = 30;
 /// How many rounds the peer has to agree to a detach.
 const AGREEMENT_ROUNDS: u64 = 10;
-/// The maximum number of rounds between a write to a disk and the disk's next revision.
+/// The maximum number of rounds from a write to a disk until a new revision is written to its superblock.
 const REVISION_ROUNDS: u64 = 60;
 /// How often the paths of the disks are checked.
 const PATH_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The disk options that the engine implements, as opposed to the state machine.
+/// The disk options that the engine implements itself, instead of passing them to the state machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct DiskPolicy {
     pub timeout_rounds: u64,
@@ -101,8 +102,8 @@ impl DiskProgress {
 pub(crate) struct DiskWatch {
     pub round: u64,
     pub next_check_at: Mono,
-    /// Detached disks that may still have requests in flight, by path. Each channel exists until its disk has completed all of
-    /// them.
+    /// The paths and channels of detached disks that may still have requests in flight. Each channel exists until its disk has
+    /// completed all requests.
     abandoned: Vec<(String, LocalWeak<dyn Channel>)>,
 }
 

@@ -1,10 +1,10 @@
 //! Temporary allowances for two primaries, granted at run time for a live migration.
 //!
-//! If drbd.conf or `connect` allows two primaries, the setting is permanent. If only `net-options --allow-two-primaries=yes` does,
-//! the allowance (a grant) is temporary. It ends when one of the two primaries is demoted, or after [`UNUSED_GRANT_TIMEOUT`] if the
-//! nodes were never primary at the same time. Each node applies these rules independently. A peer that lacks this feature is
-//! notified when the allowance ends. The allowance ends only while the nodes are connected, because they would otherwise reject
-//! each other at the next handshake.
+//! If drbd.conf or `connect` allows two primaries, the setting is permanent. If they are allowed only by `net-options
+//! --allow-two-primaries=yes`, the allowance (a grant) is temporary. It ends when one of the two primaries is demoted, or after
+//! [`UNUSED_GRANT_TIMEOUT`] if the nodes were never primary at the same time. Each node applies these rules independently. A peer that
+//! does not expire allowances itself is notified when the allowance ends. The allowance ends only while the nodes are connected,
+//! because otherwise they would reject each other at the next handshake.
 
 use std::time::Duration;
 
@@ -22,8 +22,8 @@ use crate::resource::EngineResource;
 
 /// How long the allowance lasts if the nodes never both become primary.
 pub const UNUSED_GRANT_TIMEOUT: Duration = Duration::from_secs(600);
-/// How long the allowance outlasts a demotion, because a primary is briefly secondary while its daemon restarts. During this
-/// period, a promotion by command is refused, but the restarted node may return as primary.
+/// How long the allowance continues after a demotion. The delay is needed because a primary is briefly secondary while its daemon
+/// restarts. During this period, a promotion by command is refused, but the restarted node may return as primary.
 const RESTART_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
 const TWO_PRIMARIES_OPTION: &str = "allow-two-primaries";
@@ -60,7 +60,7 @@ impl DualPrimaryGrant {
     /// Updates the allowance, and returns the reason if it ends now.
     fn update(&mut self, now: Mono, roles: PairRoles) -> Option<&'static str> {
         match roles {
-            // An absent node may be a primary whose daemon is restarting, however long that takes.
+            // Reset the grace period. The absent node may be a primary whose daemon is restarting, which can take any amount of time.
             PairRoles::Unknown => self.demoted_at = None,
             PairRoles::BothPrimary => (self.is_used, self.demoted_at) = (true, None),
             PairRoles::Other if self.is_used => {

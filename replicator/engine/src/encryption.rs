@@ -1,8 +1,8 @@
 //! Connections to a node of the same cluster, which are encrypted before their first packet ([`ha_stream`]).
 //!
-//! Before each attempt, the cluster is asked who the peer is. Its answer applies to all connections of that attempt, whatever
-//! arrives from the network. If it requires encryption, nothing is read or sent in the clear, and a host without the key cannot
-//! abort the attempt.
+//! Before each attempt, the engine asks the cluster to identify the peer. The result applies to all connections of that attempt,
+//! regardless of what arrives from the network. If the result requires encryption, nothing is read or sent in the clear, and a host
+//! without the key cannot abort the attempt.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,9 +23,9 @@ use crate::sockets::{INCOMING_SOCKETS_MAX, PeerSocket, SocketPurpose};
 
 /// Delay before the first encrypted attempt with a peer that could not encrypt before.
 const ENCRYPTION_RETRY_DELAY: Duration = Duration::from_millis(100);
-/// Maximum number of distinct failure reasons that are logged until the next connection.
+/// Maximum number of distinct failure reasons that are logged between two successful connections.
 const LOGGED_REASONS_MAX: usize = 8;
-/// The message on a node that does not encrypt while its peer does.
+/// The error that this node reports if its peer encrypts but this node does not.
 const PEER_ENCRYPTS_MESSAGE: &str = "the peer encrypts its connections because it considers both nodes part of one cluster; \
     this node needs the cluster key (/etc/cluster/key) and a cluster.conf that lists the peer";
 
@@ -58,7 +58,7 @@ pub(crate) struct SocketCipher {
 }
 
 impl ReplicationEngine {
-    /// Asks the cluster who the peer is. This runs on another thread, because it may read files and resolve names.
+    /// Asks the cluster to identify the peer. The query runs on another thread, because it may read files and resolve names.
     pub fn request_encryption_mode(&mut self, key: u32) {
         let now = self.now;
         self.serial = self.serial.wrapping_add(1);
@@ -335,7 +335,7 @@ impl ReplicationEngine {
         self.handle_outgoing_failure(key, conn);
     }
 
-    /// Decrypts received data and passes on as much as its consumer wants now.
+    /// Decrypts received data, and passes as much of it to the handshake or the packet reader as they currently accept.
     pub fn decrypt_received(&mut self, key: u32, conn: SocketId) {
         loop {
             let wanted = self.handshake_recv_capacity(key, conn);
@@ -379,7 +379,7 @@ impl ReplicationEngine {
         }
     }
 
-    /// Delivers buffered data of encrypted connections that the handshake did not want until now.
+    /// Delivers data that was buffered on encrypted connections because the handshake was not ready to read it.
     pub fn deliver_buffered_plaintext(&mut self, key: u32) {
         let is_in_handshake = |s: &PeerSocket| {
             s.resource == key && s.cipher.is_some() && matches!(s.usage, SocketPurpose::Handshaking)
@@ -393,8 +393,8 @@ impl ReplicationEngine {
         }
     }
 
-    /// Whether a plain connection starts like an encrypted one. If so, the attempt ends and the reason is recorded. If plain
-    /// connections were allowed only until the peer can encrypt, the next attempt is encrypted.
+    /// Returns whether the first bytes on a plain connection show that the peer is using encryption. If so, ends the attempt and
+    /// records the reason. If plain connections were allowed only until the peer can encrypt, the next attempt is encrypted.
     pub fn detect_encrypted_peer(&mut self, key: u32, first: &[u8]) -> bool {
         if !is_encrypted(first) || self.encryption_params(key).is_some() || !self.is_handshake_active(key) {
             return false;
@@ -412,7 +412,7 @@ impl ReplicationEngine {
         true
     }
 
-    /// Records why there is no connection. Each reason is logged once until the next connection.
+    /// Records why there is no connection. Each reason is logged only once between two successful connections.
     pub fn record_connection_error(&mut self, key: u32, reason: impl Into<DisconnectCause>) {
         let reason = reason.into();
         let Some(resource) = self.resources.get_mut(key as usize) else { return };

@@ -73,7 +73,7 @@ pub(crate) struct ReplicationEngine {
     pub paused_sockets: Vec<SocketId>,
     pub bulk: BulkReadQueue,
     pub growth_sender: PeerGrowthSender,
-    /// Options without effect that have already been logged.
+    /// The options that have already been logged as having no effect.
     pub logged_ineffective_options: BTreeSet<(String, &'static str)>,
     /// A device's state or options changed, so another device's resync may be able to run.
     pub needs_resync_order_check: bool,

@@ -63,7 +63,8 @@ impl ReplicationEngine {
         }
     }
 
-    /// As in DRBD, `unfence-peer` follows each resync from this node if fencing is configured.
+    /// If fencing is configured, arranges for `unfence-peer` to run once the peer is up to date. As in DRBD, the handler runs after
+    /// each resync from this node.
     pub fn expect_unfencing(&mut self, key: u32) {
         if let Some(resource) = self.resources.get_mut(key as usize) {
             resource.may_have_fenced |=
@@ -197,7 +198,7 @@ impl ReplicationEngine {
                 }
                 FencePeerResult::Failed => {}
             }
-            // If the peer came back while the handler ran, nothing else would unfence it.
+            // If the peer reconnected while the handler ran, unfence it now, because nothing else would.
             engine.unfence_peer(key, minor);
             then(
                 engine,
@@ -252,8 +253,8 @@ impl ReplicationEngine {
         });
     }
 
-    /// Runs the handler that precedes a resync, which may snapshot the data that will be overwritten. The resync starts when the
-    /// handler exits.
+    /// Runs the `before-resync-source` or `before-resync-target` handler, which may snapshot the data that will be overwritten. The
+    /// resync starts when the handler has succeeded.
     pub fn before_resync(&mut self, key: u32, volume: u16, minor: u32) {
         let creation = self.resources.get_mut(key as usize).and_then(|r| r.volumes.get_mut(&volume));
         if let Some(creation) =

@@ -14,9 +14,9 @@ use block::{
 pub(crate) struct GatedVolume {
     gate: Arc<Gate>,
     gated: GatedDevice,
-    /// Counts the openings and closings, because the gate requires a higher epoch for each.
+    /// Incremented each time the gate opens or closes, because the gate requires a higher epoch for each transition.
     epoch: Mutex<u64>,
-    /// Requests that passed before the gate closed may still be in transit from another thread.
+    /// Set while requests that the gate admitted before it closed may still be in transit from another thread.
     has_requests_in_transit: Arc<AtomicBool>,
     is_guarded: AtomicBool,
     common: Mutex<Option<SharedDiskInfo>>,
@@ -36,8 +36,8 @@ impl GatedVolume {
         })
     }
 
-    /// Sets the volume's cluster-wide identity. If `guarded` is set, the gate closes while this node may not use the volume,
-    /// instead of the volume becoming read-only. Returns whether anything changed.
+    /// Sets the volume's cluster-wide identity. If `guarded` is set, the volume is never reported as read-only. Instead, the gate
+    /// closes while this node may not use the volume. Returns whether anything changed.
     pub fn set_cluster_identity(&self, identity: Option<SharedDiskInfo>, guarded: bool) -> bool {
         let mut current = self.common.lock().unwrap_or_else(PoisonError::into_inner);
         let is_new = *current != identity;

@@ -58,8 +58,8 @@ pub fn open(
     }
 }
 
-/// Opens an image file a second time, for reads of whole 4 KiB blocks that bypass the page cache. Returns `None` for a block
-/// device, which already uses direct I/O, and if the file system does not support direct I/O.
+/// Opens an image file a second time, for reads of whole 4 KiB blocks that bypass the page cache. Returns `None` if the file system
+/// does not support direct I/O, or if `path` is a block device, which already uses direct I/O.
 pub(crate) fn open_uncached(path: &Path) -> Option<FileDevice> {
     let options = FileOptions {
         direct: true,

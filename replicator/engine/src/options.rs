@@ -128,7 +128,7 @@ pub(crate) fn without_unknown_digests(request: &ReplicatorRequest) -> Replicator
     request
 }
 
-/// ko-count times timeout: how long the peer may leave requests unanswered.
+/// How long the peer may leave requests unanswered: `ko-count` multiplied by `timeout`.
 fn request_timeout(net: &NetOptions) -> Option<Duration> {
     let tenths = u64::from(net.timeout_tenths) * u64::from(net.ko_count);
     (tenths > 0).then(|| Duration::from_millis(tenths * 100))

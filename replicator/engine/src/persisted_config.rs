@@ -1,4 +1,4 @@
-//! The persisted configuration: the requests that created the resources, updated by those that changed them.
+//! The persisted configuration: the requests that created the resources, with later changes merged in.
 
 use base::Root;
 use replicator_conf::options::{DiskOptions, NetOptions, ResourceOptions};
@@ -264,7 +264,7 @@ fn apply_option_changes(recorded: &mut ReplicatorRequest, update: &ReplicatorReq
             ReplicatorRequest::Attach { minor, options, .. },
             ReplicatorRequest::DiskOptions { minor: wanted, changes },
         ) if minor == wanted => {
-            // These options apply only when the disk is attached.
+            // `disk-options` cannot change these options, so keep their values.
             let (size, max_bio_bvecs) = (options.size_sectors, options.max_bio_bvecs);
             let result = options.apply(changes);
             (options.size_sectors, options.max_bio_bvecs) = (size, max_bio_bvecs);

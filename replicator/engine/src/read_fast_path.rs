@@ -5,8 +5,8 @@
 //!                             └─ no ─▶ the replicator ◀─────────────────┴─ no, or an error
 //! ```
 //!
-//! The state machine would also submit such a read immediately. It still handles every other case: waiting for an incomplete
-//! write, disk errors, reading from the peer, and giving applications priority during a resync.
+//! A read takes the fast path only if the state machine would also submit it immediately. The state machine still handles every other
+//! case: waiting for an incomplete write, disk errors, reading from the peer, and giving applications priority during a resync.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -23,7 +23,7 @@ use slab::Slab;
 
 use crate::cluster::ClusterInterface;
 
-/// Writes are counted per region of the device. Many regions share a slot.
+/// Writes are counted per region of this size. Many regions share one counter, called a slot.
 const REGION_BYTES: u64 = 64 << 10;
 const SLOTS: u64 = 1024;
 /// A slot's upper half counts all writes ever started, and its lower half counts those in flight.
@@ -36,14 +36,14 @@ struct FastPathShared {
     /// Incremented whenever `readable_bytes` changes.
     changes: AtomicU64,
     slots: Box<[AtomicU64]>,
-    /// Replies must wait while the node has no valid lease.
+    /// Whether the resource is guarded. If so, replies must wait while the node has no valid lease.
     is_guarded: AtomicBool,
     cluster: Arc<dyn ClusterInterface>,
     /// Incremented on each attach and detach.
     disk_number: AtomicU64,
     disk: Mutex<DiskReaders>,
     read_bytes: AtomicU64,
-    /// Reads in flight, in two groups. New ones join the group `current_group`.
+    /// The number of reads in flight in each of two groups. New reads are counted in the group `current_group`.
     in_flight: [AtomicU64; 2],
     current_group: AtomicUsize,
 }
@@ -66,7 +66,8 @@ impl FastPathShared {
         (first..end.min(first + SLOTS)).map(|region| &self.slots[(region % SLOTS) as usize])
     }
 
-    /// A version number that changes whenever the range of `read` is affected. `None` if the disk may not have the current data.
+    /// Returns a version number that changes whenever a write starts in the range of `read`, or the readable size changes. Returns
+    /// `None` if the disk may not have the current data.
     fn version(&self, read: &Request) -> Option<u64> {
         let changes = self.changes.load(SeqCst);
         if read.len == 0 || read.end()? > self.readable_bytes.load(SeqCst) {
@@ -214,10 +215,10 @@ struct FastPathReader {
     replicator: Rc<dyn Channel>,
     disk: RefCell<Option<Rc<AbortableChannel>>>,
     disk_number: Cell<u64>,
-    /// The thread does not always respond to notifications, so it must not open the disk: it might keep the disk open after a
-    /// detach.
+    /// Set if this thread does not always respond to notifications. Such a thread must not open the disk, because it might keep the
+    /// disk open after a detach.
     may_miss_notifications: Cell<bool>,
-    /// Reads in flight, each with the version that it saw and its group.
+    /// Reads in flight, each with the version at its submission and its `in_flight` group.
     reads: RefCell<Slab<(Request, u64, usize)>>,
 }
 

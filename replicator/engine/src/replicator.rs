@@ -34,7 +34,7 @@ pub(crate) const SLOW_OPERATION_TIMEOUT: Duration = Duration::from_secs(60);
 const FORCED_DETACH_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a promotion may wait for the handler that fences the peer.
 const FENCE_HANDLER_TIMEOUT: Duration = Duration::from_secs(660);
-/// How long the kernel may hold the disks and ports of a killed process, whose disk requests outlive it.
+/// How long the kernel may keep holding the disks and ports of a killed process, because disk requests can outlive the process.
 const KERNEL_RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Retry delay while an address or a disk is unavailable.
 const UNAVAILABLE_RETRY_DELAY: Duration = Duration::from_secs(2);
@@ -519,7 +519,8 @@ impl Replicator {
                     MetaDisk::Internal => [disk, disk],
                     MetaDisk::Dedicated(other) | MetaDisk::Indexed(other, _) => [disk, other],
                 };
-                // The subsystems that provide such disks start after this one, so waiting here is pointless.
+                // Do not wait here for a remote disk or a logical volume, because the subsystems that provide them start after the
+                // replicator.
                 if disks.iter().any(|disk| remote::is_name(disk) || backing::is_volume(disk)) {
                     self.reattach_when_available(*minor, request)
                 } else {
@@ -539,8 +540,8 @@ impl Replicator {
 }
 
 impl Replicator {
-    /// Returns `config` with every service demoted whose peer cannot be identified, so that the resource agent decides on the
-    /// promotion. The cluster may have promoted that peer, and only the guard would prevent a second primary.
+    /// Returns a copy of `config` in which each service with an unidentified peer is demoted, so that the resource agent decides
+    /// whether to promote it. The cluster may have promoted that peer, and only the guard would prevent a second primary.
     fn with_unidentified_services_demoted(&self, config: &PersistedConfig) -> PersistedConfig {
         let mut demoted = config.clone();
         for (name, _) in config.resources() {

@@ -21,7 +21,7 @@ use crate::resource::{EngineResource, EngineVolume};
 /// Why a request was refused: DRBD's error number, exit code and message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct RequestRefusal {
-    /// The affected object, or `??` where DRBD prints `??`.
+    /// The object that the refusal concerns. It is `??` in the cases where DRBD prints `??`.
     subject: String,
     number: i32,
     exit: u8,
@@ -304,7 +304,8 @@ impl ReplicationEngine {
         if let Some(listener) = old {
             self.close(listener);
         }
-        // The resource is guarded even if its address is unavailable, so from now on its data must count as possibly stale.
+        // Apply the guard before listening. The resource is guarded even if its address is unavailable, so from now on its data must
+        // be treated as possibly stale.
         self.apply_guard(key);
         let listener = self.listen(key, local);
         let listener = listener.map_err(|e| {

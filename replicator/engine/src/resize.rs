@@ -23,8 +23,8 @@ use crate::requests::{RequestRefusal, ok};
 /// Timeout for reconnecting after the metadata has moved.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The primaries that were demoted for a resize, by minor. Each has a deadline for regaining its role, which is `None` while the
-/// resize is in progress.
+/// The primaries that were demoted for a resize, by minor. Each has a deadline for becoming primary again. The deadline is `None`
+/// while the resize is in progress.
 #[derive(Default)]
 pub(crate) struct ResizingPrimaries(Mutex<BTreeMap<u32, Option<Instant>>>);
 
@@ -108,7 +108,7 @@ impl Replicator {
         task::detach("replica-grow", body)
     }
 
-    /// Whether a device is only briefly secondary, because it is growing.
+    /// Whether a device was demoted only for a resize, and is expected to become primary again.
     pub fn regains_role(&self, minor: u32) -> bool {
         let resizing_primaries = self.resizing_primaries.0.lock().unwrap_or_else(PoisonError::into_inner);
         resizing_primaries.get(&minor).is_some_and(|until| until.is_none_or(|until| Instant::now() < until))
@@ -128,7 +128,7 @@ impl Replicator {
         let peer =
             if is_connected { PeerConsultation::ConnectionPending } else { PeerConsultation::NotNeeded };
         let set_limit = |sectors| {
-            // The handshake takes the smaller of the two limits, so the new limit is sent after it.
+            // Send the new limit after the handshake, because the handshake uses the smaller of the two nodes' limits.
             let deadline = Instant::now() + RECONNECT_TIMEOUT;
             while is_connected && sectors > 0 && !self.is_connected(minor) && Instant::now() < deadline {
                 std::thread::sleep(CONFLICT_RETRY_DELAY);
@@ -208,8 +208,8 @@ impl Replicator {
             to_replay.partition(|request| matches!(request, ReplicatorRequest::Attach { .. }));
         let mut replies: Vec<ReplicatorReply> = disks.into_iter().map(|request| self.call(request)).collect();
         if let Some(sectors) = limit {
-            // Set the limit before the handshake, or the nodes would use all their space. The caller sets it again and reports a
-            // refusal.
+            // Set the limit before the handshake, or the nodes would use all their space. Ignore an error here, because the caller
+            // sets the limit again and reports any refusal.
             let _ = self.limit(minor, sectors);
         }
         replies.extend(connections.into_iter().map(|request| self.call(request)));
@@ -285,7 +285,8 @@ pub enum CapacityError {
     WouldTruncate { capacity: u64, previous_sectors: u64 },
 }
 
-/// Checks that a disk is large enough for the device, which cannot shrink, and for the data that the disk itself held.
+/// Checks that a disk is large enough for the device, which cannot shrink. If the disk is consistent, it must also still be large
+/// enough for the data that it previously held.
 pub fn check_disk_capacity(device_sectors: u64, disk: &DiskAttachment) -> Result<(), CapacityError> {
     let capacity = disk.data_sectors;
     if capacity < device_sectors {

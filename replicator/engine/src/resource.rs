@@ -36,7 +36,7 @@ use crate::sync_progress::SyncSpeedMeter;
 pub(crate) struct DiskChannels {
     pub path: String,
     data: Rc<AbortableChannel>,
-    /// The copy-on-write layer, through which `data` goes.
+    /// The copy-on-write layer. Requests on `data` pass through it.
     pub cow: CowChannel,
     metadata: Rc<AbortableChannel>,
     layout: MetadataLayout,
@@ -171,7 +171,7 @@ impl EngineVolume {
 }
 
 impl Drop for EngineVolume {
-    /// Releases the disk, because users may hold the I/O gate for longer.
+    /// Releases the fast path's disk, because users may hold the I/O gate after the volume is dropped.
     fn drop(&mut self) {
         self.read_path.set_disk(None);
     }
@@ -187,9 +187,9 @@ pub(crate) struct EngineResource {
     pub options: ResourceOptions,
     /// The `fence-peer` handler succeeded, and the peer has not been unfenced since.
     pub has_fenced: bool,
-    /// The peer may have been fenced by an earlier daemon, so `unfence-peer` runs once it is up to date.
+    /// An earlier daemon may have fenced the peer, so `unfence-peer` runs once the peer is up to date.
     pub may_have_fenced: bool,
-    /// The value of `since` for which `fence-peer` is running.
+    /// While `fence-peer` is running, the value that `since` had when the handler started.
     pub fencing_since: Option<Mono>,
     /// When the resource was created or last connected. Results of handlers that started earlier are ignored.
     pub since: Mono,
@@ -345,7 +345,7 @@ impl ReplicationEngine {
         );
     }
 
-    /// Flushes a device's completed writes to its local disk, for a snapshot below the page cache.
+    /// Flushes a device's completed writes to its local disk, so that a snapshot taken below the page cache includes them.
     pub fn flush_disk(&mut self, minor: u32) -> Result<RequestOutcome, RequestRefusal> {
         let (key, number) = self.find_minor(minor)?;
         if self.volume(key, number).is_none_or(|volume| volume.disk.is_none()) {

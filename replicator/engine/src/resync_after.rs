@@ -12,7 +12,7 @@ use crate::engine::ReplicationEngine;
 struct ResyncOrderEntry {
     resource: u32,
     volume: u16,
-    /// The minor of the device that comes first.
+    /// The minor of the device that must resync before this one.
     after: Option<u32>,
     state: ReplicaState,
 }

@@ -84,7 +84,8 @@ impl RevisionStore {
         }
     }
 
-    /// Refuses a disk that was rolled back. Metadata that has no record gets a new series of revisions.
+    /// Refuses a disk that was rolled back. If there is no record for this instance of the metadata, starts a new series of revisions
+    /// in `superblock`.
     pub fn check(&self, minor: u32, disk: &str, superblock: &mut Superblock) -> Result<(), RequestRefusal> {
         let Some((directory, _)) = self.store.get() else { return Ok(()) };
         let path = record_path(directory, minor);

@@ -1,8 +1,9 @@
 //! Emulates 512-byte sectors on a disk with larger ones.
 //!
-//! Aligned requests pass through. An unaligned read is widened. An unaligned write reads, modifies and writes whole sectors, one
-//! request at a time, because two such writes may share a sector. An aligned write that shares a sector with an unaligned one
-//! also overlaps it, and the state machine never has overlapping writes in flight.
+//! Aligned requests pass through. An unaligned read is widened to whole sectors. An unaligned write becomes a read-modify-write of
+//! whole sectors. Unaligned writes run one at a time, because two of them may share a sector. Aligned writes need no such ordering: an
+//! aligned write that shares a sector with an unaligned write also overlaps it, and the state machine never has overlapping writes in
+//! flight.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -61,7 +62,7 @@ impl SectorEmulator {
         self.send(Request::read(wide.start, Bufs::from_iter([buffer])), token);
     }
 
-    /// The operation of the current write, and the bytes of its next step.
+    /// Returns the current write's operation, and the byte range of its next step.
     fn step(&self) -> Option<(Op, Range<u64>)> {
         let writes = self.writes.borrow();
         let (write, next) = writes.front()?;

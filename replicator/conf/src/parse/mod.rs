@@ -35,8 +35,8 @@ pub struct SourceFile {
     pub text: String,
 }
 
-/// Resolves an `include`, given its pattern and the including file. Returns the files sorted by name, or the reason why there are
-/// none.
+/// Resolves an `include`, given its pattern and the name of the including file. Returns the matching files sorted by name, or an
+/// error.
 pub type IncludeResolver<'a> =
     dyn FnMut(&str, &str) -> Result<Vec<SourceFile>, Box<dyn std::error::Error>> + 'a;
 
@@ -57,7 +57,7 @@ pub fn read(
     read_all(vec![main], include)
 }
 
-/// Parses several files as one configuration, which is named after the first.
+/// Parses several files as one configuration. The first file's name becomes the configuration's file name.
 pub fn read_all(
     sources: Vec<SourceFile>,
     include: &mut IncludeResolver<'_>,
@@ -96,7 +96,7 @@ pub fn read_all(
 struct ConfigParser<'r, 'i> {
     include: &'r mut IncludeResolver<'i>,
     findings: DiagnosticSink,
-    /// The files read so far, with their order. Each is read only once.
+    /// The names of the files read so far, each with its position in the reading order. Each file is read only once.
     file_order: BTreeMap<String, usize>,
     bytes: usize,
     /// The current file.

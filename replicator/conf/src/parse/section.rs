@@ -150,7 +150,7 @@ fn become_primary_on(statement: &Statement, sections: &mut OptionSections) -> St
     expect_no_block(statement)?;
     let mut words = WordCursor::new(statement);
     let mut names = vec![words.text("a host name or `both`")?.to_owned()];
-    // Validation quotes unknown node names, so a shared secret after a missing `;` must not become one.
+    // Validation errors quote unknown node names. Stop at a shared secret, so that a missing `;` does not turn it into a node name.
     while words.peek().is_some_and(|word| !word.is_secret) {
         names.push(words.text("a host name")?.to_owned());
     }

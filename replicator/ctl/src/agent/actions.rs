@@ -56,9 +56,9 @@ pub(super) fn run_drbdadm_captured(args: &[&str], t: &Terminal<'_>) -> (i32, Str
 }
 
 impl<'a, 't> AgentInvocation<'a, 't> {
-    /// Creates the agent for an action. If a running resource must stop but its configuration is unreadable, takes the resource
-    /// down directly and returns `None`. The stop must not fail, because Pacemaker would then fence the node, although the
-    /// error may be in another resource's configuration.
+    /// Creates the agent for an action. If the action is `stop` and the resource is running, but its configuration is unreadable,
+    /// takes the resource down directly and returns `None`. A failed stop would make Pacemaker fence the node, even if the error is in
+    /// another resource's configuration.
     pub fn for_action(
         action: &str,
         params: AgentParameters,
@@ -140,7 +140,8 @@ impl<'a, 't> AgentInvocation<'a, 't> {
         code
     }
 
-    /// The resource's current state. Waits for a restarting daemon, which restores the same resources.
+    /// Returns the resource's current state. If the daemon is restarting, waits for it, because the new daemon restores the same
+    /// resources.
     fn query_status(&mut self) -> Result<Option<ResourceStatus>, OcfError> {
         let deadline = Instant::now() + DAEMON_RESTART_TIMEOUT;
         loop {
@@ -385,7 +386,7 @@ impl<'a, 't> AgentInvocation<'a, 't> {
                 Err(CallError::Refused(failure)) if failure.kind == control::Failure::BUSY => {
                     self.t.print_stderr(&format!("{device}: {failure}\n"));
                 }
-                // It is not attached.
+                // The device is not attached, or has no link to remove.
                 _ => {}
             }
         }

@@ -17,7 +17,7 @@ pub(super) struct NodeState {
     pub running: Vec<ResourceStatus>,
 }
 
-/// Options that apply only when the disk is attached.
+/// Options that `attach` accepts, but `disk-options` cannot change.
 const ATTACH_ONLY_OPTIONS: [&str; 2] = ["size", "max-bio-bvecs"];
 
 fn request_step(args: &[&str], request: ReplicatorRequest) -> PlannedStep {
@@ -143,8 +143,8 @@ impl NodeState {
         if running.is_none_or(|resource| resource.connection_state() == ConnectionState::StandAlone) {
             return None;
         }
-        // Reapply the options if two primaries were allowed temporarily for a migration. This revokes the permission, or makes
-        // it permanent if drbd.conf sets `allow-two-primaries`.
+        // If two primaries are allowed temporarily for a migration, reapply the options even though they match. This revokes the
+        // temporary permission, or makes it permanent if drbd.conf sets `allow-two-primaries`.
         if current.options == options && !self.persisted.dual_primary_grants.contains_key(name) {
             return Some(Vec::new());
         }
@@ -158,7 +158,7 @@ impl NodeState {
         )])
     }
 
-    /// Steps that remove a resource's devices that are no longer in the configuration.
+    /// Returns the steps that remove the resource's devices that drbd.conf no longer lists.
     pub fn removal_steps(
         &self,
         context: &DrbdadmContext<'_>,

@@ -1,5 +1,5 @@
-//! Options after `--` or `-W`. DRBD's drbdadm leaves them to drbdsetup. Here drbdadm checks them itself, so that a command either
-//! uses an option or rejects it.
+//! Validates the options that follow `--` or `-W`. DRBD's drbdadm passes them to drbdsetup unchecked. Plinth's drbdadm checks them
+//! itself, so that a command either uses an option or rejects it.
 
 use anyhow::{anyhow, bail};
 use replicator_conf::options::{OptionKind, OptionSection};
@@ -32,7 +32,8 @@ pub(super) fn check(command: &DrbdadmCommand, args: &[String]) -> anyhow::Result
         return Ok(args.to_vec());
     }
     let mut known = options(command);
-    // Scripts add `--force` to any command. If the command has no use for it, it only confirms drbdmeta's prompts.
+    // Accept `--force` everywhere, because scripts add it to any command. If the command itself does not use the option, its only
+    // effect is to confirm drbdmeta's prompts.
     known.push(("force", false));
     known.sort_unstable();
     known.dedup();

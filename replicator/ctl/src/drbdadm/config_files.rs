@@ -19,7 +19,7 @@ const IPV6_ADDRESSES_PATH: &str = "/proc/net/if_inet6";
 /// Maximum number of bytes read from an address list in /proc/net.
 const SYSTEM_BYTES_MAX: u64 = 8 << 20;
 
-/// Reads the named file, or else the first default file that exists, and then the files in `tested`.
+/// Reads the file `named`, followed by the files in `tested`. If `named` is `None`, uses the first default file that exists.
 pub(super) fn read(
     root: &Root,
     named: Option<&str>,

@@ -35,7 +35,7 @@ impl CommandStep {
 }
 
 impl CommandStep {
-    /// Whether no other step depends on this one, which holds for queries and for `down`.
+    /// Whether no other step depends on this one. This is true for queries and for `down`.
     pub fn is_independent_step(&self) -> bool {
         let CommandStep::Node(_, request) = self else { return false };
         match &**request {

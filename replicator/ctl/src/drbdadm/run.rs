@@ -42,7 +42,8 @@ pub(super) fn run_command(context: &DrbdadmContext<'_>, t: &mut Terminal<'_>) ->
         context.verify_addresses(&selection, t)?;
     }
     if matches!(context.command.name, "up" | "attach") && !context.arguments.dry_run {
-        // Skip `apply-al` for an attached disk, because its activity log is in use. The node then rejects the attach with the reason.
+        // Skip `apply-al` for an attached disk, because its activity log is in use. The node then rejects the attach request and
+        // reports why.
         let persisted = daemon_client::persisted_config(t).unwrap_or_default();
         let is_attached =
             |step: &CommandStep| step.minor().is_some_and(|minor| persisted.disk(minor).is_some());
@@ -66,8 +67,8 @@ impl<'c> SkipList<'c> {
 
     /// Records what to skip after the step `failed`.
     ///
-    /// `adjust` connects a device whose disk cannot be attached, so that it can use the peer's disk. `up` leaves the resource
-    /// unconnected, so that the command can be repeated.
+    /// If a disk cannot be attached, `adjust` still connects the resource, so that the device can use the peer's disk. `up` leaves the
+    /// resource unconnected, so that the user can repeat the command.
     fn add(
         &mut self,
         failed: &CommandStep,
@@ -150,8 +151,8 @@ fn query_node_state(context: &DrbdadmContext<'_>, t: &Terminal<'_>) -> Result<No
 }
 
 impl DrbdadmContext<'_> {
-    /// Strips the backend options if the command attaches disks. They are meant for the node, although they are also printed with
-    /// `apply-al`.
+    /// Returns the arguments to pass to drbdmeta. If the command attaches disks, the backend options are removed, because they are
+    /// meant for the node. They still appear in the printed `apply-al` command line.
     pub(super) fn drbdmeta_args<'w>(&self, args: &'w [String]) -> &'w [String] {
         let attaches = matches!(self.command.name, "attach" | "up" | "adjust" | "adjust-with-progress");
         &args[..args.len().saturating_sub(if attaches { self.arguments.backend.len() } else { 0 })]

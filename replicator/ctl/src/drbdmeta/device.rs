@@ -23,7 +23,7 @@ pub struct MetadataDevice {
     _closed: CloseGuard,
 }
 
-/// Dropped after `blocks`. Waits until a remote disk is closed, so that the next user can open it.
+/// Waits on drop until a remote disk is closed, so that the next user can open it. It is dropped after `MetadataDevice::blocks`.
 struct CloseGuard;
 
 impl Drop for CloseGuard {
@@ -33,7 +33,8 @@ impl Drop for CloseGuard {
 }
 
 impl MetadataDevice {
-    /// Opens the device exclusively, or only the slot if `location` is a slot index. Fails if it is mounted or in use by a daemon.
+    /// Opens the device exclusively. If `location` is a slot index, locks only that slot. Fails if the device is mounted or in use by
+    /// a daemon.
     pub fn open(path: &str, location: MetadataLocation, write: bool) -> Result<MetadataDevice, ExitError> {
         MetadataDevice::open_as(path, location, if write { DiskAccess::Write } else { DiskAccess::Read })
     }

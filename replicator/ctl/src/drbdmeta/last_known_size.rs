@@ -1,4 +1,4 @@
-//! Records a device's size when its metadata was last written, so that the metadata can be found after the device grows.
+//! Records the size that a device had when its metadata was last written, so that the metadata can be found after the device grows.
 
 use std::fs;
 use std::io::{self, ErrorKind};
@@ -49,7 +49,7 @@ impl Minor {
     pub fn store_size(self, root: &Root, device: &str, bytes: u64) -> io::Result<()> {
         let path = self.path(root);
         let line = format!("{bytes}\t{device}\n");
-        // The rest of the record is still valid.
+        // If the size and path are unchanged, keep the file, because the rest of the record is still valid.
         if fs::read_to_string(&path).is_ok_and(|old| old.starts_with(&line)) {
             return Ok(());
         }

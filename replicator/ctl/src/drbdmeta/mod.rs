@@ -243,7 +243,8 @@ impl DrbdmetaContext<'_, '_> {
         Ok(ExistingMetadata { superblock, layout })
     }
 
-    /// Looks for internal metadata at the end of the device's last recorded size.
+    /// Looks for internal metadata where the device ended before it grew, according to its recorded size. Returns the metadata and
+    /// that size.
     fn find_metadata_at_old_end(&self) -> Option<(ExistingMetadata, u64)> {
         if self.location != MetadataLocation::Internal {
             return None;

@@ -131,7 +131,7 @@ fn action(parsed: &DrbdsetupArguments, t: &mut Terminal<'_>) -> anyhow::Result<D
     })
 }
 
-/// Sets the drbd.conf options. The command's own options are ignored.
+/// Passes the command-line options to `set`, which applies the drbd.conf options and ignores the command-specific ones.
 fn set(
     parsed: &DrbdsetupArguments,
     mut set: impl FnMut(&str, &str) -> Result<(), InvalidOptionValue>,

@@ -147,9 +147,9 @@ fn normalize_ranges(ranges: &[DeviceRange], end: u64) -> Vec<DeviceRange> {
 
 /// Determines which node wrote each range.
 fn compare(local: &DivergedWrites, other: &DivergedWrites) -> anyhow::Result<VolumeDiff> {
-    // A node that was never written to while disconnected still has the common generation.
+    // A node that received no writes while disconnected is still at the common generation.
     let has_diverged = |w: &DivergedWrites| w.common_generation.bytes().any(|digit| digit != b'0');
-    // Two nodes never start the same generation.
+    // Two nodes never start the same generation, so a list with this node's new generation must be its own.
     if has_diverged(local) && local.generation == other.generation {
         bail!(
             "this list is from this node itself; run `plinth replica diff --json {}` on the other node",
@@ -166,7 +166,7 @@ fn compare(local: &DivergedWrites, other: &DivergedWrites) -> anyhow::Result<Vol
     }
     let listed_to = local.listed_to.min(other.listed_to);
     let lists = [&local.ranges, &other.ranges].map(|ranges| normalize_ranges(ranges, listed_to));
-    // The writer can change only at the start or end of a range.
+    // The set of nodes that wrote a byte can change only at the start or end of a range.
     let edges = |(list, node): (&Vec<DeviceRange>, usize)| {
         let edge = move |range: &DeviceRange| {
             [(range.offset, node, true), (range.offset + range.bytes, node, false)]

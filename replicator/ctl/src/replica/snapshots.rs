@@ -70,7 +70,7 @@ fn attach(id: u32, json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
         .into());
     }
     let body = AttachRequest { name: snapshot.device.clone(), backend: None, read_only: true };
-    // Pass the reply through, because the daemon may be another release with other fields.
+    // Keep the reply as untyped JSON, because a daemon of another release may send different fields.
     let reply: Value = ControlClient::connect(&t.root)?.call(Attach::NAME, &body, LONG_REQUEST_TIMEOUT)?;
     if json {
         return Ok(t.json(&reply)?);
@@ -159,7 +159,8 @@ fn problems_of(snapshots: &DivergenceSnapshots, resource: &str) -> Vec<String> {
         .collect()
 }
 
-/// The previous release's daemon names the resource only at the start of the message.
+/// Selects the problems of `resource` by message prefix, because the previous release's daemon names the resource only at the start of
+/// the message.
 fn problems_from_previous_release(messages: &[String], resource: &str) -> Vec<String> {
     let prefix = format!("{resource}/");
     messages.iter().filter(|message| message.starts_with(&prefix)).cloned().collect()

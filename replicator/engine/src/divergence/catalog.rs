@@ -24,7 +24,7 @@ use crate::api::{DivergenceSnapshot, DivergenceSnapshots, ResourceProblem};
 const SNAPSHOTS_MAX: usize = 64;
 /// The size of each read of a map.
 const MAP_READ_BYTES: u64 = 1 << 20;
-/// Snapshots leave a tenth of the file system free, but at most [`FREE_BYTES_MAX`].
+/// Snapshots leave a tenth of the file system free. This reserve is capped at [`FREE_BYTES_MAX`].
 const FREE_SPACE_DIVISOR: u64 = 10;
 /// Enough free space for the immediate needs of the file system's other users.
 const FREE_BYTES_MAX: u64 = 1 << 30;
@@ -39,7 +39,7 @@ pub(crate) struct SnapshotCatalog {
     all: Mutex<Vec<CatalogEntry>>,
     /// The last number assigned. Locked while a store is created.
     last: Mutex<u32>,
-    /// Snapshot IDs that no longer have any snapshot. A disk's metadata may still contain such an ID.
+    /// The snapshot IDs (`snapshot_uuid`) for which no snapshot remains. A disk's metadata may still contain such an ID.
     deleted: Mutex<BTreeSet<u64>>,
     /// Why snapshots could not be taken or cannot be read, each with the resource that it concerns.
     problems: Mutex<Vec<(Option<String>, String)>>,
@@ -99,7 +99,7 @@ impl SnapshotCatalog {
             last = last.max(name.split('.').next().and_then(|number| number.parse().ok()).unwrap_or(0));
             match name.parse() {
                 Ok(id) => ids.push(id),
-                // Safe to delete: nothing is overwritten before a store has its final name.
+                // The file is safe to delete, because no data on the disk is overwritten before the store has its final name.
                 Err(_) if name.ends_with(NEW_STORE_SUFFIX) => drop(fs::remove_file(entry.path())),
                 Err(_) => {}
             }
@@ -150,7 +150,7 @@ impl SnapshotCatalog {
             "cannot load divergence snapshot {}: {reason}; the snapshot is lost; {moved}",
             path.display()
         ));
-        // Older snapshots may depend on this one, and its disk is unknown.
+        // Any older snapshot may depend on this one, because this snapshot's disk is unknown. Invalidate all of them.
         let older = lock(&self.all).clone();
         older.iter().for_each(|entry| self.stop_copying(&entry.snapshot, "a newer snapshot is corrupt"));
         None
@@ -176,7 +176,7 @@ impl SnapshotCatalog {
         self.report(None, reason);
     }
 
-    /// Like `record_problem`, for a problem that may concern one resource.
+    /// Like `record_problem`, but also records the resource that the problem concerns, if any.
     pub fn report(&self, resource: Option<String>, reason: String) {
         tracing::error!("replicator: {reason}");
         let mut problems = lock(&self.problems);
@@ -302,15 +302,15 @@ impl SnapshotCatalog {
         write().inspect_err(|_| drop(fs::remove_file(&new)))
     }
 
-    /// The snapshot that matches the disk's current contents, if any. One exists if a connection was lost before its resync
-    /// started.
+    /// Returns the snapshot that matches the disk's current contents, if any. Such a snapshot exists if the connection was lost after
+    /// the snapshot was taken, but before the resync started.
     pub fn unmodified_snapshot(&self, uuid: u64) -> Option<Arc<Snapshot>> {
         self.newest(uuid).filter(|newest| newest.is_untouched())
     }
 
-    /// Checks the snapshots of the disk at `path` before it is attached. Invalidates the snapshots that were missing during an
-    /// earlier attach. If the disk's snapshots are missing now, clears the snapshot ID in `superblock`, so that they are
-    /// invalidated when they reappear.
+    /// Checks the snapshots of the disk at `path` before the disk is attached. Invalidates the snapshots whose files were missing
+    /// during an earlier attach. If the disk's snapshot files are missing now, clears the snapshot ID in `superblock`, so that the
+    /// snapshots are invalidated when they reappear.
     pub fn check_before_attach(&self, path: &str, superblock: &mut Superblock) {
         let uuid = superblock.snapshot_uuid;
         if uuid != 0 && self.newest(uuid).is_none() {

@@ -171,8 +171,8 @@ impl ReplicationEngine {
         }
     }
 
-    /// One batch of ranges for [`Replicator::local_diverged_writes`], the current and the last common generation, and the total number of
-    /// blocks.
+    /// Returns three values for [`Replicator::local_diverged_writes`]: one batch of ranges, the current and last common generations as
+    /// a pair, and the total number of out-of-sync blocks.
     fn diverged_writes_batch(
         &mut self,
         name: &str,
