@@ -17,10 +17,10 @@ use crate::encryption::{AuthHandshake, SocketCipher};
 use crate::engine::ReplicationEngine;
 use crate::framing::{PacketReader, PacketWriter};
 
-/// Maximum number of pending incoming connections. The peer opens two per attempt, and two from an abandoned attempt may still
-/// exist.
+/// Maximum number of pending incoming connections. The peer opens two connections per attempt, and two more may be left over from an
+/// abandoned attempt.
 pub(crate) const INCOMING_SOCKETS_MAX: usize = 4;
-/// The low bits of a token, which hold the socket's index. The serial number is above them.
+/// The number of low bits in a token that hold the socket's index. The serial number is in the bits above them.
 const SOCKET_INDEX_BITS: u32 = 24;
 
 /// A socket's current purpose.
@@ -54,7 +54,7 @@ pub(crate) struct PeerSocket {
 }
 
 impl PeerSocket {
-    /// The connection ID of this socket at `index`.
+    /// Returns this socket's ID, given its `index` in the socket table.
     pub fn conn(&self, index: usize) -> SocketId {
         SocketId(u64::from(self.serial) << SOCKET_INDEX_BITS | index as u64)
     }
@@ -192,7 +192,7 @@ impl ReplicationEngine {
         }
     }
 
-    /// Starts receiving on those of a resource's handshake sockets that were idle.
+    /// Starts a receive on each of a resource's handshake sockets that has none in flight.
     pub fn arm_handshake_recv(&mut self, resource: u32) {
         let is_in_handshake = |s: &PeerSocket| {
             s.resource == resource && matches!(s.usage, SocketPurpose::Handshaking) && !s.is_reading
@@ -263,7 +263,7 @@ impl ReplicationEngine {
         if peeked.is_ok_and(|(_, count)| self.detect_encrypted_peer(resource, &first[..count])) {
             return;
         }
-        // Data that is not wanted yet stays queued. The socket is checked again when it gets a consumer.
+        // Data that the handshake does not want yet stays in the socket, which is checked again later.
         if self.handshake_recv_capacity(resource, conn) > 0 {
             self.arm_recv(conn);
         }

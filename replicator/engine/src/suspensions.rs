@@ -1,8 +1,8 @@
 //! I/O suspension on request (`suspend-io`), as needed for a snapshot.
 //!
-//! Several callers may suspend a device at the same time, and I/O continues when the last one has resumed. Each suspension
-//! expires after [`SUSPENSION_TIMEOUT`], in case its caller never resumes. A caller that resumes after that gets an error, because whatever it
-//! copied is not a point-in-time image.
+//! Several callers may suspend a device at the same time, and I/O continues when the last caller has resumed. Each suspension expires
+//! after [`SUSPENSION_TIMEOUT`], in case its caller never resumes. If I/O resumed after the expiry, the caller's late resume gets an
+//! error, because its copy is not a point-in-time image.
 //!
 //! A resume is matched to its suspension by the ancestor processes that both commands share, such as a script or a tool's daemon.
 //! Callers over ssh cannot be distinguished, so they are only counted.
@@ -177,7 +177,7 @@ impl Suspensions {
         true
     }
 
-    /// If no active suspension is left, I/O resumes, so this marks the expired ones as `ExpiredAndResumed`.
+    /// Marks the expired suspensions as `ExpiredAndResumed` if no active suspension is left, because I/O then resumes.
     fn mark_resumed(&mut self) {
         if !self.is_io_suspended() {
             let expired = self.0.iter_mut().filter(|suspension| suspension.stage == SuspensionStage::Expired);
@@ -206,8 +206,8 @@ impl Suspensions {
         active.map(Suspension::until).min().unwrap_or(Mono::NEVER)
     }
 
-    /// Removes the suspension of `by`. If I/O resumed early during a suspension that may belong to this caller, returns that
-    /// interrupted suspension.
+    /// Removes the suspension that belongs to the caller `by`. If a suspension that may belong to this caller was interrupted (it
+    /// expired, and I/O resumed), returns that suspension.
     fn resume(&mut self, now: Mono, by: &CallingProcess) -> Option<Suspension> {
         self.prune_expired(now);
         let nearest = self.0.iter().map(|suspension| suspension.by.shared_ancestor_count(by)).max()?;
@@ -217,7 +217,7 @@ impl Suspensions {
             candidates.clone().find(|&at| self.0[at].stage == SuspensionStage::ExpiredAndResumed);
         let intact = candidates.find(|&at| self.0[at].stage != SuspensionStage::ExpiredAndResumed);
         let reported = interrupted.map(|at| self.0[at].clone());
-        // If the match is ambiguous, keep the interrupted one, so that the other caller also gets the error.
+        // If the match is ambiguous, keep the interrupted suspension, so that the other caller also gets the error.
         intact.or(interrupted).map(|at| self.0.remove(at));
         self.mark_resumed();
         reported
@@ -335,7 +335,7 @@ impl ReplicationEngine {
             .unwrap_or(Mono::NEVER)
     }
 
-    /// Restores a recreated device's suspensions from the previous process.
+    /// Restores the suspensions that the previous daemon process persisted for a device that has now been recreated.
     pub fn restore_suspensions(&mut self, key: u32, number: u16) {
         let Some(minor) = self.volume(key, number).map(|volume| volume.minor) else { return };
         let Some(before) = self.persisted_config().suspensions.get(&minor).cloned() else { return };

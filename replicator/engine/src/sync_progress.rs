@@ -17,7 +17,7 @@ const BLOCK_BYTES: u64 = 4096;
 pub(crate) struct SyncSpeedMeter {
     began: Mono,
     blocks: u64,
-    /// Samples: the time of a query, and the blocks remaining then.
+    /// The recent samples. Each holds the time of a progress query and the number of blocks that remained at that time.
     samples: VecDeque<(Mono, u64)>,
 }
 

@@ -15,8 +15,8 @@
 //! | [`change`] | creating, recovering and moving metadata, as steps that may be interrupted at any point |
 //! | [`dump`] | the text format of `drbdmeta dump-md` |
 //!
-//! One invariant lets two disks be made identical after a crash: a block that may differ from the peer's either has its bit set
-//! on stable storage, or is in an extent that the on-disk log lists.
+//! The two disks can be made identical after a crash because of one invariant: a block that may differ from the peer's either has its
+//! bit set on stable storage, or is in an extent that the on-disk log lists.
 
 pub mod activity_log;
 pub mod bitmap;

@@ -10,9 +10,9 @@
 //! to [`AttachedMetadata::done`]. No call blocks on the disk or on cache space. A bitmap page stays in memory while the log contains one
 //! of its extents, so [`AttachedMetadata::set`] and [`AttachedMetadata::clear`] need no reads for blocks that are being written.
 //!
-//! Before a detach or a demotion, call [`AttachedMetadata::start_flush`] until [`AttachedMetadata::is_flushed`], and only then
-//! write the superblock that records the change. Flush in the same way before a device grows. After [`crate::change::relocate`],
-//! its log is blank and a new `AttachedMetadata` takes over.
+//! Before a detach or a demotion, call [`AttachedMetadata::start_flush`] until [`AttachedMetadata::is_flushed`] returns true. Only
+//! then write the superblock that records the change. Flush in the same way before a device grows. After [`crate::change::relocate`],
+//! the device's log is blank and a new `AttachedMetadata` takes over.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -83,8 +83,8 @@ pub struct AttachedMetadata {
 }
 
 impl AttachedMetadata {
-    /// Creates the state for a device of `blocks` blocks whose log is blank. `log_extents` is DRBD's al-extents. `cached_pages`
-    /// bitmap pages stay in memory in addition to those that the extents need.
+    /// Creates the state for a device of `blocks` blocks whose log is blank. `log_extents` is DRBD's al-extents. `cached_pages` is the
+    /// number of bitmap pages to cache in addition to the pages that the log's extents need.
     pub fn new(
         layout: MetadataLayout,
         blocks: u64,
@@ -120,7 +120,8 @@ impl AttachedMetadata {
         self.bitmap.set(blocks)
     }
 
-    /// Marks blocks as identical on both nodes' stable storage. A write or the caller must pin their pages.
+    /// Marks blocks as identical on both nodes' stable storage. Their pages must be pinned, either by a write in flight or by the
+    /// caller.
     pub fn clear(&mut self, blocks: Range<u64>) -> Result<u64, BitmapError> {
         self.bitmap.clear(blocks)
     }
@@ -135,7 +136,7 @@ impl AttachedMetadata {
         &self.log
     }
 
-    /// The next write whose wait has ended.
+    /// Returns the result for the next write that has stopped waiting.
     pub fn next_granted(&mut self) -> Option<WriteGrant> {
         self.log.next_granted()
     }
@@ -184,7 +185,8 @@ impl AttachedMetadata {
         Some(MetadataIo { id, offset, kind })
     }
 
-    /// Completes a read or write. `result` holds the bytes of a read. `None` means that the I/O, and so the disk, has failed.
+    /// Completes a read or write. `result` holds the bytes of a read. `None` means that the I/O failed, in which case the disk counts
+    /// as failed.
     pub fn done(&mut self, id: MetadataIoId, result: Option<&[u8]>) {
         let Some(purpose) = self.in_flight.remove(&id) else { return };
         let Some(bytes) = result else { return self.fail() };

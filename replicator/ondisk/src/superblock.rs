@@ -25,7 +25,8 @@ const CREATED_EXTENTS: u32 = 257;
 const SNAPSHOT_UUID_OFFSET: usize = 0x60;
 /// The offset of [`Superblock::revision`]. DRBD and older releases write zeroes there.
 const REVISION_OFFSET: usize = 0x68;
-/// The position of the three flag bits that hold the sector size: 0 for the disk's own, 1 to 4 for 512 to 4096 bytes.
+/// The position of the three flag bits that encode the sector size. 0 means the disk's own sector size, and 1 to 4 mean 512 to 4096
+/// bytes.
 const SECTOR_SHIFT: u32 = 26;
 
 /// The superblock's flags.
@@ -64,7 +65,7 @@ impl SuperblockFlags {
         (1..=4).contains(&code).then(|| 256 << code)
     }
 
-    /// The same flags with another [`SuperblockFlags::sector_bytes`].
+    /// Returns these flags with [`SuperblockFlags::sector_bytes`] set to `bytes`.
     #[must_use]
     pub fn with_sector_bytes(self, bytes: Option<u32>) -> SuperblockFlags {
         let code = bytes.and_then(|bytes| (bytes / 256).checked_ilog2()).unwrap_or(0) & 7;

@@ -45,7 +45,8 @@ pub struct VolumeConfig {
     /// The minimum rate of a resync or verify during application I/O, even if that slows applications down. With `None`, a resync
     /// or verify is never throttled for applications.
     pub resync_min_bytes_per_second: Option<u64>,
-    /// A resync waits for [`crate::ReplicatedResource::allow_resync_start`] after [`VolumeEvent::BeforeResync`].
+    /// If set, a resync emits [`VolumeEvent::BeforeResync`] and then waits for a call to
+    /// [`crate::ReplicatedResource::allow_resync_start`].
     pub waits_for_resync_handler: bool,
     /// use-rle: bitmaps are sent as run lengths.
     pub compress_bitmap: bool,

@@ -54,15 +54,15 @@ struct OutgoingEpoch {
 
 /// The epochs that this node has sent.
 ///
-/// If the peer does not acknowledge an epoch, a probe request on the data socket serves instead. The peer reads the probe only
-/// after it has flushed for all earlier barriers.
+/// If the peer will never acknowledge an epoch, this node sends a probe request on the data socket, and the reply replaces the
+/// acknowledgement. This works because the peer reads the probe only after it has flushed its disk for all earlier barriers.
 #[derive(Debug, Default)]
 pub struct SentEpochs {
     /// The last epoch is the open one.
     epochs: VecDeque<OutgoingEpoch>,
     /// The number of the oldest epoch in `epochs`.
     first: u64,
-    /// The peer has answered a probe that followed the barriers of all epochs before this one.
+    /// All epochs below this number are covered by a probe: the peer has answered a probe that was sent after their barriers.
     probed_up_to: u64,
     /// The value that `probed_up_to` takes when the probe in flight is answered.
     probing_up_to: Option<u64>,
@@ -140,7 +140,7 @@ impl SentEpochs {
     pub fn acked(&mut self, ack: BarrierAck) -> Result<(), BadBarrierAck> {
         let BarrierAck { barrier, writes } = ack;
         let mismatch = |expected| BadBarrierAck { barrier, writes, expected };
-        // Drop the earlier epochs that get no acknowledgement. The peer flushed them before it received this one.
+        // Drop the earlier epochs that get no acknowledgement. The peer flushed them before it received the acknowledged epoch.
         while self.epochs.len() > 2
             && self.epochs[0].expects_no_barrier_ack
             && WriteEpoch(self.first).barrier() != barrier
@@ -351,7 +351,7 @@ mod tests {
         assert_eq!(sent.acked(received.durable().unwrap()), Ok(()));
     }
 
-    /// An epoch of two writes. The peer refuses one and never acknowledges the epoch for the other.
+    /// Sends an epoch of two writes. The peer refuses one write and accepts the other, but never acknowledges the epoch.
     fn unacknowledged_epoch(sent: &mut SentEpochs) -> WriteEpoch {
         let epoch = sent.write(4096);
         sent.write(4096);

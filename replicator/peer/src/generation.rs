@@ -100,7 +100,7 @@ fn continued_after_resync(source: &Uuids, target: &Uuids) -> bool {
         && source.history[1].is_same(target.history[1])
 }
 
-/// Rebases the bitmap of a source that continued alone on the current generation of `target`.
+/// Makes the bitmap in `uuids` relative to the current generation of `target`. `uuids` belongs to a source that continued alone.
 fn rebased_on(target: &Uuids, mut uuids: Uuids) -> Uuids {
     uuids.history = [uuids.bitmap, uuids.history[1]];
     uuids.bitmap = target.current;
@@ -124,8 +124,8 @@ fn in_history(uuid: Uuid, uuids: &Uuids) -> bool {
 /// generation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ComparisonRules {
-    /// DRBD's rules. The node that crashed is the source, although it may have lost its disk's cache. Blocks that are marked
-    /// without a newer generation are not copied.
+    /// DRBD's rules. After a crash, the node that crashed is the resync source, although it may have lost its disk's cache. Blocks
+    /// that are marked in a bitmap are not copied unless one node has a newer generation.
     #[default]
     Drbd,
     /// The rules between two Plinth nodes. Marked blocks are copied. Differences that a verify found are copied only if one node
@@ -133,8 +133,8 @@ pub enum ComparisonRules {
     Plinth {
         /// The survivor of a crash is the source, because it has every completed write (protocol C).
         survivor_has_all: bool,
-        /// Both nodes report why a disk is outdated and why blocks are marked. A disk that failed under a primary is then never
-        /// the source for an up-to-date disk.
+        /// Both nodes report why a disk is outdated and why blocks are marked. With these reports, a primary's failed disk is never
+        /// the resync source for an up-to-date disk.
         reports_outdated_reason: bool,
     },
 }

@@ -59,8 +59,8 @@ impl ReplicatedResource {
             return self.emit_disconnect_result(Err(reply));
         }
         self.requested_disconnect = Some(terms);
-        // If no reply arrives, the peer may have agreed or may never have received the request. In that case, only this node's
-        // data can be marked as outdated.
+        // If no reply arrives, this node cannot tell whether the peer agreed or never received the request. Until the reply arrives,
+        // record only the term that outdates this node's own data.
         self.commit_disconnect(DisconnectTerms { outdates_peer: false, ..terms });
         // Omit the role for a DRBD peer, which would take it as a promotion request.
         let role = (self.is_repromoting() && !self.uses_drbd_rules()).then_some(Role::Primary);

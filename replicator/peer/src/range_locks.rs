@@ -11,7 +11,7 @@ pub enum RangeLockKind {
     /// A local application read. It waits for overlapping writes, so that it never returns data that the peer's applications cannot
     /// see yet.
     Read,
-    /// A local read that the peer serves. On the peer, it is already ordered after the peer's writes.
+    /// A local read that the peer serves. The peer orders the read after its own writes.
     RemoteRead,
     /// A local application write.
     Write,
@@ -30,7 +30,7 @@ impl RangeLockKind {
     const fn excludes(self, new: RangeLockKind) -> bool {
         match (self, new) {
             (RangeLockKind::Read | RangeLockKind::RemoteRead, RangeLockKind::Read) => false,
-            // The peer replies to the read only after that write has completed.
+            // The peer replies to the read only after its own overlapping write has completed.
             (RangeLockKind::RemoteRead, RangeLockKind::PeerWrite) => false,
             (RangeLockKind::Yielding, RangeLockKind::PeerWrite) => false,
             // The peer sent these writes before it read the requested blocks, so they must go first.
@@ -40,8 +40,8 @@ impl RangeLockKind {
         }
     }
 
-    /// Whether a `new` lock must queue behind this one while this one is waiting. Peer writes do not queue behind local requests,
-    /// because the peer does not know of those yet.
+    /// Whether a `new` lock must queue behind this one while this one is waiting. Peer writes do not queue behind waiting local
+    /// requests, because the peer does not know of those requests yet.
     const fn precedes(self, new: RangeLockKind) -> bool {
         match (self, new) {
             (RangeLockKind::Write | RangeLockKind::Read, RangeLockKind::PeerWrite) => false,

@@ -86,7 +86,7 @@ impl ReplicatedResource {
         self.actions.push_back(action);
     }
 
-    /// Records a disconnect. No other state change is requested on this connection afterwards.
+    /// Records the terms of a disconnect. No other state change is requested on this connection afterwards.
     pub(crate) fn commit_disconnect(&mut self, terms: DisconnectTerms) {
         let before = self.disconnect_terms.unwrap_or_default();
         self.disconnect_terms = Some(DisconnectTerms {
@@ -203,8 +203,8 @@ impl ReplicatedResource {
         self.volumes.get(&volume).map(ReplicatedVolume::features)
     }
 
-    /// How many bytes of a volume may be read on the fast path. Apart from overlapping writes, the state machine would pass such
-    /// reads straight to the disk, without side effects.
+    /// How many bytes of a volume may be read on the fast path. Unless such a read overlaps a write, the state machine would pass it
+    /// straight to the disk, without side effects.
     pub fn fast_path_readable_bytes(&self, volume: u16) -> u64 {
         self.volumes.get(&volume).map_or(0, ReplicatedVolume::fast_path_readable_bytes)
     }
@@ -573,7 +573,7 @@ impl ReplicatedResource {
         }
     }
 
-    /// Sends a probe read if only its reply can show that the peer has flushed.
+    /// Sends a probe read if the peer will not acknowledge an epoch. The reply shows that the peer has flushed that epoch.
     fn send_flush_probe(&mut self) {
         let (Some(link), Some(&volume)) = (&mut self.link, self.volumes.keys().next()) else { return };
         if link.sent.needs_flush_probe()

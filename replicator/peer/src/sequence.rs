@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use replicator_wire::Seq;
 
-/// Maximum number of sequence numbers received after a gap. No more can be in flight.
+/// Maximum number of sequence numbers that are tracked after a gap. A peer cannot have more than this in flight.
 const OUT_OF_ORDER_MAX: usize = 65_536;
 
 /// The peer's sequence numbers that this node has seen.

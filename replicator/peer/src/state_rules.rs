@@ -1,7 +1,8 @@
 //! What a state implies, and which states are allowed.
 //!
-//! A peer that runs DRBD 8.4 acts on our state word, so both must draw the same conclusions: see [`sanitize_state`]. [`check`]
-//! validates a change that an administrator or the peer requests. Changes that a link or disk failure causes are not validated.
+//! A peer that runs DRBD 8.4 acts on the state word that this node sends, so both nodes must draw the same conclusions from a state:
+//! see [`sanitize_state`]. [`check`] validates a change that an administrator or the peer requests. Changes caused by a link or disk
+//! failure are not validated.
 
 use replicator_wire::state::StateChangeReply;
 use replicator_wire::{ConnectionState as Conn, DiskState as Disk, ReplicaState, Role};
@@ -128,7 +129,7 @@ pub fn sanitize_state(mut state: ReplicaState, rules: &StateRules) -> ReplicaSta
     }
     let primary = state.role == Role::Primary;
     let needs_fencing = state.connection < Conn::Connected && state.peer_disk > Disk::Outdated;
-    // A node without consistent data cannot continue anyway, and its peer may be the only one that can.
+    // A node without consistent data does not fence its peer. It cannot continue anyway, and the peer may be the only node that can.
     let needs_fencing = needs_fencing && state.disk >= Disk::Consistent;
     if rules.fencing == FencingPolicy::ResourceAndStonith && primary && needs_fencing {
         state.suspended_fencing = true;
@@ -203,7 +204,8 @@ pub fn check_state_transition(old: &ReplicaState, wanted: &ReplicaState) -> Resu
     if (resync || verify) && old.connection > Conn::Connected {
         return Err(StateChangeReply::RESYNC_RUNNING);
     }
-    // Check this here, because `sanitize_state` removes the resync or verify from such a state, so `check` would accept it.
+    // Check for missing disks here. `check` would not detect them, because `sanitize_state` first removes the resync or verify from
+    // the state.
     if (resync || verify) && old.disk < Disk::Inconsistent {
         return Err(StateChangeReply::NO_LOCAL_DISK);
     }

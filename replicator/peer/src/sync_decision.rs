@@ -205,8 +205,8 @@ fn decide_by_disk_state(local: DiskState, peer: DiskState) -> Option<ResyncDirec
     }
 }
 
-/// Chooses the direction if the generations are equal, but one disk failed or was detached while the other was written to. A disk
-/// that is outdated without a crash does not count, because it may only have missed the end of its resync.
+/// Chooses the direction if the generations are equal, but one disk failed or was detached while the other was written to. An outdated
+/// disk counts as failed only if it also has the crash flag. Otherwise, it may only have missed the end of its resync.
 fn decide_by_disk_failure(
     local: &VolumeReport,
     peer: &VolumeReport,

@@ -36,7 +36,7 @@ pub(crate) fn is_suspended(state: &ReplicaState) -> bool {
     state.suspended || state.suspended_no_data || state.suspended_fencing
 }
 
-/// The reasons that apply, or `no`.
+/// Joins the reasons that apply with commas. Returns `no` if none applies.
 fn reasons(all: [(bool, &str); 3]) -> String {
     let held: Vec<&str> = all.iter().filter(|(holds, _)| *holds).map(|(_, word)| *word).collect();
     if held.is_empty() { "no".to_owned() } else { held.join(",") }

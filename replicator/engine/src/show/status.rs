@@ -30,7 +30,7 @@ pub fn status(resource: &ResourceStatus, style: StatusStyle) -> String {
         let _ = write!(out, "\n   {}", events::resource_statistics(resource));
     }
     out.push('\n');
-    // A single volume needs no number, unless its number is not 0.
+    // Omit the volume number if the resource has only volume 0.
     let is_named = verbose || !matches!(resource.volumes.as_slice(), [only] if only.number == 0);
     let name = |v: &VolumeStatus| if is_named { format!("volume:{} ", v.number) } else { String::new() };
     for v in &resource.volumes {
@@ -41,7 +41,7 @@ pub fn status(resource: &ResourceStatus, style: StatusStyle) -> String {
         }
         out.push('\n');
         for suspension in &v.suspensions {
-            // Each field must be one word, like all others. DRBD has no such line.
+            // DRBD has no such line. Each field must be one word, like the fields on the other lines.
             let [since, until] =
                 [suspension.since, suspension.until].map(|at| format_local_time(at).replace(' ', "T"));
             let program = suspension.command.split(' ').next().unwrap_or_default();

@@ -110,7 +110,7 @@ fn hung_disk_is_detached_only_while_the_peer_is_up_to_date() {
     assert_eq!(attach(&a, "/dev/gated").code, 0);
     a.wait_for("the resync", synced);
     assert_eq!(a.bytes(0, 4096), [1; 4096]);
-    // The only disk is not detached, and its health probe reports the stalled request.
+    // A disk that holds the only copy is not detached. Its health probe reports the stalled request.
     let options = DiskOptions { disk_timeout_tenths: 1, ..DiskOptions::default() };
     let (alone, gate) = gated(directory.path(), 81, options);
     alone.device(DeviceAction::Primary { force: true });

@@ -136,8 +136,8 @@ fn forward(mut from: TcpStream, mut to: TcpStream, changes: Option<&(Arc<AtomicU
 }
 
 impl CorruptingProxy {
-    /// Proxies connections to the port `to`. It corrupts the caller's bytes if `corrupts_caller` is set, and otherwise the
-    /// callee's. After that, it forwards no new connections while `refuses` is set.
+    /// Proxies connections to the port `to`. The proxy corrupts the caller's bytes if `corrupts_caller` is set, and otherwise the
+    /// callee's. When it corrupts a chunk, it sets `refuses`. It forwards no new connections while `refuses` is set.
     fn new(to: u16, corrupts_caller: bool, refuses: &Arc<AtomicBool>) -> CorruptingProxy {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
         let port = listener.local_addr().unwrap().port();

@@ -322,7 +322,7 @@ fn two_initial_primaries_are_reconciled_by_full_resync() {
         node.open().write(1 << 20, &[byte; 4096], true).unwrap();
     }
     let file = std::fs::File::options().write(true).open(&b.disk).unwrap();
-    // Data that was on a disk before it was replicated is in no bitmap.
+    // No bitmap marks data that was on a disk before replication was set up.
     file.write_all_at(&[3; 4096], 30 << 20).unwrap();
     let [one, two] = ports();
     a.connect([one, two], false);

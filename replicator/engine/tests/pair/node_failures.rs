@@ -160,8 +160,8 @@ fn promotion_does_not_wait_for_failed_peer_to_time_out() {
         a.connect([one, two], false);
         b.connect([two, one], false);
         b.wait_for("the nodes are in sync", synced);
-        // The target counts as outdated until the source has acknowledged the end of the resync. A negotiated promotion happens
-        // only after that.
+        // The target counts as outdated until the source has acknowledged the end of the resync. The negotiated promotion below can
+        // complete only after that acknowledgement.
         a.wait_for("the source has finished the resync", synced);
         a.device(DeviceAction::Secondary);
         a.device(DeviceAction::Primary { force: false });

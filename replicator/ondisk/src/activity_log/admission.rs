@@ -5,9 +5,9 @@
 //!        └─▶ wait ─▶ TransactionStep::Prepare (bitmap of the evicted extents) ─▶ TransactionStep::Write ─▶ granted
 //! ```
 //!
-//! Only one transaction is in flight, and writes that arrive meanwhile share the next one. A write gets all its extents or none,
-//! in order of arrival, because writes that held some extents while waiting for others could deadlock. If the first waiting write
-//! finds no idle slot, all others wait behind it so that slots become free.
+//! Only one transaction is in flight, and writes that arrive meanwhile share the next transaction. Writes are admitted in order of
+//! arrival. A write gets all its extents or none, because writes that held some extents while waiting for others could deadlock. If
+//! the first waiting write finds no idle slot, all other writes wait behind it so that slots become free.
 
 use std::collections::{HashMap, VecDeque};
 use std::ops::Range;
@@ -162,7 +162,8 @@ pub struct ActivityLog {
     has_failed: bool,
     /// The number of the next transaction.
     number: u32,
-    /// The value at which numbers wrap. It is a multiple of the ring size, so that the order of blocks is unbroken.
+    /// The value at which transaction numbers wrap. It is a multiple of the ring size, so the wrap does not skip any block of the
+    /// ring.
     sequence_modulus: u64,
     context: usize,
 }
@@ -171,7 +172,7 @@ impl ActivityLog {
     /// Creates a log of `slots` extents. Its on-disk blocks must be blank.
     pub fn new(slots: u16, stripes: LogStripes) -> Result<ActivityLog, LogError> {
         let ring = stripes.log_blocks();
-        // One block may be torn, so the others must cover all slots.
+        // One block may be torn, so the contexts of the remaining blocks must cover all slots.
         let covered_slots = (ring as usize - 1) * CONTEXT_SLOTS;
         let max = u16::try_from(covered_slots).unwrap_or(u16::MAX).min(SLOTS_MAX);
         if !(SLOTS_MIN..=max).contains(&slots) {
@@ -279,7 +280,7 @@ impl ActivityLog {
         }
     }
 
-    /// The next write whose wait has ended.
+    /// Returns the result for the next write that has stopped waiting.
     pub fn next_granted(&mut self) -> Option<WriteGrant> {
         self.granted.pop_front()
     }

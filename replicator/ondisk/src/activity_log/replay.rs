@@ -24,8 +24,8 @@ impl LogReplay {
     }
 }
 
-/// Replays a log's blocks, given in any order. One block may be torn. Its transaction did not complete, so no write that waited
-/// for it had started.
+/// Replays a log's blocks, given in any order. One block may be torn. That is harmless: the torn block's transaction did not complete,
+/// so none of the writes that waited for it had started.
 pub fn replay<'a>(blocks: impl IntoIterator<Item = &'a [u8]>) -> LogReplay {
     let mut found = LogReplay::default();
     let mut transactions = Vec::new();
@@ -37,7 +37,8 @@ pub fn replay<'a>(blocks: impl IntoIterator<Item = &'a [u8]>) -> LogReplay {
         }
     }
     found.transactions = transactions.len();
-    // Transaction numbers wrap, so compare them relative to one of them. All others are close to it.
+    // Transaction numbers wrap, so sort them by their distance from an arbitrary reference transaction. All numbers in a log are close
+    // together.
     let reference = transactions.first().map_or(0, |t| t.number);
     transactions.sort_by_key(|t| t.number.wrapping_sub(reference).cast_signed());
     let mut slots = vec![NO_EXTENT; usize::from(u16::MAX) + 1];
@@ -59,7 +60,7 @@ mod tests {
     use crate::activity_log::{CONTEXT_SLOTS, blank};
     use crate::superblock::MetadataBlock;
 
-    /// Eight transactions. The ring has wrapped once, and each put an extent into a different slot.
+    /// Builds a ring of eight transactions that has wrapped once. Each transaction puts an extent into a different slot.
     fn ring() -> Vec<MetadataBlock> {
         let block = |index: u32| {
             let number = if index < 3 { 8 + index } else { index };

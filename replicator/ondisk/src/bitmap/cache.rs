@@ -283,8 +283,8 @@ impl Bitmap {
         self.total += bits;
     }
 
-    /// Starts writing the bits that are now set in a page. They are on stable storage once [`Bitmap::is_saved`] holds for the
-    /// returned version.
+    /// Starts writing back the bits that are currently set in a page. The bits are on stable storage once [`Bitmap::is_saved`] returns
+    /// true for the returned version.
     pub fn write_back(&mut self, number: u32) -> BitmapVersion {
         let Some(page) = self.pages.get(&number) else { return BitmapVersion::default() };
         let version = page.version;
@@ -382,7 +382,8 @@ impl Bitmap {
         }
     }
 
-    /// Completes the read of the pages from `first` on. Counts that are already known take precedence.
+    /// Completes a [`PageIo::CountBits`] read that started at the page `first`. Pages whose bit count is already known keep that
+    /// count.
     pub fn count_read_done(&mut self, first: u32, result: Result<&[u8], BitmapError>) {
         let Ok(bytes) = result else { return self.fail() };
         self.is_count_read_in_flight = false;

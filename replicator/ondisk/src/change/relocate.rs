@@ -29,8 +29,8 @@ pub enum RelocateError {
 /// Moves internal metadata to the end of a device that now has `device_bytes`. The activity log must have been applied. Returns
 /// the new layout and the steps.
 ///
-/// If the old and new locations overlap, there is a moment when neither has the whole bitmap. A superblock therefore first marks
-/// all blocks as out of sync, so that a crash costs a full resync but no data.
+/// If the old and new locations overlap, there is a moment when neither has the whole bitmap. The move therefore starts with a
+/// superblock write that marks all blocks as out of sync. A crash then causes a full resync, but loses no data.
 pub fn relocate(
     found: &Superblock,
     old: &MetadataLayout,

@@ -80,7 +80,7 @@ impl HandshakeFailure {
             | HandshakeFailure::PeerRequiresSecret
             | HandshakeFailure::Unexpected { .. } => false,
             HandshakeFailure::Hello(error) => !matches!(error, HelloError::Magic(_)),
-            // An unknown value means that a setting differs.
+            // An unknown value in the PROTOCOL packet means that a setting differs between the nodes.
             HandshakeFailure::Wire(error) => {
                 matches!(error, WireError::Field { command: Command::Protocol, .. })
             }

@@ -18,9 +18,10 @@
 //!
 //! The node that accepted the meta socket later resolves write conflicts between two primaries.
 //!
-//! The state machine handles one attempt. While it runs, the engine listens, passes it every connection from the peer's address,
-//! and executes what [`Handshake::poll_action`] returns. The engine reads at most [`Handshake::bytes_to_read`] bytes from a
-//! connection, so that whatever follows the handshake stays in the socket for the next reader.
+//! The state machine handles one attempt. During the attempt, the engine listens, passes every connection from the peer's address to
+//! the state machine, and executes the actions that [`Handshake::poll_action`] returns. The engine reads at most
+//! [`Handshake::bytes_to_read`] bytes from a connection, so that whatever follows the handshake stays in the socket for the next
+//! reader.
 
 mod failure;
 mod negotiation;
@@ -118,7 +119,7 @@ enum HandshakeStage {
         pair: SocketPair,
         negotiation: Negotiation,
         until: Mono,
-        /// The meta socket has closed. A packet that shows why may still arrive on the data socket.
+        /// The meta socket has closed. The data socket may still deliver a packet that explains the close.
         is_meta_closed: bool,
     },
     Finished,

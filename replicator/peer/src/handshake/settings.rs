@@ -39,7 +39,8 @@ pub(super) fn compare(ours: &ProtocolSettings, theirs: &ProtocolSettings) -> Res
         let option = "discard-my-data";
         return Err(SettingMismatch { option, ours: yes_no(true).to_owned(), theirs: "also yes".to_owned() });
     }
-    // A temporary allow-two-primaries for a migration is no mismatch, because the node revokes it if its peer does not have it.
+    // A temporary allow-two-primaries for a migration is not a mismatch, because a node revokes the temporary setting if its peer
+    // lacks it.
     let allows_temporarily =
         |settings: &ProtocolSettings| settings.two_primaries && settings.flags.has(ConnectFlags::LENT);
     let is_temporary = allows_temporarily(ours) || allows_temporarily(theirs);

@@ -37,8 +37,8 @@ pub enum AdminAction {
     PeerHasSpace,
     /// Apply a changed `size` limit from the configuration.
     LimitSize,
-    /// Promote this former primary again once it is known that the peer did not take over. Wait until the given time for the peer
-    /// to connect, even if it was already disconnected before the restart.
+    /// Promote this former primary again once it is known that the peer did not take over. Wait until the given time for the peer to
+    /// connect, even if the peer was already disconnected before the restart.
     Repromote(Mono),
     /// Declare both disks identical without copying, which skips the initial resync.
     SkipInitialSync,
@@ -93,7 +93,7 @@ impl ReplicatedVolume {
         }
     }
 
-    /// Sets or clears the user suspension without a waiting caller, so no `AdminResult` event follows.
+    /// Sets or clears the user suspension. No caller waits for a reply, so no `AdminResult` event follows.
     pub fn set_user_suspended(&mut self, env: &mut VolumeContext<'_, '_>, suspended: bool) {
         self.rewrite_superblock_on_resume(env, suspended);
         self.change_state(env, ReplicaState { suspended, ..self.state });

@@ -17,9 +17,9 @@ use crate::api::{DisconnectReason, EngineAction};
 use crate::link::LinkState;
 
 impl ReplicatedVolume {
-    /// Whether a write must wait for the link. Writes wait during the bitmap exchange if the peer's version lacks OUT_OF_SYNC,
-    /// because the peer would not learn of their blocks. Under protocol A, they also wait while too much data is unacknowledged.
-    /// Protocols B and C need no such limit, because each write waits for the peer.
+    /// Whether a write must wait for the link. If the peer's version lacks OUT_OF_SYNC, writes wait during the bitmap exchange,
+    /// because the peer would not learn which blocks they changed. Under protocol A, writes also wait while too much data is
+    /// unacknowledged. Protocols B and C need no such limit, because each write waits for the peer.
     pub(super) fn must_delay_write(&self, env: &VolumeContext<'_, '_>) -> bool {
         let supports_out_of_sync = |link: &LinkState| link.parameters.dialect.has_out_of_sync();
         if self.state.connection == Conn::WFBitMapS && !env.link.as_ref().is_none_or(supports_out_of_sync) {

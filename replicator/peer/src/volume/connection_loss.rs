@@ -99,7 +99,7 @@ impl ReplicatedVolume {
             return;
         }
         if self.state.connection >= Conn::Connected && self.state.peer_disk >= DiskState::Inconsistent {
-            // The peer is told of each block that it does not receive.
+            // The peer is notified of each written block that is not replicated to it.
             return;
         }
         let has_bitmap_base = self.disk.as_ref().is_none_or(|d| d.superblock.bitmap & !1 != 0);
@@ -207,8 +207,8 @@ impl ReplicatedVolume {
             .filter(|(_, operation)| needs_recheck(operation))
             .map(|(key, _)| key)
             .collect();
-        // Dequeue them first, because they queue themselves again. A request queued twice could finish while still listed, and
-        // its key could be reused.
+        // Dequeue these requests first, because the recheck may queue them again. A request that is queued twice could finish while
+        // still in a queue, and another request could then reuse its key.
         let stays_queued = |key: &usize| keys.binary_search(key).is_err();
         self.waiters.retain(WaitReason::Superblock, stays_queued);
         self.waiters.retain(WaitReason::Resume, stays_queued);

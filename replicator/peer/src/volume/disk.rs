@@ -25,8 +25,8 @@ pub(super) struct AttachedDisk {
     pub was_connected: bool,
     /// The disk belonged to a primary that crashed, and the peer has not been fully resynced since.
     pub crashed_primary: bool,
-    /// The crash flag was already set when this process attached the disk. The whole host may have crashed then, not only the
-    /// daemon.
+    /// The crash flag was already set when this process attached the disk. That earlier crash may have been a crash of the whole host,
+    /// not only of the daemon.
     pub crashed_before: bool,
     /// What must be persisted before the superblock's flags may be cleared.
     pub dirty_metadata_state: DirtyMetadata,
@@ -113,7 +113,7 @@ impl ReplicatedVolume {
         }
     }
 
-    /// Releases the disk as soon as none of its state is only in memory. Returns whether there was progress.
+    /// Releases the disk as soon as all of its in-memory state has been persisted. Returns whether there was progress.
     pub(super) fn advance_detach(&mut self, env: &mut VolumeContext<'_, '_>) -> bool {
         if !self.disk_lifecycle.can_advance_detach() {
             return false;
@@ -174,8 +174,8 @@ impl ReplicatedVolume {
         }
     }
 
-    /// Handles a failed data read or write. The disk is detached if the peer has the data. Otherwise, the request fails, and the
-    /// rest of the only copy stays usable.
+    /// Handles a failed data read or write. The disk is detached if the peer has the data. Otherwise, the disk holds the only copy:
+    /// the request fails, but the rest of the disk stays usable.
     pub(super) fn handle_data_io_error(&mut self, env: &mut VolumeContext<'_, '_>) {
         let state = &self.state;
         let peer_has_data = state.connection >= Conn::Connected && state.peer_disk == DiskState::UpToDate;

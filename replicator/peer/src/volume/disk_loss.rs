@@ -5,8 +5,8 @@
 //!                  └─▶ peer: marks non-durable writes ─▶ reply ────────┘
 //! ```
 //!
-//! Barrier acknowledgements travel on the other socket. If one overtook the STATE packet, it would claim that the blocks are
-//! durable on both disks.
+//! Barrier acknowledgements travel on the meta socket, and STATE packets on the data socket. If an acknowledgement overtook the STATE
+//! packet, the peer would conclude that the blocks are durable on both disks.
 
 use replicator_wire::packet::BlockRequest;
 use replicator_wire::{BlockId, DataPacket, Extent};
@@ -14,7 +14,7 @@ use replicator_wire::{BlockId, DataPacket, Extent};
 use super::{ReplicatedVolume, VolumeContext, VolumeOperation};
 use crate::link::LinkState;
 
-/// The ID of a probe read. Its reply shows that the peer has processed the preceding state.
+/// The ID of a probe read. Its reply shows that the peer has processed the STATE packet that was sent before the probe.
 pub(crate) const DISK_LOSS_PROBE_ID: BlockId = BlockId::from_u64(1);
 
 impl ReplicatedVolume {

@@ -94,7 +94,7 @@ impl ReplicatedVolume {
         // If the valid data is elsewhere, the next resync overwrites this node's copy, even if it was flushed.
         let has_valid_copy = self.has_data() || self.replicates_to_peer();
         if flush.is_peer_lost || !self.replicates_to_peer() {
-            // The only disk on which the data is durable must first record a new generation.
+            // The data is durable only on this disk, so the disk must record a new generation before the flush completes.
             if self.is_frozen() {
                 return self.waiters.push(WaitReason::Resume, key);
             }

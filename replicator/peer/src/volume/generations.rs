@@ -38,7 +38,8 @@ pub(super) fn disk_states(superblock: &Superblock, rules: &StateRules) -> (DiskS
     let local = match (flags.has(SuperblockFlags::CONSISTENT), flags.has(SuperblockFlags::WAS_UP_TO_DATE)) {
         (false, _) => DiskState::Inconsistent,
         (true, false) => DiskState::Outdated,
-        // With fencing, the disk is only Consistent until the peer connects or is known to have been unable to continue.
+        // With fencing, the disk stays Consistent until the peer connects, or until it is known that the peer could not have continued
+        // alone.
         (true, true) if peer == DiskState::Outdated || rules.fencing == FencingPolicy::DontCare => {
             DiskState::UpToDate
         }

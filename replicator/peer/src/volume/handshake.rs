@@ -20,8 +20,8 @@ impl ReplicatedVolume {
         self.handshake.is_dry_run_done()
     }
 
-    /// Whether the volume is ready for a handshake, which needs all bits counted. A node that lost the only disk with the newest
-    /// data waits for that disk, because applications would otherwise continue with the peer's stale data.
+    /// Whether the volume is ready for a handshake, which requires that the whole bitmap has been counted. A node that lost the only
+    /// disk with the newest data waits for that disk, because applications would otherwise continue with the peer's stale data.
     pub fn is_ready_for_handshake(&mut self) -> bool {
         !self.is_force_demoting()
             && !self.disk_lifecycle.has_lost_only_copy()
@@ -107,7 +107,7 @@ impl ReplicatedVolume {
             DiskState::Negotiating => DiskState::Consistent,
             disk => disk,
         };
-        // The peer has received all data but has yet to end the resync, which may have been paused in between.
+        // The peer has received all data but has not ended its resync yet. The resync may have been paused in the meantime.
         let peer_is_finishing = (old.connection, old.disk, old.peer_disk)
             == (Conn::Connected, DiskState::UpToDate, DiskState::UpToDate)
             && matches!(peer.connection, Conn::SyncTarget | Conn::PausedSyncT);
@@ -182,7 +182,7 @@ impl ReplicatedVolume {
         }
         let connected = old.connection == Conn::Connected;
         let peer_starts_resync = (Conn::StartingSyncS..=Conn::WFBitMapT).contains(&peer.connection);
-        // The peer was as inconsistent as this node, and has been forced to UpToDate.
+        // Both disks were inconsistent, and the peer's disk has been forced to UpToDate.
         let forced = old.disk == DiskState::Inconsistent
             && old.peer_disk != DiskState::UpToDate
             && peer_disk == DiskState::UpToDate;
@@ -277,8 +277,8 @@ impl ReplicatedVolume {
         }
     }
 
-    /// For a full resync, makes the bitmap relative to the target's generation. Otherwise, a resync start that the target misses
-    /// would push that generation out of the history, and the nodes would consider their data unrelated.
+    /// For a full resync, makes the bitmap relative to the target's generation. Otherwise, if the target missed the start of the
+    /// resync, its generation would be pushed out of this node's history, and the nodes would consider their data unrelated.
     fn rebase_bitmap_on_target(&mut self, env: &mut VolumeContext<'_, '_>, direction: ResyncDirection) {
         let known = |uuid: &Uuid| !uuid.is_none() && !uuid.is_same(Uuid::JUST_CREATED);
         let is_plinth_peer =
@@ -305,7 +305,7 @@ impl ReplicatedVolume {
             self.end_resync(env);
             return self.advance(env);
         }
-        // Either the target does not know of all blocks, or its last acknowledgements are still in flight.
+        // Either the target does not know of all out-of-sync blocks, or its last acknowledgements are still in flight.
         self.resync_end.target_reported();
         self.advance(env);
     }

@@ -473,8 +473,8 @@ impl ReplicatedVolume {
             || self.state.disk == DiskState::Negotiating
     }
 
-    /// Whether the local disk's data may be read. After a resync to this node, that requires the source's confirmation, because
-    /// until then the source could still continue alone.
+    /// Whether the local disk's data may be read. After a resync to this node, reads must wait for the source's confirmation, because
+    /// the source could still continue alone until it has confirmed.
     fn has_data(&self) -> bool {
         self.disk.is_some()
             && self.state.disk == DiskState::UpToDate

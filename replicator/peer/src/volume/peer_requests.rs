@@ -1,8 +1,9 @@
 //! Requests from the peer: its writes, in the order that it requires, and reads for a diskless peer.
 //!
-//! If both nodes are primary, writes to the same blocks may cross in transit. One node, the resolver, settles the conflict for
-//! both. Its own write proceeds, and it rejects the peer's write: with SUPERSEDED if its own write covers the whole range, and with
-//! RETRY_WRITE otherwise. The other node delays the resolver's write until it has received the reply to its own.
+//! If both nodes are primary, writes to the same blocks may cross in transit. One node, the resolver, settles the conflict for both.
+//! The resolver's own write proceeds, and the resolver rejects the peer's write. It replies with SUPERSEDED if its own write covers
+//! the whole range, and with RETRY_WRITE otherwise. The other node delays the resolver's write until it has received the reply to its
+//! own write.
 
 use std::ops::Range;
 
@@ -58,7 +59,7 @@ pub(super) struct PeerRead {
 /// How a peer write overlaps a local write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum WriteOverlap {
-    /// This local write covers it completely.
+    /// The local write with this key covers the peer write completely.
     Covered(usize),
     Partial,
 }

@@ -315,8 +315,8 @@ impl ReplicatedVolume {
         self.advance(env);
     }
 
-    /// The ID for a block request. DRBD accepts only one fixed ID in the final acknowledgement. Between two Plinth nodes each
-    /// request has its own, so that a late reply is never matched to another request.
+    /// The ID for a block request. DRBD accepts only one fixed ID in the final acknowledgement. Between two Plinth nodes, each request
+    /// has its own ID, so that a late reply is never matched to another request.
     pub(super) fn block_request_id(&mut self, env: &VolumeContext<'_, '_>, key: usize) -> BlockId {
         let rules = env.link.as_ref().map(|link| link.parameters.policies.rules);
         if !matches!(rules, Some(ComparisonRules::Plinth { .. })) {
@@ -522,8 +522,8 @@ impl ReplicatedVolume {
         }
     }
 
-    /// Handles blocks that the source could not read, without which this disk stays inconsistent. They are retried, because many
-    /// disk errors are transient. A DRBD source, however, considers the resync finished.
+    /// Handles blocks that the source could not read. This disk stays inconsistent without them. With a Plinth source, the blocks are
+    /// retried, because many disk errors are transient. With a DRBD source, the resync ends, because DRBD considers it finished.
     fn handle_unreadable_blocks(&mut self, env: &mut VolumeContext<'_, '_>, blocks: u64) {
         let rules = env.link.as_ref().map(|link| link.parameters.policies.rules);
         if matches!(rules, Some(ComparisonRules::Plinth { .. })) {
@@ -598,7 +598,7 @@ impl ReplicatedVolume {
     /// Stops the resync after a disconnect.
     pub(super) fn stop_resync(&mut self) {
         let is_idle = |(key, operation): (usize, &VolumeOperation)| match operation {
-            // The other fetches are still at the disk.
+            // Skip the fetches that have a disk request in flight.
             VolumeOperation::Fetch(fetch)
                 if !matches!(fetch.stage, FetchStage::Writing | FetchStage::Reading) =>
             {

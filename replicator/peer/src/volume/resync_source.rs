@@ -292,7 +292,7 @@ impl ReplicatedVolume {
         match self.out_of_sync() {
             Some(0) => self.end_resync(env),
             Some(_) if self.resync_end.take_target_report() => {
-                // The peer does not know of all blocks, so exchange the bitmaps again.
+                // The peer does not know of all out-of-sync blocks, so exchange the bitmaps again.
                 self.exchange.restart();
                 self.send_uuids(env);
                 self.change_state(env, ReplicaState { connection: Conn::WFBitMapS, ..self.state });

@@ -1,8 +1,8 @@
 //! A returning primary: a node that was primary when its daemon stopped, and is to be promoted again.
 //!
 //! The peer may have been promoted and written to in the meantime. If the peer was connected when the daemon stopped, the promotion
-//! and application I/O wait until it reconnects. If the peer was already disconnected, they wait only a few seconds, in case it has
-//! taken over since.
+//! and application I/O wait until the peer reconnects. If the peer was already disconnected, they wait only a few seconds, in case the
+//! peer has taken over since.
 
 use base::Mono;
 use replicator_wire::state::StateChangeReply;
@@ -39,7 +39,7 @@ impl ReplicatedVolume {
         self.advance(env);
     }
 
-    /// Determines whether a resync to this node, which the handshake has decided on, could be abandoned safely.
+    /// Determines whether this node could safely abandon the resync that the handshake has decided on, if this node is the target.
     pub(super) fn evaluate_fallback(&mut self, parameters: &ConnectionParameters, decision: &SyncDecision) {
         let daemon_crashed =
             self.disk.as_ref().is_some_and(|disk| disk.crashed_primary && !disk.crashed_before);

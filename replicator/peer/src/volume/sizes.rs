@@ -167,7 +167,7 @@ impl ReplicatedVolume {
         }
         self.marks.set(known.device() / BLOCK_SECTORS..sectors.div_ceil(BLOCK_SECTORS));
         if self.state.disk.min(self.state.peer_disk) < DiskState::Inconsistent {
-            // A disk that is attached later gets these blocks along with all others that it missed.
+            // A disk that is attached later receives the new blocks together with all other blocks that it missed.
             return;
         }
         let resolves_conflicts = env.link.as_ref().is_some_and(|link| link.parameters.resolves_conflicts);

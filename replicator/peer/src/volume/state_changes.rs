@@ -143,7 +143,8 @@ impl ReplicatedVolume {
         };
         let has_lost_disk = request.change.connection.is_some() && !self.has_disk();
         let reply = if has_lost_disk && reply.is_granted() {
-            // The disk is gone. If another one is being attached, the change would make it up to date without a comparison.
+            // The disk is gone. If another disk is being attached, applying the change would mark that disk as up to date without a
+            // comparison.
             self.send_replica_state(env);
             StateChangeReply::NO_LOCAL_DISK
         } else {

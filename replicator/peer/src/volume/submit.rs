@@ -60,8 +60,8 @@ impl ReplicatedVolume {
         self.advance(env);
     }
 
-    /// Checks an application request. As in DRBD, a secondary cannot be read, because the primary may have changed the data
-    /// without it.
+    /// Checks an application request. As in DRBD, a secondary cannot be read, because the primary may have changed the data without
+    /// updating the secondary.
     fn check_request(&self, request: &Request) -> Result<(), IoError> {
         let features = self.features();
         check(request, &self.geometry(), features)?;

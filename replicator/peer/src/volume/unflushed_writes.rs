@@ -1,7 +1,7 @@
 //! Unflushed writes. A completed write can still be lost if one node loses power, so its extents stay in the activity log.
 //!
-//! A write is durable on the local disk after a flush, and on the peer's once its epoch's barrier is acknowledged. The disk is
-//! flushed on request, when writes are waiting for activity log slots, and when this list grows long.
+//! A write is durable on the local disk after a flush, and on the peer's disk once its epoch's barrier is acknowledged. The local disk
+//! is flushed on request, when writes are waiting for activity log slots, and when the list of unflushed writes grows long.
 
 use block::{IoError, Request};
 

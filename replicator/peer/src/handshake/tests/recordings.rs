@@ -1,4 +1,4 @@
-//! Replays recorded handshakes between two stock nodes, with Plinth in the place of one. Plinth receives what the other node
+//! Replays recorded handshakes between two stock nodes, with Plinth replacing one of the nodes. Plinth receives what the other node
 //! sent, and must send what the replaced node sent.
 
 use std::collections::BTreeMap;

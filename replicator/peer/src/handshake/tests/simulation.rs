@@ -321,7 +321,7 @@ impl HandshakeSimulation {
         }
     }
 
-    /// Delivers as many bytes as the state machine accepts. If the link has closed, then reports the close.
+    /// Delivers as many bytes as the state machine accepts. Afterwards, reports any link that has closed.
     fn feed(&mut self, node: usize) {
         let now = self.time.now();
         let links: Vec<LinkId> = self.nodes[node].links.keys().copied().collect();

@@ -34,7 +34,7 @@ impl AheadBackoff {
         (self.since, self.deadline, self.has_expired) = (Some(now), None, false);
     }
 
-    /// Whether the delay has expired. It starts with the first call.
+    /// Whether the delay has expired. The first call starts the timer.
     pub fn poll_expired(&mut self, now: Mono) -> bool {
         let due = *self.deadline.get_or_insert(now + self.delay);
         self.has_expired |= now >= due;

@@ -41,8 +41,8 @@ enum Notification {
     Acknowledged,
 }
 
-/// Whether the source's disk has flushed all writes from earlier connections. Data that is only in its cache could be lost after
-/// the target has received it, and no bit would record that.
+/// Whether the source's disk has flushed all writes from earlier connections. Without the flush, the source could lose cached data
+/// that the target has already received, and no bitmap would mark the difference.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum SourceFlush {
     #[default]

@@ -74,7 +74,7 @@ impl BitmapMarks {
         let mut progress = MarkProgress::default();
         while let Some(first) = self.queue.front_mut() {
             let page = Bitmap::page_of(first.blocks.start);
-            // An empty page need not be read in order to clear it. On a new device, that applies to every page.
+            // A page with no bits set need not be read to clear it. On a new device, no page has bits set.
             let skips_page = !first.is_out_of_sync && self.pinned.is_none() && bitmap.is_empty(page);
             if self.pinned.is_none() && !skips_page {
                 match bitmap.pin(page) {

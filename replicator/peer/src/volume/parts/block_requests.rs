@@ -7,7 +7,7 @@ use replicator_wire::Extent;
 /// The block requests that were sent to the peer.
 #[derive(Debug, Default)]
 pub struct BlockRequests {
-    /// Requests that a reply can belong to, by first sector.
+    /// The sent requests, indexed by their first sector so that replies can be matched to them.
     by_sector: BTreeMap<u64, usize>,
     /// Verify requests for which the peer has sent a digest, and whose blocks this node has not read yet.
     unread: Vec<usize>,

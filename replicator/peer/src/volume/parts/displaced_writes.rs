@@ -1,8 +1,8 @@
 //! Displaced writes: writes that had started and must restart, because a disk or the peer was lost before they completed.
 //!
-//! A displaced write holds no range lock, because whatever it waits for may need the range. Applications may have read its data
-//! already, so no newer request to the same blocks may overtake it. Such requests wait here, with neither a range lock nor an
-//! activity log extent.
+//! A displaced write holds no range lock, because the operation that it waits for may need the range. Applications may already have
+//! read the write's data, so no newer request to the same blocks may overtake the write. These newer requests wait here, with neither
+//! a range lock nor an activity log extent.
 
 use std::ops::Range;
 

@@ -3,7 +3,8 @@
 use replicator_ondisk::Bitmap;
 use replicator_ondisk::bitmap::BitmapVersion;
 
-/// Numbers the superblock's revisions and serializes their writes, because a disk may reorder two writes and leave the older one.
+/// Numbers the superblock's revisions and serializes their writes. A disk may reorder two concurrent writes, which would leave the
+/// older revision on it.
 #[derive(Debug, Default)]
 pub struct SuperblockWrites {
     /// The latest revision.
@@ -29,7 +30,7 @@ impl SuperblockWrites {
         self.durable < self.latest
     }
 
-    /// Starts a write and returns its revision, unless one is in flight.
+    /// Starts a write of the latest revision and returns that revision. Returns `None` if a write is already in flight.
     pub fn begin(&mut self) -> Option<u64> {
         (!std::mem::replace(&mut self.is_in_flight, true)).then_some(self.latest)
     }

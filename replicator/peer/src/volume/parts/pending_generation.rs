@@ -15,8 +15,8 @@ impl PendingGeneration {
         self.is_due
     }
 
-    /// Records that the peer misses writes. A bitmap that already has a base generation covers them, unless the peer may have
-    /// caught up with the current generation.
+    /// Records that the peer is missing writes. No new generation is needed if the bitmap already has a base generation, unless the
+    /// peer may have caught up with the current generation.
     pub fn schedule(&mut self, has_bitmap_base: bool) {
         if !has_bitmap_base || self.resync_may_have_finished {
             (self.is_due, self.resync_may_have_finished) = (true, false);

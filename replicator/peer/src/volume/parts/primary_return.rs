@@ -9,7 +9,7 @@ pub enum PrimaryReturn {
     No,
     /// The node was demoted for a daemon restart.
     Leaving,
-    /// Promote as soon as that is safe, but not before this time unless the peer connects.
+    /// Promote as soon as that is safe. While the peer is disconnected, wait at least until this time.
     Scheduled(Mono),
     /// The promotion was refused in the current state.
     Refused,

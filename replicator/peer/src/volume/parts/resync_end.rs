@@ -5,7 +5,8 @@
 
 use replicator_wire::{DiskState, ReplicaState};
 
-/// How many ping replies are followed by a state packet. One is not enough, because the first reply may belong to an earlier ping.
+/// How many times the target resends its state, once after each ping reply. Once is not enough, because the first reply may belong to
+/// an earlier ping.
 const STATE_REPEATS: u8 = 2;
 
 /// The source's confirmation, as the target sees it.
@@ -72,7 +73,7 @@ impl ResyncEnd {
 
     // The source.
 
-    /// Records the target's report that it has everything, which this node's bitmap does not show yet.
+    /// Records that the target reported the resync as complete while this node's bitmap still has bits set.
     pub fn target_reported(&mut self) {
         self.is_target_done = true;
     }

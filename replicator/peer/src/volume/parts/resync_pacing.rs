@@ -6,10 +6,9 @@
 //!   busy:  ▮▮····▮▮····▮▮····▮▮··   one window until its last reply, then a pause that is longer than the window took
 //! ```
 //!
-//! Queueing anywhere on the path shows up as reply latency. The first request of a window, sent while nothing is in flight,
-//! measures the base latency of the link and the disks. The window grows while replies arrive close enough to the base latency, and
-//! shrinks while they do not. Each reply makes a proportional share of the adjustment, which is therefore complete after one
-//! window of replies.
+//! Queueing anywhere on the path shows up as reply latency. The first request of a window, sent while nothing is in flight, measures
+//! the base latency of the link and the disks. The window grows while the reply latency stays close to the base latency, and shrinks
+//! otherwise. Each reply adjusts the window in proportion to its size, so a full adjustment takes one window of replies.
 
 use std::time::Duration;
 
@@ -26,7 +25,7 @@ const QUEUE_DELAY_DIVISOR: u32 = 4;
 const QUEUE_DELAY_MIN: Duration = Duration::from_micros(25);
 /// The window size up to which queued data stays in the CPU cache. A larger window is used only if it improves throughput.
 const WINDOW_CACHED: u64 = 2 << 20;
-/// Above `WINDOW_CACHED`, the allowed queueing delay is this multiple of the base latency plus the flush time.
+/// Above `WINDOW_CACHED`, the allowed queueing delay is this factor times the sum of the base latency and the flush time.
 const QUEUE_DELAY_FACTOR: u32 = 8;
 /// How often the window drains to remeasure the base latency while the device is idle.
 const IDLE_PROBE_INTERVAL: Duration = Duration::from_secs(10);
@@ -37,7 +36,8 @@ const BUSY_PAUSE_FACTOR: u32 = 3;
 const WINDOW_MIN: u64 = 4 * BLOCK_BYTES;
 const WINDOW_INITIAL: u64 = 64 * BLOCK_BYTES;
 const REQUEST_MAX: u64 = 1 << 20;
-/// The maximum request size during application I/O, because application requests cannot preempt one that a thread is processing.
+/// The maximum resync request size during application I/O, because application requests cannot preempt a resync request that a thread
+/// is processing.
 const BUSY_REQUEST_MAX: u64 = 128 << 10;
 /// The number of requests per window.
 const REQUESTS_PER_WINDOW: u64 = 4;
@@ -89,7 +89,7 @@ impl Default for ResyncWindow {
 }
 
 impl ResyncWindow {
-    /// When [`ResyncWindow::next`] may return something new without a reply.
+    /// When to call [`ResyncWindow::next`] again if no reply arrives first.
     pub fn next_deadline(&self) -> Option<Mono> {
         self.deadline
     }

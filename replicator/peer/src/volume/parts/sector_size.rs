@@ -1,9 +1,9 @@
 //! The device's sector size, on which both nodes agree.
 //!
-//! Partition tables and file systems depend on the sector size that they were created with, so the size follows the data. A node
-//! that gets its data from the peer adopts the peer's sector size, and records it in its metadata if its own disk has a different
-//! one. The engine emulates smaller sectors on a disk with larger ones. DRBD and older releases cannot do that, so they are
-//! refused if their disk could not accept our writes.
+//! Partition tables and file systems depend on the sector size that they were created with, so the size follows the data. A node that
+//! gets its data from the peer adopts the peer's sector size. If its own disk has a different sector size, the node records the
+//! adopted size in its metadata. The engine emulates smaller sectors on a disk with larger ones. DRBD and older releases cannot
+//! emulate sectors, so such a peer is refused if its disk could not accept this node's writes.
 
 use replicator_ondisk::SuperblockFlags;
 use replicator_wire::packet::{Sizes, SizesFlags};

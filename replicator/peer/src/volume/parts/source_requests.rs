@@ -11,7 +11,7 @@ use super::resync_pacing::CompetingIo;
 const SOURCE_REQUESTS_MAX: usize = 20_000;
 /// The limit on data that was read for the peer and not yet acknowledged, while the device is idle.
 const IDLE_BYTES_MAX: u64 = 32 << 20;
-/// The limit during application I/O. The peer does the flow control, but it cannot see applications that only read on this node.
+/// The same limit during application I/O. The peer does the flow control, but it cannot see application reads on this node.
 const BUSY_BYTES_MAX: u64 = 1 << 20;
 
 /// All outstanding block requests from the peer.
