@@ -1,7 +1,7 @@
 //! The map that records where each chunk's snapshot data is stored. It has two bits per chunk, so a 4 KiB page covers 16384 chunks.
 //!
-//! Pages deliberately have no checksum. An entry changes only once, from "on the disk" to something else, and before the disk is
-//! written to. Every mixture of an old and a new page is therefore correct.
+//! Pages deliberately have no checksum. An entry changes only once, from `ChunkLocation::Disk` to another location, and it changes
+//! before the chunk is overwritten on the disk. A torn page, which mixes old and new entries, is therefore still correct.
 
 use std::collections::BTreeMap;
 

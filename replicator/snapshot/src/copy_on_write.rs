@@ -5,9 +5,9 @@
 //!                  └── no ─▶ wait ─▶ batch: read, store, flush, map, flush ─▶ copied ──────┘
 //! ```
 //!
-//! Only one batch is in flight. Writes that arrive meanwhile share the next one, so a resync needs only two flushes for several
-//! megabytes. A snapshot starts once no earlier write is in flight. [`CowChannel::suspend_writes`] holds all later writes until
-//! then.
+//! Only one batch is in flight at a time. Writes that arrive meanwhile share the next batch, so a resync needs only two flushes for
+//! several megabytes. A snapshot starts once all earlier writes have completed. [`CowChannel::suspend_writes`] holds all later writes
+//! until then.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeSet, VecDeque};
@@ -27,14 +27,14 @@ const PASSTHROUGH_TOKEN: u64 = u64::MAX;
 /// An event to report to the administrator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SnapshotEvent {
-    /// A chunk could not be copied for the first time, because free space ran out or the disk or the store failed.
+    /// Reported for the first chunk that could not be copied, because free space ran out or the disk or the store failed.
     CopyFailed(IoError),
-    /// Copying has stopped, because the store cannot even record what is missing.
+    /// Copying has stopped, because the store cannot even record which chunks are missing.
     Invalidated {
         /// What went wrong.
         error: IoError,
-        /// The store has recorded that copying stopped. If not, the caller must record it elsewhere, or the snapshot would later
-        /// look complete.
+        /// Whether the store has recorded that copying stopped. If not, the caller must record the invalidation elsewhere, or the
+        /// snapshot would later look complete.
         is_recorded: bool,
     },
 }
@@ -74,7 +74,7 @@ struct CowState {
     /// The snapshot to activate once earlier writes have drained. `Some(None)` means that it was deleted before it started.
     next: Option<Option<ActiveSnapshot>>,
     batch: Option<CopyBatch>,
-    /// The batch's serial number, which identifies completions of an abandoned earlier batch.
+    /// The current batch's serial number. A completion with another number belongs to an abandoned batch, and is ignored.
     serial: u32,
 }
 
@@ -137,7 +137,7 @@ impl CowChannel {
 
     /// Stops copying for a deleted `snapshot`.
     pub fn remove_snapshot(&self, snapshot: &Arc<Snapshot>) {
-        // Readers that still have it open must get errors, never newer data.
+        // Readers that still have the snapshot open must get errors, never newer data.
         snapshot.invalidate();
         let mut state = self.0.state.borrow_mut();
         let is_deleted = |active: &ActiveSnapshot| Arc::ptr_eq(&active.snapshot, snapshot);

@@ -31,7 +31,7 @@ pub struct SnapshotOrigin {
     pub disk: String,
     /// The device UUID in the disk's metadata.
     pub device_uuid: u64,
-    /// The snapshot ID, which stays in the disk's metadata as long as no data is overwritten without a copy.
+    /// The snapshot ID. The disk's metadata retains this ID until data is overwritten without a copy.
     pub snapshot_uuid: u64,
     /// The data generation.
     pub generation: u64,

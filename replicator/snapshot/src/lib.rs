@@ -12,12 +12,13 @@
 //!
 //! Invariants, which the tests check against disks that lose and tear writes:
 //!
-//! 1. A chunk is overwritten only after its old content, and then its map entry, are on the store's stable storage. The map is
-//!    correct after any crash, even with a torn page, because the store and the disk have the same data for any chunk in doubt.
-//! 2. Data that could not be copied reads as an error, never as newer data. The disk's users wait for copies, but never get
-//!    errors from them.
-//! 3. Only the newest snapshot of a disk receives copies. An older snapshot reads chunks that were overwritten later from the
-//!    newer snapshots, which must therefore outlive it.
+//! 1. A chunk is overwritten only after first its old content and then its map entry have reached the store's stable storage. The map
+//!    is correct after any crash, even with a torn page: if a chunk's entry is in doubt, the store and the disk have the same data for
+//!    that chunk.
+//! 2. Data that could not be copied reads as an error, never as newer data. Writes to the disk wait for their copies, but a failed
+//!    copy never fails a write.
+//! 3. Only the newest snapshot of a disk receives copies. If a chunk was overwritten after a newer snapshot started, an older snapshot
+//!    reads it from the newer snapshots. They must therefore outlive the older one.
 
 mod chunk_map;
 mod copy_batch;

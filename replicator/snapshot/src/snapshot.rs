@@ -101,7 +101,7 @@ impl Snapshot {
         !state.is_invalidated && state.newer.is_none() && state.map.is_empty()
     }
 
-    /// Makes this snapshot depend on a newer one of the same disk, which receives all copies from now on.
+    /// Makes this snapshot depend on `newer`, a later snapshot of the same disk. From now on, `newer` receives all copies.
     pub fn chain_to_newer(&self, newer: &Arc<Snapshot>) {
         let mut state = self.state();
         // After a reattach, the newer snapshot may be this one, which must not be chained to itself.

@@ -1,7 +1,7 @@
 //! Challenge-response authentication with the shared secret. Each node sends 64 random bytes and gets their HMAC back.
 //!
 //! * A response is compared in constant time.
-//! * A peer that reflects this node's own challenge gets no response, because it could replay the response.
+//! * If a peer reflects this node's own challenge, it gets no response, because it could send that response back as its own.
 //! * The secret never appears in `Debug` output or in an error.
 
 use std::fmt;

@@ -135,7 +135,7 @@ flags! {
         FUA = 16;
         /// All previously acknowledged writes must be durable before this one starts.
         FLUSH = 32;
-        /// A discard. With `ZEROES`, zeroes that need not be allocated.
+        /// A discard. Combined with `ZEROES`, it means that the zeroed range may be deallocated.
         DISCARD = 64;
         /// Requests a RECV_ACK (protocol B).
         SEND_RECEIVE_ACK = 128;
@@ -161,8 +161,8 @@ impl DpFlags {
         }
     }
 
-    /// Adds the flag for the required acknowledgement. Before version 100, a write does not carry it, and the connection's
-    /// protocol decides.
+    /// Adds the acknowledgement flag that `protocol` implies. Before version 100, writes do not carry this flag, and the connection's
+    /// protocol determines the acknowledgement.
     #[must_use]
     pub fn with_ack_flag(self, version: ProtocolVersion, protocol: Protocol) -> DpFlags {
         match protocol {

@@ -150,7 +150,8 @@ algorithms! {
 }
 
 impl Algorithm {
-    /// The algorithm of that name, in any letter case. The name of a kernel driver, such as `crc32c-intel`, means its algorithm.
+    /// Looks up an algorithm by name, ignoring case. The name of a kernel driver, such as `crc32c-intel`, selects the algorithm that
+    /// the driver implements.
     pub fn from_name(name: &str) -> Option<Algorithm> {
         const DRIVERS: [&str; 9] = ["generic", "intel", "ssse3", "avx", "avx2", "ni", "ce", "neon", "lib"];
         let name = match name.split_once('-') {

@@ -43,7 +43,7 @@ codes! {
         Consensus = 7, "consensus";
         /// Discard the secondary's data.
         DiscardSecondary = 8, "discard-secondary";
-        /// Apply after-sb-0pri. A primary that loses calls its handler.
+        /// Apply after-sb-0pri. If that policy would discard the primary's data, the primary calls its handler.
         CallPriLostAfterSb = 9, "call-pri-lost-after-sb";
         /// Apply after-sb-0pri, even to a primary that is in use.
         ViolentlyAs0p = 10, "violently-as0p";
@@ -55,7 +55,7 @@ codes! {
     AfterSb2pri: u32 {
         /// Discard nothing, and disconnect.
         Disconnect = 0, "disconnect";
-        /// Apply after-sb-0pri. The loser calls its handler.
+        /// Apply after-sb-0pri. The node whose data would be discarded calls its handler.
         CallPriLostAfterSb = 9, "call-pri-lost-after-sb";
         /// Apply after-sb-0pri, even to a primary that is in use.
         ViolentlyAs0p = 10, "violently-as0p";

@@ -87,14 +87,15 @@ flags! {
 }
 
 flags! {
-    /// Plinth's extensions to DRBD's features. They travel in bytes of FEATURES that DRBD sends as zeroes and ignores (see
-    /// [`PlinthOffer`]). The nodes use those that both support. A bit that is allocated here must never be reused.
+    /// Plinth's extensions to DRBD's features. They are sent in bytes of the FEATURES packet that DRBD sets to zero and ignores (see
+    /// [`PlinthOffer`]). The nodes use the extensions that both support. A bit that is allocated here must never be reused.
     PlinthFeatures: u64 {
         /// The node supports a temporary allow-two-primaries for a migration. It revokes the setting automatically, and understands
         /// `ConnectFlags::LENT` from its peer.
         LENDS = 1;
-        /// If the generations are equal, a disk that failed under a primary is resynced from an up-to-date one, whichever node is
-        /// primary. Differences that a verify found are not copied between two secondaries.
+        /// The node reports why a disk is outdated and why blocks are marked. If the generations are equal, a disk that failed while
+        /// its node was primary is resynced from the up-to-date disk, whichever node is primary now. Differences that a verify found
+        /// are not resynced between two secondaries.
         KNOWS_WHY = 2;
     }
 }

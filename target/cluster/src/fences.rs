@@ -1,16 +1,16 @@
 //! Replicates the table of fenced nodes within the cluster: a node that was fenced at one member's target is refused by every
 //! member's target.
 //!
-//! The table has one entry per fenced node, with a version vector. Members merge every entry that they receive: a later version
-//! replaces an earlier one, and two concurrent versions merge into one that refuses every login that either of them refuses. Each
-//! member sends its whole table when a node joins.
+//! The table has one entry per fenced node, with a version vector. Members merge every entry that they receive. A later version
+//! replaces an earlier one. Two concurrent versions merge into an entry that refuses a login if either version refuses it. Each member
+//! sends its whole table when a node joins.
 //!
 //! Invariants:
 //! 1. A fence is confirmed once every member has persisted and enforced it, and every failed server of a LUN has itself been
 //!    fenced.
-//! 2. A member neither opens a LUN nor persists the ledger for the first time while it has entries that it has not enforced. The
-//!    member that transfers the ledger has already sent its table. The node with the latest ledger therefore has every confirmed
-//!    fence, and invariant 3 of the crate covers fences too.
+//! 2. While a member has entries that it has not enforced, it does not open a LUN, and does not persist the ledger for the first time.
+//!    A member sends its table before it transfers the ledger. The node with the latest ledger therefore has every confirmed fence, so
+//!    invariant 3 of the crate covers fences too.
 //!
 //! Nodes of release f40cc369 ignore these messages. No fence is confirmed while such a node is a member.
 
@@ -28,7 +28,7 @@ use crate::state_machine::{LedgerAction, ResultCallback};
 
 /// The first byte of a fence message. Ledger messages begin with 1.
 const VERSION: u8 = 2;
-/// Maximum size of an entry's version vector. Each node takes one slot, and another each time it loses its file.
+/// Maximum size of an entry's version vector. Each node uses one slot, plus a new slot each time it loses its table file.
 const REPLICAS_MAX: usize = 1024;
 /// Maximum number of unconfirmed requests, and of unsent confirmations. The oldest is dropped first.
 const PENDING_MAX: usize = 1024;
@@ -187,8 +187,8 @@ pub(crate) fn is_fence_message(bytes: &[u8]) -> bool {
 struct PendingFenceChange {
     /// The nodes that have not confirmed the change. `None` until its message is delivered.
     unconfirmed: Option<BTreeSet<NodeId>>,
-    /// The fenced node, if it belongs to this cluster. A confirmation normally waits until all failed servers are fenced. It must
-    /// not wait for this node, which counts as unfenced until this request is confirmed.
+    /// The fenced node, if it belongs to this cluster. A confirmation normally waits until all failed servers are fenced. It must not
+    /// wait for `fenced_member`, because that node counts as unfenced until this request is confirmed.
     fenced_member: Option<NodeId>,
     on_result: ResultCallback,
 }
@@ -401,7 +401,8 @@ impl FenceReplicator {
         {
             self.send(&FenceMessage::Enforced { origin: origin.0, request }, outputs);
         }
-        // Until the ledger is persisted, the file of a node that has left may count as the latest.
+        // Confirm nothing until the ledger is persisted. Until then, the state file of a node that has left may still be chosen as the
+        // latest.
         let Some(ledger) = ledger.filter(|ledger| !self.pending.is_empty() && ledger.is_durable()) else {
             return;
         };

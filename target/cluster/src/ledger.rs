@@ -13,7 +13,7 @@ use crate::wire::{JoiningMembers, LedgerVersion, PersistedLedger, PersistedUnit,
 pub const UNITS_MAX: usize = 1024;
 /// Maximum number of registrations across all LUNs.
 const REGISTRATIONS_MAX: usize = 32 * 1024;
-/// Maximum number of unfinished rounds per LUN. The same limit applies to its range locks.
+/// Maximum number of unfinished rounds per LUN, and also of range locks per LUN.
 const ROUNDS_MAX: usize = 4096;
 
 /// Why an operation on a LUN was refused.
@@ -99,8 +99,8 @@ pub struct LedgerUnit {
 }
 
 impl LedgerUnit {
-    /// Checks whether a node may become a server. Failed servers do not prevent this; the node waits for their fencing
-    /// afterwards.
+    /// Checks whether `node` may become a server. Failed servers do not prevent this: `node` is admitted, and then waits until they
+    /// are fenced.
     pub fn admits(&self, node: NodeId, is_shared: bool) -> Result<(), LedgerError> {
         let excludes =
             |id: NodeId, s: &ServingNode| id == node || !(s.awaits_fence || s.is_shared && is_shared);
@@ -158,7 +158,8 @@ impl LedgerUnit {
         }
     }
 
-    /// Applies an operation from a current or prospective server as round `round`. Returns whether the operation starts a round.
+    /// Applies an operation from a server, or from a node that asks to become one. Returns whether the operation starts a round, which
+    /// then has the number `round`.
     fn change(&mut self, from: NodeId, op: &UnitOperation, round: u64) -> Result<bool, LedgerError> {
         match op {
             UnitOperation::Open { is_shared, path } => {
@@ -216,7 +217,8 @@ pub struct Ledger {
     /// The version that each ledger holder has persisted.
     #[serde(rename = "keepers")]
     pub ledger_holders: BTreeMap<NodeId, LedgerVersion>,
-    /// Members that are not ledger holders yet, each with the sequence number of its join and the first version that lists it.
+    /// Members that are not ledger holders yet. Each has the sequence number of its join, and the first ledger version that lists the
+    /// member.
     #[serde(rename = "coming")]
     joining: BTreeMap<NodeId, (u64, LedgerVersion)>,
     pub units: BTreeMap<String, LedgerUnit>,
@@ -225,7 +227,7 @@ pub struct Ledger {
 }
 
 impl Ledger {
-    /// Builds the ledger from the state file of `me`, for use when none of `members` has a ledger.
+    /// Builds the ledger from the state file of `me`, for use when no node in `members` has a ledger.
     pub fn resume(persisted: PersistedLedger, era: u64, me: NodeId, members: &GroupMembers) -> Ledger {
         let stamp = LedgerVersion { era: era.max(persisted.stamp.era.saturating_add(1)), count: 0 };
         let unit = |(name, record)| (name, LedgerUnit { record, changed: stamp, ..LedgerUnit::default() });
@@ -391,7 +393,7 @@ impl Ledger {
         let next = LedgerVersion { count: self.stamp.count.saturating_add(1), ..self.stamp };
         let unit = self.units.entry(name.to_owned()).or_default();
         let is_lock = matches!(op, UnitOperation::Lock { .. });
-        // Skip the copy for the operations that every atomic write sends: they never change the record.
+        // Do not clone the record for the operations that every atomic write sends, because they never change it.
         let before = (!is_lock && !matches!(op, UnitOperation::Unlock(_) | UnitOperation::Done(_)))
             .then(|| unit.record.clone());
         let has_round = if *op == UnitOperation::DeleteState {

@@ -28,12 +28,12 @@ pub struct OpenLunRequest {
     pub name: String,
     /// Whether other nodes may serve the LUN at the same time.
     pub is_shared: bool,
-    /// The logical unit, already connected to the cluster by [`LogicalUnit::cluster_link`].
+    /// The logical unit, already connected to the cluster by [`LogicalUnit::attach_to_cluster`].
     pub unit: Arc<LogicalUnit>,
     /// Set while the LUN has its cluster state and may respond to commands.
     pub is_served: Arc<AtomicBool>,
-    /// Called once, as soon as the LUN is served, has to wait, or is refused. After a refusal, the node keeps waiting for its
-    /// turn to serve the LUN until the LUN is closed.
+    /// Called once, as soon as the LUN is served, has to wait, or is refused. A refusal does not cancel the request: until the LUN is
+    /// closed, the node keeps waiting for its turn to serve it.
     pub on_result: ResultCallback,
 }
 
@@ -64,7 +64,8 @@ pub(crate) struct LocalLun {
     reported_path: Option<NodePath>,
     /// The paths of all nodes, as last set in the logical unit.
     paths: Vec<NodePath>,
-    /// The round number of the RESERVE reservation that this node has asked to release because its nexus was lost.
+    /// Set once this node has asked to release a RESERVE reservation whose nexus was lost. The value is that reservation's round
+    /// number.
     released: Option<u64>,
 }
 
@@ -372,7 +373,7 @@ impl LocalLuns {
                 if !is_own {
                     local.unit.set_barriers();
                 }
-                // The reply goes through the event queue, so that it follows the requests for barriers.
+                // Reply through the event queue, so that the reply is sent after the barrier requests.
                 return (self.event_sender)(LedgerEvent::Done(lun_id, round));
             }
             UnitOperation::Lock { .. }
@@ -415,7 +416,8 @@ impl LocalLuns {
 
     fn reconcile_local_lun(&mut self, lun_id: LocalLunId, ledger: &Ledger, finished_rounds: &[u64]) {
         let Some(local) = self.locals.get_mut(&lun_id) else { return };
-        // If the opener still waits for a reply, send the request in any case, so that it gets the refusal.
+        // If the caller of `open` is still waiting for a result, send the request even if it will be refused, so that the caller gets
+        // the refusal.
         if local.stage == LocalLunState::Requested
             && (local.on_result.is_some() || ledger.admits(&local.name, self.me, local.is_shared).is_ok())
         {

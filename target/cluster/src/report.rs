@@ -10,7 +10,7 @@ use crate::LedgerMachine;
 use crate::ledger::{Ledger, LedgerUnit};
 use crate::local_luns::{LocalLun, LocalLunState};
 
-/// The status reports a barrier poll that has had no reply for this long.
+/// A barrier poll that has had no reply for this long is reported in the status.
 const POLL_OVERDUE: Duration = Duration::from_secs(5);
 
 /// The status of all clustered LUNs, as one node sees it.
@@ -46,7 +46,7 @@ pub struct UnitReport {
     pub keys: Vec<String>,
     /// The type of the persistent reservation, if there is one.
     pub reservation: Option<u8>,
-    /// The nodes that have not persisted this state yet. No initiator sees it until they have.
+    /// The nodes that have not persisted this state yet. No initiator sees the state until these nodes have persisted it.
     #[serde(rename = "unstored")]
     pub unpersisted_nodes: Vec<u32>,
     /// Why this node does not serve the LUN although it is configured here.

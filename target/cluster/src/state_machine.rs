@@ -104,7 +104,7 @@ pub(crate) struct MembershipState {
     is_accepted: bool,
     transfer: Option<LedgerTransfer>,
     is_offering_ledger: bool,
-    /// The version that was last submitted for persisting.
+    /// The ledger version of the last [`LedgerAction::Store`].
     submitted_version: Option<LedgerVersion>,
 }
 
@@ -455,7 +455,7 @@ impl LedgerMachine {
         } else {
             PersistedLedger::default()
         };
-        // Using the cluster's epoch makes this ledger later than any file of a node that was not waited for.
+        // The new ledger uses the cluster's epoch, so that its version is later than the state file of any absent node.
         let ledger = membership.ledger.insert(Ledger::resume(persisted, membership.epoch, self.me, members));
         membership.transfer = None;
         self.servers.reconcile_all_luns(ledger);

@@ -21,7 +21,7 @@ pub fn is_name(name: &str) -> bool {
         && name.bytes().all(|b| b.is_ascii_alphanumeric() || b"._-".contains(&b))
 }
 
-/// A ledger version. It totally orders all states that were ever submitted for persisting.
+/// A ledger version. Versions totally order all states that any node has ever started to persist.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct LedgerVersion {
@@ -61,7 +61,8 @@ pub enum InvalidLedger {
 pub struct PersistedUnit {
     pub registry: ReservationRegistry,
     pub settings: LunSettings,
-    /// The nodes that have served the LUN as shared, and their portal groups. A node's index here determines its port numbers.
+    /// The nodes that have served the LUN in shared mode, with their portal groups. A node's index in this list determines its port
+    /// numbers.
     #[serde(rename = "places")]
     pub node_portal_groups: Vec<(NodeId, Vec<u16>)>,
 }
@@ -147,7 +148,8 @@ pub enum LedgerMessage {
         #[serde(rename = "place")]
         membership_seq: u64,
     },
-    /// Announces a transfer of the ledger as of this message.
+    /// Announces a ledger transfer to these members. The transferred ledger is the state at this message's position in the total
+    /// order.
     Offer(JoiningMembers),
     /// One chunk of the ledger. With the last chunk, the listed nodes become ledger holders.
     #[serde(rename = "Part")]
@@ -175,7 +177,7 @@ pub enum UnitOperation {
         registry: ReservationRegistry,
         reserver: Option<u64>,
     },
-    /// Releases the RESERVE reservation of this nexus of the sender, because the nexus was lost.
+    /// Releases the RESERVE reservation that the sender holds for this nexus, because the nexus was lost.
     Release(u64),
     #[serde(rename = "Keep")]
     PersistSettings(LunSettings),

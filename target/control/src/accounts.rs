@@ -15,8 +15,8 @@ pub(super) struct AccountBindings {
     pub incoming: Vec<String>,
     /// The account that the target authenticates as.
     pub outgoing: Option<String>,
-    /// Requires authentication even though no incoming account is left. Set when the last account is deleted, because the
-    /// deletion was meant to lock someone out, not to admit everyone.
+    /// Requires authentication even though no incoming account is left. Set when the last incoming account is deleted, because
+    /// deleting an account is meant to lock someone out, not to admit everyone.
     pub required: bool,
 }
 

@@ -3,9 +3,9 @@
 //! An address rule (`-I`) is `ALL`, an address, or a network as address/bits. IPv6 may be written with or without brackets. A
 //! name rule (`-Q`) is an iSCSI initiator name, compared case-insensitively.
 //!
-//! A target without rules admits nobody. If it has rules of one kind, one of them must match. If it has both kinds, one of each
-//! must match. tgt combines the kinds with OR instead, so that a target with a name rule and the usual `ALL` is open to everyone
-//! (docs/reference/compatibility.md).
+//! A target without rules admits nobody. If it has rules of one kind, one of them must match. If it has both kinds, one rule of each
+//! kind must match. tgt combines the kinds with OR instead, so in tgt, a target with a name rule and the usual `ALL` is open to
+//! everyone (docs/reference/compatibility.md).
 
 use std::net::IpAddr;
 

@@ -1,9 +1,9 @@
 //! The table of fenced nodes whose logins are refused, and its file format.
 //!
-//! If a cluster fences a node that it has not seen since the cluster started, it does not know the node's incarnation. Such a
-//! fence covers every incarnation that had joined the cluster by the fence's epoch. Of the incarnations that have not joined yet
-//! (epoch 0), it covers those that this target has already seen. An incarnation that the target first sees later carries no
-//! earlier state, and may need its quorum disk to make progress.
+//! If a cluster fences a node that it has not seen since the cluster started, it does not know the node's incarnation. Such a fence
+//! covers every incarnation that had joined the cluster by the fence's epoch. An incarnation that has not joined yet (epoch 0) is
+//! covered only if this target saw it before the fence. An incarnation that the target first sees after the fence is admitted, because
+//! it carries no earlier state and may need its quorum disk to make progress.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -170,8 +170,8 @@ impl FenceParams {
         NodeFence { last: vec![(*incarnation, *epoch)], any_start, initiators }.entry(cluster, *node)
     }
 
-    /// Whether the fence applies to a session. A session that names an incarnation is matched only by that incarnation, because
-    /// it may share its initiator name with a third-party initiator on the same node.
+    /// Whether the fence applies to a session. If the session names an incarnation, only the incarnation is compared. The initiator
+    /// name is then ignored, because a third-party initiator on the same node may use the same name.
     pub fn concerns(&self, login: Option<&NodeIncarnation>, initiator: &str) -> bool {
         match login {
             Some(login) => {
@@ -233,7 +233,8 @@ impl NodeFence {
 }
 
 impl AdmissionTable {
-    /// Adds a fence. If `fence` does not know the incarnation, this sets it to the latest incarnation that this target has seen.
+    /// Adds a fence. If the incarnation in `fence` is unknown, replaces it with the node's latest incarnation that this target has
+    /// seen.
     pub fn close(&mut self, fence: &mut FenceParams) -> Result<(), FenceTableError> {
         let last = &mut fence.last;
         let key = (last.cluster.clone(), last.node);
@@ -260,7 +261,7 @@ impl AdmissionTable {
     }
 
     /// Records that the node has rejoined its cluster as `rejoined`, so that its third-party initiators may log in again. Fenced
-    /// incarnations stay refused, but a fence that did not know the incarnation covers none after `rejoined`.
+    /// incarnations stay refused. A fence of an unknown incarnation no longer covers incarnations later than `rejoined`.
     pub fn open(&mut self, rejoined: &NodeIncarnation) {
         if let Some(node) = self.nodes.get_mut(&(rejoined.cluster.clone(), rejoined.node)) {
             node.open(rejoined);

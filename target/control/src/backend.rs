@@ -162,7 +162,7 @@ pub struct LunSpec {
     pub readonly: bool,
     /// Sense data in descriptor format.
     pub sense_format: bool,
-    /// The exponent of logical blocks per physical block. `None` takes it from the device.
+    /// The number of logical blocks per physical block, as an exponent of 2. If `None`, the value comes from the device.
     pub lbppbe: Option<u8>,
     /// Lowest aligned logical block address.
     pub la_lba: u16,
@@ -214,7 +214,7 @@ impl LunSpec {
         }
     }
 
-    /// The node's name for the backing store: the path, or for `bstype rbd` the image with its Ceph options.
+    /// The name by which this node identifies the backing store. It is the path or, for `bstype rbd`, the image with its Ceph options.
     pub fn medium(&self) -> Option<Cow<'_, str>> {
         let path = self.path.as_deref()?;
         if self.store != StoreType::Rbd {
@@ -246,8 +246,8 @@ impl LunSpec {
         })
     }
 
-    /// Splits bsopts, and flags the entries for Ceph. In tgt, `cluster=` names the Ceph cluster and colons are not used, so a
-    /// `cluster=` after a colon belongs to the LUN.
+    /// Splits bsopts into entries, each paired with whether it is a Ceph option. In tgt, `cluster=` names the Ceph cluster, and colons
+    /// are not used as separators. A `cluster=` after a colon is therefore a LUN option.
     fn options(&self) -> impl Iterator<Item = (bool, &str)> {
         let parts = self.bsopts.iter().flat_map(|options| options.split(':')).enumerate();
         let words = parts.flat_map(|(at, part)| part.split(';').map(move |word| (at, word.trim())));
@@ -551,15 +551,15 @@ pub trait Backend {
         false
     }
 
-    /// The name for the device at `path` that is common to all nodes that serve it as one disk. `None` if the device is local to
-    /// this node.
+    /// The name of the device at `path` that is the same on all nodes that serve the device as one disk. `None` if the device is local
+    /// to this node.
     fn common_name(&self, path: &str) -> Option<String> {
         let _ = path;
         None
     }
 
-    /// Accepts a loss of data that the administrator acknowledged by bringing the LUN back online, so that its flushes succeed
-    /// again. Hosts that use the disk through another LUN still get the error once.
+    /// Accepts the LUN's data loss, so that its flushes succeed again. The administrator acknowledges the loss by bringing the LUN
+    /// back online. Hosts that use the same disk through another LUN still get the error once.
     fn accept_loss(&mut self, unit: LunHandle);
 
     /// Whether the LUN has commands in flight.

@@ -19,7 +19,7 @@ use super::initiator_access::portal_group_tag_for;
 use super::transaction::PersistFn;
 use crate::mgmt::{MgmtRequest, MgmtResponse, Mode, Op, verb};
 
-/// Maximum number of passes over the failed groups while other groups keep succeeding.
+/// Maximum number of passes over a batch's groups. Failed groups are retried only if another group succeeded in the last pass.
 const ROUNDS_MAX: usize = 8;
 
 /// Groups of requests that are applied as one change.
@@ -210,8 +210,8 @@ impl ControlState {
         }
     }
 
-    /// Finds the sessions whose initiators could not log in now. Checks the targets whose ACL, portals or accounts changed, and
-    /// with `force` all listed targets.
+    /// Finds the sessions whose initiators could no longer log in. Checks the targets whose ACL, portals or accounts changed. With
+    /// `force`, also checks all targets in `Batch::listed`.
     fn excluded_sessions(
         &self,
         batch: &Batch,

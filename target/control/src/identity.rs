@@ -1,9 +1,10 @@
 //! Generates globally unique, stable identities for LUNs when the administrator gives none.
 //!
-//! tgt derives serial numbers from the target ID and LUN alone (`beaf11` for 1/1, and `beaf111` for both 1/11 and 11/1). They are
-//! the same on every host, so multipath mistakes different disks for one. Here a serial number is a digest of the daemon's
-//! instance ID (random, generated once), the target's name, the LUN and the path. The same installation gets the same number when
-//! it loads the same configuration again. If one of these inputs changes, `--persist` and `tgt-admin --dump` preserve the number.
+//! tgt derives serial numbers from the target ID and LUN alone (`beaf11` for 1/1, and `beaf111` for both 1/11 and 11/1). These numbers
+//! are the same on every host, so multipath mistakes different disks for the same disk. Here a serial number is a digest of the
+//! daemon's instance ID (random, generated once), the target's name, the LUN and the path. The same installation gets the same number
+//! when it loads the same configuration again. `--persist` and `tgt-admin --dump` preserve the number even if one of these inputs
+//! changes.
 
 use sha2::{Digest, Sha256};
 

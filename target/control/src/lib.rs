@@ -91,7 +91,8 @@ pub struct ControlState {
     persistent: bool,
     /// Verbose logging is on.
     debug: bool,
-    /// Sessions that outlived the rules or accounts that admitted them, as target ID and session ID.
+    /// Sessions that are still open although the rules or accounts that admitted them no longer would. Each is a target ID and a
+    /// session ID.
     grandfathered_sessions: BTreeSet<(Tid, u64)>,
     /// The targets as last published to the engine, sorted by target ID.
     published: Vec<(Arc<Target>, Arc<TargetSnapshot>)>,
@@ -141,8 +142,8 @@ struct Target {
     /// Set if the target is a cluster service.
     service: Option<Arc<service_targets::ServiceTarget>>,
     ready: bool,
-    /// The value of `ready` after a restart. Stopping the service takes the system and then all targets offline, but the next
-    /// start must restore the earlier state.
+    /// The value of `ready` after a restart. Stopping the service first takes the system offline and then all targets, but the next
+    /// start must restore the state that the targets had before.
     ready_after_restart: bool,
     params: TargetParams,
     bindings: AccountBindings,
@@ -171,7 +172,7 @@ pub struct RequestOutcome {
 }
 
 impl ControlState {
-    /// Creates a state without targets. `instance` makes the daemon's serial numbers unique, and the daemon keeps it permanently.
+    /// Creates a state without targets. `instance` is the daemon's permanent instance ID, which makes its serial numbers unique.
     pub fn new(instance: [u8; 16]) -> Self {
         ControlState {
             instance,
@@ -205,13 +206,14 @@ impl ControlState {
         }
     }
 
-    /// Sets the daemon's process ID, which tools use to tell its open files from those of other processes.
+    /// Sets the daemon's process ID. Tools use it to distinguish files that the daemon has open from files that other processes have
+    /// open.
     pub fn set_daemon_pid(&mut self, pid: u32) {
         self.pid = pid;
     }
 
-    /// Sets whether a [`PersistFn`] persists every change, and the starting revision. Revisions of an earlier daemon must not be
-    /// reused.
+    /// Sets whether a [`PersistFn`] persists every change, and sets the starting revision. The caller must not reuse the revisions of
+    /// an earlier daemon.
     pub fn persists(&mut self, persistent: bool, revision: u64) {
         self.persistent = persistent;
         self.revision = revision;
@@ -279,8 +281,8 @@ impl ControlState {
         }
     }
 
-    /// Checks the request's driver. Only `iscsi` exists, and a stopped driver accepts only a start. As in tgt, a request that
-    /// names no driver goes to the first one, whatever its state.
+    /// Checks the request's driver. Only `iscsi` exists, and while it is stopped, it accepts only `Mode::Lld` requests, such as a
+    /// start. As in tgt, a request that names no driver goes to the first driver, even if that driver is stopped.
     fn check_driver(&self, request: &MgmtRequest, mode: Option<Mode>) -> Result<(), MgmtError> {
         let named = !request.lld.is_empty();
         if named && request.lld != DRIVER {

@@ -220,7 +220,7 @@ parameters! {
     ProductRev(String) "product_rev" ParameterKind::Text(4), product_rev, Tgt(None);
     /// Descriptor format sense data.
     SenseFormat(bool) "sense_format" ParameterKind::Flag, sense_format, Tgt(None);
-    /// Logical blocks per physical block, exponent.
+    /// The number of logical blocks per physical block, as an exponent of 2.
     Lbppbe(u8) "lbppbe" ParameterKind::Number(15), lbppbe, Tgt(None);
     /// Lowest aligned logical block address.
     LaLba(u16) "la_lba" ParameterKind::Number(0x3fff), la_lba, Tgt(None);

@@ -48,7 +48,7 @@ impl ModePage {
         (self.page, self.subpage)
     }
 
-    /// The caching page from `given`, or the default one, with the write cache set according to `on`.
+    /// Returns the caching page from `given`, or the default caching page, with its write cache bit set from the boolean text `on`.
     pub(super) fn write_cache(on: &str, given: &[ModePage]) -> Result<ModePage, MgmtError> {
         let on = base::parse_bool(on).ok_or_else(|| MgmtError::invalid("write-cache must be on or off"))?;
         let mut page =
@@ -64,7 +64,8 @@ impl ModePage {
         ModePage { page: CACHING_PAGE, subpage: 0, data: CACHING.to_vec() }
     }
 
-    /// The page that undoes this one, if the pages were `given` before. `None` if only recreating the LUN can undo it.
+    /// Returns the page that undoes setting this page. `given` holds the pages that were set before. `None` if the change can only be
+    /// undone by recreating the LUN.
     pub fn before(&self, given: &[ModePage]) -> Option<ModePage> {
         let old = given.iter().find(|p| p.code() == self.code()).cloned();
         old.or_else(|| Some(Self::caching()).filter(|page| page.code() == self.code()))

@@ -11,7 +11,7 @@ const PORTALS_MAX: usize = 256;
 
 /// The default portal group tag.
 const TAG_DEFAULT: u16 = 1;
-/// The highest portal group tag. The bits above it in a SCSI target port number identify the cluster node.
+/// The highest portal group tag. In a SCSI target port number, the bits above the tag identify the cluster node.
 pub(super) const TAG_MAX: u16 = 4095;
 
 /// One item of `portal=host:port[,tag],nop_interval=5,...`.

@@ -14,7 +14,7 @@ use super::{
     AccountBindings, ControlConfig, ControlState, Lun, SystemParams, Target, Tid, identity, luns, targets,
 };
 
-/// The format version that [`SavedState::to_json`] writes, because the tools of the first release know no other.
+/// The format version that [`SavedState::to_json`] writes, because the tools of the first release can read only this version.
 const FIRST_VERSION: u32 = 1;
 
 /// The whole configuration, including secrets.
@@ -92,7 +92,7 @@ pub struct SavedTarget {
     pub params: BTreeMap<String, String>,
     /// Seconds between NOP-Ins.
     pub nop_interval: i32,
-    /// Unanswered NOP-Ins that end a connection.
+    /// The number of unanswered NOP-Ins after which a connection is dropped.
     pub nop_count: i32,
     /// Accounts.
     pub bindings: SavedBindings,
@@ -124,8 +124,8 @@ pub enum RestoreError {
     },
 }
 
-/// Version 1 is from the first release. Version 2 adds who created each target, and which targets require authentication although
-/// no account is left.
+/// Version 1 is from the first release. Version 2 also records whether each target came from targets.conf, and whether it requires
+/// authentication although no account is left.
 impl Stored for SavedState {
     const VERSION: u32 = 2;
 

@@ -15,7 +15,7 @@ use super::error::{MgmtError, TgtError};
 use super::target_params::TargetParams;
 use super::{ControlState, Lun, Target, identity, initiator_access, luns, targets};
 
-/// The first automatically assigned ID. tgt-admin counts from 1, and does not see these targets.
+/// The first automatically assigned target ID. It is high because tgt-admin assigns IDs from 1 and does not see these targets.
 const FIRST_TID: Tid = 100_001;
 
 /// A cluster service's target, without its LUNs.

@@ -305,7 +305,7 @@ impl<'a> AclRules<'a> {
 
     /// Refuses a rule that no initiator can match. Stored rules are not checked, so that they can be loaded and unbound.
     fn check_can_match(&self) -> Result<(), MgmtError> {
-        // tgtadm prints the reason only with this code.
+        // tgtadm prints the reason only for `TgtError::Unknown`.
         let refuse = |reason: String| Err(MgmtError::new(TgtError::Unknown, reason));
         match (self.address, self.name) {
             (Some(rule), _) if !is_address_rule(rule) => refuse(format!(

@@ -34,14 +34,14 @@ enum WriteStatus {
 struct ConflictOutcome {
     /// The write must be retried.
     needs_retry: bool,
-    /// The sequence number of the conflict reply. The peer's conflicting write has a lower one.
+    /// The sequence number of the conflict reply. The peer's conflicting write has a lower sequence number.
     seq: Seq,
 }
 
 /// A write, or a part of one.
 #[derive(Debug)]
 pub(super) struct ApplicationWrite {
-    /// `None` while the request is at the disk.
+    /// `None` while the request is in flight on the local disk.
     request: Option<Request>,
     op: Op,
     sectors: Range<u64>,
@@ -52,8 +52,8 @@ pub(super) struct ApplicationWrite {
     peer: WriteStatus,
     epoch: Option<WriteEpoch>,
     conflict: Option<ConflictOutcome>,
-    /// Set if the peer was lost and its applications may have written newer data since. The value is whether the peer had
-    /// acknowledged the write.
+    /// Set if the peer was lost and the peer's applications may have overwritten these blocks since. The value says whether the peer
+    /// had acknowledged this write.
     acked_before_peer_loss: Option<bool>,
     in_log: bool,
 }
@@ -72,7 +72,7 @@ impl ApplicationWrite {
         self.peer == WriteStatus::InFlight
     }
 
-    /// Whether the write is at the local disk and has not completed.
+    /// Whether the write is in flight on the local disk.
     pub(super) fn is_at_disk(&self) -> bool {
         self.disk == WriteStatus::InFlight
     }
@@ -92,8 +92,8 @@ impl ApplicationWrite {
         self.peer == WriteStatus::PeerLost
     }
 
-    /// Records the loss of the peer. If the write was sent to it, returns the blocks that it may lack. `peer_was_primary` means
-    /// that the peer's applications may have seen the write already.
+    /// Records the loss of the peer. If the write was sent to the peer, returns the blocks that the peer may lack. `peer_was_primary`
+    /// means that the peer's applications may have seen the write already.
     pub(super) fn record_peer_loss(&mut self, peer_was_primary: bool) -> Option<Range<u64>> {
         if self.peer == WriteStatus::Unused {
             return None;
@@ -171,7 +171,7 @@ impl ReplicatedVolume {
         }
     }
 
-    /// Detaches all writes from the activity log, which is gone with its disk. The next log does not know them.
+    /// Detaches all writes from the activity log, which was removed with its disk. The next disk's log has no record of these writes.
     pub(super) fn detach_writes_from_log(&mut self) {
         for (_, operation) in &mut self.operations {
             if let VolumeOperation::Write(write) = operation {
@@ -207,13 +207,13 @@ impl ReplicatedVolume {
         made_progress
     }
 
-    /// Resumes the writes that were waiting for the activity log of a failed disk, without a log.
+    /// Resumes the writes that were waiting for the activity log of a failed disk. They continue without a log.
     pub(super) fn resume_writes_without_log(&mut self, env: &mut VolumeContext<'_, '_>) {
         self.unflushed.discard();
         while self.resume_granted_writes(env) {}
     }
 
-    /// Submits a write that holds its range to the local disk and the peer.
+    /// Submits a write to the local disk and to the peer. The write must hold its range lock.
     pub(super) fn send_write(&mut self, env: &mut VolumeContext<'_, '_>, key: usize) {
         let (frozen, waits) = (self.is_frozen(), self.must_delay_write(env) && !self.replicates_to_peer());
         let Some(VolumeOperation::Write(write)) = self.operations.get_mut(key) else { return };
@@ -252,7 +252,7 @@ impl ReplicatedVolume {
         let replicates_to_peer = self.replicates_to_peer() && env.link.is_some();
         let is_peer_up_to_date = replicates_to_peer && self.state.peer_disk == DiskState::UpToDate;
         if self.state.disk != DiskState::UpToDate && !is_peer_up_to_date {
-            // A disk that is still waiting for its resync would lose this write again.
+            // The local disk is still waiting for its resync, which would overwrite this write.
             if let Some(VolumeOperation::Write(write)) = self.operations.get_mut(key) {
                 (write.request, write.disk) = (Some(request), WriteStatus::Failed);
             }
@@ -406,7 +406,7 @@ impl ReplicatedVolume {
         self.try_finish(env, key);
     }
 
-    /// Handles the reply that the peer preferred its own write to the same blocks.
+    /// Handles a conflict reply: the peer gave precedence to its own write to the same blocks.
     pub fn handle_write_superseded(
         &mut self,
         env: &mut VolumeContext<'_, '_>,
@@ -427,14 +427,14 @@ impl ReplicatedVolume {
         self.try_finish(env, key);
     }
 
-    /// Rechecks the writes that have yielded.
+    /// Rechecks the writes that lost a conflict and are waiting for the peer's write to complete.
     pub(super) fn recheck_yielded_writes(&mut self, env: &mut VolumeContext<'_, '_>) {
         for key in self.waiters.take(WaitReason::PeerWrite) {
             self.try_finish(env, key);
         }
     }
 
-    /// Whether the peer write to which this one yielded has completed locally.
+    /// Whether the peer's write that won the conflict with `write` has completed locally.
     fn is_superseding_write_done(&self, write: &ApplicationWrite, conflict: ConflictOutcome) -> bool {
         let overlaps = |operation: &VolumeOperation| matches!(operation, VolumeOperation::PeerWrite(peer_write) if peer_write.overlaps(&write.sectors));
         self.peer_sequences.has_all_before(conflict.seq)
@@ -446,12 +446,13 @@ impl ReplicatedVolume {
         if write.disk == WriteStatus::InFlight || write.peer == WriteStatus::InFlight {
             return;
         }
-        // If the peer has lost its disk, only the order on this disk matters.
+        // If the peer has lost its disk, only the order of writes on the local disk matters.
         let peer_has_disk = self.state.peer_disk >= DiskState::Inconsistent;
         if let Some(conflict) = write.conflict.filter(|_| peer_has_disk) {
             let start = write.sectors.start;
             if !self.is_superseding_write_done(write, conflict) {
-                // Yield only now, because this write could have overwritten the peer's while it was at the disk.
+                // Yield the range lock only now: while this write was in flight on the disk, it could have overwritten the peer's
+                // write.
                 self.ranges.change(RangeLockToken(key as u64), start, RangeLockKind::Yielding);
                 return self.waiters.push(WaitReason::PeerWrite, key);
             }
@@ -465,8 +466,8 @@ impl ReplicatedVolume {
                 return self.waiters.push(WaitReason::Resume, key);
             }
             if self.state.disk != DiskState::UpToDate || write.disk == WriteStatus::Unused {
-                // The next resync would undo the write on this disk, or this disk was absent. Send it to the node that has the
-                // data, or fail it.
+                // Either the next resync would undo the write on the local disk, or there was no local disk. Send the write to the
+                // node that has up-to-date data, or fail it.
                 return match write.acked_before_peer_loss {
                     None => self.send_write(env, key),
                     Some(was_acked) => self.finish_without_resend(env, key, was_acked),
@@ -479,7 +480,8 @@ impl ReplicatedVolume {
         self.finish_write(env, key);
     }
 
-    /// Finishes a write that must not be resent, because it could overwrite what the peer's applications wrote after reading it.
+    /// Finishes a write that must not be resent. The peer's applications may have read its data and written newer data, which a resend
+    /// would overwrite.
     fn finish_without_resend(&mut self, env: &mut VolumeContext<'_, '_>, key: usize, was_acked: bool) {
         let is_crashed_primary =
             self.handshake.peer_uuids().is_none_or(|uuids| uuids.flags.has(UuidFlags::CRASHED_PRIMARY));
@@ -495,13 +497,13 @@ impl ReplicatedVolume {
         let Some(VolumeOperation::Write(write)) = self.operations.try_remove(key) else { return };
         self.release_range(key, &write.sectors);
         self.displaced.remove(key);
-        // The only up-to-date disk stays attached despite errors and serves later reads, so a write that only the peer has counts
-        // as failed.
+        // If the local disk is the only up-to-date one, it stays attached despite errors and serves later reads. A write that reached
+        // only the peer then counts as failed.
         let failed_disk_stays_attached = write.disk == WriteStatus::Failed && self.has_data();
         if failed_disk_stays_attached && let Some(disk) = &mut self.disk {
             // Cannot fail: the page is in memory, because the activity log has the extent.
             let _ = disk.metadata.set(blocks(&write.sectors));
-            // Otherwise, the target would finish its resync with data that this disk does not have.
+            // Notify the sync target, which would otherwise finish its resync with data that the local disk does not have.
             if matches!(self.state.connection, Conn::SyncSource | Conn::PausedSyncS)
                 && env.link.as_ref().is_some_and(|link| link.parameters.dialect.has_out_of_sync())
                 && let Some(extent) = extent(&write.sectors)
@@ -509,7 +511,7 @@ impl ReplicatedVolume {
                 self.send(env, DataPacket::OutOfSync(extent));
             }
         }
-        // A write that only this disk has also counts as failed if the disk is going to receive the peer's data.
+        // A write that reached only the local disk also counts as failed if a resync from the peer is going to overwrite it.
         let will_be_overwritten = write.peer == WriteStatus::Failed && self.state.disk != DiskState::UpToDate;
         let ok = write.disk == WriteStatus::Done && !will_be_overwritten
             || write.peer == WriteStatus::Done && !failed_disk_stays_attached;

@@ -1,8 +1,9 @@
 //! A seeded simulation of two nodes with one replicated device. It has users on both nodes, slow and failing disks, links that
 //! lag and break, power failures, concurrent administrator actions, and a hostile peer.
 //!
-//! The table lists the invariants and what checks them. A capitalized name is an [`invariants::Invariant`] of this simulation. Each
-//! check except `ValidPackets` and `Bounds` has a mutation in [`mutation`], and a test confirms that the check detects it.
+//! The table lists the invariants and what checks them. A capitalized name is an [`invariants::Invariant`] of this simulation. For
+//! each check except `ValidPackets` and `Bounds`, [`mutation`] has an injected bug, and a test confirms that the check detects that
+//! bug.
 //!
 //! | | invariant | checked by |
 //! |---|---|---|
@@ -47,7 +48,7 @@ use ::world::{each_seed, each_seed_and};
 
 use simulation::{SimPlan, run, run_split_brain, skip_initial_sync_on_connect};
 
-/// The number of seeds tried for each mutation. At least one must detect it.
+/// The number of seeds tried for each mutation. At least one seed must detect the mutation.
 const SEEDS: u64 = 25;
 
 /// Runs one simulation per seed, configured by `plan`.

@@ -23,7 +23,7 @@ const CODE_ROWS: [CodeRow; 10] = rows([
     (0xff, 8, 56),
 ]);
 
-/// Each row starts where the previous one ends, and the first at 1.
+/// Builds the code table. The first row starts at run length 1, and each later row starts where the previous one ends.
 const fn rows(code: [(u64, u32, u32); 10]) -> [CodeRow; 10] {
     let mut rows = [const { CodeRow { prefix: 0, prefix_bits: 0, data_bits: 0, from: 1 } }; 10];
     let (mut i, mut from) = (0, 1);

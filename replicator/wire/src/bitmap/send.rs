@@ -39,7 +39,7 @@ impl BitmapEncoder {
         })
     }
 
-    /// Runs that end at or before this bit will not be requested again.
+    /// The encoder's progress, as a bit number. The encoder will not query runs that end at or before this bit again.
     pub const fn done(&self) -> u64 {
         self.at / 64 * 64
     }

@@ -18,7 +18,7 @@ pub struct DataHead {
     pub flags: DpFlags,
 }
 
-/// A discard, a zeroing or a WRITE SAME: a write whose length is not that of its payload.
+/// A discard, a write-zeroes request or a WRITE SAME: a write whose range length differs from its payload length.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RangeWrite {
     /// The affected range.
@@ -62,8 +62,8 @@ pub struct OvResult {
     pub seq: Seq,
 }
 
-/// The ID of a barrier, which ends an epoch. Writes before it complete before writes after it. The acknowledgement returns the ID
-/// unchanged.
+/// The ID of a barrier, which ends an epoch. Writes before the barrier complete before writes after it. The acknowledgement returns
+/// the ID unchanged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct BarrierId(pub [u8; 4]);
 
@@ -76,7 +76,7 @@ pub struct BarrierAck {
     pub writes: u32,
 }
 
-/// A latency probe. One on each socket measures how long data waits in buffers.
+/// A latency probe. Sending one probe on each socket measures how long data waits in buffers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DelayProbe {
     /// The probe's number, which is the same on both sockets.

@@ -27,7 +27,7 @@ pub enum DataPacket {
     Bitmap(u32),
     /// This many bytes of run-length encoded bitmap.
     CompressedBitmap(u32),
-    /// No more requests follow soon, so start the queued ones.
+    /// No more requests will follow soon, so the receiver should start its queued requests.
     UnplugRemote,
     /// A read by a diskless node.
     DataRequest(BlockRequest),

@@ -29,7 +29,7 @@ pub enum MetaPacket {
     NegDreply(BlockAck),
     /// The read for a resync failed.
     NegRsDreply(BlockAck),
-    /// The block is already in sync. The ID is not that of the request.
+    /// The block is already in sync. Unlike in other acknowledgements, the ID is not the request's ID.
     RsIsInSync(BlockAck),
     /// The source has cancelled the resync request for now.
     RsCancel(BlockAck),

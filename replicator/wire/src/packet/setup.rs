@@ -15,8 +15,8 @@ flags! {
         DISCARD_MY_DATA = 1;
         /// Both nodes only report what they would do.
         DRY_RUN = 2;
-        /// Two primaries are allowed only for a migration. The sender revokes this if its peer does not allow two primaries. DRBD
-        /// ignores this flag.
+        /// The sender allows two primaries only for a migration, and revokes that allowance if its peer does not allow two primaries.
+        /// DRBD ignores this flag.
         LENT = 0x4000_0000;
     }
 }
@@ -36,7 +36,7 @@ pub struct ProtocolSettings {
     pub flags: ConnectFlags,
     /// allow-two-primaries.
     pub two_primaries: bool,
-    /// data-integrity-alg, which the sender uses for the digests before its data.
+    /// data-integrity-alg: the algorithm of the digest that precedes each data payload from the sender.
     pub integrity: AlgorithmName,
 }
 

@@ -50,7 +50,7 @@ codes! {
         StandAlone = 0, "StandAlone";
         /// In transition to StandAlone.
         Disconnecting = 1, "Disconnecting";
-        /// In transition to the next attempt.
+        /// Between two connection attempts.
         Unconnected = 2, "Unconnected";
         /// The connection was lost because the peer did not reply.
         Timeout = 3, "Timeout";

@@ -53,7 +53,7 @@ reply_codes! {
     NOT_SUPPORTED = -17;
     /// Another change is in progress. Retry afterwards.
     IN_TRANSIENT_STATE = -18;
-    /// Both nodes sent a request simultaneously. The node that does not resolve conflicts retries.
+    /// Both nodes sent a request simultaneously. One node is the conflict resolver, and the other node retries.
     CONCURRENT_CHANGE = -19;
     /// The peer is primary on another volume, and two primaries are not allowed.
     OTHER_VOLUME_PEER_PRIMARY = -20;

@@ -1,4 +1,4 @@
-//! Fences nodes of another cluster at whichever member serves the LUN, while members crash and the LUN moves.
+//! Fences nodes of another cluster through the target of whichever member serves the LUN. Meanwhile, members crash and the LUN moves.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};

@@ -276,7 +276,7 @@ pub fn run(seed: u64, mutation: Option<Mutation>) -> InitiatorModel {
             model.check_observations(&mut world);
         }
     }
-    // With all nodes back, each must be able to serve the LUN, with every change that was ever acknowledged.
+    // Once all nodes are back, each node must be able to serve the LUN, and its state must include every acknowledged change.
     for node in 0..nodes {
         world.fence(node);
         world.start(node);

@@ -12,8 +12,7 @@
 //! - A backslash at the end of a line continues the line.
 //! - `include` takes a file, a directory or a pattern.
 //!
-//! tgt-admin ignores what it does not know. Here that is an error, and every error names the file and line and says what was
-//! expected.
+//! tgt-admin ignores unknown options, but this parser rejects them. Every error names the file and line, and says what was expected.
 
 mod encoding;
 mod glob;

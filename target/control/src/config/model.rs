@@ -1,4 +1,4 @@
-//! Builds targets from options and blocks, and validates each value so that errors name its location.
+//! Builds targets from options and blocks. Each value is validated here, so that an error can name the value's location.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -47,7 +47,7 @@ pub struct TargetsConf {
     pub outgoing_discovery: Option<AccountConf>,
     /// `portal` (a Plinth extension), in the syntax of `--params portal=`.
     pub portals: Vec<LocatedValue>,
-    /// `account` (a Plinth extension): accounts that need not be bound.
+    /// `account` (a Plinth extension): accounts that are created even if nothing binds them.
     pub accounts: Vec<AccountConf>,
     /// The targets, sorted by name, which is the order in which tgt-admin creates them.
     pub targets: BTreeMap<String, TargetConf>,
@@ -203,8 +203,8 @@ pub(super) fn build(entries: &[ConfigEntry]) -> Result<(TargetsConf, Vec<String>
     Ok((conf, warnings))
 }
 
-/// Whether a target or LUN option is ignored outside a target, as in tgt-admin. Options that restrict access are not ignored,
-/// because the administrator would believe that an open target is protected.
+/// Whether `name` is a target or LUN option that is ignored outside a target, as in tgt-admin. Options that restrict access are errors
+/// there instead, because ignoring them would leave a target open that the administrator believes is protected.
 fn has_no_effect(name: &str) -> bool {
     let is_known = target_parameters().any(|n| n == name)
         || LUN_OPTIONS.contains(&name)
@@ -525,7 +525,8 @@ impl LunOptionSet {
         Ok(true)
     }
 
-    /// Merges in the target-wide options. The LUN's own options take precedence.
+    /// Merges in the target-wide options. For single-valued options, the LUN's own value takes precedence. The target's `mode_page`
+    /// and `params` entries are appended after the LUN's.
     fn with_target_defaults(mut self, shared: &LunOptionSet) -> Self {
         for (name, value) in &shared.single {
             self.single.entry(name).or_insert_with(|| value.clone());
@@ -679,7 +680,7 @@ impl StoreConf {
         !self.path.is_empty() && is_file(&self.path, self.bs_type.as_ref())
     }
 
-    /// The backing store options. Adds `allow-in-use` if the configuration or `forced` allows it.
+    /// The backing store options. Adds `allow-in-use` if it is configured or `forced` is true.
     pub fn backing_options(&self, forced: bool) -> Option<String> {
         let configured = self.bsopts.as_ref().map(|v| v.text.clone());
         match (configured, self.allow_in_use || forced) {

@@ -1,4 +1,4 @@
-//! Normalizes the values that people write into the one form that the daemon accepts.
+//! Normalizes option values, which can be written in several ways, into the one form that the daemon accepts.
 
 use std::net::IpAddr;
 

@@ -107,7 +107,7 @@ impl PairSimulation {
         }
         let fencing = self.nodes[node].resource.state(0).is_some_and(|s| s.suspended_fencing);
         if fencing && action == AdminAction::SuspendIo(false) {
-            // Resuming now would assert that the peer is fenced, which may not be true yet.
+            // Resuming I/O now would declare the peer fenced, which may not be true yet.
             self.time.after(us(5000), SimEvent::Resume(node, action));
         } else {
             self.run_admin_action(node, action);

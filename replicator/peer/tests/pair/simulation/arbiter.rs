@@ -1,8 +1,9 @@
 //! Decides which node continues when the nodes lose contact. It models either a cluster, or a fence handler that powers off the
 //! peer.
 //!
-//! If nodes can demote themselves, all nodes see the same messages in the same order. The first node to report its peer as lost
-//! gets the claim. The peer demotes itself and confirms that, and only then does the first node continue.
+//! If nodes can demote themselves, all nodes see the same messages in the same order. The first node to report its peer as lost gets
+//! the claim, which is the right to continue alone. That node continues only after its peer has demoted itself and confirmed the
+//! demotion.
 
 use plinth_replicator_peer::ReplicatedResource;
 use replicator_wire::ConnectionState as Conn;

@@ -35,8 +35,8 @@ impl PairSimulation {
         self.pending_requests.retain(|_, (owner, _)| *owner != node);
         // A crashed node loses its claim to continue alone.
         self.claim.take_if(|claim| *claim == node);
-        // A crashed primary's last writes reach its disk in any order, and a resync copies that state to the peer. Check the order
-        // only if neither can have happened.
+        // A crashed primary's last writes reach its disk in any order, and a resync copies that state to the peer. Check the write
+        // order only if this disk cannot have such a state, either from its own crash or from a resync.
         let is_ordered = self.plan.primaries == 1 && self.plan.blackouts == 0;
         if is_ordered && (state.role, state.disk) == (Role::Secondary, DiskState::UpToDate) {
             self.check_order(node);

@@ -19,7 +19,7 @@ impl PairSimulation {
             self.time.after(us(1000), SimEvent::DiskError);
             return;
         }
-        // Never fail both disks, because data that is durable on neither would be lost with the second one.
+        // Never fail both disks, because data that is not yet durable on either disk would be lost when the second disk fails.
         let any = self.random.below(2) as usize;
         let node = *self.failing_disk_node.get_or_insert(any);
         let scope =
@@ -49,7 +49,7 @@ impl PairSimulation {
         self.time.after(after, SimEvent::Attach(node, self.incarnations[node]));
     }
 
-    /// Detaches a node's disk so that it can grow. The other node's disk follows.
+    /// Detaches a node's disk so that it can grow. Once node 0's disk has grown, schedules the same for node 1.
     pub(super) fn grow(&mut self, node: usize) {
         let now = self.time.now();
         if self.nodes[node].disk_bytes() > EXTENTS * EXTENT + METADATA_BYTES {

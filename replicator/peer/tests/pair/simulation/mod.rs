@@ -47,7 +47,7 @@ pub struct SimPlan {
     pub link_failures: u32,
     /// The number of consecutive connections that break after a random number of packets.
     pub flaps: u32,
-    /// How often one direction becomes slow, on both connections or on only one.
+    /// How often one direction of the link becomes slow, on both sockets or on only one.
     pub lags: u32,
     /// How often a ping times out although the link is healthy.
     pub timeouts: u32,
@@ -131,7 +131,7 @@ pub enum SimEvent {
     EndLag,
     /// A node's ping times out.
     Timeout,
-    /// A node reaches the end of a connection that its peer has closed.
+    /// A node reads end-of-file on a connection that its peer has closed.
     PeerClosed(usize, u32),
     Crash,
     Blackout,
@@ -186,7 +186,7 @@ pub struct PairSimulation {
     /// The nodes that should be primary.
     is_primary: [bool; 2],
     pending_fences: u32,
-    /// The node that has claimed the right to continue alone, until its peer has demoted itself.
+    /// The node that has claimed the right to continue alone. Cleared once its peer has demoted itself.
     claim: Option<usize>,
     /// The connection is lost, although the nodes may not have noticed yet.
     is_connection_lost: bool,

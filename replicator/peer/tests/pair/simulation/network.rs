@@ -156,7 +156,7 @@ impl PairSimulation {
         self.time.after(after, SimEvent::LinkUp);
     }
 
-    /// Slows down one direction, on both connections or on only one.
+    /// Slows down one direction of the link, on both sockets or on only one.
     pub(super) fn lag(&mut self) {
         let (to, socket) = (self.random.below(2) as usize, self.random.below(3) as usize);
         let delay = self.random.time(us(1000), us(20_000));

@@ -155,8 +155,8 @@ impl PairSimulation {
             if self.plan.splits {
                 return;
             }
-            // A suspended peer completes nothing, and neither does a peer that gets its data from this node. A peer that still
-            // counts as a resync target, and has not noticed the disconnect, serves nothing from its disk.
+            // A suspended peer completes no writes, and neither does a peer that gets its data from this node. If the peer is still
+            // recorded as a resync target and has not noticed the disconnect, it serves nothing from its own disk.
             let is_target = local.peer_disk == DiskState::Inconsistent && other.connection >= Conn::Connected;
             let peer_can_write = !self.is_powered_off[1 - node]
                 && !is_target
