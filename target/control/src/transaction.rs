@@ -322,7 +322,8 @@ impl ControlState {
         self.transaction.deferred.push(Some(DeferredStep::TearDownTarget(target.tid, units)));
     }
 
-    /// Performs the deferred steps that can be undone now instead of at commit. Returns false if there were none.
+    /// Closes the LUNs and portals that this change removes, without waiting for the commit. A rollback can reopen them. Returns false
+    /// if there were none.
     fn release_deferred_early(&mut self, backend: &mut dyn Backend) -> bool {
         let before = self.transaction.undo_log.len();
         for slot in &mut self.transaction.deferred {

@@ -87,7 +87,7 @@ pub(crate) enum LunOperation {
     DropSessions,
 }
 
-/// A guard that reports an operation as finished when its last holder drops it.
+/// A guard that reports an operation as finished when the last reference to the guard is dropped.
 pub(crate) struct CompletionGuard(Sender<DriverInput>, Mutex<Option<LedgerEvent>>);
 
 impl Drop for CompletionGuard {
@@ -243,7 +243,8 @@ impl LedgerStore {
         result_rx.recv_timeout(CLUSTER_REPLY_TIMEOUT).ok()
     }
 
-    /// Makes the cluster use the latest state file among the present nodes, and waits until that takes effect.
+    /// Makes the cluster use the most recent of the state files on the nodes that are present, and waits until that state takes
+    /// effect.
     pub fn accept(&self) -> Result<(), LedgerStoreError> {
         let report = || self.report().ok_or(LedgerStoreError::NoCluster);
         let first = report()?;
@@ -276,7 +277,8 @@ impl LedgerStore {
         }
     }
 
-    /// Sends a request and waits for its result, or returns `None` if there is none yet. Does not wait without quorum.
+    /// Sends a request and waits for its result. Returns `None` if the result has not arrived in time. If the node has no quorum, the
+    /// call does not wait.
     fn request_and_wait(
         &self,
         input: impl FnOnce(ResultCallback) -> DriverInput,
@@ -433,7 +435,7 @@ impl LedgerDriver {
             }
         };
         let inbox = ledger.inbox.clone();
-        // Without its fences, this node's ledger must not count as the latest.
+        // If the fence table cannot be read, treat this node's ledger as corrupt too, so that it does not count as the latest.
         let (file, fences) =
             ledger.fences.read().map_or((LedgerFile::Corrupt, FenceStore::empty()), |table| (file, table));
         let machine = LedgerMachine::new(

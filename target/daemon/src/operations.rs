@@ -11,7 +11,7 @@ pub const UNIT: FailureKind = FailureKind::new("unit");
 control::operations! {
     /// Reports this node's view of the cluster's LUNs.
     ListUnits = "unit.list": () => LedgerReport;
-    /// Continues with the latest state among the present nodes.
+    /// Continues with the most recent state that any present node has.
     AcceptUnitState = "unit.accept": () => Done;
     /// Deletes the state of the named LUN.
     ForgetUnit = "unit.forget": String => Done;

@@ -173,7 +173,7 @@ impl TargetDaemon {
         &self.socket_path
     }
 
-    /// A handle to the control plane, for callers that can afford to wait for a configuration change.
+    /// A handle to the control plane. Its calls block while a configuration change is in progress.
     pub fn handle(&self) -> TargetHandle {
         TargetHandle {
             plane: Arc::downgrade(&self.plane),
@@ -233,7 +233,8 @@ pub struct TargetHandle {
 }
 
 impl TargetHandle {
-    /// Applies a tgtadm request. A request to stop the daemon takes effect only on the management socket.
+    /// Applies a tgtadm request. A request to stop the daemon takes effect only if it arrives on the management socket, not through
+    /// this method.
     pub fn apply(&self, request: &MgmtRequest) -> MgmtResponse {
         let plane = self
             .plane
@@ -329,7 +330,7 @@ impl TargetHandle {
         ControlFlow::Continue(())
     }
 
-    /// Updates the LUNs on the device called `name` after a change in how other nodes use it.
+    /// Updates the LUNs on the device called `name`, after other nodes have changed how they use the device.
     pub fn sync_with_device(&self, name: &str) {
         self.plane.upgrade().iter().for_each(|plane| lock(plane).backend.sync_with_device(name));
     }

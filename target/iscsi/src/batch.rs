@@ -9,7 +9,7 @@ use crate::pdu::{Bhs, padding};
 pub trait PutPdu {
     /// Appends a header, and its digest if enabled.
     fn put_header(&mut self, bhs: &Bhs, digest: bool);
-    /// Copies a whole data segment in among the headers, with padding and digest. Does nothing if it is empty.
+    /// Appends a copy of a whole data segment, with its padding and, if enabled, its digest. Does nothing if `bytes` is empty.
     fn put_data(&mut self, bytes: &[u8], digest: bool);
     /// Ends a data segment of `len` bytes with its padding, and its digest if given.
     fn end_data(&mut self, len: usize, digest: Option<Crc32c>);

@@ -407,7 +407,8 @@ impl TargetAuth {
 
     /// Returns the secret of `user` if `response` proves that the initiator has it.
     fn verify(&self, challenge: &Challenge, user: &str, response: &[u8]) -> Result<&[u8], AuthError> {
-        // To avoid a timing leak, also check an unknown user, with a dummy secret that cannot admit it.
+        // To avoid a timing leak, check the response even if the user is unknown. The dummy secret that is used in that case can never
+        // admit the user.
         let mut secret: &[u8] = b"nobody's secret.";
         let mut known = Choice::from(0);
         for account in &self.incoming {

@@ -50,8 +50,8 @@ pub fn header(bhs: &Bhs, ahs: &[u8]) -> DigestBytes {
     crc.finish()
 }
 
-/// The data digest of an outgoing data segment made of `parts`, with zero padding. Check a *received* segment with [`Crc32c`]
-/// over the actual padding, whatever it contains.
+/// The data digest of an outgoing data segment made of `parts`, with zero padding. To check a *received* segment, use [`Crc32c`]
+/// instead and include the padding as it was received, even if it is not zero.
 pub fn data<'a>(parts: impl IntoIterator<Item = &'a [u8]>) -> DigestBytes {
     let mut crc = Crc32c::new();
     let mut len = 0u32;

@@ -99,7 +99,7 @@ struct PortGroupState {
 #[derive(Debug)]
 pub(crate) struct Alua {
     groups: BTreeMap<u16, PortGroupState>,
-    /// If several nodes serve the LUN, the ports of all of them, and whether each is usable.
+    /// If several nodes serve the LUN, the target ports of all those nodes, each with whether it is usable.
     cluster_ports: Vec<(u16, bool)>,
     implicit: bool,
     explicit: bool,
@@ -212,8 +212,8 @@ impl Alua {
 }
 
 impl LogicalUnit {
-    /// Sets the portal groups through which the LUN is reached, which are its target ports and target port groups. New groups are
-    /// active/optimized, and removed ones are forgotten.
+    /// Sets the portal groups through which the LUN is reached. Each is both a target port and a target port group. New groups start
+    /// as active/optimized, and the state of removed groups is discarded.
     pub fn set_port_groups(&self, groups: &[u16]) {
         let mut state = self.lock();
         state.reservations.lock().set_ports(groups.to_vec());

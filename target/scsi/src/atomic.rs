@@ -1,5 +1,5 @@
-//! Commands that are atomic with respect to all others (SBC-3 5.2 COMPARE AND WRITE, 5.10 ORWRITE; SBC-4 5.48 WRITE ATOMIC). They
-//! lock their range exclusively, and a concurrent read detects them and is repeated (see [`crate::read_write`]).
+//! Commands that are atomic with respect to all other commands (SBC-3 5.2 COMPARE AND WRITE, 5.10 ORWRITE; SBC-4 5.48 WRITE ATOMIC).
+//! They lock their range exclusively. A read that detects a concurrent atomic command is repeated (see [`crate::read_write`]).
 
 use block::{Buf, Bufs, Pool};
 
@@ -64,7 +64,8 @@ fn compare_and_write(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, Co
     span.check(call.unit())?;
     let range = span.bytes(call.unit());
     let len = range.end - range.start;
-    // There is more data than the count allows, so the count is wrong (for example 256 blocks, which the field cannot express).
+    // The initiator sent more data than the CDB's block count allows, so the count is wrong. For example, the one-byte field cannot
+    // express 256 blocks.
     if total(&call.command.data_out) > 2 * len {
         call.transfer_len = Some(2 * len);
         return Err(Sense::field(13).into());

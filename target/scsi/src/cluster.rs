@@ -35,7 +35,7 @@ pub(crate) const CLUSTER_POLL_INTERVAL: Duration = Duration::from_millis(5);
 pub trait LunCluster: Send + Sync + std::fmt::Debug {
     /// Whether this node has the LUN's state and currently holds a valid lease.
     fn serves(&self) -> bool;
-    /// The current time. Unlike [`StepContext::now`], it includes any time for which the calling thread has just been paused.
+    /// Reads the clock. Unlike [`StepContext::now`], the result is current even if the calling thread has just been paused.
     fn now(&self) -> Mono;
     /// Submits a request. Its [`VerdictCallback`] is called once.
     fn submit(&self, request: ClusterRequest);
@@ -159,7 +159,8 @@ pub(crate) enum ClusterWait {
 }
 
 impl ClusterWait {
-    /// Returns the input to step the task with, or the step to take instead.
+    /// Runs before each step of a task. Returns `Ok` with the input to pass to the task, or `Err` with the step that the engine must
+    /// take instead of stepping the task.
     pub(crate) fn before(
         wait: &mut Option<Box<ClusterWait>>,
         link: &ClusterLink,
@@ -187,8 +188,8 @@ impl ClusterWait {
         }
         match &input {
             TaskInput::Io { result: Ok(()), .. } => link.set_usable(true),
-            // If another path exists, report the error. Otherwise the LUN is about to fail over, and an error would make the
-            // initiator stop using it.
+            // If the LUN is shared, another path exists, so report the error. Otherwise, the LUN is about to fail over, and an error
+            // would make the initiator stop using it.
             TaskInput::Io { result: Err(e), .. } if e.kind == IoErrorKind::Fenced => {
                 if !link.is_shared {
                     link.cluster.submit(ClusterRequest::DropSessions);
@@ -323,8 +324,8 @@ impl LogicalUnit {
         }
     }
 
-    /// Adopts the state that another node left, before the first command. `node_index` is this node's index, which distinguishes its
-    /// ports from those of other nodes.
+    /// Adopts the settings that another node left behind. Call this before the LUN's first command. `node_index` is this node's index,
+    /// which distinguishes its ports from those of other nodes.
     pub fn adopt(&self, settings: LunSettings, node_index: u16) {
         let mut state = self.lock();
         state.defaults.node_index = node_index;
@@ -378,9 +379,8 @@ impl LogicalUnit {
         self.lock().nexuses.contains_key(&nexus)
     }
 
-    /// Locks a byte range for an atomic write on any node. If the returned flag is false, writes are in flight in the range, and
-    /// `waker`
-    /// is called when they end.
+    /// Locks a byte range on this node, on behalf of an atomic write that may run on any node. If the returned flag is false, writes
+    /// are in flight in the range, and `waker` is called when they end.
     pub fn lock_range(
         self: &Arc<Self>,
         bytes: std::ops::Range<u64>,

@@ -70,7 +70,7 @@ impl<'a> BackingStoreChecker<'a> {
         ))
     }
 
-    /// Who uses the backing store. Plinth's own daemon is excluded, because it checks its own LUNs itself.
+    /// Describes who else uses the backing store. Plinth's daemon is excluded, because it checks for conflicts between its own LUNs.
     fn external_user(&mut self, path: &str) -> Option<String> {
         let daemon_checks_usage = self.current.apply_mode == ApplyMode::Batch;
         if self.released_paths.contains(path) {

@@ -27,8 +27,8 @@ impl KnownAccounts {
         self.existing.contains(user)
     }
 
-    /// The step that creates the account, unless it exists. It is repeated even if an earlier step creates it, because that step
-    /// may fail.
+    /// The step that creates the account, unless the account exists. The step is returned even if an earlier step creates the same
+    /// account, because the earlier step may fail.
     pub fn create_step(&mut self, builder: &StepBuilder, login: &AccountConf) -> Option<PlanStep> {
         if self.exists(&login.user) {
             return None;

@@ -1,4 +1,4 @@
-//! Reads a daemon's current state: all of it from Plinth, and whatever its text output shows from a stock tgtd.
+//! Reads a daemon's current state. Plinth reports its complete state. For a stock tgtd, the state is parsed from its text output.
 
 use std::collections::BTreeMap;
 

@@ -75,8 +75,8 @@ fn bindings(
     }
 }
 
-/// Adds rules before removing others, so that nobody is locked out in between. Names are added first, because the first rule of a
-/// new kind narrows access.
+/// Adds the new rules before removing the old ones, so that no initiator is locked out in between. Name rules are added before address
+/// rules, because the first rule of a new kind narrows access.
 fn rules(builder: &StepBuilder, tid: i32, old: &SavedAcl, new: &SavedAcl, steps: &mut Vec<PlanStep>) {
     let kinds = [(true, &old.names, &new.names), (false, &old.addresses, &new.addresses)];
     for (by_name, old, new) in kinds {
@@ -187,8 +187,9 @@ fn changes(from: &LunSpec, to: &LunSpec) -> Option<Vec<(&'static str, String)>> 
 /// Parameters that depend on each other.
 const IDENTITY_PARAMETERS: [&str; 2] = ["scsi_id", "scsi_sn"];
 
-/// The changes that give `from` the serial number and SCSI ID of `to`. A generated value counts as equal to the same explicit
-/// value, unless a change of the serial number would regenerate the ID.
+/// The changes that give `from` the serial number and SCSI ID of `to`. `None` if the LUN must be recreated. A generated value that
+/// already equals the configured one is not set again. The exception is a generated SCSI ID when the serial number changes, because
+/// that change would regenerate the ID.
 fn identities(from: &LunSpec, to: &LunSpec) -> Option<Vec<(&'static str, String)>> {
     if (from.scsi_sn_given && !to.scsi_sn_given) || (from.scsi_id_given && !to.scsi_id_given) {
         return None;

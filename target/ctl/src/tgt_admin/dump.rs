@@ -42,7 +42,7 @@ pub fn quoted(value: &str) -> String {
 fn login(saved: &SavedState, user: &str) -> String {
     let password = saved.accounts.iter().find(|a| a.user == user).map_or("", |a| a.password.0.as_str());
     let password = if password.is_empty() { "PLEASE_CORRECT_THE_PASSWORD" } else { password };
-    // A password with whitespace appears only in the account line.
+    // If the password contains whitespace, write only the user here. The global `account` line has the password.
     if password.contains(char::is_whitespace) { quoted(user) } else { quoted(&format!("{user} {password}")) }
 }
 
@@ -61,7 +61,7 @@ fn globals(out: &mut String, saved: &SavedState) {
         let tag = if p.tag == 1 { String::new() } else { format!(",{}", p.tag) };
         let _ = writeln!(out, "portal {}{tag}", p.address);
     }
-    // List every account, to preserve their order and the unbound ones.
+    // List every account, so that the dump preserves their order and includes unbound accounts.
     for a in saved.accounts.iter().rev() {
         let _ = writeln!(out, "account {}", quoted(&format!("{} {}", a.user, a.password.0)));
     }

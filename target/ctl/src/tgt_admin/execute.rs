@@ -232,7 +232,7 @@ fn requests(groups: &[&StepGroup]) -> Vec<Vec<MgmtRequest>> {
     groups.iter().map(|g| g.steps.iter().filter_map(|s| s.request.clone()).collect()).collect()
 }
 
-/// The step that contains the group's request with this index.
+/// The step that holds the group's request at index `request`. Steps without a request are not counted.
 fn step_for_request(group: &StepGroup, request: usize) -> Option<&PlanStep> {
     group.steps.iter().filter(|s| s.request.is_some()).nth(request)
 }

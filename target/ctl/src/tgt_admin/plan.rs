@@ -23,7 +23,7 @@ pub(super) struct StepGroup {
     pub steps: Vec<PlanStep>,
 }
 
-/// The steps to run, and the problems that prevent others.
+/// The steps to run, and the problems that prevented other steps from being planned.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Plan {
     pub groups: Vec<StepGroup>,
@@ -31,7 +31,7 @@ pub(super) struct Plan {
     pub problems: Vec<String>,
     /// Targets that targets.conf names.
     pub listed: Vec<String>,
-    /// Whether to end the listed targets' sessions whose initiators may no longer log in.
+    /// Whether to end the sessions of initiators that may no longer log in to the targets in `listed`.
     pub ends_excluded_sessions: bool,
 }
 
@@ -500,7 +500,7 @@ impl TidAllocator {
         TidAllocator { reserved: taken, used, last: existing.iter().map(|t| t.tid).max().unwrap_or(0) }
     }
 
-    /// The target's configured ID or, as in tgt-admin, the one after the last.
+    /// Returns the target's configured ID. Otherwise, as in tgt-admin, returns the next unused ID after the last one assigned.
     fn next(&mut self, target: &TargetConf) -> anyhow::Result<i32> {
         if let Some(tid) = target.tid {
             self.last = tid;

@@ -162,8 +162,9 @@ impl TgtadmOptions {
                 ParsedOption::Invalid(message) => return Err(EarlyExit::misuse(message)),
                 ParsedOption::Option(c, argument) => {
                     let argument = argument.unwrap_or_default();
-                    // If an option is repeated, tgt uses the last value, which can silently drop an access rule. Allow that only
-                    // for the control port, the driver, the mode and the operation, where wrapper scripts rely on it.
+                    // If an option is repeated with a different value, tgt uses the last value, which can silently drop an access
+                    // rule. Allow such a repeat only for the control port, the driver, the mode and the operation, because wrapper
+                    // scripts rely on it.
                     let differs = *arguments.entry(c).or_insert_with(|| argument.clone()) != argument;
                     if differs && !"CLmo".contains(c) {
                         return Err(EarlyExit::misuse(format!(
@@ -214,7 +215,7 @@ impl TgtadmOptions {
         self.payload_args.iter().find(|(other, _)| *other == c).map(|(_, a)| a.as_str())
     }
 
-    /// The request's payload: tgt's order, joined by commas.
+    /// Builds the request's payload: the arguments in tgt's order, joined by commas.
     pub fn payload(&self) -> String {
         let mut parts = Vec::new();
         if let Some(name) = self.payload_arg('n') {
@@ -309,7 +310,8 @@ fn out_of_range(c: char, text: &str) -> EarlyExit {
     EarlyExit::misuse(format!("-{c} argument value '{text}' out of range"))
 }
 
-/// strtoull with base 0: a sign wraps around, and the highest number is invalid. Unlike tgt, it refuses text after the digits.
+/// Parses a number like `strtoull` with base 0: a negative number wraps around, and `u64::MAX` is invalid. Unlike tgt, this function
+/// refuses text after the digits.
 fn integer(c: char, text: &str) -> Result<u64, EarlyExit> {
     let trimmed = text.trim_start_matches([' ', '\t', '\n', '\x0b', '\x0c', '\r']);
     let (negative, digits) = match trimmed.strip_prefix('-') {

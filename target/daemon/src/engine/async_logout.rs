@@ -1,4 +1,4 @@
-//! Asks sessions that a load balancer wants to move to log out (RFC 7143 11.9.1). Their initiators then log in again.
+//! Requests a logout (RFC 7143 11.9.1) from the sessions that a load balancer wants to move. Their initiators then log in again.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;

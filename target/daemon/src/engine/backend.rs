@@ -44,7 +44,7 @@ pub struct EngineBackend {
     pub(super) listening: Vec<SocketAddr>,
     /// The addresses that the daemon listens on only for cluster services.
     pub(super) service_only_portals: Vec<SocketAddr>,
-    /// The addresses of the last opened portal that another program is using.
+    /// The addresses of the most recently opened portal that could not be bound, because another program is using them.
     busy_portals: Vec<SocketAddr>,
     resize_forwarders: HashMap<LunHandle, Arc<ResizeForwarder>>,
     /// When the current series of closes began, and when its last close ended.
@@ -538,8 +538,8 @@ fn is_address_in_use(e: &std::io::Error) -> bool {
 }
 
 impl EngineBackend {
-    /// Listens on `address`, and retries during a short period after startup, because a killed daemon's rings keep its listening
-    /// sockets open for a while.
+    /// Listens on `address`. Shortly after startup, retries if the address is in use, because the rings of a killed daemon keep its
+    /// listening sockets open for a while.
     fn listen(&self, address: SocketAddr) -> std::io::Result<std::os::fd::OwnedFd> {
         loop {
             match net::listen(address, false) {

@@ -66,7 +66,8 @@ impl EngineShared {
         Ok(())
     }
 
-    /// Refuses a backing store for a shared LUN if this host could cache stale data, or writes that the other nodes cannot see.
+    /// Refuses a backing store for a shared LUN if this host's cache could hold stale data, or could hold writes that the other nodes
+    /// cannot see.
     pub fn check_cache(&self, spec: &LunSpec) -> Result<(), MgmtError> {
         let is_file = |path: &str| {
             spec.store != StoreType::Null

@@ -1,4 +1,4 @@
-//! Answers the queries of logins from the shared snapshot.
+//! Looks up targets, accounts and access rules for logins, using the shared snapshot.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

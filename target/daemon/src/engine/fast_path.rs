@@ -17,7 +17,7 @@ use target_control::backend::LunHandle;
 
 /// The number of reply bytes to gather for one send. The initiator processes them while the target reads the next ones.
 const BURST_BYTES: usize = 60 * 1024;
-/// The burst size if the thread has other work, which makes fewer sends more valuable.
+/// Replaces [`BURST_BYTES`] if the thread has other work, because reducing the number of sends then matters more.
 const BUSY_BURST_BYTES: usize = 250 * 1024;
 /// Maximum bytes of replies waiting for a full socket. Further commands become tasks.
 const BACKLOG_BYTES_MAX: usize = 4 << 20;

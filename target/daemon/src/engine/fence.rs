@@ -6,8 +6,8 @@ use super::admission::{FenceParams, FenceProgress};
 use super::worker::{Worker, with_machine};
 
 impl Worker {
-    /// Drops the sessions that `fence` matches, and reports the sessions and commands that have not ended yet. Their logins are
-    /// already refused when this is called, so no new session can appear. A session exists until its last command has ended,
+    /// Drops the sessions that `fence` matches, and reports the sessions and commands that have not ended yet. Logins that match the
+    /// fence are already refused when this is called, so no new session can appear. A session exists until its last command has ended,
     /// including commands that this worker has not started yet.
     pub fn fence(&mut self, fence: &FenceParams) -> FenceProgress {
         let mut fenced_sessions: Vec<SessionId> = Vec::new();

@@ -1,4 +1,5 @@
-//! The target's input to the health verdict: requests that a device does not complete, and backing files that were replaced.
+//! Reports the target's problems to the health verdict: requests that a device does not complete, fenced devices, and backing files
+//! that were replaced.
 
 use std::collections::HashMap;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
@@ -37,7 +38,8 @@ pub(super) struct Stalls {
 }
 
 impl Stalls {
-    /// Records the result of a write to `unit`. The cluster itself recovers service targets and clustered LUNs.
+    /// Records the result of a write to `unit`. A fenced device is not reported for service targets and clustered LUNs, because the
+    /// cluster recovers them.
     #[inline]
     pub fn record_write_result(&mut self, unit: &BackedUnit, result: Result<(), IoError>) {
         if result.is_err_and(|error| error.kind == IoErrorKind::Fenced)

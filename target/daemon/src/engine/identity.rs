@@ -221,7 +221,8 @@ impl EngineShared {
     }
 
     /// Assigns a LUN's identity and loads its persisted state, when the LUN is new or its disk or identifiers have changed. On
-    /// failure, the LUN keeps its old identity. Only the control plane may call this, because it makes one change at a time.
+    /// failure, the LUN keeps its old identity. Calls must not overlap, so only the control plane, which makes one change at a time,
+    /// may call this.
     pub fn identify(&self, unit: &BackedUnit, spec: &LunSpec) -> Result<(), MgmtError> {
         let disk = match &spec.medium() {
             _ if spec.device_type != DeviceType::Disk => return Ok(()),
@@ -250,7 +251,7 @@ impl EngineShared {
             *unit.identity() = Some(current);
             return Ok(());
         }
-        // Under another identity, the disk would appear intact and be read while it is being overwritten.
+        // With a new identity, the disk would look intact to initiators, and they would read it while it is being overwritten.
         if previous.as_ref().is_some_and(|previous| previous.disk == current.disk)
             && unit.lu.is_being_sanitized()
         {

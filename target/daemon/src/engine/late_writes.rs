@@ -1,15 +1,16 @@
 //! Keeps the writes of a fenced initiator from landing after the I/O of the node that takes over.
 //!
-//! Power fencing does not cancel what the target has received. Three rules order such writes, provided that a takeover begins later
-//! than about a second after the initiator's last packet:
+//! Power fencing does not cancel the writes that the target has already received. Three rules order such writes, provided that the
+//! takeover begins more than about a second after the initiator's last packet:
 //!
 //! - A write holds its range lock, which delays overlapping commands from other sessions.
-//! - A write can acquire that lock late, after waiting for a rate limit, an ORDERED command, its own earlier step, or a stalled
-//!   worker. It is therefore submitted only if, with the lock held, its initiator has sent something within [`SILENCE_MAX`].
+//! - A write can acquire its range lock late, after waiting for a rate limit, an ORDERED command, its own earlier step, or a stalled
+//!   worker. So once the write holds the lock, it is submitted only if its initiator has sent something within [`SILENCE_MAX`].
 //! - The range lock is local to a node. If other nodes serve the LUN too, [`scsi::shared_writes`] extends it to them.
 //!
-//! Silence is measured by the kernel, because data can wait in a socket. A NOP-In prompts an idle initiator; its TCP acknowledgment
-//! is enough.
+//! The kernel measures how long an initiator has been silent, because received data can wait in a socket before the worker reads it.
+//! The target pings an idle initiator with a NOP-In. The TCP acknowledgment of that ping is enough to show that the initiator is
+//! running.
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -27,8 +28,8 @@ use super::worker::Worker;
 /// After this much silence, the worker queries the kernel again, and pings an initiator that has pending writes. Pings repeat at
 /// the same interval.
 const PING_INTERVAL: Duration = Duration::from_millis(200);
-/// Once a ping has been unanswered for this long, deferred writes fail with a status that a running initiator retries. They hold their
-/// range locks, so this must be well below the lease of a quorum disk.
+/// Once a ping has been unanswered for this long, deferred writes fail with a status that a running initiator retries. Deferred writes
+/// hold their range locks, so this timeout must be well below the lease time of a quorum disk.
 const PING_REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 /// The time after which TCP closes a pinged connection. TCP sends no keepalives while a ping is unacknowledged.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(60);

@@ -77,7 +77,7 @@ pub(crate) enum WorkerMessage {
     AllStats { reply: ReplySender<Vec<(LunHandle, NexusStats)>> },
     /// List a target's sessions.
     Sessions { tid: Tid, reply: ReplySender<Vec<SessionView>> },
-    /// Drop a connection. The reply says whether the session, and the connection, were on this worker.
+    /// Drop a connection. The reply is two flags: whether this worker had the session, and whether it had the connection.
     DropConnection { tid: Tid, sid: u64, cid: u32, reply: ReplySender<(bool, bool)> },
     /// Drop all sessions of a target, or only session `sid`. The reply comes when they have ended.
     DropSessions { tid: Tid, sid: Option<u64>, reply: ReplySender<()> },

@@ -78,8 +78,8 @@ pub struct EngineConfig {
     pub registry: Arc<Registry>,
     /// The management port, which distinguishes daemons on one host.
     pub control_port: i16,
-    /// The reactor that owns the registry's devices. The first worker runs there, so its sessions reach them without a thread
-    /// switch.
+    /// The reactor that owns the registry's devices. The first worker runs on this reactor, so that worker's sessions reach the
+    /// devices without a thread switch.
     pub reactor: Option<ReactorThread>,
     /// The store for the state of clustered LUNs.
     pub ledger_store: Option<Arc<crate::ledger_driver::LedgerStore>>,

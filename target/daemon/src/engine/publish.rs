@@ -42,7 +42,7 @@ impl EngineBackend {
     }
 }
 
-/// The targets that are new or changed, each with the target that had its ID in the old snapshot.
+/// Returns the new and changed targets. Each is paired with the target that had the same ID in `old`, if any.
 fn changed<'a>(
     old: &'a Snapshot,
     new: &'a Snapshot,

@@ -28,8 +28,8 @@ use super::worker::{Worker, with_machine};
 
 /// The listen backlog.
 const BACKLOG: i32 = 1024;
-/// How long logins are deferred after a device has refused a request because another node owns it. Only another request can
-/// detect that the device is back, and usually the service is stopped here before then.
+/// How long logins are deferred after a device has refused a request because another node owns the device. Only a new request can
+/// detect that the device is usable again. Usually, the service is stopped on this node before the period ends.
 const LOGIN_DEFER_PERIOD: Duration = Duration::from_secs(3);
 /// The portal group tag of a service's portal, as the node's own targets see it. The service has its own tag for the portal.
 const PORTAL_GROUP: u16 = 1;
@@ -152,7 +152,8 @@ impl Worker {
 }
 
 impl EngineBackend {
-    /// Listens on the services' portals in `wanted` that no other listener covers, and closes the services' other listeners.
+    /// Listens on each service portal in `wanted` that no existing listener covers. Closes the service-only listeners that are not in
+    /// `wanted`.
     pub fn listen_for_services(&mut self, wanted: &[SocketAddr]) -> Result<(), MgmtError> {
         for address in self
             .service_only_portals

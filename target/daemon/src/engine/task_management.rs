@@ -280,8 +280,8 @@ impl Worker {
         abort_job.outstanding += workers;
         self.jobs.owned_jobs.insert(job, abort_job);
         let request = AbortRequest { from: self.index, job, units, nexuses, exempt_nexus, close };
-        // A session that is moving here has no tasks, but may have to be closed. Queue the message, so that it arrives after the
-        // session.
+        // A session that is migrating to this worker has no tasks, but may have to be closed. So if sessions are to be closed, this
+        // worker also sends the request to itself, where it arrives after the migrating session.
         let needs_message = |to: &u32| *to != self.index || close.is_some();
         let broadcast_guard = self.shared.broadcast_lock();
         (0..workers as u32)
@@ -446,7 +446,7 @@ impl Worker {
         self.machine.sessions().filter(|s| s.tid == tid).map(convert::session_view).collect()
     }
 
-    /// Drops a connection. Returns whether the session, and the connection, were on this worker.
+    /// Drops a connection. Returns whether this worker had the session, and whether it had the connection.
     pub fn drop_connection(&mut self, tid: Tid, sid: u64, cid: u32) -> (bool, bool) {
         let found = self.machine.sessions().find(|s| s.tid == tid && u64::from(s.tsih) == sid);
         let Some(session) = found else { return (false, false) };

@@ -67,8 +67,8 @@ pub(super) struct WorkerSession {
 }
 
 impl WorkerSession {
-    /// The target that the session logged in to. `None` if it was deleted, even if its ID was reused, or if it is a closed
-    /// service.
+    /// The target that the session logged in to. `None` if the target was deleted (even if another target now has its ID), or if it is
+    /// a cluster service that is closed.
     pub fn target<'a>(&self, snapshot: &'a Snapshot) -> Option<&'a Arc<TargetSnapshot>> {
         let target = snapshot.target(self.tid).filter(|target| target.name == self.nexus.target.name);
         target.filter(|target| target.ready || target.service.is_none())
@@ -266,7 +266,8 @@ impl Worker {
         }
     }
 
-    /// Starts the tasks whose rate limit delay has expired, and resumes paused ones. Any input starts a task that has not begun.
+    /// Starts the tasks whose rate limit delay has expired, and resumes paused tasks. Both get `Woken`, because a task that has not
+    /// begun treats any input as its start.
     pub fn start_throttled(&mut self) {
         while self.throttled.peek().is_some_and(|t| t.at <= self.now) {
             let Some(next) = self.throttled.pop() else { return };
@@ -547,8 +548,8 @@ impl Worker {
             if !running.busy {
                 self.finish_aborted(key);
             } else if let Some(channel) = self.channels.get(&running.active_unit().handle) {
-                // A request queued at a frozen I/O gate would block the caller that waits for this task. That caller may be the
-                // one that opens the gate.
+                // Cancel the request. If it is queued at a frozen I/O gate, it would block whoever waits for this task, and that
+                // waiter may be the one that has to open the gate.
                 channel.cancel(key as u64);
             }
         }

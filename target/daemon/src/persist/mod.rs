@@ -138,8 +138,8 @@ impl ConfigManager {
     }
 }
 
-/// The initial configuration revision. It is higher than every revision of an earlier daemon, provided that the daemon made fewer
-/// than a million changes per second.
+/// The initial configuration revision. It is higher than every revision of an earlier daemon, provided that the earlier daemon made
+/// fewer than a million changes per second.
 fn first_revision() -> u64 {
     let seconds = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |t| t.as_secs());
     seconds << 20

@@ -90,7 +90,8 @@ impl ConfigStore {
                 }
             }
         }
-        // Never log changes on top of a file in an older format: an earlier release would take that file for the latest state.
+        // Never log changes on top of a state file in an older format, because an earlier release would mistake that file for the
+        // latest state.
         let is_current_format =
             bytes.starts_with(format!("{{\"version\":{},", SavedState::VERSION).as_bytes());
         self.base = is_current_format.then_some((base, bytes.len() as u64));

@@ -96,7 +96,8 @@ fn xcopy_does_not_write_to_protected_hidden_or_unmapped_lun() {
     wait_for("a stalled request", || !source.in_flight().is_empty());
     map(&rig, 2, READER);
     source.clear(stall);
-    // The disk completes a stalled request when it receives the next one. The first of these commands receives a unit attention.
+    // The disk completes a stalled request when it receives the next request. The first of the two commands below gets a unit
+    // attention.
     client.start_test_unit_ready().unwrap();
     client.write(64, 512, &DATA).unwrap();
     let statuses = [(); 3].map(|()| client.wait_for_status().unwrap());

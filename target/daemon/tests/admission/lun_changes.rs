@@ -104,7 +104,7 @@ fn xcopy_does_not_continue_on_replacement_backing_store() {
     rig.manage(1, (Mode::Device, Op::Update), 2, "online=0,path=new");
     rig.manage(1, (Mode::Device, Op::Update), 2, "online=1");
     source.clear(stall);
-    // The disk completes the copy's read when that thread submits another request.
+    // The disk completes the copy's stalled read when the same reactor thread submits another request.
     client.read(0).unwrap();
     client.wait_for_status().unwrap();
     let found = BlockingDevice::open(Arc::new(new)).unwrap().read(0, 4096).unwrap();

@@ -215,8 +215,8 @@ fn foreign_initiator_is_rejected_until_its_node_rejoins() {
     rig.daemon.stop();
 }
 
-/// A disk that makes progress whenever it receives a request. A request that a fault had stalled thus completes on its own
-/// thread.
+/// A disk that makes progress whenever it receives a request. A request that a fault had stalled therefore completes on the thread
+/// that submitted it.
 #[derive(Debug)]
 struct InlineProgressDevice(FaultDevice);
 

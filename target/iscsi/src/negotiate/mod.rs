@@ -238,7 +238,7 @@ impl Negotiator {
         &self.connection
     }
 
-    /// Whether every proposal of this side that needs an answer has one.
+    /// Whether the peer has answered every proposal from this side that needs an answer.
     pub fn is_complete(&self) -> bool {
         Key::ALL.iter().all(|&key| self.state[key as usize] != KeyState::Proposed || self.needs_no_reply(key))
     }
@@ -304,7 +304,7 @@ impl Negotiator {
         received: &mut UnhandledKeys<'t>,
     ) -> Result<(), NegotiationError> {
         if key == Key::Life && self.role == Role::Initiator {
-            // Other targets answer that they do not know the key. A Plinth target uses it to say why it refuses a login.
+            // Other targets answer that they do not know this key. A Plinth target uses the key to say why it refuses a login.
             return Ok(());
         }
         self.check_sender_role(key)?;
@@ -495,8 +495,8 @@ impl Negotiator {
         NegotiationError::InvalidReply { key, value: value.to_owned(), proposed: self.proposal(key) }
     }
 
-    /// Writes this side's own keys for the operational stage. Both roles declare MaxRecvDataSegmentLength. An initiator proposes
-    /// every key. A target proposes only those whose current value its settings exclude.
+    /// Writes this side's own keys for the operational stage. Both roles declare MaxRecvDataSegmentLength. An initiator proposes every
+    /// key. A target proposes a key only if its settings do not allow the key's current value.
     pub fn offer(&mut self, out: &mut TextWriter) {
         if self.connection.max_recv_len != self.settings.recv_len() {
             self.connection.max_recv_len = self.settings.recv_len();

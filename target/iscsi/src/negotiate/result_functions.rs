@@ -131,7 +131,7 @@ impl Negotiator {
         }
     }
 
-    /// Whether this side's settings exclude the current value.
+    /// Whether this side must propose `key`, because its settings do not allow the key's current value.
     pub(super) fn must_propose(&self, key: Key) -> bool {
         match (key, key.rule()) {
             (Key::TaskReporting, _) => !self.settings.task_reporting.contains(&self.session.task_reporting),

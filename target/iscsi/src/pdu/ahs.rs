@@ -30,7 +30,7 @@ impl<'a> Ahs<'a> {
             };
             let _ = reserved;
             let len = usize::from(u16::from_be_bytes([hi, lo]));
-            // AHSLength counts from the reserved byte on, and each segment is padded to 4 (RFC 7143 11.2.2.1).
+            // AHSLength includes the reserved byte, and each segment is padded to a multiple of 4 bytes (RFC 7143 11.2.2.1).
             let Some(body) = rest.get(3..3 + len) else {
                 return invalid_field("AHSLength exceeds TotalAHSLength");
             };

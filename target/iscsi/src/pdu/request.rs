@@ -496,7 +496,7 @@ pub struct Snack {
     pub lun: u64,
     /// The task, or reserved.
     pub itt: Tag,
-    /// Target transfer tag of a DataACK, SNACK tag of an R-Data SNACK.
+    /// For a DataACK, the target transfer tag. For an R-Data SNACK, the SNACK tag.
     pub ttt: Tag,
     /// ExpStatSN.
     pub exp_stat_sn: Serial,
@@ -544,7 +544,7 @@ pub(super) fn isid(r: &BhsReader<'_>) -> [u8; 6] {
     isid
 }
 
-/// CSG, T with NSG, and C (RFC 7143 11.12.1 to 11.12.3).
+/// Parses the current stage (CSG), the next stage (NSG) if the T bit is set, and the C bit (RFC 7143 11.12.1 to 11.12.3).
 pub(super) fn read_stages(r: &BhsReader<'_>) -> Result<(LoginStage, Option<LoginStage>, bool), PduError> {
     let continues = r.flag(CONTINUE);
     let stage = match LoginStage::from_code((r.u8(1) >> 2) & 3) {

@@ -561,11 +561,11 @@ pub struct AsyncMessage {
     pub lun: u64,
     /// StatSN, ExpCmdSN and MaxCmdSN.
     pub sn: TargetSequenceNumbers,
-    /// Parameter1: the CID of a connection that is dropped.
+    /// Parameter1: for a connection drop, the connection's CID.
     pub parameter1: u16,
-    /// Parameter2: Time2Wait of a drop.
+    /// Parameter2: for a connection or session drop, Time2Wait.
     pub parameter2: u16,
-    /// Parameter3: seconds to act, or Time2Retain of a drop.
+    /// Parameter3: the seconds within which the initiator must act or, for a connection or session drop, Time2Retain.
     pub parameter3: u16,
     /// Bytes of sense and event data.
     pub data_len: u32,

@@ -69,12 +69,13 @@ impl Admission {
         Admission { admission_store: Arc::clone(&shared.admission), shared: Arc::downgrade(shared) }
     }
 
-    /// Fences a node: all of its incarnations up to `last`, and those of `initiators` that log in without an incarnation.
+    /// Fences a node. The fence covers all of the node's incarnations up to `last`, and any initiator in `initiators` that logs in
+    /// without an incarnation.
     ///
-    /// From now on their logins are refused, including those in progress, and their sessions are ended. The call succeeds once
-    /// the fence is durable and all of their commands that could touch a backing store have ended. That includes I/O in the
-    /// kernel, copies between LUNs, and background work that outlives its command. A sanitize or format operation that they
-    /// started is abandoned, and the LUN reports that to all initiators.
+    /// From now on, logins of the fenced initiators are refused, including logins in progress, and their sessions are ended. The call
+    /// succeeds once the fence is durable and all of their commands that could touch a backing store have ended. That includes I/O in
+    /// the kernel, copies between LUNs, and background work that outlives its command. A sanitize or format operation that a fenced
+    /// initiator started is abandoned, and the LUN reports this to all initiators.
     ///
     /// After `limit`, the call fails with an error that names the LUNs with unfinished commands. The logins stay refused, and
     /// calling again resumes the wait. Any number of nodes may be fenced concurrently, and fencing a node again is harmless.

@@ -124,7 +124,7 @@ impl AdmissionStore {
             return Err(FenceError::ShutDown);
         }
         modify(&mut table)?;
-        // Queue the write under the lock, so that no write of this daemon can follow its final one.
+        // Queue the write while holding the table's lock, so that it cannot be queued after the final write in `release_lock`.
         Ok(self.persist())
     }
 
@@ -220,7 +220,7 @@ impl AdmissionStore {
 }
 
 fn adopt(table: &mut AdmissionTable, closed: &FencedNode, rejoined: Option<(u64, u64)>) {
-    // If the incarnation that rejoined is refused, this target has a later fence than the entry.
+    // If this target refuses the incarnation that rejoined, its own fence is later than the entry and must stay in effect.
     let rejoined = rejoined.map(|numbers| closed.node_incarnation(numbers));
     if let Some(incarnation) = rejoined.filter(|incarnation| table.refuses(incarnation).is_none()) {
         table.open(&incarnation);
