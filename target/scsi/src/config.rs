@@ -23,8 +23,7 @@ pub struct ModePage {
     pub data: Vec<u8>,
 }
 
-/// Maximum length of a serial number, and of the vendor-specific part of a LUN's identifier. Their VPD pages allow more (SPC-4
-/// 7.8),
+/// Maximum length of a serial number, and of the vendor-specific part of a LUN's identifier. Their VPD pages allow more (SPC-4 7.8),
 /// but initiators do not.
 pub const IDENTITY_MAX: usize = 128;
 
@@ -45,8 +44,8 @@ pub struct LuConfig {
     pub scsi_id: String,
     /// Globally unique NAA designator: 16 bytes beginning with 3 or 6 (SPC-4 7.8.6.6).
     pub naa: [u8; 16],
-    /// Do not also report the NAA designator as a SCSI name string. Linux prefers that string, which is in capitals, and would
-    /// get a different WWID than for the same LUN on LIO or tgt.
+    /// Do not also report the NAA designator as a SCSI name string. Linux prefers the name string, which is in upper case, so it would
+    /// derive a different WWID than for the same LUN on LIO or tgt.
     pub omits_naa_name_string: bool,
     /// EUI-64 designator.
     pub eui64: Option<[u8; 8]>,
@@ -236,8 +235,8 @@ pub(crate) fn port_number(node_index: u16, portal_group: u16) -> u16 {
 }
 
 impl LuConfig {
-    /// The number by which initiators know a portal group, both as a target port and as a target port group. Two nodes that serve
-    /// one disk use different numbers, although both call their first portal group 1.
+    /// Returns the number that initiators see for a portal group, both as its target port and as its target port group. Two nodes that
+    /// serve one disk report different numbers, although each node's first portal group is 1.
     pub(crate) fn port_number(&self, portal_group: u16) -> u16 {
         port_number(self.node_index, portal_group)
     }

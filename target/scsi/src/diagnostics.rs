@@ -109,12 +109,12 @@ const LOG_PAGES: &[(u8, u8)] = &[(0x00, 0x00), (0x00, 0xff), (0x2f, 0x00), (0x2f
 
 fn log_sense(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandError> {
     let cdb = call.cdb();
-    // SP: nothing is saved.
+    // Reject SP, because log parameters cannot be saved.
     if flag(cdb, 1, 0) {
         return Err(Sense::field_bit(1, 0).into());
     }
     let (page, subpage, pointer) = (u8_at(cdb, 2) & 0x3f, u8_at(cdb, 3), be16(cdb, 5));
-    // All PC values give the same data, because nothing is counted.
+    // All PC (page control) values return the same data, because the log pages contain no counters.
     let mut b = ParameterDataBuilder::default();
     b.u8(page | if subpage != 0 { 0x40 } else { 0 });
     b.u8(subpage);

@@ -16,7 +16,8 @@ use crate::task::check_cdb;
 /// Maximum transfer size on the fast path. Longer transfers would delay the thread's other sessions.
 pub const FAST_PATH_BYTES_MAX: u32 = 1 << 20;
 
-/// Operation codes of reads and of writes, each with the bits of its CDB that a task would refuse.
+/// The operation codes of reads (index 0) and writes (index 1). Each has a mask of the CDB bits that would make a task reject the
+/// command.
 static FAST_PATH_OPCODES: LazyLock<[[(u8, u128); 3]; 2]> = LazyLock::new(|| {
     let refused = |opcode: u8| {
         let is_refused = |bit: &u128| {
@@ -75,8 +76,8 @@ impl ItNexusLun {
         (may_send && unit.atomic_begun() == atomic_writes_ended).then_some(read)
     }
 
-    /// Tries a WRITE of `data` on the fast path. Returns whether it completed. Unless this is the disk's [only
-    /// nexus](ItNexusLun::is_sole_nexus), `is_alive` must confirm that the initiator is still running once the range is locked.
+    /// Tries a WRITE of `data` on the fast path. Returns whether it completed. After locking the range, it calls `is_alive` to confirm
+    /// that the initiator is still running, unless this is the disk's [only nexus](ItNexusLun::is_sole_nexus).
     pub fn try_fast_write(
         &self,
         device: &dyn Channel,

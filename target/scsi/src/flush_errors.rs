@@ -1,12 +1,12 @@
 //! Tracks failures to write data to stable storage, and which initiators have been told about them.
 //!
-//! A device that fails to write back its cache may discard the data, so that the next flush has nothing to write and succeeds
-//! (Linux reports a writeback error only once). The lost data could belong to any nexus. So for every nexus, each flush that
-//! began before the nexus was told of the failure fails, and no initiator gets GOOD for lost data. All such flushes fail because
-//! concurrent ones may come from different programs.
+//! A device that fails to write back its cache may discard the data, so that the next flush has nothing to write and succeeds (Linux
+//! reports a writeback error only once). The lost data could belong to any nexus, and no initiator may get GOOD for it. A flush
+//! therefore fails if it began before its nexus was notified of the failure. This applies to all such flushes, not only the first,
+//! because concurrent flushes may come from different programs.
 //!
-//! A nexus that has disconnected is told when its initiator port returns. The last failure is also reported again, unless the
-//! initiator is known to have received the reply that reported it.
+//! A disconnected nexus is notified when its initiator port reconnects. The last reported failure is then reported again, unless the
+//! initiator is known to have received the earlier report.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
@@ -72,8 +72,8 @@ impl ReportedFlushErrors {
         }
     }
 
-    /// Reports only the newest of `count` failures. It is a write's failure, which covers only that write's blocks, so unreported
-    /// earlier failures stay unreported.
+    /// Marks failure number `count` as reported, but only if all earlier failures have been reported. It is the failure of a write,
+    /// whose error covers only that write's blocks, so it cannot serve as the report of an earlier failure.
     fn report_newest_failure(&self, count: u64) {
         if self.reported_failures.load(Ordering::Acquire) == count - 1 {
             self.record_reported(count);
@@ -98,7 +98,7 @@ impl FlushErrorsByPort {
     /// Records that a nexus of `port`, which knows of `delivered` failures, has disconnected.
     pub(crate) fn record_disconnect(&mut self, port: &InitiatorPort, delivered: u64) {
         if self.0.len() >= REGISTRATIONS_MAX && !self.0.contains_key(port) {
-            // Evict the port that knows of the most failures, because it has the fewest left to be told.
+            // Evict the port that knows of the most failures, because it has the fewest unreported ones.
             let Some(evicted) = self.0.iter().max_by_key(|e| *e.1).map(|e| e.0.clone()) else { return };
             self.0.remove(&evicted);
         }
@@ -132,7 +132,7 @@ impl DurableOperation {
         }
     }
 
-    /// Counts a failure that is not reported even to the operation's own nexus.
+    /// Counts a failure that has not been reported to any nexus, including the nexus that issued the operation.
     pub(crate) fn record_unreported_failure(self, attached: &AttachedNexus) {
         attached.unit.failures.add();
     }

@@ -54,7 +54,8 @@ fn device_type(kind: LuKind) -> u8 {
     }
 }
 
-/// SAM-5, iSCSI, SPC-4 and for disks SBC-3, no version claimed (SPC-4 table 144).
+/// Returns the version descriptors for SAM-5, iSCSI, SPC-4 and, for disks, SBC-3. Each is the "no version claimed" code (SPC-4 table
+/// 144).
 fn version_descriptors(kind: LuKind) -> &'static [u16] {
     match kind {
         LuKind::Disk => &[0x00a0, 0x0960, 0x0460, 0x04c0],
@@ -244,10 +245,10 @@ pub(crate) fn physical_exponent(unit: &LogicalUnit, state: &LogicalUnitState) ->
     })
 }
 
-/// The granularity and alignment of atomic writes, in blocks: the physical block. 0 if there is no constraint.
+/// Returns the granularity and alignment of atomic writes, in logical blocks: one physical block, or 0 if there is no constraint.
 pub(crate) fn atomic_granularity(unit: &LogicalUnit, state: &LogicalUnitState) -> u32 {
     match physical_exponent(unit, state) {
-        // A physical block that exceeds the atomic write limit could not be written at all.
+        // If a physical block exceeds the atomic write limit, report no constraint, because no atomic write could satisfy it.
         n @ 1..=8 => 1 << n,
         _ => 0,
     }
@@ -259,8 +260,8 @@ fn characteristics(unit: &LogicalUnit, state: &LogicalUnitState, b: &mut Paramet
     let rate = state.config.rotation_rate.unwrap_or(if unit.features.rotational { 0 } else { 1 });
     b.u16(rate);
     b.u8(0);
-    // WABEREQ and WACEREQ: thin LUNs support SANITIZE BLOCK ERASE and CRYPTOGRAPHIC ERASE. Afterwards, unwritten blocks read as
-    // zeroes if unmapped ones do.
+    // WABEREQ and WACEREQ: thin LUNs support SANITIZE BLOCK ERASE and CRYPTOGRAPHIC ERASE. If unmapped blocks read as zeroes, erased
+    // blocks also read as zeroes until they are written.
     b.u8(if state.config.thin && unit.features.discard_zeroes { 0x50 } else { 0 });
     b.zeroes(64 - 8);
 }

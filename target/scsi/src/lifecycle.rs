@@ -102,7 +102,8 @@ impl LogicalUnit {
         let before = state.config.clone();
         state.config.apply(change)?;
         if before.is_cluster_managed {
-            // Keep the initiators' MODE SELECT changes separate from the defaults, because the next node must learn of them.
+            // Do not copy `config` into the defaults. The initiators' MODE SELECT changes must stay distinguishable, because the next
+            // node that serves the LUN must receive them.
             state.defaults.apply(change)?;
         } else {
             state.defaults = state.config.clone();
@@ -166,7 +167,8 @@ impl LogicalUnit {
         reservations.advance_epoch();
     }
 
-    /// Raises a unit attention for `victims` after `by` aborted their tasks (SAM-5 5.14), even if they had no command in flight.
+    /// Raises a unit attention for `victims` after `by` aborted their tasks (SAM-5 5.14). A victim gets it even if it had no command
+    /// in flight.
     pub fn tasks_cleared(&self, by: NexusId, victims: &AbortScope) {
         let mut state = self.lock();
         match victims {

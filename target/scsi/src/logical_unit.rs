@@ -1,8 +1,8 @@
 //! The logical unit, shared by all threads.
 //!
-//! Its state is behind one mutex, which is never held across a step. The data that the fast path needs is in atomics. `epoch`
-//! advances with every change that could make a previously allowed command fail, so a nexus that passed every check at the
-//! current epoch need not take the mutex (see [`crate::nexus::AttachedNexus`]).
+//! Its state is behind one mutex, which is never held across a step. The data that the fast path needs is in atomics. `epoch` advances
+//! with every change that could make a previously allowed command fail. A nexus that has passed every check at the current epoch
+//! therefore need not take the mutex (see [`crate::nexus::AttachedNexus`]).
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -149,7 +149,8 @@ impl LogicalUnit {
         LogicalUnit::with_shared_state(config, geometry, features, Arc::default(), Arc::default())
     }
 
-    /// Creates a LUN on the same device as `other`. An atomic write through either is atomic for the other too.
+    /// Creates a LUN on the same device as `other`. An atomic write through either LUN is also atomic with respect to I/O through the
+    /// other LUN.
     pub fn on_same_device(
         other: &Self,
         config: LuConfig,

@@ -236,7 +236,8 @@ fn parse_page(
     }
 }
 
-/// Applies the change. Turning the write cache off first waits for writes in flight, blocks new ones, and flushes the cache.
+/// Applies a MODE SELECT. Before it turns the write cache off, the job waits for writes in flight, blocks new writes, and flushes the
+/// cache.
 struct ModeSelectJob {
     change: LuChange,
     stage: ModeSelectStage,
@@ -273,7 +274,7 @@ impl CommandJob for ModeSelectJob {
             _ => {
                 call.unit().select(&self.change, call.attached.nexus.id);
                 call.release_range();
-                // A clustered LUN persists the change, because to initiators a failover is not a power loss.
+                // A clustered LUN persists the change, because initiators do not see a failover as a power loss.
                 Ok(if call.unit().cluster_link.get().is_some() {
                     TaskStep::Persist
                 } else {

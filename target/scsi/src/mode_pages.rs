@@ -24,13 +24,13 @@ const CACHING_VALUES: [u8; 18] = [0, 0, 0xff, 0xff, 0, 0, 0xff, 0xff, 0xff, 0xff
 /// TST 0: one task set for all nexuses. QUEUE ALGORITHM MODIFIER 1: unrestricted reordering. TAS 1: commands that another nexus
 /// aborts get a status.
 const CONTROL_VALUES: [u8; 10] = [0, 0x10, 0, 0x40, 0, 0, 0xff, 0xff, 0, 0];
-/// Control extension: no timestamp, no implicit priorities; the longest sense data.
+/// Control extension: no timestamp, no implicit priorities, and the maximum sense data length (252 bytes).
 const CONTROL_EXTENSION: [u8; 28] = {
     let mut v = [0; 28];
     v[2] = 252;
     v
 };
-/// Informational exceptions: DEXCPT, there are none to report.
+/// Informational exceptions: DEXCPT is set, because there are no exceptions to report.
 const EXCEPTIONS: [u8; 10] = [0x08, 0, 0, 0, 0, 0, 0, 0, 0, 0];
 
 const DISK_PAGES: &[(PageId, &[u8])] = &[

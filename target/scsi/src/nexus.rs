@@ -27,7 +27,7 @@ pub(crate) struct AttachedNexus {
     /// The flush failures that were reported to the nexus.
     pub(crate) reported_failures: Arc<ReportedFlushErrors>,
     pub(crate) host: InitiatorHostId,
-    /// The disk's [`NexusCount`] after this nexus attached, if this nexus was the only one.
+    /// The value of the disk's [`NexusCount`] just after this nexus attached. `None` if the disk had other nexuses at that time.
     count_if_sole: Option<u64>,
 }
 

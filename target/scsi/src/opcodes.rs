@@ -1,5 +1,5 @@
-//! The command table: the supported commands, the CDB bits that each allows, and its preconditions. Dispatch, the checks before
-//! it, and REPORT SUPPORTED OPERATION CODES all use this table.
+//! The command table: the supported commands, with the allowed CDB bits and the preconditions of each. Command dispatch, the checks
+//! that precede dispatch, and REPORT SUPPORTED OPERATION CODES all use this table.
 
 use std::sync::LazyLock;
 
@@ -7,7 +7,7 @@ use crate::cdb::u8_at;
 use crate::task::CommandHandler;
 use crate::{LuConfig, LuKind};
 
-/// What a command does to the medium, as reservations see it (SPC-4 table 67, SBC-3 table 13).
+/// The kind of access that a command needs, for reservation conflict checks (SPC-4 table 67, SBC-3 table 13).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum MediumAccess {
     /// Allowed under any reservation.
@@ -87,10 +87,10 @@ impl CommandEntry {
             && !self.is_single_node_only(config)
     }
 
-    /// Whether the command would create state that only this node knows, although other nodes must obey it.
+    /// Whether the command would create state that other nodes must obey, but that only this node would know about.
     fn is_single_node_only(&self, config: &LuConfig) -> bool {
         match (self.opcode, self.service_action) {
-            // Reservations, and the exclusion of other writes.
+            // Reservation commands, and atomic commands, which must exclude other writes.
             (0x16 | 0x17 | 0x56 | 0x57 | 0x5e | 0x5f | 0x89 | 0x8b | 0x9c, _) => {
                 config.has_uncoordinated_writers()
             }
@@ -114,8 +114,7 @@ impl CommandEntry {
     }
 
     /// The command's class: `Some(false)` for an ordinary read of the medium, `Some(true)` for an ordinary write, and otherwise
-    /// `None`. All commands of a class pass the same
-    /// checks.
+    /// `None`. All commands of a class are subject to the same checks.
     pub(crate) fn class(&self) -> Option<bool> {
         match (self.access, self.needs.writable) {
             _ if !self.needs.medium || self.needs.ignores_attention => None,

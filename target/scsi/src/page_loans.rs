@@ -1,10 +1,9 @@
 //! Decides whether a read may be answered with the disk's own pages instead of a copy ([`block::PageLoan`]).
 //!
-//! If lent pages are overwritten before the reader receives them, the reader gets the new data, possibly in only part of a block.
-//! A device therefore
-//! lends pages only if an administrator asks for it. This module is a safeguard for a disk that is not used as the administrator
-//! assumed: lending stops once another host has written to the disk, or anyone has written atomically. The first atomic write
-//! waits for outstanding loans, long enough for readers that do not stall.
+//! If lent pages are overwritten before the reader receives them, the reader gets the new data, possibly in only part of a block. A
+//! device therefore lends pages only if an administrator enables it. This module is a safeguard in case the disk is not used as the
+//! administrator assumed. Lending stops once another host has written to the disk, or any host has issued an atomic write. The first
+//! atomic write waits for outstanding loans to expire, which is long enough unless a reader stalls.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
@@ -30,8 +29,7 @@ impl InitiatorHostId {
     }
 }
 
-/// The lending state of a disk. A read records its loan before it checks `writer`, and an atomic write sets `writer` before it
-/// checks
+/// The lending state of a disk. A read records its loan before it checks `writer`, and an atomic write sets `writer` before it checks
 /// for loans.
 #[derive(Debug, Default)]
 pub(crate) struct LoanState {
@@ -61,7 +59,7 @@ impl LoanState {
         self.can_lend_to(host)
     }
 
-    /// Stops lending. Returns the time until which a loan may be in flight, unless that has passed.
+    /// Stops lending. Returns the time at which the last loan expires, or `None` if it has already expired.
     pub(crate) fn end(&self, now: Mono) -> Option<Mono> {
         self.writer.store(MULTIPLE_WRITERS, SeqCst);
         Some(Mono::from_nanos(self.until.load(SeqCst))).filter(|&until| until > now)

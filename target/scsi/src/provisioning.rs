@@ -1,7 +1,7 @@
 //! UNMAP, WRITE SAME and GET LBA STATUS (SBC-3 5.6, 5.28, 5.44, 5.45).
 //!
-//! If discarded blocks read as zeroes on the device, LBPRZ is 1, and unmapping is a zero write that may free space. Otherwise it
-//! is a plain discard, because writing zeroes would allocate the space that was meant to be freed.
+//! If discarded blocks read as zeroes on the device, LBPRZ is 1, and unmapping uses a write-zeroes operation that may free space.
+//! Otherwise unmapping uses a plain discard, because writing zeroes would allocate the space that was meant to be freed.
 
 use block::{Bufs, Extent, ExtentState, IoErrorKind};
 
@@ -119,7 +119,7 @@ fn write_same(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandEr
     let mut span = LbaRange::of(cdb);
     span.check(call.unit())?;
     if span.blocks == 0 {
-        // A count of 0 means to the end of the LUN. Thin LUNs refuse it (WSNZ is 1), because such a mistake could unmap
+        // A count of 0 means "up to the end of the LUN". Thin LUNs reject it (WSNZ is 1), because an accidental 0 could unmap
         // everything.
         if thin {
             return Err(Sense::field(LbaRange::transfer_length_offset(cdb)).into());
@@ -132,7 +132,8 @@ fn write_same(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandEr
     let block = take_exactly(call, if no_data { 0 } else { 1 << call.unit().shift })?;
     let block: Vec<u8> = block.iter().flat_map(|b| b.iter().copied()).collect();
     let range = span.bytes(call.unit());
-    // Reads must return the data that was sent, unmapped or not (SBC-3 5.44), so only zeroes can be unmapped.
+    // Later reads must return the data that was sent, even if the blocks are unmapped (SBC-3 5.44). The blocks can therefore be
+    // unmapped only if the data is all zeroes.
     let fill = if block.iter().all(|&b| b == 0) {
         FillContent::Zeroes { unmap }
     } else {
@@ -168,8 +169,8 @@ enum FillContent {
 struct FillJob {
     /// The remaining ranges, processed from last to first.
     ranges: Vec<ByteRange>,
-    /// Whether a lock on the last range has been requested. A single lock that spans all ranges would also delay other nexuses'
-    /// I/O to the blocks between them.
+    /// Whether a lock on the last range has been requested. Ranges are locked one at a time, because a single lock that spans all of
+    /// them would also delay other nexuses' I/O to the blocks between them.
     is_locked: bool,
     fill: FillContent,
     stage: FillStage,

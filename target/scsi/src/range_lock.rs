@@ -1,7 +1,8 @@
 //! A lock on the block ranges that are being changed, which makes atomic commands atomic (SBC-3 4.23, 5.2, 5.20).
 //!
-//! COMPARE AND WRITE, ORWRITE and WRITE ATOMIC lock their ranges exclusively. A plain write excludes only the later reads and writes of
-//! other nexuses: its initiator may have been fenced while the disk stalls, and the write must not land after those of its successor.
+//! COMPARE AND WRITE, ORWRITE and WRITE ATOMIC lock their ranges exclusively. A plain write blocks only the later reads and writes of
+//! other nexuses. This is necessary because the write's initiator may be fenced while the disk stalls. The stalled write must not land
+//! after the writes of the initiator that takes over.
 //!
 //! Conflicting requests wait in order of arrival. A request conflicts with earlier ones whether they are granted or waiting, so
 //! no request starves.
@@ -76,7 +77,8 @@ struct RangeLockTable {
     exclusives: usize,
     /// The number of write entries.
     writes: usize,
-    /// The nexus of all write entries. `None` from when a second nexus writes until no write is left.
+    /// The nexus that owns all write entries. It becomes `None` when a second nexus writes, and stays `None` until no write entry is
+    /// left.
     writer: Option<NexusId>,
     /// Set only by tests that imitate other targets.
     is_unordered: bool,
@@ -117,7 +119,7 @@ impl RangeLockTable {
         RangeLockTicket { slot, order }
     }
 
-    /// Grants the requests that waited only for the range `released`.
+    /// Grants the waiting requests that overlap `released` and are no longer blocked. Returns their wakers.
     fn grant(&mut self, released: ByteRange) -> Vec<Waker> {
         let is_runnable = |e: &RangeLockEntry| {
             e.waker.is_some() && e.range.overlaps(released) && !self.blocked(e.range, e.access, e.order)
@@ -156,9 +158,8 @@ impl RangeLock {
         self.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Acquires `range`, or queues for it. If the request is queued, the returned flag is false, and `waker` is called once when
-    /// it is
-    /// granted.
+    /// Acquires `range`, or queues for it. If the request is queued, the returned flag is false, and the task is woken once when the
+    /// lock is granted.
     pub(crate) fn acquire(
         &self,
         range: ByteRange,

@@ -1,5 +1,5 @@
-//! READ and WRITE of all sizes (SBC-3 5.9 to 5.13, 5.34 to 5.39). This is the hot path, and does not allocate. A write locks its
-//! range shared. A read checks whether an atomic write ran concurrently, and if so reads again with the range locked.
+//! READ and WRITE of all sizes (SBC-3 5.9 to 5.13, 5.34 to 5.39). This is the hot path, and does not allocate. A write takes a shared
+//! lock on its range. A read checks whether an atomic write ran concurrently, and if so reads again with the range locked.
 
 use base::limits::TRANSFER_BYTES_MAX;
 use block::Bufs;
@@ -136,8 +136,8 @@ fn data_out_len(call: &CommandContext<'_>) -> u64 {
     call.command.data_out.iter().map(|b| b.len() as u64).sum()
 }
 
-/// Takes at most `len` bytes of write data. If the initiator sent less, the whole blocks are taken and the residual reports the
-/// rest (FCP-4 9.4.2 case a, RFC 7143 11.4.5.1). A partial block is refused (case b).
+/// Takes at most `len` bytes of write data. If the initiator sent fewer blocks than that, those blocks are used and the residual
+/// reports the shortfall (FCP-4 9.4.2 case a, RFC 7143 11.4.5.1). Short data that ends in a partial block is rejected (case b).
 pub(crate) fn take_blocks(call: &mut CommandContext<'_>, len: u64) -> Result<Bufs, CommandError> {
     call.transfer_len = Some(len);
     if data_out_len(call) < len && !data_out_len(call).is_multiple_of(1 << call.unit().shift) {

@@ -66,7 +66,7 @@ fn start_stop(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandEr
     if load_eject && !unit.lock().config.removable {
         return Err(Sense::field_bit(4, 1).into());
     }
-    // Preventing removal blocks LOEJ in both directions, because the medium must not be changed.
+    // While removal is prevented, both loading and ejecting are rejected, because the medium must not be changed.
     if load_eject && unit.removal_prevented() {
         return Err(Sense::illegal(Asc::REMOVAL_PREVENTED).into());
     }
@@ -143,7 +143,7 @@ fn prevent_allow(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, Comman
     Ok(HandlerOutcome::Good)
 }
 
-/// Returns an empty list of the requested kind and format, which byte 1 of the reply repeats.
+/// Returns an empty defect list. Byte 1 of the reply echoes the requested list kind and format.
 fn defects_10(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandError> {
     let cdb = call.cdb();
     let mut b = ParameterDataBuilder::default();

@@ -9,9 +9,9 @@
 //!         (if AUSE was set)
 //! ```
 //!
-//! OVERWRITE writes its pattern over every block. BLOCK ERASE exists on thin LUNs. It writes zeroes over all mapped blocks and
-//! then unmaps them, so that the data is also gone from the underlying storage. CRYPTOGRAPHIC ERASE has no key to change here,
-//! and does the same. That is slower, but keeps its promise that no data can be recovered.
+//! OVERWRITE writes its pattern over every block. BLOCK ERASE is supported only on thin LUNs. It writes zeroes over all mapped blocks
+//! and then unmaps them, so that the data is also gone from the underlying storage. CRYPTOGRAPHIC ERASE works like BLOCK ERASE,
+//! because there is no encryption key to change. This is slower than a key change, but still guarantees that no data can be recovered.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -241,7 +241,7 @@ fn overwrite_passes(call: &mut CommandContext<'_>, declared: usize) -> Result<Ve
         .collect())
 }
 
-/// SBC-3 5.4. The medium keeps its format. Afterwards its blocks read as zeroes, or as unmapped blocks do.
+/// FORMAT UNIT (SBC-3 5.4). The medium keeps its format. Afterwards its blocks read as zeroes or, on a thin LUN, like unmapped blocks.
 fn format(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandError> {
     let cdb = call.cdb();
     let (long, with_data) = (flag(cdb, 1, 5), flag(cdb, 1, 4));
@@ -252,7 +252,8 @@ fn format(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandError>
         if list[0] != 0 {
             return Err(Sense::parameter(0).into());
         }
-        // FOV with DPRY, DCRT and STPF only controls the handling of defects, of which there are none. IP would supply a pattern.
+        // FOV, DPRY, DCRT and STPF are ignored, because they only control defect handling and the medium has no defects. IP is
+        // rejected, because it would supply an initialization pattern.
         if list[1] & 0x0d != 0 {
             return Err(Sense::parameter(1).into());
         }
@@ -345,7 +346,8 @@ enum SanitizeStage {
     Clear,
 }
 
-/// Marks the LUN as failed if the operation is abandoned before it ends, or restores its state if the operation has not started.
+/// A drop guard. If the operation is abandoned after it has started, the guard marks the LUN as failed. If the operation has not
+/// started, the guard restores the previous state.
 struct SanitizeGuard {
     unit: Arc<LogicalUnit>,
     /// The LUN's disk state when the operation began. The LUN's identity may have changed since.

@@ -1,12 +1,13 @@
 //! Write ordering across the nodes that serve a shared LUN. If a fenced initiator has a write in flight on one node, that write
 //! must complete before its successor's I/O starts on another node.
 //!
-//! A node starts a command only after a *poll* that began at most [`POLL_VALIDITY`] before the command arrived. Before it answers
-//! a poll, every other serving node requests a *barrier* (a cluster-wide range lock) for each of its writes whose initiator was
-//! last confirmed more than [`SILENCE_MAX`] ago. The cluster delivers the barriers before the answer.
+//! A node starts a command only after a successful *poll* of the other serving nodes. The poll must have begun at most
+//! [`POLL_VALIDITY`] before the command arrived. Before a node answers a poll, it checks its own writes in flight. It requests a
+//! *barrier* (a cluster-wide range lock) for each write whose initiator was last confirmed more than [`SILENCE_MAX`] ago. The cluster
+//! delivers the barriers before the answer.
 //!
-//! Therefore, if a write has no barrier, its initiator was running less than `POLL_VALIDITY + SILENCE_MAX` before the command
-//! arrived. This does not depend on any node answering in time: a paused or failed node delays the poll, and so the command.
+//! Therefore, if a write has no barrier, its initiator was running less than `POLL_VALIDITY + SILENCE_MAX` before the command arrived.
+//! This guarantee does not depend on any node answering in time. A paused or failed node delays the poll, which delays the command.
 
 use std::ops::Range;
 use std::sync::{Arc, Weak};
@@ -20,17 +21,16 @@ use crate::{LogicalUnit, StepContext, TaskStep, Waker};
 
 /// After this long without a packet, an initiator may have been fenced.
 pub const SILENCE_MAX: Duration = Duration::from_millis(500);
-/// How long a successful poll stays valid, measured from its start. A busy LUN polls again after half of that time. The sum with
-/// [`SILENCE_MAX`]
-/// stays below one second, because the kernel measures silence with a coarse clock.
+/// How long a successful poll stays valid, measured from its start. A busy LUN polls again after half of that time. The sum of this
+/// value and [`SILENCE_MAX`] stays below one second, because the kernel measures silence with a coarse clock.
 pub const POLL_VALIDITY: Duration = Duration::from_millis(450);
-/// A poll is sent as a lock on this range, which no disk has, because nodes that run earlier releases answer locks and ignore
-/// unknown messages.
+/// A poll is sent as a lock request for this range, which is beyond the end of any disk. It is not a separate message type, because
+/// nodes that run earlier releases answer lock requests but ignore unknown messages.
 pub const POLL_RANGE: Range<u64> = u64::MAX - 1..u64::MAX;
 /// Maximum number of tasks that a poll wakes. Further tasks retry on a timer.
 const WAITERS_MAX: usize = 256;
-/// Maximum number of a node's writes with a barrier of their own. Further ones share a barrier on the whole LUN, because the cluster
-/// keeps a limited number of locks.
+/// Maximum number of writes per node that get their own barrier. Any further writes share one barrier on the whole LUN, because the
+/// cluster can hold only a limited number of locks.
 pub const BARRIERS_MAX: usize = 200;
 
 #[derive(Debug)]
@@ -99,7 +99,8 @@ pub(crate) struct PollState {
     last_success: Option<Mono>,
     /// When the pending poll began.
     pending: Option<Mono>,
-    /// Set if the pending poll may lack a barrier.
+    /// Set if the cluster refused another node's lock while the poll was pending. That lock may have been a barrier, so the poll does
+    /// not count as successful.
     may_lack_barrier: bool,
     waiters: Vec<Waker>,
 }
@@ -113,7 +114,8 @@ impl std::fmt::Debug for PollState {
 impl LogicalUnit {
     /// Records a write that is about to be submitted. Returns `None` if the LUN is not shared.
     ///
-    /// The caller must check *afterwards* that `last_seen` is less than [`SILENCE_MAX`] ago, because a poll may have been answered just before.
+    /// *After* this call, the caller must check that `last_seen` is less than [`SILENCE_MAX`] ago, because this node may have answered
+    /// a poll just before the write was recorded.
     pub fn track_write(self: &Arc<Self>, bytes: Range<u64>, last_seen: Mono) -> Option<SharedWrite> {
         let key = lock(&self.shared_link()?.writes).writes.insert(WriteInFlight {
             bytes,
@@ -145,7 +147,8 @@ impl LogicalUnit {
         lock(&link.polls).pending.map(|began| link.cluster.now().since(began))
     }
 
-    /// Returns the step with which a command must wait for a poll, if it must. `arrived` is set by the first call.
+    /// Returns the wait step for a command that needs a newer poll, or `None` if the command may start. The first call stores the
+    /// command's arrival time in `arrived`.
     pub(crate) fn await_poll(
         self: &Arc<Self>,
         cx: &StepContext<'_>,

@@ -139,7 +139,7 @@ pub(crate) enum HandlerOutcome {
     Done(ScsiReply),
     /// A READ or WRITE.
     Transfer(ReadWriteTransfer),
-    /// The command must wait, and restarts when the waker that it created is called.
+    /// The command must wait. Its handler runs again when the waker that it registered is called.
     Wait,
     /// A job with several operations. It is stepped with [`TaskInput::Start`] immediately.
     Job(Box<dyn CommandJob>),
@@ -160,7 +160,7 @@ pub(crate) trait CommandJob {
         false
     }
 
-    /// Whether the job names this LUN in addition to its own.
+    /// Whether `unit` is one of the LUNs that the job accesses in addition to its own.
     fn names(&self, unit: &LogicalUnit) -> bool {
         let _ = unit;
         false
@@ -290,15 +290,16 @@ impl Task {
             .find_map(|unit| unit.await_poll(cx, &mut self.arrived_at))
     }
 
-    /// Reports the result of the operation of an aborted task, which is not stepped any more. A failed flush still affects the
-    /// other nexuses, which must be told.
+    /// Reports the result of an aborted task's operation. The task is not stepped any more, but a failed flush also affects the other
+    /// nexuses, so they must still be notified.
     pub fn aborted_io_completed(&mut self, result: Result<(), IoError>) {
         if let (Some(durable_operation), Err(_)) = (self.durable_operation.take(), &result) {
             durable_operation.record_unreported_failure(&self.attached);
         }
     }
 
-    /// Reports that the task's operation will fail without having reached the device, so that no other nexus has lost data.
+    /// Reports that the task's operation will fail without reaching the device. Such a failure loses no data of other nexuses, so it
+    /// is not counted as a flush failure.
     pub fn not_submitted(&mut self) {
         self.durable_operation = None;
     }
@@ -443,7 +444,8 @@ fn admit(call: &mut CommandContext<'_>, entry: Option<&CommandEntry>) -> Result<
     Ok(())
 }
 
-/// The error for an unsupported command. Pass the operation code in `known` if only the service action may be unsupported.
+/// The error for an unsupported command. If `known` is an operation code in the command table, the error points at the service action.
+/// Otherwise it reports an invalid operation code.
 fn unsupported_command(known: Option<u8>) -> CommandError {
     match known {
         Some(opcode) if opcodes::known_opcode(opcode) => Sense::field_bit(1, 4).into(),
@@ -451,8 +453,8 @@ fn unsupported_command(known: Option<u8>) -> CommandError {
     }
 }
 
-/// The bits of byte 1 that hold the LUN in SCSI-2. Linux and FreeBSD set them until an INQUIRY shows that the device is newer,
-/// and find no disk if that is treated as an error.
+/// The bits of byte 1 that hold the LUN in SCSI-2. Linux and FreeBSD set these bits until an INQUIRY shows that the device is newer.
+/// They would find no disk if the target rejected the bits.
 const LUN_OF_SCSI_2: u8 = 0xe0;
 
 /// Checks the CDB's length, reserved bits and NACA bit (SPC-4 4.2.5, SAM-5 5.2). Bits of the control byte other than NACA are
@@ -463,7 +465,7 @@ pub(crate) fn check_cdb(entry: &CommandEntry, cdb: &[u8]) -> Result<(), Sense> {
         return Err(Sense::field(cdb.len()));
     }
     for (at, (byte, used)) in cdb.iter().zip(entry.usage).enumerate().take(n - 1).skip(1) {
-        // Newer commands use some of these bits, and so have no LUN there.
+        // A command that defines any of these bits has no SCSI-2 LUN field, so none of them is ignored.
         let ignored = if at == 1 && used & LUN_OF_SCSI_2 == 0 { LUN_OF_SCSI_2 } else { 0 };
         let extra = byte & !used & !ignored;
         if extra != 0 {

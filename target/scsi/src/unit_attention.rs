@@ -10,9 +10,9 @@ use crate::sense::Asc;
 pub(crate) struct UnitAttentionQueue(SmallVec<[Asc; 4]>);
 
 impl UnitAttentionQueue {
-    /// Adds a condition. A reset replaces all earlier conditions, except resets of higher precedence (SAM-5 5.14): a pending
-    /// report of a power loss must not be replaced by a LUN reset. On overflow, the oldest condition that is not a reset is
-    /// dropped, because later ones describe the current state.
+    /// Adds a condition. A reset replaces all earlier conditions, except resets of higher precedence (SAM-5 5.14). For example, a LUN
+    /// reset must not replace a pending report of a power loss. If the queue is full, the oldest condition that is not a reset is
+    /// dropped, because later conditions describe the current state.
     pub(crate) fn raise(&mut self, asc: Asc) {
         if let Some(rank) = precedence(asc) {
             self.0.retain(|a| precedence(*a).is_some_and(|r| r < rank));
@@ -51,7 +51,7 @@ impl UnitAttentionQueue {
     }
 }
 
-/// The precedence of a reset, the highest first (SAM-5 table 41).
+/// Returns a reset's rank in SAM-5 table 41, where 0 is the highest precedence.
 fn precedence(asc: Asc) -> Option<usize> {
     const ORDER: [u16; 6] = [0x2900, 0x2901, 0x2904, 0x2902, 0x2903, 0x2907];
     ORDER.iter().position(|&a| a == asc.0)

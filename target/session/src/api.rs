@@ -103,7 +103,7 @@ pub struct MachineConfig {
     pub thread: u32,
     /// Maximum number of connections.
     pub connections_max: usize,
-    /// Maximum number of connections that have not completed their login or belong to discovery sessions.
+    /// Maximum number of unauthenticated connections: those that are still logging in, and those of discovery sessions.
     pub unauthenticated_max: usize,
     /// Maximum number of sessions, including discovery sessions.
     pub sessions_max: usize,
@@ -116,7 +116,7 @@ pub struct MachineConfig {
     pub session_write_bytes_max: usize,
     /// Maximum bytes of write data that all sessions buffer and write at a time.
     pub write_bytes_max: usize,
-    /// Bytes of queued replies at which a connection stops being read.
+    /// The target stops reading from a connection while more than this many bytes of replies are queued on it.
     pub connection_tx_bytes_max: usize,
 }
 
@@ -166,15 +166,15 @@ pub enum TargetAction {
         /// The command with all of its write data.
         command: scsi::Command,
     },
-    /// Abort the task. The engine replies with exactly one `task_aborted` once nothing of the task is running, or with
-    /// `task_done` if it had already ended. Any SCSI reply is discarded.
+    /// Abort the task. The engine replies exactly once: with `task_aborted` when the task has no operation in flight any more, or with
+    /// `task_done` if the task had already ended. Any SCSI reply is discarded.
     AbortTask {
         /// The task to abort.
         task: TaskId,
     },
-    /// Perform the part of a task management function that goes beyond the session's own tasks, which the state machine aborts in
+    /// Perform the engine's part of a task management function. The state machine aborts the requesting session's own tasks in
     /// parallel. The engine calls [`crate::SessionMachine::abort_tasks`] for every other affected session, resets the LUNs, and then
-    /// calls `tmf_done`. ABORT TASK SET is passed on only to check that the LUN exists.
+    /// calls `tmf_done`. For ABORT TASK SET, the engine only checks that the LUN exists.
     Manage {
         /// The function's ID.
         tmf: TmfId,
@@ -209,12 +209,11 @@ pub enum TargetAction {
         /// The thread that runs its session.
         thread: u32,
     },
-    /// The connection has ended and its ID is invalid: shut down the socket. This action is emitted exactly once for every
-    /// connection that
-    /// was accepted and not extracted, even after `conn_failed`.
+    /// The connection has ended and its ID is invalid: shut down the socket. This action is emitted exactly once for every connection
+    /// that was accepted and not extracted, even after `conn_failed`.
     ///
     /// After an orderly end, all queued data has been sent. A connection that is dropped (NOP-In timeout, reinstatement) may be
-    /// closed with a send still in flight. An outstanding batch may be dropped, or returned and then ignored.
+    /// closed with a send still in flight. The engine may drop an outstanding batch or return it. A returned batch is ignored.
     Close(ConnId),
 }
 
@@ -455,12 +454,12 @@ pub enum LoginRefusal {
     },
 }
 
-/// What is fenced when an initiator is refused by all targets.
+/// The scope of the fence that makes all targets refuse an initiator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FenceScope {
     /// 0x0202, with [`base::INCARNATION_KEY`] set to [`base::INCARNATION_FENCED`]: this incarnation of a cluster node is fenced permanently.
     Incarnation,
-    /// 0x0301, so that the initiator retries: it is refused until its node rejoins the cluster.
+    /// 0x0301, which makes the initiator retry. The initiator is refused until its node rejoins the cluster.
     Initiator,
 }
 

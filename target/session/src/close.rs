@@ -16,12 +16,12 @@ use crate::tx::Payload;
 
 /// Seconds that a closing connection has to send its queued data.
 const DRAIN_TIMEOUT_SECONDS: u64 = 2;
-/// Seconds without progress after which requested data is requested again (recovery levels above 0).
+/// Seconds without progress after which the target repeats an R2T for missing data (recovery levels above 0).
 const RECOVERY_R2T_SECONDS: u64 = 5;
 
 impl SessionMachine {
-    /// Ends a connection. It is no longer read and leaves its session. Depending on `close_reason`, it is closed immediately or once
-    /// its queue is sent.
+    /// Ends a connection: stops reading from it and removes it from its session. Depending on `close_reason`, the connection is closed
+    /// immediately or after its queued data has been sent.
     pub(crate) fn end_conn(&mut self, cx: &mut MachineContext<'_>, id: ConnId, close_reason: CloseReason) {
         let Some(conn) = self.conns.get_mut(id) else { return };
         let previous_phase = conn.phase;

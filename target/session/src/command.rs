@@ -393,7 +393,8 @@ impl SessionMachine {
         s.tasks.values().copied().filter(|t| self.tasks.get(*t).is_some_and(&filter)).collect()
     }
 
-    /// Aborts a task. Returns true if it has already ended. Otherwise it ends when the engine reports that.
+    /// Aborts a task. Returns true if the task has ended by the time this returns. Otherwise it ends when the engine reports that it
+    /// has stopped.
     pub(crate) fn abort_task(&mut self, cx: &mut MachineContext<'_>, id: TaskId) -> bool {
         let Some(task) = self.tasks.get_mut(id) else { return true };
         match task.state {
@@ -485,14 +486,13 @@ impl SessionMachine {
     }
 }
 
-/// Maximum outstanding R2Ts per command, whatever was negotiated. Their numbers must stay distinct in the 6 bits that the target
-/// transfer tag has for them.
+/// Maximum outstanding R2Ts per command, regardless of the negotiated value. The target transfer tag has only 6 bits for the R2T
+/// number, and these bits must differ among the outstanding R2Ts.
 const OUTSTANDING_R2T_MAX: u32 = 32;
 
-/// The target transfer tag of an R2T. A command is looked up by its initiator task tag, so the transfer tag only distinguishes
-/// its R2Ts from each other and from those of earlier commands with the same task tag. It has 20 bits of slot, 6 of generation
-/// and 6 of R2T number. It is never
-/// 0xffffffff, because there are far fewer than 2^20 slots.
+/// The target transfer tag of an R2T. A command is looked up by its initiator task tag. The transfer tag only has to distinguish the
+/// command's R2Ts from each other, and from the R2Ts of earlier commands with the same task tag. It consists of the slot (20 bits),
+/// the generation (6 bits) and the R2T number (6 bits). It is never 0xffffffff, because there are far fewer than 2^20 slots.
 fn transfer_tag(id: TaskId, r2t_sn: u32) -> Tag {
     let (index, generation) = crate::slots::SlotId::parts(id);
     Tag((index as u32 & 0xf_ffff) | ((generation & 0x3f) << 20) | (r2t_sn << 26))

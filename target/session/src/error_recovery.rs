@@ -1,7 +1,7 @@
 //! Error recovery levels 1 and 2 (RFC 7143 7). Responses are retained until they are acknowledged, and resent when a SNACK
 //! requests them. At level 2, a lost connection's tasks continue on another connection.
 //!
-//! Retention is bounded. Beyond the limits, the oldest data and then the oldest responses are dropped. A SNACK for them is
+//! Retention is bounded. Beyond the limits, the oldest data and then the oldest responses are dropped. A SNACK for a dropped PDU is
 //! rejected, and the initiator escalates to a higher level of recovery.
 
 use iscsi::pdu::{R2t, RejectReason, ResponsePdu, Snack, SnackType, Tag, TmfRequest, TmfResponse};
@@ -212,8 +212,9 @@ impl SessionMachine {
         }
     }
 
-    /// Resends what a lost connection had sent or queued for a command, with this connection's numbers. Data-In PDUs before
-    /// `exp_data_sn` are skipped because the initiator has them, assuming that the segmentation is unchanged.
+    /// Resends the PDUs that a lost connection had sent or queued for a command, using this connection's sequence numbers. Data-In
+    /// PDUs before `exp_data_sn` are skipped, because the initiator already has them. This assumes that both connections segment the
+    /// data in the same way.
     fn resend_orphans(&mut self, id: ConnId, orphans: Vec<TxItem>, exp_data_sn: Serial) {
         let Some(conn) = self.conns.get_mut(id) else { return };
         let format = conn.format;

@@ -1,10 +1,9 @@
 //! The fast path: a READ or WRITE that its LUN completes synchronously creates no task. It goes straight from the received bytes
 //! to the send queue.
 //!
-//! Among the commands that arrive in one socket receive, a fast-path command overtakes only reads and writes with the SIMPLE
-//! attribute, and never a write to its
-//! own blocks. After any other PDU, the rest of the receive takes the slow path. Commands from earlier receives have already
-//! begun.
+//! Among the commands that arrive in one socket receive, a fast-path command may overtake only reads and writes with the SIMPLE
+//! attribute. It never overtakes a write to the same blocks. After any other kind of PDU, the rest of the receive takes the slow path.
+//! Commands from earlier receives have already begun.
 
 use std::ops::Range;
 
@@ -23,9 +22,10 @@ use crate::session::{CmdSnVerdict, Session, SessionKind, TargetSessionState};
 use crate::state_machine::SessionMachine;
 use crate::tx::{DataInPlan, Payload, TxItem, TxItemKind};
 
-/// Minimum Data-In size for a loan. Each lent segment costs two system calls, so smaller ones are cheaper to copy.
+/// Minimum Data-In size for a zero-copy page loan. Each lent segment costs two system calls, so smaller segments are cheaper to copy.
 const LENT_SEGMENT_MIN: u32 = 64 * 1024;
-/// Large copied reads are sent in groups of this many, up to `BATCHED_BYTES_MAX`. Sending each read separately costs 25% more.
+/// The number of large copied reads that are sent together, limited by `BATCHED_BYTES_MAX`. Sending each read separately costs 25%
+/// more.
 const BATCHED_READS: u32 = 4;
 const BATCHED_BYTES_MAX: u32 = 1 << 20;
 /// After this many consecutive commands have fallen back to the slow path, the rest of the receive skips the fast path.
@@ -61,8 +61,9 @@ enum FastPathOutcome {
 }
 
 impl SessionMachine {
-    /// Processes the received bytes, letting `units` complete what they can. Returns true if it stopped because `bytes_max`
-    /// bytes, or a few large reads, are queued for sending. The caller must then call this method or [`SessionMachine::pump`] again.
+    /// Processes the received bytes, and completes commands through `units` where possible. Returns true if it stopped early because
+    /// `bytes_max` bytes, or a few large reads, are queued for sending. The caller must then call this method or
+    /// [`SessionMachine::pump`] again.
     pub fn pump_fast_path(
         &mut self,
         cx: &mut MachineContext<'_>,
@@ -100,7 +101,7 @@ impl SessionMachine {
     }
 }
 
-/// Whether a command would have nothing to wait for, and its reply need not be retained for recovery.
+/// Whether the session can use the fast path: a new command would not have to wait, and its reply need not be retained for recovery.
 fn is_steady_state(conn: &Conn, session: &Session) -> bool {
     (conn.phase, session.kind, session.state)
         == (ConnectionPhase::Full, SessionKind::Normal, TargetSessionState::LoggedIn)

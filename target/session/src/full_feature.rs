@@ -137,7 +137,8 @@ impl SessionMachine {
         }
     }
 
-    /// RFC 7143 11.18. A ping is echoed. A reply to a NOP-In needs nothing more, because it counted as input on arrival.
+    /// Handles a NOP-Out (RFC 7143 11.18). A ping is echoed. A reply to the target's NOP-In needs no handling, because its arrival has
+    /// already reset the ping timer.
     fn nop_out(&mut self, id: ConnId, pdu: &NopOut, mut data: Vec<u8>) {
         let Some(conn) = self.conns.get(id).filter(|_| !pdu.itt.is_reserved()) else { return };
         data.truncate(conn.format.max_segment as usize);

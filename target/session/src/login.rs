@@ -9,12 +9,13 @@
 //!             └─CSG=operational, no authentication needed──▶ Operational                  waits
 //! ```
 //!
-//! A request's text is complete when its C bit is 0. Until then, each piece gets an empty response. An answer that is longer than
-//! one segment is sent in pieces, each requested by an empty request. A refused login gets a status class and detail (RFC 7143
-//! 11.13.5), and its connection is closed.
+//! A request's text is complete when its C bit is 0. Until then, each piece gets an empty response. A response that is longer than one
+//! segment is sent in pieces, and the initiator fetches each further piece with an empty request. A refused login gets a status class
+//! and detail (RFC 7143 11.13.5), and its connection is closed.
 //!
 //! Until the session's thread is known, the received bytes are retained, so that the connection can be handed over and the login
-//! replayed. Responses that were already sent (the empty ones for C bits) are not sent again.
+//! replayed. The replay does not repeat the responses that were already sent, which are the empty responses to requests with the C
+//! bit.
 
 use std::sync::Arc;
 

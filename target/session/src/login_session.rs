@@ -136,7 +136,8 @@ impl SessionMachine {
             }
             return Ok(());
         };
-        // If the session is moving here, it arrives through the message queue, so this login must queue behind it.
+        // A session that is migrating to this thread is still in the thread's message queue. Hand the login over in that case too, so
+        // that it queues behind the session.
         let Some(&session) = self.by_key.get(key).filter(|_| location.thread == self.config.thread) else {
             self.hand_over_login(id, location.thread);
             return Ok(());
@@ -179,7 +180,8 @@ impl SessionMachine {
         let login = conn.login_mut();
         login.is_waiting = false;
         let (kind, joins) = (login.negotiator.session_type(), login.joining_session);
-        // The first request selected the accounts, so a later one must not turn a target's login into a discovery session.
+        // The first request determined which accounts apply. A later request must therefore not turn a login to a target into a
+        // discovery session.
         if kind == SessionType::Discovery && login.target.is_some() {
             let reason = "SessionType=Discovery must be in the first login request";
             return self.refuse_login(cx, id, LoginStatus::InitiatorError, reason);
@@ -209,7 +211,8 @@ impl SessionMachine {
         }
     }
 
-    /// Rechecks the rules that admitted this login. Revoking access ends existing sessions, but does not find logins in progress.
+    /// Repeats the checks that admitted this login. This is needed because revoking access ends only existing sessions, not logins in
+    /// progress.
     fn recheck_admission(&mut self, cx: &mut MachineContext<'_>, id: ConnId) -> Result<(), LoginRejection> {
         let Some(login) = self.conns.get(id).and_then(|c| c.login.as_deref()) else { return Ok(()) };
         let Some(identity) = &login.initiator else { return Ok(()) };
@@ -316,7 +319,7 @@ impl SessionMachine {
         Ok(Some(session))
     }
 
-    /// Takes an old session down immediately, because its initiator has reconnected and no longer knows it.
+    /// Takes an old session down immediately, because its initiator has reconnected and has discarded that session.
     fn replace_session(&mut self, cx: &mut MachineContext<'_>, old: SessionId) {
         self.abort_session(cx, old, "the session was replaced by a new login");
     }

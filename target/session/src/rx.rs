@@ -5,8 +5,8 @@
 //!     └──────────no data segment────────────────────────────────────────────────────────▲
 //! ```
 //!
-//! The data segment of a large write is received directly into the command's memory. The staging buffer then takes only what
-//! follows it.
+//! The data segment of a large write is received directly into the command's memory. The staging buffer then receives only the bytes
+//! after that segment.
 
 use iscsi::digest::Crc32c;
 use iscsi::pdu::{BHS_LEN, Bhs, DIGEST_LEN, RequestPdu, SegmentLengths};
@@ -56,7 +56,7 @@ pub(crate) struct Rx {
     remaining: u32,
     crc: Crc32c,
     gathered: Vec<u8>,
-    /// The LUN fields and blocks of the writes in this receive that the fast path has left to tasks.
+    /// The LUN field and block range of each write in this receive that the fast path has deferred to the slow path.
     pub deferred_write_ranges: Vec<(u64, std::ops::Range<u64>)>,
     /// The engine was told to stop reading until a resume.
     pub awaits_resume: bool,

@@ -5,7 +5,7 @@
 //! or times out. Its tasks are then aborted, and it is freed when the last of them has ended.
 //!
 //! The command window (RFC 7143 4.2.2.1) is `MaxCmdSN = ExpCmdSN - 1 + (queue - commands in flight)`. This bounds the commands in
-//! flight. MaxCmdSN never decreases, because an arriving command increments both ExpCmdSN and the count.
+//! flight. MaxCmdSN never decreases, because an arriving command increments both ExpCmdSN and the number of commands in flight.
 
 use std::collections::{HashMap, VecDeque};
 use std::hash::{BuildHasherDefault, Hasher};
@@ -20,8 +20,8 @@ use crate::api::{ConnId, SessionId, SessionInfo, TargetLogin, TaskId, TmfId};
 use crate::task_order::TaskOrder;
 use crate::tx::TxItem;
 
-/// A multiplicative hash, for keys that cannot be made to collide in large numbers: one peer's tags, of which few exist at a
-/// time, and numbers that no peer chooses.
+/// A multiplicative hash. Use it only for keys that a peer cannot make collide in large numbers. Such keys are the task tags of one
+/// peer, because few exist at a time, and numbers that peers do not choose.
 #[derive(Default)]
 pub struct TagHasher(u64);
 

@@ -1,8 +1,9 @@
 //! Task attributes (SAM-5 8.4), applied among one session's commands for one LUN. An ORDERED command waits for all earlier
 //! commands, and a HEAD OF QUEUE command waits for none. Later commands wait for both kinds.
 //!
-//! A dormant command's data is not requested, so it takes no buffer space that an earlier command needs. It is enabled from a
-//! timer that expires immediately, so that a task management function can abort all of its commands before any of them starts.
+//! The target does not request a dormant command's data, so the command takes no buffer space that an earlier command needs. Dormant
+//! commands are enabled from a timer that expires immediately. This lets a task management function abort all affected commands before
+//! any of them starts.
 
 use std::collections::VecDeque;
 
@@ -65,8 +66,8 @@ impl SessionMachine {
 
     /// Aborts the commands that are dormant behind `id`, if its reply reports a reset or a cleared task set.
     ///
-    /// The unit attention can be reported before the abort reaches this thread. The dormant commands were in the task set too, and
-    /// would otherwise run although the command before them has failed.
+    /// The unit attention can be reported before the abort request reaches this thread. The dormant commands were also in the aborted
+    /// task set. Without this step they would run, although the command before them has failed.
     pub(crate) fn abort_dormant_after_reset(
         &mut self,
         cx: &mut MachineContext<'_>,

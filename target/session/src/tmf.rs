@@ -2,8 +2,8 @@
 //!
 //! A [`TmfJob`] completes when its last task has ended and, if the engine is involved, the engine has replied.
 //!
-//! Tasks aborted by their own initiator send no response. Tasks aborted by another initiator end with TASK ABORTED. Otherwise
-//! every reset of a shared LUN would stall all other initiators until their commands time out.
+//! A task that its own initiator aborts gets no response. A task that another initiator aborts ends with TASK ABORTED. Without that
+//! status, every reset of a shared LUN would stall all other initiators until their commands time out.
 //!
 //! Data-Out for an aborted task is dropped on arrival. The response does not wait for that data, because common initiators stop
 //! sending it once they have requested the abort.
@@ -224,9 +224,9 @@ impl SessionMachine {
         self.check_job(cx, id);
     }
 
-    /// Aborts a session's tasks on `lun` (or on all LUNs if `None`), other than `except`, for another nexus's task management
-    /// function or reservation command. [`TargetAction::TasksAborted`] follows when they have ended, even if there were none. Returns
-    /// their number.
+    /// Aborts a session's tasks on behalf of another nexus's task management function or reservation command. This affects all tasks
+    /// on `lun` (or on all LUNs if `None`) other than `except`. Returns the number of affected tasks. [`TargetAction::TasksAborted`]
+    /// follows when they have ended, even if there were none.
     pub fn abort_tasks(
         &mut self,
         cx: &mut MachineContext<'_>,
@@ -242,7 +242,7 @@ impl SessionMachine {
         let victims =
             self.tasks_of(session, |t| lun.is_none_or(|l| lun::same(l, t.lun)) && Some(t.id) != except);
         let n = victims.len();
-        // With FastAbort, the asynchronous event replaces their responses.
+        // With FastAbort, one asynchronous event replaces the responses of the aborted tasks.
         let is_notified = reporting == TaskReporting::FastAbort && lun.is_some();
         for &victim in victims.iter().filter(|_| !is_notified) {
             if let Some(task) = self.tasks.get_mut(victim).filter(|t| t.state != TaskState::Aborting) {

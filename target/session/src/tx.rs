@@ -5,9 +5,9 @@
 //!                                └──done(part)──▶ remainder ──build───▶ the same batch without the bytes already sent
 //! ```
 //!
-//! A read's reply is one entry, however many Data-In PDUs it becomes, and may span several batches. Its buffers move into the
-//! batch, and move back if they are needed again. StatSN is assigned when an entry is queued, because the queue is ordered.
-//! ExpCmdSN and MaxCmdSN are assigned when its header is written.
+//! A read's reply is one queue entry, even if it becomes many Data-In PDUs, and it may span several batches. The entry's buffers move
+//! into the batch, and move back if they are needed again. StatSN is assigned when an entry is queued, because the queue is ordered.
+//! ExpCmdSN and MaxCmdSN are assigned when the entry's header is written.
 
 use std::collections::VecDeque;
 
@@ -113,7 +113,7 @@ pub(crate) struct PduFormat {
     pub max_burst: u32,
 }
 
-/// A buffer that must come back from a batch.
+/// A buffer that has moved into a batch, and must be returned to its queue entry after the send.
 #[derive(Clone, Copy, Debug)]
 struct LentBuffer {
     batch: u32,
@@ -365,7 +365,7 @@ fn put_data_in(
 struct ReplyCursor {
     slot: usize,
     offset: usize,
-    /// The index of the buffer of `slot` in the batch, once it has moved there.
+    /// The index in the batch of the current buffer (`slot`), once that buffer has moved into the batch.
     batch: Option<usize>,
 }
 

@@ -1,7 +1,7 @@
 //! Unauthenticated connections: those that have not finished their login, or belong to a discovery session.
 //!
-//! They share a budget, accounted by source address. When it is exhausted, a new connection evicts one from the address that has
-//! the most. One host therefore cannot lock out others, however many connections it opens.
+//! These connections share one limit, and are counted by source address. At the limit, a new connection evicts a connection of the
+//! address that has the most connections. One host therefore cannot lock out others, however many connections it opens.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -11,12 +11,12 @@ use base::Mono;
 
 use crate::ConnId;
 
-/// After this time, an unauthenticated connection can be evicted even if the new connection's origin has just as many
-/// connections. A login takes
-/// milliseconds.
+/// The age at which an unauthenticated connection can be evicted even if the new connection's origin has just as many connections. A
+/// normal login takes only milliseconds.
 const EVICTION_AGE: Duration = Duration::from_secs(2);
 
-/// A peer's origin: its IPv4 address, or the network of its IPv6 address, because a host can have any number of those.
+/// A peer's origin: its IPv4 address, or the /64 network of its IPv6 address. The network is used because a host can have any number
+/// of IPv6 addresses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) struct PeerOrigin(u128);
 
@@ -63,7 +63,7 @@ impl UnauthenticatedConns {
     /// The connection to evict for a new one from `origin`, if any.
     pub fn eviction_candidate(&self, origin: PeerOrigin, now: Mono) -> Option<ConnId> {
         let origin_count = self.by_origin.get(&origin).map_or(0, BTreeMap::len);
-        // Among origins with equally many, pick the one with the oldest connection.
+        // If several origins have the most connections, pick the origin with the oldest connection.
         let most = self
             .by_origin
             .values()

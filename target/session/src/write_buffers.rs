@@ -1,8 +1,8 @@
 //! Buffer space for write data.
 //!
-//! A command's R2Ts are sent only when there is space for all of its data. With partial grants, commands would each hold some
-//! space and wait for more. Each session has its own limit, and the thread has one for all sessions. If sessions wait for the
-//! thread's space, the one that holds the least is served first.
+//! A command's R2Ts are sent only when there is space for all of its data. With partial grants, commands would each hold some space
+//! and wait for more. Each session has its own limit, and the thread has a limit for all sessions together. If several sessions wait
+//! for the thread's space, the session that holds the least space is served first.
 //!
 //! ```text
 //!   space available, no waiters ──▶ reserved ──data, R2Ts──▶ executing ──end──▶ released ──▶ granted to waiters
@@ -18,7 +18,7 @@ use crate::session::{Session, TargetSessionState};
 use crate::state_machine::{SessionMachine, TimerKind};
 use crate::task::TaskState;
 
-/// A session that holds buffers which others wait for is closed after this long without progress.
+/// If other sessions are waiting for buffers, a session that holds buffers is closed after this long without progress.
 const BUFFER_STALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The interval between checks for such sessions.
 const STALL_CHECK_INTERVAL: Duration = Duration::from_secs(1);

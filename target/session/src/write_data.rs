@@ -92,7 +92,8 @@ impl Default for WriteData {
 }
 
 impl WriteData {
-    /// Expects `len` bytes. Up to `unsolicited_end` of them may arrive unsolicited, including in Data-Out PDUs if `open` is set.
+    /// Expects `len` bytes, of which the first `unsolicited_end` may arrive unsolicited. `open` says whether unsolicited Data-Out PDUs
+    /// follow the command.
     pub fn new(len: u32, unsolicited_end: u32, open: bool) -> Self {
         let sequence = DataOutSequence {
             ttt: Tag::RESERVED,

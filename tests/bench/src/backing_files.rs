@@ -112,8 +112,8 @@ impl BackingFiles {
 }
 
 /// Loads the file into the page cache one page at a time. A freshly written file is cached in folios of up to 2 MiB, and each
-/// small write to such a folio makes ext4 walk its 512 buffers. That costs tens of microseconds for which no server is
-/// responsible.
+/// small write to such a folio makes ext4 walk its 512 buffers. That costs tens of microseconds, which the benchmark must not
+/// attribute to the server.
 fn read_page_by_page(path: &Path) -> Result<()> {
     let file = File::open(path)?;
     rustix::fs::fadvise(&file, 0, None, Advice::Random)?;

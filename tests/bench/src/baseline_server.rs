@@ -1,9 +1,9 @@
 //! The baseline: a server that does only the work that no target can avoid. It receives a 48-byte header (and the data of a
 //! write), reads or writes the file, and sends a 48-byte header (and the data of a read).
 //!
-//! It uses one thread and one io_uring with registered sockets and file, and sends all replies of a loop iteration in one
-//! sendmsg. Writes use a plain system call: ext4 does not support non-blocking buffered writes, so io_uring would pass each to a
-//! kernel thread at several times the cost. The same applies to reads from tmpfs.
+//! It uses one thread and one io_uring, with the sockets and the file registered. It sends all replies of a loop iteration in one
+//! sendmsg. Writes use a plain system call, because ext4 does not support non-blocking buffered writes. io_uring would pass each write
+//! to a kernel thread, at several times the cost. The same applies to reads from tmpfs.
 
 use std::fs::{File, OpenOptions};
 use std::net::{SocketAddr, TcpListener, TcpStream};

@@ -82,7 +82,7 @@ pub const CASES: &[BenchCase] = &[
     reads("read-4k-qd1", Cache, 1, SMALL_IO_BYTES, 1),
     reads("read-256k", Cache, 1, LARGE_IO_BYTES, 8),
     BenchCase { zero_copy: true, ..reads("read-256k-zero-copy", Cache, 1, LARGE_IO_BYTES, 8) },
-    // The LUN is as large as the 64 LUNs together, so that caches help both cases equally.
+    // This case's single LUN is as large as the next case's 64 LUNs together, so that caches help both cases equally.
     reads("read-4k-64x4", Cache, 64, SMALL_IO_BYTES, 4),
     BenchCase {
         first_lun: FIRST_SMALL_LUN,
@@ -125,8 +125,8 @@ pub struct CaseResult {
     pub outcome: LoadResult,
 }
 
-/// Servers alternate in time slices of this length, each after an unmeasured warm-up, so that a longer disturbance of the host
-/// affects all servers.
+/// The servers are measured alternately in time slices of this length, so that a longer disturbance of the host affects all of them.
+/// An unmeasured warm-up precedes each slice.
 const TIME_SLICE: Duration = Duration::from_millis(100);
 const WARM_UP_TIME: Duration = Duration::from_millis(30);
 

@@ -68,8 +68,8 @@ struct ResolvedSegment {
 }
 
 impl ResolvedSegment {
-    /// The piece after the first `done` bytes, as its offset in the segment and its length. It covers whole destination blocks if
-    /// possible, and otherwise part of one block.
+    /// Returns the offset within the segment and the length of the next piece, given that `done` bytes have been copied. The piece
+    /// covers whole destination blocks if possible, and otherwise part of one block.
     fn next_chunk(&self, done: u64) -> (u64, u64) {
         let block = 1u64 << self.destination.shift;
         let left = self.len - done;
@@ -432,7 +432,7 @@ fn unless_own_unit(attached: &AttachedNexus, unit: &Arc<LogicalUnit>) -> Option<
 fn check_access(call: &CommandContext<'_>, unit: &LogicalUnit, write: bool) -> Result<(), Sense> {
     let nexus = &call.attached.nexus;
     let state = unit.lock();
-    // Whatever would stop a READ(10) or WRITE(10) stops the copy.
+    // Apply the checks of a READ(10) or WRITE(10): any condition that would fail that command also fails the copy.
     let as_command = [if write { 0x2a } else { 0x28 }];
     if state.reservations.lock().view(nexus).conflicts(&as_command) {
         return Err(copy_aborted(THIRD_PARTY_DEVICE_FAILURE));

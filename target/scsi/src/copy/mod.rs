@@ -5,9 +5,9 @@
 //!                                                                  └──▶ [`results`]: what RECEIVE COPY RESULTS reports
 //! ```
 //!
-//! The LUN is its own copy manager. Sources and destinations are the target's disks that the same nexus may use, named by the
-//! designators of their device identification page. On each of them, anything that would stop a READ or WRITE from the nexus
-//! (reservation, access state, readiness, write protection) stops the copy.
+//! The LUN is its own copy manager. A source or destination can be any disk of the target that the requesting nexus may use. It is
+//! identified by a designator from its device identification page. The copy fails if a READ or WRITE from the nexus would fail on that
+//! disk, because of a reservation, the access state, readiness or write protection.
 
 mod job;
 mod parameter_list;
@@ -29,7 +29,7 @@ const CSCDS_MAX: usize = 16;
 const SEGMENTS_MAX: usize = 64;
 /// Maximum total size of one command's CSCD and segment descriptors.
 const DESCRIPTOR_BYTES_MAX: usize = 4096;
-/// Maximum size of one segment. It covers the largest block count of a block-to-block descriptor with 512-byte blocks.
+/// Maximum size of one segment: enough for the largest block count of a block-to-block descriptor with 512-byte blocks.
 const SEGMENT_BYTES_MAX: u32 = 32 << 20;
 /// Maximum number of concurrent copies per LUN.
 const RUNNING_MAX: usize = 16;

@@ -44,7 +44,7 @@ pub(crate) struct CopyResults {
 }
 
 impl CopyResults {
-    /// Registers a new copy. A list identifier names only one copy per nexus at a time (SPC-4 5.16.7.2).
+    /// Registers a new copy. A nexus cannot reuse a list identifier while the copy with that identifier is running (SPC-4 5.16.7.2).
     pub(crate) fn begin(
         &mut self,
         nexus: NexusId,

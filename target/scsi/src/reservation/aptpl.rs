@@ -89,7 +89,7 @@ pub enum InvalidRegistration {
 }
 
 impl Reservations {
-    /// The state to persist. `None` while APTPL is not set, because nothing is to survive then.
+    /// The state to persist. `None` while APTPL is not set, because no state has to survive a power loss in that case.
     pub fn image(&self) -> Option<AptplImage> {
         if !self.aptpl {
             return None;

@@ -1,8 +1,8 @@
 //! Reservations of a clustered LUN ([`crate::cluster`]).
 //!
-//! A command computes the new reservations, and proposes them with the number of the state that it started from. If several
-//! proposals have the same number, the first wins and the others start again. Each node that serves the LUN installs the result,
-//! notifies its own nexuses, and aborts their tasks.
+//! A command computes the new reservations, and proposes them together with the number of the state that they are based on. If several
+//! proposals are based on the same state, the first wins and the other commands start again. Each node that serves the LUN installs
+//! the result, notifies its own nexuses, and aborts their tasks.
 
 use std::sync::Arc;
 
@@ -119,7 +119,8 @@ pub struct ReservationProposal {
 pub(super) struct ClusteredState {
     /// The number of the last installed state.
     number: u64,
-    /// A change is not yet durable, or not yet known to all nodes. Until it is, nothing is reported or proposed.
+    /// Set while a change is not yet durable, or not yet known to all nodes. Commands that report or change reservations wait until it
+    /// is cleared.
     pub(super) is_unsettled: bool,
     pub(super) node_index: u16,
     /// The target ports of all nodes, if several serve the LUN.
@@ -223,8 +224,8 @@ impl Reservations {
 }
 
 impl LogicalUnit {
-    /// Installs the state that the cluster agreed on as `number`. `change` is the command that caused it, with its nexus if that
-    /// is on this node. Returns the nexuses whose tasks must be aborted.
+    /// Installs the state that the cluster agreed on as `number`. `change` gives the kind of command that caused the change, and the
+    /// command's nexus if that nexus is on this node. Returns the nexuses whose tasks must be aborted.
     pub fn install(
         &self,
         number: u64,

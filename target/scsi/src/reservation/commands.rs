@@ -200,8 +200,8 @@ fn handle_pr_in(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, Command
     }
 }
 
-/// A report made while stable storage may hold a different state. It is sent only once a crash can no longer undo what it
-/// reports.
+/// A PERSISTENT RESERVE IN reply that was built while stable storage may hold a different state. The job persists the state before it
+/// sends the reply, so that a crash cannot undo the reported state.
 #[derive(Debug)]
 struct DeferredReportJob {
     shared: Arc<SharedDiskState>,

@@ -1,8 +1,8 @@
 //! The commands that a reservation excludes: SPC-4 table 66, SBC-3 table 13, and for SCSI-2 reservations SPC-2 table 10.
 //!
-//! One of three columns applies to an excluded nexus: another nexus's SCSI-2 reservation, write exclusive, or exclusive access.
-//! No column applies to a nexus that is registered under a registrants only or all registrants type. A command that is not in the
-//! table conflicts.
+//! The table has one column for each kind of reservation that can exclude a nexus: another nexus's SCSI-2 reservation, write
+//! exclusive, and exclusive access. A registered nexus is not excluded by a registrants only or all registrants reservation. A command
+//! that is not in the table conflicts with every kind.
 
 use super::NexusAccess;
 

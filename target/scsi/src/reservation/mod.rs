@@ -1,9 +1,8 @@
 //! Reservations of one logical unit: SCSI-2 RESERVE and RELEASE (SPC-2 5.5) and persistent reservations (SPC-4 5.12).
 //!
-//! This is a pure state machine. It tracks the present nexuses, the registrations and the holder. A command changes it
-//! immediately, and returns a [`ReservationEffect`] that says whom to notify, whose tasks to abort, and whether the change must
-//! be durable
-//! before GOOD.
+//! This is a pure state machine. It tracks the attached nexuses, the registrations and the holder. A command changes the state
+//! immediately, and returns a [`ReservationEffect`]. The effect says which nexuses to notify, whose tasks to abort, and whether the
+//! change must be durable before GOOD.
 //!
 //! ```text
 //!            REGISTER                  RESERVE, PREEMPT of the holder
@@ -223,8 +222,8 @@ fn same_port(a: &InitiatorPort, b: &InitiatorPort) -> bool {
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct PersistentReservation {
     kind: ReservationType,
-    /// The holder's initiator port and target port. For the all registrants types, they name the nexus that reserved, and have no
-    /// meaning.
+    /// The holder's initiator port and target port. For the all registrants types, they identify the nexus that created the
+    /// reservation, but do not affect access.
     initiator: Arc<InitiatorPort>,
     target_port: TargetPortId,
 }
@@ -238,8 +237,8 @@ pub struct Reservations {
     aptpl: bool,
     legacy: Option<NexusId>,
     attached: Vec<Nexus>,
-    /// The names of the known targets. The first name is empty if the persisted state did not record it. The first nexus that
-    /// attaches then sets it.
+    /// The names of the known targets. If the persisted state did not record the first name, it stays empty until the first nexus
+    /// attaches and supplies it.
     targets: Vec<String>,
     /// Portal groups of each target.
     groups: Vec<u16>,
@@ -248,7 +247,7 @@ pub struct Reservations {
     /// Counts changes to the state that is persisted.
     change: u64,
     durable: u64,
-    /// Whether stable storage holds registrations, so that clearing APTPL must be written too.
+    /// Whether stable storage holds registrations. If it does, a change that clears APTPL must also be persisted.
     has_stored_registrations: bool,
     pending: pending::PendingReservation,
     /// Set if the LUN is clustered.
@@ -283,8 +282,8 @@ impl Reservations {
         }
     }
 
-    /// Sets the portal groups through which the LUN can be reached, for ALL_TG_PT and REGISTER AND MOVE. The groups of present
-    /// nexuses and of registrations always count too.
+    /// Sets the portal groups through which the LUN can be reached, for ALL_TG_PT and REGISTER AND MOVE. The portal groups of attached
+    /// nexuses and of registrations are always included as well.
     pub fn set_ports(&mut self, mut groups: Vec<u16>) {
         groups.sort_unstable();
         groups.dedup();

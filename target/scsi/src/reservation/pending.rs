@@ -1,5 +1,5 @@
-//! A change that takes effect only once it is durable. Until then the old state applies, so a change that cannot be written never
-//! happened. Only one change is pending at a time, and other commands wait for it.
+//! A reservation change that takes effect only once it is durable. Until then the old state applies, so a change that cannot be
+//! persisted has no effect. Only one change is pending at a time, and other commands wait for it.
 
 use super::{
     AptplImage, PersistentReservation, Registrant, ReservationEffect, ReservationError, Reservations,

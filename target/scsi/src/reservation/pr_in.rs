@@ -70,7 +70,7 @@ impl Reservations {
     fn report_capabilities(&self, out: &mut TruncatedData) {
         // CRH, SIP_C, ATP_C, PTPL_C.
         const CAPABLE: u8 = 0x10 | 0x08 | 0x04 | 0x01;
-        // TMV; ALLOW COMMANDS 001b: TEST UNIT READY passes every type.
+        // TMV; ALLOW COMMANDS 001b: TEST UNIT READY is allowed under every reservation type.
         const VALID: u8 = 0x80 | 0x10;
         let mask = ReservationType::ALL.iter().fold(0u16, |m, &k| m | 1 << (k as u8)).to_le_bytes();
         out.append(&[0, 8, CAPABLE, VALID | u8::from(self.aptpl), mask[0], mask[1], 0, 0]);

@@ -17,7 +17,7 @@ const ALL_TG_PT: u8 = 0x04;
 const APTPL: u8 = 0x01;
 const UNREG: u8 = 0x02;
 
-/// A nexus as a registration identifies it.
+/// The initiator port and target port that identify a nexus in a registration.
 type NexusPorts = (Arc<InitiatorPort>, TargetPortId);
 
 /// The basic parameter list (SPC-4 table 207).
@@ -330,8 +330,8 @@ impl Reservations {
         if takeover.is_none() && lost.is_empty() {
             return Err(ReservationError::Conflict);
         }
-        // Without a takeover, either the holder does not have this key, or every registrant is a holder and the reservation ends
-        // when the last one is removed.
+        // Without a takeover, there are two cases. A single holder has a different key, so its reservation stays. An all registrants
+        // reservation ends if its last registrant is removed.
         let ends = takeover.is_none() && self.removal_ends_reservation(&lost);
         let mut effect = ReservationEffect::default();
         for r in self.remove(&lost) {

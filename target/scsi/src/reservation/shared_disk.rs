@@ -1,5 +1,5 @@
 //! The state shared by LUNs that several targets export under one identity. To initiators, these LUNs are paths to one disk. A
-//! reservation made through one applies to all, and while one sanitizes the disk, none serves it.
+//! reservation made through one LUN applies to all of them. While one LUN sanitizes the disk, none of them serves I/O.
 //!
 //! Lock order: a LUN's state first, and then these locks.
 
@@ -128,8 +128,9 @@ impl LogicalUnit {
         current.set_ports(groups);
         present.iter().for_each(|nexus| current.attach(nexus));
         drop(current);
-        // A new identity does not repair the data, so carry over a failed operation. A running operation publishes its own state.
-        // One that is still starting does not publish it yet, so carry that over too.
+        // A new identity does not repair the data, so copy the state of a failed sanitize or format operation to the new disk. Also
+        // copy the state of an operation that is still starting. A running operation needs no copy, because it publishes its own
+        // state.
         let activity = old.activity();
         match (activity, &mut *new.activity_lock()) {
             (SanitizeState::Failed { .. }, state)

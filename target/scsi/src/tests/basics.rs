@@ -87,8 +87,8 @@ fn transfer_length_mismatch_produces_residuals() {
         assert_eq!((a.transfer_len, a.data.len()), (1024, got));
         a.expect_good();
     }
-    // If the data ends in a partial block, nothing is written. With too few or too many blocks, those that were both requested
-    // and sent are written.
+    // If the data ends in a partial block, nothing is written. If the initiator sends too few or too many blocks, the target writes
+    // the blocks that were both requested and sent.
     let a = rig.run(&mut at, &cdb10(0x2a, 0, 0, 2), &[9; 700], 0);
     a.expect_sense(5, 0x0e03);
     assert_eq!(a.transfer_len, 1024);

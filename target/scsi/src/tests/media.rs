@@ -243,7 +243,7 @@ fn write_same_writes_patterns_and_zeroes_within_limits() {
     let plain = Rig::with_defaults();
     let mut at = plain.attach(1);
     plain.run(&mut at, &cdb16(0x93, 0x08, 0, 1), &[0; 512], 0).expect_sense(5, 0x2400);
-    // Here, a block count of zero means up to the end of the medium.
+    // On a thick LUN, a block count of zero means "up to the end of the medium".
     plain.run(&mut at, &cdb16(0x93, 0, BLOCKS - 10, 0), &pattern, 0).expect_good();
     assert_eq!(plain.peek((BLOCKS - 10) * 512, 5120), pattern.repeat(10));
     let big = Rig::sized(LuConfig::default(), 512 << 20);
@@ -468,7 +468,8 @@ fn sanitize_validates_parameters_and_failure_state_is_sticky() {
     again.unit.restore(&rig.unit.durable_state()).unwrap();
     let mut at2 = again.attach_maybe_not_ready(1);
     again.run(&mut at2, &cdb10(0x28, 0, 0, 1), b"", 512).expect_sense(3, 0x3103);
-    // With AUSE, the failure mode can be exited. Another sanitize also ends it, and runs in the background with IMMED.
+    // With AUSE, EXIT FAILURE MODE clears the failure. A new sanitize operation also clears it. With IMMED, the operation runs in the
+    // background.
     *rig.fail.borrow_mut() = Some(IoErrorKind::Medium.into());
     rig.run(&mut at, &overwrite(&list, 0xa0), &list, 0).expect_good();
     rig.run(&mut at, &cdb10(0x28, 0, 0, 1), b"", 512).expect_sense(3, 0x3103);

@@ -316,7 +316,8 @@ fn alua_states_reject_commands_and_raise_unit_attentions() {
     rig.run(&mut a, &set, &[0, 0, 0, 0, 0, 0, 0, 1], 0).expect_sense(5, 0x2400);
 }
 
-/// With two threads, a write that starts after RESERVE has completed and before RELEASE is sent never passes.
+/// Writes on one thread while another thread reserves and releases. A write must never be admitted if it starts after RESERVE has
+/// completed and before RELEASE is sent.
 #[test]
 fn reservation_blocks_writes_from_another_thread() {
     let rig = Rig::with_defaults();

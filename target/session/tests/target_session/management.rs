@@ -315,7 +315,7 @@ fn unknown_and_malformed_pdus_are_rejected() {
         assert!(w.closed(i.conn) && w.session_down());
         w.assert_empty();
     }
-    // More data than was declared.
+    // A data segment that exceeds the target's declared MaxRecvDataSegmentLength.
     let (mut w, mut i, _) = logged_in(&[]);
     let mut ping = i.nop(1);
     ping.cmd_sn = Serial(i.cmd_sn);

@@ -25,7 +25,7 @@ use report::{FailoverTiming, STEPS};
 use writer::SyncWriter;
 
 const DISK_BYTES: u64 = 64 << 20;
-/// The minimum time that the session is healthy before each crash or move. Each run adds up to the same time again.
+/// The minimum time that the session is healthy before each crash or move. The actual time varies by run, up to twice this value.
 const SETTLE_TIME: Duration = Duration::from_millis(600);
 
 /// The fault to inject on the node that runs the target.
