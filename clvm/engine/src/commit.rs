@@ -249,7 +249,6 @@ impl VolumeEngine {
     }
 }
 
-<<<<<<< HEAD
 /// Returns the image sets of the moving segments that `next` maps to their destination alone.
 fn moves_switched_to_destination(group: &ActiveGroup, next: &VolumeGroup) -> Vec<Arc<ImageSet>> {
     if !group.objects.images.iter().any(|images| images.is_moving()) {
@@ -287,8 +286,6 @@ fn check_destinations_in_sync(moves: &[Arc<ImageSet>]) -> Result<(), VolumeError
     )))
 }
 
-||||||| 8f59b462
-=======
 /// Refuses a change that keeps a snapshot but cancels its merge on this node. The merger stops asynchronously, so it could overwrite
 /// an exception area after writes to the snapshot's store have resumed.
 fn check_no_merge_cancelled(group: &ActiveGroup, next: &VolumeGroup) -> Result<(), VolumeError> {
@@ -306,7 +303,6 @@ fn check_no_merge_cancelled(group: &ActiveGroup, next: &VolumeGroup) -> Result<(
     Ok(())
 }
 
->>>>>>> m-fx3
 /// Returns the PVs that an LV needs, including those of its origin and snapshots.
 fn required_pvs(vg: &VolumeGroup, name: &str) -> Vec<Uuid> {
     let mut pvs = mapping::pvs(vg, name);

@@ -100,8 +100,10 @@ enum VolumeOperation {
     ResyncFlush(parts::ResyncFlush),
     /// An internal flush that frees activity log extents.
     InternalFlush(parts::InternalFlush),
-    /// A flush for one of the peer's epochs.
-    EpochFlush,
+    /// A flush for one of the peer's epochs. It is stale if the connection of that epoch has ended.
+    EpochFlush {
+        is_stale: bool,
+    },
     /// A flush before a resync from this node.
     SourceFlush,
     /// A flush of the local writes that supersede peer writes.
@@ -259,7 +261,7 @@ impl ReplicatedVolume {
             Some(VolumeOperation::Serve(_)) => self.source_read_done(env, key, request, result),
             Some(VolumeOperation::InternalFlush(_)) => self.handle_internal_flush(env, key, result),
             Some(VolumeOperation::ResyncFlush(_)) => self.handle_resync_flushed(env, key, result),
-            Some(VolumeOperation::EpochFlush) => self.handle_epoch_flushed(env, key, result),
+            Some(VolumeOperation::EpochFlush { .. }) => self.handle_epoch_flushed(env, key, result),
             Some(VolumeOperation::SourceFlush) => self.handle_source_flushed(env, key, result),
             Some(VolumeOperation::SupersedingFlush) => self.handle_superseding_flush(env, key, result),
             Some(VolumeOperation::LastFlush) => self.handle_final_flush(env, key, result),

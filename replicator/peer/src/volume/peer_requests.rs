@@ -297,7 +297,7 @@ impl ReplicatedVolume {
             && let Some(link) = env.link.as_mut()
         {
             link.flushes += 1;
-            let key = self.operations.insert(VolumeOperation::EpochFlush);
+            let key = self.operations.insert(VolumeOperation::EpochFlush { is_stale: false });
             self.submit_disk_request(env, key, Request::flush());
         }
     }
@@ -308,15 +308,19 @@ impl ReplicatedVolume {
         key: usize,
         result: Result<(), IoError>,
     ) {
-        self.operations.remove(key);
+        // The current connection does not count a stale flush, which must therefore not complete one of its epochs.
+        let is_counted =
+            matches!(self.operations.remove(key), VolumeOperation::EpochFlush { is_stale: false });
         if result.is_err() {
             self.fail_disk(env);
-            if self.defer_epoch_ack(env) {
-                return;
-            }
         }
-        if let Some(link) = env.link.as_mut() {
+        let was_deferred = self.disk_loss.is_holding_epoch();
+        let is_deferred = result.is_err() && self.defer_epoch_ack(env);
+        let Some(link) = env.link.as_mut() else { return };
+        if is_counted && !is_deferred {
             link.flushes = link.flushes.saturating_sub(1);
+        } else if !is_counted && is_deferred && !was_deferred {
+            link.flushes += 1;
         }
     }
 
@@ -399,6 +403,7 @@ impl ReplicatedVolume {
                         self.release_range(key, &range);
                     }
                 }
+                Some(VolumeOperation::EpochFlush { is_stale }) => *is_stale = true,
                 _ => {}
             }
         }
