@@ -463,8 +463,9 @@ mod tests {
             std::thread::sleep(RETRY_DELAY_RANGE.0);
         }
         assert!(done_rx.try_recv().is_err(), "{:?}", writer.last_error());
-        std::fs::remove_file(&state_dir).unwrap();
-        std::fs::rename(&moved_dir, &state_dir).unwrap();
+        // Swap atomically, because a retry would create the directory while it is missing.
+        let (cwd, exchange) = (rustix::fs::CWD, rustix::fs::RenameFlags::EXCHANGE);
+        rustix::fs::renameat_with(cwd, &moved_dir, cwd, &state_dir, exchange).unwrap();
         assert_eq!(done_rx.recv(), Ok(1));
         assert_eq!(writer.last_error(), None);
         drop(writer);
