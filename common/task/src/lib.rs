@@ -2,7 +2,7 @@
 //!
 //! | work | start it with | it ends |
 //! |---|---|---|
-//! | a job, or a loop that reads a channel or socket | [`spawn`], or [`detach`] if nobody waits for it | when its body returns |
+//! | a job, or a loop that reads a channel or socket | [`spawn`], or [`detach`] if its result is not needed | when its body returns |
 //! | a loop that runs until it is stopped | [`Worker::start`] | on [`Worker::stop`], or when the `Worker` is dropped |
 //! | a periodic check | [`Worker::every`] | likewise, or when the check returns `Break` |
 //!

@@ -10,7 +10,7 @@
 //!
 //! The process exits when it holds nothing and no client is connected. While no daemon is connected, it also releases orphaned
 //! devices. A device is orphaned if all of its mounts are in the holder's mount namespace, and no other process is left in that
-//! namespace. Nobody could unmount such a device, and `sync` would wait for it forever.
+//! namespace. Such a device could not be unmounted, and `sync` would wait for it forever.
 
 use std::collections::BTreeMap;
 use std::os::fd::OwnedFd;

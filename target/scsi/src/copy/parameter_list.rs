@@ -77,7 +77,7 @@ pub(super) struct SegmentDescriptor {
 pub(crate) struct CopyParameterList {
     /// LIST IDENTIFIER, if the results can be queried.
     pub(super) id: Option<u8>,
-    /// LIST ID USAGE 10b: no data are held.
+    /// Whether held data is discarded (LIST ID USAGE 10b or 11b).
     pub(super) discards: bool,
     pub(super) cscds: Vec<Cscd>,
     pub(super) segments: Vec<SegmentDescriptor>,

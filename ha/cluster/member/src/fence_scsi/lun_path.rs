@@ -114,7 +114,7 @@ impl LunPath<'_> {
     pub fn ensure_reserved(&self, local_key: u64) -> Result<(), LunError> {
         if self.reservation()?.is_none()
             && let Err(e) = self.reserve(ReserveAction::Reserve, local_key, 0, false)
-            // The failure is harmless if another node reserved the disk first.
+            // The failure can be ignored if another node reserved the disk first.
             && self.reservation()?.is_none()
         {
             return Err(e);
