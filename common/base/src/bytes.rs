@@ -24,8 +24,8 @@ macro_rules! readers {
 }
 
 readers!("big-endian", from_be_bytes: be16 -> u16, be32 -> u32, be64 -> u64);
-readers!("little-endian", from_le_bytes: le16 -> u16, le32 -> u32, le64 -> u64);
-readers!("native-endian", from_ne_bytes: ne32 -> u32, ne64 -> u64);
+readers!("little-endian", from_le_bytes: le32 -> u32, le64 -> u64);
+readers!("native-endian", from_ne_bytes: ne32 -> u32);
 
 #[cfg(test)]
 mod tests {
@@ -35,7 +35,7 @@ mod tests {
     fn integers_are_read_only_within_bounds() {
         let bytes = [1, 2, 3, 4, 5];
         assert_eq!(be32(&bytes, 1), Some(0x0203_0405));
-        assert_eq!(le16(&bytes, 0), Some(0x0201));
+        assert_eq!(le32(&bytes, 0), Some(0x0403_0201));
         assert_eq!(be32(&bytes, 2), None);
         assert_eq!(be16(&bytes, usize::MAX), None);
     }
