@@ -17,8 +17,12 @@ pub fn cluster_locks_smoke_test(env: &ClusterEnv) -> Result<()> {
     let mut cluster = env.cluster("locks", &ClusterSpec::nodes(3))?;
     cluster.wait_until_settled(&[1, 2, 3])?;
     concurrent_increments(env, &cluster)?;
+    // The lockspace is reported as stopped while a shard migrates to the node that used it most.
+    let listing = until(WAIT_TIMEOUT, "the lockspace is running", || {
+        Ok(Some(cluster.show(1, "dlm_tool ls")?).filter(|listing| !listing.contains("kern_stop")))
+    })?;
     assert_has_lines(
-        &cluster.show(1, "dlm_tool ls")?,
+        &listing,
         &["dlm lockspaces", "name          plinth", "flags         0x00000000", "members       1 2 3"],
     )?;
     cluster.member(1).ok("plinth lock --set-value seven level -- true")?;
