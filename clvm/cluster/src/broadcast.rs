@@ -169,7 +169,17 @@ impl Broadcaster {
                 };
                 match &task {
                     VolumeTask::Suspend { group, .. } => drop(self.suspended.insert(group.clone(), from)),
-                    VolumeTask::Reload { group } => drop(self.suspended.remove(group)),
+                    // Only the node that suspended a VG may resume it. Another node's reload can arrive in between if that node lost
+                    // quorum and had to defer it. The suspending node's own reload will load both changes.
+                    VolumeTask::Reload { group } => match self.suspended.get(group) {
+                        Some(node) if *node != from => {
+                            let deferred = format!(
+                                "the change takes effect when node {node} has finished its own change"
+                            );
+                            return self.done(requester, Err(deferred)).into_iter().collect();
+                        }
+                        _ => drop(self.suspended.remove(group)),
+                    },
                     _ => {}
                 }
                 vec![BroadcastAction::RunTask(Some(requester), task)]

@@ -341,3 +341,25 @@ fn evicted_node_is_notified_and_releases_its_volumes() {
         []
     );
 }
+
+#[test]
+fn deferred_reload_does_not_end_another_nodes_suspension() {
+    let mut broadcaster = Broadcaster::new(NodeId(1), 7);
+    let members = GroupMembers { all: (1..=3).map(NodeId).collect(), ..GroupMembers::default() };
+    broadcaster.handle_event(&GroupEvent::Members(members));
+    let mut is_run = |from: u32, task: &VolumeTask| {
+        let request =
+            message::BroadcastMessage::Request { incarnation: 1, number: 1, task: task.encode().unwrap() };
+        let event = GroupEvent::Message { from: NodeId(from), bytes: request.encode().unwrap().into() };
+        match &broadcaster.handle_event(&event)[..] {
+            [BroadcastAction::RunTask(..)] => true,
+            [BroadcastAction::Send(_)] => false,
+            actions => panic!("expected a task or a reply: {actions:?}"),
+        }
+    };
+    let suspend = VolumeTask::Suspend { group: "g".into(), volumes: Vec::new() };
+    let reload = VolumeTask::Reload { group: "g".into() };
+    assert!(is_run(2, &suspend) && is_run(3, &suspend));
+    assert!(!is_run(2, &reload), "node 2 resumed the volumes during the change of node 3");
+    assert!(is_run(3, &reload) && is_run(2, &reload));
+}

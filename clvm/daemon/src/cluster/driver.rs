@@ -129,7 +129,7 @@ pub fn start(
         position: 0,
         outstanding: BTreeMap::new(),
         pending_reloads: BTreeSet::new(),
-        suspend_jobs: spawn_worker("volumes-hold")?,
+        suspend_jobs: spawn_worker("volumes-suspend")?,
         change_jobs: spawn_worker("volumes-change")?,
     };
     let thread = task::spawn("volumes-cluster", move || driver.run(&inputs))?;
@@ -291,6 +291,10 @@ impl SharedVolumesDriver {
         };
         match request {
             Ok((number, action)) => {
+                if let VolumeTask::Suspend { group, .. } = task {
+                    // A deferred reload would resume the volumes during this change, which ends with its own reload.
+                    self.pending_reloads.remove(group);
+                }
                 self.outstanding.insert(number, (reply_sender, Instant::now() + PEER_REPLY_TIMEOUT));
                 vec![action]
             }
