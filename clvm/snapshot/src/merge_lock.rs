@@ -13,14 +13,28 @@ pub(crate) struct MergeRangeLock(Mutex<RangeLockState>);
 #[derive(Debug, Default)]
 struct RangeLockState {
     /// The range that is being merged.
-    locked: Range<u64>,
+    locked: Option<Range<u64>>,
     /// The user writes in flight.
     writes_in_flight: Slab<Range<u64>>,
     waiting: Vec<ChannelNotifier>,
+    /// No new range may be locked.
+    is_paused: bool,
 }
 
 fn ranges_overlap(one: &Range<u64>, other: &Range<u64>) -> bool {
     one.start < other.end && other.start < one.end
+}
+
+fn wake_waiters(mut state: MutexGuard<'_, RangeLockState>) {
+    let waiting = std::mem::take(&mut state.waiting);
+    drop(state);
+    waiting.iter().for_each(ChannelNotifier::notify);
+}
+
+impl RangeLockState {
+    fn is_locked(&self, bytes: &Range<u64>) -> bool {
+        self.locked.as_ref().is_some_and(|locked| ranges_overlap(locked, bytes))
+    }
 }
 
 impl MergeRangeLock {
@@ -32,7 +46,7 @@ impl MergeRangeLock {
     /// released.
     pub fn begin_write(&self, bytes: Range<u64>, notifier: &ChannelNotifier) -> Option<usize> {
         let mut state = self.lock_state();
-        if ranges_overlap(&state.locked, &bytes) {
+        if state.is_locked(&bytes) {
             state.waiting.push(notifier.clone());
             return None;
         }
@@ -43,17 +57,21 @@ impl MergeRangeLock {
     pub fn end_write(&self, write_key: usize) {
         let mut state = self.lock_state();
         let bytes = state.writes_in_flight.try_remove(write_key);
-        let blocks_merge = bytes.is_some_and(|bytes| ranges_overlap(&state.locked, &bytes));
-        let waiting = if blocks_merge { std::mem::take(&mut state.waiting) } else { Vec::new() };
-        drop(state);
-        waiting.iter().for_each(ChannelNotifier::notify);
+        let blocks_merge = bytes.is_some_and(|bytes| state.is_locked(&bytes));
+        if blocks_merge {
+            wake_waiters(state);
+        }
     }
 
     /// Locks this range against new writes. Returns true if no write to it is in flight. Otherwise, `notifier` is signaled when
-    /// such a write finishes.
+    /// such a write finishes. While the merge is paused, locks nothing and returns false, and `notifier` is signaled on resume.
     pub fn lock_range(&self, bytes: &Range<u64>, notifier: &ChannelNotifier) -> bool {
         let mut state = self.lock_state();
-        state.locked = bytes.clone();
+        if state.is_paused && state.locked.is_none() {
+            state.waiting.push(notifier.clone());
+            return false;
+        }
+        state.locked = Some(bytes.clone());
         let is_free = !state.writes_in_flight.iter().any(|(_, write)| ranges_overlap(write, bytes));
         if !is_free {
             state.waiting.push(notifier.clone());
@@ -64,9 +82,21 @@ impl MergeRangeLock {
     /// Releases the locked range, and wakes the waiting writes.
     pub fn unlock_range(&self) {
         let mut state = self.lock_state();
-        state.locked = 0..0;
-        let waiting = std::mem::take(&mut state.waiting);
-        drop(state);
-        waiting.iter().for_each(ChannelNotifier::notify);
+        state.locked = None;
+        wake_waiters(state);
+    }
+
+    /// Prevents the merge from locking another range. Returns true if no range is locked.
+    pub fn pause(&self) -> bool {
+        let mut state = self.lock_state();
+        state.is_paused = true;
+        state.locked.is_none()
+    }
+
+    /// Lets a paused merge continue.
+    pub fn resume(&self) {
+        let mut state = self.lock_state();
+        state.is_paused = false;
+        wake_waiters(state);
     }
 }

@@ -56,7 +56,7 @@ struct ExceptionRun {
 enum MergeStep {
     /// Reading the area that holds the last exceptions.
     ReadArea,
-    /// Waiting for the in-flight writes that overlap the next run of exceptions.
+    /// Waiting for the in-flight writes that overlap the next run of exceptions, or for a paused merge to be resumed.
     DrainWrites,
     Read,
     Write,

@@ -50,6 +50,17 @@ impl MergingOrigin {
     ) -> Result<Merger, IoError> {
         Merger::start(self, context, Box::new(callback))
     }
+
+    /// Pauses the merge after the run of exceptions that it is copying. Returns true once that run has been committed. From then on
+    /// the merge writes nothing, so another device may take over the origin and the store.
+    pub fn pause(&self) -> bool {
+        self.range_lock.pause()
+    }
+
+    /// Resumes the merge after [`MergingOrigin::pause`].
+    pub fn resume(&self) {
+        self.range_lock.resume();
+    }
 }
 
 impl BlockDevice for MergingOrigin {

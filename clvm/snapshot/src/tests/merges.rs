@@ -73,3 +73,41 @@ fn merge_resumes_after_crash_and_preserves_other_snapshots() {
     });
     assert!(crashes > 10, "{crashes}");
 }
+
+#[test]
+fn paused_merge_does_not_overwrite_writes_through_its_replacement() {
+    each_seed(25, |seed| {
+        let mut random = SeededRandom::new(seed);
+        let mut host = SimHost::new(seed, &[2 * SIZE]);
+        host.fill(&mut random);
+        let store = host.store(1, 8).unwrap();
+        let snapshot = host.snapshot(&store);
+        for _ in 0..10 {
+            host.run_request(&*snapshot, random_write(&mut random).0).result.unwrap();
+        }
+        let mut expected = host.read_all(&*snapshot).unwrap();
+        let [old, new] = [(); 2].map(|()| MergingOrigin::new(host.disk(0), Arc::clone(&store)).unwrap());
+        let _old_merger = old.start(&host.context, Result::unwrap).unwrap();
+        for _ in 0..random.next_u64() % 20 {
+            host.step();
+        }
+        while !old.pause() {
+            host.step();
+        }
+        let (used_bytes, user) = (store.usage().used_bytes, new.open(&host.context).unwrap());
+        for _ in 0..20 {
+            let (request, byte) = random_write(&mut random);
+            expected[request.offset as usize..(request.offset + request.len) as usize].fill(byte);
+            host.run_request(&*user, request).result.unwrap();
+        }
+        assert_eq!(store.usage().used_bytes, used_bytes, "the paused merge continued");
+        // A change that fails resumes the old merge.
+        old.resume();
+        for _ in 0..10_000 {
+            host.step();
+        }
+        assert_eq!(store.usage().used_bytes, store.usage().metadata_bytes, "the merge did not resume");
+        let origin = host.origin(&[]);
+        assert!(host.read_all(&*origin).unwrap() == expected, "a write was lost");
+    });
+}
