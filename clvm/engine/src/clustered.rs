@@ -4,7 +4,7 @@
 //! and all nodes load it before the request completes ([`PeerNodes`]). A change on another node does the same to this node's volumes
 //! ([`VolumeEngine::suspend_for_peer`], [`VolumeEngine::reload`]).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::time::Duration;
@@ -13,9 +13,6 @@ use base::lock;
 use clvm_cluster::BackupStep;
 use clvm_metadata::vg::{Flags, PhysicalVolume as Pv};
 use clvm_metadata::{LogicalVolume, Uuid, VolumeGroup};
-use clvm_store::discovery::{PvCandidate, UnderlyingDevices};
-use clvm_store::identity::{AttachedAs, AttachedDevices};
-use clvm_store::scanner::ScanRules;
 use clvm_store::volume_lists::{self, VolumeList};
 use clvm_store::{LvmConf, ScanResult};
 use clvm_volume::mapping::{self, LvSnapshotRole};
@@ -68,8 +65,8 @@ pub trait PeerNodes: Send + Sync {
     /// # Errors
     /// A command holds the lock.
     fn lock(&self, group: &VolumeGroup) -> Result<Box<dyn Send>, VolumeError>;
-    /// Prevents other nodes from changing the VG until this change has finished, even if the command that holds the VG lock
-    /// exits.
+    /// Takes the VG's change lock. It prevents other nodes from changing the VG until this change or activation has finished, even
+    /// if the command that holds the VG lock exits.
     ///
     /// # Errors
     /// Another node's change takes too long.
@@ -89,7 +86,7 @@ pub(crate) struct RemoteSuspension {
     suspend_positions: BTreeMap<Uuid, u64>,
     /// The position of the latest reload request, by VG.
     reload_positions: BTreeMap<Uuid, u64>,
-    /// The VG that is being reloaded.
+    /// The VG that is being reloaded, or that is being activated for another node.
     reloading_group: Option<Uuid>,
 }
 
@@ -149,6 +146,21 @@ pub(crate) fn new_merge_origins(before: &VolumeGroup, next: &VolumeGroup) -> Vec
     next.lvs.iter().filter(|lv| is_merging(lv) && !was_merging(lv)).map(|lv| lv.uuid).collect()
 }
 
+/// Returns the origins whose merge this change starts or ends, or that gain or lose a snapshot during a merge. Only the node that
+/// runs a merge can pause it, so such a change must not happen while the origin is active on another node.
+fn changed_merge_origins(before: &VolumeGroup, next: &VolumeGroup) -> Vec<Uuid> {
+    // The origin, the store and the merge flag of each snapshot whose origin has a merge.
+    let snapshots = |group: &VolumeGroup| -> BTreeSet<(Uuid, Uuid, bool)> {
+        let all = || clvm_volume::snapshot::all(group);
+        let origins: BTreeSet<_> = all().filter(|snapshot| snapshot.is_merging).map(|s| &s.origin).collect();
+        all()
+            .filter(|snapshot| origins.contains(&snapshot.origin))
+            .filter_map(|s| Some((group.lv(&s.origin)?.uuid, group.lv(&s.store)?.uuid, s.is_merging)))
+            .collect()
+    };
+    snapshots(before).symmetric_difference(&snapshots(next)).map(|(origin, ..)| *origin).collect()
+}
+
 /// Whether a change alters the VG's exported state or its locks, which depend on the lock type and the VG's name. No other node may
 /// have a volume active during such a change, because that node would hold the wrong locks or use an exported VG.
 pub fn alters_locks_or_export(before: &VolumeGroup, next: &VolumeGroup) -> bool {
@@ -166,7 +178,7 @@ fn destructively_changed_lvs(before: &VolumeGroup, next: Option<&VolumeGroup>) -
     let after = next.map(VolumeGroup::by_uuid).unwrap_or_default();
     let is_intact =
         |lv: &LogicalVolume| after.get(&lv.uuid).is_some_and(|after| extents(after) >= extents(lv));
-    let merge_origins = next.map(|next| new_merge_origins(before, next)).unwrap_or_default();
+    let merge_origins = next.map(|next| changed_merge_origins(before, next)).unwrap_or_default();
     let all = before.lvs.iter().zip(before.visible());
     all.filter(|(lv, is_visible)| *is_visible && (!is_intact(lv) || merge_origins.contains(&lv.uuid)))
         .map(|(lv, _)| lv.uuid)
@@ -395,82 +407,6 @@ impl VolumeEngine {
         warning.map_or(Ok(()), |message| Err(VolumeError::new(message)))
     }
 
-    /// Returns the devices that may be PVs: the devices in the registry, and the paths that lvm.conf selects. The backing disks of a
-    /// replicated device are excluded even before that device is up, because a write to such a disk would not reach the peer.
-    fn candidates(&self) -> Result<[Vec<String>; 2], VolumeError> {
-        let unknown = |reason| {
-            VolumeError::new(format!("cannot determine the backing disks of replicated devices: {reason}"))
-        };
-        let backing_disks = UnderlyingDevices::new(self.host.configured_backing_disks().map_err(unknown)?);
-        let registered = self.devices();
-        // Skip attachments, because reading one would make this daemon a user of its own device. Do scan the partitions of an
-        // attachment, because there is no other way to reach them.
-        let attached = AttachedDevices::new(self.host.attached());
-        let is_scanned = |candidate: &PvCandidate| match attached.presents(candidate.identity) {
-            Some(AttachedAs::Whole(_)) => false,
-            Some(AttachedAs::Partition(parent)) => {
-                registered.iter().any(|device| device.name == parent && device.skip_reason.is_none())
-            }
-            None => true,
-        };
-        let discovered = LvmConf::read(&self.root, None, &[])
-            .and_then(|conf| clvm_store::discovery::list_candidates(&conf, &[], &self.devices.underlying_devices()))
-            .inspect_err(|e| tracing::warn!(error = %e, "cannot list the host's devices; scanning only the daemon's devices"));
-        let paths = discovered.into_iter().flatten().filter(is_scanned);
-        let paths = paths.map(|candidate| candidate.path.to_string_lossy().into_owned()).collect();
-        let usable = registered.into_iter().filter(|device| device.skip_reason.is_none());
-        let mut all: [Vec<String>; 2] = [usable.map(|device| device.name).collect(), paths];
-        all.iter_mut().for_each(|names| names.retain(|name| !backing_disks.has(name)));
-        Ok(all)
-    }
-
-    /// Scans all devices of this host.
-    pub(crate) fn scan_all_devices(&self) -> Result<ScanResult, VolumeError> {
-        Ok(self.devices.scan_with_rules(self.candidates()?.iter().flatten(), &self.scan_rules()?))
-    }
-
-    /// Returns the rules that decide which devices count as PVs in this daemon's scans.
-    pub(crate) fn scan_rules(&self) -> Result<ScanRules, VolumeError> {
-        let rules = LvmConf::read(&self.root, None, &[]).and_then(|conf| ScanRules::of(&conf, None));
-        Ok(ScanRules { in_use: self.open_pvs(), ..rules.map_err(|e| VolumeError::new(e.to_string()))? })
-    }
-
-    /// Returns the scan rules for the devices that a VG's metadata names. Rules are needed because such a name may now refer to a
-    /// copy of the PV or to an array member.
-    pub(crate) fn known_device_rules(&self) -> ScanRules {
-        // Active volumes must keep working while lvm.conf has an error.
-        let rules = self
-            .scan_rules()
-            .unwrap_or_else(|_| ScanRules { in_use: self.open_pvs(), ..ScanRules::default() });
-        ScanRules { devices_file: None, ..rules }
-    }
-
-    /// Scans the PVs of an active VG, including PVs that no active volume uses. If a PV is not on the known devices, the scan extends
-    /// to the host's other devices, because the VG may have gained PVs, and other hosts use different device names.
-    pub(crate) fn scan_active_vg(&self, active_group: &ActiveGroup) -> ScanResult {
-        let is_complete = |scan: &ScanResult| {
-            let mut pvs = scan.group(active_group.vg.uuid).into_iter().flat_map(|found| &found.group.pvs);
-            pvs.all(|pv| scan.device_index(pv.uuid).is_some())
-        };
-        let mut names: Vec<String> = PersistedGroup::of(active_group).devices.into_values().collect();
-        let mut scan = self.devices.scan_with_rules(names.iter(), &self.known_device_rules());
-        if !is_complete(&scan)
-            && let Ok((candidates, rules)) = (self.candidates().and_then(|all| Ok((all, self.scan_rules()?))))
-                .inspect_err(
-                    |e| tracing::warn!(vg = %active_group.vg.name, error = %e, "cannot scan for missing PVs"),
-                )
-        {
-            for more_names in candidates {
-                names.extend(more_names);
-                scan = self.devices.scan_with_rules(names.iter(), &rules);
-                if is_complete(&scan) {
-                    break;
-                }
-            }
-        }
-        scan
-    }
-
     /// Reloads a VG if it was changed without this daemon, or if a PV has appeared or disappeared. Returns whether `polled_group`
     /// is out of date.
     pub(crate) fn reload_if_changed(&self, polled_group: &ActiveGroup) -> bool {
@@ -539,13 +475,64 @@ impl VolumeEngine {
         self.apply_desired(Some(active_group), DesiredGroup { vg, pvs, requested_lvs }, || Ok(warning))
     }
 
+    /// Takes the change lock of a clustered VG before a local table swap. Without the lock, the swap could load metadata that
+    /// another node is replacing, or resume volumes that are suspended for that node. The caller must not hold the `changes` lock,
+    /// because the other node's change waits for this node to reload.
+    pub(crate) fn exclude_peer_changes(
+        &self,
+        vg: &VolumeGroup,
+    ) -> Result<Option<Box<dyn Send>>, VolumeError> {
+        self.peers_if_clustered(vg)?.map(|peers| peers.lock_for_change(vg)).transpose()
+    }
+
+    /// Activates volumes on this node only.
+    ///
+    /// # Errors
+    /// An LV cannot be activated. In that case no additional LV is activated.
+    pub fn activate(&self, request: &ActivateRequest) -> Result<(), VolumeError> {
+        self.lock_and_activate(request).map(drop)
+    }
+
+    /// Activates volumes on this node. Returns the VG's change lock if the VG is clustered.
+    fn lock_and_activate(&self, request: &ActivateRequest) -> Result<Option<Box<dyn Send>>, VolumeError> {
+        // Callers skip volumes that are busy, but a change on another node only delays the activation.
+        let change_lock = self
+            .exclude_peer_changes(&self.requested_vg(request)?)
+            .map_err(|e| VolumeError { is_busy: false, ..e })?;
+        let _guard = self.changes.lock();
+        self.activate_under_lock(request)?;
+        Ok(change_lock)
+    }
+
+    /// Activates volumes in a task from another node. Such a task must not wait for the VG's change lock, because the lock's holder
+    /// may be waiting for a reload that is queued behind the task.
+    pub(crate) fn activate_in_peer_task(&self, request: &ActivateRequest) -> Result<(), VolumeError> {
+        let vg = self.requested_vg(request)?;
+        let _guard = self.changes.lock();
+        self.reload_unless_superseded(vg.uuid, || self.activate_under_lock(request)).unwrap_or_else(|| {
+            Err(VolumeError::busy(format!("VG {} is being changed by another node; try again", vg.name)))
+        })
+    }
+
+    /// Returns the metadata of the VG that `request` names. It may be out of date, because no lock is held.
+    fn requested_vg(&self, request: &ActivateRequest) -> Result<VolumeGroup, VolumeError> {
+        if let Some(vg) = self.active_vg_metadata(&request.group) {
+            return Ok(vg);
+        }
+        let names = self.pv_device_names(None, &request.devices)?;
+        let vg = self.current_vg_metadata(&self.devices.scan(names.values()), &request.group, None)?;
+        check_devices(&vg, &names)?;
+        Ok(vg)
+    }
+
     /// Handles [`crate::api::Activate`]. Volumes of a clustered VG are activated on all nodes, unless the request is for this
     /// node only or they cannot be shared.
     ///
     /// # Errors
     /// An LV cannot be activated on this node or on another.
     pub fn activate_cluster_wide(&self, request: &ActivateRequest) -> Result<(), VolumeError> {
-        self.retry_after_join(|| self.activate(request))?;
+        // Hold the lock until the other nodes have activated the volumes too, because they cannot take it themselves.
+        let _change_lock = self.retry_after_join(|| self.lock_and_activate(request))?;
         let Some(vg) = self.active_vg_metadata(&request.group) else { return Ok(()) };
         let Some(peers) = self.peers_if_clustered(&vg)? else { return Ok(()) };
         let (shared, unshareable): (Vec<String>, Vec<String>) =
@@ -619,7 +606,7 @@ impl VolumeEngine {
         if volumes.is_empty() {
             return Ok(());
         }
-        self.activate(&ActivateRequest { volumes, ..local_activation_request(&scan, vg)? })
+        self.activate_in_peer_task(&ActivateRequest { volumes, ..local_activation_request(&scan, vg)? })
     }
 
     /// Handles another node's request to deactivate volumes on all nodes.

@@ -20,6 +20,16 @@ use crate::spec::{AreaLocation, SegmentSpec, bytes_of};
 use crate::table_swap::DesiredGroup;
 use crate::volumes::VolumeEngine;
 
+/// A request to commit metadata, with the conditions and preparation that go with it.
+#[derive(Clone, Copy)]
+struct PendingCommit<'a> {
+    request: &'a CommitRequest,
+    /// The new LVs whose first blocks must be zeroed.
+    zero: &'a [String],
+    /// The pvmove segments that were in sync when the daemon planned this change. They must still be active.
+    planned_moves: &'a [Arc<ImageSet>],
+}
+
 impl VolumeEngine {
     /// Returns the device names of a VG's PVs. The names in `given` override the names under which the PVs are already open.
     pub(crate) fn pv_device_names(
@@ -119,6 +129,22 @@ impl VolumeEngine {
         request: &CommitRequest,
         zero: &[String],
     ) -> Result<Vec<String>, VolumeError> {
+        self.parse_and_commit(PendingCommit { request, zero, planned_moves: &[] })
+    }
+
+    /// Commits a change that the daemon planned from the state in `group`. `next` is the metadata in `request`.
+    pub(crate) fn commit_planned_change(
+        &self,
+        request: &CommitRequest,
+        group: &ActiveGroup,
+        next: &VolumeGroup,
+    ) -> Result<Vec<String>, VolumeError> {
+        let planned_moves = &moves_switched_to_destination(group, next);
+        self.parse_and_commit(PendingCommit { request, zero: &[], planned_moves })
+    }
+
+    fn parse_and_commit(&self, commit: PendingCommit<'_>) -> Result<Vec<String>, VolumeError> {
+        let request = commit.request;
         let uuid: Uuid =
             request.group.parse().map_err(|e| VolumeError::new(format!("{}: {e}", request.group)))?;
         let next = (!request.text.is_empty()).then(|| VolumeGroup::parse(&request.text)).transpose();
@@ -127,20 +153,20 @@ impl VolumeEngine {
         if let Some(next) = &next {
             check_devices(next, &self.pv_device_names(Some(uuid), &request.devices)?)?;
         }
-        self.retry_after_join(|| self.commit_cluster_wide(uuid, (request, zero), next.as_ref()))
+        self.retry_after_join(|| self.commit_cluster_wide(uuid, commit, next.as_ref()))
     }
 
     fn commit_cluster_wide(
         &self,
         uuid: Uuid,
-        (request, zero): (&CommitRequest, &[String]),
+        commit: PendingCommit<'_>,
         next: Option<&VolumeGroup>,
     ) -> Result<Vec<String>, VolumeError> {
-        let _cluster_guard = self.lock_vg_for_change(uuid, request, next)?;
+        let _cluster_guard = self.lock_vg_for_change(uuid, commit.request, next)?;
         let mut cluster_change = ClusterChange::default();
         let committed = {
             let _guard = self.changes.lock();
-            self.commit_under_lock(uuid, (request, zero), next, &mut cluster_change)
+            self.commit_under_lock(uuid, commit, next, &mut cluster_change)
         };
         // Notify the other nodes even after a failure, because they may have suspended volumes. Do so without the `changes` lock:
         // another node may be changing a different VG, and this node needs the lock to reload that VG.
@@ -155,22 +181,19 @@ impl VolumeEngine {
         request: &CommitRequest,
         next: Option<&VolumeGroup>,
     ) -> Result<Option<Box<dyn Send>>, VolumeError> {
-        let lock_on_peers = |group: &VolumeGroup| {
-            self.peers_if_clustered(group)?.map(|peers| peers.lock_for_change(group)).transpose()
-        };
         if let Some(next) = next {
-            return lock_on_peers(next);
+            return self.exclude_peer_changes(next);
         }
         let names = self.pv_device_names(Some(uuid), &request.devices)?;
         let group = self.devices.scan(names.values()).group(uuid).map(|found| found.group.clone());
         // An unknown VG is refused later.
-        group.as_ref().map_or(Ok(None), lock_on_peers)
+        group.as_ref().map_or(Ok(None), |group| self.exclude_peer_changes(group))
     }
 
     fn commit_under_lock(
         &self,
         uuid: Uuid,
-        (request, zero): (&CommitRequest, &[String]),
+        PendingCommit { request, zero, planned_moves }: PendingCommit<'_>,
         next: Option<&VolumeGroup>,
         cluster_change: &mut ClusterChange,
     ) -> Result<Vec<String>, VolumeError> {
@@ -195,6 +218,7 @@ impl VolumeEngine {
         }
         let active_group = lock(&self.groups).iter().find(|group| group.vg.uuid == uuid).cloned();
         active_group.iter().try_for_each(|active_group| self.check_same_disks(active_group, &scan))?;
+        check_moves_still_active(active_group.as_ref(), planned_moves)?;
         if let (Some(active_group), Some(next)) = (&active_group, next) {
             check_no_merge_cancelled(active_group, next)?;
         }
@@ -276,6 +300,18 @@ fn moves_switched_to_destination(group: &ActiveGroup, next: &VolumeGroup) -> Vec
     group.objects.images.iter().filter(is_switched).cloned().collect()
 }
 
+/// Fails if one of these moving segments has been deactivated or rebuilt. Only its image set knew whether the destination missed a
+/// write.
+fn check_moves_still_active(group: Option<&ActiveGroup>, moves: &[Arc<ImageSet>]) -> Result<(), VolumeError> {
+    let active = group.map_or(&[][..], |group| &group.objects.images);
+    if moves.iter().all(|planned| active.iter().any(|images| Arc::ptr_eq(images, planned))) {
+        return Ok(());
+    }
+    Err(VolumeError::new(
+        "a volume was deactivated or refreshed during pvmove, so its segment must be copied again",
+    ))
+}
+
 /// Fails unless the destination of each of these moving segments has all of its data.
 fn check_destinations_in_sync(moves: &[Arc<ImageSet>]) -> Result<(), VolumeError> {
     let Some(images) = moves.iter().find(|images| !images.mirror.progress().is_done()) else { return Ok(()) };
@@ -286,8 +322,8 @@ fn check_destinations_in_sync(moves: &[Arc<ImageSet>]) -> Result<(), VolumeError
     )))
 }
 
-/// Refuses a change that keeps a snapshot but cancels its merge on this node. The merger stops asynchronously, so it could overwrite
-/// an exception area after writes to the snapshot's store have resumed.
+/// Refuses a change that keeps a snapshot but cancels its merge on this node. Users of the origin would see a mixture of its old
+/// contents and the snapshot's.
 fn check_no_merge_cancelled(group: &ActiveGroup, next: &VolumeGroup) -> Result<(), VolumeError> {
     for layer in &group.objects.snapshot_layers {
         let Some(merge) = &layer.merge else { continue };

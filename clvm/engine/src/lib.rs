@@ -27,6 +27,7 @@ mod persisted;
 mod probes;
 mod reservations;
 mod resync_thread;
+mod scanning;
 mod spec;
 mod table_builder;
 mod table_swap;

@@ -90,7 +90,7 @@ impl VolumeEngine {
                 }
             }
         };
-        Ok(MaintenanceWorker(Some(task::Worker::start("volumes-clerk", body)?)))
+        Ok(MaintenanceWorker(Some(task::Worker::start("volumes-maint", body)?)))
     }
 
     fn run_maintenance(&self, state: &mut MaintenanceState) {
@@ -225,27 +225,35 @@ impl VolumeEngine {
 
     /// Adds PVs that have reappeared to the volumes that were missing them.
     fn add_returned_pvs(&self) {
-        let _guard = self.changes.lock();
         let groups = lock(&self.groups).clone();
-        for group in groups.into_iter().filter(ActiveGroup::is_degraded_by_missing_pv) {
-            let scan = self.scan_for_missing_pvs(&group);
+        for group in groups.iter().filter(|group| group.is_degraded_by_missing_pv()) {
+            let scan = self.scan_for_missing_pvs(group);
             let is_new = |uuid: &Uuid| !group.pvs.contains_key(uuid) && scan.device_index(*uuid).is_some();
             if !group.vg.pvs.iter().any(|pv| is_new(&pv.uuid)) {
                 continue;
             }
-            // A returning PV may have older metadata.
-            let vg = scan.group(group.vg.uuid).map_or_else(|| group.vg.clone(), |found| found.group.clone());
-            let (name, requested_lvs) = (vg.name.clone(), group.requested_lvs.clone());
-            let result = self.open_required_pvs((&vg, Some(&group)), &scan, &requested_lvs).and_then(|pvs| {
-                self.apply_desired(Some(group), DesiredGroup { vg, pvs, requested_lvs }, || Ok(()))
-            });
-            match result {
+            let name = &group.vg.name;
+            match self.reload_with_returned_pvs(&group.vg) {
                 Ok(()) => tracing::info!(vg = %name, "a missing PV has returned and is in use again"),
                 Err(e) => {
                     tracing::error!(vg = %name, error = %e, "cannot use a PV that has returned; the volumes continue without it");
                 }
             }
         }
+    }
+
+    /// Rescans a VG under its locks, and rebuilds its tables with the PVs that are now present.
+    fn reload_with_returned_pvs(&self, vg: &VolumeGroup) -> Result<(), VolumeError> {
+        let _change_lock = self.exclude_peer_changes(vg)?;
+        let _guard = self.changes.lock();
+        let group = lock(&self.groups).iter().find(|group| group.vg.uuid == vg.uuid).cloned();
+        let Some(group) = group else { return Ok(()) };
+        let scan = self.scan_for_missing_pvs(&group);
+        // A returning PV may have older metadata.
+        let vg = scan.group(vg.uuid).map_or_else(|| group.vg.clone(), |found| found.group.clone());
+        let requested_lvs = group.requested_lvs.clone();
+        let pvs = self.open_required_pvs((&vg, Some(&group)), &scan, &requested_lvs)?;
+        self.apply_desired(Some(group), DesiredGroup { vg, pvs, requested_lvs }, || Ok(()))
     }
 
     /// Continues merging snapshots into their origins.
@@ -306,7 +314,9 @@ impl VolumeEngine {
         }
         let text = text_for(next, &daemon_creation_info(description), &targets(next, &scan.pvs));
         let request = CommitRequest { group: group.vg.uuid.to_string(), from: group.vg.seqno, text, devices };
-        self.commit(&request)?.iter().for_each(|warning| tracing::warn!("{warning}"));
+        self.commit_planned_change(&request, group, next)?
+            .iter()
+            .for_each(|warning| tracing::warn!("{warning}"));
         Ok(())
     }
 }

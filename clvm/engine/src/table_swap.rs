@@ -3,12 +3,13 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::mpsc::sync_channel;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use clvm_map::mirror::ResyncRates;
 use clvm_map::{MappedVolume, MappingTable};
 use clvm_metadata::vg::{Raid, SegmentKind};
 use clvm_metadata::{Uuid, VolumeGroup};
+use clvm_snapshot::MergingOrigin;
 use reactor::BlockingDevice;
 
 use crate::devices::OpenPv;
@@ -22,6 +23,8 @@ use crate::thin_pools::{ActivePool, pending_snapshot_origins};
 
 /// How long to wait for in-flight requests to drain.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(20);
+/// How often to check whether a merge has paused.
+const MERGE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The desired state of a VG.
 #[derive(Clone, Debug)]
@@ -117,13 +120,48 @@ impl Drop for SuspendedVolumes {
     }
 }
 
-/// Image sets whose resync is paused. Dropping this resumes it.
+/// The resyncs and merges that are paused because the change replaces their devices. Dropping this resumes them.
 #[derive(Default)]
-struct PausedResyncs(Vec<Arc<ResyncHandle>>);
+struct PausedWorkers {
+    resyncs: Vec<Arc<ResyncHandle>>,
+    merges: Vec<Arc<MergingOrigin>>,
+}
 
-impl Drop for PausedResyncs {
+impl PausedWorkers {
+    /// Pauses the merges into origins whose snapshots change. Each such origin gets a new device, whose writes the old merge could
+    /// overwrite. The volumes below the merge must not be suspended yet, because it has to finish its current step.
+    fn pause_replaced_merges(&mut self, objects: &GroupObjects, specs: &[LvSpec]) -> Result<(), VolumeError> {
+        for layer in &objects.snapshot_layers {
+            let Some(merge) = &layer.merge else { continue };
+            let is_replaced =
+                |spec: &&LvSpec| spec.uuid == layer.lv && spec.snapshot_role != layer.snapshot_role;
+            let Some(origin) = specs.iter().find(is_replaced) else { continue };
+            self.merges.push(Arc::clone(&merge.merging));
+            let deadline = Instant::now() + DRAIN_TIMEOUT;
+            while !merge.merging.pause() {
+                if Instant::now() >= deadline {
+                    return Err(VolumeError::busy(format!(
+                        "timed out pausing the snapshot merge into {}: a disk is failing; deactivate the volume and try again",
+                        origin.name
+                    )));
+                }
+                std::thread::sleep(MERGE_POLL_INTERVAL);
+            }
+        }
+        Ok(())
+    }
+
+    /// Leaves the workers paused for good, because their devices have been replaced.
+    fn retire(&mut self) {
+        self.resyncs.clear();
+        self.merges.clear();
+    }
+}
+
+impl Drop for PausedWorkers {
     fn drop(&mut self) {
-        self.0.iter().for_each(|resync| resync.resume());
+        self.resyncs.iter().for_each(|resync| resync.resume());
+        self.merges.iter().for_each(|merge| merge.resume());
     }
 }
 
@@ -152,12 +190,12 @@ fn is_retained(images: &ImageSet, specs: &[LvSpec]) -> bool {
     })
 }
 
-/// Suspends the affected volumes from the top down, and pauses the resyncs below them.
+/// Suspends the affected volumes from the top down, and pauses the resyncs and merges below them.
 fn suspend(
     objects: &GroupObjects,
     specs: &[LvSpec],
     (changed_pvs, snapshot_origins): (&[Uuid], &[Uuid]),
-) -> Result<(SuspendedVolumes, PausedResyncs), VolumeError> {
+) -> Result<(SuspendedVolumes, PausedWorkers), VolumeError> {
     // A pool is closed if it is deactivated or its options change. Its thin volumes must be suspended first, because any chunk
     // allocated after the pool's last commit would be lost.
     let is_closed = |pool: &&Arc<ActivePool>| {
@@ -173,7 +211,8 @@ fn suspend(
             || old.segments.iter().any(|(_, segment)| uses_any_pv(segment, changed_pvs))
     };
     let affected = || objects.lvs.iter().rev().filter(|active_lv| is_affected(&active_lv.spec));
-    let (mut suspended, mut paused) = (SuspendedVolumes::default(), PausedResyncs::default());
+    let (mut suspended, mut paused) = (SuspendedVolumes::default(), PausedWorkers::default());
+    paused.pause_replaced_merges(objects, specs)?;
     affected()
         .filter(|active_lv| !active_lv.has_no_snapshot_role())
         .try_for_each(|active_lv| suspended.add(&active_lv.outer))?;
@@ -196,7 +235,7 @@ fn suspend(
         }
         for images in objects.images.iter().filter(is_replaced) {
             let Some(resync) = images.resync_handle() else { continue };
-            paused.0.push(Arc::clone(&resync));
+            paused.resyncs.push(Arc::clone(&resync));
             if images.is_moving() { resync.halt()? } else { resync.mark_clean(&images.mirror) }
         }
     }
@@ -280,7 +319,7 @@ pub(crate) fn swap_tables<T>(
     pending.into_iter().for_each(|(volume, table)| volume.exchange(table));
     // Anything that still has a removed volume open now sees an empty device.
     removed_volumes.iter().for_each(|volume| volume.exchange(empty_table.clone()));
-    paused.0.clear();
+    paused.retire();
     (group.vg, group.pvs, group.requested_lvs, group.objects) =
         (desired.vg, desired.pvs, desired.requested_lvs, objects);
     // Resume the volumes before processing the pool messages. A message waits for any pool commit in progress, and that commit may be

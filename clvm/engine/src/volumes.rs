@@ -192,12 +192,8 @@ impl VolumeEngine {
         self.devices.write(range)
     }
 
-    /// Handles [`api::Activate`] on this node.
-    ///
-    /// # Errors
-    /// An LV cannot be activated. In that case no additional LV is activated.
-    pub fn activate(&self, request: &ActivateRequest) -> Result<(), VolumeError> {
-        let _guard = self.changes.lock();
+    /// Activates volumes on this node. The caller must hold the `changes` lock, and must exclude changes by other nodes.
+    pub(crate) fn activate_under_lock(&self, request: &ActivateRequest) -> Result<(), VolumeError> {
         let active_group = lock(&self.groups).iter().find(|group| group.vg.name == request.group).cloned();
         let names =
             self.pv_device_names(active_group.as_ref().map(|group| group.vg.uuid), &request.devices)?;

@@ -176,7 +176,7 @@ impl VolumeEngine {
             }
             BackupStep::ReturnToService => {
                 let reactivation = lock(&self.backups.pending_reactivations).remove(&lv);
-                reactivation.map_or(Ok(()), |request| self.activate(&request))
+                reactivation.map_or(Ok(()), |request| self.activate_in_peer_task(&request))
             }
         }
     }
@@ -223,7 +223,7 @@ impl VolumeEngine {
             nodes.iter().position(|node| *node == local_node).filter(|_| nodes.len() <= base::NODES_MAX);
         let area = area.ok_or_else(|| VolumeError::new("the node has only just joined the cluster"))? as u32;
         if let Some(cow_store) = cow_store {
-            self.activate(&ActivateRequest {
+            self.activate_in_peer_task(&ActivateRequest {
                 volumes: vec![cow_store.to_owned()],
                 ..local_activation_request(&self.scan_active_vg(&group), &group.vg)?
             })?;

@@ -2,9 +2,11 @@
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, clippy::unwrap_used)]
 
 mod clustered;
+mod clustered_races;
 mod disks;
 mod live_changes;
 mod node;
+mod node_pair;
 mod ownership;
 mod pools;
 mod raids;
