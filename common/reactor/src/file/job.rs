@@ -171,8 +171,9 @@ impl FileJob {
         })
     }
 
-    /// Discards the range. An unsupported discard succeeds, because nothing relies on its effect.
-    fn discard(&self) -> Result<(), IoError> {
+    /// Discards the range. If that is unsupported, the old data stays, unless the device promises that discarded ranges read as
+    /// zeroes. Mirrors rely on that promise to keep their images equal.
+    fn discard(&mut self) -> Result<(), IoError> {
         let done = if self.file.is_block_device {
             let range = [self.offset, self.len];
             // SAFETY: BLKDISCARD reads two integers, which outlive the call.
@@ -186,12 +187,19 @@ impl FileJob {
             self.allocate(FallocateFlags::PUNCH_HOLE)
         };
         match done {
+            Err(Errno::OPNOTSUPP | Errno::NOSYS) if self.file.features.discard_zeroes => {
+                self.zero_remaining_data()
+            }
             Err(Errno::OPNOTSUPP | Errno::NOSYS) => Ok(()),
             done => done.map_err(|e| self.error(e)),
         }
     }
 
     fn allocate(&self, mode: FallocateFlags) -> Result<(), Errno> {
+        #[cfg(test)]
+        if self.file.lacks_fallocate.load(Ordering::Relaxed) {
+            return Err(Errno::OPNOTSUPP);
+        }
         let mode = mode | FallocateFlags::KEEP_SIZE;
         retry_on_eintr(|| rustix::fs::fallocate(self.fd(), mode, self.offset, self.len))
     }
@@ -217,6 +225,11 @@ impl FileJob {
     /// chunk, and may ignore the whole discard.
     fn zero_by_discard(&mut self) -> Result<(), IoError> {
         self.discard()?;
+        self.zero_remaining_data()
+    }
+
+    /// Writes zeroes only to the blocks that do not read as zeroes, so that holes stay unallocated.
+    fn zero_remaining_data(&mut self) -> Result<(), IoError> {
         let mut buffer = Buf::zeroed(ZEROES_BYTES.min(self.len as usize));
         while self.done < self.len {
             let (at, len) = (self.offset + self.done, buffer.len().min((self.len - self.done) as usize));
@@ -318,6 +331,18 @@ mod tests {
     use block::Op;
 
     use crate::{BlockingDevice, FileDevice, FileOptions};
+
+    #[test]
+    fn discard_zeroes_the_range_without_hole_punching() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        file.as_file().set_len(1 << 20).unwrap();
+        let device = Arc::new(FileDevice::open(file.path(), FileOptions::default()).unwrap());
+        device.0.lacks_fallocate.store(true, Ordering::Relaxed);
+        let user = BlockingDevice::open(device as _).unwrap();
+        user.write(0, &[1; 3 * 4096], false).unwrap();
+        user.apply(Op::Discard, 4096, 4096).unwrap();
+        assert_eq!(user.read(0, 3 * 4096).unwrap()[..], [[1_u8; 4096], [0; 4096], [1; 4096]].concat());
+    }
 
     #[test]
     fn zeroes_are_synced_only_without_volatile_cache() {

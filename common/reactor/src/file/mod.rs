@@ -137,6 +137,9 @@ pub(crate) struct FileShared {
     watchers: ResizeWatchers,
     #[cfg(test)]
     fdatasync_calls: AtomicU64,
+    /// Simulates a file system without `fallocate`.
+    #[cfg(test)]
+    lacks_fallocate: AtomicBool,
 }
 
 /// A block device backed by a regular file or a kernel block device. Clones share the open file.
@@ -259,6 +262,8 @@ impl FileDevice {
             watchers: ResizeWatchers::default(),
             #[cfg(test)]
             fdatasync_calls: AtomicU64::new(0),
+            #[cfg(test)]
+            lacks_fallocate: AtomicBool::new(false),
         })))
     }
 
