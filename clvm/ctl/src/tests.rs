@@ -1,6 +1,7 @@
 //! Runs complete commands on files in a directory, both without a node daemon and with a mock one.
 
 mod options;
+mod pvmove;
 mod refusals;
 
 use std::sync::{Arc, Mutex, PoisonError};

@@ -3,8 +3,9 @@
 use std::ops::Range;
 
 use clvm_engine::api::ClusterActivation;
-use clvm_metadata::vg::Flags;
+use clvm_metadata::vg::{Flags, Segment, SegmentArea};
 use clvm_metadata::{LogicalVolume, VolumeGroup};
+use clvm_volume::extent_map::ExtentMap;
 use clvm_volume::pv_selection::parse_range;
 use clvm_volume::pvmove::{
     PvMoveRequest, abort, active_moves, finish, leftover_pvmove_lv, remove_leftover_lv, start_move,
@@ -72,7 +73,7 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
     if session.args.has("background") {
         return Ok(());
     }
-    wait_for_move(session, &owner, &name, device)?;
+    wait_for_move(session, &next, &name, device)?;
     let inventory = session.scan_inventory()?;
     let group = session.find_vg(&inventory, &owner)?;
     deactivate(session, &inventory, group, &inactive)
@@ -185,7 +186,6 @@ fn copy_extents(
     name: &str,
     device: &str,
 ) -> CommandResult {
-    use clvm_metadata::vg::SegmentArea;
     let extent_bytes = u64::from(group.extent_size) * 512;
     let lv = crate::operands::find_lv(group, name)?;
     let total_extents = u64::from(lv.extents());
@@ -229,22 +229,54 @@ fn format_progress(device: &str, hundredths: u32) -> String {
     format!("{device}: Moved: {}.{:02}%", hundredths / 100, hundredths % 100)
 }
 
-/// Reports the daemon's progress until the move has finished.
+/// Whether all extents that the move `name` in `moving` takes from its source are free in `current`. An aborted move leaves some of
+/// them allocated.
+fn is_source_free(moving: &VolumeGroup, name: &str, current: &VolumeGroup) -> bool {
+    let map = ExtentMap::of(current);
+    let is_allocated = |segment: &Segment| {
+        let Some(SegmentArea::Pv { pv, extent }) = segment.areas().first() else { return false };
+        let source = current.pvs.iter().position(|other| other.uuid == moving.pvs[*pv].uuid);
+        let end = *extent + segment.extent_count;
+        source.is_some_and(|source| {
+            map.used(source).iter().any(|used| used.start < end && *extent < used.start + used.count)
+        })
+    };
+    moving.lv(name).is_some_and(|lv| !lv.segments.iter().any(is_allocated))
+}
+
+/// How long a waiting command tolerates the daemon's absence, so that it outlasts a restart.
+const DAEMON_RESTART_SECONDS: u32 = 10;
+
+/// Reports the daemon's progress until the move has ended. `moving` is the VG at a time when it contained the move.
 fn wait_for_move(
     session: &mut CommandSession<'_, '_>,
-    group: &str,
+    moving: &VolumeGroup,
     name: &str,
     device: &str,
 ) -> CommandResult {
     let seconds = session.args.number("interval").unwrap_or(15).max(1);
     let (mut last_percent, mut waited_seconds) = (None, u64::MAX);
+    let mut absent_seconds = 0;
     loop {
         let inventory = session.scan_inventory()?;
-        let group = session.find_vg(&inventory, group)?;
+        let group = session.find_vg(&inventory, &moving.name)?;
         let Some(found) = active_moves(group).into_iter().find(|found| found.name == name) else {
-            session.print_message(&format_progress(device, base::percent::HUNDRED_PERCENT));
+            let message = if is_source_free(moving, name, group) {
+                format_progress(device, base::percent::HUNDRED_PERCENT)
+            } else {
+                // lvm2 prints this text, and also succeeds.
+                format!("{device}: No pvmove in progress - already finished or aborted.")
+            };
+            session.print_message(&message);
             return Ok(());
         };
+        let is_daemon_absent = matches!(inventory.states.daemon, DaemonState::Absent);
+        absent_seconds = if is_daemon_absent { absent_seconds + 1 } else { 0 };
+        if absent_seconds > DAEMON_RESTART_SECONDS {
+            return Err(CommandError::failed(format!(
+                "{device}: The move is unfinished because the node daemon has stopped. Start plinthd to resume it, or run pvmove --abort."
+            )));
+        }
         let daemon_progress =
             group.lv(name).and_then(|lv| inventory.states.active(lv)).and_then(|active| active.sync);
         let percent =
@@ -266,7 +298,7 @@ fn resume_or_abort(session: &mut CommandSession<'_, '_>, operands: &[String]) ->
         return Err(CommandError::failed(format!("Cannot use {unknown}: device not found")));
     }
     let moves = inventory.scan.assembled.groups.iter().flat_map(|found| {
-        active_moves(&found.group).into_iter().map(|active_move| (found.group.name.clone(), active_move))
+        active_moves(&found.group).into_iter().map(|active_move| (found.group.clone(), active_move))
     });
     let device = |uuid| {
         inventory
@@ -275,7 +307,7 @@ fn resume_or_abort(session: &mut CommandSession<'_, '_>, operands: &[String]) ->
             .map(|at| inventory.scan.devices[at].name().to_owned())
             .unwrap_or_default()
     };
-    let moves: Vec<(String, String, String)> =
+    let moves: Vec<(VolumeGroup, String, String)> =
         moves.map(|(group, active_move)| (group, active_move.name, device(active_move.from))).collect();
     let is_daemon_running = inventory.states.daemon.is_running();
     let groups = inventory.scan.assembled.groups.iter().map(|found| &found.group);
@@ -295,8 +327,8 @@ fn resume_or_abort(session: &mut CommandSession<'_, '_>, operands: &[String]) ->
         if session.args.has("abort") || !is_daemon_running {
             // Without a daemon the move makes no progress. The next daemon restarts the copy.
             if session.args.has("abort") {
-                let (_locks, inventory) = session.lock_and_scan(&[&group])?;
-                let group = session.find_vg(&inventory, &group)?;
+                let (_locks, inventory) = session.lock_and_scan(&[&group.name])?;
+                let group = session.find_vg(&inventory, &group.name)?;
                 let next = abort(group, &name)?;
                 session.commit(&inventory, Some(group), Some(&next))?;
                 session.print_message(&format!(
