@@ -27,12 +27,14 @@ pub struct ReplicatorReply {
 /// A cause of a failed request that the daemon handles specially.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FailureCause {
-    /// The engine did not reply in time.
+    /// The engine or a disk did not reply in time.
     Timeout,
     /// An address cannot be used on this node (DRBD's error 102).
     AddressUnavailable,
     /// A disk cannot be opened (DRBD's error 104).
     DiskUnavailable,
+    /// The device already has a disk (DRBD's error 124).
+    AlreadyAttached,
 }
 
 /// Option changes. Unlisted options keep their values.

@@ -93,7 +93,7 @@ fn open(registry: &Registry, path: &str, location: MetadataLocation) -> Result<O
 }
 
 fn io_refusal(path: &str) -> impl Fn(IoError) -> RequestRefusal + '_ {
-    move |e| RequestRefusal::new(118, format!("{path}: {e}"))
+    move |e| RequestRefusal::new(118, format!("{path}: {e}")).with_timeout(e.kind == IoErrorKind::TimedOut)
 }
 
 /// Opens a disk and applies its activity log, unless the log has already been applied.

@@ -253,9 +253,9 @@ impl Replicator {
                 let (key, volume) = engine.configure(minor, &options)?;
                 engine.attach(key, volume, path, &backing)
             };
-            self.engine
-                .call(ENGINE_CALL_TIMEOUT, attach)
-                .unwrap_or_else(|e| Err(RequestRefusal::new(122, e.to_string())))
+            self.engine.call(ENGINE_CALL_TIMEOUT, attach).unwrap_or_else(|e| {
+                Err(RequestRefusal::new(122, e.to_string()).with_timeout(e == ReactorCallError::TimedOut))
+            })
         });
         attached.map_or_else(|refused| refused.at(minor).to_reply(), |()| crate::requests::ok(String::new()))
     }
@@ -567,7 +567,7 @@ impl Replicator {
     /// Attaches a remote disk or a logical volume, now or when it appears.
     fn reattach_when_available(self: &Arc<Self>, minor: u32, request: &ReplicatorRequest) -> ReplicatorReply {
         let reply = self.call(request);
-        if reply.cause != Some(FailureCause::DiskUnavailable) {
+        if !matches!(reply.cause, Some(FailureCause::DiskUnavailable | FailureCause::Timeout)) {
             return reply;
         }
         tracing::warn!(minor, error = %reply.stderr.trim(), "cannot reattach the disk; retrying");
@@ -598,7 +598,8 @@ impl Replicator {
                     return;
                 }
                 let reply = me.call(&request);
-                if reply.code == 0 {
+                // The engine may have executed an earlier attach after that attach timed out.
+                if reply.code == 0 || reply.cause == Some(FailureCause::AlreadyAttached) {
                     return tracing::info!(%object, "a missing address or disk is now available");
                 }
                 if reply.cause != Some(cause) && reply.cause != Some(FailureCause::Timeout) {

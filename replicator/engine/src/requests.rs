@@ -26,11 +26,17 @@ pub(crate) struct RequestRefusal {
     number: i32,
     exit: u8,
     message: String,
+    is_timeout: bool,
 }
 
 impl RequestRefusal {
     pub fn new(number: i32, message: String) -> RequestRefusal {
-        RequestRefusal { subject: "??".into(), number, exit: 10, message }
+        RequestRefusal { subject: "??".into(), number, exit: 10, message, is_timeout: false }
+    }
+
+    /// Records whether a timeout caused the refusal, in which case a retry may succeed.
+    pub fn with_timeout(self, is_timeout: bool) -> RequestRefusal {
+        RequestRefusal { is_timeout, ..self }
     }
 
     pub fn unknown_minor() -> RequestRefusal {
@@ -47,7 +53,7 @@ impl RequestRefusal {
 
     /// The error that `status` reports for an unknown resource.
     pub fn status_unknown_resource(name: &str) -> RequestRefusal {
-        RequestRefusal { subject: name.to_owned(), number: 0, exit: 10, message: "No such resource".into() }
+        RequestRefusal::new(0, "No such resource".into()).of(name)
     }
 
     pub fn at(self, minor: u32) -> RequestRefusal {
@@ -58,8 +64,10 @@ impl RequestRefusal {
         // The device or its resource does not exist.
         let absent = matches!(self.number, 127 | 158);
         let cause = match self.number {
+            _ if self.is_timeout => Some(FailureCause::Timeout),
             102 => Some(FailureCause::AddressUnavailable),
             104 => Some(FailureCause::DiskUnavailable),
+            124 => Some(FailureCause::AlreadyAttached),
             _ => None,
         };
         ReplicatorReply {
@@ -102,7 +110,13 @@ pub(crate) fn state_refused(minor: u32, reply: StateChangeReply) -> RequestRefus
         StateChangeReply::CONCURRENT_CHANGE => (11, "Concurrent state changes detected and aborted"),
         _ => (11, "State change was refused by peer node"),
     };
-    RequestRefusal { subject: minor.to_string(), number: reply.0, exit, message: message.into() }
+    RequestRefusal {
+        subject: minor.to_string(),
+        number: reply.0,
+        exit,
+        message: message.into(),
+        is_timeout: false,
+    }
 }
 
 pub(crate) fn ok(output: String) -> ReplicatorReply {
@@ -333,6 +347,7 @@ mod tests {
         let cause = |number| RequestRefusal::new(number, "Failure: (104)".into()).to_reply().cause;
         assert_eq!(cause(102), Some(FailureCause::AddressUnavailable));
         assert_eq!(cause(104), Some(FailureCause::DiskUnavailable));
+        assert_eq!(cause(124), Some(FailureCause::AlreadyAttached));
         assert_eq!(cause(130), None);
     }
 }

@@ -2,6 +2,7 @@
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, clippy::unwrap_used)]
 
 mod admin_leftovers;
+mod attach_timeouts;
 mod backing_disks;
 mod disk_changes;
 mod divergence_snapshots;
