@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, TryLockError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use std::{io, mem};
 
-use base::NodeIncarnation;
+use base::{Mono, NodeIncarnation};
 use ha_conf::Quorumd;
 use ha_node::{
     ConfChange, ConfRejection, ConfigurationJob, Cx, DrillCheck, FenceRun, Node, NodeConfig, NodeEvent,
@@ -30,7 +30,7 @@ use super::sockets::{SocketInput, Sockets};
 use super::store::StoreWriter;
 use super::{BuiltInFencer, DaemonServices, DiskIds, EventWatcher, FenceAgentError, fence_agents, rejoin};
 
-/// The retry interval for host names that do not resolve.
+/// The retry interval for host names that do not resolve, and for starting the thread that looks them up.
 const RESOLVE_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// How long the cluster thread sleeps if the inbox is locked. The thread that holds the lock has normal priority, and may need the CPU
 /// to release it.
@@ -129,7 +129,8 @@ pub(super) struct Driver {
     pub is_device_stopping: bool,
     /// The problems that the last lookup of the node names found.
     address_problems: Vec<AddressProblem>,
-    is_resolving_names: bool,
+    /// The earliest time to start a thread that retries unresolved names. It is `Mono::NEVER` while such a thread runs.
+    next_resolver_start: Mono,
     /// The partition and incarnation that were last reported to the device.
     last_reported: Option<(LocalPartition, NodeIncarnation)>,
     debug_logger: DebugLog,
@@ -199,7 +200,7 @@ impl Driver {
             device_settings: None,
             is_device_stopping: false,
             address_problems: problems,
-            is_resolving_names: false,
+            next_resolver_start: Mono::ZERO,
             last_reported: None,
             debug_logger: DebugLog::default(),
             has_left: false,
@@ -351,15 +352,16 @@ impl Driver {
     fn retry_unresolved_names(&mut self) {
         let has_unresolved_names =
             !self.address_problems.is_empty() || self.node.addresses().values().any(Vec::is_empty);
-        if !has_unresolved_names || mem::replace(&mut self.is_resolving_names, true) {
+        if !has_unresolved_names || reactor::clock::now() < self.next_resolver_start {
             return;
         }
+        self.next_resolver_start = Mono::NEVER;
         let (conf, me, inbox) = (self.node.conf().clone(), self.node.me(), Arc::clone(&self.inbox));
         let body = move || {
             std::thread::sleep(RESOLVE_RETRY_INTERVAL);
             let found = NodeAddresses::find(&conf, Some(me));
             inbox.push(Box::new(move |driver, cx| {
-                driver.is_resolving_names = false;
+                driver.next_resolver_start = Mono::ZERO;
                 if driver.node.conf().version == conf.version {
                     driver.address_problems = found.problems;
                     driver.node.update_addresses(cx, found.addresses);
@@ -368,7 +370,7 @@ impl Driver {
         };
         if let Err(e) = task::detach("cluster-names", body) {
             tracing::error!(error = %e, "cannot start a thread to retry unresolved node names");
-            self.is_resolving_names = false;
+            self.next_resolver_start = reactor::clock::now() + RESOLVE_RETRY_INTERVAL;
         }
     }
 
