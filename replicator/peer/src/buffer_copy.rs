@@ -38,12 +38,7 @@ pub(crate) fn copy_into(to: &mut Bufs, offset: u64, from: &Bufs) {
 
 /// Whether all bytes are zeros.
 pub(crate) fn is_zero(bufs: &Bufs) -> bool {
-    bufs.iter().all(|buf| is_zero_slice(buf))
-}
-
-pub(crate) fn is_zero_slice(bytes: &[u8]) -> bool {
-    // Fold whole chunks to avoid a branch per byte.
-    bytes.chunks(256).all(|piece| piece.iter().fold(0, |all, byte| all | byte) == 0)
+    bufs.iter().all(|buf| base::bytes::is_zero(buf))
 }
 
 /// The digest of all buffers together.

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::ops::Range;
 
+use base::bytes::is_zero;
 use block::{Buf, Bufs, IoError, IoErrorKind, Op, PAGE_BYTES, Pool, Request};
 
 use crate::chunk_map::ChunkLocation;
@@ -124,7 +125,7 @@ impl CopyBatch {
         if request.op != Op::Read {
             return None;
         }
-        if request.bufs.iter().all(is_zero) {
+        if request.bufs.iter().all(|buf| is_zero(buf)) {
             *location = ChunkLocation::Zeroes;
             return None;
         }
@@ -169,8 +170,4 @@ impl CopyBatch {
             }
         }
     }
-}
-
-fn is_zero(buf: &Buf) -> bool {
-    buf.chunks(PAGE_BYTES).all(|page| page == &[0; PAGE_BYTES][..page.len()])
 }

@@ -6,6 +6,7 @@
 use std::ops::Range;
 
 use base::Mono;
+use base::bytes::is_zero;
 use block::{Buf, Bufs, Extent, ExtentState, Op, Pool, Request};
 use initiator_scsi::cdb::{self, Cdb};
 use initiator_scsi::{CommandData, parameter_data};
@@ -309,8 +310,4 @@ impl RequestJob {
             _ => self.request.extents.push(Extent { offset: start, len: end - start, state }),
         }
     }
-}
-
-pub(super) fn is_zero(data: &[u8]) -> bool {
-    data.iter().all(|&b| b == 0)
 }

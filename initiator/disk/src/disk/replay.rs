@@ -18,10 +18,11 @@
 use std::time::Duration;
 
 use base::Mono;
+use base::bytes::is_zero;
 use block::{IoError, IoErrorKind, Op, Pool, Request};
 
 use super::Disk;
-use super::job::{JobOrigin, RequestJob, is_zero};
+use super::job::{JobOrigin, RequestJob};
 use super::path::ProbeNeeded;
 use super::retained_writes::{RetainedExtent, RetainedWrite, WriteContent};
 use super::write_order::ByteSpan;

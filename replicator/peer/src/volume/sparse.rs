@@ -44,7 +44,7 @@ fn split_zero_runs(data: &Bufs) -> Vec<(Range<u64>, bool)> {
         while !rest.is_empty() {
             let left = (BLOCK_BYTES - at % BLOCK_BYTES).min(rest.len() as u64);
             let (piece, after) = rest.split_at(left as usize);
-            block_is_zero = block_is_zero && buffer_copy::is_zero_slice(piece);
+            block_is_zero = block_is_zero && base::bytes::is_zero(piece);
             at += left;
             rest = after;
             if at.is_multiple_of(BLOCK_BYTES) {

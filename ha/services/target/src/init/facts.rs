@@ -228,7 +228,7 @@ fn is_zero(file: &File, mut at: u64, end: u64) -> io::Result<bool> {
     while at < end {
         let part = &mut buffer[..(end - at).min(EMPTY_CHECK_BYTES) as usize];
         file.read_exact_at(part, at)?;
-        if part.iter().any(|byte| *byte != 0) {
+        if !base::bytes::is_zero(part) {
             return Ok(false);
         }
         at += part.len() as u64;
