@@ -21,7 +21,8 @@ pub use hashing::{
     BUCKETS, GOLDEN_RATIO_32, HashMember, MH_BUCKETS, MH_KEY, dh_bucket, dh_order, fold, hash_order,
     mh_bucket, mh_order, sh_bucket, sh_order,
 };
-pub use real_server::{is_overloaded, overhead};
+pub use real_server::is_overloaded;
+pub use scheduler::overhead;
 pub use sync_changes::{CHANGES_MAX, local_entry_wins};
 pub use table::Table;
 pub use tcp_state::{is_active, next_state};

@@ -3,11 +3,6 @@
 use lvs_model::{Counters, Server, ServerStats, ServiceKey};
 use slab::Slab;
 
-/// The load of a server, as lc, wlc, lblc and lblcr measure it.
-pub fn overhead(active: u32, inactive: u32) -> u64 {
-    u64::from(active) * 257 + u64::from(inactive)
-}
-
 /// Whether `server` is overloaded with this many `connections`, active or inactive. `was_overloaded` is its previous overload
 /// state.
 pub fn is_overloaded(server: &Server, was_overloaded: bool, connections: u32) -> bool {
@@ -68,27 +63,8 @@ impl ServerPool<'_> {
         if stats.is_overloaded { 0 } else { stats.server.weight }
     }
 
-    pub fn overhead(&self, index: usize) -> u64 {
-        overhead(self.at(index).active, self.at(index).inactive)
-    }
-
     /// The servers that accept new connections.
     pub fn available(&self) -> impl Iterator<Item = usize> {
         (0..self.list.len()).filter(|index| self.weight(*index) > 0)
-    }
-
-    /// The first server in `indices` with the least `load` relative to its weight.
-    pub fn least_loaded_by(
-        &self,
-        indices: impl Iterator<Item = usize>,
-        load: impl Fn(usize) -> u64,
-    ) -> Option<usize> {
-        let cross = |a, b| u128::from(load(a)) * u128::from(self.at(b).server.weight);
-        indices.min_by(|a, b| cross(*a, *b).cmp(&cross(*b, *a)))
-    }
-
-    /// The server that wlc chooses.
-    pub fn least_loaded(&self) -> Option<usize> {
-        self.least_loaded_by(self.available(), |index| self.overhead(index))
     }
 }

@@ -104,6 +104,33 @@ impl SchedulerState {
     }
 }
 
+/// The load of a server, as lc, wlc, lblc and lblcr measure it.
+pub fn overhead(active: u32, inactive: u32) -> u64 {
+    u64::from(active) * 257 + u64::from(inactive)
+}
+
+/// The least-connection rule.
+impl ServerPool<'_> {
+    pub fn overhead(&self, index: usize) -> u64 {
+        overhead(self.at(index).active, self.at(index).inactive)
+    }
+
+    /// The first server in `indices` with the least `load` relative to its weight.
+    pub fn least_loaded_by(
+        &self,
+        indices: impl Iterator<Item = usize>,
+        load: impl Fn(usize) -> u64,
+    ) -> Option<usize> {
+        let cross = |a, b| u128::from(load(a)) * u128::from(self.at(b).server.weight);
+        indices.min_by(|a, b| cross(*a, *b).cmp(&cross(*b, *a)))
+    }
+
+    /// The server that wlc chooses.
+    pub fn least_loaded(&self) -> Option<usize> {
+        self.least_loaded_by(self.available(), |index| self.overhead(index))
+    }
+}
+
 fn weights(pool: ServerPool<'_>) -> Vec<u32> {
     (0..pool.list.len()).map(|index| pool.at(index).server.weight).collect()
 }
