@@ -144,7 +144,11 @@ fn conversion_deadlock_is_detected_and_resolved() {
     assert_eq!(resource.completed(), [(b, LockStatus::Deadlock)]);
     assert_eq!(resource.core.lock(b).mode, Some(Pr), "the victim must keep its granted mode");
     resource.convert(b, Ex, Flags::CONVDEADLK);
-    assert_eq!(resource.completed(), [(a, LockStatus::Granted)], "CONVDEADLK must demote the other lock");
+    assert_eq!(
+        resource.completed(),
+        [(a, LockStatus::Granted)],
+        "CONVDEADLK must demote the requesting lock, so that the other conversion is granted"
+    );
     resource.core.unlock(resource.now, a);
     let done = std::mem::take(&mut resource.core.effects);
     let Some(HolderNotification::Done(last)) = done.last() else { panic!("{done:?}") };

@@ -47,7 +47,7 @@ pub fn refresh(host: &dyn TargetHost) -> Arc<ConfiguredTargets> {
     let text = host.cluster_conf();
     let state = host.agent_state();
     let mut last = lock(&state.config.0);
-    // Ignore an invalid text, because the service manager also keeps using the last valid `rm`.
+    // Keep the last valid targets if the text is invalid. The service manager then stops no services, so they may still be running.
     if let Some(text) = text.filter(|text| *text != last.0)
         && let Ok(parsed) = ha_conf::rm::read(&text)
     {
