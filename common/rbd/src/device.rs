@@ -66,7 +66,7 @@ impl Device {
         })?;
         let (served, reactor, is_closed) =
             (Arc::clone(&device.served), device.reactor.clone(), Arc::clone(&device.is_closed));
-        task::detach("rbd-keeper", move || {
+        task::detach("rbd-monitor", move || {
             track_image_size(&image, &served, &wakeups, &is_closed);
             reactor.join();
             drop(image);

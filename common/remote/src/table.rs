@@ -187,7 +187,7 @@ pub fn close_unhealthy_disks() {
         }
     };
     if !all().is_empty()
-        && let Err(e) = task::detach("remote-end", body)
+        && let Err(e) = task::detach("remote-close", body)
     {
         tracing::error!(error = %e, "cannot start the thread that closes unhealthy remote disks; shutdown waits for their requests to time out");
     }

@@ -84,7 +84,7 @@ impl Daemon {
             drop(pid_file);
             let _ = done.send(());
         };
-        task::detach("end", body)?;
+        task::detach("shutdown", body)?;
         match stopped.recv_timeout(limit) {
             Ok(()) => {
                 tracing::info!("plinthd stopped");

@@ -171,7 +171,7 @@ impl Subsystems {
                 tracing::error!("{e:#}");
             }
         };
-        if let Err(e) = task::detach("reread", body) {
+        if let Err(e) = task::detach("reload", body) {
             tracing::error!(error = %e, "cannot reload the configuration");
         }
     }

@@ -194,7 +194,7 @@ impl Target {
             };
             on_target_stopped(name, &context, reason);
         };
-        task::detach("target-end", body)?;
+        task::detach("target-stop", body)?;
         Ok(daemon)
     }
 }

@@ -92,7 +92,7 @@ const fn always(
     idle_interval_s: u32,
     run_poll: fn(&StatusCache, &mut PollerState) -> PollResult,
 ) -> Poller {
-    Poller { subsystem, min_presence: ViewerPresence::Nobody, idle_interval_s, run_poll }
+    Poller { subsystem, min_presence: ViewerPresence::Absent, idle_interval_s, run_poll }
 }
 
 const fn on_demand(
@@ -135,7 +135,7 @@ impl Poller {
                     return Ok(());
                 }
                 let result = (self.run_poll)(cache, &mut state);
-                if viewer_presence > ViewerPresence::Nobody || matches!(result, Err(PollError::Closed)) {
+                if viewer_presence > ViewerPresence::Absent || matches!(result, Err(PollError::Closed)) {
                     period = SECOND;
                 }
                 result

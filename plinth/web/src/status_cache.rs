@@ -33,7 +33,7 @@ const OUTPUT_BYTES_MAX: usize = 4 << 20;
 /// Whether there is a viewer, and on which host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ViewerPresence {
-    Nobody,
+    Absent,
     /// A browser is viewing another host's web UI.
     Remote,
     Local,
@@ -66,7 +66,7 @@ impl PollingState {
         self.present_until
             .iter()
             .rfind(|(_, until)| now < **until)
-            .map_or(ViewerPresence::Nobody, |(viewer_presence, _)| *viewer_presence)
+            .map_or(ViewerPresence::Absent, |(viewer_presence, _)| *viewer_presence)
     }
 
     fn is_behind(&self) -> bool {

@@ -610,7 +610,7 @@ impl Replicator {
                 }
             }
         };
-        if let Err(e) = task::detach("replica-late", body) {
+        if let Err(e) = task::detach("replica-retry", body) {
             tracing::error!(
                 error = %e,
                 "cannot start the retry thread; run `drbdadm adjust` once the missing address or disk is available"

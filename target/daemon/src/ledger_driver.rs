@@ -4,7 +4,7 @@
 //! ```text
 //!   workers, control plane ── DriverInput ──▶ "units" ──▶ "units-send" ──▶ the group
 //!                                              ▲   └────▶ "units-store" ─▶ the file
-//!                      "units-hear" ───────────┘
+//!                      "units-recv" ───────────┘
 //! ```
 //!
 //! The "units" thread blocks only on its input. Its queue is bounded by the number of tasks that wait for its replies, and by
@@ -564,7 +564,7 @@ impl LedgerDriver {
         let share = || (Arc::clone(&member), self.store.inbox.clone(), Arc::clone(&has_ended));
         let (send_handles, receive_handles) = (share(), share());
         spawn("units-send", move || send_group_messages(number, &outgoing_rx, &send_handles))?;
-        spawn("units-hear", move || receive_group_events(number, &credits, &receive_handles))?;
+        spawn("units-recv", move || receive_group_events(number, &credits, &receive_handles))?;
         *self.store.member.write().unwrap_or_else(PoisonError::into_inner) = Some(member);
         self.membership_period = Some(MembershipPeriod { number, outgoing, event_credits, has_ended });
         Ok(())

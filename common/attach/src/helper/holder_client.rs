@@ -201,7 +201,7 @@ impl HolderClient {
                 tracing::error!(error = %e, "cannot restart the helper process; attached devices will not survive a daemon restart");
             }
         };
-        if let Err(e) = task::detach("attach-keeper", body) {
+        if let Err(e) = task::detach("attach-monitor", body) {
             tracing::warn!(error = %e, "cannot monitor the helper process that holds attached devices");
         }
     }

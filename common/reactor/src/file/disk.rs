@@ -115,7 +115,7 @@ impl DiskRef {
             // The waiter may have timed out.
             let _ = sender.send(());
         };
-        match std::thread::Builder::new().name("put-away".into()).spawn(body) {
+        match std::thread::Builder::new().name("final-flush".into()).spawn(body) {
             Ok(_) => drop(receiver.recv_timeout(limit)),
             Err(e) => tracing::error!(error = %e, "cannot start a flush thread"),
         }

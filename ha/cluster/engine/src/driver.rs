@@ -341,7 +341,7 @@ impl Driver {
         };
         // If the thread cannot start, the old device may keep running. The flag then stays set, so that its renewals are ignored.
         self.is_device_stopping = true;
-        if let Err(error) = task::detach("device-end", body) {
+        if let Err(error) = task::detach("qdevice-stop", body) {
             tracing::error!(%error, "cannot stop the quorum device; this node counts no quorum device until plinthd is restarted");
         }
         // Trigger the next loop iteration immediately, to handle the outputs that the loss of the device has caused.

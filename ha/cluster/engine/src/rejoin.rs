@@ -59,7 +59,7 @@ pub(super) fn announce(node: &Node, agent: &BuiltInFencer, announced: &Announced
             registrations: ha_node::Registrations::default(),
         };
         let (agent, announced) = (Arc::clone(agent), Arc::clone(announced));
-        if let Err(e) = task::detach("fence-back", move || announce_with_retries(&run, &agent, &announced)) {
+        if let Err(e) = task::detach("unfence", move || announce_with_retries(&run, &agent, &announced)) {
             tracing::error!(error = %e, "cannot start a thread to notify the storage that this node has rejoined");
         }
     }

@@ -327,6 +327,6 @@ fn accept(
             drop(permit);
         };
         // If no thread can be started, the peer connects again.
-        let _ = task::detach("lock-caller", body);
+        let _ = task::detach("lock-handshake", body);
     }
 }

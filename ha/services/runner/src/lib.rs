@@ -1,10 +1,10 @@
 //! Runs a node's service manager ([`ha_manager`]) with real threads, files and agents.
 //!
 //! ```text
-//!   the group ─▶ "services-news" ─▶ ┌ Manager, behind a mutex ┐ ◀─ control operations
+//!   the group ─▶ "services-recv" ─▶ ┌ Manager, behind a mutex ┐ ◀─ control operations
 //!                                   └──────────┬──────────────┘ ◀─ a thread for each running agent
-//!                   "services": its actions ───┼─▶ "services-say" ─▶ the group
-//!                                              ├─▶ "services-keep" ─▶ /var/lib/plinth/services/wishes
+//!                   "services": its actions ───┼─▶ "services-send" ─▶ the group
+//!                                              ├─▶ "services-save" ─▶ /var/lib/plinth/services/wishes
 //!                                              ├─▶ /run/plinth/services/running
 //!                                              └─▶ the log; "services-alert" ─▶ /etc/plinth/alerts.d
 //! ```

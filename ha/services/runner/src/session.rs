@@ -281,9 +281,9 @@ impl<'a> Session<'a> {
             power_switches: PowerSwitchCache::default(),
         };
         let agents = Arc::clone(&runner.agents);
-        session.spawn_task("services-news", RunnerSessionShared::run_event_listener)?;
-        session.spawn_task("services-say", move |shared| shared.run_sender(queue))?;
-        session.spawn_task("services-keep", move |shared| shared.run_settings_writer(&settings_path))?;
+        session.spawn_task("services-recv", RunnerSessionShared::run_event_listener)?;
+        session.spawn_task("services-send", move |shared| shared.run_sender(queue))?;
+        session.spawn_task("services-save", move |shared| shared.run_settings_writer(&settings_path))?;
         session.spawn_task("services-lease", move |shared| {
             while !shared.wait(shared.inner(), POLL_INTERVAL, |inner| !inner.is_finished).is_finished {
                 if shared.group.has_lease() {

@@ -20,7 +20,7 @@ pub fn start(context: &Arc<NodeContext>) -> std::io::Result<()> {
         let membership = context.state::<Membership>();
         let context = Arc::downgrade(context);
         let body = move || run_eviction_loop(&membership, &context);
-        *thread = Some(task::spawn("life", body)?);
+        *thread = Some(task::spawn("eviction", body)?);
     }
     Ok(())
 }

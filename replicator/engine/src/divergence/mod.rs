@@ -133,7 +133,7 @@ impl ReplicationEngine {
                 }
             });
         };
-        if let Err(e) = task::detach("replica-keep", body) {
+        if let Err(e) = task::detach("replica-snap", body) {
             self.handle_store_created(key, number, Err(CreateError::Spawn(e)));
         }
     }

@@ -51,7 +51,7 @@ impl ConfigWriter {
     pub fn start(store: ConfigStore, wait: Duration) -> Result<ConfigWriter, PersistError> {
         let path = store.path().to_owned();
         let (jobs, job_rx) = channel();
-        let thread = task::detach("keeper", move || serve(&job_rx));
+        let thread = task::detach("config-writer", move || serve(&job_rx));
         thread.map_err(|e| io_failure(&path, "start the writer thread", e))?;
         Ok(ConfigWriter {
             path,

@@ -176,7 +176,7 @@ fn start_drain_worker(host: Weak<dyn TargetHost>) -> SyncSender<Vec<ConnectionAd
             drain_locally(&*host, &connections);
         }
     };
-    if let Err(e) = task::detach("targets-away", work) {
+    if let Err(e) = task::detach("target-drain", work) {
         tracing::warn!(error = %e, "cannot start the thread that asks sessions to log out");
     }
     sender
