@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use rustix::fs::FlockOperation;
 
 /// The reason why a lock could not be acquired.
+// Spelling a field `r#source` keeps thiserror from exposing a cause that the message includes, which anyhow would print twice.
 #[derive(Debug, thiserror::Error)]
 pub enum LockError {
     /// Another process holds the lock.
@@ -24,7 +25,7 @@ pub enum LockError {
         /// The file.
         path: PathBuf,
         /// The underlying error.
-        source: io::Error,
+        r#source: io::Error,
     },
 }
 

@@ -25,6 +25,7 @@ pub use spare_files::write_with_reserve;
 const BYTES_MAX: u64 = 256 << 20;
 
 /// An error while reading or writing a state file.
+// Spelling a field `r#source` keeps thiserror from exposing a cause that the message includes, which anyhow would print twice.
 #[derive(Debug, thiserror::Error)]
 pub enum StateError {
     /// A file system operation failed.
@@ -35,7 +36,7 @@ pub enum StateError {
         /// The operation that failed.
         operation: &'static str,
         /// The underlying error.
-        source: io::Error,
+        r#source: io::Error,
     },
     /// The file's content is invalid. The file was left unchanged.
     #[error("{}: {damage}", path.display())]

@@ -19,10 +19,10 @@ const ZERO_WRITE_BYTES: usize = 1 << 20;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BlockingOpError {
     /// An I/O error.
-    #[error("{0}")]
+    #[error(transparent)]
     Io(#[from] IoError),
     /// The file system refused the operation.
-    #[error("{0}")]
+    #[error(transparent)]
     Refused(#[from] UserError),
     /// The file system is corrupt.
     #[error("{0}; run fsck.gfs2")]

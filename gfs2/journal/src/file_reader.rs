@@ -12,10 +12,10 @@ pub const SYSTEM_BYTES_MAX: u64 = 1 << 30;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FsReadError {
     /// An I/O error.
-    #[error("{0}")]
+    #[error(transparent)]
     Io(#[from] IoError),
     /// An on-disk structure is corrupt.
-    #[error("{0}")]
+    #[error(transparent)]
     Corrupt(#[from] FieldFault),
     /// A system directory lacks a required entry.
     #[error(

@@ -68,6 +68,7 @@ impl Default for FileOptions {
 }
 
 /// An error while opening a file as a device.
+// Spelling a field `r#source` keeps thiserror from exposing a cause that the message includes, which anyhow would print twice.
 #[derive(Debug, thiserror::Error)]
 pub enum FileError {
     /// A system call failed.
@@ -76,7 +77,7 @@ pub enum FileError {
         /// The file.
         path: PathBuf,
         /// The underlying error.
-        source: io::Error,
+        r#source: io::Error,
     },
     /// Another process is using the file.
     #[error("{}: in use by another process", path.display())]

@@ -35,6 +35,7 @@ const DATABASE_DIR: &str = "/etc/iscsi";
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// A database error.
+// Spelling a field `r#source` keeps thiserror from exposing a cause that the message includes, which anyhow would print twice.
 #[derive(Debug, thiserror::Error)]
 pub enum DbError {
     /// Another process holds the lock, or it cannot be acquired.
@@ -48,7 +49,7 @@ pub enum DbError {
         /// The file.
         path: PathBuf,
         /// The underlying error.
-        source: io::Error,
+        r#source: io::Error,
     },
     /// A file contains an invalid line.
     #[error("{path}: {source}", path = path.display())]
@@ -56,7 +57,7 @@ pub enum DbError {
         /// The file.
         path: PathBuf,
         /// The line, and what is wrong with it.
-        source: LineError,
+        r#source: LineError,
     },
     /// A name is not valid as a file name.
     #[error(

@@ -28,6 +28,7 @@ const ID_BYTES: usize = 16;
 const REPAIR_HINT: &str = "The file was left unchanged: repair it, or move it away to start without it";
 
 /// An error with a state file.
+// Spelling a field `r#source` keeps thiserror from exposing a cause that the message includes, which anyhow would print twice.
 #[derive(Debug, thiserror::Error)]
 pub enum PersistError {
     /// The file could not be read or written.
@@ -38,7 +39,7 @@ pub enum PersistError {
         /// The operation that failed.
         operation: &'static str,
         /// Why it failed.
-        source: io::Error,
+        r#source: io::Error,
     },
     /// The file is corrupt. It was left unchanged.
     #[error("{}: {damage}. {REPAIR_HINT}", path.display())]
@@ -54,7 +55,7 @@ pub enum PersistError {
         /// The file.
         path: PathBuf,
         /// What is wrong.
-        source: RestoreError,
+        r#source: RestoreError,
     },
     /// A portal given on the command line could not be opened.
     #[error("portal: {0}")]
