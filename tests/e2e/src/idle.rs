@@ -10,7 +10,8 @@ use crate::raw_initiator::RawInitiator;
 use crate::target_fixture::{IQN, TargetEnv, cpu_ticks, resident_kib};
 
 const IDLE_DURATION: Duration = Duration::from_secs(3);
-/// A tick is 10 ms. One is allowed, because it may fall on the edge of the interval.
+/// The CPU time that an idle target may use, in ticks of 10 ms. One tick is allowed, because it may fall on the edge of the measured
+/// interval.
 const TICKS_MAX: u64 = 1;
 
 /// Registers the cases.

@@ -271,8 +271,8 @@ impl RawInitiator {
         }
     }
 
-    /// Runs a command without data-out, and repeats it if a logical unit reset aborts it or is reported instead. Another initiator
-    /// sends such a reset when it has lost a session with writes in flight.
+    /// Runs a command without data-out. Repeats the command if a logical unit reset aborts it, or if it fails with the reset's unit
+    /// attention. Another initiator sends such a reset when it has lost a session with writes in flight.
     pub fn command_despite_resets(&mut self, lun: u8, cdb: &[u8], read_bytes: u32) -> Result<CommandResult> {
         for _ in 0..8 {
             let response = self.command(lun, cdb, &[], read_bytes)?;

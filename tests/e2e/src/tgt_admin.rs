@@ -192,7 +192,8 @@ fn forced_update_drops_excluded_initiator(env: &TargetEnv) -> Result<()> {
     Ok(())
 }
 
-/// The backing file of an attached disk is on a dead file system once the daemon that serves it has been killed.
+/// Killing the daemon that serves an attached disk leaves the disk's backing file on a dead file system. `tgt-admin` must not hang on
+/// that file.
 fn skips_dead_file_systems(env: &TargetEnv) -> Result<()> {
     let admin = AdminFixture::start(env, "dead_files")?;
     let file = admin.file("attached.img");

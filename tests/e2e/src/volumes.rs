@@ -121,7 +121,7 @@ impl StorageNode {
     }
 }
 
-/// An attached volume can be deactivated although its block device is among those that commands scan.
+/// An attached volume can be deactivated even if LVM commands scan its block device.
 fn scan_does_not_block_deactivation(env: &TargetEnv) -> Result<()> {
     let storage = StorageNode::start(env, "scanned")?;
     storage.ok("lvcreate -y -L 8M -n home data")?;
@@ -277,7 +277,7 @@ fn mirror_and_snapshot_merge(env: &TargetEnv) -> Result<()> {
     storage.ok("lvcreate -y --type raid1 --nosync -L 8M -n two data")?;
     pattern.write(&attach(&storage, "two")?, 8)?;
     storage.ok("lvchange -an data/two")?;
-    // The second image follows its metadata at the start of the empty disk.
+    // Corrupt the second RAID image. It lies right after its metadata, at the start of the previously empty disk.
     std::fs::File::options().write(true).open(&storage.disks[1])?.write_all_at(&[0; 4096], 6 << 20)?;
     storage.ok("lvchange -ay data/two")?;
     wait_until_in_sync()?;

@@ -232,8 +232,8 @@ fn fuzz_one(
     Ok(Some((file, tail)))
 }
 
-/// Returns whether an input finishes within the limit in CPU time. libFuzzer uses wall-clock time, which also passes while other
-/// processes use the CPU.
+/// Returns whether an input finishes within `INPUT_SECONDS_MAX` seconds of CPU time. libFuzzer's own timeout measures wall-clock time,
+/// which also passes while other processes use the CPU.
 fn finishes_within_cpu_limit(harness: &Path, target: &FuzzTarget, input: &Path) -> Result<bool> {
     let output = Command::new("prlimit")
         .arg(format!("--cpu={INPUT_SECONDS_MAX}"))

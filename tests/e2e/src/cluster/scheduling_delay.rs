@@ -1,5 +1,5 @@
-//! Measures the scheduling delay that a busy host imposes on the nodes. A node's timing guarantees assume that it runs when it
-//! needs to, so the run-queue wait time that the kernel counts is added to them.
+//! Measures the scheduling delay that a busy host imposes on the nodes. A node's timing guarantees assume that it gets the CPU when it
+//! needs it. Tests therefore add the kernel's run-queue wait time to the guaranteed limits.
 
 use std::time::Duration;
 

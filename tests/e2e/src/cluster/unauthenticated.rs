@@ -154,7 +154,7 @@ fn garbage(nodes: &[Ipv4Addr; 3]) -> Result<u32> {
     let mut random = SeededRandom::new(1);
     for n in 0..FLOOD_DATAGRAMS {
         for (i, &to) in nodes.iter().enumerate() {
-            // Use another node's address, because a kernel drops packets that claim to come from itself.
+            // Use another node's address as the source, because a host drops incoming packets that have its own source address.
             let from = nodes[(i + 1 + n as usize % 2) % nodes.len()];
             let mut garbage = vec![0; usize::try_from(random.below(1400))?];
             random.fill(&mut garbage);

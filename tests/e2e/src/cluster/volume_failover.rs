@@ -155,7 +155,8 @@ fn just_joined(cluster: &TestCluster<'_>, dir: &Path) -> Result<()> {
     cluster.wait_until_settled(&NODES)
 }
 
-/// Starts the processes that Pacemaker's LVM-activate looks for, as their agents do. They run while the node is a cluster member.
+/// Starts the `clvmd` and `lvmlockd` processes that Pacemaker's LVM-activate looks for, with the command lines that their resource
+/// agents use. Both processes run only while the node is a cluster member.
 fn placeholder_daemons(cluster: &TestCluster<'_>) -> Result<()> {
     let three = cluster.member(3);
     let run = three.node.root().join("run");

@@ -33,7 +33,7 @@ pub struct ServerReply {
 
 /// A TCP connection or UDP flow. Datagrams are never retransmitted, so any loss fails the test.
 pub struct Flow {
-    /// Also holds UDP sockets, because the socket is only read and written.
+    /// The socket, even for UDP: a `TcpStream` works for both protocols, because the flow only reads and writes.
     socket: TcpStream,
     pub protocol: Protocol,
     pub from: SocketAddr,

@@ -66,7 +66,7 @@ pub fn vrrp_failover(fixture: &mut LvsFixture) -> Result<()> {
     run_failures(fixture, &format!("VRRP each {seconds} s"))
 }
 
-/// A power switch that only kills the daemon, which is all that the cluster can observe.
+/// A power switch that only kills the daemon. The cluster cannot tell this apart from a real power-off.
 const POWER_SWITCH_SCRIPT: &str = r#"#!/bin/sh
 while IFS== read -r key value; do
     case $key in action) action=$value ;; port) root=$(dirname "$0")/$value/root ;; esac
@@ -127,8 +127,8 @@ pub fn cluster_failover(fixture: &mut LvsFixture) -> Result<()> {
     run_failures(fixture, "the cluster")
 }
 
-/// Waits until director `id` has the address, no ARP entry points to the other director, and the other (if alive) has released
-/// it.
+/// Waits until director `id` has the virtual address and no ARP entry points to the other director. If the other director is alive,
+/// also waits until it has released the address.
 fn wait_for_master(fixture: &LvsFixture, id: u8, other_is_alive: bool) -> Result<()> {
     wait_for_value(&format!("director {id} has the address, and the other one"), &(true, false), || {
         Ok((

@@ -56,7 +56,7 @@ impl<'a> LvsFixture<'a> {
     /// Builds the fixture without starting a daemon, and moves the calling thread into the clients' namespace.
     pub fn create(env: &'a LvsEnv, path: ForwardingPath) -> Result<LvsFixture<'a>> {
         let dir = env.scratch.at().to_owned();
-        // Paths other than XDP get frames as containers send them: merged and without checksums.
+        // The tc and packet paths get frames as a container would send them: merged by offloading, and without checksums.
         let net = LvsNetwork::create(path == ForwardingPath::Xdp).context("cannot create the network")?;
         net.host(Host::Clients).enter()?;
         let mut fixture = LvsFixture { env, path, dir, directors: Vec::new(), servers: Vec::new(), net };

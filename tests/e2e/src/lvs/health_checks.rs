@@ -11,7 +11,7 @@ use super::net::{Address, Family, SERVERS, VIP};
 use super::service_config::{ForwardingMethod, virtual_server};
 use super::{assert_contains, assert_equal, step, wait_for_value};
 
-/// Returns an HTTP health check with a long timeout, so that only a server failure fails it and a busy host does not.
+/// Returns an HTTP health check. Its timeout is long, so that the check fails only if the server fails, not if the test host is busy.
 pub fn http_check(retries: u32) -> String {
     let url = "url {;path /ok;status_code 200;}";
     format!("HTTP_GET {{;{url};connect_port 80;connect_timeout 20;retry {retries};delay_before_retry 0.1;}}")

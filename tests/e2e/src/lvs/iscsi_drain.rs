@@ -13,10 +13,10 @@ const IQN: &str = "iqn.2026-11.org.plinth.e2e:balanced";
 /// RFC 7143 11.9
 const ASYNC_MESSAGE: u8 = 0x32;
 const LOGOUT_REQUESTED: u8 = 1;
-/// RFC 7143 11.2.1.2: immediate
+/// The opcode of a Logout Request with the immediate bit set (RFC 7143 11.2.1.2).
 const LOGOUT: u8 = 0x46;
 
-/// Both nodes serve the target, and the first is also their director.
+/// Both nodes serve the target, and the first node is also the director.
 pub fn drain_moves_iscsi_sessions(fixture: &mut LvsFixture) -> Result<()> {
     fixture.net.assign_all_vips(1)?;
     let params = format!("<params iqn=\"{IQN}\" portals=\"10.2.0.11 10.2.0.12\"/>");

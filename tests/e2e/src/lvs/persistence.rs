@@ -29,7 +29,7 @@ fn fwmark_service_rules(mark: u32, family: Family, options: &str, method: Forwar
     format!("-A {name} {options}\n{}", SERVERS.map(server).concat())
 }
 
-/// Makes the firewall mark traffic to `ports` on the pool addresses from `first` to `last`.
+/// Adds a firewall rule that sets `mark` on traffic to `ports` of the pool addresses from `first` to `last`.
 fn mark(fixture: &LvsFixture, mark: u32, (first, last): (u8, u8), ports: &str) -> Result<()> {
     let rule = |(family, word)| {
         let (first, last) = (Address::pool(first).ip(family), Address::pool(last).ip(family));
@@ -125,7 +125,7 @@ fn quiesced(fixture: &LvsFixture) -> Result<()> {
 
 fn template_expires(fixture: &LvsFixture) -> Result<()> {
     let (director, address) = (fixture.director(1), Address::pool(101).at(Family::V4, 53));
-    // Use one-packet scheduling, because a connection that exists when the template expires extends it by another minute.
+    // Use one-packet scheduling, because the template is extended by another minute if it still has a connection when it expires.
     director.restore(&service(Udp, address, "-s rr -p 1 --ops", ForwardingMethod::Route, &EQUAL_WEIGHTS))?;
     assert_servers(&[(Udp, 1, address, 4)])?;
     wait_for_value("entries are left", &false, || Ok(director.list("-c")?.0.contains(&address.to_string())))?;

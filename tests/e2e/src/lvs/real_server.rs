@@ -1,8 +1,8 @@
 //! A real server that listens on all of its host's addresses.
 //!
-//! It answers `who` with its number, the connection's endpoints as it sees them, and the client from TCP option 254. It answers a
-//! datagram with the same line followed by the datagram. `get N` and `put N` transfer N bytes of [`pattern`]. `GET` is for health
-//! checks.
+//! The server answers `who` with one line: its number, the connection's endpoints as it sees them, and the client address from TCP
+//! option 254. It answers a datagram with the same line followed by the datagram. `get N` and `put N` transfer N bytes of [`pattern`].
+//! `GET` is for health checks.
 
 use std::collections::HashMap;
 use std::io::{Read, Write};
@@ -94,7 +94,7 @@ impl ServerSockets {
             Ok(_) | Err(rustix::io::Errno::INTR) => {}
             Err(error) => return Err(error.into()),
         }
-        // Ignore errors of individual clients. The affected client detects them.
+        // Ignore errors on individual connections, because the affected client will notice them.
         for ready in events.into_iter().map(|event| { event.data }.u64() as i32) {
             if let Some(listener) = self.listeners.iter().find(|l| l.as_raw_fd() == ready) {
                 if let Ok((stream, peer)) = listener.accept() {

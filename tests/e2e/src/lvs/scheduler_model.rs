@@ -48,7 +48,8 @@ impl SchedulerModel {
                 let cycle: Vec<(u64, usize)> = bars
                     .flat_map(|bar| all.clone().filter(move |&at| weight(at) >= bar).map(move |at| (bar, at)))
                     .collect();
-                // Adding the first server sets the current weight to its minimum, and adding more servers leaves it there.
+                // Adding the first server sets the scheduler's current weight to the minimum, and adding more servers does not change
+                // it. Scheduling therefore starts in the cycle's last round.
                 cursor = cycle.iter().take_while(|(bar, _)| *bar > step).count();
                 cycle.into_iter().map(|(_, at)| at).collect()
             }
@@ -85,7 +86,8 @@ impl SchedulerModel {
         self.rows.get_mut(at?)
     }
 
-    /// Returns the first server with the smallest fraction.
+    /// Returns the index of the server with the lowest load, or of the first such server on a tie. `fraction` returns a server's load
+    /// as a numerator and a denominator.
     fn least_loaded(
         &self,
         among: impl Iterator<Item = usize>,
@@ -132,8 +134,8 @@ pub fn bucket(key: u32) -> usize {
     (key.wrapping_mul(0x61c8_8647) >> 24) as usize
 }
 
-/// Builds the Maglev table: the servers take turns claiming the next free slots of their permutations. Valid for weights below 64
-/// steps.
+/// Builds the Maglev table: the servers take turns claiming the next free slots of their permutations. `step` is the greatest common
+/// divisor of the weights, and each weight must be below `64 * step`.
 fn maglev(rows: &[ModelServer], step: u64) -> Vec<usize> {
     let permutation = |row: &ModelServer| {
         let key = folded(row.address.ip()).wrapping_add(row.address.port().into());
@@ -153,7 +155,7 @@ fn maglev(rows: &[ModelServer], step: u64) -> Vec<usize> {
     table.into_iter().flatten().collect()
 }
 
-/// Returns the lower half of SipHash-1-3 of four bytes, with `key` as both halves of the key.
+/// Hashes the four bytes of `value` with SipHash-1-3 and returns the low 32 bits. Both halves of the 128-bit key are set to `key`.
 fn siphash(key: u64, value: u32) -> usize {
     let mut v =
         [b"somepseu", b"dorandom", b"lygenera", b"tedbytes"].map(|text| u64::from_be_bytes(*text) ^ key);

@@ -43,8 +43,8 @@ pub fn tun() -> io::Result<File> {
 #[repr(C)]
 struct PktinfoCmsg(libc::cmsghdr, libc::in6_pktinfo);
 
-/// Answers a datagram from the address it was sent to. `reply` gets the datagram, its source address and port, and its
-/// destination address.
+/// Receives a datagram and sends a reply whose source is the datagram's destination address. `reply` builds the payload from the
+/// datagram, its source address and port, and its destination address.
 pub fn reply_to_datagram(
     socket: &UdpSocket,
     reply: impl FnOnce(&[u8], [u8; 16], u16, [u8; 16]) -> Vec<u8>,

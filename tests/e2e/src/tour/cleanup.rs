@@ -13,7 +13,7 @@ use super::fixture::{Demo, UserHost, WAIT_TIMEOUT};
 const INTERRUPT_STEPS: [usize; 3] = [1, 8, 13];
 const BARE_ARGS: [&str; 2] = ["2", "--bare"];
 
-/// Sends SIGINT at each of [`INTERRUPT_STEPS`], or at each of the other steps.
+/// Interrupts one demo per step with SIGINT. Tests the [`INTERRUPT_STEPS`] if `at_main_steps` is set, and all other steps if not.
 pub fn interrupted(scratch: &Path, at_main_steps: bool) -> Result<()> {
     let host = UserHost::create(scratch)?;
     let script = host.command("plinth").args(["demo", "--cluster", "--print"]).success()?.stdout;

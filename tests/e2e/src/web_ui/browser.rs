@@ -12,9 +12,9 @@ use super::webdriver::WebDriverSession;
 
 /// The timeout for anything to appear.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
-/// The polling interval. Each poll costs the browser a layout.
+/// The polling interval. Each poll makes the browser recompute the page layout.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// The maximum attempts to tab to an element, because the page may change while the keys are pressed.
+/// The maximum number of attempts to tab to an element. An attempt can miss, because the page may change while the keys are pressed.
 const FOCUS_ATTEMPTS_MAX: usize = 20;
 
 // WebDriver 17.4.2.

@@ -19,9 +19,9 @@ use scsi::{
 
 use crate::FuzzTarget;
 
-/// The first input byte selects the LUN's configuration. Each command then has one byte each for: the nexus and whether it runs
-/// concurrently with the next commands, the expected data-in length (in units of 64 bytes), the CDB length, and the data-out
-/// length (in units of 8 bytes). The CDB and the data follow.
+/// The first input byte selects the LUN's configuration. Each command then starts with four bytes. The first selects the nexus, and
+/// whether the command runs concurrently with the following commands. The other three are the expected data-in length (in units of 64
+/// bytes), the CDB length, and the data-out length (in units of 8 bytes). The CDB and the data follow.
 pub const TARGET: FuzzTarget = FuzzTarget {
     name: "cdb",
     description: "SCSI commands and their parameter lists, on in-memory LUNs",

@@ -87,7 +87,8 @@ fn run(input: &[u8]) {
             }
             Ok(_) => {}
             Err(error) => {
-                // If the input contains the word, the error may repeat it, for example as a user name.
+                // If the input itself contains "sesame", for example as a user name, the error may repeat it without leaking the
+                // secret.
                 let input_has_secret = rest.windows(6).any(|word| word == b"sesame");
                 assert!(
                     input_has_secret || !error.to_string().contains("sesame"),

@@ -30,7 +30,7 @@ pub const CONFIGURATION: FuzzTarget =
     target("configuration", "messages between members about cluster.conf", ha_node::fuzz_configuration);
 /// Frames of the lock manager.
 pub const LOCKS: FuzzTarget = target("locks", "lock manager messages between members", ha_dlm::fuzz);
-/// Messages about logical units, and their file.
+/// Messages about clustered LUNs, and the files that store their state.
 pub const CLUSTERED_LUNS: FuzzTarget =
     target("units", "messages and state files of clustered LUNs", target_cluster::fuzz);
 /// Control requests about the cluster.

@@ -22,7 +22,7 @@ fn run(input: &[u8]) {
     for _ in 0..=input.len() {
         match read_line::<WireRequest>(&mut lines) {
             Ok(Some(request)) => {
-                // This type covers most of what requests contain.
+                // Parse the body as `ConnectParams`, because that type covers most of the data that requests carry.
                 if let Ok(connect) = serde_json::from_value::<ConnectParams>(request.body) {
                     let again =
                         serde_json::to_value(&connect).and_then(serde_json::from_value::<ConnectParams>);

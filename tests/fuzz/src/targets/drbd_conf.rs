@@ -7,7 +7,7 @@ use replicator_conf::{
 
 use crate::FuzzTarget;
 
-/// The input is one file. Each include resolves to the including file's own name and to an empty file.
+/// The input is one file. Each `include` yields two files: one with the same name as the including file, and an empty one.
 pub const TARGET: FuzzTarget =
     FuzzTarget { name: "drbd-conf", description: "drbd.conf", input_bytes_max: 8192, run };
 

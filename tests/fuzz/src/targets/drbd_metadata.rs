@@ -28,7 +28,7 @@ fn run(input: &[u8]) {
     }
 }
 
-/// The input is the device size (eight bytes), the superblock, and then the only available blocks of the activity log.
+/// The input is the device size (eight bytes), the superblock, and then some activity log blocks. The log has no other blocks.
 fn fuzz_superblock(input: &[u8]) {
     let Some((size, block)) = input.split_first_chunk() else { return };
     let device_bytes = u64::from_be_bytes(*size);

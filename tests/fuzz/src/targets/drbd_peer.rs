@@ -21,8 +21,8 @@ const WIRE_FORMAT: WireFormat = WireFormat::new(ProtocolVersion::MAX, Features::
 /// The maximum number of outputs that one step may cause.
 const OUTPUTS_MAX: usize = 100_000;
 
-/// The input is a sequence of steps. Each starts with a byte that selects the action. A packet adds its command, its length in
-/// units of 4 bytes, and its fields.
+/// The input is a sequence of steps. Each starts with a byte that selects the action. If the action delivers a packet, the packet's
+/// command code, its length in units of 4 bytes, and its fields follow.
 pub const TARGET: FuzzTarget = FuzzTarget {
     name: "drbd-peer",
     description: "packets from a connected DRBD peer",

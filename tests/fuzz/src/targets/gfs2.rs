@@ -20,6 +20,6 @@ pub const RANGES: FuzzTarget = FuzzTarget {
     name: "gfs2-ranges",
     description: "another node's messages about its fcntl and flock locks",
     input_bytes_max: 256,
-    // Digits represent small numbers, so that seeds can be text.
+    // Map the ASCII digits to the bytes 0 to 9, so that seed files can be plain text.
     run: |input| gfs2_node::fuzz(&input.iter().map(|byte| byte.wrapping_sub(b'0')).collect::<Vec<u8>>()),
 };

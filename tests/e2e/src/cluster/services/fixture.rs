@@ -243,7 +243,8 @@ impl<'a> ServiceFixture<'a> {
         until(WAIT_TIMEOUT, &format!("the journal contains {line:?}"), is_logged)
     }
 
-    /// Makes the agent run the shell `code` first for `NAME.NODE.ACTION`. Any code for `switch` breaks the power switch.
+    /// Injects a fault. If `fault_name` is `NAME.NODE.ACTION`, the agent runs the shell `code` before that action. If it is `switch`,
+    /// the power switch fails, whatever `code` is.
     pub fn inject_fault(&self, fault_name: &str, code: &str) -> Result<()> {
         std::fs::write(self.dir.join("fault.new"), code)?;
         Ok(std::fs::rename(self.dir.join("fault.new"), self.dir.join("faults").join(fault_name))?)

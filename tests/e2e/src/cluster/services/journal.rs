@@ -10,7 +10,7 @@ const CLONE_PREFIX: &str = "each-";
 /// Journal lines such as `up web 1`, `down web 1`, `off - 1` and `stuck - 1`, optionally followed by the `value` parameter.
 pub type JournalLines = Vec<String>;
 
-/// Asserts that every resource was known to be down on all other nodes when it began to start.
+/// Asserts that whenever a resource began to start, it was known to be down on all other nodes. Clones are exempt.
 pub fn assert_single_instance(lines: &[String]) -> Result<()> {
     let mut running: BTreeSet<(&str, &str)> = BTreeSet::new();
     for (n, line) in lines.iter().enumerate() {

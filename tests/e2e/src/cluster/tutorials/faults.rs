@@ -156,7 +156,7 @@ impl FaultFixture<'_> {
         self.table.add(row, &nodes, &client);
         let errors: Vec<_> = nodes.iter().flat_map(|node| &node.errors).collect();
         ensure!(errors.is_empty(), "{row}: {errors:#?}");
-        // Processes that hang on a failed node are terminated by that node's own services when it learns that it was fenced.
+        // When a failed node learns that it was fenced, its own services terminate the processes that hang there.
         lost.iter_mut().filter(|load| after.contains(&load.host)).try_for_each(|load| load.stop(hosts))?;
         gfs2_load::verify(hosts, survivors[0], before)
     }

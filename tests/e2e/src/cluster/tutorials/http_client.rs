@@ -1,5 +1,5 @@
-//! An HTTP client that requests the page from the virtual address at a fixed rate, on a new connection each time and regardless
-//! of earlier requests. It never retries.
+//! An HTTP client that requests the page from the virtual address at a fixed rate. Each request opens a new connection and does not
+//! wait for earlier requests. The client never retries.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
@@ -20,7 +20,7 @@ const EXPECTED_BODY: &str = "\r\n\r\nHello from GFS2\n";
 const REQUEST_INTERVAL: Duration = Duration::from_millis(40);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
-/// This many consecutive successes must have covered all real servers.
+/// The number of consecutive successful requests to wait for: enough to have reached every real server.
 const CONSECUTIVE_SUCCESSES: u32 = 12;
 
 /// The time at which the page arrived, or the error.

@@ -64,8 +64,8 @@ fn steps(page: &str, title: &str) -> Result<Vec<TutorialStep>> {
     Ok(all)
 }
 
-/// Whether `output` matches the page, ignoring spacing and empty lines. `...` matches any text within a line, or any lines if it
-/// stands alone.
+/// Whether `output` matches the `expected` lines, ignoring spacing and empty lines. Within a line, `...` matches any text. On a line
+/// of its own, it matches any number of lines.
 pub fn output_matches(expected: &[String], output: &str) -> bool {
     fn normalize_lines<'a>(lines: impl Iterator<Item = &'a str>) -> Vec<String> {
         lines

@@ -74,8 +74,8 @@ macro_rules! cx {
 }
 
 impl InitiatorEnv {
-    /// Creates a session according to the bits of `choice`: 1 answers logins correctly, 2 discovery session, 4 CHAP, 8 three
-    /// connections, 16 R2T for all data, 32 small burst lengths.
+    /// Creates a session. Each bit of `choice` enables one option. 1: the target answers logins correctly. 2: discovery session. 4:
+    /// CHAP. 8: three connections. 16: R2T for all data. 32: small burst lengths.
     pub fn new(choice: u8) -> InitiatorEnv {
         let account = |user: &str| Account { user: user.into(), secret: "a secret of sixteen".into() };
         let mut settings = NegotiationSettings::default();

@@ -1,4 +1,5 @@
-//! Manual `drbdadm` commands on a replica that is a service. drbd.conf has no `fencing`, and no monitor runs in between.
+//! Tests manual `drbdadm` commands on a replica that the cluster manages as a service. drbd.conf has no `fencing` option, and the
+//! resource's monitor does not run between the commands.
 
 use anyhow::{Result, ensure};
 use base::random::SeededRandom;
@@ -34,7 +35,7 @@ fn secondary_knows_that_it_is_stale(env: &ClusterEnv) -> Result<()> {
         NODES.iter().try_for_each(|&host| wait_for_disks(&fixture, host, "UpToDate/UpToDate"))?;
     }
 
-    // Without a connection, the peer would not learn that it misses writes.
+    // The promotion must be refused, because without a connection the peer would not learn that it is missing writes.
     run("drbdadm down r0; drbdadm new-resource r0; drbdadm new-minor r0; drbdadm attach r0")?;
     let refusal = run("drbdadm primary r0 2>&1 || drbdadm role r0")?;
     ensure!(refusal.contains("Need access to UpToDate data") && refusal.contains("Secondary/"), "{refusal}");

@@ -35,7 +35,7 @@ pub struct TargetStack {
 
 struct LunModel {
     last_number: u64,
-    /// For each block, the number of the last durable write, and of the writes since.
+    /// For each block, the sequence numbers that it may contain: its last durable write, followed by any later writes.
     blocks: Vec<Vec<u64>>,
 }
 
@@ -114,7 +114,7 @@ impl StackUnderTest for TargetStack {
     fn load(&self, fixture: &OverlapFixture<'_>, stop: &AtomicBool) -> Result<()> {
         fixture.hosts.env.star.run_in_namespace(NON_MEMBER, || {
             let mut random = SeededRandom::new(1);
-            // Sessions fail with every fault; `progress` shows whether they work again.
+            // Every fault makes the session fail, so retry. `progress` shows whether a later session works.
             while self.session(&mut random, stop).is_err() && !stop.load(Ordering::Relaxed) {
                 std::thread::sleep(Duration::from_millis(200));
             }
