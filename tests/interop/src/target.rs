@@ -1,8 +1,8 @@
 //! An iSCSI target under test: stock tgtd or Plinth's, with its own ports and control socket.
 //!
-//! Stock tgtd loses its configuration when it exits. Plinth's is started with `--persist` if a test requests it. The
-//! configuration calls are recorded, and replayed after restarting a daemon that does not persist them, so that the same
-//! scenarios work for both.
+//! Stock tgtd loses its configuration when it exits. Plinth's daemon keeps it if a test requests `--persist`. So that the same
+//! scenarios work for both, this module records the configuration calls, and replays them after restarting a daemon that does not
+//! persist its configuration.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};

@@ -37,11 +37,11 @@ fn closed_sessions_leak_no_descriptors_or_threads() {
         fixture.initiator.discover(&good).unwrap();
     };
     round();
-    // Sockets that are still closing would raise the baseline, so this pause only makes the test stricter.
+    // Let closing sockets finish first, because they would raise the baseline. This pause only makes the test stricter.
     std::thread::sleep(std::time::Duration::from_millis(200));
     let first = (count("fd"), count("task"));
     (0..20).for_each(|_| round());
-    // A socket is closed when the kernel has completed its last operation.
+    // Poll, because a socket is closed only after the kernel has completed the last operation on it.
     let what = format!("at most {first:?} descriptors and threads");
     wait_for_state(&what, || (count("fd"), count("task")), |now| now.0 <= first.0 && now.1 <= first.1);
 }

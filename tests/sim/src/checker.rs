@@ -1,9 +1,9 @@
 //! Records the initiators' commands and checks their results.
 //!
-//! Data is checked by one [`Oracle`] per LUN. Reservations are checked against a model of LUN 0's persistent reservations that
-//! follows the commands. Only one command changes them at a time, and if its outcome is unknown, they are read back before the
-//! next. While the model is certain, the target must refuse every write that the reservation forbids and accept every write that
-//! it allows.
+//! Data is checked by one [`Oracle`] per LUN. LUN 0's persistent reservations are checked against a model that is updated as commands
+//! complete. Only one command changes the reservations at a time. If its outcome is unknown, the reservations are read back before the
+//! next change. While the model is known to be accurate, the target must refuse every write that the reservation forbids and accept
+//! every write that it allows.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -473,8 +473,8 @@ impl CommandChecker {
         Ok(())
     }
 
-    /// Records that the target was killed and forgot its failed flushes. Instead, the power-on unit attention tells every
-    /// initiator that volatile caches may have lost their contents (SPC-4 5.8).
+    /// Records that the target was killed, and so no longer remembers its failed flushes. The power-on unit attention replaces those
+    /// errors: it tells every initiator that volatile caches may have lost their contents (SPC-4 5.8).
     pub fn record_target_killed(&mut self) {
         if self.errors_expected {
             self.oracles.iter_mut().for_each(Oracle::mark_all_in_doubt);

@@ -73,7 +73,7 @@ impl AnyScenario {
     pub fn seed_count(self, seeds: u64) -> u64 {
         let one_in = match self {
             AnyScenario::Target(_) | AnyScenario::Lvs => 1,
-            // No other scenario has a replicated device in a cluster.
+            // Run all seeds, because no other scenario tests a replicated device in a cluster.
             AnyScenario::Cluster(s) if s.replica => 1,
             AnyScenario::Cluster(s) if *s.nodes == [16] => 100,
             AnyScenario::Cluster(s) if s.nodes.contains(&16) => 10,

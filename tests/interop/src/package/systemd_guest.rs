@@ -1,5 +1,5 @@
-//! Tests the package in a systemd guest that is booted twice. The host provides the guest's iSCSI disks and its replica's peer,
-//! and writes to the guest's target.
+//! Tests the package in a systemd guest that is booted twice. The host exports iSCSI disks to the guest, acts as the peer of the
+//! guest's replica, and writes to the guest's target.
 
 use std::fs;
 use std::path::Path;

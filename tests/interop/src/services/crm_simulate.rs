@@ -11,7 +11,7 @@ use crate::apt;
 
 const PACKAGE: &str = "pacemaker-cli-utils";
 
-/// For each primitive, the sorted nodes of its instances, and whether each instance is promoted.
+/// Maps each primitive to a sorted list of its instances. Each entry is the instance's node and whether the instance is promoted.
 pub type Placement = BTreeMap<String, Vec<(String, bool)>>;
 
 pub struct CrmSimulate {

@@ -110,7 +110,7 @@ pub fn reason(rm: &Rm, ours: &Placement, theirs: &Placement) -> Result<&'static 
 
 /// Properties of a service's colocations.
 struct ColocationTraits {
-    /// A resource that must run with both this service and another one runs only under Pacemaker.
+    /// Some resource must run with both this service and another service. Pacemaker runs that resource, but Plinth does not.
     shares_dependent_with_other_service: bool,
     /// The service is colocated, in either direction, with a resource that neither scheduler runs.
     involves_stopped_resource: bool,
@@ -146,7 +146,8 @@ fn colocation_traits(rm: &Rm, service: usize, ours: &Placement, theirs: &Placeme
     }
 }
 
-/// Returns whether the nodes that Pacemaker chose have the same scores as Plinth's choice, by Plinth's scoring.
+/// Returns whether the placements differ only by a tie: Plinth scores the nodes that Pacemaker chose the same as those it chose
+/// itself.
 fn is_tie(explanation: &Explanation, theirs: &[(String, bool)]) -> bool {
     let ours: Vec<(String, bool)> =
         explanation.planned.iter().map(|location| (location.node.clone(), location.promoted)).collect();

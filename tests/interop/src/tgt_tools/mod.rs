@@ -7,9 +7,9 @@
 //!   Plinth,      stock         /
 //! ```
 //!
-//! Each combination has its own directory, ports and socket. These are replaced with placeholders before outputs are compared, as
-//! are generated serial numbers, which are globally unique in Plinth. An intended difference specifies Plinth's behaviour, which
-//! is checked, and a reason, which is printed.
+//! Each combination has its own directory, ports and socket, which are replaced with placeholders before outputs are compared.
+//! Generated serial numbers are replaced too, because Plinth makes them globally unique. For each intended difference, the script
+//! gives Plinth's expected behaviour and a reason. The test checks the behaviour and prints the reason.
 
 mod script;
 

@@ -16,7 +16,8 @@ use crate::interrupt;
 /// How long a case may take to thaw file systems and detach loop devices after SIGTERM. Namespaces do not clean those up.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Runs the case `name`. If `captures`, its output is part of the error; otherwise it goes to this process's output.
+/// Runs the case `name`. If `captures` is set, the case's output is captured and included in any error. Otherwise, the case writes to
+/// this process's stdout and stderr.
 pub(super) fn run(name: &str, timeout: Duration, captures: bool) -> Result<()> {
     ensure!(rustix::process::geteuid().is_root(), "this test creates namespaces and mounts: run it as root");
     ensure!(!interrupt::is_requested(), "interrupted");

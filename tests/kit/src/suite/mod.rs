@@ -45,8 +45,8 @@ pub struct Suite<'a> {
 }
 
 impl<'a> Suite<'a> {
-    /// Adds a case. `name` is a path such as `e2e::replica::failover_after_kill`. All setup belongs in `body`: cases are
-    /// registered every time the program starts, also to list them, and also without root.
+    /// Adds a case. `name` is a path such as `e2e::replica::failover_after_kill`. All setup belongs in `body`, because cases are
+    /// registered every time the program starts, even if it only lists them or runs without root.
     pub fn add(&mut self, name: impl Into<String>, body: impl FnOnce() -> Result<()> + 'a) -> &mut Case<'a> {
         let name = name.into();
         let is_path =
@@ -108,7 +108,8 @@ fn run_in_process(suite: Suite<'_>, name: &str) -> ExitCode {
     }
 }
 
-/// With `RUST_BACKTRACE=1`, the lines of test code that an error came through. An OS error alone does not say which call failed.
+/// Returns the test code locations in an error's backtrace, which requires `RUST_BACKTRACE=1`. They help because an OS error alone
+/// does not say which call failed.
 fn test_code_locations(error: &anyhow::Error) -> String {
     let frames = error.backtrace().to_string();
     let locations = frames.lines().filter_map(|line| line.trim_start().strip_prefix("at "));

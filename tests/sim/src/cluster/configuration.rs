@@ -40,7 +40,8 @@ impl ConfigFile {
         }
     }
 
-    /// Applies only the first `arrived` pending jobs. An installation may persist the file without its record.
+    /// Simulates a crash in which only the first `arrived` pending jobs reach the disk. An `Install` job may write the file but not
+    /// its record.
     pub fn crash(&mut self, arrived: usize) {
         for job in std::mem::take(&mut self.jobs).iter().take(arrived) {
             let record = self.file.record.clone();
@@ -148,7 +149,8 @@ impl ClusterSim {
         self.with(id, |n, cx| n.configured(cx, job.number, result));
     }
 
-    /// Checks the result given to a proposer: either all members of its view have the text, or no node ever will.
+    /// Checks the result of a proposal. If it was accepted, all members of the proposer's view must have the text. If it was rejected,
+    /// no node may ever use the text.
     pub(super) fn check_proposal_result(
         &mut self,
         id: NodeId,
@@ -191,7 +193,7 @@ impl ClusterSim {
         Ok(())
     }
 
-    /// Checks whether the node has switched to another text.
+    /// If the node has switched to another version of cluster.conf, records the switch and checks it.
     pub(super) fn check_active_config(&mut self, id: NodeId) {
         let Some(node) = &self.hosts[&id].node else { return };
         let number = node.conf().version;

@@ -191,8 +191,8 @@ impl ClusterSim {
         if storage && self.devices.refuses(&run.by) {
             let result = Err("the requesting node is itself fenced".to_owned());
             self.push(reply_delay, ClusterEvent::FenceReply { node: by, incarnation, id, result });
-            // The refusal tells the node that its peer continues, as a refused write would. The engine reports it after the
-            // reply.
+            // Like a refused write, the refusal tells the requester that its peer has continued without it. The engine reports the
+            // refusal after the reply.
             self.push(
                 reply_delay + 1,
                 ClusterEvent::Refused { node: by, incarnation, fenced: run.by.clone() },
@@ -228,7 +228,7 @@ impl ClusterSim {
             let after = 500 * MS + self.random.below(2 * S);
             self.push(after, ClusterEvent::Boot(node));
         } else {
-            // Fail if the victim rejoined and was admitted while the requester knew of its own pending request.
+            // Fail if the victim rejoined and was admitted although the requester knew that its own fence request was still pending.
             let requester = &self.hosts[&by];
             let awake = requester.incarnation == incarnation && requester.paused_until <= self.now();
             let active = awake && requester.node.as_ref().is_some_and(Node::is_active);
@@ -248,7 +248,7 @@ impl ClusterSim {
         }
     }
 
-    /// Issues a write if the node may use the storage. A paused node only has writes that it issued earlier.
+    /// Issues a write if the node may use the storage. A paused node issues no new writes, but its earlier writes stay in flight.
     pub(super) fn write(&mut self, id: NodeId) {
         let host = &self.hosts[&id];
         let stops = host.is_stopping && self.mutation != Some(Mutation::KeepState);

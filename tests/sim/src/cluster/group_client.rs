@@ -11,7 +11,8 @@ use crate::Failure;
 /// The name of the group.
 pub(super) const GROUP: &str = "work";
 
-/// Encodes the fencing of an incarnation as a message number, because all nodes must receive it in order with the messages.
+/// Encodes a `Fenced` event as a message number, so that the delivery check covers it. All nodes must receive the event at the same
+/// position among the messages.
 fn fenced_event_number(member: &NodeIncarnation) -> u64 {
     1 << 63 | u64::from(member.node.0) << 56 | (member.incarnation.0 & 0xff_ffff) << 32 | member.epoch.0
 }

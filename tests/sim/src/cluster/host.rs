@@ -57,7 +57,7 @@ pub(super) struct SimHost {
     pub uses: Option<Epoch>,
     /// The node is stopping its storage clients and issues no more writes.
     pub is_stopping: bool,
-    /// The incarnation as which the client may act until the node revokes it.
+    /// The incarnation under which the group client may act, until the node suspends or evicts the group.
     pub active_as: Option<NodeIncarnation>,
     /// The members of the client's group.
     pub members: Vec<NodeId>,

@@ -7,7 +7,8 @@ use ha_node::{MemberStanding, View};
 
 use crate::{Failure, fail};
 
-/// A view ID and its proposer's incarnation, because a reinstalled node restarts its epoch count.
+/// Identifies a view by its ID and its proposer's incarnation. The ID alone is not unique, because a reinstalled node restarts its
+/// epoch count.
 type ViewKey = (ViewId, Option<Incarnation>);
 
 fn key(view: &View) -> ViewKey {
@@ -26,8 +27,8 @@ pub(super) struct InvariantChecker {
     positions: BTreeMap<u64, usize>,
     /// Each node's position in that order. A node has none before the first message of its incarnation.
     cursors: BTreeMap<NodeId, usize>,
-    /// Messages that joining nodes received first. Their position is unknown, because earlier messages may reach only the other
-    /// nodes.
+    /// Messages that a joining node received before any other node did. Their position in `order` is not known yet, because earlier
+    /// messages may be delivered only to the other nodes.
     floating: BTreeMap<NodeId, Vec<u64>>,
 }
 

@@ -506,7 +506,7 @@ impl ClusterSim {
                     let host = self.host_mut(node);
                     (host.uses, host.is_stopping) = (None, false);
                 }
-                // The node could not rejoin the group yet while other groups still hold state.
+                // Do not rejoin in scenarios with volumes: a node cannot rejoin while its other groups still hold state.
                 let rejoins_group = self.random.below(3) == 0 && self.volumes.is_none();
                 self.host_mut(node).active_as = None;
                 self.with(node, |n, cx| {
@@ -679,7 +679,7 @@ impl ClusterSim {
                 self.check_fenced(id, node, incarnation, epoch);
                 let by = self.hosts[&id].node.as_ref();
                 if by.is_some_and(|n| n.has_incarnation_ended(node, incarnation)) {
-                    // The fenced node may still believe that it holds the device, but that has no effect.
+                    // The fenced node may still believe that it holds the quorum device, but that has no effect.
                     self.disk.iter_mut().for_each(|disk| disk.drop_lease(node));
                     self.with_disk(id, |disk, cx| disk.fenced(cx, node, incarnation));
                 }
@@ -695,7 +695,7 @@ impl ClusterSim {
                 }
             }
             NodeEvent::Quorum { quorate: false, .. } if self.mutation == Some(Mutation::ForceQuorum) => {
-                // The result says whether this node's single vote is enough.
+                // Ignore the result, which only says whether this node's single vote is enough for quorum.
                 self.with(id, |n, cx| n.set_expected(cx, 1));
             }
             NodeEvent::Evicted { .. } => {
@@ -750,7 +750,7 @@ impl ClusterSim {
         }
     }
 
-    /// I1: in a two-node cluster, a node that was in no quorate view may be quorate alone only if its peer is no longer active.
+    /// I1: in a two-node cluster, a node that has not been in a quorate view may become quorate alone only if its peer is inactive.
     fn check_solo_start(&mut self, id: NodeId, view: &View) {
         let fresh = view.members.iter().all(|m| m.standing == MemberStanding::Fresh);
         if !(view.quorate && fresh && view.members.len() == 1 && self.conf.cman.two_node) {

@@ -55,7 +55,7 @@ pub enum Mutation {
     AnswerTwice,
     /// An unlock occasionally does not take effect on the lock's master.
     LoseUnlock,
-    /// A command modifies the volume group as its node first read it.
+    /// A command modifies the version of the volume group that its node read first, instead of the current version.
     KeepGroup,
     /// A metadata text and the headers that point to it are written concurrently.
     CommitUnordered,

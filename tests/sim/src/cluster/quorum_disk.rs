@@ -23,7 +23,8 @@ const IO_TIMEOUT: u64 = 8 * S;
 pub(super) enum QuorumDiskEvent {
     /// A node's read arrives at the disk.
     Read { node: NodeId, incarnation: u64, offset: u64, bytes: usize, since: u64 },
-    /// Part of a write is persisted, unless the node has issued other I/O since, because its new session ended the old one.
+    /// Part of a write reaches the disk. It is discarded if the node has issued other I/O since, because the node's new session has
+    /// then ended the old one.
     Persisted { node: NodeId, number: u64, offset: u64, data: Vec<u8> },
     /// The node receives the completion of a read.
     ReadCompleted { node: NodeId, incarnation: u64, result: Result<Vec<u8>, String> },
@@ -52,7 +53,7 @@ pub(super) struct SimQuorumDisk {
     pub disconnected: BTreeSet<NodeId>,
     /// The number of I/O requests per thousand that fail.
     pub errors_per_mille: u64,
-    /// The time since which all nodes reach the disk, no I/O fails, and no earlier failure is still pending.
+    /// The time since which the disk has been healthy: all nodes can reach it, no I/O fails, and no earlier failure is still pending.
     pub healthy_since: u64,
     /// The number of reads and writes that each node has issued.
     io_counts: BTreeMap<NodeId, u64>,
@@ -122,7 +123,7 @@ impl ClusterSim {
         self.notify_quorum_disk(id);
     }
 
-    /// Tells a node's quorum disk state machine which partition it would hold the device for.
+    /// Passes a node's current partition to its quorum disk state machine, which holds the device on behalf of that partition.
     pub(super) fn notify_quorum_disk(&mut self, id: NodeId) {
         let side = self.hosts[&id].node.as_ref().map(Node::local_partition);
         if let Some(side) = side.filter(|_| self.disk.is_some()) {

@@ -96,8 +96,8 @@ impl ClusterSim {
         })
     }
 
-    /// Starts a node while its peer `absent` is unavailable. The peer is permanently off, since the same moment or earlier, or only
-    /// cut off.
+    /// Restarts a node while its peer `absent` is unavailable. Depending on `kind`, the peer lost power before the node did (`Crash`),
+    /// lost power at the same moment (`Blackout`), or is running but cut off (`PairCut`).
     fn start_alone(&mut self, absent: NodeId, kind: FaultKind, rest: u64) -> Result<(), Failure> {
         let other = self.ids().into_iter().find(|id| *id != absent).unwrap_or(absent);
         if kind == FaultKind::PairCut {
@@ -144,8 +144,8 @@ impl ClusterSim {
         Ok(())
     }
 
-    /// Fences `victim` and expects the others to continue without it. After `delay` the victim may also crash or be cut off, so
-    /// that any step of the fencing can be the one that is never delivered.
+    /// Fences `victim` and expects the others to continue without it. After `delay`, the victim may also crash or be cut off. The
+    /// delay varies, so that the fencing can be interrupted at any step.
     fn fence_member(&mut self, victim: NodeId, kind: FaultKind, delay: u64) -> Result<(), Failure> {
         let ids = self.ids();
         let requester = ids[self.random.below(ids.len() as u64) as usize];

@@ -139,13 +139,13 @@ pub struct Host {
     next: u64,
     /// The host is logging out permanently.
     leaving: bool,
-    /// A disk was told that requests need no longer wait for a path.
+    /// A path has timed out or was removed, so its disk no longer holds requests back for it.
     lost_paths: bool,
 }
 
 impl Host {
-    /// Starts a host whose randomness comes from `seed`. Its sessions are named after their portals, so they match those of the
-    /// previous host.
+    /// Starts a host whose randomness comes from `seed`. Each session's ISID is derived from its portal, so a restarted host uses the
+    /// same ISIDs as before.
     pub fn start(now: Mono, config: HostConfig, seed: u64) -> Self {
         let sessions = config.portals.iter().map(|_| HostSession {
             session: None,
@@ -189,7 +189,7 @@ impl Host {
         std::mem::take(&mut *self.finished.0.borrow_mut())
     }
 
-    /// Whether, since the previous call, a disk was told that requests need no longer wait for one of its paths.
+    /// Whether a path has timed out or was removed since the previous call. Its disk then no longer holds requests back for it.
     pub fn take_lost_paths(&mut self) -> bool {
         std::mem::take(&mut self.lost_paths)
     }
@@ -483,8 +483,8 @@ impl Host {
         self.leaving && self.sessions.iter().all(|c| c.session.is_none()) && self.pending_buffers.is_empty()
     }
 
-    /// Kills the host's process. Its state machines are shut down without any network traffic so that they return what they hold.
-    /// A request that they do not return is a failure.
+    /// Kills the host's process. Its state machines are shut down without any network traffic, so that they return their requests and
+    /// buffers. It is a failure if they do not return all `open` requests.
     pub fn kill(mut self, now: Mono, open: usize) -> Result<(), Failure> {
         self.now = now;
         self.leaving = true;

@@ -18,7 +18,8 @@ struct Flow {
     tuple: Tuple,
     server: SocketAddr,
     opened_at: Mono,
-    /// One bit for each director that must know the connection, according to the scenario rather than the director's own reports.
+    /// One bit for each director that must know the connection. The bits are derived from the scenario, not from the directors' own
+    /// reports.
     required_on: u8,
 }
 
@@ -28,8 +29,7 @@ pub struct Clients {
     pub neighbour: Option<usize>,
     flows: Vec<Flow>,
     opened: u32,
-    /// The numbers of packets that were forwarded, were refused, belonged to a connection that no director had to know, and were
-    /// lost.
+    /// Packet counts by outcome: forwarded, refused, reset because the director was not required to know the connection, and lost.
     pub outcome_counts: [u64; 4],
 }
 
@@ -53,7 +53,7 @@ impl Clients {
         self.flows.iter_mut().for_each(|flow| flow.required_on &= !(1 << at));
     }
 
-    /// Checks that a master knows all the connections that it must, because a packet for any of them could arrive now.
+    /// Checks that a master knows every connection that it is required to know, because a packet for any of them could arrive now.
     pub fn check(&self, at: usize, director: &mut Director, now: Mono) -> Result<(), Failure> {
         for Flow { tuple, server, .. } in self.flows.iter().filter(|flow| flow.required_on & 1 << at != 0) {
             let found = director.table.find(tuple, now).map(|found| found.forwarding.destination);

@@ -6,8 +6,9 @@
 //! - I12: once the network is healthy, exactly one director has the address, and the clients' neighbor table points to it. After
 //!   a plain partition this takes a few adverts. After a storm, in which any announcement may be lost, it takes until the next
 //!   refresh.
-//! - I13: no new connection goes to a server with weight 0. A connection that was established on a healthy network, or survived
-//!   until the network was healthy, keeps its server on every master as long as one director that knew it is alive.
+//! - I13: no new connection goes to a server with weight 0. A connection keeps its server on every master, as long as at least one
+//!   director that knew the connection is alive. This applies to connections that were established on a healthy network, or that
+//!   survived until the network was healthy.
 
 mod clients;
 mod director;

@@ -119,7 +119,8 @@ impl SanSim {
         self.summary.cuts += 1;
         self.trace.record(self.time.now(), "cut", &[link.0]);
         let caller = self.random_deadline(1, 500);
-        // Sometimes only the host notices for a long time, so that its new login finds the old session still alive at the target.
+        // Sometimes the target notices the cut much later than the host, so that the host's new login finds the old session still
+        // alive.
         let most = if self.random.below(2) == 0 { 500 } else { 20_000_000 };
         let callee = self.random_deadline(1, most);
         self.net.cut(link, caller, callee);

@@ -4,9 +4,9 @@
 //! readable, because the host replays them. [`Oracle::crashed`] is therefore never called, and a power loss only triggers a
 //! comparison of stable storage with what flushes have covered.
 //!
-//! Acknowledged writes can be lost without a client crash in only one way: the host cannot replay them, because other hosts also
-//! write or because it has abandoned the LUN. Reads may then return older data, and the next flush must fail unless all the data
-//! is there after all. [`LunModel`] checks both the reads and that flush.
+//! Unless the client crashes, acknowledged writes can be lost only if the host cannot replay them. That happens if other hosts also
+//! write to the LUN, or if the host has abandoned the LUN. Reads may then return older data, and the next flush must fail unless no
+//! data was actually lost. [`LunModel`] checks both the reads and that flush.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -53,7 +53,7 @@ struct PossibleLoss {
     oracle: Oracle,
     /// The first request issued after the possible loss.
     since: u64,
-    /// The last request issued before a flush failed. Later flushes need not fail as well.
+    /// The last request that was issued before a flush failed and so reported the loss. Flushes issued after it may succeed.
     reported_until: u64,
 }
 

@@ -79,8 +79,8 @@ impl TargetSim {
         let disk = |i: usize| {
             let mut config = FaultConfig::harsh(BLOCKS * BLOCK, BLOCK as u32, seed ^ (i as u64) << 32);
             config.timing = Timing::Timed(Latency { slow_one_in: 200, ..Latency::default() });
-            // An evicted page would expose a failed write before the initiators learn of it, which the oracle could not tell from
-            // data loss.
+            // Do not evict pages after a flush error. An eviction would expose a failed write before the initiators learn of the
+            // failure, and the oracle could not distinguish that from data loss.
             config.evict_after_flush_error = false;
             FaultDevice::new(config)
         };
@@ -447,8 +447,8 @@ impl TargetSim {
         self.summary.cuts += 1;
         self.trace.record(self.time.now(), "cut", &[link.0]);
         let caller = self.random_deadline(1, 500);
-        // Sometimes only the initiator notices for a long time, so that its new login finds the old session still alive at the
-        // target.
+        // Sometimes the target notices the cut much later than the initiator, so that the initiator's new login finds the old session
+        // still alive.
         let most = if self.random.below(2) == 0 { 500 } else { 20_000_000 };
         let callee = self.random_deadline(1, most);
         self.net.cut(link, caller, callee);

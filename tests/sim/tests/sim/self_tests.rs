@@ -8,7 +8,8 @@ use plinth_sim::{cluster, host, target};
 /// The maximum number of seeds to try for a mutation. The rarest mutation is detected by about one seed in a hundred.
 const SEEDS: u64 = 800;
 
-/// Both disks fail and the outdated one returns first; a resync source fails one write from its peer and one of its own.
+/// The `cluster-replica` seeds cover two cases. In one, both disks fail and the outdated disk returns first. In the other, two writes
+/// fail on a resync source: one from its peer and one of its own.
 #[test]
 fn regression_seeds_pass() {
     let scenario = AnyScenario::by_name("cluster-replica").expect("the scenario exists");
@@ -18,7 +19,7 @@ fn regression_seeds_pass() {
     assert_eq!(first_failure(scenario, [6133], None), None);
     // A volume's lock is granted to a node that has begun to leave.
     assert_eq!(first_failure(scenario, [7103], None), None);
-    // A node reads the replies to its change after it was fenced, during the next change.
+    // A fenced node reads the replies to its own change only after the next change has begun.
     assert_eq!(first_failure(scenario, [7_024_367_313_874_792], None), None);
 }
 

@@ -156,7 +156,7 @@ impl ReplicaSim {
             }
             return;
         }
-        // A state machine that must first read more metadata does not read its data socket.
+        // The state machine does not read its data socket while it waits for its bitmap to load or its backlog to shrink.
         if data && live.state_machine.resource.is_busy() {
             return cluster.plan(us(200), ReplicaEvent::PacketArrived { to, connection, data });
         }

@@ -42,7 +42,8 @@ pub(super) struct DlmConnections {
     all: BTreeMap<u64, DlmConnection>,
     /// No connection can be made before this time.
     cut_until: Mono,
-    /// If the sender is ahead of the receiver, close the connection instead of reading the frame later.
+    /// What to do with a frame whose sender has seen more group events than the receiver: close the connection if set, and otherwise
+    /// read the frame later.
     closes_on_early_frame: bool,
 }
 

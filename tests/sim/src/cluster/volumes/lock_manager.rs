@@ -41,7 +41,8 @@ pub(super) struct RunningNode {
     pub writes_in_flight: BTreeMap<u64, Option<Uuid>>,
     /// Whether each thread was told to release its state and has not done so yet.
     must_release: [bool; 2],
-    /// Whether each thread will get no more events after it has released its state, because its node is leaving the cluster.
+    /// For each thread, whether its node is leaving the cluster. If so, the thread gets no more events after it has released its
+    /// state.
     is_leaving: [bool; 2],
     pub command: Option<Command>,
     pub activations: [Option<Activation>; ACTIVATIONS],
@@ -324,7 +325,7 @@ impl VolumeSim {
         }
     }
 
-    /// Lets threads that were told to release their state confirm it, once they have no writes in flight.
+    /// Confirms the release for each thread that was told to release its state and has no more writes in flight.
     pub fn release(&mut self, cluster: &mut ClusterSim, node: NodeId) {
         let Some(live) = self.nodes.get_mut(&node) else { return };
         for thread in [NodeThread::Locks, NodeThread::Volumes] {

@@ -181,7 +181,8 @@ impl VolumeSim {
         else {
             return;
         };
-        // A value from a node that does not know it was fenced is ignored, unless it reaches a master that does not know either.
+        // The node may have been fenced without knowing it. Its value then takes effect only if the lock's master does not know about
+        // the fencing either.
         let is_defunct = self.is_incarnation_defunct(cluster, (node, lock.incarnation, &lock.holder));
         let Some(lock) = self.locks.all.get_mut(&token) else { return };
         lock.state = ClientLockState::Releasing;
