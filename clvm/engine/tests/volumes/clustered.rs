@@ -2,18 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, Weak};
-use std::time::Duration;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
-use base::random::SeededRandom;
-use block::{BlockDevice, Geometry, MemoryDevice, Registry, ResizeWatcher};
-use clvm_metadata::label::{Label, PvLayout};
+use block::{BlockDevice, MemoryDevice};
+use clvm_metadata::VolumeGroup;
 use clvm_metadata::text::TextFormat;
 use clvm_metadata::vg::{CreationInfo, Flags};
-use clvm_metadata::{LogicalVolume, Uuid, VolumeGroup};
-use clvm_volume::create::{CreateLv, create};
-use clvm_volume::group::{CreateGroup, NewPv, create_group};
 use clvm_volume::pv_selection::PvSelection;
 use clvm_volume::resize::{ExtendLv, extend};
 use clvm_volume::snapshot::{CreateSnapshot, create_snapshot};
@@ -21,9 +16,8 @@ use clvm_volume::{ChangeContext, SizeSpec, remove};
 use plinth_clvm_engine::api::{
     ActivateRequest, ClusterActivation, CommitRequest, DeactivateRequest, DeviceRange,
 };
-use plinth_clvm_engine::{BootActivation, PeerNodes, VolumeEngine, VolumeError};
+use plinth_clvm_engine::{BootActivation, VolumeEngine, VolumeError};
 use reactor::BlockingDevice;
-use world::TestDir;
 
 use crate::node::{MIB, MockVolumeHost};
 use crate::node_pair::{DISK, NodePair, linear};

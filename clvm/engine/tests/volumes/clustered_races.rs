@@ -1,33 +1,24 @@
 //! Tests of requests that overlap with a change on another node.
 
-use std::collections::BTreeMap;
-use std::io;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use base::random::SeededRandom;
-use block::{BlockDevice, Geometry, MemoryDevice, Registry, ResizeWatcher};
-use clvm_metadata::label::{Label, PvLayout};
+use block::{Geometry, ResizeWatcher};
+use clvm_metadata::Uuid;
 use clvm_metadata::text::TextFormat;
 use clvm_metadata::vg::{Allocation, CreationInfo};
-use clvm_metadata::{LogicalVolume, Uuid, VolumeGroup};
-use clvm_volume::create::{CreateLv, create};
-use clvm_volume::group::{CreateGroup, NewPv, create_group};
 use clvm_volume::pv_selection::PvSelection;
 use clvm_volume::pvmove::{PvMoveRequest, start_move};
 use clvm_volume::resize::{ExtendLv, extend};
 use clvm_volume::snapshot::{CreateSnapshot, create_snapshot};
-use clvm_volume::{ChangeContext, SizeSpec, remove};
-use plinth_clvm_engine::api::{
-    ActivateRequest, ClusterActivation, CommitRequest, DeactivateRequest, DeviceRange,
-};
-use plinth_clvm_engine::{BootActivation, PeerNodes, VolumeEngine, VolumeError};
+use clvm_volume::{SizeSpec, remove};
+use plinth_clvm_engine::VolumeEngine;
+use plinth_clvm_engine::api::{CommitRequest, DeactivateRequest};
 use reactor::BlockingDevice;
-use world::TestDir;
 
-use crate::node::{MIB, MockVolumeHost};
-use crate::node_pair::{DISK, NodePair, linear};
+use crate::node::MIB;
+use crate::node_pair::{NodePair, linear};
 
 #[test]
 fn late_reload_does_not_resume_next_change() {

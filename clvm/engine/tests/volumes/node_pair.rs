@@ -4,24 +4,18 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, Weak};
-use std::time::Duration;
 
 use base::random::SeededRandom;
-use block::{BlockDevice, Geometry, MemoryDevice, Registry, ResizeWatcher};
+use block::{BlockDevice, MemoryDevice, Registry};
 use clvm_metadata::label::{Label, PvLayout};
 use clvm_metadata::text::TextFormat;
-use clvm_metadata::vg::{CreationInfo, Flags};
+use clvm_metadata::vg::CreationInfo;
 use clvm_metadata::{LogicalVolume, Uuid, VolumeGroup};
 use clvm_volume::create::{CreateLv, create};
 use clvm_volume::group::{CreateGroup, NewPv, create_group};
-use clvm_volume::pv_selection::PvSelection;
-use clvm_volume::resize::{ExtendLv, extend};
-use clvm_volume::snapshot::{CreateSnapshot, create_snapshot};
-use clvm_volume::{ChangeContext, SizeSpec, remove};
-use plinth_clvm_engine::api::{
-    ActivateRequest, ClusterActivation, CommitRequest, DeactivateRequest, DeviceRange,
-};
-use plinth_clvm_engine::{BootActivation, PeerNodes, VolumeEngine, VolumeError};
+use clvm_volume::{ChangeContext, SizeSpec};
+use plinth_clvm_engine::api::{ActivateRequest, CommitRequest};
+use plinth_clvm_engine::{PeerNodes, VolumeEngine, VolumeError};
 use reactor::BlockingDevice;
 use world::TestDir;
 
