@@ -40,8 +40,8 @@ impl GoalMetric {
     }
 }
 
-/// A goal: Plinth's case, the metric, the other server, its case (`None` for the same case), and the acceptable range of the
-/// ratio.
+/// A goal for the ratio between Plinth and another server. The fields are the case in which Plinth is measured, the metric, the other
+/// server, the case in which that server is measured (`None` for the same case), and the acceptable range of the ratio.
 type PerformanceGoal = (&'static str, GoalMetric, ServerKind, Option<&'static str>, RangeInclusive<f64>);
 
 const UNBOUNDED: f64 = f64::INFINITY;

@@ -1,4 +1,4 @@
-//! What tests require of the host. A test declares them in its name: `needs_root` or `needs_PROGRAM`.
+//! The requirements that tests have of the host. A test declares a requirement in its name: `needs_root` or `needs_PROGRAM`.
 
 use std::os::unix::fs::MetadataExt;
 

@@ -128,7 +128,8 @@ fn tests() -> Result<String> {
     result.and(remark)
 }
 
-/// `--doc` would run rustdoc on every library, despite `doctest = false`. Only the names of doctests contain `(line`.
+/// Runs the doctests by filtering on `(line`, which only their names contain. `--doc` is not used, because it would run rustdoc on
+/// every library despite `doctest = false`.
 fn doctests() -> Result<String> {
     let report = output(&mut command("cargo test --locked --workspace -- (line"))?;
     match report.lines().filter(|line| line.starts_with("test ") && line.ends_with("... ok")).count() {

@@ -111,7 +111,8 @@ fn overcommitted_disk(
     let file = small.at().join("disk");
     sparse_file(&file, 64 * MIB as u64)?;
     let device = LoopDevice::on(&file)?;
-    // A loop device reports success for a write that only partly fits. Limit requests to one page, which cannot fit partly.
+    // A loop device reports success for a write that only partly fits. Limit requests to one page, so that each either fits completely
+    // or fails.
     std::fs::write(device.limit_file(), "4")?;
     Ok((device, file, small))
 }

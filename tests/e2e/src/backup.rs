@@ -61,8 +61,8 @@ impl BackupStream {
         Ok(self)
     }
 
-    /// Sends SIGKILL as soon as the backup has spawned its freeze process, or just after the freeze if the host is too busy to
-    /// observe that process.
+    /// Sends SIGKILL to the backup as soon as it has spawned its freeze process. If the host is too busy for the test to see that
+    /// process, the signal is sent just after the freeze.
     pub fn kill_at_freeze(self) -> Result<()> {
         let children = format!("/proc/{0}/task/{0}/children", self.command.pid());
         while fs::read(&children)?.is_empty() && !self.is_readable(1)? {}
@@ -247,7 +247,8 @@ fn backs_up_exported_lun(host: &BackupHost) -> Result<()> {
     host.wait_for_cleanup()
 }
 
-/// A restore client disconnects after 2 MiB. The volume must be unavailable until then, and must not look complete afterwards.
+/// A restore client disconnects after 2 MiB. The volume must be unavailable during the restore, and must not look completely restored
+/// afterwards.
 fn interrupted_restore(host: &BackupHost) -> Result<()> {
     let name = json!({ "group": "data", "volume": "idle" });
     let request =

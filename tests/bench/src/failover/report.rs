@@ -76,8 +76,8 @@ pub fn comparison(all: &[FailoverTiming]) -> String {
     table
 }
 
-/// Returns the budget table. Timers bound the first two steps. The other steps wait for no timer except `post_fail_delay`, and
-/// share the rest of the time allowed for a crash.
+/// Returns the budget table. The limits of the first two steps follow from the cluster's timers. The other three steps wait for no
+/// timer except `post_fail_delay`, so they share one limit: the rest of the time allowed for a crash.
 pub fn budget(all: &[FailoverTiming], budget: FailoverBudget) -> String {
     let plinth_runs = all.iter().filter(|timing| timing.stack == FailoverStack::Plinth);
     let (moves, crashes): (Vec<&FailoverTiming>, Vec<&FailoverTiming>) =

@@ -103,8 +103,8 @@ pub fn write(path: &Path, mib: u64) -> Result<f64> {
 pub fn read(path: &Path) -> Result<f64> {
     let (mut file, mut bytes) = (File::open(path)?, vec![0; MIB]);
     let mib = file.metadata()?.len() as usize / MIB;
-    // In a virtual machine, touching a page that has not been used recently is slow. Give all file systems pages that were just
-    // freed.
+    // In a virtual machine, touching a page that has not been used recently is slow. Read the file once and drop it from the cache, so
+    // that every file system is measured with pages that were just freed.
     std::io::copy(&mut File::open(path)?, &mut std::io::sink())?;
     fadvise(&file, 0, None, Advice::DontNeed)?;
     Ok(measure_rate(mib, |_| Ok(file.read_exact(&mut bytes)?))? * MIB as f64 / 1e6)

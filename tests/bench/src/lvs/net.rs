@@ -252,7 +252,8 @@ impl BenchNetwork {
         })
     }
 
-    /// Sets whether the servers receive on their own core, or immediately on the director's core as it transmits.
+    /// If `separate` is true, the servers receive packets on their own core. Otherwise they receive each packet on the director's
+    /// core, as soon as the director transmits it.
     pub fn set_separate_server_core(&self, separate: bool) -> Result<()> {
         let file = format!("/sys/class/net/{}/threaded", self.name(VethEnd::In));
         self.shell(Host::Servers, &format!("echo {} >{file}", u8::from(separate)))

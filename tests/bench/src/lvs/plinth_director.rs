@@ -18,7 +18,7 @@ use crate::cpu;
 use crate::server::{CLIENT_CORE, SERVER_CORE};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
-/// A wait that exceeds the time for which a director delays connection sync messages.
+/// How long to wait for connection sync messages. This is longer than a director may delay such a message.
 const SYNC_SETTLE_TIME: Duration = Duration::from_millis(50);
 /// The maximum number of warm-up runs. Packets that still reach the daemon afterwards are reported in the tables.
 const WARM_UPS_MAX: usize = 8;

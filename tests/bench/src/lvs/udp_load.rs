@@ -15,8 +15,8 @@ use super::{TrafficCounts, sys};
 
 /// The number of frames generated from one trigger datagram. The director's thread wakes once for all of them.
 const FRAMES_PER_TRIGGER: u32 = 112;
-/// The number of frames that always fit in a veth ring. With more in flight, a slow director would drop frames, and their CPU
-/// time would inflate the cost per delivered frame.
+/// The maximum number of frames in flight. This many always fit in a veth ring. With more, a slow director would drop frames, and the
+/// CPU time spent on dropped frames would inflate the cost per delivered frame.
 const IN_FLIGHT_MAX: u64 = 224;
 /// Frames in flight count as lost if none has arrived for this long.
 const LOSS_TIMEOUT: Duration = Duration::from_millis(200);

@@ -111,15 +111,15 @@ fn next_frame<'a>(a: &'a mut Asm, shared_map: &Map) -> &'a mut Asm {
     checksum(a.set(R2, R4).add(R2, R5).add(R2, pseudo_header + sum_be16(&frame[26..])), 40)
 }
 
-/// Returns the program that rewrites each outgoing copy for the next flow. See [`relays`].
+/// Returns the program that turns each outgoing copy of a trigger datagram into the next flow's frame. See [`relays`].
 pub fn flow_rewriter(shared_map: &Map) -> Result<Bytecode> {
     let mut a = Asm::new();
     next_frame(&mut a, shared_map).exit(XDP_PASS);
     Ok(a.finish()?)
 }
 
-/// Loads a program that passes the next flow's frame to the first of `programs`. It is needed because a repeated test run does
-/// not restore its frame.
+/// Loads a program that generates the next flow's frame and passes it to entry 0 of `programs`. The feeder is needed because the
+/// kernel does not restore the frame between the repetitions of a test run.
 pub fn feeder(shared_map: &Map, programs: &Map) -> Result<Program> {
     let mut a = Asm::new();
     next_frame(&mut a, shared_map)

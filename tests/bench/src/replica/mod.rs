@@ -206,7 +206,8 @@ fn measure_baseline(
     Ok(ReplicaResult { iops: outcome.iops(), median, tail_latency, cpu: None })
 }
 
-/// Measures writes during a full resync. Reports the round with the median increase in 99th percentile latency.
+/// Measures writes during a full resync. Ranks the rounds by how much the resync increased the 99th percentile latency, and reports
+/// the median round.
 fn measure_during_resync(pair: &ReplicaPair, writes: IoPattern, time: Duration, rounds: u32) -> Result<()> {
     let (time, mut all) = (time.min(RESYNC_MEASURE_TIME), Vec::new());
     for _ in 0..rounds.max(1) {

@@ -123,8 +123,8 @@ pub fn rates(rounds: u32) -> Result<()> {
         "| requests at a time | local master, per second | remote master, per second |\n|---:|---:|---:|"
     );
     let cluster = cluster(3)?;
-    // Masters normally migrate resources to the node that uses them most. While a node awaits fencing they do not, but they still
-    // grant locks.
+    // Masters normally migrate resources to the node that uses them most. Fail a node to prevent that: while a node awaits fencing,
+    // masters still grant locks but migrate no resources.
     cluster.0.lose(3);
     std::thread::sleep(MEASURE_TIME);
     for batch in [1, 100, BATCH] {
@@ -151,7 +151,8 @@ pub fn recovery(locks: u32) -> Result<f64> {
     let began = Instant::now();
     nodes.lose(3);
     nodes.fence(3);
-    // These resources cover all masters: the failed node, and the survivors that had to remove its locks.
+    // Some of these resources were mastered by the failed node. The others are mastered by the survivors, which had to remove the
+    // failed node's locks.
     let requests = |at: u32| (0..BATCH).map(|n| lock(6 * n + 3 * at + 2, Mode::Ex)).collect();
     (0..).zip(&clients[..2]).try_for_each(|(at, client)| client.0.submit(requests(at)))?;
     clients[..2].iter().try_for_each(|client| client.wait_for_grants(BATCH as usize).map(drop))?;

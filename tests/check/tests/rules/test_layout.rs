@@ -1,5 +1,6 @@
-//! Each test program costs a compilation and a link, so a crate may have no empty test program and at most one for
-//! integration tests. Manifests disable the empty programs, so this module also checks that no disabled program contains a test.
+//! Checks the layout of test programs. Each one costs a compilation and a link, so a crate may have no empty test program and at most
+//! one program for integration tests. Manifests disable the empty programs, so this module also checks that no disabled program
+//! contains a test.
 
 use cargo_metadata::Package;
 
@@ -25,7 +26,8 @@ pub fn check(package: &Package, sources: &[SourceFile]) -> Vec<String> {
         roots().any(|target| target.doctest),
     );
     let programs = package.targets.iter().filter(|target| target.is_test()).count();
-    // The suites and a test that counts the process's resources cannot share a program with other tests.
+    // Crates in layer T are exempt, because the suites and a test that counts the process's resources each need a program of their
+    // own.
     if programs > 1 && package.metadata["plinth"]["layer"] != "T" {
         violations.push(format!("{}: merge the {programs} programs in tests/ into one", package.name));
     }

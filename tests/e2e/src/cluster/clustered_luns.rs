@@ -155,7 +155,7 @@ pub fn reservations_survive_crash_and_pause(env: &ClusterEnv) -> Result<()> {
     let mut status = full_status(&mut one)?;
     reserve_out(&mut two, REGISTER, 0, 0xb2)?;
     cluster.kill(1)?;
-    // Update the expected generation and second key.
+    // Update the expected status with the new generation and the second initiator's new key.
     status[3] += 1;
     *status.iter_mut().find(|byte| **byte == 0xb1).context("the key is not in the status")? = 0xb2;
     cluster.wait_until_settled(&[2])?;
@@ -420,7 +420,7 @@ fn queued_format_of_a_dead_initiator(cluster: &TestCluster<'_>) -> Result<()> {
     cluster.star.drop_traffic(&[])
 }
 
-/// A write that stalls on one node is ordered before the survivor's I/O through the other.
+/// A dead initiator's write stalls on one node. It must be ordered before the surviving initiator's I/O through the other node.
 fn stalled_write_of_a_dead_initiator(cluster: &TestCluster<'_>) -> Result<()> {
     let (mut dead, mut survivor) = (login(cluster, 1, 3)?, login(cluster, 2, 4)?);
     drbdadm(cluster.member(1), "suspend-io r0")?;

@@ -45,8 +45,9 @@ exit "$(cat "$0.code")"
 /// The name of the fence agent.
 const FENCE_AGENT: &str = "fence_switch";
 
-/// A wrapper that execs the daemon with private mounts and metrics enabled. Its arguments are the directory with `hosts` and
-/// `agents`, and the command line. It first unmounts its copies of the nodes' mounts, which would keep those file systems open.
+/// A wrapper that execs the daemon with private mounts and metrics enabled. Its arguments are the directory that contains `hosts` and
+/// `agents`, followed by the daemon's command line. The wrapper first unmounts the copies of the nodes' mounts in its own namespace,
+/// because they would keep those file systems open.
 const DAEMON_WRAPPER: &str = "for home in \"$0\"/[1-9]; do umount -cil \"$home/mnt\" 2>/dev/null; done; \
                       mount --bind \"$0/hosts\" /etc/hosts && mount --bind \"$0/agents\" /usr/local/sbin && \
                       exec \"$@\" --metrics 127.0.0.1:9260";

@@ -141,7 +141,7 @@ fn check_reconfiguration(env: &ClusterEnv, pair: &HaPair<'_>, disks: &[PathBuf])
     Ok(())
 }
 
-/// Repeating the setup command adopts a replacement disk on which the replica has failed to start.
+/// The replica fails to start on a blank replacement disk. Repeating `plinth ha init` must adopt that disk.
 fn adopts_replacement_disk(pair: &HaPair<'_>, disks: &[PathBuf], options: &str) -> Result<()> {
     let owner = pair.wait_until_healthy()?;
     let (other, disk) = (Host(3 - owner).address().to_string(), &disks[usize::from(2 - owner)]);

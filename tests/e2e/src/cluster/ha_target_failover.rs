@@ -24,7 +24,7 @@ const EXISTING_DATA: (&[u8], u64) = (b"what the disk had before", 45 << 20);
 /// The key of the reservation.
 const RESERVATION_KEY: [u8; 8] = *b"reserved";
 const CHECK_CONDITION: u8 = 2;
-/// The delay before each fault, which separates its stall from the previous one.
+/// The delay before each fault, which separates the I/O stall that the fault causes from the previous stall.
 const FAULT_DELAY: Duration = Duration::from_millis(800);
 /// Each fault hits the node that runs the service at that time.
 pub const FAULTS: [&str; 4] = ["a move", "a move back", "power off", "SIGSTOP"];

@@ -82,7 +82,7 @@ const SCRATCH_MIB: u32 = 512;
 pub struct ClusterEnv {
     star: StarNetwork,
     programs: Programs,
-    /// In memory, because a node that waits a second for a busy disk is rightly declared dead.
+    /// The case's files. They are in memory, because a node that waits a second for a busy disk would rightly be declared dead.
     scratch: Tmpfs,
     options: ClusterOptions,
     timeline: Timeline,

@@ -110,7 +110,7 @@ impl Drop for QuorumMonitor {
 fn check(samples: &[QuorumSample], limit: Duration) -> Result<()> {
     // The first reply of each quorate view.
     let mut views: Vec<&QuorumSample> = Vec::new();
-    // Each node's replies since its last gap.
+    // Each node's replies since it was last silent for longer than `DOWN_THRESHOLD`.
     let mut run: BTreeMap<u32, Vec<&QuorumSample>> = BTreeMap::new();
     for sample in samples {
         let run = run.entry(sample.node).or_default();

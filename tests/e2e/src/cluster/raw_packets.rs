@@ -14,8 +14,8 @@ use rustix::net::{
 
 /// The port on which cluster nodes listen.
 pub const PORT: u16 = 5405;
-/// ETH_P_ALL from linux/if_ether.h, in network byte order for packet(7). No other protocol sees the frames that a bridge
-/// forwards.
+/// ETH_P_ALL from linux/if_ether.h, in network byte order for packet(7). A packet socket with any other protocol does not see the
+/// frames that a bridge forwards.
 const ETH_P_ALL: u32 = 0x0003_u16.to_be() as u32;
 /// The sizes of the generated IP header and of the UDP header.
 const HEADER_SIZES: (usize, usize) = (20, 8);
@@ -62,8 +62,8 @@ fn is_cluster_datagram(packet: &[u8]) -> bool {
     packet.get(9) == Some(&UDP) && packet.get(head + 2..head + 4) == Some(&PORT.to_be_bytes()[..])
 }
 
-/// Clears a datagram's UDP checksum. On a virtual link the checksum is offloaded and not filled in yet, and it would be wrong for
-/// a modified datagram.
+/// Clears a datagram's UDP checksum, for two reasons. On a virtual link the checksum is offloaded, so it is not filled in yet. It
+/// would also be wrong once the datagram is modified.
 fn without_checksum(packet: &[u8]) -> Vec<u8> {
     let (mut packet, sum) = (packet.to_vec(), usize::from(packet[0] & 15) * 4 + 6);
     if let Some(bytes) = packet.get_mut(sum..sum + 2) {

@@ -189,7 +189,8 @@ fn only_primaries_list_the_pv(cluster: &TestCluster<'_>, dir: &Path) -> Result<(
     assert_refused(two, "lvcreate -an -l1 vg0", "not found")
 }
 
-/// Commands that claim free disks or name groups wait for the cluster's global lock, and a removed group leaves no lockspace.
+/// Commands that claim a free disk or assign a volume group name must wait for the cluster's global lock. Removing a group must also
+/// remove its lockspace.
 fn global_lock(cluster: &TestCluster<'_>, dir: &Path) -> Result<()> {
     let (one, two) = (cluster.member(1), cluster.member(2));
     let release = dir.join("release-global-lock");
@@ -305,8 +306,8 @@ fn stopped_and_rebooted(cluster: &mut TestCluster<'_>) -> Result<()> {
     detach(cluster.member(2))
 }
 
-/// Tests a shared volume group: creation, extension, concurrent changes, and changes after the peer died holding its lock or was
-/// stopped.
+/// Tests a shared volume group: creation, extension and concurrent changes. Also tests changes after the peer has died while holding
+/// the group's lock, and after the peer was stopped.
 pub fn clustered_group_survives_node_death(env: &ClusterEnv) -> Result<()> {
     let dir = env.scratch.at().join("volumes");
     let mount = |id| Tmpfs::mount(&dir.join(format!("disk{id}")), DISK_MIB as u32 + 1);

@@ -27,7 +27,7 @@ const PACKAGES: [&str; 8] = [
     "iptables",
 ];
 const LOGS: [&str; 2] = ["var/log/corosync/corosync.log", "var/log/pacemaker/pacemaker.log"];
-/// A program's entire environment, so that no inherited variable can point outside its simulated host.
+/// Replaces a program's entire environment, so that no inherited variable can point outside the simulated host.
 const ENVIRONMENT: [&str; 4] = ["env", "-i", "PATH=/usr/sbin:/usr/bin", "TZ=UTC"];
 const SECONDS_PER_DAY: u64 = 86_400;
 

@@ -202,7 +202,8 @@ fn many_addresses(env: &ClusterEnv, one: &AgentHost<'_>) -> Result<()> {
     };
     one.run_ok(Start, &all[0], parameters)?;
     concurrently(Start, &all)?;
-    // Removing the primary address of a subnet must keep the others, even if no start has set `promote_secondaries`.
+    // Removing the primary address of a subnet must keep the other addresses, even if no start operation has set
+    // `promote_secondaries`.
     one.star.run_in_namespace(one.host, || {
         Ok(std::fs::write("/proc/sys/net/ipv4/conf/eth0/promote_secondaries", "0")?)
     })?;

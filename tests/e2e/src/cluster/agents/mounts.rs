@@ -172,7 +172,7 @@ fn spawn_container(mount: &MountFixture) -> Result<ChildGuard> {
     mount.spawn_user_process("exec unshare --mount sh -c 'cd $0; exec \"$@\"' $0")
 }
 
-/// Checks mounts for which the device name does not identify the mount, or the directory does not identify the device.
+/// Checks two cases: the `device` parameter does not identify the mount, and the `directory` parameter does not identify the device.
 fn unidentified_mounts(mount: &MountFixture) -> Result<()> {
     let by_name = [("device", "UUID=0000-none")];
     TestCommand::new("mount").args(["-t", "ext4"]).arg(&mount.device).arg(&mount.at).success()?;

@@ -14,7 +14,8 @@ use super::target_service::{FILE_SYSTEM_SIZE, TargetService};
 use super::{ClusterEnv, InitiatorUnderTest, LOAD_SCRIPT, RESERVATION_KEY};
 
 const GUEST: Host = Host(9);
-/// The time allowed for the guest to boot and shut down, and for each pair of a crash and a move.
+/// The guest's time limit, in two parts: the time to boot and shut down, and the additional time for each run of one crash and one
+/// move.
 const GUEST_TIMEOUTS: (Duration, Duration) = (Duration::from_secs(600), Duration::from_secs(120));
 
 struct KernelInitiator(GuestShell);

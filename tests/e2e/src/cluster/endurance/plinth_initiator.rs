@@ -39,8 +39,8 @@ fn isid(portal: SocketAddr) -> [u8; 6] {
     [0x80, hash[0], hash[1], hash[2], hash[3], hash[4]]
 }
 
-/// Registers and reserves through raw sessions with the initiator's ISIDs before it logs in, because its disks do not support
-/// SG_IO.
+/// Registers and reserves on behalf of the initiator, whose disks do not support SG_IO. Uses raw sessions with the initiator's ISIDs,
+/// before the initiator itself logs in.
 fn reserve(env: &ClusterEnv, portals: &[SocketAddr]) -> Result<()> {
     let registrations = portals.iter().map(|portal| (portal, REGISTER, [0, RESERVATION_KEY, 0]));
     for (&portal, action, list) in registrations.chain([(&portals[0], RESERVE, [RESERVATION_KEY, 0, 0])]) {

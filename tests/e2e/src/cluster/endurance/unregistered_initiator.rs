@@ -82,7 +82,7 @@ impl<'w> UnregisteredInitiator<'w> {
         })
     }
 
-    /// Asserts that `nodes`, which are all the serving nodes, give the same responses as in the baseline.
+    /// Asserts that the nodes give the same responses as in the baseline. `nodes` must list exactly the nodes that are serving.
     pub fn assert_unchanged(&self, service: &TargetService<'_>, nodes: &[u8]) -> Result<()> {
         for portal in service.portals(nodes) {
             // The other initiator resets the LUN when it loses a path, and commands aborted by the reset get no response.

@@ -1,7 +1,7 @@
-//! Random system calls on two mounts against one model, on a busy processor.
+//! Runs random system calls on two mounts, on a busy processor, and compares the results with one model.
 //!
-//! Descriptors and mappings stay open, and other threads keep the glock moving, so the kernel often holds an outdated size and discards
-//! the reply that would correct it.
+//! Descriptors and mappings stay open, and other threads keep the glock moving between the nodes. As a result, the kernel often caches
+//! an outdated file size and discards the reply that would correct it.
 
 use std::fs::{self, File, FileTimes};
 use std::io::{IoSlice, Read, Seek, SeekFrom, Write};

@@ -17,8 +17,8 @@ use crate::cluster::ClusterEnv;
 /// The number of steps per run.
 const STEPS: u32 = 280;
 const PAGE: usize = 4096;
-/// File size limits, each of which applies for a number of steps. They range from about a dinode's capacity, through several
-/// blocks, to more than a dinode can address directly.
+/// File size limits, each of which applies for a number of steps. The smallest is about what fits in a dinode, the next ones span
+/// several blocks, and the largest is more than a dinode can address directly.
 const SIZES: [usize; 4] = [5000, 70_000, 300_000, 2_300_000];
 
 /// A seeded random number generator.

@@ -80,7 +80,8 @@ fn duplicate_lock_table_and_abandoned_freeze(gfs2: &Gfs2Cluster<'_>) -> Result<(
     gfs2.unmount(&[1])
 }
 
-/// Node 1 has the file system mounted. Node 2 may do anything to a copy except mount it in the cluster, and nothing to the original.
+/// Node 1 has the file system mounted. Node 2 may do anything with a copy of the device except mount it in the cluster. Node 2's tools
+/// must refuse to modify the original.
 fn copies_and_tools(gfs2: &Gfs2Cluster<'_>) -> Result<()> {
     let copy = gfs2.dir.join("snapshot").display().to_string();
     // The second mount leaves a stamp on the device, which the copy then has too.
@@ -202,7 +203,7 @@ fn nested_mounts(env: &ClusterEnv, gfs2: &Gfs2Cluster<'_>) -> Result<()> {
     mount(&node, &file, &inner)?;
     ensure!(fs::read(inner.join("late"))? == b"late", "data written before the daemon stopped was lost");
     ensure!(fs::read(inner.join("mapped"))? == b"new", "a mapped write before SIGTERM is lost");
-    // The killed daemon's files on its own mount are closed when the mount no longer has a server.
+    // The killed daemon had files open on its own mount. They are closed at a point when that mount no longer has a server.
     node.kill()?;
     [&inner, &outer].into_iter().try_for_each(|at| unmount(&node, at))
 }

@@ -52,8 +52,8 @@ fn tick() {
     testkit::wait::wait_for("the coarse clock ticks", || clock_gettime(ClockId::RealtimeCoarse) > now);
 }
 
-/// Returns each step's result and resulting state, then the final file contents. Steps rotate through `mounts`, and the state is
-/// read through `observer`, which may be another mount.
+/// Returns each step's result and the state after that step, followed by the final file contents. The steps use `mounts` in turn. The
+/// state is read through `observer`, which may be a different mount.
 fn run_script(
     script: &[String],
     directory: &str,

@@ -30,8 +30,8 @@ pub fn unshare_working_directory() -> io::Result<()> {
     checked(unsafe { libc::unshare(libc::CLONE_FS) }).map(drop)
 }
 
-/// Moves the calling thread into a private mount namespace. Mounts made by it and its children are hidden from others and end
-/// with them.
+/// Moves the calling thread into a private mount namespace. Mounts made by the thread and its children are invisible outside the
+/// namespace, and disappear once the thread and its children have exited.
 pub fn unshare_mounts() -> io::Result<()> {
     // SAFETY: the file descriptor table stays shared.
     checked(unsafe { libc::unshare(libc::CLONE_FS | libc::CLONE_NEWNS) })?;

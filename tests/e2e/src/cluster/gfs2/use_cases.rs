@@ -217,7 +217,8 @@ fn quotas(gfs2: &Gfs2Cluster<'_>) -> Result<()> {
     gfs2.ok(2, "gfs2_quota check -f").map(drop)
 }
 
-/// Node 1's kernel still caches the old owner, and on its own would let that user make the file setuid root.
+/// After node 2 has changed a file's owner to root, node 1's kernel still caches the old owner. The kernel's permission check alone
+/// would let that user make the file setuid root.
 fn stale_owner_cannot_setuid(gfs2: &Gfs2Cluster<'_>) -> Result<()> {
     let file = open(&gfs2.at(1).join("given"))?;
     fchown(&file, Some(1001), Some(1001))?;

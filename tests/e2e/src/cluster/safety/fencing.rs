@@ -14,7 +14,7 @@ pub fn register(registry: &mut CaseRegistry<'_, '_>) {
     add(registry, CASES, LONG_TIMEOUT);
 }
 
-/// The switch kills the victim's daemon, so the victim never acknowledges the report that it was fenced.
+/// The fence device kills the victim's daemon, so the victim never acknowledges the report that it was fenced.
 fn fence_live_member(env: &ClusterEnv) -> Result<()> {
     let extra_config = "<cman two_node=\"1\" expected_votes=\"1\"/>".to_owned();
     let mut cluster = env.cluster("two", &ClusterSpec { extra_config, ..ClusterSpec::nodes(2) })?;

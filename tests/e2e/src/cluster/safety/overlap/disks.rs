@@ -38,7 +38,8 @@ struct WriteCache {
     durable: Vec<u8>,
     unflushed: Vec<std::ops::Range<usize>>,
     condition: DiskCondition,
-    /// Counts power losses. Open files use it as their handle, so requests from before the last power loss fail.
+    /// The boot number, which each power loss increments. It is also the handle of newly opened files, so requests on a file that was
+    /// opened before the last power loss fail.
     boot: u64,
 }
 

@@ -9,8 +9,8 @@ use super::StackUnderTest;
 use super::fixture::{NODES, OverlapFixture};
 use crate::cluster::tutorials::hosts::name;
 
-/// Installs a unit that starts at every boot. `load` exists only on the GFS2 file system, so nothing is written while it is
-/// unmounted. /var/log belongs to the test and survives a power loss.
+/// Installs a writer unit that starts at every boot. The directory `load` exists only on the GFS2 file system, so the writer writes
+/// nothing while that file system is unmounted. /var/log belongs to the test and survives a power loss.
 const WRITER_SCRIPT: &str = r#"cat > /usr/local/bin/writer <<'EOF'
 while sleep 0.3; do
     read -r id < /proc/sys/kernel/random/uuid

@@ -24,7 +24,7 @@ use disks::DiskCondition;
 use fixture::{Fault, NODES, OverlapFixture, REPLICA_PORT, WITNESS};
 
 const LOCK_MANAGER_PORT: u16 = 21064;
-/// How long the cluster gets to recover before the operator steps in, and after each intervention.
+/// How long the simulated operator waits for the cluster to recover, both before the first intervention and after each one.
 const OPERATOR_DELAY: Duration = Duration::from_secs(15);
 /// How many times the operator checks the cluster before the round fails.
 const OPERATOR_VISITS_MAX: usize = 10;
