@@ -13,7 +13,8 @@ use testkit::wait::until;
 
 use crate::cache;
 
-/// apt's state directory. The test process that holds its lock may install packages while the others wait.
+/// apt's state directory, which the tests use as a lock. Only the test process that holds the lock may install packages; the others
+/// wait.
 const APT_STATE_DIR: &str = "/var/lib/apt";
 
 /// How long to wait for another apt process.
@@ -39,7 +40,8 @@ fn apt_directory() -> Result<Option<File>> {
     }
 }
 
-/// Waits until no other test process uses apt. Dropping the file releases the lock. Do not take a lock of the cache while you hold it.
+/// Waits until no other test process uses apt. Dropping the returned file releases the lock. Do not lock a cache entry while you hold
+/// this lock.
 fn lock_apt() -> Result<Option<File>> {
     let directory = apt_directory()?;
     directory.iter().try_for_each(File::lock).with_context(|| format!("cannot lock {APT_STATE_DIR}"))?;
@@ -193,7 +195,7 @@ fn pin_qemu_versions(names: &[&str]) -> Result<Vec<String>> {
     }
     for package in qemu {
         let all = TestCommand::new("apt-cache").args(["madison", package]).success()?.stdout;
-        // An architecture-independent package lacks the "+b3" of a rebuilt one.
+        // A binary rebuild adds a version suffix such as "+b3", which architecture-independent packages lack.
         let source = version.split("+b").next().unwrap_or(version);
         let found = all
             .lines()

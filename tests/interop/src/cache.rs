@@ -7,8 +7,8 @@ use anyhow::{Context, Result};
 
 /// Returns the cache's directory `name`, and builds it first if it is missing or not usable.
 ///
-/// `build` gets an empty working directory and the empty directory to fill. The latter is renamed into place once complete, so
-/// readers need no lock. One process builds an entry while the others wait.
+/// `build` gets two empty directories: a working directory and the directory to fill. The filled directory is renamed into place once
+/// it is complete, so readers need no lock. One process builds an entry while the others wait.
 pub fn entry(
     name: &str,
     is_usable: impl Fn(&Path) -> Result<bool>,

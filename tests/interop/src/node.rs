@@ -38,8 +38,8 @@ pub struct AttachedDisk {
 pub struct DaemonEnv {
     /// The network namespace of the daemon and its commands, or `None` for the host's.
     pub namespace: Option<String>,
-    /// A wrapper command that changes the environment of the daemon only, and then execs the daemon's command line, which is
-    /// appended.
+    /// A wrapper command for the daemon only; other commands do not use it. The daemon's command line is appended to it. The wrapper
+    /// changes the environment and then execs that command line.
     pub wrapper: Vec<String>,
 }
 
@@ -251,11 +251,13 @@ impl Node {
                 eprintln!("plinthd did not exit on SIGTERM; its log:\n{}", tail(&self.log, 20));
             }
         }
-        // Once the process that holds its descriptors is gone, the kernel aborts a FUSE connection and all its pending requests.
+        // Kill the attach helpers. Once the process that holds a FUSE connection's descriptors is gone, the kernel aborts the
+        // connection and all its pending requests.
         for pid in attach_helper_pids(&self.root) {
             run_cleanup_command(TestCommand::new("kill").args(["-9", &pid.to_string()]));
         }
-        // Another test may have been given the same loop device since. The helper detaches it only if it still has this tag.
+        // Another test may have been given the same loop device in the meantime, so the helper detaches the device only if it still
+        // has this attachment's tag.
         for (device, id) in devices.iter().filter(|(device, _)| is_bound(device)) {
             match crate::target::our_binary()
                 .map(|binary| TestCommand::new(binary).args(["attach-helper", "loop-detach"]))

@@ -13,14 +13,14 @@ pub const FUSE: FuzzTarget = FuzzTarget {
     input_bytes_max: 4096,
     run: fuse,
 };
-/// The input is the result of one receive.
+/// The input is the data that one receive call returns.
 pub const NETLINK: FuzzTarget = FuzzTarget {
     name: "netlink",
     description: "netlink messages and attributes",
     input_bytes_max: 4096,
     run: netlink,
 };
-/// The input is the socket's byte stream, without the data of writes.
+/// The input is the socket's byte stream, without the payloads of write requests.
 pub const NBD: FuzzTarget = FuzzTarget {
     name: "nbd",
     description: "requests from the kernel's NBD client",

@@ -26,7 +26,7 @@ pub const LDIRECTORD: FuzzTarget = FuzzTarget {
     input_bytes_max: 4096,
     run: |input| fuzz_config_file("/a.cf", input),
 };
-/// The first input byte selects the probe. A server on the loopback interface sends the rest.
+/// The first input byte selects the probe. A server on the loopback interface sends the remaining bytes as its reply.
 pub const CHECK_REPLIES: FuzzTarget = FuzzTarget {
     name: "lvs-answers",
     description: "replies to health checks",

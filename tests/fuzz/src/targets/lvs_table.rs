@@ -141,8 +141,8 @@ fn table(input: &[u8]) {
     assert_eq!(checked_entries(&mut table, now), []);
 }
 
-/// The input is a sequence of records: a mode byte, a length, and that many bytes. Each is delivered raw, or as the body of a
-/// sealed status or data message from a director that the receiver knows.
+/// The input is a sequence of records: a mode byte, a length, and that many bytes. The mode selects how those bytes are delivered:
+/// raw, or as the body of a sealed status or data message from a director that the receiver knows.
 fn sync(mut input: &[u8]) {
     let transport = SyncTransport::Group { interface: "eth0".into(), address: IPVS_SYNC_GROUP, ttl: 1 };
     let (settings, from, mut now) = (

@@ -103,8 +103,8 @@ pub const TARGETS: &[FuzzTarget] = &[
     gfs2::RANGES,
 ];
 
-/// A target with a planted bug that a fuzzer finds quickly only with comparison and coverage data. It verifies that the runner
-/// provides both.
+/// A target with a planted bug. A fuzzer finds the bug quickly only if it gets both comparison and coverage data, so this target
+/// verifies that the runner provides them.
 pub const SELF_CHECK: FuzzTarget = FuzzTarget {
     name: "self-check",
     description: "a planted bug, which the runner must find",

@@ -1,5 +1,5 @@
-//! Fuzzes open-iscsi's records and configuration. Any file must be parsed or rejected at a line, and written records must
-//! round-trip.
+//! Fuzzes open-iscsi's records and configuration. Any file must either be parsed or be rejected with a line number, and written
+//! records must round-trip.
 
 use initiator_records::{
     DiscoveryRecord, IfaceRecord, InitiatorName, IscsidConf, NodeRecord, Record, ShowOptions,

@@ -6,8 +6,8 @@ use ha_pcs::apply_offline;
 
 use crate::FuzzTarget;
 
-/// The input is an optional file terminated by a line with a single dot, and then one command per line. Without a file, a default
-/// one is used.
+/// The input is an optional cluster.conf, terminated by a line with a single dot, followed by one command per line. If the input has
+/// no cluster.conf, `DEFAULT_CONF` is used.
 pub const TARGET: FuzzTarget = FuzzTarget {
     name: "pcs",
     description: "pcs and crm command lines applied to a cluster.conf",
@@ -25,7 +25,8 @@ fn run(bytes: &[u8]) {
     assert_eq!(draft.text().as_deref(), Ok(first));
     let (mut text, mut copy) = (first.to_owned(), first.to_owned());
     for line in lines.split('\n').take(12) {
-        // Any file that a command names contains the last output, or the configuration before the last change.
+        // If a command reads a file, it gets `copy`: the last output or the configuration before the last change, whichever is more
+        // recent.
         let Some((next, shown)) = apply_offline(line, &text, &copy) else { continue };
         if next != text {
             let read = ha_conf::rm::read(&next);

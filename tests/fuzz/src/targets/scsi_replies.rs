@@ -12,8 +12,9 @@ use initiator_scsi::{Command, CommandOutcome, CompletedCommand, Status};
 
 use crate::FuzzTarget;
 
-/// The first input byte selects options. Each command then has one byte. Below 128, the reply is that of a healthy LUN. Otherwise
-/// the SCSI status, the sense length and the data length follow, and then the sense data and the data.
+/// The first input byte selects options. Each command then consumes one byte. If that byte is below 128, the command gets a healthy
+/// LUN's reply. 0xff times the command out, and 0xfe drops the connection. Any other value is followed by the SCSI status, the sense
+/// length, the data length, the sense data and the data.
 pub const TARGET: FuzzTarget = FuzzTarget {
     name: "unit",
     description: "a target's SCSI replies to the initiator's LUN scan and disk",

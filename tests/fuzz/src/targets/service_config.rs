@@ -1,5 +1,5 @@
-//! Fuzzes the services in cluster.conf. Any text must be parsed, or rejected at a valid position. Parsed services must be
-//! plannable and explainable, and plannable again after a resource failure and a node failure.
+//! Fuzzes the services in cluster.conf. Any text must either be parsed or be rejected with a valid position. The planner must then be
+//! able to plan and explain the services, and to plan them again after a resource failure and a node failure.
 
 use ha_conf::rm::{Operation, Rm};
 use ha_services::{Action, PlannerState, Severity, explain, plan};

@@ -92,7 +92,7 @@ fn run_stack_steps(store: &mut dyn RemoteStore, programs: &Programs) -> Result<(
     let name = store.network().name;
     let mut stack =
         StackFixture::build(store, programs).with_context(|| format!("{name}: cannot build the stack"))?;
-    // An OSD has no cache to lose.
+    // Skip the flush step on Ceph, because an OSD has no cache to lose.
     for (title, run) in all.into_iter().filter(|(title, _)| name == "nbd" || !title.starts_with("a flush")) {
         step(title, || run(&mut stack).with_context(|| stack.logs()))?;
     }

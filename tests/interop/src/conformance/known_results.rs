@@ -32,7 +32,7 @@ pub const CONTRADICTIONS: &[Contradiction] = &[
     },
 ];
 
-/// The contradiction that excuses `test` on `kind`.
+/// Returns the known contradiction with the standard that excuses a failure of `test` on `kind`.
 pub fn contradiction(test: &str, kind: LunKind) -> Option<&'static Contradiction> {
     CONTRADICTIONS.iter().find(|c| test.starts_with(c.tests) && c.kinds.contains(&kind))
 }

@@ -1,7 +1,7 @@
 //! Compares how Plinth's and the stock drbdadm parse and print drbd.conf. good.txt contains files for which their output must be
 //! identical. bad.txt contains files that both reject, with Plinth's expected messages.
 //!
-//! The stock drbdadm is only queried about the file or run with `-d`, and its helper programs are set to `/bin/true`.
+//! The stock drbdadm only runs queries about the file and dry runs (`-d`). Its helper programs are replaced by `/bin/true`.
 
 use std::path::Path;
 

@@ -1,6 +1,6 @@
 //! Tests that Plinth's and the stock drbdmeta can read and modify each other's metadata.
 //!
-//! Each tool works on its own image files. They share the records of device sizes, because `/var/lib/drbd` is redirected to a
+//! Each tool works on its own image files. Both tools share the records of device sizes, because `/var/lib/drbd` is redirected to a
 //! directory of the test.
 
 use std::collections::BTreeMap;
@@ -149,7 +149,7 @@ fn assert_images_equal_outside(stock: &Path, ours: &Path, part: Range<u64>) -> R
     Ok(())
 }
 
-/// Strips from a dump the lines with its time and origin, and the flags, which the stock tool prints as 0.
+/// Removes two things from a dump: the header lines with its time and origin, and the flags, which the stock tool always prints as 0.
 fn comparable_dump(dump: &str) -> String {
     let is_compared = |line: &&str| !line.contains("flags 0x");
     dump.lines().skip_while(|l| !l.starts_with("version")).filter(is_compared).collect::<Vec<_>>().join("\n")

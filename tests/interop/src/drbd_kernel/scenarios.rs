@@ -160,8 +160,8 @@ fn verify_finds_corruption(pair: ResourcePair<'_>) -> Result<()> {
     pair.fixture.peer(&format!("scatter {} 20 4000", pair.device()))?;
     pair.peer("secondary")?;
     pair.wait_until_identical(BOTH_SECONDARY)?;
-    // Each node finds the corruption on the other's disk. If there is a primary, DRBD resyncs the blocks from it at the next
-    // connection.
+    // Each node in turn becomes primary and finds the corruption on its peer's disk. At the next connection, DRBD resyncs those blocks
+    // from the primary.
     for ours in [true, false] {
         let adm = |on_ours, command| if on_ours { pair.plinth_drbdadm(command) } else { pair.peer(command) };
         let roles = if ours { ["Secondary", "Primary"] } else { PRIMARY_SECONDARY };
@@ -181,8 +181,8 @@ fn verify_finds_corruption(pair: ResourcePair<'_>) -> Result<()> {
     Ok(())
 }
 
-/// Tests a peer that lags behind. At this bitmap size, the kernel module drops the last bits on every attach. Its writes to those
-/// blocks must still reach Plinth.
+/// Tests a peer that lags behind. With a bitmap of this size, the kernel module drops the last bits on every attach. The kernel's
+/// writes to the blocks that those bits cover must still reach Plinth.
 fn lagging_peer_resyncs(pair: ResourcePair<'_>) -> Result<()> {
     pair.wait_until_connected(BOTH_SECONDARY, ["Inconsistent"; 2])?;
     pair.plinth_drbdadm("primary --force")?;

@@ -14,13 +14,14 @@ use testkit::wait::until;
 
 use crate::node::Node;
 
-/// The owner of `special`. `ACL_UID` may write to `special/owned` through its ACL, and `QUOTA_MIB` is the owner's quota in MiB.
+/// `OWNER_UID` owns the directory `special`. `ACL_UID` may write to `special/owned` through that file's ACL. `QUOTA_MIB` is the
+/// owner's quota in MiB.
 pub const OWNER_UID: u32 = 1000;
 pub const ACL_UID: u32 = 1001;
 const QUOTA_MIB: &str = "1";
 /// The mount options for both the kernel and Plinth.
 pub const MOUNT_OPTIONS: &str = "acl,quota=on";
-/// File n of a load contains the numbers from n to n times this value, one per line.
+/// File number n of a load contains the numbers from n to n * `LINES`, one per line.
 pub const LINES: usize = 300;
 
 /// A mounted file system. It is forcibly unmounted on drop.

@@ -78,7 +78,8 @@ pub fn kernel_sees_same_disks() -> Result<()> {
     Ok(())
 }
 
-/// Starts a stock tgtd with both derived and explicit IDs. Returns it with the output of `tgtadm --op show`.
+/// Starts a stock tgtd with two LUNs: one with an explicit SCSI ID and one with a derived ID. Returns the target and the output of
+/// `tgtadm --op show`.
 fn tgt(dir: &Path, namespace: &str) -> Result<(Target, String)> {
     let programs = Programs::locate(Implementation::Stock, dir)?;
     let mut stock = Target::start(

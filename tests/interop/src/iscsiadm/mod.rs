@@ -8,8 +8,8 @@
 //!   our iscsiadm   ─ PLINTH_ROOT=DIR/ours, a mock plinthd
 //! ```
 //!
-//! An intended difference specifies Plinth's behaviour, which is checked, and a reason, which is printed. The stock tool then
-//! continues with a copy of Plinth's database.
+//! A step with an intended difference specifies Plinth's expected behaviour and a reason. The test checks the behaviour and prints the
+//! reason. The stock tool then continues with a copy of Plinth's database.
 
 mod database;
 mod mock_daemons;

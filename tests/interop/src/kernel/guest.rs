@@ -130,7 +130,7 @@ impl Guest {
             let disk = disk.to_str().context("a disk's path must be UTF-8")?;
             command.args(["-drive", &format!("file={disk},format=raw,if=virtio,cache=unsafe,discard=unmap")]);
         }
-        // On a busy host, the kernel's timer check fails and the kernel panics.
+        // Pass `no_timer_check`, because on a busy host the kernel's timer check fails and the kernel panics.
         let mut line =
             "console=ttyS0 quiet panic=-1 net.ifnames=0 random.trust_cpu=on no_timer_check".to_owned();
         if config.runs_as_init {

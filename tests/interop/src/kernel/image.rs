@@ -13,8 +13,8 @@ use testkit::command::{TestCommand, find_program};
 use super::cpio::Archive;
 use crate::{apt, cache};
 
-/// Increment this when the way images are built changes. The lists of their contents are already hashed into the cache entry's
-/// name.
+/// Increment this when the way images are built changes. A change to `PROGRAMS`, `MODULES` or `INIT` needs no increment, because they
+/// are hashed into the cache entry's name.
 const VERSION: u32 = 5;
 
 const PACKAGES: &[apt::RequiredPackage] = &[
@@ -208,7 +208,8 @@ fn fetch_kernel(work: &Path) -> Result<(PathBuf, String)> {
     Ok((root, version))
 }
 
-/// Unpacked instead of installed, because it conflicts with the package busybox, which lacks `su`.
+/// Returns the path of a static busybox. The package busybox-static is unpacked instead of installed, because it conflicts with the
+/// package busybox. That other package cannot be used, because it lacks `su`.
 fn static_busybox() -> Result<PathBuf> {
     let find = |root: &Path| {
         ["usr/bin/busybox", "bin/busybox"].map(|path| root.join(path)).into_iter().find(|p| p.is_file())

@@ -1,7 +1,7 @@
 //! Replays the exact calls of programs that drive lvm2, on active volumes.
 //!
-//! Their read-only queries are compared with lvm2 in [`super::commands`]. These calls cannot be, because lvm2 has no
-//! device-mapper here.
+//! The programs' read-only queries are compared with lvm2 in [`super::commands`]. The calls in this module cannot be compared, because
+//! lvm2 runs without device-mapper in these tests.
 
 use anyhow::{Context, Result, ensure};
 

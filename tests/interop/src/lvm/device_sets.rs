@@ -20,9 +20,9 @@ const VOLUME_REPORT: &str = "lvs -a --segments -o vg_name,lv_name,lv_attr,lv_siz
 const NO_DM_ERRORS: [&str; 5] =
     ["device-mapper", "driver", "activation", "Cannot activate thin pool", "RAID module"];
 
-/// Errors for operations that lvm2 allows but Plinth rejects on purpose. A snapshot's store is never reduced below its used size,
-/// and counts as full while that size cannot be queried. Like lvm2 2.03.17, Plinth also refuses to reduce a volume that cannot be
-/// checked for a file system.
+/// Errors for operations that lvm2 allows but Plinth rejects on purpose. Plinth never reduces a snapshot's store below its used size,
+/// and assumes that the store is full if it cannot query that size. Like lvm2 2.03.17, Plinth also refuses to reduce a volume that it
+/// cannot check for a file system.
 const INTENDED_REJECTIONS: [&str; 2] = ["cannot be reduced below", "must be active to safely reduce"];
 
 /// One of the two sets of devices.
@@ -225,7 +225,8 @@ impl DeviceSetPair {
         } else {
             lvm2
         };
-        // If a percentage is one extent less than the total of a RAID's images, lvm2 treats it as the size of each image.
+        // If a percentage works out to one extent less than the total size of a RAID's images, lvm2 treats the result as the size of
+        // each image.
         let is_raid = |lv: &LogicalVolume| lv.segments.iter().any(|segment| segment.type_name() == "raid1");
         let is_named = |lv: &&LogicalVolume| step.line.ends_with(&format!("/{}", lv.name));
         let is_share_of_raid = || {
@@ -239,11 +240,11 @@ impl DeviceSetPair {
         if lvm2.ok() && !ours.ok() && ours.diagnostics.iter().any(is_intended) {
             return Ok(StepOutcome::Diverged);
         }
-        // If there is no space to grow a volume by a percentage, lvm2 reports that it was resized to its current size. The
-        // metadata is the same for both tools.
+        // If there is no space to grow a volume by a percentage, Plinth fails, but lvm2 reports that it resized the volume to its
+        // current size. Both tools leave the same metadata.
         let has_no_space = step.line.contains('%')
             && ours.diagnostics.iter().any(|words| words.starts_with("Insufficient suitable"));
-        // lvm2 does the same if a snapshot is reduced to more than its maximum size.
+        // lvm2 also reports success if a snapshot is reduced to a size that still exceeds its maximum size.
         let is_no_less = ours.diagnostics.iter().any(|words| words.contains("not less than existing size"));
         if lvm2.ok() != ours.ok() && !has_no_space && !is_no_less {
             let words = |result: &LvmOutput| format!("{} {}", result.code, result.diagnostics.join("\n"));

@@ -67,7 +67,7 @@ impl Device {
         TestCommand::new("losetup").args(["--set-capacity", &self.path]).success().map(drop)
     }
 
-    /// Scans the backing file, because the loop device's page cache misses lvm2's direct writes.
+    /// Scans the device for a PV. Reads the backing file, because the loop device's page cache does not reflect lvm2's direct writes.
     fn scan(&self) -> Result<Option<FoundPv>> {
         let mut scan = DeviceScan::default();
         while let Some(wanted) = scan.next_range() {
@@ -114,8 +114,8 @@ impl LvmFixture {
     }
 
     fn at(dir: tempfile::TempDir, sizes: &[u64]) -> Result<LvmFixture> {
-        // lvm2 lists PVs by name, with loop10 before loop9, but reads them by number. Use names of equal length, so that both
-        // orders agree even if other processes allocate and free loop devices concurrently.
+        // lvm2 lists PVs in order of name, with loop10 before loop9, but reads them in order of number. Use device names of equal
+        // length, so that both orders agree even if other processes allocate and free loop devices concurrently.
         let mut by_length: BTreeMap<usize, Vec<Device>> = BTreeMap::new();
         let mut devices = loop {
             let number: usize = by_length.values().map(Vec::len).sum();

@@ -255,8 +255,8 @@ fn many_volumes() -> Result<()> {
     fixture.check("vgx")
 }
 
-/// Interrupts a commit after every subset of the writes of each step. lvm2 must choose the same metadata version as Plinth, and a
-/// commit by either tool must repair the other copies.
+/// Interrupts a commit at each of its steps, once for every subset of that step's writes. lvm2 must choose the same metadata version
+/// as Plinth, and a commit by either tool must repair the other copies.
 fn interrupted_commits() -> Result<()> {
     let fixture = LvmFixture::new(&[20, 20])?;
     let mut random = SeededRandom::new(4);

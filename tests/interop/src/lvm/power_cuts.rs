@@ -23,7 +23,7 @@ pub fn register(round: &mut CaseGroup<'_, '_>) {
     round.add("lvm2_recovers_from_a_power_cut_at_any_write", cut_power_at_every_write);
 }
 
-/// The devices that receive the state after a power cut.
+/// The loop devices into which the simulated disk contents are loaded after a power cut.
 struct CrashedDevices {
     twin: Twin,
     /// The devices' current contents.

@@ -238,7 +238,7 @@ impl LvmKernelFixture {
         Ok(device.with_context(|| format!("no loop device in {:?}", result.stdout))?.into())
     }
 
-    /// The checksum of a volume's data, or of its first blocks of 64 KiB.
+    /// Returns the checksum of a volume's data. If `blocks` is set, only that many 64 KiB blocks at the start are included.
     pub fn checksum(&self, side: ActiveHost, volume: &str, blocks: Option<usize>) -> Result<String> {
         let count = blocks.map(|blocks| blocks.to_string()).unwrap_or_default();
         let result = match side {

@@ -58,7 +58,8 @@ fn prepare(fixture: &LvmKernelFixture) -> Result<()> {
 /// Checksums of volumes that are not written.
 type ExpectedChecksums = [(&'static str, String); 3];
 
-/// Returns the checksums that the volumes must keep, including those about to be moved or merged with their snapshots.
+/// Returns the checksums that the volumes must have after the power cut. `plain/linear` is about to be moved. `cow/merged` is about to
+/// be merged with its snapshot, so it must end up with the snapshot's checksum.
 fn expected_checksums(fixture: &LvmKernelFixture, side: ActiveHost) -> Result<ExpectedChecksums> {
     let sum = |volume: &str| fixture.checksum(side, volume, None);
     Ok([

@@ -104,8 +104,9 @@ impl LvsNetwork {
         &self.servers[usize::from(n) - 1]
     }
 
-    /// Creates the kernel's tunnel endpoints on the servers, which needs a kernel that supports them. All servers accept GUE and
-    /// IP-in-IP for both address families. The second accepts GRE only with a checksum, and the others only without.
+    /// Creates the kernel's tunnel endpoints on the servers. The kernel must support these tunnel types. All servers accept GUE and
+    /// IP-in-IP for both address families. Server 2 accepts GRE only with a checksum, and the other servers accept it only without
+    /// one.
     pub fn create_tunnel_endpoints(&self) -> Result<()> {
         for n in 1..=SERVERS {
             let checksum = if n == 2 { " icsum" } else { "" };

@@ -12,17 +12,18 @@ use super::director::{Director, Transcript};
 use super::net::{COMMAND_TIMEOUT, GUE_PORT, address};
 use super::traffic::{ConnectionEnds, PORT, Servers};
 
-/// The number of connections in each scenario of [`FORWARDING_METHODS`], and the bytes that each sends, which exceed a tunnel's MTU.
+/// The load of each scenario in [`FORWARDING_METHODS`]: the number of connections, and the number of bytes that each connection sends.
+/// The byte count exceeds a tunnel's MTU.
 const FORWARDING_LOAD: (u16, usize) = (12, 6000);
 
-/// A service: the options of `-A`, starting with a bare `-t`, `-u` or `-f` and optionally `-6`, and the forwarding methods that
-/// are assigned to its servers in rotation.
+/// A virtual service. The first field holds the options of `-A`, which start with `-t`, `-u` or `-f` without an argument, optionally
+/// followed by `-6`. The second field lists the forwarding methods, which are assigned to the servers in rotation.
 type Scenario = (&'static str, &'static [&'static str]);
 
 const NAT: &[&str] = &["-m"];
 const ROUTE: &[&str] = &["-g"];
 
-/// Connections are listed only for this many scenarios, because each listing also contains those of all earlier ones.
+/// Only this many scenarios list their connections, because each listing also contains the connections of all earlier scenarios.
 const LISTED_SCENARIOS: usize = 4;
 
 /// Scenarios that cover every scheduler.
@@ -260,8 +261,8 @@ impl ScenarioRun<'_> {
     }
 }
 
-/// Runs the scenarios with `count` connections and interleaved changes, or with a few connections that carry data if `count` is
-/// `None`.
+/// Runs the scenarios. If `count` is set, each scenario opens that many connections, interleaved with configuration changes. Otherwise
+/// each opens a few connections that carry data.
 pub fn play(director: &Director, scenarios: &[Scenario], count: Option<u16>) -> Result<Transcript> {
     let most = getrlimit(Resource::Nofile).maximum;
     setrlimit(Resource::Nofile, Rlimit { current: most, maximum: most })?;

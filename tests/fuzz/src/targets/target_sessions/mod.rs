@@ -1,5 +1,5 @@
-//! Fuzzes the target's session state machine with an arbitrary initiator and engine. It must not panic, must close every
-//! connection and session exactly once, must return every buffer, and must send only valid PDUs.
+//! Fuzzes the target's session state machine with an arbitrary initiator and engine. The state machine must not panic, must close
+//! every connection and session exactly once, must return every buffer, and must send only valid PDUs.
 //!
 //! The input is a program of small operations (see [`operate`]). One operation sends raw bytes. Another sends PDUs with nearly
 //! valid sequence numbers, because random bytes would rarely pass the login.
