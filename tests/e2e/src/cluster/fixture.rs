@@ -298,6 +298,16 @@ impl<'a> TestCluster<'a> {
         Ok(std::fs::write(self.dir.join("agents").join(format!("{FENCE_AGENT}.power")), at)?)
     }
 
+    /// Waits until a node's daemon has exited. The fence agent only sends the signal, so fencing can complete first.
+    pub fn wait_until_powered_off(&mut self, id: u8) -> Result<()> {
+        let node = &mut self.member_mut(id).node;
+        until(
+            WAIT_TIMEOUT,
+            &format!("{} is powered off", name(id)),
+            || Ok((!node.is_running()).then_some(())),
+        )
+    }
+
     /// Returns the requests that the fence device has received, such as `off web3`, in order.
     pub fn fence_requests(&self) -> Result<Vec<String>> {
         let path = self.dir.join("agents").join(format!("{FENCE_AGENT}.asked"));

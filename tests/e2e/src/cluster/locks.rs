@@ -73,10 +73,13 @@ fn holder_node_dies(cluster: &mut TestCluster<'_>) -> Result<()> {
         let output = holds.join().ok().context("a thread panicked")??;
         ensure!(output.code == Some(75), "the command continued without the lock: {output:?}");
         one.wait_for_log(since.at, &["fencing node \"web3\""])?;
+        // The lock managers receive the membership change independently of the thread that starts the fencing.
+        until(WAIT_TIMEOUT, "grants are blocked pending the fencing of node 3", || {
+            Ok(cluster.show(1, "plinth dlm holders vg")?.contains("the fencing of node 3").then_some(()))
+        })?;
         let early = one.run("plinth lock -t 1 vg -- true")?;
         ensure!(early.code == Some(75), "the lock was taken before its holder was fenced: {early:?}");
         assert_contains(&early.stderr, &["lock vg is blocked pending the fencing of node 3"])?;
-        assert_contains(&cluster.show(1, "plinth dlm holders vg")?, &["the fencing of node 3"])?;
         assert_contains(
             &cluster.show(2, "plinth dlm explain")?,
             &["Recovery is waiting for the fencing of node 3"],

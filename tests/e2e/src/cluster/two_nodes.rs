@@ -74,6 +74,9 @@ fn partition_and_kill(mut cluster: TestCluster<'_>) -> Result<()> {
     let winner = winner(&cluster, since)?;
     let loser = 3 - winner;
     cluster.wait_until_settled(&[winner])?;
+    if cluster.fence_requests()?.contains(&format!("off web{loser}")) {
+        cluster.wait_until_powered_off(loser)?;
+    }
     // The loser is either powered off or knows that it has no quorum.
     let is_off = !cluster.member_mut(loser).node.is_running();
     ensure!(is_off || cluster.member(loser).run("clustat -Q")?.code == Some(1), "both nodes are quorate");

@@ -4,7 +4,7 @@ use std::fmt::Write;
 use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt;
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 
 use super::client::Protocol::{Tcp, Udp};
 use super::client::{Flow, connections_per_server, visit};
@@ -242,7 +242,10 @@ pub fn blocked_sync_catches_up(fixture: &mut LvsFixture) -> Result<()> {
     let _before = ConnectionLoad::start(&[web], 10)?;
     wait_for_connections(fixture, 2, &[web], 10)?;
     let first = Address::director(1).ip(Family::V4).to_string();
-    super::assert_contains(&fixture.director(2).status()?, &[&first])?;
+    // The sync thread publishes its status only after it has updated the table and written its log lines.
+    wait_for_value("the status of director 2 lists director 1", &true, || {
+        Ok(fixture.director(2).status()?.contains(&first))
+    })?;
     let chain = "chain forward { type filter hook forward priority 0; udp dport 8848 drop; }";
     fixture.net.nft(Host::Router, &format!("table bridge block {{\n{chain}\n}}"))?;
     let _during = ConnectionLoad::start(&[web], 10)?;
@@ -253,8 +256,9 @@ pub fn blocked_sync_catches_up(fixture: &mut LvsFixture) -> Result<()> {
             &Address::director(other).ip(Family::V4).to_string(),
         ])?;
     }
-    let age = fixture.director(2).metric("plinth_lvs_sync_peer_age_seconds", &[&first])?;
-    ensure!(age > 1.0, "the metrics report that the other director was last seen {age} s ago");
+    wait_for_value("the metrics report that the other director was last seen over 1 s ago", &true, || {
+        Ok(fixture.director(2).metric("plinth_lvs_sync_peer_age_seconds", &[&first])? > 1.0)
+    })?;
     fixture.net.nft(Host::Router, "delete table bridge block")?;
     wait_for_connections(fixture, 2, &[web], 20)
 }

@@ -24,7 +24,7 @@ fn fence_live_member(env: &ClusterEnv) -> Result<()> {
     for (victim, survivor) in [(1, 2), (2, 1)] {
         cluster.member(survivor).ok(&format!("fence_node web{victim}"))?;
         cluster.wait_until_settled(&[survivor]).with_context(|| format!("after fencing web{victim}"))?;
-        ensure!(!cluster.member_mut(victim).node.is_running(), "web{victim} still runs");
+        cluster.wait_until_powered_off(victim)?;
         let requests = cluster.fence_requests()?;
         let offs = requests.iter().filter(|action| **action == format!("off web{victim}")).count();
         ensure!(offs == 1, "web{victim} was not turned off exactly once: {requests:?}");

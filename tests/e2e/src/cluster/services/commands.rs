@@ -173,8 +173,10 @@ fn unmanaged_resource_in_shutdown(fixture: &mut ServiceFixture) -> Result<()> {
         &["these services keep running", "pair", "make them managed again", "plinth service release web3"],
     )?;
     fixture.expect_actions(1, &[])?;
-    assert_contains(
-        &fixture.cluster.show(1, "crm_mon -1")?,
+    fixture.wait_for_output(
+        1,
+        "crm_mon -1",
+        &[0],
         &["plinth service release web3", "Started web3 (unmanaged)"],
     )?;
     fixture.configure(1, &group(1))?;

@@ -41,7 +41,7 @@ fn detached_daemon_restarts(fixture: &mut ServiceFixture) -> Result<()> {
     fixture.run_expecting(3, "plinth service detach", 0)?;
     fixture.stop(3)?;
     fixture.wait_for_status(1, "web3 is detached", |status| status.nodes[2].state == NodeState::Detached)?;
-    assert_contains(&fixture.cluster.show(1, "crm_mon -1")?, &["Node web3: detached", "Started web3"])?;
+    fixture.wait_for_output(1, "crm_mon -1", &[0], &["Node web3: detached", "Started web3"])?;
     fixture.boot(&[3])?;
     fixture.expect_actions(3, &[])?;
     fixture.run_expecting(1, "clusvcadm -R db", 0)?;
@@ -89,7 +89,7 @@ fn owner_is_partitioned(fixture: &mut ServiceFixture) -> Result<()> {
     fixture.wait_until_running_on("web", &[])?;
     fixture.wait_until_running_on("db", &[])?;
     fixture.run_expecting(3, "clusvcadm -e web", 247)?;
-    fixture.run_expecting(1, "clustat -s web", 117)?;
+    fixture.wait_for_output(1, "clustat -s web", &[117], &[])?;
     assert_contains(&fixture.cluster.show(1, "crm_mon -1")?, &["Notices:", "Node web3: UNCLEAN (offline)"])?;
     fixture.clear_fault("switch")?;
     fixture.wait_until_running_on("web", &[2])?;

@@ -1,6 +1,6 @@
 //! Tests of failed stops: the node is fenced, and only then does another node take over.
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result};
 
 use super::fixture::{ServiceFixture, prefers, primitive};
 
@@ -26,12 +26,9 @@ fn failed_stop_waits_for_fencing(fixture: &mut ServiceFixture) -> Result<()> {
     fixture.inject_fault("switch", "")?;
     fixture.update(1, &disk_resource(&[2]))?;
     fixture.wait_for_journal_line("stuck - 3")?;
-    let output = fixture.cluster.member(1).run("clustat -s disk")?;
-    ensure!(
-        matches!(output.code, Some(114 | 117)),
-        "the service is neither failed nor lost: {}",
-        output.text()
-    );
+    fixture
+        .wait_for_output(1, "clustat -s disk", &[114, 117], &[])
+        .context("the service is neither failed nor lost")?;
     fixture.clear_fault("switch")?;
     expect_takeover(fixture, 3, 2)
 }

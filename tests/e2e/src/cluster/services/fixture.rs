@@ -275,6 +275,23 @@ impl<'a> ServiceFixture<'a> {
         Ok(output)
     }
 
+    /// Polls a status command until it exits with one of `codes` and prints all of `expected`. Use it if a membership change may
+    /// be in progress, because a node then shows only its own services.
+    pub fn wait_for_output(&self, at: u8, command: &str, codes: &[i32], expected: &[&str]) -> Result<()> {
+        let what = format!("`{command}` on web{at} exits with one of {codes:?} and prints {expected:?}");
+        let mut last = String::new();
+        let result = until(WAIT_TIMEOUT, &what, || {
+            let output = self.cluster.member(at).run(command)?;
+            last = output.text();
+            let has_code = output.code.is_some_and(|code| codes.contains(&code));
+            Ok((has_code && expected.iter().all(|part| output.stdout.contains(part))).then_some(()))
+        });
+        self.cluster
+            .timeline
+            .mark(format!("web{at}# {command}\n      | {}", last.trim().replace('\n', "\n      | ")));
+        result.context(last)
+    }
+
     /// Sends SIGTERM to a daemon and waits for it to exit.
     pub fn stop(&mut self, id: u8) -> Result<Duration> {
         let since = self.cluster.timeline.mark(format!("web{id} is stopped"));
