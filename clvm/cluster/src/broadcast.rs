@@ -172,6 +172,8 @@ impl Broadcaster {
                     // Only the node that suspended a VG may resume it. Another node's reload can arrive in between if that node lost
                     // quorum and had to defer it. The suspending node's own reload will load both changes.
                     VolumeTask::Reload { group } => match self.suspended.get(group) {
+                        // This node does not run its own reload. It can run the deferred one, which waits for the local change.
+                        Some(node) if *node != from && *node == self.me => {}
                         Some(node) if *node != from => {
                             let deferred = format!(
                                 "the change takes effect when node {node} has finished its own change"

@@ -362,4 +362,6 @@ fn deferred_reload_does_not_end_another_nodes_suspension() {
     assert!(is_run(2, &suspend) && is_run(3, &suspend));
     assert!(!is_run(2, &reload), "node 2 resumed the volumes during the change of node 3");
     assert!(is_run(3, &reload) && is_run(2, &reload));
+    assert!(is_run(2, &suspend) && is_run(1, &suspend));
+    assert!(is_run(2, &reload), "the volumes that node 2 suspended here would never resume");
 }

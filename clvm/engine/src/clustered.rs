@@ -30,6 +30,9 @@ pub(crate) const DRAIN_ERROR_DELAY: Duration = Duration::from_secs(10);
 /// How long a request waits for this node to join the other nodes of a quorate cluster.
 const CLUSTER_JOIN_TIMEOUT: Duration = Duration::from_secs(20);
 
+/// How long a request waits for another node's change, which may itself be waiting for a node to be fenced.
+pub(crate) const CHANGE_LOCK_TIMEOUT: Duration = Duration::from_secs(60);
+
 /// The engine's interface to the other nodes.
 pub trait PeerNodes: Send + Sync {
     /// Suspends I/O to these volumes of a VG on the other nodes until [`PeerNodes::reload`] is called.
@@ -69,8 +72,8 @@ pub trait PeerNodes: Send + Sync {
     /// if the command that holds the VG lock exits.
     ///
     /// # Errors
-    /// Another node's change takes too long.
-    fn lock_for_change(&self, group: &VolumeGroup) -> Result<Box<dyn Send>, VolumeError>;
+    /// Another node's change takes longer than `timeout`.
+    fn lock_for_change(&self, group: &VolumeGroup, timeout: Duration) -> Result<Box<dyn Send>, VolumeError>;
 }
 
 /// The volumes that are suspended for a change on another node.
@@ -481,8 +484,9 @@ impl VolumeEngine {
     pub(crate) fn exclude_peer_changes(
         &self,
         vg: &VolumeGroup,
+        timeout: Duration,
     ) -> Result<Option<Box<dyn Send>>, VolumeError> {
-        self.peers_if_clustered(vg)?.map(|peers| peers.lock_for_change(vg)).transpose()
+        self.peers_if_clustered(vg)?.map(|peers| peers.lock_for_change(vg, timeout)).transpose()
     }
 
     /// Activates volumes on this node only.
@@ -497,7 +501,7 @@ impl VolumeEngine {
     fn lock_and_activate(&self, request: &ActivateRequest) -> Result<Option<Box<dyn Send>>, VolumeError> {
         // Callers skip volumes that are busy, but a change on another node only delays the activation.
         let change_lock = self
-            .exclude_peer_changes(&self.requested_vg(request)?)
+            .exclude_peer_changes(&self.requested_vg(request)?, CHANGE_LOCK_TIMEOUT)
             .map_err(|e| VolumeError { is_busy: false, ..e })?;
         let _guard = self.changes.lock();
         self.activate_under_lock(request)?;
@@ -505,7 +509,8 @@ impl VolumeEngine {
     }
 
     /// Activates volumes in a task from another node. Such a task must not wait for the VG's change lock, because the lock's holder
-    /// may be waiting for a reload that is queued behind the task.
+    /// may be waiting for a reload that is queued behind the task. The requesting node holds the lock instead, unless it has timed out
+    /// or runs an earlier release.
     pub(crate) fn activate_in_peer_task(&self, request: &ActivateRequest) -> Result<(), VolumeError> {
         let vg = self.requested_vg(request)?;
         let _guard = self.changes.lock();
@@ -515,7 +520,7 @@ impl VolumeEngine {
     }
 
     /// Returns the metadata of the VG that `request` names. It may be out of date, because no lock is held.
-    fn requested_vg(&self, request: &ActivateRequest) -> Result<VolumeGroup, VolumeError> {
+    pub(crate) fn requested_vg(&self, request: &ActivateRequest) -> Result<VolumeGroup, VolumeError> {
         if let Some(vg) = self.active_vg_metadata(&request.group) {
             return Ok(vg);
         }

@@ -11,7 +11,7 @@ use clvm_store::zeroing::zero_stripe_starts;
 use clvm_volume::mapping::{self, AreaStart, MappingTarget};
 
 use crate::api::CommitRequest;
-use crate::clustered::{ClusterChange, check_devices, new_merge_origins};
+use crate::clustered::{CHANGE_LOCK_TIMEOUT, ClusterChange, check_devices, new_merge_origins};
 use crate::devices::{OpenPv, parse_device_map};
 use crate::error::VolumeError;
 use crate::group::{ActivationMode, ActiveGroup};
@@ -182,12 +182,12 @@ impl VolumeEngine {
         next: Option<&VolumeGroup>,
     ) -> Result<Option<Box<dyn Send>>, VolumeError> {
         if let Some(next) = next {
-            return self.exclude_peer_changes(next);
+            return self.exclude_peer_changes(next, CHANGE_LOCK_TIMEOUT);
         }
         let names = self.pv_device_names(Some(uuid), &request.devices)?;
         let group = self.devices.scan(names.values()).group(uuid).map(|found| found.group.clone());
         // An unknown VG is refused later.
-        group.as_ref().map_or(Ok(None), |group| self.exclude_peer_changes(group))
+        group.as_ref().map_or(Ok(None), |group| self.exclude_peer_changes(group, CHANGE_LOCK_TIMEOUT))
     }
 
     fn commit_under_lock(

@@ -17,7 +17,7 @@ use clvm_store::{LvmConf, ScanResult, lock as group_lock};
 use clvm_volume::{ChangeResult, VgChangeError, convert, pvmove, thin};
 use reactor::BlockingDevice;
 
-use crate::api::{CommitRequest, ProblemKind};
+use crate::api::{ActivateRequest, CommitRequest, ProblemKind};
 use crate::autoextend::AutoextendState;
 use crate::clustered::local_activation_request;
 use crate::error::VolumeError;
@@ -40,7 +40,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// The interval between checks of VG ownership. A takeover by another host takes less time than this. The checks are infrequent, and
 /// read only disks that are in use anyway.
 const OWNER_CHECK_INTERVAL: Duration = Duration::from_secs(10);
-/// How long the worker waits for a command to release the lock of a VG that it needs to change.
+/// How long the worker waits for a command or another node to release the lock of a VG that it needs to change.
 const VG_LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The worker thread. Dropping this stops it and waits for it.
@@ -190,7 +190,7 @@ impl VolumeEngine {
             let found = found
                 .unwrap_or_else(|e| persisted.volumes.iter().map(|v| (v.clone(), Err(e.clone()))).collect());
             for (volume, request) in &found {
-                match request.clone().and_then(|request| self.activate(&request)) {
+                match request.clone().and_then(|request| self.reactivate(&volume.uuid, &request)) {
                     Ok(()) => reactivated.push(volume.uuid.clone()),
                     Err(e) => {
                         if persisted.reason != e.message {
@@ -208,6 +208,16 @@ impl VolumeEngine {
             pending.retain(|entry| !entry.volumes.is_empty());
         }
         self.save();
+    }
+
+    /// Activates the volume with this UUID, unless a deactivation has cancelled its reactivation in the meantime.
+    fn reactivate(&self, uuid: &str, request: &ActivateRequest) -> Result<(), VolumeError> {
+        let _change_lock = self.exclude_peer_changes(&self.requested_vg(request)?, VG_LOCK_TIMEOUT)?;
+        let _guard = self.changes.lock();
+        let is_pending = (lock(&self.awaiting_reactivation).iter())
+            .flat_map(|persisted| &persisted.volumes)
+            .any(|volume| volume.uuid == uuid);
+        if is_pending { self.activate_under_lock(request) } else { Ok(()) }
     }
 
     /// Scans for missing PVs. The scan includes their last known device names, unless the VG is shared: a shared VG's metadata
@@ -244,7 +254,7 @@ impl VolumeEngine {
 
     /// Rescans a VG under its locks, and rebuilds its tables with the PVs that are now present.
     fn reload_with_returned_pvs(&self, vg: &VolumeGroup) -> Result<(), VolumeError> {
-        let _change_lock = self.exclude_peer_changes(vg)?;
+        let _change_lock = self.exclude_peer_changes(vg, VG_LOCK_TIMEOUT)?;
         let _guard = self.changes.lock();
         let group = lock(&self.groups).iter().find(|group| group.vg.uuid == vg.uuid).cloned();
         let Some(group) = group else { return Ok(()) };

@@ -162,6 +162,13 @@ fn run_task(volumes: &VolumeEngine, position: u64, task: VolumeTask) -> Result<(
     }
 }
 
+/// A request that is waiting for the other nodes' replies.
+struct OutstandingRequest {
+    task: VolumeTask,
+    reply_sender: SyncSender<Result<NodeErrors, RequestError>>,
+    deadline: Instant,
+}
+
 struct SharedVolumesDriver {
     link: Arc<VolumeClusterLink>,
     volumes: Arc<VolumeEngine>,
@@ -169,8 +176,8 @@ struct SharedVolumesDriver {
     membership: Option<(Broadcaster, Arc<Group>, NodeId)>,
     /// The position of the last task in the process group's total order.
     position: u64,
-    /// This node's outstanding requests, with their deadlines.
-    outstanding: BTreeMap<u64, (SyncSender<Result<NodeErrors, RequestError>>, Instant)>,
+    /// This node's outstanding requests, by number.
+    outstanding: BTreeMap<u64, OutstandingRequest>,
     /// The VGs whose volumes stay suspended on other nodes until this node can send a reload.
     pending_reloads: BTreeSet<String>,
     suspend_jobs: SyncSender<WorkerJob>,
@@ -199,6 +206,8 @@ impl SharedVolumesDriver {
             };
             self.perform_actions(actions);
             self.fail_expired_requests();
+            let reloads = self.send_pending_reloads();
+            self.perform_actions(reloads);
             if self.link.has_lease() {
                 // One pending wakeup is enough.
                 let _ = self.boot_wakeups.try_send(());
@@ -255,7 +264,6 @@ impl SharedVolumesDriver {
                 self.link.set_group(Some(Arc::clone(group)));
                 self.volumes.set_peer_nodes(Some(Arc::new(ClusterPeers(Arc::clone(&self.link)))));
                 self.link.is_connected.store(true, Ordering::Release);
-                return actions.into_iter().chain(self.send_pending_reloads()).collect();
             }
             GroupEvent::Ended { .. } => {
                 // Release everything that this node holds before leaving the process group.
@@ -295,7 +303,9 @@ impl SharedVolumesDriver {
                     // A deferred reload would resume the volumes during this change, which ends with its own reload.
                     self.pending_reloads.remove(group);
                 }
-                self.outstanding.insert(number, (reply_sender, Instant::now() + PEER_REPLY_TIMEOUT));
+                let deadline = Instant::now() + PEER_REPLY_TIMEOUT;
+                self.outstanding
+                    .insert(number, OutstandingRequest { task: task.clone(), reply_sender, deadline });
                 vec![action]
             }
             Err(reason) => {
@@ -325,7 +335,7 @@ impl SharedVolumesDriver {
                 }
                 BroadcastAction::RunTask(requester, task) => actions.extend(self.dispatch(requester, task)),
                 BroadcastAction::Completed(number, errors) => {
-                    if let Some((reply_sender, _)) = self.outstanding.remove(&number) {
+                    if let Some(OutstandingRequest { reply_sender, .. }) = self.outstanding.remove(&number) {
                         // The requester may have stopped waiting.
                         let _ = reply_sender.try_send(Ok(errors));
                     }
@@ -385,12 +395,16 @@ impl SharedVolumesDriver {
         let expired: Vec<u64> = self
             .outstanding
             .iter()
-            .filter(|(_, (_, deadline))| *deadline <= now)
+            .filter(|(_, request)| request.deadline <= now)
             .map(|(number, _)| *number)
             .collect();
         for number in expired {
             let missing = broadcaster.missing(number);
-            if let Some((reply_sender, _)) = self.outstanding.remove(&number) {
+            if let Some(OutstandingRequest { task, reply_sender, .. }) = self.outstanding.remove(&number) {
+                // If no node is missing, the request was never delivered.
+                if let (VolumeTask::Reload { group }, true) = (task, missing.is_empty()) {
+                    self.pending_reloads.insert(group);
+                }
                 // The requester may have stopped waiting.
                 let _ = reply_sender.try_send(Err(RequestError::TimedOut { missing }));
             }

@@ -11,7 +11,7 @@ use clvm_metadata::{LogicalVolume, Uuid, VolumeGroup};
 use ha_dlm::Mode;
 use ha_node::group::MESSAGE_BYTES_MAX;
 
-use super::link::{PEER_REPLY_TIMEOUT, VolumeClusterLink, VolumeLock};
+use super::link::{VolumeClusterLink, VolumeLock};
 use super::locks::LockName;
 
 /// The maximum number of volumes that a suspend task can name, limited by the message size.
@@ -128,9 +128,9 @@ impl PeerNodes for ClusterPeers {
         }
     }
 
-    fn lock_for_change(&self, group: &VolumeGroup) -> Result<Box<dyn Send>, VolumeError> {
+    fn lock_for_change(&self, group: &VolumeGroup, timeout: Duration) -> Result<Box<dyn Send>, VolumeError> {
         let (lockspace, _) = lock_names(group, None);
-        let acquired = self.0.lock(&(lockspace, format!("C_{}", group.uuid)), Mode::Ex, PEER_REPLY_TIMEOUT);
+        let acquired = self.0.lock(&(lockspace, format!("C_{}", group.uuid)), Mode::Ex, timeout);
         let acquired = acquired.map_err(|e| lock_error(&format!("VG {}", group.name), e))?;
         Ok(Box::new(ClusterLockGuard(Arc::clone(&self.0), acquired)))
     }

@@ -15,6 +15,7 @@ use reactor::SystemEntropy;
 use super::lock::{CopyLock, RunLvmFn, STORE_TAG_PREFIX, backup_source_uuid};
 use super::snapshot::{NodeArea, SnapshotHandles};
 use crate::api::{self, DeactivateRequest};
+use crate::clustered::CHANGE_LOCK_TIMEOUT;
 use crate::error::VolumeError;
 use crate::table_swap::SuspendedVolumes;
 use crate::volumes::VolumeEngine;
@@ -99,8 +100,11 @@ impl<'a> BackupCoordinator<'a> {
             nodes: nodes.clone(),
             may_be_mounted,
         };
+        // This step activates the store on each node.
+        let change_lock = volumes.exclude_peer_changes(&self.vg, CHANGE_LOCK_TIMEOUT)?;
         volumes.step(self.copy_lock.lv, &step(mounted != MountScope::NoNode))?;
         self.copy_lock.run_on_peers(step(mounted == MountScope::AnyNode))?;
+        drop(change_lock);
         let NodeArea { volume, cow_store, layout, .. } = self.node_area()?;
         let handles =
             SnapshotHandles::open(volume as Arc<dyn BlockDevice>, cow_store.map(|(_, cow_store)| cow_store));
@@ -175,8 +179,11 @@ impl<'a> BackupCoordinator<'a> {
     /// A node cannot start the snapshot.
     pub fn take_snapshot(&self) -> Result<(), VolumeError> {
         let (copy_lock, group) = (&self.copy_lock, self.vg.uuid);
-        let _cluster_guard =
-            copy_lock.peers.as_ref().map(|peers| peers.lock_for_change(&self.vg)).transpose()?;
+        let _cluster_guard = copy_lock
+            .peers
+            .as_ref()
+            .map(|peers| peers.lock_for_change(&self.vg, CHANGE_LOCK_TIMEOUT))
+            .transpose()?;
         let begin = || {
             let _guard = copy_lock.volumes.changes.lock();
             let mut suspended = SuspendedVolumes::default();

@@ -8,6 +8,7 @@ use clvm_metadata::VolumeGroup;
 
 use super::lock::{CopyLock, RunLvmFn};
 use crate::api::{ActivateRequest, ClusterActivation};
+use crate::clustered::CHANGE_LOCK_TIMEOUT;
 use crate::error::VolumeError;
 use crate::volumes::VolumeEngine;
 
@@ -98,6 +99,10 @@ impl<'a> RestoreCoordinator<'a> {
             || self.copy_lock.deactivate(),
             |previous_activation| volumes.activate(&previous_activation),
         );
+        // The other nodes cannot take this lock for their activation. Without it, they refuse to activate only during a change.
+        let _change_lock = volumes
+            .exclude_peer_changes(&self.vg, CHANGE_LOCK_TIMEOUT)
+            .inspect_err(|e| tracing::warn!(error = %e, "cannot take the change lock after a restore"));
         let failed = [local, self.copy_lock.run_on_peers(BackupStep::ReturnToService)]
             .into_iter()
             .filter_map(Result::err);

@@ -194,3 +194,20 @@ fn move_is_not_finished_if_volume_was_deactivated_after_the_copy() {
     let next = clvm_volume::group::tag_group(&pair.group, &["tag"], &[]).unwrap();
     pair.commit(0, pair.group.seqno, next).expect("the worker committed the move");
 }
+
+#[test]
+fn deactivation_cancels_a_reactivation_that_waits_for_the_change_lock() {
+    let mut pair = NodePair::new();
+    pair.change(0, linear("one", 1)).unwrap();
+    pair.activate(0, "one");
+    let (_, volumes, peer) = pair.nodes[0].clone();
+    volumes.fence_clustered_volumes("the node was evicted");
+    assert_eq!(volumes.awaiting_reactivation().len(), 1);
+    *peer.change_lock_hook.lock().unwrap() = Some(Box::new(move || {
+        volumes
+            .deactivate(&DeactivateRequest { group: "vg".into(), ..DeactivateRequest::default() })
+            .unwrap();
+    }));
+    pair.nodes[0].1.restore();
+    assert!(pair.nodes[0].1.is_idle(), "the volume is active or still pending");
+}

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, Weak};
+use std::time::Duration;
 
 use base::random::SeededRandom;
 use block::{BlockDevice, MemoryDevice, Registry};
@@ -128,7 +129,7 @@ impl PeerNodes for MockPeer {
         self.other().deactivate_for_peer(group, volumes).err().map(|e| e.message).into_iter().collect()
     }
 
-    fn lock_for_change(&self, group: &VolumeGroup) -> Result<Box<dyn Send>, VolumeError> {
+    fn lock_for_change(&self, group: &VolumeGroup, _: Duration) -> Result<Box<dyn Send>, VolumeError> {
         let hook = self.change_lock_hook.lock().unwrap().take();
         hook.into_iter().for_each(|hook| hook());
         self.lock(group)
