@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use lvs_handover::Handover;
 use lvs_model::{SharedPlane, Timeouts, sync};
+use lvs_sync_engine::SyncEngine;
 
 use crate::DirectorHost;
 
@@ -47,7 +47,7 @@ impl SyncPeers {
 #[derive(Default)]
 pub struct ConnectionSync {
     /// The sync thread, with the settings and the key that it was started with.
-    running: Option<(Handover, sync::SyncSettings, Option<Vec<u8>>)>,
+    running: Option<(SyncEngine, sync::SyncSettings, Option<Vec<u8>>)>,
     /// When the wait for the other directors' connections began.
     waiting_since: Option<Instant>,
     has_timed_out: bool,
@@ -79,17 +79,17 @@ impl ConnectionSync {
             );
         }
         let Some((settings, key)) = desired.map_err(SyncError::Host)? else { return Ok(()) };
-        let handover = Handover::start(&settings, key.clone(), Arc::clone(plane))?;
-        self.running = Some((handover, settings, key));
+        let engine = SyncEngine::start(&settings, key.clone(), Arc::clone(plane))?;
+        self.running = Some((engine, settings, key));
         Ok(())
     }
 
     pub fn view(&self) -> Option<sync::SyncView> {
-        self.running.as_ref().map(|(handover, ..)| handover.view())
+        self.running.as_ref().map(|(engine, ..)| engine.view())
     }
 
     pub fn set_timeouts(&self, timeouts: Timeouts) {
-        self.running.iter().for_each(|(handover, ..)| handover.set_timeouts(timeouts));
+        self.running.iter().for_each(|(engine, ..)| engine.set_timeouts(timeouts));
     }
 
     /// Whether the wait for the other directors' connections is over.

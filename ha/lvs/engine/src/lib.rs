@@ -2,8 +2,8 @@
 //!
 //! ```text
 //!   /etc/plinth/lvs ─▶ lvs_conf ─┬─▶ lvs_checks ─┐
-//!                                │    ipvsadm ───┼─▶ lvs_director ─▶ data path ◀─▶ lvs_handover ◀─▶ other directors
-//!                                └─▶ lvs_router ◀────── ready to take the address? ────┘
+//!                                │    ipvsadm ───┼─▶ lvs_director ─▶ data path ◀─▶ lvs_sync_engine ◀─▶ other directors
+//!                                └─▶ lvs_vrrp_engine ◀─ ready to take the address? ────┘
 //! ```
 //!
 //! The director starts no thread and creates no kernel state until it has a service or a virtual router. Its kernel state

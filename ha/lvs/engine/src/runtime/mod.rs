@@ -16,7 +16,7 @@ use lvs_checks::Checker;
 use lvs_director::{Director, DirectorEffect};
 use lvs_model::api::SyncDaemonRole;
 use lvs_model::{ALL_SERVERS_MAX, FlowState, ServiceKey, SharedPlane, sync};
-use lvs_router::Routers;
+use lvs_vrrp_engine::VirtualRouters;
 use reactor::clock::now;
 
 use crate::api::{DrainRequest, LoadedFilesSummary};
@@ -67,7 +67,7 @@ pub struct DirectorRuntime {
     /// The sync daemons that ip_vs was told to run.
     kernel_daemons: Vec<(SyncDaemonRole, sync::SyncSettings)>,
     checker: Option<Checker>,
-    routers: Option<Routers>,
+    routers: Option<VirtualRouters>,
     scripts: ScriptQueue,
     /// When the last round ended, and how long it took.
     last_round: (Instant, Duration),
@@ -185,7 +185,8 @@ impl DirectorRuntime {
         }
         if self.routers.is_none() && config.vrrp != lvs_model::vrrp::VrrpConfig::default() {
             let shared_flags = Arc::clone(&self.shared_flags);
-            let routers = Routers::start(Arc::new(move || shared_flags.is_ready.load(Ordering::Acquire)));
+            let routers =
+                VirtualRouters::start(Arc::new(move || shared_flags.is_ready.load(Ordering::Acquire)));
             self.routers = Some(routers.map_err(LoadError::StartVrrp)?);
         }
         if config.first_error.is_some() {

@@ -72,7 +72,7 @@ impl DirectorRuntime {
             sync: self.conn_sync.view(),
             absent_addresses: Vec::new(),
             blocked: Vec::new(),
-            routers: self.routers.as_ref().map(lvs_router::Routers::views).unwrap_or_default(),
+            routers: self.routers.as_ref().map(lvs_vrrp_engine::VirtualRouters::views).unwrap_or_default(),
             problems: self
                 .problems
                 .values()

@@ -28,19 +28,19 @@ use crate::engine::VrrpEngine;
 use crate::shared::VrrpShared;
 
 /// The virtual routers of a host, in the network namespace of the thread that starts them. They stop when this value is dropped.
-pub struct Routers {
+pub struct VirtualRouters {
     shared: Arc<VrrpShared>,
     thread: Mutex<Option<Task>>,
 }
 
-impl Routers {
+impl VirtualRouters {
     /// Starts the VRRP thread without any routers. No privileges are needed until a router is configured. No router becomes master
     /// while `may_take_over` returns false. `may_take_over` must not block.
-    pub fn start(may_take_over: Arc<dyn Fn() -> bool + Send + Sync>) -> io::Result<Routers> {
+    pub fn start(may_take_over: Arc<dyn Fn() -> bool + Send + Sync>) -> io::Result<VirtualRouters> {
         let shared = Arc::new(VrrpShared::new()?);
         let engine = VrrpEngine::new(shared.clone(), may_take_over)?;
         let thread = task::spawn("vrrp", move || engine.run())?;
-        Ok(Routers { shared, thread: Mutex::new(Some(thread)) })
+        Ok(VirtualRouters { shared, thread: Mutex::new(Some(thread)) })
     }
 
     /// Sets the configuration, which is applied asynchronously. Unchanged parts are not touched.
@@ -67,7 +67,7 @@ impl Routers {
     }
 }
 
-impl Drop for Routers {
+impl Drop for VirtualRouters {
     fn drop(&mut self) {
         self.stop();
     }

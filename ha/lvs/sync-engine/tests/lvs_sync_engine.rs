@@ -12,7 +12,7 @@ use lvs_model::{
     TcpFlags, Tuple,
 };
 use lvs_table::Table;
-use plinth_lvs_handover::Handover;
+use plinth_lvs_sync_engine::SyncEngine;
 use testkit::netns::Namespace;
 use testkit::wait::wait_for;
 
@@ -32,10 +32,12 @@ impl Host {
         transport: SyncTransport,
         key: Option<&[u8]>,
         table: &Arc<Mutex<Table>>,
-    ) -> std::io::Result<Handover> {
+    ) -> std::io::Result<SyncEngine> {
         let (key, table) = (key.map(<[u8]>::to_vec), table.clone());
         self.0
-            .run_inside(|| Ok(Handover::start(&SyncSettings { id: 7, transport, bytes_max: 0 }, key, table)))
+            .run_inside(|| {
+                Ok(SyncEngine::start(&SyncSettings { id: 7, transport, bytes_max: 0 }, key, table))
+            })
             .unwrap()
     }
 }

@@ -27,8 +27,8 @@ const READS_MAX: usize = 256;
 /// How often to check whether the interface has been recreated.
 const INTERFACE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// State shared between a [`Handover`] and its thread. None of these locks is held while waiting for the plane's lock.
-struct HandoverShared {
+/// State shared between a [`SyncEngine`] and its thread. None of these locks is held while waiting for the plane's lock.
+struct SyncShared {
     view: Mutex<SyncView>,
     timeouts: Mutex<Timeouts>,
     is_stopping: AtomicBool,
@@ -37,18 +37,22 @@ struct HandoverShared {
 
 /// Keeps a plane in sync with the planes of other directors. Dropping it sends the remaining changes to those directors, which takes
 /// up to one second and acquires the plane's lock.
-pub struct Handover {
-    shared_state: Arc<HandoverShared>,
+pub struct SyncEngine {
+    shared_state: Arc<SyncShared>,
     thread: Option<Task>,
 }
 
-impl Handover {
+impl SyncEngine {
     /// Starts syncing, in the network namespace of the calling thread.
     ///
     /// # Errors
     /// Fails if the settings are invalid, the interface does not exist, or the port is in use.
     #[allow(clippy::needless_pass_by_value, reason = "no copy of the key is left with the caller")]
-    pub fn start(settings: &SyncSettings, key: Option<Vec<u8>>, plane: SharedPlane) -> io::Result<Handover> {
+    pub fn start(
+        settings: &SyncSettings,
+        key: Option<Vec<u8>>,
+        plane: SharedPlane,
+    ) -> io::Result<SyncEngine> {
         let socket = SyncSocket::open(&settings.transport)?;
         let state_machine = SyncStateMachine::new(settings, key.as_deref(), SystemEntropy.next_u64(), now());
         if key.is_none() {
@@ -56,14 +60,14 @@ impl Handover {
                 "lvs: connection sync is not authenticated: without a key, any host that can reach the sync port can add connections"
             );
         }
-        let shared_state = Arc::new(HandoverShared {
+        let shared_state = Arc::new(SyncShared {
             view: Mutex::new(state_machine.view(now())),
             timeouts: Mutex::default(),
             is_stopping: AtomicBool::new(false),
             wake_fd: rustix::event::eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?,
         });
         let transport = settings.transport.clone();
-        let worker = HandoverWorker {
+        let worker = SyncWorker {
             state_machine,
             socket,
             transport,
@@ -73,7 +77,7 @@ impl Handover {
             problem: None,
         };
         let thread = task::spawn("lvs-sync", move || worker.run())?;
-        Ok(Handover { shared_state, thread: Some(thread) })
+        Ok(SyncEngine { shared_state, thread: Some(thread) })
     }
 
     /// The current sync status.
@@ -87,7 +91,7 @@ impl Handover {
     }
 }
 
-impl Drop for Handover {
+impl Drop for SyncEngine {
     fn drop(&mut self) {
         self.shared_state.is_stopping.store(true, Ordering::Release);
         // If this write fails, the thread still wakes up when its next hello is due.
@@ -98,19 +102,19 @@ impl Drop for Handover {
     }
 }
 
-struct HandoverWorker {
+struct SyncWorker {
     state_machine: SyncStateMachine,
     socket: SyncSocket,
     transport: SyncTransport,
     plane: SharedPlane,
-    shared_state: Arc<HandoverShared>,
+    shared_state: Arc<SyncShared>,
     /// The first send error since the last interface check.
     send_error: Option<String>,
     /// The problem that the last interface check found.
     problem: Option<String>,
 }
 
-impl HandoverWorker {
+impl SyncWorker {
     fn run(mut self) {
         let (mut buffer, mut next_interface_check) = (vec![0; 1 << 16], now() + INTERFACE_POLL_INTERVAL);
         let probe = health::Probe::new(health::ProbeSubject {

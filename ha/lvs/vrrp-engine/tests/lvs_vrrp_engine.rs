@@ -12,7 +12,7 @@ use lvs_model::vrrp::{
     Address, ArgumentMatch, Instance, NotifyScripts, Route, Track, Tracked, TrackedFile, TrackedProcess,
     TrackedScript, VrrpConfig, VrrpState,
 };
-use plinth_lvs_router::Routers;
+use plinth_lvs_vrrp_engine::VirtualRouters;
 use testkit::command::ChildGuard;
 use testkit::netns::Namespace;
 use testkit::wait::wait_for;
@@ -54,13 +54,13 @@ fn single_instance_config(instance: Instance) -> VrrpConfig {
     VrrpConfig { instances: vec![instance], ..VrrpConfig::default() }
 }
 
-fn start(config: &VrrpConfig) -> Routers {
-    let routers = Routers::start(Arc::new(|| true)).unwrap();
+fn start(config: &VrrpConfig) -> VirtualRouters {
+    let routers = VirtualRouters::start(Arc::new(|| true)).unwrap();
     routers.set(config);
     routers
 }
 
-fn wait_for_state(routers: &Routers, state: VrrpState) {
+fn wait_for_state(routers: &VirtualRouters, state: VrrpState) {
     wait_for(state.as_str(), || routers.views().first().is_some_and(|view| view.state == state));
 }
 
@@ -101,7 +101,7 @@ fn master_adds_restores_and_removes_addresses_and_routes_needs_root() {
 
     let may_take_over = Arc::new(AtomicBool::new(false));
     let gate = may_take_over.clone();
-    let routers = Routers::start(Arc::new(move || gate.load(Ordering::Relaxed))).unwrap();
+    let routers = VirtualRouters::start(Arc::new(move || gate.load(Ordering::Relaxed))).unwrap();
     routers.set(&single_instance_config(router));
     wait_for("the router waits for connection sync", || {
         routers.views().iter().any(|view| view.reasons.concat().contains("still syncing connections"))
