@@ -4,7 +4,7 @@ use std::collections::HashMap;
 
 use gfs2_journal::{FileReader, FsReadError};
 use gfs2_ondisk::resource_group::{BlockState, Index};
-use gfs2_ondisk::{BlockFaults, Disk, FieldFault, InodeType, Inum, SUPERBLOCK_AT, Superblock};
+use gfs2_ondisk::{BlockFaults, Disk, FieldFault, InodeType, Inum, SUPERBLOCK_OFFSET, Superblock};
 
 use crate::CheckReport;
 use crate::bitmaps::AllocationMap;
@@ -57,7 +57,7 @@ pub struct Checker<'a> {
 impl<'a> Checker<'a> {
     pub fn new(disk: &'a mut dyn Disk) -> Result<Self, FsReadError> {
         let mut bytes = [0; 512];
-        disk.read(SUPERBLOCK_AT, &mut bytes)?;
+        disk.read(SUPERBLOCK_OFFSET, &mut bytes)?;
         let superblock = Superblock::read(&bytes);
         let blocks = disk.size_bytes() / u64::from(superblock.block_bytes.max(1));
         let faults = superblock.check(&bytes, blocks);

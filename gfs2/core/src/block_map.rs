@@ -24,7 +24,7 @@ pub struct Extent {
 
 impl Extent {
     /// A hole that never ends.
-    pub const ENDLESS: Extent = Extent { block: None, count: u64::MAX };
+    pub const UNBOUNDED_HOLE: Extent = Extent { block: None, count: u64::MAX };
 }
 
 /// How an inode's data is journaled.

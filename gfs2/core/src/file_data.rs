@@ -286,7 +286,7 @@ pub fn zero_gap(change: &mut FsChange<'_>, at: u64, until: u64) -> OpResult<bool
         let extent = if is_unjournaled {
             block_map::find(change, &inode, next / bytes)?
         } else {
-            block_map::Extent::ENDLESS
+            block_map::Extent::UNBOUNDED_HOLE
         };
         let end = (next / bytes).saturating_add(extent.count).saturating_mul(bytes).min(until);
         if let Some(block) = extent.block {

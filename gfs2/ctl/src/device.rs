@@ -17,7 +17,7 @@ use clvm_engine::api::{self, DEVICE_IO_BYTES_MAX, DeviceRange};
 use clvm_engine::hex_encoding;
 use control::{CallError, ControlClient};
 use gfs2_fs::api::ToolClaim;
-use gfs2_ondisk::{Disk, MetaType, SUPERBLOCK_AT, Superblock};
+use gfs2_ondisk::{Disk, MetaType, SUPERBLOCK_OFFSET, Superblock};
 use rustix::fs::{FallocateFlags, FlockOperation, Mode, OFlags};
 use rustix::io::Errno;
 
@@ -100,12 +100,12 @@ impl ToolDevice {
     pub fn open(root: &Root, name: &str, access: DeviceAccess) -> Result<ToolDevice, DeviceOpenError> {
         let mut device = ToolDevice::open_local(root, name, access)?;
         let mut bytes = [0; 512];
-        if access != DeviceAccess::Change || device.size_bytes < SUPERBLOCK_AT + 512 {
+        if access != DeviceAccess::Change || device.size_bytes < SUPERBLOCK_OFFSET + 512 {
             return Ok(device);
         }
         // Claim the device only if its superblock is readable. Otherwise no node can have it mounted, and fsck.gfs2 may have to
         // rebuild the superblock.
-        if device.read(SUPERBLOCK_AT, &mut bytes).is_ok() && MetaType::Superblock.is(&bytes) {
+        if device.read(SUPERBLOCK_OFFSET, &mut bytes).is_ok() && MetaType::Superblock.is(&bytes) {
             let name = match &device.backend {
                 DeviceBackend::Daemon(_, name) => name.clone(),
                 _ => {

@@ -2,7 +2,7 @@
 
 use anyhow::{anyhow, bail};
 use gfs2_ondisk::{
-    Disk, FORMAT_OLD, FORMAT_XATTR, MAGIC, MULTIHOST_FORMAT, MetaType, SUPERBLOCK_AT, Superblock, text,
+    Disk, FORMAT_OLD, FORMAT_XATTR, MAGIC, MULTIHOST_FORMAT, MetaType, SUPERBLOCK_OFFSET, Superblock, text,
 };
 use tool::{ExitError, Terminal};
 
@@ -24,14 +24,14 @@ impl OpenSuperblock {
         let mut device =
             opened.map_err(|open_error| anyhow!("Unable to open device {name}: {}", open_error.reason))?;
         let mut bytes = [0; 512];
-        if device.size_bytes() >= SUPERBLOCK_AT + 512 {
+        if device.size_bytes() >= SUPERBLOCK_OFFSET + 512 {
             device
-                .read(SUPERBLOCK_AT, &mut bytes)
+                .read(SUPERBLOCK_OFFSET, &mut bytes)
                 .map_err(|error| anyhow!("{name}: {}", device.explain(&error)))?;
         }
         if !MetaType::Superblock.is(&bytes) {
             bail!(
-                "Device does not contain a GFS or GFS2 file system\n{name} has no superblock at byte {SUPERBLOCK_AT}; fsck.gfs2 can \
+                "Device does not contain a GFS or GFS2 file system\n{name} has no superblock at byte {SUPERBLOCK_OFFSET}; fsck.gfs2 can \
                  rebuild a lost superblock."
             );
         }
@@ -40,7 +40,7 @@ impl OpenSuperblock {
 
     pub fn write(&mut self) -> anyhow::Result<()> {
         self.superblock.write(&mut self.bytes);
-        let written = self.device.write(SUPERBLOCK_AT, &self.bytes).and_then(|()| self.device.flush());
+        let written = self.device.write(SUPERBLOCK_OFFSET, &self.bytes).and_then(|()| self.device.flush());
         written.map_err(|error| anyhow!("Cannot write the superblock: {}", self.device.explain(&error)))
     }
 }

@@ -2,7 +2,7 @@
 
 use block::{IoError, IoErrorKind};
 use gfs2_ondisk::resource_group::Index;
-use gfs2_ondisk::{Disk, FieldFault, Geometry, Inum, SUPERBLOCK_AT, Superblock};
+use gfs2_ondisk::{Disk, FieldFault, Geometry, Inum, SUPERBLOCK_OFFSET, Superblock};
 
 use crate::file_reader::{FileReader, FsReadError};
 
@@ -46,10 +46,10 @@ impl SystemFiles {
     /// Reads and validates the superblock. The caller must check the lock protocol, which may show an interrupted fsck.
     pub fn superblock(disk: &mut dyn Disk) -> Result<(Superblock, Geometry, u64), FsReadError> {
         let mut bytes = [0; 512];
-        if disk.size_bytes() < SUPERBLOCK_AT + 512 {
-            return Err(IoError::at(IoErrorKind::OutOfRange, SUPERBLOCK_AT).into());
+        if disk.size_bytes() < SUPERBLOCK_OFFSET + 512 {
+            return Err(IoError::at(IoErrorKind::OutOfRange, SUPERBLOCK_OFFSET).into());
         }
-        disk.read(SUPERBLOCK_AT, &mut bytes)?;
+        disk.read(SUPERBLOCK_OFFSET, &mut bytes)?;
         let superblock = Superblock::read(&bytes);
         let blocks = disk.size_bytes() / u64::from(superblock.block_bytes.max(1));
         let faults = superblock.check(&bytes, blocks).list();

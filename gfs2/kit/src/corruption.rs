@@ -7,7 +7,7 @@ use gfs2_ondisk::dirents::{self, Dirent};
 use gfs2_ondisk::log::LogHeader;
 use gfs2_ondisk::resource_group::{self, BlockState, Group, Index};
 use gfs2_ondisk::{
-    Dinode, DinodeFlags, Disk, Field, HEADER_BYTES, Inum, Leaf, MetaType, Overlay, Owner, SUPERBLOCK_AT,
+    Dinode, DinodeFlags, Disk, Field, HEADER_BYTES, Inum, Leaf, MetaType, Overlay, Owner, SUPERBLOCK_OFFSET,
     Superblock,
 };
 
@@ -72,7 +72,7 @@ const CORRUPTION_KINDS: &[CorruptionKind] = &[
     ("an interrupted check", |d| d.corrupt_superblock(|s| s.lock_protocol[..4].copy_from_slice(b"fsck"))),
     ("sb_bsize", |d| { let bytes = d.pick(&[0, 2048, 77]); d.corrupt_superblock(|s| s.block_bytes = bytes) }),
     ("sb_master_dir and sb_root_dir", |d| { let at = d.pick_inode(|i| i.is_directory() && i.generation > 0); d.corrupt_superblock(|s| (s.master.addr, s.root.addr) = (5, at)) }),
-    ("no superblock", |d| { d.zero(d.fixture.system.superblock.block()); d.write_at(SUPERBLOCK_AT + 96, b"lock_nolock") }),
+    ("no superblock", |d| { d.zero(d.fixture.system.superblock.block()); d.write_at(SUPERBLOCK_OFFSET + 96, b"lock_nolock") }),
     ("mh_magic", |d| d.corrupt_random_header(0)),
     ("mh_type", |d| d.corrupt_random_header(4)),
     ("a field of the index", |d| { let number = d.random.below(d.fixture.system.groups.len() as u64); let field = d.pick(Index::FIELDS); d.flip_bit(d.inode_body_offset(d.fixture.system.rindex) + number * 96, field) }),
@@ -286,7 +286,7 @@ impl CorruptedImage {
     fn corrupt_superblock(&mut self, change: impl FnOnce(&mut Superblock)) {
         let mut superblock = self.fixture.system.superblock;
         change(&mut superblock);
-        self.edit(SUPERBLOCK_AT / self.block_bytes(), |block| superblock.write(block));
+        self.edit(SUPERBLOCK_OFFSET / self.block_bytes(), |block| superblock.write(block));
     }
 
     fn group_of(&self, at: u64) -> Index {

@@ -6,7 +6,7 @@ use base::random::SeededRandom;
 use block::IoError;
 use gfs2_core::{BlockingMount, FsOptions, Timestamp};
 use gfs2_ondisk::resource_group::{Group, NO_ALLOCATION};
-use gfs2_ondisk::{Disk, MetaType, Overlay, SUPERBLOCK_AT};
+use gfs2_ondisk::{Disk, MetaType, Overlay, SUPERBLOCK_OFFSET};
 use gfs2_repair::RepairError;
 
 use crate::{CorruptedImage, FsFixture, run_fsck};
@@ -224,7 +224,7 @@ fn repair_survives_power_cut_at_every_write() {
                 }
             }
             let mut protocol = [0; 5];
-            disk.read(SUPERBLOCK_AT + 96, &mut protocol).unwrap();
+            disk.read(SUPERBLOCK_OFFSET + 96, &mut protocol).unwrap();
             assert_eq!(&protocol, b"fsck_", "{context}");
             let (outcome, findings) = run_fsck(&mut disk, false).unwrap();
             assert_eq!(outcome.unrepaired, 0, "{context}: {findings:#?}");

@@ -2,8 +2,8 @@
 
 use gfs2_ondisk::resource_group::{BlockState, Index};
 use gfs2_ondisk::{
-    Dinode, DinodeFlags, Geometry, HEADER_BYTES, InodeType, Inum, InumRange, MetaType, Quota, SUPERBLOCK_AT,
-    StatfsChange, Superblock,
+    Dinode, DinodeFlags, Geometry, HEADER_BYTES, InodeType, Inum, InumRange, MetaType, Quota,
+    SUPERBLOCK_OFFSET, StatfsChange, Superblock,
 };
 
 use crate::directory::{self, DirEntries};
@@ -124,7 +124,7 @@ impl MkfsPlan {
         let stripe = self.options.stripe;
         let aligned = |size: u64| stripe.map_or(size, |(unit, width)| size.next_multiple_of(width) + unit);
         let mut at =
-            (SUPERBLOCK_AT / geometry.bytes() + 1).next_multiple_of(stripe.map_or(1, |(unit, _)| unit));
+            (SUPERBLOCK_OFFSET / geometry.bytes() + 1).next_multiple_of(stripe.map_or(1, |(unit, _)| unit));
         let journal =
             PointerTree::new(geometry, 0, self.journal_blocks()).blocks().next_multiple_of(4) as u32;
         for _ in 0..self.options.journals {

@@ -3,7 +3,7 @@
 use block::IoError;
 use gfs2_ondisk::log::{self, LogHeader};
 use gfs2_ondisk::resource_group::{self, BlockState, Group};
-use gfs2_ondisk::{Disk, MetaType, SUPERBLOCK_AT};
+use gfs2_ondisk::{Disk, MetaType, SUPERBLOCK_OFFSET};
 
 use crate::plan::{MkfsPlan, PlannedGroup, PlannedWrite};
 
@@ -53,8 +53,8 @@ impl MkfsPlan {
         on_progress: &mut dyn FnMut(MkfsProgress),
     ) -> Result<(), IoError> {
         // Erase the old signatures and superblock first, so that they are gone even if the rest is interrupted.
-        disk.write(0, &vec![0; SUPERBLOCK_AT as usize])?;
-        disk.write(SUPERBLOCK_AT, &vec![0; self.geometry.block_bytes])?;
+        disk.write(0, &vec![0; SUPERBLOCK_OFFSET as usize])?;
+        disk.write(SUPERBLOCK_OFFSET, &vec![0; self.geometry.block_bytes])?;
         disk.flush()?;
         let mut writer = CoalescingWriter { disk, at: 0, bytes: Vec::new() };
         for (number, planned) in self.writes.iter().enumerate() {
@@ -70,7 +70,7 @@ impl MkfsPlan {
         let mut block = vec![0; self.geometry.block_bytes];
         MetaType::Superblock.write_header(&mut block);
         self.superblock.write(&mut block);
-        disk.write(SUPERBLOCK_AT, &block)?;
+        disk.write(SUPERBLOCK_OFFSET, &block)?;
         disk.flush()
     }
 

@@ -45,6 +45,6 @@ pub use geometry::{BLOCK_BYTES_MAX, BLOCK_BYTES_MIN, Geometry, HEIGHT_MAX};
 pub use header::{HEADER_BYTES, MAGIC, MetaType};
 pub use record::{Field, Inum};
 pub use superblock::{
-    FORMAT_OLD, FORMAT_XATTR, LOCK_PROTOCOLS, MULTIHOST_FORMAT, SUPERBLOCK_AT, Superblock, text,
+    FORMAT_OLD, FORMAT_XATTR, LOCK_PROTOCOLS, MULTIHOST_FORMAT, SUPERBLOCK_OFFSET, Superblock, text,
 };
 pub use system::{InumRange, Owner, Quota, QuotaChange, StatfsChange};

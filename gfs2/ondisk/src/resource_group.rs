@@ -196,7 +196,7 @@ impl Index {
         let mut faults = BlockFaults::of(at);
         let capacity = u64::from(geometry.bitmap_blocks(true))
             + u64::from(geometry.bitmap_blocks(false)) * u64::from(self.length.saturating_sub(1));
-        let after = crate::SUPERBLOCK_AT / geometry.bytes() + 1;
+        let after = crate::SUPERBLOCK_OFFSET / geometry.bytes() + 1;
         faults.expect_in_range("ri_addr", self.addr, after..=blocks.saturating_sub(2).max(after));
         faults.expect_in_range("ri_length", self.length, 1..=blocks.min(u32::MAX.into()));
         faults.expect_equal("ri_data0", self.data0, self.addr.saturating_add(self.length.into()));

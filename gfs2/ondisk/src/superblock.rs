@@ -6,7 +6,7 @@ use crate::header::MetaType;
 use crate::record::{Inum, record};
 
 /// The superblock's byte offset, for any block size.
-pub const SUPERBLOCK_AT: u64 = 65536;
+pub const SUPERBLOCK_OFFSET: u64 = 65536;
 /// The older format.
 pub const FORMAT_OLD: u32 = 1801;
 /// The format that supports `trusted.` attributes.
@@ -61,7 +61,7 @@ impl Superblock {
 
     /// The block that contains the superblock.
     pub fn block(&self) -> u64 {
-        SUPERBLOCK_AT / u64::from(self.block_bytes.max(1))
+        SUPERBLOCK_OFFSET / u64::from(self.block_bytes.max(1))
     }
 
     /// Checks the superblock that was read from `bytes`. `blocks` is the size of the device in blocks.

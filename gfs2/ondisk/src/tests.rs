@@ -167,7 +167,7 @@ proptest! {
     #[test]
     fn resource_group_layout_is_valid_for_any_size(blocks in 2u32..200_000, shift in 0u32..4) {
         let geometry = Geometry::new(512 << shift).unwrap();
-        let addr = SUPERBLOCK_AT / geometry.bytes() + 1;
+        let addr = SUPERBLOCK_OFFSET / geometry.bytes() + 1;
         let Some(index) = Index::plan(geometry, addr, blocks) else {
             prop_assert!(blocks < 6);
             return Ok(());

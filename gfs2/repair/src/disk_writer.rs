@@ -1,7 +1,7 @@
 //! Directs writes to the disk or to memory, and enforces their order.
 
 use block::{IoError, IoErrorKind};
-use gfs2_ondisk::{Disk, Geometry, Overlay, SUPERBLOCK_AT};
+use gfs2_ondisk::{Disk, Geometry, Overlay, SUPERBLOCK_OFFSET};
 
 use crate::OVERLAY_BYTES_MAX;
 
@@ -67,11 +67,11 @@ impl<'a> RepairDisk<'a> {
     /// Replaces the lock protocol's prefix `from` with `to`, always on the real disk.
     pub fn replace_protocol_prefix(&mut self, from: &[u8], to: &[u8]) -> Result<(), IoError> {
         let mut sector = [0; 512];
-        self.disk.inner_mut().read(SUPERBLOCK_AT, &mut sector)?;
+        self.disk.inner_mut().read(SUPERBLOCK_OFFSET, &mut sector)?;
         if sector[PROTOCOL_AT..].starts_with(from) {
             sector[PROTOCOL_AT..PROTOCOL_AT + to.len()].copy_from_slice(to);
             self.flush()?;
-            self.disk.inner_mut().write(SUPERBLOCK_AT, &sector)?;
+            self.disk.inner_mut().write(SUPERBLOCK_OFFSET, &sector)?;
             self.disk.inner_mut().flush()?;
         }
         Ok(())

@@ -3,7 +3,7 @@
 use gfs2_ondisk::resource_group::BlockState;
 use gfs2_ondisk::{
     Dinode, DinodeFlags, Disk, FORMAT_OLD, FORMAT_XATTR, Geometry, Inum, LOCK_PROTOCOLS, MULTIHOST_FORMAT,
-    MetaType, SUPERBLOCK_AT, Superblock, text,
+    MetaType, SUPERBLOCK_OFFSET, Superblock, text,
 };
 
 use crate::RepairError;
@@ -23,11 +23,11 @@ fn block_size_from_dinode(offset: u64, bytes: &[u8]) -> Option<Geometry> {
 /// Reads the superblock, and derives the block size from the inodes on the disk.
 pub fn find(disk: &mut dyn Disk) -> RepairResult<(Superblock, Geometry)> {
     let size = disk.size_bytes() / 512 * 512;
-    if size < 4 * SUPERBLOCK_AT {
+    if size < 4 * SUPERBLOCK_OFFSET {
         return Err(RepairError::NoFileSystem);
     }
     let mut sector = [0; 512];
-    disk.read(SUPERBLOCK_AT, &mut sector)?;
+    disk.read(SUPERBLOCK_OFFSET, &mut sector)?;
     let superblock = Superblock::read(&sector);
     for inum in [superblock.master, superblock.root] {
         let offset = inum.addr.saturating_mul(superblock.block_bytes.into());
@@ -39,7 +39,7 @@ pub fn find(disk: &mut dyn Disk) -> RepairResult<(Superblock, Geometry)> {
         }
     }
     let end = size.min(SEARCHED_BYTES_MAX);
-    for first in (SUPERBLOCK_AT..end).step_by(IO_BYTES_MAX) {
+    for first in (SUPERBLOCK_OFFSET..end).step_by(IO_BYTES_MAX) {
         let mut piece = vec![0; (end - first).min(IO_BYTES_MAX as u64) as usize];
         disk.read(first, &mut piece)?;
         let mut sectors = (first..).step_by(512).zip(piece.chunks_exact(512));
@@ -60,7 +60,7 @@ fn text_field(text: &[u8]) -> [u8; 64] {
 impl RepairRun<'_> {
     /// The block of the superblock.
     pub fn superblock_addr(&self) -> u64 {
-        SUPERBLOCK_AT / self.geometry.bytes()
+        SUPERBLOCK_OFFSET / self.geometry.bytes()
     }
 
     /// If there is a directory at `at`, returns whether it is its own parent and whether it is a system directory.

@@ -80,7 +80,7 @@ pub fn options<'a>(arguments: impl IntoIterator<Item = &'a str>) -> Result<Param
 
 /// The arguments of `ccs_tool create`.
 #[derive(Clone, Debug, Default)]
-pub struct Skeleton {
+pub struct NewClusterSpec {
     /// The cluster's name.
     pub name: String,
     /// `-2`: create a two-node cluster, which needs no majority.
@@ -92,7 +92,7 @@ pub struct Skeleton {
 }
 
 /// Generates a new cluster.conf. A file without nodes becomes valid after `addnode`.
-pub fn create(skeleton: &Skeleton) -> Result<String, EditError> {
+pub fn create(skeleton: &NewClusterSpec) -> Result<String, EditError> {
     check_xml_text([Some(skeleton.name.as_str()), skeleton.agent.as_deref()])?;
     let mut out = format!(
         "<?xml version=\"1.0\"?>\n<cluster name=\"{}\" config_version=\"1\">\n\n",

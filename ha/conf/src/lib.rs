@@ -31,7 +31,7 @@ mod xml;
 
 pub use diagnostics::{Diagnostic, PROBLEMS_MAX};
 pub use edit::{
-    EditError, NewNode, Skeleton, add_fence, add_node, add_node_ids, create, delete_fence, delete_node,
+    EditError, NewClusterSpec, NewNode, add_fence, add_node, add_node_ids, create, delete_fence, delete_node,
     fence_users, options, set_votes,
 };
 pub use encoding::text;

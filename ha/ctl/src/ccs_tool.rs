@@ -6,7 +6,7 @@
 use std::path::{Path, PathBuf};
 
 use control::{CallError, Failure};
-use ha_conf::{EditError, NewNode, Parameters, Skeleton, UpdateError};
+use ha_conf::{EditError, NewClusterSpec, NewNode, Parameters, UpdateError};
 use ha_engine::operations::{ConfigureCluster, NOT_NEWER, OTHER_CLUSTER};
 use ha_node::api::{ConfigureReply, ConfigureRequest};
 use tool::getopt::{JSON, LongOption, OptionSpec, ParsedOption, parse};
@@ -329,7 +329,7 @@ fn remind_to_update(invocation: &SubcommandArgs, t: &mut Terminal<'_>) {
 }
 
 fn create(invocation: &SubcommandArgs, _: &mut Terminal<'_>) -> Result<(), CcsToolError> {
-    let skeleton = Skeleton {
+    let skeleton = NewClusterSpec {
         name: invocation.operand(0)?.to_owned(),
         two_node: invocation.parsed.has('2'),
         nodes: invocation.number('n')?.unwrap_or(0),

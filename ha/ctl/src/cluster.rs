@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use anyhow::anyhow;
 use clap::{Parser, Subcommand};
 use control::CallError;
-use ha_conf::{NewNode, Quorumd, Skeleton};
+use ha_conf::{NewClusterSpec, NewNode, Quorumd};
 use ha_engine::operations::ExplainCluster;
 use ha_node::api::{ClusterQuery, ClusterStatus, FenceDomain, MembershipState, NodeStanding};
 use tool::{ExitError, SHORT_REQUEST_TIMEOUT, Terminal, arguments, time};
@@ -90,7 +90,7 @@ pub fn failed(e: &CallError) -> ExitError {
 
 /// Generates an initial cluster.conf.
 fn initial_conf(name: String, nodes: &[String], witness: Option<String>) -> anyhow::Result<String> {
-    let skeleton = Skeleton { name, ..Skeleton::default() };
+    let skeleton = NewClusterSpec { name, ..NewClusterSpec::default() };
     let mut text = ha_conf::create(&skeleton)?;
     for (id, name) in (1..).zip(nodes) {
         let node = NewNode { name: name.clone(), id, ..NewNode::default() };

@@ -178,7 +178,7 @@ data! {
         /// The quorum disk or witness.
         pub arbiter: Option<Arbiter>,
         /// The failover budget after a node fails.
-        pub budget: Budget,
+        pub budget: FailoverTimes,
         pub explain: ExplainTopic,
     }
 
@@ -188,7 +188,7 @@ data! {
         pub state: String,
     }
 
-    pub struct Budget {
+    pub struct FailoverTimes {
         pub detect_ms: u64,
         pub agree_ms: u64,
         pub delay_ms: u64,
@@ -416,11 +416,11 @@ data! {
 
     pub struct History {
         pub at_ms: u64,
-        pub series: Vec<Series>,
+        pub series: Vec<TrafficSeries>,
     }
 
     /// The time series of one object's traffic.
-    pub struct Series {
+    pub struct TrafficSeries {
         /// `target`, `replica`, `file_system` or `balancer`.
         pub kind: String,
         pub machine: String,

@@ -6,7 +6,7 @@ use ha_manager::api::{ExplainReply, FailureStatus, ManagerStatus, NodeState, Ser
 use ha_node::api::{FenceProof, MembershipState, NodeStanding, NodeStatus};
 
 use crate::api::{
-    Arbiter, Budget, Cluster, HealthLevel, LockClient, LockWait, Machine, Placement, Problem, Service,
+    Arbiter, Cluster, FailoverTimes, HealthLevel, LockClient, LockWait, Machine, Placement, Problem, Service,
     TopicKind,
 };
 use crate::facts::{ClusterFacts, HostRole, NodeFacts};
@@ -88,7 +88,7 @@ pub fn cluster(view: &ClusterFacts, me: &str) -> Cluster {
         generation: cluster.generation,
         config_version: cluster.config_version,
         arbiter,
-        budget: Budget {
+        budget: FailoverTimes {
             detect_ms: cluster.budget.detection_ms,
             agree_ms: cluster.budget.agreement_ms,
             delay_ms: cluster.budget.post_fail_delay_ms,

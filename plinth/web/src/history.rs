@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::api::Series;
+use crate::api::TrafficSeries;
 
 /// The minimum interval between samples, just under 2 s.
 const SAMPLE_INTERVAL_MS: u64 = 1900;
@@ -91,8 +91,8 @@ impl History {
         self.0.iter().map(to_time_series).filter(|series| !series.samples.is_empty()).collect()
     }
 
-    pub fn series(&self, host: &str) -> Vec<Series> {
-        let to_series = |((kind, name), samples): (&(String, String), &Vec<Sample>)| Series {
+    pub fn series(&self, host: &str) -> Vec<TrafficSeries> {
+        let to_series = |((kind, name), samples): (&(String, String), &Vec<Sample>)| TrafficSeries {
             kind: kind.clone(),
             machine: host.to_owned(),
             name: name.clone(),

@@ -10,7 +10,8 @@ use replicator_conf::HostAddress;
 use replicator_conf::options::{self, NetOptions};
 use replicator_peer::generation::ComparisonRules;
 use replicator_peer::handshake::{
-    AfterFailure, Handshake, HandshakeAction, HandshakeConfig, HandshakeOutcome, NegotiatedSockets, SocketId,
+    Handshake, HandshakeAction, HandshakeConfig, HandshakeOutcome, NegotiatedSockets, ReconnectDecision,
+    SocketId,
 };
 use replicator_peer::sync_decision::{ConnectRefusal, SplitBrainPolicies};
 use replicator_peer::{ConnectionParameters, DisconnectReason};
@@ -403,7 +404,7 @@ impl ReplicationEngine {
         &mut self,
         key: u32,
         reason: impl Into<DisconnectCause>,
-        next: AfterFailure,
+        next: ReconnectDecision,
     ) {
         let now = self.now;
         self.record_connection_error(key, reason);
@@ -411,8 +412,8 @@ impl ReplicationEngine {
         let Some(resource) = self.resources.get_mut(key as usize) else { return };
         let Some(connection) = &mut resource.connection else { return };
         connection.stage = match next {
-            AfterFailure::Retry(after) => ConnectionStage::Waiting(now + after),
-            AfterFailure::StandAlone => ConnectionStage::StandAlone,
+            ReconnectDecision::Retry(after) => ConnectionStage::Waiting(now + after),
+            ReconnectDecision::StandAlone => ConnectionStage::StandAlone,
         };
         self.next_deadline = now;
     }

@@ -13,7 +13,7 @@ use ha_stream::{
     SecureStreamError, StreamHandshake, is_encrypted,
 };
 use reactor::SystemEntropy;
-use replicator_peer::handshake::{AfterFailure, SocketId};
+use replicator_peer::handshake::{ReconnectDecision, SocketId};
 
 use crate::cluster::{ClusterError, EncryptionMode};
 use crate::connection::ConnectionStage;
@@ -153,7 +153,7 @@ impl ReplicationEngine {
             (Err(reason), _) => (reason.to_string(), retry_delay),
         };
         self.drive_handshake(key, |handshake, _, _| handshake.handle_disconnect());
-        self.handle_attempt_failed(key, reason, AfterFailure::Retry(retry_delay));
+        self.handle_attempt_failed(key, reason, ReconnectDecision::Retry(retry_delay));
     }
 
     /// The current encryption parameters for the peer; `None` for plain DRBD.
@@ -408,7 +408,7 @@ impl ReplicationEngine {
         } else {
             (PEER_ENCRYPTS_MESSAGE, connection.retry_delay())
         };
-        self.handle_attempt_failed(key, reason, AfterFailure::Retry(retry_delay));
+        self.handle_attempt_failed(key, reason, ReconnectDecision::Retry(retry_delay));
         true
     }
 

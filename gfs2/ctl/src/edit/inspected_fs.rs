@@ -2,7 +2,7 @@
 
 use gfs2_journal::{FileReader, FsReadError};
 use gfs2_ondisk::resource_group::Index;
-use gfs2_ondisk::{Disk, Geometry, MetaType, SUPERBLOCK_AT, Superblock};
+use gfs2_ondisk::{Disk, Geometry, MetaType, SUPERBLOCK_OFFSET, Superblock};
 use tool::{ExitError, Terminal};
 
 use crate::device::ToolDevice;
@@ -48,7 +48,7 @@ impl<'a, 't> InspectedFs<'a, 't> {
     ) -> EditResult<Self> {
         let mut sector = [0; 512];
         device
-            .read(SUPERBLOCK_AT, &mut sector)
+            .read(SUPERBLOCK_OFFSET, &mut sector)
             .map_err(|error| ExitError::new(255, device.explain(&error)))?;
         let superblock = Superblock::read(&sector);
         let geometry = superblock.geometry().filter(|_| MetaType::Superblock.is(&sector));

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use control::Failure;
 use gfs2_core::MountError;
-use gfs2_ondisk::SUPERBLOCK_AT;
+use gfs2_ondisk::SUPERBLOCK_OFFSET;
 use ha_locks::LockManagerError;
 
 use super::MOUNTS_MAX;
@@ -31,7 +31,7 @@ pub enum MountSetupError {
     )]
     ReadOnly,
     #[error(
-        "not a GFS2 file system: no superblock at byte {SUPERBLOCK_AT}; if the device had one, fsck.gfs2 can rebuild it"
+        "not a GFS2 file system: no superblock at byte {SUPERBLOCK_OFFSET}; if the device had one, fsck.gfs2 can rebuild it"
     )]
     NoSuperblock,
     #[error(

@@ -15,7 +15,7 @@ use base::{Root, lock};
 use block::BlockDevice;
 use control::Failure;
 use gfs2_core::{FileSystem, MountError};
-use gfs2_ondisk::{Disk, MetaType, SUPERBLOCK_AT, Superblock, text};
+use gfs2_ondisk::{Disk, MetaType, SUPERBLOCK_OFFSET, Superblock, text};
 use ha_locks::LockManager;
 use serde_json::Value;
 
@@ -98,7 +98,7 @@ fn lockspace(host: &dyn MountHost, table: &str) -> Result<Lockspace, MountSetupE
 
 fn superblock(disk: &mut dyn Disk) -> Result<Superblock, MountSetupError> {
     let mut bytes = [0; 512];
-    if disk.read(SUPERBLOCK_AT, &mut bytes).is_ok() && !MetaType::Superblock.is(&bytes) {
+    if disk.read(SUPERBLOCK_OFFSET, &mut bytes).is_ok() && !MetaType::Superblock.is(&bytes) {
         return Err(MountSetupError::NoSuperblock);
     }
     FileSystem::find(disk).map(|system| system.superblock).map_err(|e| match e {
@@ -270,7 +270,7 @@ impl MountManager {
             .map_or_else(|| device::open(device, DeviceSharing::Unknown, true).map(|opened| opened.0), Ok)?;
         let mut bytes = [0; 512];
         let mut disk = BlockingDisk::open(read_only_device, || None)?;
-        disk.read(SUPERBLOCK_AT, &mut bytes)?;
+        disk.read(SUPERBLOCK_OFFSET, &mut bytes)?;
         drop(disk);
         let open = || stamp_device(registered.as_ref(), device, false);
         let progress = &mut |reason| report(MountProgress::Waiting(Some(reason)));

@@ -19,7 +19,7 @@ pub const GROUP_BYTES_MAX: usize = 128;
 
 /// Decides which partition may continue (see ha/cluster/quorum). Its state, which is opaque to this crate, is exchanged in every view
 /// change.
-pub trait QuorumJudge {
+pub trait QuorumPolicy {
     /// Returns this node's encoded quorum state, which initially comes from stable storage.
     fn encoded_state(&self) -> Vec<u8>;
 
@@ -40,7 +40,7 @@ pub trait QuorumJudge {
     }
 }
 
-/// The decision of a [`QuorumJudge`].
+/// The decision of a [`QuorumPolicy`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct QuorumVerdict {
     /// Whether the view has quorum.
@@ -55,7 +55,7 @@ pub struct Cx<'a> {
     /// The current monotonic time.
     pub now: Mono,
     /// The quorum logic.
-    pub judge: &'a mut dyn QuorumJudge,
+    pub judge: &'a mut dyn QuorumPolicy,
 }
 
 /// The configuration of the membership state machine.

@@ -8,7 +8,7 @@ use base::{Epoch, Incarnation, Mono, NODES_MAX, NodeId};
 use crate::wire::{MembershipMessage, decode_views, encode_views};
 use crate::{
     Cx, MemberStanding, Membership, MembershipConfig, MembershipOutput, PersistedMembership, QuorumInput,
-    QuorumJudge, QuorumVerdict, View,
+    QuorumPolicy, QuorumVerdict, View,
 };
 
 const GROUP: &str = "fuzz";
@@ -20,7 +20,7 @@ const OUTPUTS_MAX: usize = 20_000;
 /// A judge that grants quorum to two of three nodes.
 struct Majority;
 
-impl QuorumJudge for Majority {
+impl QuorumPolicy for Majority {
     fn encoded_state(&self) -> Vec<u8> {
         Vec::new()
     }

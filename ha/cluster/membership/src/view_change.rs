@@ -409,7 +409,7 @@ impl Membership {
         seen.any(|attempt| attempt.view >= local)
     }
 
-    /// Immediately proposes a view of the reachable nodes. Use this when only the local [`crate::QuorumJudge`] has the information
+    /// Immediately proposes a view of the reachable nodes. Use this when only the local [`crate::QuorumPolicy`] has the information
     /// that the next view needs.
     pub fn force_view_proposal(&mut self, cx: &mut Cx<'_>) {
         let is_idle = matches!(self.phase, ViewChangePhase::Operational | ViewChangePhase::Gather { .. });

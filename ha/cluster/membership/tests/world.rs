@@ -9,7 +9,7 @@ use base::random::SeededRandom;
 use base::{Entropy, Epoch, Incarnation, Mono, NodeId, ViewId};
 use plinth_ha_membership::{
     Cx, MemberStanding, Membership, MembershipConfig, MembershipOutput, PersistedMembership, QuorumInput,
-    QuorumJudge, QuorumVerdict, View,
+    QuorumPolicy, QuorumVerdict, View,
 };
 use world::{RandomExt, Timeline, TimelineStep, each_seed};
 
@@ -18,7 +18,7 @@ const MS: Duration = Duration::from_millis(1);
 /// Grants quorum to more than half of all nodes.
 struct Majority(usize);
 
-impl QuorumJudge for Majority {
+impl QuorumPolicy for Majority {
     fn encoded_state(&self) -> Vec<u8> {
         Vec::new()
     }

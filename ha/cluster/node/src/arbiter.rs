@@ -30,7 +30,7 @@
 //! received the latest text may continue, and must not reuse its version number.
 
 use base::NodeId;
-use ha_membership::{MemberStanding, QuorumInput, QuorumJudge, QuorumVerdict, View};
+use ha_membership::{MemberStanding, QuorumInput, QuorumPolicy, QuorumVerdict, View};
 use ha_quorum::{Quorum, QuorumRules};
 use serde::{Deserialize, Serialize};
 
@@ -210,7 +210,7 @@ impl Arbiter {
     }
 }
 
-impl QuorumJudge for Arbiter {
+impl QuorumPolicy for Arbiter {
     fn encoded_state(&self) -> Vec<u8> {
         let device = self.holds_device.then_some(self.me);
         let (quorum, races) = (self.quorum.encoded_state(), self.race.into_iter().collect());

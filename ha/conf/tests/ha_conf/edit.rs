@@ -1,7 +1,7 @@
 //! Tests of ccs_tool's edits, which must preserve the rest of the file byte for byte.
 
 use plinth_ha_conf::{
-    EditError, NewNode, Parameters, Skeleton, UpdateError, add_fence, add_node, add_node_ids, create,
+    EditError, NewClusterSpec, NewNode, Parameters, UpdateError, add_fence, add_node, add_node_ids, create,
     delete_fence, delete_node, list_fences, list_nodes, options, parse, set_votes, update,
 };
 
@@ -27,7 +27,7 @@ fn difference(before: &str, after: &str) -> Vec<String> {
 
 #[test]
 fn cluster_conf_can_be_built_from_scratch() {
-    let text = create(&Skeleton { name: "MyCluster".into(), ..Skeleton::default() }).unwrap();
+    let text = create(&NewClusterSpec { name: "MyCluster".into(), ..NewClusterSpec::default() }).unwrap();
     let text =
         add_fence(&text, "apc", "fence_apc", &parameters(&["ipaddr=apc.example.com", "passwd=a=b"])).unwrap();
     let fence = |port: &str| Some(("apc".to_owned(), parameters(&[port])));
@@ -160,14 +160,18 @@ fn edit_errors_match_ccs_tool() {
 
 #[test]
 fn skeletons_parse_and_contain_placeholders() {
-    let two =
-        create(&Skeleton { name: "a&b".into(), two_node: true, agent: Some("fence_x".into()), nodes: 0 })
-            .unwrap();
+    let two = create(&NewClusterSpec {
+        name: "a&b".into(),
+        two_node: true,
+        agent: Some("fence_x".into()),
+        nodes: 0,
+    })
+    .unwrap();
     let conf = parse(&two).unwrap();
     assert_eq!((conf.name.as_str(), conf.cman.two_node, conf.nodes.len()), ("a&b", true, 2));
     assert_eq!(conf.nodes[1].name, "NEEDNAME-02");
     assert_eq!(conf.devices["fence1"]["agent"], "fence_x");
-    let three = create(&Skeleton { name: "c".into(), nodes: 3, ..Skeleton::default() }).unwrap();
+    let three = create(&NewClusterSpec { name: "c".into(), nodes: 3, ..NewClusterSpec::default() }).unwrap();
     assert_eq!(parse(&three).unwrap().nodes.len(), 3);
 }
 

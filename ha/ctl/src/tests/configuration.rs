@@ -215,7 +215,8 @@ fn update_installs_first_config_on_new_node() {
     assert!(!host.path(CONF).exists());
     host.write_file(
         "/tmp/new.conf",
-        &ha_conf::create(&ha_conf::Skeleton { name: "a".into(), nodes: 2, ..Default::default() }).unwrap(),
+        &ha_conf::create(&ha_conf::NewClusterSpec { name: "a".into(), nodes: 2, ..Default::default() })
+            .unwrap(),
     );
     let (code, _, err) = host.ccs(&format!("update {new}"));
     assert!(code == 0 && err.contains("installed; this node is not in a cluster"), "{err}");

@@ -424,8 +424,8 @@ impl ConnectionAccess<'_> {
     }
 
     fn needs_sweep(self, entry: &Entry) -> bool {
-        let needs_sync =
-            entry.word & (word::SHARED | word::ADOPTED | word::PROLONGED) == word::SHARED | word::PROLONGED;
+        let needs_sync = entry.word & (word::SHARED | word::ADOPTED | word::EXPIRY_EXTENDED)
+            == word::SHARED | word::EXPIRY_EXTENDED;
         let is_change_tracking_on =
             || self.maps.global_state.load(0, GLOBAL_STATE.is_change_tracking_on()) != 0;
         entry.expires_ms() <= self.now_ms

@@ -38,7 +38,7 @@ pub(crate) mod word {
     /// The entry should be synchronised to other directors.
     pub const SHARED: u64 = 1 << 5;
     /// The entry now expires later than the other directors were told.
-    pub const PROLONGED: u64 = 1 << 6;
+    pub const EXPIRY_EXTENDED: u64 = 1 << 6;
     /// The entry is removed after its first packet, for one-packet scheduling.
     pub const ONE_SHOT: u64 = 1 << 7;
     pub const SLOT_SHIFT: u64 = 8;

@@ -12,7 +12,7 @@ use lvs_model::{
     Connection, ForwardMethod, PlaneError, Scheduling, Server, Service, ServiceKey, SharedPlane,
 };
 use lvs_table::Table;
-use lvs_trap::{BlockedService, Trap};
+use lvs_trap::{BlockedService, PacketTrap};
 
 use crate::api::{DataPathKind, PathSettings, PathStatus};
 use crate::error::DataPathError;
@@ -30,7 +30,7 @@ pub struct DataPath {
     kind: DataPathKind,
     scheduling: Scheduling,
     fallback_reason: Option<String>,
-    trap: Option<Trap>,
+    trap: Option<PacketTrap>,
 }
 
 impl DataPath {
@@ -40,7 +40,7 @@ impl DataPath {
         if settings.kind == DataPathKind::Kernel {
             return DataPath::open(settings);
         }
-        let trial = Trap::start(Arc::new(Mutex::new(Table::new(1, 0))), settings.scheduling)?;
+        let trial = PacketTrap::start(Arc::new(Mutex::new(Table::new(1, 0))), settings.scheduling)?;
         DataPath::open(settings).map_err(|error| match trial.close() {
             Ok(()) => error,
             Err(e) => DataPathError::CloseTrialTrap(Box::new(error), e),
@@ -116,7 +116,7 @@ impl DataPath {
         }
         let trap = match &mut self.trap {
             Some(trap) => trap,
-            none => none.insert(Trap::start(Arc::clone(&self.plane), self.scheduling)?),
+            none => none.insert(PacketTrap::start(Arc::clone(&self.plane), self.scheduling)?),
         };
         trap.set_closing_services(closed);
         trap.set(services).map_err(DataPathError::Io)
@@ -131,12 +131,12 @@ impl DataPath {
         self.trap.as_mut().map_or(Ok(false), |trap| trap.add(services)).map_err(DataPathError::Io)
     }
 
-    /// See [`Trap::is_flushed`].
+    /// See [`PacketTrap::is_flushed`].
     pub fn is_flushed(&self) -> bool {
-        self.trap.as_ref().is_some_and(Trap::is_flushed)
+        self.trap.as_ref().is_some_and(PacketTrap::is_flushed)
     }
 
-    /// See [`Trap::blocked`].
+    /// See [`PacketTrap::blocked`].
     pub fn blocked(
         &mut self,
         services: impl Iterator<Item = ServiceKey>,
@@ -177,7 +177,7 @@ impl DataPath {
             kind: self.kind,
             fallback_reason: self.fallback_reason.clone(),
             view,
-            daemon: self.trap.as_ref().map(Trap::view),
+            daemon: self.trap.as_ref().map(PacketTrap::view),
         }
     }
 
@@ -207,8 +207,10 @@ impl DataPath {
         let mut trap_result = Ok(());
         if !keep_trap {
             // This also removes an earlier daemon's trap.
-            let trap =
-                self.trap.take().map_or_else(|| Trap::start(Arc::clone(&self.plane), self.scheduling), Ok);
+            let trap = self
+                .trap
+                .take()
+                .map_or_else(|| PacketTrap::start(Arc::clone(&self.plane), self.scheduling), Ok);
             trap_result = trap.and_then(|trap| trap.close()).map_err(DataPathError::Io);
         }
         drop(self.trap.take());

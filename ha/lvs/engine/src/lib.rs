@@ -35,7 +35,7 @@ use base::{Root, lock};
 use health::{FailureScope, Probe, ProbeSubject};
 use lvs_model::api::{TableChange, TableChangeError, TableView};
 use lvs_model::{Connection, HEALTH_SCOPE, PlaneError, STALL_TIMEOUT, ServiceKey, sync};
-use lvs_trap::{FlushWatcher, Trap};
+use lvs_trap::{FlushWatcher, PacketTrap};
 
 pub use crate::agent::LvsAgent;
 use crate::api::{
@@ -97,7 +97,7 @@ impl Engine {
             shared_flags,
             cached_status: Mutex::default(),
         });
-        match Trap::remove_stale_rules() {
+        match PacketTrap::remove_stale_rules() {
             Ok(false) => {}
             Ok(true) => {
                 tracing::info!("lvs: removed stale plinth_lvs tables that were loaded from a saved ruleset");
@@ -280,7 +280,7 @@ impl Engine {
 pub fn withdraw(root: &Root) -> Result<bool, WithdrawError> {
     let (restart_state, _) = journal::read(root)?;
     if !restart_state.is_open {
-        return Ok(Trap::remove_stale_rules()?);
+        return Ok(PacketTrap::remove_stale_rules()?);
     }
     let settings = state::read::<state_files::PersistedSettings>(&root.join(state_files::SETTINGS_PATH))?;
     let owned: Vec<_> = lvs_director::Director::new(restart_state.director).owned().copied().collect();

@@ -23,4 +23,4 @@ mod stream;
 pub mod wire;
 
 pub use report::Notice;
-pub use state_machine::{DISCOVERY_TIME, JOIN_TIMEOUT, LEAVE_TIMEOUT, PEERS_MAX, SyncStateMachine};
+pub use state_machine::{JOIN_TIMEOUT, LEAVE_TIMEOUT, PEER_DISCOVERY_TIMEOUT, PEERS_MAX, SyncStateMachine};

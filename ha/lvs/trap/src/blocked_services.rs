@@ -47,20 +47,20 @@ impl Checkpoint {
     }
 
     /// What stopped a packet that was last seen here.
-    fn obstacle(self) -> Option<Obstacle> {
+    fn obstacle(self) -> Option<BlockingStage> {
         match self {
-            Self::Arrived => Some(Obstacle::Prerouting),
-            Self::Prerouted => Some(Obstacle::Routing),
-            Self::Routed => Some(Obstacle::Input),
+            Self::Arrived => Some(BlockingStage::Prerouting),
+            Self::Prerouted => Some(BlockingStage::Routing),
+            Self::Routed => Some(BlockingStage::Input),
             Self::Admitted => None,
-            Self::Returned => Some(Obstacle::Output),
+            Self::Returned => Some(BlockingStage::Output),
         }
     }
 }
 
 /// The part of the host that stops the new connections of a service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Obstacle {
+pub enum BlockingStage {
     /// A `prerouting` chain drops or redirects them.
     Prerouting,
     /// Routing drops them, or forwards them to another host.
@@ -77,7 +77,7 @@ pub struct BlockedService {
     /// The service.
     pub service: ServiceKey,
     /// What stops its connections.
-    pub obstacle: Obstacle,
+    pub obstacle: BlockingStage,
     /// The cause and the repair, for the administrator.
     pub message: String,
 }
@@ -97,7 +97,7 @@ fn service_of(key: &[u8], family: Family) -> Option<ServiceKey> {
 
 /// Returns the obstacle of each blocked service. The checkpoints are read in the order in which a packet passes them, so that a
 /// packet in flight is also found at the later checkpoints.
-pub fn obstacles(nft: &Nft, family: Family) -> io::Result<BTreeMap<ServiceKey, Obstacle>> {
+pub fn obstacles(nft: &Nft, family: Family) -> io::Result<BTreeMap<ServiceKey, BlockingStage>> {
     let mut found = BTreeMap::new();
     for checkpoint in Checkpoint::ALL {
         for selector in SELECTOR_SETS {
@@ -146,28 +146,28 @@ impl BlockedService {
     /// whether an address belongs to this host.
     pub(crate) fn new(
         service: ServiceKey,
-        obstacle: Obstacle,
+        obstacle: BlockingStage,
         input_chains: &[String],
         is_local: impl FnOnce(IpAddr) -> bool,
     ) -> BlockedService {
         let cause = match (obstacle, service) {
-            (Obstacle::Prerouting, _) => "a prerouting rule drops or redirects them: find it with \
+            (BlockingStage::Prerouting, _) => "a prerouting rule drops or redirects them: find it with \
                 `nft list ruleset` or `iptables-save`, and exempt the service from it"
                 .to_owned(),
-            (Obstacle::Routing, ServiceKey::Mark { mark, family }) => {
+            (BlockingStage::Routing, ServiceKey::Mark { mark, family }) => {
                 let ip = if family == Family::Inet { "ip" } else { "ip -6" };
                 format!(
                     "routing does not deliver them to this host: if their destination is not local, run \
                      `{ip} route add local default dev lo table 100 && {ip} rule add fwmark {mark} lookup 100`"
                 )
             }
-            (Obstacle::Routing, ServiceKey::Port { address, .. }) if !is_local(address.ip()) => {
+            (BlockingStage::Routing, ServiceKey::Port { address, .. }) if !is_local(address.ip()) => {
                 format!("its address is not local: run `ip address add {} dev lo`", address.ip())
             }
-            (Obstacle::Routing, _) => "routing drops them: add a route back to the clients, and if it uses \
+            (BlockingStage::Routing, _) => "routing drops them: add a route back to the clients, and if it uses \
                 another interface, run `sysctl net.ipv4.conf.all.rp_filter=2`"
                 .to_owned(),
-            (Obstacle::Input, _) => {
+            (BlockingStage::Input, _) => {
                 let commands = input_chains.iter().filter_map(|chain| accept_command(service, chain));
                 match Vec::from_iter(commands).join(" && ") {
                     none if none.is_empty() => "the firewall's input chain drops them: accept the service there".into(),
@@ -176,7 +176,7 @@ impl BlockedService {
                     ),
                 }
             }
-            (Obstacle::Output, _) => "an output or postrouting rule changes their mark or priority: begin \
+            (BlockingStage::Output, _) => "an output or postrouting rule changes their mark or priority: begin \
                 its chain with `ct state untracked accept` (iptables: `-m conntrack --ctstate UNTRACKED -j ACCEPT`)"
                 .to_owned(),
         };

@@ -47,7 +47,7 @@ use lvs_packet::ForwarderCounters;
 use reactor::clock;
 use serde::{Deserialize, Serialize};
 
-pub use crate::blocked_services::{BlockedService, Obstacle};
+pub use crate::blocked_services::{BlockedService, BlockingStage};
 use crate::bridges::Bridges;
 use crate::bypassed_chains::BaseChainKind;
 use crate::capture::{CaptureSet, CaptureTracker};
@@ -101,9 +101,9 @@ pub struct TrapView {
     pub problems: Vec<String>,
 }
 
-/// Diverts the packets of services to the daemon, and forwards them as a plane decides. Once the `Trap` value has been dropped, the
+/// Diverts the packets of services to the daemon, and forwards them as a plane decides. Once the `PacketTrap` value has been dropped, the
 /// kernel discards those packets. The trap operates in the calling thread's network namespace.
-pub struct Trap {
+pub struct PacketTrap {
     plane: SharedPlane,
     scheduling: Scheduling,
     closed: ClosedServices,
@@ -124,10 +124,10 @@ pub struct Trap {
     problem: Option<String>,
 }
 
-impl Trap {
+impl PacketTrap {
     /// Takes over an earlier daemon's state, or creates the device. No rule changes until [`Self::set`] is called.
-    pub fn start(plane: SharedPlane, scheduling: Scheduling) -> io::Result<Trap> {
-        let mut trap = Trap {
+    pub fn start(plane: SharedPlane, scheduling: Scheduling) -> io::Result<PacketTrap> {
+        let mut trap = PacketTrap {
             plane,
             scheduling,
             closed: ClosedServices::default(),

@@ -32,7 +32,7 @@ const BUFFER_BYTES: usize = 4 * FRAME_BYTES_MAX;
 /// How often the route cache is cleared.
 const ROUTE_CACHE_EXPIRY: Duration = Duration::from_secs(1);
 
-/// The services that take no new connections; see [`crate::Trap::set_closing_services`].
+/// The services that take no new connections; see [`crate::PacketTrap::set_closing_services`].
 pub type ClosedServices = Arc<Mutex<BTreeSet<ServiceKey>>>;
 
 /// Wraps a plane's connection table. If a closed service would reject a packet, the packet is passed to the host instead.

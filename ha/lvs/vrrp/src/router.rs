@@ -10,7 +10,7 @@ use lvs_model::vrrp::{Instance, NotifyScripts, OWNER_PRIORITY, Track, VrrpCounte
 
 use crate::advert::{self, Advert};
 use crate::announcements::AnnouncementSchedule;
-use crate::tracking::{Probation, TrackingResult};
+use crate::tracking::{FlapDamping, TrackingResult};
 use crate::{AddressClaim, VrrpAction, VrrpPacket, ms};
 
 /// A problem that has not recurred for this long is cleared.
@@ -38,7 +38,7 @@ pub enum NoPreemptReason {
     Outranked,
     Nopreempt,
     SyncPending,
-    Probation(Mono),
+    FlapDamping(Mono),
     Delay(Mono),
 }
 
@@ -52,7 +52,7 @@ pub struct Router {
     /// Why the instance entered its current state.
     pub cause: String,
     pub tracking: TrackingResult,
-    pub probation: Probation,
+    pub probation: FlapDamping,
     /// The error of an operation that failed on this host, and the time until which the error counts as a fault.
     pub host_failure: Option<(String, Mono)>,
     pub starts_at: Mono,
@@ -77,7 +77,7 @@ impl Router {
             since: now,
             cause: String::new(),
             tracking: TrackingResult::default(),
-            probation: Probation::default(),
+            probation: FlapDamping::default(),
             host_failure: None,
             starts_at: now + ms(instance.startup_delay_ms),
             down_at: Mono::NEVER,
@@ -270,7 +270,7 @@ impl Router {
         } else if !may_take_over {
             Some(NoPreemptReason::SyncPending)
         } else if now < self.probation.until {
-            Some(NoPreemptReason::Probation(self.probation.until))
+            Some(NoPreemptReason::FlapDamping(self.probation.until))
         } else {
             self.preempt_at.filter(|at| now < *at && !preempts_immediately).map(NoPreemptReason::Delay)
         }

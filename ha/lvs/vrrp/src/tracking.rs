@@ -235,14 +235,14 @@ impl HostState {
 /// Flap damping. If an instance's scripts or processes fail repeatedly, this keeps it from taking the addresses back after each
 /// recovery.
 #[derive(Debug, Default)]
-pub struct Probation {
+pub struct FlapDamping {
     pub failures: u32,
     last: Mono,
     /// The instance does not preempt before this time.
     pub until: Mono,
 }
 
-impl Probation {
+impl FlapDamping {
     pub fn update(
         &mut self,
         config: &VrrpConfig,

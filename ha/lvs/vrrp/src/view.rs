@@ -51,7 +51,7 @@ fn backup_reason(router: &Router, members: &[Router], may_take_over: bool, now: 
         Some(NoPreemptReason::Delay(until)) => {
             format!(", but preempt_delay runs for another {}", left(until))
         }
-        Some(NoPreemptReason::Probation(until)) => format!(
+        Some(NoPreemptReason::FlapDamping(until)) => format!(
             ", but a tracked object failed recently (failures: {}) and must stay healthy for another {}",
             router.probation.failures,
             left(until)

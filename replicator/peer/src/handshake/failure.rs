@@ -10,7 +10,7 @@ use super::SettingMismatch;
 
 /// What to do after a failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum AfterFailure {
+pub enum ReconnectDecision {
     /// Retry after this delay.
     Retry(Duration),
     /// Stop, because every attempt would fail until a configuration changes.

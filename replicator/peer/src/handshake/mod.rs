@@ -39,7 +39,7 @@ use replicator_wire::hello::NegotiatedFeatures;
 use replicator_wire::packet::ProtocolSettings;
 use replicator_wire::{Algorithm, FeatureOffer, Hello, WireFormat};
 
-pub use failure::{AfterFailure, HandshakeFailure};
+pub use failure::{HandshakeFailure, ReconnectDecision};
 use negotiation::{Negotiation, NegotiationStep};
 pub use settings::SettingMismatch;
 use socket_pairing::{SocketPair, SocketPairing};
@@ -89,7 +89,7 @@ pub enum HandshakeOutcome {
         /// The reason.
         reason: HandshakeFailure,
         /// What to do next.
-        next: AfterFailure,
+        next: ReconnectDecision,
     },
 }
 
@@ -145,7 +145,7 @@ impl Handshake {
             let reason = HandshakeFailure::Integrity(name.as_str().to_owned());
             handshake.actions.push_back(HandshakeAction::Done(HandshakeOutcome::Failed {
                 reason,
-                next: AfterFailure::StandAlone,
+                next: ReconnectDecision::StandAlone,
             }));
         } else {
             handshake.stage =
@@ -322,9 +322,9 @@ impl Handshake {
     fn fail(&mut self, entropy: &mut dyn Entropy, reason: HandshakeFailure) {
         self.close_all();
         let next = if reason.is_final() {
-            AfterFailure::StandAlone
+            ReconnectDecision::StandAlone
         } else {
-            AfterFailure::Retry(with_jitter(self.config.connect_int, entropy))
+            ReconnectDecision::Retry(with_jitter(self.config.connect_int, entropy))
         };
         self.actions.push_back(HandshakeAction::Done(HandshakeOutcome::Failed { reason, next }));
     }

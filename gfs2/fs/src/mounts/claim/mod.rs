@@ -27,7 +27,7 @@ use ha_locks::api::LockParty;
 use reactor::SystemEntropy;
 
 pub use self::session::LossHandler;
-use self::session::{Addressee, ClaimMessage, ClaimSession, POLL_INTERVAL, Responder};
+use self::session::{ChallengeScope, ClaimMessage, ClaimSession, POLL_INTERVAL, Responder};
 pub use self::stamp::StampDevice;
 use crate::mounts::lockspace::Lockspace;
 use crate::mounts::{ClusterState, MountHost};
@@ -214,7 +214,8 @@ impl Admission {
         );
         let (peers, others) = (self.lock_name("peer"), self.lock_name("other"));
         for holder in self.holders(&session, &others)?.iter().filter(|_| !is_spectator) {
-            let proof = self.challenge(&session, &others, Addressee::Holder(holder.node, holder.lock))?;
+            let proof =
+                self.challenge(&session, &others, ChallengeScope::Holder(holder.node, holder.lock))?;
             if proof.is_some_and(|proof| {
                 proof.is_same_device && (glock_lockspace.is_none() || proof.lockspace != glock_lockspace)
             }) {
@@ -222,7 +223,7 @@ impl Admission {
             }
         }
         // All peers use one device, so the first reply applies to all of them.
-        match self.challenge(&session, &peers, Addressee::Peers)? {
+        match self.challenge(&session, &peers, ChallengeScope::Peers)? {
             Some(ChallengeResult { node, is_same_device: false, .. }) if is_peer => {
                 return Err(ClaimError::Copy(node));
             }
@@ -242,8 +243,11 @@ impl Admission {
             return Ok(None);
         }
         let held = session.lock(if is_peer { &peers } else { &others }, Mode::Pr, check_abandoned)?;
-        let address =
-            if is_peer { Addressee::Peers } else { Addressee::Holder(self.lockspace.locks.me().0, held.0) };
+        let address = if is_peer {
+            ChallengeScope::Peers
+        } else {
+            ChallengeScope::Holder(self.lockspace.locks.me().0, held.0)
+        };
         session.set_responder(Responder {
             uuid: self.uuid,
             address,
@@ -272,10 +276,11 @@ impl Admission {
         &self,
         session: &ClaimSession,
         name: &str,
-        to: Addressee,
+        to: ChallengeScope,
     ) -> Result<Option<ChallengeResult>, ClaimError> {
-        let is_addressed =
-            |holder: &LockParty| to == Addressee::Peers || to == Addressee::Holder(holder.node, holder.lock);
+        let is_addressed = |holder: &LockParty| {
+            to == ChallengeScope::Peers || to == ChallengeScope::Holder(holder.node, holder.lock)
+        };
         let mut pending = None;
         while let Some(holder) = self.holders(session, name)?.into_iter().find(is_addressed) {
             let (nonce, before) = match pending.take() {

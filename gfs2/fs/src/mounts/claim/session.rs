@@ -21,7 +21,7 @@ pub const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The users that must reply to a challenge.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Addressee {
+pub enum ChallengeScope {
     /// All mounts that have their glocks in this lockspace.
     Peers,
     /// One other user, by its node and the lock that announces it.
@@ -31,7 +31,7 @@ pub enum Addressee {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum ClaimMessage {
     /// Asks for a new stamp.
-    Challenge { uuid: [u8; 16], to: Addressee, nonce: u64 },
+    Challenge { uuid: [u8; 16], to: ChallengeScope, nonce: u64 },
     /// The stamp is on the device. `lockspace` is the lockspace of the sender's glocks, if the sender uses glocks.
     Stamped { nonce: u64, lockspace: Option<String> },
 }
@@ -39,7 +39,7 @@ pub enum ClaimMessage {
 /// The challenges that an admitted claim replies to, and the device that it stamps.
 pub struct Responder {
     pub uuid: [u8; 16],
-    pub address: Addressee,
+    pub address: ChallengeScope,
     pub lockspace: Option<String>,
     pub device: Arc<StampDevice>,
 }
@@ -242,7 +242,7 @@ impl ClaimSession {
     pub fn challenge(
         &self,
         uuid: [u8; 16],
-        to: Addressee,
+        to: ChallengeScope,
         nonce: u64,
     ) -> Result<Option<ClaimMessage>, ClaimError> {
         let mut events = lock(&self.shared.events);

@@ -4,11 +4,11 @@ use base::{Incarnation, Mono, NodeId, ViewId};
 
 use super::*;
 use crate::wire::{EntryBody, LogEntry};
-use crate::{MembershipConfig, PersistedMembership, QuorumJudge, QuorumVerdict};
+use crate::{MembershipConfig, PersistedMembership, QuorumPolicy, QuorumVerdict};
 
 struct NullJudge;
 
-impl QuorumJudge for NullJudge {
+impl QuorumPolicy for NullJudge {
     fn encoded_state(&self) -> Vec<u8> {
         Vec::new()
     }

@@ -115,16 +115,16 @@ impl CodeEmitter<'_> {
             a.set(R1, flow.now())
                 .add(R1, TEMPLATE_EXTENSION_MS)
                 .shl(R1, word::EXPIRY_SHIFT)
-                .or(R1, word::PROLONGED);
+                .or(R1, word::EXPIRY_EXTENDED);
             a.set(R2, R9).and(R2, (1 << word::EXPIRY_SHIFT) - 1).or(R1, R2).set(entry.word(), R1);
             Self::exchange(a, retry).set(R9, R1)
         });
         a.set(R1, R9)
-            .and(R1, word::SHARED | word::ADOPTED | word::PROLONGED)
+            .and(R1, word::SHARED | word::ADOPTED | word::EXPIRY_EXTENDED)
             .set(R2, flow.now())
             .shr(R2, SYNC_TIME_SHIFT);
-        a.all(&[R1.is(word::SHARED | word::PROLONGED), R2.ge(entry.next_sync_at())], |a| {
-            Self::exchange(a.xor(entry.word(), word::PROLONGED), retry);
+        a.all(&[R1.is(word::SHARED | word::EXPIRY_EXTENDED), R2.ge(entry.next_sync_at())], |a| {
+            Self::exchange(a.xor(entry.word(), word::EXPIRY_EXTENDED), retry);
             self.queue_sync_change(schedule_sync(a, flow, ENTRY), flow)
         });
         a.set(R0, verdict::DONE)

@@ -173,7 +173,7 @@ impl CodeEmitter<'_> {
             a.set(R2, PLAN.timeout_ms())
                 .set(R3, R9)
                 .and(R3, word::STATE)
-                .or(R3, word::SHARED | word::PROLONGED);
+                .or(R3, word::SHARED | word::EXPIRY_EXTENDED);
             build_state_word(a, entry)
                 .set(R0, R9)
                 .compare_exchange(R8.to::<Entry>().word(), R2)

@@ -113,7 +113,10 @@ impl CodeEmitter<'_> {
         a.set(R2, old).and(R2, word::STATE).shl(R2, 2).shr(R4, R2).and(R4, word::STATE);
         self.global_state(a, R1, GLOBAL_STATE.timeouts()).set(R2, R4).shl(R2, 3).add(R1, R2);
         a.set(R3, R1.u64(0)).add(R3, work.flow().now()).shl(R3, word::EXPIRY_SHIFT).or(R3, R4);
-        a.set(R2, old).and(R2, word::SLOT | word::SHARED | word::ONE_SHOT).or(R3, R2).or(R3, word::PROLONGED)
+        a.set(R2, old)
+            .and(R2, word::SLOT | word::SHARED | word::ONE_SHOT)
+            .or(R3, R2)
+            .or(R3, word::EXPIRY_EXTENDED)
     }
 
     /// Points R1 at this processor's counters for the server that `entry_word` refers to.
@@ -171,7 +174,7 @@ impl CodeEmitter<'_> {
                 a.set(R8, ENTRY.word()).jump_if(R8.le(word::DEAD), gone);
                 a.set(R1, R8).xor(R1, FLOW.entry().word()).jump_if(R1.has(word::SLOT), gone);
                 self.next_word(a, CONTEXT, R8).set(R5, R3).xor(R5, R8).when(R5.has(word::STATE), |a| {
-                    a.xor(R3, word::PROLONGED)
+                    a.xor(R3, word::EXPIRY_EXTENDED)
                         .when(R4.is(FlowState::Established as u8), |a| a.or(R3, word::SHARED))
                 });
                 a.set(R0, R8).compare_exchange(ENTRY.word(), R3).jump_if(R0.is(R8), won)

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use lvs_model::api::TableView;
 use lvs_model::{ServiceKey, vrrp};
-use lvs_trap::{BlockedService, Obstacle};
+use lvs_trap::{BlockedService, BlockingStage};
 
 use super::{DirectorRuntime, TOPIC_DATA_PATH};
 use crate::api::{DirectorStatus, RealServerState, ServiceReport};
@@ -124,9 +124,11 @@ impl DirectorRuntime {
         let is_backup = status.routers.iter().any(|router| router.state != vrrp::VrrpState::Master);
         for BlockedService { service, obstacle, message } in blocked {
             let is_problem = match obstacle {
-                Obstacle::Output => true,
-                Obstacle::Routing if is_backup => false,
-                Obstacle::Prerouting | Obstacle::Routing | Obstacle::Input => unused.contains(&service),
+                BlockingStage::Output => true,
+                BlockingStage::Routing if is_backup => false,
+                BlockingStage::Prerouting | BlockingStage::Routing | BlockingStage::Input => {
+                    unused.contains(&service)
+                }
             };
             if is_problem { &mut status.problems } else { &mut status.blocked }.push(message);
         }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use base::Mono;
 use lvs_model::sync::{SyncPeerView, SyncTransport, SyncView};
 
-use super::{DISCOVERY_TIME, JOIN_TIMEOUT, SyncStateMachine};
+use super::{JOIN_TIMEOUT, PEER_DISCOVERY_TIMEOUT, SyncStateMachine};
 use crate::peer::Peer;
 
 /// How long to wait for a live peer whose table makes no progress. The absence of any peer is reported after the same time.
@@ -41,7 +41,7 @@ impl SyncStateMachine {
                 || peer.is_alive(now) && now.since(peer.stream_progress_at) < JOIN_STALL_TIMEOUT
         };
         let is_discovery_done = match &self.settings.transport {
-            _ if now.since(self.started_at) >= DISCOVERY_TIME => true,
+            _ if now.since(self.started_at) >= PEER_DISCOVERY_TIMEOUT => true,
             SyncTransport::Peers { peers, .. } => {
                 peers.iter().all(|to| self.active_peers().any(|peer| peer.address == *to))
             }

@@ -23,7 +23,7 @@ use crate::wire::{
 /// Maximum number of other directors, including their earlier incarnations that are still remembered.
 pub const PEERS_MAX: usize = 64;
 /// How long a starting director looks for peers.
-pub const DISCOVERY_TIME: Duration = Duration::from_secs(1);
+pub const PEER_DISCOVERY_TIMEOUT: Duration = Duration::from_secs(1);
 /// The longest wait for the other directors' tables, even if they are still arriving.
 pub const JOIN_TIMEOUT: Duration = Duration::from_secs(120);
 /// The maximum time that a leaving director waits for its peers to receive its remaining changes.
@@ -190,7 +190,7 @@ impl SyncStateMachine {
                 self.ipvs_queue.extend(entries.into_iter().take(IPVS_QUEUE_MAX - self.ipvs_queue.len()));
                 let has_other_recent_peer = self
                     .last_ipvs_peer
-                    .is_some_and(|(old, at)| old != from && now.since(at) < 10 * DISCOVERY_TIME);
+                    .is_some_and(|(old, at)| old != from && now.since(at) < 10 * PEER_DISCOVERY_TIMEOUT);
                 if !has_other_recent_peer {
                     self.last_ipvs_peer = Some((from, now));
                 }
@@ -309,7 +309,7 @@ impl SyncStateMachine {
             .collect();
         self.peers.values_mut().for_each(|peer| peer.is_status_due = true);
         self.next_hello_at = now
-            + if now.since(self.started_at) < DISCOVERY_TIME {
+            + if now.since(self.started_at) < PEER_DISCOVERY_TIMEOUT {
                 INITIAL_HELLO_INTERVAL
             } else {
                 HELLO_INTERVAL

@@ -4,7 +4,7 @@ use std::io::ErrorKind;
 use std::net::{SocketAddr, TcpStream};
 
 use lvs_model::{Family, ForwardMethod, Plane, Protocol, Server, ServiceKey};
-use plinth_lvs_trap::{Obstacle, Trap};
+use plinth_lvs_trap::{BlockingStage, PacketTrap};
 use testkit::wait::{wait_for, wait_for_value};
 
 use crate::FORWARDING;
@@ -115,8 +115,8 @@ fn saved_ruleset_loads_on_a_host_without_interfaces_and_is_cleaned_up_needs_root
     let (saved, booted) = (net.director.sh("nft list ruleset"), TestHost::new());
     assert!(!saved.contains("plinth-lvs"), "{saved}");
     booted.sh(&format!("nft -f - <<'END'\n{saved}\nEND"));
-    assert!(!net.director.run(Trap::remove_stale_rules).unwrap());
-    assert!(booted.run(Trap::remove_stale_rules).unwrap());
+    assert!(!net.director.run(PacketTrap::remove_stale_rules).unwrap());
+    assert!(booted.run(PacketTrap::remove_stale_rules).unwrap());
     assert_eq!(booted.sh("nft list ruleset"), "");
 }
 
@@ -164,7 +164,7 @@ fn ruleset_flush_is_detected_needs_root() {
 }
 
 /// Sends a datagram to `address`, and returns the report of the only blocked service once it names `obstacle`.
-fn probe_blocked_service(net: &mut TestNetwork, address: SocketAddr, obstacle: Obstacle) -> String {
+fn probe_blocked_service(net: &mut TestNetwork, address: SocketAddr, obstacle: BlockingStage) -> String {
     net.client.udp(any(Family::of(address.ip()), 0)).send_to(b"x", address).unwrap();
     wait_for_value(&format!("{obstacle:?} for {address}"), || match &net.blocked()[..] {
         [only] if only.obstacle == obstacle => Some(only.message.clone()),
@@ -198,9 +198,9 @@ fn blocked_service_names_a_command_that_repairs_it_needs_root() {
                 chain marks { type filter hook prerouting priority mangle; udp dport 81 meta mark set 7; }
                 chain guard { type filter hook input priority filter; meta l4proto udp drop; }
             }'");
-            let message = probe_blocked_service(&mut net, address, Obstacle::Routing);
+            let message = probe_blocked_service(&mut net, address, BlockingStage::Routing);
             net.director.sh(message.split('`').nth(1).unwrap());
-            let message = probe_blocked_service(&mut net, address, Obstacle::Input);
+            let message = probe_blocked_service(&mut net, address, BlockingStage::Input);
             repair(&mut net, &message, address, server);
             net.director.sh("nft delete table inet admin");
         }
@@ -213,9 +213,9 @@ fn prerouting_and_rp_filter_are_named_when_they_block_a_service_needs_root() {
     let (address, server) = (at(family, 9, 1, 80), at(family, 2, 2, 8080));
     net.serve(address, server, ForwardMethod::Nat);
     net.director.sh("nft 'table ip admin { chain c { type nat hook prerouting priority dstnat; udp dport 80 redirect to :81; }; }'");
-    probe_blocked_service(&mut net, address, Obstacle::Prerouting);
+    probe_blocked_service(&mut net, address, BlockingStage::Prerouting);
     net.director.sh("nft delete table ip admin; ip route add 10.1.0.2 dev n2");
-    let message = probe_blocked_service(&mut net, address, Obstacle::Routing);
+    let message = probe_blocked_service(&mut net, address, BlockingStage::Routing);
     repair(&mut net, &message, address, server);
 }
 
@@ -227,7 +227,7 @@ fn output_rule_that_reroutes_direct_routing_is_named_needs_root() {
         net.services.clear();
         net.serve(address, at(family, 2, 2, 80), ForwardMethod::Route);
         net.director.sh("nft 'table inet admin { chain c { type route hook output priority mangle; udp dport 80 meta mark set 5; }; }'");
-        let message = probe_blocked_service(&mut net, address, Obstacle::Output);
+        let message = probe_blocked_service(&mut net, address, BlockingStage::Output);
         net.director.sh(&format!("nft insert rule inet admin c {}", message.split('`').nth(1).unwrap()));
         datagram(&net.client.udp(any(family, 0)), address, &net.server.udp(address), 1);
         net.director.sh("nft delete table inet admin");

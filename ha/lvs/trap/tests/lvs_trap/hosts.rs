@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use lvs_model::{Family, ForwardMethod, Plane, Protocol, Scheduler, Scheduling, Server, Service, ServiceKey};
 use lvs_table::Table;
-use plinth_lvs_trap::Trap;
+use plinth_lvs_trap::PacketTrap;
 use rustix::net::sockopt::{Timeout, set_socket_timeout};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with};
 use testkit::command::TestCommand;
@@ -114,7 +114,7 @@ pub struct TestNetwork {
     pub director: TestHost,
     pub server: TestHost,
     pub table: Arc<Mutex<Table>>,
-    pub trap: Option<Trap>,
+    pub trap: Option<PacketTrap>,
     /// Takes effect at the next [`Self::start`].
     pub scheduling: Scheduling,
     pub services: Vec<(Service, Vec<Server>)>,
@@ -153,7 +153,7 @@ impl TestNetwork {
     pub fn start(&mut self) {
         let plane = Arc::clone(&self.table);
         self.trap = None;
-        self.trap = Some(self.director.run(|| Trap::start(plane, self.scheduling)).unwrap());
+        self.trap = Some(self.director.run(|| PacketTrap::start(plane, self.scheduling)).unwrap());
     }
 
     pub fn set(&mut self) {

@@ -524,7 +524,7 @@ fn missing_capability_is_named_in_the_error_needs_root() {
         let mut capabilities = rustix::thread::capabilities(None).unwrap();
         capabilities.effective.remove(rustix::thread::CapabilitySet::NET_ADMIN);
         rustix::thread::set_capabilities(None, capabilities).unwrap();
-        plinth_lvs_trap::Trap::start(plane, Scheduling::default()).err().unwrap().to_string()
+        plinth_lvs_trap::PacketTrap::start(plane, Scheduling::default()).err().unwrap().to_string()
     });
     assert!(error.contains("plinth-lvs") && error.contains("CAP_NET_ADMIN"), "{error}");
 }

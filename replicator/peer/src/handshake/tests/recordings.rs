@@ -7,7 +7,8 @@ use base::{Entropy, Mono};
 use replicator_wire::ProtocolVersion;
 
 use super::super::{
-    AfterFailure, Handshake, HandshakeAction, HandshakeConfig, HandshakeOutcome, NegotiatedSockets, SocketId,
+    Handshake, HandshakeAction, HandshakeConfig, HandshakeOutcome, NegotiatedSockets, ReconnectDecision,
+    SocketId,
 };
 use super::{config, with_secret};
 
@@ -137,7 +138,7 @@ impl ReplayNode {
         let Some(HandshakeOutcome::Failed { reason, next }) = &self.outcome else {
             panic!("{:?}", self.outcome)
         };
-        assert_eq!((reason.to_string().as_str(), *next), (message, AfterFailure::StandAlone));
+        assert_eq!((reason.to_string().as_str(), *next), (message, ReconnectDecision::StandAlone));
     }
 }
 
@@ -254,7 +255,7 @@ fn shared_secret_on_only_one_side_fails_handshake() {
         panic!("{:?}", without_secret.outcome)
     };
     assert_eq!(reason.to_string(), "the peer requires a shared-secret, but this node has none");
-    assert!(matches!(next, AfterFailure::Retry(_)), "the peer's configuration may change");
+    assert!(matches!(next, ReconnectDecision::Retry(_)), "the peer's configuration may change");
 }
 
 #[test]
@@ -286,7 +287,8 @@ fn silent_peer_is_dropped_after_four_ping_timeouts() {
     let sent_at = alice.now;
     alice.advance_to_deadline();
     assert_eq!((alice.now - sent_at).as_secs(), 2);
-    let Some(HandshakeOutcome::Failed { reason, next: AfterFailure::Retry(delay) }) = &alice.outcome else {
+    let Some(HandshakeOutcome::Failed { reason, next: ReconnectDecision::Retry(delay) }) = &alice.outcome
+    else {
         panic!()
     };
     assert_eq!(reason.to_string(), "timed out waiting for the peer's FEATURES packet");

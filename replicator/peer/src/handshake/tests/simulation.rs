@@ -12,7 +12,8 @@ use world::streams::{Arrival, LinkId, LinkSide, StreamConfig};
 use world::{RandomExt, StreamNetwork, Timeline, TimelineStep, each_seed};
 
 use super::super::{
-    AfterFailure, Handshake, HandshakeAction, HandshakeConfig, HandshakeOutcome, NegotiatedSockets, SocketId,
+    Handshake, HandshakeAction, HandshakeConfig, HandshakeOutcome, NegotiatedSockets, ReconnectDecision,
+    SocketId,
 };
 use super::stock_model::StockNodeModel;
 use super::{config, with_secret};
@@ -305,8 +306,10 @@ impl HandshakeSimulation {
                     assert!(self.nodes[node].links.is_empty(), "all connections are closed: {reason}");
                     self.nodes[node].state = SimNodeState::Waiting;
                     match next {
-                        AfterFailure::Retry(pause) => drop(self.time.after(pause, SimEvent::Start(node))),
-                        AfterFailure::StandAlone => {
+                        ReconnectDecision::Retry(pause) => {
+                            drop(self.time.after(pause, SimEvent::Start(node)))
+                        }
+                        ReconnectDecision::StandAlone => {
                             self.nodes[node].state = SimNodeState::StandAlone(reason.to_string());
                         }
                     }

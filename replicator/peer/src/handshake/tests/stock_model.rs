@@ -12,8 +12,8 @@ use replicator_wire::hello::HELLO_HEADER;
 use super::super::negotiation::Negotiation;
 use super::super::socket_pairing::SocketPair;
 use super::super::{
-    AfterFailure, Handshake, HandshakeAction, HandshakeConfig, HandshakeOutcome, HandshakeStage, SocketId,
-    with_jitter,
+    Handshake, HandshakeAction, HandshakeConfig, HandshakeOutcome, HandshakeStage, ReconnectDecision,
+    SocketId, with_jitter,
 };
 
 #[derive(Debug)]
@@ -58,9 +58,9 @@ impl StockNodeModel {
         match action.or_else(|| handshake.poll_action()) {
             Some(HandshakeAction::Done(HandshakeOutcome::Failed {
                 reason,
-                next: AfterFailure::Retry(_),
+                next: ReconnectDecision::Retry(_),
             })) => {
-                let next = AfterFailure::Retry(Duration::from_secs(1));
+                let next = ReconnectDecision::Retry(Duration::from_secs(1));
                 Some(HandshakeAction::Done(HandshakeOutcome::Failed { reason, next }))
             }
             other => other,
