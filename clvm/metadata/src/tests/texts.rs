@@ -8,7 +8,7 @@ use crate::text::{DEPTH_MAX, Entry, Item, LinePosition, LocalTime, Section, Text
 use crate::vg::{Flags, SegmentArea, SegmentKind};
 
 /// A group with LVs of every kind, as lvm2 2.03.16 wrote it to a backup file.
-const ALL_LV_TYPES_VG: &str = include_str!("zoo.vg");
+const ALL_LV_TYPES_VG: &str = include_str!("all_lv_types.vg");
 
 /// Converts a backup to lvm2's on-disk form: no indentation, no comments, and the header at the end.
 fn on_disk(backup: &str) -> String {

@@ -4,7 +4,7 @@ use clvm_metadata::VolumeGroup;
 
 use crate::attributes::{self, LvAttributes, LvRuntimeState};
 
-const ALL_LV_TYPES_VG: &str = include_str!("../../../metadata/src/tests/zoo.vg");
+const ALL_LV_TYPES_VG: &str = include_str!("../../../metadata/src/tests/all_lv_types.vg");
 const LVS_OUTPUT: &str = "
 cached Cwi-XXC---
 cached_corig owi-XXC---

@@ -6,7 +6,7 @@ use crate::FuzzTarget;
 
 /// The input is the output of `meta-data`.
 pub const TARGET: FuzzTarget =
-    FuzzTarget { name: "agents", description: "resource agent metadata", input_bytes_max: 8192, run };
+    FuzzTarget { name: "agent-metadata", description: "resource agent metadata", input_bytes_max: 8192, run };
 
 fn run(input: &[u8]) {
     let text = String::from_utf8_lossy(input);

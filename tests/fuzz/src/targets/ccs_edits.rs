@@ -6,8 +6,12 @@ use ha_conf::{NewNode, Parameters};
 use crate::FuzzTarget;
 
 /// The input is the file, a line with a single dot, and then one edit per line.
-pub const TARGET: FuzzTarget =
-    FuzzTarget { name: "edits", description: "ccs_tool edits to cluster.conf", input_bytes_max: 4096, run };
+pub const TARGET: FuzzTarget = FuzzTarget {
+    name: "ccs-edits",
+    description: "ccs_tool edits to cluster.conf",
+    input_bytes_max: 4096,
+    run,
+};
 
 fn parameters(words: &[&str]) -> Option<Parameters> {
     let given = ha_conf::options(words.iter().copied()).ok()?;

@@ -8,7 +8,7 @@ use crate::FuzzTarget;
 
 /// The input is one file.
 pub const TARGET: FuzzTarget = FuzzTarget {
-    name: "cluster",
+    name: "cluster-conf",
     description: "cluster.conf and fence agent metadata",
     input_bytes_max: 8192,
     run,

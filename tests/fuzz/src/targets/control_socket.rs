@@ -10,7 +10,7 @@ use crate::FuzzTarget;
 
 /// The input is a sequence of lines.
 pub const TARGET: FuzzTarget = FuzzTarget {
-    name: "control",
+    name: "control-socket",
     description: "requests on plinthd's control socket",
     input_bytes_max: 4096,
     run,

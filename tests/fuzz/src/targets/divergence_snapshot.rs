@@ -7,7 +7,7 @@ use crate::FuzzTarget;
 
 /// The input is the header's text.
 pub const TARGET: FuzzTarget = FuzzTarget {
-    name: "kept-disk",
+    name: "divergence-snapshot",
     description: "the header of a divergence snapshot",
     input_bytes_max: 4096,
     run,

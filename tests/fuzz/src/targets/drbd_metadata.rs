@@ -13,7 +13,7 @@ const WORDS_MAX: usize = 4096;
 
 /// The first input byte selects what follows: a superblock, activity log blocks, or a dump.
 pub const TARGET: FuzzTarget = FuzzTarget {
-    name: "replica",
+    name: "drbd-metadata",
     description: "on-disk metadata of a replicated device, and its dumps",
     input_bytes_max: 8192,
     run,

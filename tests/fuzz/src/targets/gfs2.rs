@@ -17,7 +17,7 @@ pub const MOUNT: FuzzTarget = FuzzTarget {
 };
 
 pub const RANGES: FuzzTarget = FuzzTarget {
-    name: "gfs2-ranges",
+    name: "gfs2-file-locks",
     description: "another node's messages about its fcntl and flock locks",
     input_bytes_max: 256,
     // Map the ASCII digits to the bytes 0 to 9, so that seed files can be plain text.

@@ -14,7 +14,7 @@ use crate::FuzzTarget;
 /// The first input byte selects the role and the settings. Each data segment then has a flags byte (0x80 is C, the low bits are
 /// the stage), a length byte and its data.
 pub const TARGET: FuzzTarget = FuzzTarget {
-    name: "text",
+    name: "iscsi-text",
     description: "key=value text, and login and text negotiation as target and as initiator",
     input_bytes_max: 8192,
     run,

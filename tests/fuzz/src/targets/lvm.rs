@@ -31,7 +31,7 @@ pub const RAID: FuzzTarget = FuzzTarget {
 };
 
 pub const RECORD: FuzzTarget = FuzzTarget {
-    name: "lvm-record",
+    name: "lvm-backup-record",
     description: "a node's record of the chunks that it has copied for a backup",
     input_bytes_max: 512,
     run: clvm_snapshot::clustered::fuzz,

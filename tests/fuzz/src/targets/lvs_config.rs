@@ -28,7 +28,7 @@ pub const LDIRECTORD: FuzzTarget = FuzzTarget {
 };
 /// The first input byte selects the probe. A server on the loopback interface sends the remaining bytes as its reply.
 pub const CHECK_REPLIES: FuzzTarget = FuzzTarget {
-    name: "lvs-answers",
+    name: "lvs-check-replies",
     description: "replies to health checks",
     input_bytes_max: 4096,
     run: fuzz_probe_reply,

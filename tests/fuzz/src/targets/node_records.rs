@@ -9,7 +9,7 @@ use crate::FuzzTarget;
 
 /// The input is the text of a file.
 pub const TARGET: FuzzTarget = FuzzTarget {
-    name: "records",
+    name: "node-records",
     description: "open-iscsi's records and iscsid.conf",
     input_bytes_max: 4096,
     run,

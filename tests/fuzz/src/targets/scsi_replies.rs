@@ -16,7 +16,7 @@ use crate::FuzzTarget;
 /// LUN's reply. 0xff times the command out, and 0xfe drops the connection. Any other value is followed by the SCSI status, the sense
 /// length, the data length, the sense data and the data.
 pub const TARGET: FuzzTarget = FuzzTarget {
-    name: "unit",
+    name: "scsi-replies",
     description: "a target's SCSI replies to the initiator's LUN scan and disk",
     input_bytes_max: 16384,
     run,

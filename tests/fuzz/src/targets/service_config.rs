@@ -9,7 +9,7 @@ use crate::FuzzTarget;
 
 /// The input is one file.
 pub const TARGET: FuzzTarget = FuzzTarget {
-    name: "services",
+    name: "service-config",
     description: "the services in cluster.conf, and their placement plans",
     input_bytes_max: 8192,
     run,

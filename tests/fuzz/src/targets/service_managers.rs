@@ -16,7 +16,7 @@ use crate::FuzzTarget;
 /// Each corruption uses four input bytes: the message, the offset, the method and the value. The input is also tried as the
 /// node's state files.
 pub const TARGET: FuzzTarget = FuzzTarget {
-    name: "managers",
+    name: "service-managers",
     description: "messages between service managers, and their state files",
     input_bytes_max: 1024,
     run,

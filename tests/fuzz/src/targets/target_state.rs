@@ -12,7 +12,7 @@ use crate::FuzzTarget;
 
 /// The input is the text of a file, optionally followed by a zero byte and the text of a delta to apply.
 pub const TARGET: FuzzTarget = FuzzTarget {
-    name: "kept",
+    name: "target-state",
     description: "the target's saved state, fenced nodes and reservations",
     input_bytes_max: 8192,
     run,

@@ -14,8 +14,12 @@ use target_control::config::{ConfigFileSource, load};
 use crate::FuzzTarget;
 
 /// The input is the text of targets.conf, `conf.d/a.conf` and `conf.d/b.conf`, separated by zero bytes.
-pub const TARGET: FuzzTarget =
-    FuzzTarget { name: "config", description: "targets.conf with includes", input_bytes_max: 8192, run };
+pub const TARGET: FuzzTarget = FuzzTarget {
+    name: "targets-conf",
+    description: "targets.conf with includes",
+    input_bytes_max: 8192,
+    run,
+};
 
 const MAIN_FILE: &str = "/etc/tgt/targets.conf";
 const INCLUDE_DIR: &str = "/etc/tgt/conf.d";

@@ -1,4 +1,4 @@
-//! Compares the output of two Plinth nodes with the recorded output of DRBD 8.4.11 for the same steps (said.txt). Also compares
+//! Compares the output of two Plinth nodes with the recorded output of DRBD 8.4.11 for the same steps (recorded_output.txt). Also compares
 //! drbdsetup's description of its options with that of drbd-utils.
 
 use std::collections::BTreeSet;
@@ -170,7 +170,8 @@ fn output_of(node: &Node, name: &str, line: &str) -> Result<String> {
 fn pair_output_matches_recording() -> Result<()> {
     let dir = tempfile::Builder::new().prefix("plinth-said-").tempdir()?;
     let nodes = start(dir.path())?;
-    let mut lines = include_str!("said.txt").lines().skip_while(|line| !line.starts_with("== ")).peekable();
+    let mut lines =
+        include_str!("recorded_output.txt").lines().skip_while(|line| !line.starts_with("== ")).peekable();
     let mut part = "";
     let mut steps = 0;
     while let Some(line) = lines.next() {

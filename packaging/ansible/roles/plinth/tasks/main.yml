@@ -1,5 +1,5 @@
 - name: Prepare the hosts
-  ansible.builtin.import_tasks: machines.yml
+  ansible.builtin.import_tasks: prepare.yml
 - name: Set up the cluster key
   ansible.builtin.import_tasks: key.yml
 - name: Configure the target

@@ -14,7 +14,7 @@ use environment::TargetEnv;
 
 /// The first input byte selects the policy and the login. Operations follow.
 pub const TARGET: FuzzTarget = FuzzTarget {
-    name: "session",
+    name: "target-sessions",
     description: "the target's session state machine: logins, commands, data, task management, recovery and administration",
     input_bytes_max: 8192,
     run,
