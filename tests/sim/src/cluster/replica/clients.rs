@@ -3,9 +3,9 @@
 //! Acknowledged writes are durable, because they use FUA if the disks have caches. No acknowledged write may therefore be lost,
 //! however many nodes lose power.
 //!
-//! There is one exception. While the nodes are connected, a client may read an unacknowledged write of the other node, and that
-//! write is lost if only that node's disk counts in the end. DRBD's protocol has no message that says that both disks have a
-//! write.
+//! The check skips one kind of read: a read, while the nodes are connected, that returns an unacknowledged write of the other node.
+//! That write may have reached only the reader's disk, so a later resync from the writer's disk can undo it. The reader cannot wait
+//! until both disks have the write, because DRBD's protocol has no message that reports this.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
