@@ -55,7 +55,6 @@ pub enum BackupStep {
         /// The snapshot ID.
         id: u64,
         /// The name of the LV that stores overwritten data. If `None`, no data may be overwritten.
-        #[serde(rename = "room")]
         cow_store: Option<String>,
         /// The nodes that have an area in that LV, in the order of their areas.
         nodes: Vec<u32>,
@@ -76,10 +75,8 @@ pub enum BackupStep {
     /// Fail if the volume is in use, and name its user.
     Unused,
     /// Take the volume out of use until [`BackupStep::ReturnToService`].
-    #[serde(rename = "Lend")]
     TakeOffline,
     /// Return the volume to its previous state.
-    #[serde(rename = "Return")]
     ReturnToService,
 }
 
@@ -87,23 +84,9 @@ pub enum BackupStep {
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum BroadcastMessage {
     /// A request. `incarnation` and `number` identify it among the sender's requests.
-    #[serde(rename = "Ask")]
-    Request {
-        #[serde(rename = "start")]
-        incarnation: u64,
-        number: u64,
-        task: Vec<u8>,
-    },
+    Request { incarnation: u64, number: u64, task: Vec<u8> },
     /// A reply to a request from node `to`. `error` is `None` on success.
-    #[serde(rename = "Answer")]
-    Reply {
-        to: u32,
-        #[serde(rename = "start")]
-        incarnation: u64,
-        number: u64,
-        #[serde(rename = "trouble")]
-        error: Option<String>,
-    },
+    Reply { to: u32, incarnation: u64, number: u64, error: Option<String> },
 }
 
 impl VolumeTask {

@@ -54,13 +54,10 @@ pub struct RangeLock {
 #[derive(Debug, Serialize, Deserialize)]
 enum FileLockMessage {
     /// The message number, and all of the sender's locks on each of these files.
-    #[serde(rename = "Has")]
     Locks(u64, Vec<(u64, Vec<RangeLock>)>),
     /// The sender no longer holds any locks.
-    #[serde(rename = "Leaves")]
     ReleasedAll,
     /// The sender has unmounted, and has left unmerged statfs or quota changes, or orphans.
-    #[serde(rename = "Chores")]
     CleanupNeeded,
 }
 

@@ -50,7 +50,6 @@ pub struct ServingNode {
     pub is_shared: bool,
     pub is_usable: bool,
     /// The node is no longer a member, but is not fenced yet and may still write.
-    #[serde(rename = "is_lost")]
     pub awaits_fence: bool,
 }
 
@@ -76,7 +75,6 @@ impl LedgerLock {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChangeRound {
     /// The servers that have not acknowledged the round.
-    #[serde(rename = "waits")]
     pub awaiting_ack: BTreeSet<NodeId>,
     /// The ledger version that all holders must persist. `None` for a lock, which does not affect the LUN's persisted state.
     pub stamp: Option<LedgerVersion>,
@@ -215,11 +213,9 @@ pub struct Ledger {
     /// The version of the state to persist.
     pub stamp: LedgerVersion,
     /// The version that each ledger holder has persisted.
-    #[serde(rename = "keepers")]
     pub ledger_holders: BTreeMap<NodeId, LedgerVersion>,
     /// Members that are not ledger holders yet. Each has the sequence number of its join, and the first ledger version that lists the
     /// member.
-    #[serde(rename = "coming")]
     joining: BTreeMap<NodeId, (u64, LedgerVersion)>,
     pub units: BTreeMap<String, LedgerUnit>,
     /// The round counter.

@@ -125,9 +125,7 @@ pub enum LedgerFile {
 pub enum LedgerFileStatus {
     /// The node has no file. Any of these nodes from its cluster.conf may have one.
     Missing(BTreeSet<NodeId>),
-    #[serde(rename = "Damaged")]
     Corrupt,
-    #[serde(rename = "Whole")]
     Valid(LedgerVersion, BTreeSet<NodeId>),
 }
 
@@ -138,21 +136,13 @@ pub type JoiningMembers = Vec<(NodeId, u64)>;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LedgerMessage {
     /// The sender has no ledger in the membership with sequence number `membership_seq`.
-    Hello {
-        #[serde(rename = "place")]
-        membership_seq: u64,
-        have: LedgerFileStatus,
-    },
+    Hello { membership_seq: u64, have: LedgerFileStatus },
     /// An administrator has decided not to wait for absent nodes.
-    Accept {
-        #[serde(rename = "place")]
-        membership_seq: u64,
-    },
+    Accept { membership_seq: u64 },
     /// Announces a ledger transfer to these members. The transferred ledger is the state at this message's position in the total
     /// order.
     Offer(JoiningMembers),
     /// One chunk of the ledger. With the last chunk, the listed nodes become ledger holders.
-    #[serde(rename = "Part")]
     Chunk { bytes: Vec<u8>, last: Option<JoiningMembers> },
     /// The sender has persisted this version.
     Stored(LedgerVersion),
@@ -179,7 +169,6 @@ pub enum UnitOperation {
     },
     /// Releases the RESERVE reservation that the sender holds for this nexus, because the nexus was lost.
     Release(u64),
-    #[serde(rename = "Keep")]
     PersistSettings(LunSettings),
     /// The LUN was reset, and now has these settings.
     Reset(LunSettings),
@@ -195,7 +184,6 @@ pub enum UnitOperation {
     /// The sender has finished its part of this round.
     Done(u64),
     /// Deletes the LUN's persisted state.
-    #[serde(rename = "Forget")]
     DeleteState,
 }
 

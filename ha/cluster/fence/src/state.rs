@@ -21,7 +21,6 @@ pub(crate) struct MemberIncarnation {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct FenceMember {
-    #[serde(rename = "life")]
     pub member_incarnation: MemberIncarnation,
     /// Whether the member has received the shared state.
     pub synced: bool,
@@ -35,7 +34,6 @@ pub(crate) enum FenceCause {
     /// The node left uncleanly, and has been missing since the view with this epoch.
     Lost(Epoch),
     /// The node has not been seen since the cluster started.
-    #[serde(rename = "Unseen")]
     NeverJoined,
     /// `fence_node` was run on the given node.
     Requested(NodeId),
@@ -44,27 +42,21 @@ pub(crate) enum FenceCause {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct FenceVictim {
     /// The incarnation to fence, together with all earlier ones. `None` if the node was never seen.
-    #[serde(rename = "life")]
     pub member_incarnation: Option<MemberIncarnation>,
     pub cause: FenceCause,
     /// The member that fences the victim.
-    #[serde(rename = "carrier")]
     pub executor: Option<NodeId>,
     /// The number of failed attempts.
-    #[serde(rename = "failed")]
     pub failed_attempts: u32,
     /// The reason for the last failure.
-    #[serde(rename = "last")]
     pub last_error: Option<String>,
     /// Whether the victim has rejoined as a new incarnation.
-    #[serde(rename = "back")]
     pub has_rejoined: bool,
 }
 
 /// A node that was powered off and must be powered on again.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PoweredOffNode {
-    #[serde(rename = "carrier")]
     pub executor: NodeId,
     pub method: String,
 }
@@ -76,13 +68,10 @@ pub(crate) type Hello = (MemberIncarnation, Vec<(NodeId, Incarnation)>);
 pub(crate) struct AgreedFenceState {
     pub members: BTreeMap<NodeId, FenceMember>,
     pub victims: BTreeMap<NodeId, FenceVictim>,
-    #[serde(rename = "asleep")]
     pub powered_off: BTreeMap<NodeId, PoweredOffNode>,
     /// The nodes that have been members since the cluster started.
-    #[serde(rename = "seen")]
     pub ever_joined: BTreeSet<NodeId>,
     /// Whether startup fencing has decided which of the nodes that never joined must be fenced.
-    #[serde(rename = "screened")]
     pub is_startup_checked: bool,
     pub history: VecDeque<FenceRecord>,
 }
@@ -91,73 +80,36 @@ pub(crate) struct AgreedFenceState {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum FenceBroadcast {
     /// The sender has joined without state. `failed` lists the nodes that it has seen leave uncleanly since it joined.
-    Hello {
-        epoch: Epoch,
-        incarnation: Incarnation,
-        #[serde(rename = "gone")]
-        failed: Vec<(NodeId, Incarnation)>,
-    },
+    Hello { epoch: Epoch, incarnation: Incarnation, failed: Vec<(NodeId, Incarnation)> },
     /// A snapshot of the shared state, taken when the hello from `to` was delivered.
     State { epoch: Epoch, to: NodeId, shared: Box<AgreedFenceState> },
     /// These incarnations have left the view. The flag in each entry is true if the node announced a clean leave. `race` is set in a
     /// fence race. A lost node then becomes a victim even if it was never unfenced, because it too could fence its peer and continue.
-    Lost {
-        epoch: Epoch,
-        #[serde(rename = "lives")]
-        incarnations: Vec<(NodeId, MemberIncarnation, bool)>,
-        race: bool,
-    },
+    Lost { epoch: Epoch, incarnations: Vec<(NodeId, MemberIncarnation, bool)>, race: bool },
     /// These nodes have not joined since the cluster started.
-    #[serde(rename = "Unseen")]
     NeverJoined(Vec<NodeId>),
     /// The sender volunteers to fence this victim.
-    #[serde(rename = "Begin")]
-    Claim {
-        node: NodeId,
-        #[serde(rename = "life")]
-        member_incarnation: Option<MemberIncarnation>,
-    },
+    Claim { node: NodeId, member_incarnation: Option<MemberIncarnation> },
     /// A method failed.
-    Failed {
-        #[serde(rename = "life")]
-        member_incarnation: Option<MemberIncarnation>,
-        record: FenceRecord,
-    },
+    Failed { member_incarnation: Option<MemberIncarnation>, record: FenceRecord },
     /// The node is proven fenced. If the method that fenced the node also powers it on again, `power_on` names that method.
-    Done {
-        #[serde(rename = "life")]
-        member_incarnation: Option<MemberIncarnation>,
-        record: FenceRecord,
-        #[serde(rename = "wake")]
-        power_on: Option<String>,
-    },
+    Done { member_incarnation: Option<MemberIncarnation>, record: FenceRecord, power_on: Option<String> },
     /// The sender takes over the task of powering the node on, which belonged to another member.
-    #[serde(rename = "Wake")]
     PowerOn(NodeId),
     /// The node has been powered on, or cannot be.
-    #[serde(rename = "Awake")]
     PoweredOn(NodeId),
     /// A request to fence the node, whatever its state.
-    Request {
-        node: NodeId,
-        #[serde(rename = "life")]
-        member_incarnation: MemberIncarnation,
-    },
+    Request { node: NodeId, member_incarnation: MemberIncarnation },
     /// The sender has been unfenced.
     Usable(MemberIncarnation),
     /// The sender has released everything and is leaving.
     Leave(MemberIncarnation),
     /// A power switch turned the node off at the sender's request, and no member is powering it on again with `method`. The sender
     /// will do so.
-    #[serde(rename = "Off")]
     PoweredOff { node: NodeId, method: String },
     /// The sender has run the `unfence` devices of `config_version`. This message does not change [`AgreedFenceState`], because
     /// earlier releases log and ignore it.
-    Unfenced {
-        #[serde(rename = "life")]
-        member_incarnation: MemberIncarnation,
-        config_version: u64,
-    },
+    Unfenced { member_incarnation: MemberIncarnation, config_version: u64 },
     /// The disks that `node` has logged in to. Like `Unfenced`, this message does not change [`AgreedFenceState`].
     Disks { node: NodeId, disks: BTreeSet<u64> },
 }

@@ -22,26 +22,20 @@ pub(crate) struct StatusRow {
     /// The peers that the node has a link to.
     pub reaches: Vec<MemberIncarnation>,
     /// The quorate view whose state the node holds.
-    #[serde(rename = "holds")]
     pub state_view: Option<ViewId>,
     /// Whether this incarnation has had a view.
-    #[serde(rename = "settled")]
     pub has_had_view: bool,
     /// Whether the node is leaving the cluster.
-    #[serde(rename = "leaves")]
     pub is_leaving: bool,
     /// Whether the node has found an existing view and does not reach all its members yet. While this is set, the other nodes leave
     /// the node out when they compute partitions.
-    #[serde(rename = "waits")]
     pub is_waiting: bool,
     /// Increases when the node wants quorum to be judged again.
-    #[serde(rename = "wish")]
     pub quorum_request: u64,
     /// The latest view that the node has forfeited. The node no longer acts in that view or any earlier one, and the other members
     /// must stop too.
     pub forfeits: Option<ViewId>,
     /// The node's votes.
-    #[serde(rename = "weight")]
     pub votes: u32,
 }
 
@@ -54,7 +48,6 @@ pub(crate) struct AcceptedView {
     /// The nodes that were lost in the change to this view. If no node installed it, their loss was never announced.
     pub lost: Vec<MemberIncarnation>,
     /// The position at which the view cuts the log.
-    #[serde(rename = "cut")]
     pub log_cut: u64,
 }
 
@@ -70,19 +63,14 @@ pub(crate) struct InstalledView {
 /// A participant's reply to a proposal.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Promise {
-    #[serde(rename = "held")]
     pub installed: Option<InstalledView>,
     /// The views accepted after `installed`, oldest first.
     pub attempts: Vec<AcceptedView>,
     /// The views that the participant saw in earlier incarnations, before a reset, or while it was not an active member.
-    #[serde(rename = "past")]
     pub past_views: Vec<AcceptedView>,
-    #[serde(rename = "knowledge")]
     pub quorum_state: Vec<u8>,
-    #[serde(rename = "wish")]
     pub quorum_request: u64,
     /// Whether the participant knows the groups.
-    #[serde(rename = "informed")]
     pub has_groups: bool,
 }
 
@@ -91,15 +79,11 @@ pub(crate) struct Promise {
 pub(crate) struct Install {
     pub view: View,
     /// The position at which the log is cut, if the view is quorate.
-    #[serde(rename = "cut")]
     pub log_cut: u64,
-    #[serde(rename = "knowledge")]
     pub quorum_state: Vec<u8>,
     /// Each participant's `quorum_request` counter when the view was judged.
-    #[serde(rename = "wishes")]
     pub quorum_requests: Vec<(NodeId, u64)>,
     /// The member that sends the group memberships to the members that lack them. They are sent before any other entry.
-    #[serde(rename = "teacher")]
     pub groups_sender: Option<NodeId>,
 }
 
@@ -131,7 +115,6 @@ pub(crate) enum MembershipMessage {
         ballot: ViewId,
         members: Vec<MemberIncarnation>,
     },
-    #[serde(rename = "Refuse")]
     Reject {
         ballot: ViewId,
         promised: Epoch,

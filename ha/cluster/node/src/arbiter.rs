@@ -45,7 +45,6 @@ pub const ARBITER_STATE_FORMAT: u32 = 1;
 struct FenceRace {
     by: NodeId,
     /// Whether a fence device has been run.
-    #[serde(rename = "begun")]
     has_run_device: bool,
     /// Whether the peer has been fenced.
     won: bool,
@@ -60,9 +59,7 @@ struct ArbiterState {
     /// is whichever participant reported that it holds the device.
     device: Option<NodeId>,
     /// Whether the view would not be quorate without the device.
-    #[serde(rename = "needed")]
     needs_device: bool,
-    #[serde(rename = "taken")]
     highest_version: HighestVersion,
 }
 

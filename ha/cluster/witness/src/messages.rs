@@ -56,7 +56,6 @@ pub struct VoteRequest {
     /// How long the other members of the node's partition may continue after the lease has expired, in milliseconds.
     pub handover_ms: u32,
     /// Whether the node holds the vote at this moment, by its own clock.
-    #[serde(rename = "holds")]
     pub holds_vote: bool,
 }
 
@@ -79,7 +78,6 @@ pub enum WitnessRequest {
     /// Acquire or renew the vote. See [`VoteRequest`].
     Vote(VoteRequest),
     /// Release the vote.
-    #[serde(rename = "LetGo")]
     ReleaseVote {
         /// The holder.
         by: IncarnationId,
@@ -87,7 +85,6 @@ pub enum WitnessRequest {
         number: u64,
     },
     /// Store a record for the next holder.
-    #[serde(rename = "Remember")]
     StoreRecord {
         /// The holder.
         by: IncarnationId,
@@ -108,18 +105,15 @@ pub enum WitnessReply {
     /// The storage refuses the requesting node, because that node has been fenced itself.
     Refused(String),
     /// The requesting node holds the vote for the duration that it asked for.
-    #[serde(rename = "Yours")]
     Granted {
         /// The record that previous holders have stored.
         memory: Vec<u8>,
     },
     /// Another node holds the vote, or may hold it.
-    #[serde(rename = "Taken")]
     HeldByOther {
         /// The holder, if it is known.
         by: Option<NodeId>,
         /// The maximum time in milliseconds until the vote becomes available, unless the holder renews it.
-        #[serde(rename = "left_ms")]
         remaining_ms: u32,
     },
 }

@@ -36,7 +36,6 @@ pub enum Message<'a> {
         /// The granted mode.
         mode: Option<Mode>,
         /// The requested mode.
-        #[serde(rename = "wanted")]
         requested: Option<Mode>,
         /// The request's flags.
         flags: Flags,
@@ -50,14 +49,12 @@ pub enum Message<'a> {
     /// To the master: a conversion.
     Convert {
         /// The resource's shard.
-        #[serde(rename = "family")]
         shard: u16,
         /// The lock's ID.
         id: u64,
         /// The request's sequence number.
         op: u32,
         /// The requested mode.
-        #[serde(rename = "wanted")]
         requested: Mode,
         /// The request's flags.
         flags: Flags,
@@ -67,7 +64,6 @@ pub enum Message<'a> {
     /// To the master: an unlock.
     Unlock {
         /// The resource's shard.
-        #[serde(rename = "family")]
         shard: u16,
         /// The lock's ID.
         id: u64,
@@ -77,7 +73,6 @@ pub enum Message<'a> {
         value: Option<ValueBlock>,
     },
     /// To a new master: an unlock that was first sent to the previous master.
-    #[serde(rename = "Gone")]
     ResentUnlock {
         /// The resource's name.
         #[serde(borrow)]
@@ -92,7 +87,6 @@ pub enum Message<'a> {
     /// To the master: cancel a pending request.
     Cancel {
         /// The resource's shard.
-        #[serde(rename = "family")]
         shard: u16,
         /// The lock's ID.
         id: u64,
@@ -102,7 +96,6 @@ pub enum Message<'a> {
     /// From the master: the completion of a request.
     Done {
         /// The resource's shard.
-        #[serde(rename = "family")]
         shard: u16,
         /// The lock's ID.
         id: u64,
@@ -113,7 +106,6 @@ pub enum Message<'a> {
         /// The mode that the lock now holds.
         mode: Option<Mode>,
         /// The lock's status flags, which say whether the master demoted it or granted its alternate mode.
-        #[serde(rename = "marks")]
         status_flags: u8,
         /// The value block.
         value: Option<ValueBlock>,
@@ -121,7 +113,6 @@ pub enum Message<'a> {
     /// From the master: this lock blocks another request.
     Blocks {
         /// The resource's shard.
-        #[serde(rename = "family")]
         shard: u16,
         /// The lock's ID.
         id: u64,
@@ -131,7 +122,6 @@ pub enum Message<'a> {
     /// From the master: a conversion has lost its old mode, and is still waiting.
     Demoted {
         /// The resource's shard.
-        #[serde(rename = "family")]
         shard: u16,
         /// The lock's ID.
         id: u64,
@@ -145,14 +135,11 @@ pub enum Message<'a> {
         value: ValueBlock,
     },
     /// From the previous master to the new one: the values of idle resources may have been lost.
-    #[serde(rename = "Doubtful")]
     ValuesLost {
         /// The affected shard.
-        #[serde(rename = "family")]
         shard: u16,
     },
     /// To a new master: the sender has reported all of its locks in the master's new shards.
-    #[serde(rename = "Told")]
     LocksReported {
         /// The epoch in which the rebuild began.
         epoch: u64,
@@ -170,17 +157,14 @@ pub enum Message<'a> {
         number: u64,
     },
     /// Part of the reply to a search: waits on resources that the sender masters.
-    #[serde(rename = "Waits")]
     WaitEdges {
         /// The request's number.
         number: u64,
         /// This is the last part of the reply.
         is_last: bool,
         /// The wait-for edges.
-        #[serde(rename = "waits")]
         edges: Vec<WaitEdge>,
         /// Locks that the sender has released, although their masters may not know yet.
-        #[serde(rename = "gone")]
         released: Vec<u64>,
     },
     /// From the first member to a master: cancel this request as a deadlock victim.
@@ -189,11 +173,9 @@ pub enum Message<'a> {
         #[serde(borrow)]
         name: &'a [u8],
         /// The waiting request.
-        #[serde(rename = "waits")]
         waiter: LockVersion,
     },
     /// The reply to `Victim`.
-    #[serde(rename = "Judged")]
     VictimCancelled,
 }
 
@@ -223,10 +205,8 @@ pub struct LockVersion {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct WaitEdge {
     /// The waiting lock.
-    #[serde(rename = "waits")]
     pub waiter: LockVersion,
     /// The blocking lock.
-    #[serde(rename = "holds")]
     pub blocker: LockVersion,
     /// The resource's name.
     pub name: Vec<u8>,
@@ -240,13 +220,10 @@ pub struct MemberEntry {
     /// The member's node.
     pub node: NodeId,
     /// The member knows the master of each shard.
-    #[serde(rename = "knows")]
     pub is_synced: bool,
     /// The member is about to leave.
-    #[serde(rename = "leaves")]
     pub is_leaving: bool,
     /// The number of the member's last state request.
-    #[serde(rename = "asked")]
     pub last_state_request: u64,
 }
 
@@ -254,7 +231,6 @@ pub struct MemberEntry {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LockspaceBroadcast {
     /// A joining member requests the shared state.
-    #[serde(rename = "Ask")]
     StateRequest {
         /// The request's number.
         number: u64,
@@ -279,13 +255,11 @@ pub enum LockspaceBroadcast {
         /// The new master.
         to: NodeId,
         /// The shards.
-        #[serde(rename = "families")]
         shards: Vec<u16>,
     },
     /// The sender is about to leave, so no shard may move to it.
     Leave,
     /// Messages between the sender and another member were lost.
-    #[serde(rename = "Broken")]
     LinkBroken {
         /// The other member.
         peer: NodeId,

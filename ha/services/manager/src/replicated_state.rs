@@ -19,10 +19,8 @@ const ENTRIES_MAX: usize = RESOURCES_MAX * INSTANCES_MAX;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ReplicatedState {
     /// [`GroupMembers::position`].
-    #[serde(rename = "place")]
     pub sequence: u64,
     /// A generation counter that increases with every change that invalidates a plan.
-    #[serde(rename = "turn")]
     pub generation: u64,
     /// The number of cleanups. After each one, all nodes probe again.
     pub cleanups: u64,
@@ -31,26 +29,19 @@ pub(crate) struct ReplicatedState {
     /// Non-members on which resources may still be running.
     pub absent: BTreeMap<NodeId, Absence>,
     /// Nodes that left with nothing running, so the cluster does not wait for their report.
-    #[serde(rename = "excused")]
     pub left_cleanly: BTreeSet<NodeId>,
     /// Nodes that left voluntarily. The [`ReplicatedState::on_node_fenced`] call that follows proves nothing about their services.
-    #[serde(rename = "parted")]
     left_voluntarily: BTreeSet<NodeId>,
-    #[serde(rename = "kept")]
     pub settings: AdminSettings,
     /// The planner's state. Its node list and administrative settings are not used; they come from `members` and `settings`.
     pub state: PlannerState,
     /// The orders that are in flight.
-    #[serde(rename = "under_way")]
     pub in_flight: BTreeMap<Instance, Operation>,
     /// Details of the running instances.
-    #[serde(rename = "notes")]
     pub instance_info: BTreeMap<Instance, InstanceInfo>,
     /// The last failure and its time, by resource and node.
-    #[serde(rename = "troubles")]
     pub last_failures: BTreeMap<(String, NodeId), (AgentFailure, u64)>,
     /// The last start or stop of each resource.
-    #[serde(rename = "pasts")]
     pub last_transitions: BTreeMap<String, LastTransition>,
 }
 
@@ -58,7 +49,6 @@ pub(crate) struct ReplicatedState {
 pub(crate) struct Member {
     pub node: NodeId,
     /// Whether the member has received the replicated state.
-    #[serde(rename = "is_informed")]
     pub has_state: bool,
     /// The `config_version` for which the member has reported its running resources.
     pub probed: Option<u64>,
@@ -72,16 +62,12 @@ pub(crate) struct Member {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Absence {
     /// The node has not been fenced yet.
-    #[serde(rename = "Lost")]
     AwaitingFence,
     /// The node's daemon is fenced. The node's services are still running if the daemon counts as fenced only because a new daemon has
     /// started.
     Fenced,
     /// The node left with its services running. `are_services_known` is false if the list of those services has been lost.
-    Detached {
-        #[serde(rename = "is_known")]
-        are_services_known: bool,
-    },
+    Detached { are_services_known: bool },
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -38,7 +38,6 @@ pub(crate) struct ProbeResult {
     pub role: Role,
     pub digest: u32,
     /// Whether a manager started the instance.
-    #[serde(rename = "is_ours")]
     pub is_started_by_manager: bool,
     /// The instance's position in its node's start order.
     pub serial: u64,
@@ -57,36 +56,13 @@ pub(crate) struct AgentFailure {
 /// An administrative request, resolved so that applying it needs no configuration.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum AdminChange {
-    Enable {
-        service: String,
-        resources: Vec<String>,
-        to: Option<NodeId>,
-    },
-    Disable {
-        service: String,
-    },
-    Stop {
-        service: String,
-    },
-    Move {
-        service: String,
-        #[serde(rename = "wish")]
-        target: MoveTarget,
-    },
-    Restart {
-        service: String,
-        resource: String,
-        #[serde(rename = "stays")]
-        pin_to: Option<NodeId>,
-    },
-    Freeze {
-        service: String,
-        is_frozen: bool,
-    },
-    Cleanup {
-        resources: Option<Vec<String>>,
-        node: Option<NodeId>,
-    },
+    Enable { service: String, resources: Vec<String>, to: Option<NodeId> },
+    Disable { service: String },
+    Stop { service: String },
+    Move { service: String, target: MoveTarget },
+    Restart { service: String, resource: String, pin_to: Option<NodeId> },
+    Freeze { service: String, is_frozen: bool },
+    Cleanup { resources: Option<Vec<String>>, node: Option<NodeId> },
     Lock(bool),
     Release(NodeId),
     Halt(bool),
@@ -97,15 +73,11 @@ pub(crate) enum AdminChange {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum ManagerMessage {
     /// The sender has no state.
-    #[serde(rename = "Nothing")]
     NoState {
-        #[serde(rename = "place")]
         sequence: u64,
     },
     /// A chunk of the state as of the membership change `sequence`.
-    #[serde(rename = "Piece")]
     StateChunk {
-        #[serde(rename = "place")]
         sequence: u64,
         bytes: Vec<u8>,
         is_last: bool,
@@ -114,10 +86,8 @@ pub(crate) enum ManagerMessage {
     Hello(AdminSettings),
     /// The sender's running resources are unknown until it sends `Probed`.
     Probing,
-    #[serde(rename = "Found")]
     InstanceProbed {
         key: InstanceKey,
-        #[serde(rename = "sight")]
         probe_result: Option<ProbeResult>,
     },
     Probed {
@@ -125,7 +95,6 @@ pub(crate) enum ManagerMessage {
         cleanups: u64,
     },
     Orders {
-        #[serde(rename = "turn")]
         generation: u64,
         version: u64,
         orders: Vec<(Operation, Instance)>,
@@ -139,54 +108,43 @@ pub(crate) enum ManagerMessage {
     Failed {
         key: InstanceKey,
         digest: u32,
-        #[serde(rename = "trouble")]
         agent_failure: AgentFailure,
     },
     /// The sender will not execute an order.
     Declined(InstanceKey),
     /// A failed instance passes its monitor again.
-    #[serde(rename = "Well")]
     Recovered(InstanceKey),
     Score {
         service: String,
         score: Option<Score>,
     },
-    #[serde(rename = "Wish")]
     AdminCommand {
         ticket: u64,
         change: AdminChange,
     },
     /// A move has finished.
-    #[serde(rename = "Arrived")]
     MoveFinished {
-        #[serde(rename = "turn")]
         generation: u64,
         service: String,
-        #[serde(rename = "stays")]
         pin_to: Option<NodeId>,
     },
     /// A fenced node runs nothing, and is not about to rejoin.
     Vacant {
-        #[serde(rename = "turn")]
         generation: u64,
         node: NodeId,
     },
     /// These names are no longer in the configuration.
-    #[serde(rename = "Forget")]
     Purge {
-        #[serde(rename = "turn")]
         generation: u64,
         names: Vec<String>,
     },
     /// The sender is releasing its services.
     Leaving,
     /// The sender accepts no more orders.
-    #[serde(rename = "Parting")]
     Departed {
         runs_nothing: bool,
     },
     /// These nodes may have detached. That is no longer known, because the state was lost with the last node that had it.
-    #[serde(rename = "Doubt")]
     MaybeDetached(Vec<NodeId>),
 }
 

@@ -19,7 +19,6 @@ pub(super) struct VersionReport {
     /// The text that the member prepared without learning the outcome.
     pub prepared: Option<(Ballot, ConfVersion)>,
     /// See [`super::ConfRecord::last_used_epoch`].
-    #[serde(rename = "settled")]
     pub last_used_epoch: Epoch,
     /// The cluster's version, if the member knows it from an earlier view.
     pub current: Option<ConfVersion>,
@@ -36,7 +35,6 @@ pub(super) enum ConfBroadcast {
     Offer {
         epoch: Epoch,
         version: ConfVersion,
-        #[serde(rename = "piece")]
         chunk: TextChunk,
     },
     Yes(Ballot),
@@ -49,14 +47,14 @@ pub(super) enum ConfBroadcast {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum DirectMessage {
     /// Announces the sender's cluster.conf. `valid` says whether its cluster uses that version, as far as the sender knows.
-    #[serde(rename = "Here")]
-    Announce { version: ConfVersion, valid: bool },
+    Announce {
+        version: ConfVersion,
+        valid: bool,
+    },
     /// Requests the text of a version.
-    #[serde(rename = "Ask")]
     Request(ConfVersion),
     Text {
         version: ConfVersion,
-        #[serde(rename = "piece")]
         chunk: TextChunk,
     },
 }
