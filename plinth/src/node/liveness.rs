@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::ops::ControlFlow;
 use std::sync::mpsc::sync_channel;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -11,6 +12,7 @@ use base::lock;
 use health::{FailureScope, Probe, ProbeSubject};
 use prometheus_client::encoding::DescriptorEncoder;
 use reactor::ReactorCallError;
+use task::Worker;
 
 use super::context::NodeContext;
 use super::metrics::gauge;
@@ -23,8 +25,8 @@ const REACTOR_STALL_TIMEOUT: Duration = Duration::from_secs(20);
 /// The maximum number of status requests that may be waiting for a stuck subsystem.
 const COLLECTORS_MAX: usize = 16;
 
-/// Starts the thread that pings the main reactor and updates its probe.
-pub fn watch_reactor(context: &Arc<NodeContext>) -> std::io::Result<()> {
+/// Starts the worker that pings the main reactor and updates its probe.
+pub fn watch_reactor(context: &Arc<NodeContext>) -> std::io::Result<Worker> {
     let probe = Probe::new(ProbeSubject {
         name: "the daemon's main I/O thread".into(),
         scope: FailureScope::Node,
@@ -32,16 +34,15 @@ pub fn watch_reactor(context: &Arc<NodeContext>) -> std::io::Result<()> {
         remedy: "restart the daemon with `systemctl restart plinthd`".into(),
     });
     let context = Arc::downgrade(context);
-    let body = move || {
-        while let Some(reactor) = context.upgrade().map(|context| context.reactor.clone()) {
-            let ping = probe.track_request();
-            // Any other error means that the thread has ended with the daemon.
-            while let Err(ReactorCallError::TimedOut) = reactor.call(REACTOR_STALL_TIMEOUT, |_| ()) {}
-            drop((ping, reactor));
-            std::thread::sleep(PING_INTERVAL);
-        }
-    };
-    task::detach("reactor-ping", body)
+    Worker::every("reactor-ping", PING_INTERVAL, move || {
+        let Some(reactor) = context.upgrade().map(|context| context.reactor.clone()) else {
+            return ControlFlow::Break(());
+        };
+        let _ping = probe.track_request();
+        // Any other error means that the thread has ended with the daemon.
+        while let Err(ReactorCallError::TimedOut) = reactor.call(REACTOR_STALL_TIMEOUT, |_| ()) {}
+        ControlFlow::Continue(())
+    })
 }
 
 /// Runs status requests with a timeout, because any subsystem may be stuck.
@@ -135,8 +136,7 @@ mod tests {
 
     #[test]
     fn running_tasks_are_counted_by_name() {
-        let start =
-            || task::Worker::start("test-gauge", |signal| while !signal.wait(PING_INTERVAL) {}).unwrap();
+        let start = || Worker::start("test-gauge", |signal| while !signal.wait(PING_INTERVAL) {}).unwrap();
         let _workers = [start(), start()];
         let text = scrape();
         assert!(text.contains(r#"tasks{name="test-gauge"} 2"#), "{text}");

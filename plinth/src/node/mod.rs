@@ -172,7 +172,8 @@ fn run(service: &service::StartingDaemon, arguments: Arguments) -> anyhow::Resul
     watchdog.iter_mut().for_each(WatchdogFeeder::started);
     subsystems_cell.get_or_init(|| Arc::clone(&daemon.subsystems));
     service.ready();
-    supervisor::start(&daemon.subsystems)?;
+    // The notifiers keep running during the shutdown, because the handover may take longer than systemd's watchdog timeout.
+    let _notifiers = supervisor::start(&daemon.subsystems)?;
     let result = shutdown.wait();
     notify::stopping();
     daemon.stop(Duration::from_secs(arguments.stop_timeout))?;

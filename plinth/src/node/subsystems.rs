@@ -9,6 +9,7 @@ use clap::builder::{PossibleValue, PossibleValuesParser};
 use control::{ControlRequest, Done, Failure, Operation, SetLogLevel};
 use prometheus_client::registry::Registry;
 use serde_json::Value;
+use task::Worker;
 
 use super::attachments::{self, Attachments};
 use super::cluster::{Cluster, QuorumDisk};
@@ -84,6 +85,7 @@ pub struct Subsystems {
     /// Held while subsystems are starting.
     starting: Mutex<()>,
     collectors: StatusCollectors,
+    _reactor_ping: Worker,
 }
 
 /// Collects each subsystem's status, calling `step` with its name first.
@@ -121,15 +123,16 @@ impl Subsystems {
         let context = NodeContext::new(root, settings)
             .map_err(crate::uring_diagnosis::explain)
             .context("cannot start the node's main I/O thread")?;
+        let context = Arc::new(context);
         let (starting, collectors) = Default::default();
         let subsystems = Subsystems {
             started: Instant::now(),
             selected_engines,
-            context: Arc::new(context),
+            _reactor_ping: liveness::watch_reactor(&context)?,
+            context,
             starting,
             collectors,
         };
-        liveness::watch_reactor(&subsystems.context)?;
         SUBSYSTEMS.iter().for_each(|subsystem| subsystem.prepare(&subsystems.context));
         subsystems.start_enabled_subsystems(true)?;
         Ok(Arc::new(subsystems))

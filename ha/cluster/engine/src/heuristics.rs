@@ -2,12 +2,12 @@
 
 use std::os::unix::process::CommandExt;
 use std::process::{Child, Command, Stdio};
-use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 use std::time::{Duration, Instant};
 
 use ha_conf::Heuristic;
 use rustix::process::{Pid, Signal, kill_process_group, test_kill_process_group};
 use service::program::wait_while;
+use task::{StopSignal, Worker};
 
 /// The poll interval while waiting for killed processes to exit.
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -15,7 +15,7 @@ const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 const KILL_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The handle to the heuristic threads. When it is dropped, each thread stops once its current program has exited or been killed.
-pub(super) struct HeuristicThreads(#[allow(dead_code)] Vec<SyncSender<()>>);
+pub(super) struct HeuristicThreads(#[allow(dead_code)] Vec<Worker>);
 
 /// Starts the heuristics. `report` receives a heuristic's index and the number of attempts that count as failed, which is 0 on
 /// success.
@@ -24,20 +24,18 @@ pub(super) fn start(
     report: impl Fn(usize, u32) + Clone + Send + 'static,
 ) -> HeuristicThreads {
     let start_thread = |(index, heuristic): (usize, &Heuristic)| {
-        // Nothing is ever sent: closing the channel is the stop signal.
-        let (stop, stopped) = sync_channel(0);
         let report = report.clone();
         let mut program = ShellCommand { command_line: heuristic.program.clone(), last_killed: None };
         let interval = Duration::from_secs(heuristic.interval.max(1).into());
         let schedule = (interval, heuristic.tko.max(1));
-        let body =
-            move || run_periodically(schedule, &mut program, &stopped, |failures| report(index, failures));
-        if let Err(e) = task::detach("heuristic", body) {
-            tracing::error!(error = %e, "qdiskd: cannot start a thread for a heuristic");
-        }
-        stop
+        let body = move |stop: &StopSignal| {
+            run_periodically(schedule, &mut program, stop, |failures| report(index, failures));
+        };
+        Worker::start("heuristic", body)
+            .inspect_err(|e| tracing::error!(error = %e, "qdiskd: cannot start a thread for a heuristic"))
+            .ok()
     };
-    HeuristicThreads(heuristics.iter().enumerate().map(start_thread).collect())
+    HeuristicThreads(heuristics.iter().enumerate().filter_map(start_thread).collect())
 }
 
 /// A heuristic's program.
@@ -52,7 +50,7 @@ trait HeuristicProgram {
 fn run_periodically(
     (interval, tko): (Duration, u32),
     program: &mut impl HeuristicProgram,
-    stopped: &Receiver<()>,
+    stop: &StopSignal,
     report: impl Fn(u32),
 ) {
     loop {
@@ -67,8 +65,7 @@ fn run_periodically(
             }
         };
         report(failures);
-        let pause = interval.saturating_sub(started_at.elapsed());
-        if !matches!(stopped.recv_timeout(pause), Err(RecvTimeoutError::Timeout)) {
+        if stop.wait(interval.saturating_sub(started_at.elapsed())) {
             return;
         }
     }
@@ -169,18 +166,18 @@ mod tests {
 
     #[test]
     fn hung_heuristic_counts_as_missed_and_is_not_restarted() {
-        let (stop, stopped) = sync_channel(1);
+        let stop = StopSignal::default();
         let reported = RefCell::new(Vec::new());
         let report = |missed| {
             reported.borrow_mut().push(missed);
             if reported.borrow().len() == 4 {
-                stop.send(()).unwrap();
+                stop.stop();
             }
         };
         run_periodically(
             (EXIT_POLL_INTERVAL, 5),
             &mut Stuck { started: false, polls_left: 2 },
-            &stopped,
+            &stop,
             report,
         );
         assert_eq!(reported.into_inner(), [5, 1, 1, 0]);
