@@ -134,8 +134,12 @@ impl Runner {
 
     /// Implements `services.status`.
     pub fn status(&self) -> Result<ManagerStatus, RefusedRequest> {
-        let status = self.query_manager(Manager::status)?;
-        Ok(ManagerStatus { configured_unix: lock(&self.state).configured.1, ..status })
+        Ok(self.with_configuration_time(self.query_manager(Manager::status)?))
+    }
+
+    /// Adds the time of the last configuration change. The caller must not hold the session's lock.
+    fn with_configuration_time(&self, status: ManagerStatus) -> ManagerStatus {
+        ManagerStatus { configured_unix: lock(&self.state).configured.1, ..status }
     }
 
     /// Implements `services.configuration`.
@@ -217,14 +221,14 @@ impl Runner {
         };
         self.wait_for_member_reports()?;
         let ticket = shared.update_and_poll(|inner, now| inner.manager.submit_request(now, request))?;
-        let is_complete = |inner: &RunnerSessionState, now| {
+        let completion = |inner: &RunnerSessionState, now| {
             let is_persisted =
                 !inner.needs_poll && inner.pending_persist.0.is_none() && !inner.pending_persist.1;
-            Ok(is_persisted && inner.manager.is_request_complete(now, ticket)?)
+            Ok((is_persisted && inner.manager.is_request_complete(now, ticket)?).then_some(()))
         };
-        let waited = wait_until_reached(&shared, WAIT_MAX, is_complete, progress);
+        let waited = wait_until_reached(&shared, WAIT_MAX, completion, progress);
         shared.inner().manager.abandon_request(ticket);
-        if !waited? {
+        if waited?.is_none() {
             return Err(pending("the request is still in progress"));
         }
         let persist_error = shared.inner().pending_persist.2.clone();
@@ -245,34 +249,34 @@ impl Runner {
         let is_settled =
             |status: &ManagerStatus| status.settled && status.config_version >= wait.config_version;
         if let Some(shared) = self.current_session()?.0 {
-            wait_until_reached(
-                &shared,
-                limit,
-                |inner, now| Ok(is_settled(&inner.manager.status(now))),
-                progress,
-            )?;
+            let settled_status =
+                |inner: &RunnerSessionState, now| Ok(Some(inner.manager.status(now)).filter(is_settled));
+            // Return the status that satisfied the wait, because a later one may be unsettled again.
+            if let Some(status) = wait_until_reached(&shared, limit, settled_status, progress)? {
+                return Ok(self.with_configuration_time(status));
+            }
         }
         let status = self.status()?;
         Ok(ManagerStatus { settled: is_settled(&status), ..status })
     }
 }
 
-/// Waits until `is_reached` returns true, and returns whether it did so in time.
-fn wait_until_reached(
+/// Waits until `check` returns a value, and returns that value. Returns `None` if `limit` expires first.
+fn wait_until_reached<T>(
     shared: &RunnerSessionShared,
     limit: Duration,
-    is_reached: impl Fn(&RunnerSessionState, TimeAndLease) -> Result<bool, RefusedRequest>,
+    check: impl Fn(&RunnerSessionState, TimeAndLease) -> Result<Option<T>, RefusedRequest>,
     progress: &mut dyn FnMut(ManagerStatus),
-) -> Result<bool, RefusedRequest> {
+) -> Result<Option<T>, RefusedRequest> {
     let (started, mut reported_at) = (Instant::now(), Instant::now());
     loop {
         let (inner, checked_at) = (shared.inner(), Instant::now());
         if inner.is_finished {
             return Err(pending("this node left the cluster while the request was in progress"));
         }
-        let is_reached = is_reached(&inner, shared.now())?;
-        if is_reached || started.elapsed() >= limit {
-            return Ok(is_reached);
+        let reached = check(&inner, shared.now())?;
+        if reached.is_some() || started.elapsed() >= limit {
+            return Ok(reached);
         }
         // Pause between checks, so that the manager has the mutex most of the time.
         let (iteration, pause) = (inner.iterations, POLL_INTERVAL_MIN.max(checked_at.elapsed() * 4));
