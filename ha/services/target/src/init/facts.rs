@@ -8,6 +8,7 @@ use std::os::unix::fs::{FileExt, FileTypeExt, OpenOptionsExt};
 
 use anyhow::anyhow;
 use base::Root;
+use control::CallError;
 use ha_agents::AddressLocality;
 use ha_engine::witness::KEYS_DIR;
 use replicator_ctl::contents::{self, DeviceContents};
@@ -143,7 +144,12 @@ pub fn gather_facts(
             read(root, &path)?.map(|key| (path, files::fingerprint_or_key(key, request.disk.is_some()))),
         );
     }
-    if let Ok(status) = daemon.status(root) {
+    let status = match daemon.status(root) {
+        Ok(status) => Some(status),
+        Err(CallError::NoDaemon { .. }) => None,
+        Err(e) => return Err(anyhow!("cannot get the daemon's status: {e}")),
+    };
+    if let Some(status) = status {
         facts.engines = Some(status.engines.into_iter().filter(|e| e.is_running).map(|e| e.name).collect());
         facts.pid = status.pid;
         facts.serves = status.witnessed_clusters;
@@ -296,8 +302,12 @@ fn attached_device_path(
     daemon: &dyn DaemonQueries,
     name: &str,
 ) -> anyhow::Result<Option<String>> {
-    // If no daemon is running, the name refers to a kernel block device.
-    let all = daemon.devices(root).unwrap_or_default();
+    let all = match daemon.devices(root) {
+        Ok(all) => all,
+        // If no daemon is running, or it does not manage devices, the name refers to a kernel block device.
+        Err(CallError::NoDaemon { .. } | CallError::Refused(_)) => return Ok(None),
+        Err(e) => return Err(anyhow!("cannot look up {name}: {e}")),
+    };
     let found = all.into_iter().find(|d| d.names.iter().any(|known| known == name));
     let Some(device) = found else { return Ok(None) };
     let path = device
