@@ -66,7 +66,7 @@ fn location_text(rm: &Rm, status: &ManagerStatus, id: &str) -> String {
     }
 }
 
-fn diagnostics_to_error(all: Vec<ha_conf::Diagnostic>) -> Error {
+pub(crate) fn diagnostics_to_error(all: Vec<ha_conf::Diagnostic>) -> Error {
     Error::refused(all.into_iter().map(|problem| problem.to_string()).collect())
 }
 

@@ -5,6 +5,7 @@ use serde_json::json;
 
 use crate::attempt::{CommandAttempt, ExpectedState};
 use crate::error::{Result, refuse};
+use crate::live_cluster::{diagnostics_to_error, instances};
 
 const PREFER_ID_PREFIX: &str = "cli-prefer-";
 const BAN_ID_PREFIX: &str = "cli-ban-";
@@ -53,8 +54,8 @@ impl CommandAttempt<'_> {
             return self.node(node);
         }
         let status = self.host.status()?.unwrap_or_default();
-        let rm = ha_conf::rm::read(&self.conf.text()?).map(|reading| reading.rm).unwrap_or_default();
-        let all = crate::live_cluster::instances(&rm, &status, request.id);
+        let rm = ha_conf::rm::read(&self.conf.text()?).map_err(diagnostics_to_error)?.rm;
+        let all = instances(&rm, &status, request.id);
         let matching = all
             .iter()
             .filter(|instance| !request.promoted || instance.role == Some(ha_conf::rm::Role::Promoted));
