@@ -216,7 +216,12 @@ impl ClusterMember {
 
     /// The members of the current view.
     pub fn members(&self) -> Vec<NodeId> {
-        let nodes = self.query(|node, report, _| report.cluster(node).nodes).unwrap_or_default();
+        let nodes = self.query(|node, report, _| report.cluster(node).nodes).unwrap_or_else(|failure| {
+            if failure.kind != NOT_JOINED {
+                tracing::warn!(error = %failure.message, "cannot list the cluster's members");
+            }
+            Vec::new()
+        });
         nodes.iter().filter(|node| node.standing == NodeStanding::Member).map(|node| node.id).collect()
     }
 
