@@ -371,6 +371,15 @@ impl<R: Handler> HandlerRef<R> {
         })
     }
 
+    /// Like `post`, but queues `job` even if the mailbox is full. Use this only for a job that must not be lost, and only if the number
+    /// of such jobs is bounded. The job is dropped if the thread has exited.
+    pub fn post_unbounded(&self, job: impl FnOnce(&mut R) + Send + 'static) {
+        let token_range = self.token_range;
+        self.reactor.run_cleanup(move |context| {
+            with_handler(context, token_range, job);
+        });
+    }
+
     /// Runs `job` with the handler and waits up to `timeout` for its result.
     pub fn call<T: Send + 'static>(
         &self,

@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::rc::Rc;
-use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -160,6 +160,17 @@ fn settings(options: &MountRequest, node: Option<base::NodeId>) -> NodeOptions {
     }
 }
 
+/// Starts `work` as a task of the node, and sends its result to `sender`.
+fn start_task<T: Send + 'static>(
+    runner: &NodeRunner,
+    work: impl AsyncFnOnce(&Node) -> T + Send + 'static,
+    sender: SyncSender<T>,
+) {
+    let node = Rc::clone(&runner.node);
+    // The caller may have stopped waiting.
+    runner.node.spawn(async move { _ = sender.try_send(work(&node).await) });
+}
+
 impl MountHandle {
     /// Starts the mount's thread and joins its lockspace.
     pub fn start(
@@ -244,7 +255,7 @@ impl MountHandle {
                 node.wait_until_left().await;
             };
             // If the mount's thread has exited, it cannot write either.
-            let _ = weak.upgrade().map(|mount| mount.spawn(withdraw).recv());
+            let _ = weak.upgrade().map(|mount| mount.spawn_unbounded(withdraw).recv());
         });
         // A mount with glocks needs no handler, because its own lock manager session reports the loss.
         if self.lockspace.is_none() {
@@ -253,7 +264,8 @@ impl MountHandle {
         self.state().claim = Some(claim);
         // Release the claim after a withdraw. The mount may no longer be able to reply to challenges, which would keep all other
         // nodes from mounting.
-        let (this, left) = (Arc::clone(self), self.spawn(async |node| node.wait_until_left().await));
+        let (this, left) =
+            (Arc::clone(self), self.spawn_unbounded(async |node| node.wait_until_left().await));
         task::detach("gfs2-release", move || {
             let has_left = left.recv().is_ok();
             let mut state = this.state();
@@ -337,12 +349,18 @@ impl MountHandle {
         work: impl AsyncFnOnce(&Node) -> T + Send + 'static,
     ) -> Receiver<T> {
         let (sender, receiver) = sync_channel(1);
-        // If the mount's thread has exited, the sender is dropped, which the receiver sees.
-        let _ = self.runner.post(move |runner| {
-            let node = Rc::clone(&runner.node);
-            // The caller may have stopped waiting.
-            runner.node.spawn(async move { _ = sender.try_send(work(&node).await) });
-        });
+        // If the mount's thread has exited or its mailbox is full, the sender is dropped, which the receiver sees.
+        let _ = self.runner.post(move |runner| start_task(runner, work, sender));
+        receiver
+    }
+
+    /// Like `spawn`, but queues `work` even if the mailbox is full, so a closed channel means that the node has stopped.
+    fn spawn_unbounded<T: Send + 'static>(
+        &self,
+        work: impl AsyncFnOnce(&Node) -> T + Send + 'static,
+    ) -> Receiver<T> {
+        let (sender, receiver) = sync_channel(1);
+        self.runner.post_unbounded(move |runner| start_task(runner, work, sender));
         receiver
     }
 

@@ -70,8 +70,7 @@ impl ReplicationEngine {
         let body = move || {
             let found = cluster.encryption_mode(&name, &addresses.0, &addresses.1);
             let is_service = cluster.is_service(&name);
-            // If the engine is gone, nothing is waiting for the result.
-            let _ = me.post(move |engine: &mut ReplicationEngine| {
+            me.post_unbounded(move |engine: &mut ReplicationEngine| {
                 engine.refresh_now();
                 engine.handle_encryption_mode(key, number, found, is_service);
             });

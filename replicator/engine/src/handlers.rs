@@ -88,8 +88,7 @@ impl ReplicationEngine {
         let then = Mutex::new(Some(then));
         let finish = Arc::new(move |code| {
             let Some(then) = base::lock(&then).take() else { return };
-            // Nothing is waiting if the engine has stopped.
-            let _ = me.post(move |engine: &mut ReplicationEngine| {
+            me.post_unbounded(move |engine: &mut ReplicationEngine| {
                 engine.refresh_now();
                 then(engine, code);
             });
@@ -242,7 +241,7 @@ impl ReplicationEngine {
             let me = engine.me.clone();
             let retry = move || {
                 std::thread::sleep(HANDLER_RETRY_DELAY);
-                let _ = me.post(move |engine: &mut ReplicationEngine| {
+                me.post_unbounded(move |engine: &mut ReplicationEngine| {
                     engine.refresh_now();
                     engine.unfence_peer(key, minor);
                 });

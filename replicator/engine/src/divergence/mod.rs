@@ -124,8 +124,8 @@ impl ReplicationEngine {
             let created = wait_for_snapshot_id(&me, key, number)
                 .and_then(|()| catalog.create_store(origin, size, block));
             let clears_id = created.is_err() && catalog.has_no_snapshot(snapshot_uuid);
-            // If the engine is gone, nothing writes to the disk any more.
-            let _ = me.post(move |engine: &mut ReplicationEngine| {
+            // Writes stay suspended until the engine receives this result.
+            me.post_unbounded(move |engine: &mut ReplicationEngine| {
                 engine.refresh_now();
                 engine.handle_store_created(key, number, created);
                 if clears_id {
