@@ -87,6 +87,20 @@ impl CommandSession<'_, '_> {
         system_id::system_id(&self.conf, &self.t.root)
     }
 
+    /// Returns the system ID to store in a VG that this host will own. Warns if the ID is unreadable, because any host may use a VG
+    /// that has none.
+    pub fn system_id_for_vg(&mut self) -> Option<String> {
+        match system_id::read_system_id(&self.conf, &self.t.root) {
+            Ok(id) => id,
+            Err(e) => {
+                self.warn(&format!(
+                    "WARNING: Cannot read the local system ID: {e}. The volume group gets no system ID, so other hosts can use it."
+                ));
+                None
+            }
+        }
+    }
+
     /// Checks that this host may change the VG now. A command that writes labels before its commit calls this first.
     ///
     /// # Errors

@@ -134,13 +134,13 @@ impl FileDevice {
     }
 
     /// Drops cached pages, because another host may have written to a shared disk since the kernel read them.
-    fn drop_cached_pages(&self, file: &File, offset: u64, bytes: usize) {
+    fn drop_cached_pages(&self, file: &File, offset: u64, bytes: usize) -> io::Result<()> {
         if self.is_block() {
             let start = offset - offset % PAGE_BYTES;
             let len = std::num::NonZeroU64::new((offset - start + bytes as u64).next_multiple_of(PAGE_BYTES));
-            // If this fails, the cached pages are no staler than before.
-            let _ = fadvise(file, start, len, Advice::DontNeed);
+            fadvise(file, start, len, Advice::DontNeed)?;
         }
+        Ok(())
     }
 }
 
@@ -155,13 +155,13 @@ impl Device for FileDevice {
 
     fn read(&self, offset: u64, bytes: &mut [u8]) -> io::Result<()> {
         let file = self.reader()?;
-        self.drop_cached_pages(&file, offset, bytes.len());
+        self.drop_cached_pages(&file, offset, bytes.len())?;
         file.read_exact_at(bytes, offset)
     }
 
     fn write(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         // The kernel reads a page before it overwrites part of it, so the cached page must not be stale.
-        self.drop_cached_pages(&*self.reader()?, offset, bytes.len());
+        self.drop_cached_pages(&*self.reader()?, offset, bytes.len())?;
         if offset.saturating_add(bytes.len() as u64) > self.size_bytes {
             return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "write beyond the end of the device"));
         }

@@ -222,7 +222,7 @@ fn plan_changes(
         next = set_lock(&next, lock_args.as_deref().map(|lock_args| (kind, lock_args)))?;
     }
     if group.is_shared() && !next.is_shared() {
-        next = set_system_id(&next, session.system_id().as_deref())?;
+        next = set_system_id(&next, session.system_id_for_vg().as_deref())?;
     }
     Ok(next)
 }

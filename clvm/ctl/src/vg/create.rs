@@ -50,7 +50,7 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
     if let Some(kind) = lock_type {
         group = set_lock(&group, Some((&kind, &lock_args(session, &kind)?)))?;
     }
-    let local_id = if group.is_shared() { None } else { session.system_id() };
+    let local_id = if group.is_shared() || system_id.is_some() { None } else { session.system_id_for_vg() };
     if let Some(id) = system_id.or(local_id).filter(|id| !id.is_empty()) {
         group = set_system_id(&group, Some(&id))?;
     }

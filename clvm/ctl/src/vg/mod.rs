@@ -218,7 +218,7 @@ pub fn import(session: &mut CommandSession<'_, '_>) -> CommandResult {
                 Err(CommandError::failed(format!("Volume group \"{name}\" is not exported")))
             };
         }
-        let system_id = session.system_id().filter(|_| !group.is_shared());
+        let system_id = if group.is_shared() { None } else { session.system_id_for_vg() };
         let next = VolumeGroup { system_id, ..mark_exported(group, false) };
         session.commit(&inventory, Some(group), Some(&next))?;
         session.print_message(&format!("Volume group \"{name}\" successfully imported"));
