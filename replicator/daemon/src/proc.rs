@@ -4,7 +4,7 @@ use std::fs;
 use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use base::Root;
@@ -26,9 +26,15 @@ pub fn publish(root: &Root, replicator: &Arc<Replicator>) -> io::Result<()> {
     let (replicator, events) = (Arc::downgrade(replicator), replicator.event_log());
     let body = move || {
         let mut last = String::new();
+        let mut was_responsive = true;
         loop {
             let next = events.next();
-            let Some(text) = text(&replicator) else { break };
+            let Some(view) = replicator.upgrade().map(|replicator| replicator.view()) else { break };
+            if was_responsive && view.is_none() {
+                tracing::warn!(path = %path.display(), "the replicator is not responding; the replacement for /proc/drbd lists no devices");
+            }
+            was_responsive = view.is_some();
+            let text = show::proc(&view.unwrap_or_default());
             let refresh_interval = if text == last { IDLE_REFRESH_INTERVAL } else { BUSY_REFRESH_INTERVAL };
             if text != last {
                 match write(&path, &text) {
@@ -48,12 +54,6 @@ pub fn publish(root: &Root, replicator: &Arc<Replicator>) -> io::Result<()> {
         let _ = fs::remove_file(&path);
     };
     task::detach("replica-proc", body)
-}
-
-/// The file's text, or `None` once the replicator has been dropped.
-fn text(replicator: &Weak<Replicator>) -> Option<String> {
-    let view = replicator.upgrade()?.view();
-    Some(show::proc(&view.unwrap_or_default()))
 }
 
 /// Replaces the file atomically, so that a reader sees either the old or the new text.

@@ -123,13 +123,20 @@ fn unserved(utab: &[u8], mut entries: Vec<MountEntry>, served: &[DeviceNumber]) 
 /// Describes each mount that an earlier daemon served, or whose FUSE connection was aborted. Does not access the mounts themselves.
 pub fn dead_mounts(root: &Root, served: &dyn Fn() -> Vec<DeviceNumber>) -> Vec<String> {
     let Ok(utab) = std::fs::read(root.join(UTAB)) else { return Vec::new() };
-    let table = || service::mounts::all().unwrap_or_default();
-    let mut dead = unserved(&utab, table(), &served());
+    let unreadable = |e: std::io::Error| {
+        vec![format!("cannot check for dead GFS2 mounts: cannot read the mount table: {e}")]
+    };
+    let mut dead = match service::mounts::all() {
+        Ok(table) => unserved(&utab, table, &served()),
+        Err(e) => return unreadable(e),
+    };
     if !dead.is_empty() {
         // Read the mount table again, because a mount may have been unmounted and closed between reading the table and calling
         // `served`.
-        let current = table();
-        dead.retain(|entry| current.contains(entry));
+        match service::mounts::all() {
+            Ok(current) => dead.retain(|entry| current.contains(entry)),
+            Err(e) => return unreadable(e),
+        }
     }
     let problem = |entry: &MountEntry| {
         let path = entry.at.to_string_lossy();

@@ -160,8 +160,13 @@ impl<'a, 't> AgentInvocation<'a, 't> {
 
     /// Whether the resource is in the persisted configuration, so that the next daemon restores it.
     fn is_persisted(&self) -> bool {
-        let persisted = PersistedConfig::load(&self.t.root).ok().flatten().unwrap_or_default();
-        persisted.resources().any(|(name, _)| name == self.params.resource)
+        match PersistedConfig::load(&self.t.root) {
+            Ok(persisted) => {
+                persisted.unwrap_or_default().resources().any(|(name, _)| name == self.params.resource)
+            }
+            // The daemon restores nothing from a corrupt file, but it may succeed in reading a file that the agent cannot read.
+            Err(e) => e.io().is_some(),
+        }
     }
 
     /// Sleeps before a retry. Fails if the retry would exceed Pacemaker's timeout.

@@ -47,11 +47,24 @@ pub(super) fn set_score(t: &mut Terminal<'_>, score: PromotionScore) {
 }
 
 /// Whether Pacemaker knows of another node on which the resource is promoted.
-pub(super) fn has_other_promoted_node(t: &Terminal<'_>, local_name: &str) -> bool {
+pub(super) fn has_other_promoted_node(t: &mut Terminal<'_>, local_name: &str) -> bool {
     let Some(instance) = t.variable("OCF_RESOURCE_INSTANCE") else { return false };
     let output = program(t, "crm_resource").args(["--resource", instance, "--locate"]).output();
-    let output =
-        output.map(|finished| String::from_utf8_lossy(&finished.stdout).into_owned()).unwrap_or_default();
+    let output = match output {
+        Ok(finished) => {
+            if !finished.status.success() {
+                let reason = String::from_utf8_lossy(&finished.stderr);
+                t.print_stderr(&format!("crm_resource --locate: {}: {}\n", finished.status, reason.trim()));
+            }
+            String::from_utf8_lossy(&finished.stdout).into_owned()
+        }
+        Err(e) => {
+            t.print_stderr(&format!(
+                "cannot run crm_resource: {e}; assuming that no other node is promoted\n"
+            ));
+            return false;
+        }
+    };
     output.lines().filter_map(|line| line.split_once("is running on: ")).any(|(_, node)| {
         let mut words = node.split_whitespace();
         let name = words.next().unwrap_or_default();
