@@ -53,8 +53,9 @@ impl ReplicatedVolume {
             _ => None,
         });
         for blocks in writes {
-            // Cannot fail: the page is in memory, because the activity log has the extent.
-            let _ = disk.metadata.set(blocks);
+            // The page is in memory, because the activity log has the extent.
+            let marked = disk.metadata.set(blocks);
+            debug_assert!(marked.is_ok(), "cannot mark a write as out of sync: {marked:?}");
         }
     }
 }

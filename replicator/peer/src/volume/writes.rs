@@ -398,10 +398,11 @@ impl ReplicatedVolume {
             );
         };
         write.peer = if ok { WriteStatus::Done } else { WriteStatus::Failed };
-        let blocks = blocks(&write.sectors);
+        let (blocks, in_log) = (blocks(&write.sectors), write.in_log);
         if !ok && let Some(disk) = &mut self.disk {
-            // Cannot fail: the page is in memory, because the activity log has the extent.
-            let _ = disk.metadata.set(blocks);
+            // The page is in memory if the activity log has the extent.
+            let marked = disk.metadata.set(blocks);
+            debug_assert!(marked.is_ok() || !in_log, "cannot mark a write as out of sync: {marked:?}");
         }
         self.try_finish(env, key);
     }
@@ -501,8 +502,9 @@ impl ReplicatedVolume {
         // only the peer then counts as failed.
         let failed_disk_stays_attached = write.disk == WriteStatus::Failed && self.has_data();
         if failed_disk_stays_attached && let Some(disk) = &mut self.disk {
-            // Cannot fail: the page is in memory, because the activity log has the extent.
-            let _ = disk.metadata.set(blocks(&write.sectors));
+            // The page is in memory if the activity log has the extent.
+            let marked = disk.metadata.set(blocks(&write.sectors));
+            debug_assert!(marked.is_ok() || !write.in_log, "cannot mark a write as out of sync: {marked:?}");
             // Notify the sync target, which would otherwise finish its resync with data that the local disk does not have.
             if matches!(self.state.connection, Conn::SyncSource | Conn::PausedSyncS)
                 && env.link.as_ref().is_some_and(|link| link.parameters.dialect.has_out_of_sync())
