@@ -58,8 +58,13 @@ impl MountHost for MountEnvironment<'_> {
                 Err(failure) => failure.message,
             },
         };
-        let cluster = ha_engine::configured(&self.0.root).map(|conf| conf.name).unwrap_or_default();
-        ClusterState::Inquorate { cluster, reason }
+        match ha_engine::configured(&self.0.root) {
+            Ok(conf) => ClusterState::Inquorate { cluster: Some(conf.name), reason },
+            Err(error) => ClusterState::Inquorate {
+                cluster: None,
+                reason: format!("{reason}; cannot read the cluster's name: {error}"),
+            },
+        }
     }
 
     fn check_registered(&self, name: &str, device: &Arc<dyn BlockDevice>) -> DeviceCheck {

@@ -42,8 +42,8 @@ pub enum ClusterState {
     Outside,
     /// The node belongs to a cluster, but is not a member of a quorate view.
     Inquorate {
-        /// The cluster's name.
-        cluster: String,
+        /// The cluster's name, or `None` if cluster.conf cannot be read. Any clustered file system may then belong to this cluster.
+        cluster: Option<String>,
         /// Why the node is not a member of a quorate view.
         reason: String,
     },

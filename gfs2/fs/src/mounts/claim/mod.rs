@@ -113,7 +113,9 @@ impl Claim {
                 (Some(Lockspace { locks, name }), is_clustered && name_in(&cluster).is_some())
             }
             ClusterState::Inquorate { cluster, reason }
-                if is_clustered && name_in(&cluster).is_some() && matches!(usage, ClaimUsage::Exclusive) =>
+                if is_clustered
+                    && cluster.as_deref().is_none_or(|name| name_in(name).is_some())
+                    && matches!(usage, ClaimUsage::Exclusive) =>
             {
                 return Err(ClaimError::NoQuorum(reason));
             }
