@@ -91,11 +91,17 @@ impl RunningInitiator {
         }
     }
 
-    /// Describes invalid records, missing automatic sessions, and a failure to persist the list of sessions.
+    /// Describes invalid records, missing automatic sessions, a failure to persist the list of sessions, and a failure of the last
+    /// call to [`Self::views`].
     pub fn problems(&self) -> Vec<String> {
         let mut problems = lock(&self.problems).clone();
         problems.extend(self.auto_login().into_iter().flat_map(AutoLogin::missing));
         problems.extend(self.sessions().and_then(SessionManager::persist_error));
+        if self.has_query_failed.load(Ordering::Relaxed) {
+            problems.push(
+                "the initiator is not responding, so the state of its sessions and disks is unknown".into(),
+            );
+        }
         problems
     }
 
