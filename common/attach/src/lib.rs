@@ -84,20 +84,24 @@ pub fn orphaned_attachments(root: &Root) -> Vec<Attachment> {
 /// Removes the loop devices that a daemon left behind. Use this only if the daemon and its helpers are dead, and no daemon will
 /// follow.
 pub fn abandon(root: &Root) -> Result<(), AttachError> {
-    let records = match record::AttachmentRecord::load_all(&root.join(attacher::DIR)) {
-        // No daemon has run.
-        Err(e) if e.kind() == io::ErrorKind::NotFound => Vec::new(),
-        records => records.map_err(|e| AttachError::system("read the attachment records", e))?,
-    };
+    let records = load_records(root)?;
     let loops = records.iter().filter(|record| record.backend == Backend::Fuse);
     loops.map(fuse::abandon).fold(Ok(()), Result::and)
 }
 
 /// Lists the block devices whose I/O fails while no daemon is running: those on FUSE before Linux 6.9.
-pub fn fragile_devices(root: &Root) -> Vec<PathBuf> {
-    let records = record::AttachmentRecord::load_all(&root.join(attacher::DIR)).unwrap_or_default();
+pub fn fragile_devices(root: &Root) -> Result<Vec<PathBuf>, AttachError> {
+    let records = load_records(root)?;
     let is_fragile = |record: &record::AttachmentRecord| record.backend == Backend::Fuse && !record.resends;
-    records.into_iter().filter(is_fragile).filter_map(|record| record.path).collect()
+    Ok(records.into_iter().filter(is_fragile).filter_map(|record| record.path).collect())
+}
+
+fn load_records(root: &Root) -> Result<Vec<record::AttachmentRecord>, AttachError> {
+    match record::AttachmentRecord::load_all(&root.join(attacher::DIR)) {
+        // No daemon has run.
+        Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+        records => records.map_err(|e| AttachError::system("read the attachment records", e)),
+    }
 }
 
 /// An error while attaching or detaching a device.

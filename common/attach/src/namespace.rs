@@ -55,11 +55,12 @@ pub fn orphaned(dir: &Path) -> Vec<String> {
         let points = usage::mount_points(device);
         let numbers: Vec<_> =
             own_mounts.iter().filter(|mount| points.contains(&mount.at)).map(|mount| mount.number).collect();
-        let has_mount = |process: &PathBuf| {
+        // A namespace whose mount table cannot be read may still use the device.
+        let lacks_mount = |process: &PathBuf| {
             service::mounts::of_process(process)
-                .is_ok_and(|all| all.iter().any(|mount| numbers.contains(&mount.number)))
+                .is_ok_and(|all| all.iter().all(|mount| !numbers.contains(&mount.number)))
         };
-        !numbers.is_empty() && !other_processes.iter().any(has_mount)
+        !numbers.is_empty() && other_processes.iter().all(lacks_mount)
     };
     let records = AttachmentRecord::load_all(dir).unwrap_or_default().into_iter();
     records.filter(|record| record.path.as_deref().is_some_and(is_orphaned)).map(|record| record.id).collect()

@@ -106,7 +106,7 @@ impl NodeSnapshot {
         let mut blockers: Vec<String> = mounts.iter().map(mount_blocker).collect();
         // If cluster.conf exists, the next daemon joins the cluster, even if the current daemon has not joined it.
         let is_member = crate::node::cluster::is_configured(&common.root());
-        let fragile_devices = attach::fragile_devices(&common.root());
+        let fragile_devices = attach::fragile_devices(&common.root())?;
         blockers.extend(self.status.attachments.iter().filter_map(|a| {
             let reason = match fragile_devices.contains(&a.path) {
                 _ if is_member => "a node detaches its previous disks when it joins its cluster",
