@@ -9,7 +9,7 @@ use block::{
     BlockDevice, Channel, ChannelContext, Features, Geometry, IoError, IoErrorKind, ResizeWatcher,
     WriteLossTracker,
 };
-use reactor::{HandlerRef, ReactorThread, ServedDevice};
+use reactor::{HandlerRef, ReactorCallError, ReactorThread, ServedDevice};
 
 use crate::connection::{ConnectionDriver, ConnectionShared};
 use crate::{ExportAddress, handshake};
@@ -116,7 +116,10 @@ impl BlockDevice for Device {
     fn accept_loss(&self) {
         self.shared.loss_tracker.accept();
         // If the driver has stopped, it has no state to clear.
-        let _ = self.driver.call(REACTOR_START_TIMEOUT, ConnectionDriver::accept_stale_overwrites);
+        let accepted = self.driver.call(REACTOR_START_TIMEOUT, ConnectionDriver::accept_stale_overwrites);
+        if accepted == Err(ReactorCallError::TimedOut) {
+            tracing::warn!(device = %self.shared.name, "accepting the data loss timed out; if the loss is still reported, accept it again");
+        }
     }
 
     /// An export's size never changes while it is open.
