@@ -1,4 +1,4 @@
-//! Compares untrusted names, and escapes untrusted text for terminals and line-based scripts.
+//! Compares untrusted names, escapes untrusted text for terminals and line-based scripts, and formats OS errors.
 
 use std::borrow::Cow;
 
@@ -34,9 +34,22 @@ pub fn escape_unprintable(text: &str) -> Cow<'_, str> {
     Cow::Owned(out)
 }
 
+/// Formats `error` as strerror(3) does, without the error number that std appends.
+pub fn strerror(error: &std::io::Error) -> String {
+    let mut text = error.to_string();
+    text.truncate(text.find(" (os error ").unwrap_or(text.len()));
+    text
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn strerror_omits_the_error_number() {
+        assert_eq!(strerror(&std::io::Error::from_raw_os_error(2)), "No such file or directory");
+        assert_eq!(strerror(&std::io::Error::other("short read")), "short read");
+    }
 
     #[test]
     fn names_compare_case_insensitively() {

@@ -63,8 +63,7 @@ impl DeviceOpenError {
 
 impl From<io::Error> for DeviceOpenError {
     fn from(error: io::Error) -> DeviceOpenError {
-        let text = error.to_string();
-        DeviceOpenError::other(text.split(" (os error").next().unwrap_or(&text))
+        DeviceOpenError::other(base::text::strerror(&error))
     }
 }
 

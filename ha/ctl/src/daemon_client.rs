@@ -40,10 +40,7 @@ pub fn is_not_in_cluster(e: &CallError) -> bool {
 /// Explains why the cluster is unreachable, in the wording of perror(3).
 pub fn perror_text(e: &CallError) -> String {
     match e {
-        CallError::NoDaemon { source, .. } => {
-            let text = source.to_string();
-            text.split(" (os error").next().unwrap_or_default().to_owned()
-        }
+        CallError::NoDaemon { source, .. } => base::text::strerror(source),
         // On a node that has not joined, cman's socket would not exist.
         CallError::Refused(failure) if is_not_joined(&failure.kind) => "No such file or directory".into(),
         other => other.to_string(),

@@ -43,8 +43,8 @@ impl EarlyExit {
     }
 
     fn failure(context: &str, error: &io::Error, code: i32) -> Self {
-        let text = std::io::Error::from_raw_os_error(error.raw_os_error().unwrap_or_default()).to_string();
-        let text = text.split(" (os error").next().unwrap_or_default();
+        let text =
+            base::text::strerror(&io::Error::from_raw_os_error(error.raw_os_error().unwrap_or_default()));
         EarlyExit(format!("{context}: {text}"), false, code)
     }
 }

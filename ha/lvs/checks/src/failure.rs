@@ -37,7 +37,7 @@ pub(crate) fn quote(text: &[u8], secrets: &[&str]) -> String {
 
 /// Returns an error's message without the error number.
 pub(crate) fn reason(error: &io::Error) -> String {
-    error.to_string().split(" (os error").next().unwrap_or_default().into()
+    base::text::strerror(error)
 }
 
 /// Builds a director-side failure. A failure to create a socket, for example, says nothing about the server.

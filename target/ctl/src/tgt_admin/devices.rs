@@ -4,6 +4,7 @@ use std::fs;
 use std::os::unix::fs::{FileTypeExt, OpenOptionsExt};
 use std::path::Path;
 
+use base::text::strerror;
 use rustix::fs::OFlags;
 use rustix::io::Errno;
 
@@ -12,7 +13,7 @@ pub(super) fn unusable_reason(path: &str) -> Option<String> {
     // The daemon has its own devices under /dev that the host does not know.
     match fs::metadata(path) {
         Err(_) if path.starts_with("/dev/") => None,
-        Err(e) => Some(format!("{path}: {}", os_error_text(&e))),
+        Err(e) => Some(format!("{path}: {}", strerror(&e))),
         Ok(meta) if meta.is_dir() => Some(format!("{path} is a directory")),
         Ok(meta) if !(meta.is_file() || meta.file_type().is_block_device()) => {
             Some(format!("{path} is neither a file nor a block device"))
@@ -23,7 +24,7 @@ pub(super) fn unusable_reason(path: &str) -> Option<String> {
 
 /// Creates a sparse file, unless the path already exists. Returns true if it was created.
 pub(super) fn create(path: &str, bytes: u64) -> anyhow::Result<bool> {
-    let failed = |e: std::io::Error| anyhow::anyhow!("cannot create {path}: {}", os_error_text(&e));
+    let failed = |e: std::io::Error| anyhow::anyhow!("cannot create {path}: {}", strerror(&e));
     if let Some(dir) = Path::new(path).parent() {
         state::make_dir(dir).map_err(failed)?;
     }
@@ -35,10 +36,6 @@ pub(super) fn create(path: &str, bytes: u64) -> anyhow::Result<bool> {
         Err(e) if e.kind() == std::io::ErrorKind::AlreadyExists => Ok(false),
         Err(e) => Err(failed(e)),
     }
-}
-
-fn os_error_text(e: &std::io::Error) -> String {
-    e.to_string().split(" (os error").next().unwrap_or_default().to_owned()
 }
 
 /// Whether the system uses the device: it is mounted, used as swap, or part of another device.
