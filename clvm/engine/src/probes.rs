@@ -102,7 +102,8 @@ impl WatchedPv {
             remedy: format!(
                 "check the disk and the path to it; `lvs -o +devices {group}` shows the volumes on it"
             ),
-        });
+        })
+        .about(health::StorageId::Device(pv.name.clone()));
         WatchedPv { probe, last_check: now, is_checking: Arc::default() }
     }
 

@@ -75,15 +75,17 @@ impl BlockDevice for ProbedDevice {
             ),
         };
         let quoted = shell_quote(&name);
+        let storage = health::StorageId::Device(self.name.clone());
         let report = FenceReport {
-            probe: Probe::new(ProbeSubject { scope: FailureScope::Report, ..subject.clone() }),
+            probe: Probe::new(ProbeSubject { scope: FailureScope::Report, ..subject.clone() })
+                .about(storage.clone()),
             failure: format!(
                 "it is fenced and rejects writes; once its storage works again, unmount it and run `plinth detach --force {quoted}` and \
                  `plinth attach {quoted}`"
             ),
             is_fenced: Cell::new(false),
         };
-        let channel = ProbedChannel(self.device.open(context)?, Probe::new(subject));
+        let channel = ProbedChannel(self.device.open(context)?, Probe::new(subject).about(storage));
         Ok(Rc::new(FenceReportingChannel(channel, Rc::new(report))))
     }
 

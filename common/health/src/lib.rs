@@ -42,8 +42,24 @@ pub struct ProbeSubject {
     pub remedy: String,
 }
 
+/// Storage that a probe's problems are about. Unlike [`FailureScope`], it only selects the problems that `plinth explain` shows.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum StorageId {
+    /// A device, by its registry name or its path.
+    Device(String),
+    /// The backing store of a LUN.
+    Lun {
+        /// The target's name.
+        target: String,
+        /// The LUN's number in that target.
+        lun: u64,
+    },
+}
+
 #[derive(Debug, Default)]
 struct ProbeState {
+    /// Set by [`Probe::about`].
+    storage: Vec<StorageId>,
     /// Set by [`Probe::set_oldest`].
     oldest: Option<Instant>,
     /// The submission time of each [`InFlight`] request, by request number.
@@ -77,6 +93,13 @@ impl Probe {
         Probe(inner)
     }
 
+    /// Records that this probe's problems are about `storage`.
+    #[must_use]
+    pub fn about(self, storage: StorageId) -> Probe {
+        lock(&self.0.state).storage.push(storage);
+        self
+    }
+
     /// Records when the oldest unanswered request was submitted. `None` means that there is no such request. To be monitored for
     /// stalls itself, a thread passes the current time in each iteration of its loop.
     pub fn set_oldest(&self, submitted: Option<Instant>) {
@@ -106,6 +129,7 @@ impl Probe {
             subject: self.0.subject.clone(),
             oldest_request: oldest.map(|submitted| now.saturating_duration_since(submitted)),
             failure: state.failure.clone(),
+            storage: state.storage.clone(),
         }
     }
 }
@@ -133,6 +157,8 @@ pub struct ProbeReading {
     pub oldest_request: Option<Duration>,
     /// See [`Probe::set_failure`].
     pub failure: Option<String>,
+    /// See [`Probe::about`].
+    pub storage: Vec<StorageId>,
 }
 
 impl ProbeReading {

@@ -13,7 +13,7 @@ use tool::size;
 
 use super::common::{CommonArgs, command, print_json};
 use super::status::evicted_text;
-use crate::node::status::{DaemonStatus, GetStatus, ProblemSubject};
+use crate::node::status::{DaemonStatus, GetStatus};
 
 /// Show what backs a device and, if its requests are waiting, why
 #[derive(Debug, Parser)]
@@ -114,17 +114,12 @@ fn explain(
 
 /// The problems that are about the device `name`.
 fn device_problems(status: &DaemonStatus, name: &str) -> Vec<String> {
-    let is_about = |problem: &&String| match status.problem_subjects.get(problem) {
-        Some(ProblemSubject::Device { name: subject }) => subject == name || remote::is_same(subject, name),
-        Some(ProblemSubject::Unknown) | None => untyped_problem_mentions(problem, name),
+    let is_about = |problem: &&String| match &status.problem_subjects {
+        Some(subjects) => subjects.is_about(problem, name),
+        // A daemon of the previous release sends no subjects, so only the text identifies the device.
+        None => problem.contains(name),
     };
     status.degraded.iter().filter(is_about).cloned().collect()
-}
-
-/// Whether the text of a problem that has no subject mentions `device`. This fallback is needed for two reasons: the previous release
-/// sends no subjects, and a message relayed from a resource agent or health probe can name any device.
-fn untyped_problem_mentions(problem: &str, device: &str) -> bool {
-    problem.contains(device)
 }
 
 fn explain_disk(disk: &DiskView, sessions: &[SessionView]) -> Vec<String> {
@@ -163,7 +158,7 @@ fn explain_disk(disk: &DiskView, sessions: &[SessionView]) -> Vec<String> {
 mod tests {
     use initiator_engine::api::PathView;
 
-    use crate::node::status::EvictionRecord;
+    use crate::node::status::{EvictionRecord, ProblemSubjects};
 
     use super::*;
 
@@ -191,20 +186,41 @@ mod tests {
     }
 
     #[test]
-    fn problems_are_selected_by_subject_and_otherwise_by_mention() {
-        let mut status = DaemonStatus::default();
-        let matching = status.problem_subjects.device("/dev/vg/lv1", "the volume is missing".into());
-        let other = status.problem_subjects.device("/dev/vg/lv10", "/dev/vg/lv10 is missing".into());
-        status.degraded = vec![matching.clone(), other.clone()];
+    fn problems_are_selected_by_text_only_for_the_previous_release() {
+        let mut subjects = ProblemSubjects::default();
+        let matching = subjects.device("/dev/vg/lv1", "the volume is missing".into());
+        let other = subjects.device("/dev/vg/lv10", "/dev/vg/lv10 is missing".into());
+        let degraded = vec![matching.clone(), other.clone()];
+        let status = DaemonStatus { degraded, problem_subjects: Some(subjects), ..DaemonStatus::default() };
         let mut reply = serde_json::to_value(&status).unwrap();
         let select = |reply: &serde_json::Value| {
             device_problems(&serde_json::from_value(reply.clone()).unwrap(), "/dev/vg/lv1")
         };
         assert_eq!(select(&reply), [matching.as_str()]);
         reply["problem_subjects"][&other] = serde_json::json!({ "kind": "added_later", "id": 7 });
-        assert_eq!(select(&reply), [matching.as_str(), other.as_str()]);
+        assert_eq!(select(&reply), [matching.as_str()]);
+        reply["problem_subjects"] = serde_json::json!({});
+        assert!(select(&reply).is_empty());
         reply.as_object_mut().unwrap().remove("problem_subjects");
         assert_eq!(select(&reply), [other], "the previous release sends no subjects");
+    }
+
+    #[test]
+    fn probe_problems_are_selected_by_each_of_their_devices() {
+        let probe = health::Probe::new(health::ProbeSubject {
+            name: "the mirror of /dev/c".into(),
+            scope: health::FailureScope::Report,
+            stall_timeout: std::time::Duration::MAX,
+            remedy: String::new(),
+        });
+        let device = |name: &str| health::StorageId::Device(name.into());
+        let mut reading =
+            probe.about(device("/dev/a")).about(device("/dev/b")).read(std::time::Instant::now());
+        reading.failure = Some("it failed".into());
+        let mut status = DaemonStatus::default();
+        status.add_probe_problems(&health::Verdict { readings: vec![reading] });
+        let counts = ["/dev/a", "/dev/b", "/dev/c"].map(|name| device_problems(&status, name).len());
+        assert_eq!(counts, [1, 1, 0]);
     }
 
     #[test]

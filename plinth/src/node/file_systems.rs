@@ -122,20 +122,24 @@ impl Subsystem for FileSystems {
     fn status(&self, context: &NodeContext, status: &mut DaemonStatus, problems: &mut Problems) {
         let mounts = context.state::<MountManager>();
         let list = mounts.list();
-        let mut failures = mounts.failures(&context.root, &list);
-        failures.retain(|failure| !problems.failures.contains(failure));
-        problems.failures.extend(failures);
+        for (device, failure) in mounts.failures(&context.root, &list) {
+            problems.subjects.add(&device, &failure);
+            if !problems.failures.contains(&failure) {
+                problems.failures.push(failure);
+            }
+        }
         for mount in list {
             status.sections.entry("File systems".into()).or_default().push(format_mount(&mount));
             let path = &mount.options.path;
-            problems.missing.extend(
-                mount
-                    .blocked_by
-                    .map(|blocker| format!("the GFS2 file system at {path} is waiting for {blocker}")),
-            );
-            problems.missing.extend(mount.corruption.map(|fault| {
+            let blocked = mount
+                .blocked_by
+                .map(|blocker| format!("the GFS2 file system at {path} is waiting for {blocker}"));
+            let corrupt = mount.corruption.map(|fault| {
                 format!("the GFS2 file system at {path} is corrupt: {fault}; unmount it on all nodes and run `fsck.gfs2`")
-            }));
+            });
+            for problem in blocked.into_iter().chain(corrupt) {
+                problems.missing.push(problems.subjects.device(&mount.options.device, problem));
+            }
         }
     }
 

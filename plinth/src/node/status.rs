@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use attach::Attachment;
 pub use attach::api::DeviceView;
+use health::{StorageId, Verdict};
 use initiator_engine::api::{DiskView, Sid};
 use serde::{Deserialize, Serialize};
 use target_control::summary::TargetSummary;
@@ -43,13 +44,43 @@ pub struct DaemonStatus {
     pub evicted: Option<EvictionRecord>,
     /// The current problems, with their causes.
     pub degraded: Vec<String>,
-    /// What the problems in `degraded` are about, if known. The previous release does not send this.
-    #[serde(default, skip_serializing_if = "ProblemSubjects::is_empty")]
-    pub problem_subjects: ProblemSubjects,
+    /// What the problems in `degraded` are about, if they concern a device. `None` only if the daemon is of the previous release.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub problem_subjects: Option<ProblemSubjects>,
     /// Summary lines of other subsystems, by section title. Their own commands show the details.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[serde(rename = "more")]
     pub sections: BTreeMap<String, Vec<String>>,
+}
+
+impl DaemonStatus {
+    /// Lists the problems of health probes before all others, and records their subjects.
+    pub fn add_probe_problems(&mut self, verdict: &Verdict) {
+        let subjects = self.problem_subjects.get_or_insert_default();
+        let mut problems = Vec::new();
+        for reading in verdict.problems() {
+            let problem = reading.to_string();
+            for storage in &reading.storage {
+                if let Some(name) = device_name(storage, self.target.as_ref()) {
+                    subjects.add(name, &problem);
+                }
+            }
+            problems.push(problem);
+        }
+        problems.dedup();
+        self.degraded.splice(..0, problems);
+    }
+}
+
+/// The name of the device that `storage` refers to. A LUN is resolved to its backing store.
+fn device_name<'a>(storage: &'a StorageId, summary: Option<&'a TargetSummary>) -> Option<&'a str> {
+    match storage {
+        StorageId::Device(name) => Some(name.as_str()),
+        StorageId::Lun { target, lun } => {
+            let target = summary?.targets.iter().find(|candidate| candidate.name == *target)?;
+            target.units.iter().find(|unit| unit.lun == *lun)?.path.as_deref()
+        }
+    }
 }
 
 /// Problems, grouped so that causes are listed before their effects.
@@ -77,7 +108,12 @@ impl Problems {
 #[serde(tag = "kind", rename_all = "snake_case")]
 pub enum ProblemSubject {
     /// A device that is in the registry, or should be.
-    Device { name: String },
+    Device {
+        name: String,
+        /// The device's aliases, and any other devices that the problem is about.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        other_names: Vec<String>,
+    },
     /// A kind of subject that a later release has added.
     #[serde(other)]
     Unknown,
@@ -93,17 +129,26 @@ impl ProblemSubjects {
     /// [`Problems`].
     #[must_use]
     pub fn device(&mut self, name: &str, problem: String) -> String {
-        self.0.insert(problem.clone(), ProblemSubject::Device { name: name.to_owned() });
+        self.add(name, &problem);
         problem
     }
 
-    /// The subject of `problem`, if one was recorded.
-    pub fn get(&self, problem: &str) -> Option<&ProblemSubject> {
-        self.0.get(problem)
+    /// Records that `problem` is about `device`, in addition to the devices that are already recorded for it.
+    pub fn add(&mut self, device: &str, problem: &str) {
+        let first = || ProblemSubject::Device { name: device.to_owned(), other_names: Vec::new() };
+        if let ProblemSubject::Device { name, other_names } =
+            self.0.entry(problem.to_owned()).or_insert_with(first)
+            && name.as_str() != device
+            && !other_names.iter().any(|other| other == device)
+        {
+            other_names.push(device.to_owned());
+        }
     }
 
-    fn is_empty(&self) -> bool {
-        self.0.is_empty()
+    /// Whether `problem` was recorded as being about `device`.
+    pub fn is_about(&self, problem: &str, device: &str) -> bool {
+        let Some(ProblemSubject::Device { name, other_names }) = self.0.get(problem) else { return false };
+        std::iter::once(name).chain(other_names).any(|name| name == device || remote::is_same(name, device))
     }
 }
 

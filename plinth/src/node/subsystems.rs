@@ -108,7 +108,7 @@ fn collect_status(
     }
     let stopped =
         stopped.iter().map(|(name, reason)| format!("the {name} subsystem is not running: {reason}"));
-    status.problem_subjects = std::mem::take(&mut problems.subjects);
+    status.problem_subjects = Some(std::mem::take(&mut problems.subjects));
     status.degraded = stopped.chain(problems.into_lines()).collect();
     status
 }
@@ -215,9 +215,7 @@ impl Subsystems {
             );
             DaemonStatus { degraded: vec![problem], ..base }
         });
-        let mut stalled: Vec<String> = health::verdict().problems().map(ToString::to_string).collect();
-        stalled.dedup();
-        status.degraded.splice(..0, stalled);
+        status.add_probe_problems(&health::verdict());
         status
     }
 

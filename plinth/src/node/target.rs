@@ -133,14 +133,14 @@ impl Subsystem for Target {
         }));
         let targets = status.target.iter().flat_map(|t| &t.targets);
         let units = targets.flat_map(|t| t.units.iter().map(move |u| (t, u)));
-        problems.without_device.extend(units.filter(|(_, u)| u.missing).map(|(t, u)| {
-            format!(
-                "{} LUN {}: {} is missing",
-                t.name,
-                u.lun,
-                u.path.as_deref().unwrap_or("the backing store")
-            )
-        }));
+        for (target, unit) in units.filter(|(_, unit)| unit.missing) {
+            let store = unit.path.as_deref().unwrap_or("the backing store");
+            let problem = format!("{} LUN {}: {store} is missing", target.name, unit.lun);
+            if let Some(path) = &unit.path {
+                problems.subjects.add(path, &problem);
+            }
+            problems.without_device.push(problem);
+        }
     }
 
     fn metrics_prefix(&self) -> &'static str {

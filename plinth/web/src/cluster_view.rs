@@ -374,7 +374,7 @@ mod tests {
             instances: Vec::new(),
             failures: Vec::new(),
             notices: Vec::new(),
-            problems: Vec::new(),
+            ..ManagerStatus::default()
         };
         let (isolated, quorate) = (status(None), status(Some("web1")));
         assert_eq!(state(&isolated, &service), (UNKNOWN, HealthLevel::Warn));

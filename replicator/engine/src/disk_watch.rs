@@ -78,7 +78,7 @@ impl DiskProgress {
             remedy: format!(
                 "check the disk and its connection; run `plinth replica explain {resource}` to see how to continue without it"
             ),
-        });
+        }).about(health::StorageId::Device(path.to_owned()));
         DiskProgress {
             probe,
             rounds_waited: 0,
@@ -265,7 +265,7 @@ impl OpenPath {
                 "the path no longer refers to the attached disk, so the next attach will not find this data; restore the path, or run \
                  `drbdadm detach minor-{minor}` while the peer is up to date and attach another disk"
             )));
-            *problem = Some(probe);
+            *problem = Some(probe.about(health::StorageId::Device(path.clone())));
         }
     }
 }

@@ -30,7 +30,7 @@ fn failed_probe(name: String, device: &str, failure: String) -> Probe {
     let scope = FailureScope::Device(device.to_owned());
     let probe = Probe::new(ProbeSubject { name, scope, stall_timeout: Duration::MAX, remedy: String::new() });
     probe.set_failure(Some(failure));
-    probe
+    probe.about(health::StorageId::Device(device.to_owned()))
 }
 
 /// The health failure for an attachment whose device has left the registry.

@@ -36,6 +36,7 @@ impl MountProbes {
         let (path, device) = (escape_unprintable(&options.path), escape_unprintable(&options.device));
         let probe = |name, scope, remedy| {
             Probe::new(ProbeSubject { name, scope, stall_timeout: STALL_TIMEOUT, remedy })
+                .about(health::StorageId::Device(options.device.clone()))
         };
         let scope = || FailureScope::Device(options.path.clone());
         MountProbes {
@@ -120,8 +121,9 @@ fn unserved(utab: &[u8], mut entries: Vec<MountEntry>, served: &[DeviceNumber]) 
     entries
 }
 
-/// Describes each mount that an earlier daemon served, or whose FUSE connection was aborted. Does not access the mounts themselves.
-pub fn dead_mounts(root: &Root, served: &dyn Fn() -> Vec<DeviceNumber>) -> Vec<String> {
+/// Describes each mount that an earlier daemon served, or whose FUSE connection was aborted, as a pair of its device and a
+/// message. Does not access the mounts themselves.
+pub fn dead_mounts(root: &Root, served: &dyn Fn() -> Vec<DeviceNumber>) -> Vec<(String, String)> {
     let Ok(utab) = std::fs::read(root.join(UTAB)) else { return Vec::new() };
     let unreadable = |e: std::io::Error| {
         vec![format!("cannot check for dead GFS2 mounts: cannot read the mount table: {e}")]
@@ -146,7 +148,7 @@ pub fn dead_mounts(root: &Root, served: &dyn Fn() -> Vec<DeviceNumber>) -> Vec<S
             escape_unprintable(&path)
         )
     };
-    dead.iter().map(problem).collect()
+    dead.iter().map(|entry| (entry.source.to_string_lossy().into_owned(), problem(entry))).collect()
 }
 
 #[cfg(test)]

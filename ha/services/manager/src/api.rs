@@ -3,6 +3,8 @@
 //! Configuration changes use `cluster.configure`. A node whose cluster.conf has no services replies with a [`ManagerStatus`] that
 //! lists none. The failure kind of a refused request is an [`AdminRefusal`] or `not_joined`.
 
+use std::collections::BTreeMap;
+
 use base::NodeId;
 use ha_conf::rm::{Operation, Rm, Role, Score};
 use serde::{Deserialize, Serialize};
@@ -220,6 +222,9 @@ pub struct ManagerStatus {
     /// The services that are down or banned from a node after a failure. Each entry is one sentence with the command to run.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub problems: Vec<String>,
+    /// For each entry of `problems` whose service uses devices, the paths of those devices.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub problem_devices: BTreeMap<String, Vec<String>>,
 }
 
 /// A node's status in the service manager.

@@ -10,8 +10,9 @@ use crate::api::{ServiceState, ServiceStatus};
 use crate::status::StatusBuilder;
 
 impl StatusBuilder<'_> {
-    /// Computes [`crate::api::ManagerStatus::problems`]. `services` is in configuration order.
-    pub fn problems(&self, services: &[ServiceStatus]) -> Vec<String> {
+    /// Computes [`crate::api::ManagerStatus::problems`], each with the devices of its service. `services` is in configuration
+    /// order.
+    pub fn problems(&self, services: &[ServiceStatus]) -> Vec<(String, Vec<String>)> {
         let rm = &self.catalog.rm;
         let state = PlannerState {
             now_ms: self.at.cluster_time_ms,
@@ -33,9 +34,26 @@ impl StatusBuilder<'_> {
                     lines.extend(self.describe_unplaced(service, status));
                 }
             }
-            all.extend(lines);
+            all.extend(lines.into_iter().map(|line| (line, self.devices_of(service))));
         }
         all
+    }
+
+    /// The paths of the devices and logical volumes that the service's resources are configured with.
+    fn devices_of(&self, service: &Service) -> Vec<String> {
+        let mut devices = Vec::new();
+        for resource in &self.catalog.rm.resources[service.resources.clone()] {
+            let parameter = |names: [&str; 2]| {
+                let matching = resource.parameters.iter().filter(|(name, _)| names.contains(&name.as_str()));
+                matching.map(|(_, value)| value.trim()).rfind(|value| !value.is_empty())
+            };
+            // Skip the names of remote disks, because their options may contain a secret.
+            let path = parameter(["device", "path"]).filter(|path| path.starts_with('/'));
+            devices.extend(path.map(str::to_owned));
+            let volume = parameter(["vgname", "vg_name"]).zip(parameter(["lvname", "lv_name"]));
+            devices.extend(volume.map(|(group, volume)| format!("/dev/{group}/{volume}")));
+        }
+        devices
     }
 
     /// Whether the administrator wants the service to run.

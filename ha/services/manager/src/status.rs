@@ -52,7 +52,12 @@ impl StatusBuilder<'_> {
             nodes,
             ..ManagerStatus::default()
         };
-        ManagerStatus { problems: self.problems(&status.services), ..status }
+        let problems = self.problems(&status.services);
+        ManagerStatus {
+            problems: problems.iter().map(|(message, _)| message.clone()).collect(),
+            problem_devices: problems.into_iter().filter(|(_, devices)| !devices.is_empty()).collect(),
+            ..status
+        }
     }
 
     fn unix_seconds(&self, ms: u64) -> u64 {

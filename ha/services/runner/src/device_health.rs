@@ -81,8 +81,12 @@ mod tests {
         let scope = FailureScope::Device("/dev/vg/lv".into());
         let subject =
             ProbeSubject { name: "the volume".into(), scope, stall_timeout: TIMEOUT, remedy: String::new() };
-        let readings =
-            vec![ProbeReading { subject, oldest_request: reading.0, failure: reading.1.map(Into::into) }];
+        let readings = vec![ProbeReading {
+            subject,
+            oldest_request: reading.0,
+            failure: reading.1.map(Into::into),
+            storage: Vec::new(),
+        }];
         let call = AgentCall {
             operation,
             resource: "r".into(),

@@ -103,10 +103,15 @@ impl Subsystem for Services {
         problems
             .failures
             .extend(runner.problem().map(|reason| format!("the service manager is not running: {reason}")));
-        let Some(api::ManagerStatus { services, notices, problems: failed, .. }) = runner.quick_status()
+        let Some(api::ManagerStatus { services, notices, problems: failed, problem_devices, .. }) =
+            runner.quick_status()
         else {
             return;
         };
+        for (problem, devices) in &problem_devices {
+            let names = devices.iter().flat_map(|device| resource_devices::aliases(context, device));
+            names.for_each(|name| problems.subjects.add(&name, problem));
+        }
         problems.failures.extend(failed);
         problems.missing.extend(notices);
         for service in services {

@@ -61,7 +61,7 @@ fn device_names(context: &NodeContext, call: &AgentCall) -> Vec<String> {
 }
 
 /// Returns `device` and its names in the registry. `device` may also be an attached block device, or a link to one.
-fn aliases(context: &NodeContext, device: &str) -> Vec<String> {
+pub fn aliases(context: &NodeContext, device: &str) -> Vec<String> {
     // Resolve only paths in /dev, because any other path may be on a stalled file system.
     let path = device.starts_with("/dev/").then(|| std::fs::canonicalize(device).ok()).flatten();
     let attached_devices = attachments::manager(context).map(|manager| manager.list()).unwrap_or_default();

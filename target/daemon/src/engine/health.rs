@@ -26,6 +26,7 @@ fn probe(unit: &BackedUnit) -> Probe {
         stall_timeout: STALL_TIMEOUT,
         remedy: "check its disk in `dmesg`, or run `plinth explain` on its device".into(),
     })
+    .about(health::StorageId::Lun { target: unit.target.clone(), lun: unit.lun })
 }
 
 /// The LUNs on which one worker has a long-running request.

@@ -134,6 +134,7 @@ impl Manager {
         if let Err(refused) = known {
             status.coordinator = None;
             status.problems.clear();
+            status.problem_devices.clear();
             status.notices = vec![format!("{}; showing only the services on this node", refused.message)];
             for node in &mut status.nodes {
                 node.state = match node.state {
