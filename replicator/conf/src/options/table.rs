@@ -343,7 +343,7 @@ options! {
     /// The section `net` of a resource.
     NetOptions in Net {
         "protocol" since "8.3", protocol: Protocol = OptionKind::Choice(Protocol::WORDS),
-            "When a write completes: once it is sent (A), in the peer's memory (B), or on both disks (C)";
+            "When a write completes. With A, it has been sent to the peer. With B, it is in the peer's memory. With C, it is on both disks";
         "timeout" since "8.3", timeout_tenths: u32 = tenths(1, 600, 60),
             "How long to wait for a reply before the peer is declared dead";
         "max-epoch-size" since "8.3", max_epoch_size: u32 = count(1, 20_000, 2048),
@@ -351,7 +351,7 @@ options! {
         "max-buffers" since "8.3", max_buffers: u32 = count(32, 131_072, 2048),
             "Number of 4 KiB buffers for data received from the peer";
         "unplug-watermark" since "8.3", unplug_watermark: u32 = count(1, 131_072, 128),
-            "Number of queued requests on a secondary at which its disk is unplugged";
+            "Number of requests that a secondary queues before it unplugs (starts) its disk's queue";
         "connect-int" since "8.3", connect_int_seconds: u32 = seconds(1, 120, 10),
             "Interval between connection attempts";
         "ping-int" since "8.3", ping_int_seconds: u32 = seconds(1, 120, 10),
@@ -361,11 +361,11 @@ options! {
         "rcvbuf-size" since "8.3", rcvbuf_size_bytes: u32 = bytes(10 << 20),
             "Size of the socket's receive buffer; 0 lets the kernel choose";
         "ko-count" since "8.3", ko_count: u32 = count(0, 200, 7),
-            "Number of timeouts for a single write after which the peer is dropped; 0 disables this";
+            "Drop the peer if a single write times out this many times. 0 disables this check";
         "allow-two-primaries" since "8.3", allow_two_primaries: bool = OFF,
             "Allow both nodes to be primary at the same time";
         "cram-hmac-alg" since "8.3", cram_hmac_alg: String = ALGORITHM,
-            "Hash algorithm with which the nodes prove that they know the shared secret";
+            "Hash algorithm for authentication. Each node uses it to prove that it knows `shared-secret`";
         "shared-secret" since "8.3", shared_secret: String = OptionKind::Text(SECRET_BYTES_MAX),
             "Secret with which the nodes authenticate each other";
         "after-sb-0pri" since "8.3", after_sb_0pri: AfterSb0Pri = OptionKind::Choice(AfterSb0Pri::WORDS),
@@ -375,7 +375,7 @@ options! {
         "after-sb-2pri" since "8.3", after_sb_2pri: AfterSb2Pri = OptionKind::Choice(AfterSb2Pri::WORDS),
             "Split-brain recovery policy if both nodes are primary";
         "always-asbp" since "8.3", always_asbp: bool = OFF,
-            "Apply the after-sb policies even if the data generations are inconclusive";
+            "Apply the split-brain policies (`after-sb-*`) even if the data generations are inconclusive";
         "rr-conflict" since "8.3", rr_conflict: RrConflict = OptionKind::Choice(RrConflict::WORDS),
             "What happens if a primary would become the resync target";
         "ping-timeout" since "8.3", ping_timeout_tenths: u32 = tenths(1, 300, 5),
@@ -386,17 +386,17 @@ options! {
         "on-congestion" since "8.3", on_congestion: OnCongestion = OptionKind::Choice(OnCongestion::WORDS),
             "What happens if writes arrive faster than the link can carry them";
         "congestion-fill" since "8.3", congestion_fill_sectors: u32 = sectors(20_971_520, 0),
-            "Amount of data in flight at which the link counts as congested; 0 disables this check";
+            "The link counts as congested when this much data is in flight. 0 disables this check";
         "congestion-extents" since "8.3", congestion_extents: u32 = count(67, 65_534, 1237),
-            "Number of active extents at which the link counts as congested";
+            "The link counts as congested when this many activity log extents are active";
         "csums-alg" since "8.3", csums_alg: String = ALGORITHM,
-            "Hash algorithm with which a resync skips identical blocks";
+            "Hash algorithm for comparing blocks during a resync. The resync skips blocks that are identical";
         "csums-after-crash-only" since "8.4", csums_after_crash_only: bool = OFF,
             "Use `csums-alg` only for the resync after a primary has crashed";
         "verify-alg" since "8.3", verify_alg: String = ALGORITHM, "Hash algorithm for online verification";
         "use-rle" since "8.3", use_rle: bool = ON, "Compress bitmaps before sending them";
         "socket-check-timeout" since "8.4", socket_check_timeout_tenths: u32 = tenths(0, 300, 0),
-            "Timeout for checking that a new connection works; 0 means ping-timeout";
+            "How long to wait when checking that a new connection works. 0 uses the value of `ping-timeout`";
     }
     /// The section `disk` of a resource or a volume.
     DiskOptions in Disk {
@@ -405,50 +405,56 @@ options! {
         "max-bio-bvecs" since "8.3", max_bio_bvecs: u32 = count(0, 128, 0),
             "Maximum number of segments in a disk request; 0 uses the disk's limit";
         "on-io-error" since "8.3", on_io_error: OnIoError = OptionKind::Choice(OnIoError::WORDS),
-            "Whether a disk error also runs the handler `local-io-error`. `pass_on` acts like `detach`";
+            "What happens after a disk error. `pass_on` acts like `detach`. So does `call-local-io-error`, but it also runs \
+             the `local-io-error` handler";
         "fencing" since "8.3", fencing: Fencing = OptionKind::Choice(Fencing::WORDS),
-            "Fencing policy that applies before a primary continues without its peer";
+            "How a primary fences its peer before it continues alone";
         "disk-barrier" since "8.3", disk_barrier: bool = OFF, "Use disk barriers to order writes";
         "disk-flushes" since "8.3", disk_flushes: bool = ON, "Use disk flushes to order writes";
         "disk-drain" since "8.3", disk_drain: bool = ON, "Order writes by waiting for earlier writes to complete";
         "md-flushes" since "8.3", md_flushes: bool = ON, "Flush the metadata disk";
         "resync-rate" since "8.4", resync_rate_kib_per_second: u32 = rate(1, 250),
-            "Resync rate if c-plan-ahead is 0";
+            "Fixed resync rate. It applies only if `c-plan-ahead` is 0";
         "resync-after" since "8.4", resync_after: Option<u32> = OptionKind::Volume,
-            "Volume that is resynced before this one";
+            "Resync this volume after the named volume";
         "al-extents" since "8.3", al_extents: u32 = count(67, 65_534, 1237),
-            "Number of 4 MiB extents that can be written without updating the activity log. A change takes effect at the next attach";
+            "Size of the activity log, in extents of 4 MiB. Writes to an extent that is already in the log need no log \
+             update. A new size takes effect at the next attach";
         "al-updates" since "8.4", al_updates: bool = ON,
-            "Update the activity log; without it, a crash requires a full resync";
+            "Keep the activity log up to date. Without the log, a crash requires a full resync";
         "discard-zeroes-if-aligned" since "8.4", discard_zeroes_if_aligned: bool = ON,
-            "Zero a block device that lacks WRITE ZEROES by discarding, and read back to check. With `no`, zeroes are written";
+            "How to zero a range on a block device that does not support WRITE ZEROES. With `yes`, the node discards the \
+             range, and reads it back to check that it is zero. With `no`, the node writes zeroes";
         "disable-write-same" since "8.4", disable_write_same: bool = OFF, "Do not offer WRITE SAME";
         "c-plan-ahead" since "8.3", c_plan_ahead_tenths: u32 = tenths(0, 300, 20),
-            "How far ahead the resync rate is planned; 0 uses the fixed resync-rate";
+            "How far ahead the node plans the resync rate. With 0, it uses the fixed `resync-rate` instead";
         "c-delay-target" since "8.3", c_delay_target_tenths: u32 = tenths(1, 100, 10),
-            "Delay that a resync may cause, if c-fill-target is 0";
+            "How much delay a resync may cause. It applies only if `c-fill-target` is 0";
         "c-fill-target" since "8.3", c_fill_target_sectors: u32 = sectors(1_048_576, 100),
             "Amount of resync data to keep in flight";
         "c-max-rate" since "8.3", c_max_rate_kib_per_second: u32 = rate(250, 102_400),
             "Maximum resync rate. There is no limit unless you set this option";
         "c-min-rate" since "8.3", c_min_rate_kib_per_second: u32 = rate(0, 250),
-            "Minimum resync rate while applications use the device; 0 disables throttling for application I/O";
+            "Minimum resync rate while applications use the device. With 0, the resync does not slow down for application I/O";
         "disk-timeout" since "8.3", disk_timeout_tenths: u32 = tenths(0, 6000, 0),
-            "How long a request may wait for the disk before the node detaches it, if the peer is up to date; 0 means 30 seconds";
+            "How long a request may wait for the disk. After this time, the node detaches the disk if the peer is up to \
+             date. 0 means 30 seconds";
         "read-balancing" since "8.4", read_balancing: ReadBalancing = OptionKind::Choice(ReadBalancing::WORDS),
             "Which node's disk serves reads";
         "rs-discard-granularity" since "8.4", rs_discard_granularity_bytes: u32
-            = number(0, 1_048_576, 0, OptionUnit::Count("bytes")), "Size of the zeroed chunks that a resync discards; 0 writes the zeroes instead";
+            = number(0, 1_048_576, 0, OptionUnit::Count("bytes")),
+            "A resync discards ranges of zeroes in chunks of this size. With 0, it writes the zeroes instead";
     }
     /// The section `startup` of a resource.
     StartupOptions in Startup {
         "wfc-timeout" since "8.3", wfc_timeout_seconds: u32 = seconds(0, 300_000, 0),
             "How long to wait for the peer at startup; 0 means no limit";
         "degr-wfc-timeout" since "8.3", degr_wfc_timeout_seconds: u32 = seconds(0, 300_000, 0),
-            "Like wfc-timeout, if the peer was already disconnected before the restart";
+            "Replaces `wfc-timeout` if the peer was already disconnected before the restart";
         "outdated-wfc-timeout" since "8.3", outdated_wfc_timeout_seconds: u32 = seconds(0, 300_000, 0),
-            "Like wfc-timeout, if the peer's data is outdated";
-        "wait-after-sb" since "8.3", wait_after_sb: bool = OFF, "Keep waiting even after a split brain";
+            "Replaces `wfc-timeout` if the peer's data is outdated";
+        "wait-after-sb" since "8.3", wait_after_sb: bool = OFF,
+            "Keep waiting for the peer even after a split brain";
     }
 }
 
@@ -475,21 +481,33 @@ const fn proxy(name: &'static str) -> OptionSpec {
 
 /// Handlers: programs that run when an event occurs.
 pub const HANDLERS: &[OptionSpec] = &[
-    handler("pri-on-incon-degr", "8.3", "The disk of a primary without a peer has become inconsistent"),
-    handler("pri-lost-after-sb", "8.3", "This primary loses its changes after a split brain"),
-    handler("pri-lost", "8.3", "This primary would become the resync target"),
+    handler(
+        "pri-on-incon-degr",
+        "8.3",
+        "This node is primary and has no peer, and its disk has become inconsistent",
+    ),
+    handler(
+        "pri-lost-after-sb",
+        "8.3",
+        "This node is primary, and split-brain recovery has chosen to discard its changes",
+    ),
+    handler("pri-lost", "8.3", "This node is primary, but would become the resync target"),
     handler("fence-peer", "8.3", "The peer is unreachable and must be fenced"),
     handler("unfence-peer", "8.4", "The peer is up to date again"),
-    handler("local-io-error", "8.3", "The disk failed, and `on-io-error` is `call-local-io-error`"),
+    handler(
+        "local-io-error",
+        "8.3",
+        "The local disk has failed. The handler runs only if `on-io-error` is `call-local-io-error`",
+    ),
     handler(
         "initial-split-brain",
         "8.3",
-        "A split brain was detected, and may still be resolved automatically",
+        "A split brain was detected. Automatic recovery may still resolve it",
     ),
     handler("split-brain", "8.3", "A split brain was detected and cannot be resolved automatically"),
-    handler("before-resync-target", "8.3", "This node is about to be resynced"),
-    handler("after-resync-target", "8.3", "This node was resynced"),
-    handler("before-resync-source", "8.3", "The peer is about to be resynced"),
+    handler("before-resync-target", "8.3", "A resync from the peer to this node is about to start"),
+    handler("after-resync-target", "8.3", "A resync from the peer to this node has finished"),
+    handler("before-resync-source", "8.3", "A resync from this node to the peer is about to start"),
     handler("out-of-sync", "8.3", "Online verification found out-of-sync blocks"),
 ];
 
