@@ -41,12 +41,23 @@ struct ReplicaResult {
 
 impl ReplicaResult {
     fn print(&self, load: &str, depth: u32, device: &str, baseline: &ReplicaResult) {
-        let ReplicaResult { iops, median, tail_latency, cpu } = self;
+        let latency = format!("{:.0} / {:.0}", self.median, self.tail_latency);
+        self.print_with_latency(load, depth, device, baseline, &latency);
+    }
+
+    /// Prints a row whose latency column contains `latency`.
+    fn print_with_latency(
+        &self,
+        load: &str,
+        depth: u32,
+        device: &str,
+        baseline: &ReplicaResult,
+        latency: &str,
+    ) {
+        let ReplicaResult { iops, cpu, .. } = self;
         let cpu = cpu.map_or(" | ".to_owned(), |(local, peer)| format!("{local:.1} | {peer:.1}"));
         let ratio = iops / baseline.iops;
-        println!(
-            "| {load}, depth {depth} | {device} | {iops:.0} | {ratio:.2} | {median:.0} / {tail_latency:.0} | {cpu} |"
-        );
+        println!("| {load}, depth {depth} | {device} | {iops:.0} | {ratio:.2} | {latency} | {cpu} |");
     }
 }
 
@@ -173,14 +184,10 @@ fn measure_writes(
     plain.print("writes", depth, "a file", &plain);
     if depth == 1 {
         // The lower bound: a plain write plus one more round trip to a server that writes.
-        let (median, tail_latency) =
-            (plain.median + round_trip.median, plain.tail_latency.max(round_trip.tail_latency));
-        ReplicaResult { iops: 1e6 / median, median, tail_latency, cpu: None }.print(
-            "writes",
-            depth,
-            "lower bound",
-            &plain,
-        );
+        // It is computed from two medians, so it has no p99.
+        let median = plain.median + round_trip.median;
+        let bound = ReplicaResult { iops: 1e6 / median, median, ..ReplicaResult::default() };
+        bound.print_with_latency("writes", depth, "lower bound", &plain, &format!("{median:.0} / -"));
     }
     both.print("writes", depth, "/dev/drbd0, protocol C", &plain);
     second.print("writes", depth, OTHER_THREAD_LABEL, &plain);
