@@ -33,11 +33,12 @@ pub struct MetadataChange<'a> {
 }
 
 /// Why a commit failed. Nothing was changed, except possibly with [`CommitError::InDoubt`].
+// Spelling a field `r#source` keeps thiserror from exposing a cause that the message includes, which anyhow would print twice.
 #[derive(Debug, thiserror::Error)]
 pub enum CommitError {
     /// The text is not valid VG metadata.
     #[error("invalid metadata text: {0}")]
-    Text(#[from] TextError),
+    Text(TextError),
     /// The text belongs to another VG, or its seqno is not newer.
     #[error(
         "the metadata is for VG {actual} with seqno {seqno}, expected VG {expected} with a seqno above {from}"
@@ -75,7 +76,7 @@ pub enum CommitError {
         /// The last device that failed.
         device: String,
         /// Its error.
-        source: io::Error,
+        r#source: io::Error,
     },
     /// The final writes failed on all devices, so the change may or may not have taken effect. Reread the VG to find out.
     #[error("the change may or may not have been committed: {device}: {source}")]
@@ -83,8 +84,15 @@ pub enum CommitError {
         /// The last device that failed.
         device: String,
         /// Its error.
-        source: io::Error,
+        r#source: io::Error,
     },
+}
+
+// `#[from]` would expose a cause that the message includes, which anyhow would print twice.
+impl From<TextError> for CommitError {
+    fn from(error: TextError) -> CommitError {
+        CommitError::Text(error)
+    }
 }
 
 /// The warnings from a successful commit.

@@ -29,7 +29,7 @@ pub enum VgChangeError {
     SeqnoOverflow(String),
     /// The changed VG would be inconsistent. Nothing was written.
     #[error("Internal error: the change would make the volume group inconsistent: {0}")]
-    Invalid(#[from] VgInconsistency),
+    Invalid(VgInconsistency),
 
     /// The LV name has characters that are unsafe in a path.
     #[error("Logical volume name \"{0}\" is invalid.")]
@@ -246,4 +246,11 @@ pub enum VgChangeError {
     /// The new VG name equals the old one.
     #[error("Old and new volume group names must differ")]
     SameGroupName,
+}
+
+// `#[from]` would expose a cause that the message includes, which anyhow would print twice.
+impl From<VgInconsistency> for VgChangeError {
+    fn from(error: VgInconsistency) -> VgChangeError {
+        VgChangeError::Invalid(error)
+    }
 }
