@@ -17,8 +17,9 @@ use crate::{ReplicaHost, notify, proc};
 const DIVERGENCE_SNAPSHOT_DIR: &str = "/var/lib/plinth/kept";
 /// The directory that records each disk's revision, which is used to detect a rollback.
 const REVISIONS_DIRECTORY: &str = "/var/lib/plinth/replica-revisions";
-/// DRBD's configuration files. Even if none exists, an earlier daemon may have left resources to restore.
-const DRBD_CONF_PATHS: &[&str] = &["/etc/drbd-84.conf", "/etc/drbd-83.conf", "/etc/drbd.conf"];
+/// The configuration files that `drbdadm` reads. Even if none exists, an earlier daemon may have left resources to restore.
+const DRBD_CONF_PATHS: &[&str] =
+    &["/etc/drbd-84.conf", "/etc/drbd-83.conf", "/etc/drbd-82.conf", "/etc/drbd-08.conf", "/etc/drbd.conf"];
 
 #[derive(Default)]
 struct RunningReplicator {
