@@ -22,8 +22,8 @@ pub trait Subsystem: Sync {
         None
     }
 
-    /// Whether the daemon exits if this subsystem cannot start. Other subsystems are retried on SIGHUP, so that their failure
-    /// does not make the storage unavailable.
+    /// Whether the daemon exits if this subsystem cannot start. Other subsystems are retried on SIGHUP and after a cluster
+    /// join, so that their failure does not make the storage unavailable.
     fn is_required(&self) -> bool {
         false
     }
@@ -38,7 +38,8 @@ pub trait Subsystem: Sync {
     /// Whether the subsystem is running.
     fn is_running(&self, context: &NodeContext) -> bool;
 
-    /// Reads the subsystem's files, after all subsystems have started and on each SIGHUP. Does nothing if it is not running.
+    /// Reads the subsystem's files, after all subsystems have started and on each SIGHUP. After a cluster join, only newly
+    /// started subsystems read their files. Does nothing if it is not running.
     fn read_files(&self, _context: &NodeContext) {}
 
     /// The control socket operations that it handles: exact names such as `attach`, or prefixes such as `iscsi.`.

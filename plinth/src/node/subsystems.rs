@@ -7,6 +7,7 @@ use anyhow::{Context as _, Result};
 use base::{Root, lock};
 use clap::builder::{PossibleValue, PossibleValuesParser};
 use control::{ControlRequest, Done, Failure, Operation, SetLogLevel};
+use ha_engine::operations::JoinCluster;
 use prometheus_client::registry::Registry;
 use serde_json::Value;
 use task::Worker;
@@ -76,6 +77,18 @@ fn covers(pattern: &str, op: &str) -> bool {
     op == pattern || (pattern.ends_with('.') && op.starts_with(pattern))
 }
 
+/// The event that starts the enabled subsystems.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum StartTrigger {
+    /// The daemon is starting. It exits if a required subsystem fails.
+    Startup,
+    /// The daemon received SIGHUP.
+    Reload,
+    /// The node has joined its cluster on request. Running subsystems do not reread their files, because a join must not apply
+    /// unrelated edits, such as those to targets.conf.
+    ClusterJoin,
+}
+
 /// The subsystems of a running node.
 pub struct Subsystems {
     started: Instant,
@@ -134,7 +147,7 @@ impl Subsystems {
             collectors,
         };
         SUBSYSTEMS.iter().for_each(|subsystem| subsystem.prepare(&subsystems.context));
-        subsystems.start_enabled_subsystems(true)?;
+        subsystems.start_enabled_subsystems(StartTrigger::Startup)?;
         Ok(Arc::new(subsystems))
     }
 
@@ -146,21 +159,25 @@ impl Subsystems {
         }
     }
 
-    /// Starts the enabled subsystems. If a required subsystem fails on the first start, returns its error. Any other failure is
+    /// Starts the enabled subsystems. If a required subsystem fails at startup, returns its error. Any other failure is
     /// recorded, and the remaining subsystems still start.
-    fn start_enabled_subsystems(&self, is_first_start: bool) -> Result<()> {
+    fn start_enabled_subsystems(&self, trigger: StartTrigger) -> Result<()> {
         let _guard = lock(&self.starting);
+        let file_readers: Vec<_> = SUBSYSTEMS
+            .iter()
+            .filter(|subsystem| trigger != StartTrigger::ClusterJoin || !subsystem.is_running(&self.context))
+            .collect();
         for subsystem in SUBSYSTEMS.iter().filter(|subsystem| self.should_run(**subsystem)) {
             match subsystem.start(&self.context) {
                 Ok(()) => self.context.set_running(subsystem.name()),
-                Err(e) if is_first_start && subsystem.is_required() => return Err(e),
+                Err(e) if trigger == StartTrigger::Startup && subsystem.is_required() => return Err(e),
                 Err(e) => {
                     tracing::error!(subsystem = subsystem.name(), error = %format_args!("{e:#}"), "cannot start subsystem");
                     self.context.set_stopped(subsystem.name(), format!("{e:#}"));
                 }
             }
         }
-        SUBSYSTEMS.iter().for_each(|subsystem| subsystem.read_files(&self.context));
+        file_readers.iter().for_each(|subsystem| subsystem.read_files(&self.context));
         Ok(())
     }
 
@@ -170,7 +187,7 @@ impl Subsystems {
         tracing::info!("received SIGHUP; reloading the configuration");
         let subsystems = Arc::clone(self);
         let body = move || {
-            if let Err(e) = subsystems.start_enabled_subsystems(false) {
+            if let Err(e) = subsystems.start_enabled_subsystems(StartTrigger::Reload) {
                 tracing::error!("{e:#}");
             }
         };
@@ -186,6 +203,15 @@ impl Subsystems {
             .iter()
             .find(|subsystem| subsystem.operations().iter().any(|pattern| covers(pattern, op)))
         {
+            Some(subsystem) if op == JoinCluster::NAME => {
+                let reply = subsystem.serve_request(&self.context, request)?;
+                // cluster.conf may be newer than the daemon. Start what it enables before replying, so that the client's next
+                // command finds those subsystems running.
+                if let Err(e) = self.start_enabled_subsystems(StartTrigger::ClusterJoin) {
+                    tracing::error!("{e:#}");
+                }
+                Ok(reply)
+            }
             Some(subsystem) => subsystem.serve_request(&self.context, request),
             None if op == GetStatus::NAME => request.serve::<GetStatus>(|(), _| Ok(self.status())),
             None if op == SetLogLevel::NAME => request.serve::<SetLogLevel>(|level, _| {

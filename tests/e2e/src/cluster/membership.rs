@@ -57,6 +57,31 @@ pub fn nodes_join_and_leave(env: &ClusterEnv) -> Result<()> {
     Ok(())
 }
 
+/// A daemon that started without cluster.conf must provide the same functions after a join as after a restart.
+pub fn join_starts_subsystems(env: &ClusterEnv) -> Result<()> {
+    let spec = ClusterSpec::nodes(2);
+    let mut cluster = env.cluster("late", &spec)?;
+    cluster.wait_until_settled(&[1, 2])?;
+    cluster.member_mut(1).node.stop()?;
+    let conf = cluster.member(1).node.root().join("etc/cluster/cluster.conf");
+    std::fs::remove_file(&conf)?;
+    cluster.launch(1)?;
+    ensure!(cluster.member(1).status()?.is_none(), "the node joined a cluster without cluster.conf");
+    std::fs::write(&conf, spec.configuration())?;
+    cluster.show(1, "cman_tool join -w -q -t 60")?;
+    cluster.wait_until_settled(&[1, 2])?;
+    cluster.show(1, "pcs status")?;
+    cluster.show(1, "plinth lock late -- true")?;
+    let status: serde_json::Value =
+        serde_json::from_str(&cluster.member(1).run("plinth status --json")?.stdout)?;
+    let engines = status["engines"].as_array().context("the status lists no engines")?;
+    ensure!(
+        engines.iter().any(|engine| engine["engine"] == "witness" && engine["running"] == true),
+        "the join did not start the witness: {engines:?}"
+    );
+    Ok(())
+}
+
 /// Checks that the tools' output has the format that cman users know.
 fn check_tool_output(cluster: &TestCluster<'_>) -> Result<()> {
     let one = cluster.member(1);

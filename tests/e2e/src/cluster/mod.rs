@@ -110,6 +110,7 @@ type Case = (&'static str, u8, fn(&ClusterEnv) -> Result<()>);
 
 const CASES: &[Case] = &[
     ("e2e::cluster::five_nodes_join_and_leave", 5, membership::nodes_join_and_leave),
+    ("e2e::cluster::join_starts_newly_configured_subsystems", 2, membership::join_starts_subsystems),
     ("e2e::cluster::killed_node_is_fenced", 5, membership::killed_node_is_fenced),
     ("e2e::cluster::partitions_leave_one_quorate_side", 5, partitions::all),
     ("e2e::cluster::failed_fencing_waits_for_manual_ack", 3, fencing::failed_fencing_waits_for_ack),
