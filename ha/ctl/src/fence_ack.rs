@@ -14,12 +14,23 @@ The -n flag exists to preserve compatibility with previous
 releases of fence_ack_manual, and is no longer required.
 ";
 
+/// The text that `--help` prints after the stock tool's usage.
+const DESCRIPTION: &str = "
+Confirms that a failed node is powered off, so that the cluster can recover.
+Run the command on a surviving node that has quorum. When it asks for
+confirmation, type \"absolutely\".
+
+To bring the node back, power it on and start plinthd. If it has replicated
+disks and plinth-drbd is not enabled, also run `drbdadm up all` there.
+";
+
 /// Runs the command and returns its exit code.
 pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     let operands: Vec<&str> = args.iter().skip(1).map(String::as_str).collect();
     let node = match operands.as_slice() {
         ["--help", ..] => {
             t.print(USAGE);
+            t.print(DESCRIPTION);
             return 0;
         }
         ["-h", ..] | [] | ["-n"] => None,

@@ -217,7 +217,9 @@ fn show(
     failover_plans.iter().for_each(|(node, after_failure)| {
         t.print(&format!("  without {node} it would run {}\n", after_failure.location_text()));
     });
-    if let Some(FailoverPhases { detect_ms, agree_ms, delay_ms, fence_ms, start_ms }) = *budget {
+    if let Some(FailoverPhases { detect_ms, agree_ms, delay_ms, fence_ms, start_ms, needs_manual_fencing }) =
+        *budget
+    {
         let steps = [detect_ms, agree_ms, delay_ms, fence_ms.unwrap_or_default(), start_ms];
         let sum = steps.into_iter().fold(0, u64::saturating_add);
         let delay =
@@ -232,6 +234,9 @@ fn show(
         t.print(&format!(
             "Failover takes {sum} ms{suffix}: at most {detect_ms} ms to detect and {agree_ms} ms to agree{delay}; {fence}.\n"
         ));
+        if needs_manual_fencing {
+            t.print("The service's node has no fence device, so failover waits until you run `fence_ack_manual`.\n");
+        }
     }
     Ok(())
 }

@@ -143,12 +143,19 @@ impl ClusterMember {
                 lines.push(format!("this node has no quorum: {reason}; start or reconnect the other nodes (`plinth cluster status`)"));
             }
             lines.extend(fencing.victims.iter().map(|victim| {
-                let name = node.conf().node(victim.node).map_or_else(|| victim.node.to_string(), |node| node.name.clone());
-                format!(
-                    "locks and failovers are blocked until {name} is fenced: {}; if you are sure that it is off, run `fence_ack_manual \
-                     {name}`",
-                    victim.state
-                )
+                let name = node
+                    .conf()
+                    .node(victim.node)
+                    .map_or_else(|| victim.node.to_string(), |node| node.name.clone());
+                let blocked =
+                    format!("locks and failovers are blocked until {name} is fenced: {}", victim.state);
+                let command = format!("fence_ack_manual {name}");
+                // Some states already suggest the command.
+                if blocked.contains(&command) {
+                    blocked
+                } else {
+                    format!("{blocked}; if you are sure that it is off, run `{command}`")
+                }
             }));
             lines.extend(cluster.disk.iter().filter(|disk| !disk.online).map(|disk| {
                 format!(

@@ -159,17 +159,24 @@ impl Runner {
     pub fn explain(&self, request: &ExplainRequest) -> Result<ExplainReply, RefusedRequest> {
         self.wait_for_member_reports()?;
         let explained = self.query_manager(|manager, now| manager.explain(now, request))??;
+        let owners: Vec<String> = explained.failover_plans.iter().map(|(name, _)| name.clone()).collect();
         Ok(ExplainReply {
-            budget: explained.budget.and_then(|budget| self.with_fencing(budget)),
+            budget: explained.budget.and_then(|budget| self.with_fencing(budget, owners)),
             ..explained
         })
     }
 
-    /// Adds the failure detection and fencing phases to the budget. Returns `None` if the cluster thread does not respond.
-    fn with_fencing(&self, budget: FailoverPhases) -> Option<FailoverPhases> {
-        let reply = (self.cluster)()?
-            .call(CLUSTER_QUERY_TIMEOUT, |node, _, _| (node.timing().budget(), node.fence_history()));
-        let (limits, history) = reply.ok()?;
+    /// Adds the failure detection and fencing phases to the budget for a failure of one of the nodes in `owners`. Returns `None`
+    /// if the cluster thread does not respond.
+    fn with_fencing(&self, budget: FailoverPhases, owners: Vec<String>) -> Option<FailoverPhases> {
+        let reply = (self.cluster)()?.call(CLUSTER_QUERY_TIMEOUT, move |node, _, _| {
+            let conf = node.conf();
+            let needs_manual_fencing = conf.nodes.iter().any(|entry| {
+                owners.contains(&entry.name) && !entry.methods.iter().any(|method| conf.is_automatic(method))
+            });
+            (node.timing().budget(), node.fence_history(), needs_manual_fencing)
+        });
+        let (limits, history, needs_manual_fencing) = reply.ok()?;
         let FailoverBudget { detection_ms, agreement_ms, post_fail_delay_ms } = limits.into();
         let last = history.iter().rfind(|record| record.success && record.proof == FenceProof::Devices);
         let fence_ms = last.map(|record| record.took_ms);
@@ -178,6 +185,7 @@ impl Runner {
             agree_ms: agreement_ms,
             delay_ms: post_fail_delay_ms,
             fence_ms,
+            needs_manual_fencing,
             ..budget
         })
     }

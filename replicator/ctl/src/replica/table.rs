@@ -8,6 +8,8 @@ use tool::{Table, size, time};
 
 /// The width of a progress bar.
 const PROGRESS_BAR_WIDTH: usize = 24;
+/// How long a new resync or verify may make no progress before it is shown as stalled.
+const START_GRACE_SECONDS: f64 = 10.0;
 
 /// Formats the table and the progress lines.
 pub(super) fn table(all: &[ResourceStatus]) -> String {
@@ -81,6 +83,7 @@ fn format_progress(v: &VolumeStatus, progress: &SyncProgress) -> String {
     let filled = ((progress.ratio() * PROGRESS_BAR_WIDTH as f64) as usize).min(PROGRESS_BAR_WIDTH);
     let left = match progress.seconds_left() {
         Some(seconds) => format!("{} left", duration(seconds as u64)),
+        None if progress.seconds < START_GRACE_SECONDS => "starting".to_owned(),
         None => "stalled".to_owned(),
     };
     format!(
@@ -127,5 +130,21 @@ r0        /dev/drbd0  8.0 GiB  Primary  UpToDate  SyncSource  Secondary, Inconsi
         assert_eq!(table(&[r0]), expected);
         assert_eq!(table(&[]), "no replicated devices\n");
         assert_eq!([duration(59), duration(61), duration(7260)], ["59 s", "1 min 1 s", "2 h 1 min"]);
+    }
+
+    #[test]
+    fn resync_without_progress_is_starting_before_it_is_stalled() {
+        let r0 = resource(state("Primary/Secondary SyncSource UpToDate/Inconsistent"));
+        for (seconds, ending) in [(0.0, ", starting"), (START_GRACE_SECONDS, ", stalled")] {
+            let progress = SyncProgress {
+                total_bytes: 4 << 30,
+                remaining_bytes: 4 << 30,
+                seconds,
+                bytes_per_second: 0.0,
+                mean_bytes_per_second: 0.0,
+            };
+            let line = format_progress(&r0.volumes[0], &progress);
+            assert!(line.ends_with(ending), "{line}");
+        }
     }
 }

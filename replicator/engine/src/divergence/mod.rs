@@ -58,11 +58,13 @@ impl ReplicationEngine {
         let Some(resource) = self.resources.get(key as usize) else { return };
         let (name, minor) = (&resource.name, resource.volumes.get(&number).map_or(0, |v| v.minor));
         if decision.verdict == Err(ConnectRefusal::SplitBrain) {
+            let recovery = format!(
+                "`plinth replica diff {name}` lists this node's writes. Run `drbdadm secondary {name}` and `drbdadm connect \
+                 --discard-my-data {name}` on the node whose data you discard, and `drbdadm connect {name}` on the other node"
+            );
             tracing::error!(
-                resource = %name, minor,
-                "split brain: each node has data that the other lacks; `plinth replica diff RESOURCE` lists this node's writes. To \
-                 resolve it, run `drbdadm secondary RESOURCE` and `drbdadm connect --discard-my-data RESOURCE` on the node whose data \
-                 you discard, and `drbdadm connect RESOURCE` on the other node"
+                resource = %name, minor, recovery = %recovery,
+                "split brain: each node has data that the other lacks"
             );
         } else if decision.verdict.is_ok() && decision.split_brain_resolution.is_some() {
             let resolution = describe_resolution(decision.split_brain_resolution);
