@@ -84,6 +84,8 @@ pub struct KernelHandles {
 pub struct ReactorHost {
     /// The prefix of log lines.
     pub name: String,
+    /// The name by which the device was mounted.
+    device_name: String,
     device: Arc<dyn BlockDevice>,
     attr_converter: AttrConverter,
     pub inbox: Inbox,
@@ -109,6 +111,7 @@ pub struct ReactorHost {
 impl ReactorHost {
     pub fn new(
         name: String,
+        device_name: String,
         device: Arc<dyn BlockDevice>,
         attr_converter: AttrConverter,
         inbox: Inbox,
@@ -118,6 +121,7 @@ impl ReactorHost {
             (RefCell::new(session.map(Arc::new)), RefCell::default(), RefCell::default(), RefCell::default());
         ReactorHost {
             name,
+            device_name,
             device,
             attr_converter,
             inbox,
@@ -152,7 +156,7 @@ impl ReactorHost {
     }
 
     pub fn report_lost_writeback(&self, file: FileId, error: &NodeError) {
-        self.writeback.borrow_mut().report_failure(&self.name, file, error, clock::now());
+        self.writeback.borrow_mut().report_failure(&self.name, &self.device_name, file, error, clock::now());
     }
 
     fn resize(&self, number: u64, send: impl FnOnce(&Invalidator) -> std::io::Result<()>) {

@@ -204,12 +204,13 @@ impl MountHandle {
         }
         let has_cluster_locks = session.is_some() && !options.localflocks;
         let probes = MountProbes::new(&options);
-        let disk_probe = probes.disk.clone();
+        let (disk_probe, device_name) = (probes.disk.clone(), options.device.clone());
         let runner = reactor_thread.install(REACTOR_CALL_TIMEOUT, move |context, _| {
             let attr_converter = AttrConverter { root: FileId::of(system.superblock.root), block_bytes };
             let channel = channel_device.open(&context.ring().channel_context()).map_err(io::Error::other)?;
             let channel: Rc<dyn block::Channel> = Rc::new(health::ProbedChannel(channel, disk_probe));
-            let host = Rc::new(ReactorHost::new(name, channel_device, attr_converter, inbox, session));
+            let host =
+                Rc::new(ReactorHost::new(name, device_name, channel_device, attr_converter, inbox, session));
             let node =
                 Node::new(host.clone(), (channel, context.ring().pool().clone(), sector), system, settings);
             let (handles, latencies, current_request, waiting) = Default::default();

@@ -194,7 +194,7 @@ impl WritebackMonitor {
     }
 
     /// Reports that pages of a mapping could not be written.
-    pub fn report_failure(&mut self, mount: &str, file: FileId, error: &NodeError, now: Mono) {
+    pub fn report_failure(&mut self, mount: &str, device: &str, file: FileId, error: &NodeError, now: Mono) {
         if self.failure.as_ref().is_some_and(|(_, logged)| now.since(*logged) < LOG_INTERVAL) {
             return;
         }
@@ -210,7 +210,7 @@ impl WritebackMonitor {
             stall_timeout: Duration::MAX,
             remedy: String::new(),
         };
-        let probe = Probe::new(subject);
+        let probe = Probe::new(subject).about(health::StorageId::Device(device.to_owned()));
         probe.set_failure(Some(text));
         self.failure = Some((probe, now));
     }

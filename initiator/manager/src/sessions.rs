@@ -357,19 +357,22 @@ impl SessionManager {
     }
 }
 
-/// Describes the sessions and paths that have failed.
-pub fn degraded(sessions: &[SessionView], disks: &[DiskView]) -> Vec<String> {
+/// Describes the sessions and paths that have failed. The message for failed paths is paired with the name of their disk.
+pub fn degraded(sessions: &[SessionView], disks: &[DiskView]) -> Vec<(Option<String>, String)> {
     let lost = sessions.iter().filter(|s| !s.is_logged_in()).map(|s| {
         let target = s.connect.target.as_deref().unwrap_or("a discovery portal");
         let reason = s.down_reason.as_deref().unwrap_or("reason unknown");
-        format!("session {} to {target} is {}: {reason}", s.sid, s.session_state)
+        (None, format!("session {} to {target} is {}: {reason}", s.sid, s.session_state))
     });
     let paths = disks.iter().filter_map(|d| {
         let failed: Vec<&str> =
             d.paths.iter().filter(|p| !p.is_usable()).map(|p| p.portal.as_str()).collect();
         let all = d.paths.len();
-        (!failed.is_empty())
-            .then(|| format!("{}: {} of {all} paths failed ({})", d.device, failed.len(), failed.join(", ")))
+        (!failed.is_empty()).then(|| {
+            let problem =
+                format!("{}: {} of {all} paths failed ({})", d.device, failed.len(), failed.join(", "));
+            (Some(d.device.clone()), problem)
+        })
     });
     lost.chain(paths).collect()
 }

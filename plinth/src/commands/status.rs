@@ -150,7 +150,13 @@ mod tests {
     fn names_cannot_forge_lines() {
         use target_control::summary::{TargetSummary, TargetView, UnitView};
         let forged = || "x\x1b[2J\nforged".to_owned();
-        let units = vec![UnitView { lun: 1, path: Some(forged()), size_bytes: 0, missing: false }];
+        let units = vec![UnitView {
+            lun: 1,
+            path: Some(forged()),
+            size_bytes: 0,
+            missing: false,
+            cluster_name: None,
+        }];
         let targets = vec![TargetView { tid: 1, name: forged(), sessions: 0, units }];
         let status = DaemonStatus {
             root: forged(),

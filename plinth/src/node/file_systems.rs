@@ -123,7 +123,7 @@ impl Subsystem for FileSystems {
         let mounts = context.state::<MountManager>();
         let list = mounts.list();
         for (device, failure) in mounts.failures(&context.root, &list) {
-            problems.subjects.add(&device, &failure);
+            problems.subjects.add_all(device, &failure);
             if !problems.failures.contains(&failure) {
                 problems.failures.push(failure);
             }

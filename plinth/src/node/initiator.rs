@@ -96,7 +96,10 @@ impl Subsystem for Initiator {
     fn status(&self, context: &NodeContext, status: &mut DaemonStatus, problems: &mut Problems) {
         let running = context.state::<RunningInitiator>();
         let (sessions, disks) = running.views();
-        problems.failures.extend(degraded(&sessions, &disks));
+        for (device, problem) in degraded(&sessions, &disks) {
+            problems.subjects.add_all(device, &problem);
+            problems.failures.push(problem);
+        }
         problems.missing.extend(running.problems());
         status.sessions = sessions.iter().map(summarize_session).collect();
         status.disks = disks;

@@ -145,6 +145,13 @@ impl ProblemSubjects {
         }
     }
 
+    /// Records that `problem` is about each of `devices`.
+    pub fn add_all(&mut self, devices: impl IntoIterator<Item = String>, problem: &str) {
+        for device in devices {
+            self.add(&device, problem);
+        }
+    }
+
     /// Whether `problem` was recorded as being about `device`.
     pub fn is_about(&self, problem: &str, device: &str) -> bool {
         let Some(ProblemSubject::Device { name, other_names }) = self.0.get(problem) else { return false };

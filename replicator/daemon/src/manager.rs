@@ -7,7 +7,7 @@ use anyhow::Context as _;
 use base::{Root, lock};
 use replicator_conf::request::ReplicatorRequest;
 use replicator_engine::api::ResourceStatus;
-use replicator_engine::{ConfigJournal, PersistedConfig, Replicator};
+use replicator_engine::{ConfigJournal, PersistedConfig, Replicator, RestoreFailure};
 
 use crate::cluster::{ClusterWorkerHandle, ReplicaClusterLink};
 use crate::handlers::run_handler;
@@ -25,7 +25,7 @@ const DRBD_CONF_PATHS: &[&str] =
 struct RunningReplicator {
     replicator: Option<Arc<Replicator>>,
     cluster_worker: Option<ClusterWorkerHandle>,
-    problems: Vec<String>,
+    problems: Vec<RestoreFailure>,
     journal: ConfigJournal,
 }
 
@@ -79,7 +79,7 @@ impl ReplicaManager {
     }
 
     /// Why devices of the previous daemon could not be restored.
-    pub fn restore_problems(&self) -> Vec<String> {
+    pub fn restore_problems(&self) -> Vec<RestoreFailure> {
         lock(&self.0).problems.clone()
     }
 
@@ -159,14 +159,14 @@ pub fn start(host: &Arc<dyn ReplicaHost>) -> anyhow::Result<()> {
             minors = config.requests.iter().filter_map(attached_minor).collect();
         }
         Err(e) => {
-            running.problems = vec![format!(
-                "cannot restore the replicated devices: {e}; run `drbdadm up all` to recreate them"
-            )];
+            let message =
+                format!("cannot restore the replicated devices: {e}; run `drbdadm up all` to recreate them");
+            running.problems = vec![RestoreFailure { message, devices: Vec::new() }];
         }
     }
     running.problems.iter().for_each(|problem| {
         tracing::error!(
-            error = %problem,
+            error = %problem.message,
             "replicator configuration was not fully restored"
         );
     });

@@ -79,5 +79,5 @@ pub use config_journal::{ConfigDelta, ConfigJournal};
 pub use divergence::DivergenceError;
 pub use event_log::EventLog;
 pub use persisted_config::{PersistedConfig, PersistedConnection, PersistedVolume};
-pub use replicator::{HandlerFn, Replicator};
+pub use replicator::{HandlerFn, Replicator, RestoreFailure};
 pub use suspensions::CallingProcess;

@@ -47,6 +47,29 @@ pub type HandlerFn = dyn Fn(&str, u32) -> Option<i32> + Send + Sync;
 /// The shared function that runs handlers.
 pub(crate) type HandlerRunner = Arc<HandlerFn>;
 
+/// A part of an earlier process's configuration that could not be restored.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RestoreFailure {
+    /// The error message.
+    pub message: String,
+    /// The affected replicated device and the devices below it. Empty unless the failure concerns a single volume.
+    pub devices: Vec<String>,
+}
+
+impl RestoreFailure {
+    fn new(config: &PersistedConfig, request: &ReplicatorRequest, message: &str) -> RestoreFailure {
+        let devices = match request {
+            ReplicatorRequest::NewMinor { minor, .. }
+            | ReplicatorRequest::Attach { minor, .. }
+            | ReplicatorRequest::Device { minor, .. } => {
+                std::iter::once(format!("/dev/drbd{minor}")).chain(config.backing_paths(*minor)).collect()
+            }
+            _ => Vec::new(),
+        };
+        RestoreFailure { message: message.trim().to_owned(), devices }
+    }
+}
+
 /// The thread-safe handle through which the node controls replication.
 pub struct Replicator {
     pub(crate) engine: HandlerRef<ReplicationEngine>,
@@ -446,10 +469,10 @@ impl Replicator {
         }
     }
 
-    /// Restores an earlier process's resources. Continues after failures, and returns their messages.
+    /// Restores an earlier process's resources. Continues after failures, and returns them.
     ///
     /// A former primary is promoted again once the peer confirms that it is not primary, or if the peer was already absent.
-    pub fn restore(self: &Arc<Self>, config: &PersistedConfig) -> Vec<String> {
+    pub fn restore(self: &Arc<Self>, config: &PersistedConfig) -> Vec<RestoreFailure> {
         let config = &self.with_unidentified_services_demoted(config);
         let until = Instant::now() + KERNEL_RELEASE_TIMEOUT;
         {
@@ -534,8 +557,9 @@ impl Replicator {
             matches!(request, ReplicatorRequest::Device { action: DeviceAction::Primary { .. }, .. })
         };
         let (last, first): (Vec<_>, Vec<_>) = config.requests.iter().partition(promotes);
-        let replies = first.into_iter().chain(last).map(replay);
-        replies.filter(|reply| reply.code != 0).map(|reply| reply.stderr.trim().to_owned()).collect()
+        let replies = first.into_iter().chain(last).map(|request| (request, replay(request)));
+        let failed = replies.filter(|(_, reply)| reply.code != 0);
+        failed.map(|(request, reply)| RestoreFailure::new(config, request, &reply.stderr)).collect()
     }
 }
 

@@ -47,6 +47,9 @@ pub struct UnitView {
     pub size_bytes: u64,
     /// Whether the backing store could not be opened.
     pub missing: bool,
+    /// The name of a clustered LUN in its cluster. Only the daemon uses it.
+    #[serde(skip)]
+    pub cluster_name: Option<String>,
 }
 
 impl ControlState {
@@ -64,6 +67,10 @@ impl ControlState {
                         path: lun.spec.path.clone(),
                         size_bytes: backend.lun_info(lun.handle).size,
                         missing: lun.missing,
+                        cluster_name: lun.spec.lun_bsopts().find_map(|option| match option.split_once('=') {
+                            Some(("cluster" | "shared", name)) => Some(name.to_owned()),
+                            _ => None,
+                        }),
                     })
                     .collect(),
             }

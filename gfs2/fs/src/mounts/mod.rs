@@ -288,10 +288,11 @@ impl MountManager {
 
     /// Describes the dead and withdrawn mounts, as pairs of a device and a message. For a withdrawn mount, the message is the same as
     /// its health probe's, but the probe may lag by up to a second.
-    pub fn failures(&self, root: &Root, mounts: &[api::MountStatus]) -> Vec<(String, String)> {
+    pub fn failures(&self, root: &Root, mounts: &[api::MountStatus]) -> Vec<(Option<String>, String)> {
         let withdrawn = mounts.iter().filter_map(|mount| {
             let failure = probes::withdrawn(&mount.options, mount.withdraw_reason.as_ref()?);
-            Some((mount.options.device.clone(), format!("{}: {failure}", probes::subject(&mount.options))))
+            let problem = format!("{}: {failure}", probes::subject(&mount.options));
+            Some((Some(mount.options.device.clone()), problem))
         });
         let number = |handle: &Arc<MountHandle>| {
             Some(handle.state()).filter(|state| state.phase == MountPhase::Mounted)?.number

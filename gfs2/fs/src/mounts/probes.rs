@@ -122,11 +122,11 @@ fn unserved(utab: &[u8], mut entries: Vec<MountEntry>, served: &[DeviceNumber]) 
 }
 
 /// Describes each mount that an earlier daemon served, or whose FUSE connection was aborted, as a pair of its device and a
-/// message. Does not access the mounts themselves.
-pub fn dead_mounts(root: &Root, served: &dyn Fn() -> Vec<DeviceNumber>) -> Vec<(String, String)> {
+/// message. An error that prevents the check has no device. Does not access the mounts themselves.
+pub fn dead_mounts(root: &Root, served: &dyn Fn() -> Vec<DeviceNumber>) -> Vec<(Option<String>, String)> {
     let Ok(utab) = std::fs::read(root.join(UTAB)) else { return Vec::new() };
     let unreadable = |e: std::io::Error| {
-        vec![format!("cannot check for dead GFS2 mounts: cannot read the mount table: {e}")]
+        vec![(None, format!("cannot check for dead GFS2 mounts: cannot read the mount table: {e}"))]
     };
     let mut dead = match service::mounts::all() {
         Ok(table) => unserved(&utab, table, &served()),
@@ -148,7 +148,7 @@ pub fn dead_mounts(root: &Root, served: &dyn Fn() -> Vec<DeviceNumber>) -> Vec<(
             escape_unprintable(&path)
         )
     };
-    dead.iter().map(|entry| (entry.source.to_string_lossy().into_owned(), problem(entry))).collect()
+    dead.iter().map(|entry| (Some(entry.source.to_string_lossy().into_owned()), problem(entry))).collect()
 }
 
 #[cfg(test)]

@@ -108,14 +108,15 @@ pub(super) fn start(
     let (root, registry) = (context.root.clone(), Arc::clone(&context.registry));
     let attached_as = Arc::clone(&context.attached_as);
     // After this timeout the node loses the disk's votes, but it may continue without them.
-    let probe = Probe::new(ProbeSubject {
+    let subject = ProbeSubject {
         name: "the quorum disk".into(),
         scope: FailureScope::Report,
         stall_timeout: Duration::from_secs(
             u64::from(settings.interval.max(1)) * u64::from(settings.tko.max(1)),
         ),
         remedy: "check the path to it with `iscsiadm -m session -P 1` or `dmesg`".into(),
-    });
+    };
+    let mut probe = Probe::new(subject.clone());
     let (device, label) = (settings.device.clone(), settings.label.clone());
     let body = move || {
         enable_realtime();
@@ -134,7 +135,12 @@ pub(super) fn start(
         while let Ok(request) = requests.recv() {
             // The stall timeout does not apply to a search, because a search waits for each of the host's devices in turn.
             let _in_flight = (!matches!(request, QdiskIoRequest::Find)).then(|| probe.track_request());
-            on_done(worker.handle(request));
+            let result = worker.handle(request);
+            // Replace the probe, because a search by label may find a different device each time.
+            if let QdiskIoResult::Found { name, .. } = &result {
+                probe = Probe::new(subject.clone()).about(health::StorageId::Device(name.clone()));
+            }
+            on_done(result);
         }
     };
     task::detach("qdisk-io", body)?;

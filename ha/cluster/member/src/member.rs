@@ -133,8 +133,9 @@ impl ClusterMember {
         self.engine().map(|engine| engine.problems()).unwrap_or_default()
     }
 
-    /// Describes the conditions that keep the cluster from granting locks and failing over, now or at the next failure.
-    pub fn outages(&self) -> Vec<String> {
+    /// Describes the conditions that keep the cluster from granting locks and failing over, now or at the next failure. The
+    /// message for an offline quorum disk is paired with the name of that disk.
+    pub fn outages(&self) -> Vec<(Option<String>, String)> {
         let outages = |node: &mut Node, report: &StatusReporter, cx: &mut Cx<'_>| {
             let (cluster, fencing) = (report.cluster(node), report.fencing(cx, node));
             let mut lines = Vec::new();
@@ -157,13 +158,15 @@ impl ClusterMember {
                     format!("{blocked}; if you are sure that it is off, run `{command}`")
                 }
             }));
-            lines.extend(cluster.disk.iter().filter(|disk| !disk.online).map(|disk| {
-                format!(
+            let is_disk = node.conf().quorumd.as_ref().is_some_and(|quorumd| quorumd.witness.is_none());
+            let offline = cluster.disk.iter().filter(|disk| !disk.online).map(|disk| {
+                let problem = format!(
                     "the quorum device {} is offline: {}; repair it (`plinth cluster status`)",
                     disk.device, disk.state
-                )
-            }));
-            lines
+                );
+                (is_disk.then(|| disk.device.clone()), problem)
+            });
+            lines.into_iter().map(|line| (None, line)).chain(offline).collect::<Vec<_>>()
         };
         // `problems` reports an unresponsive cluster thread.
         self.engine().ok().and_then(|engine| engine.call(OUTAGES_TIMEOUT, outages).ok()).unwrap_or_default()

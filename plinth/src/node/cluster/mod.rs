@@ -149,7 +149,10 @@ impl Subsystem for Cluster {
             format!("this node was evicted from its cluster and has not rejoined yet: {}", e.reason)
         }));
         problems.failures.extend(context.state::<ClusterMember>().problems());
-        problems.missing.extend(context.state::<ClusterMember>().outages());
+        for (device, problem) in context.state::<ClusterMember>().outages() {
+            problems.subjects.add_all(device, &problem);
+            problems.missing.push(problem);
+        }
     }
 
     fn metrics(&self, context: &NodeContext, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {

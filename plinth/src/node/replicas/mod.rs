@@ -102,10 +102,11 @@ impl Subsystem for Replicas {
 
     fn status(&self, context: &NodeContext, daemon: &mut DaemonStatus, problems: &mut Problems) {
         let replicas = context.replicas();
-        let unrestored = replicas.restore_problems();
-        problems
-            .failures
-            .extend(unrestored.iter().map(|p| format!("cannot restore a replicated device: {p}")));
+        for failure in replicas.restore_problems() {
+            let problem = format!("cannot restore a replicated device: {}", failure.message);
+            problems.subjects.add_all(failure.devices, &problem);
+            problems.failures.push(problem);
+        }
         let Some(resources) = replicas.view() else {
             let problem =
                 "the replicator is not responding; if this persists, run `systemctl restart plinthd`";

@@ -84,7 +84,7 @@ fn suspension_lasts_until_last_caller_resumes_and_survives_restart() {
     let config = a.replicator.persisted_config();
     a.stop();
     let a = TestNode::without_resources(dir.path(), 0);
-    assert_eq!(a.replicator.restore(&config), Vec::<String>::new());
+    assert_eq!(a.replicator.restore(&config), []);
     let written = write(&a, 6);
     a.wait_for("the peer", |s| s.contains("replication:Established"));
     assert!(is_blocked(&written) && volume(&a).state.suspended);
@@ -107,7 +107,7 @@ fn abandoned_suspension_expires_and_its_caller_gets_an_error() {
     let config = aged_config(&a.replicator.persisted_config(), "suspensions", 60);
     a.stop();
     let a = TestNode::without_resources(dir.path(), 0);
-    assert_eq!(a.replicator.restore(&config), Vec::<String>::new());
+    assert_eq!(a.replicator.restore(&config), []);
     assert!(is_done(&write(&a, 7)));
     // Another caller's suspension still works, so its snapshot is consistent.
     assert_eq!(call_as(&a, DeviceAction::SuspendIo, &other).code, 0);
@@ -156,7 +156,7 @@ fn dual_primary_grant_is_revoked_after_migration() {
     b.replicator.disconnect_for_shutdown(Duration::from_secs(10));
     b.stop();
     let b = TestNode::without_resources(dir.path(), 1);
-    assert_eq!(b.replicator.restore(&config), Vec::<String>::new());
+    assert_eq!(b.replicator.restore(&config), []);
     wait_for("both are primary again", || b.device(DeviceAction::Role) == "Primary/Primary\n");
     std::thread::sleep(Duration::from_secs(6));
     assert!(has_grant(&a) && has_grant(&b));
@@ -192,7 +192,7 @@ fn unused_dual_primary_grant_expires_and_does_not_block_reconnect() {
     let config = aged_config(&b.replicator.persisted_config(), "loans", 700);
     b.stop();
     let b = TestNode::without_resources(dir.path(), 1);
-    assert_eq!(b.replicator.restore(&config), Vec::<String>::new());
+    assert_eq!(b.replicator.restore(&config), []);
     b.wait_for("the peer", synced);
     wait_for("the timeout expires", || !has_grant(&b));
     assert_eq!((try_promote(&b), has_grant(&a)), (11, true));
@@ -327,7 +327,7 @@ fn late_backing_volume_is_attached_when_it_appears() {
         }
     }
     let a = TestNode::without_resources(dir.path(), 0);
-    assert_eq!(a.replicator.restore(&config), Vec::<String>::new());
+    assert_eq!(a.replicator.restore(&config), []);
     a.wait_for("no disk", |s| s.contains("disk:Diskless"));
     let options = reactor::FileOptions::default();
     let volume = reactor::FileDevice::open_at_startup(&path, &options, std::time::Instant::now()).unwrap();

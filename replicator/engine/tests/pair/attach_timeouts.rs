@@ -70,7 +70,7 @@ fn restored_attach_is_retried_after_timeouts() {
     // The attempt during the restore and the first background retry both time out.
     let disk = SlowDisk { file, failing_channels: AtomicU32::new(2) };
     assert!(a.registry.insert(VOLUME, Arc::new(disk)).is_ok());
-    assert_eq!(a.replicator.restore(&config), Vec::<String>::new());
+    assert_eq!(a.replicator.restore(&config), []);
     a.wait_for("the disk is attached", |s| s.contains("disk:Inconsistent"));
     a.stop();
 }

@@ -139,7 +139,7 @@ fn crashed_primary_resumes_without_its_peer() {
     a.stop();
     b.wait_for("the peer is gone", |s| s.contains("connection:Connecting"));
     let a = TestNode::without_resources(dir.path(), 0);
-    assert_eq!(a.replicator.restore(&config), Vec::<String>::new());
+    assert_eq!(a.replicator.restore(&config), []);
     a.wait_for("the resync", |s| s.contains("SyncTarget") && s.contains("role:Primary"));
     b.stop();
     a.wait_for("the peer is gone", |s| s.contains("connection:Connecting"));
@@ -215,7 +215,7 @@ fn failed_disk_is_outdated_when_reattached_after_reboot() {
     let [cluster, _] = mock_clusters();
     cluster.key.store(0, Ordering::Release);
     let a = TestNode::of_cluster(dir.path(), 0, cluster.clone(), Arc::new(handler));
-    assert_eq!(a.replicator.restore(&config), Vec::<String>::new());
+    assert_eq!(a.replicator.restore(&config), []);
     cluster.wait_for_event(&ReplicaEvent::DeviceReady { minor: 0 });
     let size = |node: &TestNode| node.registry.get(&format!("/dev/drbd{}", node.minor)).unwrap().geometry();
     assert_eq!(size(&a).size_bytes, size(&b).size_bytes);
@@ -330,7 +330,7 @@ fn connection_is_established_once_its_address_becomes_available() {
     // The kernel may still hold the listener.
     let taken = wait_for_value("the port is free", || std::net::TcpListener::bind(("127.0.0.1", one)).ok());
     let a = TestNode::without_resources(dir.path(), 0);
-    assert_eq!(a.replicator.restore(&config), Vec::<String>::new());
+    assert_eq!(a.replicator.restore(&config), []);
     drop(taken);
     [&a, &b].into_iter().for_each(|node| node.wait_for("the nodes are connected", synced));
     a.stop();

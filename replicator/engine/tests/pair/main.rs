@@ -211,7 +211,7 @@ fn restarted_primary_rejects_writes_if_peer_was_promoted() {
     a.stop();
     for _ in 0..2 {
         let a = TestNode::without_resources(dir.path(), 0);
-        assert_eq!(a.replicator.restore(&config), Vec::<String>::new());
+        assert_eq!(a.replicator.restore(&config), []);
         // This write is submitted before or during the handshake with the peer.
         a.open().write(0, &[5; 4096], false).unwrap();
         assert_eq!(
@@ -225,7 +225,7 @@ fn restarted_primary_rejects_writes_if_peer_was_promoted() {
     b.device(DeviceAction::Primary { force: false });
     b.open().write(0, &[6; 4096], false).unwrap();
     let a = TestNode::without_resources(dir.path(), 0);
-    assert_eq!(a.replicator.restore(&config), Vec::<String>::new());
+    assert_eq!(a.replicator.restore(&config), []);
     assert!(a.open().write(0, &[7; 4096], false).is_err());
     a.wait_for("the resync", synced);
     assert_eq!(
@@ -309,7 +309,7 @@ fn restore_waits_for_previous_process_to_release_resources() {
         std::thread::sleep(Duration::from_millis(200));
         old.stop();
     });
-    assert_eq!(new.replicator.restore(&config), Vec::<String>::new());
+    assert_eq!(new.replicator.restore(&config), []);
     end.join().unwrap();
     assert_eq!(new.device(DeviceAction::DiskState), "Inconsistent/DUnknown\n");
     new.stop();

@@ -59,7 +59,7 @@ fn restart(
     let minor = old.minor;
     old.stop();
     let node = TestNode::of_cluster(directory, minor, cluster.clone(), Arc::new(handler));
-    assert_eq!(node.replicator.restore(config), [""; 0]);
+    assert_eq!(node.replicator.restore(config), []);
     node
 }
 
