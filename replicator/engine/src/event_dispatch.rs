@@ -96,9 +96,8 @@ impl ReplicationEngine {
             VolumeEvent::BeforeResync => self.before_resync(key, number, minor),
             VolumeEvent::FencePeer => self.fence_peer(key, minor),
             VolumeEvent::InitialSyncSkipped => tracing::warn!(
-                resource = %resource.name, minor,
-                "both disks were declared identical (new-current-uuid --clear-bitmap) without being copied or compared; run `drbdadm \
-                 verify RESOURCE` to compare them"
+                resource = %resource.name, minor, compare_with = %format_args!("`drbdadm verify {}`", resource.name),
+                "both disks were declared identical (new-current-uuid --clear-bitmap) without being copied or compared"
             ),
             other => self.handle_data_event(key, number, minor, &other),
         }

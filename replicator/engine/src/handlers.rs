@@ -187,9 +187,8 @@ impl ReplicationEngine {
                     engine.with_state_machine(key, replicator_peer::ReplicatedResource::mark_peer_fenced);
                 }
                 FencePeerResult::Unknown => tracing::warn!(
-                    resource = %resource.name,
-                    "the peer is unreachable and may have newer data; if it will not return, run `drbdadm primary --force RESOURCE` \
-                     to use this node's data"
+                    resource = %resource.name, recovery = %format_args!("`drbdadm primary --force {}`", resource.name),
+                    "the peer is unreachable and may have newer data; if it will not return, force this node to use its own data"
                 ),
                 FencePeerResult::PeerIsPrimary => {
                     tracing::warn!("drbd {}: Peer is primary, outdating myself.", resource.name);

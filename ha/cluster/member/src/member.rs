@@ -148,15 +148,11 @@ impl ClusterMember {
                     .conf()
                     .node(victim.node)
                     .map_or_else(|| victim.node.to_string(), |node| node.name.clone());
-                let blocked =
-                    format!("locks and failovers are blocked until {name} is fenced: {}", victim.state);
-                let command = format!("fence_ack_manual {name}");
-                // Some states already suggest the command.
-                if blocked.contains(&command) {
-                    blocked
-                } else {
-                    format!("{blocked}; if you are sure that it is off, run `{command}`")
-                }
+                format!(
+                    "locks and failovers are blocked until {name} is fenced ({}). Run `fence_ack_manual {name}` only if you are sure \
+                     that it is off",
+                    victim.state
+                )
             }));
             let is_disk = node.conf().quorumd.as_ref().is_some_and(|quorumd| quorumd.witness.is_none());
             let offline = cluster.disk.iter().filter(|disk| !disk.online).map(|disk| {

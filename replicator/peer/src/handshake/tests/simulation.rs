@@ -307,7 +307,7 @@ impl HandshakeSimulation {
                     self.nodes[node].state = SimNodeState::Waiting;
                     match next {
                         ReconnectDecision::Retry(pause) => {
-                            drop(self.time.after(pause, SimEvent::Start(node)));
+                            self.time.after(pause, SimEvent::Start(node));
                         }
                         ReconnectDecision::StandAlone => {
                             self.nodes[node].state = SimNodeState::StandAlone(reason.to_string());
