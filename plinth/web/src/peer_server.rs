@@ -30,8 +30,8 @@ const CONNECTIONS_PER_CLIENT_MAX: usize = 16;
 const PEER_TIMEOUT: Duration = Duration::from_secs(10);
 /// The interval between rereads of the keys, and between attempts to listen.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
-/// How far the samples in a reply reach back before the previous reply. The overlap is needed because a sample may have been taken
-/// while the previous reply was being built.
+/// The overlap between consecutive replies. Each reply includes the samples from this many milliseconds before the previous reply.
+/// The overlap is needed because a sample may have been taken while the previous reply was being built.
 const OVERLAP_MS: u64 = 1000;
 
 /// The requester's relationship to this host.
@@ -179,7 +179,7 @@ pub async fn handle_request(
         PeerRequest::Verified(resource) if requester == Requester::Member => {
             value(run_blocking(move || verify_result(&worker_cache, &resource)).await?)
         }
-        _ => Err(anyhow!("this host is not a node of that cluster; use its own web UI instead")),
+        _ => Err(anyhow!("the selected host is not a node of your cluster; use that host's own web UI")),
     }
 }
 

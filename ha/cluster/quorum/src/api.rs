@@ -34,9 +34,9 @@ impl Voters {
 pub struct ExpectedOverride {
     /// The expected votes. They are never fewer than the votes that were present when the override was set.
     pub expected: u32,
-    /// Whether the override was set while the partition had no quorum. Such an override takes effect immediately. An override that was
-    /// set with quorum only determines the voters from the next view on, because the nodes that received it may lose contact with each
-    /// other before that view.
+    /// Whether the override was set while the partition had no quorum. Such an override takes effect immediately. If the partition had
+    /// quorum, the override does not take effect until the next view, because the nodes that received it may lose contact with each
+    /// other before then.
     #[serde(rename = "decides")]
     pub decides_quorum: bool,
 }
@@ -85,8 +85,8 @@ pub struct QuorumDecision {
     pub quorate: bool,
     /// Whether the view may fence the missing nodes, even if it has no quorum yet.
     pub may_fence: bool,
-    /// Whether the view's only member has just started, and is quorate because the missing node is proven fenced. That node may
-    /// have been in later views than any member knows of.
+    /// Whether the view's only member has just started, and is quorate because the missing node was fenced or left cleanly. That
+    /// node may have been in later views than any member knows of.
     pub outlives_fenced_peers: bool,
     /// The encoded state that all members of the view adopt.
     pub encoded_state: Vec<u8>,

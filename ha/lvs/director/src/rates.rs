@@ -27,7 +27,7 @@ fn growth(now: Counters, before: Counters) -> Counters {
 }
 
 impl RateEstimator {
-    /// Adds the increase in a service's counters since they were last read to the total.
+    /// Computes how much a service's counters have increased since they were last read, and adds that amount to the total.
     pub fn add_to_total(&mut self, stats: &ServiceStats) {
         let before = self.last_counters.insert(stats.service.key, stats.counters).unwrap_or_default();
         self.total = self.total.zip(growth(stats.counters, before), u64::saturating_add);

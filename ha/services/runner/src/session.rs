@@ -32,7 +32,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// The maximum number of messages that wait for the group to accept them.
 const UNSENT_MESSAGES_MAX: usize = 64 * 1024;
-/// The send timeout. No message may be lost, so a message waits for as long as quorum may be absent.
+/// The send timeout. Messages must not be lost, so it is long enough to outlast a loss of quorum.
 const SEND_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 /// The timeout for sending the last messages and persisting the last settings.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -42,7 +42,7 @@ const NOTICE_INTERVALS: (Duration, Duration) = (Duration::from_secs(2), Duration
 /// Why a session did not start.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum SessionStartError {
-    /// The node cannot rejoin the group yet after a refused leave.
+    /// The node cannot rejoin the group until its previous membership has ended.
     #[error(
         "this node has released its services, and accepts them again once a quorum has acknowledged the release"
     )]

@@ -230,8 +230,9 @@ impl Database {
         Ok(())
     }
 
-    /// Returns the path of the link that points from the directory of a record's origin to the directory of its portal. Returns `None`
-    /// if that origin has no links. As in open-iscsi, a record without a portal group tag has no link either.
+    /// Returns the path of a record's symlink. The link is stored in the directory for the record's origin, such as `static`, and
+    /// points to the record's portal directory. Returns `None` if that origin has no links.
+    /// As in open-iscsi, a record without a portal group tag has no link either.
     fn link_of(&self, node: &NodeRecord) -> Result<Option<PathBuf>, DbError> {
         let dir = match node.discovery_type {
             _ if node.tpgt == GROUP_UNKNOWN => return Ok(None),

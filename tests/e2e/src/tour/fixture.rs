@@ -69,7 +69,8 @@ impl UserHost {
         Ok(names.filter(|name| name.starts_with("plinth")).map(str::to_owned).collect())
     }
 
-    /// Asserts that nothing is left of the only demo.
+    /// Checks that the demo in the directory `name` left nothing behind. No other demo may be running on this host, because its
+    /// network interfaces would count as leftovers.
     pub fn is_clean(&self, name: &str) -> Result<()> {
         let left = [self.leftovers(name)?, self.interfaces()?].concat();
         ensure!(left.is_empty(), "the demo left behind {left:?}");

@@ -14,7 +14,7 @@ use testkit::wait::until;
 /// The timeout for starting a browser and for each command, on a busy host.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Flags that stop the browser from contacting update, list or account services.
+/// Flags that run the browser headless, and stop it from contacting update, list or account services.
 const BROWSER_FLAGS: [&str; 10] = [
     "--headless",
     "--hide-scrollbars",
@@ -51,7 +51,7 @@ impl WebDriverSession {
         })?;
         let mut flags = BROWSER_FLAGS.map(str::to_owned).to_vec();
         flags.push(format!("--user-data-dir={}", home.join("profile").display()));
-        // With a pipe, the browser exits with its driver, however the driver ends.
+        // Use a pipe so that the browser exits when ChromeDriver does, even if ChromeDriver is killed.
         flags.push("--remote-debugging-pipe".to_owned());
         if rustix::process::geteuid().is_root() {
             flags.push("--no-sandbox".to_owned());
