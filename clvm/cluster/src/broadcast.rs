@@ -169,8 +169,9 @@ impl Broadcaster {
                 };
                 match &task {
                     VolumeTask::Suspend { group, .. } => drop(self.suspended.insert(group.clone(), from)),
-                    // Only the node that suspended a VG may resume it. Another node's reload can arrive in between if that node lost
-                    // quorum and had to defer it. The suspending node's own reload will load both changes.
+                    // Only the node that suspended a VG may resume it. A reload from a second node can arrive while the VG is
+                    // suspended, if the second node had to defer that reload because it lost quorum. The suspending node's own reload
+                    // will load both changes.
                     VolumeTask::Reload { group } => match self.suspended.get(group) {
                         // This node does not run its own reload. It can run the deferred one, which waits for the local change.
                         Some(node) if *node != from && *node == self.me => {}

@@ -12,7 +12,7 @@ use crate::daemon::{DaemonState, deactivation_error};
 use crate::inventory::Inventory;
 use crate::session::{CommandError, CommandResult, CommandSession};
 
-/// Whether lvm.conf disables the activation that udev rules request when a PV appears.
+/// Whether lvm.conf disables event activation, which udev rules trigger when a PV appears.
 pub fn is_event_activation_disabled(session: &CommandSession<'_, '_>) -> bool {
     !session.conf.is_on("global/event_activation")
 }

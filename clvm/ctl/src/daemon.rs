@@ -22,8 +22,8 @@ const DEVICE_IO_TIMEOUT: Duration = Duration::from_secs(20);
 /// The timeout for a change, which is written to all devices.
 pub const CHANGE_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Replaces each /dev/disk alias of an imported disk in the operands with the disk's primary name, because its PV is known only
-/// by that name. Extent ranges are preserved.
+/// If an operand is a /dev/disk alias of an imported disk, replaces the alias with the disk's primary name. The disk's PV is known
+/// only by its primary name. Extent ranges are preserved.
 pub fn canonicalize_disk_names(root: &Root, operands: &mut [String]) {
     let mut disks = operands.iter_mut().filter(|operand| operand.starts_with("/dev/disk/")).peekable();
     if disks.peek().is_none() {

@@ -87,8 +87,8 @@ impl CommandSession<'_, '_> {
         system_id::system_id(&self.conf, &self.t.root)
     }
 
-    /// Returns the system ID to store in a VG that this host will own. Warns if the ID is unreadable, because any host may use a VG
-    /// that has none.
+    /// Returns the system ID to store in a VG that this host will own. Warns if the ID is unreadable, because the VG then gets no
+    /// system ID, and any host may use it.
     pub fn system_id_for_vg(&mut self) -> Option<String> {
         match system_id::read_system_id(&self.conf, &self.t.root) {
             Ok(id) => id,
@@ -271,8 +271,8 @@ pub fn devices<'g>(
     groups.flat_map(|group| &group.pvs).filter_map(pv_device).collect()
 }
 
-/// Refuses a change that removes an attached volume or any of its extents while the volume's users are waiting for the node daemon to
-/// restart.
+/// Protects attached volumes whose users are waiting for the node daemon to restart. Refuses a change that removes such a volume or
+/// any of its extents.
 ///
 /// # Errors
 /// An affected volume has such users.

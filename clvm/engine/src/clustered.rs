@@ -149,8 +149,8 @@ pub(crate) fn new_merge_origins(before: &VolumeGroup, next: &VolumeGroup) -> Vec
     next.lvs.iter().filter(|lv| is_merging(lv) && !was_merging(lv)).map(|lv| lv.uuid).collect()
 }
 
-/// Returns the origins whose merge this change starts or ends, or that gain or lose a snapshot during a merge. Only the node that
-/// runs a merge can pause it, so such a change must not happen while the origin is active on another node.
+/// Returns each origin for which this change starts or ends a merge, or adds or removes a snapshot during a merge. Such a change must
+/// not happen while the origin is active on another node, because only the node that runs a merge can pause it.
 fn changed_merge_origins(before: &VolumeGroup, next: &VolumeGroup) -> Vec<Uuid> {
     // The origin, the store and the merge flag of each snapshot whose origin has a merge.
     let snapshots = |group: &VolumeGroup| -> BTreeSet<(Uuid, Uuid, bool)> {
@@ -336,8 +336,8 @@ impl VolumeEngine {
             .flat_map(|active_lv| [&active_lv.outer, &active_lv.base])
             .try_for_each(|volume| suspended.add(volume));
         let mut suspension = lock(&self.remote_suspension);
-        // If an earlier change has not been reloaded, its volumes still have stale tables. Dropping either set could resume them,
-        // because the sets may overlap.
+        // If an earlier change has not been reloaded, its volumes still have stale tables. Merge the earlier and the new set of
+        // suspended volumes. The sets may overlap, so dropping either one could resume the stale volumes.
         if let Some((latest_position, earlier, _)) = suspension.volumes.get_mut(&group) {
             *latest_position = position.max(*latest_position);
             earlier.merge(suspended);
@@ -499,7 +499,7 @@ impl VolumeEngine {
 
     /// Activates volumes on this node. Returns the VG's change lock if the VG is clustered.
     fn lock_and_activate(&self, request: &ActivateRequest) -> Result<Option<Box<dyn Send>>, VolumeError> {
-        // Callers skip volumes that are busy, but a change on another node only delays the activation.
+        // Do not report this error as busy, because callers skip busy volumes. A change on another node only delays the activation.
         let change_lock = self
             .exclude_peer_changes(&self.requested_vg(request)?, CHANGE_LOCK_TIMEOUT)
             .map_err(|e| VolumeError { is_busy: false, ..e })?;

@@ -300,8 +300,8 @@ fn moves_switched_to_destination(group: &ActiveGroup, next: &VolumeGroup) -> Vec
     group.objects.images.iter().filter(is_switched).cloned().collect()
 }
 
-/// Fails if one of these moving segments has been deactivated or rebuilt. Only its image set knew whether the destination missed a
-/// write.
+/// Fails if one of these moving segments has been deactivated or rebuilt. Whether its destination missed a write is then unknown,
+/// because only the segment's old image set tracked missed writes.
 fn check_moves_still_active(group: Option<&ActiveGroup>, moves: &[Arc<ImageSet>]) -> Result<(), VolumeError> {
     let active = group.map_or(&[][..], |group| &group.objects.images);
     if moves.iter().all(|planned| active.iter().any(|images| Arc::ptr_eq(images, planned))) {

@@ -128,8 +128,9 @@ struct PausedWorkers {
 }
 
 impl PausedWorkers {
-    /// Pauses the merges into origins whose snapshots change. Each such origin gets a new device, whose writes the old merge could
-    /// overwrite. The volumes below the merge must not be suspended yet, because it has to finish its current step.
+    /// Pauses an origin's merge if the origin's snapshots change. Such an origin gets a new device, and the old merge could overwrite
+    /// data written through that device. The volumes below the merge must not be suspended yet, because the merge has to finish its
+    /// current step.
     fn pause_replaced_merges(&mut self, objects: &GroupObjects, specs: &[LvSpec]) -> Result<(), VolumeError> {
         for layer in &objects.snapshot_layers {
             let Some(merge) = &layer.merge else { continue };

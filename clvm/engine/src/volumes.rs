@@ -249,8 +249,8 @@ impl VolumeEngine {
             }
         }
         check_not_mapped(&vg, &new, &is_present)?;
-        // Downgrade an exclusive lock only after the activation has succeeded. Undoing an earlier downgrade would need an upgrade,
-        // which another node could block.
+        // Downgrade an exclusive lock only after the activation has succeeded. If the downgrade came first, a failed activation would
+        // have to upgrade the lock again, and another node could block the upgrade.
         let was_active =
             |uuid: &Uuid| active_group.as_ref().is_some_and(|group| group.requested_lvs.contains_key(uuid));
         let (weakened, new): (Vec<Uuid>, Vec<Uuid>) =

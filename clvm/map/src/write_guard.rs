@@ -1,4 +1,4 @@
-//! A hook that delays a write until it has seen the data that the write will overwrite.
+//! A hook that can delay a write, so that the hook can read the old data before it is overwritten.
 
 use std::fmt;
 use std::ops::Range;

@@ -65,7 +65,7 @@ impl Uuid {
     }
 }
 
-/// Returns the range of each group, without and with dashes.
+/// Returns two ranges for each group of characters: its position in a UUID without dashes, and its position in a UUID with dashes.
 #[inline(always)]
 fn groups() -> impl Iterator<Item = (Range<usize>, Range<usize>)> {
     (0..GROUP_LENGTHS.len()).map(|dashes| {

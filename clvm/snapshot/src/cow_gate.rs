@@ -24,7 +24,7 @@ pub(crate) struct CowGate {
     waiting: RefCell<VecDeque<WaitingWrite>>,
 }
 
-/// A write that is waiting for copies. All stores already have the write's chunks that lie before byte offset `next`.
+/// A write that is waiting for copies. Its chunks before byte offset `next` have already been copied to all stores.
 struct WaitingWrite {
     request: Request,
     next: u64,

@@ -46,8 +46,8 @@ pub(crate) struct ExceptionPlan {
     pub pairs: Vec<(u64, u64)>,
     /// The areas that are written along with the data. Readers cannot reach them until `commit_area` is written.
     pub unlinked_areas: Vec<(u64, Vec<u8>)>,
-    /// The current area without its stale entries, if it has any. It must be on stable storage before the commit, because a torn
-    /// commit could otherwise make those entries reachable after their store chunks have been reused.
+    /// If the current area has stale entries, a copy of the area without them. This copy must be on stable storage before the commit.
+    /// Otherwise, a torn commit could make the stale entries reachable after their store chunks have been reused.
     pub cleared_area: Option<(u64, Vec<u8>)>,
     /// The area whose write commits the plan.
     pub commit_area: (u64, Vec<u8>),

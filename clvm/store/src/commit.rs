@@ -33,7 +33,8 @@ pub struct MetadataChange<'a> {
 }
 
 /// Why a commit failed. Nothing was changed, except possibly with [`CommitError::InDoubt`].
-// Spelling a field `r#source` keeps thiserror from exposing a cause that the message includes, which anyhow would print twice.
+// The error messages already include their cause. Spelling the field `r#source` keeps thiserror from also exposing the cause as a
+// source, which would make anyhow print it twice.
 #[derive(Debug, thiserror::Error)]
 pub enum CommitError {
     /// The text is not valid VG metadata.
@@ -88,7 +89,7 @@ pub enum CommitError {
     },
 }
 
-// `#[from]` would expose a cause that the message includes, which anyhow would print twice.
+// The error message already includes the cause. `#[from]` would also expose the cause as a source, and anyhow would print it twice.
 impl From<TextError> for CommitError {
     fn from(error: TextError) -> CommitError {
         CommitError::Text(error)

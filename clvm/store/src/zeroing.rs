@@ -22,7 +22,7 @@ pub struct ZeroError {
     source: io::Error,
 }
 
-/// The names of the volumes in `next` that need zeroing and that `old` does not have.
+/// Returns the names of the new volumes that need zeroing. A volume is new if it is in `next` but not in `old`.
 pub fn new_metadata_volumes(old: &VolumeGroup, next: &VolumeGroup) -> Vec<String> {
     let mut names: HashSet<&str> = HashSet::new();
     for segment in next.lvs.iter().flat_map(|lv| &lv.segments) {

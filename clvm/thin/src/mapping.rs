@@ -169,7 +169,7 @@ impl MetadataUpdate<'_> {
         Ok(())
     }
 
-    /// Applies `edit_tree` to a volume's mapping tree. First unshares the nodes of the volumes tree that lead to the mapping tree's
+    /// Applies `edit_tree` to a volume's mapping tree. Before the edit, unshares the path through `VOLUMES_TREE` to the mapping tree's
     /// root.
     fn with_root(
         &mut self,

@@ -235,8 +235,8 @@ impl Pool {
         })
     }
 
-    /// Reserves a new data block for a volume block. Also counts the copy of the old contents as a request in flight, and returns its
-    /// phase. Returns `None` if the volume block already has an unshared data block.
+    /// Reserves a new data block for a volume block. Copying the old contents counts as a request in flight, and the result includes
+    /// that request's phase. Returns `None` if the volume block already has an unshared data block.
     pub(crate) fn reserve(
         &self,
         volume: u32,

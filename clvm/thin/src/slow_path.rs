@@ -23,8 +23,8 @@ impl ChannelState {
         self.splits.borrow().get(split).map_or(Op::Flush, |split| split.request.op)
     }
 
-    /// Calls `each` for each of the user's buffers, with the part that overlaps `other` and the matching part of `other`. `at` is the
-    /// volume offset at which `other` starts.
+    /// Calls `each` once per user buffer, with two slices: the part of the buffer that overlaps `other`, and the matching part of
+    /// `other`. `at` is the volume offset at which `other` starts.
     fn copy(&self, split: usize, at: u64, mut other: &mut [u8], each: impl Fn(&mut [u8], &mut [u8])) {
         let mut splits = self.splits.borrow_mut();
         let Some(split) = splits.get_mut(split) else { return };

@@ -248,7 +248,7 @@ pub enum VgChangeError {
     SameGroupName,
 }
 
-// `#[from]` would expose a cause that the message includes, which anyhow would print twice.
+// The error message already includes the cause. `#[from]` would also expose the cause as a source, and anyhow would print it twice.
 impl From<VgInconsistency> for VgChangeError {
     fn from(error: VgInconsistency) -> VgChangeError {
         VgChangeError::Invalid(error)

@@ -126,8 +126,8 @@ fn queue_thin_deletion(
     };
     let pending_count = pool.messages.len();
     pool.messages.retain(|message| !matches!(message, ThinMessage::Create(created) if created == name));
-    // All pending messages belong to one transaction. Queue the deletion even if a create message was dropped above. The device may
-    // not exist in that case, but the pool may also have processed the message already.
+    // All pending messages belong to one transaction. Queue the deletion even if a create message was dropped above, because the pool
+    // may already have processed that message. If it has not, the deletion refers to a device that does not exist.
     if pending_count == 0 {
         pool.transaction_id += 1;
     }

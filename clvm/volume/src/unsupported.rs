@@ -40,8 +40,8 @@ pub(crate) fn is_referenced(group: &VolumeGroup, name: &str) -> bool {
     group.lvs.iter().flat_map(|lv| &lv.segments).any(|segment| opaque_references(segment).contains(&name))
 }
 
-/// Returns the affected volumes, each with the unsupported segment type that affects it. A volume is affected if it has an unsupported
-/// segment, or if it is a component of, or is stacked on, a volume that has one.
+/// Returns the affected volumes, each with the unsupported segment type that affects it. A volume with an unsupported segment is
+/// affected. So are its components and the volumes that are stacked on it.
 pub fn affected(group: &VolumeGroup) -> BTreeMap<&str, &str> {
     let roots: BTreeMap<&str, &str> =
         group.lvs.iter().filter_map(|lv| Some((lv.name.as_str(), unsupported_type(lv)?))).collect();

@@ -118,7 +118,7 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
     Ok(())
 }
 
-/// Returns the origin's pool, in which a snapshot without a size is created.
+/// Returns the origin's thin pool. If no size is given, the snapshot is created in this pool.
 fn pool_of_origin(
     session: &CommandSession<'_, '_>,
     group: &VolumeGroup,

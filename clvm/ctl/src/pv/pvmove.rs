@@ -229,8 +229,8 @@ fn format_progress(device: &str, hundredths: u32) -> String {
     format!("{device}: Moved: {}.{:02}%", hundredths / 100, hundredths % 100)
 }
 
-/// Whether all extents that the move `name` in `moving` takes from its source are free in `current`. An aborted move leaves some of
-/// them allocated.
+/// Whether all source extents of the move `name` are free in the VG `current`. `moving` is a version of the VG that contains the move.
+/// An aborted move leaves some source extents allocated.
 fn is_source_free(moving: &VolumeGroup, name: &str, current: &VolumeGroup) -> bool {
     let map = ExtentMap::of(current);
     let is_allocated = |segment: &Segment| {
@@ -244,7 +244,7 @@ fn is_source_free(moving: &VolumeGroup, name: &str, current: &VolumeGroup) -> bo
     moving.lv(name).is_some_and(|lv| !lv.segments.iter().any(is_allocated))
 }
 
-/// How long a waiting command tolerates the daemon's absence, so that it outlasts a restart.
+/// How long a waiting command tolerates the daemon's absence. The time is long enough for a daemon restart.
 const DAEMON_RESTART_SECONDS: u32 = 10;
 
 /// Reports the daemon's progress until the move has ended. `moving` is the VG at a time when it contained the move.

@@ -287,7 +287,7 @@ impl<'t> SelectParser<'t> {
         Ok(SelectOperand::List(items, requires_all, may_have_others))
     }
 
-    /// Reads a regular expression. Without quotes, it may still contain a single `|` and balanced parentheses: neither ends it.
+    /// Reads a regular expression. An unquoted expression may contain balanced parentheses and `|`, but ends at `||`.
     fn parse_pattern(&mut self, field: &ReportField) -> SelectResult<String> {
         let rest = self.rest.trim_start();
         if rest.starts_with(['"', '\'']) {

@@ -121,8 +121,8 @@ impl VolumeClusterLink {
 
     /// Runs a task on all nodes, and returns the nodes on which it failed.
     ///
-    /// This polls instead of blocking, to avoid a deadlock. The cluster thread reads no input while it releases all volumes, and it
-    /// may be waiting there for this function's caller to finish its change.
+    /// This function polls instead of blocking, to avoid a deadlock. While the cluster thread releases all volumes, it reads no input,
+    /// and may be waiting for this function's caller to finish a change.
     pub fn request(&self, task: VolumeTask) -> Result<NodeErrors, RequestError> {
         self.wait_for_valid_lease();
         let (reply_sender, replies) = sync_channel(1);

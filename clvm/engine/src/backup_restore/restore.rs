@@ -99,7 +99,8 @@ impl<'a> RestoreCoordinator<'a> {
             || self.copy_lock.deactivate(),
             |previous_activation| volumes.activate(&previous_activation),
         );
-        // The other nodes cannot take this lock for their activation. Without it, they refuse to activate only during a change.
+        // Take the change lock on behalf of the other nodes, which cannot take it for their activation. If taking the lock fails, they
+        // still activate the volume unless a change is in progress.
         let _change_lock = volumes
             .exclude_peer_changes(&self.vg, CHANGE_LOCK_TIMEOUT)
             .inspect_err(|e| tracing::warn!(error = %e, "cannot take the change lock after a restore"));

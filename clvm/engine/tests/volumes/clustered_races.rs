@@ -100,7 +100,7 @@ fn late_reload_does_not_swap_table_that_next_change_has_suspended() {
 
 #[test]
 fn suspend_is_refused_during_reload() {
-    /// Requests the next change's suspension during the table swap, and records whether it was refused as busy.
+    /// Sends the next change's suspend request during the table swap, and records whether the request was refused as busy.
     struct NextChange(Arc<VolumeEngine>, Uuid, AtomicBool);
     impl ResizeWatcher for NextChange {
         fn resized(&self, _: Geometry) {

@@ -246,7 +246,8 @@ impl MirrorState {
         std::mem::take(&mut self.has_waiter) || !self.regions_being_copied.is_empty()
     }
 
-    /// Marks an image as failed, unless it is the last one in sync or the source of a move, which has no log to record that.
+    /// Marks an image as failed, with two exceptions: the last in-sync image, and the source of a move. A move has no log in which to
+    /// record the failure of its source.
     pub fn fail(&mut self, image: usize) {
         let (in_sync, image_bit) = (self.images_in_state(ImageState::InSync), 1 << image);
         let is_move_source = !self.has_log && image == MOVE_SOURCE;

@@ -143,8 +143,8 @@ fn value() -> impl Strategy<Value = Value<'static>> {
 
 fn item() -> impl Strategy<Value = Item<'static>> {
     let list = (prop::collection::vec(value(), 0..7), 0..4u8).prop_map(|(values, per_line)| {
-        // Limit `per_line` to the number of values, because a larger number would not survive a round trip. A partial line ends the
-        // list, and the text of an empty list does not show the line length.
+        // Limit `per_line` to the number of values, because a larger number would not survive a round trip. The parser infers
+        // `per_line` from the printed lines, so it cannot recover the number from a list that is empty or does not fill one line.
         let per_line = usize::from(per_line).min(values.len()) as u8;
         Item::List { values, per_line }
     });

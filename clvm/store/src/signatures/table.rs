@@ -10,8 +10,8 @@ pub enum MagicPosition {
 }
 
 impl MagicPosition {
-    /// Returns the offset on a device of `size` bytes. A position at the end yields `None` on a device below 1 MiB, because such
-    /// formats do not fit on it.
+    /// Returns the offset on a device of `size` bytes. Returns `None` if the position is relative to the end and the device is smaller
+    /// than 1 MiB. The formats that use such positions do not fit on so small a device.
     pub fn offset(self, size: u64) -> Option<u64> {
         match self {
             MagicPosition::Start(offset) => Some(offset),

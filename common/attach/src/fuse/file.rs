@@ -92,8 +92,8 @@ impl FileSystem for DeviceFile {
             Operation::Fallocate { .. } if self.0.read_only => reply.error(libc::EROFS),
             Operation::Fallocate { offset, len, mode, .. } => match fallocate_op(mode) {
                 // A loop device sends a discard as a hole punch. If the device no longer supports discard, reject the request, because
-                // zeroing would make `fstrim` write all free space. After this error, the kernel drops a discard, and writes the
-                // zeroes itself if the request was for zeroes.
+                // zeroing would make `fstrim` write all free space. The kernel handles this error according to the original request:
+                // it drops a discard, and completes a write-zeroes request by writing the zeroes itself.
                 Some(Op::WriteZeroes { unmap: true }) if !self.0.device.features().discard => {
                     reply.error(libc::EOPNOTSUPP);
                 }

@@ -59,7 +59,7 @@ pub struct LoopDevice {
 struct FuseSession {
     /// The descriptor that the server reads.
     fuse: Arc<OwnedFd>,
-    /// Disconnects when the connection has ended, because the connection owns the sender.
+    /// This channel disconnects when the FUSE connection ends, because the connection owns the sender.
     ended: Receiver<KernelOffer>,
     /// `None` until the loop device exists.
     resizes: Option<Arc<SizeWatcher>>,

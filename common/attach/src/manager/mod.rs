@@ -148,7 +148,7 @@ impl AttachmentManager {
         };
         manager.prune_device_links();
         for waiting in manager.list().into_iter().filter(|a| a.waiting) {
-            // Resume only files here, which are recognized by a name that is a canonical path. The iSCSI initiator's disks are resumed
+            // Resume only files here. An attachment is a file if its name is a canonical path. The iSCSI initiator's disks are resumed
             // when their session returns.
             if std::fs::canonicalize(&waiting.name).is_ok_and(|path| path == Path::new(&waiting.name)) {
                 manager.resume(&waiting);
@@ -427,8 +427,8 @@ impl AttachmentManager {
         self.force_detach_all(&self.list().into_iter().filter(|a| a.waiting).collect::<Vec<_>>())
     }
 
-    /// Like [`AttachmentManager::stop`], but syncs first. Use it if the next daemon will force-detach the remaining attachments, so that
-    /// no earlier write is lost.
+    /// Like [`AttachmentManager::stop`], but syncs first so that no earlier write is lost. Use it if the next daemon will force-detach
+    /// the remaining attachments.
     pub fn sync_and_stop(&self, timeout: Duration) {
         let began = Instant::now();
         // Sync even attachments that look unused, because mounts in other namespaces are not visible.

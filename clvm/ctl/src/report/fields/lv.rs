@@ -65,7 +65,8 @@ fn is_exclusive(row: &ReportRow<'_>) -> Option<bool> {
     is_active(row).map(|is_active| is_active && !active(row).is_some_and(|active| active.is_shared))
 }
 
-/// Whether the LV is active on another node. The daemon reports only its own volumes, so that is often unknown in a shared VG.
+/// Whether the LV is active on another node. In a shared VG, the answer is often unknown, because the daemon reports only its own
+/// volumes.
 fn is_active_remotely(row: &ReportRow<'_>) -> Option<bool> {
     (is_exclusive(row)? || !row.group()?.is_shared()).then_some(false)
 }
