@@ -14,10 +14,10 @@ use crate::usage;
 
 /// Ensures that, when this process exits, its FUSE connections close before its mount namespace is torn down.
 ///
-/// When a process exits, the kernel defers both closing its files and tearing down its namespace, and runs the two steps in reverse
-/// order. The process would therefore unmount first, and wait for a FUSE connection that only the process itself keeps open. To
-/// prevent that, this function keeps the namespace's file open. If an open file holds the last reference to the namespace, the kernel
-/// defers the unmounts once more, until all files are closed.
+/// When a process exits, the kernel defers two steps: closing the files of the process, and tearing down its namespace. The kernel
+/// then runs these steps in reverse order. The process would therefore unmount first, and wait for a FUSE connection that only the
+/// process itself keeps open. To prevent that, this function keeps the namespace's file open. If an open file holds the last reference
+/// to the namespace, the kernel defers the unmounts once more, until all files are closed.
 pub fn pin() -> io::Result<()> {
     static NAMESPACE: OnceLock<File> = OnceLock::new();
     let namespace = File::open("/proc/self/ns/mnt")?;

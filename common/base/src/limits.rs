@@ -32,8 +32,8 @@ pub const CONNECTION_TX_BYTES_MAX: usize = 64 * 1024 * 1024;
 pub const TX_STALL_SECONDS_MAX: u64 = 30;
 /// The maximum buffer memory in use on one reactor thread. At this limit, further reads wait for buffers to be released.
 pub const REACTOR_BUFFER_BYTES_MAX: usize = 512 * 1024 * 1024;
-/// The maximum amount of write data that all sessions of one reactor thread together may buffer, while they receive it or write it to
-/// disk. The remaining buffer memory is reserved for reads.
+/// The maximum amount of buffered write data per reactor thread, summed over its sessions. Data counts while it is being received or
+/// written to disk. The remaining buffer memory is reserved for reads.
 pub const REACTOR_WRITE_BYTES_MAX: usize = 256 * 1024 * 1024;
 /// The maximum number of targets per daemon.
 pub const TARGETS_MAX: usize = 4096;

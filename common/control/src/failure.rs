@@ -32,8 +32,8 @@ pub struct Failure {
     pub kind: FailureKind,
     /// The message, which says what failed, where, and how to correct it.
     pub message: String,
-    /// If an update was refused because it is not newer, the version that is already in use. A daemon of the previous release does not
-    /// send this field.
+    /// The version that is already in use. It is set if an update was refused because the update is not newer. A daemon of the
+    /// previous release does not send this field.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub current_version: Option<u64>,
 }

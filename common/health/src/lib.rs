@@ -42,7 +42,8 @@ pub struct ProbeSubject {
     pub remedy: String,
 }
 
-/// Storage that a probe's problems are about. Unlike [`FailureScope`], it only selects the problems that `plinth explain` shows.
+/// The storage that a probe's problems affect. Unlike [`FailureScope`], this value triggers no action. It only selects the problems
+/// that `plinth explain` shows.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StorageId {
     /// A device, by its registry name or its path.
@@ -100,8 +101,8 @@ impl Probe {
         self
     }
 
-    /// Records when the oldest unanswered request was submitted. `None` means that there is no such request. To be monitored for
-    /// stalls itself, a thread passes the current time in each iteration of its loop.
+    /// Records when the oldest unanswered request was submitted. `None` means that there is no such request. A thread can also have
+    /// its own loop monitored for stalls, by passing the current time in each iteration.
     pub fn set_oldest(&self, submitted: Option<Instant>) {
         lock(&self.0.state).oldest = submitted;
     }

@@ -21,7 +21,7 @@ impl WakeFd {
         Ok(WakeFd { fd: rustix::event::eventfd(0, flags)?, pending: AtomicBool::new(false) })
     }
 
-    /// Wakes the ring. Only the first call since the ring last checked its mailboxes makes a system call.
+    /// Wakes the ring. After the ring has checked its mailboxes, only the first call makes a system call.
     pub fn notify(&self) {
         if !self.pending.swap(true, Ordering::AcqRel) {
             // The counter cannot overflow, because it is incremented only once per check.

@@ -33,8 +33,8 @@ const SPARE_MESSAGES_MAX: usize = 1024;
 const WRITER_STALL_TIMEOUT: Duration = Duration::from_millis(100);
 /// The number of completion queue polls per clock read while spinning.
 const POLLS_PER_CLOCK_READ: u32 = 32;
-/// If idle periods appear slightly too long for spinning, the thread still spins once in this many waits. Sleeping adds the wakeup
-/// latency to the measured periods, so they may really be short enough.
+/// If idle periods appear slightly too long for spinning, the thread still spins once in this many waits. The periods may be shorter
+/// than they appear, because a measurement includes the wakeup latency if the thread slept.
 const SPIN_RETRY_PERIOD: u32 = 16;
 
 /// A completed socket operation, or a wakeup for messages.

@@ -18,8 +18,8 @@ use crate::name::RemoteAddress;
 pub const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 /// The recommended timeout for [`close_all`].
 pub const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long opens fail immediately after a server has timed out. At startup, a daemon with many disks on that server therefore waits
-/// for only one timeout.
+/// After a server has timed out, attempts to open its disks fail immediately for this long. At startup, a daemon with many disks on
+/// that server therefore waits for only one timeout.
 const FAIL_FAST_WINDOW: Duration = Duration::from_secs(3);
 /// How long [`close_unhealthy_disks`] waits before it closes a disk. Meanwhile, sessions are closed and a server may still recover.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(2);
@@ -87,7 +87,7 @@ impl DiskEntry {
 
     fn start_open(&mut self, name: &str, address: RemoteAddress) -> io::Result<Arc<OpenOutcome>> {
         let (outcome, closed) = (WaitCell::new(None), WaitCell::new(None));
-        // A previous instance that is still open has been blocklisted by its cluster, so there is no need to wait for it.
+        // If the previous instance is still open, its cluster has blocklisted it, so there is no need to wait for it to close.
         let previous = (self.open.strong_count() == 0).then(|| Arc::clone(&self.closed));
         let (name, loss_tracker, shared_outcome) =
             (name.to_owned(), Arc::clone(&self.loss_tracker), Arc::clone(&outcome));

@@ -144,8 +144,8 @@ pub fn scratch(text: &str) -> io::Result<File> {
     Ok(file)
 }
 
-/// Runs `command` to completion. If `until` passes or `should_continue` returns false first, kills the process and any process
-/// group that it leads, and returns `None`.
+/// Runs `command` to completion. Returns `None` if the process is still running when `until` passes or `should_continue` returns
+/// false. In that case, kills the process and any process group that it leads.
 pub fn run_while(
     command: &mut Command,
     until: Instant,

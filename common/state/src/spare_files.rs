@@ -1,4 +1,5 @@
-//! Files that can be replaced even on a full disk, because a node must write its state to take over from another node.
+//! Files that can be replaced even on a full disk. A node needs this because it must write its state before it can take over from
+//! another node.
 //!
 //! Two spare files, `<name>.spare` and `<name>.spare2`, reserve blocks for each file. If no new file can be created, the new content
 //! is written to the first spare, which is then exchanged with the file. The old file is now the first spare, but may be too small for

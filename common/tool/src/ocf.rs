@@ -110,7 +110,7 @@ pub fn meta<'t>(t: &'t Terminal<'_>, names: &[&str]) -> Option<&'t str> {
     found.filter(|value| !value.is_empty())
 }
 
-/// Returns the action's time limit, chosen so that it finishes before Pacemaker kills it.
+/// Returns the action's time limit. The limit is short enough for the action to finish before Pacemaker kills the agent.
 pub fn limit(t: &Terminal<'_>) -> Duration {
     let limit = meta(t, &["timeout"]).and_then(|ms| ms.parse().ok()).unwrap_or(DEFAULT_TIMEOUT_MS);
     Duration::from_millis(limit.saturating_sub(RESERVE_MS).max(limit / 2))

@@ -10,8 +10,8 @@ use service::mounts::MountEntry;
 use crate::Process;
 
 /// Returns the processes that use the file system with device number `whole`, through any mount in any namespace. Also returns the
-/// processes that use one of the mounts in `parts`. Those are matched by mount, because such a mount may expose only part of a file
-/// system that the whole host uses.
+/// processes that use one of the mounts in `parts`. For `parts`, the mount ID must match, because such a mount may expose only part of
+/// a file system that the whole host uses.
 pub fn users_of_mounts(whole: Option<(u32, u32)>, parts: &[MountEntry]) -> Vec<Process> {
     let is_on_mount = |link: &Path| {
         rustix::fs::statx(CWD, link, AtFlags::STATX_DONT_SYNC, StatxFlags::empty()).is_ok_and(|file| {

@@ -150,7 +150,8 @@ impl BlockRegister {
         }
     }
 
-    /// Returns the start of the write that produced `content`, and the first acknowledgment of a write that is certainly newer.
+    /// Returns two times: when the write that produced `content` started, and when a write that is certainly newer was first
+    /// acknowledged.
     pub fn span(&self, content: u64) -> (u64, u64) {
         let newer = |origin: &RegisterValue| {
             let after = self.values.values().filter(|w| origin.first_end < w.write_started_at);

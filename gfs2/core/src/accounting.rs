@@ -41,7 +41,7 @@ pub struct LocalAccounting {
     /// Owners that had no limit when the quota file was last read for them.
     pub unlimited: BTreeSet<Owner>,
     /// Whether the wait for the quota file's glock has timed out. If so, owners in [`LocalAccounting::unlimited`] allocate blocks
-    /// without reading the file until the glock is granted.
+    /// without reading the file. This lasts until the glock is granted.
     pub is_quota_file_overdue: bool,
 }
 

@@ -278,7 +278,7 @@ impl FsChange<'_> {
         Ok(())
     }
 
-    /// The first spare block that is still free. File data or this change may have taken some.
+    /// Returns the first spare block that is still free. File data or this change may already have used some of the spare blocks.
     fn first_spare(&mut self, number: usize, from: u64) -> OpResult<Option<u64>> {
         let index = self.fs.groups.list[number].index;
         while let Some(&at) = self.fs.groups.list[number].spare.first() {

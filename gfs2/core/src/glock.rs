@@ -8,7 +8,7 @@ use std::hash::{BuildHasherDefault, Hasher};
 use crate::error::{OpError, OpResult};
 use crate::mount::FileSystem;
 
-/// A cluster-wide lock. A caller that needs several waits for them in this order.
+/// A cluster-wide lock. If a caller needs several glocks, it waits for them in the order of these variants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Glock {
     /// Held to assign or replay journals, and to add resource groups or journals.

@@ -87,7 +87,8 @@ pub struct FileSystem {
     pub(crate) log: JournalLog,
     pub(crate) accounting: LocalAccounting,
     pub(crate) grants: IntMap<Glock, GlockGrant>,
-    /// Maps a file's dinode block to the offset up to which the file's blocks past its end are known to be zeroed.
+    /// For each file, by dinode block: the offset where the known zeroes end. Any blocks between the end of the file and this offset
+    /// are zeroed.
     pub(crate) zeroed: IntMap<u64, u64>,
     /// The last owner that exceeded its warning level or limit. The flag is true if the owner exceeded its limit.
     pub(crate) quota_excess: Option<(Owner, bool)>,

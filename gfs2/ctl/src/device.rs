@@ -102,8 +102,8 @@ impl ToolDevice {
         if access != DeviceAccess::Change || device.size_bytes < SUPERBLOCK_OFFSET + 512 {
             return Ok(device);
         }
-        // Claim the device only if its superblock is readable. Otherwise no node can have it mounted, and fsck.gfs2 may have to
-        // rebuild the superblock.
+        // Claim the device only if its superblock is readable. If the superblock is unreadable, no node can have the device mounted,
+        // and fsck.gfs2 may have to rebuild the superblock.
         if device.read(SUPERBLOCK_OFFSET, &mut bytes).is_ok() && MetaType::Superblock.is(&bytes) {
             let name = match &device.backend {
                 DeviceBackend::Daemon(_, name) => name.clone(),

@@ -32,7 +32,7 @@ const REACTOR_CALL_TIMEOUT: Duration = Duration::from_secs(10);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a status request waits for the number of free blocks, which needs a glock.
 const STATFS_TIMEOUT: Duration = Duration::from_millis(50);
-/// All glocks are scanned once in this many health checks.
+/// The interval between two scans of all glocks, counted in health checks.
 const GLOCK_SCAN_PERIOD: u64 = 5;
 
 /// The reason why work on the mount's thread failed.

@@ -119,7 +119,7 @@ impl Dispatcher {
     ) -> Result<(), NodeError> {
         let keeps_size = has_flag(mode, libc::FALLOC_FL_KEEP_SIZE);
         // The kernel leaves it to the file system to clear setuid and setgid. Unlike a write request, this request has no flag that
-        // says so.
+        // says whether to clear them.
         if uid != 0 && self.node.stat(file).await?.mode & (libc::S_ISUID | libc::S_ISGID) != 0 {
             self.node
                 .set(file, &SetattrRequest { clears_set_id: true, ..SetattrRequest::default() }, &Root)

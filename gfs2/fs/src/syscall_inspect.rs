@@ -174,8 +174,8 @@ impl Syscall {
     }
 }
 
-/// Whether `thread` is in a system call that reads from this inode. A call that reads another file does not count, because it may be
-/// faulting in its buffer.
+/// Whether `thread` is in a system call that reads from this inode. A call that reads another file does not count, because its request
+/// for this inode may come from a page fault on its buffer.
 pub fn is_reading(thread: u32, inode: u64) -> bool {
     let source = Syscall::of(thread, ASYNC_BLOCK_TIMEOUT).and_then(|call| call.source());
     let info = source.and_then(|descriptor| read(thread, &format!("fdinfo/{descriptor}")));

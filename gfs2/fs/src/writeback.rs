@@ -143,7 +143,7 @@ impl RecentPages {
 pub struct WritebackMonitor {
     /// When the previous read of each thread was answered.
     readers: HashMap<u32, Mono>,
-    /// The probe that reports a failure, and when that was last logged.
+    /// The probe that reports a failure, and the time when a failure was last logged.
     failure: Option<(Probe, Mono)>,
     /// When a refused read was last logged.
     refusal_logged_at: Option<Mono>,

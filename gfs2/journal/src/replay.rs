@@ -168,8 +168,8 @@ pub fn replay(
     Ok(Some(stats))
 }
 
-/// Like `replay`, but leaves the node's statfs changes in its per-node file. The shared statfs file may be in use, or another journal
-/// may hold a live copy of it.
+/// Like `replay`, but leaves the node's statfs changes in its per-node file. They are not merged because the shared statfs file may be
+/// in use, or another journal may hold a live copy of that file.
 pub fn replay_without_statfs(
     disk: &mut dyn Disk,
     system: &SystemFiles,

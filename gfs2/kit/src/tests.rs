@@ -43,8 +43,8 @@ const UNCHECKED_FIELDS: [&str; 26] = [
     "di_minor",
 ];
 
-/// Corrupts each header and each field of the metadata in a file system with every kind of object. The checker must detect each
-/// change.
+/// Builds a file system that contains every kind of object, then corrupts each header and each field of its metadata. The checker must
+/// detect each change.
 #[test]
 fn every_corrupted_field_is_detected() {
     let mut disk = (24 << 20, SparseBytes::default());

@@ -1,7 +1,8 @@
 //! Repeats the kernel's permission check after another node changed a file's mode or owner.
 //!
-//! `fuse_permission` asks for the attributes and then checks the inode's copy of them. If the kernel has discarded the reply (see
-//! `kernel_size.rs`), it checks the old mode. The node knows which mode it reported, and checks the next request against that mode.
+//! `fuse_permission` requests the attributes, but then checks the copy in the kernel's inode. If the kernel has discarded the reply
+//! (see `kernel_size.rs`), that copy still has the old mode. The node knows which mode it reported, and checks the next request
+//! against the reported mode.
 
 use std::time::Duration;
 

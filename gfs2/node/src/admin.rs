@@ -16,7 +16,7 @@ use crate::retry::OpContext;
 const USAGE_SCAN_BATCH: usize = 256;
 
 impl Node {
-    /// Freezes the file system. Returns when the disk is in the same state as after an unmount on all nodes. Changes block until
+    /// Freezes the file system. Returns once the disk is in the same state as if all nodes had unmounted it. Changes block until
     /// [`Node::thaw`].
     pub async fn freeze(&self) -> Result<(), NodeError> {
         self.check_writable()?;

@@ -21,8 +21,8 @@ use crate::safety_rules::{SafetyRule, is_enforced};
 const VERSION: u8 = 1;
 /// The maximum number of locks that one node holds on one file.
 const RANGES_MAX: usize = 1 << 16;
-/// The maximum number of locks of one file in a message. Files are added to a message until it has at least this many locks, so a
-/// message needs space for twice as many.
+/// The maximum number of locks per file in one message. Files are added to a message until it holds at least this many locks in total.
+/// A message therefore needs space for twice this number.
 const MESSAGE_RANGES_MAX: usize = 1024;
 
 /// The holder of a lock.

@@ -20,8 +20,8 @@ pub type DiskJob = Box<dyn FnOnce(&mut dyn Disk) + Send>;
 pub enum GlockRequest {
     /// Waits for a glock that this node does not hold. The reply is [`NodeEvent::Granted`].
     Acquire(Glock, GlockMode),
-    /// Acquires or upgrades a glock if no other node blocks it. The reply is [`NodeEvent::Granted`] or [`NodeEvent::Busy`]. For an upgrade,
-    /// the host may wait as long as no other node wants the glock exclusively.
+    /// Acquires or upgrades a glock if no other node blocks it. The reply is [`NodeEvent::Granted`] or [`NodeEvent::Busy`]. The host
+    /// may keep an upgrade waiting until another node wants the glock exclusively.
     Try(Glock, GlockMode),
     /// Demotes a glock. An exclusive holder also passes the new value. After a demotion to `None`, the node keeps an NL lock, which
     /// preserves the value.

@@ -53,9 +53,10 @@ fn pages_of(bytes: Range<u64>) -> Range<u64> {
 impl Node {
     /// How long the kernel may cache an entry that was just found in `directory`.
     ///
-    /// While the entry is cached, the kernel sends no request to check chmod(2) and the sticky bit: it uses the owner from the lookup.
-    /// A directory's own glock protects its cached owner. A file's cached owner is protected by [`Glock::Owners`]. With the file's own
-    /// glock, every writer would have to wait after another node's lookup. See [`Node::await_owner_cache_expiry`].
+    /// While the entry is cached, the kernel checks chmod(2) and the sticky bit against the owner from the lookup, without sending a
+    /// request. A directory's own glock protects its cached owner. A file's cached owner is protected by [`Glock::Owners`]. If the
+    /// file's own glock were used instead, every writer would have to wait after another node's lookup. See
+    /// [`Node::await_owner_cache_expiry`].
     pub(crate) fn grant_dentry_lease(&self, directory: FileId, inode: &Dinode) -> Option<Duration> {
         let now = self.is_shared().then(|| self.host.now())?;
         let owner_glock = if inode.is_directory() { Glock::Inode(inode.inum.addr) } else { Glock::Owners };
@@ -155,7 +156,7 @@ impl Node {
         }
     }
 
-    /// Invalidates the parts of the kernel's cache of the inode at `at` that may not remain once the glock is demoted to `to`.
+    /// Prepares the inode at `at` for a demotion of its glock to `to`, by invalidating whatever the kernel may no longer cache.
     pub(crate) async fn invalidate_kernel_cache(
         &self,
         at: u64,

@@ -13,7 +13,7 @@ use crate::safety_rules::{SafetyRule, is_enforced};
 pub(crate) struct JournalState {
     is_committing: Cell<bool>,
     is_checkpointing: Cell<bool>,
-    /// The last commit that fdatasync needs, because it contains more than the timestamps of overwritten data.
+    /// The last commit that fdatasync needs. fdatasync does not need a commit that contains only the timestamps of overwritten data.
     last_structural_commit: Cell<u64>,
     /// The journal's background task has been woken by a change, and commits periodically until the file system is idle.
     is_timer_armed: Cell<bool>,

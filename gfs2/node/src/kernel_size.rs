@@ -40,7 +40,8 @@ pub(crate) struct KernelSize {
     shrink_count: u64,
     /// The lowest offset that the next write may have taken from an outdated `i_size`. `None` if the offset cannot be outdated.
     stale_floor: Option<u64>,
-    /// Earlier sizes that the kernel may have had, each with the time until which a write may carry that size as its offset.
+    /// Earlier sizes that the kernel may have had, each with an expiry time. Until that time, a write may arrive with the size as its
+    /// offset.
     former_sizes: VecDeque<(u64, Mono)>,
     is_refresh_scheduled: bool,
     /// A thread that recently had a descriptor of the file.
@@ -146,7 +147,8 @@ impl Node {
         Ok((inode, !has_waited))
     }
 
-    /// Returns when the kernel has a size that the file had during this call. `thread` has a descriptor of the file.
+    /// Updates the kernel's size of the file. On return, that size is one that the file really had at some point during this call.
+    /// `thread` must have a descriptor of the file.
     pub async fn sync_size(&self, file: FileId, thread: u32) -> Result<(), NodeError> {
         if self.is_shared() {
             self.push_size(&self.stat(file).await?, thread).await?;

@@ -66,7 +66,7 @@ pub struct NbdDevice {
 #[derive(Debug)]
 struct NbdSession {
     socket: Arc<OwnedFd>,
-    /// Disconnects when the connection has ended, because the connection owns the sender.
+    /// Signals the end of the connection. The connection owns the sender, so this receiver disconnects when the connection is dropped.
     ended: Receiver<()>,
     _resizes: Arc<SizeWatcher>,
 }

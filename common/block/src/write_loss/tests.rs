@@ -167,7 +167,7 @@ fn abandoned_flush_does_not_block_other_channels() {
     assert_eq!((b.flush(), b.write(2, false), b.flush()), (NO_SPACE, Ok(()), Ok(())));
 }
 
-/// Threads write while a loss is detected. Each of their writes must count as lost, and nothing else.
+/// Threads write while a loss is detected. All of their writes must count as lost, and no other range may count as lost.
 #[test]
 fn threads_never_miss_a_loss() {
     for round in 0..200 {

@@ -13,8 +13,8 @@ const GROWTH_STEPS: usize = (WRITE_RECORDS_MAX / WRITE_RECORDS_INITIAL).ilog2() 
 const SECTOR: u64 = 512;
 /// The number of low bits of a record that hold the sector count. The bits above them hold the first sector.
 const COUNT_BITS: u32 = 21;
-/// A slot without a record. The last counted slot is empty until the thread that reserved it has stored its record, and that store
-/// would overwrite any write that was merged into the slot.
+/// Marks a slot without a record. A thread first reserves a slot and then stores its record, so the last counted slot may still be
+/// empty. No write may be merged into an empty slot, because the pending store would overwrite the merged record.
 const EMPTY: u64 = 0;
 
 #[derive(Debug)]

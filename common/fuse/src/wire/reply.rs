@@ -228,8 +228,8 @@ impl DirentBuffer {
         DirentBuffer { bytes: Vec::new(), limit: limit as usize, plus }
     }
 
-    /// Adds the entry `name`, after which the kernel continues at the offset `next`. Returns false if the entry does not fit.
-    /// With `plus`, the entry counts as a lookup unless its node is 0.
+    /// Adds the entry `name`. `next` is the offset at which the kernel continues reading after this entry. Returns false if the entry
+    /// does not fit. With `plus`, the entry counts as a lookup unless its node is 0.
     #[must_use]
     pub fn push(&mut self, name: &[u8], next: u64, entry: &Entry) -> bool {
         let kind = (entry.attributes.mode & libc::S_IFMT) >> 12;

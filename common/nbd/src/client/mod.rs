@@ -351,7 +351,7 @@ impl NbdClient {
         self.flush_at = Mono::NEVER;
     }
 
-    /// Takes the reason why acknowledged writes may be lost, so that it is returned only once. Call this before running completions.
+    /// If acknowledged writes may be lost, returns the reason and clears it. Call this before running completions.
     pub fn take_write_loss(&mut self) -> Option<IoError> {
         self.loss.take()
     }

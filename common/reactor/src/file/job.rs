@@ -60,8 +60,8 @@ impl FileJob {
         OffloadResult { key: self.key, bufs: self.bufs, extents, result }
     }
 
-    /// Whether the operation zeroes a range of a device without a volatile cache. O_DSYNC is not guaranteed to cover `fallocate`.
-    /// A discard that may leave the old data needs no sync.
+    /// Whether the operation needs an explicit sync. It does if it zeroes a range of a device that has no volatile cache, because
+    /// O_DSYNC is not guaranteed to cover `fallocate`. A discard that may leave the old data needs no sync.
     fn needs_sync(&self) -> bool {
         self.file.options.sync
             && match self.op {

@@ -153,8 +153,8 @@ impl fmt::Debug for FileDevice {
     }
 }
 
-/// How long after its start a daemon waits for a killed predecessor's files to be released. An io_uring briefly outlives its process,
-/// and keeps that process's files open.
+/// How long a daemon waits for the files of a killed predecessor to be released, measured from the daemon's start. An io_uring briefly
+/// outlives its process, and keeps that process's files open.
 pub const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(5);
 /// The delay between attempts to open such a file.
 const TAKEOVER_RETRY_DELAY: Duration = Duration::from_millis(50);

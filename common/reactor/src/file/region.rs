@@ -1,7 +1,7 @@
 //! Exclusive use of one region of a disk whose other regions belong to other users, in this process or another one.
 //!
 //! Each user locks its byte range. One user per process also claims the whole disk, as an exclusive open does, so that nobody mounts
-//! or formats it. If another process already holds that claim, the open succeeds only if another user has locked a region of the disk.
+//! or formats it. If another process already holds that claim, the open fails unless another user has locked a region of the disk.
 
 use std::collections::HashMap;
 use std::fs::File;

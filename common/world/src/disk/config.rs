@@ -58,7 +58,7 @@ pub enum CrashPolicy {
     LoseAll,
     /// All of them, including those still in flight.
     KeepAll,
-    /// Those up to a random point, in the order in which they were made. The last may be torn.
+    /// Writes survive in their original order, up to a random point. The last surviving write may be torn.
     InOrder(TearGranularity),
     /// A random subset, regardless of order.
     AnyOrder(TearGranularity),

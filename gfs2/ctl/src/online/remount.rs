@@ -89,8 +89,8 @@ pub fn bind(text: &str, existing: &Gfs2MountPoint, path: &Path, t: &Terminal<'_>
     }
     rustix::mount::mount_bind(&existing.at, path)
         .map_err(|e| format!("cannot bind {at} to {}: {e}", path.display()))?;
-    // Make the bind mount private, so that submounts of one mount point do not appear below the other. Separate mounts behave the same
-    // way.
+    // Make the bind mount private, so that submounts of one mount point do not appear below the other. Two independent mounts would
+    // not share their submounts either.
     let made_private = rustix::mount::mount_change(path, MountPropagationFlags::PRIVATE);
     let result = made_private
         .map_err(|e| format!("{}: {e}", path.display()).into())

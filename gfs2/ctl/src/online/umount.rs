@@ -60,7 +60,7 @@ fn unmount(parsed: &ParsedArgs, at: &str, t: &mut Terminal<'_>) -> Result<(), Ex
     }
     let mut flags = UnmountFlags::empty();
     flags.set(UnmountFlags::FORCE, parsed.has('f'));
-    // A forced unmount aborts the connection even if it is in use, so there is no reason to keep the mount.
+    // A forced unmount aborts the FUSE connection even if the mount is in use, so there is no reason to keep the mount.
     flags.set(UnmountFlags::DETACH, parsed.has('l') || parsed.has('f'));
     let target = if Path::new(at) == mount_point.source { mount_point.at.as_path() } else { Path::new(at) };
     let unmounted = rustix::mount::unmount(target, flags);

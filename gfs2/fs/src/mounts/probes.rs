@@ -121,8 +121,8 @@ fn unserved(utab: &[u8], mut entries: Vec<MountEntry>, served: &[DeviceNumber]) 
     entries
 }
 
-/// Describes each mount that an earlier daemon served, or whose FUSE connection was aborted, as a pair of its device and a
-/// message. An error that prevents the check has no device. Does not access the mounts themselves.
+/// Returns a device and a message for each dead mount. A mount is dead if an earlier daemon served it, or if its FUSE connection was
+/// aborted. If an error prevents the check, returns a message without a device. Does not access the mounts themselves.
 pub fn dead_mounts(root: &Root, served: &dyn Fn() -> Vec<DeviceNumber>) -> Vec<(Option<String>, String)> {
     let Ok(utab) = std::fs::read(root.join(UTAB)) else { return Vec::new() };
     let unreadable = |e: std::io::Error| {
