@@ -45,8 +45,8 @@ impl Node {
         Ok(available)
     }
 
-    /// Fails if there would be no space at writeback for the holes that a fault reads. Allocates nothing, because the program might
-    /// never write to the holes. Calls `is_read_call` before refusing, because a read(2) of holes needs no space.
+    /// Fails if a fault reads holes and writeback would have no space to fill them. Allocates nothing, because the program might never
+    /// write to the holes. Calls `is_read_call` before refusing, because a read(2) of holes needs no space.
     pub async fn admit_fault(
         &self,
         file: FileId,

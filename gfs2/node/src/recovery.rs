@@ -27,7 +27,7 @@ const VERSION: u8 = 1;
 
 #[derive(Debug, Default)]
 pub(crate) struct Recovery {
-    /// The number of events after which a node may have gone.
+    /// The number of events that have signaled a node's possible departure.
     requested_rounds: u64,
     /// How many of those events a completed round has covered.
     completed_rounds: u64,
@@ -272,8 +272,8 @@ impl Node {
         });
     }
 
-    /// Schedules the cleanup work that an unmounted node has left. That node's journal is clean, so the cleanup first waits for
-    /// pending fences. Otherwise new grants would be blocked until those fences complete.
+    /// Schedules the cleanup work that an unmounted node has left. The cleanup first waits for pending fences, because starting it
+    /// earlier would block new grants until those fences complete. It can afford to wait because that node's journal is clean.
     pub(crate) fn schedule_node_cleanup(&self) {
         self.start(async |node| {
             if node.until(WaitTopic::State, || node.recovery.borrow().awaiting_fence.is_empty()).await.is_ok()
@@ -307,8 +307,9 @@ impl Node {
         self.sweep_unlinked_inodes().await
     }
 
-    /// Runs `work` with Control held, while no other round is running and no node awaits fencing. Every glock that `work` is refused
-    /// then has a live holder. While a node awaits fencing, a glock may be refused merely because that node might have held it.
+    /// Runs `work` with Control held, while no other round is running and no node awaits fencing. If `work` is then refused a glock, a
+    /// live node holds that glock. In contrast, while a node awaits fencing, a glock may be refused merely because that node might
+    /// have held it.
     pub(crate) async fn with_recovery_quiesced(
         &self,
         mut work: impl AsyncFnMut() -> Result<bool, NodeError>,
@@ -366,8 +367,8 @@ impl Node {
         }
     }
 
-    /// Returns when every other node has stopped using new grants until its next round, and has published its byte-range locks.
-    /// The caller must hold Control.
+    /// Returns when every other node has published its byte-range locks and stopped using new grants. Each node resumes using new
+    /// grants after its next round. The caller must hold Control.
     pub(crate) async fn run_recovery_barrier(&self) -> Result<(), NodeError> {
         if !self.is_shared() {
             return Ok(());

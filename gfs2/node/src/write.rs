@@ -323,7 +323,7 @@ impl Node {
                 state.bypassed.push((rest.number, written.at..written.at + written.len as u64));
             }
         });
-        // Between two transactions of this request, another node may have overwritten the data of the earlier transaction.
+        // Another node may have overwritten the data that this request wrote in an earlier transaction.
         let may_be_overwritten =
             options.is_cached && !options.is_mapped && summary.len > 0 && self.is_shared();
         summary.has_stale_pages |= options.is_cached && is_relocated || may_be_overwritten;

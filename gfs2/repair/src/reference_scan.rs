@@ -200,8 +200,8 @@ impl RepairRun<'_> {
         Ok(())
     }
 
-    /// Makes the directory that holds `link` the target's parent, if `link` is more credible than the entry in the current parent.
-    /// Never places a directory under one of its own descendants.
+    /// If `link` is more credible than the target's entry in its current parent, moves the target under the directory that holds
+    /// `link`. Never places a directory under one of its own descendants.
     fn choose_parent(&mut self, link: DirectoryLink) {
         let Some(summary) = self.inodes.get(&link.target) else { return };
         let weight = |parent: u64, is_trusted: bool| (parent != 0, is_trusted, parent == summary.dotdot);

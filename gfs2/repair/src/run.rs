@@ -35,7 +35,7 @@ pub struct RepairRun<'a> {
     pub inodes: BTreeMap<u64, InodeSummary>,
     /// The blocks that were claimed more than once, and the number of extra claims.
     pub duplicates: (HashSet<u64>, usize),
-    /// Maps each block that has several claims, and that a directory keeps, to that directory.
+    /// Maps a block that has several claims to the directory that keeps the block, if there is one.
     pub directory_owners: HashMap<u64, u64>,
     /// Leaves that no hash table points to, by the directory that they claim to belong to.
     pub orphaned_leaves: HashMap<u64, Vec<u64>>,

@@ -37,7 +37,7 @@ fn bitmap_state_fault(GroupBitmaps { index, on_disk, in_use, .. }: &GroupBitmaps
 
 impl RepairRun<'_> {
     pub fn repair_bitmaps(&mut self) -> RepairResult {
-        // Flush first, so that nothing on the disk points to a block when it becomes free.
+        // Flush first, so that the disk holds no pointer to a block by the time that block is marked free.
         self.disk.flush()?;
         for number in 0..self.map.groups.len() {
             self.progress(RepairPass::Bitmaps, number, self.map.groups.len());

@@ -376,7 +376,7 @@ impl QdiskWorker {
     fn queue_on_cluster_thread(&self, work: impl FnOnce(&mut Node, &mut Cx<'_>) + Send + 'static) {
         let is_stopping = Arc::clone(&self.is_stopping);
         self.inbox.push(Box::new(move |driver: &mut Driver, cx: &mut Cx<'_>| {
-            // The driver's flag covers the time until another thread calls `stop`. This thread's flag covers the time after
+            // Check both flags. The driver's flag is set before another thread calls `stop`. This thread's flag remains set after
             // `stop` has returned, when the node may be using another device.
             if !driver.is_device_stopping && !is_stopping.load(Ordering::Acquire) {
                 work(&mut driver.node, cx);

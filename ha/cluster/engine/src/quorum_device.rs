@@ -30,7 +30,7 @@ pub(super) trait QuorumDeviceHandle: Send {
     fn fenced(&self, node: NodeId, incarnation: Option<Incarnation>);
     /// Returns the device's status for display.
     fn status(&self) -> QuorumDeviceStatus;
-    /// Returns the members that have not been writing to the device while this node has had access to it.
+    /// Returns the members that have not been writing to the device during the time that this node could access it.
     fn absent_members(&self) -> Vec<NodeId> {
         Vec::new()
     }

@@ -140,8 +140,8 @@ impl VictimKeys {
         Ok(VictimKeys { primary, alternate, retained, absent, unclaimed, was_member, pacemaker_key })
     }
 
-    /// Returns the keys that the node must claim on a disk. `registered` lists the disk's keys before the node registered. The node
-    /// claims its keys for both initiators, because both keys are left on the disk when another node is fenced.
+    /// Returns the keys that the node must claim on a disk. `registered` lists the keys that the disk had before the node registered.
+    /// The node claims its keys for both initiators, because fencing another node leaves both of those keys on the disk.
     pub fn claimed(&self, registered: &[u64]) -> Vec<u64> {
         let mut keys = vec![self.alternate, self.primary];
         keys.dedup();

@@ -485,8 +485,8 @@ impl Fence {
         self.outputs.push_back(run);
     }
 
-    /// Reports that request `id` failed because the storage server is unreachable, on a node that uses no iSCSI disk. Call this
-    /// instead of [`Fence::device_done`].
+    /// Reports that request `id` failed because the storage server is unreachable. If this node uses no iSCSI disk, call this instead
+    /// of [`Fence::device_done`] for such a failure.
     ///
     /// If the victim has rejoined, the storage is only asked to discard the victim's old writes that are still in flight. If the
     /// server is only the witness of a two-node cluster, no such write can interfere with a takeover. The victim's return is then

@@ -170,8 +170,8 @@ impl FenceJob {
     }
 
     /// Switches to restoring power, because the node is no longer a victim or quorum was lost. Does nothing and returns false if the
-    /// method has several power supplies. Otherwise, one supply could come on while another member turns off the rest, and that member
-    /// would wrongly consider the node fenced.
+    /// method has several power supplies. With several supplies, this job could turn one on while another member turns off the rest,
+    /// and that member would wrongly consider the node fenced.
     pub fn switch_to_power_restore(&mut self, now: Mono) -> bool {
         if self.current().is_none_or(|method_plan| method_plan.proof_steps > 1) {
             return false;

@@ -198,8 +198,8 @@ pub(crate) fn unfence_plan(conf: &ClusterConf, node: NodeId) -> MethodPlan {
 }
 
 /// Returns the head start that `me` gives its peer in a two-node cluster. Both nodes stay quorate when they lose contact. The node
-/// with the higher ID should lose the race, so it waits to give its peer time to fence it. A node that has stalled also waits, because
-/// its peer may already be fencing it.
+/// with the higher ID should lose the race, so it waits and lets its peer fence first. A node that has stalled also waits, because its
+/// peer may already be fencing it.
 ///
 /// A configured `delay`, even of 0, replaces this rule. Storage fencing needs no delay, because the storage rejects requests from
 /// a node that it has fenced.

@@ -21,9 +21,9 @@ use crate::{Cx, Fence};
 
 /// Which nodes have registered their `fence_scsi` keys.
 ///
-/// A node that is absent at startup may be running with an earlier configuration, and using a key that now belongs to another node. A
-/// fence may leave that key on the disk only after the new owner has registered, because registering removes all earlier registrations
-/// of the key.
+/// A node that is absent at startup may be running with an earlier configuration, and using a key that now belongs to another node.
+/// When the new owner registers, it removes all earlier registrations of that key. Only then is it safe for a fence to leave the key
+/// on the disk.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Registrations {
     /// Whether this node has not been unfenced yet, so that it has no I/O in flight.
@@ -156,7 +156,7 @@ impl Fence {
         }
     }
 
-    /// Remembers the current keys, unless the cluster may never have used this node's configuration.
+    /// Remembers the current keys, but only if this node's configuration is known to be the cluster's.
     fn record_keys(&mut self) {
         if self.shared.is_some() && !self.unfencing.is_conf_in_doubt {
             let keys = self

@@ -69,8 +69,8 @@ pub(crate) struct Outgoing {
     /// Above this size, the window grows by only one segment per window of acknowledged segments.
     slow_start_threshold: usize,
     acks_since_growth: usize,
-    /// The position in transmission order at which the window was last reduced. Losing a segment up to this position does not reduce
-    /// the window again.
+    /// The position in transmission order at which the window was last reduced. If a segment at or before this position is lost, the
+    /// window is not reduced again.
     recovery_order: u64,
     /// Up to this sequence number, transmission order differs from sequence order.
     reordered_until: u64,

@@ -34,12 +34,12 @@ pub(crate) struct Path {
     stamp_received_at: Mono,
     /// The newest of this end's timestamps that the peer has echoed.
     echo: u64,
-    /// How long the peer had received no new timestamp on this path, according to its latest datagram.
+    /// How long the peer had gone without a new timestamp on this path, according to the peer's latest datagram.
     reported_silence: Duration,
     pub is_up: bool,
     /// When a segment timed out on this path. Cleared when a later timestamp is echoed.
     suspect_since: Option<Mono>,
-    /// The first and last time that the host refused datagrams on this path since the last datagram from the peer.
+    /// The times of the first and the latest refusal by the peer's host on this path. A datagram from the peer clears them.
     refusals: Option<(Mono, Mono)>,
     /// The last time that the path was unhealthy.
     last_unhealthy: Mono,

@@ -12,7 +12,8 @@ use crate::wire::{AcceptedView, MemberIncarnation, Promise};
 pub(crate) struct ViewDecision {
     pub standing: BTreeMap<NodeId, MemberStanding>,
     pub log_cut: u64,
-    /// The members of the base view, plus the nodes that were lost in the change to that view if their loss was never announced.
+    /// The members of the base view. Also includes the nodes that were lost in the change to that view, if their loss was never
+    /// announced.
     pub previous_members: Vec<MemberIncarnation>,
 }
 

@@ -56,8 +56,8 @@ fn connected_component(mutual: &[NodeMask], rest: NodeMask) -> NodeMask {
     }
 }
 
-/// Compares sets by votes, then by size, then by the number of nodes in `incumbents`. In a tie, the lowest node that is in only one of
-/// the sets decides in favor of that set.
+/// Compares sets by votes, then by size, then by the number of nodes in `incumbents`. A tie goes to the set that contains the lowest
+/// node that the two sets do not share.
 fn is_better(weight: &[u32], incumbents: NodeMask, a: NodeMask, b: NodeMask) -> bool {
     let score = |set: NodeMask| {
         let votes = (0..16).filter(|n| set & 1 << n != 0).map(|n| node_score(weight, n)).sum::<u64>();

@@ -141,8 +141,8 @@ impl Membership {
         self.abandon_round(cx);
     }
 
-    /// Extends the round, because a member that is connected but has not replied is waiting for a slow disk. If the round cannot be
-    /// extended any further, returns the nodes to exclude from the next round.
+    /// Extends the round, on the assumption that a connected member that has not replied is waiting for a slow disk. If the round
+    /// cannot be extended any further, returns the nodes to exclude from the next round.
     fn extend_round(&mut self, now: Mono) -> Option<Vec<NodeId>> {
         let ViewChangePhase::Proposing(round) = &mut self.phase else { return None };
         let silent = round.unresponsive_members();
@@ -424,8 +424,8 @@ impl Membership {
     fn proposal_delay(&self, members: &[MemberIncarnation]) -> Duration {
         let rank = members.iter().position(|m| m.0 == self.config.me).unwrap_or(0) as u32;
         let backoff = self.config.settle_delay * self.failed_rounds.min(16);
-        // A connected member may be missing from `members` only because it has not detected the failed node yet. Also, a node that
-        // lost all its links regains them one at a time.
+        // A member that is still connected may be missing from `members` merely because that member has not detected the failed node
+        // yet. Also, a node that lost all its links regains them one at a time.
         let view = self.view.as_ref();
         let is_left_out = |m: &&Member| !members.contains(&(m.id, m.incarnation));
         let stays = |m: &Member| self.rows.get(&m.id).is_some_and(|r| !r.is_leaving);

@@ -94,7 +94,8 @@ pub(crate) fn drop_oldest_attempts(encoded: &[u8]) -> Option<Vec<u8>> {
 pub(crate) struct Arbiter {
     me: NodeId,
     pub quorum: Quorum,
-    /// This node's own fence race. The race ends with the next quorate view in which no member has to discard its state for losing it.
+    /// This node's own fence race. The race ends with the next quorate view, unless a member of that view lost the race and still has
+    /// to discard its state.
     race: Option<FenceRace>,
     /// Whether the current view has no other member.
     is_alone: bool,

@@ -58,7 +58,7 @@ pub struct StartupRecord {
     /// it crashed now.
     #[serde(rename = "falls")]
     pub unclean_shutdowns: u32,
-    /// The nodes that were separated from this node by a clean leave of either side, and have not shared a view with it since.
+    /// The nodes that have not shared a view with this node since either they or this node left cleanly.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     #[serde(rename = "parted")]
     pub separated_cleanly: BTreeSet<NodeId>,

@@ -39,7 +39,7 @@ impl LastManStanding {
         self.expires_at.unwrap_or(Mono::NEVER)
     }
 
-    /// Returns the nodes that are no longer expected if the window has just expired. Later calls return `None`.
+    /// If the window has just expired, returns the nodes that are no longer expected. Later calls return `None`.
     pub fn no_longer_expected(&mut self, now: Mono) -> Option<BTreeSet<NodeId>> {
         self.expires_at.take_if(|due| *due <= now).map(|_| self.absent.clone())
     }

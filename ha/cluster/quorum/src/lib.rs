@@ -12,7 +12,7 @@
 //! alone, whatever its stored state, because its peer may have continued without it and outlived it
 //! ([`QuorumDecision::outlives_fenced_peers`]).
 //!
-//! A node that leaves permanently has its votes removed by a view that it is still a member of ([`Quorum::resign`]). The previous
+//! When a node leaves permanently, its votes are removed in a view that still includes the node ([`Quorum::resign`]). The previous
 //! majority thus agrees to the change, and the last node stays quorate.
 
 mod api;

@@ -93,7 +93,7 @@ impl Quorum {
     pub fn evaluate(&self, input: &QuorumInput<'_>, device: bool) -> QuorumDecision {
         let mut history = self.merge(input.reported_states.iter().filter_map(|(_, bytes)| decode(bytes)));
         let has_history = history.installed.generation > 0 || !history.attempts.is_empty();
-        // Use only each node's report about itself, because another node may have missed the view that readmitted it.
+        // Use only each node's report about itself, because other nodes may have missed the view that readmitted that node.
         let stateless_nodes = |(id, bytes): &(NodeId, Vec<u8>)| {
             let reported = decode(bytes).unwrap_or_default();
             (reported == VoterHistory::default() || reported.stateless_nodes.contains(id)).then_some(*id)
@@ -180,8 +180,8 @@ impl Quorum {
         VoterHistory { installed, attempts, manual_override, stateless_nodes }
     }
 
-    /// Returns the current voters: the agreed ones or, before any agreement, the configured ones. Nodes that were fenced since
-    /// then count until a quorate view has agreed to remove them, because another partition may not know about the fence.
+    /// Returns the current voters: the agreed ones or, before any agreement, the configured ones. A node that was fenced after the
+    /// agreement still counts until a quorate view has agreed to remove it, because another partition may not know about the fence.
     fn voters(&self, history: &VoterHistory) -> Voters {
         let mut voters = history.installed.clone();
         if voters.generation == 0 {
@@ -233,8 +233,8 @@ impl Quorum {
         Voters { generation: latest + 1, votes, device, expected, excluded }
     }
 
-    /// Keeps the vote of one departed node if that does not raise the quorum. After a full shutdown of a three-node cluster, any
-    /// two nodes can then restart it, not only the two that ran last.
+    /// Keeps the vote of one departed node if that does not raise the quorum. As a result, any two nodes can restart a three-node
+    /// cluster after a full shutdown, not only the two that ran last.
     fn retained_voter(
         &self,
         votes: &BTreeMap<NodeId, u32>,
@@ -330,8 +330,8 @@ impl Quorum {
         self.rules.votes.values().fold(self.rules.device, |sum, &v| sum.saturating_add(v))
     }
 
-    /// Implements `cman_tool expected -e`: overrides the expected votes until a node joins or leaves. The votes present are
-    /// always expected, whatever the value. Quorum must then be judged again.
+    /// Implements `cman_tool expected -e`: overrides the expected votes until a node joins or leaves. If `expected` is less than the
+    /// votes present, it is raised to that number. Quorum must be judged again after this call.
     pub fn set_expected(&mut self, expected: u32) -> Result<(), ExpectedVotesError> {
         let all = self.all_votes();
         if expected == 0 || expected > all {
@@ -399,7 +399,8 @@ impl Quorum {
     }
 }
 
-/// Returns the expected votes that an operator set while there was no quorum, which confirms that the missing nodes are off.
+/// Returns the expected votes that an operator set while there was no quorum. By setting them, the operator confirms that the missing
+/// nodes are off.
 fn deciding_override(history: &VoterHistory) -> Option<u32> {
     history.manual_override.filter(|o| o.decides_quorum).map(|o| o.expected)
 }

@@ -196,7 +196,7 @@ impl StreamHandshake {
         StreamHandshake { stage: HandshakeStage::Listening, bytes: Vec::new(), expected_len: HEADER_BYTES }
     }
 
-    /// Returns the number of bytes to supply next. Any further bytes may not belong to the handshake.
+    /// Returns the number of bytes to supply next. Bytes beyond that number might not be part of the handshake.
     pub fn bytes_needed(&self) -> usize {
         self.expected_len.saturating_sub(self.bytes.len())
     }

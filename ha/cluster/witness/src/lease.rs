@@ -109,8 +109,8 @@ impl VoteLease {
         }
     }
 
-    /// Grants or renews the vote for a node, unless it is taken. `Ok(true)` means that the reply must wait until [`VoteLease::persisted`]
-    /// is on disk.
+    /// Grants or renews the vote for a node, unless the vote is taken. `Ok(true)` means that the reply must wait until
+    /// [`VoteLease::persisted`] is on disk.
     pub fn claim(&mut self, now: Mono, request: &VoteRequest) -> Result<bool, VoteUnavailable> {
         if let Some(unavailable) = self.check_availability(now, request) {
             return Err(unavailable);

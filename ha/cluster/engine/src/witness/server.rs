@@ -7,8 +7,8 @@
 //! ```
 //!
 //! A client without a key can keep a connection for only a few seconds, and gets no further than the handshake. The number of
-//! unauthenticated connections is limited. At the limit, the server closes the oldest connection of the address that has the most, so
-//! that one host cannot lock out others. Authenticated connections have a separate limit.
+//! unauthenticated connections is limited. At the limit, the server finds the address with the most such connections and closes the
+//! oldest of them, so that one host cannot lock out others. Authenticated connections have a separate limit.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -373,7 +373,7 @@ impl ServerLoop {
         }
     }
 
-    /// Closes connections as needed to stay within the limits after one more is accepted.
+    /// Closes connections as needed, so that accepting one more does not exceed the limits.
     fn enforce_connection_limits(&mut self) {
         let mut unauthenticated: BTreeMap<IpAddr, Vec<u64>> = BTreeMap::new();
         for (&number, connection) in self.connections.iter().filter(|(_, c)| !c.is_authenticated) {

@@ -47,7 +47,8 @@ pub(super) fn read(dir: &Path, cluster: &str) -> Result<PersistedLease, Unreadab
     }
     match read(&dir.join(cluster)) {
         Ok(Some(persisted)) => {
-            // Copy the file now, before another cluster overwrites it. If that fails, the vote still works until its next write.
+            // Copy the file now, before another cluster overwrites it. If the copy fails, the vote still works until its state next
+            // has to be written.
             if let Err(e) = write(dir, cluster, &persisted) {
                 tracing::error!(%cluster, error = %e, "witness: cannot migrate the cluster's vote state");
             }

@@ -6,8 +6,8 @@
 //!   every member writes cluster.conf ◀──────────────────────────────┘        any no vote, or a view change: valid nowhere
 //! ```
 //!
-//! Each decision is made at one point in the total order of quorate views, so all members decide alike. A node persists a text
-//! that it has voted for alongside its cluster.conf until it knows the outcome ([`ConfRecord`]).
+//! Each decision is made at one point in the total order of quorate views, so all members decide alike. When a node votes for a text,
+//! it stores the text alongside its cluster.conf and keeps it there until it knows the outcome ([`ConfRecord`]).
 //!
 //! *Each quorate view* begins with every member reporting its versions. If any member knows the cluster's version from an earlier
 //! view, the cluster keeps that version, regardless of what joining nodes have. If all members have just started, the highest version

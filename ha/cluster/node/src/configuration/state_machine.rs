@@ -472,7 +472,7 @@ impl Configuration {
         self.offer_requested_conf();
     }
 
-    /// Returns a warning if absent nodes may have a later cluster.conf than the cluster.
+    /// Returns a warning if absent nodes may have a later cluster.conf than the one that the cluster uses.
     pub fn used_version_warning(&self) -> Option<String> {
         let (current, highest) = (self.current?.number, self.highest_version.number());
         (highest > current).then(|| {

@@ -57,7 +57,7 @@ impl Node {
         self.configuration.text()
     }
 
-    /// Returns a warning if absent nodes may have a later cluster.conf, which the next version number must also exceed.
+    /// Returns a warning if absent nodes may have a later cluster.conf. The next version number must then exceed their version too.
     pub fn used_version_warning(&self) -> Option<String> {
         self.configuration.used_version_warning()
     }
@@ -192,7 +192,8 @@ impl Node {
         let mut quorum = self.arbiter.quorum.clone();
         quorum.set_rules(next);
         let device = self.device_holder().is_some();
-        // Evaluate two views. The first is decided by the previous voters and agrees on the new voters, which decide the second.
+        // Evaluate two views. The previous voters decide the first view, which establishes the new voters. The new voters then decide
+        // the second view.
         for _ in 0..2 {
             let states = [(self.me, quorum.encoded_state())];
             let input = QuorumInput { members, left_cleanly: &[], reported_states: &states, continues: true };

@@ -191,8 +191,7 @@ impl Node {
         }
     }
 
-    /// Returns the policy for fencing the peer in a two-node cluster if this node has had no contact with the peer since it
-    /// started.
+    /// Returns the policy for fencing a peer that this node has not heard from since startup. Applies to two-node clusters.
     fn lone_start_policy(&self) -> LoneStartPolicy {
         let waits_for_all = self.conf.cman.wait_for_all == Some(true);
         let is_lower = self.conf.nodes.iter().all(|n| n.id >= self.me);

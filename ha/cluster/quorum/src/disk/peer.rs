@@ -189,8 +189,8 @@ impl PeerSlot {
         self.up && !self.is_stale && self.last.as_ref().is_some_and(is_eligible)
     }
 
-    /// Whether the peer's slot says that it is running, but the peer has been silent for too long. `since` is the time since which the
-    /// local node's own I/O has been working.
+    /// Whether the peer's slot says that it is running, but the peer has been silent for too long. The local node's own I/O has been
+    /// working from time `since` onwards.
     pub fn is_overdue(&self, since: Mono, now: Mono, claim_timeout: Duration) -> bool {
         let stopped_writing = self.is_stale && self.state() >= SlotState::Initializing;
         stopped_writing && !self.evicted && !self.is_eviction_requested && now >= since + claim_timeout

@@ -46,8 +46,8 @@ fn complete_alone(c: &mut Cluster, run: &DeviceRun, result: Result<(), &str>) {
     run_alone(c);
 }
 
-/// Checks that node 2 is powered on again in this sequence: it rejoins, an earlier switch request turns it off, and the storage
-/// then fences it.
+/// Node 2 rejoins, an earlier switch request turns it off, and the storage then fences it. Checks that node 2 is powered on again
+/// afterwards.
 fn assert_late_power_off_is_undone(restarts: bool) {
     let mut c = Cluster::fully_joined(conf(2, &[&["san"], &["ipmi"]]));
     race(&mut c, 1);
