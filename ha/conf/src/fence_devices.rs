@@ -218,8 +218,8 @@ pub fn check_agents(text: &str, mut probe_agent: impl FnMut(&Parameters) -> Agen
     diagnostics.finish(text).map_or_else(|problems| problems, |(_, warnings)| warnings)
 }
 
-/// Returns a note for each fence device of unknown kind: neither its agent nor `text` says whether it controls power. A node that such
-/// a device fences is not turned on again. Calls `probe_agent` only for devices whose kind is not declared.
+/// Returns a note for each fence device of unknown kind: neither its agent nor `text` says whether it controls power. If such a device
+/// fences a node, the node is not turned on again. Calls `probe_agent` only for devices whose kind is not declared.
 pub fn unknown_agents(text: &str, mut probe_agent: impl FnMut(&Parameters) -> AgentProbe) -> Vec<Diagnostic> {
     let (Ok(parsed), Ok(document)) = (read(text), open(text)) else { return Vec::new() };
     let (conf, mut diagnostics) = (parsed.conf, Diagnostics::default());

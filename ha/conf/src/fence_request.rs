@@ -125,8 +125,8 @@ impl ClusterConf {
     /// other one. If every method powers off its victim, a running node knows that its peer has not taken over, so it need not
     /// stop anything. Storage, fabric and manual fencing may leave the victim running.
     ///
-    /// This check uses only the agents' names. Before a node fences, it verifies that the agent's metadata does not describe a
-    /// fabric agent.
+    /// This check uses only the agents' names. Before a node fences its peer, the node also verifies that the agent's metadata does
+    /// not describe a fabric agent.
     pub fn must_power_off_for_takeover(&self) -> bool {
         let mut devices = self.nodes.iter().flat_map(|node| &node.methods).flat_map(|method| &method.devices);
         self.cman.two_node
@@ -134,8 +134,8 @@ impl ClusterConf {
             && devices.all(|device| self.assumed_power_agent(device).is_some())
     }
 
-    /// Returns what cluster.conf says about how the device called `device` fences `node`. An `unfence` entry declares fabric fencing,
-    /// and the action `reboot` or `on` in a method declares power fencing.
+    /// Returns the kind of fencing that cluster.conf declares for `device` on `node`. An `unfence` entry declares fabric fencing, and
+    /// the action `reboot` or `on` in a method declares power fencing.
     pub fn declared_kind(&self, node: &ClusterNode, device: &str) -> Option<FenceKind> {
         if node.unfence.iter().any(|entry| entry.name == device) {
             return Some(FenceKind::Fabric);

@@ -101,8 +101,8 @@ pub fn is_default(name: &str) -> bool {
     primitives::DEFAULTS.contains(&name) || ignored::names(ignored::META).any(|known| known == name)
 }
 
-/// Parses the services in the cluster.conf `text`. If the file is invalid outside the `rm` section, fails with those problems.
-/// Otherwise, if the services are invalid, fails with all of their problems.
+/// Parses the services in the cluster.conf `text`. If the file has errors outside the `rm` section, returns only those errors.
+/// Otherwise, returns all errors in the services, if there are any.
 pub fn read(text: &str) -> Result<ParsedRm, Vec<Diagnostic>> {
     let host =
         |node: crate::ClusterNode| Host { id: node.id, name: node.name, standby: false, maintenance: false };

@@ -30,7 +30,7 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
 const MEMBERSHIP_CHANGE_GRACE: Duration = Duration::from_secs(1);
 /// How long to wait before reporting what blocks the lock. Nothing is reported if the request is only waiting for another holder.
 const DELAY_REPORT_AFTER: Duration = Duration::from_secs(3);
-/// While the request is pending, the interval between checks for a blocker other than a holder.
+/// How often a pending request checks whether something other than a holder is blocking it.
 const DELAY_POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// The timeout that is sent to the daemon if the wait is unlimited. It never expires, because each request renews it.
 const FOREVER_MS: u64 = 86_400_000;

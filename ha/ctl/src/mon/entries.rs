@@ -243,8 +243,8 @@ impl<'a> ListingBuilder<'a> {
         PrimitiveOrGroup { group, lines: self.members.iter().map(member).collect(), disabled }
     }
 
-    /// Whether the service was disabled by an administrator's request, by `autostart` or by its `recovery` policy. The daemon also
-    /// reports a service as disabled if only its first member is stopped, so that case is excluded here.
+    /// Whether the service was disabled by an administrator's request, by `autostart` or by its `recovery` policy. Returns false if
+    /// the first member is configured as stopped, because that setting alone makes the daemon report the whole service as disabled.
     fn is_service_disabled(&self) -> bool {
         self.service_status.is_some_and(|status| status.state == ServiceState::Disabled)
             && !self.members[0].0.meta.stopped

@@ -62,7 +62,7 @@ impl PeerChannel {
         self.outgoing.clear();
     }
 
-    /// Stops sending and receiving. Keeps the buffered incoming frames, because their sender may have sent them after it saw this node
+    /// Stops sending and receiving. Keeps the buffered incoming frames, because the peer may have sent them after it saw this node
     /// rejoin.
     pub fn close(&mut self) {
         self.since = None;

@@ -70,7 +70,8 @@ pub struct PolledLockRequest {
     pub request: TakeLockRequest,
     /// The caller's descriptors for the read ends of two pipes. The lock is released when neither pipe has a writer left.
     pub pipes: [i32; 2],
-    /// A process that holds a lock and is waiting for the caller. Deadlock detection treats the two as one.
+    /// A process that holds a lock and is waiting for the caller. Deadlock detection treats that process and the caller as one
+    /// process.
     #[serde(rename = "within")]
     pub enclosing_pid: Option<u32>,
     /// The caller intends to write the value block. If it exits without doing so, the value is invalidated.

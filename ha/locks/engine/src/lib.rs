@@ -10,10 +10,10 @@
 //! the connection breaks, the state machine reports its locks to the peer again. A node also opens a connection to query a lockspace
 //! that it has not joined.
 //!
-//! Locks belong to a process ([`LockManager::lock`]), or to a command and everything that it has started ([`LockManager::claim`]). They are
-//! released when their owner exits, however it exits. If this node loses a lockspace, it loses all of its locks there, and their
-//! holders are notified ([`LockManager::wait_for_loss`]). Other nodes can get those locks once their users on this node have exited. A
-//! part of the daemon that has many locks and must not block on any opens a [`session`].
+//! Locks belong to a process ([`LockManager::lock`]), or to a command and everything that it has started ([`LockManager::claim`]).
+//! They are released when their owner exits, however it exits. If this node loses a lockspace, it loses all of its locks there, and
+//! their holders are notified ([`LockManager::wait_for_loss`]). Other nodes can get those locks once their users on this node have
+//! exited. If a part of the daemon has many locks and must not block, it uses a [`session`].
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 pub mod api;

@@ -36,7 +36,7 @@ pub(crate) struct LockspaceEntry {
     suspended_since: Option<Mono>,
     /// When the current recovery from a membership change began.
     recovering_since: Option<Mono>,
-    /// The node is not suspended, or not for long enough to count as a loss of quorum.
+    /// The node is active, or its suspension is still too short to count as a loss of quorum.
     pub is_quorate: bool,
     /// The callers that wait until the lockspace is usable.
     pub join_waiters: Vec<SyncSender<()>>,

@@ -63,7 +63,7 @@ pub enum LockSessionEvent {
     /// These nodes have failed and are not fenced yet. If such nodes exist when a session opens, this is the session's first event. It
     /// precedes any reply that depends on their failure.
     AwaitingFence(Vec<NodeId>),
-    /// A node has left or was fenced. Delivered before any of its locks is granted.
+    /// A node has left or was fenced. This event is delivered before any lock that the node held is granted to another holder.
     Fenced(NodeId),
     /// A broadcast from a session of that node. If the sender receives its own broadcast and then releases a lock, the broadcast
     /// is delivered before the next grant of that lock.

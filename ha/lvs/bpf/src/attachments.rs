@@ -268,8 +268,8 @@ impl ProgramAttachments {
         Ok(())
     }
 
-    /// Returns the flags for a device's row. A NIC has XDP transmit queues while it has a program. A veth has them while its peer
-    /// has a program or has GRO enabled.
+    /// Returns the flags for a device's row. A NIC has XDP transmit queues only while an XDP program is attached to it. A veth has
+    /// such queues while its peer has an XDP program or has GRO enabled.
     fn flags_of(&self, device: &InterfaceInfo, senders: Option<&[u32]>) -> u16 {
         let has_xdp = self.attached_interfaces.get(&device.index).is_some_and(|interface| interface.has_xdp);
         let can_transmit =

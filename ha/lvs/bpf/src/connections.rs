@@ -30,7 +30,8 @@ const SWEEP_BATCHES_MAX: usize = 32;
 /// Interval between the starts of two sweep rounds, per million entries of capacity. The interval scales with the capacity, because
 /// scanning empty buckets also takes time.
 const SWEEP_INTERVAL_MS: u64 = 1000;
-/// The interval grows by up to this factor if no entry is known to expire sooner and no timeout is short.
+/// The maximum factor by which the sweep interval is lengthened. It is lengthened only if no timeout is short, and no entry is known
+/// to expire before the longer interval ends.
 const SWEEP_BACKOFF_MAX: u64 = 5;
 const MINUTE_MS: u64 = 60_000;
 /// Maximum number of attempts for a change that races with packets.

@@ -30,7 +30,7 @@ pub(crate) const PREFIXES_MAX: u32 = 65_536;
 /// The size of the change ring, which is enough for about 80,000 changes.
 const CHANGE_RING_BYTES: u32 = 8 << 20;
 /// Number of extra records in a connection map. They are needed because several processors may concurrently find space for one more
-/// connection, and all insert one.
+/// connection, and each of them then inserts a connection.
 const SPARE_RECORDS: u32 = 4096;
 
 /// Base operands for selecting a field in [`MappedArray::word`], as in `SERVER.weight()`.

@@ -20,8 +20,8 @@ use crate::services::{ServiceIndex, update_overload};
 const QUERIES_PER_CALL_MAX: usize = 64;
 /// Number of calls of `refresh` between reads of a large routing table.
 const LARGE_TABLE_READ_PERIOD: u32 = 1200;
-/// For a routing table that does not count as large, `refresh` waits one more call between reads for every this many routes. Reading
-/// the table is most of an idle director's work.
+/// Each time a routing table grows by this many routes, `refresh` skips one more call between reads. Reading the table is most of an
+/// idle director's work. A large table uses `LARGE_TABLE_READ_PERIOD` instead.
 const ROUTES_PER_SKIPPED_CALL: usize = 2048;
 
 /// A host that runs one or more real servers.
@@ -249,7 +249,7 @@ impl NextHopTracker {
             ClientRoutes::read(&self.socket, family, sources)?
         };
         let mut next_hops = routes.all.clone();
-        // Replace each route without a gateway with host routes to its known neighbours.
+        // If a route has no gateway, replace it with one host route for each known neighbour that it covers.
         next_hops.values_mut().for_each(|next| *next = next.filter(|next| next.gateway.is_some()));
         let neighbours = link_state.neighbours.keys().filter(|(_, ip)| Family::of(*ip) == family).filter_map(
             |&(link, ip)| {

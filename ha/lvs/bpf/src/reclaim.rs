@@ -6,7 +6,8 @@
 //! - A packet program never deletes an element that another program can have found. It passes the packet to the daemon instead.
 //! - A packet program registers its run in its processor's [`Readers`](crate::layout::Readers) row while it holds pointers. It inserts
 //!   nothing while [`GlobalState::is_reclaiming`](crate::layout::GlobalState::is_reclaiming) is set.
-//! - The daemon deletes only inside [`Maps::reclaim`], which allows insertions again after every run that overlapped a deletion has ended.
+//! - The daemon deletes only inside [`Maps::reclaim`]. That function waits for all runs that overlapped a deletion to end, and then
+//!   allows insertions again.
 
 use std::io;
 use std::sync::atomic::{Ordering, fence};

@@ -15,8 +15,8 @@ use lvs_model::check::{Check, CheckHealth, Probe};
 /// Maximum number of checks in flight.
 pub const IN_FLIGHT_MAX: usize = 256;
 const INTERVAL_MIN: Duration = Duration::from_millis(10);
-/// A check's flap count is the number of its changes from up to down. The count drops by one each time the results stay the same for
-/// this long, or for [`FLAP_DECAY_INTERVALS`] intervals if that is longer.
+/// A check's flap count is the number of times that it has gone from up to down. The count drops by one for each period in which the
+/// results stay the same. The period is this duration or [`FLAP_DECAY_INTERVALS`] intervals, whichever is longer.
 const FLAP_DECAY_TIME: Duration = Duration::from_secs(60);
 const FLAP_DECAY_INTERVALS: u32 = 20;
 /// Successes required in addition to `rise`, indexed by the flap count.

@@ -149,8 +149,8 @@ pub struct DirectorStatus {
     /// may be incomplete.
     #[serde(default)]
     pub absent_addresses: Vec<IpAddr>,
-    /// One message for each blocked service, if the blocking may be intentional. A service is blocked if the firewall or routing
-    /// stopped all of its recent new connections. Other blocked services are listed in `problems`.
+    /// A service is blocked if the firewall or routing stopped all of its recent new connections. This list has one message for each
+    /// service that may be blocked on purpose. All other blocked services are listed in `problems`.
     #[serde(default)]
     pub blocked: Vec<String>,
     /// The status of each virtual router.

@@ -178,8 +178,8 @@ impl Engine {
         lock(&self.runtime).status()
     }
 
-    /// Returns the status for the node's status and metrics, which must not block on a busy director. If the director stays busy,
-    /// returns the previous status.
+    /// Returns the director's status without a long wait, because the node's status and metrics must not block on a busy director. If
+    /// the director stays busy, returns the previous status.
     pub fn quick_status(&self) -> Arc<DirectorStatus> {
         let began = Instant::now();
         while began.elapsed() < STATUS_LOCK_TIMEOUT {

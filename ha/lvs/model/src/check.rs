@@ -20,7 +20,7 @@ pub struct Check {
     pub probe: Probe,
     /// The interval between runs.
     pub interval_ms: u32,
-    /// The interval after a failure that does not yet mark the check as down.
+    /// The delay before the next run if a run has failed but the check does not count as down yet.
     pub retry_ms: u32,
     /// How long to wait for the reply.
     pub timeout_ms: u32,

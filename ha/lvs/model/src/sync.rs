@@ -47,8 +47,8 @@ pub enum SyncTransport {
 /// The sync status.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SyncView {
-    /// Whether this director has all connections that the other directors had when it started or last regained contact. Also true if
-    /// it has found no other director.
+    /// Whether this director has all of the other directors' connections, as of its own start or the last time it regained contact.
+    /// Also true if this director has found no other director.
     #[serde(rename = "is_whole")]
     pub is_synced: bool,
     /// Whether datagrams are authenticated with a key.

@@ -134,8 +134,8 @@ impl SyncWorker {
                 self.state_machine.leave(now());
             }
             self.state_machine.set_timeouts(*lock(&self.shared_state.timeouts));
-            // Take the time before waiting for the plane's lock, so that peers are not considered silent while this thread was
-            // not listening.
+            // Read the clock before waiting for the plane's lock. This thread does not listen while it waits, so the wait must not
+            // make peers appear silent.
             let received_at = now();
             self.state_machine.exchange_with_plane(&mut *lock(&self.plane), received_at);
             while let Some((to, bytes)) = self.state_machine.transmit(received_at) {

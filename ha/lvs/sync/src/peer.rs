@@ -54,8 +54,8 @@ pub(crate) struct Peer {
     pub has_unreceived_changes: bool,
     /// A status should be sent to the peer.
     pub is_status_due: bool,
-    /// The peer has announced connections that it forwards. Cleared when the peer goes silent and this director starts extending their
-    /// timeouts.
+    /// The peer has announced connections that it forwards. This flag is cleared when the peer goes silent and this director starts
+    /// extending the timeouts of those connections.
     pub has_forwarded: bool,
     /// The peer has left. It is remembered only so that its last datagrams are not mistaken for a new peer's.
     pub has_left: bool,

@@ -102,8 +102,8 @@ impl DestinationServers {
     }
 }
 
-/// Whether the server has more active connections than its weight, while another server's active connections are below half of that
-/// server's weight.
+/// Whether the server at `index` has more active connections than its weight, while another server is less than half loaded. A server
+/// is less than half loaded if its active connections are below half of its own weight.
 fn should_shed_load(pool: ServerPool<'_>, index: usize) -> bool {
     pool.at(index).active > pool.weight(index)
         && pool.available().any(|other| u64::from(pool.at(other).active) * 2 < pool.weight(other).into())

@@ -20,8 +20,8 @@ pub fn local_entry_wins(local: &Connection, remote: &Connection, timeouts: &Time
         0 => !is_same_server,
         _ if local.is_adopted => false,
         left_ms if local.is_template => local.expires_ms > left_ms,
-        // Keep the established connection unless the remote entry is clearly newer. If the other director has longer timeouts,
-        // its idle time can be negative, and then proves nothing.
+        // Keep the established connection unless the remote entry is clearly newer. If the other director has longer timeouts, the
+        // idle time computed for the remote entry can be negative. A negative idle time proves nothing.
         _ if local.state == FlowState::Established && !is_same_server => {
             !(0..idle_ms(local)).contains(&idle_ms(remote))
         }

@@ -239,8 +239,8 @@ impl PacketTrap {
             (self.bridges, self.generation) = (bridges, None);
         }
         let before = self.nft.generation()?;
-        // Most ruleset changes affect only other programs' rules, so skip the rewrite while our handles are unchanged. A change to
-        // only one of our sets is therefore repaired later, once `RULE_REWRITE_INTERVAL` has passed.
+        // Most ruleset changes affect only other programs' rules, so skip the rewrite while our handles are unchanged. If a program
+        // changes our sets but not our rules, the repair therefore waits until `RULE_REWRITE_INTERVAL` has passed.
         let is_intact = |(handles, at): &(Vec<u64>, Mono)| {
             clock::now().since(*at) < RULE_REWRITE_INTERVAL
                 && self.nft.handles().is_ok_and(|now| now == *handles)

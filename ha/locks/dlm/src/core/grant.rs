@@ -371,9 +371,9 @@ impl LockTable {
         }
     }
 
-    /// Finishes the rebuild of a resource after all holders have reported: resolves inconsistencies and resumes granting. A grant
-    /// is lost if its holder never received it. `moved` means that the shard came from another master, which knew the value
-    /// block.
+    /// Finishes the rebuild of a resource after all holders have reported: resolves inconsistencies and resumes granting. A grant that
+    /// never reached its holder does not survive the rebuild. `moved` means that the shard came from another master, which knew the
+    /// value block.
     pub fn finish_rebuild(&mut self, now: Mono, r: u32, moved: bool) {
         self.recover_demotions(r);
         self.recover_middle_conversions(now, r);
@@ -403,8 +403,8 @@ impl LockTable {
         }
     }
 
-    /// Decides whether the value is still valid. A holder above CR excludes writers and has read the last value. If there is no
-    /// such holder and the previous master has gone, a newer value may have been lost.
+    /// Decides whether the value is still valid. A holder of a mode stronger than CR has read the last value, and its lock keeps
+    /// writers out. If there is no such holder and the previous master has gone, a newer value may have been lost.
     fn recover_value_block(&mut self, r: u32) {
         let resource = self.resource_mut(r);
         let held = |mode: &Mode| resource.granted_counts[*mode as usize] > 0;
@@ -413,8 +413,8 @@ impl LockTable {
         resource.is_value_reported = true;
     }
 
-    /// Demotes all CONVDEADLK conversions. The previous master may have demoted one and granted a conflicting mode, so each
-    /// holder is notified of a demotion, even if the previous master made none.
+    /// Demotes all CONVDEADLK conversions, because the previous master may have demoted any of them and granted a conflicting mode.
+    /// Each holder is therefore notified of a demotion, even if the previous master did not demote its lock.
     fn recover_demotions(&mut self, r: u32) {
         for l in self.queued(r, LockQueue::Converting).collect::<Vec<_>>() {
             let lock = self.lock(l);
@@ -424,8 +424,8 @@ impl LockTable {
         }
     }
 
-    /// PR and CW conflict, and each can be converted to the other. If both are held, the previous master had granted a conversion
-    /// whose reply did not arrive, so it is granted again.
+    /// Repeats lost grants of conversions between PR and CW. These modes conflict, and each can be converted to the other. If holders
+    /// report both modes, the previous master had granted a conversion, but its reply did not arrive.
     fn recover_middle_conversions(&mut self, now: Mono, r: u32) {
         let held = self.resource(r).granted_counts;
         if held[Mode::Cw as usize] == 0 || held[Mode::Pr as usize] == 0 {

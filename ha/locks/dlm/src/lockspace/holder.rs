@@ -133,8 +133,8 @@ impl Lockspace {
 }
 
 impl LockTable {
-    /// Trims a resource that another node masters. The resource is kept while this node has a lock on it. The value is kept only
-    /// while a lock is granted, because the master may drop it afterwards.
+    /// Trims a resource that another node masters. The resource is kept while this node has a lock on it. The value is kept only while
+    /// a lock is granted, because the master may drop the value once no lock is granted.
     pub fn trim_remote_resource(&mut self, r: u32) {
         if self.is_idle(r) {
             self.drop_resource(r);

@@ -184,8 +184,8 @@ impl Lockspace {
         Ok(self.reply(lock.0))
     }
 
-    /// Cancels a lock's pending request. The request completes with [`LockStatus::Cancelled`], or with its normal result if the
-    /// master has already sent it.
+    /// Cancels a lock's pending request. The request completes with [`LockStatus::Cancelled`], unless the master has already sent the
+    /// normal result.
     pub fn cancel(&mut self, now: Mono, lock: LockId) -> Result<(), LockRefusal> {
         let l = self.core.local_lock(lock.0).ok_or(LockRefusal::Unknown)?;
         let Lock { resource: r, pending, op, .. } = *self.core.lock(l);

@@ -57,10 +57,10 @@ struct Shard {
     rebuilds: u16,
     /// The shard has moved here from another master, and its rebuild has not finished.
     is_migrating_in: bool,
-    /// A holder was fenced before it reported to this master, so the values that it could write are unknown.
+    /// A holder was fenced before it reported its locks, so this master does not know which values the holder had write access to.
     is_missing_report: bool,
-    /// The previous master has failed, and the values of its idle resources are lost. Until those resources would have expired, a
-    /// resource that looks new may be an old one.
+    /// The previous master has failed, and the values of its idle resources are lost. A resource that looks new may therefore be an
+    /// old one. This lasts as long as the previous master would have retained its idle resources.
     may_have_lost_values: bool,
     /// The holder number of the shard's most frequent user.
     favourite: u8,

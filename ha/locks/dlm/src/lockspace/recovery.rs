@@ -37,8 +37,8 @@ pub(super) struct ShardRebuild {
     pub awaits: u64,
     /// `awaits` includes at least one current member.
     awaits_live_members: bool,
-    /// The resources whose value blocks the awaited holders could write. A holder that fails before it has reported may have had
-    /// updates for them.
+    /// The resources whose value blocks the awaited holders had write access to. If a holder fails before it has reported, it may have
+    /// had updates for those value blocks.
     writers: Vec<(u8, ResourceName)>,
 }
 
@@ -187,7 +187,7 @@ impl Lockspace {
 
     /// Stops waiting for an incarnation that will not report, or that will report again from the start. Sets `may_have_lost_values` in
     /// the affected shards, because the incarnation may have been the previous master, which knew the values of idle resources.
-    /// Returns the resources whose value blocks the incarnation is known to have had write access to.
+    /// Returns the resources on which the incarnation is known to have had write access to the value block.
     pub(super) fn stop_awaiting_report(&mut self, holder: u8) -> Vec<(u8, ResourceName)> {
         let mut writers = Vec::new();
         for rebuild in self.shard_rebuilds.iter_mut().filter(|rebuild| rebuild.awaits & 1 << holder != 0) {
@@ -200,8 +200,8 @@ impl Lockspace {
         writers
     }
 
-    /// Invalidates the values that an ended incarnation could write. This includes the values of locks that it had not reported
-    /// yet, whether after a broken connection or after a change of master.
+    /// Invalidates the values that an ended incarnation had write access to. The incarnation may have ended before it reported its
+    /// locks after a broken connection or a change of master. The values of those unreported locks are invalidated too.
     pub(super) fn invalidate_writer_values(&mut self, holder: u8, mut writers: Vec<(u8, ResourceName)>) {
         for rebuild in self.shard_rebuilds.iter().filter(|rebuild| rebuild.awaits & 1 << holder != 0) {
             for shard in &rebuild.shards {

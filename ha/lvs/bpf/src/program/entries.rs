@@ -24,8 +24,8 @@ pub(super) fn load_contribution(a: &mut Asm, to: Reg, word: impl Operand) -> &mu
     a.set(R5, to).set(to, 1).shl(to, R5)
 }
 
-/// Stores in `to` the time at which `flow` must be announced to the other directors again. That time is after 3/8 of the remaining
-/// lifetime, so that even a late sweep announces the flow before half of it has passed.
+/// Computes when `flow` must be announced to the other directors again, and stores that time in `to`. The announcement is due after
+/// 3/8 of the remaining lifetime, so that even a late sweep announces the flow before half of that lifetime has passed.
 pub(super) fn schedule_sync(a: &mut Asm, flow: MemOperand<Flow>, to: MemOperand<Entry>) -> &mut Asm {
     a.set(R1, flow.entry().word()).shr(R1, word::EXPIRY_SHIFT).mul(R1, 3);
     a.set(R2, flow.now()).mul(R2, 5).add(R1, R2).shr(R1, 3 + SYNC_TIME_SHIFT).set(to.next_sync_at(), R1)

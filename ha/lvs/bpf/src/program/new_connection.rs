@@ -53,8 +53,8 @@ impl CodeEmitter<'_> {
         let look_up_name = |a: &mut Asm| {
             a.map(R1, &self.maps.names).point(R2, NAME).call(BpfHelper::MapLookup).jump_if(R0.not(0), found);
         };
-        // If this address family has a firewall mark service, a packet program passes the packet. The firewall runs after the program,
-        // and a mark that it sets takes precedence over a match by address.
+        // If this address family has a firewall mark service, the XDP and tc programs pass the packet to the kernel. The firewall runs
+        // after these programs and may set a mark, which takes precedence over a match by address.
         self.global_state(a, R1, GLOBAL_STATE.marks().nth(self.family as usize));
         a.all(&[R1.u64(0).not(0), CONTEXT.request().is(0)], |a| a.goto(pass));
         a.clear(NAME).set(NAME.is_inet6(), u8::from(self.is_inet6()));

@@ -16,7 +16,8 @@ const TEXT_BYTES_MAX: usize = 64 << 10;
 pub(super) struct StopScriptDetector(BTreeMap<String, bool>);
 
 impl StopScriptDetector {
-    /// Checks the command line, and the contents of the files named by its first two words, because the first may be a shell.
+    /// Checks the command line. Also checks the contents of the files that its first two words name, because the first word may be a
+    /// shell and the second the script.
     pub fn stops_keepalived(&mut self, script: &Script, files: &mut dyn HostAccess) -> bool {
         let mut paths = script.args.iter().take(2).filter(|word| word.starts_with('/'));
         is_stop_command(&script.args.join(" ")) || paths.any(|path| self.file_stops_keepalived(path, files))

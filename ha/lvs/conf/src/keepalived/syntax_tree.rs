@@ -43,8 +43,8 @@ struct SyntaxTreeBuilder {
     lines: Vec<ConfigLine>,
     /// The enclosing blocks, each with the location of its `{` and the indentation of that line.
     outer: Vec<(Vec<ConfigLine>, SourceLocation, usize)>,
-    /// The first `{` that is indented more than its matching `}`. If a `}` is missing, it probably belongs to this `{`, although the
-    /// parser detects the imbalance much later.
+    /// The first `{` that is indented more than its matching `}`. If a `}` is missing, this `{` is probably the unclosed one, although
+    /// the parser detects the imbalance much later.
     unclosed: Option<SourceLocation>,
     /// The first `}` that is indented more than its `{`. If there is an extra `}`, this is the likely one.
     surplus: Option<SourceLocation>,

@@ -13,8 +13,8 @@ use crate::report::{IncidentKind, SyncReport};
 use crate::services::ends_udp_or_template;
 
 const CHANGE_POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// The poll interval while there is no peer. Changes are then fetched only to keep stale ones from being sent to a peer that appears
-/// later.
+/// The poll interval while there is no peer. Changes are still fetched, but only so that a peer that appears later does not receive
+/// stale changes.
 const IDLE_CHANGE_POLL_INTERVAL: Duration = Duration::from_millis(250);
 const WALK_INTERVAL: Duration = Duration::from_millis(1);
 const PLANE_RETRY_DELAY: Duration = Duration::from_millis(100);
