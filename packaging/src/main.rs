@@ -115,8 +115,8 @@ fn build(repository: &Path) -> Result<PathBuf> {
         "json-render-diagnostics",
     ];
     let mut command = Command::new(cargo);
-    // `cargo run` sets these variables for this crate. Remove them, because ring's build script watches them, and they would cause a
-    // rebuild after `cargo build`.
+    // `cargo run` sets these variables for this crate. Remove them, because ring's build script watches them. Otherwise, a program
+    // that `cargo build` has already built would be rebuilt.
     for (name, _) in std::env::vars_os() {
         if name
             .to_str()

@@ -73,7 +73,7 @@ pub enum ExpectedState {
 pub struct CommandAttempt<'a> {
     pub conf: Draft,
     pub host: &'a dyn HostInfo,
-    /// Whether `--force` turns the errors from checks against agent metadata into warnings.
+    /// Whether `--force` was given. If so, a failed check against agent metadata is a warning instead of an error.
     pub force: bool,
     pub report: CommandReport,
     pub expected: Vec<(String, ExpectedState)>,

@@ -6,8 +6,8 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 
 use crate::DiskChange;
 
-/// The queue between the engine and the watcher's thread. It holds at most two changes per disk, because a disk that appears and
-/// disappears before the watcher sees it is not reported.
+/// The queue between the engine and the watcher's thread. If a disk appears and disappears before the watcher sees it, neither change
+/// is reported. The queue therefore holds at most two changes per disk.
 #[derive(Debug, Default)]
 pub(crate) struct ChangeFeed {
     queue: Mutex<ChangeQueue>,

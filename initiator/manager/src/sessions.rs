@@ -346,7 +346,7 @@ impl SessionManager {
         {
             tracing::error!(%device, error = %e, "cannot detach the removed disk");
         }
-        // This reports the user of a disk that is still attached, and clears any recorded attach failure.
+        // If the disk is still attached, this reports what is using it. It also clears any recorded attach failure.
         self.attachments.disk_removed(device);
     }
 

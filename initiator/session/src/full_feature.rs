@@ -173,7 +173,7 @@ impl Session {
                 self.conns[index].ping.take_if(|ping| ping.itt == itt);
                 Ok(())
             }
-            // The target rejected the reply to a ping that it is no longer waiting for.
+            // The target rejected the reply to one of its own pings, because it is no longer waiting for that reply.
             (Some(Opcode::NopOut), None) if itt.is_reserved() => Ok(()),
             _ => Err(format!(
                 "the target rejected {}: reason {:#04x} ({:?})",

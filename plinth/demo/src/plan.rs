@@ -169,8 +169,9 @@ echo y | mkqdisk -c /srv/luns/0-quorum.img -l demo
     )
 }
 
-/// The quorum disk has only one vote. Four nodes therefore keep quorum after the first failure without that vote, and need not wait
-/// for the quorum disk's election. Fenced nodes no longer count towards the expected votes, so even the last node keeps running.
+/// The quorum disk has only one vote. If one of four nodes fails, the other three therefore keep quorum without that vote, and need
+/// not wait for the quorum disk's election. Fenced nodes no longer count towards the expected votes, so even the last node keeps
+/// running.
 fn cluster_script(params: ClusterParams) -> String {
     let fence = r#"<fence><method name="storage"><device name="san"/></method></fence>"#;
     let nodes = params.lines(|id, name, _| {

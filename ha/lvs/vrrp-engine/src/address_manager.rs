@@ -219,7 +219,7 @@ impl AddressManager {
                 }
             }
         }
-        // Removing an address can also remove other addresses in its subnet, and routes.
+        // Removing an address can also remove routes, and the other addresses in the same subnet.
         let should_renew = should_renew || !unwanted.is_empty();
         for (object, instance) in desired {
             let was_created_here =

@@ -71,8 +71,8 @@ pub fn check_no_duplicate_ops(ops: &[Element]) -> Result {
     }
 }
 
-/// Replaces an op with `new`: the first one that has the same name and applies to the same instances. Adds `new` if there is no such
-/// op.
+/// Finds the first op that has the same name as `new` and applies to the same instances, and replaces it with `new`. Adds `new` if
+/// there is no such op.
 pub fn replace(primitive: &mut Element, new: Element) {
     let fits = |op: &Element| op.tag() == "op" && has_same_name_and_scope(op, &new);
     let old = primitive.child_or_insert(fits, new.clone());

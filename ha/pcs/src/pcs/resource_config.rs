@@ -217,7 +217,7 @@ pub fn all(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String]) ->
         let indent = if heading == "\n" { "" } else { "  " };
         attempt.report.out = attempt.report.out.lines().fold(before, |all, line| all + indent + line + "\n");
     }
-    // Drop the attribute keys that both kinds of defaults write.
+    // Drop the attribute keys, because the resource defaults and the operation defaults both write them.
     attempt.report.json.retain(|name, _| !name.ends_with("_attributes") || name == "node_attributes");
     Ok(())
 }

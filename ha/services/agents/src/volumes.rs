@@ -128,7 +128,8 @@ impl LvmAgent<'_> {
             self.call,
             self.deadline,
         )?;
-        // All other failures come from the host's own dmsetup, which runs if the daemon has no such volume.
+        // Only this exit code is an error. Any other failure comes from the host's own `dmsetup`, which runs if the daemon has no such
+        // volume.
         if exit.code == UNKNOWN_STATE_CODE {
             return Err(error(exit.output_tail()));
         }

@@ -161,7 +161,8 @@ pub struct FailoverPhases {
     pub fence_ms: Option<u64>,
     /// The agents' most recent durations, added up in the order of the plan.
     pub start_ms: u64,
-    /// Whether a node that the service is planned to run on has no fence device, so that failover waits for `fence_ack_manual`.
+    /// Whether the service is planned to run on a node that has no fence device. Failover from such a node waits for
+    /// `fence_ack_manual`.
     #[serde(default)]
     pub needs_manual_fencing: bool,
 }

@@ -144,7 +144,7 @@ pub(crate) enum ManagerMessage {
     Departed {
         runs_nothing: bool,
     },
-    /// These nodes may have detached. That is no longer known, because the state was lost with the last node that had it.
+    /// These nodes may have detached. The group cannot tell, because the replicated state was lost with the last node that had it.
     MaybeDetached(Vec<NodeId>),
 }
 

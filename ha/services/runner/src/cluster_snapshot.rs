@@ -64,8 +64,8 @@ impl ClusterSnapshot {
     }
 }
 
-/// Returns the fence agents that must all be power switches for the victim to count as powered off. Returns `None` if the victim may
-/// still be running regardless of the agents.
+/// Returns the victim's fence agents. The victim counts as powered off only if all of them are power switches. Returns `None` if the
+/// victim may still be running regardless of the agents.
 fn power_fence_agents(conf: &ClusterConf, record: &FenceRecord) -> Option<Vec<String>> {
     match record.proof {
         FenceProof::Acknowledged if record.success => Some(Vec::new()),

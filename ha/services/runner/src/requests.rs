@@ -118,7 +118,7 @@ impl Runner {
     }
 
     /// Validates a proposed cluster.conf. If services are currently configured, a file with an error in `rm` is rejected, because the
-    /// error would stop the management of all services. Otherwise, the error is returned as a warning.
+    /// error would stop the management of all services. If no services are configured, the error is returned as a warning.
     pub fn check(&self, text: &str) -> Result<Option<String>, ConfRejection> {
         (self.check)(&self.configuration().unwrap_or_default(), text).map_err(ConfRejection::Agent)?;
         let catalog = Catalog::read(text).ok();
@@ -166,8 +166,8 @@ impl Runner {
         })
     }
 
-    /// Adds the failure detection and fencing phases to the budget for a failure of one of the nodes in `owners`. Returns `None`
-    /// if the cluster thread does not respond.
+    /// Adds the failure detection and fencing phases to `budget`, assuming that one of the nodes in `owners` fails. Returns `None` if
+    /// the cluster thread does not respond.
     fn with_fencing(&self, budget: FailoverPhases, owners: Vec<String>) -> Option<FailoverPhases> {
         let reply = (self.cluster)()?.call(CLUSTER_QUERY_TIMEOUT, move |node, _, _| {
             let conf = node.conf();

@@ -35,7 +35,8 @@ const DATABASE_DIR: &str = "/etc/iscsi";
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// A database error.
-// Spelling a field `r#source` keeps thiserror from exposing a cause that the message includes, which anyhow would print twice.
+// The spelling `r#source` keeps thiserror from exposing the field as the error's cause. The message already includes the cause, so
+// anyhow would otherwise print it twice.
 #[derive(Debug, thiserror::Error)]
 pub enum DbError {
     /// Another process holds the lock, or it cannot be acquired.

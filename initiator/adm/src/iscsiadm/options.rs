@@ -164,8 +164,8 @@ pub struct IscsiadmOptions {
     pub force: bool,
 }
 
-/// Parses the command line. Returns the exit code as the error after a usage error, and after handling an option that needs no mode,
-/// such as `--help`.
+/// Parses the command line. Returns `Err` with the exit code in two cases: after a usage error, and after handling an option that
+/// needs no mode, such as `--help`.
 pub fn read(args: &[String], t: &mut Terminal<'_>) -> Result<IscsiadmOptions, AdmExitCode> {
     let GetoptResult { items, bad_short_option, .. } = parse(args, &GRAMMAR);
     let mut o = IscsiadmOptions {

@@ -16,8 +16,8 @@ use super::{Disk, NOT_READY_TIMEOUT};
 use crate::safety_rules::{SafetyRule, is_enforced};
 use crate::{DiskAction, DiskContext, PathId};
 
-/// A request's retry budget. Each failed attempt uses up one of the costs below, so the budget allows 60 lost paths or resets, 30
-/// unit attentions, 5 aborted or timed-out commands, or 3 hardware errors.
+/// A request's retry budget. Each failed attempt subtracts one of the costs below. The budget therefore allows 60 lost paths or
+/// resets, 30 unit attentions, 5 aborted or timed-out commands, or 3 hardware errors.
 const RETRY_BUDGET: u32 = 60;
 const LOST_RETRY_COST: u32 = 1;
 const ATTENTION_RETRY_COST: u32 = 2;

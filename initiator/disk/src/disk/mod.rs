@@ -89,7 +89,7 @@ pub struct Disk {
     replays: VecDeque<usize>,
     /// The number of times that the LUN's cache was, or may have been, lost.
     epoch: u64,
-    /// The number of cache losses that undid a replay since a user's request last succeeded.
+    /// The number of replays that a cache loss has undone. The count restarts when a user's request succeeds.
     lost_replays: u32,
     /// Whether anything was replayed since the last cache loss.
     has_replayed_since_loss: bool,
@@ -211,7 +211,8 @@ impl Disk {
                 RecoveryPhase::Draining if self.commands_in_flight > 0 && is_enforced(SafetyRule::Drain) => {
                     return;
                 }
-                // Wait for the reset. It would abort the replay, and the LUN would then report it as another cache loss.
+                // Wait for the reset to finish. Otherwise, it would abort the replay, and the LUN would then report the reset as
+                // another cache loss.
                 RecoveryPhase::Draining if self.is_resetting() => return,
                 RecoveryPhase::Draining => {
                     self.start_replay();

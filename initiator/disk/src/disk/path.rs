@@ -56,7 +56,7 @@ pub(super) struct DiskPath {
     ramp_up_count: u32,
     /// The time before which no job command is sent on this path.
     pub(super) paused_until: Mono,
-    /// After a reservation conflict or a missing medium, the time until which other paths do not fail over to this one.
+    /// The time until which other paths do not fail over to this one. It is set after a reservation conflict or a missing medium.
     pub(super) excluded_until: Mono,
     /// Whether the LUN is write-protected on this path.
     pub(super) is_write_protected: bool,

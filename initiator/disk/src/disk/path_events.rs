@@ -209,8 +209,9 @@ impl Disk {
         if probe.is_finished() {
             self.apply_probe_result(cx, id, &probe);
         } else {
-            // The probe has consumed the unit attention, so a flush on this path would succeed although the cache was lost.
-            // A path without I/O reports the reset when its probe finishes, so that a new session causes only one replay.
+            // Handle a reset immediately if the path carries I/O. The probe has consumed the unit attention, so a flush on this path
+            // would otherwise succeed although the cache was lost. A path without I/O reports the reset when its probe finishes, so
+            // that a new session causes only one replay.
             let carries_io = p.state == PathState::Up || p.commands > 0;
             let (is_reset, send_sequence) = (carries_io && probe.take_reset(), p.probe_start_seq);
             p.probe = Some(probe);

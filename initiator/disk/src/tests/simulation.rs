@@ -140,7 +140,7 @@ struct Simulation {
     /// Blocks whose last write was lost with the cache. A flush must report their loss.
     unreported_lost_blocks: BTreeSet<u64>,
     discarded: BTreeSet<u64>,
-    /// For each block, the number of the most recently submitted request when the block's last write completed.
+    /// For each block, the latest request number that had been assigned when the block's last write completed.
     write_completed_at: BTreeMap<u64, u64>,
     completion_slot: Rc<CompletionSlot>,
     is_finishing: bool,

@@ -366,8 +366,8 @@ impl<'a> ConstraintReader<'a, '_> {
     }
 }
 
-/// The members of a set that are paired with a neighboring set. For a sequential set, this is the last member if `last` is true, and
-/// otherwise the first. For any other set, it is all members.
+/// Returns the members of a set that are paired with a neighboring set. For a sequential set, returns the last member if `last` is
+/// true, and otherwise the first. For any other set, returns all members.
 fn boundary_members<'s, 'a>(
     (members, is_sequential): &'s (Vec<ConstraintOperand<'a>>, bool),
     last: bool,

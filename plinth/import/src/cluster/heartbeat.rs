@@ -15,7 +15,7 @@ pub struct Heartbeat {
     /// Whether Pacemaker manages the resources.
     pub has_crm: bool,
     pub auto_failback: bool,
-    /// The words of each `stonith_host` line that follow the node name.
+    /// For each `stonith_host` line, the words after the node name.
     devices: Vec<Vec<String>>,
 }
 

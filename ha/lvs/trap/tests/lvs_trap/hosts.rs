@@ -248,8 +248,8 @@ pub fn datagram(from: &UdpSocket, to: SocketAddr, receiver: &UdpSocket, bytes: u
     source.unwrap()
 }
 
-/// Runs large TCP transfers and sends datagrams of up to many fragments, in both directions. Returns the client address that the
-/// server saw.
+/// Runs large TCP transfers and sends datagrams of various sizes, in both directions. The largest datagrams need many fragments.
+/// Returns the client address that the server saw.
 pub fn exchange(client: &TestHost, to: SocketAddr, server: &TestHost, listen_address: SocketAddr) -> IpAddr {
     let (client_end, server_end) = connection(client, to, server, listen_address);
     let client_ip = server_end.peer_addr().unwrap().ip();

@@ -35,7 +35,7 @@ fn every_parameter_is_read_or_documented_as_ignored() {
             };
         assert!(!names.is_empty(), "{agent}");
         let rows: String = table.lines().filter(|row| row.contains(&format!("`{agent}`"))).collect();
-        // The target's agent composes the names of both CHAP directions.
+        // The target's agent builds the CHAP parameter names from a `{direction}` placeholder, so expand it for both directions.
         let source =
             ["incoming", "outgoing"].map(|direction| source.replace("{direction}", direction)).concat();
         let is_unread =

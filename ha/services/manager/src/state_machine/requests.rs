@@ -175,7 +175,7 @@ impl Manager {
             return pending("too many commands are waiting to complete");
         }
         if replicated.members.iter().any(|member| !member.has_reported) {
-            // That node may have the latest version of the persisted administrative settings.
+            // A member that has not reported yet may have the latest version of the persisted administrative settings.
             return pending("a node has not reported its running resources yet");
         }
         let (change, service) = RequestValidator {

@@ -124,7 +124,8 @@ impl Oracle<'_> {
         }
     }
 
-    /// Returns whether the prerequisite is met. Addresses and file systems in a group start concurrently with the preceding one.
+    /// Returns whether the prerequisite is met. It also counts as met if both resources are addresses, because consecutive addresses
+    /// in a group start concurrently, as do file systems.
     fn is_prerequisite_met(&self, needs: usize, resource: usize, role: Role, instance: &Instance) -> bool {
         let is_address = |r: usize| self.rm.resources[r].agent == "ocf:heartbeat:IPaddr2";
         self.has(needs, role, instance) || is_address(needs) && is_address(resource)

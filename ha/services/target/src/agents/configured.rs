@@ -47,7 +47,8 @@ pub fn refresh(host: &dyn TargetHost) -> Arc<ConfiguredTargets> {
     let text = host.cluster_conf();
     let state = host.agent_state();
     let mut last = lock(&state.config.0);
-    // Keep the last valid targets if the text is invalid. The service manager then stops no services, so they may still be running.
+    // If the text is invalid, keep the targets of the last valid text. They may still be running, because the service manager stops no
+    // services while the text is invalid.
     if let Some(text) = text.filter(|text| *text != last.0)
         && let Ok(parsed) = ha_conf::rm::read(&text)
     {

@@ -179,7 +179,7 @@ fn write(root: &Root, path: &str, bytes: &[u8], mode: u32) -> anyhow::Result<()>
     created.and_then(|()| state::write_durably(&file, bytes, mode)).map_err(|e| anyhow!("{path}: {e}"))
 }
 
-/// Resolves an argument that names a configuration file relative to the root.
+/// If `arg` names a configuration file, resolves it relative to `root`.
 fn resolve_under_root(root: &Root, arg: &str) -> PathBuf {
     if arg.starts_with("/etc/") { root.join(arg) } else { arg.into() }
 }
