@@ -54,8 +54,8 @@ impl NodeContext {
         })
     }
 
-    /// Returns the node's only instance of `T`, creating it on first use. A subsystem keeps its state in such an instance. To offer an
-    /// interface to other subsystems, it uses a public type with a few methods as `T`.
+    /// Returns the node's only instance of `T`, creating it on first use. A subsystem keeps its state in such an instance. If other
+    /// subsystems need an interface to that state, `T` is a public type with a few methods.
     pub fn state<T: Any + Default + Send + Sync>(&self) -> Arc<T> {
         let mut states = lock(&self.states);
         let state = states.entry(TypeId::of::<T>()).or_insert_with(|| Arc::new(T::default()));

@@ -9,8 +9,8 @@ use super::target;
 
 type UserFinder = fn(&NodeContext, &str) -> Vec<String>;
 
-/// The function that finds the users of a remote disk, because such a disk may not be in the registry. The remote disk subsystem sets
-/// this function when it starts.
+/// The function that finds the users of a remote disk. Remote disks need their own lookup, because they may not be in the registry.
+/// The remote disk subsystem sets this function when it starts.
 #[derive(Default)]
 pub struct RemoteUserFinder(pub OnceLock<UserFinder>);
 

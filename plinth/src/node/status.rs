@@ -44,7 +44,7 @@ pub struct DaemonStatus {
     pub evicted: Option<EvictionRecord>,
     /// The current problems, with their causes.
     pub degraded: Vec<String>,
-    /// What the problems in `degraded` are about, if they concern a device. `None` only if the daemon is of the previous release.
+    /// The devices that the problems in `degraded` concern. `None` only if the daemon runs the previous release.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem_subjects: Option<ProblemSubjects>,
     /// Summary lines of other subsystems, by section title. Their own commands show the details.

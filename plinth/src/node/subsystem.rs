@@ -38,8 +38,8 @@ pub trait Subsystem: Sync {
     /// Whether the subsystem is running.
     fn is_running(&self, context: &NodeContext) -> bool;
 
-    /// Reads the subsystem's files, after all subsystems have started and on each SIGHUP. After a cluster join, only newly
-    /// started subsystems read their files. Does nothing if it is not running.
+    /// Reads the subsystem's files. Called after all subsystems have started, and on each SIGHUP. After a cluster join, only newly
+    /// started subsystems read their files. Does nothing if the subsystem is not running.
     fn read_files(&self, _context: &NodeContext) {}
 
     /// The control socket operations that it handles: exact names such as `attach`, or prefixes such as `iscsi.`.

@@ -67,7 +67,7 @@ fn subsystems_start_when_their_config_appears() {
     wait_for_value("the target to restart", || {
         (rig.json(&["status"])["target"]["targets"][0]["tid"] == 1).then_some(())
     });
-    // If a backing file is missing at startup, its LUN uses it again once it reappears.
+    // A LUN whose backing file is missing at startup comes online when the file reappears.
     rig.stop_with_signal("KILL");
     std::fs::rename(&image, rig.path("away.img")).unwrap();
     rig.start(&[]);

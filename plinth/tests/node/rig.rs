@@ -32,8 +32,8 @@ pub fn tool(name: &str, args: &[&str]) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
-/// Unmounts `mount_point`, retrying while it is busy. A child process of another test holds a copy of every open file until it
-/// execs, which keeps the mount busy.
+/// Unmounts `mount_point`, retrying while it is busy. A child process of another test can keep the mount busy, because the child holds
+/// a copy of every open file until it execs.
 pub fn unmount(mount_point: &str) {
     wait_for_value("umount", || {
         let output = Command::new("umount").arg(mount_point).env("LC_ALL", "C").output().unwrap();

@@ -23,8 +23,8 @@ const CONNECTIONS_MAX: usize = 128;
 /// The limit per client address. A browser opens six connections.
 const CONNECTIONS_PER_CLIENT_MAX: usize = 48;
 const HEAD_BYTES_MAX: usize = 32 << 10;
-/// After this time, a connection is closed when its current request ends. After twice this time it is closed regardless, because
-/// a client may never read.
+/// A connection older than this is closed when its current request ends. At twice this age it is closed regardless, because the client
+/// might never read the response.
 const CONNECTION_AGE_MAX: Duration = Duration::from_secs(120);
 /// The delay after accept(2) fails, for example for lack of file descriptors.
 pub const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);

@@ -1,4 +1,4 @@
-//! Reads the volume groups from disk with `vgs` and `lvs`. They take no lock, so that nothing waits for the web UI.
+//! Reads the volume groups from disk with `vgs` and `lvs`. These commands take no lock, so that nothing waits for the web UI.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -28,8 +28,8 @@ use base::Root;
 use replicator_conf::HostAddress;
 use tool::Terminal;
 
-/// Returns the drbd.conf names of the resource's host that listens on `address`, and those of its other hosts. A list is empty if
-/// the configuration does not provide the names.
+/// Returns two lists of the resource's host names from drbd.conf: the names of the host that listens on `address`, and the names of
+/// the other hosts. A list is empty if the configuration does not provide the names.
 pub fn host_names(root: &Root, resource: &str, address: &HostAddress) -> [Vec<String>; 2] {
     drbdadm::host_names(root, resource, address)
 }

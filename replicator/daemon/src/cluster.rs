@@ -83,7 +83,7 @@ impl ReplicaClusterLink {
 
 impl ClusterInterface for ReplicaClusterLink {
     fn has_peer(&self, resource: &str, peer: &HostAddress) -> bool {
-        // Ignore errors. The lookup is repeated before each connection attempt, which reports them.
+        // Ignore errors here. The lookup is repeated before each connection attempt, and errors are reported then.
         let node = self.peers.find(resource, peer).ok().flatten().map(|(node, _)| node);
         if let Some(node) = node {
             self.send(WorkerInput::PeerFound(resource.to_owned(), node));

@@ -33,7 +33,7 @@ pub(crate) fn find(host: &dyn ReplicaHost, name: &str) -> Option<String> {
 
 fn find_in(cluster_conf: &str, name: &str) -> Option<String> {
     let Ok(parsed) = ha_conf::rm::read(cluster_conf) else {
-        // Service managers keep using the last valid file, so any resource that the invalid file names may be a service.
+        // Service managers keep using the last valid file, so any resource whose name appears in the invalid file may be a service.
         let is_named = cluster_conf.split(['"', '\'']).any(|value| value.trim() == name);
         return is_named.then(|| DEFAULT_DRBD_CONF.to_owned());
     };

@@ -243,7 +243,7 @@ impl PeerConnection {
         })
     }
 
-    /// The minimum delay between attempts. A reachable peer that refuses is not retried any sooner.
+    /// The minimum delay between attempts. If the peer is reachable but refuses the connection, this node does not retry any sooner.
     pub fn retry_delay(&self) -> Duration {
         Duration::from_secs(self.options.connect_int_seconds.into())
     }

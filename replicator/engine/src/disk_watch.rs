@@ -28,7 +28,7 @@ const STALL_ROUNDS: u64 = 10;
 const DEFAULT_TIMEOUT_ROUNDS: u64 = 30;
 /// How many rounds the peer has to agree to a detach.
 const AGREEMENT_ROUNDS: u64 = 10;
-/// The maximum number of rounds from a write to a disk until a new revision is written to its superblock.
+/// After a disk is modified, its superblock gets a new revision within this many rounds.
 const REVISION_ROUNDS: u64 = 60;
 /// How often the paths of the disks are checked.
 const PATH_INTERVAL: Duration = Duration::from_secs(5);

@@ -334,7 +334,7 @@ impl ReplicationEngine {
         self.handle_outgoing_failure(key, conn);
     }
 
-    /// Decrypts received data, and passes as much of it to the handshake or the packet reader as they currently accept.
+    /// Decrypts received data, and passes on as much as the handshake or the packet reader currently accepts.
     pub fn decrypt_received(&mut self, key: u32, conn: SocketId) {
         loop {
             let wanted = self.handshake_recv_capacity(key, conn);

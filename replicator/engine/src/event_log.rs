@@ -31,7 +31,7 @@ pub(crate) fn unix_us() -> u64 {
 }
 
 impl EventLog {
-    /// Creates a log whose numbers start above the previous process's, so that its listeners notice the restart.
+    /// Creates a log whose event numbers start above those of the previous process, so that listeners notice the restart.
     pub fn new() -> EventLog {
         let retained = RetainedEvents { first: unix_us(), ..RetainedEvents::default() };
         EventLog { retained: Mutex::new(retained), changed: Condvar::new() }

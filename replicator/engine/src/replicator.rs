@@ -622,7 +622,7 @@ impl Replicator {
                     return;
                 }
                 let reply = me.call(&request);
-                // The engine may have executed an earlier attach after that attach timed out.
+                // An earlier attach request may have timed out and still been executed afterwards.
                 if reply.code == 0 || reply.cause == Some(FailureCause::AlreadyAttached) {
                     return tracing::info!(%object, "a missing address or disk is now available");
                 }

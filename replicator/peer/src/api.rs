@@ -282,7 +282,7 @@ pub enum VolumeEvent {
         /// This node was the resync target.
         as_target: bool,
     },
-    /// The source could not read all blocks, so the target's disk is still inconsistent.
+    /// The source could not read some blocks, so the target's disk is still inconsistent.
     ResyncFailed {
         /// The number of missing blocks.
         blocks: u64,

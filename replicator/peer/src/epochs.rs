@@ -101,8 +101,8 @@ impl SentEpochs {
         Some(open.barrier())
     }
 
-    /// Removes a write that the peer refused and does not count. If `expects_no_barrier_ack` is set, the peer will not acknowledge
-    /// the rest of the epoch either.
+    /// Removes a write that the peer refused, because the peer does not count it as part of the epoch. If `expects_no_barrier_ack` is
+    /// set, the peer will not acknowledge the rest of the epoch either.
     pub fn remove_rejected_write(&mut self, epoch: WriteEpoch, expects_no_barrier_ack: bool) {
         let index = epoch.0.checked_sub(self.first).and_then(|i| usize::try_from(i).ok());
         if let Some(epoch) = index.and_then(|i| self.epochs.get_mut(i)) {

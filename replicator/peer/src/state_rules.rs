@@ -54,7 +54,7 @@ pub const fn is_suspended(state: &ReplicaState) -> bool {
     state.suspended || state.suspended_no_data || state.suspended_fencing
 }
 
-/// The minimum and maximum states of the local and the peer's disk that a connection state allows.
+/// The minimum and maximum disk states that a connection state allows, for the local disk and for the peer's disk.
 const fn disk_state_bounds(connection: Conn) -> Option<[(Disk, Disk); 2]> {
     use Disk::{Consistent, Diskless, Inconsistent, Outdated, UpToDate};
     const ONLY_UP_TO_DATE: (Disk, Disk) = (UpToDate, UpToDate);

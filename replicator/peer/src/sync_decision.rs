@@ -206,7 +206,8 @@ fn decide_by_disk_state(local: DiskState, peer: DiskState) -> Option<ResyncDirec
 }
 
 /// Chooses the direction if the generations are equal, but one disk failed or was detached while the other was written to. An outdated
-/// disk counts as failed only if it also has the crash flag. Otherwise, it may only have missed the end of its resync.
+/// disk counts as failed only if it also has the crash flag. Without that flag, the disk might merely have missed the end of its
+/// resync.
 fn decide_by_disk_failure(
     local: &VolumeReport,
     peer: &VolumeReport,

@@ -150,7 +150,7 @@ fn become_primary_on(statement: &Statement, sections: &mut OptionSections) -> St
     expect_no_block(statement)?;
     let mut words = WordCursor::new(statement);
     let mut names = vec![words.text("a host name or `both`")?.to_owned()];
-    // Validation errors quote unknown node names. Stop at a shared secret, so that a missing `;` does not turn it into a node name.
+    // Stop at a shared secret. Otherwise, a missing `;` would make the secret a node name, which a validation error would then quote.
     while words.peek().is_some_and(|word| !word.is_secret) {
         names.push(words.text("a host name")?.to_owned());
     }

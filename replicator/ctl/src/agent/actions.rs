@@ -57,8 +57,8 @@ pub(super) fn run_drbdadm_captured(args: &[&str], t: &Terminal<'_>) -> (i32, Str
 
 impl<'a, 't> AgentInvocation<'a, 't> {
     /// Creates the agent for an action. If the action is `stop` and the resource is running, but its configuration is unreadable,
-    /// takes the resource down directly and returns `None`. A failed stop would make Pacemaker fence the node, even if the error is in
-    /// another resource's configuration.
+    /// takes the resource down directly and returns `None`. Otherwise the stop would fail and Pacemaker would fence the node, even for
+    /// an error in another resource's configuration.
     pub fn for_action(
         action: &str,
         params: AgentParameters,

@@ -372,8 +372,8 @@ fn each_accepted_option_changes_what_is_done() {
         let node = replicator_conf::LocalHost { name: "alice", has_address: &|_| true };
         let context = super::DrbdadmContext { arguments, command, configuration: &configuration, node };
         let steps = context.plan(&context.selected_resources().unwrap()).unwrap();
-        // A step's command line repeats every option. It therefore counts as an effect only if drbdmeta or `drbdsetup status` parses
-        // it.
+        // A step's command line repeats every option, so it does not show whether an option has an effect. Compare the command line
+        // only if drbdmeta or `drbdsetup status` parses it.
         let effect = |planned: PlannedStep| match planned.step {
             CommandStep::Node(words, _) if command.name == "status" => words.join(" "),
             CommandStep::Node(_, request) => format!("{request:?}"),

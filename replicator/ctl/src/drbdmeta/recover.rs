@@ -53,7 +53,7 @@ fn apply_to(
     Ok(ExistingMetadata { superblock: recovery.clean, layout: found.layout })
 }
 
-/// Moves the internal metadata of a device that has grown to its new end.
+/// Moves the internal metadata to the new end of a device that has grown.
 pub fn check_resize(context: &mut DrbdmetaContext<'_, '_>) -> Result<i32, ExitError> {
     if context.location != MetadataLocation::Internal {
         return Err(ExitError::new(

@@ -52,7 +52,7 @@ fn format_event_line(at_us: u64, timestamps: bool, text: &str) -> String {
     )
 }
 
-/// The Unix time that `t` would be if it were UTC.
+/// Converts `t` to a Unix time, treating `t` as UTC.
 fn as_if_utc(t: &LocalTime) -> i64 {
     // Starting the year in March puts the leap day at its end.
     let (month, year) = if t.month > 2 { (t.month - 3, t.year) } else { (t.month + 9, t.year - 1) };

@@ -288,7 +288,7 @@ fn each_accepted_option_is_read_or_refused() {
 
     use super::arguments::DrbdsetupArguments;
     use super::command::{OptionArgument, PositionalArgument};
-    // Commands that make no request read their options by name in these files.
+    // These files implement the commands that make no request. Such commands look up their options by name.
     let readers = [include_str!("query.rs"), include_str!("events.rs"), include_str!("mod.rs")].concat();
     let dir = world::TestDir::new();
     for command in COMMANDS {

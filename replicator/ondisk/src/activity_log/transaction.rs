@@ -155,7 +155,7 @@ mod tests {
     #[test]
     fn transaction_blocks_match_drbd_encoding() {
         assert_eq!(checksum_of(&blank()), 0x709c_c651);
-        // What DRBD 8.4.11 wrote for the first write to extent 1, and its second transaction, which has no updates.
+        // Two transactions that DRBD 8.4.11 wrote. The first records the first write to extent 1. The second has no updates.
         let first = LogTransaction {
             number: 0,
             updates: vec![(1236, 1)],

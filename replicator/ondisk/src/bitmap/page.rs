@@ -38,7 +38,7 @@ impl PageBits {
         self.change(range, |word, mask| word | mask)
     }
 
-    /// Clears a range, and returns the number of bits that were set.
+    /// Clears a range, and returns the number of newly cleared bits.
     pub fn clear(&mut self, range: Range<u64>) -> u64 {
         self.change(range, |word, mask| word & !mask)
     }

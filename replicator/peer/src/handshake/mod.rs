@@ -16,7 +16,7 @@
 //! If both nodes connect simultaneously, their first packets cross. Each node then adopts the peer's connection and closes its own,
 //! so both connections are lost. A random backoff decides which node retries first.
 //!
-//! The node that accepted the meta socket later resolves write conflicts between two primaries.
+//! Once the nodes are connected, write conflicts between two primaries are resolved by the node that accepted the meta socket.
 //!
 //! The state machine handles one attempt. During the attempt, the engine listens, passes every connection from the peer's address to
 //! the state machine, and executes the actions that [`Handshake::poll_action`] returns. The engine reads at most

@@ -128,9 +128,9 @@ impl ReplicatedVolume {
         self.advance(env);
     }
 
-    /// Demotes this node because the peer may continue, or has continued, without it. All application requests fail, including
-    /// those already submitted to the disk. The data is only Consistent until the peer reconnects, unless the peer cannot have
-    /// newer data.
+    /// Demotes this node because the peer may continue, or has continued, without it. All application requests fail, including those
+    /// already submitted to the disk. If the peer could have newer data, an UpToDate disk drops to Consistent until the peer
+    /// reconnects.
     pub fn force_demote(&mut self, env: &mut VolumeContext<'_, '_>) {
         if self.state.connection >= Conn::WFReportParams {
             return;

@@ -1,4 +1,4 @@
-//! Loss of a disk while the nodes are connected. Writes to it that no flush covered may be lost.
+//! Loss of a disk while the nodes are connected. The disk's unflushed writes may be lost with it.
 //!
 //! ```text
 //!   disk lost ─▶ STATE ─▶ a probe read follows it ───────────────────────▶ BARRIER_ACK of the epochs that were open then

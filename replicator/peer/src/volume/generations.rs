@@ -217,7 +217,7 @@ impl ReplicatedVolume {
         false
     }
 
-    /// Prepares a resync from this node, and returns the generation that the target has while it runs.
+    /// Prepares a resync from this node, and returns the generation that the target uses during the resync.
     pub(super) fn record_source_sync_start(&mut self, env: &mut VolumeContext<'_, '_>) -> Uuid {
         let random = env.cx.entropy.next_u64();
         let mut new = Uuid::NONE;
@@ -233,7 +233,8 @@ impl ReplicatedVolume {
         new
     }
 
-    /// Makes the bitmap relative to `peer_uuid`. The bitmap must mark every block in which the data of `peer_uuid` may differ.
+    /// Makes the bitmap relative to `peer_uuid`. The bitmap must mark every block that may differ between this disk and that
+    /// generation.
     pub(super) fn rebase_bitmap(&mut self, env: &mut VolumeContext<'_, '_>, peer_uuid: Uuid) {
         self.update_superblock(env, |uuids| {
             if !uuids.bitmap.is_none() {

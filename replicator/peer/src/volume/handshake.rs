@@ -277,8 +277,9 @@ impl ReplicatedVolume {
         }
     }
 
-    /// For a full resync, makes the bitmap relative to the target's generation. Otherwise, if the target missed the start of the
-    /// resync, its generation would be pushed out of this node's history, and the nodes would consider their data unrelated.
+    /// Makes the bitmap relative to the target's generation for a full resync. Without this step, the target's generation would be
+    /// pushed out of this node's history if the target missed the start of the resync. The nodes would then consider their data
+    /// unrelated.
     fn rebase_bitmap_on_target(&mut self, env: &mut VolumeContext<'_, '_>, direction: ResyncDirection) {
         let known = |uuid: &Uuid| !uuid.is_none() && !uuid.is_same(Uuid::JUST_CREATED);
         let is_plinth_peer =

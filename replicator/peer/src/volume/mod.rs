@@ -298,8 +298,8 @@ impl ReplicatedVolume {
         self.advance(env);
     }
 
-    /// Whether the latest superblock is not yet on stable storage. No data is written until it is, because the data may be valid
-    /// only with that superblock.
+    /// Whether the latest superblock has yet to reach stable storage. Data writes wait until it has, because the data might be invalid
+    /// without that superblock.
     pub fn is_superblock_pending(&self) -> bool {
         !self.disk_lifecycle.has_failed()
             && self.disk.as_ref().is_some_and(|d| d.superblock_writes.is_pending())

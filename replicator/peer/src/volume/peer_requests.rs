@@ -308,7 +308,7 @@ impl ReplicatedVolume {
         key: usize,
         result: Result<(), IoError>,
     ) {
-        // The current connection does not count a stale flush, which must therefore not complete one of its epochs.
+        // A stale flush must not complete an epoch of the current connection, because that connection does not count the flush.
         let is_counted =
             matches!(self.operations.remove(key), VolumeOperation::EpochFlush { is_stale: false });
         if result.is_err() {

@@ -5,7 +5,7 @@
 //!   source:            read ─▶ sent ───────────────────────────────▶ bits cleared
 //! ```
 //!
-//! From the read on the source until the acknowledgement, no application on either node writes to these blocks, so older data
+//! Once the source reads a block, no application on either node writes to that block until the acknowledgement. Older data therefore
 //! never overwrites newer data. A bit is cleared only when the data can no longer be lost.
 
 use std::ops::Range;

@@ -42,7 +42,7 @@ pub(super) struct SourceRequest {
     is_submitted: bool,
     /// False once the connection is gone.
     is_connected: bool,
-    /// The number of bitmap pages that are pinned in order to clear its bits.
+    /// The number of bitmap pages that are pinned so that this request's bits can be cleared.
     pinned_pages: u32,
 }
 

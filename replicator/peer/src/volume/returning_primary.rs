@@ -39,7 +39,7 @@ impl ReplicatedVolume {
         self.advance(env);
     }
 
-    /// Determines whether this node could safely abandon the resync that the handshake has decided on, if this node is the target.
+    /// Determines whether this node, as the resync target, could safely abandon the resync that the handshake has decided on.
     pub(super) fn evaluate_fallback(&mut self, parameters: &ConnectionParameters, decision: &SyncDecision) {
         let daemon_crashed =
             self.disk.as_ref().is_some_and(|disk| disk.crashed_primary && !disk.crashed_before);

@@ -161,7 +161,7 @@ impl ReplicatedVolume {
         self.advance(env);
     }
 
-    /// Counts verify blocks that the peer cannot read as differing. Returns whether `at` belongs to a verify.
+    /// Handles blocks that the peer could not read for a verify. They count as differing. Returns whether `at` belongs to a verify.
     pub(super) fn handle_verify_read_error(&mut self, env: &mut VolumeContext<'_, '_>, at: Extent) -> bool {
         let Some(key) = self.block_requests.find(at) else { return false };
         if !matches!(self.operations.get(key), Some(VolumeOperation::Verify(c)) if c.sectors == sectors(at)) {

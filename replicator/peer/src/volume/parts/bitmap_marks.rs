@@ -74,7 +74,7 @@ impl BitmapMarks {
         let mut progress = MarkProgress::default();
         while let Some(first) = self.queue.front_mut() {
             let page = Bitmap::page_of(first.blocks.start);
-            // A page with no bits set need not be read to clear it. On a new device, no page has bits set.
+            // Clearing bits does not require reading a page that has no bits set. On a new device, no page has bits set.
             let skips_page = !first.is_out_of_sync && self.pinned.is_none() && bitmap.is_empty(page);
             if self.pinned.is_none() && !skips_page {
                 match bitmap.pin(page) {

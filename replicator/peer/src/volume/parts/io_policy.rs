@@ -19,7 +19,7 @@ fn has_data(state: &ReplicaState) -> bool {
 /// The reasons for which application I/O waits for data, or fails instead.
 #[derive(Debug, Default)]
 pub struct IoPolicy {
-    /// The end of the grace period for the only copy of the data to become reachable again.
+    /// When the grace period ends. Until then, I/O waits for the only copy of the data to become reachable again.
     grace_deadline: Option<Mono>,
     /// An administrator chose errors instead of waiting for inaccessible data.
     fails_without_data: bool,

@@ -131,7 +131,8 @@ impl OnlineVerify {
         self.in_flight -= blocks.end - blocks.start;
     }
 
-    /// Records that `count` blocks were read locally, `latency` after their request, and adjusts the window up to `window_max`.
+    /// Records that `count` blocks were read locally, and adjusts the window up to `window_max`. `latency` is the time since the
+    /// blocks were requested.
     pub fn blocks_read(
         &mut self,
         now: Mono,

@@ -62,7 +62,8 @@ impl PeerWriteQueues {
         self.unmarked.push(key);
     }
 
-    /// Tracks the pages that are being saved, and starts saving for the next batch of writes once their bits are set.
+    /// Tracks the bitmap pages that are being saved. Once the next batch of writes has its bits set, starts saving the pages for that
+    /// batch.
     pub fn save_marks(&mut self, bitmap: &mut Bitmap, are_bits_set: bool) {
         self.pages.retain(|&(page, version)| !bitmap.is_saved(page, version));
         if self.awaiting_bitmap_write.is_empty() && !self.unmarked.is_empty() && are_bits_set {

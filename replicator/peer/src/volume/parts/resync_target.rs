@@ -205,7 +205,7 @@ impl Resync {
         std::mem::take(&mut self.blocked)
     }
 
-    /// Returns fetches that are still blocked to the front of the queue.
+    /// Puts fetches that are still blocked back at the front of the queue.
     pub fn restore_blocked_fetches(&mut self, mut keys: Vec<usize>) {
         keys.append(&mut self.blocked);
         self.blocked = keys;
