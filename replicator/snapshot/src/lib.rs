@@ -12,13 +12,13 @@
 //!
 //! Invariants, which the tests check against disks that lose and tear writes:
 //!
-//! 1. A chunk is overwritten only after first its old content and then its map entry have reached the store's stable storage. The map
+//! 1. Before a chunk is overwritten, its old content and its map entry must reach the store's stable storage, in that order. The map
 //!    is correct after any crash, even with a torn page: if a chunk's entry is in doubt, the store and the disk have the same data for
 //!    that chunk.
 //! 2. Data that could not be copied reads as an error, never as newer data. Writes to the disk wait for their copies, but a failed
 //!    copy never fails a write.
 //! 3. Only the newest snapshot of a disk receives copies. If a chunk was overwritten after a newer snapshot started, an older snapshot
-//!    reads it from the newer snapshots. They must therefore outlive the older one.
+//!    reads that chunk from the newer snapshots. The newer snapshots must therefore outlive the older one.
 
 mod chunk_map;
 mod copy_batch;

@@ -85,7 +85,7 @@ impl WireFormat {
         }
     }
 
-    /// Whether the version has OUT_OF_SYNC, which notifies the peer of a written block that is not sent to it.
+    /// Whether the version has `OUT_OF_SYNC`. That packet tells the peer that a block was written but not replicated.
     pub const fn has_out_of_sync(&self) -> bool {
         self.version.get() >= OUT_OF_SYNC
     }

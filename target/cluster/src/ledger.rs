@@ -280,7 +280,7 @@ impl Ledger {
         servers.filter(|(_, server)| server.awaits_fence).map(|(&node, _)| node).collect()
     }
 
-    /// The ledger holders that have not yet persisted the version that a round of `unit` waits for.
+    /// The ledger holders that hold up a round of `unit`, because they have not yet persisted the version that the round needs.
     pub fn lagging_holders(&self, unit: &LedgerUnit) -> Vec<NodeId> {
         let needed = unit.rounds.values().filter_map(|round| round.stamp).max().unwrap_or_default();
         self.ledger_holders.iter().filter(|(_, stored)| **stored < needed).map(|(&id, _)| id).collect()

@@ -16,10 +16,10 @@
 //! 2. A LUN has only one server, unless all of its servers declare it shared. A new server serves nothing until it has the LUN's
 //!    state.
 //! 3. *State never rolls back.* Each state file lists the nodes that may have newer state, because a member becomes a ledger holder
-//!    only after all holders have persisted its name. If no member has the ledger, the members use the latest of their files, but only
-//!    once all nodes that this file lists are present. That is sufficient: a node with newer state is either listed, or was admitted
-//!    by a listed node, and that listed node would then have a later file. A missing file is treated as listing all nodes of the
-//!    cluster.
+//!    only after all holders have persisted its name. If no member has the ledger, the members choose the latest of their files. They
+//!    use that file only once every node that it lists is present. That is sufficient: a node with newer state is either listed, or
+//!    was admitted by a listed node, and that listed node would then have a later file. A missing file is treated as listing all nodes
+//!    of the cluster.
 //! 4. All servers queue the locks of atomic writes in the group's total order, so they cannot deadlock.
 //! 5. A node that was fenced at one member's target is refused by every later server of a LUN. See the module `fences`.
 //! 6. A command on a shared LUN does not overtake a fenced initiator's write on another node. See [`scsi::shared_writes`].

@@ -23,7 +23,7 @@ pub struct LedgerReport {
     /// Why this node cannot persist the state. The driver fills this in.
     #[serde(rename = "trouble")]
     pub persist_error: Option<String>,
-    /// The members that have not confirmed a fence of this node's target yet.
+    /// The members that have not yet confirmed a fence that this node's target set.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub fence_unconfirmed: Vec<u32>,
     /// The nodes that persist the state.

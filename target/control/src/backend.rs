@@ -551,8 +551,8 @@ pub trait Backend {
         false
     }
 
-    /// The name of the device at `path` that is the same on all nodes that serve the device as one disk. `None` if the device is local
-    /// to this node.
+    /// The name that identifies the device at `path` on all nodes that serve it as one disk. `None` if the device is local to this
+    /// node.
     fn common_name(&self, path: &str) -> Option<String> {
         let _ = path;
         None

@@ -91,7 +91,7 @@ pub struct ControlState {
     persistent: bool,
     /// Verbose logging is on.
     debug: bool,
-    /// Sessions that are still open although the rules or accounts that admitted them no longer would. Each is a target ID and a
+    /// Sessions that are still open although the current rules or accounts would no longer admit them. Each is a target ID and a
     /// session ID.
     grandfathered_sessions: BTreeSet<(Tid, u64)>,
     /// The targets as last published to the engine, sorted by target ID.

@@ -64,8 +64,8 @@ impl ModePage {
         ModePage { page: CACHING_PAGE, subpage: 0, data: CACHING.to_vec() }
     }
 
-    /// Returns the page that undoes setting this page. `given` holds the pages that were set before. `None` if the change can only be
-    /// undone by recreating the LUN.
+    /// Returns the page to set in order to undo this one. `given` holds the pages that were set before. `None` if the only way to undo
+    /// the change is to recreate the LUN.
     pub fn before(&self, given: &[ModePage]) -> Option<ModePage> {
         let old = given.iter().find(|p| p.code() == self.code()).cloned();
         old.or_else(|| Some(Self::caching()).filter(|page| page.code() == self.code()))

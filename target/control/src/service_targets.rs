@@ -138,7 +138,7 @@ pub enum ServiceTargetOp {
     RemoveLun(u64),
     /// Allows initiators to log in.
     Open,
-    /// Drops all sessions, and tells initiators that log in to retry later.
+    /// Drops all sessions. Initiators that try to log in are told to retry later.
     Closed,
 }
 

@@ -255,7 +255,7 @@ impl ControlState {
         Some(handle)
     }
 
-    /// Opens a LUN. On failure, closes the backing stores that this change releases, and retries.
+    /// Opens a LUN. If that fails, closes the backing stores that this change would release anyway, and tries again.
     pub(super) fn open_logical_unit(
         &mut self,
         tid: Tid,

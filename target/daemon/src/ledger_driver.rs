@@ -171,7 +171,7 @@ impl LedgerStore {
         })
     }
 
-    /// Reports that the node's target has started. It serves no clustered LUN until it refuses all fenced nodes.
+    /// Reports that the node's target has started. The target must refuse all fenced nodes before it serves any clustered LUN.
     pub(crate) fn target_started(&self, admission: Admission) {
         self.fences.set_target(admission);
         send_input(&self.inbox, DriverInput::TargetStarted);

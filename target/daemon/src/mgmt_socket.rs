@@ -207,8 +207,8 @@ fn name_and_start(stat: &str) -> Option<(&str, u64)> {
 /// Sends `request` to the daemon at `path` and waits for its reply.
 pub fn call(path: &Path, request: &MgmtRequest) -> Result<ClientReply, ClientError> {
     let mut stream = connect(path).map_err(ClientError::Send)?;
-    // A daemon that refuses a request by its header may already have closed its end. Read its reply, if any, even if the write
-    // fails.
+    // The daemon may refuse a request after reading only the header, and close its end of the connection. So try to read a reply even
+    // if the write fails.
     let sent = stream.write_all(&request.encode());
     let mut header = [0; RESPONSE_BYTES];
     let mut received = 0;

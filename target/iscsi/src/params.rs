@@ -35,7 +35,7 @@ pub enum NegotiationRule {
 pub enum KeyUse {
     /// Any stage of a login, and full feature phase (ALL), by either side.
     Always,
-    /// Any stage of a login of any connection, by the initiator.
+    /// By the initiator, in any login stage, on any connection.
     LoginByInitiator,
     /// By the initiator, at any time.
     ByInitiator,

@@ -1,7 +1,7 @@
 //! The staging buffer, which holds a connection's bytes between a receive and the parser.
 //!
 //! The buffer is one page for a quiet connection, and 64 KiB for a busy one. The rest of a large data segment is received directly
-//! into its command's memory. Such a receive gets only one page of the staging buffer in addition, because little data follows the
+//! into its command's memory. Such a receive also uses the staging buffer, but only one page of it, because little data follows the
 //! segment.
 
 use block::{Buf, PAGE_BYTES, Pool};

@@ -106,7 +106,7 @@ pub enum IoOp {
         offset: u64,
         /// The length in bytes.
         len: u64,
-        /// Also free the space, if it then still reads as zeroes.
+        /// Also free the space, provided that the freed range still reads as zeroes.
         unmap: bool,
     },
     /// Query which parts of the range are mapped.

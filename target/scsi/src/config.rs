@@ -44,8 +44,8 @@ pub struct LuConfig {
     pub scsi_id: String,
     /// Globally unique NAA designator: 16 bytes beginning with 3 or 6 (SPC-4 7.8.6.6).
     pub naa: [u8; 16],
-    /// Do not also report the NAA designator as a SCSI name string. Linux prefers the name string, which is in upper case, so it would
-    /// derive a different WWID than for the same LUN on LIO or tgt.
+    /// Do not also report the NAA designator as a SCSI name string. Linux prefers the name string, which is in upper case. If the
+    /// string were reported, the LUN's WWID on Linux would differ from the WWID of the same LUN on LIO or tgt.
     pub omits_naa_name_string: bool,
     /// EUI-64 designator.
     pub eui64: Option<[u8; 8]>,

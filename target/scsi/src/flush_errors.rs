@@ -72,8 +72,8 @@ impl ReportedFlushErrors {
         }
     }
 
-    /// Marks failure number `count` as reported, but only if all earlier failures have been reported. It is the failure of a write,
-    /// whose error covers only that write's blocks, so it cannot serve as the report of an earlier failure.
+    /// Marks failure number `count`, which is a failed write, as reported. Does nothing unless all earlier failures have been
+    /// reported. A write's error covers only that write's blocks, so it cannot serve as the report of an earlier failure.
     fn report_newest_failure(&self, count: u64) {
         if self.reported_failures.load(Ordering::Acquire) == count - 1 {
             self.record_reported(count);

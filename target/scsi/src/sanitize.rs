@@ -107,7 +107,7 @@ pub(crate) enum SanitizeState {
     Failed { kind: SanitizeKind, may_exit: bool },
 }
 
-/// The persisted form of an operation that a stop of the daemon would interrupt.
+/// The persisted form of an unfinished operation, in case the daemon stops before the operation completes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct InterruptedSanitize {
@@ -289,8 +289,8 @@ fn start_sanitize(
         SanitizeState::Failed { kind: failed, .. } if failed == kind => {}
         other => other.refusal()?,
     }
-    // Refuse other commands before the initiator is confirmed, so that no other initiator can take over between the confirmation
-    // and the start.
+    // Start refusing other commands now, before confirming that the initiator is running. Otherwise another initiator could take over
+    // between the confirmation and the start of the operation.
     *activity = SanitizeState::Starting { kind, before: activity.interrupted() };
     drop(activity);
     disk.advance_epoch();
@@ -407,7 +407,7 @@ struct SanitizeJob {
     total: u64,
     size: u64,
     at: u64,
-    /// The mapped ranges of the current window that are not zeroed yet, with the next one last.
+    /// The mapped ranges of the current window that are not zeroed yet, in reverse order.
     extents: Vec<ByteRange>,
     /// The data that the current pass writes to each block.
     block: Vec<u8>,

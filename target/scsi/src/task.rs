@@ -465,7 +465,7 @@ pub(crate) fn check_cdb(entry: &CommandEntry, cdb: &[u8]) -> Result<(), Sense> {
         return Err(Sense::field(cdb.len()));
     }
     for (at, (byte, used)) in cdb.iter().zip(entry.usage).enumerate().take(n - 1).skip(1) {
-        // A command that defines any of these bits has no SCSI-2 LUN field, so none of them is ignored.
+        // If a command defines any of the `LUN_OF_SCSI_2` bits, it has no SCSI-2 LUN field, so none of those bits is ignored.
         let ignored = if at == 1 && used & LUN_OF_SCSI_2 == 0 { LUN_OF_SCSI_2 } else { 0 };
         let extra = byte & !used & !ignored;
         if extra != 0 {

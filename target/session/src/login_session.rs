@@ -166,7 +166,7 @@ impl SessionMachine {
         Ok(())
     }
 
-    /// Finishes a login for which only the final response, with the text `data`, remains to be sent.
+    /// Finishes a login that needs only its final response. `data` is the text of that response.
     pub(crate) fn login_finish(&mut self, cx: &mut MachineContext<'_>, id: ConnId, data: Vec<u8>) {
         if let Some(conn) = self.conns.get_mut(id) {
             conn.login_mut().last_text = data;

@@ -20,8 +20,8 @@ use crate::api::{ConnId, SessionId, SessionInfo, TargetLogin, TaskId, TmfId};
 use crate::task_order::TaskOrder;
 use crate::tx::TxItem;
 
-/// A multiplicative hash. Use it only for keys that a peer cannot make collide in large numbers. Such keys are the task tags of one
-/// peer, because few exist at a time, and numbers that peers do not choose.
+/// A multiplicative hash. Use it only if a peer cannot cause large numbers of collisions. One peer's task tags are safe keys, because
+/// few exist at a time. Numbers that peers do not choose are also safe.
 #[derive(Default)]
 pub struct TagHasher(u64);
 

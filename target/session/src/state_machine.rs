@@ -134,7 +134,7 @@ impl SessionMachine {
             conn.login_mut().adopted(from.responses_sent);
         }
         for piece in from.bytes.chunks(2048) {
-            // Input that does not fit was sent without waiting for a Login Response, which no initiator may do.
+            // If the input does not fit, the initiator kept sending without waiting for a Login Response, which is not allowed.
             let Some(mut batch) = self.take_rx(cx, id).filter(|b| b.staging.len() >= piece.len()) else {
                 self.end_conn(cx, id, CloseReason::Protocol("too much data received during the login"));
                 break;

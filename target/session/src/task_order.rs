@@ -117,7 +117,7 @@ fn reports_aborted_task_set(sense: &[u8]) -> bool {
     key & 0xf == UNIT_ATTENTION && matches!(code, [0x29, 2 | 3] | [0x2f, 0])
 }
 
-/// The LUNs that have commands, and for each whether later commands must wait.
+/// The LUNs that have commands. Each has a flag that is set if later commands for that LUN must wait.
 #[derive(Default)]
 struct LunBarriers(SmallVec<[(u64, bool); 8]>);
 

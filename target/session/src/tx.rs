@@ -285,8 +285,8 @@ impl Tx {
         is_complete
     }
 
-    /// Takes a batch back after its first `n` bytes were sent. If all of it was sent, returns the empty batch for reuse, and
-    /// passes the entries that must be retained until acknowledged to `keep`.
+    /// Takes a batch back after its first `n` bytes were sent. If all of it was sent, returns the empty batch for reuse, and calls
+    /// `keep` for each entry that must be retained until it is acknowledged.
     pub fn done(&mut self, mut batch: TxBatch, n: usize, keep: impl FnMut(TxItem)) -> Option<TxBatch> {
         self.send_in_flight = false;
         if n < batch.total {

@@ -40,7 +40,7 @@ impl Default for WriteBufferBudget {
 }
 
 impl WriteBufferBudget {
-    /// Whether a command of `len` bytes that is within its session's limit can get the thread's space immediately.
+    /// Whether the thread can immediately grant `len` bytes to a command. Assumes that the command is within its session's limit.
     #[inline]
     pub fn is_free(&self, len: usize, config: &MachineConfig) -> bool {
         self.waiting.is_empty() && self.fits(len, config)

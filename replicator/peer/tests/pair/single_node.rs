@@ -84,7 +84,7 @@ fn write_during_clear_bitmap_keeps_its_bit() {
     node.call(Mono::ZERO, |r, cx| r.promote(cx, 0, true));
     node.call(Mono::ZERO, |r, cx| r.run_admin_action(cx, 0, AdminAction::InvalidatePeer));
     settle(&mut node);
-    // Clearing takes a read and a write for each of 256 pages, and reaches the last page last.
+    // Clearing the bitmap reads and writes each of its 256 pages, and handles the final page after all the others.
     node.call(Mono::ZERO, |r, cx| {
         r.run_admin_action(cx, 0, AdminAction::NewGeneration { clear_bitmap: true });
     });

@@ -56,7 +56,7 @@ pub struct BlockAck {
 pub struct OvResult {
     /// The compared range.
     pub extent: Extent,
-    /// Whether both nodes have the same data in it.
+    /// Whether both nodes have the same data in `extent`.
     pub equal: bool,
     /// The sequence number.
     pub seq: Seq,

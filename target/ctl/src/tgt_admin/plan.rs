@@ -31,7 +31,7 @@ pub(super) struct Plan {
     pub problems: Vec<String>,
     /// Targets that targets.conf names.
     pub listed: Vec<String>,
-    /// Whether to end the sessions of initiators that may no longer log in to the targets in `listed`.
+    /// Whether to end a session on a target in `listed` if its initiator is no longer allowed to log in.
     pub ends_excluded_sessions: bool,
 }
 
@@ -381,7 +381,7 @@ impl Planner<'_> {
         conf.accounts.iter().chain(&conf.incoming_discovery).chain(&conf.outgoing_discovery).chain(of_targets)
     }
 
-    /// Reports this target's users that have a different password on an earlier line.
+    /// Reports each user of this target for whom an earlier line of the configuration gives a different password.
     fn password_conflicts(&self, target: &TargetConf) -> Vec<String> {
         let mut problems = Vec::new();
         for login in target.incoming.iter().chain(&target.outgoing) {
@@ -432,8 +432,8 @@ impl Planner<'_> {
             }
         }
         if self.current.apply_mode == ApplyMode::Steps {
-            // In Plinth's first release, a target admits everyone between deleting and rebinding its last account, so take it
-            // offline for that time.
+            // In Plinth's first release, a target admits everyone from the moment its last account is deleted until that account is
+            // bound again. Take the target offline for that time.
             let state = |to: &'static str| open.iter().map(move |t| builder.target_state(t.tid, None, to));
             steps = state("offline").chain(steps).chain(state("ready")).collect();
         }

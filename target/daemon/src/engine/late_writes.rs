@@ -31,7 +31,7 @@ const PING_INTERVAL: Duration = Duration::from_millis(200);
 /// Once a ping has been unanswered for this long, deferred writes fail with a status that a running initiator retries. Deferred writes
 /// hold their range locks, so this timeout must be well below the lease time of a quorum disk.
 const PING_REPLY_TIMEOUT: Duration = Duration::from_secs(1);
-/// The time after which TCP closes a pinged connection. TCP sends no keepalives while a ping is unacknowledged.
+/// How long a ping may stay unacknowledged before TCP closes the connection. TCP sends no keepalives during that time.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(60);
 /// The interval at which deferred writes are retried.
 const RETRY_INTERVAL: Duration = Duration::from_millis(5);

@@ -137,8 +137,8 @@ impl Worker {
         let WorkerSession { nexus, is_service, last_work_total, .. } = state;
         let migrating =
             MigratingSession { handover, socket, peer: conn.peer, nexus, is_service, last_work_total, luns };
-        // Hold the session table's lock while sending, so that a login that finds the session on the new worker is queued behind the
-        // session.
+        // Hold the session table's lock while sending. Then, if a login finds the session on the new worker, the login reaches that
+        // worker after the session does.
         let mut table = shared.sessions();
         match mailbox.send(WorkerMessage::Session(Box::new(migrating))) {
             Ok(()) => table.record_move(&key, to),

@@ -353,7 +353,7 @@ impl Worker {
     pub fn submit(&mut self, key: usize, on: Option<Arc<LogicalUnit>>, op: IoOp) {
         let Some(running) = self.tasks.get(key) else { return };
         let mut shared_write = None;
-        // A sanitize operation was confirmed when it started, and continues without its initiator.
+        // A sanitize operation continues without its initiator, which was confirmed to be running when the operation started.
         if let Some(bytes) = op.changes().filter(|_| !running.task.outlives_abort())
             && (on.is_some() || !running.session_lun.itl.borrow().is_sole_nexus())
         {

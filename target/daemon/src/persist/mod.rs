@@ -28,7 +28,8 @@ const ID_BYTES: usize = 16;
 const REPAIR_HINT: &str = "The file was left unchanged: repair it, or move it away to start without it";
 
 /// An error with a state file.
-// Spelling a field `r#source` keeps thiserror from exposing a cause that the message includes, which anyhow would print twice.
+// Each message already includes its cause. Naming the field `r#source` keeps thiserror from also exposing that cause, so anyhow does
+// not print it twice.
 #[derive(Debug, thiserror::Error)]
 pub enum PersistError {
     /// The file could not be read or written.

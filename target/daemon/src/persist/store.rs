@@ -65,7 +65,7 @@ impl ConfigStore {
         &self.path
     }
 
-    /// Loads the last persisted state, or `None` if there is none. Appends messages for the log to `warnings`.
+    /// Loads the last persisted state, or `None` if there is none. Adds to `warnings` any messages that the caller should log.
     pub fn load(&mut self, warnings: &mut Vec<String>) -> Result<Option<SavedState>, PersistError> {
         let Some(bytes) = read(&self.path)? else { return Ok(None) };
         let corrupt = |damage| PersistError::Corrupt { path: self.path.clone(), damage };

@@ -33,7 +33,7 @@ use crate::text::value::{self, IRRELEVANT, NOT_UNDERSTOOD, REJECT};
 use crate::text::{Text, TextWriter};
 use result_functions::{NegotiatedValue, ProposalOutcome};
 
-/// Values that answer a proposal without a result (RFC 7143 6.2).
+/// The reserved values, which answer a proposal without agreeing on a value (RFC 7143 6.2).
 const RESERVED_VALUES: [&str; 3] = [NOT_UNDERSTOOD, REJECT, IRRELEVANT];
 
 /// Which end this is.
@@ -475,7 +475,7 @@ impl Negotiator {
     /// Processes the answer to a proposal.
     fn handle_negotiation_reply(&mut self, key: Key, value: &str) -> Result<(), NegotiationError> {
         if RESERVED_VALUES.contains(&value) {
-            // The value is unchanged, so it must be acceptable to this side.
+            // This answer leaves the key's current value in effect, so check that this side accepts that value.
             return if value == IRRELEVANT || !self.must_propose(key) {
                 Ok(())
             } else {

@@ -37,7 +37,7 @@ pub(crate) struct Cscd {
     pub(super) device_type: u8,
     /// DISK BLOCK LENGTH.
     pub(super) block_bytes: u32,
-    /// The LUN, if the nexus may use one with this designator.
+    /// The LUN with this designator. `None` if there is no such LUN that the nexus may use.
     pub(super) unit: Option<Arc<LogicalUnit>>,
 }
 

@@ -237,8 +237,8 @@ pub struct Reservations {
     aptpl: bool,
     legacy: Option<NexusId>,
     attached: Vec<Nexus>,
-    /// The names of the known targets. If the persisted state did not record the first name, it stays empty until the first nexus
-    /// attaches and supplies it.
+    /// The names of the known targets. If the persisted state did not record the first target's name, that entry stays empty until the
+    /// first nexus attaches and supplies the name.
     targets: Vec<String>,
     /// Portal groups of each target.
     groups: Vec<u16>,

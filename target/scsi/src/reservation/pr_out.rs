@@ -330,8 +330,8 @@ impl Reservations {
         if takeover.is_none() && lost.is_empty() {
             return Err(ReservationError::Conflict);
         }
-        // Without a takeover, there are two cases. A single holder has a different key, so its reservation stays. An all registrants
-        // reservation ends if its last registrant is removed.
+        // Without a takeover, there are two cases. If the reservation has a single holder, that holder's key is not the preempted key,
+        // so the reservation stays. An all registrants reservation ends if its last registrant is removed.
         let ends = takeover.is_none() && self.removal_ends_reservation(&lost);
         let mut effect = ReservationEffect::default();
         for r in self.remove(&lost) {

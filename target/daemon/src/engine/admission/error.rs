@@ -24,7 +24,7 @@ pub enum FenceError {
     /// The cluster's replicated fence table cannot be written.
     #[error(transparent)]
     ReplicatedTable(#[from] StateError),
-    /// The target has shut down, so its commands in flight are unknown.
+    /// The target has shut down, so it is unknown which commands are still in flight.
     #[error("the target has shut down")]
     ShutDown,
     /// A worker exited without replying.
