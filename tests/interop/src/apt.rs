@@ -160,8 +160,8 @@ fn update_locked() -> Result<()> {
     })
 }
 
-/// Installs `names`. The QEMU packages require exactly matching versions, and a release and its security archive may offer
-/// different ones. If a plain install fails, all are requested in the version of the newest qemu-utils.
+/// Installs `names`. The QEMU packages must all have the same version, but a release and its security archive may offer different
+/// versions. If a plain install fails, retries with every QEMU package pinned to the version of the newest qemu-utils.
 fn install(names: &[&str]) -> Result<()> {
     eprintln!("installing: {}", names.join(" "));
     update_locked()?;

@@ -35,7 +35,8 @@ pub fn is_requested() -> bool {
     INTERRUPTED_AT.get().is_some()
 }
 
-/// A wait for a command. The signal aborts only waits that began before it, because later commands are part of the cleanup.
+/// A wait for a command. The signal aborts only the waits that were already in progress, because later commands are part of the
+/// cleanup.
 pub(crate) struct InterruptibleWait(bool);
 
 impl InterruptibleWait {

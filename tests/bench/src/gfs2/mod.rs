@@ -1,5 +1,5 @@
-//! Compares GFS2 with fuse2fs, a single-file passthrough FUSE file system and the kernel's ext4. All use image files in the same
-//! directory.
+//! Compares GFS2 with three other file systems: fuse2fs, a FUSE passthrough to a single file, and the kernel's ext4. All use image
+//! files in the same directory.
 
 mod file_systems;
 mod passthrough;

@@ -6,7 +6,7 @@ use std::fmt::Write;
 use super::directors::{DirectorKind, ForwardingMethod, OtherBalancer};
 use super::{LoadKind, TrafficCounts};
 
-/// The goal for the cost per packet with a million connections, as a maximum multiple of the cost with a thousand.
+/// The goal for scaling: a packet may cost at most this many times as much with a million connections as with a thousand.
 const MILLION_FLOWS_GOAL: f64 = 2.0;
 /// The goal for the cost per packet, as a maximum multiple of the bare forwarder's.
 const BARE_RATIO_GOAL: f64 = 1.3;

@@ -141,7 +141,8 @@ impl ReplicaPair {
         self.local.wait_for_status("replication:Established peer-disk:UpToDate")
     }
 
-    /// Measures a load on a LUN after half a second of warm-up. As the only session, it runs on the replicator's thread.
+    /// Measures a load on a LUN after half a second of warm-up. The load's session is the only one, so it runs on the replicator's
+    /// thread.
     pub fn load(&self, lun: u32, pattern: IoPattern, time: Duration) -> Result<ReplicaResult> {
         self.wait_for_sessions_to_close()?;
         self.measure(lun, pattern, time)

@@ -1,6 +1,6 @@
-//! Checks the layout of test programs. Each one costs a compilation and a link, so a crate may have no empty test program and at most
-//! one program for integration tests. Manifests disable the empty programs, so this module also checks that no disabled program
-//! contains a test.
+//! Checks the layout of test programs. Each one costs a compilation and a link, so a crate must not have an empty test program, or
+//! more than one program for integration tests. Manifests disable the empty programs, so this module also checks that no disabled
+//! program contains a test.
 
 use cargo_metadata::Package;
 

@@ -109,7 +109,7 @@ fn await_unit_output(member: &Member, expected: &str) -> Result<()> {
     result.with_context(|| format!("last output: {last}\nlog:\n{}", tail(member.node.log(), 30)))
 }
 
-/// Waits for the witness's vote, which returns in a separate view after `cman_tool expected`.
+/// Waits until the witness's vote counts again. After `cman_tool expected`, that takes a separate view.
 fn await_witness_vote(member: &Member) -> Result<()> {
     until(WAIT_TIMEOUT, "the witness's vote counts again", || {
         Ok(member.status()?.and_then(|status| status.cluster.quorum.device).map(drop))

@@ -156,7 +156,7 @@ impl LvsNetwork {
         self.router.connect("far", &self.clients, "eth0", "")?;
         let mut lines = String::new();
         for (switch, net) in [("front", FRONT_NETWORK), ("back", BACK_NETWORK)] {
-            // Set a MAC address, because a bridge otherwise takes a port's address and loses it with that port.
+            // Set a MAC address. Otherwise the bridge would borrow a port's address, and lose the address when that port is removed.
             writeln!(
                 lines,
                 "link add {switch} address 02:00:00:00:0{net}:fe up type bridge mcast_snooping 0"

@@ -128,7 +128,7 @@ fn bitmaps(input: &[u8]) {
     }
 }
 
-/// Sends the whole bitmap and checks that the receiver gets at least as many set bits.
+/// Sends the whole bitmap and checks that the receiver gets at least as many set bits as `set` contains.
 fn assert_bitmap_round_trips(bits: u64, set: &[Range<u64>]) {
     let dialect = WireFormat::new(ProtocolVersion::MAX, Features::ALL);
     let (Some(mut sender), Some(mut receiver)) =

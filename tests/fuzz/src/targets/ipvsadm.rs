@@ -1,4 +1,4 @@
-//! Fuzzes `ipvsadm` command lines. A service or server that a line creates must be saved as a line that recreates it.
+//! Fuzzes `ipvsadm` command lines. If a line adds a service or server, saving that service or server must produce an equivalent line.
 
 use lvs_ctl::ipvsadm::{IpvsadmAction, NameResolver, read, rules};
 use lvs_model::api::TableChange;

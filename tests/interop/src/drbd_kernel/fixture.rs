@@ -295,8 +295,8 @@ impl ResourcePair<'_> {
         {
             return self.compare();
         }
-        // These protocols complete a write before the peer's disk has it. Waiting cannot hide a lost write, because nothing
-        // copies it later.
+        // These protocols complete a write before the peer's disk has it. Waiting cannot hide a lost write, because nothing would copy
+        // a lost write to the peer later.
         let converged = until(WAIT_TIMEOUT, "the peer's disk catches up", || Ok(self.compare().ok()));
         converged.or_else(|_| self.compare())
     }

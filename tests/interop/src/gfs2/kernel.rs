@@ -122,7 +122,7 @@ pub fn run(image: &Image, scratch: &Path, logs: &Path, entries: usize) -> Result
     let served = DaemonMount::mount(&mut node, &cut)?;
     served.fill("ours", ENTRIES)?;
     let ours_synced = served.kill()?;
-    // The kernel replays the original's journal, and Plinth replays a copy's.
+    // The kernel replays the journal in the original image, and Plinth replays it in a copy.
     std::fs::copy(&cut, &copy)?;
     let served = DaemonMount::mount(&mut node, &copy)?;
     let replayed = served.run(DESCRIBE_TREE_SCRIPT, timeout)?;

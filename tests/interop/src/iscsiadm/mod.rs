@@ -42,7 +42,7 @@ struct Step {
     difference: Option<Difference>,
     /// Whether to ignore the order of lines, because open-iscsi reads records in directory order.
     sorted: bool,
-    /// If set, the step writes this text to the file `line` in both databases instead of making a call.
+    /// If set, the step makes no call. Instead, `line` names a file, and the step writes this text to that file in both databases.
     text: Option<String>,
 }
 

@@ -66,7 +66,7 @@ impl LvmShell {
         command.env("LVM_SYSTEM_DIR", &dir).env("LVM_SUPPRESS_FD_WARNINGS", "1").env("DM_DISABLE_UDEV", "1");
         // lvm2 writes its history after each line, so shells that share a home directory would contend for one file.
         command.env("HOME", &dir);
-        // Use a separate process group, so that a signal to the test stops lvm2 only by closing its input.
+        // Use a separate process group, so that a signal to the test does not reach lvm2. lvm2 then stops only when its input closes.
         command.process_group(0);
         let mut child = command.env("TZ", "UTC").env("LC_ALL", "C").spawn().context("cannot start lvm")?;
         let (input, output) = (child.stdin.take(), child.stdout.take().context("lvm has no output pipe")?);

@@ -146,8 +146,8 @@ fn colocation_traits(rm: &Rm, service: usize, ours: &Placement, theirs: &Placeme
     }
 }
 
-/// Returns whether the placements differ only by a tie: Plinth scores the nodes that Pacemaker chose the same as those it chose
-/// itself.
+/// Returns whether the placements differ only by a tie: by Plinth's scores, Pacemaker's choice of nodes is exactly as good as
+/// Plinth's.
 fn is_tie(explanation: &Explanation, theirs: &[(String, bool)]) -> bool {
     let ours: Vec<(String, bool)> =
         explanation.planned.iter().map(|location| (location.node.clone(), location.promoted)).collect();

@@ -375,7 +375,7 @@ fn compare(pair: ToolDaemonPair, steps: &[Step], reference: &[CallOutput], actua
     for ((step, expected), actual) in
         steps.iter().zip(reference).zip(actual).filter(|((s, _), _)| !s.ignores_output)
     {
-        // A difference for tools and daemon together takes precedence over one for either alone.
+        // Prefer a difference that is listed for the tools and the daemon together over one that is listed for only one of them.
         let applicable = || step.differences.iter().filter(|d| d.by.applies_to(pair));
         let difference =
             applicable().find(|d| d.by == DifferenceSource::Both).or_else(|| applicable().next());

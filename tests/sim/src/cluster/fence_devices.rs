@@ -117,7 +117,7 @@ pub(super) fn configuration(n: u32, kind: u64, mutation: Option<Mutation>) -> Cl
 /// Randomizes the settings that an administrator may choose: votes, tie-breaking and delays.
 pub(super) fn vary(conf: &mut ClusterConf, scenario: &Scenario, random: &mut SeededRandom) {
     let n = conf.nodes.len();
-    // Keep the votes equal if the scenario singles out one node, which must not have as many votes as all others together.
+    // Keep the votes equal if the scenario singles out one node, because that node must have fewer votes than all others together.
     let equal =
         scenario.single_faulty_node || scenario.last || scenario.reinstalls || scenario.script.is_some();
     if n > 2 && !equal && random.below(4) == 0 {

@@ -559,7 +559,7 @@ impl ClusterSim {
         }
     }
 
-    /// Makes host `by` report to the sender that nothing listens at its address.
+    /// Makes host `by` report to the sender `from` that nothing listens at the host's address.
     fn send_refusal(&mut self, by: NodeId, path: usize, from: std::net::SocketAddr) {
         let Some(to) = DatagramNetwork::owner(from) else { return };
         let at = DatagramNetwork::address(by, path);

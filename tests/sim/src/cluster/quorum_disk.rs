@@ -23,8 +23,8 @@ const IO_TIMEOUT: u64 = 8 * S;
 pub(super) enum QuorumDiskEvent {
     /// A node's read arrives at the disk.
     Read { node: NodeId, incarnation: u64, offset: u64, bytes: usize, since: u64 },
-    /// Part of a write reaches the disk. It is discarded if the node has issued other I/O since, because the node's new session has
-    /// then ended the old one.
+    /// Part of a write reaches the disk. It is discarded if the node has issued other I/O in the meantime, because the node's new
+    /// session has then ended the old session.
     Persisted { node: NodeId, number: u64, offset: u64, data: Vec<u8> },
     /// The node receives the completion of a read.
     ReadCompleted { node: NodeId, incarnation: u64, result: Result<Vec<u8>, String> },

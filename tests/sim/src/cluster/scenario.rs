@@ -52,7 +52,7 @@ pub struct Scenario {
 pub enum QuorumDiskUse {
     /// Never.
     No,
-    /// For some seeds, and then the disk has faults too.
+    /// For some seeds. If there is a quorum disk, it has faults too.
     Sometimes,
     /// For all seeds.
     Always,

@@ -262,7 +262,8 @@ impl Host {
             while let Some(action) = self.sessions[at].session.as_mut().and_then(Session::poll_action) {
                 any = true;
                 match action {
-                    // Defer this action, because completions of commands submitted after the session ended may follow it.
+                    // Defer this action, because completions may still follow it. They belong to commands that were submitted after
+                    // the session ended.
                     SessionAction::Ended(_) if end_reason.is_some() => fail!("session {at} ended twice"),
                     SessionAction::Ended(end) => end_reason = Some(end),
                     action => self.action(at, action, net, trace)?,

@@ -53,7 +53,7 @@ struct PossibleLoss {
     oracle: Oracle,
     /// The first request issued after the possible loss.
     since: u64,
-    /// The last request that was issued before a flush failed and so reported the loss. Flushes issued after it may succeed.
+    /// The first flush that fails reports the loss, and sets this to the last request issued so far. Later flushes may succeed.
     reported_until: u64,
 }
 

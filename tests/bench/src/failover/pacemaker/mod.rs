@@ -76,8 +76,8 @@ impl<'a> PacemakerCluster<'a> {
         Ok((states.contains("S_IDLE") && states.contains("S_NOT_DC")).then_some(owner))
     }
 
-    /// Returns whether the portblock agent has recorded every open connection to the service address, which it needs to send tickle
-    /// ACKs.
+    /// Returns whether the portblock agent has recorded every open connection to the service address. The agent needs these records to
+    /// send tickle ACKs.
     fn can_tickle(&self, owner: u8) -> Result<bool> {
         let address = ADDRESSES[0].to_string();
         let open = self.command_output(owner, &["ss", "-Htn", "state", "established", "src", &address])?;

@@ -132,7 +132,7 @@ fn address_moves([one, two, client]: &[AgentHost<'_>; 3], ip: &str) -> Result<()
     two.run_ok(Stop, ip, "")
 }
 
-/// An agent that finds its address already configured announces it only after the cluster has healed or the link has come back.
+/// If an agent finds its address already configured, it does not announce the address until the cluster heals or the link comes back.
 fn existing_address([one, _, client]: &[AgentHost<'_>; 3]) -> Result<()> {
     let (ip, new_agent) = (SERVICE_ADDRESSES[0], AgentHost::new(one.star, one.host));
     AgentHost::new(one.star, one.host).run_ok(Start, ip, "")?;

@@ -85,7 +85,8 @@ impl<'a> AgentCluster<'a> {
         NODES.map(|id| format!("web{id}:\n{}", tail(self.on(id).node.log(), 30))).join("\n")
     }
 
-    /// Waits until the cluster has settled with the resources whose names start with `name` in `role` on exactly `nodes`.
+    /// Waits until the cluster has settled and the selected resources have `role` on exactly `nodes`. A resource is selected if its
+    /// name starts with `name`.
     pub fn wait_for_role(&self, name: &str, role: Role, nodes: &[&str]) -> Result<ManagerStatus> {
         let mut last = ManagerStatus::default();
         let result = until(WAIT_TIMEOUT, &format!("{name} is {role:?} on {nodes:?}"), || {

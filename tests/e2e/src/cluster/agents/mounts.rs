@@ -167,7 +167,8 @@ fn interrupted_stop(mount: &MountFixture) -> Result<()> {
     assert_killed_by(ignores_sigterm, libc::SIGKILL)
 }
 
-/// Starts a process in another mount namespace that has the file system mounted and its working directory in it.
+/// Starts a process in another mount namespace, where the file system is also mounted. The process's working directory is on that file
+/// system.
 fn spawn_container(mount: &MountFixture) -> Result<ChildGuard> {
     mount.spawn_user_process("exec unshare --mount sh -c 'cd $0; exec \"$@\"' $0")
 }

@@ -73,8 +73,8 @@ impl SyncedFileCounts {
     }
 }
 
-/// Asserts that the files match one point in time between the counts `before` and `after`. Every file that was already synced when an
-/// existing file was created must also exist.
+/// Asserts that the files match one point in time between the counts `before` and `after`. If a file exists, all files that were
+/// synced before its creation must exist too.
 fn assert_point_in_time(at: &Path, (before, after): ([u64; 3], [u64; 3])) -> Result<()> {
     let (mut complete, mut needed, mut all) = ([0; 3], before, 0);
     for node in 0..3 {

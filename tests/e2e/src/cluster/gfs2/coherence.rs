@@ -39,7 +39,7 @@ enum Call {
     AppendByFlag,
     Truncate,
     Allocate,
-    /// The kernel never refreshes the file size for this variant and those below it, so they take a lock first.
+    /// This call and the following ones take a lock first, because the kernel never refreshes the file size for them.
     AppendAndGetOffset,
     SendTail,
     CopyTail,

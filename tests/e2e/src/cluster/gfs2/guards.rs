@@ -203,7 +203,7 @@ fn nested_mounts(env: &ClusterEnv, gfs2: &Gfs2Cluster<'_>) -> Result<()> {
     mount(&node, &file, &inner)?;
     ensure!(fs::read(inner.join("late"))? == b"late", "data written before the daemon stopped was lost");
     ensure!(fs::read(inner.join("mapped"))? == b"new", "a mapped write before SIGTERM is lost");
-    // The killed daemon had files open on its own mount. They are closed at a point when that mount no longer has a server.
+    // The daemon has files open on its own mount. When it is killed, those files are closed after the mount has lost its server.
     node.kill()?;
     [&inner, &outer].into_iter().try_for_each(|at| unmount(&node, at))
 }

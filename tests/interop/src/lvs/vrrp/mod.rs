@@ -171,8 +171,8 @@ fn second_owner_is_reported(pair: &mut RouterPair) -> Result<()> {
     pair.lan.wait_until_reached(VIP, Plinth).context("Plinth answers the other router's announcement")
 }
 
-/// Heals a partition during which the losing router sent the last address announcement, which the winner did not receive. Periodic
-/// announcements are disabled.
+/// Checks that the client returns to the winning router when a partition heals. During the partition, the losing router announced the
+/// address last, and the winner did not receive that announcement. Periodic announcements are disabled.
 fn client_follows_after_partition(pair: &mut RouterPair) -> Result<()> {
     let more =
         format!("{FAST_TIMING}; garp_master_delay 0; garp_lower_prio_delay 0; garp_master_refresh 3600");

@@ -38,7 +38,7 @@ pub(super) struct ReplicaClients {
     registers: BTreeMap<u64, BlockRegister>,
     /// The outstanding requests, each with the index of the node that issued it.
     outstanding: BTreeMap<u64, (usize, ClientRequest)>,
-    /// The writes that were never acknowledged since the last handshake, each with the index of the node that issued it.
+    /// The writes since the last handshake that were never acknowledged, each with the index of the node that issued it.
     unacknowledged: BTreeMap<u64, usize>,
     /// The logical clock of the history, which counts the clients' actions.
     clock: u64,

@@ -39,7 +39,7 @@ fn replace_disk(pair: &HaPair<'_>, dir: &Path, options: &str) -> Result<()> {
 
 fn start_alone(pair: &mut HaPair<'_>) -> Result<()> {
     let owner = pair.wait_until_healthy()?;
-    // Power off the standby first, so that the owner has the latest data but no time to record that fact.
+    // Power off the standby first. The owner then has the latest data, but loses power before it can record that.
     pair.power_off(3 - owner)?;
     pair.power_off(owner)?;
     pair.power_on(owner)?;
