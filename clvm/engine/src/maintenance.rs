@@ -37,8 +37,8 @@ const DIRTY_CLEAR_DELAY: Duration = Duration::from_secs(5);
 const POOL_COMMIT_INTERVAL: Duration = Duration::from_secs(1);
 /// The retry interval for failed work.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
-/// The interval between checks of VG ownership. A takeover by another host takes less time than this. The checks are infrequent, and
-/// read only disks that are in use anyway.
+/// The interval between checks of VG ownership. The checks only detect a takeover by another host afterwards. They cannot prevent
+/// one, and read only disks that are in use anyway.
 const OWNER_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// How long the worker waits for a command or another node to release the lock of a VG that it needs to change.
 const VG_LOCK_TIMEOUT: Duration = Duration::from_secs(2);

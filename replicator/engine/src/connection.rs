@@ -243,7 +243,7 @@ impl PeerConnection {
         })
     }
 
-    /// The minimum delay between attempts. If the peer is reachable but refuses the connection, this node does not retry any sooner.
+    /// The delay between attempts while the peer is reachable but refuses the connection. A lost connection is retried sooner.
     pub fn retry_delay(&self) -> Duration {
         Duration::from_secs(self.options.connect_int_seconds.into())
     }
