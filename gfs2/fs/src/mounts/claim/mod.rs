@@ -9,7 +9,7 @@
 //!
 //! Each user announces itself by holding a shared lock. New users are admitted one at a time, under a gate lock. Spectators cannot
 //! reply to a challenge, and neither can mounts of older releases that do not take claims. Both kinds of mount are detected through
-//! their `Mounted` glock. While one exists, every user outside its lockspace is refused.
+//! their `Mounted` glock. If they are the only mounts, every user outside their lockspace is refused.
 
 mod session;
 mod stamp;
