@@ -151,7 +151,7 @@ impl AttachmentManager {
             // Resume only files here. An attachment is a file if its name is a canonical path. The iSCSI initiator's disks are resumed
             // when their session returns.
             if std::fs::canonicalize(&waiting.name).is_ok_and(|path| path == Path::new(&waiting.name)) {
-                manager.resume(&waiting);
+                manager.resume(&waiting.name);
             }
         }
         Ok(manager)
@@ -194,15 +194,16 @@ impl AttachmentManager {
     /// Attaches a disk that the node's configuration requires. An existing attachment is left unchanged. A failure is recorded
     /// until an attach succeeds or the disk is no longer wanted.
     pub fn ensure_attached(&self, name: &str) -> Result<Attachment, AttachmentError> {
+        let _guard = self.device_locks.acquire(&self.key(name));
         self.attach_or_record_failure(name, AttachOptions::default())
     }
 
+    /// The caller must hold the device's lock.
     fn attach_or_record_failure(
         &self,
         name: &str,
         options: AttachOptions,
     ) -> Result<Attachment, AttachmentError> {
-        let _guard = self.device_locks.acquire(&self.key(name));
         let attached = self.attach_locked(name, options);
         if let Err(e) = &attached {
             self.failures().insert(name.to_owned(), e.to_string());
@@ -363,19 +364,26 @@ impl AttachmentManager {
         {
             tracing::error!(device = %name, error = %e, "the device has returned, but its attachment cannot be reconnected");
         }
-        let waiting = self.list().into_iter().find(|a| a.name == name && a.waiting)?;
-        self.resume(&waiting)
+        self.resume(name)
     }
 
     /// Reattaches a device that was just detached.
     pub fn restore(&self, detached: &Attachment) {
         let options = AttachOptions { backend: Some(detached.backend), read_only: detached.read_only };
+        let _guard = self.device_locks.acquire(&self.key(&detached.name));
         if let Err(e) = self.attach_or_record_failure(&detached.name, options) {
             tracing::error!(device = %detached.name, error = %e, "cannot reattach the device");
         }
     }
 
-    fn resume(&self, waiting: &Attachment) -> Option<Attachment> {
+    /// Reconnects the attachment of the device `name` if it is waiting.
+    fn resume(&self, name: &str) -> Option<Attachment> {
+        let find_waiting = || self.list().into_iter().find(|a| a.name == name && a.waiting);
+        find_waiting()?;
+        let _guard = self.device_locks.acquire(&self.key(name));
+        // Check again under the lock. If another thread has detached the device by force, an attach would create a new block device
+        // on a closed I/O gate, and all I/O to that block device would fail.
+        let waiting = find_waiting()?;
         let options = AttachOptions { backend: Some(waiting.backend), read_only: waiting.read_only };
         let resumed = self.attach_or_record_failure(&waiting.name, options);
         resumed
