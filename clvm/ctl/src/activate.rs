@@ -285,7 +285,7 @@ pub fn deactivate(
         DaemonState::Absent => {
             let result = clvm_engine::deactivate_persisted(&session.t.root, group, lvs);
             return result.map_err(|e| {
-                CommandError::failed(format!("The next node daemon would activate the volumes again: {e}"))
+                CommandError::failed(format!("Cannot record the deactivation, so the node daemon may reactivate the volumes when it starts: {e}"))
             });
         }
     }

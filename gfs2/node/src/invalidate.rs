@@ -27,7 +27,7 @@ pub(crate) const DENTRY_EXPIRY: Duration = Duration::from_millis(50);
 const DENTRY_START_DELAY_MAX: Duration = Duration::from_secs(1);
 /// The delay before an invalidation is repeated around the locked pages.
 const INVALIDATE_RETRY_DELAY: Duration = Duration::from_millis(2);
-/// How often to retry if the kernel does not yet know a file that was reported to it.
+/// How many times to retry if the kernel does not yet know a file that was reported to it.
 const UNKNOWN_FILE_RETRIES_MAX: u32 = 500;
 const PAGE: u64 = 4096;
 const WHOLE_FILE: Range<u64> = 0..u64::MAX;
@@ -89,8 +89,8 @@ impl Node {
     }
 
     /// Whether the kernel may have reached a file through an entry that another node has changed. This happens if the entry's timeout
-    /// started late because the calling process was not scheduled. Returns true only once per entry. The repeated lookup does not make
-    /// it return true again, because that lookup is not cached.
+    /// started late because the calling process was not scheduled. Returns true only once per entry. The caller then returns ESTALE,
+    /// and the kernel repeats the lookup. That lookup is not cached, so the retry passes this check.
     pub(crate) fn may_have_stale_dentry(&self, file: FileId) -> bool {
         let Some(Some((directory, since))) = self.update_referenced(file, |state| state.dentry_lease) else {
             return false;

@@ -136,7 +136,7 @@ impl CommandAttempt<'_> {
         })?;
         if found.len() >= PROBLEMS_MAX {
             self.report.warn(
-                "too many settings have no effect to report them all; `rg_test test` lists the first ones",
+                "cannot report all settings that have no effect, because there are too many; `rg_test test` lists the first ones",
             );
         }
         for message in found {

@@ -26,7 +26,7 @@ const DISK_WATCH_INTERVAL: Duration = Duration::from_secs(1);
 const STALL_ROUNDS: u64 = 10;
 /// The timeout that applies if `disk-timeout` is 0.
 const DEFAULT_TIMEOUT_ROUNDS: u64 = 30;
-/// How many rounds the peer has to agree to a detach.
+/// How many rounds a detach request stays pending without the peer's agreement.
 const AGREEMENT_ROUNDS: u64 = 10;
 /// After a disk is modified, its superblock gets a new revision within this many rounds.
 const REVISION_ROUNDS: u64 = 60;

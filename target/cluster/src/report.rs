@@ -161,8 +161,7 @@ impl LedgerMachine {
     }
 
     fn no_ledger_reason(&self) -> String {
-        let advice =
-            "`plinth unit accept` continues without the reservations and fences that are stored only there";
+        let advice = "to continue anyway, run `plinth unit accept`, which discards any reservations and fence records that are stored only there";
         match self.membership.compare_state_files() {
             _ if self.membership.members.is_none() => "this node is not a cluster member".into(),
             Some(comparison) if !comparison.absent.is_empty() => {

@@ -37,7 +37,7 @@ pub struct LoadIntensity {
     /// Minimum seconds of verified load in each case that has one
     #[arg(long, default_value_t = 20)]
     pub load_seconds: u64,
-    /// How often the target is killed and started again under the load
+    /// Number of times to kill and restart the target while the load runs
     #[arg(long, default_value_t = 2)]
     pub kills: u32,
 }
@@ -83,7 +83,7 @@ fn file_system_survives_target_kills(env: &TargetEnv, intensity: LoadIntensity) 
     mounted.unmount()?;
     check_file_system(&disk.device)?;
     let errors = kernel.errors(&disk.device)?;
-    ensure!(errors.is_empty(), "the kernel's log has errors of {}: {errors:#?}", disk.device.display());
+    ensure!(errors.is_empty(), "the kernel logged errors for {}: {errors:#?}", disk.device.display());
     node.logout(IQN, PORTAL)?;
     // The synced data is in the target's backing file, whose file system must be consistent.
     check_file_system(&env.scratch.join("survives/lun1.img"))
@@ -172,7 +172,12 @@ fn file_system_survives_daemon_kill(env: &TargetEnv, intensity: LoadIntensity) -
     std::thread::sleep(TARGET_DOWNTIME);
     node.launch()?;
     let back = wait_for_running_disk(&node)?;
-    ensure!(back.device == disk.device, "{} is {} now", disk.device.display(), back.device.display());
+    ensure!(
+        back.device == disk.device,
+        "the device changed from {} to {}",
+        disk.device.display(),
+        back.device.display()
+    );
     load.stop_after(intensity.load_seconds)?;
     mounted.unmount()?;
     check_file_system(&disk.device)?;
@@ -238,12 +243,16 @@ fn stuck_target_blocks_no_command(env: &TargetEnv) -> Result<()> {
     let unanswered = [&discover[..], &["-m", "session", "--rescan"]];
     for args in unanswered {
         let output = node.iscsiadm(args)?;
-        ensure!(!output.ok() && !output.stderr.is_empty(), "{args:?} against a stuck target: {:?}", output);
+        ensure!(
+            !output.ok() && !output.stderr.is_empty(),
+            "{args:?} must fail if the target is stuck: {:?}",
+            output
+        );
     }
     node.logout(IQN, PORTAL).context("a logout from a stuck target")?;
     ensure!(node.attached()?.is_empty(), "{} is still attached", disk.device.display());
     let output = node.iscsiadm(&["-m", "node", "-T", IQN, "-p", PORTAL, "--login"])?;
-    ensure!(!output.ok(), "a login to a stuck target: {}", output.text());
+    ensure!(!output.ok(), "the login to a stuck target succeeded: {}", output.text());
     drop(stopped);
     let disk = only(node.login(IQN, PORTAL)?)?;
     ensure!(

@@ -24,7 +24,7 @@ pub const POLL_INTERVAL: Duration = Duration::from_millis(200);
 pub enum ChallengeScope {
     /// All mounts that have their glocks in this lockspace.
     Peers,
-    /// One other user, by its node and the lock that announces it.
+    /// A single user that is not a peer, identified by its node ID and the ID of the shared lock that it holds.
     Holder(u32, u64),
 }
 
