@@ -42,10 +42,18 @@ impl VolumeStatus {
             let message = format!("{name} was active before and is waiting to be reactivated: {reason}");
             (name, message)
         };
+        let cancelled_line = |name: String| {
+            let message = format!(
+                "{name}: its deferred merge was cancelled, because a failover could have rolled it back while it was in use; stop its \
+                 users and run `lvconvert --merge` again, or run `lvchange --refresh {name}` to keep its contents"
+            );
+            (name, message)
+        };
+        let cancelled = engine.cancelled_merges().into_iter().map(cancelled_line);
         VolumeStatus {
             volumes: shown.iter().map(summary).collect(),
             backups: engine.copies(),
-            degraded: shown.iter().filter_map(problem).collect(),
+            degraded: shown.iter().filter_map(problem).chain(cancelled).collect(),
             awaiting_reactivation: engine
                 .awaiting_reactivation()
                 .into_iter()

@@ -16,6 +16,7 @@ use crate::clustered::{CHANGE_LOCK_TIMEOUT, ClusterChange, check_devices};
 use crate::devices::{OpenPv, parse_device_map};
 use crate::error::VolumeError;
 use crate::group::{ActivationMode, ActiveGroup};
+use crate::merges::{cancelled_origins, check_still_deferred};
 use crate::mirrors_and_snapshots::ImageSet;
 use crate::raid_changes::check_images_in_sync;
 use crate::spec::{AreaLocation, SegmentSpec, bytes_of};
@@ -30,6 +31,8 @@ struct PendingCommit<'a> {
     zero: &'a [String],
     /// The pvmove segments that were in sync when the daemon planned this change. They must still be active.
     planned_moves: &'a [Arc<ImageSet>],
+    /// The origins whose merge was deferred when the daemon planned to cancel it. It must still be deferred.
+    cancelled_merges: &'a [Uuid],
 }
 
 impl VolumeEngine {
@@ -131,7 +134,7 @@ impl VolumeEngine {
         request: &CommitRequest,
         zero: &[String],
     ) -> Result<Vec<String>, VolumeError> {
-        self.parse_and_commit(PendingCommit { request, zero, planned_moves: &[] })
+        self.parse_and_commit(PendingCommit { request, zero, planned_moves: &[], cancelled_merges: &[] })
     }
 
     /// Commits a change that the daemon planned from the state in `group`. `next` is the metadata in `request`.
@@ -142,7 +145,8 @@ impl VolumeEngine {
         next: &VolumeGroup,
     ) -> Result<Vec<String>, VolumeError> {
         let planned_moves = &moves_switched_to_destination(group, next);
-        self.parse_and_commit(PendingCommit { request, zero: &[], planned_moves })
+        let cancelled_merges = &cancelled_origins(group, next);
+        self.parse_and_commit(PendingCommit { request, zero: &[], planned_moves, cancelled_merges })
     }
 
     fn parse_and_commit(&self, commit: PendingCommit<'_>) -> Result<Vec<String>, VolumeError> {
@@ -211,7 +215,7 @@ impl VolumeEngine {
     fn commit_under_lock(
         &self,
         uuid: Uuid,
-        PendingCommit { request, zero, planned_moves }: PendingCommit<'_>,
+        PendingCommit { request, zero, planned_moves, cancelled_merges }: PendingCommit<'_>,
         next: Option<&VolumeGroup>,
         cluster_change: &mut ClusterChange,
     ) -> Result<Vec<String>, VolumeError> {
@@ -237,6 +241,7 @@ impl VolumeEngine {
         let active_group = lock(&self.groups).iter().find(|group| group.vg.uuid == uuid).cloned();
         active_group.iter().try_for_each(|active_group| self.check_same_disks(active_group, &scan))?;
         check_moves_still_active(active_group.as_ref(), planned_moves)?;
+        check_still_deferred(active_group.as_ref(), cancelled_merges)?;
         if let (Some(active_group), Some(next)) = (&active_group, next) {
             check_no_merge_cancelled(active_group, next)?;
             check_pool_parts_inactive(active_group, next)?;
@@ -279,6 +284,11 @@ impl VolumeEngine {
         };
         self.schedule_merges(&mut group, vg, request.may_defer_merge)?;
         let mut requested_lvs = group.requested_lvs.clone();
+        for origin in cancelled_merges {
+            requested_lvs
+                .entry(*origin)
+                .and_modify(|mode| (mode.defers_merge, mode.is_merge_cancelled) = (false, true));
+        }
         // A merging snapshot is hidden, and no longer has its own device.
         let visible = vg.visible();
         requested_lvs

@@ -32,6 +32,9 @@ pub(crate) struct ActivationMode {
     /// The LV was in use when a merge into it was requested, so it keeps its contents until it is deactivated or refreshed.
     #[serde(default)]
     pub defers_merge: bool,
+    /// The daemon has cancelled a deferred merge into the LV. The status reports that until the LV is deactivated or refreshed.
+    #[serde(skip)]
+    pub is_merge_cancelled: bool,
 }
 
 /// An LV that is active, either directly or because other LVs are stacked on it.

@@ -128,9 +128,11 @@ impl VolumeEngine {
             start_resync_workers(group, &self.resync_thread);
             self.continue_merges(group);
             group.objects.pools.iter().for_each(|pool| pool.pool.tick(reactor::clock::now()));
-            match next_metadata_change(group)
-                .filter(|_| has_new_devices || is_retry_due || group.commits_immediately())
-            {
+            let completed = || {
+                next_metadata_change(group)
+                    .filter(|_| has_new_devices || is_retry_due || group.commits_immediately())
+            };
+            match self.merge_cancel_change(group).or_else(completed) {
                 Some((description, next)) => self.commit_change(group, &description, next),
                 None => self.autoextend(group, &mut state.autoextend),
             }

@@ -3,7 +3,7 @@
 //! The metadata records only that a snapshot is to be merged. A merge changes the origin's contents, so it must not start under a
 //! user. If the origin is in use, its activation mode defers the merge, and the merge starts with the origin's next activation. The
 //! mode is saved, because users outlive a restart of the daemon. A failover is an activation too, so a merge is refused instead of
-//! deferred if the origin's users could outlive a failover.
+//! deferred if the origin's users could outlive a failover. If the origin gets such users later, the daemon cancels the merge.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 use base::lock;
 use clvm_metadata::vg::SegmentKind;
 use clvm_metadata::{Uuid, VolumeGroup};
+use clvm_volume::merge_cancel::cancel_merge;
 use clvm_volume::{ChangeResult, snapshot, thin};
 
 use crate::error::VolumeError;
@@ -80,7 +81,44 @@ fn new_merge_origins(before: &VolumeGroup, next: &VolumeGroup) -> Vec<Uuid> {
     merge_origins(next).into_iter().filter(|origin| !old.contains(origin)).collect()
 }
 
+/// Returns the origins whose deferred merge `next` no longer requests.
+pub(crate) fn cancelled_origins(group: &ActiveGroup, next: &VolumeGroup) -> Vec<Uuid> {
+    let remaining = merge_origins(next);
+    let mut origins = deferred_origins(&group.vg, &group.requested_lvs);
+    origins.retain(|origin| !remaining.contains(origin));
+    origins
+}
+
+/// Refuses to cancel the merges into `origins` if one of them may have started since the cancellation was planned.
+pub(crate) fn check_still_deferred(group: Option<&ActiveGroup>, origins: &[Uuid]) -> Result<(), VolumeError> {
+    let is_deferred = |origin: &Uuid| {
+        group.is_some_and(|group| deferred_origins(&group.vg, &group.requested_lvs).contains(origin))
+    };
+    match origins.iter().find(|origin| !is_deferred(origin)) {
+        Some(origin) => Err(VolumeError::new(format!("the merge into LV {origin} is no longer deferred"))),
+        None => Ok(()),
+    }
+}
+
 impl VolumeEngine {
+    /// Returns the change that cancels a deferred merge whose origin has since got users that could outlive a failover.
+    pub(crate) fn merge_cancel_change(&self, group: &ActiveGroup) -> Option<(String, ChangeResult)> {
+        let deferred = deferred_origins(&group.vg, &group.requested_lvs);
+        let uuid = deferred.into_iter().find(|origin| !self.can_defer_merge(group, *origin))?;
+        let origin = &group.vg.lvs.iter().find(|lv| lv.uuid == uuid)?.name;
+        Some((format!("the deferred merge into {origin} was cancelled"), cancel_merge(&group.vg, origin)))
+    }
+
+    /// The device names of the volumes whose deferred merge the daemon has cancelled.
+    pub fn cancelled_merges(&self) -> Vec<String> {
+        let groups = lock(&self.groups);
+        let in_group = |group: &ActiveGroup| -> Vec<String> {
+            let cancelled = group.requested_lvs.iter().filter(|(_, mode)| mode.is_merge_cancelled);
+            cancelled.filter_map(|(uuid, _)| group.device_name(*uuid)).collect()
+        };
+        groups.iter().flat_map(in_group).collect()
+    }
+
     /// Decides for each merge that `next` requests whether it starts now, and saves the decision before the metadata is written.
     ///
     /// # Errors
@@ -101,7 +139,10 @@ impl VolumeEngine {
                 }
                 result => result.is_err(),
             };
-            group.requested_lvs.entry(origin).and_modify(|mode| mode.defers_merge = is_in_use);
+            group
+                .requested_lvs
+                .entry(origin)
+                .and_modify(|mode| (mode.defers_merge, mode.is_merge_cancelled) = (is_in_use, false));
             for current in lock(&self.groups).iter_mut().filter(|current| current.vg.uuid == group.vg.uuid) {
                 current.requested_lvs.clone_from(&group.requested_lvs);
             }

@@ -233,9 +233,10 @@ impl VolumeEngine {
             if request.cluster_activation == ClusterActivation::Same {
                 let is_deferred =
                     active_group.as_ref().is_some_and(|group| self.keeps_merge_deferred(group, uuid));
-                requested_lvs
-                    .entry(uuid)
-                    .and_modify(|mode| (mode.read_only, mode.defers_merge) = (is_listed, is_deferred));
+                requested_lvs.entry(uuid).and_modify(|mode| {
+                    (mode.read_only, mode.defers_merge, mode.is_merge_cancelled) =
+                        (is_listed, is_deferred, false);
+                });
                 continue;
             }
             // Only a refresh changes whether an active volume is read-only. If an origin is activated again together with a new

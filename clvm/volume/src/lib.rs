@@ -12,6 +12,7 @@
 //! | [`create`], [`snapshot`], [`thin`] | creating LVs |
 //! | [`resize`], [`remove`], [`rename`] | changing and removing LVs |
 //! | [`convert`] | adding and removing mirror images, merging snapshots |
+//! | [`merge_cancel`] | cancelling a merge that has not started |
 //! | [`pool_convert`] | turning LVs into thin pools, and replacing their metadata |
 //! | [`transfer`] | moving PVs and their LVs between VGs |
 //! | [`pvmove`] | moving extents while they are in use |
@@ -34,6 +35,7 @@ mod error;
 pub mod extent_map;
 pub mod group;
 pub mod mapping;
+pub mod merge_cancel;
 mod names;
 pub mod pool_convert;
 pub mod pv_selection;

@@ -230,6 +230,44 @@ fn merge_is_deferred_only_for_local_users_outside_a_cluster_needs_root() {
 }
 
 #[test]
+fn deferred_merge_is_cancelled_if_the_origin_could_fail_over_needs_root() {
+    let rig = start(&[]);
+    run(&rig, "lvcreate -s -L 4M -n db_snap auto-vg/db");
+    run(&rig, "lvcreate -T auto-vg/pool -L 4M -V 4M -n thin");
+    run(&rig, "lvcreate -s -kn -n thin_snap auto-vg/thin");
+    let head = |name: &str| {
+        let mut bytes = [0; 3];
+        File::open(device(&rig, name)).unwrap().read_exact_at(&mut bytes, 0).unwrap();
+        bytes
+    };
+    let is_reported = || text(&try_run(&rig, "status")).contains("its deferred merge was cancelled");
+    for (origin, gets_lun) in [("/dev/auto-vg/db", true), ("/dev/auto-vg/thin", false)] {
+        let user = File::options().write(true).open(device(&rig, origin)).unwrap();
+        user.write_all_at(b"new", 0).and_then(|()| user.sync_all()).unwrap();
+        assert!(
+            run(&rig, &format!("lvconvert --merge {origin}_snap")).contains("will occur on next activation")
+        );
+        if gets_lun {
+            add_lun(&rig, 1, origin)
+        } else {
+            rig.write(ha_engine::CONF_PATH, "")
+        }
+        wait_for_value("the cancellation", || is_reported().then_some(()));
+        if gets_lun {
+            run(&rig, "tgtadm --mode logicalunit --op delete --tid 1 --lun 1");
+        } else {
+            fs::remove_file(rig.path(ha_engine::CONF_PATH)).unwrap();
+        }
+        run(&rig, &format!("lvchange --refresh {origin}"));
+        assert!(!is_reported());
+        drop(user);
+        run(&rig, "vgchange -an auto-vg");
+        run(&rig, "vgchange -ay auto-vg");
+        assert_eq!((head(origin), head(&format!("{origin}_snap"))), (*b"new", [0; 3]));
+    }
+}
+
+#[test]
 fn offline_merge_requires_deactivation_needs_root() {
     let mut rig = start(&[]);
     run(&rig, "lvcreate -s -L 4M -n snap auto-vg/db");
