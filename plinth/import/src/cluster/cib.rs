@@ -15,8 +15,6 @@ use crate::plan::ImportPlan;
 const NODES_MAX: u32 = 1_000_000;
 /// The maximum nesting depth of elements, because the parser is recursive.
 const DEPTH_MAX: usize = 64;
-/// Agents that always need node attributes or notifications, regardless of their parameters.
-const UNSUPPORTED_AGENTS: [&str; 6] = ["ping", "pingd", "galera", "redis", "remote", "ethmonitor"];
 /// Meta attributes that cannot be dropped safely: without them, a resource could be managed or started when it should not be.
 const CRITICAL_META_ATTRIBUTES: [&str; 7] =
     ["target-role", "is-managed", "maintenance", "clone-max", "master-max", "promoted-max", "remote-node"];
@@ -264,10 +262,13 @@ impl<'a> CibReader<'a, '_> {
             modes.iter().for_each(|(mode, on)| {
                 self.builder.draft.set_node_mode(&node, mode, is_on(Some(on)) == Some(true));
             });
-            let heading = format!(
-                "attributes of {node} are not imported; rules are evaluated with their current values"
-            );
-            self.builder.plan.note_no_effect(&heading, others.iter().map(|(name, _)| name));
+            for (name, value) in others {
+                if let Err(error) =
+                    self.builder.change(|draft| draft.set_node_attribute(&node, &name, &value))
+                {
+                    self.builder.plan.note_not_imported(format!("attribute {name} of {node}: {error:#}"));
+                }
+            }
         }
         if configuration(self.document)
             .iter()
@@ -410,10 +411,8 @@ impl<'a> CibReader<'a, '_> {
         parameters.retain(|_| replacement.is_none_or(|(_, keeps_parameters)| keeps_parameters));
         let agent = replacement.map_or(agent, |(replacement, _)| replacement.into());
         let element = primitive(id(node), &agent, &parameters);
-        let validated = match class == "ocf" && UNSUPPORTED_AGENTS.contains(&kind) {
-            true => {
-                Err(anyhow!("{agent} requires node attributes or notifications, which are not supported"))
-            }
+        let validated = match class == "ocf" && kind == "remote" {
+            true => Err(anyhow!("{agent}: remote nodes are not supported")),
             false => self.builder.validate_resource(wrap(element.clone())),
         };
         if let Err(error) = validated {
@@ -422,20 +421,6 @@ impl<'a> CibReader<'a, '_> {
         }
         if has_rule {
             self.report_incomplete(node, "parameters with a rule are not supported");
-        }
-        let is_promoted = node.ancestors().any(|ancestor| {
-            tag(ancestor) == "master"
-                || is_on(value(&pairs(children_named(ancestor, "meta_attributes")).0, "promotable"))
-                    == Some(true)
-        });
-        let notifies = node.ancestors().any(|ancestor| {
-            is_on(value(&pairs(children_named(ancestor, "meta_attributes")).0, "notify")) == Some(true)
-        });
-        if is_promoted && notifies && !["drbd", "Stateful"].contains(&kind) {
-            self.report_incomplete(
-                node,
-                &format!("{agent} relies on notifications for promotion, which are not supported"),
-            );
         }
         let ops = layers()
             .flat_map(|layer| children_named(layer, "operations"))

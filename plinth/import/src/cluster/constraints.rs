@@ -1,19 +1,17 @@
-//! Converts the CIB's constraints to simple ones: sets become pairs, and rules are evaluated for each node at import time. If a
-//! mandatory constraint cannot be imported, its resource is stopped.
+//! Converts the CIB's constraints to simple ones: sets become pairs, and rules on static attributes are evaluated for each node at
+//! import time. If a mandatory constraint cannot be imported, its resource is stopped.
 
 use std::cmp::Ordering;
 use std::collections::BTreeSet;
 
-use anyhow::{Result, anyhow, bail};
+use anyhow::{Result, anyhow};
 use ha_conf::draft::{Element, nested_resources};
 use ha_conf::rm::Score;
 use roxmltree::{Document, Node as Xml};
 
 use super::builder::{ClusterConfBuilder, ITEMS_MAX};
 use super::cib::{children_named, id, is_on, node_attributes, resolve_id_ref, section, tag, value};
-
-/// The maximum nesting depth of rules.
-const RULE_DEPTH_MAX: usize = 8;
+use super::rules::{self, RULE_DEPTH_MAX};
 
 /// A resource in a constraint, with its role or action.
 type ConstraintOperand<'a> = (&'a str, Option<&'a str>);
@@ -133,21 +131,18 @@ impl<'a> ConstraintReader<'a, '_> {
             let is_ban = score.starts_with('-') || rule.has_attribute("score-attribute");
             let resources_to_stop: Vec<&str> =
                 resources.iter().map(String::as_str).filter(|_| is_ban).collect();
-            let nodes = match self.nodes(rule) {
-                Ok(nodes) => nodes,
+            let locations = match self.locations(rule) {
+                Ok(locations) => locations,
                 Err(error) => {
                     self.report_incomplete(node, &format!("{error:#}"), &resources_to_stop);
                     continue;
                 }
             };
-            for (resource, host) in
-                resources.iter().flat_map(|resource| nodes.iter().map(move |host| (resource, host)))
+            for (resource, location) in resources
+                .iter()
+                .flat_map(|resource| locations.iter().map(move |location| (resource, location)))
             {
-                let mut constraint = Element::new("location")
-                    .with("id", "")
-                    .with("rsc", resource)
-                    .with("node", host)
-                    .with("score", score);
+                let mut constraint = location.clone().with("rsc", resource);
                 constraint.assign(
                     "role",
                     rule.attribute("role")
@@ -163,10 +158,20 @@ impl<'a> ConstraintReader<'a, '_> {
         }
     }
 
-    /// The nodes that match a location constraint or one of its rules.
-    fn nodes(&mut self, rule: Xml<'a, 'a>) -> Result<Vec<String>> {
+    /// Converts a location constraint, or one of its rules, to `location` elements that still lack their resource.
+    fn locations(&mut self, rule: Xml<'a, 'a>) -> Result<Vec<Element>> {
+        let empty = Element::new("location").with("id", "").with("rsc", "");
+        let Some(nodes) = self.matching_nodes(rule) else {
+            return Ok(vec![empty.with_child(rules::convert(rule)?)]);
+        };
+        let score = rule.attribute("score").unwrap_or_default();
+        Ok(nodes.iter().map(|node| empty.clone().with("node", node).with("score", score)).collect())
+    }
+
+    /// The nodes that match a location constraint or one of its rules. Returns `None` if that cannot be determined at import time.
+    fn matching_nodes(&mut self, rule: Xml<'a, 'a>) -> Option<Vec<String>> {
         if rule.has_attribute("score-attribute") {
-            bail!("scores taken from node attributes are not supported");
+            return None;
         }
         if let Some(name) = rule.attribute("node") {
             let known = self.builder.draft.node(name);
@@ -176,34 +181,32 @@ impl<'a> ConstraintReader<'a, '_> {
                     id(rule)
                 ));
             }
-            return Ok(Vec::from_iter(known));
+            return Some(Vec::from_iter(known));
         }
         let mut all = Vec::new();
         for node in self.builder.nodes() {
             all.extend(self.evaluate_rule(rule, &node, 0)?.then_some(node));
         }
-        Ok(all)
+        Some(all)
     }
 
-    fn evaluate_rule(&self, rule: Xml<'a, 'a>, node: &str, depth: usize) -> Result<bool> {
+    fn evaluate_rule(&self, rule: Xml<'a, 'a>, node: &str, depth: usize) -> Option<bool> {
         let part = |part: Xml<'a, 'a>| match tag(part) {
             "rule" if depth < RULE_DEPTH_MAX && !part.has_attribute("id-ref") => {
                 self.evaluate_rule(part, node, depth + 1)
             }
             "expression" => self.evaluate_expression(part, node),
-            other => Err(anyhow!(
-                "its rule contains a {other}, but only node expressions can be evaluated at import time"
-            )),
+            _ => None,
         };
-        let parts: Vec<bool> = rule.children().filter(Xml::is_element).map(part).collect::<Result<_, _>>()?;
-        Ok(if rule.attribute("boolean-op") == Some("or") {
+        let parts: Vec<bool> = rule.children().filter(Xml::is_element).map(part).collect::<Option<_>>()?;
+        Some(if rule.attribute("boolean-op") == Some("or") {
             parts.contains(&true)
         } else {
             !parts.contains(&false)
         })
     }
 
-    fn evaluate_expression(&self, expression: Xml<'_, '_>, node: &str) -> Result<bool> {
+    fn evaluate_expression(&self, expression: Xml<'_, '_>, node: &str) -> Option<bool> {
         let [name, operation, wanted] =
             ["attribute", "operation", "value"].map(|name| expression.attribute(name).unwrap_or_default());
         let attribute_of = |node: &str| value(&node_attributes(self.document, node), name).map(str::to_owned);
@@ -211,12 +214,13 @@ impl<'a> ConstraintReader<'a, '_> {
             "#uname" => Some(node.to_owned()),
             "#kind" => Some("cluster".into()),
             _ if self.builder.nodes().iter().any(|node| attribute_of(node).is_some()) => attribute_of(node),
-            _ => bail!("its rule depends on {name}, which agents set at run time"),
+            // Agents set this attribute at run time.
+            _ => return None,
         };
         if expression.attribute("value-source").is_some_and(|source| source != "literal")
             || expression.attribute("type") == Some("version")
         {
-            bail!("its rule compares versions or refers to a parameter, which is not supported");
+            return None;
         }
         let is_number =
             expression.attribute("type").map_or(!matches!(operation, "eq" | "ne"), |kind| kind != "string");
@@ -226,7 +230,7 @@ impl<'a> ConstraintReader<'a, '_> {
                 None => Some(actual.to_lowercase().cmp(&wanted.to_lowercase())),
             }
         });
-        Ok(match operation {
+        Some(match operation {
             "defined" => actual.is_some(),
             "not_defined" => actual.is_none(),
             "eq" => order.is_some_and(Ordering::is_eq),
@@ -235,7 +239,7 @@ impl<'a> ConstraintReader<'a, '_> {
             "lte" => order.is_some_and(Ordering::is_le),
             "gt" => order.is_some_and(Ordering::is_gt),
             "gte" => order.is_some_and(Ordering::is_ge),
-            other => bail!("its rule uses the unsupported operation '{other}'"),
+            _ => return None,
         })
     }
 

@@ -9,6 +9,7 @@ mod haresources;
 mod heartbeat;
 mod pcs;
 mod ping_nodes;
+mod rules;
 mod stonith;
 
 use anyhow::{Error, Result, anyhow, bail};

@@ -103,7 +103,7 @@ fn cib_imports_fencing_resources_and_constraints() {
 fn resource_losing_a_mandatory_constraint_is_imported_stopped() {
     let rule = |score| {
         format!(
-            r#"<rsc_location id="p" rsc="web"><rule id="q" score="{score}"><expression id="x" attribute="pingd" operation="not_defined"/></rule></rsc_location>"#
+            r#"<rsc_location id="p" rsc="web"><rule id="q" score="{score}"><date_expression id="x" operation="gt" start="2030-01-01"/></rule></rsc_location>"#
         )
     };
     for constraint in [
@@ -116,6 +116,27 @@ fn resource_losing_a_mandatory_constraint_is_imported_stopped() {
         assert_contains(&text, &["id=\"web\" target-role=\"Stopped\""]);
     }
     assert!(!import_cib(["", &rule("50"), ""], 3).1.contains("Stopped"));
+}
+
+#[test]
+fn rules_on_transient_attributes_are_imported_with_their_agent() {
+    let ping = r#"<clone id="ping-clone"><primitive id="ping" class="ocf" provider="pacemaker" type="ping">
+        <instance_attributes id="h"><nvpair id="h1" name="host_list" value="192.0.2.1"/></instance_attributes></primitive></clone>"#;
+    let rules = r#"<rsc_location id="p" rsc="web"><rule id="q" score="-INFINITY" boolean-op="or">
+        <expression id="x" attribute="pingd" operation="not_defined"/>
+        <rule id="y"><expression id="y1" attribute="pingd" operation="lt" value="1" type="integer"/>
+        <expression id="y2" attribute="link" operation="ne" value="a or b"/></rule></rule>
+        <rule id="z" score-attribute="pingd"><expression id="z1" attribute="pingd" operation="defined"/></rule></rsc_location>"#;
+    let (_, text) = import_cib([ping, rules, ""], 0);
+    assert_contains(
+        &text,
+        &[
+            r#"agent="ocf:pacemaker:ping""#,
+            r#"expression="not_defined pingd or (pingd integer:lt 1 and link ne &quot;a or b&quot;)" score="-INFINITY""#,
+            r#"expression="defined pingd" score-attribute="pingd""#,
+        ],
+    );
+    assert!(!text.contains("Stopped"), "{text}");
 }
 
 #[test]
