@@ -41,6 +41,7 @@ const FILES: &[(&str, &str)] = &[
     ("packaging/prometheus", "usr/share/doc/plinth/examples"),
     ("packaging/container", "usr/share/doc/plinth/examples"),
     ("packaging/ansible", "usr/share/plinth/"),
+    ("packaging/etc", "usr/share/plinth/"),
     ("packaging/xen", "usr/share/plinth/"),
     ("examples", "usr/share/doc/plinth/"),
     ("docs", "usr/share/doc/plinth"),

@@ -122,3 +122,15 @@ fn every_command_takes_help() {
     assert_eq!(run(&["links", "--verbose"]).status.code(), Some(2));
     assert!(!dir.path().join("--verbose").exists());
 }
+
+#[test]
+fn packaged_default_files_are_accepted() {
+    let rig = crate::rig::Rig::new();
+    let defaults = concat!(env!("CARGO_MANIFEST_DIR"), "/../packaging/etc");
+    crate::rig::tool("cp", &["-r", defaults, rig.path("").to_str().unwrap()]);
+    let hosts = "on alice { address 127.0.0.1:7788; } on bob { address 127.0.0.1:7789; }";
+    let volume = "device minor 0; disk /dev/sdb; meta-disk internal;";
+    rig.write("/etc/drbd.d/r0.res", &format!("resource r0 {{ {volume} {hosts} }}\n"));
+    assert_eq!(rig.run(&["drbdadm", "sh-resources"]).trim(), "r0");
+    assert!(rig.run(&["lvmconfig", "--validate"]).contains("valid"));
+}
