@@ -28,6 +28,7 @@ mod ownership_loss;
 mod persisted;
 mod probes;
 mod raid_changes;
+mod reactivation;
 mod reservations;
 mod resync_thread;
 mod scanning;

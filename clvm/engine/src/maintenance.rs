@@ -1,7 +1,7 @@
 //! The background worker. It completes moves and merges, clears raid dirty marks, and reactivates volumes whose PVs appear late.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -17,9 +17,8 @@ use clvm_store::{LvmConf, ScanResult, lock as group_lock};
 use clvm_volume::{ChangeResult, VgChangeError, convert, pvmove, thin};
 use reactor::BlockingDevice;
 
-use crate::api::{ActivateRequest, CommitRequest, ProblemKind};
+use crate::api::{CommitRequest, ProblemKind};
 use crate::autoextend::AutoextendState;
-use crate::clustered::local_activation_request;
 use crate::error::VolumeError;
 use crate::group::ActiveGroup;
 use crate::probes::{self, PvWatch};
@@ -41,7 +40,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// one, and read only disks that are in use anyway.
 const OWNER_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// How long the worker waits for a command or another node to release the lock of a VG that it needs to change.
-const VG_LOCK_TIMEOUT: Duration = Duration::from_secs(2);
+pub(crate) const VG_LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The worker thread. Dropping this stops it and waits for it.
 #[derive(Debug)]
@@ -153,73 +152,6 @@ impl VolumeEngine {
         let has_new_devices = now.iter().any(is_new);
         *known = now;
         has_new_devices
-    }
-
-    /// Activates the volumes that were active when the previous daemon exited.
-    pub fn restore(&self) {
-        if let Ok(conf) = LvmConf::read(&self.root, None, &[])
-            && !conf.ineffective_settings().is_empty()
-        {
-            tracing::info!(settings = %conf.ineffective_settings().join(", "), "ignoring lvm.conf settings that have no effect in Plinth");
-        }
-        match crate::persisted::load(&self.root) {
-            Ok(groups) => *lock(&self.awaiting_reactivation) = groups,
-            Err(e) => {
-                tracing::error!(error = %e, "cannot read the list of previously active volumes; run `vgchange -ay` to reactivate them");
-            }
-        }
-        self.devices.is_starting.store(true, Ordering::Relaxed);
-        self.reactivate_persisted();
-        self.devices.is_starting.store(false, Ordering::Relaxed);
-    }
-
-    fn reactivate_persisted(&self) {
-        let pending = lock(&self.awaiting_reactivation).clone();
-        for mut persisted in pending {
-            let mut reactivated = Vec::new();
-            // A PV that was missing has no saved device name, so scan for it.
-            let log_scan_error = |e: &VolumeError| tracing::debug!(vg = %persisted.name, error = %e, "cannot scan for missing PVs");
-            if persisted.has_missing_pvs
-                && let Ok(scan) = self.scan_all_devices().inspect_err(log_scan_error)
-            {
-                let found = persisted.uuid.parse().ok().and_then(|uuid| scan.group(uuid));
-                let request = found.and_then(|found| {
-                    local_activation_request(&scan, &found.group).inspect_err(log_scan_error).ok()
-                });
-                persisted.devices.extend(request.into_iter().flat_map(|request| request.devices));
-            }
-            let found = self.reactivation_requests(&persisted);
-            let found = found
-                .unwrap_or_else(|e| persisted.volumes.iter().map(|v| (v.clone(), Err(e.clone()))).collect());
-            for (volume, request) in &found {
-                match request.clone().and_then(|request| self.reactivate(&volume.uuid, &request)) {
-                    Ok(()) => reactivated.push(volume.uuid.clone()),
-                    Err(e) => {
-                        if persisted.reason != e.message {
-                            tracing::warn!(vg = %persisted.name, lv = %volume.name, error = %e, "cannot reactivate the volume yet; retrying");
-                        }
-                        persisted.reason = e.message;
-                    }
-                }
-            }
-            let mut pending = lock(&self.awaiting_reactivation);
-            for entry in pending.iter_mut().filter(|entry| entry.uuid == persisted.uuid) {
-                entry.reason.clone_from(&persisted.reason);
-                entry.volumes.retain(|volume| !reactivated.contains(&volume.uuid));
-            }
-            pending.retain(|entry| !entry.volumes.is_empty());
-        }
-        self.save();
-    }
-
-    /// Activates the volume with this UUID, unless a deactivation has cancelled its reactivation in the meantime.
-    fn reactivate(&self, uuid: &str, request: &ActivateRequest) -> Result<(), VolumeError> {
-        let _change_lock = self.exclude_peer_changes(&self.requested_vg(request)?, VG_LOCK_TIMEOUT)?;
-        let _guard = self.changes.lock();
-        let is_pending = (lock(&self.awaiting_reactivation).iter())
-            .flat_map(|persisted| &persisted.volumes)
-            .any(|volume| volume.uuid == uuid);
-        if is_pending { self.activate_under_lock(request) } else { Ok(()) }
     }
 
     /// Scans for missing PVs. The scan includes their last known device names, unless the VG is shared: a shared VG's metadata
