@@ -11,6 +11,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
+use std::ops::Range;
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
 
@@ -23,6 +24,7 @@ use crate::committer::Committer;
 use crate::layout::{BLOCK_BYTES, BlockKind};
 use crate::pool::{InFlightCounts, Pool};
 use crate::state::{PendingMapping, WaitReason};
+use crate::volume::ExternalOrigin;
 
 /// Marks the completion token of a fast-path request. Such a token holds the request's offset in the volume, with flags in the lowest
 /// `LOW_BITS` bits.
@@ -31,6 +33,8 @@ pub(crate) const FAST_PATH_FLAG: u64 = 2;
 pub(crate) const PHASE_FLAG: u64 = 1;
 /// The number of token bits for flags. They are zero in every offset, because a logical block has at least 512 bytes.
 pub(crate) const LOW_BITS: u32 = 9;
+/// The maximum number of blocks that one request overwrites with zeroes concurrently. Each of them needs a buffer.
+const ZEROING_PARTS_MAX: usize = 16;
 
 /// The state of one thread's channel to a thin volume.
 pub(crate) struct ChannelState {
@@ -40,6 +44,8 @@ pub(crate) struct ChannelState {
     pub in_flight_counts: Arc<InFlightCounts>,
     pub data: Rc<dyn Channel>,
     pub metadata: Rc<dyn Channel>,
+    /// The external origin, and its size in bytes.
+    pub origin: Option<(Rc<dyn Channel>, u64)>,
     pub buffers: Buffers,
     pub notifier: ChannelNotifier,
     pub completions: CompletionQueue,
@@ -62,6 +68,8 @@ pub(crate) struct SplitRequest {
     result: Result<(), IoError>,
     /// The request has FUA, so it ends with a commit.
     is_fua: bool,
+    /// The range that has yet to be overwritten with zeroes, because unmapping it would expose the external origin.
+    zeroing: Range<u64>,
 }
 
 /// The part of a request that falls within one block.
@@ -108,6 +116,7 @@ impl MetadataJob {
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum IoPurpose {
     Part(RequestPart, usize),
+    OriginRead(RequestPart),
     Fill(BlockFill),
     Block { at: u64, kind: BlockKind, generation: u64 },
     Flush { split: usize },
@@ -118,9 +127,14 @@ impl ChannelState {
     pub fn open(
         pool: &Arc<Pool>,
         volume: u32,
+        origin: Option<&ExternalOrigin>,
         context: &ChannelContext,
     ) -> Result<Rc<ChannelState>, IoError> {
         let (data, metadata) = (pool.data.open(context)?, pool.metadata.open(context)?);
+        let origin = match origin {
+            Some(origin) => Some((origin.device.open(context)?, origin.size_bytes)),
+            None => None,
+        };
         let inner = Rc::new_cyclic(|me| ChannelState {
             me: Weak::clone(me),
             pool: Arc::clone(pool),
@@ -128,6 +142,7 @@ impl ChannelState {
             in_flight_counts: pool.register_channel(volume),
             data,
             metadata,
+            origin,
             buffers: context.pool.clone(),
             notifier: context.notifications.notifier(),
             completions: context.completions.clone(),
@@ -143,6 +158,11 @@ impl ChannelState {
         let notifiable = Rc::downgrade(&inner);
         context.notifications.add(notifiable);
         Ok(inner)
+    }
+
+    /// Returns the end of the blocks that hold data of the external origin while they are unmapped.
+    pub fn origin_blocks_end(&self) -> u64 {
+        self.origin.as_ref().map_or(0, |(_, bytes)| bytes.next_multiple_of(self.pool.chunk_bytes))
     }
 
     /// Handles a read or write, on the fast path if possible.
@@ -168,9 +188,19 @@ impl ChannelState {
         let (op, start, end) = (request.op, request.offset, request.offset + request.len);
         let chunk = self.pool.chunk_bytes;
         let is_fua = op == Op::Write { fua: true };
+        let zeroing = match op {
+            Op::WriteZeroes { .. } => start..self.origin_blocks_end().clamp(start, end),
+            _ => start..start,
+        };
+        let start = zeroing.end;
         // Count one extra part, so that the request cannot complete while parts are still being created.
-        let split =
-            self.splits.borrow_mut().insert(SplitRequest { request, pending_ops: 1, result: Ok(()), is_fua });
+        let split = self.splits.borrow_mut().insert(SplitRequest {
+            request,
+            pending_ops: 1,
+            result: Ok(()),
+            is_fua,
+            zeroing,
+        });
         let parts = |from: u64, to: u64| {
             let mut at = from;
             while at < to {
@@ -216,6 +246,13 @@ impl ChannelState {
         let Some(split) = splits.get_mut(key) else { return };
         split.pending_ops -= 1;
         split.result = split.result.and(result);
+        while split.result.is_ok() && !split.zeroing.is_empty() && split.pending_ops < ZEROING_PARTS_MAX {
+            let (at, chunk) = (split.zeroing.start, self.pool.chunk_bytes);
+            let len = (chunk - at % chunk).min(split.zeroing.end - at);
+            split.zeroing.start += len;
+            split.pending_ops += 1;
+            self.jobs.borrow_mut().push_back(MetadataJob::Part(RequestPart { split: key, at, len }));
+        }
         if split.pending_ops > 0 {
             return;
         }

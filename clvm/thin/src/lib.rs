@@ -10,7 +10,8 @@
 //! 1. Call [`Pool::open`] with the metadata and data devices. Metadata that starts with a block of zeroes becomes a new pool. The
 //!    pool does blocking I/O through a function that performs a [`PoolIoRequest`]: a metadata read or write, a flush, a data discard, or a
 //!    one-millisecond pause while another thread is working.
-//! 2. Call [`ThinVolume::new`] for each volume, with its device ID in the pool and its size from the VG.
+//! 2. Call [`ThinVolume::new`] for each volume, with its device ID in the pool and its size from the VG. Unmapped blocks read as
+//!    zeroes, unless the volume has an [`ExternalOrigin`].
 //! 3. Call [`Pool::execute_message`] for each message in the VG metadata. A message is either on stable storage when the call returns, or
 //!    has had no effect. Before [`PoolMessage::CreateSnap`], freeze the origin's gate and let it drain, because the message is
 //!    refused while requests are in flight.
@@ -55,4 +56,4 @@ pub use layout::{BLOCK_BYTES, PoolCorruption, PoolOpenError};
 pub use mapping::{DeviceDetails, MessageRefusal};
 pub use pool::{Pool, PoolOptions};
 pub use state::{PoolStatus, ReadOnlyCause};
-pub use volume::ThinVolume;
+pub use volume::{ExternalOrigin, ThinVolume};

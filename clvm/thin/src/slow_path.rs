@@ -49,10 +49,16 @@ impl ChannelState {
                 self.copy(part.split, part.at, &mut zeroes, |user_buf, part_buf| {
                     user_buf.copy_from_slice(part_buf);
                 });
+                if !self.read_origin(IoPurpose::OriginRead(part), part.at, part.len) {
+                    self.part_done(part.split, Ok(()));
+                }
+            }
+            // An unmapped block beyond the external origin already reads as zeroes.
+            BlockLookup::Unmapped
+                if !matches!(op, Op::Write { .. }) && part.at >= self.origin_blocks_end() =>
+            {
                 self.part_done(part.split, Ok(()));
             }
-            // An unmapped block already reads as zeroes.
-            BlockLookup::Unmapped if !matches!(op, Op::Write { .. }) => self.part_done(part.split, Ok(())),
             BlockLookup::Unmapped | BlockLookup::Shared => {
                 match self.pool.reserve(self.volume, block, &self.in_flight_counts)? {
                     Some((pending, phase)) => self.fill(BlockFill { part, mapping: pending, phase, done: 0 }),
@@ -61,6 +67,16 @@ impl ChannelState {
             }
         }
         Ok(())
+    }
+
+    /// Starts reading the part of a range that lies within the external origin. Returns false if there is no such part.
+    fn read_origin(&self, purpose: IoPurpose, at: u64, len: u64) -> bool {
+        let Some((origin, bytes)) = self.origin.as_ref().filter(|(_, bytes)| at < *bytes) else {
+            return false;
+        };
+        let buf = self.buffers.get(len.min(bytes - at) as usize);
+        self.send(origin, purpose, Request::read(at, Bufs::from_iter([buf])));
+        true
     }
 
     fn submit_part(&self, part: RequestPart, phase: usize, op: Op, at: u64) {
@@ -85,7 +101,8 @@ impl ChannelState {
         let chunk = self.pool.chunk_bytes;
         let end = (start + FILL_REQUEST_BYTES_MAX).min(chunk);
         let offset_in_block = part.at % chunk;
-        if pending.old_block.is_none() && !self.pool.options.zero_new_blocks {
+        let has_old_data = pending.old_block.is_some() || part.at < self.origin_blocks_end();
+        if !has_old_data && !self.pool.options.zero_new_blocks {
             // Zeroing is disabled, so the rest of the block is left as it is.
             let mut buf = self.buffers.get(part.len as usize);
             self.copy(part.split, part.at, &mut buf, |user_buf, part_buf| part_buf.copy_from_slice(user_buf));
@@ -97,6 +114,12 @@ impl ChannelState {
             );
         }
         let is_fully_overwritten = offset_in_block <= start && offset_in_block + part.len >= end;
+        if pending.old_block.is_none()
+            && !is_fully_overwritten
+            && self.read_origin(IoPurpose::Fill(fill), part.at - offset_in_block + start, end - start)
+        {
+            return;
+        }
         let mut buf = self.buffers.get((end - start) as usize);
         match pending.old_block {
             Some(old) if !is_fully_overwritten => {
@@ -131,6 +154,13 @@ impl ChannelState {
         self.send(&self.data, IoPurpose::Fill(fill), write);
     }
 
+    fn on_part_completion(&self, part: RequestPart, mut request: Request) {
+        if let (Op::Read, Ok(()), Some(buf)) = (request.op, request.result, request.bufs.first_mut()) {
+            self.copy(part.split, part.at, buf, |user_buf, part_buf| user_buf.copy_from_slice(part_buf));
+        }
+        self.part_done(part.split, with_volume_offset(request.result, part.at));
+    }
+
     fn on_fill_completion(&self, mut fill: BlockFill, request: Request) {
         if let Err(error) = request.result {
             self.pool.complete_in_flight(&self.in_flight_counts, fill.phase);
@@ -139,6 +169,15 @@ impl ChannelState {
             return self.part_done(fill.part.split, Err(error));
         }
         if request.op == Op::Read {
+            let piece_bytes = FILL_REQUEST_BYTES_MAX.min(self.pool.chunk_bytes - fill.done) as usize;
+            // The external origin may end within the piece.
+            if let Some(read) = request.bufs.first().filter(|read| read.len() < piece_bytes) {
+                let mut padded = self.buffers.get(piece_bytes);
+                let (head, tail) = padded.split_at_mut(read.len());
+                head.copy_from_slice(read);
+                tail.fill(0);
+                return self.write_piece(fill, Bufs::from_iter([padded]));
+            }
             return self.write_piece(fill, request.bufs);
         }
         fill.done += request.len;
@@ -160,6 +199,11 @@ impl ChannelState {
         };
         let end = *offset + *len;
         extents.clear();
+        // The external origin supplies the data of unmapped blocks, so they are not holes.
+        next = self.origin_blocks_end().clamp(next, end);
+        if next > from {
+            extents.push(Extent { offset: from, len: next - from, state: ExtentState::Mapped });
+        }
         let state = self.pool.read();
         while next < end && extents.len() < EXTENTS_MAX {
             let found = MappingView::new(&state.blocks, self.volume)
@@ -208,14 +252,9 @@ impl CompletionHandler for ChannelState {
         match purpose {
             IoPurpose::Part(part, phase) => {
                 self.pool.complete_in_flight(&self.in_flight_counts, phase);
-                if let (Op::Read, Ok(()), Some(buf)) = (request.op, request.result, request.bufs.first_mut())
-                {
-                    self.copy(part.split, part.at, buf, |user_buf, part_buf| {
-                        user_buf.copy_from_slice(part_buf);
-                    });
-                }
-                self.part_done(part.split, with_volume_offset(request.result, part.at));
+                self.on_part_completion(part, request);
             }
+            IoPurpose::OriginRead(part) => self.on_part_completion(part, request),
             IoPurpose::Fill(fill) => self.on_fill_completion(fill, request),
             IoPurpose::Block { at, kind, generation } => {
                 self.metadata_reads_in_flight.set(self.metadata_reads_in_flight.get() - 1);

@@ -11,18 +11,34 @@ use block::{
 use crate::channel::ChannelState;
 use crate::pool::Pool;
 
+/// A device outside the pool that supplies the contents of a volume's unmapped blocks. It is never written, and must not change.
+#[derive(Clone, Debug)]
+pub struct ExternalOrigin {
+    /// The device.
+    pub device: Arc<dyn BlockDevice>,
+    /// Its size. Unmapped blocks beyond it read as zeroes.
+    pub size_bytes: u64,
+}
+
 /// The block device of one thin volume in a pool.
 #[derive(Debug)]
 pub struct ThinVolume {
     pool: Arc<Pool>,
     volume: u32,
     size_bytes: u64,
+    origin: Option<ExternalOrigin>,
 }
 
 impl ThinVolume {
     /// Creates the device of the volume with this ID. The caller supplies the size, because the pool does not record it.
     pub fn new(pool: Arc<Pool>, volume: u32, size_bytes: u64) -> ThinVolume {
-        ThinVolume { pool, volume, size_bytes }
+        ThinVolume { pool, volume, size_bytes, origin: None }
+    }
+
+    /// Sets the volume's external origin.
+    #[must_use]
+    pub fn with_origin(self, origin: Option<ExternalOrigin>) -> ThinVolume {
+        ThinVolume { origin, ..self }
     }
 }
 
@@ -31,8 +47,11 @@ impl BlockDevice for ThinVolume {
         let data_device = self.pool.data.geometry();
         // The cast is safe, because a block is at most 1 GiB.
         let chunk = self.pool.chunk_bytes as u32;
+        let origin = self.origin.as_ref().map_or(data_device, |origin| origin.device.geometry());
         Geometry {
             size_bytes: self.size_bytes,
+            logical_block_bytes: data_device.logical_block_bytes.max(origin.logical_block_bytes),
+            physical_block_bytes: data_device.physical_block_bytes.max(origin.physical_block_bytes),
             optimal_io_bytes: chunk,
             discard_granularity_bytes: chunk,
             ..data_device
@@ -54,7 +73,7 @@ impl BlockDevice for ThinVolume {
     fn open(&self, context: &ChannelContext) -> Result<Rc<dyn Channel>, IoError> {
         let (geometry, features) = (self.geometry(), self.features());
         Ok(Rc::new(ThinChannel {
-            inner: ChannelState::open(&self.pool, self.volume, context)?,
+            inner: ChannelState::open(&self.pool, self.volume, self.origin.as_ref(), context)?,
             geometry,
             features,
         }))

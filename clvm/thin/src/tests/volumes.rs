@@ -441,3 +441,53 @@ fn snapshot_is_refused_while_origin_has_writes_in_flight() {
         Ok(())
     );
 }
+
+#[test]
+fn unmapped_blocks_show_the_external_origin() {
+    // A block of 3 MiB is filled in several pieces. The origin ends within a block and within a piece.
+    for (seed, chunk, zero_new_blocks) in [(1, 64 << 10, true), (2, 3 << 20, true), (3, 64 << 10, false)] {
+        let (size, origin_bytes): (u64, u64) = (6 << 20, (4 << 20) + 3 * BLOCK);
+        let (host, mut random) = (SimHost::new(seed, size), SeededRandom::new(seed));
+        let pool =
+            host.pool(PoolOptions { chunk_sectors: chunk / 512, zero_new_blocks, ..PoolOptions::default() });
+        pool.execute_message(PoolMessage::CreateThin(1), &mut host.io()).unwrap();
+        let device = Arc::new(MemoryDevice::new(origin_bytes, 512));
+        let origin_channel = device.open(&host.threads[0]).unwrap();
+        let original: Vec<u8> =
+            (0..origin_bytes / 512).flat_map(|sector| [1 + (sector % 255) as u8; 512]).collect();
+        let fill = Request::write(0, Bufs::from_iter([Buf::copy_of(&original)]), false);
+        host.run_request(&*origin_channel, fill).result.unwrap();
+        let origin = crate::ExternalOrigin { device, size_bytes: origin_bytes };
+        let channel =
+            ThinVolume::new(pool, 1, size).with_origin(Some(origin)).open(&host.threads[0]).unwrap();
+        let read = |channel: &dyn Channel, len: u64| {
+            let done =
+                host.run_request(channel, Request::read(0, Bufs::from_iter([Buf::zeroed(len as usize)])));
+            done.result.map(|()| done.bufs[0].to_vec()).unwrap()
+        };
+        let mut expected = original.clone();
+        expected.resize(size as usize, 0);
+        assert!(read(&*channel, size) == expected);
+        let map = host.run_request(&*channel, Request::new(Op::Map, 0, size)).extents;
+        assert_eq!(
+            (map[0].state, map[0].len),
+            (ExtentState::Mapped, origin_bytes.next_multiple_of(chunk.into()))
+        );
+        // Without zeroing, the rest of a new block beyond the origin is undefined.
+        let limit = if zero_new_blocks { size } else { origin_bytes };
+        let scattered: Vec<_> =
+            (0..8).map(|_| (random.below(limit / BLOCK - 8) * BLOCK, 8 * BLOCK, 0xee)).collect();
+        let across_end = (origin_bytes - BLOCK, 2 * BLOCK, 0);
+        for (at, len, byte) in [across_end, (BLOCK, 2 << 20, 0)].into_iter().chain(scattered) {
+            let request = if byte == 0 {
+                Request::new(Op::WriteZeroes { unmap: true }, at, len)
+            } else {
+                write(at, byte, len)
+            };
+            host.run_request(&*channel, request).result.unwrap();
+            expected[at as usize..(at + len) as usize].fill(byte);
+        }
+        assert!(read(&*channel, size) == expected, "seed {seed}");
+        assert!(read(&*origin_channel, origin_bytes) == original);
+    }
+}
