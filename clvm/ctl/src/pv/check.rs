@@ -1,6 +1,6 @@
 //! `pvck`: shows and checks the label and metadata on a device.
 
-use clvm_metadata::label::{Area, LABEL_SECTORS_MAX, Label};
+use clvm_metadata::label::{Area, LABEL_SECTORS_MAX, Label, LabelError};
 use clvm_metadata::scan::{FoundArea, FoundPv};
 use clvm_store::Device;
 
@@ -9,6 +9,9 @@ use crate::session::{CommandError, CommandResult, CommandSession};
 
 /// `pvck`
 pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
+    if session.args.has("repair") {
+        return super::repair::run(session);
+    }
     let mut result = Ok(());
     for name in session.args.operands.clone() {
         if let Err(error) = check_pv(session, &name) {
@@ -33,15 +36,13 @@ fn check_pv(session: &mut CommandSession<'_, '_>, name: &str) -> CommandResult {
     let device: &dyn Device = &*device;
     let found =
         clvm_store::scanner::scan(device).map_err(|e| CommandError::failed(format!("{name}: {e}")))?;
-    if dump.as_deref() == Some("metadata_search") && !session.args.has("repair") {
+    if dump.as_deref() == Some("metadata_search") {
         return dump::search(session, device, found.as_ref().ok());
     }
-    let found = found.map_err(|e| CommandError::failed(format!("{name}: {e}.")))?;
-    if session.args.has("repair") {
-        return Err(CommandError::failed(
-            "pvck cannot repair metadata. Run vgck --updatemetadata VG to rewrite stale or corrupt copies.",
-        ));
+    if let (Some("headers"), Err(error)) = (dump.as_deref(), &found) {
+        return dump_damaged_label(session, device, error);
     }
+    let found = found.map_err(|e| CommandError::failed(format!("{name}: {e}.")))?;
     match dump.as_deref() {
         None => print_summary(session, name, &found),
         Some("headers") => dump_headers(session, device, &found),
@@ -103,6 +104,31 @@ fn describe_areas(
         (position, number) = (position + 16, number + 1);
     }
     (position, number)
+}
+
+/// Implements `--dump headers` without a valid label: prints the fields of the sector that normally holds it. As in lvm2, the dump
+/// itself succeeds.
+fn dump_damaged_label(
+    session: &mut CommandSession<'_, '_>,
+    device: &dyn Device,
+    error: &LabelError,
+) -> CommandResult {
+    let mut bytes = [0; 512];
+    device.read(512, &mut bytes).map_err(|e| CommandError::failed(format!("{}: {e}", device.name())))?;
+    let lines = [
+        "label_header at 512".to_owned(),
+        format!("label_header.id {}", bytes[..8].escape_ascii()),
+        format!("label_header.sector {}", read_le(&bytes, 8, 8)),
+        format!("label_header.crc 0x{:08x}", read_le(&bytes, 16, 4)),
+        format!("label_header.offset {}", read_le(&bytes, 20, 4)),
+        format!("label_header.type {}", bytes[24..32].escape_ascii()),
+        "pv_header at 544".to_owned(),
+        format!("pv_header.pv_uuid {}", bytes[32..64].escape_ascii()),
+        format!("pv_header.device_size {}", read_le(&bytes, 64, 8)),
+    ];
+    session.print_message(&lines.join("\n"));
+    session.warn(&format!("CHECK: {}: {error}.", device.name()));
+    Ok(())
 }
 
 /// Implements `--dump headers`.

@@ -235,7 +235,7 @@ fn check_unchanged(inventory: &Inventory, device_index: usize) -> CommandResult 
 }
 
 /// Checks that the device is not in use, for example by a mounted file system.
-fn check_not_in_use(name: &str) -> CommandResult {
+pub(super) fn check_not_in_use(name: &str) -> CommandResult {
     match clvm_store::is_used(name.as_ref()) {
         Ok(true) => {
             let message = format!("Can't open {name} exclusively.  Mounted filesystem?");

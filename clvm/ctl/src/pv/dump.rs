@@ -5,11 +5,12 @@ use clvm_metadata::scan::FoundPv;
 use clvm_store::Device;
 
 use super::check::describe_text_copy;
+use super::settings::PvckSettings;
 use crate::session::{CommandError, CommandResult, CommandSession};
 
 const MIB: u64 = 1 << 20;
 /// The usual offset of the first metadata area.
-const FIRST_AREA_AT: u64 = 4096;
+pub(super) const FIRST_AREA_AT: u64 = 4096;
 /// The maximum number of bytes that are read from one area.
 const AREA_BYTES_MAX: u64 = 1 << 30;
 /// The number of bytes at the start of a text that hold the VG's name, UUID and seqno.
@@ -22,26 +23,20 @@ struct AreaChoice {
     number: Option<u64>,
     offset: Option<u64>,
     bytes: Option<u64>,
+    /// The version of the text to search for.
+    seqno: Option<u32>,
 }
 
 impl AreaChoice {
     fn of(session: &CommandSession<'_, '_>) -> CommandResult<AreaChoice> {
-        let copies = session.args.value("pvmetadatacopies").map(|number| format!("mda_num={number}"));
-        let settings = session.args.value("settings").unwrap_or_default().split_whitespace();
-        let mut choice = AreaChoice::default();
-        for setting in copies.as_deref().into_iter().chain(settings) {
-            match setting.split_once('=').and_then(|(key, value)| Some((key, value.parse::<u64>().ok()?))) {
-                Some(("mda_num", number @ 1..=2)) => choice.number = Some(number),
-                Some(("mda_offset", offset)) if offset.is_multiple_of(512) => choice.offset = Some(offset),
-                Some(("mda_size", bytes @ 1..)) if bytes.is_multiple_of(512) => choice.bytes = Some(bytes),
-                _ => {
-                    return Err(session.usage_error(format!(
-                        "Invalid setting {setting}: expected mda_num=1 or 2, or mda_offset or mda_size in multiples of 512 bytes."
-                    )));
-                }
-            }
+        let is_search = matches!(session.args.value("dump"), Some("metadata_search" | "metadata_all"));
+        let keys = ["mda_num", "mda_offset", "mda_size", "seqno"];
+        let settings = PvckSettings::of(session, if is_search { &keys } else { &keys[..3] })?;
+        let PvckSettings { mda_num: number, mda_offset: offset, mda_size: bytes, seqno, .. } = settings;
+        if bytes == Some(0) {
+            return Err(session.usage_error("Invalid setting mda_size=0: expected a positive size."));
         }
-        Ok(choice)
+        Ok(AreaChoice { number, offset, bytes, seqno })
     }
 
     fn index(self) -> usize {
@@ -137,7 +132,9 @@ pub fn search(
 ) -> CommandResult {
     let (choice, file) = (AreaChoice::of(session)?, session.args.value("file").map(str::to_owned));
     let areas = match found {
-        Some(found) if choice == AreaChoice::default() && file.is_none() => found.label.metadata.clone(),
+        Some(found) if (AreaChoice { seqno: None, ..choice }) == AreaChoice::default() && file.is_none() => {
+            found.label.metadata.clone()
+        }
         _ => vec![choice.locate(device.size_bytes(), found)],
     };
     let (mut saved, mut count) = (Vec::new(), 0);
@@ -150,7 +147,12 @@ pub fn search(
         }
         let buffer = read_area(device, area)?;
         for position in (512..buffer.len()).step_by(512) {
-            let Some(head) = describe_head(&buffer[position..]) else { continue };
+            let head = describe_head(&buffer[position..]);
+            let Some((head, _)) =
+                head.filter(|(_, seqno)| choice.seqno.is_none_or(|wanted| wanted == *seqno))
+            else {
+                continue;
+            };
             let Some(text) = text_at(&buffer, position) else { continue };
             let (at, length, sum) =
                 (area.offset + position as u64, text.len(), clvm_metadata::checksum(&text));
@@ -161,21 +163,27 @@ pub fn search(
             }
         }
     }
+    if let Some(seqno) = choice.seqno.filter(|_| count == 0) {
+        return Err(CommandError::failed(format!(
+            "{}: found no metadata with seqno {seqno}.",
+            device.name()
+        )));
+    }
     if found.is_none() && count == 0 {
         return Err(CommandError::failed(format!("{}: found neither a label nor metadata.", device.name())));
     }
     file.map_or(Ok(()), |file| write_file(&file, &saved))
 }
 
-/// Returns the VG's name, seqno and UUID if a text starts at `rest`.
-fn describe_head(rest: &[u8]) -> Option<String> {
+/// If a text starts at `rest`, returns a description with the VG's name, seqno and UUID, and the seqno itself.
+fn describe_head(rest: &[u8]) -> Option<(String, u32)> {
     rest.first().filter(|byte| byte.is_ascii_graphic())?;
     let head = String::from_utf8_lossy(&rest[..rest.len().min(HEAD_BYTES_MAX)]);
     let mut lines = head.lines().map(str::trim);
     let name = lines.next()?.strip_suffix(" {").filter(|name| clvm_metadata::vg::check_name(name).is_ok())?;
     let uuid: clvm_metadata::Uuid = lines.next()?.strip_prefix("id = ")?.trim_matches('"').parse().ok()?;
     let seqno: u32 = lines.next()?.strip_prefix("seqno = ")?.parse().ok()?;
-    Some(format!("vg {name} seqno {seqno} id {uuid}"))
+    Some((format!("vg {name} seqno {seqno} id {uuid}"), seqno))
 }
 
 /// Returns the text at `position` of an area, with its NUL. A text that reaches the end continues after the area's header.
@@ -199,7 +207,7 @@ mod tests {
         buffer[1536..].copy_from_slice(&text.as_bytes()[..512]);
         buffer[512..text.len()].copy_from_slice(&text.as_bytes()[512..]);
         assert_eq!(text_at(&buffer, 1536).unwrap(), text.as_bytes());
-        assert!(describe_head(&buffer[1536..]).unwrap().starts_with("vg vg seqno 7 id J8K5mT-"));
+        assert!(describe_head(&buffer[1536..]).unwrap().0.starts_with("vg vg seqno 7 id J8K5mT-"));
         assert_eq!(describe_head(format!("lv {{\n{id}\nstatus = []\n").as_bytes()), None);
     }
 }

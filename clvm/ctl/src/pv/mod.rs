@@ -7,7 +7,9 @@ pub mod display;
 mod dump;
 mod online;
 pub mod pvmove;
+mod repair;
 pub mod scan;
+mod settings;
 
 use clvm_metadata::label::Label;
 use clvm_volume::group::resize_pv;

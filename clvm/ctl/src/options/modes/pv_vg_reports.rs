@@ -48,9 +48,10 @@ pub(super) const MODES: &[CommandMode] = &[
     mode("pvscan without --cache", &["exported novolumegroup short uuid-"]),
 
     mode("pvchange", &["addtag allocatable autobackup deltag metadataignore select uuid-"]).selected_by("all"),
+    mode("pvck --repair", &["file repair settings"]).when(|args| args.has("repair")).ignoring(&[ANY_LABEL]).operands(1),
     mode("pvck --dump metadata", &["dump file pvmetadatacopies settings"])
         .when(|args| args.value("dump").is_some_and(|kind| kind.starts_with("metadata"))).ignoring(&[ANY_LABEL]),
-    mode("pvck", &["dump repair"]).ignoring(&[ANY_LABEL]),
+    mode("pvck", &["dump"]).ignoring(&[ANY_LABEL]),
     mode("pvcreate --uuid", &[NEW_PV, "bootloaderareasize metadataignore restorefile setphysicalvolumesize uuid"]).when(|args| args.has("uuid"))
         .selected_by("norestorefile").ignoring(&[ZEROED]).operands(1),
     mode("pvcreate without --uuid", &[NEW_PV, "bootloaderareasize metadataignore setphysicalvolumesize"])
