@@ -3,7 +3,7 @@
 use tool::Terminal;
 
 use crate::session::{CommandError, CommandSession, OpenDeviceFn};
-use crate::{commands, host_commands, options};
+use crate::{commands, default_vg, host_commands, options};
 
 /// Runs the command that the first argument names.
 pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
@@ -16,7 +16,10 @@ pub fn run_on(open: &OpenDeviceFn, args: &[String], t: &mut Terminal<'_>) -> i32
         t.print_stderr("  No such command.  Try 'lvm help'.\n");
         return 2;
     };
-    let Some(parsed) = options::read(command, args, t) else { return 3 };
+    let Some(mut parsed) = options::read(command, args, t) else { return 3 };
+    if let Some(vg) = t.variable("LVM_VG_NAME").filter(|vg| !vg.is_empty()) {
+        default_vg::apply(command.name, &mut parsed, vg);
+    }
     if parsed.has_any(&["help", "longhelp"]) {
         t.print(&options::help(command));
         return 0;

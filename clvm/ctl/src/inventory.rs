@@ -11,6 +11,7 @@ use clvm_store::device_mapper::DeviceMapperLvs;
 use clvm_store::discovery::UnderlyingDevices;
 use clvm_volume::attributes::{LvAttributes, LvRuntimeState};
 use clvm_volume::extent_map::ExtentMap;
+use clvm_volume::{external_origin, snapshot};
 
 use crate::daemon::DaemonState;
 
@@ -77,7 +78,7 @@ impl ActivationStates {
 
     /// Whether the LV is active in the daemon or in device-mapper, or is still attached.
     pub fn is_active(&self, group: &VolumeGroup, lv: &LogicalVolume) -> bool {
-        self.active(lv).is_some()
+        self.active(lv).is_some_and(|active| !is_only_origin_layer(group, lv, active))
             || self.is_active_in_dm(group, lv)
             || self.orphaned_attachment(group, lv).is_some()
     }
@@ -87,7 +88,7 @@ impl ActivationStates {
         if matches!(self.daemon, DaemonState::NotQueried | DaemonState::Unresponsive(_)) {
             return LvRuntimeState::UNKNOWN;
         }
-        let Some(active) = self.active(lv) else {
+        let Some(active) = self.active(lv).filter(|active| !is_only_origin_layer(group, lv, active)) else {
             if self.orphaned_attachment(group, lv).is_some() {
                 return LvRuntimeState { open: 'o', ..LvRuntimeState::UNKNOWN };
             }
@@ -124,6 +125,13 @@ impl ActivationStates {
         self.active(lv).is_some_and(|active| !active.users.is_empty())
             || is_pool && group.lvs.iter().filter(is_in_pool).any(|other| self.active(other).is_some())
     }
+}
+
+/// Whether an LV has no device, and is loaded only because thin volumes read from it or from its origin.
+fn is_only_origin_layer(group: &VolumeGroup, lv: &LogicalVolume, active: &ActiveVolume) -> bool {
+    let origin =
+        || snapshot::snapshot_of_cow_store(group, &lv.name).map_or(&lv.name, |snapshot| &snapshot.origin);
+    active.device_bytes.is_none() && external_origin::is_origin(group, origin())
 }
 
 /// A VG, with data derived from its metadata.

@@ -24,6 +24,7 @@ mod activate;
 mod activation_options;
 mod commands;
 mod daemon;
+mod default_vg;
 mod device_selection;
 mod devices_file;
 #[cfg(test)]

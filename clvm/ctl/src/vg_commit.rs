@@ -136,6 +136,9 @@ impl CommandSession<'_, '_> {
             }
         }
         next.map_or(Ok(()), |next| check_not_stacked_on_itself(&inventory.scan, next))?;
+        if let Some((old, next)) = old.zip(next).filter(|_| self.command.name != "vgcfgrestore") {
+            crate::lv::external_origin::check_change(self, old, next)?;
+        }
         if let Some(old) = old
             && let Some(lv) = inventory.states.kernel.dm_volume_outdated_by(old, next)
         {

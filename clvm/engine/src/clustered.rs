@@ -386,9 +386,7 @@ impl VolumeEngine {
         };
         let mut requested_lvs = active_group.requested_lvs.clone();
         crate::merges::defer_new_merges(&active_group.vg, &vg, &mut requested_lvs);
-        let visible = vg.visible();
-        requested_lvs
-            .retain(|uuid, _| vg.lvs.iter().zip(&visible).any(|(lv, visible)| lv.uuid == *uuid && *visible));
+        crate::components::retain_activatable(&mut requested_lvs, &active_group.vg, &vg);
         let pvs = self.open_required_pvs((&vg, Some(&active_group)), &scan, &requested_lvs)?;
         let warning = vg.lvs.iter().filter(|lv| requested_lvs.contains_key(&lv.uuid)).find_map(|lv| {
             let is_new =

@@ -16,7 +16,7 @@ use clvm_metadata::transfer::Transfer;
 use clvm_metadata::vg::SegmentKind;
 use clvm_metadata::{LogicalVolume, Uuid, VolumeGroup};
 use clvm_store::ScanResult;
-use clvm_volume::{mapping, snapshot};
+use clvm_volume::{component, external_origin, mapping, snapshot};
 
 use crate::change_effects::{alters_locks_or_export, remapped_lvs};
 use crate::error::VolumeError;
@@ -39,8 +39,9 @@ impl Drop for ReservationGuard<'_> {
     }
 }
 
-/// Returns the LV whose reservation covers `lv`: a thin volume's pool, a snapshot's origin, or else `lv` itself.
+/// Returns the LV whose reservation covers `lv`: a component's owner, a thin volume's pool, a snapshot's origin, or else `lv` itself.
 fn exclusive_unit<'g>(vg: &'g VolumeGroup, lv: &'g LogicalVolume) -> &'g LogicalVolume {
+    let lv = component::owner(vg, lv).unwrap_or(lv);
     let pool = lv.segments.first().and_then(|segment| match &segment.kind {
         SegmentKind::Thin(thin) => Some(thin.pool.as_str()),
         _ => None,
@@ -71,7 +72,9 @@ impl VolumeEngine {
             let name = format!("{}-{disk}", unit.uuid.to_string().replace('-', ""));
             Some((name, format!("{}/{}", vg.name, unit.name)))
         };
-        vg.lvs.iter().filter(is_selected).filter_map(reservation).collect()
+        // An external origin may be a raid or a thin volume, which only one node can open.
+        let selected = vg.lvs.iter().filter(is_selected);
+        selected.flat_map(|lv| external_origin::chain(vg, lv)).filter_map(reservation).collect()
     }
 
     /// Returns the reservations that an active VG needs.

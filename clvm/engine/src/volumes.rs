@@ -12,13 +12,14 @@ use clvm_metadata::{LogicalVolume, Uuid, VolumeGroup};
 use clvm_store::device_mapper::{self, DeviceMapperLvs};
 use clvm_store::volume_lists::VolumeList;
 use clvm_store::{LvmConf, ScanResult};
-use clvm_volume::mapping;
+use clvm_volume::{component, mapping};
 
 use crate::api::{self, ActivateRequest, ActiveVolume, ClusterActivation, DeactivateRequest, DeviceRange};
 use crate::autoextend::AutoextendPolicies;
 use crate::backup_restore::BackupTable;
 use crate::boot_activation::BootActivatedGroups;
 use crate::clustered::{PeerNodes, RemoteSuspension};
+use crate::components;
 use crate::devices::{OpenPv, PvDevices};
 use crate::error::{HostError, JoinError, VolumeError};
 use crate::group::{ActivationMode, ActiveGroup, ActiveLv};
@@ -229,7 +230,8 @@ impl VolumeEngine {
         let mut requested_lvs =
             active_group.as_ref().map(|group| group.requested_lvs.clone()).unwrap_or_default();
         for name in &request.volumes {
-            let (uuid, is_listed) = (visible_lv_uuid(&vg, &visible, name)?, read_only.contains(name));
+            let (uuid, is_component) = components::find_activatable(&vg, &visible, name)?;
+            let is_listed = is_component || read_only.contains(name);
             if request.cluster_activation == ClusterActivation::Same {
                 let is_deferred =
                     active_group.as_ref().is_some_and(|group| self.keeps_merge_deferred(group, uuid));
@@ -257,6 +259,7 @@ impl VolumeEngine {
                 new.push(uuid);
             }
         }
+        components::check_owners_inactive(&vg, &requested_lvs)?;
         check_not_mapped(&vg, &new, &is_present)?;
         // Downgrade an exclusive lock only after the activation has succeeded. If the downgrade came first, a failed activation would
         // have to upgrade the lock again, and another node could block the upgrade.
@@ -416,9 +419,14 @@ impl VolumeEngine {
             return Ok(deactivated);
         }
         let mut requested_lvs = before.clone();
-        let name_of = |uuid: &Uuid| group.vg.lvs.iter().find(|lv| lv.uuid == *uuid).map(|lv| &lv.name);
+        // Deactivating an LV also deactivates its components.
+        let is_named = |lv: &LogicalVolume| {
+            std::iter::once(lv)
+                .chain(component::owner(&group.vg, lv))
+                .any(|lv| request.volumes.contains(&lv.name))
+        };
         let is_selected = |uuid: &Uuid| {
-            request.volumes.is_empty() || name_of(uuid).is_some_and(|name| request.volumes.contains(name))
+            request.volumes.is_empty() || group.vg.lvs.iter().any(|lv| lv.uuid == *uuid && is_named(lv))
         };
         requested_lvs.retain(|uuid, _| !is_selected(uuid));
         let removed = before.keys().filter(|uuid| !requested_lvs.contains_key(*uuid));
@@ -718,15 +726,4 @@ fn check_not_mapped(
         Some(spec) => Err(VolumeError::busy(device_mapper::refusal(&vg.name, &spec.name))),
         None => Ok(()),
     }
-}
-
-/// Returns the UUID of the LV `name`, unless it is a component of another LV. `visible` is the result of [`VolumeGroup::visible`].
-fn visible_lv_uuid(vg: &VolumeGroup, visible: &[bool], name: &str) -> Result<Uuid, VolumeError> {
-    let index = vg.lvs.iter().position(|lv| lv.name == name);
-    let index = index.ok_or_else(|| clvm_volume::VgChangeError::NoLv(name.to_owned(), vg.name.clone()))?;
-    if visible.get(index) != Some(&true) {
-        let message = format!("{}/{name} is part of another volume; activate that volume instead", vg.name);
-        return Err(VolumeError::new(message));
-    }
-    Ok(vg.lvs[index].uuid)
 }

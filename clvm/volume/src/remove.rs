@@ -83,8 +83,8 @@ pub(crate) fn remove_with_sub_lvs(group: &mut VolumeGroup, name: &str) -> Result
     if !has_known_segment_types(lv) || crate::unsupported::is_referenced(group, name) {
         return Err(VgChangeError::Unknown(group.name.clone()));
     }
+    let mut sub_lvs = Vec::from_iter(crate::snapshot::virtual_origin(group, name).map(str::to_owned));
     let lv = group.lvs.remove(at);
-    let mut sub_lvs = Vec::new();
     for segment in &lv.segments {
         match &segment.kind {
             SegmentKind::Thin(thin) => queue_thin_deletion(group, &lv.name, &thin.pool, thin.device_id)?,

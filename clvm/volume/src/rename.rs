@@ -81,13 +81,15 @@ pub(crate) fn rename_with_sub_lvs(next: &mut VolumeGroup, old: &str, new: &str) 
 /// Returns the sub-LVs whose names start with the LV's own, such as `r1_rimage_0` for `r1`.
 fn prefixed_sub_lvs(group: &VolumeGroup, name: &str) -> Vec<String> {
     let (mut found, mut rest) = (Vec::new(), vec![name.to_owned()]);
+    let origin = crate::snapshot::virtual_origin(group, name);
+    let has_prefix = |sub_lv: &str| sub_lv.strip_prefix(name).is_some_and(|rest| rest.starts_with('_'));
+    found.extend(origin.filter(|origin| has_prefix(origin)).map(str::to_owned));
     while let Some(upper) = rest.pop() {
         let Some(lv) = group.lv(&upper) else { continue };
         // A thin volume's pool and external origin are not its sub-LVs.
         for segment in lv.segments.iter().filter(|segment| segment.descriptor().owns_underlying_lvs) {
             segment.for_each_underlying_lv(|below| {
-                let has_prefix = below.strip_prefix(name).is_some_and(|rest| rest.starts_with('_'));
-                if has_prefix && !found.iter().any(|known| known == below) {
+                if has_prefix(below) && !found.iter().any(|known| known == below) {
                     found.push(below.to_owned());
                     rest.push(below.to_owned());
                 }

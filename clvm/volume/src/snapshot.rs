@@ -1,10 +1,10 @@
 //! Snapshots with their own COW store.
 
-use clvm_metadata::vg::{Flags, Segment, SegmentKind, Snapshot};
+use clvm_metadata::vg::{Flags, NAME_BYTES_MAX, Segment, SegmentKind, Snapshot};
 use clvm_metadata::{LogicalVolume, VolumeGroup};
 
 use crate::change_context::{begin_change, finish_change};
-use crate::create::{GrowRequest, append, new_name};
+use crate::create::{GrowRequest, ZERO_SEGMENT_TYPE, append, new_name};
 use crate::names::next_numbered_name;
 use crate::pv_selection::PvSelection;
 use crate::{ChangeContext, ChangeResult, SizeSpec, VgChangeError, display_size};
@@ -15,6 +15,8 @@ pub const CHUNK_SIZE: u32 = 8;
 const CHUNK_SIZE_MAX: u32 = 1024;
 /// The smallest store: a header, an exception table, and one chunk of data.
 const CHUNKS_MIN: u64 = 3;
+/// The end of the name of a sparse volume's origin.
+const VIRTUAL_ORIGIN_SUFFIX: &str = "_vorigin";
 
 /// An `lvcreate -s` request.
 #[derive(Clone, Debug)]
@@ -71,10 +73,61 @@ pub fn create_snapshot(
     request: &CreateSnapshot<'_>,
     context: &mut ChangeContext<'_>,
 ) -> ChangeResult {
+    let next = begin_change(group)?;
+    let name = new_name(group, request.name)?;
+    add_snapshot(next, name, check_origin(group, request.origin)?, request, context)
+}
+
+/// `lvcreate -s -V`: creates a sparse volume of `virtual_size`, which is a snapshot of a hidden origin that reads as zeroes.
+/// `request.origin` is not used.
+///
+/// # Errors
+/// There is not enough free space.
+pub fn create_sparse(
+    group: &VolumeGroup,
+    request: &CreateSnapshot<'_>,
+    virtual_size: SizeSpec,
+    context: &mut ChangeContext<'_>,
+) -> ChangeResult {
     let mut next = begin_change(group)?;
     let name = new_name(group, request.name)?;
-    let origin = check_origin(group, request.origin)?;
-    let chunk = request.chunk_size;
+    let origin_name = format!("{name}{VIRTUAL_ORIGIN_SUFFIX}");
+    if origin_name.len() > NAME_BYTES_MAX {
+        return Err(VgChangeError::NameLength(origin_name));
+    }
+    // Earlier releases left the origin behind when they removed a sparse volume.
+    next.lvs.retain(|lv| lv.name != origin_name || !is_virtual_origin(lv) || has_snapshots(group, &lv.name));
+    if next.lv(&origin_name).is_some() {
+        return Err(VgChangeError::Exists(origin_name, group.name.clone()));
+    }
+    let extents = virtual_size.extents(group, &request.choice, context)?;
+    let mut origin = context.new_lv(origin_name, Flags::READ.with(&Flags::WRITE));
+    origin.segments = vec![Segment::new(0, extents, SegmentKind::Other(ZERO_SEGMENT_TYPE.to_owned()))];
+    next.lvs.push(origin.clone());
+    add_snapshot(next, name, &origin, request, context)
+}
+
+fn is_virtual_origin(lv: &LogicalVolume) -> bool {
+    lv.name.ends_with(VIRTUAL_ORIGIN_SUFFIX)
+        && !lv.flags.has(&Flags::VISIBLE)
+        && lv.segments.iter().all(|segment| segment.type_name() == ZERO_SEGMENT_TYPE)
+}
+
+/// Returns the name of the hidden origin of a sparse volume.
+pub(crate) fn virtual_origin<'g>(group: &'g VolumeGroup, store: &str) -> Option<&'g str> {
+    let origin = group.lv(&snapshot_of_cow_store(group, store)?.origin)?;
+    is_virtual_origin(origin).then_some(&origin.name)
+}
+
+/// Allocates the store `name`, and links it to `origin`.
+fn add_snapshot(
+    mut next: VolumeGroup,
+    name: String,
+    origin: &LogicalVolume,
+    request: &CreateSnapshot<'_>,
+    context: &mut ChangeContext<'_>,
+) -> ChangeResult {
+    let (group, chunk) = (&next, request.chunk_size);
     check_chunk_size(chunk)?;
     let max_extents = store_extents_max(group, origin.extents(), chunk);
     let mut extents = request.size.extents(group, &request.choice, context)?;
@@ -90,10 +143,10 @@ pub fn create_snapshot(
     let mut store = context.new_lv(name, flags);
     let allows_fewer = request.size.allows_fewer();
     let grow = GrowRequest { lv: &store, extents, legs: 1, is_striped: true, allows_fewer };
-    let allocated = grow.allocate(&next, &request.choice)?;
+    let allocated = grow.allocate(group, &request.choice)?;
     append(&mut store, allocated, 0);
     check_store_size(group, store.extents(), chunk)?;
-    let link_lv = link_lv(&next, origin, &store, chunk, context);
+    let link_lv = link_lv(group, origin, &store, chunk, context);
     next.lvs.extend([store, link_lv]);
     finish_change(next)
 }

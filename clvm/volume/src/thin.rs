@@ -329,6 +329,9 @@ fn merge_target<'g>(group: &'g VolumeGroup, name: &str) -> Result<&'g str, VgCha
             format!("{} into {}", path(name), path(origin)),
         ));
     }
+    if let Some(lv) = [name, origin].into_iter().find(|lv| crate::external_origin::is_origin(group, lv)) {
+        return Err(VgChangeError::ExternalOriginChanged(path(lv), "it cannot take part in a merge"));
+    }
     if crate::snapshot::has_snapshots(group, origin) {
         return Err(VgChangeError::MergeIntoOrigin(path(name), path(origin)));
     }

@@ -1,5 +1,5 @@
 # Loads device-mapper and writes the host's lvm.conf. The shell that follows runs the host's commands.
-for m in virtio_blk dm_mirror dm_snapshot dm_thin_pool dm_raid raid1 raid10; do modprobe "$m" || fail "no module $m"; done
+for m in virtio_blk dm_mirror dm_snapshot dm_thin_pool dm_zero dm_raid raid1 raid10; do modprobe "$m" || fail "no module $m"; done
 mkdir -p /etc/lvm
 printf %s "$configuration" >/etc/lvm/lvm.conf
 export LVM_SUPPRESS_FD_WARNINGS=1 DM_DISABLE_UDEV=1 LC_ALL=C

@@ -2,6 +2,7 @@
 
 use clvm_metadata::vg::{Discards, Flags, SegmentKind};
 use clvm_metadata::{LogicalVolume, VolumeGroup};
+use clvm_volume::component;
 
 use crate::activate;
 use crate::activation_options::ActivateArg;
@@ -46,11 +47,33 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
         if session.args.has("refresh") {
             activate::refresh(session, &inventory, group, lvs)?;
         }
+        if ActivateArg::of(session).is_some_and(|activate_arg| activate_arg != ActivateArg::Inactive) {
+            confirm_components(session, group, lvs)?;
+        }
         match ActivateArg::of(session) {
             Some(activate_arg) => activate::apply_activate_arg(session, &inventory, group, lvs, activate_arg),
             None => Ok(()),
         }
     })
+}
+
+/// Like lvm2, asks for confirmation before a hidden component gets its own device.
+fn confirm_components(
+    session: &mut CommandSession<'_, '_>,
+    group: &VolumeGroup,
+    lvs: &[String],
+) -> CommandResult {
+    let is_component =
+        |name: &&String| group.lv(name).is_some_and(|lv| component::owner(group, lv).is_some());
+    for name in lvs.iter().filter(is_component) {
+        let path = format!("{}/{name}", group.name);
+        if !session
+            .confirm(&format!("Do you want to activate component LV {path} in read-only mode? [y/n]: "))
+        {
+            return Err(CommandError::failed(format!("Logical volume {path} not activated.")));
+        }
+    }
+    Ok(())
 }
 
 /// Changes all the LVs in one commit. An LV that cannot be changed is reported and skipped.

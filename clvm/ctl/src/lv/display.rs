@@ -78,6 +78,9 @@ pub fn print_full_format(session: &mut CommandSession<'_, '_>, row: &ReportRow<'
         Some(SegmentKind::Thin(thin)) => {
             lines.push(format!("LV Pool name           {}", thin.pool));
             lines.extend(thin.origin.iter().map(|origin| format!("LV Thin origin name    {origin}")));
+            lines.extend(
+                thin.external_origin.iter().map(|origin| format!("LV External origin name {origin}")),
+            );
         }
         _ => {}
     }

@@ -114,7 +114,8 @@ pub fn convert(session: &mut CommandSession<'_, '_>) -> CommandResult {
     }
 }
 
-fn plan_pool(
+/// Plans the conversion of a data volume, and optionally a metadata volume, to a pool.
+pub(super) fn plan_pool(
     session: &mut CommandSession<'_, '_>,
     group: &VolumeGroup,
     (name, metadata): (&str, Option<&str>),
@@ -142,7 +143,7 @@ fn plan_pool(
 }
 
 /// Asks for confirmation, and replaces the volumes with the pool, which is active if its data volume was.
-fn commit_pool(
+pub(super) fn commit_pool(
     session: &mut CommandSession<'_, '_>,
     inventory: &Inventory,
     (group, next): (&VolumeGroup, &VolumeGroup),

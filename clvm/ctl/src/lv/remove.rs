@@ -88,9 +88,10 @@ fn confirm(
         }
     }
     let dependents = dependents.len();
-    if is_pool && dependents > 0 && !is_forced {
+    if (is_pool || clvm_volume::external_origin::is_origin(group, name)) && dependents > 0 && !is_forced {
+        let kind = if is_pool { "pool" } else { "external origin" };
         let prompt =
-            format!("Removing pool {path} will remove {dependents} dependent volume(s). Proceed? [y/n]: ");
+            format!("Removing {kind} {path} will remove {dependents} dependent volume(s). Proceed? [y/n]: ");
         if !session.confirm(&prompt) {
             return Err(CommandError::failed(format!("Logical volume {path} not removed.")));
         }

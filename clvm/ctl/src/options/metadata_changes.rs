@@ -58,5 +58,10 @@ pub fn changes_vg_metadata(args: &ParsedArgs) -> bool {
 
 /// Whether the options of `lvconvert` request a thin pool.
 pub fn converts_to_pool(args: &ParsedArgs) -> bool {
-    args.has("thinpool") || args.value("type") == Some("thin-pool")
+    !converts_to_thin(args) && (args.has("thinpool") || args.value("type") == Some("thin-pool"))
+}
+
+/// Whether the options of `lvconvert` request a thin volume with an external origin.
+pub fn converts_to_thin(args: &ParsedArgs) -> bool {
+    args.has("thin") || args.value("type") == Some("thin")
 }

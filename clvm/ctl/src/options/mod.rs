@@ -14,7 +14,9 @@ pub use argument_type::ArgumentType;
 pub use command::LvmCommand;
 pub use create_kind::VolumeKind;
 pub use help::help;
-pub use metadata_changes::{VG_METADATA_OPTIONS, changes_lv_metadata, changes_vg_metadata, converts_to_pool};
+pub use metadata_changes::{
+    VG_METADATA_OPTIONS, changes_lv_metadata, changes_vg_metadata, converts_to_pool, converts_to_thin,
+};
 #[cfg(test)]
 pub use parse::READS;
 pub use parse::{ParsedArgs, read};

@@ -115,3 +115,88 @@ fn raid10_counts_as_lost_only_without_both_images_of_a_pair() {
         assert_eq!(host.report("lvs -o lv_name"), survivors);
     }
 }
+
+#[test]
+fn external_origin_cannot_change_while_thin_volumes_use_it() {
+    let host = TestHost::with_vg(2, &["lvcreate -an -l4 -T vg/pool", "lvcreate -an -l2 -n base vg"]);
+    let snapshot = "lvcreate -an -s vg/base --thinpool pool -n clone";
+    host.assert_refused(snapshot, "must be read-only");
+    host.succeeds("lvchange -pr vg/base");
+    host.succeeds(snapshot);
+    assert_eq!(
+        host.report("lvs -o lv_attr,origin,lv_size vg/base vg/clone"),
+        "ori------- 2.00 Vwi---tz-- base 2.00"
+    );
+    for line in [
+        "lvchange -prw vg/base",
+        "lvextend -l+1 vg/base",
+        "lvreduce -f --fs ignore -l-1 vg/base",
+        "lvconvert -y --swapmetadata --poolmetadata vg/base vg/pool",
+        "lvconvert -y --thinpool vg/base",
+        "lvconvert -y -s vg/clone vg/base",
+        "lvremove vg/base",
+    ] {
+        host.assert_refused(line, "");
+    }
+    let disabled = "--config global/thin_disabled_features=[\"external_origin_extend\"]";
+    host.assert_refused(&format!("lvextend -l+1 {disabled} vg/clone"), "external_origin_extend");
+    host.succeeds("lvextend -l+1 vg/clone");
+    host.succeeds("lvremove -y vg/base");
+    assert_eq!(host.report("lvs -o lv_name"), "pool");
+}
+
+#[test]
+fn volume_keeps_its_identity_when_its_data_becomes_an_external_origin() {
+    let host =
+        TestHost::with_vg(2, &["lvcreate -an -l4 -n pool vg", "lvcreate -an -l2 -m1 --addtag a -n home vg"]);
+    let identity = host.report("lvs -o lv_uuid,lv_tags,lv_size vg/home");
+    host.write_start("vg/home_rimage_1", b"data");
+    host.assert_refused("lvconvert -y -T --thinpool pool --originname pool vg/home", "already exists");
+    host.succeeds("lvconvert -y -T --thinpool pool --originname base vg/home");
+    assert_eq!(host.report("lvs -o lv_uuid,lv_tags,lv_size vg/home"), identity);
+    assert_eq!(host.report("lvs -o lv_name,segtype,origin"), "base raid1 home thin base pool thin-pool");
+    assert_eq!(host.read_start("vg/base_rimage_1", 4), b"data");
+}
+
+#[test]
+fn hidden_origin_follows_its_sparse_volume() {
+    let host = TestHost::with_vg(1, &["lvcreate -an -s -l2 -V1t -n sparse vg"]);
+    host.succeeds("lvrename vg sparse big");
+    assert_eq!(
+        host.report("lvs -a -o lv_name,segtype,lv_size"),
+        "big linear 2.00 [big_vorigin] zero 1048576.00"
+    );
+    host.succeeds("lvremove vg/big");
+    assert_eq!(host.report("lvs -a -o lv_name"), "");
+}
+
+#[test]
+fn pvck_rebuilds_the_start_of_a_pv_from_a_backup() {
+    let host = TestHost::new(3);
+    host.succeeds("vgcreate -s 1m --pvmetadatacopies 2 vg %0 %1");
+    host.succeeds("lvcreate -an -l2 -n data vg %0");
+    host.write_start("vg/data", b"data");
+    let report = "pvs -o pv_name,pv_uuid,pe_start,pv_mda_count,pv_mda_size,pv_used,vg_seqno";
+    let (before, uuid) = (host.report(report), host.report("pvs -o pv_uuid %0"));
+    let label = || std::fs::read(host.disk(0)).unwrap()[..4096].to_vec();
+    let old_label = label();
+    let repair = format!("pvck --repair -f {}", host.test_dir.path("/etc/lvm/backup/vg").display());
+    host.assert_refused(&format!("{repair} -y --settings pv_uuid={uuid} %2"), "is on /disks/0");
+    let disk = std::fs::File::options().write(true).open(host.disk(0)).unwrap();
+    std::os::unix::fs::FileExt::write_all_at(&disk, &vec![0; 1 << 20], 0).unwrap();
+    for (options, message) in [
+        ("%0", "not repaired"),
+        ("-y %2", "does not identify this device"),
+        ("-y --settings mda_size=2097152 %0", "outside bytes 1048576"),
+        ("-y --settings seqno=1 %0", "Invalid setting"),
+    ] {
+        host.assert_refused(&format!("{repair} {options}"), message);
+    }
+    let server = host.daemon(vec![host.active("vg", "data")]);
+    host.assert_refused(&format!("{repair} -y %0"), "has active volumes");
+    drop(server);
+    host.succeeds(&format!("{repair} -y %0"));
+    host.run_ok("vgck vg");
+    assert_eq!((host.report(report), label()), (before, old_label));
+    assert_eq!(host.read_start("vg/data", 4), b"data");
+}

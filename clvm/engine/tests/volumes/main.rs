@@ -4,6 +4,7 @@
 mod clustered;
 mod clustered_races;
 mod disks;
+mod external_origins;
 mod live_changes;
 mod merges;
 mod node;

@@ -16,7 +16,7 @@ use plinth_clvm_engine::api::{ActivateRequest, CommitRequest, DeactivateRequest}
 
 use crate::node::{MIB, TestNode};
 
-const LUN: &str = "/dev/disk/by-id/scsi-3600";
+pub const LUN: &str = "/dev/disk/by-id/scsi-3600";
 
 /// Creates a node with a linear volume for each of `names`.
 fn node_with_volumes(names: &[&str]) -> TestNode {

@@ -11,6 +11,7 @@ pub const SPECS: &[GroupSpec] = &[
     GroupSpec { name: "ten", disks: 7, mib: 16 },
     GroupSpec { name: "pool", disks: 3, mib: 32 },
     GroupSpec { name: "parts", disks: 3, mib: 32 },
+    GroupSpec { name: "clones", disks: 2, mib: 48 },
     GroupSpec { name: "later", disks: 1, mib: 64 },
 ];
 
@@ -20,6 +21,7 @@ pub fn run(fixture: &LvmKernelFixture) -> Result<()> {
         step("ten: a raid10 that each side creates, rebuilds and scrubs", || raid10(fixture)),
         step("pool: a converted, striped and repaired thin pool", || pool(fixture)),
         step("later: merges that one side defers and the other completes", || deferred_merges(fixture)),
+        step("clones: external origins and a sparse volume", || external_origins(fixture)),
         step("parts: a split image, a split group, new UUIDs and a PV on an LV", || parts(fixture)),
     ];
     let errors: Vec<String> =
@@ -131,6 +133,32 @@ fn deferred_merges(fixture: &LvmKernelFixture) -> Result<()> {
         }
     }
     Ok(())
+}
+
+fn external_origins(fixture: &LvmKernelFixture) -> Result<()> {
+    fixture.create("clones")?;
+    fixture.lvm(Plinth, "lvcreate -y -T -L 48M -c 192k clones/pool")?;
+    fixture.lvm(Plinth, "lvcreate -y -L 4M -n converted clones")?;
+    fixture.scatter(Plinth, "clones/converted", 1)?;
+    let sum = fixture.checksum(Plinth, "clones/converted", None)?;
+    fixture.lvm(Plinth, "lvconvert -T --thinpool pool --originname base clones/converted")?;
+    fixture.lvm(Plinth, "lvcreate -s clones/base --thinpool pool -n ours")?;
+    fixture.lvm(Plinth, "lvextend -L +2M clones/ours")?;
+    fixture.lvm(Plinth, "lvcreate -y -s -L 4M -V 8M -n sparse clones")?;
+    for volume in ["clones/ours", "clones/sparse"] {
+        fixture.scatter(Plinth, volume, 2)?;
+    }
+    fixture.activate("clones", Plinth)?;
+    fixture.hand_over("clones", Kernel)?;
+    fixture.lvm(Kernel, "lvcreate -s clones/base --thinpool pool -n theirs")?;
+    for volume in ["clones/ours", "clones/theirs", "clones/sparse"] {
+        fixture.scatter(Kernel, volume, 0)?;
+    }
+    fixture.hand_over("clones", Plinth)?;
+    for volume in ["clones/base", "clones/converted"] {
+        ensure!(fixture.checksum(Plinth, volume, None)? == sum, "{volume} has changed");
+    }
+    fixture.lvm(Plinth, "vgchange -an clones").map(drop)
 }
 
 fn parts(fixture: &LvmKernelFixture) -> Result<()> {
