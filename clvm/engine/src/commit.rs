@@ -87,7 +87,9 @@ impl VolumeEngine {
     ) -> Result<BTreeMap<Uuid, OpenPv>, VolumeError> {
         let mut needed: Vec<Uuid> = Vec::new();
         for lv in vg.lvs.iter().filter(|lv| requested_lvs.contains_key(&lv.uuid)) {
-            needed.extend(required_pvs(vg, &lv.name));
+            needed.extend(
+                clvm_volume::external_origin::chain(vg, lv).flat_map(|lv| required_pvs(vg, &lv.name)),
+            );
         }
         needed.sort_unstable();
         needed.dedup();
@@ -290,9 +292,7 @@ impl VolumeEngine {
                 .and_modify(|mode| (mode.defers_merge, mode.is_merge_cancelled) = (false, true));
         }
         // A merging snapshot is hidden, and no longer has its own device.
-        let visible = vg.visible();
-        requested_lvs
-            .retain(|uuid, _| vg.lvs.iter().zip(&visible).any(|(lv, visible)| lv.uuid == *uuid && *visible));
+        crate::components::retain_activatable(&mut requested_lvs, &group.vg, vg);
         let pvs = self.open_required_pvs((vg, Some(&group)), &scan, &requested_lvs)?;
         // A destination or a raid image can miss a write until the volumes are suspended, so check it immediately before the metadata write.
         let switched = moves_switched_to_destination(&group, vg);

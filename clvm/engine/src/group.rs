@@ -8,7 +8,7 @@ use clvm_map::MappedVolume;
 use clvm_map::mirror::{ImageState, Scrub, ScrubMode};
 use clvm_metadata::{Uuid, VolumeGroup};
 use clvm_snapshot::{CowStore, StoreValidity};
-use clvm_thin::ReadOnlyCause;
+use clvm_thin::{ExternalOrigin, ReadOnlyCause};
 
 use crate::api::{ActivePoolStatus, ActiveVolume, ProblemKind, ScrubStatus};
 use crate::devices::OpenPv;
@@ -73,6 +73,19 @@ pub(crate) struct ThinDevice {
     pub number: u32,
     pub bytes: u64,
     pub device: Arc<dyn BlockDevice>,
+    pub origin: Option<ExternalOrigin>,
+}
+
+impl ThinDevice {
+    /// Whether the device reads its unwritten chunks from `origin`.
+    pub fn has_origin(&self, origin: Option<&ExternalOrigin>) -> bool {
+        match (&self.origin, origin) {
+            (Some(own), Some(other)) => {
+                clvm_map::is_same(&own.device, &other.device) && own.size_bytes == other.size_bytes
+            }
+            (own, other) => own.is_none() && other.is_none(),
+        }
+    }
 }
 
 impl GroupObjects {
@@ -297,8 +310,7 @@ impl ActiveGroup {
                 }
                 let chunk = u64::from(pool.spec.options.chunk_sectors) * 512;
                 let mapped = index.mapped.get(&(*pool_uuid, *number));
-                status.data =
-                    mapped.and_then(|mapped| to_basis_points((mapped.saturating_mul(chunk), *bytes)));
+                status.data = mapped.and_then(|mapped| to_basis_points((*mapped, bytes.div_ceil(chunk))));
             }
             _ => {}
         }

@@ -17,6 +17,7 @@ mod boot_activation;
 mod change_effects;
 mod clustered;
 mod commit;
+mod components;
 mod devices;
 mod error;
 mod group;

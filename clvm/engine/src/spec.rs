@@ -4,6 +4,7 @@ use clvm_metadata::vg::{Flags, Raid, Snapshot};
 use clvm_metadata::{LogicalVolume, SECTOR_BYTES, Uuid, VolumeGroup};
 use clvm_volume::VgChangeError;
 use clvm_volume::convert::is_placeholder;
+use clvm_volume::external_origin;
 use clvm_volume::mapping::{self, AreaStart, MappingTarget};
 
 use crate::error::VolumeError;
@@ -80,6 +81,8 @@ pub(crate) struct LvSpec {
     pub segments: Vec<(u64, SegmentSpec)>,
     pub snapshot_role: SnapshotRole,
     pub read_only: bool,
+    /// The LV that supplies the unwritten chunks of a thin volume.
+    pub external_origin: Option<Uuid>,
 }
 
 impl LvSpec {
@@ -166,9 +169,6 @@ fn add_spec(
                 let errors_when_full = lv.flags.has(&Flags::ERROR_WHEN_FULL);
                 SegmentSpec::Pool(PoolSpec::new(pool, [metadata.uuid, data.uuid], errors_when_full))
             }
-            MappingTarget::Thin(thin) if thin.external_origin.is_some() => {
-                return Err(VolumeError::unsupported_type(group, lv, "thin with an external origin"));
-            }
             MappingTarget::Thin(thin) => {
                 let pool = find_lv(&thin.pool)?;
                 underlying.push(pool);
@@ -179,10 +179,12 @@ fn add_spec(
         };
         segments.push((bytes_of(part.sectors), segment));
     }
-    underlying.iter().try_for_each(|lv| add_spec(group, lv, is_present, all))?;
+    let origin = external_origin::name_of(lv).map(|name| external_origin::check(group, name)).transpose()?;
+    underlying.iter().chain(&origin).try_for_each(|lv| add_spec(group, lv, is_present, all))?;
     let read_only = !lv.flags.has(&Flags::WRITE) || !group.flags.has(&Flags::WRITE);
-    let (snapshot_role, related) = snapshot_role_of(group, &volume.role)?;
-    all.push(LvSpec { uuid: lv.uuid, name: lv.name.clone(), segments, snapshot_role, read_only });
+    let (snapshot_role, related) = snapshot_role_of(group, lv, &volume.role)?;
+    let (name, external_origin) = (lv.name.clone(), origin.map(|origin| origin.uuid));
+    all.push(LvSpec { uuid: lv.uuid, name, segments, snapshot_role, read_only, external_origin });
     // An origin and its snapshots need each other.
     related.iter().try_for_each(|lv| add_spec(group, lv, is_present, all))
 }
@@ -190,6 +192,7 @@ fn add_spec(
 /// Returns how an LV is presented to users, and the other LVs that this requires.
 fn snapshot_role_of<'g>(
     group: &'g VolumeGroup,
+    lv: &LogicalVolume,
     role: &mapping::LvSnapshotRole,
 ) -> Result<(SnapshotRole, Vec<&'g LogicalVolume>), VolumeError> {
     let find_lv = |name: &str| {
@@ -202,6 +205,12 @@ fn snapshot_role_of<'g>(
         Ok::<_, VolumeError>((CowStoreSpec { lv: lv.uuid, chunk_sectors: snapshot.chunk_size }, lv))
     };
     Ok(match role {
+        // Thin volumes use the base volume, so they do not keep the origin's own device open.
+        mapping::LvSnapshotRole::None
+            if !lv.flags.has(&Flags::WRITE) && external_origin::is_origin(group, &lv.name) =>
+        {
+            (SnapshotRole::Origin(Vec::new(), None), Vec::new())
+        }
         mapping::LvSnapshotRole::None => (SnapshotRole::None, Vec::new()),
         mapping::LvSnapshotRole::Store(snapshot) => {
             let origin = find_lv(&snapshot.origin)?;

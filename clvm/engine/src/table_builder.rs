@@ -8,7 +8,7 @@ use clvm_map::mirror::MirrorImage;
 use clvm_map::{DeviceOffset, MappedVolume, MappingTable, SegmentTarget, TableSegment};
 use clvm_metadata::Uuid;
 use clvm_snapshot::{CowStore, MergingOrigin, OriginDevice, SnapshotDevice};
-use clvm_thin::ThinVolume;
+use clvm_thin::{ExternalOrigin, ThinVolume};
 
 use crate::devices::OpenPv;
 use crate::error::VolumeError;
@@ -111,7 +111,7 @@ impl<'a> GroupBuilder<'a> {
         for (bytes, segment) in &spec.segments {
             segments.push(TableSegment {
                 bytes: *bytes,
-                kind: self.build_target(spec.uuid, (start, *bytes), segment)?,
+                kind: self.build_target(spec, (start, *bytes), segment)?,
             });
             start = bytes.saturating_add(start);
         }
@@ -152,7 +152,7 @@ impl<'a> GroupBuilder<'a> {
 
     fn build_target(
         &mut self,
-        lv: Uuid,
+        &LvSpec { uuid: lv, external_origin, .. }: &LvSpec,
         range: (u64, u64),
         segment: &SegmentSpec,
     ) -> Result<SegmentTarget, VolumeError> {
@@ -185,7 +185,7 @@ impl<'a> GroupBuilder<'a> {
                 SegmentTarget::Error
             }
             SegmentSpec::Thin(pool, number) => {
-                SegmentTarget::Linear(self.build_thin(*pool, *number, range.1)?)
+                SegmentTarget::Linear(self.build_thin(*pool, *number, range.1, external_origin)?)
             }
         })
     }
@@ -296,21 +296,36 @@ impl<'a> GroupBuilder<'a> {
         Ok(())
     }
 
-    fn build_thin(&mut self, pool_uuid: Uuid, number: u32, bytes: u64) -> Result<DeviceOffset, VolumeError> {
+    fn build_thin(
+        &mut self,
+        pool_uuid: Uuid,
+        number: u32,
+        bytes: u64,
+        origin: Option<Uuid>,
+    ) -> Result<DeviceOffset, VolumeError> {
+        let origin = origin.map(|uuid| {
+            let lv = self
+                .objects
+                .active_lv(uuid)
+                .ok_or_else(|| VolumeError::new("its external origin is missing"))?;
+            Ok::<_, VolumeError>(ExternalOrigin { device: device(&lv.base), size_bytes: lv.spec.bytes() })
+        });
+        let origin = origin.transpose()?;
         let pool = self.objects.pools.iter().find(|pool| pool.lv == pool_uuid);
         let pool = pool.ok_or_else(|| VolumeError::new("its pool is missing"))?;
         let is_match = |thin: &&ThinDevice| {
-            Arc::ptr_eq(&thin.pool, pool) && (thin.number, thin.bytes) == (number, bytes)
+            Arc::ptr_eq(&thin.pool, pool)
+                && (thin.number, thin.bytes) == (number, bytes)
+                && thin.has_origin(origin.as_ref())
         };
         let thin = self.old.thins.iter().find(is_match).cloned().unwrap_or_else(|| ThinDevice {
             pool: Arc::clone(pool),
             number,
             bytes,
-            device: pool.durable_thin_device(Arc::new(ThinVolume::new(
-                Arc::clone(&pool.pool),
-                number,
-                bytes,
-            ))),
+            device: pool.durable_thin_device(Arc::new(
+                ThinVolume::new(Arc::clone(&pool.pool), number, bytes).with_origin(origin.clone()),
+            )),
+            origin,
         });
         let device = Arc::clone(&thin.device);
         self.objects.thins.push(thin);

@@ -133,6 +133,12 @@ pub enum VgChangeError {
     /// The LV is not a thin pool.
     #[error("Logical volume {0} is not a thin pool.")]
     NoPool(String),
+    /// The LV cannot be an external origin. The fields are the LV and the reason.
+    #[error("Cannot use {0} as an external origin: {1}.")]
+    ExternalOrigin(String, &'static str),
+    /// The change would alter the data of thin volumes. The fields are their external origin and the rule that the change breaks.
+    #[error("Logical volume {0} is the external origin of thin volumes, so {1}.")]
+    ExternalOriginChanged(String, &'static str),
     /// The pool has run out of device IDs.
     #[error("Cannot find free device_id.")]
     NoDeviceId,

@@ -14,6 +14,8 @@
 //! | [`convert`] | adding and removing mirror images, merging snapshots |
 //! | [`merge_cancel`] | cancelling a merge that has not started |
 //! | [`pool_convert`] | turning LVs into thin pools, and replacing their metadata |
+//! | [`external_origin`] | thin volumes on a read-only LV outside their pool |
+//! | [`component`] | the sub-LVs that can be activated on their own |
 //! | [`transfer`] | moving PVs and their LVs between VGs |
 //! | [`pvmove`] | moving extents while they are in use |
 //! | [`extent_map`], [`pv_selection`], [`allocate`] | free extents, those that a command may use, and the allocator |
@@ -29,10 +31,12 @@ pub mod allocate;
 pub mod attributes;
 pub mod autoextend;
 mod change_context;
+pub mod component;
 pub mod convert;
 pub mod create;
 mod error;
 pub mod extent_map;
+pub mod external_origin;
 pub mod group;
 pub mod mapping;
 pub mod merge_cancel;

@@ -31,6 +31,9 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
     if args.has("splitmirrors") {
         return super::images::split(session);
     }
+    if crate::options::converts_to_thin(args) {
+        return super::external_origin::convert(session);
+    }
     if args.has("swapmetadata") || converts_to_pool(args) {
         return super::pool::convert(session);
     }

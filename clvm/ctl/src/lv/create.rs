@@ -6,8 +6,9 @@ use clvm_store::volume_lists::{AUTO_ACTIVATION_LIST, VolumeList};
 use clvm_volume::create::{CreateLv, ERROR_SEGMENT_TYPE, LvLayout, ZERO_SEGMENT_TYPE, create};
 use clvm_volume::snapshot::{self, CreateSnapshot, create_snapshot};
 use clvm_volume::thin::{CreatePool, CreateThin, PoolLayout, ThinSource, create_pool_with, create_thin};
-use clvm_volume::{SizeSpec, VgChangeError, display_size};
+use clvm_volume::{SizeSpec, VgChangeError, display_size, external_origin};
 
+use super::external_origin::{check_new_origin, is_outside_pool};
 use super::pool::PoolSettings;
 use super::wipe::{WipeOptions, wipe};
 use crate::activate;
@@ -69,6 +70,8 @@ struct LvCreateArgs {
     origin: Option<String>,
     /// The pool, for a thin volume.
     pool: Option<String>,
+    /// The origin is outside the pool.
+    has_external_origin: bool,
     /// The PVs to allocate from.
     pvs: Vec<String>,
 }
@@ -80,7 +83,13 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
     let (_locks, inventory) = session.lock_and_scan(&[&request.group])?;
     let group = session.find_vg(&inventory, &request.group)?;
     if request.kind == VolumeKind::ThinSnapshot {
-        request.pool = Some(pool_of_origin(session, group, &request)?);
+        let pool = pool_of_origin(session, group, &request)?;
+        if let Some(origin) = request.origin.as_deref().filter(|origin| is_outside_pool(group, origin, &pool))
+        {
+            check_new_origin(session, &inventory, group, origin)?;
+            request.has_external_origin = true;
+        }
+        request.pool = Some(pool);
     }
     let is_skipped = has_activation_skip(session, &request);
     let ignores_skip = session.args.has("ignoreactivationskip");
@@ -129,7 +138,7 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
     Ok(())
 }
 
-/// Returns the origin's thin pool. If no size is given, the snapshot is created in this pool.
+/// Returns the pool in which a snapshot without a size is created: the named one, or else the origin's.
 fn pool_of_origin(
     session: &CommandSession<'_, '_>,
     group: &VolumeGroup,
@@ -139,13 +148,12 @@ fn pool_of_origin(
         .origin
         .as_deref()
         .ok_or_else(|| session.usage_error("Please specify an origin volume, or a size."))?;
-    match crate::operands::find_lv(group, origin)?.segments.first().map(|segment| &segment.kind) {
-        Some(SegmentKind::Thin(thin)) if request.pool.as_ref().is_none_or(|pool| *pool == thin.pool) => {
-            Ok(thin.pool.clone())
-        }
-        _ if request.pool.is_some() => Err(CommandError::failed(format!(
-            "{origin} is not in that pool, and external origins are not supported."
-        ))),
+    match (
+        &request.pool,
+        crate::operands::find_lv(group, origin)?.segments.first().map(|segment| &segment.kind),
+    ) {
+        (Some(pool), _) => Ok(pool.clone()),
+        (None, Some(SegmentKind::Thin(thin))) => Ok(thin.pool.clone()),
         _ => Err(session.usage_error("Please specify either size or extents with snapshots.")),
     }
 }
@@ -272,8 +280,15 @@ fn parse_create_args(session: &mut CommandSession<'_, '_>) -> CommandResult<LvCr
                 None => Ok(first.cloned()),
             }
         };
-    let mut request =
-        LvCreateArgs { kind, group, name, origin: None, pool, pvs: operands.into_iter().skip(1).collect() };
+    let mut request = LvCreateArgs {
+        kind,
+        group,
+        name,
+        origin: None,
+        pool,
+        has_external_origin: false,
+        pvs: operands.into_iter().skip(1).collect(),
+    };
     match kind {
         VolumeKind::Snapshot | VolumeKind::ThinSnapshot => request.origin = lv,
         VolumeKind::Thin | VolumeKind::PoolAndThin => request.pool = single_pool_name(&[&lv, &request.pool])?,
@@ -405,19 +420,14 @@ fn vg_with_new_lv(
                 let message = format!("Pool {pool} not found in Volume group {}.", group.name);
                 return Err(CommandError::failed(message));
             }
+            if let Some(origin) = request.origin.as_deref().filter(|_| request.has_external_origin) {
+                return session
+                    .plan(|context| external_origin::create_snapshot(group, name, (pool, origin), context));
+            }
             let request = CreateThin { name, pool, content };
             session.plan(|context| create_thin(group, &request, context))
         }
-        VolumeKind::Snapshot => {
-            let origin = request.origin.as_deref().ok_or_else(|| {
-                session.usage_error("Please specify a logical volume to act as the snapshot origin.")
-            })?;
-            let size = requested_size(session, group, request)?;
-            let chunk_size = chunk_size_or(session, snapshot::CHUNK_SIZE);
-            let choice = session.pv_selection(group, &pvs)?;
-            let request = CreateSnapshot { name, origin, size, chunk_size, choice, is_read_only };
-            with_policy(session, group, |group, context| create_snapshot(group, &request, context))
-        }
+        VolumeKind::Snapshot => new_snapshot(session, group, request, &pvs),
         VolumeKind::Virtual => {
             let size = match session.args.sectors("virtualsize", 'm') {
                 Some(sectors) => SizeSpec::Sectors(sectors),
@@ -488,6 +498,34 @@ pub(super) fn stripe_options(session: &mut CommandSession<'_, '_>) -> (usize, u3
     (stripes, size.unwrap_or(128))
 }
 
+/// Plans a snapshot with its own store. With `--virtualsize`, it is a sparse volume.
+fn new_snapshot(
+    session: &mut CommandSession<'_, '_>,
+    group: &VolumeGroup,
+    request: &LvCreateArgs,
+    pvs: &[&str],
+) -> CommandResult<VolumeGroup> {
+    let virtual_size = session.args.sectors("virtualsize", 'm').map(SizeSpec::Sectors);
+    if request.origin.is_some() == virtual_size.is_some() {
+        return Err(session.usage_error(match virtual_size {
+            None => "Please specify a logical volume to act as the snapshot origin.",
+            Some(_) => "Please specify either an origin or a virtual size (not both).",
+        }));
+    }
+    let request = CreateSnapshot {
+        name: request.name.as_deref(),
+        origin: request.origin.as_deref().unwrap_or_default(),
+        size: requested_size(session, group, request)?,
+        chunk_size: chunk_size_or(session, snapshot::CHUNK_SIZE),
+        choice: session.pv_selection(group, pvs)?,
+        is_read_only: session.args.value("permission") == Some("r"),
+    };
+    with_policy(session, group, |group, context| match virtual_size {
+        Some(size) => snapshot::create_sparse(group, &request, size, context),
+        None => create_snapshot(group, &request, context),
+    })
+}
+
 fn new_pool(
     session: &mut CommandSession<'_, '_>,
     group: &VolumeGroup,
@@ -539,7 +577,7 @@ fn created_lv_name(old: &VolumeGroup, next: &VolumeGroup, request: &LvCreateArgs
 
 /// Whether the new volume gets the activation skip flag.
 fn has_activation_skip(session: &CommandSession<'_, '_>, request: &LvCreateArgs) -> bool {
-    let is_thin_snapshot = request.kind == VolumeKind::ThinSnapshot;
+    let is_thin_snapshot = request.kind == VolumeKind::ThinSnapshot && !request.has_external_origin;
     let default = is_thin_snapshot && session.conf.is_on("activation/auto_set_activation_skip");
     session.args.yes_no_value("setactivationskip").unwrap_or(default)
 }

@@ -5,6 +5,7 @@ mod check_size;
 pub mod convert;
 pub mod create;
 pub mod display;
+pub mod external_origin;
 mod images;
 pub mod merge;
 pub mod pool;

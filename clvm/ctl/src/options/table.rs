@@ -188,7 +188,7 @@ options! {
     "noudevsync" ' ' NoArgument, Ignored("the node daemon manages device links without udev");
     "novolumegroup" 'n' NoArgument, Read("Show only PVs that are not in a VG");
     "options" 'o' Text, Read("Fields to show; +FIELD adds one, -FIELD removes one, help lists all");
-    "originname" ' ' Text, Unsupported("thin volumes with an external origin need lvm2");
+    "originname" ' ' Text, Read("Name of the read-only volume that keeps the current data");
     "partial" 'P' NoArgument, Read("Proceed even if PVs are missing");
     "permission" 'p' Permission, Read("Access permission: rw or r");
     "persistent" 'M' YesNo, Read("Whether the LV has a persistent device number");
@@ -226,7 +226,7 @@ options! {
     "setactivationskip" 'k' YesNo, Read("Whether activation skips the LV by default");
     "setautoactivation" ' ' YesNo, Read("Whether the LV or VG is activated at boot");
     "setphysicalvolumesize" ' ' Size('m'), Read("Size of the PV, overriding the size of the device");
-    "settings" ' ' Text, Read("Metadata area to dump: mda_num=1|2, mda_offset=BYTES, mda_size=BYTES");
+    "settings" ' ' Text, Read("What to dump or repair: mda_num, mda_offset, mda_size, mda2_offset, mda2_size, seqno, pv_uuid");
     "shared" ' ' NoArgument, Read("Share the VG among several hosts, which coordinate through locks");
     "short" 's' NoArgument, Read("Use the short output format");
     "showdeprecated" ' ' NoArgument, Ignored("it only changes comments and the length of the listing");

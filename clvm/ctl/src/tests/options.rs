@@ -19,6 +19,7 @@ lvconvert --repair = lvconvert -t -y --repair vg/raid
 lvconvert --replace = lvconvert -t --replace %2 vg/raid
 lvconvert --splitmirrors = lvconvert -t -y --splitmirrors 1 -n copy vg/raid
 lvconvert --swapmetadata = lvconvert -t -y --swapmetadata --poolmetadata vg/plain vg/pool
+lvconvert to a thin volume = lvconvert -t -y -T --thinpool vg/plain vg/skipped
 lvconvert to a thin pool = lvconvert -t -y --stripes 2 --thinpool vg/plain
 lvconvert between linear and raid1 = lvconvert -t -y -m1 vg/plain
 lvcreate of a linear or striped volume = lvcreate -t -l2 -i2 vg
@@ -54,6 +55,7 @@ pvscan --cache -aay = pvscan -t --cache -aay
 pvscan --cache = pvscan --cache
 pvscan without --cache = pvscan
 pvchange = pvchange -t --addtag a %0
+pvck --repair = pvck -t --repair %0
 pvck --dump metadata = pvck --dump metadata %0
 pvck = pvck %0
 pvcreate --uuid = pvcreate -t --norestorefile -u aqCc6F-buGg-B8Au-0jfW-jA8N-d0UJ-CEsHjP %5
@@ -206,6 +208,7 @@ fn every_accepted_option_is_read() {
                     continue;
                 }
                 _ if parsed.has(key) => sample.to_owned(),
+                "virtualsize" if sample.contains(" -s ") => sample.replace("vg/plain", "-V4 vg"),
                 "virtualsize" => sample.replace(" -l", " -V"),
                 // Use test mode, because later samples need the flag unchanged.
                 "setactivationskip" => with_option(&format!("{sample} -t"), key, &file),

@@ -22,7 +22,7 @@ const READ_BY_NAME: &str = "
     log: prefix
     backup: backup backup_dir archive archive_dir retain_min retain_days
     global: test units suffix activation locking_dir locking_type fallback_to_local_locking wait_for_locks metadata_read_only
-        system_id_source system_id_file use_lvmlockd event_activation thin_repair_executable thin_repair_options
+        system_id_source system_id_file use_lvmlockd event_activation thin_repair_executable thin_repair_options thin_disabled_features
     activation: volume_list read_only_volume_list auto_activation_volume_list auto_set_activation_skip activation_mode monitoring error_when_full
         mirror_region_size raid_region_size polling_interval thin_pool_autoextend_threshold thin_pool_autoextend_percent
     metadata: pvmetadatacopies pvmetadatasize pvmetadataignore vgmetadatacopies stripesize check_pv_device_sizes
@@ -78,7 +78,7 @@ const IGNORED_SETTINGS: &[(&str, &str)] = &[
     ),
     (
         "it configures a helper program or library whose work the node daemon does",
-        "global: format_libraries segment_libraries library_dir locking_library lvmlockd_lock_retries thin_check_* thin_dump_* thin_disabled_features
+        "global: format_libraries segment_libraries library_dir locking_library lvmlockd_lock_retries thin_check_* thin_dump_*
             fsadm_executable use_lvmpolld notify_dbus
          activation: udev_sync udev_rules verify_udev_operations
          dmeventd: mirror_library raid_library snapshot_library thin_library executable",

@@ -88,6 +88,7 @@ const MODULES: &[&str] = &[
     "raid10",
     "dm_snapshot",
     "dm_thin_pool",
+    "dm_zero",
     "scsi_dh_alua",
     "ext4",
     "nbd",

@@ -7,7 +7,7 @@ use super::mode::{
 use crate::options::create_kind::VolumeKind::{
     self, Linear, Pool, PoolAndThin, Raid1, Raid10, Snapshot, Thin, ThinSnapshot, Virtual,
 };
-use crate::options::metadata_changes::{changes_lv_metadata, converts_to_pool};
+use crate::options::metadata_changes::{changes_lv_metadata, converts_to_pool, converts_to_thin};
 use crate::options::parse::ParsedArgs;
 
 const NEW_LV: &str = "activate addtag autobackup ignoreactivationskip major metadataprofile minor name persistent readahead setactivationskip \
@@ -59,8 +59,10 @@ pub(super) const MODES: &[CommandMode] = &[
     mode("lvconvert --replace", &["alloc replace"]).when(|args| args.has("replace")),
     mode("lvconvert --splitmirrors", &["name splitmirrors"]).when(|args| args.has("splitmirrors")),
     mode("lvconvert --swapmetadata", &["poolmetadata"]).when(|args| args.has("swapmetadata")).selected_by("swapmetadata").operands(1),
+    mode("lvconvert to a thin volume", &["chunksize discards originname poolmetadata poolmetadatasize poolmetadataspare thinpool zero"])
+        .when(converts_to_thin).selected_by("thin").operands(1).ignoring(&[only("type", &["thin"], "--thin selects the type")]),
     mode("lvconvert to a thin pool", &[NEW_POOL, "alloc metadataprofile poolmetadata readahead"]).when(converts_to_pool)
-        .ignoring(&[only("type", &["thin-pool"], "thin volumes with an external origin need lvm2")]),
+        .ignoring(&[only("type", &["thin-pool"], "--thinpool creates a pool, or a thin volume with --type thin")]),
     mode("lvconvert between linear and raid1", &["alloc mirrors type"]).ignoring(&[NO_STRIPES]),
 
     mode("lvcreate of a linear or striped volume", &[NEW_LV, ALLOCATION_OPTIONS, "permission stripes stripesize type wipesignatures zero"])
@@ -69,7 +71,7 @@ pub(super) const MODES: &[CommandMode] = &[
         .when(|args| creates(args, Raid1)).selected_by("type").ignoring(&[NO_STRIPES, ONE_STRIPE]),
     mode("lvcreate of a raid10", &[NEW_LV, ALLOCATION_OPTIONS, "maxrecoveryrate minrecoveryrate nosync permission regionsize stripes stripesize \
         wipesignatures zero"]).when(|args| creates(args, Raid10)).selected_by("type").ignoring(&[only("mirrors", &["1"], "a raid10 has two copies")]),
-    mode("lvcreate of a snapshot", &[NEW_LV, ALLOCATION_OPTIONS, "chunksize permission"])
+    mode("lvcreate of a snapshot", &[NEW_LV, ALLOCATION_OPTIONS, "chunksize permission virtualsize"])
         .when(|args| creates(args, Snapshot)).selected_by("snapshot type").ignoring(&[NO_MIRROR, NO_STRIPES, ONE_STRIPE, STARTS_EMPTY]),
     mode("lvcreate of a thin snapshot", &[NEW_LV, "permission thinpool"])
         .when(|args| creates(args, ThinSnapshot)).selected_by("snapshot thin type").ignoring(&[NO_EXTENTS, STARTS_EMPTY]),
