@@ -16,7 +16,7 @@ use block::{IoError, IoErrorKind};
 use clvm_engine::api::{self, DEVICE_IO_BYTES_MAX, DeviceRange};
 use clvm_engine::hex_encoding;
 use control::{CallError, ControlClient};
-use gfs2_fs::api::ToolClaim;
+use gfs2_fs::api::{AdminCommand, AdminRequest, Administer, ListMounts, ToolClaim};
 use gfs2_ondisk::{Disk, MetaType, SUPERBLOCK_OFFSET, Superblock};
 use rustix::fs::{FallocateFlags, FlockOperation, Mode, OFlags};
 use rustix::io::Errno;
@@ -94,6 +94,18 @@ pub(crate) fn is_same_device(root: &Root, first: &str, second: &str) -> bool {
         || tool::query::<ListDevices>(root).is_ok_and(|all| all.iter().any(has_both_names))
 }
 
+/// Waits until the daemon has closed an unmounted file system on the device `name`. umount(8) waits for that only if it runs its
+/// helper, which it does not do for a bind mount or a lazy unmount.
+fn wait_for_unmount(root: &Root, name: &str) {
+    // If a request fails, the caller finds the device still in use, and reports that.
+    let mounts = tool::query::<ListMounts>(root).unwrap_or_default();
+    let on_device = mounts.iter().filter(|mount| is_same_device(root, name, &mount.options.device));
+    for number in on_device.filter_map(|mount| mount.number) {
+        let request = AdminRequest { number, order: AdminCommand::Await };
+        let _ = tool::request::<Administer>(root, &request, DAEMON_IO_TIMEOUT);
+    }
+}
+
 enum DeviceBackend {
     File(File),
     /// A block device, with its `queue` directory in sysfs.
@@ -115,7 +127,13 @@ pub struct ToolDevice {
 impl ToolDevice {
     /// Opens the device `name`. If a node daemon is running under `root`, looks the name up in its registry first.
     pub fn open(root: &Root, name: &str, access: DeviceAccess) -> Result<ToolDevice, DeviceOpenError> {
-        let mut device = ToolDevice::open_local(root, name, access)?;
+        let mut device = match ToolDevice::open_local(root, name, access) {
+            Err(error) if error.is_busy && crate::mounts::of_device(name).is_none() => {
+                wait_for_unmount(root, name);
+                ToolDevice::open_local(root, name, access)?
+            }
+            opened => opened?,
+        };
         let mut bytes = [0; 512];
         if access != DeviceAccess::Change || device.size_bytes < SUPERBLOCK_OFFSET + 512 {
             return Ok(device);

@@ -106,8 +106,8 @@ fn describe_areas(
     (position, number)
 }
 
-/// Implements `--dump headers` without a valid label: prints the fields of the sector that normally holds it. As in lvm2, the dump
-/// itself succeeds.
+/// Implements `--dump headers` without a valid label: prints the fields of the sector that normally holds it. Unlike in lvm2, the
+/// command then fails, as it did in earlier releases.
 fn dump_damaged_label(
     session: &mut CommandSession<'_, '_>,
     device: &dyn Device,
@@ -127,8 +127,7 @@ fn dump_damaged_label(
         format!("pv_header.device_size {}", read_le(&bytes, 64, 8)),
     ];
     session.print_message(&lines.join("\n"));
-    session.warn(&format!("CHECK: {}: {error}.", device.name()));
-    Ok(())
+    Err(CommandError::failed(format!("{}: {error}.", device.name())))
 }
 
 /// Implements `--dump headers`.
