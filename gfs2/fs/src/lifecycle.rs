@@ -1,6 +1,5 @@
 //! The life cycle of one mount, controlled from any thread.
 
-use std::fs::File;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::rc::Rc;
@@ -66,8 +65,8 @@ pub struct LifecycleState {
     /// Set by a remount.
     pub access_times: Option<api::AccessTimes>,
     fuse: Option<(Arc<OwnedFd>, HandlerRef<fuse::FuseServer>)>,
-    /// The device, and the lock on its file.
-    device: Option<(Arc<dyn BlockDevice>, Option<File>)>,
+    /// The device, and what keeps other programs from using it.
+    device: Option<(Arc<dyn BlockDevice>, Box<dyn Send>)>,
     claim: Option<Claim>,
     lockspace_user: Option<LockspaceUser>,
     host_sync: Option<Arc<HostSync>>,
@@ -177,7 +176,7 @@ impl MountHandle {
     /// Starts the mount's thread and joins its lockspace.
     pub fn start(
         options: MountRequest,
-        (device, lock): (Arc<dyn BlockDevice>, Option<File>),
+        (device, lock): (Arc<dyn BlockDevice>, Box<dyn Send>),
         (lockspace, lockspace_user): (Option<Lockspace>, Option<LockspaceUser>),
         (claim, is_same_device): (Claim, DeviceCheck),
     ) -> Result<Arc<MountHandle>, MountSetupError> {

@@ -1,14 +1,50 @@
 //! Tells the automatic block devices ([`attach::AutomaticDevices`]) how the other subsystems use the node's devices.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, Weak};
+use std::sync::{Arc, Mutex, Weak};
+use std::time::Duration;
 
 use attach::{AutomaticHost, LunUse};
 use base::lock;
 
 use super::context::NodeContext;
 use super::target::RunningTarget;
-use super::{cluster, replicas, volumes};
+use super::{attachments, cluster, replicas, volumes};
+
+/// How long a GFS2 mount or unmount waits until its block device is claimed or released.
+const CLAIM_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The names of the devices under GFS2 mounts.
+#[derive(Default)]
+struct MountedDevices(Mutex<BTreeSet<String>>);
+
+/// A device under a GFS2 mount. While this value exists, the device's automatic block device is held open exclusively.
+pub struct MountedDevice {
+    context: Weak<NodeContext>,
+    name: String,
+}
+
+impl MountedDevice {
+    pub fn new(context: &Arc<NodeContext>, name: &str) -> MountedDevice {
+        lock(&context.state::<MountedDevices>().0).insert(name.to_owned());
+        settle_claim(context, name);
+        MountedDevice { context: Arc::downgrade(context), name: name.to_owned() }
+    }
+}
+
+impl Drop for MountedDevice {
+    fn drop(&mut self) {
+        let Some(context) = self.context.upgrade() else { return };
+        lock(&context.state::<MountedDevices>().0).remove(&self.name);
+        settle_claim(&context, &self.name);
+    }
+}
+
+fn settle_claim(context: &NodeContext, name: &str) {
+    if let Some(automatic) = attachments::automatic(context).filter(|_| attach::is_volume_or_replica(name)) {
+        automatic.settle(|_| false, CLAIM_TIMEOUT);
+    }
+}
 
 /// The daemon, as the automatic block devices see it.
 pub struct DeviceUses {
@@ -56,7 +92,8 @@ impl AutomaticHost for DeviceUses {
         let Some(context) = self.context.upgrade() else { return BTreeSet::new() };
         let pvs = volumes::open_pvs(&context).into_iter();
         let pvs = pvs.map(|name| attach::registered_name(&context.registry, name));
-        replicas::backing_devices(&context).into_iter().chain(pvs).collect()
+        let mounted = lock(&context.state::<MountedDevices>().0).clone();
+        replicas::backing_devices(&context).into_iter().chain(pvs).chain(mounted).collect()
     }
 
     fn is_suspended(&self, name: &str) -> bool {

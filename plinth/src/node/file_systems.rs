@@ -13,6 +13,7 @@ use ha_engine::operations::NOT_JOINED;
 use prometheus_client::encoding::DescriptorEncoder;
 use serde_json::Value;
 
+use super::automatic_devices::MountedDevice;
 use super::cluster::{self, MembershipStatus};
 use super::context::{NodeContext, names_of};
 use super::membership::Membership;
@@ -78,6 +79,10 @@ impl MountHost for MountEnvironment<'_> {
             };
             is_same_device(&name) || registry.names().iter().any(is_same_device)
         })
+    }
+
+    fn hold_block_device(&self, name: &str) -> Box<dyn Send> {
+        Box::new(MountedDevice::new(self.0, name))
     }
 
     fn socket_directory(&self) -> PathBuf {

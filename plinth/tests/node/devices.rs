@@ -305,6 +305,23 @@ fn pv_with_active_volumes_cannot_be_opened_exclusively_needs_root() {
 }
 
 #[test]
+fn mounted_gfs2_holds_its_block_device_until_it_is_closed_needs_root() {
+    use rustix::fs::{Mode, OFlags, open};
+    let rig = start(&[]);
+    run(&rig, "lvextend -L 64M auto-vg/db");
+    run(&rig, "mkfs.gfs2 -O -q -p lock_nolock -J 8 /dev/auto-vg/db");
+    let at = mount_point(&rig).display().to_string();
+    run(&rig, &format!("mount.gfs2 /dev/auto-vg/db {at}"));
+    let claim = || open(device(&rig, "/dev/auto-vg/db"), OFlags::EXCL, Mode::empty()).map(drop);
+    let while_mounted = claim();
+    tool("cp", &["/etc/passwd", &at]);
+    // Without its helper, umount returns before the daemon has closed the file system.
+    tool("umount", &["--internal-only", "--lazy", &at]);
+    run(&rig, "fsck.gfs2 -n /dev/auto-vg/db");
+    assert_eq!((while_mounted, claim()), (Err(rustix::io::Errno::BUSY), Ok(())));
+}
+
+#[test]
 fn option_turns_automatic_block_devices_off() {
     let rig = start(&["--no-automatic-devices"]);
     assert_eq!(rig.json(&["status"])["attachments"], serde_json::json!([]));

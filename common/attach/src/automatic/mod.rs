@@ -36,7 +36,7 @@ const NAMES_LISTED_MAX: usize = 4;
 pub trait AutomaticHost: Send + Sync {
     /// The devices that back LUNs.
     fn luns(&self) -> BTreeMap<String, LunUse>;
-    /// The devices on which replicated devices or active logical volumes store their data or metadata.
+    /// The devices on which replicated devices, active logical volumes or GFS2 mounts store their data or metadata.
     fn backing_devices(&self) -> BTreeSet<String>;
     /// Whether the replicated device `name` is holding back its requests.
     fn is_suspended(&self, name: &str) -> bool;

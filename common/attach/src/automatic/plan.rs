@@ -67,7 +67,7 @@ pub struct DeviceFacts {
     pub may_change: bool,
     pub state: BlockDeviceState,
     pub lun: Option<LunUse>,
-    /// Whether a replicated device or an active logical volume stores its data or metadata on this device.
+    /// Whether a replicated device, an active logical volume or a GFS2 mount stores its data or metadata on this device.
     pub is_backing_device: bool,
 }
 

@@ -66,6 +66,8 @@ pub trait MountHost {
     fn cluster(&self) -> ClusterState;
     /// Returns a function that checks whether `device`, which was opened as `name`, is still in the registry under any name.
     fn check_registered(&self, name: &str, device: &Arc<dyn BlockDevice>) -> DeviceCheck;
+    /// Keeps other programs from formatting or mounting the block device of the registry's device `name`, until the result is dropped.
+    fn hold_block_device(&self, name: &str) -> Box<dyn Send>;
     /// A directory for sockets.
     fn socket_directory(&self) -> PathBuf;
 }
@@ -128,9 +130,13 @@ fn open_and_start(
 ) -> Result<Arc<MountHandle>, MountSetupError> {
     let sharing = if lockspace.is_some() { DeviceSharing::Nodes } else { DeviceSharing::Exclusive };
     let (device, is_same_device) = match registered {
-        Some(device) => ((Arc::clone(device), None), host.check_registered(&options.device, device)),
+        Some(device) => {
+            let hold = host.hold_block_device(&options.device);
+            ((Arc::clone(device), hold), host.check_registered(&options.device, device))
+        }
         None => {
-            (device::open(&options.device, sharing, options.spectator)?, probes::check_path(&options.device))
+            let (device, lock) = device::open(&options.device, sharing, options.spectator)?;
+            ((device, Box::new(lock) as Box<dyn Send>), probes::check_path(&options.device))
         }
     };
     let user = lockspace.as_ref().map(Lockspace::add_user);

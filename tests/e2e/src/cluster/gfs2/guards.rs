@@ -1,7 +1,7 @@
 //! Tests of the guards that stop a device from being used twice and a daemon from deadlocking on its own mount.
 
 use std::fs;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::Path;
 
 use anyhow::{Result, ensure};
@@ -44,6 +44,9 @@ fn double_mount(gfs2: &Gfs2Cluster<'_>) -> Result<()> {
         assert_refused(&gfs2.run(2, &format!("mount.gfs2 -o {options} {}", gfs2.device))?, expected)?;
     }
     fs::write(gfs2.at(1).join("kept"), "kept")?;
+    let direct = fs::File::options().read(true).custom_flags(libc::O_DIRECT).open(gfs2.at(1).join("kept"))?;
+    ensure!(SharedMapping::new(&direct, 4, false)?.read(0, 4)? == b"kept", "wrong data in an O_DIRECT mapping");
+    drop(direct);
     let utab = gfs2.on(1).node.root().join("run/mount/utab");
     ensure!(
         fs::read_to_string(&utab)?.contains(&gfs2.at(1).display().to_string()),
