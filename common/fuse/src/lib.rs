@@ -20,6 +20,6 @@ mod sys;
 pub mod wire;
 
 pub use connection::{Connection, Reply};
-pub use mount::{DetachedMount, MountError, abort, mount, mount_as, open};
+pub use mount::{DetachedMount, MountError, abort, has_ended, mount, mount_again, mount_as, open};
 pub use server::{FileSystem, FuseServer, IN_FLIGHT_MAX};
 pub use sync_listener::{SyncListener, SyncListenerError};

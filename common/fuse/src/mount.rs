@@ -74,15 +74,29 @@ fn create(
         fsconfig_set_string(&context, "rootmode", format!("{root_mode:o}"))?;
         fsconfig_set_string(&context, "user_id", rustix::process::getuid().as_raw().to_string())?;
         fsconfig_set_string(&context, "group_id", rustix::process::getgid().as_raw().to_string())?;
-        options.iter().try_for_each(|option| match option.split_once('=') {
-            Some((name, value)) => fsconfig_set_string(&context, name, value),
-            None => fsconfig_set_flag(&context, *option),
-        })?;
+        options.iter().try_for_each(|option| set_option(&context, option))?;
         fsconfig_create(&context)?;
         Ok(fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, attributes)?)
     };
     let root = create_mount().map_err(failed("mount a FUSE file system (requires root)"))?;
     Ok(DetachedMount { fuse: Arc::new(fuse), root: Arc::new(root) })
+}
+
+fn set_option(context: &OwnedFd, option: &str) -> rustix::io::Result<()> {
+    match option.split_once('=') {
+        Some((name, value)) => fsconfig_set_string(context, name, value),
+        None => fsconfig_set_flag(context, option),
+    }
+}
+
+/// Creates another detached mount of the file system that `fuse` already serves, and returns an O_PATH descriptor of its root. The
+/// file system stays alive while this mount is in use, but its other mounts can be unmounted. Requires Linux 5.15.
+pub fn mount_again(fuse: impl AsFd, options: &[String]) -> io::Result<OwnedFd> {
+    let context = fsopen("fuse", FsOpenFlags::FSOPEN_CLOEXEC)?;
+    fsconfig_set_string(&context, "fd", fuse.as_fd().as_raw_fd().to_string())?;
+    options.iter().try_for_each(|option| set_option(&context, option))?;
+    fsconfig_create(&context)?;
+    Ok(fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::empty())?)
 }
 
 /// Opens `/dev/fuse` in non-blocking mode.
@@ -95,12 +109,12 @@ impl DetachedMount {
     /// Aborts the file system immediately. All of its requests fail, including those that await a reply. Success means that the
     /// connection has ended.
     pub fn abort(&self) -> io::Result<()> {
-        if self.has_ended()? {
+        if has_ended(&self.fuse)? {
             return Ok(());
         }
         let device = self.device()?;
         abort(device)?;
-        if self.has_ended()? {
+        if has_ended(&self.fuse)? {
             Ok(())
         } else {
             Err(io::Error::other(format!("FUSE connection {device:?} is still active after the abort")))
@@ -113,13 +127,13 @@ impl DetachedMount {
         let stat = rustix::fs::statx(&self.root, "", flags, StatxFlags::INO)?;
         Ok((stat.stx_dev_major, stat.stx_dev_minor))
     }
+}
 
-    /// Whether the kernel has ended the connection, which it signals on the server's descriptor.
-    fn has_ended(&self) -> io::Result<bool> {
-        let mut poll_fds = [PollFd::new(&self.fuse, PollFlags::empty())];
-        poll(&mut poll_fds, Some(&Timespec { tv_sec: 0, tv_nsec: 0 }))?;
-        Ok(poll_fds[0].revents().contains(PollFlags::ERR))
-    }
+/// Whether the kernel has ended the connection, which it signals on the server's descriptor.
+pub fn has_ended(fuse: impl AsFd) -> io::Result<bool> {
+    let mut poll_fds = [PollFd::new(&fuse, PollFlags::empty())];
+    poll(&mut poll_fds, Some(&Timespec { tv_sec: 0, tv_nsec: 0 }))?;
+    Ok(poll_fds[0].revents().contains(PollFlags::ERR))
 }
 
 /// Aborts the file system with the given [`DetachedMount::device`] number.

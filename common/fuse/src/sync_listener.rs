@@ -22,6 +22,8 @@ const NAME: &str = "plinth-sync";
 const LOOP_BYTES: u64 = 4096;
 /// How often to ask for a free loop device. Another process can take the device before it is configured.
 const LOOP_TRIES: u32 = 16;
+/// The maximum number of syncs that share one callback.
+const BATCH_MAX: usize = 1024;
 
 /// The reason why there is no listener.
 #[derive(Debug, thiserror::Error)]
@@ -101,28 +103,41 @@ impl SyncListener {
         Ok(Some(SyncListener { mount, buffer }))
     }
 
-    /// Calls `on_sync` for each sync(2), which returns only afterwards. Returns when `stop` becomes readable or is closed.
-    pub fn serve(mut self, stop: impl AsFd, on_sync: impl Fn()) -> io::Result<()> {
-        let fuse = &*self.mount.fuse;
-        loop {
-            let mut ready = [PollFd::new(&stop, PollFlags::IN), PollFd::new(fuse, PollFlags::IN)];
-            rustix::io::retry_on_intr(|| poll(&mut ready, None))?;
-            if !ready[0].revents().is_empty() {
-                return Ok(());
-            }
+    /// Reads the queued requests, and returns the IDs of those that are syncs.
+    fn read_syncs(&mut self) -> io::Result<Vec<u64>> {
+        let (fuse, mut syncs) = (&*self.mount.fuse, Vec::new());
+        for _ in 0..BATCH_MAX {
             let len = match rustix::io::read(fuse, &mut self.buffer[..]) {
-                Err(Errno::AGAIN | Errno::INTR | Errno::NOENT) => continue,
+                Err(Errno::AGAIN) => break,
+                Err(Errno::INTR | Errno::NOENT) => continue,
                 len => len?,
             };
             let request = parse(&self.buffer, len).map_err(io::Error::other)?;
             match request.operation {
-                Operation::Syncfs => {
-                    on_sync();
-                    send(fuse, &OutHeader::ok(request.unique, 0), &[])?;
-                }
+                Operation::Syncfs => syncs.push(request.unique),
                 Operation::Interrupt { .. } | Operation::Forget { .. } | Operation::BatchForget(_) => {}
                 _ => send(fuse, &OutHeader::error(request.unique, libc::ENOSYS), &[])?,
             }
+        }
+        Ok(syncs)
+    }
+
+    /// Calls `on_sync` after each sync(2) has started, and lets that sync(2) return only afterwards. Calls never overlap: the syncs
+    /// that start during one call share the next one. Returns when `stop` becomes readable or is closed.
+    pub fn serve(mut self, stop: impl AsFd, on_sync: impl Fn()) -> io::Result<()> {
+        loop {
+            let mut ready = [PollFd::new(&stop, PollFlags::IN), PollFd::new(&self.mount.fuse, PollFlags::IN)];
+            rustix::io::retry_on_intr(|| poll(&mut ready, None))?;
+            if !ready[0].revents().is_empty() {
+                return Ok(());
+            }
+            let syncs = self.read_syncs()?;
+            if !syncs.is_empty() {
+                on_sync();
+            }
+            syncs
+                .into_iter()
+                .try_for_each(|unique| send(&self.mount.fuse, &OutHeader::ok(unique, 0), &[]))?;
         }
     }
 }

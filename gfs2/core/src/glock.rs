@@ -32,6 +32,8 @@ pub enum Glock {
     Open(u64),
     /// The node that holds this glock grants the file's fcntl(2) and flock(2) locks.
     Ranges(u64),
+    /// Only processes on the node that holds this glock can lock the directory with flock(2).
+    Directory(u64),
 }
 
 impl Glock {
@@ -45,6 +47,7 @@ impl Glock {
             Glock::Inode(at) => (2, at),
             Glock::Group(at) => (3, at),
             Glock::Open(file) => (5, file),
+            Glock::Directory(file) => (6, file),
             Glock::Ranges(file) => (7, file),
             Glock::Journal(jid) => (9, jid.into()),
             Glock::Mounted(uuid) => (0x10, uuid),

@@ -4,10 +4,10 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use fuse::Reply;
-use fuse::wire::{Operation, Request, TimeOrNow};
+use fuse::wire::{Attributes, Operation, Request, TimeOrNow};
 use gfs2_core::file_data::InodeAttributes;
 use gfs2_core::xattr::XattrPrecondition;
-use gfs2_node::{FileId, NodeError, NodeHost as _, SetattrRequest};
+use gfs2_node::{FileId, NodeError, NodeHost as _, SetattrRequest, UserError};
 use gfs2_ondisk::Dinode;
 
 use crate::caller::CallingProcess;
@@ -46,7 +46,19 @@ impl Dispatcher {
         let (converter, caller) = (self.attr_converter, CallingProcess::of(request));
         match request.operation {
             Operation::Getattr => self.spawn(async move |this| {
-                send_result(reply, this.getattr(file, caller.pid).await, |reply, (inode, may_cache)| {
+                let found = this.getattr(file, caller.pid).await;
+                // A directory needs its guard even if it has been freed or the mount has withdrawn. All other requests about the
+                // directory fail then, so these attributes allow nothing except the helper's open.
+                if matches!(found, Err(NodeError::Refused(UserError::Stale | UserError::Withdrawn)))
+                    && this.host.is_guard_request(file, caller.pid)
+                {
+                    let (ino, mode) = (file.block(), libc::S_IFDIR | 0o500);
+                    return reply.attributes(
+                        &Attributes { ino, mode, uid, nlink: 1, ..Attributes::default() },
+                        Duration::ZERO,
+                    );
+                }
+                send_result(reply, found, |reply, (inode, may_cache)| {
                     let valid = if may_cache { this.host.attribute_timeout() } else { Duration::ZERO };
                     reply.attributes(&converter.attributes(&inode), valid);
                 });

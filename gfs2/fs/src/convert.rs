@@ -119,7 +119,7 @@ pub fn errno(error: &NodeError) -> i32 {
         NodeError::Io(e) if e.kind == IoErrorKind::NoSpace => return libc::ENOSPC,
         NodeError::Busy => return libc::EAGAIN,
         NodeError::Interrupted => return libc::EINTR,
-        NodeError::TooManyLocks => return libc::ENOLCK,
+        NodeError::TooManyLocks | NodeError::NoGuard => return libc::ENOLCK,
         _ => return libc::EIO,
     };
     match user_error {

@@ -229,6 +229,9 @@ impl Dispatcher {
                 if !fits {
                     break;
                 }
+                if self.has_cluster_locks && attributes.mode == libc::S_IFDIR && dirent.name != b".." {
+                    self.node.prefetch_directory_glock(FileId::of(dirent.inum));
+                }
             }
             reply.directory_entries(&buffer);
         });
@@ -356,6 +359,7 @@ impl Dispatcher {
                 });
             }
             Operation::Readdir { range, plus } => {
+                self.node.note_directory_read(file, range.handle);
                 self.spawn(async move |this| this.list(file, range, plus, reply).await);
             }
             _ => self.dispatch_attribute_op(request, reply),

@@ -12,13 +12,16 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use base::Mono;
 use block::BlockDevice;
-use gfs2_node::{DiskJob, FileId, GlockRequest, LogLevel, Node, NodeError, NodeEvent, Timestamp, WriteCall};
+use gfs2_node::{
+    DiskJob, FileId, GlockRequest, GuardEvent, LogLevel, Node, NodeError, NodeEvent, Timestamp, WriteCall,
+};
 use ha_locks::session::{LockSessionEvent, Session};
 use reactor::{Event, Handler, ReactorThread, clock};
 
 use crate::convert::{AttrConverter, LONG_CACHE_TIMEOUT};
 use crate::dentries::DentryTracker;
 use crate::device::BlockingDisk;
+use crate::directory_guards::GuardClient;
 use crate::dlm_locks::DlmGlocks;
 use crate::in_flight::InFlight;
 use crate::invalidator::{FAILED_BIT, GROW_BIT, INVALIDATE_ENTRY_BIT, Invalidator, RELOAD_BIT};
@@ -79,6 +82,7 @@ impl Inbox {
 pub struct KernelHandles {
     pub fuse: Arc<OwnedFd>,
     pub invalidator: Invalidator,
+    pub guards: GuardClient,
 }
 
 pub struct ReactorHost {
@@ -177,6 +181,19 @@ impl ReactorHost {
             // If the helper has died, its reader thread reports that.
             let _ = invalidator.inval_entry(number, self.attr_converter.node(parent), &name);
         }
+    }
+
+    /// Whether a request about a directory comes from the helper while it places a guard.
+    pub fn is_guard_request(&self, file: FileId, thread: u32) -> bool {
+        let is_root = file == self.attr_converter.root;
+        self.kernel
+            .borrow()
+            .as_ref()
+            .is_some_and(|kernel| kernel.guards.is_own_request(file, is_root, thread))
+    }
+
+    fn with_guards<T>(&self, call: impl FnOnce(&mut GuardClient) -> T) -> Option<T> {
+        self.kernel.borrow_mut().as_mut().map(|kernel| call(&mut kernel.guards))
     }
 
     fn with_session(&self, call: impl FnOnce(&Session) -> Result<(), ha_locks::LockManagerError>) {
@@ -280,6 +297,20 @@ impl gfs2_node::NodeHost for ReactorHost {
         self.resize(number, |helper| helper.reload(number, file.block(), thread));
     }
 
+    fn place_guard(&self, file: FileId, formal: u64) {
+        let reason =
+            match self.with_guards(|guards| guards.place(file, self.attr_converter.node(file), formal)) {
+                Some(Ok(())) => return,
+                Some(Err(e)) => e.to_string(),
+                None => "the FUSE connection has ended".to_owned(),
+            };
+        self.local_events.borrow_mut().push_back(NodeEvent::Guard(file, GuardEvent::Failed(reason)));
+    }
+
+    fn remove_guard(&self, file: FileId) {
+        self.with_guards(|guards| guards.remove(file));
+    }
+
     fn has_returned(&self, call: WriteCall) -> bool {
         let checks = &mut *self.call_checks.borrow_mut();
         let Some(index) = checks.iter().position(|(checked, _)| *checked == call) else {
@@ -334,6 +365,10 @@ impl Handler for NodeRunner {
                         number & !(GROW_BIT | RELOAD_BIT | FAILED_BIT),
                         number & FAILED_BIT == 0,
                     ))
+                }
+                NodeMessage::Event(event @ NodeEvent::Guard(file, GuardEvent::Failed(_))) => {
+                    self.host.with_guards(|guards| guards.discard(file));
+                    Some(event)
                 }
                 NodeMessage::Event(event) => Some(event),
                 NodeMessage::Withdraw(reason) => {

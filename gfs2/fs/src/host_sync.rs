@@ -19,6 +19,7 @@ pub struct HostSync {
     _stop: PipeWriter,
 }
 
+/// Commits all mounts concurrently. The listener's calls never overlap, so each mount has at most one such task, even if it stalls.
 fn commit_all(mounts: &MountList) {
     let mounts: Vec<_> = lock(mounts).iter().filter_map(Weak::upgrade).collect();
     let commits: Vec<_> =

@@ -1,23 +1,30 @@
-//! The helper process that invalidates the kernel's cached pages. It is the daemon's own binary, run as [`COMMAND`].
+//! The helper process that invalidates the kernel's cached pages, and places [guards](crate::directory_guards). It is the daemon's own
+//! binary, run as [`COMMAND`].
 //!
 //! An invalidation call waits for FUSE requests, and no signal can interrupt it. If the daemon made the call, the calling thread would
 //! survive kill -9. That thread would wait for the FUSE connection to end, while itself keeping the connection open. The helper aborts
 //! the connection when the daemon dies, even if a daemon thread is still blocked on a file of its own mount. Both processes are the
 //! same build, so their protocol has no version.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::ffi::OsString;
-use std::io::{self, stdin, stdout};
+use std::io::{self, IoSlice, IoSliceMut, stdin, stdout};
+use std::mem::MaybeUninit;
 use std::ops::Range;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 
+use gfs2_node::NodeEvent;
 use rustix::io::{Errno, retry_on_intr};
-use rustix::net::{AddressFamily, SendFlags, Shutdown, SocketFlags, SocketType, send, socketpair};
+use rustix::net::{
+    AddressFamily, RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
+    SendAncillaryMessage, SendFlags, Shutdown, SocketFlags, SocketType, recvmsg, sendmsg, socketpair,
+};
 
 use crate::api::DeviceNumber;
+use crate::directory_guards::{self, GuardClient, GuardServer};
 use crate::resize;
 use crate::writeback::Registration;
 
@@ -38,15 +45,43 @@ pub(crate) const GROW_BIT: u64 = 1 << 62;
 pub(crate) const RELOAD_BIT: u64 = 1 << 61;
 /// Set in the reply to a `GROW_BIT` or `RELOAD_BIT` packet that had no effect.
 pub(crate) const FAILED_BIT: u64 = 1 << 60;
+/// Set in the first word of the requests and replies of [`directory_guards`].
+pub(crate) const GUARD_BIT: u64 = 1 << 59;
 
-fn receive(socket: impl AsFd, bytes: &mut [u8]) -> Option<Vec<u64>> {
-    let len = retry_on_intr(|| rustix::io::read(&socket, &mut *bytes)).ok().filter(|len| *len > 0)?;
-    Some(bytes[..len].as_chunks().0.iter().map(|word| u64::from_ne_bytes(*word)).collect())
+/// Receives a packet and its descriptors. Returns `None` when the other process has gone.
+fn receive(socket: impl AsFd, bytes: &mut [u8]) -> Option<(Vec<u64>, Vec<OwnedFd>)> {
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(2))];
+    let mut control = RecvAncillaryBuffer::new(&mut space);
+    let received = retry_on_intr(|| {
+        recvmsg(&socket, &mut [IoSliceMut::new(bytes)], &mut control, RecvFlags::CMSG_CLOEXEC)
+    });
+    let len = received.ok().map(|received| received.bytes).filter(|len| *len > 0)?;
+    let mut descriptors = Vec::new();
+    for message in control.drain() {
+        if let RecvAncillaryMessage::ScmRights(received) = message {
+            descriptors.extend(received);
+        }
+    }
+    Some((bytes[..len].as_chunks().0.iter().map(|word| u64::from_ne_bytes(*word)).collect(), descriptors))
 }
 
-fn send_packet(socket: impl AsFd, words: &[u64]) -> io::Result<()> {
+pub(crate) fn send_packet(socket: impl AsFd, words: &[u64]) -> io::Result<()> {
+    send_with_descriptors(socket, words, &[])
+}
+
+/// Sends a packet with at most two descriptors.
+pub(crate) fn send_with_descriptors(
+    socket: impl AsFd,
+    words: &[u64],
+    descriptors: &[BorrowedFd<'_>],
+) -> io::Result<()> {
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(2))];
+    let mut control = SendAncillaryBuffer::new(&mut space);
+    if !descriptors.is_empty() && !control.push(SendAncillaryMessage::ScmRights(descriptors)) {
+        return Err(Errno::TOOMANYREFS.into());
+    }
     let bytes: Vec<u8> = words.iter().flat_map(|word| word.to_ne_bytes()).collect();
-    retry_on_intr(|| send(&socket, &bytes, SendFlags::NOSIGNAL))?;
+    retry_on_intr(|| sendmsg(&socket, &[IoSlice::new(&bytes)], &mut control, SendFlags::NOSIGNAL))?;
     Ok(())
 }
 
@@ -54,33 +89,39 @@ fn send_packet(socket: impl AsFd, words: &[u64]) -> io::Result<()> {
 pub(crate) struct Invalidator(Arc<OwnedFd>);
 
 impl Invalidator {
-    /// Starts the helper. A separate thread calls `on_reply` with the number of each finished call, and with `None` when the helper
-    /// has exited.
+    /// Starts the helper. A separate thread calls `on_reply` with each reply, and with `None` when the helper has exited. `labels`
+    /// are the mount's SELinux options.
     pub fn start(
         fuse: &OwnedFd,
         number: DeviceNumber,
-        on_reply: impl Fn(Option<u64>) + Send + 'static,
-    ) -> io::Result<Self> {
+        labels: &BTreeMap<String, String>,
+        on_reply: impl Fn(Option<NodeEvent>) + Send + 'static,
+    ) -> io::Result<(Self, GuardClient)> {
         let (daemon_end, helper_end) =
             socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?;
         let mut command = Command::new("/proc/self/exe");
         command
             .args([COMMAND, &number.0.to_string(), &number.1.to_string()])
+            .args(labels.iter().map(|(name, label)| format!("{name}={label}")))
             .current_dir("/")
             .process_group(0);
         let mut child = command.stdin(helper_end).stdout(fuse.try_clone()?).spawn()?;
         let daemon_end = Arc::new(daemon_end);
+        let guards = GuardClient::new(Arc::clone(&daemon_end), child.id());
         let (socket, registration) = (Arc::clone(&daemon_end), Registration::new(number));
         task::detach("gfs2-pages", move || {
-            while let Some(words) = receive(&socket, &mut [0; 8]) {
-                on_reply(words.first().copied());
+            while let Some((words, _)) = receive(&socket, &mut [0; 24]) {
+                on_reply(match directory_guards::parse_reply(&words) {
+                    Some((file, event)) => Some(NodeEvent::Guard(file, event)),
+                    None => words.first().copied().map(NodeEvent::PagesInvalidated),
+                });
             }
             drop(registration);
             on_reply(None);
             // Reap the process. Its exit status is not needed.
             let _ = child.wait();
         })?;
-        Ok(Invalidator(daemon_end))
+        Ok((Invalidator(daemon_end), guards))
     }
 
     pub fn inval_pages(&self, number: u64, node: u64, ranges: &[Range<u64>]) -> io::Result<()> {
@@ -202,7 +243,7 @@ fn abort_if_zombie(daemon: u32, number: DeviceNumber) {
 /// exit code.
 pub fn main(arguments: &[OsString]) -> i32 {
     let numbers: Option<Vec<u32>> =
-        arguments.iter().skip(1).map(|word| word.to_str()?.parse().ok()).collect();
+        arguments.iter().skip(1).take(2).map(|word| word.to_str()?.parse().ok()).collect();
     let Some(&[major, minor]) = numbers.as_deref() else {
         eprintln!(
             "{COMMAND}: internal command that the node daemon runs for each GFS2 mount; do not run it manually"
@@ -216,7 +257,13 @@ pub fn main(arguments: &[OsString]) -> i32 {
     }
     let shared = Arc::new((Mutex::<InvalidationQueue>::default(), Condvar::new()));
     let mut bytes = vec![0; WORDS_MAX * 8];
-    while let Some(words) = receive(stdin(), &mut bytes) {
+    let labels: Vec<String> =
+        arguments.iter().skip(3).map(|word| word.to_string_lossy().into_owned()).collect();
+    let mut guards = GuardServer::new(labels.leak());
+    while let Some((words, descriptors)) = receive(stdin(), &mut bytes) {
+        if guards.handle(&words, descriptors) {
+            continue;
+        }
         let mut pending = shared.0.lock().unwrap_or_else(PoisonError::into_inner);
         pending.waiting.push_back(words);
         if pending.busy + pending.waiting.len() > pending.threads && pending.threads < THREADS_MAX {
@@ -230,6 +277,14 @@ pub fn main(arguments: &[OsString]) -> i32 {
     }
     let mut pending = shared.0.lock().unwrap_or_else(PoisonError::into_inner);
     pending.waiting.clear();
-    // A call in flight keeps the file system alive, so its device number cannot have been reused.
-    i32::from(pending.busy > 0 && fuse::abort((major, minor)).is_err())
+    let is_using_mount = pending.busy > 0 || guards.has_guards();
+    drop(pending);
+    // If the connection has ended, another file system may have the device number by now.
+    if is_using_mount && !fuse::has_ended(stdout()).unwrap_or(false) && fuse::abort((major, minor)).is_err() {
+        return 1;
+    }
+    // Let the daemon's reader thread finish. This fails only if the daemon has exited.
+    let _ = rustix::net::shutdown(stdin(), Shutdown::Write);
+    guards.outlive_users((major, minor));
+    0
 }

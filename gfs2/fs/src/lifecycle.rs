@@ -399,15 +399,13 @@ impl MountHandle {
             .runner
             .call(REACTOR_CALL_TIMEOUT, |runner| runner.host.inbox.clone())
             .map_err(io::Error::other)?;
-        let on_reply = move |number: Option<u64>| {
+        let on_reply = move |event: Option<NodeEvent>| {
             let helper_exited = || {
                 NodeMessage::Withdraw("the helper process that invalidates cached pages has exited".into())
             };
-            inbox.push([number.map_or_else(helper_exited, |number| {
-                NodeMessage::Event(NodeEvent::PagesInvalidated(number))
-            })]);
+            inbox.push([event.map_or_else(helper_exited, NodeMessage::Event)]);
         };
-        let invalidator = Invalidator::start(&fuse, number, on_reply)?;
+        let (invalidator, guards) = Invalidator::start(&fuse, number, &self.options.selinux, on_reply)?;
         let server = self
             .runner
             .reactor()
@@ -422,7 +420,7 @@ impl MountHandle {
             (MountPhase::Mounted, Some(number), Some((Arc::clone(&fuse), server.clone())));
         drop(state);
         let add = move |runner: &mut NodeRunner| {
-            runner.host.kernel.replace(Some(KernelHandles { fuse: Arc::clone(&fuse), invalidator }));
+            runner.host.kernel.replace(Some(KernelHandles { fuse: Arc::clone(&fuse), invalidator, guards }));
             PENDING_ADAPTER
                 .set(Some(FuseAdapter(Rc::clone(&runner.dispatcher), Some(Box::new(move || this.close())))));
             server.post(move |server| {

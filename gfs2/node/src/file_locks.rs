@@ -10,6 +10,7 @@ use base::{Mono, NodeId};
 use gfs2_core::{Glock, GlockMode, OpError};
 use serde::{Deserialize, Serialize};
 
+use crate::directory_locks::message as directory_message;
 use crate::executor::WaitTopic;
 use crate::host::LogLevel;
 use crate::inode_table::FileId;
@@ -249,6 +250,7 @@ fn encode(value: &impl Serialize) -> Vec<u8> {
 /// A fuzz target that decodes another node's message.
 #[cfg(feature = "fuzzing")]
 pub fn fuzz(bytes: &[u8]) {
+    directory_message::fuzz(bytes);
     if let Some((FileLockMessage::Locks(_, files), _)) = decode(&[&[VERSION], bytes].concat()) {
         for (_, local) in files {
             let locks = FileLocks { local, ..FileLocks::default() };
@@ -442,9 +444,12 @@ impl Node {
 
     pub(crate) fn handle_broadcast(&self, from: NodeId, bytes: &[u8]) {
         match decode(bytes) {
-            // Sessions that are not mounts also broadcast in this lockspace. Their messages start with a lock list that has message
-            // number 0.
-            Some((FileLockMessage::Locks(0, _), _)) => {}
+            // Other kinds of messages, also from sessions that are not mounts, start with a lock list that has message number 0.
+            Some((FileLockMessage::Locks(0, _), _)) => {
+                if let Some(notices) = directory_message::decode(bytes) {
+                    self.handle_directory_notices(from, notices);
+                }
+            }
             Some((FileLockMessage::Locks(number, _), _)) if Some(from) == self.settings.node => {
                 self.ranges.borrow_mut().last_delivered = number;
                 self.tasks.wake(WaitTopic::LockMessages);

@@ -124,7 +124,7 @@ impl Node {
         }
     }
 
-    fn request_glock(
+    pub(crate) fn request_glock(
         &self,
         glock: Glock,
         mode: GlockMode,

@@ -56,6 +56,21 @@ pub enum NodeEvent {
     PagesInvalidated(u64),
     /// The [`NodeHost::grow_size`] or [`NodeHost::reload_size`] with this number has finished. The flag is true if it took effect.
     Resized(u64, bool),
+    /// The guard of this directory has changed its state.
+    Guard(FileId, GuardEvent),
+}
+
+/// The progress of [`NodeHost::place_guard`] or [`NodeHost::remove_guard`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum GuardEvent {
+    /// A local process holds a lock, and the guard waits for its release. `Placed` or `Failed` follows.
+    Blocked,
+    /// No local process holds a lock, or can get one.
+    Placed,
+    /// The guard cannot be placed, for this reason.
+    Failed(String),
+    /// Local processes can lock the directory again.
+    Removed,
 }
 
 /// The severity of a log line.
@@ -94,6 +109,10 @@ pub trait NodeHost {
     /// Makes the kernel request a file's attributes until it applies a reply. This is the only way to reduce the kernel's size of the
     /// file. `thread` must have a descriptor of the file.
     fn reload_size(&self, number: u64, file: FileId, thread: u32);
+    /// Takes an exclusive flock on a directory in the local kernel. `formal` is the directory's formal inode number.
+    fn place_guard(&self, file: FileId, formal: u64);
+    /// Releases a guard that has been placed.
+    fn remove_guard(&self, file: FileId);
     /// Whether a system call is known to have returned. The node polls this until it returns true.
     fn has_returned(&self, call: WriteCall) -> bool;
     /// Writes a line to the log.

@@ -50,6 +50,8 @@ pub struct LookupResult {
 #[derive(Debug, Default)]
 pub(crate) struct ReferencedInode {
     pub lookups: u64,
+    /// The formal inode number, which the kernel knows as the generation.
+    pub formal: u64,
     /// The glock's era when the file was last verified to exist.
     pub checked: Option<u64>,
     /// The file has been freed.
@@ -159,6 +161,7 @@ impl Node {
             self.resume_truncate(file);
         }
         (state.lookups, state.checked, state.is_freed) = (state.lookups + 1, Some(era), false);
+        state.formal = inode.inum.formal;
         drop(files);
         self.report(&inode);
         LookupResult { inode, lease }

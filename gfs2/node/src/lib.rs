@@ -21,6 +21,7 @@
 //! 7. No node writes between the reply to a freeze and the thaw.
 //! 8. No request acts on a size or a mode that the kernel kept because it discarded a reply.
 //! 9. No other node writes between two requests of one append.
+//! 10. A node that has a directory open either holds its flock glock, or keeps local processes from locking it.
 
 mod access_recheck;
 mod accounting;
@@ -28,6 +29,7 @@ mod admin;
 mod append;
 mod data_io;
 mod demote;
+mod directory_locks;
 mod disk;
 mod executor;
 mod file_locks;
@@ -62,7 +64,7 @@ pub use file_locks::fuzz;
 pub use file_locks::{FileLockHolder, RangeLock};
 pub use files::SetattrRequest;
 pub use gfs2_core::{Glock, GlockMode, QuotaMode, Timestamp, UserError};
-pub use host::{DiskJob, GlockRequest, GlockValue, LogLevel, NodeEvent, NodeHost};
+pub use host::{DiskJob, GlockRequest, GlockValue, GuardEvent, LogLevel, NodeEvent, NodeHost};
 pub use inode_table::{FileId, LookupResult};
 pub use mmap::PageFault;
 pub use namespace::{CreateRequest, ReaddirEntry};

@@ -204,6 +204,7 @@ impl Node {
         let is_clean = state == MountState::Closed;
         *self.state.borrow_mut() = state;
         self.fs.borrow_mut().withdraw();
+        self.guard_open_directories();
         self.tasks.wake_all();
         let files: Vec<_> =
             self.files.borrow().referenced.iter().map(|(file, inode)| (*file, inode.has_pages)).collect();

@@ -12,12 +12,13 @@ use gfs2_journal::SystemFiles;
 use gfs2_ondisk::{FieldFault, Owner};
 
 use crate::data_io::InFlightRanges;
+use crate::directory_locks::DirectoryLockTable;
 use crate::disk::DiskCompletions;
 use crate::executor::{CancelState, Executor, WaitTopic};
 use crate::file_locks::FileLockTable;
 use crate::glocks::GlockTable;
 use crate::host::{LogLevel, NodeEvent, NodeHost};
-use crate::inode_table::InodeTable;
+use crate::inode_table::{FileId, InodeTable};
 use crate::journal::JournalState;
 use crate::namespace::RemovalStreak;
 use crate::orphans::Orphans;
@@ -125,6 +126,9 @@ pub enum NodeError {
     /// ENOLCK
     #[error("this node has reached its limit of locks on the file")]
     TooManyLocks,
+    /// ENOLCK
+    #[error("another node has the directory open, and this node cannot block local locks on it")]
+    NoGuard,
     /// Any other error, as a message.
     #[error("{0}")]
     Other(String),
@@ -158,6 +162,7 @@ pub struct Node {
     pub(crate) files: RefCell<InodeTable>,
     pub(crate) orphans: Orphans,
     pub(crate) ranges: RefCell<FileLockTable>,
+    pub(crate) directory_locks: RefCell<DirectoryLockTable>,
     pub(crate) recovery: RefCell<Recovery>,
     pub(crate) counts: RefCell<NodeStatistics>,
     pub(crate) is_frozen: Cell<bool>,
@@ -201,6 +206,7 @@ impl Node {
             files: RefCell::default(),
             orphans: Orphans::default(),
             ranges: RefCell::default(),
+            directory_locks: RefCell::default(),
             recovery: RefCell::default(),
             counts: RefCell::default(),
             is_frozen: Cell::new(false),
@@ -268,6 +274,12 @@ impl Node {
 
     /// Handles an event from the host.
     pub fn handle_event(&self, event: NodeEvent) {
+        let directory = match event {
+            NodeEvent::Granted(Glock::Directory(file), ..)
+            | NodeEvent::Busy(Glock::Directory(file))
+            | NodeEvent::DemoteRequested(Glock::Directory(file), _) => Some(FileId(file)),
+            _ => None,
+        };
         match event {
             NodeEvent::Granted(glock, mode, value) => self.handle_glock_granted(glock, mode, value),
             NodeEvent::Busy(glock) => self.handle_glock_refused(glock),
@@ -283,7 +295,9 @@ impl Node {
             NodeEvent::Done(number) => self.disk_completions.record_completion(number, None),
             NodeEvent::PagesInvalidated(number) => self.handle_pages_invalidated(number),
             NodeEvent::Resized(number, is_done) => self.handle_resized(number, is_done),
+            NodeEvent::Guard(file, event) => self.handle_guard_event(file, event),
         }
+        directory.into_iter().for_each(|file| self.advance_directory(file));
     }
 
     pub(crate) fn next_number(&self) -> u64 {

@@ -56,6 +56,10 @@ pub(crate) enum SafetyRule {
     RecheckAccess,
     /// The writeback of an older page does not undo an uncached write.
     MaskWriteback,
+    /// A node that has a directory open places its guard before it releases the directory's flock glock.
+    GuardBeforeRelease,
+    /// A node that lacks a directory's flock glock places its guard before an open completes.
+    GuardBeforeOpen,
 }
 
 #[cfg(test)]

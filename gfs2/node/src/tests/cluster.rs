@@ -14,6 +14,7 @@ use gfs2_core::FileSystem;
 use world::disk::{CrashPolicy, InFlightPolicy, Latency, TearGranularity, Timing};
 use world::{FaultConfig, FaultDevice, RandomExt, Timeline, TimelineStep, Trace};
 
+use super::directory_locks::GuardStep;
 use super::image::{DeviceView, FsLayout, image};
 use super::kernel::{KernelModel, PageInvalidation};
 use super::lock_manager::{ModelLockManager, MountIndex, glock_of};
@@ -36,6 +37,7 @@ pub enum SimEvent {
     Step(MountIndex, u64),
     Invalidate(MountIndex, u64, FileId, Vec<Range<u64>>),
     Resize(MountIndex, u64, FileId, Option<u64>),
+    Guard(MountIndex, FileId, GuardStep),
     DeclareFailed(MountIndex, u8),
     Fence(MountIndex),
     Resume(MountIndex),
@@ -230,6 +232,7 @@ impl SimCluster {
             | SimEvent::Step(index, _)
             | SimEvent::Invalidate(index, ..)
             | SimEvent::Resize(index, ..)
+            | SimEvent::Guard(index, ..)
                 if self.mount_at(index).is_stopped.get() => {}
             SimEvent::Notify(index, notification) => {
                 self.log(index, format_args!("receives {}", short(&notification)));
@@ -238,6 +241,7 @@ impl SimCluster {
             SimEvent::Job(index, number, job) => self.mount_at(index).run_job(number, job),
             SimEvent::Step(index, number) => self.mount_at(index).step_job(number),
             SimEvent::Resize(index, number, file, size) => self.mount_at(index).resize(number, file, size),
+            SimEvent::Guard(index, file, step) => self.mount_at(index).run_guard_step(file, step),
             SimEvent::Invalidate(index, number, file, ranges) => {
                 self.mount_at(index).kernel.borrow_mut().invalidate_attributes(file);
                 self.mount_at(index).kernel.borrow_mut().invalidations.push(PageInvalidation {

@@ -6,6 +6,7 @@
 mod cluster;
 mod coherence;
 mod data_workload;
+mod directory_locks;
 mod guarantees;
 mod image;
 mod kernel;
@@ -44,6 +45,9 @@ fn detecting_scenario(rule: SafetyRule) -> (fn(u64), u64) {
         SafetyRule::HoldAppend | SafetyRule::CheckPlacement => (coherence::appends_arrive_in_pieces, 0),
         SafetyRule::RecheckAccess => (coherence::a_file_is_made_private, 0),
         SafetyRule::MaskWriteback => (coherence::a_page_is_mapped_and_written, 0),
+        SafetyRule::GuardBeforeRelease | SafetyRule::GuardBeforeOpen => {
+            (directory_locks::processes_compete, 0)
+        }
         SafetyRule::SkipLockedPages => (simulation, 40),
         SafetyRule::Barrier => (simulation, 33),
         SafetyRule::DataFirst => (scenarios::data_write_stalls, 0),
@@ -91,6 +95,8 @@ fn simulator_detects_every_broken_safety_rule() {
         CheckPlacement,
         RecheckAccess,
         MaskWriteback,
+        GuardBeforeRelease,
+        GuardBeforeOpen,
     ];
     for rule in rules {
         let (scenario, first) = detecting_scenario(rule);

@@ -10,6 +10,7 @@ use block::{Buf, Channel, ChannelContext, CompletionHandler, IoError, IoErrorKin
 use gfs2_ondisk::Overlay;
 
 use super::cluster::{SimCluster, SimEvent};
+use super::directory_locks::{GuardStep, LocalFlocks};
 use super::image::{DeviceView, RecordedOp, RecordingDisk};
 use super::kernel::{HELPER, KernelModel};
 use super::lock_manager::MountIndex;
@@ -26,6 +27,7 @@ pub struct SimMount {
     pub context: ChannelContext,
     pub channel: Rc<dyn Channel>,
     pub kernel: RefCell<KernelModel>,
+    pub flocks: RefCell<LocalFlocks>,
     pub is_mounted: Cell<bool>,
     /// The oracle treats this mount as ended.
     pub has_ended: Cell<bool>,
@@ -77,6 +79,7 @@ impl SimMount {
             requests_delivered_at: Cell::default(),
             node: RefCell::default(),
             kernel: RefCell::default(),
+            flocks: RefCell::default(),
             jobs: RefCell::default(),
             log_lines: RefCell::default(),
             discarded: RefCell::default(),
@@ -236,6 +239,16 @@ impl NodeHost for SimMount {
             _ => SimEvent::Resize(self.index, number, file, None),
         };
         world.after(world.delay(), event);
+    }
+
+    fn place_guard(&self, file: FileId, _: u64) {
+        let world = self.world();
+        world.after(world.delay(), SimEvent::Guard(self.index, file, GuardStep::Place));
+    }
+
+    fn remove_guard(&self, file: FileId) {
+        let world = self.world();
+        world.after(world.delay(), SimEvent::Guard(self.index, file, GuardStep::Remove));
     }
 
     fn has_returned(&self, call: WriteCall) -> bool {

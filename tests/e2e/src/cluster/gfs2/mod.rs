@@ -4,6 +4,7 @@ mod agent;
 mod backup;
 mod coherence;
 mod content;
+mod directory_locks;
 mod file_locks;
 mod fixture;
 mod guards;
@@ -29,6 +30,9 @@ pub const CASES: &[Case] = &[
     ("e2e::gfs2::random_io_matches_model", 3, |w| in_private_mount_namespace(w, content::all)),
     ("e2e::gfs2::two_busy_nodes_match_one_model", 2, |w| in_private_mount_namespace(w, coherence::all)),
     ("smoke::gfs2", 3, |w| in_private_mount_namespace(w, file_locks::all)),
+    ("e2e::gfs2::directory_flocks_hold_across_nodes", 3, |w| {
+        in_private_mount_namespace(w, directory_locks::all)
+    }),
     ("e2e::gfs2::handles_appends_mappings_and_quotas", 3, |w| in_private_mount_namespace(w, use_cases::all)),
     ("e2e::gfs2::mount_guards_and_nested_mounts", 2, |w| in_private_mount_namespace(w, guards::all)),
     ("e2e::gfs2::agent_stops_clone_despite_users", 3, |w| in_private_mount_namespace(w, agent::all)),

@@ -1,0 +1,52 @@
+//! System calls that have no safe wrapper.
+#![allow(unsafe_code)]
+
+use std::io;
+use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
+use std::sync::mpsc::sync_channel;
+
+/// The type of a FUSE file handle without a parent (FILEID_INO64_GEN).
+const FUSE_HANDLE_TYPE: u32 = 0x81;
+const THREAD_STACK_BYTES: usize = 128 << 10;
+
+fn checked(result: libc::c_long) -> io::Result<libc::c_long> {
+    if result < 0 { Err(io::Error::last_os_error()) } else { Ok(result) }
+}
+
+/// Opens a directory of the FUSE file system that contains `root`, by its node ID and generation.
+pub fn open_directory_by_handle(root: BorrowedFd<'_>, node: u64, generation: u32) -> io::Result<OwnedFd> {
+    // `struct file_handle`: the length of the handle, its type, and the handle.
+    let handle = [12, FUSE_HANDLE_TYPE, (node >> 32) as u32, node as u32, generation];
+    let flags = libc::O_RDONLY | libc::O_DIRECTORY | libc::O_CLOEXEC;
+    // SAFETY: the kernel only reads `handle`, which has the length that it states.
+    let fd = checked(unsafe {
+        libc::syscall(libc::SYS_open_by_handle_at, root.as_raw_fd(), handle.as_ptr(), flags)
+    })?;
+    // SAFETY: the descriptor is new, so nothing else owns it.
+    Ok(unsafe { OwnedFd::from_raw_fd(fd as i32) })
+}
+
+/// Runs `body(copy of fd, argument)` on a thread with its own descriptor table, which `/proc/PID/fd` does not show. That table starts
+/// with the standard descriptors and the copy. `body` is a plain function and `argument` is `Copy`, so neither brings along an owned
+/// descriptor of the original table.
+pub fn spawn_with_private_descriptors<T: Copy + Send + 'static>(
+    fd: BorrowedFd<'_>,
+    argument: T,
+    body: fn(OwnedFd, T),
+) -> io::Result<()> {
+    let (number, (sender, unshared)) = (fd.as_raw_fd(), sync_channel(1));
+    let close_range = |first: i32, last: i32| {
+        // SAFETY: CLOSE_RANGE_UNSHARE first gives this thread its own table, so other threads keep their descriptors.
+        checked(unsafe { libc::syscall(libc::SYS_close_range, first, last, libc::CLOSE_RANGE_UNSHARE) })
+    };
+    std::thread::Builder::new().stack_size(THREAD_STACK_BYTES).spawn(move || {
+        let result = close_range(number + 1, i32::MAX)
+            .and_then(|_| if number > 3 { close_range(3, number - 1) } else { Ok(0) });
+        let is_unshared = result.is_ok();
+        if sender.send(result).is_ok() && is_unshared {
+            // SAFETY: the caller kept `fd` open until the table was copied, and nothing else owns the copy.
+            body(unsafe { OwnedFd::from_raw_fd(number) }, argument);
+        }
+    })?;
+    unshared.recv().map_err(io::Error::other)?.map(drop)
+}
