@@ -129,6 +129,7 @@ fn wait_until_closed(mount: &MountHandle, report_progress: &mut dyn FnMut()) -> 
     loop {
         match mount.wait_until_closed(FUSE_CLOSE_TIMEOUT) {
             Some(result) => return result,
+            None if mount.with_node(Node::has_leftover_guard) == Ok(true) => report_progress(),
             // The file system is also mounted at another path or in another namespace.
             None if mount.state().phase == MountPhase::Mounted => {
                 return mount.run(report_progress, async |node| node.commit().await);

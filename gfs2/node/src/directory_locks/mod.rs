@@ -3,7 +3,7 @@
 //! FUSE has no lock request for directories, so the kernel grants these locks on its own. But a lock needs an open descriptor, and the
 //! node sees every open and close. While a node has a directory open, it therefore has one of these:
 //!
-//! - The directory's [`Glock::Directory`], which only one node holds at a time and which stays cached after the last close.
+//! - The directory's [`Glock::Directory`], which only one node holds at a time and which stays cached for a while after the last close.
 //! - A *guard*: an exclusive flock that the host holds in the local kernel, so that no local process gets a lock.
 //!
 //! A node that has the directory open places its guard before it releases the glock. The guard waits for local lock holders like any
@@ -36,6 +36,11 @@ const ROTATION_INTERVAL: Duration = Duration::from_millis(200);
 const ROTATION_INTERVAL_PER_GUARD: Duration = Duration::from_millis(20);
 /// Directories may take up one in this many of the cached glocks.
 const CACHE_SHARE: usize = 8;
+/// An unused glock stays cached for one to two times this period.
+const IDLE_EXPIRY: Duration = Duration::from_secs(10);
+/// The number of glocks that are dropped together, and the pause between such batches. Both keep the lock manager responsive.
+const DROPS_MAX: usize = 1024;
+const DROP_PAUSE: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Default)]
 struct TrackedDirectory {
@@ -54,6 +59,7 @@ pub(crate) struct DirectoryLockTable {
     guards: u32,
     /// The table is not shrunk again until it has this many entries.
     shrink_at: usize,
+    has_expiry_task: bool,
     unsent: BTreeSet<Notice>,
     /// A broadcast has not been delivered back to this node yet.
     is_sending: bool,
@@ -74,16 +80,8 @@ impl Node {
     pub async fn open_directory(&self, file: FileId) -> Result<u64, NodeError> {
         let (handle, topic) = (self.next_number(), WaitTopic::Glock(Glock::Directory(file.0)));
         self.check_mounted()?;
-        self.shrink_directory_table();
-        let now = self.host.now();
-        self.directory_locks
-            .borrow_mut()
-            .directories
-            .entry(file)
-            .or_default()
-            .state
-            .waiting
-            .insert(handle, now);
+        self.track_directory(file);
+        self.with_directory(file, |d| d.state.waiting.insert(handle, self.host.now()));
         self.advance_directory(file);
         let is_waiting =
             || self.with_directory(file, |d| d.state.waiting.contains_key(&handle)) == Some(true);
@@ -98,7 +96,7 @@ impl Node {
 
     /// Records that a handle is being used to list the directory, so its process is probably not about to lock it.
     pub fn note_directory_read(&self, file: FileId, handle: u64) {
-        if self.with_directory(file, |d| d.state.fresh.remove(&handle)).flatten().is_some() {
+        if self.with_directory(file, |d| d.state.note_read(handle, self.host.now())) == Some(true) {
             self.advance_directory(file);
         }
     }
@@ -115,13 +113,9 @@ impl Node {
 
     /// Takes the glock of a directory that may be opened soon, unless another node has the glock or had it recently.
     pub fn prefetch_directory_glock(&self, file: FileId) {
-        if self.check_mounted().is_err() || self.with_directory(file, |_| ()).is_some() {
-            return;
+        if self.check_mounted().is_ok() && self.track_directory(file) {
+            self.request_glock(Glock::Directory(file.0), GlockMode::Exclusive, GlockRequest::Try);
         }
-        self.shrink_directory_table();
-        let directory = TrackedDirectory { last_used: self.host.now(), ..TrackedDirectory::default() };
-        self.directory_locks.borrow_mut().directories.insert(file, directory);
-        self.request_glock(Glock::Directory(file.0), GlockMode::Exclusive, GlockRequest::Try);
     }
 
     fn directory_conditions(&self, file: FileId) -> Conditions {
@@ -253,25 +247,69 @@ impl Node {
         self.send_notices(replies);
     }
 
-    /// Drops the least recently used directories and their glocks if there are too many.
-    fn shrink_directory_table(&self) {
-        let (table, limit) = (&mut *self.directory_locks.borrow_mut(), self.settings.glocks / CACHE_SHARE);
-        if table.directories.len() < limit.max(table.shrink_at) {
-            return;
-        }
-        let is_droppable = |(file, directory): &(&FileId, &TrackedDirectory)| {
-            let is_requested = self.peek(Glock::Directory(file.0), |entry| entry.requested.is_some());
-            directory.state.is_idle() && !directory.has_timer_task && !is_requested
+    /// Drops up to `count` idle directories and their glocks, least recently used first. Keeps those that were used after `used_by`.
+    /// Returns how many it dropped.
+    fn drop_idle_directories(&self, count: usize, used_by: Mono) -> usize {
+        let directories = &mut self.directory_locks.borrow_mut().directories;
+        let is_droppable = |(file, d): &(&FileId, &TrackedDirectory)| {
+            let is_requested = || self.peek(Glock::Directory(file.0), |entry| entry.requested.is_some());
+            d.last_used <= used_by && d.state.is_idle() && !d.has_timer_task && !is_requested()
         };
         let mut oldest: Vec<_> =
-            table.directories.iter().filter(is_droppable).map(|(file, d)| (d.last_used, *file)).collect();
+            directories.iter().filter(is_droppable).map(|(file, d)| (d.last_used, *file)).collect();
         oldest.sort_unstable();
-        // Small batches keep the lock manager responsive.
-        let batch = (limit / 32).max(1);
-        for (_, file) in oldest.into_iter().take(table.directories.len() - limit + batch) {
-            table.directories.remove(&file);
+        oldest.truncate(count);
+        for (_, file) in &oldest {
+            directories.remove(file);
             self.drop_glock(Glock::Directory(file.0));
         }
-        table.shrink_at = table.directories.len() + batch;
+        oldest.len()
+    }
+
+    /// Starts tracking a directory, and keeps the table within its limit. Returns false if the directory is already tracked.
+    fn track_directory(&self, file: FileId) -> bool {
+        if self.with_directory(file, |_| ()).is_some() {
+            return false;
+        }
+        let limit = self.settings.glocks / CACHE_SHARE;
+        let (len, shrink_at) = {
+            let table = self.directory_locks.borrow();
+            (table.directories.len(), table.shrink_at)
+        };
+        if len >= limit.max(shrink_at) {
+            let batch = (limit / 8).clamp(1, DROPS_MAX);
+            let dropped = self.drop_idle_directories(len - limit + batch, Mono::NEVER);
+            self.directory_locks.borrow_mut().shrink_at = len - dropped + batch;
+        }
+        let table = &mut *self.directory_locks.borrow_mut();
+        table
+            .directories
+            .insert(file, TrackedDirectory { last_used: self.host.now(), ..TrackedDirectory::default() });
+        if !std::mem::replace(&mut table.has_expiry_task, true) {
+            // This fails only if the mount has ended, which releases all glocks.
+            self.start(async |node| _ = node.expire_directories().await);
+        }
+        true
+    }
+
+    /// Drops unused glocks until no directory is tracked. Another node can prefetch a free glock, but must wait for a cached one.
+    async fn expire_directories(&self) -> Result<(), NodeError> {
+        while !self.directory_locks.borrow().directories.is_empty() {
+            let started_at = self.host.now();
+            self.sleep(IDLE_EXPIRY).await?;
+            while self.drop_idle_directories(DROPS_MAX, started_at) == DROPS_MAX {
+                self.sleep(DROP_PAUSE).await?;
+            }
+        }
+        self.directory_locks.borrow_mut().has_expiry_task = false;
+        Ok(())
+    }
+
+    /// Whether a closed directory still has a guard. That guard keeps the kernel from ending the mount until it has been removed.
+    pub fn has_leftover_guard(&self) -> bool {
+        let is_leftover = |d: &TrackedDirectory| {
+            d.state.guard != Guard::Absent && d.state.open.is_empty() && d.state.waiting.is_empty()
+        };
+        self.check_mounted().is_ok() && self.directory_locks.borrow().directories.values().any(is_leftover)
     }
 }

@@ -8,13 +8,15 @@ use base::Mono;
 use crate::node::LEASE_POLL_INTERVAL;
 use crate::safety_rules::{SafetyRule, is_enforced};
 
-/// How long a node keeps the glock after an open, so that the process can call flock(2). Reading or closing the directory ends the
-/// period early.
+/// How long a node keeps the glock after an open, so that the process can call flock(2). Closing the directory ends the period.
 const OPEN_GRACE: Duration = Duration::from_millis(100);
+/// What remains of [`OPEN_GRACE`] once the process lists the directory. It is unlikely to lock the directory then, but likely to close
+/// it soon, which is cheaper than a guard.
+const LISTING_GRACE: Duration = Duration::from_millis(20);
 /// How long a node keeps the glock after it has removed its guard, so that blocked processes can wake up and take the lock.
 const WAKE_GRACE: Duration = Duration::from_millis(10);
 /// How long the glock must be outstanding before the node asks whether a process on another node holds a lock.
-const QUERY_DELAY: Duration = Duration::from_millis(5);
+const QUERY_DELAY: Duration = Duration::from_millis(25);
 const QUERY_INTERVAL: Duration = Duration::from_millis(20);
 /// How long after the glock request opens stop waiting for a holder that does not reply.
 const GRANT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -80,7 +82,7 @@ pub(super) struct Directory {
     pub waiting: BTreeMap<u64, Mono>,
     /// The handles that processes can lock.
     pub open: BTreeSet<u64>,
-    /// The open handles that are in their [`OPEN_GRACE`], each with the end of that period.
+    /// The handles that were opened under the glock, each with the end of its [`OPEN_GRACE`].
     pub fresh: BTreeMap<u64, Mono>,
     pub guard: Guard,
     /// Another node has reported that it cannot release the glock.
@@ -104,6 +106,12 @@ impl Directory {
     /// Whether the node must keep the glock for an unknown time.
     pub fn is_pinned(&self) -> bool {
         !self.open.is_empty() && (self.guard == Guard::Blocked || self.guard_retry_at.is_some())
+    }
+
+    /// Shortens the grace period of a handle that is used to list the directory. Returns whether that changed anything.
+    pub fn note_read(&mut self, handle: u64, now: Mono) -> bool {
+        let end = self.fresh.get_mut(&handle).filter(|end| **end > now + LISTING_GRACE);
+        end.map(|end| *end = now + LISTING_GRACE).is_some()
     }
 
     pub fn guard_failed(&mut self, now: Mono) {
@@ -163,8 +171,7 @@ impl Directory {
         if self.open.is_empty() || !is_enforced(SafetyRule::GuardBeforeRelease) {
             return self.release_glock(conditions);
         }
-        let grace_end =
-            self.fresh.last_key_value().map_or(Mono::ZERO, |(_, end)| *end).max(self.wake_grace_end);
+        let grace_end = self.fresh.values().copied().fold(self.wake_grace_end, Mono::max);
         if now < grace_end && self.guard_retry_at.is_none() {
             Step::Wait(grace_end)
         } else {

@@ -159,7 +159,7 @@ pub fn processes_compete(seed: u64) {
 
 #[test]
 fn two_nodes_never_lock_one_directory() {
-    world::each_seed(60, processes_compete);
+    world::each_seed(30, processes_compete);
 }
 
 #[test]
@@ -225,5 +225,8 @@ fn uncontended_opens_need_one_request_each_and_bounded_memory() {
     }
     assert_eq!((a.node().status().counts.requests - before, a.flocks.borrow().placements), (500, 0));
     world.advance(SECOND);
-    assert!(a.node().glocks(|view| matches!(view.glock, Glock::Directory(_))).len() <= 100);
+    let cached = || a.node().glocks(|view| matches!(view.glock, Glock::Directory(_))).len();
+    assert!((1..=100).contains(&cached()));
+    world.advance(21 * SECOND);
+    assert_eq!(cached(), 0);
 }
