@@ -41,28 +41,32 @@ impl Dispatcher {
             .await
     }
 
+    async fn reply_attributes(&self, file: FileId, (uid, thread): (u32, u32), reply: Reply) {
+        let found = self.getattr(file, thread).await;
+        // A directory needs its guard even if it has been freed or the mount has withdrawn. All other requests about the
+        // directory fail then, so these attributes allow nothing except the helper's open.
+        if matches!(found, Err(NodeError::Refused(UserError::Stale | UserError::Withdrawn)))
+            && self.host.is_guard_request(file, thread)
+        {
+            let (ino, mode) = (file.block(), libc::S_IFDIR | 0o500);
+            return reply.attributes(
+                &Attributes { ino, mode, uid, nlink: 1, ..Attributes::default() },
+                Duration::ZERO,
+            );
+        }
+        send_result(reply, found, |reply, (inode, may_cache)| {
+            let valid = if may_cache { self.host.attribute_timeout() } else { Duration::ZERO };
+            reply.attributes(&self.attr_converter.attributes(&inode), valid);
+        });
+    }
+
     pub fn dispatch_attribute_op(self: &Rc<Self>, request: &Request<'_>, reply: Reply) {
         let (file, uid) = (self.attr_converter.file(request.node), request.uid);
         let (converter, caller) = (self.attr_converter, CallingProcess::of(request));
         match request.operation {
-            Operation::Getattr => self.spawn(async move |this| {
-                let found = this.getattr(file, caller.pid).await;
-                // A directory needs its guard even if it has been freed or the mount has withdrawn. All other requests about the
-                // directory fail then, so these attributes allow nothing except the helper's open.
-                if matches!(found, Err(NodeError::Refused(UserError::Stale | UserError::Withdrawn)))
-                    && this.host.is_guard_request(file, caller.pid)
-                {
-                    let (ino, mode) = (file.block(), libc::S_IFDIR | 0o500);
-                    return reply.attributes(
-                        &Attributes { ino, mode, uid, nlink: 1, ..Attributes::default() },
-                        Duration::ZERO,
-                    );
-                }
-                send_result(reply, found, |reply, (inode, may_cache)| {
-                    let valid = if may_cache { this.host.attribute_timeout() } else { Duration::ZERO };
-                    reply.attributes(&converter.attributes(&inode), valid);
-                });
-            }),
+            Operation::Getattr => {
+                self.spawn(async move |this| this.reply_attributes(file, (uid, caller.pid), reply).await)
+            }
             Operation::Setattr(changes) => self.spawn(async move |this| {
                 // On a cluster mount, do not let the kernel cache these attributes, because it applies this reply even if an
                 // invalidation overtakes the reply.

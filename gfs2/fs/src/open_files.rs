@@ -173,20 +173,6 @@ impl Dispatcher {
                     this.create(file, &name, &create_request, (flags, pid), reply).await;
                 });
             }
-            Operation::Opendir { .. } if self.has_cluster_locks && !self.host.is_guard_request(file, pid) => {
-                self.spawn(async move |this| {
-                    send_result(reply, this.node.open_directory(file).await, |reply, handle| {
-                        reply.opened(&OpenOut { handle, ..OpenOut::default() });
-                    });
-                });
-            }
-            // A single-node mount replies to OPENDIR with ENOSYS. The kernel then opens directories without a request, and caches
-            // their listings.
-            Operation::Opendir { .. } if self.is_shared() => reply.opened(&OpenOut::default()),
-            Operation::Releasedir { handle } => {
-                self.node.close_directory(file, handle);
-                reply.done();
-            }
             Operation::Read(range) => self.spawn(async move |this| this.read(file, range, pid, reply).await),
             Operation::Flush { owner, .. } if self.has_cluster_locks => self.spawn(async move |this| {
                 let all = gfs2_node::RangeLock {
@@ -246,6 +232,27 @@ impl Dispatcher {
                 self.spawn(async move |this| {
                     send_status(reply, this.lock(file, lock, wait.then_some(unique), pid).await);
                 });
+            }
+            _ => self.dispatch_directory_op(request, reply),
+        }
+    }
+
+    fn dispatch_directory_op(self: &Rc<Self>, request: &Request<'_>, reply: Reply) {
+        let (file, pid) = (self.attr_converter.file(request.node), request.pid);
+        match request.operation {
+            Operation::Opendir { .. } if self.has_cluster_locks && !self.host.is_guard_request(file, pid) => {
+                self.spawn(async move |this| {
+                    send_result(reply, this.node.open_directory(file).await, |reply, handle| {
+                        reply.opened(&OpenOut { handle, ..OpenOut::default() });
+                    });
+                });
+            }
+            // A single-node mount replies to OPENDIR with ENOSYS. The kernel then opens directories without a request, and caches
+            // their listings.
+            Operation::Opendir { .. } if self.is_shared() => reply.opened(&OpenOut::default()),
+            Operation::Releasedir { handle } => {
+                self.node.close_directory(file, handle);
+                reply.done();
             }
             _ => reply.error(libc::ENOSYS),
         }
