@@ -60,6 +60,7 @@ pub struct MountRequest {
     pub ro: bool,
     pub spectator: bool,
     pub localflocks: bool,
+    pub localdirflocks: bool,
     pub acl: bool,
     pub suiddir: bool,
     pub sync: bool,

@@ -41,6 +41,8 @@ pub struct Dispatcher {
     pub attr_converter: AttrConverter,
     /// The cluster handles fcntl(2) and flock(2) locks, instead of the kernel.
     pub has_cluster_locks: bool,
+    /// flock(2) locks on directories apply across nodes.
+    pub has_directory_locks: bool,
     pub can_discard: bool,
     /// The ID and calling thread of the request being dispatched. `None` if the request must not be cancelled when its caller is
     /// killed.
@@ -229,7 +231,7 @@ impl Dispatcher {
                 if !fits {
                     break;
                 }
-                if self.has_cluster_locks && attributes.mode == libc::S_IFDIR && dirent.name != b".." {
+                if self.has_directory_locks && attributes.mode == libc::S_IFDIR && dirent.name != b".." {
                     self.node.prefetch_directory_glock(FileId::of(dirent.inum));
                 }
             }

@@ -116,6 +116,7 @@ fn settings(options: &MountRequest, node: Option<base::NodeId>) -> NodeOptions {
         lockproto: _,
         locktable: _,
         localflocks: _,
+        localdirflocks: _,
         // The kernel applies the SELinux labels.
         selinux: _,
         // Checked before the mount starts.
@@ -204,6 +205,7 @@ impl MountHandle {
             settings.discards = false;
         }
         let has_cluster_locks = session.is_some() && !options.localflocks;
+        let has_directory_locks = has_cluster_locks && !options.localdirflocks;
         let probes = MountProbes::new(&options);
         let (disk_probe, device_name) = (probes.disk.clone(), options.device.clone());
         let runner = reactor_thread.install(REACTOR_CALL_TIMEOUT, move |context, _| {
@@ -220,6 +222,7 @@ impl MountHandle {
                 host: Rc::clone(&host),
                 attr_converter,
                 has_cluster_locks,
+                has_directory_locks,
                 can_discard,
                 handles,
                 latencies,

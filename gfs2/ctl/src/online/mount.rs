@@ -33,6 +33,7 @@ Mount a GFS2 file system. plinthd must be running. DEVICE is a file, a block dev
   hostdata=jid=N          Use journal N
   spectator               Mount read-only, without a journal
   localflocks             Keep fcntl and flock locks local to this node
+  localdirflocks          Keep only flock locks on directories local to this node
   acl                     Enable POSIX ACLs
   suiddir                 Give new files the owner of their directory
   quota=off|account|on    Quota mode; see also quota_quantum=SECONDS (default: 60)

@@ -176,6 +176,15 @@ fn locked_counter(gfs2: &Gfs2Cluster<'_>, increments: u32) -> Result<()> {
 
 fn local_flocks(gfs2: &Gfs2Cluster<'_>) -> Result<()> {
     gfs2.unmount(&[3])?;
+    gfs2.mount(&[3], "localdirflocks")?;
+    let lock = rustix::fs::FlockOperation::NonBlockingLockExclusive;
+    let directories = [File::open(gfs2.at(1))?, File::open(gfs2.at(3))?];
+    directories.iter().try_for_each(|directory| rustix::fs::flock(directory, lock))?;
+    let shared = files(gfs2, "shared with localdirflocks")?;
+    fcntl(&shared[0], F_SETLK, WHOLE_FILE_LOCK)?;
+    assert_errno("a conflict on another node", fcntl(&shared[2], F_OFD_SETLK, WHOLE_FILE_LOCK), EAGAIN)?;
+    drop((directories, shared));
+    gfs2.unmount(&[3])?;
     let output = gfs2.run(3, &format!("mount.gfs2 -o localflocks {}", gfs2.device))?;
     ensure!(
         output.ok() && output.stderr.contains("file locks taken on this node are not visible to other nodes"),
