@@ -21,6 +21,7 @@
 //! assert_eq!((net.protocol.word(), net.timeout_tenths), ("B", 60));
 //! ```
 
+mod auto_promote;
 mod diagnostics;
 mod dump;
 mod grammar;
@@ -38,6 +39,7 @@ mod tests;
 mod validate;
 mod xml;
 
+pub use auto_promote::AUTO_PROMOTE_TIMEOUT_TENTHS_MAX;
 pub use diagnostics::{ConfigDiagnostic, PROBLEMS_MAX, SourceLocation};
 pub use dump::{dump, dump_resource, quoted};
 pub use local_host::{LocalHost, PeerLookupError};

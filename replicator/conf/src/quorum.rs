@@ -41,7 +41,8 @@ impl Configuration {
         (QuorumRule::parse(&setting.value) == Some(QuorumRule::Majority)).then_some(setting)
     }
 
-    fn resource_setting(&self, resource: &ResourceSection, name: &str) -> Option<Setting> {
+    /// The line that sets the option `name` of the `options` section for a resource.
+    pub(crate) fn resource_setting(&self, resource: &ResourceSection, name: &str) -> Option<Setting> {
         self.settings(resource, OptionSection::Options)
             .into_iter()
             .rfind(|setting| setting.option.name == name)

@@ -64,6 +64,13 @@ pub enum ReplicatorRequest {
         /// The option changes.
         changes: OptionChanges,
     },
+    /// Turns DRBD 9's `auto-promote` on or off. It is a separate request, so that earlier releases accept all other requests.
+    AutoPromote {
+        /// The resource.
+        resource: String,
+        /// `auto-promote-timeout`, or `None` to turn the option off.
+        timeout_tenths: Option<u32>,
+    },
     /// Creates a device.
     NewMinor {
         /// The resource that it belongs to.

@@ -30,6 +30,7 @@ pub(crate) fn check(configuration: &Configuration, findings: &mut DiagnosticSink
         check_net(configuration, resource, findings);
         check_proxy(resource, findings);
         crate::quorum::check(configuration, resource, findings);
+        crate::auto_promote::check(configuration, resource, findings);
     }
     check_resync_after(configuration, findings);
 }

@@ -272,6 +272,9 @@ impl ClusterWorker {
     fn handle_replica_event(&mut self, event: ReplicaEvent) -> Vec<ArbiterAction> {
         match event {
             ReplicaEvent::Encrypted { peer } => self.link.peers.revoke_plaintext(peer),
+            ReplicaEvent::AutoPromote { resource } => {
+                self.host.upgrade().iter().for_each(|host| host.replicas().role_workers.wake(&resource));
+            }
             ReplicaEvent::PeerLost { resource } => {
                 if self.replicator.awaits_cluster_verdict(&resource) {
                     return self.arbiter.report_peer_lost(clock::now(), &resource);

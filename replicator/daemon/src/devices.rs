@@ -147,7 +147,7 @@ pub(crate) fn set_promoted_by_agent(host: &dyn ReplicaHost, minor: u32, is_agent
     }
 }
 
-/// Offers a block device if the device is primary, and withdraws the offer otherwise.
+/// Offers a block device if the device is primary, and withdraws the offer otherwise. A promoting device is offered in both roles.
 pub(crate) fn update_offer(host: &dyn ReplicaHost, replicator: &Replicator, minor: u32) {
     let (replicas, Some(devices)) = (host.replicas(), host.automatic_devices()) else { return };
     let promoted_by_agent = lock(&replicas.devices.promoted_by_agent);

@@ -12,12 +12,15 @@
 //! | `peers` | maps the peers of resources to cluster nodes |
 //! | [`services`] | the replicas that cluster.conf defines as services |
 //! | `devices` | the aliases and automatic block devices of replicated devices |
+//! | `role_worker` | the threads that change roles without a command |
+//! | `auto_promote` | promotes a resource for a write, and demotes it once it is idle |
 //! | `notify` | notifies the users of a device |
 //! | `dedup_worker` | a worker thread whose queue merges equal items and never blocks the sender |
 //! | `proc` | the replacement for /proc/drbd |
 //! | [`status`] | the lines in the daemon's status |
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
+mod auto_promote;
 mod cluster;
 mod dedup_worker;
 mod devices;
@@ -28,6 +31,7 @@ mod notify;
 mod peers;
 mod proc;
 mod requests;
+mod role_worker;
 pub mod services;
 pub mod status;
 

@@ -13,6 +13,7 @@ use replicator_engine::{ConfigJournal, PersistedConfig, Replicator, RestoreFailu
 use crate::cluster::{ClusterWorkerHandle, ReplicaClusterLink};
 use crate::devices::{self, ReplicaDevices};
 use crate::handlers::run_handler;
+use crate::role_worker::RoleWorkers;
 use crate::{ReplicaHost, notify, proc};
 
 /// The directory for divergence snapshots, which hold the data discarded after a split brain.
@@ -57,6 +58,7 @@ impl RunningReplicator {
 pub struct ReplicaManager {
     running: Mutex<RunningReplicator>,
     pub(crate) devices: ReplicaDevices,
+    pub(crate) role_workers: RoleWorkers,
 }
 
 impl ReplicaManager {
@@ -174,6 +176,13 @@ pub fn start(host: &Arc<dyn ReplicaHost>) -> anyhow::Result<()> {
     match PersistedConfig::load(host.root()) {
         Ok(None) => {}
         Ok(Some(config)) => {
+            // The workers must exist before a restored device appears. Their threads wait until the replicator is running.
+            for resource in config.auto_promote.keys() {
+                manager
+                    .role_workers
+                    .start(host, resource, None)
+                    .context("cannot start the thread for auto-promote")?;
+            }
             running.problems = replicator.restore(&config);
             minors = config.requests.iter().filter_map(attached_minor).collect();
         }

@@ -11,7 +11,7 @@ use attach::Attachment;
 use replicator_engine::{Replicator, api};
 
 use crate::dedup_worker::DedupWorker;
-use crate::{ReplicaHost, devices};
+use crate::{ReplicaHost, devices, role_worker};
 
 /// An event on a device. See [`replicator_engine::cluster::ReplicaEvent`].
 #[derive(PartialEq)]
@@ -46,6 +46,10 @@ pub fn start(
                 update_offer(&device);
             }
             DeviceEvent::Closed(device) => {
+                // A promoting device outlives an automatic demotion. After any other demotion, the role worker revokes it.
+                if host.automatic_devices().is_some_and(|automatic| automatic.uses_substitute(&device)) {
+                    return;
+                }
                 devices::withdraw_offer(&*host, &device);
                 if let Some(attachment) = host.device_closed(&device) {
                     detached.insert(device, attachment);
@@ -57,6 +61,13 @@ pub fn start(
 
 /// Called when a device has got its disk. Notifies the users that are waiting for the device or for a readable divergence snapshot.
 pub fn disk_appeared(host: &dyn ReplicaHost, replicator: &Replicator, minor: u32) {
+    // With auto-promote, the previous daemon's block device must not resume on the device in the registry.
+    while !role_worker::update_block_devices(host, replicator, minor) {
+        if host.replicas().replicator().is_none() {
+            return;
+        }
+        tracing::warn!(minor, "timed out waiting for the replicator; retrying");
+    }
     let snapshots = replicator.list_divergence_snapshots().map(|list| list.snapshots).unwrap_or_else(|e| {
         tracing::warn!(minor, error = %e, "cannot notify the users of the device's divergence snapshots");
         Vec::new()

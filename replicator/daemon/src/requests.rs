@@ -14,7 +14,7 @@ use serde_json::Value;
 
 use crate::devices::{self, device_name};
 use crate::manager::{attached_minor, start};
-use crate::{ReplicaHost, notify, services};
+use crate::{ReplicaHost, notify, role_worker, services};
 
 /// The operations that [`serve`] handles.
 pub const OPERATIONS: &[&str] = &[
@@ -106,16 +106,21 @@ fn promoted_minor(request: &ReplicatorRequest) -> Option<u32> {
 
 /// The devices whose names, role, size or disk a request can change.
 fn affected_minors(replicator: &Replicator, request: &ReplicatorRequest) -> Vec<u32> {
-    use DeviceAction::{Primary, Resize, Secondary};
+    use DeviceAction::{NewCurrentUuid, Primary, Resize, Secondary};
     match request {
         ReplicatorRequest::NewMinor { minor, .. }
         | ReplicatorRequest::DelMinor { minor }
         | ReplicatorRequest::Attach { minor, .. }
         | ReplicatorRequest::Detach { minor, .. }
-        | ReplicatorRequest::Device { minor, action: Primary { .. } | Secondary | Resize { .. } } => {
+        | ReplicatorRequest::Device {
+            minor,
+            action: Primary { .. } | Secondary | Resize { .. } | NewCurrentUuid { .. },
+        } => {
             vec![*minor]
         }
-        ReplicatorRequest::Down { resource } => minors_of(replicator, resource),
+        ReplicatorRequest::Down { resource } | ReplicatorRequest::AutoPromote { resource, .. } => {
+            minors_of(replicator, resource)
+        }
         _ => Vec::new(),
     }
 }
@@ -131,17 +136,20 @@ fn perform(
     let replicator = host.replicas().replicator().ok_or_else(|| failure("the replicator has stopped"))?;
     let minors = affected_minors(&replicator, request);
     // The manager's lock is not held here, so other requests are served in the meantime.
-    let reply = reject_demotion_if_open(&**host, &replicator, request).unwrap_or_else(|| {
-        detach_before_down(&**host, &replicator, request);
-        let suspends = matches!(
-            request,
-            ReplicatorRequest::Device { action: DeviceAction::SuspendIo | DeviceAction::ResumeIo, .. }
-        );
-        replicator.call_on_behalf_of(
-            request,
-            &if suspends { CallingProcess::of(pid) } else { CallingProcess::default() },
-        )
-    });
+    let call = || {
+        reject_demotion_if_open(&**host, &replicator, request).unwrap_or_else(|| {
+            detach_before_down(&**host, &replicator, request);
+            let suspends = matches!(
+                request,
+                ReplicatorRequest::Device { action: DeviceAction::SuspendIo | DeviceAction::ResumeIo, .. }
+            );
+            replicator.call_on_behalf_of(
+                request,
+                &if suspends { CallingProcess::of(pid) } else { CallingProcess::default() },
+            )
+        })
+    };
+    let reply = role_worker::around_request(host, &replicator, request, call);
     host.replicas().save(host.root());
     for &minor in &minors {
         if !matches!(request, ReplicatorRequest::Device { .. }) {
@@ -150,6 +158,8 @@ fn perform(
         devices::update_offer(&**host, &replicator, minor);
     }
     host.automatic_devices().iter().for_each(|automatic| automatic.end_holds());
+    let reply = reply
+        .map_err(|e| failure(format!("cannot start the thread that changes the resource's role: {e}")))?;
     if let Some(minor) = attached_minor(request).filter(|_| reply.code == 0) {
         notify::disk_appeared(&**host, &replicator, minor);
     }
@@ -190,10 +200,17 @@ fn reject_demotion_if_open(
         let error = host.automatic_devices()?.release(&name).err()?;
         Some((*minor, error.usage().map_or_else(|| error.to_string(), |usage| format!("{name} {usage}"))))
     };
-    let primaries = || minors.iter().filter(|minor| is_primary(**minor));
+    // With auto-promote, a secondary's block device can be in use too.
+    let is_removed = |minor: u32| {
+        matches!(request, ReplicatorRequest::Down { .. })
+            && host
+                .automatic_devices()
+                .is_some_and(|automatic| automatic.uses_substitute(&device_name(minor)))
+    };
+    let affected = || minors.iter().filter(|minor| is_primary(**minor) || is_removed(**minor));
     let deadline = Instant::now() + DEMOTE_CLOSE_TIMEOUT;
     loop {
-        let (minor, usage) = primaries().find_map(holder).or_else(|| primaries().find_map(release))?;
+        let (minor, usage) = affected().find_map(holder).or_else(|| affected().find_map(release))?;
         if Instant::now() >= deadline {
             let message =
                 format!("{minor}: State change failed: (-12) Device is held open by someone\n{usage}\n");

@@ -31,6 +31,11 @@ pub(crate) fn find(host: &dyn ReplicaHost, name: &str) -> Option<String> {
     find_in(&ha_conf::text(&bytes).ok()?, name).filter(|_| !host.has_left_cluster())
 }
 
+/// Like [`find`], but also checks the active version of cluster.conf, because the file may have been edited without being activated.
+pub(crate) fn find_in_any_config(host: &dyn ReplicaHost, name: &str) -> Option<String> {
+    find(host, name).or_else(|| find_in(&host.active_cluster_conf()?, name))
+}
+
 fn find_in(cluster_conf: &str, name: &str) -> Option<String> {
     let Ok(parsed) = ha_conf::rm::read(cluster_conf) else {
         // Service managers keep using the last valid file, so any resource whose name appears in the invalid file may be a service.
@@ -75,9 +80,7 @@ pub(crate) fn guard_promotion(
     let Some(replicator) = host.replicas().replicator() else { return Ok(()) };
     let name = replicator.with_persisted_config(|config| config.resource_of(minor).map(str::to_owned));
     let Some(name) = name else { return Ok(()) };
-    // cluster.conf may have been edited without being activated, so also check the active version.
-    let in_active_config = || find_in(&host.active_cluster_conf()?, &name);
-    let Some(drbd_conf) = find(host, &name).or_else(in_active_config) else { return Ok(()) };
+    let Some(drbd_conf) = find_in_any_config(host, &name) else { return Ok(()) };
     let has_peer = has_cluster_peer(host, &name, &drbd_conf)
         .map_err(|cause| PromotionError::UnknownPeer { resource: name.clone(), cause: Box::new(cause) })?;
     let marked = replicator.mark_as_service(&name, has_peer);

@@ -119,6 +119,11 @@ pub enum ReplicaEvent {
         /// The resource's name.
         resource: String,
     },
+    /// A write is waiting for a promotion, or a promoting device was fenced. See [`crate::auto_promote`].
+    AutoPromote {
+        /// The resource's name.
+        resource: String,
+    },
     /// An encrypted connection to a node was established.
     Encrypted {
         /// The peer.
@@ -155,10 +160,13 @@ impl EngineResource {
     /// Whether the resource is guarded, which means that the cluster decides which node continues. This requires that the peer is a
     /// cluster node. In addition, the resource must be a service, allow two primaries, or set `fencing resource-and-stonith`.
     pub fn is_guarded(&self) -> bool {
-        let connection = self.connection.as_ref();
-        let two_primaries = connection.map_or(self.guard.two_primaries, |c| c.options.allow_two_primaries);
         let fences = self.volumes.values().any(|v| v.options.fencing == Fencing::ResourceAndStonith);
-        self.guard.has_peer && (self.guard.is_service || two_primaries || fences)
+        self.guard.has_peer && (self.guard.is_service || self.allows_two_primaries() || fences)
+    }
+
+    /// Whether the current connection, or else the last one, allows two primaries.
+    pub fn allows_two_primaries(&self) -> bool {
+        self.connection.as_ref().map_or(self.guard.two_primaries, |c| c.options.allow_two_primaries)
     }
 
     /// Whether the resource is connected or trying to connect.

@@ -14,6 +14,7 @@ use replicator_conf::request::ReplicatorRequest;
 use serde::{Deserialize, Serialize};
 use state::{StateError, Stored};
 
+use crate::auto_promote::AutoPromoteState;
 use crate::dual_primary_grant::DualPrimaryGrant;
 use crate::persisted_config::PersistedConfig;
 use crate::suspensions::Suspensions;
@@ -37,6 +38,8 @@ pub struct ConfigDelta {
     suspensions: Option<Vec<(u32, Suspensions)>>,
     #[serde(rename = "loans")]
     dual_primary_grants: Option<BTreeMap<String, DualPrimaryGrant>>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    auto_promote: Option<BTreeMap<String, AutoPromoteState>>,
 }
 
 impl Stored for ConfigDelta {
@@ -50,6 +53,7 @@ impl ConfigDelta {
                 .then(|| new.suspensions.clone().into_iter().collect()),
             dual_primary_grants: (old.dual_primary_grants != new.dual_primary_grants)
                 .then(|| new.dual_primary_grants.clone()),
+            auto_promote: (old.auto_promote != new.auto_promote).then(|| new.auto_promote.clone()),
             ..ConfigDelta::default()
         };
         if old.disk_bytes != new.disk_bytes {
@@ -88,6 +92,9 @@ impl ConfigDelta {
         }
         if let Some(grants) = &self.dual_primary_grants {
             config.dual_primary_grants.clone_from(grants);
+        }
+        if let Some(auto_promote) = &self.auto_promote {
+            config.auto_promote.clone_from(auto_promote);
         }
     }
 }

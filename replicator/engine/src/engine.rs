@@ -18,6 +18,7 @@ use replicator_peer::handshake::SocketId;
 use slab::Slab;
 
 use crate::api;
+use crate::auto_promote::PromotingDevices;
 use crate::bulk_reads::BulkReadQueue;
 use crate::cluster::ClusterInterface;
 use crate::disk_watch::DiskWatch;
@@ -65,6 +66,7 @@ pub(crate) struct ReplicationEngine {
     pub revisions: Arc<RevisionStore>,
     pub disk_completions: Rc<DiskCompletions>,
     pub inbox: Rc<DeviceInbox>,
+    pub promoting: PromotingDevices,
     /// Resources whose state machine was called and may have output.
     pub resources_to_poll: Vec<u32>,
     /// Sockets with something to send.
@@ -117,6 +119,7 @@ impl ReplicationEngine {
             revisions,
             disk_completions: Rc::default(),
             inbox: Rc::default(),
+            promoting: PromotingDevices::default(),
             resources_to_poll: Vec::new(),
             unsent: Vec::new(),
             paused_sockets: Vec::new(),
@@ -175,6 +178,7 @@ impl ReplicationEngine {
     fn run_resource_timers(&mut self, key: u32) -> Mono {
         let earliest = self.poll_guard(key).min(self.run_connection_timers(key));
         let earliest = earliest.min(self.expire_suspensions(key)).min(self.poll_dual_primary_grant(key));
+        let earliest = earliest.min(self.poll_held_requests(key));
         let state_machine_due =
             self.resources.get(key as usize).and_then(|r| r.state_machine.next_deadline());
         earliest.min(state_machine_due.unwrap_or(Mono::NEVER))
@@ -195,6 +199,7 @@ impl Handler for ReplicationEngine {
             self.socket_event(event);
         }
         made_progress |= self.process_requests();
+        made_progress |= self.process_promoting_requests();
         made_progress |= self.process_completions();
         if self.disk_watch.next_check_at <= now {
             self.watch_disks();
@@ -236,7 +241,7 @@ impl Drop for ReplicationEngine {
         let all: Vec<u32> = self.resources.iter().map(|(key, _)| key as u32).collect();
         all.into_iter().for_each(|key| self.fail_held_replies(key, block::IoErrorKind::Gone));
         let waiting = std::mem::take(&mut *self.inbox.requests.borrow_mut());
-        for (_, request) in waiting {
+        for (_, request) in waiting.into_iter().chain(self.promoting.inbox.requests.take()) {
             self.ring.completions().push(request, Err(block::IoErrorKind::Gone.into()));
         }
     }

@@ -28,6 +28,7 @@ impl ReplicationEngine {
                 }
                 self.needs_resync_order_check = true;
                 tracing::info!("block drbd{minor}:{}", format_state_change(&old, &new));
+                self.check_promoting_device(key, number, &old, &new);
                 self.update_device(key, number);
                 let Some(volume) = self.volume(key, number) else { return };
                 if new.connection < ConnectionState::Connected {
@@ -59,6 +60,7 @@ impl ReplicationEngine {
                     decision.comparison.rule,
                     decision.comparison.relation
                 );
+                self.check_inherited_device(key, number, &decision);
                 self.handle_divergence(key, number, &decision);
                 self.run_handshake_handlers(key, minor, &decision);
             }
@@ -116,6 +118,7 @@ impl ReplicationEngine {
         let has_appeared = volume.device.geometry().size_bytes == 0 && geometry.size_bytes > 0;
         let features_changed = volume.device.features() != features;
         volume.device.update(geometry, features);
+        volume.promoting_device.iter().for_each(|device| device.update(geometry, features));
         if has_appeared {
             self.cluster.report_event(ReplicaEvent::DeviceReady { minor: volume.minor });
         }

@@ -14,6 +14,7 @@
 //! | `framing` | packet framing |
 //! | [`cluster`] | cluster verdicts for a resource whose peer is a cluster node |
 //! | `io_gate` | a volume's I/O gate |
+//! | [`auto_promote`] | the devices whose writes promote a resource |
 //! | `backing` | opening and recovering a backing disk |
 //! | [`local_disk`] | opening a block device or an image file |
 //! | `sector_emulation` | 512-byte sectors on a disk with larger ones |
@@ -40,6 +41,7 @@
 
 mod admin_actions;
 pub mod api;
+pub mod auto_promote;
 mod backing;
 mod bulk_reads;
 pub mod cluster;

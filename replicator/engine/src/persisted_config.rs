@@ -9,6 +9,7 @@ use state::{StateError, Stored};
 use std::collections::BTreeMap;
 use std::iter;
 
+use crate::auto_promote::AutoPromoteState;
 use crate::dual_primary_grant::{DualPrimaryGrant, is_temporary_grant};
 use crate::suspensions::Suspensions;
 
@@ -29,6 +30,9 @@ pub struct PersistedConfig {
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[serde(rename = "loans")]
     pub dual_primary_grants: BTreeMap<String, DualPrimaryGrant>,
+    /// The resources with `auto-promote yes`.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub auto_promote: BTreeMap<String, AutoPromoteState>,
 }
 
 /// The contents of the state file.
@@ -154,6 +158,13 @@ impl PersistedConfig {
         self.requests.iter().any(is_match)
     }
 
+    /// Whether a write has promoted a device's resource, so that it is demoted once it is idle.
+    pub fn is_auto_promoted(&self, minor: u32) -> bool {
+        self.auto_promote
+            .iter()
+            .any(|(name, state)| state.is_promoted && self.resource_of(minor) == Some(name))
+    }
+
     /// Whether `suspend-io` is in force for a device.
     pub fn is_suspended(&self, minor: u32) -> bool {
         self.suspensions.get(&minor).is_some_and(Suspensions::is_io_suspended)
@@ -191,6 +202,7 @@ impl PersistedConfig {
                     None => all.push(request.clone()),
                 }
             }
+            ReplicatorRequest::AutoPromote { resource, timeout_tenths } => self.set_auto_promote(resource, *timeout_tenths),
             // A dry run is not persisted.
             ReplicatorRequest::Connect { tentative: true, .. } => {}
             ReplicatorRequest::Connect { resource, .. } => {
@@ -238,8 +250,15 @@ impl PersistedConfig {
         }
     }
 
+    fn set_auto_promote(&mut self, name: &str, timeout_tenths: Option<u32>) {
+        let is_promoted = self.auto_promote.remove(name).is_some_and(|state| state.is_promoted);
+        let state = timeout_tenths.map(|timeout_tenths| AutoPromoteState { timeout_tenths, is_promoted });
+        self.auto_promote.extend(state.map(|state| (name.to_owned(), state)));
+    }
+
     /// Removes a resource and all requests for its devices.
     fn remove_resource(&mut self, name: &str) {
+        self.auto_promote.remove(name);
         let minors: Vec<u32> = self.volumes(name).iter().map(|volume| volume.minor).collect();
         self.requests.retain(|request| match request {
             ReplicatorRequest::NewResource { resource, .. } | ReplicatorRequest::Connect { resource, .. } => {

@@ -475,13 +475,7 @@ impl Replicator {
     pub fn restore(self: &Arc<Self>, config: &PersistedConfig) -> Vec<RestoreFailure> {
         let config = &self.with_unidentified_services_demoted(config);
         let until = Instant::now() + KERNEL_RELEASE_TIMEOUT;
-        {
-            let mut persisted = self.persisted_config_mut();
-            persisted.disk_bytes.clone_from(&config.disk_bytes);
-            // The engine picks these up when it creates the device and the connection.
-            persisted.suspensions.clone_from(&config.suspensions);
-            persisted.dual_primary_grants.clone_from(&config.dual_primary_grants);
-        }
+        self.restore_state_without_requests(config);
         let repromote = |minor: u32, peer| {
             let call = move |engine: &mut ReplicationEngine| engine.schedule_repromotion(minor, peer);
             self.engine.call(ENGINE_CALL_TIMEOUT, call).map_or_else(
@@ -513,6 +507,7 @@ impl Replicator {
                 if config.is_primary(*minor) && !is_guarded(resource) {
                     // Applications resend their requests as soon as the device has its disk. These requests must wait for the
                     // promotion.
+                    self.inherit_promoting_device(config, resource, *minor);
                     repromote(*minor, PeerConsultation::ConnectionNotStarted);
                 }
                 reply
@@ -564,6 +559,26 @@ impl Replicator {
 }
 
 impl Replicator {
+    /// Restores the parts of `config` that no replayed request recreates.
+    fn restore_state_without_requests(&self, config: &PersistedConfig) {
+        let mut persisted = self.persisted_config_mut();
+        persisted.disk_bytes.clone_from(&config.disk_bytes);
+        // The engine picks these up when it creates the device and the connection.
+        persisted.suspensions.clone_from(&config.suspensions);
+        persisted.dual_primary_grants.clone_from(&config.dual_primary_grants);
+        persisted.auto_promote.clone_from(&config.auto_promote);
+    }
+
+    /// Lets the block device of a former primary with `auto-promote` continue, provided that the peer has not written in the meantime.
+    fn inherit_promoting_device(&self, config: &PersistedConfig, resource: &str, minor: u32) {
+        let has_two_primaries = config.dual_primary_grants.contains_key(resource)
+            || config.connection(resource).is_some_and(|connection| connection.options.allow_two_primaries);
+        if config.auto_promote.contains_key(resource) && !has_two_primaries {
+            self.engine
+                .post_unbounded(move |engine: &mut ReplicationEngine| engine.inherit_promoting_device(minor));
+        }
+    }
+
     /// Returns a copy of `config` in which each service with an unidentified peer is demoted, so that the resource agent decides
     /// whether to promote it. The cluster may have promoted that peer, and only the guard would prevent a second primary.
     fn with_unidentified_services_demoted(&self, config: &PersistedConfig) -> PersistedConfig {

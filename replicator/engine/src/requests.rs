@@ -183,6 +183,9 @@ impl ReplicationEngine {
             ReplicatorRequest::NewResource { resource, options } => {
                 self.new_resource(resource, options).into()
             }
+            ReplicatorRequest::AutoPromote { resource, timeout_tenths } => {
+                self.check_auto_promote(resource, *timeout_tenths).into()
+            }
             ReplicatorRequest::NewMinor { resource, minor, volume } => {
                 self.new_minor(resource, *minor, *volume).into()
             }
@@ -271,7 +274,9 @@ impl ReplicationEngine {
         }
         if let Some(resource) = self.resources.get_mut(key as usize) {
             resource.volumes.insert(number, volume);
+            resource.configure();
         }
+        self.with_state_machine(key, |m, cx| m.announce_volume(cx, number));
         self.restore_suspensions(key, number);
         Ok(String::new())
     }

@@ -20,6 +20,7 @@ use replicator_wire::{ConnectionState, ReplicaState};
 
 use crate::admin_actions::AwaitedResult;
 use crate::api::{LastPeerState, VolumeCounters};
+use crate::auto_promote::PromotingDevice;
 use crate::backing::BackingDisk;
 use crate::connection::PeerConnection;
 use crate::disk_watch::{DiskPolicy, DiskProgress, OpenPath};
@@ -122,6 +123,7 @@ pub(crate) struct EngineVolume {
     pub port: Rc<LocalChannel>,
     pub volume_gate: Arc<GatedVolume>,
     pub read_path: Arc<FastPathDevice>,
+    pub promoting_device: Option<PromotingDevice>,
     pub disk: Option<DiskChannels>,
     pub options: DiskOptions,
     /// A promotion may run the fence-peer handler.
@@ -158,6 +160,7 @@ impl EngineVolume {
             port,
             volume_gate: io_gate,
             read_path: fast_path,
+            promoting_device: None,
             disk: None,
             options: DiskOptions::default(),
             may_fence: false,
@@ -223,6 +226,8 @@ enum DiskIoPurpose {
     },
     /// The flush of `suspend-io`.
     Flush,
+    /// A read by the promoting device with this ID.
+    SecondaryRead(u32),
 }
 
 impl ReplicationEngine {
@@ -393,6 +398,12 @@ impl ReplicationEngine {
         Ok(RequestOutcome::Deferred(receiver))
     }
 
+    /// Reads from a secondary's disk for the promoting device `id`.
+    pub fn read_as_secondary(&mut self, (key, number): (u32, u16), id: u32, request: Request) {
+        self.count(key, number, |counters| counters.read_bytes += request.len);
+        self.submit_disk_request((key, number), DiskIoPurpose::SecondaryRead(id), DiskRoute::Data, request);
+    }
+
     fn submit_disk_request(
         &mut self,
         (resource, volume): (u32, u16),
@@ -459,6 +470,7 @@ impl ReplicationEngine {
                     let bytes = request.result.is_ok().then_some(bytes);
                     self.with_state_machine(resource, |m, cx| m.metadata_done(cx, volume, id, bytes));
                 }
+                DiskIoPurpose::SecondaryRead(id) => self.complete_secondary_read(id, request),
                 DiskIoPurpose::Flush => {
                     let failed = |error| {
                         RequestRefusal::new(118, format!("the disk could not be flushed: {error}")).to_reply()

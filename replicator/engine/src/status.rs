@@ -21,7 +21,9 @@ pub(crate) fn state_of(resource: &EngineResource, volume: u16) -> ReplicaState {
 fn with_connection(resource: &EngineResource, mut state: ReplicaState) -> ReplicaState {
     if state.connection < ConnectionState::WFReportParams {
         let configured = resource.connection.as_ref().map(PeerConnection::state);
-        state.connection = configured.unwrap_or(ConnectionState::StandAlone);
+        // A volume that was added to a connected resource is not replicated until the peer has it too.
+        state.connection =
+            configured.unwrap_or(ConnectionState::StandAlone).min(ConnectionState::WFConnection);
     }
     state
 }

@@ -130,6 +130,7 @@ impl ReplicationEngine {
 
     fn unregister_volume_device(&mut self, volume: &EngineVolume) {
         volume.port.close();
+        volume.promoting_device.iter().for_each(|device| _ = self.promoting.volumes.remove(&device.id));
         self.devices.try_remove(volume.device_index as usize);
         self.registry.remove(volume.device.name());
         self.persisted_config().suspensions.remove(&volume.minor);

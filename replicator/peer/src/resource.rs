@@ -58,6 +58,11 @@ impl ReplicatedResource {
         self.volumes.insert(config.number, ReplicatedVolume::new(config));
     }
 
+    /// Announces a volume that was just added, so that its handshake starts as soon as a connected peer has it too.
+    pub fn announce_volume(&mut self, cx: &mut CallContext<'_>, volume: u16) {
+        self.with_volume(cx, volume, |v, env| v.announce_volume(env));
+    }
+
     /// Removes a diskless volume.
     pub fn remove(&mut self, volume: u16) {
         self.volumes.remove(&volume);
@@ -207,6 +212,11 @@ impl ReplicatedResource {
     /// straight to the disk, without side effects.
     pub fn fast_path_readable_bytes(&self, volume: u16) -> u64 {
         self.volumes.get(&volume).map_or(0, ReplicatedVolume::fast_path_readable_bytes)
+    }
+
+    /// Whether a secondary volume's disk has the current data, and nothing is changing that data.
+    pub fn is_readable_as_secondary(&self, volume: u16) -> bool {
+        self.volumes.get(&volume).is_some_and(ReplicatedVolume::is_readable_as_secondary)
     }
 
     /// Whether a connection may start, which requires that all volumes are ready for the handshake.
@@ -435,6 +445,9 @@ impl ReplicatedResource {
             DataPacket::StateChgReq(change) if self.is_legacy_disconnect(change) => {
                 self.handle_disconnect_request(*change);
             }
+            DataPacket::UnplugRemote if !self.uses_drbd_rules() => {
+                self.with_volume(cx, volume, ReplicatedVolume::handle_volume_announcement);
+            }
             DataPacket::UnplugRemote | DataPacket::DelayProbe(_) | DataPacket::SyncParam(_) => {}
             _ if !self.volumes.contains_key(&volume) => {
                 let reason =
@@ -660,7 +673,11 @@ fn dispatch_data_packet(
         DataPacket::Bitmap(_) | DataPacket::CompressedBitmap(_) => {
             v.handle_bitmap_packet(env, packet, &payload);
         }
-        DataPacket::Sizes(sizes) => v.apply_size_update(env, sizes),
+        DataPacket::Sizes(sizes) => {
+            if v.start_late_handshake(env) {
+                v.apply_size_update(env, sizes);
+            }
+        }
         DataPacket::Uuids(uuids) => v.handle_peer_uuids(env, uuids),
         DataPacket::State(state) => v.handle_peer_state(env, state),
         DataPacket::SyncUuid(uuid) => v.handle_sync_uuid(env, *uuid),

@@ -10,6 +10,9 @@
 //!
 //! Before a provider demotes or removes a device, it calls [`AutomaticDevices::hold`] and detaches the device. The hold prevents a new
 //! block device until the operation has ended, so no process can open the device after the provider has found it unused.
+//!
+//! A provider can also offer a *substitute*, which the block device uses in place of the registry's device. Such an offer lasts until
+//! the provider removes the substitute.
 
 mod plan;
 mod worker;
@@ -20,8 +23,9 @@ use std::thread::ThreadId;
 use std::time::{Duration, Instant};
 
 use base::lock;
+use block::BlockDevice;
 
-use crate::{Attachment, AttachmentError, AttachmentManager};
+use crate::{AttachError, Attachment, AttachmentError, AttachmentManager};
 pub use plan::LunUse;
 use plan::{Action, SkipReason};
 
@@ -40,6 +44,17 @@ pub trait AutomaticHost: Send + Sync {
     fn backing_devices(&self) -> BTreeSet<String>;
     /// Whether the replicated device `name` is holding back its requests.
     fn is_suspended(&self, name: &str) -> bool;
+}
+
+/// What happens to a device's automatic block device when the device gets a substitute.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ExistingAttachment {
+    /// It is detached by force, so its users get I/O errors.
+    Revoke,
+    /// It continues on the registry's device if this daemon is serving it, and is revoked otherwise.
+    KeepIfServed,
+    /// It resumes on the substitute if it is waiting for its device, and is revoked otherwise.
+    Resume,
 }
 
 /// The state of one device that is offered, or still has an automatic block device.
@@ -91,6 +106,8 @@ struct DeviceTable {
     plans_done: u64,
     /// The number of threads in [`AutomaticDevices::settle`].
     waiters: usize,
+    /// The next plan must not be delayed, because a revoked block device needs its replacement.
+    is_urgent: bool,
     is_running: bool,
 }
 
@@ -138,9 +155,45 @@ impl AutomaticDevices {
         self.request_plan(table);
     }
 
-    /// Withdraws the offer of `name`. Its block device is removed as soon as it is idle.
+    /// Requests a block device for `name` that uses `device`.
+    pub fn offer_substitute(&self, name: &str, device: &Arc<dyn BlockDevice>, existing: ExistingAttachment) {
+        self.manager.set_substitute(name, Some(device), existing);
+        self.offer(name);
+        let table = &mut *lock(&self.table);
+        if let Some(entry) = table.entries.get_mut(name) {
+            (entry.is_detached, entry.failure) = (false, None);
+        }
+        table.is_urgent = true;
+        self.request_plan(table);
+    }
+
+    /// Removes the substitute of `name`, revokes its block device, and withdraws the offer.
+    pub fn remove_substitute(&self, name: &str) {
+        // Withdraw first, so that the registry's device does not get a block device.
+        self.withdraw_locked(&mut lock(&self.table), name);
+        self.manager.set_substitute(name, None, ExistingAttachment::Revoke);
+    }
+
+    /// Whether `name` has a substitute, and no explicit attachment.
+    pub fn uses_substitute(&self, name: &str) -> bool {
+        let is_explicit = || self.manager.find(name).is_some() && !self.manager.is_automatic(name);
+        self.manager.substitute(name).is_some() && !is_explicit()
+    }
+
+    /// Flushes the block device of `name` if it has no user, and returns whether it has none. The block device remains.
+    pub fn flush_if_idle(&self, name: &str, timeout: Duration) -> Result<bool, AttachError> {
+        self.manager.flush_if_idle(name, timeout)
+    }
+
+    /// Withdraws the offer of `name`, unless it has a substitute. Its block device is removed as soon as it is idle.
     pub fn withdraw(&self, name: &str) {
         let table = &mut *lock(&self.table);
+        if self.manager.substitute(name).is_none() {
+            self.withdraw_locked(table, name);
+        }
+    }
+
+    fn withdraw_locked(&self, table: &mut DeviceTable, name: &str) {
         if let Some(entry) = table.entries.get_mut(name).filter(|entry| entry.offer.is_some()) {
             *entry = DeviceEntry { action: entry.action, ..DeviceEntry::default() };
             self.request_plan(table);

@@ -73,9 +73,11 @@ impl AutomaticDevices {
         loop {
             let is_idle =
                 |table: &mut DeviceTable| table.is_running && table.plans_done == table.plans_requested;
-            let is_unawaited = |table: &mut DeviceTable| table.is_running && table.waiters == 0;
+            let is_unawaited =
+                |table: &mut DeviceTable| table.is_running && table.waiters == 0 && !table.is_urgent;
             let table = self.wait(lock(&self.table), Instant::now() + PLAN_INTERVAL_MIN, is_unawaited);
-            let table = self.wait(table, Instant::now() + PLAN_INTERVAL, is_idle);
+            let mut table = self.wait(table, Instant::now() + PLAN_INTERVAL, is_idle);
+            table.is_urgent = false;
             if !table.is_running {
                 return;
             }
@@ -99,7 +101,11 @@ impl AutomaticDevices {
     fn block_device_states(&self) -> BTreeMap<String, BlockDeviceState> {
         let claimed = self.manager.claimed();
         let state = |(attachment, origin): (crate::Attachment, Origin)| {
-            let read_only = self.manager.registry().get(&attachment.name).map(|d| d.features().read_only);
+            let device = self
+                .manager
+                .substitute(&attachment.name)
+                .or_else(|| self.manager.registry().get(&attachment.name));
+            let read_only = device.map(|device| device.features().read_only);
             let state = match origin {
                 Origin::Explicit => BlockDeviceState::Explicit,
                 _ if attachment.waiting || read_only != Some(attachment.read_only) => {
@@ -205,7 +211,8 @@ impl AutomaticDevices {
             Action::Create(origin) => {
                 attacher::missing_requirement()
                     .map_or(Ok(()), |reason| Err(ActionError::Unavailable(reason)))?;
-                if is_replica_name(name) && (self.host.is_suspended(name) || self.is_gate_closed(name)) {
+                let reads_replica = is_replica_name(name) && self.manager.substitute(name).is_none();
+                if reads_replica && (self.host.is_suspended(name) || self.is_gate_closed(name)) {
                     return Err(ActionError::Suspended);
                 }
                 let is_wanted =

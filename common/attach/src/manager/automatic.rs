@@ -1,14 +1,16 @@
 //! The manager's operations on automatic attachments. [`crate::AutomaticDevices`] decides when to use them.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use base::lock;
+use block::BlockDevice;
 
 use super::{AttachmentError, AttachmentManager};
-use crate::helper::job_runner::HelperJob;
+use crate::helper::job_runner::{self, HelperJob};
 use crate::record::Origin;
-use crate::{AttachError, AttachOptions, Attacher, Attachment};
+use crate::{AttachError, AttachOptions, Attacher, Attachment, ExistingAttachment};
 
 /// How long the helper may take to open or close a claimed device.
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(10);
@@ -52,11 +54,67 @@ impl AttachmentManager {
         if self.attacher.0.origin(name).is_some() || !is_wanted() {
             return Ok(());
         }
-        let Some(device) = self.registry.get(name) else { return Ok(()) };
+        let (device, origin) = match (self.substitute(name), self.registry.get(name)) {
+            // A substitute may be unreadable at first, so the kernel could not read its partition table.
+            (Some(substitute), _) => (substitute, Origin::AutomaticUnpartitioned),
+            (None, Some(device)) => (device, origin),
+            (None, None) => return Ok(()),
+        };
         let attached = self.attacher.0.attach(name, &device, AttachOptions::default(), origin)?;
         self.create_links(&attached);
         tracing::info!(device = %name, path = %attached.path.display(), "block device created");
         Ok(())
+    }
+
+    /// The device that an automatic attachment of `name` uses in place of the registry's.
+    pub(crate) fn substitute(&self, name: &str) -> Option<Arc<dyn BlockDevice>> {
+        lock(&self.substitutes).get(name).cloned()
+    }
+
+    /// Sets or removes the substitute of `name`, and applies `existing` to the current automatic attachment.
+    pub(crate) fn set_substitute(
+        &self,
+        name: &str,
+        device: Option<&Arc<dyn BlockDevice>>,
+        existing: ExistingAttachment,
+    ) {
+        let _guard = self.device_locks.acquire(name);
+        match device {
+            Some(device) => lock(&self.substitutes).insert(name.to_owned(), Arc::clone(device)),
+            None => lock(&self.substitutes).remove(name),
+        };
+        let Some((attachment, origin)) =
+            self.attacher.0.get(name).filter(|(_, origin)| origin.is_automatic())
+        else {
+            return;
+        };
+        match (existing, device) {
+            (ExistingAttachment::KeepIfServed, _) if !attachment.waiting => return,
+            (ExistingAttachment::Resume, Some(device)) if attachment.waiting => {
+                match self.attacher.0.attach(name, device, AttachOptions::default(), origin) {
+                    Ok(resumed) => return self.create_links(&resumed),
+                    Err(e) => tracing::error!(device = %name, error = %e, "cannot resume the block device"),
+                }
+            }
+            _ => {}
+        }
+        if let Err(e) = self.detach_locked(&attachment, true) {
+            tracing::error!(device = %name, error = %e, "cannot remove the fenced block device");
+        }
+    }
+
+    /// Flushes the automatic block device of `name` if it has no user, and returns whether it has none. The block device remains. An
+    /// explicit attachment counts as a user.
+    pub(crate) fn flush_if_idle(&self, name: &str, timeout: Duration) -> Result<bool, AttachError> {
+        let Some((attachment, origin)) = self.attacher.0.get(name) else { return Ok(true) };
+        if !origin.is_automatic() || attachment.waiting || self.describe_usage(name).is_some() {
+            return Ok(false);
+        }
+        // An exclusive open finds the mounts in other namespaces. It does not flush, because it would delay a concurrent mount.
+        match job_runner::flush(&attachment.path, false, timeout) {
+            Err(AttachError::Busy { .. }) => Ok(false),
+            result => result.and_then(|()| self.write_back(name, timeout)).map(|()| true),
+        }
     }
 
     /// Detaches the automatic attachment of `name`, if there is one. Fails if it is in use.
@@ -94,6 +152,8 @@ impl AttachmentManager {
             match self.detach_locked(&existing, false) {
                 // The caller reports the difference.
                 Err(e) if e.is_busy() && !has_same_options => return Ok(()),
+                // It must stay automatic, so that it is revoked when its substitute is replaced.
+                Err(e) if e.is_busy() && self.substitute(name).is_some() => return Ok(()),
                 Err(e) if e.is_busy() => {}
                 detached => return detached,
             }

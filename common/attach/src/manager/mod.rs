@@ -135,6 +135,8 @@ pub struct AttachmentManager {
     identities: Mutex<BTreeMap<String, (u64, u64)>>,
     /// The helper processes that hold automatic block devices open exclusively, by device name.
     claims: Mutex<BTreeMap<String, HelperJob>>,
+    /// The devices that automatic attachments use in place of the registry's, by device name.
+    substitutes: Mutex<BTreeMap<String, Arc<dyn BlockDevice>>>,
     file_watcher: Mutex<Option<Worker>>,
 }
 
@@ -157,6 +159,7 @@ impl AttachmentManager {
             removed: Mutex::default(),
             identities: Mutex::default(),
             claims: Mutex::default(),
+            substitutes: Mutex::default(),
             file_watcher: Mutex::default(),
         };
         manager.prune_device_links();

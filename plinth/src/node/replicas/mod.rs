@@ -55,7 +55,12 @@ pub fn replicated_devices(context: &NodeContext) -> Vec<ReplicatedDevice> {
         None => PersistedConfig::load(&context.root).ok().flatten().unwrap_or_default(),
     };
     let describe_device = |minor: u32| {
-        let skip_reason = if config.is_primary(minor) {
+        let skip_reason = if config.is_auto_promoted(minor) {
+            Some(
+                "it was promoted automatically, and is demoted when it is idle; run `drbdadm primary` first"
+                    .to_owned(),
+            )
+        } else if config.is_primary(minor) {
             config
                 .is_suspended(minor)
                 .then(|| format!("its I/O is suspended; run `drbdadm resume-io minor-{minor}` to resume it"))

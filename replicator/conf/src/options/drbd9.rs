@@ -1,14 +1,26 @@
 //! Keywords that DRBD 9 introduced. Each is implemented, accepted with a warning that it has no effect, or refused.
 
-use super::{OptionKind, OptionSection, OptionSpec};
+use super::{OptionKind, OptionSection, OptionSpec, OptionUnit};
+use crate::auto_promote::{AUTO_PROMOTE_TIMEOUT_TENTHS_MAX, DEFAULT_TIMEOUT_TENTHS};
 
-/// The DRBD 9 options that the model retains. drbdadm acts on them itself, and does not pass them to the node.
+/// The DRBD 9 options that the model retains. drbdadm acts on them itself, and does not pass them as resource options.
 pub(super) const RETAINED_OPTIONS: &[OptionSpec] = &[
     retained("quorum", OptionKind::Text(8), "Whether a node needs the majority of the votes to write"),
     retained(
         "on-no-quorum",
         OptionKind::Choice(&["suspend-io", "io-error"]),
         "What happens to I/O on a node without quorum",
+    ),
+    retained("auto-promote", OptionKind::Boolean { default: false }, "Whether a write promotes the resource"),
+    retained(
+        "auto-promote-timeout",
+        OptionKind::Number {
+            min: 0,
+            max: AUTO_PROMOTE_TIMEOUT_TENTHS_MAX as u64,
+            default: DEFAULT_TIMEOUT_TENTHS as u64,
+            unit: OptionUnit::Count("tenths of a second"),
+        },
+        "How long a request to a secondary waits for the peer to be demoted",
     ),
 ];
 
@@ -58,7 +70,6 @@ const IN_CONNECTION_HINT: &str = "it belongs in a connection section";
 const IN_RESOURCE_HINT: &str = "it belongs directly in a resource";
 const NO_MODULE_HINT: &str = "Plinth does not use the kernel module; remove the line";
 const NO_TWOPC_HINT: &str = "there is no two-phase commit among more than two nodes to tune";
-const PROMOTE_HINT: &str = "opening a device never promotes it; run `drbdadm primary` before you use it, and `drbdadm secondary` afterwards";
 const ENCRYPTION_HINT: &str =
     "Plinth encrypts replication with the cluster key if both hosts are nodes of one cluster";
 
@@ -83,8 +94,6 @@ const BLOCKS: &[Drbd9Keyword] = &[
 const OPTIONS: &[Drbd9Keyword] = &[
     refused("quorum-minimum-redundancy", "a node with quorum continues with one up-to-date copy")
         .unless(&["off", "1"]),
-    ignored("auto-promote", PROMOTE_HINT).unless(&["no"]),
-    ignored("auto-promote-timeout", PROMOTE_HINT),
     ignored(
         "on-suspended-primary-outdated",
         "the cluster always demotes a primary whose peer has taken over",

@@ -48,6 +48,10 @@ impl NodeState {
             };
             let mut replacement = match &**request {
                 ReplicatorRequest::NewResource { resource, options } => self.resource(resource, options),
+                ReplicatorRequest::AutoPromote { resource, timeout_tenths } => {
+                    let current = self.persisted.auto_promote.get(resource).map(|state| state.timeout_tenths);
+                    (current == *timeout_tenths).then(Vec::new)
+                }
                 ReplicatorRequest::NewMinor { resource, minor, .. } => {
                     self.persisted.volumes(resource).iter().any(|v| v.minor == *minor).then(Vec::new)
                 }

@@ -77,6 +77,7 @@ impl CommandStep {
         let CommandStep::Node(_, request) = self else { return None };
         match &**request {
             ReplicatorRequest::NewResource { resource, .. }
+            | ReplicatorRequest::AutoPromote { resource, .. }
             | ReplicatorRequest::NewMinor { resource, .. }
             | ReplicatorRequest::Connect { resource, .. } => Some(resource),
             _ => None,
@@ -117,6 +118,7 @@ impl DrbdadmContext<'_> {
                 let selection = || selection.iter().filter(|selected| !selected.volumes.is_empty());
                 for selected in selection() {
                     steps.push(self.new_resource(selected.resource)?.into());
+                    steps.extend(self.auto_promote(selected.resource));
                     steps.extend(
                         selected.volumes.iter().map(|volume| new_minor(selected.resource, volume).into()),
                     );
@@ -159,7 +161,10 @@ impl DrbdadmContext<'_> {
     fn resource_steps(&self, selected: &SelectedResource<'_>) -> Result<Vec<PlannedStep>, ExitError> {
         let resource = selected.resource.name.clone();
         Ok(match self.command.name {
-            "new-resource" => vec![self.new_resource(selected.resource)?.into()],
+            "new-resource" => {
+                let create = self.new_resource(selected.resource)?.into();
+                std::iter::once(create).chain(self.auto_promote(selected.resource)).collect()
+            }
             "new-minor" | "sh-new-minor" => {
                 selected.volumes.iter().map(|volume| new_minor(selected.resource, volume).into()).collect()
             }
@@ -355,6 +360,20 @@ impl DrbdadmContext<'_> {
             args,
             ReplicatorRequest::NewResource { resource: resource.name.clone(), options },
         ))
+    }
+
+    /// The step that turns `auto-promote` on. For `adjust`, it may also turn the option off.
+    fn auto_promote(&self, resource: &ResourceSection) -> Option<PlannedStep> {
+        let timeout_tenths = self.configuration.auto_promote_timeout(resource);
+        let options = match timeout_tenths {
+            Some(tenths) => vec!["--auto-promote=yes".to_owned(), format!("--auto-promote-timeout={tenths}")],
+            None if self.command.name.starts_with("adjust") => vec!["--auto-promote=no".to_owned()],
+            None => return None,
+        };
+        let args =
+            ["resource-options".to_owned(), resource.name.clone()].into_iter().chain(options).collect();
+        let request = ReplicatorRequest::AutoPromote { resource: resource.name.clone(), timeout_tenths };
+        Some(CommandStep::node_request(args, request).into())
     }
 
     fn attach(&self, selected: &SelectedResource<'_>) -> Result<Vec<PlannedStep>, ExitError> {

@@ -91,7 +91,16 @@ pub fn configuration(config: &PersistedConfig, name: Option<&str>, defaults: boo
         let connection = config.connection(resource);
         let set = if defaults { options.settings() } else { options.differences_from(&Default::default()) };
         out.block(format_args!("resource {}", quoted(resource)), |out| {
-            out.block(format_args!("options"), |out| out.settings(&set));
+            out.block(format_args!("options"), |out| {
+                out.settings(&set);
+                if let Some(state) = config.auto_promote.get(resource) {
+                    out.write_line(format_args!("auto-promote    \tyes;"));
+                    out.write_line(format_args!(
+                        "auto-promote-timeout\t{}; # 1/10 seconds",
+                        state.timeout_tenths
+                    ));
+                }
+            });
             if let Some(PersistedConnection { peer, options, .. }) = connection {
                 let mut options = options.clone();
                 options.allow_two_primaries |= config.dual_primary_grants.contains_key(resource);

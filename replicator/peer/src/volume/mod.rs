@@ -28,6 +28,7 @@ mod flushes;
 mod generations;
 mod handshake;
 mod in_flight_counts;
+mod late_handshake;
 mod out_of_sync_list;
 mod parts;
 mod peer_requests;

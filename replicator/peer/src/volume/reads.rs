@@ -57,6 +57,16 @@ impl ReplicatedVolume {
         if is_eligible && !waits && self.has_data() { self.sizes.device() * SECTOR_BYTES } else { 0 }
     }
 
+    pub fn is_readable_as_secondary(&self) -> bool {
+        // The writes of a peer that was demoted or lost may still be on their way to the disk.
+        let is_peer_write = |(_, operation)| matches!(operation, &VolumeOperation::PeerWrite(_));
+        self.has_data()
+            && self.state.peer != Role::Primary
+            && !self.is_frozen()
+            && !self.is_force_demoting()
+            && !self.operations.iter().any(is_peer_write)
+    }
+
     pub(super) fn new_read(&mut self, env: &mut VolumeContext<'_, '_>, request: Request) {
         let start = request.offset / SECTOR_BYTES;
         let sectors = start..start + request.len / SECTOR_BYTES;
