@@ -1,5 +1,7 @@
 //! Tests of replicated devices: two nodes with one disk each and a file system on the device, under link and daemon failures.
 
+mod roles;
+
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -24,6 +26,7 @@ pub fn register(registry: &mut CaseRegistry<'_, '_>) {
         "e2e::replica::split_brain_needs_manual_recovery",
         split_brain_needs_manual_recovery,
     );
+    roles::register(registry);
 }
 
 /// One of two nodes.
