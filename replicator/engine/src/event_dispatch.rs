@@ -20,40 +20,7 @@ impl ReplicationEngine {
         let Some(volume) = resource.volumes.get_mut(&number) else { return };
         let minor = volume.minor;
         match event {
-            VolumeEvent::State { old, new } => {
-                volume.reported_state = new;
-                if old.connection < ConnectionState::Connected && new.connection >= ConnectionState::Connected
-                {
-                    resource.since = self.now;
-                }
-                self.needs_resync_order_check = true;
-                tracing::info!("block drbd{minor}:{}", format_state_change(&old, &new));
-                self.check_promoting_device(key, number, &old, &new);
-                self.update_device(key, number);
-                let Some(volume) = self.volume(key, number) else { return };
-                if new.connection < ConnectionState::Connected {
-                    volume.speed_meter = None;
-                }
-                self.report_changes(key);
-                self.run_state_change_handlers(minor, &old, &new);
-                if new.role != old.role {
-                    self.update_io_gates(key);
-                }
-                if new.connection == ConnectionState::SyncSource {
-                    self.expect_unfencing(key);
-                }
-                self.unfence_peer(key, minor);
-                let disk = self.volume(key, number).and_then(|volume| volume.disk.as_ref());
-                let begins_to_detach = new.disk == DiskState::Failed && old.disk != new.disk;
-                if begins_to_detach && disk.is_some_and(|disk| disk.progress.has_timed_out()) {
-                    self.abandon_hung_disk(minor);
-                }
-                if new.connection >= ConnectionState::Connected {
-                    self.reply_to_waiters(key, AwaitedResult::Connected, &final_reply(ok(String::new())));
-                }
-                let due = self.poll_dual_primary_grant(key);
-                self.next_deadline = self.next_deadline.min(due);
-            }
+            VolumeEvent::State { old, new } => self.on_state_change(key, number, old, new),
             VolumeEvent::HandshakeDecided(decision) => {
                 tracing::info!(
                     "block drbd{minor}: uuid_compare() by rule {}: {:?}",
@@ -103,6 +70,43 @@ impl ReplicationEngine {
             ),
             other => self.handle_data_event(key, number, minor, &other),
         }
+    }
+
+    fn on_state_change(&mut self, key: u32, number: u16, old: ReplicaState, new: ReplicaState) {
+        let Some(resource) = self.resources.get_mut(key as usize) else { return };
+        let Some(volume) = resource.volumes.get_mut(&number) else { return };
+        let minor = volume.minor;
+        volume.reported_state = new;
+        if old.connection < ConnectionState::Connected && new.connection >= ConnectionState::Connected {
+            resource.since = self.now;
+        }
+        self.needs_resync_order_check = true;
+        tracing::info!("block drbd{minor}:{}", format_state_change(&old, &new));
+        self.check_promoting_device(key, number, &old, &new);
+        self.update_device(key, number);
+        let Some(volume) = self.volume(key, number) else { return };
+        if new.connection < ConnectionState::Connected {
+            volume.speed_meter = None;
+        }
+        self.report_changes(key);
+        self.run_state_change_handlers(minor, &old, &new);
+        if new.role != old.role {
+            self.update_io_gates(key);
+        }
+        if new.connection == ConnectionState::SyncSource {
+            self.expect_unfencing(key);
+        }
+        self.unfence_peer(key, minor);
+        let disk = self.volume(key, number).and_then(|volume| volume.disk.as_ref());
+        let begins_to_detach = new.disk == DiskState::Failed && old.disk != new.disk;
+        if begins_to_detach && disk.is_some_and(|disk| disk.progress.has_timed_out()) {
+            self.abandon_hung_disk(minor);
+        }
+        if new.connection >= ConnectionState::Connected {
+            self.reply_to_waiters(key, AwaitedResult::Connected, &final_reply(ok(String::new())));
+        }
+        let due = self.poll_dual_primary_grant(key);
+        self.next_deadline = self.next_deadline.min(due);
     }
 
     /// Publishes the device's current geometry and features to its users.

@@ -22,7 +22,7 @@ fn summary(all: &Configuration) -> String {
 #[test]
 fn files_from_guides_are_read_and_survive_a_dump() {
     let cases: Vec<&str> = include_str!("drbd9_files.txt").split("\n== ").skip(1).collect();
-    assert_eq!(cases.len(), 16);
+    assert_eq!(cases.len(), 18);
     for case in cases {
         let (name, rest) = case.split_once('\n').unwrap();
         let (text, expected) = rest.split_once("=> ").unwrap();

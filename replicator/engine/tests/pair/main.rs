@@ -1,8 +1,10 @@
 //! Tests two replicators on one host, with files as disks and real sockets between them.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, clippy::unwrap_used)]
 
+mod added_volumes;
 mod admin_leftovers;
 mod attach_timeouts;
+mod auto_promote;
 mod backing_disks;
 mod disk_changes;
 mod divergence_snapshots;

@@ -205,6 +205,7 @@ fn auto_promote_across_daemon_kills(env: &TargetEnv) -> Result<()> {
     alice.node.kill()?;
     alice.node.launch()?;
     write(&mounted.at, "killed", 2).context("the mount must survive a kill")?;
+    alice.wait_for_status("\n  disk:UpToDate")?;
     alice.node.stop()?;
     alice.node.launch()?;
     write(&mounted.at, "stopped", 3).context("the mount must survive a restart")?;

@@ -178,3 +178,23 @@ fn missing_snapshot_and_notification_scripts_have_built_in_equivalents() {
     assert!(lines[1].ends_with(" root") && lines[2] == "done", "{output}");
     assert_eq!(adapt("ls /usr/lib/drbd/rhcs_fence", dir.root(), &|| true), "ls /usr/lib/drbd/rhcs_fence");
 }
+
+#[test]
+fn auto_promote_is_requested_only_if_it_is_on_and_safe() {
+    for (inside, expected) in [
+        ("options { auto-promote yes; }", Some("--auto-promote=yes --auto-promote-timeout=20")),
+        (
+            "options { auto-promote; auto-promote-timeout 5; }",
+            Some("--auto-promote=yes --auto-promote-timeout=5"),
+        ),
+        ("options { auto-promote no; auto-promote-timeout 5; }", None),
+        ("options { auto-promote yes; } net { allow-two-primaries; }", None),
+        ("", None),
+    ] {
+        let dir = with_resource(&format!("meta-disk internal; {inside}"));
+        let (code, out, err) = run_drbdadm(&dir, "-d new-resource r");
+        let step =
+            expected.map(|options| format!("drbdsetup resource-options r {options}\n")).unwrap_or_default();
+        assert_eq!((code, out), (0, format!("drbdsetup new-resource r\n{step}")), "{inside}: {err}");
+    }
+}
