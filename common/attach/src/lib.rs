@@ -34,7 +34,9 @@ use reactor::ReactorThread;
 use serde::{Deserialize, Serialize};
 
 pub use automatic::{AutomaticDevices, AutomaticHost, ExistingAttachment, LunUse};
-pub use device_names::{is_replica_name, is_volume_or_replica, mapper_name, names_of, registered_name, update_alias};
+pub use device_names::{
+    is_replica_name, is_volume_or_replica, mapper_name, names_of, registered_name, update_alias,
+};
 pub use links::DiskLinks;
 pub use manager::{AttachmentError, AttachmentManager, ForceDetachError};
 #[cfg(feature = "fuzzing")]

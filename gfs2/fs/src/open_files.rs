@@ -240,7 +240,9 @@ impl Dispatcher {
     fn dispatch_directory_op(self: &Rc<Self>, request: &Request<'_>, reply: Reply) {
         let (file, pid) = (self.attr_converter.file(request.node), request.pid);
         match request.operation {
-            Operation::Opendir { .. } if self.has_directory_locks && !self.host.is_guard_request(file, pid) => {
+            Operation::Opendir { .. }
+                if self.has_directory_locks && !self.host.is_guard_request(file, pid) =>
+            {
                 self.spawn(async move |this| {
                     send_result(reply, this.node.open_directory(file).await, |reply, handle| {
                         reply.opened(&OpenOut { handle, ..OpenOut::default() });

@@ -27,7 +27,6 @@ impl ReplicationEngine {
                     decision.comparison.rule,
                     decision.comparison.relation
                 );
-                self.check_inherited_device(key, number, &decision);
                 self.handle_divergence(key, number, &decision);
                 self.run_handshake_handlers(key, minor, &decision);
             }
@@ -39,8 +38,16 @@ impl ReplicationEngine {
             VolumeEvent::Returned { as_primary: false } => {
                 tracing::error!(
                     minor,
-                    "cannot restore the primary role: the peer was promoted in the meantime; this node is secondary"
+                    "cannot restore the primary role: the peer may have written in the meantime; this node is secondary"
                 );
+                // The device's users have stale caches, so their handles must not work again after a later promotion.
+                if volume.volume_gate.set_open(false) {
+                    self.cluster
+                        .report_event(ReplicaEvent::Closed { device: volume.device.name().to_owned() });
+                }
+                self.fence_promoting_device(key, number, "the peer may have written");
+                self.update_device(key, number);
+                self.update_io_gates(key);
             }
             // The connection closes next, and the caller gets its reply then.
             VolumeEvent::DisconnectResult(Ok(())) => {}

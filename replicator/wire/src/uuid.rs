@@ -55,6 +55,8 @@ flags! {
         SKIP_INITIAL_SYNC = 8;
         /// A verify found differing blocks, and it is undecided whose data is right. DRBD ignores this flag.
         FOUND_DIFFERING = 0x100_0000_0000;
+        /// The sender has not been primary since it last saw the receiver as primary. Only Plinth sends this flag.
+        RECEIVER_WAS_LAST_PRIMARY = 0x200_0000_0000;
     }
 }
 

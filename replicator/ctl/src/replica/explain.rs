@@ -195,6 +195,14 @@ fn explain_suspension(r: &ResourceStatus, v: &VolumeStatus) -> Option<String> {
             r.name
         ));
     }
+    if v.is_resuming_primary && s.disk == Disk::Diskless {
+        return Some(format!(
+            "I/O is suspended because this node was primary before its daemon restarted, and without its disk it cannot tell whether the \
+             peer has written since then. If you are sure that it has not, run `drbdadm primary {0}`. Otherwise, unmount the device and \
+             run `drbdadm secondary {0}`.",
+            r.name
+        ));
+    }
     let describe = |suspension: &SuspensionStatus| {
         format!(
             "{} at {}, which expires at {}",

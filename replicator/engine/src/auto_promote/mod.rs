@@ -23,7 +23,6 @@ use std::time::Duration;
 use block::BlockDevice;
 use reactor::DeviceInbox;
 use replicator_conf::AUTO_PROMOTE_TIMEOUT_TENTHS_MAX;
-use replicator_peer::sync_decision::{ResyncDirection, SyncDecision, SyncVerdict};
 use replicator_wire::{DiskState, ReplicaState, Role};
 use serde::{Deserialize, Serialize};
 
@@ -175,18 +174,6 @@ impl ReplicationEngine {
             _ => return,
         };
         self.fence_promoting_device(key, number, reason);
-    }
-
-    /// Fences an inherited device if the handshake shows that the peer has written since the previous daemon stopped.
-    pub fn check_inherited_device(&mut self, key: u32, number: u16, decision: &SyncDecision) {
-        let device = self.volume(key, number).and_then(|volume| volume.promoting_device.as_ref());
-        let is_target =
-            matches!(decision.verdict, Ok(SyncVerdict::Resync { direction: ResyncDirection::Target, .. }));
-        // With rules 40 and 41, both disks have the same generation, and differ only in the writes that a crash interrupted.
-        let is_same_generation = matches!(decision.comparison.rule, 40 | 41);
-        if device.is_some_and(|device| device.stage == Stage::Restoring) && is_target && !is_same_generation {
-            self.fence_promoting_device(key, number, "the peer has newer data");
-        }
     }
 
     /// Creates the missing promoting devices of a resource, or removes those that it may no longer have.

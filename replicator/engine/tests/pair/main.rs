@@ -239,6 +239,41 @@ fn restarted_primary_rejects_writes_if_peer_was_promoted() {
 }
 
 #[test]
+fn restarted_primary_returns_only_if_its_peer_has_not_written() {
+    for peer_writes in [false, true] {
+        let dir = tempfile::tempdir().unwrap();
+        let (a, b) = (TestNode::start(dir.path(), 0), TestNode::start(dir.path(), 1));
+        let [one, two] = ports();
+        a.connect([one, two], false);
+        b.connect([two, one], false);
+        a.wait_for("the nodes are connected", |s| s.contains("peer-disk:Inconsistent"));
+        a.device(DeviceAction::NewCurrentUuid { clear_bitmap: true });
+        a.device(DeviceAction::Primary { force: false });
+        if !peer_writes {
+            // The peer gets a newer generation through this node's own write.
+            a.call_ok(&ReplicatorRequest::Detach { minor: 1, force: false });
+            a.open().write(0, &[6; 4096], true).unwrap();
+        }
+        let config = a.replicator.persisted_config();
+        a.stop();
+        b.wait_for("the peer is gone", |s| s.contains("connection:Connecting"));
+        if peer_writes {
+            b.device(DeviceAction::Primary { force: false });
+            b.open().write(0, &[6; 4096], true).unwrap();
+            b.device(DeviceAction::Secondary);
+        }
+        let a = TestNode::without_resources(dir.path(), 0);
+        assert_eq!(a.replicator.restore(&config), []);
+        assert_eq!(a.open().write(0, &[7; 4096], true).is_err(), peer_writes);
+        let expected = if peer_writes { ("Secondary/Secondary\n", 6) } else { ("Primary/Secondary\n", 7) };
+        a.wait_for("the connection", |s| s.contains("replication:Established"));
+        assert_eq!((&*a.device(DeviceAction::Role), b.bytes(0, 1)[0]), expected);
+        a.stop();
+        b.stop();
+    }
+}
+
+#[test]
 fn both_disks_grow_while_the_device_is_in_use() {
     let dir = tempfile::tempdir().unwrap();
     let (a, b) = (TestNode::start(dir.path(), 0), TestNode::start(dir.path(), 1));

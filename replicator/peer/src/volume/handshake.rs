@@ -48,8 +48,13 @@ impl ReplicatedVolume {
 
     pub(super) fn send_uuids(&mut self, env: &mut VolumeContext<'_, '_>) {
         let discard = env.link.as_ref().is_some_and(|l| l.parameters.discard_my_data);
+        let is_plinth_peer =
+            env.link.as_ref().is_some_and(|l| l.parameters.policies.rules != ComparisonRules::Drbd);
         if let Some(uuids) = self.local_uuids(discard) {
-            self.send(env, DataPacket::Uuids(uuids));
+            let flags = uuids
+                .flags
+                .with(UuidFlags::RECEIVER_WAS_LAST_PRIMARY, is_plinth_peer && self.was_peer_last_primary);
+            self.send(env, DataPacket::Uuids(Uuids { flags, ..uuids }));
         }
     }
 
@@ -264,6 +269,9 @@ impl ReplicatedVolume {
             Ok(SyncVerdict::Equal) => Some(Conn::Connected),
             Ok(SyncVerdict::Resync { direction, full }) => {
                 self.evaluate_fallback(&parameters, &decision);
+                if direction == ResyncDirection::Target {
+                    self.abandon_return_if_overtaken(env, &decision);
+                }
                 if full {
                     self.mark_all_out_of_sync();
                     self.rebase_bitmap_on_target(env, direction);
@@ -331,6 +339,8 @@ impl ReplicatedVolume {
         if (old.connection, old.peer, old.peer_disk) != (new.connection, new.peer, new.peer_disk) {
             self.primary_return.retry();
         }
+        self.was_peer_last_primary =
+            new.role != Role::Primary && (self.was_peer_last_primary || new.peer == Role::Primary);
         let is_peer_state_known = new.connection >= Conn::Connected || new.role == Role::Primary;
         if let Some(disk) = self.disk.as_mut().filter(|_| is_peer_state_known) {
             disk.was_connected = false;

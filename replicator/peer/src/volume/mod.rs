@@ -140,6 +140,8 @@ pub(crate) struct ReplicatedVolume {
     displaced: parts::DisplacedWrites,
     io_policy: parts::IoPolicy,
     primary_return: parts::PrimaryReturn,
+    /// This node has seen its peer as primary, and has not been primary since.
+    was_peer_last_primary: bool,
     load: parts::ApplicationLoad,
     ahead: parts::AheadBackoff,
 
@@ -180,6 +182,7 @@ impl ReplicatedVolume {
             displaced: parts::DisplacedWrites::default(),
             io_policy: parts::IoPolicy::default(),
             primary_return: parts::PrimaryReturn::default(),
+            was_peer_last_primary: false,
             load: parts::ApplicationLoad::default(),
             ahead: parts::AheadBackoff::default(),
             peer_sequences: SeenSequences::default(),

@@ -3,6 +3,9 @@
 //! The peer may have been promoted and written to in the meantime. If the peer was connected when the daemon stopped, the promotion
 //! and application I/O wait until the peer reconnects. If the peer was already disconnected, they wait only a few seconds, in case the
 //! peer has taken over since.
+//!
+//! The applications' caches are stale if the peer has written, even if it has been demoted again. A connected node therefore returns
+//! only if its peer reports that it has not been primary, or if the generations show that the peer has no newer data.
 
 use base::Mono;
 use replicator_wire::state::StateChangeReply;
@@ -70,12 +73,40 @@ impl ReplicatedVolume {
         self.primary_return != PrimaryReturn::No
     }
 
+    /// Whether writes by the peer cannot have made the applications' caches stale. Applications on two primaries coordinate their caches.
+    fn is_return_confirmed(&self, env: &VolumeContext<'_, '_>) -> bool {
+        env.link.as_ref().is_some_and(|link| link.parameters.two_primaries)
+            || self
+                .handshake
+                .peer_uuids()
+                .is_some_and(|uuids| uuids.flags.has(UuidFlags::RECEIVER_WAS_LAST_PRIMARY))
+    }
+
+    /// Stays secondary if this node is about to become a resync target because the peer may have written.
+    pub(super) fn abandon_return_if_overtaken(
+        &mut self,
+        env: &mut VolumeContext<'_, '_>,
+        decision: &SyncDecision,
+    ) {
+        // With rules 40 and 41, both disks have the same generation, and differ only in the writes that a crash interrupted.
+        let is_same_generation = matches!(decision.comparison.rule, 40 | 41);
+        let is_waiting = matches!(self.primary_return, PrimaryReturn::Scheduled(_) | PrimaryReturn::Refused);
+        if is_waiting && !is_same_generation && !self.is_return_confirmed(env) {
+            self.primary_return = PrimaryReturn::No;
+            self.notify(env, VolumeEvent::Returned { as_primary: false });
+        }
+    }
+
     /// Promotes as soon as that is safe. Returns whether there was progress.
     pub(super) fn advance_repromotion(&mut self, env: &mut VolumeContext<'_, '_>) -> bool {
         let PrimaryReturn::Scheduled(due) = self.primary_return else { return false };
         let is_connected = self.state.connection >= Conn::Connected;
         let waits = env.cx.now < due || self.disk.as_ref().is_none_or(|disk| disk.was_connected);
-        if self.is_state_change_pending() || !is_connected && waits {
+        // Without a disk, there are no generations to compare.
+        let needs_disk = self.state.disk < DiskState::Inconsistent
+            && self.state.peer != Role::Primary
+            && !self.is_return_confirmed(env);
+        if self.is_state_change_pending() || if is_connected { needs_disk } else { waits } {
             return false;
         }
         self.primary_return = PrimaryReturn::Refused;

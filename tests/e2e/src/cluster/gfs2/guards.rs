@@ -45,7 +45,10 @@ fn double_mount(gfs2: &Gfs2Cluster<'_>) -> Result<()> {
     }
     fs::write(gfs2.at(1).join("kept"), "kept")?;
     let direct = fs::File::options().read(true).custom_flags(libc::O_DIRECT).open(gfs2.at(1).join("kept"))?;
-    ensure!(SharedMapping::new(&direct, 4, false)?.read(0, 4)? == b"kept", "wrong data in an O_DIRECT mapping");
+    ensure!(
+        SharedMapping::new(&direct, 4, false)?.read(0, 4)? == b"kept",
+        "wrong data in an O_DIRECT mapping"
+    );
     drop(direct);
     let utab = gfs2.on(1).node.root().join("run/mount/utab");
     ensure!(
