@@ -5,6 +5,7 @@ use clvm_metadata::vg::Flags;
 use clvm_metadata::{LogicalVolume, VolumeGroup};
 use clvm_store::devices_file::DevicesFile;
 use clvm_store::volume_lists::{self, VolumeList};
+use clvm_volume::mirror::MirrorParts;
 use clvm_volume::snapshot;
 use control::{CallError, Failure};
 
@@ -199,8 +200,25 @@ pub fn refresh(
         return Err(CommandError::failed(format!("Cannot refresh volumes: {reason}.")));
     }
     let is_active = |lv: &&String| group.lv(lv).is_some_and(|lv| inventory.states.active(lv).is_some());
-    let active: Vec<String> = lvs.iter().filter(is_active).cloned().collect();
-    activate_as(session, inventory, group, &active, ClusterActivation::Same)
+    let allows_partial = build_request(session, inventory, group, &[], ClusterActivation::Same).partial;
+    let is_refused = |lv: &String| {
+        let is_partial = |parts: MirrorParts<'_>| parts.log.is_some() && !parts.lost(group).is_empty();
+        !allows_partial && MirrorParts::named(group, lv).is_some_and(is_partial)
+    };
+    let (refused, active): (Vec<String>, Vec<String>) =
+        lvs.iter().filter(is_active).cloned().partition(is_refused);
+    activate_as(session, inventory, group, &active, ClusterActivation::Same)?;
+    let refusal = |lv: &String| {
+        format!(
+            "Refusing refresh of partial LV {}/{lv}. Use '--activationmode partial' to override.",
+            group.name
+        )
+    };
+    if refused.is_empty() {
+        Ok(())
+    } else {
+        Err(CommandError { code: 5, lines: refused.iter().map(refusal).collect() })
+    }
 }
 
 /// Asks the daemon to activate LVs on the nodes that `cluster_activation` selects.

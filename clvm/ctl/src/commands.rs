@@ -69,14 +69,14 @@ commands! {
     "lvconvert", "Change the layout of logical volumes, repair them, or merge snapshots",
         "-m Number LV [PV...]|--splitmirrors 1 -n LV_new LV [PV...]|--replace PV LV [PV...]|--repair LV [PV...]|\
          --type thin-pool LV [PV...]|--swapmetadata --poolmetadata LV Pool|-s Origin LV|--merge LV ..." 0,
-        "type stripesize regionsize interval stripes mirrors mirrorlog splitmirrors name trackchanges mergemirrors thinpool thin readahead \
+        "type stripesize regionsize interval stripes mirrors mirrorlog corelog splitmirrors name trackchanges mergemirrors thinpool thin readahead \
          chunksize zero originname poolmetadata poolmetadatasize poolmetadataspare metadataprofile cachepool cache cachemetadataformat \
          cachemode cachepolicy cachesettings cachevol cachedevice cachesize discards errorwhenfull virtualsize compression deduplication \
          vdosettings vdopool splitcache uncache swapmetadata mergethin mergesnapshot merge splitsnapshot snapshot repair usepolicies \
          replace startpoll raidintegrity raidintegritymode raidintegrityblocksize background force alloc noudevsync reportformat",
         lv::convert::run;
     "lvcreate", "Create a logical volume", "-L Size VG [PV...]|-s -L Size LV|-T -L Size VG/Pool|-V Size --thinpool Pool VG" 0,
-        "type size extents stripes stripesize mirrors regionsize mirrorlog minrecoveryrate maxrecoveryrate raidintegrity \
+        "type size extents stripes stripesize mirrors regionsize mirrorlog corelog minrecoveryrate maxrecoveryrate raidintegrity \
          raidintegritymode raidintegrityblocksize snapshot chunksize virtualsize thin thinpool discards errorwhenfull poolmetadatasize \
          poolmetadataspare cache cachemode cachepolicy cachesettings cachemetadataformat cachepool name vdo vdopool compression \
          deduplication vdosettings cachevol cachedevice cachesize activate autobackup contiguous persistent major setactivationskip \

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use clvm_engine::api::ListOpenPvs;
 use clvm_metadata::VolumeGroup;
 use clvm_metadata::area::AreaError;
-use clvm_metadata::assemble::AreaFault;
+use clvm_metadata::assemble::{AreaFault, AreaFinding};
 use clvm_metadata::scan::AreaCorruption;
 use clvm_store::DiskIdentity;
 
@@ -45,6 +45,17 @@ pub fn warn(session: &mut CommandSession<'_, '_>, inventory: &Inventory, group: 
             AreaFault::RemovedPv | AreaFault::Unfinished { .. } => continue,
         };
         session.warn(&format!("WARNING: {problem}. To repair it, run: vgck --updatemetadata {name}"));
+    }
+    // lvm2 also prints this summary, and scripts search for it.
+    let is_outdated = |finding: &AreaFinding| match finding.fault {
+        AreaFault::Stale { .. } => true,
+        AreaFault::RemovedPv => {
+            scan.label(finding.at.device).is_none_or(|label| scan.owner(label.uuid).is_none())
+        }
+        _ => false,
+    };
+    if scan.group(group.uuid).is_some_and(|found| found.findings.iter().any(is_outdated)) {
+        session.warn(&format!("WARNING: Inconsistent metadata found for VG {name}."));
     }
     warn_of_device_mismatch(session, inventory, group);
 }

@@ -5,6 +5,7 @@ use std::io::{self, BufRead, Read};
 use std::path::Path;
 use std::sync::Arc;
 
+use clvm_metadata::scan::FoundPv;
 use clvm_metadata::text::LocalTime;
 use clvm_metadata::vg::{Allocation, CreationInfo, Flags, PhysicalVolume};
 use clvm_metadata::{SECTOR_BYTES, Uuid, VolumeGroup};
@@ -12,6 +13,7 @@ use clvm_store::conf::ProfileKind;
 use clvm_store::identity::AttachedDevices;
 use clvm_store::scanner::{ScanRules, ScanWarning};
 use clvm_store::{Device, LvmConf, ScanResult, scanner};
+use clvm_volume::mirror::MirrorParts;
 use clvm_volume::pv_selection::PvSelection;
 use clvm_volume::{ChangeContext, VgChangeError};
 use tool::Terminal;
@@ -329,18 +331,26 @@ impl<'s, 't> CommandSession<'s, 't> {
         let mut scan = scanner::scan_with_rules(devices, scanner::DEVICE_SCAN_TIMEOUT, &self.rules);
         self.close_attached(&scan);
         let present: Vec<Uuid> = scan.pvs.iter().flatten().map(|found| found.label.uuid).collect();
+        let has_no_metadata = |found: &&FoundPv| !found.areas.iter().any(crate::metadata_areas::is_in_use);
+        let without_metadata: Vec<Uuid> =
+            scan.pvs.iter().flatten().filter(has_no_metadata).map(|found| found.label.uuid).collect();
         for found in &mut scan.assembled.groups {
-            // As in lvm2, a PV that reappears and holds no extents is a full member again.
+            // As in lvm2, a PV that reappears is a full member again if it holds no extents or no metadata. The exception is a part
+            // of a mirror, for which the flag is the only sign that it may be out of date.
             let group = &mut found.group;
             let has_returned =
                 |pv: &PhysicalVolume| pv.flags.has(&Flags::MISSING) && present.contains(&pv.uuid);
             if group.pvs.iter().any(has_returned) {
                 let space = clvm_volume::extent_map::ExtentMap::of(group);
-                let unused = group
-                    .pvs
-                    .iter_mut()
-                    .enumerate()
-                    .filter(|(index, pv)| has_returned(pv) && space.used_count(*index) == 0);
+                let mirrors = group.lvs.iter().filter(|lv| MirrorParts::of(group, lv).is_some());
+                let mirror_pvs: Vec<Uuid> =
+                    mirrors.flat_map(|lv| clvm_volume::mapping::pvs(group, &lv.name)).collect();
+                let is_current = |pv: &PhysicalVolume| {
+                    without_metadata.contains(&pv.uuid) && !mirror_pvs.contains(&pv.uuid)
+                };
+                let unused = group.pvs.iter_mut().enumerate().filter(|(index, pv)| {
+                    has_returned(pv) && (space.used_count(*index) == 0 || is_current(pv))
+                });
                 unused.for_each(|(_, pv)| pv.flags.set(&Flags::MISSING, false));
             }
         }

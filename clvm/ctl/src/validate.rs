@@ -42,6 +42,7 @@ const DEFAULTS: [(&str, &str, &str); 9] = [
 pub fn check_command_line(session: &mut CommandSession<'_, '_>) -> CommandResult {
     #[cfg(test)]
     let reads = crate::options::READS.take();
+    crate::lv::mirror::apply_default_type(session);
     let mode = modes::select(session.command.name, &session.args);
     // Choosing the mode does not count as reading an option.
     #[cfg(test)]

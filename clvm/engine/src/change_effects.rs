@@ -6,6 +6,9 @@ use clvm_metadata::transfer::LabelUuid;
 use clvm_metadata::vg::{Flags, SegmentKind};
 use clvm_metadata::{LogicalVolume, Uuid, VolumeGroup};
 use clvm_volume::convert::images;
+use clvm_volume::mirror::MirrorParts;
+
+use crate::legacy_mirrors::converted_mirrors;
 
 /// Returns the pools whose metadata LV a change sets, replaces or removes, together with those metadata LVs.
 pub(crate) fn changed_pool_parts(before: &VolumeGroup, next: &VolumeGroup) -> BTreeSet<Uuid> {
@@ -65,7 +68,8 @@ pub fn alters_locks_or_export(before: &VolumeGroup, next: &VolumeGroup) -> bool 
         || next.pvs.iter().any(|pv| LabelUuid::Next.of(pv).is_some())
 }
 
-/// Returns the visible LVs that a change removes, reduces, or gives different contents.
+/// Returns the visible LVs that a change removes, reduces, or gives different contents. Converted mirrors count too, because only
+/// the node that runs a mirror knows which of its images are in sync.
 pub fn destructively_changed_lvs(before: &VolumeGroup, next: Option<&VolumeGroup>) -> Vec<Uuid> {
     let next = next.filter(|next| !alters_locks_or_export(before, next));
     let extents = |lv: &LogicalVolume| lv.segments.iter().map(|s| u64::from(s.extent_count)).sum::<u64>();
@@ -74,6 +78,7 @@ pub fn destructively_changed_lvs(before: &VolumeGroup, next: Option<&VolumeGroup
         |lv: &LogicalVolume| after.get(&lv.uuid).is_some_and(|after| extents(after) >= extents(lv));
     let mut replaced = next.map(|next| repurposed_lvs(before, next)).unwrap_or_default();
     replaced.extend(next.into_iter().flat_map(|next| changed_merge_origins(before, next)));
+    replaced.extend(next.into_iter().flat_map(|next| converted_mirrors(before, next)));
     let all = before.lvs.iter().zip(before.visible());
     all.filter(|(lv, is_visible)| *is_visible && (!is_intact(lv) || replaced.contains(&lv.uuid)))
         .map(|(lv, _)| lv.uuid)
@@ -91,8 +96,11 @@ pub(crate) fn copied_lvs<'g>(before: &'g VolumeGroup, next: &'g VolumeGroup) -> 
             _ => {
                 let image = before.lvs.iter().find(|image| image.segments == lv.segments);
                 let raid = |image: &LogicalVolume| {
-                    let has_image =
-                        |raid: &&LogicalVolume| images(before, &raid.name).contains(&&*image.name);
+                    let has_image = |raid: &&LogicalVolume| {
+                        images(before, &raid.name).contains(&&*image.name)
+                            || MirrorParts::of(before, raid)
+                                .is_some_and(|parts| parts.images.contains(&image))
+                    };
                     before.lvs.iter().find(has_image)
                 };
                 copied.extend(image.and_then(raid).map(|raid| raid.name.as_str()));

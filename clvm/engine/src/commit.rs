@@ -16,6 +16,7 @@ use crate::clustered::{CHANGE_LOCK_TIMEOUT, ClusterChange, check_devices};
 use crate::devices::{OpenPv, parse_device_map};
 use crate::error::VolumeError;
 use crate::group::{ActivationMode, ActiveGroup};
+use crate::mirror_faults::{record_removals, unblocked_mirrors};
 use crate::mirrors_and_snapshots::ImageSet;
 use crate::raid_changes::check_images_in_sync;
 use crate::spec::{AreaLocation, SegmentSpec, bytes_of};
@@ -30,6 +31,8 @@ struct PendingCommit<'a> {
     zero: &'a [String],
     /// The pvmove segments that were in sync when the daemon planned this change. They must still be active.
     planned_moves: &'a [Arc<ImageSet>],
+    /// The mirrors whose writes wait for this change.
+    unblocked: &'a [Arc<ImageSet>],
 }
 
 impl VolumeEngine {
@@ -131,7 +134,7 @@ impl VolumeEngine {
         request: &CommitRequest,
         zero: &[String],
     ) -> Result<Vec<String>, VolumeError> {
-        self.parse_and_commit(PendingCommit { request, zero, planned_moves: &[] })
+        self.parse_and_commit(PendingCommit { request, zero, planned_moves: &[], unblocked: &[] })
     }
 
     /// Commits a change that the daemon planned from the state in `group`. `next` is the metadata in `request`.
@@ -142,7 +145,8 @@ impl VolumeEngine {
         next: &VolumeGroup,
     ) -> Result<Vec<String>, VolumeError> {
         let planned_moves = &moves_switched_to_destination(group, next);
-        self.parse_and_commit(PendingCommit { request, zero: &[], planned_moves })
+        let unblocked = &unblocked_mirrors(group, next);
+        self.parse_and_commit(PendingCommit { request, zero: &[], planned_moves, unblocked })
     }
 
     fn parse_and_commit(&self, commit: PendingCommit<'_>) -> Result<Vec<String>, VolumeError> {
@@ -211,10 +215,11 @@ impl VolumeEngine {
     fn commit_under_lock(
         &self,
         uuid: Uuid,
-        PendingCommit { request, zero, planned_moves }: PendingCommit<'_>,
+        commit: PendingCommit<'_>,
         next: Option<&VolumeGroup>,
         cluster_change: &mut ClusterChange,
     ) -> Result<Vec<String>, VolumeError> {
+        let PendingCommit { request, zero, planned_moves, .. } = commit;
         let names = self.pv_device_names(Some(uuid), &request.devices)?;
         let mut scan = self.devices.scan(names.values());
         let write_reservation = self.reserve_metadata_write(&scan, uuid)?;
@@ -262,7 +267,7 @@ impl VolumeEngine {
             }
             written => written.map_err(refused),
         };
-        let Some(mut group) = active_group else { return write() };
+        let Some(group) = active_group else { return write() };
         if group.vg.seqno != request.from
             && scan.group(uuid).is_none_or(|now| now.group.seqno != request.from)
         {
@@ -277,13 +282,25 @@ impl VolumeEngine {
                 DesiredGroup { vg: group.vg.clone(), pvs: group.pvs.clone(), requested_lvs: BTreeMap::new() };
             return self.apply_desired(Some(group), desired, write);
         };
+        self.commit_active(group, vg, &scan, commit, write)
+    }
+
+    /// Switches an active VG to the metadata `vg`, which `write` writes.
+    fn commit_active(
+        &self,
+        mut group: ActiveGroup,
+        vg: &VolumeGroup,
+        scan: &ScanResult,
+        PendingCommit { request, unblocked, .. }: PendingCommit<'_>,
+        write: impl FnOnce() -> Result<Vec<String>, VolumeError>,
+    ) -> Result<Vec<String>, VolumeError> {
         self.schedule_merges(&mut group, vg, request.may_defer_merge)?;
         let mut requested_lvs = group.requested_lvs.clone();
         // A merging snapshot is hidden, and no longer has its own device.
         let visible = vg.visible();
         requested_lvs
             .retain(|uuid, _| vg.lvs.iter().zip(&visible).any(|(lv, visible)| lv.uuid == *uuid && *visible));
-        let pvs = self.open_required_pvs((vg, Some(&group)), &scan, &requested_lvs)?;
+        let pvs = self.open_required_pvs((vg, Some(&group)), scan, &requested_lvs)?;
         // A destination or a raid image can miss a write until the volumes are suspended, so check it immediately before the metadata write.
         let switched = moves_switched_to_destination(&group, vg);
         let (images, old) = (group.objects.images.clone(), group.vg.clone());
@@ -292,7 +309,21 @@ impl VolumeEngine {
             images.iter().try_for_each(|images| check_images_in_sync(&old, vg, images))?;
             write()
         };
-        self.apply_desired(Some(group), DesiredGroup { vg: vg.clone(), pvs, requested_lvs }, checked_write)
+        let desired = DesiredGroup { vg: vg.clone(), pvs, requested_lvs };
+        if unblocked.is_empty() {
+            return self.apply_desired(Some(group), desired, checked_write);
+        }
+        // Waiting writes prevent a suspend, so write the metadata first.
+        if !unblocked.iter().all(|planned| images.iter().any(|images| Arc::ptr_eq(images, planned))) {
+            return Err(VolumeError::new("the mirror was deactivated or refreshed in the meantime"));
+        }
+        let warnings = checked_write()?;
+        // If another part has failed in the meantime, its removal swaps the tables.
+        if record_removals(unblocked, vg) {
+            self.apply_desired(Some(group), desired, || Ok(warnings))
+        } else {
+            Ok(warnings)
+        }
     }
 }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use block::BlockDevice;
 use clvm_map::MappedVolume;
-use clvm_map::mirror::{ImageState, Scrub, ScrubMode};
+use clvm_map::mirror::{ImageState, LogHealth, Scrub, ScrubMode};
 use clvm_metadata::{Uuid, VolumeGroup};
 use clvm_snapshot::{CowStore, StoreValidity};
 use clvm_thin::ReadOnlyCause;
@@ -317,6 +317,7 @@ fn underlying_lvs(segment: &SegmentSpec) -> Vec<Uuid> {
         SegmentSpec::Raid(raid) => {
             raid.legs.iter().flatten().flat_map(|leg| [leg.data, leg.metadata]).collect()
         }
+        SegmentSpec::Mirror(mirror) => mirror.present_lvs().collect(),
         SegmentSpec::Pool(pool) => vec![pool.metadata, pool.data],
         SegmentSpec::Thin(pool, _) => vec![*pool],
         SegmentSpec::Error | SegmentSpec::Zero => Vec::new(),
@@ -327,7 +328,11 @@ fn underlying_lvs(segment: &SegmentSpec) -> Vec<Uuid> {
 fn image_set_problem(images: &ImageSet) -> Option<(ProblemKind, String)> {
     let progress = images.mirror.progress();
     if progress.has_log_error {
-        return Some((ProblemKind::Other, "cannot write the raid log, so writes fail".to_owned()));
+        let cause = match progress.log_health {
+            Some(_) => "cannot remove a failed image or log from the VG metadata",
+            None => "cannot write the raid log",
+        };
+        return Some((ProblemKind::Other, format!("{cause}, so writes fail")));
     }
     let image_problem = progress.images.iter().enumerate().find_map(|(number, state)| match state {
         ImageState::Missing => Some((ProblemKind::Missing, format!("image {number} is missing"))),
@@ -339,5 +344,10 @@ fn image_set_problem(images: &ImageSet) -> Option<(ProblemKind, String)> {
     });
     let unreadable = (progress.unreadable > 0)
         .then(|| format!("{} regions cannot be read from any up-to-date image", progress.unreadable));
-    image_problem.or(unreadable.map(|message| (ProblemKind::Other, message)))
+    let log_problem = match progress.log_health {
+        Some(LogHealth::Missing) => Some((ProblemKind::Missing, "the log is missing".to_owned())),
+        Some(LogHealth::Failed) => Some((ProblemKind::Other, "the log failed".to_owned())),
+        _ => None,
+    };
+    image_problem.or(log_problem).or(unreadable.map(|message| (ProblemKind::Other, message)))
 }

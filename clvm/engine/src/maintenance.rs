@@ -43,13 +43,13 @@ const OWNER_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// How long the worker waits for a command or another node to release the lock of a VG that it needs to change.
 const VG_LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The worker thread. Dropping this stops it and waits for it.
+/// The worker threads. Dropping this stops them and waits for them.
 #[derive(Debug)]
-pub struct MaintenanceWorker(Option<task::Worker>);
+pub struct MaintenanceWorker(Vec<task::Worker>);
 
 impl Drop for MaintenanceWorker {
     fn drop(&mut self) {
-        if let Some(worker) = self.0.take() {
+        for worker in self.0.drain(..) {
             worker.stop();
         }
     }
@@ -90,7 +90,17 @@ impl VolumeEngine {
                 }
             }
         };
-        Ok(MaintenanceWorker(Some(task::Worker::start("volumes-maint", body)?)))
+        let mut workers = MaintenanceWorker(vec![task::Worker::start("volumes-maint", body)?]);
+        // This needs its own thread, because the other one may itself be waiting for a write to a mirror.
+        let volumes = Arc::clone(self);
+        let body = move |stop: &task::StopSignal| {
+            let mut delay = POLL_INTERVAL;
+            while !stop.wait(delay) {
+                delay = if volumes.remove_lost_mirror_parts() { POLL_INTERVAL } else { VG_LOCK_TIMEOUT };
+            }
+        };
+        workers.0.push(task::Worker::start("mirror-faults", body)?);
+        Ok(workers)
     }
 
     fn run_maintenance(&self, state: &mut MaintenanceState) {
@@ -393,6 +403,7 @@ fn next_metadata_change(group: &ActiveGroup) -> Option<(String, ChangeResult)> {
         .or_else(|| merge_done_change(group))
         .or_else(|| crate::merges::thin_merge_change(group))
         .or_else(|| rebuild_done_change(group))
+        .or_else(|| crate::mirror_faults::rebuild_done_change(group))
         .or_else(|| pool_messages_change(group))
 }
 

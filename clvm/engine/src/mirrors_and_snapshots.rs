@@ -62,7 +62,7 @@ impl ImageSet {
             && self.pvs.iter().zip(pvs).all(is_same)
     }
 
-    fn new(
+    pub fn new(
         lv: Uuid,
         range: (u64, u64),
         segment: SegmentSpec,
@@ -126,10 +126,10 @@ impl ImageSet {
     }
 }
 
-/// Reads a raid's metadata volume through its current or pending table.
+/// Reads a raid's metadata volume or a mirror's log through its current or pending table.
 pub(crate) fn read_log(table: &MappingTable) -> Result<Vec<u8>, VolumeError> {
     let to_error = |e: &dyn std::fmt::Display| {
-        VolumeError::new(format!("cannot read the metadata of a raid image: {e}"))
+        VolumeError::new(format!("cannot read the log of a raid image or a mirror: {e}"))
     };
     let len = table.size_bytes().min(LOG_BYTES_MAX as u64) as usize;
     let volume = BlockingDevice::open(MappedVolume::new(table.clone())).map_err(|e| to_error(&e))?;

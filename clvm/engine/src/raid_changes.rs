@@ -4,12 +4,14 @@
 use clvm_map::mirror::ImageState;
 use clvm_metadata::vg::{Segment, SegmentArea, SegmentKind};
 use clvm_metadata::{LogicalVolume, Uuid, VolumeGroup};
+use clvm_volume::mirror::MirrorParts;
 
 use crate::error::VolumeError;
+use crate::legacy_mirrors::has_needed_images;
 use crate::mirrors_and_snapshots::ImageSet;
 
 /// Returns the PV, the first extent and the length of each segment. PVs are named by UUID, because a change can renumber them.
-fn extents(vg: &VolumeGroup, lv: &LogicalVolume) -> Vec<Option<(Uuid, u32, u32)>> {
+pub(crate) fn extents(vg: &VolumeGroup, lv: &LogicalVolume) -> Vec<Option<(Uuid, u32, u32)>> {
     let locate = |segment: &Segment| match segment.areas().first()? {
         SegmentArea::Pv { pv, extent } => Some((vg.pvs.get(*pv)?.uuid, *extent, segment.extent_count)),
         _ => None,
@@ -18,7 +20,7 @@ fn extents(vg: &VolumeGroup, lv: &LogicalVolume) -> Vec<Option<(Uuid, u32, u32)>
 }
 
 /// Whether `next` turns `image` into an LV that `before` does not have.
-fn is_split_off(before: &VolumeGroup, next: &VolumeGroup, image: &LogicalVolume) -> bool {
+pub(crate) fn is_split_off(before: &VolumeGroup, next: &VolumeGroup, image: &LogicalVolume) -> bool {
     let is_new = |lv: &LogicalVolume| before.lvs.iter().all(|old| old.uuid != lv.uuid);
     next.lvs.iter().any(|lv| lv.segments == image.segments && is_new(lv))
 }
@@ -34,6 +36,19 @@ pub(crate) fn check_images_in_sync(
     else {
         return Ok(());
     };
+    let refusal = || {
+        VolumeError::new(format!(
+            "Cannot change the images of {0}/{1}: an image that the change needs is not in sync. See lvs -a -o+devices {0}.",
+            before.name, old.name
+        ))
+    };
+    if let Some(parts) = MirrorParts::of(before, old) {
+        return if has_needed_images((before, &parts), (next, new), images) {
+            Ok(())
+        } else {
+            Err(refusal())
+        };
+    }
     let Some(SegmentKind::Raid(raid)) = old.segments.first().map(|segment| &segment.kind) else {
         return Ok(());
     };
@@ -49,10 +64,7 @@ pub(crate) fn check_images_in_sync(
             splits_outdated |= !is_in_sync && !remains(image) && is_split_off(before, next, image);
         }
         if !has_copy || splits_outdated {
-            return Err(VolumeError::new(format!(
-                "Cannot change the images of {0}/{1}: an image that the change needs is not in sync. See lvs -a -o+devices {0}.",
-                before.name, old.name
-            )));
+            return Err(refusal());
         }
     }
     Ok(())

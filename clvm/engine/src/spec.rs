@@ -5,8 +5,10 @@ use clvm_metadata::{LogicalVolume, SECTOR_BYTES, Uuid, VolumeGroup};
 use clvm_volume::VgChangeError;
 use clvm_volume::convert::is_placeholder;
 use clvm_volume::mapping::{self, AreaStart, MappingTarget};
+use clvm_volume::mirror::MirrorParts;
 
 use crate::error::VolumeError;
+use crate::legacy_mirrors::MirrorSpec;
 use crate::thin_pools::PoolSpec;
 
 /// The start of an area: a PV or LV, and a byte offset.
@@ -27,6 +29,7 @@ pub(crate) enum SegmentSpec {
     /// Extents that pvmove is copying: the region size in bytes, and the source and destination.
     Moving(u64, [AreaLocation; 2]),
     Raid(RaidSpec),
+    Mirror(MirrorSpec),
     /// A thin pool. It cannot be read itself, but thin volumes are stacked on it.
     Pool(PoolSpec),
     /// A thin volume: its pool, and its device ID in the pool.
@@ -130,6 +133,10 @@ fn add_spec(
             .lv(name)
             .ok_or_else(|| VolumeError::from(VgChangeError::NoLv(name.to_owned(), group.name.clone())))
     };
+    let mirror = MirrorParts::of(group, lv).map(|parts| MirrorSpec::of(group, lv, &parts, is_present));
+    // If no image of a mirror is complete, the remains of the first one can still be read.
+    let is_salvaged =
+        mirror.as_ref().is_some_and(|mirror| mirror.images.iter().all(|image| !image.is_present));
     let mut segments = Vec::with_capacity(volume.table.len());
     let mut underlying: Vec<&LogicalVolume> = Vec::new();
     for part in &volume.table {
@@ -150,10 +157,25 @@ fn add_spec(
                 let stripes = stripes.iter().map(&mut area).collect::<Result<_, _>>()?;
                 SegmentSpec::Striped(bytes_of(u64::from(*sectors)), stripes)
             }
-            MappingTarget::Mirror { region_size, log: None, images } if images.len() == 2 => {
-                SegmentSpec::Moving(bytes_of(u64::from(*region_size)), [area(&images[0])?, area(&images[1])?])
-            }
-            MappingTarget::Mirror { .. } => return Err(VolumeError::unsupported_type(group, lv, "mirror")),
+            MappingTarget::Mirror { region_size, log, images } => match (&mirror, &images[..]) {
+                (Some(_), [first, ..]) if is_salvaged => SegmentSpec::Linear(area(first)?),
+                (Some(mirror), _) => {
+                    underlying.extend(
+                        group.lvs.iter().filter(|lv| mirror.present_lvs().any(|uuid| uuid == lv.uuid)),
+                    );
+                    SegmentSpec::Mirror(mirror.clone())
+                }
+                (None, [from, to]) if log.is_none() => {
+                    SegmentSpec::Moving(bytes_of(u64::from(*region_size)), [area(from)?, area(to)?])
+                }
+                _ => {
+                    return Err(VolumeError::unsupported_type(
+                        group,
+                        lv,
+                        "mirror with a mirrored log or nested images",
+                    ));
+                }
+            },
             MappingTarget::Raid(raid) => {
                 let raid = build_raid_spec(group, lv, raid, is_present)?;
                 let legs = raid.legs.iter().flatten().flat_map(|leg| [leg.data, leg.metadata]);
@@ -180,7 +202,7 @@ fn add_spec(
         segments.push((bytes_of(part.sectors), segment));
     }
     underlying.iter().try_for_each(|lv| add_spec(group, lv, is_present, all))?;
-    let read_only = !lv.flags.has(&Flags::WRITE) || !group.flags.has(&Flags::WRITE);
+    let read_only = is_salvaged || !lv.flags.has(&Flags::WRITE) || !group.flags.has(&Flags::WRITE);
     let (snapshot_role, related) = snapshot_role_of(group, &volume.role)?;
     all.push(LvSpec { uuid: lv.uuid, name: lv.name.clone(), segments, snapshot_role, read_only });
     // An origin and its snapshots need each other.
@@ -272,6 +294,9 @@ pub(crate) fn check_pvs_present(
     is_present: &IsPvPresentFn<'_>,
     (partial, degraded): (bool, bool),
 ) -> Result<(), VolumeError> {
+    if !partial && MirrorParts::named(group, name).is_some_and(|parts| !parts.lost(group).is_empty()) {
+        return Err(VolumeError::partial(group, name));
+    }
     if partial || find_missing_pv(group, name, is_present).is_none() {
         return Ok(());
     }

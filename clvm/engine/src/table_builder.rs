@@ -46,6 +46,7 @@ pub(crate) fn mirror_identity(segment: &SegmentSpec) -> Option<SegmentSpec> {
             raid.legs.iter_mut().flatten().for_each(|leg| leg.is_new = false);
             Some(SegmentSpec::Raid(raid))
         }
+        SegmentSpec::Mirror(mirror) => Some(SegmentSpec::Mirror(mirror.identity())),
         _ => None,
     }
 }
@@ -179,7 +180,9 @@ impl<'a> GroupBuilder<'a> {
                     (from, _) => linear(from),
                 }
             }
-            SegmentSpec::Raid(_) => self.build_image_set(lv, range, segment, None)?,
+            SegmentSpec::Raid(_) | SegmentSpec::Mirror(_) => {
+                self.build_image_set(lv, range, segment, None)?
+            }
             SegmentSpec::Pool(spec) => {
                 self.build_pool(lv, spec)?;
                 SegmentTarget::Error
@@ -207,6 +210,11 @@ impl<'a> GroupBuilder<'a> {
             (Some(images), ..) => Arc::clone(images),
             (None, Some(ends), _) => ImageSet::for_move(lv, range, &identity, ends)?,
             (None, None, SegmentSpec::Raid(raid)) => self.build_raid(lv, range, (&identity, raid))?,
+            (None, None, SegmentSpec::Mirror(mirror)) => {
+                let volume =
+                    |uuid| Some((device(&self.objects.active_lv(uuid)?.base), self.tables.get(&uuid)?));
+                ImageSet::new(lv, range, identity, Vec::new(), mirror.open(range.1, volume)?)
+            }
             _ => return Err(VolumeError::new("the segment is not mirrored")),
         };
         let start = |device: &Arc<dyn BlockDevice>| DeviceOffset { device: Arc::clone(device), offset: 0 };

@@ -173,6 +173,7 @@ fn uses_any_pv(segment: &SegmentSpec, changed_pvs: &[Uuid]) -> bool {
         SegmentSpec::Striped(_, areas) => areas.iter().any(has),
         SegmentSpec::Moving(_, areas) => areas.iter().any(has),
         SegmentSpec::Raid(_)
+        | SegmentSpec::Mirror(_)
         | SegmentSpec::Pool(_)
         | SegmentSpec::Thin(..)
         | SegmentSpec::Error
@@ -251,6 +252,7 @@ fn check_extents_in_bounds(desired: &DesiredGroup, spec: &LvSpec) -> Result<(), 
             SegmentSpec::Striped(_, areas) => (&areas[..], bytes / areas.len().max(1) as u64),
             SegmentSpec::Moving(_, areas) => (&areas[..], *bytes),
             SegmentSpec::Raid(_)
+            | SegmentSpec::Mirror(_)
             | SegmentSpec::Pool(_)
             | SegmentSpec::Thin(..)
             | SegmentSpec::Error

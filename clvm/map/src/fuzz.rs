@@ -1,10 +1,10 @@
-//! The fuzz target (tests/fuzz) for raid1 metadata volumes with arbitrary contents.
+//! The fuzz target (tests/fuzz) for raid1 metadata volumes and mirror logs with arbitrary contents.
 
 use std::sync::Arc;
 
 use block::{BlockDevice, MemoryDevice};
 
-use crate::mirror::{ImageState, MirrorDevice, MirrorImage, RaidParameters};
+use crate::mirror::{ImageState, MirrorDevice, MirrorImage, MirrorLog, MirrorParameters, RaidParameters};
 
 const SIZE: u64 = 1 << 20;
 
@@ -20,12 +20,25 @@ fn clean_log(number: u8) -> Vec<u8> {
     logs
 }
 
+/// Opens a mirror whose disk log has the magic number, followed by `input`.
+fn fuzz_mirror_log(input: &[u8]) {
+    let device = || Arc::new(MemoryDevice::new(SIZE, 512)) as Arc<dyn BlockDevice>;
+    let log = MirrorLog::Disk(device(), [b"rRiM", input].concat());
+    let parameters =
+        MirrorParameters { size_bytes: SIZE, region_bytes: 4096, is_synced: false, has_new_image: false };
+    if let Ok(mirror) = MirrorDevice::with_dirty_log(vec![Some(device()), Some(device())], log, parameters) {
+        let progress = mirror.progress();
+        assert_eq!(progress.is_done(), progress.stale == 0, "{progress:?}");
+    }
+}
+
 /// Mutates the logs of two images. Each input record gives an image, an offset and a byte. If the raid opens, its state must be
 /// consistent.
 ///
 /// # Panics
 /// The state is inconsistent.
 pub fn fuzz(input: &[u8]) {
+    fuzz_mirror_log(input);
     let mut logs = [clean_log(0), clean_log(1)];
     for change in input.chunks_exact(4) {
         // The fields are at the start of each of the two blocks.

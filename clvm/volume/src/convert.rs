@@ -76,7 +76,10 @@ fn add_one_image(
     finish_change(next)
 }
 
-fn find_convertible_lv<'g>(group: &'g VolumeGroup, name: &str) -> Result<&'g LogicalVolume, VgChangeError> {
+pub(crate) fn find_convertible_lv<'g>(
+    group: &'g VolumeGroup,
+    name: &str,
+) -> Result<&'g LogicalVolume, VgChangeError> {
     let lv = group.lv(name).ok_or_else(|| VgChangeError::NoLv(name.to_owned(), group.name.clone()))?;
     crate::unsupported::check(group, name, "convert")?;
     if crate::pvmove::is_moving(group, name) {
@@ -92,7 +95,7 @@ fn wrong_type_error(lv: &LogicalVolume) -> VgChangeError {
 }
 
 /// Returns the PVs of an LV and its sub-LVs.
-fn pvs(group: &VolumeGroup, name: &str) -> Vec<usize> {
+pub(crate) fn pvs(group: &VolumeGroup, name: &str) -> Vec<usize> {
     let (mut pvs, mut to_visit) = (Vec::new(), vec![name]);
     while let Some(lv) = to_visit.pop().and_then(|name| group.lv(name)) {
         for segment in &lv.segments {
@@ -127,7 +130,7 @@ pub fn has_placeholder(group: &VolumeGroup, lv: &LogicalVolume) -> bool {
     parts.filter_map(|part| group.lv(part)).any(is_placeholder)
 }
 
-fn allocate_rmeta(
+pub(crate) fn allocate_rmeta(
     group: &VolumeGroup,
     name: &str,
     number: u32,
@@ -144,7 +147,7 @@ fn allocate_rmeta(
     Ok(lv)
 }
 
-fn set_segment(group: &mut VolumeGroup, name: &str, extents: u32, raid: Raid) {
+pub(crate) fn set_segment(group: &mut VolumeGroup, name: &str, extents: u32, raid: Raid) {
     if let Some(lv) = group.lv_mut(name) {
         lv.segments = vec![Segment::new(0, extents, SegmentKind::Raid(raid))];
     }

@@ -1,10 +1,11 @@
-//! Creates LVs that have their own extents: linear, striped, raid1 and raid10.
+//! Creates LVs that have their own extents: linear, striped, raid1, raid10 and mirror.
 
 use clvm_metadata::vg::{Allocation, Flags, Raid, RaidLeg, Segment, SegmentArea, SegmentKind, Striped};
 use clvm_metadata::{LogicalVolume, VolumeGroup};
 
 use crate::allocate::{AllocatedAreas, AllocationRequest, allocate, leg_locations};
 use crate::change_context::{begin_change, finish_change};
+use crate::mirror::{MirrorLayout, add_mirror};
 use crate::names::{check_tag, name_for};
 use crate::pv_selection::PvSelection;
 use crate::{ChangeContext, ChangeResult, SizeSpec, VgChangeError, display_size};
@@ -54,6 +55,13 @@ pub enum LvLayout {
         stripe_size: u32,
         /// The region size in sectors, or `None` for the default.
         region_size: Option<u32>,
+        /// Skip the initial sync.
+        is_synced: bool,
+    },
+    /// Mirrored with the `mirror` segment type.
+    Mirror {
+        /// The images and the log.
+        layout: MirrorLayout,
         /// Skip the initial sync.
         is_synced: bool,
     },
@@ -141,6 +149,11 @@ pub fn create(group: &VolumeGroup, request: &CreateLv<'_>, context: &mut ChangeC
             let extents = if allows_fewer { extents / images as u32 } else { extents };
             let raid = Raid { level: "raid1".to_owned(), region_size: Some(region_size), ..Raid::default() };
             add_raid(&mut next, lv, raid, (images, extents), request, context)?;
+        }
+        LvLayout::Mirror { layout, is_synced } => {
+            lv.flags.set(&Flags::NOTSYNCED, is_synced);
+            let size = (extents, request.size.allows_fewer());
+            next = add_mirror(&next, lv, size, (layout, &request.choice), context)?;
         }
         LvLayout::Raid10 { stripes, stripe_size, region_size, is_synced } => {
             lv.flags.set(&Flags::NOTSYNCED, is_synced);

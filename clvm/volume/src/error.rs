@@ -174,6 +174,10 @@ pub enum VgChangeError {
     #[error("Thin pool metadata volume {0} cannot be reduced.")]
     ReduceMetadata(String),
 
+    /// A mirror cannot be created or changed.
+    #[error(transparent)]
+    Mirror(#[from] crate::mirror::MirrorError),
+
     /// The size would not change. The fields are the new and the old size.
     #[error("New size ({0} extents) matches existing size ({1} extents)")]
     SameSize(u32, u32),

@@ -244,12 +244,14 @@ pub fn partial(group: &VolumeGroup) -> Vec<&LogicalVolume> {
 }
 
 /// `vgreduce --removemissing`: removes the PVs that have the MISSING flag. If LVs have data on these PVs, the change is refused, so
-/// that the LVs are preserved in case the PVs return. With `is_forced`, those LVs are removed instead, except for raids that still
-/// have another image.
+/// that the LVs are preserved in case the PVs return. With `is_forced`, those LVs are removed instead, except for raids and mirrors
+/// that still have another image.
 ///
 /// # Errors
 /// LVs have data on the missing PVs, or no PV would be left.
 pub fn remove_missing(group: &VolumeGroup, is_forced: bool) -> ChangeResult {
+    let reduced = is_forced.then(|| crate::mirror::without_lost_parts(group)).transpose()?;
+    let group = reduced.as_ref().unwrap_or(group);
     let mut next = begin_change_allowing_missing_pvs(group)?;
     let missing: Vec<usize> =
         (0..group.pvs.len()).filter(|&pv| group.pvs[pv].flags.has(&Flags::MISSING)).collect();

@@ -11,7 +11,8 @@
 //! | [`group`] | creating, extending, reducing, renaming and tagging VGs; missing PVs |
 //! | [`create`], [`snapshot`], [`thin`] | creating LVs |
 //! | [`resize`], [`remove`], [`rename`] | changing and removing LVs |
-//! | [`convert`] | adding and removing mirror images, merging snapshots |
+//! | [`convert`] | adding and removing raid1 images, merging snapshots |
+//! | [`mirror`] | volumes of the `mirror` segment type |
 //! | [`pool_convert`] | turning LVs into thin pools, and replacing their metadata |
 //! | [`transfer`] | moving PVs and their LVs between VGs |
 //! | [`pvmove`] | moving extents while they are in use |
@@ -34,6 +35,7 @@ mod error;
 pub mod extent_map;
 pub mod group;
 pub mod mapping;
+pub mod mirror;
 mod names;
 pub mod pool_convert;
 pub mod pv_selection;

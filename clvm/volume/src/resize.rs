@@ -7,6 +7,7 @@ use crate::change_context::{begin_change, finish_change};
 use crate::create::{
     ERROR_SEGMENT_TYPE, GrowRequest, ZERO_SEGMENT_TYPE, append, metadata_extents, round_to_stripe_boundary,
 };
+use crate::mirror::{self, MirrorParts};
 use crate::pv_selection::PvSelection;
 use crate::pvmove::is_moving;
 use crate::{ChangeContext, ChangeResult, SizeSpec, VgChangeError, display_size};
@@ -48,6 +49,9 @@ fn extent_holding_lv<'g>(group: &'g VolumeGroup, name: &str) -> Result<&'g Logic
 /// Returns the number of physical extents that an LV uses, including all images and their metadata. A size that is given as a
 /// percentage of the VG is compared with this number.
 fn physical_extents_used(group: &VolumeGroup, lv: &LogicalVolume) -> u32 {
+    if let Some(parts) = MirrorParts::of(group, lv) {
+        return parts.all().map(LogicalVolume::extents).sum();
+    }
     let Some(SegmentKind::Raid(raid)) = lv.segments.first().map(|segment| &segment.kind) else {
         return lv.extents();
     };
@@ -122,7 +126,7 @@ pub fn extend_with_type(
     let appended = segment_type.and_then(|name| appendable_kind(&lv, name));
     let fixed_stripes = match &last {
         Some(SegmentKind::Raid(raid)) => Some(raid.stripes()),
-        Some(SegmentKind::Thin(_)) => Some(1),
+        Some(SegmentKind::Thin(_) | SegmentKind::Mirror(_)) => Some(1),
         _ => None,
     };
     if request.stripes.zip(fixed_stripes).is_some_and(|((stripes, _), fixed)| stripes.max(1) != fixed) {
@@ -143,12 +147,16 @@ pub fn extend_with_type(
         Some(SegmentKind::Raid(raid)) => {
             extend_raid(&mut next, &mut lv, &raid, added_extents, request, context)?;
         }
+        Some(SegmentKind::Mirror(_)) => {
+            mirror::extend(
+                &mut next,
+                &mut lv,
+                (added_extents, request.size.allows_fewer()),
+                &request.choice,
+            )?;
+        }
         Some(SegmentKind::Striped(striped)) => {
-            let (stripes, stripe_size) =
-                request.stripes.unwrap_or((striped.stripes.len().max(1), striped.stripe_size));
-            if stripes > 1 && (stripe_size == 0 || !stripe_size.is_power_of_two()) {
-                return Err(VgChangeError::StripeSize(display_size(stripe_size.into())));
-            }
+            let (stripes, stripe_size) = new_stripes(group, &striped, request, context)?;
             let added_extents = round_to_stripe_boundary(group, added_extents, stripes, context)?;
             let allows_fewer = request.size.allows_fewer();
             let grow = GrowRequest {
@@ -168,6 +176,32 @@ pub fn extend_with_type(
     }
     let old_policy = group.lv(&name).and_then(|lv| lv.allocation);
     replace(next, &LogicalVolume { allocation: old_policy, ..lv })
+}
+
+/// Returns the stripe count and size for extents that follow the segment `last`. A stripe is at most one extent.
+fn new_stripes(
+    group: &VolumeGroup,
+    last: &Striped,
+    request: &ExtendLv<'_>,
+    context: &mut ChangeContext<'_>,
+) -> Result<(usize, u32), VgChangeError> {
+    let (stripes, stripe_size) = request.stripes.unwrap_or((last.stripes.len().max(1), last.stripe_size));
+    if stripes > 1 && !stripe_size.is_power_of_two() {
+        return Err(VgChangeError::StripeSize(display_size(stripe_size.into())));
+    }
+    if stripes == 1
+        || request.stripes.is_none()
+        || stripe_size <= group.extent_size
+        || !group.extent_size.is_power_of_two()
+    {
+        return Ok((stripes, stripe_size));
+    }
+    context.add_notice(format!(
+        "Reducing stripe size {} to maximum, physical extent size {}.",
+        display_size(stripe_size.into()),
+        display_size(group.extent_size.into())
+    ));
+    Ok((stripes, group.extent_size))
 }
 
 /// Adds extents to a raid and to each of its images.
@@ -282,6 +316,11 @@ pub fn reduce(group: &VolumeGroup, name: &str, extents: u32, store_used: Option<
         Some(SegmentKind::Raid(raid)) if raid.level == "raid1" => {
             raid.legs.iter().map(|leg| leg.image.clone()).collect()
         }
+        Some(SegmentKind::Mirror(_)) => MirrorParts::of(group, &lv)
+            .iter()
+            .flat_map(|parts| &parts.images)
+            .map(|image| image.name.clone())
+            .collect(),
         Some(SegmentKind::Striped(_)) => Vec::new(),
         Some(_) if lv.segments.first().is_some_and(|segment| segment.descriptor().is_virtual) => Vec::new(),
         _ => {

@@ -1,4 +1,4 @@
-//! Volumes with segment types that Plinth can read but not operate on: cache, writecache, integrity, VDO, legacy mirrors and RAID levels
+//! Volumes with segment types that Plinth can read but not operate on: cache, writecache, integrity, VDO, nested mirrors and RAID levels
 //! other than 1 and 10.
 //!
 //! Such a segment depends on the size and layout of the volumes around it. Operations that change a layout therefore call [`check`] first.
@@ -10,14 +10,16 @@ use clvm_metadata::text::{Item, Value};
 use clvm_metadata::vg::{Flags, LogicalVolume, Segment, SegmentKind, SegmentSupport};
 
 use crate::VgChangeError;
+use crate::mirror::MirrorParts;
 
 /// The first segment type of `lv` that is not supported.
-fn unsupported_type(lv: &LogicalVolume) -> Option<&str> {
+fn unsupported_type<'g>(group: &VolumeGroup, lv: &'g LogicalVolume) -> Option<&'g str> {
     let is_unsupported = |segment: &&Segment| match segment.descriptor().support {
-        SegmentSupport::Full => {
-            matches!(&segment.kind, SegmentKind::Raid(raid) if !raid.has_supported_layout())
-        }
-        SegmentSupport::PvmoveOnly => !lv.flags.has(&Flags::PVMOVE),
+        SegmentSupport::Full => match &segment.kind {
+            SegmentKind::Raid(raid) => !raid.has_supported_layout(),
+            SegmentKind::Mirror(_) => !lv.flags.has(&Flags::PVMOVE) && MirrorParts::of(group, lv).is_none(),
+            _ => false,
+        },
         SegmentSupport::ReportOnly => true,
     };
     lv.segments.iter().find(is_unsupported).map(Segment::type_name)
@@ -46,7 +48,7 @@ pub(crate) fn is_referenced(group: &VolumeGroup, name: &str) -> bool {
 /// affected. So are its components and the volumes that are stacked on it.
 pub fn affected(group: &VolumeGroup) -> BTreeMap<&str, &str> {
     let roots: BTreeMap<&str, &str> =
-        group.lvs.iter().filter_map(|lv| Some((lv.name.as_str(), unsupported_type(lv)?))).collect();
+        group.lvs.iter().filter_map(|lv| Some((lv.name.as_str(), unsupported_type(group, lv)?))).collect();
     if roots.is_empty() {
         return roots;
     }

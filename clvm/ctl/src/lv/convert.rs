@@ -1,10 +1,11 @@
 //! `lvconvert`: selects the conversion, and adds, removes and repairs raid images.
 
-use clvm_metadata::VolumeGroup;
 use clvm_metadata::vg::Flags;
+use clvm_metadata::{LogicalVolume, VolumeGroup};
 use clvm_volume::convert::{
     self, add_image, has_image_on, incomplete_images, remove_image_on, repair, with_current_images,
 };
+use clvm_volume::mirror::MirrorParts;
 use clvm_volume::pool_convert::thin_pool;
 
 use super::create::with_policy;
@@ -42,12 +43,13 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
         (Some("linear"), Some(_)) => {
             return Err(session.usage_error("A linear volume has no mirrors. Use --type raid1."));
         }
-        (Some("raid1"), requested) | (None, requested @ Some(_)) => requested,
+        (Some("raid1" | "mirror"), requested) | (None, requested @ Some(_)) => requested,
         (Some(kind), _) => {
             return Err(CommandError::failed(format!(
-                "Conversion to type {kind} is not supported. The supported types are linear, raid1, snapshot and thin-pool."
+                "Conversion to type {kind} is not supported. The supported types are linear, mirror, raid1, snapshot and thin-pool."
             )));
         }
+        (None, None) if args.has_any(&["mirrorlog", "corelog"]) => None,
         (None, None) => return Err(session.syntax_error()),
     };
     change_mirror_count(session, requested)
@@ -60,7 +62,7 @@ fn change_mirror_count(
 ) -> CommandResult {
     let operands = session.args.operands.clone();
     let (group, name) = super::parse_lv_operand(session, &operands[0])?;
-    let (_locks, inventory) = session.lock_and_scan(&[&group])?;
+    let (locks, inventory) = session.lock_and_scan(&[&group])?;
     let group = session.find_vg(&inventory, &group)?;
     let lv = crate::operands::find_lv(group, &name)?;
     let path = format!("{}/{name}", group.name);
@@ -70,6 +72,30 @@ fn change_mirror_count(
         )));
     }
     clvm_volume::unsupported::check(group, &name, "convert")?;
+    if super::mirror::is_conversion(session, group, lv) {
+        let has_new_images = super::mirror::convert(session, &inventory, (group, lv), requested)?;
+        drop(locks);
+        return if has_new_images {
+            super::mirror::finish_conversion(session, &group.name, &name)
+        } else {
+            Ok(())
+        };
+    }
+    if requested.is_none() && !session.args.has("type") {
+        return Err(session.usage_error(format!("Cannot change the log of {path}, which is not a mirror.")));
+    }
+    change_raid_images(session, &inventory, (group, lv), requested)
+}
+
+/// Changes the number of images of a linear LV or a raid1.
+fn change_raid_images(
+    session: &mut CommandSession<'_, '_>,
+    inventory: &Inventory,
+    (group, lv): (&VolumeGroup, &LogicalVolume),
+    requested: Option<(ValueSign, u32)>,
+) -> CommandResult {
+    let (operands, name) = (session.args.operands.clone(), lv.name.clone());
+    let path = format!("{}/{name}", group.name);
     let old = convert::images(group, &name).len().saturating_sub(1) as u32;
     let new = match requested {
         None => old.max(1),
@@ -116,12 +142,12 @@ fn change_mirror_count(
     }
     let pvs: Vec<&str> = operands[1..].iter().map(String::as_str).collect();
     let mut next =
-        if new < old { without_images(&inventory, group, &name, old - new, &pvs)? } else { group.clone() };
+        if new < old { without_images(inventory, group, &name, old - new, &pvs)? } else { group.clone() };
     for _ in old..new {
         let choice = session.pv_selection(&next, &pvs)?;
         next = with_policy(session, &next, |group, context| add_image(group, &name, &choice, context))?;
     }
-    session.commit(&inventory, Some(group), Some(&next))?;
+    session.commit(inventory, Some(group), Some(&next))?;
     session.print_message(&format!("Logical volume {path} successfully converted."));
     Ok(())
 }
@@ -215,6 +241,10 @@ fn repair_raid(session: &mut CommandSession<'_, '_>) -> CommandResult {
         return Err(session.usage_error(format!(
             "--poolmetadataspare does not apply to {path}, which is not a thin pool."
         )));
+    }
+    if MirrorParts::of(group, lv).is_some() {
+        let group = group.clone();
+        return super::mirror::repair(session, inventory, &group, &name);
     }
     let prompt = "Attempt to replace failed RAID images (requires full device resync)? [y/n]: ";
     if session.args.has("usepolicies") {

@@ -102,7 +102,10 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
     let is_active = is_active
         && (ActivateArg::of(session) != Some(ActivateArg::Automatic)
             || is_autoactivated(session, &next, &name));
-    let can_be_zeroed = matches!(request.kind, VolumeKind::Linear | VolumeKind::Raid1 | VolumeKind::Raid10);
+    let can_be_zeroed = matches!(
+        request.kind,
+        VolumeKind::Linear | VolumeKind::Raid1 | VolumeKind::Raid10 | VolumeKind::Mirror
+    );
     let is_read_only =
         next.lv(&name).is_some_and(|lv| VolumeList::read_only(&session.conf).admits(&next, lv));
     let to_wipe = if can_be_zeroed {
@@ -436,9 +439,9 @@ fn vg_with_new_lv(
             };
             session.plan(|context| create(group, &request, context))
         }
-        VolumeKind::Linear | VolumeKind::Raid1 | VolumeKind::Raid10 => {
+        VolumeKind::Linear | VolumeKind::Raid1 | VolumeKind::Raid10 | VolumeKind::Mirror => {
             let size = requested_size(session, group, request)?;
-            let layout = lv_layout(session, request);
+            let layout = lv_layout(session, request)?;
             let tags = session
                 .args
                 .values("addtag")
@@ -453,25 +456,29 @@ fn vg_with_new_lv(
     }
 }
 
-fn lv_layout(session: &mut CommandSession<'_, '_>, request: &LvCreateArgs) -> LvLayout {
+fn lv_layout(session: &mut CommandSession<'_, '_>, request: &LvCreateArgs) -> CommandResult<LvLayout> {
     let args = &session.args;
     let region_size =
         args.sectors("regionsize", 'm').map(|sectors| u32::try_from(sectors).unwrap_or(u32::MAX));
     let is_synced = args.has("nosync");
+    let images = args.number("mirrors").unwrap_or(1) as usize + 1;
     if request.kind == VolumeKind::Raid1 {
-        return LvLayout::Raid1 {
-            images: args.number("mirrors").unwrap_or(1) as usize + 1,
-            region_size,
-            is_synced,
-        };
+        return Ok(LvLayout::Raid1 { images, region_size, is_synced });
+    }
+    if request.kind == VolumeKind::Mirror {
+        let layout = super::mirror::requested_layout(session, images, true)?;
+        if is_synced {
+            session.warn("WARNING: New mirror won't be synchronised. Don't read what you didn't write!");
+        }
+        return Ok(LvLayout::Mirror { layout, is_synced });
     }
     if request.kind == VolumeKind::Raid10 {
         session.args.set_default("stripes", "2".to_owned());
         let (stripes, stripe_size) = stripe_options(session);
-        return LvLayout::Raid10 { stripes, stripe_size, region_size, is_synced };
+        return Ok(LvLayout::Raid10 { stripes, stripe_size, region_size, is_synced });
     }
     let (stripes, stripe_size) = stripe_options(session);
-    LvLayout::Striped { stripes, stripe_size }
+    Ok(LvLayout::Striped { stripes, stripe_size })
 }
 
 /// The number of stripes, and their size in sectors.

@@ -3,6 +3,7 @@
 use clvm_engine::api::{self, ActiveVolume, ScrubRequest};
 use clvm_metadata::VolumeGroup;
 use clvm_volume::convert::{images, replace_images, split_image};
+use clvm_volume::mirror::MirrorParts;
 
 use super::convert::{pvs_with_images, with_live_state};
 use super::create::with_policy;
@@ -42,6 +43,9 @@ pub fn split(session: &mut CommandSession<'_, '_>) -> CommandResult {
     }
     let (_locks, inventory) = session.lock_and_scan(&[&vg])?;
     let group = session.find_vg(&inventory, &vg)?;
+    if let Some(parts) = MirrorParts::named(group, &name) {
+        return super::mirror::split(session, &inventory, (group, &parts), (&name, new));
+    }
     let active = active_raid(&inventory, group, &name)?;
     if active.sync != Some(base::percent::HUNDRED_PERCENT) || active.problem.is_some() {
         return Err(CommandError::failed(format!("Unable to split {vg}/{name} while it is not in-sync.")));

@@ -7,6 +7,7 @@ pub mod create;
 pub mod display;
 mod images;
 pub mod merge;
+pub mod mirror;
 pub mod pool;
 mod pool_repair;
 mod pool_state;

@@ -182,6 +182,7 @@ fn check_layout(session: &CommandSession<'_, '_>, group: &VolumeGroup, lv: &Logi
     }
     let mirrors = match data.segments.first().map(|segment| &segment.kind) {
         Some(SegmentKind::Raid(raid)) => (raid.legs.len() / raid.stripes()).saturating_sub(1),
+        Some(SegmentKind::Mirror(mirror)) => mirror.images.len().saturating_sub(1),
         _ => 0,
     };
     if session.args.value("mirrors").is_some_and(|requested| requested != mirrors.to_string()) {
@@ -318,6 +319,7 @@ impl RequestedSize {
                     Some(SegmentKind::Raid(raid)) => {
                         (all / (raid.legs.len() / raid.stripes()).max(1) as u32).max(1)
                     }
+                    Some(SegmentKind::Mirror(mirror)) => (all / mirror.images.len().max(1) as u32).max(1),
                     _ => all,
                 })
             }

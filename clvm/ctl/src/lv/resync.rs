@@ -4,6 +4,7 @@ use clvm_engine::api::ClusterActivation;
 use clvm_metadata::VolumeGroup;
 use clvm_metadata::vg::{Flags, SegmentKind};
 use clvm_store::zeroing::zero_stripe_starts;
+use clvm_volume::mirror::MirrorParts;
 
 use crate::activate::{activate_as, deactivate};
 use crate::inventory::Inventory;
@@ -21,11 +22,14 @@ pub fn run(
 ) -> CommandResult {
     let path = format!("{}/{name}", group.name);
     let lv = crate::operands::find_lv(group, name)?;
+    if let Some(parts) = MirrorParts::of(group, lv) {
+        return super::mirror::resync(session, inventory, (group, &parts), name);
+    }
     let raid = match lv.segments.first().map(|segment| &segment.kind) {
         Some(SegmentKind::Raid(raid)) if raid.level == "raid1" => raid,
         _ => {
             return Err(CommandError::failed(format!(
-                "Command not permitted on LV {path}: only raid1 volumes can be resynced."
+                "Command not permitted on LV {path}: only raid1 volumes and mirrors can be resynced."
             )));
         }
     };

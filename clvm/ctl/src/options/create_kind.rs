@@ -10,6 +10,8 @@ pub enum VolumeKind {
     Raid1,
     /// Striped over mirrored pairs.
     Raid10,
+    /// The segment type `mirror`.
+    Mirror,
     /// A snapshot with its own COW store.
     Snapshot,
     /// A snapshot of a thin volume, in the same pool.
@@ -41,6 +43,7 @@ impl VolumeKind {
         Some(match segment_type {
             "linear" | "striped" => VolumeKind::Linear,
             "raid1" => VolumeKind::Raid1,
+            "mirror" => VolumeKind::Mirror,
             "raid10" => VolumeKind::Raid10,
             "snapshot" if has_size => VolumeKind::Snapshot,
             "snapshot" => VolumeKind::ThinSnapshot,

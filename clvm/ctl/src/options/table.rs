@@ -99,6 +99,7 @@ options! {
     "config" ' ' Text, Read("Settings that override lvm.conf");
     "configreport" ' ' OneOf(&["vg", "pv", "lv", "pvseg", "seg"]), Read("Subreport to which the following -o, -O and -S apply");
     "contiguous" 'C' YesNo, Read("Whether to allocate contiguous extents");
+    "corelog" ' ' NoArgument, Read("Keep the log of a mirror in memory, as with --mirrorlog core");
     "dataalignment" ' ' Size('k'), Read("Align the first extent to a multiple of this size");
     "dataalignmentoffset" ' ' Size('k'), Read("Shift the first extent by this additional offset");
     "debug" 'd' NoArgument, Ignored("it only adds diagnostics");
@@ -168,7 +169,7 @@ options! {
     "metadatatype" 'M' Text, Only(&["lvm2", "2"], "the only metadata format is lvm2");
     "minor" ' ' Number, Read("Persistent minor device number of the LV");
     "minrecoveryrate" ' ' Size('k'), Read("Minimum resync rate of RAID images during application I/O, in KiB/s");
-    "mirrorlog" ' ' OneOf(&["core", "disk", "mirrored"]), Ignored("each raid1 image has its own persistent log");
+    "mirrorlog" ' ' OneOf(&["core", "disk", "mirrored"]), Read("Where a volume of type mirror keeps its log: core or disk");
     "mirrors" 'm' SignedNumber, Read("Number of images in addition to the first");
     "mirrorservice" ' ' NoArgument, Ignored("cluster locking is part of the node daemon");
     "mirrorsonly" ' ' NoArgument, Read("With --removemissing, remove missing images, but no volumes");
@@ -207,7 +208,7 @@ options! {
     "readonly" ' ' NoArgument, Read("Read without taking locks, and change nothing");
     "rebuild" ' ' Text, Unsupported("use lvconvert --replace or lvchange --syncaction repair");
     "refresh" ' ' NoArgument, Read("Reload active LVs from the on-disk metadata");
-    "regionsize" 'R' Size('m'), Read("Size of a RAID resync region");
+    "regionsize" 'R' Size('m'), Read("Size of a resync region of a RAID volume or a mirror");
     "removemissing" ' ' NoArgument, Read("Remove missing PVs from the VG; LVs on them are removed only with --force");
     "repair" ' ' NoArgument, Read("Repair as much as possible");
     "repairtype" ' ' Text, Unsupported("use vgck --updatemetadata or vgcfgrestore");
@@ -236,7 +237,7 @@ options! {
     "snapshot" 's' NoArgument, Read("Create a snapshot of an LV");
     "sort" 'O' Text, Read("Fields to sort by; -FIELD reverses the order");
     "splitcache" ' ' NoArgument, NO_CACHE;
-    "splitmirrors" ' ' Number, Read("Number of raid1 images to split off as a new LV: 1");
+    "splitmirrors" ' ' Number, Read("Number of images to split off as a new LV: 1");
     "splitsnapshot" ' ' NoArgument, Unsupported("a snapshot cannot be detached from its origin");
     "startpoll" ' ' NoArgument, Unsupported("the node daemon resumes conversions when the volume is activated");
     "startstopservices" ' ' NoArgument, Ignored("cluster locking is part of the node daemon");

@@ -14,6 +14,7 @@ use std::collections::BTreeSet;
 use thiserror::Error;
 
 use super::bitmap::RegionBitmap;
+use super::dirty_log::DirtyLog;
 use super::state::{IMAGES_MAX, ImageMask, ImageState, MirrorState, images};
 
 /// The offset of the bitmap.
@@ -60,7 +61,7 @@ impl RaidParameters {
     }
 }
 
-/// Why a raid cannot be used.
+/// Why a raid or a mirror cannot be used.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum RaidError {
     /// No up-to-date image is present.
@@ -80,6 +81,9 @@ pub enum RaidError {
     /// The region size is invalid, or results in too many regions.
     #[error("bitmap region size of {0} bytes is invalid, or too small for this volume")]
     Regions(u64),
+    /// A mirror's disk log has an unknown format.
+    #[error("the log has version {0}, expected version 2")]
+    LogVersion(u32),
     /// The superblock and bitmap do not fit in an image's metadata volume.
     #[error(
         "a metadata volume of {actual} bytes is too small: the superblock and bitmap need {needed} bytes"
@@ -182,7 +186,37 @@ pub(crate) struct LogUpdate {
     /// One superblock for each image, or none if they are unchanged.
     pub superblocks: Vec<Vec<u8>>,
     pub version: u64,
-    marked_regions: Vec<u32>,
+    pub marked_regions: Vec<u32>,
+}
+
+/// The in-memory log of a mirrored device, in either format.
+#[derive(Debug)]
+pub(crate) enum IntentLog {
+    Raid(Box<RaidLog>),
+    Mirror(DirtyLog),
+}
+
+impl IntentLog {
+    pub fn unmark(&mut self, regions: &[u32]) {
+        match self {
+            IntentLog::Raid(log) => log.unmark(regions),
+            IntentLog::Mirror(log) => log.unmark(regions),
+        }
+    }
+
+    pub fn next_update(&mut self, state: &mut MirrorState) -> Option<LogUpdate> {
+        match self {
+            IntentLog::Raid(log) => log.next_update(state),
+            IntentLog::Mirror(log) => log.next_update(state),
+        }
+    }
+
+    pub fn record_written(&mut self, state: &mut MirrorState, update: &LogUpdate, failed: ImageMask) {
+        match self {
+            IntentLog::Raid(log) => log.record_written(state, update, failed),
+            IntentLog::Mirror(_) => DirtyLog::record_written(state, update, failed != 0),
+        }
+    }
 }
 
 /// Derives a raid's state from the logs of its images. Returns the state and the in-memory log for later updates. A missing image is

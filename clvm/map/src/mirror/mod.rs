@@ -1,5 +1,5 @@
-//! A mirrored device, whose images hold the same data. It is either a raid1 with an on-disk log, or a pvmove mirror whose second
-//! image is filled while I/O continues.
+//! A mirrored device, whose images hold the same data. It is a raid with a log on each image, a volume of lvm2's `mirror` type with
+//! one log, or a pvmove mirror whose second image is filled while I/O continues.
 //!
 //! ```text
 //!   user threads: channels ─▶ images        MirrorState: in-sync images, regions that may differ, I/O in flight
@@ -13,12 +13,15 @@
 //!
 //! Invariants:
 //! - No write completes before all in-sync images have it.
-//! - An image that missed a write is recorded as failed in the other images' logs before that write completes.
+//! - An image that missed a write is recorded as failed in the other images' logs before that write completes. A `mirror`
+//!   volume has no such logs, so the image is removed from the VG metadata instead.
 //! - A region is marked in the log before its images can differ, and stays marked until they are identical on stable storage.
 
 mod bitmap;
 mod channel;
+mod dirty_log;
 mod log;
+mod membership;
 mod pacing;
 mod resync;
 mod scrub;
@@ -36,8 +39,10 @@ use block::{
 };
 
 pub(crate) use bitmap::RegionBitmap;
-use log::RaidLog;
+pub use dirty_log::header_marking_all_dirty;
+use log::IntentLog;
 pub use log::{LOG_BYTES_MAX, REGIONS_MAX, RaidError, RaidParameters};
+pub use membership::{LogHealth, MirrorLog, MirrorMembers, MirrorParameters, REMOVAL_TIMEOUT};
 pub use pacing::ResyncRates;
 pub use resync::ResyncWorker;
 pub use scrub::{Scrub, ScrubMode, ScrubRefusal};
@@ -75,6 +80,8 @@ pub struct MirrorStatus {
     pub is_logged: bool,
     /// The log cannot be written, so writes fail.
     pub has_log_error: bool,
+    /// The state of the log of a `mirror` volume.
+    pub log_health: Option<LogHealth>,
     /// The running or last scrub.
     pub scrub: Option<Scrub>,
 }
@@ -134,7 +141,9 @@ struct SharedMirror {
     has_user_io: AtomicBool,
     rates: Mutex<ResyncRates>,
     state: Mutex<MirrorState>,
-    log: Mutex<Option<RaidLog>>,
+    log: Mutex<Option<IntentLog>>,
+    /// The volume that holds the disk log of a `mirror` volume.
+    log_device: Option<Arc<dyn BlockDevice>>,
     /// The threads to notify of state changes.
     notifiers: Mutex<Vec<(u64, ChannelNotifier)>>,
 }
@@ -163,7 +172,7 @@ impl MirrorDevice {
         let image_states = vec![ImageState::InSync, ImageState::Recovering];
         let state = MirrorState::new(image_states, RegionBitmap::new(regions, true), regions, false);
         let images = [from, to].map(|data| Some(ImageDevices { data, metadata: None }));
-        Ok(MirrorDevice::new(images.into(), (size, 1), region_bytes, state, None))
+        Ok(MirrorDevice::new(images.into(), (size, 1), region_bytes, state, (None, None)))
     }
 
     /// Creates a raid1 or raid10. `logs` holds the first [`LOG_BYTES_MAX`] bytes of each image's metadata volume (or all of a smaller one),
@@ -202,7 +211,13 @@ impl MirrorDevice {
         let images = images.into_iter().map(|image| image.map(to_devices)).collect();
         let region_bytes = log.region_bytes;
         let sizes = (parameters.size_bytes / state.sets.len() as u64, parameters.stripe_bytes.unwrap_or(1));
-        Ok(MirrorDevice::new(images, sizes, region_bytes, state, Some(log)))
+        Ok(MirrorDevice::new(
+            images,
+            sizes,
+            region_bytes,
+            state,
+            (Some(IntentLog::Raid(Box::new(log))), None),
+        ))
     }
 
     fn new(
@@ -210,7 +225,7 @@ impl MirrorDevice {
         (size_bytes, stripe_bytes): (u64, u64),
         region_bytes: u64,
         state: MirrorState,
-        log: Option<RaidLog>,
+        (log, log_device): (Option<IntentLog>, Option<Arc<dyn BlockDevice>>),
     ) -> MirrorDevice {
         let all = || images.iter().flatten().map(|image| image.data.geometry());
         let max_of = |of: fn(Geometry) -> u32| all().map(of).max().unwrap_or(0);
@@ -236,6 +251,7 @@ impl MirrorDevice {
             rates,
             state,
             log,
+            log_device,
             notifiers,
         };
         MirrorDevice { set: shared.sets[0], shared: Arc::new(shared) }
@@ -267,6 +283,7 @@ impl MirrorDevice {
             images: state.image_states.clone(),
             is_logged: state.logged_version == state.version,
             has_log_error: state.log_error.is_some(),
+            log_health: state.log_health(),
             scrub: state.scrub,
         }
     }

@@ -10,6 +10,7 @@ use block::{
     Buf, Bufs, Channel, ChannelContext, CompletionHandler, IoError, IoErrorKind, Notifiable, Request,
 };
 
+use super::membership::REMOVAL_TIMEOUT;
 use super::pacing::ResyncPacer;
 use super::scrub::{ScrubMode, mismatched_sectors};
 use super::state::{ImageMask, images};
@@ -28,6 +29,10 @@ pub struct ResyncWorker {
     next_start: Cell<Option<Mono>>,
     /// The channels to each image's data and metadata.
     image_channels: Vec<Option<ImageChannels>>,
+    /// The channel to the disk log of a `mirror` volume. It replaces the images' metadata channels.
+    log_channel: Option<Rc<dyn Channel>>,
+    /// When the writes that wait for the removal of a lost image or log fail.
+    removal_deadline: Cell<Option<Mono>>,
     is_writing_log: Cell<bool>,
     /// Regions whose copy is waiting for in-flight writes to finish.
     waiting_copies: RefCell<Vec<u32>>,
@@ -97,6 +102,8 @@ impl ResyncWorker {
             pacer: Cell::default(),
             next_start: Cell::default(),
             image_channels: shared.images.iter().map(open).collect::<Result<_, IoError>>()?,
+            log_channel: shared.log_device.as_ref().map(|device| device.open(context)).transpose()?,
+            removal_deadline: Cell::default(),
             is_writing_log: Cell::default(),
             waiting_copies: RefCell::default(),
             is_flushing: Cell::default(),
@@ -130,7 +137,8 @@ impl ResyncWorker {
 
     /// Returns when [`ResyncWorker::on_timer`] must be called next.
     pub fn next_deadline(&self) -> Option<Mono> {
-        self.next_start.get()
+        let next_start = self.next_start.get().filter(|_| !self.is_paused.get());
+        next_start.into_iter().chain(self.removal_deadline.get()).min()
     }
 
     /// Runs the worker when its timer has expired.
@@ -212,9 +220,11 @@ impl ResyncWorker {
             request.push_frame(Rc::clone(&batch) as Rc<dyn CompletionHandler>, image as u64);
             self.in_flight.set(self.in_flight.get() + 1);
             let channels = self.image_channels[image].as_ref();
-            match channels.and_then(
-                |(data, metadata)| if area == ImageArea::Data { Some(data) } else { metadata.as_ref() },
-            ) {
+            let channel = match area {
+                ImageArea::Data => channels.map(|(data, _)| data),
+                ImageArea::Metadata => self.log_channel.as_ref().or_else(|| channels?.1.as_ref()),
+            };
+            match channel {
                 Some(channel) => channel.submit(request),
                 None => self.context.completions.push(request, Err(IoErrorKind::Gone.into())),
             }
@@ -247,8 +257,26 @@ impl ResyncWorker {
         region
     }
 
+    /// Fails the writes that have waited too long for the removal of a lost image or log.
+    fn expire_waiting_writes(&self) {
+        let is_waiting = {
+            let state = lock(&self.shared.state);
+            state.is_removal_requested() && state.log_error.is_none()
+        };
+        let Some(now) = is_waiting.then(self.clock) else { return self.removal_deadline.set(None) };
+        let deadline = self.removal_deadline.get().unwrap_or(now + REMOVAL_TIMEOUT);
+        self.removal_deadline.set((now < deadline).then_some(deadline));
+        if now >= deadline {
+            self.shared.change(|state| {
+                state.log_error = state.is_removal_requested().then(|| IoErrorKind::Medium.into());
+                ((), true)
+            });
+        }
+    }
+
     /// Starts all work that is due.
     fn step(self: &Rc<Self>) {
+        self.expire_waiting_writes();
         self.write_log();
         if self.is_paused.get() {
             return;
@@ -380,7 +408,8 @@ impl ResyncWorker {
         let (update, live) = {
             let (mut log, mut state) = (lock(&self.shared.log), lock(&self.shared.state));
             let Some(update) = log.as_mut().and_then(|log| log.next_update(&mut state)) else { return };
-            (Rc::new(update), state.live())
+            // A `mirror` volume has one log, however many images it has.
+            (Rc::new(update), if state.membership.is_some() { 1 } else { state.live() })
         };
         self.is_writing_log.set(true);
         self.write_page(&update, 0, live, 0);

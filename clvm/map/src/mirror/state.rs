@@ -9,6 +9,7 @@ use std::ops::Range;
 use block::IoError;
 
 use super::bitmap::RegionBitmap;
+use super::membership::Membership;
 use super::scrub::Scrub;
 
 /// The maximum number of images of a device.
@@ -105,6 +106,8 @@ pub(crate) struct MirrorState {
     last_failure_version: u64,
     /// The log cannot be written.
     pub log_error: Option<IoError>,
+    /// Set only for a `mirror` volume.
+    pub membership: Option<Membership>,
 }
 
 impl MirrorState {
@@ -135,6 +138,7 @@ impl MirrorState {
             logged_version: 0,
             last_failure_version: 0,
             log_error: None,
+            membership: None,
         }
     }
 
@@ -192,6 +196,9 @@ impl MirrorState {
         let WriteRange { bytes, regions, set } = range;
         if let Some(error) = self.log_error {
             return IoAdmission::Refused(error);
+        }
+        if let Some(admission) = self.hold_write() {
+            return admission;
         }
         // Serialize overlapping writes, because the images could otherwise apply them in different orders.
         let overlaps = |other: &WriteRange| {
@@ -251,6 +258,7 @@ impl MirrorState {
         if let Some(error) = self.log_error {
             WriteCompletion::Immediate(Err(error))
         } else if self.logged_version < self.last_failure_version {
+            self.has_waiter |= self.request_removal();
             WriteCompletion::AfterLogWrite(self.last_failure_version)
         } else {
             WriteCompletion::Immediate(Ok(()))
@@ -351,9 +359,13 @@ impl MirrorState {
     }
 
     /// Returns the marked regions that have not been written since the last call. The result is empty unless all images are in
-    /// sync, because the marks record what an absent image has missed.
+    /// sync, because the marks record what an absent image has missed. A `mirror` volume also records the progress of a resync.
     pub fn idle_regions(&mut self) -> Vec<u32> {
-        let all_in_sync = self.image_states.iter().all(|image_state| *image_state == ImageState::InSync);
+        let is_current = |image_state: &ImageState| {
+            *image_state == ImageState::InSync
+                || *image_state == ImageState::Recovering && self.membership.is_some()
+        };
+        let all_in_sync = self.image_states.iter().all(is_current);
         let is_idle = |region: &u32| {
             !self.stale.get(*region) && !self.touched.get(*region) && self.is_region_idle(*region)
         };

@@ -15,7 +15,10 @@ use world::disk::{
 use world::{FaultConfig, FaultDevice, RandomExt, each_seed};
 
 use super::client::{SimDisk, TestClient, bufs, bytes};
-use crate::mirror::{ImageState, MirrorImage, RaidError, RaidParameters, ScrubMode, ScrubRefusal};
+use crate::mirror::{
+    ImageState, MirrorImage, MirrorLog, MirrorParameters, REMOVAL_TIMEOUT, RaidError, RaidParameters,
+    ScrubMode, ScrubRefusal,
+};
 use crate::{
     DeviceOffset, MappedVolume, MappingTable, MirrorDevice, ResyncWorker, SegmentTarget, TableSegment,
 };
@@ -318,6 +321,95 @@ fn raid_preserves_durable_writes_across_failures_and_crashes() {
         world.recover();
         assert_images_identical(&world);
     });
+}
+
+/// Assembles a `mirror` volume without the parts in `removed`. The images are on all disks but the last, which holds the log.
+fn legacy_mirror(disks: &[Arc<SimDisk>], removed: &[usize]) -> Result<MirrorDevice, RaidError> {
+    let last = disks.len() - 1;
+    let images = (0..last).filter(|n| !removed.contains(n)).map(|n| Some(image(&disks[n]).data));
+    let mut bytes = vec![0; METADATA as usize];
+    disks[last].fault_device.visible(0, &mut bytes);
+    let log = match removed.contains(&last) {
+        true => MirrorLog::Core,
+        false => MirrorLog::Disk(image(&disks[last]).metadata, bytes),
+    };
+    let parameters = MirrorParameters {
+        size_bytes: BLOCKS * BLOCK,
+        region_bytes: REGION,
+        is_synced: false,
+        has_new_image: false,
+    };
+    MirrorDevice::with_dirty_log(images.collect(), log, parameters)
+}
+
+#[test]
+fn legacy_mirror_preserves_durable_writes_across_failures_and_crashes() {
+    each_seed(60, |seed| {
+        let mut world = RaidSimulation::with_disks(seed, legacy_mirror, Some(4));
+        // The disks that the VG metadata no longer lists, and the disks of the running mirror's images.
+        let (mut removed, mut running) = (Vec::new(), vec![0, 1, 2]);
+        if seed.is_multiple_of(2) {
+            world.recover();
+        }
+        for _ in 0..400 {
+            match world.random.below(200) {
+                0 | 1 => _ = world.fail(),
+                2 | 3 => {
+                    world.disks.iter().for_each(|disk| disk.fault_device.clear_all());
+                    world.crash(&removed);
+                    running.retain(|disk| !removed.contains(disk));
+                }
+                4..=9 => world.resync_worker.clear_dirty_marks(),
+                10..=19 => {
+                    let Some(lost) = world.mirror.awaited_removal() else { continue };
+                    removed.extend(lost.images.iter().map(|at| running[*at]).chain(lost.log.then_some(3)));
+                    world.mirror.record_removal(&lost);
+                }
+                20..=100 => world.request(),
+                _ => world.step(),
+            }
+        }
+        world.disks.iter().for_each(|disk| disk.fault_device.clear_all());
+        world.crash(&removed);
+        world.recover();
+        world.disks = (0..3).filter(|n| !removed.contains(n)).map(|n| Arc::clone(&world.disks[n])).collect();
+        assert_images_identical(&world);
+    });
+}
+
+#[test]
+fn legacy_mirror_fails_writes_until_the_failed_image_is_removed() {
+    let mut world = RaidSimulation::with_disks(1, legacy_mirror, Some(3));
+    world.recover();
+    let fault = Fault::whole_device(FaultScope::All, FaultEffect::Fail(IoErrorKind::Medium));
+    world.disks[0].fault_device.inject(fault);
+    let (write, start) = (|| Request::write(0, bufs(&[7; 512], &[]), true), world.now);
+    assert!(world.run(write()).is_err() && world.now >= start + REMOVAL_TIMEOUT);
+    let lost = world.mirror.awaited_removal().unwrap();
+    assert_eq!((&lost.images[..], lost.log), (&[0][..], false));
+    world.mirror.record_removal(&lost);
+    assert_eq!(world.run(write()), Ok(()));
+}
+
+#[test]
+fn legacy_mirror_never_reads_dirty_regions_from_a_secondary_image() {
+    let device = || Arc::new(block::MemoryDevice::new(16 * REGION, 512)) as Arc<dyn BlockDevice>;
+    // The log knows 8 regions, of which region 1 is dirty.
+    let mut log = [&b"rRiM"[..], &2u32.to_le_bytes(), &8u64.to_le_bytes()].concat();
+    log.resize(1024, 0);
+    log.extend([0b1111_1101, 0xff]);
+    let parameters = MirrorParameters {
+        size_bytes: 16 * REGION,
+        region_bytes: REGION,
+        is_synced: true,
+        has_new_image: false,
+    };
+    let mirror =
+        MirrorDevice::with_dirty_log(vec![None, Some(device())], MirrorLog::Disk(device(), log), parameters);
+    let user = TestClient::of(&user_device(&mirror.unwrap()));
+    let readable: Vec<u64> = (0..16).filter(|region| user.read(region * REGION, 512).is_ok()).collect();
+    assert_eq!(readable, [0, 2, 3, 4, 5, 6, 7]);
+    assert!(user.write(0, &[1; 512]).is_err());
 }
 
 /// Asserts that all disks of each mirror set hold the same data.

@@ -18,13 +18,15 @@ const READ_BY_NAME: &str = "
         data_alignment default_data_alignment use_devicesfile devicesfile md_component_checks fw_raid_component_detection
         allow_changes_with_duplicate_pvs
     allocation: cling_tag_list physical_extent_size thin_pool_zero thin_pool_discards thin_pool_chunk_size thin_pool_chunk_size_policy
-        wipe_signatures_when_zeroing_new_lvs
+        wipe_signatures_when_zeroing_new_lvs mirror_logs_require_separate_pvs
     log: prefix
     backup: backup backup_dir archive archive_dir retain_min retain_days
     global: test units suffix activation locking_dir locking_type fallback_to_local_locking wait_for_locks metadata_read_only
         system_id_source system_id_file use_lvmlockd event_activation thin_repair_executable thin_repair_options
+        mirror_segtype_default
     activation: volume_list read_only_volume_list auto_activation_volume_list auto_set_activation_skip activation_mode monitoring error_when_full
         mirror_region_size raid_region_size polling_interval thin_pool_autoextend_threshold thin_pool_autoextend_percent
+        mirror_image_fault_policy mirror_log_fault_policy
     metadata: pvmetadatacopies pvmetadatasize pvmetadataignore vgmetadatacopies stripesize check_pv_device_sizes
     report: output_format compact_output buffered headings separator prefixes quoted columns_as_rows binary_values_as_numeric time_format
         compact_output_cols mark_hidden_devices
@@ -67,12 +69,11 @@ const IGNORED_SETTINGS: &[(&str, &str)] = &[
     ),
     ("a volume reports the largest block size of its PVs", "devices: allow_mixed_block_sizes"),
     ("new pool metadata gets a zeroed superblock, and the rest is written before it is read", "allocation: zero_metadata thin_pool_crop_metadata"),
-    ("-m creates a raid1, which keeps as many copies as a legacy mirror", "global: mirror_segtype_default"),
     (
         "it configures a segment type or lock manager that commands reject",
-        "allocation: cache_* vdo_* mirror_logs_require_separate_pvs raid_stripe_all_devices
+        "allocation: cache_* vdo_* raid_stripe_all_devices
          global: cache_* vdo_* support_mirrored_mirror_log raid10_segtype_default sparse_segtype_default sanlock_lv_extend lvmlockctl_kill_command
-         activation: mirror_image_fault_policy mirror_log_fault_policy mirror_device_fault_policy vdo_*
+         activation: mirror_device_fault_policy vdo_*
          dmeventd: vdo_*
          local: host_id",
     ),

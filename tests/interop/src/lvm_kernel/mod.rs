@@ -1,10 +1,11 @@
 //! Tests Plinth's volume groups against a stock kernel's device-mapper, with the two taking turns on the same disks. [`fixture`] sets
 //! up both hosts, [`lv_types`] tests each with the other's volumes, and [`power_loss`] tests recovery after a power loss.
-//! [`conversions`] gives the kernel the results of Plinth's conversions.
+//! [`conversions`] gives the kernel the results of Plinth's conversions, and [`mirrors`] covers the `mirror` segment type.
 
 mod conversions;
 mod fixture;
 mod lv_types;
+mod mirrors;
 mod power_loss;
 
 use anyhow::Result;
@@ -21,6 +22,9 @@ pub fn register(suite: &mut Suite<'_>) {
         .timeout(LONG_TIMEOUT);
     CaseGroup::new(suite, "lvm_kernel", &[])
         .add("qemu_activates_converted_volumes", || with_fixture(conversions::SPECS, conversions::run))
+        .timeout(LONG_TIMEOUT);
+    CaseGroup::new(suite, "lvm_kernel", &[])
+        .add("qemu_activates_converted_mirrors", || with_fixture(mirrors::SPECS, mirrors::run))
         .timeout(LONG_TIMEOUT);
 }
 

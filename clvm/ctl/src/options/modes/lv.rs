@@ -5,7 +5,7 @@ use super::mode::{
     only,
 };
 use crate::options::create_kind::VolumeKind::{
-    self, Linear, Pool, PoolAndThin, Raid1, Raid10, Snapshot, Thin, ThinSnapshot, Virtual,
+    self, Linear, Mirror, Pool, PoolAndThin, Raid1, Raid10, Snapshot, Thin, ThinSnapshot, Virtual,
 };
 use crate::options::metadata_changes::{changes_lv_metadata, converts_to_pool};
 use crate::options::parse::ParsedArgs;
@@ -61,6 +61,8 @@ pub(super) const MODES: &[CommandMode] = &[
     mode("lvconvert --swapmetadata", &["poolmetadata"]).when(|args| args.has("swapmetadata")).selected_by("swapmetadata").operands(1),
     mode("lvconvert to a thin pool", &[NEW_POOL, "alloc metadataprofile poolmetadata readahead"]).when(converts_to_pool)
         .ignoring(&[only("type", &["thin-pool"], "thin volumes with an external origin need lvm2")]),
+    mode("lvconvert to a mirror", &["alloc corelog mirrorlog mirrors regionsize type"]).when(|args| args.value("type") == Some("mirror"))
+        .ignoring(&[NO_STRIPES]),
     mode("lvconvert between linear and raid1", &["alloc mirrors type"]).ignoring(&[NO_STRIPES]),
 
     mode("lvcreate of a linear or striped volume", &[NEW_LV, ALLOCATION_OPTIONS, "permission stripes stripesize type wipesignatures zero"])
@@ -69,6 +71,8 @@ pub(super) const MODES: &[CommandMode] = &[
         .when(|args| creates(args, Raid1)).selected_by("type").ignoring(&[NO_STRIPES, ONE_STRIPE]),
     mode("lvcreate of a raid10", &[NEW_LV, ALLOCATION_OPTIONS, "maxrecoveryrate minrecoveryrate nosync permission regionsize stripes stripesize \
         wipesignatures zero"]).when(|args| creates(args, Raid10)).selected_by("type").ignoring(&[only("mirrors", &["1"], "a raid10 has two copies")]),
+    mode("lvcreate of a mirror", &[NEW_LV, ALLOCATION_OPTIONS, "corelog mirrorlog mirrors nosync permission regionsize wipesignatures zero"])
+        .when(|args| creates(args, Mirror)).selected_by("type").ignoring(&[NO_STRIPES, ONE_STRIPE]),
     mode("lvcreate of a snapshot", &[NEW_LV, ALLOCATION_OPTIONS, "chunksize permission"])
         .when(|args| creates(args, Snapshot)).selected_by("snapshot type").ignoring(&[NO_MIRROR, NO_STRIPES, ONE_STRIPE, STARTS_EMPTY]),
     mode("lvcreate of a thin snapshot", &[NEW_LV, "permission thinpool"])

@@ -50,6 +50,10 @@ pub(super) const fn mode(name: &'static str, read: &'static [&'static str]) -> C
     CommandMode { name, matches: |_| true, selectors: "", read, ignores: &[], max_operands: usize::MAX }
 }
 
+/// Options that apply only to volumes of type `mirror`. Every mode accepts them, because the type is not always known from the command
+/// line, and each image of a raid has its own persistent log.
+const MIRROR_LOG_OPTIONS: &str = "corelog mirrorlog";
+
 fn contains(list: &str, key: &str) -> bool {
     list.split_whitespace().any(|listed| listed == key)
 }
@@ -90,7 +94,7 @@ impl CommandMode {
     pub fn accepts(&self, key: &str, value: &str) -> bool {
         match self.ignored(key) {
             Some(ignored) => ignored.values.is_empty() || ignored.values.contains(&value),
-            None => self.lists(key),
+            None => self.lists(key) || contains(MIRROR_LOG_OPTIONS, key),
         }
     }
 }

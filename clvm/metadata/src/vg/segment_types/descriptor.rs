@@ -9,8 +9,6 @@ use super::{mirror, raid, snapshot, striped, thin, thin_pool};
 pub enum SegmentSupport {
     /// They can be created, activated and changed.
     Full,
-    /// Only pvmove's own volumes are supported.
-    PvmoveOnly,
     /// They are only reported, and their metadata is preserved.
     ReportOnly,
 }
@@ -134,12 +132,11 @@ const SEGMENT_TYPES: &[SegmentType] = &[
     SegmentType {
         name: "mirror",
         new_kind: |_| SegmentKind::Mirror(mirror::Mirror::default()),
-        support: SegmentSupport::PvmoveOnly,
         volume_letter: Some('m'),
         target_letter: 'm',
         modules: &["mirror"],
         is_mirrored: true,
-        ..UNKNOWN
+        ..SUPPORTED
     },
     SegmentType { name: "raid0", unparsed_roles: &[("raid0_lvs", LvRole::RaidImage)], ..RAID0 },
     RAID0,
@@ -193,6 +190,6 @@ mod tests {
     #[test]
     fn creatable_types_are_listed_in_lvm2_order() {
         let names: Vec<&str> = SegmentType::creatable_names().collect();
-        assert_eq!(names.join(" "), "linear striped zero error snapshot raid1 raid10 thin-pool thin");
+        assert_eq!(names.join(" "), "linear striped zero error snapshot raid1 raid10 thin-pool thin mirror");
     }
 }

@@ -60,7 +60,7 @@ impl LvRole {
 
     /// Whether the start of a new LV must be zeroed, because old data could be taken for valid on-disk state.
     pub fn needs_zeroing(self) -> bool {
-        matches!(self, LvRole::Metadata { .. } | LvRole::Store { .. })
+        matches!(self, LvRole::Metadata { .. } | LvRole::Store { .. } | LvRole::MirrorLog)
     }
 
     /// The words in `lv_role` of a sub-LV: the parent's type and the sub-LV's purpose. `None` if the LV is not a sub-LV.
