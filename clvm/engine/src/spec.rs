@@ -294,6 +294,19 @@ pub(crate) fn check_pvs_present(
     is_present: &IsPvPresentFn<'_>,
     (partial, degraded): (bool, bool),
 ) -> Result<(), VolumeError> {
+    // A snapshot activates its origin too.
+    let name = clvm_volume::snapshot::snapshot_of_cow_store(group, name)
+        .filter(|_| find_missing_pv(group, name, is_present).is_none())
+        .map_or(name, |snapshot| &snapshot.origin);
+    check_own_pvs_present(group, name, is_present, (partial, degraded))
+}
+
+fn check_own_pvs_present(
+    group: &VolumeGroup,
+    name: &str,
+    is_present: &IsPvPresentFn<'_>,
+    (partial, degraded): (bool, bool),
+) -> Result<(), VolumeError> {
     if !partial && MirrorParts::named(group, name).is_some_and(|parts| !parts.lost(group).is_empty()) {
         return Err(VolumeError::partial(group, name));
     }
@@ -303,7 +316,7 @@ pub(crate) fn check_pvs_present(
     let refused = || VolumeError::partial(group, name);
     let snapshots = clvm_volume::snapshot::all(group).filter(|snapshot| snapshot.origin == name);
     for store in snapshots.map(|snapshot| &snapshot.store) {
-        check_pvs_present(group, store, is_present, (false, degraded))?;
+        check_own_pvs_present(group, store, is_present, (false, degraded))?;
     }
     for segment in group.lv(name).iter().flat_map(|lv| &lv.segments) {
         if let clvm_metadata::vg::SegmentKind::Raid(raid) = &segment.kind {
@@ -331,7 +344,7 @@ pub(crate) fn check_pvs_present(
         segment.for_each_underlying_lv(|name| underlying.push(name));
         underlying
             .iter()
-            .try_for_each(|name| check_pvs_present(group, name, is_present, (false, degraded)))?;
+            .try_for_each(|name| check_own_pvs_present(group, name, is_present, (false, degraded)))?;
     }
     Ok(())
 }

@@ -414,11 +414,12 @@ fn reserve_tentatively(areas: &mut Vec<FreeArea>, at: usize, needed: u32) -> usi
 /// Returns the locations of an LV's legs.
 pub(crate) fn leg_locations(group: &VolumeGroup, lv: &LogicalVolume) -> Option<Vec<LegLocation>> {
     let (first, last) = (lv.segments.first()?, lv.segments.last()?);
-    let of_image = |name: &str| leg_locations(group, group.lv(name)?)?.first().copied();
     if let Some(parts) = crate::mirror::MirrorParts::of(group, lv) {
-        return parts.images.iter().map(|image| of_image(&image.name)).collect();
+        let images = parts.images.iter().map(|image| leg_locations(group, image));
+        return images.collect::<Option<Vec<_>>>().map(|images| images.concat());
     }
     if let SegmentKind::Raid(raid) = &last.kind {
+        let of_image = |name: &str| leg_locations(group, group.lv(name)?)?.first().copied();
         return raid.legs.iter().map(|leg| of_image(&leg.image)).collect();
     }
     let pv = |area: &SegmentArea| {

@@ -62,6 +62,8 @@ pub enum LvLayout {
     Mirror {
         /// The images and the log.
         layout: MirrorLayout,
+        /// The number of stripes of each image, and their size in sectors.
+        stripes: (usize, u32),
         /// Skip the initial sync.
         is_synced: bool,
     },
@@ -150,10 +152,12 @@ pub fn create(group: &VolumeGroup, request: &CreateLv<'_>, context: &mut ChangeC
             let raid = Raid { level: "raid1".to_owned(), region_size: Some(region_size), ..Raid::default() };
             add_raid(&mut next, lv, raid, (images, extents), request, context)?;
         }
-        LvLayout::Mirror { layout, is_synced } => {
+        LvLayout::Mirror { layout, stripes: (stripes, stripe_size), is_synced } => {
+            let stripes =
+                (stripes, check_stripes(group, &request.choice, lv.allocation, stripes, stripe_size)?);
             lv.flags.set(&Flags::NOTSYNCED, is_synced);
             let size = (extents, request.size.allows_fewer());
-            next = add_mirror(&next, lv, size, (layout, &request.choice), context)?;
+            next = add_mirror(&next, lv, size, (layout, stripes, &request.choice), context)?;
         }
         LvLayout::Raid10 { stripes, stripe_size, region_size, is_synced } => {
             lv.flags.set(&Flags::NOTSYNCED, is_synced);

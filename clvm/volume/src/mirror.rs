@@ -11,7 +11,7 @@ use thiserror::Error;
 use crate::allocate::AllocatedAreas;
 use crate::change_context::{begin_change, begin_change_allowing_missing_pvs, finish_change};
 use crate::convert::{allocate_rmeta, pvs};
-use crate::create::{GrowRequest, REGION_SIZE, append, new_name, region_size_for};
+use crate::create::{GrowRequest, REGION_SIZE, append, new_name, region_size_for, round_to_stripe_boundary};
 use crate::pv_selection::PvSelection;
 use crate::{ChangeContext, ChangeResult, VgChangeError, display_size};
 
@@ -39,8 +39,8 @@ pub enum MirrorError {
         "The log of mirror {0} is too small for the new size. Convert it with --mirrorlog core first, and back afterwards."
     )]
     LogTooSmall(String),
-    /// New extents would not continue the layout of the images.
-    #[error("Cannot add extents to mirror {0}, because its images are striped.")]
+    /// The conversion needs linear images.
+    #[error("Cannot add images to mirror {0} or convert it to raid1, because its images are striped.")]
     StripedImages(String),
     /// The mirror was created with `--nosync`.
     #[error("Can't add mirror to out-of-sync mirrored LV {0}: use lvchange --resync first.")]
@@ -119,6 +119,14 @@ impl<'g> MirrorParts<'g> {
         self.images.iter().copied().chain(self.log)
     }
 
+    /// Returns the stripe count and stripe size at the end of the first image.
+    pub(crate) fn stripes(&self) -> Stripes {
+        match self.images[0].segments.last().map(|segment| &segment.kind) {
+            Some(SegmentKind::Striped(striped)) => (striped.stripes.len().max(1), striped.stripe_size),
+            _ => (1, 0),
+        }
+    }
+
     /// Whether an image has the REBUILD flag.
     pub fn is_rebuilding(&self) -> bool {
         self.images.iter().any(|image| image.flags.has(&Flags::REBUILD))
@@ -171,10 +179,41 @@ fn new_part(lv: &LogicalVolume, suffix: &str, context: &mut ChangeContext<'_>) -
     LogicalVolume { allocation: lv.allocation, ..part }
 }
 
-/// Appends one leg of an allocation to an image.
-fn append_leg(image: &mut LogicalVolume, allocated: &[AllocatedAreas], leg: usize) {
-    let areas = allocated.iter().map(|part| AllocatedAreas { count: part.count, at: vec![part.at[leg]] });
-    append(image, areas.collect(), 0);
+/// The stripe count of an image, and the stripe size in sectors.
+pub(crate) type Stripes = (usize, u32);
+
+/// Allocates `extents` extents for each of `images` images. With `allows_fewer`, `extents` is an upper limit for all images together.
+/// Also returns the number of extents that each image gets.
+fn allocate_images(
+    (group, choice): (&VolumeGroup, &PvSelection),
+    lv: &LogicalVolume,
+    (extents, allows_fewer): (u32, bool),
+    (images, stripes): (usize, usize),
+    context: &mut ChangeContext<'_>,
+) -> Result<(Vec<AllocatedAreas>, u32), VgChangeError> {
+    let legs = images * stripes;
+    let extents = match allows_fewer {
+        true => (extents / legs as u32).max(1),
+        false => round_to_stripe_boundary(group, extents, stripes, context)? / stripes as u32,
+    };
+    let allocated =
+        GrowRequest { lv, extents, legs, is_striped: false, allows_fewer }.allocate(group, choice)?;
+    let extents = allocated.iter().map(|part| part.count).sum::<u32>() * stripes as u32;
+    Ok((allocated, extents))
+}
+
+/// Appends the areas of the image at position `number` to it.
+fn append_areas(
+    image: &mut LogicalVolume,
+    allocated: &[AllocatedAreas],
+    number: usize,
+    (stripes, size): Stripes,
+) {
+    let areas = |part: &AllocatedAreas| AllocatedAreas {
+        count: part.count,
+        at: part.at[number * stripes..][..stripes].to_vec(),
+    };
+    append(image, allocated.iter().map(areas).collect(), size);
 }
 
 fn push_image(group: &mut VolumeGroup, mirror: &mut Mirror, image: LogicalVolume) {
@@ -222,25 +261,29 @@ pub(crate) fn add_mirror(
     group: &VolumeGroup,
     mut lv: LogicalVolume,
     (extents, allows_fewer): (u32, bool),
-    (layout, choice): (MirrorLayout, &PvSelection),
+    (layout, stripes, choice): (MirrorLayout, Stripes, &PvSelection),
     context: &mut ChangeContext<'_>,
 ) -> ChangeResult {
     check_image_count(layout.images)?;
-    let limit = if allows_fewer { (extents / layout.images as u32).max(1) } else { extents };
-    let grow = GrowRequest { lv: &lv, extents: limit, legs: layout.images, is_striped: false, allows_fewer };
-    let allocated = grow.allocate(group, choice)?;
-    let extents = allocated.iter().map(|part| part.count).sum();
+    let (allocated, extents) =
+        allocate_images((group, choice), &lv, (extents, allows_fewer), (layout.images, stripes.0), context)?;
     let (mut next, mut mirror) = (group.clone(), empty_mirror(group, extents, layout)?);
     for leg in 0..layout.images {
         let mut image = new_part(&lv, &format!("mimage_{leg}"), context);
-        append_leg(&mut image, &allocated, leg);
+        append_areas(&mut image, &allocated, leg, stripes);
         push_image(&mut next, &mut mirror, image);
     }
     let for_log = log_extents(group, extents, mirror.region_size.unwrap_or(REGION_SIZE));
     match add_log(&mut next, (&lv, &mut mirror, extents), layout.log, choice, context) {
         // The images have taken all free extents, so make them smaller.
-        Err(_) if allows_fewer && extents > for_log => {
-            return add_mirror(group, lv, (extents - for_log, false), (layout, choice), context);
+        Err(_) if allows_fewer && extents > for_log * stripes.0 as u32 => {
+            return add_mirror(
+                group,
+                lv,
+                (extents - for_log * stripes.0 as u32, false),
+                (layout, stripes, choice),
+                context,
+            );
         }
         result => result?,
     }
@@ -255,20 +298,24 @@ pub(crate) fn extend(
     lv: &mut LogicalVolume,
     (extents, allows_fewer): (u32, bool),
     choice: &PvSelection,
+    context: &mut ChangeContext<'_>,
 ) -> Result<(), VgChangeError> {
     let parts = MirrorParts::of(next, lv).ok_or_else(|| MirrorError::WrongType(lv.name.clone()))?;
-    check_linear_images(lv, &parts)?;
-    let legs = parts.images.len();
-    let extents = if allows_fewer { (extents / legs as u32).max(1) } else { extents };
-    let allocated =
-        GrowRequest { lv, extents, legs, is_striped: false, allows_fewer }.allocate(next, choice)?;
-    let extents = lv.extents() + allocated.iter().map(|part| part.count).sum::<u32>();
+    let stripes = parts.stripes();
+    let (allocated, added) = allocate_images(
+        (next, choice),
+        lv,
+        (extents, allows_fewer),
+        (parts.images.len(), stripes.0),
+        context,
+    )?;
+    let extents = lv.extents().saturating_add(added);
     if parts.log.is_some_and(|log| log.extents() < log_extents(next, extents, parts.region_size)) {
         return Err(MirrorError::LogTooSmall(lv.name.clone()).into());
     }
     let names: Vec<String> = parts.images.iter().map(|image| image.name.clone()).collect();
     for (leg, name) in names.iter().enumerate() {
-        next.lv_mut(name).into_iter().for_each(|image| append_leg(image, &allocated, leg));
+        next.lv_mut(name).into_iter().for_each(|image| append_areas(image, &allocated, leg, stripes));
     }
     lv.segments[0].extent_count = extents;
     Ok(())

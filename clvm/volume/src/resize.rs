@@ -126,7 +126,8 @@ pub fn extend_with_type(
     let appended = segment_type.and_then(|name| appendable_kind(&lv, name));
     let fixed_stripes = match &last {
         Some(SegmentKind::Raid(raid)) => Some(raid.stripes()),
-        Some(SegmentKind::Thin(_) | SegmentKind::Mirror(_)) => Some(1),
+        Some(SegmentKind::Thin(_)) => Some(1),
+        Some(SegmentKind::Mirror(_)) => MirrorParts::of(group, &lv).map(|parts| parts.stripes().0),
         _ => None,
     };
     if request.stripes.zip(fixed_stripes).is_some_and(|((stripes, _), fixed)| stripes.max(1) != fixed) {
@@ -148,12 +149,8 @@ pub fn extend_with_type(
             extend_raid(&mut next, &mut lv, &raid, added_extents, request, context)?;
         }
         Some(SegmentKind::Mirror(_)) => {
-            mirror::extend(
-                &mut next,
-                &mut lv,
-                (added_extents, request.size.allows_fewer()),
-                &request.choice,
-            )?;
+            let size = (added_extents, request.size.allows_fewer());
+            mirror::extend(&mut next, &mut lv, size, &request.choice, context)?;
         }
         Some(SegmentKind::Striped(striped)) => {
             let (stripes, stripe_size) = new_stripes(group, &striped, request, context)?;
@@ -312,7 +309,7 @@ pub fn reduce(group: &VolumeGroup, name: &str, extents: u32, store_used: Option<
         }
     }
     let mut lv = lv.clone();
-    let images = match lv.segments.first().map(|segment| &segment.kind) {
+    let images: Vec<String> = match lv.segments.first().map(|segment| &segment.kind) {
         Some(SegmentKind::Raid(raid)) if raid.level == "raid1" => {
             raid.legs.iter().map(|leg| leg.image.clone()).collect()
         }
@@ -328,6 +325,13 @@ pub fn reduce(group: &VolumeGroup, name: &str, extents: u32, store_used: Option<
             return Err(VgChangeError::Kind(name.to_owned(), kind.to_owned()));
         }
     };
+    // Striped images end at a stripe boundary.
+    let extents = images
+        .iter()
+        .filter_map(|image| group.lv(image))
+        .map(|image| round_up_to_stripes(image, extents))
+        .max()
+        .unwrap_or(extents);
     for image in images {
         if let Some(image) = next.lv_mut(&image) {
             truncate_lv(image, extents);

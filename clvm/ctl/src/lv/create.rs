@@ -470,7 +470,7 @@ fn lv_layout(session: &mut CommandSession<'_, '_>, request: &LvCreateArgs) -> Co
         if is_synced {
             session.warn("WARNING: New mirror won't be synchronised. Don't read what you didn't write!");
         }
-        return Ok(LvLayout::Mirror { layout, is_synced });
+        return Ok(LvLayout::Mirror { layout, stripes: stripe_options(session), is_synced });
     }
     if request.kind == VolumeKind::Raid10 {
         session.args.set_default("stripes", "2".to_owned());

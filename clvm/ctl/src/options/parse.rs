@@ -169,7 +169,11 @@ pub fn read(command: &LvmCommand, args: &[String], t: &mut Terminal<'_>) -> Opti
             }
             ParsedOption::Option(code, value) => {
                 let Some((_, opt)) = spec.options.iter().find(|(other, _)| *other == code) else { continue };
-                let value = value.unwrap_or_default();
+                let mut value = value.unwrap_or_default();
+                // lvm2 accepts the two letters of `-a` in either order.
+                if opt.key == "activate" && ["ya", "ye", "yl", "ys", "ne", "nl"].contains(&value.as_str()) {
+                    value = value.chars().rev().collect();
+                }
                 if let Err(reason) = check(opt.argument_type, &value) {
                     let reason: String = reason.iter().map(|line| format!("  {line}\n")).collect();
                     let message = format!("  Invalid argument for --{}: {value}\n", opt.name());

@@ -115,3 +115,33 @@ fn raid10_counts_as_lost_only_without_both_images_of_a_pair() {
         assert_eq!(host.report("lvs -o lv_name"), survivors);
     }
 }
+
+#[test]
+fn mirror_is_created_resized_and_converted() {
+    let host = TestHost::with_vg(4, &["lvcreate -an -l2 --type mirror -n m vg"]);
+    let parts = || host.report("lvs -a -O lv_name -o lv_name,seg_pe_ranges -S lv_name=~m_");
+    assert_eq!(parts(), "[m_mimage_0] /disks/0:0-1 [m_mimage_1] /disks/1:0-1 [m_mlog] /disks/3:0-0");
+    host.succeeds("lvextend -l+2 vg/m");
+    host.succeeds("lvreduce -f --fs ignore -l-1 vg/m");
+    host.write_start("vg/m_mlog", &[0xff; 4096]);
+    host.succeeds("lvconvert -m+1 vg/m");
+    assert!(host.read_start("vg/m_mlog", 4096) == [0; 4096], "the log does not request a resync");
+    host.succeeds("lvconvert --corelog vg/m");
+    assert_eq!(parts(), "[m_mimage_0] /disks/0:0-2 [m_mimage_1] /disks/1:0-2 [m_mimage_2] /disks/2:0-2");
+    host.assert_refused("lvconvert -m-1 vg/m %0", "remove the primary mirror image");
+    host.assert_refused("lvconvert -y --type raid1 vg/m", "inactive or not in-sync");
+    host.succeeds("lvconvert -m0 vg/m");
+    assert_eq!(host.report("lvs -a -o segtype,devices"), "linear /disks/0(0)");
+}
+
+#[test]
+fn mirror_repair_never_keeps_only_an_incomplete_image() {
+    let host = TestHost::with_vg(
+        3,
+        &["lvcreate -an -l1 -n m vg %0", "lvconvert -m1 --config global/mirror_segtype_default=mirror vg/m"],
+    );
+    assert_eq!(host.report("lvs -o segtype,mirror_log"), "mirror [m_mlog]");
+    std::fs::remove_file(host.disk(0)).unwrap();
+    host.assert_refused("lvconvert -y --repair vg/m", "last in-sync image");
+    host.assert_refused("vgreduce --removemissing --force vg", "last in-sync image");
+}

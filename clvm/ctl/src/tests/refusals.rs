@@ -73,7 +73,7 @@ fn options_that_would_be_ignored_are_rejected() {
         ("lvcreate -an -l2 -m1 --config activation/raid_fault_policy=\"allocate\" vg", "raid_fault_policy"),
         ("lvchange --metadataprofile grows vg/data", "Failed to apply metadata profile grows"),
         ("lvchange --addtag a --errorwhenfull y vg/data", "not a thin pool"),
-        ("lvconvert -y -m1 --type mirror vg/data", "not supported"),
+        ("lvconvert -y -m1 --type mirror --mirrorlog mirrored vg/data", "not supported"),
         ("lvconvert -y -m1 --splitmirrors 1 vg/data", "does not accept option: --mirrors"),
         ("lvextend -l+1 -m1 vg/data", "Cannot vary number of mirrors"),
         ("lvextend -l+1 --type raid1 vg/data", "has a different type"),

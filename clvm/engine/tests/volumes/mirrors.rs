@@ -21,7 +21,7 @@ fn node_with_mirror() -> TestNode {
     let mut node = TestNode::new(&[24; 4]);
     node.create("vgx");
     node.change("vgx", |group, context| {
-        let layout = LvLayout::Mirror { layout: layout(2), is_synced: true };
+        let layout = LvLayout::Mirror { layout: layout(2), stripes: (1, 0), is_synced: true };
         create(
             group,
             &CreateLv { name: Some("m"), layout, ..CreateLv::linear(group, SizeSpec::Extents(2)) },

@@ -371,7 +371,10 @@ fn legacy_mirror_preserves_durable_writes_across_failures_and_crashes() {
         }
         world.disks.iter().for_each(|disk| disk.fault_device.clear_all());
         world.crash(&removed);
-        world.recover();
+        // A mirror with one image left is a linear volume.
+        if world.mirror.progress().images.len() > 1 {
+            world.recover();
+        }
         world.disks = (0..3).filter(|n| !removed.contains(n)).map(|n| Arc::clone(&world.disks[n])).collect();
         assert_images_identical(&world);
     });

@@ -23,7 +23,7 @@ const EXTEND_OPTIONS: &str = "alloc autobackup mirrors stripes stripesize type";
 const NO_MIRROR: IgnoredOptions =
     only("mirrors", &["0"], "create the volume first, then add images with lvconvert -m");
 const NO_STRIPES: IgnoredOptions =
-    only("stripes", &["1"], "only plain volumes, raid10 volumes and thin pools can be striped");
+    only("stripes", &["1"], "only plain volumes, raid10 volumes, new mirrors and thin pools can be striped");
 const ONE_STRIPE: IgnoredOptions = ignore("stripesize", "there is only one stripe");
 const STARTS_EMPTY: IgnoredOptions = ignore("wipesignatures zero", "the volume cannot expose old data");
 const NO_SIGNATURES: IgnoredOptions = ignore("wipesignatures", "a new thin volume or pool has no signatures");
@@ -71,8 +71,8 @@ pub(super) const MODES: &[CommandMode] = &[
         .when(|args| creates(args, Raid1)).selected_by("type").ignoring(&[NO_STRIPES, ONE_STRIPE]),
     mode("lvcreate of a raid10", &[NEW_LV, ALLOCATION_OPTIONS, "maxrecoveryrate minrecoveryrate nosync permission regionsize stripes stripesize \
         wipesignatures zero"]).when(|args| creates(args, Raid10)).selected_by("type").ignoring(&[only("mirrors", &["1"], "a raid10 has two copies")]),
-    mode("lvcreate of a mirror", &[NEW_LV, ALLOCATION_OPTIONS, "corelog mirrorlog mirrors nosync permission regionsize wipesignatures zero"])
-        .when(|args| creates(args, Mirror)).selected_by("type").ignoring(&[NO_STRIPES, ONE_STRIPE]),
+    mode("lvcreate of a mirror", &[NEW_LV, ALLOCATION_OPTIONS, "corelog mirrorlog mirrors nosync permission regionsize stripes stripesize \
+        wipesignatures zero"]).when(|args| creates(args, Mirror)).selected_by("type"),
     mode("lvcreate of a snapshot", &[NEW_LV, ALLOCATION_OPTIONS, "chunksize permission"])
         .when(|args| creates(args, Snapshot)).selected_by("snapshot type").ignoring(&[NO_MIRROR, NO_STRIPES, ONE_STRIPE, STARTS_EMPTY]),
     mode("lvcreate of a thin snapshot", &[NEW_LV, "permission thinpool"])
