@@ -71,6 +71,16 @@ impl MirrorSpec {
         self.images.iter().chain(&self.log).filter(|part| part.is_present).map(|part| part.lv)
     }
 
+    /// Like [`MirrorSpec::present_lvs`], but looks the LVs up in `group`.
+    pub fn present_lvs_in<'g>(&self, group: &'g VolumeGroup) -> impl Iterator<Item = &'g LogicalVolume> {
+        self.present_lvs().filter_map(|uuid| group.lvs.iter().find(|lv| lv.uuid == uuid))
+    }
+
+    /// Whether every image has extents on a missing PV.
+    pub fn has_no_complete_image(&self) -> bool {
+        self.images.iter().all(|image| !image.is_present)
+    }
+
     /// Creates the device. `volume` returns an LV's device and its pending table.
     pub fn open<'t>(
         &self,

@@ -134,9 +134,7 @@ fn add_spec(
             .ok_or_else(|| VolumeError::from(VgChangeError::NoLv(name.to_owned(), group.name.clone())))
     };
     let mirror = MirrorParts::of(group, lv).map(|parts| MirrorSpec::of(group, lv, &parts, is_present));
-    // If no image of a mirror is complete, the remains of the first one can still be read.
-    let is_salvaged =
-        mirror.as_ref().is_some_and(|mirror| mirror.images.iter().all(|image| !image.is_present));
+    let is_salvaged = mirror.as_ref().is_some_and(MirrorSpec::has_no_complete_image);
     let mut segments = Vec::with_capacity(volume.table.len());
     let mut underlying: Vec<&LogicalVolume> = Vec::new();
     for part in &volume.table {
@@ -157,25 +155,11 @@ fn add_spec(
                 let stripes = stripes.iter().map(&mut area).collect::<Result<_, _>>()?;
                 SegmentSpec::Striped(bytes_of(u64::from(*sectors)), stripes)
             }
-            MappingTarget::Mirror { region_size, log, images } => match (&mirror, &images[..]) {
-                (Some(_), [first, ..]) if is_salvaged => SegmentSpec::Linear(area(first)?),
-                (Some(mirror), _) => {
-                    underlying.extend(
-                        group.lvs.iter().filter(|lv| mirror.present_lvs().any(|uuid| uuid == lv.uuid)),
-                    );
-                    SegmentSpec::Mirror(mirror.clone())
-                }
-                (None, [from, to]) if log.is_none() => {
-                    SegmentSpec::Moving(bytes_of(u64::from(*region_size)), [area(from)?, area(to)?])
-                }
-                _ => {
-                    return Err(VolumeError::unsupported_type(
-                        group,
-                        lv,
-                        "mirror with a mirrored log or nested images",
-                    ));
-                }
-            },
+            MappingTarget::Mirror { region_size, log, images } => {
+                let segment = mirror_segment(mirror.as_ref(), (*region_size, log.is_some()), images, area)?;
+                underlying.extend(mirror.iter().flat_map(|mirror| mirror.present_lvs_in(group)));
+                segment.ok_or_else(|| VolumeError::unsupported_type(group, lv, "nested mirror"))?
+            }
             MappingTarget::Raid(raid) => {
                 let raid = build_raid_spec(group, lv, raid, is_present)?;
                 let legs = raid.legs.iter().flatten().flat_map(|leg| [leg.data, leg.metadata]);
@@ -207,6 +191,27 @@ fn add_spec(
     all.push(LvSpec { uuid: lv.uuid, name: lv.name.clone(), segments, snapshot_role, read_only });
     // An origin and its snapshots need each other.
     related.iter().try_for_each(|lv| add_spec(group, lv, is_present, all))
+}
+
+/// Returns the mapping of a mirror segment, or `None` if it is not supported. `mirror` is `None` for pvmove's volumes, and for
+/// mirrors whose log or images are mirrors themselves.
+fn mirror_segment(
+    mirror: Option<&MirrorSpec>,
+    (region_size, has_log): (u32, bool),
+    images: &[AreaStart],
+    mut area: impl FnMut(&AreaStart) -> Result<AreaLocation, VolumeError>,
+) -> Result<Option<SegmentSpec>, VolumeError> {
+    Ok(match (mirror, images) {
+        // The remains of the first image can still be read.
+        (Some(mirror), [first, ..]) if mirror.has_no_complete_image() => {
+            Some(SegmentSpec::Linear(area(first)?))
+        }
+        (Some(mirror), _) => Some(SegmentSpec::Mirror(mirror.clone())),
+        (None, [from, to]) if !has_log => {
+            Some(SegmentSpec::Moving(bytes_of(region_size.into()), [area(from)?, area(to)?]))
+        }
+        (None, _) => None,
+    })
 }
 
 /// Returns how an LV is presented to users, and the other LVs that this requires.

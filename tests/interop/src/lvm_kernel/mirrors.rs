@@ -40,11 +40,13 @@ pub fn run(fixture: &LvmKernelFixture) -> Result<()> {
     for (volume, seed) in [("old/ours", 1), ("old/core", 2), ("old/grown", 3)] {
         fixture.scatter(Plinth, volume, seed)?;
     }
-    fixture.lvm(Plinth, "lvconvert --type mirror -m 2 old/grown")?;
+    fixture.lvm(Plinth, "lvconvert --type mirror -m 1 old/grown")?;
     let sum = fixture.checksum(Plinth, "old/ours", None)?;
     fixture.report_when_idle(Plinth, "old")?;
     fixture.lvm(Plinth, "vgchange -an old")?;
     check_clean(fixture, "ours", 64)?;
+    // The kernel has to fill this image.
+    fixture.lvm(Plinth, "lvconvert -m +1 old/grown")?;
     // With a throttle of 1%, a resync that the log did not prevent would still be running.
     fixture.peer("echo 1 >/sys/module/dm_mirror/parameters/raid1_resync_throttle")?;
     activate_in_sync(fixture, Kernel, "old/ours")?;
@@ -59,6 +61,8 @@ pub fn run(fixture: &LvmKernelFixture) -> Result<()> {
     fixture.report_when_idle(Kernel, "old")?;
     fixture.lvm(Kernel, "vgchange -an old")?;
     check_clean(fixture, "theirs", 64)?;
+    let image = |name| fixture.read_lv_from_disks("old", name);
+    ensure!(image("grown_mimage_0")? == image("grown_mimage_2")?, "the kernel did not fill the new image");
     activate_in_sync(fixture, Plinth, "old/theirs")?;
     ensure!(fixture.checksum(Plinth, "old/theirs", None)? == sum, "Plinth reads other data");
 
