@@ -6,6 +6,7 @@ mod clustered_races;
 mod disks;
 mod live_changes;
 mod merges;
+mod mirrors;
 mod node;
 mod node_pair;
 mod ownership;
