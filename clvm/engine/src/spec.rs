@@ -6,8 +6,10 @@ use clvm_volume::VgChangeError;
 use clvm_volume::convert::is_placeholder;
 use clvm_volume::external_origin;
 use clvm_volume::mapping::{self, AreaStart, MappingTarget};
+use clvm_volume::mirror::MirrorParts;
 
 use crate::error::VolumeError;
+use crate::legacy_mirrors::MirrorSpec;
 use crate::thin_pools::PoolSpec;
 
 /// The start of an area: a PV or LV, and a byte offset.
@@ -28,6 +30,7 @@ pub(crate) enum SegmentSpec {
     /// Extents that pvmove is copying: the region size in bytes, and the source and destination.
     Moving(u64, [AreaLocation; 2]),
     Raid(RaidSpec),
+    Mirror(MirrorSpec),
     /// A thin pool. It cannot be read itself, but thin volumes are stacked on it.
     Pool(PoolSpec),
     /// A thin volume: its pool, and its device ID in the pool.
@@ -133,6 +136,8 @@ fn add_spec(
             .lv(name)
             .ok_or_else(|| VolumeError::from(VgChangeError::NoLv(name.to_owned(), group.name.clone())))
     };
+    let mirror = MirrorParts::of(group, lv).map(|parts| MirrorSpec::of(group, lv, &parts, is_present));
+    let is_salvaged = mirror.as_ref().is_some_and(MirrorSpec::has_no_complete_image);
     let mut segments = Vec::with_capacity(volume.table.len());
     let mut underlying: Vec<&LogicalVolume> = Vec::new();
     for part in &volume.table {
@@ -153,10 +158,11 @@ fn add_spec(
                 let stripes = stripes.iter().map(&mut area).collect::<Result<_, _>>()?;
                 SegmentSpec::Striped(bytes_of(u64::from(*sectors)), stripes)
             }
-            MappingTarget::Mirror { region_size, log: None, images } if images.len() == 2 => {
-                SegmentSpec::Moving(bytes_of(u64::from(*region_size)), [area(&images[0])?, area(&images[1])?])
+            MappingTarget::Mirror { region_size, log, images } => {
+                let segment = mirror_segment(mirror.as_ref(), (*region_size, log.is_some()), images, area)?;
+                underlying.extend(mirror.iter().flat_map(|mirror| mirror.present_lvs_in(group)));
+                segment.ok_or_else(|| VolumeError::unsupported_type(group, lv, "nested mirror"))?
             }
-            MappingTarget::Mirror { .. } => return Err(VolumeError::unsupported_type(group, lv, "mirror")),
             MappingTarget::Raid(raid) => {
                 let raid = build_raid_spec(group, lv, raid, is_present)?;
                 let legs = raid.legs.iter().flatten().flat_map(|leg| [leg.data, leg.metadata]);
@@ -181,12 +187,33 @@ fn add_spec(
     }
     let origin = external_origin::name_of(lv).map(|name| external_origin::check(group, name)).transpose()?;
     underlying.iter().chain(&origin).try_for_each(|lv| add_spec(group, lv, is_present, all))?;
-    let read_only = !lv.flags.has(&Flags::WRITE) || !group.flags.has(&Flags::WRITE);
+    let read_only = is_salvaged || !lv.flags.has(&Flags::WRITE) || !group.flags.has(&Flags::WRITE);
     let (snapshot_role, related) = snapshot_role_of(group, lv, &volume.role)?;
     let (name, external_origin) = (lv.name.clone(), origin.map(|origin| origin.uuid));
     all.push(LvSpec { uuid: lv.uuid, name, segments, snapshot_role, read_only, external_origin });
     // An origin and its snapshots need each other.
     related.iter().try_for_each(|lv| add_spec(group, lv, is_present, all))
+}
+
+/// Returns the mapping of a mirror segment, or `None` if it is not supported. `mirror` is `None` for pvmove's volumes, and for
+/// mirrors whose log or images are mirrors themselves.
+fn mirror_segment(
+    mirror: Option<&MirrorSpec>,
+    (region_size, has_log): (u32, bool),
+    images: &[AreaStart],
+    mut area: impl FnMut(&AreaStart) -> Result<AreaLocation, VolumeError>,
+) -> Result<Option<SegmentSpec>, VolumeError> {
+    Ok(match (mirror, images) {
+        // The remains of the first image can still be read.
+        (Some(mirror), [first, ..]) if mirror.has_no_complete_image() => {
+            Some(SegmentSpec::Linear(area(first)?))
+        }
+        (Some(mirror), _) => Some(SegmentSpec::Mirror(mirror.clone())),
+        (None, [from, to]) if !has_log => {
+            Some(SegmentSpec::Moving(bytes_of(region_size.into()), [area(from)?, area(to)?]))
+        }
+        (None, _) => None,
+    })
 }
 
 /// Returns how an LV is presented to users, and the other LVs that this requires.
@@ -281,13 +308,29 @@ pub(crate) fn check_pvs_present(
     is_present: &IsPvPresentFn<'_>,
     (partial, degraded): (bool, bool),
 ) -> Result<(), VolumeError> {
+    // A snapshot activates its origin too.
+    let name = clvm_volume::snapshot::snapshot_of_cow_store(group, name)
+        .filter(|_| find_missing_pv(group, name, is_present).is_none())
+        .map_or(name, |snapshot| &snapshot.origin);
+    check_own_pvs_present(group, name, is_present, (partial, degraded))
+}
+
+fn check_own_pvs_present(
+    group: &VolumeGroup,
+    name: &str,
+    is_present: &IsPvPresentFn<'_>,
+    (partial, degraded): (bool, bool),
+) -> Result<(), VolumeError> {
+    if !partial && MirrorParts::named(group, name).is_some_and(|parts| !parts.lost(group).is_empty()) {
+        return Err(VolumeError::partial(group, name));
+    }
     if partial || find_missing_pv(group, name, is_present).is_none() {
         return Ok(());
     }
     let refused = || VolumeError::partial(group, name);
     let snapshots = clvm_volume::snapshot::all(group).filter(|snapshot| snapshot.origin == name);
     for store in snapshots.map(|snapshot| &snapshot.store) {
-        check_pvs_present(group, store, is_present, (false, degraded))?;
+        check_own_pvs_present(group, store, is_present, (false, degraded))?;
     }
     for segment in group.lv(name).iter().flat_map(|lv| &lv.segments) {
         if let clvm_metadata::vg::SegmentKind::Raid(raid) = &segment.kind {
@@ -315,7 +358,7 @@ pub(crate) fn check_pvs_present(
         segment.for_each_underlying_lv(|name| underlying.push(name));
         underlying
             .iter()
-            .try_for_each(|name| check_pvs_present(group, name, is_present, (false, degraded)))?;
+            .try_for_each(|name| check_own_pvs_present(group, name, is_present, (false, degraded)))?;
     }
     Ok(())
 }

@@ -11,7 +11,8 @@
 //! | [`group`] | creating, extending, reducing, renaming and tagging VGs; missing PVs |
 //! | [`create`], [`snapshot`], [`thin`] | creating LVs |
 //! | [`resize`], [`remove`], [`rename`] | changing and removing LVs |
-//! | [`convert`] | adding and removing mirror images, merging snapshots |
+//! | [`convert`] | adding and removing raid1 images, merging snapshots |
+//! | [`mirror`] | volumes of the `mirror` segment type |
 //! | [`merge_cancel`] | cancelling a merge that has not started |
 //! | [`pool_convert`] | turning LVs into thin pools, and replacing their metadata |
 //! | [`external_origin`] | thin volumes on a read-only LV outside their pool |
@@ -40,6 +41,7 @@ pub mod external_origin;
 pub mod group;
 pub mod mapping;
 pub mod merge_cancel;
+pub mod mirror;
 mod names;
 pub mod pool_convert;
 pub mod pv_selection;

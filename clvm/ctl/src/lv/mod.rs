@@ -8,6 +8,7 @@ pub mod display;
 pub mod external_origin;
 mod images;
 pub mod merge;
+pub mod mirror;
 pub mod pool;
 mod pool_repair;
 mod pool_state;

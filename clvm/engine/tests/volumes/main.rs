@@ -7,6 +7,7 @@ mod disks;
 mod external_origins;
 mod live_changes;
 mod merges;
+mod mirrors;
 mod node;
 mod node_pair;
 mod ownership;
