@@ -243,12 +243,10 @@ impl CommandSession<'_, '_> {
         }
         // An automatic block device must not bypass the filter for its device's name, and another daemon's volumes are not ours.
         let root = self.t.root.clone();
-        let automatic = std::cell::LazyCell::new(|| attach::automatic_attachments(&root));
-        // If the records are unreadable, any attachment may be automatic, so the filter applies to all of them.
-        let may_be_automatic = |name: &str| automatic.as_ref().map_or(true, |names| names.contains(name));
+        let automatic = std::cell::LazyCell::new(|| attach::AutomaticAttachments::load(&root));
         let is_hidden = |path: &std::path::Path, attached_as: Option<AttachedAs<'_>>| match attached_as {
             Some(AttachedAs::Whole(name) | AttachedAs::Partition(name)) => {
-                !filters.iter().all(|filter| filter.accepts(&[name])) && may_be_automatic(name)
+                !filters.iter().all(|filter| filter.accepts(&[name])) && automatic.may_contain(name)
             }
             None => attach::is_volume_device(path),
         };

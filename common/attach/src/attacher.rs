@@ -116,7 +116,7 @@ impl AttacherShared {
         };
         let mut inherited = resources.holder.inherited()?;
         let mut table = AttachmentTable::default();
-        for record in AttachmentRecord::load_all(&resources.dir)? {
+        for record in AttachmentRecord::load_valid(&resources.dir)? {
             let fds = inherited.remove(&record.id);
             let attached: Option<Box<dyn AttachedDevice>> = match record.backend {
                 Backend::Fuse => fuse::LoopDevice::inherit(&resources, record, fds).map(|d| Box::new(d) as _),

@@ -82,7 +82,7 @@ pub struct Attachment {
 
 /// Lists the attachments from the records kept for the next daemon. While no daemon is running, their I/O waits.
 pub fn orphaned_attachments(root: &Root) -> Vec<Attachment> {
-    let records = record::AttachmentRecord::load_all(&root.join(attacher::DIR)).unwrap_or_default();
+    let records = load_valid_records(root).unwrap_or_default();
     let to_attachment = |record: record::AttachmentRecord| {
         let (name, backend, read_only) = (record.name, record.backend, record.read_only);
         Some(Attachment { name, path: record.path?, backend, read_only, waiting: true })
@@ -90,33 +90,46 @@ pub fn orphaned_attachments(root: &Root) -> Vec<Attachment> {
     records.into_iter().filter_map(to_attachment).collect()
 }
 
-/// The names of the devices whose recorded attachment is automatic.
-pub fn automatic_attachments(root: &Root) -> Result<BTreeSet<String>, AttachError> {
-    let records = load_records(root)?;
-    Ok(records.into_iter().filter(|record| record.origin.is_automatic()).map(|record| record.name).collect())
+/// The devices whose recorded attachment is automatic.
+#[derive(Debug)]
+pub struct AutomaticAttachments {
+    /// `None` if the records cannot all be read.
+    names: Option<BTreeSet<String>>,
+}
+
+impl AutomaticAttachments {
+    /// Reads the attachment records.
+    pub fn load(root: &Root) -> AutomaticAttachments {
+        let records = record::AttachmentRecord::load_all(&root.join(attacher::DIR))
+            .inspect_err(|e| tracing::error!(error = %e, "cannot read the attachment records"));
+        let automatic = records.ok().map(|all| all.into_iter().filter(|record| record.origin.is_automatic()));
+        AutomaticAttachments { names: automatic.map(|all| all.map(|record| record.name).collect()) }
+    }
+
+    /// Whether the attachment of the device `name` may be automatic. That is true for every device if a record is unreadable.
+    pub fn may_contain(&self, name: &str) -> bool {
+        self.names.as_ref().is_none_or(|names| names.contains(name))
+    }
 }
 
 /// Removes the loop devices that a daemon left behind. Use this only if the daemon and its helpers are dead, and no daemon will
 /// follow.
 pub fn abandon(root: &Root) -> Result<(), AttachError> {
-    let records = load_records(root)?;
+    let records = load_valid_records(root)?;
     let loops = records.iter().filter(|record| record.backend == Backend::Fuse);
     loops.map(fuse::abandon).fold(Ok(()), Result::and)
 }
 
 /// Lists the block devices whose I/O fails while no daemon is running: those on FUSE before Linux 6.9.
 pub fn fragile_devices(root: &Root) -> Result<Vec<PathBuf>, AttachError> {
-    let records = load_records(root)?;
+    let records = load_valid_records(root)?;
     let is_fragile = |record: &record::AttachmentRecord| record.backend == Backend::Fuse && !record.resends;
     Ok(records.into_iter().filter(is_fragile).filter_map(|record| record.path).collect())
 }
 
-fn load_records(root: &Root) -> Result<Vec<record::AttachmentRecord>, AttachError> {
-    match record::AttachmentRecord::load_all(&root.join(attacher::DIR)) {
-        // No daemon has run.
-        Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
-        records => records.map_err(|e| AttachError::system("read the attachment records", e)),
-    }
+fn load_valid_records(root: &Root) -> Result<Vec<record::AttachmentRecord>, AttachError> {
+    record::AttachmentRecord::load_valid(&root.join(attacher::DIR))
+        .map_err(|e| AttachError::system("read the attachment records", e))
 }
 
 /// An error while attaching or detaching a device.
@@ -231,5 +244,30 @@ impl Attacher {
     /// Detaches unused devices and leaves the rest to the next daemon. Takes at most `timeout`.
     pub fn stop(&self, timeout: Duration) {
         self.0.stop(timeout);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn any_attachment_may_be_automatic_if_a_record_is_unreadable() {
+        let temporary = tempfile::tempdir().unwrap();
+        let root = Root::new(temporary.path());
+        let dir = root.join(attacher::DIR);
+        let may_be_automatic = || ["a", "b"].map(|name| AutomaticAttachments::load(&root).may_contain(name));
+        assert_eq!(may_be_automatic(), [false, false]);
+        for (name, origin) in [("a", record::Origin::Automatic), ("b", record::Origin::Explicit)] {
+            record::AttachmentRecord { origin, ..record::AttachmentRecord::example(name) }
+                .save(&dir)
+                .unwrap();
+        }
+        assert_eq!(may_be_automatic(), [true, false]);
+        std::fs::write(dir.join("b.json"), "{").unwrap();
+        assert_eq!(may_be_automatic(), [true, true]);
+        std::fs::remove_dir_all(&dir).unwrap();
+        std::fs::write(&dir, "not a directory").unwrap();
+        assert_eq!(may_be_automatic(), [true, true]);
     }
 }

@@ -62,6 +62,6 @@ pub fn orphaned(dir: &Path) -> Vec<String> {
         };
         !numbers.is_empty() && other_processes.iter().all(lacks_mount)
     };
-    let records = AttachmentRecord::load_all(dir).unwrap_or_default().into_iter();
+    let records = AttachmentRecord::load_valid(dir).unwrap_or_default().into_iter();
     records.filter(|record| record.path.as_deref().is_some_and(is_orphaned)).map(|record| record.id).collect()
 }

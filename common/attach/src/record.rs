@@ -56,6 +56,14 @@ pub struct AttachmentRecord {
     pub origin: Origin,
 }
 
+/// A record that cannot be loaded.
+#[derive(Debug, thiserror::Error)]
+#[error("invalid attachment record {}: {cause}", path.display())]
+struct InvalidRecord {
+    path: PathBuf,
+    cause: io::Error,
+}
+
 impl Stored for AttachmentRecord {
     const VERSION: u32 = 1;
 
@@ -85,37 +93,75 @@ impl AttachmentRecord {
         }
     }
 
-    /// Loads all records in `dir`. Unreadable files are logged and left in place.
+    /// Loads all records in `dir`. Fails if any of them is unreadable or invalid.
     pub fn load_all(dir: &Path) -> io::Result<Vec<AttachmentRecord>> {
+        Self::load_with(dir, |path, e| {
+            Err(io::Error::other(InvalidRecord { path: path.to_owned(), cause: e }))
+        })
+    }
+
+    /// Loads the valid records in `dir`. The others are logged and left in place. Do not use this function to conclude that a device
+    /// has no attachment of some kind.
+    pub fn load_valid(dir: &Path) -> io::Result<Vec<AttachmentRecord>> {
+        Self::load_with(dir, |path, e| {
+            tracing::error!(path = %path.display(), error = %e, "ignoring an invalid attachment record");
+            Ok(())
+        })
+    }
+
+    fn load_with(
+        dir: &Path,
+        on_invalid: impl Fn(&Path, io::Error) -> io::Result<()>,
+    ) -> io::Result<Vec<AttachmentRecord>> {
+        let entries = match std::fs::read_dir(dir) {
+            // No daemon has run.
+            Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+            entries => entries?,
+        };
         let mut records = Vec::new();
-        for entry in std::fs::read_dir(dir)? {
+        for entry in entries {
             let path = entry?.path();
             if path.extension().is_none_or(|e| e != "json") {
                 continue;
             }
             match Self::load(&path) {
-                Ok(record) => records.push(record),
-                Err(e) => {
-                    tracing::error!(path = %path.display(), error = %e, "ignoring an invalid attachment record");
-                }
+                Ok(record) => records.extend(record),
+                Err(e) => on_invalid(&path, e)?,
             }
         }
         records.sort_by(|a, b| a.name.cmp(&b.name));
         Ok(records)
     }
 
-    fn load(path: &Path) -> io::Result<AttachmentRecord> {
-        let record: AttachmentRecord = state::read(path)?.ok_or(io::ErrorKind::NotFound)?;
+    /// Returns `None` if the daemon has just removed the record.
+    fn load(path: &Path) -> io::Result<Option<AttachmentRecord>> {
+        let Some(record) = state::read::<AttachmentRecord>(path)? else { return Ok(None) };
         if path.file_stem().is_none_or(|stem| stem != record.id.as_str()) {
             return Err(io::Error::other("the record's ID does not match its file name"));
         }
-        Ok(record)
+        Ok(Some(record))
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    impl AttachmentRecord {
+        /// An explicit attachment with `name` as its name and ID. Its block device does not exist.
+        pub(crate) fn example(name: &str) -> AttachmentRecord {
+            AttachmentRecord {
+                id: name.into(),
+                name: name.into(),
+                backend: Backend::Fuse,
+                read_only: false,
+                block: 512,
+                path: Some("/dev/loop999999".into()),
+                resends: true,
+                origin: Origin::Explicit,
+            }
+        }
+    }
 
     #[test]
     fn records_are_replaced_atomically_and_invalid_files_skipped() {
@@ -135,9 +181,10 @@ mod tests {
         record.save(dir.path()).unwrap();
         std::fs::write(dir.path().join("b.json"), "{").unwrap();
         std::fs::copy(dir.path().join("a1.json"), dir.path().join("c.json")).unwrap();
-        assert_eq!(AttachmentRecord::load_all(dir.path()).unwrap(), [record.clone()]);
+        assert_eq!(AttachmentRecord::load_valid(dir.path()).unwrap(), [record.clone()]);
+        assert!(AttachmentRecord::load_all(dir.path()).is_err());
         record.remove(dir.path());
-        assert_eq!(AttachmentRecord::load_all(dir.path()).unwrap(), []);
+        assert_eq!(AttachmentRecord::load_valid(dir.path()).unwrap(), []);
     }
 
     #[test]

@@ -51,8 +51,12 @@ pub fn run(dir: &Path) -> i32 {
             poll_fds[0].clear_revents();
             poll_fds.remove(0);
         }
-        let next_idle = (has_had_client && clients.is_empty())
-            .then(|| idle_devices.get_or_insert_with(|| idle_devices::find(dir)).pop());
+        let next_idle = (has_had_client && clients.is_empty()).then(|| {
+            // If the records cannot be read, keep every device and search again later. The holder has no log, but the next daemon
+            // reports the error.
+            idle_devices = idle_devices.take().or_else(|| idle_devices::find(dir).ok());
+            idle_devices.as_mut().and_then(Vec::pop)
+        });
         let timeout = match next_idle {
             Some(Some(_)) => Some(&Timespec { tv_sec: 0, tv_nsec: 0 }),
             Some(None) => Some(&ORPHAN_CHECK_INTERVAL),
