@@ -20,7 +20,7 @@ use crate::helper::holder_client::HolderClient;
 use crate::record::{AttachmentRecord, Origin};
 use crate::resize::ResizeThread;
 use crate::usage::DeviceUsage;
-use crate::{AttachError, AttachOptions, Attachment, Backend, fuse, nbd, usage};
+use crate::{AttachError, AttachOptions, Attachment, Backend, fuse, nbd, ublk, usage};
 
 /// The directory with the attachment records and the helper's socket.
 pub const DIR: &str = "/run/plinth/attach";
@@ -45,6 +45,7 @@ pub struct BackendResources {
     pub resizes: ResizeThread,
     pub fuse: HandlerRef<fuse::FuseServer>,
     pub nbd: HandlerRef<nbd::NbdServer>,
+    pub ublk: HandlerRef<ublk::UblkServer>,
 }
 
 /// An attached device of any backend.
@@ -113,6 +114,7 @@ impl AttacherShared {
             resizes: ResizeThread::start()?,
             fuse: fuse::start(reactor)?,
             nbd: nbd::start(reactor)?,
+            ublk: ublk::start(reactor)?,
         };
         let mut inherited = resources.holder.inherited()?;
         let mut table = AttachmentTable::default();
@@ -121,7 +123,7 @@ impl AttacherShared {
             let attached: Option<Box<dyn AttachedDevice>> = match record.backend {
                 Backend::Fuse => fuse::LoopDevice::inherit(&resources, record, fds).map(|d| Box::new(d) as _),
                 Backend::Nbd => nbd::NbdDevice::inherit(&resources, record).map(|d| Box::new(d) as _),
-                Backend::Ublk => None,
+                Backend::Ublk => ublk::UblkDevice::inherit(&resources, record)?.map(|d| Box::new(d) as _),
             };
             if let Some(attached) = attached {
                 let view = Some((view(&*attached), attached.record().origin));
@@ -220,9 +222,7 @@ impl AttacherShared {
         let attached: Box<dyn AttachedDevice> = match record.backend {
             Backend::Fuse => Box::new(fuse::LoopDevice::attach(&self.resources, record, device)?),
             Backend::Nbd => Box::new(nbd::NbdDevice::attach(&self.resources, record, device)?),
-            Backend::Ublk => {
-                return Err(AttachError::Unsupported("ublk is not supported: use nbd or fuse".into()));
-            }
+            Backend::Ublk => Box::new(ublk::UblkDevice::attach(&self.resources, record, device)?),
         };
         let view = view(&*attached);
         claim.attached = Some(attached);
@@ -351,10 +351,14 @@ fn view(attached: &dyn AttachedDevice) -> Attachment {
 /// delay after a daemon restart, and FUSE passes every error code through. On older kernels, it is NBD if available: after a restart,
 /// NBD resumes I/O, although slowly, whereas FUSE fails requests.
 fn best_backend() -> Backend {
+    if kernel_version() >= (6, 9) || !nbd::is_available() { Backend::Fuse } else { Backend::Nbd }
+}
+
+/// The major and minor version of the running kernel.
+pub fn kernel_version() -> (u32, u32) {
     let release = rustix::system::uname().release().to_string_lossy().into_owned();
-    let mut numbers = release.split(|c: char| !c.is_ascii_digit()).map(|n| n.parse().unwrap_or(0u32));
-    let version = (numbers.next(), numbers.next());
-    if version >= (Some(6), Some(9)) || !nbd::is_available() { Backend::Fuse } else { Backend::Nbd }
+    let mut numbers = release.split(|c: char| !c.is_ascii_digit()).map(|n| n.parse().unwrap_or(0));
+    (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0))
 }
 
 /// Returns why this process cannot attach any device, if it cannot.
@@ -382,9 +386,13 @@ fn detach_if_unused(
     let find_usage = || usage::of(&path);
     // The loop driver refuses the detach if anything has the device open. Automatic devices are removed in large numbers and are usually
     // idle, so search /proc for their users only after a refusal.
-    let is_loop = record.backend == Backend::Fuse;
-    let mut usage =
-        if is_loop && (record.origin.is_automatic() || attached.is_removed()) { None } else { find_usage() };
+    let skips_search = match record.backend {
+        Backend::Fuse => record.origin.is_automatic() || attached.is_removed(),
+        // The path may now belong to another program's device.
+        Backend::Ublk => attached.is_removed(),
+        Backend::Nbd => false,
+    };
+    let mut usage = if skips_search { None } else { find_usage() };
     loop {
         let error = match usage {
             Some(by) => {

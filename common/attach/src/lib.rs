@@ -19,6 +19,7 @@ mod probe;
 mod record;
 mod resize;
 mod sys;
+mod ublk;
 mod udev;
 pub mod usage;
 

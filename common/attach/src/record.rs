@@ -9,6 +9,9 @@ use state::{Stored, UpgradeError};
 
 use crate::Backend;
 
+/// The end of the ID of a guard record. See [`AttachmentRecord::save_guard`].
+const GUARD_SUFFIX: &str = ".guard";
+
 /// Why an attachment exists.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -83,13 +86,38 @@ impl AttachmentRecord {
         state::write(&self.file(dir), self, 0o600).map_err(Into::into)
     }
 
-    /// Deletes the record's file.
+    /// Writes a second record, whose absence shows that a release without ublk has run.
+    ///
+    /// Such a release leaves a ublk attachment alone, and may attach its device again. The writes that the ublk device still holds must
+    /// then never be replayed. The guard looks like an NBD attachment without a block device, which such a release deletes at startup.
+    pub fn save_guard(&self, dir: &Path) -> io::Result<()> {
+        self.guard().save(dir)
+    }
+
+    /// Whether the record of [`AttachmentRecord::save_guard`] still exists.
+    pub fn has_guard(&self, dir: &Path) -> io::Result<bool> {
+        self.guard().file(dir).try_exists()
+    }
+
+    fn guard(&self) -> AttachmentRecord {
+        AttachmentRecord {
+            id: format!("{}{GUARD_SUFFIX}", self.id),
+            backend: Backend::Nbd,
+            path: None,
+            ..self.clone()
+        }
+    }
+
+    /// Deletes the record's files.
     pub fn remove(&self, dir: &Path) {
-        match std::fs::remove_file(self.file(dir)) {
-            Err(e) if e.kind() != io::ErrorKind::NotFound => {
-                tracing::warn!(path = %self.file(dir).display(), error = %e, "cannot remove the attachment record");
+        let guard = (self.backend == Backend::Ublk).then(|| self.guard().file(dir));
+        for file in guard.into_iter().chain([self.file(dir)]) {
+            match std::fs::remove_file(&file) {
+                Err(e) if e.kind() != io::ErrorKind::NotFound => {
+                    tracing::warn!(path = %file.display(), error = %e, "cannot remove the attachment record");
+                }
+                _ => {}
             }
-            _ => {}
         }
     }
 
@@ -125,7 +153,7 @@ impl AttachmentRecord {
                 continue;
             }
             match Self::load(&path) {
-                Ok(record) => records.extend(record),
+                Ok(record) => records.extend(record.filter(|record| !record.id.ends_with(GUARD_SUFFIX))),
                 Err(e) => on_invalid(&path, e)?,
             }
         }
@@ -185,6 +213,21 @@ mod tests {
         assert!(AttachmentRecord::load_all(dir.path()).is_err());
         record.remove(dir.path());
         assert_eq!(AttachmentRecord::load_valid(dir.path()).unwrap(), []);
+    }
+
+    #[test]
+    fn guard_is_an_incomplete_nbd_record_that_this_release_skips() {
+        let dir = tempfile::tempdir().unwrap();
+        let record = AttachmentRecord { backend: Backend::Ublk, ..AttachmentRecord::example("a") };
+        record.save(dir.path()).unwrap();
+        assert!(!record.has_guard(dir.path()).unwrap());
+        record.save_guard(dir.path()).unwrap();
+        assert!(record.has_guard(dir.path()).unwrap());
+        let guard = AttachmentRecord::load(&dir.path().join("a.guard.json")).unwrap().unwrap();
+        assert_eq!((guard.backend, guard.path), (Backend::Nbd, None));
+        assert_eq!(AttachmentRecord::load_all(dir.path()).unwrap(), std::slice::from_ref(&record));
+        record.remove(dir.path());
+        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
     }
 
     #[test]

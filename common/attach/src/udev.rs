@@ -19,6 +19,11 @@ use crate::attacher::DIR;
 pub const VOLUME_SIZE_LIMIT: u64 = 0x7ff0_0000_0000_0000;
 /// The start of the attachment ID of a volume or replica. sysfs shows the ID of an NBD device.
 pub const VOLUME_ID_PREFIX: &str = "volume-";
+/// The maximum size of a write-zeroes request to the ublk device of a volume or replica. sysfs shows no name for a ublk device, so this
+/// unusual limit also serves as a mark.
+pub const UBLK_VOLUME_MARK: u32 = 251 << 20;
+/// The same limit for Plinth's other ublk devices.
+pub const UBLK_DISK_MARK: u32 = 241 << 20;
 /// The rules run after blkid (60) and before the rules of mdadm (63, 64) and lvm2 (69).
 const RULES_FILE: &str = "/run/udev/rules.d/61-plinth.rules";
 const RELOAD_TIMEOUT: Duration = Duration::from_secs(5);
@@ -30,8 +35,10 @@ SUBSYSTEM!="block", GOTO="plinth_end"
 ACTION=="remove", GOTO="plinth_end"
 KERNEL=="loop*", ATTR{{loop/backing_file}}=="/", IMPORT{{file}}="{DIR}/udev/%k"
 KERNEL=="nbd*", ATTR{{backend}}=="plinth:*", IMPORT{{file}}="{DIR}/udev/%k"
+KERNEL=="ublkb*", ATTR{{queue/write_zeroes_max_bytes}}=="{UBLK_DISK_MARK}|{UBLK_VOLUME_MARK}", IMPORT{{file}}="{DIR}/udev/%k"
 KERNEL=="loop*", ATTRS{{loop/sizelimit}}=="{VOLUME_SIZE_LIMIT}", GOTO="plinth_volume"
 KERNEL=="nbd*", ATTRS{{backend}}=="plinth:{VOLUME_ID_PREFIX}*", GOTO="plinth_volume"
+KERNEL=="ublkb*", ATTRS{{queue/write_zeroes_max_bytes}}=="{UBLK_VOLUME_MARK}", GOTO="plinth_volume"
 GOTO="plinth_end"
 LABEL="plinth_volume"
 ENV{{ID_FS_TYPE}}=="LVM2_member|*_raid_member", ENV{{DM_UDEV_DISABLE_OTHER_RULES_FLAG}}="1", ENV{{SYSTEMD_READY}}="0"
@@ -51,8 +58,15 @@ pub fn is_volume_device(path: &Path) -> bool {
         fs::read_to_string(format!("{dir}/{name}"))
             .or_else(|_| fs::read_to_string(format!("{dir}/../{name}")))
     };
+    let is_ublk = || {
+        fs::read_link(&dir)
+            .is_ok_and(|to| to.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"ublkb")))
+    };
     read("loop/sizelimit").is_ok_and(|limit| limit.trim().parse() == Ok(VOLUME_SIZE_LIMIT))
         || read("backend").is_ok_and(|tag| tag.starts_with(&format!("plinth:{VOLUME_ID_PREFIX}")))
+        || (is_ublk()
+            && read("queue/write_zeroes_max_bytes")
+                .is_ok_and(|limit| limit.trim().parse() == Ok(UBLK_VOLUME_MARK)))
 }
 
 /// The interface to the host's udev.

@@ -16,6 +16,8 @@ enum BackendArg {
     Nbd,
     /// A loop device on top of FUSE
     Fuse,
+    /// A ublk device, /dev/ublkbN (Linux 6.12 or later)
+    Ublk,
 }
 
 impl From<BackendArg> for Backend {
@@ -23,6 +25,7 @@ impl From<BackendArg> for Backend {
         match backend {
             BackendArg::Nbd => Backend::Nbd,
             BackendArg::Fuse => Backend::Fuse,
+            BackendArg::Ublk => Backend::Ublk,
         }
     }
 }
@@ -33,7 +36,7 @@ impl From<BackendArg> for Backend {
 struct AttachArgs {
     /// A device listed by `plinth devices`, a file path, or a remote disk (nbd://HOST/EXPORT or rbd:POOL/IMAGE)
     name: String,
-    /// Kernel interface to use; defaults to the first one that the kernel supports
+    /// Kernel interface to use; defaults to fuse, or to nbd before Linux 6.9
     #[arg(long, value_enum)]
     backend: Option<BackendArg>,
     /// Attach the device read-only

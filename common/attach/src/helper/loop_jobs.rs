@@ -1,15 +1,13 @@
-//! Jobs on loop devices. Each job runs as its own process. Standard input is the backing file, and standard output is a socket to the
-//! daemon. The job sends `ok REPLY` or `errno NUMBER`, and the daemon acknowledges with a line.
+//! Jobs on loop devices. Each job runs as its own process. Standard input is the backing file.
 
-use std::io::{self, BufRead, BufReader, Write};
+use std::io;
 use std::os::fd::{AsFd, OwnedFd};
-use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::time::Duration;
 
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{AtFlags, CWD, FileType, Mode, OFlags, StatxFlags, fstat, makedev, mknodat, open, statx};
 
+use super::{is_abandoned, report};
 use crate::sys::{
     LO_FLAGS_AUTOCLEAR, LO_FLAGS_DIRECT_IO, LO_FLAGS_PARTSCAN, LO_FLAGS_READ_ONLY, LoopInfo, clear_loop,
     configure_loop, free_loop, loop_status, resize_loop, set_loop_status, write_back,
@@ -42,8 +40,7 @@ pub fn run(args: &[&str]) -> bool {
         ["sync", path] => sync(path).map(|()| None),
         _ => return false,
     };
-    let Ok(socket) = rustix::io::dup(std::io::stdout()).map(UnixStream::from) else { return false };
-    let acknowledged = send_result(&socket, &result);
+    let acknowledged = report(result.as_ref().map(|output| output.as_ref().map_or("", |(path, _)| path)));
     if let (Ok(Some((_, device))), false) = (result, acknowledged) {
         // The daemon has exited or abandoned the job. A loop device that no daemon knows about must not remain.
         let _ = clear_loop(device.as_fd());
@@ -53,16 +50,6 @@ pub fn run(args: &[&str]) -> bool {
 }
 
 type JobOutput = Option<(String, OwnedFd)>;
-
-fn send_result(mut socket: &UnixStream, result: &io::Result<JobOutput>) -> bool {
-    let line = match result {
-        Ok(output) => format!("ok {}\n", output.as_ref().map_or("", |(path, _)| path)),
-        Err(e) => format!("errno {}\n", e.raw_os_error().unwrap_or(libc::EIO)),
-    };
-    let mut ack = String::new();
-    socket.write_all(line.as_bytes()).is_ok()
-        && BufReader::new(socket).read_line(&mut ack).is_ok_and(|n| n > 0)
-}
 
 fn open_device(path: &str, flags: OFlags) -> io::Result<OwnedFd> {
     Ok(open(path, OFlags::RDONLY | OFlags::CLOEXEC | flags, Mode::empty())?)
@@ -134,14 +121,6 @@ fn open_if_tagged(path: &str, tag: &str) -> io::Result<OwnedFd> {
     if has_tag(&device, tag)? { Ok(device) } else { Err(io::Error::from_raw_os_error(libc::ENXIO)) }
 }
 
-/// Whether the daemon has abandoned this job or exited.
-fn is_abandoned() -> io::Result<bool> {
-    let output = std::io::stdout();
-    let mut socket = [PollFd::new(&output, PollFlags::empty())];
-    poll(&mut socket, Some(&Timespec { tv_sec: 0, tv_nsec: 0 }))?;
-    Ok(socket[0].revents().intersects(PollFlags::HUP | PollFlags::ERR))
-}
-
 /// Detaches a loop device. It must be unused unless `mode` is `force`. If `mode` is `flush`, it is flushed first.
 fn detach(path: &str, tag: &str, mode: &str) -> io::Result<()> {
     let is_forced = mode == "force";
@@ -190,7 +169,8 @@ fn clear_if_last_user(path: &str, tag: &str, device: OwnedFd) -> io::Result<()> 
     Err(io::Error::from_raw_os_error(libc::EBUSY))
 }
 
-fn has_requests_in_flight(path: &str) -> bool {
+/// Whether the block device at `path` has requests that its driver has not completed.
+pub fn has_requests_in_flight(path: &str) -> bool {
     let name = path.rsplit('/').next().unwrap_or(path);
     std::fs::read_to_string(format!("/sys/class/block/{name}/inflight"))
         .is_ok_and(|counts| counts.split_whitespace().any(|count| count != "0"))

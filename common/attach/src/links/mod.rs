@@ -4,8 +4,8 @@
 //!
 //! If a link already exists, it is assumed to belong to another program and is left alone. Each link is recorded before it is created,
 //! so that the next daemon can remove the links of a dead daemon. The record can be lost, as with a container's /run. A stale link is
-//! then recognized by its target: a loop or NBD device that no longer serves an attachment. udev never creates links with these names
-//! for loop or NBD devices.
+//! then recognized by its target: a loop, NBD or ublk device that no longer serves an attachment. udev never creates links with these
+//! names for such devices.
 
 mod names;
 
@@ -287,8 +287,8 @@ impl DiskLinks {
         is_free
     }
 
-    /// Whether `link`, which is not in the table, is stale. It is stale if it points to a loop or NBD device that is unused. It is also
-    /// stale if it points to one of this daemon's attachments, because all of their valid links are in the table.
+    /// Whether `link`, which is not in the table, is stale. It is stale if it points to a loop, NBD or ublk device that is unused. It
+    /// is also stale if it points to one of this daemon's attachments, because all of their valid links are in the table.
     fn is_stale_link(&self, link: &Path, attached: &BTreeMap<PathBuf, BTreeSet<PathBuf>>) -> bool {
         let Ok(to) = fs::read_link(link) else { return false };
         let is_in_dev = to.parent().is_some_and(|dir| {
@@ -297,6 +297,9 @@ impl DiskLinks {
         let Some(disk) = whole_disk(&to).filter(|_| is_in_dev) else { return false };
         if attached.contains_key(&Path::new("/dev").join(disk)) {
             return true;
+        }
+        if disk.starts_with("ublkb") {
+            return !self.0.sys.join(disk).exists();
         }
         if disk.starts_with("nbd") {
             return !self.0.sys.join(disk).join("pid").exists();
@@ -345,10 +348,10 @@ pub fn remove_recorded_links(dir: &Path, device: &Path) {
     }
 }
 
-/// The name of the loop or NBD device in a link's target: `loop3` for `../loop3p1`.
+/// The name of the loop, NBD or ublk device in a link's target: `loop3` for `../loop3p1`.
 fn whole_disk(target: &Path) -> Option<&str> {
     let name = target.file_name()?.to_str()?;
-    let rest = name.strip_prefix("loop").or_else(|| name.strip_prefix("nbd"))?;
+    let rest = ["loop", "nbd", "ublkb"].iter().find_map(|kind| name.strip_prefix(kind))?;
     let suffix = rest.trim_start_matches(|c: char| c.is_ascii_digit());
     name.strip_suffix(suffix).filter(|_| suffix.len() < rest.len())
 }

@@ -191,6 +191,17 @@ fn serve(
     Ok((socket, ended))
 }
 
+/// Serves `device` read-only on a new socket, until the returned end of that socket is closed.
+pub fn serve_reads(
+    resources: &BackendResources,
+    record: &AttachmentRecord,
+    device: &Arc<dyn BlockDevice>,
+) -> Result<OwnedFd, AttachError> {
+    let (server_end, client_end) = socket_pair().map_err(failed("create a socket pair"))?;
+    serve(resources, &AttachmentRecord { read_only: true, ..record.clone() }, server_end, device)?;
+    Ok(client_end)
+}
+
 /// Propagates later changes of the device's size to the kernel.
 fn follow_resizes(
     resources: &BackendResources,

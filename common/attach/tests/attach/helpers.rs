@@ -91,7 +91,8 @@ pub fn backend() -> Option<Backend> {
     Some(match name.as_str() {
         "fuse" => Backend::Fuse,
         "nbd" => Backend::Nbd,
-        other => panic!("PLINTH_ATTACH_BACKEND={other}: expected fuse or nbd"),
+        "ublk" => Backend::Ublk,
+        other => panic!("PLINTH_ATTACH_BACKEND={other}: expected fuse, nbd or ublk"),
     })
 }
 

@@ -155,25 +155,46 @@ pub struct Image {
     pub initramfs: PathBuf,
 }
 
-/// Builds the image unless it is already cached.
+/// One of Debian's kernels.
+#[derive(Clone, Copy, Debug, Hash)]
+pub struct Kernel {
+    /// The package that depends on the kernel's current build.
+    metapackage: &'static str,
+    /// The modules that the image has in addition to `MODULES`.
+    extra_modules: &'static [&'static str],
+}
+
+const DEFAULT_KERNEL: Kernel = Kernel { metapackage: "linux-image-amd64", extra_modules: &[] };
+/// Linux 6.12, which has ublk.
+pub const LINUX_6_12: Kernel = Kernel { metapackage: "linux-image-6.12-amd64", extra_modules: &["ublk_drv"] };
+
+/// Builds the image with Debian's default kernel, unless it is already cached.
 pub fn prepare() -> Result<Image> {
+    prepare_with(DEFAULT_KERNEL)
+}
+
+/// Builds the image with `kernel`, unless it is already cached.
+pub fn prepare_with(kernel: Kernel) -> Result<Image> {
     apt::require(PACKAGES)?;
     let mut content = DefaultHasher::new();
     (VERSION, PROGRAMS, MODULES, INIT).hash(&mut content);
+    if kernel.metapackage != DEFAULT_KERNEL.metapackage {
+        kernel.hash(&mut content);
+    }
     let image = |dir: &Path| Image { kernel: dir.join("vmlinuz"), initramfs: dir.join("initramfs") };
     let is_complete = |dir: &Path| Ok(image(dir).kernel.is_file() && image(dir).initramfs.is_file());
     let dir = cache::entry(&format!("kernel-peer-{:016x}", content.finish()), is_complete, |work, dir| {
-        let (modules, version) = fetch_kernel(work)?;
-        write_initramfs(&modules, &version, &image(dir).initramfs)?;
+        let (modules, version) = fetch_kernel(work, kernel.metapackage)?;
+        write_initramfs(&modules, &version, kernel.extra_modules, &image(dir).initramfs)?;
         Ok(std::fs::rename(modules.join(format!("boot/vmlinuz-{version}")), image(dir).kernel)?)
     })?;
     Ok(image(&dir))
 }
 
 /// Downloads and unpacks Debian's kernel. Returns its root directory and version.
-fn fetch_kernel(work: &Path) -> Result<(PathBuf, String)> {
+fn fetch_kernel(work: &Path, metapackage: &str) -> Result<(PathBuf, String)> {
     let depends = || -> Result<Option<String>> {
-        let output = TestCommand::new("apt-cache").args(["depends", "linux-image-amd64"]).output()?;
+        let output = TestCommand::new("apt-cache").args(["depends", metapackage]).output()?;
         let name = output
             .stdout
             .lines()
@@ -184,7 +205,9 @@ fn fetch_kernel(work: &Path) -> Result<(PathBuf, String)> {
         Some(package) => package,
         None => {
             apt::update()?;
-            depends()?.context("apt does not list linux-image-amd64; this round needs Debian's kernel")?
+            depends()?.with_context(|| {
+                format!("apt does not list {metapackage}; this test needs Debian's kernel")
+            })?
         }
     };
     let download = || {
@@ -229,7 +252,7 @@ fn run_kmod(name: &str, args: &[&str]) -> Result<String> {
     Ok(TestCommand::new(program).args(args).limit(Duration::from_secs(120)).success()?.stdout)
 }
 
-fn write_initramfs(kernel: &Path, version: &str, to: &Path) -> Result<()> {
+fn write_initramfs(kernel: &Path, version: &str, extra_modules: &[&str], to: &Path) -> Result<()> {
     let mut archive = Archive::new(BufWriter::new(File::create(to)?));
     for dir in [
         "proc",
@@ -260,7 +283,7 @@ fn write_initramfs(kernel: &Path, version: &str, to: &Path) -> Result<()> {
     archive.copy(Path::new("/etc/iscsi/iscsid.conf"), Path::new("etc/iscsi/iscsid.conf"))?;
     archive.copy(&static_busybox()?, Path::new("bin/busybox"))?;
     add_programs(&mut archive)?;
-    add_modules(&mut archive, kernel, version)?;
+    add_modules(&mut archive, kernel, version, extra_modules)?;
     archive.finish()?;
     Ok(())
 }
@@ -318,10 +341,15 @@ fn libraries_of(program: &Path) -> Result<Vec<PathBuf>> {
     Ok(words.map(PathBuf::from).filter(|p| p.is_file()).collect())
 }
 
-fn add_modules<W: std::io::Write>(archive: &mut Archive<W>, kernel: &Path, version: &str) -> Result<()> {
+fn add_modules<W: std::io::Write>(
+    archive: &mut Archive<W>,
+    kernel: &Path,
+    version: &str,
+    extra: &[&str],
+) -> Result<()> {
     let root = path(kernel)?;
     let mut files = BTreeSet::new();
-    for module in MODULES {
+    for module in MODULES.iter().chain(extra) {
         let args = ["-d", root, "-S", version, "--show-depends", module];
         // A module that is built in or missing from this kernel is not listed.
         let Ok(listed) = run_kmod("modprobe", &args) else { continue };

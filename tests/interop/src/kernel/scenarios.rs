@@ -7,7 +7,7 @@ use anyhow::{Context, Result, ensure};
 use testkit::command::TestCommand;
 
 use super::guest::{Guest, GuestConfig};
-use super::image::Image;
+use super::image::{self, Image};
 use super::relay::Relay;
 use crate::target::{Lun, Programs, Target, TargetOptions, sparse_file};
 
@@ -161,6 +161,15 @@ impl ScenarioEnv {
         }
         anyhow::bail!("the guest stopped without a reset by softdog\n{}", guest.tail())
     }
+}
+
+/// Attaches devices with ublk, and kills the daemon while they are in use.
+pub fn ublk() -> Result<()> {
+    let (image, plinth) = (image::prepare_with(image::LINUX_6_12)?, crate::target::our_binary()?);
+    let logs = testkit::suite::logs()?.join("ublk");
+    let config = GuestConfig { memory_mib: 1536, ..GuestConfig::new(ATTACH_TIMEOUT) };
+    let script = include_str!("../../guest/ublk.sh");
+    Guest::boot_with(&image, &[("plinth", &plinth)], &logs, &[], script, &config)?.finish()
 }
 
 /// Builds the attach crate's tests and returns the executable's path.
