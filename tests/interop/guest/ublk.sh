@@ -40,7 +40,7 @@ mark "restarts under load"
 fio --name=load --directory=/mnt --size=32M --rw=randwrite --bs=4k-256k --ioengine=libaio --iodepth=32 --direct=1 --fsync=64 \
   --verify=crc32c --verify_backlog=128 --verify_fatal=1 --verify_state_save=0 --loops=100000 &>/tmp/fio.log &
 load=$!
-for signal in KILL KILL TERM KILL; do
+for signal in KILL TERM KILL TERM TERM; do
   retry 60 has_written $disk $(($(writes $disk) + 500))
   kill -$signal $daemon; wait $daemon || true
   start
@@ -64,7 +64,8 @@ mount ${disk}p1 /mnt
 check_files /mnt
 
 mark "discard and write-zeroes"
-rm /mnt/load.*; sync
+dd if=/dev/zero of=/mnt/large bs=1M count=32 conv=fsync status=none
+rm /mnt/large; sync
 before=$(allocated_kib)
 fstrim /mnt
 (($(allocated_kib) < before - 16384)) || fail "fstrim freed no space: $before KiB before, $(allocated_kib) KiB after"

@@ -5,7 +5,7 @@
 //! would hang on the whole host. The job forwards the reads to the daemon over NBD, and fails them if the daemon does not reply.
 
 use std::io::{self, Read, Write};
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{SyncSender, sync_channel};
@@ -134,8 +134,10 @@ impl OwnedDevice {
             // The kernel allows a recovery only after the queue's thread has exited.
             let scan = std::thread::Builder::new()
                 .spawn_scoped(scope, move || serve_scan(self.index, &opened, is_started))?;
-            let started = match wait_for_open.recv() {
-                Ok(()) => self.run(ControlOp::Start, std::process::id().into()),
+            // The ring is closed at the end of this block, after the thread has been joined.
+            let ring = wait_for_open.recv();
+            let started = match &ring {
+                Ok(_) => self.run(ControlOp::Start, std::process::id().into()),
                 // The thread's result has the reason.
                 Err(_) => Ok(()),
             };
@@ -165,10 +167,10 @@ fn create(owner: u64, params: ControlBuffer) -> io::Result<()> {
 }
 
 /// Serves the queue from the NBD socket on standard input, until `is_started` is set. Fails if the daemon did not reply to a read.
-fn serve_scan(index: u32, opened: &SyncSender<()>, is_started: &AtomicBool) -> io::Result<()> {
+fn serve_scan(index: u32, opened: &SyncSender<OwnedFd>, is_started: &AtomicBool) -> io::Result<()> {
     let socket = UnixStream::from(rustix::io::dup(io::stdin())?);
     let queue = UblkQueue::open(index)?;
-    opened.send(()).map_err(io::Error::other)?;
+    opened.send(queue.pin_ring()?).map_err(io::Error::other)?;
     let deadline = Instant::now() + SCAN_TIMEOUT;
     let mut failure = None;
     while !is_started.load(Ordering::Acquire) {

@@ -266,6 +266,12 @@ impl UblkDevice {
         Ok(())
     }
 
+    /// Call this only after the device has been stopped.
+    fn close_queue(&self) {
+        let key = self.key;
+        self.resources.ublk.post_unbounded(move |server| server.close(key));
+    }
+
     /// Propagates later changes of the device's size to the kernel, or reports a health problem while the sizes differ.
     fn follow_resizes(&self, device: &Arc<dyn BlockDevice>) -> Arc<SizeWatcher> {
         let (identity, name, problem) = (self.identity, self.record.name.clone(), Mutex::new(None));
@@ -345,11 +351,14 @@ impl AttachedDevice for UblkDevice {
             // The kernel stops a device only after its requests have been answered.
             self.call(UblkServer::revoke)?;
             match self.identity.run_job("ublk-delete", &["force"], KERNEL_CALL_TIMEOUT) {
-                // The job continues. Without a queue and a record, no request can reach a device in the meantime.
+                // The job continues. Until it has stopped the device, the revoked queue fails every request.
                 Err(e) if e.kind() == io::ErrorKind::TimedOut => {
                     tracing::error!(device = %self.record.name, "the kernel has not removed the ublk device yet");
                 }
-                deleted => deleted.map_err(failed("remove the ublk device"))?,
+                deleted => {
+                    deleted.map_err(failed("remove the ublk device"))?;
+                    self.close_queue();
+                }
             }
         } else {
             let (mode, timeout) =
@@ -357,9 +366,8 @@ impl AttachedDevice for UblkDevice {
             let path = block_path(self.identity.index);
             self.identity
                 .with_job("ublk-delete", &[mode], |args| job_runner::run_exclusive(args, &path, timeout))?;
+            self.close_queue();
         }
-        let key = self.key;
-        self.resources.ublk.post_unbounded(move |server| server.close(key));
         self.record.remove(&self.resources.dir);
         if let Some(session) = self.session.take() {
             // A hung device keeps its requests, but nothing waits for them any more.

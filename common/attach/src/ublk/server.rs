@@ -76,7 +76,7 @@ impl UblkServer {
         }
     }
 
-    /// Closes a queue.
+    /// Closes the queue of a device that has been stopped.
     pub fn close(&mut self, key: u64) {
         if let Some(served) = self.queues.remove(&key) {
             self.context.ring().cancel(&served.wakeup);
@@ -89,11 +89,24 @@ impl UblkServer {
     }
 
     fn close_after_error(&mut self, key: u64, error: &io::Error) {
-        if error.raw_os_error() != Some(-RESULT_ABORT) {
-            let index = self.queues.get(&key).map(|served| served.index);
-            tracing::error!(index, %error, "the queue of a ublk device failed; its requests wait until the daemon restarts");
+        if let Some(served) = self.queues.get(&key).filter(|_| error.raw_os_error() != Some(-RESULT_ABORT)) {
+            tracing::error!(index = served.index, %error, "the queue of a ublk device failed; its requests wait until the daemon restarts");
+            served.keep_open_until_exit();
         }
         self.close(key);
+    }
+}
+
+impl ServedQueue {
+    /// Leaks the queue, because its ring must outlive this thread (see [`UblkQueue`]).
+    fn keep_open_until_exit(&self) {
+        Box::leak(Box::new(Rc::clone(&self.queue)));
+    }
+}
+
+impl Drop for UblkServer {
+    fn drop(&mut self) {
+        self.queues.values().for_each(ServedQueue::keep_open_until_exit);
     }
 }
 

@@ -6,7 +6,7 @@ use std::cell::{Cell, RefCell};
 use std::ffi::c_void;
 use std::fs::File;
 use std::io;
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 
@@ -106,8 +106,11 @@ impl Drop for DescriptorTable {
 
 /// The request queue of a device, with its own small ring. The kernel accepts its commands only from the thread that opened it.
 ///
-/// No command refers to this process's memory, because data is copied with pread and pwrite. The queue can therefore be dropped at any
-/// time. The kernel then keeps the unanswered requests for the next queue.
+/// No command refers to this process's memory, because data is copied with pread and pwrite.
+///
+/// Unless the device has been stopped, the ring must stay open until that thread has exited. Linux 6.12 takes back the unanswered
+/// requests once, when the ring closes, but it still delivers requests to a running thread afterwards. Such a request would never
+/// complete, and the device could be neither recovered nor removed.
 pub struct UblkQueue {
     ring: RefCell<IoUring>,
     file: File,
@@ -144,6 +147,12 @@ impl UblkQueue {
             wakeup,
             has_unsubmitted: Cell::new(false),
         })
+    }
+
+    /// Returns a descriptor that keeps the ring open after the queue has been dropped.
+    pub fn pin_ring(&self) -> io::Result<OwnedFd> {
+        // SAFETY: the ring owns the descriptor, and outlives this call.
+        unsafe { BorrowedFd::borrow_raw(self.ring.borrow().as_raw_fd()) }.try_clone_to_owned()
     }
 
     /// A descriptor that becomes readable when [`UblkQueue::receive`] should be called.
