@@ -20,6 +20,10 @@ writes() { awk '{ print $5 }' "/sys/class/block/${1##*/}/stat"; }
 has_written() { (($(writes "$1") > $2)); }
 is_queue_full() { (($(awk '{ print $1 + $2 }' "/sys/class/block/${1##*/}/inflight") >= 128)); }
 allocated_kib() { du -k /tmp/disk.img | cut -f1; }
+# Checks the 8 MiB behind the partition.
+expect_zeroes() {
+  expect "content of $1" "$(dd if="$1" bs=1M skip=208 count=8 status=none | md5sum)" "$(dd if=/dev/zero bs=1M count=8 status=none | md5sum)"
+}
 reports() { [[ $(plinth status 2>&1 || true) = *"$1"* ]]; }
 
 # The disk has one partition of 200 MiB at sector 2048.
@@ -70,7 +74,7 @@ before=$(allocated_kib)
 fstrim /mnt
 (($(allocated_kib) < before - 16384)) || fail "fstrim freed no space: $before KiB before, $(allocated_kib) KiB after"
 blkdiscard -f -z -o 208M -l 8M $disk
-cmp <(dd if=/tmp/disk.img bs=1M skip=208 count=8 status=none) <(head -c $((8 << 20)) /dev/zero)
+expect_zeroes /tmp/disk.img
 umount /mnt
 plinth detach $disk
 [ ! -e $disk ] && [ ! -e /dev/ublkc0 ] || fail "$disk still exists"
@@ -99,7 +103,7 @@ for how in force guard; do
   next=$(attach /tmp/disk.img)
   [ $next != $disk ] || fail "the name of an open device was reused"
   exec 7<&-
-  cmp <(dd if=$next bs=1M skip=208 count=1 status=none) <(head -c $((1 << 20)) /dev/zero)
+  expect_zeroes $next
   plinth detach $next
 done
 
