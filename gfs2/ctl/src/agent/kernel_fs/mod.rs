@@ -182,7 +182,7 @@ pub fn monitor(p: &Parameters, t: &mut Terminal<'_>) -> Result<OcfCode, OcfError
 /// stays in the kernel's table, but all I/O fails until the file system is mounted again.
 fn check_attachment(entry: &MountEntry, p: &Parameters, t: &Terminal<'_>) -> Result<(), OcfError> {
     let source = entry.source.to_string_lossy();
-    if !["/dev/loop", "/dev/nbd"].iter().any(|kind| source.starts_with(kind)) {
+    if !["/dev/loop", "/dev/nbd", "/dev/ublkb"].iter().any(|kind| source.starts_with(kind)) {
         return Ok(());
     }
     // While no daemon is running, I/O to its devices blocks until one starts. The read below would block too, so skip the check.
