@@ -54,7 +54,6 @@ impl BlockDevice for ThinVolume {
             physical_block_bytes: data_device.physical_block_bytes.max(origin.physical_block_bytes),
             optimal_io_bytes: chunk,
             discard_granularity_bytes: chunk,
-            ..data_device
         }
     }
 

@@ -8,7 +8,7 @@ fn parent<'g>(group: &'g VolumeGroup, name: &str) -> Option<&'g LogicalVolume> {
         let mut is_parent = false;
         for segment in &lv.segments {
             segment.for_each_reference(|other, role| {
-                is_parent |= other == name && role.sub_lv_labels().is_some()
+                is_parent |= other == name && role.sub_lv_labels().is_some();
             });
         }
         is_parent

@@ -65,7 +65,7 @@ impl Dispatcher {
         let (converter, caller) = (self.attr_converter, CallingProcess::of(request));
         match request.operation {
             Operation::Getattr => {
-                self.spawn(async move |this| this.reply_attributes(file, (uid, caller.pid), reply).await)
+                self.spawn(async move |this| this.reply_attributes(file, (uid, caller.pid), reply).await);
             }
             Operation::Setattr(changes) => self.spawn(async move |this| {
                 // On a cluster mount, do not let the kernel cache these attributes, because it applies this reply even if an

@@ -147,12 +147,8 @@ impl Part {
             Part::Services => Ok(daemon::cluster(root)?.is_some() && !daemon::is_suspended(root)?),
             Part::QuorumDisk => Ok(daemon::cluster(root)?.is_some_and(|cluster| cluster.disk.is_some())),
             Part::FileSystems => {
-                let mounts =
-                    std::fs::read_to_string("/proc/mounts").map_err(|e| format!("/proc/mounts: {e}"))?;
-                Ok(mounts
-                    .lines()
-                    .filter_map(|line| line.split(' ').nth(2))
-                    .any(|kind| GFS2_TYPES.contains(&kind)))
+                let mounts = service::mounts::all().map_err(|e| format!("/proc/self/mountinfo: {e}"))?;
+                Ok(mounts.iter().any(|mount| GFS2_TYPES.contains(&&*mount.kind)))
             }
             Part::Initiator | Part::Sessions => runs("initiator"),
             Part::Target => runs("target"),

@@ -248,9 +248,9 @@ fn deferred_merge_is_cancelled_if_the_origin_could_fail_over_needs_root() {
             run(&rig, &format!("lvconvert --merge {origin}_snap")).contains("will occur on next activation")
         );
         if gets_lun {
-            add_lun(&rig, 1, origin)
+            add_lun(&rig, 1, origin);
         } else {
-            rig.write(ha_engine::CONF_PATH, "")
+            rig.write(ha_engine::CONF_PATH, "");
         }
         wait_for_value("the cancellation", || is_reported().then_some(()));
         if gets_lun {

@@ -157,7 +157,7 @@ impl RoleContext<'_> {
                 devices::set_promoted_by_agent(self.host, minor, false);
                 match self.change_role(minor, DeviceAction::Primary { force: false }) {
                     Ok(()) => {
-                        tracing::info!(%resource, minor, "promoted a volume that was added to a primary resource")
+                        tracing::info!(%resource, minor, "promoted a volume that was added to a primary resource");
                     }
                     Err(e) => {
                         tracing::warn!(%resource, minor, error = %e, "cannot promote the added volume; run `drbdadm primary`");
@@ -228,7 +228,7 @@ pub(crate) fn around_request(
             let reply = call();
             match action {
                 DeviceAction::Primary { .. } if reply.code == 0 => {
-                    replicator.set_auto_promoted(&resource, false)
+                    replicator.set_auto_promoted(&resource, false);
                 }
                 DeviceAction::Secondary if reply.code == 0 => lock(&worker.added).clear(),
                 _ => {}

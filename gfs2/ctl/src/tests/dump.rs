@@ -129,6 +129,18 @@ fn invalid_metadata_file_leaves_the_device_unchanged() {
 }
 
 #[test]
+fn file_of_a_loop_device_is_not_overwritten_needs_root() {
+    let (image, other) = (ImageFile::formatted("-p lock_nolock"), ImageFile::formatted("-p lock_nolock"));
+    let losetup = |args: &[&str]| std::process::Command::new("losetup").args(args).output().unwrap();
+    let before = std::fs::read(&other.path).unwrap();
+    let device = String::from_utf8(losetup(&["--find", "--show", &other.path]).stdout).unwrap();
+    let (code, _, err) = image.run(run, &format!("savemeta IMAGE {}", other.path), "");
+    assert!(losetup(&["--detach", device.trim()]).status.success());
+    assert!(code == 1 && err.contains(device.trim()), "{err}");
+    assert!(std::fs::read(&other.path).unwrap() == before, "the file has changed");
+}
+
+#[test]
 fn devices_in_use_are_not_overwritten() {
     let (image, other) = (ImageFile::formatted("-p lock_nolock"), ImageFile::formatted("-p lock_nolock"));
     succeed(&image, "savergs IMAGE IMAGE.meta");

@@ -47,9 +47,7 @@ pub fn has_lvm_lock_daemon(root: &Root) -> bool {
 
 /// Whether the kernel's GFS2 is mounted at `directory`. The built-in agent would not see that mount.
 pub fn has_kernel_gfs2_at(directory: &str) -> bool {
-    let (mounts, directory) =
-        (fs::read("/proc/self/mounts").unwrap_or_default(), directory.replace(' ', "\\040"));
-    String::from_utf8_lossy(&mounts).lines().any(|line| {
-        matches!(line.split(' ').collect::<Vec<_>>()[..], [_, at, "gfs2", ..] if Path::new(at) == Path::new(&directory))
-    })
+    let is_there =
+        |mount: &service::mounts::MountEntry| mount.kind == "gfs2" && mount.at == Path::new(directory);
+    service::mounts::all().is_ok_and(|mounts| mounts.iter().any(is_there))
 }
