@@ -47,13 +47,14 @@ pub fn start(
             }
             DeviceEvent::Closed(device) => {
                 // A promoting device outlives an automatic demotion. After any other demotion, the role worker revokes it.
-                if host.automatic_devices().is_some_and(|automatic| automatic.uses_substitute(&device)) {
-                    return;
+                if !host.automatic_devices().is_some_and(|automatic| automatic.uses_substitute(&device)) {
+                    devices::withdraw_offer(&*host, &device);
+                    if let Some(attachment) = host.device_closed(&device) {
+                        detached.insert(device, attachment);
+                    }
                 }
-                devices::withdraw_offer(&*host, &device);
-                if let Some(attachment) = host.device_closed(&device) {
-                    detached.insert(device, attachment);
-                }
+                // A former primary that stays secondary has recorded that in the configuration.
+                host.replicas().save(host.root());
             }
         }
     })

@@ -2,6 +2,7 @@
 //! people grep for it.
 
 use block::BlockDevice as _;
+use replicator_conf::request::{DeviceAction, ReplicatorRequest};
 use replicator_peer::VolumeEvent;
 use replicator_peer::sync_decision::{ResyncDirection, SyncDecision, SyncVerdict};
 use replicator_wire::{ConnectionState, DiskState, ReplicaState};
@@ -35,20 +36,7 @@ impl ReplicationEngine {
             }
             VolumeEvent::AdminResult(result) => self.complete_or_fence_peer(key, (number, minor), result),
             VolumeEvent::Returned { as_primary: true } => tracing::info!(minor, "restored the primary role"),
-            VolumeEvent::Returned { as_primary: false } => {
-                tracing::error!(
-                    minor,
-                    "cannot restore the primary role: the peer may have written in the meantime; this node is secondary"
-                );
-                // The device's users have stale caches, so their handles must not work again after a later promotion.
-                if volume.volume_gate.set_open(false) {
-                    self.cluster
-                        .report_event(ReplicaEvent::Closed { device: volume.device.name().to_owned() });
-                }
-                self.fence_promoting_device(key, number, "the peer may have written");
-                self.update_device(key, number);
-                self.update_io_gates(key);
-            }
+            VolumeEvent::Returned { as_primary: false } => self.on_return_abandoned(key, number, minor),
             // The connection closes next, and the caller gets its reply then.
             VolumeEvent::DisconnectResult(Ok(())) => {}
             VolumeEvent::PeerRestarting => {
@@ -77,6 +65,26 @@ impl ReplicationEngine {
             ),
             other => self.handle_data_event(key, number, minor, &other),
         }
+    }
+
+    /// Handles a former primary that stays secondary.
+    fn on_return_abandoned(&mut self, key: u32, number: u16, minor: u32) {
+        tracing::error!(
+            minor,
+            "cannot restore the primary role: the peer may have written in the meantime; this node is secondary"
+        );
+        // Otherwise, the next restart or resize would promote this node.
+        self.persisted_config()
+            .record_request(&ReplicatorRequest::Device { minor, action: DeviceAction::Secondary });
+        // The device's users have stale caches, so their handles must not work again after a later promotion.
+        let Some(volume) = self.volume(key, number) else { return };
+        if volume.volume_gate.set_open(false) {
+            let device = volume.device.name().to_owned();
+            self.cluster.report_event(ReplicaEvent::Closed { device });
+        }
+        self.fence_promoting_device(key, number, "the peer may have written");
+        self.update_device(key, number);
+        self.update_io_gates(key);
     }
 
     fn on_state_change(&mut self, key: u32, number: u16, old: ReplicaState, new: ReplicaState) {

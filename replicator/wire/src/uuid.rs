@@ -57,6 +57,8 @@ flags! {
         FOUND_DIFFERING = 0x100_0000_0000;
         /// The sender has not been primary since it last saw the receiver as primary. Only Plinth sends this flag.
         RECEIVER_WAS_LAST_PRIMARY = 0x200_0000_0000;
+        /// The sender has been promoted since it last saw the receiver as primary. Only Plinth sends this flag.
+        SENDER_WAS_LAST_PRIMARY = 0x400_0000_0000;
     }
 }
 

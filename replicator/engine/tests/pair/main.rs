@@ -14,6 +14,7 @@ mod fence_handlers;
 mod node;
 mod node_failures;
 mod read_fast_path;
+mod returning_primary;
 mod services;
 
 use std::os::unix::fs::FileExt;
@@ -251,7 +252,7 @@ fn restarted_primary_returns_only_if_its_peer_has_not_written() {
         a.device(DeviceAction::Primary { force: false });
         if !peer_writes {
             // The peer gets a newer generation through this node's own write.
-            a.call_ok(&ReplicatorRequest::Detach { minor: 1, force: false });
+            a.call_ok(&ReplicatorRequest::Detach { minor: a.minor, force: false });
             a.open().write(0, &[6; 4096], true).unwrap();
         }
         let config = a.replicator.persisted_config();
@@ -264,9 +265,10 @@ fn restarted_primary_returns_only_if_its_peer_has_not_written() {
         }
         let a = TestNode::without_resources(dir.path(), 0);
         assert_eq!(a.replicator.restore(&config), []);
+        // A diskless node learns the device's size from its peer.
+        a.wait_for("the connection", |s| s.contains("replication:Established"));
         assert_eq!(a.open().write(0, &[7; 4096], true).is_err(), peer_writes);
         let expected = if peer_writes { ("Secondary/Secondary\n", 6) } else { ("Primary/Secondary\n", 7) };
-        a.wait_for("the connection", |s| s.contains("replication:Established"));
         assert_eq!((&*a.device(DeviceAction::Role), b.bytes(0, 1)[0]), expected);
         a.stop();
         b.stop();

@@ -4,7 +4,7 @@ use replicator_wire::{
     ConnectionState as Conn, DataPacket, DiskState, ReplicaState, Role, Uuid, UuidFlags, Uuids,
 };
 
-use super::parts::FullSyncMark;
+use super::parts::{FullSyncMark, PrimaryReturn};
 use super::{ReplicatedVolume, VolumeContext};
 use crate::api::{DisconnectReason, EngineAction, VolumeEvent};
 use crate::generation::{ComparisonRules, NodeGenerations, compare};
@@ -51,9 +51,7 @@ impl ReplicatedVolume {
         let is_plinth_peer =
             env.link.as_ref().is_some_and(|l| l.parameters.policies.rules != ComparisonRules::Drbd);
         if let Some(uuids) = self.local_uuids(discard) {
-            let flags = uuids
-                .flags
-                .with(UuidFlags::RECEIVER_WAS_LAST_PRIMARY, is_plinth_peer && self.was_peer_last_primary);
+            let flags = if is_plinth_peer { self.last_primary.add_to(uuids.flags) } else { uuids.flags };
             self.send(env, DataPacket::Uuids(Uuids { flags, ..uuids }));
         }
     }
@@ -339,8 +337,10 @@ impl ReplicatedVolume {
         if (old.connection, old.peer, old.peer_disk) != (new.connection, new.peer, new.peer_disk) {
             self.primary_return.retry();
         }
-        self.was_peer_last_primary =
-            new.role != Role::Primary && (self.was_peer_last_primary || new.peer == Role::Primary);
+        self.last_primary.update(old, new);
+        if new.role == Role::Primary && self.primary_return == PrimaryReturn::Abandoned {
+            self.primary_return = PrimaryReturn::No;
+        }
         let is_peer_state_known = new.connection >= Conn::Connected || new.role == Role::Primary;
         if let Some(disk) = self.disk.as_mut().filter(|_| is_peer_state_known) {
             disk.was_connected = false;

@@ -140,8 +140,7 @@ pub(crate) struct ReplicatedVolume {
     displaced: parts::DisplacedWrites,
     io_policy: parts::IoPolicy,
     primary_return: parts::PrimaryReturn,
-    /// This node has seen its peer as primary, and has not been primary since.
-    was_peer_last_primary: bool,
+    last_primary: parts::LastPrimary,
     load: parts::ApplicationLoad,
     ahead: parts::AheadBackoff,
 
@@ -182,7 +181,7 @@ impl ReplicatedVolume {
             displaced: parts::DisplacedWrites::default(),
             io_policy: parts::IoPolicy::default(),
             primary_return: parts::PrimaryReturn::default(),
-            was_peer_last_primary: false,
+            last_primary: parts::LastPrimary::default(),
             load: parts::ApplicationLoad::default(),
             ahead: parts::AheadBackoff::default(),
             peer_sequences: SeenSequences::default(),

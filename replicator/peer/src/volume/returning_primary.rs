@@ -17,10 +17,17 @@ use crate::api::{ConnectionParameters, VolumeEvent};
 use crate::generation::ComparisonRules;
 use crate::sync_decision::SyncDecision;
 
+fn allows_two_primaries(env: &VolumeContext<'_, '_>) -> bool {
+    env.link.as_ref().is_some_and(|link| link.parameters.two_primaries)
+}
+
 impl ReplicatedVolume {
     /// Schedules this node's return as primary. Application requests wait until then.
     pub(super) fn schedule_repromotion(&mut self, env: &mut VolumeContext<'_, '_>, due: Mono) {
-        if self.state.role != Role::Primary {
+        if self.primary_return == PrimaryReturn::Abandoned {
+            // A restore schedules the return several times, and the handshake can finish in between.
+            self.abandon_return(env);
+        } else if self.state.role != Role::Primary {
             self.primary_return = PrimaryReturn::Scheduled(due);
             self.fallback.record_host_survived();
         }
@@ -70,16 +77,40 @@ impl ReplicatedVolume {
 
     /// Whether this node has yet to become primary again.
     pub fn is_repromoting(&self) -> bool {
-        self.primary_return != PrimaryReturn::No
+        !matches!(self.primary_return, PrimaryReturn::No | PrimaryReturn::Abandoned)
     }
 
-    /// Whether writes by the peer cannot have made the applications' caches stale. Applications on two primaries coordinate their caches.
+    fn is_waiting_to_return(&self) -> bool {
+        matches!(self.primary_return, PrimaryReturn::Scheduled(_) | PrimaryReturn::Refused)
+    }
+
+    fn peer_reports(&self, flag: UuidFlags) -> bool {
+        self.handshake.peer_uuids().is_some_and(|uuids| uuids.flags.has(flag))
+    }
+
+    /// Whether writes by the peer cannot have made the applications' caches stale. Applications on two primaries coordinate their
+    /// caches, but a peer that was promoted during this node's absence has taken over.
     fn is_return_confirmed(&self, env: &VolumeContext<'_, '_>) -> bool {
-        env.link.as_ref().is_some_and(|link| link.parameters.two_primaries)
-            || self
-                .handshake
-                .peer_uuids()
-                .is_some_and(|uuids| uuids.flags.has(UuidFlags::RECEIVER_WAS_LAST_PRIMARY))
+        self.peer_reports(UuidFlags::RECEIVER_WAS_LAST_PRIMARY)
+            || allows_two_primaries(env) && !self.peer_reports(UuidFlags::SENDER_WAS_LAST_PRIMARY)
+    }
+
+    fn abandon_return(&mut self, env: &mut VolumeContext<'_, '_>) {
+        self.primary_return = PrimaryReturn::Abandoned;
+        self.notify(env, VolumeEvent::Returned { as_primary: false });
+    }
+
+    /// Cuts off the applications before an explicit promotion if the peer has been primary, and this node has no disk whose
+    /// generations could show that the peer has not written.
+    pub(super) fn abandon_unverifiable_return(&mut self, env: &mut VolumeContext<'_, '_>) {
+        if self.is_waiting_to_return()
+            && self.state.connection >= Conn::Connected
+            && self.state.disk < DiskState::Inconsistent
+            && self.peer_reports(UuidFlags::SENDER_WAS_LAST_PRIMARY)
+        {
+            self.abandon_return(env);
+            self.thaw(env);
+        }
     }
 
     /// Stays secondary if this node is about to become a resync target because the peer may have written.
@@ -90,10 +121,8 @@ impl ReplicatedVolume {
     ) {
         // With rules 40 and 41, both disks have the same generation, and differ only in the writes that a crash interrupted.
         let is_same_generation = matches!(decision.comparison.rule, 40 | 41);
-        let is_waiting = matches!(self.primary_return, PrimaryReturn::Scheduled(_) | PrimaryReturn::Refused);
-        if is_waiting && !is_same_generation && !self.is_return_confirmed(env) {
-            self.primary_return = PrimaryReturn::No;
-            self.notify(env, VolumeEvent::Returned { as_primary: false });
+        if self.is_waiting_to_return() && !is_same_generation && !self.is_return_confirmed(env) {
+            self.abandon_return(env);
         }
     }
 
@@ -104,7 +133,7 @@ impl ReplicatedVolume {
         let waits = env.cx.now < due || self.disk.as_ref().is_none_or(|disk| disk.was_connected);
         // Without a disk, there are no generations to compare.
         let needs_disk = self.state.disk < DiskState::Inconsistent
-            && self.state.peer != Role::Primary
+            && (self.state.peer != Role::Primary || allows_two_primaries(env))
             && !self.is_return_confirmed(env);
         if self.is_state_change_pending() || if is_connected { needs_disk } else { waits } {
             return false;
@@ -122,8 +151,12 @@ impl ReplicatedVolume {
     ) {
         // Another node has taken over, or an administrator has decided.
         if self.is_repromoting() && matches!(result, Ok(()) | Err(StateChangeReply::TWO_PRIMARIES)) {
-            self.primary_return = PrimaryReturn::No;
-            self.notify(env, VolumeEvent::Returned { as_primary: self.state.role == Role::Primary });
+            if self.state.role == Role::Primary {
+                self.primary_return = PrimaryReturn::No;
+                self.notify(env, VolumeEvent::Returned { as_primary: true });
+            } else {
+                self.abandon_return(env);
+            }
             self.thaw(env);
         }
     }

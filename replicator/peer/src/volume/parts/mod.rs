@@ -42,7 +42,7 @@ pub use metadata_writes::{FullSyncMark, SuperblockWrites};
 pub use online_verify::OnlineVerify;
 pub use peer_writes::PeerWriteQueues;
 pub use pending_generation::PendingGeneration;
-pub use primary_return::PrimaryReturn;
+pub use primary_return::{LastPrimary, PrimaryReturn};
 pub use request_ids::RequestIds;
 pub use resync_end::ResyncEnd;
 pub use resync_fallback::ResyncFallback;

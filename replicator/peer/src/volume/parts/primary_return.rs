@@ -1,6 +1,36 @@
 //! The state of a former primary that is to be promoted again after its daemon restarts.
 
 use base::Mono;
+use replicator_wire::{ReplicaState, Role, UuidFlags};
+
+/// The node that was most recently the only primary, as far as this node has seen.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum LastPrimary {
+    /// Neither node has been primary since this daemon started, or both were primary together.
+    #[default]
+    Unknown,
+    Local,
+    Peer,
+}
+
+impl LastPrimary {
+    /// Records a state change.
+    pub fn update(&mut self, old: &ReplicaState, new: &ReplicaState) {
+        *self = match (new.role, new.peer) {
+            (Role::Primary, Role::Primary) => LastPrimary::Unknown,
+            (_, Role::Primary) => LastPrimary::Peer,
+            (Role::Primary, _) if old.role != Role::Primary => LastPrimary::Local,
+            _ => *self,
+        };
+    }
+
+    /// Adds the flag that reports this value to the peer.
+    pub fn add_to(self, flags: UuidFlags) -> UuidFlags {
+        flags
+            .with(UuidFlags::RECEIVER_WAS_LAST_PRIMARY, self == LastPrimary::Peer)
+            .with(UuidFlags::SENDER_WAS_LAST_PRIMARY, self == LastPrimary::Local)
+    }
+}
 
 /// Whether a node is returning as primary.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -13,6 +43,8 @@ pub enum PrimaryReturn {
     Scheduled(Mono),
     /// The promotion was refused in the current state.
     Refused,
+    /// The node stays secondary until it is promoted explicitly.
+    Abandoned,
 }
 
 impl PrimaryReturn {
