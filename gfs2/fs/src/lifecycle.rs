@@ -86,6 +86,8 @@ pub struct MountHandle {
     pub options: MountRequest,
     /// The lock manager and the mount's lockspace.
     pub lockspace: Option<Lockspace>,
+    /// The device's current name. `options` has the name under which it was mounted.
+    pub device_name: Mutex<String>,
     runner: HandlerRef<NodeRunner>,
     state: Mutex<LifecycleState>,
     closed: Condvar,
@@ -237,7 +239,9 @@ impl MountHandle {
             lockspace_user,
             ..LifecycleState::default()
         });
-        let mount = Arc::new(MountHandle { options, lockspace, runner, state, closed: Condvar::new() });
+        let device_name = Mutex::new(options.device.clone());
+        let mount =
+            Arc::new(MountHandle { options, lockspace, device_name, runner, state, closed: Condvar::new() });
         if let Err(e) = mount.supervise(claim, probes, is_same_device) {
             mount.close();
             mount.wait_until_closed(REACTOR_CALL_TIMEOUT);
@@ -342,6 +346,11 @@ impl MountHandle {
 
     pub fn state(&self) -> MutexGuard<'_, LifecycleState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Whether the device currently has one of these names.
+    pub fn is_on(&self, names: &[String]) -> bool {
+        names.contains(&base::lock(&self.device_name))
     }
 
     pub fn device(&self) -> Option<Arc<dyn BlockDevice>> {

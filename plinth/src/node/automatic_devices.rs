@@ -14,29 +14,39 @@ use super::{attachments, cluster, replicas, volumes};
 /// How long a GFS2 mount or unmount waits until its block device is claimed or released.
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The names of the devices under GFS2 mounts.
+/// The current names of the devices under GFS2 mounts, by the ID of their [`MountedDevice`].
 #[derive(Default)]
-struct MountedDevices(Mutex<BTreeSet<String>>);
+struct MountedDevices(Mutex<BTreeMap<u64, String>>);
 
 /// A device under a GFS2 mount. While this value exists, the device's automatic block device is held open exclusively.
 pub struct MountedDevice {
     context: Weak<NodeContext>,
-    name: String,
+    id: u64,
 }
 
 impl MountedDevice {
     pub fn new(context: &Arc<NodeContext>, name: &str) -> MountedDevice {
-        lock(&context.state::<MountedDevices>().0).insert(name.to_owned());
+        let devices = context.state::<MountedDevices>();
+        let mut names = lock(&devices.0);
+        let id = names.last_key_value().map_or(0, |(id, _)| id + 1);
+        names.insert(id, name.to_owned());
+        drop(names);
         settle_claim(context, name);
-        MountedDevice { context: Arc::downgrade(context), name: name.to_owned() }
+        MountedDevice { context: Arc::downgrade(context), id }
+    }
+
+    /// Keeps holding a device that was renamed.
+    pub fn renamed(context: &NodeContext, old: &str, new: &str) {
+        let devices = context.state::<MountedDevices>();
+        lock(&devices.0).values_mut().filter(|name| *name == old).for_each(|name| new.clone_into(name));
     }
 }
 
 impl Drop for MountedDevice {
     fn drop(&mut self) {
         let Some(context) = self.context.upgrade() else { return };
-        lock(&context.state::<MountedDevices>().0).remove(&self.name);
-        settle_claim(&context, &self.name);
+        let Some(name) = lock(&context.state::<MountedDevices>().0).remove(&self.id) else { return };
+        settle_claim(&context, &name);
     }
 }
 
@@ -93,7 +103,7 @@ impl AutomaticHost for DeviceUses {
         let pvs = volumes::open_pvs(&context).into_iter();
         let pvs = pvs.map(|name| attach::registered_name(&context.registry, name));
         let mounted = lock(&context.state::<MountedDevices>().0).clone();
-        replicas::backing_devices(&context).into_iter().chain(pvs).chain(mounted).collect()
+        replicas::backing_devices(&context).into_iter().chain(pvs).chain(mounted.into_values()).collect()
     }
 
     fn is_suspended(&self, name: &str) -> bool {

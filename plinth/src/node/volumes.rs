@@ -18,6 +18,7 @@ use control::{ControlRequest, Failure};
 use prometheus_client::encoding::DescriptorEncoder;
 use serde_json::Value;
 
+use super::automatic_devices::MountedDevice;
 use super::cluster::MembershipStatus;
 use super::context::{NodeContext, names_of};
 use super::membership::Membership;
@@ -181,6 +182,8 @@ impl VolumeHost for VolumeEnvironment {
     fn renamed(&self, old: &str, new: &str) {
         let Some(context) = self.0.upgrade() else { return };
         [old, new].into_iter().for_each(|name| update_mapper_alias(&context, name));
+        context.state::<gfs2_fs::MountManager>().device_renamed(old, new);
+        MountedDevice::renamed(&context, old, new);
         attachments::automatic(&context).iter().for_each(|automatic| automatic.rename(old, new));
     }
 }

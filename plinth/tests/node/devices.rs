@@ -322,6 +322,24 @@ fn mounted_gfs2_holds_its_block_device_until_it_is_closed_needs_root() {
 }
 
 #[test]
+fn mounted_gfs2_stays_in_use_after_a_rename_needs_root() {
+    use rustix::fs::{Mode, OFlags, open};
+    let rig = start(&[]);
+    // The tools see the mounts of concurrent tests, so the name must be unique.
+    run(&rig, "lvcreate -L 64M -n original auto-vg");
+    run(&rig, "mkfs.gfs2 -O -q -p lock_nolock -J 8 /dev/auto-vg/original");
+    let at = mount_point(&rig).display().to_string();
+    run(&rig, &format!("mount.gfs2 /dev/auto-vg/original {at}"));
+    run(&rig, "lvrename auto-vg original renamed");
+    let claim = || open(device(&rig, "/dev/auto-vg/renamed"), OFlags::EXCL, Mode::empty()).map(drop);
+    let while_mounted = claim();
+    let mkfs = text(&try_run(&rig, "mkfs.gfs2 -O -q -p lock_nolock -J 8 /dev/auto-vg/renamed"));
+    run(&rig, &format!("umount.fuse.gfs2 {at}"));
+    assert!(mkfs.contains("in use by the GFS2 mount"), "{mkfs}");
+    assert_eq!((while_mounted, claim()), (Err(rustix::io::Errno::BUSY), Ok(())));
+}
+
+#[test]
 fn option_turns_automatic_block_devices_off() {
     let rig = start(&["--no-automatic-devices"]);
     assert_eq!(rig.json(&["status"])["attachments"], serde_json::json!([]));

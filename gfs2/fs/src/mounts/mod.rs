@@ -171,8 +171,18 @@ impl MountManager {
 
     /// Describes the mounts whose device has one of these names.
     pub fn users(&self, names: &[String]) -> Vec<String> {
-        let matching = self.all().into_iter().filter(|mount| names.contains(&mount.options.device));
+        let matching = self.all().into_iter().filter(|mount| mount.is_on(names));
         matching.map(|mount| format!("the GFS2 mount at {}", mount.options.path)).collect()
+    }
+
+    /// Records that a device was renamed, so that its mount is found under the new name.
+    pub fn device_renamed(&self, old: &str, new: &str) {
+        for mount in self.all() {
+            let mut name = lock(&mount.device_name);
+            if *name == old {
+                new.clone_into(&mut name);
+            }
+        }
     }
 
     /// The mount points of the cluster's file systems.
@@ -316,7 +326,7 @@ impl MountManager {
     ) -> Result<(), MountSetupError> {
         let conflicts = |mount: &Arc<MountHandle>| {
             let table = mount.options.locktable.as_ref().filter(|_| mount.lockspace.is_some());
-            names.contains(&mount.options.device) || table.is_some_and(|table| names.contains(table))
+            mount.is_on(names) || table.is_some_and(|table| names.contains(table))
         };
         for mount in self.all().iter().filter(|mount| conflicts(mount)) {
             // The kernel ends the FUSE connection before umount returns, but the mount's thread may not have noticed yet.
@@ -326,18 +336,18 @@ impl MountManager {
                 mount.wait_until_closed(UNMOUNT_WAIT_TIMEOUT);
             }
         }
-        let same_device = self.all().into_iter().find(|mount| names.contains(&mount.options.device));
+        let same_device = self.all().into_iter().find(|mount| mount.is_on(names));
         if let Some(number) = same_device.and_then(|mount| mount.state().number) {
             report(MountProgress::AlreadyMounted(number));
         }
         let (mut starting, all) = (lock(&self.starting), self.all());
-        match all.iter().find(|mount| conflicts(mount)).map(|mount| &mount.options) {
-            Some(other) if names.contains(&other.device) => {
-                Err(MountSetupError::AlreadyMounted(other.path.clone()))
+        match all.iter().find(|mount| conflicts(mount)) {
+            Some(other) if other.is_on(names) => {
+                Err(MountSetupError::AlreadyMounted(other.options.path.clone()))
             }
             Some(other) => Err(MountSetupError::LockTableInUse {
-                device: other.device.clone(),
-                path: other.path.clone(),
+                device: other.options.device.clone(),
+                path: other.options.path.clone(),
             }),
             None if names.iter().any(|name| starting.contains(name)) => Err(MountSetupError::MountInProgress),
             None if all.len() >= MOUNTS_MAX => Err(MountSetupError::TooManyMounts),
