@@ -9,6 +9,7 @@ use clvm_metadata::vg::Flags;
 use clvm_metadata::{LogicalVolume, Uuid, VolumeGroup};
 use clvm_volume::mapping;
 use clvm_volume::mirror::{MirrorParts, is_lost};
+use clvm_volume::pvmove::abort_moves_of;
 use reactor::BlockingDevice;
 
 use crate::error::VolumeError;
@@ -154,7 +155,10 @@ pub(crate) fn has_needed_images(
     });
     let is_first = |image: &LogicalVolume| match first {
         Some(first) => image.uuid == first,
-        None => extents(next, new) == extents(before, image),
+        // The removal of a failed image also aborts a pvmove of the mirror.
+        None => abort_moves_of(before, &image.name).is_ok_and(|settled| {
+            settled.lv(&image.name).is_some_and(|image| extents(next, new) == extents(&settled, image))
+        }),
     };
     // Without the source, a repair falls back to an image that has received every acknowledged write.
     let is_usable = |image: &LogicalVolume, state: ImageState| {

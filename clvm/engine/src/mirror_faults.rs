@@ -11,6 +11,7 @@ use clvm_metadata::vg::Flags;
 use clvm_metadata::{Uuid, VolumeGroup};
 use clvm_volume::ChangeResult;
 use clvm_volume::mirror::{mark_rebuilt, remove_parts};
+use clvm_volume::pvmove::{abort_moves_of, active_moves};
 
 use crate::error::VolumeError;
 use crate::group::ActiveGroup;
@@ -71,6 +72,12 @@ pub(crate) fn record_removals(mirrors: &[Arc<ImageSet>], written: &VolumeGroup) 
     mirrors.iter().all(|images| images.mirror.awaited_removal().is_none())
 }
 
+/// Removes the `lost` parts from the mirror `name`, whose `current` images are in sync. A pvmove of the mirror is aborted in the same
+/// change, because it locks the mirror and cannot finish while writes wait.
+fn without_parts(vg: &VolumeGroup, name: &str, current: &[String], lost: &[String]) -> ChangeResult {
+    remove_parts(&mark_rebuilt(&abort_moves_of(vg, name)?, current)?, name, lost)
+}
+
 impl VolumeEngine {
     /// Removes the parts that writes are waiting for. Returns false if that failed for any VG.
     pub(crate) fn remove_lost_mirror_parts(&self) -> bool {
@@ -104,6 +111,8 @@ impl VolumeEngine {
         }
         let name_of = |uuid: Uuid| current.lvs.iter().find(|lv| lv.uuid == uuid).map(|lv| lv.name.clone());
         let (mut next, mut removed) = (current.clone(), Vec::new());
+        // A mirror that cannot be repaired must not block the writes to the others.
+        let mut result = Ok(());
         for images in &group.objects.images {
             let (Some(spec), Some(lost), Some(name)) =
                 (mirror_spec(images), images.mirror.awaited_removal(), name_of(images.lv))
@@ -112,19 +121,28 @@ impl VolumeEngine {
             };
             let parts = lost.images.iter().map(|at| spec.images[*at]).chain(spec.log.filter(|_| lost.log));
             let parts: Vec<String> = parts.filter_map(|part| name_of(part.lv)).collect();
-            if !parts.is_empty() {
-                next = remove_parts(&mark_rebuilt(&next, &current_images(&current, images))?, &name, &parts)?;
-                removed.extend(parts);
+            if parts.is_empty() {
+                continue;
+            }
+            match without_parts(&next, &name, &current_images(&current, images), &parts) {
+                Ok(changed) => {
+                    next = changed;
+                    removed.extend(parts);
+                }
+                Err(e) => result = Err(e.into()),
             }
         }
         if removed.is_empty() {
-            return Ok(());
+            return result;
         }
         next.seqno = current.seqno.saturating_add(1);
         group.vg = current;
         let removed = removed.join(", ");
         self.write_updated_vg(&group, &format!("removed failed mirror parts: {removed}"), &next)?;
         tracing::error!(vg = %group.vg.name, %removed, "removed failed parts from a mirror; restore its redundancy with lvconvert");
-        Ok(())
+        for aborted in active_moves(&group.vg).iter().filter(|active| next.lv(&active.name).is_none()) {
+            tracing::error!(vg = %group.vg.name, lv = %aborted.name, "aborted a pvmove because a part of one of its mirrors failed; run pvmove again");
+        }
+        result
     }
 }

@@ -391,6 +391,20 @@ pub fn abort(group: &VolumeGroup, name: &str) -> ChangeResult {
     finish_move(group, name, |segment| usize::from(is_moved(segment)))
 }
 
+/// Aborts every move that includes extents of the LV `name` or of its sub-LVs. The VG is unchanged if there is none.
+///
+/// # Errors
+/// The VG cannot be changed.
+pub fn abort_moves_of(group: &VolumeGroup, name: &str) -> ChangeResult {
+    let mut underlying = Vec::new();
+    for lv in lv_with_sub_lvs(group, name).iter().filter_map(|name| group.lv(name)) {
+        lv.segments.iter().for_each(|segment| segment.for_each_underlying_lv(|below| underlying.push(below)));
+    }
+    let mut moves =
+        active_moves(group).into_iter().filter(|active| underlying.contains(&active.name.as_str()));
+    moves.try_fold(group.clone(), |next, active| abort(&next, &active.name))
+}
+
 fn finish_move(group: &VolumeGroup, name: &str, image: impl Fn(&Segment) -> usize) -> ChangeResult {
     let mut next = begin_change_allowing_missing_pvs(group)?;
     let at = next.lvs.iter().position(|lv| lv.name == name && lv.flags.has(&Flags::PVMOVE));

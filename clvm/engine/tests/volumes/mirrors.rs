@@ -5,6 +5,7 @@ use clvm_volume::SizeSpec;
 use clvm_volume::create::{CreateLv, LvLayout, create};
 use clvm_volume::mirror::{LogPlacement, MirrorLayout, MirrorParts, convert_to_raid1, grow, remove_parts};
 use clvm_volume::pv_selection::PvSelection;
+use clvm_volume::pvmove::{PvMoveRequest, active_moves, start_move};
 use plinth_clvm_engine::api::ActivateRequest;
 
 use crate::node::{MIB, TestNode};
@@ -65,6 +66,28 @@ fn lost_image_or_log_is_removed_before_a_write_is_acknowledged() {
         node.wait_until("the tables are swapped", |node| node.active("m").problem.is_none());
         return_disk(&node, disk);
         node.restart();
+        assert_eq!(node.open(DEVICE).read(MIB, 4096).unwrap()[..], [99; 4096]);
+    }
+}
+
+#[test]
+fn lost_part_is_removed_while_the_mirror_is_being_moved() {
+    for (moved, lost, remaining) in [(0, 1, 1), (0, 0, 1), (1, 3, 3)] {
+        let mut node = node_with_mirror();
+        node.activate("vgx", &["m"]).unwrap();
+        node.open(DEVICE).write(0, &[98; 4096], true).unwrap();
+        node.deactivate("vgx").unwrap();
+        node.change("vgx", |group, context| {
+            let choice = PvSelection::all(group).only(&[2]);
+            let from = (moved, std::iter::once(0..group.pvs[moved].pe_count).collect());
+            start_move(group, &PvMoveRequest { from, lv: None, choice, allocation: None }, context)
+        });
+        activate_without(&node, lost);
+        node.start_background_worker();
+        node.open(DEVICE).write(MIB, &[99; 4096], true).unwrap();
+        assert!(active_moves(&node.group("vgx")).is_empty());
+        assert_eq!(lv_names(&node).len(), remaining);
+        assert_eq!(node.open(DEVICE).read(0, 4096).unwrap()[..], [98; 4096]);
         assert_eq!(node.open(DEVICE).read(MIB, 4096).unwrap()[..], [99; 4096]);
     }
 }
