@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::mpsc::sync_channel;
+use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
 use std::time::{Duration, Instant};
 
 use clvm_map::mirror::ResyncRates;
@@ -23,6 +23,8 @@ use crate::thin_pools::{ActivePool, pending_snapshot_origins};
 
 /// How long to wait for in-flight requests to drain.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(20);
+/// How often a drain checks whether requests are waiting for the removal of a failed mirror part.
+const REMOVAL_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// How often to check whether a merge has paused.
 const MERGE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
@@ -41,6 +43,15 @@ pub(crate) struct SuspendedVolumes(Vec<Arc<MappedVolume>>);
 
 impl SuspendedVolumes {
     pub fn add(&mut self, volume: &Arc<MappedVolume>) -> Result<(), VolumeError> {
+        self.add_unless_blocked(volume, &[])
+    }
+
+    /// Like `add`, but fails early if the drain may be blocked by one of these `mirrors`.
+    fn add_unless_blocked(
+        &mut self,
+        volume: &Arc<MappedVolume>,
+        mirrors: &[Arc<ImageSet>],
+    ) -> Result<(), VolumeError> {
         if self.0.iter().any(|other| Arc::ptr_eq(other, volume)) {
             return Ok(());
         }
@@ -48,8 +59,8 @@ impl SuspendedVolumes {
         self.0.push(Arc::clone(volume));
         // The receiver may have timed out.
         volume.suspend(move || _ = sender.send(()));
-        receiver.recv_timeout(DRAIN_TIMEOUT).map_err(|_| drain_timeout_error())?;
-        flush(volume)
+        wait_for_drain(&receiver, mirrors)?;
+        flush(volume, mirrors)
     }
 
     /// Takes over the volumes of `other` without resuming any.
@@ -87,9 +98,30 @@ fn drain_timeout_error() -> VolumeError {
     VolumeError::busy("timed out draining I/O to a volume: an underlying disk is not responding")
 }
 
+/// Waits for the result of a drain or flush. Fails early if requests to one of the `mirrors` wait for the removal of a failed part,
+/// because that removal needs the `changes` lock, which the caller holds.
+fn wait_for_drain<T>(receiver: &Receiver<T>, mirrors: &[Arc<ImageSet>]) -> Result<T, VolumeError> {
+    let deadline = Instant::now() + DRAIN_TIMEOUT;
+    let is_waiting = |images: &Arc<ImageSet>| {
+        images.mirror.awaited_removal().is_some() && !images.mirror.progress().has_log_error
+    };
+    loop {
+        match receiver.recv_timeout(REMOVAL_CHECK_INTERVAL) {
+            Ok(result) => return Ok(result),
+            Err(RecvTimeoutError::Timeout) if mirrors.iter().any(is_waiting) => {
+                return Err(VolumeError::busy(
+                    "cannot suspend a volume while a failed image or log is being removed from a mirror; try again",
+                ));
+            }
+            Err(RecvTimeoutError::Timeout) if Instant::now() < deadline => {}
+            Err(_) => return Err(drain_timeout_error()),
+        }
+    }
+}
+
 /// Flushes a volume before a change, which may move the volume to other devices. At this point the underlying devices still accept
 /// I/O. A device whose flush fails stays marked as unflushed.
-fn flush(volume: &MappedVolume) -> Result<(), VolumeError> {
+fn flush(volume: &MappedVolume, mirrors: &[Arc<ImageSet>]) -> Result<(), VolumeError> {
     // Bypass the volume's I/O gate.
     let ungated = MappedVolume::new((*volume.table()).clone());
     let (sender, receiver) = sync_channel(1);
@@ -100,18 +132,12 @@ fn flush(volume: &MappedVolume) -> Result<(), VolumeError> {
     };
     let thread = task::detach("volume-flush", body);
     thread.map_err(|e| VolumeError::new(format!("cannot start a flush thread: {e}")))?;
-    match receiver.recv_timeout(DRAIN_TIMEOUT) {
-        Ok(Ok(Ok(()))) => Ok(()),
-        Ok(Ok(Err(e))) => {
-            tracing::warn!(error = %e, "cannot flush a volume");
-            Ok(())
-        }
-        Ok(Err(e)) => {
-            tracing::warn!(error = %e, "cannot open a volume to flush it");
-            Ok(())
-        }
-        Err(_) => Err(drain_timeout_error()),
+    match wait_for_drain(&receiver, mirrors)? {
+        Ok(Ok(())) => {}
+        Ok(Err(e)) => tracing::warn!(error = %e, "cannot flush a volume"),
+        Err(e) => tracing::warn!(error = %e, "cannot open a volume to flush it"),
     }
+    Ok(())
 }
 
 impl Drop for SuspendedVolumes {
@@ -217,9 +243,9 @@ fn suspend(
     paused.pause_replaced_merges(objects, specs)?;
     affected()
         .filter(|active_lv| !active_lv.has_no_snapshot_role())
-        .try_for_each(|active_lv| suspended.add(&active_lv.outer))?;
+        .try_for_each(|active_lv| suspended.add_unless_blocked(&active_lv.outer, &objects.images))?;
     for active_lv in affected() {
-        suspended.add(&active_lv.base)?;
+        suspended.add_unless_blocked(&active_lv.base, &objects.images)?;
         let is_replaced = |images: &&Arc<ImageSet>| {
             images.lv == active_lv.spec.uuid
                 && (!is_retained(images, specs) || uses_any_pv(&images.spec, changed_pvs))

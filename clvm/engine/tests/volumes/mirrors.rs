@@ -7,6 +7,7 @@ use clvm_volume::mirror::{LogPlacement, MirrorLayout, MirrorParts, convert_to_ra
 use clvm_volume::pv_selection::PvSelection;
 use clvm_volume::pvmove::{PvMoveRequest, active_moves, start_move};
 use plinth_clvm_engine::api::ActivateRequest;
+use reactor::BlockingDevice;
 
 use crate::node::{MIB, TestNode};
 use crate::writer::{BackgroundWriter, assert_filled_with};
@@ -90,6 +91,27 @@ fn lost_part_is_removed_while_the_mirror_is_being_moved() {
         assert_eq!(node.open(DEVICE).read(0, 4096).unwrap()[..], [98; 4096]);
         assert_eq!(node.open(DEVICE).read(MIB, 4096).unwrap()[..], [99; 4096]);
     }
+}
+
+#[test]
+fn change_yields_to_the_removal_that_a_write_waits_for() {
+    let mut node = node_with_mirror();
+    activate_without(&node, 1);
+    let device = node.registry.get(DEVICE).unwrap();
+    let writer =
+        std::thread::spawn(move || BlockingDevice::open(device).unwrap().write(0, &[99; 4096], true));
+    node.wait_until("a change that suspends the mirror is refused", |node| {
+        let group = node.group("vgx");
+        let mut next = group.clone();
+        next.seqno += 1;
+        let flags = &mut next.lv_mut("m").unwrap().flags;
+        flags.set(&Flags::NOTSYNCED, !flags.has(&Flags::NOTSYNCED));
+        let refusal = node.commit(group.seqno, &next).err();
+        refusal.inspect(|e| assert!(e.message.contains("being removed from a mirror"), "{e}")).is_some()
+    });
+    node.start_background_worker();
+    writer.join().unwrap().unwrap();
+    assert_eq!(lv_names(&node), ["m"]);
 }
 
 #[test]
