@@ -24,10 +24,14 @@ use crate::vg_commit::CommitOptions;
 /// How often `lvconvert` checks whether new images are in sync.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Whether `-m` without `--type` selects the `mirror` type. Options that only a raid1 can satisfy override lvm.conf.
+/// Whether `-m` without `--type` selects the `mirror` type. Options that only a raid1 can satisfy override the setting.
+///
+/// The setting counts only in `--config`. Old lvm.conf files contain it because it was lvm2's default, and their users rely on what
+/// only a raid1 offers: degraded activation, scrubbing, use in a thin pool, and failover to a node with an older release.
 fn is_default_type(session: &CommandSession<'_, '_>) -> bool {
-    let args = &session.args;
-    session.conf.text("global/mirror_segtype_default") == "mirror"
+    let (args, setting) = (&session.args, "global/mirror_segtype_default");
+    session.conf.is_overridden(setting)
+        && session.conf.text(setting) == "mirror"
         && !args.has_any(&["type", "minrecoveryrate", "maxrecoveryrate"])
         && args.value("mirrorlog") != Some("mirrored")
 }

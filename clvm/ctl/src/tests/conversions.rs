@@ -230,3 +230,13 @@ fn mirror_repair_never_keeps_only_an_incomplete_image() {
     host.assert_refused("lvconvert -y --repair vg/m", "last in-sync image");
     host.assert_refused("vgreduce --removemissing --force vg", "last in-sync image");
 }
+
+#[test]
+fn mirror_default_in_lvm_conf_still_creates_raid1() {
+    let host = TestHost::with_vg(2, &["lvcreate -an -l1 -n converted vg"]);
+    let conf = host.test_dir.text("/etc/lvm/lvm.conf");
+    host.test_dir.write_file("/etc/lvm/lvm.conf", conf + "global { mirror_segtype_default = \"mirror\" }\n");
+    host.succeeds("lvcreate -an -l1 -m1 -n created vg");
+    host.succeeds("lvconvert -y -m1 vg/converted");
+    assert_eq!(host.report("lvs -o segtype"), "raid1 raid1");
+}

@@ -207,6 +207,11 @@ impl LvmConf {
         }
     }
 
+    /// Whether `--config` sets this setting.
+    pub fn is_overridden(&self, name: &str) -> bool {
+        self.overridden.iter().any(|other| other == name)
+    }
+
     /// Returns the known settings that were changed but have no effect in Plinth.
     pub fn ineffective_settings(&self) -> Vec<&str> {
         let changed = self.changed().filter(|name| matches!(support(name), Some(SettingSupport::Ignored(_))));

@@ -23,7 +23,6 @@ const READ_BY_NAME: &str = "
     backup: backup backup_dir archive archive_dir retain_min retain_days
     global: test units suffix activation locking_dir locking_type fallback_to_local_locking wait_for_locks metadata_read_only
         system_id_source system_id_file use_lvmlockd event_activation thin_repair_executable thin_repair_options thin_disabled_features
-        mirror_segtype_default
     activation: volume_list read_only_volume_list auto_activation_volume_list auto_set_activation_skip activation_mode monitoring error_when_full
         mirror_region_size raid_region_size polling_interval thin_pool_autoextend_threshold thin_pool_autoextend_percent
         mirror_image_fault_policy mirror_log_fault_policy
@@ -69,6 +68,7 @@ const IGNORED_SETTINGS: &[(&str, &str)] = &[
     ),
     ("a volume reports the largest block size of its PVs", "devices: allow_mixed_block_sizes"),
     ("new pool metadata gets a zeroed superblock, and the rest is written before it is read", "allocation: zero_metadata thin_pool_crop_metadata"),
+    ("-m creates a raid1, which keeps as many copies as a mirror, unless --config has this setting", "global: mirror_segtype_default"),
     (
         "it configures a segment type or lock manager that commands reject",
         "allocation: cache_* vdo_* raid_stripe_all_devices
