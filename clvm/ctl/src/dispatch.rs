@@ -16,10 +16,7 @@ pub fn run_on(open: &OpenDeviceFn, args: &[String], t: &mut Terminal<'_>) -> i32
         t.print_stderr("  No such command.  Try 'lvm help'.\n");
         return 2;
     };
-    let Some(mut parsed) = options::read(command, args, t) else { return 3 };
-    if let Some(vg) = t.variable("LVM_VG_NAME").filter(|vg| !vg.is_empty()) {
-        default_vg::apply(command.name, &mut parsed, vg);
-    }
+    let Some(parsed) = options::read(command, args, t) else { return 3 };
     if parsed.has_any(&["help", "longhelp"]) {
         t.print(&options::help(command));
         return 0;
@@ -28,13 +25,13 @@ pub fn run_on(open: &OpenDeviceFn, args: &[String], t: &mut Terminal<'_>) -> i32
         t.print(&host_commands::version(false));
         return 0;
     }
-    let lacks_operands = parsed.operands.len() < command.min_operands && !parsed.has("select");
     let result = CommandSession::new(command, parsed, args, t, open).and_then(|mut session| {
-        let result = if lacks_operands {
-            Err(session.syntax_error())
-        } else {
+        let result = default_vg::complete_operands(&mut session).and_then(|()| {
+            if session.args.operands.len() < command.min_operands && !session.args.has("select") {
+                return Err(session.syntax_error());
+            }
             session.canonicalize_disk_names().and_then(|()| commands::run(&mut session))
-        };
+        });
         session.leave_stale_lockspaces();
         let result = result.map_err(|error| session.print_failure(error));
         session.print_deferred_warnings();

@@ -240,3 +240,24 @@ fn mirror_default_in_lvm_conf_still_creates_raid1() {
     host.succeeds("lvconvert -y -m1 vg/converted");
     assert_eq!(host.report("lvs -o segtype"), "raid1 raid1");
 }
+
+#[test]
+fn vg_name_keeps_its_meaning_with_a_default_vg() {
+    let host = TestHost::with_vg(1, &["lvcreate -an -l1 -n a vg", "lvcreate -an -l1 -n b vg"]);
+    let run = |line: &str| {
+        let args: Vec<String> = line.split(' ').map(str::to_owned).collect();
+        let (code, out, err) = tool::Terminal::capture(host.test_dir.root(), "", |t| {
+            t.variables.insert("LVM_VG_NAME".to_owned(), "/dev/vg".to_owned());
+            crate::run(&args, t)
+        });
+        (code, (out + &err).split_whitespace().collect::<Vec<_>>().join(" "))
+    };
+    assert_eq!(run("lvs --noheadings -o lv_name vg"), (0, "a b".to_owned()));
+    assert_eq!(run("lvs --noheadings -o lv_name b"), (0, "b".to_owned()));
+    let (code, message) = run("lvremove -f vg");
+    assert!(code == 5 && message.contains("is ambiguous"), "{message}");
+    assert_eq!(run("lvremove -f a").0, 0);
+    assert_eq!(host.report("lvs -o lv_name"), "b");
+    assert_eq!(run("lvremove -f /dev/vg").0, 0);
+    assert_eq!(host.report("lvs -o lv_name"), "");
+}
