@@ -261,3 +261,15 @@ fn vg_name_keeps_its_meaning_with_a_default_vg() {
     assert_eq!(run("lvremove -f /dev/vg").0, 0);
     assert_eq!(host.report("lvs -o lv_name"), "");
 }
+
+#[test]
+fn restore_brings_back_a_removed_mirror_image_only_by_force() {
+    let host = TestHost::with_vg(3, &["lvcreate -an -l1 --type mirror -n m vg"]);
+    let file = host.test_dir.path("saved").display().to_string();
+    host.succeeds(&format!("vgcfgbackup -f {file} vg"));
+    host.succeeds(&format!("vgcfgrestore -f {file} vg"));
+    host.succeeds("lvconvert -m0 vg/m");
+    host.assert_refused(&format!("vgcfgrestore -y -f {file} vg"), "has since been removed");
+    host.succeeds(&format!("vgcfgrestore --force -f {file} vg"));
+    assert_eq!(host.report("lvs -o segtype"), "mirror");
+}

@@ -6,6 +6,7 @@ use clvm_metadata::VolumeGroup;
 use clvm_metadata::text::TextFormat;
 use clvm_metadata::vg::{CreationInfo, Flags, PhysicalVolume};
 use clvm_store::backup::{self, ArchiveFile, BackupCreator, MetadataBackups};
+use clvm_volume::mirror::MirrorParts;
 
 use crate::inventory::Inventory;
 use crate::operands::strip_dev_prefix;
@@ -102,6 +103,7 @@ pub fn restore(session: &mut CommandSession<'_, '_>) -> CommandResult {
                 return Err(CommandError::failed("Restore aborted."));
             }
         }
+        check_removed_images(session, group, &next)?;
         next.seqno = next.seqno.max(group.seqno);
     }
     let has_pool =
@@ -133,6 +135,34 @@ pub fn restore(session: &mut CommandSession<'_, '_>) -> CommandResult {
     }
     session.commit(&inventory, old, Some(&next))?;
     session.print_message(&format!("Restored volume group {name}."));
+    Ok(())
+}
+
+/// Requires `--force` to give a mirror back an image that was removed. The image may have missed writes, and nothing records that.
+fn check_removed_images(
+    session: &mut CommandSession<'_, '_>,
+    current: &VolumeGroup,
+    restored: &VolumeGroup,
+) -> CommandResult {
+    let existing = current.by_uuid();
+    for lv in restored.lvs.iter().filter(|lv| existing.contains_key(&lv.uuid)) {
+        let Some(parts) = MirrorParts::of(restored, lv) else { continue };
+        if parts.images.iter().all(|image| existing.contains_key(&image.uuid)) {
+            continue;
+        }
+        let problem = format!(
+            "The backup gives mirror {}/{} an image that has since been removed. If the volume was written after that, reads can return old data.",
+            restored.name, lv.name
+        );
+        if !session.args.has("force") {
+            let advice = "Add an image with lvconvert instead, or use --force if the volume was not written.";
+            return Err(CommandError {
+                code: 5,
+                lines: vec![problem, advice.to_owned(), "Restore failed.".to_owned()],
+            });
+        }
+        session.warn(&format!("WARNING: {problem}"));
+    }
     Ok(())
 }
 
