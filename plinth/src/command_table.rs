@@ -368,7 +368,7 @@ pub static GROUPS: &[Group] = &[
 
 /// Internal helpers of the node daemon and the demo. They are never listed or suggested.
 static INTERNAL: &[Command] = &[
-    subcommand_only(attach::helper::COMMAND, "", attach::helper::main),
+    subcommand_only(attach::helper::COMMAND, "", attach::run_helper),
     subcommand_only(ha_pcs::HOST_REQUEST_COMMAND, "", ha_pcs::host_request),
     subcommand_only(demo::init::COMMAND, "", demo::init::main),
     subcommand_only(clvm_backup::freeze::COMMAND, "", clvm_backup::freeze::main),

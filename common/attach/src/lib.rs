@@ -9,6 +9,7 @@ mod device_names;
 mod errno;
 mod fuse;
 pub mod helper;
+mod helper_main;
 mod idle_devices;
 mod links;
 mod loop_identity;
@@ -38,6 +39,7 @@ pub use automatic::{AutomaticDevices, AutomaticHost, ExistingAttachment, LunUse}
 pub use device_names::{
     is_replica_name, is_volume_or_replica, mapper_name, names_of, registered_name, update_alias,
 };
+pub use helper_main::run_helper;
 pub use links::DiskLinks;
 pub use manager::{AttachmentError, AttachmentManager, ForceDetachError};
 #[cfg(feature = "fuzzing")]

@@ -6,10 +6,12 @@ use fuse::Reply;
 use fuse::wire::{Lock, OpenOut, Operation, Request};
 use gfs2_core::namespace::NewInode;
 use gfs2_node::{
-    CreateRequest, FileId, FileLockHolder, NodeError, NodeHost as _, Root, SetattrRequest, UserError,
+    Caller as _, CreateRequest, FileId, FileLockHolder, NodeError, NodeHost as _, Root, SetattrRequest,
+    UserError,
 };
 use gfs2_ondisk::DinodeFlags;
 
+use crate::caller::CallingProcess;
 use crate::dispatch::{Dispatcher, send_result, send_status};
 
 /// Set in a file handle if the file can be mapped for writing.
@@ -115,16 +117,13 @@ impl Dispatcher {
         file: FileId,
         (offset, len): (u64, u64),
         mode: u32,
-        uid: u32,
+        caller: CallingProcess,
     ) -> Result<(), NodeError> {
         let keeps_size = has_flag(mode, libc::FALLOC_FL_KEEP_SIZE);
         // The kernel leaves it to the file system to clear setuid and setgid. Unlike a write request, this request has no flag that
         // says whether to clear them.
-        if uid != 0 && self.node.stat(file).await?.mode & (libc::S_ISUID | libc::S_ISGID) != 0 {
-            self.node
-                .set(file, &SetattrRequest { clears_set_id: true, ..SetattrRequest::default() }, &Root)
-                .await?;
-            self.host.invalidate_attributes(file);
+        if caller.uid() != 0 {
+            self.clear_set_id(file, caller).await?;
         }
         match mode as i32 & !libc::FALLOC_FL_KEEP_SIZE {
             0 => {}
@@ -132,7 +131,23 @@ impl Dispatcher {
             libc::FALLOC_FL_ZERO_RANGE => self.node.punch(file, offset, len).await?,
             _ => return Err(UserError::Unsupported.into()),
         }
-        self.node.allocate(file, (offset, len), keeps_size, uid).await
+        self.node.allocate(file, (offset, len), keeps_size, caller.uid()).await
+    }
+
+    /// Clears the set-ID bits of a file that an unprivileged caller modifies. As in Linux 6.2, setgid without the group's execute
+    /// permission remains only if the caller is in the file's group.
+    async fn clear_set_id(&self, file: FileId, caller: CallingProcess) -> Result<(), NodeError> {
+        let inode = self.node.stat(file).await?;
+        if inode.mode & (libc::S_ISUID | libc::S_ISGID) == 0 {
+            return Ok(());
+        }
+        let mut request = SetattrRequest { clears_set_id: true, ..SetattrRequest::default() };
+        if inode.mode & (libc::S_ISGID | libc::S_IXGRP) == libc::S_ISGID && !caller.is_member(inode.gid) {
+            request.settings.mode = Some(inode.mode & !(libc::S_ISUID | libc::S_ISGID));
+        }
+        self.node.set(file, &request, &Root).await?;
+        self.host.invalidate_attributes(file);
+        Ok(())
     }
 
     async fn lock(
@@ -194,8 +209,9 @@ impl Dispatcher {
                 self.spawn(async move |this| send_status(reply, this.node.commit().await));
             }
             Operation::Fallocate { offset, len, mode, .. } => {
+                let caller = CallingProcess::of(request);
                 self.spawn(async move |this| {
-                    let allocated = this.fallocate(file, (offset, len), mode, uid).await;
+                    let allocated = this.fallocate(file, (offset, len), mode, caller).await;
                     // The kernel assumes that a failed call has changed nothing.
                     if allocated.is_err() {
                         this.host.invalidate_attributes(file);

@@ -18,6 +18,32 @@ const CLAIM_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Default)]
 struct MountedDevices(Mutex<BTreeMap<u64, String>>);
 
+/// The current names of the replicas' backing disks that were renamed, by the name under which the replicator opened them.
+#[derive(Default)]
+struct RenamedBackingDisks(Mutex<BTreeMap<String, String>>);
+
+/// Keeps holding a device that was renamed while it is under a GFS2 mount or a replica.
+pub fn device_renamed(context: &NodeContext, old: &str, new: &str) {
+    let (mounted, renamed) = (context.state::<MountedDevices>(), context.state::<RenamedBackingDisks>());
+    let rename = |name: &mut String| {
+        if name == old {
+            new.clone_into(name)
+        }
+    };
+    lock(&mounted.0).values_mut().for_each(rename);
+    let mut renamed = lock(&renamed.0);
+    renamed.values_mut().for_each(rename);
+    renamed.entry(old.to_owned()).or_insert_with(|| new.to_owned());
+}
+
+/// The current names of the replicas' backing disks.
+fn replica_disks(context: &NodeContext) -> Vec<String> {
+    let (opened, renamed) = (replicas::backing_devices(context), context.state::<RenamedBackingDisks>());
+    let mut renamed = lock(&renamed.0);
+    renamed.retain(|name, _| opened.contains(name));
+    opened.iter().chain(renamed.values()).cloned().collect()
+}
+
 /// A device under a GFS2 mount. While this value exists, the device's automatic block device is held open exclusively.
 pub struct MountedDevice {
     context: Weak<NodeContext>,
@@ -33,12 +59,6 @@ impl MountedDevice {
         drop(names);
         settle_claim(context, name);
         MountedDevice { context: Arc::downgrade(context), id }
-    }
-
-    /// Keeps holding a device that was renamed.
-    pub fn renamed(context: &NodeContext, old: &str, new: &str) {
-        let devices = context.state::<MountedDevices>();
-        lock(&devices.0).values_mut().filter(|name| *name == old).for_each(|name| new.clone_into(name));
     }
 }
 
@@ -103,7 +123,7 @@ impl AutomaticHost for DeviceUses {
         let pvs = volumes::open_pvs(&context).into_iter();
         let pvs = pvs.map(|name| attach::registered_name(&context.registry, name));
         let mounted = lock(&context.state::<MountedDevices>().0).clone();
-        replicas::backing_devices(&context).into_iter().chain(pvs).chain(mounted.into_values()).collect()
+        replica_disks(&context).into_iter().chain(pvs).chain(mounted.into_values()).collect()
     }
 
     fn is_suspended(&self, name: &str) -> bool {

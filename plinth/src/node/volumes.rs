@@ -18,7 +18,6 @@ use control::{ControlRequest, Failure};
 use prometheus_client::encoding::DescriptorEncoder;
 use serde_json::Value;
 
-use super::automatic_devices::MountedDevice;
 use super::cluster::MembershipStatus;
 use super::context::{NodeContext, names_of};
 use super::membership::Membership;
@@ -183,7 +182,7 @@ impl VolumeHost for VolumeEnvironment {
         let Some(context) = self.0.upgrade() else { return };
         [old, new].into_iter().for_each(|name| update_mapper_alias(&context, name));
         context.state::<gfs2_fs::MountManager>().device_renamed(old, new);
-        MountedDevice::renamed(&context, old, new);
+        super::automatic_devices::device_renamed(&context, old, new);
         attachments::automatic(&context).iter().for_each(|automatic| automatic.rename(old, new));
     }
 }

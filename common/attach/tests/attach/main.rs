@@ -20,7 +20,7 @@ fn main() -> ExitCode {
     let text_arguments: Vec<&str> = arguments.iter().filter_map(|a| a.to_str()).collect();
     match text_arguments.first() {
         Some(&plinth_attach::helper::COMMAND) => {
-            return ExitCode::from(plinth_attach::helper::main(&arguments) as u8);
+            return ExitCode::from(plinth_attach::run_helper(&arguments) as u8);
         }
         Some(&"daemon") => return daemon::run(&text_arguments[1..]),
         _ => {}

@@ -268,7 +268,7 @@ impl ReplicatedVolume {
             Ok(SyncVerdict::Resync { direction, full }) => {
                 self.evaluate_fallback(&parameters, &decision);
                 if direction == ResyncDirection::Target {
-                    self.abandon_return_if_overtaken(env, &decision);
+                    self.abandon_return_if_overtaken(env, &decision, peer.role);
                 }
                 if full {
                     self.mark_all_out_of_sync();

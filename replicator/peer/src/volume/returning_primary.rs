@@ -89,10 +89,12 @@ impl ReplicatedVolume {
     }
 
     /// Whether writes by the peer cannot have made the applications' caches stale. Applications on two primaries coordinate their
-    /// caches, but a peer that was promoted during this node's absence has taken over.
-    fn is_return_confirmed(&self, env: &VolumeContext<'_, '_>) -> bool {
+    /// caches, but not with a peer that was promoted or demoted during this node's absence.
+    fn is_return_confirmed(&self, env: &VolumeContext<'_, '_>, peer_role: Role) -> bool {
         self.peer_reports(UuidFlags::RECEIVER_WAS_LAST_PRIMARY)
-            || allows_two_primaries(env) && !self.peer_reports(UuidFlags::SENDER_WAS_LAST_PRIMARY)
+            || allows_two_primaries(env)
+                && peer_role == Role::Primary
+                && !self.peer_reports(UuidFlags::SENDER_WAS_LAST_PRIMARY)
     }
 
     fn abandon_return(&mut self, env: &mut VolumeContext<'_, '_>) {
@@ -118,10 +120,11 @@ impl ReplicatedVolume {
         &mut self,
         env: &mut VolumeContext<'_, '_>,
         decision: &SyncDecision,
+        peer_role: Role,
     ) {
         // With rules 40 and 41, both disks have the same generation, and differ only in the writes that a crash interrupted.
         let is_same_generation = matches!(decision.comparison.rule, 40 | 41);
-        if self.is_waiting_to_return() && !is_same_generation && !self.is_return_confirmed(env) {
+        if self.is_waiting_to_return() && !is_same_generation && !self.is_return_confirmed(env, peer_role) {
             self.abandon_return(env);
         }
     }
@@ -134,7 +137,7 @@ impl ReplicatedVolume {
         // Without a disk, there are no generations to compare.
         let needs_disk = self.state.disk < DiskState::Inconsistent
             && (self.state.peer != Role::Primary || allows_two_primaries(env))
-            && !self.is_return_confirmed(env);
+            && !self.is_return_confirmed(env, self.state.peer);
         if self.is_state_change_pending() || if is_connected { needs_disk } else { waits } {
             return false;
         }

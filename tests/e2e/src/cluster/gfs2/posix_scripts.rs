@@ -127,6 +127,8 @@ chmod f 06777
 @a open f rw; fallocate grow 0 9000
 chmod f 06777
 @a open f rw; fallocate punch,keep 0 100
+chmod f 06666
+@a open f rw; fallocate grow 0 9000
 chmod f 06777
 truncate f 1
 
