@@ -27,7 +27,7 @@ pub fn device_renamed(context: &NodeContext, old: &str, new: &str) {
     let (mounted, renamed) = (context.state::<MountedDevices>(), context.state::<RenamedBackingDisks>());
     let rename = |name: &mut String| {
         if name == old {
-            new.clone_into(name)
+            new.clone_into(name);
         }
     };
     lock(&mounted.0).values_mut().for_each(rename);

@@ -342,20 +342,16 @@ fn mounted_gfs2_stays_in_use_after_a_rename_needs_root() {
 #[test]
 fn backing_disk_of_a_replica_stays_held_after_a_rename_needs_root() {
     use rustix::fs::{Mode, OFlags, open};
-    let (rig, ports) = (start(&[]), [reserve_port(), reserve_port()]);
-    let hosts = format!(
-        "on alice {{ address 127.0.0.1:{}; }} on bob {{ address 127.0.0.1:{}; }}",
-        ports[0], ports[1]
-    );
-    let volume = "device minor 0; disk /dev/auto-vg/db; meta-disk internal;";
-    rig.write("/etc/drbd.conf", &format!("resource r0 {{ {volume} {hosts} }}\n"));
+    let rig = start(&[]);
     let disk = device(&rig, "/dev/auto-vg/db");
     run(&rig, &format!("drbdmeta --force 0 v08 {} internal create-md", disk.display()));
-    run(&rig, "drbdadm up r0");
+    for line in ["new-resource r0", "new-minor r0 0 0", "attach 0 /dev/auto-vg/db /dev/auto-vg/db internal"] {
+        run(&rig, &format!("drbdsetup {line}"));
+    }
     run(&rig, "lvrename auto-vg db moved");
     let claim = || open(device(&rig, "/dev/auto-vg/moved"), OFlags::EXCL, Mode::empty()).map(drop);
     assert_eq!(claim(), Err(rustix::io::Errno::BUSY));
-    run(&rig, "drbdadm down r0");
+    run(&rig, "drbdsetup down r0");
     wait_for_value("the release of the disk", || claim().ok());
 }
 

@@ -116,9 +116,9 @@ impl OwnedDevice {
         let device = rustix::fs::open(block_path(self.index), flags, Mode::empty())?;
         // Stopping the device would discard its cached writes.
         if needs_flush {
-            rustix::fs::fsync(&device)?
+            rustix::fs::fsync(&device)?;
         } else {
-            crate::sys::write_back(device.as_fd())?
+            crate::sys::write_back(device.as_fd())?;
         }
         if is_abandoned()? {
             return Err(io::Error::from_raw_os_error(libc::ECANCELED));
