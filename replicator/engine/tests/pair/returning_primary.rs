@@ -35,19 +35,27 @@ fn take_over(a: TestNode, b: &TestNode) -> PersistedConfig {
 }
 
 #[test]
-fn with_two_primaries_a_node_returns_only_if_its_peer_was_already_primary() {
-    for was_peer_primary in [false, true] {
+fn with_two_primaries_a_node_returns_only_if_its_peer_was_primary_throughout() {
+    for (was_peer_primary, is_peer_primary) in [(false, false), (false, true), (true, false), (true, true)] {
+        let returns = was_peer_primary && is_peer_primary;
         let dir = tempfile::tempdir().unwrap();
         let (a, b) = start_pair(dir.path(), true);
         if was_peer_primary {
             b.device(PROMOTE);
         }
-        let config = take_over(a, &b);
+        let config = a.replicator.persisted_config();
+        a.stop();
+        b.wait_for("the peer is gone", |s| s.contains("connection:Connecting"));
+        b.device(PROMOTE);
+        b.open().write(0, &[6; 4096], true).unwrap();
+        if !is_peer_primary {
+            b.device(DeviceAction::Secondary);
+        }
         let a = TestNode::without_resources(dir.path(), 0);
         assert_eq!(a.replicator.restore(&config), []);
-        assert_eq!(a.open().write(0, &[7; 4096], true).is_ok(), was_peer_primary);
+        assert_eq!(a.open().write(0, &[7; 4096], true).is_ok(), returns);
         a.wait_for("the resync", synced);
-        assert_eq!(a.replicator.persisted_config().is_primary(a.minor), was_peer_primary);
+        assert_eq!(a.replicator.persisted_config().is_primary(a.minor), returns);
         a.stop();
         b.stop();
     }
