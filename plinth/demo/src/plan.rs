@@ -297,5 +297,6 @@ mountpoint /srv/www"#
 }
 
 const INDEX_HTML: &str = "<h1>Hello from {node}</h1>";
-const HEALTH_CHECK_SCRIPT: &str =
-    "timeout 120 sh -c 'until plinth status >/dev/null; do sleep 0.5; done' || plinth status";
+const HEALTH_CHECK_SCRIPT: &str = r#"timeout 120 sh -c 'until plinth status >/dev/null; do sleep 0.5; done' || plinth status
+# The quorum disk's vote counts only after the nodes have elected its master.
+[ ! -e /etc/cluster/cluster.conf ] || timeout 120 sh -c 'until cman_tool status | grep -q "^Quorum device votes"; do sleep 0.5; done'"#;
