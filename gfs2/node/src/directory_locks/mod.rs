@@ -7,7 +7,7 @@
 //! - A *guard*: an exclusive flock that the host holds in the local kernel, so that no local process gets a lock.
 //!
 //! A node that has the directory open places its guard before it releases the glock. The guard waits for local lock holders like any
-//! other lock. An open waits for the glock, so that a non-blocking flock succeeds if nobody holds a lock. If the holder reports that it
+//! other lock. An open waits for the glock, so that a non-blocking flock succeeds if no process holds a lock. If the holder reports that it
 //! cannot release the glock, or does not reply, the open completes behind a guard instead. A guarded node requests the glock again
 //! after a pause, so the glock rotates among the nodes that have the directory open.
 //!
@@ -138,7 +138,7 @@ impl Node {
     /// Runs a directory's state machine after an event.
     pub(crate) fn advance_directory(&self, file: FileId) {
         let glock = Glock::Directory(file.0);
-        // After an unmount, nobody serves the requests that a new guard would send.
+        // After an unmount, the requests that a new guard would send are not served.
         while *self.state.borrow() != MountState::Closed {
             let conditions = self.directory_conditions(file);
             let Some(step) = self.with_directory(file, |d| d.state.next_step(&conditions)) else { return };
