@@ -55,6 +55,12 @@ impl RunningTarget {
         units.map(|(target, lun)| format!("{target} LUN {lun}")).collect()
     }
 
+    /// Describes the LUNs that have `device` open, under any name.
+    pub fn users_of_device(&self, device: &Arc<dyn block::BlockDevice>) -> Vec<String> {
+        let units = self.handle().into_iter().flat_map(|daemon| daemon.luns_using(device));
+        units.map(|(target, lun)| format!("{target} LUN {lun}")).collect()
+    }
+
     /// Reports that the device with these names has appeared, so that the LUNs that are waiting for it can open it.
     pub fn on_device_added(&self, names: &[String]) {
         if let Some(daemon) = self.handle() {

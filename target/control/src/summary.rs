@@ -89,6 +89,13 @@ impl ControlState {
         luns.filter(|lun| lun.missing).filter_map(|lun| Some(lun.spec.medium()?.into_owned())).collect()
     }
 
+    /// All LUNs, each as target name, LUN and backend handle.
+    pub fn lun_handles(&self) -> impl Iterator<Item = (&str, u64, crate::LunHandle)> {
+        self.conf.targets.values().flat_map(|target| {
+            target.luns.iter().map(|(&number, lun)| (target.name.as_str(), number, lun.handle))
+        })
+    }
+
     /// The LUNs backed by `path`, each as target name, target ID, LUN, and whether opening it failed.
     pub fn luns_backed_by<'a>(&'a self, path: &'a str) -> impl Iterator<Item = (&'a str, Tid, u64, bool)> {
         self.conf.targets.values().flat_map(move |target| {

@@ -308,6 +308,18 @@ impl TargetHandle {
         present.map(|(target, _, lun, _)| (target.to_owned(), lun)).collect()
     }
 
+    /// Like [`Self::luns_backed_by`], but slower, and independent of the name under which a LUN has opened the device.
+    pub fn luns_using(&self, device: &Arc<dyn block::BlockDevice>) -> Vec<(String, u64)> {
+        let Some(plane) = self.plane.upgrade() else { return Vec::new() };
+        let plane = lock(&plane);
+        let luns = plane
+            .manager
+            .control()
+            .lun_handles()
+            .filter(|(.., handle)| plane.backend.has_open(*handle, device));
+        luns.map(|(target, lun, _)| (target.to_owned(), lun)).collect()
+    }
+
     /// Attaches the files and devices that were missing at startup and have since appeared. Returns `Break` once the daemon has
     /// stopped. A path that fails to open stays in `attempted_paths`, and is retried only after it has disappeared and
     /// reappeared.

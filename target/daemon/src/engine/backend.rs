@@ -135,6 +135,11 @@ impl EngineBackend {
         self.shared.units().into_iter().filter(|unit| self.shared.is_on(unit, name)).collect()
     }
 
+    /// Whether a LUN has `device` open.
+    pub fn has_open(&self, lun: LunHandle, device: &Arc<dyn BlockDevice>) -> bool {
+        self.shared.unit(lun).and_then(|unit| unit.device()).is_some_and(|open| Arc::ptr_eq(&open, device))
+    }
+
     /// Updates all LUNs on the device called `name` to match the device's state.
     pub fn sync_with_device(&self, name: &str) {
         for unit in self.luns_backed_by(name) {
