@@ -105,7 +105,7 @@ impl CommandSession<'_, '_> {
         if !self.args.operands.iter().skip(first).any(|operand| is_path(operand)) {
             return Ok(());
         }
-        let attached = attached_devices(&attach::orphaned_attachments(&self.t.root));
+        let attached = attached_devices(&attach::orphaned_attachments(&self.t.root)?);
         let candidates = discovery::list_candidates(&self.conf, &[], &UnderlyingDevices::default())?;
         let filters = DeviceFilter::of(&self.conf)?;
         let mut registered: Option<Vec<api::CandidateDevice>> = None;
@@ -169,7 +169,7 @@ impl CommandSession<'_, '_> {
             }
             self.warn(&format!("WARNING: Cannot determine which volumes are active: {reason}."));
         }
-        let attachments = attach::orphaned_attachments(&self.t.root);
+        let attachments = attach::orphaned_attachments(&self.t.root)?;
         self.attached = attached_devices(&attachments);
         self.rules = self.scan_rules()?;
         let DeviceSelection { devices, mut skipped } = self.select_devices(&daemon, &active, &registered)?;

@@ -82,6 +82,12 @@ impl From<clvm_store::lock::LockError> for CommandError {
     }
 }
 
+impl From<attach::AttachError> for CommandError {
+    fn from(error: attach::AttachError) -> CommandError {
+        CommandError::failed(error.to_string())
+    }
+}
+
 impl From<control::CallError> for CommandError {
     fn from(error: control::CallError) -> CommandError {
         CommandError::failed(error.to_string())

@@ -32,6 +32,7 @@ mod persisted;
 mod probes;
 mod raid_changes;
 mod reactivation;
+mod replicated_pvs;
 mod reservations;
 mod resync_thread;
 mod scanning;

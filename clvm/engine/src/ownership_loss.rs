@@ -93,14 +93,17 @@ impl VolumeEngine {
                 continue;
             };
             tracing::error!(vg = %group.vg.name, %reason, "this host no longer owns the volume group; failing all I/O to its volumes");
-            let persisted = PersistedGroup {
-                reason: format!("VG {}: {reason}", group.vg.name),
-                ..PersistedGroup::of(&group)
-            };
-            self.fence_vg(&group);
-            lock(&self.awaiting_reactivation).push(persisted);
-            self.save();
+            self.fence_until_reactivation(&group, &reason);
         }
+    }
+
+    /// Fences all volumes of a VG, and reactivates them when that becomes possible. The caller holds [`VolumeEngine::changes`].
+    pub(crate) fn fence_until_reactivation(&self, group: &ActiveGroup, reason: &str) {
+        let persisted =
+            PersistedGroup { reason: format!("VG {}: {reason}", group.vg.name), ..PersistedGroup::of(group) };
+        self.fence_vg(group);
+        lock(&self.awaiting_reactivation).push(persisted);
+        self.save();
     }
 
     /// If this host no longer owns a VG, deactivates all of the VG's volumes without writing to its disks. Returns whether the volumes

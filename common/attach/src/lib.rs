@@ -84,13 +84,13 @@ pub struct Attachment {
 }
 
 /// Lists the attachments from the records kept for the next daemon. While no daemon is running, their I/O waits.
-pub fn orphaned_attachments(root: &Root) -> Vec<Attachment> {
-    let records = load_valid_records(root).unwrap_or_default();
+pub fn orphaned_attachments(root: &Root) -> Result<Vec<Attachment>, AttachError> {
+    let records = load_valid_records(root)?;
     let to_attachment = |record: record::AttachmentRecord| {
         let (name, backend, read_only) = (record.name, record.backend, record.read_only);
         Some(Attachment { name, path: record.path?, backend, read_only, waiting: true })
     };
-    records.into_iter().filter_map(to_attachment).collect()
+    Ok(records.into_iter().filter_map(to_attachment).collect())
 }
 
 /// The devices whose recorded attachment is automatic.

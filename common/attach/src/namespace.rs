@@ -62,6 +62,7 @@ pub fn orphaned(dir: &Path) -> Vec<String> {
         };
         !numbers.is_empty() && other_processes.iter().all(lacks_mount)
     };
+    // If the records are unreadable, keep every device. The next check tries again.
     let records = AttachmentRecord::load_valid(dir).unwrap_or_default().into_iter();
     records.filter(|record| record.path.as_deref().is_some_and(is_orphaned)).map(|record| record.id).collect()
 }

@@ -100,7 +100,7 @@ impl Subsystem for Attachments {
                 .serve::<ListDevices>(|(), _| Ok(manager.devices(|name| device_users::of(context, name)))),
             ListAttachments::NAME => request.serve::<ListAttachments>(|(), _| Ok(manager.list())),
             Attach::NAME => request.serve::<Attach>(|AttachRequest { name, backend, read_only }, _| {
-                Ok(manager.attach(&registered_name(context, name), AttachOptions { backend, read_only })?)
+                Ok(automatic.attach(&registered_name(context, name), AttachOptions { backend, read_only })?)
             }),
             Detach::NAME => request.serve::<Detach>(|DetachRequest { name, force }, _| {
                 Ok(automatic.detach(&registered_name(context, name), force)?)

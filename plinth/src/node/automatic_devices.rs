@@ -44,7 +44,7 @@ fn replica_disks(context: &NodeContext) -> Vec<String> {
     opened.iter().chain(renamed.values()).cloned().collect()
 }
 
-/// A device under a GFS2 mount. While this value exists, the device's automatic block device is held open exclusively.
+/// A device under a GFS2 mount. While this value exists, the device's block device is held open exclusively.
 pub struct MountedDevice {
     context: Weak<NodeContext>,
     id: u64,

@@ -1,7 +1,9 @@
 //! Finds the users of a registry device within this daemon.
 
-use std::sync::OnceLock;
+use std::collections::BTreeSet;
+use std::sync::{Mutex, OnceLock};
 
+use base::lock;
 pub use remote::aliases as device_name_aliases;
 
 use super::context::{NodeContext, names_of};
@@ -14,15 +16,30 @@ type UserFinder = fn(&NodeContext, &str) -> Vec<String>;
 #[derive(Default)]
 pub struct RemoteUserFinder(pub OnceLock<UserFinder>);
 
+/// The current names of the renamed devices. Their LUNs still have the old names.
+#[derive(Default)]
+struct RenamedDevices(Mutex<BTreeSet<String>>);
+
+/// Records that a device has got the name `new`.
+pub fn device_renamed(context: &NodeContext, new: &str) {
+    let renamed = context.state::<RenamedDevices>();
+    let mut names = lock(&renamed.0);
+    names.retain(|name| context.registry.get(name).is_some());
+    names.insert(new.to_owned());
+}
+
 /// Describes the LUNs and file systems on the device `name`.
 pub fn of(context: &NodeContext, name: &str) -> Vec<String> {
     if let Some(users) = context.state::<RemoteUserFinder>().0.get().filter(|_| remote::is_name(name)) {
         return users(context, name);
     }
     let names = names_of(&context.registry, name);
-    [
-        context.state::<target::RunningTarget>().users(&names),
-        context.state::<gfs2_fs::MountManager>().users(&names),
-    ]
-    .concat()
+    let is_renamed =
+        names.first().is_some_and(|name| lock(&context.state::<RenamedDevices>().0).contains(name));
+    let target = context.state::<target::RunningTarget>();
+    let luns = match context.registry.get(name) {
+        Some(device) if is_renamed => target.users_of_device(&device),
+        _ => target.users(&names),
+    };
+    [luns, context.state::<gfs2_fs::MountManager>().users(&names)].concat()
 }

@@ -79,12 +79,7 @@ impl VolumeHost for VolumeEnvironment {
 
     fn users_of_all(&self, names: &[String]) -> HashMap<String, Vec<String>> {
         let Some(context) = self.0.upgrade() else { return HashMap::new() };
-        let (running_target, mounts) =
-            (context.state::<target::RunningTarget>(), context.state::<gfs2_fs::MountManager>());
-        let in_daemon = |name: &String| {
-            let names = names_of(&context.registry, name);
-            (name.clone(), [running_target.users(&names), mounts.users(&names)].concat())
-        };
+        let in_daemon = |name: &String| (name.clone(), super::device_users::of(&context, name));
         let mut users: HashMap<String, Vec<String>> = names.iter().map(in_daemon).collect();
         for replica in replicas::replicated_devices(&context) {
             for disk in &replica.backing_devices {
@@ -116,7 +111,11 @@ impl VolumeHost for VolumeEnvironment {
         let Some(context) = self.0.upgrade() else { return Vec::new() };
         // While the daemon starts, the previous daemon's attachments are still in the kernel.
         let all = attachments::manager(&context)
-            .map_or_else(|| attach::orphaned_attachments(&context.root), |manager| manager.list());
+            .map_or_else(|| attach::orphaned_attachments(&context.root), |manager| Ok(manager.list()));
+        // The attachment manager fails with the same error, and then stops the daemon.
+        let all = all
+            .inspect_err(|e| tracing::error!(error = %e, "cannot list the block devices"))
+            .unwrap_or_default();
         all.into_iter().map(|entry| (entry.name, entry.path)).collect()
     }
 
@@ -182,6 +181,7 @@ impl VolumeHost for VolumeEnvironment {
         let Some(context) = self.0.upgrade() else { return };
         [old, new].into_iter().for_each(|name| update_mapper_alias(&context, name));
         context.state::<gfs2_fs::MountManager>().device_renamed(old, new);
+        super::device_users::device_renamed(&context, new);
         super::automatic_devices::device_renamed(&context, old, new);
         attachments::automatic(&context).iter().for_each(|automatic| automatic.rename(old, new));
     }
@@ -228,7 +228,8 @@ impl ClusterHost for VolumeEnvironment {
     }
 }
 
-fn running_engine(context: &NodeContext) -> Option<Arc<VolumeEngine>> {
+/// The volume engine, if it is running.
+pub fn running_engine(context: &NodeContext) -> Option<Arc<VolumeEngine>> {
     context.state::<VolumeService>().engine()
 }
 

@@ -14,11 +14,11 @@ use crate::rig::{Rig, exists, mount_point, text, tool};
 const IQN: &str = "iqn.2026-01.com.example:devices";
 const MIB: u64 = 1 << 20;
 
-fn run(rig: &Rig, line: &str) -> String {
+pub fn run(rig: &Rig, line: &str) -> String {
     rig.run(&line.split(' ').collect::<Vec<_>>())
 }
 
-fn try_run(rig: &Rig, line: &str) -> Output {
+pub fn try_run(rig: &Rig, line: &str) -> Output {
     rig.try_run(&line.split(' ').collect::<Vec<_>>())
 }
 
@@ -35,7 +35,7 @@ fn start(options: &[&str]) -> Rig {
 }
 
 /// The block device behind `name`. A daemon with its own root creates its links below that root.
-fn device(rig: &Rig, name: &str) -> PathBuf {
+pub fn device(rig: &Rig, name: &str) -> PathBuf {
     let device = fs::canonicalize(rig.path(name)).unwrap_or_else(|e| panic!("{name}: {e}\n{}", rig.log()));
     assert!(device.metadata().unwrap().file_type().is_block_device(), "{name}");
     device
@@ -154,7 +154,7 @@ fn idle_block_device_disappears_with_its_daemon_and_returns_needs_root() {
     add_lun(&rig, 1, "/dev/mapper/auto--vg-db");
     for signal in ["KILL", "TERM"] {
         rig.stop_with_signal(signal);
-        let is_gone = || attach::orphaned_attachments(rig.root.root()).is_empty();
+        let is_gone = || attach::orphaned_attachments(rig.root.root()).unwrap().is_empty();
         wait_for_value("the block device to be removed", || is_gone().then_some(()));
         assert!(!exists(&rig.path("/dev/auto-vg/db")));
         rig.start(&[]);
@@ -351,8 +351,44 @@ fn backing_disk_of_a_replica_stays_held_after_a_rename_needs_root() {
     run(&rig, "lvrename auto-vg db moved");
     let claim = || open(device(&rig, "/dev/auto-vg/moved"), OFlags::EXCL, Mode::empty()).map(drop);
     assert_eq!(claim(), Err(rustix::io::Errno::BUSY));
+    assert_eq!(try_run(&rig, "lvremove -y auto-vg/moved").status.code(), Some(5));
     run(&rig, "drbdsetup down r0");
     wait_for_value("the release of the disk", || claim().ok());
+}
+
+#[test]
+fn volume_of_a_lun_stays_in_use_after_a_rename() {
+    let rig = start(&["--no-automatic-devices"]);
+    add_lun(&rig, 1, "/dev/auto-vg/db");
+    run(&rig, "lvrename auto-vg db old");
+    let refused = text(&try_run(&rig, "lvremove -y auto-vg/old"));
+    assert!(refused.contains(&format!("{IQN} LUN 1")), "{refused}");
+    run(&rig, "tgtadm --mode logicalunit --op delete --tid 1 --lun 1");
+    run(&rig, "lvcreate -n db -L 4M auto-vg");
+    add_lun(&rig, 2, "/dev/auto-vg/db");
+    run(&rig, "lvremove -y auto-vg/old");
+}
+
+#[test]
+fn explicit_attachment_of_a_backing_disk_is_held_needs_root() {
+    use rustix::fs::{Mode, OFlags, open};
+    for options in [&[][..], &["--no-automatic-devices"]] {
+        let mut rig = start(options);
+        let disk = run(&rig, "attach /dev/auto-vg/db");
+        run(&rig, &format!("drbdmeta --force 0 v08 {} internal create-md", disk.trim()));
+        for line in
+            ["new-resource r0", "new-minor r0 0 0", "attach 0 /dev/auto-vg/db /dev/auto-vg/db internal"]
+        {
+            run(&rig, &format!("drbdsetup {line}"));
+        }
+        let claim = || open(device(&rig, "/dev/auto-vg/db"), OFlags::EXCL, Mode::empty()).map(drop);
+        assert_eq!(claim(), Err(rustix::io::Errno::BUSY));
+        run(&rig, "detach /dev/auto-vg/db");
+        run(&rig, "attach /dev/auto-vg/db");
+        assert_eq!(claim(), Err(rustix::io::Errno::BUSY));
+        rig.stop_with_signal("TERM");
+        assert_eq!(attach::orphaned_attachments(rig.root.root()).unwrap(), []);
+    }
 }
 
 #[test]

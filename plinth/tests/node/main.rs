@@ -15,5 +15,6 @@ mod multicall;
 mod restart;
 mod rig;
 mod split_brain;
+mod stale_users;
 mod volumes;
 mod web;

@@ -12,7 +12,7 @@ use crate::rig::{Rig, mount_point, text, tool, unmount};
 const MIB: u64 = 1 << 20;
 
 /// Starts two connected nodes with the same file system on both disks.
-fn connected_pair() -> [Rig; 2] {
+pub fn connected_pair() -> [Rig; 2] {
     let ports = [reserve_port(), reserve_port()];
     let mut rigs = [Rig::new(), Rig::new()];
     rigs[1].host = "bob";
@@ -40,11 +40,11 @@ fn connected_pair() -> [Rig; 2] {
     rigs
 }
 
-fn drbdadm(rig: &Rig, line: &str) -> String {
+pub fn drbdadm(rig: &Rig, line: &str) -> String {
     rig.run(&std::iter::once("drbdadm").chain(line.split(' ')).collect::<Vec<_>>())
 }
 
-fn wait_for_status(rig: &Rig, expected: &str) {
+pub fn wait_for_status(rig: &Rig, expected: &str) {
     wait_for_value(expected, || drbdadm(rig, "status r0").contains(expected).then_some(()));
 }
 

@@ -285,6 +285,7 @@ impl ClusterWorker {
                 self.config_saver.push(());
             }
             ReplicaEvent::DeviceReady { minor } => self.users.push(DeviceEvent::Appeared { minor }),
+            ReplicaEvent::StaleUsers { minor } => self.users.push(DeviceEvent::StaleUsers { minor }),
             ReplicaEvent::Changed { device } => self.users.push(DeviceEvent::Changed(device)),
             ReplicaEvent::Opened { device } => self.users.push(DeviceEvent::Opened(device)),
             ReplicaEvent::Closed { device } => self.users.push(DeviceEvent::Closed(device)),

@@ -59,7 +59,10 @@ pub trait DeviceUsers {
     fn device_changed(&self, device: &str);
     /// Reports that a device's I/O gate has opened. `detached` is the attachment to restore.
     fn device_opened(&self, device: &str, detached: Option<&Attachment>);
-    /// Reports that a device's I/O gate has closed. Detaches the device by force, and returns its former attachment unless
-    /// that was automatic.
-    fn device_closed(&self, device: &str) -> Option<Attachment>;
+    /// Detaches a device by force, and returns its former attachment unless that was automatic.
+    fn revoke_attachment(&self, device: &str) -> Result<Option<Attachment>, HostError>;
+    /// Prepares the logical volumes on a device for its demotion. Fails if one of them is in use.
+    fn release_stacked(&self, device: &str) -> Result<(), HostError>;
+    /// Discards what this node has cached of the devices that are stacked on `device`. Their users get I/O errors.
+    fn revoke_stacked(&self, device: &str) -> Result<(), HostError>;
 }

@@ -8,10 +8,11 @@ use std::iter;
 use std::sync::{Arc, Weak};
 
 use attach::Attachment;
-use replicator_engine::{Replicator, api};
+use replicator_conf::request::{DeviceAction, ReplicatorRequest};
+use replicator_engine::{Replicator, RoleRecovery, api};
 
 use crate::dedup_worker::DedupWorker;
-use crate::{ReplicaHost, devices, role_worker};
+use crate::{HostError, ReplicaHost, devices, role_worker};
 
 /// An event on a device. See [`replicator_engine::cluster::ReplicaEvent`].
 #[derive(PartialEq)]
@@ -20,15 +21,18 @@ pub enum DeviceEvent {
     Changed(String),
     Opened(String),
     Closed(String),
+    StaleUsers { minor: u32 },
 }
+
+/// The attachments of closed devices, so that they can be restored.
+type DetachedDevices = BTreeMap<String, Attachment>;
 
 /// Starts the thread.
 pub fn start(
     host: Weak<dyn ReplicaHost>,
     replicator: Arc<Replicator>,
 ) -> std::io::Result<DedupWorker<DeviceEvent>> {
-    // The attachments of closed devices, so that they can be restored.
-    let mut detached: BTreeMap<String, Attachment> = BTreeMap::new();
+    let mut detached = DetachedDevices::new();
     DedupWorker::start("replica-users", move |event| {
         let Some(host) = host.upgrade() else { return };
         let update_offer = |device: &str| {
@@ -46,18 +50,61 @@ pub fn start(
                 update_offer(&device);
             }
             DeviceEvent::Closed(device) => {
-                // A promoting device outlives an automatic demotion. After any other demotion, the role worker revokes it.
-                if !host.automatic_devices().is_some_and(|automatic| automatic.uses_substitute(&device)) {
-                    devices::withdraw_offer(&*host, &device);
-                    if let Some(attachment) = host.device_closed(&device) {
-                        detached.insert(device, attachment);
-                    }
+                // If the daemon is stopping, the next one removes the users.
+                if let Err(e) = remove_users(&*host, &device, &mut detached)
+                    && host.replicas().replicator().is_some()
+                {
+                    tracing::error!(%device, error = %e, "cannot detach the block device");
                 }
-                // A former primary that stays secondary has recorded that in the configuration.
-                host.replicas().save(host.root());
+            }
+            DeviceEvent::StaleUsers { minor } => {
+                revoke_stale_users(&*host, &replicator, minor, &mut detached)
             }
         }
     })
+}
+
+/// Removes the block devices on top of a device whose I/O gate has closed.
+fn remove_users(
+    host: &dyn ReplicaHost,
+    device: &str,
+    detached: &mut DetachedDevices,
+) -> Result<(), HostError> {
+    // A promoting device outlives an automatic demotion. After any other demotion, the role worker revokes it.
+    if !host.automatic_devices().is_some_and(|automatic| automatic.uses_substitute(device)) {
+        devices::withdraw_offer(host, device);
+        detached.extend(host.revoke_attachment(device)?.map(|attachment| (device.to_owned(), attachment)));
+    }
+    host.revoke_stacked(device)
+}
+
+/// Removes the users of a former primary, and then promotes it if it is one of two primaries.
+fn revoke_stale_users(
+    host: &dyn ReplicaHost,
+    replicator: &Replicator,
+    minor: u32,
+    detached: &mut DetachedDevices,
+) {
+    let remove = || {
+        role_worker::update_block_devices(host, replicator, minor);
+        remove_users(host, &devices::device_name(minor), detached)?;
+        host.replicas().save(host.root());
+        Ok(())
+    };
+    match replicator.revoke_stale_users(minor, remove) {
+        Ok(None | Some(RoleRecovery::Manual)) => {}
+        Ok(Some(RoleRecovery::Automatic)) => {
+            let reply = replicator
+                .call(&ReplicatorRequest::Device { minor, action: DeviceAction::Primary { force: false } });
+            if reply.code != 0 {
+                tracing::error!(minor, error = %reply.stderr.trim(), "cannot promote the device again; run `drbdadm primary`");
+            }
+            host.replicas().save(host.root());
+        }
+        Err(e) => {
+            tracing::error!(minor, error = %e, "cannot remove the device's stale users; `drbdadm primary` tries again")
+        }
+    }
 }
 
 /// Called when a device has got its disk. Notifies the users that are waiting for the device or for a readable divergence snapshot.

@@ -14,7 +14,7 @@ use serde_json::Value;
 
 use crate::devices::{self, device_name};
 use crate::manager::{attached_minor, start};
-use crate::{ReplicaHost, notify, role_worker, services};
+use crate::{HostError, ReplicaHost, notify, role_worker, services};
 
 /// The operations that [`serve`] handles.
 pub const OPERATIONS: &[&str] = &[
@@ -135,6 +135,9 @@ fn perform(
     start(host).map_err(|e| failure(format!("{e:#}")))?;
     let replicator = host.replicas().replicator().ok_or_else(|| failure("the replicator has stopped"))?;
     let minors = affected_minors(&replicator, request);
+    revoke_users_of_former_device(&**host, &replicator, request).map_err(failure)?;
+    let is_primary = |minor: &u32| replicator.with_persisted_config(|config| config.is_primary(*minor));
+    let primaries: Vec<u32> = minors.iter().copied().filter(is_primary).collect();
     // The manager's lock is not held here, so other requests are served in the meantime.
     let call = || {
         reject_demotion_if_open(&**host, &replicator, request).unwrap_or_else(|| {
@@ -151,6 +154,11 @@ fn perform(
     };
     let reply = role_worker::around_request(host, &replicator, request, call);
     host.replicas().save(host.root());
+    for device in primaries.into_iter().filter(|minor| !is_primary(minor)).map(device_name) {
+        if let Err(e) = host.revoke_stacked(&device) {
+            tracing::error!(%device, error = %e, "cannot detach the volumes on the demoted device");
+        }
+    }
     for &minor in &minors {
         if !matches!(request, ReplicatorRequest::Device { .. }) {
             devices::update_aliases(&**host, &replicator, minor);
@@ -164,6 +172,22 @@ fn perform(
         notify::disk_appeared(&**host, &replicator, minor);
     }
     Ok((reply, minors))
+}
+
+/// Before a device is created, removes the block devices that remain from an earlier one that could not be restored. Nothing shows
+/// whether their cached data is still valid.
+fn revoke_users_of_former_device(
+    host: &dyn ReplicaHost,
+    replicator: &Replicator,
+    request: &ReplicatorRequest,
+) -> Result<(), HostError> {
+    if let ReplicatorRequest::NewMinor { minor, .. } = *request
+        && replicator.with_persisted_config(|config| config.resource_of(minor).is_none())
+    {
+        host.revoke_attachment(&device_name(minor))?;
+        host.revoke_stacked(&device_name(minor))?;
+    }
+    Ok(())
 }
 
 fn minors_of(replicator: &Replicator, resource: &str) -> Vec<u32> {
@@ -186,7 +210,9 @@ fn reject_demotion_if_open(
     let resources = replicator.view()?;
     let is_primary = |minor: u32| {
         let mut volumes = resources.iter().flat_map(|resource| &resource.volumes);
-        volumes.any(|volume| volume.minor == minor && volume.state.role == Role::Primary)
+        volumes.any(|volume| {
+            volume.minor == minor && (volume.state.role == Role::Primary || volume.is_resuming_primary)
+        })
     };
     let holder = |minor: &u32| {
         let name = device_name(*minor);
@@ -197,6 +223,9 @@ fn reject_demotion_if_open(
     };
     let release = |minor: &u32| {
         let name = device_name(*minor);
+        if let Err(e) = host.release_stacked(&name) {
+            return Some((*minor, e.to_string()));
+        }
         let error = host.automatic_devices()?.release(&name).err()?;
         Some((*minor, error.usage().map_or_else(|| error.to_string(), |usage| format!("{name} {usage}"))))
     };

@@ -176,13 +176,42 @@ impl ReplicationEngine {
         due > self.now
     }
 
+    /// Applies the effect of a role change on a former primary, and returns whether the change has to be retried later.
+    fn must_delay_role_change(
+        &mut self,
+        key: u32,
+        (number, minor): (u16, u32),
+        action: &DeviceAction,
+    ) -> bool {
+        let Some(resource) = self.resources.get(key as usize) else { return false };
+        let is_returning = resource.state_machine.awaits_peer_to_repromote(number);
+        match *action {
+            DeviceAction::Primary { force } => {
+                if !self.has_peer_responded(key) {
+                    return true;
+                }
+                self.with_state_machine(key, |m, cx| m.prepare_promotion(cx, number, force));
+                self.drain_outputs(key);
+                self.request_pending_revocation(minor)
+            }
+            // The peer may be about to grant the promotion.
+            DeviceAction::Secondary if is_returning && resource.state_machine.awaits_consent(number) => true,
+            DeviceAction::Secondary if is_returning => {
+                self.with_state_machine(key, |m, cx| m.cancel_return(cx, number));
+                self.drain_outputs(key);
+                false
+            }
+            _ => false,
+        }
+    }
+
     pub fn run_device_action(
         &mut self,
         minor: u32,
         action: &DeviceAction,
     ) -> Result<RequestOutcome, RequestRefusal> {
         let (key, number) = self.find_minor(minor)?;
-        if matches!(action, DeviceAction::Primary { .. }) && !self.has_peer_responded(key) {
+        if self.must_delay_role_change(key, (number, minor), action) {
             return Ok(RequestOutcome::Retry);
         }
         let resource = self.resources.get(key as usize).ok_or_else(RequestRefusal::unknown_minor)?;

@@ -22,7 +22,8 @@ use replicator_wire::{ReplicaState, Role};
 
 use crate::connection::ConnectionStage;
 use crate::engine::ReplicationEngine;
-use crate::resource::EngineResource;
+use crate::resource::{EngineResource, EngineVolume};
+use crate::revocation::Revocations;
 
 /// The poll interval for held replies and pending promotions.
 const CLUSTER_POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -149,6 +150,11 @@ pub enum ReplicaEvent {
         /// Its name in the registry.
         device: String,
     },
+    /// The device's users may have stale caches. The device stays closed until [`crate::Replicator::revoke_stale_users`] has succeeded.
+    StaleUsers {
+        /// The device's minor number.
+        minor: u32,
+    },
     /// This node may no longer use the device.
     Closed {
         /// Its name in the registry.
@@ -193,13 +199,16 @@ impl EngineResource {
     }
 
     /// A guarded device's I/O gate is open only while this node is primary.
-    fn may_open_gate(&self, volume: u16) -> bool {
-        !self.is_guarded()
-            || self.state_machine.state(volume).is_some_and(|state| state.role == Role::Primary)
+    fn may_open_gate(&self, volume: &EngineVolume, revocations: &Revocations) -> bool {
+        let is_primary =
+            || self.state_machine.state(volume.number).is_some_and(|state| state.role == Role::Primary);
+        !revocations.is_pending(volume.minor) && (!self.is_guarded() || is_primary())
     }
 
-    fn has_gate_to_open(&self) -> bool {
-        self.volumes.values().any(|volume| !volume.volume_gate.is_open() && self.may_open_gate(volume.number))
+    fn has_gate_to_open(&self, revocations: &Revocations) -> bool {
+        self.volumes
+            .values()
+            .any(|volume| !volume.volume_gate.is_open() && self.may_open_gate(volume, revocations))
     }
 
     pub fn is_primary(&self) -> bool {
@@ -237,7 +246,7 @@ impl ReplicationEngine {
         let Some(resource) = self.resources.get(key as usize) else { return };
         let guarded = resource.is_guarded();
         for volume in resource.volumes.values() {
-            let open = resource.may_open_gate(volume.number);
+            let open = resource.may_open_gate(volume, &self.revocations);
             // Without a connection, the device keeps its identity for initiators.
             let identity = resource.shared_identity(volume.number).or_else(|| volume.volume_gate.common());
             volume.read_path.set_guarded(guarded);
@@ -251,7 +260,7 @@ impl ReplicationEngine {
                 (false, _) => {}
             }
         }
-        if resource.has_gate_to_open() {
+        if resource.has_gate_to_open(&self.revocations) {
             self.next_deadline = self.next_deadline.min(self.now + CLUSTER_POLL_INTERVAL);
         }
     }
@@ -420,7 +429,7 @@ impl ReplicationEngine {
             let states = resource.states();
             ready = resource.guard.promotable_volumes(&states);
         }
-        let opens = resource.has_gate_to_open();
+        let opens = resource.has_gate_to_open(&self.revocations);
         let is_pending = resource.guard.has_pending() || opens;
         if opens {
             self.update_io_gates(key);

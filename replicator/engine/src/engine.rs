@@ -28,6 +28,7 @@ use crate::persisted_config::PersistedConfig;
 use crate::replicator::HandlerRunner;
 use crate::resize::PeerGrowthSender;
 use crate::resource::{DiskIo, EngineResource};
+use crate::revocation::Revocations;
 use crate::rollback_detection::RevisionStore;
 use crate::sockets::PeerSocket;
 
@@ -67,6 +68,7 @@ pub(crate) struct ReplicationEngine {
     pub disk_completions: Rc<DiskCompletions>,
     pub inbox: Rc<DeviceInbox>,
     pub promoting: PromotingDevices,
+    pub revocations: Revocations,
     /// Resources whose state machine was called and may have output.
     pub resources_to_poll: Vec<u32>,
     /// Sockets with something to send.
@@ -120,6 +122,7 @@ impl ReplicationEngine {
             disk_completions: Rc::default(),
             inbox: Rc::default(),
             promoting: PromotingDevices::default(),
+            revocations: Revocations::default(),
             resources_to_poll: Vec::new(),
             unsent: Vec::new(),
             paused_sockets: Vec::new(),

@@ -2,7 +2,6 @@
 //! people grep for it.
 
 use block::BlockDevice as _;
-use replicator_conf::request::{DeviceAction, ReplicatorRequest};
 use replicator_peer::VolumeEvent;
 use replicator_peer::sync_decision::{ResyncDirection, SyncDecision, SyncVerdict};
 use replicator_wire::{ConnectionState, DiskState, ReplicaState};
@@ -35,8 +34,8 @@ impl ReplicationEngine {
                 tracing::info!("block drbd{minor}: dry-run connect: {}", describe_dry_run(&decision));
             }
             VolumeEvent::AdminResult(result) => self.complete_or_fence_peer(key, (number, minor), result),
-            VolumeEvent::Returned { as_primary: true } => tracing::info!(minor, "restored the primary role"),
-            VolumeEvent::Returned { as_primary: false } => self.on_return_abandoned(key, number, minor),
+            VolumeEvent::Returned => tracing::info!(minor, "restored the primary role"),
+            VolumeEvent::ReturnAbandoned(recovery) => self.begin_revocation(minor, recovery),
             // The connection closes next, and the caller gets its reply then.
             VolumeEvent::DisconnectResult(Ok(())) => {}
             VolumeEvent::PeerRestarting => {
@@ -65,26 +64,6 @@ impl ReplicationEngine {
             ),
             other => self.handle_data_event(key, number, minor, &other),
         }
-    }
-
-    /// Handles a former primary that stays secondary.
-    fn on_return_abandoned(&mut self, key: u32, number: u16, minor: u32) {
-        tracing::error!(
-            minor,
-            "cannot restore the primary role: the peer may have written in the meantime; this node is secondary"
-        );
-        // Otherwise, the next restart or resize would promote this node.
-        self.persisted_config()
-            .record_request(&ReplicatorRequest::Device { minor, action: DeviceAction::Secondary });
-        // The device's users have stale caches, so their handles must not work again after a later promotion.
-        let Some(volume) = self.volume(key, number) else { return };
-        if volume.volume_gate.set_open(false) {
-            let device = volume.device.name().to_owned();
-            self.cluster.report_event(ReplicaEvent::Closed { device });
-        }
-        self.fence_promoting_device(key, number, "the peer may have written");
-        self.update_device(key, number);
-        self.update_io_gates(key);
     }
 
     fn on_state_change(&mut self, key: u32, number: u16, old: ReplicaState, new: ReplicaState) {
@@ -125,7 +104,7 @@ impl ReplicationEngine {
     }
 
     /// Publishes the device's current geometry and features to its users.
-    fn update_device(&mut self, key: u32, number: u16) {
+    pub fn update_device(&mut self, key: u32, number: u16) {
         let Some(resource) = self.resources.get(key as usize) else { return };
         let (Some(volume), Some(geometry), Some(features)) = (
             resource.volumes.get(&number),

@@ -27,6 +27,7 @@
 //! | `suspensions` | `suspend-io` callers and timeouts |
 //! | `dual_primary_grant` | temporary allowances for two primaries, for a migration |
 //! | `teardown` | disconnecting, detaching, and deleting devices and resources |
+//! | `revocation` | taking a device from the users of a former primary |
 //! | `resize` | online growth |
 //! | `event_dispatch` | dispatch of state machine events to the log, handlers and waiting callers |
 //! | `handlers` | the programs in drbd.conf's `handlers` section |
@@ -69,6 +70,7 @@ mod requests;
 mod resize;
 mod resource;
 mod resync_after;
+mod revocation;
 mod rollback_detection;
 mod sector_emulation;
 pub mod show;
@@ -84,4 +86,6 @@ pub use divergence::DivergenceError;
 pub use event_log::EventLog;
 pub use persisted_config::{PersistedConfig, PersistedConnection, PersistedVolume};
 pub use replicator::{HandlerFn, Replicator, RestoreFailure};
+pub use replicator_peer::RoleRecovery;
+pub use revocation::RevocationError;
 pub use suspensions::CallingProcess;

@@ -1,5 +1,6 @@
 //! A handle to the engine that any thread can use.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -10,6 +11,7 @@ use reactor::{HandlerRef, ReactorCallError, ReactorThread};
 use replicator_conf::MetaDisk;
 use replicator_conf::options::Fencing;
 use replicator_conf::request::{DeviceAction, FailureCause, ReplicatorReply, ReplicatorRequest};
+use replicator_peer::RoleRecovery;
 
 use crate::admin_actions::PeerConsultation;
 use crate::backing;
@@ -473,7 +475,7 @@ impl Replicator {
     ///
     /// A former primary is promoted again once the peer confirms that it is not primary, or if the peer was already absent.
     pub fn restore(self: &Arc<Self>, config: &PersistedConfig) -> Vec<RestoreFailure> {
-        let config = &self.with_unidentified_services_demoted(config);
+        let (config, revoked) = &self.with_unverifiable_primaries_demoted(config);
         let until = Instant::now() + KERNEL_RELEASE_TIMEOUT;
         self.restore_state_without_requests(config);
         let repromote = |minor: u32, peer| {
@@ -483,20 +485,7 @@ impl Replicator {
                 |done| done.map_or_else(|e| e.to_reply(), |()| crate::requests::ok(String::new())),
             )
         };
-        // If the cluster decides which node continues, neither becomes primary before both have the same data.
-        let is_guarded = |resource: &str| {
-            let fences = |volume: &PersistedVolume<'_>| {
-                volume.disk.is_some_and(|(.., options)| options.fencing == Fencing::ResourceAndStonith)
-            };
-            config.connection(resource).is_some_and(|connection| {
-                let two_primaries = connection.options.allow_two_primaries
-                    || config.dual_primary_grants.contains_key(resource);
-                (two_primaries
-                    || config.volumes(resource).iter().any(fences)
-                    || self.cluster.is_service(resource))
-                    && self.cluster.has_peer(resource, connection.peer)
-            })
-        };
+        let is_guarded = |resource: &str| self.will_be_guarded(config, resource);
         let replay = |request: &ReplicatorRequest| match request {
             ReplicatorRequest::Device { minor, action: DeviceAction::Primary { .. } } => {
                 self.persisted_config_mut().record_request(request);
@@ -504,7 +493,10 @@ impl Replicator {
             }
             ReplicatorRequest::NewMinor { resource, minor, .. } => {
                 let reply = self.retry_call_until(request, until);
-                if config.is_primary(*minor) && !is_guarded(resource) {
+                if let Some(&minor) = revoked.get(minor) {
+                    self.engine
+                        .post_unbounded(move |engine| engine.begin_revocation(minor, RoleRecovery::Manual));
+                } else if config.is_primary(*minor) && !is_guarded(resource) {
                     // Applications resend their requests as soon as the device has its disk. These requests must wait for the
                     // promotion.
                     self.inherit_promoting_device(config, resource, *minor);
@@ -579,10 +571,32 @@ impl Replicator {
         }
     }
 
-    /// Returns a copy of `config` in which each service with an unidentified peer is demoted, so that the resource agent decides
-    /// whether to promote it. The cluster may have promoted that peer, and only the guard would prevent a second primary.
-    fn with_unidentified_services_demoted(&self, config: &PersistedConfig) -> PersistedConfig {
+    /// Whether the cluster decides which node continues. In that case, neither becomes primary before both have the same data.
+    fn will_be_guarded(&self, config: &PersistedConfig, resource: &str) -> bool {
+        let fences = |volume: &PersistedVolume<'_>| {
+            volume.disk.is_some_and(|(.., options)| options.fencing == Fencing::ResourceAndStonith)
+        };
+        config.connection(resource).is_some_and(|connection| {
+            let two_primaries =
+                connection.options.allow_two_primaries || config.dual_primary_grants.contains_key(resource);
+            (two_primaries
+                || config.volumes(resource).iter().any(fences)
+                || self.cluster.is_service(resource))
+                && self.cluster.has_peer(resource, connection.peer)
+        })
+    }
+
+    /// Returns a copy of `config` in which these resources are demoted, and the minors whose users must be revoked:
+    ///
+    /// - A resource whose revocation the previous daemon has not finished.
+    /// - A service with an unidentified peer. The cluster may have promoted that peer, and only the guard would prevent a second primary.
+    fn with_unverifiable_primaries_demoted(
+        &self,
+        config: &PersistedConfig,
+    ) -> (PersistedConfig, BTreeSet<u32>) {
         let mut demoted = config.clone();
+        let mut revoked: BTreeSet<u32> =
+            config.minors().filter(|minor| self.has_revocation_record(*minor)).collect();
         for (name, _) in config.resources() {
             let is_identified = |PersistedConnection { local, peer, .. }| {
                 self.cluster.has_peer(name, peer)
@@ -591,16 +605,21 @@ impl Replicator {
                         Ok(EncryptionMode::Unencrypted)
                     )
             };
-            if self.cluster.is_service(name) && !config.connection(name).is_some_and(is_identified) {
-                for PersistedVolume { minor, .. } in config.volumes(name) {
+            if revoked.iter().any(|minor| config.resource_of(*minor) == Some(name))
+                || self.cluster.is_service(name) && !config.connection(name).is_some_and(is_identified)
+            {
+                for minor in
+                    config.volumes(name).iter().map(|v| v.minor).filter(|minor| config.is_primary(*minor))
+                {
                     demoted.record_request(&ReplicatorRequest::Device {
                         minor,
                         action: DeviceAction::Secondary,
                     });
+                    revoked.insert(minor);
                 }
             }
         }
-        demoted
+        (demoted, revoked)
     }
 
     /// Attaches a remote disk or a logical volume, now or when it appears.

@@ -8,7 +8,7 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use replicator_conf::request::{DeviceAction, ReplicatorReply, ReplicatorRequest};
+use replicator_conf::request::{ReplicatorReply, ReplicatorRequest};
 use replicator_ondisk::SuperblockFlags;
 use replicator_peer::{AdminAction, DiskAttachment};
 use replicator_wire::ConnectionState;
@@ -212,20 +212,25 @@ impl Replicator {
             // sets the limit again and reports any refusal.
             let _ = self.limit(minor, sectors);
         }
-        replies.extend(connections.into_iter().map(|request| self.call(request)));
         if assume_clean {
             self.submit_admin_action(minor, AdminAction::GrowthIsClean)?;
         }
-        for request in &config.requests {
-            if let ReplicatorRequest::Device { minor, action: DeviceAction::Primary { .. } } = *request
-                && config.volumes(name).iter().any(|volume| volume.minor == minor)
+        let schedule_repromotions = |peer| {
+            for minor in
+                config.volumes(name).iter().map(|v| v.minor).filter(|minor| config.is_primary(*minor))
             {
                 let schedule = move |engine: &mut ReplicationEngine| engine.schedule_repromotion(minor, peer);
                 if let Err(e) = self.engine.call(ENGINE_CALL_TIMEOUT, schedule) {
                     tracing::error!(minor, error = %e, "cannot schedule the promotion after the resize");
                 }
             }
+        };
+        if !connections.is_empty() {
+            // The handshake must know of the return, so that it can notice a takeover.
+            schedule_repromotions(PeerConsultation::ConnectionNotStarted);
         }
+        replies.extend(connections.into_iter().map(|request| self.call(request)));
+        schedule_repromotions(peer);
         moved?;
         replies.iter().try_for_each(Self::reply_to_result)
     }

@@ -253,11 +253,11 @@ pub enum VolumeEvent {
     DisconnectResult(Result<(), StateChangeReply>),
     /// The peer is a primary that is disconnecting briefly, to restart its daemon or to grow its disk.
     PeerRestarting,
-    /// After a daemon restart, either this node has become primary again or the peer has taken over.
-    Returned {
-        /// This node is primary.
-        as_primary: bool,
-    },
+    /// After a daemon restart, this node has become primary again, and its applications continue.
+    Returned,
+    /// After a daemon restart, this node stays secondary, and its applications may have stale caches. They must lose the device before it
+    /// is promoted again. This event precedes all writes that make the local disk match the peer's.
+    ReturnAbandoned(RoleRecovery),
     /// The device has grown.
     Grew {
         /// Its new size.
@@ -312,4 +312,13 @@ pub enum VolumeEvent {
     DiskFailed,
     /// The disk is no longer used, and all in-memory state has been written to it.
     Detached,
+}
+
+/// How a former primary gets its role back after [`VolumeEvent::ReturnAbandoned`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RoleRecovery {
+    /// An administrator or a resource agent decides.
+    Manual,
+    /// It is one of two primaries, and can be promoted for new applications.
+    Automatic,
 }

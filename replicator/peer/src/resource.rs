@@ -15,7 +15,7 @@ use replicator_wire::{
 
 use crate::api::{
     CallContext, ConnectionParameters, DisconnectReason, DiskAttachment, DiskToken, EngineAction,
-    InFlightCounts, VolumeConfig,
+    InFlightCounts, RoleRecovery, VolumeConfig,
 };
 use crate::generation::ComparisonRules;
 use crate::graceful_disconnect::DisconnectTerms;
@@ -45,6 +45,8 @@ pub struct ReplicatedResource {
     pub(crate) disconnect_terms: Option<DisconnectTerms>,
     pub(crate) requested_disconnect: Option<DisconnectTerms>,
     pub(crate) is_cancelling_disconnect: bool,
+    /// A volume may be waiting to become primary again.
+    is_returning: bool,
 }
 
 impl ReplicatedResource {
@@ -244,6 +246,11 @@ impl ReplicatedResource {
         self.volumes.get(&volume).is_some_and(ReplicatedVolume::is_repromoting)
     }
 
+    /// Whether a volume is waiting for the peer's consent to a state change.
+    pub fn awaits_consent(&self, volume: u16) -> bool {
+        self.volumes.get(&volume).is_some_and(ReplicatedVolume::awaits_consent)
+    }
+
     /// Whether this node is about to become primary again.
     pub fn is_repromoting(&self) -> bool {
         self.volumes.values().any(ReplicatedVolume::is_repromoting)
@@ -298,7 +305,18 @@ impl ReplicatedResource {
 
     /// Promotes a volume. `forced` does so regardless of the state of its data. [`crate::VolumeEvent::AdminResult`] follows.
     pub fn promote(&mut self, cx: &mut CallContext<'_>, volume: u16, forced: bool) {
+        self.prepare_promotion(cx, volume, forced);
         self.with_volume(cx, volume, |v, env| v.promote(env, forced));
+    }
+
+    /// Emits [`crate::VolumeEvent::ReturnAbandoned`] if the applications of a former primary cannot continue after this promotion.
+    pub fn prepare_promotion(&mut self, cx: &mut CallContext<'_>, volume: u16, forced: bool) {
+        self.with_volume(cx, volume, |v, env| v.cancel_unverifiable_return(env, forced));
+    }
+
+    /// Keeps a former primary secondary. Emits [`crate::VolumeEvent::ReturnAbandoned`] if it was waiting to be promoted again.
+    pub fn cancel_return(&mut self, cx: &mut CallContext<'_>, volume: u16) {
+        self.with_volume(cx, volume, |v, env| v.cancel_return(env, RoleRecovery::Manual));
     }
 
     /// Demotes a volume.
@@ -308,6 +326,7 @@ impl ReplicatedResource {
 
     /// Performs an administrative action on a volume. [`crate::VolumeEvent::AdminResult`] follows.
     pub fn run_admin_action(&mut self, cx: &mut CallContext<'_>, volume: u16, action: AdminAction) {
+        self.is_returning |= matches!(action, AdminAction::Repromote(_));
         self.with_volume(cx, volume, |v, env| v.run_admin_action(env, action));
     }
 
@@ -542,7 +561,7 @@ impl ReplicatedResource {
     ) -> Option<T> {
         let volume = self.volumes.get_mut(&volume)?;
         let (number, fails_requests) = (volume.config.number, volume.is_force_demoting());
-        Some(call(
+        let result = call(
             volume,
             &mut VolumeContext {
                 cx,
@@ -551,10 +570,40 @@ impl ReplicatedResource {
                 volume: number,
                 fails_requests,
             },
-        ))
+        );
+        self.advance_return(cx);
+        Some(result)
     }
 
     fn each_volume(
+        &mut self,
+        cx: &mut CallContext<'_>,
+        call: impl FnMut(&mut ReplicatedVolume, &mut VolumeContext<'_, '_>),
+    ) {
+        self.visit_volumes(cx, call);
+        self.advance_return(cx);
+    }
+
+    /// Promotes a former primary's volumes once all of them can return. If one cannot, all stay secondary.
+    fn advance_return(&mut self, cx: &mut CallContext<'_>) {
+        if !self.is_returning {
+            return;
+        }
+        let mut is_blocked = false;
+        self.visit_volumes(cx, |v, env| {
+            v.cancel_return_if_peer_is_primary(env);
+            is_blocked |= v.is_return_undecided(env) || v.abandoned_return().is_some();
+        });
+        if !is_blocked {
+            self.visit_volumes(cx, ReplicatedVolume::advance_repromotion);
+        }
+        if let Some(recovery) = self.volumes.values().find_map(ReplicatedVolume::abandoned_return) {
+            self.visit_volumes(cx, |v, env| v.cancel_return(env, recovery));
+        }
+        self.is_returning = self.volumes.values().any(ReplicatedVolume::is_waiting_to_return);
+    }
+
+    fn visit_volumes(
         &mut self,
         cx: &mut CallContext<'_>,
         mut call: impl FnMut(&mut ReplicatedVolume, &mut VolumeContext<'_, '_>),

@@ -57,8 +57,10 @@ flags! {
         FOUND_DIFFERING = 0x100_0000_0000;
         /// The sender has not been primary since it last saw the receiver as primary. Only Plinth sends this flag.
         RECEIVER_WAS_LAST_PRIMARY = 0x200_0000_0000;
-        /// The sender has been promoted since it last saw the receiver as primary. Only Plinth sends this flag.
+        /// The sender's role has changed since it last saw the receiver as primary. Only Plinth sends this flag.
         SENDER_WAS_LAST_PRIMARY = 0x400_0000_0000;
+        /// The sender has stayed primary since both nodes were primary. Only Plinth sends this flag.
+        BOTH_WERE_PRIMARY = 0x800_0000_0000;
     }
 }
 

@@ -120,7 +120,10 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
                 return report_unknown_state(&reason, t);
             }
             Ok((DaemonState::Running(_), active, _)) => active,
-            Ok(_) => attach::orphaned_attachments(&t.root).iter().filter_map(orphaned_volume).collect(),
+            Ok(_) => match attach::orphaned_attachments(&t.root) {
+                Ok(attachments) => attachments.iter().filter_map(orphaned_volume).collect(),
+                Err(e) => return report_unknown_state(&e.to_string(), t),
+            },
         };
         let is_selected =
             |found: &&ActiveVolume| found.group == group && volume.is_none_or(|name| found.name == name);

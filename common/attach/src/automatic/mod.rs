@@ -25,7 +25,7 @@ use std::time::{Duration, Instant};
 use base::lock;
 use block::BlockDevice;
 
-use crate::{AttachError, Attachment, AttachmentError, AttachmentManager};
+use crate::{AttachError, AttachOptions, Attachment, AttachmentError, AttachmentManager};
 pub use plan::LunUse;
 use plan::{Action, SkipReason};
 
@@ -57,7 +57,7 @@ pub enum ExistingAttachment {
     Resume,
 }
 
-/// The state of one device that is offered, or still has an automatic block device.
+/// The state of one device that is offered, or has a block device.
 #[derive(Debug, Default)]
 struct DeviceEntry {
     /// The position of the offer among all offers. `None` if the device is not offered.
@@ -255,7 +255,10 @@ impl AutomaticDevices {
         let mut table = lock(&self.table);
         table.waiters += 1;
         // One action can lead to another, so plan again until nothing is left to do.
-        while table.is_running && !table.entries.is_empty() && Instant::now() < deadline {
+        while table.is_running
+            && (!table.entries.is_empty() || self.has_attached_volumes())
+            && Instant::now() < deadline
+        {
             let plan = self.request_plan(&mut table);
             table = self.wait(table, deadline, |table| table.is_running && table.plans_done < plan);
             if !is_pending(&mut table) {
@@ -266,6 +269,15 @@ impl AutomaticDevices {
         table.waiters -= 1;
         drop(table);
         self.manager.wait_for_resizes(deadline.saturating_duration_since(Instant::now()));
+    }
+
+    /// Implements `plinth attach`. If the device is in use within the daemon, its block device is claimed before this returns.
+    pub fn attach(&self, name: &str, options: AttachOptions) -> Result<Attachment, AttachmentError> {
+        let attachment = self.manager.attach(name, options)?;
+        if crate::is_volume_or_replica(&attachment.name) {
+            self.settle(|_| false, ACTION_TIMEOUT);
+        }
+        Ok(attachment)
     }
 
     /// Implements `plinth detach`. An automatic block device stays detached. An explicit attachment is replaced by an automatic one,

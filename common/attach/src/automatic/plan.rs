@@ -50,7 +50,9 @@ impl fmt::Display for SkipReason {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BlockDeviceState {
     Absent,
-    Explicit,
+    Explicit {
+        is_claimed: bool,
+    },
     Automatic {
         is_claimed: bool,
     },
@@ -94,10 +96,10 @@ pub fn plan(devices: &[DeviceFacts]) -> Vec<Decision> {
             _ if !device.may_change => Decision::Keep,
             Outdated => Decision::Run(Action::Release),
             Automatic { .. } if !device.is_wanted || is_surplus => Decision::Run(Action::Release),
-            Automatic { is_claimed } if is_claimed != device.is_backing_device => {
+            Automatic { is_claimed } | Explicit { is_claimed } if is_claimed != device.is_backing_device => {
                 Decision::Run(Action::SetClaimed(device.is_backing_device))
             }
-            Automatic { .. } | Explicit => Decision::Keep,
+            Automatic { .. } | Explicit { .. } => Decision::Keep,
             Absent if !device.is_wanted => Decision::Keep,
             Absent if is_service => Decision::Skip(SkipReason::ClusterService),
             Absent if is_lun && luns >= LUN_DEVICES_MAX => Decision::Skip(SkipReason::LunLimit),
@@ -153,11 +155,16 @@ mod tests {
     fn each_state_leads_to_its_action() {
         let service = Some(LunUse::ClusterService);
         let claimed = BlockDeviceState::Automatic { is_claimed: true };
+        let explicit = BlockDeviceState::Explicit { is_claimed: false };
         for (device, expected) in [
             (DeviceFacts { may_change: false, ..NEW }, Decision::Keep),
             (DeviceFacts { is_wanted: false, ..NEW }, Decision::Keep),
             (DeviceFacts { is_wanted: false, ..ATTACHED }, RELEASE),
-            (DeviceFacts { is_wanted: false, state: BlockDeviceState::Explicit, ..NEW }, Decision::Keep),
+            (DeviceFacts { is_wanted: false, state: explicit, ..NEW }, Decision::Keep),
+            (
+                DeviceFacts { is_backing_device: true, state: explicit, ..NEW },
+                Decision::Run(Action::SetClaimed(true)),
+            ),
             (DeviceFacts { state: BlockDeviceState::Outdated, ..NEW }, RELEASE),
             (DeviceFacts { lun: service, ..NEW }, Decision::Skip(SkipReason::ClusterService)),
             (DeviceFacts { lun: service, ..ATTACHED }, RELEASE),

@@ -11,7 +11,7 @@ use reactor::BlockingDevice;
 
 use super::plan::{Action, BlockDeviceState, Decision, DeviceFacts, plan};
 use super::{ActionFailure, AutomaticDevices, DeviceEntry, DeviceTable};
-use crate::device_names::is_replica_name;
+use crate::device_names::{is_replica_name, is_volume_or_replica};
 use crate::record::Origin;
 use crate::{AttachmentError, attacher};
 
@@ -52,7 +52,7 @@ impl AutomaticDevices {
 
     /// Removes the idle block devices, taking at most `timeout`, and stops creating new ones.
     pub fn stop(self: &Arc<Self>, timeout: Duration) {
-        let attachments = self.manager.list_with_origins();
+        let (attachments, claimed) = (self.manager.list_with_origins(), self.manager.claimed());
         let mut table = lock(&self.table);
         table.is_running = false;
         table.queue.clear();
@@ -60,8 +60,13 @@ impl AutomaticDevices {
             entry.offer = None;
             entry.action.take_if(|(_, started)| started.is_none());
         }
-        for (attachment, _) in attachments.into_iter().filter(|(_, origin)| origin.is_automatic()) {
-            table.entries.entry(attachment.name.clone()).or_default().action = Some((Action::Release, None));
+        for (attachment, origin) in attachments {
+            let action = match origin {
+                Origin::Explicit if claimed.contains(&attachment.name) => Action::SetClaimed(false),
+                Origin::Explicit => continue,
+                _ => Action::Release,
+            };
+            table.entries.entry(attachment.name.clone()).or_default().action = Some((action, None));
             table.queue.push_back(attachment.name);
         }
         self.start_runners(&mut table);
@@ -84,8 +89,9 @@ impl AutomaticDevices {
             let (requested, offers, is_empty) =
                 (table.plans_requested, table.offers, table.entries.is_empty());
             drop(table);
-            // Do not query the other subsystems on a node without offers. Their answers would not matter.
-            let uses = (!is_empty).then(|| (self.host.luns(), self.host.backing_devices()));
+            // Do not query the other subsystems on a node without volumes or replicas. Their answers would not matter.
+            let is_needed = !is_empty || self.has_attached_volumes();
+            let uses = is_needed.then(|| (self.host.luns(), self.host.backing_devices()));
             let table = &mut *lock(&self.table);
             if table.is_running {
                 let (luns, backing_devices) = uses.unwrap_or_default();
@@ -97,6 +103,11 @@ impl AutomaticDevices {
         }
     }
 
+    /// Whether a volume or a replicated device has a block device, which may have to be claimed.
+    pub(super) fn has_attached_volumes(&self) -> bool {
+        self.manager.list().iter().any(|attachment| is_volume_or_replica(&attachment.name))
+    }
+
     /// The state of every block device, by device name.
     fn block_device_states(&self) -> BTreeMap<String, BlockDeviceState> {
         let claimed = self.manager.claimed();
@@ -106,13 +117,14 @@ impl AutomaticDevices {
                 .substitute(&attachment.name)
                 .or_else(|| self.manager.registry().get(&attachment.name));
             let read_only = device.map(|device| device.features().read_only);
+            let is_claimed = claimed.contains(&attachment.name);
             let state = match origin {
-                Origin::Explicit => BlockDeviceState::Explicit,
+                Origin::Explicit => BlockDeviceState::Explicit { is_claimed },
                 _ if attachment.waiting || read_only != Some(attachment.read_only) => {
                     BlockDeviceState::Outdated
                 }
                 _ if self.manager.is_block_device_removed(&attachment.name) => BlockDeviceState::Outdated,
-                _ => BlockDeviceState::Automatic { is_claimed: claimed.contains(&attachment.name) },
+                _ => BlockDeviceState::Automatic { is_claimed },
             };
             (attachment.name, state)
         };
@@ -127,11 +139,11 @@ impl AutomaticDevices {
         offers: u64,
     ) {
         let states = self.block_device_states();
-        let is_automatic = |name: &String| states.get(name).is_some_and(|s| *s != BlockDeviceState::Explicit);
+        let is_tracked = |name: &String| states.contains_key(name) && is_volume_or_replica(name);
         table.entries.retain(|name, entry| {
-            entry.offer.is_some() || entry.action.is_some() || entry.is_held() || is_automatic(name)
+            entry.offer.is_some() || entry.action.is_some() || entry.is_held() || is_tracked(name)
         });
-        for name in states.keys().filter(|name| is_automatic(name)) {
+        for name in states.keys().filter(|name| is_tracked(name)) {
             table.entries.entry(name.clone()).or_default();
         }
         // A deactivation of many volumes frees capacity as it proceeds. Do not give that capacity to the volumes that it is about to remove.
@@ -139,6 +151,7 @@ impl AutomaticDevices {
         let mut entries: Vec<(&String, &mut DeviceEntry)> = table.entries.iter_mut().collect();
         entries.sort_by_key(|(_, entry)| entry.offer);
         let now = Instant::now();
+        let unclaimable = self.manager.unclaimable();
         let facts = |(name, entry): &(&String, &mut DeviceEntry)| DeviceFacts {
             is_wanted: entry.is_wanted()
                 && self.manager.registry().get(name).is_some_and(|device| device.geometry().size_bytes > 0),
@@ -156,7 +169,7 @@ impl AutomaticDevices {
                 (None, _) => BlockDeviceState::Absent,
             },
             lun: luns.get(*name).copied(),
-            is_backing_device: backing_devices.contains(*name),
+            is_backing_device: backing_devices.contains(*name) && !unclaimable.contains(*name),
         };
         let facts: Vec<DeviceFacts> = entries.iter().map(facts).collect();
         for (((name, entry), decision), facts) in entries.into_iter().zip(plan(&facts)).zip(&facts) {

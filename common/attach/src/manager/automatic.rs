@@ -117,7 +117,7 @@ impl AttachmentManager {
         }
     }
 
-    /// Detaches the automatic attachment of `name`, if there is one. Fails if it is in use.
+    /// Detaches the automatic attachment of `name`, if there is one. Fails if it is in use, or if an explicit attachment is mounted.
     pub(crate) fn release(&self, name: &str) -> Result<(), AttachmentError> {
         let _guard = self.device_locks.acquire(name);
         match self.attacher.0.get(name) {
@@ -125,6 +125,11 @@ impl AttachmentManager {
                 // A shutdown detaches without the device's lock.
                 self.detach_locked(&attachment, false)
                     .or_else(|e| if e.is_not_attached() { Ok(()) } else { Err(e) })
+            }
+            Some((a, _)) if !a.read_only && !a.waiting && !self.is_block_device_removed(name) => {
+                self.drop_claim(name);
+                // An exclusive open finds the mounts in other namespaces.
+                Ok(job_runner::flush(&a.path, false, CLAIM_TIMEOUT).map_err(|e| e.with_name(name))?)
             }
             _ => Ok(()),
         }
@@ -158,7 +163,6 @@ impl AttachmentManager {
                 detached => return detached,
             }
         }
-        self.drop_claim(name);
         Ok(self.attacher.0.set_origin(name, Origin::Explicit)?)
     }
 
@@ -167,12 +171,22 @@ impl AttachmentManager {
         lock(&self.claims).keys().cloned().collect()
     }
 
-    /// Claims the automatic block device of `name`, or gives up the claim. A helper process holds a claimed device open with O_EXCL, so
+    /// The names of the explicit attachments that need no claim, because nothing can write through them.
+    pub(crate) fn unclaimable(&self) -> BTreeSet<String> {
+        let explicit =
+            self.list_with_origins().into_iter().filter(|(_, origin)| !origin.is_automatic()).map(|(a, _)| a);
+        explicit
+            .filter(|a| a.read_only || a.waiting || self.is_block_device_removed(&a.name))
+            .map(|a| a.name)
+            .collect()
+    }
+
+    /// Claims the block device of `name`, or releases the claim. A helper process holds a claimed device open with O_EXCL, so
     /// that the kernel refuses to mount it, and mkfs refuses to overwrite it.
     pub(crate) fn set_claimed(&self, name: &str, is_claimed: bool) -> Result<(), AttachmentError> {
         let _guard = self.device_locks.acquire(name);
         self.drop_claim(name);
-        let attached = self.attacher.0.get(name).filter(|(_, origin)| is_claimed && origin.is_automatic());
+        let attached = self.attacher.0.get(name).filter(|_| is_claimed);
         let Some((Attachment { path, .. }, _)) = attached else { return Ok(()) };
         let job = HelperJob::start(&[crate::helper::CLAIM_JOB, &path.to_string_lossy()], None)
             .and_then(|mut job| job.wait_for_reply(CLAIM_TIMEOUT).map(|_| job))

@@ -133,7 +133,7 @@ pub struct AttachmentManager {
     removed: Mutex<BTreeMap<String, Probe>>,
     /// The device and inode numbers that the path of each attached file had when it was opened.
     identities: Mutex<BTreeMap<String, (u64, u64)>>,
-    /// The helper processes that hold automatic block devices open exclusively, by device name.
+    /// The helper processes that hold block devices open exclusively, by device name.
     claims: Mutex<BTreeMap<String, HelperJob>>,
     /// The devices that automatic attachments use in place of the registry's, by device name.
     substitutes: Mutex<BTreeMap<String, Arc<dyn BlockDevice>>>,

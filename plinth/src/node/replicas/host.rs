@@ -1,5 +1,6 @@
 //! Connects the replicator to the cluster, the target and the attachments.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use attach::{Attachment, AutomaticDevices};
@@ -12,7 +13,7 @@ use replicator_daemon::{DeviceUsers, Evicted, HostError, IncarnationSource, Repl
 use crate::node::context::{NodeContext, names_of};
 use crate::node::membership::Membership;
 use crate::node::target::RunningTarget;
-use crate::node::{attachments, cluster, device_users};
+use crate::node::{attachments, cluster, device_users, volumes};
 
 impl ReplicaHost for NodeContext {
     fn root(&self) -> &Root {
@@ -96,17 +97,32 @@ impl DeviceUsers for NodeContext {
         }
     }
 
-    fn device_closed(&self, device: &str) -> Option<Attachment> {
-        match attachments::manager(self)?.revoke(device) {
-            Ok((attachment, was_automatic)) => {
+    fn revoke_attachment(&self, device: &str) -> Result<Option<Attachment>, HostError> {
+        match attachments::manager(self).map(|manager| manager.revoke(device)) {
+            Some(Ok((attachment, was_automatic))) => {
                 tracing::warn!(path = %attachment.path.display(), "block device was forcibly detached; its users will get I/O errors");
-                (!was_automatic).then_some(attachment)
+                Ok((!was_automatic).then_some(attachment))
             }
-            Err(e) if e.is_not_attached() => None,
-            Err(e) => {
-                tracing::error!(%device, error = %e, "cannot detach the block device");
-                None
+            Some(Err(e)) if !e.is_not_attached() => Err(e.into()),
+            _ => Ok(None),
+        }
+    }
+
+    fn release_stacked(&self, device: &str) -> Result<(), HostError> {
+        volumes::running_engine(self).map_or(Ok(()), |engine| Ok(engine.release_volumes_on(device)?))
+    }
+
+    fn revoke_stacked(&self, device: &str) -> Result<(), HostError> {
+        let volumes = volumes::running_engine(self).ok_or(clvm_engine::JoinError::ShuttingDown)?;
+        let (mut lower_devices, mut seen) = (vec![device.to_owned()], BTreeSet::new());
+        while let Some(lower) = lower_devices.pop() {
+            for upper in volumes.fence_volumes_on(&lower).into_iter().chain(super::devices_on(self, &lower)) {
+                if seen.insert(upper.clone()) {
+                    self.revoke_attachment(&upper)?;
+                    lower_devices.push(upper);
+                }
             }
         }
+        Ok(())
     }
 }

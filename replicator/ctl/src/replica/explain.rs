@@ -198,8 +198,8 @@ fn explain_suspension(r: &ResourceStatus, v: &VolumeStatus) -> Option<String> {
     if v.is_resuming_primary && s.disk == Disk::Diskless {
         return Some(format!(
             "I/O is suspended because this node was primary before its daemon restarted, and without its disk it cannot tell whether the \
-             peer has written since then. If you are sure that it has not, run `drbdadm primary {0}`. Otherwise, unmount the device and \
-             run `drbdadm secondary {0}`.",
+             peer has written since then. Run `drbdadm attach {0}` when the disk is available. To continue without it, run \
+             `drbdadm primary {0}`; existing mounts then get I/O errors, and you must mount the device again.",
             r.name
         ));
     }

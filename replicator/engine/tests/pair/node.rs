@@ -135,6 +135,7 @@ impl TestNode {
         let replicator = Arc::new(replicator.unwrap());
         replicator.follow_peer_resizes(|| ()).unwrap();
         replicator.set_snapshot_dir(dir.join(format!("kept{minor}")));
+        replicator.set_revocation_root(base::Root::new(dir));
         TestNode { reactor_thread, registry, replicator, disk, minor }
     }
 

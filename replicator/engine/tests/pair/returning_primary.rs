@@ -3,10 +3,13 @@
 use std::net::TcpListener;
 use std::path::Path;
 
-use plinth_replicator_engine::PersistedConfig;
+use plinth_replicator_engine::{PersistedConfig, RoleRecovery};
+use replicator_conf::MetaDisk;
+use replicator_conf::options::DiskOptions;
 use replicator_conf::request::{DeviceAction, ReplicatorRequest};
+use testkit::wait::wait_for_value;
 
-use crate::node::{TestNode, ports, synced};
+use crate::node::{TestNode, create, ports, synced};
 
 const PROMOTE: DeviceAction = DeviceAction::Primary { force: false };
 
@@ -32,6 +35,23 @@ fn take_over(a: TestNode, b: &TestNode) -> PersistedConfig {
     b.open().write(0, &[6; 4096], true).unwrap();
     b.device(DeviceAction::Secondary);
     config
+}
+
+fn restore(dir: &Path, minor: u32, config: &PersistedConfig) -> TestNode {
+    let node = TestNode::without_resources(dir, minor);
+    assert_eq!(node.replicator.restore(config), []);
+    node
+}
+
+fn restart(dir: &Path, node: TestNode) -> TestNode {
+    let (config, minor) = (node.replicator.persisted_config(), node.minor);
+    node.stop();
+    restore(dir, minor, &config)
+}
+
+/// Waits for a revocation, and confirms it as the daemon would.
+fn confirm_revocation(node: &TestNode, minor: u32) -> RoleRecovery {
+    wait_for_value("a revocation", || node.replicator.revoke_stale_users(minor, || Ok(())).unwrap())
 }
 
 #[test]
@@ -89,6 +109,7 @@ fn node_stays_secondary_if_the_handshake_finishes_before_the_restore() {
     assert!(a.open().write(0, &[7; 4096], true).is_err());
     assert_eq!(a.device(DeviceAction::Role), "Secondary/Secondary\n");
     assert!(!a.replicator.persisted_config().is_primary(a.minor));
+    confirm_revocation(&a, a.minor);
     a.device(PROMOTE);
     a.open().write(0, &[8; 4096], true).unwrap();
     a.stop();
@@ -96,19 +117,103 @@ fn node_stays_secondary_if_the_handshake_finishes_before_the_restore() {
 }
 
 #[test]
-fn promoting_a_diskless_node_cuts_off_its_old_users_if_the_peer_was_promoted() {
+fn promoting_a_diskless_node_revokes_its_old_users() {
+    for has_peer_restarted in [false, true] {
+        let dir = tempfile::tempdir().unwrap();
+        let (a, b) = start_pair(dir.path(), false);
+        a.call_ok(&ReplicatorRequest::Detach { minor: a.minor, force: false });
+        let config = take_over(a, &b);
+        let b = if has_peer_restarted { restart(dir.path(), b) } else { b };
+        let a = restore(dir.path(), 0, &config);
+        a.wait_for("the connection", |s| s.contains("replication:Established"));
+        let old_user = a.open();
+        std::thread::scope(|scope| {
+            scope.spawn(|| confirm_revocation(&a, a.minor));
+            a.device(PROMOTE);
+        });
+        assert!(old_user.write(0, &[7; 4096], true).is_err());
+        assert_eq!(a.open().read(0, 4096).unwrap()[..], [6; 4096]);
+        assert!(a.replicator.persisted_config().is_primary(a.minor));
+        a.stop();
+        b.stop();
+    }
+}
+
+#[test]
+fn next_daemon_finishes_a_revocation_although_the_disks_are_in_sync() {
     let dir = tempfile::tempdir().unwrap();
     let (a, b) = start_pair(dir.path(), false);
-    a.call_ok(&ReplicatorRequest::Detach { minor: a.minor, force: false });
     let config = take_over(a, &b);
-    let a = TestNode::without_resources(dir.path(), 0);
-    assert_eq!(a.replicator.restore(&config), []);
-    a.wait_for("the connection", |s| s.contains("replication:Established"));
-    let old_user = a.open();
+    let a = restore(dir.path(), 0, &config);
+    b.wait_for("the resync", synced);
+    assert!(a.replicator.revoke_stale_users(a.minor, || Err("still attached".into())).is_err());
+    a.stop();
+    // The saved configuration still has the primary role.
+    let a = restore(dir.path(), 0, &config);
+    a.wait_for("the connection", synced);
+    assert!(a.open().write(0, &[7; 4096], true).is_err());
+    assert_eq!(confirm_revocation(&a, a.minor), RoleRecovery::Manual);
     a.device(PROMOTE);
-    assert!(old_user.write(0, &[7; 4096], true).is_err());
-    assert_eq!(a.open().read(0, 4096).unwrap()[..], [6; 4096]);
-    assert!(a.replicator.persisted_config().is_primary(a.minor));
+    let a = restart(dir.path(), a);
+    a.open().write(0, &[8; 4096], true).unwrap();
+    a.stop();
+    b.stop();
+}
+
+#[test]
+fn node_does_not_resync_if_it_cannot_record_the_revocation() {
+    let dir = tempfile::tempdir().unwrap();
+    let (a, b) = start_pair(dir.path(), false);
+    let config = take_over(a, &b);
+    std::os::unix::fs::symlink("missing", dir.path().join("run")).unwrap();
+    let a = restore(dir.path(), 0, &config);
+    assert!(a.open().write(0, &[7; 4096], true).is_err());
+    a.wait_for("the disconnect", |_| a.device(DeviceAction::ConnectionState) == "StandAlone\n");
+    assert_eq!(a.bytes(0, 1), [0]);
+    a.stop();
+    b.stop();
+}
+
+#[test]
+fn all_volumes_stay_secondary_if_the_peer_wrote_to_one() {
+    let dir = tempfile::tempdir().unwrap();
+    let (a, b) = start_pair(dir.path(), false);
+    let on_second =
+        |node: &TestNode, action| node.call_ok(&ReplicatorRequest::Device { minor: node.minor + 2, action });
+    for node in [&a, &b] {
+        let (minor, disk) = (node.minor + 2, node.disk.with_extension("second"));
+        create(&disk);
+        node.call_ok(&ReplicatorRequest::NewMinor { resource: "r0".into(), minor, volume: 1 });
+        let (disk, options) = (disk.display().to_string(), DiskOptions::default());
+        node.call_ok(&ReplicatorRequest::Attach { minor, disk, meta_disk: MetaDisk::Internal, options });
+    }
+    a.wait_for("the second volume", |s| s.contains("peer-disk:Inconsistent"));
+    on_second(&a, DeviceAction::NewCurrentUuid { clear_bitmap: true });
+    on_second(&a, PROMOTE);
+    let config = take_over(a, &b);
+    let a = restore(dir.path(), 0, &config);
+    assert_eq!([0, 2].map(|minor| confirm_revocation(&a, minor)), [RoleRecovery::Manual; 2]);
+    assert!(on_second(&a, DeviceAction::Role).starts_with("Secondary/"));
+    a.stop();
+    b.stop();
+}
+
+#[test]
+fn demotion_cancels_a_pending_return() {
+    let dir = tempfile::tempdir().unwrap();
+    let (a, b) = start_pair(dir.path(), false);
+    let configs = [a, b].map(|node| {
+        let config = node.replicator.persisted_config();
+        node.stop();
+        config
+    });
+    let a = restore(dir.path(), 0, &configs[0]);
+    a.device(DeviceAction::Secondary);
+    confirm_revocation(&a, a.minor);
+    let b = restore(dir.path(), 1, &configs[1]);
+    b.wait_for("the connection", synced);
+    b.device(PROMOTE);
+    assert_eq!(a.device(DeviceAction::Role), "Secondary/Primary\n");
     a.stop();
     b.stop();
 }

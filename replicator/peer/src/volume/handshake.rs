@@ -4,7 +4,7 @@ use replicator_wire::{
     ConnectionState as Conn, DataPacket, DiskState, ReplicaState, Role, Uuid, UuidFlags, Uuids,
 };
 
-use super::parts::{FullSyncMark, PrimaryReturn};
+use super::parts::FullSyncMark;
 use super::{ReplicatedVolume, VolumeContext};
 use crate::api::{DisconnectReason, EngineAction, VolumeEvent};
 use crate::generation::{ComparisonRules, NodeGenerations, compare};
@@ -338,8 +338,8 @@ impl ReplicatedVolume {
             self.primary_return.retry();
         }
         self.last_primary.update(old, new);
-        if new.role == Role::Primary && self.primary_return == PrimaryReturn::Abandoned {
-            self.primary_return = PrimaryReturn::No;
+        if new.role == Role::Primary {
+            self.forget_abandoned_return();
         }
         let is_peer_state_known = new.connection >= Conn::Connected || new.role == Role::Primary;
         if let Some(disk) = self.disk.as_mut().filter(|_| is_peer_state_known) {

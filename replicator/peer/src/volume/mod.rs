@@ -342,7 +342,6 @@ impl ReplicatedVolume {
             made_progress |= self.resume_unsent_writes(env);
             made_progress |= self.advance_displaced(env);
             made_progress |= self.advance_verify(env);
-            made_progress |= self.advance_repromotion(env);
             made_progress |= self.advance_size(env);
             made_progress |= self.advance_unflushed_writes(env);
             made_progress |= self.persist_dirty_metadata(env);

@@ -6,14 +6,17 @@
 //!
 //! The applications' caches are stale if the peer has written, even if it has been demoted again. A connected node therefore returns
 //! only if its peer reports that it has not been primary, or if the generations show that the peer has no newer data.
+//! The volumes of a resource return together, or not at all.
 
 use base::Mono;
+use block::IoErrorKind;
 use replicator_wire::state::StateChangeReply;
 use replicator_wire::{ConnectionState as Conn, DiskState, Role, UuidFlags};
 
 use super::parts::PrimaryReturn;
+use super::submit::finish;
 use super::{ReplicatedVolume, VolumeContext};
-use crate::api::{ConnectionParameters, VolumeEvent};
+use crate::api::{ConnectionParameters, RoleRecovery, VolumeEvent};
 use crate::generation::ComparisonRules;
 use crate::sync_decision::SyncDecision;
 
@@ -24,12 +27,15 @@ fn allows_two_primaries(env: &VolumeContext<'_, '_>) -> bool {
 impl ReplicatedVolume {
     /// Schedules this node's return as primary. Application requests wait until then.
     pub(super) fn schedule_repromotion(&mut self, env: &mut VolumeContext<'_, '_>, due: Mono) {
-        if self.primary_return == PrimaryReturn::Abandoned {
+        if let Some(recovery) = self.abandoned_return() {
             // A restore schedules the return several times, and the handshake can finish in between.
-            self.abandon_return(env);
+            self.abandon_return(env, recovery);
         } else if self.state.role != Role::Primary {
             self.primary_return = PrimaryReturn::Scheduled(due);
             self.fallback.record_host_survived();
+        } else {
+            // The demotion for a resize may have been refused, because another state change was pending.
+            self.handle_repromotion_result(env, Ok(()));
         }
         self.queue_admin_reply(env, Ok(()));
         self.advance(env);
@@ -38,9 +44,10 @@ impl ReplicatedVolume {
     /// Demotes because the daemon is stopping. The next daemon restores the role, so no request fails.
     pub fn demote_for_restart(&mut self, env: &mut VolumeContext<'_, '_>) {
         let connected = self.state.connection >= Conn::Connected;
+        self.forget_abandoned_return();
         if self.state.role == Role::Primary {
-            self.demote(env);
             self.primary_return = PrimaryReturn::Leaving;
+            self.demote(env);
         }
         if let Some(disk) = &mut self.disk {
             disk.was_connected |= connected;
@@ -77,10 +84,10 @@ impl ReplicatedVolume {
 
     /// Whether this node has yet to become primary again.
     pub fn is_repromoting(&self) -> bool {
-        !matches!(self.primary_return, PrimaryReturn::No | PrimaryReturn::Abandoned)
+        !matches!(self.primary_return, PrimaryReturn::No | PrimaryReturn::Abandoned(_))
     }
 
-    fn is_waiting_to_return(&self) -> bool {
+    pub(crate) fn is_waiting_to_return(&self) -> bool {
         matches!(self.primary_return, PrimaryReturn::Scheduled(_) | PrimaryReturn::Refused)
     }
 
@@ -90,28 +97,64 @@ impl ReplicatedVolume {
 
     /// Whether writes by the peer cannot have made the applications' caches stale. Applications on two primaries coordinate their
     /// caches, but not with a peer that was promoted or demoted during this node's absence.
-    fn is_return_confirmed(&self, env: &VolumeContext<'_, '_>, peer_role: Role) -> bool {
+    fn is_return_confirmed(&self, env: &VolumeContext<'_, '_>) -> bool {
         self.peer_reports(UuidFlags::RECEIVER_WAS_LAST_PRIMARY)
-            || allows_two_primaries(env)
-                && peer_role == Role::Primary
-                && !self.peer_reports(UuidFlags::SENDER_WAS_LAST_PRIMARY)
+            || allows_two_primaries(env) && self.peer_reports(UuidFlags::BOTH_WERE_PRIMARY)
     }
 
-    fn abandon_return(&mut self, env: &mut VolumeContext<'_, '_>) {
-        self.primary_return = PrimaryReturn::Abandoned;
-        self.notify(env, VolumeEvent::Returned { as_primary: false });
-    }
-
-    /// Cuts off the applications before an explicit promotion if the peer has been primary, and this node has no disk whose
-    /// generations could show that the peer has not written.
-    pub(super) fn abandon_unverifiable_return(&mut self, env: &mut VolumeContext<'_, '_>) {
-        if self.is_waiting_to_return()
-            && self.state.connection >= Conn::Connected
+    /// Whether the peer is connected, but this node cannot tell yet whether the peer has written.
+    pub(crate) fn is_return_undecided(&self, env: &VolumeContext<'_, '_>) -> bool {
+        // Without a disk, there are no generations to compare.
+        let needs_disk = self.state.connection >= Conn::Connected
             && self.state.disk < DiskState::Inconsistent
-            && self.peer_reports(UuidFlags::SENDER_WAS_LAST_PRIMARY)
-        {
-            self.abandon_return(env);
-            self.thaw(env);
+            && !self.is_return_confirmed(env);
+        self.is_waiting_to_return() && (needs_disk || self.state.connection == Conn::WFReportParams)
+    }
+
+    /// If the return was abandoned, how the role is recovered.
+    pub(crate) fn abandoned_return(&self) -> Option<RoleRecovery> {
+        if let PrimaryReturn::Abandoned(recovery) = self.primary_return { Some(recovery) } else { None }
+    }
+
+    pub(super) fn forget_abandoned_return(&mut self) {
+        if self.abandoned_return().is_some() {
+            self.primary_return = PrimaryReturn::No;
+        }
+    }
+
+    /// Stays secondary, and fails the waiting requests.
+    fn abandon_return(&mut self, env: &mut VolumeContext<'_, '_>, recovery: RoleRecovery) {
+        self.primary_return = PrimaryReturn::Abandoned(recovery);
+        self.notify(env, VolumeEvent::ReturnAbandoned(recovery));
+        // Suspended I/O could otherwise resume after a later promotion.
+        while let Some(request) = self.waiters.pop_held() {
+            finish(env, request, Err(IoErrorKind::Fenced.into()));
+        }
+        self.thaw(env);
+    }
+
+    /// Abandons the return, if this volume is waiting for one.
+    pub(crate) fn cancel_return(&mut self, env: &mut VolumeContext<'_, '_>, recovery: RoleRecovery) {
+        if self.is_waiting_to_return() {
+            self.abandon_return(env, recovery);
+            self.advance(env);
+        }
+    }
+
+    /// Abandons the return if an explicit promotion would give the applications other data than they have cached.
+    pub(crate) fn cancel_unverifiable_return(&mut self, env: &mut VolumeContext<'_, '_>, forced: bool) {
+        let forces_bad_data =
+            forced && matches!(self.state.disk, DiskState::Inconsistent | DiskState::Outdated);
+        // While a state change is pending, the promotion is refused and retried.
+        if !self.is_state_change_pending() && (forces_bad_data || self.is_return_undecided(env)) {
+            self.cancel_return(env, RoleRecovery::Manual);
+        }
+    }
+
+    /// Abandons the return if the peer is the only node that may be primary.
+    pub(crate) fn cancel_return_if_peer_is_primary(&mut self, env: &mut VolumeContext<'_, '_>) {
+        if self.state.peer == Role::Primary && !self.config.rules.two_primaries {
+            self.cancel_return(env, RoleRecovery::Manual);
         }
     }
 
@@ -124,26 +167,29 @@ impl ReplicatedVolume {
     ) {
         // With rules 40 and 41, both disks have the same generation, and differ only in the writes that a crash interrupted.
         let is_same_generation = matches!(decision.comparison.rule, 40 | 41);
-        if self.is_waiting_to_return() && !is_same_generation && !self.is_return_confirmed(env, peer_role) {
-            self.abandon_return(env);
+        let is_cache_valid =
+            is_same_generation || self.is_return_confirmed(env) && !decision.discards_local_data();
+        if self.is_waiting_to_return() && !is_cache_valid {
+            let is_dual_primary = allows_two_primaries(env)
+                && peer_role == Role::Primary
+                && !self.peer_reports(UuidFlags::SENDER_WAS_LAST_PRIMARY);
+            self.abandon_return(
+                env,
+                if is_dual_primary { RoleRecovery::Automatic } else { RoleRecovery::Manual },
+            );
         }
     }
 
-    /// Promotes as soon as that is safe. Returns whether there was progress.
-    pub(super) fn advance_repromotion(&mut self, env: &mut VolumeContext<'_, '_>) -> bool {
-        let PrimaryReturn::Scheduled(due) = self.primary_return else { return false };
-        let is_connected = self.state.connection >= Conn::Connected;
-        let waits = env.cx.now < due || self.disk.as_ref().is_none_or(|disk| disk.was_connected);
-        // Without a disk, there are no generations to compare.
-        let needs_disk = self.state.disk < DiskState::Inconsistent
-            && (self.state.peer != Role::Primary || allows_two_primaries(env))
-            && !self.is_return_confirmed(env, self.state.peer);
-        if self.is_state_change_pending() || if is_connected { needs_disk } else { waits } {
-            return false;
+    /// Promotes if the peer is connected, or if the wait for it has ended. No volume's return may be undecided.
+    pub(crate) fn advance_repromotion(&mut self, env: &mut VolumeContext<'_, '_>) {
+        let PrimaryReturn::Scheduled(due) = self.primary_return else { return };
+        let waits = self.state.connection < Conn::Connected
+            && (env.cx.now < due || self.disk.as_ref().is_none_or(|disk| disk.was_connected));
+        if !waits && !self.is_state_change_pending() {
+            self.primary_return = PrimaryReturn::Refused;
+            self.promote(env, false);
+            self.advance(env);
         }
-        self.primary_return = PrimaryReturn::Refused;
-        self.promote(env, false);
-        true
     }
 
     /// Handles the result of a role change.
@@ -152,15 +198,12 @@ impl ReplicatedVolume {
         env: &mut VolumeContext<'_, '_>,
         result: Result<(), StateChangeReply>,
     ) {
-        // Another node has taken over, or an administrator has decided.
-        if self.is_repromoting() && matches!(result, Ok(()) | Err(StateChangeReply::TWO_PRIMARIES)) {
-            if self.state.role == Role::Primary {
-                self.primary_return = PrimaryReturn::No;
-                self.notify(env, VolumeEvent::Returned { as_primary: true });
-            } else {
-                self.abandon_return(env);
-            }
+        if result.is_ok() && self.state.role == Role::Primary && self.is_repromoting() {
+            self.primary_return = PrimaryReturn::No;
+            self.notify(env, VolumeEvent::Returned);
             self.thaw(env);
+        } else if result == Err(StateChangeReply::TWO_PRIMARIES) && self.is_repromoting() {
+            self.abandon_return(env, RoleRecovery::Manual);
         }
     }
 }

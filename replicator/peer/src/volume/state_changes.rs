@@ -25,7 +25,6 @@ pub(super) fn with_change(state: &ReplicaState, change: StateChange) -> ReplicaS
 impl ReplicatedVolume {
     /// Promotes this node. `forced` does so regardless of the state of its data. [`VolumeEvent::AdminResult`] follows.
     pub fn promote(&mut self, env: &mut VolumeContext<'_, '_>, forced: bool) {
-        self.abandon_unverifiable_return(env);
         let forces_up_to_date = forced && self.state.disk < DiskState::UpToDate && self.has_disk();
         let disk = forces_up_to_date.then_some(DiskState::UpToDate);
         let change = StateChange { role: Some(Role::Primary), disk, ..StateChange::default() };
@@ -58,9 +57,13 @@ impl ReplicatedVolume {
         self.negotiate_change(env, PendingStateChange { change, forced: false, range });
     }
 
+    pub(crate) fn awaits_consent(&self) -> bool {
+        self.admin.pending_change().is_some()
+    }
+
     /// Whether a state change is being negotiated with the peer.
     pub(crate) fn is_state_change_pending(&self) -> bool {
-        self.admin.pending_change().is_some()
+        self.awaits_consent()
             || self.is_force_demoting()
             || self.state.connection == Conn::WFReportParams
             || matches!(self.state.disk, DiskState::Attaching | DiskState::Negotiating)

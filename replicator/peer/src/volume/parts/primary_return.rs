@@ -3,23 +3,27 @@
 use base::Mono;
 use replicator_wire::{ReplicaState, Role, UuidFlags};
 
-/// The node that was most recently the only primary, as far as this node has seen.
+use crate::api::RoleRecovery;
+
+/// The node that was primary most recently, as far as this node has seen.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum LastPrimary {
-    /// Neither node has been primary since this daemon started, or both were primary together.
+    /// Neither node has been primary since this daemon started.
     #[default]
     Unknown,
     Local,
     Peer,
+    /// Both nodes were primary together, and this node still is.
+    Both,
 }
 
 impl LastPrimary {
     /// Records a state change.
     pub fn update(&mut self, old: &ReplicaState, new: &ReplicaState) {
         *self = match (new.role, new.peer) {
-            (Role::Primary, Role::Primary) => LastPrimary::Unknown,
+            (Role::Primary, Role::Primary) => LastPrimary::Both,
             (_, Role::Primary) => LastPrimary::Peer,
-            (Role::Primary, _) if old.role != Role::Primary => LastPrimary::Local,
+            _ if old.role != new.role => LastPrimary::Local,
             _ => *self,
         };
     }
@@ -29,6 +33,7 @@ impl LastPrimary {
         flags
             .with(UuidFlags::RECEIVER_WAS_LAST_PRIMARY, self == LastPrimary::Peer)
             .with(UuidFlags::SENDER_WAS_LAST_PRIMARY, self == LastPrimary::Local)
+            .with(UuidFlags::BOTH_WERE_PRIMARY, self == LastPrimary::Both)
     }
 }
 
@@ -44,7 +49,7 @@ pub enum PrimaryReturn {
     /// The promotion was refused in the current state.
     Refused,
     /// The node stays secondary until it is promoted explicitly.
-    Abandoned,
+    Abandoned(RoleRecovery),
 }
 
 impl PrimaryReturn {

@@ -1,0 +1,104 @@
+//! Tests that nothing continues with data that was cached before the peer wrote to a replicated device.
+
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt;
+
+use testkit::wait::wait_for_value;
+
+use crate::devices::{device, run, try_run};
+use crate::rig::{Rig, text};
+use crate::split_brain::{connected_pair, drbdadm, wait_for_status};
+
+const REPLICA: &str = "/dev/drbd0";
+const VOLUME: &str = "/dev/stacked/thin";
+
+/// Starts a primary and its peer, and creates the device `name`.
+fn start(name: &str) -> [Rig; 2] {
+    let rigs = connected_pair();
+    drbdadm(&rigs[0], "primary r0");
+    if name == VOLUME {
+        for rig in &rigs {
+            rig.write("disks/none", "");
+            rig.write(
+                "/etc/lvm/lvm.conf",
+                &format!("devices {{ scan = [\"{}\"] }}\n", rig.path("disks").display()),
+            );
+        }
+        run(&rigs[0], "vgcreate -y stacked /dev/drbd0");
+        run(&rigs[0], "lvcreate -T stacked/pool -L 8M -V 8M -n thin");
+    }
+    rigs
+}
+
+fn open(rig: &Rig, name: &str) -> File {
+    File::options().read(true).write(true).open(device(rig, name)).unwrap()
+}
+
+fn write(file: &File, byte: u8) -> io::Result<()> {
+    file.write_all_at(&[byte; 4096], 1 << 20).and_then(|()| file.sync_all())
+}
+
+fn read(file: &File) -> u8 {
+    let mut byte = [0];
+    file.read_exact_at(&mut byte, 1 << 20).unwrap();
+    byte[0]
+}
+
+/// Promotes a node, and opens the device `name`.
+fn promote(rig: &Rig, name: &str) -> File {
+    drbdadm(rig, "primary r0");
+    if name == VOLUME {
+        run(rig, "vgchange -ay stacked");
+    }
+    open(rig, name)
+}
+
+#[test]
+fn users_from_before_a_takeover_do_not_resume_needs_root() {
+    for (name, is_state_lost) in [(REPLICA, false), (VOLUME, false), (REPLICA, true)] {
+        let [mut alice, bob] = start(name);
+        let old_user = open(&alice, name);
+        alice.stop_with_signal("KILL");
+        wait_for_status(&bob, "connection:Connecting");
+        write(&promote(&bob, name), 2).unwrap();
+        drbdadm(&bob, "secondary r0");
+        if is_state_lost {
+            alice.write("/run/plinth/replicas.json", "corrupt");
+        }
+        alice.start(&[]);
+        if is_state_lost {
+            drbdadm(&alice, "up r0");
+        }
+        wait_for_status(&bob, "peer-disk:UpToDate");
+        assert_eq!(drbdadm(&alice, "role r0"), "Secondary/Secondary\n");
+        let new_user = promote(&alice, name);
+        assert!(write(&old_user, 3).is_err(), "{name}");
+        assert_eq!(read(&new_user), 2, "{name}");
+        write(&new_user, 4).unwrap();
+    }
+}
+
+#[test]
+fn volume_on_a_replica_survives_a_restart_and_is_reloaded_after_a_demotion_needs_root() {
+    let [mut alice, bob] = start(VOLUME);
+    let user = open(&alice, VOLUME);
+    alice.stop_with_signal("KILL");
+    alice.start(&[]);
+    user.write_all_at(&[1; 4096], 0).and_then(|()| user.sync_all()).unwrap();
+    let refused = try_run(&alice, "drbdadm secondary r0");
+    assert_eq!(refused.status.code(), Some(11));
+    assert!(text(&refused).contains("Logical volume /dev/stacked/thin is used by"), "{}", text(&refused));
+    drop(user);
+
+    drbdadm(&alice, "secondary r0");
+    let wait_for_demotion = |rig: &Rig| {
+        wait_for_value("the demotion", || (drbdadm(rig, "role r0") == "Secondary/Secondary\n").then_some(()));
+    };
+    wait_for_demotion(&bob);
+    // This write maps a new chunk, which the pool's former owner does not know.
+    write(&promote(&bob, VOLUME), 2).unwrap();
+    drbdadm(&bob, "secondary r0");
+    wait_for_demotion(&alice);
+    assert_eq!(read(&promote(&alice, VOLUME)), 2);
+}
