@@ -78,6 +78,17 @@ impl CallingProcess {
         }
     }
 
+    /// Whether the request carries other credentials than /proc shows. The kernel's NFS server uses those of its clients.
+    fn has_foreign_credentials(&self, status: &str) -> bool {
+        field(status, "Uid:").split_whitespace().nth(3).is_some_and(|fsuid| fsuid.parse() != Ok(self.uid))
+    }
+
+    /// Whether the caller may modify a file without clearing its set-ID bits.
+    pub fn may_keep_set_id(&self) -> bool {
+        self.has_init_ns_capability(Capability::Fsetid as u32)
+            && !self.has_foreign_credentials(&self.read("status"))
+    }
+
     pub fn is_admin(&self) -> bool {
         self.has_capability(CAP_SYS_ADMIN, 0, 0)
     }
@@ -91,13 +102,8 @@ impl Caller for CallingProcess {
     fn is_member(&self, gid: u32) -> bool {
         gid == self.gid || {
             let status = self.read("status");
-            // The kernel's NFS server uses its clients' credentials, which /proc does not show. In that case, trust the kernel's
-            // own check.
-            let has_foreign_credentials = field(&status, "Uid:")
-                .split_whitespace()
-                .nth(3)
-                .is_some_and(|fsuid| fsuid.parse() != Ok(self.uid));
-            has_foreign_credentials
+            // If /proc does not show the caller's groups, trust the kernel's own check.
+            self.has_foreign_credentials(&status)
                 || field(&status, "Groups:").split_whitespace().any(|group| group.parse() == Ok(gid))
         }
     }

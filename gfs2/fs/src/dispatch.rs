@@ -407,10 +407,10 @@ impl fuse::FileSystem for FuseAdapter {
     }
 
     fn write(&self, request: &Request<'_>, range: Range, data: Bufs, reply: Reply) {
-        let (node, thread) = (request.node, request.pid);
-        self.0.current_request.set(Some((request.unique, CallingProcess::of(request))));
+        let (node, caller) = (request.node, CallingProcess::of(request));
+        self.0.current_request.set(Some((request.unique, caller)));
         self.0.spawn(async move |this| {
-            this.write(this.attr_converter.file(node), range, data, thread, reply).await;
+            this.write(this.attr_converter.file(node), range, data, caller, reply).await;
         });
     }
 

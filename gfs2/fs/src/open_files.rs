@@ -6,8 +6,7 @@ use fuse::Reply;
 use fuse::wire::{Lock, OpenOut, Operation, Request};
 use gfs2_core::namespace::NewInode;
 use gfs2_node::{
-    Caller as _, CreateRequest, FileId, FileLockHolder, NodeError, NodeHost as _, Root, SetattrRequest,
-    UserError,
+    Caller as _, CreateRequest, FileId, FileLockHolder, NodeError, NodeHost as _, SetattrRequest, UserError,
 };
 use gfs2_ondisk::DinodeFlags;
 
@@ -41,13 +40,19 @@ impl Dispatcher {
     ///
     /// On a cluster mount, files bypass the page cache by default. A cached read gets the page first and the file size afterwards, so
     /// it can return zeros if another node has just appended or truncated. splice(2) does not request the size at all.
+    ///
+    /// With `strictatime`, read-only opens bypass it on a single node too, because the kernel does not report cached reads.
     fn is_uncached(&self, flags: u32) -> bool {
         let uses_page_cache = match flags as i32 & libc::O_ACCMODE {
             libc::O_RDONLY => self.node.settings().uses_page_cache || !self.host.can_map_uncached.get(),
             libc::O_RDWR => !self.host.can_map_uncached.get() && !has_flag(flags, libc::O_APPEND),
             _ => false,
         };
-        has_flag(flags, libc::O_DIRECT) || self.is_shared() && !uses_page_cache
+        let reports_every_read = flags as i32 & (libc::O_ACCMODE | libc::O_NOATIME) == libc::O_RDONLY
+            && self.node.has_strict_atime()
+            && self.host.can_map_uncached.get();
+        has_flag(flags, libc::O_DIRECT)
+            || if self.is_shared() { !uses_page_cache } else { reports_every_read }
     }
 
     fn open_reply(&self, flags: u32, uid: u32) -> OpenOut {
@@ -120,11 +125,7 @@ impl Dispatcher {
         caller: CallingProcess,
     ) -> Result<(), NodeError> {
         let keeps_size = has_flag(mode, libc::FALLOC_FL_KEEP_SIZE);
-        // The kernel leaves it to the file system to clear setuid and setgid. Unlike a write request, this request has no flag that
-        // says whether to clear them.
-        if caller.uid() != 0 {
-            self.clear_set_id(file, caller).await?;
-        }
+        self.clear_set_id(file, caller).await?;
         match mode as i32 & !libc::FALLOC_FL_KEEP_SIZE {
             0 => {}
             libc::FALLOC_FL_PUNCH_HOLE => return self.node.punch(file, offset, len).await,
@@ -134,18 +135,14 @@ impl Dispatcher {
         self.node.allocate(file, (offset, len), keeps_size, caller.uid()).await
     }
 
-    /// Clears the set-ID bits of a file that an unprivileged caller modifies. As in Linux 6.2, setgid without the group's execute
-    /// permission remains only if the caller is in the file's group.
+    /// Clears a file's set-ID bits for fallocate(2). Unlike a write request, that request has no flag that says whether to clear them.
     async fn clear_set_id(&self, file: FileId, caller: CallingProcess) -> Result<(), NodeError> {
         let inode = self.node.stat(file).await?;
-        if inode.mode & (libc::S_ISUID | libc::S_ISGID) == 0 {
+        if inode.mode & (libc::S_ISUID | libc::S_ISGID) == 0 || caller.may_keep_set_id() {
             return Ok(());
         }
-        let mut request = SetattrRequest { clears_set_id: true, ..SetattrRequest::default() };
-        if inode.mode & (libc::S_ISGID | libc::S_IXGRP) == libc::S_ISGID && !caller.is_member(inode.gid) {
-            request.settings.mode = Some(inode.mode & !(libc::S_ISUID | libc::S_ISGID));
-        }
-        self.node.set(file, &request, &Root).await?;
+        let request = SetattrRequest { clears_set_id: true, ..SetattrRequest::default() };
+        self.node.set(file, &request, &caller).await?;
         self.host.invalidate_attributes(file);
         Ok(())
     }

@@ -7,6 +7,7 @@ use fuse::wire::Range;
 use gfs2_node::{FileId, NodeError, PageFault, Placement, ReadChunk, UserError, WriteCall, WriteOptions};
 use reactor::clock;
 
+use crate::caller::CallingProcess;
 use crate::dispatch::{Dispatcher, send_result};
 use crate::open_files::{HANDLE_MAPPABLE, HANDLE_PRIVILEGED, has_flag};
 use crate::read_buffer::{self, ReadDestination, UncachedRead};
@@ -125,8 +126,8 @@ impl Dispatcher {
         }
     }
 
-    pub async fn write(&self, file: FileId, range: Range, data: Bufs, thread: u32, reply: Reply) {
-        let arrival = clock::now();
+    pub async fn write(&self, file: FileId, range: Range, data: Bufs, caller: CallingProcess, reply: Reply) {
+        let (arrival, thread) = (clock::now(), caller.pid);
         let (is_mapped, appends) =
             (range.io_flags & Range::MAPPED != 0, has_flag(range.flags, libc::O_APPEND));
         let mut options = WriteOptions {
@@ -158,7 +159,7 @@ impl Dispatcher {
         };
         let written = async {
             let written =
-                self.node.write_with_placement(file, range.offset, data, options, placement).await?;
+                self.node.write_with_placement(file, range.offset, data, options, &caller, placement).await?;
             // The kernel sends FSYNC itself only after a write through the page cache.
             if !options.is_cached && has_flag(range.flags, libc::O_DSYNC) {
                 self.node.sync(file, range.flags as i32 & libc::O_SYNC != libc::O_SYNC).await?;

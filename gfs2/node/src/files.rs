@@ -11,11 +11,9 @@ use gfs2_ondisk::{Dinode, DinodeFlags, StatfsChange};
 use crate::data_io::ReadChunk;
 use crate::inode_table::FileId;
 use crate::node::{Atime, Node, NodeError};
-use crate::permissions::{Caller, SETGID};
+use crate::permissions::{Caller, set_id_bits_to_clear};
 use crate::retry::OpContext;
 
-const SETUID: u32 = 0o4000;
-const GROUP_EXECUTE: u32 = 0o010;
 /// The attribute that holds the capabilities of an executable.
 const CAPABILITY_XATTR: &[u8] = b"security.capability";
 const DAY_SECONDS: i64 = 24 * 60 * 60;
@@ -38,6 +36,7 @@ pub(crate) fn remove_privileges(
     change: &mut FsChange<'_>,
     inode: &Dinode,
     clears_set_id: bool,
+    caller: &dyn Caller,
 ) -> OpResult<bool> {
     let at = inode.inum.addr;
     if inode.attributes != 0 && !inode.is_directory() {
@@ -46,16 +45,15 @@ pub(crate) fn remove_privileges(
             removed => removed?,
         }
     }
-    let bits = if inode.mode & GROUP_EXECUTE != 0 { SETUID | SETGID } else { SETUID };
-    let clears_bits = clears_set_id && inode.mode & bits != 0 && !inode.is_directory();
-    if clears_bits {
+    let bits = if clears_set_id { set_id_bits_to_clear(caller, inode) } else { 0 };
+    if bits != 0 {
         file_data::set(
             change,
             at,
             &file_data::InodeAttributes { mode: Some(inode.mode & !bits), ..Default::default() },
         )?;
     }
-    Ok(clears_bits)
+    Ok(bits != 0)
 }
 
 impl Node {
@@ -206,7 +204,7 @@ impl Node {
                 return Err(UserError::Immutable.into());
             }
             if changes_owner || changes.size.is_some() || changes.clears_set_id {
-                remove_privileges(change, &inode, changes.clears_set_id)?;
+                remove_privileges(change, &inode, changes.clears_set_id, caller)?;
             }
             let is_done = changes.size.map_or(Ok(true), |size| file_data::truncate(change, at, size))?;
             let set = file_data::set(change, at, settings)?;

@@ -220,6 +220,11 @@ impl Node {
         node
     }
 
+    /// Whether every read must update the access time.
+    pub fn has_strict_atime(&self) -> bool {
+        self.atime.get().0 == Atime::Always && !self.is_read_only.get()
+    }
+
     /// Changes when access times are updated. A remount to read-only passes [`Atime::Never`].
     pub fn set_atime(&self, atime: Atime, skips_directories: bool) {
         self.atime.set((atime, if skips_directories { Atime::Never } else { atime }));

@@ -9,7 +9,9 @@ use gfs2_ondisk::{Dinode, DinodeFlags};
 use crate::files::SetattrRequest;
 use crate::node::Node;
 
+const SETUID: u32 = 0o4000;
 pub(crate) const SETGID: u32 = 0o2000;
+const GROUP_EXECUTE: u32 = 0o010;
 /// If neither of these bits is set, only the owner may write, whatever an ACL says.
 const OTHERS_WRITE: u32 = 0o022;
 
@@ -56,6 +58,18 @@ impl Caller for Root {
 /// Whether a file with group `gid` may keep its setgid bit when the caller changes its mode.
 pub(crate) fn may_keep_setgid(caller: &dyn Caller, gid: u32, inode: &Dinode) -> bool {
     caller.uid() == 0 || caller.is_member(gid) || caller.is_capable(Capability::Fsetid, inode)
+}
+
+/// The set-ID bits that a file loses when the caller changes its content or its owner. As in Linux 6.2, setgid remains only if the
+/// group may not execute the file, and the caller is in that group or has CAP_FSETID.
+pub(crate) fn set_id_bits_to_clear(caller: &dyn Caller, inode: &Dinode) -> u32 {
+    if inode.is_directory() {
+        return 0;
+    }
+    // Test the mode first, because looking up the caller's groups is too slow for every write.
+    let keeps_setgid = inode.mode & (SETGID | GROUP_EXECUTE) == SETGID
+        && (caller.is_member(inode.gid) || caller.is_capable(Capability::Fsetid, inode));
+    inode.mode & if keeps_setgid { SETUID } else { SETUID | SETGID }
 }
 
 fn require_permitted(is_permitted: bool) -> OpResult<()> {

@@ -11,6 +11,7 @@ use crate::data_io::copy_out;
 use crate::files::remove_privileges;
 use crate::inode_table::FileId;
 use crate::node::{Node, NodeError};
+use crate::permissions::{Caller, Root};
 use crate::retry::OpContext;
 use crate::safety_rules::{SafetyRule, is_enforced};
 
@@ -100,7 +101,7 @@ impl Node {
         options: WriteOptions,
     ) -> Result<usize, NodeError> {
         let placement = if options.appends { Placement::Append } else { Placement::Offset };
-        self.write_with_placement(file, offset, data, options, async || placement).await
+        self.write_with_placement(file, offset, data, options, &Root, async || placement).await
     }
 
     /// Like `write`, for a request of the kernel. `placement` is called if the flags and the offset do not show where the data
@@ -111,6 +112,7 @@ impl Node {
         offset: u64,
         data: Bufs,
         options: WriteOptions,
+        caller: &dyn Caller,
         placement: impl AsyncFn() -> Placement,
     ) -> Result<usize, NodeError> {
         let len: usize = data.iter().map(|buf| buf.len()).sum();
@@ -119,7 +121,7 @@ impl Node {
         let remainder =
             RemainingWrite { file, number, offset, data, len, transaction_size_max: len, options, is_placed };
         let work = async {
-            let summary = self.write_all(remainder, placement).await;
+            let summary = self.write_all(remainder, caller, placement).await;
             self.drop_bypassed_pages(file, number).await?;
             let summary = summary?;
             if summary.has_stale_pages {
@@ -156,6 +158,7 @@ impl Node {
     async fn write_all(
         &self,
         mut rest: RemainingWrite,
+        caller: &dyn Caller,
         placement: impl AsyncFn() -> Placement,
     ) -> Result<WriteSummary, NodeError> {
         let (file, options, len) = (rest.file, rest.options, rest.len);
@@ -176,7 +179,7 @@ impl Node {
             (WriteSummary::default(), continues.then(|| self.hold_glock(file)), None);
         while rest.len > 0 {
             let (written, data_writes, changes_allocation) =
-                match self.start_change(context, |change| self.write_step(change, &rest)).await {
+                match self.start_change(context, |change| self.write_step(change, &rest, caller)).await {
                     Ok((WriteOutcome::Written(written), data_writes, changes_allocation)) => {
                         (written, data_writes, changes_allocation)
                     }
@@ -246,7 +249,12 @@ impl Node {
         Ok(())
     }
 
-    fn write_step(&self, change: &mut FsChange<'_>, rest: &RemainingWrite) -> OpResult<WriteOutcome> {
+    fn write_step(
+        &self,
+        change: &mut FsChange<'_>,
+        rest: &RemainingWrite,
+        caller: &dyn Caller,
+    ) -> OpResult<WriteOutcome> {
         let (inode, options) = (self.inode(change, rest.file)?, &rest.options);
         let may_be_stale_end = self.kernel_size(rest.file, |size| {
             size.observe(inode.size);
@@ -266,7 +274,7 @@ impl Node {
             }
         }
         let has_cleared_set_id =
-            !options.is_mapped && remove_privileges(change, &inode, options.clears_set_id)?;
+            !options.is_mapped && remove_privileges(change, &inode, options.clears_set_id, caller)?;
         let copy_prefix = |len| {
             let mut bytes = vec![0; len];
             copy_out(&rest.data, 0, &mut bytes);

@@ -135,8 +135,10 @@ async fn append_in_pieces(mount: &SimMount, file: FileId, tag: u8, has_flag: boo
         pause(mount, DELAY).await;
         let mut options = WriteOptions { appends: has_flag, ..WriteOptions::default() };
         options.call = node.needs_write_call(file, (offset, len as u64), &options).then_some(call);
-        let written = node
-            .write_with_placement(file, offset, bufs(&vec![tag; len]), options, async || Placement::Append);
+        let written =
+            node.write_with_placement(file, offset, bufs(&vec![tag; len]), options, &Root, async || {
+                Placement::Append
+            });
         assert_eq!(written.await, Ok(len));
         offset += len as u64;
     }
@@ -173,7 +175,7 @@ fn write_of_unknown_placement_does_not_overwrite_at_stale_eof() {
         world.on(&b, async move |mount| {
             mount
                 .node()
-                .write_with_placement(file, 0, bufs(&[2]), WriteOptions::default(), async || {
+                .write_with_placement(file, 0, bufs(&[2]), WriteOptions::default(), &Root, async || {
                     Placement::Unknown
                 })
                 .await
@@ -193,7 +195,7 @@ fn size_update_overtaking_write_does_not_hide_stale_offset() {
             let placement = async || Placement::Unknown;
             mount
                 .node()
-                .write_with_placement(file, offset, bufs(&[2]), WriteOptions::default(), placement)
+                .write_with_placement(file, offset, bufs(&[2]), WriteOptions::default(), &Root, placement)
                 .await
         })
     };

@@ -24,6 +24,9 @@ pub use sys::unshare_mounts;
 
 pub const CASES: &[Case] = &[
     ("e2e::gfs2::posix_calls_match_ext4", 3, |w| in_private_mount_namespace(w, posix::scripts_match_ext4)),
+    ("e2e::gfs2::strictatime_records_repeated_reads", 3, |w| {
+        in_private_mount_namespace(w, posix::strictatime_records_repeated_reads)
+    }),
     ("e2e::gfs2::random_namespace_operations_match_ext4", 3, |w| {
         in_private_mount_namespace(w, posix::random_operations_match_ext4)
     }),

@@ -200,3 +200,17 @@ pub fn random_operations_match_ext4(env: &ClusterEnv) -> Result<()> {
     }
     gfs2.unmount_and_check(&[1, 2, 3])
 }
+
+pub fn strictatime_records_repeated_reads(env: &ClusterEnv) -> Result<()> {
+    let gfs2 = Gfs2Cluster::of_three(env)?;
+    gfs2.mount(&[1], "strictatime,lockproto=lock_nolock")?;
+    let path = gfs2.at(1).join("file");
+    std::fs::write(&path, [7; 8192])?;
+    for read in 1..=3 {
+        let before = path.metadata()?.accessed()?;
+        tick();
+        ensure!(std::fs::read(&path)? == [7; 8192], "read {read} returned wrong data");
+        ensure!(path.metadata()?.accessed()? > before, "read {read} did not update the access time");
+    }
+    gfs2.unmount_and_check(&[1])
+}

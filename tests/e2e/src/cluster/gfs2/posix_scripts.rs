@@ -132,6 +132,34 @@ chmod f 06666
 chmod f 06777
 truncate f 1
 
+make file source 0644; open source w; write 10; make file f 0666; chown f 1002 2000
+chmod f 06666
+@a open f w; write 10
+@b open f w; write 10
+chmod f 06666
+@a open f w,append; write 10
+@b open f w,append; write 10
+chmod f 06666
+@a truncate f 3
+@b truncate f 3
+chmod f 06666
+@a open f w; ftruncate 7
+@b open f w; ftruncate 7
+chmod f 06666
+@a open f w,trunc
+@b open f w,trunc
+chmod f 06666
+@a open f w; copy source 10
+@b open f w; copy source 10
+chmod f 06666
+@a open f rw; fallocate grow 0 9000
+@b open f rw; fallocate grow 0 9000
+chmod f 06666; open f w; write 10; ftruncate 1; fallocate grow 0 9000
+chown f 1002 2000
+@b chown f -1 1002
+chown f 1001 2000; chmod f 06666
+@a chown f -1 1001
+
 make dir d 0777; chown d 0 2000; chmod d 02777
 @b make file d/f 02755; make dir d/e 0755; make fifo d/p 0644; symlink x d/l
 @a make file d/g 02755; umask 077; make dir d/h 01777

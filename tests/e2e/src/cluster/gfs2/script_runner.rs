@@ -230,6 +230,10 @@ fn dispatch_file_op(words: &[&str], mut file: &File) -> io::Result<String> {
             let len = number(len)? as usize;
             return Ok(digest(&SharedMapping::new(file, len, false)?.read(0, len)?));
         }
+        ["copy", source, len] => {
+            let len = number(len)? as usize;
+            return Ok(fs::copy_file_range(File::open(source)?, None, file, None, len)?.to_string());
+        }
         ["ftruncate", size] => fs::ftruncate(file, number(size)? as u64)?,
         ["fchmod", permissions] => fs::fchmod(file, mode(permissions)?)?,
         ["fsync"] => file.sync_all()?,
