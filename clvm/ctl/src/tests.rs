@@ -6,6 +6,7 @@ mod options;
 mod profiles;
 mod pvmove;
 mod refusals;
+mod surviving_images;
 mod transfers;
 mod volumes;
 

@@ -160,7 +160,7 @@ pub(crate) fn has_needed_images(
             settled.lv(&image.name).is_some_and(|image| extents(next, new) == extents(&settled, image))
         }),
     };
-    // Without the source, a repair falls back to an image that has received every acknowledged write.
+    // Without the source, the user can salvage an image that is not in sync. The commands require `-ff` for that.
     let is_usable = |image: &LogicalVolume, state: ImageState| {
         state == ImageState::InSync
             || state == ImageState::Recovering && !has_source && !image.flags.has(&Flags::REBUILD)

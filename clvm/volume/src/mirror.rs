@@ -1,8 +1,8 @@
 //! Volumes of lvm2's `mirror` segment type: hidden `_mimage_N` volumes with the same data, and optionally a `_mlog` volume that marks
 //! the regions in which they may differ.
 //!
-//! The first image is the source of every resync. An image that is added later has the REBUILD flag until it has all data. Every other
-//! image that the VG metadata lists has all acknowledged writes.
+//! The first image is the source of every resync. An image that Plinth adds has the REBUILD flag until it has all data. lvm2 sets no
+//! such flag, so only a clean log shows that another image is complete.
 
 use clvm_metadata::vg::{Allocation, Flags, Mirror, Raid, RaidLeg, Segment, SegmentArea, SegmentKind};
 use clvm_metadata::{LogicalVolume, VolumeGroup};

@@ -146,6 +146,7 @@ fn change_raid_images(
     let pvs: Vec<&str> = operands[1..].iter().map(String::as_str).collect();
     let mut next =
         if new < old { without_images(inventory, group, &name, old - new, &pvs)? } else { group.clone() };
+    super::surviving_images::check(session, inventory, group, lv)?;
     for _ in old..new {
         let choice = session.pv_selection(&next, &pvs)?;
         next = with_policy(session, &next, |group, context| add_image(group, &name, &choice, context))?;
@@ -275,6 +276,7 @@ fn repair_raid(session: &mut CommandSession<'_, '_>) -> CommandResult {
         session.print_message(&format!("Nothing to repair: {path} has no missing devices."));
         return Ok(());
     }
+    super::surviving_images::check(session, &inventory, group, lv)?;
     session.commit(&inventory, Some(group), Some(&next))?;
     session.print_message(&format!("Faulty devices in {path} successfully replaced."));
     Ok(())

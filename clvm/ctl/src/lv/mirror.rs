@@ -14,6 +14,7 @@ use clvm_volume::mirror::{
 use clvm_volume::{VgChangeError, mapping};
 
 use super::create::with_policy;
+use super::surviving_images;
 use crate::activate::{activate, activate_as, deactivate};
 use crate::inventory::Inventory;
 use crate::operands::find_lv;
@@ -186,7 +187,7 @@ pub(super) fn convert(
         next = with_policy(session, group, |group, context| grow(group, name, layout, &choice, context))?;
     }
     if let Some(parts) = parts.filter(|_| new < old) {
-        next = without_images(inventory, &next, (lv, &parts), old - new, &pvs)?;
+        next = without_images(session, inventory, &next, (lv, &parts), old - new, &pvs)?;
     }
     commit_layout(session, inventory, (group, &next), name)?;
     if new <= old {
@@ -212,8 +213,9 @@ fn commit_layout(
     session.commit_with(inventory, (Some(group), Some(next)), options)
 }
 
-/// Removes `count` images. The first image is removed only if it is missing, or if the next one is known to be in sync.
+/// Removes `count` images. The first image is removed only if the next one is known to be in sync.
 fn without_images(
+    session: &mut CommandSession<'_, '_>,
     inventory: &Inventory,
     group: &VolumeGroup,
     (lv, parts): (&LogicalVolume, &MirrorParts<'_>),
@@ -230,7 +232,11 @@ fn without_images(
     {
         return Err(not_in_sync(group, &lv.name, "remove the primary mirror image of"));
     }
-    Ok(remove_parts(&mark_rebuilt(group, &current)?, &lv.name, removed)?)
+    let next = remove_parts(&mark_rebuilt(group, &current)?, &lv.name, removed)?;
+    if removed.contains(&first.name) {
+        surviving_images::check(session, inventory, group, lv)?;
+    }
+    Ok(next)
 }
 
 fn to_raid1(
@@ -337,6 +343,7 @@ pub(super) fn repair(
     let remaining = images + usize::from(has_lost_log) - lost.len();
     let mut reduced =
         remove_parts(&mark_rebuilt(group, &current_images(&inventory, lv, &parts))?, name, &lost)?;
+    surviving_images::check(session, &inventory, group, lv)?;
     if remaining < images {
         session.print_message(&format!("Mirror status: {} of {images} images failed.", images - remaining));
         // New images need a full resync, which this flag would prevent.

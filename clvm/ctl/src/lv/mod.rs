@@ -18,6 +18,7 @@ pub mod resize;
 mod resize_fs;
 mod resync;
 mod snapshot;
+pub mod surviving_images;
 mod thin_notices;
 mod wipe;
 

@@ -93,6 +93,9 @@ fn remove_missing_pvs(
         let lines = removed.iter().map(|lv| format!("Non-mirror-image LV {} found: can't remove.", lv.name));
         return Err(CommandError { code: 5, lines: lines.collect() });
     }
+    for lv in partial(group).into_iter().filter(|lv| next.lv(&lv.name).is_some()) {
+        crate::lv::surviving_images::check(session, inventory, group, lv)?;
+    }
     session.check_change(inventory, Some(group), Some(&next))?;
     deactivate_for_removal(session, inventory, group, &removed)?;
     session.commit(inventory, Some(group), Some(&next))?;

@@ -115,6 +115,23 @@ fn change_yields_to_the_removal_that_a_write_waits_for() {
 }
 
 #[test]
+fn unsynchronized_image_serves_no_io_without_the_first_image() {
+    let mut node = node_with_mirror();
+    // lvm2 starts a conversion with a blank log and no flags.
+    node.change("vgx", |group, _| {
+        let mut next = group.clone();
+        next.seqno += 1;
+        next.lv_mut("m").unwrap().flags.set(&Flags::NOTSYNCED, false);
+        Ok(next)
+    });
+    activate_without(&node, 0);
+    node.start_background_worker();
+    assert!(node.open(DEVICE).read(0, 4096).is_err());
+    assert!(node.open(DEVICE).write(0, &[99; 4096], true).is_err());
+    assert_eq!(lv_names(&node).len(), 4);
+}
+
+#[test]
 fn change_cannot_keep_only_an_image_that_is_missing() {
     let node = node_with_mirror();
     let group = node.group("vgx");

@@ -77,6 +77,21 @@ pub(super) fn read_dirty_regions(
     Ok(dirty)
 }
 
+/// Returns how many regions a disk log marks as dirty, and how many regions the mirror has. With `is_synced`, a log that has never
+/// been written marks none.
+///
+/// # Errors
+/// The region size or the log is invalid.
+pub fn count_dirty_regions(
+    log: &[u8],
+    size_bytes: u64,
+    region_bytes: u64,
+    is_synced: bool,
+) -> Result<(u32, u32), RaidError> {
+    let regions = region_count(size_bytes, region_bytes)?;
+    Ok((read_dirty_regions(log, regions, is_synced)?.count(), regions))
+}
+
 /// The in-memory log of an active mirror.
 #[derive(Debug)]
 pub(crate) struct DirtyLog {

@@ -164,6 +164,11 @@ impl ImageMetadata<'_> {
     }
 }
 
+/// Whether the metadata volume of a raid image records an unfinished rebuild. Returns `None` if it has no superblock.
+pub fn is_image_recovering(metadata: &[u8]) -> Option<bool> {
+    ImageMetadata::of(0, metadata).map(|metadata| metadata.is_recovering())
+}
+
 /// The in-memory log of an active raid.
 #[derive(Debug)]
 pub(crate) struct RaidLog {

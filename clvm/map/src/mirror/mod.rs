@@ -39,9 +39,9 @@ use block::{
 };
 
 pub(crate) use bitmap::RegionBitmap;
-pub use dirty_log::header_marking_all_dirty;
+pub use dirty_log::{count_dirty_regions, header_marking_all_dirty};
 use log::IntentLog;
-pub use log::{LOG_BYTES_MAX, REGIONS_MAX, RaidError, RaidParameters};
+pub use log::{LOG_BYTES_MAX, REGIONS_MAX, RaidError, RaidParameters, is_image_recovering};
 pub use membership::{LogHealth, MirrorLog, MirrorMembers, MirrorParameters, REMOVAL_TIMEOUT};
 pub use pacing::ResyncRates;
 pub use resync::ResyncWorker;
