@@ -1,13 +1,15 @@
 //! Warnings about a VG's metadata copies and devices, for reports and `vgscan`.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use clvm_engine::api::ListOpenPvs;
 use clvm_metadata::VolumeGroup;
 use clvm_metadata::area::AreaError;
-use clvm_metadata::assemble::{AreaFault, AreaFinding};
-use clvm_metadata::scan::AreaCorruption;
-use clvm_store::DiskIdentity;
+use clvm_metadata::assemble::{AreaFault, AreaFinding, AreaRef, AssembledGroup};
+use clvm_metadata::scan::{AreaCorruption, FoundArea};
+use clvm_store::scanner::DEVICE_SCAN_TIMEOUT;
+use clvm_store::{DiskIdentity, ScanResult, scan_selected};
 
 use crate::inventory::Inventory;
 use crate::session::CommandSession;
@@ -23,11 +25,38 @@ pub fn checksum_prefix(fault: &AreaFault) -> &'static str {
     }
 }
 
+fn scanned_area(scan: &ScanResult, at: AreaRef) -> Option<&FoundArea> {
+    scan.pvs.get(at.device)?.as_ref()?.areas.get(at.area)
+}
+
+/// Whether a copy only looks outdated because the scan overlapped a commit, on this host or on another. Reports take no lock, so
+/// that they work without quorum and while a command waits at a prompt.
+///
+/// A commit precommits its text in every area before it commits it in any. Once a scan has seen the text committed, a second read of
+/// a healthy area therefore finds that text precommitted, or finds a new committed text.
+fn overlaps_commit(scan: &ScanResult, found: &AssembledGroup, finding: &AreaFinding) -> bool {
+    if !matches!(finding.fault, AreaFault::Stale { .. }) {
+        return false;
+    }
+    let rescan = scan_selected(vec![Arc::clone(&scan.devices[finding.at.device])], DEVICE_SCAN_TIMEOUT);
+    let reads =
+        scanned_area(scan, finding.at).zip(scanned_area(&rescan, AreaRef { device: 0, ..finding.at }));
+    reads.is_some_and(|(first, second)| {
+        matches!(&second.precommitted, Some(Ok(copy)) if copy.text == found.text)
+            || matches!(second.committed, Some(Ok(_)) | None)
+                && second.header.is_ok()
+                && second.committed != first.committed
+    })
+}
+
 /// Warns about each disk that has a bad copy of the VG's metadata, so that it is repaired while an intact copy remains. Also warns
 /// about active volumes that use another disk than the one that the scan found.
 pub fn warn(session: &mut CommandSession<'_, '_>, inventory: &Inventory, group: &VolumeGroup) {
     let (name, scan) = (&group.name, &inventory.scan);
-    for finding in scan.group(group.uuid).iter().flat_map(|found| &found.findings) {
+    let findings: Vec<&AreaFinding> = (scan.group(group.uuid).into_iter())
+        .flat_map(|found| found.findings.iter().filter(|finding| !overlaps_commit(scan, found, finding)))
+        .collect();
+    for finding in &findings {
         let (device, fault) = (scan.devices[finding.at.device].name(), &finding.fault);
         let is_in_other_vg =
             || scan.label(finding.at.device).is_some_and(|label| scan.owner(label.uuid).is_some());
@@ -54,7 +83,7 @@ pub fn warn(session: &mut CommandSession<'_, '_>, inventory: &Inventory, group: 
         }
         _ => false,
     };
-    if scan.group(group.uuid).is_some_and(|found| found.findings.iter().any(is_outdated)) {
+    if findings.into_iter().any(is_outdated) {
         session.warn(&format!("WARNING: Inconsistent metadata found for VG {name}."));
     }
     warn_of_device_mismatch(session, inventory, group);

@@ -1,5 +1,6 @@
 //! Runs complete commands on files in a directory, both without a node daemon and with a mock one.
 
+mod concurrent_commits;
 mod conversions;
 mod devices_file;
 mod options;
