@@ -168,6 +168,7 @@ impl Broadcaster {
                     return self.done(requester, Err(unsupported)).into_iter().collect();
                 };
                 match &task {
+                    VolumeTask::CheckSupport(_) => return self.done(requester, Ok(())).into_iter().collect(),
                     VolumeTask::Suspend { group, .. } => drop(self.suspended.insert(group.clone(), from)),
                     // Only the node that suspended a VG may resume it. A reload from a second node can arrive while the VG is
                     // suspended, if the second node had to defer that reload because it lost quorum. The suspending node's own reload

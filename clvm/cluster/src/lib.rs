@@ -24,7 +24,7 @@ mod message;
 mod tests;
 
 pub use broadcast::{BroadcastAction, BroadcastError, BroadcastId, Broadcaster, PENDING_REQUESTS_MAX};
-pub use message::{BackupStep, VERSION, VolumeTask};
+pub use message::{BackupStep, VERSION, VolumeFeature, VolumeTask};
 
 /// The name of the process group that all nodes with volumes join.
 pub const PROCESS_GROUP: &str = "volumes";

@@ -45,6 +45,20 @@ pub enum VolumeTask {
         /// The step to run.
         step: BackupStep,
     },
+    /// Do nothing. A node whose release lacks the feature cannot decode this task, and so replies with an error.
+    CheckSupport(VolumeFeature),
+}
+
+/// A kind of volume whose data an earlier release could lose. Add new variants at the end.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum VolumeFeature {
+    /// The `mirror` segment type. The second release runs a mirror with a core log without recording a failed image, and copies the first
+    /// image over the second at the next activation.
+    Mirror,
+    /// The `raid10` segment type. In the second release, `vgreduce --removemissing --mirrorsonly --force` removes a degraded raid10.
+    Raid10,
+    /// A thin volume with an external origin. The second release lets users change the origin.
+    ExternalOrigin,
 }
 
 /// A backup or restore step that each node runs on behalf of the coordinating node. Snapshot IDs are random.

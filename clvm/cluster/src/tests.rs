@@ -365,3 +365,29 @@ fn deferred_reload_does_not_end_another_nodes_suspension() {
     assert!(is_run(2, &suspend) && is_run(1, &suspend));
     assert!(is_run(2, &reload), "the volumes that node 2 suspended here would never resume");
 }
+
+#[test]
+fn support_check_fails_only_for_an_unknown_feature() {
+    use crate::message::BroadcastMessage;
+
+    let mut node = Broadcaster::new(NodeId(2), 1);
+    let all = vec![NodeId(1), NodeId(2)];
+    node.handle_event(&GroupEvent::Members(GroupMembers {
+        position: 1,
+        all,
+        joined: Vec::new(),
+        left: Vec::new(),
+        awaiting_fence: Vec::new(),
+    }));
+    let known = VolumeTask::CheckSupport(VolumeFeature::Mirror).encode().unwrap();
+    assert_eq!(known, [5, 0], "the second release must not know this task number");
+    for (task, is_supported) in [(known, true), (vec![5, 100], false)] {
+        let bytes = BroadcastMessage::Request { incarnation: 1, number: 1, task }.encode().unwrap();
+        let actions = node.handle_event(&GroupEvent::Message { from: NodeId(1), bytes: bytes.into() });
+        let [BroadcastAction::Send(reply)] = &actions[..] else { panic!("{actions:?}") };
+        let Some(BroadcastMessage::Reply { error, .. }) = BroadcastMessage::decode(reply) else {
+            panic!("no reply")
+        };
+        assert_eq!(error.is_none(), is_supported);
+    }
+}

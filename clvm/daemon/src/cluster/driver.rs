@@ -161,6 +161,7 @@ fn run_task(volumes: &VolumeEngine, position: u64, task: &VolumeTask) -> Result<
         VolumeTask::Activate { group, volumes: names } => volumes.activate_for_peer(group, names),
         VolumeTask::Deactivate { group, volumes: names } => volumes.deactivate_for_peer(group, names),
         VolumeTask::Copy { volume, step } => volumes.step(uuid(volume)?, step),
+        VolumeTask::CheckSupport(_) => Ok(()),
     }
 }
 

@@ -8,6 +8,7 @@ mod external_origins;
 mod live_changes;
 mod merges;
 mod mirrors;
+mod mixed_releases;
 mod node;
 mod node_pair;
 mod ownership;
