@@ -59,7 +59,22 @@ pub fn check_command_line(session: &mut CommandSession<'_, '_>) -> CommandResult
         return Err(session.usage_error(format!("Command does not accept argument: {extra}.")));
     }
     check_settings(session, mode.name)?;
+    warn_of_ineffective_options(session);
     apply_defaults(session, mode)
+}
+
+/// Warns about option values that are not implemented, but that cannot be rejected because earlier releases accepted them.
+fn warn_of_ineffective_options(session: &mut CommandSession<'_, '_>) {
+    // Without the driver, lvm2 only changes the metadata too.
+    if session.args.yes_no_value("driverloaded") == Some(false) {
+        return;
+    }
+    if session.args.all().iter().any(|(key, value)| *key == "readahead" && value != "auto") {
+        session.warn("WARNING: --readahead is only stored in the metadata. To change the block device, use blockdev --setra.");
+    }
+    if session.args.yes_no_value("poll") == Some(false) {
+        session.warn("WARNING: Ignoring --poll n: the node daemon always continues the moves and merges of active volumes.");
+    }
 }
 
 fn check_option(

@@ -204,7 +204,7 @@ options! {
     "raidintegrity" ' ' YesNo, Only(&["n", "0"], NO_INTEGRITY);
     "raidintegrityblocksize" ' ' Number, Unsupported(NO_INTEGRITY);
     "raidintegritymode" ' ' Text, Unsupported(NO_INTEGRITY);
-    "readahead" 'r' Text, Read("Read-ahead: auto, none, or a number of sectors");
+    "readahead" 'r' Text, Read("Read-ahead to store for lvm2: auto, none, or a number of sectors");
     "readonly" ' ' NoArgument, Read("Read without taking locks, and change nothing");
     "rebuild" ' ' Text, Unsupported("use lvconvert --replace or lvchange --syncaction repair");
     "refresh" ' ' NoArgument, Read("Reload active LVs from the on-disk metadata");

@@ -276,3 +276,20 @@ fn command_lines_of_ansible_ganeti_and_the_resource_agents_are_accepted() {
         assert_eq!(code, 0, "{line}: {err}");
     }
 }
+
+#[test]
+fn ineffective_options_succeed_with_a_warning() {
+    let host = TestHost::with_vg(1, &[]);
+    let _server = host.daemon(Vec::new());
+    for (line, warning) in [
+        ("lvcreate -an -l1 -r 128 -n data vg", "--readahead is only stored"),
+        ("lvchange -r none vg/data", "--readahead is only stored"),
+        ("lvchange --poll n vg/data", "Ignoring --poll n"),
+        ("vgchange --poll n vg", "Ignoring --poll n"),
+    ] {
+        let (code, _, err) = host.run_with_input(line, "");
+        assert!(code == 0 && err.contains(warning), "{line}: {code}: {err}");
+    }
+    host.run_ok("lvchange -r auto vg/data");
+    host.run_ok("vgchange --poll y vg");
+}
