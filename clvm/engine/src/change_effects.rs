@@ -85,10 +85,16 @@ pub fn destructively_changed_lvs(before: &VolumeGroup, next: Option<&VolumeGroup
         .collect()
 }
 
-/// Returns the names of the LVs that a change copies: the origins of new snapshots, and the raids from which it splits an image.
+/// Returns the names of the LVs that a change copies: the origins of new snapshots, the raids from which it splits an image, and the
+/// LVs whose data becomes an external origin.
 pub(crate) fn copied_lvs<'g>(before: &'g VolumeGroup, next: &'g VolumeGroup) -> BTreeSet<&'g str> {
     let old = before.by_uuid();
-    let mut copied = BTreeSet::new();
+    let has_new_origin = |lv: &&LogicalVolume| {
+        let origin = clvm_volume::external_origin::name_of(lv).and_then(|name| next.lv(name));
+        origin.is_some_and(|origin| !old.contains_key(&origin.uuid))
+    };
+    let mut copied: BTreeSet<&str> =
+        next.lvs.iter().filter(has_new_origin).map(|lv| lv.name.as_str()).collect();
     for lv in next.lvs.iter().filter(|lv| !old.contains_key(&lv.uuid)) {
         match lv.segments.first().map(|segment| &segment.kind) {
             Some(SegmentKind::Snapshot(snapshot)) => copied.extend([snapshot.origin.as_str()]),

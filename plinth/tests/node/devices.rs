@@ -194,6 +194,11 @@ fn snapshots_and_split_images_include_cached_writes_needs_root() {
         let data = fs::read(device(&rig, &format!("/dev/auto-vg/{copy}"))).unwrap();
         assert!(data.starts_with(b"cached"), "{command}");
     }
+    let file = File::options().write(true).open(device(&rig, "/dev/auto-vg/c")).unwrap();
+    file.write_all_at(b"origin", 0).unwrap();
+    run(&rig, "lvconvert -y -T --thinpool auto-vg/pool --originname d auto-vg/c");
+    run(&rig, "lvchange -ay auto-vg/d");
+    assert!(fs::read(device(&rig, "/dev/auto-vg/d")).unwrap().starts_with(b"origin"));
 }
 
 #[test]
