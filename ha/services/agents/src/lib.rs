@@ -22,6 +22,7 @@ mod heartbeat;
 mod instance_lock;
 mod kind;
 mod metadata;
+mod mysql;
 mod parameters;
 mod process;
 mod scripts;
@@ -203,6 +204,9 @@ impl AgentBackends {
             Ok(AgentKind::Volumes) => volumes::run(environment, call, deadline),
             Ok(AgentKind::Service) => scripts::service(environment, call),
             Ok(AgentKind::Script) => scripts::script(environment, call, deadline),
+            Ok(AgentKind::Program(_, script)) if mysql::replaces(&environment.root, &script, call) => {
+                mysql::run(environment, call, deadline)
+            }
             Ok(AgentKind::Program(convention, path)) => {
                 scripts::run(environment, convention, &path, call, deadline)
             }

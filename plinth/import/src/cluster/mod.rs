@@ -23,7 +23,8 @@ use crate::input::{self, InputFile, InputKind, single_of_kind};
 use crate::plan::ImportPlan;
 
 /// The rgmanager resource types that need none of rgmanager's agent scripts.
-const BUILT_IN: [&str; 9] = ["service", "ip", "fs", "clusterfs", "netfs", "lvm", "drbd", "script", "action"];
+const BUILT_IN: [&str; 10] =
+    ["service", "ip", "fs", "clusterfs", "netfs", "lvm", "drbd", "mysql", "script", "action"];
 
 pub fn plan(inputs: &[InputFile], host_info: &HostInfo, plan: &mut ImportPlan) {
     if let Err(error) = build_plan(inputs, host_info, plan) {

@@ -24,6 +24,7 @@ pub const CASES: &[Case] = cases![
     "rhel_nfs" on 2 nodes,
     "linbit_pacemaker" on 2 nodes,
     "linbit_auto_promote" on 2 nodes,
+    "linbit_rhcs" on 2 nodes,
     "linbit_iscsi" on 2 nodes,
     "suse_nfs" on 2 nodes,
     "suse_gfs2" on 2 nodes,
