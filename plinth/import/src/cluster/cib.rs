@@ -15,6 +15,8 @@ use crate::plan::ImportPlan;
 const NODES_MAX: u32 = 1_000_000;
 /// The maximum nesting depth of elements, because the parser is recursive.
 const DEPTH_MAX: usize = 64;
+/// Agents that record their replication source in a cluster property of their own, which `crm_attribute` cannot create.
+const PROPERTY_AGENTS: [&str; 3] = ["mariadb", "mysql", "redis"];
 /// Meta attributes that cannot be dropped safely: without them, a resource could be managed or started when it should not be.
 const CRITICAL_META_ATTRIBUTES: [&str; 7] =
     ["target-role", "is-managed", "maintenance", "clone-max", "master-max", "promoted-max", "remote-node"];
@@ -170,6 +172,7 @@ pub fn convert(document: &Document<'_>, builder: &mut ClusterConfBuilder<'_>) ->
         omitted_resources: BTreeSet::new(),
     };
     reader.settings();
+    reader.nodes();
     for node in section(document, "resources").filter(|node| tag(*node) != "template") {
         let Some(resource) = reader.resource(node, &|element| element) else { continue };
         if let Err(error) = reader.builder.change(|draft| draft.add(resource)) {
@@ -211,6 +214,24 @@ pub fn node_attributes(document: &Document<'_>, name: &str) -> Pairs {
     let nodes = section(document, "nodes")
         .filter(|node| node.attribute("uname").is_some_and(|uname| base::text::same_name(uname, name)));
     pairs(nodes.flat_map(|node| children_named(node, "instance_attributes"))).0
+}
+
+/// The names of the node attributes that are in a set with a rule.
+pub fn conditional_node_attributes<'a>(document: &'a Document<'_>) -> BTreeSet<&'a str> {
+    section(document, "nodes")
+        .flat_map(|node| children_named(node, "instance_attributes"))
+        .map(resolve_id_ref)
+        .filter(|set| children_named(*set, "rule").next().is_some())
+        .flat_map(|set| set.descendants())
+        .filter_map(|pair| pair.attribute("name"))
+        .collect()
+}
+
+fn is_promotable<'a>(resource: Xml<'a, 'a>) -> bool {
+    resource.ancestors().any(|ancestor| {
+        tag(ancestor) == "master"
+            || is_on(value(&pairs(children_named(ancestor, "meta_attributes")).0, "promotable")) == Some(true)
+    })
 }
 
 impl<'a> CibReader<'a, '_> {
@@ -255,6 +276,14 @@ impl<'a> CibReader<'a, '_> {
                 self.builder.plan.note_not_imported(format!("{error:#}"));
             }
         }
+    }
+
+    fn nodes(&mut self) {
+        for name in conditional_node_attributes(self.document) {
+            self.builder
+                .plan
+                .note_not_imported(format!("node attribute {name}: sets with a rule are not supported"));
+        }
         for node in self.builder.nodes() {
             let (modes, others): (Pairs, Pairs) = node_attributes(self.document, &node)
                 .into_iter()
@@ -263,7 +292,11 @@ impl<'a> CibReader<'a, '_> {
                 self.builder.draft.set_node_mode(&node, mode, is_on(Some(on)) == Some(true));
             });
             for (name, value) in others {
-                if let Err(error) =
+                if value.is_empty() {
+                    self.builder
+                        .plan
+                        .note_changed(format!("attribute {name} of {node} is omitted because it is empty"));
+                } else if let Err(error) =
                     self.builder.change(|draft| draft.set_node_attribute(&node, &name, &value))
                 {
                     self.builder.plan.note_not_imported(format!("attribute {name} of {node}: {error:#}"));
@@ -421,6 +454,12 @@ impl<'a> CibReader<'a, '_> {
         }
         if has_rule {
             self.report_incomplete(node, "parameters with a rule are not supported");
+        }
+        if class == "ocf" && PROPERTY_AGENTS.contains(&kind) && is_promotable(node) {
+            self.report_incomplete(
+                node,
+                &format!("{agent} needs a custom cluster property, which is not supported"),
+            );
         }
         let ops = layers()
             .flat_map(|layer| children_named(layer, "operations"))

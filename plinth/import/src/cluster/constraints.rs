@@ -1,16 +1,19 @@
-//! Converts the CIB's constraints to simple ones: sets become pairs, and rules on static attributes are evaluated for each node at
+//! Converts the CIB's constraints to simple ones: sets become pairs, and rules on node names are evaluated for each node at
 //! import time. If a mandatory constraint cannot be imported, its resource is stopped.
 
 use std::cmp::Ordering;
 use std::collections::BTreeSet;
 
-use anyhow::{Result, anyhow};
+use anyhow::{Result, anyhow, bail};
 use ha_conf::draft::{Element, nested_resources};
 use ha_conf::rm::Score;
 use roxmltree::{Document, Node as Xml};
 
 use super::builder::{ClusterConfBuilder, ITEMS_MAX};
-use super::cib::{children_named, id, is_on, node_attributes, resolve_id_ref, section, tag, value};
+use super::cib::{
+    children_named, conditional_node_attributes, id, is_on, node_attributes, resolve_id_ref, section, tag,
+    value,
+};
 use super::rules::{self, RULE_DEPTH_MAX};
 
 /// A resource in a constraint, with its role or action.
@@ -128,7 +131,7 @@ impl<'a> ConstraintReader<'a, '_> {
             let score = rule.attribute("score").unwrap_or_default();
             // Stop the resource only if a ban cannot be imported. Dropping a preference is safe even in an opt-in cluster, where a
             // resource runs only on the nodes that a location constraint allows.
-            let is_ban = score.starts_with('-') || rule.has_attribute("score-attribute");
+            let is_ban = score.starts_with('-') || rules::score_attribute(rule).is_some();
             let resources_to_stop: Vec<&str> =
                 resources.iter().map(String::as_str).filter(|_| is_ban).collect();
             let locations = match self.locations(rule) {
@@ -160,17 +163,41 @@ impl<'a> ConstraintReader<'a, '_> {
 
     /// Converts a location constraint, or one of its rules, to `location` elements that still lack their resource.
     fn locations(&mut self, rule: Xml<'a, 'a>) -> Result<Vec<Element>> {
+        let conditional = conditional_node_attributes(self.document);
+        if let Some(name) = rules::variable_attributes(rule).iter().find(|name| conditional.contains(*name)) {
+            bail!("node attribute {name} has a value that depends on a rule");
+        }
         let empty = Element::new("location").with("id", "").with("rsc", "");
-        let Some(nodes) = self.matching_nodes(rule) else {
-            return Ok(vec![empty.with_child(rules::convert(rule)?)]);
+        let nodes = match (self.matching_nodes(rule), self.convert_rule(rule)) {
+            (Some(nodes), _) if rules::variable_attributes(rule).is_empty() => nodes,
+            (Some(nodes), Err(error)) => {
+                self.builder.plan.note_changed(format!(
+                    "rule {} applies only to the nodes that match it now: {error:#}",
+                    id(rule)
+                ));
+                nodes
+            }
+            (_, converted) => return Ok(vec![empty.with_child(converted?)]),
         };
         let score = rule.attribute("score").unwrap_or_default();
         Ok(nodes.iter().map(|node| empty.clone().with("node", node).with("score", score)).collect())
     }
 
+    /// Converts a rule, unless it reads a permanent attribute that the import has dropped.
+    fn convert_rule(&self, rule: Xml<'a, 'a>) -> Result<Element> {
+        let names = rules::variable_attributes(rule);
+        for node in self.builder.nodes().iter().filter(|_| !names.is_empty()) {
+            let (old, new) = (node_attributes(self.document, node), self.builder.draft.node_attributes(node));
+            if let Some(name) = names.iter().find(|name| value(&old, name) != value(&new, name)) {
+                bail!("attribute {name} of {node} is not imported");
+            }
+        }
+        rules::convert(rule)
+    }
+
     /// The nodes that match a location constraint or one of its rules. Returns `None` if that cannot be determined at import time.
     fn matching_nodes(&mut self, rule: Xml<'a, 'a>) -> Option<Vec<String>> {
-        if rule.has_attribute("score-attribute") {
+        if rules::score_attribute(rule).is_some() {
             return None;
         }
         if let Some(name) = rule.attribute("node") {
@@ -199,11 +226,7 @@ impl<'a> ConstraintReader<'a, '_> {
             _ => None,
         };
         let parts: Vec<bool> = rule.children().filter(Xml::is_element).map(part).collect::<Option<_>>()?;
-        Some(if rule.attribute("boolean-op") == Some("or") {
-            parts.contains(&true)
-        } else {
-            !parts.contains(&false)
-        })
+        Some(if rules::is_disjunction(rule) { parts.contains(&true) } else { !parts.contains(&false) })
     }
 
     fn evaluate_expression(&self, expression: Xml<'_, '_>, node: &str) -> Option<bool> {

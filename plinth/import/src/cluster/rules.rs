@@ -13,9 +13,29 @@ pub const RULE_DEPTH_MAX: usize = 8;
 /// Returns the `rule` element for `rule`. The caller validates it with the rest of the configuration.
 pub fn convert(rule: Xml<'_, '_>) -> Result<Element> {
     let mut converted = Element::new("rule").with("expression", &rule_text(rule, 0)?);
-    let score = if rule.has_attribute("score") { "score" } else { "score-attribute" };
-    converted.assign(score, rule.attribute(score).unwrap_or_default());
+    match rule.attribute("score") {
+        Some(score) => converted.assign("score", score),
+        None => converted.assign("score-attribute", score_attribute(rule).unwrap_or_default()),
+    }
     Ok(converted)
+}
+
+/// The node attribute that provides the rule's score. Heartbeat 2 spells the setting with an underscore.
+pub fn score_attribute<'a>(rule: Xml<'a, '_>) -> Option<&'a str> {
+    rule.attribute("score-attribute").or(rule.attribute("score_attribute"))
+}
+
+/// Whether one matching part is enough for the rule to match.
+pub fn is_disjunction(rule: Xml<'_, '_>) -> bool {
+    rule.attribute("boolean-op")
+        .or(rule.attribute("boolean_op"))
+        .is_some_and(|op| op.eq_ignore_ascii_case("or"))
+}
+
+/// The node attributes that `rule` reads, apart from those that never change.
+pub fn variable_attributes<'a>(rule: Xml<'a, '_>) -> Vec<&'a str> {
+    let tested = rule.descendants().filter_map(|part| part.attribute("attribute"));
+    tested.chain(score_attribute(rule)).filter(|name| !["#uname", "#kind"].contains(name)).collect()
 }
 
 fn rule_text(rule: Xml<'_, '_>, depth: usize) -> Result<String> {
@@ -23,11 +43,12 @@ fn rule_text(rule: Xml<'_, '_>, depth: usize) -> Result<String> {
         "rule" if depth < RULE_DEPTH_MAX && !part.has_attribute("id-ref") => {
             Ok(format!("({})", rule_text(part, depth + 1)?))
         }
+        "rule" => bail!("its rule has a nested id-ref, or more than {RULE_DEPTH_MAX} levels"),
         "expression" => expression_text(part),
         other => bail!("its rule contains a {other}, but only node attributes can be tested"),
     };
     let parts: Vec<String> = rule.children().filter(Xml::is_element).map(part_text).collect::<Result<_>>()?;
-    Ok(parts.join(if rule.attribute("boolean-op") == Some("or") { " or " } else { " and " }))
+    Ok(parts.join(if is_disjunction(rule) { " or " } else { " and " }))
 }
 
 fn expression_text(expression: Xml<'_, '_>) -> Result<String> {

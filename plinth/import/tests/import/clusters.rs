@@ -139,6 +139,51 @@ fn rules_on_transient_attributes_are_imported_with_their_agent() {
     assert!(!text.contains("Stopped"), "{text}");
 }
 
+/// Imports a CIB that bans a resource wherever `site` is defined. `attributes` is the content of n1's attribute set.
+fn import_site_ban(attributes: &str, code: i32) -> (String, String) {
+    let node = format!(r#"uname="n1"><instance_attributes id="n">{attributes}</instance_attributes></node>"#);
+    let cib = sample("cib.xml")
+        .replace(r#"uname="n1"/>"#, &node)
+        .replace(r##""#uname" operation="ne" value="n2""##, r#""site" operation="defined""#);
+    import_cluster(&[&sample("corosync.conf"), &cib], code)
+}
+
+#[test]
+fn rule_on_permanent_attribute_stays_a_rule() {
+    let (_, text) = import_site_ban(r#"<nvpair id="s" name="site" value="east"/>"#, 0);
+    assert_contains(&text, &[r#"name="site" value="east""#, r#"expression="defined site""#]);
+}
+
+#[test]
+fn dropped_node_attribute_is_reported_and_does_not_lift_a_ban() {
+    let (output, text) = import_site_ban(r#"<nvpair id="s" name="site" value=""/>"#, 0);
+    assert_contains(&output, &["because it is empty", "nodes that match it now"]);
+    assert_contains(&text, &[r#"node="n1" score="-INFINITY""#]);
+    let dated = r#"<rule id="d" score="0"><date_expression id="x" operation="gt" start="2020-01-01"/></rule>
+        <nvpair id="s" name="site" value="east"/>"#;
+    let (output, text) = import_site_ban(dated, 3);
+    assert_contains(&output, &["node attribute site: sets with a rule"]);
+    assert_contains(&text, &["Stopped"]);
+}
+
+#[test]
+fn rules_in_heartbeat_2_spelling_keep_their_meaning() {
+    let rule = r#"<rsc_location id="p" rsc="web"><rule id="q" score_attribute="a" boolean_op="or">
+        <expression id="x" attribute="a" operation="defined"/><expression id="y" attribute="b" operation="defined"/></rule></rsc_location>"#;
+    assert_contains(
+        &import_cib(["", rule, ""], 0).1,
+        &[r#"expression="defined a or defined b" score-attribute="a""#],
+    );
+}
+
+#[test]
+fn replication_that_needs_a_custom_property_is_imported_stopped() {
+    let redis = r#"<primitive id="cache" class="ocf" provider="heartbeat" type="redis"/>"#;
+    assert!(!import_cib([redis, "", ""], 0).1.contains("Stopped"));
+    let (output, text) = import_cib([&format!(r#"<master id="ms">{redis}</master>"#), "", ""], 3);
+    assert!(output.contains("custom cluster property") && text.contains("Stopped"), "{output}{text}");
+}
+
 #[test]
 fn unsafe_fence_device_and_its_level_are_not_imported() {
     let no_host_list = r#"<primitive id="bmc" class="stonith" type="fence_ipmilan"/>"#;
