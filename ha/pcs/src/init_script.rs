@@ -31,6 +31,7 @@ const TARGETS_CONF_TIMEOUT: Duration = Duration::from_secs(3);
 /// iscsiadm's exit codes if a session exists already, and if there is no record or session.
 const ISCSIADM_NOTHING_TO_DO: [i32; 2] = [15, 21];
 const INITIATOR_NAME_PATH: &str = "/etc/iscsi/initiatorname.iscsi";
+const GENERATE_NAME: &str = "GenerateName=yes";
 const TARGETS_CONF_PATH: &str = "/etc/tgt/targets.conf";
 const GFS2_TYPES: [&str; 2] = ["gfs2", "fuse.gfs2"];
 
@@ -89,11 +90,7 @@ impl Part {
                 run_for_gfs2(root, "mount")
             }
             Part::Initiator => {
-                let path = root.join(INITIATOR_NAME_PATH);
-                if !path.exists() {
-                    let name = run_plinth(root, &["iscsi-iname"], &[])?;
-                    files::write(&path, format!("InitiatorName={}\n", name.trim()).as_bytes(), 0o644)?;
-                }
+                generate_initiator_name(root)?;
                 daemon::start_engine(root, "initiator")
             }
             Part::Sessions => {
@@ -191,10 +188,23 @@ fn set_target_state(root: &Root, state: &str) -> Result {
     run_plinth(root, &arguments, &[]).map(drop)
 }
 
+/// Gives the initiator a name if it has none, because guides read the name before the first login.
+fn generate_initiator_name(root: &Root) -> Result {
+    let path = root.join(INITIATOR_NAME_PATH);
+    let bytes = files::read(&path)?.unwrap_or_else(|| GENERATE_NAME.into());
+    let text = String::from_utf8_lossy(&bytes);
+    let has_line = |prefix| text.lines().any(|line| line.trim_start().starts_with(prefix));
+    if has_line("InitiatorName") || !has_line(GENERATE_NAME) {
+        return Ok(());
+    }
+    let name = format!("InitiatorName={}", run_plinth(root, &["iscsi-iname"], &[])?.trim());
+    files::write(&path, format!("{}\n", text.trim_end().replace(GENERATE_NAME, &name)).as_bytes(), 0o644)
+}
+
 fn start_target(root: &Root) -> Result {
     let path = root.join(TARGETS_CONF_PATH);
     if !path.exists() {
-        files::write(&path, b"", 0o600)?;
+        files::write(&path, b"include /etc/tgt/conf.d/*.conf\n", 0o600)?;
     }
     daemon::start_engine(root, "target")?;
     set_target_state(root, "ready")?;

@@ -125,7 +125,7 @@ fn every_command_takes_help() {
 
 #[test]
 fn packaged_default_files_are_accepted() {
-    let rig = crate::rig::Rig::new();
+    let mut rig = crate::rig::Rig::new();
     let defaults = concat!(env!("CARGO_MANIFEST_DIR"), "/../packaging/etc");
     crate::rig::tool("cp", &["-r", defaults, rig.path("").to_str().unwrap()]);
     let hosts = "on alice { address 127.0.0.1:7788; } on bob { address 127.0.0.1:7789; }";
@@ -133,4 +133,16 @@ fn packaged_default_files_are_accepted() {
     rig.write("/etc/drbd.d/r0.res", &format!("resource r0 {{ {volume} {hosts} }}\n"));
     assert_eq!(rig.run(&["drbdadm", "sh-resources"]).trim(), "r0");
     assert!(rig.run(&["lvmconfig", "--validate"]).contains("valid"));
+
+    rig.write("/etc/tgt/conf.d/a.conf", "<target iqn.2026-01.com.example:a>\n</target>\n");
+    rig.start(&[]);
+    let names = [(); 2].map(|()| {
+        rig.run(&["init-script", "iscsid", "start"]);
+        rig.root.text("/etc/iscsi/initiatorname.iscsi")
+    });
+    assert!(names[0].contains("\nInitiatorName=iqn.") && names[0] == names[1], "{names:?}");
+    rig.run(&["init-script", "tgtd", "start"]);
+    let portal = format!("127.0.0.1:{}", rig.port);
+    let found = rig.try_run(&["iscsiadm", "-m", "discovery", "-t", "st", "-p", &portal]);
+    assert_eq!(text(&found), format!("{portal},1 iqn.2026-01.com.example:a\n"));
 }

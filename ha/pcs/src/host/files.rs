@@ -37,11 +37,11 @@ pub struct Installation {
     pub node: Option<String>,
 }
 
-fn io_error(path: &Path) -> impl Fn(io::Error) -> Error + '_ {
+pub fn io_error(path: &Path) -> impl Fn(io::Error) -> Error + '_ {
     move |error| format!("{}: {error}", path.display()).into()
 }
 
-fn read(path: &Path) -> Result<Option<Vec<u8>>> {
+pub fn read(path: &Path) -> Result<Option<Vec<u8>>> {
     match std::fs::read(path) {
         Err(e) if e.kind() == ErrorKind::NotFound => Ok(None),
         other => other.map(Some).map_err(io_error(path)),
@@ -54,11 +54,11 @@ pub fn write(path: &Path, bytes: &[u8], mode: u32) -> Result {
     created.and_then(|()| state::write_durably(path, bytes, mode)).map_err(io_error(path))
 }
 
-fn sync_parent(path: &Path) -> io::Result<()> {
+pub fn sync_parent(path: &Path) -> io::Result<()> {
     std::fs::File::open(path.parent().unwrap_or(Path::new("/")))?.sync_all()
 }
 
-fn remove(path: &Path) -> Result {
+pub fn remove(path: &Path) -> Result {
     match std::fs::remove_file(path) {
         Err(e) if e.kind() == ErrorKind::NotFound => Ok(()),
         other => other.and_then(|()| sync_parent(path)).map_err(io_error(path)),
