@@ -297,6 +297,7 @@ pub static GROUPS: &[Group] = &[
         commands: &[
             tool("pcs", "configure and manage cluster resources with pcs syntax", ha_pcs::pcs),
             tool("crm", "configure and manage cluster resources with crmsh syntax", ha_pcs::crm),
+            tool("csync2", "copy changed configuration files to the other cluster nodes", ha_pcs::csync2),
         ],
     },
     Group {

@@ -12,7 +12,7 @@ Creates a link in DIR for each compatible command, and creates DIR if it does no
 creates a link for plinth itself, and skips links that would hide an installed Pacemaker tool.";
 
 /// Pacemaker's tools, which must not be shadowed: Pacemaker may run Plinth's agents, and those agents reach Pacemaker through
-/// these tools.
+/// these tools. An installed csync2 has its own peers and configuration.
 const PACEMAKER_TOOLS: &[&str] = &[
     "pcs",
     "crm",
@@ -28,6 +28,7 @@ const PACEMAKER_TOOLS: &[&str] = &[
     "corosync-quorumtool",
     "corosync-cfgtool",
     "corosync-cmapctl",
+    "csync2",
 ];
 
 /// Runs the command and returns its exit code.

@@ -15,6 +15,7 @@ mod cluster_settings;
 mod corosync;
 mod crm;
 mod crm_resource;
+mod csync2;
 mod error;
 mod fencing;
 mod host;
@@ -52,6 +53,11 @@ pub fn crm(args: &[OsString]) -> i32 {
 /// The entry point of `crm_resource`.
 pub fn crm_resource(args: &[OsString]) -> i32 {
     Terminal::run("crm_resource", args, crm_resource::run)
+}
+
+/// The entry point of `csync2`.
+pub fn csync2(args: &[OsString]) -> i32 {
+    Terminal::run("csync2", args, csync2::run)
 }
 
 /// The entry point of `cibadmin`.

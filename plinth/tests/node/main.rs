@@ -6,6 +6,7 @@
 
 mod callers;
 mod cluster;
+mod csync2;
 mod devices;
 mod disks;
 mod fenced;

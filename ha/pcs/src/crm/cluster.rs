@@ -1,6 +1,7 @@
 //! The `cluster` level of `crm`. Its commands have their own options, and never prompt.
 
 use crate::arguments::{NameValuePairs, take_pair};
+use crate::csync2;
 use crate::error::{Error, Result, refuse, refuse_all};
 use crate::host::Request;
 use crate::host::shell::{CopiedFile, ShellOutput};
@@ -45,6 +46,10 @@ pub fn init(session: &mut Session, args: &[String]) -> Result {
         ("--qnetd-hostname", "--qnetd-hostname"),
     ];
     let (mut given, operands) = parse(args, &options)?;
+    if operands == ["csync2"] {
+        session.require_live_cluster()?;
+        return if given.is_empty() { csync2::init(session) } else { Err(Error::Usage) };
+    }
     if let Some(stage) = operands.first() {
         return refuse(format!(
             "the stage '{stage}' is not supported; run `crm cluster init` without a stage"
@@ -71,6 +76,8 @@ pub fn init(session: &mut Session, args: &[String]) -> Result {
     let spec =
         ClusterSpec { name: name.unwrap_or_else(|| DEFAULT_NAME.into()), nodes, ..ClusterSpec::default() };
     session.create_cluster(&spec, START_AND_ENABLE)?;
+    let copied = csync2::init(session);
+    warn_about_csync2(session, copied);
     if let Some(witness) = witness {
         session.add_witness(&witness, Some(1))?;
     }
@@ -85,13 +92,18 @@ pub fn init(session: &mut Session, args: &[String]) -> Result {
 pub fn join(session: &mut Session, args: &[String]) -> Result {
     let (given, operands) = parse(args, &[("-c", "--cluster-node")])?;
     let ([(_, member)], []) = (&given[..], &operands[..]) else { return Err(Error::Usage) };
-    let node = NodeSpec::named(&session.hosts().local_name());
-    session.add_node(
-        member.strip_prefix("root@").unwrap_or(member),
-        &node,
-        START_AND_ENABLE,
-        session.options.force,
-    )
+    let (member, name) = (member.strip_prefix("root@").unwrap_or(member), session.hosts().local_name());
+    session.add_node(member, &NodeSpec::named(&name), START_AND_ENABLE, session.options.force)?;
+    let copied = csync2::join(session, member);
+    warn_about_csync2(session, copied);
+    Ok(())
+}
+
+/// The cluster works without csync2, so its errors do not fail the setup.
+fn warn_about_csync2(session: &mut Session, result: Result) {
+    for problem in result.err().iter().flat_map(Error::messages) {
+        session.report.warn(format!("csync2: {problem}"));
+    }
 }
 
 pub fn remove(session: &mut Session, args: &[String]) -> Result {

@@ -402,7 +402,7 @@ pub static COMMANDS: &[CrmCommand] = &[
     command(
         "cluster",
         "init",
-        "[-y] [-n NAME] [-N NODE]... [-A ADDRESS] [--qnetd-hostname HOST]",
+        "[-y] [-n NAME] [-N NODE]... [-A ADDRESS] [--qnetd-hostname HOST] | csync2",
         "Create, enable and start a cluster of this host and the other nodes",
         CrmHandler::Request(cluster::init),
     ),

@@ -24,6 +24,7 @@ use tool::Terminal;
 
 use self::files::Installation;
 use self::membership_change::MembershipChange;
+use crate::csync2::store::SyncRequest;
 use crate::error::{Error, Result, refuse, refuse_all};
 use crate::ssh::{Prompts, RemoteCommand, Ssh, SshError};
 
@@ -65,6 +66,8 @@ pub enum Request {
     RunShell(String),
     /// Stores a file.
     WriteFile(shell::CopiedFile),
+    /// A step of `csync2`.
+    SyncFiles(Box<SyncRequest>),
 }
 
 #[derive(Serialize, Deserialize)]
@@ -139,6 +142,7 @@ fn perform(root: &Root, request: Request) -> Reply {
         Request::Change(change) => change.commit(root).map(|reply| json!(reply)),
         Request::RunShell(command) => shell::run(&command).map(|output| json!(output)),
         Request::WriteFile(file) => done(file.write()),
+        Request::SyncFiles(request) => request.perform(root),
         Request::AddWitnessKey { cluster, key } => done(files::add_witness_key(root, &cluster, &key)),
         Request::RemoveWitnessKey { cluster, key } => done(files::remove_witness_key(root, &cluster, &key)),
     };

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use service::program::Program;
+use sha2::{Digest, Sha256};
 
 use crate::error::{Result, refuse};
 
@@ -78,6 +79,17 @@ impl CopiedFile {
             uid: metadata.uid(),
             gid: metadata.gid(),
         })
+    }
+
+    /// A hash of the content, the permissions and the owner.
+    pub fn digest(&self) -> Vec<u8> {
+        let attributes = [self.mode, self.uid, self.gid].map(u32::to_le_bytes).concat();
+        Sha256::new().chain_update(attributes).chain_update(&self.bytes).finalize().to_vec()
+    }
+
+    /// The same file with another destination.
+    pub fn with_path(self, path: PathBuf) -> CopiedFile {
+        CopiedFile { path, ..self }
     }
 
     /// Replaces the file on this host atomically. Its directory must exist. If the path is a link, the link's target is replaced.

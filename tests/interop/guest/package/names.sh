@@ -68,6 +68,10 @@ none "$(grep -ls plinth-names {/usr,}/lib/systemd/system/{drbd,iscsid,iscsi,tgtd
 mark "before the others"
 
 expect_output 2 "the groups are tgt" plinth-names prefer lvm
+plinth-names prefer pacemaker
+ours crm_mon cibadmin attrd_updater
+[ ! -e /usr/local/sbin/csync2 ] || fail "an installed csync2 would be hidden"
+plinth-names yield pacemaker
 echo mine >/usr/local/sbin/pvck
 expect_output 0 "/usr/local/sbin/pvck does not belong to Plinth" plinth-names prefer lvm2 gfs2-utils
 ours lvs vgcreate mkfs.gfs2 mount.gfs2

@@ -1,0 +1,126 @@
+//! Tests `csync2` between three root directories, with a script in place of ssh.
+
+use std::fs::{self, Permissions};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
+use std::process::Command;
+
+use world::TestDir;
+
+use crate::rig::{PLINTH, text};
+
+const NODES: [&str; 3] = ["a", "b", "c"];
+const FILE: &str = "/etc/drbd.d/r0.res";
+
+struct SyncedNodes(TestDir);
+
+impl SyncedNodes {
+    /// Creates nodes that all have `FILE` with the text "first".
+    fn new() -> SyncedNodes {
+        let nodes = SyncedNodes(TestDir::new());
+        let conf = r#"<cluster name="c" config_version="1"><clusternodes><clusternode name="a" nodeid="1"/>
+            <clusternode name="b" nodeid="2"/><clusternode name="c" nodeid="3"/></clusternodes></cluster>"#;
+        for node in NODES {
+            nodes.0.write_file(&format!("{node}/etc/cluster/cluster.conf"), conf);
+            nodes.0.write_file(&format!("{node}/etc/cluster/nodename"), node);
+            nodes.edit(node, "first");
+        }
+        nodes.0.write_file(
+            "ssh",
+            format!("[ ! -e $1.down ] || exit 255; PLINTH_ROOT=$PWD/$1 exec '{PLINTH}' $3"),
+        );
+        nodes.run("a", "csync2 -x", 1, "crm cluster init csync2");
+        nodes.run("a", "crm cluster init csync2", 0, "");
+        nodes
+    }
+
+    #[track_caller]
+    fn run(&self, node: &str, line: &str, code: i32, expected: &str) {
+        let mut command = Command::new(PLINTH);
+        command.env("PLINTH_ROOT", self.0.path(node)).env("PLINTH_SSH", "sh ./ssh").current_dir(self.0.dir());
+        let output = command.args(line.split(' ')).output().unwrap();
+        assert!(output.status.code() == Some(code) && text(&output).contains(expected), "{output:?}");
+    }
+
+    fn edit(&self, node: &str, text: &str) {
+        self.0.write_file(&format!("{node}{FILE}"), text);
+    }
+
+    fn contents(&self, path: &str) -> [String; 3] {
+        NODES.map(|node| {
+            fs::read_to_string(self.0.path(&format!("{node}{path}"))).unwrap_or_else(|_| "missing".into())
+        })
+    }
+}
+
+#[test]
+fn changes_and_deletions_spread_from_any_node() {
+    let nodes = SyncedNodes::new();
+    nodes.edit("b", "second");
+    nodes.run("b", "csync2 -xd", 0, "Updating /etc/drbd.d/r0.res on c");
+    assert_eq!(nodes.contents(FILE), ["first", "second", "first"]);
+    nodes.run("b", "csync2 -xv", 0, "Finished with 0 errors.");
+    assert_eq!(nodes.contents(FILE), ["second"; 3]);
+    fs::remove_file(nodes.0.path(&format!("c{FILE}"))).unwrap();
+    nodes.run("c", "csync2 -rxv /etc", 0, "Deleting");
+    assert_eq!(nodes.contents(FILE), ["missing"; 3]);
+}
+
+#[test]
+fn conflict_needs_force_which_covers_only_existing_changes() {
+    let nodes = SyncedNodes::new();
+    nodes.edit("a", "of a");
+    for change in ["of b", "later"] {
+        nodes.edit("b", change);
+        nodes.run("a", "csync2 -x", 1, "a and b have conflicting versions");
+        assert_eq!(nodes.contents(FILE), ["of a", change, "of a"]);
+        nodes.run("a", &format!("csync2 -f {FILE}"), 0, "");
+    }
+    nodes.run("a", "csync2 -x", 0, "");
+    assert_eq!(nodes.contents(FILE), ["of a"; 3]);
+}
+
+#[test]
+fn node_that_missed_a_change_does_not_undo_it() {
+    let nodes = SyncedNodes::new();
+    let down = nodes.0.write_file("b.down", "");
+    nodes.edit("a", "second");
+    nodes.run("a", "csync2 -x", 1, "cannot log in to b");
+    fs::remove_file(down).unwrap();
+    nodes.run("b", "csync2 -xv", 0, "c has a newer version");
+    fs::remove_file(nodes.0.path(&format!("b{FILE}"))).unwrap();
+    nodes.run("b", "csync2 -x", 1, "conflicting");
+    assert_eq!(nodes.contents(FILE), ["second", "missing", "second"]);
+}
+
+#[test]
+fn patterns_select_files_and_new_directories_keep_their_mode() {
+    let nodes = SyncedNodes::new();
+    nodes.0.write_file(
+        "a/etc/csync2/csync2.cfg",
+        "group g {\r\ninclude /etc/ap*; # keys\r\nexclude *~ /etc/app/own;\r\n}\r\n",
+    );
+    for name in ["key", "key~", "own"] {
+        nodes.0.write_file(&format!("a/etc/app/{name}"), "x");
+    }
+    fs::set_permissions(nodes.0.path("a/etc/app"), Permissions::from_mode(0o710)).unwrap();
+    symlink(".", nodes.0.path("a/etc/app/alias")).unwrap();
+    nodes.run("a", "csync2 -x", 1, "symbolic links are not supported");
+    assert_eq!(nodes.contents("/etc/app/key"), ["x"; 3]);
+    assert_eq!(fs::read_dir(nodes.0.path("b/etc/app")).unwrap().count(), 1);
+    assert_eq!(nodes.0.path("b/etc/app").metadata().unwrap().mode() & 0o777, 0o710);
+    assert_eq!(nodes.contents(FILE), ["first"; 3]);
+    nodes.run("a", &format!("csync2 -f {FILE}"), 1, "is not a file that");
+}
+
+#[test]
+fn hosts_with_the_original_csync2_are_left_unchanged() {
+    let nodes = SyncedNodes::new();
+    nodes.0.write_file("b/usr/sbin/csync2", "");
+    nodes.0.write_file("c/etc/csync2/csync2.cfg", "group g { host a b c; include /etc/drbd.d; }");
+    nodes.edit("a", "second");
+    for node in NODES {
+        nodes.run(node, "crm cluster init csync2", 1, "the original csync2");
+        nodes.run(node, "csync2 -x", 1, "the original csync2");
+    }
+    assert_eq!(nodes.contents(FILE), ["second", "first", "first"]);
+}
