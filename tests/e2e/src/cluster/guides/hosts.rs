@@ -39,6 +39,7 @@ impl<'a> GuideHosts<'a> {
         apt::require(&[
             ("openssh-client", "ssh"),
             ("python3", "/usr/bin/python3"),
+            ("kmod", "modprobe"),
             ("psmisc", "fuser"),
             ("wget", "wget"),
             ("xfsprogs", "mkfs.xfs"),
