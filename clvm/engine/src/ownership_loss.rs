@@ -138,6 +138,12 @@ impl VolumeEngine {
         if let Some(reason) =
             self.ownership_loss_in_scan(&scan, &GroupOwnership { uuid, owner: &persisted.owner, devices })
         {
+            if scan.group(uuid).is_some() {
+                // The waiting mounts must not resume if this host gets the VG back.
+                let inactive =
+                    persisted.device_names().filter(|name| self.devices.registry().get(name).is_none());
+                inactive.for_each(|name| self.host.device_removed(&name));
+            }
             return Err(VolumeError::new(format!("VG {}: {reason}", persisted.name)));
         }
         let found = scan.group(uuid).map(|found| &found.group);

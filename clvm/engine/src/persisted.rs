@@ -89,6 +89,11 @@ impl PersistedGroup {
         }
     }
 
+    /// The device names of its volumes.
+    pub fn device_names(&self) -> impl Iterator<Item = String> {
+        self.volumes.iter().map(|volume| format!("/dev/{}/{}", self.name, volume.name))
+    }
+
     /// Returns the request that reactivates one of the volumes.
     pub fn activation_request(&self, volume: &PersistedVolume) -> ActivateRequest {
         ActivateRequest {

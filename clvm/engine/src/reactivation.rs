@@ -6,12 +6,12 @@ use std::sync::atomic::Ordering;
 use base::lock;
 use clvm_store::LvmConf;
 
-use crate::api::ActivateRequest;
+use crate::api::{ActivateRequest, DeactivateRequest};
 use crate::clustered::local_activation_request;
 use crate::error::VolumeError;
 use crate::maintenance::VG_LOCK_TIMEOUT;
 use crate::ownership_loss::Reactivation;
-use crate::persisted::PersistedVolume;
+use crate::persisted::{PersistedGroup, PersistedVolume};
 use crate::volumes::VolumeEngine;
 
 impl VolumeEngine {
@@ -31,6 +31,41 @@ impl VolumeEngine {
         self.devices.is_starting.store(true, Ordering::Relaxed);
         self.reactivate_persisted();
         self.devices.is_starting.store(false, Ordering::Relaxed);
+    }
+
+    /// The device names of all volumes that are waiting to be reactivated. Only their block devices may resume later.
+    pub fn waiting_volumes(&self) -> BTreeSet<String> {
+        lock(&self.awaiting_reactivation).iter().flat_map(PersistedGroup::device_names).collect()
+    }
+
+    /// Fails if one of the devices `names` has a user.
+    pub(crate) fn refuse_if_used(&self, names: &[String]) -> Result<(), VolumeError> {
+        let users = (!names.is_empty()).then(|| self.host.users_of_all(names));
+        match users.iter().flatten().find_map(|(name, users)| Some((name, users.first()?))) {
+            Some((name, user)) => Err(VolumeError::busy(format!("Logical volume {name} is used by {user}."))),
+            None => Ok(()),
+        }
+    }
+
+    /// Cancels the reactivation of the selected volumes, unless one is in use. Returns their device names.
+    pub(crate) fn cancel_reactivation(
+        &self,
+        request: &DeactivateRequest,
+    ) -> Result<Vec<String>, VolumeError> {
+        let is_selected =
+            |lv: &str| request.volumes.is_empty() || request.volumes.iter().any(|name| name == lv);
+        let directory = format!("/dev/{}/", request.group);
+        let mut names = self.waiting_volumes();
+        names.retain(|name| name.strip_prefix(&directory).is_some_and(is_selected));
+        let inactive: Vec<String> =
+            names.iter().filter(|name| self.devices.registry().get(name).is_none()).cloned().collect();
+        self.refuse_if_used(&inactive)?;
+        inactive.iter().for_each(|name| self.host.device_removed(name));
+        lock(&self.awaiting_reactivation).retain_mut(|persisted| {
+            persisted.volumes.retain(|volume| persisted.name != request.group || !is_selected(&volume.name));
+            !persisted.volumes.is_empty()
+        });
+        Ok(names.into_iter().collect())
     }
 
     /// Tries to activate the volumes that are waiting to be reactivated.

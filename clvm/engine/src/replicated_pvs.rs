@@ -8,6 +8,7 @@ use clvm_metadata::Uuid;
 
 use crate::error::VolumeError;
 use crate::group::ActiveGroup;
+use crate::persisted::PersistedGroup;
 use crate::volumes::VolumeEngine;
 
 impl VolumeEngine {
@@ -22,9 +23,13 @@ impl VolumeEngine {
     fn waiting_volumes_on(&self, pv: &str) -> Vec<String> {
         let pending = lock(&self.awaiting_reactivation);
         let groups = pending.iter().filter(|group| group.devices.values().any(|name| name == pv));
-        groups
-            .flat_map(|group| group.volumes.iter().map(|lv| format!("/dev/{}/{}", group.name, lv.name)))
-            .collect()
+        groups.flat_map(PersistedGroup::device_names).collect()
+    }
+
+    /// Whether one of a VG's PVs is a replicated device that this node may not read.
+    pub(crate) fn waits_for_replica(&self, group: &PersistedGroup) -> bool {
+        let mut unreadable = self.host.stacked().into_iter().filter(|replica| replica.skip_reason.is_some());
+        unreadable.any(|replica| group.devices.values().any(|name| *name == replica.name))
     }
 
     /// Removes the block devices of the volumes that [`VolumeEngine::fence_volumes_on`] would fence.
@@ -32,10 +37,7 @@ impl VolumeEngine {
     /// # Errors
     /// One of those volumes, or any other volume on `pv`, is in use.
     pub fn release_volumes_on(&self, pv: &str) -> Result<(), VolumeError> {
-        let users = self.host.users_of_all(&[self.on(pv), self.waiting_volumes_on(pv)].concat());
-        if let Some((name, user)) = users.iter().find_map(|(name, users)| Some((name, users.first()?))) {
-            return Err(VolumeError::busy(format!("Logical volume {name} is used by {user}.")));
-        }
+        self.refuse_if_used(&[self.on(pv), self.waiting_volumes_on(pv)].concat())?;
         self.local_groups_on(pv).iter().try_for_each(|group| {
             self.check_unused(group, &group.requested_lvs.keys().copied().collect::<Vec<Uuid>>())
         })

@@ -395,19 +395,7 @@ impl VolumeEngine {
     /// One of the volumes is in use. All of them stay active.
     pub fn deactivate(&self, request: &DeactivateRequest) -> Result<Vec<String>, VolumeError> {
         let _guard = self.changes.lock();
-        let mut deactivated = Vec::new();
-        // Cancel the pending reactivation of these volumes.
-        lock(&self.awaiting_reactivation).retain_mut(|persisted| {
-            let is_selected = |name: &String| request.volumes.is_empty() || request.volumes.contains(name);
-            persisted.volumes.retain(|volume| {
-                let is_retained = persisted.name != request.group || !is_selected(&volume.name);
-                if !is_retained {
-                    deactivated.push(format!("/dev/{}/{}", persisted.name, volume.name));
-                }
-                is_retained
-            });
-            !persisted.volumes.is_empty()
-        });
+        let mut deactivated = self.cancel_reactivation(request)?;
         let active_group = lock(&self.groups).iter().find(|group| group.vg.name == request.group).cloned();
         let Some(group) = active_group else {
             self.save();
@@ -635,9 +623,10 @@ impl VolumeEngine {
     }
 
     /// Returns the device name of each volume that was active under the previous daemon and is not active yet, with the reason for the
-    /// delay.
+    /// delay. Omits the VGs on a secondary replica, because they are expected to be inactive.
     pub fn awaiting_reactivation(&self) -> Vec<(String, String)> {
-        let pending = lock(&self.awaiting_reactivation);
+        let mut pending = lock(&self.awaiting_reactivation).clone();
+        pending.retain(|persisted| !self.waits_for_replica(persisted));
         let volumes = pending
             .iter()
             .flat_map(|persisted| persisted.volumes.iter().map(move |volume| (persisted, volume)));
@@ -645,6 +634,7 @@ impl VolumeEngine {
             .map(|(persisted, volume)| {
                 (format!("/dev/{}/{}", persisted.name, volume.name), persisted.reason.clone())
             })
+            .filter(|(name, _)| self.devices.registry().get(name).is_none())
             .collect()
     }
 

@@ -157,7 +157,11 @@ impl VolumeHost for VolumeEnvironment {
     fn device_added(&self, name: &str) {
         let Some(context) = self.0.upgrade() else { return };
         update_mapper_alias(&context, name);
-        context.state::<target::RunningTarget>().on_device_added(&names_of(&context.registry, name));
+        let (target, names) = (context.state::<target::RunningTarget>(), names_of(&context.registry, name));
+        if let Some(target) = target.handle() {
+            names.iter().for_each(|name| target.replace_removed_device(name));
+        }
+        target.on_device_added(&names);
         if let Some((manager, automatic)) =
             attachments::manager(&context).zip(attachments::automatic(&context))
         {
@@ -243,6 +247,21 @@ pub fn active_on(context: &NodeContext, name: &str) -> Vec<String> {
     running_engine(context).map(|volumes| volumes.on(name)).unwrap_or_default()
 }
 
+/// Removes the previous daemon's block devices of volumes that will not be reactivated. Nothing would notice if another host changed them.
+fn revoke_unknown_volumes(context: &NodeContext) {
+    let Some((manager, engine)) = attachments::manager(context).zip(running_engine(context)) else { return };
+    let waiting = engine.waiting_volumes();
+    for name in manager.list().into_iter().filter(|a| a.waiting).map(|a| a.name) {
+        if attach::mapper_name(&name).is_some()
+            && !waiting.contains(&name)
+            && context.registry.get(&name).is_none()
+        {
+            tracing::error!(device = %name, "the volume is not recorded as active; the users of its block device get I/O errors");
+            manager.on_device_removed(&name);
+        }
+    }
+}
+
 fn join_cluster(context: &Arc<NodeContext>) -> std::io::Result<()> {
     context.state::<VolumeService>().join_cluster(Arc::new(VolumeEnvironment(Arc::downgrade(context))))
 }
@@ -266,6 +285,7 @@ impl Subsystem for LogicalVolumes {
     }
 
     fn start(&self, context: &Arc<NodeContext>) -> anyhow::Result<()> {
+        revoke_unknown_volumes(context);
         let join_if_configured =
             || if cluster::is_configured(&context.root) { join_cluster(context) } else { Ok(()) };
         Ok(context.state::<VolumeService>().start(join_if_configured)?)

@@ -397,6 +397,43 @@ fn explicit_attachment_of_a_backing_disk_is_held_needs_root() {
 }
 
 #[test]
+fn returned_group_serves_its_luns_but_not_its_old_users_needs_root() {
+    let (rig, other_host) = (start(&[]), Rig::new());
+    for (host, id) in [(&rig, "one"), (&other_host, "two")] {
+        let ids = format!("global {{ system_id_source = \"lvmlocal\" }} local {{ system_id = \"{id}\" }}");
+        host.write(
+            "/etc/lvm/lvm.conf",
+            &format!("devices {{ scan = [\"{}\"] }} {ids}\n", rig.path("disks").display()),
+        );
+    }
+    run(&rig, "vgchange -y --systemid one auto-vg");
+    add_lun(&rig, 1, "/dev/auto-vg/db");
+    run(&rig, "tgtadm --mode target --op bind --tid 1 -I ALL");
+    let old_user = File::options().write(true).open(device(&rig, "/dev/auto-vg/db")).unwrap();
+    // The daemon has locked its disk, so the other host changes a copy, and the test transfers the metadata.
+    let (disk, copy) = (rig.path("disks/a"), other_host.path("a"));
+    fs::copy(&disk, &copy).unwrap();
+    for (owner, is_active) in [("two", false), ("one", true)] {
+        let config = format!(
+            "devices/scan=[\"{}\"] local/extra_system_ids=[\"one\"]",
+            other_host.root.dir().display()
+        );
+        other_host.run(&["vgchange", "-y", "--config", &config, "--systemid", owner, "auto-vg"]);
+        let mut metadata = vec![0; MIB as usize];
+        File::open(&copy).unwrap().read_exact_at(&mut metadata, 0).unwrap();
+        File::options().write(true).open(&disk).unwrap().write_all(&metadata).unwrap();
+        wait_for_value("the change of owner", || {
+            (exists(&rig.path("/dev/auto-vg/db")) == is_active).then_some(())
+        });
+    }
+    assert!(old_user.write_all_at(&[1; 4096], 0).and_then(|()| old_user.sync_all()).is_err());
+    assert_eq!(
+        run(&rig, &format!("iscsi read iscsi://127.0.0.1:{}/{IQN}/1 - --length 512", rig.port)),
+        "\0".repeat(512)
+    );
+}
+
+#[test]
 fn option_turns_automatic_block_devices_off() {
     let rig = start(&["--no-automatic-devices"]);
     assert_eq!(rig.json(&["status"])["attachments"], serde_json::json!([]));

@@ -56,18 +56,20 @@ fn promote(rig: &Rig, name: &str) -> File {
 
 #[test]
 fn users_from_before_a_takeover_do_not_resume_needs_root() {
-    for (name, is_state_lost) in [(REPLICA, false), (VOLUME, false), (REPLICA, true)] {
+    for (name, lost_state) in
+        [(REPLICA, None), (VOLUME, None), (REPLICA, Some("replicas")), (VOLUME, Some("volumes"))]
+    {
         let [mut alice, bob] = start(name);
         let old_user = open(&alice, name);
         alice.stop_with_signal("KILL");
         wait_for_status(&bob, "connection:Connecting");
         write(&promote(&bob, name), 2).unwrap();
         drbdadm(&bob, "secondary r0");
-        if is_state_lost {
-            alice.write("/run/plinth/replicas.json", "corrupt");
+        if let Some(file) = lost_state {
+            alice.write(&format!("/run/plinth/{file}.json"), "corrupt");
         }
         alice.start(&[]);
-        if is_state_lost {
+        if lost_state == Some("replicas") {
             drbdadm(&alice, "up r0");
         }
         wait_for_status(&bob, "peer-disk:UpToDate");
@@ -84,7 +86,12 @@ fn volume_on_a_replica_survives_a_restart_and_is_reloaded_after_a_demotion_needs
     let [mut alice, bob] = start(VOLUME);
     let user = open(&alice, VOLUME);
     alice.stop_with_signal("KILL");
+    bob.signal("STOP");
     alice.start(&[]);
+    let while_waiting =
+        ["vgchange -an stacked", "drbdadm secondary r0"].map(|line| try_run(&alice, line).status.code());
+    bob.signal("CONT");
+    assert_eq!(while_waiting, [Some(5), Some(11)]);
     user.write_all_at(&[1; 4096], 0).and_then(|()| user.sync_all()).unwrap();
     let refused = try_run(&alice, "drbdadm secondary r0");
     assert_eq!(refused.status.code(), Some(11));
@@ -96,9 +103,34 @@ fn volume_on_a_replica_survives_a_restart_and_is_reloaded_after_a_demotion_needs
         wait_for_value("the demotion", || (drbdadm(rig, "role r0") == "Secondary/Secondary\n").then_some(()));
     };
     wait_for_demotion(&bob);
+    assert!(!text(&try_run(&alice, "status")).contains("waiting to be reactivated"));
     // This write maps a new chunk, which the pool's former owner does not know.
     write(&promote(&bob, VOLUME), 2).unwrap();
     drbdadm(&bob, "secondary r0");
     wait_for_demotion(&alice);
     assert_eq!(read(&promote(&alice, VOLUME)), 2);
+}
+
+#[test]
+fn block_device_survives_a_resize_needs_root() {
+    for auto_promote in ["no", "yes"] {
+        let [alice, bob] = connected_pair();
+        let conf = std::fs::read_to_string(alice.path("/etc/drbd.conf")).unwrap();
+        alice.write(
+            "/etc/drbd.conf",
+            &conf
+                .replace("device minor", &format!("options {{ auto-promote {auto_promote}; }} device minor")),
+        );
+        drbdadm(&alice, "adjust r0");
+        // Without auto-promote, the block device is idle.
+        let user = Some(promote(&alice, REPLICA)).filter(|_| auto_promote == "yes");
+        for rig in [&alice, &bob] {
+            File::options().write(true).open(rig.path("disk.img")).unwrap().set_len(66 << 20).unwrap();
+        }
+        drbdadm(&alice, "resize r0");
+        let has_grown =
+            || File::open(alice.path(REPLICA)).and_then(|file| file.read_exact_at(&mut [0], 65 << 20)).ok();
+        wait_for_value("the block device to grow", has_grown);
+        write(&user.unwrap_or_else(|| open(&alice, REPLICA)), 1).unwrap();
+    }
 }

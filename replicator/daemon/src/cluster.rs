@@ -120,6 +120,10 @@ impl ClusterInterface for ReplicaClusterLink {
         group.as_ref().is_some_and(|group| group.has_lease())
     }
 
+    fn mount_on(&self, minor: u32) -> Option<String> {
+        self.host.upgrade()?.mount_on(&crate::devices::device_name(minor))
+    }
+
     fn report_event(&self, event: ReplicaEvent) {
         self.send(WorkerInput::Replica(event));
     }

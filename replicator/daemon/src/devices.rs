@@ -156,10 +156,11 @@ pub(crate) fn update_offer(host: &dyn ReplicaHost, replicator: &Replicator, mino
     // A device that is configured as primary is secondary while it waits for the cluster.
     let Some(resources) = (if may_be_primary { replicator.view() } else { Some(Vec::new()) }) else { return };
     let mut volumes = resources.iter().flat_map(|resource| &resource.volumes);
-    if volumes.any(|volume| volume.minor == minor && volume.state.role == Role::Primary) {
-        devices.offer(&device_name(minor));
-    } else {
-        devices.withdraw(&device_name(minor));
+    match volumes.find(|volume| volume.minor == minor) {
+        Some(volume) if volume.state.role == Role::Primary => devices.offer(&device_name(minor)),
+        // The block device outlives the brief demotion for a resize.
+        Some(volume) if volume.is_resuming_primary => {}
+        _ => devices.withdraw(&device_name(minor)),
     }
 }
 

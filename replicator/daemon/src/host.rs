@@ -45,6 +45,8 @@ pub trait ReplicaHost: DeviceUsers + Send + Sync {
 pub trait DeviceUsers {
     /// Describes the first user of a device, such as a LUN.
     fn device_user(&self, device: &str) -> Option<String>;
+    /// Describes the first user of a device, or of a volume on it, that cannot reopen it. A LUN directly on the device can.
+    fn mount_on(&self, device: &str) -> Option<String>;
     /// The automatic block devices, if the daemon manages attachments.
     fn automatic_devices(&self) -> Option<Arc<AutomaticDevices>>;
     /// Whether a device is attached to the kernel.

@@ -58,7 +58,7 @@ pub fn start(
                 }
             }
             DeviceEvent::StaleUsers { minor } => {
-                revoke_stale_users(&*host, &replicator, minor, &mut detached)
+                revoke_stale_users(&*host, &replicator, minor, &mut detached);
             }
         }
     })
@@ -102,7 +102,7 @@ fn revoke_stale_users(
             host.replicas().save(host.root());
         }
         Err(e) => {
-            tracing::error!(minor, error = %e, "cannot remove the device's stale users; `drbdadm primary` tries again")
+            tracing::error!(minor, error = %e, "cannot remove the device's stale users; `drbdadm primary` tries again");
         }
     }
 }

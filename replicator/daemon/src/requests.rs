@@ -208,6 +208,13 @@ fn reject_demotion_if_open(
         _ => return None,
     };
     let resources = replicator.view()?;
+    // The demotion of a volume that is waiting to become primary again applies to all such volumes of its resource.
+    let mut resuming = resources.iter().map(|resource| {
+        resource.volumes.iter().filter(|v| v.is_resuming_primary).map(|v| v.minor).collect::<Vec<_>>()
+    });
+    let minors = resuming
+        .find(|all| !minors.is_empty() && minors.iter().all(|minor| all.contains(minor)))
+        .unwrap_or(minors);
     let is_primary = |minor: u32| {
         let mut volumes = resources.iter().flat_map(|resource| &resource.volumes);
         volumes.any(|volume| {

@@ -34,7 +34,10 @@ impl ReplicationEngine {
                 tracing::info!("block drbd{minor}: dry-run connect: {}", describe_dry_run(&decision));
             }
             VolumeEvent::AdminResult(result) => self.complete_or_fence_peer(key, (number, minor), result),
-            VolumeEvent::Returned => tracing::info!(minor, "restored the primary role"),
+            VolumeEvent::Returned => {
+                tracing::info!(minor, "restored the primary role");
+                self.cluster.report_event(ReplicaEvent::Changed { device: volume.device.name().to_owned() });
+            }
             VolumeEvent::ReturnAbandoned(recovery) => self.begin_revocation(minor, recovery),
             // The connection closes next, and the caller gets its reply then.
             VolumeEvent::DisconnectResult(Ok(())) => {}

@@ -75,7 +75,7 @@ impl RestoreFailure {
 /// The thread-safe handle through which the node controls replication.
 pub struct Replicator {
     pub(crate) engine: HandlerRef<ReplicationEngine>,
-    cluster: Arc<dyn ClusterInterface>,
+    pub(crate) cluster: Arc<dyn ClusterInterface>,
     pub(crate) registry: Arc<Registry>,
     persisted: Arc<Mutex<PersistedConfig>>,
     event_log: Arc<EventLog>,

@@ -171,6 +171,7 @@ impl Replicator {
             .map(|v| v.minor)
             .filter(|other_minor| config.is_primary(*other_minor))
             .collect();
+        self.check_no_guarded_mount(&name, &primaries)?;
         primaries.iter().for_each(|other_minor| self.resizing_primaries.set(*other_minor, None));
         let grown = self.grow(&config, (&name, minor), growth, || {
             backing::move_to_end(&self.registry, disk, meta_disk, old_bytes)
@@ -179,6 +180,23 @@ impl Replicator {
             self.resizing_primaries.set(*other_minor, Some(Instant::now() + RECONNECT_TIMEOUT));
         });
         grown
+    }
+
+    /// Refuses to resize a guarded resource under a mount, because its brief demotion closes the I/O gates.
+    fn check_no_guarded_mount(&self, name: &str, primaries: &[u32]) -> Result<(), RequestRefusal> {
+        let resource = name.to_owned();
+        let is_guarded = self.engine.call(ENGINE_CALL_TIMEOUT, move |engine| {
+            engine.find(&resource).is_ok_and(|key| engine.resources[key as usize].is_guarded())
+        });
+        if is_guarded.map_err(|e| RequestRefusal::new(122, e.to_string()))?
+            && let Some(user) = primaries.iter().find_map(|minor| self.cluster.mount_on(*minor))
+        {
+            let message = format!(
+                "cannot resize {name} while it is in use, because the cluster fences it during a resize; stop its users and retry: {user}"
+            );
+            return Err(RequestRefusal::new(130, message));
+        }
+        Ok(())
     }
 
     /// Releases a device while `move_to_end` runs, and then restores it from `config`.

@@ -89,6 +89,11 @@ impl ControlState {
         luns.filter(|lun| lun.missing).filter_map(|lun| Some(lun.spec.medium()?.into_owned())).collect()
     }
 
+    /// A LUN's backend handle and specification.
+    pub fn lun_spec(&self, tid: Tid, lun: u64) -> Option<(crate::LunHandle, &crate::LunSpec)> {
+        self.conf.targets.get(&tid)?.luns.get(&lun).map(|lun| (lun.handle, &lun.spec))
+    }
+
     /// All LUNs, each as target name, LUN and backend handle.
     pub fn lun_handles(&self) -> impl Iterator<Item = (&str, u64, crate::LunHandle)> {
         self.conf.targets.values().flat_map(|target| {

@@ -359,6 +359,20 @@ impl TargetHandle {
         plane.backend.reopen(name);
     }
 
+    /// Like [`Self::renew`], for the LUNs whose device was removed while they were using it, and has been registered again as `name`.
+    pub fn replace_removed_device(&self, name: &str) {
+        let Some(plane) = self.plane.upgrade() else { return };
+        let plane = &mut *lock(&plane);
+        let control = plane.manager.control();
+        for (_, tid, lun, _) in control.luns_backed_by(name).filter(|(.., missing)| !missing) {
+            if let Some((handle, spec)) = control.lun_spec(tid, lun)
+                && let Err(e) = plane.backend.replace_removed_device(tid, handle, spec)
+            {
+                tracing::error!(device = %name, tid, lun, error = %e, "cannot reopen the LUN's device");
+            }
+        }
+    }
+
     /// Reports that the device called `name` is available again, and attaches it to the LUNs that found it missing.
     pub fn on_device_available(&self, name: &str) {
         let Some(plane) = self.plane.upgrade() else { return };

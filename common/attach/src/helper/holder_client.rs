@@ -93,7 +93,19 @@ impl HolderClient {
             state.socket = Some(socket);
             self.watch_holder(None);
         }
-        let list = state.request("list", &[])?.text;
+        let list = match state.request("list", &[]) {
+            // The holder has exited before it accepted the connection, because it had no descriptors left.
+            Err(e)
+                if matches!(
+                    e.kind(),
+                    io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe | io::ErrorKind::UnexpectedEof
+                ) =>
+            {
+                state.socket = None;
+                return Ok(BTreeMap::new());
+            }
+            reply => reply?.text,
+        };
         for key in list.lines().filter(|k| !k.is_empty()) {
             let fds = state.request(&format!("give {key}"), &[])?.fds;
             state.held_fds.insert(key.to_owned(), fds.into_iter().map(Arc::new).collect());

@@ -454,13 +454,14 @@ impl AttachmentManager {
             .ok()
     }
 
-    /// Handles the permanent removal of the device `name` by detaching it, unless it is in use.
+    /// Handles the permanent removal of the device `name` by detaching it, unless it is in use. A volume is detached in any case,
+    /// because another host may change it before it returns.
     pub fn on_device_removed(&self, name: &str) {
         self.failures().remove(name);
         // The lock also waits for an attach that is in progress.
         let _guard = self.device_locks.acquire(name);
         if let Some((attachment, _)) = self.attacher.0.get(name)
-            && let Err(e) = self.detach_locked(&attachment, false)
+            && let Err(e) = self.detach_locked(&attachment, is_volume_or_replica(name))
         {
             tracing::error!(device = %name, error = %e, "the device was removed, but cannot be detached");
             self.hide_if_missing(&attachment);

@@ -55,6 +55,19 @@ impl DeviceUsers for NodeContext {
         device_users::of(self, device).into_iter().next()
     }
 
+    fn mount_on(&self, device: &str) -> Option<String> {
+        let mounts = self.state::<gfs2_fs::MountManager>().users(&names_of(&self.registry, device));
+        let usage = mounts
+            .first()
+            .map(|user| format!("is in use by {user}"))
+            .or_else(|| self.attachment_in_use(device));
+        usage.map(|usage| format!("{device} {usage}")).or_else(|| {
+            let released = self.release_stacked(device);
+            attachments::automatic(self).iter().for_each(|automatic| automatic.end_holds());
+            released.err().map(|e| e.to_string())
+        })
+    }
+
     fn automatic_devices(&self) -> Option<Arc<AutomaticDevices>> {
         attachments::automatic(self)
     }

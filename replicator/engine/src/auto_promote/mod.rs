@@ -158,6 +158,10 @@ impl ReplicationEngine {
 
     /// Fences a volume's promoting device if a state change allows its data to change.
     pub fn check_promoting_device(&mut self, key: u32, number: u16, old: &ReplicaState, new: &ReplicaState) {
+        let returns = self
+            .resources
+            .get(key as usize)
+            .is_some_and(|r| r.state_machine.awaits_peer_to_repromote(number));
         let Some(device) = self.volume(key, number).and_then(|v| v.promoting_device.as_mut()) else { return };
         let reason = match device.stage {
             Stage::Restoring if new.role == Role::Primary => {
@@ -165,6 +169,10 @@ impl ReplicationEngine {
                 return;
             }
             _ if new.role == Role::Primary => return,
+            Stage::Serving if old.role == Role::Primary && returns => {
+                device.stage = Stage::Restoring;
+                return;
+            }
             Stage::Serving if old.role == Role::Primary => "this node was demoted",
             _ if !device.has_served_data => return,
             _ if new.peer == Role::Primary => "the peer is primary",

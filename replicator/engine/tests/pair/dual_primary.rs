@@ -14,7 +14,7 @@ use plinth_replicator_engine::cluster::{
 };
 use reactor::Ring;
 use replicator_conf::HostAddress;
-use replicator_conf::request::DeviceAction;
+use replicator_conf::request::{DeviceAction, ReplicatorRequest};
 use testkit::wait::{wait_for, wait_for_state};
 
 use super::{TestNode, ports, synced};
@@ -33,6 +33,8 @@ pub struct MockCluster {
     /// The peer's most recent incarnation that has ended.
     pub ended: Mutex<Option<NodeIncarnation>>,
     pub events: Mutex<Vec<ReplicaEvent>>,
+    /// The description of a mount on the device.
+    mount: Mutex<Option<String>>,
 }
 
 /// Returns the mocks for two nodes of one cluster.
@@ -49,6 +51,7 @@ pub fn mock_clusters() -> [Arc<MockCluster>; 2] {
             allows_unencrypted,
             ended,
             events,
+            mount: Mutex::default(),
         })
     })
 }
@@ -96,6 +99,10 @@ impl ClusterInterface for MockCluster {
 
     fn has_lease(&self) -> bool {
         self.has_lease.load(Ordering::Acquire)
+    }
+
+    fn mount_on(&self, _: u32) -> Option<String> {
+        self.mount.lock().unwrap().clone()
     }
 
     fn report_event(&self, event: ReplicaEvent) {
@@ -236,6 +243,21 @@ fn io_gate_stays_closed_until_all_user_threads_acknowledge() {
     drop(slow);
     mock_clusters[1].wait_for_event(&ReplicaEvent::Opened { device: "/dev/drbd1".into() });
     b.open().read(0, 4096).unwrap();
+    a.stop();
+    b.stop();
+}
+
+#[test]
+fn resize_is_refused_under_a_mount() {
+    let (dir, clusters) = (tempfile::tempdir().unwrap(), mock_clusters());
+    let [a, b] = two_primaries(dir.path(), &clusters);
+    let user = a.open();
+    *clusters[0].mount.lock().unwrap() = Some("mounted at /mnt".into());
+    std::fs::File::options().write(true).open(&a.disk).unwrap().set_len(96 << 20).unwrap();
+    let action = DeviceAction::Resize { size_sectors: 0, assume_peer_has_space: false, assume_clean: false };
+    let reply = a.call(&ReplicatorRequest::Device { minor: a.minor, action });
+    assert!(reply.code != 0 && reply.stderr.contains("mounted at /mnt"), "{reply:?}");
+    user.write(0, &[1; 4096], true).unwrap();
     a.stop();
     b.stop();
 }

@@ -1,7 +1,8 @@
-//! A primary whose daemon restarts after its peer has taken over.
+//! A primary that returns after a daemon restart or a resize, while its peer may have taken over.
 
 use std::net::TcpListener;
 use std::path::Path;
+use std::sync::{Arc, Mutex, mpsc};
 
 use plinth_replicator_engine::{PersistedConfig, RoleRecovery};
 use replicator_conf::MetaDisk;
@@ -9,13 +10,16 @@ use replicator_conf::options::DiskOptions;
 use replicator_conf::request::{DeviceAction, ReplicatorRequest};
 use testkit::wait::wait_for_value;
 
-use crate::node::{TestNode, create, ports, synced};
+use crate::node::{SIZE, TestNode, create, ports, synced};
 
 const PROMOTE: DeviceAction = DeviceAction::Primary { force: false };
 
 /// Returns a primary and its connected peer.
 fn start_pair(dir: &Path, two_primaries: bool) -> (TestNode, TestNode) {
-    let (a, b) = (TestNode::start(dir, 0), TestNode::start(dir, 1));
+    connect_pair([0, 1].map(|minor| TestNode::start(dir, minor)), two_primaries)
+}
+
+fn connect_pair([a, b]: [TestNode; 2], two_primaries: bool) -> (TestNode, TestNode) {
     let [one, two] = ports();
     a.connect([one, two], two_primaries);
     b.connect([two, one], two_primaries);
@@ -214,6 +218,40 @@ fn demotion_cancels_a_pending_return() {
     b.wait_for("the connection", synced);
     b.device(PROMOTE);
     assert_eq!(a.device(DeviceAction::Role), "Secondary/Primary\n");
+    a.stop();
+    b.stop();
+}
+
+#[test]
+fn two_primaries_stay_connected_if_one_writes_before_the_resync_of_a_resize() {
+    let dir = tempfile::tempdir().unwrap();
+    let ((started, sources), (release, released)) = (mpsc::channel(), mpsc::channel::<()>());
+    let released = Mutex::new(released);
+    let handler = Arc::new(move |name: &str, minor: u32| {
+        if name == "before-resync-source" {
+            started.send(minor).unwrap();
+            released.lock().unwrap().recv().unwrap_err();
+        }
+        Some(0)
+    });
+    let start = |minor| {
+        TestNode::of_cluster(dir.path(), minor, Arc::new(()), Arc::clone(&handler) as _)
+            .attached(DiskOptions::default())
+    };
+    let (a, b) = connect_pair([0, 1].map(start), true);
+    b.device(PROMOTE);
+    for node in [&a, &b] {
+        std::fs::File::options().write(true).open(&node.disk).unwrap().set_len(SIZE + (1 << 20)).unwrap();
+    }
+    a.device(DeviceAction::Resize { size_sectors: 0, assume_peer_has_space: false, assume_clean: false });
+    let source = wait_for_value("the resync", || sources.try_recv().ok());
+    [&a, &b][source as usize].open().write(0, &[7; 4096], true).unwrap();
+    drop(release);
+    for node in [&a, &b] {
+        node.wait_for("the end of the resync", synced);
+    }
+    assert_eq!((a.bytes(0, 1), b.bytes(0, 1)), (vec![7], vec![7]));
+    assert_eq!(a.device(DeviceAction::Role), "Primary/Primary\n");
     a.stop();
     b.stop();
 }

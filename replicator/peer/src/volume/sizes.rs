@@ -13,7 +13,7 @@ use super::{BLOCK_SECTORS, ReplicatedVolume, VolumeContext};
 use crate::api::{DisconnectReason, EngineAction, VolumeEvent};
 use crate::generation::ComparisonRules;
 
-fn is_plinth_peer(env: &VolumeContext<'_, '_>) -> bool {
+pub(super) fn is_plinth_peer(env: &VolumeContext<'_, '_>) -> bool {
     env.link.as_ref().is_some_and(|link| link.parameters.policies.rules != ComparisonRules::Drbd)
 }
 

@@ -352,8 +352,9 @@ impl ReplicatedVolume {
         if set.is_some_and(|result| result.is_err()) {
             self.fail_disk(env);
         }
-        // The peer has already received this node's bitmap, or is receiving it.
-        if matches!(self.state.connection, Conn::WFBitMapS | Conn::Ahead)
+        // The peer has already received this node's bitmap, or is receiving it. The resync after a resize exchanges no bitmaps.
+        let is_starting = self.state.connection == Conn::StartingSyncS && super::sizes::is_plinth_peer(env);
+        if (is_starting || matches!(self.state.connection, Conn::WFBitMapS | Conn::Ahead))
             && let Some(extent) = extent(sectors)
         {
             self.send(env, DataPacket::OutOfSync(extent));

@@ -140,6 +140,29 @@ impl EngineBackend {
         self.shared.unit(lun).and_then(|unit| unit.device()).is_some_and(|open| Arc::ptr_eq(&open, device))
     }
 
+    /// If a LUN's device has left the registry, drops the sessions of its target, and opens the device that now has the same name.
+    pub fn replace_removed_device(
+        &mut self,
+        tid: Tid,
+        lun: LunHandle,
+        spec: &LunSpec,
+    ) -> Result<(), MgmtError> {
+        let unit = self.shared.unit(lun).ok_or(TgtError::NoLun)?;
+        let registry = &self.shared.config.registry;
+        let is_open = |name: &str| registry.get(name).is_some_and(|device| self.has_open(lun, &device));
+        let is_file = base::lock(&unit.backing_file).is_some();
+        if is_file
+            || spec.medium().is_some_and(|name| is_open(&name))
+            || registry.names().iter().any(|name| is_open(name))
+        {
+            return Ok(());
+        }
+        self.drop_sessions(tid, None);
+        self.replace_medium(&unit, spec)?;
+        unit.lu.device_reopened();
+        Ok(())
+    }
+
     /// Updates all LUNs on the device called `name` to match the device's state.
     pub fn sync_with_device(&self, name: &str) {
         for unit in self.luns_backed_by(name) {
