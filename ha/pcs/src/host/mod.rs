@@ -7,6 +7,8 @@ pub mod daemon;
 pub mod files;
 pub mod membership_change;
 pub mod shell;
+pub mod sync_config;
+pub mod sync_store;
 pub mod units;
 
 use std::io::Read;
@@ -24,7 +26,7 @@ use tool::Terminal;
 
 use self::files::Installation;
 use self::membership_change::MembershipChange;
-use crate::csync2::store::SyncRequest;
+use self::sync_store::SyncRequest;
 use crate::error::{Error, Result, refuse, refuse_all};
 use crate::ssh::{Prompts, RemoteCommand, Ssh, SshError};
 

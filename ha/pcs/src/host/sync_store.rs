@@ -11,7 +11,7 @@ use base::Root;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::config::{self, FileSelection};
+use super::sync_config::{self, FileSelection};
 use crate::error::{Result, refuse};
 use crate::host::files::{io_error, remove, sync_parent};
 use crate::host::host_name;
@@ -194,7 +194,7 @@ fn with_table<T: Serialize>(root: &Root, work: impl FnOnce(&mut VersionTable) ->
 impl SyncRequest {
     pub fn perform(self, root: &Root) -> Result<Value> {
         // This refuses every request on a host that uses the original csync2.
-        let own_selection = config::read(root)?;
+        let own_selection = sync_config::read(root)?;
         match self {
             SyncRequest::ReadConfig => Ok(json!(own_selection)),
             SyncRequest::Scan(selection) => with_table(root, |table| table.scan(root, &selection)),

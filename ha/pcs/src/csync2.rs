@@ -3,18 +3,15 @@
 //! It uses ssh instead of csync2's daemon and key. Each file has a version vector, so a node never overwrites a change that it has
 //! not seen, even if it was down while the others synchronized.
 
-mod config;
-pub mod store;
-
 use std::path::{Path, PathBuf};
 
 use serde::de::DeserializeOwned;
 use tool::getopt::{LongOption, OptionSpec};
 use tool::{ParsedArgs, Terminal};
 
-use self::config::{CONFIG_PATH, FileSelection};
-use self::store::{FileVersion, Inventory, SyncRequest};
 use crate::error::{Error, Result, refuse, refuse_all};
+use crate::host::sync_config::{self, CONFIG_PATH, FileSelection};
+use crate::host::sync_store::{FileVersion, Inventory, SyncRequest};
 use crate::host::{Hosts, Request, files};
 use crate::session::Session;
 use crate::setup::node_names;
@@ -151,7 +148,7 @@ fn peers(t: &Terminal<'_>) -> Result<Vec<String>> {
 /// Creates csync2.cfg, and copies the files to the other nodes.
 pub fn init(session: &Session) -> Result {
     let peers = peers(session.t)?;
-    config::create(&session.t.root)?;
+    sync_config::create(&session.t.root)?;
     copy_files(session, &session.hosts().local_name(), &peers)
 }
 
@@ -174,7 +171,7 @@ fn synchronize(args: &ParsedArgs, t: &mut Terminal<'_>) -> Result {
         [false, false, true] if !args.operands.is_empty() => SyncMode::Force,
         _ => return Err(Error::Usage),
     };
-    let Some(selection) = config::read(&t.root)? else {
+    let Some(selection) = sync_config::read(&t.root)? else {
         return refuse(format!("{CONFIG_PATH} does not exist; create it with `crm cluster init csync2`"));
     };
     let absolute = |path: &String| std::path::absolute(path).map_err(files::io_error(path.as_ref()));
