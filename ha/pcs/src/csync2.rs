@@ -74,7 +74,9 @@ impl<'a> FileSync<'a> {
                 Err(error) => self.errors.extend(error.messages()),
             }
         }
-        let own = self.scan(self.source, selection)?;
+        // A peer accepts only the files that its csync2.cfg includes, so that file comes first.
+        let mut own: Vec<_> = self.scan(self.source, selection)?.into_iter().collect();
+        own.sort_by_key(|(path, _)| path != Path::new(CONFIG_PATH));
         for peer in reachable {
             let mut others = match self.scan(peer, selection) {
                 Ok(inventory) => inventory,

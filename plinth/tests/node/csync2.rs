@@ -97,7 +97,7 @@ fn patterns_select_files_and_new_directories_keep_their_mode() {
     let nodes = SyncedNodes::new();
     nodes.0.write_file(
         "a/etc/csync2/csync2.cfg",
-        "group g {\r\ninclude /etc/ap*; # keys\r\nexclude *~ /etc/app/own;\r\n}\r\n",
+        "group g {\r\ninclude /etc/ap* /etc/csync2; # keys\r\nexclude *~ /etc/app/own;\r\n}\r\n",
     );
     for name in ["key", "key~", "own"] {
         nodes.0.write_file(&format!("a/etc/app/{name}"), "x");
@@ -123,4 +123,16 @@ fn hosts_with_the_original_csync2_are_left_unchanged() {
         nodes.run(node, "csync2 -x", 1, "the original csync2");
     }
     assert_eq!(nodes.contents(FILE), ["second", "first", "first"]);
+}
+
+#[test]
+fn peer_keeps_a_file_that_it_excludes_or_that_the_sender_cannot_reach() {
+    let nodes = SyncedNodes::new();
+    nodes.0.write_file("b/etc/csync2/csync2.cfg", "group g { include /etc/csync2; }");
+    nodes.edit("a", "second");
+    nodes.run("a", "csync2 -x", 1, "does not include this file");
+    fs::remove_dir_all(nodes.0.path("a/etc/drbd.d")).unwrap();
+    symlink("unmounted", nodes.0.path("a/etc/drbd.d")).unwrap();
+    nodes.run("a", "csync2 -x", 1, "dangling symbolic link");
+    assert_eq!(nodes.contents(FILE), ["missing", "first", "second"]);
 }

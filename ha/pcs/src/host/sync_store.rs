@@ -90,7 +90,14 @@ impl VersionTable {
     /// Returns the file's version, after counting any change since the last call.
     fn refresh(&mut self, root: &Root, path: &Path) -> Result<&mut FileVersion> {
         let digest = match root.join(path).symlink_metadata() {
-            Err(error) if error.kind() == ErrorKind::NotFound => None,
+            Err(error) if error.kind() == ErrorKind::NotFound => {
+                // The file may be on a file system that is not mounted, so it does not count as deleted.
+                let is_dangling = |path: &&Path| root.join(path).is_symlink() && !root.join(path).exists();
+                if let Some(link) = path.ancestors().find(is_dangling) {
+                    return refuse(format!("{} is a dangling symbolic link", link.display()));
+                }
+                None
+            }
             Ok(metadata) if metadata.is_symlink() => {
                 return refuse("symbolic links are not supported; exclude this one in csync2.cfg");
             }
@@ -202,6 +209,9 @@ impl SyncRequest {
             SyncRequest::Update { path, old, new, content } => with_table(root, |table| {
                 let version = table.refresh(root, &path)?;
                 let is_rewritten = old.digest != new.digest;
+                if is_rewritten && own_selection.is_some_and(|own| !own.includes(&path)) {
+                    return refuse(format!("the csync2.cfg of {} does not include this file", host_name()));
+                }
                 if *version != old
                     || is_rewritten && content.as_ref().map(|content| content.file.digest()) != new.digest
                 {

@@ -180,12 +180,14 @@ fn processes(group_file: &Path) -> StepResult<Vec<(Pid, ProcessKind)>> {
     Ok(stats.filter_map(|stat| group_member(&stat, group.trim())).collect())
 }
 
-/// Parses `/proc/PID/stat`, which starts with `PID (NAME) STATE PARENT GROUP`.
+/// Parses `/proc/PID/stat`, which starts with `PID (NAME) STATE PARENT GROUP`. Field 20 is the number of threads.
 fn group_member(stat: &str, group: &str) -> Option<(Pid, ProcessKind)> {
     let (pid, rest) = stat.split_once(" (")?;
     let (name, rest) = rest.rsplit_once(") ")?;
     let mut fields = rest.split(' ');
-    if fields.next()? == "Z" || fields.nth(1)? != group {
+    let (state, process_group, threads) = (fields.next()?, fields.nth(1)?, fields.nth(14)?);
+    // The main thread can be a zombie while other threads are still writing.
+    if state == "Z" && threads == "1" || process_group != group {
         return None;
     }
     let kind = match name.strip_prefix("mysqld").or(name.strip_prefix("mariadbd"))? {
