@@ -228,7 +228,16 @@ impl CommandSession<'_, '_> {
                 clvm_store::scanner::DEVICE_SCAN_TIMEOUT,
             );
             let written = commit_directly(&fresh_scan, &change, next.as_ref(), &zero);
-            written.map_err(|e| CommandError::failed(format!("Failed to write VG {}: {e}", group.name)))?
+            let mut warnings = written
+                .map_err(|e| CommandError::failed(format!("Failed to write VG {}: {e}", group.name)))?;
+            if let Some(Err(e)) = next
+                .as_ref()
+                .filter(|vg| vg.system_id.is_some())
+                .map(|vg| clvm_engine::record_offline_commit(&self.t.root, vg))
+            {
+                warnings.push(format!("The next daemon may not resume the mounts of this VG: {e}"));
+            }
+            warnings
         };
         warnings.iter().for_each(|warning| self.warn(&format!("WARNING: {warning}")));
         let next_lockspace = next.as_ref().and_then(lockspace);

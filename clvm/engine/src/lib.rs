@@ -23,6 +23,7 @@ mod error;
 mod group;
 pub mod hex_encoding;
 mod legacy_mirrors;
+mod lun_names;
 mod maintenance;
 mod merges;
 mod mirror_faults;
@@ -49,5 +50,5 @@ pub use change_effects::{alters_locks_or_export, destructively_changed_lvs, rema
 pub use clustered::{PeerNodes, can_be_shared, is_clustered};
 pub use error::{HostError, JoinError, VolumeError};
 pub use maintenance::MaintenanceWorker;
-pub use persisted::{STATE_FILE, deactivate_persisted, persisted_active_lvs};
+pub use persisted::{STATE_FILE, deactivate_persisted, persisted_active_lvs, record_offline_commit};
 pub use volumes::{ReplicatedDevice, VolumeEngine, VolumeHost};

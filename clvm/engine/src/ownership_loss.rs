@@ -2,6 +2,7 @@
 //! Continuing to use their volumes would overwrite the other host's data.
 
 use std::collections::BTreeSet;
+use std::sync::atomic::Ordering;
 use std::sync::mpsc::{RecvTimeoutError, channel};
 
 use base::lock;
@@ -121,6 +122,30 @@ impl VolumeEngine {
         Ok(true)
     }
 
+    /// Removes the block devices that wait for the volumes of a VG that another host may have used.
+    fn revoke_waiting_users(&self, persisted: &PersistedGroup) {
+        let inactive = persisted.device_names().filter(|name| self.devices.registry().get(name).is_none());
+        inactive.for_each(|name| self.host.device_removed(&name));
+    }
+
+    /// Before the first activation in `vg`, removes the waiting block devices if another host may have owned it in the meantime.
+    pub(crate) fn revoke_users_after_takeover(&self, vg: &VolumeGroup) -> Result<(), VolumeError> {
+        let is_affected = |persisted: &&PersistedGroup| {
+            persisted.uuid == vg.uuid.to_string() && persisted.may_have_changed_hands(vg)
+        };
+        let affected: Vec<PersistedGroup> =
+            lock(&self.awaiting_reactivation).iter().filter(is_affected).cloned().collect();
+        // The block devices cannot be removed before the daemon has started.
+        if !affected.is_empty() && self.devices.is_starting.load(Ordering::Relaxed) {
+            return Err(VolumeError::new(format!(
+                "VG {}: another host has changed it, so its mounts get I/O errors",
+                vg.name
+            )));
+        }
+        affected.iter().for_each(|persisted| self.revoke_waiting_users(persisted));
+        Ok(())
+    }
+
     /// Returns the requests that reactivate previously active volumes, under their current names.
     ///
     /// # Errors
@@ -139,10 +164,7 @@ impl VolumeEngine {
             self.ownership_loss_in_scan(&scan, &GroupOwnership { uuid, owner: &persisted.owner, devices })
         {
             if scan.group(uuid).is_some() {
-                // The waiting mounts must not resume if this host gets the VG back.
-                let inactive =
-                    persisted.device_names().filter(|name| self.devices.registry().get(name).is_none());
-                inactive.for_each(|name| self.host.device_removed(&name));
+                self.revoke_waiting_users(persisted);
             }
             return Err(VolumeError::new(format!("VG {}: {reason}", persisted.name)));
         }

@@ -26,6 +26,9 @@ pub(crate) struct PersistedGroup {
     /// Its system ID.
     #[serde(default)]
     pub owner: String,
+    /// The sequence number of the last metadata that this host knows of. Earlier releases do not store it.
+    #[serde(default)]
+    pub seqno: Option<u32>,
     /// Some of its PVs are not in `devices`.
     #[serde(default)]
     #[serde(rename = "lacks_pvs")]
@@ -62,6 +65,7 @@ impl PersistedGroup {
             has_missing_pvs: devices.len() < vg.pvs.len(),
             devices,
             owner: vg.system_id.clone().unwrap_or_default(),
+            seqno: Some(vg.seqno),
             reason: String::new(),
         }
     }
@@ -87,6 +91,14 @@ impl PersistedGroup {
             volumes: group.requested_lvs.iter().filter_map(volume).collect(),
             ..PersistedGroup::new(&group.vg, devices)
         }
+    }
+
+    /// Whether another host may have taken the VG and returned it, which takes two commits. A single unknown commit can be this host's,
+    /// if its daemon crashed before it saved this entry.
+    pub fn may_have_changed_hands(&self, on_disk: &VolumeGroup) -> bool {
+        !self.owner.is_empty()
+            && !on_disk.is_shared()
+            && self.seqno.is_some_and(|known| on_disk.seqno.abs_diff(known) > 1)
     }
 
     /// The device names of its volumes.
@@ -152,6 +164,22 @@ pub fn persisted_active_lvs(root: &Root, group: &VolumeGroup) -> Result<Vec<Stri
     let uuids: Vec<String> =
         saved.flat_map(|persisted| persisted.volumes).map(|volume| volume.uuid).collect();
     Ok(group.lvs.iter().filter(|lv| uuids.contains(&lv.uuid.to_string())).map(|lv| lv.name.clone()).collect())
+}
+
+/// Records that this host has written `group` while no daemon runs, so that the next daemon does not suspect another host.
+///
+/// # Errors
+/// The file of active volumes cannot be read or written.
+pub fn record_offline_commit(root: &Root, group: &VolumeGroup) -> Result<(), StateError> {
+    let mut groups = load(root)?;
+    let Some(persisted) = groups.iter_mut().find(|persisted| persisted.uuid == group.uuid.to_string()) else {
+        return Ok(());
+    };
+    if persisted.may_have_changed_hands(group) || group.system_id.as_deref() != Some(&persisted.owner) {
+        return Ok(());
+    }
+    persisted.seqno = Some(group.seqno);
+    save(root, groups, &[])
 }
 
 /// Deactivates volumes while no daemon runs, so that the next daemon does not activate them again.

@@ -23,6 +23,7 @@ use crate::components;
 use crate::devices::{OpenPv, PvDevices};
 use crate::error::{HostError, JoinError, VolumeError};
 use crate::group::{ActivationMode, ActiveGroup, ActiveLv};
+use crate::lun_names::{VolumeNames, volume_names};
 use crate::persisted::{self, PersistedGroup};
 use crate::probes::{self, ChangeLock};
 use crate::resync_thread::ResyncThread;
@@ -90,6 +91,10 @@ pub trait VolumeHost: Send + Sync {
     fn device_removed(&self, name: &str);
     /// Announces that a device has been renamed, so that its users adopt the new name.
     fn renamed(&self, old: &str, new: &str);
+    /// Describes a LUN that has opened its device as `name`, even if no device has that name any more.
+    fn lun_with_path(&self, _name: &str) -> Option<String> {
+        None
+    }
 }
 
 /// A replicated device.
@@ -114,6 +119,8 @@ pub struct VolumeEngine {
     pub(crate) groups: Mutex<Vec<ActiveGroup>>,
     /// The VGs with volumes that are waiting to be reactivated.
     pub(crate) awaiting_reactivation: Mutex<Vec<PersistedGroup>>,
+    /// The former names of volumes that LUNs still refer to.
+    pub(crate) lun_names: Mutex<VolumeNames>,
     /// The other nodes, while this node is a cluster member.
     pub(crate) peer_nodes: Mutex<Option<Arc<dyn PeerNodes>>>,
     pub(crate) remote_suspension: Mutex<RemoteSuspension>,
@@ -147,6 +154,7 @@ impl VolumeEngine {
             changes: ChangeLock::new(),
             groups: Mutex::default(),
             awaiting_reactivation: Mutex::default(),
+            lun_names: Mutex::default(),
             peer_nodes: Mutex::default(),
             remote_suspension: Mutex::default(),
             remote_suspend_probe: probes::suspension_probe(),
@@ -430,6 +438,9 @@ impl VolumeEngine {
         desired: DesiredGroup,
         write: impl FnOnce() -> Result<T, VolumeError>,
     ) -> Result<T, VolumeError> {
+        if active_group.is_none() {
+            self.revoke_users_after_takeover(&desired.vg)?;
+        }
         let mut group = active_group.unwrap_or_else(|| ActiveGroup::new(desired.vg.clone()));
         let before = devices_of(&group);
         let deactivated: Vec<Uuid> = group
@@ -438,6 +449,9 @@ impl VolumeEngine {
             .copied()
             .filter(|uuid| !desired.requested_lvs.contains_key(uuid))
             .collect();
+        let old_names = volume_names(&group.vg, &group.requested_lvs);
+        let new_names = volume_names(&desired.vg, &desired.requested_lvs);
+        self.check_lun_names(&new_names)?;
         self.backups.invalidate_before_change(&group, &desired, &|name| self.users(name).is_empty());
         self.check_unused(&group, &deactivated)?;
         self.check_stacked_pvs_keep_names(&group, &desired.vg)?;
@@ -458,6 +472,7 @@ impl VolumeEngine {
                 groups.push(group);
             }
         }
+        self.update_lun_names(old_names, &new_names);
         self.update_registry(&before, &after);
         self.devices.flush_and_release(
             old.into_iter().filter(|(uuid, _)| !open_pvs.contains_key(uuid)).map(|(_, pv)| pv),
@@ -497,6 +512,7 @@ impl VolumeEngine {
                 if images.is_moving() { drop(resync.halt()) } else { resync.mark_clean(&images.mirror) }
             }
         }
+        self.update_lun_names(volume_names(&group.vg, &group.requested_lvs), &VolumeNames::new());
         self.update_registry(&devices_of(group), &BTreeMap::new());
         self.devices.flush_and_release(group.pvs.values().cloned());
     }

@@ -181,6 +181,11 @@ impl VolumeHost for VolumeEnvironment {
         }
     }
 
+    fn lun_with_path(&self, name: &str) -> Option<String> {
+        let names: Vec<String> = attach::mapper_name(name).into_iter().chain([name.to_owned()]).collect();
+        self.0.upgrade()?.state::<target::RunningTarget>().users(&names).pop()
+    }
+
     fn renamed(&self, old: &str, new: &str) {
         let Some(context) = self.0.upgrade() else { return };
         [old, new].into_iter().for_each(|name| update_mapper_alias(&context, name));

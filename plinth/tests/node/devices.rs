@@ -368,8 +368,11 @@ fn volume_of_a_lun_stays_in_use_after_a_rename() {
     run(&rig, "lvrename auto-vg db old");
     let refused = text(&try_run(&rig, "lvremove -y auto-vg/old"));
     assert!(refused.contains(&format!("{IQN} LUN 1")), "{refused}");
+    run(&rig, "lvcreate -n new -L 4M auto-vg");
+    let refused = text(&try_run(&rig, "lvrename auto-vg new db"));
+    assert!(refused.contains("has opened another volume under that name"), "{refused}");
     run(&rig, "tgtadm --mode logicalunit --op delete --tid 1 --lun 1");
-    run(&rig, "lvcreate -n db -L 4M auto-vg");
+    run(&rig, "lvrename auto-vg new db");
     add_lun(&rig, 2, "/dev/auto-vg/db");
     run(&rig, "lvremove -y auto-vg/old");
 }
@@ -431,6 +434,30 @@ fn returned_group_serves_its_luns_but_not_its_old_users_needs_root() {
         run(&rig, &format!("iscsi read iscsi://127.0.0.1:{}/{IQN}/1 - --length 512", rig.port)),
         "\0".repeat(512)
     );
+}
+
+#[test]
+fn users_resume_after_offline_changes_unless_the_owner_has_changed_needs_root() {
+    let mut rig = start(&[]);
+    let ids =
+        r#"global { system_id_source = "lvmlocal" } local { system_id = "one" extra_system_ids = ["two"] }"#;
+    rig.write(
+        "/etc/lvm/lvm.conf",
+        &format!("devices {{ scan = [\"{}\"] }} {ids}\n", rig.path("disks").display()),
+    );
+    run(&rig, "vgchange -y --systemid one auto-vg");
+    let other_host = Rig::new();
+    other_host.write("/etc/lvm/lvm.conf", &fs::read_to_string(rig.path("/etc/lvm/lvm.conf")).unwrap());
+    let user = File::options().write(true).open(device(&rig, "/dev/auto-vg/db")).unwrap();
+    for (option, resumes) in [("--addtag", true), ("--systemid", false)] {
+        rig.stop_with_signal("TERM");
+        for value in ["two", "one"] {
+            run(if resumes { &rig } else { &other_host }, &format!("vgchange -y {option} {value} auto-vg"));
+        }
+        rig.start(&[]);
+        assert_eq!(user.write_all_at(&[1; 4096], 0).and_then(|()| user.sync_all()).is_ok(), resumes);
+        wait_for_value("the block device", || fs::read(rig.path("/dev/auto-vg/db")).ok());
+    }
 }
 
 #[test]

@@ -59,8 +59,12 @@ pub fn check(
     let mut error = CommandError::failed(format!(
         "Cannot remove the missing image of {path}: the remaining images may be incomplete, because {reason}."
     ));
+    let salvage = match MirrorParts::of(group, lv) {
+        Some(_) => format!("with `lvconvert -ff -m0 {path}`"),
+        None => format!("by deactivating {path} and running `lvchange -ay {path}_rimage_N`"),
+    };
     error.lines.push(format!(
-        "Reconnect the missing PV. If it is lost, salvage what remains with `lvconvert -ff -m0 {path}`, and then check the data."
+        "Reconnect the missing PV. If it is lost, salvage what remains {salvage}, and then check the data."
     ));
     Err(error)
 }
