@@ -67,6 +67,8 @@ pub(crate) struct BlockManager {
     free: u64,
     /// The index entries of the metadata space map's bitmaps.
     pub bitmaps: Vec<IndexEntry>,
+    /// Whether the metadata on disk lacks a bitmap.
+    has_unwritten_bitmap: bool,
     /// Where the search for a free block starts. All earlier blocks are in use.
     cursor: u64,
 }
@@ -97,6 +99,7 @@ impl BlockManager {
             committed_counts,
             free,
             bitmaps,
+            has_unwritten_bitmap: false,
             cursor: 0,
         }
     }
@@ -104,6 +107,7 @@ impl BlockManager {
     /// Sets the reference counts, once they have been loaded.
     pub fn set_counts(&mut self, counts: Vec<u32>, bitmaps: Vec<IndexEntry>) {
         self.free = counts.iter().filter(|count| **count == 0).count() as u64;
+        self.has_unwritten_bitmap = bitmaps.iter().any(|entry| entry.is_unwritten());
         (self.counts, self.bitmaps) = (counts, bitmaps);
     }
 
@@ -142,6 +146,7 @@ impl BlockManager {
         !self.committed_counts.is_empty()
             || !self.fresh.is_empty()
             || self.superblock != self.committed_superblock
+            || self.has_unwritten_bitmap
     }
 
     /// Returns the number of blocks reserved for commits. The kernel reserves the same number, and counts them as used.
@@ -152,9 +157,9 @@ impl BlockManager {
     /// Extends the metadata to `blocks` blocks after its device has grown.
     pub fn grow(&mut self, blocks: u64) {
         let more = blocks.saturating_sub(self.total());
-        for at in self.total()..self.total() + more {
-            // Mark the new blocks as changed, so that their bitmaps are written.
-            self.committed_counts.insert(at, 0);
+        if more > 0 {
+            // Mark the first new block as changed, because it may belong to a bitmap that has been written already.
+            self.committed_counts.insert(self.total(), 0);
         }
         self.counts.resize((self.total() + more) as usize, 0);
         self.cached.resize(self.counts.len(), None);
@@ -200,6 +205,7 @@ impl BlockManager {
         self.free += self.pending_free_blocks();
         self.fresh.clear();
         self.committed_counts.clear();
+        self.has_unwritten_bitmap = false;
         self.committed_superblock = self.superblock.clone();
         self.evict_cached();
     }

@@ -20,6 +20,13 @@ pub(crate) struct IndexEntry {
 }
 
 impl IndexEntry {
+    /// The entry of a bitmap that has no block yet. Block 0 is the superblock, so it never holds a bitmap.
+    pub const UNWRITTEN: IndexEntry = IndexEntry { block: 0, free: 0, first_free: 0 };
+
+    pub fn is_unwritten(self) -> bool {
+        self.block == 0
+    }
+
     pub fn decode(bytes: &[u8]) -> IndexEntry {
         IndexEntry { block: u64_at(bytes, 0), free: u32_at(bytes, 8), first_free: u32_at(bytes, 12) }
     }

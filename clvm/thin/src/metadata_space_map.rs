@@ -34,15 +34,15 @@ impl MetadataUpdate<'_> {
             self.release(old_index)?;
         }
         self.superblock.metadata.bitmaps = self.new_block(BlockKind::Index, Arc::new(*index))?;
+        bitmaps.resize(self.total().div_ceil(BITMAP_ENTRIES) as usize, IndexEntry::UNWRITTEN);
         // Relocating a bitmap changes counts, which may change another bitmap.
         let mut moved = BTreeSet::new();
         loop {
             let changed = self.changed_counts().into_keys().map(|at| at / BITMAP_ENTRIES);
-            let Some(next) = changed.into_iter().find(|bitmap| !moved.contains(bitmap)) else { break };
+            let unwritten =
+                (0..).zip(&bitmaps).filter(|(_, entry)| entry.is_unwritten()).map(|(bitmap, _)| bitmap);
+            let Some(next) = changed.chain(unwritten).find(|bitmap| !moved.contains(bitmap)) else { break };
             moved.insert(next);
-            if bitmaps.len() as u64 <= next {
-                bitmaps.resize(next as usize + 1, IndexEntry { block: 0, free: 0, first_free: 0 });
-            }
             let location = &mut bitmaps[next as usize].block;
             if *location != 0 {
                 self.release(*location)?;
@@ -124,8 +124,12 @@ pub(crate) fn load_counts(
     for bitmap in 0..total.div_ceil(BITMAP_ENTRIES) {
         let at = INDEX_HEADER_BYTES + bitmap as usize * 16;
         let entry = IndexEntry::decode(&index[at..at + 16]);
-        let bytes = view.block(entry.block, BlockKind::Bitmap)?;
         let entry_count = BITMAP_ENTRIES.min(total - bitmap * BITMAP_ENTRIES);
+        // The second release did not write the bitmaps of blocks that it had never used. The next commit adds them.
+        let bytes = match entry.is_unwritten() {
+            true => &[0; BLOCK_BYTES],
+            false => view.block(entry.block, BlockKind::Bitmap)?,
+        };
         counts.extend((0..entry_count).map(|at| bits(bytes, at)));
         bitmaps.push(entry);
     }

@@ -10,6 +10,8 @@ use world::{TestDir, each_seed};
 
 use super::metadata::{BLOCKS, Model, cut_power_at_each_write, step};
 use super::*;
+use crate::data_space_map::set_bits;
+use crate::layout::{BITMAP_ENTRIES, BlockBytes, BlockKind, u64_at};
 
 fn run(name: &str, args: &[&str]) -> String {
     let output = Command::new(name).args(args).output().unwrap();
@@ -76,4 +78,46 @@ fn stock_tools_accept_metadata_after_power_cut_needs_thin_check() {
         run("thin_check", &["-q", &crashed]);
     });
     assert!(checked > 100, "{checked}");
+}
+
+/// Metadata of 64 MiB or more has several bitmaps in its own space map.
+#[test]
+fn metadata_with_several_bitmaps_is_valid_and_can_be_reopened_needs_thin_check() {
+    let (mut random, test_dir) = (SeededRandom::new(1), TestDir::new());
+    let log = LoggingDevice::new(BITMAP_ENTRIES as usize + 1);
+    let pool = open(&log, BLOCKS);
+    let (mut model, mut time) = (Model::new(), 0);
+    for _ in 0..60 {
+        step(&pool, &mut io(&log), &mut random, &mut model, &mut time);
+    }
+    pool.commit(&mut io(&log)).unwrap();
+    let expected = dump(&pool, &mut io(&log));
+    let check = || {
+        let file = test_dir.write_file("metadata", &log.borrow().bytes);
+        run("thin_check", &["-q", file.to_str().unwrap()]);
+    };
+    let reopen = || assert_eq!(dump(&open(&log, BLOCKS), &mut io(&log)), expected);
+    check();
+    reopen();
+
+    // The second release left the index entry of an unused bitmap empty.
+    let at = pool.read().blocks.superblock.metadata.bitmaps;
+    let edit = |at: u64, kind: BlockKind, change: &mut dyn FnMut(&mut BlockBytes)| {
+        let mut log = log.borrow_mut();
+        let block = log.bytes[at as usize * BLOCK_BYTES..].first_chunk_mut().unwrap();
+        change(block);
+        kind.seal(at, block);
+    };
+    let mut bitmaps = [0; 2];
+    edit(at, BlockKind::Index, &mut |index| {
+        bitmaps = [16, 32].map(|offset| u64_at(index, offset));
+        index[32..48].fill(0);
+    });
+    edit(bitmaps[0], BlockKind::Bitmap, &mut |bitmap| set_bits(bitmap, bitmaps[1], 0));
+    reopen();
+    check();
+
+    log.borrow_mut().bytes.resize((2 * BITMAP_ENTRIES as usize + 1) * BLOCK_BYTES, 0);
+    reopen();
+    check();
 }
