@@ -124,21 +124,9 @@ pub(crate) fn prepare(
         data.reset(path)?;
         open(registry, meta_path, location)?
     };
-    let io_failure = io_refusal(meta_path);
     let (blocking, metadata) = (metadata.reset(meta_path)?, metadata.device);
-    let device_bytes = blocking.geometry().size_bytes;
     let data_bytes = disk.geometry().size_bytes;
-    let superblock = || read_superblock(&blocking, meta_path, location, device_bytes);
-    let (found, layout) = superblock()?;
-    let log = blocking.read(layout.log, layout.log_bytes() as usize).map_err(&io_failure)?;
-    let recovery = change::recover(&found, &layout, &replay(log.chunks(BLOCK_BYTES as usize)));
-    let recovery = recovery.map_err(|e| RequestRefusal::new(119, format!("{meta_path}: {e}")))?;
-    if !recovery.marked_extents.is_empty() {
-        let kib = recovery.marked_extents.len() as u64 * 4096;
-        tracing::info!("{path}: Marked additional {kib} KB as out-of-sync based on AL.");
-    }
-    recovery.steps.into_iter().try_for_each(|step| execute_step(&blocking, step)).map_err(&io_failure)?;
-    let (superblock, layout) = superblock()?;
+    let (superblock, layout) = apply_log(&blocking, meta_path, location, blocking.geometry().size_bytes)?;
     let data_sectors = match location {
         MetadataLocation::Internal => layout.data_sectors_max(),
         // A larger bitmap would overwrite the metadata of the next index.
@@ -162,6 +150,26 @@ pub(crate) fn prepare(
     let size_probe = data.file.as_ref().map(|file| SizeProbe::open(file.path())).transpose();
     let size_probe = size_probe.map_err(|e| RequestRefusal::new(104, format!("{path}: {e}")))?;
     Ok(BackingDisk { attachment, disk, metadata, file: data.file, uncached, size_probe, open_path: None })
+}
+
+/// Marks the extents in the activity log as out of sync, unless that has been done. Returns the resulting superblock, and the layout.
+fn apply_log(
+    device: &BlockingDevice,
+    path: &str,
+    location: MetadataLocation,
+    device_bytes: u64,
+) -> Result<(Superblock, MetadataLayout), RequestRefusal> {
+    let io_failure = io_refusal(path);
+    let (found, layout) = read_superblock(device, path, location, device_bytes)?;
+    let log = device.read(layout.log, layout.log_bytes() as usize).map_err(&io_failure)?;
+    let recovery = change::recover(&found, &layout, &replay(log.chunks(BLOCK_BYTES as usize)));
+    let recovery = recovery.map_err(|e| RequestRefusal::new(119, format!("{path}: {e}")))?;
+    if !recovery.marked_extents.is_empty() {
+        let kib = recovery.marked_extents.len() as u64 * 4096;
+        tracing::info!("{path}: Marked additional {kib} KB as out-of-sync based on AL.");
+    }
+    recovery.steps.into_iter().try_for_each(|step| execute_step(device, step)).map_err(&io_failure)?;
+    read_superblock(device, path, location, device_bytes)
 }
 
 /// Reads the superblock and layout of a device with the size `device_bytes`.
@@ -210,7 +218,7 @@ pub(crate) fn move_to_end(
     let io_failure = io_refusal(path);
     let device = BlockingDevice::open(open(registry, path, MetadataLocation::Internal)?.device);
     let device = device.map_err(|e| RequestRefusal::new(104, format!("{path}: {e}")))?;
-    let (found, layout) = read_superblock(&device, path, MetadataLocation::Internal, old_bytes)?;
+    let (found, layout) = apply_log(&device, path, MetadataLocation::Internal, old_bytes)?;
     let moved = relocate(&found, &layout, device.geometry().size_bytes);
     let (_, steps) = moved.map_err(|e| RequestRefusal::new(111, format!("{path}: {e}")))?;
     steps.into_iter().try_for_each(|step| execute_step(&device, step)).map_err(&io_failure)

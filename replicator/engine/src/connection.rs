@@ -33,6 +33,9 @@ use crate::requests::RequestRefusal;
 use crate::resource::payload_bytes;
 use crate::sockets::SocketPurpose;
 
+const STALE_DISKLESS_PRIMARY: &str = "the peer is a diskless primary whose mounts may be stale, because this node may have been primary \
+    since they were last connected; unmount them and run `drbdadm secondary` on the peer, then run `drbdadm connect` here";
+
 /// How long to wait for the peer to connect, because it may have newer data. Most peers connect immediately.
 pub(crate) const FIRST_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a liveness check of the peer stays pending.
@@ -547,6 +550,7 @@ impl ReplicationEngine {
             DisconnectReason::Refused(refusal) => (refusal.to_string().into(), true),
             DisconnectReason::PeerDiskTooSmall(message) => (message.as_str().into(), true),
             DisconnectReason::TwoPrimaries => ("Multiple primaries not allowed by config".into(), true),
+            DisconnectReason::StaleDisklessPrimary => (STALE_DISKLESS_PRIMARY.into(), true),
             DisconnectReason::ProtocolViolation(message) => (message.as_str().into(), false),
             DisconnectReason::Congested => {
                 ("writes exceed the link's bandwidth (on-congestion disconnect)".into(), true)

@@ -220,6 +220,8 @@ pub enum DisconnectReason {
     ProtocolViolation(String),
     /// Both nodes are primary, which is not allowed. Retrying is pointless.
     TwoPrimaries,
+    /// The peer is a primary without a disk, and this node may have written in its absence. Retrying is pointless.
+    StaleDisklessPrimary,
     /// The peer's disk is smaller than the device, or its sectors are too large. Retrying is pointless.
     PeerDiskTooSmall(String),
     /// The link is congested, and the policy is to disconnect instead of delaying writes.

@@ -255,3 +255,41 @@ fn two_primaries_stay_connected_if_one_writes_before_the_resync_of_a_resize() {
     a.stop();
     b.stop();
 }
+
+#[test]
+fn diskless_primary_reconnects_only_if_its_peer_cannot_have_written() {
+    for (takes_over, restarts) in [(false, false), (false, true), (true, false), (true, true)] {
+        let dir = tempfile::tempdir().unwrap();
+        let (a, mut b) = start_pair(dir.path(), false);
+        a.call_ok(&ReplicatorRequest::Detach { minor: a.minor, force: false });
+        b.wait_for("the peer has no disk", |s| s.contains("peer-disk:Diskless"));
+        let is_connect = |request: &ReplicatorRequest| matches!(request, ReplicatorRequest::Connect { .. });
+        let connect = b.replicator.persisted_config().requests.into_iter().find(is_connect).unwrap();
+        let ReplicatorRequest::Connect { local, peer, .. } = connect.clone() else { unreachable!() };
+        let is_disconnected = takes_over || !restarts;
+        if is_disconnected {
+            b.call_ok(&ReplicatorRequest::Disconnect { local, peer, force: true });
+        }
+        if takes_over {
+            b.device(PROMOTE);
+            b.open().write(0, &[6; 4096], true).unwrap();
+            b.device(DeviceAction::Secondary);
+        }
+        if restarts {
+            b = restart(dir.path(), b);
+        }
+        if is_disconnected {
+            b.call_ok(&connect);
+        }
+        if takes_over {
+            b.wait_for("the refusal", |s| !s.contains("peer") && !s.contains("Connecting"));
+            assert!(a.open().write(0, &[7; 4096], true).is_err());
+            a.device(DeviceAction::Secondary);
+            b.call_ok(&connect);
+        }
+        b.wait_for("the connection", |s| s.contains("peer-disk:Diskless"));
+        assert_eq!(b.bytes(0, 4096) == [6; 4096], takes_over);
+        a.stop();
+        b.stop();
+    }
+}

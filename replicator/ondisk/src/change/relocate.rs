@@ -21,6 +21,9 @@ pub enum RelocateError {
         /// The current number of data sectors.
         sectors: u64,
     },
+    /// The move would discard the record of the writes that a crash has interrupted.
+    #[error("cannot move the metadata: its activity log has not been applied")]
+    LogNotApplied,
     /// The device is too small or too large for metadata.
     #[error(transparent)]
     Layout(#[from] LayoutError),
@@ -43,6 +46,9 @@ pub fn relocate(
     }
     if new == *old {
         return Ok((new, Vec::new()));
+    }
+    if found.needs_recovery() {
+        return Err(RelocateError::LogNotApplied);
     }
     let mut steps = Vec::new();
     let is_disjoint = new.bitmap > old.superblock;

@@ -152,6 +152,9 @@ impl ReplicatedVolume {
             }
             return;
         }
+        if old.connection == Conn::WFReportParams && self.is_stale_diskless_primary(peer) {
+            return env.actions.push_back(EngineAction::Disconnect(DisconnectReason::StaleDisklessPrimary));
+        }
         if self.should_consider_resync(&old, peer, peer_disk) {
             let Some(connection) = self.apply_sync_decision(env, peer, peer_disk) else { return };
             new.connection = connection;

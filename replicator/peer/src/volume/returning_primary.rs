@@ -11,9 +11,9 @@
 use base::Mono;
 use block::IoErrorKind;
 use replicator_wire::state::StateChangeReply;
-use replicator_wire::{ConnectionState as Conn, DiskState, Role, UuidFlags};
+use replicator_wire::{ConnectionState as Conn, DiskState, ReplicaState, Role, UuidFlags};
 
-use super::parts::PrimaryReturn;
+use super::parts::{LastPrimary, PrimaryReturn};
 use super::submit::finish;
 use super::{ReplicatedVolume, VolumeContext};
 use crate::api::{ConnectionParameters, RoleRecovery, VolumeEvent};
@@ -109,6 +109,18 @@ impl ReplicatedVolume {
             && self.state.disk < DiskState::Inconsistent
             && !self.is_return_confirmed(env);
         self.is_waiting_to_return() && (needs_disk || self.state.connection == Conn::WFReportParams)
+    }
+
+    /// Whether a connecting peer has stayed primary without a disk, although this node may have written in its absence. Such a peer has
+    /// no generations that would show the difference.
+    pub(super) fn is_stale_diskless_primary(&self, peer: &ReplicaState) -> bool {
+        let may_have_written = match self.last_primary {
+            LastPrimary::Local => true,
+            // A promotion clears this flag on the disk.
+            LastPrimary::Unknown => self.disk.as_ref().is_some_and(|disk| !disk.was_connected),
+            LastPrimary::Peer | LastPrimary::Both => false,
+        };
+        may_have_written && peer.role == Role::Primary && peer.disk <= DiskState::Failed
     }
 
     /// If the return was abandoned, how the role is recovered.
