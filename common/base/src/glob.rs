@@ -3,7 +3,12 @@
 /// Whether `pattern` matches the path component `name`. A leading dot must be matched explicitly.
 pub fn matches(pattern: &str, name: &str) -> bool {
     let is_hidden = name.starts_with('.') && !pattern.starts_with('.');
-    !is_hidden && matches_chars(&pattern.chars().collect::<Vec<_>>(), &name.chars().collect::<Vec<_>>())
+    !is_hidden && matches_including_hidden(pattern, name)
+}
+
+/// Like [`matches`], but a wildcard also matches a leading dot.
+pub fn matches_including_hidden(pattern: &str, name: &str) -> bool {
+    matches_chars(&pattern.chars().collect::<Vec<_>>(), &name.chars().collect::<Vec<_>>())
 }
 
 /// Whether `pattern` matches all of `text`. The time is at most the product of their lengths, because only the last star needs

@@ -74,6 +74,7 @@ impl<'a> FileSync<'a> {
                 Err(error) => self.errors.extend(error.messages()),
             }
         }
+        self.advance_first_versions(selection)?;
         // A peer accepts only the files that its csync2.cfg includes, so that file comes first.
         let mut own: Vec<_> = self.scan(self.source, selection)?.into_iter().collect();
         own.sort_by_key(|(path, _)| path != Path::new(CONFIG_PATH));
@@ -111,17 +112,28 @@ impl<'a> FileSync<'a> {
         Ok(())
     }
 
+    /// Counts a change for each new file of the source. A peer that has received the file then differs from one that has created it.
+    fn advance_first_versions(&self, selection: &FileSelection) -> Result {
+        for (path, version) in self.scan(self.source, selection)? {
+            if let Some(other) = version.ok().filter(FileVersion::is_first) {
+                self.call::<()>(self.source, SyncRequest::Supersede { path, other })?;
+            }
+        }
+        Ok(())
+    }
+
     fn sync_file(&mut self, peer: &str, path: &Path, own: FileVersion, other: FileVersion) -> Result {
         let (source, name) = (self.source, path.display());
         let update = |old, new, content| SyncRequest::Update { path: path.into(), old, new, content };
+        // A deletion conflicts with a file that the peer has never received, because that may be the only copy.
+        let exists = own.digest.is_some();
         if own.digest == other.digest {
             if own.supersedes(&other) {
                 self.call::<()>(peer, update(other, own, None))?;
             }
         } else if self.mode == SyncMode::Force {
             self.call::<()>(source, SyncRequest::Supersede { path: path.into(), other })?;
-        } else if own.supersedes(&other) {
-            let exists = own.digest.is_some();
+        } else if own.supersedes(&other) && (exists || !other.is_first()) {
             self.progress
                 .push(format!("{} {name} on {peer} ...", if exists { "Updating" } else { "Deleting" }));
             if self.mode == SyncMode::Copy {

@@ -41,6 +41,13 @@ impl SyncedNodes {
         assert!(output.status.code() == Some(code) && text(&output).contains(expected), "{output:?}");
     }
 
+    /// Gives all nodes a csync2.cfg with these patterns.
+    fn configure(&self, patterns: &str) {
+        for node in NODES {
+            self.0.write_file(&format!("{node}/etc/csync2/csync2.cfg"), format!("group g {{ {patterns} }}"));
+        }
+    }
+
     fn edit(&self, node: &str, text: &str) {
         self.0.write_file(&format!("{node}{FILE}"), text);
     }
@@ -104,7 +111,7 @@ fn patterns_select_files_and_new_directories_keep_their_mode() {
     }
     fs::set_permissions(nodes.0.path("a/etc/app"), Permissions::from_mode(0o710)).unwrap();
     symlink(".", nodes.0.path("a/etc/app/alias")).unwrap();
-    nodes.run("a", "csync2 -x", 1, "symbolic links are not supported");
+    nodes.run("a", "csync2 -x", 1, "/etc/app/alias is a symbolic link");
     assert_eq!(nodes.contents("/etc/app/key"), ["x"; 3]);
     assert_eq!(fs::read_dir(nodes.0.path("b/etc/app")).unwrap().count(), 1);
     assert_eq!(nodes.0.path("b/etc/app").metadata().unwrap().mode() & 0o777, 0o710);
@@ -133,6 +140,71 @@ fn peer_keeps_a_file_that_it_excludes_or_that_the_sender_cannot_reach() {
     nodes.run("a", "csync2 -x", 1, "does not include this file");
     fs::remove_dir_all(nodes.0.path("a/etc/drbd.d")).unwrap();
     symlink("unmounted", nodes.0.path("a/etc/drbd.d")).unwrap();
+    nodes.configure("include /etc/drbd.d/*.res;");
     nodes.run("a", "csync2 -x", 1, "dangling symbolic link");
     assert_eq!(nodes.contents(FILE), ["missing", "first", "second"]);
+}
+
+#[test]
+fn wildcards_match_hidden_files_and_unsupported_ones_are_refused() {
+    let nodes = SyncedNodes::new();
+    nodes.configure("include /srv/*; exclude /srv/local/* *.swp;");
+    let paths = ["/srv/.htaccess", "/srv/local/.env", "/srv/.a.swp", "/srv/a.plinth-copy"];
+    for path in paths {
+        nodes.0.write_file(&format!("a{path}"), "x");
+    }
+    nodes.run("a", "csync2 -x", 0, "");
+    assert_eq!(paths.map(|path| nodes.contents(path)[1].clone()), ["x", "missing", "missing", "missing"]);
+    for pattern in ["/srv/**/*.key", "[[:digit:]]"] {
+        nodes.configure(&format!("include /srv; exclude {pattern};"));
+        nodes.run("a", "csync2 -x", 1, "requires the original csync2");
+    }
+}
+
+#[test]
+fn files_behind_a_linked_directory_are_neither_written_nor_deleted() {
+    let nodes = SyncedNodes::new();
+    fs::rename(nodes.0.path("b/etc/drbd.d"), nodes.0.path("b/archive")).unwrap();
+    symlink("../archive", nodes.0.path("b/etc/drbd.d")).unwrap();
+    fs::rename(nodes.0.path(&format!("a{FILE}")), nodes.0.path("a/etc/drbd.d/r1.res")).unwrap();
+    nodes.run("a", "csync2 -x", 1, "/etc/drbd.d is a symbolic link");
+    assert_eq!(nodes.contents(FILE), ["missing", "first", "missing"]);
+    assert_eq!(nodes.contents("/etc/drbd.d/r1.res"), ["first", "missing", "first"]);
+}
+
+#[test]
+fn edit_on_a_restored_node_is_not_taken_for_an_old_version() {
+    let nodes = SyncedNodes::new();
+    let table = nodes.0.path("a/var/lib/plinth/csync2/versions");
+    let snapshot = fs::read(&table).unwrap();
+    for text in ["second", "third"] {
+        nodes.edit("a", text);
+        nodes.run("a", "csync2 -x", 0, "");
+    }
+    fs::write(&table, snapshot).unwrap();
+    nodes.edit("a", "after the restore");
+    nodes.run("b", "csync2 -xv", 0, "a has a newer version");
+    assert_eq!(nodes.contents(FILE), ["after the restore", "third", "third"]);
+}
+
+#[test]
+fn deletion_conflicts_with_a_file_that_was_moved_by_hand() {
+    let nodes = SyncedNodes::new();
+    let file = nodes.0.write_file("a/etc/drbd.d/r1.res", "only copy");
+    nodes.run("a", "csync2 -xd", 0, "Updating");
+    fs::rename(file, nodes.0.path("b/etc/drbd.d/r1.res")).unwrap();
+    nodes.run("a", "csync2 -x", 1, "conflicting");
+    assert_eq!(nodes.contents("/etc/drbd.d/r1.res"), ["missing", "only copy", "missing"]);
+}
+
+#[test]
+fn interrupted_update_is_repeated_and_a_node_without_a_list_accepts_no_files() {
+    let nodes = SyncedNodes::new();
+    nodes.0.write_file(&format!("b{FILE}.plinth-copy"), "half");
+    nodes.configure("include /etc/drbd.d;");
+    fs::remove_file(nodes.0.path("c/etc/csync2/csync2.cfg")).unwrap();
+    nodes.edit("a", "second");
+    nodes.run("a", "csync2 -x", 1, "does not include this file");
+    assert_eq!(nodes.contents(FILE), ["second", "second", "first"]);
+    assert_eq!(fs::read_dir(nodes.0.path("b/etc/drbd.d")).unwrap().count(), 1);
 }

@@ -1,8 +1,8 @@
 //! Runs an administrator's shell command and stores an administrator's file on this host, for `crm cluster run` and `copy`.
 
 use std::fs::{self, File, Permissions};
-use std::io::{self, Read};
-use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
+use std::io::{self, Read, Write};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -11,10 +11,13 @@ use service::program::Program;
 use sha2::{Digest, Sha256};
 
 use crate::error::{Result, refuse};
+use crate::host::files;
 
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(3600);
 /// The maximum size of a command's output and of a copied file. Both must fit in one message as JSON.
 const BYTES_MAX: usize = 2 << 20;
+/// Appended to a file's name while its new content is written. `csync2` never copies such a file.
+pub const TEMPORARY_SUFFIX: &str = ".plinth-copy";
 
 /// The result of a shell command that has run to its end.
 #[derive(Serialize, Deserialize)]
@@ -75,7 +78,7 @@ impl CopiedFile {
         Ok(CopiedFile {
             path,
             bytes,
-            mode: metadata.mode() & 0o777,
+            mode: metadata.mode() & 0o7777,
             uid: metadata.uid(),
             gid: metadata.gid(),
         })
@@ -98,12 +101,28 @@ impl CopiedFile {
         if fs::metadata(&path).is_ok_and(|existing| !existing.is_file()) {
             return refuse(format!("cannot replace {}: expected a regular file", path.display()));
         }
-        // The group gets access only after the file has the right group.
-        let written = state::write_durably(&path, &self.bytes, self.mode & 0o707)
-            .and_then(|()| chown(&path, Some(self.uid), Some(self.gid)))
-            .and_then(|()| fs::set_permissions(&path, Permissions::from_mode(self.mode & 0o777)))
-            .and_then(|()| File::open(&path)?.sync_all());
-        Ok(written.map_err(|error| format!("cannot write {}: {error}", path.display()))?)
+        let mut temporary = path.clone().into_os_string();
+        temporary.push(TEMPORARY_SUFFIX);
+        let temporary = PathBuf::from(temporary);
+        files::remove(&temporary)?;
+        let written = self
+            .create(&temporary)
+            .and_then(|()| fs::rename(&temporary, &path))
+            .and_then(|()| files::sync_parent(&path));
+        if let Err(error) = written {
+            files::remove(&temporary)?;
+            return refuse(format!("cannot write {}: {error}", path.display()));
+        }
+        Ok(())
+    }
+
+    fn create(&self, path: &Path) -> io::Result<()> {
+        let mut file = File::options().write(true).create_new(true).mode(0o600).open(path)?;
+        file.write_all(&self.bytes)?;
+        // The mode comes last, because a change of the owner clears the setuid and setgid bits.
+        fchown(&file, Some(self.uid), Some(self.gid))?;
+        file.set_permissions(Permissions::from_mode(self.mode))?;
+        file.sync_all()
     }
 }
 
@@ -122,14 +141,16 @@ mod tests {
     fn copy_restores_content_and_permissions() {
         let dir = world::TestDir::new();
         let path = dir.write_file("a.conf", "new");
-        fs::set_permissions(&path, Permissions::from_mode(0o660)).unwrap();
+        fs::set_permissions(&path, Permissions::from_mode(0o2670)).unwrap();
         let file = CopiedFile::read(&path).unwrap();
         fs::remove_file(&path).unwrap();
         dir.write_file("a.conf", "the old content");
+        dir.write_file("a.conf.new", "unrelated");
         file.write().unwrap();
+        assert_eq!(dir.text("a.conf.new"), "unrelated");
         assert_eq!(
-            (dir.text("a.conf").as_str(), fs::metadata(&path).unwrap().mode() & 0o777),
-            ("new", 0o660)
+            (dir.text("a.conf").as_str(), fs::metadata(&path).unwrap().mode() & 0o7777),
+            ("new", 0o2670)
         );
     }
 

@@ -4,10 +4,12 @@ use std::io::ErrorKind;
 use std::path::Path;
 
 use base::Root;
+use base::glob::matches_including_hidden as matches;
 use serde::{Deserialize, Serialize};
 
 use crate::error::{Result, refuse};
 use crate::host::files;
+use crate::host::shell::TEMPORARY_SUFFIX;
 
 pub const CONFIG_PATH: &str = "/etc/csync2/csync2.cfg";
 /// The original csync2's program, and its configuration on Debian. Plinth's own command is a link.
@@ -51,22 +53,24 @@ impl Pattern {
     fn overlaps(&self, path: &Path) -> bool {
         let mut pairs = Path::new(&self.text).iter().zip(path);
         self.is_absolute()
-            && pairs.all(|(pattern, name)| {
-                base::glob::matches(&pattern.to_string_lossy(), &name.to_string_lossy())
-            })
+            && pairs.all(|(pattern, name)| matches(&pattern.to_string_lossy(), &name.to_string_lossy()))
     }
 }
 
 impl FileSelection {
+    /// What a host without a csync2.cfg accepts: only that file.
+    pub fn config_only() -> FileSelection {
+        FileSelection(vec![Pattern { text: CONFIG_PATH.into(), is_include: true }])
+    }
+
     /// Whether `path` is synchronized. The last matching path pattern and the last matching name pattern must both allow it.
     pub fn includes(&self, path: &Path) -> bool {
         let by_path = self.0.iter().rfind(|pattern| pattern.overlaps(path) && !pattern.is_longer_than(path));
         let name = path.file_name().unwrap_or_default().to_string_lossy();
-        let by_name = self
-            .0
-            .iter()
-            .rfind(|pattern| !pattern.is_absolute() && base::glob::matches(&pattern.text, &name));
-        by_path.is_some_and(|pattern| pattern.is_include) && by_name.is_none_or(|pattern| pattern.is_include)
+        let by_name = self.0.iter().rfind(|pattern| !pattern.is_absolute() && matches(&pattern.text, &name));
+        by_path.is_some_and(|pattern| pattern.is_include)
+            && by_name.is_none_or(|pattern| pattern.is_include)
+            && !name.ends_with(TEMPORARY_SUFFIX)
     }
 
     /// Whether a pattern includes something below `directory`.
@@ -106,6 +110,11 @@ impl FileSelection {
                 if word.starts_with('%') || word.contains('/') && !word.starts_with('/') {
                     return refuse(format!(
                         "{CONFIG_PATH}: invalid pattern {word:?}: expected an absolute path or a file name"
+                    ));
+                }
+                if let Some(syntax) = ["**", "[:"].iter().find(|syntax| word.contains(**syntax)) {
+                    return refuse(format!(
+                        "{CONFIG_PATH}: {syntax:?} in the pattern {word:?} requires the original csync2; expected only *, ? and [a-z]"
                     ));
                 }
                 patterns.push(Pattern { text: word.into(), is_include });

@@ -6,6 +6,7 @@ use std::fs::{self, Permissions};
 use std::io::ErrorKind;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
+use std::time::UNIX_EPOCH;
 
 use base::Root;
 use serde::{Deserialize, Serialize};
@@ -24,7 +25,7 @@ const STATE_DIR: &str = "/var/lib/plinth/csync2";
 pub struct FileVersion {
     /// `None` if the file does not exist.
     pub digest: Option<Vec<u8>>,
-    /// A version vector: the number of changes that each host has made.
+    /// A version vector: each host's entry grows with every change that the host makes.
     changes: BTreeMap<String, u64>,
 }
 
@@ -47,8 +48,20 @@ impl FileVersion {
     fn count_change(&mut self, host_id: u64) {
         // The name distinguishes hosts that were cloned from one image.
         let count = self.changes.entry(format!("{}/{host_id:x}", host_name())).or_default();
-        *count = count.saturating_add(1);
+        // A host that was restored from a snapshot must not reuse a number, so the numbers follow the clock.
+        let now = UNIX_EPOCH.elapsed().map_or(0, |time| time.as_micros() as u64);
+        *count = count.saturating_add(1).max(now);
     }
+
+    /// Whether the file has neither changed nor been synchronized since this host first saw it.
+    pub fn is_first(&self) -> bool {
+        self.digest.as_deref().is_some_and(|digest| self.changes == first_version(digest))
+    }
+}
+
+/// Hosts that start with the same file, such as a package's default, share its first version.
+fn first_version(digest: &[u8]) -> BTreeMap<String, u64> {
+    BTreeMap::from([(digest.iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().concat(), 1)])
 }
 
 /// The version of each selected file, or the message that explains why the file cannot be read.
@@ -88,7 +101,15 @@ impl state::Stored for VersionTable {
 
 impl VersionTable {
     /// Returns the file's version, after counting any change since the last call.
-    fn refresh(&mut self, root: &Root, path: &Path) -> Result<&mut FileVersion> {
+    fn refresh(&mut self, root: &Root, selection: &FileSelection, path: &Path) -> Result<&mut FileVersion> {
+        // A link among the included directories would lead to files that csync2.cfg does not include.
+        let is_link = |path: &&Path| selection.includes(path) && root.join(path).is_symlink();
+        if let Some(link) = path.ancestors().find(is_link) {
+            return refuse(format!(
+                "{} is a symbolic link, which is not supported; exclude it in csync2.cfg",
+                link.display()
+            ));
+        }
         let digest = match root.join(path).symlink_metadata() {
             Err(error) if error.kind() == ErrorKind::NotFound => {
                 // The file may be on a file system that is not mounted, so it does not count as deleted.
@@ -98,21 +119,12 @@ impl VersionTable {
                 }
                 None
             }
-            Ok(metadata) if metadata.is_symlink() => {
-                return refuse("symbolic links are not supported; exclude this one in csync2.cfg");
-            }
             _ => Some(CopiedFile::read(&root.join(path))?.digest()),
         };
         let version = self.files.entry(path.into()).or_default();
         if version.digest != digest {
             match &digest {
-                // Hosts that start with the same file, such as a package's default, share its first version.
-                Some(first) if version.changes.is_empty() => {
-                    version.changes.insert(
-                        first.iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().concat(),
-                        1,
-                    );
-                }
+                Some(first) if version.changes.is_empty() => version.changes = first_version(first),
                 _ => version.count_change(self.host_id),
             }
             version.digest = digest;
@@ -144,7 +156,8 @@ impl VersionTable {
                 }
             }
         }
-        let mut version = |path: &Path| self.refresh(root, path).cloned().map_err(|error| error.to_string());
+        let mut version =
+            |path: &Path| self.refresh(root, selection, path).cloned().map_err(|error| error.to_string());
         Ok(paths.iter().map(|path| (path.clone(), version(path))).collect())
     }
 }
@@ -172,10 +185,6 @@ impl FileContent {
                     .map_err(io_error(&directory))?;
             }
         }
-        let temporary = format!("{}.new", path.display());
-        if root.join(&temporary).exists() {
-            return refuse(format!("the name {temporary} is needed for a temporary file; rename that file"));
-        }
         self.file.with_path(root.join(path)).write()
     }
 }
@@ -202,14 +211,15 @@ impl SyncRequest {
     pub fn perform(self, root: &Root) -> Result<Value> {
         // This refuses every request on a host that uses the original csync2.
         let own_selection = sync_config::read(root)?;
+        let accepted = own_selection.clone().unwrap_or_else(FileSelection::config_only);
         match self {
             SyncRequest::ReadConfig => Ok(json!(own_selection)),
             SyncRequest::Scan(selection) => with_table(root, |table| table.scan(root, &selection)),
             SyncRequest::Read(path) => Ok(json!(FileContent::read(root, &path)?)),
             SyncRequest::Update { path, old, new, content } => with_table(root, |table| {
-                let version = table.refresh(root, &path)?;
+                let version = table.refresh(root, &accepted, &path)?;
                 let is_rewritten = old.digest != new.digest;
-                if is_rewritten && own_selection.is_some_and(|own| !own.includes(&path)) {
+                if is_rewritten && !accepted.includes(&path) {
                     return refuse(format!("the csync2.cfg of {} does not include this file", host_name()));
                 }
                 if *version != old
@@ -227,7 +237,7 @@ impl SyncRequest {
             }),
             SyncRequest::Supersede { path, other } => with_table(root, |table| {
                 let host_id = table.host_id;
-                let version = table.refresh(root, &path)?;
+                let version = table.refresh(root, &accepted, &path)?;
                 *version = version.merged(&other);
                 version.count_change(host_id);
                 Ok(())
