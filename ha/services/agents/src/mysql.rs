@@ -1,7 +1,8 @@
 //! rgmanager's `mysql` element, for nodes that lack rgmanager's script.
 //!
 //! `ocf:heartbeat:mysql` is no substitute, because it overrides the data directory and the socket that my.cnf sets. This agent finds
-//! the server by its process group, because the server has no PID file while it recovers from a crash.
+//! the server by its process group, because the server has no PID file while it recovers from a crash. The PID file identifies a server
+//! that an administrator has restarted by hand.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -12,7 +13,7 @@ use ha_conf::draft::{Draft, Element};
 use ha_conf::rm::Operation;
 use ha_manager::agent::{AgentCall, AgentOutcome, OcfCode};
 use rustix::io::Errno;
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 
 use crate::environment::{AgentEnvironment, run_to_exit};
 use crate::parameters::{StepResult, config_error, error, nonempty_parameter, roles_unsupported};
@@ -55,6 +56,49 @@ enum ProcessKind {
     /// `mysqld_safe`, which ignores SIGTERM and restarts a server that has crashed.
     Wrapper,
     Server,
+    /// Any other process, such as a script that `mysqld_safe` runs to start the server.
+    Other,
+}
+
+struct Process {
+    pid: Pid,
+    parent: Option<Pid>,
+    group: Option<Pid>,
+    kind: ProcessKind,
+}
+
+/// The processes of one resource.
+struct Instance {
+    /// The process group that the agent has started.
+    group: Option<Pid>,
+    processes: Vec<Process>,
+}
+
+impl Instance {
+    /// Scans all processes. `named` is the process that the PID file names.
+    fn find(root: &Root, call: &AgentCall, named: Option<Pid>) -> StepResult<Instance> {
+        let group = read_pid(&group_file(root, call))?;
+        let entries = fs::read_dir("/proc").map_err(|e| error(format!("/proc: {e}")))?;
+        // Some entries are not processes, and a process can exit during the scan.
+        let stats = entries.filter_map(|entry| fs::read_to_string(entry.ok()?.path().join("stat")).ok());
+        let mut processes: Vec<Process> = stats.filter_map(|stat| parse_stat(&stat)).collect();
+        let is_named = |process: &Process| process.kind == ProcessKind::Server && Some(process.pid) == named;
+        let wrapper = processes.iter().find(|process| is_named(process)).and_then(|server| server.parent);
+        processes.retain(|process| {
+            group.is_some() && process.group == group
+                || is_named(process)
+                || process.kind == ProcessKind::Wrapper && Some(process.pid) == wrapper
+        });
+        Ok(Instance { group, processes })
+    }
+
+    fn has(&self, kind: ProcessKind) -> bool {
+        self.processes.iter().any(|process| process.kind == kind)
+    }
+
+    fn group_members(&self) -> impl Iterator<Item = &Process> {
+        self.processes.iter().filter(|process| self.group.is_some() && process.group == self.group)
+    }
 }
 
 fn file_stem(call: &AgentCall) -> String {
@@ -66,6 +110,10 @@ fn group_file(root: &Root, call: &AgentCall) -> PathBuf {
     root.join(GROUP_DIR).join(file_stem(call) + ".pgid")
 }
 
+fn pid_file(root: &Root, call: &AgentCall) -> PathBuf {
+    root.join(PID_DIR).join(file_stem(call) + ".pid")
+}
+
 /// Whether this agent takes `call` instead of `script`. A running server stays with the agent that started it.
 pub fn replaces(root: &Root, script: &Path, call: &AgentCall) -> bool {
     call.agent == "mysql"
@@ -73,17 +121,17 @@ pub fn replaces(root: &Root, script: &Path, call: &AgentCall) -> bool {
 }
 
 pub fn run(environment: &AgentEnvironment, call: &AgentCall, deadline: Instant) -> StepResult {
-    let group_file = group_file(&environment.root, call);
-    let running = processes(&group_file)?;
-    let has_server = running.iter().any(|(_, kind)| *kind == ProcessKind::Server);
+    let instance = Instance::find(&environment.root, call, read_pid(&pid_file(&environment.root, call))?)?;
     match call.operation {
-        Operation::Start | Operation::Monitor if has_server => Ok(AgentOutcome::of(OcfCode::Ok)),
-        Operation::Start | Operation::Monitor if !running.is_empty() => {
+        Operation::Start | Operation::Monitor if instance.has(ProcessKind::Server) => {
+            Ok(AgentOutcome::of(OcfCode::Ok))
+        }
+        Operation::Start | Operation::Monitor if instance.has(ProcessKind::Wrapper) => {
             Err(error("mysqld_safe is running without a database server"))
         }
         Operation::Monitor => Ok(AgentOutcome::of(OcfCode::NotRunning)),
         Operation::Start => start(environment, call, deadline),
-        Operation::Stop => stop(&group_file, call, deadline),
+        Operation::Stop => stop(&environment.root, call, deadline),
         Operation::Promote
         | Operation::Demote
         | Operation::Notify
@@ -105,7 +153,7 @@ fn start(environment: &AgentEnvironment, call: &AgentCall, deadline: Instant) ->
     let address = listen_address(root, call)?;
     let mut command = environment.command("/bin/sh");
     command.args(["-c", START_SCRIPT, "mysql"]).arg(group_file(root, call));
-    command.arg(root.join(PID_DIR).join(file_stem(call) + ".pid"));
+    command.arg(pid_file(root, call));
     command.arg(nonempty_parameter(call, "config_file").unwrap_or(DEFAULT_CONFIG_FILE));
     command.args(
         address.iter().filter_map(|cidr| cidr.split('/').next()).map(|ip| format!("--bind-address={ip}")),
@@ -138,16 +186,31 @@ fn first_address(element: &Element) -> Option<&str> {
     }
 }
 
-fn stop(group_file: &Path, call: &AgentCall, deadline: Instant) -> StepResult {
+fn stop(root: &Root, call: &AgentCall, deadline: Instant) -> StepResult {
     // A failed stop would get the node fenced, which is no better for the database than SIGKILL.
     let kill_time = Instant::now() + deadline.saturating_duration_since(Instant::now()) * 9 / 10;
+    // The number of an empty group can be reused, so only a wrapper or a server proves that the group is still this resource's.
+    let mut owns_group = false;
+    let mut named = None;
     // A wrapper can start a server between a scan and the signal, so only an empty scan ends the loop.
-    while let running @ [_, ..] = &processes(group_file)?[..] {
+    loop {
+        // A server removes its PID file before it exits.
+        named = read_pid(&pid_file(root, call))?.or(named);
+        let instance = Instance::find(root, call, named)?;
+        owns_group = instance.group_members().any(|member| owns_group || member.kind != ProcessKind::Other);
+        let has_server = instance.has(ProcessKind::Server);
+        if !owns_group && !has_server {
+            break;
+        }
         if Instant::now() >= deadline {
             return Err(AgentOutcome::because(OcfCode::TimedOut, "the database server is still running"));
         }
-        for &(pid, kind) in running {
-            let signal = match kind {
+        if let Some(group) = instance.group.filter(|_| !has_server) {
+            check_signal(group, kill_process_group(group, Signal::KILL))?;
+        }
+        for process in &instance.processes {
+            let signal = match process.kind {
+                ProcessKind::Other => continue,
                 ProcessKind::Wrapper => Signal::KILL,
                 ProcessKind::Server if Instant::now() < kill_time => Signal::TERM,
                 ProcessKind::Server => {
@@ -155,46 +218,56 @@ fn stop(group_file: &Path, call: &AgentCall, deadline: Instant) -> StepResult {
                     Signal::KILL
                 }
             };
-            match kill_process(pid, signal) {
-                Ok(()) | Err(Errno::SRCH) => {}
-                Err(e) => return Err(error(format!("cannot signal process {}: {e}", pid.as_raw_nonzero()))),
-            }
+            check_signal(process.pid, kill_process(process.pid, signal))?;
         }
         std::thread::sleep(STOP_POLL_INTERVAL);
     }
-    match fs::remove_file(group_file) {
-        Err(e) if e.kind() != io::ErrorKind::NotFound => Err(error(format!("{}: {e}", group_file.display()))),
-        _ => Ok(AgentOutcome::of(OcfCode::Ok)),
+    for path in [pid_file(root, call), group_file(root, call)] {
+        match fs::remove_file(&path) {
+            Err(e) if e.kind() != io::ErrorKind::NotFound => {
+                return Err(error(format!("{}: {e}", path.display())));
+            }
+            _ => {}
+        }
+    }
+    Ok(AgentOutcome::of(OcfCode::Ok))
+}
+
+fn check_signal(pid: Pid, result: Result<(), Errno>) -> StepResult<()> {
+    match result {
+        Ok(()) | Err(Errno::SRCH) => Ok(()),
+        Err(e) => Err(error(format!("cannot signal process {}: {e}", pid.as_raw_nonzero()))),
     }
 }
 
-/// Lists the wrappers and servers in the recorded process group.
-fn processes(group_file: &Path) -> StepResult<Vec<(Pid, ProcessKind)>> {
-    let group = match fs::read_to_string(group_file) {
-        Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-        other => other.map_err(|e| error(format!("{}: {e}", group_file.display())))?,
-    };
-    let entries = fs::read_dir("/proc").map_err(|e| error(format!("/proc: {e}")))?;
-    // Some entries are not processes, and a process can exit during the scan.
-    let stats = entries.filter_map(|entry| fs::read_to_string(entry.ok()?.path().join("stat")).ok());
-    Ok(stats.filter_map(|stat| group_member(&stat, group.trim())).collect())
+fn parse_pid(text: &str) -> Option<Pid> {
+    Pid::from_raw(text.trim().parse().ok().filter(|number| *number > 0)?)
 }
 
-/// Parses `/proc/PID/stat`, which starts with `PID (NAME) STATE PARENT GROUP`. Field 20 is the number of threads.
-fn group_member(stat: &str, group: &str) -> Option<(Pid, ProcessKind)> {
+fn read_pid(path: &Path) -> StepResult<Option<Pid>> {
+    match fs::read_to_string(path) {
+        Ok(text) => Ok(parse_pid(&text)),
+        Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(e) => Err(error(format!("{}: {e}", path.display()))),
+    }
+}
+
+/// Parses `/proc/PID/stat`, which starts with `PID (NAME) STATE PARENT GROUP`. Field 20 is the number of threads. Returns `None` for a
+/// process that has exited.
+fn parse_stat(stat: &str) -> Option<Process> {
     let (pid, rest) = stat.split_once(" (")?;
     let (name, rest) = rest.rsplit_once(") ")?;
     let mut fields = rest.split(' ');
-    let (state, process_group, threads) = (fields.next()?, fields.nth(1)?, fields.nth(14)?);
+    let (state, parent, group, threads) = (fields.next()?, fields.next()?, fields.next()?, fields.nth(14)?);
     // The main thread can be a zombie while other threads are still writing.
-    if state == "Z" && threads == "1" || process_group != group {
+    if state == "Z" && threads == "1" {
         return None;
     }
-    let kind = match name.strip_prefix("mysqld").or(name.strip_prefix("mariadbd"))? {
-        "_safe" | "-safe" => ProcessKind::Wrapper,
-        // The wrapper's helper writes the error log, and exits with the server.
-        suffix if suffix.contains("safe") => return None,
-        _ => ProcessKind::Server,
+    let kind = match name.strip_prefix("mysqld").or(name.strip_prefix("mariadbd")) {
+        Some("_safe" | "-safe") => ProcessKind::Wrapper,
+        // The wrapper's helper for the error log has "safe" in its name too.
+        Some(suffix) if !suffix.contains("safe") => ProcessKind::Server,
+        _ => ProcessKind::Other,
     };
-    Some((Pid::from_raw(pid.parse().ok()?)?, kind))
+    Some(Process { pid: parse_pid(pid)?, parent: parse_pid(parent), group: parse_pid(group), kind })
 }

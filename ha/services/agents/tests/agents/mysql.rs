@@ -1,5 +1,7 @@
 //! Tests of the built-in agent for rgmanager's `mysql`, with scripts in place of the database server.
 
+use std::process::Command;
+
 use ha_conf::rm::Operation::{Monitor, Start, Stop};
 use plinth_ha_agents::OcfCode;
 
@@ -64,4 +66,35 @@ fn failed_start_names_its_cause_and_can_be_stopped() {
         assert!(outcome.0 == code && outcome.1.contains(cause), "{outcome:?}");
         assert_eq!(node.code(Stop, "mysql", &all), OcfCode::Ok);
     }
+}
+
+#[test]
+fn stop_ends_a_launcher_that_has_not_started_its_server_yet() {
+    let node = node_with_server();
+    node.write(&format!("{BIN}/mariadbd-safe"), "launcher \"$@\"; :");
+    node.write(
+        &format!("{BIN}/launcher"),
+        "echo $$ >launcher; echo 0 >${2#*=}; while [ -e launcher ]; do sleep 0.1; done",
+    );
+    let codes = [Start, Monitor, Stop].map(|operation| node.code(operation, "mysql", DB));
+    assert_eq!(codes, [OcfCode::Ok, OcfCode::Error, OcfCode::Ok]);
+    assert!(!node.is_running("launcher"));
+}
+
+#[test]
+fn server_that_was_started_by_hand_is_found_by_its_pid_file() {
+    let node = node_with_server();
+    let pid_file = node.write("/run/cluster/mysql/mysql:db.pid", "");
+    let wrapper = node.write(&format!("{BIN}/mysqld_safe"), "while ${0%/*}/mariadbd \"$@\"; do :; done");
+    let mut wrapper = Command::new(wrapper)
+        .env("PLINTH_ROOT", node.root.dir())
+        .arg("--no-defaults")
+        .arg(format!("--pid-file={}", pid_file.display()))
+        .spawn()
+        .unwrap();
+    while node.code(Monitor, "mysql", DB) != OcfCode::Ok {
+        assert_eq!(wrapper.try_wait().unwrap(), None);
+    }
+    assert_eq!(node.code(Stop, "mysql", DB), OcfCode::Ok);
+    assert!(!node.is_running("server") && !wrapper.wait().unwrap().success());
 }
