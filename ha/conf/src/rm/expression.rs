@@ -4,6 +4,7 @@
 //! precedence, and apply from left to right.
 
 use std::cmp::Ordering;
+use std::str::FromStr;
 
 /// The maximum length of an expression in bytes.
 const BYTES_MAX: usize = 2048;
@@ -239,12 +240,13 @@ impl Term {
 }
 
 impl ValueType {
-    /// Compares two values. Values that are not numbers are compared as strings, ignoring case.
+    /// Compares two values. As in Pacemaker, text after a number is ignored. Values that do not start with a number are compared as
+    /// strings, ignoring case.
     fn compare(self, one: &str, other: &str) -> Ordering {
-        let number = |text: &str| text.trim().parse::<f64>().ok().filter(|number| number.is_finite());
-        let integer = |text: &str| text.trim().split('.').next()?.parse::<i64>().ok();
+        let number = |text: &str| numeric_prefix::<f64>(text).filter(|number| number.is_finite());
+        let integer = numeric_prefix::<i64>;
         let version = |text: &str| {
-            let mut parts: Vec<u64> = text.split('.').map_while(leading_number).collect();
+            let mut parts: Vec<u64> = text.split('.').map_while(numeric_prefix).collect();
             while parts.pop_if(|last| *last == 0).is_some() {}
             parts
         };
@@ -260,6 +262,9 @@ impl ValueType {
     }
 }
 
-fn leading_number(text: &str) -> Option<u64> {
-    text.split(|c: char| !c.is_ascii_digit()).next()?.parse().ok()
+/// Parses the longest prefix of `text` that is a number, such as 16 in `16G`.
+pub(super) fn numeric_prefix<T: FromStr>(text: &str) -> Option<T> {
+    let text = text.trim_start();
+    let end = text.find(|c: char| !c.is_ascii_digit() && !"+-.eE".contains(c)).unwrap_or(text.len());
+    (1..=end).rev().find_map(|length| text.get(..length)?.parse().ok())
 }

@@ -39,6 +39,13 @@ impl Score {
         }
     }
 
+    /// Converts the value of a node attribute. Text after an integer is ignored, and a value without one counts as zero.
+    pub fn of_attribute(value: &str) -> Score {
+        Score::parse(value)
+            .or_else(|| super::expression::numeric_prefix(value).map(Score::new))
+            .unwrap_or_default()
+    }
+
     /// Whether the score is a mandatory rule rather than a preference.
     #[inline]
     pub fn is_infinite(self) -> bool {

@@ -25,8 +25,9 @@ fn attribute(state: &PlannerState, host: &Host, name: &str) -> Option<String> {
 pub(crate) fn rule_score(state: &PlannerState, rule: &LocationRule, host: &Host) -> Option<Score> {
     rule.expression.matches(&|name| attribute(state, host, name)).then(|| match &rule.score {
         RuleScore::Fixed(score) => *score,
-        RuleScore::Attribute(name) => attribute(state, host, name)
-            .map_or(Score::NEVER, |value| Score::parse(&value).unwrap_or_default()),
+        RuleScore::Attribute(name) => {
+            attribute(state, host, name).map_or(Score::NEVER, |value| Score::of_attribute(&value))
+        }
     })
 }
 

@@ -1,12 +1,11 @@
 //! Converts the CIB's constraints to simple ones: sets become pairs, and rules on node names are evaluated for each node at
 //! import time. If a mandatory constraint cannot be imported, its resource is stopped.
 
-use std::cmp::Ordering;
 use std::collections::BTreeSet;
 
 use anyhow::{Result, anyhow, bail};
 use ha_conf::draft::{Element, nested_resources};
-use ha_conf::rm::Score;
+use ha_conf::rm::{Expression, Score};
 use roxmltree::{Document, Node as Xml};
 
 use super::builder::{ClusterConfBuilder, ITEMS_MAX};
@@ -33,12 +32,16 @@ pub fn convert(
 ) {
     let mut reader = ConstraintReader { document, omitted_resources, builder, constraints_added: 0 };
     for node in section(document, "constraints") {
+        if children_named(node, "lifetime").next().is_some() {
+            let note = format!("constraint {}: its lifetime is ignored, so it applies permanently", id(node));
+            reader.builder.plan.note_changed(note);
+        }
         match tag(node) {
             "rsc_location" => reader.location(node),
             "rsc_colocation" => reader.colocation(node),
             "rsc_order" => reader.order(node),
             other => {
-                let all = reader.resources(node);
+                let all: Vec<String> = reader.resources(node).into_iter().map(|(name, _)| name).collect();
                 reader.report_incomplete(node, &format!("{other} is not supported"), &all);
             }
         }
@@ -66,15 +69,14 @@ impl<'a> ConstraintReader<'a, '_> {
         children_named(set, "resource_ref").flat_map(|reference| self.expand_name(id(reference))).collect()
     }
 
-    /// The resources to which a location or ticket constraint applies.
-    fn resources(&self, node: Xml<'a, 'a>) -> Vec<String> {
-        let sets = children_named(node, "resource_set").flat_map(|set| self.members(set));
-        node.attribute("rsc")
-            .into_iter()
-            .flat_map(|name| self.expand_name(name))
-            .chain(sets)
-            .map(Into::into)
-            .collect()
+    /// The resources to which a location or ticket constraint applies, each with the role that its set or the constraint gives it.
+    fn resources(&self, node: Xml<'a, 'a>) -> Vec<(String, Option<&'a str>)> {
+        let role = node.attribute("role");
+        let sets = children_named(node, "resource_set").flat_map(|set| {
+            self.members(set).into_iter().map(move |name| (name.into(), set.attribute("role").or(role)))
+        });
+        let named = node.attribute("rsc").into_iter().flat_map(|name| self.expand_name(name));
+        named.map(|name| (name.into(), role)).chain(sets).collect()
     }
 
     fn report_incomplete<T: AsRef<str>>(&mut self, node: Xml<'_, '_>, reason: &str, resources_to_stop: &[T]) {
@@ -118,14 +120,14 @@ impl<'a> ConstraintReader<'a, '_> {
             let Ok(pattern) = regex_lite::Regex::new(pattern) else {
                 return self.report_incomplete(node, "cannot parse its pattern", &all);
             };
-            resources.extend(all.into_iter().filter(|candidate| pattern.is_match(candidate) == should_match));
+            let matching = all.into_iter().filter(|candidate| pattern.is_match(candidate) == should_match);
+            resources.extend(matching.map(|name| (name, node.attribute("role"))));
             self.builder.plan.note_changed(format!(
                 "constraint {}: its pattern applies only to the resources that exist now",
                 id(node)
             ));
         }
-        resources.retain(|candidate| !self.omitted_resources.contains(candidate));
-        let set_role = children_named(node, "resource_set").find_map(|set| set.attribute("role"));
+        resources.retain(|(candidate, _)| !self.omitted_resources.contains(candidate));
         let rules: Vec<Xml> = children_named(node, "rule").map(resolve_id_ref).collect();
         for rule in if rules.is_empty() { vec![node] } else { rules } {
             let score = rule.attribute("score").unwrap_or_default();
@@ -133,7 +135,7 @@ impl<'a> ConstraintReader<'a, '_> {
             // resource runs only on the nodes that a location constraint allows.
             let is_ban = score.starts_with('-') || rules::score_attribute(rule).is_some();
             let resources_to_stop: Vec<&str> =
-                resources.iter().map(String::as_str).filter(|_| is_ban).collect();
+                resources.iter().map(|(name, _)| name.as_str()).filter(|_| is_ban).collect();
             let locations = match self.locations(rule) {
                 Ok(locations) => locations,
                 Err(error) => {
@@ -141,19 +143,14 @@ impl<'a> ConstraintReader<'a, '_> {
                     continue;
                 }
             };
-            for (resource, location) in resources
+            for ((resource, role), location) in resources
                 .iter()
                 .flat_map(|resource| locations.iter().map(move |location| (resource, location)))
             {
                 let mut constraint = location.clone().with("rsc", resource);
-                constraint.assign(
-                    "role",
-                    rule.attribute("role")
-                        .or(node.attribute("role"))
-                        .or(set_role)
-                        .filter(|role| *role != "Started")
-                        .unwrap_or_default(),
-                );
+                // Pacemaker ignores the role of a constraint that has rules.
+                let role = if rule == node { *role } else { rule.attribute("role") };
+                constraint.assign("role", role.filter(|role| *role != "Started").unwrap_or_default());
                 constraint
                     .assign("resource-discovery", node.attribute("resource-discovery").unwrap_or_default());
                 self.add(node, constraint, &[resource.as_str()][..usize::from(is_ban)]);
@@ -230,8 +227,7 @@ impl<'a> ConstraintReader<'a, '_> {
     }
 
     fn evaluate_expression(&self, expression: Xml<'_, '_>, node: &str) -> Option<bool> {
-        let [name, operation, wanted] =
-            ["attribute", "operation", "value"].map(|name| expression.attribute(name).unwrap_or_default());
+        let name = expression.attribute("attribute").unwrap_or_default();
         let attribute_of = |node: &str| value(&node_attributes(self.document, node), name).map(str::to_owned);
         let actual = match name {
             "#uname" => Some(node.to_owned()),
@@ -240,30 +236,8 @@ impl<'a> ConstraintReader<'a, '_> {
             // Agents set this attribute at run time.
             _ => return None,
         };
-        if expression.attribute("value-source").is_some_and(|source| source != "literal")
-            || expression.attribute("type") == Some("version")
-        {
-            return None;
-        }
-        let is_number =
-            expression.attribute("type").map_or(!matches!(operation, "eq" | "ne"), |kind| kind != "string");
-        let order = actual.as_ref().and_then(|actual| {
-            match actual.parse::<f64>().ok().zip(wanted.parse::<f64>().ok()).filter(|_| is_number) {
-                Some((actual, wanted)) => actual.partial_cmp(&wanted),
-                None => Some(actual.to_lowercase().cmp(&wanted.to_lowercase())),
-            }
-        });
-        Some(match operation {
-            "defined" => actual.is_some(),
-            "not_defined" => actual.is_none(),
-            "eq" => order.is_some_and(Ordering::is_eq),
-            "ne" => !order.is_some_and(Ordering::is_eq),
-            "lt" => order.is_some_and(Ordering::is_lt),
-            "lte" => order.is_some_and(Ordering::is_le),
-            "gt" => order.is_some_and(Ordering::is_gt),
-            "gte" => order.is_some_and(Ordering::is_ge),
-            _ => return None,
-        })
+        let parsed = Expression::parse(&rules::expression_text(expression).ok()?).ok()?;
+        Some(parsed.matches(&|_| actual.clone()))
     }
 
     /// The resource pairs of a constraint that has no sets.

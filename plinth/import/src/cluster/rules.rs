@@ -51,7 +51,8 @@ fn rule_text(rule: Xml<'_, '_>, depth: usize) -> Result<String> {
     Ok(parts.join(if is_disjunction(rule) { " or " } else { " and " }))
 }
 
-fn expression_text(expression: Xml<'_, '_>) -> Result<String> {
+/// Converts one `expression` element to the syntax of cluster.conf.
+pub fn expression_text(expression: Xml<'_, '_>) -> Result<String> {
     let [name, operation, value] =
         ["attribute", "operation", "value"].map(|name| expression.attribute(name).unwrap_or_default());
     let value_type = expression.attribute("type").map(|name| format!("{name}:")).unwrap_or_default();

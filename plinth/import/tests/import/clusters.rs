@@ -177,6 +177,25 @@ fn rules_in_heartbeat_2_spelling_keep_their_meaning() {
 }
 
 #[test]
+fn location_roles_apply_as_in_pacemaker_and_a_lifetime_is_reported() {
+    let clones = ["a", "b", "c"].map(|name| {
+        format!(r#"<master id="{name}"><primitive id="{name}1" class="ocf" provider="pacemaker" type="Stateful"/></master>"#)
+    });
+    let constraints = r##"<rsc_location id="sets" node="n1" score="-INFINITY"><lifetime/>
+        <resource_set id="s1" role="Master"><resource_ref id="a"/></resource_set><resource_set id="s2"><resource_ref id="b"/></resource_set>
+        </rsc_location><rsc_location id="outer" rsc="c" role="Master"><rule id="q" score="-INFINITY">
+        <expression id="x" attribute="#uname" operation="eq" value="n1"/></rule></rsc_location>"##;
+    let (output, text) = import_cib([&clones.concat(), constraints, ""], 0);
+    let has_role = |name| {
+        let is_location =
+            |line: &&str| line.contains("<location") && line.contains(&format!(r#"rsc="{name}""#));
+        text.lines().find(is_location).unwrap().contains("role=")
+    };
+    assert_eq!(["a", "b", "c"].map(has_role), [true, false, false], "{text}");
+    assert_contains(&output, &["constraint sets: its lifetime is ignored"]);
+}
+
+#[test]
 fn replication_that_needs_a_custom_property_is_imported_stopped() {
     let redis = r#"<primitive id="cache" class="ocf" provider="heartbeat" type="redis"/>"#;
     assert!(!import_cib([redis, "", ""], 0).1.contains("Stopped"));

@@ -28,7 +28,7 @@ impl Cluster {
 
 #[test]
 fn expressions_compare_values_as_pacemaker_does() {
-    let attributes = [("n", "10"), ("v", "1.10.0"), ("s", "Two Words"), ("f", "1.5")];
+    let attributes = [("n", "10"), ("v", "1.10.0"), ("s", "Two Words"), ("f", "1.5"), ("mem", "16G")];
     let value_of =
         |name: &str| attributes.iter().find(|(key, _)| *key == name).map(|(_, value)| value.to_string());
     let holds = [
@@ -42,6 +42,8 @@ fn expressions_compare_values_as_pacemaker_does() {
         "n ne 010",
         "n eq integer 010",
         "f gt 1",
+        "mem gt 8",
+        "mem eq integer 16",
         "f eq integer 1",
         "v gt version 1.9",
         "v version:eq 1.10",
@@ -99,7 +101,7 @@ fn transient_attribute_hides_a_permanent_one() {
     let mut cluster = Cluster::new(2, &format!("<rm>{node}{}{DATABASE}{rule}</rm>", primitives("web")));
     cluster.state.promotion.clear();
     assert_eq!(cluster.run_plan(), "start web on n2, start d on n1, start d on n2 | promote d on n2");
-    assert_eq!(cluster.set_attribute(1, "w", "20"), "");
+    assert_eq!(cluster.set_attribute(1, "w", "20G"), "");
     assert_eq!(cluster.set_attribute(2, "w", "10"), "stop web on n2 | start web on n1");
     assert_eq!(cluster.set_attribute(2, "master-d", "-INFINITY"), "demote d on n2");
 }
