@@ -15,10 +15,10 @@ use crate::host::{Hosts, files, units};
 use crate::live_cluster::DEFAULT_WAIT_TIMEOUT;
 use crate::setup::sync::obtain_key;
 
-const USAGE: &str = "Usage: plinth init-script SERVICE start|stop|restart|status
+const USAGE: &str = "Usage: plinth init-script SERVICE start|stop|restart|reload|status
 
 Start or stop the part of plinthd that replaces a stock service. `service` and `systemctl` run this command through the package's
-units. The exit code of status is 3 if the service is stopped.
+units. The exit code of status is 3 if the service is stopped. Only tgtd and drbd can be reloaded.
 
 Services: cman, corosync, rgmanager, pacemaker, qdiskd, dlm, clvmd, gfs2, iscsi, iscsid, tgtd, drbd
 ";
@@ -243,6 +243,12 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
         (Some(part), [_, "start"]) => part.start(&root, &hosts).map(|()| 0),
         (Some(part), [_, "stop"]) => part.stop(&root).map(|()| 0),
         (Some(part), [_, "restart"]) => part.stop(&root).and_then(|()| part.start(&root, &hosts)).map(|()| 0),
+        (Some(Part::Target), [_, "reload"]) => {
+            run_plinth(&root, &["tgt-admin", "--update", "ALL"], &[]).map(|_| 0)
+        }
+        (Some(Part::Replicas), [_, "reload"]) => {
+            run_plinth(&root, &["drbdadm", "adjust", "all"], &[]).map(|_| 0)
+        }
         (Some(part), [service, "status"]) => part.is_running(&root).map(|is_running| {
             t.print(&format!("{service} is {}\n", if is_running { "running" } else { "stopped" }));
             if is_running { 0 } else { EXIT_STOPPED }

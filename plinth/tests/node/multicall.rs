@@ -145,4 +145,7 @@ fn packaged_default_files_are_accepted() {
     let portal = format!("127.0.0.1:{}", rig.port);
     let found = rig.try_run(&["iscsiadm", "-m", "discovery", "-t", "st", "-p", &portal]);
     assert_eq!(text(&found), format!("{portal},1 iqn.2026-01.com.example:a\n"));
+    rig.write("/etc/tgt/conf.d/b.conf", "<target iqn.2026-01.com.example:b>\n</target>\n");
+    rig.run(&["init-script", "tgtd", "reload"]);
+    assert!(rig.run(&["tgt-admin", "--show"]).contains("iqn.2026-01.com.example:b"));
 }

@@ -195,6 +195,8 @@ pub fn add_witness_key(root: &Root, cluster: &str, key: &[u8]) -> Result {
         }
         None => write_key(&path, key)?,
     }
+    // A witness that is already running reads new keys only at a reload.
+    daemon::reload(root)?;
     daemon::start_engine(root, "witness")
 }
 

@@ -21,7 +21,7 @@ mod requests;
 mod session;
 mod suspend;
 
-use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, PoisonError, Weak};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use base::{Root, lock};
@@ -112,10 +112,15 @@ impl Runner {
     }
 
     fn run_main_loop(&self) {
-        let mut seen_version = 0;
+        let (mut seen_engine, mut seen_version) = (Weak::new(), 0);
         while !lock(&self.state).is_shutting_down {
             let accepts_services = lock(&self.state).pending_leaves == 0;
             let engine = (self.cluster)().filter(|_| accepts_services);
+            // After a new join, the same version number may belong to another cluster's configuration.
+            if let Some(current) = engine.as_ref().map(Arc::downgrade).filter(|new| !new.ptr_eq(&seen_engine))
+            {
+                (seen_engine, seen_version) = (current, 0);
+            }
             let snapshot = engine.as_ref().and_then(|engine| ClusterSnapshot::of(engine, seen_version));
             let mut pause = IDLE_POLL_INTERVAL;
             if let Some((engine, snapshot)) =

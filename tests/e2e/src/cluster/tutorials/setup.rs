@@ -52,6 +52,13 @@ pub fn pcs_builds_and_changes_a_cluster(env: &ClusterEnv) -> Result<()> {
     refuses(hosts, WEB1, "pcs cluster node add web3 --skip-offline", "start 'web2' first")?;
     hosts.power_on(WEB2)?;
     run(hosts, WEB1, "pcs cluster destroy --all")?;
+    // The next cluster.conf has the same version as the last one, and adds a resource.
+    run(hosts, WEB1, "pcs cluster setup third web1 web2")?;
+    let add_resource = r#"sed -i 's|</cluster>|<rm><primitive id="first" agent="ocf:pacemaker:Dummy"/></rm>&|' /etc/cluster/cluster.conf"#;
+    [WEB1, WEB2].into_iter().try_for_each(|host| run(hosts, host, add_resource))?;
+    run(hosts, WEB1, "pcs cluster start --all --wait=60")?;
+    shows(hosts, WEB1, "pcs status", "Started web1")?;
+    run(hosts, WEB1, "pcs cluster destroy --all")?;
     [WEB1, WEB2]
         .into_iter()
         .try_for_each(|host| run(hosts, host, "[ ! -e /etc/cluster/cluster.conf -a ! -e /etc/cluster/key ]"))
@@ -115,6 +122,10 @@ fn add_and_remove_witness(hosts: &SimulatedHosts<'_>) -> Result<()> {
     shows(hosts, STORAGE, "pcs qdevice status net", "Cluster \"shop\"")?;
     run(hosts, WEB2, "pcs quorum device remove")?;
     run(hosts, STORAGE, "[ ! -e /etc/cluster/keys/shop ]")?;
+    // The daemon of this former node is still running.
+    run(hosts, WEB1, "pcs quorum device add model net host=web3 algorithm=ffsplit")?;
+    shows(hosts, WEB2, "pcs quorum status", "Total votes:      3")?;
+    run(hosts, WEB2, "pcs quorum device remove")?;
     shows(hosts, WEB1, "pcs quorum status", "2Node Quorate")
 }
 
