@@ -73,16 +73,15 @@ fn has_selinux() -> bool {
         && std::fs::read("/proc/self/attr/current").is_ok_and(|label| label.contains(&b':'))
 }
 
-/// Finds a mount point that shows the root directory of the file system with device number `number`. Returns `None` if that root
-/// directory is already mounted at `path`.
-fn other_mount_point(number: DeviceNumber, path: &Path) -> Option<Gfs2MountPoint> {
+/// Finds a mount point that shows the root directory of the file system with device number `number`. `path` is preferred.
+fn existing_mount_point(number: DeviceNumber, path: &Path) -> Option<Gfs2MountPoint> {
     let all = crate::mounts::all().ok()?;
     let is_visible =
         |entry: &&crate::mounts::MountEntry| all.iter().rfind(|top| top.at == entry.at) == Some(*entry);
     let points = || {
         all.iter().filter(|entry| entry.number == number && entry.root == Path::new("/")).filter(is_visible)
     };
-    points().next().filter(|_| points().all(|entry| entry.at != path)).cloned().map(Gfs2MountPoint)
+    points().find(|entry| entry.at == path).or(points().next()).cloned().map(Gfs2MountPoint)
 }
 
 fn record_mount(parsed: &ParsedArgs, device: &str, (source, path): (&Path, &Path), t: &mut Terminal<'_>) {
@@ -161,8 +160,10 @@ fn mount_at(parsed: &ParsedArgs, device: &str, at: &str, t: &mut Terminal<'_>) -
     };
     let mut details = FailureDetails::default();
     let result = request_mount(&request, t, hand_over, &mut details);
-    if let Some(first) =
-        details.existing_mount.and_then(|number| other_mount_point(number, &path)).filter(|_| result.is_err())
+    if let Some(first) = details
+        .existing_mount
+        .and_then(|number| existing_mount_point(number, &path))
+        .filter(|_| result.is_err())
     {
         remount::bind(&text, &first, &path, t)
             .map_err(|error| failed(format!("{}: {}", escape_unprintable(device), error.message)))?;

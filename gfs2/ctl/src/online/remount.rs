@@ -82,15 +82,23 @@ pub fn remount(text: &str, mount_point: &Gfs2MountPoint, t: &Terminal<'_>) -> Re
     mount_point.request(t, AdminCommand::Sync)
 }
 
-/// Remounts the file system read-only, for `umount -r`. The other flags of the mount point are preserved.
-pub fn make_read_only(mount_point: &Gfs2MountPoint, t: &Terminal<'_>) -> Result<(), ExitError> {
+/// The flags of a mount point, as the mount table lists them.
+fn flags(mount_point: &Gfs2MountPoint) -> Result<String, ExitError> {
     let table = std::fs::read("/proc/self/mountinfo").map_err(|e| format!("/proc/self/mountinfo: {e}"))?;
     let (table, id) = (String::from_utf8_lossy(&table), format!("{} ", mount_point.id));
     let flags = table.lines().find(|line| line.starts_with(&id)).and_then(|line| line.split(' ').nth(5));
-    remount(&format!("{},ro", flags.ok_or("the file system is no longer mounted")?), mount_point, t)
+    Ok(flags.ok_or("the file system is no longer mounted")?.to_owned())
+}
+
+/// Remounts the file system read-only, for `umount -r`. The other flags of the mount point are preserved.
+pub fn make_read_only(mount_point: &Gfs2MountPoint, t: &Terminal<'_>) -> Result<(), ExitError> {
+    remount(&format!("{},ro", flags(mount_point)?), mount_point, t)
 }
 
 /// Bind-mounts the file system of `existing` at `path`. Only the flags of the mount point may differ between the two.
+///
+/// If `path` is that mount point and has the same flags, there is nothing to do. `mount -a` asks for this, because it does not know that
+/// `/dev/loopN` is the volume that the mount table names.
 pub fn bind(text: &str, existing: &Gfs2MountPoint, path: &Path, t: &Terminal<'_>) -> Result<(), ExitError> {
     let (old, new) = apply(text, existing, existing.status(t)?)?;
     let at = existing.at.display();
@@ -102,6 +110,16 @@ pub fn bind(text: &str, existing: &Gfs2MountPoint, path: &Path, t: &Terminal<'_>
             "already mounted at {at} with different quota or atime options; use the same options here"
         )
         .into());
+    }
+    if existing.at == path {
+        let current = ParsedMountOptions::read(&flags(existing)?, old, true)
+            .map_err(crate::cli_common::exit_with(1))?;
+        return match current.attributes() == new.attributes() {
+            true => Ok(()),
+            false => {
+                Err(format!("already mounted at {at} with different flags; use `mount -o remount`").into())
+            }
+        };
     }
     rustix::mount::mount_bind(&existing.at, path)
         .map_err(|e| format!("cannot bind {at} to {}: {e}", path.display()))?;

@@ -127,7 +127,14 @@ fn options_and_health(gfs2: &Gfs2Cluster<'_>) -> Result<()> {
     node.ok(&format!("mount.gfs2 -o ro {} {}", gfs2.device, second.display()))?;
     ensure!(fs::read(second.join("kept"))? == b"kept", "the second mount point shows different contents");
     assert_errno("a write", fs::write(second.join("more"), ""), libc::EROFS)?;
+    // `mount -a` repeats mounts. One unmount must still be enough.
+    node.ok(&format!("mount.gfs2 -o ro {} {}", gfs2.device, second.display()))?;
+    assert_refused(
+        &node.run(&format!("mount.gfs2 -o rw {} {}", gfs2.device, second.display()))?,
+        "different flags",
+    )?;
     node.ok(&format!("umount.fuse.gfs2 {}", second.display()))?;
+    ensure!(!second.join("kept").exists(), "the repeated mount created another mount point");
     let moved = gfs2.dir.join("moved");
     fs::rename(&gfs2.image.0, &moved)?;
     wait_until("the lost device is reported", || {
