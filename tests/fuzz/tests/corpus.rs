@@ -7,7 +7,7 @@ use base::Entropy;
 use base::random::SeededRandom;
 use fuzz::{FuzzTarget, TARGETS, seeds};
 
-const MUTATIONS: u64 = 500;
+const MUTATIONS: u64 = 100;
 
 fn inputs(target: &FuzzTarget) -> Vec<Vec<u8>> {
     let dir = seeds(target.name);

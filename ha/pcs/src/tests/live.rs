@@ -98,7 +98,9 @@ impl ControlHandler for MockDaemon {
                 }
                 Ok(state.attribute.as_ref().map_or(json!({}), |value| json!({ "n1": value })))
             }
-            "cluster.configure" if state.configure_fails => Err(Failure::new(Failure::BUSY, "no quorum")),
+            "cluster.configure" if state.configure_fails => {
+                Err(Failure::new(Failure::SYSTEM, "no free space"))
+            }
             "cluster.configure" => state.configure(body["text"].as_str().unwrap()),
             "services.status" if state.status_fails => Err(Failure::new(Failure::BUSY, "status unavailable")),
             "services.status" | "services.wait" => Ok(state.status()),
