@@ -236,6 +236,9 @@ pub fn activate_as(
         return Ok(());
     }
     check_daemon_available(inventory, &format!("{}/{}", group.name, lvs.join(", ")))?;
+    if inventory.states.has_active_namesake(group) {
+        return Err(namesake_error(group));
+    }
     session.check_duplicates(&inventory.scan, group, "activate LVs in", true)?;
     let body = build_request(session, inventory, group, lvs, cluster_activation);
     let send = |body: &ActivateRequest| {
@@ -253,6 +256,13 @@ pub fn activate_as(
         }
     }
     result
+}
+
+fn namesake_error(group: &VolumeGroup) -> CommandError {
+    CommandError::failed(format!(
+        "Another VG named {} has active volumes. Deactivate them, or rename this VG with `vgrename {} NAME`.",
+        group.name, group.uuid
+    ))
 }
 
 /// Builds the request that activates `lvs` with the command's options and settings.
@@ -336,6 +346,12 @@ fn try_deactivate(
         }
     }
     let is_local = session.args.value("activate") == Some("ln") || !group.flags.has(&Flags::CLUSTERED);
+    // The daemon finds a VG by its name.
+    match (inventory.states.has_active_namesake(group), is_local) {
+        (false, _) => {}
+        (true, true) => return Ok(Ok(())),
+        (true, false) => return Err(namesake_error(group)),
+    }
     let body = DeactivateRequest {
         group: group.name.clone(),
         volumes: lvs.to_vec(),

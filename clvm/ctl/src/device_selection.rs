@@ -298,6 +298,10 @@ impl CommandSession<'_, '_> {
         action: &str,
         accepts_in_use: bool,
     ) -> CommandResult {
+        // A command may pass the VG that it plans, which can list the PVs that it takes from another VG.
+        if let Some(found) = scan.group(group.uuid) {
+            scan.check_pvs_uncontested(&found.group).map_err(|e| CommandError::failed(e.to_string()))?;
+        }
         let duplicates =
             scan.duplicates_of(group).filter(|duplicate| !(accepts_in_use && duplicate.is_in_use));
         let advice: Vec<String> = duplicates.map(clvm_store::scanner::DuplicatePv::advice).collect();

@@ -65,6 +65,12 @@ impl ActivationStates {
         self.active.values().map(|active| active.group.clone()).collect()
     }
 
+    /// Whether another VG with the same name is active in the daemon. `group` itself is then inactive on this node.
+    pub fn has_active_namesake(&self, group: &VolumeGroup) -> bool {
+        let uuid = group.uuid.to_string();
+        self.active.values().any(|active| active.group == group.name && active.group_uuid != uuid)
+    }
+
     /// Returns the LV's attachment if the node daemon that created it has exited.
     pub fn orphaned_attachment(&self, group: &VolumeGroup, lv: &LogicalVolume) -> Option<&Attachment> {
         let name = format!("/dev/{}/{}", group.name, lv.name);

@@ -615,6 +615,7 @@ impl MockDaemon {
                     let lv = group.lv(&name).ok_or("no such volume")?;
                     active.push(ActiveVolume {
                         group: group.name.clone(),
+                        group_uuid: group.uuid.to_string(),
                         uuid: lv.uuid.to_string(),
                         name,
                         ..ActiveVolume::default()

@@ -345,15 +345,24 @@ pub fn repair(scan: &ScanResult, uuid: Uuid) -> Result<Vec<String>, CommitError>
             }
         }
     }
-    // A PV that has moved to another VG is not free, even if it still holds a copy of this VG's metadata.
-    let is_free = |at: &usize| scan.label(*at).is_some_and(|label| scan.owner(label.uuid).is_none());
-    let removed_pvs: Vec<usize> =
-        found.removed_pv_areas(&scan.pvs).iter().map(|target| target.device).filter(is_free).collect();
-    make_orphans(scan, &removed_pvs)?;
-    written.extend(removed_pvs);
+    written.extend(wipe_outdated_pvs(scan, uuid)?);
     written.sort_unstable();
     written.dedup();
     Ok(written.into_iter().map(|at| scan.devices[at].name().to_owned()).collect())
+}
+
+/// Frees the PVs that were removed from a VG while they were missing. Returns the indices of their devices.
+///
+/// # Errors
+/// The writes failed on all of these devices.
+pub fn wipe_outdated_pvs(scan: &ScanResult, uuid: Uuid) -> Result<Vec<usize>, CommitError> {
+    let Some(found) = scan.group(uuid) else { return Ok(Vec::new()) };
+    // A PV that has moved to another VG is not free, even if it still holds a copy of this VG's metadata.
+    let is_free = |at: &usize| scan.label(*at).is_some_and(|label| scan.owner(label.uuid).is_none());
+    let outdated: Vec<usize> =
+        found.removed_pv_areas(&scan.pvs).iter().map(|target| target.device).filter(is_free).collect();
+    make_orphans(scan, &outdated)?;
+    Ok(outdated)
 }
 
 /// Sets or clears the ignore flag (`--metadataignore`) in a PV's area headers. The metadata text stays on disk.

@@ -26,6 +26,7 @@
 pub mod backup;
 pub mod commit;
 pub mod conf;
+mod contested_pvs;
 mod device;
 pub mod device_mapper;
 pub mod devices_file;

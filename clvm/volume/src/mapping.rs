@@ -102,6 +102,10 @@ pub fn volume(group: &VolumeGroup, name: &str) -> Result<LvMapping, VgChangeErro
     };
     let mut table = Vec::with_capacity(lv.segments.len());
     for segment in &lv.segments {
+        // lvm2 marks incompatible layouts with these flags. CROP_METADATA only limits the size of a pool's metadata device.
+        if let Some(flags) = segment.type_flags.as_ref().filter(|flags| *flags != "CROP_METADATA") {
+            return Err(VgChangeError::Kind(name.to_owned(), format!("{}+{flags}", segment.type_name())));
+        }
         let target = match &segment.kind {
             SegmentKind::Striped(striped) => match &striped.stripes[..] {
                 [one] => MappingTarget::Linear(area_start(one)),

@@ -154,6 +154,12 @@ fn change_lv(
         }
     }
     match args.yes_no_value("persistent") {
+        // lvm2 could not activate the pool's volumes.
+        Some(true) if lv.segments.iter().any(|segment| matches!(segment.kind, SegmentKind::ThinPool(_))) => {
+            return Err(CommandError::failed(format!(
+                "Persistent device numbers are not supported for the thin pool {path}."
+            )));
+        }
         Some(true) => {
             let minor = args
                 .number("minor")

@@ -1,14 +1,16 @@
-//! Compares an active thin pool with the VG metadata before `lvcreate` adds a volume to the pool. The two can differ after
-//! `vgcfgrestore`.
+//! Keeps a thin pool and the VG metadata in step when a command adds a volume to the pool. The two can differ after `vgcfgrestore`.
 
-use clvm_engine::api::ActivePoolStatus;
+use clvm_engine::api::{ActivePoolStatus, ClusterActivation};
 use clvm_metadata::VolumeGroup;
 use clvm_metadata::vg::SegmentKind;
+use clvm_store::volume_lists::{VOLUME_LIST, VolumeList};
 use clvm_volume::pool_convert::thin_pool;
 use clvm_volume::thin::clear_pool_messages;
 
+use crate::activate;
+use crate::daemon::DaemonState;
 use crate::inventory::Inventory;
-use crate::session::{CommandError, CommandResult};
+use crate::session::{CommandError, CommandResult, CommandSession};
 
 fn status<'i>(inventory: &'i Inventory, group: &VolumeGroup, pool: &str) -> Option<&'i ActivePoolStatus> {
     inventory.states.active(group.lv(pool)?)?.pool.as_ref()
@@ -52,4 +54,54 @@ pub fn check_device_id_unused(inventory: &Inventory, next: &VolumeGroup, name: &
         )));
     }
     Ok(())
+}
+
+/// Makes an inactive pool create the thin volume `name`, which has just been committed to `next`. The caller holds the VG's lock.
+///
+/// Plinth would also process the pool's message at the next activation, but lvm2 would not. Under lvm2, the volume could not be activated,
+/// and a snapshot would include later writes to its origin.
+pub fn create_in_inactive_pool(
+    session: &mut CommandSession<'_, '_>,
+    inventory: &Inventory,
+    next: &VolumeGroup,
+    name: &str,
+) {
+    let kind = next.lv(name).and_then(|lv| lv.segments.first()).map(|segment| &segment.kind);
+    let Some(SegmentKind::Thin(thin)) = kind else { return };
+    let Some(pool) = next.lv(&thin.pool).filter(|pool| inventory.states.active(pool).is_none()) else {
+        return;
+    };
+    if session.is_test() || matches!(inventory.states.daemon, DaemonState::NotQueried) {
+        return;
+    }
+    let result = if !inventory.states.daemon.is_running() {
+        Err(CommandError::failed("plinthd is not running."))
+    } else if !VolumeList::of(&session.conf, VOLUME_LIST).admits(next, pool) {
+        Err(CommandError::failed(format!("The pool is excluded by {VOLUME_LIST}.")))
+    } else {
+        process_messages(session, &next.name, &pool.name)
+    };
+    if let Err(error) = result.or_else(|error| thin.origin.as_ref().map_or(Ok(()), |_| Err(error))) {
+        session.warn(&format!(
+            "WARNING: Snapshot {0}/{name} is taken when Plinth next activates {0}/{1}, unless that pool is active on another node. Do not \
+             activate the pool with lvm2 before then. {2}",
+            next.name,
+            pool.name,
+            error.lines.join(" ")
+        ));
+    }
+}
+
+/// Activates a pool so that it processes its messages, deactivates it again, and removes the messages from the VG.
+fn process_messages(session: &mut CommandSession<'_, '_>, vg: &str, pool: &str) -> CommandResult {
+    let (inventory, names) = (session.scan_inventory()?, [pool.to_owned()]);
+    let group = session.find_vg(&inventory, vg)?;
+    activate::activate_as(session, &inventory, group, &names, ClusterActivation::Exclusive)?;
+    let processed =
+        session.scan_inventory().and_then(|active| without_processed_messages(&active, group, Some(pool)));
+    activate::deactivate(session, &inventory, group, &names)?;
+    match processed? {
+        next if next == *group => Err(CommandError::failed("The pool has not processed its messages.")),
+        next => session.commit(&inventory, Some(group), Some(&next)),
+    }
 }

@@ -12,9 +12,12 @@ use crate::session::{CommandError, CommandResult, CommandSession};
 /// The number of bytes to zero.
 const ZEROED_BYTES: usize = 4096;
 
-/// Returns the device of an active volume, or `None` if no node daemon is running.
+/// Returns the device of an active volume, or `None` if no node daemon is running or the device's name belongs to another VG.
 pub fn active_device(inventory: &Inventory, group: &VolumeGroup, name: &str) -> Option<DaemonDevice> {
     let DaemonState::Running(root) = &inventory.states.daemon else { return None };
+    if inventory.states.has_active_namesake(group) {
+        return None;
+    }
     let size_bytes = u64::from(group.lv(name)?.extents()) * u64::from(group.extent_size) * 512;
     let name = format!("/dev/{}/{name}", group.name);
     let device =

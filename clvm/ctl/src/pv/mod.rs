@@ -5,7 +5,7 @@ pub mod check;
 pub mod create;
 pub mod display;
 mod dump;
-mod online;
+pub mod online;
 pub mod pvmove;
 mod repair;
 pub mod scan;

@@ -35,7 +35,14 @@ impl TestHost {
     /// What a daemon would report for an active volume.
     pub(super) fn active(&self, group: &str, name: &str) -> ActiveVolume {
         let uuid = self.report(&format!("lvs -o lv_uuid {group}/{name}"));
-        ActiveVolume { group: group.to_owned(), name: name.to_owned(), uuid, ..ActiveVolume::default() }
+        let group_uuid = self.report(&format!("vgs -o vg_uuid {group}"));
+        ActiveVolume {
+            group: group.to_owned(),
+            group_uuid,
+            name: name.to_owned(),
+            uuid,
+            ..ActiveVolume::default()
+        }
     }
 
     pub(super) fn daemon(&self, active: Vec<ActiveVolume>) -> ControlServer {
@@ -421,4 +428,56 @@ fn shared_activation_is_not_reported_as_exclusive() {
     let shared = ActiveVolume { is_shared: true, ..host.active("vg", "all") };
     let _server = host.daemon(vec![host.active("vg", "one"), shared]);
     assert_eq!(host.report("lvs -o lv_name,lv_active_exclusively vg"), "all one active exclusively");
+}
+
+/// Returns a host whose first disk has the metadata of `vg`, although it was removed from that group while it was missing.
+fn with_outdated_pv(while_missing: &[&str]) -> TestHost {
+    let host = TestHost::with_vg(2, &["lvcreate -an -l2 -n old vg %1"]);
+    let hidden = host.test_dir.path("hidden");
+    std::fs::rename(host.disk(0), &hidden).unwrap();
+    ["vgreduce --removemissing vg"].iter().chain(while_missing).for_each(|line| _ = host.succeeds(line));
+    std::fs::rename(hidden, host.disk(0)).unwrap();
+    host
+}
+
+#[test]
+fn removed_group_does_not_return_from_an_outdated_pv() {
+    let host = with_outdated_pv(&[]);
+    host.succeeds("vgremove -f vg");
+    assert_eq!(host.report("vgs -o vg_name"), "");
+}
+
+#[test]
+fn group_on_a_returning_disk_cannot_use_a_pv_of_another_group() {
+    let host = with_outdated_pv(&["vgremove -f vg", "vgcreate new %1"]);
+    let daemon = host.daemon(Vec::new());
+    for line in ["vgremove -ff vg", "lvcreate -an -l1 vg", "vgchange -ay vg"] {
+        host.assert_refused(line, "which VG new uses too");
+    }
+    drop(daemon);
+    host.succeeds("lvcreate -an -l1 new");
+    host.succeeds("pvremove -ff -y %0");
+    assert_eq!(host.report("lvs -o vg_name,lv_name"), "new lvol0");
+}
+
+#[test]
+fn pool_cannot_get_a_persistent_number_and_an_offline_snapshot_warns() {
+    let host = TestHost::with_vg(1, &["lvcreate -an -T -L8 -V8 -n thin vg/pool"]);
+    host.assert_refused("lvchange -My --major 253 --minor 9 vg/pool", "not supported for the thin pool");
+    assert!(host.run_with_input("lvcreate -s vg/thin", "").2.contains("Do not activate the pool with lvm2"));
+}
+
+#[test]
+fn event_activation_waits_for_a_missing_pv() {
+    let host = TestHost::with_vg(2, &["lvcreate -an -l1 -m1 vg"]);
+    host.test_dir.write_file("/run/lvm/pvs_online/other", "");
+    std::fs::remove_file(host.disk(1)).unwrap();
+    assert_eq!(host.succeeds("vgchange -aay --autoactivation event vg"), "  VG vg incomplete.\n");
+}
+
+#[test]
+fn segment_with_an_unknown_flag_is_not_mapped() {
+    let host = TestHost::with_vg(1, &["lvcreate -an -l2 -n data vg"]);
+    host.edit(|text| text.replace("\"striped\"", "\"striped+NEW\""));
+    host.assert_refused("lvreduce -y -l1 vg/data", "striped+NEW");
 }

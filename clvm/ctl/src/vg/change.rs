@@ -102,6 +102,14 @@ fn activate_all(session: &mut CommandSession<'_, '_>, name: &str) -> CommandResu
     if group.flags.has(&Flags::EXPORTED) {
         return Err(CommandError::failed(format!("Volume group {name} is exported")));
     }
+    // Another event will report the missing PV. Activating now would degrade a RAID whose disk is merely late.
+    if session.args.has("autoactivation")
+        && !clvm_store::commit::has_all_pvs(group)
+        && crate::pv::online::OnlineFiles::of(&session.t.root).is_in_use()
+    {
+        session.print_message(&format!("VG {name} incomplete."));
+        return Ok(());
+    }
     let visible = group.visible();
     let all: Vec<String> =
         group.lvs.iter().zip(visible).filter(|(_, v)| *v).map(|(lv, _)| lv.name.clone()).collect();

@@ -165,6 +165,12 @@ pub fn remove(session: &mut CommandSession<'_, '_>) -> CommandResult {
         let lvs: Vec<&LogicalVolume> = names.iter().filter_map(|name| group.lv(name)).collect();
         session.check_change(&inventory, Some(group), None)?;
         deactivate_for_removal(session, &inventory, group, &lvs)?;
+        if !session.is_test() {
+            // Otherwise, the VG would reappear from a PV that was removed from it while it was missing.
+            clvm_store::commit::wipe_outdated_pvs(&inventory.scan, group.uuid).map_err(|e| {
+                CommandError::failed(format!("Failed to wipe an outdated PV of VG {name}: {e}"))
+            })?;
+        }
         session.commit(&inventory, Some(group), None)?;
         names
             .iter()
