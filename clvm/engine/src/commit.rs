@@ -239,6 +239,7 @@ impl VolumeEngine {
         cluster_change: &mut ClusterChange,
     ) -> Result<Vec<String>, VolumeError> {
         let PendingCommit { request, zero, planned_moves, cancelled_merges, .. } = commit;
+        self.fence_if_not_owned(|vg| vg.uuid == uuid && vg.seqno != request.from);
         let names = self.pv_device_names(Some(uuid), &request.devices)?;
         let mut scan = self.devices.scan(names.values());
         let write_reservation = self.reserve_metadata_write(&scan, uuid)?;

@@ -1,7 +1,7 @@
 //! Handles active VGs that this host no longer owns, because another host has changed their system ID or reused their disks.
 //! Continuing to use their volumes would overwrite the other host's data.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::{RecvTimeoutError, channel};
 
@@ -30,6 +30,11 @@ fn owner_of(group: &VolumeGroup) -> &str {
     group.system_id.as_deref().unwrap_or_default()
 }
 
+/// Whether a system ID assigns the VG to one host.
+fn is_owned(group: &ActiveGroup) -> bool {
+    !group.vg.is_shared() && !owner_of(&group.vg).is_empty()
+}
+
 impl VolumeEngine {
     /// Returns why this host must not use a VG. Returns `None` if the host may use the VG, or if the disks cannot be read now.
     fn ownership_loss_in_scan(&self, scan: &ScanResult, ownership: &GroupOwnership<'_>) -> Option<String> {
@@ -39,9 +44,11 @@ impl VolumeEngine {
             return (is_scan_complete && !ownership.devices.is_empty()).then(|| message.to_owned());
         };
         let current_owner = owner_of(&found.group);
+        // `local/extra_system_ids` does not count, because it lists the hosts that may take the VG over.
         let is_local_id = || {
-            LvmConf::read(&self.root, None, &[])
-                .is_ok_and(|conf| system_id::is_local_system_id(&conf, &self.root, current_owner))
+            LvmConf::read(&self.root, None, &[]).is_ok_and(|conf| {
+                system_id::system_id(&conf, &self.root).is_some_and(|id| id == current_owner)
+            })
         };
         let is_ours = found.group.is_shared()
             || current_owner.is_empty()
@@ -54,10 +61,16 @@ impl VolumeEngine {
     fn ownership_loss_reason(&self, group: &ActiveGroup) -> Option<String> {
         let devices: BTreeSet<&String> = group.pvs.values().map(|pv| &pv.name).collect();
         let scan = self.devices.scan(devices.iter().copied());
-        self.ownership_loss_in_scan(
-            &scan,
-            &GroupOwnership { uuid: group.vg.uuid, owner: owner_of(&group.vg), devices },
-        )
+        let ownership = GroupOwnership { uuid: group.vg.uuid, owner: owner_of(&group.vg), devices };
+        self.ownership_loss_in_scan(&scan, &ownership).or_else(|| {
+            let found = scan.group(group.vg.uuid).filter(|found| found.group.seqno > group.vg.seqno)?;
+            // lvm2 on this host also bypasses the daemon.
+            let host = &found.creation_info.host;
+            let is_foreign = host.as_bytes() != rustix::system::uname().nodename().to_bytes();
+            (is_foreign
+                && PersistedGroup::new(&group.vg, BTreeMap::new()).may_have_changed_hands(&found.group))
+            .then(|| format!("host {host} has changed it, and may have owned it in the meantime"))
+        })
     }
 
     /// Fences all volumes of a VG, so that no more I/O reaches its disks. The caller holds [`VolumeEngine::changes`].
@@ -81,18 +94,23 @@ impl VolumeEngine {
     /// Stops using VGs that another host has taken over. Their volumes are reactivated if this host gets the VG back.
     pub(crate) fn watch_vg_ownership(&self) {
         let groups = lock(&self.groups).clone();
-        let is_owned = |group: &&ActiveGroup| !group.vg.is_shared() && !owner_of(&group.vg).is_empty();
         for group in
-            groups.iter().filter(is_owned).filter(|group| self.ownership_loss_reason(group).is_some())
+            groups.iter().filter(|group| is_owned(group) && self.ownership_loss_reason(group).is_some())
         {
             let _guard = self.changes.lock();
             // Check again under the lock, because this node itself may have been changing the VG.
-            let current = lock(&self.groups).iter().find(|current| current.vg.uuid == group.vg.uuid).cloned();
-            let Some((group, reason)) = current
-                .and_then(|current| self.ownership_loss_reason(&current).map(|reason| (current, reason)))
-            else {
-                continue;
-            };
+            self.fence_if_not_owned(|vg| vg.uuid == group.vg.uuid);
+        }
+    }
+
+    /// Stops using the selected VG if another host has taken it over. A change calls this first, because it would hide the evidence. The
+    /// caller holds [`VolumeEngine::changes`].
+    pub(crate) fn fence_if_not_owned(&self, is_selected: impl Fn(&VolumeGroup) -> bool) {
+        let group =
+            lock(&self.groups).iter().find(|group| is_selected(&group.vg) && is_owned(group)).cloned();
+        if let Some((reason, group)) =
+            group.and_then(|group| Some((self.ownership_loss_reason(&group)?, group)))
+        {
             tracing::error!(vg = %group.vg.name, %reason, "this host no longer owns the volume group; failing all I/O to its volumes");
             self.fence_until_reactivation(&group, &reason);
         }

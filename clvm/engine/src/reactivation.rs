@@ -28,6 +28,7 @@ impl VolumeEngine {
                 tracing::error!(error = %e, "cannot read the list of previously active volumes; run `vgchange -ay` to reactivate them");
             }
         }
+        self.restore_retained_names();
         self.devices.is_starting.store(true, Ordering::Relaxed);
         self.reactivate_persisted();
         self.devices.is_starting.store(false, Ordering::Relaxed);
@@ -47,6 +48,20 @@ impl VolumeEngine {
         }
     }
 
+    /// Removes the block devices that wait for the inactive volumes `names`. Fails if one is in use, even in another mount namespace.
+    pub(crate) fn release_waiting(&self, names: &[String]) -> Result<(), VolumeError> {
+        self.refuse_if_used(names)?;
+        names.iter().for_each(|name| self.host.device_removing(name));
+        let attached = (!names.is_empty()).then(|| self.host.attached());
+        match attached.into_iter().flatten().find(|(name, _)| names.contains(name)) {
+            Some((name, path)) => Err(VolumeError::busy(format!(
+                "Logical volume {name} is used by {}, which is open.",
+                path.display()
+            ))),
+            None => Ok(()),
+        }
+    }
+
     /// Cancels the reactivation of the selected volumes, unless one is in use. Returns their device names.
     pub(crate) fn cancel_reactivation(
         &self,
@@ -59,7 +74,7 @@ impl VolumeEngine {
         names.retain(|name| name.strip_prefix(&directory).is_some_and(is_selected));
         let inactive: Vec<String> =
             names.iter().filter(|name| self.devices.registry().get(name).is_none()).cloned().collect();
-        self.refuse_if_used(&inactive)?;
+        self.release_waiting(&inactive)?;
         inactive.iter().for_each(|name| self.host.device_removed(name));
         lock(&self.awaiting_reactivation).retain_mut(|persisted| {
             persisted.volumes.retain(|volume| persisted.name != request.group || !is_selected(&volume.name));

@@ -37,7 +37,8 @@ impl VolumeEngine {
     /// # Errors
     /// One of those volumes, or any other volume on `pv`, is in use.
     pub fn release_volumes_on(&self, pv: &str) -> Result<(), VolumeError> {
-        self.refuse_if_used(&[self.on(pv), self.waiting_volumes_on(pv)].concat())?;
+        self.refuse_if_used(&self.on(pv))?;
+        self.release_waiting(&self.waiting_volumes_on(pv))?;
         self.local_groups_on(pv).iter().try_for_each(|group| {
             self.check_unused(group, &group.requested_lvs.keys().copied().collect::<Vec<Uuid>>())
         })

@@ -23,10 +23,10 @@ use crate::components;
 use crate::devices::{OpenPv, PvDevices};
 use crate::error::{HostError, JoinError, VolumeError};
 use crate::group::{ActivationMode, ActiveGroup, ActiveLv};
-use crate::lun_names::{VolumeNames, volume_names};
 use crate::persisted::{self, PersistedGroup};
 use crate::probes::{self, ChangeLock};
 use crate::resync_thread::ResyncThread;
+use crate::retained_names::{VolumeNames, volume_names};
 use crate::spec::{SegmentSpec, build_specs, check_pvs_present};
 use crate::table_swap::{DesiredGroup, swap_tables};
 
@@ -95,6 +95,10 @@ pub trait VolumeHost: Send + Sync {
     fn lun_with_path(&self, _name: &str) -> Option<String> {
         None
     }
+    /// Like `lun_with_path`, for a replicated device and its backing disks.
+    fn replica_with_path(&self, _name: &str) -> Option<String> {
+        None
+    }
 }
 
 /// A replicated device.
@@ -119,8 +123,8 @@ pub struct VolumeEngine {
     pub(crate) groups: Mutex<Vec<ActiveGroup>>,
     /// The VGs with volumes that are waiting to be reactivated.
     pub(crate) awaiting_reactivation: Mutex<Vec<PersistedGroup>>,
-    /// The former names of volumes that LUNs still refer to.
-    pub(crate) lun_names: Mutex<VolumeNames>,
+    /// The former names of volumes that LUNs or replicas still refer to.
+    pub(crate) retained_names: Mutex<VolumeNames>,
     /// The other nodes, while this node is a cluster member.
     pub(crate) peer_nodes: Mutex<Option<Arc<dyn PeerNodes>>>,
     pub(crate) remote_suspension: Mutex<RemoteSuspension>,
@@ -142,6 +146,14 @@ impl fmt::Debug for VolumeEngine {
     }
 }
 
+/// The refusal to activate a VG that has the same name as the active VG `active`, because their devices would have the same names.
+fn name_in_use(active: &VolumeGroup) -> VolumeError {
+    VolumeError::busy(format!(
+        "another volume group named {} (UUID {}) has active volumes",
+        active.name, active.uuid
+    ))
+}
+
 impl VolumeEngine {
     /// Creates the engine for a node's devices. No volume is active until [`VolumeEngine::restore`] is called.
     pub fn new(root: Root, registry: Arc<Registry>, host: Arc<dyn VolumeHost>) -> VolumeEngine {
@@ -154,7 +166,7 @@ impl VolumeEngine {
             changes: ChangeLock::new(),
             groups: Mutex::default(),
             awaiting_reactivation: Mutex::default(),
-            lun_names: Mutex::default(),
+            retained_names: Mutex::default(),
             peer_nodes: Mutex::default(),
             remote_suspension: Mutex::default(),
             remote_suspend_probe: probes::suspension_probe(),
@@ -214,11 +226,19 @@ impl VolumeEngine {
 
     /// Activates volumes on this node. The caller must hold the `changes` lock, and must exclude changes by other nodes.
     pub(crate) fn activate_under_lock(&self, request: &ActivateRequest) -> Result<(), VolumeError> {
+        self.fence_if_not_owned(|vg| vg.name == request.group);
         let active_group = lock(&self.groups).iter().find(|group| group.vg.name == request.group).cloned();
         let names =
             self.pv_device_names(active_group.as_ref().map(|group| group.vg.uuid), &request.devices)?;
         let scan = self.devices.scan(names.values());
         let vg = self.current_vg_metadata(&scan, &request.group, active_group.as_ref())?;
+        // The scan includes the PVs of the active VG, so it finds that VG even if the request is for another one with the same name.
+        if !request.devices.is_empty()
+            && !vg.pvs.iter().any(|pv| request.devices.contains_key(&pv.uuid.to_string()))
+        {
+            return Err(name_in_use(&vg));
+        }
+        scan.check_pvs_uncontested(&vg).map_err(|e| VolumeError::new(e.to_string()))?;
         crate::clustered::check_devices(&vg, &names)?;
         if let Some(active_group) =
             active_group.as_ref().filter(|_| request.cluster_activation == ClusterActivation::Same)
@@ -388,11 +408,7 @@ impl VolumeEngine {
         if let Some(active_group) =
             active_group.filter(|active_group| active_group.vg.uuid != found.group.uuid)
         {
-            let message = format!(
-                "another volume group named {name} (UUID {}) has active volumes",
-                active_group.vg.uuid
-            );
-            return Err(VolumeError::busy(message));
+            return Err(name_in_use(&active_group.vg));
         }
         Ok(found.group.clone())
     }
@@ -438,6 +454,11 @@ impl VolumeEngine {
         desired: DesiredGroup,
         write: impl FnOnce() -> Result<T, VolumeError>,
     ) -> Result<T, VolumeError> {
+        let is_namesake =
+            |other: &&ActiveGroup| other.vg.name == desired.vg.name && other.vg.uuid != desired.vg.uuid;
+        if let Some(other) = lock(&self.groups).iter().find(is_namesake) {
+            return Err(name_in_use(&other.vg));
+        }
         if active_group.is_none() {
             self.revoke_users_after_takeover(&desired.vg)?;
         }
@@ -451,7 +472,7 @@ impl VolumeEngine {
             .collect();
         let old_names = volume_names(&group.vg, &group.requested_lvs);
         let new_names = volume_names(&desired.vg, &desired.requested_lvs);
-        self.check_lun_names(&new_names)?;
+        self.claim_names(&desired.vg, &new_names)?;
         self.backups.invalidate_before_change(&group, &desired, &|name| self.users(name).is_empty());
         self.check_unused(&group, &deactivated)?;
         self.check_stacked_pvs_keep_names(&group, &desired.vg)?;
@@ -472,7 +493,7 @@ impl VolumeEngine {
                 groups.push(group);
             }
         }
-        self.update_lun_names(old_names, &new_names);
+        self.update_retained_names(old_names, &new_names);
         self.update_registry(&before, &after);
         self.devices.flush_and_release(
             old.into_iter().filter(|(uuid, _)| !open_pvs.contains_key(uuid)).map(|(_, pv)| pv),
@@ -512,7 +533,7 @@ impl VolumeEngine {
                 if images.is_moving() { drop(resync.halt()) } else { resync.mark_clean(&images.mirror) }
             }
         }
-        self.update_lun_names(volume_names(&group.vg, &group.requested_lvs), &VolumeNames::new());
+        self.update_retained_names(volume_names(&group.vg, &group.requested_lvs), &VolumeNames::new());
         self.update_registry(&devices_of(group), &BTreeMap::new());
         self.devices.flush_and_release(group.pvs.values().cloned());
     }

@@ -300,9 +300,11 @@ impl AttacherShared {
         self.resources.resizes.wait_until_idle(timeout);
     }
 
-    pub fn stop(&self, timeout: Duration) {
+    /// Detaches or hands over all devices, but keeps serving those in `except`.
+    pub fn stop_except(&self, except: &[String], timeout: Duration) {
         let deadline = Instant::now() + timeout;
-        let names: Vec<String> = self.lock().entries.keys().cloned().collect();
+        let names: Vec<String> =
+            self.lock().entries.keys().filter(|name| !except.contains(name)).cloned().collect();
         for name in names {
             let remaining = deadline.saturating_duration_since(Instant::now());
             let Ok(mut claim) = self.claim(&name, remaining) else { continue };
@@ -315,7 +317,7 @@ impl AttacherShared {
                 attached.hand_over(deadline);
             }
         }
-        self.lock().stopping = true;
+        self.lock().stopping |= except.is_empty();
     }
 }
 

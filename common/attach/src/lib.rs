@@ -19,6 +19,7 @@ mod nbd;
 mod probe;
 mod record;
 mod resize;
+mod self_use;
 mod sys;
 mod ublk;
 mod udev;
@@ -246,7 +247,7 @@ impl Attacher {
 
     /// Detaches unused devices and leaves the rest to the next daemon. Takes at most `timeout`.
     pub fn stop(&self, timeout: Duration) {
-        self.0.stop(timeout);
+        self.0.stop_except(&[], timeout);
     }
 }
 

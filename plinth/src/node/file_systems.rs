@@ -197,5 +197,7 @@ impl Subsystem for FileSystems {
 
     fn stop(&self, context: &NodeContext, limit: Duration) {
         context.state::<MountManager>().close(limit);
+        // The LUNs and the mounts have now closed their image files.
+        super::attachments::manager(context).iter().for_each(|manager| manager.stop_remaining(limit));
     }
 }

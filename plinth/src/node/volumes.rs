@@ -183,7 +183,18 @@ impl VolumeHost for VolumeEnvironment {
 
     fn lun_with_path(&self, name: &str) -> Option<String> {
         let names: Vec<String> = attach::mapper_name(name).into_iter().chain([name.to_owned()]).collect();
-        self.0.upgrade()?.state::<target::RunningTarget>().users(&names).pop()
+        let target = self.0.upgrade()?.state::<target::RunningTarget>().handle()?;
+        let (target, lun) = names.iter().find_map(|name| target.luns_with_path(name).pop())?;
+        Some(format!("{target} LUN {lun}"))
+    }
+
+    fn replica_with_path(&self, name: &str) -> Option<String> {
+        let alias = attach::mapper_name(name);
+        let is_named = |disk: &String| disk == name || Some(disk) == alias.as_ref();
+        self.stacked()
+            .into_iter()
+            .find(|replica| replica.backing_devices.iter().any(is_named))
+            .map(|replica| replica.name)
     }
 
     fn renamed(&self, old: &str, new: &str) {

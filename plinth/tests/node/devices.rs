@@ -3,6 +3,7 @@
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader, Seek, SeekFrom, Write};
 use std::os::unix::fs::{FileExt, FileTypeExt};
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
@@ -497,4 +498,63 @@ fn primary_replica_has_a_block_device_under_all_its_names_needs_root() {
     assert_eq!(pvs.trim(), "/dev/drbd7");
     run(&rig, "drbdadm down r0");
     assert!(!run(&rig, "devices").contains("drbd"));
+}
+
+#[test]
+fn daemon_exits_while_it_writes_to_an_image_on_its_own_device_needs_root() {
+    let mut rig = start(&[]);
+    let (disk, mount) = (device(&rig, "/dev/auto-vg/db"), mount_point(&rig));
+    let (disk, mount) = (disk.to_str().unwrap(), mount.to_str().unwrap());
+    tool("mkfs.ext4", &["-q", "-F", disk]);
+    tool("mount", &[disk, mount]);
+    let (image, source) = (format!("{mount}/image"), rig.path("source"));
+    File::create(&image).unwrap().set_len(4 * MIB).unwrap();
+    fs::write(&source, vec![1; 4 * MIB as usize]).unwrap();
+    for signal in ["TERM", "KILL"] {
+        rig.write("/etc/tgt/targets.conf", &format!("<target {IQN}>\nbacking-store {image}\n</target>\n"));
+        run(&rig, "tgt-admin -e");
+        let url = format!("iscsi://127.0.0.1:{}/{IQN}/1", rig.port);
+        let mut write = rig.command(&["iscsi", "write", &url, source.to_str().unwrap()]);
+        assert!(write.output().unwrap().status.success());
+        let mut writer = Command::new("sh");
+        writer.args(["-c", "while \"$@\"; do :; done", "sh"]).arg(write.get_program()).args(write.get_args());
+        let mut writer = writer.stdout(Stdio::null()).stderr(Stdio::null()).process_group(0).spawn().unwrap();
+        let modified = || fs::metadata(&image).unwrap().modified().unwrap();
+        let before = modified();
+        wait_for_value("another write", || (modified() != before).then_some(()));
+        let code = rig.stop_with_signal(signal);
+        tool("kill", &["-KILL", "--", &format!("-{}", writer.id())]);
+        writer.wait().unwrap();
+        rig.start(&[]);
+        if signal == "TERM" {
+            assert_eq!(code, Some(0), "{}", rig.log());
+            File::create(format!("{mount}/later")).unwrap().sync_all().unwrap();
+        }
+    }
+    rig.stop_with_signal("TERM");
+    rig.write("/etc/tgt/targets.conf", "");
+    rig.start(&[]);
+    tool("umount", &[mount]);
+}
+
+#[test]
+fn name_does_not_pass_to_another_volume_across_a_restart_needs_root() {
+    let (mut rig, other_host) = (start(&[]), Rig::new());
+    other_host.write("/etc/lvm/lvm.conf", &fs::read_to_string(rig.path("/etc/lvm/lvm.conf")).unwrap());
+    run(&rig, "lvcreate -n lun -L 4M auto-vg");
+    run(&rig, "lvcreate -n new -L 4M auto-vg");
+    add_lun(&rig, 1, "/dev/auto-vg/lun");
+    run(&rig, "lvrename auto-vg lun renamed");
+    let user = File::options().write(true).open(device(&rig, "/dev/auto-vg/db")).unwrap();
+    rig.stop_with_signal("TERM");
+    run(&other_host, "lvrename auto-vg db old");
+    run(&other_host, "lvrename auto-vg new db");
+    rig.start(&[]);
+    assert!(user.write_all_at(&[1; 4096], 0).and_then(|()| user.sync_all()).is_err());
+    assert_eq!(
+        wait_for_value("the block device", || fs::read(rig.path("/dev/auto-vg/db")).ok())[..4096],
+        [0; 4096]
+    );
+    let refused = text(&try_run(&rig, "lvrename auto-vg db lun"));
+    assert!(refused.contains("has opened another volume under that name"), "{refused}");
 }

@@ -134,3 +134,37 @@ fn block_device_survives_a_resize_needs_root() {
         write(&user.unwrap_or_else(|| open(&alice, REPLICA)), 1).unwrap();
     }
 }
+
+#[test]
+fn crash_after_the_disk_has_grown_keeps_the_unreplicated_writes_needs_root() {
+    let [mut alice, bob] = start(REPLICA);
+    drbdadm(&bob, "disconnect r0");
+    write(&open(&alice, REPLICA), 3).unwrap();
+    for rig in [&alice, &bob] {
+        let disk = File::options().write(true).open(run(rig, "drbdadm sh-ll-dev r0").trim()).unwrap();
+        disk.set_len(disk.metadata().unwrap().len() * 2).unwrap();
+    }
+    alice.stop_with_signal("KILL");
+    alice.start(&[]);
+    drbdadm(&bob, "connect r0");
+    wait_for_status(&alice, "peer-disk:UpToDate");
+    wait_for_status(&alice, "r0 role:Primary");
+    drbdadm(&alice, "secondary r0");
+    assert_eq!(read(&promote(&bob, REPLICA)), 3);
+}
+
+#[test]
+fn explicit_attachment_returns_writable_after_a_takeover_needs_root() {
+    let [mut alice, bob] = start(REPLICA);
+    run(&alice, "attach /dev/drbd0");
+    let old_user = open(&alice, REPLICA);
+    alice.stop_with_signal("KILL");
+    wait_for_status(&bob, "connection:Connecting");
+    write(&promote(&bob, REPLICA), 2).unwrap();
+    drbdadm(&bob, "secondary r0");
+    alice.start(&[]);
+    wait_for_status(&bob, "peer-disk:UpToDate");
+    assert!(write(&old_user, 1).is_err());
+    drop(old_user);
+    write(&promote(&alice, REPLICA), 4).unwrap();
+}

@@ -191,3 +191,44 @@ fn gfs2_tools_work_on_attached_or_detached_unused_volume_needs_root() {
     assert!(!busy.status.success() && text(&busy).contains(&format!("{IQN} LUN 1")), "{}", text(&busy));
     assert_eq!(rig.stop_with_signal("TERM"), Some(0), "{}", rig.log());
 }
+
+#[test]
+fn commands_do_not_reach_an_active_group_with_the_same_name() {
+    let (rig, disks) = start();
+    rig.run(&["lvcreate", "-n", "data", "-L", "4M", "vgx", &disks[0]]);
+    rig.run(&["lvcreate", "-n", "busy", "-L", "4M", "vgx"]);
+    let first = std::fs::File::options().read(true).write(true).open(&disks[0]).unwrap();
+    first.write_all_at(b"precious", 1 << 20).unwrap();
+    let other = rig.image("disks/other", 32);
+    let run = |line: &str| {
+        rig.try_run(&[&line.split(' ').collect::<Vec<_>>()[..], &["--devices", &other]].concat())
+    };
+    for (line, succeeds) in [
+        (format!("vgcreate vgx {other}").as_str(), true),
+        ("lvcreate -y -n data -L 4M vgx", false),
+        ("lvcreate -an -n data -L 4M vgx", true),
+        ("lvchange -ay vgx/data", false),
+        ("lvchange -an vgx/data", true),
+        ("vgrename vgx vgy", true),
+        ("lvchange -ay vgy/data", true),
+        ("vgrename vgy vgx", false),
+    ] {
+        let output = run(line);
+        assert_eq!(output.status.success(), succeeds, "{line}: {}", text(&output));
+    }
+    let mut start = [0; 8];
+    first.read_exact_at(&mut start, 1 << 20).unwrap();
+    assert_eq!(&start, b"precious");
+    assert_eq!(rig.run(&["lvs", "--noheadings", "-o", "lv_active", "vgx/data"]).trim(), "active");
+}
+
+#[test]
+fn inactive_pool_creates_a_snapshot_immediately_and_stays_inactive() {
+    let (rig, _) = start();
+    rig.run(&["lvcreate", "-T", "-L", "16M", "-V", "8M", "-n", "thin", "vgx/pool"]);
+    rig.run(&["vgchange", "-an", "vgx"]);
+    rig.run(&["lvcreate", "-s", "-n", "snap", "vgx/thin"]);
+    assert!(!rig.root.text("/etc/lvm/backup/vgx").contains("message1"));
+    assert_eq!(rig.run(&["lvs", "--noheadings", "-o", "lv_active", "vgx"]).trim(), "");
+    rig.run(&["lvchange", "-K", "-ay", "vgx/snap"]);
+}

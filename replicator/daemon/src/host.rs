@@ -59,8 +59,10 @@ pub trait DeviceUsers {
     fn device_appeared(&self, device: &str);
     /// Reports a change of a device, such as its size.
     fn device_changed(&self, device: &str);
-    /// Reports that a device's I/O gate has opened. `detached` is the attachment to restore.
-    fn device_opened(&self, device: &str, detached: Option<&Attachment>);
+    /// Reports that a device's I/O gate has opened.
+    fn device_opened(&self, device: &str);
+    /// Attaches a device again. Returns false if a writable attachment has to wait for the device's promotion.
+    fn restore_attachment(&self, detached: &Attachment) -> bool;
     /// Detaches a device by force, and returns its former attachment unless that was automatic.
     fn revoke_attachment(&self, device: &str) -> Result<Option<Attachment>, HostError>;
     /// Prepares the logical volumes on a device for its demotion. Fails if one of them is in use.

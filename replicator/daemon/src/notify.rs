@@ -43,10 +43,12 @@ pub fn start(
             DeviceEvent::Appeared { minor } => disk_appeared(&*host, &replicator, minor),
             DeviceEvent::Changed(device) => {
                 host.device_changed(&device);
+                restore_attachment(&*host, &device, &mut detached);
                 update_offer(&device);
             }
             DeviceEvent::Opened(device) => {
-                host.device_opened(&device, detached.remove(&device).as_ref());
+                host.device_opened(&device);
+                restore_attachment(&*host, &device, &mut detached);
                 update_offer(&device);
             }
             DeviceEvent::Closed(device) => {
@@ -62,6 +64,13 @@ pub fn start(
             }
         }
     })
+}
+
+/// Restores the attachment that a device had before it was closed, as soon as that is possible.
+fn restore_attachment(host: &dyn ReplicaHost, device: &str, detached: &mut DetachedDevices) {
+    if detached.get(device).is_some_and(|attachment| host.restore_attachment(attachment)) {
+        detached.remove(device);
+    }
 }
 
 /// Removes the block devices on top of a device whose I/O gate has closed.

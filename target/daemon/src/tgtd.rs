@@ -308,6 +308,17 @@ impl TargetHandle {
         present.map(|(target, _, lun, _)| (target.to_owned(), lun)).collect()
     }
 
+    /// Like [`Self::luns_backed_by`], but includes the LUNs that are waiting for the device.
+    pub fn luns_with_path(&self, name: &str) -> Vec<(String, u64)> {
+        let Some(plane) = self.plane.upgrade() else { return Vec::new() };
+        lock(&plane)
+            .manager
+            .control()
+            .luns_backed_by(name)
+            .map(|(target, _, lun, _)| (target.to_owned(), lun))
+            .collect()
+    }
+
     /// Like [`Self::luns_backed_by`], but slower, and independent of the name under which a LUN has opened the device.
     pub fn luns_using(&self, device: &Arc<dyn block::BlockDevice>) -> Vec<(String, u64)> {
         let Some(plane) = self.plane.upgrade() else { return Vec::new() };

@@ -75,6 +75,24 @@ fn writes_stop_after_another_host_takes_over_group() {
 }
 
 #[test]
+fn takeover_is_noticed_if_the_group_was_returned_or_the_new_owner_is_an_extra_id() {
+    for owners in [&["web2", "web1"][..], &["web2"]] {
+        let mut node = node_with_volumes(&["one"]);
+        let conf = r#"global { system_id_source = "lvmlocal" } local { system_id = "web1" extra_system_ids = ["web2"] }"#;
+        node.test_dir.write_file("/etc/lvm/lvmlocal.conf", conf);
+        node.change("vgx", |group, _| set_system_id(group, Some("web1")));
+        node.activate("vgx", &["one"]).unwrap();
+        let user = node.open("/dev/vgx/one");
+        for owner in owners {
+            commit_from_other_host(&node, &set_system_id(&node.group("vgx"), Some(owner)).unwrap());
+        }
+        // The change comes before the next periodic check.
+        node.change("vgx", |group, _| tag_group(group, &["later"], &[]));
+        assert!(user.write(0, &[8; 4096], true).is_err(), "{owners:?}");
+    }
+}
+
+#[test]
 fn volume_can_be_deactivated_after_its_pv_is_wiped() {
     let mut node = node_with_volumes(&["one"]);
     node.activate("vgx", &["one"]).unwrap();

@@ -165,7 +165,7 @@ impl LoopDevice {
         fds: Option<Vec<Arc<OwnedFd>>>,
     ) -> Option<Self> {
         let Some(Ok([fuse, file])) = fds.map(<[_; 2]>::try_from) else {
-            tracing::error!(device = %record.name, "the helper process that held the device across the restart has died; detaching");
+            tracing::error!(device = %record.name, "the helper process has died, or has aborted the device because the killed daemon was waiting for it; detaching");
             if let Err(e) = abandon(&record) {
                 tracing::error!(device = %record.name, error = %e, "cannot remove the loop device");
             }

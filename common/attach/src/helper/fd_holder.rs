@@ -11,24 +11,27 @@
 //! The process exits when it holds nothing and no client is connected. While no daemon is connected, it also releases orphaned
 //! devices. A device is orphaned if all of its mounts are in the holder's mount namespace, and no other process is left in that
 //! namespace. Such a device could not be unmounted, and `sync` would wait for it forever. It also removes idle automatic devices, one at a
-//! time, so that it can answer a new daemon in between.
+//! time, so that it can answer a new daemon in between. If a killed daemon cannot exit because it is waiting for one of its own devices, the
+//! holder aborts that device.
 
 use std::collections::BTreeMap;
 use std::os::fd::OwnedFd;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::net::{SocketFlags, accept_with};
 
 use super::holder_client::{HolderPacket, receive, send};
-use crate::idle_devices;
+use crate::record::AttachmentRecord;
+use crate::{idle_devices, self_use};
 
 /// The maximum number of keys whose descriptors are held.
 const KEYS_MAX: usize = 1024;
 /// The maximum number of concurrent connections.
 const CLIENTS_MAX: usize = 16;
-/// The interval between checks for orphaned devices while no daemon is connected.
-const ORPHAN_CHECK_INTERVAL: Timespec = Timespec { tv_sec: 3, tv_nsec: 0 };
+/// The interval between checks for orphaned devices, or for a daemon that cannot exit.
+const CHECK_INTERVAL: Timespec = Timespec { tv_sec: 3, tv_nsec: 0 };
 
 /// Serves the listening socket on standard input. `dir` contains the attachment records.
 pub fn run(dir: &Path) -> i32 {
@@ -44,6 +47,7 @@ pub fn run(dir: &Path) -> i32 {
     let mut has_had_client = false;
     // The idle automatic devices that remain to be removed. `None` if it is time to search for them.
     let mut idle_devices = None;
+    let mut exiting_daemon = None;
     while !has_had_client || !clients.is_empty() || !held_fds.is_empty() {
         let mut poll_fds: Vec<PollFd<'_>> =
             std::iter::once(&listener).chain(&clients).map(|fd| PollFd::new(fd, PollFlags::IN)).collect();
@@ -58,11 +62,19 @@ pub fn run(dir: &Path) -> i32 {
             idle_devices.as_mut().and_then(Vec::pop)
         });
         let timeout = match next_idle {
-            Some(Some(_)) => Some(&Timespec { tv_sec: 0, tv_nsec: 0 }),
-            Some(None) => Some(&ORPHAN_CHECK_INTERVAL),
-            None => None,
+            Some(Some(_)) => &Timespec { tv_sec: 0, tv_nsec: 0 },
+            Some(None) | None => &CHECK_INTERVAL,
         };
-        match (poll(&mut poll_fds, timeout), next_idle.flatten()) {
+        match (poll(&mut poll_fds, Some(timeout)), next_idle.flatten()) {
+            (Ok(0), None) if !has_had_client || !clients.is_empty() => {
+                // Wait for one more interval, because a daemon normally needs only a moment to exit.
+                let exiting =
+                    clients.iter().filter_map(process_of).find(|process| self_use::is_exiting(process));
+                if let Some(process) = exiting.as_ref().filter(|_| exiting == exiting_daemon) {
+                    abort_devices_of(process, dir, &mut held_fds);
+                }
+                exiting_daemon = exiting;
+            }
             (Ok(0), Some(record)) => {
                 if idle_devices::remove(dir, &record) {
                     held_fds.remove(&record.id);
@@ -92,6 +104,31 @@ pub fn run(dir: &Path) -> i32 {
         }
     }
     0
+}
+
+/// The directory in /proc of the process that has connected.
+fn process_of(client: &OwnedFd) -> Option<PathBuf> {
+    let pid = rustix::net::sockopt::socket_peercred(client).ok()?.pid;
+    Some(format!("/proc/{}", pid.as_raw_nonzero()).into())
+}
+
+/// Fails all requests to the devices on which `process` has files open.
+fn abort_devices_of(process: &Path, dir: &Path, held_fds: &mut BTreeMap<String, Vec<OwnedFd>>) {
+    let files = self_use::OpenFiles::of(process);
+    // If the records cannot be read, the next check tries again.
+    let records = AttachmentRecord::load_valid(dir).unwrap_or_default();
+    for record in
+        records.iter().filter(|record| record.path.as_deref().is_some_and(|path| files.is_any_on(path)))
+    {
+        let Some(Ok([fuse, root])) = held_fds.get(&record.id).map(|fds| <&[OwnedFd; 2]>::try_from(&fds[..]))
+        else {
+            continue;
+        };
+        let (Ok(fuse), Ok(root)) = (fuse.try_clone(), root.try_clone()) else { continue };
+        if (fuse::DetachedMount { fuse: Arc::new(fuse), root: Arc::new(root) }).abort().is_ok() {
+            held_fds.remove(&record.id);
+        }
+    }
 }
 
 /// Replies to one packet. Returns false if the client has disconnected or sent an invalid packet.

@@ -612,8 +612,16 @@ impl AttachmentManager {
         self.failures().clone().into_iter().collect()
     }
 
-    /// Detaches the unused devices, and leaves the rest to the next daemon.
+    /// Detaches the unused devices, and leaves the rest to the next daemon. Keeps serving those on which the daemon has files open.
     pub fn stop(&self, timeout: Duration) {
+        let files = crate::self_use::OpenFiles::of(Path::new("/proc/self"));
+        let self_used = self.list().into_iter().filter(|a| files.is_any_on(&a.path)).map(|a| a.name);
+        self.attacher.0.stop_except(&self_used.collect::<Vec<_>>(), timeout);
+        self.prune_device_links();
+    }
+
+    /// Stops serving the devices that [`AttachmentManager::stop`] has skipped because the daemon had files open on them.
+    pub fn stop_remaining(&self, timeout: Duration) {
         self.attacher.stop(timeout);
         self.prune_device_links();
     }

@@ -102,12 +102,16 @@ impl DeviceUsers for NodeContext {
         names_of(&self.registry, device).iter().for_each(|name| target.on_device_changed(name));
     }
 
-    fn device_opened(&self, device: &str, detached: Option<&Attachment>) {
+    fn device_opened(&self, device: &str) {
         let target = self.state::<RunningTarget>();
         names_of(&self.registry, device).iter().for_each(|name| target.renew(name));
-        if let (Some(attachment), Some(manager)) = (detached, attachments::manager(self)) {
-            manager.restore(attachment);
-        }
+    }
+
+    fn restore_attachment(&self, detached: &Attachment) -> bool {
+        let is_writable =
+            self.registry.get(&detached.name).is_some_and(|device| !device.features().read_only);
+        let manager = attachments::manager(self).filter(|_| is_writable || detached.read_only);
+        manager.map(|manager| manager.restore(detached)).is_some()
     }
 
     fn revoke_attachment(&self, device: &str) -> Result<Option<Attachment>, HostError> {

@@ -1,0 +1,114 @@
+//! Keeps the name under which a LUN, a replica or a block device has opened a volume from passing to another volume.
+//!
+//! These users keep their volume after a rename, but reopen it by name after a daemon restart or a reactivation. They would not notice
+//! that they are writing to another volume.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
+
+use base::lock;
+use clvm_metadata::{Uuid, VolumeGroup};
+use serde::{Deserialize, Serialize};
+
+use crate::error::VolumeError;
+use crate::persisted::PersistedGroup;
+use crate::volumes::VolumeEngine;
+
+/// Like the state file of active volumes, this file does not survive a reboot.
+const STATE_FILE: &str = "/run/plinth/volume-names.json";
+
+/// The UUIDs of volumes, by device name.
+pub(crate) type VolumeNames = BTreeMap<String, String>;
+
+#[derive(Serialize, Deserialize)]
+struct RetainedNames {
+    names: VolumeNames,
+}
+
+impl state::Stored for RetainedNames {
+    const VERSION: u32 = 1;
+}
+
+/// The names of the volumes in `active`.
+pub(crate) fn volume_names<T>(vg: &VolumeGroup, active: &BTreeMap<Uuid, T>) -> VolumeNames {
+    let lvs = vg.lvs.iter().filter(|lv| active.contains_key(&lv.uuid));
+    lvs.map(|lv| (format!("/dev/{}/{}", vg.name, lv.name), lv.uuid.to_string())).collect()
+}
+
+/// The names in `known` that belong to another volume in `next`, each with the UUID of its previous volume.
+fn reassigned<'k>(
+    known: &'k VolumeNames,
+    next: &VolumeNames,
+) -> impl Iterator<Item = (&'k String, &'k String)> {
+    known.iter().filter(|(name, uuid)| next.get(*name).is_some_and(|new| new != *uuid))
+}
+
+impl VolumeEngine {
+    /// The names that the volumes had before they began to wait for their reactivation.
+    fn waiting_names(&self) -> VolumeNames {
+        let names = |group: &PersistedGroup| -> Vec<_> {
+            group.device_names().zip(group.volumes.iter().map(|volume| volume.uuid.clone())).collect()
+        };
+        lock(&self.awaiting_reactivation).iter().flat_map(names).collect()
+    }
+
+    /// Loads the names that the previous daemon has retained, and adds those of its active volumes.
+    pub(crate) fn restore_retained_names(&self) {
+        let mut names = self.waiting_names();
+        match state::read::<RetainedNames>(&self.root.join(STATE_FILE)) {
+            Ok(saved) => names.extend(saved.into_iter().flat_map(|saved| saved.names)),
+            Err(e) => {
+                tracing::error!(error = %e, "cannot read the former names of volumes; check the paths of LUNs and replicas");
+            }
+        }
+        *lock(&self.retained_names) = names;
+    }
+
+    /// Refuses a change to `vg` that gives the name of a LUN's or a replica's volume to another volume. Removes the block devices that
+    /// wait for another volume with one of the names in `next`.
+    pub(crate) fn claim_names(&self, vg: &VolumeGroup, next: &VolumeNames) -> Result<(), VolumeError> {
+        let retained = lock(&self.retained_names).clone();
+        for (name, uuid) in reassigned(&retained, next) {
+            // A replica may get a replacement for its removed volume, because it finds no metadata there.
+            let is_renamed = || vg.lvs.iter().any(|lv| lv.uuid.to_string() == *uuid);
+            let replica = || self.host.replica_with_path(name).filter(|_| is_renamed());
+            if let Some(user) = self.host.lun_with_path(name).or_else(replica) {
+                return Err(VolumeError::busy(format!(
+                    "Cannot use the name {name}: {user} has opened another volume under that name. Delete the LUN or detach the replica's \
+                     disk first."
+                )));
+            }
+        }
+        let waiting = self.waiting_names();
+        for (name, _) in
+            reassigned(&waiting, next).filter(|(name, _)| self.devices.registry().get(name).is_none())
+        {
+            // The block devices cannot be removed before the daemon has started.
+            if self.devices.is_starting.load(Ordering::Relaxed) {
+                return Err(VolumeError::new(format!(
+                    "{name} is now another volume, so its mounts get I/O errors"
+                )));
+            }
+            self.host.device_removed(name);
+        }
+        Ok(())
+    }
+
+    /// Records the names that a change has removed although a LUN or a replica uses them.
+    pub(crate) fn update_retained_names(&self, mut before: VolumeNames, after: &VolumeNames) {
+        let is_used = |name: &str| {
+            self.host.lun_with_path(name).or_else(|| self.host.replica_with_path(name)).is_some()
+        };
+        before.retain(|name, _| !after.contains_key(name) && is_used(name));
+        let mut retained = lock(&self.retained_names);
+        let mut names = retained.clone();
+        names.retain(|name, _| !after.contains_key(name));
+        names.extend(before);
+        if names != *retained {
+            retained.clone_from(&names);
+            if let Err(e) = state::write(&self.root.join(STATE_FILE), &RetainedNames { names }, 0o600) {
+                tracing::error!(error = %e, "cannot save the former names of volumes");
+            }
+        }
+    }
+}
