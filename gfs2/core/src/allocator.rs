@@ -169,6 +169,12 @@ impl FsChange<'_> {
         })
     }
 
+    /// Where the search for an inode's next block starts. After a wraparound, that is before the inode. Starting at the inode instead would
+    /// make each allocation scan all blocks that were freed since the last commit.
+    pub(crate) fn goal_of(&self, inode: &Dinode) -> u64 {
+        if self.fs.groups.containing(inode.goal_data).is_some() { inode.goal_data } else { inode.inum.addr }
+    }
+
     fn is_pending_free(&self, at: u64) -> bool {
         self.freed.contains(&at) || self.fs.cache.pending_free.contains_key(&at)
     }
@@ -435,7 +441,7 @@ impl FsChange<'_> {
         let goal = if is_directory && is_top_directory {
             self.pick_emptiest_group(parent)?
         } else {
-            parent.goal_data.max(parent.inum.addr)
+            self.goal_of(parent)
         };
         let (index, at, _) = self.find_free_blocks(goal, AllocationKind::Inode)?;
         self.fs.require(Glock::Inode(at), GlockMode::Exclusive, GlockMode::Exclusive)?;

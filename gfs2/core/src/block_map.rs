@@ -128,7 +128,7 @@ pub struct MappedRun {
 impl FsChange<'_> {
     /// Allocates blocks for an inode, near its existing blocks.
     fn allocate_for_inode(&mut self, inode: &mut Dinode, want: u32) -> OpResult<(u64, u32)> {
-        let (at, count) = self.allocate(inode.goal_data.max(inode.inum.addr), want, BlockState::Used)?;
+        let (at, count) = self.allocate(self.goal_of(inode), want, BlockState::Used)?;
         let last = at + u64::from(count) - 1;
         (inode.goal_meta, inode.goal_data) = (last, last);
         inode.blocks = inode.blocks.saturating_add(count.into());
