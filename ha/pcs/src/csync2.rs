@@ -74,7 +74,7 @@ impl<'a> FileSync<'a> {
                 Err(error) => self.errors.extend(error.messages()),
             }
         }
-        self.advance_first_versions(selection)?;
+        self.advance_first_versions(selection, is_requested)?;
         // A peer accepts only the files that its csync2.cfg includes, so that file comes first.
         let mut own: Vec<_> = self.scan(self.source, selection)?.into_iter().collect();
         own.sort_by_key(|(path, _)| path != Path::new(CONFIG_PATH));
@@ -113,9 +113,13 @@ impl<'a> FileSync<'a> {
     }
 
     /// Counts a change for each new file of the source. A peer that has received the file then differs from one that has created it.
-    fn advance_first_versions(&self, selection: &FileSelection) -> Result {
+    fn advance_first_versions(
+        &self,
+        selection: &FileSelection,
+        is_requested: &dyn Fn(&Path) -> bool,
+    ) -> Result {
         for (path, version) in self.scan(self.source, selection)? {
-            if let Some(other) = version.ok().filter(FileVersion::is_first) {
+            if let Some(other) = version.ok().filter(|version| version.is_first() && is_requested(&path)) {
                 self.call::<()>(self.source, SyncRequest::Supersede { path, other })?;
             }
         }

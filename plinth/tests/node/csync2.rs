@@ -208,3 +208,15 @@ fn interrupted_update_is_repeated_and_a_node_without_a_list_accepts_no_files() {
     assert_eq!(nodes.contents(FILE), ["second", "second", "first"]);
     assert_eq!(fs::read_dir(nodes.0.path("b/etc/drbd.d")).unwrap().count(), 1);
 }
+
+#[test]
+fn run_for_one_file_causes_no_conflict_in_another() {
+    let nodes = SyncedNodes::new();
+    for node in NODES {
+        nodes.0.write_file(&format!("{node}/etc/drbd.conf"), "default");
+    }
+    nodes.run("a", &format!("csync2 -x {FILE}"), 0, "");
+    nodes.0.write_file("b/etc/drbd.conf", "edited");
+    nodes.run("b", "csync2 -x", 0, "");
+    assert_eq!(nodes.contents("/etc/drbd.conf"), ["edited"; 3]);
+}
