@@ -1,8 +1,8 @@
 //! rgmanager's `mysql` element, for nodes that lack rgmanager's script.
 //!
 //! `ocf:heartbeat:mysql` is no substitute, because it overrides the data directory and the socket that my.cnf sets. This agent finds
-//! the server by its process group, because the server has no PID file while it recovers from a crash. The PID file identifies a server
-//! that an administrator has restarted by hand.
+//! the server by its process group, because the server has no PID file while it recovers from a crash. The PID file and its
+//! option identify a server that an administrator has restarted by hand.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -82,8 +82,20 @@ impl Instance {
         // Some entries are not processes, and a process can exit during the scan.
         let stats = entries.filter_map(|entry| fs::read_to_string(entry.ok()?.path().join("stat")).ok());
         let mut processes: Vec<Process> = stats.filter_map(|stat| parse_stat(&stat)).collect();
-        let is_named = |process: &Process| process.kind == ProcessKind::Server && Some(process.pid) == named;
-        let wrapper = processes.iter().find(|process| is_named(process)).and_then(|server| server.parent);
+        let option = [b"--pid-file=", pid_file(root, call).as_os_str().as_encoded_bytes()].concat();
+        let has_option = |process: &Process| {
+            let line = fs::read(format!("/proc/{}/cmdline", process.pid.as_raw_nonzero()));
+            line.is_ok_and(|line| line.split(|byte| *byte == 0).any(|argument| argument == option))
+        };
+        let is_named = |process: &Process| match process.kind {
+            ProcessKind::Server => Some(process.pid) == named || has_option(process),
+            ProcessKind::Wrapper => has_option(process),
+            ProcessKind::Other => false,
+        };
+        let wrapper = processes
+            .iter()
+            .find(|process| process.kind == ProcessKind::Server && is_named(process))
+            .and_then(|server| server.parent);
         processes.retain(|process| {
             group.is_some() && process.group == group
                 || is_named(process)
@@ -199,13 +211,13 @@ fn stop(root: &Root, call: &AgentCall, deadline: Instant) -> StepResult {
         let instance = Instance::find(root, call, named)?;
         owns_group = instance.group_members().any(|member| owns_group || member.kind != ProcessKind::Other);
         let has_server = instance.has(ProcessKind::Server);
-        if !owns_group && !has_server {
+        if !owns_group && !has_server && !instance.has(ProcessKind::Wrapper) {
             break;
         }
         if Instant::now() >= deadline {
             return Err(AgentOutcome::because(OcfCode::TimedOut, "the database server is still running"));
         }
-        if let Some(group) = instance.group.filter(|_| !has_server) {
+        if let Some(group) = instance.group.filter(|_| owns_group && !has_server) {
             check_signal(group, kill_process_group(group, Signal::KILL))?;
         }
         for process in &instance.processes {

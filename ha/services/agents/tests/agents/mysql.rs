@@ -95,6 +95,11 @@ fn server_that_was_started_by_hand_is_found_by_its_pid_file() {
     while node.code(Monitor, "mysql", DB) != OcfCode::Ok {
         assert_eq!(wrapper.try_wait().unwrap(), None);
     }
+    // A server has no PID file while it recovers.
+    while node.read("/run/cluster/mysql/mysql:db.pid") != node.read("server") {
+        assert_eq!(wrapper.try_wait().unwrap(), None);
+    }
+    std::fs::remove_file(pid_file).unwrap();
     assert_eq!(node.code(Stop, "mysql", DB), OcfCode::Ok);
     assert!(!node.is_running("server") && !wrapper.wait().unwrap().success());
 }
