@@ -3,13 +3,14 @@
 //! A thread that waits for such a file cannot be killed, and the daemon cannot exit until the device has answered. The daemon therefore
 //! serves these devices until it has closed the files. If it is killed, the holder process fails their requests.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use crate::usage;
 
-/// The paths of the files that a process has open. Reading them involves no I/O.
-pub struct OpenFiles(Vec<PathBuf>);
+/// The IDs of the mounts on which a process has files open for reading. That excludes its log. Listing them involves no I/O.
+pub struct OpenFiles(BTreeSet<u64>);
 
 impl OpenFiles {
     /// Lists the files of the process with the directory `process` in /proc, even if its main thread has exited.
@@ -17,22 +18,51 @@ impl OpenFiles {
         // Threads exit and descriptors are closed during the listing.
         let entries =
             |dir: PathBuf| fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
-        let files = |thread: PathBuf| {
-            entries(thread.join("fd")).filter_map(|fd| fs::read_link(fd).ok()).collect::<Vec<_>>()
-        };
-        OpenFiles(
-            entries(process.join("task")).map(files).find(|files| !files.is_empty()).unwrap_or_default(),
-        )
+        let mount_of = |file: PathBuf| readable_file_mount(&fs::read_to_string(file).ok()?);
+        let mounts =
+            |thread: PathBuf| entries(thread.join("fdinfo")).filter_map(mount_of).collect::<BTreeSet<_>>();
+        OpenFiles(entries(process.join("task")).map(mounts).find(|ids| !ids.is_empty()).unwrap_or_default())
     }
 
     /// Whether one of the files is on `device` or on one of its partitions.
     pub fn is_any_on(&self, device: &Path) -> bool {
-        usage::mount_points(device).iter().any(|point| self.0.iter().any(|file| file.starts_with(point)))
+        let points = usage::mount_points(device);
+        !points.is_empty()
+            && usage::own_mounts()
+                .iter()
+                .any(|mount| points.contains(&mount.at) && self.0.contains(&mount.id))
     }
+}
+
+/// Returns the mount ID from the text of a file in /proc/PID/fdinfo, unless the descriptor is write-only.
+fn readable_file_mount(info: &str) -> Option<u64> {
+    let field = |name: &str| info.lines().find_map(|line| line.strip_prefix(name)).map(str::trim);
+    let flags = i32::from_str_radix(field("flags:")?, 8).ok()?;
+    field("mnt_id:")?.parse().ok().filter(|_| flags & libc::O_ACCMODE != libc::O_WRONLY)
+}
+
+/// Whether a block device has requests in flight.
+pub fn has_requests(device: &Path) -> bool {
+    let file = Path::new("/sys/class/block").join(device.file_name().unwrap_or_default()).join("inflight");
+    fs::read_to_string(file).is_ok_and(|counts| counts.split_whitespace().any(|count| count != "0"))
 }
 
 /// Whether the main thread of a process has exited. The process keeps its descriptors until all of its threads have.
 pub fn is_exiting(process: &Path) -> bool {
     fs::read_to_string(process.join("stat"))
         .is_ok_and(|stat| stat.rsplit_once(") ").is_some_and(|(_, rest)| rest.starts_with('Z')))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn log_file_does_not_count() {
+        let info = |flags| format!("pos:\t0\nflags:\t{flags}\nmnt_id:\t27\nino:\t5\n");
+        assert_eq!(
+            ["02100002", "0100000", "0102001"].map(|flags| readable_file_mount(&info(flags))),
+            [Some(27), Some(27), None]
+        );
+    }
 }

@@ -112,14 +112,14 @@ fn process_of(client: &OwnedFd) -> Option<PathBuf> {
     Some(format!("/proc/{}", pid.as_raw_nonzero()).into())
 }
 
-/// Fails all requests to the devices on which `process` has files open.
+/// Fails all requests to the busy devices on which `process` has files open.
 fn abort_devices_of(process: &Path, dir: &Path, held_fds: &mut BTreeMap<String, Vec<OwnedFd>>) {
     let files = self_use::OpenFiles::of(process);
     // If the records cannot be read, the next check tries again.
     let records = AttachmentRecord::load_valid(dir).unwrap_or_default();
-    for record in
-        records.iter().filter(|record| record.path.as_deref().is_some_and(|path| files.is_any_on(path)))
-    {
+    for record in records.iter().filter(|record| {
+        record.path.as_deref().is_some_and(|path| self_use::has_requests(path) && files.is_any_on(path))
+    }) {
         let Some(Ok([fuse, root])) = held_fds.get(&record.id).map(|fds| <&[OwnedFd; 2]>::try_from(&fds[..]))
         else {
             continue;

@@ -622,7 +622,14 @@ impl AttachmentManager {
 
     /// Stops serving the devices that [`AttachmentManager::stop`] has skipped because the daemon had files open on them.
     pub fn stop_remaining(&self, timeout: Duration) {
-        self.attacher.stop(timeout);
+        // If the daemon still has a file open, the holder may have to abort the device, so write back its cache first.
+        let files = crate::self_use::OpenFiles::of(Path::new("/proc/self"));
+        for a in self.list().into_iter().filter(|a| !a.waiting && files.is_any_on(&a.path)) {
+            if let Err(e) = Attacher::sync(&a.path, timeout / 2) {
+                tracing::error!(path = %a.path.display(), error = %e, "cannot sync the block device; unsynced writes may be lost");
+            }
+        }
+        self.attacher.stop(timeout / 2);
         self.prune_device_links();
     }
 }
