@@ -133,7 +133,7 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
         let inventory = session.rescan(inventory);
         activate_and_wipe(session, &inventory, &request.group, &name, to_wipe)?;
     } else {
-        super::pool_state::create_in_inactive_pool(session, &inventory, &next, &name);
+        super::pool_state::snapshot_in_inactive_pool(session, &inventory, &next, &name);
     }
     if can_be_zeroed && !(has_device && to_wipe.zero_start) && !session.is_test() {
         session.warn(&format!("WARNING: Logical volume {}/{name} not zeroed.", request.group));

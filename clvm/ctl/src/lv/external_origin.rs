@@ -5,7 +5,7 @@ use clvm_metadata::vg::SegmentKind;
 use clvm_volume::external_origin::{self, name_of};
 use clvm_volume::pool_convert::thin_pool;
 
-use super::pool_state::{check_device_id_unused, create_in_inactive_pool, without_processed_messages};
+use super::pool_state::{check_device_id_unused, without_processed_messages};
 use crate::inventory::Inventory;
 use crate::operands::find_lv;
 use crate::session::{CommandError, CommandResult, CommandSession};
@@ -123,10 +123,6 @@ pub fn convert(session: &mut CommandSession<'_, '_>) -> CommandResult {
     let next = plan(session, &without_processed_messages(&inventory, group, Some(&pool))?)?;
     check_device_id_unused(&inventory, &next, &name)?;
     session.commit(&inventory, Some(group), Some(&next))?;
-    // Otherwise, the commit has activated the pool.
-    if inventory.states.active(find_lv(group, &name)?).is_none() {
-        create_in_inactive_pool(session, &inventory, &next, &name);
-    }
     super::thin_notices::warn_overprovisioned(session, &next, &name);
     let origin = next.lv(&name).and_then(name_of).unwrap_or_default();
     session

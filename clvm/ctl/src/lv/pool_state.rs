@@ -56,11 +56,10 @@ pub fn check_device_id_unused(inventory: &Inventory, next: &VolumeGroup, name: &
     Ok(())
 }
 
-/// Makes an inactive pool create the thin volume `name`, which has just been committed to `next`. The caller holds the VG's lock.
+/// If `name` is a new thin snapshot in an inactive pool, makes the pool take it. The caller has committed `next`, and holds the VG's lock.
 ///
-/// Plinth would also process the pool's message at the next activation, but lvm2 would not. Under lvm2, the volume could not be activated,
-/// and a snapshot would include later writes to its origin.
-pub fn create_in_inactive_pool(
+/// Plinth would also process the pool's message at the next activation, but lvm2 would not, so the snapshot would include later writes.
+pub fn snapshot_in_inactive_pool(
     session: &mut CommandSession<'_, '_>,
     inventory: &Inventory,
     next: &VolumeGroup,
@@ -71,7 +70,10 @@ pub fn create_in_inactive_pool(
     let Some(pool) = next.lv(&thin.pool).filter(|pool| inventory.states.active(pool).is_none()) else {
         return;
     };
-    if session.is_test() || matches!(inventory.states.daemon, DaemonState::NotQueried) {
+    if thin.origin.is_none()
+        || session.is_test()
+        || matches!(inventory.states.daemon, DaemonState::NotQueried)
+    {
         return;
     }
     let result = if !inventory.states.daemon.is_running() {
@@ -81,7 +83,7 @@ pub fn create_in_inactive_pool(
     } else {
         process_messages(session, &next.name, &pool.name)
     };
-    if let Err(error) = result.or_else(|error| thin.origin.as_ref().map_or(Ok(()), |_| Err(error))) {
+    if let Err(error) = result {
         session.warn(&format!(
             "WARNING: Snapshot {0}/{name} is taken when Plinth next activates {0}/{1}, unless that pool is active on another node. Do not \
              activate the pool with lvm2 before then. {2}",

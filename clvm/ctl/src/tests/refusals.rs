@@ -452,7 +452,7 @@ fn group_on_a_returning_disk_cannot_use_a_pv_of_another_group() {
     let host = with_outdated_pv(&["vgremove -f vg", "vgcreate new %1"]);
     let daemon = host.daemon(Vec::new());
     for line in ["vgremove -ff vg", "lvcreate -an -l1 vg", "vgchange -ay vg"] {
-        host.assert_refused(line, "which VG new uses too");
+        host.assert_refused(line, "VG vg (other disks: /disks/0) and VG new (other disks: none) both list");
     }
     drop(daemon);
     host.succeeds("lvcreate -an -l1 new");
