@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering;
 use std::sync::mpsc::{RecvTimeoutError, channel};
 
 use base::lock;
+use clvm_metadata::vg::CreationInfo;
 use clvm_metadata::{Uuid, VolumeGroup};
 use clvm_store::{LvmConf, ScanResult, system_id};
 
@@ -64,10 +65,12 @@ impl VolumeEngine {
         let ownership = GroupOwnership { uuid: group.vg.uuid, owner: owner_of(&group.vg), devices };
         self.ownership_loss_in_scan(&scan, &ownership).or_else(|| {
             let found = scan.group(group.vg.uuid).filter(|found| found.group.seqno > group.vg.seqno)?;
-            // lvm2 on this host also bypasses the daemon.
-            let host = &found.creation_info.host;
-            let is_foreign = host.as_bytes() != rustix::system::uname().nodename().to_bytes();
-            (is_foreign
+            // Plinth's commands on this host go through the daemon, but lvm2 does not.
+            let CreationInfo { by, host, host_system_id, .. } = &found.creation_info;
+            let is_local_lvm2 = by.starts_with("LVM2")
+                && host.as_bytes() == rustix::system::uname().nodename().to_bytes()
+                && host_system_id.as_deref().is_none_or(|id| id == ownership.owner);
+            (!is_local_lvm2
                 && PersistedGroup::new(&group.vg, BTreeMap::new()).may_have_changed_hands(&found.group))
             .then(|| format!("host {host} has changed it, and may have owned it in the meantime"))
         })

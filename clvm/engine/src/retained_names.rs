@@ -70,7 +70,14 @@ impl VolumeEngine {
         let retained = lock(&self.retained_names).clone();
         for (name, uuid) in reassigned(&retained, next) {
             // A replica may get a replacement for its removed volume, because it finds no metadata there.
-            let is_renamed = || vg.lvs.iter().any(|lv| lv.uuid.to_string() == *uuid);
+            let is_renamed = || {
+                let has_volume = |vg: &VolumeGroup| vg.lvs.iter().any(|lv| lv.uuid.to_string() == *uuid);
+                has_volume(vg)
+                    || lock(&self.groups)
+                        .iter()
+                        .any(|other| other.vg.uuid != vg.uuid && has_volume(&other.vg))
+                    || self.waiting_names().values().any(|waiting| waiting == uuid)
+            };
             let replica = || self.host.replica_with_path(name).filter(|_| is_renamed());
             if let Some(user) = self.host.lun_with_path(name).or_else(replica) {
                 return Err(VolumeError::busy(format!(

@@ -4,7 +4,7 @@
 use std::collections::HashMap;
 use std::fmt;
 use std::path::PathBuf;
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use attach::usage::DeviceUsage;
@@ -183,7 +183,11 @@ impl VolumeHost for VolumeEnvironment {
 
     fn lun_with_path(&self, name: &str) -> Option<String> {
         let names: Vec<String> = attach::mapper_name(name).into_iter().chain([name.to_owned()]).collect();
-        let target = self.0.upgrade()?.state::<target::RunningTarget>().handle()?;
+        let context = self.0.upgrade()?;
+        if context.state::<LunsRestored>().0.get().is_none() {
+            return Some("a LUN that may not have been restored yet".to_owned());
+        }
+        let target = context.state::<target::RunningTarget>().handle()?;
         let (target, lun) = names.iter().find_map(|name| target.luns_with_path(name).pop())?;
         Some(format!("{target} LUN {lun}"))
     }
@@ -206,6 +210,10 @@ impl VolumeHost for VolumeEnvironment {
         attachments::automatic(&context).iter().for_each(|automatic| automatic.rename(old, new));
     }
 }
+
+/// Set once the target has read its configuration. Volumes are reactivated before that.
+#[derive(Default)]
+struct LunsRestored(OnceLock<()>);
 
 /// Registers or removes a volume's name in /dev/mapper.
 fn update_mapper_alias(context: &NodeContext, name: &str) {
@@ -313,6 +321,7 @@ impl Subsystem for LogicalVolumes {
 
     /// Runs after the target has read its files, so the devices of LUNs are known.
     fn read_files(&self, context: &NodeContext) {
+        context.state::<LunsRestored>().0.get_or_init(|| ());
         attachments::start_automatic_devices(context);
     }
 

@@ -557,4 +557,8 @@ fn name_does_not_pass_to_another_volume_across_a_restart_needs_root() {
     );
     let refused = text(&try_run(&rig, "lvrename auto-vg db lun"));
     assert!(refused.contains("has opened another volume under that name"), "{refused}");
+    rig.stop_with_signal("TERM");
+    run(&other_host, "lvrename auto-vg db lun");
+    rig.start(&[]);
+    assert_eq!(run(&rig, "lvs --noheadings -o lv_active auto-vg/lun").trim(), "");
 }
