@@ -54,7 +54,8 @@ pub fn pcs_builds_and_changes_a_cluster(env: &ClusterEnv) -> Result<()> {
     run(hosts, WEB1, "pcs cluster destroy --all")?;
     // The next cluster.conf has the same version as the last one, and adds a resource.
     run(hosts, WEB1, "pcs cluster setup third web1 web2")?;
-    let add_resource = r#"sed -i 's|</cluster>|<rm><primitive id="first" agent="ocf:pacemaker:Dummy"/></rm>&|' /etc/cluster/cluster.conf"#;
+    let add_resource =
+        r#"sed -i 's|</rm>|<primitive id="first" agent="ocf:pacemaker:Dummy"/>&|' /etc/cluster/cluster.conf"#;
     [WEB1, WEB2].into_iter().try_for_each(|host| run(hosts, host, add_resource))?;
     run(hosts, WEB1, "pcs cluster start --all --wait=60")?;
     shows(hosts, WEB1, "pcs status", "Started web1")?;
