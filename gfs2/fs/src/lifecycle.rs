@@ -152,6 +152,7 @@ fn settings(options: &MountRequest, node: Option<base::NodeId>) -> NodeOptions {
         has_acls: acl,
         is_suiddir: suiddir,
         is_dirsync: dirsync || sync,
+        is_sync: sync,
         discards: discard,
         uses_page_cache: pagecache,
         quotas: quotas(quota),

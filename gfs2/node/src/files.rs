@@ -217,6 +217,7 @@ impl Node {
         if !is_done.await? {
             self.finish_resize(context, at, None).await?;
         }
+        self.commit_if_sync().await?;
         if has_new_owner.get() {
             self.await_owner_cache_expiry(file).await?;
         }
@@ -250,7 +251,7 @@ impl Node {
             });
             next = step.await?;
         }
-        Ok(())
+        self.commit_if_sync().await
     }
 
     /// Punches a hole in a file.
@@ -259,7 +260,8 @@ impl Node {
             self.inode(change, file)?;
             file_data::punch(change, file.block(), offset, len)
         };
-        self.until_done(OpContext::default(), punch).await
+        self.until_done(OpContext::default(), punch).await?;
+        self.commit_if_sync().await
     }
 
     /// Finds the next data or the next hole.
@@ -288,7 +290,8 @@ impl Node {
             self.check_flags_permitted(caller, &inode, flags)?;
             file_data::set_flags(change, file.block(), flags)
         };
-        self.change(OpContext::default(), set).await
+        self.change(OpContext::default(), set).await?;
+        self.commit_if_sync().await
     }
 
     /// Returns when this node's changes to a file are on stable storage. Other nodes' changes are already on stable storage, because

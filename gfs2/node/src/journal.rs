@@ -91,6 +91,11 @@ impl Node {
         self.commit_to(newest).await
     }
 
+    /// Commits if the mount has `sync`.
+    pub(crate) async fn commit_if_sync(&self) -> Result<(), NodeError> {
+        if self.settings.is_sync { self.commit().await } else { Ok(()) }
+    }
+
     /// Like `commit`, but may omit the timestamps of overwritten data, as fdatasync does.
     pub async fn commit_datasync(&self) -> Result<(), NodeError> {
         let (datasync_commit, done) = (self.journal.last_structural_commit.get(), self.fs.borrow().done());

@@ -59,6 +59,8 @@ pub struct NodeOptions {
     pub is_suiddir: bool,
     /// Directory changes reach stable storage before the reply.
     pub is_dirsync: bool,
+    /// Changes to attributes, sizes and allocations reach stable storage before the reply. The kernel syncs only writes.
+    pub is_sync: bool,
     /// Freed blocks are discarded.
     pub discards: bool,
     /// The quota mode.
@@ -91,6 +93,7 @@ impl Default for NodeOptions {
             has_acls: false,
             is_suiddir: false,
             is_dirsync: false,
+            is_sync: false,
             discards: false,
             quotas: QuotaMode::Off,
             atime: Atime::Relative,

@@ -75,7 +75,8 @@ impl Node {
                 _ => xattr::set(change, file.block(), name, value, precondition),
             }
         };
-        self.change(OpContext { is_privileged: caller.uid() == 0, ..OpContext::default() }, set).await
+        self.change(OpContext { is_privileged: caller.uid() == 0, ..OpContext::default() }, set).await?;
+        self.commit_if_sync().await
     }
 
     /// Removes an attribute.
@@ -92,7 +93,8 @@ impl Node {
         };
         match self.change(OpContext::default(), remove).await {
             Err(NodeError::Refused(UserError::NoAttribute)) if name.starts_with(ACL_PREFIX) => Ok(()),
-            removed => removed,
+            Err(e) => Err(e),
+            Ok(()) => self.commit_if_sync().await,
         }
     }
 }

@@ -9,7 +9,8 @@ use block::BlockDevice;
 use gfs2_core::FileSystem;
 use gfs2_core::file_data::InodeAttributes;
 use gfs2_core::namespace::RenameMode;
-use gfs2_ondisk::{Dinode, Owner};
+use gfs2_core::xattr::XattrPrecondition;
+use gfs2_ondisk::{Dinode, DinodeFlags, Owner};
 
 use super::cluster::{SimCluster, SimEvent};
 use super::data_workload::bufs;
@@ -331,6 +332,39 @@ fn dirsync_makes_directory_changes_survive_power_cut() {
     world.on(&mount, async |mount| remove(mount, "f").await).unwrap();
     world.cut_power();
     assert!(lookup(&world.mount(1), "f").is_none());
+}
+
+#[test]
+fn sync_makes_inode_changes_survive_power_cut() {
+    let (world, mut mount) =
+        single_node(NodeOptions { is_dirsync: true, is_sync: true, ..NodeOptions::default() });
+    let file = create_filled_file(&mount, "f", 0);
+    let state = |mount: &Rc<SimMount>| {
+        let inode = lookup(mount, "f").unwrap().inode;
+        let names = world.on(mount, async move |mount| mount.node().attributes(file).await).unwrap();
+        (inode.size, inode.blocks, inode.flags, names)
+    };
+    for step in 0..6 {
+        let before = state(&mount);
+        let changed = world.on(&mount, async move |mount| {
+            let (node, block) = (mount.node(), BLOCK as u64);
+            let truncate = SetattrRequest { size: Some(block), ..SetattrRequest::default() };
+            match step {
+                0 => node.allocate(file, (0, 8 * block), false, 0).await,
+                1 => node.punch(file, block, block).await,
+                2 => node.set(file, &truncate, &Root).await.map(drop),
+                3 => node.set_attribute(file, (b"user.a", b"1"), XattrPrecondition::Any, &Root).await,
+                4 => node.remove_attribute(file, b"user.a", &Root).await,
+                _ => node.set_flags(file, DinodeFlags::NO_ATIME, &Root).await,
+            }
+        });
+        changed.unwrap();
+        let after = state(&mount);
+        assert_ne!(after, before, "step {step}");
+        world.cut_power();
+        mount = world.mount(1);
+        assert_eq!(state(&mount), after, "step {step}");
+    }
 }
 
 #[test]
