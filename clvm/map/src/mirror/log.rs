@@ -384,8 +384,11 @@ impl RaidLog {
         regions.iter().for_each(|region| self.mark(*region, false));
     }
 
-    /// Returns the next update to write, if there is one.
+    /// Returns the next update to write, if there is one. A log error is final, because the raid then refuses all writes.
     pub fn next_update(&mut self, state: &mut MirrorState) -> Option<LogUpdate> {
+        if state.log_error.is_some() {
+            return None;
+        }
         let marked_regions: Vec<u32> = state.marks_requested.iter().collect();
         marked_regions.iter().for_each(|region| self.mark(*region, true));
         if state.logged_version == 0 {

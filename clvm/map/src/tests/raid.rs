@@ -532,6 +532,29 @@ fn failed_flush_of_last_in_sync_image_is_retried_at_next_pass() {
 }
 
 #[test]
+fn worker_becomes_idle_if_all_disks_fail() {
+    each_seed(10, |seed| {
+        let mut world = RaidSimulation::new(seed, raid);
+        world.recover();
+        assert_eq!(world.run(Request::write(0, bufs(&[7; 512], &[]), false)), Ok(()));
+        for disk in &world.disks {
+            disk.fault_device
+                .inject(Fault::whole_device(FaultScope::All, FaultEffect::Fail(IoErrorKind::Medium)));
+        }
+        for _ in 0..3 {
+            world.resync_worker.clear_dirty_marks();
+            let mut steps = 0;
+            while !world.resync_worker.is_idle() {
+                world.step();
+                steps += 1;
+                assert!(steps < 100_000, "the log write is retried without a delay");
+            }
+        }
+        assert!(world.mirror.progress().has_log_error);
+    });
+}
+
+#[test]
 fn halted_resync_worker_issues_no_io() {
     each_seed(30, |seed| {
         let mut world = RaidSimulation::new(seed, build_move);
