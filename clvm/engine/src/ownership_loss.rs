@@ -17,6 +17,8 @@ use crate::group::ActiveGroup;
 use crate::persisted::{PersistedGroup, PersistedVolume};
 use crate::volumes::VolumeEngine;
 
+const REMOVED: &str = "it is no longer on its disks: another host has removed it or reused the disks";
+
 /// The identity, owner and devices of a VG at the time when its volumes were active.
 struct GroupOwnership<'k> {
     uuid: Uuid,
@@ -36,13 +38,27 @@ fn is_owned(group: &ActiveGroup) -> bool {
     !group.vg.is_shared() && !owner_of(&group.vg).is_empty()
 }
 
+/// Whether a PV is present, but has no metadata area in use.
+fn is_pv_without_metadata(scan: &ScanResult, uuid: Uuid) -> bool {
+    let pv = scan.device_index(uuid).and_then(|at| scan.pvs[at].as_ref());
+    pv.is_some_and(|pv| {
+        pv.areas.iter().all(|area| area.header.as_ref().is_ok_and(|header| header.is_ignored))
+    })
+}
+
+/// Whether a VG that `scan` has not found was removed. Otherwise, the PVs with its metadata may only be unreachable.
+fn is_removed(scan: &ScanResult, group: &ActiveGroup) -> bool {
+    let mut pvs_of_others = scan.assembled.groups.iter().flat_map(|other| &other.group.pvs);
+    pvs_of_others.any(|pv| group.pvs.contains_key(&pv.uuid))
+        || scan.warnings.is_empty() && group.vg.pvs.iter().all(|pv| scan.device_index(pv.uuid).is_some())
+}
+
 impl VolumeEngine {
     /// Returns why this host must not use a VG. Returns `None` if the host may use the VG, or if the disks cannot be read now.
     fn ownership_loss_in_scan(&self, scan: &ScanResult, ownership: &GroupOwnership<'_>) -> Option<String> {
         let Some(found) = scan.group(ownership.uuid) else {
             let is_scan_complete = scan.devices.len() == ownership.devices.len() && scan.warnings.is_empty();
-            let message = "it is no longer on its disks: another host has removed it or reused the disks";
-            return (is_scan_complete && !ownership.devices.is_empty()).then(|| message.to_owned());
+            return (is_scan_complete && !ownership.devices.is_empty()).then(|| REMOVED.to_owned());
         };
         let current_owner = owner_of(&found.group);
         // `local/extra_system_ids` does not count, because it lists the hosts that may take the VG over.
@@ -61,7 +77,13 @@ impl VolumeEngine {
     /// Returns why this host must stop using an active VG, or `None` if it may continue.
     fn ownership_loss_reason(&self, group: &ActiveGroup) -> Option<String> {
         let devices: BTreeSet<&String> = group.pvs.values().map(|pv| &pv.name).collect();
-        let scan = self.devices.scan(devices.iter().copied());
+        let mut scan = self.devices.scan(devices.iter().copied());
+        if group.pvs.keys().all(|uuid| is_pv_without_metadata(&scan, *uuid)) {
+            scan = self.scan_active_vg(group);
+            if scan.group(group.vg.uuid).is_none() {
+                return is_removed(&scan, group).then(|| REMOVED.to_owned());
+            }
+        }
         let ownership = GroupOwnership { uuid: group.vg.uuid, owner: owner_of(&group.vg), devices };
         self.ownership_loss_in_scan(&scan, &ownership).or_else(|| {
             let found = scan.group(group.vg.uuid).filter(|found| found.group.seqno > group.vg.seqno)?;
