@@ -41,12 +41,6 @@ fn readable_file_mount(info: &str) -> Option<u64> {
     field("mnt_id:")?.parse().ok().filter(|_| flags & libc::O_ACCMODE != libc::O_WRONLY)
 }
 
-/// Whether a block device has requests in flight.
-pub fn has_requests(device: &Path) -> bool {
-    let file = Path::new("/sys/class/block").join(device.file_name().unwrap_or_default()).join("inflight");
-    fs::read_to_string(file).is_ok_and(|counts| counts.split_whitespace().any(|count| count != "0"))
-}
-
 /// Whether the main thread of a process has exited. The process keeps its descriptors until all of its threads have.
 pub fn is_exiting(process: &Path) -> bool {
     fs::read_to_string(process.join("stat"))

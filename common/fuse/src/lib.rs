@@ -12,6 +12,7 @@
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod connection;
+pub mod device_node;
 mod mount;
 pub mod notify;
 mod server;

@@ -121,6 +121,12 @@ impl DetachedMount {
         }
     }
 
+    /// Whether any request is queued or awaits its reply.
+    pub fn has_requests(&self) -> io::Result<bool> {
+        let file = open_control_file(self.device()?, "waiting", OFlags::RDONLY)?;
+        Ok(io::read_to_string(std::fs::File::from(file))?.trim() != "0")
+    }
+
     /// Returns the major and minor device number of the file system.
     pub fn device(&self) -> io::Result<(u32, u32)> {
         let flags = AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC;
@@ -137,16 +143,18 @@ pub fn has_ended(fuse: impl AsFd) -> io::Result<bool> {
 }
 
 /// Aborts the file system with the given [`DetachedMount::device`] number.
-pub fn abort((major, minor): (u32, u32)) -> io::Result<()> {
+pub fn abort(device: (u32, u32)) -> io::Result<()> {
+    rustix::io::write(open_control_file(device, "abort", OFlags::WRONLY)?, b"1")?;
+    Ok(())
+}
+
+fn open_control_file((major, minor): (u32, u32), name: &str, access: OFlags) -> io::Result<OwnedFd> {
     let context = fsopen("fusectl", FsOpenFlags::FSOPEN_CLOEXEC)?;
     fsconfig_create(&context)?;
     let control = fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::empty())?;
-    let abort = format!("{}/abort", connection_id(major, minor));
-    let file = rustix::fs::openat(control.as_fd(), &abort, OFlags::WRONLY | OFlags::CLOEXEC, Mode::empty());
-    let file =
-        file.map_err(|e| io::Error::other(format!("cannot open the FUSE control file {abort}: {e}")))?;
-    rustix::io::write(file, b"1")?;
-    Ok(())
+    let path = format!("{}/{name}", connection_id(major, minor));
+    let file = rustix::fs::openat(control.as_fd(), &path, access | OFlags::CLOEXEC, Mode::empty());
+    file.map_err(|e| io::Error::other(format!("cannot open the FUSE control file {path}: {e}")))
 }
 
 /// Returns the kernel's name for a connection: the device number in the kernel's internal encoding (MKDEV in

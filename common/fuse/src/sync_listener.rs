@@ -14,6 +14,7 @@ use rustix::fs::MemfdFlags;
 use rustix::io::Errno;
 use zerocopy::IntoBytes;
 
+use crate::device_node;
 use crate::mount::{DetachedMount, MountError, mount, mount_block_device};
 use crate::wire::{HEAD_BYTES, KernelOffer, Operation, OutHeader, TRANSFER_BYTES_MAX, feature, parse};
 
@@ -56,11 +57,16 @@ fn create_loop_device() -> io::Result<(String, File)> {
     let open = |path: &str| File::options().read(true).write(true).open(path);
     let control = open("/dev/loop-control")?;
     for _ in 0..LOOP_TRIES {
-        let path = format!("/dev/loop{}", crate::sys::free_loop_device(control.as_fd())?);
-        let device = open(&path)?;
-        match crate::sys::configure_autoclear_loop(device.as_fd(), backing.as_fd()) {
-            Err(e) if e.raw_os_error() == Some(libc::EBUSY) => {}
-            configured => return configured.map(|()| (path, device)),
+        let name = format!("loop{}", crate::sys::free_loop_device(control.as_fd())?);
+        let path = format!("/dev/{name}");
+        let configured = device_node::ensure(&name).and_then(|()| open(&path)).and_then(|device| {
+            crate::sys::configure_autoclear_loop(device.as_fd(), backing.as_fd()).map(|()| device)
+        });
+        match configured {
+            // The previous user of the device may have removed its node in the meantime.
+            Ok(device) => return device_node::ensure(&name).map(|()| (path, device)),
+            Err(e) if matches!(e.raw_os_error(), Some(libc::EBUSY | libc::ENXIO | libc::ENOENT)) => {}
+            Err(e) => return Err(e),
         }
     }
     Err(Errno::BUSY.into())
@@ -95,8 +101,12 @@ impl SyncListener {
         if !offer.syncs_block_mounts() {
             return Err(SyncListenerError::OldKernel);
         }
-        let (path, _device) = create_loop_device().map_err(SyncListenerError::Loop)?;
-        let mount = mount_block_device(&path)?;
+        let (path, device) = create_loop_device().map_err(SyncListenerError::Loop)?;
+        let mount = mount_block_device(&path);
+        if let Err(e) = device_node::remove_own(&path, &device) {
+            tracing::warn!(%path, error = %e, "cannot remove a temporary device node");
+        }
+        let mount = mount?;
         let (unique, offer) = read_offer(&mount.fuse, &mut buffer)?;
         let reply = offer.negotiate(1, 0).ok_or(SyncListenerError::OldKernel)?;
         send(&mount.fuse, &OutHeader::ok(unique, reply.as_bytes().len()), reply.as_bytes())?;

@@ -117,15 +117,17 @@ fn abort_devices_of(process: &Path, dir: &Path, held_fds: &mut BTreeMap<String, 
     let files = self_use::OpenFiles::of(process);
     // If the records cannot be read, the next check tries again.
     let records = AttachmentRecord::load_valid(dir).unwrap_or_default();
-    for record in records.iter().filter(|record| {
-        record.path.as_deref().is_some_and(|path| self_use::has_requests(path) && files.is_any_on(path))
-    }) {
+    for record in
+        records.iter().filter(|record| record.path.as_deref().is_some_and(|path| files.is_any_on(path)))
+    {
         let Some(Ok([fuse, root])) = held_fds.get(&record.id).map(|fds| <&[OwnedFd; 2]>::try_from(&fds[..]))
         else {
             continue;
         };
         let (Ok(fuse), Ok(root)) = (fuse.try_clone(), root.try_clone()) else { continue };
-        if (fuse::DetachedMount { fuse: Arc::new(fuse), root: Arc::new(root) }).abort().is_ok() {
+        let mount = fuse::DetachedMount { fuse: Arc::new(fuse), root: Arc::new(root) };
+        // Ask FUSE, because the block device's counters omit flushes.
+        if mount.has_requests().unwrap_or(true) && mount.abort().is_ok() {
             held_fds.remove(&record.id);
         }
     }

@@ -2,10 +2,10 @@
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
-use std::path::Path;
 use std::time::Duration;
 
-use rustix::fs::{AtFlags, CWD, FileType, Mode, OFlags, StatxFlags, fstat, makedev, mknodat, open, statx};
+use fuse::device_node;
+use rustix::fs::{AtFlags, Mode, OFlags, StatxFlags, open, statx};
 
 use super::{is_abandoned, report};
 use crate::sys::{
@@ -64,13 +64,12 @@ fn attach(block: u32, info: LoopInfo) -> io::Result<JobOutput> {
     for _ in 0..TRIES_MAX {
         let name = format!("loop{}", free_loop(control.as_fd())?);
         let path = format!("/dev/{name}");
-        let ensure_node = || if Path::new(&path).exists() { Ok(()) } else { make_node(&name, &path) };
-        ensure_node()?;
+        device_node::ensure(&name)?;
         let configured = open_device(&path, access)
             .and_then(|device| configure_loop(device.as_fd(), file.as_fd(), block, info).map(|()| device));
         match configured {
             // The job that detached this loop device may have removed its node in the meantime.
-            Ok(device) => return ensure_node().map(|()| Some((path.clone(), device))),
+            Ok(device) => return device_node::ensure(&name).map(|()| Some((path.clone(), device))),
             // Another process took this loop device first, or is removing it.
             Err(e) if matches!(e.raw_os_error(), Some(libc::EBUSY | libc::ENXIO | libc::ENOENT)) => {
                 last_error = e;
@@ -80,19 +79,6 @@ fn attach(block: u32, info: LoopInfo) -> io::Result<JobOutput> {
         std::thread::sleep(RETRY_DELAY);
     }
     Err(last_error)
-}
-
-/// Creates a device node, because the kernel does not populate a container's /dev. The sticky bit marks the node for removal on
-/// detach.
-fn make_node(name: &str, path: &str) -> io::Result<()> {
-    let number = std::fs::read_to_string(format!("/sys/class/block/{name}/dev"))?;
-    let number = number.trim_end().split_once(':');
-    let number = number.and_then(|(major, minor)| Some(makedev(major.parse().ok()?, minor.parse().ok()?)));
-    let mode = Mode::SVTX | Mode::RUSR | Mode::WUSR;
-    match mknodat(CWD, path, FileType::BlockDevice, mode, number.ok_or(io::ErrorKind::InvalidData)?) {
-        Ok(()) | Err(rustix::io::Errno::EXIST) => Ok(()),
-        Err(e) => Err(e.into()),
-    }
 }
 
 /// Forces the kernel to refresh the file's size, because the loop driver uses the cached value.
@@ -140,12 +126,12 @@ fn detach(path: &str, tag: &str, mode: &str) -> io::Result<()> {
     if is_forced {
         clear_loop(device.as_fd())?;
         // No other process can reuse the device number while the device is open here.
-        return remove_own_node(path, &device);
+        return device_node::remove_own(path, &device);
     }
     clear_if_last_user(path, tag, device)?;
     // The exclusive open keeps other processes from reusing the device number. If one already has, it needs the node.
     match open_device(path, OFlags::EXCL) {
-        Ok(device) if loop_status(device.as_fd()).is_err() => remove_own_node(path, &device),
+        Ok(device) if loop_status(device.as_fd()).is_err() => device_node::remove_own(path, &device),
         _ => Ok(()),
     }
 }
@@ -174,14 +160,6 @@ pub fn has_requests_in_flight(path: &str) -> bool {
     let name = path.rsplit('/').next().unwrap_or(path);
     std::fs::read_to_string(format!("/sys/class/block/{name}/inflight"))
         .is_ok_and(|counts| counts.split_whitespace().any(|count| count != "0"))
-}
-
-/// Removes the device node if [`make_node`] created it.
-fn remove_own_node(path: &str, device: &OwnedFd) -> io::Result<()> {
-    if !Mode::from_raw_mode(fstat(device)?.st_mode).contains(Mode::SVTX) {
-        return Ok(());
-    }
-    std::fs::remove_file(path).or_else(|e| if e.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(e) })
 }
 
 /// Fails if the device is in use. Otherwise flushes it, if `flush` is set.
