@@ -59,7 +59,7 @@ pub struct NodeOptions {
     pub is_suiddir: bool,
     /// Directory changes reach stable storage before the reply.
     pub is_dirsync: bool,
-    /// Changes to attributes, sizes and allocations reach stable storage before the reply. The kernel syncs only writes.
+    /// Changes to files reach stable storage before the reply, except for the writeback of mapped pages.
     pub is_sync: bool,
     /// Freed blocks are discarded.
     pub discards: bool,

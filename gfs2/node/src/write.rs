@@ -351,7 +351,8 @@ impl Node {
         let may_be_overwritten =
             options.is_cached && !options.is_mapped && summary.len > 0 && self.is_shared();
         summary.has_stale_pages |= options.is_cached && is_relocated || may_be_overwritten;
-        summary.needs_commit |= written.inode.has(DinodeFlags::SYNC);
+        summary.needs_commit |=
+            written.inode.has(DinodeFlags::SYNC) || self.settings.is_sync && !options.is_mapped;
         summary.len += written.len;
     }
 }

@@ -342,9 +342,9 @@ fn sync_makes_inode_changes_survive_power_cut() {
     let state = |mount: &Rc<SimMount>| {
         let inode = lookup(mount, "f").unwrap().inode;
         let names = world.on(mount, async move |mount| mount.node().attributes(file).await).unwrap();
-        (inode.size, inode.blocks, inode.flags, names)
+        (inode.size, inode.blocks, inode.flags, inode.mtime, names)
     };
-    for step in 0..6 {
+    for step in 0..7 {
         let before = state(&mount);
         let changed = world.on(&mount, async move |mount| {
             let (node, block) = (mount.node(), BLOCK as u64);
@@ -355,6 +355,10 @@ fn sync_makes_inode_changes_survive_power_cut() {
                 2 => node.set(file, &truncate, &Root).await.map(drop),
                 3 => node.set_attribute(file, (b"user.a", b"1"), XattrPrecondition::Any, &Root).await,
                 4 => node.remove_attribute(file, b"user.a", &Root).await,
+                5 => {
+                    node.sleep(Duration::from_secs(1)).await?;
+                    node.write(file, 0, bufs(b"new"), WriteOptions::default()).await.map(drop)
+                }
                 _ => node.set_flags(file, DinodeFlags::NO_ATIME, &Root).await,
             }
         });
