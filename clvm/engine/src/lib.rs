@@ -50,5 +50,6 @@ pub use change_effects::{alters_locks_or_export, destructively_changed_lvs, rema
 pub use clustered::{PeerNodes, can_be_shared, is_clustered};
 pub use error::{HostError, JoinError, VolumeError};
 pub use maintenance::MaintenanceWorker;
-pub use persisted::{STATE_FILE, deactivate_persisted, persisted_active_lvs, record_offline_commit};
+pub use persisted::{STATE_FILE, persisted_active_lvs, record_offline_commit};
+pub use retained_names::deactivate_persisted;
 pub use volumes::{ReplicatedDevice, VolumeEngine, VolumeHost};

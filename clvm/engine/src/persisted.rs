@@ -36,6 +36,9 @@ pub(crate) struct PersistedGroup {
     /// Why its volumes have not been reactivated yet.
     #[serde(skip)]
     pub reason: String,
+    /// The error of each volume's last reactivation, by UUID. It takes precedence over `reason`.
+    #[serde(skip)]
+    pub errors: BTreeMap<String, String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -67,6 +70,7 @@ impl PersistedGroup {
             owner: vg.system_id.clone().unwrap_or_default(),
             seqno: Some(vg.seqno),
             reason: String::new(),
+            errors: BTreeMap::new(),
         }
     }
 
@@ -99,6 +103,11 @@ impl PersistedGroup {
         !self.owner.is_empty()
             && !on_disk.is_shared()
             && self.seqno.is_some_and(|known| on_disk.seqno.abs_diff(known) > 1)
+    }
+
+    /// Why `volume` has not been reactivated yet.
+    pub fn reason_for(&self, volume: &PersistedVolume) -> &str {
+        self.errors.get(&volume.uuid).unwrap_or(&self.reason)
     }
 
     /// The device names of its volumes.
@@ -182,11 +191,8 @@ pub fn record_offline_commit(root: &Root, group: &VolumeGroup) -> Result<(), Sta
     save(root, groups, &[])
 }
 
-/// Deactivates volumes while no daemon runs, so that the next daemon does not activate them again.
-///
-/// # Errors
-/// The file of active volumes cannot be read or written.
-pub fn deactivate_persisted(root: &Root, group: &VolumeGroup, volumes: &[String]) -> Result<(), StateError> {
+/// Removes volumes from the state file.
+pub(crate) fn remove_volumes(root: &Root, group: &VolumeGroup, volumes: &[String]) -> Result<(), StateError> {
     let uuids: Vec<String> =
         volumes.iter().filter_map(|name| Some(group.lv(name)?.uuid.to_string())).collect();
     let saved = load(root)?;

@@ -109,16 +109,17 @@ impl VolumeEngine {
                 match request.clone().and_then(|request| self.reactivate(&[(&volume.uuid, &request)])) {
                     Ok(()) => drop(reactivated.insert(volume.uuid.clone())),
                     Err(e) => {
-                        if persisted.reason != e.message {
+                        if persisted.reason != e.message && persisted.reason_for(volume) != e.message {
                             tracing::warn!(vg = %persisted.name, lv = %volume.name, error = %e, "cannot reactivate the volume yet; retrying");
                         }
+                        persisted.errors.insert(volume.uuid.clone(), e.message.clone());
                         persisted.reason = e.message;
                     }
                 }
             }
             let mut pending = lock(&self.awaiting_reactivation);
             for entry in pending.iter_mut().filter(|entry| entry.uuid == persisted.uuid) {
-                entry.reason.clone_from(&persisted.reason);
+                entry.errors.extend(persisted.errors.clone());
                 entry.volumes.retain(|volume| !reactivated.contains(&volume.uuid));
             }
             pending.retain(|entry| !entry.volumes.is_empty());

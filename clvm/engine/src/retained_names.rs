@@ -6,12 +6,13 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 
-use base::lock;
+use base::{Root, lock};
 use clvm_metadata::{Uuid, VolumeGroup};
 use serde::{Deserialize, Serialize};
+use state::StateError;
 
 use crate::error::VolumeError;
-use crate::persisted::PersistedGroup;
+use crate::persisted::{self, PersistedGroup};
 use crate::volumes::VolumeEngine;
 
 /// Like the state file of active volumes, this file does not survive a reboot.
@@ -43,23 +44,40 @@ fn reassigned<'k>(
     known.iter().filter(|(name, uuid)| next.get(*name).is_some_and(|new| new != *uuid))
 }
 
+fn names_in(groups: &[PersistedGroup]) -> VolumeNames {
+    let names = groups.iter().flat_map(|group| group.device_names().zip(&group.volumes));
+    names.map(|(name, volume)| (name, volume.uuid.clone())).collect()
+}
+
+/// Adds the saved names to `names`, and saves the result.
+fn merge_with_saved(root: &Root, names: &mut VolumeNames) -> Result<(), StateError> {
+    let path = root.join(STATE_FILE);
+    let saved = state::read::<RetainedNames>(&path)?.map(|saved| saved.names).unwrap_or_default();
+    names.extend(saved.clone());
+    if *names == saved { Ok(()) } else { state::write(&path, &RetainedNames { names: names.clone() }, 0o600) }
+}
+
+/// Deactivates volumes while no daemon runs, so that the next daemon does not activate them again. Their names are retained, because
+/// the next daemon restores the LUNs and replicas that were using them.
+///
+/// # Errors
+/// A state file cannot be read or written.
+pub fn deactivate_persisted(root: &Root, group: &VolumeGroup, volumes: &[String]) -> Result<(), StateError> {
+    merge_with_saved(root, &mut names_in(&persisted::load(root)?))?;
+    persisted::remove_volumes(root, group, volumes)
+}
+
 impl VolumeEngine {
     /// The names that the volumes had before they began to wait for their reactivation.
     fn waiting_names(&self) -> VolumeNames {
-        let names = |group: &PersistedGroup| -> Vec<_> {
-            group.device_names().zip(group.volumes.iter().map(|volume| volume.uuid.clone())).collect()
-        };
-        lock(&self.awaiting_reactivation).iter().flat_map(names).collect()
+        names_in(&lock(&self.awaiting_reactivation))
     }
 
     /// Loads the names that the previous daemon has retained, and adds those of its active volumes.
     pub(crate) fn restore_retained_names(&self) {
         let mut names = self.waiting_names();
-        match state::read::<RetainedNames>(&self.root.join(STATE_FILE)) {
-            Ok(saved) => names.extend(saved.into_iter().flat_map(|saved| saved.names)),
-            Err(e) => {
-                tracing::error!(error = %e, "cannot read the former names of volumes; check the paths of LUNs and replicas");
-            }
+        if let Err(e) = merge_with_saved(&self.root, &mut names) {
+            tracing::error!(error = %e, "cannot restore the former names of volumes; check the paths of LUNs and replicas");
         }
         *lock(&self.retained_names) = names;
     }

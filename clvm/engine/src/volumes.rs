@@ -669,7 +669,7 @@ impl VolumeEngine {
             .flat_map(|persisted| persisted.volumes.iter().map(move |volume| (persisted, volume)));
         volumes
             .map(|(persisted, volume)| {
-                (format!("/dev/{}/{}", persisted.name, volume.name), persisted.reason.clone())
+                (format!("/dev/{}/{}", persisted.name, volume.name), persisted.reason_for(volume).to_owned())
             })
             .filter(|(name, _)| self.devices.registry().get(name).is_none())
             .collect()

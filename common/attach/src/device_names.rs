@@ -1,8 +1,13 @@
 //! Resolves the names of devices in the registry.
 
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use base::Root;
 use block::{BlockDevice, Registry};
+
+/// The maximum number of symbolic links to follow, as in the kernel.
+const LINKS_MAX: usize = 40;
 
 /// All names of the device `name`, starting with its canonical name. A disk has an alias for each path, a logical volume has one in
 /// /dev/mapper, and a replicated device has those of drbd.conf and of DRBD's udev rules.
@@ -77,6 +82,33 @@ pub fn mapper_name(name: &str) -> Option<String> {
         .then(|| format!("/dev/mapper/{}-{}", group.replace('-', "--"), volume.replace('-', "--")))
 }
 
+/// Whether opening `path` would reach the volume `name` or one of its `-partN` links, even if the volume does not exist yet.
+pub fn leads_to_volume(root: &Root, path: &str, name: &str) -> bool {
+    let is_volume = |path: &str| {
+        path == name || path.starts_with("/dev/mapper/") && mapper_name(name).as_deref() == Some(path)
+    };
+    let matches = |path: &str| {
+        let partition = path.rsplit_once("-part").filter(|(_, number)| number.parse::<u32>().is_ok());
+        is_volume(path) || partition.is_some_and(|(device, _)| is_volume(device))
+    };
+    // Avoid system calls for the usual names, because a node may have thousands of them.
+    if is_volume_or_replica(path) || volume_name(path).is_some() {
+        return matches(path);
+    }
+    let next = |link: &PathBuf| Some(link.parent()?.join(link.read_link().ok()?));
+    std::iter::successors(Some(PathBuf::from(path)), next).take(LINKS_MAX).any(|link| {
+        let link = with_canonical_directory(&link);
+        Path::new("/").join(link.strip_prefix(root.dir()).unwrap_or(&link)).to_str().is_some_and(matches)
+    })
+}
+
+/// Resolves the directories of `path`, as far as they exist.
+fn with_canonical_directory(path: &Path) -> PathBuf {
+    let resolve =
+        |directory: &Path| Some(directory.canonicalize().ok()?.join(path.strip_prefix(directory).ok()?));
+    path.ancestors().skip(1).find_map(resolve).as_deref().unwrap_or(path).components().collect()
+}
+
 /// Converts `/dev/mapper/VG-LV` to `/dev/VG/LV`.
 fn volume_name(name: &str) -> Option<String> {
     let escaped = name.strip_prefix("/dev/mapper/")?.replace("--", "\0");
@@ -89,6 +121,24 @@ mod tests {
     use block::NullDevice;
 
     use super::*;
+
+    #[test]
+    fn links_and_other_spellings_lead_to_a_volume() {
+        let dir = world::TestDir::new();
+        dir.write_file("srv/file", "");
+        for (link, to) in [("a", "../dev/vg/a"), ("chain", "a"), ("b", "/dev/vg/b"), ("cycle", "cycle")] {
+            std::os::unix::fs::symlink(to, dir.path("srv").join(link)).unwrap();
+        }
+        let leads = |path: &str| {
+            leads_to_volume(dir.root(), dir.path("srv").join(path).to_str().unwrap(), "/dev/vg/a")
+        };
+        for path in ["a", "chain", "/dev/vg/a", "/dev/vg//a", "/dev/mapper/vg-a", "/dev/mapper/vg-a-part2"] {
+            assert!(leads(path), "{path}");
+        }
+        for path in ["b", "cycle", "file", "/dev/vg/a1", "/dev/vg/a-party"] {
+            assert!(!leads(path), "{path}");
+        }
+    }
 
     #[test]
     fn aliases_resolve_to_the_canonical_name_until_the_device_is_removed() {

@@ -38,7 +38,8 @@ use serde::{Deserialize, Serialize};
 
 pub use automatic::{AutomaticDevices, AutomaticHost, ExistingAttachment, LunUse};
 pub use device_names::{
-    is_replica_name, is_volume_or_replica, mapper_name, names_of, registered_name, update_alias,
+    is_replica_name, is_volume_or_replica, leads_to_volume, mapper_name, names_of, registered_name,
+    update_alias,
 };
 pub use helper_main::run_helper;
 pub use links::DiskLinks;

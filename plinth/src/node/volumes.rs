@@ -182,19 +182,19 @@ impl VolumeHost for VolumeEnvironment {
     }
 
     fn lun_with_path(&self, name: &str) -> Option<String> {
-        let names: Vec<String> = attach::mapper_name(name).into_iter().chain([name.to_owned()]).collect();
         let context = self.0.upgrade()?;
         if context.state::<LunsRestored>().0.get().is_none() {
             return Some("a LUN that may not have been restored yet".to_owned());
         }
         let target = context.state::<target::RunningTarget>().handle()?;
-        let (target, lun) = names.iter().find_map(|name| target.luns_with_path(name).pop())?;
+        let mut luns = target.device_paths().into_iter();
+        let (target, lun, _) = luns.find(|(.., path)| attach::leads_to_volume(&context.root, path, name))?;
         Some(format!("{target} LUN {lun}"))
     }
 
     fn replica_with_path(&self, name: &str) -> Option<String> {
-        let alias = attach::mapper_name(name);
-        let is_named = |disk: &String| disk == name || Some(disk) == alias.as_ref();
+        let context = self.0.upgrade()?;
+        let is_named = |disk: &String| attach::leads_to_volume(&context.root, disk, name);
         self.stacked()
             .into_iter()
             .find(|replica| replica.backing_devices.iter().any(is_named))

@@ -562,3 +562,44 @@ fn name_does_not_pass_to_another_volume_across_a_restart_needs_root() {
     rig.start(&[]);
     assert_eq!(run(&rig, "lvs --noheadings -o lv_active auto-vg/lun").trim(), "");
 }
+
+#[test]
+fn lun_keeps_its_name_through_a_link_and_an_offline_deactivation_needs_root() {
+    let mut rig = start(&[]);
+    let refuses_name = |rig: &Rig, name: &str| {
+        let refused = text(&try_run(rig, &format!("lvrename auto-vg new {name}")));
+        assert!(refused.contains("has opened another volume under that name"), "{refused}");
+    };
+    run(&rig, "lvcreate -n linked -L 4M auto-vg");
+    run(&rig, "lvcreate -n new -L 4M auto-vg");
+    std::os::unix::fs::symlink("dev/auto-vg/linked", rig.path("link")).unwrap();
+    add_lun(&rig, 1, "/dev/auto-vg/db");
+    add_lun(&rig, 2, rig.path("link").to_str().unwrap());
+    run(&rig, "lvrename auto-vg linked renamed");
+    refuses_name(&rig, "linked");
+    run(&rig, "tgtadm --mode logicalunit --op delete --tid 1 --lun 2");
+    rig.stop_with_signal("TERM");
+    run(&rig, "lvchange -an auto-vg/db");
+    run(&rig, "lvrename auto-vg db old");
+    rig.start(&[]);
+    refuses_name(&rig, "db");
+}
+
+#[test]
+fn volume_on_a_pv_without_metadata_is_not_fenced_needs_root() {
+    let rig = start(&[]);
+    let conf = fs::read_to_string(rig.path("/etc/lvm/lvm.conf")).unwrap();
+    rig.write(
+        "/etc/lvm/lvm.conf",
+        &(conf + r#"global { system_id_source = "lvmlocal" } local { system_id = "one" }"#),
+    );
+    let [first, second] = ["disks/b", "disks/c"].map(|name| rig.image(name, 32));
+    run(&rig, &format!("pvcreate --metadatacopies 0 {second}"));
+    run(&rig, &format!("vgcreate owned {first} {second}"));
+    run(&rig, &format!("lvcreate -n a -L 4M owned {second}"));
+    let user = File::options().write(true).open(device(&rig, "/dev/owned/a")).unwrap();
+    // Each activation checks the ownership.
+    run(&rig, "lvchange -ay owned/a");
+    user.write_all_at(&[1; 4096], 0).and_then(|()| user.sync_all()).unwrap();
+    assert!(!rig.log().contains("no longer owns"), "{}", rig.log());
+}

@@ -94,11 +94,12 @@ impl ControlState {
         self.conf.targets.get(&tid)?.luns.get(&lun).map(|lun| (lun.handle, &lun.spec))
     }
 
-    /// All LUNs, each as target name, LUN and backend handle.
-    pub fn lun_handles(&self) -> impl Iterator<Item = (&str, u64, crate::LunHandle)> {
-        self.conf.targets.values().flat_map(|target| {
-            target.luns.iter().map(|(&number, lun)| (target.name.as_str(), number, lun.handle))
-        })
+    /// All LUNs, each as target name, settings and backend handle.
+    pub fn lun_handles(&self) -> impl Iterator<Item = (&str, &crate::LunSpec, crate::LunHandle)> {
+        self.conf
+            .targets
+            .values()
+            .flat_map(|target| target.luns.values().map(|lun| (target.name.as_str(), &lun.spec, lun.handle)))
     }
 
     /// The LUNs backed by `path`, each as target name, target ID, LUN, and whether opening it failed.

@@ -308,14 +308,13 @@ impl TargetHandle {
         present.map(|(target, _, lun, _)| (target.to_owned(), lun)).collect()
     }
 
-    /// Like [`Self::luns_backed_by`], but includes the LUNs that are waiting for the device.
-    pub fn luns_with_path(&self, name: &str) -> Vec<(String, u64)> {
+    /// The target, number and backing store of each LUN that is on a device, or is waiting for its backing store.
+    pub fn device_paths(&self) -> Vec<(String, u64, String)> {
         let Some(plane) = self.plane.upgrade() else { return Vec::new() };
-        lock(&plane)
-            .manager
-            .control()
-            .luns_backed_by(name)
-            .map(|(target, _, lun, _)| (target.to_owned(), lun))
+        let plane = lock(&plane);
+        let luns =
+            plane.manager.control().lun_handles().filter(|(.., handle)| !plane.backend.is_on_file(*handle));
+        luns.filter_map(|(target, spec, _)| Some((target.to_owned(), spec.lun, spec.medium()?.to_string())))
             .collect()
     }
 
@@ -328,7 +327,7 @@ impl TargetHandle {
             .control()
             .lun_handles()
             .filter(|(.., handle)| plane.backend.has_open(*handle, device));
-        luns.map(|(target, lun, _)| (target.to_owned(), lun)).collect()
+        luns.map(|(target, spec, _)| (target.to_owned(), spec.lun)).collect()
     }
 
     /// Attaches the files and devices that were missing at startup and have since appeared. Returns `Break` once the daemon has

@@ -135,6 +135,13 @@ impl EngineBackend {
         self.shared.units().into_iter().filter(|unit| self.shared.is_on(unit, name)).collect()
     }
 
+    /// Whether a LUN has a regular file open.
+    pub fn is_on_file(&self, lun: LunHandle) -> bool {
+        self.shared
+            .unit(lun)
+            .is_some_and(|unit| base::lock(&unit.backing_file).as_ref().is_some_and(BackingFile::is_regular))
+    }
+
     /// Whether a LUN has `device` open.
     pub fn has_open(&self, lun: LunHandle, device: &Arc<dyn BlockDevice>) -> bool {
         self.shared.unit(lun).and_then(|unit| unit.device()).is_some_and(|open| Arc::ptr_eq(&open, device))

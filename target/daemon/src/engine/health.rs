@@ -107,6 +107,11 @@ impl BackingFile {
         Some(BackingFile { path: path.to_owned(), identity: identity(path).ok()?, probe: probe(unit) })
     }
 
+    /// Whether this is a regular file, and not a block device.
+    pub fn is_regular(&self) -> bool {
+        self.identity.1 != 0
+    }
+
     /// Reports a failure if the path no longer leads to the open file. Writes to a deleted file are lost when the daemon exits.
     pub fn check(&self) {
         let is_same = match identity(&self.path) {
