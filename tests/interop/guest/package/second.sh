@@ -20,7 +20,7 @@ mkdir -p /var/lib/plinth/kept/1
 expect_output 0 /var/lib/plinth/kept dpkg -P plinth
 ! served || fail "the service still runs after the purge"
 no_trace
-[ "$(ls /var/lib/plinth | grep -v '^gate\.' | xargs)" = "kept mine.img" ] && [ ! -e /etc/plinth ] || fail "$(find /var/lib/plinth /etc/plinth)"
+[ "$(ls /var/lib/plinth | grep -v '^gate\.' | xargs)" = "kept mine.img replica-revisions" ] && [ ! -e /etc/plinth ] || fail "$(find /var/lib/plinth /etc/plinth)"
 ! getent group plinth || fail "the group still exists"
 rm -r /etc/cluster /var/lib/plinth
 mark purged
