@@ -286,6 +286,10 @@ impl LvmKernelFixture {
     }
 
     fn state(&self, side: ActiveHost, group: &str) -> Result<GroupState> {
+        if side == ActiveHost::Kernel {
+            // Unlike lvs, this commits the pools. An open transaction uses additional metadata blocks.
+            self.peer("dmsetup status --target thin-pool")?;
+        }
         let lines = self.report_when_idle(side, group)?;
         let mut checksums = BTreeMap::new();
         for line in &lines {
