@@ -343,11 +343,14 @@ fn underlying_lvs(segment: &SegmentSpec) -> Vec<Uuid> {
 fn image_set_problem(images: &ImageSet) -> Option<(ProblemKind, String)> {
     let progress = images.mirror.progress();
     if progress.has_log_error {
-        let cause = match progress.log_health {
-            Some(_) => "cannot remove a failed image or log from the VG metadata",
-            None => "cannot write the raid log",
+        let problem = match progress.log_health {
+            Some(_) => "cannot remove a failed image or log from the VG metadata, so writes fail",
+            None => {
+                "cannot write the raid log, so writes fail; when the disks work again, reactivate the volume with `lvchange -an` \
+                 and `lvchange -ay`"
+            }
         };
-        return Some((ProblemKind::Other, format!("{cause}, so writes fail")));
+        return Some((ProblemKind::Other, problem.to_owned()));
     }
     let image_problem = progress.images.iter().enumerate().find_map(|(number, state)| match state {
         ImageState::Missing => Some((ProblemKind::Missing, format!("image {number} is missing"))),
