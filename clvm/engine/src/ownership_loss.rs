@@ -49,15 +49,22 @@ fn is_pv_without_metadata(scan: &ScanResult, uuid: Uuid) -> bool {
 /// Whether a VG that `scan` has not found was removed. Otherwise, the PVs with its metadata may only be unreachable.
 fn is_removed(scan: &ScanResult, group: &ActiveGroup) -> bool {
     let mut pvs_of_others = scan.assembled.groups.iter().flat_map(|other| &other.group.pvs);
+    let is_wiped = |name: &str| {
+        let mut devices = scan.devices.iter().zip(&scan.pvs);
+        devices.any(|(device, pv)| device.name() == name && device.size_bytes() > 0 && pv.is_none())
+    };
     pvs_of_others.any(|pv| group.pvs.contains_key(&pv.uuid))
-        || scan.warnings.is_empty() && group.vg.pvs.iter().all(|pv| scan.device_index(pv.uuid).is_some())
+        || scan.warnings.is_empty()
+            && group.vg.pvs.iter().all(|pv| scan.device_index(pv.uuid).is_some() || is_wiped(&pv.device))
 }
 
 impl VolumeEngine {
     /// Returns why this host must not use a VG. Returns `None` if the host may use the VG, or if the disks cannot be read now.
     fn ownership_loss_in_scan(&self, scan: &ScanResult, ownership: &GroupOwnership<'_>) -> Option<String> {
         let Some(found) = scan.group(ownership.uuid) else {
-            let is_scan_complete = scan.devices.len() == ownership.devices.len() && scan.warnings.is_empty();
+            // A disconnected disk may remain with a size of zero.
+            let readable = scan.devices.iter().filter(|device| device.size_bytes() > 0).count();
+            let is_scan_complete = readable == ownership.devices.len() && scan.warnings.is_empty();
             return (is_scan_complete && !ownership.devices.is_empty()).then(|| REMOVED.to_owned());
         };
         let current_owner = owner_of(&found.group);
@@ -81,7 +88,14 @@ impl VolumeEngine {
         if group.pvs.keys().all(|uuid| is_pv_without_metadata(&scan, *uuid)) {
             scan = self.scan_active_vg(group);
             if scan.group(group.vg.uuid).is_none() {
-                return is_removed(&scan, group).then(|| REMOVED.to_owned());
+                // The metadata may be on a new PV, or on a disk that has reconnected under another name.
+                match self.scan_all_devices() {
+                    Ok(all) if all.group(group.vg.uuid).is_some() => scan = all,
+                    all => {
+                        let is_gone = all.iter().chain([&scan]).any(|scan| is_removed(scan, group));
+                        return is_gone.then(|| REMOVED.to_owned());
+                    }
+                }
             }
         }
         let ownership = GroupOwnership { uuid: group.vg.uuid, owner: owner_of(&group.vg), devices };

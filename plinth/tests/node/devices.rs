@@ -586,7 +586,7 @@ fn lun_keeps_its_name_through_a_link_and_an_offline_deactivation_needs_root() {
 }
 
 #[test]
-fn volume_on_a_pv_without_metadata_is_not_fenced_needs_root() {
+fn volume_on_a_pv_without_metadata_is_fenced_only_after_a_takeover_needs_root() {
     let rig = start(&[]);
     let conf = fs::read_to_string(rig.path("/etc/lvm/lvm.conf")).unwrap();
     rig.write(
@@ -602,4 +602,17 @@ fn volume_on_a_pv_without_metadata_is_not_fenced_needs_root() {
     run(&rig, "lvchange -ay owned/a");
     user.write_all_at(&[1; 4096], 0).and_then(|()| user.sync_all()).unwrap();
     assert!(!rig.log().contains("no longer owns"), "{}", rig.log());
+
+    // The metadata reappears under another name, with a new owner. The other host changes copies, because the daemon locks its disk.
+    let other_host = Rig::new();
+    let conf = format!("devices {{ scan = [\"{}\"] }}", other_host.root.dir().display());
+    let ids =
+        r#"global { system_id_source = "lvmlocal" } local { system_id = "two" extra_system_ids = ["one"] }"#;
+    other_host.write("/etc/lvm/lvm.conf", &format!("{conf} {ids}"));
+    fs::rename(first, other_host.path("b")).unwrap();
+    fs::copy(second, other_host.path("c")).unwrap();
+    run(&other_host, "vgchange -y --systemid two owned");
+    fs::rename(other_host.path("b"), rig.path("disks/renamed")).unwrap();
+    wait_for_value("the fence", || (!exists(&rig.path("/dev/owned/a"))).then_some(()));
+    assert!(user.write_all_at(&[1; 4096], 0).and_then(|()| user.sync_all()).is_err());
 }
