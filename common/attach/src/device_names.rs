@@ -1,6 +1,6 @@
 //! Resolves the names of devices in the registry.
 
-use std::path::{Path, PathBuf};
+use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 
 use base::Root;
@@ -82,31 +82,47 @@ pub fn mapper_name(name: &str) -> Option<String> {
         .then(|| format!("/dev/mapper/{}-{}", group.replace('-', "--"), volume.replace('-', "--")))
 }
 
-/// Whether opening `path` would reach the volume `name` or one of its `-partN` links, even if the volume does not exist yet.
-pub fn leads_to_volume(root: &Root, path: &str, name: &str) -> bool {
+/// Whether opening `path` would reach the volume `name` or one of its partitions, even if the volume does not exist yet.
+pub fn leads_to_volume(root: &Root, registry: &Registry, path: &str, name: &str) -> bool {
     let is_volume = |path: &str| {
         path == name || path.starts_with("/dev/mapper/") && mapper_name(name).as_deref() == Some(path)
     };
     let matches = |path: &str| {
-        let partition = path.rsplit_once("-part").filter(|(_, number)| number.parse::<u32>().is_ok());
-        is_volume(path) || partition.is_some_and(|(device, _)| is_volume(device))
+        let stem = path.trim_end_matches(|c: char| c.is_ascii_digit());
+        let delimiters: &[&str] =
+            if path.starts_with("/dev/mapper/") { &["-part", "p", ""] } else { &["-part"] };
+        is_volume(path)
+            || stem != path
+                && delimiters.iter().filter_map(|delimiter| stem.strip_suffix(delimiter)).any(is_volume)
     };
-    // Avoid system calls for the usual names, because a node may have thousands of them.
-    if is_volume_or_replica(path) || volume_name(path).is_some() {
-        return matches(path);
+    // The daemon opens a registered name without the file system.
+    if registry.get(path).is_some() {
+        return is_volume(path);
     }
-    let next = |link: &PathBuf| Some(link.parent()?.join(link.read_link().ok()?));
-    std::iter::successors(Some(PathBuf::from(path)), next).take(LINKS_MAX).any(|link| {
-        let link = with_canonical_directory(&link);
-        Path::new("/").join(link.strip_prefix(root.dir()).unwrap_or(&link)).to_str().is_some_and(matches)
-    })
-}
-
-/// Resolves the directories of `path`, as far as they exist.
-fn with_canonical_directory(path: &Path) -> PathBuf {
-    let resolve =
-        |directory: &Path| Some(directory.canonicalize().ok()?.join(path.strip_prefix(directory).ok()?));
-    path.ancestors().skip(1).find_map(resolve).as_deref().unwrap_or(path).components().collect()
+    let mut path = PathBuf::from(path);
+    for _ in 0..LINKS_MAX {
+        let (mut resolved, mut rest) = (PathBuf::new(), path.components());
+        let target = loop {
+            match rest.next() {
+                None => return false,
+                Some(Component::ParentDir) => _ = resolved.pop(),
+                Some(component) => resolved.push(component),
+            }
+            if Path::new("/")
+                .join(resolved.strip_prefix(root.dir()).unwrap_or(&resolved))
+                .to_str()
+                .is_some_and(matches)
+            {
+                return true;
+            }
+            if let Ok(target) = resolved.read_link() {
+                break target;
+            }
+        };
+        resolved.pop();
+        path = resolved.join(target).join(rest);
+    }
+    false
 }
 
 /// Converts `/dev/mapper/VG-LV` to `/dev/VG/LV`.
@@ -126,13 +142,33 @@ mod tests {
     fn links_and_other_spellings_lead_to_a_volume() {
         let dir = world::TestDir::new();
         dir.write_file("srv/file", "");
-        for (link, to) in [("a", "../dev/vg/a"), ("chain", "a"), ("b", "/dev/vg/b"), ("cycle", "cycle")] {
+        for (link, to) in [
+            ("a", "../dev/vg/a"),
+            ("chain", "a"),
+            ("b", "/dev/vg/b"),
+            ("cycle", "cycle"),
+            ("group", "/dev/vg"),
+        ] {
             std::os::unix::fs::symlink(to, dir.path("srv").join(link)).unwrap();
         }
         let leads = |path: &str| {
-            leads_to_volume(dir.root(), dir.path("srv").join(path).to_str().unwrap(), "/dev/vg/a")
+            leads_to_volume(
+                dir.root(),
+                &Registry::default(),
+                dir.path("srv").join(path).to_str().unwrap(),
+                "/dev/vg/a",
+            )
         };
-        for path in ["a", "chain", "/dev/vg/a", "/dev/vg//a", "/dev/mapper/vg-a", "/dev/mapper/vg-a-part2"] {
+        for path in [
+            "a",
+            "chain",
+            "group/a",
+            "/dev/vg/a",
+            "/dev/vg//a",
+            "/dev/mapper/vg-a",
+            "/dev/mapper/vg-a-part2",
+            "/dev/mapper/vg-a2",
+        ] {
             assert!(leads(path), "{path}");
         }
         for path in ["b", "cycle", "file", "/dev/vg/a1", "/dev/vg/a-party"] {

@@ -188,13 +188,14 @@ impl VolumeHost for VolumeEnvironment {
         }
         let target = context.state::<target::RunningTarget>().handle()?;
         let mut luns = target.device_paths().into_iter();
-        let (target, lun, _) = luns.find(|(.., path)| attach::leads_to_volume(&context.root, path, name))?;
+        let (target, lun, _) =
+            luns.find(|(.., path)| attach::leads_to_volume(&context.root, &context.registry, path, name))?;
         Some(format!("{target} LUN {lun}"))
     }
 
     fn replica_with_path(&self, name: &str) -> Option<String> {
         let context = self.0.upgrade()?;
-        let is_named = |disk: &String| attach::leads_to_volume(&context.root, disk, name);
+        let is_named = |disk: &String| attach::leads_to_volume(&context.root, &context.registry, disk, name);
         self.stacked()
             .into_iter()
             .find(|replica| replica.backing_devices.iter().any(is_named))
