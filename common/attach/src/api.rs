@@ -59,6 +59,9 @@ pub struct DeviceView {
     pub block_bytes: u32,
     /// Whether it rejects writes.
     pub read_only: bool,
+    /// Whether it rejects all I/O until it is promoted.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub fenced: bool,
     /// Whether it supports discard.
     pub discard: bool,
     /// The path of its block device, if it is attached.

@@ -76,6 +76,10 @@ pub trait BlockDevice: Send + Sync + fmt::Debug {
     fn common(&self) -> Option<SharedDiskInfo> {
         None
     }
+    /// Whether the device is temporarily fenced. A channel that is opened in this state fails all requests, even after the fence is lifted.
+    fn is_fenced(&self) -> bool {
+        false
+    }
     /// If data was lost, returns the error with which flushes fail until the data is rewritten or the loss is accepted.
     fn write_loss(&self) -> Option<IoError> {
         None

@@ -64,6 +64,7 @@ mod tests {
             size_bytes: 1 << 20,
             block_bytes: 512,
             read_only: true,
+            fenced: false,
             discard: false,
             attached: None,
             links: Vec::new(),

@@ -89,6 +89,7 @@ impl Arguments {
         }
         Ok(match found {
             None => Some("`plinth devices` does not list it".into()),
+            Some(device) if device.fenced => Some("the replica is not primary on this node".into()),
             Some(device) if device.read_only && !self.read_only => {
                 Some("the device is read-only (for example, a replica in the secondary role)".into())
             }

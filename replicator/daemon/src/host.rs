@@ -61,7 +61,7 @@ pub trait DeviceUsers {
     fn device_changed(&self, device: &str);
     /// Reports that a device's I/O gate has opened.
     fn device_opened(&self, device: &str);
-    /// Attaches a device again. Returns false if a writable attachment has to wait for the device's promotion.
+    /// Attaches a device again. Returns false if the attachment has to wait for the device's promotion.
     fn restore_attachment(&self, detached: &Attachment) -> bool;
     /// Detaches a device by force, and returns its former attachment unless that was automatic.
     fn revoke_attachment(&self, device: &str) -> Result<Option<Attachment>, HostError>;

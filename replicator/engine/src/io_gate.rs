@@ -91,6 +91,10 @@ impl BlockDevice for GatedVolume {
         self.common.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
+    fn is_fenced(&self) -> bool {
+        !self.is_open()
+    }
+
     fn watch_size(&self, watcher: Weak<dyn ResizeWatcher>) {
         self.gated.watch_size(watcher);
     }

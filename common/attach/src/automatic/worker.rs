@@ -6,8 +6,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use base::lock;
-use block::IoErrorKind;
-use reactor::BlockingDevice;
 
 use super::plan::{Action, BlockDeviceState, Decision, DeviceFacts, plan};
 use super::{ActionFailure, AutomaticDevices, DeviceEntry, DeviceTable};
@@ -225,7 +223,7 @@ impl AutomaticDevices {
                 attacher::missing_requirement()
                     .map_or(Ok(()), |reason| Err(ActionError::Unavailable(reason)))?;
                 let reads_replica = is_replica_name(name) && self.manager.substitute(name).is_none();
-                if reads_replica && (self.host.is_suspended(name) || self.is_gate_closed(name)) {
+                if reads_replica && (self.host.is_suspended(name) || self.manager.is_fenced(name)) {
                     return Err(ActionError::Suspended);
                 }
                 let is_wanted =
@@ -245,16 +243,6 @@ impl AutomaticDevices {
             }
             Action::SetClaimed(is_claimed) => Ok(self.manager.set_claimed(name, is_claimed)?),
         }
-    }
-
-    /// Whether the device's I/O gate is closed. A replica's gate can open shortly after its promotion, and a block device that was created
-    /// before then would fail permanently.
-    fn is_gate_closed(&self, name: &str) -> bool {
-        let device = self.manager.registry().get(name).and_then(|device| BlockingDevice::open(device).ok());
-        device.is_some_and(|device| {
-            let read = device.read(0, device.geometry().logical_block_bytes as usize);
-            read.is_err_and(|error| error.kind == IoErrorKind::Fenced)
-        })
     }
 }
 

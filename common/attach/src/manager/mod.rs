@@ -33,6 +33,10 @@ const CLOSE_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a removed device may take to finish its outstanding requests.
 const REMOVAL_DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// How long an attach waits for a replica's I/O gate, which can open shortly after the promotion.
+const UNFENCE_TIMEOUT: Duration = Duration::from_secs(2);
+const UNFENCE_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
 /// Why attaching or detaching a device failed.
 #[derive(Debug, thiserror::Error)]
 pub enum AttachmentError {
@@ -60,6 +64,9 @@ pub enum AttachmentError {
     /// Another device was registered under the file's name concurrently.
     #[error("{0}: another device was just registered under this name")]
     NameInUse(String),
+    /// A block device would fail all I/O, even after a promotion.
+    #[error("{0} is fenced on this node because the replica is not primary; promote it first")]
+    Fenced(String),
     /// The remote disk cannot be opened.
     #[error(transparent)]
     Remote(remote::RemoteError),
@@ -207,7 +214,15 @@ impl AttachmentManager {
         let automatic = self.find(name).map(|a| a.name).filter(|name| self.is_automatic(name));
         let name = automatic.as_deref().unwrap_or(name);
         let key = self.key(name);
+        let deadline = Instant::now() + UNFENCE_TIMEOUT;
+        while self.is_fenced(&key) && Instant::now() < deadline {
+            std::thread::sleep(UNFENCE_POLL_INTERVAL);
+        }
         let _guard = self.device_locks.acquire(&key);
+        // If the device is fenced after this check, its provider revokes the attachment as soon as the lock is free.
+        if self.is_fenced(&key) {
+            return Err(AttachmentError::Fenced(key.clone()));
+        }
         self.yield_automatic(&key, options)?;
         if let Some(existing) = self.find(name) {
             // An inherently read-only disk satisfies a read-write request. A read-only file does not, because it was opened read-only
@@ -217,6 +232,11 @@ impl AttachmentManager {
             check_options_match(&existing, options, is_inherently_read_only)?;
         }
         self.attach_locked(name, options)
+    }
+
+    /// See [`BlockDevice::is_fenced`].
+    pub(crate) fn is_fenced(&self, name: &str) -> bool {
+        self.registry.get(name).is_some_and(|device| device.is_fenced())
     }
 
     /// The canonical name of a device, which is the key of its lock.
@@ -574,6 +594,7 @@ impl AttachmentManager {
                 size_bytes: geometry.size_bytes,
                 block_bytes: geometry.logical_block_bytes,
                 read_only: features.read_only,
+                fenced: device.is_fenced(),
                 discard: features.discard,
                 links: path.as_ref().map(|path| self.links(path)).unwrap_or_default(),
                 attached: path,

@@ -108,9 +108,10 @@ impl DeviceUsers for NodeContext {
     }
 
     fn restore_attachment(&self, detached: &Attachment) -> bool {
-        let is_writable =
-            self.registry.get(&detached.name).is_some_and(|device| !device.features().read_only);
-        let manager = attachments::manager(self).filter(|_| is_writable || detached.read_only);
+        let is_usable = self.registry.get(&detached.name).is_some_and(|device| {
+            !device.is_fenced() && (detached.read_only || !device.features().read_only)
+        });
+        let manager = attachments::manager(self).filter(|_| is_usable);
         manager.map(|manager| manager.restore(detached)).is_some()
     }
 
