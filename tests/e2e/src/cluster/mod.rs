@@ -189,6 +189,7 @@ pub fn register(registry: &mut CaseRegistry<'_, '_>) {
         gfs2::CASES,
         tutorials::CASES,
         guides::CASES,
+        guides::REGRESSIONS,
         endurance::CASES,
     ];
     let optional = [(options.kernel, endurance::KERNEL_CASES), (options.release.is_some(), UPGRADES)];

@@ -31,3 +31,8 @@ pub const CASES: &[Case] = cases![
     "suse_virtualization" on 2 nodes,
     "postgresql_paf" on 3 nodes,
 ];
+
+/// Regression tests that need the guides' hosts. CI runs these.
+pub const REGRESSIONS: &[Case] = &[("e2e::replica_service::fenced_replica_gets_no_block_device", 2, |env| {
+    runner::run(env, "fenced_replica.txt", 2)
+})];
