@@ -242,6 +242,8 @@ fn truncated_disk_is_detached_and_never_consistent_again() {
         let b = b.attached_on(disk.clone(), meta_disk.clone());
         join(&a, &b);
         let device = a.open();
+        // A replicated write waits for the superblock write that ends the resync, which would otherwise restore the file's size.
+        device.write(0, &[6; 4096], true).unwrap();
         let file = std::fs::File::options().write(true).open(&disk).unwrap();
         file.set_len(SIZE / 2).unwrap();
         // This write extends the file to the end of the data again.
