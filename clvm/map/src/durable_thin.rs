@@ -136,6 +136,8 @@ struct Inner {
 const FLUSH_TOKEN: u64 = u64::MAX;
 /// The completion token of a write-zeroes request.
 const ZEROES_TOKEN: u64 = u64::MAX - 1;
+/// The completion token of a discard.
+const DISCARD_TOKEN: u64 = u64::MAX - 2;
 
 impl Channel for DurableThinChannel {
     fn submit(&self, mut request: Request) {
@@ -150,7 +152,10 @@ impl Channel for DurableThinChannel {
                 request.push_frame(Rc::clone(&self.0) as Rc<dyn CompletionHandler>, ZEROES_TOKEN);
             }
             // A discard unmaps its chunks.
-            Op::Discard => _ = self.0.persisted.unmap_generation.fetch_add(1, Ordering::SeqCst),
+            Op::Discard => {
+                self.0.persisted.unmap_generation.fetch_add(1, Ordering::SeqCst);
+                request.push_frame(Rc::clone(&self.0) as Rc<dyn CompletionHandler>, DISCARD_TOKEN);
+            }
             Op::Read | Op::Flush | Op::Map => {}
         }
         self.0.lower.submit(request);
@@ -182,10 +187,15 @@ impl CompletionHandler for Inner {
             self.is_flushing.set(false);
             return self.flush();
         }
+        if matches!(token, ZEROES_TOKEN | DISCARD_TOKEN) {
+            // A concurrent write may have marked a chunk as persisted just before this request unmapped it.
+            self.persisted.unmap_generation.fetch_add(1, Ordering::SeqCst);
+        }
         let result = request.result;
         let is_durable = request.op == (Op::Write { fua: true });
         if result.is_err()
             || is_durable
+            || token == DISCARD_TOKEN
             || (token != ZEROES_TOKEN && self.persisted.is_mapping_durable(&request))
         {
             return request.complete(result);
