@@ -34,6 +34,7 @@ impl PoolSpec {
             discard: pool.discards != Discards::Ignore,
             discard_passdown: pool.discards == Discards::Passdown,
             out_of_space_timeout: if errors_when_full { Duration::ZERO } else { NO_SPACE_TIMEOUT },
+            flag_failed_commits: true,
         };
         PoolSpec { metadata, data, options }
     }

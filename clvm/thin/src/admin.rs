@@ -7,7 +7,7 @@ use block::{BlockDevice, Buf, IoError, IoErrorKind};
 
 use crate::block_manager::{BlockManager, MetadataError};
 use crate::layout::{BLOCK_BYTES, BlockBytes, PoolOpenError, Superblock};
-use crate::mapping::{DeviceDetails, MessageRefusal, next_volume};
+use crate::mapping::{DeviceDetails, MessageRefusal, details, next_volume};
 use crate::metadata_space_map::{format_metadata, load_counts};
 use crate::pool::{Pool, PoolOptions, metadata_blocks};
 use crate::state::{CommitWrites, NoSpaceTimer, PoolState, ReadOnlyCause, StepResult, WaitReason};
@@ -200,7 +200,7 @@ impl Pool {
     pub fn commit(&self, io: &mut PoolIoFn<'_>) -> Result<(), PoolMessageError> {
         let Some(commit) = self.until_done(io, |pool| pool.write().begin_commit())? else { return Ok(()) };
         let result = self.write_commit(&commit, io);
-        if result.is_err() {
+        if result.is_err() && self.options.flag_failed_commits {
             let superblock = self.read().blocks.needs_check_superblock();
             // Try to set `needs_check` on disk. If this fails too, the next open finds the last commit.
             drop(
@@ -264,6 +264,41 @@ impl Pool {
         self.write().blocks.is_eviction_suspended = false;
         result??;
         self.commit(io)
+    }
+
+    /// Deletes a volume in a step of bounded length, so that I/O to other volumes does not stall. What remains of a large volume
+    /// becomes new volumes with IDs from `first_spare_id` on, which the caller must delete in the same way. Returns their IDs.
+    ///
+    /// # Errors
+    /// A device failed, or the metadata is read-only.
+    pub fn delete_incrementally(
+        &self,
+        volume: u32,
+        first_spare_id: u32,
+        io: &mut PoolIoFn<'_>,
+    ) -> Result<Vec<u32>, PoolMessageError> {
+        self.write().blocks.is_eviction_suspended = true;
+        let parts = self.until_done(io, |pool| {
+            pool.write().update_metadata(|update| update.split_and_delete(volume, first_spare_id))
+        });
+        self.write().blocks.is_eviction_suspended = false;
+        let parts = parts?;
+        self.commit(io)?;
+        // If the metadata is still full, the next allocation notices it.
+        self.write().read_only.take_if(|cause| *cause == ReadOnlyCause::Full);
+        Ok(parts)
+    }
+
+    /// Returns the number of blocks that a volume maps, or `None` if it does not exist.
+    ///
+    /// # Errors
+    /// The metadata cannot be read.
+    pub fn mapped_blocks(&self, volume: u32, io: &mut PoolIoFn<'_>) -> Result<Option<u64>, PoolMessageError> {
+        self.until_done(io, |pool| {
+            let state = pool.read();
+            let found = details(&state.blocks, state.blocks.superblock.details, volume);
+            Ok(state.read_step_result(found)?.map(|details| details.mapped))
+        })
     }
 
     /// Lists the pool's thin volumes.

@@ -175,7 +175,7 @@ impl BlockManager {
             freed: Vec::new(),
             free: self.free,
             cursor: self.cursor,
-            is_commit: false,
+            reserved: self.reserve(),
             base: self,
         }
     }
@@ -239,8 +239,8 @@ pub(crate) struct MetadataUpdate<'a> {
     pub freed: Vec<u64>,
     free: u64,
     cursor: u64,
-    /// This step is part of a commit, and may use the reserve.
-    pub is_commit: bool,
+    /// The number of free blocks that this step must leave for commits.
+    pub reserved: u64,
 }
 
 impl BlockSource for MetadataUpdate<'_> {
@@ -331,7 +331,7 @@ impl MetadataUpdate<'_> {
     /// Allocates a block with these contents.
     pub fn new_block(&mut self, kind: BlockKind, bytes: Arc<BlockBytes>) -> MetadataResult<u64> {
         let total = self.base.total();
-        if self.free == 0 || (!self.is_commit && self.free <= self.base.reserve()) {
+        if self.free <= self.reserved {
             return Err(MetadataError::Full);
         }
         for at in self.cursor.max(1)..total {

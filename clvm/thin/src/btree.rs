@@ -298,6 +298,23 @@ impl BtreeKind {
         self.release_subtree(update, root, DEPTH_MAX)
     }
 
+    /// Returns the children of `root` that are internal nodes and would be freed with it.
+    pub fn exclusive_subtrees(self, update: &MetadataUpdate<'_>, root: u64) -> MetadataResult<Vec<u64>> {
+        let (node, mut subtrees) = (self.node(update, root)?, Vec::new());
+        if node.is_leaf() || update.count(root)? != 1 {
+            return Ok(subtrees);
+        }
+        for child in (0..node.len()).map(|entry| node.value_u64(entry)) {
+            if update.count(child)? == 1 {
+                if self.node(update, child)?.is_leaf() {
+                    break;
+                }
+                subtrees.push(child);
+            }
+        }
+        Ok(subtrees)
+    }
+
     /// Collects the blocks that must be read before the tree can be freed. The caller requests them all together, because the step
     /// restarts from the beginning after each request.
     fn collect_unread_blocks(

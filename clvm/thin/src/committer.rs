@@ -149,6 +149,7 @@ impl CommitJob {
             CommitStep::WriteBlocks => self.writes(),
             CommitStep::FlushMetadata => vec![Request::flush()],
             CommitStep::WriteSuperblock => write_superblock(&self.commit.superblock[..]),
+            CommitStep::SetNeedsCheck if !pool.options.flag_failed_commits => Vec::new(),
             CommitStep::SetNeedsCheck => write_superblock(&pool.read().blocks.needs_check_superblock()[..]),
             CommitStep::Discards => pool
                 .discards(&self.commit)

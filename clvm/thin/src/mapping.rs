@@ -295,6 +295,27 @@ impl MetadataUpdate<'_> {
         MAPPING_TREE.release(self, root).map(Ok)
     }
 
+    /// Deletes a volume if it exists, but turns its large subtrees into volumes with IDs from `first_spare_id` on. Returns their IDs.
+    pub fn split_and_delete(&mut self, volume: u32, first_spare_id: u32) -> MetadataResult<Vec<u32>> {
+        // A deletion has to work when the metadata is full. A commit needs far less than half of the reserve.
+        self.reserved /= 2;
+        let mut parts = Vec::new();
+        if details(self, self.superblock.details, volume)?.is_none() {
+            return Ok(parts);
+        }
+        let mut subtrees =
+            MAPPING_TREE.exclusive_subtrees(self, root(self, self.superblock.mappings, volume)?)?;
+        for id in first_spare_id..=TIME_MAX {
+            if self.check_new_device_id(id)?.is_ok() {
+                let Some(subtree) = subtrees.pop() else { break };
+                self.add_reference(subtree)?;
+                self.insert_thin_device(id, subtree, 0)?;
+                parts.push(id);
+            }
+        }
+        self.delete(volume).map(|_| parts)
+    }
+
     /// Advances the transaction ID, from which the VG can tell which messages the pool has processed.
     pub fn set_transaction_id(&mut self, expected: u64, new: u64) -> Result<(), MessageRefusal> {
         let actual = self.superblock.transaction_id;

@@ -17,7 +17,7 @@ const INDEX_HEADER_BYTES: usize = 16;
 impl MetadataUpdate<'_> {
     /// Writes the reference counts of all metadata blocks into the metadata space map.
     pub fn write_refcounts(&mut self) -> MetadataResult<()> {
-        self.is_commit = true;
+        self.reserved = 0;
         for (at, before) in self.changed_counts() {
             let (now, counts) = (self.count(at)?, self.superblock.metadata.counts);
             if now > 2 && now != before {

@@ -28,6 +28,8 @@ pub struct PoolOptions {
     pub discard_passdown: bool,
     /// How long writes wait for space before they fail. Zero makes them fail immediately.
     pub out_of_space_timeout: Duration,
+    /// A failed commit sets `needs_check`, as in the kernel. Otherwise, the pool can be reopened at its last commit.
+    pub flag_failed_commits: bool,
 }
 
 impl Default for PoolOptions {
@@ -38,6 +40,7 @@ impl Default for PoolOptions {
             discard: true,
             discard_passdown: true,
             out_of_space_timeout: Duration::from_secs(60),
+            flag_failed_commits: true,
         }
     }
 }

@@ -37,6 +37,20 @@ pub enum ReadOnlyCause {
     Features(u32),
 }
 
+impl ReadOnlyCause {
+    /// The error of a request that would change the metadata.
+    fn error_kind(&self) -> IoErrorKind {
+        match self {
+            ReadOnlyCause::Full => IoErrorKind::NoSpace,
+            // A target does not report these errors to initiators, because a retry on another node can succeed.
+            ReadOnlyCause::Io(IoError {
+                kind: kind @ (IoErrorKind::Fenced | IoErrorKind::Frozen), ..
+            }) => *kind,
+            _ => IoErrorKind::ReadOnly,
+        }
+    }
+}
+
 /// A pool's usage and status.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PoolStatus {
@@ -176,8 +190,8 @@ impl PoolState {
         &mut self,
         step: impl FnOnce(&mut MetadataUpdate<'_>) -> MetadataResult<T>,
     ) -> StepResult<T> {
-        if self.read_only.as_ref().is_some_and(|cause| *cause != ReadOnlyCause::Full) {
-            return Err(WaitReason::Failed(IoErrorKind::ReadOnly));
+        if let Some(cause) = self.read_only.as_ref().filter(|cause| **cause != ReadOnlyCause::Full) {
+            return Err(WaitReason::Failed(cause.error_kind()));
         }
         if self.is_committing {
             return Err(WaitReason::Wakeup);
@@ -212,13 +226,8 @@ impl PoolState {
             Some(BlockMapping { is_shared: false, .. }) => return Ok(None),
             mapped => mapped.map(|mapped| mapped.data),
         };
-        if self.read_only.is_some() {
-            let is_full = self.read_only == Some(ReadOnlyCause::Full);
-            return Err(WaitReason::Failed(if is_full {
-                IoErrorKind::NoSpace
-            } else {
-                IoErrorKind::ReadOnly
-            }));
+        if let Some(cause) = &self.read_only {
+            return Err(WaitReason::Failed(cause.error_kind()));
         }
         if self.provisioning.contains(&(volume, block)) {
             return Err(WaitReason::Wakeup);
@@ -299,7 +308,7 @@ impl PoolState {
             // Everything is already on stable storage, or never will be.
             _ if !self.blocks.is_changed() => return Ok(None),
             None | Some(ReadOnlyCause::Full) => {}
-            Some(_) => return Err(WaitReason::Failed(IoErrorKind::ReadOnly)),
+            Some(cause) => return Err(WaitReason::Failed(cause.error_kind())),
         }
         let mut update = self.blocks.begin_update();
         match update.write_refcounts() {

@@ -266,3 +266,20 @@ fn invalid_pool_message_changes_nothing() {
     assert_eq!(check::check(&log.borrow().bytes).0.transaction_id, 2);
     assert_eq!(pool.write().reserve(9, 0), Err(WaitReason::Failed(block::IoErrorKind::Gone)));
 }
+
+#[test]
+fn large_volume_is_deleted_in_parts_and_its_snapshot_keeps_its_blocks() {
+    let log = LoggingDevice::new(2048);
+    let (pool, io) = (open(&log, 80_000), &mut *io(&log));
+    pool.execute_message(PoolMessage::CreateThin(1), io).unwrap();
+    assert!((0..1000).all(|block| map(&pool, io, 1, block)));
+    pool.execute_message(PoolMessage::CreateSnap { volume: 2, origin: 1 }, io).unwrap();
+    assert!((1000..70_000).all(|block| map(&pool, io, 1, block)));
+    let parts = pool.delete_incrementally(1, 2, io).unwrap();
+    assert!(parts.len() > 1 && !parts.contains(&2), "{parts:?}");
+    for part in parts {
+        check::check(&log.borrow().bytes);
+        assert!(pool.delete_incrementally(part, 2, io).unwrap().is_empty());
+    }
+    assert_eq!((check::check(&log.borrow().bytes).1, pool.status().data.0), (1000, 1000));
+}
