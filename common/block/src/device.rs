@@ -80,6 +80,10 @@ pub trait BlockDevice: Send + Sync + fmt::Debug {
     fn is_fenced(&self) -> bool {
         false
     }
+    /// A counter that changes whenever the device is fenced. Another node may write to it then, so cached contents become invalid.
+    fn fence_count(&self) -> u64 {
+        0
+    }
     /// If data was lost, returns the error with which flushes fail until the data is rewritten or the loss is accepted.
     fn write_loss(&self) -> Option<IoError> {
         None

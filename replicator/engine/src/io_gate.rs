@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use block::{
-    BlockDevice, Channel, ChannelContext, Features, FencedReads, Gate, GateState, GatedDevice, Geometry,
-    IoError, ResizeWatcher, SharedDiskInfo,
+    BlockDevice, Channel, ChannelContext, CompletionQueue, FastRead, Features, FencedReads, Gate, GateState,
+    GatedDevice, Geometry, IoError, IoErrorKind, Op, Request, ResizeWatcher, SharedDiskInfo,
 };
 
 /// A volume behind its I/O gate.
@@ -20,6 +20,8 @@ pub(crate) struct GatedVolume {
     has_requests_in_transit: Arc<AtomicBool>,
     is_guarded: AtomicBool,
     common: Mutex<Option<SharedDiskInfo>>,
+    /// Set while an [`ExclusiveWriter`] exists.
+    is_claimed: Arc<AtomicBool>,
 }
 
 impl GatedVolume {
@@ -33,6 +35,7 @@ impl GatedVolume {
             has_requests_in_transit: Arc::default(),
             is_guarded: AtomicBool::new(false),
             common: Mutex::default(),
+            is_claimed: Arc::default(),
         })
     }
 
@@ -43,6 +46,12 @@ impl GatedVolume {
         let is_new = *current != identity;
         *current = identity;
         self.is_guarded.swap(guarded, Ordering::AcqRel) != guarded || is_new
+    }
+
+    /// Returns the only device that can write to the volume until it is dropped, or `None` if there already is one.
+    pub fn claim(self: &Arc<Self>) -> Option<Arc<dyn BlockDevice>> {
+        (!self.is_claimed.swap(true, Ordering::AcqRel))
+            .then(|| Arc::new(ExclusiveWriter(Arc::clone(self))) as _)
     }
 
     pub fn is_open(&self) -> bool {
@@ -80,7 +89,8 @@ impl BlockDevice for GatedVolume {
     }
 
     fn open(&self, context: &ChannelContext) -> Result<Rc<dyn Channel>, IoError> {
-        self.gated.open(context)
+        let (is_claimed, completions) = (Arc::clone(&self.is_claimed), context.completions.clone());
+        Ok(Rc::new(SharedChannel { lower: self.gated.open(context)?, is_claimed, completions }))
     }
 
     fn refresh(&self) -> Result<Geometry, IoError> {
@@ -95,7 +105,80 @@ impl BlockDevice for GatedVolume {
         !self.is_open()
     }
 
+    fn fence_count(&self) -> u64 {
+        self.gate.fence_count()
+    }
+
     fn watch_size(&self, watcher: Weak<dyn ResizeWatcher>) {
         self.gated.watch_size(watcher);
+    }
+}
+
+/// A channel that refuses writes while the volume is claimed.
+struct SharedChannel {
+    lower: Rc<dyn Channel>,
+    is_claimed: Arc<AtomicBool>,
+    completions: CompletionQueue,
+}
+
+impl Channel for SharedChannel {
+    fn submit(&self, request: Request) {
+        if matches!(request.op, Op::Read | Op::Map | Op::Flush) || !self.is_claimed.load(Ordering::Acquire) {
+            self.lower.submit(request);
+        } else {
+            self.completions.push(request, Err(IoErrorKind::ReadOnly.into()));
+        }
+    }
+
+    fn cancel(&self, token: u64) {
+        self.lower.cancel(token);
+    }
+
+    fn read_now(&self, offset: u64, len: u32, lend: bool) -> Option<FastRead> {
+        self.lower.read_now(offset, len, lend)
+    }
+
+    fn write_now(&self, offset: u64, data: &[u8]) -> bool {
+        !self.is_claimed.load(Ordering::Acquire) && self.lower.write_now(offset, data)
+    }
+}
+
+/// See [`GatedVolume::claim`].
+#[derive(Debug)]
+struct ExclusiveWriter(Arc<GatedVolume>);
+
+impl BlockDevice for ExclusiveWriter {
+    fn geometry(&self) -> Geometry {
+        self.0.geometry()
+    }
+
+    fn features(&self) -> Features {
+        self.0.features()
+    }
+
+    fn open(&self, context: &ChannelContext) -> Result<Rc<dyn Channel>, IoError> {
+        self.0.gated.open(context)
+    }
+
+    fn common(&self) -> Option<SharedDiskInfo> {
+        self.0.common()
+    }
+
+    fn is_fenced(&self) -> bool {
+        self.0.is_fenced()
+    }
+
+    fn fence_count(&self) -> u64 {
+        self.0.fence_count()
+    }
+
+    fn watch_size(&self, watcher: Weak<dyn ResizeWatcher>) {
+        self.0.watch_size(watcher);
+    }
+}
+
+impl Drop for ExclusiveWriter {
+    fn drop(&mut self) {
+        self.0.is_claimed.store(false, Ordering::Release);
     }
 }

@@ -370,6 +370,16 @@ impl Replicator {
         self.revisions.flush();
     }
 
+    /// Opens a device exclusively: until the result is dropped, the writes of all other users fail. Returns `None` if the device does
+    /// not exist or is already claimed, or if the engine does not respond.
+    pub fn claim_device(&self, minor: u32) -> Option<Arc<dyn block::BlockDevice>> {
+        let find = move |engine: &mut ReplicationEngine| {
+            let (key, number) = engine.find_minor(minor).ok()?;
+            Some(Arc::clone(&engine.resources.get(key as usize)?.volumes.get(&number)?.volume_gate))
+        };
+        self.engine.call(ENGINE_CALL_TIMEOUT, find).ok()??.claim()
+    }
+
     /// The state of all resources, or `None` if the engine does not reply in time.
     pub fn view(&self) -> Option<Vec<api::ResourceStatus>> {
         let view = |engine: &mut ReplicationEngine| {

@@ -197,6 +197,11 @@ impl Gate {
         self.transitions.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// How often the gate has been fenced.
+    pub fn fence_count(&self) -> u64 {
+        self.transitions().fence_count
+    }
+
     fn snapshot(&self) -> GateSnapshot {
         let transitions = self.transitions();
         GateSnapshot {
