@@ -460,6 +460,11 @@ pub struct TargetSnapshot {
 }
 
 impl TargetSnapshot {
+    /// Whether the target belongs to a storage pool, whose hosts must not affect each other.
+    pub fn is_pool(&self) -> bool {
+        self.service.as_ref().is_some_and(|service| service.pool.is_some())
+    }
+
     /// The authentication requirements for `initiator`.
     pub fn auth_for_initiator(&self, initiator: &str) -> &AuthSnapshot {
         self.initiator_auth

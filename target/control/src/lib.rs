@@ -40,6 +40,7 @@ pub mod lun_params;
 mod luns;
 pub mod mgmt;
 mod mode_page;
+pub mod pool_targets;
 mod portals;
 mod saved_state;
 pub mod service_targets;
@@ -364,6 +365,12 @@ impl ControlState {
                 .per_initiator_accounts()
                 .iter()
                 .map(|initiator_account| self.initiator_auth(initiator_account))
+                .chain(
+                    t.service
+                        .iter()
+                        .flat_map(|service| &service.pool)
+                        .flat_map(|pool| pool.initiators.clone()),
+                )
                 .collect(),
             mappings: t.luns.values().filter_map(|lun| Some((lun.spec.lun, lun.spec.mapping()?))).collect(),
             service: t.service.clone(),

@@ -12,6 +12,7 @@ use base::text::same_name;
 
 use super::backend::{AuthSnapshot, Backend, DeviceType, LunSpec, Portal, Tid};
 use super::error::{MgmtError, TgtError};
+use super::pool_targets::{PoolExports, PoolTarget};
 use super::target_params::TargetParams;
 use super::{ControlState, Lun, Target, identity, initiator_access, luns, targets};
 
@@ -37,6 +38,8 @@ pub struct ServiceTarget {
     pub remote_portals: Vec<Portal>,
     /// Parameters in the form that `tgtadm --mode target --op update` takes.
     pub parameters: Vec<(String, String)>,
+    /// Set if a storage pool defines the target.
+    pub pool: Option<PoolTarget>,
 }
 
 impl ServiceTarget {
@@ -47,6 +50,11 @@ impl ServiceTarget {
             return Err(MgmtError::invalid(format!("invalid tid {tid}: must be greater than 0")));
         }
         self.configure_target(&mut Target::empty(1, &self.name, TargetParams::new(0, 0)))
+    }
+
+    /// Whether the target may move to another node, and therefore needs a lease.
+    pub fn is_clustered(&self) -> bool {
+        self.pool.as_ref().is_none_or(|pool| pool.is_clustered)
     }
 
     /// Whether a connection to the address `local` may log in.
@@ -135,6 +143,10 @@ pub enum ServiceTargetOp {
     EnsureLun(Box<LunSpec>),
     /// Ensures that the target has no LUN of this number, and that its backing store is released.
     RemoveLun(u64),
+    /// Replaces the initiators and LUNs of a pool's target. Only the sessions of removed initiators end.
+    Export(Box<PoolExports>),
+    /// Drops the sessions of these initiators.
+    Disconnect(Vec<String>),
     /// Allows initiators to log in.
     Open,
     /// Drops all sessions. Initiators that try to log in are told to retry later.
@@ -152,14 +164,29 @@ pub struct ServiceTargetView {
     pub units: BTreeMap<u64, LunSpec>,
 }
 
+fn disconnect<'a>(tid: Tid, initiators: impl Iterator<Item = &'a str>, backend: &mut dyn Backend) {
+    for initiator in initiators {
+        for session in backend.sessions(tid).iter().filter(|session| same_name(&session.initiator, initiator))
+        {
+            backend.drop_sessions(tid, Some(session.sid));
+        }
+    }
+}
+
 fn is_controller(lun: &Lun) -> bool {
     lun.spec.device_type == DeviceType::Controller
 }
 
 /// Refuses a management request for a target that is a cluster service.
 pub(super) fn reject_service_target(target: &Target) -> Result<(), MgmtError> {
-    if target.service.is_none() {
-        return Ok(());
+    let Some(service) = &target.service else { return Ok(()) };
+    if let Some(pool) = &service.pool {
+        let advice = "change it with `plinth volume` or `plinth host`";
+        // tgtadm prints the reason only for this error number.
+        return Err(MgmtError::new(
+            TgtError::Unknown,
+            format!("{} belongs to pool {}; {advice}", target.name, pool.name),
+        ));
     }
     Err(MgmtError::invalid(format!("{} is a cluster service; change it in cluster.conf", target.name)))
 }
@@ -201,7 +228,9 @@ impl ControlState {
             (ServiceTargetOp::NoTarget | ServiceTargetOp::RemoveLun(_) | ServiceTargetOp::Closed, None) => {
                 Ok(())
             }
-            (ServiceTargetOp::EnsureLun(_) | ServiceTargetOp::Open, None) => {
+            (ServiceTargetOp::Disconnect(_), _) => Ok(()),
+            (ServiceTargetOp::Export(exports), Some(target)) => control.export_pool(target, exports, backend),
+            (ServiceTargetOp::EnsureLun(_) | ServiceTargetOp::Export(_) | ServiceTargetOp::Open, None) => {
                 Err(MgmtError::new(TgtError::NoTarget, format!("target {name} is not running on this node")))
             }
             (ServiceTargetOp::NoTarget, Some(target)) => {
@@ -224,10 +253,25 @@ impl ControlState {
                 Ok(())
             }
         })?;
-        if let (ServiceTargetOp::Closed, Some(target)) = (op, existing) {
-            backend.drop_sessions(target.tid, None);
+        let Some(target) = existing else { return Ok(()) };
+        match op {
+            ServiceTargetOp::Closed => backend.drop_sessions(target.tid, None),
+            ServiceTargetOp::Disconnect(initiators) => {
+                disconnect(target.tid, initiators.iter().map(String::as_str), backend)
+            }
+            ServiceTargetOp::Export(exports) => {
+                let removed = target.acl.names().filter(|name| !exports.initiators.contains_key(*name));
+                disconnect(target.tid, removed, backend);
+            }
+            _ => {}
         }
         Ok(())
+    }
+
+    /// The ID of the cluster service's target called `name`, if it accepts logins.
+    pub fn open_service_target(&self, name: &str) -> Option<Tid> {
+        let mut open = self.conf.targets.values().filter(|target| target.service.is_some() && target.ready);
+        open.find(|target| same_name(&target.name, name)).map(|target| target.tid)
     }
 
     fn update_service_target(&mut self, tid: Tid, change: impl FnOnce(&mut Target)) {

@@ -15,3 +15,6 @@ pub mod tgtd;
 
 pub use activity::{ActivityMonitor, TargetActivity};
 pub use engine::{Admission, FenceError, ServiceCluster, ServiceTargets};
+
+/// The directory for the state of LUNs that are not clustered. Each file's name starts with the LUN's NAA designator.
+pub const RESERVATIONS_DIR: &str = "/var/lib/plinth/reservations";

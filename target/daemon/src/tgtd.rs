@@ -24,6 +24,7 @@ use crate::persist::{self, ConfigManager, ConfigStore};
 use target_control::backend::Backend as _;
 use target_control::error::{MgmtError, TgtError};
 use target_control::mgmt::{MgmtRequest, MgmtResponse, Mode, Op};
+use target_control::pool_targets::PoolExports;
 use target_control::service_targets::{ServiceTargetOp, ServiceTargetView};
 use target_control::summary::TargetSummary;
 
@@ -288,6 +289,44 @@ impl TargetHandle {
     /// The management socket's path.
     pub fn socket_path(&self) -> &Path {
         &self.socket_path
+    }
+
+    /// Whether the cluster service's target called `name` accepts logins.
+    pub fn is_service_open(&self, name: &str) -> bool {
+        self.plane
+            .upgrade()
+            .is_some_and(|plane| lock(&plane).manager.control().open_service_target(name).is_some())
+    }
+
+    /// The initiator of each session of a cluster service's target. `None` unless the target accepts logins.
+    pub fn service_initiators(&self, name: &str) -> Option<Vec<String>> {
+        let plane = self.plane.upgrade()?;
+        let plane = lock(&plane);
+        let sessions = plane.backend.sessions(plane.manager.control().open_service_target(name)?);
+        Some(sessions.into_iter().map(|session| session.initiator).collect())
+    }
+
+    /// Sets the contents of a pool's target. `devices` has the backing store of each new LUN, by its path.
+    pub fn export_pool(
+        &self,
+        name: &str,
+        exports: PoolExports,
+        devices: Vec<(String, Arc<dyn block::BlockDevice>)>,
+    ) -> Result<(), MgmtError> {
+        let plane = self
+            .plane
+            .upgrade()
+            .ok_or_else(|| MgmtError::new(TgtError::Unknown, "the target has shut down"))?;
+        let DaemonControl { manager, backend } = &mut *lock(&plane);
+        backend.pool_devices = devices.into_iter().collect();
+        let result = manager.serve(name, &ServiceTargetOp::Export(Box::new(exports)), backend);
+        backend.pool_devices.clear();
+        result
+    }
+
+    /// The daemon's own portals.
+    pub fn portals(&self) -> Vec<target_control::backend::Portal> {
+        self.plane.upgrade().map(|plane| lock(&plane).backend.snapshot().portals.clone()).unwrap_or_default()
     }
 
     /// The configuration and its current state. `None` if the daemon has stopped.

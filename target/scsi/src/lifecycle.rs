@@ -195,6 +195,12 @@ impl LogicalUnit {
         self.advance_epoch();
     }
 
+    /// Like [`Self::luns_changed`], for a change that only one nexus can see.
+    pub fn luns_changed_for(&self, nexus: NexusId) {
+        self.lock().raise_for(nexus, Asc::LUNS_DATA_CHANGED);
+        self.advance_epoch();
+    }
+
     /// Whether some nexus prevents the removal of the medium.
     pub fn removal_prevented(&self) -> bool {
         self.lock().nexuses.values().any(|n| n.prevents_removal)

@@ -46,6 +46,8 @@ pub struct EngineBackend {
     pub(super) service_only_portals: Vec<SocketAddr>,
     /// The addresses of the most recently opened portal that could not be bound, because another program is using them.
     busy_portals: Vec<SocketAddr>,
+    /// The volumes that a pool is adding, by path. They are not in the registry, so that nothing else on this node can open them.
+    pub(crate) pool_devices: HashMap<String, Arc<dyn BlockDevice>>,
     resize_forwarders: HashMap<LunHandle, Arc<ResizeForwarder>>,
     /// When the current series of closes began, and when its last close ended.
     close_series_times: (Instant, Instant),
@@ -60,6 +62,7 @@ impl EngineBackend {
             listening: Vec::new(),
             service_only_portals: Vec::new(),
             busy_portals: Vec::new(),
+            pool_devices: HashMap::new(),
             resize_forwarders: HashMap::new(),
             close_series_times: (now, now),
         }
@@ -211,7 +214,7 @@ impl EngineBackend {
                 remote::open(path).map_err(|error| MgmtError::new(TgtError::Unknown, error.to_string()))?
                     as Arc<dyn BlockDevice>,
             ),
-            false => self.shared.config.registry.get(path),
+            false => self.pool_devices.get(path).cloned().or_else(|| self.shared.config.registry.get(path)),
         };
         if let Some(device) = registered {
             let device_block_bytes = device.geometry().logical_block_bytes;
@@ -275,6 +278,7 @@ impl EngineBackend {
         let is_local = |path: &str| {
             spec.store != StoreType::Null
                 && !remote::is_name(path)
+                && !self.pool_devices.contains_key(path)
                 && self.shared.config.registry.get(path).is_none()
         };
         let path = spec.medium().filter(|path| is_local(path));

@@ -49,6 +49,10 @@ impl LoginDirectory for SharedDirectory {
         let unknown_target_refusal =
             || if services.has(target) { LoginRefusal::Unavailable } else { LoginRefusal::NotFound };
         let found = snapshot.target_by_name(target).ok_or_else(unknown_target_refusal)?;
+        if found.is_pool() && !found.ready {
+            // A pool that is starting has no access list yet.
+            return Err(LoginRefusal::Unavailable);
+        }
         if !found.acl.admits(client.initiator.as_str(), client.peer.ip()) {
             let (initiator, ip) = (&client.initiator, client.peer.ip());
             tracing::warn!(
@@ -78,10 +82,9 @@ impl LoginDirectory for SharedDirectory {
             );
             return Err(LoginRefusal::NotAuthorized);
         }
-        let is_served_elsewhere = found
-            .service
-            .as_ref()
-            .is_some_and(|s| !s.allows_local_address(client.local) || !services.has_lease());
+        let is_served_elsewhere = found.service.as_ref().is_some_and(|s| {
+            !s.allows_local_address(client.local) || s.is_clustered() && !services.has_lease()
+        });
         if !found.ready
             || is_served_elsewhere
             || self.0.has_unserved_clustered_lun(found)

@@ -31,7 +31,8 @@ impl EngineBackend {
         if !tids.is_empty() {
             self.query_workers(|reply| WorkerMessage::Refresh { targets: Arc::clone(&tids), reply });
         }
-        for (new, previous) in changed {
+        // The workers notify only the affected sessions of a pool.
+        for (new, previous) in changed.into_iter().filter(|(new, _)| !new.is_pool()) {
             if previous
                 .is_some_and(|t| t.name == new.name && (t.luns != new.luns || t.mappings != new.mappings))
             {
@@ -67,7 +68,11 @@ impl Worker {
         for id in ids {
             let Some(mut state) = self.sessions.remove(&id) else { continue };
             match state.target(&snapshot) {
-                Some(target) => self.update_session_luns(&mut state, target),
+                Some(target) => {
+                    if self.update_session_luns(&mut state, target) && target.is_pool() {
+                        state.luns.iter().for_each(|lun| lun.unit.lu.luns_changed_for(state.nexus.id));
+                    }
+                }
                 None => self.end_session(id, state.is_service, CloseMode::DropNow),
             }
             self.sessions.insert(id, state);

@@ -47,6 +47,8 @@ pub trait ServiceCluster: Send + Sync {
 pub struct ServiceTargets {
     /// The names of the cluster's targets, in lower case.
     names: RwLock<BTreeSet<String>>,
+    /// The same for the targets of this node's own pools.
+    local_pool_names: RwLock<BTreeSet<String>>,
     cluster: RwLock<Option<Arc<dyn ServiceCluster>>>,
     /// Each session's target, and the local and peer addresses of its first connection.
     sessions: Mutex<BTreeMap<u64, (String, SocketAddr, SocketAddr)>>,
@@ -65,6 +67,12 @@ impl ServiceTargets {
         *self.names.write().unwrap_or_else(PoisonError::into_inner) = names;
     }
 
+    /// Like [`Self::set_names`], for the targets of the pools that only this node serves.
+    pub fn set_local_pool_names<'a>(&self, names: impl Iterator<Item = &'a str>) {
+        *self.local_pool_names.write().unwrap_or_else(PoisonError::into_inner) =
+            names.map(str::to_lowercase).collect();
+    }
+
     /// Sets the cluster to query and notify from now on.
     pub fn set_cluster(&self, cluster: Arc<dyn ServiceCluster>) {
         *self.cluster.write().unwrap_or_else(PoisonError::into_inner) = Some(cluster);
@@ -77,10 +85,14 @@ impl ServiceTargets {
     }
 
     pub(super) fn has(&self, name: &str) -> bool {
-        self.names.read().unwrap_or_else(PoisonError::into_inner).contains(&name.to_lowercase())
+        let name = name.to_lowercase();
+        [&self.names, &self.local_pool_names]
+            .iter()
+            .any(|names| names.read().unwrap_or_else(PoisonError::into_inner).contains(&name))
     }
 
-    pub(super) fn has_lease(&self) -> bool {
+    /// Whether this node holds a valid lease, or needs none.
+    pub fn has_lease(&self) -> bool {
         self.cluster.read().unwrap_or_else(PoisonError::into_inner).as_ref().is_none_or(|c| c.has_lease())
     }
 

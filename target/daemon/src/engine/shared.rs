@@ -158,7 +158,7 @@ pub(crate) struct EngineShared {
 
 impl EngineShared {
     pub fn new(config: EngineConfig, threads: usize) -> io::Result<Self> {
-        let writer = StateWriter::start(config.root.join("/var/lib/plinth/reservations"))?;
+        let writer = StateWriter::start(config.root.join(crate::RESERVATIONS_DIR))?;
         let admission = Arc::new(AdmissionStore::open(&config.root, config.control_port)?);
         Ok(EngineShared {
             config,

@@ -103,7 +103,7 @@ impl Worker {
             last_work_total: 0,
         };
         match state.target(&snapshot) {
-            Some(target) => self.update_session_luns(&mut state, target),
+            Some(target) => _ = self.update_session_luns(&mut state, target),
             // The target was deleted during the login, and another one may now have its ID.
             None => self.end_session(id, is_service, CloseMode::DropNow),
         }
@@ -124,11 +124,13 @@ impl Worker {
         self.finish_pending_target_closes();
     }
 
-    pub(super) fn update_session_luns(&mut self, state: &mut WorkerSession, target: &TargetSnapshot) {
+    /// Returns whether the session has gained or lost a LUN.
+    pub(super) fn update_session_luns(&mut self, state: &mut WorkerSession, target: &TargetSnapshot) -> bool {
         let units = target.visible_luns(&state.nexus.initiator.name);
         let (retained, removed): (Vec<_>, Vec<_>) = std::mem::take(&mut state.luns)
             .into_iter()
             .partition(|p| units.get(&p.lun).is_some_and(|(handle, _)| *handle == p.unit.handle));
+        let (retained_count, has_lost_luns) = (retained.len(), !removed.is_empty());
         for session_lun in removed {
             // If the LUN itself is deleted, closing it aborts its tasks. Otherwise, fail this session's I/O here.
             if target.luns.iter().any(|&(_, handle)| handle == session_lun.unit.handle) {
@@ -141,7 +143,7 @@ impl Worker {
         }
         state.luns = retained;
         for (&lun, &(handle, _)) in &units {
-            if state.luns.iter().any(|p| p.unit.handle == handle) {
+            if state.luns[..retained_count].binary_search_by_key(&lun, |p| p.lun).is_ok() {
                 continue;
             }
             let Some(unit) = self.shared.unit(handle) else { continue };
@@ -154,6 +156,7 @@ impl Worker {
             let read_only = units.get(&session_lun.lun).is_some_and(|(_, access)| access.read_only);
             session_lun.unit.lu.set_nexus_write_protect(state.nexus.id, read_only);
         }
+        has_lost_luns || state.luns.len() > retained_count
     }
 
     /// Carries out a task management function (RFC 7143 11.5.1).
@@ -161,6 +164,12 @@ impl Worker {
         let Some(state) = self.sessions.get(&session) else {
             return with_machine!(self, tmf_done, tmf, TmfResponse::Rejected);
         };
+        if function == TmfFunction::TargetColdReset
+            && state.target(&self.shared.snapshot()).is_some_and(|t| t.is_pool())
+        {
+            // A cold reset would end the sessions of all hosts.
+            return with_machine!(self, tmf_done, tmf, TmfResponse::NotSupported);
+        }
         let requester = state.nexus.id;
         let whole_target = matches!(function, TmfFunction::TargetWarmReset | TmfFunction::TargetColdReset);
         let luns: Vec<Rc<SessionLun>> = if whole_target {

@@ -163,6 +163,7 @@ pub fn target(call: &AgentCall) -> Result<ServiceTarget, ParameterError> {
         portals: portals::read(parameter_list(call, "portals"), is_clone(call))?,
         remote_portals: Vec::new(),
         parameters,
+        pool: None,
     };
     target.check().map_err(ParameterError::Refused)?;
     Ok(target)
