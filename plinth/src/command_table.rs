@@ -65,6 +65,16 @@ pub static GROUPS: &[Group] = &[
         ],
     },
     Group {
+        heading: "Commands for provisioning",
+        commands: &[
+            subcommand_only("pool", "create and maintain storage pools", ha::pool),
+            subcommand_only("host", "manage the hosts that may use volumes", pool_ctl::host),
+            subcommand_only("volume", "create, map, resize and clone volumes", pool_ctl::volume),
+            subcommand_only("snapshot", "take, schedule and roll back snapshots", pool_ctl::snapshot),
+            subcommand_only("token", "manage the tokens of the REST API", pool_ctl::token),
+        ],
+    },
+    Group {
         heading: "Commands for setup",
         commands: &[
             subcommand_only("demo", "run a demo target or a demo cluster on this host", demo::main),

@@ -20,6 +20,9 @@ use crate::inventory::{Inventory, VgView};
 use crate::locks::lockspace;
 use crate::session::{CommandError, CommandResult, CommandSession};
 
+/// The commands that show the VGs of storage pools. Other commands treat those VGs as foreign.
+const REPORT_COMMANDS: [&str; 7] = ["pvs", "vgs", "lvs", "pvdisplay", "vgdisplay", "lvdisplay", "fullreport"];
+
 /// What a commit does in addition to writing the metadata.
 #[derive(Clone, Debug, Default)]
 pub struct CommitOptions {
@@ -66,6 +69,9 @@ impl CommandSession<'_, '_> {
         for found in &inventory.scan.assembled.groups {
             match self.check_owner(&found.group) {
                 Err(_) if self.args.has("foreign") => views.push(VgView::of(&found.group)),
+                Err(_) if found.group.is_pool_owned() && REPORT_COMMANDS.contains(&self.command.name) => {
+                    views.push(VgView::of(&found.group));
+                }
                 Ok(()) => views.push(VgView::of(&found.group)),
                 Err(error) => {
                     let group = &found.group;
@@ -87,6 +93,12 @@ impl CommandSession<'_, '_> {
     /// # Errors
     /// The VG is foreign.
     pub fn check_owner(&self, group: &VolumeGroup) -> CommandResult {
+        if group.is_pool_owned() {
+            return Err(CommandError::failed(format!(
+                "VG {} belongs to a storage pool. Change it with `plinth pool`, `plinth volume` or `plinth snapshot`.",
+                group.name
+            )));
+        }
         let Some(owner) = group.system_id.as_ref().filter(|id| !id.is_empty()) else { return Ok(()) };
         if system_id::is_local_system_id(&self.conf, &self.t.root, owner) {
             return Ok(());
@@ -130,6 +142,9 @@ impl CommandSession<'_, '_> {
         next: Option<&VolumeGroup>,
     ) -> CommandResult {
         for group in old.into_iter().chain(next) {
+            if group.is_pool_owned() {
+                return self.check_owner(group);
+            }
             self.check_duplicates(&inventory.scan, group, "update", false)?;
             if !self.is_transferring {
                 crate::vg::transfer::check_finished(&inventory.scan, group)?;

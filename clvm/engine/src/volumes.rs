@@ -287,6 +287,12 @@ impl VolumeEngine {
                 new.push(uuid);
             }
         }
+        if vg.is_pool_owned() {
+            return Err(VolumeError::new(format!(
+                "VG {} belongs to a storage pool, which activates its volumes.",
+                vg.name
+            )));
+        }
         components::check_owners_inactive(&vg, &requested_lvs)?;
         check_not_mapped(&vg, &new, &is_present)?;
         // Downgrade an exclusive lock only after the activation has succeeded. If the downgrade came first, a failed activation would

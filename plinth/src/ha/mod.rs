@@ -17,6 +17,11 @@ pub fn main(args: &[OsString]) -> i32 {
     Terminal::run("plinth ha", args, |args, t| init::run(args, t, &ControlSocket))
 }
 
+/// Runs `plinth pool`, which shares its setup steps with `plinth ha init`.
+pub fn pool(args: &[OsString]) -> i32 {
+    Terminal::run("plinth pool", args, |args, t| pool_ctl::pool(args, t, &ControlSocket))
+}
+
 struct ControlSocket;
 
 impl DaemonQueries for ControlSocket {

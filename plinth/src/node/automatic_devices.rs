@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use attach::{AutomaticHost, LunUse};
 use base::lock;
+use ha_target::agents::{LUN_AGENT, POOL_AGENT};
 
 use super::context::NodeContext;
 use super::target::RunningTarget;
@@ -99,11 +100,11 @@ impl DeviceUses {
     }
 }
 
-/// The backing stores of the built-in LUN agent's resources. The service manager reports an invalid file.
+/// The backing stores of the cluster's built-in LUNs and pools. The service manager reports an invalid file.
 fn lun_paths(cluster_conf: &str) -> Vec<String> {
     let resources = ha_conf::rm::read(cluster_conf).map(|parsed| parsed.rm.resources).unwrap_or_default();
-    let luns = resources.iter().filter(|resource| resource.agent == ha_target::agents::LUN_AGENT);
-    let paths = luns.flat_map(|lun| &lun.parameters).filter(|(name, _)| name == "path");
+    let luns = resources.iter().filter(|resource| [LUN_AGENT, POOL_AGENT].contains(&resource.agent.as_str()));
+    let paths = luns.flat_map(|lun| &lun.parameters).filter(|(name, _)| name == "path" || name == "device");
     paths.map(|(_, path)| path.trim().to_owned()).collect()
 }
 

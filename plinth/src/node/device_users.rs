@@ -28,7 +28,7 @@ pub fn device_renamed(context: &NodeContext, new: &str) {
     names.insert(new.to_owned());
 }
 
-/// Describes the LUNs and file systems on the device `name`.
+/// Describes the LUNs, pools and file systems on the device `name`.
 pub fn of(context: &NodeContext, name: &str) -> Vec<String> {
     if let Some(users) = context.state::<RemoteUserFinder>().0.get().filter(|_| remote::is_name(name)) {
         return users(context, name);
@@ -41,5 +41,6 @@ pub fn of(context: &NodeContext, name: &str) -> Vec<String> {
         Some(device) if is_renamed => target.users_of_device(&device),
         _ => target.users(&names),
     };
-    [luns, context.state::<gfs2_fs::MountManager>().users(&names)].concat()
+    [luns, super::pools::users(context, &names), context.state::<gfs2_fs::MountManager>().users(&names)]
+        .concat()
 }

@@ -34,6 +34,7 @@ mod lun_state;
 mod lvs;
 mod membership;
 mod metrics;
+mod pools;
 mod read_only;
 pub(crate) mod remotes;
 mod replicas;

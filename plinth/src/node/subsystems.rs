@@ -22,6 +22,7 @@ use super::locks::Locks;
 use super::lun_state::LunStateStore;
 use super::lvs::{IpvsCompatMetrics, Lvs};
 use super::metrics::{fn_collector, gauge};
+use super::pools::Pools;
 use super::remotes::Remotes;
 use super::replicas::Replicas;
 use super::services::Services;
@@ -39,6 +40,7 @@ pub static SUBSYSTEMS: &[&dyn Subsystem] = &[
     &Lvs,
     &IpvsCompatMetrics,
     &Attachments,
+    &Pools,
     &Target,
     &FileSystems,
     &LogicalVolumes,

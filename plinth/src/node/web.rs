@@ -88,6 +88,10 @@ impl Subsystem for Web {
         lock(&context.state::<WebState>()).is_some()
     }
 
+    fn read_files(&self, context: &NodeContext) {
+        lock(&context.state::<WebState>()).iter_mut().for_each(WebServer::reload_certificate);
+    }
+
     fn operations(&self) -> &'static [&'static str] {
         &[GetEndpoint::NAME, ListTargets::NAME]
     }

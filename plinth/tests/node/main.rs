@@ -4,6 +4,8 @@
 //! Tests that attach a device need root, /dev/fuse and loop devices, and fail if these are missing.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, clippy::unwrap_used)]
 
+#[path = "../../web/tests/web/browser.rs"]
+mod browser;
 mod callers;
 mod cluster;
 mod csync2;
@@ -13,6 +15,7 @@ mod fenced;
 mod health;
 mod lifecycle;
 mod multicall;
+mod pools;
 mod restart;
 mod rig;
 mod split_brain;

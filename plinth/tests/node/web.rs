@@ -1,8 +1,5 @@
 //! Tests the web UI with real daemons: two nodes with a service and a replica, and a storage host that is also their witness.
 
-#[path = "../../web/tests/web/browser.rs"]
-mod browser;
-
 use std::io::Write;
 use std::net::TcpListener;
 use std::process::Stdio;
@@ -12,8 +9,8 @@ use testkit::command::write_script;
 use testkit::ports::reserve_port;
 use testkit::wait::wait_for_value;
 
+use crate::browser::{Browser, PASSWORD, find};
 use crate::rig::Rig;
-use browser::{Browser, PASSWORD, find};
 
 const A: &str = "127.0.19.1";
 const B: &str = "127.0.19.2";

@@ -18,7 +18,7 @@ export class Failure extends Error {
 /** Emits `expired` when the daemon no longer accepts the session. */
 export const sessionEvents = new EventTarget();
 
-async function request(method, path, body) {
+export async function request(method, path, body) {
   const timeoutMs = method === 'GET' ? GET_TIMEOUT_MS : ACTION_TIMEOUT_MS;
   const sentWith = csrf;
   const headers = { ...(csrf && { 'X-Plinth-Csrf': csrf }), ...(body && { 'Content-Type': 'application/json' }) };
@@ -55,6 +55,7 @@ export const logOut = () => request('DELETE', 'session');
 export const overview = () => request('GET', 'overview');
 export const history = () => request('GET', 'history');
 export const events = () => request('GET', 'events');
+export const pools = () => request('GET', 'pools');
 export const explain = (topic) => request('POST', 'explain', topic);
 export const plan = (action) => request('POST', 'plan', action);
 export const confirm = (token) => request('POST', 'confirm', { token });

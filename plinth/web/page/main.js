@@ -13,7 +13,9 @@ import { locks } from './locks.js';
 import { begin } from './login.js';
 import { machines } from './machines.js';
 import { levelOf, mark, worst } from './marks.js';
+import { provisioning, viewLinks } from './provisioning.js';
 import { replicas } from './replicas.js';
+import { viewName } from './route.js';
 import { services } from './services.js';
 import { changed, isStale, store, watch } from './store.js';
 import { targets } from './targets.js';
@@ -24,7 +26,7 @@ import { note, quiet } from './widgets.js';
 
 const SECTIONS = [machines, services, targets, replicas, volumes, fileSystems, locks, balancers, disks];
 const SIDE = [jobs, timeline];
-const CONTAINER_IDS = ['bar', 'contents', 'stale', 'verdict', 'sections', 'side', 'spoken'];
+const CONTAINER_IDS = ['bar', 'contents', 'stale', 'verdict', 'sections', 'side', 'spoken', 'views', 'provisioning'];
 
 function present(sections) {
   const { overview } = store;
@@ -66,6 +68,11 @@ function draw() {
   show(byId('spoken'), headline());
   show(byId('bar'), bar());
   show(byId('stale'), stale());
+  show(byId('views'), viewLinks());
+  show(byId('provisioning'), viewName() && provisioning());
+  byId('provisioning').hidden = !viewName();
+  ['state', 'contents'].forEach((id) => byId(id).toggleAttribute('hidden', Boolean(viewName())));
+  if (viewName()) return;
   show(byId('verdict'), verdict());
   show(byId('contents'), present([...SECTIONS, timeline]).map(link));
   show(byId('sections'), present(SECTIONS).map(card));

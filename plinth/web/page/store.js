@@ -5,6 +5,9 @@ const initialState = () => ({
   overview: null,
   history: null,
   events: null,
+  pools: null,
+  /** The last page of a provisioning list, or the failure, with its path. */
+  list: null,
   /** The error of the last request to each endpoint, if it failed. */
   failures: {},
   /** When the overview was last updated, by the browser's clock. */

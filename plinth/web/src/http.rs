@@ -29,7 +29,10 @@ const CONNECTION_AGE_MAX: Duration = Duration::from_secs(120);
 /// The delay after accept(2) fails, for example for lack of file descriptors.
 pub const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-pub async fn serve(listener: TcpListener, tls: Option<TlsAcceptor>, app: Arc<AppState>) {
+/// The current TLS configuration, or `None` for plain HTTP.
+pub type SharedAcceptor = Arc<std::sync::Mutex<Option<TlsAcceptor>>>;
+
+pub async fn serve(listener: TcpListener, tls: SharedAcceptor, app: Arc<AppState>) {
     let (limiter, router) =
         (ConnectionLimiter::new(CONNECTIONS_MAX, CONNECTIONS_PER_CLIENT_MAX), routes::router(app));
     loop {
@@ -39,7 +42,7 @@ pub async fn serve(listener: TcpListener, tls: Option<TlsAcceptor>, app: Arc<App
         };
         let Some(permit) = limiter.try_acquire(from.ip()) else { continue };
         let _ = socket.set_nodelay(true);
-        let (tls, router) = (tls.clone(), router.clone());
+        let (tls, router) = (base::lock(&tls).clone(), router.clone());
         tokio::spawn(async move {
             let _permit = permit;
             let Some(tls) = tls else { return serve_http_connection(socket, from, router).await };

@@ -4,6 +4,7 @@
 //!   browser ─▶ http ─▶ guard ─▶ routes ─▶ overview ◀─ report ◀─ StatusCache ◀─ pollers ─▶ the control socket
 //!                                 │           ▲                        │ history, timeline
 //!                                 │           └─ peers ◀─ peer_channel ─▶ other hosts: their reports
+//!                                 ├─▶ provisioning ─▶ the control socket ─▶ the node that serves the pool
 //!                                 └─▶ explain, actions ─▶ the commands that an admin would type
 //! ```
 //!
@@ -31,6 +32,7 @@ mod peer_channel;
 mod peer_server;
 mod peers;
 mod pollers;
+mod provisioning;
 mod report;
 mod routes;
 mod sessions;
@@ -102,6 +104,7 @@ pub struct WebEndpoint {
 pub struct WebServer {
     cache: Arc<StatusCache>,
     listening: WebEndpoint,
+    acceptor: http::SharedAcceptor,
     _shutdown: tokio::sync::oneshot::Sender<()>,
 }
 
@@ -125,6 +128,7 @@ impl WebServer {
         options.address = listener.local_addr()?;
         let tls = is_encrypted(requested).then(|| tls::load(&options.root, requested.ip())).transpose()?;
         let (acceptor, fingerprint) = tls.unzip();
+        let acceptor = http::SharedAcceptor::new(acceptor.into());
         let cache = Arc::new(StatusCache::new(options)?);
         let url = cache.url(&cache.host);
         let runtime = tokio::runtime::Builder::new_current_thread()
@@ -136,12 +140,16 @@ impl WebServer {
         let app = Arc::new(AppState::new(Arc::clone(&cache)));
         {
             let _runtime_guard = runtime.enter();
-            runtime.spawn(http::serve(listener.try_into()?, acceptor, app));
+            runtime.spawn(http::serve(listener.try_into()?, Arc::clone(&acceptor), app));
             runtime.spawn(peer_server::serve(Arc::clone(&cache)));
         }
         let (shutdown_sender, shutdown_receiver) = tokio::sync::oneshot::channel();
-        let server =
-            WebServer { cache, listening: WebEndpoint { url, fingerprint }, _shutdown: shutdown_sender };
+        let server = WebServer {
+            cache,
+            listening: WebEndpoint { url, fingerprint },
+            acceptor,
+            _shutdown: shutdown_sender,
+        };
         let body = move || {
             service::panics::isolate_thread();
             let _ = runtime.block_on(shutdown_receiver);
@@ -155,6 +163,25 @@ impl WebServer {
     /// The server's URL and certificate fingerprint.
     pub fn listening(&self) -> &WebEndpoint {
         &self.listening
+    }
+
+    /// Rereads the certificate for new connections. If it is invalid, the previous one stays in use, and [`Self::problems`] says so.
+    pub fn reload_certificate(&mut self) {
+        const PROBLEM_KEY: &str = "certificate";
+        let WebOptions { root, address, .. } = &self.cache.options;
+        match is_encrypted(*address).then(|| tls::load(root, address.ip())).transpose() {
+            Ok(tls) => {
+                (*lock(&self.acceptor), self.listening.fingerprint) = tls.unzip();
+                lock(&self.cache.local_problems).remove(PROBLEM_KEY);
+            }
+            Err(error) => {
+                let problem = format!(
+                    "the web UI still uses its previous certificate: {error:#}; fix that, and run `systemctl reload plinthd`"
+                );
+                tracing::error!("{problem}");
+                lock(&self.cache.local_problems).insert(PROBLEM_KEY, problem);
+            }
+        }
     }
 
     /// Problems with the server itself.

@@ -74,7 +74,8 @@ pub fn router(app: Arc<AppState>) -> Router {
         .route("/events", get(events))
         .route("/explain", post(explain))
         .route("/plan", post(plan))
-        .route("/confirm", post(confirm));
+        .route("/confirm", post(confirm))
+        .merge(crate::provisioning::router());
     let guard =
         middleware::from_fn_with_state(is_encrypted(app.cache.options.address), guard::security_middleware);
     Router::new().nest(PREFIX, api).fallback(get(file)).layer(guard).with_state(app)

@@ -43,6 +43,8 @@ pub trait ReplicaHost: DeviceUsers + Send + Sync {
 
 /// The subsystems that use replicated devices, such as the target and the attachments.
 pub trait DeviceUsers {
+    /// Checks that a command does not take a device from the subsystem that owns it.
+    fn check_command(&self, request: &replicator_conf::request::ReplicatorRequest) -> Result<(), HostError>;
     /// Describes the first user of a device, such as a LUN.
     fn device_user(&self, device: &str) -> Option<String>;
     /// Describes the first user of a device, or of a volume on it, that cannot reopen it. A LUN directly on the device can.

@@ -47,6 +47,7 @@ pub fn serve(host: &Arc<dyn ReplicaHost>, request: &mut ControlRequest<'_>) -> R
     let replicas = host.replicas();
     match request.op {
         op::Request::NAME => request.serve::<op::Request>(|body, request| {
+            host.check_command(&body).map_err(failure)?;
             services::guard_promotion(&**host, &body).map_err(failure)?;
             handle_command(host, &body, request.pid)
         }),

@@ -196,6 +196,12 @@ fn check_inactive(inventory: &Inventory, device_index: usize) -> CommandResult {
     };
     let Some(group) = inventory.scan.owner(pv) else { return Ok(()) };
     let name = inventory.scan.devices[device_index].name();
+    if group.is_pool_owned() {
+        return Err(CommandError::failed(format!(
+            "Cannot use {name}: it belongs to a storage pool. Run `plinth pool delete {}`, or `wipefs -a {name}` if that pool is gone.",
+            group.name
+        )));
+    }
     if let DaemonState::Unresponsive(reason) = &inventory.states.daemon {
         return Err(CommandError::failed(format!("Cannot use {name}: its volumes may be in use: {reason}")));
     }

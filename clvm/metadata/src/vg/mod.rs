@@ -199,6 +199,14 @@ impl VolumeGroup {
         self.lvs.iter().map(|lv| (lv.uuid, lv)).collect()
     }
 
+    /// The system ID of a storage pool's VG. It makes the VG foreign on every host, so that lvm2 neither activates nor changes it.
+    pub const POOL_SYSTEM_ID: &str = "plinth-pool";
+
+    /// Whether the VG belongs to a storage pool.
+    pub fn is_pool_owned(&self) -> bool {
+        self.system_id.as_deref() == Some(Self::POOL_SYSTEM_ID)
+    }
+
     /// Whether several hosts use the VG, under a lock manager.
     pub fn is_shared(&self) -> bool {
         let lock = self.lock_type.as_deref().unwrap_or_default();

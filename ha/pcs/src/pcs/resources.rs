@@ -113,7 +113,35 @@ pub fn unmanage(attempt: &mut CommandAttempt, line: &PcsCommandLine, args: &[Str
     set_managed(attempt, line, args, false)
 }
 
+/// Refuses to delete only a part of a storage pool. The daemon would refuse that too, but only after the part had been stopped.
+fn check_no_partial_pool(attempt: &CommandAttempt, args: &[String]) -> Result {
+    for group in attempt.conf.rm().children() {
+        let Some(pool) = group.children().find(|member| member.text("agent") == "ocf:plinth:pool") else {
+            continue;
+        };
+        let portals = || pool.children().flat_map(|parameters| parameters.text("portals").split_whitespace());
+        let is_portal = |ip: &str| {
+            portals()
+                .any(|portal| portal == ip || portal.replace(['[', ']'], "").starts_with(&format!("{ip}:")))
+        };
+        let deleted_members = group.children().filter(|member| args.iter().any(|id| id == member.id()));
+        let loses_portal = deleted_members
+            .flat_map(|member| member.children())
+            .any(|parameters| parameters.get("ip").is_some_and(is_portal));
+        let deleted = ["", "-disk-clone", "-pool", "-disk"]
+            .map(|suffix| args.contains(&format!("{}{suffix}", group.id())));
+        if (loses_portal || deleted.contains(&true)) && deleted[..2] != [true; 2] {
+            return refuse(format!(
+                "cannot delete a resource that pool {0} owns; use `plinth pool delete {0}`",
+                group.id()
+            ));
+        }
+    }
+    Ok(())
+}
+
 fn check_deletable(attempt: &CommandAttempt, args: &[String]) -> Result {
+    check_no_partial_pool(attempt, args)?;
     super::require_args(args)?
         .iter()
         .try_for_each(|id| attempt.resource(id, format!("Resource '{id}' does not exist.")).map(drop))

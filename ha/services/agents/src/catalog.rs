@@ -25,6 +25,7 @@ const BUILT_IN: &[(&str, &str)] = &[
     ("LVS", include_str!("../metadata/LVS.xml")),
     ("iSCSILogicalUnit", include_str!("../metadata/iSCSILogicalUnit.xml")),
     ("iSCSITarget", include_str!("../metadata/iSCSITarget.xml")),
+    ("pool", include_str!("../metadata/pool.xml")),
 ];
 /// The stock agents whose scripts are never used.
 const ALWAYS_BUILT_IN: [&str; 2] = ["ocf:linbit:drbd", "ocf:pacemaker:controld"];

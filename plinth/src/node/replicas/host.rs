@@ -13,7 +13,7 @@ use replicator_daemon::{DeviceUsers, Evicted, HostError, IncarnationSource, Repl
 use crate::node::context::{NodeContext, names_of};
 use crate::node::membership::Membership;
 use crate::node::target::RunningTarget;
-use crate::node::{attachments, cluster, device_users, volumes};
+use crate::node::{attachments, cluster, device_users, pools, volumes};
 
 impl ReplicaHost for NodeContext {
     fn root(&self) -> &Root {
@@ -51,6 +51,10 @@ impl ReplicaHost for NodeContext {
 }
 
 impl DeviceUsers for NodeContext {
+    fn check_command(&self, request: &replicator_conf::request::ReplicatorRequest) -> Result<(), HostError> {
+        Ok(pools::manager(self).map_or(Ok(()), |pools| pools.check_replica_command(request))?)
+    }
+
     fn device_user(&self, device: &str) -> Option<String> {
         device_users::of(self, device).into_iter().next()
     }

@@ -33,6 +33,7 @@ pub struct Services;
 fn built_in(context: &Arc<NodeContext>) -> Vec<Arc<dyn BuiltInAgent>> {
     let mut agents = super::ha_target::built_in(context);
     agents.push(super::lvs::agent(context));
+    agents.extend(super::pools::manager(context).map(|pools| pools as _));
     agents
 }
 
@@ -67,7 +68,10 @@ impl Subsystem for Services {
             let agents = Agents::new(&context.root, built_in(context))
                 .with_start_delay(disk_wait::pending_disk_check(context))
                 .with_outcome_review(resource_devices::review(context));
-            let check: ConfChangeCheck = |old, new| Ok(super::ha_target::check(old, new)?);
+            let check: ConfChangeCheck = |old, new| {
+                super::ha_target::check(old, new)?;
+                Ok(pool_daemon::check_conf_change(old, new)?)
+            };
             let runner = Runner::start(&context.root, cluster, agents, check)?;
             state.get_or_init(|| runner);
         }

@@ -44,6 +44,7 @@ fn device_names(context: &NodeContext, call: &AgentCall) -> Vec<String> {
                 .map(|path| aliases(context, path))
                 .unwrap_or_default()
         }
+        ha_target::agents::POOL_AGENT => Vec::from_iter(parameter(call, &["device"]).map(str::to_owned)),
         "ocf:plinth:LVM-activate" | "ocf:heartbeat:LVM" | "lvm" => {
             let volume = parameter(call, &["lvname", "lv_name"]).unwrap_or_default();
             Vec::from_iter(

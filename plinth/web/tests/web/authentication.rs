@@ -191,3 +191,19 @@ fn non_loopback_listener_uses_tls_with_a_persistent_certificate() {
     let browser = host.try_serve("0.0.0.0:0", None).unwrap();
     assert_eq!(login_with_tls(&browser, installed.cert.der().clone()).status, 200);
 }
+
+#[test]
+fn reload_installs_a_valid_certificate_and_reports_an_invalid_one() {
+    let mut host = TestHost::new();
+    let browser = host.try_serve("0.0.0.0:0", None).unwrap();
+    let [installed, other] =
+        [(); 2].map(|()| rcgen::generate_simple_self_signed(["localhost".into()]).unwrap());
+    host.directory.write_file("/etc/plinth/web.crt", installed.cert.pem());
+    for (key, is_valid) in [(&installed, true), (&other, false), (&installed, true)] {
+        host.directory.write_file("/etc/plinth/web.key", key.signing_key.serialize_pem());
+        let server = host.server.as_mut().unwrap();
+        server.reload_certificate();
+        assert_eq!(server.problems().concat().contains("previous certificate"), !is_valid);
+        assert_eq!(login_with_tls(&browser, installed.cert.der().clone()).status, 200);
+    }
+}

@@ -4,6 +4,7 @@ mod actions;
 mod browser;
 mod fixture;
 mod node_failures;
+mod provisioning;
 mod views;
 mod webdriver;
 
@@ -40,6 +41,11 @@ pub fn register(registry: &mut CaseRegistry<'_, '_>) {
         .timeout(LONG_TIMEOUT);
     registry
         .add("e2e::web::chromium_runs_actions_and_shows_failures", |scratch| run(scratch, CHANGE_STEPS))
+        .timeout(LONG_TIMEOUT);
+    registry
+        .add("e2e::web::chromium_provisions_a_volume", |scratch| {
+            run(scratch, &[("provisioning", provisioning::volume_lifecycle)])
+        })
         .timeout(LONG_TIMEOUT);
 }
 

@@ -43,3 +43,10 @@ pub const BACKUP: FuzzTarget = FuzzTarget {
     input_bytes_max: 512,
     run: clvm_backup::fuzz,
 };
+
+pub const POOL_CATALOG: FuzzTarget = FuzzTarget {
+    name: "pool-catalog",
+    description: "the records of a storage pool's catalog",
+    input_bytes_max: 1024,
+    run: pool_catalog::fuzz,
+};

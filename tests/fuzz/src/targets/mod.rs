@@ -84,6 +84,7 @@ pub const TARGETS: &[FuzzTarget] = &[
     lvm::TARGET,
     lvm::SNAPSHOT,
     lvm::THIN,
+    lvm::POOL_CATALOG,
     lvm::RAID,
     lvm::RECORD,
     lvm::BACKUP,

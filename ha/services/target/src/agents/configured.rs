@@ -7,7 +7,7 @@ use base::{Root, lock};
 use ha_agents::plinth_equivalent;
 use ha_conf::rm::{Resource, Rm};
 
-use super::{LUN_AGENT, TARGET_AGENT, TargetHost, is_built_in_target};
+use super::{LUN_AGENT, POOL_AGENT, TARGET_AGENT, TargetHost, is_built_in_target};
 
 #[derive(Debug, PartialEq, Eq)]
 struct ConfiguredTarget {
@@ -37,8 +37,10 @@ impl ConfiguredTargets {
             is_built_in: is_built_in_target(root, resource),
             luns: BTreeSet::new(),
         };
-        let mut all: BTreeMap<_, _> =
-            of(TARGET_AGENT).filter_map(|r| Some((given(r, "iqn")?, target(r)))).collect();
+        let mut all: BTreeMap<_, _> = of(TARGET_AGENT)
+            .chain(of(POOL_AGENT))
+            .filter_map(|r| Some((given(r, "iqn")?, target(r))))
+            .collect();
         for lun_resource in of(LUN_AGENT).filter(|lun_resource| !lun_resource.meta.stopped) {
             let target = given(lun_resource, "target_iqn").and_then(|target| all.get_mut(&target));
             if let (Some(target), Some(lun)) =

@@ -271,7 +271,7 @@ impl ConnectionTracker {
 /// Closes all targets after an eviction, because other nodes may have taken them over.
 fn close_all(host: &dyn TargetHost) {
     let Some(daemon) = host.target_engine() else { return };
-    for view in daemon.service_targets() {
+    for view in daemon.service_targets().into_iter().filter(|view| view.target.is_clustered()) {
         before_close(host, &view.target.name);
         if let Err(refusal) = daemon.serve(&view.target.name, &ServiceTargetOp::Closed) {
             tracing::error!(target = %view.target.name, error = %refusal, "cannot close the target after this node was evicted; it stays open");

@@ -25,8 +25,10 @@ use ha_manager::agent::{AgentCall, AgentOutcome, OcfCode};
 use replicator_daemon::services;
 
 pub use self::check::{InvalidResource, check};
-pub use self::connections::{ConnectionAddresses, DrainError, drain};
+pub use self::connections::{ConnectionAddresses, DrainError, before_close, before_open, drain};
 pub use self::host::{AgentState, TargetHost};
+pub use self::parameters::value_in;
+pub use self::portals::read as read_portals;
 pub use self::replica::with_device;
 pub use self::stock::is_built_in_target;
 
@@ -34,6 +36,15 @@ pub use self::stock::is_built_in_target;
 pub const TARGET_AGENT: &str = "ocf:plinth:iSCSITarget";
 /// The agent for a LUN.
 pub const LUN_AGENT: &str = "ocf:plinth:iSCSILogicalUnit";
+
+/// The agent for a storage pool, which has its own target. pool/daemon implements it.
+pub const POOL_AGENT: &str = "ocf:plinth:pool";
+
+/// Prepares this node to take over targets: it learns their names, and receives their connection lists.
+pub fn join_target_group(host: &Arc<dyn TargetHost>) -> std::io::Result<()> {
+    configured::refresh(&**host);
+    connections::listen(host)
+}
 
 /// Creates this node's built-in agents.
 pub fn built_in(host: &Arc<dyn TargetHost>) -> Vec<Arc<dyn BuiltInAgent>> {

@@ -10,7 +10,7 @@ use ha_conf::rm::Resource;
 use ha_manager::agent::{AgentCall, AgentOutcome};
 
 use super::parameters::{parameter_value, value_in};
-use super::{TARGET_AGENT, TargetHost, configured, error};
+use super::{POOL_AGENT, TARGET_AGENT, TargetHost, configured, error};
 
 /// The stock agent for a target.
 pub const STOCK_TARGET_AGENT: &str = "ocf:heartbeat:iSCSITarget";
@@ -45,7 +45,7 @@ pub fn script_can_run(parameters: &Parameters) -> bool {
 
 /// Whether `resource` is a target that the built-in agent runs on this node.
 pub fn is_built_in_target(root: &base::Root, resource: &Resource) -> bool {
-    resource.agent == TARGET_AGENT
+    [TARGET_AGENT, POOL_AGENT].contains(&resource.agent.as_str())
         || resource.agent == STOCK_TARGET_AGENT
             && !(ha_agents::is_installed(root, STOCK_TARGET_AGENT) && script_can_run(&resource.parameters))
 }

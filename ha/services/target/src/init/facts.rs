@@ -30,7 +30,7 @@ const METADATA_BYTES: u64 = 48 << 10;
 const METADATA_BYTES_MIN: u64 = 36 << 10;
 
 /// A request for facts.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct FactsRequest {
     pub name: String,
     pub disk: Option<String>,
@@ -266,6 +266,13 @@ fn examine_disk(root: &Root, path: &str, attached_state: Option<DiskState>) -> i
     let kind = std::fs::metadata(path)?.file_type();
     if !kind.is_block_device() && !kind.is_file() {
         return Err(io::Error::other("not a block device or a regular file"));
+    }
+    if kind.is_file()
+        && attached_state.is_none()
+        && let Err(reactor::FileError::InUse { .. }) =
+            reactor::FileDevice::open(path.as_ref(), reactor::FileOptions::default())
+    {
+        return Err(io::Error::other("a LUN, a replica or a pool is using this file"));
     }
     // The kernel refuses an exclusive open if the device is mounted or is part of another device.
     let exclusive_flag = if kind.is_block_device() && attached_state.is_none() {

@@ -94,6 +94,7 @@ pub fn with_service(
     options: &InitOptions,
     minor: u16,
     diskless_nodes: &[&str],
+    preferred_node: Option<&str>,
 ) -> anyhow::Result<String> {
     let (name, iqn) = (options.name.as_str(), iqn(options));
     let element = |tag: &str, attributes: &[(&str, &str)]| {
@@ -122,9 +123,17 @@ pub fn with_service(
         ("allowed_initiators", &options.initiator.join(" ")),
     ];
     let unit = [("target_iqn", iqn.as_str()), ("lun", "1"), ("path", &format!("/dev/drbd{minor}"))];
-    let mut group = element("group", &[("id", name), ("resource-stickiness", "100")])
-        .with_child(primitive("target", "iSCSITarget", &target, "2s"))
-        .with_child(primitive("lun1", "iSCSILogicalUnit", &unit, "2s"));
+    let mut group = element("group", &[("id", name), ("resource-stickiness", "100")]);
+    if options.is_pool {
+        let pool = [("pool", name), ("device", &format!("/dev/drbd{minor}")), target[0], target[1]];
+        let timeout = |operation| element("op", &[("name", operation), ("timeout", "60s")]);
+        group.push(
+            primitive("pool", "pool", &pool, "2s").with_child(timeout("start")).with_child(timeout("stop")),
+        );
+    } else {
+        group.push(primitive("target", "iSCSITarget", &target, "2s"));
+        group.push(primitive("lun1", "iSCSILogicalUnit", &unit, "2s"));
+    }
     for (number, address) in (1..).zip(&options.address) {
         let prefix = address.prefix.map(|bits| bits.to_string()).unwrap_or_default();
         let parameters = [("ip", &*address.ip.to_string()), ("cidr_netmask", &prefix), ("lease", "1")];
@@ -147,6 +156,13 @@ pub fn with_service(
     diskless_nodes.iter().for_each(|node| {
         rm.push(element("location", &[("rsc", &disk), ("node", node), ("score", "-INFINITY")]));
     });
+    if let Some(node) = preferred_node {
+        // The score is below the group's stickiness, so a running pool does not fail back.
+        rm.push(element(
+            "location",
+            &[("rsc", &disk), ("node", node), ("role", "Promoted"), ("score", "50")],
+        ));
+    }
     draft.set_version(draft.version() + 1);
     draft.text().map_err(|e| anyhow!("{e}"))
 }

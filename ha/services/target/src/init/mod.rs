@@ -10,6 +10,7 @@ mod files;
 mod local_daemon;
 mod network;
 mod plan;
+pub mod pools;
 #[cfg(test)]
 mod tests;
 
@@ -23,7 +24,7 @@ use tool::{ExitError, Terminal, arguments};
 
 use executor::{StepAction, StepHost};
 pub use local_daemon::{DaemonFacts, DaemonQueries, DeviceFacts, EngineFacts};
-use plan::{HostRole, Step};
+use plan::{HostRole, InitPlan, Step};
 
 /// Set up highly available iSCSI targets
 #[derive(Debug, Parser)]
@@ -43,7 +44,7 @@ enum Command {
     Step,
 }
 
-#[derive(Clone, Debug, Args)]
+#[derive(Clone, Debug, Default, Args)]
 struct InitOptions {
     /// The peer host; root must be able to reach it over ssh
     #[arg(long, value_name = "HOST")]
@@ -90,11 +91,17 @@ struct InitOptions {
     /// Print JSON
     #[arg(long)]
     json: bool,
+    /// Whether the service is a storage pool instead of a single LUN
+    #[arg(skip)]
+    is_pool: bool,
+    /// The node on which a pool starts if it can
+    #[arg(skip)]
+    preferred_node: Option<String>,
 }
 
 /// An address of the service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct ServiceAddress {
+pub struct ServiceAddress {
     ip: IpAddr,
     prefix: Option<u8>,
 }
@@ -135,38 +142,77 @@ fn exit_with(code: i32) -> impl Fn(anyhow::Error) -> ExitError {
     move |e| ExitError::new(code, format!("{e:#}"))
 }
 
-fn init(options: &InitOptions, t: &mut Terminal<'_>, daemon: &dyn DaemonQueries) -> anyhow::Result<()> {
-    let (root, ssh) = (t.root.clone(), Ssh::new(t, options.ssh.as_deref(), Prompts::Allowed));
-    let host_of = |role| match role {
-        HostRole::Local => StepHost::Local(&root, daemon),
-        HostRole::Peer => StepHost::Remote { ssh: &ssh, host: &options.peer },
-        HostRole::Witness => {
-            StepHost::Remote { ssh: &ssh, host: options.witness.as_deref().unwrap_or_default() }
+/// Reaches the hosts that some options name.
+struct HostAccess<'a> {
+    root: base::Root,
+    ssh: Ssh,
+    daemon: &'a dyn DaemonQueries,
+    options: &'a InitOptions,
+}
+
+impl<'a> HostAccess<'a> {
+    fn new(options: &'a InitOptions, t: &Terminal<'_>, daemon: &'a dyn DaemonQueries) -> Self {
+        HostAccess {
+            root: t.root.clone(),
+            ssh: Ssh::new(t, options.ssh.as_deref(), Prompts::Allowed),
+            daemon,
+            options,
         }
-    };
-    let gather = |role, disk: Option<&String>, route_to: Option<&String>, host: Option<&String>| {
-        let names = [Some(&options.peer), options.witness.as_ref(), host].into_iter().flatten();
-        let request = facts::FactsRequest {
-            name: options.name.clone(),
-            disk: disk.cloned(),
-            quorum_disk: options.quorum_disk.clone().filter(|_| role != HostRole::Witness),
-            route_to: route_to.cloned(),
-            names: names.filter(|_| role != HostRole::Witness).cloned().collect(),
-            addresses: options.address.iter().map(|address| address.ip).collect(),
+    }
+
+    fn host(&self, role: HostRole) -> StepHost<'_> {
+        match role {
+            HostRole::Local => StepHost::Local(&self.root, self.daemon),
+            HostRole::Peer => StepHost::Remote { ssh: &self.ssh, host: &self.options.peer },
+            HostRole::Witness => {
+                StepHost::Remote { ssh: &self.ssh, host: self.options.witness.as_deref().unwrap_or_default() }
+            }
+        }
+    }
+
+    /// Inspects the hosts, and plans what is missing.
+    fn plan(&self) -> anyhow::Result<InitPlan> {
+        let options = self.options;
+        let gather = |role, disk: Option<&String>, route_to: Option<&String>, host: Option<&String>| {
+            let names = [Some(&options.peer), options.witness.as_ref(), host].into_iter().flatten();
+            let request = facts::FactsRequest {
+                name: options.name.clone(),
+                disk: disk.cloned(),
+                quorum_disk: options.quorum_disk.clone().filter(|_| role != HostRole::Witness),
+                route_to: route_to.cloned(),
+                names: names.filter(|_| role != HostRole::Witness).cloned().collect(),
+                addresses: options.address.iter().map(|address| address.ip).collect(),
+            };
+            self.host(role).gather_facts(request)
         };
-        host_of(role).gather_facts(request)
-    };
-    let host = facts::host();
-    let local_facts = gather(HostRole::Local, Some(&options.disk), Some(&options.peer), Some(&host))?;
-    let peer =
-        gather(HostRole::Peer, Some(options.peer_disk.as_ref().unwrap_or(&options.disk)), None, Some(&host))?;
-    let witness =
-        options.witness.as_ref().map(|_| gather(HostRole::Witness, None, None, None)).transpose()?;
-    let mut key = [0; plan::KEY_BYTES];
-    getrandom::fill(&mut key).map_err(|e| anyhow!("cannot generate a random cluster key: {e}"))?;
-    let plan = plan::plan(options, &local_facts, &peer, witness.as_ref(), key)?;
+        let host = facts::host();
+        let local_facts = gather(HostRole::Local, Some(&options.disk), Some(&options.peer), Some(&host))?;
+        let peer = gather(
+            HostRole::Peer,
+            Some(options.peer_disk.as_ref().unwrap_or(&options.disk)),
+            None,
+            Some(&host),
+        )?;
+        let witness =
+            options.witness.as_ref().map(|_| gather(HostRole::Witness, None, None, None)).transpose()?;
+        let mut key = [0; plan::KEY_BYTES];
+        getrandom::fill(&mut key).map_err(|e| anyhow!("cannot generate a random cluster key: {e}"))?;
+        plan::plan(options, &local_facts, &peer, witness.as_ref(), key)
+    }
+
+    fn execute(&self, plan: &InitPlan, Step { at, action }: &Step) -> anyhow::Result<()> {
+        let resume_hint = "completed steps are kept; run the same command again to resume";
+        self.host(*at)
+            .execute(StepAction::clone(action))
+            .map_err(|e| anyhow!("{}: {e:#}\n{resume_hint}", plan.name_of(*at)))
+    }
+}
+
+fn init(options: &InitOptions, t: &mut Terminal<'_>, daemon: &dyn DaemonQueries) -> anyhow::Result<()> {
+    let hosts = HostAccess::new(options, t, daemon);
+    let plan = hosts.plan()?;
     let mut shown = Vec::new();
-    for Step { at, action } in &plan.steps {
+    for step @ Step { at, action } in &plan.steps {
         let name = plan.name_of(*at);
         if let Some(text) = action.text() {
             if !options.json {
@@ -176,10 +222,7 @@ fn init(options: &InitOptions, t: &mut Terminal<'_>, daemon: &dyn DaemonQueries)
             shown.push(serde_json::json!({ "machine": name, "command": text }));
         }
         if !options.dry_run {
-            let resume_hint = "completed steps are kept; run the same command again to resume";
-            host_of(*at)
-                .execute(StepAction::clone(action))
-                .map_err(|e| anyhow!("{name}: {e:#}\n{resume_hint}"))?;
+            hosts.execute(&plan, step)?;
         }
     }
     if options.json {

@@ -21,11 +21,13 @@ use super::files::{
     TARGETS_CONF,
 };
 use super::{InitOptions, network};
+use crate::agents::POOL_AGENT;
 
 /// The length of a cluster key.
 pub const KEY_BYTES: usize = 32;
 /// The number of DRBD minors to search for a free one.
 const MINORS: u16 = 1000;
+const POOL_DISK_BYTES_MIN: u64 = 64 << 20;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HostRole {
@@ -48,6 +50,8 @@ pub struct InitPlan {
     pub closing_notes: Vec<String>,
     /// Whether the target has access rules or accounts.
     has_access_control: bool,
+    /// Whether the command has the option `--keep-data`.
+    can_keep_data: bool,
     /// The host names, indexed by [`HostRole`].
     names: [String; 3],
 }
@@ -121,6 +125,7 @@ pub fn plan(
     let mut plan = InitPlan {
         iqn: files::iqn(options),
         names,
+        can_keep_data: !options.is_pool,
         has_access_control: !options.initiator.is_empty(),
         ..InitPlan::default()
     };
@@ -170,15 +175,20 @@ fn belongs_to_resource(name: &str, facts: &HostFacts) -> bool {
 type Nodes<'a> = [(HostRole, &'a HostFacts); 2];
 
 impl InitPlan {
+    /// An empty plan for this host and its peer.
+    pub fn for_nodes([local, peer]: [String; 2]) -> InitPlan {
+        InitPlan { names: [local, peer, String::new()], ..InitPlan::default() }
+    }
+
     pub fn name_of(&self, role: HostRole) -> &str {
         &self.names[role as usize]
     }
 
-    fn add(&mut self, at: HostRole, action: StepAction) {
+    pub fn add(&mut self, at: HostRole, action: StepAction) {
         self.steps.push(Step { at, action });
     }
 
-    fn run(&mut self, at: HostRole, line: &str) {
+    pub fn run(&mut self, at: HostRole, line: &str) {
         self.add(at, StepAction::run(line));
     }
 
@@ -288,6 +298,13 @@ impl InitPlan {
             if belongs_to_resource(name, facts) {
                 continue;
             }
+            if options.is_pool && facts.disk.bytes < POOL_DISK_BYTES_MIN {
+                bail!(
+                    "{}: {disk} has {} bytes, but a pool needs at least 64 MiB",
+                    self.name_of(at),
+                    facts.disk.bytes
+                );
+            }
             if facts.resources.contains(&format!(" {disk};")) && !facts.files.contains_key(&path)
                 || facts.replica.is_some()
             {
@@ -334,7 +351,7 @@ impl InitPlan {
     }
 
     /// Checks that a disk can receive metadata, and plans to wipe it if necessary.
-    fn plan_wipe(
+    pub fn plan_wipe(
         &mut self,
         at: HostRole,
         (path, disk): (&str, DiskFacts),
@@ -352,7 +369,8 @@ impl InitPlan {
             return Ok(());
         }
         if !overwrite {
-            let keep = if at == HostRole::Local { "--keep-data to serve it, or " } else { "" };
+            let keep =
+                if at == HostRole::Local && self.can_keep_data { "--keep-data to serve it, or " } else { "" };
             bail!("{name}: {path} contains data; use {keep}--overwrite to discard it");
         }
         if disk.has_metadata {
@@ -397,7 +415,7 @@ impl InitPlan {
     }
 
     /// Ensures that the daemon runs `engines`. `must_reload` forces it to reload its files.
-    fn plan_daemon(&mut self, at: HostRole, facts: &HostFacts, engines: &[&str], must_reload: bool) {
+    pub fn plan_daemon(&mut self, at: HostRole, facts: &HostFacts, engines: &[&str], must_reload: bool) {
         match &facts.engines {
             Some(running)
                 if !must_reload && engines.iter().all(|engine| running.iter().any(|r| r == engine)) =>
@@ -456,13 +474,35 @@ impl InitPlan {
                     options.peer
                 );
             }
-            self.run(HostRole::Local, &format!("drbdadm primary --force {name}"));
+            // A pool never reads a block that it has not written, so it needs no initial sync.
+            let command = if options.is_pool { "new-current-uuid --clear-bitmap" } else { "primary --force" };
+            self.run(HostRole::Local, &format!("drbdadm {command} {name}"));
+        }
+        if options.is_pool {
+            self.run(HostRole::Local, &format!("drbdadm primary {name}"));
+            self.run(HostRole::Local, &format!("pool format {name} /dev/drbd{minor}"));
         }
         self.run(HostRole::Local, &format!("drbdadm secondary {name}"));
         let pair = self.node_names(conf, nodes[0].1, route_addresses).unwrap_or_default();
         let others: Vec<&str> =
             conf.nodes.iter().map(|node| node.name.as_str()).filter(|node| !pair.contains(node)).collect();
-        let next = files::with_service(text, options, minor, &others)?;
+        let preferred = |name: &String| {
+            let position = [&nodes[0].1.host, &nodes[1].1.host]
+                .iter()
+                .zip(pair)
+                .position(|(host, node)| *host == name || node == name);
+            position
+                .map(|at| pair[at])
+                .with_context(|| format!("invalid --prefer {name}: expected {}", pair.join(" or ")))
+        };
+        let preferred = options.preferred_node.as_ref().map(preferred).transpose()?;
+        self.update_cluster_conf(files::with_service(text, options, minor, &others, preferred)?)?;
+        self.add(HostRole::Local, StepAction::WaitForService(name.clone()));
+        Ok(())
+    }
+
+    /// Plans the distribution of a new cluster.conf.
+    pub fn update_cluster_conf(&mut self, next: String) -> anyhow::Result<()> {
         ha_conf::rm::read(&next).map_err(first_diagnostic)?;
         self.add(
             HostRole::Local,
@@ -470,7 +510,6 @@ impl InitPlan {
         );
         self.run(HostRole::Local, &format!("ccs_tool update {PENDING_CLUSTER_CONF}"));
         self.run(HostRole::Local, &format!("rm {PENDING_CLUSTER_CONF}"));
-        self.add(HostRole::Local, StepAction::WaitForService(name.clone()));
         Ok(())
     }
 
@@ -482,6 +521,9 @@ impl InitPlan {
         resources: &[Resource],
     ) -> anyhow::Result<()> {
         let name = &options.name;
+        if resources.iter().any(|resource| resource.agent == POOL_AGENT) != options.is_pool {
+            bail!("the cluster already has another kind of service called {name}; choose a different name");
+        }
         let parameters = || resources.iter().flat_map(|resource| &resource.parameters);
         let has = |value: &str| parameters().any(|(_, v)| v == value);
         if !has(&self.iqn) || !options.address.iter().all(|address| has(&address.ip.to_string())) {
@@ -517,11 +559,11 @@ impl InitPlan {
         } else {
             "Any initiator can log in"
         };
-        self.closing_notes.push(format!(
+        self.closing_notes.extend((!options.is_pool).then(|| format!(
             "The target is {}. {access}:\n    iscsiadm -m discovery -t st -p {first} && iscsiadm -m node -T {0} --login\nFailover works \
              only after the initial sync has finished; see `plinth replica status`.",
             self.iqn
-        ));
+        )));
         if conf.nodes.iter().any(|node| node.methods.is_empty()) {
             self.closing_notes.push(
                 "These nodes have no fence device: if one fails, the other waits until you run `fence_ack_manual NODE`. To avoid this, \

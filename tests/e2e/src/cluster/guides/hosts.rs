@@ -39,6 +39,7 @@ impl<'a> GuideHosts<'a> {
         apt::require(&[
             ("openssh-client", "ssh"),
             ("python3", "/usr/bin/python3"),
+            ("fio", "fio"),
             ("kmod", "modprobe"),
             ("psmisc", "fuser"),
             ("wget", "wget"),

@@ -33,6 +33,11 @@ pub const CASES: &[Case] = cases![
 ];
 
 /// Regression tests that need the guides' hosts. CI runs these.
-pub const REGRESSIONS: &[Case] = &[("e2e::replica_service::fenced_replica_gets_no_block_device", 2, |env| {
-    runner::run(env, "fenced_replica.txt", 2)
-})];
+pub const REGRESSIONS: &[Case] = &[
+    ("e2e::replica_service::fenced_replica_gets_no_block_device", 2, |env| {
+        runner::run(env, "fenced_replica.txt", 2)
+    }),
+    ("e2e::pools::replicated_pool_survives_failures_under_load", 2, |env| {
+        runner::run(env, "replicated_pool.txt", 2)
+    }),
+];

@@ -1,0 +1,29 @@
+<?xml version="1.0"?>
+<resource-agent name="pool" version="1.0">
+  <version>1.1</version>
+  <shortdesc lang="en">Storage pool</shortdesc>
+  <longdesc lang="en">Serves the volumes of a storage pool through its iSCSI target. Create this resource with `plinth pool create`. Built into plinthd.</longdesc>
+  <parameters>
+    <parameter name="pool" required="1">
+      <shortdesc lang="en">The pool's name</shortdesc>
+      <content type="string"/>
+    </parameter>
+    <parameter name="device" required="1">
+      <shortdesc lang="en">The replicated device, such as /dev/drbd0</shortdesc>
+      <content type="string"/>
+    </parameter>
+    <parameter name="iqn" required="1">
+      <shortdesc lang="en">The target's name</shortdesc>
+      <content type="string"/>
+    </parameter>
+    <parameter name="portals" required="1">
+      <shortdesc lang="en">The floating addresses, as ADDRESS[:PORT], separated by spaces</shortdesc>
+      <content type="string"/>
+    </parameter>
+  </parameters>
+  <actions>
+    <action name="start" timeout="60s"/>
+    <action name="stop" timeout="60s"/>
+    <action name="monitor" timeout="20s" interval="2s"/>
+  </actions>
+</resource-agent>

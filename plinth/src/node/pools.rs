@@ -1,0 +1,139 @@
+//! The subsystem that serves storage pools (pool_daemon).
+
+use std::fmt;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use control::{ControlRequest, Failure};
+use pool_catalog::api::PoolUsage;
+use pool_daemon::{PoolHost, PoolManager};
+use prometheus_client::encoding::DescriptorEncoder;
+use serde_json::Value;
+use target_daemon::ledger_driver::LedgerStore;
+use tool::size;
+
+use super::context::NodeContext;
+use super::metrics::gauge;
+use super::status::{DaemonStatus, Problems};
+use super::subsystem::Subsystem;
+use super::{attachments, lun_state};
+
+/// The subsystem that serves storage pools.
+pub struct Pools;
+
+type PoolsState = OnceLock<Arc<PoolManager>>;
+
+/// The pool manager. It exists before any subsystem starts.
+pub fn manager(context: &NodeContext) -> Option<Arc<PoolManager>> {
+    context.state::<PoolsState>().get().cloned()
+}
+
+/// Describes the pools on the device with these names.
+pub fn users(context: &NodeContext, names: &[String]) -> Vec<String> {
+    let pools = manager(context).into_iter().flat_map(|manager| manager.running());
+    pools
+        .filter(|(pool, _)| names.contains(&pool.device))
+        .map(|(pool, _)| format!("pool {}", pool.name))
+        .collect()
+}
+
+impl PoolHost for NodeContext {
+    fn ledger(self: Arc<Self>) -> Arc<LedgerStore> {
+        lun_state::ledger_store(&self)
+    }
+
+    fn provides_device(&self, path: &str) -> bool {
+        let resolved = std::fs::canonicalize(path).ok();
+        let mut attached = attachments::manager(self).into_iter().flat_map(|manager| manager.list());
+        self.registry.get(path).is_some() || attached.any(|attachment| Some(attachment.path) == resolved)
+    }
+}
+
+impl Subsystem for Pools {
+    fn name(&self) -> &'static str {
+        "pools"
+    }
+
+    fn prepare(&self, context: &Arc<NodeContext>) {
+        context
+            .state::<PoolsState>()
+            .get_or_init(|| PoolManager::new(Arc::<NodeContext>::downgrade(context)));
+    }
+
+    fn start(&self, context: &Arc<NodeContext>) -> anyhow::Result<()> {
+        Ok(manager(context).map_or(Ok(()), |manager| manager.start_local_pools())?)
+    }
+
+    fn is_running(&self, context: &NodeContext) -> bool {
+        manager(context).is_some()
+    }
+
+    fn operations(&self) -> &'static [&'static str] {
+        &["pool."]
+    }
+
+    fn serve_request(
+        &self,
+        context: &Arc<NodeContext>,
+        request: &mut ControlRequest<'_>,
+    ) -> Result<Value, Failure> {
+        manager(context).ok_or_else(|| request.unknown())?.serve(request)
+    }
+
+    fn status(&self, context: &NodeContext, status: &mut DaemonStatus, problems: &mut Problems) {
+        for (pool, state) in manager(context).into_iter().flat_map(|manager| manager.running()) {
+            match state {
+                Ok(details) => {
+                    let [used, total] = [details.usage.used_bytes, details.usage.size_bytes].map(size::text);
+                    let line = format!("{} on {}: {used} of {total} used", pool.name, pool.device);
+                    status.sections.entry("Pools".into()).or_default().push(line);
+                    problems.failures.extend(
+                        details.problems.iter().map(|problem| format!("pool {}: {problem}", pool.name)),
+                    );
+                }
+                Err(error) => problems.failures.push(error.message),
+            }
+        }
+    }
+
+    fn metrics_prefix(&self) -> &'static str {
+        "plinth_pool"
+    }
+
+    fn metrics(&self, context: &NodeContext, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
+        type Getter = fn(&PoolUsage) -> u64;
+        let gauges: [(&str, &str, Getter); 7] = [
+            ("size_bytes", "Space for data", |usage| usage.size_bytes),
+            ("used_bytes", "Space that volumes and snapshots occupy", |usage| usage.used_bytes),
+            ("provisioned_bytes", "Sum of the sizes of the volumes", |usage| usage.provisioned_bytes),
+            ("metadata_size_bytes", "Space for block mappings", |usage| usage.metadata_bytes),
+            ("metadata_used_bytes", "Space that block mappings occupy", |usage| usage.metadata_used_bytes),
+            ("volumes", "Number of volumes", |usage| usage.volumes),
+            ("snapshots", "Number of snapshots", |usage| usage.snapshots),
+        ];
+        let Some(pools) = manager(context).map(|manager| manager.running()).filter(|pools| !pools.is_empty())
+        else {
+            return Ok(());
+        };
+        let rows =
+            || pools.iter().map(|(pool, state)| (vec![("pool", pool.name.clone())], state.as_ref().ok()));
+        gauge(
+            &mut encoder,
+            "up",
+            "Whether the pool is open",
+            rows().map(|(labels, details)| (labels, i64::from(details.is_some()))),
+        )?;
+        gauges.into_iter().try_for_each(|(name, help, getter)| {
+            gauge(
+                &mut encoder,
+                name,
+                help,
+                rows().filter_map(|(labels, details)| Some((labels, getter(&details?.usage) as i64))),
+            )
+        })
+    }
+
+    fn stop(&self, context: &NodeContext, limit: Duration) {
+        manager(context).iter().for_each(|manager| manager.stop(limit));
+    }
+}

@@ -1,0 +1,232 @@
+//! Tests a pool on one host through its commands, its target and the REST API.
+
+use std::collections::BTreeMap;
+use std::process::{Output, Stdio};
+use std::time::Duration;
+
+use base::Entropy;
+use base::random::SeededRandom;
+use serde_json::{Value, json};
+use testkit::wait::wait_for_value;
+
+use crate::browser::Browser;
+use crate::rig::{Rig, text};
+
+struct Pool {
+    rig: Rig,
+    disk: String,
+    target: String,
+    /// The CHAP secret of host a. Host b uses no CHAP.
+    secret: String,
+}
+
+fn words(line: &str) -> Vec<&str> {
+    line.split(' ').collect()
+}
+
+impl Pool {
+    fn new(daemon_options: &[&str]) -> Pool {
+        let mut rig = Rig::new();
+        rig.start(daemon_options);
+        let disk = rig.image("disk", 64);
+        let field = |line: &str, name: &str| rig.json(&words(line))[name].as_str().unwrap().to_owned();
+        let target = field(&format!("pool create tank --disk {disk}"), "target");
+        let secret = field("host create a --initiator iqn.2001-04.com.example:a --chap", "secret");
+        rig.run(&words("host create b --initiator iqn.2001-04.com.example:b"));
+        Pool { rig, disk, target, secret }
+    }
+
+    fn run(&self, line: &str) -> Value {
+        self.rig.json(&words(line))
+    }
+
+    fn refuses(&self, line: &str, reason: &str) {
+        let output = self.rig.command(&words(line)).stdin(Stdio::null()).output().unwrap();
+        assert!(!output.status.success() && text(&output).contains(reason), "{line}: {}", text(&output));
+    }
+
+    fn iscsi(&self, host: &str, lun: u64, verb: &str, arguments: &str) -> Output {
+        let account = if host == "a" { format!("a%{}@", self.secret) } else { String::new() };
+        let url = format!("iscsi://{account}127.0.0.1:{}/{}/{lun}", self.rig.port, self.target);
+        self.rig.try_run(&words(&format!(
+            "iscsi {verb} --initiator iqn.2001-04.com.example:{host} {url} {arguments}"
+        )))
+    }
+
+    fn write(&self, host: &str, lun: u64, value: u8) -> bool {
+        let file = self.rig.root.write_file("/block", [value; 4096]);
+        self.iscsi(host, lun, "write", file.to_str().unwrap()).status.success()
+    }
+
+    fn read(&self, host: &str, lun: u64) -> Option<u8> {
+        self.iscsi(host, lun, "read", "--length 4096").stdout.first().copied()
+    }
+
+    fn crash(&mut self) {
+        self.rig.stop_with_signal("KILL");
+        self.rig.start(&[]);
+    }
+}
+
+#[test]
+fn hosts_see_only_their_volumes_and_snapshots_survive_a_crash() {
+    let mut pool = Pool::new(&[]);
+    let volume = pool.run("volume create tank/db --size 1G --host a");
+    assert_eq!(
+        (&volume["lun"], &volume["portals"]),
+        (&json!(1), &json!([format!("127.0.0.1:{}", pool.rig.port)]))
+    );
+    assert!(pool.write("a", 1, 1));
+    pool.run("snapshot create tank/db@monday");
+    assert!(pool.write("a", 1, 2));
+    pool.crash();
+    pool.run("volume clone tank/db@monday tank/test");
+    pool.run("volume map tank/test --host b --read-only");
+    assert!(!pool.write("b", 2, 9));
+    // The initiator A has the name of host a, but not its secret.
+    let reads =
+        [("a", 1), ("b", 2), ("a", 2), ("b", 1), ("c", 1), ("A", 1)].map(|(host, lun)| pool.read(host, lun));
+    assert_eq!(reads, [Some(2), Some(1), None, None, None, None]);
+
+    pool.run("volume unmap tank/db --host a");
+    pool.refuses("snapshot rollback tank/db@monday", "not confirmed");
+    pool.run("snapshot rollback tank/db@monday --yes");
+    assert_eq!(pool.run("volume map tank/db --host a")["wwn"], volume["wwn"]);
+    assert!(pool.run("host create a --initiator iqn.2001-04.com.example:a --chap")["secret"].is_null());
+    assert_eq!(pool.read("a", 1), Some(1));
+    let rotated = pool.run("host update a --chap")["secret"].as_str().unwrap().to_owned();
+    assert_eq!(pool.read("a", 1), None);
+    pool.secret = rotated;
+    assert_eq!(pool.read("a", 1), Some(1));
+    assert!(!(pool.rig.log() + &pool.run("pool audit tank").to_string()).contains(&pool.secret));
+}
+
+#[test]
+fn disk_is_protected_and_can_be_grown_exported_and_reused() {
+    let pool = Pool::new(&[]);
+    let disk = &pool.disk;
+    pool.run("volume create tank/db --size 1G --host b");
+    assert!(pool.write("b", 1, 1));
+    pool.run(&format!("pool create tank --disk {disk} --overwrite"));
+    pool.refuses(&format!("pool create other --disk {disk} --overwrite"), "already exists");
+    pool.refuses("tgtadm --mode logicalunit --op delete --tid 100001 --lun 1", "belongs to pool tank");
+    pool.refuses("pool delete tank --yes", "still has volumes");
+    std::fs::File::options().write(true).open(disk).unwrap().set_len(1 << 30).unwrap();
+    assert!(pool.run("pool grow tank")["usage"]["size_bytes"].as_u64() > Some(990 << 20));
+
+    pool.run("pool export tank --yes");
+    pool.refuses(&format!("pool create tank --disk {disk}"), "plinth pool import");
+    pool.run(&format!("pool import tank --disk {disk} --yes"));
+    assert_eq!(pool.read("b", 1), Some(1));
+    for line in ["volume unmap tank/db --host b", "volume delete tank/db --yes", "pool delete tank --yes"] {
+        pool.run(line);
+        pool.run(line);
+    }
+    pool.run(&format!("pool create other --disk {disk}"));
+}
+
+/// `SEEDS=200` runs 200 rounds.
+#[test]
+fn commands_that_a_crash_interrupts_can_be_repeated() {
+    let mut pool = Pool::new(&[]);
+    // Each volume's host and contents.
+    let mut model: BTreeMap<String, (&str, u8)> = BTreeMap::new();
+    for round in world::seeds(6) {
+        let mut random = SeededRandom::new(round);
+        let (name, host) = (format!("v{}", random.below(3)), ["a", "b"][random.below(2) as usize]);
+        let line = match (model.get(&name).copied(), model.clone().pop_first()) {
+            (None, source) => {
+                model.insert(name.clone(), (host, source.as_ref().map_or(0, |(_, (_, value))| *value)));
+                let verb =
+                    source.map_or("create --size 8M".into(), |(source, _)| format!("clone tank/{source}"));
+                format!("volume {verb} tank/{name} --host {host}")
+            }
+            (Some((owner, _)), _) if owner == host => {
+                model.remove(&name);
+                pool.run(&format!("volume unmap tank/{name} --host {host}"));
+                format!("volume delete tank/{name} --snapshots --yes")
+            }
+            _ => format!("snapshot create tank/{name}@s{round}"),
+        };
+        let mut command =
+            pool.rig.command(&words(&line)).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
+        std::thread::sleep(Duration::from_millis(random.below(40)));
+        pool.crash();
+        command.wait().unwrap();
+        pool.run(&line);
+        assert_eq!(pool.run("volume list").as_array().unwrap().len(), model.len(), "round {round}");
+        for (name, (host, value)) in &mut model {
+            let lun = pool.run(&format!("volume show tank/{name}"))["lun"].as_u64().unwrap();
+            assert_eq!(
+                ["a", "b"].map(|who| pool.read(who, lun)),
+                ["a", "b"].map(|who| (who == *host).then_some(*value)),
+                "round {round}"
+            );
+            *value = random.below(256) as u8;
+            assert!(pool.write(host, lun, *value));
+        }
+    }
+    for (name, (host, _)) in model {
+        pool.run(&format!("volume unmap tank/{name} --host {host}"));
+        pool.run(&format!("volume delete tank/{name} --snapshots --yes"));
+    }
+    wait_for_value("all space to be free", || {
+        (pool.run("pool show tank")["usage"]["used_bytes"] == 0).then_some(())
+    });
+}
+
+#[test]
+fn api_enforces_token_roles_and_paginates() {
+    let pool = Pool::new(&["--web", "0"]);
+    let anonymous = Browser::new(pool.run("web")["url"].as_str().unwrap());
+    let [viewer, operator, admin] = ["viewer", "operator", "admin"].map(|role| {
+        let token = pool.run(&format!("token create {role} --role {role}"));
+        anonymous.with("Authorization", &format!("Bearer {}", token["secret"].as_str().unwrap()))
+    });
+    let forged = anonymous.with("Authorization", "Bearer plinth_wrong");
+    for (path, methods) in anonymous.get("openapi.json").json()["paths"].as_object().unwrap() {
+        for method in methods.as_object().unwrap().keys() {
+            let request = format!(
+                "{} /api/v1{}",
+                method.to_uppercase(),
+                path.replace("{pool}", "tank").replace(['{', '}'], "")
+            );
+            assert_eq!(
+                [&anonymous, &forged].map(|client| client.send(&request, "{}").status),
+                [401; 2],
+                "{request}"
+            );
+        }
+    }
+    let create = |client: &Browser, name, size| {
+        client.post("pools/tank/volumes", &json!({ "name": name, "size_bytes": size })).status
+    };
+    let statuses = [
+        (&viewer, "v", 1),
+        (&operator, "v", 1),
+        (&admin, "w", 1),
+        (&admin, "w", 1 << 30),
+        (&admin, "x y", 1),
+    ];
+    assert_eq!(statuses.map(|(client, name, size)| create(client, name, size)), [403, 200, 200, 409, 400]);
+    for (request, body) in [
+        ("GET /api/v1/tokens", ""),
+        ("PATCH /api/v1/hosts/a", "{\"chap\":false}"),
+        ("GET /api/v1/pools/tank/audit", ""),
+    ] {
+        assert_eq!(
+            [&operator, &admin].map(|client| client.send(request, body).status),
+            [403, 200],
+            "{request}"
+        );
+    }
+    let [first, second] =
+        ["", "&after=v"].map(|after| viewer.get(&format!("pools/tank/volumes?limit=1{after}")).json());
+    assert_eq!(
+        [&first["next"], &second["items"][0]["name"], &second["next"]],
+        [&json!("v"), &json!("w"), &Value::Null]
+    );
+    assert!(admin.get("pools/tank/audit").body.contains("token operator from 127.0.0.1"));
+    pool.run("token delete operator");
+    assert_eq!(operator.get("pools").status, 401);
+}

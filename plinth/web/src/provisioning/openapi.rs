@@ -1,0 +1,74 @@
+//! Generates the OpenAPI document.
+
+use pool_catalog::PoolError;
+use pool_catalog::api::PAGE_ITEMS_MAX;
+use pool_catalog::names::NAME_PATTERN;
+use schemars::Schema;
+use schemars::generate::SchemaSettings;
+use serde_json::{Value, json};
+
+use super::endpoint::{Endpoint, Parameter, ParameterKind};
+use crate::api::PREFIX;
+
+const ERRORS: [(&str, &str); 7] = [
+    ("400", "A name or value is malformed"),
+    ("401", "The token is missing, invalid or revoked"),
+    ("403", "The token's role does not permit the request"),
+    ("404", "An object does not exist"),
+    ("409", "The request conflicts with the pool's state or limits"),
+    ("413", "The request body is too large"),
+    ("503", "The pool is offline or failing over; the request may have taken effect, and can be repeated"),
+];
+
+fn parameter_schema(kind: ParameterKind) -> Value {
+    match kind {
+        ParameterKind::Name => json!({ "type": "string", "pattern": NAME_PATTERN }),
+        ParameterKind::Text => json!({ "type": "string" }),
+        ParameterKind::Flag => json!({ "type": "boolean" }),
+        ParameterKind::PageSize => {
+            json!({ "type": "integer", "minimum": 1, "maximum": PAGE_ITEMS_MAX, "default": PAGE_ITEMS_MAX })
+        }
+    }
+}
+
+fn parameters(endpoint: &Endpoint) -> Vec<Value> {
+    let names = endpoint.path.split('/').filter_map(|segment| segment.strip_prefix('{')?.strip_suffix('}'));
+    let path = names.map(|name| json!({ "name": name, "in": "path", "required": true, "schema": parameter_schema(ParameterKind::Name) }));
+    let query = |&Parameter { name, kind, description }| json!({ "name": name, "in": "query", "description": description, "schema": parameter_schema(kind) });
+    path.chain(endpoint.parameters.iter().map(query)).collect()
+}
+
+pub fn document(endpoints: &[Endpoint]) -> Value {
+    let mut generator = SchemaSettings::draft2020_12()
+        .with(|s| s.definitions_path = "/components/schemas".into())
+        .into_generator();
+    let content = |schema: Schema| json!({ "application/json": { "schema": schema } });
+    let (mut paths, error) = (json!({}), content(generator.subschema_for::<PoolError>()));
+    for endpoint in endpoints {
+        let mut operation = json!({
+            "operationId": endpoint.id,
+            "summary": endpoint.id.replace('_', " "),
+            "parameters": parameters(endpoint),
+            "responses": { "200": { "description": "Success", "content": content((endpoint.reply_schema)(&mut generator)) } },
+        });
+        for (status, description) in ERRORS {
+            operation["responses"][status] = json!({ "description": description, "content": error });
+        }
+        if let Some(schema) = endpoint.body_schema {
+            operation["requestBody"] =
+                json!({ "required": true, "content": content(schema(&mut generator)) });
+        }
+        paths[endpoint.path][format!("{:?}", endpoint.method).to_lowercase()] = operation;
+    }
+    json!({
+        "openapi": "3.1.0",
+        "info": { "title": "Plinth provisioning API", "version": env!("CARGO_PKG_VERSION") },
+        "servers": [{ "url": PREFIX }],
+        "security": [{ "token": [] }],
+        "paths": paths,
+        "components": {
+            "schemas": generator.take_definitions(true),
+            "securitySchemes": { "token": { "type": "http", "scheme": "bearer", "description": "Create one with `plinth token create`." } },
+        },
+    })
+}

@@ -1,0 +1,7 @@
+//! The requests and replies that the commands, the REST API and the nodes exchange as JSON.
+
+mod requests;
+mod views;
+
+pub use requests::*;
+pub use views::*;

@@ -1,0 +1,245 @@
+//! Replies. All times are in Unix seconds.
+
+use std::collections::BTreeSet;
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::{PAGE_ITEMS_MAX, PageRequest};
+use crate::{Limits, PoolResult, Role, Secret};
+
+/// The result of a change.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct Outcome {
+    /// False if the change was already in effect.
+    pub changed: bool,
+}
+
+/// A part of a list.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "{T}Page")]
+pub struct Page<T> {
+    /// The items.
+    pub items: Vec<T>,
+    /// The number of items on all pages.
+    pub total: u64,
+    /// The `after` parameter for the next page, or null if this is the last page.
+    pub next: Option<String>,
+}
+
+impl<T> Page<T> {
+    /// Selects a page from records with unique keys, and converts only the selected ones.
+    pub fn select<R>(
+        records: impl Iterator<Item = (String, R)>,
+        request: &PageRequest,
+        mut view: impl FnMut(&str, R) -> PoolResult<T>,
+    ) -> PoolResult<Page<T>> {
+        let search = request.search.as_deref().unwrap_or_default();
+        let mut records: Vec<_> = records.filter(|(key, _)| key.contains(search)).collect();
+        let total = records.len() as u64;
+        records.retain(|(key, _)| Some(key) > request.after.as_ref());
+        records.sort_by(|(a, _), (b, _)| a.cmp(b));
+        let limit = request.limit.unwrap_or(PAGE_ITEMS_MAX).clamp(1, PAGE_ITEMS_MAX) as usize;
+        let next = (records.len() > limit).then(|| records[limit - 1].0.clone());
+        let items = records.into_iter().take(limit).map(|(key, record)| view(&key, record));
+        Ok(Page { items: items.collect::<PoolResult<_>>()?, total, next })
+    }
+}
+
+/// A pool's condition.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum PoolState {
+    /// It has no problems.
+    Online,
+    /// It is being served, but has problems.
+    Degraded,
+    /// No node serves it.
+    Offline,
+}
+
+/// A pool.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct PoolView {
+    /// Its name.
+    pub name: String,
+    /// Its condition.
+    pub state: PoolState,
+    /// Whether it is replicated and fails over.
+    pub replicated: bool,
+    /// Its disk or replicated device.
+    pub device: String,
+    /// Its iSCSI target.
+    pub target: String,
+    /// What needs attention.
+    pub problems: Vec<String>,
+    /// Null while the pool is offline.
+    pub usage: Option<PoolUsage>,
+    /// The node that serves it.
+    pub node: Option<String>,
+    /// The addresses that hosts connect to.
+    pub portals: Vec<String>,
+}
+
+/// The part of a [`PoolView`] that only the serving node knows.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct PoolDetails {
+    /// See [`PoolView::usage`].
+    pub usage: PoolUsage,
+    /// See [`PoolView::problems`].
+    pub problems: Vec<String>,
+    /// See [`PoolView::node`].
+    pub node: String,
+    /// See [`PoolView::portals`].
+    pub portals: Vec<String>,
+}
+
+/// A pool's capacity and contents.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
+pub struct PoolUsage {
+    /// The space for data.
+    pub size_bytes: u64,
+    /// The space that volumes and snapshots occupy.
+    pub used_bytes: u64,
+    /// The sum of the volumes' sizes, which may exceed the pool's size.
+    pub provisioned_bytes: u64,
+    /// The space for block mappings.
+    pub metadata_bytes: u64,
+    /// The space that block mappings occupy.
+    pub metadata_used_bytes: u64,
+    /// The number of volumes.
+    pub volumes: u64,
+    /// The number of snapshots.
+    pub snapshots: u64,
+    /// The number of hosts.
+    pub hosts: u64,
+    /// Whether the space of deleted volumes or snapshots is still being freed.
+    pub reclaiming: bool,
+}
+
+/// A volume.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct VolumeView {
+    /// Its pool.
+    pub pool: String,
+    /// Its name.
+    pub name: String,
+    /// Its size.
+    pub size_bytes: u64,
+    /// The allocated part, including what it shares with snapshots and clones.
+    pub used_bytes: u64,
+    /// The creation time, in Unix seconds.
+    pub created: u64,
+    /// What it was cloned from.
+    pub source: Option<String>,
+    /// Its rate limits.
+    pub limits: Limits,
+    /// Its NAA identifier in hexadecimal, which is also its serial number.
+    pub wwn: String,
+    /// Its iSCSI target.
+    pub target: String,
+    /// The LUN under which its hosts see it.
+    pub lun: u16,
+    /// The addresses that hosts connect to.
+    pub portals: Vec<String>,
+    /// The hosts and groups that see it.
+    pub mappings: Vec<MappingView>,
+    /// The hosts that see it and are logged in.
+    pub connected: BTreeSet<String>,
+    /// The number of its snapshots.
+    pub snapshots: u64,
+}
+
+/// A host or group that sees a volume.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct MappingView {
+    /// The host or group.
+    pub host: String,
+    /// Whether writes are refused.
+    pub read_only: bool,
+    /// Whether `host` is a group.
+    pub group: bool,
+    /// Whether the host, or a member of the group, uses CHAP.
+    pub chap: bool,
+}
+
+/// A snapshot.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct SnapshotView {
+    /// Its pool.
+    pub pool: String,
+    /// Its volume.
+    pub volume: String,
+    /// Its name.
+    pub name: String,
+    /// The volume's size when the snapshot was taken.
+    pub size_bytes: u64,
+    /// The allocated part, including what it shares with the volume.
+    pub used_bytes: u64,
+    /// The creation time, in Unix seconds.
+    pub created: u64,
+    /// The schedule that created it, and will delete it.
+    pub schedule: Option<String>,
+}
+
+/// A snapshot schedule.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct ScheduleView {
+    /// Its pool.
+    pub pool: String,
+    /// Its name.
+    pub name: String,
+    /// Its volumes.
+    pub volumes: BTreeSet<String>,
+    /// The interval.
+    pub every_seconds: u64,
+    /// How many snapshots of each volume are retained.
+    pub keep: u32,
+    /// When the next run is due, in Unix seconds.
+    pub next_run: u64,
+}
+
+/// A host.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
+pub struct HostView {
+    /// Its name, which is also its CHAP user name.
+    pub name: String,
+    /// Its iSCSI names.
+    pub initiators: BTreeSet<String>,
+    /// Its groups.
+    pub groups: BTreeSet<String>,
+    /// Whether all pools require CHAP.
+    pub chap: bool,
+    /// The generated CHAP secret. Only the reply to the request that generated it has this field.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub secret: Option<Secret>,
+    /// The pools that have the host.
+    pub pools: Vec<String>,
+    /// The volumes that it sees, as `POOL/VOLUME`.
+    pub volumes: Vec<String>,
+    /// Whether it is logged in to a pool.
+    pub connected: bool,
+}
+
+/// An API token.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct TokenView {
+    /// Its name.
+    pub name: String,
+    /// Its role.
+    pub role: Role,
+    /// The pools that accept it.
+    pub pools: Vec<String>,
+    /// The bearer token. Only the reply to the request that created it has this field.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub secret: Option<Secret>,
+}
+
+/// The steps that connect one kind of host to a volume.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct ConnectionSteps {
+    /// `linux`, `windows`, `esxi` or `proxmox`.
+    pub system: String,
+    /// The commands. Words in capitals, such as `SECRET`, are placeholders.
+    pub commands: String,
+}

@@ -1,0 +1,320 @@
+//! A pool's records. They are stored with postcard, so a new field needs a new [`Change`] variant and a new journal version.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::fmt;
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use crate::{AUDIT_ENTRIES_MAX, ErrorKind, PoolResult};
+
+/// A volume's rate limits, over all of its hosts. 0 means unlimited.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct Limits {
+    /// Reads and writes per second.
+    pub iops: u64,
+    /// Bytes read and written per second.
+    pub bytes_per_second: u64,
+}
+
+/// A thin volume.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Volume {
+    /// The random part of its SCSI identity, which never changes.
+    pub id: u64,
+    /// Its device in the thin pool. A rollback replaces the device.
+    pub device: u32,
+    /// Its size.
+    pub size_bytes: u64,
+    /// The creation time, in Unix seconds.
+    pub created: u64,
+    /// What it was cloned from, as `VOLUME` or `VOLUME@SNAPSHOT`.
+    pub source: Option<String>,
+    /// Its rate limits.
+    pub limits: Limits,
+    /// The number under which all of its hosts see it.
+    pub lun: u16,
+    /// The hosts and groups that see it, each with whether its access is read-only.
+    pub mappings: BTreeMap<String, bool>,
+}
+
+/// A point-in-time copy of a volume.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Snapshot {
+    /// Its device in the thin pool.
+    pub device: u32,
+    /// The volume's size at the time.
+    pub size_bytes: u64,
+    /// The creation time, in Unix seconds.
+    pub created: u64,
+    /// The transaction that created it. Unlike the time, this never decreases.
+    pub sequence: u64,
+    /// The schedule that created it, and may delete it.
+    pub schedule: Option<String>,
+}
+
+/// A secret that is hidden in logs.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(transparent)]
+pub struct Secret(pub String);
+
+impl fmt::Debug for Secret {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Secret(..)")
+    }
+}
+
+/// A client of the pool.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Host {
+    /// Its iSCSI names, in lowercase.
+    pub initiators: BTreeSet<String>,
+    /// Its groups. A group exists while it has a member.
+    pub groups: BTreeSet<String>,
+    /// Its CHAP secret. The CHAP user is the host's name.
+    pub secret: Option<Secret>,
+}
+
+/// Periodic atomic snapshots of some volumes.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Schedule {
+    /// The volumes.
+    pub volumes: BTreeSet<String>,
+    /// The interval. Runs are due at its multiples in Unix time.
+    pub every_seconds: u64,
+    /// How many snapshots of each volume are retained.
+    pub keep: u32,
+    /// The time of the last run, or of the schedule's creation.
+    pub last_run: u64,
+}
+
+/// What an API token may do. Each role includes the previous one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum Role {
+    /// Lists pools, volumes, snapshots, schedules and hosts.
+    Viewer,
+    /// Changes volumes, mappings, snapshots and schedules.
+    Operator,
+    /// Changes hosts and tokens, and reads the audit log.
+    Admin,
+}
+
+impl fmt::Display for Role {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Role::Viewer => "viewer",
+            Role::Operator => "operator",
+            Role::Admin => "admin",
+        })
+    }
+}
+
+/// An API token.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Token {
+    /// The token's SHA-256 digest.
+    pub digest: [u8; 32],
+    /// Its role.
+    pub role: Role,
+}
+
+/// A change that someone made to the pool.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct AuditEntry {
+    /// The number of the transaction.
+    pub sequence: u64,
+    /// The time, in Unix seconds.
+    pub time: u64,
+    /// Who made the change.
+    pub caller: String,
+    /// What was changed.
+    pub action: String,
+}
+
+/// Stores a record under a name, or removes it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Change {
+    /// A volume.
+    Volume(String, Option<Volume>),
+    /// A snapshot, named by its volume and its own name.
+    Snapshot((String, String), Option<Snapshot>),
+    /// A host.
+    Host(String, Option<Host>),
+    /// A schedule.
+    Schedule(String, Option<Schedule>),
+    /// A token.
+    Token(String, Option<Token>),
+    /// See [`Catalog::last_lun`].
+    LastLun(u16),
+    /// See [`Catalog::is_retired`].
+    Retired(bool),
+    /// Appends an entry to the audit log.
+    Audit(AuditEntry),
+}
+
+impl Change {
+    /// Encodes the changes of one transaction.
+    pub fn encode_all(changes: &[Change]) -> PoolResult<Vec<u8>> {
+        postcard::to_stdvec(changes)
+            .map_err(|e| ErrorKind::Storage.error(format!("cannot encode the catalog: {e}")))
+    }
+
+    /// Decodes one transaction, and returns the bytes that follow it.
+    pub fn decode_all(bytes: &[u8]) -> Option<(Vec<Change>, &[u8])> {
+        postcard::take_from_bytes(bytes).ok()
+    }
+}
+
+/// All records of a pool, by name.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Catalog {
+    /// The volumes.
+    pub volumes: BTreeMap<String, Volume>,
+    /// The snapshots, by volume and name.
+    pub snapshots: BTreeMap<(String, String), Snapshot>,
+    /// The hosts.
+    pub hosts: BTreeMap<String, Host>,
+    /// The schedules.
+    pub schedules: BTreeMap<String, Schedule>,
+    /// The API tokens.
+    pub tokens: BTreeMap<String, Token>,
+    /// The most recently assigned LUN.
+    pub last_lun: u16,
+    /// The pool is being deleted, and accepts no volumes.
+    pub is_retired: bool,
+    /// The latest changes, oldest first.
+    pub audit: VecDeque<AuditEntry>,
+}
+
+fn put<K: Clone + Ord, V>(
+    map: &mut BTreeMap<K, V>,
+    key: K,
+    value: Option<V>,
+    wrap: fn(K, Option<V>) -> Change,
+) -> Change {
+    let old = match value {
+        Some(value) => map.insert(key.clone(), value),
+        None => map.remove(&key),
+    };
+    wrap(key, old)
+}
+
+fn records<K: Clone, V: Clone>(
+    map: &BTreeMap<K, V>,
+    wrap: fn(K, Option<V>) -> Change,
+) -> impl Iterator<Item = Change> {
+    map.iter().map(move |(key, value)| wrap(key.clone(), Some(value.clone())))
+}
+
+impl Catalog {
+    /// Applies a change, and returns the change that reverts it.
+    pub fn apply(&mut self, change: Change) -> Change {
+        match change {
+            Change::Volume(name, record) => put(&mut self.volumes, name, record, Change::Volume),
+            Change::Snapshot(name, record) => put(&mut self.snapshots, name, record, Change::Snapshot),
+            Change::Host(name, record) => put(&mut self.hosts, name, record, Change::Host),
+            Change::Schedule(name, record) => put(&mut self.schedules, name, record, Change::Schedule),
+            Change::Token(name, record) => put(&mut self.tokens, name, record, Change::Token),
+            Change::LastLun(lun) => Change::LastLun(std::mem::replace(&mut self.last_lun, lun)),
+            Change::Retired(is_retired) => {
+                Change::Retired(std::mem::replace(&mut self.is_retired, is_retired))
+            }
+            Change::Audit(entry) => {
+                let (sequence, action) =
+                    (entry.sequence.saturating_add(1), format!("reverted: {}", entry.action));
+                let reverted = AuditEntry { sequence, action, ..entry.clone() };
+                self.audit.push_back(entry);
+                self.audit.drain(..self.audit.len().saturating_sub(AUDIT_ENTRIES_MAX));
+                Change::Audit(reverted)
+            }
+        }
+    }
+
+    /// The changes that turn an empty catalog into this one. The audit entries come last.
+    pub fn checkpoint(&self) -> Vec<Change> {
+        records(&self.volumes, Change::Volume)
+            .chain(records(&self.snapshots, Change::Snapshot))
+            .chain(records(&self.hosts, Change::Host))
+            .chain(records(&self.schedules, Change::Schedule))
+            .chain(records(&self.tokens, Change::Token))
+            .chain([Change::LastLun(self.last_lun), Change::Retired(self.is_retired)])
+            .chain(self.audit.iter().cloned().map(Change::Audit))
+            .collect()
+    }
+
+    /// The thin devices that hold volumes and snapshots.
+    pub fn devices(&self) -> impl Iterator<Item = u32> {
+        self.volumes
+            .values()
+            .map(|volume| volume.device)
+            .chain(self.snapshots.values().map(|snapshot| snapshot.device))
+    }
+
+    /// Looks up a volume.
+    pub fn volume(&self, name: &str) -> PoolResult<&Volume> {
+        let missing =
+            || ErrorKind::NotFound.error(format!("volume {name:?} does not exist; see `plinth volume list`"));
+        self.volumes.get(name).ok_or_else(missing)
+    }
+
+    /// Looks up a snapshot.
+    pub fn snapshot(&self, volume: &str, name: &str) -> PoolResult<&Snapshot> {
+        self.volume(volume)?;
+        let missing = || {
+            ErrorKind::NotFound
+                .error(format!("volume {volume} has no snapshot {name:?}; see `plinth snapshot list`"))
+        };
+        self.snapshots.get(&(volume.to_owned(), name.to_owned())).ok_or_else(missing)
+    }
+
+    /// A volume's snapshots.
+    pub fn snapshots_of<'a>(
+        &'a self,
+        volume: &'a str,
+    ) -> impl Iterator<Item = (&'a (String, String), &'a Snapshot)> {
+        self.snapshots
+            .range((volume.to_owned(), String::new())..)
+            .take_while(move |((owner, _), _)| owner == volume)
+    }
+
+    /// The host called `name`, or the members of the group called `name`.
+    pub fn members<'a>(&'a self, name: &str) -> Vec<(&'a String, &'a Host)> {
+        match self.hosts.get_key_value(name) {
+            Some(host) => vec![host],
+            None => self.hosts.iter().filter(|(_, host)| host.groups.contains(name)).collect(),
+        }
+    }
+
+    /// The initiators that see a volume, each with whether its access is read-only. If a host has several mappings, a writable one wins.
+    pub fn initiators_of(&self, volume: &Volume) -> BTreeMap<&str, bool> {
+        let mut all = BTreeMap::new();
+        for (name, is_read_only) in &volume.mappings {
+            for initiator in self.members(name).into_iter().flat_map(|(_, host)| &host.initiators) {
+                *all.entry(initiator.as_str()).or_insert(true) &= *is_read_only;
+            }
+        }
+        all
+    }
+
+    /// The volumes that the host `name` would see if it had the record `host`.
+    pub fn volumes_of<'a>(
+        &'a self,
+        name: &'a str,
+        host: &'a Host,
+    ) -> impl Iterator<Item = (&'a String, &'a Volume)> {
+        let is_mapped =
+            move |volume: &Volume| volume.mappings.keys().any(|to| to == name || host.groups.contains(to));
+        self.volumes.iter().filter(move |(_, volume)| is_mapped(volume))
+    }
+
+    /// The hosts that see a volume and have an initiator in `sessions`.
+    pub fn connected_hosts(&self, volume: &Volume, sessions: &BTreeSet<String>) -> BTreeSet<String> {
+        let hosts = volume.mappings.keys().flat_map(|name| self.members(name));
+        hosts
+            .filter(|(_, host)| !host.initiators.is_disjoint(sessions))
+            .map(|(name, _)| name.clone())
+            .collect()
+    }
+}

@@ -1,0 +1,26 @@
+//! The fuzz entry point for journal records.
+
+use base::random::SeededRandom;
+
+use crate::api::{Edit, MapOptions};
+use crate::{Catalog, Change, PlanContext, plan};
+
+/// Decodes a transaction from hexadecimal digits or raw bytes. Any catalog must survive a checkpoint, and planning must not panic.
+pub fn fuzz(input: &[u8]) {
+    let decoded = std::str::from_utf8(input).ok().and_then(|text| base::hex::decode(text.trim()));
+    let Some((changes, _)) = Change::decode_all(decoded.as_deref().unwrap_or(input)) else { return };
+    let replay = |changes: Vec<Change>| {
+        let mut catalog = Catalog::default();
+        changes.into_iter().for_each(|change| drop(catalog.apply(change)));
+        catalog
+    };
+    let catalog = replay(changes);
+    assert_eq!(replay(catalog.checkpoint()), catalog);
+    let hosts: Vec<String> = catalog.hosts.keys().cloned().collect();
+    let maps =
+        catalog.volumes.keys().map(|name| Edit::Map(name.clone(), hosts.clone(), MapOptions::default()));
+    for edit in maps.chain(catalog.schedules.keys().cloned().map(Edit::RunSchedule)) {
+        let (entropy, unused_device) = (&mut SeededRandom::new(1), &mut || 1);
+        drop(plan(&catalog, &edit, PlanContext { now: 1 << 31, sequence: 1, entropy, unused_device }));
+    }
+}

@@ -1,0 +1,49 @@
+//! The desired state of a storage pool, and the rules for changing it.
+//!
+//! ```text
+//!   Edit ─▶ plan ─▶ Transaction: new thin devices, and Changes ─▶ the journal ─▶ Catalog::apply
+//! ```
+//!
+//! An edit that is already in effect gives an empty transaction, so every request can be repeated.
+
+mod access;
+pub mod api;
+mod catalog;
+mod error;
+#[cfg(feature = "fuzzing")]
+mod fuzz;
+pub mod names;
+mod snapshots;
+#[cfg(test)]
+mod tests;
+mod transaction;
+mod volumes;
+
+pub use catalog::{
+    AuditEntry, Catalog, Change, Host, Limits, Role, Schedule, Secret, Snapshot, Token, Volume,
+};
+pub use error::{ErrorKind, PoolError, PoolResult};
+#[cfg(feature = "fuzzing")]
+pub use fuzz::fuzz;
+pub use transaction::{NewDevice, PlanContext, Transaction, plan};
+
+/// The maximum number of volumes in a pool.
+pub const VOLUMES_MAX: usize = 2000;
+/// The maximum number of snapshots in a pool.
+pub const SNAPSHOTS_MAX: usize = 20_000;
+/// The maximum number of hosts in a pool.
+pub const HOSTS_MAX: usize = 1000;
+/// The maximum number of schedules in a pool, and also of API tokens.
+pub const SCHEDULES_MAX: usize = 256;
+/// The maximum number of initiators of a host, and also of its groups.
+pub const HOST_NAMES_MAX: usize = 16;
+/// The maximum number of volumes in one snapshot request or schedule.
+pub const SNAPSHOT_GROUP_MAX: usize = 64;
+/// The maximum number of initiators that see one volume.
+pub const VOLUME_INITIATORS_MAX: usize = 256;
+/// The number of audit entries that a pool retains.
+pub const AUDIT_ENTRIES_MAX: usize = 1000;
+/// Volume sizes are rounded up to a multiple of this.
+pub const SIZE_STEP_BYTES: u64 = 1 << 20;
+/// The maximum size of a volume.
+pub const VOLUME_BYTES_MAX: u64 = 1 << 50;

@@ -1,0 +1,78 @@
+//! The syntax of names and secrets. Valid names need no quoting in a shell, a URL, LVM metadata or a LUN mapping.
+
+use crate::{ErrorKind, PoolResult};
+
+/// The maximum length of a name.
+pub const NAME_BYTES_MAX: usize = 63;
+/// What [`check`] accepts, for API schemas.
+pub const NAME_PATTERN: &str = "^[A-Za-z0-9][A-Za-z0-9._-]{0,62}$";
+/// The maximum length of a pool's name, which may also become a cluster's name.
+pub const POOL_NAME_BYTES_MAX: usize = 15;
+/// RFC 7143 4.2.7.1.
+const ISCSI_NAME_BYTES_MAX: usize = 223;
+
+fn is_word(text: &str, bytes_max: usize, punctuation: &str) -> bool {
+    text.len() <= bytes_max
+        && text.starts_with(|c: char| c.is_ascii_alphanumeric())
+        && text.chars().all(|c| c.is_ascii_alphanumeric() || punctuation.contains(c))
+}
+
+/// Checks the name of a `kind` of object, such as a volume.
+pub fn check(kind: &str, name: &str) -> PoolResult {
+    check_with_limit(kind, name, NAME_BYTES_MAX)
+}
+
+pub(crate) fn check_with_limit(kind: &str, name: &str, bytes_max: usize) -> PoolResult {
+    if is_word(name, bytes_max, "._-") {
+        return Ok(());
+    }
+    Err(ErrorKind::Invalid.error(format!(
+        "invalid {kind} name {name:?}: expected 1 to {bytes_max} letters, digits and ._-, starting with a letter or digit"
+    )))
+}
+
+/// Checks a pool's name. It is lowercase, because it becomes part of an iSCSI name.
+pub fn check_pool(name: &str) -> PoolResult {
+    let is_lowercase =
+        name.starts_with(|c: char| c.is_ascii_lowercase()) && name == name.to_ascii_lowercase();
+    // To drbdadm, `all` means every resource.
+    if is_word(name, POOL_NAME_BYTES_MAX, "-") && is_lowercase && name != "all" {
+        return Ok(());
+    }
+    Err(ErrorKind::Invalid.error(format!(
+        "invalid pool name {name:?}: expected 1 to {POOL_NAME_BYTES_MAX} lowercase letters, digits and dashes, starting with a \
+         letter, and not \"all\""
+    )))
+}
+
+/// Returns an initiator's name in lowercase.
+pub(crate) fn initiator(name: &str) -> PoolResult<String> {
+    let lowercase = name.to_ascii_lowercase();
+    let rest = ["iqn.", "eui.", "naa."].iter().find_map(|kind| lowercase.strip_prefix(kind));
+    if rest.is_some_and(|rest| is_word(rest, ISCSI_NAME_BYTES_MAX - 4, ".-:_")) {
+        return Ok(lowercase);
+    }
+    Err(ErrorKind::Invalid.error(format!(
+        "invalid initiator name {name:?}: expected an iSCSI name such as iqn.2001-04.com.example:web1; on Linux, it is in \
+         /etc/iscsi/initiatorname.iscsi"
+    )))
+}
+
+/// Checks the name of a pool's target.
+pub fn check_target(name: &str) -> PoolResult {
+    let invalid = |_| {
+        ErrorKind::Invalid.error(format!(
+            "invalid target name {name:?}: expected a name such as iqn.2001-04.com.example:tank"
+        ))
+    };
+    initiator(name).map(drop).map_err(invalid)
+}
+
+/// RFC 7143 9.2.1 requires 96 bits.
+pub(crate) fn check_secret(secret: &str) -> PoolResult {
+    if (12..=255).contains(&secret.len()) && secret.bytes().all(|byte| byte.is_ascii_graphic()) {
+        return Ok(());
+    }
+    Err(ErrorKind::Invalid
+        .error("invalid CHAP secret: expected 12 to 255 printable ASCII characters without spaces"))
+}

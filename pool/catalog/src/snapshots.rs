@@ -1,0 +1,148 @@
+//! The rules for snapshots, rollbacks and schedules.
+
+use std::collections::BTreeSet;
+
+use crate::api::{NewSnapshot, ScheduleSettings, SnapshotName};
+use crate::error::check_limit;
+use crate::transaction::Planner;
+use crate::{
+    Change, ErrorKind, PoolResult, SCHEDULES_MAX, SNAPSHOT_GROUP_MAX, SNAPSHOTS_MAX, Schedule, Snapshot,
+    Volume, names,
+};
+
+/// Leaves space for the time in the names of a schedule's snapshots.
+const SCHEDULE_NAME_BYTES_MAX: usize = 40;
+const INTERVAL_SECONDS_MAX: u64 = 366 * 86_400;
+
+impl Schedule {
+    /// When the next run is due.
+    pub fn next_run(&self) -> u64 {
+        (self.last_run / self.every_seconds.max(1)).saturating_add(1).saturating_mul(self.every_seconds)
+    }
+
+    /// Whether a run is due. That includes a clock that was set back by more than an interval, which must not stop the schedule.
+    pub fn is_due(&self, now: u64) -> bool {
+        now >= self.next_run() || now.saturating_add(self.every_seconds) < self.last_run
+    }
+}
+
+impl Planner<'_> {
+    fn volume_group(&self, volumes: &[String]) -> PoolResult<BTreeSet<String>> {
+        if volumes.is_empty() {
+            return Err(ErrorKind::Invalid.error("expected at least one volume"));
+        }
+        check_limit(volumes.len(), SNAPSHOT_GROUP_MAX, "volumes in one snapshot")?;
+        volumes.iter().map(|name| self.catalog.volume(name).map(|_| name.clone())).collect()
+    }
+
+    fn take_snapshots(
+        &mut self,
+        volumes: &BTreeSet<String>,
+        name: &str,
+        schedule: Option<&str>,
+    ) -> PoolResult {
+        let expired = self
+            .transaction
+            .changes
+            .iter()
+            .filter(|change| matches!(change, Change::Snapshot(_, None)))
+            .count();
+        check_limit(
+            self.catalog.snapshots.len() + volumes.len() - expired,
+            SNAPSHOTS_MAX,
+            "snapshots in the pool",
+        )?;
+        for volume in volumes {
+            if self.catalog.snapshot(volume, name).is_ok() {
+                return Err(ErrorKind::Exists.error(format!(
+                    "snapshot {volume}@{name} already exists, and is from another point in time; choose a different name"
+                )));
+            }
+            let &Volume { device, size_bytes, .. } = self.catalog.volume(volume)?;
+            let (created, sequence, schedule) =
+                (self.context.now, self.context.sequence, schedule.map(str::to_owned));
+            let snapshot =
+                Snapshot { device: self.new_device(Some(device)), size_bytes, created, sequence, schedule };
+            self.suspend(volume);
+            self.change(Change::Snapshot((volume.clone(), name.to_owned()), Some(snapshot)));
+        }
+        Ok(())
+    }
+
+    pub fn create_snapshot(&mut self, new: &NewSnapshot) -> PoolResult {
+        names::check("snapshot", &new.name)?;
+        let volumes = self.volume_group(&new.volumes)?;
+        let sequence =
+            |volume: &String| self.catalog.snapshot(volume, &new.name).ok().map(|snapshot| snapshot.sequence);
+        let existing: Option<BTreeSet<u64>> = volumes.iter().map(sequence).collect();
+        if existing.is_some_and(|sequences| sequences.len() == 1) {
+            return Ok(());
+        }
+        self.take_snapshots(&volumes, &new.name, None)
+    }
+
+    pub fn delete_snapshot(&mut self, SnapshotName { volume, name }: &SnapshotName) {
+        if self.catalog.snapshot(volume, name).is_ok() {
+            self.change(Change::Snapshot((volume.clone(), name.clone()), None));
+        }
+    }
+
+    pub fn roll_back(&mut self, SnapshotName { volume, name }: &SnapshotName) -> PoolResult {
+        let device = self.new_device(Some(self.catalog.snapshot(volume, name)?.device));
+        self.discard_contents(volume);
+        self.put_volume(volume, Volume { device, ..self.catalog.volume(volume)?.clone() });
+        Ok(())
+    }
+
+    pub fn set_schedule(&mut self, name: &str, settings: &ScheduleSettings) -> PoolResult {
+        let &ScheduleSettings { every_seconds, keep, .. } = settings;
+        names::check_with_limit("schedule", name, SCHEDULE_NAME_BYTES_MAX)?;
+        if !(1..=INTERVAL_SECONDS_MAX).contains(&every_seconds) {
+            return Err(ErrorKind::Invalid
+                .error(format!("invalid interval of {every_seconds} s: expected 1 s to 366 days")));
+        }
+        if keep == 0 {
+            return Err(ErrorKind::Invalid.error("a schedule must keep at least one snapshot"));
+        }
+        let (volumes, old) = (self.volume_group(&settings.volumes)?, self.catalog.schedules.get(name));
+        check_limit(volumes.len().saturating_mul(keep as usize), SNAPSHOTS_MAX, "snapshots in the pool")?;
+        check_limit(
+            self.catalog.schedules.len() + usize::from(old.is_none()),
+            SCHEDULES_MAX,
+            "schedules in the pool",
+        )?;
+        let schedule = Schedule {
+            volumes,
+            every_seconds,
+            keep,
+            last_run: old.map_or(self.context.now, |old| old.last_run),
+        };
+        if old != Some(&schedule) {
+            self.change(Change::Schedule(name.to_owned(), Some(schedule)));
+        }
+        Ok(())
+    }
+
+    pub fn delete_schedule(&mut self, name: &str) {
+        if self.catalog.schedules.contains_key(name) {
+            self.change(Change::Schedule(name.to_owned(), None));
+        }
+    }
+
+    pub fn run_schedule(&mut self, name: &str) -> PoolResult {
+        let (catalog, now) = (self.catalog, self.context.now);
+        let Some(schedule) = catalog.schedules.get(name).filter(|schedule| schedule.is_due(now)) else {
+            return Ok(());
+        };
+        for volume in &schedule.volumes {
+            let mut own: Vec<_> =
+                catalog.snapshots_of(volume).filter(|(_, s)| s.schedule.as_deref() == Some(name)).collect();
+            own.sort_by_key(|(_, snapshot)| std::cmp::Reverse(snapshot.sequence));
+            for (key, _) in own.into_iter().skip(schedule.keep.saturating_sub(1) as usize) {
+                self.change(Change::Snapshot(key.clone(), None));
+            }
+        }
+        self.change(Change::Schedule(name.to_owned(), Some(Schedule { last_run: now, ..schedule.clone() })));
+        self.take_snapshots(&schedule.volumes, &format!("{name}-{now}"), Some(name))
+    }
+}

@@ -1,0 +1,160 @@
+//! Tests of the catalog's rules and its stored format.
+
+use base::random::SeededRandom;
+
+use crate::api::*;
+use crate::*;
+
+#[derive(Default)]
+struct Fixture {
+    catalog: Catalog,
+    now: u64,
+    counter: u32,
+}
+
+fn words(text: &str) -> Vec<String> {
+    text.split_whitespace().map(str::to_owned).collect()
+}
+
+fn host(name: &str, groups: &str) -> Edit {
+    let initiators = [format!("IQN.2001-04.com.example:{name}")].into();
+    let host = Host { initiators, groups: words(groups).into_iter().collect(), secret: None };
+    Edit::Access(AccessEdit::CreateHost(name.into(), host))
+}
+
+fn volume(name: &str, hosts: &str) -> Edit {
+    Edit::CreateVolume(NewVolume {
+        name: name.into(),
+        size_bytes: Some(2 << 20),
+        hosts: words(hosts),
+        ..NewVolume::default()
+    })
+}
+
+fn snapshot(volumes: &str, name: &str) -> Edit {
+    Edit::CreateSnapshot(NewSnapshot { name: name.into(), volumes: words(volumes) })
+}
+
+fn update(name: &str, update: HostUpdate) -> Edit {
+    Edit::Access(AccessEdit::UpdateHost(name.into(), update))
+}
+
+impl Fixture {
+    fn with(edits: &[Edit]) -> Fixture {
+        let mut fixture = Fixture::default();
+        for edit in edits {
+            assert_eq!((fixture.run(edit), fixture.run(edit)), (Ok(true), Ok(false)), "{edit}");
+        }
+        fixture
+    }
+
+    fn run(&mut self, edit: &Edit) -> Result<bool, ErrorKind> {
+        let sequence = self.counter.into();
+        let unused_device = &mut || {
+            self.counter += 1;
+            self.counter
+        };
+        let context =
+            PlanContext { now: self.now, sequence, entropy: &mut SeededRandom::new(sequence), unused_device };
+        let changes = plan(&self.catalog, edit, context).map_err(|error| error.kind)?.changes;
+        changes.iter().for_each(|change| drop(self.catalog.apply(change.clone())));
+        Ok(!changes.is_empty())
+    }
+}
+
+#[test]
+fn edits_that_would_expose_or_lose_data_are_refused() {
+    let as_lun_1 = MapOptions { lun: Some(1), read_only: false };
+    let mut fixture = Fixture::with(&[
+        host("a", "g"),
+        host("b", ""),
+        volume("v", "g"),
+        volume("w", ""),
+        Edit::Map("w".into(), words("b"), as_lun_1),
+        snapshot("v", "s"),
+        snapshot("w", "s"),
+    ]);
+    let none = HostUpdate::default;
+    for (edit, kind) in [
+        (volume("v", "b"), ErrorKind::Exists),
+        (volume("x", "nobody"), ErrorKind::NotFound),
+        (volume("../x", ""), ErrorKind::Invalid),
+        (host("g", ""), ErrorKind::Exists),
+        (host("c", "b"), ErrorKind::Exists),
+        (host("A", ""), ErrorKind::Exists),
+        (snapshot("v w", "s"), ErrorKind::Exists),
+        (Edit::Map("v".into(), words("b"), MapOptions::default()), ErrorKind::Refused),
+        (Edit::Unmap("v".into(), words("a")), ErrorKind::Refused),
+        (Edit::Unmap("v".into(), words("typo")), ErrorKind::NotFound),
+        (
+            Edit::UpdateVolume("v".into(), VolumeUpdate { size_bytes: Some(1), ..VolumeUpdate::default() }),
+            ErrorKind::Refused,
+        ),
+        (Edit::DeleteVolume { name: "v".into(), snapshots: false }, ErrorKind::InUse),
+        (Edit::Access(AccessEdit::DeleteHost("a".into())), ErrorKind::InUse),
+        (Edit::Access(AccessEdit::DeleteHost("b".into())), ErrorKind::InUse),
+        (update("b", HostUpdate { add_groups: words("g"), ..none() }), ErrorKind::Refused),
+        (update("b", HostUpdate { add_initiators: vec!["iqn.x *".into()], ..none() }), ErrorKind::Invalid),
+        (update("b", HostUpdate { secret: Some(Secret("short".into())), ..none() }), ErrorKind::Invalid),
+        (Edit::Retire(true), ErrorKind::InUse),
+    ] {
+        assert_eq!(fixture.run(&edit), Err(kind), "{edit}");
+    }
+}
+
+#[test]
+fn luns_are_reused_late_and_stay_portable_up_to_the_volume_limit() {
+    let delete = Edit::DeleteVolume { name: "old".into(), snapshots: false };
+    let mut fixture = Fixture::with(&[host("a", ""), host("b", ""), volume("old", "a"), delete]);
+    for number in 0..VOLUMES_MAX {
+        let hosts = ["a", "b"].get(number / 255).unwrap_or(&"");
+        fixture.run(&volume(&format!("v{number}"), hosts)).unwrap();
+    }
+    let luns = ["v0", "v253", "v254", "v255"].map(|name| fixture.catalog.volumes[name].lun);
+    assert_eq!(luns, [2, 1, 255, 1]);
+    assert_eq!(fixture.run(&volume("more", "")), Err(ErrorKind::Limit));
+}
+
+#[test]
+fn schedule_expires_only_its_oldest_snapshots_even_if_the_clock_is_set_back() {
+    let schedule =
+        Edit::SetSchedule("h".into(), ScheduleSettings { volumes: words("v"), every_seconds: 100, keep: 2 });
+    let mut fixture = Fixture::with(&[volume("v", ""), snapshot("v", "h-1"), schedule]);
+    for (now, is_due) in
+        [(99, false), (100, true), (99, false), (9000, true), (9001, false), (300, true), (400, true)]
+    {
+        fixture.now = now;
+        assert_eq!(fixture.run(&Edit::RunSchedule("h".into())), Ok(is_due), "at {now}");
+    }
+    assert_eq!(
+        Vec::from_iter(fixture.catalog.snapshots.keys().map(|(_, name)| name.as_str())),
+        ["h-1", "h-300", "h-400"]
+    );
+}
+
+#[test]
+fn version_1_records_keep_their_encoding() {
+    let limits = Limits { iops: 5, bytes_per_second: 6 };
+    let mappings = [("h".into(), true)].into();
+    let volume =
+        Volume { id: 1, device: 2, size_bytes: 3, created: 4, source: None, limits, lun: 7, mappings };
+    let snapshot = Snapshot { device: 1, size_bytes: 2, created: 3, sequence: 4, schedule: None };
+    let host = Host { initiators: ["i".into()].into(), groups: [].into(), secret: Some(Secret("p".into())) };
+    let changes = [
+        Change::Volume("v".into(), Some(volume)),
+        Change::Snapshot(("v".into(), "s".into()), Some(snapshot)),
+        Change::Host("h".into(), Some(host)),
+        Change::Schedule(
+            "d".into(),
+            Some(Schedule { volumes: ["v".into()].into(), every_seconds: 1, keep: 2, last_run: 3 }),
+        ),
+        Change::LastLun(9),
+        Change::Retired(true),
+        Change::Audit(AuditEntry { sequence: 1, time: 2, caller: "c".into(), action: "a".into() }),
+        Change::Token("t".into(), Some(Token { digest: [0; 32], role: Role::Operator })),
+    ];
+    let expected = "08 00017601010203040005060701016801 0101760173010102030400 0201680101016900010170 03016401010176010203 0509 0601 \
+                    07010201630161 04017401";
+    let expected = expected.replace(' ', "") + &"00".repeat(32) + "01";
+    assert_eq!(base::hex::encode(&Change::encode_all(&changes).unwrap()), expected);
+}

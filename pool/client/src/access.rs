@@ -1,0 +1,203 @@
+//! Hosts and tokens. Each pool stores its own copy, so that it never depends on state that could be older than its data. A change is
+//! checked in all pools before it is made in any, and repeating an interrupted change completes it.
+//!
+//! The `pool` parameters restrict an operation to one pool.
+
+use std::collections::BTreeMap;
+
+use pool_catalog::api::{
+    AccessEdit, AccessRecords, Command, Edit, HostUpdate, HostView, NewHost, NewToken, Outcome, PoolState,
+    Query, TokenView,
+};
+use pool_catalog::{ErrorKind, Host, PoolError, PoolResult, Secret, Token};
+use sha2::{Digest, Sha256};
+
+use crate::PoolClient;
+
+/// The longest secret that Windows accepts.
+const CHAP_SECRET_CHARS: usize = 16;
+const TOKEN_CHARS: usize = 43;
+
+/// The digest under which pools store a token.
+pub fn token_digest(token: &str) -> [u8; 32] {
+    Sha256::digest(token).into()
+}
+
+fn random_text(chars: usize) -> PoolResult<String> {
+    let (mut text, mut bytes) = (String::new(), [0; 256]);
+    while text.len() < chars {
+        getrandom::fill(&mut bytes)
+            .map_err(|e| ErrorKind::Unavailable.error(format!("cannot get random bytes: {e}")))?;
+        text.extend(
+            bytes.into_iter().filter(u8::is_ascii_alphanumeric).map(char::from).take(chars - text.len()),
+        );
+    }
+    Ok(text)
+}
+
+fn unknown_host(name: &str) -> PoolError {
+    ErrorKind::NotFound.error(format!("host {name:?} does not exist; see `plinth host list`"))
+}
+
+impl PoolClient {
+    /// Checks that at least one pool accepts the caller.
+    pub fn authenticate(&self) -> PoolResult {
+        let pools = self.pools()?;
+        if pools.iter().any(|pool| pool.state != PoolState::Offline) {
+            Ok(())
+        } else if pools.is_empty() {
+            Err(ErrorKind::Login.error("the token is invalid or was revoked"))
+        } else {
+            Err(ErrorKind::Unavailable.error("cannot check the token while a pool is offline"))
+        }
+    }
+
+    fn access_records(&self, pool: Option<&str>) -> PoolResult<Vec<(String, AccessRecords)>> {
+        self.scope(pool)?
+            .into_iter()
+            .map(|pool| self.query(&pool, Query::Access).map(|records| (pool, records)))
+            .collect()
+    }
+
+    fn edit_all(&self, pools: &[String], edit: AccessEdit) -> PoolResult<Outcome> {
+        if pools.is_empty() {
+            return Err(ErrorKind::Refused
+                .error("hosts and tokens are stored in pools; run `plinth pool create` first"));
+        }
+        let (edit, mut changed) = (Edit::Access(edit), false);
+        let in_pool = |pool: &str, error: PoolError, advice: &str| match pools {
+            [_] => error,
+            _ => error.kind.error(format!("pool {pool}: {error}{advice}")),
+        };
+        for pool in pools.iter().filter(|_| pools.len() > 1) {
+            self.send::<Outcome>(pool, Command::Check(edit.clone()))
+                .map_err(|error| in_pool(pool, error, ""))?;
+        }
+        for pool in pools {
+            let outcome = self.edit(pool, edit.clone());
+            changed |= outcome
+                .map_err(|error| in_pool(pool, error, "; repeat the request, so that all pools agree"))?
+                .changed;
+        }
+        Ok(Outcome { changed })
+    }
+
+    /// Lists the hosts.
+    pub fn hosts(&self, pool: Option<&str>) -> PoolResult<Vec<HostView>> {
+        let mut all: BTreeMap<String, HostView> = BTreeMap::new();
+        for pool in self.scope(pool)? {
+            for host in self.query::<Vec<HostView>>(&pool, Query::Hosts)? {
+                let merged = all.entry(host.name.clone()).or_insert_with(|| HostView {
+                    name: host.name,
+                    chap: true,
+                    ..HostView::default()
+                });
+                merged.initiators.extend(host.initiators);
+                merged.groups.extend(host.groups);
+                merged.pools.extend(host.pools);
+                merged.volumes.extend(host.volumes);
+                merged.chap &= host.chap;
+                merged.connected |= host.connected;
+            }
+        }
+        Ok(all.into_values().collect())
+    }
+
+    /// Looks up a host.
+    pub fn host(&self, pool: Option<&str>, name: &str) -> PoolResult<HostView> {
+        self.hosts(pool)?.into_iter().find(|host| host.name == name).ok_or_else(|| unknown_host(name))
+    }
+
+    /// Creates a host. If it exists, it keeps its secret, which is not returned again.
+    pub fn create_host(&self, pool: Option<&str>, new: NewHost) -> PoolResult<HostView> {
+        let (pools, records): (Vec<_>, Vec<_>) = self.access_records(pool)?.into_iter().unzip();
+        let stored = records.iter().find_map(|records| records.hosts.get(&new.name)?.secret.clone());
+        let known = new.secret.or(stored.filter(|_| new.chap));
+        let generated =
+            (new.chap && known.is_none()).then(|| random_text(CHAP_SECRET_CHARS).map(Secret)).transpose()?;
+        let (initiators, groups) = (new.initiators.into_iter().collect(), new.groups.into_iter().collect());
+        let host = Host { initiators, groups, secret: known.or(generated.clone()) };
+        self.edit_all(&pools, AccessEdit::CreateHost(new.name.clone(), host))?;
+        Ok(HostView { secret: generated, ..self.host(pool, &new.name)? })
+    }
+
+    /// Changes a host.
+    pub fn update_host(
+        &self,
+        pool: Option<&str>,
+        name: &str,
+        mut update: HostUpdate,
+    ) -> PoolResult<HostView> {
+        let needs_secret = update.chap == Some(true) && update.secret.is_none();
+        let generated = needs_secret.then(|| random_text(CHAP_SECRET_CHARS).map(Secret)).transpose()?;
+        update.secret = update.secret.or(generated.clone());
+        self.edit_all(&self.host(pool, name)?.pools, AccessEdit::UpdateHost(name.to_owned(), update))?;
+        Ok(HostView { secret: generated, ..self.host(pool, name)? })
+    }
+
+    /// Drops a host's sessions.
+    pub fn disconnect_host(&self, pool: Option<&str>, name: &str) -> PoolResult<Outcome> {
+        let host = self.host(pool, name)?;
+        host.pools.iter().try_for_each(|pool| self.send::<()>(pool, Command::Disconnect(name.to_owned())))?;
+        Ok(Outcome { changed: host.connected })
+    }
+
+    /// Deletes a host.
+    pub fn delete_host(&self, pool: Option<&str>, name: &str) -> PoolResult<Outcome> {
+        self.edit_all(&self.scope(pool)?, AccessEdit::DeleteHost(name.to_owned()))
+    }
+
+    /// Lists the tokens.
+    pub fn tokens(&self, pool: Option<&str>) -> PoolResult<Vec<TokenView>> {
+        let mut all = BTreeMap::new();
+        for (pool, records) in self.access_records(pool)? {
+            for (name, Token { role, .. }) in records.tokens {
+                let view = all.entry((name.clone(), role)).or_insert(TokenView {
+                    name,
+                    role,
+                    pools: Vec::new(),
+                    secret: None,
+                });
+                view.pools.push(pool.clone());
+            }
+        }
+        Ok(all.into_values().collect())
+    }
+
+    /// Creates a token. If it exists, it keeps its secret, which is not returned again.
+    pub fn create_token(
+        &self,
+        pool: Option<&str>,
+        NewToken { name, role }: NewToken,
+    ) -> PoolResult<TokenView> {
+        let (pools, records): (Vec<_>, Vec<_>) = self.access_records(pool)?.into_iter().unzip();
+        let (digest, secret) = match records.iter().find_map(|records| records.tokens.get(&name)) {
+            Some(token) => (token.digest, None),
+            None => {
+                let secret = format!("plinth_{}", random_text(TOKEN_CHARS)?);
+                (token_digest(&secret), Some(Secret(secret)))
+            }
+        };
+        self.edit_all(&pools, AccessEdit::CreateToken(name.clone(), Token { digest, role }))?;
+        Ok(TokenView { name, role, pools, secret })
+    }
+
+    /// Revokes a token.
+    pub fn delete_token(&self, pool: Option<&str>, name: &str) -> PoolResult<Outcome> {
+        self.edit_all(&self.scope(pool)?, AccessEdit::DeleteToken(name.to_owned()))
+    }
+
+    /// Copies to `pool` the hosts that it lacks and on which all other pools agree. That gives them no volume. Tokens are not copied,
+    /// because they would gain access.
+    pub fn inherit_hosts(&self, pool: &str) -> PoolResult {
+        let (own, others): (Vec<_>, Vec<_>) =
+            self.access_records(None)?.into_iter().partition(|(name, _)| name == pool);
+        for (name, host) in others.first().into_iter().flat_map(|(_, records)| &records.hosts) {
+            let is_missing = own.iter().all(|(_, records)| !records.hosts.contains_key(name));
+            if is_missing && others.iter().all(|(_, records)| records.hosts.get(name) == Some(host)) {
+                self.edit(pool, Edit::Access(AccessEdit::CreateHost(name.clone(), host.clone())))?;
+            }
+        }
+        Ok(())
+    }
+}

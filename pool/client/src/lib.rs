@@ -1,0 +1,160 @@
+//! The client through which the commands and the REST API manage pools. It talks to the local daemon, which forwards each request to
+//! the node that serves the pool.
+#![allow(clippy::disallowed_methods, clippy::disallowed_types)]
+
+mod access;
+mod connection_steps;
+pub mod operations;
+
+use std::time::{Duration, Instant};
+
+use base::Root;
+use control::{CallError, ControlClient, Failure, Operation};
+use pool_catalog::api::{
+    Caller, Command, Edit, Outcome, Page, PageRequest, PoolDetails, PoolState, PoolView, Query,
+};
+use pool_catalog::{ErrorKind, PoolError, PoolResult};
+use serde::de::DeserializeOwned;
+
+pub use access::token_digest;
+pub use connection_steps::connection_steps;
+use operations::{COMMAND_TIMEOUT, ListPools, ManageDisk, PoolDefinition, PoolRequest, SendCommand};
+
+/// How long a command is repeated while its pool is unavailable. This covers a failover.
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(20);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// A connection to the pools, on behalf of one caller.
+#[derive(Clone, Debug)]
+pub struct PoolClient {
+    root: Root,
+    caller: Caller,
+    retry_timeout: Duration,
+}
+
+fn call_error(error: CallError) -> PoolError {
+    match error {
+        CallError::Refused(failure) if failure.kind == Failure::UNKNOWN_OP => {
+            ErrorKind::Refused.error("the running daemon is too old for pools; run `plinth restart`")
+        }
+        other => ErrorKind::Unavailable.error(other),
+    }
+}
+
+/// The error for a pool that this node does not know.
+pub fn unknown_pool(name: &str) -> PoolError {
+    ErrorKind::NotFound.error(format!("pool {name:?} does not exist; see `plinth pool list`"))
+}
+
+impl PoolClient {
+    /// Creates a client for the daemon of `root`.
+    pub fn new(root: &Root, caller: Caller) -> PoolClient {
+        PoolClient { root: root.clone(), caller, retry_timeout: FAILOVER_TIMEOUT }
+    }
+
+    /// Returns a client that does not wait for failovers.
+    #[must_use]
+    pub fn without_retries(&self) -> PoolClient {
+        PoolClient { retry_timeout: Duration::ZERO, ..self.clone() }
+    }
+
+    fn call<O: Operation>(&self, request: &O::Request) -> PoolResult<O::Reply> {
+        ControlClient::connect(&self.root)
+            .and_then(|mut daemon| daemon.request::<O>(request, COMMAND_TIMEOUT * 2))
+            .map_err(call_error)
+    }
+
+    /// The pools of this node and of its cluster. This checks no credentials.
+    pub fn definitions(&self) -> PoolResult<Vec<PoolDefinition>> {
+        self.call::<ListPools>(&())?
+    }
+
+    /// Looks up a pool. This checks no credentials.
+    pub fn definition(&self, name: &str) -> PoolResult<Option<PoolDefinition>> {
+        Ok(self.definitions()?.into_iter().find(|pool| pool.name == name))
+    }
+
+    /// Creates or removes a pool on one of this node's disks. This checks no credentials.
+    pub fn manage_disk(&self, request: &operations::DiskRequest) -> PoolResult<Outcome> {
+        self.call::<ManageDisk>(request)?
+    }
+
+    /// Sends a command. Repeating it after a failover is safe, because every command is idempotent.
+    pub fn send<T: DeserializeOwned>(&self, pool: &str, command: Command) -> PoolResult<T> {
+        let request = PoolRequest { pool: pool.to_owned(), caller: self.caller.clone(), command };
+        let deadline = Instant::now() + self.retry_timeout;
+        loop {
+            match self.call::<SendCommand>(&request)? {
+                Err(error) if error.kind == ErrorKind::Unavailable && Instant::now() < deadline => {
+                    std::thread::sleep(RETRY_DELAY)
+                }
+                reply => {
+                    return serde_json::from_value(reply?)
+                        .map_err(|e| ErrorKind::Storage.error(format!("invalid reply: {e}")));
+                }
+            }
+        }
+    }
+
+    /// Sends a query.
+    pub fn query<T: DeserializeOwned>(&self, pool: &str, query: Query) -> PoolResult<T> {
+        self.send(pool, Command::Query(query))
+    }
+
+    /// Sends an edit.
+    pub fn edit(&self, pool: &str, edit: Edit) -> PoolResult<Outcome> {
+        self.send(pool, Command::Edit(edit))
+    }
+
+    /// Fetches all pages of a list from one pool, or from every pool.
+    pub fn list<T: DeserializeOwned>(
+        &self,
+        pool: Option<&str>,
+        query: impl Fn(PageRequest) -> Query,
+    ) -> PoolResult<Vec<T>> {
+        let mut items = Vec::new();
+        for pool in self.scope(pool)? {
+            let mut request = Some(PageRequest::default());
+            while let Some(current) = request {
+                let page: Page<T> = self.query(&pool, query(current))?;
+                items.extend(page.items);
+                request = page.next.map(|next| PageRequest { after: Some(next), ..PageRequest::default() });
+            }
+        }
+        Ok(items)
+    }
+
+    /// The name `pool`, or else the names of all pools.
+    fn scope(&self, pool: Option<&str>) -> PoolResult<Vec<String>> {
+        pool.map_or_else(
+            || Ok(self.definitions()?.into_iter().map(|pool| pool.name).collect()),
+            |pool| Ok(vec![pool.to_owned()]),
+        )
+    }
+
+    /// The current state of a pool.
+    pub fn pool(&self, name: &str) -> PoolResult<PoolView> {
+        self.view(self.definition(name)?.ok_or_else(|| unknown_pool(name))?)
+    }
+
+    /// The current state of the pools that do not reject the caller. Pools that are offline cannot check credentials.
+    pub fn pools(&self) -> PoolResult<Vec<PoolView>> {
+        let views = self.definitions()?.into_iter().map(|definition| self.view(definition));
+        views.filter(|view| !view.as_ref().is_err_and(|error| error.kind == ErrorKind::Login)).collect()
+    }
+
+    fn view(
+        &self,
+        PoolDefinition { name, device, target, replicated }: PoolDefinition,
+    ) -> PoolResult<PoolView> {
+        let (state, problems, usage, node, portals) = match self.without_retries().query(&name, Query::Pool) {
+            Ok(PoolDetails { usage, problems, node, portals }) => {
+                let state = if problems.is_empty() { PoolState::Online } else { PoolState::Degraded };
+                (state, problems, Some(usage), Some(node), portals)
+            }
+            Err(error) if error.kind == ErrorKind::Login => return Err(error),
+            Err(error) => (PoolState::Offline, vec![error.message], None, None, Vec::new()),
+        };
+        Ok(PoolView { name, state, replicated, device, target, problems, usage, node, portals })
+    }
+}

@@ -1,0 +1,80 @@
+//! The pools' operations on the control socket.
+
+use std::time::Duration;
+
+use pool_catalog::PoolResult;
+use pool_catalog::api::{Caller, Command, Outcome};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+/// How long the daemon waits for a pool's reply. A command that has not started by then never starts.
+pub const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
+
+control::operations! {
+    /// Lists the pools of this node and of its cluster.
+    ListPools = "pool.list": () => PoolResult<Vec<PoolDefinition>>;
+    /// Sends a command to the node that serves a pool.
+    SendCommand = "pool.command": PoolRequest => PoolResult<Value>;
+    /// Creates or removes a pool on one of this node's disks.
+    ManageDisk = "pool.disk": DiskRequest => PoolResult<Outcome>;
+}
+
+/// What a node's configuration says about a pool.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PoolDefinition {
+    /// Its name.
+    pub name: String,
+    /// Its disk or replicated device.
+    pub device: String,
+    /// Its iSCSI target.
+    pub target: String,
+    /// Whether it is a cluster service.
+    pub replicated: bool,
+}
+
+/// A command for a pool.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct PoolRequest {
+    /// The pool.
+    pub pool: String,
+    /// Who sent it.
+    pub caller: Caller,
+    /// The command.
+    pub command: Command,
+}
+
+/// An operation on a pool's disk.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct DiskRequest {
+    /// The pool.
+    pub pool: String,
+    /// The operation.
+    pub action: DiskAction,
+}
+
+/// A disk for a pool on this node alone.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct LocalDisk {
+    /// The absolute path of a block device or file.
+    pub path: String,
+    /// The target's name, instead of a generated one.
+    pub target: Option<String>,
+}
+
+/// See [`DiskRequest`].
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum DiskAction {
+    /// Creates a local pool on an empty disk.
+    Create(LocalDisk),
+    /// Creates a local pool on a disk that may hold data.
+    Overwrite(LocalDisk),
+    /// Starts serving the local pool that a disk already holds.
+    Import(LocalDisk),
+    /// Stops serving a local pool, and leaves its disk intact.
+    Forget,
+    /// Deletes a local pool that has no volumes.
+    Delete,
+    /// Formats this replicated device, unless it already holds the pool.
+    FormatReplica(String),
+}

@@ -1,0 +1,203 @@
+//! `plinth host`.
+
+use std::ffi::OsString;
+use std::io::{BufRead, Read};
+
+use anyhow::{Context as _, Result};
+use clap::{ArgGroup, Args, Subcommand};
+use pool_catalog::Secret;
+use pool_catalog::api::{HostUpdate, HostView, NewHost};
+use tool::Terminal;
+
+use crate::operands::pool_name;
+use crate::session::{self, Session, fields, joined, yes_no};
+
+const SECRET_LINE_BYTES_MAX: u64 = 1024;
+
+/// Manage the hosts that may log in to pools. A host sees only the volumes that are mapped to it or to its groups
+#[derive(Debug, Subcommand)]
+enum Command {
+    /// Create a host
+    Create {
+        #[command(flatten)]
+        host: Selection,
+        /// Its iSCSI name; can be repeated
+        #[arg(long, value_name = "IQN", required = true)]
+        initiator: Vec<String>,
+        /// A group to put it in; can be repeated
+        #[arg(long)]
+        group: Vec<String>,
+        #[command(flatten)]
+        chap: ChapOptions,
+    },
+    /// List the hosts
+    List(Scope),
+    /// Show a host
+    Show(Selection),
+    /// Change a host, or rotate its secret. Its sessions continue
+    #[command(group(ArgGroup::new("change").required(true).multiple(true).args(
+        ["add_initiator", "remove_initiator", "add_group", "remove_group", "chap", "secret_stdin", "no_chap"]
+    )))]
+    Update {
+        #[command(flatten)]
+        host: Selection,
+        /// Add an iSCSI name
+        #[arg(long, value_name = "IQN")]
+        add_initiator: Vec<String>,
+        /// Remove an iSCSI name, and end its sessions
+        #[arg(long, value_name = "IQN")]
+        remove_initiator: Vec<String>,
+        /// Join a group
+        #[arg(long, value_name = "GROUP")]
+        add_group: Vec<String>,
+        /// Leave a group, and lose its volumes
+        #[arg(long, value_name = "GROUP")]
+        remove_group: Vec<String>,
+        #[command(flatten)]
+        chap: ChapOptions,
+        /// Stop requiring CHAP
+        #[arg(long, conflicts_with_all = ["chap", "secret_stdin"])]
+        no_chap: bool,
+    },
+    /// End a host's sessions, so that it has to authenticate again
+    Disconnect(Selection),
+    /// Delete a host, and end its sessions
+    Delete(Selection),
+}
+
+#[derive(Debug, Args)]
+pub struct Scope {
+    /// Use only this pool, for example while another one is offline
+    #[arg(long, value_parser = pool_name)]
+    pub pool: Option<String>,
+}
+
+#[derive(Debug, Args)]
+pub struct Selection {
+    /// Its name
+    pub name: String,
+    #[command(flatten)]
+    scope: Scope,
+}
+
+impl Selection {
+    pub fn pool(&self) -> Option<&str> {
+        self.scope.pool.as_deref()
+    }
+}
+
+#[derive(Debug, Args)]
+struct ChapOptions {
+    /// Require CHAP with a new random secret, which is printed once
+    #[arg(long)]
+    chap: bool,
+    /// Require CHAP with the secret on the first line of standard input
+    #[arg(long)]
+    secret_stdin: bool,
+}
+
+impl ChapOptions {
+    fn secret(&self, t: &mut Terminal<'_>) -> Result<Option<Secret>> {
+        if !self.secret_stdin {
+            return Ok(None);
+        }
+        let mut line = String::new();
+        Read::take(&mut *t.input, SECRET_LINE_BYTES_MAX)
+            .read_line(&mut line)
+            .context("cannot read the secret")?;
+        Ok(Some(Secret(line.trim_start_matches('\u{feff}').trim().to_owned())))
+    }
+}
+
+/// Runs the command and returns its exit code.
+pub fn main(args: &[OsString]) -> i32 {
+    Terminal::run("plinth host", args, |args, t| session::run(args, t, execute))
+}
+
+fn execute(command: Command, session: &mut Session<'_, '_>) -> Result<()> {
+    let client = session.client.clone();
+    let host = match command {
+        Command::Create { host, initiator: initiators, group: groups, chap } => {
+            let new = NewHost {
+                name: host.name.clone(),
+                initiators,
+                groups,
+                chap: chap.chap,
+                secret: chap.secret(session.t)?,
+            };
+            client.create_host(host.pool(), new)?
+        }
+        Command::Update { host, add_initiator, remove_initiator, add_group, remove_group, chap, no_chap } => {
+            let update = HostUpdate {
+                add_initiators: add_initiator,
+                remove_initiators: remove_initiator,
+                add_groups: add_group,
+                remove_groups: remove_group,
+                chap: (chap.chap || no_chap).then_some(chap.chap),
+                secret: chap.secret(session.t)?,
+            };
+            let host = client.update_host(host.pool(), &host.name, update)?;
+            if host.connected && (chap.chap || chap.secret_stdin) {
+                session
+                    .warn("the host's sessions cannot recover from a failover until they use the new secret");
+            }
+            host
+        }
+        Command::Show(host) => client.host(host.pool(), &host.name)?,
+        Command::List(Scope { pool }) => {
+            return session.list(
+                &client.hosts(pool.as_deref())?,
+                ["HOST", "CHAP", "LOGGED IN", "VOLUMES", "GROUPS", "INITIATORS"],
+                |host| {
+                    let [groups, initiators] = [&host.groups, &host.initiators].map(joined);
+                    [
+                        host.name.clone(),
+                        yes_no(host.chap),
+                        yes_no(host.connected),
+                        host.volumes.len().to_string(),
+                        groups,
+                        initiators,
+                    ]
+                },
+            );
+        }
+        Command::Disconnect(host) => {
+            return session.show(&client.disconnect_host(host.pool(), &host.name)?, |_| {
+                format!("Ended all sessions of host {}.", host.name)
+            });
+        }
+        Command::Delete(host) => {
+            if client.hosts(host.pool())?.iter().any(|other| other.name == host.name) {
+                session.confirm(&format!("Delete host {}, and end its sessions?", host.name))?;
+            }
+            return session.deleted(
+                &client.delete_host(host.pool(), &host.name)?,
+                &format!("host {}", host.name.escape_debug()),
+            );
+        }
+    };
+    session.show(&host, describe)
+}
+
+fn describe(host: &HostView) -> String {
+    let (secret, note) = match &host.secret {
+        Some(Secret(secret)) => (secret.clone(), "\nStore the secret now. It is not shown again."),
+        None if host.chap => {
+            (format!("hidden; `plinth host update {} --chap` generates a new one", host.name), "")
+        }
+        None => (
+            String::new(),
+            "\nThis host does not use CHAP, so any machine that claims its initiator name can log in.",
+        ),
+    };
+    fields([
+        ("Host", host.name.clone()),
+        ("Initiators", joined(&host.initiators)),
+        ("Groups", joined(&host.groups)),
+        ("Pools", joined(&host.pools)),
+        ("Volumes", joined(&host.volumes)),
+        ("Logged in", yes_no(host.connected)),
+        ("CHAP user", joined(host.chap.then_some(&host.name))),
+        ("CHAP secret", secret),
+    ]) + note
+}

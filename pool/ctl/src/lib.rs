@@ -1,0 +1,16 @@
+//! `plinth pool`, `plinth host`, `plinth volume`, `plinth snapshot` and `plinth token`.
+#![allow(clippy::disallowed_methods, clippy::disallowed_types)]
+
+mod host;
+mod operands;
+mod pool;
+mod session;
+mod snapshot;
+mod token;
+mod volume;
+
+pub use host::main as host;
+pub use pool::run as pool;
+pub use snapshot::main as snapshot;
+pub use token::main as token;
+pub use volume::main as volume;

@@ -1,0 +1,347 @@
+//! `plinth pool`.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, bail, ensure};
+use clap::{Args, Subcommand};
+use ha_target::init::DaemonQueries;
+use ha_target::init::pools::{PoolSetup, Replication};
+use pool_catalog::api::{Command as PoolCommand, Edit, Outcome, PoolDetails, PoolState, PoolView, Query};
+use pool_catalog::{AuditEntry, ErrorKind, names};
+use pool_client::operations::{DiskAction, DiskRequest, LocalDisk, PoolDefinition};
+use tool::{Terminal, size, time};
+
+use crate::operands::pool_name;
+use crate::session::{self, PROBLEM_EXIT_CODE, Session, fields, joined};
+
+/// After a resync, a node becomes eligible for the pool only at its next monitor operation.
+const PROMOTION_SCORE_DELAY: Duration = Duration::from_secs(5);
+
+/// Create and maintain storage pools, which hold thin volumes and their snapshots
+#[derive(Debug, Subcommand)]
+enum Command {
+    /// Create a pool on this host, or with --peer, a replicated pool that fails over
+    Create {
+        #[command(flatten)]
+        new: NewPool,
+        /// Destroy existing data on the disks
+        #[arg(long)]
+        overwrite: bool,
+        #[command(flatten)]
+        replication: Box<Replication>,
+    },
+    /// List the pools. Exit code 3: a pool has a problem
+    List,
+    /// Show a pool
+    Show(Pool),
+    /// Use the space that was added to the pool's disks
+    Grow(Pool),
+    /// Move a replicated pool to its other node
+    Move {
+        #[command(flatten)]
+        pool: Pool,
+        /// The node
+        node: String,
+    },
+    /// Replace one of a replicated pool's disks, and copy the data to it in the background
+    ReplaceDisk {
+        #[command(flatten)]
+        pool: Pool,
+        /// The new disk
+        #[arg(long, value_name = "DEV")]
+        disk: String,
+        /// The node that has it; the default is this one
+        #[arg(long)]
+        node: Option<String>,
+        /// Destroy existing data on the new disk
+        #[arg(long)]
+        overwrite: bool,
+    },
+    /// Set up this node's peer again, after it was reinstalled with the same name, address and disk path
+    ReplaceNode {
+        #[command(flatten)]
+        pool: Pool,
+        /// The reinstalled node
+        node: String,
+        /// Destroy existing data on its disk
+        #[arg(long)]
+        overwrite: bool,
+    },
+    /// Show who made the latest changes to a pool
+    Audit(Pool),
+    /// Stop serving a pool that is not replicated, and leave its disk intact
+    Export(Pool),
+    /// Serve the pool that a disk already holds, after an export or a reinstallation
+    Import(NewPool),
+    /// Delete a pool that has no volumes
+    Delete(Pool),
+    /// Format a replica, as a step of `plinth pool create`
+    #[command(hide = true)]
+    Format { name: String, device: String },
+}
+
+#[derive(Debug, Args)]
+struct Pool {
+    /// The pool
+    #[arg(value_parser = pool_name)]
+    name: String,
+}
+
+#[derive(Debug, Args)]
+struct NewPool {
+    #[command(flatten)]
+    pool: Pool,
+    /// The block device or file
+    #[arg(long, value_name = "DEV")]
+    disk: String,
+    /// The name of the pool's iSCSI target, instead of a generated one
+    #[arg(long, value_parser = |name: &str| names::check_target(name).map(|()| name.to_owned()))]
+    iqn: Option<String>,
+}
+
+/// Runs the command and returns its exit code.
+pub fn run(args: &[String], t: &mut Terminal<'_>, daemon: &dyn DaemonQueries) -> i32 {
+    session::run(args, t, |command, session| PoolCommands { session, daemon }.execute(command))
+}
+
+struct PoolCommands<'s, 'a, 't> {
+    session: &'s mut Session<'a, 't>,
+    daemon: &'s dyn DaemonQueries,
+}
+
+fn absolute(path: &str) -> Result<String> {
+    Ok(std::path::absolute(path)
+        .with_context(|| format!("invalid disk {path:?}"))?
+        .to_string_lossy()
+        .into_owned())
+}
+
+impl<'t> PoolCommands<'_, '_, 't> {
+    fn setup<'a>(&'a self, name: &'a str, overwrite: bool) -> PoolSetup<'a, 't> {
+        PoolSetup { name, overwrite, t: self.session.t, daemon: self.daemon }
+    }
+
+    fn manage(&self, name: &str, action: DiskAction) -> Result<Outcome> {
+        Ok(self.session.client.manage_disk(&DiskRequest { pool: name.to_owned(), action })?)
+    }
+
+    fn definition(&self, name: &str) -> Result<PoolDefinition> {
+        Ok(self.session.client.definition(name)?.ok_or_else(|| pool_client::unknown_pool(name))?)
+    }
+
+    fn replicated(&self, name: &str) -> Result<PoolDefinition> {
+        Some(self.definition(name)?)
+            .filter(|pool| pool.replicated)
+            .with_context(|| format!("pool {name} is not replicated"))
+    }
+
+    fn execute(&mut self, command: Command) -> Result<()> {
+        let name = match command {
+            Command::Create { new, overwrite, replication } => self.create(new, overwrite, *replication)?,
+            Command::Import(NewPool { pool: Pool { name }, disk, iqn }) => {
+                self.session.confirm(&format!("Two hosts that serve the same disk destroy its data. Is {disk} unused on all other hosts?"))?;
+                self.setup(&name, false).start_daemon()?;
+                self.manage(&name, DiskAction::Import(LocalDisk { path: absolute(&disk)?, target: iqn }))
+                    .map(|_| name)?
+            }
+            Command::Grow(Pool { name }) => self.grow(&name).map(|()| name)?,
+            Command::Move { pool: Pool { name }, node } => self.relocate(&name, &node).map(|()| name)?,
+            Command::ReplaceDisk { pool: Pool { name }, disk, node, overwrite } => {
+                self.replicated(&name)?;
+                if !self.setup(&name, overwrite).replace_disk(node.as_deref(), &absolute(&disk)?)? {
+                    self.session.warn(&format!("the pool already uses {disk}, so nothing was changed"));
+                }
+                name
+            }
+            Command::ReplaceNode { pool: Pool { name }, node, overwrite } => {
+                let warnings =
+                    self.setup(&name, overwrite).replace_node(&node, self.replicated(&name)?.target)?;
+                warnings.iter().for_each(|warning| self.session.warn(warning));
+                name
+            }
+            Command::Show(Pool { name }) => return self.show(&name),
+            Command::List => return self.list(),
+            Command::Audit(Pool { name }) => {
+                let entries: Vec<AuditEntry> = self.session.client.list(Some(&name), Query::Audit)?;
+                let row =
+                    |entry: &AuditEntry| [time::iso(entry.time), entry.caller.clone(), entry.action.clone()];
+                return self.session.list(&entries, ["TIME", "CALLER", "ACTION"], row);
+            }
+            Command::Export(Pool { name }) => return self.export(&name),
+            Command::Delete(Pool { name }) => return self.delete(&name),
+            Command::Format { name, device } => {
+                return self.manage(&name, DiskAction::FormatReplica(device)).map(drop);
+            }
+        };
+        // Wait for a pool that is moving.
+        self.session.client.query::<PoolDetails>(&name, Query::Pool)?;
+        self.show(&name)
+    }
+
+    fn create(
+        &mut self,
+        NewPool { pool: Pool { name }, disk, iqn }: NewPool,
+        overwrite: bool,
+        replication: Replication,
+    ) -> Result<String> {
+        let (path, client) = (absolute(&disk)?, self.session.client.clone());
+        if replication.peer.is_some() {
+            let has_daemon = control::ControlClient::connect(&self.session.t.root).is_ok();
+            if has_daemon && client.definition(&name)?.is_some_and(|pool| !pool.replicated) {
+                bail!(ErrorKind::Exists.error(format!(
+                    "pool {name} already exists on this host alone, and cannot be given a peer"
+                )));
+            }
+            self.setup(&name, overwrite)
+                .create(path, iqn, replication)?
+                .iter()
+                .for_each(|warning| self.session.warn(warning));
+        } else {
+            self.setup(&name, overwrite).start_daemon()?;
+            let action = if overwrite { DiskAction::Overwrite } else { DiskAction::Create };
+            self.manage(&name, action(LocalDisk { path, target: iqn }))?;
+        }
+        client.edit(&name, Edit::Retire(false))?;
+        let is_new = client.query::<PoolDetails>(&name, Query::Pool)?.usage.volumes == 0;
+        if is_new && let Err(error) = client.inherit_hosts(&name) {
+            self.session.warn(&format!(
+                "cannot copy the hosts of the other pools: {error}; repeat this command later"
+            ));
+        }
+        Ok(name)
+    }
+
+    fn grow(&mut self, name: &str) -> Result<()> {
+        if self.definition(name)?.replicated {
+            self.setup(name, false).resize_replica()?;
+        }
+        if !self.session.client.send::<Outcome>(name, PoolCommand::Grow)?.changed {
+            self.session.warn("the pool already uses all of its space; enlarge each of its disks first");
+        }
+        Ok(())
+    }
+
+    fn relocate(&self, name: &str, node: &str) -> Result<()> {
+        self.replicated(name)?;
+        ensure!(!node.starts_with('-'), "invalid node {node:?}");
+        let setup = self.setup(name, false);
+        if !setup.is_running_on(node)? {
+            let (clone, deadline) = (format!("{name}-disk-clone"), Instant::now() + PROMOTION_SCORE_DELAY);
+            while let Err(error) = setup.run(&["pcs", "resource", "move", &clone, node, "--promoted"]) {
+                if Instant::now() >= deadline {
+                    bail!("{error:#}; see `plinth pool show {name}`");
+                }
+                std::thread::sleep(tool::POLL_INTERVAL);
+            }
+            ensure!(
+                setup.is_running_on(node)?,
+                "the pool did not move to {node}; see `plinth service explain {name}`"
+            );
+        }
+        Ok(())
+    }
+
+    fn export(&mut self, name: &str) -> Result<()> {
+        if let Some(pool) = self.session.client.definition(name)? {
+            ensure!(
+                !pool.replicated,
+                "pool {name} is replicated; stop it with `pcs resource disable {name}`"
+            );
+            self.session.confirm(&format!("Stop serving pool {name}, and disconnect its hosts?"))?;
+        }
+        let outcome = self.manage(name, DiskAction::Forget)?;
+        self.session.show(&outcome, |_| format!("This host does not serve pool {name} any more."))
+    }
+
+    fn delete(&mut self, name: &str) -> Result<()> {
+        let client = self.session.client.clone();
+        let pool = client.definition(name)?;
+        if pool.is_some() {
+            client.send::<Outcome>(name, PoolCommand::Check(Edit::Retire(true)))?;
+            self.session.confirm(&format!("Delete pool {name}, with its hosts and tokens?"))?;
+        }
+        let setup = self.setup(name, false);
+        let outcome = if pool.map_or_else(|| setup.is_being_deleted(), |pool| pool.replicated) {
+            setup
+                .delete(|| Ok(client.edit(name, Edit::Retire(true)).map(drop)?))
+                .map(|()| Outcome { changed: true })?
+        } else {
+            self.manage(name, DiskAction::Delete)?
+        };
+        self.session.deleted(&outcome, &format!("pool {name}"))
+    }
+
+    fn list(&mut self) -> Result<()> {
+        let pools = self.session.client.pools()?;
+        self.session.list(
+            &pools,
+            ["POOL", "STATE", "SIZE", "USED", "VOLUMES", "NODE", "PORTALS"],
+            |pool| {
+                let usage = pool.usage.as_ref().map(|usage| {
+                    [size::text(usage.size_bytes), size::text(usage.used_bytes), usage.volumes.to_string()]
+                });
+                let [size, used, volumes] = usage.unwrap_or_default();
+                [
+                    pool.name.clone(),
+                    state_name(pool),
+                    size,
+                    used,
+                    volumes,
+                    joined(&pool.node),
+                    joined(&pool.portals),
+                ]
+            },
+        )?;
+        for (pool, problem) in
+            pools.iter().flat_map(|pool| pool.problems.iter().map(move |problem| (pool, problem)))
+        {
+            self.session.warn(&format!("{}: {problem}", pool.name));
+            self.session.exit_code = PROBLEM_EXIT_CODE;
+        }
+        Ok(())
+    }
+
+    fn show(&mut self, name: &str) -> Result<()> {
+        let pool = self.session.client.pool(name)?;
+        self.session.show(&pool, describe)
+    }
+}
+
+fn state_name(pool: &PoolView) -> String {
+    match pool.state {
+        PoolState::Online => "online",
+        PoolState::Degraded => "degraded",
+        PoolState::Offline => "offline",
+    }
+    .to_owned()
+}
+
+fn describe(pool: &PoolView) -> String {
+    let share = |used, total| format!("{} of {} used", size::text(used), size::text(total));
+    let usage = pool.usage.as_ref().map(|usage| {
+        [
+            share(usage.used_bytes, usage.size_bytes) + if usage.reclaiming { ", freeing space" } else { "" },
+            share(usage.metadata_used_bytes, usage.metadata_bytes),
+            format!("{}, with {} provisioned", usage.volumes, size::text(usage.provisioned_bytes)),
+            usage.snapshots.to_string(),
+        ]
+    });
+    let [data, metadata, volumes, snapshots] = usage.unwrap_or_default();
+    let mut text = fields([
+        ("Pool", pool.name.clone()),
+        ("State", state_name(pool)),
+        ("Node", joined(&pool.node)),
+        (
+            "Disk",
+            format!("{}, {}", pool.device, if pool.replicated { "replicated" } else { "not replicated" }),
+        ),
+        ("Data", data),
+        ("Metadata", metadata),
+        ("Volumes", volumes),
+        ("Snapshots", snapshots),
+        ("Target", pool.target.clone()),
+        ("Portals", joined(&pool.portals)),
+    ]);
+    text.extend(pool.problems.iter().map(|problem| format!("\nProblem: {problem}")));
+    text
+}

@@ -1,0 +1,137 @@
+//! What all commands share: their options, confirmations, output and errors.
+
+use anyhow::{Result, bail};
+use base::text::escape_unprintable;
+use clap::{Parser, Subcommand};
+use pool_catalog::api::{Caller, Command, Credential, Edit, Outcome};
+use pool_catalog::{ErrorKind, PoolError, Role};
+use pool_client::PoolClient;
+use serde::Serialize;
+use tool::{ExitError, Table, Terminal};
+
+/// The exit code of a list that shows a problem, as for `plinth cluster status`.
+pub const PROBLEM_EXIT_CODE: i32 = 3;
+
+#[derive(Debug, Parser)]
+#[command(version)]
+struct Arguments<C: Subcommand> {
+    /// Print JSON
+    #[arg(long, global = true)]
+    json: bool,
+    /// Do not ask before destroying data
+    #[arg(long, short, global = true)]
+    yes: bool,
+    #[command(subcommand)]
+    command: C,
+}
+
+/// One run of a command.
+pub struct Session<'a, 't> {
+    pub t: &'a mut Terminal<'t>,
+    pub client: PoolClient,
+    pub exit_code: i32,
+    json: bool,
+    yes: bool,
+}
+
+/// Parses the arguments, runs `body`, and returns the exit code.
+pub fn run<C: Subcommand>(
+    args: &[String],
+    t: &mut Terminal<'_>,
+    body: impl FnOnce(C, &mut Session<'_, '_>) -> Result<()>,
+) -> i32 {
+    let Arguments { json, yes, command } = match tool::arguments(args, t) {
+        Ok(arguments) => arguments,
+        Err(code) => return code,
+    };
+    let user = t.variable("SUDO_USER").or(t.variable("USER")).unwrap_or("root");
+    let caller = Caller {
+        name: format!("{} in a shell", escape_unprintable(user)),
+        credential: Credential::Role(Role::Admin),
+    };
+    let mut session = Session { client: PoolClient::new(&t.root, caller), t, exit_code: 0, json, yes };
+    let result = body(command, &mut session).map(|()| session.exit_code).map_err(|error| {
+        let kind = error.downcast_ref::<PoolError>().map_or(ErrorKind::Refused, |error| error.kind);
+        let error = kind.error(format!("{error:#}"));
+        if json {
+            session.t.print(&format!("{:#}\n", serde_json::json!({ "error": error })));
+        }
+        ExitError::new(if kind == ErrorKind::Invalid { 2 } else { 1 }, error.message)
+    });
+    t.finish(args.first().map_or("plinth", String::as_str), result)
+}
+
+impl Session<'_, '_> {
+    /// Prints `value` as JSON, or else as `text`.
+    pub fn show<T: Serialize>(&mut self, value: &T, text: impl FnOnce(&T) -> String) -> Result<()> {
+        if self.json {
+            return Ok(self.t.json(value)?);
+        }
+        self.t.print(&format!("{}\n", text(value).trim_end()));
+        Ok(())
+    }
+
+    /// Prints a list as JSON, or else as a table.
+    pub fn list<T: Serialize, const N: usize>(
+        &mut self,
+        items: &[T],
+        heading: [&str; N],
+        row: impl Fn(&T) -> [String; N],
+    ) -> Result<()> {
+        let mut table = Table::new(heading);
+        table.extend(items.iter().map(row));
+        self.show(&items, |_| table.to_string())
+    }
+
+    pub fn warn(&mut self, warning: &str) {
+        self.t.print_stderr(&format!("Warning: {warning}\n"));
+    }
+
+    /// Asks for confirmation, unless `--yes` was given.
+    pub fn confirm(&mut self, question: &str) -> Result<()> {
+        if !self.yes {
+            self.t.print_stderr(&format!("{question} [y/N] "));
+            if !self.t.prompt("").is_some_and(|answer| ["y", "yes"].contains(&answer.to_lowercase().as_str()))
+            {
+                bail!("not confirmed, so nothing was changed; use --yes in scripts");
+            }
+        }
+        Ok(())
+    }
+
+    /// Performs a destructive edit. Asks only if the edit is possible and would change something.
+    pub fn confirmed_edit(&mut self, pool: &str, edit: Edit, question: &str) -> Result<Outcome> {
+        if !self.client.send::<Outcome>(pool, Command::Check(edit.clone()))?.changed {
+            return Ok(Outcome::default());
+        }
+        self.confirm(question)?;
+        // If a failover interrupts the edit, the repeated one may find nothing left to change.
+        Ok(self.client.edit(pool, edit).map(|_| Outcome { changed: true })?)
+    }
+
+    /// Reports the deletion of `object`.
+    pub fn deleted(&mut self, outcome: &Outcome, object: &str) -> Result<()> {
+        self.show(outcome, |outcome| {
+            if outcome.changed { format!("Deleted {object}.") } else { format!("There is no {object}.") }
+        })
+    }
+}
+
+/// Formats labeled values, and omits the empty ones.
+pub fn fields<const N: usize>(rows: [(&str, String); N]) -> String {
+    let mut table = Table::default();
+    table.extend(
+        rows.into_iter()
+            .filter(|(_, value)| !value.is_empty())
+            .map(|(label, value)| [format!("{label}:"), value]),
+    );
+    table.to_string()
+}
+
+pub fn joined(names: impl IntoIterator<Item = impl ToString>) -> String {
+    names.into_iter().map(|name| name.to_string()).collect::<Vec<_>>().join(", ")
+}
+
+pub fn yes_no(value: bool) -> String {
+    (if value { "yes" } else { "no" }).to_owned()
+}

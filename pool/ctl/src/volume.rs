@@ -1,0 +1,258 @@
+//! `plinth volume`.
+
+use std::ffi::OsString;
+
+use anyhow::Result;
+use clap::{Args, Subcommand};
+use pool_catalog::api::{Edit, MapOptions, NewVolume, Query, VolumeUpdate, VolumeView};
+use pool_catalog::{ErrorKind, Limits};
+use pool_client::connection_steps;
+use tool::Terminal;
+use tool::size::{self, Size};
+
+use crate::operands::{ObjectPath, pool_name, volume_size, within};
+use crate::session::{self, Session, fields, joined};
+
+/// Create, map, resize and clone thin volumes. A volume is named POOL/NAME
+#[derive(Debug, Subcommand)]
+enum Command {
+    /// Create an empty volume
+    Create {
+        #[command(flatten)]
+        new: NewOptions,
+        /// The size, such as 100G; it may exceed the pool's
+        #[arg(long, value_parser = volume_size)]
+        size: u64,
+    },
+    /// Create an independent volume with the contents of a snapshot or volume in the same pool
+    Clone {
+        /// POOL/VOLUME@SNAPSHOT or POOL/VOLUME
+        source: String,
+        #[command(flatten)]
+        new: NewOptions,
+        /// The size, if it is larger than the source's
+        #[arg(long, value_parser = volume_size)]
+        size: Option<u64>,
+    },
+    /// List the volumes
+    List {
+        /// Only those of this pool
+        #[arg(value_parser = pool_name)]
+        pool: Option<String>,
+    },
+    /// Show a volume, and how to connect to it
+    Show {
+        /// POOL/NAME
+        volume: ObjectPath,
+        /// The kind of host for which to print the steps
+        #[arg(long, default_value = "linux", value_parser = ["linux", "windows", "esxi", "proxmox"], conflicts_with = "json")]
+        system: String,
+    },
+    /// Enlarge a volume while it is in use
+    Resize {
+        /// POOL/NAME
+        volume: ObjectPath,
+        /// The new size
+        #[arg(long, value_parser = volume_size)]
+        size: u64,
+    },
+    /// Change a volume's rate limits
+    Limit {
+        /// POOL/NAME
+        volume: ObjectPath,
+        #[command(flatten)]
+        limits: LimitOptions,
+    },
+    /// Let hosts see a volume
+    Map {
+        #[command(flatten)]
+        mapping: Mapping,
+        /// Refuse their writes
+        #[arg(long)]
+        read_only: bool,
+        /// The LUN, instead of an automatic one
+        #[arg(long)]
+        lun: Option<u16>,
+    },
+    /// Take a volume away from hosts, even if they are using it
+    Unmap(Mapping),
+    /// Delete a volume to which no host is logged in
+    Delete {
+        /// POOL/NAME
+        volume: ObjectPath,
+        /// Also delete its snapshots
+        #[arg(long)]
+        snapshots: bool,
+    },
+}
+
+#[derive(Debug, Args)]
+struct NewOptions {
+    /// POOL/NAME
+    volume: ObjectPath,
+    /// Map it to this host or group; can be repeated
+    #[arg(long)]
+    host: Vec<String>,
+    #[command(flatten)]
+    limits: LimitOptions,
+}
+
+#[derive(Debug, Args)]
+struct LimitOptions {
+    /// The maximum number of reads and writes per second, or 0 for no limit
+    #[arg(long, value_name = "N")]
+    iops: Option<u64>,
+    /// The maximum bytes per second, such as 100M, or 0 for no limit
+    #[arg(long, value_name = "SIZE")]
+    bandwidth: Option<Size>,
+}
+
+#[derive(Debug, Args)]
+struct Mapping {
+    /// POOL/NAME
+    volume: ObjectPath,
+    /// A host or group; can be repeated
+    #[arg(long, required = true)]
+    host: Vec<String>,
+}
+
+/// Runs the command and returns its exit code.
+pub fn main(args: &[OsString]) -> i32 {
+    Terminal::run("plinth volume", args, |args, t| session::run(args, t, execute))
+}
+
+fn creation(
+    NewOptions { volume, host: hosts, limits }: NewOptions,
+    size_bytes: Option<u64>,
+    source: Option<String>,
+) -> (Edit, ObjectPath) {
+    let limits = Limits {
+        iops: limits.iops.unwrap_or(0),
+        bytes_per_second: limits.bandwidth.map_or(0, |size| size.0),
+    };
+    (Edit::CreateVolume(NewVolume { name: volume.name.clone(), size_bytes, source, hosts, limits }), volume)
+}
+
+fn execute(command: Command, session: &mut Session<'_, '_>) -> Result<()> {
+    let (edit, volume) = match command {
+        Command::Create { new, size } => creation(new, Some(size), None),
+        Command::Clone { source, new, size } => {
+            let source = within(&new.volume.pool, &source)?;
+            creation(new, size, Some(source))
+        }
+        Command::Resize { volume, size } => (
+            Edit::UpdateVolume(
+                volume.name.clone(),
+                VolumeUpdate { size_bytes: Some(size), ..VolumeUpdate::default() },
+            ),
+            volume,
+        ),
+        Command::Limit { limits: LimitOptions { iops: None, bandwidth: None }, .. } => {
+            return Err(ErrorKind::Invalid.error("expected --iops or --bandwidth").into());
+        }
+        Command::Limit { volume, limits: LimitOptions { iops, bandwidth } } => {
+            let update =
+                VolumeUpdate { size_bytes: None, iops, bytes_per_second: bandwidth.map(|size| size.0) };
+            (Edit::UpdateVolume(volume.name.clone(), update), volume)
+        }
+        Command::Map { mapping: Mapping { volume, host }, read_only, lun } => {
+            (Edit::Map(volume.name.clone(), host, MapOptions { read_only, lun }), volume)
+        }
+        Command::Unmap(Mapping { volume, host }) => (Edit::Unmap(volume.name.clone(), host), volume),
+        Command::Show { volume, system } => return show(session, volume, Some(&system)),
+        Command::List { pool } => {
+            let volumes: Vec<VolumeView> = session.client.list(pool.as_deref(), Query::Volumes)?;
+            return session.list(
+                &volumes,
+                ["VOLUME", "SIZE", "USED", "SNAPSHOTS", "LUN", "HOSTS"],
+                |volume| {
+                    let [size, used] = [volume.size_bytes, volume.used_bytes].map(size::text);
+                    [
+                        format!("{}/{}", volume.pool, volume.name),
+                        size,
+                        used,
+                        volume.snapshots.to_string(),
+                        volume.lun.to_string(),
+                        hosts(volume),
+                    ]
+                },
+            );
+        }
+        Command::Delete { volume, snapshots } => {
+            let question = format!(
+                "Delete volume {volume} and all of its data{}?",
+                if snapshots { " and snapshots" } else { "" }
+            );
+            let outcome = session.confirmed_edit(
+                &volume.pool,
+                Edit::DeleteVolume { name: volume.name.clone(), snapshots },
+                &question,
+            )?;
+            return session.deleted(&outcome, &format!("volume {volume}"));
+        }
+    };
+    let (adds_hosts, is_creation) =
+        (matches!(edit, Edit::CreateVolume(_) | Edit::Map(..)), matches!(edit, Edit::CreateVolume(_)));
+    if !session.client.edit(&volume.pool, edit)?.changed && is_creation {
+        session.warn(&format!("volume {volume} already exists, and keeps its contents"));
+    }
+    show(session, volume, adds_hosts.then_some("linux"))
+}
+
+fn hosts(volume: &VolumeView) -> String {
+    joined(
+        volume.mappings.iter().map(|mapping| {
+            format!("{}{}", mapping.host, if mapping.read_only { " (read-only)" } else { "" })
+        }),
+    )
+}
+
+/// Prints a volume, with the connection steps for `system`.
+fn show(session: &mut Session<'_, '_>, path: ObjectPath, system: Option<&str>) -> Result<()> {
+    let name = path.to_string();
+    let volume: VolumeView = session.client.query(&path.pool, Query::Volume(path.name))?;
+    let Limits { iops, bytes_per_second } = volume.limits;
+    let limits = [
+        (iops > 0).then(|| format!("{iops} IOPS")),
+        (bytes_per_second > 0).then(|| format!("{}/s", size::text(bytes_per_second))),
+    ];
+    let mut text = fields([
+        ("Volume", name.clone()),
+        (
+            "Size",
+            format!(
+                "{}, of which {} allocated",
+                size::text(volume.size_bytes),
+                size::text(volume.used_bytes)
+            ),
+        ),
+        ("Created", tool::time::iso(volume.created)),
+        ("Cloned from", joined(&volume.source)),
+        ("Snapshots", volume.snapshots.to_string()),
+        ("Limits", joined(limits.into_iter().flatten())),
+        ("Target", volume.target.clone()),
+        ("Portals", joined(&volume.portals)),
+        ("LUN", volume.lun.to_string()),
+        ("Hosts", hosts(&volume)),
+        ("Logged in", joined(&volume.connected)),
+    ]);
+    if volume.mappings.is_empty() {
+        text += &format!("\nNo host sees this volume. Map it with `plinth volume map {name} --host HOST`.");
+    } else if let Some(steps) =
+        connection_steps(&volume).iter().find(|steps| Some(steps.system.as_str()) == system)
+    {
+        if volume
+            .mappings
+            .iter()
+            .filter(|mapping| !mapping.read_only)
+            .map(|mapping| 1 + usize::from(mapping.group))
+            .sum::<usize>()
+            > 1
+        {
+            text += "\nSeveral hosts can write to this volume. Mount it on only one at a time, unless it has a cluster file system.\n";
+        }
+        text += "\nTo connect, run on the host:\n";
+        text.extend(steps.commands.lines().map(|line| format!("    {line}\n")));
+    }
+    session.show(&volume, |_| text)
+}

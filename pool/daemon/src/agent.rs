@@ -1,0 +1,85 @@
+//! The resource agent that runs a replicated pool.
+
+use std::time::Duration;
+
+use ha_agents::BuiltInAgent;
+use ha_conf::rm::{Operation, Resource, Rm};
+use ha_manager::agent::{AgentCall, AgentOutcome, OcfCode};
+use ha_target::agents::{self, POOL_AGENT, value_in};
+use pool_catalog::{ErrorKind, PoolResult, names};
+use pool_client::operations::PoolDefinition;
+
+use crate::manager::PoolManager;
+use crate::worker::{PoolConfig, WorkerState};
+
+/// How long a running pool may try to reopen its replica, as after a resize, before its monitor fails.
+const REOPEN_TIMEOUT: Duration = Duration::from_secs(30);
+
+pub(crate) fn pool_resources(rm: &Rm) -> impl Iterator<Item = &Resource> {
+    rm.resources.iter().filter(|resource| resource.agent == POOL_AGENT)
+}
+
+/// Parses a resource's parameters.
+pub(crate) fn config(parameters: &[(String, String)]) -> PoolResult<PoolConfig> {
+    let value = |name| {
+        value_in(parameters, name)
+            .map(str::to_owned)
+            .ok_or_else(|| ErrorKind::Invalid.error(format!("a pool needs the parameter {name}")))
+    };
+    let definition = PoolDefinition {
+        name: value("pool")?,
+        device: value("device")?,
+        target: value("iqn")?,
+        replicated: true,
+    };
+    names::check_pool(&definition.name)?;
+    names::check_target(&definition.target)?;
+    let portals = agents::read_portals(value("portals")?.split_whitespace(), false)
+        .map_err(|e| ErrorKind::Invalid.error(e))?;
+    Ok(PoolConfig { definition, uuid: None, portals })
+}
+
+impl PoolManager {
+    fn run_agent(&self, call: &AgentCall) -> PoolResult<OcfCode> {
+        agents::join_target_group(&(self.host()? as _)).map_err(|e| ErrorKind::Unavailable.error(e))?;
+        self.router.start(&self.this)?;
+        // Report a failure before the service manager times out.
+        let timeout = Duration::from_millis(call.timeout_ms / 10 * 9);
+        let name = value_in(&call.parameters, "pool").unwrap_or_default();
+        let state = self
+            .worker(name)
+            .filter(|worker| worker.config.definition.replicated)
+            .map(|worker| worker.state());
+        match (call.operation, state) {
+            (Operation::Start, _) => {
+                drop(self.start_worker(config(&call.parameters)?)?.wait_until_online(timeout)?)
+            }
+            (Operation::Stop, Some(_)) => self.stop_worker(name, timeout)?,
+            (Operation::Monitor, None | Some(WorkerState::Stopped)) => return Ok(OcfCode::NotRunning),
+            (Operation::Monitor, Some(WorkerState::Offline(since, error)))
+                if since.elapsed() > REOPEN_TIMEOUT =>
+            {
+                return Err(error);
+            }
+            (Operation::Monitor | Operation::Stop, _) => {}
+            _ => return Ok(OcfCode::Unimplemented),
+        }
+        Ok(OcfCode::Ok)
+    }
+}
+
+impl BuiltInAgent for PoolManager {
+    fn serves(&self, agent: &str) -> bool {
+        agent == POOL_AGENT
+    }
+
+    fn run(&self, call: &AgentCall) -> AgentOutcome {
+        match self.run_agent(call) {
+            Ok(code) => AgentOutcome::of(code),
+            Err(error) if error.kind == ErrorKind::Invalid => {
+                AgentOutcome::because(OcfCode::NotConfigured, &error.message)
+            }
+            Err(error) => AgentOutcome::because(OcfCode::Error, &error.message),
+        }
+    }
+}

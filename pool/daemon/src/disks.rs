@@ -1,0 +1,135 @@
+//! Opens the disks of pools.
+
+use std::path::Path;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use block::{BlockDevice, Buf, IoError, Op};
+use pool_catalog::{ErrorKind, PoolResult};
+use pool_store::layout::{self, DISK_BYTES_MIN, DiskContents, EMPTY_CHECK_BYTES};
+use pool_store::{DiskIo, PinnedDisk};
+use reactor::{BlockingDevice, FileDevice, FileError, FileOptions, SystemEntropy};
+
+use crate::PoolHost;
+
+const POLL_INTERVAL: Duration = Duration::from_micros(200);
+/// The number of disk bytes that one byte of DRBD's bitmap covers.
+const BYTES_PER_BITMAP_BYTE: u64 = 8 * 4096;
+/// Allows for a replica's metadata, which is not part of its device.
+const REPLICA_OVERHEAD_BYTES: u64 = 1 << 20;
+
+/// A pool's disk, opened for the calling thread.
+pub(crate) struct PoolDisk {
+    pub device: Arc<dyn BlockDevice>,
+    blocking: BlockingDevice,
+    pub is_replica: bool,
+}
+
+impl PoolDisk {
+    /// Opens a block device or file exclusively.
+    pub fn open_local(host: &dyn PoolHost, path: &str) -> PoolResult<Rc<PoolDisk>> {
+        if host.provides_device(path) {
+            return Err(ErrorKind::Refused.error(format!(
+                "{path} is one of Plinth's own devices; a pool on one host needs a local disk or file"
+            )));
+        }
+        let file =
+            FileDevice::open(Path::new(path), FileOptions::default()).map_err(|error| match error {
+                // A daemon that was killed keeps its files open for a moment.
+                FileError::InUse { .. } => ErrorKind::Unavailable.error(error),
+                _ => ErrorKind::Storage.error(error),
+            })?;
+        PoolDisk::new(path, Arc::new(file), false)
+    }
+
+    /// Claims a replicated device that is primary only on this node.
+    pub fn open_replica(host: &dyn PoolHost, name: &str) -> PoolResult<Rc<PoolDisk>> {
+        let minor = name.strip_prefix("/dev/drbd").and_then(|minor| minor.parse().ok());
+        let minor = minor.ok_or_else(|| {
+            ErrorKind::Invalid.error(format!("invalid device {name}: expected a name such as /dev/drbd0"))
+        })?;
+        let device = host.replicas().replicator().and_then(|replicator| replicator.claim_device(minor));
+        let device = device
+            .ok_or_else(|| ErrorKind::Unavailable.error(format!("{name} is down or in use on this node")))?;
+        if device.common().is_some_and(|shared| shared.is_concurrent) {
+            return Err(ErrorKind::Refused
+                .error(format!("{name} must be a replicated device that allows only one primary")));
+        }
+        PoolDisk::new(name, device, true)
+    }
+
+    fn new(name: &str, device: Arc<dyn BlockDevice>, is_replica: bool) -> PoolResult<Rc<PoolDisk>> {
+        let device: Arc<dyn BlockDevice> = PinnedDisk::new(device)?;
+        let bytes = device.geometry().size_bytes;
+        if bytes + u64::from(is_replica) * REPLICA_OVERHEAD_BYTES < DISK_BYTES_MIN {
+            return Err(ErrorKind::Refused.error(format!(
+                "{name} has {bytes} bytes, but a pool needs at least {} MiB",
+                DISK_BYTES_MIN >> 20
+            )));
+        }
+        let blocking = BlockingDevice::open(Arc::clone(&device))
+            .map_err(|e| ErrorKind::Unavailable.error(format!("cannot open {name}: {e}")))?;
+        Ok(Rc::new(PoolDisk { device, blocking, is_replica }))
+    }
+
+    /// The part of the disk that the pool may use. The end of a local disk stays free for a replica's metadata.
+    pub fn usable_bytes(&self) -> u64 {
+        let bytes = self.device.geometry().size_bytes;
+        let reserved =
+            if self.is_replica { 0 } else { bytes / BYTES_PER_BITMAP_BYTE + REPLICA_OVERHEAD_BYTES };
+        bytes.saturating_sub(reserved) >> 20 << 20
+    }
+
+    /// The end of the disk, where DRBD, md and GPT keep their metadata.
+    pub fn tail(&self) -> std::ops::Range<u64> {
+        let end = self.device.geometry().size_bytes;
+        end - EMPTY_CHECK_BYTES..end
+    }
+
+    pub fn is_tail_empty(&self) -> PoolResult<bool> {
+        let tail = self.read(self.tail().start, EMPTY_CHECK_BYTES as usize);
+        Ok(base::bytes::is_zero(
+            &tail.map_err(|e| ErrorKind::Storage.error(format!("cannot read the end of the disk: {e}")))?,
+        ))
+    }
+
+    pub fn format(&self, name: &str, uuid: &str) -> PoolResult {
+        layout::format(self, (name, uuid), self.usable_bytes(), tool::time::now(), &mut SystemEntropy)
+    }
+
+    /// Formats an empty replica. Returns false if it already holds the pool.
+    pub fn format_replica(&self, pool: &str) -> PoolResult<bool> {
+        match layout::probe(self)? {
+            DiskContents::Pool { name, .. } if name == pool => Ok(false),
+            DiskContents::Empty | DiskContents::Claimed(_) => {
+                self.format(pool, &layout::claim(self, &mut SystemEntropy)?).map(|()| true)
+            }
+            _ => Err(ErrorKind::Exists.error(format!(
+                "the replicated resource {pool} already holds other data; choose another name and disk"
+            ))),
+        }
+    }
+}
+
+impl DiskIo for PoolDisk {
+    fn read(&self, offset: u64, len: usize) -> Result<Buf, IoError> {
+        self.blocking.read(offset, len)
+    }
+
+    fn write(&self, offset: u64, bytes: &[u8]) -> Result<(), IoError> {
+        self.blocking.write(offset, bytes, false)
+    }
+
+    fn flush(&self) -> Result<(), IoError> {
+        self.blocking.flush()
+    }
+
+    fn discard(&self, offset: u64, len: u64) -> Result<(), IoError> {
+        self.blocking.apply(Op::Discard, offset, len).map(drop)
+    }
+
+    fn pause(&self) {
+        std::thread::sleep(POLL_INTERVAL);
+    }
+}

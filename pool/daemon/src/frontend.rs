@@ -1,0 +1,282 @@
+//! A pool's iSCSI target.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use base::Entropy;
+use block::BlockDevice;
+use ha_agents::AddressLocality;
+use ha_target::agents;
+use pool_catalog::{ErrorKind, Host, PoolError, PoolResult};
+use pool_client::operations::PoolDefinition;
+use pool_store::{ExportedVolume, Frontend, OpenPool};
+use reactor::SystemEntropy;
+use target_control::backend::{Account, AuthSnapshot, LunLimits, LunSpec, Portal, Secret};
+use target_control::error::MgmtError;
+use target_control::pool_targets::{PoolExports, PoolTarget};
+use target_control::service_targets::{ServiceTarget, ServiceTargetOp, service_lun_spec};
+use target_daemon::tgtd::TargetHandle;
+
+use crate::PoolHost;
+
+/// How long hosts get to log in again after a failover, before a volume without sessions counts as unused.
+const RECONNECT_PERIOD: Duration = Duration::from_secs(10);
+/// Volumes of different hosts can have the same LUN. The target stores the later ones under numbers from this one on.
+const FIRST_OVERFLOW_SLOT: u64 = 10_000;
+/// The pings end the sessions of dead hosts, which would otherwise block rollbacks forever.
+const TARGET_PARAMETERS: [(&str, &str); 3] =
+    [("DefaultTime2Wait", "0"), ("nop_interval", "30"), ("nop_count", "4")];
+
+/// The target of one pool. Dropping it resets the sessions and waits for their commands.
+pub(crate) struct TargetFrontend {
+    host: Arc<dyn PoolHost>,
+    engine: TargetHandle,
+    pool: PoolDefinition,
+    portals: Vec<Portal>,
+    /// The LUNs by volume name, each with the state that it was built from.
+    luns: HashMap<String, (Arc<ExportedVolume>, Arc<LunSpec>)>,
+    /// Set if volumes were mapped when the target opened.
+    reconnects_until: Option<Instant>,
+    entropy: SystemEntropy,
+}
+
+fn refused(error: MgmtError) -> PoolError {
+    let MgmtError { detail, .. } = error;
+    ErrorKind::Refused.error(format!("the iSCSI target refused the change: {detail}"))
+}
+
+fn closed() -> PoolError {
+    ErrorKind::Unavailable.error("the pool's target was closed on this node")
+}
+
+impl TargetFrontend {
+    /// Creates a target that defers all logins.
+    pub fn create(
+        host: Arc<dyn PoolHost>,
+        pool: PoolDefinition,
+        portals: Vec<Portal>,
+    ) -> PoolResult<TargetFrontend> {
+        Arc::clone(&host).start_target_engine().map_err(|e| ErrorKind::Refused.error(format!("{e:#}")))?;
+        let engine = host.target_engine().ok_or_else(closed)?;
+        if engine.is_service_open(&pool.target) {
+            return Err(ErrorKind::Exists
+                .error(format!("another pool or service already has the target {}", pool.target)));
+        }
+        let target = ServiceTarget {
+            name: pool.target.clone(),
+            auth: AuthSnapshot { required: true, ..AuthSnapshot::default() },
+            portals: portals.clone(),
+            parameters: TARGET_PARAMETERS.map(|(name, value)| (name.into(), value.into())).into(),
+            pool: Some(PoolTarget {
+                name: pool.name.clone(),
+                is_clustered: pool.replicated,
+                ..PoolTarget::default()
+            }),
+            ..ServiceTarget::default()
+        };
+        engine.serve(&pool.target, &ServiceTargetOp::Target(Box::new(target))).map_err(refused)?;
+        Ok(TargetFrontend {
+            host,
+            engine,
+            pool,
+            portals,
+            luns: HashMap::new(),
+            reconnects_until: None,
+            entropy: SystemEntropy,
+        })
+    }
+
+    pub fn serve(&self, operation: &ServiceTargetOp) -> PoolResult {
+        self.engine.serve(&self.pool.target, operation).map_err(refused)
+    }
+
+    /// Starts accepting logins.
+    pub fn open(&mut self) -> PoolResult {
+        if self.pool.replicated {
+            agents::before_open(&*self.host, &self.pool.target);
+        }
+        self.reconnects_until = (!self.luns.is_empty()).then(|| Instant::now() + RECONNECT_PERIOD);
+        self.serve(&ServiceTargetOp::Open)
+    }
+
+    /// Fails if something else has closed the target, such as an eviction from the cluster.
+    pub fn check_open(&self) -> PoolResult {
+        if self.engine.is_service_open(&self.pool.target) { Ok(()) } else { Err(closed()) }
+    }
+
+    /// Fails if another node may have taken over, so that this node's catalog could be stale.
+    pub fn check_lease(&self) -> PoolResult {
+        if self.pool.replicated && !self.host.service_targets().has_lease() {
+            return Err(
+                ErrorKind::Unavailable.error("the pool's node has no quorum; see `plinth cluster explain`")
+            );
+        }
+        Ok(())
+    }
+
+    /// Describes a loss of redundancy.
+    pub fn replication_problem(&self) -> Option<String> {
+        let Some(resources) = self.pool.replicated.then(|| self.host.replicas().view())? else {
+            return Some("the replicator is not responding".to_owned());
+        };
+        let own = resources
+            .iter()
+            .find(|resource| resource.volumes.iter().any(|volume| volume.device == self.pool.device));
+        own.filter(|resource| !resource.is_healthy()).map(replicator_daemon::status::problem)
+    }
+
+    /// Describes the floating addresses that this node lacks.
+    pub fn address_problems(&self) -> impl Iterator<Item = String> {
+        let addresses = self.portals.iter().map(|portal| portal.address.ip());
+        let missing = addresses
+            .filter(|ip| AddressLocality::of(*ip).is_ok_and(|locality| locality != AddressLocality::Local));
+        missing.map(|ip| {
+            format!("hosts cannot reach it at {ip}; see `plinth service explain {}`", self.pool.name)
+        })
+    }
+
+    fn lun_spec(&self, path: &str, volume: &ExportedVolume, slot: u64) -> PoolResult<LunSpec> {
+        let ExportedVolume { wwn, lun, limits, .. } = volume;
+        let state = if self.pool.replicated { format!(",bsopts=cluster={wwn}") } else { String::new() };
+        let options =
+            format!("path={path},blocksize={}{state}", volume.device.geometry().logical_block_bytes);
+        let spec = service_lun_spec(&self.pool.target, slot, &options, &[format!("scsi_sn={wwn}")])
+            .map_err(refused)?;
+        let entry = |(name, is_read_only): (&String, &bool)| {
+            format!("{name}/{lun}{}", if *is_read_only { "/ro" } else { "" })
+        };
+        Ok(LunSpec {
+            naa: Some(wwn.clone()),
+            thin_provisioning: true,
+            limits: LunLimits { iops: limits.iops, bytes_per_second: limits.bytes_per_second },
+            initiators: Some(volume.initiators.iter().map(entry).collect::<Vec<_>>().join(" ")),
+            ..spec
+        })
+    }
+
+    /// Deletes the stored reservations of volumes that no longer exist.
+    pub fn delete_orphaned_reservations(&self, pool: &OpenPool) {
+        let existing: HashSet<String> =
+            pool.catalog().volumes.values().map(|volume| pool.wwn(volume)).collect();
+        let is_orphan = |name: &str| {
+            name.starts_with(pool.wwn_prefix())
+                && name.split('.').next().is_some_and(|wwn| !existing.contains(wwn))
+        };
+        let warn = |error: &dyn std::fmt::Display| tracing::warn!(pool = %self.pool.name, %error, "cannot delete the reservations of a deleted volume");
+        if self.pool.replicated {
+            let ledger = Arc::clone(&self.host).ledger();
+            let units = ledger.report().into_iter().flat_map(|report| report.units);
+            // With the lease, the catalog is at least as new as the report.
+            for unit in
+                units.filter(|unit| is_orphan(&unit.name) && self.check_lease().and(pool.check()).is_ok())
+            {
+                ledger.delete_state(&unit.name).unwrap_or_else(|error| warn(&error));
+            }
+        } else {
+            let files = std::fs::read_dir(self.host.root().join(target_daemon::RESERVATIONS_DIR))
+                .into_iter()
+                .flatten()
+                .flatten();
+            for file in files.filter(|file| is_orphan(&file.file_name().to_string_lossy())) {
+                std::fs::remove_file(file.path()).unwrap_or_else(|error| warn(&error));
+            }
+        }
+    }
+}
+
+/// Replaces wildcard addresses with this host's addresses. Loopback is listed only if there is nothing else.
+fn reachable_portals(listening: &[SocketAddr]) -> std::io::Result<Vec<SocketAddr>> {
+    let (wildcards, mut portals): (Vec<SocketAddr>, Vec<_>) =
+        listening.iter().partition(|portal| portal.ip().is_unspecified());
+    if !wildcards.is_empty() {
+        let addresses =
+            interfaces::RtnetlinkSocket::open()?.addresses()?.into_iter().map(|address| address.ip);
+        for ip in addresses.filter(|ip| !matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local())) {
+            portals.extend(
+                wildcards
+                    .iter()
+                    .filter(|any| any.is_ipv4() == ip.is_ipv4())
+                    .map(|any| SocketAddr::new(ip, any.port())),
+            );
+        }
+    }
+    if portals.iter().any(|portal| !portal.ip().is_loopback()) {
+        portals.retain(|portal| !portal.ip().is_loopback());
+    }
+    Ok(portals)
+}
+
+impl Frontend for TargetFrontend {
+    fn now(&self) -> u64 {
+        tool::time::now()
+    }
+
+    fn entropy(&mut self) -> &mut dyn Entropy {
+        &mut self.entropy
+    }
+
+    fn export(
+        &mut self,
+        hosts: &BTreeMap<String, Host>,
+        volumes: &BTreeMap<String, Arc<ExportedVolume>>,
+    ) -> PoolResult {
+        let (mut exports, mut devices) = (PoolExports::default(), Vec::new());
+        for (name, host) in hosts {
+            let account = host
+                .secret
+                .iter()
+                .map(|secret| Account { user: name.clone(), password: Secret(secret.0.clone()) });
+            let auth = AuthSnapshot { incoming: account.collect(), ..AuthSnapshot::default() };
+            exports
+                .initiators
+                .extend(host.initiators.iter().map(|initiator| (initiator.clone(), auth.clone())));
+        }
+        self.luns.retain(|name, _| volumes.contains_key(name));
+        exports.luns = self.luns.values().map(|(_, spec)| (spec.lun, Arc::clone(spec))).collect();
+        let mut overflow_slots = FIRST_OVERFLOW_SLOT..;
+        for (name, volume) in volumes {
+            let slot = match self.luns.get(name) {
+                Some((old, _)) if Arc::ptr_eq(old, volume) => continue,
+                Some((_, spec)) => Some(spec.lun),
+                None => std::iter::once(volume.lun.into())
+                    .chain(&mut overflow_slots)
+                    .find(|slot| !exports.luns.contains_key(slot)),
+            };
+            let path = format!("pool:{}/{name}", self.pool.name);
+            let spec = Arc::new(self.lun_spec(&path, volume, slot.unwrap_or(u64::MAX))?);
+            devices.push((path, Arc::clone(&volume.device) as Arc<dyn BlockDevice>));
+            exports.luns.insert(spec.lun, Arc::clone(&spec));
+            self.luns.insert(name.clone(), (Arc::clone(volume), spec));
+        }
+        self.engine.export_pool(&self.pool.target, exports, devices).map_err(refused)
+    }
+
+    fn sessions(&self) -> PoolResult<BTreeSet<String>> {
+        let initiators = self.engine.service_initiators(&self.pool.target).ok_or_else(closed)?;
+        Ok(initiators.iter().map(|name| base::text::folded(name).collect()).collect())
+    }
+
+    fn expects_reconnects(&self) -> bool {
+        self.reconnects_until.is_some_and(|until| Instant::now() < until)
+    }
+
+    fn target(&self) -> PoolResult<(String, Vec<String>)> {
+        let portals = if self.portals.is_empty() { &self.engine.portals() } else { &self.portals };
+        let portals = reachable_portals(&portals.iter().map(|portal| portal.address).collect::<Vec<_>>())
+            .map_err(|e| ErrorKind::Unavailable.error(format!("cannot list this host's addresses: {e}")))?;
+        Ok((self.pool.target.clone(), portals.iter().map(SocketAddr::to_string).collect()))
+    }
+}
+
+impl Drop for TargetFrontend {
+    fn drop(&mut self) {
+        agents::before_close(&*self.host, &self.pool.target);
+        if let Err(error) =
+            self.serve(&ServiceTargetOp::Closed).and_then(|()| self.serve(&ServiceTargetOp::NoTarget))
+        {
+            tracing::warn!(pool = %self.pool.name, %error, "cannot remove the pool's target");
+        }
+    }
+}

@@ -1,0 +1,203 @@
+//! The pools that only this node serves, and the file that lists them.
+//!
+//! A pool exists once the file lists it. Its disk is claimed before that, and formatted afterwards by its worker, so a restarted daemon
+//! completes an interrupted creation.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use base::lock;
+use pool_catalog::api::{Caller, Command, Credential, Edit};
+use pool_catalog::{ErrorKind, PoolResult, Role, names};
+use pool_client::operations::{
+    COMMAND_TIMEOUT, DiskAction, DiskRequest, LocalDisk, PoolDefinition, PoolRequest,
+};
+use pool_store::layout::{self, DiskContents, EMPTY_CHECK_BYTES};
+use reactor::SystemEntropy;
+use serde::{Deserialize, Serialize};
+
+use crate::disks::PoolDisk;
+use crate::manager::{PoolManager, check_distinct};
+use crate::worker::PoolConfig;
+
+const FILE: &str = "/var/lib/plinth/pools";
+const POOLS_MAX: usize = 64;
+
+#[derive(Clone, Serialize, Deserialize)]
+struct LocalPool {
+    disk: String,
+    uuid: String,
+    target: String,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+struct LocalPools {
+    pools: BTreeMap<String, LocalPool>,
+}
+
+impl state::Stored for LocalPools {
+    const VERSION: u32 = 1;
+}
+
+fn config((name, LocalPool { disk, uuid, target }): (String, LocalPool)) -> PoolConfig {
+    PoolConfig {
+        definition: PoolDefinition { name, device: disk, target, replicated: false },
+        uuid: Some(uuid),
+        portals: Vec::new(),
+    }
+}
+
+fn is_same_file(a: &Path, b: &Path) -> bool {
+    a == b || a.canonicalize().is_ok_and(|a| b.canonicalize().is_ok_and(|b| a == b))
+}
+
+/// Replaces a name such as /dev/sdb, which can change at a reboot, with one that follows the hardware.
+fn stable_path(path: &str) -> String {
+    let links = std::fs::read_dir("/dev/disk/by-id").into_iter().flatten().flatten();
+    // Links such as lvm-pv-uuid-* depend on the disk's contents.
+    let links =
+        links.filter(|link| !link.file_name().to_string_lossy().starts_with("lvm-")).map(|link| link.path());
+    let link =
+        links.filter(|link| !Path::new(path).is_symlink() && is_same_file(link, Path::new(path))).max();
+    link.map_or_else(|| path.to_owned(), |link| link.to_string_lossy().into_owned())
+}
+
+/// Makes sure that `disk` holds the pool `name` or is claimed for it, and returns the pool's UUID.
+fn prepare_disk(disk: &PoolDisk, path: &str, name: &str, action: &DiskAction) -> PoolResult<String> {
+    let refuse = |reason: &str| Err(ErrorKind::Refused.error(format!("{path} {reason}")));
+    if !matches!(action, DiskAction::Overwrite(_)) {
+        match (layout::probe(disk)?, disk.is_tail_empty()?, matches!(action, DiskAction::Import(_))) {
+            (DiskContents::Pool { name: found, uuid }, true, true) if found == name => return Ok(uuid),
+            (DiskContents::Pool { name, .. }, true, true) => {
+                return refuse(&format!("holds pool {name}; import it under that name"));
+            }
+            (DiskContents::Pool { name, .. }, true, false) => {
+                return refuse(&format!(
+                    "holds pool {name}; use `plinth pool import` to serve it, or --overwrite to destroy it"
+                ));
+            }
+            (DiskContents::Pool { name, .. }, false, _) => {
+                return refuse(&format!("is one replica of pool {name}, and cannot be used alone"));
+            }
+            (_, _, true) => return refuse("holds no pool"),
+            (DiskContents::Empty, true, _) | (DiskContents::Claimed(_), ..) => {}
+            _ => return refuse("contains data; use --overwrite to destroy it"),
+        }
+    }
+    let uuid = layout::claim(disk, &mut SystemEntropy)?;
+    layout::erase(disk, disk.tail()).map(|()| uuid)
+}
+
+impl PoolManager {
+    fn read_local(&self) -> PoolResult<LocalPools> {
+        Ok(state::read(&self.host()?.root().join(FILE))
+            .map_err(|e| ErrorKind::Storage.error(e))?
+            .unwrap_or_default())
+    }
+
+    fn write_local(&self, pools: &LocalPools) -> PoolResult {
+        state::write(&self.host()?.root().join(FILE), pools, 0o644)
+            .map_err(|e| ErrorKind::Storage.error(e))?;
+        self.announce_targets(pools)
+    }
+
+    /// Makes the target defer logins to pools that are not open yet. Initiators abandon their disks after "not found".
+    fn announce_targets(&self, local: &LocalPools) -> PoolResult {
+        self.host()?
+            .service_targets()
+            .set_local_pool_names(local.pools.values().map(|pool| pool.target.as_str()));
+        Ok(())
+    }
+
+    pub(crate) fn local_configs(&self) -> PoolResult<Vec<PoolConfig>> {
+        Ok(self.read_local()?.pools.into_iter().map(config).collect())
+    }
+
+    /// Starts the local pools that are not running. Does not wait for their disks.
+    pub fn start_local_pools(&self) -> PoolResult {
+        let (_guard, local) = (lock(&self.local_changes), self.read_local()?);
+        self.announce_targets(&local)?;
+        local.pools.into_iter().try_for_each(|pool| self.start_worker(config(pool)).map(drop))
+    }
+
+    pub(crate) fn manage_disk(&self, DiskRequest { pool, action }: &DiskRequest) -> PoolResult<bool> {
+        names::check_pool(pool)?;
+        let _guard = lock(&self.local_changes);
+        match action {
+            DiskAction::Create(disk) | DiskAction::Overwrite(disk) | DiskAction::Import(disk) => {
+                self.add_local(pool, disk, action)
+            }
+            DiskAction::Forget => Ok(self.remove_local(pool)?.is_some()),
+            DiskAction::Delete => self.delete_local(pool),
+            DiskAction::FormatReplica(device) => {
+                PoolDisk::open_replica(&*self.host()?, device)?.format_replica(pool)
+            }
+        }
+    }
+
+    fn add_local(
+        &self,
+        name: &str,
+        LocalDisk { path, target }: &LocalDisk,
+        action: &DiskAction,
+    ) -> PoolResult<bool> {
+        let mut local = self.read_local()?;
+        let matches = |old: &&LocalPool| {
+            is_same_file(old.disk.as_ref(), path.as_ref())
+                && target.as_ref().is_none_or(|new| *new == old.target)
+        };
+        if let Some(old) = local.pools.get(name).filter(matches) {
+            return self
+                .start_worker(config((name.to_owned(), old.clone())))?
+                .wait_until_online(COMMAND_TIMEOUT)
+                .map(|_| false);
+        }
+        target.iter().try_for_each(|target| names::check_target(target))?;
+        let mut pool = LocalPool {
+            disk: stable_path(path),
+            uuid: String::new(),
+            target: target.clone().unwrap_or_default(),
+        };
+        let new = config((name.to_owned(), pool.clone())).definition;
+        self.definitions()?.iter().try_for_each(|old| check_distinct(old, &new))?;
+        if local.pools.len() >= POOLS_MAX {
+            return Err(
+                ErrorKind::Limit.error(format!("too many pools on this host: the limit is {POOLS_MAX}"))
+            );
+        }
+        // Nothing is overwritten unless the target can run.
+        self.host()?.start_target_engine().map_err(|e| ErrorKind::Refused.error(format!("{e:#}")))?;
+        pool.uuid = prepare_disk(&*PoolDisk::open_local(&*self.host()?, path)?, path, name, action)?;
+        if target.is_none() {
+            let id: String = pool.uuid.chars().filter(char::is_ascii_alphanumeric).take(8).collect();
+            pool.target = format!("iqn.2026-01.dev.plinth:{name}.{}", id.to_lowercase());
+        }
+        local.pools.insert(name.to_owned(), pool.clone());
+        self.write_local(&local)?;
+        self.start_worker(config((name.to_owned(), pool)))?.wait_until_online(COMMAND_TIMEOUT).map(|_| true)
+    }
+
+    fn remove_local(&self, name: &str) -> PoolResult<Option<LocalPool>> {
+        let mut local = self.read_local()?;
+        let Some(pool) = local.pools.remove(name) else { return Ok(None) };
+        self.stop_worker(name, COMMAND_TIMEOUT)?;
+        if let Err(error) = self.write_local(&local) {
+            return self.start_worker(config((name.to_owned(), pool))).and(Err(error));
+        }
+        Ok(Some(pool))
+    }
+
+    fn delete_local(&self, name: &str) -> PoolResult<bool> {
+        if !self.read_local()?.pools.contains_key(name) {
+            return Ok(false);
+        }
+        let caller = Caller { name: "plinthd".to_owned(), credential: Credential::Role(Role::Admin) };
+        self.send(PoolRequest { pool: name.to_owned(), caller, command: Command::Edit(Edit::Retire(true)) })?;
+        let Some(pool) = self.remove_local(name)? else { return Ok(false) };
+        let disk = PoolDisk::open_local(&*self.host()?, &pool.disk)?;
+        if matches!(layout::probe(&*disk)?, DiskContents::Pool { uuid, .. } if uuid == pool.uuid) {
+            layout::erase(&*disk, 0..EMPTY_CHECK_BYTES)?;
+        }
+        Ok(true)
+    }
+}

@@ -1,0 +1,166 @@
+//! The pools of a node.
+
+use std::collections::BTreeMap;
+use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
+use std::sync::{Arc, Mutex, Weak};
+use std::time::Duration;
+
+use base::lock;
+use control::{ControlRequest, Failure, Operation};
+use pool_catalog::api::{Outcome, PoolDetails};
+use pool_catalog::{ErrorKind, PoolResult};
+use pool_client::operations::{
+    COMMAND_TIMEOUT, ListPools, ManageDisk, PoolDefinition, PoolRequest, SendCommand,
+};
+use serde_json::Value;
+
+use crate::router::Router;
+use crate::worker::{PoolConfig, PoolWorker};
+use crate::{PoolHost, agent};
+
+/// Starts and stops this node's pools, and routes commands to pools on any node.
+pub struct PoolManager {
+    pub(crate) this: Weak<PoolManager>,
+    host: Weak<dyn PoolHost>,
+    workers: Mutex<BTreeMap<String, Arc<PoolWorker>>>,
+    pub(crate) router: Router,
+    /// Held while local pools are added or removed.
+    pub(crate) local_changes: Mutex<()>,
+    /// The last valid cluster.conf, and its pools.
+    clustered: Mutex<(String, Vec<PoolDefinition>)>,
+}
+
+pub(crate) fn wait_for_reply(pool: &str, replies: &Receiver<PoolResult<Value>>) -> PoolResult<Value> {
+    replies.recv_timeout(COMMAND_TIMEOUT).map_err(|error| {
+        let cause =
+            if error == RecvTimeoutError::Timeout { "did not reply in time" } else { "was interrupted" };
+        ErrorKind::Unavailable
+            .error(format!("pool {pool} {cause}; the request may have taken effect, and is safe to repeat"))
+    })?
+}
+
+impl PoolManager {
+    /// Creates a manager without running pools.
+    pub fn new(host: Weak<dyn PoolHost>) -> Arc<PoolManager> {
+        let (workers, router, local_changes, clustered) = Default::default();
+        Arc::new_cyclic(|this| PoolManager {
+            this: this.clone(),
+            host,
+            workers,
+            router,
+            local_changes,
+            clustered,
+        })
+    }
+
+    pub(crate) fn host(&self) -> PoolResult<Arc<dyn PoolHost>> {
+        self.host.upgrade().ok_or_else(|| ErrorKind::Unavailable.error("the daemon is shutting down"))
+    }
+
+    pub(crate) fn worker(&self, name: &str) -> Option<Arc<PoolWorker>> {
+        lock(&self.workers).get(name).cloned()
+    }
+
+    /// Starts a pool's worker, unless it is running.
+    pub(crate) fn start_worker(&self, config: PoolConfig) -> PoolResult<Arc<PoolWorker>> {
+        let (mut workers, new) = (lock(&self.workers), config.definition.clone());
+        workers.retain(|_, worker| !matches!(worker.state(), crate::worker::WorkerState::Stopped));
+        for worker in workers.values() {
+            if worker.config.definition == new {
+                return Ok(Arc::clone(worker));
+            }
+            check_distinct(&worker.config.definition, &new)?;
+        }
+        let worker = PoolWorker::start(self.host()?, config)?;
+        workers.insert(new.name, Arc::clone(&worker));
+        Ok(worker)
+    }
+
+    pub(crate) fn stop_worker(&self, name: &str, timeout: Duration) -> PoolResult {
+        let Some(worker) = self.worker(name) else { return Ok(()) };
+        worker.stop(timeout)?;
+        lock(&self.workers).retain(|_, other| !Arc::ptr_eq(other, &worker));
+        Ok(())
+    }
+
+    /// Closes all pools.
+    pub fn stop(&self, timeout: Duration) {
+        let names: Vec<String> = lock(&self.workers).keys().cloned().collect();
+        for name in &names {
+            self.stop_worker(name, timeout / names.len() as u32)
+                .unwrap_or_else(|error| tracing::error!("{error}"));
+        }
+    }
+
+    /// The pools in cluster.conf.
+    pub fn clustered_pools(&self) -> Vec<PoolDefinition> {
+        let Some(text) = self.host.upgrade().and_then(|host| host.cluster_conf()) else { return Vec::new() };
+        let mut cached = lock(&self.clustered);
+        // Services keep running while the text is invalid.
+        if cached.0 != text
+            && let Ok(parsed) = ha_conf::rm::read(&text)
+        {
+            let pools = agent::pool_resources(&parsed.rm)
+                .filter_map(|resource| agent::config(&resource.parameters).ok());
+            let pools = pools.map(|config| config.definition).collect();
+            *cached = (text, pools);
+        }
+        cached.1.clone()
+    }
+
+    pub(crate) fn definitions(&self) -> PoolResult<Vec<PoolDefinition>> {
+        let mut all = self.clustered_pools();
+        all.extend(self.local_configs()?.into_iter().map(|config| config.definition));
+        all.sort_by(|a, b| a.name.cmp(&b.name));
+        Ok(all)
+    }
+
+    /// The pools that this node serves or tries to open, with their recent state. Never waits for a disk.
+    pub fn running(&self) -> Vec<(PoolDefinition, PoolResult<PoolDetails>)> {
+        let state = |worker: &Arc<PoolWorker>| {
+            (worker.config.definition.clone(), worker.wait_until_online(Duration::ZERO))
+        };
+        lock(&self.workers).values().map(state).collect()
+    }
+
+    pub(crate) fn send(&self, request: PoolRequest) -> PoolResult<Value> {
+        let name = request.pool.clone();
+        if let Some(worker) = self.worker(&name) {
+            let (reply, replies) = sync_channel(1);
+            // The caller may have timed out.
+            worker.submit(request, Box::new(move |result| drop(reply.send(result))));
+            return wait_for_reply(&name, &replies);
+        }
+        match self.definitions()?.iter().find(|pool| pool.name == name) {
+            Some(pool) if pool.replicated => {
+                self.router.start(&self.this).and_then(|()| self.router.forward(&request))
+            }
+            Some(_) => {
+                Err(ErrorKind::Unavailable.error(format!("pool {name} is not running; see `plinth status`")))
+            }
+            None => Err(pool_client::unknown_pool(&name)),
+        }
+    }
+
+    /// Handles the operations that start with `pool.`.
+    pub fn serve(&self, request: &mut ControlRequest<'_>) -> Result<Value, Failure> {
+        match request.op {
+            ListPools::NAME => request.serve::<ListPools>(|(), _| Ok(self.definitions())),
+            SendCommand::NAME => request.serve::<SendCommand>(|body, _| Ok(self.send(body))),
+            ManageDisk::NAME => request.serve::<ManageDisk>(|body, _| {
+                Ok(self.manage_disk(&body).map(|changed| Outcome { changed }))
+            }),
+            _ => Err(request.unknown()),
+        }
+    }
+}
+
+/// Checks that two pools can exist side by side.
+pub(crate) fn check_distinct(old: &PoolDefinition, new: &PoolDefinition) -> PoolResult {
+    if old.name == new.name || old.device == new.device || base::text::same_name(&old.target, &new.target) {
+        let PoolDefinition { name, device, target, .. } = old;
+        return Err(ErrorKind::Exists
+            .error(format!("pool {name} already exists, on {device} and with the target {target}")));
+    }
+    Ok(())
+}

@@ -1,0 +1,213 @@
+//! Forwards commands to the node that serves a pool. A request goes to all members of a cluster group. The serving node replies, and
+//! the others decline, so no node needs to know where a pool is.
+
+use std::collections::{BTreeSet, HashMap};
+use std::sync::mpsc::{SyncSender, sync_channel};
+use std::sync::{Arc, Mutex, Weak};
+use std::time::Duration;
+
+use base::{Entropy, NodeId, lock};
+use ha_engine::Group;
+use ha_node::group::{GroupEvent, GroupSendError, MESSAGE_BYTES_MAX};
+use pool_catalog::{ErrorKind, PoolResult};
+use pool_client::operations::PoolRequest;
+use reactor::SystemEntropy;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use crate::manager::{PoolManager, wait_for_reply};
+
+const GROUP: &str = "pools";
+const VERSION: u32 = 1;
+/// Escaping can double a part's size.
+const PART_BYTES: usize = MESSAGE_BYTES_MAX / 4;
+const REPLY_BYTES_MAX: usize = 16 << 20;
+const SEND_TIMEOUT: Duration = Duration::from_secs(5);
+const JOIN_RETRY_DELAY: Duration = Duration::from_millis(200);
+
+#[derive(Serialize, Deserialize)]
+struct Message {
+    version: u32,
+    /// A random number that pairs a request with its replies.
+    id: u64,
+    body: Body,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum Body {
+    /// The request is parsed separately, so that the serving node can refuse one from a later release.
+    Request {
+        pool: String,
+        request: Value,
+    },
+    Decline,
+    /// A part of the JSON text of a `PoolResult<Value>`.
+    Reply {
+        text: String,
+        is_last: bool,
+    },
+}
+
+struct PendingRequest {
+    pool: String,
+    /// The members that have not declined.
+    candidates: BTreeSet<NodeId>,
+    text: String,
+    reply: SyncSender<PoolResult<Value>>,
+}
+
+#[derive(Default)]
+struct RouterState {
+    is_started: bool,
+    /// Set while this node is an active member.
+    group: Option<Arc<Group>>,
+    members: BTreeSet<NodeId>,
+    pending: HashMap<u64, PendingRequest>,
+}
+
+#[derive(Default)]
+pub(crate) struct Router(Mutex<RouterState>);
+
+fn send(group: &Group, id: u64, body: Body) -> PoolResult {
+    let bytes = serde_json::to_vec(&Message { version: VERSION, id, body })
+        .map_err(|e| ErrorKind::Invalid.error(e))?;
+    group.send(&bytes, SEND_TIMEOUT).map_err(|error| match error {
+        GroupSendError::TooLong(_) => ErrorKind::TooLarge.error(error),
+        _ => ErrorKind::Unavailable.error(format!("cannot reach the cluster: {error}")),
+    })
+}
+
+fn send_reply(group: &Group, id: u64, reply: &PoolResult<Value>) -> PoolResult {
+    let text = serde_json::to_string(reply).map_err(|e| ErrorKind::Storage.error(e))?;
+    let mut rest = text.as_str();
+    while !rest.is_empty() {
+        let part;
+        let end = (PART_BYTES..rest.len()).find(|end| rest.is_char_boundary(*end));
+        (part, rest) = rest.split_at(end.unwrap_or(rest.len()));
+        send(group, id, Body::Reply { text: part.to_owned(), is_last: rest.is_empty() })?;
+    }
+    Ok(())
+}
+
+impl Router {
+    /// Keeps this node in the group from now on.
+    pub fn start(&self, manager: &Weak<PoolManager>) -> PoolResult {
+        let (mut state, manager) = (lock(&self.0), manager.clone());
+        if !state.is_started {
+            task::detach("pool-router", move || while run_membership(&manager).is_some() {})
+                .map_err(|e| ErrorKind::Unavailable.error(format!("cannot start a thread: {e}")))?;
+            state.is_started = true;
+        }
+        Ok(())
+    }
+
+    pub fn forward(&self, request: &PoolRequest) -> PoolResult<Value> {
+        let (id, (reply, replies), pool) = (SystemEntropy.next_u64(), sync_channel(1), &request.pool);
+        let body = Body::Request { pool: pool.clone(), request: pool_store::to_reply(request)? };
+        let mut state = lock(&self.0);
+        let group = state.group.clone().ok_or_else(|| {
+            ErrorKind::Unavailable.error(format!(
+                "cannot reach pool {pool}: this node has no quorum; see `plinth cluster explain`"
+            ))
+        })?;
+        let pending = PendingRequest {
+            pool: pool.clone(),
+            candidates: state.members.clone(),
+            text: String::new(),
+            reply,
+        };
+        state.pending.insert(id, pending);
+        drop(state);
+        let result = send(&group, id, body).and_then(|()| wait_for_reply(pool, &replies));
+        lock(&self.0).pending.remove(&id);
+        result
+    }
+
+    fn on_reply(&self, from: NodeId, id: u64, part: Option<(String, bool)>) {
+        let mut state = lock(&self.0);
+        let Some(pending) = state.pending.get_mut(&id).filter(|pending| pending.candidates.contains(&from))
+        else {
+            return;
+        };
+        let result = if let Some((text, is_last)) = part {
+            pending.candidates = [from].into();
+            pending.text += &text;
+            if !is_last && pending.text.len() < REPLY_BYTES_MAX {
+                return;
+            }
+            serde_json::from_str(&pending.text)
+                .unwrap_or_else(|e| Err(ErrorKind::Storage.error(format!("invalid reply: {e}"))))
+        } else {
+            pending.candidates.remove(&from);
+            if !pending.candidates.is_empty() {
+                return;
+            }
+            Err(ErrorKind::Unavailable
+                .error(format!("no node serves pool {0}; see `plinth service explain {0}`", pending.pool)))
+        };
+        // The caller may have timed out.
+        drop(pending.reply.try_send(result));
+        state.pending.remove(&id);
+    }
+
+    /// Applies a membership change, and fails the pending requests, whose replies may never arrive.
+    fn reset(&self, change: impl FnOnce(&mut RouterState)) {
+        let mut state = lock(&self.0);
+        change(&mut state);
+        state.pending.clear();
+    }
+}
+
+/// Handles one period of membership. Returns `None` if the daemon has stopped.
+fn run_membership(manager: &Weak<PoolManager>) -> Option<()> {
+    let Some(group) = manager.upgrade()?.host().ok()?.join_group(GROUP).map(Arc::new) else {
+        std::thread::sleep(JOIN_RETRY_DELAY);
+        return Some(());
+    };
+    while let Some(event) = group.next(Duration::MAX) {
+        let manager = manager.upgrade()?;
+        match event {
+            GroupEvent::Message { from, bytes } => on_message(&manager, &group, from, &bytes),
+            GroupEvent::Members(members) => {
+                manager.router.reset(|state| state.members = members.all.into_iter().collect())
+            }
+            GroupEvent::Active { .. } => lock(&manager.router.0).group = Some(Arc::clone(&group)),
+            GroupEvent::Suspended | GroupEvent::Ended { .. } => {
+                manager.router.reset(|state| state.group = None)
+            }
+            GroupEvent::Evicted { .. } => {
+                manager.router.reset(|state| state.group = None);
+                group.released();
+            }
+            GroupEvent::Fenced(_) => {}
+        }
+    }
+    Some(())
+}
+
+fn on_message(manager: &PoolManager, group: &Arc<Group>, from: NodeId, bytes: &[u8]) {
+    let warn = |error| tracing::warn!(%error, "cannot reply to a pool request from another node");
+    let Ok(Message { version: VERSION, id, body }) = serde_json::from_slice(bytes) else {
+        return tracing::warn!(%from, "ignoring a pool message of an unknown version");
+    };
+    let (pool, request) = match body {
+        Body::Request { pool, request } => (pool, request),
+        Body::Decline => return manager.router.on_reply(from, id, None),
+        Body::Reply { text, is_last } => return manager.router.on_reply(from, id, Some((text, is_last))),
+    };
+    let Some(worker) = manager.worker(&pool).filter(|worker| worker.config.definition.replicated) else {
+        return send(group, id, Body::Decline).unwrap_or_else(warn);
+    };
+    // A queued job must not keep this node in the group.
+    let group = Arc::downgrade(group);
+    let reply = move |reply| {
+        group.upgrade().map_or(Ok(()), |group| send_reply(&group, id, &reply)).unwrap_or_else(warn)
+    };
+    match serde_json::from_value(request) {
+        Ok(request) => worker.submit(request, Box::new(reply)),
+        Err(e) => reply(Err(ErrorKind::Refused.error(format!(
+            "upgrade the node that serves pool {pool}: it does not support this request: {e}"
+        )))),
+    }
+}

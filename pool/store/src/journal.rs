@@ -1,0 +1,171 @@
+//! The catalog's journal. The disk has two copies, each with this layout:
+//!
+//! ```text
+//!   | anchor | region 0 | region 1 |        region: checkpoint, transaction, transaction ...  (each padded to whole blocks)
+//! ```
+//!
+//! The anchor fits in one sector, and has the length and checksum of the current region's contents. A commit writes beyond that length,
+//! or a checkpoint to the other region, and then replaces the anchors. Corruption can therefore not be mistaken for a torn last write,
+//! which would drop volumes from the catalog and get their data deleted.
+
+use pool_catalog::{Catalog, Change, ErrorKind, PoolResult};
+use zerocopy::little_endian::{U32, U64};
+use zerocopy::{FromBytes, Immutable, IntoBytes};
+
+use crate::disk::{BLOCK_BYTES, DiskIo, io_error};
+
+/// The size of both copies together.
+pub(crate) const JOURNAL_BYTES: u64 = 16 << 20;
+const COPY_BYTES: u64 = JOURNAL_BYTES / 2;
+const REGION_BYTES: u64 = COPY_BYTES / 2 - BLOCK_BYTES;
+/// The number of transactions between checkpoints, which limits what a failover has to read. The simulation needs frequent checkpoints.
+const CHECKPOINT_INTERVAL: u64 = if cfg!(test) { 5 } else { 256 };
+const MAGIC: [u8; 8] = *b"PLINTHCJ";
+const VERSION: u32 = 1;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, FromBytes, IntoBytes, Immutable)]
+#[repr(C)]
+struct Anchor {
+    /// The CRC-32C of the rest of the anchor.
+    checksum: U32,
+    magic: [u8; 8],
+    version: U32,
+    sequence: U64,
+    region: U32,
+    log_bytes: U32,
+    log_checksum: U32,
+}
+
+impl Anchor {
+    fn sealed(self) -> Anchor {
+        Anchor { checksum: crc32c::crc32c(&self.as_bytes()[4..]).into(), ..self }
+    }
+
+    fn region_offset(&self) -> u64 {
+        BLOCK_BYTES + u64::from(self.region.get() & 1) * REGION_BYTES
+    }
+}
+
+fn padded(mut bytes: Vec<u8>) -> Vec<u8> {
+    bytes.resize(bytes.len().next_multiple_of(BLOCK_BYTES as usize), 0);
+    bytes
+}
+
+pub(crate) struct Journal {
+    /// The offsets of the copies.
+    copies: [u64; 2],
+    anchor: Anchor,
+}
+
+impl Journal {
+    /// Writes the journal of an empty catalog at `start`.
+    pub fn format(io: &dyn DiskIo, start: u64) -> PoolResult {
+        let anchor = Anchor { magic: MAGIC, version: VERSION.into(), ..zerocopy::FromZeros::new_zeroed() };
+        Journal { copies: [start, start + COPY_BYTES], anchor }.commit(io, &[], &Catalog::default())
+    }
+
+    /// Reads the latest intact copy, and makes both copies durable and identical.
+    pub fn open(io: &dyn DiskIo, start: u64) -> PoolResult<(Journal, Catalog)> {
+        let copies = [start, start + COPY_BYTES];
+        let anchors = copies.map(|copy| read_anchor(io, copy));
+        if let Some(newer) = anchors.iter().flatten().find(|anchor| anchor.version != VERSION) {
+            let version = newer.version;
+            return Err(ErrorKind::Storage.error(format!(
+                "the catalog has version {version}, but this release reads {VERSION}; upgrade Plinth"
+            )));
+        }
+        // Both logs are durable before either anchor is written, so the latest anchor describes both.
+        let anchor = match anchors {
+            [Ok(a), Ok(b)] => std::cmp::max_by_key(a, b, |anchor| anchor.sequence.get()),
+            [a, b] => a.or(b)?,
+        };
+        let logs = copies.map(|copy| read_log(io, copy, &anchor));
+        let log = logs[0].as_ref().or(logs[1].as_ref()).map_err(Clone::clone)?;
+        let (mut catalog, mut rest) = (Catalog::default(), &log[..]);
+        while !rest.is_empty() {
+            let (changes, next) = Change::decode_all(rest).ok_or_else(|| corrupt("a record is invalid"))?;
+            changes.into_iter().for_each(|change| drop(catalog.apply(change)));
+            rest = &next[next.len() % BLOCK_BYTES as usize..];
+        }
+        for (copy, _) in copies.iter().zip(&logs).filter(|(_, log)| log.is_err()) {
+            tracing::warn!(offset = copy, "repairing a corrupt copy of the pool's catalog");
+            io.write(copy + anchor.region_offset(), log).map_err(io_error)?;
+        }
+        let mut journal = Journal { copies, anchor };
+        journal.write_anchors(io, anchor)?;
+        Ok((journal, catalog))
+    }
+
+    /// The number of the last transaction.
+    pub fn sequence(&self) -> u64 {
+        self.anchor.sequence.get()
+    }
+
+    /// Commits `changes`, which `catalog` already includes. After an error other than `Limit`, the outcome is unknown.
+    pub fn commit(&mut self, io: &dyn DiskIo, changes: &[Change], catalog: &Catalog) -> PoolResult {
+        let mut record = padded(Change::encode_all(changes)?);
+        let mut next = Anchor { sequence: self.sequence().saturating_add(1).into(), ..self.anchor };
+        let fits = u64::from(next.log_bytes.get()) + record.len() as u64 <= REGION_BYTES;
+        if !fits || next.sequence.get().is_multiple_of(CHECKPOINT_INTERVAL) {
+            record = checkpoint(catalog)?;
+            next = Anchor { region: next.region ^ 1, log_bytes: U32::ZERO, log_checksum: U32::ZERO, ..next };
+        }
+        for copy in self.copies {
+            io.write(copy + next.region_offset() + u64::from(next.log_bytes.get()), &record)
+                .map_err(io_error)?;
+        }
+        io.flush().map_err(io_error)?;
+        next.log_bytes += record.len() as u32;
+        next.log_checksum = crc32c::crc32c_append(next.log_checksum.get(), &record).into();
+        self.write_anchors(io, next.sealed())
+    }
+
+    fn write_anchors(&mut self, io: &dyn DiskIo, anchor: Anchor) -> PoolResult {
+        let block = padded(anchor.as_bytes().to_vec());
+        self.copies
+            .iter()
+            .try_for_each(|copy| io.write(*copy, &block))
+            .and_then(|()| io.flush())
+            .map_err(io_error)?;
+        self.anchor = anchor;
+        Ok(())
+    }
+}
+
+fn corrupt(reason: &str) -> pool_catalog::PoolError {
+    ErrorKind::Storage.error(format!("both copies of the pool's catalog are corrupt: {reason}"))
+}
+
+fn read_anchor(io: &dyn DiskIo, copy: u64) -> PoolResult<Anchor> {
+    let block = io.read(copy, BLOCK_BYTES as usize).map_err(io_error)?;
+    let anchor = Anchor::read_from_prefix(&block).ok().map(|(anchor, _)| anchor);
+    anchor
+        .filter(|anchor| anchor.magic == MAGIC && *anchor == anchor.sealed())
+        .ok_or_else(|| corrupt("the anchor is invalid"))
+}
+
+fn read_log(io: &dyn DiskIo, copy: u64, anchor: &Anchor) -> PoolResult<block::Buf> {
+    let len = u64::from(anchor.log_bytes.get());
+    if !(1..=REGION_BYTES).contains(&len) || !len.is_multiple_of(BLOCK_BYTES) {
+        return Err(corrupt("the length is invalid"));
+    }
+    let log = io.read(copy + anchor.region_offset(), len as usize).map_err(io_error)?;
+    if anchor.log_checksum == crc32c::crc32c(&log) {
+        Ok(log)
+    } else {
+        Err(corrupt("the checksum does not match"))
+    }
+}
+
+/// Encodes the whole catalog. The audit log is omitted if necessary, so that a deletion always fits.
+fn checkpoint(catalog: &Catalog) -> PoolResult<Vec<u8>> {
+    let changes = catalog.checkpoint();
+    for len in [changes.len(), changes.len() - catalog.audit.len()] {
+        let record = padded(Change::encode_all(&changes[..len])?);
+        if record.len() as u64 <= REGION_BYTES {
+            return Ok(record);
+        }
+        tracing::warn!("the pool's catalog is too large to store its audit log");
+    }
+    Err(ErrorKind::Limit.error("the pool's catalog exceeds 4 MiB; delete snapshots or mappings"))
+}

@@ -1,0 +1,307 @@
+//! An open pool, and the execution of edits.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::sync::Arc;
+
+use base::Entropy;
+use block::BlockDevice;
+use clvm_map::MappedVolume;
+use clvm_thin::ReadOnlyCause;
+use pool_catalog::api::Edit;
+use pool_catalog::{
+    AuditEntry, Catalog, Change, ErrorKind, Host, PlanContext, PoolError, PoolResult, Transaction,
+};
+
+use crate::disk::{DiskIo, drain, io_error};
+use crate::exports::ExportedVolume;
+use crate::journal::Journal;
+use crate::layout::Layout;
+use crate::thin_devices::ThinDevices;
+
+/// From this metadata usage on, new volumes and snapshots are refused, so that the rest remains for writes.
+const METADATA_PERCENT_MAX: u64 = 90;
+/// How many steps of a deletion run before it is acknowledged. The others run in the background.
+const FOREGROUND_RECLAIM_STEPS: usize = 8;
+
+/// What a pool needs from the node that serves it.
+pub trait Frontend {
+    /// The time, in Unix seconds.
+    fn now(&self) -> u64;
+    /// The source of IDs.
+    fn entropy(&mut self) -> &mut dyn Entropy;
+    /// Makes the target admit exactly these hosts, and show them exactly these volumes.
+    fn export(
+        &mut self,
+        hosts: &BTreeMap<String, Host>,
+        volumes: &BTreeMap<String, Arc<ExportedVolume>>,
+    ) -> PoolResult;
+    /// The initiators that are logged in, in lowercase.
+    fn sessions(&self) -> PoolResult<BTreeSet<String>>;
+    /// Whether the target has opened so recently that hosts may still be reconnecting.
+    fn expects_reconnects(&self) -> bool;
+    /// The target's name and portals.
+    fn target(&self) -> PoolResult<(String, Vec<String>)>;
+}
+
+/// A pool that this node serves. One thread owns it.
+pub struct OpenPool {
+    pub(crate) io: Rc<dyn DiskIo>,
+    disk: Arc<dyn BlockDevice>,
+    pub(crate) layout: Layout,
+    journal: Journal,
+    pub(crate) catalog: Catalog,
+    pub(crate) thin: ThinDevices,
+    pub(crate) exported: BTreeMap<String, Arc<ExportedVolume>>,
+    pub(crate) wwn_prefix: String,
+    /// Why the last run of each schedule failed.
+    pub(crate) schedule_errors: BTreeMap<String, PoolError>,
+    is_lvm_list_stale: bool,
+    failure: Option<PoolError>,
+}
+
+fn device_of(change: &Change) -> Option<u32> {
+    match change {
+        Change::Volume(_, volume) => volume.as_ref().map(|volume| volume.device),
+        Change::Snapshot(_, snapshot) => snapshot.as_ref().map(|snapshot| snapshot.device),
+        _ => None,
+    }
+}
+
+impl OpenPool {
+    /// Recovers the pool on `disk`, and exports its volumes. `io` must access the same disk.
+    pub fn open(
+        disk: Arc<dyn BlockDevice>,
+        io: Rc<dyn DiskIo>,
+        frontend: &mut dyn Frontend,
+    ) -> PoolResult<OpenPool> {
+        let layout = Layout::find(&*io)?.ok_or_else(|| ErrorKind::Storage.error("the disk holds no pool"))?;
+        let (journal, catalog) = Journal::open(&*io, layout.journal_offset()?)?;
+        let mut pool = OpenPool {
+            thin: ThinDevices::open(Rc::clone(&io), &disk, &layout, &catalog)?,
+            wwn_prefix: format!("60000000{:08x}", crc32c::crc32c(layout.uuid().as_bytes())),
+            io,
+            disk,
+            layout,
+            journal,
+            catalog,
+            exported: BTreeMap::new(),
+            schedule_errors: BTreeMap::new(),
+            is_lvm_list_stale: true,
+            failure: None,
+        };
+        pool.export(&pool.volume_names(), frontend)?;
+        Ok(pool)
+    }
+
+    /// The committed catalog.
+    pub fn catalog(&self) -> &Catalog {
+        &self.catalog
+    }
+
+    fn volume_names(&self) -> Vec<String> {
+        self.catalog.volumes.keys().cloned().collect()
+    }
+
+    /// Fails if the pool must be closed and opened again.
+    pub fn check(&self) -> PoolResult {
+        match (&self.failure, self.thin.status().read_only) {
+            _ if self.disk.is_fenced() => Err(io_error(block::IoErrorKind::Fenced.into())),
+            (Some(error), _) => Err(error.clone()),
+            (None, Some(ReadOnlyCause::Io(error))) => Err(io_error(error)),
+            (None, _) => Ok(()),
+        }
+    }
+
+    /// Fails all further I/O to the volumes, and waits for the requests in flight.
+    pub fn fence(&self) {
+        drain(&*self.io, self.exported.values().map(|volume| &volume.device), MappedVolume::fence);
+    }
+
+    /// Stops the pool, because its memory, its disk and its target may disagree.
+    fn fail(&mut self, error: PoolError) -> PoolError {
+        self.fence();
+        self.failure.insert(error).clone()
+    }
+
+    /// Puts all completed writes and discards on stable storage.
+    pub fn flush(&self) -> PoolResult {
+        self.thin.commit().and_then(|()| self.io.flush().map_err(io_error))
+    }
+
+    /// Checks an edit, and returns what it would do.
+    pub fn plan(&mut self, edit: &Edit, frontend: &mut dyn Frontend) -> PoolResult<Transaction> {
+        self.check()?;
+        let (now, sequence) = (frontend.now(), self.journal.sequence().saturating_add(1));
+        let context = PlanContext {
+            now,
+            sequence,
+            entropy: frontend.entropy(),
+            unused_device: &mut || self.thin.unused_id(),
+        };
+        let transaction = pool_catalog::plan(&self.catalog, edit, context)?;
+        let (used, total) = self.thin.status().metadata;
+        if !transaction.devices.is_empty()
+            && transaction.discarded.is_none()
+            && used * 100 >= total * METADATA_PERCENT_MAX
+        {
+            return Err(ErrorKind::NoSpace.error(format!(
+                "the pool's metadata is {}% full; delete snapshots, or run `plinth pool grow`",
+                used * 100 / total
+            )));
+        }
+        self.check_unused(&transaction, frontend)?;
+        Ok(transaction)
+    }
+
+    fn check_unused(&self, transaction: &Transaction, frontend: &dyn Frontend) -> PoolResult {
+        let Some(name) = transaction.discarded.as_ref().filter(|name| self.exported.contains_key(*name))
+        else {
+            return Ok(());
+        };
+        match self.catalog.connected_hosts(self.catalog.volume(name)?, &frontend.sessions()?).first() {
+            Some(host) => Err(ErrorKind::InUse.error(format!(
+                "host {host} is logged in to volume {name}; unmount it there, and then log out or run `plinth volume unmap`"
+            ))),
+            None if frontend.expects_reconnects() => {
+                Err(ErrorKind::Unavailable.error(format!("the pool has just started, and the hosts of {name} may be reconnecting")))
+            }
+            None => Ok(()),
+        }
+    }
+
+    /// Performs an edit, and records `caller` in the audit log. Returns whether anything has changed.
+    pub fn edit(
+        &mut self,
+        edit: &Edit,
+        caller: Option<&str>,
+        frontend: &mut dyn Frontend,
+    ) -> PoolResult<bool> {
+        let mut transaction = self.plan(edit, frontend)?;
+        if transaction.changes.is_empty() {
+            return Ok(false);
+        }
+        let (sequence, time) = (self.journal.sequence().saturating_add(1), frontend.now());
+        let entry = caller.map(|caller| AuditEntry {
+            sequence,
+            time,
+            caller: caller.to_owned(),
+            action: edit.to_string(),
+        });
+        transaction.changes.extend(entry.map(Change::Audit));
+        let undo = self.commit_suspended(&transaction, frontend)?;
+        if let Err(error) = self.export_changes(&transaction.changes, frontend) {
+            // A LUN that the target refuses would keep the whole pool from starting after the next failover.
+            if error.kind != ErrorKind::Refused || !matches!(edit, Edit::CreateVolume(_) | Edit::Map(..)) {
+                return Err(self.fail(error));
+            }
+            self.commit(&undo)
+                .and_then(|_| self.export_changes(&undo, frontend))
+                .map_err(|error| self.fail(error))?;
+            return Err(error);
+        }
+        let has_freed = undo.iter().filter_map(device_of).any(|device| self.thin.garbage.contains(&device));
+        if has_freed && let Err(error) = (0..FOREGROUND_RECLAIM_STEPS).try_for_each(|_| self.thin.reclaim()) {
+            tracing::warn!(pool = %self.layout.name(), %error, "cannot free the space of a deleted device yet");
+        }
+        Ok(true)
+    }
+
+    /// Creates a transaction's devices and commits its changes while its volumes are suspended.
+    fn commit_suspended(
+        &mut self,
+        transaction: &Transaction,
+        frontend: &dyn Frontend,
+    ) -> PoolResult<Vec<Change>> {
+        let device = |name| Some((name, Arc::clone(&self.exported.get::<String>(name)?.device)));
+        let suspended: BTreeMap<&String, _> = transaction.suspended.iter().filter_map(device).collect();
+        if !suspended.is_empty() {
+            drain(&*self.io, suspended.values(), MappedVolume::suspend);
+            // The new tables do not know which writes are unflushed.
+            self.flush().map_err(|error| self.fail(error))?;
+        }
+        // A host may have logged in since the plan. One that logs in from now on cannot read the old contents.
+        let result = self
+            .check_unused(transaction, frontend)
+            .and_then(|()| transaction.devices.iter().try_for_each(|device| self.thin.create(*device)))
+            .and_then(|()| self.commit(&transaction.changes));
+        self.check().map_err(|error| self.fail(error))?;
+        for (name, device) in suspended {
+            if let Some(volume) = self.catalog.volumes.get(name) {
+                device.exchange(self.thin.table(volume).map_err(|error| self.fail(error))?);
+            }
+            device.resume();
+        }
+        result
+    }
+
+    /// Commits changes, and returns the changes that revert them.
+    fn commit(&mut self, changes: &[Change]) -> PoolResult<Vec<Change>> {
+        let mut undo: Vec<Change> = changes.iter().map(|change| self.catalog.apply(change.clone())).collect();
+        undo.reverse();
+        match self.journal.commit(&*self.io, changes, &self.catalog) {
+            Ok(()) => {}
+            Err(error) if error.kind == ErrorKind::Limit => {
+                undo.into_iter().for_each(|change| drop(self.catalog.apply(change)));
+                self.catalog.audit.retain(|entry| entry.sequence <= self.journal.sequence());
+                return Err(error);
+            }
+            Err(error) => return Err(self.fail(error)),
+        }
+        self.thin.garbage.extend(undo.iter().filter_map(device_of));
+        changes.iter().filter_map(device_of).for_each(|device| _ = self.thin.garbage.remove(&device));
+        self.is_lvm_list_stale |= changes.iter().any(|change| matches!(change, Change::Volume(..)));
+        Ok(undo)
+    }
+
+    fn export_changes(&mut self, changes: &[Change], frontend: &mut dyn Frontend) -> PoolResult {
+        if changes.iter().any(|change| matches!(change, Change::Host(..))) {
+            return self.export(&self.volume_names(), frontend);
+        }
+        let exported_name = |change: &Change| match change {
+            Change::Volume(name, Some(volume)) if !volume.mappings.is_empty() => Some(name.clone()),
+            Change::Volume(name, _) if self.exported.contains_key(name) => Some(name.clone()),
+            _ => None,
+        };
+        let names: Vec<String> = changes.iter().filter_map(exported_name).collect();
+        if names.is_empty() { Ok(()) } else { self.export(&names, frontend) }
+    }
+
+    /// Extends the pool over the first `bytes` of its disk. Returns whether it has grown.
+    pub fn grow(&mut self, bytes: u64, frontend: &mut dyn Frontend) -> PoolResult<bool> {
+        self.check()?;
+        let has_grown = self
+            .layout
+            .grow(&*self.io, bytes, frontend.now(), frontend.entropy())
+            .map_err(|error| self.fail(error))?;
+        self.thin.grow(&self.disk, &self.layout).map(|()| has_grown)
+    }
+
+    /// Frees some space of deleted volumes and snapshots. Returns whether more remains.
+    pub fn reclaim(&mut self) -> PoolResult<bool> {
+        self.check()?;
+        self.thin.reclaim().map(|()| !self.thin.garbage.is_empty())
+    }
+
+    /// Runs the schedules that are due, and commits discards so that their space is returned. Call it about once a second.
+    pub fn tick(&mut self, frontend: &mut dyn Frontend) -> PoolResult {
+        let due = self.catalog.schedules.iter().filter(|(_, schedule)| schedule.is_due(frontend.now()));
+        let due: Vec<String> = due.map(|(name, _)| name.clone()).collect();
+        self.schedule_errors.clear();
+        for name in due {
+            if let Err(error) = self.edit(&Edit::RunSchedule(name.clone()), None, frontend) {
+                self.schedule_errors.insert(name, error);
+            }
+        }
+        self.check().and_then(|()| self.thin.commit())
+    }
+
+    /// Updates the list of volumes in the LVM metadata. Returns whether volumes may have changed since the last call.
+    pub fn update_lvm_metadata(&mut self, frontend: &mut dyn Frontend) -> PoolResult<bool> {
+        self.check()?;
+        if self.is_lvm_list_stale {
+            self.layout.list_volumes(&*self.io, &self.catalog, frontend.now(), frontend.entropy())?;
+        }
+        Ok(std::mem::take(&mut self.is_lvm_list_stale))
+    }
+}

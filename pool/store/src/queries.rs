@@ -1,0 +1,203 @@
+//! The replies to queries.
+
+use std::collections::BTreeSet;
+
+use clvm_thin::ReadOnlyCause;
+use pool_catalog::api::{
+    AccessRecords, HostView, MappingView, Page, PoolDetails, PoolUsage, Query, ScheduleView, SnapshotView,
+    VolumeView,
+};
+use pool_catalog::{ErrorKind, Host, PoolResult, Snapshot, Volume};
+use serde::Serialize;
+use serde_json::Value;
+
+use crate::disk::BLOCK_BYTES;
+use crate::open_pool::{Frontend, OpenPool};
+
+/// From this usage of data or metadata on, the pool reports a problem.
+const WARNING_PERCENT: u64 = 80;
+
+/// Converts a reply to JSON.
+pub fn to_reply(reply: impl Serialize) -> PoolResult<Value> {
+    serde_json::to_value(reply).map_err(|e| ErrorKind::Storage.error(format!("cannot encode the reply: {e}")))
+}
+
+impl OpenPool {
+    /// The pool's usage and problems. Does no I/O.
+    pub fn details(&self) -> PoolDetails {
+        let (status, catalog, name) = (self.thin.status(), &self.catalog, self.layout.name());
+        let mut problems = Vec::new();
+        let is_metadata_full = status.read_only == Some(ReadOnlyCause::Full);
+        for (what, (used, total), is_full) in
+            [("data", status.data, false), ("metadata", status.metadata, is_metadata_full)]
+        {
+            let advice =
+                format!("delete snapshots or volumes, or enlarge the disk and run `plinth pool grow {name}`");
+            if is_full || used >= total {
+                problems
+                    .push(format!("its {what} space is full, so writes that need new space fail; {advice}"));
+            } else if used * 100 >= total * WARNING_PERCENT {
+                problems.push(format!("its {what} space is {}% full; {advice}", used * 100 / total));
+            }
+        }
+        problems.extend(status.read_only.filter(|_| !is_metadata_full).map(|cause| cause.to_string()));
+        problems.extend(
+            self.schedule_errors
+                .iter()
+                .map(|(name, error)| format!("schedule {name} takes no snapshots: {error}")),
+        );
+        problems.extend(
+            catalog
+                .is_retired
+                .then(|| format!("its deletion was interrupted; run `plinth pool delete {name}` again")),
+        );
+        let usage = PoolUsage {
+            size_bytes: status.data.1 * self.thin.chunk_bytes,
+            used_bytes: status.data.0 * self.thin.chunk_bytes,
+            provisioned_bytes: catalog
+                .volumes
+                .values()
+                .fold(0, |sum, volume| volume.size_bytes.saturating_add(sum)),
+            metadata_bytes: status.metadata.1 * BLOCK_BYTES,
+            metadata_used_bytes: status.metadata.0 * BLOCK_BYTES,
+            volumes: catalog.volumes.len() as u64,
+            snapshots: catalog.snapshots.len() as u64,
+            hosts: catalog.hosts.len() as u64,
+            reclaiming: !self.thin.garbage.is_empty(),
+        };
+        PoolDetails { usage, problems, ..PoolDetails::default() }
+    }
+
+    /// Answers a query.
+    pub fn query(&self, query: &Query, frontend: &dyn Frontend) -> PoolResult<Value> {
+        let (catalog, pool) = (&self.catalog, || self.layout.name().to_owned());
+        match query {
+            Query::Pool => to_reply(self.details()),
+            Query::Volume(name) => to_reply(self.volume_view(
+                name,
+                catalog.volume(name)?,
+                frontend.target()?,
+                &frontend.sessions()?,
+            )?),
+            Query::Volumes(page) => {
+                let (target, sessions) = (frontend.target()?, frontend.sessions()?);
+                let records = catalog.volumes.iter().map(|(name, volume)| (name.clone(), volume));
+                to_reply(Page::select(records, page, |name, volume| {
+                    self.volume_view(name, volume, target.clone(), &sessions)
+                })?)
+            }
+            Query::Snapshot(key) => to_reply(self.snapshot_view(
+                &key.volume,
+                &key.name,
+                catalog.snapshot(&key.volume, &key.name)?,
+            )?),
+            Query::Snapshots(volume, page) => {
+                let records: Vec<_> = match volume {
+                    Some(volume) => catalog.volume(volume).map(|_| catalog.snapshots_of(volume).collect())?,
+                    None => catalog.snapshots.iter().collect(),
+                };
+                let records = records
+                    .into_iter()
+                    .map(|record @ ((volume, name), _)| (format!("{volume}@{name}"), record));
+                to_reply(Page::select(records, page, |_, ((volume, name), snapshot)| {
+                    self.snapshot_view(volume, name, snapshot)
+                })?)
+            }
+            Query::Schedules(page) => {
+                to_reply(Page::select(catalog.schedules.clone().into_iter(), page, |name, schedule| {
+                    let (every_seconds, keep, next_run) =
+                        (schedule.every_seconds, schedule.keep, schedule.next_run());
+                    Ok(ScheduleView {
+                        pool: pool(),
+                        name: name.to_owned(),
+                        volumes: schedule.volumes,
+                        every_seconds,
+                        keep,
+                        next_run,
+                    })
+                })?)
+            }
+            Query::Hosts => {
+                let sessions = frontend.sessions()?;
+                to_reply(
+                    catalog
+                        .hosts
+                        .iter()
+                        .map(|(name, host)| self.host_view(name, host, &sessions))
+                        .collect::<Vec<_>>(),
+                )
+            }
+            Query::Access => {
+                to_reply(AccessRecords { hosts: catalog.hosts.clone(), tokens: catalog.tokens.clone() })
+            }
+            Query::Audit(page) => {
+                let records = catalog
+                    .audit
+                    .iter()
+                    .map(|entry| (format!("{:020} {}", entry.sequence, entry.action), entry));
+                to_reply(Page::select(records, page, |_, entry| Ok(entry))?)
+            }
+        }
+    }
+
+    fn volume_view(
+        &self,
+        name: &str,
+        volume: &Volume,
+        (target, portals): (String, Vec<String>),
+        sessions: &BTreeSet<String>,
+    ) -> PoolResult<VolumeView> {
+        let mapping = |(host, read_only): (&String, &bool)| MappingView {
+            host: host.clone(),
+            read_only: *read_only,
+            group: !self.catalog.hosts.contains_key(host),
+            chap: self.catalog.members(host).iter().any(|(_, host)| host.secret.is_some()),
+        };
+        Ok(VolumeView {
+            pool: self.layout.name().to_owned(),
+            name: name.to_owned(),
+            size_bytes: volume.size_bytes,
+            used_bytes: self.thin.used_bytes(volume.device)?,
+            created: volume.created,
+            source: volume.source.clone(),
+            limits: volume.limits,
+            wwn: self.wwn(volume),
+            target,
+            lun: volume.lun,
+            portals,
+            mappings: volume.mappings.iter().map(mapping).collect(),
+            connected: self.catalog.connected_hosts(volume, sessions),
+            snapshots: self.catalog.snapshots_of(name).count() as u64,
+        })
+    }
+
+    fn snapshot_view(&self, volume: &str, name: &str, snapshot: &Snapshot) -> PoolResult<SnapshotView> {
+        Ok(SnapshotView {
+            pool: self.layout.name().to_owned(),
+            volume: volume.to_owned(),
+            name: name.to_owned(),
+            size_bytes: snapshot.size_bytes,
+            used_bytes: self.thin.used_bytes(snapshot.device)?,
+            created: snapshot.created,
+            schedule: snapshot.schedule.clone(),
+        })
+    }
+
+    fn host_view(&self, name: &str, host: &Host, sessions: &BTreeSet<String>) -> HostView {
+        let pool = self.layout.name();
+        HostView {
+            name: name.to_owned(),
+            initiators: host.initiators.clone(),
+            groups: host.groups.clone(),
+            chap: host.secret.is_some(),
+            secret: None,
+            pools: vec![pool.to_owned()],
+            volumes: self
+                .catalog
+                .volumes_of(name, host)
+                .map(|(volume, _)| format!("{pool}/{volume}"))
+                .collect(),
+            connected: !host.initiators.is_disjoint(sessions),
+        }
+    }
+}

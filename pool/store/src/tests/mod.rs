@@ -1,0 +1,269 @@
+//! A node with a simulated disk, which can fail at any request.
+
+mod scenarios;
+mod simulation;
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
+
+use base::Entropy;
+use base::random::SeededRandom;
+use block::{
+    BlockDevice, Buf, Bufs, Channel, ChannelContext, CompletionHandler, CompletionQueue, Features, Geometry,
+    IoError, IoErrorKind, Op, Request, ResizeWatcher,
+};
+use pool_catalog::api::{AccessEdit, Edit, NewSnapshot, NewVolume, SnapshotName};
+use pool_catalog::{ErrorKind, Host, PoolResult};
+use world::disk::{CrashPolicy, InFlightPolicy, TearGranularity, Timing};
+use world::{FaultConfig, FaultDevice};
+
+use crate::layout::{self, DiskContents};
+use crate::{DiskIo, ExportedVolume, Frontend, OpenPool, PinnedDisk};
+
+const CHUNK: u64 = 64 << 10;
+
+/// A disk that fails every request once its budget of requests is used up.
+#[derive(Debug)]
+struct FailingDisk {
+    lower: FaultDevice,
+    budget: Arc<AtomicI64>,
+    fence_count: AtomicU64,
+}
+
+struct FailingChannel(Rc<dyn Channel>, Arc<AtomicI64>, CompletionQueue);
+
+impl Channel for FailingChannel {
+    fn submit(&self, request: Request) {
+        if self.1.fetch_sub(1, Ordering::Relaxed) > 0 {
+            self.0.submit(request);
+        } else {
+            self.2.push(request, Err(IoErrorKind::Fenced.into()));
+        }
+    }
+}
+
+impl BlockDevice for FailingDisk {
+    fn geometry(&self) -> Geometry {
+        self.lower.geometry()
+    }
+    fn features(&self) -> Features {
+        self.lower.features()
+    }
+    fn open(&self, context: &ChannelContext) -> Result<Rc<dyn Channel>, IoError> {
+        Ok(Rc::new(FailingChannel(
+            self.lower.open(context)?,
+            Arc::clone(&self.budget),
+            context.completions.clone(),
+        )))
+    }
+    fn fence_count(&self) -> u64 {
+        self.fence_count.load(Ordering::Relaxed)
+    }
+    fn watch_size(&self, _: Weak<dyn ResizeWatcher>) {}
+}
+
+#[derive(Default)]
+struct Completion(RefCell<Option<Request>>);
+
+impl CompletionHandler for Completion {
+    fn complete(&self, _: u64, request: Request) {
+        *self.0.borrow_mut() = Some(request);
+    }
+}
+
+/// A handle to the disk or to a volume.
+struct Handle(Rc<dyn Channel>, Rc<ChannelContext>);
+
+impl Handle {
+    fn start(&self, mut request: Request) -> Rc<Completion> {
+        let completion = Rc::<Completion>::default();
+        request.push_frame(Rc::clone(&completion) as _, 0);
+        self.0.submit(request);
+        completion
+    }
+
+    fn wait(&self, completion: &Completion) -> Result<Request, IoError> {
+        let done = (0..10_000).find_map(|_| {
+            self.pause();
+            completion.0.take()
+        });
+        let done = done.expect("a request never completed");
+        done.result.map(|()| done)
+    }
+
+    fn run(&self, request: Request) -> Result<Request, IoError> {
+        self.wait(&self.start(request))
+    }
+}
+
+fn write_request(offset: u64, bytes: &[u8]) -> Request {
+    Request::write(offset, Bufs::from_iter([Buf::copy_of(bytes)]), false)
+}
+
+impl DiskIo for Handle {
+    fn read(&self, offset: u64, len: usize) -> Result<Buf, IoError> {
+        Ok(self.run(Request::read(offset, Bufs::from_iter([Buf::zeroed(len)])))?.bufs.remove(0))
+    }
+    fn write(&self, offset: u64, bytes: &[u8]) -> Result<(), IoError> {
+        self.run(write_request(offset, bytes)).map(drop)
+    }
+    fn flush(&self) -> Result<(), IoError> {
+        self.run(Request::flush()).map(drop)
+    }
+    fn discard(&self, offset: u64, len: u64) -> Result<(), IoError> {
+        self.run(Request::new(Op::Discard, offset, len)).map(drop)
+    }
+    fn pause(&self) {
+        self.1.completions.run();
+        self.1.notifications.dispatch();
+    }
+}
+
+struct FakeTarget {
+    random: SeededRandom,
+    volumes: BTreeMap<String, Arc<ExportedVolume>>,
+    luns_max: usize,
+    /// The initiator that each of the next queries finds logged in, last first.
+    logins: RefCell<Vec<Option<&'static str>>>,
+}
+
+impl Frontend for FakeTarget {
+    fn now(&self) -> u64 {
+        1_800_000_000
+    }
+    fn entropy(&mut self) -> &mut dyn Entropy {
+        &mut self.random
+    }
+    fn export(
+        &mut self,
+        _: &BTreeMap<String, Host>,
+        volumes: &BTreeMap<String, Arc<ExportedVolume>>,
+    ) -> PoolResult {
+        if volumes.len() > self.luns_max {
+            return Err(ErrorKind::Refused.error("too many LUNs"));
+        }
+        self.volumes.clone_from(volumes);
+        Ok(())
+    }
+    fn sessions(&self) -> PoolResult<BTreeSet<String>> {
+        Ok(self.logins.borrow_mut().pop().flatten().into_iter().map(str::to_owned).collect())
+    }
+    fn expects_reconnects(&self) -> bool {
+        false
+    }
+    fn target(&self) -> PoolResult<(String, Vec<String>)> {
+        Ok(Default::default())
+    }
+}
+
+struct Node {
+    disk: Arc<FailingDisk>,
+    context: Rc<ChannelContext>,
+    target: FakeTarget,
+}
+
+impl Node {
+    fn new(seed: u64, bytes: u64) -> Node {
+        let sector = if seed % 4 == 1 { 512 } else { 4096 };
+        let crash = CrashPolicy::Any(TearGranularity::Logical);
+        let lower = FaultDevice::new(FaultConfig {
+            timing: Timing::Immediate,
+            crash,
+            ..FaultConfig::harsh(bytes, sector, seed)
+        });
+        Node {
+            disk: Arc::new(FailingDisk { lower, budget: Arc::new(i64::MAX.into()), fence_count: 0.into() }),
+            context: Rc::new(ChannelContext::in_memory_only()),
+            target: FakeTarget {
+                random: SeededRandom::new(!seed),
+                volumes: BTreeMap::new(),
+                luns_max: usize::MAX,
+                logins: RefCell::default(),
+            },
+        }
+    }
+
+    fn handle(&self, device: &dyn BlockDevice) -> Handle {
+        Handle(device.open(&self.context).unwrap(), Rc::clone(&self.context))
+    }
+
+    fn volume(&self, name: &str) -> Handle {
+        self.handle(&*self.target.volumes[name].device)
+    }
+
+    /// Creates the pool unless it exists, and the hosts a and b.
+    fn create(&mut self) -> PoolResult<OpenPool> {
+        let io = self.handle(&*self.disk);
+        match layout::probe(&io)? {
+            DiskContents::Pool { .. } => {}
+            DiskContents::Other => panic!("an interrupted format left the disk unrecognizable"),
+            DiskContents::Empty | DiskContents::Claimed(_) => {
+                let uuid = layout::claim(&io, &mut self.target.random)?;
+                layout::format(
+                    &io,
+                    ("tank", &uuid),
+                    self.disk.geometry().size_bytes,
+                    1,
+                    &mut self.target.random,
+                )?;
+            }
+        }
+        let mut pool = self.open()?;
+        for name in ["a", "b"] {
+            let host = Host { initiators: [format!("iqn.{name}")].into(), ..Host::default() };
+            self.edit(&mut pool, &Edit::Access(AccessEdit::CreateHost(name.into(), host)))?;
+        }
+        Ok(pool)
+    }
+
+    fn open(&mut self) -> PoolResult<OpenPool> {
+        let disk = PinnedDisk::new(Arc::clone(&self.disk) as _)?;
+        let io = Rc::new(self.handle(&*disk));
+        OpenPool::open(disk, io, &mut self.target)
+    }
+
+    fn edit(&mut self, pool: &mut OpenPool, edit: &Edit) -> PoolResult<bool> {
+        pool.edit(edit, Some("test"), &mut self.target)
+    }
+
+    fn fail_after(&self, requests: u64) {
+        self.disk.budget.store(requests.min(i64::MAX as u64) as i64, Ordering::Relaxed);
+    }
+
+    fn has_failed(&self) -> bool {
+        self.disk.budget.load(Ordering::Relaxed) < 0
+    }
+
+    /// Ends the node's incarnation. In a failover, the disk's cache survives.
+    fn crash(&self, loses_power: bool) {
+        if loses_power {
+            self.disk.lower.crash(InFlightPolicy::Fail);
+        }
+        self.disk.fence_count.fetch_add(1, Ordering::Relaxed);
+        self.fail_after(u64::MAX);
+    }
+}
+
+fn new_volume(name: &str, size_bytes: u64) -> Edit {
+    Edit::CreateVolume(NewVolume {
+        name: name.into(),
+        size_bytes: Some(size_bytes),
+        hosts: vec!["a".into()],
+        ..NewVolume::default()
+    })
+}
+
+fn new_snapshot(volume: &str, name: &str) -> Edit {
+    Edit::CreateSnapshot(NewSnapshot { name: name.into(), volumes: vec![volume.into()] })
+}
+
+fn snapshot_name(volume: &str, name: &str) -> SnapshotName {
+    SnapshotName { volume: volume.into(), name: name.into() }
+}
+
+fn delete_volume(name: &str) -> Edit {
+    Edit::DeleteVolume { name: name.into(), snapshots: true }
+}

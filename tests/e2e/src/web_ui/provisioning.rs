@@ -1,0 +1,83 @@
+//! Creates, maps, snapshots and deletes a volume with the keyboard.
+
+use anyhow::{Result, ensure};
+
+use super::browser::{Browser, DESKTOP, ESCAPE, PHONE};
+use super::fixture::WebUiFixture;
+
+const HOST: &str = "web1";
+const ROWS: &str = "#provisioning tbody tr";
+
+/// Opens the form of the button with `label`, types into its fields, and submits it.
+fn submit(browser: &Browser, label: &str, fields: &[(&str, &str)]) -> Result<()> {
+    browser.wait_for_count("dialog[open]", 0)?;
+    browser.press(&format!("button[aria-label='{label}']"))?;
+    for (name, text) in fields {
+        browser.tab_to(&format!("#form [name={name}]"))?;
+        browser.press_keys(text.chars())?;
+    }
+    browser.press("#submit")
+}
+
+pub fn volume_lifecycle(fixture: &WebUiFixture) -> Result<()> {
+    let browser = &fixture.browser;
+    let view = |name: &str| {
+        browser
+            .wait_for_count("dialog[open]", 0)
+            .and_then(|()| browser.press(&format!("#views a[href='#/{name}']")))
+    };
+    let expect_dialog = |screenshot, parts: &[&str]| {
+        browser.wait_for_text("dialog", parts)?;
+        fixture.screenshot_and_audit(screenshot)?;
+        browser.press_keys([ESCAPE])
+    };
+    fixture.run_on_host(
+        HOST,
+        "truncate -s 128M /srv/pool.img && plinth pool create tank --disk /srv/pool.img",
+    )?;
+    fixture.run_on_host(HOST, "for n in $(seq 10 39); do plinth volume create tank/vm$n --size 1M; done")?;
+    fixture.open_and_log_in(HOST)?;
+    view("pools")?;
+    browser.wait_for_text("#provisioning .item", &["tank", "online", "30 volumes"])?;
+    fixture.screenshot_and_audit("pools")?;
+
+    view("hosts")?;
+    submit(browser, "New host", &[("name", "app"), ("initiators", "iqn.2001-04.com.example:app")])?;
+    expect_dialog("pool-secret", &["Store the secret now"])?;
+
+    view("volumes")?;
+    submit(browser, "New volume", &[("name", "db"), ("size", "10G"), ("hosts", "typo")])?;
+    expect_dialog("pool-form", &["no host or group"])?;
+    submit(browser, "New volume", &[("name", "db"), ("size", "10G")])?;
+    submit(browser, "Map db", &[("host", "app")])?;
+    expect_dialog("pool-connection", &["iscsiadm", "Connect-IscsiTarget", "esxcli", "pvesm"])?;
+    submit(browser, "Snapshot db", &[("name", "monday")])?;
+    browser.wait_for_text(ROWS, &["db", "10 GiB", "app"])?;
+    browser.wait_for_count("dialog[open]", 0)?;
+    for (size, name) in [(PHONE, "pool-volumes-phone"), (DESKTOP, "pool-volumes")] {
+        browser.resize_window(size)?;
+        fixture.screenshot_and_audit(name)?;
+    }
+    browser.press("#provisioning .pager button:last-child")?;
+    browser.wait_for_text("#provisioning .pager", &["26–31 of 31"])?;
+
+    view("snapshots")?;
+    submit(browser, "Roll back to db@monday", &[])?;
+    view("schedules")?;
+    submit(browser, "New schedule", &[("name", "hourly"), ("volumes", "db vm10")])?;
+    browser.wait_for_text(ROWS, &["hourly", "db, vm10"])?;
+    view("volumes")?;
+    browser.tab_to("#provisioning input[type=search]")?;
+    browser.press_keys("db".chars())?;
+    submit(browser, "Delete db", &[("all", " ")])?;
+    browser.wait_for_text("#provisioning", &["No volumes"])?;
+
+    let audit = fixture.run_on_host(HOST, "plinth pool audit tank")?;
+    ensure!(audit.contains("roll back to db@monday") && audit.contains("delete volume db"), "{audit}");
+    let errors = browser.console_errors()?;
+    ensure!(
+        errors.iter().all(|line| line.contains("status of 401") || line.contains("status of 404")),
+        "{errors:#?}"
+    );
+    Ok(())
+}
