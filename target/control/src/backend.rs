@@ -189,6 +189,9 @@ pub struct LunSpec {
     /// The LUN's target is a cluster service, so the LUN is not saved in any file.
     #[serde(skip)]
     pub is_service: bool,
+    /// The LUN is a volume of a storage pool.
+    #[serde(skip)]
+    pub is_pool_volume: bool,
 }
 
 impl LunSpec {

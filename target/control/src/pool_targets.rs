@@ -30,6 +30,17 @@ pub struct PoolExports {
 }
 
 impl ControlState {
+    /// Closes the LUNs that an export has removed from `old`. Because the export is already published, their commands end with an error.
+    /// Closing them earlier would abort the commands without a reply, and the initiators would reset their sessions.
+    pub(super) fn close_unexported(&self, old: &Target, backend: &mut dyn Backend) -> Result<(), MgmtError> {
+        let luns = &self.target(old.tid)?.luns;
+        let mut removed = old
+            .luns
+            .iter()
+            .filter(|(number, lun)| luns.get(number).is_none_or(|new| new.handle != lun.handle));
+        removed.try_for_each(|(_, lun)| backend.close_lun(lun.handle))
+    }
+
     pub(super) fn export_pool(
         &mut self,
         old: &Target,
@@ -44,7 +55,6 @@ impl ControlState {
         exports.initiators.keys().try_for_each(|name| target.acl.add_name(name))?;
         for (number, lun) in old.luns.range(1..) {
             if exports.luns.get(number).is_none_or(|spec| spec.identity != lun.spec.identity) {
-                self.defer_close_unit(lun.handle);
                 target.luns.remove(number);
             }
         }

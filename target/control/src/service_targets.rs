@@ -257,11 +257,12 @@ impl ControlState {
         match op {
             ServiceTargetOp::Closed => backend.drop_sessions(target.tid, None),
             ServiceTargetOp::Disconnect(initiators) => {
-                disconnect(target.tid, initiators.iter().map(String::as_str), backend)
+                disconnect(target.tid, initiators.iter().map(String::as_str), backend);
             }
             ServiceTargetOp::Export(exports) => {
                 let removed = target.acl.names().filter(|name| !exports.initiators.contains_key(*name));
                 disconnect(target.tid, removed, backend);
+                self.close_unexported(&target, backend)?;
             }
             _ => {}
         }

@@ -81,6 +81,8 @@ pub struct LuConfig {
     pub mode_pages: Vec<ModePage>,
     /// Other nodes serve the disk at the same time. Commands whose effects those nodes would not see are unsupported.
     pub is_shared: bool,
+    /// SANITIZE and FORMAT UNIT are unsupported. On a thin volume, they could not erase snapshots, and would outlive the initiator's access.
+    pub forbids_erasure: bool,
     /// The cluster persists the LUN's state ([`crate::LogicalUnit::attach_to_cluster`]).
     pub is_cluster_managed: bool,
     /// This node's index among the serving nodes, from 0. It makes the node's port numbers distinct from those of the other
@@ -116,6 +118,7 @@ impl Default for LuConfig {
             write_cache: true,
             mode_pages: Vec::new(),
             is_shared: false,
+            forbids_erasure: false,
             is_cluster_managed: false,
             node_index: 0,
         }

@@ -84,16 +84,17 @@ impl CommandEntry {
         let needs = self.needs;
         (needs.allows_any_lun_kind || config.kind == LuKind::Disk)
             && (config.thin || !needs.thin)
-            && !self.is_single_node_only(config)
+            && !self.is_disabled(config)
     }
 
-    /// Whether the command would create state that other nodes must obey, but that only this node would know about.
-    fn is_single_node_only(&self, config: &LuConfig) -> bool {
+    /// Whether the configuration rules the command out, mostly because other nodes would not see the state that it creates.
+    fn is_disabled(&self, config: &LuConfig) -> bool {
         match (self.opcode, self.service_action) {
             // Reservation commands, and atomic commands, which must exclude other writes.
             (0x16 | 0x17 | 0x56 | 0x57 | 0x5e | 0x5f | 0x89 | 0x8b | 0x9c, _) => {
                 config.has_uncoordinated_writers()
             }
+            (0x04 | 0x48, _) if config.forbids_erasure => true,
             // Format state and mode parameters.
             (0x04 | 0x48 | 0x15 | 0x55, _) => config.is_shared,
             // Port states.

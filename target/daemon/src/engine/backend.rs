@@ -383,6 +383,7 @@ impl Backend for EngineBackend {
             target: target.to_owned(),
             registration: Mutex::default(),
             is_service: spec.is_service,
+            is_pool_volume: spec.is_pool_volume,
             taken_over_until: 0.into(),
         };
         self.shared.attach_to_cluster(&unit, spec)?;

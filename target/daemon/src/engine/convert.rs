@@ -97,6 +97,7 @@ pub(super) fn lu_config(spec: &LunSpec) -> LuConfig {
         mode_pages: spec.mode_pages.iter().map(mode_page).collect(),
         is_protected: false,
         is_shared: false,
+        forbids_erasure: spec.is_pool_volume,
         is_cluster_managed: false,
         node_index: 0,
     }

@@ -77,5 +77,6 @@ impl Worker {
             }
             self.sessions.insert(id, state);
         }
+        self.expire_unmapped_tasks();
     }
 }

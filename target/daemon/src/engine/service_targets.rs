@@ -23,7 +23,7 @@ use target_session::{CloseMode, SessionId};
 
 use super::backend::EngineBackend;
 use super::message::WorkerMessage;
-use super::shared::EngineShared;
+use super::shared::{BackedUnit, EngineShared};
 use super::worker::{Worker, with_machine};
 
 /// The listen backlog.
@@ -115,6 +115,11 @@ impl ServiceTargets {
 }
 
 impl EngineShared {
+    /// Whether this node holds the lease that a service's LUN needs. The volumes of a pool on one host need none.
+    pub fn has_lease_for(&self, unit: &BackedUnit) -> bool {
+        self.config.services.has_lease() || unit.is_pool_volume && unit.registration().is_none()
+    }
+
     /// Whether a session on this service target would end at its first request. Each time a session ends that way, the initiator
     /// resets the LUN through its other path, which aborts the tasks of all hosts.
     pub fn is_service_unavailable(&self, target: &TargetSnapshot) -> bool {
@@ -147,7 +152,7 @@ impl Worker {
         };
         let is_node_local =
             matches!(error.kind, IoErrorKind::Fenced | IoErrorKind::Frozen | IoErrorKind::Gone);
-        if !is_node_local && self.shared.config.services.has_lease() {
+        if running.is_unmapped() || !is_node_local && self.shared.has_lease_for(&running.session_lun.unit) {
             return false;
         }
         if error.kind == IoErrorKind::Fenced {

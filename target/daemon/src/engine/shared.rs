@@ -45,6 +45,7 @@ pub(crate) struct BackedUnit {
     pub registration: Mutex<Option<LunRegistration>>,
     /// Whether the LUN's target is a cluster service.
     pub is_service: bool,
+    pub is_pool_volume: bool,
     /// Until this time, in nanoseconds, the device is considered taken over by another node.
     pub taken_over_until: AtomicU64,
 }

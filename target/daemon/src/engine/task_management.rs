@@ -132,8 +132,8 @@ impl Worker {
             .partition(|p| units.get(&p.lun).is_some_and(|(handle, _)| *handle == p.unit.handle));
         let (retained_count, has_lost_luns) = (retained.len(), !removed.is_empty());
         for session_lun in removed {
-            // If the LUN itself is deleted, closing it aborts its tasks. Otherwise, fail this session's I/O here.
-            if target.luns.iter().any(|&(_, handle)| handle == session_lun.unit.handle) {
+            // Outside a pool, deleting the LUN itself aborts its tasks. Otherwise, fail this session's I/O here.
+            if target.is_pool() || target.luns.iter().any(|&(_, handle)| handle == session_lun.unit.handle) {
                 self.tasks
                     .iter_mut()
                     .filter(|(_, t)| t.is_session_io_on(&session_lun))

@@ -135,16 +135,23 @@ impl RunningTask {
         self.task.names(&unit.lu)
     }
 
-    /// Whether the task is a read, write or copy by this session that involves this LUN.
+    /// Whether the task is a read, write or copy by this session that involves this LUN. On a pool's volume, every command counts.
     pub fn is_session_io_on(&self, session_lun: &SessionLun) -> bool {
         Rc::ptr_eq(&self.session_lun.owner, &session_lun.owner)
-            && (self.direction != IoDirection::Other || self.cdb[0] == 0x83)
+            && (self.direction != IoDirection::Other
+                || self.cdb[0] == 0x83
+                || session_lun.unit.is_pool_volume)
             && (self.session_lun.unit.handle == session_lun.unit.handle || self.names(&session_lun.unit))
     }
 
     /// When the task's outstanding request was submitted to its device.
     pub fn submitted(&self) -> Option<Mono> {
         self.submitted
+    }
+
+    /// Whether a pool has taken the task's volume away from its initiator.
+    pub fn is_unmapped(&self) -> bool {
+        self.is_medium_gone && self.session_lun.unit.is_pool_volume
     }
 
     pub fn mark_medium_gone(&mut self) {
@@ -277,6 +284,15 @@ impl Worker {
         }
     }
 
+    /// Ends the delay of throttled tasks whose volume was unmapped, so that they fail now.
+    pub fn expire_unmapped_tasks(&mut self) {
+        let is_unmapped =
+            |entry: &ThrottledTask| self.tasks.get(entry.key).is_some_and(RunningTask::is_unmapped);
+        let expire =
+            |entry| if is_unmapped(&entry) { ThrottledTask { at: self.now, ..entry } } else { entry };
+        self.throttled = std::mem::take(&mut self.throttled).into_iter().map(expire).collect();
+    }
+
     /// Steps the task at `key` until it waits or finishes.
     fn drive(&mut self, key: usize, input: TaskInput) {
         if let TaskInput::Io { result: Err(error), .. } | TaskInput::Persisted(Err(error)) = input
@@ -402,7 +418,7 @@ impl Worker {
         let Some(running) = self.tasks.get_mut(key) else { return };
         running.task.not_submitted();
         // A service target withholds its errors only if this node may have lost the service.
-        if self.shared.config.services.has_lease() {
+        if self.shared.has_lease_for(&running.session_lun.unit) {
             self.step(key, io_failure(IoErrorKind::Frozen));
         } else {
             self.drive(key, io_failure(IoErrorKind::Frozen));
