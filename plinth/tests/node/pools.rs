@@ -230,3 +230,53 @@ fn api_enforces_token_roles_and_paginates() {
     pool.run("token delete operator");
     assert_eq!(operator.get("pools").status, 401);
 }
+
+#[test]
+fn offline_pool_does_not_block_a_revocation_elsewhere() {
+    let mut pool = Pool::new(&[]);
+    let disk = pool.rig.image("second", 64);
+    pool.rig.run(&words("tgtadm --mode target --op new --tid 1 -T iqn.2001-04.com.example:t"));
+    pool.refuses(
+        &format!("pool create other --disk {disk} --iqn iqn.2001-04.com.example:t"),
+        "already has the target",
+    );
+    let create = format!("pool create other --disk {disk}");
+    pool.run(&create);
+    pool.run("host delete b --pool other --yes");
+    pool.run(&create);
+    assert_eq!(
+        ["a", "b"].map(|host| pool.run(&format!("host show {host}"))["pools"].take()),
+        [json!(["other", "tank"]), json!(["tank"])]
+    );
+    pool.run("token create ci --role admin");
+    std::fs::remove_file(disk).unwrap();
+    pool.crash();
+    pool.refuses("token delete ci", "not in effect in pool other");
+    assert_eq!(pool.run("token list --pool tank"), json!([]));
+    pool.refuses("status", "pool other is offline");
+}
+
+#[test]
+fn import_deletes_tokens_and_reports_secrets_that_were_rotated_meanwhile() {
+    let pool = Pool::new(&[]);
+    let [second, third] = ["second", "third"].map(|name| pool.rig.image(name, 64));
+    pool.run(&format!("pool create other --disk {second}"));
+    for line in
+        ["token create ci --role admin", "pool export other --yes", "token delete ci", "host update a --chap"]
+    {
+        pool.run(line);
+    }
+    let conflict = "host a has different CHAP secrets in pools other and tank";
+    for (line, warning) in [
+        (format!("pool import other --disk {second} --yes"), conflict),
+        ("host list".to_owned(), conflict),
+        (format!("pool create new --disk {third}"), "the other pools differ: a;"),
+        (format!("pool create new --disk {third} --overwrite"), "its data was kept"),
+    ] {
+        let output = pool.rig.try_run(&words(&line));
+        assert!(output.status.success() && text(&output).contains(warning), "{line}: {}", text(&output));
+    }
+    assert_eq!(pool.run("token list"), json!([]));
+    pool.rig.root.write_file("/etc/drbd.d/gone.res", "");
+    pool.refuses("pool delete gone --yes", "gone.res exists");
+}

@@ -18,8 +18,11 @@ impl Catalog {
             Credential::Token(digest) => {
                 // The timing of this comparison reveals at most a digest, which is not a credential outside the daemon.
                 let found = self.tokens.iter().find(|(_, token)| token.digest == digest);
-                let (name, token) =
-                    found.ok_or_else(|| ErrorKind::Login.error("the token is invalid or was revoked"))?;
+                let (name, token) = found.ok_or_else(|| {
+                    ErrorKind::Login.error(
+                        "the token is invalid, was revoked, or does not cover every pool of this request",
+                    )
+                })?;
                 (token.role, format!("token {name} from {}", caller.name))
             }
         };
@@ -88,7 +91,7 @@ impl Planner<'_> {
                 }
             },
             AccessEdit::DeleteToken(name) if tokens.contains_key(name) => {
-                self.change(Change::Token(name.clone(), None))
+                self.change(Change::Token(name.clone(), None));
             }
             AccessEdit::DeleteToken(_) => {}
         }

@@ -287,12 +287,16 @@ impl Catalog {
         }
     }
 
-    /// The initiators that see a volume, each with whether its access is read-only. If a host has several mappings, a writable one wins.
+    /// The initiators that see a volume, each with whether its access is read-only. A host's own mapping overrides those of its groups,
+    /// and among groups, a read-only mapping wins.
     pub fn initiators_of(&self, volume: &Volume) -> BTreeMap<&str, bool> {
         let mut all = BTreeMap::new();
         for (name, is_read_only) in &volume.mappings {
-            for initiator in self.members(name).into_iter().flat_map(|(_, host)| &host.initiators) {
-                *all.entry(initiator.as_str()).or_insert(true) &= *is_read_only;
+            for (member, host) in self.members(name) {
+                for initiator in &host.initiators {
+                    *all.entry(initiator.as_str()).or_insert(false) |=
+                        volume.mappings.get(member).unwrap_or(is_read_only);
+                }
             }
         }
         all

@@ -103,6 +103,22 @@ fn edits_that_would_expose_or_lose_data_are_refused() {
 }
 
 #[test]
+fn own_mapping_overrides_groups_and_a_read_only_group_overrides_others() {
+    let mut fixture = Fixture::with(&[
+        host("a", "writers"),
+        host("b", "writers"),
+        host("c", "readers writers"),
+        host("d", "readers"),
+        volume("v", "writers d"),
+        Edit::Map("v".into(), words("a readers"), MapOptions { lun: None, read_only: true }),
+    ]);
+    let read_only = fixture.catalog.initiators_of(&fixture.catalog.volumes["v"]);
+    assert_eq!(Vec::from_iter(read_only.into_values()), [true, false, true, false]);
+    assert_eq!(fixture.run(&Edit::Unmap("v".into(), words("a"))), Err(ErrorKind::Refused));
+    assert_eq!(fixture.run(&Edit::Unmap("v".into(), words("a writers"))), Ok(true));
+}
+
+#[test]
 fn luns_are_reused_late_and_stay_portable_up_to_the_volume_limit() {
     let delete = Edit::DeleteVolume { name: "old".into(), snapshots: false };
     let mut fixture = Fixture::with(&[host("a", ""), host("b", ""), volume("old", "a"), delete]);

@@ -54,7 +54,7 @@ pub fn plan<'a>(catalog: &'a Catalog, edit: &Edit, context: PlanContext<'a>) -> 
         Edit::CreateVolume(new) => planner.create_volume(new)?,
         Edit::UpdateVolume(name, update) => planner.update_volume(name, update)?,
         Edit::Map(name, hosts, options) => {
-            planner.map(name, catalog.volume(name)?.clone(), hosts, options)?
+            planner.map(name, catalog.volume(name)?.clone(), hosts, options)?;
         }
         Edit::Unmap(name, hosts) => planner.unmap(name, hosts)?,
         Edit::DeleteVolume { name, snapshots } => planner.delete_volume(name, *snapshots)?,

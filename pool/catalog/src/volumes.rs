@@ -20,7 +20,7 @@ fn rounded_size(bytes: u64) -> PoolResult<u64> {
     if (1..=VOLUME_BYTES_MAX).contains(&bytes) {
         return Ok(bytes.next_multiple_of(SIZE_STEP_BYTES));
     }
-    Err(ErrorKind::Invalid.error(format!("invalid size of {bytes} bytes: a volume has 1 MiB to 1 PiB")))
+    Err(ErrorKind::Invalid.error(format!("invalid size of {bytes} bytes: a volume has 1 MiB to 1024 TiB")))
 }
 
 impl Planner<'_> {
@@ -181,9 +181,8 @@ impl Planner<'_> {
 
     pub fn unmap(&mut self, name: &str, hosts: &[String]) -> PoolResult {
         let mut volume = self.catalog.volume(name)?.clone();
-        let indirect: Vec<&String> =
-            hosts.iter().filter(|host| volume.mappings.remove(*host).is_none()).collect();
-        for host in indirect {
+        volume.mappings.retain(|host, _| !hosts.contains(host));
+        for host in hosts {
             self.check_host_exists(host)?;
             let mut groups = self.catalog.hosts.get(host).into_iter().flat_map(|record| &record.groups);
             if let Some(group) = groups.find(|group| volume.mappings.contains_key(*group)) {

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use pool_catalog::api::{
-    AccessEdit, AccessRecords, Command, Edit, HostUpdate, HostView, NewHost, NewToken, Outcome, PoolState,
+    AccessEdit, AccessRecords, Command, Edit, HostUpdate, HostView, NewHost, NewToken, Outcome, PoolDetails,
     Query, TokenView,
 };
 use pool_catalog::{ErrorKind, Host, PoolError, PoolResult, Secret, Token};
@@ -40,23 +40,51 @@ fn unknown_host(name: &str) -> PoolError {
 }
 
 impl PoolClient {
-    /// Checks that at least one pool accepts the caller.
-    pub fn authenticate(&self) -> PoolResult {
-        let pools = self.pools()?;
-        if pools.iter().any(|pool| pool.state != PoolState::Offline) {
-            Ok(())
-        } else if pools.is_empty() {
-            Err(ErrorKind::Login.error("the token is invalid or was revoked"))
-        } else {
-            Err(ErrorKind::Unavailable.error("cannot check the token while a pool is offline"))
+    /// Checks that `pool` accepts the caller or, if there is no such pool, that any pool does. The error reveals nothing about them.
+    pub fn authenticate(&self, pool: Option<&str>) -> PoolResult {
+        let (mut pools, mut failure) = (
+            self.scope(None)?,
+            ErrorKind::Login
+                .error("the token is invalid, was revoked, or does not cover every pool of this request"),
+        );
+        if let Some(pool) = pool.filter(|pool| pools.iter().any(|known| known == pool)) {
+            pools = vec![pool.to_owned()];
         }
+        for pool in pools {
+            // An unauthenticated caller must not occupy a thread while a pool is down.
+            match self.without_retries().query::<PoolDetails>(&pool, Query::Pool) {
+                Ok(_) => return Ok(()),
+                Err(error) if error.kind == ErrorKind::Login => {}
+                Err(_) => {
+                    failure = ErrorKind::Unavailable.error("cannot check the token while a pool is offline");
+                }
+            }
+        }
+        Err(failure)
+    }
+
+    /// Sends a revocation to all pools, so that one offline pool does not leave the others open.
+    fn revoke(&self, pool: Option<&str>, command: &Command) -> PoolResult<Outcome> {
+        let (mut changed, mut failure) = (false, None);
+        let attempts = self
+            .scope(pool)?
+            .into_iter()
+            .map(|pool| (self.without_retries().send::<Outcome>(&pool, command.clone()), pool));
+        for (attempt, pool) in attempts.collect::<Vec<_>>() {
+            match attempt.or_else(|_| self.send(&pool, command.clone())) {
+                Ok(outcome) => changed |= outcome.changed,
+                Err(error) => {
+                    failure = Some(error.kind.error(format!(
+                        "{error}; repeat the request, because it is not in effect in pool {pool}"
+                    )));
+                }
+            }
+        }
+        failure.map_or(Ok(Outcome { changed }), Err)
     }
 
     fn access_records(&self, pool: Option<&str>) -> PoolResult<Vec<(String, AccessRecords)>> {
-        self.scope(pool)?
-            .into_iter()
-            .map(|pool| self.query(&pool, Query::Access).map(|records| (pool, records)))
-            .collect()
+        self.read_each(pool, |pool| Ok((pool.to_owned(), self.query(pool, Query::Access)?)))
     }
 
     fn edit_all(&self, pools: &[String], edit: AccessEdit) -> PoolResult<Outcome> {
@@ -85,8 +113,8 @@ impl PoolClient {
     /// Lists the hosts.
     pub fn hosts(&self, pool: Option<&str>) -> PoolResult<Vec<HostView>> {
         let mut all: BTreeMap<String, HostView> = BTreeMap::new();
-        for pool in self.scope(pool)? {
-            for host in self.query::<Vec<HostView>>(&pool, Query::Hosts)? {
+        for hosts in self.read_each(pool, |pool| self.query::<Vec<HostView>>(pool, Query::Hosts))? {
+            for host in hosts {
                 let merged = all.entry(host.name.clone()).or_insert_with(|| HostView {
                     name: host.name,
                     chap: true,
@@ -101,6 +129,23 @@ impl PoolClient {
             }
         }
         Ok(all.into_values().collect())
+    }
+
+    /// Describes each host whose initiators, groups or secret differ between pools.
+    pub fn host_conflicts(&self, pool: Option<&str>) -> PoolResult<Vec<String>> {
+        let (mut first_seen, mut conflicts) = (BTreeMap::new(), Vec::new());
+        for (pool, records) in self.access_records(pool)? {
+            for (name, host) in records.hosts {
+                let (other, expected) =
+                    first_seen.entry(name.clone()).or_insert((pool.clone(), host.clone()));
+                if *expected != host {
+                    let setting =
+                        if expected.secret == host.secret { "initiators or groups" } else { "CHAP secrets" };
+                    conflicts.push(format!("host {name} has different {setting} in pools {other} and {pool}; set them with `plinth host update {name}`"));
+                }
+            }
+        }
+        Ok(conflicts)
     }
 
     /// Looks up a host.
@@ -137,9 +182,8 @@ impl PoolClient {
 
     /// Drops a host's sessions.
     pub fn disconnect_host(&self, pool: Option<&str>, name: &str) -> PoolResult<Outcome> {
-        let host = self.host(pool, name)?;
-        host.pools.iter().try_for_each(|pool| self.send::<()>(pool, Command::Disconnect(name.to_owned())))?;
-        Ok(Outcome { changed: host.connected })
+        let outcome = self.revoke(pool, &Command::Disconnect(name.to_owned()))?;
+        if outcome.changed { Ok(outcome) } else { Err(unknown_host(name)) }
     }
 
     /// Deletes a host.
@@ -184,20 +228,24 @@ impl PoolClient {
 
     /// Revokes a token.
     pub fn delete_token(&self, pool: Option<&str>, name: &str) -> PoolResult<Outcome> {
-        self.edit_all(&self.scope(pool)?, AccessEdit::DeleteToken(name.to_owned()))
+        self.revoke(pool, &Command::Edit(Edit::Access(AccessEdit::DeleteToken(name.to_owned()))))
     }
 
     /// Copies to `pool` the hosts that it lacks and on which all other pools agree. That gives them no volume. Tokens are not copied,
-    /// because they would gain access.
-    pub fn inherit_hosts(&self, pool: &str) -> PoolResult {
+    /// because they would gain access. Returns the hosts that were left out.
+    pub fn inherit_hosts(&self, pool: &str) -> PoolResult<Vec<String>> {
         let (own, others): (Vec<_>, Vec<_>) =
             self.access_records(None)?.into_iter().partition(|(name, _)| name == pool);
-        for (name, host) in others.first().into_iter().flat_map(|(_, records)| &records.hosts) {
-            let is_missing = own.iter().all(|(_, records)| !records.hosts.contains_key(name));
-            if is_missing && others.iter().all(|(_, records)| records.hosts.get(name) == Some(host)) {
+        let mut missing: BTreeMap<_, _> = others.iter().flat_map(|(_, records)| &records.hosts).collect();
+        missing.retain(|name, _| own.iter().all(|(_, records)| !records.hosts.contains_key(*name)));
+        let mut omitted = Vec::new();
+        for (name, host) in missing {
+            if others.iter().all(|(_, records)| records.hosts.get(name) == Some(host)) {
                 self.edit(pool, Edit::Access(AccessEdit::CreateHost(name.clone(), host.clone())))?;
+            } else {
+                omitted.push(name.clone());
             }
         }
-        Ok(())
+        Ok(omitted)
     }
 }

@@ -82,17 +82,24 @@ impl PoolClient {
     /// Sends a command. Repeating it after a failover is safe, because every command is idempotent.
     pub fn send<T: DeserializeOwned>(&self, pool: &str, command: Command) -> PoolResult<T> {
         let request = PoolRequest { pool: pool.to_owned(), caller: self.caller.clone(), command };
-        let deadline = Instant::now() + self.retry_timeout;
+        let (deadline, mut is_repeated) = (Instant::now() + self.retry_timeout, false);
         loop {
             match self.call::<SendCommand>(&request)? {
                 Err(error) if error.kind == ErrorKind::Unavailable && Instant::now() < deadline => {
-                    std::thread::sleep(RETRY_DELAY)
+                    is_repeated = true;
+                }
+                // Unlike other edits, a completed rollback can be refused when it is repeated.
+                Err(error) if is_repeated && matches!(request.command, Command::Edit(Edit::Rollback(_))) => {
+                    return Err(ErrorKind::Unavailable.error(format!(
+                        "{error}; `plinth pool audit {pool}` shows whether an earlier attempt took effect"
+                    )));
                 }
                 reply => {
                     return serde_json::from_value(reply?)
                         .map_err(|e| ErrorKind::Storage.error(format!("invalid reply: {e}")));
                 }
             }
+            std::thread::sleep(RETRY_DELAY);
         }
     }
 
@@ -113,15 +120,30 @@ impl PoolClient {
         query: impl Fn(PageRequest) -> Query,
     ) -> PoolResult<Vec<T>> {
         let mut items = Vec::new();
-        for pool in self.scope(pool)? {
+        self.read_each(pool, |pool| {
             let mut request = Some(PageRequest::default());
             while let Some(current) = request {
-                let page: Page<T> = self.query(&pool, query(current))?;
+                let page: Page<T> = self.query(pool, query(current))?;
                 items.extend(page.items);
                 request = page.next.map(|next| PageRequest { after: Some(next), ..PageRequest::default() });
             }
-        }
+            Ok(())
+        })?;
         Ok(items)
+    }
+
+    /// Reads from one pool, or from every pool. One failure fails the request, because scripts could mistake a partial list for a complete one.
+    fn read_each<T>(
+        &self,
+        pool: Option<&str>,
+        mut read: impl FnMut(&str) -> PoolResult<T>,
+    ) -> PoolResult<Vec<T>> {
+        let pools = self.scope(pool)?;
+        let advice = if pools.len() > 1 { "; restrict the request to one of the other pools" } else { "" };
+        pools
+            .iter()
+            .map(|pool| read(pool).map_err(|error| error.kind.error(format!("{error}{advice}"))))
+            .collect()
     }
 
     /// The name `pool`, or else the names of all pools.

@@ -77,4 +77,6 @@ pub enum DiskAction {
     Delete,
     /// Formats this replicated device, unless it already holds the pool.
     FormatReplica(String),
+    /// Erases this disk of a replicated pool that was removed from the cluster.
+    EraseReplica(String),
 }

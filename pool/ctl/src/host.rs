@@ -145,8 +145,10 @@ fn execute(command: Command, session: &mut Session<'_, '_>) -> Result<()> {
         }
         Command::Show(host) => client.host(host.pool(), &host.name)?,
         Command::List(Scope { pool }) => {
+            let hosts = client.hosts(pool.as_deref())?;
+            session.warn_of_host_conflicts(pool.as_deref());
             return session.list(
-                &client.hosts(pool.as_deref())?,
+                &hosts,
                 ["HOST", "CHAP", "LOGGED IN", "VOLUMES", "GROUPS", "INITIATORS"],
                 |host| {
                     let [groups, initiators] = [&host.groups, &host.initiators].map(joined);

@@ -78,6 +78,9 @@ enum Command {
     /// Format a replica, as a step of `plinth pool create`
     #[command(hide = true)]
     Format { name: String, device: String },
+    /// Erase a replica's disk, as a step of `plinth pool delete`
+    #[command(hide = true)]
+    Erase { name: String, disk: String },
 }
 
 #[derive(Debug, Args)]
@@ -141,8 +144,15 @@ impl<'t> PoolCommands<'_, '_, 't> {
             Command::Import(NewPool { pool: Pool { name }, disk, iqn }) => {
                 self.session.confirm(&format!("Two hosts that serve the same disk destroy its data. Is {disk} unused on all other hosts?"))?;
                 self.setup(&name, false).start_daemon()?;
-                self.manage(&name, DiskAction::Import(LocalDisk { path: absolute(&disk)?, target: iqn }))
-                    .map(|_| name)?
+                if self
+                    .manage(&name, DiskAction::Import(LocalDisk { path: absolute(&disk)?, target: iqn }))?
+                    .changed
+                {
+                    self.session
+                        .warn("an imported pool accepts no API token until you repeat `plinth token create`");
+                }
+                self.session.warn_of_host_conflicts(None);
+                name
             }
             Command::Grow(Pool { name }) => self.grow(&name).map(|()| name)?,
             Command::Move { pool: Pool { name }, node } => self.relocate(&name, &node).map(|()| name)?,
@@ -169,6 +179,9 @@ impl<'t> PoolCommands<'_, '_, 't> {
             }
             Command::Export(Pool { name }) => return self.export(&name),
             Command::Delete(Pool { name }) => return self.delete(&name),
+            Command::Erase { name, disk } => {
+                return self.manage(&name, DiskAction::EraseReplica(disk)).map(drop);
+            }
             Command::Format { name, device } => {
                 return self.manage(&name, DiskAction::FormatReplica(device)).map(drop);
             }
@@ -202,13 +215,25 @@ impl<'t> PoolCommands<'_, '_, 't> {
             self.manage(&name, action(LocalDisk { path, target: iqn }))?;
         }
         client.edit(&name, Edit::Retire(false))?;
-        let is_new = client.query::<PoolDetails>(&name, Query::Pool)?.usage.volumes == 0;
-        if is_new && let Err(error) = client.inherit_hosts(&name) {
+        if client.list::<AuditEntry>(Some(&name), Query::Audit)?.is_empty() {
+            self.inherit_hosts(&name);
+        } else if overwrite {
             self.session.warn(&format!(
-                "cannot copy the hosts of the other pools: {error}; repeat this command later"
+                "pool {name} already existed, so its data was kept; see `plinth pool delete`"
             ));
         }
         Ok(name)
+    }
+
+    fn inherit_hosts(&mut self, name: &str) {
+        let problem = match self.session.client.inherit_hosts(name) {
+            Ok(omitted) if omitted.is_empty() => return,
+            Ok(omitted) => {
+                format!("these hosts were not copied, because the other pools differ: {}", joined(omitted))
+            }
+            Err(error) => format!("cannot copy the hosts of the other pools: {error}"),
+        };
+        self.session.warn(&format!("{problem}; add hosts with `plinth host create --pool {name}`"));
     }
 
     fn grow(&mut self, name: &str) -> Result<()> {
@@ -261,10 +286,13 @@ impl<'t> PoolCommands<'_, '_, 't> {
             self.session.confirm(&format!("Delete pool {name}, with its hosts and tokens?"))?;
         }
         let setup = self.setup(name, false);
+        if pool.is_none() {
+            setup.check_no_leftover_replica()?;
+        }
         let outcome = if pool.map_or_else(|| setup.is_being_deleted(), |pool| pool.replicated) {
-            setup
-                .delete(|| Ok(client.edit(name, Edit::Retire(true)).map(drop)?))
-                .map(|()| Outcome { changed: true })?
+            let warnings = setup.delete(|| Ok(client.edit(name, Edit::Retire(true)).map(drop)?))?;
+            warnings.iter().for_each(|warning| self.session.warn(warning));
+            Outcome { changed: true }
         } else {
             self.manage(name, DiskAction::Delete)?
         };

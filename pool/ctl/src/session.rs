@@ -87,6 +87,16 @@ impl Session<'_, '_> {
         self.t.print_stderr(&format!("Warning: {warning}\n"));
     }
 
+    /// Warns of hosts whose settings differ between pools.
+    pub fn warn_of_host_conflicts(&mut self, pool: Option<&str>) {
+        let conflicts = self.client.without_retries().host_conflicts(pool);
+        for warning in
+            conflicts.unwrap_or_else(|error| vec![format!("cannot compare the pools' hosts: {error}")])
+        {
+            self.warn(&warning);
+        }
+    }
+
     /// Asks for confirmation, unless `--yes` was given.
     pub fn confirm(&mut self, question: &str) -> Result<()> {
         if !self.yes {

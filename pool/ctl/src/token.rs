@@ -11,7 +11,7 @@ use tool::Terminal;
 use crate::host::{Scope, Selection};
 use crate::session::{self, Session, fields, joined};
 
-/// Manage the bearer tokens of the REST API
+/// Manage the bearer tokens of the REST API, which `plinthd --web` serves
 #[derive(Debug, Subcommand)]
 enum Command {
     /// Create a token and print it once. Repeat the command to extend a token to new pools

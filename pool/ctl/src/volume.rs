@@ -249,7 +249,7 @@ fn show(session: &mut Session<'_, '_>, path: ObjectPath, system: Option<&str>) -
             .sum::<usize>()
             > 1
         {
-            text += "\nSeveral hosts can write to this volume. Mount it on only one at a time, unless it has a cluster file system.\n";
+            text += "\nThis volume is writable for a group or for several hosts. Mount it on only one host at a time, unless it has a cluster file system.\n";
         }
         text += "\nTo connect, run on the host:\n";
         text.extend(steps.commands.lines().map(|line| format!("    {line}\n")));

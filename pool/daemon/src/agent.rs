@@ -52,7 +52,7 @@ impl PoolManager {
             .map(|worker| worker.state());
         match (call.operation, state) {
             (Operation::Start, _) => {
-                drop(self.start_worker(config(&call.parameters)?)?.wait_until_online(timeout)?)
+                drop(self.start_worker(config(&call.parameters)?)?.wait_until_online(timeout)?);
             }
             (Operation::Stop, Some(_)) => self.stop_worker(name, timeout)?,
             (Operation::Monitor, None | Some(WorkerState::Stopped)) => return Ok(OcfCode::NotRunning),

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use block::{BlockDevice, Buf, IoError, Op};
 use pool_catalog::{ErrorKind, PoolResult};
-use pool_store::layout::{self, DISK_BYTES_MIN, DiskContents, EMPTY_CHECK_BYTES};
+use pool_store::layout::{self, DISK_BYTES_MIN, DiskContents, EMPTY_CHECK_BYTES, NewPool};
 use pool_store::{DiskIo, PinnedDisk};
 use reactor::{BlockingDevice, FileDevice, FileError, FileOptions, SystemEntropy};
 
@@ -23,7 +23,7 @@ const REPLICA_OVERHEAD_BYTES: u64 = 1 << 20;
 pub(crate) struct PoolDisk {
     pub device: Arc<dyn BlockDevice>,
     blocking: BlockingDevice,
-    pub is_replica: bool,
+    is_replica: bool,
 }
 
 impl PoolDisk {
@@ -34,12 +34,23 @@ impl PoolDisk {
                 "{path} is one of Plinth's own devices; a pool on one host needs a local disk or file"
             )));
         }
-        let file =
-            FileDevice::open(Path::new(path), FileOptions::default()).map_err(|error| match error {
-                // A daemon that was killed keeps its files open for a moment.
-                FileError::InUse { .. } => ErrorKind::Unavailable.error(error),
-                _ => ErrorKind::Storage.error(error),
-            })?;
+        let open = |block_bytes| {
+            FileDevice::open(Path::new(path), FileOptions { block_bytes, ..FileOptions::default() })
+        };
+        let file = match open(512) {
+            Err(FileError::BlockSize { device_block_bytes, .. }) => open(device_block_bytes),
+            result => result,
+        };
+        let file = file.map_err(|error| match error {
+            // A daemon that was killed keeps its files open for a moment.
+            FileError::InUse { .. } => ErrorKind::Unavailable.error(error),
+            _ => ErrorKind::Storage.error(error),
+        })?;
+        if let Some(error) = file.write_loss() {
+            return Err(ErrorKind::Storage.error(format!(
+                "{path} has lost unflushed writes ({error}); repair it, unmount the volumes on their hosts, and restart plinthd"
+            )));
+        }
         PoolDisk::new(path, Arc::new(file), false)
     }
 
@@ -95,7 +106,21 @@ impl PoolDisk {
     }
 
     pub fn format(&self, name: &str, uuid: &str) -> PoolResult {
-        layout::format(self, (name, uuid), self.usable_bytes(), tool::time::now(), &mut SystemEntropy)
+        let block_bytes = self.device.geometry().logical_block_bytes;
+        let pool = NewPool { name, uuid, block_bytes, is_replicated: self.is_replica };
+        layout::format(self, pool, self.usable_bytes(), tool::time::now(), &mut SystemEntropy)
+    }
+
+    /// Erases a replica's disk, but only if it holds the pool. After a reboot, its path may refer to another disk.
+    pub fn erase_replica(&self, pool: &str) -> PoolResult<bool> {
+        match layout::probe(self)? {
+            DiskContents::Pool { name, is_replicated: true, .. } if name == pool => {
+                layout::erase(self, self.usable_bytes()..self.tail().end)?;
+                layout::erase(self, 0..EMPTY_CHECK_BYTES).map(|()| true)
+            }
+            DiskContents::Empty => Ok(false),
+            _ => Err(ErrorKind::Refused.error(format!("the disk does not hold pool {pool}"))),
+        }
     }
 
     /// Formats an empty replica. Returns false if it already holds the pool.

@@ -13,6 +13,7 @@ use pool_catalog::{ErrorKind, Host, PoolError, PoolResult};
 use pool_client::operations::PoolDefinition;
 use pool_store::{ExportedVolume, Frontend, OpenPool};
 use reactor::SystemEntropy;
+use replicator_wire::{ConnectionState, DiskState};
 use target_control::backend::{Account, AuthSnapshot, LunLimits, LunSpec, Portal, Secret};
 use target_control::error::MgmtError;
 use target_control::pool_targets::{PoolExports, PoolTarget};
@@ -121,10 +122,24 @@ impl TargetFrontend {
         let Some(resources) = self.pool.replicated.then(|| self.host.replicas().view())? else {
             return Some("the replicator is not responding".to_owned());
         };
-        let own = resources
-            .iter()
-            .find(|resource| resource.volumes.iter().any(|volume| volume.device == self.pool.device));
-        own.filter(|resource| !resource.is_healthy()).map(replicator_daemon::status::problem)
+        let (resource, state) = resources.iter().find_map(|resource| {
+            Some((resource, resource.volumes.iter().find(|volume| volume.device == self.pool.device)?.state))
+        })?;
+        let name = &self.pool.name;
+        let no_disk = |node| {
+            format!(
+                "the disk of the {node} node has failed or is detached; run `plinth pool replace-disk {name} --disk DEV` on that node"
+            )
+        };
+        match (state.disk, state.peer_disk, state.connection) {
+            (DiskState::Diskless, DiskState::UpToDate, _) => Some(no_disk("serving")),
+            (DiskState::UpToDate, DiskState::Diskless, _) => Some(no_disk("standby")),
+            (.., ConnectionState::SyncSource | ConnectionState::SyncTarget) => Some(
+                "it has only one complete copy until the resync has finished; see `plinth replica status`"
+                    .to_owned(),
+            ),
+            _ => (!resource.is_healthy()).then(|| replicator_daemon::status::problem(resource)),
+        }
     }
 
     /// Describes the floating addresses that this node lacks.
@@ -140,8 +155,7 @@ impl TargetFrontend {
     fn lun_spec(&self, path: &str, volume: &ExportedVolume, slot: u64) -> PoolResult<LunSpec> {
         let ExportedVolume { wwn, lun, limits, .. } = volume;
         let state = if self.pool.replicated { format!(",bsopts=cluster={wwn}") } else { String::new() };
-        let options =
-            format!("path={path},blocksize={}{state}", volume.device.geometry().logical_block_bytes);
+        let options = format!("path={path},blocksize={}{state}", volume.block_bytes);
         let spec = service_lun_spec(&self.pool.target, slot, &options, &[format!("scsi_sn={wwn}")])
             .map_err(refused)?;
         let entry = |(name, is_read_only): (&String, &bool)| {
@@ -150,6 +164,7 @@ impl TargetFrontend {
         Ok(LunSpec {
             naa: Some(wwn.clone()),
             thin_provisioning: true,
+            is_pool_volume: true,
             limits: LunLimits { iops: limits.iops, bytes_per_second: limits.bytes_per_second },
             initiators: Some(volume.initiators.iter().map(entry).collect::<Vec<_>>().join(" ")),
             ..spec

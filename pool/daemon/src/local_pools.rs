@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use base::lock;
-use pool_catalog::api::{Caller, Command, Credential, Edit};
+use pool_catalog::api::{AccessEdit, AccessRecords, Caller, Command, Credential, Edit, Query};
 use pool_catalog::{ErrorKind, PoolResult, Role, names};
 use pool_client::operations::{
     COMMAND_TIMEOUT, DiskAction, DiskRequest, LocalDisk, PoolDefinition, PoolRequest,
@@ -47,6 +47,11 @@ fn config((name, LocalPool { disk, uuid, target }): (String, LocalPool)) -> Pool
     }
 }
 
+fn own_request(pool: &str, command: Command) -> PoolRequest {
+    let caller = Caller { name: "plinthd".to_owned(), credential: Credential::Role(Role::Admin) };
+    PoolRequest { pool: pool.to_owned(), caller, command }
+}
+
 fn is_same_file(a: &Path, b: &Path) -> bool {
     a == b || a.canonicalize().is_ok_and(|a| b.canonicalize().is_ok_and(|b| a == b))
 }
@@ -66,21 +71,22 @@ fn stable_path(path: &str) -> String {
 fn prepare_disk(disk: &PoolDisk, path: &str, name: &str, action: &DiskAction) -> PoolResult<String> {
     let refuse = |reason: &str| Err(ErrorKind::Refused.error(format!("{path} {reason}")));
     if !matches!(action, DiskAction::Overwrite(_)) {
-        match (layout::probe(disk)?, disk.is_tail_empty()?, matches!(action, DiskAction::Import(_))) {
-            (DiskContents::Pool { name: found, uuid }, true, true) if found == name => return Ok(uuid),
-            (DiskContents::Pool { name, .. }, true, true) => {
+        match (layout::probe(disk)?, matches!(action, DiskAction::Import(_))) {
+            (DiskContents::Pool { name, is_replicated: true, .. }, _) => {
+                return refuse(&format!("is one replica of pool {name}, and cannot be used alone"));
+            }
+            (DiskContents::Pool { name: found, uuid, .. }, true) if found == name => return Ok(uuid),
+            (DiskContents::Pool { name, .. }, true) => {
                 return refuse(&format!("holds pool {name}; import it under that name"));
             }
-            (DiskContents::Pool { name, .. }, true, false) => {
+            (DiskContents::Pool { name, .. }, false) => {
                 return refuse(&format!(
                     "holds pool {name}; use `plinth pool import` to serve it, or --overwrite to destroy it"
                 ));
             }
-            (DiskContents::Pool { name, .. }, false, _) => {
-                return refuse(&format!("is one replica of pool {name}, and cannot be used alone"));
-            }
-            (_, _, true) => return refuse("holds no pool"),
-            (DiskContents::Empty, true, _) | (DiskContents::Claimed(_), ..) => {}
+            (_, true) => return refuse("holds no pool"),
+            (DiskContents::Claimed(_), _) => {}
+            (DiskContents::Empty, _) if disk.is_tail_empty()? => {}
             _ => return refuse("contains data; use --overwrite to destroy it"),
         }
     }
@@ -129,6 +135,10 @@ impl PoolManager {
             }
             DiskAction::Forget => Ok(self.remove_local(pool)?.is_some()),
             DiskAction::Delete => self.delete_local(pool),
+            DiskAction::EraseReplica(_) if self.definitions()?.iter().any(|other| other.name == *pool) => {
+                Err(ErrorKind::InUse.error(format!("pool {pool} still exists")))
+            }
+            DiskAction::EraseReplica(disk) => PoolDisk::open_local(&*self.host()?, disk)?.erase_replica(pool),
             DiskAction::FormatReplica(device) => {
                 PoolDisk::open_replica(&*self.host()?, device)?.format_replica(pool)
             }
@@ -167,14 +177,40 @@ impl PoolManager {
         }
         // Nothing is overwritten unless the target can run.
         self.host()?.start_target_engine().map_err(|e| ErrorKind::Refused.error(format!("{e:#}")))?;
+        let mut targets = self
+            .host()?
+            .target_engine()
+            .and_then(|engine| engine.summary())
+            .into_iter()
+            .flat_map(|summary| summary.targets);
+        if targets.any(|other| base::text::same_name(&other.name, &pool.target)) {
+            return Err(ErrorKind::Exists.error(format!("this host already has the target {}", pool.target)));
+        }
         pool.uuid = prepare_disk(&*PoolDisk::open_local(&*self.host()?, path)?, path, name, action)?;
         if target.is_none() {
             let id: String = pool.uuid.chars().filter(char::is_ascii_alphanumeric).take(8).collect();
             pool.target = format!("iqn.2026-01.dev.plinth:{name}.{}", id.to_lowercase());
         }
-        local.pools.insert(name.to_owned(), pool.clone());
-        self.write_local(&local)?;
-        self.start_worker(config((name.to_owned(), pool)))?.wait_until_online(COMMAND_TIMEOUT).map(|_| true)
+        let config = config((name.to_owned(), pool.clone()));
+        local.pools.insert(name.to_owned(), pool);
+        let prepared =
+            if matches!(action, DiskAction::Import(_)) { self.revoke_tokens(&config) } else { Ok(()) };
+        if let Err(error) = prepared.and_then(|()| self.write_local(&local)) {
+            return self.stop_worker(name, COMMAND_TIMEOUT).and(Err(error));
+        }
+        self.start_worker(config)?.wait_until_online(COMMAND_TIMEOUT).map(|_| true)
+    }
+
+    /// Opens a pool that the file does not list yet, and deletes its tokens, because it may have missed revocations.
+    fn revoke_tokens(&self, config: &PoolConfig) -> PoolResult {
+        self.start_worker(config.clone())?.wait_until_online(COMMAND_TIMEOUT)?;
+        let send = |command| self.send(own_request(&config.definition.name, command));
+        let records: AccessRecords = serde_json::from_value(send(Command::Query(Query::Access))?)
+            .map_err(|e| ErrorKind::Storage.error(e))?;
+        records
+            .tokens
+            .into_keys()
+            .try_for_each(|token| send(Command::Edit(Edit::Access(AccessEdit::DeleteToken(token)))).map(drop))
     }
 
     fn remove_local(&self, name: &str) -> PoolResult<Option<LocalPool>> {
@@ -191,8 +227,7 @@ impl PoolManager {
         if !self.read_local()?.pools.contains_key(name) {
             return Ok(false);
         }
-        let caller = Caller { name: "plinthd".to_owned(), credential: Credential::Role(Role::Admin) };
-        self.send(PoolRequest { pool: name.to_owned(), caller, command: Command::Edit(Edit::Retire(true)) })?;
+        self.send(own_request(name, Command::Edit(Edit::Retire(true))))?;
         let Some(pool) = self.remove_local(name)? else { return Ok(false) };
         let disk = PoolDisk::open_local(&*self.host()?, &pool.disk)?;
         if matches!(layout::probe(&*disk)?, DiskContents::Pool { uuid, .. } if uuid == pool.uuid) {

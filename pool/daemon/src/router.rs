@@ -170,11 +170,11 @@ fn run_membership(manager: &Weak<PoolManager>) -> Option<()> {
         match event {
             GroupEvent::Message { from, bytes } => on_message(&manager, &group, from, &bytes),
             GroupEvent::Members(members) => {
-                manager.router.reset(|state| state.members = members.all.into_iter().collect())
+                manager.router.reset(|state| state.members = members.all.into_iter().collect());
             }
             GroupEvent::Active { .. } => lock(&manager.router.0).group = Some(Arc::clone(&group)),
             GroupEvent::Suspended | GroupEvent::Ended { .. } => {
-                manager.router.reset(|state| state.group = None)
+                manager.router.reset(|state| state.group = None);
             }
             GroupEvent::Evicted { .. } => {
                 manager.router.reset(|state| state.group = None);
@@ -202,7 +202,7 @@ fn on_message(manager: &PoolManager, group: &Arc<Group>, from: NodeId, bytes: &[
     // A queued job must not keep this node in the group.
     let group = Arc::downgrade(group);
     let reply = move |reply| {
-        group.upgrade().map_or(Ok(()), |group| send_reply(&group, id, &reply)).unwrap_or_else(warn)
+        group.upgrade().map_or(Ok(()), |group| send_reply(&group, id, &reply)).unwrap_or_else(warn);
     };
     match serde_json::from_value(request) {
         Ok(request) => worker.submit(request, Box::new(reply)),

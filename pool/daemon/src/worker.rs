@@ -139,7 +139,7 @@ impl PoolWorker {
     pub fn submit(&self, request: PoolRequest, reply: ReplyFn) {
         match self.queue.try_send(Some(Job { request, deadline: Instant::now() + COMMAND_TIMEOUT, reply })) {
             Err(TrySendError::Full(Some(job))) => {
-                (job.reply)(Err(ErrorKind::Unavailable.error("the pool has too many queued requests")))
+                (job.reply)(Err(ErrorKind::Unavailable.error("the pool has too many queued requests")));
             }
             Err(TrySendError::Disconnected(Some(job))) => (job.reply)(Err(self.stopping())),
             _ => {}
@@ -195,7 +195,7 @@ impl PoolWorker {
                 Ok(None) => continue,
                 Ok(Some(job)) if Instant::now() < job.deadline => (job.reply)(served.execute(&job.request)),
                 Ok(Some(_)) => {
-                    tracing::warn!(pool = %self.name(), "dropping a request whose client has timed out")
+                    tracing::warn!(pool = %self.name(), "dropping a request whose client has timed out");
                 }
                 // The next tick reports an error.
                 Err(_) => is_reclaiming = is_reclaiming && served.pool.reclaim().unwrap_or(false),
@@ -246,7 +246,7 @@ impl ServedPool {
         }?;
         match layout::probe(&*disk)? {
             DiskContents::Claimed(uuid) if config.uuid.as_ref() == Some(&uuid) => disk.format(name, &uuid)?,
-            DiskContents::Pool { name: found, uuid }
+            DiskContents::Pool { name: found, uuid, .. }
                 if found == *name && config.uuid.as_ref().is_none_or(|own| *own == uuid) => {}
             _ => return Err(ErrorKind::Storage.error(format!("{device} does not hold this pool"))),
         }
@@ -321,21 +321,14 @@ impl ServedPool {
                     .refresh()
                     .map_err(|e| ErrorKind::Storage.error(format!("cannot read the disk's size: {e}")))?;
                 let changed = self.pool.grow(self.disk.usable_bytes(), &mut self.target)?;
-                if changed && !self.disk.is_replica {
-                    // An import must not mistake old data for a replica's metadata.
-                    layout::erase(&*self.disk, self.disk.tail())?;
-                }
                 to_reply(Outcome { changed })
             }
             Command::Disconnect(host) => {
                 tracing::info!(pool = %name, %caller, ?host, "disconnecting a host");
-                let initiators = self
-                    .pool
-                    .catalog()
-                    .members(host)
-                    .into_iter()
-                    .flat_map(|(_, host)| host.initiators.clone());
-                self.target.serve(&ServiceTargetOp::Disconnect(initiators.collect())).and_then(to_reply)
+                let members = self.pool.catalog().members(host);
+                let initiators = members.iter().flat_map(|(_, host)| host.initiators.clone()).collect();
+                self.target.serve(&ServiceTargetOp::Disconnect(initiators))?;
+                to_reply(Outcome { changed: !members.is_empty() })
             }
         }
     }

@@ -16,6 +16,8 @@ pub struct ExportedVolume {
     pub wwn: String,
     /// The number under which its initiators see it.
     pub lun: u16,
+    /// Its logical block size.
+    pub block_bytes: u32,
     /// Its rate limits.
     pub limits: Limits,
     /// Its initiators, each with whether its access is read-only.
@@ -64,6 +66,7 @@ impl OpenPool {
             let exported = ExportedVolume {
                 wwn: self.wwn(volume),
                 lun: volume.lun,
+                block_bytes: self.layout.block_bytes()?,
                 limits: volume.limits,
                 initiators,
                 device,

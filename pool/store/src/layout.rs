@@ -46,6 +46,8 @@ const METADATA_EXTENTS: (u64, u64) = (4, 16_192);
 const CHUNKS_MAX: u64 = 1 << 27;
 /// Starts the first sector until a pool is completely formatted.
 const CLAIM_PREFIX: &str = "PLINTH POOL CLAIM 1 ";
+const REPLICATED_TAG: &str = "plinth.replicated";
+const BLOCK_SIZE_TAG: &str = "plinth.block_size=";
 const AUTHOR: &str = "plinth";
 
 /// What a disk holds.
@@ -61,6 +63,8 @@ pub enum DiskContents {
         name: String,
         /// The UUID of its volume group.
         uuid: String,
+        /// See [`NewPool::is_replicated`].
+        is_replicated: bool,
     },
     /// Anything else.
     Other,
@@ -77,7 +81,11 @@ pub fn probe(io: &dyn DiskIo) -> PoolResult<DiskContents> {
         return Ok(DiskContents::Claimed(String::from_utf8_lossy(rest).trim_end_matches('\0').to_owned()));
     }
     Ok(match Layout::find(io)? {
-        Some(layout) => DiskContents::Pool { name: layout.name().to_owned(), uuid: layout.uuid() },
+        Some(layout) => DiskContents::Pool {
+            name: layout.name().to_owned(),
+            uuid: layout.uuid(),
+            is_replicated: layout.group.tags.iter().any(|tag| tag == REPLICATED_TAG),
+        },
         None if base::bytes::is_zero(&start) => DiskContents::Empty,
         None => DiskContents::Other,
     })
@@ -134,20 +142,36 @@ fn plan_group(name: &str, label: &Label, context: &mut ChangeContext<'_>) -> Cha
     create_pool_with(&group, &pool, PoolLayout { stripes: 1, stripe_size: 0, has_spare: false }, context)
 }
 
-/// Creates an empty pool in the first `bytes` of a disk that is [claimed](claim) for `uuid`. If it is interrupted, the claim remains.
+/// The permanent properties of a pool.
+#[derive(Clone, Copy, Debug)]
+pub struct NewPool<'a> {
+    /// Its name.
+    pub name: &'a str,
+    /// The UUID from [`claim`].
+    pub uuid: &'a str,
+    /// The logical block size of its volumes, which must not change if the pool is copied to another disk.
+    pub block_bytes: u32,
+    /// The pool is on a replica, so one disk alone must not be served.
+    pub is_replicated: bool,
+}
+
+/// Creates an empty pool in the first `bytes` of a claimed disk. If it is interrupted, the claim remains.
 pub fn format(
     io: &dyn DiskIo,
-    (name, uuid): (&str, &str),
+    pool: NewPool<'_>,
     bytes: u64,
     now: u64,
     entropy: &mut dyn Entropy,
 ) -> PoolResult {
+    let NewPool { name, uuid, block_bytes, is_replicated } = pool;
     let pv_layout = PvLayout { metadata_bytes: LVM_METADATA_BYTES, ..PvLayout::default() };
     let label = Label::plan(Uuid::random(entropy), bytes, &pv_layout).map_err(lvm_error)?.used(true);
     let mut group =
         plan_group(name, &label, &mut ChangeContext::new(entropy, now, AUTHOR)).map_err(lvm_error)?;
     (group.uuid, group.system_id) =
         (uuid.parse().map_err(lvm_error)?, Some(VolumeGroup::POOL_SYSTEM_ID.to_owned()));
+    group.tags.push(format!("{BLOCK_SIZE_TAG}{block_bytes}"));
+    group.tags.extend(is_replicated.then(|| REPLICATED_TAG.to_owned()));
     erase(io, BLOCK_BYTES..EMPTY_CHECK_BYTES)?;
     label.metadata.iter().try_for_each(|area| patch(io, area.offset, &AreaHeader::default().encode(area)))?;
     patch(io, label.sector * SECTOR_BYTES, &label.encode())?;
@@ -185,6 +209,11 @@ impl Layout {
 
     pub fn uuid(&self) -> String {
         self.group.uuid.to_string()
+    }
+
+    pub fn block_bytes(&self) -> PoolResult<u32> {
+        let size = self.group.tags.iter().find_map(|tag| tag.strip_prefix(BLOCK_SIZE_TAG)?.parse().ok());
+        size.ok_or_else(|| lvm_error(format!("the tag {BLOCK_SIZE_TAG} is missing")))
     }
 
     fn ranges(&self, lv: &str) -> PoolResult<Vec<Range<u64>>> {

@@ -141,8 +141,8 @@ impl OpenPool {
         };
         let transaction = pool_catalog::plan(&self.catalog, edit, context)?;
         let (used, total) = self.thin.status().metadata;
-        if !transaction.devices.is_empty()
-            && transaction.discarded.is_none()
+        let expired = transaction.changes.iter().filter(|change| matches!(change, Change::Snapshot(_, None)));
+        if transaction.devices.len() > expired.count() + usize::from(transaction.discarded.is_some())
             && used * 100 >= total * METADATA_PERCENT_MAX
         {
             return Err(ErrorKind::NoSpace.error(format!(

@@ -67,7 +67,7 @@ fn perform(
         PoolIoRequest::Write(at, bytes) => io.write(block(at)?, bytes)?,
         PoolIoRequest::Flush(_) => io.flush()?,
         PoolIoRequest::Discard(at, len) => {
-            translate(data, at, len).try_for_each(|part| io.discard(part.start, part.end - part.start))?
+            translate(data, at, len).try_for_each(|part| io.discard(part.start, part.end - part.start))?;
         }
         PoolIoRequest::Pause => io.pause(),
     }

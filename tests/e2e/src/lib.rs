@@ -16,6 +16,7 @@ mod lvs;
 mod monitoring;
 mod net;
 mod node_records;
+mod pool_sessions;
 mod raw_initiator;
 mod replica;
 mod target_fixture;
@@ -64,6 +65,7 @@ pub fn register<'a>(options: &'a E2eOptions, suite: &mut Suite<'a>) {
         backing_store::register(registry);
         tgt_admin::register(registry);
         access_control::register(registry);
+        pool_sessions::register(registry);
         block_devices::register(registry);
         node_records::register(registry);
         replica::register(registry);

@@ -86,7 +86,8 @@ async fn serve(
         let _permit = permit;
         // Each pool checks the token too, but even the names of the pools are not public.
         if has_token {
-            client.authenticate()?;
+            client
+                .authenticate(path.iter().find(|(name, _)| name == "pool").map(|(_, pool)| pool.as_str()))?;
         }
         (endpoint.handler)(&Call::new(client, endpoint, path, parts.uri.query().unwrap_or_default())?, body)
     };

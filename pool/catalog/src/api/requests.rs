@@ -43,7 +43,7 @@ pub enum Command {
     Check(Edit),
     /// Extends the pool to the size of its disk.
     Grow,
-    /// Drops a host's sessions.
+    /// Drops a host's sessions. The outcome counts as a change if the pool has the host.
     Disconnect(String),
 }
 

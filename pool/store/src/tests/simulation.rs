@@ -46,19 +46,19 @@ impl Model {
                 );
             }
             Edit::UpdateVolume(name, update) => {
-                next.get_mut(name).unwrap().size_bytes = update.size_bytes.unwrap()
+                next.get_mut(name).unwrap().size_bytes = update.size_bytes.unwrap();
             }
             Edit::Map(name, hosts, _) => next.get_mut(name).unwrap().hosts.extend(hosts.clone()),
             Edit::Unmap(name, hosts) => {
-                next.get_mut(name).unwrap().hosts.retain(|host| !hosts.contains(host))
+                next.get_mut(name).unwrap().hosts.retain(|host| !hosts.contains(host));
             }
             Edit::DeleteVolume { name, .. } => next.retain(|key, _| key.split('@').next() != Some(name)),
             Edit::CreateSnapshot(new) => {
-                next.extend(new.volumes.iter().map(|name| (format!("{name}@{}", new.name), copy(name))))
+                next.extend(new.volumes.iter().map(|name| (format!("{name}@{}", new.name), copy(name))));
             }
             Edit::DeleteSnapshot(name) => drop(next.remove(&name.to_string())),
             Edit::Rollback(name) => {
-                next.get_mut(&name.volume).unwrap().values = copy(&name.to_string()).values
+                next.get_mut(&name.volume).unwrap().values = copy(&name.to_string()).values;
             }
             other => unreachable!("{other}"),
         }
@@ -85,7 +85,7 @@ struct Simulation {
 
 /// What the failure interrupted.
 enum Interrupted {
-    Edit(Edit, Box<Catalog>),
+    Edit(Box<Edit>, Box<Catalog>),
     Write(String, usize, u8),
     Maintenance,
 }
@@ -127,7 +127,7 @@ impl Simulation {
         let tables: Vec<_> = exports.values().map(|volume| (&volume.device, volume.device.table())).collect();
         match self.node.edit(&mut self.pool, &edit) {
             Ok(true) => self.model = self.model.after(&edit),
-            Err(_) if self.node.has_failed() => return Err(Interrupted::Edit(edit, before)),
+            Err(_) if self.node.has_failed() => return Err(Interrupted::Edit(Box::new(edit), before)),
             result => {
                 assert!(
                     !result.is_err_and(|e| matches!(e.kind, ErrorKind::Storage | ErrorKind::Unavailable)),
@@ -138,7 +138,7 @@ impl Simulation {
         }
         match (self.mutation, edit) {
             (Some(Mutation::KeepOldExports), Edit::Unmap(..)) => {
-                self.node.target.volumes.clone_from(&exports)
+                self.node.target.volumes.clone_from(&exports);
             }
             (Some(Mutation::KeepTableAfterSnapshot), Edit::CreateSnapshot(_)) => {
                 tables.iter().for_each(|(device, table)| device.exchange((**table).clone()));
@@ -194,10 +194,10 @@ impl Simulation {
         }
         match interrupted {
             Interrupted::Edit(edit, before) if self.pool.catalog != *before => {
-                self.model = self.model.after(&edit)
+                self.model = self.model.after(&edit);
             }
             Interrupted::Write(name, slot, value) => {
-                self.model.0.get_mut(&name).unwrap().values[slot].1.push(value)
+                self.model.0.get_mut(&name).unwrap().values[slot].1.push(value);
             }
             Interrupted::Edit(..) | Interrupted::Maintenance => {}
         }

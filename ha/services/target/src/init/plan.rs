@@ -174,6 +174,10 @@ fn belongs_to_resource(name: &str, facts: &HostFacts) -> bool {
 
 type Nodes<'a> = [(HostRole, &'a HostFacts); 2];
 
+fn rename_advice(options: &InitOptions) -> &'static str {
+    if options.is_pool { "use a different pool name" } else { "use --name" }
+}
+
 impl InitPlan {
     /// An empty plan for this host and its peer.
     pub fn for_nodes([local, peer]: [String; 2]) -> InitPlan {
@@ -274,11 +278,17 @@ impl InitPlan {
                     .iter()
                     .all(|(ip, disk)| text.contains(&ip.to_string()) && text.contains(&format!(" {disk};")));
                 minor.filter(|minor| has_all && *minor < MINORS).ok_or_else(|| {
-                    anyhow!("{path} already exists for other hosts or disks; use --name to create another resource")
+                    anyhow!(
+                        "{path} already exists for other hosts or disks; {} to create another resource",
+                        rename_advice(options)
+                    )
                 })?
             }
             None if is_in_dump(format!("resource {name} ")) => {
-                bail!("drbd.conf already has a resource {name}; use --name to create another resource");
+                bail!(
+                    "drbd.conf already has a resource {name}; {} to create another resource",
+                    rename_advice(options)
+                );
             }
             None => {
                 let is_free = |minor: &u16| {
@@ -398,7 +408,7 @@ impl InitPlan {
             Some(_) => {
                 let name = self.name_of(HostRole::Witness);
                 bail!(
-                    "{name} is already the witness for another cluster named {cluster} ({path}); use --name to choose a different name"
+                    "{name} is already the witness for another cluster named {cluster} ({path}); choose a different name"
                 );
             }
             None => self.add(HostRole::Witness, StepAction::Key { path, key: key.to_vec() }),
@@ -528,8 +538,9 @@ impl InitPlan {
         let has = |value: &str| parameters().any(|(_, v)| v == value);
         if !has(&self.iqn) || !options.address.iter().all(|address| has(&address.ip.to_string())) {
             bail!(
-                "service {name} already exists with a different target or different addresses; change it with pcs, or use --name to \
-                 create another service"
+                "service {name} already exists with a different target or different addresses; {}{} to create another service",
+                if options.is_pool { "" } else { "change it with pcs, or " },
+                rename_advice(options)
             );
         }
         let values = |key: &'static str| {

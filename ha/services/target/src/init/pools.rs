@@ -11,7 +11,7 @@ use replicator_wire::DiskState;
 use tool::{Progress, Terminal};
 
 use super::executor::{StepAction, StepHost};
-use super::facts::{self, EMPTY_CHECK_BYTES, FactsRequest, HostFacts};
+use super::facts::{self, FactsRequest, HostFacts};
 use super::files::{self, CLUSTER_CONF};
 use super::plan::{self, HostRole, InitPlan};
 use super::{DaemonQueries, HostAccess, InitOptions, ServiceAddress};
@@ -239,19 +239,25 @@ impl PoolSetup<'_, '_> {
             );
         }
         let new = hosts.disk_facts(role, disk)?;
-        let (path, is_listed) =
-            (files::resource_path(name), |text: &String| text.matches(&format!(" {disk};")).count());
-        ensure!(
-            is_listed(&new.resources) <= own.files.get(&path).map_or(0, is_listed),
-            "another resource in drbd.conf uses {disk}"
-        );
+        let path = files::resource_path(name);
+        // A section of the dump that has the other node's address describes that node's disk.
+        let other_address = SocketAddr::new(nodes[1 - at].ip, 1).to_string();
+        let other_address = format!(" {}", other_address.trim_end_matches('1'));
+        let is_used = new
+            .resources
+            .split('}')
+            .any(|section| section.contains(&format!(" {disk};")) && !section.contains(&other_address));
+        ensure!(!is_used || old.disk == disk, "another resource in drbd.conf uses {disk}");
         ensure!(
             new.disk.capacity() >= other.replica_bytes,
             "{disk} is too small for the pool's {} bytes",
             other.replica_bytes
         );
         let mut plan = InitPlan::for_nodes(names);
-        plan.plan_wipe(role, (disk, new.disk), false, self.overwrite)?;
+        // An interrupted run leaves metadata, but no data.
+        let is_resumed =
+            old.disk == disk && new.disk.has_metadata && !new.disk.is_consistent && !new.disk.start_is_used;
+        plan.plan_wipe(role, (disk, new.disk), false, self.overwrite || is_resumed)?;
         if own.replica.is_some() {
             plan.run(role, &format!("drbdadm detach {name}"));
         }
@@ -318,11 +324,23 @@ impl PoolSetup<'_, '_> {
         self.t.root.join(self.deletion_marker()).exists()
     }
 
+    /// Checks that a pool that the cluster does not know has left no replica, other than one that is being deleted.
+    pub fn check_no_leftover_replica(&self) -> Result<()> {
+        let (name, path) = (self.name, files::resource_path(self.name));
+        ensure!(
+            self.is_being_deleted() || !self.t.root.join(&path).exists(),
+            "the cluster has no pool {name}, but {path} exists and its disks may hold data; if they belonged to a pool, repeat its \
+             `plinth pool create` command, and then delete it"
+        );
+        Ok(())
+    }
+
     /// Removes the service and erases both disks, if `retire` succeeds. It must ensure that the pool is empty and stays empty.
-    pub fn delete(&self, retire: impl FnOnce() -> Result<()>) -> Result<()> {
+    /// Returns warnings.
+    pub fn delete(&self, retire: impl FnOnce() -> Result<()>) -> Result<Vec<String>> {
         let (name, marker, path) = (self.name, self.deletion_marker(), files::resource_path(self.name));
         if self.is_being_deleted() && !self.t.root.join(&path).exists() {
-            return self.run(&["rm", &marker]).map(drop);
+            return self.run(&["rm", &marker]).map(|_| Vec::new());
         }
         let (nodes, options) = self.nodes()?;
         let hosts = HostAccess::new(&options, self.t, self.daemon);
@@ -343,7 +361,7 @@ impl PoolSetup<'_, '_> {
             hosts.run_plan(&plan)?;
         }
         ensure!(self.is_being_deleted(), "cluster.conf has no service {name}");
-        let (mut plan, deadline) = (new_plan(), Instant::now() + REPLICA_TIMEOUT);
+        let (mut plan, mut warnings, deadline) = (new_plan(), Vec::new(), Instant::now() + REPLICA_TIMEOUT);
         for (role, ReplicaNode { disk, name: node, .. }) in NODES.into_iter().zip(&nodes).rev() {
             while hosts.replica_facts(role).map(|facts| facts.replica.is_some() || facts.is_diskless)? {
                 ensure!(
@@ -355,18 +373,14 @@ impl PoolSetup<'_, '_> {
             if !hosts.replica_facts(role)?.files.contains_key(&path) {
                 continue;
             }
-            let facts = hosts.disk_facts(role, disk)?.disk;
-            let tail = facts.capacity().saturating_sub(EMPTY_CHECK_BYTES);
-            for (seek, count) in [(0, EMPTY_CHECK_BYTES), (tail, facts.bytes - tail)]
-                .into_iter()
-                .filter(|_| facts.has_metadata)
+            if let Err(error) =
+                hosts.host(role).execute(StepAction::run(&format!("pool erase {name} {disk}")))
             {
-                let flags = "iflag=count_bytes oflag=seek_bytes conv=notrunc,fsync";
-                plan.run(role, &format!("dd if=/dev/zero of={disk} bs=1M seek={seek} count={count} {flags}"));
+                warnings.push(format!("{disk} on {node} was not erased: {error:#}"));
             }
             plan.run(role, &format!("rm {path}"));
         }
         plan.run(HostRole::Local, &format!("rm {marker}"));
-        hosts.run_plan(&plan)
+        hosts.run_plan(&plan).map(|()| warnings)
     }
 }
