@@ -91,6 +91,8 @@ impl ReplicationEngine {
             PeerConsultation::ConnectionNotStarted => self.now + FIRST_CONNECT_TIMEOUT,
         };
         self.with_state_machine(key, |m, cx| m.run_admin_action(cx, number, AdminAction::Repromote(due)));
+        // If the return was already abandoned, this records the secondary role before the caller saves the configuration.
+        self.drain_outputs(key);
         Ok(())
     }
 
