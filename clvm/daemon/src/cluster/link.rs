@@ -119,12 +119,26 @@ impl VolumeClusterLink {
         true
     }
 
-    /// Runs a task on all nodes, and returns the nodes on which it failed.
-    ///
+    /// Runs a task on all nodes, and returns the nodes on which it failed. It waits out a brief suspension.
+    pub fn request(&self, task: &VolumeTask) -> Result<NodeErrors, RequestError> {
+        let started = Instant::now();
+        self.wait_for_valid_lease();
+        // A valid lease is not enough: the cluster thread learns of it later, and another suspension can start at any time.
+        loop {
+            match self.request_once(task.clone()) {
+                Err(RequestError::Rejected(BroadcastError::Inactive))
+                    if started.elapsed() < SUSPENSION_TIMEOUT =>
+                {
+                    std::thread::sleep(POLL_INTERVAL);
+                }
+                result => return result,
+            }
+        }
+    }
+
     /// This function polls instead of blocking, to avoid a deadlock. While the cluster thread releases all volumes, it reads no input,
     /// and may be waiting for this function's caller to finish a change.
-    pub fn request(&self, task: VolumeTask) -> Result<NodeErrors, RequestError> {
-        self.wait_for_valid_lease();
+    fn request_once(&self, task: VolumeTask) -> Result<NodeErrors, RequestError> {
         let (reply_sender, replies) = sync_channel(1);
         let mut input = DriverInput::Request(task, reply_sender);
         while let Err(send_error) = self.inbox.try_send(input) {
@@ -149,7 +163,7 @@ impl VolumeClusterLink {
     }
 
     /// Runs a task on all nodes, and returns a message for each failure.
-    pub fn broadcast_and_report(&self, task: VolumeTask) -> Vec<String> {
+    pub fn broadcast_and_report(&self, task: &VolumeTask) -> Vec<String> {
         match self.request(task) {
             Ok(errors) => {
                 errors.into_iter().map(|(node, reason)| format!("Error on node {node}: {reason}")).collect()

@@ -57,7 +57,7 @@ impl PeerNodes for ClusterPeers {
         // If the volumes do not fit in one message, send an empty list, which suspends all volumes.
         let named = if volumes.len() > SUSPEND_VOLUMES_MAX { &[][..] } else { &volumes };
         let volumes = named.iter().map(Uuid::to_string).collect();
-        match self.0.request(VolumeTask::Suspend { group: group.to_string(), volumes }) {
+        match self.0.request(&VolumeTask::Suspend { group: group.to_string(), volumes }) {
             Ok(errors) if errors.is_empty() && self.0.wait_for_valid_lease() => Ok(()),
             Ok(errors) => Err(VolumeError::new(errors.first().map_or_else(
                 || "this node's cluster partition has no quorum".to_owned(),
@@ -68,23 +68,25 @@ impl PeerNodes for ClusterPeers {
     }
 
     fn reload(&self, group: Uuid) -> Vec<String> {
-        self.0.broadcast_and_report(VolumeTask::Reload { group: group.to_string() })
+        self.0.broadcast_and_report(&VolumeTask::Reload { group: group.to_string() })
     }
 
     fn activate(&self, group: &str, volumes: &[String]) -> Vec<String> {
-        self.0
-            .broadcast_and_report(VolumeTask::Activate { group: group.to_owned(), volumes: volumes.to_vec() })
+        self.0.broadcast_and_report(&VolumeTask::Activate {
+            group: group.to_owned(),
+            volumes: volumes.to_vec(),
+        })
     }
 
     fn deactivate(&self, group: &str, volumes: &[String]) -> Vec<String> {
-        self.0.broadcast_and_report(VolumeTask::Deactivate {
+        self.0.broadcast_and_report(&VolumeTask::Deactivate {
             group: group.to_owned(),
             volumes: volumes.to_vec(),
         })
     }
 
     fn step(&self, volume: Uuid, step: BackupStep) -> Vec<String> {
-        self.0.broadcast_and_report(VolumeTask::Copy { volume: volume.to_string(), step })
+        self.0.broadcast_and_report(&VolumeTask::Copy { volume: volume.to_string(), step })
     }
 
     fn nodes(&self) -> (u32, Vec<u32>) {
@@ -92,8 +94,10 @@ impl PeerNodes for ClusterPeers {
     }
 
     fn nodes_without(&self, feature: VolumeFeature) -> Result<Vec<u32>, VolumeError> {
-        let errors =
-            self.0.request(VolumeTask::CheckSupport(feature)).map_err(|e| VolumeError::new(e.to_string()))?;
+        let errors = self
+            .0
+            .request(&VolumeTask::CheckSupport(feature))
+            .map_err(|e| VolumeError::new(e.to_string()))?;
         let (me, _) = self.nodes();
         // An error from this node means that it left the cluster during the request.
         let peer = |(node, reason): (NodeId, String)| {
