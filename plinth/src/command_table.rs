@@ -86,6 +86,7 @@ pub static GROUPS: &[Group] = &[
                 ha_pcs::init_script,
             ),
             subcommand_only("keygen", "generate the cluster key", ha_ctl::keygen),
+            subcommand_only("rotate-key", "replace the key of a running cluster", ha_pcs::rotate_key),
             subcommand_only(
                 "import",
                 "convert a LIO, tgt, DRBD, RHCS, heartbeat or Pacemaker configuration",

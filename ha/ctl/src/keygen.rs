@@ -17,7 +17,7 @@ const USAGE: &str = "Usage: plinth keygen [--force] [--json]
 
 Generate the cluster key: 32 random bytes in /etc/cluster/key, readable only by root. All nodes need the same key, so copy it
 over a secure channel such as scp. An existing key is replaced only with --force (-f). Nodes with different keys cannot
-communicate.
+communicate. To replace the key of a running cluster, use `plinth rotate-key`.
 ";
 
 /// Runs the command and returns its exit code.

@@ -120,7 +120,7 @@ impl Cluster for Node {
 
     fn terms(&self, peer: NodeId) -> Result<HandshakeParams, ClusterError> {
         Ok(HandshakeParams {
-            key: ClusterKey([1; 32]),
+            key: ClusterKey::new([1; 32]),
             local: NodeIdentity { incarnation: incarnation_of(self.me), name: format!("node{}", self.me) },
             peer: (peer, format!("node{peer}")),
             ended: None,

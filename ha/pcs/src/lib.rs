@@ -21,6 +21,7 @@ mod fencing;
 mod host;
 mod host_info;
 mod init_script;
+mod key_rotation;
 mod live_cluster;
 mod membership;
 mod moves;
@@ -63,6 +64,11 @@ pub fn csync2(args: &[OsString]) -> i32 {
 /// The entry point of `cibadmin`.
 pub fn cibadmin(args: &[OsString]) -> i32 {
     Terminal::run("cibadmin", args, cib::run)
+}
+
+/// The entry point of `plinth rotate-key`.
+pub fn rotate_key(args: &[OsString]) -> i32 {
+    Terminal::run("plinth rotate-key", args, key_rotation::run)
 }
 
 /// The entry point of `ccs`.

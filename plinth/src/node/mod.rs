@@ -20,6 +20,7 @@
 mod attachments;
 mod automatic_devices;
 pub(crate) mod cluster;
+mod cluster_key;
 mod context;
 mod control;
 mod daemon;

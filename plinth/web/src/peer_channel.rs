@@ -142,7 +142,7 @@ impl FramedSocket {
 /// An encrypted connection. It has no timeouts; callers must add them.
 pub struct PeerChannel {
     socket: FramedSocket,
-    cipher: ChannelCipher,
+    pub cipher: ChannelCipher,
 }
 
 impl PeerChannel {

@@ -129,13 +129,12 @@ async fn serve_connection(
     let initial_keyring = keyring_cache.current(cache).await;
     let (mut channel, cluster) =
         timeout(PEER_TIMEOUT, PeerChannel::accept(stream, &initial_keyring.0)).await.map_err(timed_out)??;
-    let key = |keyring: &Keyring| keyring.0.get(&cluster).map(|key| key.0);
     loop {
         let request: Value = timeout(PEER_TIMEOUT, channel.receive()).await.map_err(timed_out)??;
         // Recheck on each request, because connections are long-lived: the key may have been removed, or this host may have
         // joined a cluster.
         let keyring = keyring_cache.current(cache).await;
-        if key(&keyring) != key(&initial_keyring) {
+        if !keyring.0.get(&cluster).is_some_and(|key| channel.cipher.is_accepted_by(key)) {
             bail!("the peer's key for cluster {cluster} is no longer valid");
         }
         let requester = match &keyring.1 {

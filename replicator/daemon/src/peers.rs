@@ -325,9 +325,9 @@ mod tests {
         assert_eq!(peers.find("r0", &peer).unwrap(), Some((NodeId(2), false)));
         let params = peers.handshake_params("r0", &local, NodeId(2)).unwrap();
         assert_eq!((params.local.to_string(), params.peer.1.as_str()), ("alice (c/1/0/0)".into(), "bob"));
-        assert_eq!((params.key.0, params.ended), ([7; 32], None));
+        assert_eq!((params.key.current, params.ended), ([7; 32], None));
         write(&root, ha_engine::KEY_PATH, &[8; 32]);
-        assert_eq!(peers.handshake_params("r0", &local, NodeId(2)).unwrap().key.0, [8; 32]);
+        assert_eq!(peers.handshake_params("r0", &local, NodeId(2)).unwrap().key.current, [8; 32]);
         // The administrator's permission applies to one node, until that node encrypts.
         write(&root, "/etc/cluster/bob.plain", b"");
         assert!(

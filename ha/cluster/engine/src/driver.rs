@@ -121,7 +121,7 @@ pub(super) struct Driver {
     disk_ids: DiskIds,
     /// The epoch of the incarnation that is being announced to the storage servers.
     announced_epoch: rejoin::AnnouncedEpoch,
-    device_context: quorum_device::QuorumDeviceContext,
+    pub device_context: quorum_device::QuorumDeviceContext,
     device: Option<Box<dyn QuorumDeviceHandle>>,
     /// The settings that `device` was started with.
     device_settings: Option<Quorumd>,
@@ -166,7 +166,7 @@ impl Driver {
         let liveness = Arc::new(Liveness::new(Timing::of(&config.conf).timers.deadtime, node_problem));
         let device_context = quorum_device::QuorumDeviceContext {
             root,
-            key: key.clone(),
+            key: Arc::new(key.clone().into()),
             registry,
             attached_as,
             liveness,

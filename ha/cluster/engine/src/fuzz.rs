@@ -90,7 +90,7 @@ impl World {
             mark: startup_record,
             me: NodeId(1),
             incarnation: Incarnation(incarnation),
-            key: ClusterKey([1; 32]),
+            key: ClusterKey::new([1; 32]),
             addresses: (1..=node_count).map(|id| (NodeId(id), address(id))).collect(),
             file: StoredConf::of(&conf),
             conf,

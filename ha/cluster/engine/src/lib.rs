@@ -21,6 +21,7 @@ mod fence_monitor;
 mod fuzz;
 mod group;
 mod heuristics;
+pub mod key_file;
 mod liveness;
 mod node_addresses;
 pub mod operations;
@@ -217,6 +218,19 @@ impl Engine {
             driver.refresh_report();
             // The caller may have timed out.
             let _ = reply_tx.send(f(&mut driver.node, &driver.report, cx));
+        }));
+        Ok(reply_rx.recv_timeout(timeout)?)
+    }
+
+    /// Sets the cluster key for later handshakes with other nodes and with the witness.
+    pub fn set_key(&self, timeout: Duration, key: ha_link::ClusterKey) -> Result<(), NodeUnavailable> {
+        self.start.check_running()?;
+        let (reply_tx, reply_rx) = sync_channel(1);
+        self.inbox.push(Box::new(move |driver, _| {
+            base::lock(&driver.device_context.key).clone_from(&key);
+            driver.node.set_key(key);
+            // The caller may have timed out.
+            let _ = reply_tx.send(());
         }));
         Ok(reply_rx.recv_timeout(timeout)?)
     }

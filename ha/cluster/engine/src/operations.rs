@@ -27,6 +27,8 @@ control::operations! {
     ConfigureCluster = "cluster.configure": ConfigureRequest => ConfigureReply;
     /// Explains the state of the cluster or of one node, as a list of sentences.
     ExplainCluster = "cluster.explain": ClusterQuery => Vec<String>;
+    /// Reads a cluster's key or advances its rotation, on a node, a witness or a storage server.
+    RotateKey = "cluster.key": crate::key_file::KeyRequest => crate::key_file::KeyFile;
     /// Returns the state of fencing.
     GetFenceStatus = "fence.status": () => FenceDomain;
     /// Starts to fence a node. [`GetFenceStatus`] shows the progress.

@@ -44,7 +44,7 @@ pub(super) trait QuorumDeviceHandle: Send {
 /// The context that a quorum device is started with.
 pub(super) struct QuorumDeviceContext {
     pub root: Root,
-    pub key: ClusterKey,
+    pub key: Arc<std::sync::Mutex<ClusterKey>>,
     pub registry: Arc<Registry>,
     pub attached_as: AttachedAs,
     pub liveness: Arc<Liveness>,

@@ -10,6 +10,7 @@ use ha_conf::ClusterConf;
 use ha_link::ClusterKey;
 use ha_node::{NodeConfig, StoredConf};
 
+use super::key_file::KeyFile;
 use super::conf_files::{ConfFiles, RECORD_PATH};
 use super::node_addresses::{AddressProblem, NodeAddresses};
 use super::store::{self, Store};
@@ -198,12 +199,7 @@ fn read_configuration(root: &Root) -> Result<(String, ClusterConf), SetupError> 
 
 /// Reads the cluster key.
 pub fn read_key(root: &Root) -> Result<ClusterKey, SetupError> {
-    let path = root.join(KEY_PATH);
-    let bytes = std::fs::read(&path).map_err(|e| match e.kind() {
-        io::ErrorKind::NotFound => SetupError::NoKey(path.clone()),
-        _ => SetupError::File(path.clone(), e),
-    })?;
-    <[u8; 32]>::try_from(bytes).map(ClusterKey).map_err(|_| SetupError::Key(path))
+    KeyFile::read(&root.join(KEY_PATH)).map(KeyFile::key)
 }
 
 /// Warns if other users can access the key, because anyone who has it can act as a node.

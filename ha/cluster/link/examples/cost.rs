@@ -32,7 +32,7 @@ impl Pair {
                 cluster: "cost".into(),
                 me: NodeId(me),
                 incarnation: Incarnation(1),
-                key: ClusterKey([1; 32]),
+                key: ClusterKey::new([1; 32]),
                 peers: vec![PeerConfig { id: NodeId(3 - me), addresses: vec![address(3 - me)] }],
                 timers: Timers::default(),
             };

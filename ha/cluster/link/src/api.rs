@@ -19,8 +19,30 @@ pub struct Cx<'a> {
 }
 
 /// The cluster's shared key. `Debug` does not print it.
-#[derive(Clone)]
-pub struct ClusterKey(pub [u8; 32]);
+#[derive(Clone, PartialEq, Eq)]
+pub struct ClusterKey {
+    /// The key with which this host starts handshakes.
+    pub current: [u8; 32],
+    /// A second key that it accepts during a rotation.
+    pub alternate: Option<[u8; 32]>,
+}
+
+impl ClusterKey {
+    /// A key that is not being rotated.
+    pub const fn new(current: [u8; 32]) -> ClusterKey {
+        ClusterKey { current, alternate: None }
+    }
+
+    /// The keys with which a peer may start a handshake.
+    pub fn accepted(&self) -> impl Iterator<Item = ClusterKey> {
+        std::iter::once(self.current).chain(self.alternate).map(ClusterKey::new)
+    }
+
+    /// Whether a peer that presents `other` is accepted.
+    pub fn accepts(&self, other: &ClusterKey) -> bool {
+        self.accepted().any(|key| key.current == other.current)
+    }
+}
 
 impl std::fmt::Debug for ClusterKey {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {

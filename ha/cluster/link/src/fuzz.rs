@@ -29,7 +29,7 @@ impl World {
         let now = Mono::from_nanos(1_000_000_000);
         let links = [1, 2].map(|me| {
             let peers = vec![PeerConfig { id: NodeId(3 - me), addresses: vec![address(3 - me)] }];
-            let (key, timers) = (ClusterKey([3; 32]), Timers::default());
+            let (key, timers) = (ClusterKey::new([3; 32]), Timers::default());
             let (me, incarnation) = (NodeId(me), Incarnation(1));
             let config = LinkConfig { cluster: "fuzz".into(), me, incarnation, key, peers, timers };
             Links::new(&mut Cx { now, entropy: &mut random }, config)

@@ -41,6 +41,11 @@ impl Links {
         links
     }
 
+    /// Sets the key for later handshakes and rekeys.
+    pub fn set_key(&mut self, key: crate::ClusterKey) {
+        self.shared.secret.set_key(key);
+    }
+
     /// Handles an untrusted datagram that arrived at the local address with index `path`. The sender is identified only by
     /// authenticating the datagram, because `_from` can be forged. Replies go to the configured addresses.
     pub fn handle_datagram(&mut self, cx: &mut Cx<'_>, path: usize, _from: SocketAddr, bytes: &[u8]) {

@@ -61,7 +61,7 @@ pub fn handshake(
     entropy.fill(&mut seed);
     let params: NoiseParams = PATTERN.parse().ok()?;
     let builder = Builder::with_resolver(params, Box::new(EphemeralSeed(Some(seed))));
-    let builder = builder.prologue(prologue).and_then(|b| b.psk(0, &key.0)).ok()?;
+    let builder = builder.prologue(prologue).and_then(|b| b.psk(0, &key.current)).ok()?;
     if is_initiator { builder.build_initiator() } else { builder.build_responder() }.ok()
 }
 
@@ -118,7 +118,8 @@ pub(crate) struct HandshakeContext {
 pub(crate) struct ClusterSecret {
     key: ClusterKey,
     cluster: String,
-    hmac_key: [u8; 32],
+    /// One for each accepted key, starting with the current one.
+    hmac_keys: Vec<[u8; 32]>,
     hash: Box<dyn Hash>,
 }
 
@@ -132,25 +133,38 @@ impl ClusterSecret {
     pub fn new(key: ClusterKey, cluster: String) -> Self {
         let mut hash =
             DefaultResolver.resolve_hash(&HashChoice::Blake2s).expect("snow is built with BLAKE2s");
-        let mut hmac_key = [0; 32];
-        hash.hmac(&key.0, &[LABEL, b" code ", cluster.as_bytes()].concat(), &mut hmac_key);
-        ClusterSecret { key, cluster, hmac_key, hash }
+        let derive = |key: ClusterKey| {
+            let mut hmac_key = [0; 32];
+            hash.hmac(&key.current, &[LABEL, b" code ", cluster.as_bytes()].concat(), &mut hmac_key);
+            hmac_key
+        };
+        let hmac_keys = key.accepted().map(derive).collect();
+        ClusterSecret { key, cluster, hmac_keys, hash }
+    }
+
+    pub fn set_key(&mut self, key: ClusterKey) {
+        *self = ClusterSecret::new(key, std::mem::take(&mut self.cluster));
+    }
+
+    fn auth_code_with(&mut self, key_index: usize, covered: &[u8]) -> [u8; TAG_BYTES] {
+        let mut out = [0; 32];
+        self.hash.hmac(&self.hmac_keys[key_index], covered, &mut out);
+        std::array::from_fn(|i| out[i])
     }
 
     /// Computes the authentication code of a handshake datagram.
     pub fn auth_code(&mut self, covered: &[u8]) -> [u8; TAG_BYTES] {
-        let mut out = [0; 32];
-        self.hash.hmac(&self.hmac_key, covered, &mut out);
-        std::array::from_fn(|i| out[i])
+        self.auth_code_with(0, covered)
     }
 
-    /// Whether `code` proves that the sender of `covered` has the key.
+    /// Whether `code` proves that the sender of `covered` has an accepted key.
     pub fn verify_auth_code(&mut self, covered: &[u8], code: &[u8; TAG_BYTES]) -> bool {
-        self.auth_code(covered).ct_eq(code).into()
+        (0..self.hmac_keys.len()).any(|index| self.auth_code_with(index, covered).ct_eq(code).into())
     }
 
     fn build(
         &self,
+        key: &ClusterKey,
         entropy: &mut dyn Entropy,
         context: HandshakeContext,
         is_initiator: bool,
@@ -161,7 +175,7 @@ impl ClusterSecret {
         prologue.extend(context.association.to_le_bytes());
         prologue.extend(context.generation.to_le_bytes());
         prologue.extend(self.cluster.as_bytes());
-        handshake(&self.key, entropy, &prologue, is_initiator)
+        handshake(key, entropy, &prologue, is_initiator)
     }
 
     /// Builds the first handshake message.
@@ -171,7 +185,7 @@ impl ClusterSecret {
         context: HandshakeContext,
         local_hello: Hello,
     ) -> Option<(PendingHandshake, [u8; NOISE_MESSAGE_BYTES])> {
-        let mut noise = self.build(entropy, context, true)?;
+        let mut noise = self.build(&self.key, entropy, context, true)?;
         let mut message = [0; NOISE_MESSAGE_BYTES];
         let n = noise.write_message(&local_hello.bytes(), &mut message).ok()?;
         (n == NOISE_MESSAGE_BYTES)
@@ -186,9 +200,11 @@ impl ClusterSecret {
         local_hello: Hello,
         first: &[u8; NOISE_MESSAGE_BYTES],
     ) -> Option<(SessionKeys, Hello, [u8; NOISE_MESSAGE_BYTES])> {
-        let mut noise = self.build(entropy, context, false)?;
         let mut peer_hello = [0; HELLO_BYTES];
-        noise.read_message(first, &mut peer_hello).ok().filter(|n| *n == HELLO_BYTES)?;
+        let mut noise = self.key.accepted().find_map(|key| {
+            let mut noise = self.build(&key, entropy, context, false)?;
+            (noise.read_message(first, &mut peer_hello).ok()? == HELLO_BYTES).then_some(noise)
+        })?;
         let peer_hello = Hello::parse(&peer_hello);
         let mut message = [0; NOISE_MESSAGE_BYTES];
         noise.write_message(&local_hello.bytes(), &mut message).ok().filter(|n| *n == NOISE_MESSAGE_BYTES)?;

@@ -178,7 +178,7 @@ mod tests {
             mark: StartupRecord::default(),
             me,
             incarnation: Incarnation(7),
-            key: ClusterKey([1; 32]),
+            key: ClusterKey::new([1; 32]),
             addresses: conf.nodes.iter().map(|n| (n.id, vec![address(n.id.0)])).collect(),
             file: StoredConf::of(&conf),
             conf,

@@ -152,7 +152,7 @@ fn config(me: NodeId, incarnation: u64, stored: PersistedMembership) -> NodeConf
     NodeConfig {
         me,
         incarnation: Incarnation(incarnation),
-        key: ClusterKey([1; 32]),
+        key: ClusterKey::new([1; 32]),
         addresses: addresses(),
         stored,
         mark: StartupRecord::default(),

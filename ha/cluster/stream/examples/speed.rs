@@ -23,7 +23,7 @@ fn handshake_params(node: u32, cipher: Cipher) -> HandshakeParams {
         epoch: Epoch(1),
     };
     HandshakeParams {
-        key: ClusterKey([1; 32]),
+        key: ClusterKey::new([1; 32]),
         local: NodeIdentity { incarnation, name: node.to_string() },
         peer: (NodeId(3 - node), String::new()),
         ended: None,

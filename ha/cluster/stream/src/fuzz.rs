@@ -19,7 +19,7 @@ fn node_identity(node: u32) -> NodeIdentity {
 /// Returns the handshake parameters for one of two nodes.
 pub(crate) fn handshake_params(node: u32) -> HandshakeParams {
     HandshakeParams {
-        key: ClusterKey([3; 32]),
+        key: ClusterKey::new([3; 32]),
         local: node_identity(node),
         peer: (NodeId(3 - node), format!("node{}", 3 - node)),
         ended: None,

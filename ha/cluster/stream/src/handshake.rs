@@ -140,8 +140,8 @@ fn message(kind: u8, body: &[u8]) -> Vec<u8> {
     [&MAGIC[..], &[VERSION, kind], &len.to_be_bytes(), body].concat()
 }
 
-fn noise(params: &HandshakeParams, entropy: &mut dyn Entropy, is_initiator: bool) -> Option<HandshakeState> {
-    ha_link::handshake(&params.key, entropy, &[&MAGIC[..], &[VERSION]].concat(), is_initiator)
+fn noise(key: &ClusterKey, entropy: &mut dyn Entropy, is_initiator: bool) -> Option<HandshakeState> {
+    ha_link::handshake(key, entropy, &[&MAGIC[..], &[VERSION]].concat(), is_initiator)
 }
 
 fn write(noise: &mut HandshakeState, payload: &[u8]) -> Option<Vec<u8>> {
@@ -182,7 +182,7 @@ impl StreamHandshake {
         params: &HandshakeParams,
         entropy: &mut dyn Entropy,
     ) -> Option<(StreamHandshake, Vec<u8>)> {
-        let mut noise = noise(params, entropy, true)?;
+        let mut noise = noise(&params.key, entropy, true)?;
         let body = write(&mut noise, &params.encode_payload(params.ciphers.clone(), None))?;
         let stage = HandshakeStage::AwaitingResponse(Box::new(noise));
         Some((
@@ -329,9 +329,12 @@ fn handle_initiation(
     body: &[u8],
 ) -> Result<AcceptResult, SecureStreamError> {
     let malformed = || SecureStreamError::Malformed(params.peer_name());
-    let mut noise = noise(params, entropy, false).ok_or_else(malformed)?;
     // This verifies the key before any work with ephemeral keys.
-    let Some(payload) = read(&mut noise, body) else {
+    let verified = params.key.accepted().find_map(|key| {
+        let mut noise = noise(&key, entropy, false)?;
+        Some((read(&mut noise, body)?, noise))
+    });
+    let Some((payload, mut noise)) = verified else {
         let refused = message(KIND_REFUSED, &[REFUSED_WRONG_KEY]);
         return Ok(Err(HandshakeStep::Failed(SecureStreamError::KeyMismatch(params.peer_name()), refused)));
     };
@@ -357,7 +360,7 @@ pub(crate) fn fuzz_handshake_payload(
     payload: &[u8],
 ) {
     let payload = &payload[..payload.len().min(BODY_BYTES_MAX / 2)];
-    let Some(body) = noise(initiator, entropy, true).and_then(|mut noise| write(&mut noise, payload)) else {
+    let Some(body) = noise(&initiator.key, entropy, true).and_then(|mut noise| write(&mut noise, payload)) else {
         return;
     };
     let (mut handshake, initiation) = (StreamHandshake::listen(), message(KIND_INITIATION, &body));

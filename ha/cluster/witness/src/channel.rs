@@ -116,7 +116,11 @@ impl FrameBuffer {
 }
 
 /// The session keys of one connection.
-pub struct ChannelCipher(TransportState);
+pub struct ChannelCipher {
+    noise: TransportState,
+    /// The key of the handshake.
+    key: ClusterKey,
+}
 
 impl std::fmt::Debug for ChannelCipher {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -125,8 +129,13 @@ impl std::fmt::Debug for ChannelCipher {
 }
 
 impl ChannelCipher {
-    fn new(noise: HandshakeState) -> Result<ChannelCipher, ChannelError> {
-        noise.into_transport_mode().map(ChannelCipher).map_err(|_| ChannelError::AuthenticationFailed)
+    fn new(noise: HandshakeState, key: ClusterKey) -> Result<ChannelCipher, ChannelError> {
+        Ok(ChannelCipher { noise: noise.into_transport_mode().map_err(|_| ChannelError::AuthenticationFailed)?, key })
+    }
+
+    /// Whether a host that now has `key` would still accept this connection's handshake.
+    pub fn is_accepted_by(&self, key: &ClusterKey) -> bool {
+        key.accepts(&self.key)
     }
 
     /// Encrypts `message` into a frame.
@@ -135,7 +144,7 @@ impl ChannelCipher {
             return Err(ChannelError::TooLong(message.len(), MESSAGE_BYTES_MAX));
         }
         let mut sealed = vec![0; message.len() + TAG_BYTES];
-        let n = self.0.write_message(message, &mut sealed).map_err(|_| ChannelError::AuthenticationFailed)?;
+        let n = self.noise.write_message(message, &mut sealed).map_err(|_| ChannelError::AuthenticationFailed)?;
         Ok(frame(&sealed[..n]))
     }
 
@@ -143,7 +152,7 @@ impl ChannelCipher {
     pub fn open(&mut self, frames: &mut FrameBuffer) -> Result<Option<Vec<u8>>, ChannelError> {
         let Some(sealed) = frames.next(MESSAGE_BYTES_MAX + TAG_BYTES)? else { return Ok(None) };
         let mut message = vec![0; sealed.len()];
-        let n = self.0.read_message(&sealed, &mut message).map_err(|_| ChannelError::AuthenticationFailed)?;
+        let n = self.noise.read_message(&sealed, &mut message).map_err(|_| ChannelError::AuthenticationFailed)?;
         message.truncate(n);
         Ok(Some(message))
     }
@@ -156,6 +165,7 @@ fn prologue(cluster: &str) -> Vec<u8> {
 /// The client's handshake state until the server has replied.
 pub struct ClientHandshake {
     noise: HandshakeState,
+    key: ClusterKey,
     cluster: String,
 }
 
@@ -174,7 +184,7 @@ impl ClientHandshake {
         let mut first = [0; NOISE_MESSAGE_BYTES];
         let n = noise.write_message(&[], &mut first).map_err(|_| ChannelError::AuthenticationFailed)?;
         let body = [MAGIC, cluster.as_bytes(), &first[..n]].concat();
-        Ok((ClientHandshake { noise, cluster: cluster.to_owned() }, frame(&body)))
+        Ok((ClientHandshake { noise, key: key.clone(), cluster: cluster.to_owned() }, frame(&body)))
     }
 
     /// Completes the handshake with the server's reply.
@@ -186,7 +196,7 @@ impl ClientHandshake {
             .noise
             .read_message(reply, &mut [0; NOISE_MESSAGE_BYTES])
             .map_err(|_| ChannelError::AuthenticationFailed)?;
-        if payload_len == 0 { ChannelCipher::new(self.noise) } else { Err(ChannelError::Malformed) }
+        if payload_len == 0 { ChannelCipher::new(self.noise, self.key) } else { Err(ChannelError::Malformed) }
     }
 }
 
@@ -201,14 +211,15 @@ pub fn accept(
     let (name, first) = body.split_at(at);
     let name = std::str::from_utf8(name).map_err(|_| ChannelError::UnknownProtocol)?;
     let key = keys.get(name).ok_or_else(|| ChannelError::UnknownCluster(name.to_owned()))?;
-    let mut noise =
-        handshake(key, entropy, &prologue(name), false).ok_or(ChannelError::AuthenticationFailed)?;
     // This verifies the key before any work with ephemeral keys.
-    let read = noise.read_message(first, &mut [0; NOISE_MESSAGE_BYTES]);
-    read.map_err(|_| ChannelError::WrongKey(name.to_owned()))?;
+    let verified = key.accepted().find_map(|key| {
+        let mut noise = handshake(&key, entropy, &prologue(name), false)?;
+        noise.read_message(first, &mut [0; NOISE_MESSAGE_BYTES]).is_ok().then_some((noise, key))
+    });
+    let (mut noise, key) = verified.ok_or_else(|| ChannelError::WrongKey(name.to_owned()))?;
     let mut second = [0; NOISE_MESSAGE_BYTES];
     let n = noise.write_message(&[], &mut second).map_err(|_| ChannelError::AuthenticationFailed)?;
-    Ok((name.to_owned(), ChannelCipher::new(noise)?, frame(&second[..n])))
+    Ok((name.to_owned(), ChannelCipher::new(noise, key)?, frame(&second[..n])))
 }
 
 /// Returns a connection's first frame, if it is complete.
@@ -223,7 +234,7 @@ mod tests {
     use super::*;
 
     fn keys() -> ClusterKeys {
-        BTreeMap::from([("one".into(), ClusterKey([1; 32])), ("two".into(), ClusterKey([2; 32]))])
+        BTreeMap::from([("one".into(), ClusterKey::new([1; 32])), ("two".into(), ClusterKey::new([2; 32]))])
     }
 
     fn body(frame: &[u8]) -> Vec<u8> {
@@ -241,7 +252,7 @@ mod tests {
     ) -> Result<(ChannelCipher, ChannelCipher, Vec<u8>), ChannelError> {
         let mut random = SeededRandom::new(seed);
         let (client_handshake, first) =
-            ClientHandshake::initiate(cluster, &ClusterKey([key; 32]), &mut random)?;
+            ClientHandshake::initiate(cluster, &ClusterKey::new([key; 32]), &mut random)?;
         let (name, server, second) = accept(&body(&first), &keys(), &mut random)?;
         assert_eq!(name, cluster);
         Ok((client_handshake.finish(&body(&second))?, server, first))
@@ -275,7 +286,7 @@ mod tests {
         assert_eq!(run_handshake("three", 2, 1).unwrap_err(), ChannelError::UnknownCluster("three".into()));
         let client_error = |error: ChannelError| {
             let (client_handshake, _) =
-                ClientHandshake::initiate("one", &ClusterKey([1; 32]), &mut SeededRandom::new(3)).unwrap();
+                ClientHandshake::initiate("one", &ClusterKey::new([1; 32]), &mut SeededRandom::new(3)).unwrap();
             client_handshake.finish(&body(&error.refusal_frame().unwrap())).unwrap_err()
         };
         assert_eq!(client_error(ChannelError::WrongKey("one".into())), ChannelError::WrongKey("one".into()));

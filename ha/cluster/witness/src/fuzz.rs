@@ -15,7 +15,7 @@ const CLUSTER: &str = "fuzz";
 const PAUSE_LENGTH_BASE: u16 = 0x2000;
 
 fn keys() -> ClusterKeys {
-    ClusterKeys::from([(CLUSTER.to_owned(), ClusterKey([3; 32]))])
+    ClusterKeys::from([(CLUSTER.to_owned(), ClusterKey::new([3; 32]))])
 }
 
 /// Feeds an unauthenticated peer's bytes, in chunks of `chunk_len` bytes, to both ends of a connection.
@@ -34,7 +34,7 @@ fn unauthenticated(bytes: &[u8], chunk_len: usize) {
             Err(_) => break,
         }
     }
-    if let Ok((handshake, _)) = ClientHandshake::initiate(CLUSTER, &ClusterKey([3; 32]), &mut random) {
+    if let Ok((handshake, _)) = ClientHandshake::initiate(CLUSTER, &ClusterKey::new([3; 32]), &mut random) {
         assert!(handshake.finish(bytes).is_err(), "accepted a witness without the key");
     }
 }

@@ -89,7 +89,7 @@ pub fn new_key() -> Result<Vec<u8>> {
 }
 
 fn write_key(path: &Path, key: &[u8]) -> Result {
-    if key.len() != KEY_BYTES {
+    if ha_engine::key_file::KeyFile::parse(key).is_none() {
         return refuse(format!("the cluster key has {} bytes; expected {KEY_BYTES}", key.len()));
     }
     write(path, key, 0o600)

@@ -11,14 +11,14 @@ use std::time::Duration;
 use anyhow::Error;
 use base::NodeId;
 use control::{ControlRequest, Failure, Operation};
-use ha_engine::operations::{GetClusterStatus, JoinCluster};
+use ha_engine::operations::{GetClusterStatus, JoinCluster, RotateKey};
 use ha_engine::{CONF_PATH, Group, KEY_PATH};
 pub use ha_member::{ClusterMember, MembershipStatus};
 use ha_member::{JoinGroupError, SessionOwner};
 use prometheus_client::encoding::DescriptorEncoder;
 use serde_json::Value;
 
-use super::attachments;
+use super::{attachments, cluster_key};
 use super::context::NodeContext;
 use super::membership::Membership;
 pub use super::membership::is_configured;
@@ -125,6 +125,9 @@ impl Subsystem for Cluster {
         context: &Arc<NodeContext>,
         request: &mut ControlRequest<'_>,
     ) -> Result<Value, Failure> {
+        if request.op == RotateKey::NAME {
+            return request.serve::<RotateKey>(|body, _| cluster_key::rotate(context, &body));
+        }
         if request.op == JoinCluster::NAME {
             eviction::start(context).map_err(|e| Failure::new(Failure::SYSTEM, e))?;
         }
@@ -149,6 +152,7 @@ impl Subsystem for Cluster {
             format!("this node was evicted from its cluster and has not rejoined yet: {}", e.reason)
         }));
         problems.failures.extend(context.state::<ClusterMember>().problems());
+        problems.missing.extend(cluster_key::problem(context));
         for (device, problem) in context.state::<ClusterMember>().outages() {
             problems.subjects.add_all(device, &problem);
             problems.missing.push(problem);

@@ -79,7 +79,7 @@ impl ClusterInterface for MockCluster {
         let incarnation =
             NodeIncarnation { cluster, node: NodeId(self.me), incarnation: Incarnation(1), epoch: Epoch(1) };
         let params = HandshakeParams {
-            key: ClusterKey([key; 32]),
+            key: ClusterKey::new([key; 32]),
             local: NodeIdentity { incarnation, name: format!("node{}", self.me) },
             peer: (NodeId(3 - self.me), format!("node{}", 3 - self.me)),
             ended: None,

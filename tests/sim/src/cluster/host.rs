@@ -127,7 +127,7 @@ impl SimHost {
         let config = NodeConfig {
             me: self.id,
             incarnation: Incarnation(self.incarnation),
-            key: ClusterKey([7; 32]),
+            key: ClusterKey::new([7; 32]),
             addresses: addresses(&conf, paths),
             conf,
             file: self.files.file.clone(),

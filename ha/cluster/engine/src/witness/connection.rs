@@ -106,6 +106,9 @@ impl ClientConnection {
             self.flush();
         }
         let Some((cluster, cipher)) = &mut self.session else { return Ok(None) };
+        if keys.get(cluster).is_some_and(|key| !cipher.is_accepted_by(key)) {
+            return Err(ChannelError::WrongKey(cluster.clone()));
+        }
         let Some(message) = cipher.open(&mut self.frames)? else { return Ok(None) };
         // A client must wait for the reply before it sends another request.
         let request = WitnessRequest::decode(&message)

@@ -8,6 +8,7 @@ use base::Root;
 use ha_link::ClusterKey;
 use ha_witness::channel::{ClusterKeys, NAME_BYTES_MAX};
 
+use crate::key_file::KeyFile;
 use crate::{CONF_PATH, KEY_PATH, SetupError, read_key};
 
 /// The directory for the keys of clusters that this host is not a node of. Each file is named after its cluster.
@@ -38,7 +39,7 @@ fn read_key_file(path: &Path) -> Result<ClusterKey, KeyError> {
     let bytes = std::fs::read(path).map_err(|error| KeyError::Read { path: path.into(), error })?;
     crate::warn_if_key_exposed(path);
     let length = bytes.len();
-    <[u8; 32]>::try_from(bytes).map(ClusterKey).map_err(|_| KeyError::Length { path: path.into(), length })
+    KeyFile::parse(&bytes).map(KeyFile::key).ok_or_else(|| KeyError::Length { path: path.into(), length })
 }
 
 /// Returns the name and key of the cluster that this host is a node of.
@@ -84,7 +85,7 @@ pub fn read(root: &Root) -> (ClusterKeys, Vec<String>) {
     }
     match local_cluster_key(root) {
         Ok(Some((name, key))) => {
-            if keys.get(&name).is_some_and(|other| other.0 != key.0) {
+            if keys.get(&name).is_some_and(|other| *other != key) {
                 let other = dir.join(&name);
                 problems.push(format!(
                     "{} differs from {KEY_PATH}, which takes precedence; delete the former",

@@ -79,7 +79,7 @@ impl ServerShared {
     fn replace_keys(&self, current: ClusterKeys) {
         let mut served = lock(&self.keys);
         for (name, key) in current {
-            if served.get(&name).is_some_and(|old| old.0 != key.0) {
+            if served.get(&name).is_some_and(|old| *old != key) {
                 tracing::info!(cluster = %name, "witness: the cluster's key has changed; using the new one");
                 Arc::make_mut(&mut served).insert(name, key);
             }
@@ -147,7 +147,7 @@ impl Server {
         self.address
     }
 
-    /// Replaces the set of served clusters. Existing connections continue as long as their cluster has any key.
+    /// Replaces the set of served clusters. Existing connections continue as long as their key is accepted.
     pub fn set_keys(&self, keys: ClusterKeys) {
         self.shared.handler.load_clusters(clock::now(), keys.keys());
         *lock(&self.shared.keys) = Arc::new(keys);

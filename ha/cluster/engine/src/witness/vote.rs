@@ -76,7 +76,8 @@ impl WitnessThread {
         let worker = VoteWorker {
             server: server.to_owned(),
             cluster: node.conf().name.clone(),
-            key: context.key.clone(),
+            key: Arc::clone(&context.key),
+ client_key: base::lock(&context.key).clone(),
             holder: VoteHolder::new(node.me(), &nodes, deadtime),
             client: None,
             shared: Arc::clone(&shared),
@@ -132,7 +133,9 @@ impl QuorumDeviceHandle for WitnessThread {
 struct VoteWorker {
     server: String,
     cluster: String,
-    key: ClusterKey,
+    key: Arc<Mutex<ClusterKey>>,
+    /// The key with which `client` is opened.
+    client_key: ClusterKey,
     holder: VoteHolder,
     client: Option<WitnessClient>,
     shared: Arc<VoteShared>,
@@ -155,6 +158,10 @@ impl VoteWorker {
         );
         while self.wait_for_work() {
             let _busy = probe.track_request();
+            let key = base::lock(&self.key).clone();
+            if key.current != self.client_key.current {
+                (self.client, self.client_key) = (None, key);
+            }
             match self.holder.next(clock::now()) {
                 HolderAction::Wait(_) => {}
                 HolderAction::Request => self.request_vote(),
@@ -224,7 +231,7 @@ impl VoteWorker {
     /// Returns the client, connecting if necessary.
     fn connected_client(&mut self) -> Result<&mut WitnessClient, WitnessClientError> {
         if self.client.is_none() {
-            self.client = Some(WitnessClient::open(&self.server, &self.cluster, &self.key, CONNECT_TIMEOUT)?);
+            self.client = Some(WitnessClient::open(&self.server, &self.cluster, &self.client_key, CONNECT_TIMEOUT)?);
         }
         self.client.as_mut().ok_or_else(|| WitnessClientError::TimedOut(self.server.clone()))
     }

@@ -166,7 +166,7 @@ impl Admission for NoStorage {
 fn either_of_two_nodes_stays_quorate_with_witness() {
     let dir = tempfile::tempdir().unwrap();
     let witness = |address: SocketAddr| {
-        let keys = BTreeMap::from([("mycluster".to_owned(), ClusterKey([9; 32]))]);
+        let keys = BTreeMap::from([("mycluster".to_owned(), ClusterKey::new([9; 32]))]);
         Server::start(address, keys, Arc::new(NoStorage), dir.path().join("witness")).unwrap()
     };
     let server = witness(([127, 0, 0, 9], reserve_port()).into());
@@ -306,7 +306,7 @@ fn joined_node_unfences_itself_at_storage_fence_device() {
 
 /// Starts a witness for `mycluster`, and configures two nodes that use it.
 fn start_witness(dir: &Path) -> (Server, [Root; 2]) {
-    let keys = BTreeMap::from([("mycluster".to_owned(), ClusterKey([9; 32]))]);
+    let keys = BTreeMap::from([("mycluster".to_owned(), ClusterKey::new([9; 32]))]);
     let address = ([127, 0, 0, 9], reserve_port()).into();
     let server = Server::start(address, keys, Arc::new(NoStorage), dir.join("witness")).unwrap();
     let (port, quorumd) = (reserve_port(), format!("<quorumd witness=\"{address}\"/>"));

@@ -54,7 +54,7 @@ impl ThirdNode {
         let address = |id: u8| vec![SocketAddr::from(([127, 0, 0, id], port))];
         let peers = [1, 2].map(|id| PeerConfig { id: NodeId(id.into()), addresses: address(id) }).to_vec();
         let (mut random, timers) = (SeededRandom::new(3), Timers::default());
-        let (cluster, key, incarnation) = ("mycluster".to_owned(), ClusterKey(key), Incarnation(1));
+        let (cluster, key, incarnation) = ("mycluster".to_owned(), ClusterKey::new(key), Incarnation(1));
         let config = LinkConfig { cluster, me: NodeId(3), incarnation, key, peers, timers };
         let links = Links::new(&mut Cx { now: Mono::from_nanos(1), entropy: &mut random }, config);
         ThirdNode { socket, links, random, start: Instant::now(), recorded: Vec::new() }

@@ -66,7 +66,7 @@ struct World {
 }
 
 fn keys() -> ClusterKeys {
-    BTreeMap::from([("mycluster".into(), ClusterKey(KEY)), ("other".into(), ClusterKey([8; 32]))])
+    BTreeMap::from([("mycluster".into(), ClusterKey(KEY)), ("other".into(), ClusterKey::new([8; 32]))])
 }
 
 fn start(address: &str, dir: TempDir) -> World {
@@ -192,7 +192,7 @@ fn fencing_fails_if_storage_does_not_drain_in_time() {
 fn errors_suggest_the_fix() {
     let world = world();
     let error_for = |cluster: &str, key: u8| {
-        WitnessClient::open(&world.name(), cluster, &ClusterKey([key; 32]), TEST_TIMEOUT)
+        WitnessClient::open(&world.name(), cluster, &ClusterKey::new([key; 32]), TEST_TIMEOUT)
             .err()
             .unwrap()
             .to_string()
@@ -372,9 +372,9 @@ fn restarted_witness_keeps_state_and_renews_only_the_holder() {
 #[test]
 fn replaced_key_is_used_without_a_reload() {
     let world = world();
-    world.server.set_key_source(|| BTreeMap::from([("mycluster".into(), ClusterKey([1; 32]))]));
+    world.server.set_key_source(|| BTreeMap::from([("mycluster".into(), ClusterKey::new([1; 32]))]));
     let opens =
-        |cluster, key| WitnessClient::open(&world.name(), cluster, &ClusterKey(key), TEST_TIMEOUT).is_ok();
+        |cluster, key| WitnessClient::open(&world.name(), cluster, &ClusterKey::new(key), TEST_TIMEOUT).is_ok();
     wait_for("the new key", || opens("mycluster", [1; 32]));
     assert!(!opens("mycluster", KEY) && opens("other", [8; 32]));
 }

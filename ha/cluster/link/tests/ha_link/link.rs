@@ -51,7 +51,7 @@ fn config(id: u32, incarnation: u64, paths: usize) -> LinkConfig {
         cluster: "mycluster".into(),
         me: NodeId(id),
         incarnation: Incarnation(incarnation),
-        key: ClusterKey([9; 32]),
+        key: ClusterKey::new([9; 32]),
         peers: vec![peer(3 - id, paths)],
         timers: Timers::default(),
     }
@@ -231,7 +231,7 @@ fn lost_datagram_triggers_fast_retransmit() {
 
 #[test]
 fn wrong_key_cluster_or_node_gets_no_reply() {
-    let other_key = LinkConfig { key: ClusterKey([8; 32]), ..config(2, 1, 1) };
+    let other_key = LinkConfig { key: ClusterKey::new([8; 32]), ..config(2, 1, 1) };
     let other_cluster = LinkConfig { cluster: "mycluster2".into(), ..config(2, 1, 1) };
     let other_node = LinkConfig { me: NodeId(7), peers: vec![peer(1, 1)], ..config(2, 1, 1) };
     for other in [other_key, other_cluster] {

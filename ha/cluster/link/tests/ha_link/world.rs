@@ -148,7 +148,7 @@ impl World {
             cluster: "mycluster".into(),
             me: id,
             incarnation: Incarnation(node.current_incarnation),
-            key: ClusterKey([7; 32]),
+            key: ClusterKey::new([7; 32]),
             peers,
             timers: Timers::default(),
         };

@@ -9,6 +9,11 @@ use crate::configuration::{Addresses, ConfOutput};
 use crate::{ConfRejection, Cx, NodeOutput, Timing};
 
 impl Node {
+    /// Sets the cluster key for later handshakes.
+    pub fn set_key(&mut self, key: crate::ClusterKey) {
+        self.links.set_key(key);
+    }
+
     /// Proposes a new cluster.conf, which either all members adopt or none. A [`NodeOutput::ProposalResult`] with the returned ticket
     /// reports the outcome.
     pub fn propose(&mut self, cx: &mut Cx<'_>, text: String) -> u64 {

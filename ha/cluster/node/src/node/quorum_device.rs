@@ -110,7 +110,7 @@ mod tests {
         let config = NodeConfig {
             me: NodeId(1),
             incarnation: Incarnation(1),
-            key: ClusterKey([1; 32]),
+            key: ClusterKey::new([1; 32]),
             addresses: [1, 2].map(|id| (NodeId(id.into()), vec![([10, 0, 0, id], 5405).into()])).into(),
             stored: PersistedMembership::default(),
             mark: StartupRecord::default(),
