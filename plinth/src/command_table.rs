@@ -385,6 +385,8 @@ static INTERNAL: &[Command] = &[
     subcommand_only(demo::init::COMMAND, "", demo::init::main),
     subcommand_only(clvm_backup::freeze::COMMAND, "", clvm_backup::freeze::main),
     subcommand_only(gfs2_fs::invalidator::COMMAND, "", gfs2_fs::invalidator::main),
+    subcommand_only(web::SERVER.command, "", |_| web::SERVER.main()),
+    subcommand_only(service::metrics::SERVER.command, "", |_| service::metrics::SERVER.main()),
 ];
 
 /// Returns the commands that `plinth --help` lists.

@@ -33,6 +33,7 @@ use std::process::ExitCode;
 use crate::command_table::{BALANCER, find};
 
 fn main() -> ExitCode {
+    service::sandbox::enable();
     let mut arguments: Vec<OsString> = std::env::args_os().collect();
     let invoked_as = arguments.first().map(|a| file_name(a)).unwrap_or_default();
     // Resource agents call `dmsetup` through a link in their own PATH. `plinth links` does not create that link, because it would

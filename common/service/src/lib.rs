@@ -19,6 +19,7 @@ pub mod notify;
 pub mod panics;
 mod pid_file;
 pub mod program;
+pub mod sandbox;
 mod shutdown;
 pub mod socket_activation;
 mod syslog;

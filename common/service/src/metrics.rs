@@ -1,7 +1,10 @@
 //! The Prometheus endpoint, which serves a registry as OpenMetrics text at `/metrics`.
 
 use std::collections::VecDeque;
+use std::io::{self, Read, Write};
 use std::net::SocketAddr;
+use std::os::unix::net::UnixStream;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,40 +19,63 @@ use hyper_util::service::TowerToHyperService;
 use prometheus_client::encoding::text::encode;
 use prometheus_client::registry::Registry;
 use tokio::net::TcpListener;
-use tokio::sync::Semaphore;
+use tokio::sync::Mutex;
 use tokio::task::JoinHandle;
+
+use crate::sandbox::{self, Sandboxed};
 
 /// The maximum number of connections. At the limit, a new connection replaces the oldest. Idle clients therefore can neither use up
 /// the descriptors that initiators need nor lock out Prometheus.
 const CONNECTIONS_MAX: usize = 64;
-/// The maximum number of scrapes that gather metrics concurrently. Further scrapes wait.
-const SCRAPES_MAX: usize = 2;
 const HEAD_BYTES_MAX: usize = 32 << 10;
 /// How long a connection may be idle. Longer than Prometheus's default interval, so that it can reuse its connection.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(90);
 /// The delay after accept(2) has failed, for example because no descriptor is free.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// Serves `registry` at `address` on a thread of its own.
+/// The process that speaks HTTP. It requests the metrics with one byte, and receives their length and their text.
+pub const SERVER: Sandboxed = Sandboxed { command: "metrics-server", serve: serve_http };
+
+/// Serves `registry` at `address` in the background.
 pub fn serve(address: SocketAddr, registry: Registry) -> Result<()> {
     serve_at(address, registry).map(drop)
 }
 
 /// Like [`serve`], but returns the address that the server listens on.
 fn serve_at(address: SocketAddr, registry: Registry) -> Result<SocketAddr> {
-    let mut builder = tokio::runtime::Builder::new_current_thread();
-    let runtime = builder.enable_all().on_thread_start(crate::panics::isolate_thread).build()?;
-    let listener = runtime.block_on(TcpListener::bind(address)).context("cannot listen")?;
+    let listener = sandbox::listen(address).context("cannot listen")?;
     let address = listener.local_addr()?;
-    let (registry, scrapes) = (Arc::new(registry), Arc::new(Semaphore::new(SCRAPES_MAX)));
-    let app =
-        Router::new().route("/metrics", get(move || scrape(Arc::clone(&registry), Arc::clone(&scrapes))));
     let body = move || {
         crate::panics::isolate_thread();
-        runtime.block_on(accept(listener, app));
+        while let Err(error) = SERVER.start(&listener).and_then(|(_process, socket)| gather(socket, &registry)) {
+            tracing::error!(%error, "the metrics server has failed; restarting it");
+            std::thread::sleep(sandbox::RESTART_DELAY);
+        }
     };
     task::detach("metrics", body)?;
     Ok(address)
+}
+
+/// Answers the server's requests. An empty text reports a failure.
+fn gather(mut server: UnixStream, registry: &Registry) -> io::Result<()> {
+    loop {
+        server.read_exact(&mut [0])?;
+        let mut text = String::new();
+        if !matches!(catch_unwind(AssertUnwindSafe(|| encode(&mut text, registry))), Ok(Ok(()))) {
+            text.clear();
+        }
+        server.write_all(&text.len().to_ne_bytes())?;
+        server.write_all(text.as_bytes())?;
+    }
+}
+
+fn serve_http(listener: std::net::TcpListener, daemon: UnixStream) -> io::Result<()> {
+    let daemon = Arc::new(Mutex::new(daemon));
+    let app = Router::new().route("/metrics", get(move || scrape(Arc::clone(&daemon))));
+    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+        accept(listener.try_into()?, app).await;
+        Ok(())
+    })
 }
 
 async fn accept(listener: TcpListener, app: Router) {
@@ -74,15 +100,17 @@ async fn accept(listener: TcpListener, app: Router) {
     }
 }
 
-async fn scrape(registry: Arc<Registry>, scrapes: Arc<Semaphore>) -> Response {
-    let permit = scrapes.acquire_owned().await;
-    // Gathering waits for the engines, so it must not run on the server's thread.
+async fn scrape(daemon: Arc<Mutex<UnixStream>>) -> Response {
+    let mut daemon = daemon.lock_owned().await;
+    // The exchange must finish even if the client leaves.
     let text = tokio::task::spawn_blocking(move || {
-        let (_permit, mut text) = (permit, String::new());
-        encode(&mut text, &registry).map(|()| text)
+        let mut len = [0; size_of::<usize>()];
+        daemon.write_all(&[0]).and_then(|()| daemon.read_exact(&mut len))?;
+        let mut text = vec![0; usize::from_ne_bytes(len)];
+        daemon.read_exact(&mut text).map(|()| text)
     });
     match text.await {
-        Ok(Ok(text)) => {
+        Ok(Ok(text)) if !text.is_empty() => {
             let kind = "application/openmetrics-text; version=1.0.0; charset=utf-8";
             ([(header::CONTENT_TYPE, kind)], text).into_response()
         }

@@ -15,7 +15,7 @@ use crate::api;
 
 /// The timeout for a client's TLS handshake, for a request's head, and for its body.
 pub const CLIENT_TIMEOUT: Duration = Duration::from_secs(10);
-const BODY_BYTES_MAX: usize = 8 << 10;
+pub const BODY_BYTES_MAX: usize = 8 << 10;
 
 const HEADERS: [(&str, &str); 6] = [
     (
@@ -94,8 +94,7 @@ pub fn json(content: &impl Serialize) -> Response {
 }
 
 pub async fn body<T: DeserializeOwned>(body: Body) -> Result<T, ApiError> {
-    let bytes = tokio::time::timeout(CLIENT_TIMEOUT, to_bytes(body, BODY_BYTES_MAX)).await;
-    let bytes = bytes.map_err(|_| ApiError::Invalid("timed out reading the request body".into()))?;
+    let bytes = to_bytes(body, BODY_BYTES_MAX).await;
     serde_json::from_slice(&bytes.map_err(|_| ApiError::TooLarge)?)
         .map_err(|e| ApiError::Invalid(format!("invalid request body: {e}")))
 }

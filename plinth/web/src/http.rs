@@ -1,12 +1,23 @@
-//! Accepts browser connections, and limits their number and lifetime.
+//! The unprivileged process that speaks TLS and HTTP. It limits the number and lifetime of connections, and relays each request to
+//! the daemon.
 
-use std::net::SocketAddr;
+use std::collections::HashMap;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::os::unix::net::UnixStream;
 use std::pin::pin;
-use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use axum::Extension;
-use axum::Router;
+use axum::body::{Body, to_bytes};
+use axum::extract::{Request, State};
+use axum::http::StatusCode;
+use axum::response::Response;
+use axum::{Extension, Router};
+use base::lock;
+use service::sandbox::Sandboxed;
+use tokio::sync::{mpsc, oneshot};
 use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
@@ -15,8 +26,9 @@ use tokio::net::TcpListener;
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 
-use crate::guard::CLIENT_TIMEOUT;
-use crate::routes::{self, AppState};
+use crate::guard::{BODY_BYTES_MAX, CLIENT_TIMEOUT};
+use crate::relay::{self, DaemonMessage, RelayedRequest, RelayedResponse};
+use crate::tls::TlsIdentity;
 use crate::throttle::ConnectionLimiter;
 
 const CONNECTIONS_MAX: usize = 128;
@@ -29,12 +41,57 @@ const CONNECTION_AGE_MAX: Duration = Duration::from_secs(120);
 /// The delay after accept(2) fails, for example for lack of file descriptors.
 pub const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// The current TLS configuration, or `None` for plain HTTP.
-pub type SharedAcceptor = Arc<std::sync::Mutex<Option<TlsAcceptor>>>;
+/// The HTTP process of the web UI.
+pub const SERVER: Sandboxed = Sandboxed { command: "web-server", serve };
 
-pub async fn serve(listener: TcpListener, tls: SharedAcceptor, app: Arc<AppState>) {
-    let (limiter, router) =
-        (ConnectionLimiter::new(CONNECTIONS_MAX, CONNECTIONS_PER_CLIENT_MAX), routes::router(app));
+struct HttpServer {
+    /// `None` for plain HTTP.
+    tls: Mutex<Option<TlsAcceptor>>,
+    daemon: mpsc::Sender<RelayedRequest>,
+    last_id: AtomicU64,
+    pending: Mutex<HashMap<u64, oneshot::Sender<RelayedResponse>>>,
+}
+
+fn serve(listener: std::net::TcpListener, daemon: UnixStream) -> io::Result<()> {
+    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+        let ((mut input, daemon), (tls, last_id, pending)) = (relay::split(daemon)?, Default::default());
+        let (server, mut listener) = (Arc::new(HttpServer { tls, daemon, last_id, pending }), Some(listener.try_into()?));
+        loop {
+            match relay::receive(&mut input, u32::MAX).await {
+                Ok(DaemonMessage::Identity(identity)) => {
+                    *lock(&server.tls) = identity.map(TlsIdentity::acceptor).transpose().map_err(io::Error::other)?;
+                    listener.take().map(|listener| tokio::spawn(accept(listener, Arc::clone(&server))));
+                }
+                // The client may have left.
+                Ok(DaemonMessage::Response(id, response)) => drop(lock(&server.pending).remove(&id).map(|client| client.send(response))),
+                Err(e) if e.kind() == io::ErrorKind::UnexpectedEof => return Ok(()),
+                Err(e) => return Err(e),
+            }
+        }
+    })
+}
+
+async fn forward(State(server): State<Arc<HttpServer>>, Extension(from): Extension<IpAddr>, request: Request) -> Result<Response, StatusCode> {
+    let (head, body) = request.into_parts();
+    // The daemon rejects an oversized or missing body in its own order of checks.
+    let body = match timeout(CLIENT_TIMEOUT, to_bytes(body, BODY_BYTES_MAX)).await {
+        Ok(Ok(bytes)) => bytes.into(),
+        Ok(Err(_)) => vec![0; BODY_BYTES_MAX + 1],
+        Err(_) => Vec::new(),
+    };
+    let slot = server.daemon.reserve().await.map_err(|_| StatusCode::SERVICE_UNAVAILABLE)?;
+    let (id, (sender, response)) = (server.last_id.fetch_add(1, Ordering::Relaxed), oneshot::channel());
+    lock(&server.pending).insert(id, sender);
+    let (method, uri, headers) = (head.method.to_string(), head.uri.to_string(), relay::flatten(&head.headers));
+    slot.send(RelayedRequest { id, from, method, uri, headers, body });
+    let RelayedResponse { status, headers, body } = response.await.map_err(|_| StatusCode::SERVICE_UNAVAILABLE)?;
+    let head = headers.into_iter().fold(Response::builder().status(status), |head, (name, value)| head.header(name, value));
+    head.body(Body::from(body)).map_err(|_| StatusCode::INTERNAL_SERVER_ERROR)
+}
+
+async fn accept(listener: TcpListener, server: Arc<HttpServer>) {
+    let limiter = ConnectionLimiter::new(CONNECTIONS_MAX, CONNECTIONS_PER_CLIENT_MAX);
+    let router = Router::new().fallback(forward).with_state(Arc::clone(&server));
     loop {
         let Ok((socket, from)) = listener.accept().await else {
             sleep(ACCEPT_RETRY_DELAY).await;
@@ -42,7 +99,7 @@ pub async fn serve(listener: TcpListener, tls: SharedAcceptor, app: Arc<AppState
         };
         let Some(permit) = limiter.try_acquire(from.ip()) else { continue };
         let _ = socket.set_nodelay(true);
-        let (tls, router) = (base::lock(&tls).clone(), router.clone());
+        let (tls, router) = (lock(&server.tls).clone(), router.clone());
         tokio::spawn(async move {
             let _permit = permit;
             let Some(tls) = tls else { return serve_http_connection(socket, from, router).await };

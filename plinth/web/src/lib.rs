@@ -8,6 +8,8 @@
 //!                                 └─▶ explain, actions ─▶ the commands that an admin would type
 //! ```
 //!
+//! `http` runs in an unprivileged process, and reaches the rest through `relay`.
+//!
 //! A browser's status request never waits for storage. Each subsystem has a poller thread that sends one request at a
 //! time, and stores the reply in the status cache (`StatusCache`). A hung subsystem blocks only its own poller, and is shown as
 //! unresponsive. While there are no viewers, the pollers fetch only what the timeline and graphs need, and other hosts are not
@@ -33,6 +35,7 @@ mod peer_server;
 mod peers;
 mod pollers;
 mod provisioning;
+mod relay;
 mod report;
 mod routes;
 mod sessions;
@@ -44,7 +47,7 @@ mod tls;
 pub mod users;
 mod volume_groups;
 
-use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -55,6 +58,7 @@ use serde::{Deserialize, Serialize};
 
 pub use command::{main, run};
 pub use facts::ServedTarget;
+pub use http::SERVER;
 #[cfg(feature = "fuzzing")]
 pub use guard::fuzz as fuzz_request;
 #[cfg(feature = "fuzzing")]
@@ -104,7 +108,7 @@ pub struct WebEndpoint {
 pub struct WebServer {
     cache: Arc<StatusCache>,
     listening: WebEndpoint,
-    acceptor: http::SharedAcceptor,
+    identity: tokio::sync::watch::Sender<Option<tls::TlsIdentity>>,
     _shutdown: tokio::sync::oneshot::Sender<()>,
 }
 
@@ -123,12 +127,11 @@ impl WebServer {
         options.root = Root::new(std::path::absolute(options.root.dir())?);
         let requested = options.address;
         let listener =
-            TcpListener::bind(requested).with_context(|| format!("cannot listen on TCP {requested}"))?;
-        listener.set_nonblocking(true)?;
+            service::sandbox::listen(requested).with_context(|| format!("cannot listen on TCP {requested}"))?;
         options.address = listener.local_addr()?;
         let tls = is_encrypted(requested).then(|| tls::load(&options.root, requested.ip())).transpose()?;
-        let (acceptor, fingerprint) = tls.unzip();
-        let acceptor = http::SharedAcceptor::new(acceptor.into());
+        let (identity, fingerprint) = tls.unzip();
+        let identity = tokio::sync::watch::Sender::new(identity);
         let cache = Arc::new(StatusCache::new(options)?);
         let url = cache.url(&cache.host);
         let runtime = tokio::runtime::Builder::new_current_thread()
@@ -140,14 +143,14 @@ impl WebServer {
         let app = Arc::new(AppState::new(Arc::clone(&cache)));
         {
             let _runtime_guard = runtime.enter();
-            runtime.spawn(http::serve(listener.try_into()?, Arc::clone(&acceptor), app));
+            runtime.spawn(relay::supervise(listener, identity.subscribe(), routes::router(app), Arc::clone(&cache)));
             runtime.spawn(peer_server::serve(Arc::clone(&cache)));
         }
         let (shutdown_sender, shutdown_receiver) = tokio::sync::oneshot::channel();
         let server = WebServer {
             cache,
             listening: WebEndpoint { url, fingerprint },
-            acceptor,
+            identity,
             _shutdown: shutdown_sender,
         };
         let body = move || {
@@ -171,7 +174,9 @@ impl WebServer {
         let WebOptions { root, address, .. } = &self.cache.options;
         match is_encrypted(*address).then(|| tls::load(root, address.ip())).transpose() {
             Ok(tls) => {
-                (*lock(&self.acceptor), self.listening.fingerprint) = tls.unzip();
+                let (identity, fingerprint) = tls.unzip();
+self.identity.send_replace(identity);
+self.listening.fingerprint = fingerprint;
                 lock(&self.cache.local_problems).remove(PROBLEM_KEY);
             }
             Err(error) => {

@@ -19,8 +19,28 @@ const KEY: &str = "/etc/plinth/web.key";
 /// The self-signed key and certificate share one file, so that one never exists without the other.
 const SELF_SIGNED_FILE: &str = "certificate.pem";
 
-/// Returns the TLS acceptor and the certificate's fingerprint.
-pub fn load(root: &Root, address: IpAddr) -> Result<(TlsAcceptor, String)> {
+/// A certificate chain and its private key, in DER.
+#[derive(Clone, serde::Serialize, serde::Deserialize)]
+pub struct TlsIdentity {
+    chain: Vec<Vec<u8>>,
+    key: Vec<u8>,
+}
+
+impl TlsIdentity {
+    pub fn acceptor(self) -> Result<TlsAcceptor> {
+        #[allow(deprecated, reason = "it lacks post-quantum key exchange, and the other provider needs cmake")]
+        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let key = PrivateKeyDer::try_from(self.key).map_err(anyhow::Error::msg)?;
+        let config = rustls::ServerConfig::builder_with_provider(provider)
+            .with_safe_default_protocol_versions()?
+            .with_no_client_auth()
+            .with_single_cert(self.chain.into_iter().map(CertificateDer::from).collect(), key)?;
+        Ok(Arc::new(config).into())
+    }
+}
+
+/// Returns a usable identity and the certificate's fingerprint.
+pub fn load(root: &Root, address: IpAddr) -> Result<(TlsIdentity, String)> {
     let (mut certificate, mut key) = (root.join(CERTIFICATE), root.join(KEY));
     // Fall back only if both files are missing. If just one exists, that is a configuration error.
     if certificate.symlink_metadata().is_err() && key.symlink_metadata().is_err() {
@@ -37,16 +57,12 @@ pub fn load(root: &Root, address: IpAddr) -> Result<(TlsAcceptor, String)> {
     let fingerprint: Vec<String> = Sha256::digest(first).iter().map(|byte| format!("{byte:02X}")).collect();
     let secret = PrivateKeyDer::from_pem_file(&key)
         .map_err(|e| anyhow!("{}: {e}; expected a PEM private key without a passphrase", key.display()))?;
-    #[allow(deprecated, reason = "it lacks post-quantum key exchange, and the other provider needs cmake")]
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let config = rustls::ServerConfig::builder_with_provider(provider)
-        .with_safe_default_protocol_versions()?
-        .with_no_client_auth()
-        .with_single_cert(chain, secret)
+    let identity = TlsIdentity { chain: chain.iter().map(|der| der.to_vec()).collect(), key: secret.secret_der().to_vec() };
+    identity.clone().acceptor()
         .with_context(|| {
             format!("cannot use certificate {} with key {}", certificate.display(), key.display())
         })?;
-    Ok((Arc::new(config).into(), fingerprint.join(":")))
+    Ok((identity, fingerprint.join(":")))
 }
 
 fn generate_certificate(path: &Path, address: IpAddr) -> Result<()> {
