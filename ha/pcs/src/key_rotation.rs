@@ -54,9 +54,15 @@ fn serve(t: &mut Terminal<'_>) -> Result<()> {
 /// The hosts that have the key. The order is the same on every node, so that of two concurrent rotations, one fails at its first step.
 fn key_holders(conf: &ClusterConf) -> Vec<String> {
     let mut hosts: Vec<String> = conf.nodes.iter().map(|node| node.name.clone()).collect();
-    let uses = conf.nodes.iter().flat_map(|node| node.methods.iter().flat_map(|method| &method.devices).chain(&node.unfence));
+    let uses = conf
+        .nodes
+        .iter()
+        .flat_map(|node| node.methods.iter().flat_map(|method| &method.devices).chain(&node.unfence));
     let servers = uses.filter_map(|used| {
-        let device = conf.devices.get(&used.name).filter(|device| ha_conf::agent_name(device) == ha_conf::STORAGE_AGENT)?;
+        let device = conf
+            .devices
+            .get(&used.name)
+            .filter(|device| ha_conf::agent_name(device) == ha_conf::STORAGE_AGENT)?;
         used.parameters.get("ipaddr").or(device.get("ipaddr"))
     });
     let witness = conf.quorumd.iter().filter_map(|quorumd| quorumd.witness.as_deref());
@@ -76,7 +82,9 @@ fn choose_rotation(files: &[(&String, KeyFile)], new: [u8; 32]) -> Result<KeyRot
         KeyFile::Prepared(rotation) | KeyFile::Switched(rotation) => rotation,
     };
     if let Some((host, _)) = files.iter().find(|(_, file)| !rotation.states().contains(file)) {
-        bail!("{host} and {reference} have different keys, so nothing was changed; copy the key that the cluster uses to both");
+        bail!(
+            "{host} and {reference} have different keys, so nothing was changed; copy the key that the cluster uses to both"
+        );
     }
     Ok(rotation)
 }
@@ -91,7 +99,9 @@ fn rotate(json: bool, t: &mut Terminal<'_>) -> Result<()> {
         if conf.nodes.iter().any(|node| node.id == me && node.name == *host) {
             return send_locally(&t.root, &request);
         }
-        Ok(ssh.spawn(host, &["rotate-key", "--step", STEP_VERSION], &serde_json::to_string(&request)?)?.reply()?)
+        Ok(ssh
+            .spawn(host, &["rotate-key", "--step", STEP_VERSION], &serde_json::to_string(&request)?)?
+            .reply()?)
     };
     let read = |host| {
         let advice = "nothing was changed; every host must run the plinthd of this release, or be removed from cluster.conf";
@@ -109,12 +119,16 @@ fn rotate(json: bool, t: &mut Terminal<'_>) -> Result<()> {
             std::thread::sleep(SETTLE_DELAY);
         }
         ensure!(key_holders(&read_conf()?) == hosts, "the cluster's hosts have changed");
-        hosts.iter().try_for_each(|host| send(host, Some((rotation, stage))).map(drop).context(host.clone()))?;
+        hosts
+            .iter()
+            .try_for_each(|host| send(host, Some((rotation, stage))).map(drop).context(host.clone()))?;
         progress.at(stage as u64);
         Ok(())
     });
     progress.done();
-    result.map_err(|e| anyhow!("{e:#}\nthe cluster keeps running, but may still accept the old key; run this command again"))?;
+    result.map_err(|e| {
+        anyhow!("{e:#}\nthe cluster keeps running, but may still accept the old key; run this command again")
+    })?;
     if json {
         return Ok(t.json(&serde_json::json!({ "hosts": hosts }))?);
     }

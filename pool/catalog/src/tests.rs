@@ -64,7 +64,7 @@ impl Fixture {
 
 #[test]
 fn edits_that_would_expose_or_lose_data_are_refused() {
-    let as_lun_1 = MapOptions { lun: Some(1), read_only: false };
+    let as_lun_1 = MapOptions { lun: Some(1), ..MapOptions::default() };
     let mut fixture = Fixture::with(&[
         host("a", "g"),
         host("b", ""),
@@ -110,7 +110,7 @@ fn own_mapping_overrides_groups_and_a_read_only_group_overrides_others() {
         host("c", "readers writers"),
         host("d", "readers"),
         volume("v", "writers d"),
-        Edit::Map("v".into(), words("a readers"), MapOptions { lun: None, read_only: true }),
+        Edit::Map("v".into(), words("a readers"), MapOptions { read_only: true, ..MapOptions::default() }),
     ]);
     let read_only = fixture.catalog.initiators_of(&fixture.catalog.volumes["v"]);
     assert_eq!(Vec::from_iter(read_only.into_values()), [true, false, true, false]);

@@ -122,6 +122,10 @@ impl Planner<'_> {
         options: &MapOptions,
     ) -> PoolResult {
         let (catalog, was_mapped) = (self.catalog, !volume.mappings.is_empty());
+        if let Some(other) = volume.mappings.keys().find(|other| options.exclusive && !hosts.contains(other))
+        {
+            return Err(ErrorKind::InUse.error(format!("volume {name} is already mapped to {other}")));
+        }
         // The LUNs that these hosts already use, each with a host and its volume.
         let mut taken = BTreeMap::new();
         for to in hosts {

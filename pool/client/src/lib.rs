@@ -18,7 +18,9 @@ use serde::de::DeserializeOwned;
 
 pub use access::token_digest;
 pub use connection_steps::connection_steps;
-use operations::{COMMAND_TIMEOUT, ListPools, ManageDisk, PoolDefinition, PoolRequest, SendCommand};
+use operations::{
+    COMMAND_TIMEOUT, ListPools, ManageDisk, PoolDefinition, PoolKind, PoolRequest, SendCommand,
+};
 
 /// How long a command is repeated while its pool is unavailable. This covers a failover.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(20);
@@ -58,7 +60,8 @@ impl PoolClient {
         PoolClient { retry_timeout: Duration::ZERO, ..self.clone() }
     }
 
-    fn call<O: Operation>(&self, request: &O::Request) -> PoolResult<O::Reply> {
+    /// Sends an operation to the local daemon. This checks no credentials.
+    pub fn call<O: Operation>(&self, request: &O::Request) -> PoolResult<O::Reply> {
         ControlClient::connect(&self.root)
             .and_then(|mut daemon| daemon.request::<O>(request, COMMAND_TIMEOUT * 2))
             .map_err(call_error)
@@ -147,7 +150,7 @@ impl PoolClient {
     }
 
     /// The name `pool`, or else the names of all pools.
-    fn scope(&self, pool: Option<&str>) -> PoolResult<Vec<String>> {
+    pub fn scope(&self, pool: Option<&str>) -> PoolResult<Vec<String>> {
         pool.map_or_else(
             || Ok(self.definitions()?.into_iter().map(|pool| pool.name).collect()),
             |pool| Ok(vec![pool.to_owned()]),
@@ -165,10 +168,7 @@ impl PoolClient {
         views.filter(|view| !view.as_ref().is_err_and(|error| error.kind == ErrorKind::Login)).collect()
     }
 
-    fn view(
-        &self,
-        PoolDefinition { name, device, target, replicated }: PoolDefinition,
-    ) -> PoolResult<PoolView> {
+    fn view(&self, PoolDefinition { name, device, target, kind }: PoolDefinition) -> PoolResult<PoolView> {
         let (state, problems, usage, node, portals) = match self.without_retries().query(&name, Query::Pool) {
             Ok(PoolDetails { usage, problems, node, portals }) => {
                 let state = if problems.is_empty() { PoolState::Online } else { PoolState::Degraded };
@@ -177,6 +177,7 @@ impl PoolClient {
             Err(error) if error.kind == ErrorKind::Login => return Err(error),
             Err(error) => (PoolState::Offline, vec![error.message], None, None, Vec::new()),
         };
-        Ok(PoolView { name, state, replicated, device, target, problems, usage, node, portals })
+        let (replicated, shared) = (kind == PoolKind::Replicated, kind == PoolKind::Shared);
+        Ok(PoolView { name, state, replicated, shared, device, target, problems, usage, node, portals })
     }
 }

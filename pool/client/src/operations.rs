@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use pool_catalog::PoolResult;
-use pool_catalog::api::{Caller, Command, Outcome};
+use pool_catalog::api::{Caller, Command, Outcome, PoolUsage};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -17,6 +17,10 @@ control::operations! {
     SendCommand = "pool.command": PoolRequest => PoolResult<Value>;
     /// Creates or removes a pool on one of this node's disks.
     ManageDisk = "pool.disk": DiskRequest => PoolResult<Outcome>;
+    /// Formats a shared disk, and returns the UUID of the new pool.
+    FormatShared = "pool.format_shared": SharedDisk => PoolResult<String>;
+    /// Returns the usage of the pools that this node serves, without waiting for them.
+    ListUsage = "pool.usage": () => Vec<(String, PoolUsage)>;
 }
 
 /// What a node's configuration says about a pool.
@@ -28,8 +32,42 @@ pub struct PoolDefinition {
     pub device: String,
     /// Its iSCSI target.
     pub target: String,
-    /// Whether it is a cluster service.
-    pub replicated: bool,
+    /// Where its data is.
+    pub kind: PoolKind,
+}
+
+/// Where a pool's data is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum PoolKind {
+    /// On a disk of this node.
+    Local,
+    /// On a disk of this node, which is no longer served because it is becoming a replica.
+    Released,
+    /// On the disks of two nodes.
+    Replicated,
+    /// On a disk that several nodes can reach.
+    Shared,
+}
+
+impl PoolKind {
+    /// Whether the pool is a cluster service.
+    pub fn is_clustered(self) -> bool {
+        matches!(self, PoolKind::Replicated | PoolKind::Shared)
+    }
+}
+
+/// A shared disk for a new pool.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct SharedDisk {
+    /// The pool.
+    pub pool: String,
+    /// A path, or the name of a Ceph image.
+    pub path: String,
+    /// Whether data on it may be destroyed.
+    pub overwrite: bool,
+    /// The UUID of a pool on it, which is kept instead.
+    pub adopt: Option<String>,
 }
 
 /// A command for a pool.
@@ -79,4 +117,8 @@ pub enum DiskAction {
     FormatReplica(String),
     /// Erases this disk of a replicated pool that was removed from the cluster.
     EraseReplica(String),
+    /// The same for a shared disk.
+    EraseShared(String),
+    /// Makes a local pool [`PoolKind::Released`]. Its hosts keep trying to log in.
+    Release,
 }

@@ -1,4 +1,4 @@
-//! `plinth pool`, `plinth host`, `plinth volume`, `plinth snapshot` and `plinth token`.
+//! `plinth pool`, `plinth host`, `plinth volume`, `plinth snapshot`, `plinth token` and `plinth top`.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod host;
@@ -7,10 +7,12 @@ mod pool;
 mod session;
 mod snapshot;
 mod token;
+mod top;
 mod volume;
 
 pub use host::main as host;
 pub use pool::run as pool;
 pub use snapshot::main as snapshot;
 pub use token::main as token;
+pub use top::main as top;
 pub use volume::main as volume;

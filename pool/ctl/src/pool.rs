@@ -1,5 +1,7 @@
 //! `plinth pool`.
 
+mod creation;
+
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
@@ -7,8 +9,8 @@ use clap::{Args, Subcommand};
 use ha_target::init::DaemonQueries;
 use ha_target::init::pools::{PoolSetup, Replication};
 use pool_catalog::api::{Command as PoolCommand, Edit, Outcome, PoolDetails, PoolState, PoolView, Query};
-use pool_catalog::{AuditEntry, ErrorKind, names};
-use pool_client::operations::{DiskAction, DiskRequest, LocalDisk, PoolDefinition};
+use pool_catalog::{AuditEntry, names};
+use pool_client::operations::{DiskAction, DiskRequest, LocalDisk, PoolDefinition, PoolKind};
 use tool::{Terminal, size, time};
 
 use crate::operands::pool_name;
@@ -20,11 +22,27 @@ const PROMOTION_SCORE_DELAY: Duration = Duration::from_secs(5);
 /// Create and maintain storage pools, which hold thin volumes and their snapshots
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Create a pool on this host, or with --peer, a replicated pool that fails over
+    /// Create a pool on this host, or with --peer or --shared, a pool that fails over
     Create {
         #[command(flatten)]
         new: NewPool,
         /// Destroy existing data on the disks
+        #[arg(long)]
+        overwrite: bool,
+        /// All nodes of this cluster reach the disk under this name: it is a shared LUN, or rbd:POOL/IMAGE
+        #[arg(long, group = "failover", requires = "address", conflicts_with_all = ["witness", "quorum_disk", "peer_disk", "token"])]
+        shared: bool,
+        /// With --shared: serve the pool with this UUID, which the disk already holds and nothing else uses
+        #[arg(long, value_name = "UUID", requires = "shared", conflicts_with_all = ["overwrite", "peer"])]
+        adopt: Option<String>,
+        #[command(flatten)]
+        replication: Box<Replication>,
+    },
+    /// Replicate a pool of this host to a second one. Its I/O pauses for a few seconds
+    AddPeer {
+        #[command(flatten)]
+        pool: Pool,
+        /// Destroy existing data on the peer's disk
         #[arg(long)]
         overwrite: bool,
         #[command(flatten)]
@@ -36,7 +54,7 @@ enum Command {
     Show(Pool),
     /// Use the space that was added to the pool's disks
     Grow(Pool),
-    /// Move a replicated pool to its other node
+    /// Move a pool to another node
     Move {
         #[command(flatten)]
         pool: Pool,
@@ -69,7 +87,7 @@ enum Command {
     },
     /// Show who made the latest changes to a pool
     Audit(Pool),
-    /// Stop serving a pool that is not replicated, and leave its disk intact
+    /// Stop serving a pool that does not fail over, and leave its disk intact
     Export(Pool),
     /// Serve the pool that a disk already holds, after an export or a reinstallation
     Import(NewPool),
@@ -78,6 +96,9 @@ enum Command {
     /// Format a replica, as a step of `plinth pool create`
     #[command(hide = true)]
     Format { name: String, device: String },
+    /// Close a pool's disk, as a step of `plinth pool add-peer`
+    #[command(hide = true)]
+    Release(Pool),
     /// Erase a replica's disk, as a step of `plinth pool delete`
     #[command(hide = true)]
     Erase { name: String, disk: String },
@@ -134,13 +155,22 @@ impl<'t> PoolCommands<'_, '_, 't> {
 
     fn replicated(&self, name: &str) -> Result<PoolDefinition> {
         Some(self.definition(name)?)
-            .filter(|pool| pool.replicated)
+            .filter(|pool| pool.kind == PoolKind::Replicated)
             .with_context(|| format!("pool {name} is not replicated"))
     }
 
     fn execute(&mut self, command: Command) -> Result<()> {
         let name = match command {
-            Command::Create { new, overwrite, replication } => self.create(new, overwrite, *replication)?,
+            Command::Create { new, overwrite, shared: true, adopt, replication } => {
+                self.create_shared(new, overwrite, adopt, *replication)?
+            }
+            Command::Create { new, overwrite, replication, .. } => {
+                self.create(new, overwrite, *replication)?
+            }
+            Command::AddPeer { pool: Pool { name }, overwrite, replication } => {
+                self.add_peer(&name, overwrite, *replication).map(|()| name)?
+            }
+            Command::Release(Pool { name }) => return self.manage(&name, DiskAction::Release).map(drop),
             Command::Import(NewPool { pool: Pool { name }, disk, iqn }) => {
                 self.session.confirm(&format!("Two hosts that serve the same disk destroy its data. Is {disk} unused on all other hosts?"))?;
                 self.setup(&name, false).start_daemon()?;
@@ -191,53 +221,8 @@ impl<'t> PoolCommands<'_, '_, 't> {
         self.show(&name)
     }
 
-    fn create(
-        &mut self,
-        NewPool { pool: Pool { name }, disk, iqn }: NewPool,
-        overwrite: bool,
-        replication: Replication,
-    ) -> Result<String> {
-        let (path, client) = (absolute(&disk)?, self.session.client.clone());
-        if replication.peer.is_some() {
-            let has_daemon = control::ControlClient::connect(&self.session.t.root).is_ok();
-            if has_daemon && client.definition(&name)?.is_some_and(|pool| !pool.replicated) {
-                bail!(ErrorKind::Exists.error(format!(
-                    "pool {name} already exists on this host alone, and cannot be given a peer"
-                )));
-            }
-            self.setup(&name, overwrite)
-                .create(path, iqn, replication)?
-                .iter()
-                .for_each(|warning| self.session.warn(warning));
-        } else {
-            self.setup(&name, overwrite).start_daemon()?;
-            let action = if overwrite { DiskAction::Overwrite } else { DiskAction::Create };
-            self.manage(&name, action(LocalDisk { path, target: iqn }))?;
-        }
-        client.edit(&name, Edit::Retire(false))?;
-        if client.list::<AuditEntry>(Some(&name), Query::Audit)?.is_empty() {
-            self.inherit_hosts(&name);
-        } else if overwrite {
-            self.session.warn(&format!(
-                "pool {name} already existed, so its data was kept; see `plinth pool delete`"
-            ));
-        }
-        Ok(name)
-    }
-
-    fn inherit_hosts(&mut self, name: &str) {
-        let problem = match self.session.client.inherit_hosts(name) {
-            Ok(omitted) if omitted.is_empty() => return,
-            Ok(omitted) => {
-                format!("these hosts were not copied, because the other pools differ: {}", joined(omitted))
-            }
-            Err(error) => format!("cannot copy the hosts of the other pools: {error}"),
-        };
-        self.session.warn(&format!("{problem}; add hosts with `plinth host create --pool {name}`"));
-    }
-
     fn grow(&mut self, name: &str) -> Result<()> {
-        if self.definition(name)?.replicated {
+        if self.definition(name)?.kind == PoolKind::Replicated {
             self.setup(name, false).resize_replica()?;
         }
         if !self.session.client.send::<Outcome>(name, PoolCommand::Grow)?.changed {
@@ -247,12 +232,17 @@ impl<'t> PoolCommands<'_, '_, 't> {
     }
 
     fn relocate(&self, name: &str, node: &str) -> Result<()> {
-        self.replicated(name)?;
+        let clone = format!("{name}-disk-clone");
+        let command: &[&str] = match self.definition(name)?.kind {
+            PoolKind::Replicated => &["pcs", "resource", "move", &clone, node, "--promoted"],
+            PoolKind::Shared => &["pcs", "resource", "move", name, node],
+            _ => bail!("pool {name} is not replicated; see `plinth pool add-peer`"),
+        };
         ensure!(!node.starts_with('-'), "invalid node {node:?}");
         let setup = self.setup(name, false);
         if !setup.is_running_on(node)? {
-            let (clone, deadline) = (format!("{name}-disk-clone"), Instant::now() + PROMOTION_SCORE_DELAY);
-            while let Err(error) = setup.run(&["pcs", "resource", "move", &clone, node, "--promoted"]) {
+            let deadline = Instant::now() + PROMOTION_SCORE_DELAY;
+            while let Err(error) = setup.run(command) {
                 if Instant::now() >= deadline {
                     bail!("{error:#}; see `plinth pool show {name}`");
                 }
@@ -269,8 +259,8 @@ impl<'t> PoolCommands<'_, '_, 't> {
     fn export(&mut self, name: &str) -> Result<()> {
         if let Some(pool) = self.session.client.definition(name)? {
             ensure!(
-                !pool.replicated,
-                "pool {name} is replicated; stop it with `pcs resource disable {name}`"
+                !pool.kind.is_clustered(),
+                "pool {name} is a cluster service; stop it with `pcs resource disable {name}`"
             );
             self.session.confirm(&format!("Stop serving pool {name}, and disconnect its hosts?"))?;
         }
@@ -289,7 +279,11 @@ impl<'t> PoolCommands<'_, '_, 't> {
         if pool.is_none() {
             setup.check_no_leftover_replica()?;
         }
-        let outcome = if pool.map_or_else(|| setup.is_being_deleted(), |pool| pool.replicated) {
+        let outcome = if let Some(PoolDefinition { device, kind: PoolKind::Shared, .. }) = pool {
+            client.edit(name, Edit::Retire(true))?;
+            setup.delete_shared()?;
+            self.manage(name, DiskAction::EraseShared(device))?
+        } else if pool.map_or_else(|| setup.is_being_deleted(), |pool| pool.kind.is_clustered()) {
             let warnings = setup.delete(|| Ok(client.edit(name, Edit::Retire(true)).map(drop)?))?;
             warnings.iter().for_each(|warning| self.session.warn(warning));
             Outcome { changed: true }
@@ -361,7 +355,17 @@ fn describe(pool: &PoolView) -> String {
         ("Node", joined(&pool.node)),
         (
             "Disk",
-            format!("{}, {}", pool.device, if pool.replicated { "replicated" } else { "not replicated" }),
+            format!(
+                "{}, {}",
+                pool.device,
+                if pool.replicated {
+                    "replicated"
+                } else if pool.shared {
+                    "shared"
+                } else {
+                    "not replicated"
+                }
+            ),
         ),
         ("Data", data),
         ("Metadata", metadata),

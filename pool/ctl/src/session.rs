@@ -34,6 +34,16 @@ pub struct Session<'a, 't> {
     yes: bool,
 }
 
+/// A client for the user who runs the command.
+pub fn shell_client(t: &Terminal<'_>) -> PoolClient {
+    let user = t.variable("SUDO_USER").or(t.variable("USER")).unwrap_or("root");
+    let caller = Caller {
+        name: format!("{} in a shell", escape_unprintable(user)),
+        credential: Credential::Role(Role::Admin),
+    };
+    PoolClient::new(&t.root, caller)
+}
+
 /// Parses the arguments, runs `body`, and returns the exit code.
 pub fn run<C: Subcommand>(
     args: &[String],
@@ -44,12 +54,7 @@ pub fn run<C: Subcommand>(
         Ok(arguments) => arguments,
         Err(code) => return code,
     };
-    let user = t.variable("SUDO_USER").or(t.variable("USER")).unwrap_or("root");
-    let caller = Caller {
-        name: format!("{} in a shell", escape_unprintable(user)),
-        credential: Credential::Role(Role::Admin),
-    };
-    let mut session = Session { client: PoolClient::new(&t.root, caller), t, exit_code: 0, json, yes };
+    let mut session = Session { client: shell_client(t), t, exit_code: 0, json, yes };
     let result = body(command, &mut session).map(|()| session.exit_code).map_err(|error| {
         let kind = error.downcast_ref::<PoolError>().map_or(ErrorKind::Refused, |error| error.kind);
         let error = kind.error(format!("{error:#}"));

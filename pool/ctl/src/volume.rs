@@ -156,7 +156,7 @@ fn execute(command: Command, session: &mut Session<'_, '_>) -> Result<()> {
             (Edit::UpdateVolume(volume.name.clone(), update), volume)
         }
         Command::Map { mapping: Mapping { volume, host }, read_only, lun } => {
-            (Edit::Map(volume.name.clone(), host, MapOptions { read_only, lun }), volume)
+            (Edit::Map(volume.name.clone(), host, MapOptions { read_only, lun, exclusive: false }), volume)
         }
         Command::Unmap(Mapping { volume, host }) => (Edit::Unmap(volume.name.clone(), host), volume),
         Command::Show { volume, system } => return show(session, volume, Some(&system)),

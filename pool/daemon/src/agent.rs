@@ -1,4 +1,4 @@
-//! The resource agent that runs a replicated pool.
+//! The resource agent that runs a pool on a replica or a shared disk.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use ha_conf::rm::{Operation, Resource, Rm};
 use ha_manager::agent::{AgentCall, AgentOutcome, OcfCode};
 use ha_target::agents::{self, POOL_AGENT, value_in};
 use pool_catalog::{ErrorKind, PoolResult, names};
-use pool_client::operations::PoolDefinition;
+use pool_client::operations::{PoolDefinition, PoolKind};
 
 use crate::manager::PoolManager;
 use crate::worker::{PoolConfig, WorkerState};
@@ -26,17 +26,21 @@ pub(crate) fn config(parameters: &[(String, String)]) -> PoolResult<PoolConfig> 
             .map(str::to_owned)
             .ok_or_else(|| ErrorKind::Invalid.error(format!("a pool needs the parameter {name}")))
     };
+    let uuid = value("uuid").ok();
     let definition = PoolDefinition {
         name: value("pool")?,
         device: value("device")?,
         target: value("iqn")?,
-        replicated: true,
+        kind: if uuid.is_some() { PoolKind::Shared } else { PoolKind::Replicated },
     };
     names::check_pool(&definition.name)?;
     names::check_target(&definition.target)?;
     let portals = agents::read_portals(value("portals")?.split_whitespace(), false)
         .map_err(|e| ErrorKind::Invalid.error(e))?;
-    Ok(PoolConfig { definition, uuid: None, portals })
+    let accepts_node_addresses = value_in(parameters, "node_addresses")
+        .map_or(Ok(false), str::parse)
+        .map_err(|_| ErrorKind::Invalid.error("invalid node_addresses: expected true or false"))?;
+    Ok(PoolConfig { definition, uuid, portals, accepts_node_addresses, incarnation: None })
 }
 
 impl PoolManager {
@@ -48,11 +52,19 @@ impl PoolManager {
         let name = value_in(&call.parameters, "pool").unwrap_or_default();
         let state = self
             .worker(name)
-            .filter(|worker| worker.config.definition.replicated)
+            .filter(|worker| worker.config.definition.kind.is_clustered())
             .map(|worker| worker.state());
         match (call.operation, state) {
             (Operation::Start, _) => {
-                drop(self.start_worker(config(&call.parameters)?)?.wait_until_online(timeout)?);
+                let (host, mut config) = (self.host()?, config(&call.parameters)?);
+                if config.definition.kind == PoolKind::Shared {
+                    crate::shared_pools::check_fencing(
+                        &host.cluster_conf().unwrap_or_default(),
+                        &config.definition.device,
+                    )?;
+                    config.incarnation = host.cluster_incarnation();
+                }
+                drop(self.start_worker(config)?.wait_until_online(timeout)?);
             }
             (Operation::Stop, Some(_)) => self.stop_worker(name, timeout)?,
             (Operation::Monitor, None | Some(WorkerState::Stopped)) => return Ok(OcfCode::NotRunning),

@@ -7,11 +7,13 @@ use std::time::Duration;
 
 use block::{BlockDevice, Buf, IoError, Op};
 use pool_catalog::{ErrorKind, PoolResult};
+use pool_client::operations::PoolKind;
 use pool_store::layout::{self, DISK_BYTES_MIN, DiskContents, EMPTY_CHECK_BYTES, NewPool};
 use pool_store::{DiskIo, PinnedDisk};
 use reactor::{BlockingDevice, FileDevice, FileError, FileOptions, SystemEntropy};
 
 use crate::PoolHost;
+use crate::timed_disk::{TimedDisk, WriteTimer};
 
 const POLL_INTERVAL: Duration = Duration::from_micros(200);
 /// The number of disk bytes that one byte of DRBD's bitmap covers.
@@ -23,7 +25,8 @@ const REPLICA_OVERHEAD_BYTES: u64 = 1 << 20;
 pub(crate) struct PoolDisk {
     pub device: Arc<dyn BlockDevice>,
     blocking: BlockingDevice,
-    is_replica: bool,
+    pub timer: Arc<WriteTimer>,
+    kind: PoolKind,
 }
 
 impl PoolDisk {
@@ -34,8 +37,33 @@ impl PoolDisk {
                 "{path} is one of Plinth's own devices; a pool on one host needs a local disk or file"
             )));
         }
+        PoolDisk::open_file(path, PoolKind::Local)
+    }
+
+    /// Opens a disk that other nodes use at other times, so nothing may be cached.
+    pub fn open_shared(host: &dyn PoolHost, name: &str) -> PoolResult<Rc<PoolDisk>> {
+        let device = if remote::is_name(name) {
+            remote::check_shared(name).map_err(|e| ErrorKind::Refused.error(e))?;
+            remote::open(name).map_err(|e| ErrorKind::Unavailable.error(e))?
+        } else if !host.provides_device(name) {
+            return PoolDisk::open_file(name, PoolKind::Shared);
+        } else {
+            let refused = || {
+                ErrorKind::Refused.error(format!(
+                    "{name} is one of Plinth's own devices; name an iSCSI disk as `plinth devices` does"
+                ))
+            };
+            host.device(name).filter(|_| name.starts_with("/dev/disk/")).ok_or_else(refused)?
+        };
+        PoolDisk::new(name, device, PoolKind::Shared)
+    }
+
+    fn open_file(path: &str, kind: PoolKind) -> PoolResult<Rc<PoolDisk>> {
         let open = |block_bytes| {
-            FileDevice::open(Path::new(path), FileOptions { block_bytes, ..FileOptions::default() })
+            FileDevice::open(
+                Path::new(path),
+                FileOptions { block_bytes, direct: kind == PoolKind::Shared, ..FileOptions::default() },
+            )
         };
         let file = match open(512) {
             Err(FileError::BlockSize { device_block_bytes, .. }) => open(device_block_bytes),
@@ -51,7 +79,7 @@ impl PoolDisk {
                 "{path} has lost unflushed writes ({error}); repair it, unmount the volumes on their hosts, and restart plinthd"
             )));
         }
-        PoolDisk::new(path, Arc::new(file), false)
+        PoolDisk::new(path, Arc::new(file), kind)
     }
 
     /// Claims a replicated device that is primary only on this node.
@@ -67,10 +95,12 @@ impl PoolDisk {
             return Err(ErrorKind::Refused
                 .error(format!("{name} must be a replicated device that allows only one primary")));
         }
-        PoolDisk::new(name, device, true)
+        PoolDisk::new(name, device, PoolKind::Replicated)
     }
 
-    fn new(name: &str, device: Arc<dyn BlockDevice>, is_replica: bool) -> PoolResult<Rc<PoolDisk>> {
+    fn new(name: &str, device: Arc<dyn BlockDevice>, kind: PoolKind) -> PoolResult<Rc<PoolDisk>> {
+        let (timer, is_replica) = (Arc::default(), kind == PoolKind::Replicated);
+        let device = if is_replica { device } else { Arc::new(TimedDisk(device, Arc::clone(&timer))) };
         let device: Arc<dyn BlockDevice> = PinnedDisk::new(device)?;
         let bytes = device.geometry().size_bytes;
         if bytes + u64::from(is_replica) * REPLICA_OVERHEAD_BYTES < DISK_BYTES_MIN {
@@ -81,14 +111,17 @@ impl PoolDisk {
         }
         let blocking = BlockingDevice::open(Arc::clone(&device))
             .map_err(|e| ErrorKind::Unavailable.error(format!("cannot open {name}: {e}")))?;
-        Ok(Rc::new(PoolDisk { device, blocking, is_replica }))
+        Ok(Rc::new(PoolDisk { device, blocking, timer, kind }))
     }
 
     /// The part of the disk that the pool may use. The end of a local disk stays free for a replica's metadata.
     pub fn usable_bytes(&self) -> u64 {
         let bytes = self.device.geometry().size_bytes;
-        let reserved =
-            if self.is_replica { 0 } else { bytes / BYTES_PER_BITMAP_BYTE + REPLICA_OVERHEAD_BYTES };
+        let reserved = if self.kind == PoolKind::Replicated {
+            0
+        } else {
+            bytes / BYTES_PER_BITMAP_BYTE + REPLICA_OVERHEAD_BYTES
+        };
         bytes.saturating_sub(reserved) >> 20 << 20
     }
 
@@ -107,14 +140,14 @@ impl PoolDisk {
 
     pub fn format(&self, name: &str, uuid: &str) -> PoolResult {
         let block_bytes = self.device.geometry().logical_block_bytes;
-        let pool = NewPool { name, uuid, block_bytes, is_replicated: self.is_replica };
+        let pool = NewPool { name, uuid, block_bytes, is_clustered: self.kind.is_clustered() };
         layout::format(self, pool, self.usable_bytes(), tool::time::now(), &mut SystemEntropy)
     }
 
-    /// Erases a replica's disk, but only if it holds the pool. After a reboot, its path may refer to another disk.
-    pub fn erase_replica(&self, pool: &str) -> PoolResult<bool> {
+    /// Erases the disk of a clustered pool, but only if it holds the pool. After a reboot, its path may refer to another disk.
+    pub fn erase(&self, pool: &str) -> PoolResult<bool> {
         match layout::probe(self)? {
-            DiskContents::Pool { name, is_replicated: true, .. } if name == pool => {
+            DiskContents::Pool { name, is_clustered: true, .. } if name == pool => {
                 layout::erase(self, self.usable_bytes()..self.tail().end)?;
                 layout::erase(self, 0..EMPTY_CHECK_BYTES).map(|()| true)
             }

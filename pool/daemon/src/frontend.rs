@@ -7,20 +7,21 @@ use std::time::{Duration, Instant};
 
 use base::Entropy;
 use block::BlockDevice;
-use ha_agents::AddressLocality;
 use ha_target::agents;
 use pool_catalog::{ErrorKind, Host, PoolError, PoolResult};
 use pool_client::operations::PoolDefinition;
 use pool_store::{ExportedVolume, Frontend, OpenPool};
 use reactor::SystemEntropy;
-use replicator_wire::{ConnectionState, DiskState};
-use target_control::backend::{Account, AuthSnapshot, LunLimits, LunSpec, Portal, Secret};
+use target_control::backend::{Account, AuthSnapshot, LunLimits, LunSpec, Secret};
 use target_control::error::MgmtError;
 use target_control::pool_targets::{PoolExports, PoolTarget};
 use target_control::service_targets::{ServiceTarget, ServiceTargetOp, service_lun_spec};
 use target_daemon::tgtd::TargetHandle;
 
 use crate::PoolHost;
+use crate::worker::PoolConfig;
+
+mod health;
 
 /// How long hosts get to log in again after a failover, before a volume without sessions counts as unused.
 const RECONNECT_PERIOD: Duration = Duration::from_secs(10);
@@ -32,10 +33,10 @@ const TARGET_PARAMETERS: [(&str, &str); 3] =
 
 /// The target of one pool. Dropping it resets the sessions and waits for their commands.
 pub(crate) struct TargetFrontend {
-    host: Arc<dyn PoolHost>,
+    pub host: Arc<dyn PoolHost>,
     engine: TargetHandle,
     pool: PoolDefinition,
-    portals: Vec<Portal>,
+    config: PoolConfig,
     /// The LUNs by volume name, each with the state that it was built from.
     luns: HashMap<String, (Arc<ExportedVolume>, Arc<LunSpec>)>,
     /// Set if volumes were mapped when the target opened.
@@ -54,11 +55,8 @@ fn closed() -> PoolError {
 
 impl TargetFrontend {
     /// Creates a target that defers all logins.
-    pub fn create(
-        host: Arc<dyn PoolHost>,
-        pool: PoolDefinition,
-        portals: Vec<Portal>,
-    ) -> PoolResult<TargetFrontend> {
+    pub fn create(host: Arc<dyn PoolHost>, config: PoolConfig) -> PoolResult<TargetFrontend> {
+        let pool = config.definition.clone();
         Arc::clone(&host).start_target_engine().map_err(|e| ErrorKind::Refused.error(format!("{e:#}")))?;
         let engine = host.target_engine().ok_or_else(closed)?;
         if engine.is_service_open(&pool.target) {
@@ -68,11 +66,12 @@ impl TargetFrontend {
         let target = ServiceTarget {
             name: pool.target.clone(),
             auth: AuthSnapshot { required: true, ..AuthSnapshot::default() },
-            portals: portals.clone(),
+            portals: config.portals.clone(),
             parameters: TARGET_PARAMETERS.map(|(name, value)| (name.into(), value.into())).into(),
             pool: Some(PoolTarget {
                 name: pool.name.clone(),
-                is_clustered: pool.replicated,
+                is_clustered: pool.kind.is_clustered(),
+                accepts_node_addresses: config.accepts_node_addresses,
                 ..PoolTarget::default()
             }),
             ..ServiceTarget::default()
@@ -82,7 +81,7 @@ impl TargetFrontend {
             host,
             engine,
             pool,
-            portals,
+            config,
             luns: HashMap::new(),
             reconnects_until: None,
             entropy: SystemEntropy,
@@ -95,7 +94,7 @@ impl TargetFrontend {
 
     /// Starts accepting logins.
     pub fn open(&mut self) -> PoolResult {
-        if self.pool.replicated {
+        if self.pool.kind.is_clustered() {
             agents::before_open(&*self.host, &self.pool.target);
         }
         self.reconnects_until = (!self.luns.is_empty()).then(|| Instant::now() + RECONNECT_PERIOD);
@@ -107,54 +106,14 @@ impl TargetFrontend {
         if self.engine.is_service_open(&self.pool.target) { Ok(()) } else { Err(closed()) }
     }
 
-    /// Fails if another node may have taken over, so that this node's catalog could be stale.
     pub fn check_lease(&self) -> PoolResult {
-        if self.pool.replicated && !self.host.service_targets().has_lease() {
-            return Err(
-                ErrorKind::Unavailable.error("the pool's node has no quorum; see `plinth cluster explain`")
-            );
-        }
-        Ok(())
-    }
-
-    /// Describes a loss of redundancy.
-    pub fn replication_problem(&self) -> Option<String> {
-        let Some(resources) = self.pool.replicated.then(|| self.host.replicas().view())? else {
-            return Some("the replicator is not responding".to_owned());
-        };
-        let (resource, state) = resources.iter().find_map(|resource| {
-            Some((resource, resource.volumes.iter().find(|volume| volume.device == self.pool.device)?.state))
-        })?;
-        let name = &self.pool.name;
-        let no_disk = |node| {
-            format!(
-                "the disk of the {node} node has failed or is detached; run `plinth pool replace-disk {name} --disk DEV` on that node"
-            )
-        };
-        match (state.disk, state.peer_disk, state.connection) {
-            (DiskState::Diskless, DiskState::UpToDate, _) => Some(no_disk("serving")),
-            (DiskState::UpToDate, DiskState::Diskless, _) => Some(no_disk("standby")),
-            (.., ConnectionState::SyncSource | ConnectionState::SyncTarget) => Some(
-                "it has only one complete copy until the resync has finished; see `plinth replica status`"
-                    .to_owned(),
-            ),
-            _ => (!resource.is_healthy()).then(|| replicator_daemon::status::problem(resource)),
-        }
-    }
-
-    /// Describes the floating addresses that this node lacks.
-    pub fn address_problems(&self) -> impl Iterator<Item = String> {
-        let addresses = self.portals.iter().map(|portal| portal.address.ip());
-        let missing = addresses
-            .filter(|ip| AddressLocality::of(*ip).is_ok_and(|locality| locality != AddressLocality::Local));
-        missing.map(|ip| {
-            format!("hosts cannot reach it at {ip}; see `plinth service explain {}`", self.pool.name)
-        })
+        self.config.check_lease(&*self.host)
     }
 
     fn lun_spec(&self, path: &str, volume: &ExportedVolume, slot: u64) -> PoolResult<LunSpec> {
         let ExportedVolume { wwn, lun, limits, .. } = volume;
-        let state = if self.pool.replicated { format!(",bsopts=cluster={wwn}") } else { String::new() };
+        let state =
+            if self.pool.kind.is_clustered() { format!(",bsopts=cluster={wwn}") } else { String::new() };
         let options = format!("path={path},blocksize={}{state}", volume.block_bytes);
         let spec = service_lun_spec(&self.pool.target, slot, &options, &[format!("scsi_sn={wwn}")])
             .map_err(refused)?;
@@ -180,7 +139,7 @@ impl TargetFrontend {
                 && name.split('.').next().is_some_and(|wwn| !existing.contains(wwn))
         };
         let warn = |error: &dyn std::fmt::Display| tracing::warn!(pool = %self.pool.name, %error, "cannot delete the reservations of a deleted volume");
-        if self.pool.replicated {
+        if self.pool.kind.is_clustered() {
             let ledger = Arc::clone(&self.host).ledger();
             let units = ledger.report().into_iter().flat_map(|report| report.units);
             // With the lease, the catalog is at least as new as the report.
@@ -278,7 +237,8 @@ impl Frontend for TargetFrontend {
     }
 
     fn target(&self) -> PoolResult<(String, Vec<String>)> {
-        let portals = if self.portals.is_empty() { &self.engine.portals() } else { &self.portals };
+        let portals =
+            if self.config.portals.is_empty() { &self.engine.portals() } else { &self.config.portals };
         let portals = reachable_portals(&portals.iter().map(|portal| portal.address).collect::<Vec<_>>())
             .map_err(|e| ErrorKind::Unavailable.error(format!("cannot list this host's addresses: {e}")))?;
         Ok((self.pool.target.clone(), portals.iter().map(SocketAddr::to_string).collect()))

@@ -15,6 +15,8 @@ mod local_pools;
 mod manager;
 mod ownership;
 mod router;
+mod shared_pools;
+mod timed_disk;
 mod worker;
 
 use std::sync::Arc;
@@ -31,4 +33,8 @@ pub trait PoolHost: TargetHost {
     fn ledger(self: Arc<Self>) -> Arc<LedgerStore>;
     /// Whether `path` is one of the daemon's devices, or the block device of one.
     fn provides_device(&self, path: &str) -> bool;
+    /// One of the daemon's devices.
+    fn device(&self, name: &str) -> Option<Arc<dyn block::BlockDevice>>;
+    /// This node's incarnation in its cluster.
+    fn cluster_incarnation(&self) -> Option<base::NodeIncarnation>;
 }

@@ -10,7 +10,7 @@ use base::lock;
 use pool_catalog::api::{AccessEdit, AccessRecords, Caller, Command, Credential, Edit, Query};
 use pool_catalog::{ErrorKind, PoolResult, Role, names};
 use pool_client::operations::{
-    COMMAND_TIMEOUT, DiskAction, DiskRequest, LocalDisk, PoolDefinition, PoolRequest,
+    COMMAND_TIMEOUT, DiskAction, DiskRequest, LocalDisk, PoolDefinition, PoolKind, PoolRequest,
 };
 use pool_store::layout::{self, DiskContents, EMPTY_CHECK_BYTES};
 use reactor::SystemEntropy;
@@ -28,6 +28,7 @@ struct LocalPool {
     disk: String,
     uuid: String,
     target: String,
+    is_released: bool,
 }
 
 #[derive(Default, Serialize, Deserialize)]
@@ -39,11 +40,14 @@ impl state::Stored for LocalPools {
     const VERSION: u32 = 1;
 }
 
-fn config((name, LocalPool { disk, uuid, target }): (String, LocalPool)) -> PoolConfig {
+fn config((name, LocalPool { disk, uuid, target, is_released }): (String, LocalPool)) -> PoolConfig {
+    let kind = if is_released { PoolKind::Released } else { PoolKind::Local };
     PoolConfig {
-        definition: PoolDefinition { name, device: disk, target, replicated: false },
+        definition: PoolDefinition { name, device: disk, target, kind },
         uuid: Some(uuid),
         portals: Vec::new(),
+        accepts_node_addresses: false,
+        incarnation: None,
     }
 }
 
@@ -72,8 +76,8 @@ fn prepare_disk(disk: &PoolDisk, path: &str, name: &str, action: &DiskAction) ->
     let refuse = |reason: &str| Err(ErrorKind::Refused.error(format!("{path} {reason}")));
     if !matches!(action, DiskAction::Overwrite(_)) {
         match (layout::probe(disk)?, matches!(action, DiskAction::Import(_))) {
-            (DiskContents::Pool { name, is_replicated: true, .. }, _) => {
-                return refuse(&format!("is one replica of pool {name}, and cannot be used alone"));
+            (DiskContents::Pool { name, is_clustered: true, .. }, _) => {
+                return refuse(&format!("belongs to the clustered pool {name}, and cannot be used alone"));
             }
             (DiskContents::Pool { name: found, uuid, .. }, true) if found == name => return Ok(uuid),
             (DiskContents::Pool { name, .. }, true) => {
@@ -123,7 +127,11 @@ impl PoolManager {
     pub fn start_local_pools(&self) -> PoolResult {
         let (_guard, local) = (lock(&self.local_changes), self.read_local()?);
         self.announce_targets(&local)?;
-        local.pools.into_iter().try_for_each(|pool| self.start_worker(config(pool)).map(drop))
+        local
+            .pools
+            .into_iter()
+            .filter(|(_, pool)| !pool.is_released)
+            .try_for_each(|pool| self.start_worker(config(pool)).map(drop))
     }
 
     pub(crate) fn manage_disk(&self, DiskRequest { pool, action }: &DiskRequest) -> PoolResult<bool> {
@@ -135,10 +143,14 @@ impl PoolManager {
             }
             DiskAction::Forget => Ok(self.remove_local(pool)?.is_some()),
             DiskAction::Delete => self.delete_local(pool),
-            DiskAction::EraseReplica(_) if self.definitions()?.iter().any(|other| other.name == *pool) => {
+            DiskAction::Release => self.release_local(pool),
+            DiskAction::EraseReplica(_) | DiskAction::EraseShared(_)
+                if self.definitions()?.iter().any(|other| other.name == *pool) =>
+            {
                 Err(ErrorKind::InUse.error(format!("pool {pool} still exists")))
             }
-            DiskAction::EraseReplica(disk) => PoolDisk::open_local(&*self.host()?, disk)?.erase_replica(pool),
+            DiskAction::EraseReplica(disk) => PoolDisk::open_local(&*self.host()?, disk)?.erase(pool),
+            DiskAction::EraseShared(disk) => PoolDisk::open_shared(&*self.host()?, disk)?.erase(pool),
             DiskAction::FormatReplica(device) => {
                 PoolDisk::open_replica(&*self.host()?, device)?.format_replica(pool)
             }
@@ -153,7 +165,8 @@ impl PoolManager {
     ) -> PoolResult<bool> {
         let mut local = self.read_local()?;
         let matches = |old: &&LocalPool| {
-            is_same_file(old.disk.as_ref(), path.as_ref())
+            !old.is_released
+                && is_same_file(old.disk.as_ref(), path.as_ref())
                 && target.as_ref().is_none_or(|new| *new == old.target)
         };
         if let Some(old) = local.pools.get(name).filter(matches) {
@@ -166,6 +179,7 @@ impl PoolManager {
         let mut pool = LocalPool {
             disk: stable_path(path),
             uuid: String::new(),
+            is_released: false,
             target: target.clone().unwrap_or_default(),
         };
         let new = config((name.to_owned(), pool.clone())).definition;
@@ -186,7 +200,9 @@ impl PoolManager {
         if targets.any(|other| base::text::same_name(&other.name, &pool.target)) {
             return Err(ErrorKind::Exists.error(format!("this host already has the target {}", pool.target)));
         }
-        pool.uuid = prepare_disk(&*PoolDisk::open_local(&*self.host()?, path)?, path, name, action)?;
+        pool.uuid = PoolDisk::open_local(&*self.host()?, path).and_then(|disk| {
+            self.check_not_clustered(&disk).and_then(|()| prepare_disk(&disk, path, name, action))
+        })?;
         if target.is_none() {
             let id: String = pool.uuid.chars().filter(char::is_ascii_alphanumeric).take(8).collect();
             pool.target = format!("iqn.2026-01.dev.plinth:{name}.{}", id.to_lowercase());
@@ -216,11 +232,34 @@ impl PoolManager {
     fn remove_local(&self, name: &str) -> PoolResult<Option<LocalPool>> {
         let mut local = self.read_local()?;
         let Some(pool) = local.pools.remove(name) else { return Ok(None) };
+        if pool.is_released {
+            // Any worker of this name belongs to the cluster.
+            return self.write_local(&local).map(|()| Some(pool));
+        }
         self.stop_worker(name, COMMAND_TIMEOUT)?;
         if let Err(error) = self.write_local(&local) {
             return self.start_worker(config((name.to_owned(), pool))).and(Err(error));
         }
         Ok(Some(pool))
+    }
+
+    fn release_local(&self, name: &str) -> PoolResult<bool> {
+        let mut local = self.read_local()?;
+        let pool = local.pools.get_mut(name).ok_or_else(|| pool_client::unknown_pool(name))?;
+        let served = config((name.to_owned(), pool.clone()));
+        if std::mem::replace(&mut pool.is_released, true) {
+            return Ok(false);
+        }
+        // The cluster stores reservations elsewhere.
+        self.send(own_request(name, Command::CheckUnreserved))?;
+        self.stop_worker(name, COMMAND_TIMEOUT)?;
+        // Replica metadata from an abandoned attempt would not know of the writes since then.
+        let erased = PoolDisk::open_local(&*self.host()?, &served.definition.device)
+            .and_then(|disk| layout::erase(&*disk, disk.tail()));
+        erased
+            .and_then(|()| self.write_local(&local))
+            .map(|()| true)
+            .or_else(|error| self.start_worker(served).and(Err(error)))
     }
 
     fn delete_local(&self, name: &str) -> PoolResult<bool> {

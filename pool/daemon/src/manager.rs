@@ -10,12 +10,13 @@ use control::{ControlRequest, Failure, Operation};
 use pool_catalog::api::{Outcome, PoolDetails};
 use pool_catalog::{ErrorKind, PoolResult};
 use pool_client::operations::{
-    COMMAND_TIMEOUT, ListPools, ManageDisk, PoolDefinition, PoolRequest, SendCommand,
+    COMMAND_TIMEOUT, FormatShared, ListPools, ListUsage, ManageDisk, PoolDefinition, PoolKind, PoolRequest,
+    SendCommand,
 };
 use serde_json::Value;
 
 use crate::router::Router;
-use crate::worker::{PoolConfig, PoolWorker};
+use crate::worker::{PoolConfig, PoolWorker, released};
 use crate::{PoolHost, agent};
 
 /// Starts and stops this node's pools, and routes commands to pools on any node.
@@ -110,7 +111,9 @@ impl PoolManager {
 
     pub(crate) fn definitions(&self) -> PoolResult<Vec<PoolDefinition>> {
         let mut all = self.clustered_pools();
-        all.extend(self.local_configs()?.into_iter().map(|config| config.definition));
+        let mut local = Vec::from_iter(self.local_configs()?.into_iter().map(|config| config.definition));
+        local.retain(|pool| pool.kind == PoolKind::Local || all.iter().all(|other| other.name != pool.name));
+        all.extend(local);
         all.sort_by(|a, b| a.name.cmp(&b.name));
         Ok(all)
     }
@@ -123,6 +126,17 @@ impl PoolManager {
         lock(&self.workers).values().map(state).collect()
     }
 
+    /// Describes the pools that are offline until they have a peer.
+    pub fn released_pools(&self) -> Vec<String> {
+        let has_any =
+            self.local_configs().iter().flatten().any(|config| config.definition.kind == PoolKind::Released);
+        let pools = has_any.then(|| self.definitions()).into_iter().flatten().flatten();
+        pools
+            .filter(|pool| pool.kind == PoolKind::Released)
+            .map(|pool| released(&pool.name).message)
+            .collect()
+    }
+
     pub(crate) fn send(&self, request: PoolRequest) -> PoolResult<Value> {
         let name = request.pool.clone();
         if let Some(worker) = self.worker(&name) {
@@ -132,9 +146,10 @@ impl PoolManager {
             return wait_for_reply(&name, &replies);
         }
         match self.definitions()?.iter().find(|pool| pool.name == name) {
-            Some(pool) if pool.replicated => {
+            Some(pool) if pool.kind.is_clustered() => {
                 self.router.start(&self.this).and_then(|()| self.router.forward(&request))
             }
+            Some(pool) if pool.kind == PoolKind::Released => Err(released(&name)),
             Some(_) => {
                 Err(ErrorKind::Unavailable.error(format!("pool {name} is not running; see `plinth status`")))
             }
@@ -149,6 +164,17 @@ impl PoolManager {
             SendCommand::NAME => request.serve::<SendCommand>(|body, _| Ok(self.send(body))),
             ManageDisk::NAME => request.serve::<ManageDisk>(|body, _| {
                 Ok(self.manage_disk(&body).map(|changed| Outcome { changed }))
+            }),
+            FormatShared::NAME => request.serve::<FormatShared>(|disk, _| {
+                let _guard = lock(&self.local_changes);
+                Ok(self.format_shared(&disk))
+            }),
+            ListUsage::NAME => request.serve::<ListUsage>(|(), _| {
+                Ok(self
+                    .running()
+                    .into_iter()
+                    .filter_map(|(pool, details)| Some((pool.name, details.ok()?.usage)))
+                    .collect())
             }),
             _ => Err(request.unknown()),
         }

@@ -1,6 +1,6 @@
 //! Refuses changes to the cluster resources and replicas that pools own. Placement, monitoring and repairs remain possible.
 
-use ha_conf::draft::{Draft, Element};
+use ha_conf::draft::{Draft, Element, is_clone};
 use ha_conf::rm;
 use ha_target::agents::value_in;
 use pool_catalog::{ErrorKind, PoolResult};
@@ -23,7 +23,8 @@ fn owned_settings(text: &str, pool: &str) -> Vec<String> {
             &["id", "agent", "promotable", "promoted-max", "master-max", "clone-max"],
         ));
         settings.extend(draft.parent(element.id()).map(|parent| parent.id().to_owned()));
-        let names = ["pool", "device", "iqn", "drbd_resource", "attach_devices", "adjust_master_score"];
+        let names =
+            ["pool", "device", "uuid", "iqn", "drbd_resource", "attach_devices", "adjust_master_score"];
         settings.extend(element.children_named("params").map(|parameters| attributes(parameters, &names)));
     }
     for (_, constraint) in draft.constraints() {
@@ -50,9 +51,20 @@ pub fn check_conf_change(old: &str, new: &str) -> PoolResult {
             )));
         }
     }
-    let mut pools = Vec::new();
+    let (mut pools, draft) = (Vec::new(), Draft::open(new).map_err(|e| ErrorKind::Invalid.error(e))?);
     for resource in pool_resources(&after.rm) {
         let pool = config(&resource.parameters)?;
+        if std::iter::successors(draft.parent(&resource.name), |parent| draft.parent(parent.id()))
+            .any(is_clone)
+        {
+            return Err(ErrorKind::Refused.error(format!(
+                "pool {} cannot be cloned, because only one node may serve it",
+                pool.definition.name
+            )));
+        }
+        if pool.uuid.is_some() {
+            crate::shared_pools::check_fencing(new, &pool.definition.device)?;
+        }
         let siblings = after.rm.resources.iter().filter(|other| other.service == resource.service);
         let addresses: Vec<std::net::IpAddr> =
             siblings.filter_map(|other| value_in(&other.parameters, "ip")?.parse().ok()).collect();

@@ -196,7 +196,8 @@ fn on_message(manager: &PoolManager, group: &Arc<Group>, from: NodeId, bytes: &[
         Body::Decline => return manager.router.on_reply(from, id, None),
         Body::Reply { text, is_last } => return manager.router.on_reply(from, id, Some((text, is_last))),
     };
-    let Some(worker) = manager.worker(&pool).filter(|worker| worker.config.definition.replicated) else {
+    let Some(worker) = manager.worker(&pool).filter(|worker| worker.config.definition.kind.is_clustered())
+    else {
         return send(group, id, Body::Decline).unwrap_or_else(warn);
     };
     // A queued job must not keep this node in the group.

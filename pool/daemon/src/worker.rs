@@ -6,11 +6,11 @@ use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use base::lock;
+use base::{NodeIncarnation, lock};
 use health::{FailureScope, Probe, ProbeSubject};
-use pool_catalog::api::{Command, Outcome, PoolDetails, Query};
+use pool_catalog::api::{Command, Outcome, PoolActivity, PoolDetails, Query};
 use pool_catalog::{ErrorKind, PoolError, PoolResult};
-use pool_client::operations::{COMMAND_TIMEOUT, PoolDefinition, PoolRequest};
+use pool_client::operations::{COMMAND_TIMEOUT, PoolDefinition, PoolKind, PoolRequest};
 use pool_store::layout::{self, DiskContents};
 use pool_store::{Frontend, OpenPool, to_reply};
 use serde_json::Value;
@@ -34,10 +34,37 @@ const REOPEN_DELAY: Duration = Duration::from_millis(200);
 #[derive(Clone, Debug)]
 pub(crate) struct PoolConfig {
     pub definition: PoolDefinition,
-    /// The UUID of a local pool, whose path may refer to another disk after a reboot.
+    /// The UUID of a local or shared pool, whose path may refer to another disk after a reboot.
     pub uuid: Option<String>,
     /// The target's own portals. Without any, it uses the daemon's.
     pub portals: Vec<Portal>,
+    /// Whether it uses the daemon's portals in addition to its own.
+    pub accepts_node_addresses: bool,
+    /// For a shared disk: the incarnation on which the cluster started the pool. After it has ended, another node may own the disk.
+    pub incarnation: Option<NodeIncarnation>,
+}
+
+impl PoolConfig {
+    /// Fails if another node may have taken over, so that this node's catalog could be stale.
+    pub fn check_lease(&self, host: &dyn PoolHost) -> PoolResult {
+        if self.definition.kind.is_clustered() && !host.service_targets().has_lease() {
+            return Err(
+                ErrorKind::Unavailable.error("the pool's node has no quorum; see `plinth cluster explain`")
+            );
+        }
+        self.check_incarnation(host)
+    }
+
+    pub fn check_incarnation(&self, host: &dyn PoolHost) -> PoolResult {
+        if self.definition.kind == PoolKind::Shared
+            && (self.incarnation.is_none() || self.incarnation != host.cluster_incarnation())
+        {
+            return Err(
+                ErrorKind::Unavailable.error("this node has left its cluster since the pool was started")
+            );
+        }
+        Ok(())
+    }
 }
 
 pub(crate) type ReplyFn = Box<dyn FnOnce(PoolResult<Value>) + Send>;
@@ -189,7 +216,7 @@ impl PoolWorker {
         self.set_state(WorkerState::Online(served.details()));
         let (mut last_tick, mut is_reclaiming) = (Instant::now(), false);
         while !self.is_stopping.load(Ordering::Acquire) {
-            served.pool.check()?;
+            served.pool.check().and_then(|()| self.config.check_incarnation(&*served.target.host))?;
             probe.set_oldest(Some(Instant::now()));
             match jobs.recv_timeout(if is_reclaiming { RECLAIM_DELAY } else { TICK_INTERVAL }) {
                 Ok(None) => continue,
@@ -198,7 +225,11 @@ impl PoolWorker {
                     tracing::warn!(pool = %self.name(), "dropping a request whose client has timed out");
                 }
                 // The next tick reports an error.
-                Err(_) => is_reclaiming = is_reclaiming && served.pool.reclaim().unwrap_or(false),
+                Err(_) => {
+                    is_reclaiming = is_reclaiming
+                        && served.target.check_lease().is_ok()
+                        && served.pool.reclaim().unwrap_or(false);
+                }
             }
             // Without a lease, I/O would block, and so would a request to stop.
             if last_tick.elapsed() >= TICK_INTERVAL && served.target.check_lease().is_ok() {
@@ -210,7 +241,7 @@ impl PoolWorker {
             }
         }
         // The demotion of a replica flushes it.
-        if self.config.definition.replicated {
+        if self.config.definition.kind == PoolKind::Replicated || served.target.check_lease().is_err() {
             Ok(())
         } else {
             served.target.serve(&ServiceTargetOp::Closed).and(served.pool.flush())
@@ -227,6 +258,16 @@ impl PoolWorker {
     }
 }
 
+pub(crate) fn released(pool: &str) -> PoolError {
+    ErrorKind::Unavailable.error(format!(
+        "pool {pool} is waiting for its peer; if `plinth pool add-peer` was interrupted, run it again"
+    ))
+}
+
+fn node_name() -> String {
+    rustix::system::uname().nodename().to_string_lossy().into_owned()
+}
+
 struct ServedPool {
     target: TargetFrontend,
     pool: OpenPool,
@@ -238,20 +279,29 @@ struct ServedPool {
 
 impl ServedPool {
     fn open(host: &Arc<dyn PoolHost>, config: &PoolConfig) -> PoolResult<ServedPool> {
-        let PoolDefinition { name, device, replicated, .. } = &config.definition;
-        let disk = if *replicated {
-            PoolDisk::open_replica(&**host, device)
-        } else {
-            PoolDisk::open_local(&**host, device)
+        let PoolDefinition { name, device, kind, .. } = &config.definition;
+        let disk = match kind {
+            PoolKind::Local => PoolDisk::open_local(&**host, device),
+            PoolKind::Replicated => PoolDisk::open_replica(&**host, device),
+            PoolKind::Shared => PoolDisk::open_shared(&**host, device)
+                .and_then(|disk| config.check_lease(&**host).map(|()| disk)),
+            PoolKind::Released => Err(released(name)),
         }?;
         match layout::probe(&*disk)? {
             DiskContents::Claimed(uuid) if config.uuid.as_ref() == Some(&uuid) => disk.format(name, &uuid)?,
-            DiskContents::Pool { name: found, uuid, .. }
-                if found == *name && config.uuid.as_ref().is_none_or(|own| *own == uuid) => {}
+            DiskContents::Pool { is_clustered: true, .. } if !kind.is_clustered() => {
+                return Err(ErrorKind::Storage.error(format!("{device} belongs to a cluster")));
+            }
+            DiskContents::Pool { name: found, uuid, is_clustered }
+                if found == *name && config.uuid.as_ref().is_none_or(|own| *own == uuid) =>
+            {
+                if kind.is_clustered() && !is_clustered {
+                    layout::mark_clustered(&*disk, tool::time::now())?;
+                }
+            }
             _ => return Err(ErrorKind::Storage.error(format!("{device} does not hold this pool"))),
         }
-        let mut target =
-            TargetFrontend::create(Arc::clone(host), config.definition.clone(), config.portals.clone())?;
+        let mut target = TargetFrontend::create(Arc::clone(host), config.clone())?;
         let pool = OpenPool::open(Arc::clone(&disk.device), Rc::clone(&disk) as _, &mut target)?;
         target.open()?;
         Ok(ServedPool {
@@ -274,6 +324,7 @@ impl ServedPool {
         details
             .problems
             .extend(self.maintenance_error.iter().map(|error| format!("its background work fails: {error}")));
+        details.problems.extend(self.target.pinned_hosts_problem());
         details
     }
 
@@ -296,8 +347,8 @@ impl ServedPool {
         let caller = self.pool.catalog().authorize(caller, command.required_role())?;
         match command {
             Command::Query(Query::Pool) => {
-                let node = rustix::system::uname().nodename().to_string_lossy().into_owned();
-                let mut details = PoolDetails { node, portals: self.target.target()?.1, ..self.details() };
+                let mut details =
+                    PoolDetails { node: node_name(), portals: self.target.target()?.1, ..self.details() };
                 details
                     .problems
                     .extend(self.target.address_problems().chain(self.target.replication_problem()));
@@ -315,6 +366,19 @@ impl ServedPool {
                 }
                 to_reply(Outcome { changed })
             }
+            Command::Activity => {
+                let [disk, peer] = self
+                    .target
+                    .replica_timing()
+                    .unwrap_or_else(|| [self.disk.timer.read(), Default::default()]);
+                to_reply(PoolActivity {
+                    node: node_name(),
+                    disk,
+                    peer,
+                    volumes: self.target.volume_activity()?,
+                })
+            }
+            Command::CheckUnreserved => self.target.check_unreserved().and_then(to_reply),
             Command::Grow => {
                 self.disk
                     .device

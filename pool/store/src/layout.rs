@@ -46,7 +46,7 @@ const METADATA_EXTENTS: (u64, u64) = (4, 16_192);
 const CHUNKS_MAX: u64 = 1 << 27;
 /// Starts the first sector until a pool is completely formatted.
 const CLAIM_PREFIX: &str = "PLINTH POOL CLAIM 1 ";
-const REPLICATED_TAG: &str = "plinth.replicated";
+const CLUSTERED_TAG: &str = "plinth.clustered";
 const BLOCK_SIZE_TAG: &str = "plinth.block_size=";
 const AUTHOR: &str = "plinth";
 
@@ -63,8 +63,8 @@ pub enum DiskContents {
         name: String,
         /// The UUID of its volume group.
         uuid: String,
-        /// See [`NewPool::is_replicated`].
-        is_replicated: bool,
+        /// See [`NewPool::is_clustered`].
+        is_clustered: bool,
     },
     /// Anything else.
     Other,
@@ -84,11 +84,19 @@ pub fn probe(io: &dyn DiskIo) -> PoolResult<DiskContents> {
         Some(layout) => DiskContents::Pool {
             name: layout.name().to_owned(),
             uuid: layout.uuid(),
-            is_replicated: layout.group.tags.iter().any(|tag| tag == REPLICATED_TAG),
+            is_clustered: layout.group.tags.iter().any(|tag| tag == CLUSTERED_TAG),
         },
         None if base::bytes::is_zero(&start) => DiskContents::Empty,
         None => DiskContents::Other,
     })
+}
+
+/// Sets [`NewPool::is_clustered`] on an existing pool.
+pub fn mark_clustered(io: &dyn DiskIo, now: u64) -> PoolResult {
+    let mut layout = Layout::find(io)?.ok_or_else(|| lvm_error("it is missing"))?;
+    let mut next = layout.group.clone();
+    next.tags.push(CLUSTERED_TAG.to_owned());
+    layout.commit(io, next, now)
 }
 
 /// Zeroes a range durably.
@@ -151,8 +159,8 @@ pub struct NewPool<'a> {
     pub uuid: &'a str,
     /// The logical block size of its volumes, which must not change if the pool is copied to another disk.
     pub block_bytes: u32,
-    /// The pool is on a replica, so one disk alone must not be served.
-    pub is_replicated: bool,
+    /// The pool is on a replica or a shared disk, so one host alone must not serve it.
+    pub is_clustered: bool,
 }
 
 /// Creates an empty pool in the first `bytes` of a claimed disk. If it is interrupted, the claim remains.
@@ -163,7 +171,7 @@ pub fn format(
     now: u64,
     entropy: &mut dyn Entropy,
 ) -> PoolResult {
-    let NewPool { name, uuid, block_bytes, is_replicated } = pool;
+    let NewPool { name, uuid, block_bytes, is_clustered } = pool;
     let pv_layout = PvLayout { metadata_bytes: LVM_METADATA_BYTES, ..PvLayout::default() };
     let label = Label::plan(Uuid::random(entropy), bytes, &pv_layout).map_err(lvm_error)?.used(true);
     let mut group =
@@ -171,7 +179,7 @@ pub fn format(
     (group.uuid, group.system_id) =
         (uuid.parse().map_err(lvm_error)?, Some(VolumeGroup::POOL_SYSTEM_ID.to_owned()));
     group.tags.push(format!("{BLOCK_SIZE_TAG}{block_bytes}"));
-    group.tags.extend(is_replicated.then(|| REPLICATED_TAG.to_owned()));
+    group.tags.extend(is_clustered.then(|| CLUSTERED_TAG.to_owned()));
     erase(io, BLOCK_BYTES..EMPTY_CHECK_BYTES)?;
     label.metadata.iter().try_for_each(|area| patch(io, area.offset, &AreaHeader::default().encode(area)))?;
     patch(io, label.sector * SECTOR_BYTES, &label.encode())?;

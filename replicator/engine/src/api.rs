@@ -220,6 +220,9 @@ pub struct VolumeCounters {
     pub log_writes: u64,
     /// Blocks written to the bitmap.
     pub bitmap_writes: u64,
+    /// For the local disk and for the peer: the number of application writes, and their total time in nanoseconds.
+    #[serde(default)]
+    pub write_timing: [(u64, u64); 2],
 }
 
 /// A volume's requests in flight.

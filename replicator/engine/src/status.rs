@@ -65,6 +65,8 @@ impl ReplicationEngine {
             let unverified = resource.state_machine.unverified(number);
             let is_unverified = resource.state_machine.is_uncompared(number);
             let Some(v) = resource.volumes.get_mut(&number) else { continue };
+            v.counters.write_timing =
+                resource.state_machine.write_timing(number).map(|side| (side.count, side.nanoseconds));
             if let (Some(blocks), None) = (unverified, &v.speed_meter) {
                 v.speed_meter = Some(SyncSpeedMeter::new(now, blocks));
             }

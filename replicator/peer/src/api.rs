@@ -131,6 +131,22 @@ pub struct ConnectionParameters {
     pub verify: Option<Algorithm>,
 }
 
+/// The number of application writes that one side has completed, and the total time that they took there.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct WriteTiming {
+    /// The number of writes.
+    pub count: u64,
+    /// The time, which wraps around.
+    pub nanoseconds: u64,
+}
+
+impl WriteTiming {
+    pub(crate) fn record(&mut self, started: Mono, now: Mono) {
+        self.count += 1;
+        self.nanoseconds = self.nanoseconds.wrapping_add(now.as_nanos().saturating_sub(started.as_nanos()));
+    }
+}
+
 /// Counts of requests in flight.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct InFlightCounts {

@@ -270,6 +270,11 @@ impl ReplicatedResource {
         self.volumes.get(&volume).map(ReplicatedVolume::pending).unwrap_or_default()
     }
 
+    /// The time that a volume's writes have taken on the local disk and on the peer.
+    pub fn write_timing(&self, volume: u16) -> [crate::api::WriteTiming; 2] {
+        self.volumes.get(&volume).map(|volume| [volume.disk_timing, volume.peer_timing]).unwrap_or_default()
+    }
+
     /// Whether to stop reading the peer's packets until more of the bitmap has been loaded or the backlog has shrunk.
     pub fn is_busy(&self) -> bool {
         self.volumes.values().any(ReplicatedVolume::is_busy)

@@ -16,6 +16,8 @@ pub struct PoolTarget {
     pub name: String,
     /// False for a pool on one host, which does not depend on the cluster.
     pub is_clustered: bool,
+    /// Initiators may also log in at the node's own addresses, as they did before the pool had a peer.
+    pub accepts_node_addresses: bool,
     /// The initiators that may log in, and how each authenticates.
     pub initiators: BTreeMap<String, AuthSnapshot>,
 }

@@ -59,7 +59,9 @@ impl ServiceTarget {
 
     /// Whether a connection to the address `local` may log in.
     pub fn allows_local_address(&self, local: SocketAddr) -> bool {
-        self.portals.is_empty() || self.portal_group(local).is_some()
+        self.portals.is_empty()
+            || self.portal_group(local).is_some()
+            || self.pool.as_ref().is_some_and(|pool| pool.accepts_node_addresses)
     }
 
     /// The tag of the target's own portal that accepts connections to `local`.

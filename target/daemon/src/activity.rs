@@ -36,3 +36,23 @@ impl ActivityMonitor {
         all
     }
 }
+
+/// The activity of one LUN.
+pub struct LunActivity {
+    /// The totals over all sessions.
+    pub stats: NexusStats,
+    /// Whether an initiator has reserved the LUN or registered a key.
+    pub is_reserved: bool,
+}
+
+impl EngineBackend {
+    pub(crate) fn lun_activity(&self, target: &str) -> BTreeMap<u64, LunActivity> {
+        let (all, snapshot) = (self.all_stats(), self.snapshot());
+        let activity = |&(lun, handle)| {
+            let mut stats = NexusStats::default();
+            all.get(&handle).into_iter().flatten().for_each(|session| stats.add(session));
+            (lun, LunActivity { stats, is_reserved: self.has_reservations(handle) })
+        };
+        snapshot.target_by_name(target).iter().flat_map(|target| &target.luns).map(activity).collect()
+    }
+}

@@ -13,7 +13,7 @@ pub mod operations;
 pub mod persist;
 pub mod tgtd;
 
-pub use activity::{ActivityMonitor, TargetActivity};
+pub use activity::{ActivityMonitor, LunActivity, TargetActivity};
 pub use engine::{Admission, FenceError, ServiceCluster, ServiceTargets};
 
 /// The directory for the state of LUNs that are not clustered. Each file's name starts with the LUN's NAA designator.

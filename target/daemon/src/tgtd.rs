@@ -324,6 +324,11 @@ impl TargetHandle {
         result
     }
 
+    /// The activity of a target's LUNs, by number. `None` if the daemon has stopped.
+    pub fn lun_activity(&self, target: &str) -> Option<std::collections::BTreeMap<u64, crate::LunActivity>> {
+        self.plane.upgrade().map(|plane| lock(&plane).backend.lun_activity(target))
+    }
+
     /// The daemon's own portals.
     pub fn portals(&self) -> Vec<target_control::backend::Portal> {
         self.plane.upgrade().map(|plane| lock(&plane).backend.snapshot().portals.clone()).unwrap_or_default()

@@ -78,7 +78,12 @@ pub enum RotationError {
 impl KeyRotation {
     /// A host's file before the rotation, and after each stage.
     pub fn states(self) -> [KeyFile; 4] {
-        [KeyFile::Single(self.old), KeyFile::Prepared(self), KeyFile::Switched(self), KeyFile::Single(self.new)]
+        [
+            KeyFile::Single(self.old),
+            KeyFile::Prepared(self),
+            KeyFile::Switched(self),
+            KeyFile::Single(self.new),
+        ]
     }
 }
 
@@ -168,7 +173,10 @@ mod tests {
         };
         assert!(matches!(apply(ROTATION, Switch), Err(RotationError::Conflict(_))));
         apply(ROTATION, Prepare).unwrap();
-        assert!(matches!(apply(KeyRotation { new: [3; 32], ..ROTATION }, Prepare), Err(RotationError::Conflict(_))));
+        assert!(matches!(
+            apply(KeyRotation { new: [3; 32], ..ROTATION }, Prepare),
+            Err(RotationError::Conflict(_))
+        ));
         for stage in [Prepare, Switch, Prepare, Retire, Switch] {
             apply(ROTATION, stage).unwrap();
         }

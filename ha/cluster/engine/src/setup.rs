@@ -10,8 +10,8 @@ use ha_conf::ClusterConf;
 use ha_link::ClusterKey;
 use ha_node::{NodeConfig, StoredConf};
 
-use super::key_file::KeyFile;
 use super::conf_files::{ConfFiles, RECORD_PATH};
+use super::key_file::KeyFile;
 use super::node_addresses::{AddressProblem, NodeAddresses};
 use super::store::{self, Store};
 

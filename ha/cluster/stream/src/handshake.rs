@@ -360,7 +360,8 @@ pub(crate) fn fuzz_handshake_payload(
     payload: &[u8],
 ) {
     let payload = &payload[..payload.len().min(BODY_BYTES_MAX / 2)];
-    let Some(body) = noise(&initiator.key, entropy, true).and_then(|mut noise| write(&mut noise, payload)) else {
+    let Some(body) = noise(&initiator.key, entropy, true).and_then(|mut noise| write(&mut noise, payload))
+    else {
         return;
     };
     let (mut handshake, initiation) = (StreamHandshake::listen(), message(KIND_INITIATION, &body));

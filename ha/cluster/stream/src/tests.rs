@@ -134,7 +134,8 @@ fn failing_handshake(change: impl FnOnce(&mut [HandshakeParams; 2])) -> (String,
 
 #[test]
 fn both_ends_report_why_the_handshake_failed() {
-    let (initiator_error, responder_error) = failing_handshake(|params| params[0].key = ClusterKey::new([9; 32]));
+    let (initiator_error, responder_error) =
+        failing_handshake(|params| params[0].key = ClusterKey::new([9; 32]));
     assert!(initiator_error.starts_with("node2 has a different cluster key"), "{initiator_error}");
     assert!(responder_error.starts_with("node1 has a different cluster key"), "{responder_error}");
     // First the initiator's incarnation is outdated, and then the responder's.

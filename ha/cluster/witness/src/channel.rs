@@ -130,7 +130,10 @@ impl std::fmt::Debug for ChannelCipher {
 
 impl ChannelCipher {
     fn new(noise: HandshakeState, key: ClusterKey) -> Result<ChannelCipher, ChannelError> {
-        Ok(ChannelCipher { noise: noise.into_transport_mode().map_err(|_| ChannelError::AuthenticationFailed)?, key })
+        Ok(ChannelCipher {
+            noise: noise.into_transport_mode().map_err(|_| ChannelError::AuthenticationFailed)?,
+            key,
+        })
     }
 
     /// Whether a host that now has `key` would still accept this connection's handshake.
@@ -144,7 +147,8 @@ impl ChannelCipher {
             return Err(ChannelError::TooLong(message.len(), MESSAGE_BYTES_MAX));
         }
         let mut sealed = vec![0; message.len() + TAG_BYTES];
-        let n = self.noise.write_message(message, &mut sealed).map_err(|_| ChannelError::AuthenticationFailed)?;
+        let n =
+            self.noise.write_message(message, &mut sealed).map_err(|_| ChannelError::AuthenticationFailed)?;
         Ok(frame(&sealed[..n]))
     }
 
@@ -152,7 +156,8 @@ impl ChannelCipher {
     pub fn open(&mut self, frames: &mut FrameBuffer) -> Result<Option<Vec<u8>>, ChannelError> {
         let Some(sealed) = frames.next(MESSAGE_BYTES_MAX + TAG_BYTES)? else { return Ok(None) };
         let mut message = vec![0; sealed.len()];
-        let n = self.noise.read_message(&sealed, &mut message).map_err(|_| ChannelError::AuthenticationFailed)?;
+        let n =
+            self.noise.read_message(&sealed, &mut message).map_err(|_| ChannelError::AuthenticationFailed)?;
         message.truncate(n);
         Ok(Some(message))
     }
@@ -286,7 +291,8 @@ mod tests {
         assert_eq!(run_handshake("three", 2, 1).unwrap_err(), ChannelError::UnknownCluster("three".into()));
         let client_error = |error: ChannelError| {
             let (client_handshake, _) =
-                ClientHandshake::initiate("one", &ClusterKey::new([1; 32]), &mut SeededRandom::new(3)).unwrap();
+                ClientHandshake::initiate("one", &ClusterKey::new([1; 32]), &mut SeededRandom::new(3))
+                    .unwrap();
             client_handshake.finish(&body(&error.refusal_frame().unwrap())).unwrap_err()
         };
         assert_eq!(client_error(ChannelError::WrongKey("one".into())), ChannelError::WrongKey("one".into()));

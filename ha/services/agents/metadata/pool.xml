@@ -9,7 +9,7 @@
       <content type="string"/>
     </parameter>
     <parameter name="device" required="1">
-      <shortdesc lang="en">The replicated device, such as /dev/drbd0</shortdesc>
+      <shortdesc lang="en">The replicated device, such as /dev/drbd0, or the shared disk</shortdesc>
       <content type="string"/>
     </parameter>
     <parameter name="iqn" required="1">
@@ -19,6 +19,14 @@
     <parameter name="portals" required="1">
       <shortdesc lang="en">The floating addresses, as ADDRESS[:PORT], separated by spaces</shortdesc>
       <content type="string"/>
+    </parameter>
+    <parameter name="uuid">
+      <shortdesc lang="en">The pool's UUID, if and only if the device is a shared disk</shortdesc>
+      <content type="string"/>
+    </parameter>
+    <parameter name="node_addresses">
+      <shortdesc lang="en">Also accept logins at the serving node's own addresses</shortdesc>
+      <content type="boolean" default="false"/>
     </parameter>
   </parameters>
   <actions>

@@ -45,6 +45,10 @@ pub enum Command {
     Grow,
     /// Drops a host's sessions. The outcome counts as a change if the pool has the host.
     Disconnect(String),
+    /// Returns the [`PoolActivity`](super::PoolActivity).
+    Activity,
+    /// Fails if a volume has SCSI reservations or registrations.
+    CheckUnreserved,
 }
 
 impl Command {
@@ -54,7 +58,7 @@ impl Command {
             Command::Query(Query::Access | Query::Audit(_)) | Command::Grow | Command::Disconnect(_) => {
                 Role::Admin
             }
-            Command::Query(_) => Role::Viewer,
+            Command::Query(_) | Command::Activity | Command::CheckUnreserved => Role::Viewer,
             Command::Edit(edit) | Command::Check(edit) => match edit {
                 Edit::Access(_) | Edit::Retire(_) | Edit::RunSchedule(_) => Role::Admin,
                 _ => Role::Operator,
@@ -215,6 +219,8 @@ pub struct MapOptions {
     /// The LUN. It can change only while the volume is not mapped.
     #[schemars(range(min = 1, max = 16383))]
     pub lun: Option<u16>,
+    /// Refuse the request if the volume is mapped to any other host or group.
+    pub exclusive: bool,
 }
 
 /// Snapshots to take at one instant.

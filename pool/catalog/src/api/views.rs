@@ -1,6 +1,6 @@
 //! Replies. All times are in Unix seconds.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -67,6 +67,8 @@ pub struct PoolView {
     pub state: PoolState,
     /// Whether it is replicated and fails over.
     pub replicated: bool,
+    /// Whether it is on a shared disk and fails over.
+    pub shared: bool,
     /// Its disk or replicated device.
     pub device: String,
     /// Its iSCSI target.
@@ -242,4 +244,37 @@ pub struct ConnectionSteps {
     pub system: String,
     /// The commands. Words in capitals, such as `SECRET`, are placeholders.
     pub commands: String,
+}
+
+/// A number of requests, and the total time that they took.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize, JsonSchema)]
+pub struct Timing {
+    /// The number of requests.
+    pub count: u64,
+    /// Their total time.
+    pub nanoseconds: u64,
+}
+
+/// The counters of a mapped volume.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize, JsonSchema)]
+pub struct VolumeActivity {
+    /// Its read commands.
+    pub reads: Timing,
+    /// Its write commands.
+    pub writes: Timing,
+    /// The data that was read and written.
+    pub bytes: u64,
+}
+
+/// A pool's counters. Only the differences between two readings from the same node are meaningful.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
+pub struct PoolActivity {
+    /// The node that serves the pool.
+    pub node: String,
+    /// Writes to that node's disk.
+    pub disk: Timing,
+    /// Writes to its peer.
+    pub peer: Timing,
+    /// The mapped volumes, by name.
+    pub volumes: BTreeMap<String, VolumeActivity>,
 }

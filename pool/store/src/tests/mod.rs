@@ -204,7 +204,7 @@ impl Node {
                 let uuid = layout::claim(&io, &mut self.target.random)?;
                 layout::format(
                     &io,
-                    layout::NewPool { name: "tank", uuid: &uuid, block_bytes: 4096, is_replicated: false },
+                    layout::NewPool { name: "tank", uuid: &uuid, block_bytes: 4096, is_clustered: false },
                     self.disk.geometry().size_bytes,
                     1,
                     &mut self.target.random,

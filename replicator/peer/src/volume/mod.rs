@@ -137,6 +137,8 @@ pub(crate) struct ReplicatedVolume {
 
     // Application requests.
     waiters: parts::WaitQueues,
+    pub disk_timing: crate::api::WriteTiming,
+    pub peer_timing: crate::api::WriteTiming,
     displaced: parts::DisplacedWrites,
     io_policy: parts::IoPolicy,
     primary_return: parts::PrimaryReturn,
@@ -178,6 +180,8 @@ impl ReplicatedVolume {
             sizes: parts::KnownSizes::default(),
             sector_size: parts::SectorSize::default(),
             waiters: parts::WaitQueues::default(),
+            disk_timing: Default::default(),
+            peer_timing: Default::default(),
             displaced: parts::DisplacedWrites::default(),
             io_policy: parts::IoPolicy::default(),
             primary_return: parts::PrimaryReturn::default(),

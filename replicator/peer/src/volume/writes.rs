@@ -56,6 +56,8 @@ pub(super) struct ApplicationWrite {
     /// had acknowledged this write.
     acked_before_peer_loss: Option<bool>,
     in_log: bool,
+    /// When the write was last sent to the disk and the peer.
+    sent_at: base::Mono,
 }
 
 impl ApplicationWrite {
@@ -130,6 +132,7 @@ impl ReplicatedVolume {
             conflict: None,
             acked_before_peer_loss: None,
             in_log: false,
+            sent_at: env.cx.now,
         };
         let key = self.operations.insert(VolumeOperation::Write(write));
         self.begin_write(env, key);
@@ -270,6 +273,7 @@ impl ReplicatedVolume {
         }
         let Some(VolumeOperation::Write(write)) = self.operations.get_mut(key) else { return };
         (write.disk, write.peer, write.epoch, write.conflict) = (disk, peer, epoch, None);
+        write.sent_at = env.cx.now;
         if disk == WriteStatus::InFlight {
             self.submit_disk_request(env, key, discard_to_zeroes(request));
         } else {
@@ -371,6 +375,7 @@ impl ReplicatedVolume {
         let Some(VolumeOperation::Write(write)) = self.operations.get_mut(key) else {
             return request.abandon();
         };
+        self.disk_timing.record(write.sent_at, env.cx.now);
         request.op = write.op;
         write.request = Some(request);
         write.disk = if result.is_ok() { WriteStatus::Done } else { WriteStatus::Failed };
@@ -399,7 +404,8 @@ impl ReplicatedVolume {
             );
         };
         write.peer = if ok { WriteStatus::Done } else { WriteStatus::Failed };
-        let (blocks, in_log) = (blocks(&write.sectors), write.in_log);
+        let (blocks, in_log, sent_at) = (blocks(&write.sectors), write.in_log, write.sent_at);
+        self.peer_timing.record(sent_at, env.cx.now);
         if !ok && let Some(disk) = &mut self.disk {
             // The page is in memory if the activity log has the extent.
             let marked = disk.metadata.set(blocks);

@@ -169,6 +169,10 @@ impl Worker {
 }
 
 impl EngineBackend {
+    pub(crate) fn has_reservations(&self, unit: target_control::backend::LunHandle) -> bool {
+        self.shared.unit(unit).is_some_and(|unit| unit.lu.has_reservations())
+    }
+
     /// Listens on each service portal in `wanted` that no existing listener covers. Closes the service-only listeners that are not in
     /// `wanted`.
     pub fn listen_for_services(&mut self, wanted: &[SocketAddr]) -> Result<(), MgmtError> {

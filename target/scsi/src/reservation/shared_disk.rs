@@ -108,6 +108,13 @@ impl LogicalUnit {
         self.adopt_reservations(&Arc::default());
     }
 
+    /// Whether an initiator has reserved the LUN or registered a key.
+    pub fn has_reservations(&self) -> bool {
+        let disk = Arc::clone(&self.lock().reservations);
+        let reservations = disk.lock();
+        reservations.reserved() || !reservations.registrants.is_empty()
+    }
+
     /// Whether both LUNs are the same disk.
     pub fn shares_reservations(&self, other: &LogicalUnit) -> bool {
         let other_state = Arc::clone(&other.lock().reservations);

@@ -124,7 +124,7 @@ mod tests {
         write(KEY_PATH, &[2; 32]);
         write("/etc/cluster/keys/mycluster", &[3; 32]);
         let (keys, problems) = read(&root);
-        assert_eq!(keys.get("mycluster").map(|k| k.0), Some([2; 32]));
+        assert_eq!(keys.get("mycluster").map(|k| k.current), Some([2; 32]));
         assert!(problems.iter().any(|p| p.contains("which takes precedence")), "{problems:?}");
     }
 }

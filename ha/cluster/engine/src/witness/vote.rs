@@ -77,7 +77,7 @@ impl WitnessThread {
             server: server.to_owned(),
             cluster: node.conf().name.clone(),
             key: Arc::clone(&context.key),
- client_key: base::lock(&context.key).clone(),
+            client_key: base::lock(&context.key).clone(),
             holder: VoteHolder::new(node.me(), &nodes, deadtime),
             client: None,
             shared: Arc::clone(&shared),
@@ -231,7 +231,8 @@ impl VoteWorker {
     /// Returns the client, connecting if necessary.
     fn connected_client(&mut self) -> Result<&mut WitnessClient, WitnessClientError> {
         if self.client.is_none() {
-            self.client = Some(WitnessClient::open(&self.server, &self.cluster, &self.client_key, CONNECT_TIMEOUT)?);
+            self.client =
+                Some(WitnessClient::open(&self.server, &self.cluster, &self.client_key, CONNECT_TIMEOUT)?);
         }
         self.client.as_mut().ok_or_else(|| WitnessClientError::TimedOut(self.server.clone()))
     }

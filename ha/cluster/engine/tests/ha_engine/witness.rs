@@ -66,7 +66,7 @@ struct World {
 }
 
 fn keys() -> ClusterKeys {
-    BTreeMap::from([("mycluster".into(), ClusterKey(KEY)), ("other".into(), ClusterKey::new([8; 32]))])
+    BTreeMap::from([("mycluster".into(), ClusterKey::new(KEY)), ("other".into(), ClusterKey::new([8; 32]))])
 }
 
 fn start(address: &str, dir: TempDir) -> World {
@@ -91,7 +91,7 @@ impl World {
     }
 
     fn open(&self) -> WitnessClient {
-        WitnessClient::open(&self.name(), "mycluster", &ClusterKey(KEY), TEST_TIMEOUT).unwrap()
+        WitnessClient::open(&self.name(), "mycluster", &ClusterKey::new(KEY), TEST_TIMEOUT).unwrap()
     }
 
     fn fence_request(&self, by: u32, node: u32, verb: DeviceAction) -> FenceRun {
@@ -118,7 +118,7 @@ impl World {
     }
 
     fn fence(&self, by: u32, node: u32) -> Result<(), FenceAgentError> {
-        fence_plinth(&self.fence_request(by, node, DeviceAction::Off), &ClusterKey(KEY))
+        fence_plinth(&self.fence_request(by, node, DeviceAction::Off), &ClusterKey::new(KEY))
     }
 }
 
@@ -151,7 +151,7 @@ fn claim(node: u32, holds_vote: bool) -> WitnessRequest {
 #[test]
 fn fenced_node_is_locked_out_and_cannot_fence_others() {
     let world = world();
-    assert_eq!(fence_plinth(&world.fence_request(1, 2, DeviceAction::Status), &ClusterKey(KEY)), Ok(()));
+    assert_eq!(fence_plinth(&world.fence_request(1, 2, DeviceAction::Status), &ClusterKey::new(KEY)), Ok(()));
     assert_eq!(world.fence(1, 2), Ok(()));
     assert_eq!(*world.storage.closed.lock().unwrap(), [node_incarnation(2, u64::MAX)]);
     assert_eq!(*world.storage.initiators.lock().unwrap(), ["iqn.a", "iqn.b"]);
@@ -160,7 +160,7 @@ fn fenced_node_is_locked_out_and_cannot_fence_others() {
         matches!(&refused, FenceAgentError::Refused(reason) if reason.contains("was fenced")),
         "{refused}"
     );
-    let drill = fence_plinth(&world.fence_request(2, 1, DeviceAction::Status), &ClusterKey(KEY)).unwrap_err();
+    let drill = fence_plinth(&world.fence_request(2, 1, DeviceAction::Status), &ClusterKey::new(KEY)).unwrap_err();
     assert!(matches!(drill, FenceAgentError::Failed(_)), "a drill must not evict the node: {drill}");
 }
 
@@ -185,7 +185,7 @@ fn fencing_fails_if_storage_does_not_drain_in_time() {
     let world = world();
     *world.storage.is_draining.lock().unwrap() = true;
     let run = FenceRun { limit: Duration::from_millis(700), ..world.fence_request(1, 2, DeviceAction::Off) };
-    assert!(matches!(fence_plinth(&run, &ClusterKey(KEY)), Err(FenceAgentError::Failed(_))));
+    assert!(matches!(fence_plinth(&run, &ClusterKey::new(KEY)), Err(FenceAgentError::Failed(_))));
 }
 
 #[test]
@@ -203,11 +203,11 @@ fn errors_suggest_the_fix() {
     assert!(error_for("unknown", 7).contains("no key for cluster unknown: copy /etc/cluster/key"));
     let free = format!("127.0.0.1:{}", reserve_port());
     let unreachable =
-        WitnessClient::open(&free, "mycluster", &ClusterKey(KEY), TEST_TIMEOUT).err().unwrap().to_string();
+        WitnessClient::open(&free, "mycluster", &ClusterKey::new(KEY), TEST_TIMEOUT).err().unwrap().to_string();
     assert!(unreachable.contains("check that plinthd is running there"), "{unreachable}");
     let mut run = world.fence_request(1, 2, DeviceAction::Off);
     run.parameters.remove("ipaddr");
-    assert!(fence_plinth(&run, &ClusterKey(KEY)).unwrap_err().to_string().contains("ipaddr=\"HOST\""));
+    assert!(fence_plinth(&run, &ClusterKey::new(KEY)).unwrap_err().to_string().contains("ipaddr=\"HOST\""));
 }
 
 /// Sends bytes, and waits until the server closes the connection.
@@ -263,7 +263,7 @@ fn replayed_request_is_rejected() {
     let sent = record(world.address(), |name| {
         let mut run = world.fence_request(1, 2, DeviceAction::Off);
         run.parameters.insert("ipaddr".into(), name);
-        assert_eq!(fence_plinth(&run, &ClusterKey(KEY)), Ok(()));
+        assert_eq!(fence_plinth(&run, &ClusterKey::new(KEY)), Ok(()));
     });
     assert_eq!(world.storage.closed.lock().unwrap().len(), 1);
     let reply = send_raw(world.address(), &sent);
@@ -307,7 +307,7 @@ fn cluster_is_refused_after_its_key_is_removed() {
     assert!(
         matches!(client.request(&claim(1, true), TEST_TIMEOUT), Ok(WitnessReply::Failed(reason)) if reason.contains("its key was removed"))
     );
-    assert!(WitnessClient::open(&world.name(), "mycluster", &ClusterKey(KEY), TEST_TIMEOUT).is_err());
+    assert!(WitnessClient::open(&world.name(), "mycluster", &ClusterKey::new(KEY), TEST_TIMEOUT).is_err());
     world.server.set_keys(keys());
     assert!(matches!(client.request(&claim(1, true), TEST_TIMEOUT), Ok(WitnessReply::Granted { .. })));
 }
@@ -373,8 +373,9 @@ fn restarted_witness_keeps_state_and_renews_only_the_holder() {
 fn replaced_key_is_used_without_a_reload() {
     let world = world();
     world.server.set_key_source(|| BTreeMap::from([("mycluster".into(), ClusterKey::new([1; 32]))]));
-    let opens =
-        |cluster, key| WitnessClient::open(&world.name(), cluster, &ClusterKey::new(key), TEST_TIMEOUT).is_ok();
+    let opens = |cluster, key| {
+        WitnessClient::open(&world.name(), cluster, &ClusterKey::new(key), TEST_TIMEOUT).is_ok()
+    };
     wait_for("the new key", || opens("mycluster", [1; 32]));
     assert!(!opens("mycluster", KEY) && opens("other", [8; 32]));
 }

@@ -41,6 +41,9 @@ pub struct FactsRequest {
     /// Host names to resolve.
     pub names: Vec<String>,
     pub addresses: Vec<IpAddr>,
+    /// A pool has the disk open, so only its size is examined. This is never sent to another host.
+    #[serde(skip)]
+    pub is_served: bool,
 }
 
 /// The facts about one host.
@@ -174,7 +177,11 @@ pub fn gather_facts(
             facts.resources =
                 run(root, &["drbdadm", "dump"], "").map_err(|e| anyhow!("{DRBD_CONF}: {e:#}"))?;
         }
-        facts.disk = examine_disk(root, path, facts.replica).map_err(|e| match e.kind() {
+        let size = || {
+            File::open(path)?.seek(SeekFrom::End(0)).map(|bytes| DiskFacts { bytes, ..DiskFacts::default() })
+        };
+        let disk = if request.is_served { size() } else { examine_disk(root, path, facts.replica) };
+        facts.disk = disk.map_err(|e| match e.kind() {
             io::ErrorKind::NotFound if path.starts_with("/dev/") => anyhow!(
                 "{path} does not exist. If it is a logical volume or an iSCSI disk, attach it first: `plinth provide --attach {path}`"
             ),

@@ -88,6 +88,55 @@ pub fn cluster(options: &InitOptions, nodes: [&str; 2]) -> String {
     format!("{text}  </clusternodes>\n  <fencedevices>{device}</fencedevices>\n</cluster>\n")
 }
 
+fn element(tag: &str, attributes: &[(&str, &str)]) -> Element {
+    let given = attributes.iter().filter(|(_, value)| !value.is_empty());
+    given.fold(Element::new(tag), |element, (name, value)| element.with(name, value))
+}
+
+fn monitor(interval: &str, role: &str) -> Element {
+    element("op", &[("name", "monitor"), ("interval", interval), ("role", role)])
+}
+
+fn primitive(service: &str, id: &str, agent: &str, parameters: &[(&str, &str)], interval: &str) -> Element {
+    let resource = element(
+        "primitive",
+        &[("id", &format!("{service}-{id}")), ("agent", &format!("ocf:plinth:{agent}"))],
+    );
+    resource.with_child(element("params", parameters)).with_child(monitor(interval, ""))
+}
+
+/// The group that serves `device` at the service's addresses.
+pub fn service_group(options: &InitOptions, device: &str, pool_parameters: &[(&str, &str)]) -> Element {
+    let (name, iqn) = (options.name.as_str(), iqn(options));
+    let portals: Vec<String> =
+        options.address.iter().map(|a| SocketAddr::new(a.ip, ISCSI_PORT).to_string()).collect();
+    let target = [
+        ("iqn", iqn.as_str()),
+        ("portals", &portals.join(" ")),
+        ("allowed_initiators", &options.initiator.join(" ")),
+    ];
+    let unit = [("target_iqn", iqn.as_str()), ("lun", "1"), ("path", device)];
+    let mut group = element("group", &[("id", name), ("resource-stickiness", "100")]);
+    if options.is_pool {
+        let pool = [("pool", name), ("device", device), target[0], target[1]];
+        let timeout = |operation| element("op", &[("name", operation), ("timeout", "60s")]);
+        group.push(
+            primitive(name, "pool", "pool", &[&pool, pool_parameters].concat(), "2s")
+                .with_child(timeout("start"))
+                .with_child(timeout("stop")),
+        );
+    } else {
+        group.push(primitive(name, "target", "iSCSITarget", &target, "2s"));
+        group.push(primitive(name, "lun1", "iSCSILogicalUnit", &unit, "2s"));
+    }
+    for (number, address) in (1..).zip(&options.address) {
+        let prefix = address.prefix.map(|bits| bits.to_string()).unwrap_or_default();
+        let parameters = [("ip", &*address.ip.to_string()), ("cidr_netmask", &prefix), ("lease", "1")];
+        group.push(primitive(name, &format!("address{number}"), "IPaddr2", &parameters, "2s"));
+    }
+    group
+}
+
 /// Returns the next version of a cluster.conf, with the service added. `diskless_nodes` are the cluster nodes that do not have the disk.
 pub fn with_service(
     text: &str,
@@ -96,49 +145,14 @@ pub fn with_service(
     diskless_nodes: &[&str],
     preferred_node: Option<&str>,
 ) -> anyhow::Result<String> {
-    let (name, iqn) = (options.name.as_str(), iqn(options));
-    let element = |tag: &str, attributes: &[(&str, &str)]| {
-        let given = attributes.iter().filter(|(_, value)| !value.is_empty());
-        given.fold(Element::new(tag), |element, (name, value)| element.with(name, value))
-    };
-    let monitor =
-        |interval, role| element("op", &[("name", "monitor"), ("interval", interval), ("role", role)]);
-    let primitive = |id: &str, agent: &str, parameters: &[(&str, &str)], interval| {
-        let resource = element(
-            "primitive",
-            &[("id", &format!("{name}-{id}")), ("agent", &format!("ocf:plinth:{agent}"))],
-        );
-        resource.with_child(element("params", parameters)).with_child(monitor(interval, ""))
-    };
+    let name = options.name.as_str();
     // These scores prevent promoting a disk that is still being synced, even if the peer could serve its reads.
     let replica =
         [("drbd_resource", name), ("attach_devices", "false"), ("adjust_master_score", "0 0 1000 10000")];
-    let replica = primitive("disk", "drbd", &replica, "1s").with_child(monitor("2s", "Promoted"));
+    let replica = primitive(name, "disk", "drbd", &replica, "1s").with_child(monitor("2s", "Promoted"));
     let disk = format!("{name}-disk-clone");
-    let portals: Vec<String> =
-        options.address.iter().map(|a| SocketAddr::new(a.ip, ISCSI_PORT).to_string()).collect();
-    let target = [
-        ("iqn", iqn.as_str()),
-        ("portals", &portals.join(" ")),
-        ("allowed_initiators", &options.initiator.join(" ")),
-    ];
-    let unit = [("target_iqn", iqn.as_str()), ("lun", "1"), ("path", &format!("/dev/drbd{minor}"))];
-    let mut group = element("group", &[("id", name), ("resource-stickiness", "100")]);
-    if options.is_pool {
-        let pool = [("pool", name), ("device", &format!("/dev/drbd{minor}")), target[0], target[1]];
-        let timeout = |operation| element("op", &[("name", operation), ("timeout", "60s")]);
-        group.push(
-            primitive("pool", "pool", &pool, "2s").with_child(timeout("start")).with_child(timeout("stop")),
-        );
-    } else {
-        group.push(primitive("target", "iSCSITarget", &target, "2s"));
-        group.push(primitive("lun1", "iSCSILogicalUnit", &unit, "2s"));
-    }
-    for (number, address) in (1..).zip(&options.address) {
-        let prefix = address.prefix.map(|bits| bits.to_string()).unwrap_or_default();
-        let parameters = [("ip", &*address.ip.to_string()), ("cidr_netmask", &prefix), ("lease", "1")];
-        group.push(primitive(&format!("address{number}"), "IPaddr2", &parameters, "2s"));
-    }
+    let node_addresses = ("node_addresses", if options.keep_data { "true" } else { "" });
+    let group = service_group(options, &format!("/dev/drbd{minor}"), &[node_addresses]);
     let mut draft = Draft::open(text).map_err(|problem| anyhow!("{problem}"))?;
     let rm = draft.rm_mut();
     if rm.children().next().is_none() && rm.get("no-quorum-policy").is_none() {

@@ -11,6 +11,7 @@ mod local_daemon;
 mod network;
 mod plan;
 pub mod pools;
+mod shared_pools;
 #[cfg(test)]
 mod tests;
 
@@ -97,6 +98,9 @@ struct InitOptions {
     /// The node on which a pool starts if it can
     #[arg(skip)]
     preferred_node: Option<String>,
+    /// With `keep_data`: the pool on the local disk is still being served.
+    #[arg(skip)]
+    is_served: bool,
 }
 
 /// An address of the service.
@@ -180,6 +184,7 @@ impl<'a> HostAccess<'a> {
                 disk: disk.cloned(),
                 quorum_disk: options.quorum_disk.clone().filter(|_| role != HostRole::Witness),
                 route_to: route_to.cloned(),
+                is_served: options.is_served && role == HostRole::Local,
                 names: names.filter(|_| role != HostRole::Witness).cloned().collect(),
                 addresses: options.address.iter().map(|address| address.ip).collect(),
             };

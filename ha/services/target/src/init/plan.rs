@@ -52,6 +52,8 @@ pub struct InitPlan {
     has_access_control: bool,
     /// Whether the command has the option `--keep-data`.
     can_keep_data: bool,
+    /// The hosts whose metadata is created only after a local pool has released its disk.
+    deferred_metadata: Vec<HostRole>,
     /// The host names, indexed by [`HostRole`].
     names: [String; 3],
 }
@@ -323,14 +325,26 @@ impl InitPlan {
             let keeps_data = at == HostRole::Local && options.keep_data;
             if keeps_data && belongs_to_resource(name, nodes[1].1) {
                 bail!(
-                    "{} holds the data of {name}, which would overwrite {disk}; omit --keep-data",
-                    options.peer
+                    "{} holds the data of {name}, which would overwrite {disk}; {}",
+                    options.peer,
+                    if options.is_pool {
+                        "if that copy is obsolete, run `drbdadm down` and `drbdadm wipe-md` for it there"
+                    } else {
+                        "omit --keep-data"
+                    }
                 );
             }
-            self.plan_wipe(at, (disk, facts.disk), keeps_data, options.overwrite)?;
+            // A local pool leaves the end of its disk free.
+            if !(keeps_data && options.is_pool) {
+                self.plan_wipe(at, (disk, facts.disk), keeps_data, options.overwrite)?;
+            }
             self.write(at, facts, DRBD_CONF, INCLUDE, 0o644);
             self.write(at, facts, &path, &text, 0o644);
-            self.run(at, &format!("drbdadm -- --force create-md {name}"));
+            if options.is_served {
+                self.deferred_metadata.push(at);
+            } else {
+                self.run(at, &format!("drbdadm -- --force create-md {name}"));
+            }
         }
         self.check_sizes(options, nodes, paths).map(|()| minor)
     }
@@ -471,6 +485,13 @@ impl InitPlan {
             witness.map(|facts| (self.name_of(HostRole::Witness), facts)),
         )?;
         self.run(HostRole::Local, "cman_tool wait -q -t 120");
+        if options.is_served {
+            self.run(HostRole::Local, &format!("pool release {name}"));
+        }
+        for at in std::mem::take(&mut self.deferred_metadata) {
+            self.run(at, &format!("drbdadm -- --force create-md {name}"));
+        }
+        let is_new_pool = options.is_pool && !options.keep_data;
         for (at, _) in nodes.iter().filter(|(_, facts)| facts.replica.is_none()) {
             self.run(*at, &format!("drbdadm adjust {name}"));
         }
@@ -485,10 +506,10 @@ impl InitPlan {
                 );
             }
             // A pool never reads a block that it has not written, so it needs no initial sync.
-            let command = if options.is_pool { "new-current-uuid --clear-bitmap" } else { "primary --force" };
+            let command = if is_new_pool { "new-current-uuid --clear-bitmap" } else { "primary --force" };
             self.run(HostRole::Local, &format!("drbdadm {command} {name}"));
         }
-        if options.is_pool {
+        if is_new_pool {
             self.run(HostRole::Local, &format!("drbdadm primary {name}"));
             self.run(HostRole::Local, &format!("pool format {name} /dev/drbd{minor}"));
         }

@@ -21,16 +21,16 @@ const REPLICA_TIMEOUT: Duration = Duration::from_secs(60);
 const GROWTH_BYTES_MIN: u64 = 1 << 20;
 const NODES: [HostRole; 2] = [HostRole::Local, HostRole::Peer];
 
-/// The options of a replicated pool.
+/// The options of a pool that fails over.
 #[derive(Clone, Debug, clap::Args)]
 #[command(next_help_heading = "Options for a highly available pool")]
 pub struct Replication {
     /// The host that holds the second copy; root must be able to reach it over ssh
-    #[arg(long, value_name = "HOST", requires = "address")]
+    #[arg(long, value_name = "HOST", requires = "address", group = "failover")]
     pub peer: Option<String>,
     /// A floating address for initiators, not yet assigned to any host; can be repeated
-    #[arg(long, value_name = "IP[/PREFIX]", requires = "peer")]
-    address: Vec<ServiceAddress>,
+    #[arg(long, value_name = "IP[/PREFIX]", requires = "failover")]
+    pub(super) address: Vec<ServiceAddress>,
     /// A third host that breaks ties and fences nodes
     #[arg(long, value_name = "HOST", requires = "peer", conflicts_with = "quorum_disk")]
     witness: Option<String>,
@@ -41,8 +41,8 @@ pub struct Replication {
     #[arg(long, value_name = "DEV", requires = "peer")]
     peer_disk: Option<String>,
     /// The node on which a new pool starts if both are available
-    #[arg(long, value_name = "NODE", requires = "peer")]
-    prefer: Option<String>,
+    #[arg(long, value_name = "NODE", requires = "failover")]
+    pub(super) prefer: Option<String>,
     /// Milliseconds of silence after which a node of a new cluster is declared dead
     #[arg(long, value_name = "MS", default_value_t = 500, requires = "peer")]
     token: u32,
@@ -103,7 +103,7 @@ impl HostAccess<'_> {
 }
 
 impl PoolSetup<'_, '_> {
-    fn options(&self) -> InitOptions {
+    pub(super) fn options(&self) -> InitOptions {
         InitOptions {
             name: self.name.to_owned(),
             overwrite: self.overwrite,
@@ -127,10 +127,39 @@ impl PoolSetup<'_, '_> {
 
     /// Creates whatever is missing of a replicated pool. Returns warnings.
     pub fn create(&self, disk: String, iqn: Option<String>, replication: Replication) -> Result<Vec<String>> {
+        self.complete(&self.replica_options(disk, iqn, replication)?)
+    }
+
+    /// Turns the disk of a local pool into a replica. If the pool `is_served`, it releases the disk as late as possible.
+    pub fn add_peer(
+        &self,
+        disk: String,
+        iqn: String,
+        is_served: bool,
+        replication: Replication,
+    ) -> Result<Vec<String>> {
+        self.complete(&InitOptions {
+            keep_data: true,
+            is_served,
+            ..self.replica_options(disk, Some(iqn), replication)?
+        })
+    }
+
+    /// This node's disk of a replicated pool.
+    pub fn local_disk(&self) -> Result<String> {
+        Ok(self.nodes()?.1.disk)
+    }
+
+    fn replica_options(
+        &self,
+        disk: String,
+        iqn: Option<String>,
+        replication: Replication,
+    ) -> Result<InitOptions> {
         let Replication { peer, address, witness, quorum_disk, peer_disk, prefer: preferred_node, token } =
             replication;
         let peer = peer.context("a replicated pool needs --peer")?;
-        self.complete(&InitOptions {
+        Ok(InitOptions {
             peer,
             disk,
             address,

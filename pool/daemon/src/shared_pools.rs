@@ -1,0 +1,86 @@
+//! Pools on a disk that several nodes can reach. Unlike a replica, such a disk accepts writes from any node, so only fencing prevents
+//! two writers.
+
+use ha_conf::{ClusterNode, Method};
+use pool_catalog::{ErrorKind, PoolResult};
+use pool_client::operations::SharedDisk;
+use pool_store::layout::{self, DiskContents};
+use reactor::SystemEntropy;
+
+use crate::disks::PoolDisk;
+use crate::manager::PoolManager;
+
+/// Checks that every way of fencing a node also stops its writes to `disk`. A node without methods waits for an operator.
+pub(crate) fn check_fencing(cluster_conf: &str, disk: &str) -> PoolResult {
+    let conf = ha_conf::parse(cluster_conf)
+        .map_err(|_| ErrorKind::Refused.error("a shared pool needs a cluster with a valid cluster.conf"))?;
+    let stops_writes = |method: &&Method| {
+        method.devices.iter().filter_map(|device| conf.parameters(device).ok()).any(|device| {
+            match ha_conf::agent_name(&device) {
+                ha_conf::SCSI_AGENT => device
+                    .get("devices")
+                    .is_some_and(|disks| disks.split([',', ' ']).any(|listed| listed == disk)),
+                agent => !ha_conf::is_storage_fence_agent(agent),
+            }
+        })
+    };
+    for ClusterNode { name, methods, .. } in &conf.nodes {
+        if let Some(method) = methods.iter().find(|method| !stops_writes(method)) {
+            return Err(ErrorKind::Refused.error(format!(
+                "fence method {} of {name} might not stop its writes to the shared disk {disk}; each method needs a power switch, or \
+                 fence_scsi with that disk in `devices`",
+                method.name
+            )));
+        }
+    }
+    Ok(())
+}
+
+impl PoolManager {
+    /// Fails if another node might be serving the pool on `disk`.
+    pub(crate) fn check_not_clustered(&self, disk: &PoolDisk) -> PoolResult {
+        match layout::probe(disk)? {
+            DiskContents::Pool { name, is_clustered: true, .. }
+                if self.clustered_pools().iter().any(|pool| pool.name == name) =>
+            {
+                Err(ErrorKind::InUse
+                    .error(format!("the disk belongs to pool {name}; run `plinth pool delete {name}` first")))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Formats a shared disk, and returns the pool's UUID.
+    pub(crate) fn format_shared(
+        &self,
+        SharedDisk { pool, path, overwrite, adopt }: &SharedDisk,
+    ) -> PoolResult<String> {
+        let host = self.host()?;
+        check_fencing(&host.cluster_conf().unwrap_or_default(), path)?;
+        let disk = PoolDisk::open_shared(&*host, path)?;
+        self.check_not_clustered(&disk)?;
+        match layout::probe(&*disk)? {
+            DiskContents::Pool { name, uuid, .. } if name == *pool && adopt.as_ref() == Some(&uuid) => {
+                return Ok(uuid);
+            }
+            _ if adopt.is_some() => {
+                return Err(ErrorKind::Refused.error(format!("{path} holds no pool {pool} with that UUID")));
+            }
+            _ if *overwrite => {}
+            DiskContents::Claimed(_) => {}
+            DiskContents::Empty if disk.is_tail_empty()? => {}
+            DiskContents::Pool { name, uuid, .. } => {
+                return Err(ErrorKind::Refused.error(format!(
+                    "{path} holds pool {name}; if no other cluster or host uses it, add `--adopt {uuid}` to serve it, or --overwrite to destroy it"
+                )));
+            }
+            _ => {
+                return Err(
+                    ErrorKind::Refused.error(format!("{path} contains data; use --overwrite to destroy it"))
+                );
+            }
+        }
+        let uuid = layout::claim(&*disk, &mut SystemEntropy)?;
+        layout::erase(&*disk, disk.tail()).and_then(|()| disk.format(pool, &uuid)).map(|()| uuid)
+    }
+}
