@@ -1,0 +1,42 @@
+apiVersion: storage.k8s.io/v1
+kind: CSIDriver
+metadata: {name: csi.plinth.dev}
+spec: {attachRequired: true, fsGroupPolicy: File}
+---
+apiVersion: apps/v1
+kind: DaemonSet
+metadata: {name: plinth-csi-node}
+spec:
+  selector: {matchLabels: {app: plinth-csi-node}}
+  template:
+    metadata: {labels: {app: plinth-csi-node}}
+    spec:
+      automountServiceAccountToken: false
+      priorityClassName: system-node-critical
+      nodeSelector: {kubernetes.io/os: linux}
+      tolerations: [{operator: Exists}]
+      # The driver runs the host's iscsiadm, so sessions survive a restart of this pod.
+      hostPID: true
+      containers:
+        - name: driver
+          image: plinth-csi
+          args: ["--node=$(NODE)", "--iscsiadm=nsenter --target 1 --mount --net iscsiadm"]
+          env: [{name: NODE, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}]
+          securityContext: {privileged: true}
+          volumeMounts:
+            - {name: socket, mountPath: /csi}
+            - {name: kubelet, mountPath: /var/lib/kubelet, mountPropagation: Bidirectional}
+            - {name: dev, mountPath: /dev}
+            - {name: sys, mountPath: /sys}
+            - {name: iscsi, mountPath: /etc/iscsi, readOnly: true}
+        - name: registrar
+          image: registry.k8s.io/sig-storage/csi-node-driver-registrar:v2.13.0
+          args: [--csi-address=/csi/csi.sock, --kubelet-registration-path=/var/lib/kubelet/plugins/csi.plinth.dev/csi.sock]
+          volumeMounts: [{name: socket, mountPath: /csi}, {name: registration, mountPath: /registration}]
+      volumes:
+        - {name: socket, hostPath: {path: /var/lib/kubelet/plugins/csi.plinth.dev, type: DirectoryOrCreate}}
+        - {name: registration, hostPath: {path: /var/lib/kubelet/plugins_registry, type: Directory}}
+        - {name: kubelet, hostPath: {path: /var/lib/kubelet, type: Directory}}
+        - {name: dev, hostPath: {path: /dev, type: Directory}}
+        - {name: sys, hostPath: {path: /sys, type: Directory}}
+        - {name: iscsi, hostPath: {path: /etc/iscsi, type: Directory}}

@@ -1,0 +1,253 @@
+//! Tests the CSI driver through gRPC, against a real pool and with Plinth's initiator.
+
+use std::fs;
+use std::process::Child;
+
+use pool_csi::messages::{
+    AccessMode, CapacityRange, ContentSource, ControllerExpand, ControllerPublish, ControllerUnpublish,
+    CreateSnapshot, CreateVolume, Empty, Expanded, MountVolume, NodeExpand, NodePublish, NodeStage, ObjectId,
+    Published, SnapshotEntry, StringMap, VolumeCapability, VolumeEntry, VolumePath,
+};
+use prost::Message;
+use testkit::wait::wait_for_value;
+
+use crate::rig::Rig;
+
+const NODE: &str = "worker1/iqn.2001-04.com.example:worker1";
+const INVALID_ARGUMENT: u8 = 3;
+const FAILED_PRECONDITION: u8 = 9;
+const READ_WRITE_ONCE: i32 = 1;
+const READ_WRITE_MANY: i32 = 5;
+
+fn capability(is_block: bool, mode: i32) -> VolumeCapability {
+    VolumeCapability {
+        block: is_block.then_some(Empty {}),
+        mount: (!is_block).then(MountVolume::default),
+        access_mode: Some(AccessMode { mode }),
+    }
+}
+
+fn secrets() -> StringMap {
+    [("chap-secret".into(), "a-secret-for-tests".into())].into()
+}
+
+fn mib(count: i64) -> Option<CapacityRange> {
+    Some(CapacityRange { required_bytes: count << 20, limit_bytes: 0 })
+}
+
+struct Driver {
+    process: Child,
+    rig: Rig,
+}
+
+impl Drop for Driver {
+    fn drop(&mut self) {
+        self.process.kill().and_then(|()| self.process.wait()).unwrap();
+    }
+}
+
+impl Driver {
+    fn start() -> Driver {
+        let mut rig = Rig::new();
+        rig.write("/etc/iscsi/initiatorname.iscsi", "InitiatorName=iqn.2001-04.com.example:worker1\n");
+        rig.start(&["--web", "0"]);
+        rig.run(&["pool", "create", "tank", "--disk", &rig.image("disk", 128)]);
+        rig.write(
+            "/token",
+            rig.json(&["token", "create", "csi", "--role", "admin"])["secret"].as_str().unwrap(),
+        );
+        let iscsiadm = format!("{} iscsiadm", rig.command(&[]).get_program().display());
+        let mut command = rig.command(&[
+            "csi",
+            "--endpoint",
+            "csi",
+            "--token-file",
+            "token",
+            "--node",
+            "worker1",
+            "--iscsiadm",
+            &iscsiadm,
+        ]);
+        let process = command
+            .args(["--api", rig.json(&["web"])["url"].as_str().unwrap()])
+            .current_dir(rig.root.dir())
+            .spawn()
+            .unwrap();
+        let driver = Driver { process, rig };
+        wait_for_value("the socket", || {
+            std::os::unix::net::UnixStream::connect(driver.rig.path("/csi")).ok()
+        });
+        driver
+    }
+
+    /// Returns the reply, or the status code. The driver logs the message.
+    fn call<R: Message + Default>(&self, method: &str, request: &impl Message) -> Result<R, u8> {
+        tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
+            let socket = tokio::net::UnixStream::connect(self.rig.path("/csi")).await.unwrap();
+            let (mut client, connection) = h2::client::handshake(socket).await.unwrap();
+            tokio::spawn(connection);
+            let head = hyper::Request::post(format!("http://localhost/csi.v1.{method}")).body(()).unwrap();
+            let (response, mut body) = client.send_request(head, false).unwrap();
+            body.send_data(
+                [&[0][..], &(request.encoded_len() as u32).to_be_bytes(), &request.encode_to_vec()]
+                    .concat()
+                    .into(),
+                true,
+            )
+            .unwrap();
+            let (head, mut body) = response.await.unwrap().into_parts();
+            match head.headers.get("grpc-status") {
+                Some(code) => Err(code.to_str().unwrap().parse().unwrap()),
+                None => Ok(R::decode(&body.data().await.unwrap().unwrap()[5..]).unwrap()),
+            }
+        })
+    }
+
+    fn run(&self, method: &str, request: &impl Message) -> Result<(), u8> {
+        self.call::<Empty>(method, request).map(drop)
+    }
+
+    fn create(
+        &self,
+        name: &str,
+        capability: VolumeCapability,
+        content_source: Option<ContentSource>,
+    ) -> Result<String, u8> {
+        let (name, parameters, volume_capabilities) =
+            (name.into(), [("pool".into(), "tank".into())].into(), vec![capability]);
+        let request = CreateVolume {
+            name,
+            capacity_range: mib(16),
+            volume_capabilities,
+            parameters,
+            content_source,
+            ..CreateVolume::default()
+        };
+        self.call("Controller/CreateVolume", &request)
+            .map(|reply: VolumeEntry| reply.volume.unwrap().volume_id)
+    }
+
+    fn attach(&self, id: &str, node: &str, capability: VolumeCapability) -> Result<StringMap, u8> {
+        let request = ControllerPublish {
+            volume_id: id.into(),
+            node_id: node.into(),
+            volume_capability: Some(capability),
+            readonly: false,
+            secrets: secrets(),
+        };
+        self.call("Controller/ControllerPublishVolume", &request)
+            .map(|reply: Published| reply.publish_context)
+    }
+
+    fn detach(&self, id: &str, node: &str) {
+        self.run(
+            "Controller/ControllerUnpublishVolume",
+            &ControllerUnpublish { volume_id: id.into(), node_id: node.into() },
+        )
+        .unwrap();
+    }
+
+    /// Runs `pod` with the volume's path. Each request is repeated, as Kubernetes may do.
+    fn with_volume<T>(&self, id: &str, is_block: bool, pod: impl FnOnce(&str) -> T) -> Result<T, u8> {
+        let [staging_path, target_path] =
+            ["/staging", "/pod"].map(|path| self.rig.path(path).to_str().unwrap().to_owned());
+        fs::create_dir_all(&staging_path).unwrap();
+        let paths =
+            [&target_path, &staging_path].map(|path| VolumePath { volume_id: id.into(), path: path.clone() });
+        let access = capability(is_block, READ_WRITE_ONCE);
+        let publish_context = self.attach(id, NODE, access.clone())?;
+        let stage = NodeStage {
+            volume_id: id.into(),
+            publish_context,
+            staging_path,
+            volume_capability: Some(access),
+            secrets: secrets(),
+        };
+        let NodeStage { volume_id, publish_context, staging_path, volume_capability, .. } = stage.clone();
+        let publish = NodePublish {
+            volume_id,
+            publish_context,
+            staging_path,
+            target_path,
+            volume_capability,
+            readonly: false,
+        };
+        assert_eq!(
+            self.run("Node/NodePublishVolume", &publish),
+            Err(FAILED_PRECONDITION),
+            "an empty directory was published"
+        );
+        let started = (0..2).try_for_each(|_| {
+            self.run("Node/NodeStageVolume", &stage)
+                .and_then(|()| self.run("Node/NodePublishVolume", &publish))
+        });
+        let result = started.map(|()| pod(&publish.target_path));
+        for _ in 0..2 {
+            self.run("Node/NodeUnpublishVolume", &paths[0])
+                .and_then(|()| self.run("Node/NodeUnstageVolume", &paths[1]))
+                .unwrap();
+            self.detach(id, NODE);
+        }
+        result
+    }
+}
+
+#[test]
+fn controller_admits_one_writer_unless_a_block_volume_is_shared() {
+    let (driver, other) = (Driver::start(), "worker2/iqn.2001-04.com.example:worker2");
+    let (single, shared) = (capability(false, READ_WRITE_ONCE), capability(true, READ_WRITE_MANY));
+    assert_eq!(driver.create("v", capability(false, READ_WRITE_MANY), None), Err(INVALID_ARGUMENT));
+    let id = driver.create("a name/with ?", single.clone(), None).unwrap();
+    driver.attach(&id, NODE, single.clone()).unwrap();
+    for node in [other, "twin/iqn.2001-04.com.example:worker1"] {
+        assert_eq!(driver.attach(&id, node, single.clone()), Err(FAILED_PRECONDITION), "{node}");
+    }
+    for id in [id.as_str(), "exported/v"] {
+        assert_eq!(
+            driver.run("Controller/DeleteVolume", &ObjectId { id: id.into() }),
+            Err(FAILED_PRECONDITION),
+            "{id}"
+        );
+    }
+    driver.detach(&id, NODE);
+    driver.attach(&id, other, shared.clone()).and_then(|_| driver.attach(&id, NODE, shared)).unwrap();
+    assert_eq!(driver.rig.json(&["host", "show", "worker2"])["chap"], true);
+}
+
+#[test]
+fn snapshot_outlives_its_volume_and_unknown_data_is_never_formatted_needs_root() {
+    let (driver, access) = (Driver::start(), capability(false, READ_WRITE_ONCE));
+    let id = driver.create("v", access.clone(), None).unwrap();
+    driver.with_volume(&id, false, |path| fs::write(format!("{path}/file"), "monday")).unwrap().unwrap();
+    let request =
+        CreateSnapshot { source_volume_id: id.clone(), name: "s".into(), ..CreateSnapshot::default() };
+    let snapshot = driver
+        .call::<SnapshotEntry>("Controller/CreateSnapshot", &request)
+        .unwrap()
+        .snapshot
+        .map(|s| ObjectId { id: s.snapshot_id });
+    driver.run("Controller/DeleteVolume", &ObjectId { id }).unwrap();
+    let id = driver.create("restored", access, Some(ContentSource { snapshot, volume: None })).unwrap();
+    assert_eq!(
+        driver.with_volume(&id, false, |path| fs::read_to_string(format!("{path}/file"))).unwrap().unwrap(),
+        "monday"
+    );
+
+    let grown = driver.with_volume(&id, true, |path| {
+        fs::write(path, [7; 4096]).unwrap();
+        driver.run(
+            "Controller/ControllerExpandVolume",
+            &ControllerExpand { volume_id: id.clone(), capacity_range: mib(32) },
+        )?;
+        let request = NodeExpand {
+            volume_id: id.clone(),
+            volume_path: path.into(),
+            capacity_range: mib(32),
+            ..NodeExpand::default()
+        };
+        driver.call("Node/NodeExpandVolume", &request).map(|reply: Expanded| reply.capacity_bytes)
+    });
+    assert_eq!(grown, Ok(Ok(32 << 20)));
+    assert!(driver.with_volume(&id, false, |_| ()).is_err());
+    assert_eq!(driver.with_volume(&id, true, |path| fs::read(path)).unwrap().unwrap()[..4096], [7; 4096]);
+}

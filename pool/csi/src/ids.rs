@@ -1,0 +1,74 @@
+//! The IDs of volumes, snapshots and nodes. Kubernetes stores them, so their syntax cannot change.
+
+use std::fmt;
+
+use pool_catalog::names;
+use sha2::{Digest, Sha256};
+use tonic::Status;
+
+use crate::CsiResult;
+
+pub const VOLUME_PREFIX: &str = "csi.";
+pub const SNAPSHOT_PREFIX: &str = "csi-snapshot.";
+/// The key of the CHAP secret in the secrets of publish and stage requests.
+pub const CHAP_SECRET: &str = "chap-secret";
+const DIGEST_BYTES: usize = 20;
+
+pub fn required<'a>(field: &str, value: &'a str) -> CsiResult<&'a str> {
+    Some(value)
+        .filter(|value| !value.is_empty())
+        .ok_or_else(|| Status::invalid_argument(format!("{field} is missing")))
+}
+
+/// Returns `prefix` and `name`, or a digest in place of a name that a pool would reject.
+pub fn object_name(prefix: &str, name: &str) -> String {
+    let plain = Some(format!("{prefix}{name}")).filter(|plain| names::check("object", plain).is_ok());
+    plain.unwrap_or_else(|| format!("{prefix}{}", base::hex::encode(&Sha256::digest(name)[..DIGEST_BYTES])))
+}
+
+/// `POOL/VOLUME`.
+pub struct VolumeId {
+    pub pool: String,
+    pub name: String,
+}
+
+impl VolumeId {
+    fn parse(kind: &str, id: &str, is_snapshot: bool) -> CsiResult<VolumeId> {
+        let (pool, name) = required(&format!("the {kind} ID"), id)?.split_once('/').unwrap_or_default();
+        if names::check_pool(pool).and(names::check(kind, name)).is_err()
+            || name.starts_with(SNAPSHOT_PREFIX) != is_snapshot
+        {
+            return Err(Status::not_found(format!(
+                "there is no {kind} {id:?}; an ID has the form POOL/NAME"
+            )));
+        }
+        Ok(VolumeId { pool: pool.to_owned(), name: name.to_owned() })
+    }
+
+    pub fn volume(id: &str) -> CsiResult<VolumeId> {
+        VolumeId::parse("volume", id, false)
+    }
+
+    pub fn snapshot(id: &str) -> CsiResult<VolumeId> {
+        VolumeId::parse("snapshot", id, true)
+    }
+
+    pub fn api_path(&self) -> String {
+        format!("pools/{}/volumes/{}", self.pool, self.name)
+    }
+}
+
+impl fmt::Display for VolumeId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}", self.pool, self.name)
+    }
+}
+
+/// Splits `HOST/INITIATOR`. The ID has both, so that two nodes with the same initiator name are not mistaken for one.
+pub fn node(id: &str) -> CsiResult<(&str, &str)> {
+    let parts =
+        required("the node ID", id)?.split_once('/').filter(|(host, _)| names::check("host", host).is_ok());
+    parts.ok_or_else(|| {
+        Status::not_found(format!("there is no node {id:?}; an ID has the form HOST/INITIATOR"))
+    })
+}

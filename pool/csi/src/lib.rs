@@ -1,0 +1,74 @@
+//! `plinth csi`: a driver for the Container Storage Interface.
+//!
+//! ```text
+//!   Kubernetes ─ gRPC ─▶ server ─┬─▶ controller, snapshots ─▶ rest ─▶ the REST API of any node
+//!                                └─▶ node ─▶ iscsi, programs ─▶ iscsiadm, mkfs, mount
+//! ```
+//!
+//! The driver stores nothing: the pool's catalog and the kernel's mount table are its only state. Only the controller has an API token.
+
+#![allow(clippy::disallowed_methods, clippy::disallowed_types)]
+
+mod access;
+mod controller;
+mod ids;
+mod iscsi;
+pub mod messages;
+mod node;
+mod programs;
+mod rest;
+mod server;
+mod snapshots;
+
+use std::ffi::OsString;
+use std::path::PathBuf;
+
+use clap::{ArgGroup, Parser};
+use tool::{ExitError, Terminal};
+
+type CsiResult<T = messages::Empty> = Result<T, tonic::Status>;
+
+/// Run the CSI driver: its controller service with --api, and its node service with --node
+#[derive(Debug, Parser)]
+#[command(name = "plinth csi", version, group = ArgGroup::new("service").required(true).multiple(true))]
+struct Arguments {
+    /// The socket to listen on
+    #[arg(long, value_name = "[unix://]PATH", default_value = "/csi/csi.sock")]
+    endpoint: String,
+    /// The address of the web UI on each storage node, such as https://san1:8443
+    #[arg(long, value_name = "URL,...", value_delimiter = ',', group = "service", requires = "token_file", value_parser = rest::base_url)]
+    api: Vec<String>,
+    /// The file with a token from `plinth token create`; it is read for each request
+    #[arg(long, value_name = "FILE", requires = "api")]
+    token_file: Option<PathBuf>,
+    /// The certificates to trust, instead of the system's
+    #[arg(long, value_name = "FILE", requires = "api")]
+    ca_file: Option<PathBuf>,
+    /// This node's name, which is also the name of its host in the pools
+    #[arg(long, value_name = "NAME", group = "service")]
+    node: Option<String>,
+    /// The command that runs the host's iscsiadm, from open-iscsi or Plinth
+    #[arg(long, value_name = "COMMAND", default_value = "iscsiadm", requires = "node")]
+    iscsiadm: String,
+}
+
+fn run(arguments: Arguments, root: &base::Root) -> anyhow::Result<()> {
+    let Arguments { endpoint, api, token_file, ca_file, node, iscsiadm } = arguments;
+    service::logging::start(false);
+    let api = token_file
+        .map(|token_file| rest::RestClient::new(api, token_file, ca_file.as_deref()))
+        .transpose()?;
+    let node =
+        node.map(|name| node::NodeService::new(&name, iscsi::Initiator::new(root, &iscsiadm))).transpose()?;
+    let driver = server::Driver { controller: api.map(|api| controller::Controller { api }), node };
+    server::run(endpoint.trim_start_matches("unix://").as_ref(), driver)
+}
+
+/// Runs the command and returns its exit code.
+pub fn main(args: &[OsString]) -> i32 {
+    Terminal::run("plinth csi", args, |args, t| {
+        let result =
+            tool::arguments(args, t).map_or_else(Ok, |arguments| run(arguments, &t.root).map(|()| 0));
+        t.finish("plinth csi", result.map_err(|e| ExitError::new(1, format!("{e:#}"))))
+    })
+}
