@@ -13,7 +13,7 @@ static RULES: LazyLock<Vec<Regex>> = LazyLock::new(|| {
     let rules = [
         // targets.conf: the user name is kept.
         r#"(?im)^([ \t#]*(?:(?:incoming|outgoing)(?:discovery)?user|account)[ \t=]+["']?[^\s"']+["']?[ \t]+)\S[^\r\n]*"#.to_owned(),
-        r#"(?i)(shared-secret\s+)(?:"(?:[^"\\]|\\.)*"|[^\s;]+;)"#.to_owned(),
+        r#"(?i)(shared-secret\s+)(?:"(?:[^"\\]|\\.)*"|[^\s;]+\s*;)"#.to_owned(),
         format!(r#"(?i)(\b{name}\s*=\s*)(?:"[^"]*"|'[^']*'|[^\s"',]+)"#),
         // Matches a cloud API token, but not totem's numeric token timeout.
         r#"(\btoken\s*=\s*)["'][^"']*[^"'\d][^"']*["']"#.to_owned(),

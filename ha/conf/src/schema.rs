@@ -77,6 +77,7 @@ pub(crate) static CLUSTER: ElementSchema = ElementSchema {
         &CLUSTERNODES,
         &FENCEDEVICES,
         &RM,
+        &WEB_USERS,
         &DLM,
         &GFS_CONTROLD,
         &LOGGING,
@@ -216,3 +217,9 @@ static FENCEDEVICES: ElementSchema =
 static FENCEDEVICE: ElementSchema = element("fencedevice", &["name", "agent"], ElementRule::Agent);
 
 static RM: ElementSchema = element("rm", &[], ElementRule::Delegated);
+
+/// Plinth's own element. Each hash names its algorithm and version.
+static WEB_USERS: ElementSchema = ElementSchema { children: &[&WEB_USER], ..single_element("webusers", &[]) };
+
+static WEB_USER: ElementSchema =
+    element("webuser", &["name", "role", "password_hash"], ElementRule::Repeated);

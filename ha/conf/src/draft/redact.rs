@@ -38,7 +38,33 @@ fn redact_element(element: &Element) -> Element {
     }
 }
 
+/// Keeps the attributes of elements that have no free-form values, and the safe attributes of fence devices.
+fn redact_settings(element: &Element) -> Element {
+    const FENCE_SETTINGS: [&str; 9] =
+        ["name", "agent", "ipaddr", "ip", "port", "plug", "devices", "action", "delay"];
+    let copy = match element.tag() {
+        "rm" => return redact_element(element),
+        "fencedevice" | "device" => copy_attributes(element, |name| FENCE_SETTINGS.contains(&name)),
+        "cluster" | "clusternode" | "altname" | "method" | "cman" | "totem" | "quorumd" | "fence_daemon" => {
+            copy_attributes(element, |_| true)
+        }
+        tag => Element::new(tag),
+    };
+    element.children().map(redact_settings).fold(copy, Element::with_child)
+}
+
 impl Draft {
+    /// Like [`Draft::outline`], but also has the settings of membership, quorum and fencing.
+    pub fn without_secrets(&self) -> Result<String, DraftError> {
+        Draft {
+            head: String::new(),
+            cluster: redact_settings(&self.cluster),
+            tail: String::new(),
+            ..self.clone()
+        }
+        .text()
+    }
+
     /// Returns a cluster.conf that contains only the nodes' names and the services without their parameters.
     pub fn outline(&self) -> Result<String, DraftError> {
         let node = |node| copy_attributes(node, |name| matches!(name, "name" | "nodeid" | "votes"));
