@@ -10,10 +10,10 @@ import { inShell, note, quiet, select } from './widgets.js';
 
 class ActionDialog {
   /** Each choice is `[label, action]`. If there are several, the user selects one. */
-  constructor(title, choices) {
-    Object.assign(this, { title, choices });
-    openDialog(() => (this.sent ? this.resultView() : this.planView()));
-    this.prepare(0);
+  constructor(title, choices, plan) {
+    Object.assign(this, { title, choices, plan });
+    this.content = () => (this.sent ? this.resultView() : this.planView());
+    if (!plan) this.prepare(0);
   }
 
   async prepare(choice) {
@@ -75,12 +75,15 @@ const steps = (plan) => [
   h('h3', {}, 'What will happen'),
   h('ol', { class: 'steps' }, plan.steps.map((step) => h('li', {}, step))),
   plan.warnings.map((warning) => note('warn', warning)),
-  inShell(plan.command),
+  plan.command && inShell(plan.command),
 ];
 
 /** Returns null for a view-only user. While the data is stale, the button is disabled but keeps its position and focus. */
 export function actionButton(text, title, ...choices) {
   if (store.session.view_only || choices.length === 0) return null;
   const attributes = { class: 'action', 'aria-label': title, 'aria-haspopup': 'dialog', 'aria-disabled': isStale() && 'true' };
-  return h('button', { ...attributes, onclick: () => isStale() || new ActionDialog(title, choices) }, `${text}…`);
+  return h('button', { ...attributes, onclick: () => isStale() || openDialog(new ActionDialog(title, choices).content) }, `${text}…`);
 }
+
+/** For a form's `submit`. If the daemon rejects the action, the form stays open with its input. */
+export const planned = async (title, action) => new ActionDialog(title, [[title, action]], await api.plan(action)).content;

@@ -23,11 +23,11 @@ export function exactSize(bytes) {
   return bytes ? `${bytes / 1024 ** power}${'BKMGTP'[power]}` : '';
 }
 
-/** A field is `[name, label, attributes]`. The attribute `options` makes it a list. */
+/** A field is `[name, label, attributes]`. The attribute `options` makes it a list, and `rows` a text area. */
 function field([name, label, { options, hint, ...attributes } = {}]) {
   const input = options
     ? h('select', { name }, options.map((option) => h('option', { key: option }, option)))
-    : h('input', { name, autocomplete: 'off', autocapitalize: 'none', spellcheck: 'false', ...attributes });
+    : h(attributes.rows ? 'textarea' : 'input', { name, autocomplete: 'off', autocapitalize: 'none', spellcheck: 'false', ...attributes }, attributes.rows && attributes.value);
   const isBox = attributes.type === 'checkbox';
   return h('label', { key: name, class: isBox ? 'box' : 'line' }, isBox ? [input, label] : [label, input], hint && quiet(hint));
 }
@@ -61,7 +61,8 @@ export function openForm({ title, warning, fields = [], action, submit }) {
     body: [warning && note('warn', warning), h('form', { id: 'form', onsubmit }, fields.map(field)), failure && note('bad', failure)],
     buttons: h('button', { id: 'submit', key: 'submit', class: 'primary', form: 'form', 'aria-disabled': isBusy && 'true' }, action),
   }));
-  if (!warning) byId('form').querySelector('[name]')?.focus();
+  if (!warning && fields.length === 0) byId('form').requestSubmit();
+  else if (!warning) byId('form').querySelector('[name]')?.focus();
 }
 
 /** A button that opens a form. View-only users do not get it. */

@@ -2,13 +2,14 @@
 
 import { chart } from './chart.js';
 import { h } from './dom.js';
-import { byName, byteRate, latency, rate } from './format.js';
+import { byName, byteRate, bytes, latency, rate } from './format.js';
 import { choose, chosen, store } from './store.js';
 import { fold, note, select } from './widgets.js';
 
 /** A column's suffix (`end`) selects its unit. `least` is the lowest maximum for the axis. */
 const UNITS = [
   { end: '_bytes', title: 'Throughput', format: byteRate, base: 1024, least: 1024 },
+  { end: '_space', title: 'Capacity', format: bytes, base: 1024, least: 1024 },
   { end: '_ops', title: 'Operations', format: rate, base: 1000, least: 2 },
   { end: '_us', title: 'Latency', format: (us) => latency(us === null ? null : us / 1e6), base: 1000, least: 100 },
 ];

@@ -1,37 +1,25 @@
 // The navigation between views, and the frame around each provisioning list.
 
+import { configuration } from './configuration.js';
 import { h } from './dom.js';
-import { bytes, count, percent, plural, sentence } from './format.js';
+import { count, sentence } from './format.js';
 import { table } from './lists.js';
 import { refresh } from './poll.js';
 import { hosts } from './pool-hosts.js';
 import { schedules, snapshots } from './pool-snapshots.js';
 import { volumes } from './pool-volumes.js';
+import { newPool, pools } from './pools.js';
 import { PAGE_SIZE, VIEW_NAMES, cursors, cursorsKey, listPath, poolName, poolNames, search, viewName } from './route.js';
 import { choose, store } from './store.js';
-import { code, item, meter, note, quiet, select, status } from './widgets.js';
+import { note, quiet, select } from './widgets.js';
 
 const LISTS = { volumes, snapshots, schedules, hosts };
-const LEVELS = { online: 'ok', degraded: 'warn', offline: 'bad' };
 
 export function viewLinks() {
-  if (poolNames().length === 0 && !viewName()) return null;
+  if (poolNames().length === 0 && !viewName() && !store.session.superuser) return null;
   const link = (name) => h('a', { key: name, href: `#/${name}`, 'aria-current': (viewName() ?? 'status') === name && 'page' }, sentence(name));
-  return ['status', ...VIEW_NAMES].map(link);
-}
-
-function pool({ name, state, node, replicated, portals, usage, problems }) {
-  const tile = (label, used, total) =>
-    h('div', { key: label }, h('dt', {}, label), h('dd', {}, meter(used / total, `${label} of ${name}`, `${bytes(used)} of ${bytes(total)} (${percent(used / total)})`)));
-  const counts = usage ? [plural(usage.volumes, 'volume'), plural(usage.snapshots, 'snapshot')] : [];
-  const facts = [node && `on ${node}`, replicated ? 'replicated' : 'not replicated', portals.join(', '), ...counts];
-  const tiles = usage && [
-    tile('Used space', usage.used_bytes, usage.size_bytes),
-    tile('Provisioned space', usage.provisioned_bytes, usage.size_bytes),
-    tile('Metadata', usage.metadata_used_bytes, usage.metadata_bytes),
-  ];
-  const notes = problems.map((problem) => note(LEVELS[state], sentence(problem)));
-  return item({ name, state: status(LEVELS[state], state), facts }, notes, tiles && h('dl', { class: 'tiles' }, tiles));
+  const isShown = (name) => name !== 'configuration' || (store.session.superuser && store.overview?.cluster);
+  return ['status', ...VIEW_NAMES].filter(isShown).map(link);
 }
 
 function load(choice, value) {
@@ -57,11 +45,13 @@ function list(name, { columns, keyOf = (row) => row.name }) {
 export function provisioning() {
   const name = viewName();
   const card = (tools, ...body) => h('section', { class: 'card', key: name }, h('header', {}, h('h2', {}, sentence(name)), h('div', { class: 'tools' }, tools)), body);
+  if (name === 'configuration') {
+    const { page, failure } = store.list?.path === listPath() ? store.list : {};
+    return page ? configuration(page) : card(null, failure ? note('bad', sentence(failure)) : h('p', { class: 'empty' }, 'Loading…'));
+  }
   if (store.failures.pools) return card(null, note('bad', sentence(store.failures.pools)));
   if (!store.pools) return card(null, h('p', { class: 'empty' }, 'Loading…'));
-  if (name === 'pools' || !poolName()) {
-    return card(null, store.pools.items.map(pool), h('p', { class: 'empty' }, 'To add a pool, run ', code('plinth pool create NAME --disk DEV'), ' as root.'));
-  }
+  if (name === 'pools' || !poolName()) return card(newPool(), pools());
   const choice = name !== 'hosts' && select('Pool', poolNames().map((one) => [one, one]), poolName(), (one) => load('pool', one));
   return card([choice, LISTS[name].create(poolName())], list(name, LISTS[name]));
 }

@@ -72,14 +72,21 @@ fn call_daemon<O: Operation>(cache: &StatusCache, request: &O::Request) -> Resul
     tool::request::<O>(&cache.options.root, request, tool::SHORT_REQUEST_TIMEOUT).map_err(Error::msg)
 }
 
-fn command(action: &Action) -> Vec<&str> {
-    match action {
+fn command(action: &Action) -> Vec<String> {
+    let words = match action {
+        Action::Pool(action) => return action.command(),
+        Action::Configure(_) => Vec::new(),
         Action::Move { service, to } => vec!["clusvcadm", "-r", service, "-m", to],
         Action::Drain { node } => vec!["pcs", "node", "standby", node, "--wait"],
         Action::Undrain { node } => vec!["pcs", "node", "unstandby", node, "--wait"],
         Action::Verify { resource, .. } => vec!["drbdadm", "verify", resource],
         Action::Drill => vec!["plinth", "fence", "--drill"],
-    }
+    };
+    words.into_iter().map(str::to_owned).collect()
+}
+
+fn borrowed(words: &[String]) -> Vec<&str> {
+    words.iter().map(String::as_str).collect()
 }
 
 /// Plans `action` against the current state, without changing anything.
@@ -92,12 +99,14 @@ pub async fn plan(app: &AppState, action: &Action) -> Result<Plan, ApiError> {
         let plan = match (&action, stall_reason) {
             (Action::Verify { host, resource }, _) => plan_verify(&overview, host, resource),
             (Action::Drill, _) => plan_drill(&overview),
+            (Action::Pool(action), _) => action.plan(&overview.machine),
             (_, Some(reason)) => Err(Error::msg(reason)),
+            (Action::Configure(edit), _) => edit.plan(&cache.options.root),
             (Action::Move { service, to }, _) => plan_move(&cache, &overview, service, to),
             (Action::Drain { node }, _) => plan_drain(&cache, &overview, node, true),
             (Action::Undrain { node }, _) => plan_drain(&cache, &overview, node, false),
         };
-        Ok(Plan { command: shell_quoted(&command(&action)), ..plan? })
+        Ok(Plan { command: shell_quoted(&borrowed(&command(&action))), ..plan? })
     };
     run_blocking(work).await.map_err(|error| ApiError::Refused(format!("{error:#}")))
 }
@@ -253,13 +262,16 @@ async fn execute(app: &AppState, action: Action) -> Result<String> {
     }
     let cache = Arc::clone(&app.cache);
     run_blocking(move || {
-        let (succeeded, output) = cache.run(&command(&action), ACTION_TIMEOUT)?;
+        if let Action::Configure(edit) = &action {
+            return edit.execute(&cache.options.root);
+        }
+        let (succeeded, output) = cache.run(&borrowed(&command(&action)), ACTION_TIMEOUT)?;
         match &action {
             _ if !succeeded => Err(Error::msg(output)),
             Action::Move { service, to } => check_service_moved(&cache, service, to),
             Action::Drain { node } => check_node_drained(&cache, node),
             Action::Undrain { node } => Ok(format!("{node} can run services again.")),
-            Action::Verify { .. } | Action::Drill => Ok(output),
+            Action::Verify { .. } | Action::Drill | Action::Pool(_) | Action::Configure(_) => Ok(output),
         }
     })
     .await

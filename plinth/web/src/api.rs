@@ -8,6 +8,7 @@
 //! | `GET overview` | | [`Overview`] |
 //! | `GET history` | | [`History`] |
 //! | `GET events` | | [`Events`] |
+//! | `GET configuration` | | The objects that a [`ConfEdit`] changes; only for superusers |
 //! | `POST explain` | [`ExplainTopic`] | [`Explanation`] |
 //! | `POST plan` | [`Action`] | [`Plan`]: nothing is changed |
 //! | `POST confirm` | [`Confirm`] | [`Job`], immediately; [`Overview::jobs`] reports the result |
@@ -21,6 +22,9 @@
 #![allow(missing_docs, reason = "a field is documented only if its name does not explain it")]
 
 use serde::{Deserialize, Serialize};
+
+pub use crate::configuration::ConfEdit;
+pub use crate::pool_actions::PoolAction;
 
 /// The path prefix of the API.
 pub const PREFIX: &str = "/api/v1";
@@ -93,6 +97,10 @@ pub enum Action {
         resource: String,
     },
     Drill,
+    /// Needs a superuser.
+    Configure(ConfEdit),
+    /// Needs a superuser.
+    Pool(PoolAction),
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -120,6 +128,7 @@ data! {
     pub struct Session {
         pub user: String,
         pub view_only: bool,
+        pub superuser: bool,
         pub csrf: String,
         /// The host that serves the UI.
         pub machine: String,
@@ -421,13 +430,13 @@ data! {
 
     /// The time series of one object's traffic.
     pub struct TrafficSeries {
-        /// `target`, `replica`, `file_system` or `balancer`.
+        /// `target`, `replica`, `file_system`, `balancer` or `pool`.
         pub kind: String,
         pub machine: String,
         /// The object's name: [`Target::name`], `RESOURCE/VOLUME`, [`FileSystem::name`] or [`Balancer::name`].
         pub name: String,
         /// The names of the values that follow the time in each point. A name's suffix gives the unit: `_bytes` is bytes per second,
-        /// `_ops` is operations per second, and `_us` is microseconds.
+        /// `_ops` is operations per second, `_us` is microseconds, and `_space` is bytes.
         pub columns: Vec<String>,
         /// `[at_ms, value...]`, oldest first, at irregular intervals. A latency is null if there were no requests.
         pub points: Vec<Vec<Option<f64>>>,
@@ -466,7 +475,7 @@ data! {
         /// What will happen, in order.
         pub steps: Vec<String>,
         pub warnings: Vec<String>,
-        /// The equivalent shell command.
+        /// The equivalent shell command, or empty.
         pub command: String,
     }
 

@@ -9,8 +9,8 @@ use control::{CallError, Failure};
 use serde_json::json;
 use tool::{ExitError, Table, Terminal, arguments};
 
-use crate::users::{self, PASSWORD_BYTES_MAX};
-use crate::{GetEndpoint, WebEndpoint};
+use crate::users::{self, PASSWORD_BYTES_MAX, Role};
+use crate::{GetEndpoint, WebEndpoint, cluster_users};
 
 const NO_USER: &str = "No users exist, so nobody can log in. Create one with `plinth web passwd USER`.\n";
 
@@ -37,6 +37,12 @@ enum Command {
         /// Let the user run actions too (the default for a new user)
         #[arg(long, conflicts_with = "view_only")]
         admin: bool,
+        /// Also let the user change pools, fence devices and services, which is equivalent to root on all nodes
+        #[arg(long, conflicts_with_all = ["view_only", "admin"])]
+        superuser: bool,
+        /// Store the user in cluster.conf, for all nodes. Later changes to that user also apply to all nodes
+        #[arg(long)]
+        cluster: bool,
         /// Read the password as one line from standard input instead of prompting
         #[arg(long)]
         stdin: bool,
@@ -63,8 +69,12 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     };
     let result = match command {
         None => show(json, t),
-        Some(Command::Passwd { user, view_only, admin, stdin }) => {
-            passwd(&user, (view_only || admin).then_some(view_only), stdin, json, t)
+        Some(Command::Passwd { user, view_only, admin, superuser, cluster, stdin }) => {
+            let role = Role::ALL
+                .into_iter()
+                .zip([view_only, admin, superuser])
+                .find_map(|(role, is_set)| is_set.then_some(role));
+            passwd(&user, role, cluster, stdin, json, t)
         }
         Some(Command::Users) => list(json, t),
         Some(Command::Remove { user }) => remove(&user, json, t),
@@ -92,19 +102,16 @@ fn show(as_json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
     Ok(())
 }
 
-fn role_name(view_only: bool) -> &'static str {
-    if view_only { "view-only" } else { "admin" }
-}
-
 fn list(as_json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
-    let users = users::read(&t.root)?;
+    let (users, shared) = (users::read(&t.root)?, cluster_users::read(&t.root)?);
     if as_json {
-        let to_json =
-            |(name, user): (&String, &users::User)| json!({ "user": name, "view_only": user.view_only });
+        let to_json = |(name, user): (&String, &users::User)| json!({ "user": name, "view_only": user.view_only, "superuser": user.superuser, "cluster": shared.contains_key(name) });
         return Ok(t.json(&users.iter().map(to_json).collect::<Vec<_>>())?);
     }
     let mut table = Table::new(["USER", "ACCESS"]);
-    table.extend(users.iter().map(|(name, user)| [name.clone(), role_name(user.view_only).to_owned()]));
+    let scope = |name| if shared.contains_key(name) { ", on all nodes" } else { "" };
+    table
+        .extend(users.iter().map(|(name, user)| [name.clone(), user.role().name().to_owned() + scope(name)]));
     t.print(&if users.is_empty() { NO_USER.into() } else { table.to_string() });
     Ok(())
 }
@@ -120,18 +127,23 @@ fn remove(user: &str, as_json: bool, t: &mut Terminal<'_>) -> Result<(), ExitErr
 
 fn passwd(
     user: &str,
-    view_only: Option<bool>,
+    role: Option<Role>,
+    cluster: bool,
     stdin: bool,
     as_json: bool,
     t: &mut Terminal<'_>,
 ) -> Result<(), ExitError> {
     users::check_name(user)?;
     let password = if stdin { read_password_line(t)? } else { prompt_password(t)? };
-    let view_only = users::set(&t.root, user, &password, view_only)?;
+    let (role, scope) = if cluster || cluster_users::read(&t.root)?.contains_key(user) {
+        (users::set_in_cluster(&t.root, user, &password, role)?, "all nodes")
+    } else {
+        (users::set(&t.root, user, &password, role)?, "this host")
+    };
     if as_json {
-        return Ok(t.json(&json!({ "user": user, "view_only": view_only }))?);
+        return Ok(t.json(&json!({ "user": user, "view_only": role == Role::ViewOnly }))?);
     }
-    t.print(&format!("{user} has {} access to the web UI on this host.\n", role_name(view_only)));
+    t.print(&format!("{user} has {} access to the web UI on {scope}.\n", role.name()));
     Ok(())
 }
 

@@ -21,6 +21,7 @@ pub const TARGET: &str = "target";
 pub const REPLICA: &str = "replica";
 pub const FILE_SYSTEM: &str = "file_system";
 pub const BALANCER: &str = "balancer";
+pub const POOL: &str = "pool";
 
 /// The column names for an object of this `kind`, in the order of its counters. For a `_us` column, the counter is the total
 /// latency in nanoseconds, and the number of operations is two columns to its left.
@@ -30,6 +31,7 @@ fn columns(kind: &str) -> &'static [&'static str] {
         REPLICA => &["read_bytes", "write_bytes", "sent_bytes", "received_bytes"],
         FILE_SYSTEM => &["request_ops", "lock_wait_ops"],
         BALANCER => &["connection_ops", "in_bytes", "out_bytes"],
+        POOL => &["used_space", "total_space"],
         _ => &[],
     }
 }
@@ -111,6 +113,7 @@ fn point(columns: &[&str], before: &Sample, now: &Sample) -> Vec<Option<f64>> {
             true => {
                 delta(index)? / 1000.0 / delta(index.checked_sub(2)?).filter(|commands| *commands > 0.0)?
             }
+            false if column.ends_with("_space") => *now.1.get(index)? as f64,
             false => delta(index)? * 1000.0 / (now.0 - before.0) as f64,
         };
         Some((value * 10.0).round() / 10.0)

@@ -16,20 +16,20 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use axum::{Extension, Router};
 use base::lock;
-use service::sandbox::Sandboxed;
-use tokio::sync::{mpsc, oneshot};
 use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
+use service::sandbox::Sandboxed;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpListener;
+use tokio::sync::{mpsc, oneshot};
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 
 use crate::guard::{BODY_BYTES_MAX, CLIENT_TIMEOUT};
 use crate::relay::{self, DaemonMessage, RelayedRequest, RelayedResponse};
-use crate::tls::TlsIdentity;
 use crate::throttle::ConnectionLimiter;
+use crate::tls::TlsIdentity;
 
 const CONNECTIONS_MAX: usize = 128;
 /// The limit per client address. A browser opens six connections.
@@ -55,15 +55,19 @@ struct HttpServer {
 fn serve(listener: std::net::TcpListener, daemon: UnixStream) -> io::Result<()> {
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
         let ((mut input, daemon), (tls, last_id, pending)) = (relay::split(daemon)?, Default::default());
-        let (server, mut listener) = (Arc::new(HttpServer { tls, daemon, last_id, pending }), Some(listener.try_into()?));
+        let (server, mut listener) =
+            (Arc::new(HttpServer { tls, daemon, last_id, pending }), Some(listener.try_into()?));
         loop {
             match relay::receive(&mut input, u32::MAX).await {
                 Ok(DaemonMessage::Identity(identity)) => {
-                    *lock(&server.tls) = identity.map(TlsIdentity::acceptor).transpose().map_err(io::Error::other)?;
+                    *lock(&server.tls) =
+                        identity.map(TlsIdentity::acceptor).transpose().map_err(io::Error::other)?;
                     listener.take().map(|listener| tokio::spawn(accept(listener, Arc::clone(&server))));
                 }
                 // The client may have left.
-                Ok(DaemonMessage::Response(id, response)) => drop(lock(&server.pending).remove(&id).map(|client| client.send(response))),
+                Ok(DaemonMessage::Response(id, response)) => {
+                    drop(lock(&server.pending).remove(&id).map(|client| client.send(response)))
+                }
                 Err(e) if e.kind() == io::ErrorKind::UnexpectedEof => return Ok(()),
                 Err(e) => return Err(e),
             }
@@ -71,7 +75,11 @@ fn serve(listener: std::net::TcpListener, daemon: UnixStream) -> io::Result<()> 
     })
 }
 
-async fn forward(State(server): State<Arc<HttpServer>>, Extension(from): Extension<IpAddr>, request: Request) -> Result<Response, StatusCode> {
+async fn forward(
+    State(server): State<Arc<HttpServer>>,
+    Extension(from): Extension<IpAddr>,
+    request: Request,
+) -> Result<Response, StatusCode> {
     let (head, body) = request.into_parts();
     // The daemon rejects an oversized or missing body in its own order of checks.
     let body = match timeout(CLIENT_TIMEOUT, to_bytes(body, BODY_BYTES_MAX)).await {
@@ -82,10 +90,14 @@ async fn forward(State(server): State<Arc<HttpServer>>, Extension(from): Extensi
     let slot = server.daemon.reserve().await.map_err(|_| StatusCode::SERVICE_UNAVAILABLE)?;
     let (id, (sender, response)) = (server.last_id.fetch_add(1, Ordering::Relaxed), oneshot::channel());
     lock(&server.pending).insert(id, sender);
-    let (method, uri, headers) = (head.method.to_string(), head.uri.to_string(), relay::flatten(&head.headers));
+    let (method, uri, headers) =
+        (head.method.to_string(), head.uri.to_string(), relay::flatten(&head.headers));
     slot.send(RelayedRequest { id, from, method, uri, headers, body });
-    let RelayedResponse { status, headers, body } = response.await.map_err(|_| StatusCode::SERVICE_UNAVAILABLE)?;
-    let head = headers.into_iter().fold(Response::builder().status(status), |head, (name, value)| head.header(name, value));
+    let RelayedResponse { status, headers, body } =
+        response.await.map_err(|_| StatusCode::SERVICE_UNAVAILABLE)?;
+    let head = headers
+        .into_iter()
+        .fold(Response::builder().status(status), |head, (name, value)| head.header(name, value));
     head.body(Body::from(body)).map_err(|_| StatusCode::INTERNAL_SERVER_ERROR)
 }
 

@@ -21,8 +21,10 @@
 mod actions;
 pub mod api;
 mod assets;
+mod cluster_users;
 mod cluster_view;
 mod command;
+mod configuration;
 mod events;
 mod explain;
 mod facts;
@@ -34,6 +36,7 @@ mod peer_channel;
 mod peer_server;
 mod peers;
 mod pollers;
+mod pool_actions;
 mod provisioning;
 mod relay;
 mod report;
@@ -58,9 +61,9 @@ use serde::{Deserialize, Serialize};
 
 pub use command::{main, run};
 pub use facts::ServedTarget;
-pub use http::SERVER;
 #[cfg(feature = "fuzzing")]
 pub use guard::fuzz as fuzz_request;
+pub use http::SERVER;
 #[cfg(feature = "fuzzing")]
 pub use overview::fuzz as fuzz_report;
 
@@ -126,8 +129,8 @@ impl WebServer {
         // Commands run in a different working directory, so the root must be absolute.
         options.root = Root::new(std::path::absolute(options.root.dir())?);
         let requested = options.address;
-        let listener =
-            service::sandbox::listen(requested).with_context(|| format!("cannot listen on TCP {requested}"))?;
+        let listener = service::sandbox::listen(requested)
+            .with_context(|| format!("cannot listen on TCP {requested}"))?;
         options.address = listener.local_addr()?;
         let tls = is_encrypted(requested).then(|| tls::load(&options.root, requested.ip())).transpose()?;
         let (identity, fingerprint) = tls.unzip();
@@ -143,7 +146,12 @@ impl WebServer {
         let app = Arc::new(AppState::new(Arc::clone(&cache)));
         {
             let _runtime_guard = runtime.enter();
-            runtime.spawn(relay::supervise(listener, identity.subscribe(), routes::router(app), Arc::clone(&cache)));
+            runtime.spawn(relay::supervise(
+                listener,
+                identity.subscribe(),
+                routes::router(app),
+                Arc::clone(&cache),
+            ));
             runtime.spawn(peer_server::serve(Arc::clone(&cache)));
         }
         let (shutdown_sender, shutdown_receiver) = tokio::sync::oneshot::channel();
@@ -175,8 +183,8 @@ impl WebServer {
         match is_encrypted(*address).then(|| tls::load(root, address.ip())).transpose() {
             Ok(tls) => {
                 let (identity, fingerprint) = tls.unzip();
-self.identity.send_replace(identity);
-self.listening.fingerprint = fingerprint;
+                self.identity.send_replace(identity);
+                self.listening.fingerprint = fingerprint;
                 lock(&self.cache.local_problems).remove(PROBLEM_KEY);
             }
             Err(error) => {

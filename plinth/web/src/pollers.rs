@@ -22,7 +22,7 @@ use lvs_engine::api::ServiceReport;
 use replicator_engine::api::{EventBatch, EventsRequest, ResourceStatus, op};
 
 use crate::facts::{ClusterFacts, StatusSummary};
-use crate::history::{BALANCER, FILE_SYSTEM, REPLICA, TARGET};
+use crate::history::{BALANCER, FILE_SYSTEM, POOL, REPLICA, TARGET};
 use crate::status_cache::{StatusCache, ViewerPresence};
 use crate::storage_view::file_system_name;
 use crate::{ListTargets, events, lock, now_ms, volume_groups};
@@ -103,13 +103,14 @@ const fn on_demand(
     Poller { subsystem, min_presence, idle_interval_s: 3600, run_poll }
 }
 
-static POLLERS: [Poller; 11] = [
+static POLLERS: [Poller; 12] = [
     always(CLUSTER, 2, cluster),
     always(SERVICES, 2, services),
     always(REPLICAS, 6, replicas),
     always(MOUNTS, 6, mounts),
     always(TARGETS, 6, targets),
     always("imported disks", 6, disks),
+    always("pools", 6, pools),
     always(BALANCERS, 6, balancers),
     on_demand(ViewerPresence::Remote, STATUS, status),
     on_demand(ViewerPresence::Remote, VOLUMES, volumes),
@@ -174,6 +175,13 @@ fn record_sample(cache: &StatusCache, kind: &str, name: &str, counters: Vec<u64>
 fn status(cache: &StatusCache, _: &mut PollerState) -> PollResult {
     let status = query::<GetStatus<StatusSummary>>(cache)?;
     lock(&cache.facts).status = status;
+    Ok(())
+}
+
+fn pools(cache: &StatusCache, _: &mut PollerState) -> PollResult {
+    for (name, usage) in query::<pool_client::operations::ListUsage>(cache)?.unwrap_or_default() {
+        record_sample(cache, POOL, &name, vec![usage.used_bytes, usage.size_bytes]);
+    }
     Ok(())
 }
 

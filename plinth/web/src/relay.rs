@@ -58,7 +58,10 @@ pub fn flatten(headers: &HeaderMap) -> Headers {
     headers.iter().map(|(name, value)| (name.to_string(), value.as_bytes().to_vec())).collect()
 }
 
-async fn write_messages<T: Serialize>(mut socket: OwnedWriteHalf, mut queue: mpsc::Receiver<T>) -> io::Result<()> {
+async fn write_messages<T: Serialize>(
+    mut socket: OwnedWriteHalf,
+    mut queue: mpsc::Receiver<T>,
+) -> io::Result<()> {
     while let Some(message) = queue.recv().await {
         let bytes = postcard::to_stdvec(&message).map_err(io::Error::other)?;
         socket.write_u32(bytes.len().try_into().map_err(io::Error::other)?).await?;
@@ -68,15 +71,19 @@ async fn write_messages<T: Serialize>(mut socket: OwnedWriteHalf, mut queue: mps
 }
 
 /// Returns the socket's input, and a queue for its output. After a failed write, the other end reads the end of the stream.
-pub fn split<T: Serialize + Send + 'static>(socket: std::os::unix::net::UnixStream) -> io::Result<(OwnedReadHalf, mpsc::Sender<T>)> {
+pub fn split<T: Serialize + Send + 'static>(
+    socket: std::os::unix::net::UnixStream,
+) -> io::Result<(OwnedReadHalf, mpsc::Sender<T>)> {
     socket.set_nonblocking(true)?;
-    let ((input, output), (sender, queue)) = (UnixStream::from_std(socket)?.into_split(), mpsc::channel(QUEUED_MESSAGES_MAX));
+    let ((input, output), (sender, queue)) =
+        (UnixStream::from_std(socket)?.into_split(), mpsc::channel(QUEUED_MESSAGES_MAX));
     tokio::spawn(write_messages(output, queue));
     Ok((input, sender))
 }
 
 pub async fn receive<T: DeserializeOwned>(socket: &mut OwnedReadHalf, bytes_max: u32) -> io::Result<T> {
-    let len = Some(socket.read_u32().await?).filter(|len| *len <= bytes_max).ok_or(io::ErrorKind::InvalidData)?;
+    let len =
+        Some(socket.read_u32().await?).filter(|len| *len <= bytes_max).ok_or(io::ErrorKind::InvalidData)?;
     let mut bytes = vec![0; len as usize];
     socket.read_exact(&mut bytes).await?;
     postcard::from_bytes(&bytes).map_err(io::Error::other)
@@ -85,15 +92,28 @@ pub async fn receive<T: DeserializeOwned>(socket: &mut OwnedReadHalf, bytes_max:
 async fn respond(router: Router, request: RelayedRequest) -> Result<RelayedResponse> {
     let head = Request::builder().method(request.method.as_str()).uri(request.uri).extension(request.from);
     let head = request.headers.into_iter().fold(head, |head, (name, value)| head.header(name, value));
-    let (head, body) = TowerToHyperService::new(router).call(head.body(Body::from(request.body))?).await?.into_parts();
-    Ok(RelayedResponse { status: head.status.as_u16(), headers: flatten(&head.headers), body: to_bytes(body, usize::MAX).await?.into() })
+    let (head, body) =
+        TowerToHyperService::new(router).call(head.body(Body::from(request.body))?).await?.into_parts();
+    Ok(RelayedResponse {
+        status: head.status.as_u16(),
+        headers: flatten(&head.headers),
+        body: to_bytes(body, usize::MAX).await?.into(),
+    })
 }
 
 /// Starts the HTTP process, and replaces it whenever it fails.
-pub async fn supervise(listener: TcpListener, identity: watch::Receiver<Option<TlsIdentity>>, router: Router, cache: Arc<StatusCache>) {
+pub async fn supervise(
+    listener: TcpListener,
+    identity: watch::Receiver<Option<TlsIdentity>>,
+    router: Router,
+    cache: Arc<StatusCache>,
+) {
     let permits = Arc::new(Semaphore::new(REQUESTS_MAX));
     while let Err(error) = serve(&listener, identity.clone(), &router, &permits, &cache).await {
-        cache.set_problem("http", Some(format!("the web UI's HTTP process has failed, and is being restarted: {error}")));
+        cache.set_problem(
+            "http",
+            Some(format!("the web UI's HTTP process has failed, and is being restarted: {error}")),
+        );
         tokio::time::sleep(RESTART_DELAY).await;
     }
 }
@@ -120,12 +140,17 @@ async fn serve(
     loop {
         let permit = Arc::clone(permits).acquire_owned().await?;
         let request: RelayedRequest = receive(&mut input, REQUEST_BYTES_MAX).await?;
-        let (id, output, handler) = (request.id, output.clone(), tokio::spawn(respond(router.clone(), request)));
+        let (id, output, handler) =
+            (request.id, output.clone(), tokio::spawn(respond(router.clone(), request)));
         tokio::spawn(async move {
             let _permit = permit;
             let response = handler.await.unwrap_or_else(|panic| Err(panic.into())).unwrap_or_else(|error| {
                 tracing::warn!(%error, "cannot handle a web request");
-                RelayedResponse { status: StatusCode::INTERNAL_SERVER_ERROR.as_u16(), headers: Vec::new(), body: Vec::new() }
+                RelayedResponse {
+                    status: StatusCode::INTERNAL_SERVER_ERROR.as_u16(),
+                    headers: Vec::new(),
+                    body: Vec::new(),
+                }
             });
             output.send(DaemonMessage::Response(id, response)).await.ok()
         });

@@ -59,6 +59,7 @@ impl AppState {
         json(&api::Session {
             user: caller.name,
             view_only: caller.user.view_only,
+            superuser: caller.user.superuser,
             csrf: caller.csrf,
             machine: self.cache.name(),
             version: env!("CARGO_PKG_VERSION").into(),
@@ -72,6 +73,7 @@ pub fn router(app: Arc<AppState>) -> Router {
         .route("/overview", get(overview))
         .route("/history", get(history))
         .route("/events", get(events))
+        .route("/configuration", get(configuration))
         .route("/explain", post(explain))
         .route("/plan", post(plan))
         .route("/confirm", post(confirm))
@@ -116,6 +118,17 @@ impl FromRequestParts<Arc<AppState>> for AuthenticatedUser {
 
 fn require_admin(caller: &AuthenticatedUser) -> Result<(), ApiError> {
     if caller.user.view_only { Err(ApiError::Forbidden("this user has view-only access")) } else { Ok(()) }
+}
+
+fn require_superuser(caller: &AuthenticatedUser) -> Result<(), ApiError> {
+    let refusal = ApiError::Forbidden("this needs a user from `plinth web passwd USER --superuser`");
+    (caller.user.role() == users::Role::Superuser).then_some(()).ok_or(refusal)
+}
+
+async fn configuration(State(app): AppStateExtractor, caller: AuthenticatedUser) -> RouteResult {
+    require_superuser(&caller)?;
+    let shown = run_blocking(move || crate::configuration::show(&app.cache.options.root)).await;
+    Ok(json(&shown.map_err(|error| ApiError::Refused(format!("{error:#}")))?))
 }
 
 async fn file(uri: Uri) -> RouteResult {
@@ -183,6 +196,9 @@ async fn explain(State(app): AppStateExtractor, _: AuthenticatedUser, request_bo
 async fn plan(State(app): AppStateExtractor, caller: AuthenticatedUser, request_body: Body) -> RouteResult {
     require_admin(&caller)?;
     let action: Action = body(request_body).await?;
+    if matches!(action, Action::Configure(_) | Action::Pool(_)) {
+        require_superuser(&caller)?;
+    }
     let plan = actions::plan(&app, &action).await?;
     Ok(json(&lock(&app.sessions).offer(&caller, action, plan, Instant::now())?))
 }

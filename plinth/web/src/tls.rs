@@ -28,7 +28,10 @@ pub struct TlsIdentity {
 
 impl TlsIdentity {
     pub fn acceptor(self) -> Result<TlsAcceptor> {
-        #[allow(deprecated, reason = "it lacks post-quantum key exchange, and the other provider needs cmake")]
+        #[allow(
+            deprecated,
+            reason = "it lacks post-quantum key exchange, and the other provider needs cmake"
+        )]
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let key = PrivateKeyDer::try_from(self.key).map_err(anyhow::Error::msg)?;
         let config = rustls::ServerConfig::builder_with_provider(provider)
@@ -57,11 +60,13 @@ pub fn load(root: &Root, address: IpAddr) -> Result<(TlsIdentity, String)> {
     let fingerprint: Vec<String> = Sha256::digest(first).iter().map(|byte| format!("{byte:02X}")).collect();
     let secret = PrivateKeyDer::from_pem_file(&key)
         .map_err(|e| anyhow!("{}: {e}; expected a PEM private key without a passphrase", key.display()))?;
-    let identity = TlsIdentity { chain: chain.iter().map(|der| der.to_vec()).collect(), key: secret.secret_der().to_vec() };
-    identity.clone().acceptor()
-        .with_context(|| {
-            format!("cannot use certificate {} with key {}", certificate.display(), key.display())
-        })?;
+    let identity = TlsIdentity {
+        chain: chain.iter().map(|der| der.to_vec()).collect(),
+        key: secret.secret_der().to_vec(),
+    };
+    identity.clone().acceptor().with_context(|| {
+        format!("cannot use certificate {} with key {}", certificate.display(), key.display())
+    })?;
     Ok((identity, fingerprint.join(":")))
 }
 

@@ -1,7 +1,8 @@
 //! The API's operations.
 
 use pool_catalog::api::{
-    ConnectionSteps, Edit, Outcome, Page, Query, ScheduleView, SnapshotName, SnapshotView, VolumeView,
+    Command, ConnectionSteps, Edit, Outcome, Page, PoolActivity, Query, ScheduleView, SnapshotName,
+    SnapshotView, VolumeView,
 };
 use pool_catalog::{AuditEntry, PoolResult};
 use schemars::JsonSchema;
@@ -64,6 +65,9 @@ fn pools_and_volumes() -> Vec<Endpoint> {
         })
         .paged(),
         Endpoint::new(Get, "/pools/{pool}", "get_pool", |call, ()| call.client.pool(&call.get("pool"))),
+        Endpoint::new(Get, "/pools/{pool}/activity", "get_pool_activity", |call, ()| {
+            call.client.send::<PoolActivity>(&call.get("pool"), Command::Activity)
+        }),
         Endpoint::new(Get, "/pools/{pool}/audit", "list_audit_entries", |call, ()| {
             call.query::<Page<AuditEntry>>(Query::Audit(call.page()))
         })

@@ -44,7 +44,13 @@ pub fn register(registry: &mut CaseRegistry<'_, '_>) {
         .timeout(LONG_TIMEOUT);
     registry
         .add("e2e::web::chromium_provisions_a_volume", |scratch| {
-            run(scratch, &[("provisioning", provisioning::volume_lifecycle)])
+            run(
+                scratch,
+                &[
+                    ("provisioning", provisioning::volume_lifecycle),
+                    ("configuration", provisioning::cluster_configuration),
+                ],
+            )
         })
         .timeout(LONG_TIMEOUT);
 }

@@ -1,4 +1,4 @@
-//! Creates, maps, snapshots and deletes a volume with the keyboard.
+//! Creates, maps, snapshots and deletes a volume, and edits the cluster, with the keyboard.
 
 use anyhow::{Result, ensure};
 
@@ -19,6 +19,46 @@ fn submit(browser: &Browser, label: &str, fields: &[(&str, &str)]) -> Result<()>
     browser.press("#submit")
 }
 
+/// Confirms a plan that mentions `step`, and waits for `result`.
+fn confirm(browser: &Browser, step: &str, result: &str) -> Result<()> {
+    browser.wait_for_text("dialog", &[step])?;
+    browser.press("#agree")?;
+    browser.wait_for_text("dialog", &[result])?;
+    browser.press_keys([ESCAPE])
+}
+
+pub fn cluster_configuration(fixture: &WebUiFixture) -> Result<()> {
+    let browser = &fixture.browser;
+    let store = |step, row| {
+        confirm(browser, step, "All members use")
+            .and_then(|()| browser.wait_for_text("#provisioning", &[row]).map(drop))
+    };
+    browser.press("#views a[href='#/configuration']")?;
+    submit(
+        browser,
+        "New failover domain",
+        &[("name", "second"), ("restricted", " "), ("children", "failoverdomainnode name=web2")],
+    )?;
+    store("add restricted", "name=web2")?;
+    submit(
+        browser,
+        "New service",
+        &[("name", "app"), ("domain", "second"), ("children", "script name=app file=/bin/true")],
+    )?;
+    browser.wait_for_text("dialog", &["add script", "start", "web2"])?;
+    fixture.screenshot_and_audit("configuration-preview")?;
+    store("add script", "/bin/true")?;
+    submit(browser, "New fence device", &[("name", "spare"), ("agent", "fence_plinth"), ("ipaddr", "san1")])?;
+    store("fence drill", "spare")?;
+    fixture.screenshot_and_audit("configuration")?;
+    fixture.run_on_host(
+        "web2",
+        "timeout 30 sh -c 'until clustat | grep \"service:app *web2 *started\"; do sleep 0.2; done'",
+    )?;
+    browser.press("button[aria-label='Delete app']")?;
+    store("stop", "None.")
+}
+
 pub fn volume_lifecycle(fixture: &WebUiFixture) -> Result<()> {
     let browser = &fixture.browser;
     let view = |name: &str| {
@@ -31,13 +71,13 @@ pub fn volume_lifecycle(fixture: &WebUiFixture) -> Result<()> {
         fixture.screenshot_and_audit(screenshot)?;
         browser.press_keys([ESCAPE])
     };
-    fixture.run_on_host(
-        HOST,
-        "truncate -s 128M /srv/pool.img && plinth pool create tank --disk /srv/pool.img",
-    )?;
-    fixture.run_on_host(HOST, "for n in $(seq 10 39); do plinth volume create tank/vm$n --size 1M; done")?;
+    fixture.run_on_host(HOST, "truncate -s 128M /srv/pool.img")?;
     fixture.open_and_log_in(HOST)?;
     view("pools")?;
+    submit(browser, "New pool on web1", &[("name", "tank"), ("disk", "/srv/pool.img")])?;
+    confirm(browser, "format the disk", "online")?;
+    fixture.run_on_host(HOST, "for n in $(seq 10 39); do plinth volume create tank/vm$n --size 1M; done")?;
+    browser.wait_for_text("#provisioning .graphs", &["Capacity"])?;
     browser.wait_for_text("#provisioning .item", &["tank", "online", "30 volumes"])?;
     fixture.screenshot_and_audit("pools")?;
 

@@ -1,0 +1,54 @@
+//! The users in cluster.conf, who can log in on every node. They take precedence over a host's own users.
+
+use std::collections::BTreeMap;
+use std::io::ErrorKind;
+
+use anyhow::{Context as _, Error, Result};
+use base::Root;
+use ha_conf::draft::{Draft, Element};
+use ha_engine::CONF_PATH;
+
+use crate::configuration;
+use crate::users::{Role, User};
+
+const SECTION: &str = "webusers";
+const USER: &str = "webuser";
+
+/// A removed user has no record, but remains listed. Otherwise a host's own user of that name would become valid again.
+pub fn read(root: &Root) -> Result<BTreeMap<String, Option<User>>> {
+    let bytes = match std::fs::read(root.join(CONF_PATH)) {
+        Err(e) if e.kind() == ErrorKind::NotFound => Vec::new(),
+        result => result.context(CONF_PATH)?,
+    };
+    let text = ha_conf::text(&bytes).unwrap_or_else(|_| String::from_utf8_lossy(&bytes).into_owned());
+    // A broken file without users must not lock everyone out.
+    if !text.contains(SECTION) {
+        return Ok(BTreeMap::new());
+    }
+    let draft = Draft::open(&text).map_err(Error::msg).context(CONF_PATH)?;
+    let user = |element: &Element| {
+        let role = Role::ALL.into_iter().find(|role| role.name() == element.text("role"));
+        (
+            element.text("name").to_owned(),
+            element.get("password_hash").zip(role).map(|(hash, role)| User::new(hash.to_owned(), role)),
+        )
+    };
+    Ok(draft
+        .cluster()
+        .children_named(SECTION)
+        .flat_map(|section| section.children_named(USER))
+        .map(user)
+        .collect())
+}
+
+/// Stores or removes a user, and returns once all members have the change.
+pub fn write(root: &Root, name: &str, user: Option<&User>) -> Result<()> {
+    let mut draft = configuration::open(root).context("cluster-wide users need a running cluster")?;
+    let (section, element) = (draft.cluster_mut().section(SECTION), Element::new(USER).with("name", name));
+    section.remove_children(|old| old.text("name") == name);
+    section.push(match user {
+        Some(user) => element.with("role", user.role().name()).with("password_hash", &user.hash),
+        None => element.with("role", "removed"),
+    });
+    configuration::commit(root, draft).map(drop)
+}
