@@ -64,6 +64,8 @@ impl PoolManager {
                     )?;
                     config.incarnation = host.cluster_incarnation();
                 }
+                self.forget_released(name)
+                    .unwrap_or_else(|error| tracing::warn!(%error, "cannot update the list of local pools"));
                 drop(self.start_worker(config)?.wait_until_online(timeout)?);
             }
             (Operation::Stop, Some(_)) => self.stop_worker(name, timeout)?,

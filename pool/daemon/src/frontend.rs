@@ -37,8 +37,12 @@ pub(crate) struct TargetFrontend {
     engine: TargetHandle,
     pool: PoolDefinition,
     config: PoolConfig,
-    /// The LUNs by volume name, each with the state that it was built from.
-    luns: HashMap<String, (Arc<ExportedVolume>, Arc<LunSpec>)>,
+    /// The target's number for each volume, and the state that its LUN was built from.
+    luns: HashMap<String, (Arc<ExportedVolume>, u64)>,
+    /// The numbers in `luns`.
+    slots: BTreeSet<u64>,
+    /// The hosts that the target has.
+    hosts: BTreeMap<String, Host>,
     /// Set if volumes were mapped when the target opened.
     reconnects_until: Option<Instant>,
     entropy: SystemEntropy,
@@ -83,6 +87,8 @@ impl TargetFrontend {
             pool,
             config,
             luns: HashMap::new(),
+            slots: BTreeSet::new(),
+            hosts: BTreeMap::new(),
             reconnects_until: None,
             entropy: SystemEntropy,
         })
@@ -108,6 +114,16 @@ impl TargetFrontend {
 
     pub fn check_lease(&self) -> PoolResult {
         self.config.check_lease(&*self.host)
+    }
+
+    fn free_slot(&self, lun: u16) -> u64 {
+        let overflow = FIRST_OVERFLOW_SLOT..base::limits::LUNS_PER_TARGET_MAX as u64;
+        let next = self.slots.last().map(|last| last + 1).filter(|next| overflow.contains(next));
+        std::iter::once(lun.into())
+            .chain(next)
+            .chain(overflow)
+            .find(|slot| !self.slots.contains(slot))
+            .unwrap_or(u64::MAX)
     }
 
     fn lun_spec(&self, path: &str, volume: &ExportedVolume, slot: u64) -> PoolResult<LunSpec> {
@@ -195,34 +211,40 @@ impl Frontend for TargetFrontend {
         &mut self,
         hosts: &BTreeMap<String, Host>,
         volumes: &BTreeMap<String, Arc<ExportedVolume>>,
+        changed: &[String],
     ) -> PoolResult {
         let (mut exports, mut devices) = (PoolExports::default(), Vec::new());
-        for (name, host) in hosts {
-            let account = host
-                .secret
-                .iter()
-                .map(|secret| Account { user: name.clone(), password: Secret(secret.0.clone()) });
-            let auth = AuthSnapshot { incoming: account.collect(), ..AuthSnapshot::default() };
-            exports
-                .initiators
-                .extend(host.initiators.iter().map(|initiator| (initiator.clone(), auth.clone())));
+        if self.hosts != *hosts {
+            let initiators = exports.initiators.insert(BTreeMap::new());
+            for (name, host) in hosts {
+                let account = host
+                    .secret
+                    .iter()
+                    .map(|secret| Account { user: name.clone(), password: Secret(secret.0.clone()) });
+                let auth = AuthSnapshot { incoming: account.collect(), ..AuthSnapshot::default() };
+                initiators.extend(host.initiators.iter().map(|initiator| (initiator.clone(), auth.clone())));
+            }
+            self.hosts.clone_from(hosts);
         }
-        self.luns.retain(|name, _| volumes.contains_key(name));
-        exports.luns = self.luns.values().map(|(_, spec)| (spec.lun, Arc::clone(spec))).collect();
-        let mut overflow_slots = FIRST_OVERFLOW_SLOT..;
-        for (name, volume) in volumes {
+        for (_, slot) in changed
+            .iter()
+            .filter(|name| !volumes.contains_key(*name))
+            .filter_map(|name| self.luns.remove(name))
+        {
+            self.slots.remove(&slot);
+            exports.luns.insert(slot, None);
+        }
+        for (name, volume) in changed.iter().filter_map(|name| volumes.get_key_value(name)) {
             let slot = match self.luns.get(name) {
                 Some((old, _)) if Arc::ptr_eq(old, volume) => continue,
-                Some((_, spec)) => Some(spec.lun),
-                None => std::iter::once(volume.lun.into())
-                    .chain(&mut overflow_slots)
-                    .find(|slot| !exports.luns.contains_key(slot)),
+                Some((_, slot)) => *slot,
+                None => self.free_slot(volume.lun),
             };
             let path = format!("pool:{}/{name}", self.pool.name);
-            let spec = Arc::new(self.lun_spec(&path, volume, slot.unwrap_or(u64::MAX))?);
+            exports.luns.insert(slot, Some(self.lun_spec(&path, volume, slot)?));
             devices.push((path, Arc::clone(&volume.device) as Arc<dyn BlockDevice>));
-            exports.luns.insert(spec.lun, Arc::clone(&spec));
-            self.luns.insert(name.clone(), (Arc::clone(volume), spec));
+            self.slots.insert(slot);
+            self.luns.insert(name.clone(), (Arc::clone(volume), slot));
         }
         self.engine.export_pool(&self.pool.target, exports, devices).map_err(refused)
     }

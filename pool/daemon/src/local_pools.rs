@@ -79,7 +79,10 @@ fn prepare_disk(disk: &PoolDisk, path: &str, name: &str, action: &DiskAction) ->
             (DiskContents::Pool { name, is_clustered: true, .. }, _) => {
                 return refuse(&format!("belongs to the clustered pool {name}, and cannot be used alone"));
             }
-            (DiskContents::Pool { name: found, uuid, .. }, true) if found == name => return Ok(uuid),
+            (DiskContents::Pool { name: found, uuid, .. }, true) if found == name => {
+                // Replica metadata from an abandoned `add-peer` would not know of the writes from now on.
+                return layout::erase(disk, disk.tail()).map(|()| uuid);
+            }
             (DiskContents::Pool { name, .. }, true) => {
                 return refuse(&format!("holds pool {name}; import it under that name"));
             }
@@ -247,19 +250,36 @@ impl PoolManager {
         let mut local = self.read_local()?;
         let pool = local.pools.get_mut(name).ok_or_else(|| pool_client::unknown_pool(name))?;
         let served = config((name.to_owned(), pool.clone()));
+        // After a reboot, the path may refer to another disk.
+        let open_disk = || {
+            let (path, disk) =
+                (&served.definition.device, PoolDisk::open_local(&*self.host()?, &served.definition.device)?);
+            match layout::probe(&*disk)? {
+                DiskContents::Pool { uuid, .. } if served.uuid.as_ref() == Some(&uuid) => Ok(disk),
+                _ => Err(ErrorKind::Refused.error(format!(
+                    "{path} no longer holds pool {name}; use `plinth pool export` and `import`"
+                ))),
+            }
+        };
         if std::mem::replace(&mut pool.is_released, true) {
-            return Ok(false);
+            return open_disk().map(|_| false);
         }
         // The cluster stores reservations elsewhere.
         self.send(own_request(name, Command::CheckUnreserved))?;
         self.stop_worker(name, COMMAND_TIMEOUT)?;
-        // Replica metadata from an abandoned attempt would not know of the writes since then.
-        let erased = PoolDisk::open_local(&*self.host()?, &served.definition.device)
-            .and_then(|disk| layout::erase(&*disk, disk.tail()));
+        let erased = open_disk().and_then(|disk| layout::erase(&*disk, disk.tail()));
         erased
             .and_then(|()| self.write_local(&local))
             .map(|()| true)
             .or_else(|error| self.start_worker(served).and(Err(error)))
+    }
+
+    /// Removes the record of a released pool that the cluster has taken over.
+    pub(crate) fn forget_released(&self, name: &str) -> PoolResult {
+        if self.read_local()?.pools.get(name).is_some_and(|pool| pool.is_released) {
+            self.manage_disk(&DiskRequest { pool: name.to_owned(), action: DiskAction::Forget })?;
+        }
+        Ok(())
     }
 
     fn delete_local(&self, name: &str) -> PoolResult<bool> {

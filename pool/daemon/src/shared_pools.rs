@@ -1,7 +1,7 @@
 //! Pools on a disk that several nodes can reach. Unlike a replica, such a disk accepts writes from any node, so only fencing prevents
 //! two writers.
 
-use ha_conf::{ClusterNode, Method};
+use ha_conf::{ClusterNode, FenceKind, MethodDevice};
 use pool_catalog::{ErrorKind, PoolResult};
 use pool_client::operations::SharedDisk;
 use pool_store::layout::{self, DiskContents};
@@ -14,18 +14,21 @@ use crate::manager::PoolManager;
 pub(crate) fn check_fencing(cluster_conf: &str, disk: &str) -> PoolResult {
     let conf = ha_conf::parse(cluster_conf)
         .map_err(|_| ErrorKind::Refused.error("a shared pool needs a cluster with a valid cluster.conf"))?;
-    let stops_writes = |method: &&Method| {
-        method.devices.iter().filter_map(|device| conf.parameters(device).ok()).any(|device| {
-            match ha_conf::agent_name(&device) {
-                ha_conf::SCSI_AGENT => device
-                    .get("devices")
-                    .is_some_and(|disks| disks.split([',', ' ']).any(|listed| listed == disk)),
-                agent => !ha_conf::is_storage_fence_agent(agent),
+    let stops_writes = |node: &ClusterNode, device: &MethodDevice| {
+        conf.parameters(device).is_ok_and(|parameters| match ha_conf::agent_name(&parameters) {
+            ha_conf::SCSI_AGENT => parameters
+                .get("devices")
+                .is_some_and(|disks| disks.split([',', ' ']).any(|listed| listed == disk)),
+            agent => {
+                !ha_conf::is_storage_fence_agent(agent)
+                    && conf.declared_kind(node, &device.name) != Some(FenceKind::Fabric)
             }
         })
     };
-    for ClusterNode { name, methods, .. } in &conf.nodes {
-        if let Some(method) = methods.iter().find(|method| !stops_writes(method)) {
+    for node @ ClusterNode { name, methods, .. } in &conf.nodes {
+        if let Some(method) =
+            methods.iter().find(|method| !method.devices.iter().any(|device| stops_writes(node, device)))
+        {
             return Err(ErrorKind::Refused.error(format!(
                 "fence method {} of {name} might not stop its writes to the shared disk {disk}; each method needs a power switch, or \
                  fence_scsi with that disk in `devices`",

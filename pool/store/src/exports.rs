@@ -73,7 +73,7 @@ impl OpenPool {
             };
             self.exported.insert(name.clone(), Arc::new(exported));
         }
-        frontend.export(&self.catalog.hosts, &self.exported)?;
+        frontend.export(&self.catalog.hosts, &self.exported, names)?;
         if restricted.is_empty() {
             return Ok(());
         }

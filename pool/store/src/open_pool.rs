@@ -30,11 +30,13 @@ pub trait Frontend {
     fn now(&self) -> u64;
     /// The source of IDs.
     fn entropy(&mut self) -> &mut dyn Entropy;
-    /// Makes the target admit exactly these hosts, and show them exactly these volumes.
+    /// Makes the target admit exactly these hosts, and show them exactly these volumes. Only the volumes in `changed` differ from
+    /// the previous call.
     fn export(
         &mut self,
         hosts: &BTreeMap<String, Host>,
         volumes: &BTreeMap<String, Arc<ExportedVolume>>,
+        changed: &[String],
     ) -> PoolResult;
     /// The initiators that are logged in, in lowercase.
     fn sessions(&self) -> PoolResult<BTreeSet<String>>;

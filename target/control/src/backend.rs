@@ -455,7 +455,7 @@ pub struct TargetSnapshot {
     /// The LUNs by number, including the controller at LUN 0.
     pub luns: Vec<(u64, LunHandle)>,
     /// The per-initiator mappings, by LUN. A LUN without an entry looks the same to all initiators.
-    pub mappings: BTreeMap<u64, LunMapping>,
+    pub mappings: BTreeMap<u64, Arc<LunMapping>>,
     /// Per-initiator accounts, which override `auth`.
     pub initiator_auth: Vec<(String, AuthSnapshot)>,
     /// Set if the target is a cluster service. Such a target has no sessions while it is not `ready`.

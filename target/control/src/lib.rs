@@ -159,6 +159,8 @@ struct Lun {
     handle: LunHandle,
     /// The path could not be opened when the state was restored, so the engine's LUN has no medium.
     missing: bool,
+    /// The parsed form of `spec.initiators`, which every snapshot shares.
+    mapping: Option<Arc<initiator_access::LunMapping>>,
 }
 
 /// The result of a request.
@@ -372,7 +374,7 @@ impl ControlState {
                         .flat_map(|pool| pool.initiators.clone()),
                 )
                 .collect(),
-            mappings: t.luns.values().filter_map(|lun| Some((lun.spec.lun, lun.spec.mapping()?))).collect(),
+            mappings: t.luns.values().filter_map(|lun| Some((lun.spec.lun, lun.mapping.clone()?))).collect(),
             service: t.service.clone(),
             acl: Arc::new(t.acl.clone()),
             redirect: (!t.redirect.address.is_empty() && t.redirect.permanent.is_some())

@@ -55,7 +55,7 @@ impl ControlState {
         }
         identity::complete(&mut spec, &self.instance, &name);
         let handle = self.open_logical_unit(request.tid, &name, &spec, backend)?;
-        let lun = Lun { spec, handle, missing: false };
+        let lun = Lun::new(spec, handle, false);
         self.target_mut(request.tid)?.luns.insert(number, Arc::new(lun));
         Ok(())
     }
@@ -68,7 +68,7 @@ impl ControlState {
         let mut spec = LunSpec::new(0, DeviceType::Controller);
         identity::complete(&mut spec, &self.instance, &target.name);
         let handle = self.open_logical_unit(target.tid, &target.name, &spec, backend)?;
-        target.luns.insert(0, Arc::new(Lun { spec, handle, missing: false }));
+        target.luns.insert(0, Arc::new(Lun::new(spec, handle, false)));
         Ok(())
     }
 
@@ -132,13 +132,17 @@ impl ControlState {
                 self.defer_accept_loss(lun.handle);
             }
         }
-        let lun = Lun { spec, handle: lun.handle, missing };
+        let lun = Lun::new(spec, lun.handle, missing);
         self.target_mut(request.tid)?.luns.insert(number, Arc::new(lun));
         Ok(())
     }
 }
 
 impl Lun {
+    pub(super) fn new(spec: LunSpec, handle: crate::backend::LunHandle, missing: bool) -> Lun {
+        Lun { mapping: spec.mapping().map(Arc::new), spec, handle, missing }
+    }
+
     /// The LUN's specification with its current state: the medium may have been ejected, or the device may be read-only.
     pub(super) fn current_spec(&self, info: &LunInfo) -> LunSpec {
         LunSpec { online: info.online, readonly: info.readonly, ..self.spec.clone() }

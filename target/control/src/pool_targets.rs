@@ -22,23 +22,29 @@ pub struct PoolTarget {
     pub initiators: BTreeMap<String, AuthSnapshot>,
 }
 
-/// The desired contents of a pool's target.
+/// Changes to a pool's target.
 #[derive(Clone, Debug, Default)]
 pub struct PoolExports {
-    /// See [`PoolTarget::initiators`].
-    pub initiators: BTreeMap<String, AuthSnapshot>,
-    /// The LUNs, by a number above 0. A LUN keeps its tasks and state if only its initiators or limits change.
-    pub luns: BTreeMap<u64, Arc<LunSpec>>,
+    /// Replaces [`PoolTarget::initiators`].
+    pub initiators: Option<BTreeMap<String, AuthSnapshot>>,
+    /// The LUNs to set or remove, by a number above 0. A LUN keeps its tasks and state if only its initiators or limits change.
+    pub luns: BTreeMap<u64, Option<LunSpec>>,
 }
 
 impl ControlState {
     /// Closes the LUNs that an export has removed from `old`. Because the export is already published, their commands end with an error.
     /// Closing them earlier would abort the commands without a reply, and the initiators would reset their sessions.
-    pub(super) fn close_unexported(&self, old: &Target, backend: &mut dyn Backend) -> Result<(), MgmtError> {
+    pub(super) fn close_unexported(
+        &self,
+        old: &Target,
+        exports: &PoolExports,
+        backend: &mut dyn Backend,
+    ) -> Result<(), MgmtError> {
         let luns = &self.target(old.tid)?.luns;
-        let mut removed = old
+        let mut removed = exports
             .luns
-            .iter()
+            .keys()
+            .filter_map(|number| old.luns.get_key_value(number))
             .filter(|(number, lun)| luns.get(number).is_none_or(|new| new.handle != lun.handle));
         removed.try_for_each(|(_, lun)| backend.close_lun(lun.handle))
     }
@@ -49,20 +55,17 @@ impl ControlState {
         exports: &PoolExports,
         backend: &mut dyn Backend,
     ) -> Result<(), MgmtError> {
-        let mut target = Target { acl: Acl::default(), ..old.clone() };
-        let pool = target.service.as_mut().and_then(|service| Arc::make_mut(service).pool.as_mut());
-        let pool =
-            pool.ok_or_else(|| MgmtError::invalid(format!("{} does not belong to a pool", old.name)))?;
-        pool.initiators.clone_from(&exports.initiators);
-        exports.initiators.keys().try_for_each(|name| target.acl.add_name(name))?;
-        for (number, lun) in old.luns.range(1..) {
-            if exports.luns.get(number).is_none_or(|spec| spec.identity != lun.spec.identity) {
-                target.luns.remove(number);
-            }
+        let mut target = old.clone();
+        if let Some(initiators) = &exports.initiators {
+            let pool = target.service.as_mut().and_then(|service| Arc::make_mut(service).pool.as_mut());
+            let pool =
+                pool.ok_or_else(|| MgmtError::invalid(format!("{} does not belong to a pool", old.name)))?;
+            (pool.initiators, target.acl) = (initiators.clone(), Acl::default());
+            initiators.keys().try_for_each(|name| target.acl.add_name(name))?;
         }
         for (&number, spec) in exports.luns.range(1..) {
-            let handle = match target.luns.get(&number) {
-                Some(lun) if lun.spec == **spec => continue,
+            let (previous, Some(spec)) = (target.luns.remove(&number), spec) else { continue };
+            let handle = match previous.filter(|lun| lun.spec.identity == spec.identity) {
                 Some(lun) => {
                     // The engine takes both limits from the specification.
                     self.update_unit(
@@ -75,7 +78,7 @@ impl ControlState {
                 }
                 None => self.open_logical_unit(old.tid, &old.name, spec, backend)?,
             };
-            target.luns.insert(number, Arc::new(Lun { spec: LunSpec::clone(spec), handle, missing: false }));
+            target.luns.insert(number, Arc::new(Lun::new(LunSpec::clone(spec), handle, false)));
         }
         self.conf.targets.insert(old.tid, Arc::new(target));
         Ok(())

@@ -296,7 +296,7 @@ impl ControlState {
         let mut spec = saved.clone();
         identity::complete(&mut spec, &self.instance, target);
         let refusal = match backend.open_lun(tid, target, &spec) {
-            Ok(handle) => return Ok(Lun { spec, handle, missing: false }),
+            Ok(handle) => return Ok(Lun::new(spec, handle, false)),
             Err(refusal) => refusal,
         };
         let path = spec.path.as_deref().unwrap_or("no path");
@@ -308,7 +308,7 @@ impl ControlState {
         let handle = backend.open_lun(tid, target, &offline_spec).map_err(|refusal| {
             RestoreError::Engine { object: format!("{target} LUN {}", spec.lun), refusal }
         })?;
-        Ok(Lun { spec, handle, missing: true })
+        Ok(Lun::new(spec, handle, true))
     }
 
     fn load_bindings(&self, owner: &str, saved: &SavedBindings) -> Result<AccountBindings, RestoreError> {

@@ -145,7 +145,7 @@ pub enum ServiceTargetOp {
     EnsureLun(Box<LunSpec>),
     /// Ensures that the target has no LUN of this number, and that its backing store is released.
     RemoveLun(u64),
-    /// Replaces the initiators and LUNs of a pool's target. Only the sessions of removed initiators end.
+    /// Changes the initiators and LUNs of a pool's target. Only the sessions of removed initiators end.
     Export(Box<PoolExports>),
     /// Drops the sessions of these initiators.
     Disconnect(Vec<String>),
@@ -262,9 +262,12 @@ impl ControlState {
                 disconnect(target.tid, initiators.iter().map(String::as_str), backend);
             }
             ServiceTargetOp::Export(exports) => {
-                let removed = target.acl.names().filter(|name| !exports.initiators.contains_key(*name));
+                let removed = target
+                    .acl
+                    .names()
+                    .filter(|name| exports.initiators.as_ref().is_some_and(|all| !all.contains_key(*name)));
                 disconnect(target.tid, removed, backend);
-                self.close_unexported(&target, backend)?;
+                self.close_unexported(&target, exports, backend)?;
             }
             _ => {}
         }
@@ -322,7 +325,7 @@ impl ControlState {
     ) -> Result<Arc<Lun>, MgmtError> {
         let spec = with_service_identity(LunSpec::new(0, DeviceType::Controller), &target.name);
         let handle = self.open_logical_unit(target.tid, &target.name, &spec, backend)?;
-        Ok(Arc::new(Lun { spec, handle, missing: false }))
+        Ok(Arc::new(Lun::new(spec, handle, false)))
     }
 
     fn remove_service_lun(
@@ -362,7 +365,7 @@ impl ControlState {
         if let Some(controller) = existing {
             self.defer_close_unit(controller.handle);
         }
-        let lun = Arc::new(Lun { spec: spec.clone(), handle, missing: false });
+        let lun = Arc::new(Lun::new(spec.clone(), handle, false));
         self.update_service_target(target.tid, |target| drop(target.luns.insert(spec.lun, lun)));
         Ok(())
     }

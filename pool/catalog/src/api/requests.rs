@@ -219,7 +219,7 @@ pub struct MapOptions {
     /// The LUN. It can change only while the volume is not mapped.
     #[schemars(range(min = 1, max = 16383))]
     pub lun: Option<u16>,
-    /// Refuse the request if the volume is mapped to any other host or group.
+    /// Refuse the request if the volume is mapped to any other host or group. An unmapped volume also gets a new LUN.
     pub exclusive: bool,
 }
 

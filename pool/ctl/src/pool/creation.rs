@@ -52,12 +52,17 @@ impl PoolCommands<'_, '_, '_> {
             client.definition(&name)?.is_none_or(|pool| pool.kind == PoolKind::Shared),
             "pool {name} already exists, and is not shared"
         );
+        let is_adopted = adopt.is_some() && client.definition(&name)?.is_none();
         let request = SharedDisk { pool: name.clone(), path: disk.clone(), overwrite, adopt };
         self.setup(&name, overwrite)
             .create_shared(&disk, iqn, options, || Ok(client.call::<FormatShared>(&request)??))?;
         // The pool may have missed revocations.
-        for token in client.tokens(Some(&name))?.iter().filter(|_| request.adopt.is_some()) {
-            client.delete_token(Some(&name), &token.name)?;
+        if is_adopted {
+            client
+                .tokens(Some(&name))?
+                .iter()
+                .try_for_each(|token| client.delete_token(Some(&name), &token.name).map(drop))?;
+            self.session.warn("an adopted pool accepts no API token until you repeat `plinth token create`");
         }
         self.finish_creation(name, overwrite)
     }

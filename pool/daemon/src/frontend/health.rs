@@ -76,7 +76,7 @@ impl TargetFrontend {
 
     fn lun_activity(&self) -> PoolResult<impl Iterator<Item = (&String, LunActivity)>> {
         let mut all = self.engine.lun_activity(&self.pool.target).ok_or_else(closed)?;
-        Ok(self.luns.iter().filter_map(move |(name, (_, spec))| Some((name, all.remove(&spec.lun)?))))
+        Ok(self.luns.iter().filter_map(move |(name, (_, slot))| Some((name, all.remove(slot)?))))
     }
 
     pub fn volume_activity(&self) -> PoolResult<BTreeMap<String, VolumeActivity>> {

@@ -141,11 +141,14 @@ impl Frontend for FakeTarget {
         &mut self,
         _: &BTreeMap<String, Host>,
         volumes: &BTreeMap<String, Arc<ExportedVolume>>,
+        changed: &[String],
     ) -> PoolResult {
         if volumes.len() > self.luns_max {
             return Err(ErrorKind::Refused.error("too many LUNs"));
         }
-        self.volumes.clone_from(volumes);
+        self.volumes.retain(|name, _| !changed.contains(name));
+        self.volumes
+            .extend(changed.iter().filter_map(|name| Some((name.clone(), Arc::clone(volumes.get(name)?)))));
         Ok(())
     }
     fn sessions(&self) -> PoolResult<BTreeSet<String>> {

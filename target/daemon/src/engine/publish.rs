@@ -15,16 +15,23 @@ impl EngineBackend {
         self.shared.set_snapshot(Arc::clone(snapshot));
         let changed = changed(&old, snapshot);
         let groups = port_groups(&snapshot.portals);
-        let set_groups = |target: &Arc<TargetSnapshot>| {
+        let set_groups = |target: &Arc<TargetSnapshot>, previous: Option<&Arc<TargetSnapshot>>| {
+            // Both lists are sorted, so the LUNs that already have their groups are at the start and the end.
+            let known = previous
+                .filter(|previous| previous.portals() == target.portals())
+                .map_or(&[][..], |previous| &previous.luns);
+            let rest = &target.luns[target.luns.iter().zip(known).take_while(|(a, b)| a == b).count()..];
+            let new = &rest[..rest.len()
+                - rest.iter().rev().zip(known.iter().rev()).take_while(|(a, b)| a == b).count()];
             let target_groups =
                 Some(port_groups(target.portals())).filter(|target_groups| !target_groups.is_empty());
-            let units = target.luns.iter().filter_map(|&(_, handle)| self.shared.unit(handle));
+            let units = new.iter().filter_map(|&(_, handle)| self.shared.unit(handle));
             units.for_each(|unit| unit.lu.set_port_groups(target_groups.as_ref().unwrap_or(&groups)));
         };
         if groups == port_groups(&old.portals) {
-            changed.iter().for_each(|(new, _)| set_groups(new));
+            changed.iter().for_each(|(new, previous)| set_groups(new, *previous));
         } else {
-            snapshot.targets.iter().for_each(set_groups);
+            snapshot.targets.iter().for_each(|target| set_groups(target, None));
         }
         let removed = old.targets.iter().filter(|t| snapshot.target(t.tid).is_none());
         let tids: Arc<[Tid]> = changed.iter().map(|(new, _)| new.tid).chain(removed.map(|t| t.tid)).collect();

@@ -160,7 +160,8 @@ fn fenced_node_is_locked_out_and_cannot_fence_others() {
         matches!(&refused, FenceAgentError::Refused(reason) if reason.contains("was fenced")),
         "{refused}"
     );
-    let drill = fence_plinth(&world.fence_request(2, 1, DeviceAction::Status), &ClusterKey::new(KEY)).unwrap_err();
+    let drill =
+        fence_plinth(&world.fence_request(2, 1, DeviceAction::Status), &ClusterKey::new(KEY)).unwrap_err();
     assert!(matches!(drill, FenceAgentError::Failed(_)), "a drill must not evict the node: {drill}");
 }
 
@@ -202,8 +203,10 @@ fn errors_suggest_the_fix() {
     );
     assert!(error_for("unknown", 7).contains("no key for cluster unknown: copy /etc/cluster/key"));
     let free = format!("127.0.0.1:{}", reserve_port());
-    let unreachable =
-        WitnessClient::open(&free, "mycluster", &ClusterKey::new(KEY), TEST_TIMEOUT).err().unwrap().to_string();
+    let unreachable = WitnessClient::open(&free, "mycluster", &ClusterKey::new(KEY), TEST_TIMEOUT)
+        .err()
+        .unwrap()
+        .to_string();
     assert!(unreachable.contains("check that plinthd is running there"), "{unreachable}");
     let mut run = world.fence_request(1, 2, DeviceAction::Off);
     run.parameters.remove("ipaddr");

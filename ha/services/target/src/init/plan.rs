@@ -139,6 +139,10 @@ pub fn plan(
         }
         (local, remote) => local.or(remote).cloned().unwrap_or_else(|| new_key.to_vec()),
     };
+    if options.is_pool && options.keep_data && !options.is_served && local_facts.replica.is_none() {
+        // Repeating this step checks that the disk still holds the pool.
+        plan.run(HostRole::Local, &format!("pool release {}", options.name));
+    }
     let minor = plan.plan_disks(options, &nodes, route_addresses)?;
     if !nodes.iter().any(|(_, facts)| facts.files.contains_key(CLUSTER_CONF)) {
         plan.plan_quorum_disk(options, local_facts)?;
@@ -505,8 +509,11 @@ impl InitPlan {
                     options.peer
                 );
             }
-            // A pool never reads a block that it has not written, so it needs no initial sync.
-            let command = if is_new_pool { "new-current-uuid --clear-bitmap" } else { "primary --force" };
+            // A new pool never reads a block that it has not written, so it needs no initial sync.
+            // An abandoned `add-peer` leaves data on a disk that already belongs to the resource.
+            let has_data = belongs_to_resource(name, nodes[0].1) && nodes[0].1.disk.start_is_used;
+            let command =
+                if is_new_pool && !has_data { "new-current-uuid --clear-bitmap" } else { "primary --force" };
             self.run(HostRole::Local, &format!("drbdadm {command} {name}"));
         }
         if is_new_pool {

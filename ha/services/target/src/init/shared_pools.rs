@@ -66,6 +66,16 @@ impl PoolSetup<'_, '_> {
                     "invalid --address {ip}: expected an unused address in one of this host's subnets"
                 );
             }
+            for value in [disk, &files::iqn(&options)] {
+                let user = rm.resources.iter().find(|resource| {
+                    resource.parameters.iter().any(|(_, used)| used.eq_ignore_ascii_case(value))
+                });
+                user.map_or(Ok(()), |resource| {
+                    Err(anyhow!("the cluster's resource {} already uses {value}", resource.name))
+                })?;
+            }
+            // An empty update proves that the cluster accepts changes. Of two concurrent commands, it lets only one add its service.
+            draft.set_version(self.commit_configuration(draft.clone())?);
             if let Some(node) = prefer {
                 let node = draft
                     .node(&node)

@@ -349,3 +349,16 @@ fn printed_files_contain_no_passwords() {
         StepAction::Write { path: CLUSTER_CONF.into(), text: text.into(), mode: 0o600 }.text().unwrap();
     assert!(!shown.contains("SECRET") && shown.contains("token=\"500\""), "{shown}");
 }
+
+#[test]
+fn pool_with_data_never_skips_its_initial_sync() {
+    let pool = InitOptions { is_pool: true, ..options("") };
+    let steps = |options: &InitOptions, hosts: &SimulatedHosts| {
+        plan(options, &hosts.0[0], &hosts.0[1], None, [7; 32]).unwrap().steps
+    };
+    let (mut hosts, promotion) =
+        (SimulatedHosts::with([USED, EMPTY]), StepAction::run("drbdadm primary --force san"));
+    let add_peer = steps(&InitOptions { keep_data: true, is_served: true, ..pool.clone() }, &hosts);
+    add_peer.iter().take_while(|step| step.action != promotion).for_each(|step| hosts.apply_step(step));
+    assert!(steps(&pool, &hosts).iter().any(|step| step.action == promotion));
+}

@@ -40,4 +40,10 @@ pub const REGRESSIONS: &[Case] = &[
     ("e2e::pools::replicated_pool_survives_failures_under_load", 2, |env| {
         runner::run(env, "replicated_pool.txt", 2)
     }),
+    ("e2e::pools::interrupted_add_peer_and_key_rotation_resume", 2, |env| {
+        runner::run(env, "pool_add_peer.txt", 2)
+    }),
+    ("e2e::pools::shared_pool_fails_over_and_keeps_one_writer", 2, |env| {
+        runner::run(env, "shared_pool.txt", 2)
+    }),
 ];
