@@ -62,6 +62,11 @@ pub static GROUPS: &[Group] = &[
             ),
             subcommand_only("web", "show the web UI's address and manage its users", web::main),
             subcommand_only("restart", "restart the node daemon if it is safe to do so", commands::restart),
+            subcommand_only(
+                "support-bundle",
+                "collect status, configuration and logs without secrets",
+                diagnostics::bundle::main,
+            ),
         ],
     },
     Group {
@@ -72,12 +77,20 @@ pub static GROUPS: &[Group] = &[
             subcommand_only("volume", "create, map, resize and clone volumes", pool_ctl::volume),
             subcommand_only("snapshot", "take, schedule and roll back snapshots", pool_ctl::snapshot),
             subcommand_only("token", "manage the tokens of the REST API", pool_ctl::token),
+            subcommand_only(
+                "top",
+                "show the busiest volumes and the sources of their latency",
+                pool_ctl::top,
+            ),
+            subcommand_only("csi", "run the CSI driver for Kubernetes", pool_csi::main),
         ],
     },
     Group {
         heading: "Commands for setup",
         commands: &[
-            subcommand_only("demo", "run a demo target or a demo cluster on this host", demo::main),
+            subcommand_only("demo", "run a demo pool or a demo cluster on this host", |args| {
+                demo::main(args, node::main)
+            }),
             tool("plinthd", "run the node daemon", node::main),
             subcommand_only("ha", "set up a highly available iSCSI target on two hosts", ha::main),
             subcommand_only(
@@ -87,6 +100,11 @@ pub static GROUPS: &[Group] = &[
             ),
             subcommand_only("keygen", "generate the cluster key", ha_ctl::keygen),
             subcommand_only("rotate-key", "replace the key of a running cluster", ha_pcs::rotate_key),
+            subcommand_only(
+                "test-alert",
+                "send a test alert to the configured webhooks and scripts",
+                diagnostics::alerts::main,
+            ),
             subcommand_only(
                 "import",
                 "convert a LIO, tgt, DRBD, RHCS, heartbeat or Pacemaker configuration",
@@ -385,6 +403,7 @@ static INTERNAL: &[Command] = &[
     subcommand_only(demo::init::COMMAND, "", demo::init::main),
     subcommand_only(clvm_backup::freeze::COMMAND, "", clvm_backup::freeze::main),
     subcommand_only(gfs2_fs::invalidator::COMMAND, "", gfs2_fs::invalidator::main),
+    subcommand_only(diagnostics::destinations::POST_COMMAND, "", diagnostics::destinations::post),
     subcommand_only(web::SERVER.command, "", |_| web::SERVER.main()),
     subcommand_only(service::metrics::SERVER.command, "", |_| service::metrics::SERVER.main()),
 ];

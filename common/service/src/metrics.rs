@@ -47,7 +47,9 @@ fn serve_at(address: SocketAddr, registry: Registry) -> Result<SocketAddr> {
     let address = listener.local_addr()?;
     let body = move || {
         crate::panics::isolate_thread();
-        while let Err(error) = SERVER.start(&listener).and_then(|(_process, socket)| gather(socket, &registry)) {
+        while let Err(error) =
+            SERVER.start(&listener).and_then(|(_process, socket)| gather(socket, &registry))
+        {
             tracing::error!(%error, "the metrics server has failed; restarting it");
             std::thread::sleep(sandbox::RESTART_DELAY);
         }

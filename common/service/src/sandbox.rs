@@ -36,7 +36,9 @@ pub fn listen(address: SocketAddr) -> io::Result<TcpListener> {
     let deadline = Instant::now() + PORT_RELEASE_TIMEOUT;
     loop {
         match TcpListener::bind(address) {
-            Err(e) if e.kind() == io::ErrorKind::AddrInUse && Instant::now() < deadline => std::thread::sleep(BIND_RETRY_DELAY),
+            Err(e) if e.kind() == io::ErrorKind::AddrInUse && Instant::now() < deadline => {
+                std::thread::sleep(BIND_RETRY_DELAY);
+            }
             result => return result.and_then(|listener| listener.set_nonblocking(true).map(|()| listener)),
         }
     }
@@ -66,7 +68,8 @@ impl Sandboxed {
     pub fn start(&self, listener: &TcpListener) -> io::Result<(SandboxGuard, UnixStream)> {
         let ((own, other), listener, serve) = (UnixStream::pair()?, listener.try_clone()?, self.serve);
         if !HAS_COMMANDS.load(Ordering::Relaxed) {
-            return task::detach(self.command, move || drop(serve(listener, other))).map(|()| (SandboxGuard(None), own));
+            return task::detach(self.command, move || drop(serve(listener, other)))
+                .map(|()| (SandboxGuard(None), own));
         }
         let mut command = Command::new("/proc/self/exe");
         command.arg0("plinth").arg(self.command).env_clear().current_dir("/").process_group(0);
@@ -79,23 +82,35 @@ impl Sandboxed {
         let run = || {
             if process::geteuid().is_root() {
                 // This directory always exists, and nothing can be created in it.
-                tolerate_restriction("hide the file system", process::chroot("/proc/self/fdinfo").and_then(|()| process::chdir("/")))?;
+                tolerate_restriction(
+                    "hide the file system",
+                    process::chroot("/proc/self/fdinfo").and_then(|()| process::chdir("/")),
+                )?;
             }
             drop_privileges()?;
             task::detach("daemon-watch", || {
                 while poll(&mut [PollFd::new(&io::stdin(), PollFlags::RDHUP)], None) == Err(Errno::INTR) {}
                 std::process::exit(0);
             })?;
-            (self.serve)(io::stdout().as_fd().try_clone_to_owned()?.into(), io::stdin().as_fd().try_clone_to_owned()?.into())
+            (self.serve)(
+                io::stdout().as_fd().try_clone_to_owned()?.into(),
+                io::stdin().as_fd().try_clone_to_owned()?.into(),
+            )
         };
-        i32::from(run().inspect_err(|e| crate::logging::print_stderr(&format!("plinth {}: {e}", self.command))).is_err())
+        i32::from(
+            run()
+                .inspect_err(|e| crate::logging::print_stderr(&format!("plinth {}: {e}", self.command)))
+                .is_err(),
+        )
     }
 }
 
 /// In a container, root may lack the capability or the second user ID that a step needs.
 fn tolerate_restriction(step: &str, result: rustix::io::Result<()>) -> io::Result<()> {
     if let Err(error @ (Errno::PERM | Errno::INVAL | Errno::ACCESS)) = result {
-        crate::logging::print_stderr(&format!("warning: the HTTP process cannot {step}: {error}; it still drops all capabilities"));
+        crate::logging::print_stderr(&format!(
+            "warning: the HTTP process cannot {step}: {error}; it still drops all capabilities"
+        ));
         return Ok(());
     }
     Ok(result?)

@@ -9,7 +9,7 @@ use clap::{CommandFactory, Parser, Subcommand, value_parser};
 use crate::plan::{ClusterParams, NODES_MAX};
 use crate::{load, serve};
 
-/// Run an iSCSI target with one disk in the foreground, or a whole SAN with --cluster, and print how to connect to it. The
+/// Run a pool with a volume and the web UI in the foreground, or a cluster with --pool or --cluster, and print how to use it. The
 /// subcommands act on a running cluster.
 #[derive(Debug, Parser)]
 #[command(name = "plinth demo", bin_name = "plinth demo", version)]
@@ -21,9 +21,12 @@ pub struct Arguments {
     pub target: quickstart::TargetOptions,
     /// Run a cluster: the storage host san1 and NODES nodes named web1, web2, ... (4 by default). Requires root
     #[arg(long, value_name = "NODES", num_args = 0..=1, default_missing_value = "4")]
-    #[arg(conflicts_with_all = ["size", "port"])]
+    #[arg(conflicts_with_all = ["size", "port"], group = "hosts")]
     #[arg(value_parser = value_parser!(u8).range(2..=i64::from(NODES_MAX)))]
     cluster: Option<u8>,
+    /// Run a replicated pool on the hosts san1 and san2, with the witness san3. Requires root
+    #[arg(long, conflicts_with_all = ["size", "port", "print", "bare"], group = "hosts")]
+    pool: bool,
     /// Write the setup steps to FILE (default: standard output) as a script for real hosts, instead of starting the cluster
     #[arg(long, value_name = "FILE", num_args = 0..=1, default_missing_value = "-", requires = "cluster")]
     pub print: Option<PathBuf>,
@@ -31,11 +34,11 @@ pub struct Arguments {
     #[arg(long, requires = "cluster", conflicts_with = "print")]
     pub bare: bool,
     /// Token timeout: how long a node may be silent before it is declared dead and fenced
-    #[arg(long, value_name = "MS", default_value_t = 2000, requires = "cluster")]
+    #[arg(long, value_name = "MS", default_value_t = 2000, requires = "hosts")]
     #[arg(value_parser = value_parser!(u32).range(500..=60_000))]
     token: u32,
     /// Print only the title of each step, not its commands
-    #[arg(short, long, requires = "cluster")]
+    #[arg(short, long, requires = "hosts")]
     pub quiet: bool,
     /// Print JSON
     #[arg(long, global = true)]
@@ -93,12 +96,15 @@ pub enum DemoCommand {
     Stop,
     /// Run the static web server that the demo's nodes use
     Serve(serve::ServeOptions),
+    /// Stand in for ssh on a demo host
+    #[command(hide = true)]
+    Ssh { arguments: Vec<String> },
 }
 
 impl Arguments {
     /// Checks the constraints that clap cannot express.
     pub fn checked(self) -> Result<Self, clap::Error> {
-        let conflict = match (&self.verb, self.cluster) {
+        let conflict = match (&self.verb, self.cluster_params()) {
             (Some(_), Some(_)) => {
                 "--cluster starts a cluster and cannot be combined with a subcommand; run the subcommand in another terminal"
             }
@@ -116,7 +122,11 @@ impl Arguments {
     }
 
     pub fn cluster_params(&self) -> Option<ClusterParams> {
-        self.cluster.map(|nodes| ClusterParams { nodes, token_ms: self.token })
+        self.cluster.or(self.pool.then_some(2)).map(|nodes| ClusterParams {
+            nodes,
+            is_pool: self.pool,
+            token_ms: self.token,
+        })
     }
 }
 

@@ -1,5 +1,6 @@
 //! `plinth demo --cluster`: the process that owns the demo hosts, runs the plan on them, and serves the other demo commands.
 
+use std::os::fd::AsRawFd;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -14,7 +15,9 @@ use crate::demo_host::{DemoHostHandle, init};
 use crate::directory::DemoDir;
 use crate::plan::{self, ClusterParams, SiteSettings, Step, StepAction};
 use crate::process::COMMAND_TIMEOUT;
-use crate::protocol::{ControlHost, DemoHostInfo, FAILED, GetOverview, HostAction, Overview, StopDemo};
+use crate::protocol::{
+    ControlHost, DemoHostInfo, FAILED, GetOverview, HostAction, Overview, RunOnHost, StopDemo,
+};
 use crate::rack::Rack;
 
 /// The timeout for one step on one demo host.
@@ -28,6 +31,7 @@ struct Demo {
     rack: Mutex<Option<Rack>>,
     settings: SiteSettings,
     is_bare: bool,
+    is_pool: bool,
     is_ready: AtomicBool,
     shutdown_sender: ShutdownSender,
 }
@@ -52,15 +56,21 @@ pub fn run(directory: &DemoDir, params: ClusterParams, arguments: &Arguments) ->
         _ => ProgressFormat::Commands,
     };
     let locked_dir = directory.create_and_lock()?;
-    let result =
-        Rack::new(directory, params).and_then(|rack| {
-            let settings = SiteSettings::of(params, rack.switch.subnet, &password()?);
-            let (rack, is_ready) = (Mutex::new(Some(rack)), AtomicBool::new(false));
-            let (directory, is_bare, shutdown_sender) =
-                (directory.clone(), arguments.bare, shutdown.sender());
-            Arc::new(Demo { directory, rack, settings, is_bare, is_ready, shutdown_sender })
-                .run_until_shutdown(params, progress_format, &shutdown)
-        });
+    let result = Rack::new(directory, params).and_then(|rack| {
+        let settings = SiteSettings::of(params, rack.switch.subnet, &password()?);
+        let (rack, is_ready) = (Mutex::new(Some(rack)), AtomicBool::new(false));
+        let (directory, is_bare, shutdown_sender) = (directory.clone(), arguments.bare, shutdown.sender());
+        Arc::new(Demo {
+            directory,
+            rack,
+            settings,
+            is_bare,
+            is_pool: params.is_pool,
+            is_ready,
+            shutdown_sender,
+        })
+        .run_until_shutdown(params, progress_format, &shutdown)
+    });
     result.and(locked_dir.remove())?;
     if progress_format != ProgressFormat::Json {
         say!("The demo has stopped. Its hosts and disks have been removed.");
@@ -68,7 +78,7 @@ pub fn run(directory: &DemoDir, params: ClusterParams, arguments: &Arguments) ->
     Ok(())
 }
 
-fn password() -> Result<String> {
+pub fn password() -> Result<String> {
     Ok(format!("{:016x}", getrandom::u64().map_err(|e| anyhow!("cannot generate a random password: {e}"))?))
 }
 
@@ -82,6 +92,14 @@ impl Demo {
         let (_open, socket) = self.directory.socket()?;
         let _server = ControlServer::bind(&socket, Arc::clone(&self) as _)
             .context("cannot create the demo's control socket")?;
+        let relay = |(name, _): &(String, u8)| -> Result<_> {
+            let root = self.directory.root(name);
+            let root = std::fs::create_dir_all(&root).and_then(|()| std::fs::File::open(root))?;
+            let socket = format!("/proc/self/fd/{}{}", root.as_raw_fd(), crate::pool::SSH_SOCKET);
+            Ok((ControlServer::bind(socket.as_ref(), Arc::clone(&self) as _)?, root))
+        };
+        let _relays =
+            params.hosts().iter().filter(|_| self.is_pool).map(relay).collect::<Result<Vec<_>>>()?;
         std::thread::scope(|scope| {
             scope.spawn(|| {
                 if let Err(e) = self.build(params, progress_format) {
@@ -175,6 +193,7 @@ impl Demo {
             Ok(Overview {
                 ready: self.is_ready.load(Ordering::Acquire),
                 bare: self.is_bare,
+                pool: self.is_pool,
                 interface: rack.switch.interface.clone(),
                 address: rack.switch.subnet.address(plan::SITE_OCTET),
                 user: plan::USER.into(),
@@ -218,6 +237,13 @@ impl ControlHandler for Demo {
             GetOverview::NAME => request.serve::<GetOverview>(|(), _| self.overview().map_err(failed)),
             ControlHost::NAME => request
                 .serve::<ControlHost>(|(action, name), _| self.control_host(action, &name).map_err(failed)),
+            RunOnHost::NAME => request.serve::<RunOnHost>(|(name, line, input), _| {
+                let output = self
+                    .host_handle(&name)
+                    .and_then(|host| host.run(&["sh", "-c", &line], input.as_bytes(), STEP_TIMEOUT))
+                    .map_err(failed)?;
+                Ok((output.code.unwrap_or(1), String::from_utf8_lossy(&output.out).into_owned(), output.err))
+            }),
             StopDemo::NAME => request.serve::<StopDemo>(|(), _| {
                 self.shutdown_sender.request_shutdown(ShutdownReason::Request);
                 Ok(())
@@ -247,6 +273,7 @@ fn welcome_message(overview: &Overview, demo: &str, elapsed: Duration) -> String
     table.extend(
         examples.iter().map(|(argv, description)| [format!("{demo} {argv}"), format!("# {description}")]),
     );
+    let table = if overview.pool { crate::pool::tour(overview, demo) } else { table.to_string() };
     format!(
         "\n{subject} ready after {} s.\n\n{}In another terminal, as root and in this directory:\n\n{table}\nTo stop: Ctrl-C, or {demo} stop",
         elapsed.as_secs(),

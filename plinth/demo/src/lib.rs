@@ -1,4 +1,4 @@
-//! `plinth demo`: runs a target with a disk, or a whole SAN, on one host without any configuration.
+//! `plinth demo`: runs a pool, a replicated pool or a whole SAN, on one host without any configuration.
 //!
 //! ```text
 //!   plan ─┬─▶ script: for real hosts
@@ -26,12 +26,14 @@ mod directory;
 mod load;
 mod network;
 mod plan;
+mod pool;
 mod process;
 mod protocol;
 mod rack;
 mod requirements;
 mod script;
 mod serve;
+mod single_host;
 mod status;
 
 use std::ffi::OsString;
@@ -44,7 +46,7 @@ use directory::DemoDir;
 use protocol::HostAction;
 
 /// Runs the command and returns its exit code.
-pub fn main(argv: &[OsString]) -> i32 {
+pub fn main(argv: &[OsString], daemon: single_host::Daemon) -> i32 {
     let arguments = match Arguments::try_parse_from(argv).and_then(Arguments::checked) {
         Ok(arguments) => arguments,
         Err(e) => {
@@ -52,17 +54,18 @@ pub fn main(argv: &[OsString]) -> i32 {
             return e.exit_code();
         }
     };
-    run(&arguments, argv).unwrap_or_else(|e| {
+    run(&arguments, argv, daemon).unwrap_or_else(|e| {
         tool::output::print_stderr(format_args!("plinth demo: {e:#}\n"));
         e.downcast_ref::<tool::ExitError>().map_or(1, |exit| exit.code)
     })
 }
 
-fn run(arguments: &Arguments, argv: &[OsString]) -> Result<i32> {
+fn run(arguments: &Arguments, argv: &[OsString], daemon: single_host::Daemon) -> Result<i32> {
     let (dir, json) = (arguments.dir(), arguments.json);
     let directory = DemoDir::of(&dir);
     match (&arguments.verb, arguments.cluster_params()) {
-        (None, None) => quickstart::run(&dir, &arguments.target, &quickstart::quoted_current_exe())?,
+        (None, None) => return single_host::run(&dir, &arguments.target, daemon),
+        (Some(DemoCommand::Ssh { arguments }), _) => return pool::ssh(arguments),
         (None, Some(params)) => match &arguments.print {
             Some(file) => script::print(params, file)?,
             None => cluster::run(&directory, params, arguments)?,

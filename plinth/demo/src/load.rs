@@ -177,6 +177,7 @@ fn interrupt_flag() -> Result<Arc<AtomicBool>> {
 pub fn run(directory: &DemoDir, options: &LoadOptions, json: bool) -> Result<i32> {
     let overview = crate::commands::overview(directory)?;
     ensure!(overview.ready, "the demo is not ready yet; use `status --wait` to wait for it");
+    ensure!(!overview.pool, "this demo has no web site; `load` needs `plinth demo --cluster`");
     let site = SocketAddr::from((overview.address, 80));
     let (retry_timeout, rate) = (Duration::from_secs(options.retry_timeout.into()), u64::from(options.rate));
     let (should_stop, stats, started_at) =

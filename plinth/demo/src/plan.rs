@@ -28,11 +28,15 @@ const REPLICA_NODES: [&str; 2] = ["web1", "web2"];
 pub struct ClusterParams {
     pub nodes: u8,
     pub token_ms: u32,
+    pub is_pool: bool,
 }
 
 impl ClusterParams {
-    /// Each host's name and last address byte, starting with the storage host.
+    /// Each host's name and last address byte, starting with the one that is not a node.
     pub fn hosts(self) -> Vec<(String, u8)> {
+        if self.is_pool {
+            return [3, 1, 2].map(|id| (format!("san{id}"), STORAGE_OCTET + id)).into();
+        }
         [("san1".into(), STORAGE_OCTET)]
             .into_iter()
             .chain(self.names().into_iter().zip(STORAGE_OCTET + 1..))
@@ -53,7 +57,7 @@ impl ClusterParams {
 /// The file systems that a host has mounted once setup is complete.
 pub fn mounts(host: &str) -> &'static [&'static str] {
     match host {
-        "san1" => &[],
+        "san1" | "san2" | "san3" => &[],
         _ if REPLICA_NODES.contains(&host) => &["/srv/www", "/srv/mirror"],
         _ => &["/srv/www"],
     }
@@ -101,6 +105,9 @@ fn file(path: &str, text: &str) -> String {
 }
 
 pub fn steps(params: ClusterParams) -> Vec<Step> {
+    if params.is_pool {
+        return crate::pool::steps(params);
+    }
     let (nodes, storage, pair) = (params.names(), ["san1".to_owned()], REPLICA_NODES.map(str::to_owned));
     let (first, all) = (&nodes[..1], [&storage[..], &nodes].concat());
     let step = |title, on: &[String], text: &str| Step {
@@ -200,10 +207,10 @@ lvmconf --enable-cluster",
     )
 }
 
-fn daemon_script() -> String {
+pub fn daemon_script() -> String {
     let daemon = format!("plinthd --web 0.0.0.0:{WEB_UI_PORT} --metrics 0.0.0.0:{METRICS_PORT}");
     format!(
-        "printf '%s\\n' '@PASSWORD@' | plinth web passwd {USER} --stdin
+        "printf '%s\\n' '@PASSWORD@' | plinth web passwd {USER} --superuser --stdin
 [ -s {RC_LOCAL} ] || echo '#!/bin/sh' > {RC_LOCAL}
 sed -i '1a {daemon}' {RC_LOCAL}
 chmod +x {RC_LOCAL}

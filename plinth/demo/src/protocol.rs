@@ -12,6 +12,8 @@ control::operations! {
     GetOverview = "overview": () => Overview;
     /// Applies an action to the named demo host, and returns its new state.
     ControlHost = "switch": (HostAction, String) => DemoHostInfo;
+    /// Runs a command line on a demo host, with some input. Returns its exit code, output and errors.
+    RunOnHost = "run": (String, String, String) => (i32, String, String);
     /// Stops the demo.
     StopDemo = "stop": () => ();
 }
@@ -37,9 +39,12 @@ pub struct Overview {
     pub ready: bool,
     /// Whether the demo was started with `--bare`, and so has no setup steps.
     pub bare: bool,
+    /// Whether the demo was started with `--pool`.
+    #[serde(default)]
+    pub pool: bool,
     /// The outer host's interface to the demo hosts.
     pub interface: String,
-    /// The web site's virtual address.
+    /// The virtual address of the web site or the pool.
     pub address: Ipv4Addr,
     /// The user name for the web UI.
     pub user: String,

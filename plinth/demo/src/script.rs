@@ -115,7 +115,7 @@ mod tests {
     fn password_reaches_the_hosts_unchanged_and_bad_addresses_are_refused() {
         let dir = tempfile::tempdir().unwrap();
         let (file, ssh) = (dir.path().join("script"), dir.path().join("ssh"));
-        print(ClusterParams { nodes: 2, token_ms: 2000 }, &file).unwrap();
+        print(ClusterParams { nodes: 2, token_ms: 2000, is_pool: false }, &file).unwrap();
         // Runs only the part of the command that prints the password.
         std::fs::write(&ssh, r#"[ "$2" != sh ] || sed -n 's/| plinth web passwd.*//p' | sh"#).unwrap();
         let run = |name: &str, value: &str| {
@@ -134,7 +134,7 @@ mod tests {
     fn script_runs_the_same_commands_on_each_host_as_the_demo() {
         let dir = tempfile::tempdir().unwrap();
         for nodes in [2, plan::NODES_MAX] {
-            let params = ClusterParams { nodes, token_ms: 2000 };
+            let params = ClusterParams { nodes, token_ms: 2000, is_pool: false };
             let (file, ssh) = (dir.path().join("script"), dir.path().join("ssh"));
             print(params, &file).unwrap();
             std::fs::write(&ssh, r#"[ "$2" != sh ] || { echo "on $1"; cat; }"#).unwrap();

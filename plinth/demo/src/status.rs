@@ -122,10 +122,12 @@ pub fn url_list(overview: &Overview) -> String {
         let Overview { user, password, .. } = overview;
         format!("  web UI     {}   user {user}, password {password}\n", host.page)
     });
-    format!("  web site   http://{}/\n{}\n", overview.address, page.unwrap_or_default())
+    let service = if overview.pool { "pool       iscsi" } else { "web site   http" };
+    format!("  {service}://{}/\n{}\n", overview.address, page.unwrap_or_default())
 }
 
 fn text(status: &DemoStatus) -> String {
+    let service = if status.overview.pool { "pool" } else { "load balancer" };
     let mut table = tool::Table::new(["HOST", "ADDRESS", "POWER", "CABLE", "MOUNTED", ""]);
     for (host, host_status) in status.overview.hosts.iter().zip(&status.host_statuses) {
         table.row([
@@ -134,7 +136,7 @@ fn text(status: &DemoStatus) -> String {
             if host.pid.is_some() { "on" } else { "off" }.into(),
             if host.is_unplugged { "out" } else { "in" }.into(),
             host_status.mounted.join(" "),
-            if host_status.is_director { "load balancer" } else { "" }.into(),
+            if host_status.is_director { service } else { "" }.into(),
         ]);
     }
     let summary = match status.problems.is_empty() {

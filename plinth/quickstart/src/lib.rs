@@ -52,17 +52,10 @@ pub fn quoted_current_exe() -> String {
 
 /// Runs the target until SIGINT or SIGTERM. The running program must provide the commands `tgt-admin` and `tgtadm`. `full_program` is
 /// the command that runs the complete `plinth`. The welcome message shows it in the hint about the cluster demo.
-pub fn run(dir: &Path, &TargetOptions { size, port }: &TargetOptions, full_program: &str) -> Result<()> {
+pub fn run(dir: &Path, options: &TargetOptions, full_program: &str) -> Result<()> {
     service::logging::start(false);
-    fs::create_dir_all(dir).with_context(|| dir.display().to_string())?;
-    let dir = dir.canonicalize().with_context(|| dir.display().to_string())?;
-    let disk = dir.join("disk1.img");
-    let mib = make_disk(&disk, size)?;
-    let conf = dir.join("etc/tgt/targets.conf");
-    fs::create_dir_all(dir.join("etc/tgt"))?;
-    fs::write(&conf, EXAMPLE.replace(EXAMPLE_DISK, &disk.to_string_lossy()))
-        .with_context(|| conf.display().to_string())?;
-    let portal = SocketAddr::from((Ipv4Addr::LOCALHOST, free_port(port)?));
+    let target = DemoTarget::prepare(dir, options)?;
+    let DemoTarget { dir, portal, conf, .. } = &target;
     let shutdown = ShutdownReceiver::default();
     let options = tgtd::TgtdOptions {
         foreground: true,
@@ -75,7 +68,7 @@ pub fn run(dir: &Path, &TargetOptions { size, port }: &TargetOptions, full_progr
         metrics: None,
         slow_request_ms: 2000,
         spin: true,
-        root: Root::new(&dir),
+        root: Root::new(dir),
         registry: Arc::default(),
         reactor: None,
         services: std::sync::Arc::default(),
@@ -85,8 +78,8 @@ pub fn run(dir: &Path, &TargetOptions { size, port }: &TargetOptions, full_progr
     let admin =
         Command::new(std::env::current_exe().context("cannot find the path of the running executable")?)
             .args(["tgt-admin", "-e", "-c"])
-            .arg(&conf)
-            .env(base::root::ROOT_VARIABLE, &dir)
+            .arg(conf)
+            .env(base::root::ROOT_VARIABLE, dir)
             .env_remove(target_daemon::mgmt_socket::PATH_VARIABLE)
             .status()
             .context("cannot run tgt-admin")?;
@@ -94,14 +87,14 @@ pub fn run(dir: &Path, &TargetOptions { size, port }: &TargetOptions, full_progr
         daemon.stop();
         bail!("tgt-admin could not apply {} ({admin})", conf.display());
     }
-    tool::output::print(format_args!("{}\n", welcome_message(portal, &disk, &dir, mib, full_program)));
+    tool::output::print(format_args!("{}\n", target.welcome_message(full_program)));
     let result = shutdown.wait();
     daemon.stop();
     result
 }
 
 /// Creates the disk if necessary, and returns its size in MiB.
-fn make_disk(disk: &Path, mib: u64) -> Result<u64> {
+pub fn make_disk(disk: &Path, mib: u64) -> Result<u64> {
     let file = File::options().write(true).create(true).truncate(false).open(disk);
     let file = file.with_context(|| disk.display().to_string())?;
     // An existing disk keeps its size and data.
@@ -111,26 +104,53 @@ fn make_disk(disk: &Path, mib: u64) -> Result<u64> {
     Ok(file.metadata()?.len() >> 20)
 }
 
-fn free_port(requested: Option<u16>) -> Result<u16> {
-    if let Some(port) = requested {
-        return Ok(port);
-    }
-    let bound = TcpListener::bind((Ipv4Addr::LOCALHOST, PORT))
+/// Returns `preferred` if that port is free on loopback, and otherwise any free port.
+pub fn free_port(preferred: u16) -> Result<u16> {
+    let bound = TcpListener::bind((Ipv4Addr::LOCALHOST, preferred))
         .or_else(|_| TcpListener::bind((Ipv4Addr::LOCALHOST, 0)))
         .context("no free port on 127.0.0.1")?;
     Ok(bound.local_addr()?.port())
 }
 
-fn welcome_message(portal: SocketAddr, disk: &Path, dir: &Path, mib: u64, full_program: &str) -> String {
-    let root = format!("PLINTH_ROOT={}", escape_for_shell(&dir.to_string_lossy()));
-    let program = quoted_current_exe();
-    format!(
-        "\nAn iSCSI target is ready.\n\n  portal   {portal}\n  target   {TARGET}\n  LUN 1    {} ({mib} MiB)\n\n\
+/// The files and the address of the demo's target.
+pub struct DemoTarget {
+    /// The demo's root directory.
+    pub dir: PathBuf,
+    /// The address to listen on.
+    pub portal: SocketAddr,
+    conf: PathBuf,
+    disk: PathBuf,
+    mib: u64,
+}
+
+impl DemoTarget {
+    /// Creates the disk and targets.conf.
+    pub fn prepare(dir: &Path, &TargetOptions { size, port }: &TargetOptions) -> Result<DemoTarget> {
+        fs::create_dir_all(dir).with_context(|| dir.display().to_string())?;
+        let dir = dir.canonicalize().with_context(|| dir.display().to_string())?;
+        let disk = dir.join("disk1.img");
+        let mib = make_disk(&disk, size)?;
+        let conf = dir.join("etc/tgt/targets.conf");
+        fs::create_dir_all(dir.join("etc/tgt"))?;
+        fs::write(&conf, EXAMPLE.replace(EXAMPLE_DISK, &disk.to_string_lossy()))
+            .with_context(|| conf.display().to_string())?;
+        let portal = SocketAddr::from((Ipv4Addr::LOCALHOST, port.map_or_else(|| free_port(PORT), Ok)?));
+        Ok(DemoTarget { dir, portal, conf, disk, mib })
+    }
+
+    /// Says how to connect.
+    pub fn welcome_message(&self, full_program: &str) -> String {
+        let DemoTarget { dir, portal, disk, mib, .. } = self;
+        let root = format!("PLINTH_ROOT={}", escape_for_shell(&dir.to_string_lossy()));
+        let program = quoted_current_exe();
+        format!(
+            "\nAn iSCSI target is ready.\n\n  portal   {portal}\n  target   {TARGET}\n  LUN 1    {} ({mib} MiB)\n\n\
          Discover it:   iscsi-ls -s iscsi://{portal}\n\
          or:            iscsiadm -m discovery -t sendtargets -p {portal}\n\
          Inspect it:    {root} {program} tgtadm --lld iscsi --mode target --op show\n\
          A whole SAN:   {full_program} demo --cluster   # as root\n\
          Stop it:       Ctrl-C\n",
-        disk.display()
-    )
+            disk.display()
+        )
+    }
 }

@@ -32,6 +32,7 @@ pub fn rotate(context: &NodeContext, request: &KeyRequest) -> Result<KeyFile, Fa
 /// Describes an unfinished rotation.
 pub fn problem(context: &NodeContext) -> Option<String> {
     ha_engine::read_key(&context.root).ok()?.alternate.map(|_| {
-        "a key rotation is unfinished, so the old cluster key is still accepted; run `plinth rotate-key`".to_owned()
+        "a key rotation is unfinished, so the old cluster key is still accepted; run `plinth rotate-key`"
+            .to_owned()
     })
 }

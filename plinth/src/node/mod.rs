@@ -181,7 +181,9 @@ fn run(service: &service::StartingDaemon, arguments: Arguments) -> anyhow::Resul
     service.ready();
     // The notifiers keep running during the shutdown, because the handover may take longer than systemd's watchdog timeout.
     let _notifiers = supervisor::start(&daemon.subsystems)?;
+    let alerts = daemon.subsystems.start_alerts()?;
     let result = shutdown.wait();
+    drop(alerts);
     notify::stopping();
     daemon.stop(Duration::from_secs(arguments.stop_timeout))?;
     watchdog.into_iter().for_each(WatchdogFeeder::disarm);

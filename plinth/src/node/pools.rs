@@ -42,6 +42,14 @@ impl PoolHost for NodeContext {
         lun_state::ledger_store(&self)
     }
 
+    fn device(&self, name: &str) -> Option<Arc<dyn block::BlockDevice>> {
+        self.registry.get(name)
+    }
+
+    fn cluster_incarnation(&self) -> Option<base::NodeIncarnation> {
+        super::cluster::engine(self).ok()?.incarnation()
+    }
+
     fn provides_device(&self, path: &str) -> bool {
         let resolved = std::fs::canonicalize(path).ok();
         let mut attached = attachments::manager(self).into_iter().flat_map(|manager| manager.list());
@@ -81,6 +89,7 @@ impl Subsystem for Pools {
     }
 
     fn status(&self, context: &NodeContext, status: &mut DaemonStatus, problems: &mut Problems) {
+        problems.failures.extend(manager(context).iter().flat_map(|manager| manager.released_pools()));
         for (pool, state) in manager(context).into_iter().flat_map(|manager| manager.running()) {
             match state {
                 Ok(details) => {

@@ -244,7 +244,16 @@ impl Subsystems {
             DaemonStatus { degraded: vec![problem], ..base }
         });
         status.add_probe_problems(&health::verdict());
+        status.degraded.extend(self.context.state::<diagnostics::alerts::AlertFailures>().list());
         status
+    }
+
+    /// Sends alerts until the result is dropped.
+    pub fn start_alerts(self: &Arc<Self>) -> std::io::Result<task::Worker> {
+        let subsystems = Arc::downgrade(self);
+        diagnostics::alerts::start(self.context.root.clone(), self.context.state(), move || {
+            Some(subsystems.upgrade()?.status().degraded)
+        })
     }
 
     /// A one-line summary of the status.

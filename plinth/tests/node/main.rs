@@ -8,8 +8,10 @@
 mod browser;
 mod callers;
 mod cluster;
+mod csi;
 mod csync2;
 mod devices;
+mod diagnostics;
 mod disks;
 mod fenced;
 mod health;

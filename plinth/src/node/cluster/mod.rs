@@ -18,12 +18,12 @@ use ha_member::{JoinGroupError, SessionOwner};
 use prometheus_client::encoding::DescriptorEncoder;
 use serde_json::Value;
 
-use super::{attachments, cluster_key};
 use super::context::NodeContext;
 use super::membership::Membership;
 pub use super::membership::is_configured;
 use super::status::{DaemonStatus, EvictionRecord, Problems};
 use super::subsystem::{EnablingConfig, Subsystem};
+use super::{attachments, cluster_key};
 use host::DaemonHost;
 
 /// The subsystem that runs the cluster engine.

@@ -46,7 +46,9 @@ impl lvs_engine::DirectorHost for DirectorEnvironment {
         self.key_exposure_warning
             .call_once(|| ha_engine::warn_if_key_exposed(&self.root.join(ha_engine::KEY_PATH)));
         let key = ha_engine::read_key(&self.root)?;
-        Ok(Some(Sha256::new().chain_update("plinth lvs sync 1").chain_update(key.current).finalize().to_vec()))
+        Ok(Some(
+            Sha256::new().chain_update("plinth lvs sync 1").chain_update(key.current).finalize().to_vec(),
+        ))
     }
 
     fn peers(&self) -> Result<Option<SyncSettings>, HostError> {
