@@ -242,6 +242,25 @@ impl Pool {
     ) -> Result<(), PoolMessageError> {
         // Commit first, so that the message can be replayed on the same state after a crash.
         self.commit(io)?;
+        self.apply_message(message, io)?;
+        self.commit(io)
+    }
+
+    /// Executes messages for different volumes, with one commit for all of them.
+    ///
+    /// # Errors
+    /// See [`PoolMessageError`]. After an error or a crash, any number of the first messages may have taken effect.
+    pub fn execute_messages(
+        &self,
+        messages: &[PoolMessage],
+        io: &mut PoolIoFn<'_>,
+    ) -> Result<(), PoolMessageError> {
+        self.commit(io)?;
+        let applied = messages.iter().try_for_each(|message| self.apply_message(*message, io));
+        applied.and(self.commit(io))
+    }
+
+    fn apply_message(&self, message: PoolMessage, io: &mut PoolIoFn<'_>) -> Result<(), PoolMessageError> {
         // Deleting a volume needs its whole mapping tree in memory.
         self.write().blocks.is_eviction_suspended = true;
         let result = self.until_done(io, |pool| {
@@ -262,8 +281,7 @@ impl Pool {
             Ok(result.map_err(PoolMessageError::Refused))
         });
         self.write().blocks.is_eviction_suspended = false;
-        result??;
-        self.commit(io)
+        result?
     }
 
     /// Deletes a volume in a step of bounded length, so that I/O to other volumes does not stall. What remains of a large volume

@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::Duration;
 
@@ -22,6 +22,8 @@ use super::auto_login::DesiredSession;
 use super::session_store::SessionStore;
 use crate::node::{AttachmentFailure, DetachError, DiskAttachments, NodeResources, NodeServices};
 
+/// How long a rescan waits for earlier disk events. An unresponsive disk of another session can delay them.
+const DISK_EVENTS_TIMEOUT: Duration = Duration::from_secs(5);
 /// The capacity of the disk event queue. If an event is dropped, the next login or rescan finds the disk.
 const DISK_EVENTS_MAX: usize = 4096;
 
@@ -39,6 +41,13 @@ pub struct SessionManager {
     policies: Mutex<BTreeMap<SessionKey, DiskPolicy>>,
     /// Set at shutdown, after which disk events are ignored.
     stopping: AtomicBool,
+    events: SyncSender<DiskEvent>,
+}
+
+enum DiskEvent {
+    Change(DiskChange),
+    /// The sender is dropped once all earlier changes have been handled.
+    Barrier(SyncSender<()>),
 }
 
 /// How a session's disks are attached.
@@ -84,11 +93,11 @@ impl SessionManager {
     pub fn start(node: NodeResources) -> std::io::Result<Arc<SessionManager>> {
         let NodeResources { root, reactor, registry, services, attachments } = node;
         let (sender, changes) = sync_channel(DISK_EVENTS_MAX);
-        let membership = Arc::clone(&services);
+        let (membership, events) = (Arc::clone(&services), sender.clone());
         let mut initiator = Initiator::start(&reactor, registry, move |change| match change {
             // Handle this directly, so that it does not queue behind disks that are being attached.
             DiskChange::Fenced { incarnation } => membership.report_fenced(&incarnation),
-            change => enqueue(&sender, change),
+            change => enqueue(&sender, DiskEvent::Change(change)),
         })?;
         initiator.enable_login_markers(&root).map_err(std::io::Error::other)?;
         let sessions = Arc::new(SessionManager {
@@ -99,6 +108,7 @@ impl SessionManager {
             services,
             policies: Mutex::default(),
             stopping: AtomicBool::new(false),
+            events,
         });
         let weak = Arc::downgrade(&sessions);
         task::detach("disks", move || handle_disk_changes(&weak, &changes))?;
@@ -190,6 +200,12 @@ impl SessionManager {
     /// Scans a session for new LUNs. If the record requests it, they are attached before this returns.
     pub fn rescan(&self, sid: Sid) -> Result<(), InitiatorError> {
         self.initiator.rescan(sid)?;
+        // If a disk has moved to another LUN, its name must not lead to the old block device any more.
+        let (waiter, handled) = sync_channel(0);
+        enqueue(&self.events, DiskEvent::Barrier(waiter));
+        if handled.recv_timeout(DISK_EVENTS_TIMEOUT) == Err(RecvTimeoutError::Timeout) {
+            tracing::warn!(session = sid, "the block devices are still being updated after a rescan");
+        }
         let policy = self.policy_of(sid);
         for disk in self.disks_of(sid)?.iter().filter(|d| !policy.attached.contains(&d.device)) {
             if let Some(Err(e)) = self.offer_and_attach(&disk.device, sid, policy.attach) {
@@ -377,17 +393,19 @@ pub fn degraded(sessions: &[SessionView], disks: &[DiskView]) -> Vec<(Option<Str
     lost.chain(paths).collect()
 }
 
-fn enqueue(sender: &SyncSender<DiskChange>, change: DiskChange) {
+fn enqueue(sender: &SyncSender<DiskEvent>, change: DiskEvent) {
     if let Err(e) = sender.try_send(change) {
         tracing::error!(error = %e, "dropped a disk event");
     }
 }
 
-fn handle_disk_changes(sessions: &Weak<SessionManager>, changes: &Receiver<DiskChange>) {
+fn handle_disk_changes(sessions: &Weak<SessionManager>, changes: &Receiver<DiskEvent>) {
     while let Ok(change) = changes.recv() {
         let Some(sessions) = sessions.upgrade() else { return };
-        if !sessions.is_stopping() {
-            sessions.handle_disk_change(change);
+        match change {
+            DiskEvent::Change(_) if sessions.is_stopping() => {}
+            DiskEvent::Change(change) => sessions.handle_disk_change(change),
+            DiskEvent::Barrier(waiter) => drop(waiter),
         }
     }
 }

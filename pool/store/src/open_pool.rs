@@ -225,7 +225,7 @@ impl OpenPool {
         // A host may have logged in since the plan. One that logs in from now on cannot read the old contents.
         let result = self
             .check_unused(transaction, frontend)
-            .and_then(|()| transaction.devices.iter().try_for_each(|device| self.thin.create(*device)))
+            .and_then(|()| self.thin.create(&transaction.devices))
             .and_then(|()| self.commit(&transaction.changes));
         self.check().map_err(|error| self.fail(error))?;
         for (name, device) in suspended {

@@ -142,13 +142,18 @@ impl ThinDevices {
         }
     }
 
-    /// Creates a device durably. It counts as garbage until the caller has committed a record for it.
-    pub fn create(&mut self, NewDevice { id, origin }: NewDevice) -> PoolResult {
-        self.existing.insert(id);
-        self.garbage.insert(id);
-        let message = origin
-            .map_or(PoolMessage::CreateThin(id), |origin| PoolMessage::CreateSnap { volume: id, origin });
-        self.run(|pool, io| pool.execute_message(message, io))
+    /// Creates devices durably. Each counts as garbage until the caller has committed a record for it.
+    pub fn create(&mut self, devices: &[NewDevice]) -> PoolResult {
+        let mut messages = Vec::new();
+        for &NewDevice { id, origin } in devices {
+            self.existing.insert(id);
+            self.garbage.insert(id);
+            messages.push(origin.map_or(PoolMessage::CreateThin(id), |origin| PoolMessage::CreateSnap {
+                volume: id,
+                origin,
+            }));
+        }
+        if messages.is_empty() { Ok(()) } else { self.run(|pool, io| pool.execute_messages(&messages, io)) }
     }
 
     /// Deletes a bounded amount of garbage, if there is any.

@@ -1,6 +1,6 @@
 //! A node's status report on the cluster's LUNs.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use base::NodeId;
@@ -112,19 +112,21 @@ impl LedgerMachine {
     /// Returns the current status.
     pub fn report(&self) -> LedgerReport {
         let ledger = self.membership.ledger.as_ref();
-        let locals = || self.servers.locals.values();
+        let mut by_name = BTreeMap::<&String, Vec<&LocalLun>>::new();
+        self.servers.locals.values().for_each(|local| by_name.entry(&local.name).or_default().push(local));
         let known = ledger.into_iter().flat_map(|ledger| ledger.units.keys());
-        let names: BTreeSet<&String> = known.chain(locals().map(|local| &local.name)).collect();
+        let names: BTreeSet<&String> = known.chain(by_name.keys().copied()).collect();
         let unknown = ledger.is_none().then(|| self.no_ledger_reason());
         let unit = |name: &String| {
             let known = ledger.and_then(|ledger| ledger.units.get(name));
-            let local = locals().find(|local| local.name == *name && local.stage != LocalLunState::Served);
+            let locals = || by_name.get(name).into_iter().flatten();
+            let local = locals().find(|local| local.stage != LocalLunState::Served);
             let wait_reason = local
                 .and_then(|local| ledger.map(|l| self.lun_wait_reason(l, local)).or_else(|| unknown.clone()));
             let lagging =
                 ledger.zip(known).map(|(ledger, unit)| ledger.lagging_holders(unit)).unwrap_or_default();
             let unpersisted_nodes = lagging.iter().map(|id| id.0).collect();
-            let is_overdue = locals().any(|l| l.name == *name && l.unit.poll_delay() >= Some(POLL_OVERDUE));
+            let is_overdue = locals().any(|l| l.unit.poll_delay() >= Some(POLL_OVERDUE));
             let unresponsive =
                 known.filter(|_| is_overdue).map(|unit| self.unresponsive(unit)).unwrap_or_default();
             UnitReport {

@@ -75,7 +75,10 @@ impl PoolSetup<'_, '_> {
                 })?;
             }
             // An empty update proves that the cluster accepts changes. Of two concurrent commands, it lets only one add its service.
-            draft.set_version(self.commit_configuration(draft.clone())?);
+            draft.set_version(
+                self.commit_configuration(draft.clone())
+                    .map_err(|e| e.context("cannot update cluster.conf, so the disk was not changed"))?,
+            );
             if let Some(node) = prefer {
                 let node = draft
                     .node(&node)
