@@ -91,7 +91,9 @@ fn choose_rotation(files: &[(&String, KeyFile)], new: [u8; 32]) -> Result<KeyRot
 
 fn rotate(json: bool, t: &mut Terminal<'_>) -> Result<()> {
     let read_conf = || ha_engine::configured(&t.root).map_err(|e| anyhow!("{e}"));
-    let me = tool::query::<GetClusterStatus>(&t.root).map_err(|e| anyhow!("{e}"))?.me;
+    let me = tool::query::<GetClusterStatus>(&t.root)
+        .map_err(|e| anyhow!("this command must run on a member of the cluster: {e}"))?
+        .me;
     let (conf, ssh) = (read_conf()?, Ssh::new(t, None, Prompts::Allowed));
     let hosts = key_holders(&conf);
     let send = |host: &String, step| -> Result<KeyFile> {

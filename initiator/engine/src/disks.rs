@@ -245,6 +245,13 @@ impl InitiatorEngine {
                         with_disk!(self, path.disk, refresh);
                     }
                 }
+                // The disk must be removed first, so that its users do not continue on the new LUN.
+                None if self.is_leaving_another_lun(session, &info) => {
+                    tracing::warn!(
+                        session = sid,
+                        "a busy disk has moved to another LUN; rescan the session to use it"
+                    );
+                }
                 None => {
                     let path = (info.device_type == DEVICE_TYPE_DISK)
                         .then(|| self.add_path(session, sid, &connect, &info));
@@ -261,6 +268,14 @@ impl InitiatorEngine {
         if let Some(entry) = self.sessions.get_mut(session as usize) {
             (entry.luns, entry.is_scanned) = (units, scanned.failed.is_empty());
         }
+    }
+
+    fn is_leaving_another_lun(&self, session: u32, info: &UnitInfo) -> bool {
+        let leaving =
+            self.paths.iter().filter(|(_, p)| p.leaving && p.session == session && p.lun != info.lun);
+        let mut disks = leaving.filter_map(|(_, p)| self.disks.get(p.disk as usize));
+        !info.designator.is_empty()
+            && disks.any(|disk| disk.state_machine.info().designator == info.designator)
     }
 
     /// Notifies the disks on a LUN of a reset that the LUN reported only to a scan.

@@ -93,7 +93,7 @@ impl Delivery {
         )) {
             Ok(()) => *self = Delivery { accepted: Some(problems.to_vec()), failure: None },
             Err(error) => {
-                self.failure = Some((Instant::now(), format!("{error}; check it with `plinth test-alert`")))
+                self.failure = Some((Instant::now(), format!("{error}; check it with `plinth test-alert`")));
             }
         }
     }
@@ -113,7 +113,7 @@ pub fn start(
             let Some(mut problems) = read_problems() else { return ControlFlow::Break(()) };
             problems.retain(|problem| !known_failures.contains(problem));
             lines.iter().flatten().for_each(|destination| {
-                deliveries.entry(destination.clone()).or_default().update(destination, &problems)
+                deliveries.entry(destination.clone()).or_default().update(destination, &problems);
             });
         }
         let invalid = lines.into_iter().filter_map(|line| Some(line.err()?.to_string()));

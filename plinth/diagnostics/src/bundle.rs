@@ -27,7 +27,7 @@ const FILES: [&str; 6] = [
     "/etc/lvm/lvm.conf",
 ];
 const DIRECTORIES: [&str; 2] = ["/etc/drbd.d", "/etc/tgt/conf.d"];
-const COMMANDS: [(&str, &str); 20] = [
+const COMMANDS: [(&str, &str); 21] = [
     ("version", "plinth --version"),
     ("status", "plinth status --json"),
     ("devices", "plinth devices"),
@@ -47,6 +47,7 @@ const COMMANDS: [(&str, &str); 20] = [
     ("routes", "ip route"),
     ("disks", "lsblk"),
     ("dmesg", "dmesg"),
+    ("syslog", "grep -ahsw -e plinthd -e tgtd /var/log/syslog /var/log/messages"),
     (
         "log",
         "journalctl --no-pager --lines=20000 --output=short-iso-precise --identifier=plinthd --identifier=tgtd",

@@ -48,10 +48,11 @@ pub(crate) fn read(root: &Root) -> Vec<Result<Destination>> {
         _ if index == DESTINATIONS_MAX => {
             bail!("{FILE}:{number}: too many destinations; the limit is {DESTINATIONS_MAX}")
         }
-        None if line.starts_with('/') => Ok(Destination::Script(line.to_owned())),
-        Some(("http" | "https", _)) if !line.contains(char::is_whitespace) => {
-            Ok(Destination::Webhook(line.to_owned()))
+        _ if line.contains(char::is_whitespace) => {
+            bail!("{FILE}:{number}: expected one word; to pass arguments to a program, use a script")
         }
+        None if line.starts_with('/') => Ok(Destination::Script(line.to_owned())),
+        Some(("http" | "https", _)) => Ok(Destination::Webhook(line.to_owned())),
         _ => bail!("{FILE}:{number}: expected an http or https URL, or the absolute path of a program"),
     };
     lines

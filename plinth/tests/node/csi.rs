@@ -1,6 +1,7 @@
 //! Tests the CSI driver through gRPC, against a real pool and with Plinth's initiator.
 
 use std::fs;
+use std::io::Write;
 use std::process::Child;
 
 use pool_csi::messages::{
@@ -232,6 +233,15 @@ fn snapshot_outlives_its_volume_and_unknown_data_is_never_formatted_needs_root()
         driver.with_volume(&id, false, |path| fs::read_to_string(format!("{path}/file"))).unwrap().unwrap(),
         "monday"
     );
+
+    let stale_write = driver.with_volume(&id, true, |path| {
+        let mut device = fs::File::options().write(true).open(path).unwrap();
+        driver.detach(&id, NODE);
+        driver.attach(&id, NODE, capability(true, READ_WRITE_ONCE)).unwrap();
+        driver.rig.run(&["iscsiadm", "-m", "session", "--rescan"]);
+        device.write_all(&[1; 4096]).and_then(|()| device.sync_all())
+    });
+    assert!(stale_write.unwrap().is_err(), "a pod has written after a forced detach");
 
     let grown = driver.with_volume(&id, true, |path| {
         fs::write(path, [7; 4096]).unwrap();

@@ -135,7 +135,13 @@ fn passwd(
 ) -> Result<(), ExitError> {
     users::check_name(user)?;
     let password = if stdin { read_password_line(t)? } else { prompt_password(t)? };
-    let (role, scope) = if cluster || cluster_users::read(&t.root)?.contains_key(user) {
+    let shared = cluster_users::read(&t.root)?.remove(user);
+    if shared == Some(None) && !cluster {
+        return Err(
+            format!("{user} was removed from all nodes; use --cluster to create that user again").into()
+        );
+    }
+    let (role, scope) = if cluster || shared.is_some() {
         (users::set_in_cluster(&t.root, user, &password, role)?, "all nodes")
     } else {
         (users::set(&t.root, user, &password, role)?, "this host")

@@ -66,7 +66,7 @@ fn serve(listener: std::net::TcpListener, daemon: UnixStream) -> io::Result<()> 
                 }
                 // The client may have left.
                 Ok(DaemonMessage::Response(id, response)) => {
-                    drop(lock(&server.pending).remove(&id).map(|client| client.send(response)))
+                    drop(lock(&server.pending).remove(&id).map(|client| client.send(response)));
                 }
                 Err(e) if e.kind() == io::ErrorKind::UnexpectedEof => return Ok(()),
                 Err(e) => return Err(e),

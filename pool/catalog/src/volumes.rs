@@ -154,7 +154,7 @@ impl Planner<'_> {
             Some(lun) => volume.lun = lun,
             // After a forced detach, a host may still have a stale mount on the previous LUN.
             None if options.exclusive && !was_mapped => {
-                volume.lun = self.choose_lun(|lun| !taken.contains_key(lun) && *lun != volume.lun)
+                volume.lun = self.choose_lun(|lun| !taken.contains_key(lun) && *lun != volume.lun);
             }
             None if volume.lun == 0 || !was_mapped && taken.contains_key(&volume.lun) => {
                 volume.lun = self.choose_lun(|lun| !taken.contains_key(lun));

@@ -7,6 +7,7 @@
 mod automatic;
 mod device_locks;
 mod health_checks;
+mod lun_moves;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -129,6 +130,7 @@ pub struct AttachmentManager {
     registry: Arc<Registry>,
     attacher: Attacher,
     links: DiskLinks,
+    luns: lun_moves::KnownLuns,
     /// Locks that serialize attaching and detaching, keyed by registry name. Each device has its own lock, because a flush may take a
     /// minute.
     device_locks: DeviceLocks,
@@ -160,6 +162,7 @@ impl AttachmentManager {
             registry,
             attacher,
             links: DiskLinks::start(root)?,
+            luns: Default::default(),
             device_locks: DeviceLocks::default(),
             files: Mutex::default(),
             failed: Mutex::default(),
@@ -176,6 +179,8 @@ impl AttachmentManager {
             if std::fs::canonicalize(&waiting.name).is_ok_and(|path| path == Path::new(&waiting.name)) {
                 manager.resume(&waiting.name);
             } else {
+                let links = manager.links(&waiting.path).into_iter().map(|link| link.display().to_string());
+                manager.luns.record(&waiting.name, &Vec::from_iter(links));
                 manager.hide_if_missing(&waiting);
             }
         }
@@ -293,7 +298,9 @@ impl AttachmentManager {
         if self.files().contains(&a.name) || self.is_block_device_removed(&a.name) {
             return;
         }
-        self.links.set(&a.path, names_of(&self.registry, &a.name).iter().map(String::as_str));
+        let names = names_of(&self.registry, &a.name);
+        self.luns.record(&a.name, &names);
+        self.links.set(&a.path, names.iter().map(String::as_str));
     }
 
     /// Updates the links of all block devices. A disk has one link for each of its paths. Attachments that are waiting for their disk
@@ -431,6 +438,7 @@ impl AttachmentManager {
         self.attacher.detach(&found.name, force || is_removed_and_unused)?;
         lock(&self.removed).remove(&found.name);
         self.links.clear(&found.path, &found.name);
+        self.luns.forget(&found.name);
         tracing::info!(device = %found.name, path = %found.path.display(), "device detached");
         self.close_opened(&found.name);
         Ok(())
@@ -441,6 +449,17 @@ impl AttachmentManager {
     pub fn on_device_added(&self, name: &str) -> Option<Attachment> {
         if !is_volume_or_replica(name) {
             self.update_device_links();
+            let interrupted = self
+                .attacher
+                .0
+                .get(name)
+                .filter(|(a, _)| a.waiting || lock(&self.removed).contains_key(name));
+            if let Some((stale, _)) =
+                interrupted.filter(|_| self.luns.has_moved(name, &names_of(&self.registry, name)))
+            {
+                tracing::warn!(device = %name, "the disk has returned under another LUN, so it gets a new block device");
+                self.force_detach_all(&[stale]).ok()?;
+            }
         }
         if lock(&self.removed).remove(name).is_some()
             && let Err(e) = self.attacher.suspend(name, REMOVAL_DRAIN_TIMEOUT)

@@ -86,7 +86,13 @@ pub fn push(attempt: &mut CommandAttempt, line: &PcsCommandLine, args: &[String]
                     quoted(removed.iter().map(String::as_str))
                 ));
             }
+            // The web UI's users are not part of a CIB, and an old copy must not restore a removed one.
+            let users = Vec::from_iter(attempt.conf.cluster().children_named("webusers").cloned());
             attempt.conf.adopt(&new);
+            if !new.cluster().children_named("webusers").eq(&users) {
+                attempt.conf.cluster_mut().remove_children(|child| child.tag() == "webusers");
+                users.into_iter().for_each(|section| attempt.conf.cluster_mut().push(section));
+            }
         }
     }
     let ignores_version =

@@ -43,7 +43,7 @@ fn deletion_frees_full_metadata() {
     assert_eq!(refusal.unwrap().kind, ErrorKind::NoSpace);
     // Use up the rest, as writes would.
     while let Some(id) = Some(pool.thin.unused_id()).filter(|_| pool.thin.status().read_only.is_none()) {
-        drop(pool.thin.create(pool_catalog::NewDevice { id, origin: None }));
+        drop(pool.thin.create(&[pool_catalog::NewDevice { id, origin: None }]));
     }
     pool.thin.garbage.clear();
     assert_eq!(node.volume("v").write(CHUNK, &[2; 4096]).unwrap_err().kind, IoErrorKind::NoSpace);
