@@ -61,7 +61,7 @@ export function openForm({ title, warning, fields = [], action, submit }) {
     body: [warning && note('warn', warning), h('form', { id: 'form', onsubmit }, fields.map(field)), failure && note('bad', failure)],
     buttons: h('button', { id: 'submit', key: 'submit', class: 'primary', form: 'form', 'aria-disabled': isBusy && 'true' }, action),
   }));
-  if (!warning && fields.length === 0) byId('form').requestSubmit();
+  if (action === 'Preview' && fields.length === 0) byId('form').requestSubmit();
   else if (!warning) byId('form').querySelector('[name]')?.focus();
 }
 

@@ -130,7 +130,8 @@ fn check_no_partial_pool(attempt: &CommandAttempt, args: &[String]) -> Result {
             .any(|parameters| parameters.get("ip").is_some_and(is_portal));
         let deleted = ["", "-disk-clone", "-pool", "-disk"]
             .map(|suffix| args.contains(&format!("{}{suffix}", group.id())));
-        if (loses_portal || deleted.contains(&true)) && deleted[..2] != [true; 2] {
+        let has_replica = attempt.conf.resource(&format!("{}-disk-clone", group.id())).is_some();
+        if (loses_portal || deleted.contains(&true)) && deleted[..2] != [true, has_replica] {
             return refuse(format!(
                 "cannot delete a resource that pool {0} owns; use `plinth pool delete {0}`",
                 group.id()

@@ -225,6 +225,8 @@ impl Node {
     fn open(&mut self) -> PoolResult<OpenPool> {
         let disk = PinnedDisk::new(Arc::clone(&self.disk) as _)?;
         let io = Rc::new(self.handle(&*disk));
+        // The daemon creates a new target each time.
+        self.target.volumes.clear();
         OpenPool::open(disk, io, &mut self.target)
     }
 

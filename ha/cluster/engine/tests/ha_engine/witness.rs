@@ -316,6 +316,19 @@ fn cluster_is_refused_after_its_key_is_removed() {
 }
 
 #[test]
+fn connection_with_a_retired_key_is_closed() {
+    let (world, new) = (world(), ClusterKey::new([9; 32]));
+    world.server.set_keys([("mycluster".into(), ClusterKey { alternate: Some(KEY), ..new })].into());
+    let mut clients =
+        [world.open(), WitnessClient::open(&world.name(), "mycluster", &new, TEST_TIMEOUT).unwrap()];
+    let mut served =
+        || clients.each_mut().map(|client| client.request(&claim(1, false), TEST_TIMEOUT).is_ok());
+    assert_eq!(served(), [true, true]);
+    world.server.set_keys([("mycluster".into(), new)].into());
+    assert_eq!(served(), [false, true]);
+}
+
+#[test]
 fn concurrent_claims_give_vote_to_one_node() {
     let world = world();
     let count_grants = |node| {
