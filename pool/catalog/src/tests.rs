@@ -174,3 +174,17 @@ fn version_1_records_keep_their_encoding() {
     let expected = expected.replace(' ', "") + &"00".repeat(32) + "01";
     assert_eq!(base::hex::encode(&Change::encode_all(&changes).unwrap()), expected);
 }
+
+#[test]
+fn exclusive_mappings_do_not_reuse_a_recent_lun_in_a_large_pool() {
+    let mut fixture =
+        Fixture::with(&Vec::from_iter((0..300).map(|n| volume(&format!("v{n}"), "")).chain([host("a", "")])));
+    let mut luns = std::collections::BTreeSet::new();
+    for _ in 0..250 {
+        fixture
+            .run(&Edit::Map("v0".into(), words("a"), MapOptions { exclusive: true, ..MapOptions::default() }))
+            .unwrap();
+        assert!(luns.insert(fixture.catalog.volumes["v0"].lun));
+        fixture.run(&Edit::Unmap("v0".into(), words("a"))).unwrap();
+    }
+}

@@ -154,10 +154,10 @@ impl Planner<'_> {
             Some(lun) => volume.lun = lun,
             // After a forced detach, a host may still have a stale mount on the previous LUN.
             None if options.exclusive && !was_mapped => {
-                volume.lun = self.choose_lun(|lun| !taken.contains_key(lun) && *lun != volume.lun);
+                volume.lun = self.choose_lun(false, |lun| !taken.contains_key(lun) && *lun != volume.lun);
             }
             None if volume.lun == 0 || !was_mapped && taken.contains_key(&volume.lun) => {
-                volume.lun = self.choose_lun(|lun| !taken.contains_key(lun));
+                volume.lun = self.choose_lun(true, |lun| !taken.contains_key(lun));
             }
             None => {}
         }
@@ -172,10 +172,13 @@ impl Planner<'_> {
         Ok(())
     }
 
-    /// Picks the least used LUN. Numbers are reused as late as possible, because a host may still have a device for a deleted volume.
-    fn choose_lun(&mut self, is_free: impl Fn(&u16) -> bool) -> u16 {
+    /// Picks a LUN. Numbers are reused as late as possible, because a host may still have a device for a deleted volume. If more hosts
+    /// may get the volume, the least used number is preferred.
+    fn choose_lun(&mut self, may_be_shared: bool, is_free: impl Fn(&u16) -> bool) -> u16 {
         let mut uses = [0_u32; PORTABLE_LUN_MAX as usize + 1];
-        for volume in self.catalog.volumes.values().filter(|volume| volume.lun <= PORTABLE_LUN_MAX) {
+        for volume in
+            self.catalog.volumes.values().filter(|volume| may_be_shared && volume.lun <= PORTABLE_LUN_MAX)
+        {
             uses[usize::from(volume.lun)] += 1;
         }
         let last = self.catalog.last_lun;

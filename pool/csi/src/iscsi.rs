@@ -77,10 +77,12 @@ impl Disk {
     }
 
     fn is_lun(&self, address: &LunAddress) -> bool {
+        // The kernel's number includes the bit for flat space addressing.
+        let lun = if address.lun > 255 { address.lun | 0x4000 } else { address.lun };
         fs::read_to_string(self.0.join("device/wwid"))
             .is_ok_and(|id| id.trim().strip_prefix("naa.") == Some(&address.wwn))
             && fs::read_link(self.0.join("device"))
-                .is_ok_and(|link| link.to_string_lossy().ends_with(&format!(":{}", address.lun)))
+                .is_ok_and(|link| link.to_string_lossy().ends_with(&format!(":{lun}")))
     }
 
     /// Makes the kernel forget a SCSI disk, because its LUN will be reused. Plinth's initiator identifies disks by their WWN instead.
