@@ -255,6 +255,9 @@ impl TestNode {
 }
 
 fn start(test_dir: &TestDir, registry: &Arc<Registry>, host: &Arc<MockVolumeHost>) -> Arc<VolumeEngine> {
+    // Do not scan the host's devices: a read blocks if another test has attached the device and stopped its daemon. The setting is
+    // in lvmlocal.conf because some tests replace lvm.conf.
+    test_dir.write_file("/etc/lvm/lvmlocal.conf", "devices { scan = [] }\n");
     let host = Arc::clone(host) as Arc<dyn VolumeHost>;
     Arc::new(VolumeEngine::new(test_dir.root().clone(), Arc::clone(registry), host))
 }
