@@ -25,7 +25,7 @@ const INTERRUPT_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// A guest's configuration, apart from its image and its job.
 #[derive(Clone, Debug)]
 pub struct GuestConfig {
-    /// Memory size in MiB.
+    /// Memory size in MiB, not counting the programs that [`Guest::boot_with`] adds.
     pub memory_mib: u64,
     /// Port forwards, as pairs of a port on the host's 127.0.0.1 and a guest port.
     pub forwards: Vec<(u16, u16)>,
@@ -98,6 +98,9 @@ impl Guest {
         std::fs::create_dir_all(dir)?;
         let initramfs = dir.join("initramfs");
         write_initramfs(image, &initramfs, programs, values, script)?;
+        // The kernel holds the archive while it unpacks it into a tmpfs, which may use half of the remaining memory.
+        let added_bytes = initramfs.metadata()?.len() - image.initramfs.metadata()?.len();
+        let memory_mib = config.memory_mib + 3 * (added_bytes >> 20);
         let console = dir.join("console.log");
         let mut command = Command::new("qemu-system-x86_64");
         // Always emulate, because some hosts offer nested virtualization that does not work.
@@ -107,7 +110,7 @@ impl Guest {
             "-smp",
             "2",
             "-m",
-            &config.memory_mib.to_string(),
+            &memory_mib.to_string(),
             "-display",
             "none",
             "-serial",
