@@ -20,8 +20,15 @@ spec:
       containers:
         - name: driver
           image: plinth-csi
-          args: ["--node=$(NODE)", "--iscsiadm=nsenter --target 1 --mount --net iscsiadm"]
-          env: [{name: NODE, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}]
+          args:
+            - --node=$(NODE)
+            - --iscsiadm=nsenter --target 1 --mount --net iscsiadm
+            - --api=$(URLS)
+            - --token-file=/api/token
+            - --ca-file=/api/ca.crt
+          env:
+            - {name: NODE, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
+            - {name: URLS, valueFrom: {secretKeyRef: {name: plinth-node-api, key: urls}}}
           securityContext: {privileged: true}
           volumeMounts:
             - {name: socket, mountPath: /csi}
@@ -29,6 +36,7 @@ spec:
             - {name: dev, mountPath: /dev}
             - {name: sys, mountPath: /sys}
             - {name: iscsi, mountPath: /etc/iscsi, readOnly: true}
+            - {name: api, mountPath: /api, readOnly: true}
         - name: registrar
           image: registry.k8s.io/sig-storage/csi-node-driver-registrar:v2.13.0
           args: [--csi-address=/csi/csi.sock, --kubelet-registration-path=/var/lib/kubelet/plugins/csi.plinth.dev/csi.sock]
@@ -40,3 +48,4 @@ spec:
         - {name: dev, hostPath: {path: /dev, type: Directory}}
         - {name: sys, hostPath: {path: /sys, type: Directory}}
         - {name: iscsi, hostPath: {path: /etc/iscsi, type: Directory}}
+        - {name: api, secret: {secretName: plinth-node-api}}

@@ -66,6 +66,7 @@ impl Driver {
             "token",
             "--node",
             "worker1",
+            "--release-interval=1",
             "--iscsiadm",
             &iscsiadm,
         ]);
@@ -260,4 +261,18 @@ fn snapshot_outlives_its_volume_and_unknown_data_is_never_formatted_needs_root()
     assert_eq!(grown, Ok(Ok(32 << 20)));
     assert!(driver.with_volume(&id, false, |_| ()).is_err());
     assert_eq!(driver.with_volume(&id, true, |path| fs::read(path)).unwrap().unwrap()[..4096], [7; 4096]);
+}
+
+#[test]
+fn node_releases_only_its_own_stale_luns() {
+    let (driver, access) = (Driver::start(), capability(false, READ_WRITE_ONCE));
+    let id = driver.create("v", access.clone(), None).unwrap();
+    for node in ["worker10/iqn.2001-04.com.example:worker10", NODE] {
+        driver.attach(&id, node, access.clone()).unwrap();
+        driver.detach(&id, node);
+    }
+    let stale = wait_for_value("the release", || {
+        Some(driver.rig.json(&["host", "stale-luns"])).filter(|stale| stale[1].is_null())
+    });
+    assert_eq!(stale[0]["host"], "worker10");
 }

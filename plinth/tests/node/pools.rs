@@ -280,3 +280,86 @@ fn import_deletes_tokens_and_reports_secrets_that_were_rotated_meanwhile() {
     pool.rig.root.write_file("/etc/drbd.d/gone.res", "");
     pool.refuses("pool delete gone --yes", "gone.res exists");
 }
+
+#[test]
+fn stale_lun_survives_a_crash_and_is_reused_only_after_a_release() {
+    let mut pool = Pool::new(&[]);
+    pool.run("volume create tank/old --size 1G --host b");
+    pool.run("volume create tank/new --size 1G");
+    pool.run("volume unmap tank/old --host b");
+    pool.crash();
+    assert_eq!(pool.run("host stale-luns")[0]["luns"], json!([1]));
+    pool.refuses("volume map tank/new --host b --lun 1", "plinth host release-luns b");
+    pool.refuses("host release-luns b", "not confirmed");
+    pool.refuses("host release-luns typo", "does not exist");
+    assert!(!pool.write("b", 1, 1));
+    assert_eq!(pool.run("host release-luns b --yes")["changed"], true);
+    pool.run("volume map tank/new --host b --lun 1");
+    assert!(pool.write("b", 1, 1));
+}
+
+#[test]
+fn commands_work_through_the_api_with_the_role_of_their_token() {
+    let pool = Pool::new(&["--web", "0"]);
+    let [admin, node] = ["admin", "node"].map(|role| {
+        let token = pool.run(&format!("token create {role} --role {role}"));
+        let file = pool
+            .rig
+            .root
+            .write_file(&format!("/{role}"), format!("\u{feff}{}\r\n", token["secret"].as_str().unwrap()));
+        format!("--api {} --token-file {}", pool.run("web")["url"].as_str().unwrap(), file.display())
+    });
+    let workstation = Rig::new();
+    let remote = |line: &str| workstation.json(&words(&format!("{line} {admin}")));
+    let change = |line: &str| {
+        let before = pool.run("pool audit tank").as_array().unwrap().len();
+        remote(line);
+        let audit = pool.run("pool audit tank");
+        assert!(audit[before]["caller"].as_str().unwrap().starts_with("token admin"), "{line}");
+    };
+    let creations = [
+        "host create c --initiator iqn.2001-04.com.example:c",
+        "host update c --chap --pool tank",
+        "token create t --role viewer",
+        "volume create tank/db --size 1G",
+        "volume resize tank/db --size 2G",
+        "snapshot create tank/db@s",
+        "snapshot rollback tank/db@s --yes",
+        "snapshot schedule set tank/daily --volume db --every 1000h --keep 1",
+        "volume clone tank/db@s tank/test",
+        "volume map tank/db --host c",
+        "volume unmap tank/db --host c",
+    ];
+    creations.into_iter().for_each(change);
+    for line in [
+        "host list",
+        "host show c",
+        "host stale-luns",
+        "host disconnect c",
+        "token list",
+        "volume list",
+        "volume show tank/db",
+        "snapshot list tank/db",
+        "snapshot show tank/db@s",
+        "snapshot schedule list",
+        "pool audit tank",
+    ] {
+        assert_eq!(remote(line), pool.run(line), "{line}");
+    }
+    assert_eq!(remote("pool show tank")["target"], pool.target);
+    pool.refuses(&format!("volume delete tank/test --yes {node}"), "needs the role operator");
+    pool.refuses(&format!("volume delete tank/test {admin}"), "not confirmed");
+    pool.refuses(&format!("host delete c/sessions --yes {admin}"), "invalid host name");
+    pool.refuses(&format!("pool export tank --yes {admin}"), "run it on a storage node");
+    pool.refuses("volume list --token-file /dev/null", "needs both");
+    assert_eq!(pool.run(&format!("host release-luns c --yes {node}"))["changed"], true);
+    for object in [
+        "snapshot schedule delete tank/daily",
+        "snapshot delete tank/db@s",
+        "volume delete tank/db",
+        "host delete c",
+        "token delete t",
+    ] {
+        change(&format!("{object} --yes"));
+    }
+}

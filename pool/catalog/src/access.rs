@@ -156,12 +156,15 @@ impl Planner<'_> {
                 VOLUME_INITIATORS_MAX,
                 "initiators for one volume",
             )?;
-            if let Some(other) = luns.insert(record.lun, volume) {
+            if let Some((other, _)) = luns.insert(record.lun, (volume.as_str(), record)) {
                 return Err(ErrorKind::Refused.error(format!(
                     "host {name} would see both {other} and {volume} as LUN {}; map one of them with another LUN first",
                     record.lun
                 )));
             }
+        }
+        for initiator in host.iter().flat_map(|host| &host.initiators) {
+            self.bind_luns(initiator, luns.values().copied())?;
         }
         self.change(Change::Host(name.to_owned(), host));
         Ok(())

@@ -95,6 +95,8 @@ pub struct Schedule {
 pub enum Role {
     /// Lists pools, volumes, snapshots, schedules and hosts.
     Viewer,
+    /// Releases stale LUNs. This is for the CSI driver on a Kubernetes node.
+    Node,
     /// Changes volumes, mappings, snapshots and schedules.
     Operator,
     /// Changes hosts and tokens, and reads the audit log.
@@ -105,6 +107,7 @@ impl fmt::Display for Role {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Role::Viewer => "viewer",
+            Role::Node => "node",
             Role::Operator => "operator",
             Role::Admin => "admin",
         })
@@ -152,6 +155,8 @@ pub enum Change {
     Retired(bool),
     /// Appends an entry to the audit log.
     Audit(AuditEntry),
+    /// Adds or removes some of an initiator's [`Catalog::bindings`].
+    Bindings(String, Vec<(u16, Option<u64>)>),
 }
 
 impl Change {
@@ -180,6 +185,8 @@ pub struct Catalog {
     pub schedules: BTreeMap<String, Schedule>,
     /// The API tokens.
     pub tokens: BTreeMap<String, Token>,
+    /// For each initiator, the LUNs for which it may have a device, each with the ID of that device's volume.
+    pub bindings: BTreeMap<String, BTreeMap<u16, u64>>,
     /// The most recently assigned LUN.
     pub last_lun: u16,
     /// The pool is being deleted, and accepts no volumes.
@@ -194,11 +201,14 @@ fn put<K: Clone + Ord, V>(
     value: Option<V>,
     wrap: fn(K, Option<V>) -> Change,
 ) -> Change {
-    let old = match value {
-        Some(value) => map.insert(key.clone(), value),
+    wrap(key.clone(), replace(map, key, value))
+}
+
+fn replace<K: Ord, V>(map: &mut BTreeMap<K, V>, key: K, value: Option<V>) -> Option<V> {
+    match value {
+        Some(value) => map.insert(key, value),
         None => map.remove(&key),
-    };
-    wrap(key, old)
+    }
 }
 
 fn records<K: Clone, V: Clone>(
@@ -217,6 +227,16 @@ impl Catalog {
             Change::Host(name, record) => put(&mut self.hosts, name, record, Change::Host),
             Change::Schedule(name, record) => put(&mut self.schedules, name, record, Change::Schedule),
             Change::Token(name, record) => put(&mut self.tokens, name, record, Change::Token),
+            Change::Bindings(initiator, mut luns) => {
+                let bound = self.bindings.entry(initiator.clone()).or_default();
+                for (lun, id) in &mut luns {
+                    *id = replace(bound, *lun, *id);
+                }
+                if bound.is_empty() {
+                    self.bindings.remove(&initiator);
+                }
+                Change::Bindings(initiator, luns)
+            }
             Change::LastLun(lun) => Change::LastLun(std::mem::replace(&mut self.last_lun, lun)),
             Change::Retired(is_retired) => {
                 Change::Retired(std::mem::replace(&mut self.is_retired, is_retired))
@@ -239,6 +259,9 @@ impl Catalog {
             .chain(records(&self.hosts, Change::Host))
             .chain(records(&self.schedules, Change::Schedule))
             .chain(records(&self.tokens, Change::Token))
+            .chain(self.bindings.iter().map(|(initiator, luns)| {
+                Change::Bindings(initiator.clone(), luns.iter().map(|(lun, id)| (*lun, Some(*id))).collect())
+            }))
             .chain([Change::LastLun(self.last_lun), Change::Retired(self.is_retired)])
             .chain(self.audit.iter().cloned().map(Change::Audit))
             .collect()

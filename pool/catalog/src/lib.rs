@@ -12,6 +12,7 @@ mod catalog;
 mod error;
 #[cfg(feature = "fuzzing")]
 mod fuzz;
+mod luns;
 pub mod names;
 mod snapshots;
 #[cfg(test)]
@@ -47,3 +48,5 @@ pub const AUDIT_ENTRIES_MAX: usize = 1000;
 pub const SIZE_STEP_BYTES: u64 = 1 << 20;
 /// The maximum size of a volume.
 pub const VOLUME_BYTES_MAX: u64 = 1 << 50;
+/// The highest LUN that Windows can use.
+pub const PORTABLE_LUN_MAX: u16 = 254;

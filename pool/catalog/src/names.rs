@@ -46,7 +46,7 @@ pub fn check_pool(name: &str) -> PoolResult {
 }
 
 /// Returns an initiator's name in lowercase.
-pub(crate) fn initiator(name: &str) -> PoolResult<String> {
+pub fn initiator(name: &str) -> PoolResult<String> {
     let lowercase = name.to_ascii_lowercase();
     let rest = ["iqn.", "eui.", "naa."].iter().find_map(|kind| lowercase.strip_prefix(kind));
     if rest.is_some_and(|rest| is_word(rest, ISCSI_NAME_BYTES_MAX - 4, ".-:_")) {

@@ -119,7 +119,7 @@ fn own_mapping_overrides_groups_and_a_read_only_group_overrides_others() {
 }
 
 #[test]
-fn luns_are_reused_late_and_stay_portable_up_to_the_volume_limit() {
+fn luns_skip_stale_numbers_and_stay_portable_up_to_the_volume_limit() {
     let delete = Edit::DeleteVolume { name: "old".into(), snapshots: false };
     let mut fixture = Fixture::with(&[host("a", ""), host("b", ""), volume("old", "a"), delete]);
     for number in 0..VOLUMES_MAX {
@@ -127,7 +127,7 @@ fn luns_are_reused_late_and_stay_portable_up_to_the_volume_limit() {
         fixture.run(&volume(&format!("v{number}"), hosts)).unwrap();
     }
     let luns = ["v0", "v253", "v254", "v255"].map(|name| fixture.catalog.volumes[name].lun);
-    assert_eq!(luns, [2, 1, 255, 1]);
+    assert_eq!(luns, [2, 255, 256, 1]);
     assert_eq!(fixture.run(&volume("more", "")), Err(ErrorKind::Limit));
 }
 
@@ -167,24 +167,69 @@ fn version_1_records_keep_their_encoding() {
         Change::LastLun(9),
         Change::Retired(true),
         Change::Audit(AuditEntry { sequence: 1, time: 2, caller: "c".into(), action: "a".into() }),
+        Change::Bindings("i".into(), vec![(1, Some(2)), (3, None)]),
         Change::Token("t".into(), Some(Token { digest: [0; 32], role: Role::Operator })),
     ];
-    let expected = "08 00017601010203040005060701016801 0101760173010102030400 0201680101016900010170 03016401010176010203 0509 0601 \
-                    07010201630161 04017401";
-    let expected = expected.replace(' ', "") + &"00".repeat(32) + "01";
+    let expected = "09 00017601010203040005060701016801 0101760173010102030400 0201680101016900010170 03016401010176010203 0509 0601 \
+                    07010201630161 080169020101020300 04017401";
+    let expected = expected.replace(' ', "") + &"00".repeat(32) + "02";
     assert_eq!(base::hex::encode(&Change::encode_all(&changes).unwrap()), expected);
 }
 
+fn release(host: &str, luns: &[u16]) -> Edit {
+    let initiator = format!("IQN.2001-04.com.example:{host}");
+    Edit::ReleaseLuns(LunRelease { initiator, luns: luns.iter().copied().collect() })
+}
+
 #[test]
-fn exclusive_mappings_do_not_reuse_a_recent_lun_in_a_large_pool() {
-    let mut fixture =
-        Fixture::with(&Vec::from_iter((0..300).map(|n| volume(&format!("v{n}"), "")).chain([host("a", "")])));
+fn exclusive_mappings_never_reuse_a_stale_lun() {
+    let mut fixture = Fixture::with(&[volume("v", ""), host("a", "")]);
+    let map = Edit::Map("v".into(), words("a"), MapOptions { exclusive: true, ..MapOptions::default() });
     let mut luns = std::collections::BTreeSet::new();
-    for _ in 0..250 {
-        fixture
-            .run(&Edit::Map("v0".into(), words("a"), MapOptions { exclusive: true, ..MapOptions::default() }))
-            .unwrap();
-        assert!(luns.insert(fixture.catalog.volumes["v0"].lun));
-        fixture.run(&Edit::Unmap("v0".into(), words("a"))).unwrap();
+    for _ in 0..600 {
+        fixture.run(&map).unwrap();
+        assert!(luns.insert(fixture.catalog.volumes["v"].lun));
+        fixture.run(&Edit::Unmap("v".into(), words("a"))).unwrap();
+    }
+    let rest = (601..=luns::LUN_MAX).map(|lun| (lun, Some(0))).collect();
+    fixture.catalog.apply(Change::Bindings("iqn.2001-04.com.example:a".into(), rest));
+    assert_eq!(fixture.run(&map), Err(ErrorKind::Limit));
+    fixture.run(&release("a", &[77])).and_then(|_| fixture.run(&map)).unwrap();
+    assert_eq!(fixture.catalog.volumes["v"].lun, 77);
+}
+
+#[test]
+fn stale_lun_is_withheld_however_it_was_lost_and_would_be_gained() {
+    let none = HostUpdate::default;
+    let delete = Edit::Access(AccessEdit::DeleteHost("a".into()));
+    let losses = [
+        vec![Edit::Unmap("old".into(), words("g"))],
+        vec![Edit::DeleteVolume { name: "old".into(), snapshots: false }],
+        vec![update("a", HostUpdate { remove_groups: words("g"), ..none() })],
+        vec![delete.clone(), host("a", "")],
+    ];
+    let gains = [
+        (None, Edit::Map("new".into(), words("a"), MapOptions::default())),
+        (None, update("a", HostUpdate { add_groups: words("h"), ..none() })),
+        (Some(&delete), host("a", "h")),
+        (
+            Some(&delete),
+            update("b", HostUpdate { add_initiators: words("iqn.2001-04.com.example:a"), ..none() }),
+        ),
+    ];
+    for (loss, (preparation, gain)) in
+        losses.iter().flat_map(|loss| gains.iter().map(move |gain| (loss, gain)))
+    {
+        let map_new =
+            Edit::Map("new".into(), words("h"), MapOptions { lun: Some(1), ..MapOptions::default() });
+        let hosts = [host("a", "g"), host("c", "g"), host("b", "h")];
+        let mut fixture = Fixture::with(&[hosts, [volume("old", "g"), volume("new", ""), map_new]].concat());
+        assert_eq!(fixture.run(&release("a", &[1])), Ok(false), "a mapped LUN was released");
+        loss.iter().chain(*preparation).for_each(|edit| assert_eq!(fixture.run(edit), Ok(true), "{edit}"));
+        for change in std::mem::take(&mut fixture.catalog).checkpoint() {
+            fixture.catalog.apply(change);
+        }
+        assert_eq!(fixture.run(gain), Err(ErrorKind::InUse), "{gain} after {loss:?}");
+        assert_eq!((fixture.run(&release("a", &[1])), fixture.run(gain)), (Ok(true), Ok(true)), "{gain}");
     }
 }

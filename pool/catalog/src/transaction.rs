@@ -57,6 +57,7 @@ pub fn plan<'a>(catalog: &'a Catalog, edit: &Edit, context: PlanContext<'a>) -> 
             planner.map(name, catalog.volume(name)?.clone(), hosts, options)?;
         }
         Edit::Unmap(name, hosts) => planner.unmap(name, hosts)?,
+        Edit::ReleaseLuns(release) => planner.release_luns(release)?,
         Edit::DeleteVolume { name, snapshots } => planner.delete_volume(name, *snapshots)?,
         Edit::CreateSnapshot(new) => planner.create_snapshot(new)?,
         Edit::DeleteSnapshot(name) => planner.delete_snapshot(name),

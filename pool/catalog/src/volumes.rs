@@ -2,19 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use base::limits::LUNS_PER_TARGET_MAX;
-
 use crate::api::{MapOptions, NewVolume, VolumeUpdate};
 use crate::error::check_limit;
+use crate::luns::LUN_MAX;
 use crate::transaction::Planner;
 use crate::{
     Change, ErrorKind, PoolResult, SIZE_STEP_BYTES, VOLUME_BYTES_MAX, VOLUME_INITIATORS_MAX, VOLUMES_MAX,
     Volume, names,
 };
-
-/// The highest LUN that Windows can use.
-const PORTABLE_LUN_MAX: u16 = 254;
-const LUN_MAX: u16 = LUNS_PER_TARGET_MAX as u16 - 1;
 
 fn rounded_size(bytes: u64) -> PoolResult<u64> {
     if (1..=VOLUME_BYTES_MAX).contains(&bytes) {
@@ -136,11 +131,11 @@ impl Planner<'_> {
                 taken.extend(others.map(|(other, volume)| (volume.lun, (host, other))));
             }
         }
-        check_limit(
-            catalog.initiators_of(&volume).len(),
-            VOLUME_INITIATORS_MAX,
-            "initiators for one volume",
-        )?;
+        let initiators: Vec<&str> = catalog.initiators_of(&volume).into_keys().collect();
+        check_limit(initiators.len(), VOLUME_INITIATORS_MAX, "initiators for one volume")?;
+        let is_bound_to_other = initiators
+            .iter()
+            .any(|initiator| catalog.binding(initiator, volume.lun).is_some_and(|id| id != volume.id));
         match options.lun {
             Some(lun) if !(1..=LUN_MAX).contains(&lun) => {
                 return Err(ErrorKind::Invalid.error(format!("invalid LUN {lun}: expected 1 to {LUN_MAX}")));
@@ -152,12 +147,9 @@ impl Planner<'_> {
                 )));
             }
             Some(lun) => volume.lun = lun,
-            // After a forced detach, a host may still have a stale mount on the previous LUN.
-            None if options.exclusive && !was_mapped => {
-                volume.lun = self.choose_lun(false, |lun| !taken.contains_key(lun) && *lun != volume.lun);
-            }
-            None if volume.lun == 0 || !was_mapped && taken.contains_key(&volume.lun) => {
-                volume.lun = self.choose_lun(true, |lun| !taken.contains_key(lun));
+            // An exclusive mapping must not revive a mount from before a forced detach, because its cache is out of date.
+            None if !was_mapped && (options.exclusive || volume.lun == 0 || is_bound_to_other) => {
+                volume.lun = self.choose_lun(&initiators, !options.exclusive)?;
             }
             None => {}
         }
@@ -168,26 +160,9 @@ impl Planner<'_> {
                 volume.lun
             )));
         }
+        initiators.iter().try_for_each(|initiator| self.bind_luns(initiator, [(name, &volume)]))?;
         self.put_volume(name, volume);
         Ok(())
-    }
-
-    /// Picks a LUN. Numbers are reused as late as possible, because a host may still have a device for a deleted volume. If more hosts
-    /// may get the volume, the least used number is preferred.
-    fn choose_lun(&mut self, may_be_shared: bool, is_free: impl Fn(&u16) -> bool) -> u16 {
-        let mut uses = [0_u32; PORTABLE_LUN_MAX as usize + 1];
-        for volume in
-            self.catalog.volumes.values().filter(|volume| may_be_shared && volume.lun <= PORTABLE_LUN_MAX)
-        {
-            uses[usize::from(volume.lun)] += 1;
-        }
-        let last = self.catalog.last_lun;
-        let portable =
-            (1..=PORTABLE_LUN_MAX).filter(&is_free).min_by_key(|lun| (uses[usize::from(*lun)], *lun <= last));
-        // A pool has fewer volumes than LUNs, so the search succeeds.
-        let lun = portable.or_else(|| (PORTABLE_LUN_MAX..LUN_MAX).find(&is_free)).unwrap_or(LUN_MAX);
-        self.change(Change::LastLun(lun));
-        lun
     }
 
     pub fn unmap(&mut self, name: &str, hosts: &[String]) -> PoolResult {

@@ -12,7 +12,9 @@ use pool_catalog::api::{
 use pool_catalog::{ErrorKind, Host, PoolError, PoolResult, Secret, Token};
 use sha2::{Digest, Sha256};
 
-use crate::PoolClient;
+use crate::rest::Method;
+use crate::routes::{object_path, scoped};
+use crate::{PoolClient, Transport};
 
 /// The longest secret that Windows accepts.
 const CHAP_SECRET_CHARS: usize = 16;
@@ -112,6 +114,9 @@ impl PoolClient {
 
     /// Lists the hosts.
     pub fn hosts(&self, pool: Option<&str>) -> PoolResult<Vec<HostView>> {
+        if let Transport::Rest(api) = &self.transport {
+            return api.list(&scoped("hosts", pool), "");
+        }
         let mut all: BTreeMap<String, HostView> = BTreeMap::new();
         for hosts in self.read_each(pool, |pool| self.query::<Vec<HostView>>(pool, Query::Hosts))? {
             for host in hosts {
@@ -155,6 +160,9 @@ impl PoolClient {
 
     /// Creates a host. If it exists, it keeps its secret, which is not returned again.
     pub fn create_host(&self, pool: Option<&str>, new: NewHost) -> PoolResult<HostView> {
+        if let Transport::Rest(api) = &self.transport {
+            return api.send(&Method::POST, &scoped("hosts", pool), &new);
+        }
         let (pools, records): (Vec<_>, Vec<_>) = self.access_records(pool)?.into_iter().unzip();
         let stored = records.iter().find_map(|records| records.hosts.get(&new.name)?.secret.clone());
         let known = new.secret.or(stored.filter(|_| new.chap));
@@ -173,6 +181,9 @@ impl PoolClient {
         name: &str,
         mut update: HostUpdate,
     ) -> PoolResult<HostView> {
+        if let Transport::Rest(api) = &self.transport {
+            return api.send(&Method::PATCH, &scoped(&object_path("host", name)?, pool), &update);
+        }
         let needs_secret = update.chap == Some(true) && update.secret.is_none();
         let generated = needs_secret.then(|| random_text(CHAP_SECRET_CHARS).map(Secret)).transpose()?;
         update.secret = update.secret.or(generated.clone());
@@ -182,17 +193,26 @@ impl PoolClient {
 
     /// Drops a host's sessions.
     pub fn disconnect_host(&self, pool: Option<&str>, name: &str) -> PoolResult<Outcome> {
+        if let Transport::Rest(api) = &self.transport {
+            return api.delete(&scoped(&(object_path("host", name)? + "/sessions"), pool));
+        }
         let outcome = self.revoke(pool, &Command::Disconnect(name.to_owned()))?;
         if outcome.changed { Ok(outcome) } else { Err(unknown_host(name)) }
     }
 
     /// Deletes a host.
     pub fn delete_host(&self, pool: Option<&str>, name: &str) -> PoolResult<Outcome> {
+        if let Transport::Rest(api) = &self.transport {
+            return api.delete(&scoped(&object_path("host", name)?, pool));
+        }
         self.edit_all(&self.scope(pool)?, AccessEdit::DeleteHost(name.to_owned()))
     }
 
     /// Lists the tokens.
     pub fn tokens(&self, pool: Option<&str>) -> PoolResult<Vec<TokenView>> {
+        if let Transport::Rest(api) = &self.transport {
+            return api.list(&scoped("tokens", pool), "");
+        }
         let mut all = BTreeMap::new();
         for (pool, records) in self.access_records(pool)? {
             for (name, Token { role, .. }) in records.tokens {
@@ -214,6 +234,9 @@ impl PoolClient {
         pool: Option<&str>,
         NewToken { name, role }: NewToken,
     ) -> PoolResult<TokenView> {
+        if let Transport::Rest(api) = &self.transport {
+            return api.send(&Method::POST, &scoped("tokens", pool), &NewToken { name, role });
+        }
         let (pools, records): (Vec<_>, Vec<_>) = self.access_records(pool)?.into_iter().unzip();
         let (digest, secret) = match records.iter().find_map(|records| records.tokens.get(&name)) {
             Some(token) => (token.digest, None),
@@ -228,6 +251,9 @@ impl PoolClient {
 
     /// Revokes a token.
     pub fn delete_token(&self, pool: Option<&str>, name: &str) -> PoolResult<Outcome> {
+        if let Transport::Rest(api) = &self.transport {
+            return api.delete(&scoped(&object_path("token", name)?, pool));
+        }
         self.revoke(pool, &Command::Edit(Edit::Access(AccessEdit::DeleteToken(name.to_owned()))))
     }
 

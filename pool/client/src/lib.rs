@@ -1,11 +1,14 @@
 //! The client through which the commands and the REST API manage pools. It talks to the local daemon, which forwards each request to
-//! the node that serves the pool.
+//! the node that serves the pool. On other machines, it talks to the REST API.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod access;
 mod connection_steps;
 pub mod operations;
+pub mod rest;
+mod routes;
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use base::Root;
@@ -21,6 +24,8 @@ pub use connection_steps::connection_steps;
 use operations::{
     COMMAND_TIMEOUT, ListPools, ManageDisk, PoolDefinition, PoolKind, PoolRequest, SendCommand,
 };
+use rest::RestClient;
+use routes::{PoolRoutes, object_path};
 
 /// How long a command is repeated while its pool is unavailable. This covers a failover.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(20);
@@ -29,9 +34,33 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// A connection to the pools, on behalf of one caller.
 #[derive(Clone, Debug)]
 pub struct PoolClient {
-    root: Root,
-    caller: Caller,
+    transport: Transport,
     retry_timeout: Duration,
+}
+
+#[derive(Clone, Debug)]
+enum Transport {
+    Daemon(Root, Caller),
+    Rest(Arc<RestClient>),
+}
+
+/// The error for a request that the REST API does not offer.
+pub fn requires_storage_node() -> PoolError {
+    ErrorKind::Invalid.error("this command does not work with --api; run it on a storage node")
+}
+
+fn decode<T: DeserializeOwned>(reply: serde_json::Value) -> PoolResult<T> {
+    serde_json::from_value(reply).map_err(|e| ErrorKind::Storage.error(format!("invalid reply: {e}")))
+}
+
+fn all_pages<T>(fetch: impl Fn(PageRequest) -> PoolResult<Page<T>>) -> PoolResult<Vec<T>> {
+    let (mut items, mut request) = (Vec::new(), Some(PageRequest::default()));
+    while let Some(current) = request {
+        let page = fetch(current)?;
+        items.extend(page.items);
+        request = page.next.map(|next| PageRequest { after: Some(next), ..PageRequest::default() });
+    }
+    Ok(items)
 }
 
 fn call_error(error: CallError) -> PoolError {
@@ -51,7 +80,17 @@ pub fn unknown_pool(name: &str) -> PoolError {
 impl PoolClient {
     /// Creates a client for the daemon of `root`.
     pub fn new(root: &Root, caller: Caller) -> PoolClient {
-        PoolClient { root: root.clone(), caller, retry_timeout: FAILOVER_TIMEOUT }
+        PoolClient { transport: Transport::Daemon(root.clone(), caller), retry_timeout: FAILOVER_TIMEOUT }
+    }
+
+    /// Creates a client for the REST API.
+    pub fn remote(api: RestClient) -> PoolClient {
+        PoolClient { transport: Transport::Rest(Arc::new(api)), retry_timeout: Duration::ZERO }
+    }
+
+    /// Whether requests go to the REST API.
+    pub fn is_remote(&self) -> bool {
+        matches!(self.transport, Transport::Rest(_))
     }
 
     /// Returns a client that does not wait for failovers.
@@ -62,7 +101,8 @@ impl PoolClient {
 
     /// Sends an operation to the local daemon. This checks no credentials.
     pub fn call<O: Operation>(&self, request: &O::Request) -> PoolResult<O::Reply> {
-        ControlClient::connect(&self.root)
+        let Transport::Daemon(root, _) = &self.transport else { return Err(requires_storage_node()) };
+        ControlClient::connect(root)
             .and_then(|mut daemon| daemon.request::<O>(request, COMMAND_TIMEOUT * 2))
             .map_err(call_error)
     }
@@ -84,7 +124,12 @@ impl PoolClient {
 
     /// Sends a command. Repeating it after a failover is safe, because every command is idempotent.
     pub fn send<T: DeserializeOwned>(&self, pool: &str, command: Command) -> PoolResult<T> {
-        let request = PoolRequest { pool: pool.to_owned(), caller: self.caller.clone(), command };
+        let request = match &self.transport {
+            Transport::Daemon(_, caller) => {
+                PoolRequest { pool: pool.to_owned(), caller: caller.clone(), command }
+            }
+            Transport::Rest(api) => return decode(PoolRoutes::send(api, pool, &command)?),
+        };
         let (deadline, mut is_repeated) = (Instant::now() + self.retry_timeout, false);
         loop {
             match self.call::<SendCommand>(&request)? {
@@ -97,10 +142,7 @@ impl PoolClient {
                         "{error}; `plinth pool audit {pool}` shows whether an earlier attempt took effect"
                     )));
                 }
-                reply => {
-                    return serde_json::from_value(reply?)
-                        .map_err(|e| ErrorKind::Storage.error(format!("invalid reply: {e}")));
-                }
+                reply => return decode(reply?),
             }
             std::thread::sleep(RETRY_DELAY);
         }
@@ -122,17 +164,8 @@ impl PoolClient {
         pool: Option<&str>,
         query: impl Fn(PageRequest) -> Query,
     ) -> PoolResult<Vec<T>> {
-        let mut items = Vec::new();
-        self.read_each(pool, |pool| {
-            let mut request = Some(PageRequest::default());
-            while let Some(current) = request {
-                let page: Page<T> = self.query(pool, query(current))?;
-                items.extend(page.items);
-                request = page.next.map(|next| PageRequest { after: Some(next), ..PageRequest::default() });
-            }
-            Ok(())
-        })?;
-        Ok(items)
+        let lists = self.read_each(pool, |pool| all_pages(|page| self.query(pool, query(page))))?;
+        Ok(lists.into_iter().flatten().collect())
     }
 
     /// Reads from one pool, or from every pool. One failure fails the request, because scripts could mistake a partial list for a complete one.
@@ -151,19 +184,26 @@ impl PoolClient {
 
     /// The name `pool`, or else the names of all pools.
     pub fn scope(&self, pool: Option<&str>) -> PoolResult<Vec<String>> {
-        pool.map_or_else(
-            || Ok(self.definitions()?.into_iter().map(|pool| pool.name).collect()),
-            |pool| Ok(vec![pool.to_owned()]),
-        )
+        Ok(match pool {
+            Some(pool) => vec![pool.to_owned()],
+            None if self.is_remote() => self.pools()?.into_iter().map(|pool| pool.name).collect(),
+            None => self.definitions()?.into_iter().map(|pool| pool.name).collect(),
+        })
     }
 
     /// The current state of a pool.
     pub fn pool(&self, name: &str) -> PoolResult<PoolView> {
+        if let Transport::Rest(api) = &self.transport {
+            return api.get(&object_path("pool", name)?);
+        }
         self.view(self.definition(name)?.ok_or_else(|| unknown_pool(name))?)
     }
 
     /// The current state of the pools that do not reject the caller. Pools that are offline cannot check credentials.
     pub fn pools(&self) -> PoolResult<Vec<PoolView>> {
+        if let Transport::Rest(api) = &self.transport {
+            return api.list("pools", "");
+        }
         let views = self.definitions()?.into_iter().map(|definition| self.view(definition));
         views.filter(|view| !view.as_ref().is_err_and(|error| error.kind == ErrorKind::Login)).collect()
     }

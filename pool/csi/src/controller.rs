@@ -2,8 +2,8 @@
 
 use pool_catalog::api::{HostView, MapOptions, NewHost, NewVolume, PoolView, VolumeUpdate, VolumeView};
 use pool_catalog::{Limits, SIZE_STEP_BYTES, Secret, VOLUME_BYTES_MAX, names};
+use pool_client::rest::Method;
 use tonic::{Code, Status};
-use ureq::http::Method;
 
 use crate::CsiResult;
 use crate::access::VolumeAccess;
@@ -14,12 +14,12 @@ use crate::messages::{
     CreateVolume, Empty, Expanded, ObjectId, Published, StringMap, ValidateCapabilities, Validated, Volume,
     VolumeCapability, VolumeEntry,
 };
-use crate::rest::{RestClient, found};
+use crate::rest::{PoolApi, found};
 
 const DEFAULT_BYTES: u64 = 1 << 30;
 
 pub struct Controller {
-    pub api: RestClient,
+    pub api: PoolApi,
 }
 
 /// Rejects parameters other than `known` and those that Kubernetes adds.

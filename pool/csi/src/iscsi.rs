@@ -8,6 +8,7 @@ use std::sync::Mutex;
 use anyhow::Context as _;
 use base::{Root, lock};
 use serde::{Deserialize, Serialize};
+use service::mounts::MountEntry;
 use tonic::Status;
 
 use crate::CsiResult;
@@ -18,6 +19,8 @@ use crate::programs::{file_error, run_tolerating, wait_for};
 /// The key in the publish context, with the version of its value.
 const CONTEXT_KEY: &str = "iscsi.v1";
 const NAME_FILE: &str = "/etc/iscsi/initiatorname.iscsi";
+/// The kernel's numbers for LUNs above 255 include this bit.
+const FLAT_SPACE_ADDRESSING: u16 = 0x4000;
 const EXIT_SESSION_EXISTS: i32 = 15;
 const EXIT_NO_OBJECTS: i32 = 21;
 
@@ -72,17 +75,53 @@ impl Disk {
         Ok(text.trim().parse::<i64>().map_err(file_error(&self.path()))? * 512)
     }
 
+    /// The kernel initiator's disks from a target, with their LUNs.
+    pub fn of_target(target: &str) -> std::io::Result<Vec<(u16, Disk)>> {
+        let mut disks = Vec::new();
+        for entry in fs::read_dir("/sys/block")? {
+            let disk = match entry?.path().canonicalize() {
+                Err(error) if error.kind() == std::io::ErrorKind::NotFound => continue,
+                path => Disk(path?),
+            };
+            if let Some(session) = disk.session()
+                && fs::read_to_string(session.join("targetname"))?.trim().eq_ignore_ascii_case(target)
+            {
+                disks.push((disk.lun()?, disk));
+            }
+        }
+        Ok(disks)
+    }
+
+    /// Whether the disk's file system or its device file is mounted.
+    pub fn is_mounted(&self, mounts: &[MountEntry]) -> CsiResult<bool> {
+        let number = fs::read_to_string(self.0.join("dev")).map_err(file_error(&self.path()))?;
+        let device_file = Path::new("/").join(self.0.file_name().unwrap_or_default());
+        Ok(mounts.iter().any(|MountEntry { number: (major, minor), root, .. }| {
+            format!("{major}:{minor}") == number.trim() || *root == device_file
+        }))
+    }
+
+    /// The directory with the attributes of the kernel's iSCSI session.
+    fn session(&self) -> Option<PathBuf> {
+        let mut candidates =
+            self.0.ancestors().filter_map(|dir| Some(dir.join("iscsi_session").join(dir.file_name()?)));
+        candidates.find(|dir| dir.is_dir())
+    }
+
     fn is_kernel_iscsi(&self) -> bool {
-        self.0.ancestors().any(|dir| dir.join("iscsi_session").is_dir())
+        self.session().is_some()
+    }
+
+    fn lun(&self) -> std::io::Result<u16> {
+        let address = fs::read_link(self.0.join("device"))?;
+        let lun = address.to_string_lossy().rsplit(':').next().unwrap_or_default().parse::<u16>();
+        Ok(lun.map_err(std::io::Error::other)? & !FLAT_SPACE_ADDRESSING)
     }
 
     fn is_lun(&self, address: &LunAddress) -> bool {
-        // The kernel's number includes the bit for flat space addressing.
-        let lun = if address.lun > 255 { address.lun | 0x4000 } else { address.lun };
         fs::read_to_string(self.0.join("device/wwid"))
             .is_ok_and(|id| id.trim().strip_prefix("naa.") == Some(&address.wwn))
-            && fs::read_link(self.0.join("device"))
-                .is_ok_and(|link| link.to_string_lossy().ends_with(&format!(":{lun}")))
+            && self.lun().is_ok_and(|lun| lun == address.lun)
     }
 
     /// Makes the kernel forget a SCSI disk, because its LUN will be reused. Plinth's initiator identifies disks by their WWN instead.

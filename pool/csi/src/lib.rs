@@ -5,7 +5,7 @@
 //!                                └─▶ node ─▶ iscsi, programs ─▶ iscsiadm, mkfs, mount
 //! ```
 //!
-//! The driver stores nothing: the pool's catalog and the kernel's mount table are its only state. Only the controller has an API token.
+//! The driver stores nothing: the pool's catalog and the kernel's mount table are its only state.
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
@@ -19,11 +19,15 @@ mod programs;
 mod rest;
 mod server;
 mod snapshots;
+mod stale_luns;
 
 use std::ffi::OsString;
 use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
 
 use clap::{ArgGroup, Parser};
+use pool_client::rest::{RestClient, base_url};
 use tool::{ExitError, Terminal};
 
 type CsiResult<T = messages::Empty> = Result<T, tonic::Status>;
@@ -36,7 +40,7 @@ struct Arguments {
     #[arg(long, value_name = "[unix://]PATH", default_value = "/csi/csi.sock")]
     endpoint: String,
     /// The address of the web UI on each storage node, such as https://san1:8443
-    #[arg(long, value_name = "URL,...", value_delimiter = ',', group = "service", requires = "token_file", value_parser = rest::base_url)]
+    #[arg(long, value_name = "URL,...", value_delimiter = ',', group = "service", requires = "token_file", value_parser = base_url)]
     api: Vec<String>,
     /// The file with a token from `plinth token create`; it is read for each request
     #[arg(long, value_name = "FILE", requires = "api")]
@@ -50,17 +54,32 @@ struct Arguments {
     /// The command that runs the host's iscsiadm, from open-iscsi or Plinth
     #[arg(long, value_name = "COMMAND", default_value = "iscsiadm", requires = "node")]
     iscsiadm: String,
+    /// How often this node releases the LUNs of detached volumes. It needs --api for that
+    #[arg(long, value_name = "SECONDS", default_value_t = 60, requires_all = ["node", "api"], value_parser = clap::value_parser!(u64).range(1..))]
+    release_interval: u64,
 }
 
 fn run(arguments: Arguments, root: &base::Root) -> anyhow::Result<()> {
-    let Arguments { endpoint, api, token_file, ca_file, node, iscsiadm } = arguments;
+    let Arguments { endpoint, api, token_file, ca_file, node, iscsiadm, release_interval } = arguments;
     service::logging::start(false);
     let api = token_file
-        .map(|token_file| rest::RestClient::new(api, token_file, ca_file.as_deref()))
+        .map(|token_file| RestClient::new(api, token_file, ca_file.as_deref()).map(rest::PoolApi))
         .transpose()?;
     let node =
         node.map(|name| node::NodeService::new(&name, iscsi::Initiator::new(root, &iscsiadm))).transpose()?;
-    let driver = server::Driver { controller: api.map(|api| controller::Controller { api }), node };
+    let driver = Arc::new(server::Driver { controller: api.map(|api| controller::Controller { api }), node });
+    let services = Arc::clone(&driver);
+    std::thread::Builder::new().name("stale-luns".into()).spawn(move || {
+        match (&services.node, &services.controller) {
+            (Some(node), Some(controller::Controller { api })) => {
+                stale_luns::LunReleaser { node, api }.run(Duration::from_secs(release_interval))
+            }
+            (Some(_), None) => {
+                tracing::warn!("without --api, this node cannot release LUNs; see `plinth host stale-luns`");
+            }
+            (None, _) => {}
+        }
+    })?;
     server::run(endpoint.trim_start_matches("unix://").as_ref(), driver)
 }
 

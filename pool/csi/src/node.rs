@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{ErrorKind, Read, Write};
 use std::path::Path;
-use std::sync::Mutex;
+use std::sync::{Mutex, PoisonError, RwLock};
 
 use base::lock;
 use rustix::fs::{StatVfsMountFlags, statvfs};
@@ -27,6 +27,9 @@ const UNIT_INODES: i32 = 2;
 
 pub struct NodeService {
     pub id: String,
+    pub initiator_name: String,
+    /// Held shared while a volume is staged or unstaged, and exclusively while stale devices are removed.
+    pub staging: RwLock<()>,
     initiator: Initiator,
     /// The volumes with a request in progress. Kubernetes repeats a request that takes too long.
     busy: Mutex<BTreeSet<String>>,
@@ -154,8 +157,11 @@ fn grow_file_system(disk: &Disk, path: &str) -> CsiResult<()> {
 impl NodeService {
     pub fn new(name: &str, initiator: Initiator) -> anyhow::Result<NodeService> {
         anyhow::ensure!(!name.is_empty(), "--node must not be empty");
+        let initiator_name = initiator.name()?;
         Ok(NodeService {
-            id: format!("{}/{}", ids::object_name("", name), initiator.name()?),
+            id: format!("{}/{initiator_name}", ids::object_name("", name)),
+            initiator_name,
+            staging: RwLock::default(),
             initiator,
             busy: Mutex::default(),
         })
@@ -175,6 +181,7 @@ impl NodeService {
             VolumeAccess::of(request.volume_capability.as_ref())?,
             LunAddress::from_context(&request.publish_context)?,
         );
+        let _staging = self.staging.read().unwrap_or_else(PoisonError::into_inner);
         let (disk, device_file) =
             (self.initiator.attach(&address, &request.secrets)?, staged_device_file(staging));
         match (&access.mount, mounted_disk(staging)?, mounted_disk(&device_file)?) {
@@ -195,6 +202,7 @@ impl NodeService {
     pub fn unstage(&self, VolumePath { volume_id, path }: VolumePath) -> CsiResult {
         let (_guard, device_file) =
             (self.lock_volume(volume_id)?, staged_device_file(absolute("the staging path", &path)?));
+        let _staging = self.staging.read().unwrap_or_else(PoisonError::into_inner);
         let Some(staged) = mount_at(&path)?.or(mount_at(&device_file)?) else {
             return unbind(&device_file).map(|()| Empty {});
         };

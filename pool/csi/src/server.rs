@@ -156,7 +156,7 @@ async fn accept(listener: UnixListener, driver: Arc<Driver>) -> std::io::Result<
 }
 
 /// Serves the driver until SIGTERM or SIGINT, and then waits for the requests in progress.
-pub fn run(path: &Path, driver: Driver) -> anyhow::Result<()> {
+pub fn run(path: &Path, driver: Arc<Driver>) -> anyhow::Result<()> {
     if path.symlink_metadata().is_ok_and(|file| file.file_type().is_socket())
         && std::os::unix::net::UnixStream::connect(path).is_err()
     {
@@ -173,7 +173,7 @@ pub fn run(path: &Path, driver: Driver) -> anyhow::Result<()> {
     shutdown.serve_signals(|| ())?;
     let failures = shutdown.sender();
     runtime.spawn(async move {
-        let Err(error) = accept(listener, Arc::new(driver)).await;
+        let Err(error) = accept(listener, driver).await;
         failures.request_shutdown(ShutdownReason::Failed(format!("cannot accept a connection: {error}")));
     });
     tracing::info!(socket = %path.display(), "serving CSI");

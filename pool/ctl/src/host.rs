@@ -5,8 +5,8 @@ use std::io::{BufRead, Read};
 
 use anyhow::{Context as _, Result};
 use clap::{ArgGroup, Args, Subcommand};
-use pool_catalog::Secret;
-use pool_catalog::api::{HostUpdate, HostView, NewHost};
+use pool_catalog::api::{Edit, HostUpdate, HostView, LunRelease, NewHost, Outcome, Query, StaleLuns};
+use pool_catalog::{Secret, names};
 use tool::Terminal;
 
 use crate::operands::pool_name;
@@ -61,6 +61,16 @@ enum Command {
     },
     /// End a host's sessions, so that it has to authenticate again
     Disconnect(Selection),
+    /// List the LUNs that hosts no longer see, but for which they may still have devices. No other volume gets these numbers
+    StaleLuns(Scope),
+    /// Allow the reuse of a host's stale LUNs, after you have removed its old devices or rebooted it
+    ReleaseLuns {
+        /// A host, or one initiator
+        #[arg(value_name = "HOST|IQN")]
+        name: String,
+        #[command(flatten)]
+        scope: Scope,
+    },
     /// Delete a host, and end its sessions
     Delete(Selection),
 }
@@ -144,25 +154,14 @@ fn execute(command: Command, session: &mut Session<'_, '_>) -> Result<()> {
             host
         }
         Command::Show(host) => client.host(host.pool(), &host.name)?,
-        Command::List(Scope { pool }) => {
-            let hosts = client.hosts(pool.as_deref())?;
-            session.warn_of_host_conflicts(pool.as_deref());
-            return session.list(
-                &hosts,
-                ["HOST", "CHAP", "LOGGED IN", "VOLUMES", "GROUPS", "INITIATORS"],
-                |host| {
-                    let [groups, initiators] = [&host.groups, &host.initiators].map(joined);
-                    [
-                        host.name.clone(),
-                        yes_no(host.chap),
-                        yes_no(host.connected),
-                        host.volumes.len().to_string(),
-                        groups,
-                        initiators,
-                    ]
-                },
-            );
+        Command::List(Scope { pool }) => return list(session, pool.as_deref()),
+        Command::StaleLuns(Scope { pool }) => {
+            let all: Vec<StaleLuns> = client.list(pool.as_deref(), Query::StaleLuns)?;
+            return session.list(&all, ["POOL", "HOST", "INITIATOR", "LUNS"], |stale| {
+                [stale.pool.clone(), joined(&stale.host), stale.initiator.clone(), lun_ranges(stale)]
+            });
         }
+        Command::ReleaseLuns { name, scope } => return release_luns(session, scope.pool.as_deref(), &name),
         Command::Disconnect(host) => {
             return session.show(&client.disconnect_host(host.pool(), &host.name)?, |_| {
                 format!("Ended all sessions of host {}.", host.name)
@@ -179,6 +178,52 @@ fn execute(command: Command, session: &mut Session<'_, '_>) -> Result<()> {
         }
     };
     session.show(&host, describe)
+}
+
+fn list(session: &mut Session<'_, '_>, pool: Option<&str>) -> Result<()> {
+    let hosts = session.client.hosts(pool)?;
+    // The comparison needs the secrets, which the API does not reveal.
+    if !session.client.is_remote() {
+        session.warn_of_host_conflicts(pool);
+    }
+    session.list(&hosts, ["HOST", "CHAP", "LOGGED IN", "VOLUMES", "GROUPS", "INITIATORS"], |host| {
+        let [groups, initiators] = [&host.groups, &host.initiators].map(joined);
+        let [chap, connected] = [host.chap, host.connected].map(yes_no);
+        [host.name.clone(), chap, connected, host.volumes.len().to_string(), groups, initiators]
+    })
+}
+
+fn lun_ranges(stale: &StaleLuns) -> String {
+    joined(Vec::from_iter(&stale.luns).chunk_by(|a, b| *b - *a == 1).map(|run| match run {
+        [first, .., last] => format!("{first}-{last}"),
+        _ => joined(run),
+    }))
+}
+
+fn release_luns(session: &mut Session<'_, '_>, pool: Option<&str>, name: &str) -> Result<()> {
+    let mut all: Vec<StaleLuns> = session.client.list(pool, Query::StaleLuns)?;
+    all.retain(|stale| stale.host.as_deref() == Some(name) || stale.initiator.eq_ignore_ascii_case(name));
+    if !all.is_empty() {
+        let luns = joined(all.iter().map(|stale| format!("LUN {} of {}", lun_ranges(stale), stale.pool)));
+        session.confirm(&format!(
+            "An old device can overwrite the next volume that gets its LUN. Has {name} removed its devices for {luns}?"
+        ))?;
+    } else if names::initiator(name).is_err() {
+        session.client.host(pool, name)?;
+    }
+    let mut changed = false;
+    for StaleLuns { pool, initiator, luns, .. } in all {
+        for release in LunRelease::batches(&initiator, luns) {
+            changed |= session.client.edit(&pool, Edit::ReleaseLuns(release))?.changed;
+        }
+    }
+    session.show(&Outcome { changed }, |_| {
+        if changed {
+            format!("Released the stale LUNs of {name}.")
+        } else {
+            format!("{name} has no stale LUNs.")
+        }
+    })
 }
 
 fn describe(host: &HostView) -> String {

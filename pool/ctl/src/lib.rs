@@ -1,6 +1,7 @@
 //! `plinth pool`, `plinth host`, `plinth volume`, `plinth snapshot`, `plinth token` and `plinth top`.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
+mod connection;
 mod host;
 mod operands;
 mod pool;

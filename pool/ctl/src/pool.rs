@@ -8,7 +8,9 @@ use anyhow::{Context as _, Result, bail, ensure};
 use clap::{Args, Subcommand};
 use ha_target::init::DaemonQueries;
 use ha_target::init::pools::{PoolSetup, Replication};
-use pool_catalog::api::{Command as PoolCommand, Edit, Outcome, PoolDetails, PoolState, PoolView, Query};
+use pool_catalog::api::{
+    Command as PoolCommand, Edit, Outcome, PoolDetails, PoolState, PoolView, Query, StaleLuns,
+};
 use pool_catalog::{AuditEntry, names};
 use pool_client::operations::{DiskAction, DiskRequest, LocalDisk, PoolDefinition, PoolKind};
 use tool::{Terminal, size, time};
@@ -125,7 +127,14 @@ struct NewPool {
 
 /// Runs the command and returns its exit code.
 pub fn run(args: &[String], t: &mut Terminal<'_>, daemon: &dyn DaemonQueries) -> i32 {
-    session::run(args, t, |command, session| PoolCommands { session, daemon }.execute(command))
+    session::run(args, t, |command, session| {
+        if session.client.is_remote()
+            && !matches!(command, Command::List | Command::Show(_) | Command::Audit(_))
+        {
+            return Err(pool_client::requires_storage_node().into());
+        }
+        PoolCommands { session, daemon }.execute(command)
+    })
 }
 
 struct PoolCommands<'s, 'a, 't> {
@@ -273,6 +282,13 @@ impl<'t> PoolCommands<'_, '_, 't> {
         let pool = client.definition(name)?;
         if pool.is_some() {
             client.send::<Outcome>(name, PoolCommand::Check(Edit::Retire(true)))?;
+            let stale: Vec<StaleLuns> = client.list(Some(name), Query::StaleLuns)?;
+            if !stale.is_empty() {
+                self.session.confirm(&format!(
+                    "Old devices can overwrite the volumes of a later pool with this target name. Have these initiators logged out: {}?",
+                    joined(stale.iter().map(|stale| &stale.initiator))
+                ))?;
+            }
             self.session.confirm(&format!("Delete pool {name}, with its hosts and tokens?"))?;
         }
         let setup = self.setup(name, false);

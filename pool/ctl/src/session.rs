@@ -1,13 +1,14 @@
 //! What all commands share: their options, confirmations, output and errors.
 
 use anyhow::{Result, bail};
-use base::text::escape_unprintable;
 use clap::{Parser, Subcommand};
-use pool_catalog::api::{Caller, Command, Credential, Edit, Outcome};
-use pool_catalog::{ErrorKind, PoolError, Role};
+use pool_catalog::api::{Command, Edit, Outcome};
+use pool_catalog::{ErrorKind, PoolError};
 use pool_client::PoolClient;
 use serde::Serialize;
 use tool::{ExitError, Table, Terminal};
+
+use crate::connection::ConnectionOptions;
 
 /// The exit code of a list that shows a problem, as for `plinth cluster status`.
 pub const PROBLEM_EXIT_CODE: i32 = 3;
@@ -21,6 +22,8 @@ struct Arguments<C: Subcommand> {
     /// Do not ask before destroying data
     #[arg(long, short, global = true)]
     yes: bool,
+    #[command(flatten)]
+    connection: ConnectionOptions,
     #[command(subcommand)]
     command: C,
 }
@@ -34,32 +37,25 @@ pub struct Session<'a, 't> {
     yes: bool,
 }
 
-/// A client for the user who runs the command.
-pub fn shell_client(t: &Terminal<'_>) -> PoolClient {
-    let user = t.variable("SUDO_USER").or(t.variable("USER")).unwrap_or("root");
-    let caller = Caller {
-        name: format!("{} in a shell", escape_unprintable(user)),
-        credential: Credential::Role(Role::Admin),
-    };
-    PoolClient::new(&t.root, caller)
-}
-
 /// Parses the arguments, runs `body`, and returns the exit code.
 pub fn run<C: Subcommand>(
     args: &[String],
     t: &mut Terminal<'_>,
     body: impl FnOnce(C, &mut Session<'_, '_>) -> Result<()>,
 ) -> i32 {
-    let Arguments { json, yes, command } = match tool::arguments(args, t) {
+    let Arguments { json, yes, connection, command } = match tool::arguments(args, t) {
         Ok(arguments) => arguments,
         Err(code) => return code,
     };
-    let mut session = Session { client: shell_client(t), t, exit_code: 0, json, yes };
-    let result = body(command, &mut session).map(|()| session.exit_code).map_err(|error| {
+    let result = connection.client(t).and_then(|client| {
+        let mut session = Session { client, t, exit_code: 0, json, yes };
+        body(command, &mut session).map(|()| session.exit_code)
+    });
+    let result = result.map_err(|error| {
         let kind = error.downcast_ref::<PoolError>().map_or(ErrorKind::Refused, |error| error.kind);
         let error = kind.error(format!("{error:#}"));
         if json {
-            session.t.print(&format!("{:#}\n", serde_json::json!({ "error": error })));
+            t.print(&format!("{:#}\n", serde_json::json!({ "error": error })));
         }
         ExitError::new(if kind == ErrorKind::Invalid { 2 } else { 1 }, error.message)
     });
@@ -114,8 +110,12 @@ impl Session<'_, '_> {
         Ok(())
     }
 
-    /// Performs a destructive edit. Asks only if the edit is possible and would change something.
+    /// Performs a destructive edit. On a storage node, it asks only if the edit is possible and would change something.
     pub fn confirmed_edit(&mut self, pool: &str, edit: Edit, question: &str) -> Result<Outcome> {
+        if self.client.is_remote() {
+            self.confirm(question)?;
+            return Ok(self.client.edit(pool, edit)?);
+        }
         if !self.client.send::<Outcome>(pool, Command::Check(edit.clone()))?.changed {
             return Ok(Outcome::default());
         }

@@ -18,7 +18,7 @@ enum Command {
     Create {
         #[command(flatten)]
         token: Selection,
-        /// viewer lists objects, operator also changes volumes and snapshots, and admin also changes hosts and tokens
+        /// viewer lists objects, node also releases stale LUNs, operator also changes volumes and snapshots, and admin also changes hosts and tokens
         #[arg(long, value_parser = |role: &str| serde_json::from_value::<Role>(role.into()))]
         role: Role,
     },

@@ -11,8 +11,8 @@ use pool_catalog::api::{Command, PoolActivity, Timing};
 use serde::Serialize;
 use tool::{ExitError, Table, Terminal, size};
 
+use crate::connection::ConnectionOptions;
 use crate::operands::pool_name;
-use crate::session::shell_client;
 
 const CLEAR_SCREEN: &str = "\x1b[H\x1b[2J";
 
@@ -37,6 +37,8 @@ struct Arguments {
     /// Print one line of JSON for each sample
     #[arg(long)]
     json: bool,
+    #[command(flatten)]
+    connection: ConnectionOptions,
 }
 
 #[derive(Serialize)]
@@ -107,8 +109,10 @@ fn table(rows: &[VolumeRates]) -> Table<9> {
 }
 
 fn run(arguments: &Arguments, t: &mut Terminal<'_>) -> Result<()> {
-    let (client, is_live) =
-        (shell_client(t).without_retries(), !arguments.json && std::io::stdout().is_terminal());
+    let (client, is_live) = (
+        arguments.connection.client(t)?.without_retries(),
+        !arguments.json && std::io::stdout().is_terminal(),
+    );
     let pools = client.scope(arguments.pool.as_deref())?;
     ensure!(!pools.is_empty(), "there is no pool; see `plinth pool create`");
     let mut previous = BTreeMap::<&str, (PoolActivity, Instant)>::new();

@@ -5,7 +5,7 @@ use std::ffi::OsString;
 use anyhow::Result;
 use clap::{Args, Subcommand};
 use pool_catalog::api::{Edit, MapOptions, NewVolume, Query, VolumeUpdate, VolumeView};
-use pool_catalog::{ErrorKind, Limits};
+use pool_catalog::{ErrorKind, Limits, PORTABLE_LUN_MAX};
 use pool_client::connection_steps;
 use tool::Terminal;
 use tool::size::{self, Size};
@@ -250,6 +250,9 @@ fn show(session: &mut Session<'_, '_>, path: ObjectPath, system: Option<&str>) -
             > 1
         {
             text += "\nThis volume is writable for a group or for several hosts. Mount it on only one host at a time, unless it has a cluster file system.\n";
+        }
+        if volume.lun > PORTABLE_LUN_MAX {
+            text += "\nWindows cannot use a LUN above 254, nor ESXi one above 1023. For a lower one, see `plinth host stale-luns`, and map the volume again with --lun.\n";
         }
         text += "\nTo connect, run on the host:\n";
         text.extend(steps.commands.lines().map(|line| format!("    {line}\n")));

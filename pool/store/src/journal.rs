@@ -167,5 +167,7 @@ fn checkpoint(catalog: &Catalog) -> PoolResult<Vec<u8>> {
         }
         tracing::warn!("the pool's catalog is too large to store its audit log");
     }
-    Err(ErrorKind::Limit.error("the pool's catalog exceeds 4 MiB; delete snapshots or mappings"))
+    Err(ErrorKind::Limit.error(
+        "the pool's catalog exceeds 4 MiB; delete snapshots or mappings, and see `plinth host stale-luns`",
+    ))
 }

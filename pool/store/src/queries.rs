@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use clvm_thin::ReadOnlyCause;
 use pool_catalog::api::{
     AccessRecords, HostView, MappingView, Page, PoolDetails, PoolUsage, Query, ScheduleView, SnapshotView,
-    VolumeView,
+    StaleLuns, VolumeView,
 };
 use pool_catalog::{ErrorKind, Host, PoolResult, Snapshot, Volume};
 use serde::Serialize;
@@ -126,6 +126,20 @@ impl OpenPool {
                         .map(|(name, host)| self.host_view(name, host, &sessions))
                         .collect::<Vec<_>>(),
                 )
+            }
+            Query::StaleLuns(page) => {
+                // Each Kubernetes node polls for its own initiator, so the others are skipped before the expensive part.
+                let search = page.search.as_deref().unwrap_or_default();
+                let initiators = catalog.bindings.keys().filter(|initiator| initiator.contains(search));
+                let records = initiators.map(|initiator| (initiator.clone(), catalog.stale_luns(initiator)));
+                to_reply(Page::select(
+                    records.filter(|(_, luns)| !luns.is_empty()),
+                    page,
+                    |initiator, luns| {
+                        let host = catalog.host_of(initiator).map(|(name, _)| name.clone());
+                        Ok(StaleLuns { pool: pool(), initiator: initiator.to_owned(), host, luns })
+                    },
+                )?)
             }
             Query::Access => {
                 to_reply(AccessRecords { hosts: catalog.hosts.clone(), tokens: catalog.tokens.clone() })

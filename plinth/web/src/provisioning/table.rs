@@ -2,7 +2,7 @@
 
 use pool_catalog::api::{
     Command, ConnectionSteps, Edit, Outcome, Page, PoolActivity, Query, ScheduleView, SnapshotName,
-    SnapshotView, VolumeView,
+    SnapshotView, StaleLuns, VolumeView,
 };
 use pool_catalog::{AuditEntry, PoolResult};
 use schemars::JsonSchema;
@@ -102,6 +102,13 @@ fn pools_and_volumes() -> Vec<Endpoint> {
         }),
         Endpoint::new(Delete, MAPPING, "unmap_volume", |call, ()| {
             call.edit_volume(|name| Edit::Unmap(name, vec![call.get("host")]))
+        }),
+        Endpoint::new(Get, "/pools/{pool}/stale-luns", "list_stale_luns", |call, ()| {
+            call.query::<Page<StaleLuns>>(Query::StaleLuns(call.page()))
+        })
+        .paged(),
+        Endpoint::new(Post, "/pools/{pool}/stale-luns/release", "release_luns", |call, release| {
+            call.edit(Edit::ReleaseLuns(release))
         }),
     ]
 }

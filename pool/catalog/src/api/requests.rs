@@ -61,6 +61,7 @@ impl Command {
             Command::Query(_) | Command::Activity | Command::CheckUnreserved => Role::Viewer,
             Command::Edit(edit) | Command::Check(edit) => match edit {
                 Edit::Access(_) | Edit::Retire(_) | Edit::RunSchedule(_) => Role::Admin,
+                Edit::ReleaseLuns(_) => Role::Node,
                 _ => Role::Operator,
             },
         }
@@ -85,6 +86,8 @@ pub enum Query {
     Schedules(PageRequest),
     /// All hosts.
     Hosts,
+    /// A page of the initiators that have stale LUNs.
+    StaleLuns(PageRequest),
     /// The [`AccessRecords`], with their secrets.
     Access,
     /// A page of the audit log.
@@ -129,6 +132,8 @@ pub enum Edit {
     Map(String, Vec<String>, MapOptions),
     /// Removes a volume's mappings to hosts or groups.
     Unmap(String, Vec<String>),
+    /// Allows the reuse of stale LUNs.
+    ReleaseLuns(LunRelease),
     /// Deletes a volume.
     DeleteVolume {
         /// The volume.
@@ -221,6 +226,28 @@ pub struct MapOptions {
     pub lun: Option<u16>,
     /// Refuse the request if the volume is mapped to any other host or group. An unmapped volume also gets a new LUN.
     pub exclusive: bool,
+}
+
+/// Confirms that an initiator has no devices for some of its stale LUNs, so that other volumes can get those numbers.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct LunRelease {
+    /// The initiator's iSCSI name.
+    pub initiator: String,
+    /// The LUNs. Those that are not stale are unaffected.
+    #[schemars(with = "Vec<u16>")]
+    pub luns: BTreeSet<u16>,
+}
+
+impl LunRelease {
+    /// Splits a release into requests that fit the API's size limit.
+    pub fn batches(initiator: &str, luns: BTreeSet<u16>) -> Vec<LunRelease> {
+        let batch = |luns: &[u16]| LunRelease {
+            initiator: initiator.to_owned(),
+            luns: luns.iter().copied().collect(),
+        };
+        Vec::from_iter(luns).chunks(PAGE_ITEMS_MAX as usize).map(batch).collect()
+    }
 }
 
 /// Snapshots to take at one instant.
@@ -327,6 +354,9 @@ impl fmt::Display for Edit {
                 write!(f, "map volume {name}{} read-only={}", clause("hosts", hosts), options.read_only)
             }
             Edit::Unmap(name, hosts) => write!(f, "unmap volume {name}{}", clause("hosts", hosts)),
+            Edit::ReleaseLuns(LunRelease { initiator, luns }) => {
+                write!(f, "release LUNs of {initiator} count={}", luns.len())
+            }
             Edit::DeleteVolume { name, snapshots } => write!(f, "delete volume {name} snapshots={snapshots}"),
             Edit::CreateSnapshot(new) => {
                 write!(f, "create snapshot {}{}", new.name, clause("volumes", &new.volumes))

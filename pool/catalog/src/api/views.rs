@@ -278,3 +278,16 @@ pub struct PoolActivity {
     /// The mapped volumes, by name.
     pub volumes: BTreeMap<String, VolumeActivity>,
 }
+
+/// The LUNs that an initiator no longer sees, but for which it may still have devices. No other volume gets them until they are released.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct StaleLuns {
+    /// The pool.
+    pub pool: String,
+    /// The initiator's iSCSI name.
+    pub initiator: String,
+    /// The initiator's host, or null if it no longer has one.
+    pub host: Option<String>,
+    /// The LUNs.
+    pub luns: BTreeSet<u16>,
+}

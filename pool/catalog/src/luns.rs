@@ -1,0 +1,103 @@
+//! The assignment of LUNs.
+//!
+//! A kernel addresses a disk only by its LUN, and keeps the device after the volume is unmapped. If another volume got that LUN, an old
+//! mount would overwrite it. So a mapping *binds* the LUN to the volume for each initiator, and the binding outlives the mapping, the
+//! volume and the host. Such a *stale* LUN is reused only after it has been released.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use base::limits::LUNS_PER_TARGET_MAX;
+
+use crate::api::LunRelease;
+use crate::transaction::Planner;
+use crate::{Catalog, Change, ErrorKind, Host, PORTABLE_LUN_MAX, PoolResult, Volume, names};
+
+pub(crate) const LUN_MAX: u16 = LUNS_PER_TARGET_MAX as u16 - 1;
+
+impl Catalog {
+    /// The host that has an initiator.
+    pub fn host_of(&self, initiator: &str) -> Option<(&String, &Host)> {
+        self.hosts.iter().find(|(_, host)| host.initiators.contains(initiator))
+    }
+
+    /// The LUNs that an initiator no longer sees, but for which it may still have a device.
+    pub fn stale_luns(&self, initiator: &str) -> BTreeSet<u16> {
+        let mut luns: BTreeSet<u16> =
+            self.bindings.get(initiator).into_iter().flat_map(BTreeMap::keys).copied().collect();
+        for (_, volume) in
+            self.host_of(initiator).into_iter().flat_map(|(name, host)| self.volumes_of(name, host))
+        {
+            luns.remove(&volume.lun);
+        }
+        luns
+    }
+
+    /// The ID of the volume to which an initiator's LUN is bound.
+    pub(crate) fn binding(&self, initiator: &str, lun: u16) -> Option<u64> {
+        self.bindings.get(initiator)?.get(&lun).copied()
+    }
+}
+
+impl Planner<'_> {
+    /// Picks a LUN that none of `initiators` has bound. If more hosts may get the volume, the least used number is preferred.
+    pub fn choose_lun(&mut self, initiators: &[&str], may_be_shared: bool) -> PoolResult<u16> {
+        let catalog = self.catalog;
+        let mut uses = [0_u32; PORTABLE_LUN_MAX as usize + 1];
+        if may_be_shared {
+            let bound = catalog.bindings.values().flat_map(BTreeMap::keys).copied();
+            let luns = catalog.volumes.values().map(|volume| volume.lun).chain(bound);
+            luns.filter(|lun| *lun <= PORTABLE_LUN_MAX).for_each(|lun| uses[usize::from(lun)] += 1);
+        }
+        let is_free =
+            |lun: &u16| initiators.iter().all(|initiator| catalog.binding(initiator, *lun).is_none());
+        let portable = (1..=PORTABLE_LUN_MAX)
+            .filter(is_free)
+            .min_by_key(|lun| (uses[usize::from(*lun)], *lun <= catalog.last_lun));
+        let lun = portable.or_else(|| (PORTABLE_LUN_MAX..=LUN_MAX).find(is_free)).ok_or_else(|| {
+            ErrorKind::Limit.error(format!(
+                "all {LUN_MAX} LUNs of the volume's hosts are in use or stale; see `plinth host stale-luns`"
+            ))
+        })?;
+        self.change(Change::LastLun(lun));
+        Ok(lun)
+    }
+
+    /// Binds the LUNs of volumes that an initiator is about to see.
+    pub fn bind_luns<'v>(
+        &mut self,
+        initiator: &str,
+        volumes: impl IntoIterator<Item = (&'v str, &'v Volume)>,
+    ) -> PoolResult {
+        let mut added = Vec::new();
+        for (name, &Volume { lun, id, .. }) in volumes {
+            match self.catalog.binding(initiator, lun) {
+                None => added.push((lun, Some(id))),
+                Some(bound) if bound == id => {}
+                Some(_) => {
+                    let host = self.catalog.host_of(initiator).map_or(initiator, |(host, _)| host);
+                    return Err(ErrorKind::InUse.error(format!(
+                        "{host} cannot get volume {name} as LUN {lun}, because it may still have a device for another volume under \
+                         that number; unmap that volume, remove the device, and run `plinth host release-luns {host}`"
+                    )));
+                }
+            }
+        }
+        self.change_bindings(initiator, added);
+        Ok(())
+    }
+
+    /// Releases stale LUNs. A LUN that has been mapped again since the caller listed it stays bound.
+    pub fn release_luns(&mut self, LunRelease { initiator, luns }: &LunRelease) -> PoolResult {
+        let initiator = names::initiator(initiator)?;
+        let released =
+            self.catalog.stale_luns(&initiator).intersection(luns).map(|lun| (*lun, None)).collect();
+        self.change_bindings(&initiator, released);
+        Ok(())
+    }
+
+    fn change_bindings(&mut self, initiator: &str, luns: Vec<(u16, Option<u64>)>) {
+        if !luns.is_empty() {
+            self.change(Change::Bindings(initiator.to_owned(), luns));
+        }
+    }
+}

@@ -1,0 +1,146 @@
+//! The HTTP client of the REST API.
+
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use pool_catalog::api::{Page, PageRequest};
+use pool_catalog::{ErrorKind, PoolError, PoolResult};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+pub use ureq::http::Method;
+use ureq::http::{Request, Uri};
+
+/// Longer than the API waits for a pool, so that an abandoned request cannot take effect after a later one.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(90);
+
+/// Validates the address of a web UI. A token must not cross a network unencrypted.
+pub fn base_url(text: &str) -> Result<String, &'static str> {
+    let is_loopback = |host: &str| {
+        host == "localhost" || host.trim_matches(['[', ']']).parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
+    };
+    let is_private = |uri: Uri| {
+        uri.scheme_str() == Some("https")
+            || uri.scheme_str() == Some("http") && uri.host().is_some_and(is_loopback)
+    };
+    text.parse()
+        .is_ok_and(is_private)
+        .then(|| text.trim_end_matches('/').to_owned())
+        .ok_or("expected https://HOST:PORT, or http://localhost:PORT")
+}
+
+/// Appends a query parameter to a path, if it has a value.
+pub(crate) fn with_parameter(path: &str, name: &str, value: Option<&str>) -> String {
+    let Some(value) = value else { return path.to_owned() };
+    let value: String = form_urlencoded::byte_serialize(value.as_bytes()).collect();
+    format!("{path}{}{name}={value}", if path.contains('?') { '&' } else { '?' })
+}
+
+pub(crate) fn with_page(path: &str, PageRequest { after, limit, search }: &PageRequest) -> String {
+    [("after", after), ("limit", &limit.map(|limit| limit.to_string())), ("search", search)]
+        .iter()
+        .fold(path.to_owned(), |path, (name, value)| with_parameter(&path, name, value.as_deref()))
+}
+
+/// Sends requests with a token. Paths are relative to `/api/v1/`.
+#[derive(Debug)]
+pub struct RestClient {
+    agent: ureq::Agent,
+    urls: Vec<String>,
+    /// The index of the URL that has replied most recently.
+    preferred: AtomicUsize,
+    token_file: PathBuf,
+}
+
+impl RestClient {
+    /// Creates a client for some nodes of one cluster. It reads the token for each request, so that the file can be replaced.
+    pub fn new(urls: Vec<String>, token_file: PathBuf, ca_file: Option<&Path>) -> anyhow::Result<RestClient> {
+        let agent = http_client::agent(ca_file, REQUEST_TIMEOUT)?;
+        let client = RestClient { agent, urls, preferred: 0.into(), token_file };
+        // A pipe would be empty at the second request.
+        let is_special = client.token_file.metadata().is_ok_and(|file| !file.is_file());
+        anyhow::ensure!(!is_special, "{}: expected a regular file with a token", client.token_file.display());
+        client.token()?;
+        Ok(client)
+    }
+
+    fn token(&self) -> PoolResult<String> {
+        let path = self.token_file.display();
+        let text = std::fs::read_to_string(&self.token_file)
+            .map_err(|e| ErrorKind::Login.error(format!("cannot read {path}: {e}")))?;
+        let token = text.trim_start_matches('\u{feff}').trim();
+        if token.is_empty() || !token.bytes().all(|byte| byte.is_ascii_graphic()) {
+            return Err(
+                ErrorKind::Login.error(format!("{path}: expected only a token from `plinth token create`"))
+            );
+        }
+        Ok(token.to_owned())
+    }
+
+    /// Tries each node in turn. With several nodes, the request must be idempotent.
+    fn request<T: DeserializeOwned>(&self, method: &Method, path: &str, body: &[u8]) -> PoolResult<T> {
+        let (authorization, mut failures) = (format!("Bearer {}", self.token()?), Vec::new());
+        for (index, url) in self
+            .urls
+            .iter()
+            .enumerate()
+            .cycle()
+            .skip(self.preferred.load(Ordering::Relaxed))
+            .take(self.urls.len())
+        {
+            let attempt = || -> anyhow::Result<PoolResult<T>> {
+                let head = Request::builder()
+                    .method(method)
+                    .uri(format!("{url}/api/v1/{path}"))
+                    .header("authorization", &authorization);
+                let mut response = match body {
+                    [] => self.agent.run(head.body(())?),
+                    _ => self.agent.run(head.header("content-type", "application/json").body(body)?),
+                }?;
+                let bytes = response.body_mut().read_to_vec()?;
+                if response.status().is_success() {
+                    return Ok(Ok(serde_json::from_slice(&bytes)?));
+                }
+                let error: PoolError = serde_json::from_slice(&bytes)
+                    .map_err(|_| anyhow::anyhow!("HTTP status {}", response.status()))?;
+                if error.kind == ErrorKind::Unavailable { Err(error.into()) } else { Ok(Err(error)) }
+            };
+            match attempt() {
+                Ok(reply) => {
+                    self.preferred.store(index, Ordering::Relaxed);
+                    return reply;
+                }
+                Err(error) => failures.push(format!("{url}: {error}")),
+            }
+        }
+        Err(ErrorKind::Unavailable.error(failures.join("; ")))
+    }
+
+    /// Fetches an object.
+    pub fn get<T: DeserializeOwned>(&self, path: &str) -> PoolResult<T> {
+        self.request(&Method::GET, path, &[])
+    }
+
+    /// Deletes an object.
+    pub fn delete<T: DeserializeOwned>(&self, path: &str) -> PoolResult<T> {
+        self.request(&Method::DELETE, path, &[])
+    }
+
+    /// Sends a request with a body.
+    pub fn send<T: DeserializeOwned>(
+        &self,
+        method: &Method,
+        path: &str,
+        body: &impl Serialize,
+    ) -> PoolResult<T> {
+        self.request(method, path, &serde_json::to_vec(body).map_err(|e| ErrorKind::Invalid.error(e))?)
+    }
+
+    /// Fetches all items whose name contains `search`.
+    pub fn list<T: DeserializeOwned>(&self, path: &str, search: &str) -> PoolResult<Vec<T>> {
+        crate::all_pages(|page| {
+            self.get::<Page<T>>(&with_page(path, &PageRequest { search: Some(search.to_owned()), ..page }))
+        })
+    }
+}

@@ -1,0 +1,105 @@
+//! Translates commands into requests to the REST API.
+
+use pool_catalog::api::{Command, Edit, Outcome, Query, SnapshotName};
+use pool_catalog::{ErrorKind, PoolResult, names};
+use serde_json::{Value, json};
+
+use crate::requires_storage_node;
+use crate::rest::{Method, RestClient, with_page, with_parameter};
+
+/// The path of a `kind` of object. A valid name cannot select another route.
+pub fn object_path(kind: &str, name: &str) -> PoolResult<String> {
+    names::check(kind, name).map(|()| format!("{kind}s/{name}"))
+}
+
+/// Restricts a request for hosts or tokens to one pool.
+pub fn scoped(path: &str, pool: Option<&str>) -> String {
+    with_parameter(path, "pool", pool)
+}
+
+/// The routes of one pool.
+pub struct PoolRoutes<'a> {
+    api: &'a RestClient,
+    pool: String,
+}
+
+impl PoolRoutes<'_> {
+    pub fn send(api: &RestClient, pool: &str, command: &Command) -> PoolResult<Value> {
+        let routes = PoolRoutes { api, pool: object_path("pool", pool)? };
+        match command {
+            Command::Query(query) => api.get(&routes.query_path(query)?),
+            Command::Edit(edit) => Ok(json!(routes.edit(edit)?)),
+            Command::Activity => api.get(&routes.path("activity")),
+            _ => Err(requires_storage_node()),
+        }
+    }
+
+    fn path(&self, rest: &str) -> String {
+        format!("{}/{rest}", self.pool)
+    }
+
+    fn volume(&self, name: &str) -> PoolResult<String> {
+        Ok(self.path(&object_path("volume", name)?))
+    }
+
+    fn snapshot(&self, SnapshotName { volume, name }: &SnapshotName) -> PoolResult<String> {
+        Ok(format!("{}/{}", self.volume(volume)?, object_path("snapshot", name)?))
+    }
+
+    fn query_path(&self, query: &Query) -> PoolResult<String> {
+        let (list, page) = match query {
+            Query::Volume(name) => return self.volume(name),
+            Query::Snapshot(name) => return self.snapshot(name),
+            Query::Volumes(page) => ("volumes".into(), page),
+            Query::Snapshots(volume, page) => {
+                (with_parameter("snapshots", "volume", volume.as_deref()), page)
+            }
+            Query::Schedules(page) => ("schedules".into(), page),
+            Query::StaleLuns(page) => ("stale-luns".into(), page),
+            Query::Audit(page) => ("audit".into(), page),
+            Query::Pool | Query::Hosts | Query::Access => return Err(requires_storage_node()),
+        };
+        Ok(with_page(&self.path(&list), page))
+    }
+
+    /// The API changes one mapping at a time, so several hosts could not be changed atomically.
+    fn mapping(&self, volume: &str, hosts: &[String]) -> PoolResult<String> {
+        let [host] = hosts else {
+            return Err(ErrorKind::Invalid.error("with --api, map or unmap one host or group at a time"));
+        };
+        names::check("host", host)?;
+        Ok(format!("{}/mappings/{host}", self.volume(volume)?))
+    }
+
+    fn edit(&self, edit: &Edit) -> PoolResult<Outcome> {
+        let (api, schedule) = (self.api, |name| object_path("schedule", name).map(|path| self.path(&path)));
+        // These routes reply with the volume, not with an outcome.
+        let changed = |_: Value| Outcome { changed: true };
+        match edit {
+            Edit::CreateVolume(new) => {
+                let existed = api.get::<Value>(&self.volume(&new.name)?).is_ok();
+                api.send(&Method::POST, &self.path("volumes"), new)
+                    .map(|_: Value| Outcome { changed: !existed })
+            }
+            Edit::UpdateVolume(name, update) => {
+                api.send(&Method::PATCH, &self.volume(name)?, update).map(changed)
+            }
+            Edit::Map(name, hosts, options) => {
+                api.send(&Method::PUT, &self.mapping(name, hosts)?, options).map(changed)
+            }
+            Edit::Unmap(name, hosts) => api.delete(&self.mapping(name, hosts)?).map(changed),
+            Edit::Rollback(SnapshotName { volume, name }) => api
+                .send(&Method::POST, &(self.volume(volume)? + "/rollback"), &json!({ "snapshot": name }))
+                .map(changed),
+            Edit::DeleteVolume { name, snapshots } => {
+                api.delete(&format!("{}?snapshots={snapshots}", self.volume(name)?))
+            }
+            Edit::ReleaseLuns(release) => api.send(&Method::POST, &self.path("stale-luns/release"), release),
+            Edit::CreateSnapshot(new) => api.send(&Method::POST, &self.path("snapshots"), new),
+            Edit::DeleteSnapshot(name) => api.delete(&self.snapshot(name)?),
+            Edit::SetSchedule(name, settings) => api.send(&Method::PUT, &schedule(name)?, settings),
+            Edit::DeleteSchedule(name) => api.delete(&schedule(name)?),
+            Edit::RunSchedule(_) | Edit::Access(_) | Edit::Retire(_) => Err(requires_storage_node()),
+        }
+    }
+}
