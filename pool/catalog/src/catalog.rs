@@ -39,6 +39,15 @@ pub struct Volume {
     pub mappings: BTreeMap<String, bool>,
 }
 
+/// What an initiator's device for a LUN refers to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LunBinding {
+    /// The volume's ID, or `None` if a rollback has replaced the contents that the initiator knows.
+    pub volume: Option<u64>,
+    /// The transaction that last gave the initiator access.
+    pub sequence: u64,
+}
+
 /// A point-in-time copy of a volume.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Snapshot {
@@ -156,7 +165,7 @@ pub enum Change {
     /// Appends an entry to the audit log.
     Audit(AuditEntry),
     /// Adds or removes some of an initiator's [`Catalog::bindings`].
-    Bindings(String, Vec<(u16, Option<u64>)>),
+    Bindings(String, Vec<(u16, Option<LunBinding>)>),
 }
 
 impl Change {
@@ -185,8 +194,8 @@ pub struct Catalog {
     pub schedules: BTreeMap<String, Schedule>,
     /// The API tokens.
     pub tokens: BTreeMap<String, Token>,
-    /// For each initiator, the LUNs for which it may have a device, each with the ID of that device's volume.
-    pub bindings: BTreeMap<String, BTreeMap<u16, u64>>,
+    /// For each initiator, the LUNs for which it may have a device.
+    pub bindings: BTreeMap<String, BTreeMap<u16, LunBinding>>,
     /// The most recently assigned LUN.
     pub last_lun: u16,
     /// The pool is being deleted, and accepts no volumes.
@@ -229,8 +238,8 @@ impl Catalog {
             Change::Token(name, record) => put(&mut self.tokens, name, record, Change::Token),
             Change::Bindings(initiator, mut luns) => {
                 let bound = self.bindings.entry(initiator.clone()).or_default();
-                for (lun, id) in &mut luns {
-                    *id = replace(bound, *lun, *id);
+                for (lun, binding) in &mut luns {
+                    *binding = replace(bound, *lun, *binding);
                 }
                 if bound.is_empty() {
                     self.bindings.remove(&initiator);
@@ -260,7 +269,10 @@ impl Catalog {
             .chain(records(&self.schedules, Change::Schedule))
             .chain(records(&self.tokens, Change::Token))
             .chain(self.bindings.iter().map(|(initiator, luns)| {
-                Change::Bindings(initiator.clone(), luns.iter().map(|(lun, id)| (*lun, Some(*id))).collect())
+                Change::Bindings(
+                    initiator.clone(),
+                    luns.iter().map(|(lun, binding)| (*lun, Some(*binding))).collect(),
+                )
             }))
             .chain([Change::LastLun(self.last_lun), Change::Retired(self.is_retired)])
             .chain(self.audit.iter().cloned().map(Change::Audit))

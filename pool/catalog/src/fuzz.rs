@@ -21,6 +21,11 @@ pub fn fuzz(input: &[u8]) {
         catalog.volumes.keys().map(|name| Edit::Map(name.clone(), hosts.clone(), MapOptions::default()));
     for edit in maps.chain(catalog.schedules.keys().cloned().map(Edit::RunSchedule)) {
         let (entropy, unused_device) = (&mut SeededRandom::new(1), &mut || 1);
-        drop(plan(&catalog, &edit, PlanContext { now: 1 << 31, sequence: 1, entropy, unused_device }));
+        let sessions = &catalog.bindings.keys().cloned().collect();
+        drop(plan(
+            &catalog,
+            &edit,
+            PlanContext { now: 1 << 31, sequence: 1, sessions, entropy, unused_device },
+        ));
     }
 }

@@ -21,7 +21,7 @@ mod transaction;
 mod volumes;
 
 pub use catalog::{
-    AuditEntry, Catalog, Change, Host, Limits, Role, Schedule, Secret, Snapshot, Token, Volume,
+    AuditEntry, Catalog, Change, Host, Limits, LunBinding, Role, Schedule, Secret, Snapshot, Token, Volume,
 };
 pub use error::{ErrorKind, PoolError, PoolResult};
 #[cfg(feature = "fuzzing")]

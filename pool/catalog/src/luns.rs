@@ -4,13 +4,14 @@
 //! mount would overwrite it. So a mapping *binds* the LUN to the volume for each initiator, and the binding outlives the mapping, the
 //! volume and the host. Such a *stale* LUN is reused only after it has been released.
 
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use base::limits::LUNS_PER_TARGET_MAX;
 
 use crate::api::LunRelease;
 use crate::transaction::Planner;
-use crate::{Catalog, Change, ErrorKind, Host, PORTABLE_LUN_MAX, PoolResult, Volume, names};
+use crate::{Catalog, Change, ErrorKind, Host, LunBinding, PORTABLE_LUN_MAX, PoolResult, Volume, names};
 
 pub(crate) const LUN_MAX: u16 = LUNS_PER_TARGET_MAX as u16 - 1;
 
@@ -32,8 +33,7 @@ impl Catalog {
         luns
     }
 
-    /// The ID of the volume to which an initiator's LUN is bound.
-    pub(crate) fn binding(&self, initiator: &str, lun: u16) -> Option<u64> {
+    pub(crate) fn binding(&self, initiator: &str, lun: u16) -> Option<LunBinding> {
         self.bindings.get(initiator)?.get(&lun).copied()
     }
 }
@@ -68,17 +68,22 @@ impl Planner<'_> {
         initiator: &str,
         volumes: impl IntoIterator<Item = (&'v str, &'v Volume)>,
     ) -> PoolResult {
-        let mut added = Vec::new();
+        let (catalog, mut added) = (self.catalog, Vec::new());
+        let stale = LazyCell::new(|| catalog.stale_luns(initiator));
         for (name, &Volume { lun, id, .. }) in volumes {
-            match self.catalog.binding(initiator, lun) {
-                None => added.push((lun, Some(id))),
-                Some(bound) if bound == id => {}
-                Some(_) => {
-                    let host = self.catalog.host_of(initiator).map_or(initiator, |(host, _)| host);
+            match catalog.binding(initiator, lun) {
+                Some(bound) if bound.volume != Some(id) => {
+                    let host = catalog.host_of(initiator).map_or(initiator, |(host, _)| host);
+                    let owner = catalog.volumes.iter().find(|(_, other)| Some(other.id) == bound.volume);
+                    let owner = owner.map_or("a volume that was deleted or rolled back", |(name, _)| name);
                     return Err(ErrorKind::InUse.error(format!(
-                        "{host} cannot get volume {name} as LUN {lun}, because it may still have a device for another volume under \
-                         that number; unmap that volume, remove the device, and run `plinth host release-luns {host}`"
+                        "{host} cannot get volume {name} as LUN {lun}, because it may still have a device for {owner} under that \
+                         number; once it has lost access and removed the device, run `plinth host release-luns {host}`"
                     )));
+                }
+                Some(_) if !stale.contains(&lun) => {}
+                _ => {
+                    added.push((lun, Some(LunBinding { volume: Some(id), sequence: self.context.sequence })));
                 }
             }
         }
@@ -86,16 +91,33 @@ impl Planner<'_> {
         Ok(())
     }
 
+    /// Keeps the old devices of logged-in hosts from reaching a volume again, because a rollback invalidates their caches.
+    pub fn invalidate_stale_luns(&mut self, volume: &Volume) {
+        let (catalog, sessions) = (self.catalog, self.context.sessions);
+        for initiator in sessions {
+            let invalidated = catalog.stale_luns(initiator).into_iter().filter_map(|lun| {
+                let bound =
+                    catalog.binding(initiator, lun).filter(|bound| bound.volume == Some(volume.id))?;
+                Some((lun, Some(LunBinding { volume: None, ..bound })))
+            });
+            self.change_bindings(initiator, invalidated.collect());
+        }
+    }
+
     /// Releases stale LUNs. A LUN that has been mapped again since the caller listed it stays bound.
-    pub fn release_luns(&mut self, LunRelease { initiator, luns }: &LunRelease) -> PoolResult {
-        let initiator = names::initiator(initiator)?;
-        let released =
-            self.catalog.stale_luns(&initiator).intersection(luns).map(|lun| (*lun, None)).collect();
-        self.change_bindings(&initiator, released);
+    pub fn release_luns(&mut self, LunRelease { initiator, luns, sequence }: &LunRelease) -> PoolResult {
+        let (catalog, initiator) = (self.catalog, names::initiator(initiator)?);
+        let was_listed =
+            |lun: &&u16| catalog.binding(&initiator, **lun).is_some_and(|bound| bound.sequence <= *sequence);
+        let stale = catalog.stale_luns(&initiator);
+        self.change_bindings(
+            &initiator,
+            stale.intersection(luns).filter(was_listed).map(|lun| (*lun, None)).collect(),
+        );
         Ok(())
     }
 
-    fn change_bindings(&mut self, initiator: &str, luns: Vec<(u16, Option<u64>)>) {
+    fn change_bindings(&mut self, initiator: &str, luns: Vec<(u16, Option<LunBinding>)>) {
         if !luns.is_empty() {
             self.change(Change::Bindings(initiator.to_owned(), luns));
         }

@@ -90,6 +90,7 @@ impl Planner<'_> {
     pub fn roll_back(&mut self, SnapshotName { volume, name }: &SnapshotName) -> PoolResult {
         let device = self.new_device(Some(self.catalog.snapshot(volume, name)?.device));
         self.discard_contents(volume);
+        self.invalidate_stale_luns(self.catalog.volume(volume)?);
         self.put_volume(volume, Volume { device, ..self.catalog.volume(volume)?.clone() });
         Ok(())
     }

@@ -10,6 +10,8 @@ struct Fixture {
     catalog: Catalog,
     now: u64,
     counter: u32,
+    sequence: u64,
+    sessions: std::collections::BTreeSet<String>,
 }
 
 fn words(text: &str) -> Vec<String> {
@@ -49,13 +51,19 @@ impl Fixture {
     }
 
     fn run(&mut self, edit: &Edit) -> Result<bool, ErrorKind> {
-        let sequence = self.counter.into();
+        self.sequence += 1;
+        let (sequence, sessions) = (self.sequence, &self.sessions);
         let unused_device = &mut || {
             self.counter += 1;
             self.counter
         };
-        let context =
-            PlanContext { now: self.now, sequence, entropy: &mut SeededRandom::new(sequence), unused_device };
+        let context = PlanContext {
+            now: self.now,
+            sequence,
+            sessions,
+            entropy: &mut SeededRandom::new(sequence),
+            unused_device,
+        };
         let changes = plan(&self.catalog, edit, context).map_err(|error| error.kind)?.changes;
         changes.iter().for_each(|change| drop(self.catalog.apply(change.clone())));
         Ok(!changes.is_empty())
@@ -167,18 +175,18 @@ fn version_1_records_keep_their_encoding() {
         Change::LastLun(9),
         Change::Retired(true),
         Change::Audit(AuditEntry { sequence: 1, time: 2, caller: "c".into(), action: "a".into() }),
-        Change::Bindings("i".into(), vec![(1, Some(2)), (3, None)]),
+        Change::Bindings("i".into(), vec![(1, Some(LunBinding { volume: Some(2), sequence: 7 })), (3, None)]),
         Change::Token("t".into(), Some(Token { digest: [0; 32], role: Role::Operator })),
     ];
     let expected = "09 00017601010203040005060701016801 0101760173010102030400 0201680101016900010170 03016401010176010203 0509 0601 \
-                    07010201630161 080169020101020300 04017401";
+                    07010201630161 0801690201010102070300 04017401";
     let expected = expected.replace(' ', "") + &"00".repeat(32) + "02";
     assert_eq!(base::hex::encode(&Change::encode_all(&changes).unwrap()), expected);
 }
 
 fn release(host: &str, luns: &[u16]) -> Edit {
     let initiator = format!("IQN.2001-04.com.example:{host}");
-    Edit::ReleaseLuns(LunRelease { initiator, luns: luns.iter().copied().collect() })
+    Edit::ReleaseLuns(LunRelease { initiator, luns: luns.iter().copied().collect(), sequence: u64::MAX })
 }
 
 #[test]
@@ -191,7 +199,8 @@ fn exclusive_mappings_never_reuse_a_stale_lun() {
         assert!(luns.insert(fixture.catalog.volumes["v"].lun));
         fixture.run(&Edit::Unmap("v".into(), words("a"))).unwrap();
     }
-    let rest = (601..=luns::LUN_MAX).map(|lun| (lun, Some(0))).collect();
+    let rest =
+        (601..=luns::LUN_MAX).map(|lun| (lun, Some(LunBinding { volume: None, sequence: 0 }))).collect();
     fixture.catalog.apply(Change::Bindings("iqn.2001-04.com.example:a".into(), rest));
     assert_eq!(fixture.run(&map), Err(ErrorKind::Limit));
     fixture.run(&release("a", &[77])).and_then(|_| fixture.run(&map)).unwrap();
@@ -231,5 +240,35 @@ fn stale_lun_is_withheld_however_it_was_lost_and_would_be_gained() {
         }
         assert_eq!(fixture.run(gain), Err(ErrorKind::InUse), "{gain} after {loss:?}");
         assert_eq!((fixture.run(&release("a", &[1])), fixture.run(gain)), (Ok(true), Ok(true)), "{gain}");
+    }
+}
+
+#[test]
+fn delayed_release_does_not_free_a_lun_that_was_mapped_again() {
+    let (map, unmap) =
+        (Edit::Map("v".into(), words("a"), MapOptions::default()), Edit::Unmap("v".into(), words("a")));
+    let mut fixture = Fixture::with(&[host("a", ""), volume("v", "a"), unmap.clone()]);
+    let delayed = LunRelease {
+        initiator: "iqn.2001-04.com.example:a".into(),
+        luns: [1].into(),
+        sequence: fixture.sequence,
+    };
+    let edits = [map, unmap, Edit::ReleaseLuns(delayed), release("a", &[1])];
+    assert_eq!(edits.map(|edit| fixture.run(&edit)), [Ok(true), Ok(true), Ok(false), Ok(true)]);
+}
+
+#[test]
+fn host_that_stays_logged_in_during_a_rollback_gets_a_new_lun() {
+    for (sessions, lun) in [("", 1), ("iqn.2001-04.com.example:a", 2)] {
+        let mut fixture = Fixture::with(&[
+            host("a", ""),
+            volume("v", "a"),
+            snapshot("v", "s"),
+            Edit::Unmap("v".into(), words("a")),
+        ]);
+        fixture.sessions.extend(words(sessions));
+        fixture.run(&Edit::Rollback(SnapshotName { volume: "v".into(), name: "s".into() })).unwrap();
+        fixture.run(&Edit::Map("v".into(), words("a"), MapOptions::default())).unwrap();
+        assert_eq!(fixture.catalog.volumes["v"].lun, lun);
     }
 }

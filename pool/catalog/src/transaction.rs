@@ -35,6 +35,8 @@ pub struct PlanContext<'a> {
     pub now: u64,
     /// The number of this transaction.
     pub sequence: u64,
+    /// The initiators that are logged in. Only a rollback needs them.
+    pub sessions: &'a BTreeSet<String>,
     /// The source of volume IDs.
     pub entropy: &'a mut dyn Entropy,
     /// Returns another unused thin device ID on each call.

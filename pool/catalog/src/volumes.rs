@@ -133,9 +133,9 @@ impl Planner<'_> {
         }
         let initiators: Vec<&str> = catalog.initiators_of(&volume).into_keys().collect();
         check_limit(initiators.len(), VOLUME_INITIATORS_MAX, "initiators for one volume")?;
-        let is_bound_to_other = initiators
-            .iter()
-            .any(|initiator| catalog.binding(initiator, volume.lun).is_some_and(|id| id != volume.id));
+        let is_bound_to_other = initiators.iter().any(|initiator| {
+            catalog.binding(initiator, volume.lun).is_some_and(|bound| bound.volume != Some(volume.id))
+        });
         match options.lun {
             Some(lun) if !(1..=LUN_MAX).contains(&lun) => {
                 return Err(ErrorKind::Invalid.error(format!("invalid LUN {lun}: expected 1 to {LUN_MAX}")));

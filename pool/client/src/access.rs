@@ -76,8 +76,13 @@ impl PoolClient {
             match attempt.or_else(|_| self.send(&pool, command.clone())) {
                 Ok(outcome) => changed |= outcome.changed,
                 Err(error) => {
+                    let how = if matches!(error.kind, ErrorKind::Login | ErrorKind::Forbidden) {
+                        " with another token"
+                    } else {
+                        ""
+                    };
                     failure = Some(error.kind.error(format!(
-                        "{error}; repeat the request, because it is not in effect in pool {pool}"
+                        "{error}; repeat the request{how}, because it is not in effect in pool {pool}"
                     )));
                 }
             }

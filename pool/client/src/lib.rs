@@ -175,11 +175,14 @@ impl PoolClient {
         mut read: impl FnMut(&str) -> PoolResult<T>,
     ) -> PoolResult<Vec<T>> {
         let pools = self.scope(pool)?;
-        let advice = if pools.len() > 1 { "; restrict the request to one of the other pools" } else { "" };
-        pools
-            .iter()
-            .map(|pool| read(pool).map_err(|error| error.kind.error(format!("{error}{advice}"))))
-            .collect()
+        let advise = |error: PoolError| match error.kind {
+            _ if pools.len() == 1 => error,
+            ErrorKind::Forbidden => error,
+            kind => kind.error(format!(
+                "{error}; restrict the request to one of the other pools, for hosts and tokens with --pool"
+            )),
+        };
+        pools.iter().map(|pool| read(pool).map_err(advise)).collect()
     }
 
     /// The name `pool`, or else the names of all pools.

@@ -25,8 +25,8 @@ pub fn base_url(text: &str) -> Result<String, &'static str> {
             || uri.scheme_str() == Some("http") && uri.host().is_some_and(is_loopback)
     };
     text.parse()
-        .is_ok_and(is_private)
-        .then(|| text.trim_end_matches('/').to_owned())
+        .is_ok_and(|uri: Uri| !text.contains(['#', '?']) && is_private(uri))
+        .then(|| text.trim_end_matches('/').trim_end_matches("/api/v1").to_owned())
         .ok_or("expected https://HOST:PORT, or http://localhost:PORT")
 }
 
@@ -41,6 +41,17 @@ pub(crate) fn with_page(path: &str, PageRequest { after, limit, search }: &PageR
     [("after", after), ("limit", &limit.map(|limit| limit.to_string())), ("search", search)]
         .iter()
         .fold(path.to_owned(), |path, (name, value)| with_parameter(&path, name, value.as_deref()))
+}
+
+fn with_advice(error: &ureq::Error) -> anyhow::Error {
+    let advice = match error {
+        ureq::Error::Io(cause) if cause.kind() == std::io::ErrorKind::InvalidData => {
+            "; check that the server uses TLS, and that --ca-file has a certificate for this name"
+        }
+        ureq::Error::Protocol(_) => "; if the server uses TLS, the address must start with https",
+        _ => "",
+    };
+    anyhow::anyhow!("{error}{advice}")
 }
 
 /// Sends requests with a token. Paths are relative to `/api/v1/`.
@@ -97,7 +108,8 @@ impl RestClient {
                 let mut response = match body {
                     [] => self.agent.run(head.body(())?),
                     _ => self.agent.run(head.header("content-type", "application/json").body(body)?),
-                }?;
+                }
+                .map_err(|error| with_advice(&error))?;
                 let bytes = response.body_mut().read_to_vec()?;
                 if response.status().is_success() {
                     return Ok(Ok(serde_json::from_slice(&bytes)?));

@@ -5,8 +5,8 @@ use std::io::{BufRead, Read};
 
 use anyhow::{Context as _, Result};
 use clap::{ArgGroup, Args, Subcommand};
-use pool_catalog::api::{Edit, HostUpdate, HostView, LunRelease, NewHost, Outcome, Query, StaleLuns};
-use pool_catalog::{Secret, names};
+use pool_catalog::api::{Edit, HostUpdate, HostView, NewHost, Outcome, Query, StaleLuns};
+use pool_catalog::{ErrorKind, Secret, names};
 use tool::Terminal;
 
 use crate::operands::pool_name;
@@ -209,19 +209,28 @@ fn release_luns(session: &mut Session<'_, '_>, pool: Option<&str>, name: &str) -
             "An old device can overwrite the next volume that gets its LUN. Has {name} removed its devices for {luns}?"
         ))?;
     } else if names::initiator(name).is_err() {
-        session.client.host(pool, name)?;
+        // A token may cover only some pools.
+        let client = &session.client;
+        let hosts =
+            client.scope(pool)?.iter().map(|pool| client.hosts(Some(pool))).collect::<Result<Vec<_>, _>>()?;
+        if !hosts.iter().flatten().any(|host| host.name == name) {
+            let message = format!(
+                "host {name:?} does not exist; give a host or an initiator from `plinth host stale-luns`"
+            );
+            return Err(ErrorKind::NotFound.error(message).into());
+        }
     }
     let mut changed = false;
-    for StaleLuns { pool, initiator, luns, .. } in all {
-        for release in LunRelease::batches(&initiator, luns) {
-            changed |= session.client.edit(&pool, Edit::ReleaseLuns(release))?.changed;
+    for stale in all {
+        for release in stale.releases() {
+            changed |= session.client.edit(&stale.pool, Edit::ReleaseLuns(release))?.changed;
         }
     }
     session.show(&Outcome { changed }, |_| {
         if changed {
             format!("Released the stale LUNs of {name}.")
         } else {
-            format!("{name} has no stale LUNs.")
+            format!("No LUN of {name} was released; see `plinth host stale-luns`.")
         }
     })
 }

@@ -51,7 +51,7 @@ pub struct OpenPool {
     pub(crate) io: Rc<dyn DiskIo>,
     disk: Arc<dyn BlockDevice>,
     pub(crate) layout: Layout,
-    journal: Journal,
+    pub(crate) journal: Journal,
     pub(crate) catalog: Catalog,
     pub(crate) thin: ThinDevices,
     pub(crate) exported: BTreeMap<String, Arc<ExportedVolume>>,
@@ -135,7 +135,10 @@ impl OpenPool {
     pub fn plan(&mut self, edit: &Edit, frontend: &mut dyn Frontend) -> PoolResult<Transaction> {
         self.check()?;
         let (now, sequence) = (frontend.now(), self.journal.sequence().saturating_add(1));
+        let sessions =
+            &matches!(edit, Edit::Rollback(_)).then(|| frontend.sessions()).transpose()?.unwrap_or_default();
         let context = PlanContext {
+            sessions,
             now,
             sequence,
             entropy: frontend.entropy(),

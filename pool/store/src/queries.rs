@@ -137,7 +137,13 @@ impl OpenPool {
                     page,
                     |initiator, luns| {
                         let host = catalog.host_of(initiator).map(|(name, _)| name.clone());
-                        Ok(StaleLuns { pool: pool(), initiator: initiator.to_owned(), host, luns })
+                        Ok(StaleLuns {
+                            pool: pool(),
+                            initiator: initiator.to_owned(),
+                            host,
+                            luns,
+                            sequence: self.journal.sequence(),
+                        })
                     },
                 )?)
             }

@@ -237,17 +237,8 @@ pub struct LunRelease {
     /// The LUNs. Those that are not stale are unaffected.
     #[schemars(with = "Vec<u16>")]
     pub luns: BTreeSet<u16>,
-}
-
-impl LunRelease {
-    /// Splits a release into requests that fit the API's size limit.
-    pub fn batches(initiator: &str, luns: BTreeSet<u16>) -> Vec<LunRelease> {
-        let batch = |luns: &[u16]| LunRelease {
-            initiator: initiator.to_owned(),
-            luns: luns.iter().copied().collect(),
-        };
-        Vec::from_iter(luns).chunks(PAGE_ITEMS_MAX as usize).map(batch).collect()
-    }
+    /// The `sequence` from the list of stale LUNs. A LUN that was mapped again after that is unaffected.
+    pub sequence: u64,
 }
 
 /// Snapshots to take at one instant.
@@ -354,7 +345,7 @@ impl fmt::Display for Edit {
                 write!(f, "map volume {name}{} read-only={}", clause("hosts", hosts), options.read_only)
             }
             Edit::Unmap(name, hosts) => write!(f, "unmap volume {name}{}", clause("hosts", hosts)),
-            Edit::ReleaseLuns(LunRelease { initiator, luns }) => {
+            Edit::ReleaseLuns(LunRelease { initiator, luns, .. }) => {
                 write!(f, "release LUNs of {initiator} count={}", luns.len())
             }
             Edit::DeleteVolume { name, snapshots } => write!(f, "delete volume {name} snapshots={snapshots}"),

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{PAGE_ITEMS_MAX, PageRequest};
+use super::{LunRelease, PAGE_ITEMS_MAX, PageRequest};
 use crate::{Limits, PoolResult, Role, Secret};
 
 /// The result of a change.
@@ -290,4 +290,18 @@ pub struct StaleLuns {
     pub host: Option<String>,
     /// The LUNs.
     pub luns: BTreeSet<u16>,
+    /// The pool's latest transaction when it made this list.
+    pub sequence: u64,
+}
+
+impl StaleLuns {
+    /// The requests that release these LUNs, each within the API's size limit.
+    pub fn releases(&self) -> Vec<LunRelease> {
+        let release = |luns: &[u16]| LunRelease {
+            initiator: self.initiator.clone(),
+            luns: luns.iter().copied().collect(),
+            sequence: self.sequence,
+        };
+        Vec::from_iter(self.luns.clone()).chunks(PAGE_ITEMS_MAX as usize).map(release).collect()
+    }
 }
