@@ -1,5 +1,6 @@
 //! The resource agent that runs a pool on a replica or a shared disk.
 
+use std::net::IpAddr;
 use std::time::Duration;
 
 use ha_agents::BuiltInAgent;
@@ -14,9 +15,18 @@ use crate::worker::{PoolConfig, WorkerState};
 
 /// How long a running pool may try to reopen its replica, as after a resize, before its monitor fails.
 const REOPEN_TIMEOUT: Duration = Duration::from_secs(30);
+/// The same for a shared disk, which reports an error only after its own timeouts.
+const SHARED_REOPEN_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) fn pool_resources(rm: &Rm) -> impl Iterator<Item = &Resource> {
     rm.resources.iter().filter(|resource| resource.agent == POOL_AGENT)
+}
+
+/// The addresses that the cluster moves between nodes.
+pub(crate) fn floating_addresses(cluster_conf: &str) -> Vec<IpAddr> {
+    let resources = ha_conf::rm::read(cluster_conf).into_iter().flat_map(|parsed| parsed.rm.resources);
+    let addresses = resources.filter(|resource| resource.agent.contains("IPaddr"));
+    addresses.filter_map(|resource| value_in(&resource.parameters, "ip")?.parse().ok()).collect()
 }
 
 /// Parses a resource's parameters.
@@ -54,6 +64,8 @@ impl PoolManager {
             .worker(name)
             .filter(|worker| worker.config.definition.kind.is_clustered())
             .map(|worker| worker.state());
+        let reopen_timeout =
+            value_in(&call.parameters, "uuid").map_or(REOPEN_TIMEOUT, |_| SHARED_REOPEN_TIMEOUT);
         match (call.operation, state) {
             (Operation::Start, _) => {
                 let (host, mut config) = (self.host()?, config(&call.parameters)?);
@@ -71,7 +83,7 @@ impl PoolManager {
             (Operation::Stop, Some(_)) => self.stop_worker(name, timeout)?,
             (Operation::Monitor, None | Some(WorkerState::Stopped)) => return Ok(OcfCode::NotRunning),
             (Operation::Monitor, Some(WorkerState::Offline(since, error)))
-                if since.elapsed() > REOPEN_TIMEOUT =>
+                if since.elapsed() > reopen_timeout =>
             {
                 return Err(error);
             }

@@ -1,9 +1,10 @@
 //! Opens the disks of pools.
 
+use std::cell::Cell;
 use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use block::{BlockDevice, Buf, IoError, Op};
 use pool_catalog::{ErrorKind, PoolResult};
@@ -16,6 +17,7 @@ use crate::PoolHost;
 use crate::timed_disk::{TimedDisk, WriteTimer};
 
 const POLL_INTERVAL: Duration = Duration::from_micros(200);
+const PATH_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// The number of disk bytes that one byte of DRBD's bitmap covers.
 const BYTES_PER_BITMAP_BYTE: u64 = 8 * 4096;
 /// Allows for a replica's metadata, which is not part of its device.
@@ -27,6 +29,7 @@ pub(crate) struct PoolDisk {
     blocking: BlockingDevice,
     pub timer: Arc<WriteTimer>,
     kind: PoolKind,
+    last_path_check: Cell<Instant>,
 }
 
 impl PoolDisk {
@@ -111,7 +114,18 @@ impl PoolDisk {
         }
         let blocking = BlockingDevice::open(Arc::clone(&device))
             .map_err(|e| ErrorKind::Unavailable.error(format!("cannot open {name}: {e}")))?;
-        Ok(Rc::new(PoolDisk { device, blocking, timer, kind }))
+        Ok(Rc::new(PoolDisk { device, blocking, timer, kind, last_path_check: Instant::now().into() }))
+    }
+
+    /// Fails if this node has lost its path to a shared disk, which another node may still reach. The disk's own timeouts apply.
+    pub fn check_reachable(&self) -> PoolResult {
+        if self.kind != PoolKind::Shared || self.last_path_check.get().elapsed() < PATH_CHECK_INTERVAL {
+            return Ok(());
+        }
+        self.last_path_check.set(Instant::now());
+        self.read(0, self.device.geometry().logical_block_bytes as usize)
+            .map(drop)
+            .map_err(|e| ErrorKind::Unavailable.error(format!("this node cannot read the shared disk: {e}")))
     }
 
     /// The part of the disk that the pool may use. The end of a local disk stays free for a replica's metadata.

@@ -261,8 +261,16 @@ impl Frontend for TargetFrontend {
     fn target(&self) -> PoolResult<(String, Vec<String>)> {
         let portals =
             if self.config.portals.is_empty() { &self.engine.portals() } else { &self.config.portals };
-        let portals = reachable_portals(&portals.iter().map(|portal| portal.address).collect::<Vec<_>>())
+        let mut portals = reachable_portals(&portals.iter().map(|portal| portal.address).collect::<Vec<_>>())
             .map_err(|e| ErrorKind::Unavailable.error(format!("cannot list this host's addresses: {e}")))?;
+        // A pool that does not fail over must not advertise another service's address, unless it has no other.
+        if let Some(conf) = self.config.portals.is_empty().then(|| self.host.cluster_conf()).flatten() {
+            let floating = crate::agent::floating_addresses(&conf);
+            let is_fixed = |portal: &SocketAddr| !floating.contains(&portal.ip());
+            if portals.iter().any(is_fixed) {
+                portals.retain(is_fixed);
+            }
+        }
         Ok((self.pool.target.clone(), portals.iter().map(SocketAddr::to_string).collect()))
     }
 }

@@ -233,7 +233,7 @@ impl PoolWorker {
             }
             // Without a lease, I/O would block, and so would a request to stop.
             if last_tick.elapsed() >= TICK_INTERVAL && served.target.check_lease().is_ok() {
-                served.target.check_open()?;
+                served.target.check_open().and_then(|()| served.disk.check_reachable())?;
                 let result = served.maintain();
                 (is_reclaiming, served.maintenance_error) = (result == Ok(true), result.err());
                 self.publish(served.details());

@@ -87,7 +87,8 @@ impl PoolSetup<'_, '_> {
                     .rm_mut()
                     .push(Element::new("location").with("rsc", name).with("node", &node).with("score", "50"));
             }
-            draft.rm_mut().push(group(&format()?));
+            // After an outage of the disk, every node has failed to start the pool, and has to try again.
+            draft.rm_mut().push(group(&format()?).with("failure-timeout", "60s"));
             self.commit_configuration(draft)?;
         }
         StepHost::Local(&self.t.root, self.daemon).execute(StepAction::WaitForService(name.to_owned()))

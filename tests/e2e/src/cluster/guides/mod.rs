@@ -46,4 +46,7 @@ pub const REGRESSIONS: &[Case] = &[
     ("e2e::pools::shared_pool_fails_over_and_keeps_one_writer", 2, |env| {
         runner::run(env, "shared_pool.txt", 2)
     }),
+    ("e2e::pools::shared_pool_leaves_a_node_that_has_lost_the_disk", 2, |env| {
+        runner::run(env, "shared_pool_path.txt", 2)
+    }),
 ];
