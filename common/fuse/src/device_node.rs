@@ -2,17 +2,38 @@
 //! removal.
 
 use std::io;
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
 
-use rustix::fs::{CWD, FileType, Mode, fstat, makedev, mknodat};
+use rustix::fs::{CWD, FileType, Mode, OFlags, fstat, makedev, mknodat};
+
+/// Opens the kernel's block device `name` without leaving a new node. Another container may claim a free loop device first, and a node
+/// would expose its disk to this container's scans.
+pub fn open(name: &str, flags: OFlags) -> io::Result<OwnedFd> {
+    open_in(Path::new("/dev"), name, flags)
+}
+
+fn open_in(dir: &Path, name: &str, flags: OFlags) -> io::Result<OwnedFd> {
+    let open = |path: &Path| rustix::fs::open(path, flags | OFlags::CLOEXEC, Mode::empty());
+    match open(&dir.join(name)) {
+        Err(rustix::io::Errno::NOENT) => {
+            let temporary = dir.join(format!(".{name}.{}", std::process::id()));
+            create(&temporary, name)?;
+            let device = open(&temporary);
+            std::fs::remove_file(temporary)?;
+            Ok(device?)
+        }
+        device => Ok(device?),
+    }
+}
 
 /// Creates `/dev/NAME` for the kernel's block device `name`, unless it exists.
 pub fn ensure(name: &str) -> io::Result<()> {
     let path = Path::new("/dev").join(name);
-    if path.exists() {
-        return Ok(());
-    }
+    if path.exists() { Ok(()) } else { create(&path, name) }
+}
+
+fn create(path: &Path, name: &str) -> io::Result<()> {
     let number = std::fs::read_to_string(format!("/sys/class/block/{name}/dev"))?;
     let number = number.trim_end().split_once(':');
     let number = number.and_then(|(major, minor)| Some(makedev(major.parse().ok()?, minor.parse().ok()?)));
@@ -29,4 +50,14 @@ pub fn remove_own(path: &str, device: impl AsFd) -> io::Result<()> {
         return Ok(());
     }
     std::fs::remove_file(path).or_else(|e| if e.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(e) })
+}
+
+#[test]
+fn opening_a_free_loop_device_leaves_no_node_needs_root() {
+    let control = std::fs::File::open("/dev/loop-control").unwrap();
+    let name = format!("loop{}", crate::sys::free_loop_device(control.as_fd()).unwrap());
+    let dir = world::TestDir::new();
+    let device = open_in(dir.dir(), &name, OFlags::PATH).unwrap();
+    assert_eq!(FileType::from_raw_mode(fstat(device).unwrap().st_mode), FileType::BlockDevice);
+    assert_eq!(dir.dir().read_dir().unwrap().count(), 0);
 }

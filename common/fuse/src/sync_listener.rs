@@ -54,16 +54,15 @@ pub struct SyncListener {
 fn create_loop_device() -> io::Result<(String, File)> {
     let backing = File::from(rustix::fs::memfd_create(NAME, MemfdFlags::CLOEXEC)?);
     backing.set_len(LOOP_BYTES)?;
-    let open = |path: &str| File::options().read(true).write(true).open(path);
-    let control = open("/dev/loop-control")?;
+    let control = File::options().read(true).write(true).open("/dev/loop-control")?;
     for _ in 0..LOOP_TRIES {
         let name = format!("loop{}", crate::sys::free_loop_device(control.as_fd())?);
         let path = format!("/dev/{name}");
-        let configured = device_node::ensure(&name).and_then(|()| open(&path)).and_then(|device| {
-            crate::sys::configure_autoclear_loop(device.as_fd(), backing.as_fd()).map(|()| device)
-        });
+        let configured =
+            device_node::open(&name, rustix::fs::OFlags::RDWR).map(File::from).and_then(|device| {
+                crate::sys::configure_autoclear_loop(device.as_fd(), backing.as_fd()).map(|()| device)
+            });
         match configured {
-            // The previous user of the device may have removed its node in the meantime.
             Ok(device) => return device_node::ensure(&name).map(|()| (path, device)),
             Err(e) if matches!(e.raw_os_error(), Some(libc::EBUSY | libc::ENXIO | libc::ENOENT)) => {}
             Err(e) => return Err(e),

@@ -64,11 +64,9 @@ fn attach(block: u32, info: LoopInfo) -> io::Result<JobOutput> {
     for _ in 0..TRIES_MAX {
         let name = format!("loop{}", free_loop(control.as_fd())?);
         let path = format!("/dev/{name}");
-        device_node::ensure(&name)?;
-        let configured = open_device(&path, access)
+        let configured = device_node::open(&name, access)
             .and_then(|device| configure_loop(device.as_fd(), file.as_fd(), block, info).map(|()| device));
         match configured {
-            // The job that detached this loop device may have removed its node in the meantime.
             Ok(device) => return device_node::ensure(&name).map(|()| Some((path.clone(), device))),
             // Another process took this loop device first, or is removing it.
             Err(e) if matches!(e.raw_os_error(), Some(libc::EBUSY | libc::ENXIO | libc::ENOENT)) => {
