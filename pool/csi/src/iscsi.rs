@@ -8,7 +8,6 @@ use std::sync::Mutex;
 use anyhow::Context as _;
 use base::{Root, lock};
 use serde::{Deserialize, Serialize};
-use service::mounts::MountEntry;
 use tonic::Status;
 
 use crate::CsiResult;
@@ -90,15 +89,6 @@ impl Disk {
             }
         }
         Ok(disks)
-    }
-
-    /// Whether the disk's file system or its device file is mounted.
-    pub fn is_mounted(&self, mounts: &[MountEntry]) -> CsiResult<bool> {
-        let number = fs::read_to_string(self.0.join("dev")).map_err(file_error(&self.path()))?;
-        let device_file = Path::new("/").join(self.0.file_name().unwrap_or_default());
-        Ok(mounts.iter().any(|MountEntry { number: (major, minor), root, .. }| {
-            format!("{major}:{minor}") == number.trim() || *root == device_file
-        }))
     }
 
     /// The directory with the attributes of the kernel's iSCSI session.

@@ -28,7 +28,7 @@ const UNIT_INODES: i32 = 2;
 pub struct NodeService {
     pub id: String,
     pub initiator_name: String,
-    /// Held shared while a volume is staged or unstaged, and exclusively while stale devices are removed.
+    /// Held shared while a volume is staged or unstaged, and exclusively while stale LUNs are released.
     pub staging: RwLock<()>,
     initiator: Initiator,
     /// The volumes with a request in progress. Kubernetes repeats a request that takes too long.

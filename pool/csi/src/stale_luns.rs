@@ -1,12 +1,9 @@
-//! Removes this node's devices for detached volumes, and then lets the pools reuse their LUNs.
+//! Lets the pools reuse the LUNs for which this node no longer has a disk.
 
-use std::collections::BTreeSet;
-use std::io::{self, ErrorKind};
 use std::time::Duration;
 
 use pool_catalog::api::{Outcome, PoolState, PoolView, StaleLuns};
 use pool_client::rest::Method;
-use service::mounts::MountEntry;
 
 use crate::CsiResult;
 use crate::iscsi::Disk;
@@ -46,46 +43,17 @@ impl LunReleaser<'_> {
         if self.stale_luns(&path)?.is_none() {
             return Ok(());
         }
-        // A volume may be mapped again at any time, so nothing may be staged between the query and the removal of its disk.
+        // A volume may be mapped again at any time, so nothing may be staged between the query and the release.
         let Ok(_guard) = self.node.staging.try_write() else { return Ok(()) };
         let Some(mut stale) = self.stale_luns(&path)? else { return Ok(()) };
-        let mounts = mounts_of_all_namespaces().map_err(file_error("the mount tables"))?;
+        // Removing a leftover disk would free its device number, to which a container's device file may still refer.
         for (lun, disk) in Disk::of_target(&pool.target).map_err(file_error("/sys/block"))? {
-            if !stale.luns.contains(&lun) {
-                continue;
-            }
-            // Removing a disk would free its device number, to which a block volume's mount still refers.
-            if disk.is_mounted(&mounts)? {
-                tracing::warn!(device = disk.path(), lun, "a detached volume is still mounted");
-                stale.luns.remove(&lun);
-            } else {
-                disk.remove()?;
+            if stale.luns.remove(&lun) {
+                tracing::warn!(device = disk.path(), lun, "a detached volume still has a disk");
             }
         }
         stale.releases().iter().try_for_each(|release| {
             self.api.send::<Outcome>(&Method::POST, &format!("{path}/release"), release).map(drop)
         })
     }
-}
-
-fn mounts_of_all_namespaces() -> io::Result<Vec<MountEntry>> {
-    let (mut mounts, mut seen) = (Vec::new(), BTreeSet::new());
-    for process in std::fs::read_dir("/proc")? {
-        let process = process?.path();
-        // A process sees only the mounts below its root directory.
-        let view = process.join("ns/mnt").read_link().ok().zip(process.join("root").read_link().ok());
-        if view.as_ref().is_some_and(|view| seen.contains(view)) {
-            continue;
-        }
-        match service::mounts::of_process(&process) {
-            Ok(table) => {
-                mounts.extend(table);
-                seen.extend(view);
-            }
-            // The entry is not a process, or the process has exited.
-            Err(e) if e.kind() == ErrorKind::InvalidInput || !process.join("mountinfo").exists() => {}
-            Err(e) => return Err(e),
-        }
-    }
-    Ok(mounts)
 }
