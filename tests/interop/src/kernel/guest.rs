@@ -22,6 +22,11 @@ const LIBRARY: &str = include_str!("../../guest/lib.sh");
 /// The interval between checks for an interrupt of the test run.
 const INTERRUPT_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
+/// The first line that a job prints.
+const JOB_STARTED: &str = "peer-started";
+/// How often a guest is booted if the emulator exits before the job has started. No part of the test has run by then.
+const BOOT_ATTEMPTS: u32 = 3;
+
 /// A guest's configuration, apart from its image and its job.
 #[derive(Clone, Debug)]
 pub struct GuestConfig {
@@ -133,15 +138,29 @@ impl Guest {
             let disk = disk.to_str().context("a disk's path must be UTF-8")?;
             command.args(["-drive", &format!("file={disk},format=raw,if=virtio,cache=unsafe,discard=unmap")]);
         }
-        // Pass `no_timer_check`, because on a busy host the kernel's timer check fails and the kernel panics.
+        // Pass `no_timer_check`, because on a busy host the kernel's timer check fails and the kernel panics. `nokaslr` gives
+        // every boot the same memory layout.
         let mut line =
-            "console=ttyS0 quiet panic=-1 net.ifnames=0 random.trust_cpu=on no_timer_check".to_owned();
+            "console=ttyS0 quiet panic=-1 net.ifnames=0 random.trust_cpu=on no_timer_check nokaslr".to_owned();
         if config.runs_as_init {
             // The words after the dashes are the init process's arguments.
             line.push_str(" rdinit=/sbin/bash -- /job/script");
         }
         command.args(["-append", &line]);
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        for _ in 0..BOOT_ATTEMPTS {
+            let mut guest = Self::spawn(&mut command, console.clone(), config.lifetime)?;
+            while let Some(line) = guest.next(guest.deadline)? {
+                if line.ends_with(JOB_STARTED) {
+                    return Ok(guest);
+                }
+            }
+            eprintln!("QEMU ended with {} before the job started\n{}", guest.qemu.0.wait()?, guest.tail());
+        }
+        bail!("the guest failed to boot {BOOT_ATTEMPTS} times")
+    }
+
+    fn spawn(command: &mut Command, console: PathBuf, lifetime: Duration) -> Result<Self> {
         let mut qemu = ChildGuard(command.spawn().context("cannot start qemu-system-x86_64")?);
         let (send, lines) = channel();
         let log = std::fs::File::create(&console)?;
@@ -151,7 +170,7 @@ impl Guest {
         if let Some(err) = qemu.0.stderr.take() {
             read_lines(err, log, send);
         }
-        Ok(Self { qemu, lines, console, deadline: Instant::now() + config.lifetime, status: None })
+        Ok(Self { qemu, lines, console, deadline: Instant::now() + lifetime, status: None })
     }
 
     /// Returns the next console line, or `None` once the console has closed.
@@ -244,7 +263,7 @@ fn write_initramfs(
     std::fs::copy(&image.initramfs, to)
         .with_context(|| format!("cannot copy {}", image.initramfs.display()))?;
     let values: String = values.iter().map(|(name, value)| format!("{name}='{value}'\n")).collect();
-    let job = format!("{LIBRARY}\n{values}\n{script}");
+    let job = format!("echo {JOB_STARTED}\n{LIBRARY}\n{values}\n{script}");
     let mut archive = Archive::new(std::fs::File::options().append(true).open(to)?);
     for (name, program) in programs {
         add_program(&mut archive, program, name)?;
