@@ -141,7 +141,8 @@ impl Guest {
         // Pass `no_timer_check`, because on a busy host the kernel's timer check fails and the kernel panics. `nokaslr` gives
         // every boot the same memory layout.
         let mut line =
-            "console=ttyS0 quiet panic=-1 net.ifnames=0 random.trust_cpu=on no_timer_check nokaslr".to_owned();
+            "console=ttyS0 quiet panic=-1 net.ifnames=0 random.trust_cpu=on no_timer_check nokaslr"
+                .to_owned();
         if config.runs_as_init {
             // The words after the dashes are the init process's arguments.
             line.push_str(" rdinit=/sbin/bash -- /job/script");
