@@ -76,6 +76,7 @@ pub static GROUPS: &[Group] = &[
             subcommand_only("host", "manage the hosts that may use volumes", pool_ctl::host),
             subcommand_only("volume", "create, map, resize and clone volumes", pool_ctl::volume),
             subcommand_only("snapshot", "take, schedule and roll back snapshots", pool_ctl::snapshot),
+            subcommand_only("mirror", "keep copies of volumes at another site", pool_ctl::mirror),
             subcommand_only("token", "manage the tokens of the REST API", pool_ctl::token),
             subcommand_only(
                 "top",
@@ -125,8 +126,8 @@ pub static GROUPS: &[Group] = &[
                 "show the journals, glocks and recovery of mounted file systems",
                 gfs2_ctl::online::status,
             ),
-            subcommand_only("backup", "back up a logical volume while it is in use", commands::backup),
-            subcommand_only("restore", "restore a logical volume from a backup", commands::restore),
+            subcommand_only("backup", "back up a volume while it is in use", commands::backup),
+            subcommand_only("restore", "restore a volume from a backup", commands::restore),
             subcommand_only(
                 "provide",
                 "wait until a device can be mounted, for example at boot",

@@ -29,12 +29,12 @@ use crate::source::{self, GFS2, SourceFileSystem};
 #[derive(Debug, clap::Args)]
 #[group(skip)]
 pub struct BackupArgs {
-    /// Volume to back up, as VG/LV or the mount point of its file system
+    /// Volume to back up, as POOL/VOLUME, POOL/VOLUME@SNAPSHOT, VG/LV or the mount point of its file system
     #[arg(value_name = "VOLUME")]
-    from: String,
+    pub from: String,
     /// Image file to write, or - for standard output
     #[arg(value_name = "FILE")]
-    to: PathBuf,
+    pub to: PathBuf,
     /// Space to reserve in the volume group for blocks that are overwritten during the backup, divided equally among the nodes. The
     /// default per node is a tenth of the volume and at least 256M, limited by the free extents
     #[arg(long, alias = "room", value_name = "SIZE")]
@@ -44,10 +44,10 @@ pub struct BackupArgs {
     no_freeze: bool,
     /// Read the image back and verify it before giving it its final name
     #[arg(long)]
-    verify: bool,
+    pub verify: bool,
     /// Replace an existing FILE once the new image is complete
     #[arg(long)]
-    force: bool,
+    pub force: bool,
     /// Write the description to this file instead of next to the image
     #[arg(long, value_name = "FILE")]
     description: Option<PathBuf>,
@@ -75,6 +75,13 @@ pub struct BackupSummary {
 }
 
 impl BackupArgs {
+    /// The first given option that applies only to a logical volume.
+    pub fn image_option(&self) -> Option<&'static str> {
+        self.snapshot_size
+            .and(Some("--snapshot-size"))
+            .or(self.description.as_ref().and(Some("--description")))
+    }
+
     /// Whether the image goes to standard output.
     pub fn is_streamed(&self) -> bool {
         self.to.as_os_str() == "-"

@@ -18,22 +18,24 @@ use crate::image::{self, SparseImage};
 /// The timeout of the dry run. The daemon may have to wait for a failed node to be fenced.
 const DRY_RUN_TIMEOUT: Duration = Duration::from_secs(240);
 
+const DEFAULT_SPOOL: &str = "/var/tmp";
+
 /// The arguments of `plinth restore`.
 #[derive(Debug, clap::Args)]
 #[group(skip)]
 pub struct RestoreArgs {
     /// Image file to restore, or - for standard input
     #[arg(value_name = "FILE")]
-    from: PathBuf,
-    /// Volume to write to, as VG/LV
+    pub from: PathBuf,
+    /// Volume to write to, as POOL/VOLUME or VG/LV
     #[arg(value_name = "VOLUME")]
-    to: VolumeName,
+    pub to: VolumeName,
     /// Create the volume, with the size of the image
     #[arg(long)]
-    create: bool,
+    pub create: bool,
     /// Overwrite the volume without asking for confirmation
     #[arg(short, long)]
-    yes: bool,
+    pub yes: bool,
     /// Description of the image, if it is not FILE.json
     #[arg(long, value_name = "FILE")]
     description: Option<PathBuf>,
@@ -41,7 +43,7 @@ pub struct RestoreArgs {
     #[arg(long, value_name = "SUM", value_parser = normalize_checksum, conflicts_with = "description")]
     sha256: Option<String>,
     /// Directory in which to store standard input until its checksum has been verified
-    #[arg(long, value_name = "DIR", default_value = "/var/tmp")]
+    #[arg(long, value_name = "DIR", default_value = DEFAULT_SPOOL)]
     spool: PathBuf,
     /// Read the volume back and verify it after the restore
     #[arg(long)]
@@ -67,7 +69,18 @@ pub struct RestoreSummary {
 }
 
 impl RestoreArgs {
-    fn is_streamed(&self) -> bool {
+    /// The first given option that applies only to a logical volume.
+    pub fn image_option(&self) -> Option<&'static str> {
+        let given = [
+            ("--description", self.description.is_some()),
+            ("--sha256", self.sha256.is_some()),
+            ("--spool", self.spool.as_os_str() != DEFAULT_SPOOL),
+        ];
+        given.into_iter().find_map(|(option, is_given)| is_given.then_some(option))
+    }
+
+    /// Whether the image comes from standard input.
+    pub fn is_streamed(&self) -> bool {
         self.from.as_os_str() == "-"
     }
 

@@ -45,6 +45,13 @@ pub(crate) const BITMAPS_TREE: BtreeKind = BtreeKind { value_bytes: 16, referenc
 /// The reference counts that are larger than two.
 pub(crate) const REFCOUNT_TREE: BtreeKind = BtreeKind { value_bytes: 4, references: ValueReferences::None };
 
+/// The nodes that a lookup visits.
+pub(crate) struct BtreePath<'a> {
+    /// Each node's block and the end of its key range, starting with the root.
+    pub nodes: Vec<(u64, u64)>,
+    pub leaf: BtreeNode<'a>,
+}
+
 impl BtreeKind {
     fn kind(self) -> BlockKind {
         BlockKind::Node(self.value_bytes)
@@ -64,6 +71,24 @@ impl BtreeKind {
                 return Ok(node.search(key).ok().map(|entry| node.value(entry)));
             }
             at = node.value_u64(node.child(key));
+        }
+        corruption_error(root, "B-tree exceeds the maximum depth")
+    }
+
+    /// Finds the leaf that covers a key.
+    pub fn path(self, view: &impl BlockSource, root: u64, key: u64) -> MetadataResult<BtreePath<'_>> {
+        let (mut nodes, mut at, mut end) = (Vec::new(), root, u64::MAX);
+        for _ in 0..DEPTH_MAX {
+            nodes.push((at, end));
+            let node = self.node(view, at)?;
+            if node.is_leaf() {
+                return Ok(BtreePath { nodes, leaf: node });
+            }
+            let entry = node.child(key);
+            if entry + 1 < node.len() {
+                end = end.min(node.key(entry + 1));
+            }
+            at = node.value_u64(entry);
         }
         corruption_error(root, "B-tree exceeds the maximum depth")
     }

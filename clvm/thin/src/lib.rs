@@ -36,6 +36,7 @@ mod btree_node;
 mod channel;
 mod committer;
 mod data_space_map;
+mod delta;
 #[cfg(feature = "fuzzing")]
 mod fuzz;
 mod layout;
@@ -50,6 +51,7 @@ mod tests;
 mod volume;
 
 pub use admin::{PoolDevice, PoolIoFn, PoolIoRequest, PoolMessage, PoolMessageError};
+pub use delta::Delta;
 #[cfg(feature = "fuzzing")]
 pub use fuzz::fuzz;
 pub use layout::{BLOCK_BYTES, PoolCorruption, PoolOpenError};

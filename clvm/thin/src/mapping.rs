@@ -137,7 +137,6 @@ impl<'a> MappingView<'a> {
     }
 
     /// Returns the root of the volume's mapping tree.
-    #[cfg(test)]
     pub fn root(&self) -> u64 {
         self.root
     }

@@ -8,6 +8,25 @@ const DAYS: [&str; 7] = ["Sun", "Mon", "Tue", "Wed", "Thu", "Fri", "Sat"];
 const MONTHS: [&str; 12] =
     ["Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec"];
 
+const INTERVAL_UNITS: [(char, u64); 5] = [('w', 7 * 86_400), ('d', 86_400), ('h', 3600), ('m', 60), ('s', 1)];
+
+/// Parses an interval such as `15m` into seconds.
+pub fn interval(text: &str) -> Result<u64, &'static str> {
+    let seconds =
+        |(unit, seconds): &(char, u64)| text.strip_suffix(*unit)?.parse::<u64>().ok()?.checked_mul(*seconds);
+    INTERVAL_UNITS
+        .iter()
+        .find_map(seconds)
+        .ok_or("expected a number with the unit s, m, h, d or w, such as 15m")
+}
+
+/// Formats seconds with the largest unit that divides them.
+pub fn interval_text(seconds: u64) -> String {
+    let (unit, size) =
+        INTERVAL_UNITS.into_iter().find(|(_, size)| seconds.max(1).is_multiple_of(*size)).unwrap_or(('s', 1));
+    format!("{}{unit}", seconds / size)
+}
+
 /// Returns the current Unix time in seconds.
 pub fn now() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |t| t.as_secs())

@@ -2,25 +2,32 @@
 
 use std::ffi::OsString;
 
+use anyhow::{Result, bail, ensure};
 use clap::Parser;
+use pool_ctl::backup::{BackupOptions, PoolVolume, StreamSummary};
 use tool::size;
 
 use super::common::{CommonArgs, command, print_json};
 
-/// Back up a point-in-time image of a logical volume while all nodes keep using it
+/// Back up a point-in-time image of a volume while all nodes keep using it
 ///
-/// The volume's file system is frozen briefly to capture that point in time. FILE is a sparse raw image, FILE.sha256 holds its
+/// The backup of a pool's volume is a compressed stream of a crash-consistent snapshot, and can be incremental.
+///
+/// A logical volume's file system is frozen briefly to capture that point in time. FILE is a sparse raw image, FILE.sha256 holds its
 /// checksum for `sha256sum -c`, and FILE.json describes it. These files appear only when the image is complete.
 #[derive(Debug, Parser)]
 #[command(name = "plinth backup", version)]
 struct BackupArgs {
     #[command(flatten)]
     job: clvm_backup::BackupArgs,
+    /// For a pool's volume: write only the changes since this snapshot of an earlier backup
+    #[arg(long, value_name = "SNAPSHOT")]
+    since: Option<String>,
     #[command(flatten)]
     common: CommonArgs,
 }
 
-/// Restore an image from `plinth backup` to a logical volume that no node is using
+/// Restore an image from `plinth backup` to a volume that is not in use
 ///
 /// The image's checksum is verified before anything is overwritten.
 #[derive(Debug, Parser)]
@@ -32,9 +39,43 @@ struct RestoreArgs {
     common: CommonArgs,
 }
 
+fn reject_image_option(option: Option<&str>) -> Result<()> {
+    option.map_or(Ok(()), |option| {
+        bail!("{option} applies only to logical volumes, not to the volumes of a pool")
+    })
+}
+
+fn print_stream_summary(summary: &StreamSummary, verb: &str, is_json: bool, uses_stderr: bool) -> Result<()> {
+    let StreamSummary { volume, snapshot, since, data_bytes, seconds, .. } = summary;
+    let what = since.as_ref().map_or("data".to_owned(), |since| format!("changes since {since}"));
+    let text = if is_json {
+        serde_json::to_string_pretty(summary)?
+    } else {
+        format!("{volume}@{snapshot}: {} of {what} {verb} in {seconds:.1} s", size::text(*data_bytes))
+    };
+    if uses_stderr {
+        eprintln!("{text}")
+    } else {
+        println!("{text}")
+    }
+    Ok(())
+}
+
 /// Runs `plinth backup` and returns its exit code.
 pub fn backup(arguments: &[OsString]) -> i32 {
-    command("backup", arguments, |BackupArgs { job, common }| {
+    command("backup", arguments, |BackupArgs { job, since, common }| {
+        if let Some(volume) = PoolVolume::find(&common.root(), &job.from, common.json) {
+            reject_image_option(job.image_option())?;
+            let file = (!job.is_streamed()).then_some(&*job.to);
+            let summary = volume.back_up(BackupOptions {
+                file,
+                since: since.as_deref(),
+                verify: job.verify,
+                force: job.force,
+            })?;
+            return print_stream_summary(&summary, "backed up", common.json, job.is_streamed());
+        }
+        ensure!(since.is_none(), "--since needs the volume of a pool; see `plinth volume list`");
         let summary = job.run(&common.root(), common.json)?;
         summary.warnings.iter().for_each(|warning| eprintln!("plinth backup: {warning}"));
         let description = &summary.description;
@@ -65,6 +106,11 @@ pub fn backup(arguments: &[OsString]) -> i32 {
 /// Runs `plinth restore` and returns its exit code.
 pub fn restore(arguments: &[OsString]) -> i32 {
     command("restore", arguments, |RestoreArgs { job, common }| {
+        if let Some(volume) = PoolVolume::find(&common.root(), &job.to.to_string(), common.json) {
+            reject_image_option(job.image_option())?;
+            let summary = volume.restore((!job.is_streamed()).then_some(&*job.from), job.create, job.yes)?;
+            return print_stream_summary(&summary, "restored", common.json, false);
+        }
         let summary = job.run(&common.root(), common.json)?;
         summary.warnings.iter().for_each(|warning| eprintln!("plinth restore: {warning}"));
         if common.json {

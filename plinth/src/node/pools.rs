@@ -5,7 +5,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use control::{ControlRequest, Failure};
-use pool_catalog::api::PoolUsage;
+use pool_catalog::api::{PoolDetails, PoolUsage};
 use pool_daemon::{PoolHost, PoolManager};
 use prometheus_client::encoding::DescriptorEncoder;
 use serde_json::Value;
@@ -13,7 +13,7 @@ use target_daemon::ledger_driver::LedgerStore;
 use tool::size;
 
 use super::context::NodeContext;
-use super::metrics::gauge;
+use super::metrics::{Labels, counter, gauge};
 use super::status::{DaemonStatus, Problems};
 use super::subsystem::Subsystem;
 use super::{attachments, lun_state};
@@ -35,6 +35,58 @@ pub fn users(context: &NodeContext, names: &[String]) -> Vec<String> {
         .filter(|(pool, _)| names.contains(&pool.device))
         .map(|(pool, _)| format!("pool {}", pool.name))
         .collect()
+}
+
+/// Writes the metrics of checksums and mirrors.
+fn write_protection_metrics(
+    pools: &[(Labels, &PoolDetails)],
+    encoder: &mut DescriptorEncoder<'_>,
+) -> fmt::Result {
+    let disks = || pools.iter().filter_map(|(labels, details)| Some((labels.clone(), details.integrity?)));
+    counter(
+        encoder,
+        "bad_blocks",
+        "Blocks that were found corrupt or unreadable",
+        disks().map(|(labels, [bad, ..])| (labels, bad)),
+    )?;
+    gauge(
+        encoder,
+        "damaged_bytes",
+        "Corrupt data",
+        disks().map(|(labels, [_, damaged, _])| (labels, damaged as i64)),
+    )?;
+    gauge(
+        encoder,
+        "last_scrub_timestamp_seconds",
+        "When a scrub last finished, or 0",
+        disks().map(|(labels, [.., time])| (labels, time as i64)),
+    )?;
+    let mirrors = || {
+        let all = pools.iter().flat_map(|(_, details)| &details.mirrors);
+        all.map(|mirror| {
+            (
+                vec![
+                    ("pool", mirror.pool.clone()),
+                    ("mirror", mirror.name.clone()),
+                    ("role", mirror.role.to_string()),
+                ],
+                mirror,
+            )
+        })
+    };
+    let ages = mirrors().map(|(labels, mirror)| (labels, mirror.age_seconds as i64));
+    gauge(
+        encoder,
+        "mirror_age_seconds",
+        "Age of the last complete copy, or of a mirror that has none",
+        ages,
+    )?;
+    gauge(
+        encoder,
+        "mirror_max_age_seconds",
+        "Target age of the last complete copy",
+        mirrors().map(|(labels, mirror)| (labels, mirror.max_age_seconds as i64)),
+    )
 }
 
 impl PoolHost for NodeContext {
@@ -96,6 +148,16 @@ impl Subsystem for Pools {
                     let [used, total] = [details.usage.used_bytes, details.usage.size_bytes].map(size::text);
                     let line = format!("{} on {}: {used} of {total} used", pool.name, pool.device);
                     status.sections.entry("Pools".into()).or_default().push(line);
+                    for mirror in &details.mirrors {
+                        let copy = mirror.last_copy.as_ref().map_or("no copy yet".to_owned(), |_| {
+                            format!("the last copy is {} s old", mirror.age_seconds)
+                        });
+                        status
+                            .sections
+                            .entry("Mirrors".into())
+                            .or_default()
+                            .push(format!("{}/{}: {}, {copy}", pool.name, mirror.name, mirror.role));
+                    }
                     problems.failures.extend(
                         details.problems.iter().map(|problem| format!("pool {}: {problem}", pool.name)),
                     );
@@ -131,6 +193,10 @@ impl Subsystem for Pools {
             "up",
             "Whether the pool is open",
             rows().map(|(labels, details)| (labels, i64::from(details.is_some()))),
+        )?;
+        write_protection_metrics(
+            &Vec::from_iter(rows().filter_map(|(labels, details)| Some((labels, details?)))),
+            &mut encoder,
         )?;
         gauges.into_iter().try_for_each(|(name, help, getter)| {
             gauge(

@@ -6,6 +6,7 @@ use std::fmt;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use crate::mirrors::{Mirror, PartialStream, Receiver};
 use crate::{AUDIT_ENTRIES_MAX, ErrorKind, PoolResult};
 
 /// A volume's rate limits, over all of its hosts. 0 means unlimited.
@@ -166,9 +167,30 @@ pub enum Change {
     Audit(AuditEntry),
     /// Adds or removes some of an initiator's [`Catalog::bindings`].
     Bindings(String, Vec<(u16, Option<LunBinding>)>),
+    /// A mirror.
+    Mirror(String, Option<Mirror>),
+    /// A stream that is being received.
+    Stream(Receiver, Option<PartialStream>),
+    /// See [`Catalog::received_ids`].
+    ReceivedId((String, String), Option<u64>),
 }
 
 impl Change {
+    /// The first version of the journal that has this kind of record.
+    pub fn journal_version(&self) -> u32 {
+        if matches!(self, Change::Mirror(..) | Change::Stream(..) | Change::ReceivedId(..)) { 2 } else { 1 }
+    }
+
+    /// The thin devices that the record refers to.
+    pub fn devices(&self) -> &[u32] {
+        match self {
+            Change::Volume(_, Some(Volume { device, .. }))
+            | Change::Snapshot(_, Some(Snapshot { device, .. })) => std::slice::from_ref(device),
+            Change::Stream(_, Some(stream)) => &stream.devices,
+            _ => &[],
+        }
+    }
+
     /// Encodes the changes of one transaction.
     pub fn encode_all(changes: &[Change]) -> PoolResult<Vec<u8>> {
         postcard::to_stdvec(changes)
@@ -196,6 +218,12 @@ pub struct Catalog {
     pub tokens: BTreeMap<String, Token>,
     /// For each initiator, the LUNs for which it may have a device.
     pub bindings: BTreeMap<String, BTreeMap<u16, LunBinding>>,
+    /// The mirrors.
+    pub mirrors: BTreeMap<String, Mirror>,
+    /// The streams that are being received.
+    pub streams: BTreeMap<Receiver, PartialStream>,
+    /// The IDs of the snapshots that were taken elsewhere.
+    pub received_ids: BTreeMap<(String, String), u64>,
     /// The most recently assigned LUN.
     pub last_lun: u16,
     /// The pool is being deleted, and accepts no volumes.
@@ -236,6 +264,9 @@ impl Catalog {
             Change::Host(name, record) => put(&mut self.hosts, name, record, Change::Host),
             Change::Schedule(name, record) => put(&mut self.schedules, name, record, Change::Schedule),
             Change::Token(name, record) => put(&mut self.tokens, name, record, Change::Token),
+            Change::Mirror(name, record) => put(&mut self.mirrors, name, record, Change::Mirror),
+            Change::Stream(name, record) => put(&mut self.streams, name, record, Change::Stream),
+            Change::ReceivedId(name, id) => put(&mut self.received_ids, name, id, Change::ReceivedId),
             Change::Bindings(initiator, mut luns) => {
                 let bound = self.bindings.entry(initiator.clone()).or_default();
                 for (lun, binding) in &mut luns {
@@ -268,6 +299,9 @@ impl Catalog {
             .chain(records(&self.hosts, Change::Host))
             .chain(records(&self.schedules, Change::Schedule))
             .chain(records(&self.tokens, Change::Token))
+            .chain(records(&self.mirrors, Change::Mirror))
+            .chain(records(&self.streams, Change::Stream))
+            .chain(records(&self.received_ids, Change::ReceivedId))
             .chain(self.bindings.iter().map(|(initiator, luns)| {
                 Change::Bindings(
                     initiator.clone(),
@@ -279,12 +313,13 @@ impl Catalog {
             .collect()
     }
 
-    /// The thin devices that hold volumes and snapshots.
+    /// The thin devices that hold volumes, snapshots and partial streams.
     pub fn devices(&self) -> impl Iterator<Item = u32> {
         self.volumes
             .values()
             .map(|volume| volume.device)
             .chain(self.snapshots.values().map(|snapshot| snapshot.device))
+            .chain(self.streams.values().flat_map(|stream| stream.devices.iter().copied()))
     }
 
     /// Looks up a volume.

@@ -13,8 +13,10 @@ mod error;
 #[cfg(feature = "fuzzing")]
 mod fuzz;
 mod luns;
+pub mod mirrors;
 pub mod names;
 mod snapshots;
+pub mod stream;
 #[cfg(test)]
 mod tests;
 mod transaction;

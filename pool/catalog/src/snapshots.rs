@@ -12,7 +12,7 @@ use crate::{
 
 /// Leaves space for the time in the names of a schedule's snapshots.
 const SCHEDULE_NAME_BYTES_MAX: usize = 40;
-const INTERVAL_SECONDS_MAX: u64 = 366 * 86_400;
+pub(crate) const INTERVAL_SECONDS_MAX: u64 = 366 * 86_400;
 
 impl Schedule {
     /// When the next run is due.
@@ -27,7 +27,7 @@ impl Schedule {
 }
 
 impl Planner<'_> {
-    fn volume_group(&self, volumes: &[String]) -> PoolResult<BTreeSet<String>> {
+    pub fn volume_group(&self, volumes: &[String]) -> PoolResult<BTreeSet<String>> {
         if volumes.is_empty() {
             return Err(ErrorKind::Invalid.error("expected at least one volume"));
         }
@@ -35,7 +35,7 @@ impl Planner<'_> {
         volumes.iter().map(|name| self.catalog.volume(name).map(|_| name.clone())).collect()
     }
 
-    fn take_snapshots(
+    pub fn take_snapshots(
         &mut self,
         volumes: &BTreeSet<String>,
         name: &str,

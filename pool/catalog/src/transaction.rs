@@ -35,7 +35,7 @@ pub struct PlanContext<'a> {
     pub now: u64,
     /// The number of this transaction.
     pub sequence: u64,
-    /// The initiators that are logged in. Only a rollback needs them.
+    /// The initiators that are logged in. Only edits that replace a volume's contents need them.
     pub sessions: &'a BTreeSet<String>,
     /// The source of volume IDs.
     pub entropy: &'a mut dyn Entropy,
@@ -69,12 +69,22 @@ pub fn plan<'a>(catalog: &'a Catalog, edit: &Edit, context: PlanContext<'a>) -> 
         Edit::RunSchedule(name) => planner.run_schedule(name)?,
         Edit::Access(edit) => planner.edit_access(edit)?,
         Edit::Retire(is_retired) => planner.retire(*is_retired)?,
+        Edit::Mirror(name, edit) => planner.edit_mirror(name, edit)?,
+        Edit::Transfer(edit) => planner.edit_transfer(edit)?,
+    }
+    if !matches!(edit, Edit::Mirror(..) | Edit::Transfer(_)) {
+        planner.protect_mirrors()?;
     }
     Ok(planner.transaction)
 }
 
 impl Planner<'_> {
     pub fn change(&mut self, change: Change) {
+        if let Change::Snapshot(key, None) = &change
+            && self.catalog.received_ids.contains_key(key)
+        {
+            self.transaction.changes.push(Change::ReceivedId(key.clone(), None));
+        }
         self.transaction.changes.push(change);
     }
 

@@ -4,6 +4,7 @@
 
 mod access;
 mod connection_steps;
+pub mod mirror_socket;
 pub mod operations;
 pub mod rest;
 mod routes;
@@ -213,7 +214,7 @@ impl PoolClient {
 
     fn view(&self, PoolDefinition { name, device, target, kind }: PoolDefinition) -> PoolResult<PoolView> {
         let (state, problems, usage, node, portals) = match self.without_retries().query(&name, Query::Pool) {
-            Ok(PoolDetails { usage, problems, node, portals }) => {
+            Ok(PoolDetails { usage, problems, node, portals, .. }) => {
                 let state = if problems.is_empty() { PoolState::Online } else { PoolState::Degraded };
                 (state, problems, Some(usage), Some(node), portals)
             }

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use pool_catalog::PoolResult;
 use pool_catalog::api::{Caller, Command, Outcome, PoolUsage};
+use pool_catalog::stream::{TransferReply, TransferRequest, TransferSession};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -17,6 +18,8 @@ control::operations! {
     SendCommand = "pool.command": PoolRequest => PoolResult<Value>;
     /// Creates or removes a pool on one of this node's disks.
     ManageDisk = "pool.disk": DiskRequest => PoolResult<Outcome>;
+    /// Performs a step of a backup or restore in a pool that this node serves. The caller keeps the session.
+    Transfer = "pool.transfer": (String, TransferSession, TransferRequest) => PoolResult<(TransferSession, TransferReply)>;
     /// Formats a shared disk, and returns the UUID of the new pool.
     FormatShared = "pool.format_shared": SharedDisk => PoolResult<String>;
     /// Returns the usage of the pools that this node serves, without waiting for them.
@@ -121,4 +124,6 @@ pub enum DiskAction {
     EraseShared(String),
     /// Makes a local pool [`PoolKind::Released`]. Its hosts keep trying to log in.
     Release,
+    /// Turns a local pool's checksums on or off, and optionally sets the seconds between scrubs.
+    SetChecksums(bool, Option<u64>),
 }

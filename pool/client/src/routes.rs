@@ -57,7 +57,10 @@ impl PoolRoutes<'_> {
             Query::Schedules(page) => ("schedules".into(), page),
             Query::StaleLuns(page) => ("stale-luns".into(), page),
             Query::Audit(page) => ("audit".into(), page),
-            Query::Pool | Query::Hosts | Query::Access => return Err(requires_storage_node()),
+            Query::Mirrors(page) => ("mirrors".into(), page),
+            Query::MirrorRecord(_) | Query::Pool | Query::Hosts | Query::Access => {
+                return Err(requires_storage_node());
+            }
         };
         Ok(with_page(&self.path(&list), page))
     }
@@ -99,7 +102,11 @@ impl PoolRoutes<'_> {
             Edit::DeleteSnapshot(name) => api.delete(&self.snapshot(name)?),
             Edit::SetSchedule(name, settings) => api.send(&Method::PUT, &schedule(name)?, settings),
             Edit::DeleteSchedule(name) => api.delete(&schedule(name)?),
-            Edit::RunSchedule(_) | Edit::Access(_) | Edit::Retire(_) => Err(requires_storage_node()),
+            Edit::RunSchedule(_)
+            | Edit::Access(_)
+            | Edit::Retire(_)
+            | Edit::Mirror(..)
+            | Edit::Transfer(_) => Err(requires_storage_node()),
         }
     }
 }

@@ -34,11 +34,18 @@ impl ConnectionOptions {
                 Ok(PoolClient::remote(RestClient::new(vec![url], token_file, ca_file)?))
             }
             (None, None, None) => {
-                let user = t.variable("SUDO_USER").or(t.variable("USER")).unwrap_or("root");
-                let name = format!("{} in a shell", escape_unprintable(user));
-                Ok(PoolClient::new(&t.root, Caller { name, credential: Credential::Role(Role::Admin) }))
+                Ok(PoolClient::new(&t.root, shell_caller(|name| t.variable(name).map(str::to_owned))))
             }
             _ => Err(ErrorKind::Invalid.error("remote access needs both --api and --token-file").into()),
         }
+    }
+}
+
+/// The administrator who runs a command on a storage node. `variable` looks up the environment.
+pub fn shell_caller(variable: impl Fn(&str) -> Option<String>) -> Caller {
+    let user = variable("SUDO_USER").or_else(|| variable("USER"));
+    Caller {
+        name: format!("{} in a shell", escape_unprintable(user.as_deref().unwrap_or("root"))),
+        credential: Credential::Role(Role::Admin),
     }
 }

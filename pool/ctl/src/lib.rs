@@ -1,8 +1,10 @@
-//! `plinth pool`, `plinth host`, `plinth volume`, `plinth snapshot`, `plinth token` and `plinth top`.
+//! `plinth pool`, `plinth host`, `plinth volume`, `plinth snapshot`, `plinth mirror`, `plinth token` and `plinth top`.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
+pub mod backup;
 mod connection;
 mod host;
+mod mirror;
 mod operands;
 mod pool;
 mod session;
@@ -12,6 +14,7 @@ mod top;
 mod volume;
 
 pub use host::main as host;
+pub use mirror::main as mirror;
 pub use pool::run as pool;
 pub use snapshot::main as snapshot;
 pub use token::main as token;

@@ -1,12 +1,10 @@
-//! Parses the names of objects, sizes and intervals.
+//! Parses the names of objects and sizes.
 
 use std::fmt;
 use std::str::FromStr;
 
 use pool_catalog::api::SnapshotName;
 use pool_catalog::{ErrorKind, PoolError, PoolResult, SIZE_STEP_BYTES, names};
-
-const INTERVAL_UNITS: [(char, u64); 5] = [('w', 7 * 86_400), ('d', 86_400), ('h', 3600), ('m', 60), ('s', 1)];
 
 /// `POOL/NAME`: a volume or a schedule.
 #[derive(Clone, Debug)]
@@ -79,18 +77,4 @@ pub fn volume_size(text: &str) -> PoolResult<u64> {
         bytes if bytes >= SIZE_STEP_BYTES && !text.starts_with('+') => Ok(bytes),
         _ => Err(ErrorKind::Invalid.error("expected an absolute size of at least 1M, such as 100G")),
     }
-}
-
-pub fn interval(text: &str) -> PoolResult<u64> {
-    let seconds =
-        |(unit, seconds): &(char, u64)| text.strip_suffix(*unit)?.parse::<u64>().ok()?.checked_mul(*seconds);
-    INTERVAL_UNITS.iter().find_map(seconds).ok_or_else(|| {
-        ErrorKind::Invalid.error("expected a number with the unit s, m, h, d or w, such as 15m")
-    })
-}
-
-pub fn interval_text(seconds: u64) -> String {
-    let (unit, size) =
-        INTERVAL_UNITS.into_iter().find(|(_, size)| seconds.is_multiple_of(*size)).unwrap_or(('s', 1));
-    format!("{}{unit}", seconds / size)
 }

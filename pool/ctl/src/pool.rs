@@ -1,6 +1,7 @@
 //! `plinth pool`.
 
 mod creation;
+mod integrity;
 
 use std::time::{Duration, Instant};
 
@@ -13,6 +14,7 @@ use pool_catalog::api::{
 };
 use pool_catalog::{AuditEntry, names};
 use pool_client::operations::{DiskAction, DiskRequest, LocalDisk, PoolDefinition, PoolKind};
+use replicator_ctl::integrity::{IntegrityCommand, ScrubArguments};
 use tool::{Terminal, size, time};
 
 use crate::operands::pool_name;
@@ -56,6 +58,9 @@ enum Command {
     Show(Pool),
     /// Use the space that was added to the pool's disks
     Grow(Pool),
+    #[command(subcommand)]
+    Integrity(IntegrityCommand),
+    Scrub(ScrubArguments),
     /// Move a pool to another node
     Move {
         #[command(flatten)]
@@ -97,13 +102,19 @@ enum Command {
     Delete(Pool),
     /// Format a replica, as a step of `plinth pool create`
     #[command(hide = true)]
-    Format { name: String, device: String },
+    Format {
+        name: String,
+        device: String,
+    },
     /// Close a pool's disk, as a step of `plinth pool add-peer`
     #[command(hide = true)]
     Release(Pool),
     /// Erase a replica's disk, as a step of `plinth pool delete`
     #[command(hide = true)]
-    Erase { name: String, disk: String },
+    Erase {
+        name: String,
+        disk: String,
+    },
 }
 
 #[derive(Debug, Args)]
@@ -209,6 +220,8 @@ impl<'t> PoolCommands<'_, '_, 't> {
                 name
             }
             Command::Show(Pool { name }) => return self.show(&name),
+            Command::Integrity(command) => return self.integrity(&command.into()),
+            Command::Scrub(arguments) => return self.integrity(&arguments.into()),
             Command::List => return self.list(),
             Command::Audit(Pool { name }) => {
                 let entries: Vec<AuditEntry> = self.session.client.list(Some(&name), Query::Audit)?;

@@ -33,7 +33,7 @@ pub struct Session<'a, 't> {
     pub t: &'a mut Terminal<'t>,
     pub client: PoolClient,
     pub exit_code: i32,
-    json: bool,
+    pub json: bool,
     yes: bool,
 }
 

@@ -6,9 +6,10 @@ use anyhow::Result;
 use clap::Subcommand;
 use pool_catalog::api::{Edit, NewSnapshot, Query, ScheduleSettings, ScheduleView, SnapshotView};
 use pool_catalog::{ErrorKind, PoolResult};
+use tool::time::{interval, interval_text};
 use tool::{Terminal, size, time};
 
-use crate::operands::{ObjectPath, SnapshotPath, interval, interval_text, pool_name, within};
+use crate::operands::{ObjectPath, SnapshotPath, pool_name, within};
 use crate::session::{self, Session, fields, joined};
 
 /// Take, schedule and roll back snapshots. A snapshot is named POOL/VOLUME@NAME

@@ -23,6 +23,13 @@ const BYTES_PER_BITMAP_BYTE: u64 = 8 * 4096;
 /// Allows for a replica's metadata, which is not part of its device.
 const REPLICA_OVERHEAD_BYTES: u64 = 1 << 20;
 
+pub(crate) fn replica_minor(name: &str) -> PoolResult<u32> {
+    let minor = name.strip_prefix("/dev/drbd").and_then(|minor| minor.parse().ok());
+    minor.ok_or_else(|| {
+        ErrorKind::Invalid.error(format!("invalid device {name}: expected a name such as /dev/drbd0"))
+    })
+}
+
 /// A pool's disk, opened for the calling thread.
 pub(crate) struct PoolDisk {
     pub device: Arc<dyn BlockDevice>,
@@ -87,10 +94,7 @@ impl PoolDisk {
 
     /// Claims a replicated device that is primary only on this node.
     pub fn open_replica(host: &dyn PoolHost, name: &str) -> PoolResult<Rc<PoolDisk>> {
-        let minor = name.strip_prefix("/dev/drbd").and_then(|minor| minor.parse().ok());
-        let minor = minor.ok_or_else(|| {
-            ErrorKind::Invalid.error(format!("invalid device {name}: expected a name such as /dev/drbd0"))
-        })?;
+        let minor = replica_minor(name)?;
         let device = host.replicas().replicator().and_then(|replicator| replicator.claim_device(minor));
         let device = device
             .ok_or_else(|| ErrorKind::Unavailable.error(format!("{name} is down or in use on this node")))?;
@@ -115,6 +119,18 @@ impl PoolDisk {
         let blocking = BlockingDevice::open(Arc::clone(&device))
             .map_err(|e| ErrorKind::Unavailable.error(format!("cannot open {name}: {e}")))?;
         Ok(Rc::new(PoolDisk { device, blocking, timer, kind, last_path_check: Instant::now().into() }))
+    }
+
+    fn open_layer(&self, device: Arc<dyn BlockDevice>) -> std::io::Result<PoolDisk> {
+        let (blocking, timer) = (BlockingDevice::open(Arc::clone(&device))?, Arc::clone(&self.timer));
+        Ok(PoolDisk { device, blocking, timer, kind: self.kind, last_path_check: Instant::now().into() })
+    }
+
+    /// Opens a device that wraps this disk.
+    pub fn with_layer(&self, device: Arc<dyn BlockDevice>) -> PoolResult<Rc<PoolDisk>> {
+        self.open_layer(device)
+            .map(Rc::new)
+            .map_err(|e| ErrorKind::Unavailable.error(format!("cannot open the disk: {e}")))
     }
 
     /// Fails if this node has lost its path to a shared disk, which another node may still reach. The disk's own timeouts apply.
@@ -199,6 +215,17 @@ impl DiskIo for PoolDisk {
 
     fn discard(&self, offset: u64, len: u64) -> Result<(), IoError> {
         self.blocking.apply(Op::Discard, offset, len).map(drop)
+    }
+
+    fn zero(&self, offset: u64, len: u64) -> Result<(), IoError> {
+        self.blocking.apply(Op::WriteZeroes { unmap: true }, offset, len).map(drop)
+    }
+
+    fn open(&self, device: Arc<dyn BlockDevice>) -> Result<Box<dyn DiskIo>, IoError> {
+        Ok(Box::new(
+            self.open_layer(device)
+                .map_err(|e| IoError { errno: e.raw_os_error(), ..block::IoErrorKind::Other.into() })?,
+        ))
     }
 
     fn pause(&self) {

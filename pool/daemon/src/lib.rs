@@ -11,10 +11,13 @@
 mod agent;
 mod disks;
 mod frontend;
+mod integrity;
 mod local_pools;
 mod manager;
+mod mirrors;
 mod ownership;
 mod router;
+mod served_pool;
 mod shared_pools;
 mod timed_disk;
 mod worker;

@@ -14,9 +14,11 @@ use pool_client::operations::{
 };
 use pool_store::layout::{self, DiskContents, EMPTY_CHECK_BYTES};
 use reactor::SystemEntropy;
+use scrub::ChecksumFiles;
 use serde::{Deserialize, Serialize};
 
 use crate::disks::PoolDisk;
+use crate::integrity;
 use crate::manager::{PoolManager, check_distinct};
 use crate::worker::PoolConfig;
 
@@ -54,6 +56,10 @@ fn config((name, LocalPool { disk, uuid, target, is_released }): (String, LocalP
 fn own_request(pool: &str, command: Command) -> PoolRequest {
     let caller = Caller { name: "plinthd".to_owned(), credential: Credential::Role(Role::Admin) };
     PoolRequest { pool: pool.to_owned(), caller, command }
+}
+
+fn remove_checksums(files: &ChecksumFiles) -> PoolResult {
+    files.remove_all().map_err(|e| ErrorKind::Storage.error(e))
 }
 
 fn is_same_file(a: &Path, b: &Path) -> bool {
@@ -146,13 +152,22 @@ impl PoolManager {
             }
             DiskAction::Forget => Ok(self.remove_local(pool)?.is_some()),
             DiskAction::Delete => self.delete_local(pool),
+            DiskAction::SetChecksums(enabled, every) => self.set_checksums(pool, *enabled, *every),
             DiskAction::Release => self.release_local(pool),
             DiskAction::EraseReplica(_) | DiskAction::EraseShared(_)
                 if self.definitions()?.iter().any(|other| other.name == *pool) =>
             {
                 Err(ErrorKind::InUse.error(format!("pool {pool} still exists")))
             }
-            DiskAction::EraseReplica(disk) => PoolDisk::open_local(&*self.host()?, disk)?.erase(pool),
+            DiskAction::EraseReplica(disk) => {
+                let was_erased = PoolDisk::open_local(&*self.host()?, disk)?.erase(pool)?;
+                remove_checksums(&ChecksumFiles::of_replica(
+                    &self.host()?.root().join(scrub::DIRECTORY),
+                    pool,
+                    0,
+                ))
+                .map(|()| was_erased)
+            }
             DiskAction::EraseShared(disk) => PoolDisk::open_shared(&*self.host()?, disk)?.erase(pool),
             DiskAction::FormatReplica(device) => {
                 PoolDisk::open_replica(&*self.host()?, device)?.format_replica(pool)
@@ -235,6 +250,8 @@ impl PoolManager {
     fn remove_local(&self, name: &str) -> PoolResult<Option<LocalPool>> {
         let mut local = self.read_local()?;
         let Some(pool) = local.pools.remove(name) else { return Ok(None) };
+        // Other programs may write to the disk from now on.
+        remove_checksums(&integrity::files(&*self.host()?, name))?;
         if pool.is_released {
             // Any worker of this name belongs to the cluster.
             return self.write_local(&local).map(|()| Some(pool));

@@ -11,10 +11,11 @@ use pool_catalog::api::{Outcome, PoolDetails};
 use pool_catalog::{ErrorKind, PoolResult};
 use pool_client::operations::{
     COMMAND_TIMEOUT, FormatShared, ListPools, ListUsage, ManageDisk, PoolDefinition, PoolKind, PoolRequest,
-    SendCommand,
+    SendCommand, Transfer,
 };
 use serde_json::Value;
 
+use crate::mirrors::Listeners;
 use crate::router::Router;
 use crate::worker::{PoolConfig, PoolWorker, released};
 use crate::{PoolHost, agent};
@@ -25,13 +26,14 @@ pub struct PoolManager {
     host: Weak<dyn PoolHost>,
     workers: Mutex<BTreeMap<String, Arc<PoolWorker>>>,
     pub(crate) router: Router,
+    listeners: Arc<Listeners>,
     /// Held while local pools are added or removed.
     pub(crate) local_changes: Mutex<()>,
     /// The last valid cluster.conf, and its pools.
     clustered: Mutex<(String, Vec<PoolDefinition>)>,
 }
 
-pub(crate) fn wait_for_reply(pool: &str, replies: &Receiver<PoolResult<Value>>) -> PoolResult<Value> {
+pub(crate) fn wait_for_reply<T>(pool: &str, replies: &Receiver<PoolResult<T>>) -> PoolResult<T> {
     replies.recv_timeout(COMMAND_TIMEOUT).map_err(|error| {
         let cause =
             if error == RecvTimeoutError::Timeout { "did not reply in time" } else { "was interrupted" };
@@ -49,6 +51,7 @@ impl PoolManager {
             host,
             workers,
             router,
+            listeners: Arc::default(),
             local_changes,
             clustered,
         })
@@ -72,7 +75,7 @@ impl PoolManager {
             }
             check_distinct(&worker.config.definition, &new)?;
         }
-        let worker = PoolWorker::start(self.host()?, config)?;
+        let worker = PoolWorker::start(self.host()?, config, Arc::clone(&self.listeners))?;
         workers.insert(new.name, Arc::clone(&worker));
         Ok(worker)
     }
@@ -162,6 +165,18 @@ impl PoolManager {
         match request.op {
             ListPools::NAME => request.serve::<ListPools>(|(), _| Ok(self.definitions())),
             SendCommand::NAME => request.serve::<SendCommand>(|body, _| Ok(self.send(body))),
+            Transfer::NAME => request.serve::<Transfer>(|(pool, mut session, step), _| {
+                let elsewhere = || {
+                    ErrorKind::Refused.error(format!(
+                        "this node does not serve pool {pool}; use the node that `plinth pool list` shows"
+                    ))
+                };
+                let reply = self
+                    .worker(&pool)
+                    .ok_or_else(elsewhere)
+                    .and_then(|worker| worker.transfer(&mut session, step));
+                Ok(reply.map(|reply| (session, reply)))
+            }),
             ManageDisk::NAME => request.serve::<ManageDisk>(|body, _| {
                 Ok(self.manage_disk(&body).map(|changed| Outcome { changed }))
             }),

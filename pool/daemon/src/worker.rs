@@ -1,6 +1,5 @@
 //! The thread that owns a pool. It recovers from every failure in the same way as from a crash: by opening the pool again.
 
-use std::rc::Rc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
@@ -8,26 +7,24 @@ use std::time::{Duration, Instant};
 
 use base::{NodeIncarnation, lock};
 use health::{FailureScope, Probe, ProbeSubject};
-use pool_catalog::api::{Command, Outcome, PoolActivity, PoolDetails, Query};
+use pool_catalog::api::PoolDetails;
+use pool_catalog::stream::{TransferReply, TransferRequest, TransferSession};
 use pool_catalog::{ErrorKind, PoolError, PoolResult};
 use pool_client::operations::{COMMAND_TIMEOUT, PoolDefinition, PoolKind, PoolRequest};
-use pool_store::layout::{self, DiskContents};
-use pool_store::{Frontend, OpenPool, to_reply};
 use serde_json::Value;
 use target_control::backend::Portal;
 use target_control::service_targets::ServiceTargetOp;
 
 use crate::PoolHost;
-use crate::disks::PoolDisk;
-use crate::frontend::TargetFrontend;
+use crate::manager::wait_for_reply;
+use crate::mirrors::Listeners;
+use crate::served_pool::ServedPool;
 
 const QUEUED_COMMANDS_MAX: usize = 256;
 /// The interval of schedules' checks and of health updates.
-const TICK_INTERVAL: Duration = Duration::from_millis(250);
+pub(crate) const TICK_INTERVAL: Duration = Duration::from_millis(250);
 /// The delay between steps of a deletion, in which writes can allocate space.
 const RECLAIM_DELAY: Duration = Duration::from_millis(10);
-/// The LVM metadata is updated once edits pause for a tick, and otherwise after this time.
-const LVM_UPDATE_DELAY_MAX: Duration = Duration::from_secs(10);
 const REOPEN_DELAY: Duration = Duration::from_millis(200);
 
 /// Everything that is needed to open a pool.
@@ -69,10 +66,12 @@ impl PoolConfig {
 
 pub(crate) type ReplyFn = Box<dyn FnOnce(PoolResult<Value>) + Send>;
 
+/// Uses the open pool, or reports why there is none.
+type JobFn = Box<dyn FnOnce(PoolResult<&mut ServedPool>) + Send>;
+
 struct Job {
-    request: PoolRequest,
     deadline: Instant,
-    reply: ReplyFn,
+    run: JobFn,
 }
 
 #[derive(Clone, Debug)]
@@ -86,6 +85,7 @@ pub(crate) enum WorkerState {
 
 pub(crate) struct PoolWorker {
     pub config: PoolConfig,
+    pub listeners: Arc<Listeners>,
     /// `None` only wakes the thread.
     queue: SyncSender<Option<Job>>,
     is_stopping: AtomicBool,
@@ -94,12 +94,17 @@ pub(crate) struct PoolWorker {
 }
 
 impl PoolWorker {
-    pub fn start(host: Arc<dyn PoolHost>, config: PoolConfig) -> PoolResult<Arc<PoolWorker>> {
+    pub fn start(
+        host: Arc<dyn PoolHost>,
+        config: PoolConfig,
+        listeners: Arc<Listeners>,
+    ) -> PoolResult<Arc<PoolWorker>> {
         let (queue, jobs) = sync_channel(QUEUED_COMMANDS_MAX);
         let state =
             Mutex::new(WorkerState::Offline(Instant::now(), ErrorKind::Unavailable.error("it is starting")));
         let worker = Arc::new(PoolWorker {
             config,
+            listeners,
             queue,
             is_stopping: false.into(),
             state,
@@ -164,16 +169,38 @@ impl PoolWorker {
     }
 
     pub fn submit(&self, request: PoolRequest, reply: ReplyFn) {
-        match self.queue.try_send(Some(Job { request, deadline: Instant::now() + COMMAND_TIMEOUT, reply })) {
+        self.enqueue(Box::new(move |served| reply(served.and_then(|served| served.execute(&request)))));
+    }
+
+    /// Performs a step of a transfer, and waits for it.
+    pub fn transfer(
+        &self,
+        session: &mut TransferSession,
+        request: TransferRequest,
+    ) -> PoolResult<TransferReply> {
+        let ((reply, replies), mut own) = (sync_channel(1), session.clone());
+        let perform = move |served: &mut ServedPool| {
+            served.target.check_lease()?;
+            served.pool.transfer(&mut own, request, &mut served.target).map(|reply| (own, reply))
+        };
+        // The caller may have timed out.
+        self.enqueue(Box::new(move |served| drop(reply.send(served.and_then(perform)))));
+        let reply;
+        (*session, reply) = wait_for_reply(self.name(), &replies)?;
+        Ok(reply)
+    }
+
+    fn enqueue(&self, run: JobFn) {
+        match self.queue.try_send(Some(Job { deadline: Instant::now() + COMMAND_TIMEOUT, run })) {
             Err(TrySendError::Full(Some(job))) => {
-                (job.reply)(Err(ErrorKind::Unavailable.error("the pool has too many queued requests")));
+                (job.run)(Err(ErrorKind::Unavailable.error("the pool has too many queued requests")));
             }
-            Err(TrySendError::Disconnected(Some(job))) => (job.reply)(Err(self.stopping())),
+            Err(TrySendError::Disconnected(Some(job))) => (job.run)(Err(self.stopping())),
             _ => {}
         }
     }
 
-    fn run(&self, host: &Arc<dyn PoolHost>, jobs: &Receiver<Option<Job>>) {
+    fn run(self: &Arc<Self>, host: &Arc<dyn PoolHost>, jobs: &Receiver<Option<Job>>) {
         let probe = Probe::new(ProbeSubject {
             name: format!("pool {}", self.name()),
             scope: FailureScope::Report,
@@ -182,7 +209,7 @@ impl PoolWorker {
         });
         while !self.is_stopping.load(Ordering::Acquire) {
             probe.set_oldest(Some(Instant::now()));
-            let Err(error) = ServedPool::open(host, &self.config).and_then(|mut pool| {
+            let Err(error) = ServedPool::open(host, self).and_then(|mut pool| {
                 let result = self.serve(&mut pool, jobs, &probe);
                 pool.close();
                 result
@@ -203,11 +230,11 @@ impl PoolWorker {
                 .checked_duration_since(Instant::now())
                 .and_then(|rest| jobs.recv_timeout(rest).ok()?)
             {
-                (job.reply)(Err(self.offline(&error)));
+                (job.run)(Err(self.offline(&error)));
             }
         }
         self.set_state(WorkerState::Stopped);
-        jobs.try_iter().flatten().for_each(|job| (job.reply)(Err(self.stopping())));
+        jobs.try_iter().flatten().for_each(|job| (job.run)(Err(self.stopping())));
     }
 
     /// Serves an open pool until it is stopped or has failed.
@@ -220,7 +247,7 @@ impl PoolWorker {
             probe.set_oldest(Some(Instant::now()));
             match jobs.recv_timeout(if is_reclaiming { RECLAIM_DELAY } else { TICK_INTERVAL }) {
                 Ok(None) => continue,
-                Ok(Some(job)) if Instant::now() < job.deadline => (job.reply)(served.execute(&job.request)),
+                Ok(Some(job)) if Instant::now() < job.deadline => (job.run)(Ok(served)),
                 Ok(Some(_)) => {
                     tracing::warn!(pool = %self.name(), "dropping a request whose client has timed out");
                 }
@@ -262,138 +289,4 @@ pub(crate) fn released(pool: &str) -> PoolError {
     ErrorKind::Unavailable.error(format!(
         "pool {pool} is waiting for its peer; if `plinth pool add-peer` was interrupted, run it again"
     ))
-}
-
-fn node_name() -> String {
-    rustix::system::uname().nodename().to_string_lossy().into_owned()
-}
-
-struct ServedPool {
-    target: TargetFrontend,
-    pool: OpenPool,
-    disk: Rc<PoolDisk>,
-    last_edit: Instant,
-    last_lvm_update: Instant,
-    maintenance_error: Option<PoolError>,
-}
-
-impl ServedPool {
-    fn open(host: &Arc<dyn PoolHost>, config: &PoolConfig) -> PoolResult<ServedPool> {
-        let PoolDefinition { name, device, kind, .. } = &config.definition;
-        let disk = match kind {
-            PoolKind::Local => PoolDisk::open_local(&**host, device),
-            PoolKind::Replicated => PoolDisk::open_replica(&**host, device),
-            PoolKind::Shared => PoolDisk::open_shared(&**host, device)
-                .and_then(|disk| config.check_lease(&**host).map(|()| disk)),
-            PoolKind::Released => Err(released(name)),
-        }?;
-        match layout::probe(&*disk)? {
-            DiskContents::Claimed(uuid) if config.uuid.as_ref() == Some(&uuid) => disk.format(name, &uuid)?,
-            DiskContents::Pool { is_clustered: true, .. } if !kind.is_clustered() => {
-                return Err(ErrorKind::Storage.error(format!("{device} belongs to a cluster")));
-            }
-            DiskContents::Pool { name: found, uuid, is_clustered }
-                if found == *name && config.uuid.as_ref().is_none_or(|own| *own == uuid) =>
-            {
-                if kind.is_clustered() && !is_clustered {
-                    layout::mark_clustered(&*disk, tool::time::now())?;
-                }
-            }
-            _ => return Err(ErrorKind::Storage.error(format!("{device} does not hold this pool"))),
-        }
-        let mut target = TargetFrontend::create(Arc::clone(host), config.clone())?;
-        let pool = OpenPool::open(Arc::clone(&disk.device), Rc::clone(&disk) as _, &mut target)?;
-        target.open()?;
-        Ok(ServedPool {
-            target,
-            pool,
-            disk,
-            last_edit: Instant::now(),
-            last_lvm_update: Instant::now(),
-            maintenance_error: None,
-        })
-    }
-
-    fn close(self) {
-        drop(self.target);
-        self.pool.fence();
-    }
-
-    fn details(&self) -> PoolDetails {
-        let mut details = self.pool.details();
-        details
-            .problems
-            .extend(self.maintenance_error.iter().map(|error| format!("its background work fails: {error}")));
-        details.problems.extend(self.target.pinned_hosts_problem());
-        details
-    }
-
-    /// Does the periodic work. Returns whether space remains to be reclaimed.
-    fn maintain(&mut self) -> PoolResult<bool> {
-        self.pool.tick(&mut self.target)?;
-        let is_reclaiming = self.pool.reclaim()?;
-        if self.last_edit.elapsed() >= TICK_INTERVAL || self.last_lvm_update.elapsed() >= LVM_UPDATE_DELAY_MAX
-        {
-            self.last_lvm_update = Instant::now();
-            if self.pool.update_lvm_metadata(&mut self.target)? {
-                self.target.delete_orphaned_reservations(&self.pool);
-            }
-        }
-        Ok(is_reclaiming)
-    }
-
-    fn execute(&mut self, PoolRequest { pool: name, caller, command }: &PoolRequest) -> PoolResult<Value> {
-        self.target.check_lease().and_then(|()| self.pool.check())?;
-        let caller = self.pool.catalog().authorize(caller, command.required_role())?;
-        match command {
-            Command::Query(Query::Pool) => {
-                let mut details =
-                    PoolDetails { node: node_name(), portals: self.target.target()?.1, ..self.details() };
-                details
-                    .problems
-                    .extend(self.target.address_problems().chain(self.target.replication_problem()));
-                to_reply(details)
-            }
-            Command::Query(query) => self.pool.query(query, &self.target),
-            Command::Check(edit) => {
-                to_reply(Outcome { changed: !self.pool.plan(edit, &mut self.target)?.changes.is_empty() })
-            }
-            Command::Edit(edit) => {
-                let changed = self.pool.edit(edit, Some(&caller), &mut self.target)?;
-                if changed {
-                    tracing::info!(pool = %name, %caller, action = %edit, "changed the pool");
-                    self.last_edit = Instant::now();
-                }
-                to_reply(Outcome { changed })
-            }
-            Command::Activity => {
-                let [disk, peer] = self
-                    .target
-                    .replica_timing()
-                    .unwrap_or_else(|| [self.disk.timer.read(), Default::default()]);
-                to_reply(PoolActivity {
-                    node: node_name(),
-                    disk,
-                    peer,
-                    volumes: self.target.volume_activity()?,
-                })
-            }
-            Command::CheckUnreserved => self.target.check_unreserved().and_then(to_reply),
-            Command::Grow => {
-                self.disk
-                    .device
-                    .refresh()
-                    .map_err(|e| ErrorKind::Storage.error(format!("cannot read the disk's size: {e}")))?;
-                let changed = self.pool.grow(self.disk.usable_bytes(), &mut self.target)?;
-                to_reply(Outcome { changed })
-            }
-            Command::Disconnect(host) => {
-                tracing::info!(pool = %name, %caller, ?host, "disconnecting a host");
-                let members = self.pool.catalog().members(host);
-                let initiators = members.iter().flat_map(|(_, host)| host.initiators.clone()).collect();
-                self.target.serve(&ServiceTargetOp::Disconnect(initiators))?;
-                to_reply(Outcome { changed: !members.is_empty() })
-            }
-        }
-    }
 }

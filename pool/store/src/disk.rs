@@ -25,6 +25,10 @@ pub trait DiskIo {
     fn flush(&self) -> Result<(), IoError>;
     /// Discards a range.
     fn discard(&self, offset: u64, len: u64) -> Result<(), IoError>;
+    /// Makes a range read as zeroes, and frees its space.
+    fn zero(&self, offset: u64, len: u64) -> Result<(), IoError>;
+    /// Opens a device that is stored on the disk.
+    fn open(&self, device: Arc<dyn BlockDevice>) -> Result<Box<dyn DiskIo>, IoError>;
     /// Waits briefly, so that the volumes' requests make progress.
     fn pause(&self);
 }

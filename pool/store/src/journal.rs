@@ -21,7 +21,8 @@ const REGION_BYTES: u64 = COPY_BYTES / 2 - BLOCK_BYTES;
 /// The number of transactions between checkpoints, which limits what a failover has to read. The simulation needs frequent checkpoints.
 const CHECKPOINT_INTERVAL: u64 = if cfg!(test) { 5 } else { 256 };
 const MAGIC: [u8; 8] = *b"PLINTHCJ";
-const VERSION: u32 = 1;
+/// A journal gets a later version with its first record of that version.
+const VERSION: u32 = 2;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, FromBytes, IntoBytes, Immutable)]
 #[repr(C)]
@@ -60,7 +61,7 @@ pub(crate) struct Journal {
 impl Journal {
     /// Writes the journal of an empty catalog at `start`.
     pub fn format(io: &dyn DiskIo, start: u64) -> PoolResult {
-        let anchor = Anchor { magic: MAGIC, version: VERSION.into(), ..zerocopy::FromZeros::new_zeroed() };
+        let anchor = Anchor { magic: MAGIC, version: 1.into(), ..zerocopy::FromZeros::new_zeroed() };
         Journal { copies: [start, start + COPY_BYTES], anchor }.commit(io, &[], &Catalog::default())
     }
 
@@ -68,7 +69,7 @@ impl Journal {
     pub fn open(io: &dyn DiskIo, start: u64) -> PoolResult<(Journal, Catalog)> {
         let copies = [start, start + COPY_BYTES];
         let anchors = copies.map(|copy| read_anchor(io, copy));
-        if let Some(newer) = anchors.iter().flatten().find(|anchor| anchor.version != VERSION) {
+        if let Some(newer) = anchors.iter().flatten().find(|anchor| anchor.version > VERSION) {
             let version = newer.version;
             return Err(ErrorKind::Storage.error(format!(
                 "the catalog has version {version}, but this release reads {VERSION}; upgrade Plinth"
@@ -105,6 +106,7 @@ impl Journal {
     pub fn commit(&mut self, io: &dyn DiskIo, changes: &[Change], catalog: &Catalog) -> PoolResult {
         let mut record = padded(Change::encode_all(changes)?);
         let mut next = Anchor { sequence: self.sequence().saturating_add(1).into(), ..self.anchor };
+        next.version = changes.iter().map(Change::journal_version).fold(next.version.get(), u32::max).into();
         let fits = u64::from(next.log_bytes.get()) + record.len() as u64 <= REGION_BYTES;
         if !fits || next.sequence.get().is_multiple_of(CHECKPOINT_INTERVAL) {
             record = checkpoint(catalog)?;

@@ -46,6 +46,8 @@ const METADATA_EXTENTS: (u64, u64) = (4, 16_192);
 const CHUNKS_MAX: u64 = 1 << 27;
 /// Starts the first sector until a pool is completely formatted.
 const CLAIM_PREFIX: &str = "PLINTH POOL CLAIM 1 ";
+/// In the first sector of a single-machine pool, this precedes the stamp of its checksum file.
+const STAMP_PREFIX: &[u8] = b"PLINTH CHECKSUMS 1 ";
 const CLUSTERED_TAG: &str = "plinth.clustered";
 const BLOCK_SIZE_TAG: &str = "plinth.block_size=";
 const AUTHOR: &str = "plinth";
@@ -97,6 +99,20 @@ pub fn mark_clustered(io: &dyn DiskIo, now: u64) -> PoolResult {
     let mut next = layout.group.clone();
     next.tags.push(CLUSTERED_TAG.to_owned());
     layout.commit(io, next, now)
+}
+
+/// Identifies the checksum file that has seen every write to a single-machine pool. It is 0 if there is none.
+pub fn checksum_stamp(io: &dyn DiskIo) -> PoolResult<u64> {
+    let sector = read_range(io, &(0..SECTOR_BYTES))?;
+    Ok(sector
+        .strip_prefix(STAMP_PREFIX)
+        .and_then(<[u8]>::first_chunk)
+        .map_or(0, |stamp| u64::from_le_bytes(*stamp)))
+}
+
+/// Changes the [`checksum_stamp`] durably.
+pub fn set_checksum_stamp(io: &dyn DiskIo, stamp: u64) -> PoolResult {
+    patch(io, 0, &[STAMP_PREFIX, &stamp.to_le_bytes()].concat()).and_then(|()| io.flush().map_err(io_error))
 }
 
 /// Zeroes a range durably.

@@ -12,6 +12,7 @@
 //! 3. An initiator sees exactly the volumes that the committed catalog maps to it.
 //! 4. If the outcome of a commit is unknown, no volume completes I/O until the pool has been reopened.
 
+mod damage;
 mod disk;
 mod exports;
 mod journal;
@@ -21,6 +22,7 @@ mod queries;
 #[cfg(test)]
 mod tests;
 mod thin_devices;
+mod transfers;
 
 pub use disk::{DiskIo, PinnedDisk};
 pub use exports::ExportedVolume;

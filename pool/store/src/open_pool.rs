@@ -9,6 +9,7 @@ use block::BlockDevice;
 use clvm_map::MappedVolume;
 use clvm_thin::ReadOnlyCause;
 use pool_catalog::api::Edit;
+use pool_catalog::mirrors::{Receiver, TransferEdit};
 use pool_catalog::{
     AuditEntry, Catalog, Change, ErrorKind, Host, PlanContext, PoolError, PoolResult, Transaction,
 };
@@ -18,6 +19,7 @@ use crate::exports::ExportedVolume;
 use crate::journal::Journal;
 use crate::layout::Layout;
 use crate::thin_devices::ThinDevices;
+use crate::transfers::Reception;
 
 /// From this metadata usage on, new volumes and snapshots are refused, so that the rest remains for writes.
 const METADATA_PERCENT_MAX: u64 = 90;
@@ -58,16 +60,9 @@ pub struct OpenPool {
     pub(crate) wwn_prefix: String,
     /// Why the last run of each schedule failed.
     pub(crate) schedule_errors: BTreeMap<String, PoolError>,
+    pub(crate) receptions: BTreeMap<Receiver, Reception>,
     is_lvm_list_stale: bool,
     failure: Option<PoolError>,
-}
-
-fn device_of(change: &Change) -> Option<u32> {
-    match change {
-        Change::Volume(_, volume) => volume.as_ref().map(|volume| volume.device),
-        Change::Snapshot(_, snapshot) => snapshot.as_ref().map(|snapshot| snapshot.device),
-        _ => None,
-    }
 }
 
 impl OpenPool {
@@ -89,6 +84,7 @@ impl OpenPool {
             catalog,
             exported: BTreeMap::new(),
             schedule_errors: BTreeMap::new(),
+            receptions: BTreeMap::new(),
             is_lvm_list_stale: true,
             failure: None,
         };
@@ -135,8 +131,10 @@ impl OpenPool {
     pub fn plan(&mut self, edit: &Edit, frontend: &mut dyn Frontend) -> PoolResult<Transaction> {
         self.check()?;
         let (now, sequence) = (frontend.now(), self.journal.sequence().saturating_add(1));
-        let sessions =
-            &matches!(edit, Edit::Rollback(_)).then(|| frontend.sessions()).transpose()?.unwrap_or_default();
+        let sessions = &matches!(edit, Edit::Rollback(_) | Edit::Transfer(TransferEdit::Commit(..)))
+            .then(|| frontend.sessions())
+            .transpose()?
+            .unwrap_or_default();
         let context = PlanContext {
             sessions,
             now,
@@ -205,7 +203,8 @@ impl OpenPool {
                 .map_err(|error| self.fail(error))?;
             return Err(error);
         }
-        let has_freed = undo.iter().filter_map(device_of).any(|device| self.thin.garbage.contains(&device));
+        let has_freed =
+            undo.iter().flat_map(Change::devices).any(|device| self.thin.garbage.contains(device));
         if has_freed && let Err(error) = (0..FOREGROUND_RECLAIM_STEPS).try_for_each(|_| self.thin.reclaim()) {
             tracing::warn!(pool = %self.layout.name(), %error, "cannot free the space of a deleted device yet");
         }
@@ -253,8 +252,8 @@ impl OpenPool {
             }
             Err(error) => return Err(self.fail(error)),
         }
-        self.thin.garbage.extend(undo.iter().filter_map(device_of));
-        changes.iter().filter_map(device_of).for_each(|device| _ = self.thin.garbage.remove(&device));
+        self.thin.garbage.extend(undo.iter().flat_map(Change::devices));
+        changes.iter().flat_map(Change::devices).for_each(|device| _ = self.thin.garbage.remove(device));
         self.is_lvm_list_stale |= changes.iter().any(|change| matches!(change, Change::Volume(..)));
         Ok(undo)
     }
@@ -298,6 +297,7 @@ impl OpenPool {
                 self.schedule_errors.insert(name, error);
             }
         }
+        self.expire_streams(frontend)?;
         self.check().and_then(|()| self.thin.commit())
     }
 

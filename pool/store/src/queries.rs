@@ -4,9 +4,10 @@ use std::collections::BTreeSet;
 
 use clvm_thin::ReadOnlyCause;
 use pool_catalog::api::{
-    AccessRecords, HostView, MappingView, Page, PoolDetails, PoolUsage, Query, ScheduleView, SnapshotView,
-    StaleLuns, VolumeView,
+    AccessRecords, HostView, MappingView, MirrorView, Page, PoolDetails, PoolUsage, Query, ScheduleView,
+    SnapshotView, StaleLuns, TransferView, VolumeView,
 };
+use pool_catalog::mirrors::{Mirror, MirrorSettings, Receiver};
 use pool_catalog::{ErrorKind, Host, PoolResult, Snapshot, Volume};
 use serde::Serialize;
 use serde_json::Value;
@@ -117,6 +118,8 @@ impl OpenPool {
                     })
                 })?)
             }
+            Query::Mirrors(page) => to_reply(Page::of_mirrors(self.mirror_views(frontend.now()), page)?),
+            Query::MirrorRecord(name) => to_reply(catalog.mirrors.get(name)),
             Query::Hosts => {
                 let sessions = frontend.sessions()?;
                 to_reply(
@@ -158,6 +161,48 @@ impl OpenPool {
                 to_reply(Page::select(records, page, |_, entry| Ok(entry))?)
             }
         }
+    }
+
+    /// The mirrors, without what only their connections know.
+    pub fn mirror_views(&self, now: u64) -> Vec<MirrorView> {
+        let view = |(name, mirror): (&String, &Mirror)| {
+            let (address, every_seconds, keep, bytes_per_second) = match &mirror.settings {
+                MirrorSettings::Outgoing(own) => {
+                    (own.url.to_string(), own.every_seconds, None, own.bytes_per_second)
+                }
+                MirrorSettings::Incoming(own) => {
+                    (own.listen.to_string(), own.keep_every_seconds, Some(own.keep), 0)
+                }
+            };
+            let receiver = Receiver::Mirror(name.clone());
+            let transfer = self.catalog.streams.get(&receiver).map(|stream| TransferView {
+                position: self
+                    .receptions
+                    .get(&receiver)
+                    .map_or(stream.position, |reception| reception.position),
+                size_bytes: stream.header.end(),
+                ..TransferView::default()
+            });
+            MirrorView {
+                pool: self.layout.name().to_owned(),
+                name: name.clone(),
+                role: mirror.role,
+                volumes: mirror.local_volumes(),
+                address,
+                every_seconds,
+                keep,
+                bytes_per_second,
+                last_copy: mirror.base.as_ref().map(|copy| copy.name.clone()),
+                age_seconds: now
+                    .saturating_sub(mirror.base.as_ref().map_or(mirror.created, |copy| copy.taken)),
+                max_age_seconds: mirror.max_age_seconds,
+                transfer,
+                last_transfer: None,
+                error: None,
+                problem: None,
+            }
+        };
+        self.catalog.mirrors.iter().map(view).collect()
     }
 
     fn volume_view(

@@ -10,8 +10,8 @@ use block::{BlockDevice, Buf, IoError, IoErrorKind};
 use clvm_map::{DurableThin, MappedVolume, MappingTable};
 use clvm_metadata::SECTOR_BYTES;
 use clvm_thin::{
-    Pool, PoolIoFn, PoolIoRequest, PoolMessage, PoolMessageError, PoolOptions, PoolStatus, ReadOnlyCause,
-    ThinVolume,
+    Delta, Pool, PoolIoFn, PoolIoRequest, PoolMessage, PoolMessageError, PoolOptions, PoolStatus,
+    ReadOnlyCause, ThinVolume,
 };
 use pool_catalog::{Catalog, ErrorKind, NewDevice, PoolError, PoolResult, Volume};
 
@@ -167,9 +167,33 @@ impl ThinDevices {
         Ok(())
     }
 
+    pub fn device(&self, id: u32, size_bytes: u64) -> Arc<ThinVolume> {
+        Arc::new(ThinVolume::new(Arc::clone(&self.pool), id, size_bytes))
+    }
+
+    pub fn delta(&self, device: u32, base: Option<u32>, from: u64) -> PoolResult<Delta> {
+        self.run(|pool, io| pool.delta(device, base, from, io))
+    }
+
+    /// Where consecutive chunks of the pool are on the disk.
+    pub fn disk_ranges(&self, first: u64, count: u64) -> impl Iterator<Item = Range<u64>> {
+        translate(&self.ranges[1], first * self.chunk_bytes, count * self.chunk_bytes)
+    }
+
+    /// Reads consecutive chunks of the pool, which must belong to a snapshot.
+    pub fn read_chunks(&self, first: u64, count: u64) -> Result<Vec<u8>, IoError> {
+        let mut data = Vec::new();
+        for range in self.disk_ranges(first, count) {
+            data.extend_from_slice(&self.io.read(range.start, (range.end - range.start) as usize)?);
+        }
+        Some(data)
+            .filter(|data| data.len() as u64 == count * self.chunk_bytes)
+            .ok_or(IoErrorKind::OutOfRange.into())
+    }
+
     /// Builds a volume's table. It must be replaced after each snapshot, because it tracks which chunks have durable mappings.
     pub fn table(&self, volume: &Volume) -> PoolResult<MappingTable> {
-        let thin = Arc::new(ThinVolume::new(Arc::clone(&self.pool), volume.device, volume.size_bytes));
+        let thin = self.device(volume.device, volume.size_bytes);
         let device: Arc<dyn BlockDevice> = Arc::new(DurableThin::new(thin, self.chunk_bytes, Arc::default()));
         linear_table(&device, std::slice::from_ref(&(0..volume.size_bytes)))
     }

@@ -9,6 +9,7 @@ mod daemon_client;
 mod drbdadm;
 mod drbdmeta;
 mod drbdsetup;
+pub mod integrity;
 mod replica;
 mod wait;
 

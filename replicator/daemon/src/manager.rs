@@ -170,6 +170,7 @@ pub fn start(host: &Arc<dyn ReplicaHost>) -> anyhow::Result<()> {
     cluster_worker.start(host, &replicator).context("cannot start the replicator's cluster worker")?;
     running.cluster_worker = Some(cluster_worker);
     replicator.set_revocation_root(host.root().clone());
+    replicator.set_checksum_dir(host.root().join(scrub::DIRECTORY));
     replicator.set_snapshot_dir(host.root().join(DIVERGENCE_SNAPSHOT_DIR));
     replicator
         .set_revision_dir(host.root().join(REVISIONS_DIRECTORY))

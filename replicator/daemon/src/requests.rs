@@ -25,6 +25,7 @@ pub const OPERATIONS: &[&str] = &[
     op::Diff::NAME,
     op::ListSnapshots::NAME,
     op::DropSnapshot::NAME,
+    op::Integrity::NAME,
 ];
 /// The operations that change nothing and reveal no secrets.
 pub const READ_ONLY_OPERATIONS: &[&str] =
@@ -60,6 +61,10 @@ pub fn serve(host: &Arc<dyn ReplicaHost>, request: &mut ControlRequest<'_>) -> R
             replicator
                 .map_or(Ok(DivergenceSnapshots::default()), |r| r.list_divergence_snapshots())
                 .map_err(failure)
+        }),
+        op::Integrity::NAME => request.serve::<op::Integrity>(|(minor, action), _| {
+            let replicator = replicas.replicator().ok_or_else(|| failure("the replicator is not running"))?;
+            replicator.integrity(minor, action).map_err(failure)
         }),
         op::DropSnapshot::NAME => {
             request.serve::<op::DropSnapshot>(|body, _| delete_divergence_snapshot(&**host, body.id))

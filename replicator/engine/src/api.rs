@@ -30,6 +30,8 @@ pub mod op {
         Diff = "replicator.diff": DiffRequest => Vec<DivergedWrites>;
         /// Lists the divergence snapshots. It is read-only.
         ListSnapshots = "replicator.kept": () => DivergenceSnapshots;
+        /// Shows or changes the checksums of the device with this minor number.
+        Integrity = "replicator.integrity": (u32, scrub::IntegrityAction) => scrub::IntegrityStatus;
         /// Deletes a divergence snapshot. Released commands accept only `null` as the reply.
         DropSnapshot = "replicator.kept.drop": DropSnapshotRequest => ();
     }
@@ -149,6 +151,9 @@ pub struct VolumeStatus {
     /// If the backing disk is stalled, the age of its oldest request.
     #[serde(default)]
     pub disk_stalled_seconds: Option<u64>,
+    /// Its checksums, if they were ever turned on.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub integrity: Option<scrub::IntegrityStatus>,
 }
 
 /// One caller's suspension of I/O.
@@ -315,6 +320,16 @@ impl ResourceStatus {
                 && v.disk_stalled_seconds.is_none()
         };
         !self.volumes.is_empty() && self.volumes.iter().all(is_volume_healthy)
+    }
+
+    /// What the checksums have found. Unlike [`Self::is_healthy`], this says nothing about the ability to fail over.
+    pub fn integrity_problems(&self) -> impl Iterator<Item = String> {
+        let problems = self
+            .volumes
+            .iter()
+            .flat_map(|volume| &volume.integrity)
+            .flat_map(|status| status.problems("replica", &self.name));
+        problems.map(|problem| format!("{}: {problem}", self.name))
     }
 
     /// Primary if any of its volumes is primary.

@@ -48,6 +48,8 @@ pub(crate) struct EstablishedLink {
     pub sends: WireFormat,
     /// Whether the peer supports the automatic expiry of a temporary allowance for two primaries.
     pub peer_expires_grants: bool,
+    /// The peer accepts reports about checksums.
+    pub peer_has_integrity: bool,
     /// The cipher of both sockets.
     pub cipher: Option<Cipher>,
     /// When the pending liveness check started.
@@ -443,6 +445,7 @@ impl ReplicationEngine {
             meta: *meta,
             sends: *sends,
             peer_expires_grants: expires_grants,
+            peer_has_integrity: both_have(PlinthFeatures::INTEGRITY),
             cipher,
             liveness_check_since: None,
             last_received_at: now,
@@ -595,6 +598,9 @@ impl ReplicationEngine {
                         param.csums.as_str().clone_into(&mut connection.options.csums_alg);
                     });
                 }
+                Ok(Some((volume, Packet::Data(DataPacket::IntegrityReport(_), payload)))) => {
+                    self.handle_integrity_report(key, volume, &payload);
+                }
                 Ok(Some((volume, Packet::Data(packet, payload)))) => {
                     self.count(key, volume, |counters| counters.received_bytes += payload_bytes(&payload));
                     self.with_state_machine(key, |machine, cx| {
@@ -624,7 +630,7 @@ impl ReplicationEngine {
         }
     }
 
-    fn established_link_mut(&mut self, key: u32) -> Option<&mut EstablishedLink> {
+    pub fn established_link_mut(&mut self, key: u32) -> Option<&mut EstablishedLink> {
         let connection = self.resources.get_mut(key as usize)?.connection.as_mut()?;
         if let ConnectionStage::Established(link) = &mut connection.stage { Some(link) } else { None }
     }

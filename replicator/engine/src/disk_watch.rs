@@ -164,6 +164,7 @@ impl ReplicationEngine {
             if waited.is_empty() { Mono::NEVER } else { self.now + DISK_WATCH_INTERVAL };
         for ((key, number), waited) in waited {
             self.watch_disk(key, number, waited);
+            self.watch_integrity(key, number, round - waited);
         }
     }
 

@@ -24,6 +24,7 @@ use crate::cluster::ClusterInterface;
 use crate::disk_watch::DiskWatch;
 use crate::divergence::SnapshotCatalog;
 use crate::event_log::EventLog;
+use crate::integrity::EngineIntegrity;
 use crate::persisted_config::PersistedConfig;
 use crate::replicator::HandlerRunner;
 use crate::resize::PeerGrowthSender;
@@ -64,6 +65,7 @@ pub(crate) struct ReplicationEngine {
     pub serial: u32,
     pub ios: Slab<DiskIo>,
     pub disk_watch: DiskWatch,
+    pub integrity: EngineIntegrity,
     pub revisions: Arc<RevisionStore>,
     pub disk_completions: Rc<DiskCompletions>,
     pub inbox: Rc<DeviceInbox>,
@@ -118,6 +120,7 @@ impl ReplicationEngine {
             serial: 0,
             ios: Slab::new(),
             disk_watch: DiskWatch::default(),
+            integrity: EngineIntegrity::default(),
             revisions,
             disk_completions: Rc::default(),
             inbox: Rc::default(),

@@ -74,6 +74,7 @@ impl ReplicationEngine {
         let Some(volume) = resource.volumes.get_mut(&number) else { return };
         let minor = volume.minor;
         volume.reported_state = new;
+        volume.retry_repairs();
         if old.connection < ConnectionState::Connected && new.connection >= ConnectionState::Connected {
             resource.since = self.now;
         }
@@ -195,7 +196,9 @@ impl ReplicationEngine {
             }
             VolumeEvent::Detached => {
                 volume.read_path.set_disk(None);
-                self.disk_watch.detached(volume.disk.take().map(DiskChannels::close).unwrap_or_default());
+                self.stop_scrubber(key, number);
+                let disk = self.volume(key, number).and_then(|volume| volume.disk.take());
+                self.disk_watch.detached(disk.map(DiskChannels::close).unwrap_or_default());
                 self.reply_to_waiters(key, AwaitedResult::Detached(number), &final_reply(ok(String::new())));
             }
             _ => {}

@@ -18,6 +18,7 @@
 //! | `backing` | opening and recovering a backing disk |
 //! | [`local_disk`] | opening a block device or an image file |
 //! | `sector_emulation` | 512-byte sectors on a disk with larger ones |
+//! | `integrity` | checksums and scrubs |
 //! | `disk_watch` | disks that hang or are replaced |
 //! | `truncation` | disks that are made smaller while they are attached |
 //! | `rollback_detection` | disks that were rolled back to a snapshot |
@@ -58,6 +59,7 @@ mod event_dispatch;
 mod event_log;
 mod framing;
 mod handlers;
+mod integrity;
 mod io_gate;
 pub mod local_disk;
 mod notify_handlers;
@@ -84,6 +86,7 @@ mod truncation;
 pub use config_journal::{ConfigDelta, ConfigJournal};
 pub use divergence::DivergenceError;
 pub use event_log::EventLog;
+pub use integrity::IntegrityError;
 pub use persisted_config::{PersistedConfig, PersistedConnection, PersistedVolume};
 pub use replicator::{HandlerFn, Replicator, RestoreFailure};
 pub use replicator_peer::RoleRecovery;

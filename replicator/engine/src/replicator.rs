@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::fmt;
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 use block::Registry;
@@ -19,6 +19,7 @@ use crate::cluster::{ClusterInterface, ClusterVerdict, EncryptionMode, ServiceFe
 use crate::disk_watch::OpenPaths;
 use crate::engine::ReplicationEngine;
 use crate::event_log::{EventLog, unix_us};
+use crate::integrity::IntegrityControl;
 use crate::options::without_unknown_digests;
 use crate::persisted_config::{PersistedConfig, PersistedConnection, PersistedVolume};
 use crate::requests::{DeferredReply, RequestOutcome, RequestRefusal};
@@ -81,6 +82,7 @@ pub struct Replicator {
     event_log: Arc<EventLog>,
     revisions: Arc<RevisionStore>,
     paths: Arc<OpenPaths>,
+    pub(crate) integrity: OnceLock<Arc<IntegrityControl>>,
     pub(crate) peer_growth_events: PeerGrowthReceiver,
     pub(crate) resizing_primaries: resize::ResizingPrimaries,
 }
@@ -138,6 +140,7 @@ impl Replicator {
             event_log,
             revisions,
             paths: OpenPaths::start()?,
+            integrity: OnceLock::new(),
             peer_growth_events,
             resizing_primaries: resize::ResizingPrimaries::default(),
         })
@@ -202,6 +205,7 @@ impl Replicator {
                 | ReplicatorRequest::Device { action: DeviceAction::ResumeIo, .. }
         ) {
             self.revisions.flush();
+            self.wait_for_scrubbers(false);
         }
         reply
     }
@@ -258,6 +262,7 @@ impl Replicator {
             }
             refused => return refused,
         }
+        self.wait_for_scrubbers(false);
         let before = self.persisted_config_mut().disk_bytes.get(&minor).copied();
         let prepared = backing::prepare(&self.registry, disk, meta_disk).or_else(|refused| {
             // The disk may have grown while it was detached.
@@ -273,10 +278,16 @@ impl Replicator {
             backing.open_path = open_path.map_err(|e| RequestRefusal::new(104, format!("{disk}: {e}")))?;
             self.check_snapshots_on_attach(disk, &mut backing.attachment.superblock);
             self.persisted_config_mut().disk_bytes.insert(minor, backing.disk.geometry().size_bytes);
+            let checksums = self.integrity.get().map(|control| control.prepare(minor, &backing)).transpose();
+            let refusal = |e: crate::IntegrityError| {
+                RequestRefusal::new(122, e.to_string())
+                    .with_timeout(matches!(e, crate::IntegrityError::Engine(ReactorCallError::TimedOut)))
+            };
+            let (checksums, _guard) = checksums.map_err(refusal)?.unzip();
             let attach = move |engine: &mut ReplicationEngine| {
                 engine.refresh_now();
                 let (key, volume) = engine.configure(minor, &options)?;
-                engine.attach(key, volume, path, &backing)
+                engine.attach(key, volume, path, &backing, checksums.unwrap_or_default())
             };
             self.engine.call(ENGINE_CALL_TIMEOUT, attach).unwrap_or_else(|e| {
                 Err(RequestRefusal::new(122, e.to_string()).with_timeout(e == ReactorCallError::TimedOut))
@@ -368,6 +379,7 @@ impl Replicator {
             }
         }
         self.revisions.flush();
+        self.wait_for_scrubbers(true);
     }
 
     /// Opens a device exclusively: until the result is dropped, the writes of all other users fail. Returns `None` if the device does

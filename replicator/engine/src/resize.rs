@@ -214,6 +214,7 @@ impl Replicator {
         // Force the detach regardless of the device's state, then wait for it to finish.
         Self::reply_to_result(&self.call_engine(&ReplicatorRequest::Detach { minor, force: true }))?;
         Self::reply_to_result(&self.call_engine(&ReplicatorRequest::Detach { minor, force: false }))?;
+        self.wait_for_scrubbers(false);
         let moved = move_to_end();
         // Restore the device even if the move failed.
         self.persisted_config_mut().dual_primary_grants.clone_from(&config.dual_primary_grants);

@@ -26,6 +26,7 @@ use crate::connection::PeerConnection;
 use crate::disk_watch::{DiskPolicy, DiskProgress, OpenPath};
 use crate::divergence::StoreCreation;
 use crate::engine::ReplicationEngine;
+use crate::integrity::{DiskChecksums, PreparedChecksums, VolumeIntegrity};
 use crate::io_gate::GatedVolume;
 use crate::read_fast_path::FastPathDevice;
 use crate::requests::{DeferredReply, RequestOutcome, RequestRefusal, ok};
@@ -42,6 +43,7 @@ pub(crate) struct DiskChannels {
     data: Rc<AbortableChannel>,
     /// The copy-on-write layer. Requests on `data` pass through it.
     pub cow: CowChannel,
+    pub checksums: DiskChecksums,
     metadata: Rc<AbortableChannel>,
     layout: MetadataLayout,
     /// The disk's size when it was opened.
@@ -72,6 +74,7 @@ enum DiskRoute {
     Data,
     /// A verify must read the disk, not the page cache.
     Uncached,
+    Checked(checksums::Access),
     Metadata,
 }
 
@@ -80,13 +83,15 @@ impl DiskChannels {
     pub fn fail_in_flight(&self) {
         self.data.abort();
         self.metadata.abort();
+        self.checksums.abort();
         self.uncached.iter().filter_map(|(_, channel)| channel.as_ref()).for_each(|channel| channel.abort());
     }
 
     /// Closes the disk. The returned channels exist until the disk has completed every request.
     pub fn close(self) -> Vec<(String, Weak<dyn Channel>)> {
         self.fail_in_flight();
-        self.lower_channels.iter().map(|channel| (self.path.clone(), Weak::clone(channel))).collect()
+        let channels = self.lower_channels.iter().cloned().chain(self.checksums.lower_channels());
+        channels.map(|channel| (self.path.clone(), channel)).collect()
     }
 
     pub fn configure(&self, policy: DiskPolicy) {
@@ -98,7 +103,10 @@ impl DiskChannels {
         route: DiskRoute,
         request: &Request,
         context: impl FnOnce() -> ChannelContext,
-    ) -> Rc<AbortableChannel> {
+    ) -> Option<Rc<AbortableChannel>> {
+        if let DiskRoute::Checked(access) = route {
+            return self.checksums.channel(access);
+        }
         if let Some((file, channel)) = self.uncached.as_mut().filter(|_| route == DiskRoute::Uncached)
             && file.geometry().has(request.offset, request.len)
         {
@@ -108,10 +116,10 @@ impl DiskChannels {
                     file.open(&context).ok().map(|opened| AbortableChannel::new(opened, context.completions));
             }
             if let Some(channel) = channel {
-                return Rc::clone(channel);
+                return Some(Rc::clone(channel));
             }
         }
-        Rc::clone(if route == DiskRoute::Metadata { &self.metadata } else { &self.data })
+        Some(Rc::clone(if route == DiskRoute::Metadata { &self.metadata } else { &self.data }))
     }
 }
 
@@ -125,6 +133,7 @@ pub(crate) struct EngineVolume {
     pub read_path: Arc<FastPathDevice>,
     pub promoting_device: Option<PromotingDevice>,
     pub disk: Option<DiskChannels>,
+    pub integrity: VolumeIntegrity,
     pub options: DiskOptions,
     /// A promotion may run the fence-peer handler.
     pub may_fence: bool,
@@ -162,6 +171,7 @@ impl EngineVolume {
             read_path: fast_path,
             promoting_device: None,
             disk: None,
+            integrity: VolumeIntegrity::default(),
             options: DiskOptions::default(),
             may_fence: false,
             is_forced: false,
@@ -290,6 +300,18 @@ impl ReplicationEngine {
                 }
                 self.submit_disk_request((key, volume), DiskIoPurpose::Data(token), route, request);
             }
+            EngineAction::CheckedDisk { volume, token, access, request } => {
+                if let Some(entry) = self.volume(key, volume) {
+                    entry.read_path.on_request_start(&request);
+                    entry.counters.read_bytes += if request.op == Op::Read { request.len } else { 0 };
+                }
+                self.submit_disk_request(
+                    (key, volume),
+                    DiskIoPurpose::Data(token),
+                    DiskRoute::Checked(access),
+                    request,
+                );
+            }
             EngineAction::Metadata { volume, io } => {
                 self.count_metadata_write(key, volume, &io);
                 let request = match io.kind {
@@ -415,7 +437,7 @@ impl ReplicationEngine {
         request.push_frame(self.disk_completions.clone(), io as u64);
         let entry = self.resources.get_mut(resource as usize).and_then(|r| r.volumes.get_mut(&volume));
         let disk = entry.and_then(|entry| entry.disk.as_mut());
-        let channel = disk.map(|disk| disk.channel(route, &request, || self.ring.channel_context()));
+        let channel = disk.and_then(|disk| disk.channel(route, &request, || self.ring.channel_context()));
         match channel {
             Some(channel) => self.bulk.submit(channel, request),
             None => self.ring.completions().push(request, Err(block::IoErrorKind::Gone.into())),
@@ -442,7 +464,9 @@ impl ReplicationEngine {
             let Some(DiskIo { resource, volume, purpose, .. }) = self.ios.try_remove(io as usize) else {
                 continue;
             };
-            if let Err(error) = &request.result {
+            if let Err(error) = &request.result
+                && !checksums::is_mismatch(error)
+            {
                 self.log_first_disk_error(resource, volume, &request, error);
             }
             match purpose {
@@ -494,6 +518,7 @@ impl ReplicationEngine {
         volume: u16,
         path: String,
         backing: &BackingDisk,
+        prepared: PreparedChecksums,
     ) -> Result<(), RequestRefusal> {
         let context = self.ring.channel_context();
         let open = |device: &Arc<dyn BlockDevice>| {
@@ -501,8 +526,11 @@ impl ReplicationEngine {
         };
         let (data, metadata) = (open(&backing.disk)?, open(&backing.metadata)?);
         let (layout, geometry) = (backing.attachment.layout, backing.disk.geometry());
-        let cow_channel =
-            CowChannel::new(SectorEmulator::wrap(data, geometry.logical_block_bytes, &context), &context);
+        let checksums = DiskChecksums::new(backing, data);
+        let cow_channel = CowChannel::new(
+            SectorEmulator::wrap(checksums.data_channel(), geometry.logical_block_bytes, &context),
+            &context,
+        );
         let data: Rc<dyn Channel> = Rc::new(cow_channel.clone());
         let name = self.resources.get(key as usize).map(|r| r.name.clone()).unwrap_or_default();
         let (catalog, me) = (self.snapshot_catalog.clone(), self.me.clone());
@@ -525,6 +553,7 @@ impl ReplicationEngine {
             lower_channels: [Rc::downgrade(&data), Rc::downgrade(&metadata)],
             data: AbortableChannel::new(data, context.completions.clone()),
             cow: cow_channel,
+            checksums,
             metadata: AbortableChannel::new(metadata, context.completions.clone()),
             layout,
             bytes: geometry.size_bytes,
@@ -557,7 +586,14 @@ impl ReplicationEngine {
         }
         self.disk_watch.attached(self.now);
         let mut result = Ok(());
-        self.with_state_machine(key, |m, cx| result = m.attach(cx, volume, backing.attachment));
+        let mut attachment = backing.attachment;
+        attachment.superblock.checksum_stamp = self.install_checksums(key, volume, prepared).unwrap_or(0);
+        self.with_state_machine(key, |m, cx| {
+            result = m.attach(cx, volume, attachment);
+            if attachment.superblock != backing.attachment.superblock {
+                m.set_checksum_stamp(cx, volume, attachment.superblock.checksum_stamp);
+            }
+        });
         result.map_err(|e| RequestRefusal::new(122, e.to_string()))
     }
 }

@@ -168,6 +168,7 @@ impl EngineVolume {
             progress: None,
             is_resuming_primary: false,
             suspensions: self.suspensions.view(),
+            integrity: self.integrity_status(),
             is_unverified: false,
             disk_stalled_seconds: self.disk.as_ref().and_then(|disk| disk.progress.stalled_seconds()),
         }

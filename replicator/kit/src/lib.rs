@@ -1,13 +1,17 @@
 //! A simulated node for tests: a resource with one volume, its disk, and the glue code that replaces the engine.
 #![allow(clippy::unwrap_used)]
 
+mod checksummed;
+
 use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use base::Mono;
 use base::random::SeededRandom;
 use block::BlockDevice;
 use block::{Buf, Bufs, Channel, ChannelContext, CompletionHandler, Op, Pool, Request};
+use checksums::Access;
 use replicator_ondisk::activity_log::replay;
 use replicator_ondisk::change::{self, MetadataStep};
 use replicator_ondisk::{
@@ -19,6 +23,8 @@ use replicator_peer::{
 };
 use world::FaultDevice;
 use world::disk::InFlightPolicy;
+
+pub use checksummed::SimChecksums;
 
 /// Deliberate faults of the disk or the glue code.
 pub trait InjectedFaults {
@@ -42,6 +48,7 @@ enum DiskIoPurpose {
     Data(DiskToken),
     Metadata(MetadataIoId),
     Superblock(u64),
+    Scrub,
 }
 
 /// Collects completed requests.
@@ -75,6 +82,10 @@ pub struct SimReplica<L> {
     pub resource: ReplicatedResource,
     /// The backing disk, with internal metadata.
     pub disk: FaultDevice,
+    /// The disk's checksums, if it has any.
+    pub checksums: Option<SimChecksums>,
+    /// The blocks that were corrupted, by offset: the value that each should have, and its wrong contents.
+    pub corrupted: BTreeMap<u64, (u64, Vec<u8>)>,
     context: ChannelContext,
     channel: Rc<dyn Channel>,
     collector: Rc<CompletionCollector>,
@@ -104,6 +115,11 @@ fn run(disk: &FaultDevice, mut request: Request) -> Request {
     let (_, request) = collector.take().pop().unwrap();
     assert_eq!(request.result, Ok(()));
     request
+}
+
+/// Writes to a disk durably.
+pub fn overwrite(disk: &FaultDevice, offset: u64, bytes: &[u8]) {
+    run(disk, Request::write(offset, Bufs::from_iter([Buf::copy_of(bytes)]), true));
 }
 
 /// Executes the steps of a metadata change.
@@ -161,6 +177,17 @@ fn recover(disk: &FaultDevice) -> Superblock {
 impl<L: InjectedFaults> SimReplica<L> {
     /// Starts a node on a disk that has metadata.
     pub fn start(disk: FaultDevice, config: VolumeConfig, seed: u64, now: Mono) -> SimReplica<L> {
+        SimReplica::start_with_store(disk, None, config, seed, now)
+    }
+
+    /// The same, with checksums if there is a store for them.
+    pub fn start_with_store(
+        disk: FaultDevice,
+        store: Option<FaultDevice>,
+        config: VolumeConfig,
+        seed: u64,
+        now: Mono,
+    ) -> SimReplica<L> {
         let context = ChannelContext::in_memory_only();
         let channel = disk.open(&context).unwrap();
         let mut node = SimReplica {
@@ -172,6 +199,8 @@ impl<L: InjectedFaults> SimReplica<L> {
             random: SeededRandom::new(seed),
             pool: Pool::default(),
             faults: None,
+            checksums: store.map(|store| SimChecksums::load(&disk, store)),
+            corrupted: BTreeMap::new(),
             disk,
         };
         node.resource.add(config);
@@ -181,7 +210,8 @@ impl<L: InjectedFaults> SimReplica<L> {
 
     /// Attaches the node's disk.
     pub fn attach(&mut self, now: Mono) {
-        let superblock = recover(&self.disk);
+        let superblock =
+            Superblock { checksum_stamp: self.checksums.is_some().into(), ..recover(&self.disk) };
         let attachment = DiskAttachment {
             layout: layout(&self.disk),
             superblock,
@@ -208,6 +238,9 @@ impl<L: InjectedFaults> SimReplica<L> {
         while let Some(output) = self.resource.poll_output() {
             match output {
                 EngineAction::Disk { token, request, .. } => self.submit(DiskIoPurpose::Data(token), request),
+                EngineAction::CheckedDisk { token, access, request, .. } => {
+                    self.submit_as(DiskIoPurpose::Data(token), access, request);
+                }
                 EngineAction::Metadata { io, .. } => {
                     let request = match io.kind {
                         MetadataIoKind::Read(len) => {
@@ -232,7 +265,11 @@ impl<L: InjectedFaults> SimReplica<L> {
         others
     }
 
-    fn submit(&mut self, purpose: DiskIoPurpose, mut request: Request) {
+    fn submit(&mut self, purpose: DiskIoPurpose, request: Request) {
+        self.submit_as(purpose, Access::Normal, request);
+    }
+
+    fn submit_as(&mut self, purpose: DiskIoPurpose, access: Access, mut request: Request) {
         let end = self.data_bytes();
         let is_data = matches!(purpose, DiskIoPurpose::Data(_));
         assert!(!is_data || request.offset + request.len <= end, "Bounds: {request:?} of {end}");
@@ -243,7 +280,10 @@ impl<L: InjectedFaults> SimReplica<L> {
         {
             return request.complete(Ok(()));
         }
-        self.channel.submit(request);
+        self.checksums
+            .as_mut()
+            .map_or(&self.channel, |checksums| checksums.channel(access, &self.context))
+            .submit(request);
     }
 
     /// The size of the disk.
@@ -272,6 +312,11 @@ impl<L: InjectedFaults> SimReplica<L> {
 
     /// The first eight bytes that a read at `offset` would return now.
     pub fn peek(&self, offset: u64) -> u64 {
+        if let Some((value, bytes)) = self.corrupted.get(&offset)
+            && self.read(offset, BLOCK_BYTES) == *bytes
+        {
+            return *value;
+        }
         let mut bytes = [0; 8];
         self.disk.visible(offset, &mut bytes);
         u64::from_le_bytes(bytes)
@@ -279,24 +324,28 @@ impl<L: InjectedFaults> SimReplica<L> {
 
     /// The next deadline of the disk or the state machine.
     pub fn next_deadline(&self) -> Option<Mono> {
-        self.disk.next_due().into_iter().chain(self.resource.next_deadline()).min()
+        let store = self.checksums.as_ref().and_then(|checksums| checksums.store.next_due());
+        self.disk.next_due().into_iter().chain(store).chain(self.resource.next_deadline()).min()
     }
 
     /// Delivers the disk's completions up to `now`. Returns whether there were any.
     pub fn process_completions(&mut self, now: Mono) -> bool {
         self.disk.advance(now);
+        self.checksums.iter().for_each(|checksums| _ = checksums.store.advance(now));
         if self.resource.next_deadline().is_some_and(|due| due <= now) {
             self.call(now, |r, cx| r.tick(cx));
         }
-        self.context.completions.run();
+        self.context.notifications.dispatch();
+        let has_run = self.context.completions.run() > 0;
         let done = self.collector.take();
-        let any = !done.is_empty();
+        let any = has_run || !done.is_empty();
         for (token, mut request) in done {
             if self.faults.as_ref().is_some_and(InjectedFaults::hides_errors) {
                 request.result = Ok(());
             }
             match self.purposes[token as usize] {
                 DiskIoPurpose::Data(token) => self.call(now, |r, cx| r.disk_done(cx, 0, token, request)),
+                DiskIoPurpose::Scrub => self.scrub_done(now, &request),
                 DiskIoPurpose::Superblock(number) => {
                     let ok = request.result.is_ok();
                     self.call(now, |r, cx| r.superblock_saved(cx, 0, number, ok));
@@ -317,6 +366,7 @@ impl<L: InjectedFaults> SimReplica<L> {
     /// Simulates a power failure, in which the disk may lose unflushed writes.
     pub fn crash(&mut self) {
         self.disk.crash(InFlightPolicy::Drop);
+        self.checksums.iter().for_each(|checksums| _ = checksums.store.crash(InFlightPolicy::Drop));
         self.context.completions.abandon();
         self.resource = ReplicatedResource::new();
         self.collector.take().into_iter().for_each(|(_, request)| request.abandon());
@@ -331,7 +381,7 @@ impl<L: InjectedFaults> SimReplica<L> {
 
     /// Writes to the disk directly, bypassing the replicator.
     pub fn overwrite(&self, offset: u64, bytes: &[u8]) {
-        run(&self.disk, Request::write(offset, Bufs::from_iter([Buf::copy_of(bytes)]), true));
+        overwrite(&self.disk, offset, bytes);
     }
 
     /// A buffer that contains `bytes`.

@@ -25,6 +25,8 @@ const CREATED_EXTENTS: u32 = 257;
 const SNAPSHOT_UUID_OFFSET: usize = 0x60;
 /// The offset of [`Superblock::revision`]. DRBD and older releases write zeroes there.
 const REVISION_OFFSET: usize = 0x68;
+/// The offset of [`Superblock::checksum_stamp`]. DRBD and older releases write zeroes there, which invalidates the checksums.
+const CHECKSUM_STAMP_OFFSET: usize = 0x70;
 /// The position of the three flag bits that encode the sector size. 0 means the disk's own sector size, and 1 to 4 mean 512 to 4096
 /// bytes.
 const SECTOR_SHIFT: u32 = 26;
@@ -128,6 +130,8 @@ pub struct Superblock {
     pub snapshot_uuid: u64,
     /// Increases with each superblock write, so that the replicator can detect a rollback of the disk. 0 if unknown.
     pub revision: u64,
+    /// Identifies the checksum file that has seen every write to the disk, or 0 if there is none.
+    pub checksum_stamp: u64,
 }
 
 /// Why a block is not a valid superblock.
@@ -174,6 +178,7 @@ impl Default for Superblock {
             peer_request_bytes: 0,
             snapshot_uuid: 0,
             revision: 0,
+            checksum_stamp: 0,
         }
     }
 }
@@ -208,6 +213,7 @@ impl Superblock {
             peer_request_bytes: u32_at(block, 0x54),
             snapshot_uuid: u64_at(block, SNAPSHOT_UUID_OFFSET),
             revision: u64_at(block, REVISION_OFFSET),
+            checksum_stamp: u64_at(block, CHECKSUM_STAMP_OFFSET),
         };
         Ok((superblock, layout))
     }
@@ -240,6 +246,7 @@ impl Superblock {
         }
         put(&mut block, SNAPSHOT_UUID_OFFSET, &self.snapshot_uuid.to_be_bytes());
         put(&mut block, REVISION_OFFSET, &self.revision.to_be_bytes());
+        put(&mut block, CHECKSUM_STAMP_OFFSET, &self.checksum_stamp.to_be_bytes());
         block
     }
 

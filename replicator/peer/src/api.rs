@@ -174,6 +174,17 @@ pub enum EngineAction {
         /// The request.
         request: Request,
     },
+    /// The same for a disk with checksums, which must treat the request according to `access`.
+    CheckedDisk {
+        /// The volume number.
+        volume: u16,
+        /// The token to pass back.
+        token: DiskToken,
+        /// How the request is treated.
+        access: checksums::Access,
+        /// The request.
+        request: Request,
+    },
     /// Read or write metadata, then call [`crate::ReplicatedResource::metadata_done`].
     Metadata {
         /// The volume number.

@@ -2,6 +2,7 @@
 
 mod api;
 mod buffer_copy;
+mod dispatch;
 pub mod epochs;
 pub mod generation;
 mod graceful_disconnect;

@@ -6,25 +6,23 @@ use std::time::Duration;
 use base::Mono;
 use block::{Bufs, Features, Geometry, IoError, Request};
 use replicator_ondisk::MetadataIoId;
-use replicator_wire::packet::{BarrierAck, BlockRequest, DataHead};
+use replicator_wire::packet::{BarrierAck, BlockRequest};
 use replicator_wire::state::StateChangeReply;
 use replicator_wire::{
-    Algorithm, BlockId, ConnectionState as Conn, DataPacket, Digest, DiskState, Extent, MetaPacket, Protocol,
-    ReplicaState, Seq, Uuids,
+    Algorithm, BlockId, ConnectionState as Conn, DataPacket, DiskState, Extent, MetaPacket, Protocol,
+    ReplicaState, Uuids,
 };
 
 use crate::api::{
     CallContext, ConnectionParameters, DisconnectReason, DiskAttachment, DiskToken, EngineAction,
     InFlightCounts, RoleRecovery, VolumeConfig,
 };
+use crate::dispatch::{dispatch_data_packet, dispatch_meta_packet};
 use crate::generation::ComparisonRules;
 use crate::graceful_disconnect::DisconnectTerms;
 use crate::link::LinkState;
 use crate::sync_decision::SplitBrainPolicies;
-use crate::volume::{
-    AdminAction, DISK_LOSS_PROBE_ID, OutOfSyncBatch, PeerWriteOp, ReplicatedVolume, SourceRequestKind,
-    VolumeContext,
-};
+use crate::volume::{AdminAction, DISK_LOSS_PROBE_ID, OutOfSyncBatch, ReplicatedVolume, VolumeContext};
 
 /// The ID of a flush probe: a read whose reply shows that the peer has flushed the earlier epochs. No application read has this ID.
 const EPOCH_PROBE_ID: BlockId = BlockId::from_u64(0);
@@ -306,6 +304,21 @@ impl ReplicatedResource {
         self.with_volume(cx, volume, |v, env| v.submit(env, request));
         // A flush closes an epoch.
         self.send_flush_probe();
+    }
+
+    /// Records which checksum file the volume's disk uses from now on, or 0 for none.
+    pub fn set_checksum_stamp(&mut self, cx: &mut CallContext<'_>, volume: u16, stamp: u64) {
+        self.with_volume(cx, volume, |v, env| v.set_checksum_stamp(env, stamp));
+    }
+
+    /// Starts to repair the suspect blocks in a byte range with the peer's copy.
+    pub fn repair(&mut self, cx: &mut CallContext<'_>, volume: u16, bytes: std::ops::Range<u64>) {
+        self.with_volume(cx, volume, |v, env| v.repair(env, bytes, None));
+    }
+
+    /// The number of a volume's repairs that have not finished.
+    pub fn repairs_in_flight(&self, volume: u16) -> usize {
+        self.volumes.get(&volume).map_or(0, ReplicatedVolume::repairs_in_flight)
     }
 
     /// Promotes a volume. `forced` does so regardless of the state of its data. [`crate::VolumeEvent::AdminResult`] follows.
@@ -681,113 +694,12 @@ impl Drop for ReplicatedResource {
     /// Abandons the queued requests. The thread is stopping, so their submitters are gone too.
     fn drop(&mut self) {
         for action in self.actions.drain(..) {
-            if let EngineAction::Disk { request, .. } | EngineAction::Finish { request, .. } = action {
+            if let EngineAction::Disk { request, .. }
+            | EngineAction::CheckedDisk { request, .. }
+            | EngineAction::Finish { request, .. } = action
+            {
                 request.abandon();
             }
         }
     }
-}
-
-fn dispatch_data_packet(
-    v: &mut ReplicatedVolume,
-    env: &mut VolumeContext<'_, '_>,
-    packet: &DataPacket,
-    payload: Bufs,
-) {
-    let to_data_head = |w: &replicator_wire::packet::RangeWrite| DataHead {
-        extent: w.extent,
-        id: w.id,
-        seq: w.seq,
-        flags: w.flags,
-    };
-    match packet {
-        DataPacket::Data(head) => v.handle_peer_write(env, *head, PeerWriteOp::Write, payload),
-        DataPacket::Trim(write) => {
-            v.handle_peer_write(env, to_data_head(write), PeerWriteOp::Discard, Bufs::new());
-        }
-        DataPacket::Zeroes(write) => {
-            v.handle_peer_write(env, to_data_head(write), PeerWriteOp::Zeroes, Bufs::new());
-        }
-        DataPacket::DataReply(head) => {
-            v.handle_read_reply(env, head.extent, head.id, Some(&payload));
-            v.advance(env);
-        }
-        DataPacket::RsDataReply(head) => v.handle_resync_data(env, head.extent, head.id, Some(payload)),
-        DataPacket::DataRequest(request) => v.handle_peer_read(env, *request),
-        DataPacket::RsDataRequest(request) => v.handle_source_request(env, *request, SourceRequestKind::Data),
-        DataPacket::RsThinReq(request) => v.handle_source_request(env, *request, SourceRequestKind::ThinData),
-        DataPacket::CsumRsRequest(request) => {
-            if let Some(digest) = payload.first().and_then(|digest| Digest::new(digest)) {
-                v.handle_source_request(env, *request, SourceRequestKind::Newer(digest));
-            }
-        }
-        DataPacket::OvRequest(request) => v.handle_source_request(env, *request, SourceRequestKind::Digest),
-        DataPacket::OvReply(request) => v.handle_verify_digest(env, *request, &payload),
-        DataPacket::RsDeallocated(extent) => v.handle_zero_blocks(env, *extent),
-        DataPacket::Bitmap(_) | DataPacket::CompressedBitmap(_) => {
-            v.handle_bitmap_packet(env, packet, &payload);
-        }
-        DataPacket::Sizes(sizes) => {
-            if v.start_late_handshake(env) {
-                v.apply_size_update(env, sizes);
-            }
-        }
-        DataPacket::Uuids(uuids) => v.handle_peer_uuids(env, uuids),
-        DataPacket::State(state) => v.handle_peer_state(env, state),
-        DataPacket::SyncUuid(uuid) => v.handle_sync_uuid(env, *uuid),
-        DataPacket::StateChgReq(change) => v.handle_state_change_request(env, *change),
-        DataPacket::OutOfSync(extent) => v.handle_out_of_sync(env, *extent),
-        other => env.actions.push_back(EngineAction::Disconnect(DisconnectReason::ProtocolViolation(
-            format!("unexpected packet on the data socket: {other:?}"),
-        ))),
-    }
-}
-
-fn dispatch_meta_packet(v: &mut ReplicatedVolume, env: &mut VolumeContext<'_, '_>, packet: &MetaPacket) {
-    let record_seq =
-        |v: &mut ReplicatedVolume, env: &mut VolumeContext<'_, '_>, seq: Seq| v.record_ack_seq(env, seq);
-    match packet {
-        MetaPacket::RecvAck(ack) | MetaPacket::WriteAck(ack) => {
-            v.write_acked(env, ack, true);
-            record_seq(v, env, ack.seq);
-        }
-        MetaPacket::NegAck(ack) => {
-            v.write_acked(env, ack, false);
-            record_seq(v, env, ack.seq);
-        }
-        MetaPacket::Superseded(ack) | MetaPacket::RetryWrite(ack) => {
-            v.handle_write_superseded(env, ack, matches!(packet, MetaPacket::RetryWrite(_)));
-            record_seq(v, env, ack.seq);
-        }
-        MetaPacket::RsWriteAck(ack) => {
-            v.resync_acked(env, ack);
-            record_seq(v, env, ack.seq);
-        }
-        MetaPacket::RsIsInSync(ack) => {
-            v.handle_blocks_in_sync(env, ack.extent);
-            record_seq(v, env, ack.seq);
-        }
-        MetaPacket::NegRsDreply(ack) => {
-            v.handle_source_read_error(env, ack.extent);
-            record_seq(v, env, ack.seq);
-        }
-        MetaPacket::RsCancel(ack) => {
-            v.handle_resync_cancel(env, ack);
-            record_seq(v, env, ack.seq);
-        }
-        MetaPacket::OvResult(result) => {
-            v.handle_verify_result(env, result);
-            record_seq(v, env, result.seq);
-        }
-        MetaPacket::NegDreply(ack) => {
-            v.handle_read_reply(env, ack.extent, ack.id, None);
-            record_seq(v, env, ack.seq);
-        }
-        MetaPacket::StateChgReply(reply) => v.handle_negotiation_reply(env, *reply),
-        MetaPacket::Ping | MetaPacket::PingAck | MetaPacket::DelayProbe(_) => {}
-        other => env.actions.push_back(EngineAction::Disconnect(DisconnectReason::ProtocolViolation(
-            format!("unexpected packet on the meta socket: {other:?}"),
-        ))),
-    }
-    v.advance(env);
 }

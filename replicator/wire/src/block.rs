@@ -145,6 +145,10 @@ flags! {
         WSAME = 512;
         /// Write zeroes.
         ZEROES = 1024;
+        /// In Plinth's reply to a repair: the data matches the sender's checksum.
+        VERIFIED = 0x4000_0000;
+        /// In Plinth's reply to a repair: the sender's disk is not up to date.
+        STALE = 0x8000_0000;
     }
 }
 

@@ -113,6 +113,7 @@ commands! {
     RsDeallocated = 0x33, "RS_DEALLOCATED", SocketKind::Data, Feature(Features::THIN_RESYNC, "the feature THIN_RESYNC");
     WriteSame = 0x34, "WSAME", SocketKind::Data, Feature(Features::WSAME, "the feature WSAME");
     Zeroes = 0x36, "ZEROES", SocketKind::Data, Feature(Features::WZEROES, "the feature WZEROES");
+    IntegrityReport = 0x5001, "INTEGRITY_REPORT", SocketKind::Data, Version(100, "version 100");
 }
 
 impl Command {

@@ -145,8 +145,12 @@ fn part_sizes(command: Command, format: &WireFormat, len: u32) -> PartSizes {
         Command::OutOfSync | Command::RsDeallocated => exactly(len, 16, "16 bytes"),
         Command::Bitmap if len <= bitmap_max && len.is_multiple_of(8) => Ok((0, 0, len)),
         Command::Bitmap => Err("a multiple of 8 bytes, at most 4096 including the header"),
-        Command::CompressedBitmap if (2..=bitmap_max).contains(&len) => Ok((0, 0, len)),
-        Command::CompressedBitmap => Err("at least 2 bytes, and at most 4096 including the header"),
+        Command::CompressedBitmap | Command::IntegrityReport if (2..=bitmap_max).contains(&len) => {
+            Ok((0, 0, len))
+        }
+        Command::CompressedBitmap | Command::IntegrityReport => {
+            Err("at least 2 bytes, and at most 4096 including the header")
+        }
         Command::SyncParam if version < 88 => exactly(len, 4, "4 bytes"),
         Command::SyncParam if (5..=4 + NAME_BYTES_MAX as u32).contains(&len) => Ok((len, 0, 0)),
         Command::SyncParam => Err("4 bytes and a name of 1 to 64 bytes"),

@@ -97,6 +97,8 @@ flags! {
         /// its node was primary is resynced from the up-to-date disk, whichever node is primary now. Differences that a verify found
         /// are not resynced between two secondaries.
         KNOWS_WHY = 2;
+        /// The node accepts INTEGRITY_REPORT.
+        INTEGRITY = 4;
     }
 }
 

@@ -36,8 +36,36 @@ fn state_rows<'a>(
     })
 }
 
+fn write_integrity(resources: &[ResourceStatus], encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
+    let disks = || rows(resources, |v| v.integrity.as_ref()?.local.clone());
+    if disks().next().is_none() {
+        return Ok(());
+    }
+    counter(
+        encoder,
+        "replica_bad_blocks",
+        "Blocks that were found corrupt or unreadable",
+        disks().map(|(labels, disk)| (labels, disk.bad_blocks)),
+    )?;
+    counter(
+        encoder,
+        "replica_repaired_blocks",
+        "Blocks that were rewritten from the peer",
+        disks().map(|(labels, disk)| (labels, disk.repaired_blocks)),
+    )?;
+    gauge(
+        encoder,
+        "replica_damaged_bytes",
+        "Corrupt data that has not been repaired",
+        disks().map(|(labels, disk)| (labels, disk.damaged_bytes as i64)),
+    )?;
+    let times = disks().map(|(labels, disk)| (labels, disk.last_scrub.unwrap_or(0) as i64));
+    gauge(encoder, "replica_last_scrub_timestamp_seconds", "When a scrub last finished, or 0", times)
+}
+
 /// Writes all replica metrics.
 pub fn write(resources: &[ResourceStatus], encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
+    write_integrity(resources, encoder)?;
     let connected = |v: &VolumeStatus| Some(i64::from(v.state.connection >= ConnectionState::Connected));
     gauge(
         encoder,

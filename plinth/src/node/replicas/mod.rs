@@ -136,6 +136,7 @@ impl Subsystem for Replicas {
                 "the replicator is not responding; if this persists, run `systemctl restart plinthd`";
             return problems.missing.push(problem.into());
         };
+        problems.failures.extend(resources.iter().flat_map(|resource| resource.integrity_problems()));
         let lines: Vec<String> = resources.iter().map(status::summary).collect();
         if !lines.is_empty() {
             daemon.sections.insert("Replicas".to_owned(), lines);

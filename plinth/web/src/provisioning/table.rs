@@ -1,8 +1,8 @@
 //! The API's operations.
 
 use pool_catalog::api::{
-    Command, ConnectionSteps, Edit, Outcome, Page, PoolActivity, Query, ScheduleView, SnapshotName,
-    SnapshotView, StaleLuns, VolumeView,
+    Command, ConnectionSteps, Edit, MirrorView, Outcome, Page, PoolActivity, Query, ScheduleView,
+    SnapshotName, SnapshotView, StaleLuns, VolumeView,
 };
 use pool_catalog::{AuditEntry, PoolResult};
 use schemars::JsonSchema;
@@ -143,6 +143,10 @@ fn snapshots() -> Vec<Endpoint> {
         ),
         Endpoint::new(Get, "/pools/{pool}/schedules", "list_schedules", |call, ()| {
             call.query::<Page<ScheduleView>>(Query::Schedules(call.page()))
+        })
+        .paged(),
+        Endpoint::new(Get, "/pools/{pool}/mirrors", "list_mirrors", |call, ()| {
+            call.query::<Page<MirrorView>>(Query::Mirrors(call.page()))
         })
         .paged(),
         Endpoint::new(Put, SCHEDULE, "set_schedule", |call, settings| {

@@ -6,7 +6,9 @@ use std::fmt;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use crate::mirrors::{MirrorEdit, TransferEdit};
 use crate::names::NAME_PATTERN;
+use crate::stream::TransferScope;
 use crate::{Host, Limits, Role, Secret, Token};
 
 /// The maximum and default number of items on a page.
@@ -49,18 +51,51 @@ pub enum Command {
     Activity,
     /// Fails if a volume has SCSI reservations or registrations.
     CheckUnreserved,
+    /// Shows or changes the checksums of the pool's disks, with an action and a reply from replicator/scrub.
+    Integrity(serde_json::Value),
+    /// Returns a [`DamagePage`](super::DamagePage).
+    LocateDamage(DamageSearch),
+    /// Asks for a new copy, and returns whether it is complete. The caller repeats the request until it is.
+    SyncMirror(SyncRequest),
+}
+
+/// A search for the users of damaged blocks.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DamageSearch {
+    /// Sorted byte ranges of the pool's disk.
+    pub ranges: Vec<std::ops::Range<u64>>,
+    /// The `next` value of the previous page, or zeroes.
+    pub from: (u32, u64),
+}
+
+/// See [`Command::SyncMirror`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SyncRequest {
+    /// The mirror.
+    pub mirror: String,
+    /// A random number that identifies repetitions.
+    pub ticket: u64,
+    /// Also finishes a failback, if the other site allows that.
+    pub hands_over: bool,
 }
 
 impl Command {
     /// The lowest role that may send the command.
     pub fn required_role(&self) -> Role {
         match self {
-            Command::Query(Query::Access | Query::Audit(_)) | Command::Grow | Command::Disconnect(_) => {
-                Role::Admin
-            }
+            Command::Query(Query::Access | Query::Audit(_) | Query::MirrorRecord(_))
+            | Command::Integrity(_)
+            | Command::LocateDamage(_)
+            | Command::SyncMirror(_)
+            | Command::Grow
+            | Command::Disconnect(_) => Role::Admin,
             Command::Query(_) | Command::Activity | Command::CheckUnreserved => Role::Viewer,
             Command::Edit(edit) | Command::Check(edit) => match edit {
-                Edit::Access(_) | Edit::Retire(_) | Edit::RunSchedule(_) => Role::Admin,
+                Edit::Access(_)
+                | Edit::Retire(_)
+                | Edit::RunSchedule(_)
+                | Edit::Mirror(..)
+                | Edit::Transfer(_) => Role::Admin,
                 Edit::ReleaseLuns(_) => Role::Node,
                 _ => Role::Operator,
             },
@@ -84,6 +119,10 @@ pub enum Query {
     Snapshot(SnapshotName),
     /// A page of schedules.
     Schedules(PageRequest),
+    /// A page of mirrors.
+    Mirrors(PageRequest),
+    /// A mirror's record with its key, or null.
+    MirrorRecord(String),
     /// All hosts.
     Hosts,
     /// A page of the initiators that have stale LUNs.
@@ -157,6 +196,11 @@ pub enum Edit {
     Access(AccessEdit),
     /// Marks an empty pool as being deleted, or removes the mark.
     Retire(bool),
+    /// Changes a mirror.
+    Mirror(String, MirrorEdit),
+    /// A step of a transfer, which no client can send.
+    #[serde(skip)]
+    Transfer(TransferEdit),
 }
 
 /// A change to hosts or tokens, which clients make in every pool.
@@ -363,6 +407,25 @@ impl fmt::Display for Edit {
             }
             Edit::DeleteSchedule(name) => write!(f, "delete schedule {name}"),
             Edit::RunSchedule(name) => write!(f, "run schedule {name}"),
+            Edit::Mirror(name, edit) => match edit {
+                MirrorEdit::Create(_, settings, volumes) => {
+                    write!(f, "set mirror {name} to={}{}", settings.url, clause("volumes", volumes))
+                }
+                MirrorEdit::Accept(_, settings) => write!(
+                    f,
+                    "accept mirror {name} keep={} every={}s",
+                    settings.keep, settings.keep_every_seconds
+                ),
+                MirrorEdit::Promote => write!(f, "promote mirror {name}"),
+                MirrorEdit::FailBack(_, settings) => {
+                    write!(f, "fail back mirror {name} from={}", settings.url)
+                }
+                MirrorEdit::Delete => write!(f, "delete mirror {name}"),
+            },
+            Edit::Transfer(TransferEdit::Commit(TransferScope::Restore { volume, .. }, _)) => {
+                write!(f, "restore volume {volume}")
+            }
+            Edit::Transfer(_) => f.write_str("continue a transfer"),
             Edit::Retire(true) => f.write_str("start deleting the pool"),
             Edit::Retire(false) => f.write_str("cancel deleting the pool"),
             Edit::Access(AccessEdit::CreateHost(name, Host { initiators, groups, secret })) => {

@@ -6,7 +6,8 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{LunRelease, PAGE_ITEMS_MAX, PageRequest};
-use crate::{Limits, PoolResult, Role, Secret};
+use crate::mirrors::MirrorRole;
+use crate::{Limits, PoolError, PoolResult, Role, Secret};
 
 /// The result of a change.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -43,6 +44,13 @@ impl<T> Page<T> {
         let next = (records.len() > limit).then(|| records[limit - 1].0.clone());
         let items = records.into_iter().take(limit).map(|(key, record)| view(&key, record));
         Ok(Page { items: items.collect::<PoolResult<_>>()?, total, next })
+    }
+}
+
+impl Page<MirrorView> {
+    /// Selects a page of mirrors.
+    pub fn of_mirrors(all: Vec<MirrorView>, request: &PageRequest) -> PoolResult<Page<MirrorView>> {
+        Page::select(all.into_iter().map(|view| (view.name.clone(), view)), request, |_, view| Ok(view))
     }
 }
 
@@ -90,6 +98,12 @@ pub struct PoolDetails {
     pub usage: PoolUsage,
     /// See [`PoolView::problems`].
     pub problems: Vec<String>,
+    /// The mirrors.
+    #[serde(skip)]
+    pub mirrors: Vec<MirrorView>,
+    /// For a single-machine pool with checksums: its bad blocks so far, its damaged bytes, and the time of its last scrub.
+    #[serde(skip)]
+    pub integrity: Option<[u64; 3]>,
     /// See [`PoolView::node`].
     pub node: String,
     /// See [`PoolView::portals`].
@@ -304,4 +318,72 @@ impl StaleLuns {
         };
         Vec::from_iter(self.luns.clone()).chunks(PAGE_ITEMS_MAX as usize).map(release).collect()
     }
+}
+
+/// One site's side of a mirror.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct MirrorView {
+    /// Its pool.
+    pub pool: String,
+    /// Its name.
+    pub name: String,
+    /// What this site does.
+    pub role: MirrorRole,
+    /// Its volumes in this pool.
+    pub volumes: BTreeSet<String>,
+    /// The other site's URL, or the address on which this site listens.
+    pub address: String,
+    /// The interval between copies. At the destination, it is that of the retained copies.
+    pub every_seconds: u64,
+    /// The number of copies that a destination retains.
+    pub keep: Option<u32>,
+    /// The limit on network traffic, or 0 for none.
+    pub bytes_per_second: u64,
+    /// The name of the snapshots of the last complete copy.
+    pub last_copy: Option<String>,
+    /// The age of that copy, or of the mirror if it has none.
+    pub age_seconds: u64,
+    /// The age from which that is a problem.
+    pub max_age_seconds: u64,
+    /// The transfer in progress.
+    pub transfer: Option<TransferView>,
+    /// The last complete transfer, if this node has made it.
+    pub last_transfer: Option<TransferView>,
+    /// Why the last attempt has failed.
+    pub error: Option<PoolError>,
+    /// What needs attention.
+    pub problem: Option<String>,
+}
+
+/// The progress of a transfer.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize, JsonSchema)]
+pub struct TransferView {
+    /// How much of the volumes has been processed, including the unchanged parts.
+    pub position: u64,
+    /// The size of the volumes.
+    pub size_bytes: u64,
+    /// The network traffic of all attempts. A destination reports 0.
+    pub network_bytes: u64,
+    /// The duration of all attempts. A destination reports 0.
+    pub seconds: f64,
+}
+
+/// Damaged data.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Damage {
+    /// `VOLUME` or `VOLUME@SNAPSHOT`, or `None` for the pool's metadata.
+    pub volume: Option<String>,
+    /// The offset in the volume, or for metadata, on the disk.
+    pub offset: u64,
+    /// The length.
+    pub bytes: u64,
+}
+
+/// A part of the results of a [`DamageSearch`](super::DamageSearch).
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct DamagePage {
+    /// What was found.
+    pub items: Vec<Damage>,
+    /// Where the search continues.
+    pub next: Option<(u32, u64)>,
 }

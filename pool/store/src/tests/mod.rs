@@ -1,5 +1,6 @@
 //! A node with a simulated disk, which can fail at any request.
 
+mod mirrors;
 mod scenarios;
 mod simulation;
 
@@ -116,6 +117,14 @@ impl DiskIo for Handle {
     fn discard(&self, offset: u64, len: u64) -> Result<(), IoError> {
         self.run(Request::new(Op::Discard, offset, len)).map(drop)
     }
+    fn zero(&self, offset: u64, len: u64) -> Result<(), IoError> {
+        self.run(Request::new(Op::WriteZeroes { unmap: true }, offset, len)).map(drop)
+    }
+
+    fn open(&self, device: Arc<dyn BlockDevice>) -> Result<Box<dyn DiskIo>, IoError> {
+        Ok(Box::new(Handle(device.open(&self.1)?, Rc::clone(&self.1))))
+    }
+
     fn pause(&self) {
         self.1.completions.run();
         self.1.notifications.dispatch();
@@ -123,6 +132,7 @@ impl DiskIo for Handle {
 }
 
 struct FakeTarget {
+    now: u64,
     random: SeededRandom,
     volumes: BTreeMap<String, Arc<ExportedVolume>>,
     luns_max: usize,
@@ -132,7 +142,7 @@ struct FakeTarget {
 
 impl Frontend for FakeTarget {
     fn now(&self) -> u64 {
-        1_800_000_000
+        self.now
     }
     fn entropy(&mut self) -> &mut dyn Entropy {
         &mut self.random
@@ -181,6 +191,7 @@ impl Node {
             disk: Arc::new(FailingDisk { lower, budget: Arc::new(i64::MAX.into()), fence_count: 0.into() }),
             context: Rc::new(ChannelContext::in_memory_only()),
             target: FakeTarget {
+                now: 1_800_000_000,
                 random: SeededRandom::new(!seed),
                 volumes: BTreeMap::new(),
                 luns_max: usize::MAX,

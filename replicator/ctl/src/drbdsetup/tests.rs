@@ -77,6 +77,7 @@ fn resource(state: ConnectionState) -> ResourceStatus {
         ..replicator_wire::ReplicaState::unpack(0).unwrap()
     };
     let volume = VolumeStatus {
+        integrity: None,
         number: 0,
         minor: 3,
         device: "/dev/drbd3".into(),

@@ -333,6 +333,7 @@ pub(crate) mod tests {
 
     pub fn resource(state: ReplicaState) -> ResourceStatus {
         let volume = VolumeStatus {
+            integrity: None,
             number: 0,
             minor: 0,
             device: "/dev/drbd0".into(),

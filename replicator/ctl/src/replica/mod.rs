@@ -3,6 +3,7 @@
 
 mod diff;
 mod explain;
+mod integrity;
 mod snapshots;
 mod table;
 pub use explain::explain as explain_resource;
@@ -16,6 +17,7 @@ use replicator_engine::api::{DiffRequest, ResourceStatus};
 use tool::{ExitError, Terminal, arguments, output};
 
 use crate::daemon_client::{self, RequestFailure};
+use crate::integrity::{IntegrityCommand, ScrubArguments};
 
 /// The exit code if a device is degraded.
 const EXIT_DEGRADED: i32 = 3;
@@ -48,6 +50,15 @@ enum ReplicaCommand {
         /// Resource to explain; by default, all resources
         resource: Option<String>,
     },
+    /// Manage the checksums with which both nodes detect and repair corrupt blocks
+    Integrity {
+        /// Do not ask before accepting wrong data
+        #[arg(long, short, global = true)]
+        yes: bool,
+        #[command(subcommand)]
+        command: IntegrityCommand,
+    },
+    Scrub(ScrubArguments),
     /// List what this node has written since the nodes diverged in a split brain
     Diff {
         /// A resource, or one of its volumes
@@ -76,6 +87,8 @@ pub(crate) fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
         ReplicaCommand::Status { resource } => status(resource.as_deref(), json, t),
         ReplicaCommand::Watch { resource } => watch(resource.as_deref(), json, t),
         ReplicaCommand::Explain { resource } => explain(resource.as_deref(), json, t),
+        ReplicaCommand::Integrity { yes, command } => integrity::run(&command.into(), yes, json, t),
+        ReplicaCommand::Scrub(arguments) => integrity::run(&arguments.into(), false, json, t),
         ReplicaCommand::Diff { wanted, with } => diff::run(&wanted, with.as_deref(), json, t),
         ReplicaCommand::Snapshots { command } => snapshots::run(command.as_ref(), json, t),
     };
@@ -98,7 +111,11 @@ fn find(name: Option<&str>, t: &Terminal<'_>) -> Result<Vec<ResourceStatus>, Exi
 }
 
 fn health_exit_code(all: &[ResourceStatus]) -> i32 {
-    if all.iter().all(ResourceStatus::is_healthy) { 0 } else { EXIT_DEGRADED }
+    if all.iter().all(|resource| resource.is_healthy() && resource.integrity_problems().next().is_none()) {
+        0
+    } else {
+        EXIT_DEGRADED
+    }
 }
 
 fn status(name: Option<&str>, json: bool, t: &mut Terminal<'_>) -> Result<i32, ExitError> {
@@ -107,6 +124,9 @@ fn status(name: Option<&str>, json: bool, t: &mut Terminal<'_>) -> Result<i32, E
         t.json(&all)?;
     } else {
         t.print(&table::table(&all));
+        all.iter()
+            .flat_map(ResourceStatus::integrity_problems)
+            .for_each(|problem| t.print_stderr(&format!("Warning: {problem}\n")));
     }
     Ok(health_exit_code(&all))
 }
@@ -138,7 +158,10 @@ fn explain(name: Option<&str>, json: bool, t: &mut Terminal<'_>) -> Result<i32, 
     let all = find(name, t)?;
     let divergence_snapshots = snapshots::all(t)?;
     let explain_one = |r: &ResourceStatus| {
-        explain::explain(r).into_iter().chain(snapshots::explain(&divergence_snapshots, &r.name))
+        explain::explain(r)
+            .into_iter()
+            .chain(Vec::from_iter(r.integrity_problems()))
+            .chain(snapshots::explain(&divergence_snapshots, &r.name))
     };
     let sentences: Vec<String> = all.iter().flat_map(explain_one).collect();
     if json {

@@ -15,6 +15,7 @@ use crate::api::{
 
 fn volume(number: u16, state: ReplicaState) -> VolumeStatus {
     VolumeStatus {
+        integrity: None,
         number,
         minor: number.into(),
         device: format!("/dev/drbd{number}"),

@@ -62,6 +62,7 @@ impl ReplicatedVolume {
         if (has_in_doubt_writes || has_untracked_differences) && self.state.role == Role::Primary {
             self.schedule_new_generation();
         }
+        self.fail_requested_repairs(env);
         self.thaw(env);
         self.continue_standalone(env);
         self.advance(env);

@@ -185,6 +185,13 @@ impl ReplicatedVolume {
         }
     }
 
+    pub fn set_checksum_stamp(&mut self, env: &mut VolumeContext<'_, '_>, stamp: u64) {
+        if let Some(disk) = &mut self.disk {
+            disk.superblock.checksum_stamp = stamp;
+            self.save_superblock(env);
+        }
+    }
+
     /// Starts a new generation because the data changes without the peer. The bitmap becomes relative to the old one.
     pub(super) fn new_generation(&mut self, env: &mut VolumeContext<'_, '_>) {
         let new = Uuid(env.cx.entropy.next_u64() | 1 << 63);

@@ -9,6 +9,7 @@ impl ReplicatedVolume {
         self.operations.iter().any(|(_, operation)| match operation {
             VolumeOperation::Write(write) => write.waits_for_peer(),
             VolumeOperation::Read(read) => read.waits_for_peer(),
+            VolumeOperation::Repair(repair) => repair.waits_for_peer(),
             _ => false,
         })
     }

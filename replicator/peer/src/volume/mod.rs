@@ -33,6 +33,7 @@ mod out_of_sync_list;
 mod parts;
 mod peer_requests;
 mod reads;
+mod repair;
 mod resync;
 mod resync_source;
 mod returning_primary;
@@ -69,6 +70,7 @@ pub use out_of_sync_list::OutOfSyncBatch;
 use parts::units::{BLOCK_BYTES, BLOCK_SECTORS, SECTOR_BYTES, blocks, extent, sectors, whole_blocks};
 use parts::{CompetingIo, WaitReason};
 pub(crate) use peer_requests::PeerWriteOp;
+pub(crate) use repair::is_repair_id;
 pub(crate) use resync_source::SourceRequestKind;
 
 /// The context of a call on a volume.
@@ -92,6 +94,7 @@ enum VolumeOperation {
     Flush(flushes::ApplicationFlush),
     PeerWrite(peer_requests::PeerWrite),
     PeerRead(peer_requests::PeerRead),
+    Repair(repair::BlockRepair),
     /// Resync blocks that come from the peer.
     Fetch(resync::ResyncFetch),
     /// A resync or verify request from the peer.
@@ -129,6 +132,8 @@ pub(crate) struct ReplicatedVolume {
     generation: parts::PendingGeneration,
     marks: parts::BitmapMarks,
     unflushed: parts::UnflushedWrites,
+    /// The keys of the repairs in flight.
+    repairs: Vec<usize>,
 
     // What the nodes have agreed on.
     handshake: parts::VolumeHandshake,
@@ -176,6 +181,7 @@ impl ReplicatedVolume {
             generation: parts::PendingGeneration::default(),
             marks: parts::BitmapMarks::default(),
             unflushed: parts::UnflushedWrites::default(),
+            repairs: Vec::new(),
             handshake: parts::VolumeHandshake::default(),
             sizes: parts::KnownSizes::default(),
             sector_size: parts::SectorSize::default(),
@@ -263,6 +269,7 @@ impl ReplicatedVolume {
             Some(VolumeOperation::Flush(_)) => self.flush_done(env, key, request, result),
             Some(VolumeOperation::PeerWrite(_)) => self.peer_write_done(env, key, result),
             Some(VolumeOperation::PeerRead(_)) => self.peer_read_done(env, key, request, result),
+            Some(VolumeOperation::Repair(_)) => self.repair_done(env, key, result),
             Some(VolumeOperation::Fetch(_)) => self.fetch_done(env, key, &request, result),
             Some(VolumeOperation::Verify(_)) => self.verify_read_done(env, key, &request, result),
             Some(VolumeOperation::Serve(_)) => self.source_read_done(env, key, request, result),
@@ -374,6 +381,7 @@ impl ReplicatedVolume {
             Some(VolumeOperation::Read(_)) => self.start_read(env, key),
             Some(VolumeOperation::PeerWrite(_)) => self.advance_peer_write(env, key),
             Some(VolumeOperation::PeerRead(_)) => self.start_peer_read(env, key),
+            Some(VolumeOperation::Repair(_)) => self.submit_repair(env, key),
             Some(VolumeOperation::Fetch(_)) => self.request_blocks(env, key),
             Some(VolumeOperation::Verify(_)) => self.send_verify_request(env, key),
             Some(VolumeOperation::Serve(_)) => self.start_serving(env, key),
@@ -464,6 +472,7 @@ impl ReplicatedVolume {
             return;
         }
         self.state = new;
+        self.overtake_repairs(&(0..u64::MAX));
         self.sector_size.state_changed(&new);
         let has_grace_ended = self.io_policy.state_changed(env.cx.now, &old, &new);
         self.waiters.wake_if(has_grace_ended || is_suspended(&old) && !is_suspended(&new));

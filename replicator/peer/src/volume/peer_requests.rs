@@ -8,6 +8,7 @@
 use std::ops::Range;
 
 use block::{Bufs, IoError, Op, Request};
+use checksums::Access;
 use replicator_wire::packet::{BlockAck, BlockRequest, DataHead};
 use replicator_wire::{BlockId, DataPacket, DiskState, DpFlags, Extent, MetaPacket, Role, Seq};
 
@@ -54,6 +55,8 @@ pub(super) struct PeerRead {
     /// The read has been submitted to the disk.
     is_submitted: bool,
     needs_reply: bool,
+    /// What the reply says about the data, if the read succeeds.
+    flags: DpFlags,
 }
 
 /// How a peer write overlaps a local write.
@@ -339,8 +342,13 @@ impl ReplicatedVolume {
             return self.send_meta(env, MetaPacket::NegDreply(BlockAck { extent, id, seq }));
         }
         self.load.record_request(env.cx.now);
-        let read =
-            PeerRead { extent: request.extent, id: request.id, is_submitted: false, needs_reply: true };
+        let read = PeerRead {
+            extent: request.extent,
+            id: request.id,
+            is_submitted: false,
+            needs_reply: true,
+            flags: DpFlags::NONE,
+        };
         let key = self.operations.insert(VolumeOperation::PeerRead(read));
         if self.lock_range_or_queue(key, range, RangeLockKind::Read) {
             self.start_peer_read(env, key);
@@ -349,14 +357,24 @@ impl ReplicatedVolume {
     }
 
     pub(super) fn start_peer_read(&mut self, env: &mut VolumeContext<'_, '_>, key: usize) {
+        let (has_data, has_checksums) = (self.has_data(), self.has_checksums());
         let Some(VolumeOperation::PeerRead(read)) = self.operations.get_mut(key) else { return };
+        let is_repair = super::is_repair_id(read.id) && super::sizes::is_plinth_peer(env);
+        // If the block cannot be verified, a second attempt offers it as unverified.
+        let verifies = is_repair && has_checksums && !read.is_submitted;
+        read.flags = DpFlags::NONE.with(DpFlags::VERIFIED, verifies).with(DpFlags::STALE, !has_data);
         read.is_submitted = true;
         let range = sectors(read.extent);
         let len = (range.end - range.start) * SECTOR_BYTES;
         let request =
             Request::read(range.start * SECTOR_BYTES, Bufs::from_iter([env.cx.pool.get(len as usize)]));
-        if self.has_data() {
-            return self.submit_disk_request(env, key, request);
+        if has_data || is_repair && self.has_disk() {
+            return self.submit_checked(
+                env,
+                key,
+                if verifies { Access::Verified } else { Access::Normal },
+                request,
+            );
         }
         self.peer_read_done(env, key, request, Err(block::IoErrorKind::Medium.into()));
     }
@@ -368,6 +386,13 @@ impl ReplicatedVolume {
         request: Request,
         result: Result<(), IoError>,
     ) {
+        if let Some(VolumeOperation::PeerRead(read)) = self.operations.get(key)
+            && result.is_err()
+            && read.needs_reply
+            && read.flags.has(DpFlags::VERIFIED)
+        {
+            return self.start_peer_read(env, key);
+        }
         let Some(VolumeOperation::PeerRead(read)) = self.operations.try_remove(key) else { return };
         self.release_range(key, &sectors(read.extent));
         if !read.needs_reply {
@@ -375,7 +400,7 @@ impl ReplicatedVolume {
         }
         let (extent, id) = (read.extent, read.id);
         if result.is_ok() {
-            let head = DataHead { extent, id, seq: Seq(0), flags: DpFlags::NONE };
+            let head = DataHead { extent, id, seq: Seq(0), flags: read.flags };
             return self.send_with_payload(env, DataPacket::DataReply(head), request.bufs);
         }
         let seq = self.ids.next_seq();

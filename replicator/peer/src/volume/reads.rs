@@ -7,13 +7,18 @@
 use std::ops::Range;
 
 use block::{Bufs, IoError, IoErrorKind, Request};
+use checksums::{Access, is_mismatch};
 use replicator_wire::packet::BlockRequest;
 use replicator_wire::{BlockId, ConnectionState as Conn, DataPacket, DiskState, Extent, Role};
 
 use super::submit::{finish, make_block_id, packet_bytes, split_block_id};
 use super::{ReplicatedVolume, SECTOR_BYTES, VolumeContext, VolumeOperation, WaitReason, extent};
+use crate::api::VolumeEvent;
 use crate::buffer_copy;
 use crate::range_locks::{RangeLockKind, RangeLockToken};
+
+/// How often a read is repeated after a repair.
+const REPAIRS_MAX: u8 = 3;
 
 /// An application's read.
 #[derive(Debug)]
@@ -27,6 +32,9 @@ pub(super) struct ApplicationRead {
     /// The read was sent to the peer, so the peer's writes did not wait for it.
     was_sent_to_peer: bool,
     serial: u32,
+    repairs: u8,
+    /// The last repair found no usable copy of some block.
+    has_failed_repair: bool,
 }
 
 impl ApplicationRead {
@@ -77,6 +85,8 @@ impl ReplicatedVolume {
             has_peer_request: false,
             was_sent_to_peer: false,
             serial: 0,
+            repairs: 0,
+            has_failed_repair: false,
         };
         let key = self.operations.insert(VolumeOperation::Read(read));
         if self.lock_range_or_queue(key, sectors, RangeLockKind::Read) {
@@ -104,7 +114,13 @@ impl ReplicatedVolume {
         }
         let Some(VolumeOperation::Read(read)) = self.operations.get_mut(key) else { return };
         if has_data && let Some(request) = read.request.take() {
-            return self.submit_disk_request(env, key, request);
+            let is_strict = !read.has_failed_repair && self.has_identical_peer();
+            return self.submit_checked(
+                env,
+                key,
+                if is_strict { Access::Strict } else { Access::Normal },
+                request,
+            );
         }
         if self.state.connection < Conn::Connected || self.state.peer_disk != DiskState::UpToDate {
             return self.complete_read(env, key, Err(IoErrorKind::Medium.into()));
@@ -131,10 +147,25 @@ impl ReplicatedVolume {
         request: Request,
         result: Result<(), IoError>,
     ) {
+        let damage = result.err().filter(|error| self.is_repairable(error));
         let Some(VolumeOperation::Read(read)) = self.operations.get_mut(key) else {
             return request.abandon();
         };
+        let bytes = request.offset..request.offset + request.len;
         read.request = Some(request);
+        if damage.is_some() && read.repairs < REPAIRS_MAX {
+            read.repairs += 1;
+            let sectors = read.sectors();
+            self.release_range(key, &sectors);
+            return self.repair(env, bytes, Some(key));
+        }
+        // The disk stays attached, because the peer's copy is no better.
+        if let Some(error) = damage.filter(|_| read.has_failed_repair) {
+            if !is_mismatch(&error) {
+                self.notify(env, VolumeEvent::DiskIoError);
+            }
+            return self.complete_read(env, key, result);
+        }
         if result.is_err() {
             // The peer may have the data.
             self.handle_data_io_error(env);
@@ -144,6 +175,20 @@ impl ReplicatedVolume {
             return self.start_read(env, key);
         }
         self.complete_read(env, key, Ok(()));
+    }
+
+    pub(super) fn retry_read(
+        &mut self,
+        env: &mut VolumeContext<'_, '_>,
+        key: usize,
+        has_failed_repair: bool,
+    ) {
+        let Some(VolumeOperation::Read(read)) = self.operations.get_mut(key) else { return };
+        read.has_failed_repair = has_failed_repair;
+        let sectors = read.sectors();
+        if self.lock_range_or_queue(key, sectors, RangeLockKind::Read) {
+            self.start_read(env, key);
+        }
     }
 
     fn complete_read(&mut self, env: &mut VolumeContext<'_, '_>, key: usize, result: Result<(), IoError>) {

@@ -433,7 +433,7 @@ impl ReplicatedVolume {
         request: &Request,
         result: Result<(), IoError>,
     ) {
-        if result.is_err() {
+        if result.is_err_and(|error| request.op != block::Op::Read || !self.is_repairable(&error)) {
             self.fail_disk(env);
         }
         let has_disk = self.has_disk();
@@ -446,6 +446,9 @@ impl ReplicatedVolume {
         let is_current = self.resync.as_ref().is_some_and(|resync| resync.serial() == fetch.serial);
         if !is_current || !has_disk {
             return self.drop_fetch(key);
+        }
+        if fetch.stage == FetchStage::Reading && result.is_err() {
+            return self.send_block_request(env, key, DataPacket::RsDataRequest, Bufs::new());
         }
         if fetch.stage == FetchStage::Reading {
             return self.send_checksum_request(env, key, &request.bufs);

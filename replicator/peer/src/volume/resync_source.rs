@@ -162,11 +162,15 @@ impl ReplicatedVolume {
             self.remove_served_request(key);
             return self.send_resync_cancel(env, extent, id);
         }
-        if result.is_err() {
+        if let Err(error) = result {
             self.finish_serving(env, key);
             let seq = self.ids.next_seq();
             self.send_meta(env, MetaPacket::NegRsDreply(BlockAck { extent, id, seq }));
-            return self.handle_sync_read_error(env);
+            // The scrubber repairs damaged blocks, and a resync asks for them again.
+            if !self.is_repairable(&error) {
+                self.handle_sync_read_error(env);
+            }
+            return;
         }
         let parameters = env.link.as_ref().map(|link| link.parameters);
         let digest = |algorithm: Option<Algorithm>| algorithm.map(|a| buffer_copy::digest(a, &request.bufs));

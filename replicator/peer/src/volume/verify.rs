@@ -214,7 +214,7 @@ impl ReplicatedVolume {
     ) {
         let Some(VolumeOperation::Verify(pending)) = self.operations.try_remove(key) else { return };
         self.release_range(key, &pending.sectors);
-        if result.is_err() {
+        if result.is_err_and(|error| !self.is_repairable(&error)) {
             return self.fail_disk(env);
         }
         let algorithm = env.link.as_ref().and_then(|link| link.parameters.verify);
@@ -237,7 +237,7 @@ impl ReplicatedVolume {
                 self.config.resync_window_bytes,
             );
         }
-        let equal = buffer_copy::digest(algorithm, &request.bufs) == digest;
+        let equal = result.is_ok() && buffer_copy::digest(algorithm, &request.bufs) == digest;
         let mut reported_equal = equal;
         if !equal && count > 1 {
             // This result only ends the request. The differing blocks are reported individually later.

@@ -251,6 +251,7 @@ impl ReplicatedVolume {
             return self.finish_write(env, key);
         }
         let (op, serial) = (write.op, write.serial);
+        self.overtake_repairs(&sectors);
         self.check_congestion(env);
         let replicates_to_peer = self.replicates_to_peer() && env.link.is_some();
         let is_peer_up_to_date = replicates_to_peer && self.state.peer_disk == DiskState::UpToDate;

@@ -31,6 +31,8 @@ pub enum Invariant {
     ValidPackets,
     /// No user gets an error while up-to-date data is available.
     NoError,
+    /// Only blocks that were corrupted are reported, and they never cost a node its disk.
+    NoFalseAlarm,
     /// Nothing is written outside the data area, and memory use stays within its limits.
     Bounds,
 }

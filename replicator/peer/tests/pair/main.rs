@@ -31,6 +31,8 @@
 //! | 22 | memory is bounded | `Bounds`, test `flooding_peer_gets_backpressure` |
 //! | 23 | no peer causes a panic or a write outside the data | `Bounds`, `hostile`; fuzzers `drbd-packets`, `drbd-bitmaps`, `replica` |
 //! | 24 | all of these hold with older peers | one seed in seven uses version 95, and one uses 100 (`ValidPackets`); handshake tests |
+//! | 25 | corruption is repaired, and neither returned nor spread | `SingleCopyView`, `NoError` and `DisksIdentical`, with corruptions |
+//! | 26 | a crash causes no checksum error | `NoFalseAlarm` |
 //!
 //! `SEED=7 TRACE=1 cargo test -p plinth-replicator-peer --test pair` traces one seed.
 
@@ -203,4 +205,32 @@ fn each_mutation_is_detected_by_its_invariant() {
 #[test]
 fn ahead_mode_on_slow_link_returns_to_sync() {
     run_seeds(25, |plan| SimPlan { link_failures: (plan.seed % 3) as u32, ahead: true, ..plan });
+}
+
+#[test]
+fn corruption_is_repaired_during_crashes_and_resyncs() {
+    run_seeds(24, |plan| {
+        let (primaries, faults) = (1 + plan.seed as usize % 2, plan.seed as u32 / 6 % 4);
+        SimPlan {
+            primaries,
+            checksums: true,
+            corruptions: 12,
+            crashes: faults,
+            link_failures: faults,
+            ..plan
+        }
+    });
+}
+
+#[test]
+fn crashes_cause_no_checksum_errors() {
+    run_seeds(12, |plan| {
+        let plan =
+            SimPlan { primaries: 1 + plan.seed as usize % 2, checksums: true, link_failures: 2, ..plan };
+        match plan.seed / 2 % 3 {
+            0 => SimPlan { blackouts: 2, crashes: 1, ..plan },
+            1 => SimPlan { crashes: 3, discards: true, ..plan },
+            _ => SimPlan { admin_actions: 3, ..plan },
+        }
+    });
 }

@@ -1,5 +1,5 @@
 //! Bugs that can be injected around the state machines to test the simulation's checks. None of this is in the product: the
-//! simulation alters packets, disk I/O and completions in transit.
+//! simulation alters packets, disk I/O and completions in transit, or uses a test feature of the checksum layer.
 
 use std::fmt;
 
@@ -50,6 +50,10 @@ pub enum Mutation {
     WrongDigest,
     /// An error on one disk reaches the user, although the other disk has the data.
     PropagateErrors,
+    /// A mechanism of the checksum layer is disabled.
+    Checksums(checksums::Mutation),
+    /// The peer's copy of a corrupt block is useless.
+    SkipRepair,
 }
 
 use Mutation::*;
@@ -59,9 +63,22 @@ pub fn all() -> Vec<(Mutation, Invariant, SimPlan)> {
     let plan = SimPlan::new(0);
     let dual_primary = SimPlan { primaries: 2, ..plan };
     let with_outages = SimPlan { link_failures: 3, blackouts: 2, ..plan };
+    let corrupting = SimPlan { checksums: true, corruptions: 20, ..plan };
     let case =
         |mutation, check, plan: SimPlan| (mutation, check, SimPlan { mutation: Some(mutation), ..plan });
     vec![
+        case(Checksums(checksums::Mutation::SkipVerification), Invariant::SingleCopyView, corrupting),
+        case(
+            Checksums(checksums::Mutation::TrustDirtyPages),
+            Invariant::NoFalseAlarm,
+            SimPlan { checksums: true, crashes: 3, ..plan },
+        ),
+        case(
+            Checksums(checksums::Mutation::TrustAnyCopy),
+            Invariant::SingleCopyView,
+            SimPlan { crashes: 3, ..corrupting },
+        ),
+        case(SkipRepair, Invariant::NoError, corrupting),
         case(CompleteEarly, Invariant::WriteOnBothDisks, plan),
         case(SkipFlush, Invariant::Durable, SimPlan { blackouts: 2, link_failures: 2, ..plan }),
         case(MixEpochs, Invariant::EpochOrder, SimPlan { crashes: 4, ..plan }),
@@ -97,12 +114,23 @@ impl PairSimulation {
         self.mutation == Some(mutation)
     }
 
+    pub fn mutate_node(&mut self, node: usize) {
+        self.nodes[node].faults = self.mutation;
+        if let (Some(Checksums(mutation)), Some(checksums)) = (self.mutation, &self.nodes[node].checksums) {
+            checksums.device.mutate(Some(mutation));
+        }
+    }
+
     /// Applies the active mutation to an outgoing packet. Returns `None` if the packet is dropped.
     pub fn mutate_outgoing_packet(&mut self, to: usize, packet: SimPacket) -> Option<SimPacket> {
         let Some(mutation) = self.mutation else { return Some(packet) };
         Some(match (mutation, packet) {
             (DropState, SimPacket::Data(DataPacket::State(_), _)) if to == 1 => return None,
             (DropBarrier, SimPacket::Data(DataPacket::Barrier(_), _)) => return None,
+            (SkipRepair, SimPacket::Data(DataPacket::DataReply(mut head), bytes)) => {
+                head.flags = replicator_wire::DpFlags::STALE;
+                SimPacket::Data(DataPacket::DataReply(head), vec![0xaa; bytes.len()])
+            }
             (SkipRetry, SimPacket::Meta(MetaPacket::RetryWrite(ack))) => {
                 SimPacket::Meta(MetaPacket::Superseded(ack))
             }

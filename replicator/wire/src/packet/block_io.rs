@@ -14,7 +14,7 @@ pub struct DataHead {
     pub id: BlockId,
     /// The sequence number; 0 in replies.
     pub seq: Seq,
-    /// The write's flags; none in replies.
+    /// The write's flags. Replies have none, except for a repair.
     pub flags: DpFlags,
 }
 

@@ -27,6 +27,8 @@ pub enum DataPacket {
     Bitmap(u32),
     /// This many bytes of run-length encoded bitmap.
     CompressedBitmap(u32),
+    /// The state of the sender's checksums, with the length of the payload. It needs [`crate::PlinthFeatures::INTEGRITY`].
+    IntegrityReport(u32),
     /// No more requests will follow soon, so the receiver should start its queued requests.
     UnplugRemote,
     /// A read by a diskless node.
@@ -105,6 +107,7 @@ impl DataPacket {
             Command::Barrier => DataPacket::Barrier(BarrierId(reader.array()?)),
             Command::Bitmap => DataPacket::Bitmap(frame.payload),
             Command::CompressedBitmap => DataPacket::CompressedBitmap(frame.payload),
+            Command::IntegrityReport => DataPacket::IntegrityReport(frame.payload),
             Command::UnplugRemote => DataPacket::UnplugRemote,
             Command::DataRequest => DataPacket::DataRequest(BlockRequest::decode(reader, format)?),
             Command::RsDataRequest => DataPacket::RsDataRequest(BlockRequest::decode(reader, format)?),
@@ -169,6 +172,7 @@ impl DataPacket {
             DataPacket::Barrier(_) => Command::Barrier,
             DataPacket::Bitmap(_) => Command::Bitmap,
             DataPacket::CompressedBitmap(_) => Command::CompressedBitmap,
+            DataPacket::IntegrityReport(_) => Command::IntegrityReport,
             DataPacket::UnplugRemote => Command::UnplugRemote,
             DataPacket::DataRequest(_) => Command::DataRequest,
             DataPacket::RsDataRequest(_) => Command::RsDataRequest,
@@ -203,9 +207,10 @@ impl DataPacket {
             DataPacket::Data(head) | DataPacket::DataReply(head) | DataPacket::RsDataReply(head) => {
                 head.extent.bytes()
             }
-            DataPacket::Bitmap(len) | DataPacket::CompressedBitmap(len) | DataPacket::WriteSame(_, len) => {
-                *len
-            }
+            DataPacket::Bitmap(len)
+            | DataPacket::CompressedBitmap(len)
+            | DataPacket::IntegrityReport(len)
+            | DataPacket::WriteSame(_, len) => *len,
             _ => 0,
         }
     }
@@ -232,7 +237,10 @@ impl DataPacket {
                 out.put(id);
                 out.u32(0);
             }
-            DataPacket::Bitmap(_) | DataPacket::CompressedBitmap(_) | DataPacket::UnplugRemote => {}
+            DataPacket::Bitmap(_)
+            | DataPacket::CompressedBitmap(_)
+            | DataPacket::IntegrityReport(_)
+            | DataPacket::UnplugRemote => {}
             DataPacket::DataRequest(request)
             | DataPacket::RsDataRequest(request)
             | DataPacket::RsThinReq(request)

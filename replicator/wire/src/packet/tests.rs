@@ -210,6 +210,7 @@ fn one_of_each(random: &mut SeededRandom, format: &WireFormat) -> Vec<DataPacket
         DataPacket::RsDataReply(resync),
         DataPacket::Barrier(BarrierId([1, 2, 3, 4])),
         DataPacket::Bitmap(format.bitmap_bytes_max() as u32),
+        DataPacket::IntegrityReport(2 + random.below(4000) as u32),
         DataPacket::CompressedBitmap(2 + random.below(4000) as u32),
         DataPacket::UnplugRemote,
         DataPacket::DataRequest(request),

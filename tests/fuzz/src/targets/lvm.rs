@@ -44,6 +44,20 @@ pub const BACKUP: FuzzTarget = FuzzTarget {
     run: clvm_backup::fuzz,
 };
 
+pub const MIRROR_STREAM: FuzzTarget = FuzzTarget {
+    name: "mirror-stream",
+    description: "what a mirror or a restore receives",
+    input_bytes_max: 1024,
+    run: pool_mirror::fuzz,
+};
+
+pub const CHECKSUM_STORE: FuzzTarget = FuzzTarget {
+    name: "checksum-store",
+    description: "the checksum file of a replica or a pool",
+    input_bytes_max: 512,
+    run: checksums::fuzz,
+};
+
 pub const POOL_CATALOG: FuzzTarget = FuzzTarget {
     name: "pool-catalog",
     description: "the records of a storage pool's catalog",

@@ -85,6 +85,8 @@ pub const TARGETS: &[FuzzTarget] = &[
     lvm::SNAPSHOT,
     lvm::THIN,
     lvm::POOL_CATALOG,
+    lvm::MIRROR_STREAM,
+    lvm::CHECKSUM_STORE,
     lvm::RAID,
     lvm::RECORD,
     lvm::BACKUP,

@@ -70,8 +70,13 @@ impl PairSimulation {
         self.incarnations[node] += 1;
         let now = self.time.now();
         let (disk, seed) = (self.nodes[node].disk.clone(), self.random.next_u64());
-        self.nodes[node] = SimNode::start(disk, self.config, seed, now);
-        self.nodes[node].faults = self.mutation;
+        let store = self.nodes[node].checksums.take().map(|checksums| checksums.store);
+        let old = std::mem::replace(
+            &mut self.nodes[node],
+            SimNode::start_with_store(disk, store, self.config, seed, now),
+        );
+        self.nodes[node].corrupted = old.corrupted;
+        self.mutate_node(node);
         if self.is_blackout && self.was_target[node] && self.is_powered_off[1 - node] {
             // Try to promote the interrupted resync target, as a careless administrator might.
             self.nodes[node].call(now, |r, cx| r.promote(cx, 0, false));

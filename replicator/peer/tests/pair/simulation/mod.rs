@@ -2,6 +2,7 @@
 
 mod admin;
 mod arbiter;
+mod corruption;
 mod crashes;
 mod disk_checks;
 mod disk_faults;
@@ -10,7 +11,7 @@ mod output;
 mod split_brain;
 mod workload;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -57,6 +58,10 @@ pub struct SimPlan {
     pub blackouts: u32,
     /// How often a disk fails.
     pub disk_errors: u32,
+    /// Both disks have checksums.
+    pub checksums: bool,
+    /// How often a block is silently corrupted.
+    pub corruptions: u32,
     /// The number of administrator actions.
     pub admin_actions: u32,
     /// The number of verify runs.
@@ -146,6 +151,8 @@ pub enum SimEvent {
     Promote(usize),
     AdminAction,
     Verify,
+    Corrupt,
+    Scrub,
     /// A disk starts to fail.
     DiskError,
     /// A disk is reattached.
@@ -206,6 +213,8 @@ pub struct PairSimulation {
     primary_lost_at: [u64; 2],
     /// The node whose disk is failing.
     failing_disk_node: Option<usize>,
+    /// The offsets of the blocks that were silently corrupted on each disk.
+    ever_corrupted: [BTreeSet<u64>; 2],
     registers: BTreeMap<u64, BlockRegister>,
     pending_requests: BTreeMap<u64, (usize, workload::UserRequest)>,
     /// A logical clock for the users' history, which counts all their actions.
@@ -282,8 +291,24 @@ impl PairSimulation {
         if plan.mutation == Some(Mutation::MixEpochs) {
             config.ordering = WriteOrdering::None;
         }
-        let mut node =
-            |n: u64| SimNode::start(disk(random.next_u64()), config, plan.seed * 2 + n, Mono::ZERO);
+        let store = |n| {
+            plan.checksums.then(|| {
+                FaultDevice::new(FaultConfig::harsh(
+                    checksums::store_bytes(EXTENTS * EXTENT),
+                    512,
+                    !plan.seed ^ n,
+                ))
+            })
+        };
+        let mut node = |n: u64| {
+            SimNode::start_with_store(
+                disk(random.next_u64()),
+                store(n),
+                config,
+                plan.seed * 2 + n,
+                Mono::ZERO,
+            )
+        };
         let nodes = [node(0), node(1)];
         PairSimulation {
             plan,
@@ -314,6 +339,7 @@ impl PairSimulation {
             has_failed: [false; 2],
             primary_lost_at: [0; 2],
             failing_disk_node: None,
+            ever_corrupted: Default::default(),
             registers: BTreeMap::new(),
             pending_requests: BTreeMap::new(),
             clock: 0,
@@ -340,7 +366,7 @@ impl PairSimulation {
         Invariant::ValidPackets
             .check(self.refused.is_empty(), || format!("{:?}: {:?}", self.plan, self.refused));
         self.check_disks_identical();
-        if self.plan.admin_actions > 0 || self.plan.drbd {
+        if (self.plan.admin_actions > 0 || self.plan.drbd) && !self.plan.checksums {
             self.corrupt_and_verify();
         }
     }
@@ -362,7 +388,7 @@ impl PairSimulation {
 
     fn schedule_faults(&mut self) {
         let plan = self.plan;
-        let all: [(u32, fn() -> SimEvent); 9] = [
+        let all: [(u32, fn() -> SimEvent); 11] = [
             (plan.link_failures, || SimEvent::LinkDown),
             (plan.crashes, || SimEvent::Crash),
             (plan.admin_actions, || SimEvent::AdminAction),
@@ -372,6 +398,8 @@ impl PairSimulation {
             (plan.disk_errors, || SimEvent::DiskError),
             (plan.verifies, || SimEvent::Verify),
             (plan.grows.into(), || SimEvent::Grow(0)),
+            (plan.corruptions, || SimEvent::Corrupt),
+            (plan.checksums.into(), || SimEvent::Scrub),
         ];
         for (count, event) in all {
             for _ in 0..count {
@@ -385,7 +413,7 @@ impl PairSimulation {
         }
         self.postponements = if self.random.one_in(3) { 0 } else { 100 };
         self.mutation = plan.mutation;
-        self.nodes.iter_mut().for_each(|node| node.faults = plan.mutation);
+        (0..2).for_each(|node| self.mutate_node(node));
     }
 
     /// Reconnects the nodes, and runs until they are idle.
@@ -440,6 +468,11 @@ impl PairSimulation {
     fn are_idle(&self) -> bool {
         let connected = |n: &SimNode| n.resource.state(0).is_some_and(|s| s.connection == Conn::Connected);
         self.nodes.iter().all(|n| connected(n) && n.resource.is_idle() && n.disk.next_due().is_none())
+            && self
+                .nodes
+                .iter()
+                .flat_map(|node| &node.checksums)
+                .all(|checksums| checksums.store.next_due().is_none())
     }
 
     /// Whether both nodes are connected and up to date.
@@ -478,6 +511,11 @@ impl PairSimulation {
     fn handle_sim_event(&mut self, event: SimEvent) {
         let now = self.time.now();
         match event {
+            SimEvent::LinkDown | SimEvent::Crash if self.depends_on_peer() => {
+                self.time.after(us(5000), event);
+            }
+            SimEvent::Corrupt => self.corrupt(),
+            SimEvent::Scrub => self.scrub(),
             SimEvent::Connect => self.connect(),
             SimEvent::NoticeDisconnect(node, connection) => self.notice_disconnect(node, connection),
             SimEvent::Deliver { to, data, connection } => self.deliver(to, data, connection),

@@ -53,6 +53,8 @@ impl PairSimulation {
                 trace_event!(self, "{node} has the reply to its disconnect request: {result:?}");
             }
             VolumeEvent::DiskFailed => {
+                Invariant::NoFalseAlarm
+                    .check(!self.plan.checksums, || format!("{:?}: {node} has detached its disk", self.plan));
                 self.has_failed[node] = true;
                 // The peer's disk is now the only one, so it must not fail.
                 self.nodes[1 - node].disk.clear_all();

@@ -93,8 +93,17 @@ impl PairSimulation {
         let result = if injects_error { Err(block::IoErrorKind::Medium.into()) } else { result };
         // Errors are allowed if the only disk is failing, or was still waiting for its data from the peer.
         let is_only_copy = state.connection < Conn::Connected || state.peer_disk != DiskState::UpToDate;
+        let has_corrupt_block = |node: usize| {
+            request.op == Op::Read
+                && self.ever_corrupted[node]
+                    .range(request.offset..request.offset + request.len)
+                    .next()
+                    .is_some()
+        };
         let may_fail = self.plan.self_fences
-            || is_only_copy && (self.plan.disk_errors > 0 || state.disk < DiskState::UpToDate);
+            || state.disk < DiskState::UpToDate && has_corrupt_block(1 - node)
+            || is_only_copy
+                && (self.plan.disk_errors > 0 || has_corrupt_block(node) || state.disk < DiskState::UpToDate);
         request.complete(result);
         for (id, request) in self.users.take() {
             if request.result.is_ok() {
@@ -129,7 +138,9 @@ impl PairSimulation {
             UserRequest::Read { blocks, started_at } => {
                 for (&block, bytes) in blocks.iter().zip(request.bufs[0].chunks(BLOCK as usize)) {
                     let value = u64::from_le_bytes(bytes[..8].try_into().unwrap());
-                    assert!(bytes.chunks(8).all(|word| word == &bytes[..8]), "{:?}: a torn block", self.plan);
+                    Invariant::SingleCopyView.check(bytes[8..] == bytes[..bytes.len() - 8], || {
+                        format!("{:?}: block {block} is torn", self.plan)
+                    });
                     self.check_read(block, value, started_at, now);
                 }
             }

@@ -1,0 +1,274 @@
+//! The rules for a mirror's record and its roles.
+
+use std::collections::BTreeSet;
+
+use super::{
+    COPY_PREFIX, MIRRORS_MAX, Mirror, MirrorCopy, MirrorEdit, MirrorRole, MirrorSettings, Receiver,
+    TransferEdit, key_bytes,
+};
+use crate::error::check_limit;
+use crate::stream::TransferScope;
+use crate::transaction::Planner;
+use crate::{Change, ErrorKind, PoolResult, Secret, names};
+
+/// A destination's target age until its source has sent one.
+const FIRST_COPY_AGE_SECONDS: u64 = 86_400;
+
+impl Mirror {
+    fn snapshot_names(&self) -> BTreeSet<&String> {
+        self.copies().chain(&self.history).map(|copy| &copy.name).collect()
+    }
+
+    /// Adds the newest copy to the history, regardless of its interval.
+    pub(super) fn retain_newest(&mut self) {
+        let newest = self.copies().last().filter(|copy| !self.history.contains(copy)).cloned();
+        self.history.extend(newest);
+    }
+}
+
+impl Planner<'_> {
+    /// Stores a mirror's record, and deletes the snapshots of the copies that it no longer lists.
+    pub(super) fn put_mirror(&mut self, name: &str, new: Mirror) {
+        let old = self.catalog.mirrors.get(name);
+        if old != Some(&new) {
+            old.into_iter().for_each(|old| self.delete_copies(old, &new.snapshot_names()));
+            self.change(Change::Mirror(name.to_owned(), Some(new)));
+        }
+    }
+
+    fn delete_copies(&mut self, mirror: &Mirror, kept: &BTreeSet<&String>) {
+        for name in mirror.snapshot_names().difference(kept) {
+            for volume in mirror.local_volumes() {
+                self.delete_snapshot(&crate::api::SnapshotName { volume, name: (*name).clone() });
+            }
+        }
+    }
+
+    /// The existing record with a new key and new settings, or else a new record with `role`.
+    fn configured(
+        &self,
+        name: &str,
+        role: MirrorRole,
+        key: &Secret,
+        settings: MirrorSettings,
+    ) -> PoolResult<Mirror> {
+        let mirrors = &self.catalog.mirrors;
+        names::check("mirror", name).and_then(|()| key_bytes(key))?;
+        let (key, max_age) = (key.clone(), settings.check()?);
+        let is_same_side =
+            |other: &Mirror| std::mem::discriminant(&other.settings) == std::mem::discriminant(&settings);
+        if let Some((other, _)) =
+            mirrors.iter().find(|(other, mirror)| *other != name && mirror.key == key && is_same_side(mirror))
+        {
+            return Err(ErrorKind::InUse.error(format!(
+                "mirror {other} uses this key; run `plinth mirror accept` once for each mirror"
+            )));
+        }
+        let Some(old) = mirrors.get(name) else {
+            check_limit(mirrors.len() + 1, MIRRORS_MAX, "mirrors in the pool")?;
+            let (volumes, base, pending, history) = Default::default();
+            let (created, max_age_seconds) = (self.context.now, max_age.unwrap_or(FIRST_COPY_AGE_SECONDS));
+            return Ok(Mirror {
+                role,
+                key,
+                settings,
+                volumes,
+                max_age_seconds,
+                created,
+                base,
+                pending,
+                history,
+            });
+        };
+        if !is_same_side(old) {
+            return Err(ErrorKind::Exists.error(format!(
+                "mirror {name} has the role \"{}\" here; run this command at the other site, or choose another name",
+                old.role
+            )));
+        }
+        let new =
+            Mirror { key, settings, max_age_seconds: max_age.unwrap_or(old.max_age_seconds), ..old.clone() };
+        if new.local_volumes() != old.local_volumes() {
+            return Err(ErrorKind::Refused.error("the prefix cannot change after the first copy"));
+        }
+        Ok(new)
+    }
+
+    fn mapped_volume(&self, mirror: &Mirror) -> Option<String> {
+        mirror
+            .local_volumes()
+            .into_iter()
+            .find(|name| self.catalog.volume(name).is_ok_and(|volume| !volume.mappings.is_empty()))
+    }
+
+    pub fn edit_mirror(&mut self, name: &str, edit: &MirrorEdit) -> PoolResult {
+        let catalog = self.catalog;
+        let mirror = match edit {
+            MirrorEdit::Create(key, settings, volumes) => {
+                let mirror = self.configured(
+                    name,
+                    MirrorRole::Source,
+                    key,
+                    MirrorSettings::Outgoing(settings.clone()),
+                )?;
+                if catalog.mirrors.contains_key(name) && mirror.volumes != volumes.iter().cloned().collect() {
+                    return Err(ErrorKind::Exists.error(format!(
+                        "mirror {name} already exists with other volumes, and they cannot change"
+                    )));
+                }
+                if catalog.mirrors.contains_key(name) {
+                    mirror
+                } else {
+                    Mirror { volumes: self.volume_group(volumes)?, ..mirror }
+                }
+            }
+            MirrorEdit::Accept(key, settings) => self.configured(
+                name,
+                MirrorRole::Destination,
+                key,
+                MirrorSettings::Incoming(settings.clone()),
+            )?,
+            MirrorEdit::Promote => self.promoted(name)?,
+            MirrorEdit::FailBack(key, settings) => {
+                let mirror = self.configured(
+                    name,
+                    MirrorRole::FailingBack,
+                    key,
+                    MirrorSettings::Outgoing(settings.clone()),
+                )?;
+                if mirror.role == MirrorRole::Source {
+                    self.prepare_failback(&mirror)?;
+                }
+                Mirror { role: MirrorRole::FailingBack, ..mirror }
+            }
+            MirrorEdit::Delete => {
+                let Some(old) = catalog.mirrors.get(name) else { return Ok(()) };
+                if matches!(old.settings, MirrorSettings::Outgoing(_)) {
+                    self.delete_copies(old, &BTreeSet::new());
+                }
+                self.abort_stream(Receiver::Mirror(name.to_owned()));
+                self.change(Change::Mirror(name.to_owned(), None));
+                return Ok(());
+            }
+        };
+        self.put_mirror(name, mirror);
+        Ok(())
+    }
+
+    fn promoted(&mut self, name: &str) -> PoolResult<Mirror> {
+        let mut mirror = self.catalog.mirror(name)?.clone();
+        match mirror.role {
+            _ if mirror.volumes.is_empty() => {
+                return Err(ErrorKind::Refused.error(format!("mirror {name} has no complete copy yet")));
+            }
+            MirrorRole::Destination => {
+                mirror.role = MirrorRole::Promoted;
+                mirror.retain_newest();
+            }
+            MirrorRole::FailingBack => mirror.role = MirrorRole::Source,
+            MirrorRole::Source | MirrorRole::Promoted => {}
+        }
+        self.abort_stream(Receiver::Mirror(name.to_owned()));
+        Ok(mirror)
+    }
+
+    /// Preserves the writes that never reached the other site.
+    fn prepare_failback(&mut self, mirror: &Mirror) -> PoolResult {
+        if let Some(volume) = self.mapped_volume(mirror) {
+            return Err(ErrorKind::InUse.error(format!(
+                "a failback replaces the contents of volume {volume}; unmount it at this site, and run `plinth volume unmap` first"
+            )));
+        }
+        if let Some(other) = self.other_receiver(mirror) {
+            return Err(ErrorKind::InUse.error(format!("mirror {other} already receives these volumes")));
+        }
+        self.take_snapshots(&mirror.volumes, &format!("before-failback-{}", self.context.sequence), None)
+    }
+
+    /// A mirror that receives some of the volumes that `sender` sends.
+    fn other_receiver(&self, sender: &Mirror) -> Option<&String> {
+        let overlaps = |other: &Mirror| {
+            other.role.is_receiving() && !other.local_volumes().is_disjoint(&sender.local_volumes())
+        };
+        self.catalog.mirrors.iter().find(|(_, other)| overlaps(other)).map(|(name, _)| name)
+    }
+
+    fn take_copy(&mut self, name: &str, hands_over: bool) -> PoolResult {
+        let (mut mirror, now) = (self.catalog.mirror(name)?.clone(), self.context.now);
+        if mirror.pending.is_some() || mirror.role.is_receiving() {
+            return Ok(());
+        }
+        let copy = format!("{COPY_PREFIX}{now}-{:08x}", self.context.entropy.next_u64() as u32);
+        self.take_snapshots(&mirror.local_volumes(), &copy, None)?;
+        mirror.pending = Some(MirrorCopy { name: copy, taken: now, stored: now });
+        if hands_over
+            && mirror.role == MirrorRole::Promoted
+            && self.mapped_volume(&mirror).is_none()
+            && self.other_receiver(&mirror).is_none()
+        {
+            mirror.role = MirrorRole::Destination;
+            mirror.retain_newest();
+        }
+        self.put_mirror(name, mirror);
+        Ok(())
+    }
+
+    pub fn edit_transfer(&mut self, edit: &TransferEdit) -> PoolResult {
+        match edit {
+            TransferEdit::TakeCopy(name, hands_over) => self.take_copy(name, *hands_over)?,
+            TransferEdit::Confirm(name) => {
+                let mirror = self.catalog.mirror(name)?;
+                self.put_mirror(
+                    name,
+                    Mirror { base: mirror.copies().last().cloned(), pending: None, ..mirror.clone() },
+                );
+            }
+            TransferEdit::DropPending(name) => {
+                self.put_mirror(name, Mirror { pending: None, ..self.catalog.mirror(name)?.clone() })
+            }
+            TransferEdit::Begin(scope, header) => self.begin_stream(scope, header)?,
+            TransferEdit::Checkpoint(receiver, position) => {
+                let stream = self
+                    .catalog
+                    .streams
+                    .get(receiver)
+                    .map(|stream| super::PartialStream { position: *position, ..stream.clone() });
+                self.change(Change::Stream(receiver.clone(), stream));
+            }
+            TransferEdit::Commit(scope, completion) => self.commit_stream(scope, *completion)?,
+            TransferEdit::Abort(receiver) => self.abort_stream(receiver.clone()),
+        }
+        if matches!(edit, TransferEdit::Commit(TransferScope::Restore { .. }, _)) {
+            self.protect_mirrors()
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Refuses the changes of an ordinary edit that would break a mirror.
+    pub fn protect_mirrors(&self) -> PoolResult {
+        for (name, mirror) in &self.catalog.mirrors {
+            let volumes = mirror.local_volumes();
+            for change in self.transaction.changes.iter().rev() {
+                let reason = match change {
+                    Change::Volume(volume, None) if volumes.contains(volume) => {
+                        format!("volume {volume} belongs to mirror {name}; run `plinth mirror delete` first")
+                    }
+                    Change::Volume(volume, _) if mirror.role.is_receiving() && volumes.contains(volume) => {
+                        format!(
+                            "volume {volume} receives mirror {name}, so it cannot be mapped or changed; see `plinth mirror test` and `promote`"
+                        )
+                    }
+                    Change::Snapshot((volume, snapshot), None)
+                        if volumes.contains(volume) && mirror.copies().any(|copy| copy.name == *snapshot) =>
+                    {
+                        format!("mirror {name} needs snapshot {volume}@{snapshot} for its next transfer")
+                    }
+                    _ => continue,
+                };
+                return Err(ErrorKind::InUse.error(reason));
+            }
+        }
+        Ok(())
+    }
+}

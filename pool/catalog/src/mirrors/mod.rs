@@ -1,0 +1,204 @@
+//! Asynchronous mirrors. Each site has a record, and the site that created the volumes makes all connections.
+//!
+//! ```text
+//!   first site:   Source ───────────────────────── failback ─▶ FailingBack ─ commits the final copy ─▶ Source
+//!   second site:  Destination ─ promote ─▶ Promoted ─ unmapped; takes the final copy ─▶ Destination
+//! ```
+//!
+//! Invariants, which pool/store's simulation checks:
+//! 1. A receiver's volumes always hold one complete copy, and cannot be mapped. A stream goes to hidden devices until one commit.
+//! 2. Both sites share a copy, because the sender keeps its `base` until the receiver is known to have `pending`.
+//! 3. A destination's history advances only with its own clock, so no request can shorten it.
+
+mod edits;
+mod receiving;
+mod settings;
+
+use std::collections::BTreeSet;
+use std::fmt;
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use crate::stream::{Completion, StreamHeader, TransferScope};
+use crate::{Catalog, ErrorKind, PoolResult, Secret};
+pub use settings::{
+    DEFAULT_PORT, IncomingSettings, MirrorSettings, MirrorUrl, OutgoingSettings, key_bytes, new_key,
+};
+
+/// The maximum number of mirrors in a pool, and also of unfinished restores.
+pub const MIRRORS_MAX: usize = 64;
+/// Starts the names of a mirror's snapshots.
+const COPY_PREFIX: &str = "mirror-";
+
+/// What one site does in a mirror.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum MirrorRole {
+    /// It sends its volumes.
+    Source,
+    /// It is the former source, and fetches the changes of the promoted copy.
+    FailingBack,
+    /// It receives the volumes.
+    Destination,
+    /// It is the former destination, and its hosts may write.
+    Promoted,
+}
+
+impl MirrorRole {
+    /// Whether the other site's data replaces this site's.
+    pub fn is_receiving(self) -> bool {
+        matches!(self, MirrorRole::Destination | MirrorRole::FailingBack)
+    }
+}
+
+impl fmt::Display for MirrorRole {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            MirrorRole::Source => "source",
+            MirrorRole::FailingBack => "failing back",
+            MirrorRole::Destination => "destination",
+            MirrorRole::Promoted => "promoted",
+        })
+    }
+}
+
+/// Snapshots of all of a mirror's volumes from one instant. Times are in Unix seconds.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MirrorCopy {
+    /// The name of the snapshots.
+    pub name: String,
+    /// When they were taken.
+    pub taken: u64,
+    /// When this site stored them.
+    pub stored: u64,
+}
+
+/// One site's record of a mirror.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Mirror {
+    /// What this site does.
+    pub role: MirrorRole,
+    /// The key that both sites have.
+    pub key: Secret,
+    /// The administrator's settings.
+    pub settings: MirrorSettings,
+    /// The volumes, by their names at the first site. A receiver has none before its first copy.
+    pub volumes: BTreeSet<String>,
+    /// The age from which the last copy is reported as too old.
+    pub max_age_seconds: u64,
+    /// The creation time, in Unix seconds.
+    pub created: u64,
+    /// The last copy that both sites have.
+    pub base: Option<MirrorCopy>,
+    /// A newer copy that this site is sending.
+    pub pending: Option<MirrorCopy>,
+    /// The copies that a destination retains, oldest first.
+    pub history: Vec<MirrorCopy>,
+}
+
+impl Mirror {
+    /// The copies that a stream may start from, oldest first.
+    pub fn copies(&self) -> impl Iterator<Item = &MirrorCopy> {
+        self.base.iter().chain(&self.pending)
+    }
+
+    /// This site's name for a volume.
+    pub fn local_name(&self, volume: &str) -> String {
+        match &self.settings {
+            MirrorSettings::Incoming(settings) => format!("{}{volume}", settings.prefix),
+            MirrorSettings::Outgoing(_) => volume.to_owned(),
+        }
+    }
+
+    /// This site's names for the volumes.
+    pub fn local_volumes(&self) -> BTreeSet<String> {
+        self.volumes.iter().map(|volume| self.local_name(volume)).collect()
+    }
+}
+
+/// Where a stream is received.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Receiver {
+    /// A mirror.
+    Mirror(String),
+    /// The volume of a restore.
+    Restore(String),
+}
+
+impl TransferScope {
+    /// Where this transfer may write.
+    pub fn receiver(&self) -> PoolResult<Receiver> {
+        match self {
+            TransferScope::Mirror(name, _) => Ok(Receiver::Mirror(name.clone())),
+            TransferScope::Restore { volume, .. } => Ok(Receiver::Restore(volume.clone())),
+            TransferScope::Backup { .. } => Err(ErrorKind::Forbidden.error("a backup cannot write")),
+        }
+    }
+}
+
+/// A stream that has been received in part.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PartialStream {
+    /// What it contains.
+    pub header: StreamHeader,
+    /// The hidden device of each volume.
+    pub devices: Vec<u32>,
+    /// Everything before this position is on stable storage.
+    pub position: u64,
+}
+
+/// An administrator's change to a mirror.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum MirrorEdit {
+    /// Creates the source's record for these volumes, or replaces its key and settings.
+    Create(Secret, OutgoingSettings, Vec<String>),
+    /// Creates the destination's record, or replaces its key and settings.
+    Accept(Secret, IncomingSettings),
+    /// Stops receiving, so that the volumes can be mapped.
+    Promote,
+    /// Makes the first site receive. A site that was rebuilt gets a new record.
+    FailBack(Secret, OutgoingSettings),
+    /// Deletes the record. The volumes and a destination's snapshots remain.
+    Delete,
+}
+
+/// A change that only a transfer makes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum TransferEdit {
+    /// Takes a mirror's next copy. The flag is that of [`crate::stream::TransferRequest::Offer`].
+    TakeCopy(String, bool),
+    /// Records that the other site has a mirror's pending copy.
+    Confirm(String),
+    /// Deletes a mirror's pending copy, which the other site does not have.
+    DropPending(String),
+    /// Creates the hidden devices for a stream, unless a mirror can resume it.
+    Begin(TransferScope, StreamHeader),
+    /// Records a durable position.
+    Checkpoint(Receiver, u64),
+    /// Replaces the volumes with the hidden devices, which must be durable.
+    Commit(TransferScope, Completion),
+    /// Deletes the hidden devices.
+    Abort(Receiver),
+}
+
+impl Catalog {
+    /// Looks up a mirror.
+    pub fn mirror(&self, name: &str) -> PoolResult<&Mirror> {
+        self.mirrors.get(name).ok_or_else(|| {
+            ErrorKind::NotFound.error(format!("mirror {name:?} does not exist; see `plinth mirror list`"))
+        })
+    }
+
+    /// The ID of a snapshot's contents.
+    pub fn snapshot_id(&self, volume: &str, name: &str) -> PoolResult<u64> {
+        let own = self.volume(volume)?.id.wrapping_add(self.snapshot(volume, name)?.sequence);
+        Ok(self.received_ids.get(&(volume.to_owned(), name.to_owned())).copied().unwrap_or(own))
+    }
+
+    /// Looks up a snapshot that must have the contents `id`.
+    pub fn identified_snapshot(&self, volume: &str, name: &str, id: u64) -> Option<&crate::Snapshot> {
+        self.snapshot(volume, name).ok().filter(|_| self.snapshot_id(volume, name) == Ok(id))
+    }
+}

@@ -1,0 +1,189 @@
+//! The rules for receiving a stream, whose sender is not trusted.
+
+use super::{
+    COPY_PREFIX, MIRRORS_MAX, Mirror, MirrorCopy, MirrorRole, MirrorSettings, PartialStream, Receiver,
+};
+use crate::error::check_limit;
+use crate::stream::{Completion, StreamHeader, TransferScope, invalid};
+use crate::transaction::Planner;
+use crate::{Change, ErrorKind, PoolResult, SNAPSHOTS_MAX, Snapshot, VOLUMES_MAX, Volume, names};
+
+impl Mirror {
+    /// Fails unless this site receives.
+    pub fn check_receiving(role: MirrorRole) -> PoolResult {
+        if role.is_receiving() {
+            return Ok(());
+        }
+        Err(ErrorKind::Refused.error("the copy was promoted, so it accepts no more data; use `plinth mirror failback` or `plinth mirror delete`"))
+    }
+
+    fn check_stream(&self, header: &StreamHeader) -> PoolResult {
+        Mirror::check_receiving(self.role)?;
+        let newest = self.copies().last().map(|copy| &copy.name);
+        let continues =
+            header.volumes.iter().all(|volume| volume.base.as_ref().map(|(name, _)| name) == newest);
+        if !self.volumes.is_empty() && self.volumes != header.names()
+            || self.role == MirrorRole::Destination && !continues
+        {
+            return Err(ErrorKind::Refused.error(
+                "the mirror holds a copy that its source lacks; fetch it with `plinth mirror failback`, or accept a new mirror with --prefix",
+            ));
+        }
+        if header.snapshot.starts_with(COPY_PREFIX) {
+            Ok(())
+        } else {
+            Err(invalid("its snapshot is not a mirror's"))
+        }
+    }
+
+    fn add_copy(&mut self, header: &StreamHeader, completion: Completion, now: u64) {
+        let copy = MirrorCopy { name: header.snapshot.clone(), taken: header.taken.min(now), stored: now };
+        (self.volumes, self.base, self.pending) = (header.names(), Some(copy.clone()), None);
+        match &self.settings {
+            MirrorSettings::Incoming(settings) => {
+                if self
+                    .history
+                    .last()
+                    .is_none_or(|last| now >= last.stored.saturating_add(settings.keep_every_seconds))
+                {
+                    self.history.push(copy);
+                    self.history.drain(..self.history.len().saturating_sub(settings.keep as usize));
+                }
+                self.max_age_seconds = completion.max_age_seconds;
+            }
+            MirrorSettings::Outgoing(_) if completion.is_final => self.role = MirrorRole::Source,
+            MirrorSettings::Outgoing(_) => {}
+        }
+    }
+}
+
+impl Planner<'_> {
+    /// Checks that a stream may be stored now, and returns the local names of its volumes.
+    fn stream_targets(&self, scope: &TransferScope, header: &StreamHeader) -> PoolResult<Vec<String>> {
+        let catalog = self.catalog;
+        header.check()?;
+        let (targets, are_new, may_repeat, advice): (Vec<String>, _, _, _) = match scope {
+            TransferScope::Mirror(name, _) => {
+                let mirror = catalog.mirror(name)?;
+                mirror.check_stream(header)?;
+                let targets = header.volumes.iter().map(|volume| mirror.local_name(&volume.name)).collect();
+                (
+                    targets,
+                    mirror.volumes.is_empty(),
+                    mirror.role == MirrorRole::FailingBack,
+                    "delete it, or use `plinth mirror accept --prefix`",
+                )
+            }
+            TransferScope::Restore { volume, is_new, .. } if header.volumes.len() == 1 => {
+                (vec![volume.clone()], *is_new, true, "omit --create to replace it")
+            }
+            _ => return Err(invalid("expected one volume")),
+        };
+        if catalog.is_retired {
+            return Err(ErrorKind::Refused.error("the pool is being deleted"));
+        }
+        check_limit(
+            catalog.volumes.len() + targets.len() * usize::from(are_new),
+            VOLUMES_MAX,
+            "volumes in the pool",
+        )?;
+        check_limit(catalog.snapshots.len() + targets.len(), SNAPSHOTS_MAX, "snapshots in the pool")?;
+        for (name, volume) in targets.iter().zip(&header.volumes) {
+            names::check("volume", name)?;
+            if !are_new {
+                catalog.volume(name)?;
+            } else if catalog.volumes.contains_key(name) {
+                return Err(ErrorKind::Exists.error(format!("volume {name} already exists; {advice}")));
+            }
+            if catalog.snapshot_id(name, &header.snapshot).is_ok_and(|id| id != volume.id || !may_repeat) {
+                return Err(ErrorKind::Exists.error(format!(
+                    "snapshot {name}@{} already exists with other contents",
+                    header.snapshot
+                )));
+            }
+        }
+        Ok(targets)
+    }
+
+    pub(super) fn begin_stream(&mut self, scope: &TransferScope, header: &StreamHeader) -> PoolResult {
+        let (catalog, receiver, targets) =
+            (self.catalog, scope.receiver()?, self.stream_targets(scope, header)?);
+        match receiver {
+            Receiver::Mirror(_)
+                if catalog.streams.get(&receiver).is_some_and(|stream| stream.header == *header) =>
+            {
+                return Ok(());
+            }
+            Receiver::Mirror(_) => {}
+            Receiver::Restore(_) => {
+                check_limit(catalog.streams.len() + 1, 2 * MIRRORS_MAX, "unfinished transfers")?
+            }
+        }
+        let mut devices = Vec::new();
+        for (name, volume) in targets.iter().zip(&header.volumes) {
+            let origin = volume.base.as_ref().map(|(base, id)| {
+                let found = catalog.identified_snapshot(name, base, *id).filter(|found| found.size_bytes <= volume.size_bytes);
+                found.map(|found| found.device).ok_or_else(|| {
+                    ErrorKind::Refused.error(format!("these are the changes since snapshot {base}, which volume {name} lacks; restore that backup first"))
+                })
+            });
+            devices.push(self.new_device(origin.transpose()?));
+        }
+        self.change(Change::Stream(
+            receiver,
+            Some(PartialStream { header: header.clone(), devices, position: 0 }),
+        ));
+        Ok(())
+    }
+
+    pub(super) fn abort_stream(&mut self, receiver: Receiver) {
+        if self.catalog.streams.contains_key(&receiver) {
+            self.change(Change::Stream(receiver, None));
+        }
+    }
+
+    pub(super) fn commit_stream(&mut self, scope: &TransferScope, completion: Completion) -> PoolResult {
+        let (catalog, receiver, now) = (self.catalog, scope.receiver()?, self.context.now);
+        let PartialStream { header, devices, .. } =
+            catalog.streams.get(&receiver).ok_or_else(|| invalid("it has not begun"))?;
+        for ((name, volume), received) in
+            self.stream_targets(scope, header)?.into_iter().zip(&header.volumes).zip(devices)
+        {
+            let (device, size_bytes) = (self.new_device(Some(*received)), volume.size_bytes);
+            let record = if let Some(old) = catalog.volumes.get(&name) {
+                self.discard_contents(&name);
+                self.invalidate_stale_luns(old);
+                Volume { device, size_bytes: old.size_bytes.max(size_bytes), ..old.clone() }
+            } else {
+                let (source, limits, lun, mappings) = Default::default();
+                Volume {
+                    id: self.context.entropy.next_u64(),
+                    device,
+                    size_bytes,
+                    created: now,
+                    source,
+                    limits,
+                    lun,
+                    mappings,
+                }
+            };
+            self.put_volume(&name, record);
+            let key = (name, header.snapshot.clone());
+            if !catalog.snapshots.contains_key(&key) {
+                let (created, sequence) = (header.taken.min(now), self.context.sequence);
+                self.change(Change::ReceivedId(key.clone(), Some(volume.id)));
+                self.change(Change::Snapshot(
+                    key,
+                    Some(Snapshot { device: *received, size_bytes, created, sequence, schedule: None }),
+                ));
+            }
+        }
+        if let Receiver::Mirror(name) = &receiver {
+            let mut mirror = catalog.mirror(name)?.clone();
+            mirror.add_copy(header, completion, now);
+            self.put_mirror(name, mirror);
+        }
+        self.abort_stream(receiver);
+        Ok(())
+    }
+}

@@ -1,0 +1,261 @@
+//! `plinth backup` and `plinth restore` for the volumes of pools. They use the stream of a mirror.
+
+use std::fs::File;
+use std::io::{BufReader, IsTerminal, Read, Write};
+use std::os::fd::AsFd;
+use std::path::Path;
+use std::time::Instant;
+
+use anyhow::{Context, Result, bail, ensure};
+use base::Root;
+use pool_catalog::api::{Edit, NewSnapshot, Query, SnapshotName, SnapshotView, VolumeView};
+use pool_catalog::stream::{
+    Completion, StreamHeader, TransferReply, TransferRequest, TransferScope, TransferSession,
+};
+use pool_catalog::{ErrorKind, PoolResult};
+use pool_client::PoolClient;
+use pool_client::operations::Transfer;
+use pool_mirror::{StreamReader, StreamWriter, unexpected_reply};
+use serde::Serialize;
+use tool::Progress;
+
+use crate::connection::shell_caller;
+use crate::operands::ObjectPath;
+
+/// The result of a backup or restore.
+#[derive(Debug, Serialize)]
+pub struct StreamSummary {
+    /// `POOL/VOLUME`.
+    pub volume: String,
+    /// The snapshot, which the pool retains as the base of the next incremental backup.
+    pub snapshot: String,
+    /// The base of an incremental backup.
+    pub since: Option<String>,
+    /// The volume's size.
+    pub bytes: u64,
+    /// The amount of changed data, before compression.
+    pub data_bytes: u64,
+    /// The duration.
+    pub seconds: f64,
+}
+
+/// The options of a backup.
+#[derive(Clone, Copy, Debug)]
+pub struct BackupOptions<'a> {
+    /// The output, or `None` for standard output.
+    pub file: Option<&'a Path>,
+    /// The snapshot of an earlier backup.
+    pub since: Option<&'a str>,
+    /// Read the file back.
+    pub verify: bool,
+    /// Replace an existing file.
+    pub force: bool,
+}
+
+/// A volume or snapshot of a pool.
+#[derive(Debug)]
+pub struct PoolVolume {
+    client: PoolClient,
+    caller: String,
+    path: ObjectPath,
+    snapshot: Option<String>,
+    is_quiet: bool,
+    started: Instant,
+}
+
+fn data_bytes(batch: &pool_catalog::stream::Batch) -> u64 {
+    batch
+        .extents
+        .iter()
+        .filter(|extent| !extent.is_zero)
+        .fold(0, |sum, extent| extent.len.saturating_add(sum))
+}
+
+impl PoolVolume {
+    /// Returns `None` unless `operand` is `POOL/VOLUME[@SNAPSHOT]` for an existing pool.
+    pub fn find(root: &Root, operand: &str, is_quiet: bool) -> Option<PoolVolume> {
+        let (volume, snapshot) =
+            operand.split_once('@').map_or((operand, None), |(volume, name)| (volume, Some(name.to_owned())));
+        let (path, caller): (ObjectPath, _) =
+            (volume.parse().ok()?, shell_caller(|name| std::env::var(name).ok()));
+        let client = PoolClient::new(root, caller.clone());
+        client.definition(&path.pool).ok()??;
+        Some(PoolVolume { client, caller: caller.name, path, snapshot, is_quiet, started: Instant::now() })
+    }
+
+    fn call(&self, session: &mut TransferSession, request: TransferRequest) -> PoolResult<TransferReply> {
+        let reply;
+        (*session, reply) =
+            self.client.call::<Transfer>(&(self.path.pool.clone(), session.clone(), request))??;
+        Ok(reply)
+    }
+
+    fn summary(&self, header: StreamHeader, data_bytes: u64) -> StreamSummary {
+        let (bytes, since) =
+            (header.end(), header.volumes.into_iter().find_map(|volume| Some(volume.base?.0)));
+        StreamSummary {
+            volume: self.path.to_string(),
+            snapshot: header.snapshot,
+            since,
+            bytes,
+            data_bytes,
+            seconds: self.started.elapsed().as_secs_f64(),
+        }
+    }
+
+    fn snapshot_name(&self, name: &str) -> SnapshotName {
+        SnapshotName { volume: self.path.name.clone(), name: name.to_owned() }
+    }
+
+    /// Writes a backup. Unless the operand names a snapshot, this takes one, which remains if the backup succeeds.
+    pub fn back_up(&self, mut options: BackupOptions<'_>) -> Result<StreamSummary> {
+        let pool = &self.path.pool;
+        options.since = options.since.map(|since| {
+            since.strip_prefix(&format!("{}@", self.path)).unwrap_or(since).trim_start_matches('@')
+        });
+        options
+            .since
+            .map(|since| self.client.query::<SnapshotView>(pool, Query::Snapshot(self.snapshot_name(since))))
+            .transpose()?;
+        if let Some(snapshot) = &self.snapshot {
+            return self.write_output(snapshot, options);
+        }
+        let name = format!("backup-{}", std::time::UNIX_EPOCH.elapsed()?.as_millis());
+        let new =
+            Edit::CreateSnapshot(NewSnapshot { name: name.clone(), volumes: vec![self.path.name.clone()] });
+        ensure!(
+            self.client.edit(pool, new)?.changed,
+            "snapshot {}@{name} already exists; try again",
+            self.path
+        );
+        self.write_output(&name, options).map_err(|error| {
+            match self.client.edit(pool, Edit::DeleteSnapshot(self.snapshot_name(&name))) {
+                Ok(_) => error,
+                Err(_) => {
+                    error.context(format!("the backup has failed and left the snapshot {}@{name}", self.path))
+                }
+            }
+        })
+    }
+
+    fn write_output(
+        &self,
+        snapshot: &str,
+        BackupOptions { file, since, verify, force }: BackupOptions<'_>,
+    ) -> Result<StreamSummary> {
+        let scope = TransferScope::Backup {
+            volume: self.path.name.clone(),
+            snapshot: snapshot.to_owned(),
+            since: since.map(str::to_owned),
+        };
+        let Some(path) = file else {
+            ensure!(!verify, "--verify requires a FILE, because standard output cannot be read back");
+            ensure!(!std::io::stdout().is_terminal(), "refusing to write a backup to a terminal");
+            return self.write_stream(scope, File::from(std::io::stdout().as_fd().try_clone_to_owned()?));
+        };
+        if let Ok(existing) = path.symlink_metadata() {
+            ensure!(existing.is_file(), "{} is not a regular file; use - and a redirection", path.display());
+            ensure!(force, "{} already exists; use --force to replace it", path.display());
+            ensure!(File::open(path)?.try_lock().is_ok(), "{} is in use as a disk", path.display());
+            let old = StreamReader::new(File::open(path)?).ok().map(|(_, header)| header.snapshot);
+            ensure!(
+                since.is_none() || old.as_deref() != since,
+                "{} is the base of this backup, so it cannot be replaced",
+                path.display()
+            );
+        }
+        let directory =
+            path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
+        let failed = || format!("cannot write {}", path.display());
+        let output = tempfile::Builder::new()
+            .prefix("plinth-backup-")
+            .suffix(".partial")
+            .tempfile_in(directory)
+            .with_context(failed)?;
+        let summary = self.write_stream(scope, output.as_file())?;
+        output.as_file().sync_all().with_context(failed)?;
+        if verify {
+            rustix::fs::fadvise(output.as_file(), 0, None, rustix::fs::Advice::DontNeed)?;
+            let (mut reader, _) = StreamReader::new(BufReader::new(output.reopen()?))?;
+            while reader.read().with_context(failed)?.is_some() {}
+        }
+        if force { output.persist(path) } else { output.persist_noclobber(path) }
+            .map_err(|e| e.error)
+            .with_context(failed)?;
+        File::open(directory)?.sync_all().with_context(failed).map(|()| summary)
+    }
+
+    fn write_stream(&self, scope: TransferScope, output: impl Write) -> Result<StreamSummary> {
+        let session = &mut scope.into();
+        let TransferReply::Offer { header, .. } =
+            self.call(session, TransferRequest::Offer { copies: Vec::new(), hands_over: false })?
+        else {
+            bail!(unexpected_reply());
+        };
+        let (progress, mut total) = (Progress::bytes(Some(header.end()), self.is_quiet), 0);
+        let mut writer = StreamWriter::new(output, &header).context("cannot write the backup")?;
+        while let TransferReply::Batch(batch) = self.call(session, TransferRequest::Read)? {
+            writer.write(&batch).context("cannot write the backup")?;
+            progress.at(batch.end);
+            total += data_bytes(&batch);
+        }
+        progress.done();
+        Ok(self.summary(header, total))
+    }
+
+    /// Restores a backup from a file, or else from standard input. The volume changes only once all of it has been verified.
+    pub fn restore(&self, file: Option<&Path>, is_new: bool, is_confirmed: bool) -> Result<StreamSummary> {
+        if !is_new {
+            self.client.query::<VolumeView>(&self.path.pool, Query::Volume(self.path.name.clone())).map_err(
+                |error| match error.kind {
+                    ErrorKind::NotFound => {
+                        error.kind.error(format!("volume {} does not exist; use --create", self.path))
+                    }
+                    _ => error,
+                },
+            )?;
+        }
+        if !is_new && !is_confirmed {
+            ensure!(
+                file.is_some() && std::io::stdin().is_terminal(),
+                "this replaces the contents of {}; confirm that with --yes",
+                self.path
+            );
+            tool::output::print_stderr(format_args!(
+                "No host may have {} mounted. Replace its contents? [y/N] ",
+                self.path
+            ));
+            let answer = std::io::stdin().lines().next().transpose()?.unwrap_or_default();
+            ensure!(
+                ["y", "yes"].contains(&answer.trim().to_lowercase().as_str()),
+                "not confirmed, so nothing was changed"
+            );
+        }
+        let name = file.map_or("standard input".to_owned(), |path| path.display().to_string());
+        let input: Box<dyn Read> = match file {
+            Some(path) => Box::new(BufReader::new(File::open(path).context(name.clone())?)),
+            None => Box::new(std::io::stdin().lock()),
+        };
+        let (mut reader, header) = StreamReader::new(input).context(name.clone())?;
+        let session = &mut TransferScope::Restore {
+            volume: self.path.name.clone(),
+            is_new,
+            caller: self.caller.clone(),
+        }
+        .into();
+        self.call(session, TransferRequest::Begin(header.clone()))?;
+        let (progress, mut total) = (Progress::bytes(Some(header.end()), self.is_quiet), 0_u64);
+        let mut copy = || {
+            while let Some(batch) = reader.read().with_context(|| name.clone())? {
+                progress.at(batch.end);
+                total = total.saturating_add(data_bytes(&batch));
+                self.call(session, TransferRequest::Write(batch))?;
+            }
+            anyhow::Ok(self.call(session, TransferRequest::Commit(Completion::default()))?)
+        };
+        // If the abort fails too, the pool frees the space later.
+        copy().inspect_err(|_| drop(self.call(session, TransferRequest::Abort)))?;
+        progress.done();
+        Ok(self.summary(header, total))
+    }
+}

@@ -1,0 +1,331 @@
+//! `plinth mirror`.
+
+mod arguments;
+
+use std::ffi::OsString;
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, bail, ensure};
+use base::Entropy;
+use pool_catalog::api::{
+    Command as PoolCommand, Edit, MapOptions, MirrorView, NewSnapshot, NewVolume, Outcome, Query,
+    SnapshotName, SyncRequest, VolumeView,
+};
+use pool_catalog::mirrors::{Mirror, MirrorEdit, MirrorRole, MirrorUrl, OutgoingSettings, new_key};
+use pool_catalog::{ErrorKind, PoolResult, SIZE_STEP_BYTES, Secret};
+use reactor::SystemEntropy;
+use tool::time::interval_text;
+use tool::{Progress, Terminal, size};
+
+use crate::operands::{ObjectPath, within};
+use crate::session::{self, PROBLEM_EXIT_CODE, Session, fields, joined};
+use arguments::{Command, IncomingOptions, OutgoingOptions, incoming};
+
+/// A command stops waiting for a transfer that has failed without progress for this long.
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Runs the command and returns its exit code.
+pub fn main(args: &[OsString]) -> i32 {
+    Terminal::run("plinth mirror", args, |args, t| session::run(args, t, execute))
+}
+
+fn execute(command: Command, session: &mut Session<'_, '_>) -> Result<()> {
+    if session.client.is_remote() && !matches!(command, Command::List { .. } | Command::Show { .. }) {
+        return Err(pool_client::requires_storage_node().into());
+    }
+    match command {
+        Command::List { pool } => list(session, pool.as_deref()),
+        Command::Show { mirror } => Site(session, mirror).show(),
+        Command::Accept { mirror, options, new_key } => Site(session, mirror).accept(options, new_key),
+        Command::Create { volumes, name, to, options } => {
+            let mirror = ObjectPath {
+                name: name.unwrap_or_else(|| volumes[0].name.clone()),
+                pool: volumes[0].pool.clone(),
+            };
+            let volumes = volumes
+                .iter()
+                .map(|volume| within(&mirror.pool, &volume.to_string()))
+                .collect::<PoolResult<_>>()?;
+            Site(session, mirror).create(volumes, to, &options)
+        }
+        Command::Sync { mirror } => {
+            let mut site = Site(session, mirror);
+            site.sync(false).and_then(|()| site.show())
+        }
+        Command::Test { mirror, host, suffix } => Site(session, mirror).test(&host, &suffix),
+        Command::Promote { mirror, host } => Site(session, mirror).promote(&host),
+        Command::Failback { mirror, from, options } => Site(session, mirror).fail_back(from, &options),
+        Command::Delete { mirror } => {
+            let question =
+                format!("A new mirror or a failback would need a full copy. Delete mirror {mirror}?");
+            let outcome = session.confirmed_edit(
+                &mirror.pool,
+                Edit::Mirror(mirror.name.clone(), MirrorEdit::Delete),
+                &question,
+            )?;
+            session.deleted(&outcome, &format!("mirror {mirror}"))
+        }
+    }
+}
+
+fn age(view: &MirrorView) -> String {
+    let unit = [86_400, 3600, 60].into_iter().find(|unit| view.age_seconds >= 2 * unit).unwrap_or(1);
+    view.last_copy
+        .as_ref()
+        .map_or("none".to_owned(), |_| format!("{} old", interval_text(view.age_seconds / unit * unit)))
+}
+
+fn list(session: &mut Session<'_, '_>, pool: Option<&str>) -> Result<()> {
+    let all: Vec<MirrorView> = session.client.list(pool, Query::Mirrors)?;
+    session.list(&all, ["MIRROR", "ROLE", "LAST COPY", "ADDRESS", "VOLUMES"], |view| {
+        [
+            format!("{}/{}", view.pool, view.name),
+            view.role.to_string(),
+            age(view),
+            view.address.clone(),
+            joined(&view.volumes),
+        ]
+    })?;
+    for (pool, problem) in all.iter().filter_map(|view| Some((&view.pool, view.problem.as_ref()?))) {
+        session.warn(&format!("{pool}: {problem}"));
+        session.exit_code = PROBLEM_EXIT_CODE;
+    }
+    Ok(())
+}
+
+fn describe(view: &MirrorView) -> String {
+    let every = interval_text(view.every_seconds);
+    fields([
+        ("Mirror", format!("{}/{}", view.pool, view.name)),
+        ("Role", view.role.to_string()),
+        ("Volumes", joined(&view.volumes)),
+        (if view.keep.is_some() { "Listens on" } else { "Other site" }, view.address.clone()),
+        view.keep.map_or(("Interval", every.clone()), |keep| {
+            ("Retains", format!("the last copy, and {keep} that are at least {every} apart"))
+        }),
+        (
+            "Bandwidth",
+            joined(
+                Some(view.bytes_per_second).filter(|limit| *limit > 0).map(|limit| size::text(limit) + "/s"),
+            ),
+        ),
+        ("Last copy", joined(view.last_copy.iter().chain([&age(view)]))),
+        ("Target age", interval_text(view.max_age_seconds)),
+        (
+            "Transfer",
+            joined(
+                view.transfer
+                    .map(|now| format!("at {} of {}", size::text(now.position), size::text(now.size_bytes))),
+            ),
+        ),
+        (
+            "Last transfer",
+            joined(
+                view.last_transfer
+                    .map(|last| format!("{} in {:.1} s", size::text(last.network_bytes), last.seconds)),
+            ),
+        ),
+        ("Last error", joined(view.error.iter().filter(|error| error.kind == ErrorKind::Unavailable))),
+        ("Problem", joined(&view.problem)),
+    ])
+}
+
+/// This site's side of one mirror.
+struct Site<'s, 'a, 't>(&'s mut Session<'a, 't>, ObjectPath);
+
+impl Site<'_, '_, '_> {
+    fn record(&self) -> PoolResult<Option<Mirror>> {
+        self.0.client.query(&self.1.pool, Query::MirrorRecord(self.1.name.clone()))
+    }
+
+    fn view(&self) -> PoolResult<MirrorView> {
+        let found = self
+            .0
+            .client
+            .list::<MirrorView>(Some(&self.1.pool), Query::Mirrors)?
+            .into_iter()
+            .find(|view| view.name == self.1.name);
+        found.ok_or_else(|| {
+            ErrorKind::NotFound.error(format!("mirror {} does not exist; see `plinth mirror list`", self.1))
+        })
+    }
+
+    fn show(&mut self) -> Result<()> {
+        self.0.show(&self.view()?, describe)
+    }
+
+    fn check(&self, edit: Edit) -> PoolResult<Outcome> {
+        self.0.client.send(&self.1.pool, PoolCommand::Check(edit))
+    }
+
+    fn apply(&self, edit: Edit) -> PoolResult {
+        self.0.client.edit(&self.1.pool, edit).map(drop)
+    }
+
+    fn edit(&self, edit: MirrorEdit) -> Edit {
+        Edit::Mirror(self.1.name.clone(), edit)
+    }
+
+    fn accept(&mut self, options: IncomingOptions, replaces_key: bool) -> Result<()> {
+        let old = self.record()?;
+        let settings = options.settings(incoming(old.as_ref()));
+        let retains_less = incoming(old.as_ref()).is_some_and(|old| {
+            settings.keep < old.keep || settings.keep_every_seconds < old.keep_every_seconds
+        });
+        let key = old.filter(|_| !replaces_key).map_or_else(|| new_key(&mut SystemEntropy), |old| old.key);
+        let edit = self.edit(MirrorEdit::Accept(key.clone(), settings));
+        self.check(edit.clone())?;
+        if retains_less {
+            self.0.confirm("The retained copies will be deleted sooner. Continue?")?;
+        }
+        self.apply(edit)?;
+        if let Some(error) = self.view()?.error {
+            self.0.warn(&error.message);
+            self.0.exit_code = PROBLEM_EXIT_CODE;
+        }
+        self.0.show(&serde_json::json!({ "key": key }), |_| key.0.clone())
+    }
+
+    fn create(
+        &mut self,
+        volumes: Vec<String>,
+        to: Option<MirrorUrl>,
+        options: &OutgoingOptions,
+    ) -> Result<()> {
+        let old = self.record()?;
+        let (has_url, (key, settings)) = (to.is_some(), options.settings(to, "--to", old.as_ref())?);
+        let edit = self.edit(MirrorEdit::Create(key.clone(), settings.clone(), volumes));
+        self.check(edit.clone())?;
+        if has_url || old.as_ref().is_some_and(|old| old.key != key) {
+            ensure!(
+                other_site(&settings, &key)?.1.is_empty() || old.is_some(),
+                "the other site already holds a copy for this key; fetch it with `plinth mirror failback`, or accept a new mirror there"
+            );
+        }
+        self.apply(edit)?;
+        self.show()
+    }
+
+    fn sync(&mut self, hands_over: bool) -> Result<()> {
+        let request =
+            SyncRequest { mirror: self.1.name.clone(), ticket: SystemEntropy.next_u64(), hands_over };
+        let (progress, mut last_progress) = (Progress::bytes(Some(0), self.0.json), Instant::now());
+        while !self.0.client.send::<bool>(&self.1.pool, PoolCommand::SyncMirror(request.clone()))? {
+            let MirrorView { transfer, error, .. } = self.view()?;
+            progress.of(transfer.unwrap_or_default().size_bytes);
+            progress.at(transfer.unwrap_or_default().position);
+            match error {
+                Some(error) if last_progress.elapsed() > STALL_TIMEOUT => {
+                    bail!(error.kind.error(format!("{error}; the mirror keeps trying")))
+                }
+                Some(_) => {}
+                None => last_progress = Instant::now(),
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        }
+        progress.done();
+        Ok(())
+    }
+
+    /// Checks that a volume with this name could be created for these hosts.
+    fn check_new_volume(&self, name: String, hosts: &[String]) -> PoolResult<Outcome> {
+        self.check(Edit::CreateVolume(NewVolume {
+            name,
+            hosts: hosts.to_vec(),
+            size_bytes: Some(SIZE_STEP_BYTES),
+            ..NewVolume::default()
+        }))
+    }
+
+    fn test(&mut self, hosts: &[String], suffix: &str) -> Result<()> {
+        let (view, client, pool) = (self.view()?, self.0.client.clone(), self.1.pool.clone());
+        ensure!(
+            view.role.is_receiving(),
+            "mirror {} receives nothing at this site; see `plinth volume clone`",
+            self.1
+        );
+        ensure!(view.last_copy.is_some(), "mirror {} has no complete copy yet", self.1);
+        let clone =
+            |volume: &String| client.query::<VolumeView>(&pool, Query::Volume(format!("{volume}{suffix}")));
+        for volume in &view.volumes {
+            ensure!(
+                clone(volume).is_err(),
+                "volume {volume}{suffix} already exists; delete it, or use --suffix"
+            );
+            self.check_new_volume(format!("{volume}{suffix}"), hosts)?;
+        }
+        // The next copy may replace the latest one before all volumes are cloned.
+        let name = format!("test-{:08x}", SystemEntropy.next_u64() as u32);
+        self.apply(Edit::CreateSnapshot(NewSnapshot {
+            name: name.clone(),
+            volumes: view.volumes.iter().cloned().collect(),
+        }))?;
+        let created = view.volumes.iter().try_for_each(|volume| {
+            let (name, source) = (format!("{volume}{suffix}"), Some(format!("{volume}@{name}")));
+            self.apply(Edit::CreateVolume(NewVolume {
+                name,
+                source,
+                hosts: hosts.to_vec(),
+                ..NewVolume::default()
+            }))
+        });
+        let delete = |volume: &String| {
+            self.apply(Edit::DeleteSnapshot(SnapshotName { volume: volume.clone(), name: name.clone() }))
+        };
+        created.and(view.volumes.iter().try_for_each(delete))?;
+        self.0.list(
+            &view.volumes.iter().map(clone).collect::<PoolResult<Vec<_>>>()?,
+            ["CLONE", "LUN", "TARGET"],
+            |clone| [format!("{pool}/{}", clone.name), clone.lun.to_string(), clone.target.clone()],
+        )
+    }
+
+    fn promote(&mut self, hosts: &[String]) -> Result<()> {
+        let view = self.view()?;
+        ensure!(
+            view.role != MirrorRole::Source,
+            "this site is the source of mirror {}; run this command at its destination",
+            self.1
+        );
+        self.check_new_volume(format!("{:x}", SystemEntropy.next_u64()), hosts)?;
+        let question = format!(
+            "The last copy is {}, and later writes at the other site are missing here. Have its hosts stopped?",
+            age(&view)
+        );
+        let edit = self.edit(MirrorEdit::Promote);
+        self.0.confirmed_edit(&self.1.pool, edit, &question)?;
+        for volume in view.volumes.into_iter().filter(|_| !hosts.is_empty()) {
+            self.apply(Edit::Map(volume, hosts.to_vec(), MapOptions::default()))?;
+        }
+        self.show()
+    }
+
+    fn fail_back(&mut self, from: Option<MirrorUrl>, options: &OutgoingOptions) -> Result<()> {
+        let old = self.record()?;
+        let (key, settings) = options.settings(from, "--from", old.as_ref())?;
+        let (role, copies) = other_site(&settings, &key)?;
+        let Some(newest) = copies.last() else { bail!("the other site has no complete copy") };
+        let edit = self.edit(MirrorEdit::FailBack(key, settings));
+        if let Some(old) = old.filter(|old| old.role == MirrorRole::Source) {
+            ensure!(
+                role == MirrorRole::Promoted
+                    || old.copies().all(|copy| copy.name != *newest) && self.record()?.as_ref() == Some(&old),
+                "the other site's copy is not promoted, so there is nothing to fail back"
+            );
+            self.check(edit.clone())?;
+            self.0.confirm(&format!("Replace {} with the other site's data? Snapshots named before-failback-* keep the current contents.", joined(&old.volumes)))?;
+        }
+        self.apply(edit)?;
+        self.sync(true)?;
+        if self.view()?.role == MirrorRole::FailingBack {
+            self.0.warn("the changes so far were copied, but the volumes are still mapped at the other site; unmap them there, and run this command again");
+            self.0.exit_code = PROBLEM_EXIT_CODE;
+        }
+        self.show()
+    }
+}
+
+fn other_site(settings: &OutgoingSettings, key: &Secret) -> PoolResult<(MirrorRole, Vec<String>)> {
+    pool_mirror::status(&mut pool_client::mirror_socket::connect(settings, key)?)
+}

@@ -1,0 +1,205 @@
+//! Schedules the transfers of the site that connects.
+
+use std::collections::BTreeMap;
+use std::net::{Shutdown, TcpStream};
+use std::rc::Rc;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use base::lock;
+use pool_catalog::api::{MirrorView, SyncRequest, TransferView};
+use pool_catalog::mirrors::{Mirror, MirrorRole, OutgoingSettings};
+use pool_catalog::stream::TransferScope;
+use pool_catalog::{ErrorKind, PoolError, PoolResult, Secret};
+use pool_mirror::{LocalEndpoint, replicate};
+
+use crate::worker::PoolWorker;
+
+const RECONNECT_DELAY: Duration = Duration::from_secs(1);
+/// The delay after a refusal, unless the mirror's interval is shorter.
+const REFUSAL_DELAY: Duration = Duration::from_secs(300);
+/// A request is cancelled if its command has not repeated it for this long.
+const TICKET_TIMEOUT: Duration = Duration::from_secs(10);
+const TICKETS_MAX: usize = 64;
+
+#[derive(Default)]
+struct RunState {
+    socket: Option<TcpStream>,
+    is_cancelled: bool,
+    progress: TransferView,
+    result: Option<PoolResult<bool>>,
+}
+
+/// What an attempt was started with. A change cancels it.
+#[derive(Clone, PartialEq, Eq)]
+struct RunConfig {
+    key: Secret,
+    settings: OutgoingSettings,
+    role: MirrorRole,
+}
+
+/// One attempt to transfer a copy. Dropping it closes its connection.
+struct Run {
+    state: Arc<Mutex<RunState>>,
+    tickets: Vec<u64>,
+}
+
+impl Drop for Run {
+    fn drop(&mut self) {
+        let mut state = lock(&self.state);
+        state.is_cancelled = true;
+        // It may be closed already.
+        state.socket.iter().for_each(|socket| drop(socket.shutdown(Shutdown::Both)));
+    }
+}
+
+struct Ticket {
+    hands_over: bool,
+    repeated: Instant,
+    result: PoolResult<bool>,
+}
+
+#[derive(Default)]
+pub(super) struct Sender {
+    config: Option<RunConfig>,
+    run: Option<Run>,
+    tickets: BTreeMap<u64, Ticket>,
+    /// The error of the last attempt, and when to make the next.
+    failure: Option<(PoolError, Instant)>,
+    /// The totals of the failed attempts at the current copy.
+    interrupted: TransferView,
+    last_transfer: Option<TransferView>,
+}
+
+fn transfer(
+    worker: &PoolWorker,
+    name: String,
+    config: RunConfig,
+    hands_over: bool,
+    state: &Mutex<RunState>,
+) -> PoolResult<bool> {
+    let (started, before) = (Instant::now(), lock(state).progress);
+    let mut link = pool_client::mirror_socket::connect(&config.settings, &config.key)?;
+    lock(state).socket = Some(link.stream.socket.try_clone().map_err(|e| ErrorKind::Unavailable.error(e))?);
+    if lock(state).is_cancelled {
+        return Ok(false);
+    }
+    let (mut session, bytes) =
+        (TransferScope::Mirror(name, config.key).into(), Rc::clone(&link.stream.bytes));
+    let mut local = LocalEndpoint::new(|request| worker.transfer(&mut session, request));
+    let progress = |position, size_bytes| {
+        let (network_bytes, seconds) =
+            (before.network_bytes + bytes.get(), before.seconds + started.elapsed().as_secs_f64());
+        lock(state).progress = TransferView { position, size_bytes, network_bytes, seconds };
+    };
+    if config.role.is_receiving() {
+        replicate(&mut link, &mut local, hands_over, progress)
+    } else {
+        replicate(&mut local, &mut link, false, progress)
+    }
+}
+
+impl Sender {
+    /// Returns whether the request has been fulfilled.
+    pub fn request(&mut self, &SyncRequest { ticket, hands_over, .. }: &SyncRequest) -> PoolResult<bool> {
+        if !self.tickets.contains_key(&ticket) {
+            if self.tickets.len() >= TICKETS_MAX {
+                return Err(ErrorKind::Unavailable.error("too many commands are waiting for this mirror"));
+            }
+            self.failure = None;
+        }
+        let ticket = self.tickets.entry(ticket).or_insert(Ticket {
+            hands_over,
+            repeated: Instant::now(),
+            result: Ok(false),
+        });
+        ticket.repeated = Instant::now();
+        ticket.result.clone()
+    }
+
+    pub fn describe(&self, view: &mut MirrorView) {
+        let progress = self.run.as_ref().map_or(self.interrupted, |run| lock(&run.state).progress);
+        view.transfer = Some(progress).filter(|progress| progress.size_bytes > 0);
+        view.last_transfer = self.last_transfer;
+        // An attempt that has got further has overcome the error.
+        view.error = self
+            .failure
+            .as_ref()
+            .filter(|_| progress.position <= self.interrupted.position)
+            .map(|(error, _)| error.clone());
+    }
+
+    pub fn poll(
+        &mut self,
+        worker: &Arc<PoolWorker>,
+        name: &str,
+        mirror: &Mirror,
+        settings: &OutgoingSettings,
+    ) {
+        self.tickets.retain(|_, ticket| ticket.repeated.elapsed() < TICKET_TIMEOUT);
+        self.finish_run(name, settings);
+        let config = RunConfig { key: mirror.key.clone(), settings: settings.clone(), role: mirror.role };
+        // The transfer that ends a failback changes the role itself.
+        let old = self.config.replace(config.clone());
+        if old.is_some_and(|old| {
+            old != config && old != RunConfig { role: MirrorRole::FailingBack, ..config.clone() }
+        }) {
+            (self.run, self.failure, self.interrupted) = Default::default();
+        }
+        let waiting = Vec::from_iter(self.tickets.iter().filter(|(_, ticket)| ticket.result == Ok(false)));
+        let is_due = match &self.failure {
+            Some((_, retry_at)) => Instant::now() >= *retry_at,
+            None => {
+                !waiting.is_empty()
+                    || mirror.pending.is_some()
+                    || mirror
+                        .base
+                        .as_ref()
+                        .is_none_or(|copy| tool::time::now().abs_diff(copy.stored) >= settings.every_seconds)
+            }
+        };
+        if self.run.is_some() || !is_due {
+            return;
+        }
+        let state = Arc::new(Mutex::new(RunState { progress: self.interrupted, ..RunState::default() }));
+        let (worker, name, own) = (Arc::clone(worker), name.to_owned(), Arc::clone(&state));
+        let hands_over = waiting.iter().any(|(_, ticket)| ticket.hands_over);
+        let body = move || {
+            let result = transfer(&worker, name, config, hands_over, &own);
+            lock(&own).result = Some(result);
+        };
+        if let Err(error) = task::detach("mirror-send", body) {
+            lock(&state).result =
+                Some(Err(ErrorKind::Unavailable.error(format!("cannot start a thread: {error}"))));
+        }
+        self.run = Some(Run { state, tickets: waiting.into_iter().map(|(id, _)| *id).collect() });
+    }
+
+    fn finish_run(&mut self, name: &str, settings: &OutgoingSettings) -> Option<()> {
+        let result = lock(&self.run.as_ref()?.state).result.take()?;
+        let run = self.run.take()?;
+        self.interrupted = lock(&run.state).progress;
+        let is_transient = result.as_ref().is_err_and(|error| error.kind == ErrorKind::Unavailable);
+        for (_, ticket) in self.tickets.iter_mut().filter(|(id, _)| run.tickets.contains(id) && !is_transient)
+        {
+            ticket.result.clone_from(&result);
+        }
+        let previous = self.failure.take();
+        match result {
+            Ok(_) => self.last_transfer = Some(std::mem::take(&mut self.interrupted)),
+            Err(error) => {
+                if previous.is_none_or(|(previous, _)| previous != error) {
+                    tracing::warn!(mirror = %name, %error, "the mirror's transfer has failed; retrying");
+                }
+                let is_awaited = self.tickets.values().any(|ticket| ticket.result == Ok(false));
+                let delay = if is_transient || is_awaited {
+                    RECONNECT_DELAY
+                } else {
+                    REFUSAL_DELAY.min(Duration::from_secs(settings.every_seconds))
+                };
+                self.failure = Some((error, Instant::now() + delay));
+            }
+        }
+        Some(())
+    }
+}

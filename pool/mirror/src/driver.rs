@@ -1,0 +1,97 @@
+//! The sequence of requests that transfers one copy.
+
+use pool_catalog::mirrors::{Mirror, MirrorRole};
+use pool_catalog::stream::{TransferReply, TransferRequest};
+use pool_catalog::{ErrorKind, PoolError, PoolResult};
+
+/// A pool that answers requests in order.
+pub trait Endpoint {
+    /// How many requests may be unanswered.
+    fn window(&self) -> usize;
+    /// Sends a request.
+    fn send(&mut self, request: TransferRequest) -> PoolResult;
+    /// Waits for the next reply.
+    fn receive(&mut self) -> PoolResult<TransferReply>;
+
+    /// Sends a request while none is unanswered, and waits for its reply.
+    fn call(&mut self, request: TransferRequest) -> PoolResult<TransferReply> {
+        self.send(request).and_then(|()| self.receive())
+    }
+}
+
+/// A pool that answers each request immediately.
+pub struct LocalEndpoint<F>(F, Option<TransferReply>);
+
+impl<F: FnMut(TransferRequest) -> PoolResult<TransferReply>> LocalEndpoint<F> {
+    /// Wraps the function that performs a request.
+    pub fn new(perform: F) -> Self {
+        LocalEndpoint(perform, None)
+    }
+}
+
+impl<F: FnMut(TransferRequest) -> PoolResult<TransferReply>> Endpoint for LocalEndpoint<F> {
+    fn window(&self) -> usize {
+        1
+    }
+
+    fn send(&mut self, request: TransferRequest) -> PoolResult {
+        (self.0)(request).map(|reply| self.1 = Some(reply))
+    }
+
+    fn receive(&mut self) -> PoolResult<TransferReply> {
+        self.1.take().ok_or_else(unexpected_reply)
+    }
+}
+
+/// The error for a reply that does not fit its request.
+pub fn unexpected_reply() -> PoolError {
+    ErrorKind::Refused.error("received a reply that does not fit its request")
+}
+
+/// Asks for a mirror's role and the names of its copies, oldest first.
+pub fn status(endpoint: &mut dyn Endpoint) -> PoolResult<(MirrorRole, Vec<String>)> {
+    let TransferReply::Status(role, copies) = endpoint.call(TransferRequest::Status)? else {
+        return Err(unexpected_reply());
+    };
+    Ok((role, copies))
+}
+
+/// Transfers one copy, and reports its position and size to `progress`. Returns false if it was an interrupted one, which may lack recent writes.
+pub fn replicate(
+    from: &mut dyn Endpoint,
+    to: &mut dyn Endpoint,
+    hands_over: bool,
+    mut progress: impl FnMut(u64, u64),
+) -> PoolResult<bool> {
+    let (role, copies) = status(to)?;
+    Mirror::check_receiving(role)?;
+    let TransferReply::Offer { header, is_current, completion } =
+        from.call(TransferRequest::Offer { copies, hands_over })?
+    else {
+        return Err(unexpected_reply());
+    };
+    let end = header.end();
+    let TransferReply::Position(mut position) = to.call(TransferRequest::Begin(header))? else {
+        return Err(unexpected_reply());
+    };
+    from.call(TransferRequest::Seek(position))?;
+    let (mut reads, mut writes) = (0, 0);
+    while position < end {
+        progress(position, end);
+        (reads..from.window()).try_for_each(|_| from.send(TransferRequest::Read))?;
+        reads = from.window() - 1;
+        let TransferReply::Batch(batch) = from.receive()? else { return Err(unexpected_reply()) };
+        position = batch.end;
+        to.send(TransferRequest::Write(batch))?;
+        if writes + 1 == to.window() {
+            to.receive()?;
+        } else {
+            writes += 1;
+        }
+    }
+    (0..reads).try_for_each(|_| from.receive().map(drop))?;
+    (0..writes).try_for_each(|_| to.receive().map(drop))?;
+    to.call(TransferRequest::Commit(completion))?;
+    progress(end, end);
+    from.call(TransferRequest::Confirm).map(|_| is_current)
+}

@@ -1,0 +1,65 @@
+//! Finds the volumes and snapshots that use damaged parts of the disk. Thin metadata has no reverse map, so this reads all mappings.
+
+use std::ops::Range;
+
+use pool_catalog::PoolResult;
+use pool_catalog::api::{Damage, DamagePage, DamageSearch};
+
+use crate::open_pool::OpenPool;
+
+/// The number of metadata leaves that one request reads.
+const STEPS_MAX: usize = 2000;
+const PAGE_ITEMS: usize = 1000;
+
+/// The parts of the sorted `ranges` that are within `area`.
+fn within<'a>(ranges: &'a [Range<u64>], area: &Range<u64>) -> impl Iterator<Item = Range<u64>> + use<'a> {
+    let Range { start, end } = *area;
+    let rest = ranges[ranges.partition_point(|range| range.end <= start)..].iter();
+    rest.map(move |range| range.start.max(start)..range.end.min(end)).take_while(|part| !part.is_empty())
+}
+
+impl OpenPool {
+    /// Continues a search.
+    pub fn locate_damage(&self, DamageSearch { ranges, from }: &DamageSearch) -> PoolResult<DamagePage> {
+        let mut items = Vec::new();
+        if *from == (0, 0) {
+            let [metadata, data] = self.layout.thin_ranges()?;
+            let journal = self.layout.journal_offset()?;
+            let start = 0..data.iter().chain(&metadata).fold(journal, |start, range| start.min(range.start));
+            for area in [start, journal..journal + crate::journal::JOURNAL_BYTES].iter().chain(&metadata) {
+                items.extend(within(ranges, area).map(|part| Damage {
+                    volume: None,
+                    offset: part.start,
+                    bytes: part.end - part.start,
+                }));
+            }
+        }
+        let volumes = self.catalog.volumes.iter().map(|(name, volume)| (volume.device, name.clone()));
+        let snapshots = self
+            .catalog
+            .snapshots
+            .iter()
+            .map(|((volume, name), snapshot)| (snapshot.device, format!("{volume}@{name}")));
+        let (devices, mut steps) = (std::collections::BTreeMap::from_iter(volumes.chain(snapshots)), 0);
+        for (device, name) in devices.range(from.0..) {
+            let mut next = if *device == from.0 { from.1 } else { 0 };
+            while next != u64::MAX {
+                if steps == STEPS_MAX || items.len() >= PAGE_ITEMS {
+                    return Ok(DamagePage { items, next: Some((*device, next)) });
+                }
+                let delta = self.thin.delta(*device, None, next)?;
+                for (chunk, area) in delta.blocks.iter().filter_map(|(chunk, [data, _])| {
+                    Some((chunk, self.thin.disk_ranges((*data)?, 1).next()?))
+                }) {
+                    items.extend(within(ranges, &area).map(|part| Damage {
+                        volume: Some(name.clone()),
+                        offset: chunk * self.thin.chunk_bytes + part.start - area.start,
+                        bytes: part.end - part.start,
+                    }));
+                }
+                (next, steps) = (delta.end, steps + 1);
+            }
+        }
+        Ok(DamagePage { items, next: None })
+    }
+}

@@ -1,0 +1,334 @@
+//! A seeded simulation of two sites with a mirror of two volumes. Hosts write during transfers, messages are lost, and either site
+//! crashes at any disk request, also during promotions and failbacks.
+//!
+//! - `CompleteCopy`: a receiver's volumes are what the sender's were when it took that copy.
+//! - `Incremental`: only the first stream lacks a base.
+//! - `LosslessFailback`: when the first site is the source again, it has every write, and the second site accepts none.
+
+use pool_catalog::api::MapOptions;
+use pool_catalog::mirrors::{IncomingSettings, Mirror, MirrorEdit, MirrorRole, OutgoingSettings, new_key};
+use pool_catalog::stream::{
+    Batch, Completion as StreamCompletion, StreamHeader, TransferReply, TransferRequest, TransferScope,
+    TransferSession,
+};
+use pool_mirror::{LocalEndpoint, replicate};
+use world::RandomExt;
+
+use super::*;
+
+const VOLUMES: [&str; 2] = ["db", "log"];
+const VOLUME_BYTES: u64 = 1 << 20;
+/// The part of each volume that hosts use.
+const USED_BYTES: u64 = 3 * CHUNK;
+
+/// Bugs that are injected between the sites.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Mutation {
+    /// Discarded ranges are not sent.
+    DropZeroes,
+    /// The sender deletes its base before the receiver has committed.
+    ConfirmEarly,
+    /// A failback ends while the promoted copy is writable.
+    FinishEarly,
+}
+
+fn key() -> pool_catalog::Secret {
+    new_key(&mut SeededRandom::new(1))
+}
+
+fn session() -> TransferSession {
+    TransferScope::Mirror("m".into(), key()).into()
+}
+
+fn outgoing() -> OutgoingSettings {
+    OutgoingSettings {
+        url: "plinth://b/tank".parse().unwrap(),
+        every_seconds: 60,
+        max_age_seconds: None,
+        bytes_per_second: 0,
+    }
+}
+
+struct Site {
+    node: Node,
+    pool: OpenPool,
+}
+
+impl Site {
+    fn new(seed: u64) -> Site {
+        let mut node = Node::new(seed, 64 << 20);
+        Site { pool: node.create().unwrap(), node }
+    }
+
+    fn edit(&mut self, edit: &Edit) -> PoolResult<bool> {
+        self.node.edit(&mut self.pool, edit)
+    }
+
+    fn edit_mirror(&mut self, edit: MirrorEdit) {
+        self.edit(&Edit::Mirror("m".into(), edit)).unwrap();
+    }
+
+    fn transfer(
+        &mut self,
+        session: &mut TransferSession,
+        request: TransferRequest,
+    ) -> PoolResult<TransferReply> {
+        self.pool.transfer(session, request, &mut self.node.target)
+    }
+
+    fn mirror(&self) -> &Mirror {
+        &self.pool.catalog.mirrors["m"]
+    }
+
+    fn set_mapped(&mut self, is_mapped: bool) -> PoolResult {
+        VOLUMES.iter().try_for_each(|name| {
+            let (name, hosts) = (name.to_string(), vec!["a".into()]);
+            self.edit(&if is_mapped {
+                Edit::Map(name, hosts, MapOptions::default())
+            } else {
+                Edit::Unmap(name, hosts)
+            })
+            .map(drop)
+        })
+    }
+
+    fn contents(&self) -> [u32; 2] {
+        VOLUMES.map(|name| {
+            let device = self.pool.thin.device(self.pool.catalog.volumes[name].device, VOLUME_BYTES);
+            crc32c::crc32c(&self.node.handle(&*device).read(0, USED_BYTES as usize).unwrap())
+        })
+    }
+
+    fn write_randomly(&self, random: &mut SeededRandom) {
+        for volume in self.node.target.volumes.keys().map(|name| self.node.volume(name)) {
+            let offset = random.below(USED_BYTES / 4096 - 1) * 4096;
+            match random.below(4) {
+                0 => volume.zero(offset / CHUNK * CHUNK, CHUNK).unwrap(),
+                _ => volume.write(offset, &[random.below(4) as u8; 8192]).unwrap(),
+            }
+        }
+    }
+}
+
+struct Simulation {
+    sites: [Site; 2],
+    random: SeededRandom,
+    mutation: Option<Mutation>,
+    has_faults: bool,
+    /// The contents of each copy.
+    copies: BTreeMap<String, [u32; 2]>,
+    sent_bytes: u64,
+}
+
+impl Simulation {
+    fn new(seed: u64, mutation: Option<Mutation>) -> Simulation {
+        let [mut first, mut second] = [seed, !seed].map(Site::new);
+        VOLUMES.iter().for_each(|name| _ = first.edit(&new_volume(name, VOLUME_BYTES)).unwrap());
+        first.edit_mirror(MirrorEdit::Create(key(), outgoing(), VOLUMES.map(str::to_owned).into()));
+        let settings = IncomingSettings {
+            listen: "[::]:5408".parse().unwrap(),
+            prefix: String::new(),
+            keep: 2,
+            keep_every_seconds: 100,
+        };
+        second.edit_mirror(MirrorEdit::Accept(key(), settings));
+        Simulation {
+            sites: [first, second],
+            random: SeededRandom::new(seed),
+            mutation,
+            has_faults: false,
+            copies: BTreeMap::new(),
+            sent_bytes: 0,
+        }
+    }
+
+    /// Delivers a request, with faults before, during and after it.
+    fn deliver(
+        &mut self,
+        to: usize,
+        session: &mut TransferSession,
+        mut request: TransferRequest,
+    ) -> PoolResult<TransferReply> {
+        let (site, fault) =
+            (&mut self.sites[to], if self.has_faults { self.random.below(36) } else { u64::MAX });
+        if self.has_faults {
+            site.node.target.now += self.random.below(8);
+            site.write_randomly(&mut self.random);
+        }
+        match (&mut request, self.mutation) {
+            (TransferRequest::Write(batch), Some(Mutation::DropZeroes)) => {
+                batch.extents.retain(|extent| !extent.is_zero)
+            }
+            (TransferRequest::Commit(completion), Some(Mutation::FinishEarly)) => completion.is_final = true,
+            (TransferRequest::Seek(_), Some(Mutation::ConfirmEarly)) => {
+                drop(site.transfer(&mut session.clone(), TransferRequest::Confirm))
+            }
+            (TransferRequest::Write(batch), _) => {
+                self.sent_bytes += batch.extents.iter().map(|extent| extent.len).sum::<u64>()
+            }
+            (TransferRequest::Begin(header), _) => {
+                assert!(site.mirror().volumes.is_empty() || header.volumes[0].base.is_some(), "Incremental")
+            }
+            _ => {}
+        }
+        let contents = matches!(request, TransferRequest::Offer { .. }).then(|| site.contents());
+        site.node.fail_after(if fault < 2 { self.random.below(60) } else { u64::MAX });
+        let reply = site.transfer(session, request);
+        if fault < 2 {
+            site.node.crash(fault == 0);
+            site.pool = site.node.open().unwrap();
+        }
+        if let Some((copy, contents)) = site.mirror().pending.as_ref().zip(contents) {
+            self.copies.entry(copy.name.clone()).or_insert(contents);
+        }
+        if fault == 2 { Err(ErrorKind::Unavailable.error("the reply was lost")) } else { reply }
+    }
+
+    fn replicate(&mut self) -> PoolResult<bool> {
+        let (from, base) =
+            (usize::from(self.sites[0].mirror().role.is_receiving()), self.sites[0].mirror().base.clone());
+        let shared = &RefCell::new(&mut *self);
+        let [mut sender, mut receiver] = [from, 1 - from].map(|site| {
+            let mut session = session();
+            LocalEndpoint::new(move |request| shared.borrow_mut().deliver(site, &mut session, request))
+        });
+        let result = replicate(&mut sender, &mut receiver, from == 1, |_, _| ());
+        let [first, second] = &mut self.sites;
+        let has_received = from == 1 && first.mirror().base != base;
+        for site in [has_received.then_some(&*first), second.mirror().role.is_receiving().then_some(second)]
+            .into_iter()
+            .flatten()
+        {
+            assert!(
+                site.mirror().copies().last().is_none_or(|copy| self.copies[&copy.name] == site.contents()),
+                "CompleteCopy"
+            );
+        }
+        if from == 1 && first.mirror().role == MirrorRole::Source {
+            assert!(
+                first.contents() == second.contents() && second.mirror().role == MirrorRole::Destination,
+                "LosslessFailback"
+            );
+            assert_eq!(second.set_mapped(true).unwrap_err().kind, ErrorKind::InUse);
+            first.set_mapped(true).unwrap();
+        }
+        result
+    }
+
+    /// Takes the administrators' next step in a failover and failback.
+    fn administer(&mut self) {
+        let [first, second] = &mut self.sites;
+        match (first.mirror().role, second.mirror().role) {
+            (MirrorRole::Source, MirrorRole::Promoted) => {
+                first.set_mapped(false).unwrap();
+                first.edit_mirror(MirrorEdit::FailBack(key(), outgoing()));
+            }
+            (_, MirrorRole::Promoted) => second.set_mapped(false).unwrap(),
+            _ if self.has_faults && second.mirror().base.is_some() => {
+                second.edit_mirror(MirrorEdit::Promote);
+                second.set_mapped(true).unwrap();
+            }
+            _ => {}
+        }
+    }
+
+    fn run(mut self) {
+        self.has_faults = true;
+        for _ in 0..14 {
+            if self.random.one_in(3) { self.administer() } else { drop(self.replicate()) }
+        }
+        self.has_faults = false;
+        (0..2).for_each(|_| self.administer());
+        (0..3).for_each(|_| _ = self.replicate().unwrap());
+        assert_eq!(self.sites[0].contents(), self.sites[1].contents());
+        for Site { pool, .. } in &mut self.sites {
+            while pool.reclaim().unwrap() {}
+            assert!(
+                pool.catalog.streams.is_empty()
+                    && pool.catalog.received_ids.keys().all(|key| pool.catalog.snapshots.contains_key(key))
+            );
+            assert_eq!(pool.thin.stored_ids().unwrap(), pool.catalog.devices().collect());
+        }
+    }
+}
+
+#[test]
+fn mirror_survives_crashes_promotions_and_failbacks() {
+    world::each_seed(12, |seed| Simulation::new(seed, None).run());
+}
+
+#[test]
+fn each_mirror_mutation_breaks_its_invariant() {
+    for (mutation, invariant) in [
+        (Mutation::DropZeroes, "CompleteCopy"),
+        (Mutation::ConfirmEarly, "Incremental"),
+        (Mutation::FinishEarly, "LosslessFailback"),
+    ] {
+        let fails = |seed| {
+            world::seeds::catch_panic(|| Simulation::new(seed, Some(mutation)).run())
+                .is_err_and(|reason| reason == invariant)
+        };
+        assert!((0..30).any(fails), "{mutation:?} does not break {invariant}");
+    }
+}
+
+#[test]
+fn only_changed_blocks_are_sent_from_a_tree_with_many_leaves() {
+    let mut own = Simulation::new(0, None);
+    let update = pool_catalog::api::VolumeUpdate { size_bytes: Some(1 << 40), ..Default::default() };
+    own.sites[0].edit(&Edit::UpdateVolume("db".into(), update)).unwrap();
+    let write = |own: &Simulation, chunk: u64, value| {
+        own.sites[0].node.volume("db").write(chunk * CHUNK, &[value; 4096]).unwrap()
+    };
+    (0..500).for_each(|chunk| write(&own, chunk << 10, 1));
+    own.replicate().unwrap();
+    assert_eq!(std::mem::take(&mut own.sent_bytes), 500 * CHUNK);
+    [(0, 2), (499 << 10, 2), (498 << 10, 1), ((1 << 24) - 1, 2)]
+        .into_iter()
+        .for_each(|(chunk, value)| write(&own, chunk, value));
+    own.replicate().unwrap();
+    assert_eq!(own.sent_bytes, 2 * 4096 + CHUNK);
+}
+
+#[test]
+fn the_key_cannot_shorten_the_history_or_reach_other_volumes() {
+    let mut own = Simulation::new(0, None);
+    own.replicate().unwrap();
+    let first = own.sites[1].mirror().history.clone();
+    own.sites[0].node.target.now += 1_000_000;
+    (0..4).for_each(|_| _ = own.replicate().unwrap());
+    let [source, destination] = &mut own.sites;
+    let offer = TransferRequest::Offer {
+        copies: destination.mirror().copies().map(|copy| copy.name.clone()).collect(),
+        hands_over: false,
+    };
+    let TransferReply::Offer { header, .. } = source.transfer(&mut session(), offer).unwrap() else {
+        panic!("expected an offer")
+    };
+    destination.edit(&new_volume("other", VOLUME_BYTES)).unwrap();
+    let changes: [&dyn Fn(&mut StreamHeader); 5] = [
+        &|header| header.snapshot.clone_from(&first[0].name),
+        &|header| header.volumes[0].name = "other".into(),
+        &|header| header.volumes[0].base = None,
+        &|header| header.volumes[0].size_bytes = u64::MAX,
+        &|header| header.block_bytes = 512,
+    ];
+    let own_session = &mut session();
+    for change in changes {
+        let mut forged = header.clone();
+        change(&mut forged);
+        destination.transfer(own_session, TransferRequest::Begin(forged)).unwrap_err();
+    }
+    destination.transfer(own_session, TransferRequest::Begin(header)).unwrap();
+    let skipping = TransferRequest::Write(Batch::new(CHUNK, VOLUME_BYTES, Vec::new(), &[]));
+    for request in [skipping, TransferRequest::Commit(StreamCompletion::default()), TransferRequest::Confirm]
+    {
+        destination.transfer(own_session, request).unwrap_err();
+    }
+    assert_eq!((&destination.mirror().history, destination.pool.catalog.snapshots.len()), (&first, 4));
+    for _ in 0..2 {
+        own.sites[1].node.target.now += 100;
+        own.replicate().unwrap();
+    }
+    assert!(own.sites[1].pool.catalog.snapshot("db", &first[0].name).is_err());
+}

@@ -1,0 +1,69 @@
+//! The steps of mirrors, backups and restores. Each is bounded, and runs on the pool's thread, so it needs no lock against edits.
+
+mod receiving;
+mod sending;
+
+use pool_catalog::api::Edit;
+use pool_catalog::mirrors::{Mirror, TransferEdit};
+use pool_catalog::stream::{TransferReply, TransferRequest, TransferScope, TransferSession};
+use pool_catalog::{ErrorKind, PoolError, PoolResult};
+
+use crate::open_pool::{Frontend, OpenPool};
+pub(crate) use receiving::Reception;
+
+fn out_of_order() -> PoolError {
+    ErrorKind::Invalid.error("the request is not valid at this stage of the transfer")
+}
+
+impl OpenPool {
+    fn scoped_mirror(&self, scope: &TransferScope) -> PoolResult<Option<&Mirror>> {
+        let TransferScope::Mirror(name, key) = scope else { return Ok(None) };
+        let mirror = self.catalog.mirrors.get(name).filter(|mirror| mirror.key == *key);
+        mirror.map(Some).ok_or_else(|| ErrorKind::Login.error("the mirror was deleted, or has a new key"))
+    }
+
+    fn edit_transfer(&mut self, edit: TransferEdit, frontend: &mut dyn Frontend) -> PoolResult<bool> {
+        self.edit(&Edit::Transfer(edit), None, frontend)
+    }
+
+    /// Performs a step of a transfer.
+    pub fn transfer(
+        &mut self,
+        session: &mut TransferSession,
+        request: TransferRequest,
+        frontend: &mut dyn Frontend,
+    ) -> PoolResult<TransferReply> {
+        self.check()?;
+        let mirror = self.scoped_mirror(&session.scope)?;
+        match request {
+            TransferRequest::Status => {
+                let mirror = mirror.ok_or_else(out_of_order)?;
+                return Ok(TransferReply::Status(
+                    mirror.role,
+                    mirror.copies().map(|copy| copy.name.clone()).collect(),
+                ));
+            }
+            TransferRequest::Offer { copies, hands_over } => {
+                return self.offer(session, &copies, hands_over, frontend);
+            }
+            TransferRequest::Seek(position) => {
+                let is_aligned = position.is_multiple_of(self.thin.chunk_bytes);
+                session.sending.as_mut().filter(|_| is_aligned).ok_or_else(out_of_order)?.1 = position;
+            }
+            TransferRequest::Read => return self.read_batch(session, frontend),
+            TransferRequest::Confirm => {
+                let (header, _) = session.sending.take().ok_or_else(out_of_order)?;
+                self.confirm(&session.scope, &[header.snapshot], frontend)?;
+            }
+            TransferRequest::Begin(header) => {
+                return self.begin(session, header, frontend).map(TransferReply::Position);
+            }
+            TransferRequest::Write(batch) => self.write_batch(session, &batch, frontend)?,
+            TransferRequest::Commit(completion) => self.commit_stream(session, completion, frontend)?,
+            TransferRequest::Abort => {
+                self.edit_transfer(TransferEdit::Abort(self.reception(session)?.0), frontend)?;
+            }
+        }
+        Ok(TransferReply::Done)
+    }
+}

@@ -1,0 +1,176 @@
+//! Writes a stream to hidden devices, reads it back, and records how much of it is durable.
+
+use block::{IoError, IoErrorKind};
+use pool_catalog::api::Edit;
+use pool_catalog::mirrors::{PartialStream, Receiver, TransferEdit};
+use pool_catalog::stream::{Batch, Completion, StreamHeader, TransferScope, TransferSession, invalid};
+use pool_catalog::{ErrorKind, PoolError, PoolResult};
+
+use crate::disk::{DiskIo, io_error};
+use crate::open_pool::{Frontend, OpenPool};
+
+/// A failover repeats at most this much of a transfer.
+const CHECKPOINT_SECONDS: u64 = 5;
+/// A restore that has sent nothing for this long was killed, and its space is freed.
+const RESTORE_IDLE_SECONDS: u64 = 3600;
+/// From this usage on, a stream is refused, so that the rest remains for the pool's hosts.
+const USED_PERCENT_MAX: u64 = 95;
+
+/// The progress of a stream since the pool was opened.
+pub(crate) struct Reception {
+    token: u64,
+    pub position: u64,
+    last_checkpoint: u64,
+    /// The hidden device that was written last.
+    handle: Option<(u32, Box<dyn DiskIo>)>,
+}
+
+fn no_space() -> PoolError {
+    ErrorKind::NoSpace.error(format!(
+        "the receiving pool is at least {USED_PERCENT_MAX}% full; delete snapshots, or run `plinth pool grow`"
+    ))
+}
+
+fn apply(device: &dyn DiskIo, batch: &Batch, mut data: &[u8]) -> Result<(), IoError> {
+    for extent in &batch.extents {
+        if extent.is_zero {
+            device.zero(extent.offset, extent.len)?;
+            continue;
+        }
+        let part;
+        (part, data) = data.split_at(extent.len as usize);
+        device.write(extent.offset, part)?;
+        if *device.read(extent.offset, part.len())? != *part {
+            return Err(IoError::at(IoErrorKind::Medium, extent.offset));
+        }
+    }
+    Ok(())
+}
+
+impl OpenPool {
+    /// The stream that a session has claimed, and its position.
+    pub(super) fn reception(&self, session: &TransferSession) -> PoolResult<(Receiver, &PartialStream, u64)> {
+        let receiver = session.scope.receiver()?;
+        match (self.catalog.streams.get(&receiver), self.receptions.get(&receiver)) {
+            (Some(stream), Some(reception)) if session.token == Some(reception.token) => {
+                Ok((receiver, stream, reception.position))
+            }
+            _ => Err(ErrorKind::Unavailable
+                .error("the pool has restarted, or the transfer was cancelled or replaced")),
+        }
+    }
+
+    pub(super) fn begin(
+        &mut self,
+        session: &mut TransferSession,
+        header: StreamHeader,
+        frontend: &mut dyn Frontend,
+    ) -> PoolResult<u64> {
+        let (receiver, block_bytes) = (session.scope.receiver()?, self.layout.block_bytes()?);
+        if header.block_bytes != block_bytes {
+            return Err(ErrorKind::Refused.error(format!(
+                "the volumes have sectors of {} bytes, but the receiving pool has {block_bytes}; hosts could not read their partitions",
+                header.block_bytes
+            )));
+        }
+        let is_new = self.edit_transfer(TransferEdit::Begin(session.scope.clone(), header), frontend)?;
+        let written =
+            self.receptions.remove(&receiver).filter(|_| !is_new).map(|reception| reception.position);
+        let position = written.unwrap_or(self.catalog.streams[&receiver].position);
+        let token = *session.token.insert(frontend.entropy().next_u64());
+        self.receptions
+            .insert(receiver, Reception { token, position, last_checkpoint: frontend.now(), handle: None });
+        // A restore must not fail only after hours because its volume is in use.
+        if matches!(session.scope, TransferScope::Restore { .. })
+            && let Err(error) = self.plan(
+                &Edit::Transfer(TransferEdit::Commit(session.scope.clone(), Completion::default())),
+                frontend,
+            )
+        {
+            return self
+                .edit_transfer(TransferEdit::Abort(session.scope.receiver()?), frontend)
+                .and(Err(error));
+        }
+        Ok(position)
+    }
+
+    pub(super) fn write_batch(
+        &mut self,
+        session: &TransferSession,
+        batch: &Batch,
+        frontend: &mut dyn Frontend,
+    ) -> PoolResult {
+        let (receiver, stream, position) = self.reception(session)?;
+        let (index, data) = batch.unpack(&stream.header, position)?;
+        let (device, size_bytes) = (
+            *stream.devices.get(index).ok_or_else(super::out_of_order)?,
+            stream.header.volumes[index].size_bytes,
+        );
+        let status = self.thin.status();
+        if !data.is_empty()
+            && [status.data, status.metadata]
+                .iter()
+                .any(|(used, total)| used * 100 >= total * USED_PERCENT_MAX)
+        {
+            return Err(no_space());
+        }
+        let reception = self.receptions.get_mut(&receiver).ok_or_else(super::out_of_order)?;
+        let handle = match reception.handle.take() {
+            Some((open, handle)) if open == device => handle,
+            _ => self.io.open(self.thin.device(device, size_bytes)).map_err(io_error)?,
+        };
+        apply(&*handle, batch, &data)
+            .map_err(|error| if error.kind == IoErrorKind::NoSpace { no_space() } else { io_error(error) })?;
+        (reception.position, reception.handle) = (batch.end, Some((device, handle)));
+        if frontend.now().abs_diff(reception.last_checkpoint) >= CHECKPOINT_SECONDS {
+            reception.last_checkpoint = frontend.now();
+            self.flush_stream()?;
+            self.edit_transfer(TransferEdit::Checkpoint(receiver, batch.end), frontend)?;
+        }
+        Ok(())
+    }
+
+    /// If this fails, the positions in memory may be ahead of the data.
+    fn flush_stream(&mut self) -> PoolResult {
+        self.flush().inspect_err(|_| self.receptions.clear())
+    }
+
+    pub(super) fn commit_stream(
+        &mut self,
+        session: &TransferSession,
+        completion: Completion,
+        frontend: &mut dyn Frontend,
+    ) -> PoolResult {
+        let (receiver, stream, position) = self.reception(session)?;
+        if position != stream.header.end() {
+            return Err(invalid(format!("it ends at {position} of {} bytes", stream.header.end())));
+        }
+        self.flush_stream()?;
+        let caller = if let TransferScope::Restore { caller, .. } = &session.scope {
+            Some(caller.as_str())
+        } else {
+            None
+        };
+        self.edit(
+            &Edit::Transfer(TransferEdit::Commit(session.scope.clone(), completion)),
+            caller,
+            frontend,
+        )?;
+        self.receptions.remove(&receiver);
+        Ok(())
+    }
+
+    /// Frees what unfinished restores have left.
+    pub(crate) fn expire_streams(&mut self, frontend: &mut dyn Frontend) -> PoolResult {
+        self.receptions.retain(|receiver, _| self.catalog.streams.contains_key(receiver));
+        let is_abandoned = |receiver: &&Receiver| {
+            matches!(receiver, Receiver::Restore(_))
+                && self.receptions.get(receiver).is_none_or(|reception| {
+                    frontend.now().abs_diff(reception.last_checkpoint) > RESTORE_IDLE_SECONDS
+                })
+        };
+        let abandoned = self.catalog.streams.keys().find(is_abandoned).cloned();
+        abandoned
+            .map_or(Ok(()), |receiver| self.edit_transfer(TransferEdit::Abort(receiver), frontend).map(drop))
+    }
+}

@@ -1,0 +1,219 @@
+//! Produces a stream. The metadata names the changed chunks, and comparing only those with the base finds the changed blocks.
+
+use block::{IoError, IoErrorKind};
+use pool_catalog::mirrors::{MirrorRole, TransferEdit};
+use pool_catalog::stream::{
+    BATCH_BYTES_MAX, BATCH_EXTENTS_MAX, Batch, Completion, EXTENT_ALIGNMENT, Extent, StreamHeader,
+    StreamVolume, TransferReply, TransferScope, TransferSession,
+};
+use pool_catalog::{ErrorKind, PoolResult};
+
+use super::out_of_order;
+use crate::disk::io_error;
+use crate::open_pool::{Frontend, OpenPool};
+
+/// The number of metadata comparisons for one batch.
+const DELTA_STEPS_MAX: usize = 256;
+
+/// A chunk of a volume, with its chunks of the pool in the snapshot and in the base.
+type ChangedChunk = (u64, [Option<u64>; 2]);
+
+#[derive(Default)]
+struct Changes {
+    extents: Vec<Extent>,
+    data: Vec<u8>,
+}
+
+impl Changes {
+    fn push(&mut self, offset: u64, len: u64, data: Option<&[u8]>) {
+        self.data.extend_from_slice(data.unwrap_or_default());
+        match self.extents.last_mut() {
+            Some(last) if last.offset + last.len == offset && last.is_zero == data.is_none() => {
+                last.len += len
+            }
+            _ => self.extents.push(Extent { offset, len, is_zero: data.is_none() }),
+        }
+    }
+}
+
+impl OpenPool {
+    /// Records that the receiver has `copies`.
+    pub(super) fn confirm(
+        &mut self,
+        scope: &TransferScope,
+        copies: &[String],
+        frontend: &mut dyn Frontend,
+    ) -> PoolResult {
+        if let TransferScope::Mirror(name, _) = scope
+            && self
+                .catalog
+                .mirror(name)?
+                .pending
+                .as_ref()
+                .is_some_and(|pending| copies.contains(&pending.name))
+        {
+            self.edit_transfer(TransferEdit::Confirm(name.clone()), frontend)?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn offer(
+        &mut self,
+        session: &mut TransferSession,
+        copies: &[String],
+        hands_over: bool,
+        frontend: &mut dyn Frontend,
+    ) -> PoolResult<TransferReply> {
+        self.confirm(&session.scope, copies, frontend)?;
+        let (header, is_current, completion) = match &session.scope {
+            TransferScope::Mirror(name, _) => {
+                let is_new =
+                    self.edit_transfer(TransferEdit::TakeCopy(name.clone(), hands_over), frontend)?;
+                let mirror = self.catalog.mirror(name)?;
+                let copy = mirror.copies().last().filter(|_| mirror.role != MirrorRole::FailingBack);
+                let copy = copy.ok_or_else(|| ErrorKind::Refused.error("the mirror has no copy to send"))?;
+                let base = mirror.base.as_ref().map(|base| &base.name).filter(|base| copies.contains(base));
+                let volumes = mirror.volumes.iter().map(|volume| (volume.clone(), mirror.local_name(volume)));
+                let completion = Completion {
+                    is_final: mirror.role == MirrorRole::Destination,
+                    max_age_seconds: mirror.max_age_seconds,
+                };
+                (self.header(volumes, &copy.name, base)?, is_new || completion.is_final, completion)
+            }
+            TransferScope::Backup { volume, snapshot, since } => (
+                self.header([(volume.clone(), volume.clone())], snapshot, since.as_ref())?,
+                false,
+                Completion::default(),
+            ),
+            TransferScope::Restore { .. } => return Err(out_of_order()),
+        };
+        session.sending = Some((header.clone(), 0));
+        Ok(TransferReply::Offer { header, is_current, completion })
+    }
+
+    /// `volumes` has each volume's name in the stream and in this pool.
+    fn header(
+        &self,
+        volumes: impl IntoIterator<Item = (String, String)>,
+        snapshot: &str,
+        base: Option<&String>,
+    ) -> PoolResult<StreamHeader> {
+        let mut header = StreamHeader {
+            snapshot: snapshot.to_owned(),
+            taken: 0,
+            block_bytes: self.layout.block_bytes()?,
+            volumes: Vec::new(),
+        };
+        for (name, local) in volumes {
+            let (record, id) =
+                (self.catalog.snapshot(&local, snapshot)?, self.catalog.snapshot_id(&local, snapshot)?);
+            if let Some(base) = base
+                && self.catalog.snapshot(&local, base)?.size_bytes > record.size_bytes
+            {
+                return Err(ErrorKind::Refused
+                    .error(format!("snapshot {base} is larger than {snapshot}, so it cannot be its base")));
+            }
+            let base = base
+                .map(|base| self.catalog.snapshot_id(&local, base).map(|id| (base.clone(), id)))
+                .transpose()?;
+            header.taken = record.created;
+            header.volumes.push(StreamVolume { name, size_bytes: record.size_bytes, id, base });
+        }
+        Ok(header)
+    }
+
+    pub(super) fn read_batch(
+        &mut self,
+        session: &mut TransferSession,
+        frontend: &mut dyn Frontend,
+    ) -> PoolResult<TransferReply> {
+        let (header, position) = session.sending.as_mut().ok_or_else(out_of_order)?;
+        let Some((index, offset)) = header.locate(*position) else { return Ok(TransferReply::Done) };
+        let (volume, mirror) = (&header.volumes[index], self.scoped_mirror(&session.scope)?);
+        let name = mirror.map_or_else(|| volume.name.clone(), |mirror| mirror.local_name(&volume.name));
+        let device = |snapshot: &str, id| {
+            let found = self.catalog.identified_snapshot(&name, snapshot, id).map(|found| found.device);
+            found.ok_or_else(|| {
+                ErrorKind::NotFound
+                    .error(format!("snapshot {name}@{snapshot} was deleted during the transfer"))
+            })
+        };
+        let base = volume.base.as_ref().map(|(base, id)| device(base, *id)).transpose()?;
+        let (chunks, end) =
+            self.changed_chunks(device(&header.snapshot, volume.id)?, base, offset, volume.size_bytes)?;
+        let Changes { extents, data } = match self.read_chunks(&chunks) {
+            Err(error) if error.kind == IoErrorKind::Medium => {
+                // The next copy may lack the damage, if a host has overwritten it.
+                if let (TransferScope::Mirror(name, _), Some(mirror)) = (&session.scope, mirror)
+                    && !mirror.role.is_receiving()
+                    && mirror.pending.as_ref().is_some_and(|pending| pending.name == header.snapshot)
+                {
+                    self.edit_transfer(TransferEdit::DropPending(name.clone()), frontend)?;
+                }
+                return Err(ErrorKind::Storage.error(format!(
+                    "volume {name} is damaged after offset {offset}; see `plinth pool integrity status`"
+                )));
+            }
+            result => result.map_err(io_error)?,
+        };
+        let start = std::mem::replace(position, *position + end - offset);
+        Ok(TransferReply::Batch(Batch::new(start, *position, extents, &data)))
+    }
+
+    /// Finds the chunks for one batch, and the offset at which the batch ends.
+    fn changed_chunks(
+        &self,
+        device: u32,
+        base: Option<u32>,
+        offset: u64,
+        size_bytes: u64,
+    ) -> PoolResult<(Vec<ChangedChunk>, u64)> {
+        let chunk_bytes = self.thin.chunk_bytes;
+        let (mut chunks, mut data_bytes, mut next, end) =
+            (Vec::new(), 0, offset / chunk_bytes, size_bytes / chunk_bytes);
+        for _ in 0..DELTA_STEPS_MAX {
+            let delta = self.thin.delta(device, base, next)?;
+            for (chunk, mappings) in delta.blocks.into_iter().take_while(|(chunk, _)| *chunk < end) {
+                if data_bytes >= BATCH_BYTES_MAX as u64 || chunks.len() >= BATCH_EXTENTS_MAX / 2 {
+                    return Ok((chunks, chunk * chunk_bytes));
+                }
+                data_bytes += mappings[0].map_or(0, |_| chunk_bytes);
+                chunks.push((chunk, mappings));
+            }
+            next = delta.end.min(end);
+            if next == end {
+                break;
+            }
+        }
+        Ok((chunks, next * chunk_bytes))
+    }
+
+    fn read_chunks(&self, chunks: &[ChangedChunk]) -> Result<Changes, IoError> {
+        let (chunk_bytes, mut changes) = (self.thin.chunk_bytes, Changes::default());
+        for run in chunks.chunk_by(|(_, a), (_, b)| a.map(|data| data.map(|data| data + 1)) == *b) {
+            let [new, old] = run[0].1;
+            let Some(new) = new else {
+                run.iter().for_each(|(chunk, _)| changes.push(chunk * chunk_bytes, chunk_bytes, None));
+                continue;
+            };
+            let data = self.thin.read_chunks(new, run.len() as u64)?;
+            // If the base is unreadable, whole chunks are sent.
+            let previous = old.and_then(|old| self.thin.read_chunks(old, run.len() as u64).ok());
+            let step = if previous.is_some() { EXTENT_ALIGNMENT } else { chunk_bytes };
+            for (at, part) in (0..).step_by(step as usize).zip(data.chunks(step as usize)) {
+                let is_unchanged = match &previous {
+                    Some(previous) => previous[at as usize..].starts_with(part),
+                    None => old.is_none() && base::bytes::is_zero(part),
+                };
+                if !is_unchanged {
+                    changes.push(
+                        run[(at / chunk_bytes) as usize].0 * chunk_bytes + at % chunk_bytes,
+                        step,
+                        Some(part),
+                    );
+                }
+            }
+        }
+        Ok(changes)
+    }
+}

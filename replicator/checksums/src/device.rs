@@ -1,0 +1,178 @@
+//! The device, and the kinds of access that it offers.
+
+use std::fmt;
+use std::ops::Range;
+use std::rc::Rc;
+use std::sync::{Arc, Mutex, Weak};
+
+use base::lock;
+use block::{BlockDevice, Buf, Channel, ChannelContext, Features, Geometry, IoError, ResizeWatcher};
+
+use crate::executor::Executor;
+use crate::format::{BLOCK_BYTES, PAGE_BLOCKS, PAGE_DATA_BYTES};
+use crate::regions::RegionMap;
+use crate::state::{Counters, State};
+
+/// What is known about a block from the peer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum PeerCopy {
+    /// It is current, and matches the peer's checksum.
+    Verified,
+    /// It is current, but the peer has no checksum for it.
+    Unverified,
+    /// It may lack writes.
+    Stale,
+}
+
+/// How a channel treats its requests. From `Check` on, a request covers one block, and fails if that block is still unusable.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Access {
+    /// Reads of damaged blocks fail.
+    Normal,
+    /// Reads of blocks that are in doubt fail too, so that the caller consults another copy.
+    Strict,
+    /// Reads of blocks without a checksum fail too.
+    Verified,
+    /// A map request reads the medium, computes missing checksums, and lists the suspect blocks as extents. A flush is a checkpoint.
+    Scan,
+    /// Reads the block again.
+    Check,
+    /// Replaces a suspect block with the request's data, if that data is trustworthy.
+    Repair(PeerCopy),
+    /// Trusts the block if it is only in doubt, because no other copy can decide.
+    Resolve,
+    /// Trusts the block even if it is damaged. An unreadable block becomes zeroes.
+    Accept,
+}
+
+impl Access {
+    pub(crate) fn is_foreground(self) -> bool {
+        self < Access::Scan
+    }
+}
+
+/// The devices below a [`ChecksumDevice`].
+#[derive(Clone, Debug)]
+pub struct Devices {
+    /// The data.
+    pub disk: Arc<dyn BlockDevice>,
+    /// The same disk without the page cache, if `disk` uses that.
+    pub uncached: Option<Arc<dyn BlockDevice>>,
+    /// The checksums, with at least [`crate::store_bytes`]. A new store is zeroed.
+    pub store: Arc<dyn BlockDevice>,
+}
+
+/// A disk with checksums. Clones share their state.
+#[derive(Clone)]
+pub struct ChecksumDevice {
+    devices: Devices,
+    state: Arc<Mutex<State>>,
+    access: Access,
+}
+
+impl fmt::Debug for ChecksumDevice {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "ChecksumDevice({:?})", self.devices.disk)
+    }
+}
+
+impl ChecksumDevice {
+    /// Protects the first `data_bytes` of a disk. `read` returns the store's block at an offset.
+    pub fn load(
+        devices: Devices,
+        data_bytes: u64,
+        cached_pages: usize,
+        read: impl FnMut(u64) -> Result<Buf, IoError>,
+    ) -> ChecksumDevice {
+        let mut state = State::default();
+        state.blocks = data_bytes / BLOCK_BYTES;
+        (state.regions, state.cache.capacity) = (RegionMap::load(state.blocks, read), cached_pages);
+        ChecksumDevice { devices, state: Arc::new(Mutex::new(state)), access: Access::Normal }
+    }
+
+    /// The same device, with another kind of access.
+    pub fn with_access(&self, access: Access) -> Arc<dyn BlockDevice> {
+        Arc::new(ChecksumDevice { access, ..self.clone() })
+    }
+
+    /// The size of the part that has checksums.
+    pub fn data_bytes(&self) -> u64 {
+        lock(&self.state).blocks * BLOCK_BYTES
+    }
+
+    /// Protects a larger part of the disk. The store must have grown, and no request may be using the new part.
+    pub fn extend(&self, data_bytes: u64) -> Result<(), IoError> {
+        self.devices
+            .uncached
+            .iter()
+            .chain([&self.devices.store])
+            .try_for_each(|device| device.refresh().map(drop))?;
+        let state = &mut *lock(&self.state);
+        state.blocks = state.blocks.max(data_bytes / BLOCK_BYTES);
+        state.regions.extend(state.blocks);
+        Ok(())
+    }
+
+    /// Declares whether writes from before this device existed are still in flight.
+    pub fn set_other_writers(&self, has_other_writers: bool) {
+        lock(&self.state).has_other_writers = has_other_writers;
+    }
+
+    /// The counters.
+    pub fn counters(&self) -> Counters {
+        lock(&self.state).counters
+    }
+
+    /// The offset of the first [`PAGE_DATA_BYTES`] from `offset` on that may have blocks that are damaged or in doubt.
+    pub fn next_unresolved(&self, offset: u64) -> Option<u64> {
+        Some(lock(&self.state).regions.next_unresolved(offset / PAGE_DATA_BYTES)? * PAGE_DATA_BYTES)
+    }
+
+    /// The damaged byte ranges. The list may be incomplete if there are thousands.
+    pub fn damaged(&self) -> Vec<Range<u64>> {
+        let (pages, mut ranges) = (lock(&self.state).damaged_pages(), Vec::<Range<u64>>::new());
+        for (page, damaged) in pages {
+            for block in
+                (page * PAGE_BLOCKS..(page + 1) * PAGE_BLOCKS).filter(|block| damaged.contains(*block))
+            {
+                match ranges.last_mut() {
+                    Some(last) if last.end == block * BLOCK_BYTES => last.end += BLOCK_BYTES,
+                    _ => ranges.push(block * BLOCK_BYTES..(block + 1) * BLOCK_BYTES),
+                }
+            }
+        }
+        ranges
+    }
+
+    /// Disables a mechanism.
+    #[cfg(any(test, feature = "mutations"))]
+    pub fn mutate(&self, mutation: Option<crate::Mutation>) {
+        lock(&self.state).mutation = mutation;
+    }
+}
+
+impl BlockDevice for ChecksumDevice {
+    fn geometry(&self) -> Geometry {
+        self.devices.disk.geometry()
+    }
+
+    fn features(&self) -> Features {
+        Features { discard_zeroes: false, ..self.devices.disk.features() }
+    }
+
+    fn open(&self, context: &ChannelContext) -> Result<Rc<dyn Channel>, IoError> {
+        Ok(Executor::open(&self.devices, Arc::clone(&self.state), self.access, context)?)
+    }
+
+    fn refresh(&self) -> Result<Geometry, IoError> {
+        self.devices.disk.refresh()
+    }
+
+    fn write_loss(&self) -> Option<IoError> {
+        self.devices.disk.write_loss()
+    }
+
+    fn watch_size(&self, watcher: Weak<dyn ResizeWatcher>) {
+        self.devices.disk.watch_size(watcher);
+    }
+}

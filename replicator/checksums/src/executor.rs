@@ -1,0 +1,230 @@
+//! Runs each request as a future on the thread that submitted it. Shared work, such as loading a page, is done by the first request that
+//! needs it, so no other thread has to be running.
+
+use std::cell::{Cell, RefCell};
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::rc::{Rc, Weak};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::task::{Context, Poll, Waker};
+
+use block::{
+    Buf, Bufs, Channel, ChannelContext, CompletionHandler, IoError, IoErrorKind, Notifiable, Op, Request,
+};
+use slab::Slab;
+
+use crate::device::{Access, Devices};
+use crate::state::State;
+
+/// What a request's future can use.
+pub(crate) struct Io {
+    pub access: Access,
+    pub devices: Devices,
+    pub disk: Rc<dyn Channel>,
+    pub uncached: Option<Rc<dyn Channel>>,
+    pub store: Rc<dyn Channel>,
+    pub context: ChannelContext,
+    /// The number of pages that were scanned since the last hole.
+    pub pages_since_hole: Cell<u64>,
+    state: Arc<Mutex<State>>,
+    executor: Weak<Executor>,
+    /// Requests to the lower devices: the task of each, and the request once it has completed.
+    lower: RefCell<Slab<(usize, Option<Request>)>>,
+    current_task: Cell<usize>,
+    /// The tasks that wait for a change of the shared state.
+    blocked: RefCell<Vec<usize>>,
+    /// The value of [`State::wakeups`] when this channel last joined the waiters.
+    registered_at: Cell<Option<u64>>,
+}
+
+impl Io {
+    pub fn state(&self) -> MutexGuard<'_, State> {
+        base::lock(&self.state)
+    }
+
+    /// Submits a request immediately. The result must be awaited.
+    pub fn submit<'a>(
+        &'a self,
+        to: &Rc<dyn Channel>,
+        mut request: Request,
+    ) -> impl Future<Output = Request> + use<'a> {
+        let key = self.lower.borrow_mut().insert((self.current_task.get(), None));
+        if let Some(executor) = self.executor.upgrade() {
+            request.push_frame(executor, key as u64);
+        }
+        to.submit(request);
+        poll_fn(move |_| {
+            let mut lower = self.lower.borrow_mut();
+            lower[key].1.take().inspect(|_| drop(lower.remove(key))).map_or(Poll::Pending, Poll::Ready)
+        })
+    }
+
+    /// Passes a request to the disk with its own buffers.
+    pub async fn forward(&self, request: &mut Request) -> Result<(), IoError> {
+        *request = self.submit(&self.disk, std::mem::replace(request, Request::flush())).await;
+        request.result
+    }
+
+    pub fn fetch<'a>(
+        &'a self,
+        from: &Rc<dyn Channel>,
+        offset: u64,
+        len: u64,
+    ) -> impl Future<Output = Result<Buf, IoError>> + use<'a> {
+        let read =
+            self.submit(from, Request::read(offset, Bufs::from_iter([self.context.pool.get(len as usize)])));
+        async {
+            let mut read = read.await;
+            read.result.and_then(|()| read.bufs.pop().ok_or(IoErrorKind::Other.into()))
+        }
+    }
+
+    /// Waits until `check` returns a value. Whoever changes its outcome must call [`State::wake`].
+    pub async fn wait_for<T>(&self, mut check: impl FnMut(&mut State) -> Option<T>) -> T {
+        poll_fn(|_| {
+            let mut state = self.state();
+            if let Some(value) = check(&mut state) {
+                return Poll::Ready(value);
+            }
+            if self.registered_at.replace(Some(state.wakeups)) != Some(state.wakeups) {
+                state.waiters.push(self.context.notifications.notifier());
+            }
+            self.blocked.borrow_mut().push(self.current_task.get());
+            Poll::Pending
+        })
+        .await
+    }
+}
+
+/// The token of a read that went to the disk without a lock or a task.
+const UNLOCKED_READ: u64 = u64::MAX;
+
+type TaskFuture = Pin<Box<dyn Future<Output = Request>>>;
+
+pub(crate) struct Executor {
+    io: Rc<Io>,
+    /// The callers' requests, without their buffers.
+    tasks: RefCell<Slab<(Request, TaskFuture)>>,
+}
+
+impl Executor {
+    pub fn open(
+        devices: &Devices,
+        state: Arc<Mutex<State>>,
+        access: Access,
+        context: &ChannelContext,
+    ) -> Result<Rc<Executor>, IoError> {
+        let (disk, store) = (devices.disk.open(context)?, devices.store.open(context)?);
+        let uncached = devices
+            .uncached
+            .as_ref()
+            .filter(|_| !access.is_foreground())
+            .map(|disk| disk.open(context))
+            .transpose()?;
+        let (lower, current_task, blocked, registered_at, tasks) = Default::default();
+        let executor = Rc::new_cyclic(|executor| {
+            let (devices, context, executor) = (devices.clone(), context.clone(), executor.clone());
+            let io = Io {
+                access,
+                devices,
+                disk,
+                uncached,
+                store,
+                context,
+                pages_since_hole: Cell::new(0),
+                state,
+                executor,
+                lower,
+                current_task,
+                blocked,
+                registered_at,
+            };
+            Executor { io: Rc::new(io), tasks }
+        });
+        context.notifications.add(Rc::<Executor>::downgrade(&executor));
+        Ok(executor)
+    }
+
+    fn spawn(
+        &self,
+        mut original: Request,
+        run: impl AsyncFnOnce(&Io, &mut Request) -> Result<(), IoError> + 'static,
+    ) {
+        let (io, mut request) =
+            (Rc::clone(&self.io), Request::new(original.op, original.offset, original.len));
+        request.bufs = std::mem::take(&mut original.bufs);
+        let future = Box::pin(async move {
+            request.result = run(&io, &mut request).await;
+            request
+        });
+        let task = self.tasks.borrow_mut().insert((original, future));
+        self.poll(task);
+    }
+
+    fn poll(&self, task: usize) {
+        let mut tasks = self.tasks.borrow_mut();
+        self.io.current_task.set(task);
+        if let Some((_, future)) = tasks.get_mut(task)
+            && let Poll::Ready(done) = future.as_mut().poll(&mut Context::from_waker(Waker::noop()))
+        {
+            let (mut original, _) = tasks.remove(task);
+            (original.bufs, original.extents) = (done.bufs, done.extents);
+            self.io.context.completions.push(original, done.result);
+        }
+    }
+}
+
+impl Channel for Executor {
+    fn submit(&self, mut request: Request) {
+        let io = &self.io;
+        match (io.access, request.op) {
+            _ if request.end().is_none() => {
+                io.context.completions.push(request, Err(IoErrorKind::OutOfRange.into()))
+            }
+            (Access::Scan, Op::Flush) => self.spawn(request, async |io, _| io.checkpoint().await),
+            (Access::Scan, _) => self.spawn(request, Io::scan),
+            (Access::Check | Access::Repair(_) | Access::Resolve | Access::Accept, _) => {
+                self.spawn(request, Io::repair)
+            }
+            (_, Op::Read) if io.admits_unlocked(&request) => {
+                io.executor
+                    .upgrade()
+                    .into_iter()
+                    .for_each(|executor| request.push_frame(executor, UNLOCKED_READ));
+                io.disk.submit(request);
+            }
+            (_, Op::Read) => self.spawn(request, Io::read),
+            (_, Op::Flush | Op::Map) => io.disk.submit(request),
+            _ => self.spawn(request, Io::write),
+        }
+    }
+}
+
+impl CompletionHandler for Executor {
+    fn complete(&self, key: u64, request: Request) {
+        if key == UNLOCKED_READ {
+            return match self.io.verify_unlocked(&request) {
+                Some(result) => request.complete(result),
+                None => self.spawn(request, Io::read),
+            };
+        }
+        let mut lower = self.io.lower.borrow_mut();
+        let task = lower[key as usize].0;
+        lower[key as usize].1 = Some(request);
+        drop(lower);
+        self.poll(task);
+    }
+}
+
+impl Notifiable for Executor {
+    fn on_notify(self: Rc<Self>) {
+        self.io.blocked.take().into_iter().for_each(|task| self.poll(task));
+    }
+}
+
+impl Drop for Executor {
+    /// Requests remain only if the thread is stopping. Their regions stay dirty.
+    fn drop(&mut self) {
+        self.tasks.get_mut().drain().for_each(|(request, _)| request.abandon());
+    }
+}

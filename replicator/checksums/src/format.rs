@@ -1,0 +1,244 @@
+//! The store's format, version 1. Everything is little-endian, and in blocks that start with a CRC-32C of their contents and their offset.
+//!
+//! ```text
+//!   | header | header | group | group ...        group: | map | map | 239 regions of 16 pages |
+//! ```
+
+use std::ops::Range;
+use std::sync::LazyLock;
+
+use block::Buf;
+use smallvec::SmallVec;
+use zerocopy::little_endian::{U32, U64};
+use zerocopy::{FromBytes, FromZeros, Immutable, IntoBytes};
+
+/// The amount of data that one checksum covers.
+pub const BLOCK_BYTES: u64 = 4096;
+pub(crate) const PAGE_BLOCKS: u64 = 960;
+/// The amount of data whose checksums are stored together.
+pub const PAGE_DATA_BYTES: u64 = PAGE_BLOCKS * BLOCK_BYTES;
+pub(crate) const REGION_PAGES: u64 = 16;
+pub(crate) const GROUP_REGIONS: u64 = 239;
+const GROUP_PAGES: u64 = GROUP_REGIONS * REGION_PAGES;
+/// The two copies of the [`Header`].
+pub const HEADER_OFFSETS: [u64; 2] = [0, BLOCK_BYTES];
+const MAGIC: [u8; 12] = *b"PLINTHCS\x01\0\0\0";
+
+/// In place of a checksum: none has been computed yet.
+pub(crate) const UNKNOWN: u32 = 0;
+/// In place of a checksum: the contents are undefined.
+pub(crate) const DISCARDED: u32 = 1;
+/// In place of a checksum: no contents match.
+pub(crate) const LOST: u32 = 2;
+
+pub(crate) fn map_offsets(group: u64) -> [u64; 2] {
+    [2, 3].map(|first| (first + group * (GROUP_PAGES + 2)) * BLOCK_BYTES)
+}
+
+pub(crate) fn page_offset(page: u64) -> u64 {
+    map_offsets(page / GROUP_PAGES)[1] + (1 + page % GROUP_PAGES) * BLOCK_BYTES
+}
+
+pub(crate) fn region_count(blocks: u64) -> u64 {
+    blocks.div_ceil(PAGE_BLOCKS * REGION_PAGES).max(1)
+}
+
+/// The size of the store for a disk of `data_bytes`.
+pub fn store_bytes(data_bytes: u64) -> u64 {
+    page_offset(region_count(data_bytes / BLOCK_BYTES) * REGION_PAGES - 1) + BLOCK_BYTES
+}
+
+/// Splits blocks by the page that has their checksums.
+pub(crate) fn by_page(blocks: &Range<u64>) -> impl Iterator<Item = (u64, Range<u64>)> + use<> {
+    let Range { start, end } = *blocks;
+    (start / PAGE_BLOCKS..end.div_ceil(PAGE_BLOCKS))
+        .map(move |page| (page, start.max(page * PAGE_BLOCKS)..end.min((page + 1) * PAGE_BLOCKS)))
+}
+
+fn bind(block: u64, crc: u32) -> u32 {
+    (crc ^ block as u32 ^ (block >> 32) as u32).max(LOST + 1)
+}
+
+pub(crate) fn checksum(block: u64, data: &[u8]) -> u32 {
+    bind(block, crc32c::crc32c(data))
+}
+
+pub(crate) fn zero_checksum(block: u64) -> u32 {
+    static CRC: LazyLock<u32> = LazyLock::new(|| crc32c::crc32c(&[0; BLOCK_BYTES as usize]));
+    bind(block, *CRC)
+}
+
+/// The contents of `bufs` from `offset` on.
+pub(crate) fn slices(bufs: &[Buf], mut offset: u64) -> impl Iterator<Item = &[u8]> {
+    bufs.iter().map(move |buf| {
+        let skipped = offset.min(buf.len() as u64);
+        offset -= skipped;
+        &buf[skipped as usize..]
+    })
+}
+
+/// The checksums of the whole blocks in `bufs`, which are at `offset` on the disk.
+pub(crate) fn checksums(offset: u64, bufs: &[Buf]) -> SmallVec<[u32; 4]> {
+    let first = offset.div_ceil(BLOCK_BYTES);
+    let (mut sums, mut crc, mut missing) = (SmallVec::new(), 0, BLOCK_BYTES as usize);
+    for mut rest in slices(bufs, first * BLOCK_BYTES - offset) {
+        while !rest.is_empty() {
+            let part;
+            (part, rest) = rest.split_at(missing.min(rest.len()));
+            (crc, missing) = (crc32c::crc32c_append(crc, part), missing - part.len());
+            if missing == 0 {
+                sums.push(bind(first + sums.len() as u64, crc));
+                (crc, missing) = (0, BLOCK_BYTES as usize);
+            }
+        }
+    }
+    sums
+}
+
+pub(crate) fn seal(offset: u64, contents: &[u8]) -> Buf {
+    let mut block = Buf::zeroed(BLOCK_BYTES as usize);
+    block[4..][..contents.len()].copy_from_slice(contents);
+    let crc = checksum(offset / BLOCK_BYTES, &block[4..]);
+    block[..4].copy_from_slice(&crc.to_le_bytes());
+    block
+}
+
+pub(crate) fn unseal<T: FromBytes>(offset: u64, block: &[u8]) -> Option<T> {
+    let (crc, contents) = block.split_first_chunk()?;
+    let (value, _) = T::read_from_prefix(contents).ok()?;
+    (u32::from_le_bytes(*crc) == checksum(offset / BLOCK_BYTES, contents)).then_some(value)
+}
+
+/// The identity of a store, and the state of its scrubs. Times are in Unix seconds.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, FromBytes, IntoBytes, Immutable)]
+#[repr(C)]
+pub struct Header {
+    /// The copy with the higher number is current.
+    pub sequence: U64,
+    /// A random number that the disk has too, until something writes to it without updating the checksums.
+    pub stamp: U64,
+    /// Identifies the file, so that a restored copy of it is not trusted.
+    pub file_id: U64,
+    /// The part of the disk that has checksums.
+    pub data_bytes: U64,
+    /// The number of the latest scrub.
+    pub scrub_round: U64,
+    /// The offset that the scrub reads next. It wraps around.
+    pub scrub_offset: U64,
+    /// How much the scrub has yet to read.
+    pub scrub_remaining: U64,
+    /// When a scrub last finished, or 0.
+    pub scrub_finished: U64,
+    /// See [`crate::Counters::detected`].
+    pub detected: U64,
+    /// See [`crate::Counters::repaired`].
+    pub repaired: U64,
+    /// The value of `detected` when the latest scrub started.
+    pub detected_before_scrub: U64,
+    /// The value of `detected` when a scrub last finished without finding new damage.
+    pub detected_when_clean: U64,
+}
+
+impl Header {
+    /// Encodes the copy at `offset`.
+    pub fn encode(&self, offset: u64) -> Buf {
+        seal(offset, &[&MAGIC, self.as_bytes()].concat())
+    }
+
+    /// Decodes the copy at `offset`. Returns `None` if it is corrupt or has another version.
+    pub fn decode(offset: u64, block: &[u8]) -> Option<Header> {
+        let bytes: [u8; MAGIC.len() + size_of::<Header>()] = unseal(offset, block)?;
+        Header::read_from_bytes(bytes.strip_prefix(&MAGIC)?).ok()
+    }
+}
+
+/// A page with this version has never been written.
+pub(crate) const VERSION_UNWRITTEN: u8 = 0;
+/// No page has this version. It records a failed write.
+pub(crate) const VERSION_LOST: u8 = u8::MAX;
+/// A region's flag: its data and its pages may disagree.
+pub(crate) const DIRTY: u8 = 1;
+/// A region's flag: it has blocks that are damaged or in doubt.
+pub(crate) const UNRESOLVED: u8 = 2;
+
+#[derive(FromBytes, IntoBytes, Immutable)]
+#[repr(C)]
+pub(crate) struct Map {
+    pub sequence: U64,
+    pub flags: [u8; GROUP_REGIONS as usize],
+    pub versions: [[u8; REGION_PAGES as usize]; GROUP_REGIONS as usize],
+}
+
+/// One bit for each block of a page.
+#[derive(Clone, Copy, FromBytes, IntoBytes, Immutable)]
+#[repr(C)]
+pub(crate) struct BlockSet([u8; PAGE_BLOCKS as usize / 8]);
+
+impl BlockSet {
+    pub fn contains(&self, block: u64) -> bool {
+        self.0[(block % PAGE_BLOCKS / 8) as usize] & (1 << (block % 8)) != 0
+    }
+
+    /// Returns the previous value.
+    pub fn set(&mut self, block: u64, value: bool) -> bool {
+        let previous = self.contains(block);
+        self.0[(block % PAGE_BLOCKS / 8) as usize] ^= u8::from(previous != value) << (block % 8);
+        previous
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.0 == [0; _]
+    }
+}
+
+#[derive(FromBytes, IntoBytes, Immutable)]
+#[repr(C)]
+pub(crate) struct Page {
+    sums: [U32; PAGE_BLOCKS as usize],
+    pub in_doubt: BlockSet,
+    pub damaged: BlockSet,
+    pub version: u8,
+}
+
+const _: () = assert!(size_of::<Page>() <= 4092 && size_of::<Map>() <= 4092);
+
+/// The result of comparing a block with its checksum.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Verdict {
+    Good,
+    /// It has no checksum.
+    Unknown,
+    /// It differs from a checksum that may be out of date.
+    InDoubt,
+    Damaged,
+}
+
+impl Page {
+    pub fn filled(sum: u32) -> Page {
+        Page { sums: [sum.into(); _], ..Page::new_zeroed() }
+    }
+
+    pub fn sum(&self, block: u64) -> u32 {
+        self.sums[(block % PAGE_BLOCKS) as usize].get()
+    }
+
+    pub fn verdict(&self, block: u64, sum: u32) -> Verdict {
+        match self.sum(block) {
+            stored if stored == sum => Verdict::Good,
+            UNKNOWN | DISCARDED => Verdict::Unknown,
+            _ if self.in_doubt.contains(block) && !self.damaged.contains(block) => Verdict::InDoubt,
+            _ => Verdict::Damaged,
+        }
+    }
+
+    pub fn is_marked(&self, block: u64) -> bool {
+        self.in_doubt.contains(block) || self.damaged.contains(block)
+    }
+
+    /// Stores a block's checksum and clears its marks. Returns whether it was damaged.
+    pub fn store(&mut self, block: u64, sum: u32) -> bool {
+        self.sums[(block % PAGE_BLOCKS) as usize] = sum.into();
+        self.in_doubt.set(block, false);
+        self.damaged.set(block, false)
+    }
+}

@@ -1,0 +1,50 @@
+//! A block device that keeps a CRC-32C for each 4 KiB of another device, in a separate store.
+//!
+//! ```text
+//!   write:       lock blocks ─▶ region is durably dirty ─▶ disk ─▶ update the cached page
+//!   read:        disk ─▶ compare with the cached page ─ mismatch ─▶ lock blocks, and repeat
+//!   checkpoint:  flush the disk ─▶ write pages ─▶ flush the store ─▶ mark idle regions clean
+//! ```
+//!
+//! A flush never waits for checksums. After a crash, the checksums of the dirty regions are therefore *in doubt*: a match still verifies a
+//! block, but a mismatch may be an interrupted write. A replica resolves that with its peer's copy, and a single disk trusts its data.
+//!
+//! Invariants, which tests.rs and the replicator's simulation check:
+//! 1. Data or checksums change only while their region is dirty in the stored map. It becomes clean only when both are durable.
+//! 2. The map has each page's version. A page that is corrupt, misplaced or stale is in doubt, so it never condemns good data.
+//! 3. A block that is known to be damaged stays so until it is rewritten or accepted, even in a dirty region.
+
+mod cache;
+mod device;
+mod executor;
+mod format;
+#[cfg(feature = "fuzzing")]
+mod fuzz;
+mod locks;
+mod reads;
+mod regions;
+mod repair;
+mod state;
+#[cfg(test)]
+mod tests;
+mod writes;
+
+use block::{IoError, IoErrorKind};
+
+pub use device::{Access, ChecksumDevice, Devices, PeerCopy};
+pub use format::{BLOCK_BYTES, HEADER_OFFSETS, Header, PAGE_DATA_BYTES, store_bytes};
+#[cfg(feature = "fuzzing")]
+pub use fuzz::fuzz;
+pub use state::{Counters, Mutation};
+
+/// Linux reports a failed integrity check with this number too.
+const EILSEQ: i32 = 84;
+
+fn mismatch(block: u64) -> IoError {
+    IoError { errno: Some(EILSEQ), ..IoError::at(IoErrorKind::Medium, block * BLOCK_BYTES) }
+}
+
+/// Whether the disk has completed the request, but its data is not acceptable.
+pub fn is_mismatch(error: &IoError) -> bool {
+    error.kind == IoErrorKind::Medium && error.errno == Some(EILSEQ)
+}

@@ -1,0 +1,233 @@
+//! The map of dirty regions and page versions, and the checkpoints that clean it.
+//!
+//! The replica's activity log cannot serve as this map, because a secondary and a single-machine pool have none.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+
+use block::{Buf, Bufs, IoError, Request};
+use zerocopy::{FromZeros, IntoBytes};
+
+use crate::executor::Io;
+use crate::format::{
+    DIRTY, GROUP_REGIONS, Map, PAGE_BLOCKS, REGION_PAGES, UNRESOLVED, map_offsets, region_count, seal, unseal,
+};
+use crate::state::Mutation;
+
+#[derive(Clone, Copy, Default)]
+struct Region {
+    versions: [u8; REGION_PAGES as usize],
+    /// The pages that were dirty at a crash, and have not been written since.
+    crashed: u16,
+}
+
+/// A region that is dirty because of this process.
+struct ActiveRegion {
+    writers: u32,
+    is_touched: bool,
+    /// The first version of the group's map that shows it as dirty.
+    dirty_since: u64,
+}
+
+#[derive(Clone, Copy, Default)]
+struct Group {
+    current: u64,
+    saved: u64,
+    is_saving: bool,
+}
+
+#[derive(Default)]
+pub(crate) struct RegionMap {
+    regions: Vec<Region>,
+    groups: Vec<Group>,
+    active: BTreeMap<u64, ActiveRegion>,
+    /// For each region, the pages that may have blocks that are damaged or in doubt.
+    unresolved: BTreeMap<u64, u16>,
+}
+
+fn page_bit(page: u64) -> u16 {
+    1 << (page % REGION_PAGES)
+}
+
+fn regions_of(blocks: &Range<u64>) -> Range<u64> {
+    blocks.start / (PAGE_BLOCKS * REGION_PAGES)..region_count(blocks.end)
+}
+
+impl RegionMap {
+    pub fn extend(&mut self, blocks: u64) {
+        let groups = region_count(blocks).div_ceil(GROUP_REGIONS);
+        self.groups.resize(groups as usize, Group::default());
+        self.regions.resize((groups * GROUP_REGIONS) as usize, Region::default());
+    }
+
+    pub fn load(blocks: u64, mut read: impl FnMut(u64) -> Result<Buf, IoError>) -> RegionMap {
+        let mut all = RegionMap::default();
+        all.extend(blocks);
+        for (group, state) in (0..).zip(&mut all.groups) {
+            let copies = map_offsets(group).map(|offset| (offset, read(offset).ok()));
+            if copies.iter().all(|(_, block)| block.as_deref().is_some_and(base::bytes::is_zero)) {
+                continue;
+            }
+            let maps = copies.iter().filter_map(|(offset, block)| unseal::<Map>(*offset, block.as_ref()?));
+            let newest = maps.filter(|map| map.sequence < u64::MAX / 2).max_by_key(|map| map.sequence);
+            let map = newest.unwrap_or(Map { flags: [DIRTY; _], ..Map::new_zeroed() });
+            (state.current, state.saved) = (map.sequence.get(), map.sequence.get());
+            for ((region, flags), versions) in (group * GROUP_REGIONS..).zip(map.flags).zip(map.versions) {
+                let count =
+                    blocks.div_ceil(PAGE_BLOCKS).saturating_sub(region * REGION_PAGES).min(REGION_PAGES);
+                let pages = ((1_u32 << count) - 1) as u16;
+                all.regions[region as usize] =
+                    Region { versions, crashed: if flags & DIRTY == 0 { 0 } else { pages } };
+                if flags != 0 && pages != 0 {
+                    all.unresolved.insert(region, pages);
+                }
+            }
+        }
+        all
+    }
+
+    fn encode(&self, group: u64) -> Map {
+        let mut map = Map { sequence: self.groups[group as usize].current.into(), ..Map::new_zeroed() };
+        for ((index, flags), versions) in (group * GROUP_REGIONS..).zip(&mut map.flags).zip(&mut map.versions)
+        {
+            let region = self.regions[index as usize];
+            *versions = region.versions;
+            *flags = DIRTY * u8::from(region.crashed != 0 || self.active.contains_key(&index))
+                + UNRESOLVED * u8::from(self.unresolved.contains_key(&index));
+        }
+        map
+    }
+
+    /// The version that a stored page must have, or `None` if a crash has made it uncertain.
+    pub fn version(&self, page: u64) -> Option<u8> {
+        let region = &self.regions[(page / REGION_PAGES) as usize];
+        (region.crashed & page_bit(page) == 0).then_some(region.versions[(page % REGION_PAGES) as usize])
+    }
+
+    pub fn last_version(&self, page: u64) -> u8 {
+        self.regions[(page / REGION_PAGES) as usize].versions[(page % REGION_PAGES) as usize]
+    }
+
+    pub fn set_version(&mut self, page: u64, version: u8) {
+        let region = &mut self.regions[(page / REGION_PAGES) as usize];
+        region.versions[(page % REGION_PAGES) as usize] = version;
+        region.crashed &= !page_bit(page);
+    }
+
+    pub fn set_unresolved(&mut self, page: u64, is_unresolved: bool) {
+        let others = self.unresolved.remove(&(page / REGION_PAGES)).unwrap_or(0) & !page_bit(page);
+        if is_unresolved || others != 0 {
+            self.unresolved.insert(page / REGION_PAGES, others | (page_bit(page) * u16::from(is_unresolved)));
+        }
+    }
+
+    pub fn next_unresolved(&self, from: u64) -> Option<u64> {
+        self.unresolved.range(from / REGION_PAGES..).find_map(|(region, pages)| {
+            (from.max(region * REGION_PAGES)..(region + 1) * REGION_PAGES)
+                .find(|page| pages & page_bit(*page) != 0)
+        })
+    }
+
+    /// Returns whether the stored map already shows all of the regions as dirty.
+    fn add_writer(&mut self, regions: Range<u64>) -> bool {
+        let mut is_saved = true;
+        for region in regions {
+            let group = &mut self.groups[(region / GROUP_REGIONS) as usize];
+            let active = self.active.entry(region).or_insert_with(|| {
+                group.current += 1;
+                ActiveRegion { writers: 0, is_touched: true, dirty_since: group.current }
+            });
+            (active.writers, active.is_touched) = (active.writers + 1, true);
+            is_saved &= group.saved >= active.dirty_since;
+        }
+        is_saved
+    }
+
+    fn is_idle(&self, region: u64) -> bool {
+        self.active.get(&region).is_some_and(|active| active.writers == 0 && !active.is_touched)
+    }
+
+    /// Marks the regions that are still idle as clean, and returns their groups.
+    fn clean(&mut self, mut regions: Vec<u64>) -> BTreeSet<u64> {
+        regions.retain(|region| self.is_idle(*region) && self.active.remove(region).is_some());
+        let groups: BTreeSet<u64> = regions.iter().map(|region| region / GROUP_REGIONS).collect();
+        groups.iter().for_each(|group| self.groups[*group as usize].current += 1);
+        groups
+    }
+}
+
+impl Io {
+    /// Allows changes to these blocks and their checksums until [`Io::end_change`].
+    pub async fn begin_change(&self, blocks: &Range<u64>) -> Result<(), IoError> {
+        let regions = regions_of(blocks);
+        let is_saved = self.state().regions.add_writer(regions.clone());
+        if is_saved || self.state().is_mutated(Mutation::SkipDirtyMap) {
+            return Ok(());
+        }
+        for group in regions.start / GROUP_REGIONS..regions.end.div_ceil(GROUP_REGIONS) {
+            Box::pin(self.save_map(group)).await.inspect_err(|_| self.end_change(blocks))?;
+        }
+        Ok(())
+    }
+
+    pub fn end_change(&self, blocks: &Range<u64>) {
+        self.state().regions.active.range_mut(regions_of(blocks)).for_each(|(_, active)| active.writers -= 1);
+    }
+
+    /// Makes the current map of a group durable. Concurrent callers share a write.
+    async fn save_map(&self, group: u64) -> Result<(), IoError> {
+        let wanted = self.state().regions.groups[group as usize].current;
+        let claim = self.wait_for(|state| match &mut state.regions.groups[group as usize] {
+            Group { saved, .. } if *saved >= wanted => Some(None),
+            Group { is_saving, .. } => {
+                (!std::mem::replace(is_saving, true)).then(|| Some(Box::new(state.regions.encode(group))))
+            }
+        });
+        let Some(map) = claim.await else { return Ok(()) };
+        let write = |offset| {
+            self.submit(
+                &self.store,
+                Request::write(offset, Bufs::from_iter([seal(offset, map.as_bytes())]), true),
+            )
+        };
+        let [first, second] = map_offsets(group).map(write);
+        let result = first.await.result.and(second.await.result);
+        let mut state = self.state();
+        state.regions.groups[group as usize].is_saving = false;
+        match result {
+            Ok(()) => state.regions.groups[group as usize].saved = map.sequence.get(),
+            Err(error) => state.counters.store_error = Some(error),
+        }
+        state.wake();
+        result
+    }
+
+    /// Stores all checksums, and cleans the regions that have been idle since the previous checkpoint. Only one may run at a time.
+    pub async fn checkpoint(&self) -> Result<(), IoError> {
+        let (idle, modified) = {
+            let state = &mut *self.state();
+            let idle: Vec<u64> = state
+                .regions
+                .active
+                .keys()
+                .copied()
+                .filter(|region| state.regions.is_idle(*region))
+                .collect();
+            state.regions.active.values_mut().for_each(|active| active.is_touched = false);
+            (idle, state.cache.modified_pages())
+        };
+        if idle.is_empty() && modified.is_empty() {
+            return Ok(());
+        }
+        if !idle.is_empty() && !self.state().is_mutated(Mutation::SkipDataFlush) {
+            self.submit(&self.disk, Request::flush()).await.result?;
+        }
+        self.state().counters.store_error = None;
+        self.persist_pages(modified).await?;
+        let groups = self.state().regions.clean(idle);
+        for group in groups {
+            self.save_map(group).await?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,106 @@
+//! The state that all channels of a device share. Its mutex is never held during I/O or while data is checksummed.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use block::{ChannelNotifier, IoError};
+
+use crate::cache::PageCache;
+use crate::format::{BLOCK_BYTES, BlockSet, PAGE_BLOCKS};
+use crate::locks::BlockLocks;
+use crate::regions::RegionMap;
+
+/// Damage is listed for at most this many pages. All of it is stored and enforced.
+const LISTED_PAGES_MAX: usize = 4096;
+
+/// What has happened since a device was opened.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Counters {
+    /// Reads and writes, other than those of scrubs and repairs.
+    pub requests: u64,
+    /// Blocks that were found to be corrupt or unreadable.
+    pub detected: u64,
+    /// The offset of the last such block.
+    pub last_detected: u64,
+    /// Such blocks that were rewritten from another copy.
+    pub repaired: u64,
+    /// Reads that the disk has failed.
+    pub read_errors: u64,
+    /// Pages of checksums that were corrupt or could not be written.
+    pub lost_pages: u64,
+    /// Why the store last failed, until a checkpoint has written to it again.
+    pub store_error: Option<IoError>,
+}
+
+/// A mechanism that a simulation can disable, if the feature `mutations` is on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Mutation {
+    /// Reads are not verified.
+    SkipVerification,
+    /// Writes do not wait for the dirty map.
+    SkipDirtyMap,
+    /// The checksums of dirty regions are trusted after a crash.
+    TrustDirtyPages,
+    /// A checkpoint does not flush the disk.
+    SkipDataFlush,
+    /// Stale pages are trusted.
+    SkipVersionCheck,
+    /// A partial write trusts the rest of its block.
+    SkipEdgeCheck,
+    /// Overlapping requests run concurrently.
+    SkipLocks,
+    /// A repair accepts any data.
+    TrustAnyCopy,
+}
+
+#[derive(Default)]
+pub(crate) struct State {
+    /// The number of blocks that have checksums. The rest of the disk is passed through.
+    pub blocks: u64,
+    pub regions: RegionMap,
+    pub cache: PageCache,
+    pub locks: BlockLocks,
+    pub counters: Counters,
+    /// Writes that bypass this device are still in flight, so no checksum may be computed from the disk.
+    pub has_other_writers: bool,
+    /// The threads that wait for another request.
+    pub waiters: Vec<ChannelNotifier>,
+    /// Incremented whenever `waiters` is emptied.
+    pub wakeups: u64,
+    pub mutation: Option<Mutation>,
+    damaged: BTreeMap<u64, BlockSet>,
+}
+
+impl State {
+    pub fn is_mutated(&self, mutation: Mutation) -> bool {
+        cfg!(any(test, feature = "mutations")) && self.mutation == Some(mutation)
+    }
+
+    pub fn wake(&mut self) {
+        self.wakeups += 1;
+        self.waiters.drain(..).for_each(|waiter| waiter.notify());
+    }
+
+    /// The blocks with checksums that a request touches.
+    pub fn covered(&self, offset: u64, len: u64) -> Range<u64> {
+        let end = if len == 0 { 0 } else { (offset + len).div_ceil(BLOCK_BYTES).min(self.blocks) };
+        (offset / BLOCK_BYTES).min(end)..end
+    }
+
+    pub fn page_blocks(&self, page: u64) -> Range<u64> {
+        page * PAGE_BLOCKS..((page + 1) * PAGE_BLOCKS).min(self.blocks)
+    }
+
+    /// Updates the lists of damaged and unresolved pages from a page's marks.
+    pub fn index_marks(&mut self, page: u64, in_doubt: &BlockSet, damaged: &BlockSet) {
+        self.regions.set_unresolved(page, !in_doubt.is_empty() || !damaged.is_empty());
+        self.damaged.remove(&page);
+        if !damaged.is_empty() && self.damaged.len() < LISTED_PAGES_MAX {
+            self.damaged.insert(page, *damaged);
+        }
+    }
+
+    pub fn damaged_pages(&self) -> BTreeMap<u64, BlockSet> {
+        self.damaged.clone()
+    }
+}

@@ -1,0 +1,137 @@
+//! Writes, zeroing and discards.
+
+use std::ops::Range;
+
+use block::{IoError, Op, Request};
+use smallvec::SmallVec;
+
+use crate::executor::Io;
+use crate::format::{
+    BLOCK_BYTES, DISCARDED, LOST, PAGE_BLOCKS, Page, UNKNOWN, Verdict, by_page, checksum, checksums, slices,
+    zero_checksum,
+};
+use crate::locks::LockMode;
+use crate::state::{Counters, Mutation};
+
+/// A block of which a request changes only a part.
+#[derive(Clone, Copy)]
+struct Edge {
+    block: u64,
+    /// The verdict on its previous contents.
+    verdict: Verdict,
+    new_sum: u32,
+}
+
+impl Edge {
+    /// Returns whether the block is no longer damaged. A new checksum must not hide damage in the part that was not written.
+    fn store(self, page: &mut Page, counters: &mut Counters) -> bool {
+        if matches!(self.verdict, Verdict::Good | Verdict::Unknown) {
+            return page.store(self.block, self.new_sum);
+        }
+        let was_damaged = page.store(self.block, LOST);
+        page.damaged.set(self.block, was_damaged);
+        match self.verdict {
+            Verdict::Damaged => page.mark_damaged(self.block, counters),
+            _ => _ = page.in_doubt.set(self.block, true),
+        }
+        false
+    }
+}
+
+impl Io {
+    pub async fn write(&self, request: &mut Request) -> Result<(), IoError> {
+        if request.op == Op::Discard {
+            // A discard may leave data in place, so partial blocks are left out.
+            let end = (request.offset + request.len) / BLOCK_BYTES * BLOCK_BYTES;
+            request.offset = request.offset.next_multiple_of(BLOCK_BYTES).min(end);
+            request.len = end - request.offset;
+            if request.len == 0 {
+                return Ok(());
+            }
+        }
+        let guard = self.lock(request.offset, request.len, LockMode::Exclusive).await;
+        if guard.blocks.is_empty() {
+            return self.forward(request).await;
+        }
+        self.begin_change(&guard.blocks).await?;
+        let result = self.write_locked(request, &guard.blocks).await;
+        self.end_change(&guard.blocks);
+        result
+    }
+
+    /// Writes blocks that the caller has locked, in regions that are dirty.
+    pub async fn write_locked(&self, request: &mut Request, blocks: &Range<u64>) -> Result<(), IoError> {
+        let whole = request.offset.div_ceil(BLOCK_BYTES)..(request.offset + request.len) / BLOCK_BYTES;
+        let mut edges = SmallVec::<[Edge; 2]>::new();
+        for block in [blocks.start, blocks.end - 1] {
+            if !whole.contains(&block) && edges.iter().all(|edge| edge.block != block) {
+                edges.push(Box::pin(self.read_edge(block, request)).await);
+            }
+        }
+        let (op, sums) = (request.op, checksums(request.offset, &request.bufs));
+        let result = self.forward(request).await;
+        let store = |page: &mut Page, counters: &mut Counters, block| match (
+            edges.iter().find(|edge| edge.block == block),
+            op,
+        ) {
+            (Some(edge), _) if result.is_ok() || edge.verdict == Verdict::Damaged => {
+                edge.store(page, counters)
+            }
+            _ if result.is_err() => {
+                page.in_doubt.set(block, true);
+                false
+            }
+            (_, Op::Discard) => page.store(block, DISCARDED),
+            (_, Op::WriteZeroes { .. }) => page.store(block, zero_checksum(block)),
+            _ => page.store(block, sums[(block - whole.start) as usize]),
+        };
+        for (index, part) in by_page(blocks) {
+            if self
+                .update(index, |page, counters| {
+                    part.fold(false, |any, block| store(page, counters, block) | any)
+                })
+                .await
+            {
+                Box::pin(self.persist_healed(index)).await;
+            }
+        }
+        result
+    }
+
+    /// Keeps a crash from restoring the damage marks of blocks that have been rewritten. The next flush or checkpoint reports a failure.
+    pub async fn persist_healed(&self, page: u64) {
+        if self.submit(&self.disk, Request::flush()).await.result.is_ok() {
+            let _ = self.persist_pages([page]).await;
+        }
+    }
+
+    async fn read_edge(&self, block: u64, request: &Request) -> Edge {
+        let (start, has_other_writers) = (block * BLOCK_BYTES, self.state().has_other_writers);
+        let Ok(mut data) = self.fetch(&self.disk, start, BLOCK_BYTES).await else {
+            // The error may be transient, and the rest of the block intact.
+            return Edge { block, verdict: Verdict::InDoubt, new_sum: LOST };
+        };
+        let old_sum = checksum(block, &data);
+        let verdict = self.inspect(block / PAGE_BLOCKS, |page| page.verdict(block, old_sum)).await;
+        let (from, to) = (request.offset.max(start), (request.offset + request.len).min(start + BLOCK_BYTES));
+        let mut changed = &mut data[(from - start) as usize..(to - start) as usize];
+        changed.fill(0);
+        for slice in
+            slices(&request.bufs, from - request.offset).filter(|_| matches!(request.op, Op::Write { .. }))
+        {
+            let part;
+            (part, changed) = changed.split_at_mut(slice.len().min(changed.len()));
+            part.copy_from_slice(&slice[..part.len()]);
+        }
+        let verdict = if self.state().is_mutated(Mutation::SkipEdgeCheck) { Verdict::Good } else { verdict };
+        Edge {
+            block,
+            verdict,
+            new_sum: if verdict == Verdict::Unknown && has_other_writers {
+                UNKNOWN
+            } else {
+                checksum(block, &data)
+            },
+        }
+    }
+}
