@@ -81,9 +81,9 @@ impl Planner<'_> {
         self.take_snapshots(&volumes, &new.name, None)
     }
 
-    pub fn delete_snapshot(&mut self, SnapshotName { volume, name }: &SnapshotName) {
+    pub fn delete_snapshot(&mut self, volume: &str, name: &str) {
         if self.catalog.snapshot(volume, name).is_ok() {
-            self.change(Change::Snapshot((volume.clone(), name.clone()), None));
+            self.change(Change::Snapshot((volume.to_owned(), name.to_owned()), None));
         }
     }
 

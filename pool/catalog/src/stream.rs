@@ -258,7 +258,7 @@ pub enum TransferRequest {
     Write(Batch),
     /// Makes a complete stream visible.
     Commit(Completion),
-    /// Discards what was received.
+    /// Discards what was received, or the copy that was offered.
     Abort,
 }
 

@@ -62,7 +62,7 @@ pub fn plan<'a>(catalog: &'a Catalog, edit: &Edit, context: PlanContext<'a>) -> 
         Edit::ReleaseLuns(release) => planner.release_luns(release)?,
         Edit::DeleteVolume { name, snapshots } => planner.delete_volume(name, *snapshots)?,
         Edit::CreateSnapshot(new) => planner.create_snapshot(new)?,
-        Edit::DeleteSnapshot(name) => planner.delete_snapshot(name),
+        Edit::DeleteSnapshot(name) => planner.delete_snapshot(&name.volume, &name.name),
         Edit::Rollback(name) => planner.roll_back(name)?,
         Edit::SetSchedule(name, settings) => planner.set_schedule(name, settings)?,
         Edit::DeleteSchedule(name) => planner.delete_schedule(name),

@@ -9,7 +9,7 @@ use anyhow::{Result, bail, ensure};
 use base::Entropy;
 use pool_catalog::api::{
     Command as PoolCommand, Edit, MapOptions, MirrorView, NewSnapshot, NewVolume, Outcome, Query,
-    SnapshotName, SyncRequest, VolumeView,
+    SnapshotName, SyncMode, SyncRequest, VolumeView,
 };
 use pool_catalog::mirrors::{Mirror, MirrorEdit, MirrorRole, MirrorUrl, OutgoingSettings, new_key};
 use pool_catalog::{ErrorKind, PoolResult, SIZE_STEP_BYTES, Secret};
@@ -49,9 +49,9 @@ fn execute(command: Command, session: &mut Session<'_, '_>) -> Result<()> {
                 .collect::<PoolResult<_>>()?;
             Site(session, mirror).create(volumes, to, &options)
         }
-        Command::Sync { mirror } => {
+        Command::Sync { mirror, restart } => {
             let mut site = Site(session, mirror);
-            site.sync(false).and_then(|()| site.show())
+            site.sync(if restart { SyncMode::Restart } else { SyncMode::Resume }).and_then(|()| site.show())
         }
         Command::Test { mirror, host, suffix } => Site(session, mirror).test(&host, &suffix),
         Command::Promote { mirror, host } => Site(session, mirror).promote(&host),
@@ -207,10 +207,10 @@ impl Site<'_, '_, '_> {
         self.show()
     }
 
-    fn sync(&mut self, hands_over: bool) -> Result<()> {
-        let request =
-            SyncRequest { mirror: self.1.name.clone(), ticket: SystemEntropy.next_u64(), hands_over };
+    fn sync(&mut self, mode: SyncMode) -> Result<()> {
+        let request = SyncRequest { mirror: self.1.name.clone(), ticket: SystemEntropy.next_u64(), mode };
         let (progress, mut last_progress) = (Progress::bytes(Some(0), self.0.json), Instant::now());
+        let mut has_warned = false;
         while !self.0.client.send::<bool>(&self.1.pool, PoolCommand::SyncMirror(request.clone()))? {
             let MirrorView { transfer, error, .. } = self.view()?;
             progress.of(transfer.unwrap_or_default().size_bytes);
@@ -218,6 +218,11 @@ impl Site<'_, '_, '_> {
             match error {
                 Some(error) if last_progress.elapsed() > STALL_TIMEOUT => {
                     bail!(error.kind.error(format!("{error}; the mirror keeps trying")))
+                }
+                Some(error)
+                    if error.kind == ErrorKind::Unavailable && !std::mem::replace(&mut has_warned, true) =>
+                {
+                    self.0.warn(&format!("{error}; retrying"))
                 }
                 Some(_) => {}
                 None => last_progress = Instant::now(),
@@ -289,10 +294,11 @@ impl Site<'_, '_, '_> {
             self.1
         );
         self.check_new_volume(format!("{:x}", SystemEntropy.next_u64()), hosts)?;
-        let question = format!(
-            "The last copy is {}, and later writes at the other site are missing here. Have its hosts stopped?",
-            age(&view)
-        );
+        let question = match view.role {
+            MirrorRole::FailingBack => "The volumes keep what the failback has fetched so far, and before-failback-* has their earlier contents. Have the other site's hosts stopped?".to_owned(),
+            MirrorRole::HandingBack => "The other site is failing back, and may have finished. Have its hosts stopped?".to_owned(),
+            _ => format!("The last copy is {}, and later writes at the other site are missing here. Have its hosts stopped?", age(&view)),
+        };
         let edit = self.edit(MirrorEdit::Promote);
         self.0.confirmed_edit(&self.1.pool, edit, &question)?;
         for volume in view.volumes.into_iter().filter(|_| !hosts.is_empty()) {
@@ -305,19 +311,20 @@ impl Site<'_, '_, '_> {
         let old = self.record()?;
         let (key, settings) = options.settings(from, "--from", old.as_ref())?;
         let (role, copies) = other_site(&settings, &key)?;
+        role.check_sending()?;
         let Some(newest) = copies.last() else { bail!("the other site has no complete copy") };
         let edit = self.edit(MirrorEdit::FailBack(key, settings));
         if let Some(old) = old.filter(|old| old.role == MirrorRole::Source) {
             ensure!(
                 role == MirrorRole::Promoted
                     || old.copies().all(|copy| copy.name != *newest) && self.record()?.as_ref() == Some(&old),
-                "the other site's copy is not promoted, so there is nothing to fail back"
+                "the failback has already finished"
             );
             self.check(edit.clone())?;
             self.0.confirm(&format!("Replace {} with the other site's data? Snapshots named before-failback-* keep the current contents.", joined(&old.volumes)))?;
         }
         self.apply(edit)?;
-        self.sync(true)?;
+        self.sync(SyncMode::HandOver)?;
         if self.view()?.role == MirrorRole::FailingBack {
             self.0.warn("the changes so far were copied, but the volumes are still mapped at the other site; unmap them there, and run this command again");
             self.0.exit_code = PROBLEM_EXIT_CODE;

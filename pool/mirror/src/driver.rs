@@ -1,5 +1,6 @@
 //! The sequence of requests that transfers one copy.
 
+use pool_catalog::api::SyncMode;
 use pool_catalog::mirrors::{Mirror, MirrorRole};
 use pool_catalog::stream::{TransferReply, TransferRequest};
 use pool_catalog::{ErrorKind, PoolError, PoolResult};
@@ -60,20 +61,23 @@ pub fn status(endpoint: &mut dyn Endpoint) -> PoolResult<(MirrorRole, Vec<String
 pub fn replicate(
     from: &mut dyn Endpoint,
     to: &mut dyn Endpoint,
-    hands_over: bool,
+    mode: SyncMode,
     mut progress: impl FnMut(u64, u64),
 ) -> PoolResult<bool> {
     let (role, copies) = status(to)?;
     Mirror::check_receiving(role)?;
-    let TransferReply::Offer { header, is_current, completion } =
-        from.call(TransferRequest::Offer { copies, hands_over })?
+    let TransferReply::Offer { header, is_current, mut completion } =
+        from.call(TransferRequest::Offer { copies, hands_over: mode == SyncMode::HandOver })?
     else {
         return Err(unexpected_reply());
     };
-    let end = header.end();
+    let (end, snapshot) = (header.end(), header.snapshot.clone());
     let TransferReply::Position(mut position) = to.call(TransferRequest::Begin(header))? else {
         return Err(unexpected_reply());
     };
+    if mode == SyncMode::Restart && !is_current {
+        return from.call(TransferRequest::Abort).map(|_| false);
+    }
     from.call(TransferRequest::Seek(position))?;
     let (mut reads, mut writes) = (0, 0);
     while position < end {
@@ -91,6 +95,11 @@ pub fn replicate(
     }
     (0..reads).try_for_each(|_| from.receive().map(drop))?;
     (0..writes).try_for_each(|_| to.receive().map(drop))?;
+    if completion.is_final {
+        // The sender may have been promoted again during the transfer.
+        let (role, copies) = status(from)?;
+        completion.is_final = role == MirrorRole::HandingBack && copies.last() == Some(&snapshot);
+    }
     to.call(TransferRequest::Commit(completion))?;
     progress(end, end);
     from.call(TransferRequest::Confirm).map(|_| is_current)

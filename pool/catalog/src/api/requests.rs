@@ -75,8 +75,20 @@ pub struct SyncRequest {
     pub mirror: String,
     /// A random number that identifies repetitions.
     pub ticket: u64,
-    /// Also finishes a failback, if the other site allows that.
-    pub hands_over: bool,
+    /// What else to do.
+    pub mode: SyncMode,
+}
+
+/// What a transfer does besides copying.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum SyncMode {
+    /// It finishes an interrupted copy first.
+    Resume,
+    /// It also finishes a failback, if the other site allows that.
+    HandOver,
+    /// It abandons an interrupted copy.
+    Restart,
 }
 
 impl Command {
@@ -425,6 +437,7 @@ impl fmt::Display for Edit {
             Edit::Transfer(TransferEdit::Commit(TransferScope::Restore { volume, .. }, _)) => {
                 write!(f, "restore volume {volume}")
             }
+            Edit::Transfer(TransferEdit::TakeCopy(name, true)) => write!(f, "fail back mirror {name}"),
             Edit::Transfer(_) => f.write_str("continue a transfer"),
             Edit::Retire(true) => f.write_str("start deleting the pool"),
             Edit::Retire(false) => f.write_str("cancel deleting the pool"),

@@ -39,7 +39,7 @@ impl Planner<'_> {
     fn delete_copies(&mut self, mirror: &Mirror, kept: &BTreeSet<&String>) {
         for name in mirror.snapshot_names().difference(kept) {
             for volume in mirror.local_volumes() {
-                self.delete_snapshot(&crate::api::SnapshotName { volume, name: (*name).clone() });
+                self.delete_snapshot(&volume, name);
             }
         }
     }
@@ -113,7 +113,7 @@ impl Planner<'_> {
                 )?;
                 if catalog.mirrors.contains_key(name) && mirror.volumes != volumes.iter().cloned().collect() {
                     return Err(ErrorKind::Exists.error(format!(
-                        "mirror {name} already exists with other volumes, and they cannot change"
+                        "mirror {name} already exists with the volumes {}, and they cannot change; name all of them", Vec::from_iter(mirror.volumes).join(", ")
                     )));
                 }
                 if catalog.mirrors.contains_key(name) {
@@ -122,12 +122,17 @@ impl Planner<'_> {
                     Mirror { volumes: self.volume_group(volumes)?, ..mirror }
                 }
             }
-            MirrorEdit::Accept(key, settings) => self.configured(
-                name,
-                MirrorRole::Destination,
-                key,
-                MirrorSettings::Incoming(settings.clone()),
-            )?,
+            MirrorEdit::Accept(key, settings) => {
+                if catalog.mirrors.get(name).is_some_and(|old| old.key != *key) {
+                    self.abort_stream(Receiver::Mirror(name.to_owned()));
+                }
+                self.configured(
+                    name,
+                    MirrorRole::Destination,
+                    key,
+                    MirrorSettings::Incoming(settings.clone()),
+                )?
+            }
             MirrorEdit::Promote => self.promoted(name)?,
             MirrorEdit::FailBack(key, settings) => {
                 let mirror = self.configured(
@@ -159,9 +164,11 @@ impl Planner<'_> {
         let mut mirror = self.catalog.mirror(name)?.clone();
         match mirror.role {
             _ if mirror.volumes.is_empty() => {
-                return Err(ErrorKind::Refused.error(format!("mirror {name} has no complete copy yet")));
+                return Err(ErrorKind::Refused.error(format!(
+                    "mirror {name} has no complete copy yet; `plinth mirror delete` cancels it"
+                )));
             }
-            MirrorRole::Destination => {
+            MirrorRole::Destination | MirrorRole::HandingBack => {
                 mirror.role = MirrorRole::Promoted;
                 mirror.retain_newest();
             }
@@ -195,18 +202,23 @@ impl Planner<'_> {
 
     fn take_copy(&mut self, name: &str, hands_over: bool) -> PoolResult {
         let (mut mirror, now) = (self.catalog.mirror(name)?.clone(), self.context.now);
+        mirror.role.check_sending()?;
         if mirror.pending.is_some() || mirror.role.is_receiving() {
             return Ok(());
         }
         let copy = format!("{COPY_PREFIX}{now}-{:08x}", self.context.entropy.next_u64() as u32);
         self.take_snapshots(&mirror.local_volumes(), &copy, None)?;
-        mirror.pending = Some(MirrorCopy { name: copy, taken: now, stored: now });
+        // In a chain of mirrors, the data is as old as the copy that this site has received.
+        let received =
+            self.other_receiver(&mirror).and_then(|other| self.catalog.mirrors[other].base.as_ref());
+        mirror.pending =
+            Some(MirrorCopy { name: copy, taken: received.map_or(now, |copy| copy.taken), stored: now });
         if hands_over
             && mirror.role == MirrorRole::Promoted
             && self.mapped_volume(&mirror).is_none()
             && self.other_receiver(&mirror).is_none()
         {
-            mirror.role = MirrorRole::Destination;
+            mirror.role = MirrorRole::HandingBack;
             mirror.retain_newest();
         }
         self.put_mirror(name, mirror);
@@ -218,9 +230,14 @@ impl Planner<'_> {
             TransferEdit::TakeCopy(name, hands_over) => self.take_copy(name, *hands_over)?,
             TransferEdit::Confirm(name) => {
                 let mirror = self.catalog.mirror(name)?;
+                let role = if mirror.role == MirrorRole::HandingBack {
+                    MirrorRole::Destination
+                } else {
+                    mirror.role
+                };
                 self.put_mirror(
                     name,
-                    Mirror { base: mirror.copies().last().cloned(), pending: None, ..mirror.clone() },
+                    Mirror { role, base: mirror.copies().last().cloned(), pending: None, ..mirror.clone() },
                 );
             }
             TransferEdit::DropPending(name) => {

@@ -2,13 +2,14 @@
 //!
 //! ```text
 //!   first site:   Source ───────────────────────── failback ─▶ FailingBack ─ commits the final copy ─▶ Source
-//!   second site:  Destination ─ promote ─▶ Promoted ─ unmapped; takes the final copy ─▶ Destination
+//!   second site:  Destination ─ promote ─▶ Promoted ─ unmapped; takes the final copy ─▶ HandingBack ─ confirmed ─▶ Destination
 //! ```
 //!
 //! Invariants, which pool/store's simulation checks:
 //! 1. A receiver's volumes always hold one complete copy, and cannot be mapped. A stream goes to hidden devices until one commit.
 //! 2. Both sites share a copy, because the sender keeps its `base` until the receiver is known to have `pending`.
 //! 3. A destination's history advances only with its own clock, so no request can shorten it.
+//! 4. The second site sends data only between a promotion and the end of the failback.
 
 mod edits;
 mod receiving;
@@ -43,12 +44,24 @@ pub enum MirrorRole {
     Destination,
     /// It is the former destination, and its hosts may write.
     Promoted,
+    /// It was promoted, accepts no more writes, and sends its final copy.
+    HandingBack,
 }
 
 impl MirrorRole {
     /// Whether the other site's data replaces this site's.
     pub fn is_receiving(self) -> bool {
-        matches!(self, MirrorRole::Destination | MirrorRole::FailingBack)
+        matches!(self, MirrorRole::Destination | MirrorRole::FailingBack | MirrorRole::HandingBack)
+    }
+
+    /// Fails unless the other site may fetch this site's data.
+    pub fn check_sending(self) -> PoolResult {
+        if matches!(self, MirrorRole::Destination | MirrorRole::FailingBack) {
+            return Err(ErrorKind::Refused.error(
+                "the other site's copy is not promoted, so there is nothing to fail back; see `plinth mirror promote`",
+            ));
+        }
+        Ok(())
     }
 }
 
@@ -59,6 +72,7 @@ impl fmt::Display for MirrorRole {
             MirrorRole::FailingBack => "failing back",
             MirrorRole::Destination => "destination",
             MirrorRole::Promoted => "promoted",
+            MirrorRole::HandingBack => "handing back",
         })
     }
 }

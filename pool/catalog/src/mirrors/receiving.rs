@@ -23,10 +23,10 @@ impl Mirror {
         let continues =
             header.volumes.iter().all(|volume| volume.base.as_ref().map(|(name, _)| name) == newest);
         if !self.volumes.is_empty() && self.volumes != header.names()
-            || self.role == MirrorRole::Destination && !continues
+            || self.role != MirrorRole::FailingBack && !continues
         {
             return Err(ErrorKind::Refused.error(
-                "the mirror holds a copy that its source lacks; fetch it with `plinth mirror failback`, or accept a new mirror with --prefix",
+                "the mirror holds a copy that its source lacks; to keep the source's data, accept a new mirror with --prefix; to replace it, promote the copy and fail back",
             ));
         }
         if header.snapshot.starts_with(COPY_PREFIX) {
@@ -49,7 +49,7 @@ impl Mirror {
                     self.history.push(copy);
                     self.history.drain(..self.history.len().saturating_sub(settings.keep as usize));
                 }
-                self.max_age_seconds = completion.max_age_seconds;
+                (self.role, self.max_age_seconds) = (MirrorRole::Destination, completion.max_age_seconds);
             }
             MirrorSettings::Outgoing(_) if completion.is_final => self.role = MirrorRole::Source,
             MirrorSettings::Outgoing(_) => {}
@@ -71,7 +71,11 @@ impl Planner<'_> {
                     targets,
                     mirror.volumes.is_empty(),
                     mirror.role == MirrorRole::FailingBack,
-                    "delete it, or use `plinth mirror accept --prefix`",
+                    if mirror.role == MirrorRole::FailingBack {
+                        "clone and delete it, or cancel with `plinth mirror delete`"
+                    } else {
+                        "delete it, or use `plinth mirror accept --prefix`"
+                    },
                 )
             }
             TransferScope::Restore { volume, is_new, .. } if header.volumes.len() == 1 => {
@@ -97,7 +101,7 @@ impl Planner<'_> {
             }
             if catalog.snapshot_id(name, &header.snapshot).is_ok_and(|id| id != volume.id || !may_repeat) {
                 return Err(ErrorKind::Exists.error(format!(
-                    "snapshot {name}@{} already exists with other contents",
+                    "snapshot {name}@{} already exists with other contents; delete it, or use another volume",
                     header.snapshot
                 )));
             }
@@ -124,7 +128,7 @@ impl Planner<'_> {
             let origin = volume.base.as_ref().map(|(base, id)| {
                 let found = catalog.identified_snapshot(name, base, *id).filter(|found| found.size_bytes <= volume.size_bytes);
                 found.map(|found| found.device).ok_or_else(|| {
-                    ErrorKind::Refused.error(format!("these are the changes since snapshot {base}, which volume {name} lacks; restore that backup first"))
+                    ErrorKind::Refused.error(format!("these are the changes since snapshot {base}, but volume {name} has no such snapshot with the same contents; restore that backup first"))
                 })
             });
             devices.push(self.new_device(origin.transpose()?));

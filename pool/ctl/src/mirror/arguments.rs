@@ -59,6 +59,9 @@ pub enum Command {
     Sync {
         /// POOL/NAME
         mirror: ObjectPath,
+        /// Abandon an unfinished copy instead of finishing it first
+        #[arg(long)]
+        restart: bool,
     },
     /// At the destination: make writable clones of the latest copy, while the mirror continues
     Test {
@@ -139,7 +142,7 @@ impl IncomingOptions {
 
 #[derive(Debug, Args)]
 pub struct OutgoingOptions {
-    /// The file with the key from `plinth mirror accept`
+    /// The file with the key from `plinth mirror accept`, or - for standard input
     #[arg(long, value_name = "FILE")]
     key_file: Option<PathBuf>,
     /// The interval between copies [initially: 5m]
@@ -157,11 +160,14 @@ impl OutgoingOptions {
     fn key(&self) -> Result<Option<Secret>> {
         let Some(path) = &self.key_file else { return Ok(None) };
         let read = || -> Result<Secret> {
-            let text = std::io::read_to_string(std::fs::File::open(path)?.take(KEY_FILE_BYTES_MAX))?;
+            let text = std::io::read_to_string(
+                std::fs::File::open(if path == "-" { "/dev/stdin".as_ref() } else { path.as_path() })?
+                    .take(KEY_FILE_BYTES_MAX),
+            )?;
             let key = Secret(text.trim_start_matches('\u{feff}').trim().to_lowercase());
             Ok(key_bytes(&key).map(|_| key)?)
         };
-        read().map(Some).with_context(|| path.display().to_string())
+        read().map(Some).with_context(|| format!("cannot read the key from the text file {}", path.display()))
     }
 
     /// Omitted options keep their values. `url_option` names the option that `url` comes from.

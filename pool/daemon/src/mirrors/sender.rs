@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use base::lock;
-use pool_catalog::api::{MirrorView, SyncRequest, TransferView};
+use pool_catalog::api::{MirrorView, SyncMode, SyncRequest, TransferView};
 use pool_catalog::mirrors::{Mirror, MirrorRole, OutgoingSettings};
 use pool_catalog::stream::TransferScope;
 use pool_catalog::{ErrorKind, PoolError, PoolResult, Secret};
@@ -54,7 +54,7 @@ impl Drop for Run {
 }
 
 struct Ticket {
-    hands_over: bool,
+    mode: SyncMode,
     repeated: Instant,
     result: PoolResult<bool>,
 }
@@ -75,7 +75,7 @@ fn transfer(
     worker: &PoolWorker,
     name: String,
     config: RunConfig,
-    hands_over: bool,
+    mode: SyncMode,
     state: &Mutex<RunState>,
 ) -> PoolResult<bool> {
     let (started, before) = (Instant::now(), lock(state).progress);
@@ -93,23 +93,24 @@ fn transfer(
         lock(state).progress = TransferView { position, size_bytes, network_bytes, seconds };
     };
     if config.role.is_receiving() {
-        replicate(&mut link, &mut local, hands_over, progress)
+        replicate(&mut link, &mut local, mode, progress)
     } else {
-        replicate(&mut local, &mut link, false, progress)
+        replicate(&mut local, &mut link, mode, progress)
     }
 }
 
 impl Sender {
     /// Returns whether the request has been fulfilled.
-    pub fn request(&mut self, &SyncRequest { ticket, hands_over, .. }: &SyncRequest) -> PoolResult<bool> {
+    pub fn request(&mut self, &SyncRequest { ticket, mode, .. }: &SyncRequest) -> PoolResult<bool> {
         if !self.tickets.contains_key(&ticket) {
             if self.tickets.len() >= TICKETS_MAX {
                 return Err(ErrorKind::Unavailable.error("too many commands are waiting for this mirror"));
             }
             self.failure = None;
+            self.run.take_if(|_| mode == SyncMode::Restart);
         }
         let ticket = self.tickets.entry(ticket).or_insert(Ticket {
-            hands_over,
+            mode,
             repeated: Instant::now(),
             result: Ok(false),
         });
@@ -163,9 +164,9 @@ impl Sender {
         }
         let state = Arc::new(Mutex::new(RunState { progress: self.interrupted, ..RunState::default() }));
         let (worker, name, own) = (Arc::clone(worker), name.to_owned(), Arc::clone(&state));
-        let hands_over = waiting.iter().any(|(_, ticket)| ticket.hands_over);
+        let mode = waiting.iter().map(|(_, ticket)| ticket.mode).max().unwrap_or(SyncMode::Resume);
         let body = move || {
-            let result = transfer(&worker, name, config, hands_over, &own);
+            let result = transfer(&worker, name, config, mode, &own);
             lock(&own).result = Some(result);
         };
         if let Err(error) = task::detach("mirror-send", body) {
@@ -183,6 +184,9 @@ impl Sender {
         for (_, ticket) in self.tickets.iter_mut().filter(|(id, _)| run.tickets.contains(id) && !is_transient)
         {
             ticket.result.clone_from(&result);
+            if ticket.mode == SyncMode::Restart {
+                ticket.mode = SyncMode::Resume;
+            }
         }
         let previous = self.failure.take();
         match result {

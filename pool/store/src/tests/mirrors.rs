@@ -5,7 +5,7 @@
 //! - `Incremental`: only the first stream lacks a base.
 //! - `LosslessFailback`: when the first site is the source again, it has every write, and the second site accepts none.
 
-use pool_catalog::api::MapOptions;
+use pool_catalog::api::{MapOptions, SyncMode};
 use pool_catalog::mirrors::{IncomingSettings, Mirror, MirrorEdit, MirrorRole, OutgoingSettings, new_key};
 use pool_catalog::stream::{
     Batch, Completion as StreamCompletion, StreamHeader, TransferReply, TransferRequest, TransferScope,
@@ -153,6 +153,13 @@ impl Simulation {
             (&mut self.sites[to], if self.has_faults { self.random.below(36) } else { u64::MAX });
         if self.has_faults {
             site.node.target.now += self.random.below(8);
+            if site.mirror().role == MirrorRole::HandingBack
+                && matches!(request, TransferRequest::Read)
+                && self.random.one_in(4)
+            {
+                site.edit_mirror(MirrorEdit::Promote);
+                site.set_mapped(true).unwrap();
+            }
             site.write_randomly(&mut self.random);
         }
         match (&mut request, self.mutation) {
@@ -187,12 +194,14 @@ impl Simulation {
     fn replicate(&mut self) -> PoolResult<bool> {
         let (from, base) =
             (usize::from(self.sites[0].mirror().role.is_receiving()), self.sites[0].mirror().base.clone());
+        let restarts = self.has_faults && self.random.one_in(4);
+        let mode = if restarts { SyncMode::Restart } else { [SyncMode::Resume, SyncMode::HandOver][from] };
         let shared = &RefCell::new(&mut *self);
         let [mut sender, mut receiver] = [from, 1 - from].map(|site| {
             let mut session = session();
             LocalEndpoint::new(move |request| shared.borrow_mut().deliver(site, &mut session, request))
         });
-        let result = replicate(&mut sender, &mut receiver, from == 1, |_, _| ());
+        let result = replicate(&mut sender, &mut receiver, mode, |_, _| ());
         let [first, second] = &mut self.sites;
         let has_received = from == 1 && first.mirror().base != base;
         for site in [has_received.then_some(&*first), second.mirror().role.is_receiving().then_some(second)]
@@ -206,7 +215,7 @@ impl Simulation {
         }
         if from == 1 && first.mirror().role == MirrorRole::Source {
             assert!(
-                first.contents() == second.contents() && second.mirror().role == MirrorRole::Destination,
+                first.contents() == second.contents() && second.mirror().role.is_receiving(),
                 "LosslessFailback"
             );
             assert_eq!(second.set_mapped(true).unwrap_err().kind, ErrorKind::InUse);
@@ -291,6 +300,22 @@ fn only_changed_blocks_are_sent_from_a_tree_with_many_leaves() {
 }
 
 #[test]
+fn chained_mirror_reports_the_age_of_the_received_copy() {
+    let mut own = Simulation::new(0, None);
+    own.replicate().unwrap();
+    let middle = &mut own.sites[1];
+    middle.node.target.now += 1000;
+    middle
+        .edit(&Edit::Mirror("next".into(), MirrorEdit::Create(key(), outgoing(), vec!["db".into()])))
+        .unwrap();
+    let offer = TransferRequest::Offer { copies: Vec::new(), hands_over: false };
+    let reply = middle.transfer(&mut TransferScope::Mirror("next".into(), key()).into(), offer).unwrap();
+    assert!(
+        matches!(reply, TransferReply::Offer { header, .. } if header.taken + 1000 == middle.node.target.now)
+    );
+}
+
+#[test]
 fn the_key_cannot_shorten_the_history_or_reach_other_volumes() {
     let mut own = Simulation::new(0, None);
     own.replicate().unwrap();
@@ -302,7 +327,7 @@ fn the_key_cannot_shorten_the_history_or_reach_other_volumes() {
         copies: destination.mirror().copies().map(|copy| copy.name.clone()).collect(),
         hands_over: false,
     };
-    let TransferReply::Offer { header, .. } = source.transfer(&mut session(), offer).unwrap() else {
+    let TransferReply::Offer { header, .. } = source.transfer(&mut session(), offer.clone()).unwrap() else {
         panic!("expected an offer")
     };
     destination.edit(&new_volume("other", VOLUME_BYTES)).unwrap();
@@ -321,7 +346,8 @@ fn the_key_cannot_shorten_the_history_or_reach_other_volumes() {
     }
     destination.transfer(own_session, TransferRequest::Begin(header)).unwrap();
     let skipping = TransferRequest::Write(Batch::new(CHUNK, VOLUME_BYTES, Vec::new(), &[]));
-    for request in [skipping, TransferRequest::Commit(StreamCompletion::default()), TransferRequest::Confirm]
+    for request in
+        [offer, skipping, TransferRequest::Commit(StreamCompletion::default()), TransferRequest::Confirm]
     {
         destination.transfer(own_session, request).unwrap_err();
     }

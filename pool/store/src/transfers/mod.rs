@@ -60,6 +60,7 @@ impl OpenPool {
             }
             TransferRequest::Write(batch) => self.write_batch(session, &batch, frontend)?,
             TransferRequest::Commit(completion) => self.commit_stream(session, completion, frontend)?,
+            TransferRequest::Abort if session.sending.is_some() => self.drop_pending(session, frontend)?,
             TransferRequest::Abort => {
                 self.edit_transfer(TransferEdit::Abort(self.reception(session)?.0), frontend)?;
             }

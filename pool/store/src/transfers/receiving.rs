@@ -27,7 +27,7 @@ pub(crate) struct Reception {
 
 fn no_space() -> PoolError {
     ErrorKind::NoSpace.error(format!(
-        "the receiving pool is at least {USED_PERCENT_MAX}% full; delete snapshots, or run `plinth pool grow`"
+        "the receiving pool is at least {USED_PERCENT_MAX}% full; free space or run `plinth pool grow` there; if the volumes have shrunk since, use `plinth mirror sync --restart`"
     ))
 }
 
@@ -112,7 +112,11 @@ impl OpenPool {
                 .iter()
                 .any(|(used, total)| used * 100 >= total * USED_PERCENT_MAX)
         {
-            return Err(no_space());
+            return Err(if self.thin.garbage.is_empty() {
+                no_space()
+            } else {
+                ErrorKind::Unavailable.error("the receiving pool is freeing space; try again")
+            });
         }
         let reception = self.receptions.get_mut(&receiver).ok_or_else(super::out_of_order)?;
         let handle = match reception.handle.take() {

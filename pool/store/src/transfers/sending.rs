@@ -1,6 +1,7 @@
 //! Produces a stream. The metadata names the changed chunks, and comparing only those with the base finds the changed blocks.
 
 use block::{IoError, IoErrorKind};
+use pool_catalog::api::Edit;
 use pool_catalog::mirrors::{MirrorRole, TransferEdit};
 use pool_catalog::stream::{
     BATCH_BYTES_MAX, BATCH_EXTENTS_MAX, Batch, Completion, EXTENT_ALIGNMENT, Extent, StreamHeader,
@@ -57,6 +58,24 @@ impl OpenPool {
         Ok(())
     }
 
+    /// Deletes the offered copy, so that the next attempt takes a new one. The receiver must have answered `Begin`, which proves that
+    /// no earlier attempt can commit it.
+    pub(super) fn drop_pending(
+        &mut self,
+        session: &mut TransferSession,
+        frontend: &mut dyn Frontend,
+    ) -> PoolResult {
+        let (header, _) = session.sending.take().ok_or_else(out_of_order)?;
+        if let (TransferScope::Mirror(name, _), Some(mirror)) =
+            (&session.scope, self.scoped_mirror(&session.scope)?)
+            && !mirror.role.is_receiving()
+            && mirror.pending.as_ref().is_some_and(|pending| pending.name == header.snapshot)
+        {
+            self.edit_transfer(TransferEdit::DropPending(name.clone()), frontend)?;
+        }
+        Ok(())
+    }
+
     pub(super) fn offer(
         &mut self,
         session: &mut TransferSession,
@@ -67,18 +86,22 @@ impl OpenPool {
         self.confirm(&session.scope, copies, frontend)?;
         let (header, is_current, completion) = match &session.scope {
             TransferScope::Mirror(name, _) => {
-                let is_new =
-                    self.edit_transfer(TransferEdit::TakeCopy(name.clone(), hands_over), frontend)?;
+                let edit = Edit::Transfer(TransferEdit::TakeCopy(name.clone(), hands_over));
+                let is_new = self.edit(&edit, hands_over.then_some("the other site"), frontend)?;
                 let mirror = self.catalog.mirror(name)?;
-                let copy = mirror.copies().last().filter(|_| mirror.role != MirrorRole::FailingBack);
+                let copy = mirror.copies().last();
                 let copy = copy.ok_or_else(|| ErrorKind::Refused.error("the mirror has no copy to send"))?;
                 let base = mirror.base.as_ref().map(|base| &base.name).filter(|base| copies.contains(base));
                 let volumes = mirror.volumes.iter().map(|volume| (volume.clone(), mirror.local_name(volume)));
                 let completion = Completion {
-                    is_final: mirror.role == MirrorRole::Destination,
+                    is_final: mirror.role == MirrorRole::HandingBack,
                     max_age_seconds: mirror.max_age_seconds,
                 };
-                (self.header(volumes, &copy.name, base)?, is_new || completion.is_final, completion)
+                (
+                    StreamHeader { taken: copy.taken, ..self.header(volumes, &copy.name, base)? },
+                    is_new || completion.is_final,
+                    completion,
+                )
             }
             TransferScope::Backup { volume, snapshot, since } => (
                 self.header([(volume.clone(), volume.clone())], snapshot, since.as_ref())?,
@@ -144,12 +167,7 @@ impl OpenPool {
         let Changes { extents, data } = match self.read_chunks(&chunks) {
             Err(error) if error.kind == IoErrorKind::Medium => {
                 // The next copy may lack the damage, if a host has overwritten it.
-                if let (TransferScope::Mirror(name, _), Some(mirror)) = (&session.scope, mirror)
-                    && !mirror.role.is_receiving()
-                    && mirror.pending.as_ref().is_some_and(|pending| pending.name == header.snapshot)
-                {
-                    self.edit_transfer(TransferEdit::DropPending(name.clone()), frontend)?;
-                }
+                self.drop_pending(session, frontend)?;
                 return Err(ErrorKind::Storage.error(format!(
                     "volume {name} is damaged after offset {offset}; see `plinth pool integrity status`"
                 )));
