@@ -284,7 +284,9 @@ impl<'t> PoolCommands<'_, '_, 't> {
                 !pool.kind.is_clustered(),
                 "pool {name} is a cluster service; stop it with `pcs resource disable {name}`"
             );
-            self.session.confirm(&format!("Stop serving pool {name}, and disconnect its hosts?"))?;
+            self.session.confirm(&format!(
+                "Stop serving pool {name}, disconnect its hosts, and discard its checksums?"
+            ))?;
         }
         let outcome = self.manage(name, DiskAction::Forget)?;
         self.session.show(&outcome, |_| format!("This host does not serve pool {name} any more."))

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use checksums::{Access, BLOCK_BYTES, ChecksumDevice};
+use pool_catalog::api::Command;
 use pool_catalog::{ErrorKind, PoolResult};
 use pool_client::operations::{COMMAND_TIMEOUT, PoolDefinition, PoolKind};
 use pool_store::layout;
@@ -13,6 +14,7 @@ use reactor::{FileDevice, FileOptions};
 use scrub::{ChecksumFiles, IntegrityAction, IntegrityStatus, Scrubber, Settings, StoreError};
 
 use crate::disks::{PoolDisk, replica_minor};
+use crate::local_pools::own_request;
 use crate::{PoolHost, PoolManager};
 
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(20);
@@ -141,7 +143,7 @@ impl PoolIntegrity {
                 let checked = local
                     .open
                     .as_ref()
-                    .map(|(device, _)| disk.with_layer(device.with_access(Access::Normal)))
+                    .map(|(device, _)| disk.with_layer(device.with_access(Access::SoleCopy)))
                     .transpose()?;
                 Ok((PoolIntegrity::Local(local), checked.unwrap_or(disk)))
             }
@@ -180,6 +182,24 @@ impl PoolIntegrity {
 }
 
 impl PoolManager {
+    /// Fails if discarding the checksums of a single-machine pool would turn known damage into good data.
+    pub(crate) fn check_undamaged(&self, name: &str) -> PoolResult {
+        let is_served = self.worker(name).is_some_and(|worker| {
+            worker.config.definition.kind == PoolKind::Local
+                && worker.wait_until_online(Duration::ZERO).is_ok()
+        });
+        let request = own_request(name, Command::Integrity(serde_json::json!(IntegrityAction::Status)));
+        // A pool whose disk has died must remain removable.
+        let status =
+            is_served.then(|| serde_json::from_value::<IntegrityStatus>(self.send(request).ok()?).ok());
+        if status.flatten().is_some_and(|status| !status.damaged.is_empty()) {
+            return Err(ErrorKind::Refused.error(format!(
+                "pool {name} has corrupt blocks, which would count as good data afterwards; see `plinth pool integrity status {name}`"
+            )));
+        }
+        Ok(())
+    }
+
     /// Changes the settings of a single-machine pool, and reopens it if necessary. This works even if damage keeps the pool offline.
     pub(crate) fn set_checksums(
         &self,

@@ -53,7 +53,7 @@ fn config((name, LocalPool { disk, uuid, target, is_released }): (String, LocalP
     }
 }
 
-fn own_request(pool: &str, command: Command) -> PoolRequest {
+pub(crate) fn own_request(pool: &str, command: Command) -> PoolRequest {
     let caller = Caller { name: "plinthd".to_owned(), credential: Credential::Role(Role::Admin) };
     PoolRequest { pool: pool.to_owned(), caller, command }
 }
@@ -150,7 +150,9 @@ impl PoolManager {
             DiskAction::Create(disk) | DiskAction::Overwrite(disk) | DiskAction::Import(disk) => {
                 self.add_local(pool, disk, action)
             }
-            DiskAction::Forget => Ok(self.remove_local(pool)?.is_some()),
+            DiskAction::Forget => {
+                self.check_undamaged(pool).and_then(|()| Ok(self.remove_local(pool)?.is_some()))
+            }
             DiskAction::Delete => self.delete_local(pool),
             DiskAction::SetChecksums(enabled, every) => self.set_checksums(pool, *enabled, *every),
             DiskAction::Release => self.release_local(pool),
@@ -281,6 +283,7 @@ impl PoolManager {
         if std::mem::replace(&mut pool.is_released, true) {
             return open_disk().map(|_| false);
         }
+        self.check_undamaged(name)?;
         // The cluster stores reservations elsewhere.
         self.send(own_request(name, Command::CheckUnreserved))?;
         self.stop_worker(name, COMMAND_TIMEOUT)?;

@@ -62,7 +62,10 @@ impl ServedPool {
                     layout::mark_clustered(&*disk, tool::time::now())?;
                 }
             }
-            _ => return Err(ErrorKind::Storage.error(format!("{device} does not hold this pool"))),
+            _ => {
+                return Err(ErrorKind::Storage
+                    .error(format!("{device} does not hold this pool, or its label is corrupt")));
+            }
         }
         let (integrity, disk) = PoolIntegrity::open(&**host, &config.definition, disk)?;
         let mut target = TargetFrontend::create(Arc::clone(host), config.clone())?;

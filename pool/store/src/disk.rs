@@ -38,6 +38,9 @@ pub(crate) fn io_error(error: IoError) -> PoolError {
         IoErrorKind::Fenced | IoErrorKind::Frozen => {
             ErrorKind::Unavailable.error("this node has lost access to the pool's disk")
         }
+        _ if checksums::is_mismatch(&error) => ErrorKind::Storage.error(format!(
+            "the pool's disk is corrupt: {error}; if the pool stays offline, see \"Detect and repair corruption\" in the manual"
+        )),
         _ => ErrorKind::Storage.error(format!("I/O error on the pool's disk: {error}")),
     }
 }

@@ -16,6 +16,8 @@ use crate::state::{Counters, State};
 /// What is known about a block from the peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum PeerCopy {
+    /// It is verified, and only the peer is primary, so it is what applications read anyway.
+    Authoritative,
     /// It is current, and matches the peer's checksum.
     Verified,
     /// It is current, but the peer has no checksum for it.
@@ -29,6 +31,8 @@ pub enum PeerCopy {
 pub enum Access {
     /// Reads of damaged blocks fail.
     Normal,
+    /// Writes to a part of a damaged block fail too, because no other copy gets them.
+    SoleCopy,
     /// Reads of blocks that are in doubt fail too, so that the caller consults another copy.
     Strict,
     /// Reads of blocks without a checksum fail too.
@@ -41,6 +45,8 @@ pub enum Access {
     Repair(PeerCopy),
     /// Trusts the block if it is only in doubt, because no other copy can decide.
     Resolve,
+    /// Drops the checksum of a damaged block, so that any current copy can replace it.
+    Forget,
     /// Trusts the block even if it is damaged. An unreadable block becomes zeroes.
     Accept,
 }

@@ -183,7 +183,7 @@ impl Channel for Executor {
             }
             (Access::Scan, Op::Flush) => self.spawn(request, async |io, _| io.checkpoint().await),
             (Access::Scan, _) => self.spawn(request, Io::scan),
-            (Access::Check | Access::Repair(_) | Access::Resolve | Access::Accept, _) => {
+            (Access::Check | Access::Repair(_) | Access::Resolve | Access::Forget | Access::Accept, _) => {
                 self.spawn(request, Io::repair)
             }
             (_, Op::Read) if io.admits_unlocked(&request) => {

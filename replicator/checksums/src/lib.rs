@@ -12,7 +12,7 @@
 //! Invariants, which tests.rs and the replicator's simulation check:
 //! 1. Data or checksums change only while their region is dirty in the stored map. It becomes clean only when both are durable.
 //! 2. The map has each page's version. A page that is corrupt, misplaced or stale is in doubt, so it never condemns good data.
-//! 3. A block that is known to be damaged stays so until it is rewritten or accepted, even in a dirty region.
+//! 3. A block that is known to be damaged stays so until it is rewritten or accepted, even in a dirty region, unless its page is lost.
 
 mod cache;
 mod device;

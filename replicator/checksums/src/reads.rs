@@ -94,7 +94,7 @@ impl Io {
         match verdict {
             Verdict::Good => true,
             Verdict::Unknown => self.access != Access::Verified,
-            Verdict::InDoubt => self.access == Access::Normal,
+            Verdict::InDoubt => self.access <= Access::SoleCopy,
             Verdict::Damaged => false,
         }
     }

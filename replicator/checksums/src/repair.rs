@@ -13,7 +13,9 @@ impl Page {
     fn accepts_copy(&self, block: u64, verdict: Verdict, copy: PeerCopy, sum: u32) -> bool {
         let stored = self.sum(block);
         match copy {
-            PeerCopy::Verified => true,
+            PeerCopy::Authoritative => true,
+            // The peer may have computed its checksum from corrupt data.
+            PeerCopy::Verified => sum == stored || stored <= LOST || self.in_doubt.contains(block),
             // Without any checksum, it is still the only readable copy.
             PeerCopy::Unverified => sum == stored || verdict == Verdict::Damaged && stored <= LOST,
             PeerCopy::Stale => sum == stored && !self.in_doubt.contains(block),
@@ -59,6 +61,10 @@ impl Io {
                 if sum.is_some() || !page.in_doubt.contains(block) {
                     page.mark_damaged(block, counters);
                 }
+                if self.access == Access::Forget && page.damaged.contains(block) {
+                    page.store(block, LOST);
+                    page.damaged.set(block, true);
+                }
             })
             .await;
         }
@@ -72,7 +78,9 @@ impl Io {
                 self.update(index, |page, counters| page.mark_damaged(block, counters)).await;
                 return Err(IoError::at(IoErrorKind::Medium, request.offset));
             }
-            self.state().counters.repaired += u64::from(verdict == Verdict::Damaged);
+            let counters = &mut self.state().counters;
+            counters.repaired += u64::from(verdict == Verdict::Damaged);
+            counters.resolved += u64::from(verdict == Verdict::InDoubt);
             return Ok(());
         }
         let resolves = verdict == Verdict::InDoubt
@@ -80,6 +88,7 @@ impl Io {
         match sum {
             _ if verdict == Verdict::Unknown && has_other_writers => Ok(()),
             Some(sum) if is_intact || resolves || self.access == Access::Accept => {
+                self.state().counters.resolved += u64::from(resolves);
                 if self.update(index, |page, _| page.store(block, sum)).await {
                     self.persist_healed(index).await;
                 }

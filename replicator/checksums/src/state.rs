@@ -24,6 +24,8 @@ pub struct Counters {
     pub last_detected: u64,
     /// Such blocks that were rewritten from another copy.
     pub repaired: u64,
+    /// Blocks that were in doubt, and got a new checksum.
+    pub resolved: u64,
     /// Reads that the disk has failed.
     pub read_errors: u64,
     /// Pages of checksums that were corrupt or could not be written.

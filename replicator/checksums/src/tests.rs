@@ -2,6 +2,7 @@
 //! and misdirect them, and crashes tear both.
 //!
 //! - `NoWrongData`: a successful read returns what was written, unless it was corrupted in a region that was then dirty at a crash.
+//!   Damage that was already detected stays so, unless the crash tears its page of checksums.
 //! - `NoFalseAlarm`: only corrupted blocks fail, or are listed as damaged.
 
 use std::cell::RefCell;
@@ -16,7 +17,7 @@ use block::{BlockDevice, Buf, Bufs, Channel, ChannelContext, CompletionHandler, 
 use world::disk::{CrashPolicy, Fault, FaultEffect, FaultScope, InFlightPolicy, TearGranularity, Timing};
 use world::{FaultConfig, FaultDevice, RandomExt};
 
-use crate::format::{PAGE_BLOCKS, REGION_PAGES, map_offsets, page_offset};
+use crate::format::{PAGE_BLOCKS, Page, REGION_PAGES, map_offsets, page_offset, unseal};
 use crate::*;
 
 const REGION_BLOCKS: u64 = PAGE_BLOCKS * REGION_PAGES;
@@ -172,6 +173,9 @@ struct Simulation {
     blocks: BTreeMap<u64, (BlockState, Vec<u8>)>,
     /// The regions that may be dirty, or whose checksums may be in doubt.
     exposed: BTreeSet<u64>,
+    has_crashed: bool,
+    /// The blocks that the current batch of concurrent requests writes.
+    written: BTreeSet<u64>,
 }
 
 impl Simulation {
@@ -186,6 +190,8 @@ impl Simulation {
             mutation,
             blocks,
             exposed: BTreeSet::new(),
+            has_crashed: false,
+            written: BTreeSet::new(),
         };
         own.node.device.mutate(mutation);
         for _ in 0..30 {
@@ -204,7 +210,11 @@ impl Simulation {
     }
 
     fn scrub(&mut self) {
-        for blocks in (0..AREAS).map(area) {
+        // After a crash, a region stays dirty until each of its pages has been scanned.
+        let pages = (0..AREAS * REGION_PAGES)
+            .filter(|_| self.has_crashed)
+            .map(|page| page * PAGE_BLOCKS..page * PAGE_BLOCKS + 1);
+        for blocks in pages.chain((0..AREAS).map(area)) {
             let scan = self.node.run(Access::Scan, probe(&blocks));
             for block in scan
                 .extents
@@ -215,7 +225,7 @@ impl Simulation {
             }
         }
         self.node.make_clean();
-        self.exposed.clear();
+        (self.exposed, self.has_crashed) = Default::default();
         let damaged = self.node.device.damaged();
         for (block, (state, _)) in &mut self.blocks {
             match (*state, damaged.iter().any(|range| range.contains(&(block * BLOCK_BYTES)))) {
@@ -277,9 +287,13 @@ impl Simulation {
 
     fn crash(&mut self) {
         self.node.crash();
+        self.has_crashed = true;
         self.node.device.mutate(self.mutation);
         for (block, (state, data)) in &mut self.blocks {
+            let offset = page_offset(block / PAGE_BLOCKS);
+            let is_page_torn = unseal::<Page>(offset, &contents(&self.node.store, offset)).is_none();
             match state {
+                BlockState::Detected if is_page_torn => *state = BlockState::Unprotected,
                 BlockState::Intact => *data = contents(&self.node.disk, block * BLOCK_BYTES).to_vec(),
                 BlockState::Corrupt if self.exposed.contains(&(block / REGION_BLOCKS)) => {
                     *state = BlockState::Unprotected
@@ -289,7 +303,7 @@ impl Simulation {
         }
     }
 
-    /// Submits a request. Overlapping requests take effect in order, so this returns what a read must see of each block.
+    /// Submits a request. Overlapping writes take effect in order. Returns what a read must see of each block, unless it races with one.
     fn submit_random(&mut self, token: usize, rewritten: &mut Vec<u64>) -> Vec<(BlockState, Vec<u8>)> {
         let (number, unit) = (self.random.below(AREAS), self.random.pick(&[512, BLOCK_BYTES]));
         let first = self.random.below(AREA_BLOCKS * BLOCK_BYTES / unit);
@@ -321,6 +335,7 @@ impl Simulation {
             if op == Op::Read {
                 expected.push((*state, part.to_vec()));
             } else if op != Op::Map {
+                self.written.insert(*block);
                 part.copy_from_slice(&data[(from - offset) as usize..(to - offset) as usize]);
                 if to - from == BLOCK_BYTES
                     && std::mem::replace(state, BlockState::Intact) != BlockState::Intact
@@ -339,6 +354,7 @@ impl Simulation {
         let (count, checkpoint_at) = (1 + self.random.below(8) as usize, self.random.below(10) as usize);
         let crash_at = if self.random.one_in(4) { self.random.below(40) } else { u64::MAX };
         let mut open = count;
+        self.written.clear();
         for step in 0..5000 {
             if expected.len() == checkpoint_at && checkpoint_at < count {
                 self.node.submit(Access::Scan, checkpoint_at, Request::flush());
@@ -349,7 +365,7 @@ impl Simulation {
                 self.node.step();
             }
             for (token, request) in self.node.completed.0.take() {
-                check(&request, &expected[token as usize]);
+                check(&request, &expected[token as usize], &self.written);
                 open -= 1;
             }
             if open == 0 {
@@ -368,7 +384,7 @@ impl Simulation {
     }
 }
 
-fn check(request: &Request, expected: &[(BlockState, Vec<u8>)]) {
+fn check(request: &Request, expected: &[(BlockState, Vec<u8>)], written: &BTreeSet<u64>) {
     if request.result.is_err() {
         return assert!(
             expected.iter().any(|(state, _)| *state != BlockState::Intact),
@@ -376,9 +392,9 @@ fn check(request: &Request, expected: &[(BlockState, Vec<u8>)]) {
         );
     }
     let mut rest = &Vec::from_iter(request.bufs.iter().map(|buf| &**buf)).concat()[..];
-    for (state, data) in expected {
+    for (block, (state, data)) in (request.offset / BLOCK_BYTES..).zip(expected) {
         assert!(
-            *state == BlockState::Unprotected || rest.starts_with(data),
+            *state == BlockState::Unprotected || written.contains(&block) || rest.starts_with(data),
             "NoWrongData: {request:?} of a block that is {state:?}"
         );
         rest = &rest[data.len()..];
@@ -409,15 +425,28 @@ fn each_disabled_mechanism_breaks_its_invariant() {
 }
 
 #[test]
-fn unverified_copies_repair_only_what_the_local_checksum_confirms() {
-    for copy in [PeerCopy::Unverified, PeerCopy::Stale] {
+fn copies_repair_only_what_the_local_checksum_confirms() {
+    for copy in [PeerCopy::Verified, PeerCopy::Unverified, PeerCopy::Stale] {
         let mut node = Node::new(1);
         assert!(node.succeeds(Access::Normal, write(5, 1)));
         overwrite(&node.disk, 5 * BLOCK_BYTES, Buf::zeroed(BLOCK_BYTES as usize));
         assert!(!node.succeeds(Access::Repair(copy), write(5, 2)) && !node.succeeds(Access::Normal, read(5)));
+        let sector = Request::write(5 * BLOCK_BYTES, Bufs::from_iter([Buf::zeroed(512)]), false);
+        assert!(!node.succeeds(Access::SoleCopy, sector));
         assert!(node.succeeds(Access::Repair(copy), write(5, 1)));
         assert!(node.succeeds(Access::Repair(PeerCopy::Verified), write(5, 3)));
         assert_eq!((node.run(Access::Verified, read(5)).bufs[0][0], node.device.counters().repaired), (1, 1));
+    }
+}
+
+#[test]
+fn different_copy_is_taken_from_the_primary_or_after_an_accept() {
+    for (first, copy) in [(Access::Check, PeerCopy::Authoritative), (Access::Forget, PeerCopy::Unverified)] {
+        let mut node = Node::new(1);
+        assert!(node.succeeds(Access::Normal, write(5, 1)));
+        overwrite(&node.disk, 5 * BLOCK_BYTES, Buf::zeroed(BLOCK_BYTES as usize));
+        assert!(!node.succeeds(first, probe(&(5..6))) && !node.succeeds(Access::Normal, read(5)));
+        assert!(node.succeeds(Access::Repair(copy), write(5, 2)) && node.succeeds(Access::Verified, read(5)));
     }
 }
 

@@ -5,12 +5,14 @@ use std::ops::Range;
 use block::{IoError, Op, Request};
 use smallvec::SmallVec;
 
+use crate::device::Access;
 use crate::executor::Io;
 use crate::format::{
     BLOCK_BYTES, DISCARDED, LOST, PAGE_BLOCKS, Page, UNKNOWN, Verdict, by_page, checksum, checksums, slices,
     zero_checksum,
 };
 use crate::locks::LockMode;
+use crate::mismatch;
 use crate::state::{Counters, Mutation};
 
 /// A block of which a request changes only a part.
@@ -67,6 +69,16 @@ impl Io {
             if !whole.contains(&block) && edges.iter().all(|edge| edge.block != block) {
                 edges.push(Box::pin(self.read_edge(block, request)).await);
             }
+        }
+        if let Some(edge) =
+            edges.iter().find(|edge| edge.verdict == Verdict::Damaged && self.access == Access::SoleCopy)
+        {
+            // The region is dirty, so only a stored mark survives a crash.
+            self.update(edge.block / PAGE_BLOCKS, |page, counters| page.mark_damaged(edge.block, counters))
+                .await;
+            return Box::pin(self.persist_pages([edge.block / PAGE_BLOCKS]))
+                .await
+                .and(Err(mismatch(edge.block)));
         }
         let (op, sums) = (request.op, checksums(request.offset, &request.bufs));
         let result = self.forward(request).await;

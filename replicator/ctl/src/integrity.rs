@@ -65,7 +65,8 @@ pub struct IntegrityJob {
     pub name: String,
     /// What to do.
     pub action: IntegrityAction,
-    waits: bool,
+    /// Whether to wait until a scrub has finished.
+    pub waits: bool,
 }
 
 impl From<IntegrityCommand> for IntegrityJob {
@@ -176,8 +177,11 @@ impl IntegrityJob {
         }
         lines
             .extend(status.problems(kind, &self.name).iter().map(|problem| format!("Problem:    {problem}")));
+        if self.waits && lacks_disk(status) {
+            lines.push("Problem:    not every disk was scrubbed".to_owned());
+        }
         if !status.damaged.is_empty() {
-            lines.push(format!("Remedy:     overwrite or delete the damaged data, or run `plinth {kind} integrity accept {}`", self.name));
+            lines.push(format!("Remedy:     {}overwrite the aligned 64 KiB around the damage, or run `plinth {kind} integrity accept {}`", if lacks_disk(status) { "reconnect the peer; if that does not help, " } else { "" }, self.name));
         }
         lines.join("\n") + "\n"
     }

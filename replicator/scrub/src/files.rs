@@ -170,7 +170,12 @@ impl ChecksumFiles {
     /// Opens the existing file, if it describes the disk that has `stamp`.
     fn find(&self, stamp: u64, data_bytes: u64) -> io::Result<Option<(File, Header)>> {
         let file = match File::options().read(true).write(true).open(&self.path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                if stamp != 0 {
+                    tracing::warn!(file = %self.path.display(), "the checksums are missing; computing them again");
+                }
+                return Ok(None);
+            }
             result => result?,
         };
         let headers = HEADER_OFFSETS

@@ -225,6 +225,9 @@ impl Thread<'_> {
         if repaired > 0 {
             tracing::warn!(disk = %self.name, blocks = repaired, "repaired blocks with the peer's copy");
         }
+        if new.resolved > old.resolved {
+            tracing::info!(disk = %self.name, blocks = new.resolved - old.resolved, "renewed checksums that a crash or an error had left in doubt");
+        }
         if new.lost_pages > old.lost_pages {
             tracing::error!(disk = %self.name, pages = new.lost_pages - old.lost_pages, "parts of the checksum file are corrupt; rebuilding them");
         }
@@ -329,7 +332,12 @@ impl Thread<'_> {
 
     fn accept(&self) -> io::Result<()> {
         let listed = self.store.device.damaged();
-        self.repair.iter().for_each(|repair| repair(self.handle, listed.clone()));
+        if let Some(repair) = &self.repair {
+            repair(self.handle, listed.clone());
+            // Any copy that the peer can read is preferred, so that the disks end up identical.
+            self.each_block(Access::Forget, listed.clone())?;
+            repair(self.handle, listed.clone());
+        }
         let bytes: u64 = listed.iter().map(|range| range.end - range.start).sum();
         tracing::warn!(disk = %self.name, bytes, "accepting corrupt blocks as they are");
         self.each_block(Access::Accept, listed)

@@ -96,7 +96,7 @@ impl IntegrityStatus {
             let Some(disk) = disk else { continue };
             if disk.damaged_bytes > 0 {
                 problems.push(format!(
-                    "{} KiB on {place} are corrupt and have not been repaired; see `plinth {kind} integrity status {name}`",
+                    "{} KiB on {place} are corrupt and have not been repaired; `plinth {kind} integrity status {name}` lists them",
                     disk.damaged_bytes >> 10
                 ));
             }

@@ -161,7 +161,7 @@ mod tests {
     #[test]
     fn plinth_offer_round_trips_and_drbd_zeroes_decode_as_none() {
         let bytes = PlinthOffer::LOCAL.encode();
-        assert_eq!(bytes, *b"PLTH\0\x01\0\0\0\0\0\0\0\0\0\x03");
+        assert_eq!(bytes, *b"PLTH\0\x01\0\0\0\0\0\0\0\0\0\x07");
         assert_eq!(PlinthOffer::decode(bytes), Some(PlinthOffer::LOCAL));
         assert_eq!(PlinthOffer::decode([0; 16]), None);
         let newer = PlinthOffer { version: 3, features: PlinthFeatures::from_bits(0xff) };

@@ -76,6 +76,7 @@ impl PoolCommands<'_, '_, '_> {
             PoolKind::Released => setup.add_peer(device, target, false, replication)?,
             PoolKind::Local => {
                 self.session.client.send::<()>(name, PoolCommand::CheckUnreserved)?;
+                self.check_by_scrub(name)?;
                 setup.add_peer(device, target, true, replication)?
             }
         };

@@ -1,6 +1,6 @@
 //! `plinth pool integrity` and `plinth pool scrub`.
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use pool_catalog::api::{Command, Damage, DamagePage, DamageSearch};
 use pool_client::operations::{DiskAction, PoolKind};
 use replicator_ctl::integrity::IntegrityJob;
@@ -22,6 +22,20 @@ struct Report {
 }
 
 impl PoolCommands<'_, '_, '_> {
+    /// Uses a single-machine pool's checksums one last time, because a replica computes its own.
+    pub(super) fn check_by_scrub(&self, name: &str) -> Result<()> {
+        let request = |action| {
+            self.session.client.send::<IntegrityStatus>(name, Command::Integrity(serde_json::json!(action)))
+        };
+        let job = IntegrityJob { name: name.to_owned(), action: IntegrityAction::Scrub, waits: true };
+        ensure!(
+            request(IntegrityAction::Status)?.local.is_none()
+                || job.run(self.session.json, request)?.damaged.is_empty(),
+            "pool {name} has corrupt blocks, which would be copied to the peer; see `plinth pool integrity status {name}`"
+        );
+        Ok(())
+    }
+
     pub(super) fn integrity(&mut self, job: &IntegrityJob) -> Result<()> {
         let (client, name, kind) = (self.session.client.clone(), &job.name, self.definition(&job.name)?.kind);
         let request =
@@ -62,7 +76,7 @@ impl PoolCommands<'_, '_, '_> {
                 text += &format!("Damaged:    {place}, {} at offset {offset}\n", size::text(*bytes));
             }
             text + if affected.is_empty() && !status.damaged.is_empty() {
-                "Damaged:    space that no volume or snapshot uses"
+                "Damaged:    space that no volume or snapshot uses, so accepting it loses nothing"
             } else {
                 ""
             }

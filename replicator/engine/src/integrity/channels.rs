@@ -13,12 +13,14 @@ use scrub::Scrubber;
 use crate::backing::BackingDisk;
 
 /// The kinds of access that the state machine uses.
-const ACCESSES: [Access; 8] = [
+const ACCESSES: [Access; 10] = [
     Access::Normal,
+    Access::SoleCopy,
     Access::Strict,
     Access::Verified,
     Access::Check,
     Access::Accept,
+    Access::Repair(PeerCopy::Authoritative),
     Access::Repair(PeerCopy::Verified),
     Access::Repair(PeerCopy::Unverified),
     Access::Repair(PeerCopy::Stale),

@@ -12,7 +12,7 @@ use std::ops::Range;
 use block::{Bufs, IoError, IoErrorKind, Op, Request};
 use checksums::{Access, PeerCopy, is_mismatch};
 use replicator_wire::packet::BlockRequest;
-use replicator_wire::{BlockId, ConnectionState as Conn, DataPacket, DiskState, DpFlags, Extent};
+use replicator_wire::{BlockId, ConnectionState as Conn, DataPacket, DiskState, DpFlags, Extent, Role};
 
 use super::sizes::is_plinth_peer;
 use super::submit::{make_block_id, split_block_id};
@@ -209,6 +209,7 @@ impl ReplicatedVolume {
         reply: Option<(DpFlags, Bufs)>,
     ) {
         let (key, is_current) = (split_block_id(id).1 & !REPAIR_KEY, self.has_identical_peer());
+        let follows_peer = (self.state.role, self.state.peer) == (Role::Secondary, Role::Primary);
         let is_awaited = |repair: &&mut BlockRepair| {
             matches!(repair.stage, RepairStage::Requested(own) if own == id)
                 && extent(&repair.sectors()) == Some(at)
@@ -228,6 +229,7 @@ impl ReplicatedVolume {
         let copy = match (is_current && !has(DpFlags::STALE), has(DpFlags::VERIFIED)) {
             (false, _) => PeerCopy::Stale,
             (true, false) => PeerCopy::Unverified,
+            (true, true) if follows_peer => PeerCopy::Authoritative,
             (true, true) => PeerCopy::Verified,
         };
         repair.stage = RepairStage::Received(copy, data);

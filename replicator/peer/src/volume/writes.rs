@@ -275,7 +275,9 @@ impl ReplicatedVolume {
         let Some(VolumeOperation::Write(write)) = self.operations.get_mut(key) else { return };
         (write.disk, write.peer, write.epoch, write.conflict) = (disk, peer, epoch, None);
         write.sent_at = env.cx.now;
-        if disk == WriteStatus::InFlight {
+        if disk == WriteStatus::InFlight && !replicates_to_peer {
+            self.submit_checked(env, key, checksums::Access::SoleCopy, discard_to_zeroes(request));
+        } else if disk == WriteStatus::InFlight {
             self.submit_disk_request(env, key, discard_to_zeroes(request));
         } else {
             write.request = Some(request);
@@ -380,7 +382,9 @@ impl ReplicatedVolume {
         request.op = write.op;
         write.request = Some(request);
         write.disk = if result.is_ok() { WriteStatus::Done } else { WriteStatus::Failed };
-        if result.is_err() {
+        let was_refused =
+            write.peer == WriteStatus::Unused && result.as_ref().is_err_and(checksums::is_mismatch);
+        if result.is_err() && !(was_refused && self.has_checksums()) {
             self.handle_data_io_error(env);
         }
         self.try_finish(env, key);

@@ -13,7 +13,7 @@ impl PairSimulation {
     pub(super) fn execute_action(&mut self, node: usize, action: EngineAction) {
         match action {
             EngineAction::Data { packet, payload, .. } => {
-                let bytes: Vec<u8> = payload.iter().flat_map(|buf| buf.to_vec()).collect();
+                let bytes = Vec::from_iter(payload.iter().map(|buf| &**buf)).concat();
                 self.check_packet(&packet, &bytes);
                 self.send(1 - node, SimPacket::Data(packet, bytes));
             }
