@@ -1,5 +1,8 @@
 //! Tests a pool on one host through its commands, its target and the REST API.
 
+mod checksums;
+mod mirrors;
+
 use std::collections::BTreeMap;
 use std::process::{Output, Stdio};
 use std::time::Duration;

@@ -30,12 +30,16 @@ pub const CASES: &[Case] = cases![
     "suse_gfs2" on 2 nodes,
     "suse_virtualization" on 2 nodes,
     "postgresql_paf" on 3 nodes,
+    "site_loss" on 4 nodes,
 ];
 
 /// Regression tests that need the guides' hosts. CI runs these.
 pub const REGRESSIONS: &[Case] = &[
     ("e2e::replica_service::fenced_replica_gets_no_block_device", 2, |env| {
         runner::run(env, "fenced_replica.txt", 2)
+    }),
+    ("e2e::checksums::replica_repairs_both_disks_under_load", 2, |env| {
+        runner::run(env, "self_healing.txt", 2)
     }),
     ("e2e::pools::replicated_pool_survives_failures_under_load", 2, |env| {
         runner::run(env, "replicated_pool.txt", 2)

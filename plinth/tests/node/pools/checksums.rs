@@ -1,0 +1,69 @@
+//! Tests the checksums of a pool on one host.
+
+use std::fs::File;
+use std::os::unix::fs::FileExt;
+
+use serde_json::{Value, json};
+use testkit::wait::wait_for_value;
+
+use super::{Pool, words};
+
+impl Pool {
+    /// Changes the second byte of the disk's block that is filled with `value`.
+    fn corrupt(&self, value: u8) {
+        let block = std::fs::read(&self.disk).unwrap().chunks(4096).position(|block| block == [value; 4096]);
+        let disk = File::options().write(true).open(&self.disk).unwrap();
+        disk.write_all_at(&[!value], block.unwrap() as u64 * 4096 + 1).unwrap();
+    }
+}
+
+#[test]
+fn corrupt_block_is_reported_and_unreadable_until_it_is_accepted() {
+    let mut pool = Pool::new(&[]);
+    pool.run("volume create tank/db --size 1G --host b");
+    assert!(pool.write("b", 1, 7));
+    pool.rig.stop_with_signal("TERM");
+    pool.corrupt(7);
+    pool.rig.start(&[]);
+    let scrub = pool.rig.try_run(&words("pool scrub tank --wait --json"));
+    let status: Value = serde_json::from_slice(&scrub.stdout).unwrap();
+    assert_eq!(scrub.status.code(), Some(3));
+    assert_eq!(status["affected"], json!([{ "volume": "db", "offset": 0, "bytes": 4096 }]));
+    wait_for_value("a problem", || (pool.rig.try_run(&["status"]).status.code() == Some(3)).then_some(()));
+    assert!(!pool.rig.try_run(&words("backup tank/db -")).status.success());
+    pool.refuses("pool export tank --yes", "corrupt blocks");
+    let sector = pool.rig.root.write_file("/sector", [1; 512]);
+    assert!(!pool.iscsi("b", 1, "write", sector.to_str().unwrap()).status.success());
+    pool.crash();
+    assert_eq!(pool.read("b", 1), None);
+    pool.refuses("pool integrity accept tank", "not confirmed");
+    pool.run("pool integrity accept tank --yes");
+    assert_eq!(pool.read("b", 1), Some(7));
+}
+
+#[test]
+fn outdated_checksums_raise_no_alarm() {
+    let mut pool = Pool::new(&[]);
+    let (file, copy) = (pool.rig.path("/var/lib/plinth/checksums/pool-tank.crc"), pool.rig.path("/copy"));
+    let is_intact = |pool: &Pool, value| {
+        pool.run("pool scrub tank --wait")["local"]["bad_blocks"] == 0 && pool.read("b", 1) == Some(value)
+    };
+    pool.run("volume create tank/db --size 1G --host b");
+    assert!(pool.write("b", 1, 1) && is_intact(&pool, 1) && pool.write("b", 1, 2));
+    pool.crash();
+    assert!(is_intact(&pool, 2));
+
+    pool.run("pool integrity disable tank --yes");
+    assert!(pool.write("b", 1, 3) && !file.exists());
+    pool.run("pool integrity enable tank --yes");
+    assert!(is_intact(&pool, 3));
+
+    pool.rig.stop_with_signal("TERM");
+    std::fs::copy(&file, &copy).unwrap();
+    pool.rig.start(&[]);
+    assert!(pool.write("b", 1, 4));
+    pool.rig.stop_with_signal("TERM");
+    std::fs::rename(&copy, &file).unwrap();
+    pool.rig.start(&[]);
+    assert!(is_intact(&pool, 4));
+}
