@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# Measures the cost of checksums, scrubs and incremental copies. All disks are files in DIR, which needs 10 GiB.
+# Measures the cost of checksums, scrubs and incremental copies. It needs fio, qemu-io with iSCSI, and 10 GiB in DIR.
+# On tmpfs, the disks are files. Elsewhere, they are loop devices with direct I/O, so that the page cache does not hide the disk.
 # Usage, as root: checksums-and-mirrors.sh PLINTH DIR [replica] [pool] [scrub] [mirror]
 set -euo pipefail
 [[ -v IN_NAMESPACE ]] || IN_NAMESPACE=1 exec unshare --net "$0" "$@"
@@ -8,7 +9,8 @@ export LC_ALL=C
 plinth=$(realpath "$1")
 work=$(realpath "$(mktemp -d "$2/checksums.XXXXXX")")
 shift 2
-trap 'kill $(jobs -p); wait; rm -r "$work"' EXIT
+touch "$work/loops"
+trap 'kill $(jobs -p) || true; wait; xargs -r losetup -d <"$work/loops"; rm -r "$work"' EXIT
 cd "$work"
 initiator=iqn.2001-04.com.example:bench
 portal=iscsi://127.0.0.1:3261
@@ -21,6 +23,11 @@ median() { sort -g | awk '{ values[NR] = $1 } END { print values[int((NR + 1) / 
 retry() { for _ in {1..300}; do "$@" &>/dev/null && return; sleep 0.2; done; "$@"; }
 row() { awk -v name="$1" -v a="$2" -v b="$3" 'BEGIN { printf "| %s | %.0f | %.0f | %.3f |\n", name, a, b, b / a }'; }
 milliseconds() { local start=${EPOCHREALTIME/./}; "$@" >/dev/null; echo $(((${EPOCHREALTIME/./} - start) / 1000)); }
+
+create_disk() {
+    fallocate -l "$2" "$1.img"
+    if [[ $(stat -f -c %T .) == tmpfs ]]; then mv "$1.img" "$1"; else ln -s "$(losetup -f --show --direct-io=on "$1.img" | tee -a loops)" "$1"; fi
+}
 
 # Alternates between a LUN without checksums and one with them, and prints the medians.
 compare() {
@@ -42,7 +49,7 @@ replica() {
         on n1 tgtadm --mode target --op new --tid 1 -T $initiator.replicas
         on n1 tgtadm --mode target --op bind --tid 1 -I ALL
         for n in 1 2; do
-            for node in n1 n2; do truncate -s 1025M $node-r$n; on $node drbdadm create-md r$n 2>&1; on $node drbdadm up r$n; done
+            for node in n1 n2; do create_disk $node-r$n 1025M; on $node drbdadm create-md r$n 2>&1; on $node drbdadm up r$n; done
             on n1 drbdadm wait-connect r$n
             retry on n1 drbdadm -- --clear-bitmap new-current-uuid r$n
             retry on n1 drbdadm primary r$n
@@ -54,13 +61,13 @@ replica() {
     } >/dev/null 2> >(grep -v __DRBD_NODE__ >&2)
     compare replica $portal/$initiator.replicas/{1,2}
     on n1 tgtadm --mode target --op delete --tid 1 --force
-    for node in n1 n2; do on $node drbdadm down all 2>/dev/null; rm $node-r?; done
+    for node in n1 n2; do on $node drbdadm down all 2>/dev/null; done
 }
 
 # Creates a pool that one volume almost fills.
 create_pool() {
     [[ -e $1 ]] || {
-        head -c 1300M /dev/zero >"$1"
+        create_disk "$1" 1300M
         on n1 pool create "$1" --disk "$work/$1" --iqn "$initiator.$1"
         on n1 pool scrub "$1" --wait
         on n1 host create bench --initiator $initiator
@@ -78,19 +85,19 @@ pool() {
 }
 
 scrub() {
-    create_pool tank
+    [[ -e tank ]] || create_pool tank
     for _ in 1 2 3 4 5; do
-        echo $((1300000 / $(milliseconds dd if=tank bs=4M iflag=direct status=none))) >>rate.disk
+        fio --name=disk --filename=tank --readonly --bs=1M --direct=1 --ioengine=libaio --iodepth=8 --minimal | awk -F ';' '{ print $7 / 1024 }' >>rate.disk
         echo $((1300000 / $(milliseconds on n1 pool scrub tank --wait))) >>rate.scrub
     done
-    row "dd and scrub, MiB/s" "$(median <rate.disk)" "$(median <rate.scrub)"
+    row "fio and scrub, MiB/s" "$(median <rate.disk)" "$(median <rate.scrub)"
 }
 
 last_transfer() { on n1 mirror show tank/v --json | grep -A 4 '"last_transfer": {' | field "$1" | awk "{ print \$1 * $2 }"; }
 
 mirror() {
     create_pool tank
-    truncate -s 2G vault
+    create_disk vault 1500M
     {
         on n2 pool create vault --disk "$work/vault"
         on n2 pool scrub vault --wait
@@ -100,9 +107,9 @@ mirror() {
     } >/dev/null
     full_ms=$(last_transfer seconds 1000) full_kb=$(last_transfer network_bytes 0.001)
     for kib in 1024 64 4; do
-        for piece in $(shuf -i 0-$((1048576 / kib - 1)) -n $((10486 / kib))); do
-            head -c ${kib}K /dev/urandom | iscsi write $portal/$initiator.tank/1 --offset $((piece * kib))K
-        done >/dev/null
+        head -c 11M /dev/urandom | split -d -a 4 -b ${kib}K - piece
+        shuf -i 0-$((1048576 / kib - 1)) -n $((10486 / kib)) | awk -v kib=$kib '{ printf "write -q -s piece%04d %dk %dk\n", NR, $1 * kib, kib }' |
+            qemu-io -t writeback --image-opts driver=iscsi,transport=tcp,portal=${portal#*//},target=$initiator.tank,lun=1,initiator-name=$initiator >/dev/null
         sync -f .
         on n1 mirror sync tank/v >/dev/null
         row "full copy and 1% in pieces of $kib KiB, kB" "$full_kb" "$(last_transfer network_bytes 0.001)"

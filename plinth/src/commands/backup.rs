@@ -54,9 +54,9 @@ fn print_stream_summary(summary: &StreamSummary, verb: &str, is_json: bool, uses
         format!("{volume}@{snapshot}: {} of {what} {verb} in {seconds:.1} s", size::text(*data_bytes))
     };
     if uses_stderr {
-        eprintln!("{text}")
+        eprintln!("{text}");
     } else {
-        println!("{text}")
+        println!("{text}");
     }
     Ok(())
 }

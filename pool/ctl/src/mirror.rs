@@ -198,8 +198,12 @@ impl Site<'_, '_, '_> {
         let edit = self.edit(MirrorEdit::Create(key.clone(), settings.clone(), volumes));
         self.check(edit.clone())?;
         if has_url || old.as_ref().is_some_and(|old| old.key != key) {
+            let copies = other_site(&settings, &key)?.1;
+            if copies.is_empty() && old.as_ref().is_some_and(|old| old.key != key) {
+                self.0.confirm(&format!("Mirror {} exists, and a second one needs --name. Replace its destination with an empty one?", self.1))?;
+            }
             ensure!(
-                other_site(&settings, &key)?.1.is_empty() || old.is_some(),
+                copies.is_empty() || old.is_some(),
                 "the other site already holds a copy for this key; fetch it with `plinth mirror failback`, or accept a new mirror there"
             );
         }
@@ -222,7 +226,7 @@ impl Site<'_, '_, '_> {
                 Some(error)
                     if error.kind == ErrorKind::Unavailable && !std::mem::replace(&mut has_warned, true) =>
                 {
-                    self.0.warn(&format!("{error}; retrying"))
+                    self.0.warn(&format!("{error}; retrying"));
                 }
                 Some(_) => {}
                 None => last_progress = Instant::now(),

@@ -208,7 +208,13 @@ impl<'t> PoolCommands<'_, '_, 't> {
             Command::Move { pool: Pool { name }, node } => self.relocate(&name, &node).map(|()| name)?,
             Command::ReplaceDisk { pool: Pool { name }, disk, node, overwrite } => {
                 self.replicated(&name)?;
-                if !self.setup(&name, overwrite).replace_disk(node.as_deref(), &absolute(&disk)?)? {
+                let skip = "the old disk may have the only good copy of a block; to skip the scrub, run `drbdadm detach` on its node";
+                let scrub = || self.check_by_scrub(&name).context(skip);
+                if !self.setup(&name, overwrite).replace_disk(
+                    node.as_deref(),
+                    &absolute(&disk)?,
+                    Some(&scrub),
+                )? {
                     self.session.warn(&format!("the pool already uses {disk}, so nothing was changed"));
                 }
                 name
@@ -284,12 +290,10 @@ impl<'t> PoolCommands<'_, '_, 't> {
                 !pool.kind.is_clustered(),
                 "pool {name} is a cluster service; stop it with `pcs resource disable {name}`"
             );
-            self.session.confirm(&format!(
-                "Stop serving pool {name}, disconnect its hosts, and discard its checksums?"
-            ))?;
+            self.session.confirm(&format!("Stop serving pool {name}, and disconnect its hosts?"))?;
         }
         let outcome = self.manage(name, DiskAction::Forget)?;
-        self.session.show(&outcome, |_| format!("This host does not serve pool {name} any more."))
+        self.session.show(&outcome, |_| format!("This host does not serve pool {name} any more. Its checksums stay here; another host computes new ones."))
     }
 
     fn delete(&mut self, name: &str) -> Result<()> {

@@ -84,6 +84,7 @@ impl LocalChecksums {
     }
 
     fn status(&self) -> IntegrityStatus {
+        self.open.iter().for_each(|(device, scrubber)| scrubber.list_damage(device));
         IntegrityStatus {
             settings: self.settings,
             file: self.files.path.display().to_string(),
@@ -101,7 +102,7 @@ impl LocalChecksums {
                     .error("checksums are off; turn them on with `plinth pool integrity enable`"));
             }
             (IntegrityAction::Scrub, Some(scrubber)) => {
-                scrubber.scrub(scrubber.status().scrub_round.saturating_add(1))
+                scrubber.scrub(scrubber.status().scrub_round.saturating_add(1));
             }
             (IntegrityAction::Accept, Some(scrubber)) => scrubber.accept(),
             (IntegrityAction::Enable(_), Some(scrubber)) => {
@@ -194,7 +195,7 @@ impl PoolManager {
             is_served.then(|| serde_json::from_value::<IntegrityStatus>(self.send(request).ok()?).ok());
         if status.flatten().is_some_and(|status| !status.damaged.is_empty()) {
             return Err(ErrorKind::Refused.error(format!(
-                "pool {name} has corrupt blocks, which would count as good data afterwards; see `plinth pool integrity status {name}`"
+                "pool {name} has corrupt blocks, which would count as good data on another host; see `plinth pool integrity status {name}`"
             )));
         }
         Ok(())

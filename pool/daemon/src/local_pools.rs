@@ -229,8 +229,12 @@ impl PoolManager {
         }
         let config = config((name.to_owned(), pool.clone()));
         local.pools.insert(name.to_owned(), pool);
-        let prepared =
-            if matches!(action, DiskAction::Import(_)) { self.revoke_tokens(&config) } else { Ok(()) };
+        let prepared = if matches!(action, DiskAction::Import(_)) {
+            self.revoke_tokens(&config)
+        } else {
+            // An exported pool of this name may have left its settings.
+            remove_checksums(&integrity::files(&*self.host()?, name))
+        };
         if let Err(error) = prepared.and_then(|()| self.write_local(&local)) {
             return self.stop_worker(name, COMMAND_TIMEOUT).and(Err(error));
         }
@@ -252,9 +256,8 @@ impl PoolManager {
     fn remove_local(&self, name: &str) -> PoolResult<Option<LocalPool>> {
         let mut local = self.read_local()?;
         let Some(pool) = local.pools.remove(name) else { return Ok(None) };
-        // Other programs may write to the disk from now on.
-        remove_checksums(&integrity::files(&*self.host()?, name))?;
         if pool.is_released {
+            remove_checksums(&integrity::files(&*self.host()?, name))?;
             // Any worker of this name belongs to the cluster.
             return self.write_local(&local).map(|()| Some(pool));
         }
@@ -308,6 +311,7 @@ impl PoolManager {
         }
         self.send(own_request(name, Command::Edit(Edit::Retire(true))))?;
         let Some(pool) = self.remove_local(name)? else { return Ok(false) };
+        remove_checksums(&integrity::files(&*self.host()?, name))?;
         let disk = PoolDisk::open_local(&*self.host()?, &pool.disk)?;
         if matches!(layout::probe(&*disk)?, DiskContents::Pool { uuid, .. } if uuid == pool.uuid) {
             layout::erase(&*disk, 0..EMPTY_CHECK_BYTES)?;

@@ -179,12 +179,12 @@ impl Channel for Executor {
         let io = &self.io;
         match (io.access, request.op) {
             _ if request.end().is_none() => {
-                io.context.completions.push(request, Err(IoErrorKind::OutOfRange.into()))
+                io.context.completions.push(request, Err(IoErrorKind::OutOfRange.into()));
             }
             (Access::Scan, Op::Flush) => self.spawn(request, async |io, _| io.checkpoint().await),
             (Access::Scan, _) => self.spawn(request, Io::scan),
             (Access::Check | Access::Repair(_) | Access::Resolve | Access::Forget | Access::Accept, _) => {
-                self.spawn(request, Io::repair)
+                self.spawn(request, Io::repair);
             }
             (_, Op::Read) if io.admits_unlocked(&request) => {
                 io.executor

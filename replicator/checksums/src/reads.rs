@@ -127,7 +127,7 @@ impl Io {
                         Verdict::Unknown
                             if may_compute && (page.sum(block) == UNKNOWN || page.is_marked(block)) =>
                         {
-                            _ = page.store(block, sum)
+                            _ = page.store(block, sum);
                         }
                         Verdict::Unknown | Verdict::InDoubt => {}
                     }
@@ -201,7 +201,7 @@ impl Io {
                 match request.extents.last_mut() {
                     Some(last) if last.offset + last.len == offset => last.len += BLOCK_BYTES,
                     _ => {
-                        request.extents.push(Extent { offset, len: BLOCK_BYTES, state: ExtentState::Mapped })
+                        request.extents.push(Extent { offset, len: BLOCK_BYTES, state: ExtentState::Mapped });
                     }
                 }
             }

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use base::lock;
 use block::{IoError, Op};
-use checksums::{Access, BLOCK_BYTES, Counters, PAGE_DATA_BYTES, is_mismatch};
+use checksums::{Access, BLOCK_BYTES, ChecksumDevice, Counters, PAGE_DATA_BYTES, is_mismatch};
 use reactor::BlockingDevice;
 
 use crate::files::{ChecksumStore, unix_time};
@@ -82,6 +82,15 @@ impl Scrubber {
     /// The first damaged byte ranges.
     pub fn damaged(&self) -> Vec<Range<u64>> {
         lock(&self.shared).damaged.clone()
+    }
+
+    /// Updates the damage in the status immediately.
+    pub fn list_damage(&self, device: &ChecksumDevice) {
+        let mut damaged = device.damaged();
+        let bytes = damaged.iter().map(|range| range.end - range.start).sum();
+        damaged.truncate(LISTED_RANGES_MAX);
+        let shared = &mut *lock(&self.shared);
+        (shared.damaged, shared.status.damaged_bytes) = (damaged, bytes);
     }
 
     /// Allows scans, and sets the seconds between scrubs. 0 means that they start only on request.
@@ -239,19 +248,16 @@ impl Thread<'_> {
 
     fn publish(&mut self) {
         self.count();
-        let mut damaged = self.store.device.damaged();
-        let damaged_bytes = damaged.iter().map(|range| range.end - range.start).sum();
-        damaged.truncate(LISTED_RANGES_MAX);
+        self.handle.list_damage(&self.store.device);
         let store_error =
             self.counted.store_error.map(|error| format!("cannot write the checksum file: {error}"));
         let mut shared = lock(&self.handle.shared);
         self.adopt_round(shared.status.scrub_round);
         shared.status = DiskStatus {
-            damaged_bytes,
+            damaged_bytes: shared.status.damaged_bytes,
             error: store_error.or_else(|| self.error.clone()),
             ..self.store.status()
         };
-        shared.damaged = damaged;
     }
 
     fn adopt_round(&mut self, round: u64) {

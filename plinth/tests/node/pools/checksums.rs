@@ -67,3 +67,20 @@ fn outdated_checksums_raise_no_alarm() {
     pool.rig.start(&[]);
     assert!(is_intact(&pool, 4));
 }
+
+#[test]
+fn import_keeps_the_checksums_and_corrupt_metadata_cannot_be_accepted() {
+    let pool = Pool::new(&[]);
+    pool.run("volume create tank/db --size 1G --host b");
+    assert!(pool.write("b", 1, 7));
+    pool.run("pool export tank --yes");
+    pool.corrupt(7);
+    pool.run(&format!("pool import tank --disk {} --yes", pool.disk));
+    assert_eq!(pool.read("b", 1), None);
+    pool.refuses("pool export tank --yes", "corrupt blocks");
+
+    pool.refuses("pool scrub tank --wait", "tank/db");
+    File::options().write(true).open(&pool.disk).unwrap().write_all_at(b"label", 512).unwrap();
+    pool.refuses("pool scrub tank --wait", "before any restart");
+    pool.refuses("pool integrity accept tank --yes", "cannot be accepted");
+}

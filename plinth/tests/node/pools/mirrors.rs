@@ -17,6 +17,9 @@ fn mirror_is_tested_promoted_and_failed_back() {
     source.refuses(&revoked, "key");
     source.run(&current);
     source.run("mirror sync tank/db");
+    let other = remote.run(&format!("mirror accept tank/other --listen 127.0.0.1:{port}"));
+    source.rig.write("/new", other["key"].as_str().unwrap());
+    source.refuses(&current, "not confirmed");
     remote.refuses("volume map tank/db --host b", "mirror");
     remote.run("mirror test tank/db --host b");
 

@@ -241,7 +241,7 @@ impl Planner<'_> {
                 );
             }
             TransferEdit::DropPending(name) => {
-                self.put_mirror(name, Mirror { pending: None, ..self.catalog.mirror(name)?.clone() })
+                self.put_mirror(name, Mirror { pending: None, ..self.catalog.mirror(name)?.clone() });
             }
             TransferEdit::Begin(scope, header) => self.begin_stream(scope, header)?,
             TransferEdit::Checkpoint(receiver, position) => {

@@ -120,7 +120,7 @@ impl Planner<'_> {
             }
             Receiver::Mirror(_) => {}
             Receiver::Restore(_) => {
-                check_limit(catalog.streams.len() + 1, 2 * MIRRORS_MAX, "unfinished transfers")?
+                check_limit(catalog.streams.len() + 1, 2 * MIRRORS_MAX, "unfinished transfers")?;
             }
         }
         let mut devices = Vec::new();

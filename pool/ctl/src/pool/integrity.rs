@@ -1,6 +1,7 @@
 //! `plinth pool integrity` and `plinth pool scrub`.
 
 use anyhow::{Result, ensure};
+use pool_catalog::PoolResult;
 use pool_catalog::api::{Command, Damage, DamagePage, DamageSearch};
 use pool_client::operations::{DiskAction, PoolKind};
 use replicator_ctl::integrity::IntegrityJob;
@@ -12,6 +13,12 @@ use super::PoolCommands;
 use crate::session::PROBLEM_EXIT_CODE;
 
 const LISTED_DAMAGE_MAX: usize = 100_000;
+const METADATA_ADVICE: &str =
+    "the pool may not open again, so back up or mirror its volumes before any restart or failover";
+
+fn affects_metadata(affected: &[Damage]) -> bool {
+    affected.iter().any(|damage| damage.volume.is_none())
+}
 
 #[derive(Serialize)]
 struct Report {
@@ -22,47 +29,69 @@ struct Report {
 }
 
 impl PoolCommands<'_, '_, '_> {
-    /// Uses a single-machine pool's checksums one last time, because a replica computes its own.
+    fn request_integrity(&self, name: &str, action: IntegrityAction) -> PoolResult<IntegrityStatus> {
+        self.session.client.send(name, Command::Integrity(serde_json::json!(action)))
+    }
+
+    /// Finds and repairs corruption before a disk or its checksums are discarded.
     pub(super) fn check_by_scrub(&self, name: &str) -> Result<()> {
-        let request = |action| {
-            self.session.client.send::<IntegrityStatus>(name, Command::Integrity(serde_json::json!(action)))
-        };
-        let job = IntegrityJob { name: name.to_owned(), action: IntegrityAction::Scrub, waits: true };
-        ensure!(
-            request(IntegrityAction::Status)?.local.is_none()
-                || job.run(self.session.json, request)?.damaged.is_empty(),
-            "pool {name} has corrupt blocks, which would be copied to the peer; see `plinth pool integrity status {name}`"
-        );
+        let request = |action| self.request_integrity(name, action);
+        if request(IntegrityAction::Status)?.local.is_some() {
+            let job = IntegrityJob { name: name.to_owned(), action: IntegrityAction::Scrub, waits: true };
+            let IntegrityStatus { local, peer, .. } = job.run(self.session.json, request)?;
+            ensure!(
+                local
+                    .iter()
+                    .chain(&peer)
+                    .all(|disk| disk.damaged_bytes == 0 && disk.scrub_remaining_bytes == 0),
+                "pool {name} has corrupt blocks, or cannot be scrubbed; see `plinth pool integrity status {name}`"
+            );
+        }
         Ok(())
     }
 
-    pub(super) fn integrity(&mut self, job: &IntegrityJob) -> Result<()> {
-        let (client, name, kind) = (self.session.client.clone(), &job.name, self.definition(&job.name)?.kind);
-        let request =
-            |action| client.send::<IntegrityStatus>(name, Command::Integrity(serde_json::json!(action)));
-        // Checksums can be turned off while the pool is offline.
-        job.question(&request(IntegrityAction::Status).unwrap_or_default())
-            .map(|question| self.session.confirm(question))
-            .transpose()?;
-        match (kind, job.action) {
-            (PoolKind::Local, IntegrityAction::Enable(every)) => {
-                drop(self.manage(name, DiskAction::SetChecksums(true, every))?)
-            }
-            (PoolKind::Local, IntegrityAction::Disable) => {
-                drop(self.manage(name, DiskAction::SetChecksums(false, None))?)
-            }
-            _ => {}
-        }
-        let status = job.run(self.session.json, request)?;
+    /// Also returns whether the list is complete.
+    fn locate_damage(&self, name: &str, status: &IntegrityStatus) -> PoolResult<(Vec<Damage>, bool)> {
         let (mut affected, mut next) = (Vec::new(), (!status.damaged.is_empty()).then_some((0, 0)));
         while let Some(from) = next.filter(|_| affected.len() < LISTED_DAMAGE_MAX) {
-            let page: DamagePage = client
-                .send(name, Command::LocateDamage(DamageSearch { ranges: status.damaged.clone(), from }))?;
+            let search = DamageSearch { ranges: status.damaged.clone(), from };
+            let page: DamagePage = self.session.client.send(name, Command::LocateDamage(search))?;
             affected.extend(page.items);
             next = page.next;
         }
-        if next.is_some() || !status.lists_all_damage() {
+        Ok((affected, next.is_none() && status.lists_all_damage()))
+    }
+
+    pub(super) fn integrity(&mut self, job: &IntegrityJob) -> Result<()> {
+        let (name, kind) = (&job.name, self.definition(&job.name)?.kind);
+        if matches!(job.action, IntegrityAction::Accept | IntegrityAction::Disable) {
+            // Checksums can be turned off while the pool is offline.
+            let status = self.request_integrity(name, IntegrityAction::Status).unwrap_or_default();
+            ensure!(
+                job.action != IntegrityAction::Accept
+                    || !affects_metadata(&self.locate_damage(name, &status)?.0),
+                "corrupt metadata cannot be accepted: {METADATA_ADVICE}"
+            );
+            job.question(&status).map(|question| self.session.confirm(question)).transpose()?;
+        }
+        match (kind, job.action) {
+            (PoolKind::Local, IntegrityAction::Enable(every)) => {
+                _ = self.manage(name, DiskAction::SetChecksums(true, every))?
+            }
+            (PoolKind::Local, IntegrityAction::Disable) => {
+                _ = self.manage(name, DiskAction::SetChecksums(false, None))?
+            }
+            _ => {}
+        }
+        let status = job.run(self.session.json, |action| self.request_integrity(name, action))?;
+        let (affected, is_complete) = self.locate_damage(name, &status)?;
+        if !is_complete {
             self.session.warn("only the first part of the damage is listed");
+        }
+        if affects_metadata(&affected) {
+            self.session.warn(&format!(
+                "the pool's metadata is corrupt, and only a peer can repair it: {METADATA_ADVICE}"
+            ));
         }
         if job.reports_problem(&status) {
             self.session.exit_code = PROBLEM_EXIT_CODE;

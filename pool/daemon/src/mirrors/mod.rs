@@ -37,7 +37,7 @@ impl Mirrors {
         for (name, mirror) in &catalog.mirrors {
             match &mirror.settings {
                 MirrorSettings::Outgoing(settings) => {
-                    self.senders.entry(name.clone()).or_default().poll(&self.worker, name, mirror, settings)
+                    self.senders.entry(name.clone()).or_default().poll(&self.worker, name, mirror, settings);
                 }
                 MirrorSettings::Incoming(settings) => {
                     self.registrations.entry(name.clone()).or_insert_with(|| {

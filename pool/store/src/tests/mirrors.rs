@@ -164,17 +164,17 @@ impl Simulation {
         }
         match (&mut request, self.mutation) {
             (TransferRequest::Write(batch), Some(Mutation::DropZeroes)) => {
-                batch.extents.retain(|extent| !extent.is_zero)
+                batch.extents.retain(|extent| !extent.is_zero);
             }
             (TransferRequest::Commit(completion), Some(Mutation::FinishEarly)) => completion.is_final = true,
             (TransferRequest::Seek(_), Some(Mutation::ConfirmEarly)) => {
-                drop(site.transfer(&mut session.clone(), TransferRequest::Confirm))
+                drop(site.transfer(&mut session.clone(), TransferRequest::Confirm));
             }
             (TransferRequest::Write(batch), _) => {
-                self.sent_bytes += batch.extents.iter().map(|extent| extent.len).sum::<u64>()
+                self.sent_bytes += batch.extents.iter().map(|extent| extent.len).sum::<u64>();
             }
             (TransferRequest::Begin(header), _) => {
-                assert!(site.mirror().volumes.is_empty() || header.volumes[0].base.is_some(), "Incremental")
+                assert!(site.mirror().volumes.is_empty() || header.volumes[0].base.is_some(), "Incremental");
             }
             _ => {}
         }
@@ -287,7 +287,7 @@ fn only_changed_blocks_are_sent_from_a_tree_with_many_leaves() {
     let update = pool_catalog::api::VolumeUpdate { size_bytes: Some(1 << 40), ..Default::default() };
     own.sites[0].edit(&Edit::UpdateVolume("db".into(), update)).unwrap();
     let write = |own: &Simulation, chunk: u64, value| {
-        own.sites[0].node.volume("db").write(chunk * CHUNK, &[value; 4096]).unwrap()
+        own.sites[0].node.volume("db").write(chunk * CHUNK, &[value; 4096]).unwrap();
     };
     (0..500).for_each(|chunk| write(&own, chunk << 10, 1));
     own.replicate().unwrap();

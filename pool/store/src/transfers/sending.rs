@@ -30,7 +30,7 @@ impl Changes {
         self.data.extend_from_slice(data.unwrap_or_default());
         match self.extents.last_mut() {
             Some(last) if last.offset + last.len == offset && last.is_zero == data.is_none() => {
-                last.len += len
+                last.len += len;
             }
             _ => self.extents.push(Extent { offset, len, is_zero: data.is_none() }),
         }

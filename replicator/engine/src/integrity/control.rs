@@ -73,7 +73,7 @@ fn repair(
             let (key, number) = engine.find_minor(minor).ok()?;
             engine.refresh_now();
             engine.with_state_machine(key, |m, cx| {
-                batch.into_iter().for_each(|bytes| m.repair(cx, number, bytes))
+                batch.into_iter().for_each(|bytes| m.repair(cx, number, bytes));
             });
             Some(engine.resources[key as usize].state_machine.repairs_in_flight(number))
         };
@@ -247,12 +247,12 @@ impl ReplicationEngine {
         });
         match action {
             IntegrityAction::Scrub => {
-                scrubber.map(|scrubber| scrubber.scrub(scrubber.status().scrub_round.saturating_add(1)))?
+                scrubber.map(|scrubber| scrubber.scrub(scrubber.status().scrub_round.saturating_add(1)))?;
             }
             IntegrityAction::Accept
                 if volume.has_peer_disk() && volume.reported_state.disk == DiskState::UpToDate =>
             {
-                scrubber?.accept()
+                scrubber?.accept();
             }
             IntegrityAction::Accept => return scrubber.and(Err(IntegrityError::PeerNeeded)),
             _ => {}
@@ -294,10 +294,10 @@ impl Replicator {
         let control = self.integrity.get().ok_or(IntegrityError::Disabled)?;
         match action {
             IntegrityAction::Enable(every) => {
-                control.change(minor, |old| old.unwrap_or_default().changed(true, every))?
+                control.change(minor, |old| old.unwrap_or_default().changed(true, every))?;
             }
             IntegrityAction::Disable => {
-                control.change(minor, |old| old.unwrap_or_default().changed(false, None))?
+                control.change(minor, |old| old.unwrap_or_default().changed(false, None))?;
             }
             _ => {}
         }

@@ -244,7 +244,13 @@ impl PoolSetup<'_, '_> {
     }
 
     /// Makes `disk` the pool's disk on `node`, and starts the resync. Returns false if that disk is already attached.
-    pub fn replace_disk(&self, node: Option<&str>, disk: &str) -> Result<bool> {
+    /// `scrub` runs first if the old disk is up to date.
+    pub fn replace_disk(
+        &self,
+        node: Option<&str>,
+        disk: &str,
+        scrub: Option<&dyn Fn() -> Result<()>>,
+    ) -> Result<bool> {
         let ((nodes, options), name) = (self.nodes()?, self.name);
         plan::check(&InitOptions { disk: disk.to_owned(), ..options.clone() })?;
         let names = nodes.each_ref().map(|node| node.name.clone());
@@ -287,6 +293,10 @@ impl PoolSetup<'_, '_> {
         let is_resumed =
             old.disk == disk && new.disk.has_metadata && !new.disk.is_consistent && !new.disk.start_is_used;
         plan.plan_wipe(role, (disk, new.disk), false, self.overwrite || is_resumed)?;
+        if let Some(scrub) = scrub.filter(|_| own.replica == Some(DiskState::UpToDate)) {
+            // A scrub can take hours, so the checks are repeated.
+            return scrub().and_then(|()| self.replace_disk(node, disk, None));
+        }
         if own.replica.is_some() {
             plan.run(role, &format!("drbdadm detach {name}"));
         }
