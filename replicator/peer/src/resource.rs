@@ -534,6 +534,10 @@ impl ReplicatedResource {
             _ => {}
         }
         self.with_volume(cx, volume, |v, env| dispatch_meta_packet(v, env, packet));
+        if matches!(packet, MetaPacket::Superseded(_) | MetaPacket::RetryWrite(_)) {
+            // An epoch that has lost its only write ends without a BARRIER_ACK.
+            self.each_volume(cx, ReplicatedVolume::handle_peer_epoch_durable);
+        }
         self.flush_and_ack_epochs(cx);
     }
 

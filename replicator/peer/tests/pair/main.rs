@@ -209,7 +209,7 @@ fn ahead_mode_on_slow_link_returns_to_sync() {
 
 #[test]
 fn corruption_is_repaired_during_crashes_and_resyncs() {
-    run_seeds(24, |plan| {
+    run_seeds_and(24, &[9459, 9673], |plan| {
         let (primaries, faults) = (1 + plan.seed as usize % 2, plan.seed as u32 / 6 % 4);
         SimPlan {
             primaries,
