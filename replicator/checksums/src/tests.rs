@@ -254,9 +254,9 @@ impl Simulation {
             overwrite(disk, other * BLOCK_BYTES, contents(disk, block * BLOCK_BYTES));
         }
         if kind == 0 {
-            disk.inject_bit_rot(block * BLOCK_BYTES + 512 * self.random.below(8), 512)
+            disk.inject_bit_rot(block * BLOCK_BYTES + 512 * self.random.below(8), 512);
         } else {
-            overwrite(disk, block * BLOCK_BYTES, old)
+            overwrite(disk, block * BLOCK_BYTES, old);
         }
         for (block, (state, data)) in self.blocks.iter_mut().filter(|(own, _)| [block, other].contains(own)) {
             if *contents(disk, block * BLOCK_BYTES) != **data {
@@ -296,7 +296,7 @@ impl Simulation {
                 BlockState::Detected if is_page_torn => *state = BlockState::Unprotected,
                 BlockState::Intact => *data = contents(&self.node.disk, block * BLOCK_BYTES).to_vec(),
                 BlockState::Corrupt if self.exposed.contains(&(block / REGION_BLOCKS)) => {
-                    *state = BlockState::Unprotected
+                    *state = BlockState::Unprotected;
                 }
                 _ => {}
             }

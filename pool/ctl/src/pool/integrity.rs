@@ -76,10 +76,10 @@ impl PoolCommands<'_, '_, '_> {
         }
         match (kind, job.action) {
             (PoolKind::Local, IntegrityAction::Enable(every)) => {
-                _ = self.manage(name, DiskAction::SetChecksums(true, every))?
+                _ = self.manage(name, DiskAction::SetChecksums(true, every))?;
             }
             (PoolKind::Local, IntegrityAction::Disable) => {
-                _ = self.manage(name, DiskAction::SetChecksums(false, None))?
+                _ = self.manage(name, DiskAction::SetChecksums(false, None))?;
             }
             _ => {}
         }
