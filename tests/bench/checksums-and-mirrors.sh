@@ -29,39 +29,35 @@ create_disk() {
     if [[ $(stat -f -c %T .) == tmpfs ]]; then mv "$1.img" "$1"; else ln -s "$(losetup -f --show --direct-io=on "$1.img" | tee -a loops)" "$1"; fi
 }
 
-# Alternates between a LUN without checksums and one with them, and prints the medians.
+# Arguments: replica or pool, its name, and a LUN on it. Turns the checksums of that one disk off and on in each round, and prints the medians.
 compare() {
-    for load in "" "--write" "--sequential --block 1M --depth 8" "--write --sequential --block 1M --depth 8"; do
-        rm -f iops.*
-        for _ in $(seq "${ROUNDS:-5}"); do
-            for url in 2 3; do
-                sync -f .
+    local loads=("" "--write" "--sequential --block 1M --depth 8" "--write --sequential --block 1M --depth 8")
+    for _ in $(seq "${ROUNDS:-5}"); do
+        for action in disable enable; do
+            on n1 "$1" integrity $action "$2" >/dev/null
+            [[ $action == disable ]] || retry on n1 "$1" scrub "$2" --wait
+            for n in 0 2 1 3; do
                 # shellcheck disable=SC2086
-                iscsi bench "${!url}" --seconds 1 $load | field iops >>iops.$url
+                iscsi bench "$3" --seconds 1 ${loads[n]} | field iops >>"iops.$1.$action.$n"
             done
+            sync -f .
         done
-        row "$1, IOPS ${load:-(random reads)}" "$(median <iops.2)" "$(median <iops.3)"
     done
+    for n in 0 1 2 3; do row "$1, IOPS ${loads[n]}" "$(median <"iops.$1.disable.$n")" "$(median <"iops.$1.enable.$n")"; done
 }
 
 replica() {
     {
-        on n1 tgtadm --mode target --op new --tid 1 -T $initiator.replicas
+        for node in n1 n2; do create_disk $node.disk 1025M; on $node drbdadm create-md r0 2>&1; on $node drbdadm up r0; done
+        on n1 drbdadm wait-connect r0
+        retry on n1 drbdadm -- --clear-bitmap new-current-uuid r0
+        retry on n1 drbdadm primary r0
+        on n1 tgtadm --mode target --op new --tid 1 -T $initiator.replica
         on n1 tgtadm --mode target --op bind --tid 1 -I ALL
-        for n in 1 2; do
-            for node in n1 n2; do create_disk $node-r$n 1025M; on $node drbdadm create-md r$n 2>&1; on $node drbdadm up r$n; done
-            on n1 drbdadm wait-connect r$n
-            retry on n1 drbdadm -- --clear-bitmap new-current-uuid r$n
-            retry on n1 drbdadm primary r$n
-            on n1 tgtadm --mode logicalunit --op new --tid 1 --lun $n -b /dev/drbd$n
-            iscsi write $portal/$initiator.replicas/$n data
-        done
-        on n1 replica integrity enable r2
-        retry on n1 replica scrub r2 --wait
+        on n1 tgtadm --mode logicalunit --op new --tid 1 --lun 1 -b /dev/drbd0
+        iscsi write $portal/$initiator.replica/1 data
     } >/dev/null 2> >(grep -v __DRBD_NODE__ >&2)
-    compare replica $portal/$initiator.replicas/{1,2}
-    on n1 tgtadm --mode target --op delete --tid 1 --force
-    for node in n1 n2; do on $node drbdadm down all 2>/dev/null; done
+    compare replica r0 $portal/$initiator.replica/1
 }
 
 # Creates a pool that one volume almost fills.
@@ -78,10 +74,8 @@ create_pool() {
 } >/dev/null
 
 pool() {
-    create_pool plain
-    on n1 pool integrity disable plain --yes >/dev/null
     create_pool tank
-    compare "pool on one host" $portal/$initiator.{plain,tank}/1
+    compare pool tank $portal/$initiator.tank/1
 }
 
 scrub() {
@@ -120,11 +114,9 @@ mirror() {
 for n in 1 2; do
     mkdir -p n$n/etc/tgt
     touch n$n/etc/tgt/targets.conf
-    for r in 1 2; do
-        echo "resource r$r { device minor $r; meta-disk internal;"
-        for side in 1 2; do echo "on n$side { disk $work/n$side-r$r; address 127.0.0.1:77$r$side; }"; done
-        echo "}"
-    done >n$n/etc/drbd.conf
+    echo "resource r0 { device minor 0; meta-disk internal;
+        on n1 { disk $work/n1.disk; address 127.0.0.1:7701; }
+        on n2 { disk $work/n2.disk; address 127.0.0.1:7702; } }" >n$n/etc/drbd.conf
     PLINTH_ROOT=$work/n$n __DRBD_NODE__=n$n "$plinth" plinthd --foreground --no-automatic-devices --iscsi portal=127.0.0.1:326$n 2>n$n.log &
     retry on n$n tgtadm --mode target --op show
 done
