@@ -79,7 +79,7 @@ impl Io {
         }
     }
 
-    /// Waits until `check` returns a value. Whoever changes its outcome must call [`State::wake`].
+    /// Waits until `check` returns a value. Code that changes its outcome must call [`State::wake`].
     pub async fn wait_for<T>(&self, mut check: impl FnMut(&mut State) -> Option<T>) -> T {
         poll_fn(|_| {
             let mut state = self.state();

@@ -1,4 +1,4 @@
-//! Orders overlapping requests, so that nobody sees a block's data and its checksum at different stages of a write.
+//! Serializes overlapping requests, so that a block's data and its checksum change atomically for lock holders.
 
 use std::collections::VecDeque;
 use std::ops::Range;

@@ -99,7 +99,7 @@ impl Io {
         }
     }
 
-    /// Leaves it to a scan to find out which of the blocks are unreadable.
+    /// Marks the pages for a scan, which identifies the unreadable blocks.
     fn record_read_error(&self, blocks: &Range<u64>) {
         let mut state = self.state();
         state.counters.read_errors += 1;

@@ -87,7 +87,7 @@ impl<L: InjectedFaults> SimReplica<L> {
             == steps.len()
     }
 
-    /// Overwrites a block behind the checksums' back. [`SimReplica::peek`] still returns the previous value.
+    /// Overwrites a block without updating its checksum. [`SimReplica::peek`] still returns the previous value.
     pub fn corrupt(&mut self, offset: u64, bytes: Vec<u8>) {
         let value = self.peek(offset);
         self.overwrite(offset, &bytes);
