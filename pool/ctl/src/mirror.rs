@@ -54,7 +54,7 @@ fn execute(command: Command, session: &mut Session<'_, '_>) -> Result<()> {
             site.sync(if restart { SyncMode::Restart } else { SyncMode::Resume }).and_then(|()| site.show())
         }
         Command::Test { mirror, host, suffix } => Site(session, mirror).test(&host, &suffix),
-        Command::Promote { mirror, host } => Site(session, mirror).promote(&host),
+        Command::Promote { mirror, host, force } => Site(session, mirror).promote(&host, force),
         Command::Failback { mirror, from, options } => Site(session, mirror).fail_back(from, &options),
         Command::Delete { mirror } => {
             let question =
@@ -290,7 +290,7 @@ impl Site<'_, '_, '_> {
         )
     }
 
-    fn promote(&mut self, hosts: &[String]) -> Result<()> {
+    fn promote(&mut self, hosts: &[String], force: bool) -> Result<()> {
         let view = self.view()?;
         ensure!(
             view.role != MirrorRole::Source,
@@ -300,10 +300,10 @@ impl Site<'_, '_, '_> {
         self.check_new_volume(format!("{:x}", SystemEntropy.next_u64()), hosts)?;
         let question = match view.role {
             MirrorRole::FailingBack => "The volumes keep what the failback has fetched so far, and before-failback-* has their earlier contents. Have the other site's hosts stopped?".to_owned(),
-            MirrorRole::HandingBack => "The other site is failing back, and may have finished. Have its hosts stopped?".to_owned(),
+            MirrorRole::HandingBack => "The other site is failing back, and may have finished. Is it powered off or destroyed?".to_owned(),
             _ => format!("The last copy is {}, and later writes at the other site are missing here. Have its hosts stopped?", age(&view)),
         };
-        let edit = self.edit(MirrorEdit::Promote);
+        let edit = self.edit(if force { MirrorEdit::ForcePromote } else { MirrorEdit::Promote });
         self.0.confirmed_edit(&self.1.pool, edit, &question)?;
         for volume in view.volumes.into_iter().filter(|_| !hosts.is_empty()) {
             self.apply(Edit::Map(volume, hosts.to_vec(), MapOptions::default()))?;

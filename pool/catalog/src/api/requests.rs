@@ -428,6 +428,7 @@ impl fmt::Display for Edit {
                     "accept mirror {name} keep={} every={}s",
                     settings.keep, settings.keep_every_seconds
                 ),
+                MirrorEdit::ForcePromote => write!(f, "force the promotion of mirror {name}"),
                 MirrorEdit::Promote => write!(f, "promote mirror {name}"),
                 MirrorEdit::FailBack(_, settings) => {
                     write!(f, "fail back mirror {name} from={}", settings.url)

@@ -133,7 +133,12 @@ impl Planner<'_> {
                     MirrorSettings::Incoming(settings.clone()),
                 )?
             }
-            MirrorEdit::Promote => self.promoted(name)?,
+            MirrorEdit::Promote if catalog.mirror(name)?.role == MirrorRole::HandingBack => {
+                return Err(ErrorKind::Refused.error(format!(
+                    "mirror {name} is handing its volumes back, so the other site can become writable at any time; finish with `plinth mirror failback` there, or use --force if that site is powered off or destroyed"
+                )));
+            }
+            MirrorEdit::Promote | MirrorEdit::ForcePromote => self.promoted(name)?,
             MirrorEdit::FailBack(key, settings) => {
                 let mirror = self.configured(
                     name,

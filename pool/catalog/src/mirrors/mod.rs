@@ -172,6 +172,8 @@ pub enum MirrorEdit {
     Accept(Secret, IncomingSettings),
     /// Stops receiving, so that the volumes can be mapped.
     Promote,
+    /// The same, even though the volumes are being handed back.
+    ForcePromote,
     /// Makes the first site receive. A site that was rebuilt gets a new record.
     FailBack(Secret, OutgoingSettings),
     /// Deletes the record. The volumes and a destination's snapshots remain.

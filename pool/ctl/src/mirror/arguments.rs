@@ -81,6 +81,9 @@ pub enum Command {
         /// Map the volumes to this host or group; can be repeated
         #[arg(long)]
         host: Vec<String>,
+        /// Promote even during the last transfer of a failback; the other site must be powered off or destroyed
+        #[arg(long)]
+        force: bool,
     },
     /// At the source: fetch the promoted copy's changes, and mirror to it again. Exit code 3: that copy is still mapped
     Failback {

@@ -79,7 +79,7 @@ fn problem(
         }
         (MirrorRole::Promoted, _) => None,
         (MirrorRole::HandingBack, _) => Some(format!(
-            "mirror {name} is handing its volumes back; finish that with `plinth mirror failback` at the other site, or cancel it with `plinth mirror promote {pool}/{name}`"
+            "mirror {name} is handing its volumes back; finish that with `plinth mirror failback` at the other site, or, if that site is lost, run `plinth mirror promote {pool}/{name} --force`"
         )),
         _ if age_seconds > max_age_seconds => Some(format!(
             "mirror {name} has no complete copy from the last {}; see `plinth mirror show {pool}/{name}` at both sites",

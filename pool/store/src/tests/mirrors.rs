@@ -157,7 +157,8 @@ impl Simulation {
                 && matches!(request, TransferRequest::Read)
                 && self.random.one_in(4)
             {
-                site.edit_mirror(MirrorEdit::Promote);
+                assert!(site.edit(&Edit::Mirror("m".into(), MirrorEdit::Promote)).is_err());
+                site.edit_mirror(MirrorEdit::ForcePromote);
                 site.set_mapped(true).unwrap();
             }
             site.write_randomly(&mut self.random);
@@ -234,7 +235,7 @@ impl Simulation {
             }
             (_, MirrorRole::Promoted) => second.set_mapped(false).unwrap(),
             _ if self.has_faults && second.mirror().base.is_some() => {
-                second.edit_mirror(MirrorEdit::Promote);
+                second.edit_mirror(MirrorEdit::ForcePromote);
                 second.set_mapped(true).unwrap();
             }
             _ => {}
