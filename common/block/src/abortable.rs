@@ -7,7 +7,7 @@ use std::rc::Rc;
 
 use slab::Slab;
 
-use crate::{Buf, Bufs, Channel, CompletionHandler, CompletionQueue, IoErrorKind, Op, Request};
+use crate::{Buf, Bufs, Channel, CompletionHandler, CompletionQueue, FastRead, IoErrorKind, Op, Request};
 
 /// A channel wrapper whose requests can be failed without waiting for the device.
 pub struct AbortableChannel {
@@ -61,6 +61,10 @@ impl AbortableChannel {
 }
 
 impl Channel for AbortableChannel {
+    fn read_now(&self, offset: u64, len: u32, lend: bool) -> Option<FastRead> {
+        (!self.is_aborted.get()).then(|| self.channel.read_now(offset, len, lend))?
+    }
+
     fn submit(&self, mut request: Request) {
         if self.is_aborted.get() {
             return self.in_flight.completions.push(request, Err(IoErrorKind::Gone.into()));

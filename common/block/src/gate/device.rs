@@ -10,8 +10,8 @@ use base::limits::GATE_WAITING_MAX;
 
 use super::{CHANNEL_IDLE, FENCED, FencedReads, Gate, GateSnapshot, OPEN, STATE_MASK};
 use crate::{
-    BlockDevice, Channel, ChannelContext, CompletionHandler, CompletionQueue, Features, Geometry, IoError,
-    IoErrorKind, Notifiable, Op, Request, ResizeWatcher, SharedDiskInfo,
+    BlockDevice, Channel, ChannelContext, CompletionHandler, CompletionQueue, FastRead, Features, Geometry,
+    IoError, IoErrorKind, Notifiable, Op, Request, ResizeWatcher, SharedDiskInfo,
 };
 
 /// A device behind an I/O gate. Several devices can share a gate, whose state then changes for all of them together.
@@ -118,6 +118,12 @@ enum GateDecision {
 }
 
 impl Channel for GatedChannel {
+    /// A drain waits for this thread, so it covers the read. It would not cover lent pages.
+    fn read_now(&self, offset: u64, len: u32, _: bool) -> Option<FastRead> {
+        (self.0.gate.packed_state() == self.0.fast_path_state.get())
+            .then(|| self.0.lower.read_now(offset, len, false))?
+    }
+
     fn submit(&self, request: Request) {
         let state = &self.0;
         if state.gate.packed_state() == state.fast_path_state.get() {

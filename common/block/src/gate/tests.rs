@@ -48,6 +48,10 @@ impl BlockDevice for SlowDevice {
 }
 
 impl Channel for SlowChannel {
+    fn read_now(&self, _: u64, _: u32, lend: bool) -> Option<crate::FastRead> {
+        (!lend).then_some(crate::FastRead::Zeroes)
+    }
+
     fn submit(&self, request: Request) {
         self.held.0.borrow_mut().push((Rc::clone(&self.memory), request));
     }
@@ -115,6 +119,20 @@ impl Rig {
 
 fn write(at: u64, byte: u8) -> Request {
     Request::write(at * BLOCK, std::iter::once(Buf::copy_of(&[byte; BLOCK as usize])).collect(), false)
+}
+
+#[test]
+fn fast_reads_stop_as_soon_as_the_gate_closes() {
+    let rig = Rig::new(FencedReads::Refused);
+    let channel = rig.channel();
+    for (closed, epoch, resumes) in
+        [(GateState::Frozen { epoch: 1 }, 1, true), (GateState::Fenced { epoch: 2 }, 3, false)]
+    {
+        assert!(rig.gate.set(closed) && channel.read_now(0, 512, true).is_none());
+        assert!(rig.gate.set(GateState::Open { epoch }));
+        rig.run_iteration();
+        assert_eq!(channel.read_now(0, 512, true).is_some(), resumes);
+    }
 }
 
 #[test]

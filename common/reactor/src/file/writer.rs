@@ -6,12 +6,15 @@
 //! writes of one loop iteration, and lets the writer thread make the calls. After [`WRITE_WAIT_TIMEOUT`] without progress, the
 //! reactor continues: writes that have not started go to the workers, and the blocked write completes through the mailbox.
 
+use std::cell::Cell;
 use std::collections::VecDeque;
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::thread::Thread;
 use std::time::Duration;
+
+use rustix::thread::{CpuSet, Pid, gettid, sched_getcpu, sched_setaffinity};
 
 use super::job::FileJob;
 use super::workers::FileQueue;
@@ -24,6 +27,8 @@ const WRITE_WAIT_TIMEOUT: Duration = Duration::from_millis(1);
 pub(crate) struct WriterThread {
     shared: Arc<WriterShared>,
     thread: Thread,
+    /// The CPU to which the writer is bound.
+    cpu: Cell<Option<usize>>,
 }
 
 struct WriterShared {
@@ -32,6 +37,7 @@ struct WriterShared {
     is_idle: AtomicBool,
     result_sender: Option<MailboxSender<OffloadResult>>,
     owner: Thread,
+    writer_id: OnceLock<Pid>,
 }
 
 #[derive(Default)]
@@ -51,6 +57,7 @@ impl WriterShared {
     }
 
     fn run(&self) {
+        self.writer_id.get_or_init(gettid);
         loop {
             let mut state = self.lock();
             while let Some(job) = state.jobs.pop_front() {
@@ -86,11 +93,12 @@ impl WriterThread {
             is_idle: AtomicBool::new(true),
             result_sender,
             owner: std::thread::current(),
+            writer_id: OnceLock::new(),
         });
         let name = format!("{}-writer", shared.owner.name().unwrap_or("ring"));
         let thread_shared = Arc::clone(&shared);
         let thread = std::thread::Builder::new().name(name).spawn(move || thread_shared.run())?;
-        Ok(WriterThread { shared, thread: thread.thread().clone() })
+        Ok(WriterThread { shared, thread: thread.thread().clone(), cpu: Cell::default() })
     }
 
     /// Whether the writer is idle. A writer that is blocked in a write is not idle.
@@ -98,8 +106,23 @@ impl WriterThread {
         self.shared.is_idle.load(Ordering::Acquire)
     }
 
+    /// Binds the writer to the CPU that the reactor is about to leave idle. Waking another CPU takes several times as long as a write.
+    fn follow_owner(&self) {
+        let (cpu, mut set) = (sched_getcpu(), CpuSet::new());
+        if let Some(writer) = self.shared.writer_id.get()
+            && cpu < CpuSet::MAX_CPU
+            && self.cpu.replace(Some(cpu)) != Some(cpu)
+        {
+            set.set(cpu);
+            if let Err(error) = sched_setaffinity(Some(*writer), &set) {
+                tracing::debug!(%error, "cannot bind the writer thread to a CPU");
+            }
+        }
+    }
+
     /// Runs `jobs`. Only the owning thread may call this, while the writer is idle. Jobs that remain in `jobs` were not started.
     pub fn run(&self, jobs: &mut VecDeque<FileJob>, done: &mut Vec<OffloadResult>) {
+        self.follow_owner();
         let mut state = self.shared.lock();
         std::mem::swap(&mut state.jobs, jobs);
         self.shared.is_idle.store(false, Ordering::Release);

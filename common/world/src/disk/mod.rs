@@ -159,6 +159,13 @@ impl FaultDevice {
         self.0.lock().lie_on_flush = lie;
     }
 
+    /// Makes [`Channel::read_now`] succeed, as if everything were in the page cache.
+    #[must_use]
+    pub fn with_fast_reads(self) -> Self {
+        self.0.lock().has_fast_reads = true;
+        self
+    }
+
     /// Returns any failure to persist data since the last call, as the kernel reports it through a second open file.
     pub fn take_writeback_error(&self) -> Option<IoError> {
         self.0.lock().writeback_error.take()
@@ -290,6 +297,13 @@ struct FaultChannel {
 }
 
 impl Channel for FaultChannel {
+    fn read_now(&self, offset: u64, len: u32, _: bool) -> Option<block::FastRead> {
+        let has_fast_reads = self.device.0.lock().has_fast_reads;
+        let mut data = has_fast_reads.then(|| block::Buf::zeroed(len as usize))?;
+        self.device.visible(offset, &mut data);
+        Some(block::FastRead::Bytes(data))
+    }
+
     fn submit(&self, request: Request) {
         let features = self.device.features();
         let shared = &self.device.0;

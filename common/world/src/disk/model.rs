@@ -102,6 +102,7 @@ pub(super) struct DiskModel {
     due: BTreeSet<(Mono, OpId)>,
     faults: BTreeMap<FaultId, Fault>,
     pub(super) is_unplugged: bool,
+    pub(super) has_fast_reads: bool,
     pub(super) lie_on_flush: bool,
     /// The last failure to persist data, until it is queried.
     pub(super) writeback_error: Option<IoError>,
@@ -125,6 +126,7 @@ impl DiskModel {
             due: BTreeSet::new(),
             faults: BTreeMap::new(),
             is_unplugged: false,
+            has_fast_reads: false,
             lie_on_flush: false,
             writeback_error: None,
             outbox: BTreeMap::new(),
