@@ -15,8 +15,9 @@ pub(crate) struct FlushTracker {
 }
 
 impl Default for FlushTracker {
+    /// An earlier process, or the node that served the device before, may have left unflushed writes.
     fn default() -> FlushTracker {
-        FlushTracker { now: AtomicU64::new(1), written: AtomicU64::new(0), flushed: AtomicU64::new(0) }
+        FlushTracker { now: AtomicU64::new(1), written: AtomicU64::new(1), flushed: AtomicU64::new(0) }
     }
 }
 
@@ -53,6 +54,7 @@ mod tests {
     #[test]
     fn flush_covers_only_writes_completed_before_it_began() {
         let tracker = FlushTracker::default();
+        tracker.record_flush(tracker.begin_flush().expect("the first flush is never skipped"));
         assert_eq!(tracker.begin_flush(), None);
         tracker.record_write();
         let first = tracker.begin_flush().unwrap();
