@@ -330,9 +330,11 @@ impl<'a> GroupBuilder<'a> {
             pool: Arc::clone(pool),
             number,
             bytes,
-            device: pool.durable_thin_device(Arc::new(
-                ThinVolume::new(Arc::clone(&pool.pool), number, bytes).with_origin(origin.clone()),
-            )),
+            device: Arc::new(
+                ThinVolume::new(Arc::clone(&pool.pool), number, bytes)
+                    .with_origin(origin.clone())
+                    .with_durable_mappings(),
+            ),
             origin,
         });
         let device = Arc::clone(&thin.device);

@@ -1,11 +1,10 @@
 //! Active thin pools, and the processing of the pool messages that the VG metadata holds.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use block::{BlockDevice, Buf, IoError, Op};
-use clvm_map::{DurableThin, MappedVolume};
+use clvm_map::MappedVolume;
 use clvm_metadata::vg::{Discards, SegmentKind, Thin, ThinMessage, ThinPool};
 use clvm_metadata::{LogicalVolume, Uuid, VolumeGroup};
 use clvm_thin::{DeviceDetails, Pool, PoolDevice, PoolIoRequest, PoolMessage, PoolMessageError, PoolOptions};
@@ -48,8 +47,6 @@ pub(crate) struct ActivePool {
     pub pool: Arc<Pool>,
     /// The metadata volume and the data volume.
     volumes: [Arc<MappedVolume>; 2],
-    /// A counter of the events that may have unmapped or shared chunks.
-    unmap_generation: Arc<AtomicU64>,
 }
 
 /// One thread's blocking access to both volumes of a pool.
@@ -100,7 +97,7 @@ impl ActivePool {
         let [metadata, data] = volumes.clone().map(|volume| volume as Arc<dyn BlockDevice>);
         let pool = Pool::open(metadata, data, spec.options, &mut |request| handles.perform_io(request));
         let pool = pool.map_err(|e| VolumeError::new(format!("cannot open the thin pool: {e}")))?;
-        Ok(Arc::new(ActivePool { lv, spec, pool, volumes, unmap_generation: Arc::default() }))
+        Ok(Arc::new(ActivePool { lv, spec, pool, volumes }))
     }
 
     fn with_pool_io<T>(
@@ -111,13 +108,6 @@ impl ActivePool {
         let handles = PoolHandles::open([ungated_copy(metadata), ungated_copy(data)])?;
         let result = work(&self.pool, &mut |request| handles.perform_io(request));
         result.map_err(failed)
-    }
-
-    /// Wraps a thin volume so that its completed writes survive the death of this process. Users that outlive the process depend on
-    /// that.
-    pub fn durable_thin_device(&self, thin: Arc<dyn BlockDevice>) -> Arc<dyn BlockDevice> {
-        let chunk_bytes = u64::from(self.spec.options.chunk_sectors) * 512;
-        Arc::new(DurableThin::new(thin, chunk_bytes, Arc::clone(&self.unmap_generation)))
     }
 
     /// Returns how the pool handles discards on its current data volume.
@@ -174,8 +164,7 @@ impl ActivePool {
         if pool.messages.is_empty() {
             return Ok(());
         }
-        self.unmap_generation.fetch_add(1, Ordering::SeqCst);
-        let result = self.with_pool_io(|open_pool, io| {
+        self.with_pool_io(|open_pool, io| {
             for message in &pool.messages {
                 let existing = open_pool.volumes(io)?;
                 let has = |device: u32| existing.iter().any(|(volume, _)| *volume == device);
@@ -203,9 +192,7 @@ impl ActivePool {
             } else {
                 Ok(())
             }
-        });
-        self.unmap_generation.fetch_add(1, Ordering::SeqCst);
-        result
+        })
     }
 
     /// Whether the pool has processed all of its messages in the VG metadata.

@@ -7,8 +7,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use block::{
-    Channel, ChannelContext, CompletionHandler, Extent, ExtentState, Features, IoError, IoErrorKind,
-    Notifiable, Op, Request, check,
+    Channel, ChannelContext, CompletionHandler, Extent, ExtentState, FastRead, Features, IoError,
+    IoErrorKind, Notifiable, Op, Request, check,
 };
 
 use crate::flush_tracker::FlushTracker;
@@ -227,6 +227,17 @@ impl Drop for TableChannel {
 }
 
 impl Channel for TableChannel {
+    fn read_now(&self, offset: u64, len: u32, lend: bool) -> Option<FastRead> {
+        let view = self.view.borrow();
+        if self.current.generation() != view.generation || !view.table.geometry.has(offset, len.into()) {
+            return None;
+        }
+        let (RangeTarget::Device(target), at) = view.table.contiguous_target(offset, len.into())? else {
+            return None;
+        };
+        view.target_channels[target].get()?.channel.read_now(at, len, lend)
+    }
+
     fn submit(&self, request: Request) {
         if self.current.generation() != self.view.borrow().generation {
             self.reload_table();

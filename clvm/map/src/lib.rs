@@ -19,7 +19,6 @@
 //! - A flush reaches every device that this volume has written to since that device's last flush.
 
 mod channel;
-mod durable_thin;
 mod flush_tracker;
 #[cfg(feature = "fuzzing")]
 mod fuzz;
@@ -32,7 +31,6 @@ mod tests;
 mod volume;
 mod write_guard;
 
-pub use durable_thin::DurableThin;
 #[cfg(feature = "fuzzing")]
 pub use fuzz::fuzz;
 pub use mirror::{MirrorDevice, ResyncWorker};

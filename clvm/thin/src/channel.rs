@@ -41,6 +41,7 @@ pub(crate) struct ChannelState {
     me: Weak<ChannelState>,
     pub pool: Arc<Pool>,
     pub volume: u32,
+    has_durable_mappings: bool,
     pub in_flight_counts: Arc<InFlightCounts>,
     pub data: Rc<dyn Channel>,
     pub metadata: Rc<dyn Channel>,
@@ -68,6 +69,8 @@ pub(crate) struct SplitRequest {
     result: Result<(), IoError>,
     /// The request has FUA, so it ends with a commit.
     is_fua: bool,
+    /// The request completes only once its mappings are committed.
+    awaits_mappings: bool,
     /// The range that has yet to be overwritten with zeroes, because unmapping it would expose the external origin.
     zeroing: Range<u64>,
 }
@@ -95,9 +98,23 @@ pub(crate) struct BlockFill {
 pub(crate) enum MetadataJob {
     Part(RequestPart),
     Map(BlockFill),
-    Unmap { split: usize, next: u64, end: u64 },
-    Extents { split: usize, next: u64 },
-    Commit { split: usize },
+    Unmap {
+        split: usize,
+        next: u64,
+        end: u64,
+    },
+    Extents {
+        split: usize,
+        next: u64,
+    },
+    Commit {
+        split: usize,
+    },
+    /// Waits for the commit of this generation of the metadata.
+    AwaitCommit {
+        split: usize,
+        generation: u64,
+    },
 }
 
 impl MetadataJob {
@@ -107,6 +124,7 @@ impl MetadataJob {
             MetadataJob::Map(fill) => fill.part.split,
             MetadataJob::Unmap { split, .. }
             | MetadataJob::Extents { split, .. }
+            | MetadataJob::AwaitCommit { split, .. }
             | MetadataJob::Commit { split } => split,
         }
     }
@@ -128,6 +146,7 @@ impl ChannelState {
         pool: &Arc<Pool>,
         volume: u32,
         origin: Option<&ExternalOrigin>,
+        has_durable_mappings: bool,
         context: &ChannelContext,
     ) -> Result<Rc<ChannelState>, IoError> {
         let (data, metadata) = (pool.data.open(context)?, pool.metadata.open(context)?);
@@ -139,6 +158,7 @@ impl ChannelState {
             me: Weak::clone(me),
             pool: Arc::clone(pool),
             volume,
+            has_durable_mappings,
             in_flight_counts: pool.register_channel(volume),
             data,
             metadata,
@@ -167,11 +187,11 @@ impl ChannelState {
 
     /// Handles a read or write, on the fast path if possible.
     pub fn dispatch(&self, mut request: Request) {
-        let is_fua = request.op == Op::Write { fua: true };
         let is_write = request.op != Op::Read;
+        let needs_commit = is_write && (self.has_durable_mappings || request.op == Op::Write { fua: true });
         let range = request.offset..request.offset + request.len;
         match (
-            self.pool.route(self.volume, range, (is_write, is_fua), &self.in_flight_counts),
+            self.pool.route(self.volume, range, (is_write, needs_commit), &self.in_flight_counts),
             self.me.upgrade(),
         ) {
             (Some((at, phase)), Some(me)) => {
@@ -199,6 +219,8 @@ impl ChannelState {
             pending_ops: 1,
             result: Ok(()),
             is_fua,
+            awaits_mappings: self.has_durable_mappings
+                && matches!(op, Op::Write { fua: false } | Op::WriteZeroes { .. }),
             zeroing,
         });
         let parts = |from: u64, to: u64| {
@@ -259,6 +281,20 @@ impl ChannelState {
         if split.is_fua && split.result.is_ok() {
             (split.is_fua, split.pending_ops) = (false, 1);
             return self.jobs.borrow_mut().push_back(MetadataJob::Commit { split: key });
+        }
+        if std::mem::take(&mut split.awaits_mappings) && split.result.is_ok() {
+            let (state, Request { op, offset, len, .. }) = (self.pool.read(), &split.request);
+            let blocks = offset / self.pool.chunk_bytes..(offset + len).div_ceil(self.pool.chunk_bytes);
+            // Zeroing also relies on the absence of mappings.
+            let is_committed = state.is_clean(self.volume)
+                || matches!(op, Op::Write { .. }) && state.are_committed(self.volume, blocks);
+            if !is_committed {
+                split.pending_ops = 1;
+                return self
+                    .jobs
+                    .borrow_mut()
+                    .push_back(MetadataJob::AwaitCommit { split: key, generation: state.generation });
+            }
         }
         let split = splits.remove(key);
         drop(splits);
@@ -383,6 +419,13 @@ impl ChannelState {
                 Ok(())
             }
             MetadataJob::Extents { split, next } => self.step_extents(split, next),
+            MetadataJob::AwaitCommit { split, generation } => {
+                let is_committed = self.pool.read().generation > generation;
+                if is_committed || !self.committer.start(self, split)? {
+                    self.part_done(split, Ok(()));
+                }
+                Ok(())
+            }
             MetadataJob::Commit { split } => {
                 let is_clean = self.pool.read().is_clean(self.volume);
                 if is_clean || !self.committer.start(self, split)? {

@@ -1,7 +1,7 @@
 //! The asynchronous commit on a channel's thread.
 //!
 //! ```text
-//!   flush data ─▶ write new metadata blocks ─▶ flush ─▶ write the superblock (FUA) ─▶ drain I/O to freed blocks ─▶ discard them
+//!   write new metadata blocks ─▶ flush both devices ─▶ write the superblock (FUA) ─▶ drain I/O to freed blocks ─▶ discard them
 //! ```
 
 use std::cell::RefCell;
@@ -36,9 +36,9 @@ struct CommitJob {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum CommitStep {
-    FlushData,
+    Start,
     WriteBlocks,
-    FlushMetadata,
+    Flush,
     WriteSuperblock,
     Drain,
     Discards,
@@ -53,13 +53,13 @@ impl Committer {
         let Some(commit) = inner.pool.write().begin_commit()? else { return Ok(false) };
         *self.0.borrow_mut() = Some(CommitJob {
             commit,
-            step: CommitStep::FlushData,
+            step: CommitStep::Start,
             queue: VecDeque::new(),
-            in_flight: 1,
+            in_flight: 0,
             result: Ok(()),
             split,
         });
-        inner.send_commit(&inner.data, Request::flush());
+        self.next(inner);
         Ok(true)
     }
 
@@ -103,10 +103,13 @@ impl Committer {
             }
             let requests: Vec<Request> = job.queue.drain(..job.queue.len().min(IN_FLIGHT_MAX)).collect();
             let (step, in_flight) = (job.step, requests.len());
-            job.in_flight = in_flight;
+            job.in_flight = in_flight + usize::from(step == CommitStep::Flush);
             drop(slot);
             if step == CommitStep::Finished {
                 break;
+            }
+            if step == CommitStep::Flush {
+                inner.send_commit(&inner.data, Request::flush());
             }
             let to = if step == CommitStep::Discards { &inner.data } else { &inner.metadata };
             requests.into_iter().for_each(|request| inner.send_commit(to, request));
@@ -133,9 +136,9 @@ impl CommitJob {
         match self.step {
             CommitStep::Discards | CommitStep::SetNeedsCheck | CommitStep::Finished => CommitStep::Finished,
             _ if self.result.is_err() => CommitStep::SetNeedsCheck,
-            CommitStep::FlushData => CommitStep::WriteBlocks,
-            CommitStep::WriteBlocks => CommitStep::FlushMetadata,
-            CommitStep::FlushMetadata => CommitStep::WriteSuperblock,
+            CommitStep::Start => CommitStep::WriteBlocks,
+            CommitStep::WriteBlocks => CommitStep::Flush,
+            CommitStep::Flush => CommitStep::WriteSuperblock,
             CommitStep::WriteSuperblock => CommitStep::Drain,
             CommitStep::Drain => CommitStep::Discards,
         }
@@ -145,9 +148,9 @@ impl CommitJob {
         let write_superblock =
             |bytes: &[u8]| vec![Request::write(0, Bufs::from_iter([Buf::copy_of(bytes)]), true)];
         match self.step {
-            CommitStep::FlushData | CommitStep::Drain | CommitStep::Finished => Vec::new(),
+            CommitStep::Start | CommitStep::Drain | CommitStep::Finished => Vec::new(),
             CommitStep::WriteBlocks => self.writes(),
-            CommitStep::FlushMetadata => vec![Request::flush()],
+            CommitStep::Flush => vec![Request::flush()],
             CommitStep::WriteSuperblock => write_superblock(&self.commit.superblock[..]),
             CommitStep::SetNeedsCheck if !pool.options.flag_failed_commits => Vec::new(),
             CommitStep::SetNeedsCheck => write_superblock(&pool.read().blocks.needs_check_superblock()[..]),

@@ -3,7 +3,7 @@
 //! ```text
 //!   users ─▶ ThinVolume ─ mapped and not shared ───────────────────────────────────────▶ data device
 //!              └── write the data to a free block, then map the block into the volume ─▶ data device
-//!   flush ─▶ data on stable storage ─▶ write new metadata blocks ─▶ write the superblock, which commits them
+//!   flush ─▶ data and new metadata blocks on stable storage ─▶ write the superblock, which commits them
 //! ```
 //!
 //! # How an engine uses this

@@ -191,13 +191,13 @@ impl Pool {
     }
 
     /// The fast path: counts a request as in flight, and returns its offset on the data device and its phase. Returns `None` unless
-    /// the request's range is mapped contiguously. A write also requires unshared blocks, and an FUA write requires that the volume's
-    /// mappings are committed.
+    /// the request's range is mapped contiguously. A write also requires unshared blocks, and with `needs_commit`, the blocks'
+    /// mappings must be committed.
     pub(crate) fn route(
         &self,
         volume: u32,
         bytes: Range<u64>,
-        (is_write, is_fua): (bool, bool),
+        (is_write, needs_commit): (bool, bool),
         in_flight_counts: &InFlightCounts,
     ) -> Option<(u64, usize)> {
         let state = self.read();
@@ -211,7 +211,7 @@ impl Pool {
                 return None;
             }
         }
-        if is_fua && !state.is_clean(volume) {
+        if needs_commit && !state.are_committed(volume, first..bytes.end.div_ceil(self.chunk_bytes)) {
             return None;
         }
         let target = target?;

@@ -102,9 +102,15 @@ impl ChannelState {
         let end = (start + FILL_REQUEST_BYTES_MAX).min(chunk);
         let offset_in_block = part.at % chunk;
         let has_old_data = pending.old_block.is_some() || part.at < self.origin_blocks_end();
-        if !has_old_data && !self.pool.options.zero_new_blocks {
-            // Zeroing is disabled, so the rest of the block is left as it is.
-            let mut buf = self.buffers.get(part.len as usize);
+        // A request to zero carries no data, which matters on a replica or a remote disk.
+        let offloads_zeroing = self.pool.options.zero_new_blocks && part.len <= chunk / 4;
+        if !has_old_data && offloads_zeroing && start == 0 {
+            let zeroes = Request::new(Op::WriteZeroes { unmap: false }, pending.data * chunk, chunk);
+            return self.send(&self.data, IoPurpose::Fill(fill), zeroes);
+        }
+        if !has_old_data && (offloads_zeroing || !self.pool.options.zero_new_blocks) {
+            // The rest of the block has been zeroed, or is left as it is.
+            let mut buf = self.buffers.get_zeroed(part.len as usize);
             self.copy(part.split, part.at, &mut buf, |user_buf, part_buf| part_buf.copy_from_slice(user_buf));
             let write = Request::write(pending.data * chunk + offset_in_block, Bufs::from_iter([buf]), false);
             return self.send(
@@ -181,7 +187,7 @@ impl ChannelState {
             return self.write_piece(fill, request.bufs);
         }
         fill.done += request.len;
-        if fill.done < self.pool.chunk_bytes {
+        if fill.done < self.pool.chunk_bytes || matches!(request.op, Op::WriteZeroes { .. }) {
             return self.fill(fill);
         }
         self.pool.complete_in_flight(&self.in_flight_counts, fill.phase);

@@ -15,6 +15,8 @@ use crate::range_set::BlockRangeSet;
 
 /// The maximum number of freed block ranges. Beyond it, further changes must wait for a commit.
 const FREED_MAX: usize = 64 << 10;
+/// The maximum number of new mappings that are tracked individually. From there on, all of a changed volume's count as new.
+const UNCOMMITTED_MAX: usize = 64 << 10;
 
 /// Why a pool's metadata has become read-only. Mapped blocks can still be read. They can also be written, unless a snapshot shares
 /// them.
@@ -77,6 +79,8 @@ pub(crate) struct PoolState {
     pub freed: BlockRangeSet,
     /// The volumes with uncommitted mappings.
     changed: HashSet<u32>,
+    /// The volume blocks that were mapped since the last commit.
+    uncommitted: HashSet<(u32, u64)>,
     /// The block at which the search for a free block starts.
     cursor: u64,
     /// A commit is in progress, so the metadata must not change.
@@ -126,7 +130,7 @@ pub(crate) struct PendingMapping {
     pub old_block: Option<u64>,
 }
 
-/// The writes of a commit. The data device is flushed first, then `blocks` are written, and finally `superblock`.
+/// The writes of a commit. The data and `blocks` must be on stable storage before `superblock` is written.
 pub(crate) struct CommitWrites {
     pub blocks: Vec<(u64, Arc<BlockBytes>)>,
     pub superblock: Box<BlockBytes>,
@@ -150,6 +154,7 @@ impl PoolState {
             provisioning: HashSet::new(),
             freed: BlockRangeSet::default(),
             changed: HashSet::new(),
+            uncommitted: HashSet::new(),
             cursor: 0,
             is_committing: false,
             phase: 0,
@@ -264,6 +269,9 @@ impl PoolState {
         let result = self.update_metadata(|update| update.map(pending.volume, pending.block, pending.data));
         if result.is_ok() {
             self.changed.insert(pending.volume);
+            if self.uncommitted.len() < UNCOMMITTED_MAX {
+                self.uncommitted.insert((pending.volume, pending.block));
+            }
         }
         if !matches!(result, Err(WaitReason::Missing(_) | WaitReason::Wakeup | WaitReason::Commit)) {
             self.release_reserved(pending);
@@ -297,6 +305,13 @@ impl PoolState {
     /// Whether all of a volume's mappings are committed.
     pub fn is_clean(&self, volume: u32) -> bool {
         !self.changed.contains(&volume)
+    }
+
+    /// Whether none of these blocks has a mapping that the last commit lacks.
+    pub fn are_committed(&self, volume: u32, mut blocks: Range<u64>) -> bool {
+        self.is_clean(volume)
+            || self.uncommitted.len() < UNCOMMITTED_MAX
+                && blocks.all(|block| !self.uncommitted.contains(&(volume, block)))
     }
 
     /// Starts a commit. Returns `None` if there is nothing to commit.
@@ -344,6 +359,7 @@ impl PoolState {
                 self.blocks.committed();
                 self.freed = BlockRangeSet::default();
                 self.changed.clear();
+                self.uncommitted = HashSet::new();
                 self.generation += 1;
             }
             Err(error) => self.read_only = Some(ReadOnlyCause::Io(error)),

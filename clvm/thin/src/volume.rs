@@ -4,7 +4,7 @@ use std::rc::Rc;
 use std::sync::{Arc, Weak};
 
 use block::{
-    BlockDevice, Channel, ChannelContext, Features, Geometry, IoError, IoErrorKind, Op, Request,
+    BlockDevice, Channel, ChannelContext, FastRead, Features, Geometry, IoError, IoErrorKind, Op, Request,
     ResizeWatcher, check,
 };
 
@@ -27,12 +27,20 @@ pub struct ThinVolume {
     volume: u32,
     size_bytes: u64,
     origin: Option<ExternalOrigin>,
+    has_durable_mappings: bool,
 }
 
 impl ThinVolume {
     /// Creates the device of the volume with this ID. The caller supplies the size, because the pool does not record it.
     pub fn new(pool: Arc<Pool>, volume: u32, size_bytes: u64) -> ThinVolume {
-        ThinVolume { pool, volume, size_bytes, origin: None }
+        ThinVolume { pool, volume, size_bytes, origin: None, has_durable_mappings: false }
+    }
+
+    /// Makes writes complete only once their mappings are committed. Users that outlive this process need that, such as a mounted file
+    /// system, because they would not notice the loss of a mapping.
+    #[must_use]
+    pub fn with_durable_mappings(self) -> ThinVolume {
+        ThinVolume { has_durable_mappings: true, ..self }
     }
 
     /// Sets the volume's external origin.
@@ -72,7 +80,13 @@ impl BlockDevice for ThinVolume {
     fn open(&self, context: &ChannelContext) -> Result<Rc<dyn Channel>, IoError> {
         let (geometry, features) = (self.geometry(), self.features());
         Ok(Rc::new(ThinChannel {
-            inner: ChannelState::open(&self.pool, self.volume, self.origin.as_ref(), context)?,
+            inner: ChannelState::open(
+                &self.pool,
+                self.volume,
+                self.origin.as_ref(),
+                self.has_durable_mappings,
+                context,
+            )?,
             geometry,
             features,
         }))
@@ -89,6 +103,16 @@ struct ThinChannel {
 }
 
 impl Channel for ThinChannel {
+    /// Pages are never lent, because their block may belong to another volume by the time they are sent.
+    fn read_now(&self, offset: u64, len: u32, _: bool) -> Option<FastRead> {
+        let ChannelState { pool, volume, in_flight_counts, data, .. } = &*self.inner;
+        let bytes = self.geometry.has(offset, len.into()).then(|| offset..offset + u64::from(len))?;
+        let (at, phase) = pool.route(*volume, bytes, (false, false), in_flight_counts)?;
+        let read = data.read_now(at, len, false);
+        pool.complete_in_flight(in_flight_counts, phase);
+        read
+    }
+
     fn submit(&self, request: Request) {
         if let Err(error) = check(&request, &self.geometry, self.features) {
             return self.inner.completions.push(request, Err(error));

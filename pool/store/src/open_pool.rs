@@ -221,7 +221,7 @@ impl OpenPool {
         let suspended: BTreeMap<&String, _> = transaction.suspended.iter().filter_map(device).collect();
         if !suspended.is_empty() {
             drain(&*self.io, suspended.values(), MappedVolume::suspend);
-            // The new tables do not know which writes are unflushed.
+            // A snapshot must not change in a power failure, so its data has to be durable first.
             self.flush().map_err(|error| self.fail(error))?;
         }
         // A host may have logged in since the plan. One that logs in from now on cannot read the old contents.

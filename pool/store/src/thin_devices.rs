@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use block::{BlockDevice, Buf, IoError, IoErrorKind};
-use clvm_map::{DurableThin, MappedVolume, MappingTable};
+use clvm_map::{MappedVolume, MappingTable};
 use clvm_metadata::SECTOR_BYTES;
 use clvm_thin::{
     Delta, Pool, PoolIoFn, PoolIoRequest, PoolMessage, PoolMessageError, PoolOptions, PoolStatus,
@@ -191,10 +191,10 @@ impl ThinDevices {
             .ok_or(IoErrorKind::OutOfRange.into())
     }
 
-    /// Builds a volume's table. It must be replaced after each snapshot, because it tracks which chunks have durable mappings.
+    /// Builds a volume's table.
     pub fn table(&self, volume: &Volume) -> PoolResult<MappingTable> {
-        let thin = self.device(volume.device, volume.size_bytes);
-        let device: Arc<dyn BlockDevice> = Arc::new(DurableThin::new(thin, self.chunk_bytes, Arc::default()));
+        let thin = ThinVolume::new(Arc::clone(&self.pool), volume.device, volume.size_bytes);
+        let device: Arc<dyn BlockDevice> = Arc::new(thin.with_durable_mappings());
         linear_table(&device, std::slice::from_ref(&(0..volume.size_bytes)))
     }
 

@@ -1,5 +1,4 @@
 mod client;
-mod durable_thin;
 mod log;
 mod raid;
 mod tables;

@@ -38,6 +38,7 @@ struct SimHost {
     threads: [ChannelContext; 2],
     metadata: FaultDevice,
     data: FaultDevice,
+    has_durable_mappings: bool,
     completed: Rc<CompletionSink>,
     now: Cell<Mono>,
     tokens: Cell<u64>,
@@ -48,7 +49,8 @@ impl SimHost {
         SimHost {
             threads: [ChannelContext::in_memory_only(), ChannelContext::in_memory_only()],
             metadata: FaultDevice::new(FaultConfig::harsh(1 << 20, 512, seed * 2)),
-            data: FaultDevice::new(FaultConfig::harsh(data_bytes, 512, seed * 2 + 1)),
+            data: FaultDevice::new(FaultConfig::harsh(data_bytes, 512, seed * 2 + 1)).with_fast_reads(),
+            has_durable_mappings: false,
             completed: Rc::default(),
             now: Cell::new(Mono::ZERO),
             tokens: Cell::new(0),
@@ -120,6 +122,7 @@ impl SimHost {
 
     fn open(&self, pool: &Arc<Pool>, volume: u32) -> [Rc<dyn Channel>; 2] {
         let thin = ThinVolume::new(Arc::clone(pool), volume, SIZE);
+        let thin = if self.has_durable_mappings { thin.with_durable_mappings() } else { thin };
         [0, 1].map(|thread| thin.open(&self.threads[thread]).unwrap())
     }
 
@@ -167,6 +170,10 @@ impl Workload {
         let Some((&volume, (oracle, channels))) = self.volumes.iter_mut().nth(at) else { return };
         let range = blocks(random);
         let (offset, len) = (range.start * BLOCK, (range.end - range.start) * BLOCK);
+        if let Some(block::FastRead::Bytes(data)) = channels[0].read_now(offset, len as u32, true) {
+            let token = oracle.read(range.clone());
+            oracle.read_done(token, &data).unwrap_or_else(|mismatch| panic!("volume {volume}: {mismatch}"));
+        }
         let (pending, request) = match random.below(16) {
             0 => (PendingIo::Flush(volume, oracle.flush()), Request::flush()),
             1 => (PendingIo::Discard(volume, oracle.zero(range)), Request::new(Op::Discard, offset, len)),
@@ -265,38 +272,50 @@ impl Workload {
 
 #[test]
 fn reads_return_written_data_across_snapshots_discards_and_crashes() {
-    each_seed(12, |seed| {
-        let mut random = SeededRandom::new(seed);
-        let mut host = SimHost::new(seed, 6 * SIZE);
-        let mut workload = Workload::default();
-        for _ in 0..4 {
-            let pool = host.pool(PoolOptions::default());
-            for (volume, (_, channels)) in &mut workload.volumes {
-                *channels = host.open(&pool, *volume);
-            }
-            workload.read_all(&host);
-            for _ in 0..random.below(800) {
-                match random.below(60) {
-                    0 => workload.change_volumes(&host, &pool, &mut random),
-                    1..20 => workload.submit_io(&host, &mut random),
-                    _ => host.step(),
-                }
-                workload.collect_completions(&host);
-            }
-            if random.below(2) == 0 {
-                workload.settle(&host);
-                workload.read_all(&host);
-            }
-            let placeholder: Rc<dyn Channel> = Rc::new(NullChannel);
-            for (_, channels) in workload.volumes.values_mut() {
-                *channels = [Rc::clone(&placeholder), Rc::clone(&placeholder)];
-            }
-            host.crash();
-            workload.pending.clear();
-            workload.volumes.values_mut().for_each(|(oracle, _)| oracle.crashed());
-            host.check();
+    each_seed(12, |seed| simulate(seed, |_| {}));
+}
+
+#[test]
+fn commit_needs_the_flushes_of_both_devices() {
+    let mutations: [fn(&SimHost); 2] =
+        [|host| host.data.lie_on_flush(true), |host| host.metadata.lie_on_flush(true)];
+    for mutation in mutations {
+        assert!((0..12).any(|seed| world::seeds::catch_panic(|| simulate(seed, mutation)).is_err()));
+    }
+}
+
+fn simulate(seed: u64, mutate: fn(&SimHost)) {
+    let mut random = SeededRandom::new(seed);
+    let mut host = SimHost { has_durable_mappings: seed % 2 == 1, ..SimHost::new(seed, 6 * SIZE) };
+    mutate(&host);
+    let mut workload = Workload::default();
+    for _ in 0..4 {
+        let pool = host.pool(PoolOptions::default());
+        for (volume, (_, channels)) in &mut workload.volumes {
+            *channels = host.open(&pool, *volume);
         }
-    });
+        workload.read_all(&host);
+        for _ in 0..random.below(800) {
+            match random.below(60) {
+                0 => workload.change_volumes(&host, &pool, &mut random),
+                1..20 => workload.submit_io(&host, &mut random),
+                _ => host.step(),
+            }
+            workload.collect_completions(&host);
+        }
+        if random.below(2) == 0 {
+            workload.settle(&host);
+            workload.read_all(&host);
+        }
+        let placeholder: Rc<dyn Channel> = Rc::new(NullChannel);
+        for (_, channels) in workload.volumes.values_mut() {
+            *channels = [Rc::clone(&placeholder), Rc::clone(&placeholder)];
+        }
+        host.crash();
+        workload.pending.clear();
+        workload.volumes.values_mut().for_each(|(oracle, _)| oracle.crashed());
+        host.check();
+    }
 }
 
 /// A placeholder channel that abandons every request.
@@ -310,6 +329,30 @@ impl Channel for NullChannel {
 
 fn write(at: u64, byte: u8, len: u64) -> Request {
     Request::write(at, Bufs::from_iter([Buf::copy_of(&vec![byte; len as usize])]), false)
+}
+
+#[test]
+fn only_requests_that_depend_on_new_mappings_wait_for_a_commit() {
+    let host = SimHost { has_durable_mappings: true, ..SimHost::new(1, SIZE) };
+    let pool = host.pool(PoolOptions::default());
+    pool.execute_message(PoolMessage::CreateThin(1), &mut host.io()).unwrap();
+    let [channel, other] = host.open(&pool, 1);
+    host.run_request(&*channel, write(0, 1, 2 << 16)).result.unwrap();
+    host.run_request(&*channel, Request::new(Op::Discard, 1 << 16, 1 << 16)).result.unwrap();
+    host.metadata.inject(Fault::whole_device(FaultScope::Writes, FaultEffect::Stall));
+    let zeroes = Request::new(Op::WriteZeroes { unmap: false }, 1 << 16, 512);
+    for (channel, request) in
+        [(&channel, write(2 << 16, 2, 512)), (&other, write(2 << 16, 3, 512)), (&other, zeroes)]
+    {
+        host.submit(&**channel, request);
+        (0..2000).for_each(|_| host.step());
+    }
+    host.run_request(&*other, write(0, 4, 512)).result.unwrap();
+    assert!(host.completed.0.borrow().is_empty() && channel.read_now(0, 512, false).is_some());
+    host.metadata.clear_all();
+    (0..2000).for_each(|_| host.step());
+    assert_eq!(host.completed.0.take().iter().filter(|(_, done)| done.result.is_ok()).count(), 3);
+    assert!(pool.read().is_clean(1));
 }
 
 #[test]

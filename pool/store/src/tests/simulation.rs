@@ -71,7 +71,7 @@ impl Model {
 enum Mutation {
     SkipFlushes,
     ForgetGarbage,
-    KeepTableAfterSnapshot,
+    AcknowledgeBeforeCommit,
     KeepOldExports,
 }
 
@@ -124,7 +124,6 @@ impl Simulation {
     fn edit(&mut self) -> Result<(), Interrupted> {
         let (edit, before) = (self.random_edit(), Box::new(self.pool.catalog.clone()));
         let exports = self.node.target.volumes.clone();
-        let tables: Vec<_> = exports.values().map(|volume| (&volume.device, volume.device.table())).collect();
         match self.node.edit(&mut self.pool, &edit) {
             Ok(true) => self.model = self.model.after(&edit),
             Err(_) if self.node.has_failed() => return Err(Interrupted::Edit(Box::new(edit), before)),
@@ -140,8 +139,18 @@ impl Simulation {
             (Some(Mutation::KeepOldExports), Edit::Unmap(..)) => {
                 self.node.target.volumes.clone_from(&exports);
             }
-            (Some(Mutation::KeepTableAfterSnapshot), Edit::CreateSnapshot(_)) => {
-                tables.iter().for_each(|(device, table)| device.exchange((**table).clone()));
+            (Some(Mutation::AcknowledgeBeforeCommit), Edit::CreateSnapshot(_)) => {
+                for (name, export) in &exports {
+                    let record = &self.pool.catalog.volumes[name];
+                    let thin = self.pool.thin.device(record.device, record.size_bytes);
+                    export.device.exchange(
+                        crate::disk::linear_table(
+                            &(thin as _),
+                            std::slice::from_ref(&(0..record.size_bytes)),
+                        )
+                        .unwrap(),
+                    );
+                }
             }
             _ => {}
         }
@@ -299,7 +308,7 @@ fn each_mutation_is_detected() {
     for (mutation, expected) in [
         (Mutation::SkipFlushes, "cannot recover"),
         (Mutation::ForgetGarbage, "orphaned device"),
-        (Mutation::KeepTableAfterSnapshot, "lost write"),
+        (Mutation::AcknowledgeBeforeCommit, "lost write"),
         (Mutation::KeepOldExports, "wrong exports"),
     ] {
         let is_detected = |seed| {
