@@ -9,7 +9,7 @@ use base::lock;
 use block::{BlockDevice, Buf, Channel, ChannelContext, Features, Geometry, IoError, ResizeWatcher};
 
 use crate::executor::Executor;
-use crate::format::{BLOCK_BYTES, PAGE_BLOCKS, PAGE_DATA_BYTES};
+use crate::format::{BLOCK_BYTES, PAGE_BLOCKS, PAGE_DATA_BYTES, Page, page_offset, unseal};
 use crate::regions::RegionMap;
 use crate::state::{Counters, State};
 
@@ -39,6 +39,8 @@ pub enum Access {
     Verified,
     /// A map request reads the medium, computes missing checksums, and lists the suspect blocks as extents. A flush is a checkpoint.
     Scan,
+    /// A write is not performed. The verified blocks that it would change are copied for [`ChecksumDevice::take_preserved`].
+    Preserve,
     /// Reads the block again.
     Check,
     /// Replaces a suspect block with the request's data, if that data is trustworthy.
@@ -150,11 +152,25 @@ impl ChecksumDevice {
         ranges
     }
 
+    /// Removes a block that [`Access::Preserve`] has copied, and returns it with its number.
+    pub fn take_preserved(&self) -> Option<(u64, Vec<u8>)> {
+        lock(&self.state).preserved.pop_first()
+    }
+
     /// Disables a mechanism.
     #[cfg(any(test, feature = "mutations"))]
     pub fn mutate(&self, mutation: Option<crate::Mutation>) {
         lock(&self.state).mutation = mutation;
     }
+}
+
+/// Whether a store that is not in use lists damaged blocks. The arguments are those of [`ChecksumDevice::load`].
+pub fn records_damage(data_bytes: u64, mut read: impl FnMut(u64) -> Result<Buf, IoError>) -> bool {
+    let regions = RegionMap::load(data_bytes / BLOCK_BYTES, &mut read);
+    std::iter::successors(regions.next_unresolved(0), |page| regions.next_unresolved(page + 1))
+        .map(page_offset)
+        .filter_map(|offset| unseal::<Page>(offset, &read(offset).ok()?))
+        .any(|page| !page.damaged.is_empty())
 }
 
 impl BlockDevice for ChecksumDevice {

@@ -9,7 +9,8 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll, Waker};
 
 use block::{
-    Buf, Bufs, Channel, ChannelContext, CompletionHandler, IoError, IoErrorKind, Notifiable, Op, Request,
+    Buf, Bufs, Channel, ChannelContext, CompletionHandler, FastRead, IoError, IoErrorKind, Notifiable, Op,
+    Request,
 };
 use slab::Slab;
 
@@ -175,6 +176,13 @@ impl Executor {
 }
 
 impl Channel for Executor {
+    fn read_now(&self, offset: u64, len: u32, _: bool) -> Option<FastRead> {
+        let is_aligned = (offset | u64::from(len)).is_multiple_of(crate::BLOCK_BYTES);
+        let read = (is_aligned && self.io.access.is_foreground())
+            .then(|| self.io.disk.read_now(offset, len, false))?;
+        read.filter(|read| matches!(read, FastRead::Bytes(data) if self.io.is_acceptable(offset, std::slice::from_ref(data))))
+    }
+
     fn submit(&self, mut request: Request) {
         let io = &self.io;
         match (io.access, request.op) {
@@ -183,6 +191,7 @@ impl Channel for Executor {
             }
             (Access::Scan, Op::Flush) => self.spawn(request, async |io, _| io.checkpoint().await),
             (Access::Scan, _) => self.spawn(request, Io::scan),
+            (Access::Preserve, _) => self.spawn(request, Io::preserve),
             (Access::Check | Access::Repair(_) | Access::Resolve | Access::Forget | Access::Accept, _) => {
                 self.spawn(request, Io::repair);
             }

@@ -31,11 +31,11 @@ mod writes;
 
 use block::{IoError, IoErrorKind};
 
-pub use device::{Access, ChecksumDevice, Devices, PeerCopy};
+pub use device::{Access, ChecksumDevice, Devices, PeerCopy, records_damage};
 pub use format::{BLOCK_BYTES, HEADER_OFFSETS, Header, PAGE_DATA_BYTES, store_bytes};
 #[cfg(feature = "fuzzing")]
 pub use fuzz::fuzz;
-pub use state::{Counters, Mutation};
+pub use state::{Counters, Mutation, PRESERVED_BLOCKS_MAX};
 
 /// Linux reports a failed integrity check with this number too.
 const EILSEQ: i32 = 84;

@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use block::{Extent, ExtentState, IoError, IoErrorKind, Op, Request};
+use block::{Buf, Extent, ExtentState, IoError, IoErrorKind, Op, Request};
 
 use crate::device::Access;
 use crate::executor::Io;
@@ -27,7 +27,6 @@ impl Io {
     pub fn admits_unlocked(&self, request: &Request) -> bool {
         let mut state = self.state();
         let blocks = state.covered(request.offset, request.len);
-        state.counters.requests += 1;
         (blocks.start * BLOCK_BYTES, blocks.end * BLOCK_BYTES)
             == (request.offset, request.offset + request.len)
             && by_page(&blocks).all(|(index, _)| state.cache.get(index).is_some())
@@ -40,13 +39,20 @@ impl Io {
             self.record_read_error(&blocks);
             return Some(request.result);
         }
-        let (sums, mut state) = (checksums(request.offset, &request.bufs), self.state());
-        for (index, part) in by_page(&blocks) {
-            let page = state.cache.get(index)?;
-            let mut verdicts = part.map(|block| page.verdict(block, sums[(block - blocks.start) as usize]));
-            verdicts.all(|verdict| verdict != Verdict::InDoubt && self.accepts(verdict)).then_some(())?;
-        }
-        Some(Ok(()))
+        self.is_acceptable(request.offset, &request.bufs).then_some(Ok(()))
+    }
+
+    /// Whether cached checksums confirm whole blocks that were read without a lock.
+    pub fn is_acceptable(&self, offset: u64, data: &[Buf]) -> bool {
+        let (first, sums, mut state) = (offset / BLOCK_BYTES, checksums(offset, data), self.state());
+        state.counters.requests += 1;
+        state.is_mutated(Mutation::TrustUnlockedReads)
+            || by_page(&(first..first + sums.len() as u64)).all(|(index, part)| {
+                state.cache.get(index).is_some_and(|page| {
+                    let mut verdicts = part.map(|block| page.verdict(block, sums[(block - first) as usize]));
+                    verdicts.all(|verdict| verdict != Verdict::InDoubt && self.accepts(verdict))
+                })
+            })
     }
 
     pub async fn read(&self, request: &mut Request) -> Result<(), IoError> {

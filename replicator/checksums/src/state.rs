@@ -12,6 +12,8 @@ use crate::regions::RegionMap;
 
 /// Damage is listed for at most this many pages. All of it is stored and enforced.
 const LISTED_PAGES_MAX: usize = 4096;
+/// The limit for blocks that [`crate::Access::Preserve`] has copied.
+pub const PRESERVED_BLOCKS_MAX: usize = 16_384;
 
 /// What has happened since a device was opened.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -39,6 +41,8 @@ pub struct Counters {
 pub enum Mutation {
     /// Reads are not verified.
     SkipVerification,
+    /// Reads on the fast path are not verified.
+    TrustUnlockedReads,
     /// Writes do not wait for the dirty map.
     SkipDirtyMap,
     /// The checksums of dirty regions are trusted after a crash.
@@ -70,6 +74,7 @@ pub(crate) struct State {
     /// Incremented whenever `waiters` is emptied.
     pub wakeups: u64,
     pub mutation: Option<Mutation>,
+    pub preserved: BTreeMap<u64, Vec<u8>>,
     damaged: BTreeMap<u64, BlockSet>,
 }
 

@@ -89,7 +89,7 @@ impl Node {
                 ..FaultConfig::harsh(bytes, 512, seed ^ bytes)
             })
         };
-        Node::start(device(DISK_BYTES), device(store_bytes(DISK_BYTES)), seed)
+        Node::start(device(DISK_BYTES).with_fast_reads(), device(store_bytes(DISK_BYTES)), seed)
     }
 
     fn start(disk: FaultDevice, store: FaultDevice, seed: u64) -> Node {
@@ -205,8 +205,23 @@ impl Simulation {
                 }
                 _ => own.workload(),
             }
+            own.read_on_fast_path();
         }
         own.scrub();
+    }
+
+    fn read_on_fast_path(&self) {
+        let channel = self.node.device.open(&self.node.threads[0]).unwrap();
+        for (block, (state, expected)) in &self.blocks {
+            if let Some(block::FastRead::Bytes(data)) =
+                channel.read_now(block * BLOCK_BYTES, BLOCK_BYTES as u32, true)
+            {
+                assert!(
+                    *state == BlockState::Unprotected || *data == **expected,
+                    "NoWrongData: fast read of block {block}"
+                );
+            }
+        }
     }
 
     fn scrub(&mut self) {
@@ -410,6 +425,7 @@ fn corruption_is_detected_without_false_alarms() {
 fn each_disabled_mechanism_breaks_its_invariant() {
     for (mutation, invariant) in [
         (Mutation::SkipVerification, "NoWrongData"),
+        (Mutation::TrustUnlockedReads, "NoWrongData: fast read"),
         (Mutation::SkipEdgeCheck, "NoWrongData"),
         (Mutation::SkipDirtyMap, "NoFalseAlarm"),
         (Mutation::SkipDataFlush, "NoFalseAlarm"),
@@ -472,6 +488,15 @@ fn write_fails_before_it_starts_if_the_dirty_map_cannot_be_stored() {
     assert_eq!(contents(&node.disk, 5 * BLOCK_BYTES)[0], 0);
     node.store.clear_all();
     assert!(node.succeeds(Access::Normal, write(5, 1)));
+}
+
+#[test]
+fn partial_write_to_an_unreadable_sole_copy_keeps_the_checksum() {
+    let mut node = Node::new(1);
+    assert!(node.succeeds(Access::Normal, write(0, 1)));
+    node.disk.inject(Fault::whole_device(FaultScope::Reads, FaultEffect::Fail(IoErrorKind::Medium)).times(1));
+    assert!(!node.succeeds(Access::SoleCopy, Request::write(0, Bufs::from_iter([Buf::zeroed(512)]), false)));
+    assert!(node.succeeds(Access::Verified, read(0)));
 }
 
 #[test]

@@ -67,7 +67,7 @@ impl Io {
         let mut edges = SmallVec::<[Edge; 2]>::new();
         for block in [blocks.start, blocks.end - 1] {
             if !whole.contains(&block) && edges.iter().all(|edge| edge.block != block) {
-                edges.push(Box::pin(self.read_edge(block, request)).await);
+                edges.push(Box::pin(self.read_edge(block, request)).await?);
             }
         }
         if let Some(edge) =
@@ -117,11 +117,13 @@ impl Io {
         }
     }
 
-    async fn read_edge(&self, block: u64, request: &Request) -> Edge {
+    async fn read_edge(&self, block: u64, request: &Request) -> Result<Edge, IoError> {
         let (start, has_other_writers) = (block * BLOCK_BYTES, self.state().has_other_writers);
-        let Ok(mut data) = self.fetch(&self.disk, start, BLOCK_BYTES).await else {
-            // The error may be transient, and the rest of the block intact.
-            return Edge { block, verdict: Verdict::InDoubt, new_sum: LOST };
+        let mut data = match self.fetch(&self.disk, start, BLOCK_BYTES).await {
+            Ok(data) => data,
+            Err(error) if self.access == Access::SoleCopy => return Err(error),
+            // The peer gets the write too, and its copy decides later.
+            Err(_) => return Ok(Edge { block, verdict: Verdict::InDoubt, new_sum: LOST }),
         };
         let old_sum = checksum(block, &data);
         let verdict = self.inspect(block / PAGE_BLOCKS, |page| page.verdict(block, old_sum)).await;
@@ -136,14 +138,8 @@ impl Io {
             part.copy_from_slice(&slice[..part.len()]);
         }
         let verdict = if self.state().is_mutated(Mutation::SkipEdgeCheck) { Verdict::Good } else { verdict };
-        Edge {
-            block,
-            verdict,
-            new_sum: if verdict == Verdict::Unknown && has_other_writers {
-                UNKNOWN
-            } else {
-                checksum(block, &data)
-            },
-        }
+        let new_sum =
+            if verdict == Verdict::Unknown && has_other_writers { UNKNOWN } else { checksum(block, &data) };
+        Ok(Edge { block, verdict, new_sum })
     }
 }

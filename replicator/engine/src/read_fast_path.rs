@@ -15,8 +15,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use block::{
-    AbortableChannel, BlockDevice, Channel, ChannelContext, ChannelNotifier, CompletionHandler, Features,
-    Geometry, IoError, Notifiable, Op, Request, ResizeWatcher,
+    AbortableChannel, BlockDevice, Channel, ChannelContext, ChannelNotifier, CompletionHandler, FastRead,
+    Features, Geometry, IoError, Notifiable, Op, Request, ResizeWatcher,
 };
 use reactor::ServedDevice;
 use slab::Slab;
@@ -64,6 +64,14 @@ impl FastPathShared {
         let first = request.offset / REGION_BYTES;
         let end = request.offset.saturating_add(request.len).div_ceil(REGION_BYTES);
         (first..end.min(first + SLOTS)).map(|region| &self.slots[(region % SLOTS) as usize])
+    }
+
+    /// Whether the data of a finished read may be returned. If so, the read is counted.
+    fn confirm(&self, read: &Request, version: u64) -> bool {
+        let is_valid = self.version(read) == Some(version)
+            && (!self.is_guarded.load(SeqCst) || self.cluster.has_lease());
+        self.read_bytes.fetch_add(read.len * u64::from(is_valid), Relaxed);
+        is_valid
     }
 
     /// Returns a version number that changes whenever a write starts in the range of `read`, or the readable size changes. Returns
@@ -251,6 +259,12 @@ impl FastPathReader {
 struct FastPathChannel(Rc<FastPathReader>);
 
 impl Channel for FastPathChannel {
+    fn read_now(&self, offset: u64, len: u32, _: bool) -> Option<FastRead> {
+        let (shared, extent) = (&self.0.shared, Request::new(Op::Read, offset, len.into()));
+        let version = shared.version(&extent)?;
+        self.0.disk()?.read_now(offset, len, false).filter(|_| shared.confirm(&extent, version))
+    }
+
     fn submit(&self, mut request: Request) {
         let reader = &self.0;
         let version = if request.op == Op::Read { reader.shared.version(&request) } else { None };
@@ -276,9 +290,7 @@ impl CompletionHandler for FastPathReader {
         request.bufs = read.bufs;
         let shared = &self.shared;
         shared.in_flight[group].fetch_sub(1, Relaxed);
-        let is_valid = read.result.is_ok() && shared.version(&request) == Some(version);
-        if is_valid && (!shared.is_guarded.load(SeqCst) || shared.cluster.has_lease()) {
-            shared.read_bytes.fetch_add(request.len, Relaxed);
+        if read.result.is_ok() && shared.confirm(&request, version) {
             return request.complete(Ok(()));
         }
         self.replicator.submit(request);

@@ -351,3 +351,9 @@ pub enum RoleRecovery {
     /// It is one of two primaries, and can be promoted for new applications.
     Automatic,
 }
+
+impl EngineAction {
+    pub(crate) fn barrier(id: replicator_wire::packet::BarrierId) -> EngineAction {
+        EngineAction::Data { volume: 0, packet: DataPacket::Barrier(id), payload: Bufs::new() }
+    }
+}

@@ -35,7 +35,7 @@ pub(crate) fn dispatch_data_packet(
             v.handle_read_reply(env, head.extent, head.id, Some(&payload));
             v.advance(env);
         }
-        DataPacket::RsDataReply(head) => v.handle_resync_data(env, head.extent, head.id, Some(payload)),
+        DataPacket::RsDataReply(head) => v.handle_resync_data(env, head, payload),
         DataPacket::DataRequest(request) => v.handle_peer_read(env, *request),
         DataPacket::RsDataRequest(request) => v.handle_source_request(env, *request, SourceRequestKind::Data),
         DataPacket::RsThinReq(request) => v.handle_source_request(env, *request, SourceRequestKind::ThinData),

@@ -3,10 +3,15 @@
 //! Epochs belong to the connection and span all volumes. The sender closes an epoch with a barrier as soon as one of its writes
 //! has completed to the application. The receiver acknowledges the barrier once all the epoch's writes are durable. Until then
 //! the sender remembers what it sent, because a peer that fails may lose those writes.
+//!
+//! A *batched* epoch stays open longer, at most until the next flush; see epoch_batch.rs.
 
 use std::collections::VecDeque;
 
+use base::Mono;
 use replicator_wire::packet::{BarrierAck, BarrierId};
+
+use crate::epoch_batch::{EpochBatch, flush_cost};
 
 /// An epoch number, counted from the start of the connection.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -66,6 +71,7 @@ pub struct SentEpochs {
     probed_up_to: u64,
     /// The value that `probed_up_to` takes when the probe in flight is answered.
     probing_up_to: Option<u64>,
+    batch: EpochBatch,
 }
 
 impl SentEpochs {
@@ -91,8 +97,25 @@ impl SentEpochs {
         (self.open() == Some(epoch)).then(|| self.close()).flatten()
     }
 
+    /// Tries to keep `epoch` open although one of its writes has completed. If this fails, call [`SentEpochs::record_completion`].
+    pub fn extend_batch(&mut self, epoch: WriteEpoch, now: Mono) -> bool {
+        let cost = self.epochs.back().map_or(0, |open| flush_cost(open.writes, open.bytes));
+        self.open() == Some(epoch) && self.batch.extend(epoch, cost, now)
+    }
+
+    /// When to call [`SentEpochs::close`].
+    pub fn batch_deadline(&self) -> Option<Mono> {
+        self.batch.deadline()
+    }
+
+    /// Adapts the size of batched epochs to the peer's disk. Call this after [`SentEpochs::acked`].
+    pub fn adapt_batch(&mut self, now: Mono) {
+        self.batch.adapt(WriteEpoch(self.first), now);
+    }
+
     /// Closes the open epoch and returns its barrier, or `None` if it has no writes.
     pub fn close(&mut self) -> Option<BarrierId> {
+        self.batch.closed();
         let open = self.open()?;
         if self.epochs.back().is_some_and(|epoch| epoch.writes == 0) {
             return None;
@@ -170,7 +193,8 @@ impl SentEpochs {
         epoch.0 < self.first
     }
 
-    fn open(&self) -> Option<WriteEpoch> {
+    /// The epoch that has no barrier yet.
+    pub fn open(&self) -> Option<WriteEpoch> {
         let last = self.epochs.len().checked_sub(1)?;
         Some(WriteEpoch(self.first + last as u64))
     }
@@ -273,6 +297,16 @@ impl ReceivedEpochs {
                     .all(|e| e.in_flight == 0)
             }
         }
+    }
+
+    /// Whether a write of a batched `epoch` may start. It needs no order, but the disk must not fall further behind than one epoch.
+    pub fn can_start_batched_write(&self, epoch: WriteEpoch) -> bool {
+        epoch.0 <= self.first + 1
+    }
+
+    /// Whether all received writes are on stable storage.
+    pub fn is_empty(&self) -> bool {
+        self.epochs.is_empty()
     }
 
     /// Whether to flush the oldest epoch now. Call [`ReceivedEpochs::durable`] afterwards.
@@ -391,6 +425,24 @@ mod tests {
         assert!(sent.is_durable(ackless) && !sent.is_durable(later));
         assert!(sent.needs_flush_probe() && sent.handle_flush_probe_reply() && sent.is_durable(later));
         assert!(!sent.needs_flush_probe());
+    }
+
+    #[test]
+    fn batch_size_follows_the_flush_time_of_the_peer() {
+        let (mut sent, mut now) = (SentEpochs::default(), Mono::ZERO);
+        let sizes = [10, 10, 250, 900, 900, 900, 10].map(|flush_ms| {
+            let is_full = |_: &u32| {
+                let epoch = sent.write(512);
+                !sent.extend_batch(epoch, now)
+            };
+            let writes = (1..1000).find(is_full).unwrap();
+            let barrier = sent.close().unwrap();
+            now = now + std::time::Duration::from_millis(flush_ms);
+            sent.acked(BarrierAck { barrier, writes }).unwrap();
+            sent.adapt_batch(now);
+            writes
+        });
+        assert_eq!((sizes, sent.batch_deadline()), ([64, 128, 255, 255, 128, 64, 64], None));
     }
 
     #[test]

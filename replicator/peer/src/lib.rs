@@ -3,6 +3,7 @@
 mod api;
 mod buffer_copy;
 mod dispatch;
+mod epoch_batch;
 pub mod epochs;
 pub mod generation;
 mod graceful_disconnect;

@@ -195,7 +195,12 @@ impl ReplicatedResource {
     /// When to call [`ReplicatedResource::tick`].
     pub fn next_deadline(&self) -> Option<Mono> {
         let request_deadline = self.peer_request_deadline();
-        self.volumes.values().filter_map(ReplicatedVolume::next_deadline).chain(request_deadline).min()
+        self.volumes
+            .values()
+            .filter_map(ReplicatedVolume::next_deadline)
+            .chain(request_deadline)
+            .chain(self.batch_deadline())
+            .min()
     }
 
     /// A volume's sizes.
@@ -236,7 +241,9 @@ impl ReplicatedResource {
 
     /// Whether nothing is in flight.
     pub fn is_idle(&self) -> bool {
-        self.volumes.values().all(ReplicatedVolume::is_idle) && self.actions.is_empty()
+        self.volumes.values().all(ReplicatedVolume::is_idle)
+            && self.actions.is_empty()
+            && self.batch_deadline().is_none()
     }
 
     /// Whether a volume was primary before its daemon restarted, and is waiting to learn whether the peer has taken over.
@@ -316,7 +323,7 @@ impl ReplicatedResource {
         self.with_volume(cx, volume, |v, env| v.repair(env, bytes, None));
     }
 
-    /// The number of a volume's repairs that have not finished.
+    /// The number of a volume's unfinished repairs, other than those for application requests.
     pub fn repairs_in_flight(&self, volume: u16) -> usize {
         self.volumes.get(&volume).map_or(0, ReplicatedVolume::repairs_in_flight)
     }
@@ -371,6 +378,10 @@ impl ReplicatedResource {
     /// Runs the due timers.
     pub fn tick(&mut self, cx: &mut CallContext<'_>) {
         self.check_request_timeout(cx.now);
+        if self.batch_deadline().is_some_and(|at| at <= cx.now) {
+            self.actions
+                .extend(self.link.as_mut().and_then(|link| link.sent.close()).map(EngineAction::barrier));
+        }
         self.each_volume(cx, ReplicatedVolume::tick);
     }
 
@@ -555,6 +566,10 @@ impl ReplicatedResource {
         }
     }
 
+    fn batch_deadline(&self) -> Option<Mono> {
+        self.link.as_ref()?.sent.batch_deadline()
+    }
+
     /// When the peer's request timeout expires.
     fn peer_request_deadline(&self) -> Option<Mono> {
         Some(self.link.as_ref()?.last_progress_at? + self.request_timeout?)
@@ -647,7 +662,7 @@ impl ReplicatedResource {
 
     fn epoch_acked(&mut self, cx: &mut CallContext<'_>, ack: BarrierAck) {
         let Some(link) = &mut self.link else { return };
-        match link.sent.acked(ack) {
+        match link.sent.acked(ack).map(|()| link.sent.adapt_batch(cx.now)) {
             Ok(()) => self.each_volume(cx, ReplicatedVolume::handle_peer_epoch_durable),
             Err(error) => {
                 self.actions.push_back(EngineAction::Disconnect(DisconnectReason::ProtocolViolation(

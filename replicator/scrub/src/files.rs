@@ -9,7 +9,9 @@ use std::time::{Instant, UNIX_EPOCH};
 
 use base::Entropy;
 use block::{BlockDevice, Buf, IoErrorKind};
-use checksums::{BLOCK_BYTES, ChecksumDevice, Devices, HEADER_OFFSETS, Header, store_bytes};
+use checksums::{
+    BLOCK_BYTES, ChecksumDevice, Devices, HEADER_OFFSETS, Header, PRESERVED_BLOCKS_MAX, store_bytes,
+};
 use reactor::{FileDevice, FileOptions, SystemEntropy};
 use serde::{Deserialize, Serialize};
 
@@ -94,6 +96,13 @@ fn read_block(file: &File, offset: u64) -> io::Result<Buf> {
     file.read_exact_at(&mut block, offset).map(|()| block)
 }
 
+fn read_header(file: &File) -> Option<Header> {
+    let copies = HEADER_OFFSETS
+        .into_iter()
+        .filter_map(|offset| Header::decode(offset, &read_block(file, offset).ok()?));
+    copies.max_by_key(|header| header.sequence)
+}
+
 fn file_id(file: &File) -> io::Result<u64> {
     let metadata = file.metadata()?;
     let created = metadata.created().ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
@@ -128,6 +137,19 @@ impl ChecksumFiles {
     /// Saves the settings.
     pub fn save_settings(&self, settings: &Settings) -> Result<(), StoreError> {
         Ok(state::write(&self.path.with_extension("json"), settings, 0o644)?)
+    }
+
+    /// Whether the checksums, which must not be in use, list damaged blocks.
+    pub fn records_damage(&self) -> Result<bool, StoreError> {
+        let file = match File::open(&self.path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
+            result => result.map_err(self.error())?,
+        };
+        let len = file.metadata().map_err(self.error())?.len();
+        let read = |offset| read_block(&file, offset).map_err(|_| IoErrorKind::Medium.into());
+        let data_bytes = read_header(&file).map(|header| header.data_bytes.get());
+        Ok(data_bytes
+            .is_some_and(|bytes| store_bytes(bytes) <= len && checksums::records_damage(bytes, read)))
     }
 
     fn remove(&self, path: &Path) -> Result<(), StoreError> {
@@ -178,10 +200,7 @@ impl ChecksumFiles {
             }
             result => result?,
         };
-        let headers = HEADER_OFFSETS
-            .into_iter()
-            .filter_map(|offset| Header::decode(offset, &read_block(&file, offset).ok()?));
-        let reason = match headers.max_by_key(|header| header.sequence) {
+        let reason = match read_header(&file) {
             None => "the file is corrupt or has an unknown version",
             Some(header) if header.stamp != stamp => {
                 "the disk was replaced, or another program or host has used it"
@@ -255,6 +274,30 @@ impl ChecksumStore {
             (header.scrub_offset, header.scrub_remaining, header.data_bytes) =
                 (header.data_bytes, bytes, bytes);
         }
+    }
+
+    /// Writes each block that a resync has preserved to a file of its own, as raw data.
+    pub(crate) fn save_preserved(&self) -> io::Result<()> {
+        let blocks =
+            Vec::from_iter(std::iter::from_fn(|| self.device.take_preserved()).take(PRESERVED_BLOCKS_MAX));
+        if blocks.is_empty() {
+            return Ok(());
+        }
+        let (directory, time) = (self.files.path.with_extension("overwritten"), unix_time());
+        state::make_dir(&directory)?;
+        let space = rustix::fs::fstatvfs(&self.file)?;
+        let free_blocks =
+            space.f_bavail.saturating_mul(space.f_frsize).saturating_sub(RESERVED_BYTES) / BLOCK_BYTES;
+        let capacity = PRESERVED_BLOCKS_MAX.saturating_sub(std::fs::read_dir(&directory)?.count());
+        let saved = blocks.len().min(capacity).min(free_blocks as usize);
+        for (block, data) in &blocks[..saved] {
+            let path = directory.join(format!("{time}-{block}"));
+            let file = File::options().write(true).create(true).truncate(true).mode(0o600).open(path)?;
+            file.write_all_at(data, 0).and_then(|()| file.sync_data())?;
+        }
+        File::open(&directory)?.sync_all()?;
+        tracing::warn!(directory = %directory.display(), saved, without_space = blocks.len() - saved, "a resync brought blocks that the peer could not verify after a crash; saved their previous contents");
+        Ok(())
     }
 
     pub(crate) fn save_header(&mut self) -> Result<(), StoreError> {

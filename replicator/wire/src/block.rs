@@ -127,7 +127,7 @@ impl Seq {
 flags! {
     /// The flags of a write.
     DpFlags: u32 {
-        /// A synchronous write, which a caller is waiting for.
+        /// A synchronous write, which a caller is waiting for. Plinth omits it only in a batched epoch.
         SYNC = 2;
         /// During a resync, the write may mark its blocks as in sync.
         MAY_SET_IN_SYNC = 4;
@@ -145,6 +145,8 @@ flags! {
         WSAME = 512;
         /// Write zeroes.
         ZEROES = 1024;
+        /// In Plinth's resync data: a crash has left it in doubt whether some of it is corrupt.
+        IN_DOUBT = 0x2000_0000;
         /// In Plinth's reply to a repair: the data matches the sender's checksum.
         VERIFIED = 0x4000_0000;
         /// In Plinth's reply to a repair: the sender's disk is not up to date.

@@ -15,7 +15,7 @@ use crate::backing::BackingDisk;
 /// The kinds of access that the state machine uses.
 const ACCESSES: [Access; 10] = [
     Access::Normal,
-    Access::SoleCopy,
+    Access::Preserve,
     Access::Strict,
     Access::Verified,
     Access::Check,

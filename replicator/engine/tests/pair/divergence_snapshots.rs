@@ -110,6 +110,24 @@ fn diverged_writes_are_listed_while_both_nodes_are_standalone() {
 }
 
 #[test]
+fn disconnected_writes_with_checksums_preserve_the_divergence_snapshot() {
+    let dir = tempfile::tempdir().unwrap();
+    let ([a, b], [one, two]) = standalone_pair(dir.path());
+    a.write_as_primary(&[(0, 4096)], 1);
+    b.write_as_primary(&[(0, 4096)], 2);
+    a.connect_with_policy([one, two], false, AfterSb0Pri::Disconnect);
+    b.connect_with_policy([two, one], true, AfterSb0Pri::Disconnect);
+    [&a, &b].iter().for_each(|node| _ = node.wait_for("the resync", synced));
+    b.disconnect([two, one]);
+    b.replicator.set_checksum_dir(dir.path().join("checksums"));
+    b.replicator.integrity(b.minor, scrub::IntegrityAction::Enable(None)).unwrap();
+    b.write_as_primary(&[(10 * MIB, 4096)], 3);
+    assert_eq!(b.read_snapshot(&b.snapshots()[0])[10 << 20], 9);
+    a.stop();
+    b.stop();
+}
+
+#[test]
 fn restart_during_resync_preserves_the_divergence_snapshot() {
     let dir = tempfile::tempdir().unwrap();
     let ([a, b], [one, two]) = standalone_pair(dir.path());

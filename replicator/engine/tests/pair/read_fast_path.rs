@@ -43,6 +43,10 @@ impl RingReader {
     }
 
     fn submit_read(&self, offset: u64) -> &RingReader {
+        if let Some(block::FastRead::Bytes(data)) = self.channel.read_now(offset, 4096, false) {
+            self.result.0.replace(Some(data[0]));
+            return self;
+        }
         let mut read = block::Request::read(offset, Bufs::from_iter([Buf::zeroed(4096)]));
         read.push_frame(self.result.clone(), 0);
         self.channel.submit(read);

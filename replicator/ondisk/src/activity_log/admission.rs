@@ -203,6 +203,11 @@ impl ActivityLog {
         self.slots.len() - self.idle_slots.len()
     }
 
+    /// Whether writes should start to release their extents, so that new writes keep finding idle slots.
+    pub fn is_half_used(&self) -> bool {
+        self.is_starving || self.in_use() * 2 >= self.slots.len()
+    }
+
     /// Requests the extents for the write `id`. If the write proceeds, call [`ActivityLog::end`] once it is durable locally and
     /// is either on the peer or marked in the bitmap.
     pub fn begin(&mut self, id: u64, extents: ExtentRange) -> Result<BeginResult, LogError> {

@@ -22,7 +22,9 @@ impl ReplicatedVolume {
     /// unacknowledged. Protocols B and C need no such limit, because each write waits for the peer.
     pub(super) fn must_delay_write(&self, env: &VolumeContext<'_, '_>) -> bool {
         let supports_out_of_sync = |link: &LinkState| link.parameters.dialect.has_out_of_sync();
-        if self.state.connection == Conn::WFBitMapS && !env.link.as_ref().is_none_or(supports_out_of_sync) {
+        let reports_blocks = self.state.connection == Conn::WFBitMapS
+            || self.state.connection == Conn::StartingSyncS && super::sizes::is_plinth_peer(env);
+        if reports_blocks && !env.link.as_ref().is_none_or(supports_out_of_sync) {
             return true;
         }
         // With pull-ahead, the node goes Ahead before it reaches this limit.

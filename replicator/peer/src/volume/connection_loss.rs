@@ -27,6 +27,11 @@ impl ReplicatedVolume {
             .connection_lost(was_source && link.parameters.policies.rules != ComparisonRules::Drbd);
         let has_in_doubt_writes = self.mark_unacked_out_of_sync(link) || was_ahead;
         self.drop_peer_requests();
+        if !link.received.is_empty() && self.has_disk() {
+            // No barrier will follow the peer's last writes, and this may now be their only copy.
+            let key = self.operations.insert(VolumeOperation::EpochFlush { is_stale: true });
+            self.submit_disk_request(env, key, block::Request::flush());
+        }
         self.stop_bitmap_exchange();
         self.stop_resync();
         self.stop_serving();

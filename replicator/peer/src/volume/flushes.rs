@@ -1,7 +1,7 @@
 //! Application flushes, which make all completed writes durable on both nodes.
 
-use block::{Bufs, IoError, IoErrorKind, Request};
-use replicator_wire::{DataPacket, Protocol};
+use block::{IoError, IoErrorKind, Request};
+use replicator_wire::Protocol;
 
 use super::submit::finish;
 use super::{ReplicatedVolume, VolumeContext, VolumeOperation, WaitReason};
@@ -36,13 +36,7 @@ impl ReplicatedVolume {
         // Protocols A and B do not wait for the peer's disk.
         let waits_for_peer = |link: &&LinkState| link.parameters.protocol == Protocol::C;
         let epoch = env.link.as_ref().filter(waits_for_peer).and_then(|l| l.sent.newest());
-        if let Some(barrier) = env.link.as_mut().and_then(|l| l.sent.close()) {
-            env.actions.push_back(EngineAction::Data {
-                volume: 0,
-                packet: DataPacket::Barrier(barrier),
-                payload: Bufs::new(),
-            });
-        }
+        env.actions.extend(env.link.as_mut().and_then(|l| l.sent.close()).map(EngineAction::barrier));
         let flush = ApplicationFlush {
             request: None,
             covers: self.unflushed.completed_count(),

@@ -195,6 +195,9 @@ impl ReplicatedVolume {
     /// Whether the epochs before a write have finished.
     fn can_start_peer_write(&self, env: &VolumeContext<'_, '_>, write: &PeerWrite) -> bool {
         let (Some(epoch), Some(link)) = (write.epoch, env.link.as_ref()) else { return true };
+        if !write.flags.has(DpFlags::SYNC) && super::sizes::is_plinth_peer(env) {
+            return link.received.can_start_batched_write(epoch);
+        }
         link.received.can_start_write(epoch, self.config.ordering)
     }
 

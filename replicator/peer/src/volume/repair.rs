@@ -31,6 +31,8 @@ pub(crate) fn is_repair_id(id: BlockId) -> bool {
 
 #[derive(Debug)]
 enum RepairStage {
+    /// An ordinary read, because nothing is known to be wrong yet.
+    Verifying,
     Checking,
     Requested(BlockId),
     Received(PeerCopy, Bufs),
@@ -46,8 +48,8 @@ pub(super) struct BlockRepair {
     is_overtaken: bool,
     disk_errors: u8,
     has_failed: bool,
-    /// The application read that waits for it.
-    reader: Option<usize>,
+    /// The application request that waits for it.
+    waiter: Option<usize>,
 }
 
 impl BlockRepair {
@@ -77,6 +79,7 @@ impl ReplicatedVolume {
             && matches!(self.state.connection, Conn::Connected | Conn::VerifyS | Conn::VerifyT)
     }
 
+    /// Such a request bypasses divergence snapshots, so it must not write new data.
     pub(super) fn submit_checked(
         &mut self,
         env: &mut VolumeContext<'_, '_>,
@@ -97,15 +100,31 @@ impl ReplicatedVolume {
     }
 
     pub fn repairs_in_flight(&self) -> usize {
-        self.repairs.len()
+        let is_background = |key: &&usize| matches!(&self.operations[**key], VolumeOperation::Repair(repair) if repair.waiter.is_none());
+        self.repairs.iter().filter(is_background).count()
     }
 
     /// Starts to repair the suspect blocks in a byte range.
-    pub fn repair(&mut self, env: &mut VolumeContext<'_, '_>, bytes: Range<u64>, reader: Option<usize>) {
-        let (blocks, stage) =
-            (bytes.start / BLOCK_BYTES..bytes.end.div_ceil(BLOCK_BYTES), RepairStage::Checking);
+    pub fn repair(&mut self, env: &mut VolumeContext<'_, '_>, bytes: Range<u64>, waiter: Option<usize>) {
+        let blocks = bytes.start / BLOCK_BYTES..bytes.end.div_ceil(BLOCK_BYTES);
+        self.add_repair(env, blocks, RepairStage::Checking, waiter);
+    }
+
+    /// Verifies a block, and repairs it if necessary, before a write changes a part of it on either node. Afterwards, the peer's copy
+    /// would no longer match the checksum.
+    pub(super) fn verify_edge(&mut self, env: &mut VolumeContext<'_, '_>, block: u64, write: usize) {
+        self.add_repair(env, block..block + 1, RepairStage::Verifying, Some(write));
+    }
+
+    fn add_repair(
+        &mut self,
+        env: &mut VolumeContext<'_, '_>,
+        blocks: Range<u64>,
+        stage: RepairStage,
+        waiter: Option<usize>,
+    ) {
         let repair =
-            BlockRepair { blocks, stage, is_overtaken: false, disk_errors: 0, has_failed: false, reader };
+            BlockRepair { blocks, stage, is_overtaken: false, disk_errors: 0, has_failed: false, waiter };
         let key = self.operations.insert(VolumeOperation::Repair(repair));
         self.repairs.push(key);
         self.start_block_repair(env, key);
@@ -123,12 +142,18 @@ impl ReplicatedVolume {
         let is_possible = self.has_disk() && self.has_checksums();
         let Some(repair) = self.repair_mut(key) else { return };
         if repair.blocks.is_empty() || !is_possible {
-            let (reader, has_failed) = (repair.reader, repair.has_failed);
+            let (waiter, has_failed) = (repair.waiter, repair.has_failed);
             self.operations.remove(key);
             self.repairs.retain(|other| *other != key);
-            return reader.into_iter().for_each(|reader| self.retry_read(env, reader, has_failed));
+            return waiter.into_iter().for_each(|waiter| match self.operations.get(waiter) {
+                Some(VolumeOperation::Write(_)) if has_failed => self.refuse_write(env, waiter),
+                Some(VolumeOperation::Write(_)) => self.begin_write(env, waiter),
+                _ => self.retry_read(env, waiter, has_failed),
+            });
         }
-        repair.stage = RepairStage::Checking;
+        if !matches!(repair.stage, RepairStage::Verifying) {
+            repair.stage = RepairStage::Checking;
+        }
         let sectors = repair.sectors();
         if self.lock_range_or_queue(key, sectors, RangeLockKind::Read) {
             self.submit_repair(env, key);
@@ -148,6 +173,11 @@ impl ReplicatedVolume {
         let Some(repair) = self.repair_mut(key) else { return };
         let (offset, sectors) = (repair.blocks.start * BLOCK_BYTES, repair.sectors());
         match std::mem::replace(&mut repair.stage, RepairStage::Checking) {
+            RepairStage::Verifying if is_possible => {
+                repair.stage = RepairStage::Verifying;
+                let bufs = Bufs::from_iter([env.cx.pool.get(BLOCK_BYTES as usize)]);
+                self.submit_checked(env, key, Access::Normal, Request::read(offset, bufs));
+            }
             RepairStage::Checking if is_possible => {
                 // A disk that is larger than the peer's holds no data in the rest.
                 let access = if (1..=sectors.start).contains(&device_sectors) {
@@ -183,6 +213,10 @@ impl ReplicatedVolume {
         let id = make_block_id(self.ids.next_serial(), key | REPAIR_KEY);
         let Some(repair) = self.repair_mut(key) else { return };
         match (result, &repair.stage, env.link.as_mut().zip(extent(&sectors))) {
+            (Err(_), RepairStage::Verifying, _) => {
+                repair.stage = RepairStage::Checking;
+                self.start_block_repair(env, key);
+            }
             (Err(error), ..) if !is_mismatch(&error) => {
                 repair.disk_errors += 1;
                 if repair.disk_errors == DISK_ERRORS_MAX {

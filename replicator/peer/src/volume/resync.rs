@@ -13,9 +13,10 @@ use std::ops::Range;
 use base::Mono;
 use block::{Bufs, IoError, Request};
 use replicator_ondisk::{Bitmap, SuperblockFlags};
-use replicator_wire::packet::{BlockAck, BlockRequest};
+use replicator_wire::packet::{BlockAck, BlockRequest, DataHead};
 use replicator_wire::{
-    BlockId, ConnectionState as Conn, DataPacket, DiskState, Extent, Features, MetaPacket, ReplicaState, Uuid,
+    BlockId, ConnectionState as Conn, DataPacket, DiskState, DpFlags, Extent, Features, MetaPacket,
+    ReplicaState, Uuid,
 };
 
 use super::parts::{FetchLimits, Resync};
@@ -58,6 +59,8 @@ pub(super) struct ResyncFetch {
     blocks: Range<u64>,
     sectors: Range<u64>,
     stage: FetchStage,
+    /// A copy of data that the source cannot verify. The local blocks are preserved before it replaces them.
+    in_doubt_data: Option<Bufs>,
     /// The writes to submit.
     requests: Vec<Request>,
     /// The number of disk requests in flight.
@@ -220,6 +223,7 @@ impl ReplicatedVolume {
             blocks,
             sectors: sectors.clone(),
             stage: FetchStage::Locking,
+            in_doubt_data: None,
             requests: Vec::new(),
             in_flight: 0,
             requested_at: env.cx.now,
@@ -348,18 +352,21 @@ impl ReplicatedVolume {
         }
     }
 
-    /// Handles the data of requested blocks. `None` means all zeroes.
-    pub fn handle_resync_data(
-        &mut self,
-        env: &mut VolumeContext<'_, '_>,
-        at: Extent,
-        id: BlockId,
-        data: Option<Bufs>,
-    ) {
+    /// Handles the data of requested blocks.
+    pub fn handle_resync_data(&mut self, env: &mut VolumeContext<'_, '_>, head: &DataHead, data: Bufs) {
+        let DataHead { extent: at, id, flags, .. } = *head;
+        let preserves = flags.has(DpFlags::IN_DOUBT) && super::sizes::is_plinth_peer(env);
         let matches_reply =
             |key: &usize| matches!(self.operations.get(*key), Some(VolumeOperation::Fetch(f)) if f.id == id);
         match self.find_block_request(at).filter(matches_reply) {
-            Some(key) => self.queue_resync_write(env, key, at, data),
+            Some(key) => {
+                if let Some(VolumeOperation::Fetch(fetch)) =
+                    self.operations.get_mut(key).filter(|_| preserves)
+                {
+                    fetch.in_doubt_data = Some(buffer_copy::copy(env.cx.pool, &data, 0, at.bytes().into()));
+                }
+                self.queue_resync_write(env, key, at, Some(data));
+            }
             None => self.handle_unexpected_reply(
                 env,
                 format!("received resync data for blocks that were not requested: {at:?}"),
@@ -399,11 +406,21 @@ impl ReplicatedVolume {
             return false;
         }
         self.ranges.change(RangeLockToken(key as u64), sectors.start, RangeLockKind::Resync);
-        let Some(VolumeOperation::Fetch(fetch)) = self.operations.get_mut(key) else { return true };
+        self.submit_fetched_blocks(env, key);
+        true
+    }
+
+    fn submit_fetched_blocks(&mut self, env: &mut VolumeContext<'_, '_>, key: usize) {
+        let has_checksums = self.has_checksums();
+        let Some(VolumeOperation::Fetch(fetch)) = self.operations.get_mut(key) else { return };
+        if let Some(data) = fetch.in_doubt_data.take().filter(|_| has_checksums) {
+            (fetch.stage, fetch.in_flight) = (FetchStage::Writing, 1);
+            let request = Request::write(fetch.sectors.start * SECTOR_BYTES, data, false);
+            return self.submit_checked(env, key, checksums::Access::Preserve, request);
+        }
         let requests = std::mem::take(&mut fetch.requests);
         (fetch.stage, fetch.in_flight) = (FetchStage::Writing, requests.len());
         requests.into_iter().for_each(|request| self.submit_disk_request(env, key, request));
-        true
     }
 
     /// Whether an earlier peer write to these sectors has not reached the local disk yet.
@@ -452,6 +469,9 @@ impl ReplicatedVolume {
         }
         if fetch.stage == FetchStage::Reading {
             return self.send_checksum_request(env, key, &request.bufs);
+        }
+        if !fetch.requests.is_empty() {
+            return self.submit_fetched_blocks(env, key);
         }
         fetch.stage = FetchStage::Written;
         self.record_fetch_written(env, key);

@@ -13,7 +13,8 @@ use replicator_wire::{
     ReplicaState, Seq,
 };
 
-use super::{ReplicatedVolume, VolumeContext, VolumeOperation, blocks, sectors, whole_blocks};
+use super::sizes::is_plinth_peer;
+use super::{BLOCK_BYTES, ReplicatedVolume, VolumeContext, VolumeOperation, blocks, sectors, whole_blocks};
 use crate::api::VolumeEvent;
 use crate::buffer_copy;
 use crate::range_locks::RangeLockKind;
@@ -40,6 +41,8 @@ pub(super) struct SourceRequest {
     is_started: bool,
     /// The disk is reading the blocks.
     is_submitted: bool,
+    /// The blocks differ from their checksums, but a crash may explain that.
+    is_in_doubt: bool,
     /// False once the connection is gone.
     is_connected: bool,
     /// The number of bitmap pages that are pinned so that this request's bits can be cleared.
@@ -96,6 +99,7 @@ impl ReplicatedVolume {
             kind,
             is_started: false,
             is_submitted: false,
+            is_in_doubt: false,
             is_connected: true,
             pinned_pages: 0,
         };
@@ -116,6 +120,10 @@ impl ReplicatedVolume {
         }
         (source_request.is_started, source_request.is_submitted) = (true, true);
         let request = Request::read(offset, Bufs::from_iter([env.cx.pool.get(len)]));
+        let is_copied = !matches!(source_request.kind, SourceRequestKind::Digest);
+        if is_copied && self.has_disk() && is_plinth_peer(env) && (len as u64).is_multiple_of(BLOCK_BYTES) {
+            return self.submit_checked(env, key, checksums::Access::Strict, request);
+        }
         if self.has_disk() {
             return self.submit_disk_request(env, key, request);
         }
@@ -152,7 +160,13 @@ impl ReplicatedVolume {
         request: Request,
         result: Result<(), IoError>,
     ) {
+        let may_be_in_doubt =
+            self.has_disk() && is_plinth_peer(env) && result.as_ref().is_err_and(checksums::is_mismatch);
         let Some(VolumeOperation::Serve(source_request)) = self.operations.get_mut(key) else { return };
+        if may_be_in_doubt && !std::mem::replace(&mut source_request.is_in_doubt, true) {
+            return self.submit_disk_request(env, key, request);
+        }
+        let is_in_doubt = source_request.is_in_doubt;
         source_request.is_submitted = false;
         let (extent, id, kind) = (source_request.extent, source_request.id, source_request.kind);
         if !source_request.is_connected {
@@ -175,7 +189,7 @@ impl ReplicatedVolume {
         let parameters = env.link.as_ref().map(|link| link.parameters);
         let digest = |algorithm: Option<Algorithm>| algorithm.map(|a| buffer_copy::digest(a, &request.bufs));
         match kind {
-            SourceRequestKind::ThinData if buffer_copy::is_zero(&request.bufs) => {
+            SourceRequestKind::ThinData if !is_in_doubt && buffer_copy::is_zero(&request.bufs) => {
                 return self.send(env, DataPacket::RsDeallocated(extent));
             }
             SourceRequestKind::Newer(other) if digest(parameters.and_then(|a| a.csums)) == Some(other) => {
@@ -203,7 +217,8 @@ impl ReplicatedVolume {
             }
             SourceRequestKind::Data | SourceRequestKind::ThinData | SourceRequestKind::Newer(_) => {}
         }
-        let head = DataHead { extent, id, seq: Seq(0), flags: DpFlags::NONE };
+        let head =
+            DataHead { extent, id, seq: Seq(0), flags: DpFlags::NONE.with(DpFlags::IN_DOUBT, is_in_doubt) };
         self.send_with_payload(env, DataPacket::RsDataReply(head), request.bufs);
     }
 

@@ -10,7 +10,9 @@ use replicator_wire::{
 };
 
 use super::submit::{finish, make_block_id, split_block_id};
-use super::{ReplicatedVolume, SECTOR_BYTES, VolumeContext, VolumeOperation, WaitReason, blocks, extent};
+use super::{
+    BLOCK_SECTORS, ReplicatedVolume, SECTOR_BYTES, VolumeContext, VolumeOperation, WaitReason, blocks, extent,
+};
 use crate::api::EngineAction;
 use crate::buffer_copy;
 use crate::epochs::WriteEpoch;
@@ -56,6 +58,8 @@ pub(super) struct ApplicationWrite {
     /// had acknowledged this write.
     acked_before_peer_loss: Option<bool>,
     in_log: bool,
+    /// The blocks of which it changes only a part, until their checksums have been verified.
+    unchecked_edges: [Option<u64>; 2],
     /// When the write was last sent to the disk and the peer.
     sent_at: base::Mono,
 }
@@ -120,7 +124,9 @@ impl ReplicatedVolume {
     ) {
         let (op, start) = (request.op, request.offset / SECTOR_BYTES);
         let sectors = start..start + request.len / SECTOR_BYTES;
+        let edge = |sector: u64| (!sector.is_multiple_of(BLOCK_SECTORS)).then_some(sector / BLOCK_SECTORS);
         let write = ApplicationWrite {
+            unchecked_edges: [edge(start), edge(sectors.end).filter(|last| Some(*last) != edge(start))],
             request: Some(request),
             op,
             sectors,
@@ -142,6 +148,13 @@ impl ReplicatedVolume {
     pub(super) fn begin_write(&mut self, env: &mut VolumeContext<'_, '_>, key: usize) {
         if self.is_frozen() {
             return self.waiters.push(WaitReason::Resume, key);
+        }
+        while let Some(VolumeOperation::Write(write)) = self.operations.get_mut(key)
+            && let Some(block) = write.unchecked_edges.iter_mut().find_map(Option::take)
+        {
+            if self.has_checksums() && self.has_data() && block < self.sizes.device() / BLOCK_SECTORS {
+                return self.verify_edge(env, block, key);
+            }
         }
         if self.must_delay_write(env) {
             return self.waiters.push(WaitReason::Link, key);
@@ -166,6 +179,13 @@ impl ReplicatedVolume {
         if self.lock_range_or_queue(key, sectors, RangeLockKind::Write) {
             self.send_write(env, key);
         }
+    }
+
+    /// Fails a write that holds no lock and no activity log extent yet.
+    pub(super) fn refuse_write(&mut self, env: &mut VolumeContext<'_, '_>, key: usize) {
+        let Some(VolumeOperation::Write(write)) = self.operations.try_remove(key) else { return };
+        let error = IoError::at(IoErrorKind::Medium, write.sectors.start * SECTOR_BYTES);
+        self.complete_write(env, write, Err(error));
     }
 
     fn record_in_log(&mut self, key: usize) {
@@ -275,9 +295,7 @@ impl ReplicatedVolume {
         let Some(VolumeOperation::Write(write)) = self.operations.get_mut(key) else { return };
         (write.disk, write.peer, write.epoch, write.conflict) = (disk, peer, epoch, None);
         write.sent_at = env.cx.now;
-        if disk == WriteStatus::InFlight && !replicates_to_peer {
-            self.submit_checked(env, key, checksums::Access::SoleCopy, discard_to_zeroes(request));
-        } else if disk == WriteStatus::InFlight {
+        if disk == WriteStatus::InFlight {
             self.submit_disk_request(env, key, discard_to_zeroes(request));
         } else {
             write.request = Some(request);
@@ -330,7 +348,7 @@ impl ReplicatedVolume {
             Protocol::C => (DpFlags::SEND_WRITE_ACK, WriteStatus::InFlight),
         };
         let has_zeroes = link.parameters.dialect.features.has(Features::WZEROES);
-        let flags = DpFlags::SYNC | ack_flag;
+        let flags = ack_flag.with(DpFlags::SYNC, !self.batches_epochs(env));
         let range_write = |flags| RangeWrite { extent, id, seq, flags };
         match op {
             Op::Discard => self.send(env, DataPacket::Trim(range_write(flags | DpFlags::DISCARD))),
@@ -382,9 +400,7 @@ impl ReplicatedVolume {
         request.op = write.op;
         write.request = Some(request);
         write.disk = if result.is_ok() { WriteStatus::Done } else { WriteStatus::Failed };
-        let was_refused =
-            write.peer == WriteStatus::Unused && result.as_ref().is_err_and(checksums::is_mismatch);
-        if result.is_err() && !(was_refused && self.has_checksums()) {
+        if result.is_err() {
             self.handle_data_io_error(env);
         }
         self.try_finish(env, key);
@@ -539,15 +555,21 @@ impl ReplicatedVolume {
         {
             self.unflushed.push(blocks(&write.sectors), write.epoch, disk.attachment.volatile_cache);
         }
+        let batches = self.batches_epochs(env);
         if let (Some(epoch), Some(link)) = (write.epoch, env.link.as_mut())
-            && let Some(barrier) = link.sent.record_completion(epoch)
+            && !(batches && link.sent.extend_batch(epoch, env.cx.now))
         {
-            env.actions.push_back(EngineAction::Data {
-                volume: 0,
-                packet: DataPacket::Barrier(barrier),
-                payload: Bufs::new(),
-            });
+            env.actions.extend(link.sent.record_completion(epoch).map(EngineAction::barrier));
         }
+        self.complete_write(env, write, result);
+    }
+
+    fn complete_write(
+        &mut self,
+        env: &mut VolumeContext<'_, '_>,
+        write: ApplicationWrite,
+        result: Result<(), IoError>,
+    ) {
         let Some(request) = write.request else { return };
         match write.parent {
             None => finish(env, request, result),

@@ -11,7 +11,7 @@ pub enum Invariant {
     SingleWriter,
     /// In the end, both disks are identical and report that they are in sync.
     DisksIdentical,
-    /// A replica's contents are a state that the primary had at some time.
+    /// A replica's contents are a state that the primary had at some time. With batched epochs, they include all flushed writes.
     EpochOrder,
     /// Every differing block is marked on at least one disk, even after both nodes lose power.
     DifferencesMarked,

@@ -9,7 +9,7 @@
 //! |---|---|---|
 //! | 1 | protocol C writes survive the loss of one node | `WriteOnBothDisks` at each completion, `SingleCopyView` at each read and at the end |
 //! | 2 | flushed and FUA writes survive a power failure on both nodes | `Durable`, after blackouts |
-//! | 3 | a replica always holds a prefix of the epochs | `EpochOrder`, when a replica loses power |
+//! | 3 | a replica always holds a prefix of the epochs, or all flushed writes if they are batched | `EpochOrder`, when a replica loses power |
 //! | 4 | users of two primaries see one disk, block by block | `SingleCopyView` |
 //! | 5 | conflicting writes end up the same on both nodes | `DisksIdentical`, with two primaries |
 //! | 6 | a differing block has a bit set or is in an active log extent | `DifferencesMarked`, after blackouts |
@@ -75,7 +75,20 @@ fn single_primary_survives_link_failures() {
 
 #[test]
 fn pair_survives_node_power_loss() {
-    run_seeds(25, |plan| SimPlan { crashes: 3, link_failures: 2, ..plan });
+    run_seeds(25, |plan| SimPlan { crashes: 3, link_failures: 2, unbatched: plan.seed / 2 % 2 == 0, ..plan });
+}
+
+#[test]
+fn long_epochs_survive_each_kind_of_fault() {
+    run_seeds(24, |plan| {
+        let plan = SimPlan { long_epochs: true, link_failures: 1, ..plan };
+        match plan.seed / 2 % 4 {
+            0 => SimPlan { crashes: 3, ..plan },
+            1 => SimPlan { blackouts: 2, ..plan },
+            2 => SimPlan { disk_errors: 2, ..plan },
+            _ => SimPlan { admin_actions: 3, crashes: 1, ..plan },
+        }
+    });
 }
 
 #[test]

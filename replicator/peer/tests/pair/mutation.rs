@@ -16,6 +16,8 @@ pub enum Mutation {
     CompleteEarly,
     /// Flushes are acknowledged but not performed.
     SkipFlush,
+    /// The secondary acknowledges barriers without a flush.
+    SkipEpochFlush,
     /// The peer's writes do not wait for earlier epochs.
     MixEpochs,
     /// After a write conflict between two primaries, the node that should retry is told that its write was superseded.
@@ -81,7 +83,9 @@ pub fn all() -> Vec<(Mutation, Invariant, SimPlan)> {
         case(SkipRepair, Invariant::NoError, corrupting),
         case(CompleteEarly, Invariant::WriteOnBothDisks, plan),
         case(SkipFlush, Invariant::Durable, SimPlan { blackouts: 2, link_failures: 2, ..plan }),
-        case(MixEpochs, Invariant::EpochOrder, SimPlan { crashes: 4, ..plan }),
+        case(MixEpochs, Invariant::EpochOrder, SimPlan { crashes: 4, unbatched: true, ..plan }),
+        case(SkipEpochFlush, Invariant::EpochOrder, SimPlan { crashes: 4, long_epochs: true, ..plan }),
+        case(SkipEpochFlush, Invariant::DifferencesMarked, SimPlan { blackouts: 2, ..plan }),
         case(SkipRetry, Invariant::DisksIdentical, dual_primary),
         case(DropLog, Invariant::DifferencesMarked, with_outages),
         case(DropBitmap, Invariant::DifferencesMarked, SimPlan { requests: 400, ..with_outages }),

@@ -4,7 +4,7 @@ use block::{Op, Request};
 use plinth_replicator_peer::ReplicatedResource;
 use replicator_kit::InjectedFaults;
 use replicator_ondisk::{MetadataLayout, Superblock, SuperblockFlags};
-use replicator_wire::ConnectionState;
+use replicator_wire::{ConnectionState, Role};
 
 pub use replicator_kit::{CompletionCollector, create};
 
@@ -25,6 +25,12 @@ impl InjectedFaults for Mutation {
         let is_covered_by = |from: u64, bytes: u64| (from..from + bytes).contains(&request.offset);
         match self {
             Mutation::SkipFlush => is_data && request.op == Op::Flush,
+            Mutation::SkipEpochFlush => {
+                is_data
+                    && request.op == Op::Flush
+                    && !is_target()
+                    && resource.state(0).is_some_and(|s| s.role == Role::Secondary)
+            }
             Mutation::ClearEarly => is_data && request.op == Op::Flush && is_target(),
             Mutation::SkipDiscard => is_data && matches!(request.op, Op::WriteZeroes { .. }),
             Mutation::DropLog => is_write && is_covered_by(layout.log, layout.log_bytes()),

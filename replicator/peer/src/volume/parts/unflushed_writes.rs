@@ -5,11 +5,13 @@ use std::ops::Range;
 
 use replicator_ondisk::AttachedMetadata;
 
+use super::units::BLOCK_BYTES;
+use crate::epoch_batch::flush_cost;
 use crate::epochs::WriteEpoch;
 use crate::link::LinkState;
 
-/// The number of unflushed writes that triggers a flush.
-const UNFLUSHED_WRITES_MAX: usize = 4096;
+/// The [`flush_cost`] that triggers a flush.
+const UNFLUSHED_COST_MAX: u64 = 4096;
 
 #[derive(Debug)]
 struct UnflushedWrite {
@@ -24,6 +26,8 @@ struct UnflushedWrite {
 #[derive(Debug, Default)]
 pub struct UnflushedWrites {
     writes: VecDeque<UnflushedWrite>,
+    /// The number of blocks in `writes`.
+    blocks: u64,
     /// The number of completed writes.
     completed: u64,
     /// The number of completed writes that are durable on the local disk.
@@ -58,6 +62,7 @@ impl UnflushedWrites {
     /// Adds a completed write. It is already durable here unless the disk has a volatile cache.
     pub fn push(&mut self, blocks: Range<u64>, epoch: Option<WriteEpoch>, volatile_cache: bool) {
         self.completed += 1;
+        self.blocks += blocks.end - blocks.start;
         if !volatile_cache {
             self.durable = self.completed;
         }
@@ -76,17 +81,24 @@ impl UnflushedWrites {
         if first.number > self.durable || !is_on_peer {
             return None;
         }
+        self.blocks -= first.blocks.end - first.blocks.start;
         self.writes.pop_front().map(|write| write.blocks)
     }
 
+    pub fn oldest_epoch(&self) -> Option<WriteEpoch> {
+        self.writes.front()?.epoch
+    }
+
     /// Starts a flush if something is waiting for one and none is in flight. A drain request ends when the list is empty.
-    pub fn begin_flush(&mut self, has_log_waiters: bool, has_disk: bool) -> Option<InternalFlush> {
-        let Some(last) = self.writes.back() else {
+    pub fn begin_flush(&mut self, needs_slots: bool, link: Option<&LinkState>) -> Option<InternalFlush> {
+        let Some(oldest) = self.writes.front() else {
             self.must_drain = false;
             return None;
         };
-        let is_wanted = self.must_drain || has_log_waiters || self.writes.len() >= UNFLUSHED_WRITES_MAX;
-        if !is_wanted || last.number <= self.durable || self.is_flushing || !has_disk {
+        // A flush would release nothing while the peer is not flushing too.
+        let is_long = flush_cost(self.writes.len() as u32, self.blocks * BLOCK_BYTES) >= UNFLUSHED_COST_MAX
+            && oldest.epoch.zip(link).is_none_or(|(epoch, link)| link.sent.open() != Some(epoch));
+        if !(self.must_drain || needs_slots || is_long) || oldest.number <= self.durable || self.is_flushing {
             return None;
         }
         self.is_flushing = true;
@@ -115,6 +127,7 @@ impl UnflushedWrites {
 
     /// Releases all extents, because the disk has been flushed and is being detached.
     pub fn release_extents(&mut self, metadata: &mut AttachedMetadata) {
+        self.blocks = 0;
         self.writes.drain(..).for_each(|write| metadata.end_write(&write.blocks));
     }
 

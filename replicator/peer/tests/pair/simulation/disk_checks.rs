@@ -43,6 +43,15 @@ impl PairSimulation {
 
     /// Checks that a crashed replica's disk holds a state that the primary's disk could have had at some time.
     pub(super) fn check_order(&self, node: usize) {
+        if !(self.plan.unbatched || self.plan.drbd || self.plan.ahead) {
+            // A user's flush ends a batched epoch, and completes only when that epoch is durable.
+            for (block, register) in &self.registers {
+                let survives = register.survives(self.nodes[node].peek(block_offset(*block)));
+                Invariant::EpochOrder
+                    .check(survives.is_ok(), || format!("{:?}: {block}: {survives:?}", self.plan));
+            }
+            return;
+        }
         let mut newest = (0, 0);
         let mut oldest = (u64::MAX, 0);
         for block in blocks() {

@@ -8,6 +8,7 @@ mod disk_checks;
 mod disk_faults;
 mod network;
 mod output;
+mod scenarios;
 mod split_brain;
 mod workload;
 
@@ -81,6 +82,10 @@ pub struct SimPlan {
     pub ahead: bool,
     /// Both nodes continue alone for a while.
     pub splits: bool,
+    /// Epochs are not batched, even with one primary.
+    pub unbatched: bool,
+    /// Users rarely flush, and the activity log holds all extents, so that batched epochs reach their limits.
+    pub long_epochs: bool,
     pub mutation: Option<Mutation>,
 }
 
@@ -280,6 +285,9 @@ impl PairSimulation {
         let mut config = config();
         config.rules.two_primaries = plan.primaries == 2;
         config.rules.verifies = true;
+        if plan.long_epochs {
+            config.log_extents = 3 * EXTENTS as u16;
+        }
         if plan.primaries == 2 || plan.admin_actions > 0 && plan.seed.is_multiple_of(3) {
             config.rules.fencing = FencingPolicy::ResourceAndStonith;
         }

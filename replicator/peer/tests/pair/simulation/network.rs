@@ -213,7 +213,7 @@ pub fn connection_parameters(resolves_conflicts: bool, plan: SimPlan) -> Connect
         dialect: wire_format(plan),
         resolves_conflicts,
         protocol: if plan.ahead { Protocol::A } else { Protocol::C },
-        two_primaries: plan.primaries == 2,
+        two_primaries: plan.primaries == 2 || plan.unbatched,
         policies: SplitBrainPolicies { rules, ..SplitBrainPolicies::default() },
         discard_my_data: false,
         tentative: false,

@@ -56,7 +56,9 @@ impl PairSimulation {
         let (offset, len) = (block_offset(first), count * BLOCK);
         let is_hole = self.plan.discards && self.random.one_in(4);
         match self.random.below(10) {
-            0 => (Request::flush(), UserRequest::Flush { started_at: value }),
+            0 if !self.plan.long_epochs || self.random.one_in(15) => {
+                (Request::flush(), UserRequest::Flush { started_at: value })
+            }
             1..=4 => {
                 let buf = self.nodes[0].buffer(&vec![0; len as usize]);
                 let request = Request::read(offset, Bufs::from_iter([buf]));
