@@ -17,6 +17,8 @@ use crate::PoolHost;
 use crate::timed_disk::{TimedDisk, WriteTimer};
 
 const POLL_INTERVAL: Duration = Duration::from_micros(200);
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(20);
+const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const PATH_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// The number of disk bytes that one byte of DRBD's bitmap covers.
 const BYTES_PER_BITMAP_BYTE: u64 = 8 * 4096;
@@ -48,6 +50,19 @@ impl PoolDisk {
             )));
         }
         PoolDisk::open_file(path, PoolKind::Local)
+    }
+
+    /// Opens the disk of a replica that was just taken down. Its scrubber keeps the disk until it has stored the checksums.
+    pub fn open_former_replica(host: &dyn PoolHost, path: &str) -> PoolResult<Rc<PoolDisk>> {
+        let started = Instant::now();
+        loop {
+            match PoolDisk::open_local(host, path) {
+                Err(error) if error.kind == ErrorKind::Unavailable && started.elapsed() < RELEASE_TIMEOUT => {
+                    std::thread::sleep(RELEASE_POLL_INTERVAL)
+                }
+                result => return result,
+            }
+        }
     }
 
     /// Opens a disk that other nodes use at other times, so nothing may be cached.

@@ -61,7 +61,7 @@ impl LocalChecksums {
             own.files
                 .open(
                     Arc::clone(&disk.device),
-                    FileDevice::open(Path::new(&pool.device), options).ok(),
+                    FileDevice::open(Path::new(&pool.device), options).inspect_err(|error| tracing::warn!(%error, "scrubs of this disk cannot bypass the page cache")).ok(),
                     disk.usable_bytes(),
                     stamp,
                 )
@@ -193,7 +193,17 @@ impl PoolManager {
         // A pool whose disk has died must remain removable.
         let status =
             is_served.then(|| serde_json::from_value::<IntegrityStatus>(self.send(request).ok()?).ok());
-        if status.flatten().is_some_and(|status| !status.damaged.is_empty()) {
+        let (status, files) = (status.flatten(), files(&*self.host()?, name));
+        let is_enabled = files.settings().ok().flatten().is_none_or(|settings| settings.enabled);
+        if status.is_none()
+            && is_enabled
+            && files.records_damage().map_err(|e| ErrorKind::Storage.error(e))?
+        {
+            return Err(ErrorKind::Refused.error(format!(
+                "pool {name} is offline and has corrupt blocks, which would count as good data on another host; to allow that, run `plinth pool integrity disable {name}` first"
+            )));
+        }
+        if status.is_some_and(|status| !status.damaged.is_empty()) {
             return Err(ErrorKind::Refused.error(format!(
                 "pool {name} has corrupt blocks, which would count as good data on another host; see `plinth pool integrity status {name}`"
             )));
@@ -211,8 +221,10 @@ impl PoolManager {
         let worker = self.worker(name).filter(|worker| worker.config.definition.kind == PoolKind::Local);
         let (worker, files) =
             (worker.ok_or_else(|| pool_client::unknown_pool(name))?, files(&*self.host()?, name));
-        let settings =
-            files.settings().ok().flatten().unwrap_or_default().changed(enabled, scrub_every_seconds);
+        let old = files
+            .settings()
+            .inspect_err(|error| tracing::warn!(%error, "replacing unreadable checksum settings"));
+        let settings = old.ok().flatten().unwrap_or_default().changed(enabled, scrub_every_seconds);
         files.save_settings(&settings).map_err(|e| ErrorKind::Storage.error(e))?;
         if enabled
             && worker.wait_until_online(Duration::ZERO).is_ok_and(|details| details.integrity.is_some())

@@ -162,7 +162,7 @@ impl PoolManager {
                 Err(ErrorKind::InUse.error(format!("pool {pool} still exists")))
             }
             DiskAction::EraseReplica(disk) => {
-                let was_erased = PoolDisk::open_local(&*self.host()?, disk)?.erase(pool)?;
+                let was_erased = PoolDisk::open_former_replica(&*self.host()?, disk)?.erase(pool)?;
                 remove_checksums(&ChecksumFiles::of_replica(
                     &self.host()?.root().join(scrub::DIRECTORY),
                     pool,

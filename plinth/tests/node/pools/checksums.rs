@@ -42,6 +42,21 @@ fn corrupt_block_is_reported_and_unreadable_until_it_is_accepted() {
 }
 
 #[test]
+fn offline_pool_with_known_damage_is_exported_only_without_checksums() {
+    let mut pool = Pool::new(&[]);
+    pool.run("volume create tank/db --size 1G --host b");
+    assert!(pool.write("b", 1, 7));
+    pool.corrupt(7);
+    assert_eq!(pool.read("b", 1), None);
+    pool.rig.stop_with_signal("TERM");
+    std::fs::remove_file(&pool.disk).unwrap();
+    pool.rig.start(&[]);
+    pool.refuses("pool export tank --yes", "offline and has corrupt blocks");
+    pool.rig.try_run(&words("pool integrity disable tank --yes"));
+    pool.run("pool export tank --yes");
+}
+
+#[test]
 fn outdated_checksums_raise_no_alarm() {
     let mut pool = Pool::new(&[]);
     let (file, copy) = (pool.rig.path("/var/lib/plinth/checksums/pool-tank.crc"), pool.rig.path("/copy"));
