@@ -1,10 +1,7 @@
 //! The encryption state for one direction of a stream. Each record gets a sequence number, and the key is replaced before the numbers
 //! can run out.
 
-use aes_gcm::Aes256Gcm;
-use aes_gcm::aead::inout::InOutBuf;
-use aes_gcm::aead::{AeadInOut, KeyInit};
-use chacha20poly1305::ChaCha20Poly1305;
+use ring::aead::{AES_256_GCM, Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
 
 /// The size of a record's authentication tag.
 pub(crate) const AUTH_TAG_BYTES: usize = 16;
@@ -59,14 +56,11 @@ impl std::fmt::Display for Cipher {
     }
 }
 
-enum CipherKey {
-    ChaCha(Box<ChaCha20Poly1305>),
-    Aes(Box<Aes256Gcm>),
-}
-
 /// The cipher state for one direction.
 pub(crate) struct DirectionKeys {
-    cipher_key: CipherKey,
+    cipher: Cipher,
+    /// Always present, because both ciphers accept any key of 32 bytes.
+    key: Option<Box<LessSafeKey>>,
     /// The sequence number of the next record.
     number: u64,
 }
@@ -77,19 +71,20 @@ impl std::fmt::Debug for DirectionKeys {
     }
 }
 
-fn nonce(number: u64) -> [u8; 12] {
+fn nonce(number: u64) -> Nonce {
     let mut nonce = [0; 12];
     nonce[4..].copy_from_slice(&number.to_be_bytes());
-    nonce
+    Nonce::assume_unique_for_key(nonce)
 }
 
 impl DirectionKeys {
     pub fn new(cipher: Cipher, key: &[u8; 32]) -> DirectionKeys {
-        let cipher_key = match cipher {
-            Cipher::ChaCha20Poly1305 => CipherKey::ChaCha(Box::new(ChaCha20Poly1305::new(key.into()))),
-            Cipher::Aes256Gcm => CipherKey::Aes(Box::new(Aes256Gcm::new(key.into()))),
+        let algorithm = match cipher {
+            Cipher::ChaCha20Poly1305 => &CHACHA20_POLY1305,
+            Cipher::Aes256Gcm => &AES_256_GCM,
         };
-        DirectionKeys { cipher_key, number: 0 }
+        let key = UnboundKey::new(algorithm, key).ok().map(|key| Box::new(LessSafeKey::new(key)));
+        DirectionKeys { cipher, key, number: 0 }
     }
 
     fn encrypt_with_sequence(
@@ -98,12 +93,9 @@ impl DirectionKeys {
         head: &[u8],
         bytes: &mut [u8],
     ) -> Option<[u8; AUTH_TAG_BYTES]> {
-        let nonce = nonce(number);
-        let tag = match &self.cipher_key {
-            CipherKey::ChaCha(c) => c.encrypt_inout_detached(&nonce.into(), head, bytes.into()),
-            CipherKey::Aes(c) => c.encrypt_inout_detached(&nonce.into(), head, bytes.into()),
-        };
-        tag.ok().map(Into::into)
+        let tag =
+            self.key.as_ref()?.seal_in_place_separate_tag(nonce(number), Aad::from(head), bytes).ok()?;
+        tag.as_ref().try_into().ok()
     }
 
     /// Returns the next sequence number. When the current key's numbers are used up, first derives a new key. The old key cannot be
@@ -112,11 +104,7 @@ impl DirectionKeys {
         if self.number == KEY_RECORDS_MAX {
             let mut key = [0; 32];
             self.encrypt_with_sequence(u64::MAX, &[], &mut key)?;
-            let cipher = match self.cipher_key {
-                CipherKey::ChaCha(_) => Cipher::ChaCha20Poly1305,
-                CipherKey::Aes(_) => Cipher::Aes256Gcm,
-            };
-            *self = DirectionKeys::new(cipher, &key);
+            *self = DirectionKeys::new(self.cipher, &key);
         }
         self.number += 1;
         Some(self.number - 1)
@@ -129,14 +117,34 @@ impl DirectionKeys {
         self.encrypt_with_sequence(number, head, bytes)
     }
 
-    /// Decrypts the next record, in place or into another buffer. Returns false if the record was modified or is out of sequence.
-    pub fn open(&mut self, head: &[u8], bytes: InOutBuf<'_, '_, u8>, tag: &[u8; AUTH_TAG_BYTES]) -> bool {
-        let Some(number) = self.next_sequence_number() else { return false };
-        let nonce = nonce(number);
-        let opened = match &self.cipher_key {
-            CipherKey::ChaCha(c) => c.decrypt_inout_detached(&nonce.into(), head, bytes, tag.into()),
-            CipherKey::Aes(c) => c.decrypt_inout_detached(&nonce.into(), head, bytes, tag.into()),
-        };
-        opened.is_ok()
+    /// Decrypts the next record in place. Returns false if the record was modified or is out of sequence.
+    pub fn open(&mut self, head: &[u8], bytes: &mut [u8], tag: &[u8; AUTH_TAG_BYTES]) -> bool {
+        self.next_sequence_number().zip(self.key.as_ref()).is_some_and(|(number, key)| {
+            key.open_in_place_separate_tag(nonce(number), Aad::from(head), (*tag).into(), bytes, 0..).is_ok()
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use aes_gcm::aead::{AeadInOut, KeyInit};
+
+    use super::*;
+
+    fn compare<A: AeadInOut + KeyInit>(cipher: Cipher) {
+        let (mut keys, other) = (DirectionKeys::new(cipher, &[7; 32]), A::new_from_slice(&[7; 32]).unwrap());
+        for (number, len) in [(0, 0), (1, 33), (2, 5000)] {
+            let (mut sealed, mut expected, mut nonce) =
+                (vec![1; len], vec![1; len], aes_gcm::aead::Nonce::<A>::default());
+            nonce[11] = number;
+            let tag = other.encrypt_inout_detached(&nonce, b"head", (&mut expected[..]).into()).unwrap();
+            assert!(keys.seal(b"head", &mut sealed).unwrap() == tag[..] && sealed == expected);
+        }
+    }
+
+    #[test]
+    fn records_match_those_of_an_independent_implementation() {
+        compare::<aes_gcm::Aes256Gcm>(Cipher::Aes256Gcm);
+        compare::<chacha20poly1305::ChaCha20Poly1305>(Cipher::ChaCha20Poly1305);
     }
 }

@@ -1,9 +1,8 @@
 //! Converts between bytes and records. A record has a 4-byte header with its kind and length, the ciphertext, and an
 //! authentication tag.
 //!
-//! Large buffers are encrypted in place and decrypted directly into their destination, so each end touches a byte only once.
+//! Large buffers are encrypted in place, so the sender copies nothing.
 
-use aes_gcm::aead::inout::InOutBuf;
 use block::{Buf, RxBatch, Segment, TxBatch};
 
 use crate::SecureStreamError;
@@ -214,11 +213,7 @@ impl Opener {
         let buffer = self.buffer.as_mut().ok_or(SecureStreamError::Changed)?;
         let (bytes, rest) = buffer[self.start + HEADER_BYTES..self.end].split_at_mut(record.len);
         let tag = rest.first_chunk().ok_or(SecureStreamError::Changed)?;
-        if self.keys.open(&record.head, (&mut *bytes).into(), tag) {
-            Ok(bytes)
-        } else {
-            Err(SecureStreamError::Changed)
-        }
+        if self.keys.open(&record.head, bytes, tag) { Ok(bytes) } else { Err(SecureStreamError::Changed) }
     }
 
     /// Makes a record that was decrypted in place available for reading. Kinds other than data belong to a later version, and are
@@ -261,21 +256,8 @@ impl Opener {
                 return Ok(count);
             }
             let Some(record) = self.complete_record()? else { return Ok(0) };
-            if record.kind != DATA || record.len > to.len() || record.len == 0 {
-                self.open_in_place(&record)?;
-                self.expose_plaintext(&record);
-                continue;
-            }
-            let buffer = self.buffer.as_ref().ok_or(SecureStreamError::Changed)?;
-            let (sealed, rest) = buffer[self.start + HEADER_BYTES..self.end].split_at(record.len);
-            let tag = rest.first_chunk().ok_or(SecureStreamError::Changed)?;
-            let buffers =
-                InOutBuf::new(sealed, &mut to[..record.len]).map_err(|_| SecureStreamError::Changed)?;
-            if !self.keys.open(&record.head, buffers, tag) {
-                return Err(SecureStreamError::Changed);
-            }
-            self.start += HEADER_BYTES + record.len + AUTH_TAG_BYTES;
-            return Ok(record.len);
+            self.open_in_place(&record)?;
+            self.expose_plaintext(&record);
         }
     }
 }
