@@ -3,6 +3,7 @@
 use block::IoError;
 use gfs2_journal::FileReader;
 use gfs2_ondisk::resource_group::{self, BlockState, Group, Index};
+use gfs2_ondisk::state_map::StateMap;
 use gfs2_ondisk::{BlockFaults, FieldFault, MetaType};
 
 struct GroupBitmaps {
@@ -10,9 +11,9 @@ struct GroupBitmaps {
     /// The next inode generation that the group will assign.
     generation: u64,
     /// The bitmap on disk.
-    on_disk: Vec<u8>,
+    on_disk: StateMap,
     /// The bitmap rebuilt from the blocks that the walk reached.
-    rebuilt: Vec<u8>,
+    rebuilt: StateMap,
 }
 
 /// The result of marking a block.
@@ -59,7 +60,8 @@ impl AllocationMap {
                 resource_group::bitmap(block, block_index == 0).iter().take(count.div_ceil(4) as usize),
             );
         }
-        let [free, _, unlinked, dinodes] = resource_group::count(&on_disk, index.data);
+        let on_disk = StateMap::decode(&on_disk, index.data);
+        let [free, _, unlinked, dinodes] = on_disk.count();
         if MetaType::Group.is(&first) {
             faults.expect_equal("rg_free", header.free, free);
             faults.expect_equal("rg_dinodes", header.dinodes, dinodes + unlinked);
@@ -67,7 +69,7 @@ impl AllocationMap {
         let (total, free) = (i64::from(index.data), i64::from(free));
         let inodes = i64::from(dinodes + unlinked);
         self.totals = (self.totals.0 + total, self.totals.1 + free, self.totals.2 + inodes);
-        let rebuilt = vec![0; on_disk.len()];
+        let rebuilt = StateMap::new(index.data);
         self.groups.push(GroupBitmaps { index, generation: header.generation, on_disk, rebuilt });
         Ok(faults.list())
     }
@@ -80,8 +82,7 @@ impl AllocationMap {
 
     /// The on-disk state of a data block.
     pub fn state(&self, at: u64) -> Option<BlockState> {
-        self.locate(at)
-            .map(|(group_index, slot)| resource_group::state(&self.groups[group_index].on_disk, slot))
+        self.locate(at).map(|(group_index, slot)| self.groups[group_index].on_disk.get(slot))
     }
 
     /// The next inode generation of the group that contains the block.
@@ -93,10 +94,10 @@ impl AllocationMap {
     pub fn mark(&mut self, at: u64, state: BlockState) -> MarkResult {
         let Some((group_index, slot)) = self.locate(at) else { return MarkResult::Outside };
         let rebuilt = &mut self.groups[group_index].rebuilt;
-        if resource_group::state(rebuilt, slot) != BlockState::Free {
+        if rebuilt.get(slot) != BlockState::Free {
             return MarkResult::Duplicate;
         }
-        resource_group::set_state(rebuilt, slot, state);
+        rebuilt.set(slot, state);
         MarkResult::New
     }
 
@@ -104,18 +105,9 @@ impl AllocationMap {
     pub fn unreached(&self) -> Vec<u64> {
         let mut all = Vec::new();
         for group in &self.groups {
-            let bytes = group.on_disk.iter().zip(&group.rebuilt).enumerate();
-            for (byte, _) in
-                bytes.filter(|(_, (on_disk, rebuilt))| **on_disk & 0xaa != 0 && on_disk != rebuilt)
-            {
-                for slot in byte as u32 * 4..(byte as u32 * 4 + 4).min(group.index.data) {
-                    let on_disk = resource_group::state(&group.on_disk, slot);
-                    let is_inode = matches!(on_disk, BlockState::Dinode | BlockState::Unlinked);
-                    if is_inode && resource_group::state(&group.rebuilt, slot) == BlockState::Free {
-                        all.push(group.index.data0 + u64::from(slot));
-                    }
-                }
-            }
+            let inodes = group.on_disk.find(0, &[BlockState::Dinode, BlockState::Unlinked]);
+            let unreached = inodes.filter(|slot| group.rebuilt.get(*slot) == BlockState::Free);
+            all.extend(unreached.map(|slot| group.index.data0 + u64::from(slot)));
         }
         all
     }
@@ -123,8 +115,7 @@ impl AllocationMap {
     /// The differences between the on-disk and rebuilt bitmaps.
     pub fn differences(&self) -> impl Iterator<Item = FieldFault> {
         let differing = |group: &'_ GroupBitmaps, slot: u32| {
-            let (on_disk, rebuilt) =
-                (resource_group::state(&group.on_disk, slot), resource_group::state(&group.rebuilt, slot));
+            let (on_disk, rebuilt) = (group.on_disk.get(slot), group.rebuilt.get(slot));
             let mut faults = BlockFaults::of(group.index.data0 + u64::from(slot));
             faults.rule("the state in the bitmap", on_disk as u64, on_disk == rebuilt, || {
                 let reason = match rebuilt {
@@ -138,12 +129,7 @@ impl AllocationMap {
             faults.list()
         };
         self.groups.iter().flat_map(move |group| {
-            let bytes = group.on_disk.iter().zip(&group.rebuilt).enumerate();
-            let bytes =
-                bytes.filter(|(_, (on_disk, rebuilt))| on_disk != rebuilt).map(|(byte, _)| byte as u32 * 4);
-            bytes.flat_map(move |first| {
-                (first..(first + 4).min(group.index.data)).flat_map(move |slot| differing(group, slot))
-            })
+            group.on_disk.differences(&group.rebuilt).flat_map(move |slot| differing(group, slot))
         })
     }
 }

@@ -4,7 +4,7 @@
 //!   superblock ─▶ resource groups and their bitmaps ─▶ linked inodes ─▶ unlinked inodes ─▶ bitmaps, totals, journals
 //! ```
 //!
-//! The check is read-only. It needs memory for two copies of the bitmaps and one record per inode. A journal that needs replay is
+//! The check is read-only. It needs memory for two compressed copies of the bitmaps and one record per inode. A journal that needs replay is
 //! itself a fault, and may cause other faults. To check the state after recovery, replay the journal first. If the disk must not
 //! change, replay the journal on a [`gfs2_ondisk::Overlay`].
 //!

@@ -74,6 +74,7 @@ pub struct MountRequest {
     pub commit: Option<u32>,
     pub statfs_quantum: Option<u32>,
     pub quota_quantum: Option<u32>,
+    pub cache_mb: Option<u32>,
     /// `context`, `fscontext`, `defcontext` and `rootcontext`, by name.
     pub selinux: BTreeMap<String, String>,
     /// The [`pid_namespace`] of mount.gfs2. Older versions do not send it.

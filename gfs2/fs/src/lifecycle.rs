@@ -139,6 +139,7 @@ fn settings(options: &MountRequest, node: Option<base::NodeId>) -> NodeOptions {
         commit,
         statfs_quantum,
         quota_quantum,
+        cache_mb,
     } = *options;
     let defaults = NodeOptions::default();
     let seconds = |configured: Option<u32>, default| {
@@ -161,6 +162,9 @@ fn settings(options: &MountRequest, node: Option<base::NodeId>) -> NodeOptions {
         commit: seconds(commit.filter(|seconds| *seconds > 0), defaults.commit),
         statfs_quantum: seconds(statfs_quantum, defaults.statfs_quantum),
         quota_quantum: seconds(quota_quantum, defaults.quota_quantum),
+        cached_bytes: cache_mb.map_or(defaults.cached_bytes, |mib| (mib as usize) << 20),
+        glocks: cache_mb
+            .map_or(defaults.glocks, |mib| defaults.glocks * mib as usize / (defaults.cached_bytes >> 20)),
         ..defaults
     }
 }
@@ -476,6 +480,7 @@ impl MountHandle {
         drop(registrations);
         let (device, error) = (self.state().device.take(), closed.err().filter(|_| !was_withdrawn));
         drop(device);
+        crate::sys::release_free_memory();
         tracing::info!(device = %self.options.device, "GFS2: unmounted");
         self.state().phase = MountPhase::Closed(error);
         self.closed.notify_all();

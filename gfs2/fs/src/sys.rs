@@ -50,3 +50,12 @@ pub fn spawn_with_private_descriptors<T: Copy + Send + 'static>(
     })?;
     unshared.recv().map_err(io::Error::other)?.map(drop)
 }
+
+/// Returns the allocator's free pages to the kernel. glibc otherwise keeps all that lie below a live allocation.
+pub fn release_free_memory() {
+    #[cfg(target_env = "gnu")]
+    // SAFETY: the call is thread-safe, and touches only free memory.
+    unsafe {
+        libc::malloc_trim(0);
+    }
+}

@@ -82,7 +82,8 @@ pub(crate) struct ReferencedInode {
 
 #[derive(Debug, Default)]
 pub(crate) struct InodeTable {
-    pub referenced: BTreeMap<FileId, ReferencedInode>,
+    /// Boxed, because ascending keys leave the tree's nodes half empty.
+    pub referenced: BTreeMap<FileId, Box<ReferencedInode>>,
     /// Page invalidations in flight, by number, each with its file.
     pub invalidations: BTreeMap<u64, FileId>,
     /// Size notifications in flight, by number, with their outcome once it is known.
@@ -110,7 +111,7 @@ impl Node {
         file: FileId,
         change: impl FnOnce(&mut ReferencedInode) -> T,
     ) -> Option<T> {
-        self.files.borrow_mut().referenced.get_mut(&file).map(change)
+        self.files.borrow_mut().referenced.get_mut(&file).map(|state| change(state))
     }
 
     pub(crate) fn files_where(&self, is_wanted: impl Fn(&ReferencedInode) -> bool) -> Vec<FileId> {
@@ -155,7 +156,7 @@ impl Node {
             let mut state =
                 ReferencedInode { size: KernelSize::new(inode.size), ..ReferencedInode::default() };
             state.access.set(&inode);
-            state
+            Box::new(state)
         });
         if inode.has(DinodeFlags::TRUNCATING) && state.checked != Some(era) && !self.is_read_only.get() {
             self.resume_truncate(file);

@@ -37,7 +37,7 @@ impl Node {
         self.files
             .borrow_mut()
             .referenced
-            .insert(self.root(), ReferencedInode { lookups: 1, ..ReferencedInode::default() });
+            .insert(self.root(), Box::new(ReferencedInode { lookups: 1, ..ReferencedInode::default() }));
         if self.is_shared() {
             self.check_lockspace_uuid().await?;
         }

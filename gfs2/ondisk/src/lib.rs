@@ -30,6 +30,7 @@ mod header;
 pub mod log;
 mod record;
 pub mod resource_group;
+pub mod state_map;
 mod superblock;
 mod system;
 #[cfg(test)]

@@ -2,7 +2,8 @@
 
 use std::ops::Range;
 
-use gfs2_ondisk::resource_group::{self, BlockState, Index};
+use gfs2_ondisk::resource_group::{BlockState, Index};
+use gfs2_ondisk::state_map::StateMap;
 
 use crate::RepairError;
 
@@ -15,9 +16,9 @@ pub struct GroupBitmaps {
     pub allows_allocation: bool,
     /// Blocks whose bitmap block is lost. They count as free in `on_disk`.
     pub unknown: Vec<Range<u64>>,
-    pub on_disk: Vec<u8>,
-    pub claimed: Vec<u8>,
-    pub in_use: Vec<u8>,
+    pub on_disk: StateMap,
+    pub claimed: StateMap,
+    pub in_use: StateMap,
 }
 
 #[derive(Default)]
@@ -54,46 +55,41 @@ impl AllocationMap {
     }
 
     pub fn on_disk_state(&self, at: u64) -> Option<BlockState> {
-        self.locate(at).map(|(number, slot)| resource_group::state(&self.groups[number].on_disk, slot))
+        self.locate(at).map(|(number, slot)| self.groups[number].on_disk.get(slot))
     }
 
     pub fn is_claimed(&self, at: u64) -> bool {
-        self.locate(at).is_some_and(|(number, slot)| {
-            resource_group::state(&self.groups[number].claimed, slot) != BlockState::Free
-        })
+        self.locate(at)
+            .is_some_and(|(number, slot)| self.groups[number].claimed.get(slot) != BlockState::Free)
     }
 
     pub fn is_in_use(&self, at: u64) -> bool {
-        self.locate(at).is_some_and(|(number, slot)| {
-            resource_group::state(&self.groups[number].in_use, slot) != BlockState::Free
-        })
+        self.locate(at).is_some_and(|(number, slot)| self.groups[number].in_use.get(slot) != BlockState::Free)
     }
 
     /// Claims a block. Returns whether this is its first claim.
     pub fn claim(&mut self, at: u64) -> bool {
         let Some((number, slot)) = self.locate(at) else { return true };
         let claimed = &mut self.groups[number].claimed;
-        let is_new = resource_group::state(claimed, slot) == BlockState::Free;
-        resource_group::set_state(claimed, slot, BlockState::Used);
+        let is_new = claimed.get(slot) == BlockState::Free;
+        claimed.set(slot, BlockState::Used);
         is_new
     }
 
     pub fn mark_in_use(&mut self, at: u64, state: BlockState) {
         if let Some((number, slot)) = self.locate(at) {
-            resource_group::set_state(&mut self.groups[number].in_use, slot, state);
+            self.groups[number].in_use.set(slot, state);
         }
     }
 
     /// The unclaimed blocks of a group whose on-disk state is one of `states`.
     pub fn unclaimed(&self, number: usize, states: &[BlockState]) -> Vec<u64> {
         let GroupBitmaps { index, on_disk, claimed, .. } = &self.groups[number];
-        let bytes = (0u32..).zip(on_disk).filter(|(_, byte)| **byte != 0);
-        let slots = bytes.flat_map(|(byte, _)| byte * 4..(byte * 4 + 4).min(index.data));
-        let is_match = |slot: &u32| {
-            states.contains(&resource_group::state(on_disk, *slot))
-                && resource_group::state(claimed, *slot) == BlockState::Free
-        };
-        slots.filter(is_match).map(|slot| index.data0 + u64::from(slot)).collect()
+        on_disk
+            .find(0, states)
+            .filter(|slot| claimed.get(*slot) == BlockState::Free)
+            .map(|slot| index.data0 + u64::from(slot))
+            .collect()
     }
 
     /// Allocates `count` unclaimed blocks, or none at all. Prefers blocks that the on-disk bitmap marks as free.
@@ -108,20 +104,20 @@ impl AllocationMap {
                     continue;
                 }
                 for (number, slot) in taken.iter().filter_map(|at| self.locate(*at)).collect::<Vec<_>>() {
-                    resource_group::set_state(&mut self.groups[number].claimed, slot, BlockState::Free);
+                    self.groups[number].claimed.set(slot, BlockState::Free);
                 }
                 self.cursor = before;
                 return Err(RepairError::Full(count));
             };
-            let Some(slot) = resource_group::find_free(&group.claimed, from, group.index.data)
-                .filter(|_| group.allows_allocation)
+            let Some(slot) =
+                group.claimed.find(from, &[BlockState::Free]).next().filter(|_| group.allows_allocation)
             else {
                 self.cursor = (round, number + 1, 0);
                 continue;
             };
             self.cursor.2 = slot + 1;
-            if round > 0 || resource_group::state(&group.on_disk, slot) == BlockState::Free {
-                resource_group::set_state(&mut group.claimed, slot, BlockState::Used);
+            if round > 0 || group.on_disk.get(slot) == BlockState::Free {
+                group.claimed.set(slot, BlockState::Used);
                 taken.push(group.index.data0 + u64::from(slot));
             }
         }

@@ -39,9 +39,7 @@ struct ReferenceScan {
 
 impl RepairRun<'_> {
     pub fn scan_references(&mut self) -> RepairResult {
-        let inodes = |group: &crate::allocation_map::GroupBitmaps| {
-            gfs2_ondisk::resource_group::count(&group.on_disk, group.index.data)[3] as usize
-        };
+        let inodes = |group: &crate::allocation_map::GroupBitmaps| group.on_disk.count()[3] as usize;
         let mut scan =
             ReferenceScan { expected: self.map.groups.iter().map(inodes).sum(), ..ReferenceScan::default() };
         for top in [self.superblock.master, self.superblock.root] {

@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 
 use gfs2_ondisk::resource_group::{self, Group, Index, NO_ALLOCATION};
+use gfs2_ondisk::state_map::StateMap;
 use gfs2_ondisk::{Dinode, Geometry, MetaType, StatfsChange};
 
 use crate::allocation_map::GroupBitmaps;
@@ -305,19 +306,17 @@ impl RepairRun<'_> {
             self.guess_groups(&mut layout, total)?;
         }
         let count = layout.0.len();
-        // Three bitmaps with two bits for each block.
-        let map_bytes = layout.data_blocks() / 4 * 3;
-        crate::run::require_memory(0, map_bytes)?;
+        // About a byte for each 100 blocks, even if they are all free.
+        crate::run::require_memory(0, layout.data_blocks() / 100)?;
         let mut groups = Vec::with_capacity(count);
         for group in layout.0.into_values() {
             self.progress(RepairPass::Groups, groups.len(), count);
             groups.push(self.read_group(group)?);
         }
-        let inodes: u64 = groups
-            .iter()
-            .map(|bitmaps| u64::from(resource_group::count(&bitmaps.on_disk, bitmaps.index.data)[3]))
-            .sum();
-        crate::run::require_memory(map_bytes, inodes * INODE_BYTES)?;
+        let inodes: u64 = groups.iter().map(|bitmaps| u64::from(bitmaps.on_disk.count()[3])).sum();
+        // The other two maps become like the first, and their vectors grow by doubling.
+        let map_bytes: u64 = groups.iter().map(|bitmaps| bitmaps.on_disk.memory_bytes()).sum();
+        crate::run::require_memory(map_bytes, 4 * map_bytes + inodes * INODE_BYTES)?;
         self.map.groups = groups;
         if count == 0 { Err(RepairError::NoFileSystem) } else { Ok(()) }
     }
@@ -349,9 +348,9 @@ impl RepairRun<'_> {
             generation: header.map(|header| header.generation),
             allows_allocation: header.is_none_or(|header| header.flags & NO_ALLOCATION == 0),
             unknown,
-            on_disk,
-            claimed: vec![0; bytes],
-            in_use: vec![0; bytes],
+            on_disk: StateMap::decode(&on_disk, index.data),
+            claimed: StateMap::new(index.data),
+            in_use: StateMap::new(index.data),
         })
     }
 }

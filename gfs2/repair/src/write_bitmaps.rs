@@ -12,12 +12,9 @@ const FLAGS_KNOWN: u32 = 0x1f;
 
 /// A fault for the first block whose bitmap state is wrong. Its message also gives the number of other such blocks.
 fn bitmap_state_fault(GroupBitmaps { index, on_disk, in_use, .. }: &GroupBitmaps) -> Option<FieldFault> {
-    let bytes = (0u32..).zip(on_disk.iter().zip(in_use)).filter(|(_, (on_disk, in_use))| on_disk != in_use);
-    let slots = bytes.flat_map(|(byte, _)| byte * 4..(byte * 4 + 4).min(index.data));
-    let mut slots =
-        slots.filter(|slot| resource_group::state(on_disk, *slot) != resource_group::state(in_use, *slot));
+    let mut slots = on_disk.differences(in_use);
     let first = slots.next()?;
-    let expected = match resource_group::state(in_use, first) {
+    let expected = match in_use.get(first) {
         BlockState::Free => "0 because the block is unreferenced",
         BlockState::Used => "1 because the block is in use",
         BlockState::Unlinked | BlockState::Dinode => "3 because the block is an inode",
@@ -30,7 +27,7 @@ fn bitmap_state_fault(GroupBitmaps { index, on_disk, in_use, .. }: &GroupBitmaps
     Some(fault(
         index.data0 + u64::from(first),
         "the state in the bitmap",
-        resource_group::state(on_disk, first) as u64,
+        on_disk.get(first) as u64,
         expected,
     ))
 }
@@ -51,7 +48,7 @@ impl RepairRun<'_> {
     /// The correct header of a group whose current header is `old`.
     fn correct_header(&self, number: usize, old: &Group) -> Group {
         let GroupBitmaps { index, generation, in_use, .. } = &self.map.groups[number];
-        let [free, _, _, dinodes] = resource_group::count(in_use, index.data);
+        let [free, _, _, dinodes] = in_use.count();
         let used = self
             .inodes
             .range(index.data0..index.end())
@@ -83,7 +80,7 @@ impl RepairRun<'_> {
                 "Rebuild the resource group's bitmap from the block references",
             )?;
         }
-        let mut bitmap_offset = 0;
+        let (mut bitmap_offset, mut bitmap) = (0, None);
         for part in 0..index.length {
             let (at, kind) =
                 (index.addr + u64::from(part), if part == 0 { MetaType::Group } else { MetaType::Bitmap });
@@ -96,8 +93,11 @@ impl RepairRun<'_> {
             }
             let length = index.bitmap_range(self.geometry, part).1.div_ceil(4) as usize;
             if is_changed || !is_present {
+                let bitmap = bitmap.get_or_insert_with(|| {
+                    self.map.groups[number].in_use.encode(index.bitmap_bytes as usize)
+                });
                 resource_group::bitmap_mut(&mut block, part == 0)[..length]
-                    .copy_from_slice(&self.map.groups[number].in_use[bitmap_offset..bitmap_offset + length]);
+                    .copy_from_slice(&bitmap[bitmap_offset..bitmap_offset + length]);
             }
             bitmap_offset += length;
             if part == 0 {

@@ -39,6 +39,7 @@ Mount a GFS2 file system. plinthd must be running. DEVICE is a file, a block dev
   quota=off|account|on    Quota mode; see also quota_quantum=SECONDS (default: 60)
   commit=SECONDS          Maximum time that changes stay only in memory (default: 5)
   statfs_quantum=SECONDS  Maximum time until df on other nodes reflects changes (default: 30)
+  cache_mb=N              Cache up to N MiB of metadata, and glocks in proportion (default: 256)
   minor=N                 Use device number 0:N; NFS file handles need the same number on all nodes
   discard                 Discard freed blocks on the device
   pagecache               In a cluster, cache files that are opened read-only

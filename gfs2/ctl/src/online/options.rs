@@ -67,6 +67,7 @@ const OPTIONS: &[(&str, OptionEffect)] = &[
     ("locktable=", Value(|o, value| store(&mut o.request.locktable, value))),
     ("hostdata=", Value(ParsedMountOptions::set_host_data)),
     ("minor=", Value(ParsedMountOptions::set_minor)),
+    ("cache_mb=", Value(ParsedMountOptions::set_cache_size)),
     ("commit=0", Warning("the interval is at least one second; use `sync` to commit every change")),
     ("commit=", Value(|o, value| store(&mut o.request.commit, value))),
     ("statfs_quantum=", Value(|o, value| store(&mut o.request.statfs_quantum, value))),
@@ -182,6 +183,12 @@ impl ParsedMountOptions {
         })
     }
 
+    fn set_cache_size(&mut self, value: &str) -> anyhow::Result<()> {
+        let mib = value.parse().ok().filter(|mib| (8..=65_536).contains(mib));
+        self.request.cache_mb = Some(mib.context("expected a number of MiB from 8 to 65536")?);
+        Ok(())
+    }
+
     fn set_minor(&mut self, value: &str) -> anyhow::Result<()> {
         store(&mut self.minor, value)?;
         let is_valid = self.minor.is_some_and(|minor| (1..=MINOR_MAX).contains(&minor));
@@ -251,6 +258,7 @@ impl ParsedMountOptions {
             commit,
             statfs_quantum,
             quota_quantum,
+            cache_mb,
             selinux,
         } = &self.request;
         let differences = [
@@ -269,6 +277,7 @@ impl ParsedMountOptions {
             ("commit", *commit != old.commit),
             ("statfs_quantum", *statfs_quantum != old.statfs_quantum),
             ("quota_quantum", *quota_quantum != old.quota_quantum),
+            ("cache_mb", *cache_mb != old.cache_mb),
             ("context", *selinux != old.selinux),
             ("minor", self.minor.is_some_and(|wanted| wanted != minor)),
         ];
@@ -282,6 +291,14 @@ mod tests {
 
     fn read(text: &str) -> anyhow::Result<ParsedMountOptions> {
         ParsedMountOptions::read(text, MountRequest::default(), false)
+    }
+
+    #[test]
+    fn cache_size_is_range_checked_and_fixed_while_mounted() {
+        let options = read("cache_mb=32").unwrap();
+        assert_eq!(options.request.cache_mb, Some(32));
+        assert_eq!(options.changed_immutable_option(&MountRequest::default(), 0), Some("cache_mb"));
+        assert!(["cache_mb=7", "cache_mb=1G", "cache_mb=65537"].iter().all(|text| read(text).is_err()));
     }
 
     #[test]
