@@ -20,6 +20,12 @@ pub struct BenchArgs {
     /// Write instead of reading. THIS DESTROYS THE DATA ON THE LUN
     #[arg(long)]
     write: bool,
+    /// With --write: make this share of the requests reads
+    #[arg(long, value_name = "PERCENT", requires = "write", value_parser = clap::value_parser!(u8).range(0..100))]
+    reads: Option<u8>,
+    /// With --write: flush after each write, as a database does, and count both as one request
+    #[arg(long, requires = "write")]
+    flush: bool,
     /// Use sequential instead of random offsets
     #[arg(long)]
     sequential: bool,
@@ -46,8 +52,14 @@ impl BenchArgs {
         let unit = sessions.open_logical_unit(&self.url)?;
         let reactor_thread = sessions.reactor_thread().context("no iSCSI session is open")?;
         let time = Duration::from_secs(self.seconds);
-        let load =
-            BenchParams { write: self.write, random: !self.sequential, block_bytes, depth: self.depth, time };
+        let load = BenchParams {
+            write_percent: if self.write { 100 - self.reads.unwrap_or(0) } else { 0 },
+            flushes: self.flush,
+            random: !self.sequential,
+            block_bytes,
+            depth: self.depth,
+            time,
+        };
         let progress = Progress::bytes(None, json);
         let measured =
             bench::run(reactor_thread, unit.device, load, |ios| progress.at(ios * u64::from(block_bytes)));

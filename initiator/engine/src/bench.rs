@@ -5,6 +5,7 @@
 //! flight.
 
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -27,8 +28,10 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 /// The parameters of a benchmark.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BenchParams {
-    /// Write instead of read. This overwrites existing data.
-    pub write: bool,
+    /// The share of requests that are writes. They overwrite existing data.
+    pub write_percent: u8,
+    /// Each write is followed by a flush, and both count as one request.
+    pub flushes: bool,
     /// Use random offsets instead of sequential ones.
     pub random: bool,
     /// The size of each request in bytes.
@@ -119,6 +122,8 @@ struct BenchRunner {
     random: RefCell<SeededRandom>,
     /// The submission time of each request, indexed by its token.
     submitted_at: RefCell<Vec<Mono>>,
+    /// The writes whose flushes are in flight, by token.
+    flushing: RefCell<BTreeMap<u64, Request>>,
     in_flight: Cell<u32>,
     results: RefCell<BenchResult>,
     count: Arc<AtomicU64>,
@@ -153,6 +158,7 @@ impl BenchRunner {
             next_block: Cell::new(0),
             random: RefCell::new(SeededRandom::new(started_at.as_nanos())),
             submitted_at: RefCell::new(vec![started_at; params.depth as usize]),
+            flushing: RefCell::default(),
             in_flight: Cell::new(params.depth),
             results: RefCell::default(),
             count,
@@ -160,14 +166,11 @@ impl BenchRunner {
         });
         for token in 0..u64::from(params.depth) {
             let mut buf = ring.pool().get(params.block_bytes as usize);
-            if params.write {
+            if params.write_percent > 0 {
                 runner.random.borrow_mut().fill(&mut buf);
             }
             let bufs: Bufs = std::iter::once(buf).collect();
-            let op = if params.write { Op::Write { fua: false } } else { Op::Read };
-            let mut request = Request::new(op, 0, params.block_bytes.into());
-            request.bufs = bufs;
-            runner.submit(&runner, token, request, started_at);
+            runner.submit(&runner, token, Request::read(0, bufs), started_at);
         }
         Ok(())
     }
@@ -180,6 +183,8 @@ impl BenchRunner {
             self.next_block.set((at + 1) % self.block_count);
             at
         };
+        let writes = self.random.borrow_mut().below(100) < self.params.write_percent.into();
+        request.op = if writes { Op::Write { fua: false } } else { Op::Read };
         request.offset = block_index * u64::from(self.params.block_bytes);
         self.submitted_at.borrow_mut()[token as usize] = now;
         request.push_frame(Rc::clone(me) as Rc<dyn CompletionHandler>, token);
@@ -189,9 +194,20 @@ impl BenchRunner {
 
 impl CompletionHandler for BenchRunner {
     fn complete(&self, token: u64, request: Request) {
+        if self.params.flushes
+            && matches!((request.op, request.result), (Op::Write { .. }, Ok(())))
+            && let Some(me) = self.me.upgrade()
+        {
+            self.flushing.borrow_mut().insert(token, request);
+            let mut flush = Request::flush();
+            flush.push_frame(me, token);
+            return self.channel.submit(flush);
+        }
+        let (result, request) =
+            (request.result, self.flushing.borrow_mut().remove(&token).unwrap_or(request));
         let now = clock::now();
         let mut results = self.results.borrow_mut();
-        match request.result {
+        match result {
             Ok(()) => {
                 results.latency.record(now.since(self.submitted_at.borrow()[token as usize]));
                 results.ios += 1;
@@ -226,14 +242,15 @@ mod tests {
         let reactor_thread = ReactorThread::start("bench").unwrap();
         let device = Arc::new(MemoryDevice::new(1 << 20, 512));
         let time = Duration::from_millis(50);
-        for (write, random) in [(false, true), (true, false)] {
-            let params = BenchParams { write, random, block_bytes: 4096, depth: 8, time };
+        for (write_percent, flushes, random) in [(0, false, true), (100, false, false), (30, true, true)] {
+            let params = BenchParams { write_percent, flushes, random, block_bytes: 4096, depth: 8, time };
             let results = run(&reactor_thread, device.clone(), params, |_| {}).unwrap();
             assert!(results.ios >= 8 && results.error.is_none(), "{results:?}");
             assert_eq!(results.latency.count(), results.ios);
             assert!(results.elapsed >= time && results.iops() > 0.0);
         }
-        let params = BenchParams { write: false, random: true, block_bytes: 1000, depth: 1, time };
+        let params =
+            BenchParams { write_percent: 0, flushes: false, random: true, block_bytes: 1000, depth: 1, time };
         assert_eq!(
             run(&reactor_thread, device.clone(), params, |_| {}).unwrap_err().kind,
             IoErrorKind::Misaligned

@@ -104,6 +104,7 @@ pub const CASES: &[BenchCase] = &[
     BenchCase { zero_copy: true, ..reads("tmpfs-read-256k-zero-copy", Tmpfs, 1, LARGE_IO_BYTES, 8) },
     writes("tmpfs-write-4k-8x32", Tmpfs, 8, SMALL_IO_BYTES, 32),
     reads("direct-read-4k-qd32", Direct, 1, SMALL_IO_BYTES, 32),
+    reads("direct-read-4k-qd1", Direct, 1, SMALL_IO_BYTES, 1),
     reads("direct-read-256k", Direct, 1, LARGE_IO_BYTES, 8),
     BenchCase {
         pattern: IoPattern { write: false, random: true, bytes: LARGE_IO_BYTES, depth: 8 },
