@@ -21,7 +21,7 @@ pub struct BenchArgs {
     #[arg(long)]
     write: bool,
     /// With --write: make this share of the requests reads
-    #[arg(long, value_name = "PERCENT", requires = "write", value_parser = clap::value_parser!(u8).range(0..100))]
+    #[arg(long, value_name = "PERCENT", requires = "write", value_parser = clap::value_parser!(u8).range(0..=99))]
     reads: Option<u8>,
     /// With --write: flush after each write, as a database does, and count both as one request
     #[arg(long, requires = "write")]

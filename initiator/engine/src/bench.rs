@@ -165,10 +165,7 @@ impl BenchRunner {
             reply_tx,
         });
         for token in 0..u64::from(params.depth) {
-            let mut buf = ring.pool().get(params.block_bytes as usize);
-            if params.write_percent > 0 {
-                runner.random.borrow_mut().fill(&mut buf);
-            }
+            let buf = ring.pool().get(params.block_bytes as usize);
             let bufs: Bufs = std::iter::once(buf).collect();
             runner.submit(&runner, token, Request::read(0, bufs), started_at);
         }
@@ -184,6 +181,10 @@ impl BenchRunner {
             at
         };
         let writes = self.random.borrow_mut().below(100) < self.params.write_percent.into();
+        if writes && request.op == Op::Read {
+            // The buffer is new or holds what was read, which a target might compress or deduplicate.
+            request.bufs.iter_mut().for_each(|buf| self.random.borrow_mut().fill(buf));
+        }
         request.op = if writes { Op::Write { fua: false } } else { Op::Read };
         request.offset = block_index * u64::from(self.params.block_bytes);
         self.submitted_at.borrow_mut()[token as usize] = now;

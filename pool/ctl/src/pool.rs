@@ -285,7 +285,8 @@ impl<'t> PoolCommands<'_, '_, 't> {
     }
 
     fn export(&mut self, name: &str) -> Result<()> {
-        if let Some(pool) = self.session.client.definition(name)? {
+        let definition = self.session.client.definition(name)?;
+        if let Some(pool) = &definition {
             ensure!(
                 !pool.kind.is_clustered(),
                 "pool {name} is a cluster service; stop it with `pcs resource disable {name}`"
@@ -293,7 +294,10 @@ impl<'t> PoolCommands<'_, '_, 't> {
             self.session.confirm(&format!("Stop serving pool {name}, and disconnect its hosts?"))?;
         }
         let outcome = self.manage(name, DiskAction::Forget)?;
-        self.session.show(&outcome, |_| format!("This host does not serve pool {name} any more. Its checksums stay here; another host computes new ones."))
+        self.session.show(&outcome, |_| match definition {
+            Some(_) => format!("This host does not serve pool {name} any more. Its checksums stay here; another host computes new ones."),
+            None => format!("This host has no pool named {name}; see `plinth pool list`."),
+        })
     }
 
     fn delete(&mut self, name: &str) -> Result<()> {

@@ -232,6 +232,10 @@ impl PoolManager {
             return Ok(false);
         }
         self.stop_worker(name, COMMAND_TIMEOUT)?;
-        self.start_worker(worker.config.clone())?.wait_until_online(COMMAND_TIMEOUT).map(|_| true)
+        let online = self.start_worker(worker.config.clone())?.wait_until_online(COMMAND_TIMEOUT);
+        let state = if enabled { "on" } else { "off" };
+        online
+            .map(|_| true)
+            .map_err(|error| error.kind.error(format!("checksums are now {state}, but {error}")))
     }
 }

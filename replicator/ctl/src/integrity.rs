@@ -203,5 +203,12 @@ fn describe_disk(disk: &DiskStatus) -> String {
     } else {
         ""
     };
-    format!("{scrub}; {} bad blocks found, {} repaired{in_doubt}", disk.bad_blocks, disk.repaired_blocks)
+    let saved = match disk.saved_blocks {
+        0 => String::new(),
+        count => format!("; {count} blocks from before a resync are in {}/*.overwritten", scrub::DIRECTORY),
+    };
+    format!(
+        "{scrub}; {} bad blocks found, {} repaired{in_doubt}{saved}",
+        disk.bad_blocks, disk.repaired_blocks
+    )
 }

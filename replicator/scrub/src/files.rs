@@ -87,6 +87,7 @@ pub struct ChecksumStore {
     /// The disk, with verified reads.
     pub device: ChecksumDevice,
     pub(crate) header: Header,
+    pub(crate) saved_blocks: u64,
     file: File,
     files: ChecksumFiles,
 }
@@ -247,10 +248,12 @@ impl ChecksumFiles {
         let mut store = ChecksumStore {
             device: ChecksumDevice::load(devices, data_bytes, CACHED_PAGES, read),
             header,
+            saved_blocks: 0,
             file,
             files: self.clone(),
         };
         store.schedule_new_space();
+        store.count_saved_blocks();
         store.save_header().and_then(|()| store.save_header()).map(|()| store)
     }
 
@@ -276,14 +279,23 @@ impl ChecksumStore {
         }
     }
 
+    fn saved_blocks_directory(&self) -> PathBuf {
+        self.files.path.with_extension("overwritten")
+    }
+
+    pub(crate) fn count_saved_blocks(&mut self) {
+        self.saved_blocks =
+            std::fs::read_dir(self.saved_blocks_directory()).map_or(0, Iterator::count) as u64;
+    }
+
     /// Writes each block that a resync has preserved to a file of its own, as raw data.
-    pub(crate) fn save_preserved(&self) -> io::Result<()> {
+    pub(crate) fn save_preserved(&mut self) -> io::Result<()> {
         let blocks =
             Vec::from_iter(std::iter::from_fn(|| self.device.take_preserved()).take(PRESERVED_BLOCKS_MAX));
         if blocks.is_empty() {
             return Ok(());
         }
-        let (directory, time) = (self.files.path.with_extension("overwritten"), unix_time());
+        let (directory, time) = (self.saved_blocks_directory(), unix_time());
         state::make_dir(&directory)?;
         let space = rustix::fs::fstatvfs(&self.file)?;
         let free_blocks =
@@ -296,6 +308,7 @@ impl ChecksumStore {
             file.write_all_at(data, 0).and_then(|()| file.sync_data())?;
         }
         File::open(&directory)?.sync_all()?;
+        self.count_saved_blocks();
         tracing::warn!(directory = %directory.display(), saved, without_space = blocks.len() - saved, "a resync brought blocks that the peer could not verify after a crash; saved their previous contents");
         Ok(())
     }

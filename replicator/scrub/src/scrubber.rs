@@ -154,6 +154,7 @@ impl ChecksumStore {
             bad_blocks: header.detected.get(),
             recent_bad_blocks: header.detected.get().saturating_sub(header.detected_when_clean.get()),
             repaired_blocks: header.repaired.get(),
+            saved_blocks: self.saved_blocks,
             has_unresolved_blocks: self.device.next_unresolved(0).is_some(),
             ..DiskStatus::default()
         }
@@ -202,6 +203,7 @@ impl Thread<'_> {
                 header.scrub_round != saved.scrub_round || header.scrub_finished != saved.scrub_finished;
             if is_milestone || last_checkpoint.elapsed() >= CHECKPOINT_INTERVAL {
                 self.checkpoint(header != saved);
+                self.store.count_saved_blocks();
                 (saved, last_checkpoint) = (self.store.header, Instant::now());
             }
             self.handle.sleep(pause);

@@ -47,6 +47,8 @@ pub struct DiskStatus {
     pub damaged_bytes: u64,
     /// Whether some blocks have yet to be checked or repaired after a crash or an error.
     pub has_unresolved_blocks: bool,
+    /// The blocks that were saved because a resync replaced them with unverified data.
+    pub saved_blocks: u64,
     /// Why the checksums cannot be stored, or the disk cannot be scrubbed.
     pub error: Option<String>,
 }

@@ -52,7 +52,7 @@ fn offline_pool_with_known_damage_is_exported_only_without_checksums() {
     std::fs::remove_file(&pool.disk).unwrap();
     pool.rig.start(&[]);
     pool.refuses("pool export tank --yes", "offline and has corrupt blocks");
-    pool.rig.try_run(&words("pool integrity disable tank --yes"));
+    pool.refuses("pool integrity disable tank --yes", "checksums are now off, but");
     pool.run("pool export tank --yes");
 }
 

@@ -133,9 +133,11 @@ impl Planner<'_> {
                     MirrorSettings::Incoming(settings.clone()),
                 )?
             }
-            MirrorEdit::Promote if catalog.mirror(name)?.role == MirrorRole::HandingBack => {
+            MirrorEdit::Promote | MirrorEdit::Delete
+                if catalog.mirror(name).is_ok_and(|mirror| mirror.role == MirrorRole::HandingBack) =>
+            {
                 return Err(ErrorKind::Refused.error(format!(
-                    "mirror {name} is handing its volumes back, so the other site can become writable at any time; finish with `plinth mirror failback` there, or use --force if that site is powered off or destroyed"
+                    "mirror {name} is handing its volumes back, so the other site can become writable at any time; finish with `plinth mirror failback` there, or run `plinth mirror promote --force` if that site is powered off or destroyed"
                 )));
             }
             MirrorEdit::Promote | MirrorEdit::ForcePromote => self.promoted(name)?,

@@ -157,7 +157,9 @@ impl Simulation {
                 && matches!(request, TransferRequest::Read)
                 && self.random.one_in(4)
             {
-                assert!(site.edit(&Edit::Mirror("m".into(), MirrorEdit::Promote)).is_err());
+                for edit in [MirrorEdit::Promote, MirrorEdit::Delete] {
+                    assert!(site.edit(&Edit::Mirror("m".into(), edit)).is_err());
+                }
                 site.edit_mirror(MirrorEdit::ForcePromote);
                 site.set_mapped(true).unwrap();
             }

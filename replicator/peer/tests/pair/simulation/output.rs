@@ -2,7 +2,9 @@
 
 use plinth_replicator_peer::sync_decision::{SyncDecision, SyncVerdict};
 use plinth_replicator_peer::{DisconnectReason, EngineAction, VolumeEvent};
-use replicator_wire::{BlockId, DataPacket, Frame, MetaPacket, PacketHead, SocketKind, WireFormat};
+use replicator_wire::{
+    BlockId, DataPacket, DiskState, Frame, MetaPacket, PacketHead, SocketKind, WireFormat,
+};
 use world::RandomExt;
 
 use super::{PairSimulation, SimEvent, SimPacket, trace_event, us};
@@ -28,8 +30,10 @@ impl PairSimulation {
             EngineAction::Finish { request, result, .. } => self.finish(node, request, result),
             EngineAction::Disconnect(reason) => {
                 trace_event!(self, "{node} hangs up: {reason:?}");
-                self.disconnected_gracefully = reason == DisconnectReason::Requested;
-                if !self.disconnected_gracefully {
+                // A diskless node cannot outdate itself, so it may leave without consent.
+                self.disconnected_gracefully =
+                    reason == DisconnectReason::Requested && self.state(node).disk >= DiskState::Inconsistent;
+                if reason != DisconnectReason::Requested {
                     self.refused.push(reason);
                 }
                 self.drop_connection();
