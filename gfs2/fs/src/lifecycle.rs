@@ -165,7 +165,6 @@ fn settings(options: &MountRequest, node: Option<base::NodeId>) -> NodeOptions {
         cached_bytes: cache_mb.map_or(defaults.cached_bytes, |mib| (mib as usize) << 20),
         glocks: cache_mb
             .map_or(defaults.glocks, |mib| defaults.glocks * mib as usize / (defaults.cached_bytes >> 20)),
-        ..defaults
     }
 }
 

@@ -58,7 +58,7 @@ impl PoolDisk {
         loop {
             match PoolDisk::open_local(host, path) {
                 Err(error) if error.kind == ErrorKind::Unavailable && started.elapsed() < RELEASE_TIMEOUT => {
-                    std::thread::sleep(RELEASE_POLL_INTERVAL)
+                    std::thread::sleep(RELEASE_POLL_INTERVAL);
                 }
                 result => return result,
             }

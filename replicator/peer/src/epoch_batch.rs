@@ -57,7 +57,7 @@ impl EpochBatch {
     pub fn adapt(&mut self, oldest: WriteEpoch, now: Mono) {
         match self.timed.take_if(|(epoch, _)| *epoch < oldest).map(|(_, closed_at)| now.since(closed_at)) {
             Some(time) if time < FLUSH_TIME_TARGET / 2 => {
-                self.doublings = DOUBLINGS_MAX.min(self.doublings + 1)
+                self.doublings = DOUBLINGS_MAX.min(self.doublings + 1);
             }
             Some(time) if time > FLUSH_TIME_TARGET * 2 => self.doublings = self.doublings.saturating_sub(1),
             _ => {}
