@@ -366,7 +366,7 @@ mod tests {
             let value = if name == "hostdata=" {
                 "jid=7"
             } else if name.ends_with('=') {
-                "7"
+                "9"
             } else {
                 ""
             };
