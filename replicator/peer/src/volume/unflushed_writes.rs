@@ -35,7 +35,8 @@ impl ReplicatedVolume {
             }
         }
         let needs_slots = self.waiters.has_log_waiters()
-            && self.disk.as_ref().is_some_and(|disk| disk.metadata.log().is_half_used());
+            && (!self.batches_epochs(env)
+                || self.disk.as_ref().is_some_and(|disk| disk.metadata.log().is_half_used()));
         if let Some(epoch) = self.unflushed.oldest_epoch()
             && (needs_slots || !self.batches_epochs(env))
             && let Some(link) = env.link.as_mut()
