@@ -276,9 +276,13 @@ fn reads_return_written_data_across_snapshots_discards_and_crashes() {
 }
 
 #[test]
-fn commit_needs_the_flushes_of_both_devices() {
-    let mutations: [fn(&SimHost); 2] =
-        [|host| host.data.lie_on_flush(true), |host| host.metadata.lie_on_flush(true)];
+fn skipped_flushes_skipped_zeroing_and_stale_fast_reads_are_detected() {
+    let mutations: [fn(&SimHost); 4] = [
+        |host| host.data.lie_on_flush(true),
+        |host| host.metadata.lie_on_flush(true),
+        |host| host.data.lie_on_zeroing(),
+        |host| host.data.lie_on_fast_reads(),
+    ];
     for mutation in mutations {
         assert!((0..12).any(|seed| world::seeds::catch_panic(|| simulate(seed, mutation)).is_err()));
     }

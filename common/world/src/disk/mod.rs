@@ -159,6 +159,23 @@ impl FaultDevice {
         self.0.lock().lie_on_flush = lie;
     }
 
+    /// Skips large writes of zeroes to holes. They change no content, but take most of a simulated resync's CPU time.
+    #[must_use]
+    pub fn without_redundant_writes(self) -> Self {
+        self.0.lock().skips_redundant_writes = true;
+        self
+    }
+
+    /// Acknowledges requests to write zeroes without performing them.
+    pub fn lie_on_zeroing(&self) {
+        self.0.lock().lie_on_zeroing = true;
+    }
+
+    /// Makes fast reads miss the unflushed writes.
+    pub fn lie_on_fast_reads(&self) {
+        self.0.lock().lie_on_fast_reads = true;
+    }
+
     /// Makes [`Channel::read_now`] succeed, as if everything were in the page cache.
     #[must_use]
     pub fn with_fast_reads(self) -> Self {
@@ -300,7 +317,9 @@ impl Channel for FaultChannel {
     fn read_now(&self, offset: u64, len: u32, _: bool) -> Option<block::FastRead> {
         let has_fast_reads = self.device.0.lock().has_fast_reads;
         let mut data = has_fast_reads.then(|| block::Buf::zeroed(len as usize))?;
-        self.device.visible(offset, &mut data);
+        let read =
+            if self.device.0.lock().lie_on_fast_reads { FaultDevice::medium } else { FaultDevice::visible };
+        read(&self.device, offset, &mut data);
         Some(block::FastRead::Bytes(data))
     }
 

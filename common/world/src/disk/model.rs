@@ -23,12 +23,15 @@ use super::config::{
     CrashPolicy, CrashReport, DiscardEffect, Fault, FaultConfig, FaultEffect, FaultId, FaultScope, HeldOp,
     OpId, TearGranularity, Timing,
 };
-use block::{Extent, IoError, IoErrorKind, Op, SparseBytes};
+use block::{Extent, ExtentState, IoError, IoErrorKind, Op, SparseBytes};
 
 /// The maximum number of cached versions of a block. Beyond it, the oldest is written to the medium.
 const VERSIONS_MAX: usize = 16;
 /// The maximum number of cached blocks. Beyond it, the whole cache is written to the medium.
 const CACHED_BLOCKS_MAX: usize = 256 * 1024;
+/// The unit in which redundant writes are skipped.
+const REDUNDANT_BYTES: u64 = 32 << 10;
+static ZEROES: [u8; REDUNDANT_BYTES as usize] = [0; _];
 
 /// A block's content in the cache.
 #[derive(Debug, Clone)]
@@ -103,7 +106,10 @@ pub(super) struct DiskModel {
     faults: BTreeMap<FaultId, Fault>,
     pub(super) is_unplugged: bool,
     pub(super) has_fast_reads: bool,
+    pub(super) skips_redundant_writes: bool,
     pub(super) lie_on_flush: bool,
+    pub(super) lie_on_zeroing: bool,
+    pub(super) lie_on_fast_reads: bool,
     /// The last failure to persist data, until it is queried.
     pub(super) writeback_error: Option<IoError>,
     /// The open channels, with the results that they have not fetched yet.
@@ -127,7 +133,10 @@ impl DiskModel {
             faults: BTreeMap::new(),
             is_unplugged: false,
             has_fast_reads: false,
+            skips_redundant_writes: false,
             lie_on_flush: false,
+            lie_on_zeroing: false,
+            lie_on_fast_reads: false,
             writeback_error: None,
             outbox: BTreeMap::new(),
             next_channel: 0,
@@ -367,6 +376,7 @@ impl DiskModel {
                     let data = corrupted.as_ref().unwrap_or(&p.data);
                     seq = self.write_to_cache(id, from, to - from, Some((data, early as usize)));
                 }
+                _ if self.lie_on_zeroing => {}
                 _ => seq = self.write_to_cache(id, from, to - from, None),
             }
         }
@@ -404,6 +414,26 @@ impl DiskModel {
     /// Writes to the cache, and returns the sequence number of the new versions.
     fn write_to_cache(&mut self, op: OpId, offset: u64, len: u64, data: Option<(&Arc<[u8]>, usize)>) -> u64 {
         self.seq += 1;
+        if !self.skips_redundant_writes || len < REDUNDANT_BYTES {
+            self.add_versions(op, offset, len, data);
+            return self.seq;
+        }
+        let block = self.block_bytes();
+        for start in (offset..offset + len).step_by(REDUNDANT_BYTES as usize) {
+            let len = REDUNDANT_BYTES.min(offset + len - start);
+            let data = data.map(|(bytes, at)| (bytes, at + (start - offset) as usize));
+            let is_redundant = data
+                .is_none_or(|(bytes, at)| ZEROES.starts_with(&bytes[at..at + len as usize]))
+                && self.cache.range(start / block..(start + len) / block).next().is_none()
+                && self.medium.map(start, len).iter().all(|extent| extent.state != ExtentState::Mapped);
+            if !is_redundant {
+                self.add_versions(op, start, len, data);
+            }
+        }
+        self.seq
+    }
+
+    fn add_versions(&mut self, op: OpId, offset: u64, len: u64, data: Option<(&Arc<[u8]>, usize)>) {
         let (seq, block) = (self.seq, self.block_bytes());
         match data {
             Some((bytes, at)) => self.visible.write(offset, &bytes[at..at + len as usize]),
@@ -428,7 +458,6 @@ impl DiskModel {
                 self.destage_block(b, oldest);
             }
         }
-        seq
     }
 
     /// Finds the block's newest version with a sequence number of at most `seq`, writes it to the medium, and discards the older
