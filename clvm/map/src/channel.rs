@@ -68,12 +68,9 @@ impl TargetChannel {
         self.channel.submit(request);
     }
 
-    /// Submits a flush if the device has unflushed writes. Otherwise returns the request.
-    pub fn flush(self: &Rc<Self>, mut request: Request) -> Option<Request> {
-        let Some(began) = self.flush_tracker.begin_flush() else { return Some(request) };
-        request.push_frame(Rc::clone(self) as Rc<dyn CompletionHandler>, began);
+    pub fn flush(self: &Rc<Self>, mut request: Request) {
+        request.push_frame(Rc::clone(self) as Rc<dyn CompletionHandler>, self.flush_tracker.begin_flush());
         self.channel.submit(request);
-        None
     }
 }
 

@@ -35,10 +35,9 @@ impl FlushTracker {
         self.written.load(SeqCst) > self.flushed.load(SeqCst)
     }
 
-    /// Starts a flush. Returns its start time, or `None` if there is nothing to flush.
-    pub fn begin_flush(&self) -> Option<u64> {
-        let began = self.now.fetch_add(1, SeqCst);
-        self.needs_flush().then_some(began)
+    /// Starts a flush, and returns its start time.
+    pub fn begin_flush(&self) -> u64 {
+        self.now.fetch_add(1, SeqCst)
     }
 
     /// Records that the flush that started at `began` has succeeded.
@@ -54,15 +53,12 @@ mod tests {
     #[test]
     fn flush_covers_only_writes_completed_before_it_began() {
         let tracker = FlushTracker::default();
-        tracker.record_flush(tracker.begin_flush().expect("the first flush is never skipped"));
-        assert_eq!(tracker.begin_flush(), None);
-        tracker.record_write();
-        let first = tracker.begin_flush().unwrap();
-        assert!(tracker.begin_flush().is_some(), "the first flush has not finished");
+        assert!(tracker.needs_flush());
+        let first = tracker.begin_flush();
         tracker.record_write();
         tracker.record_flush(first);
-        let second = tracker.begin_flush().unwrap();
-        tracker.record_flush(second);
-        assert!(!tracker.needs_flush() && tracker.begin_flush().is_none());
+        assert!(tracker.needs_flush());
+        tracker.record_flush(tracker.begin_flush());
+        assert!(!tracker.needs_flush());
     }
 }

@@ -16,7 +16,7 @@
 //!
 //! Invariants:
 //! - A request sees exactly one table, and no request on the old table is in flight when the new one takes effect.
-//! - A flush reaches every device that this volume has written to since that device's last flush.
+//! - A flush reaches every device of the table.
 
 mod channel;
 mod flush_tracker;

@@ -61,32 +61,22 @@ impl SplitRequest {
         }
     }
 
-    /// Flushes each device that has unflushed writes.
+    /// Flushes each device, even if this node has not written to it. An initiator may have written through another node.
     pub fn flush(view: &TableView, context: &ChannelContext, parent: Request) {
-        let due = |target: &usize| view.table.targets[*target].flush_tracker.needs_flush();
-        let targets: Vec<usize> = (0..view.table.targets.len()).filter(due).collect();
         let completions = &context.completions;
-        match targets[..] {
-            [] => completions.push(parent, Ok(())),
-            [target] => match view.target_channel(target, context) {
-                Ok(target) => {
-                    if let Some(done) = target.flush(parent) {
-                        completions.push(done, Ok(()));
-                    }
-                }
+        match view.table.targets.len() {
+            0 => completions.push(parent, Ok(())),
+            1 => match view.target_channel(0, context) {
+                Ok(target) => target.flush(parent),
                 Err(e) => completions.push(parent, Err(e)),
             },
-            _ => {
-                let split = SplitRequest::new(parent, Vec::new(), targets.len());
-                for target in targets {
+            count => {
+                let split = SplitRequest::new(parent, Vec::new(), count);
+                for target in 0..count {
                     let mut request = Request::flush();
                     request.push_frame(Rc::clone(&split) as Rc<dyn CompletionHandler>, 0);
                     match view.target_channel(target, context) {
-                        Ok(target) => {
-                            if let Some(done) = target.flush(request) {
-                                completions.push(done, Ok(()));
-                            }
-                        }
+                        Ok(target) => target.flush(request),
                         Err(e) => completions.push(request, Err(e)),
                     }
                 }

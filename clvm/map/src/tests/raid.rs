@@ -513,7 +513,6 @@ fn uncommitted_move_keeps_source_after_read_error() {
 fn failed_flush_of_last_in_sync_image_is_retried_at_next_pass() {
     each_seed(10, |seed| {
         let mut world = RaidSimulation::new(seed, build_move);
-        // A flush reaches the source only if the source has unflushed writes.
         world.resync_worker.halt();
         assert_eq!(world.run(Request::write(0, bufs(&[7; 512], &[]), false)), Ok(()));
         let fault = Fault::whole_device(FaultScope::Flushes, FaultEffect::Fail(IoErrorKind::Medium));

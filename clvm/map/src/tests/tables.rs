@@ -382,3 +382,23 @@ fn idle_channel_releases_disk_removed_from_table() {
     user.poll();
     assert_eq!(old_weak.strong_count(), 0);
 }
+
+#[test]
+fn flush_covers_writes_through_another_node() {
+    let disk = Arc::new(FaultDevice::new(FaultConfig {
+        timing: Timing::Immediate,
+        ..FaultConfig::harsh(4096, 512, 0)
+    }));
+    let [writer, flusher] = [(); 2].map(|()| {
+        let kind = SegmentTarget::Linear(DeviceOffset { device: disk.clone(), offset: 0 });
+        let table = MappingTable::new(&[TableSegment { bytes: 4096, kind }], false).unwrap();
+        TestClient::of(&(MappedVolume::new(table) as Arc<dyn BlockDevice>))
+    });
+    for _ in 0..2 {
+        writer.write(0, &[1; 512]).unwrap();
+        assert_eq!(disk.unflushed_blocks(), 1);
+        flusher.submit(Request::flush());
+        flusher.poll();
+        assert_eq!(disk.unflushed_blocks(), 0);
+    }
+}
