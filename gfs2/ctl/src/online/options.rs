@@ -7,6 +7,8 @@ use rustix::mount::MountAttrFlags as Attributes;
 use self::OptionEffect::{Flag, Ignored, Rejected, Value, Warning};
 use super::device_number::MINOR_MAX;
 
+const DEFAULT_CACHE_MB: u32 = 256;
+
 /// What an option does. In `OPTIONS`, a name that ends with `=` takes a value.
 enum OptionEffect {
     Flag(fn(&mut ParsedMountOptions)),
@@ -277,7 +279,7 @@ impl ParsedMountOptions {
             ("commit", *commit != old.commit),
             ("statfs_quantum", *statfs_quantum != old.statfs_quantum),
             ("quota_quantum", *quota_quantum != old.quota_quantum),
-            ("cache_mb", *cache_mb != old.cache_mb),
+            ("cache_mb", cache_mb.unwrap_or(DEFAULT_CACHE_MB) != old.cache_mb.unwrap_or(DEFAULT_CACHE_MB)),
             ("context", *selinux != old.selinux),
             ("minor", self.minor.is_some_and(|wanted| wanted != minor)),
         ];
@@ -298,6 +300,7 @@ mod tests {
         let options = read("cache_mb=32").unwrap();
         assert_eq!(options.request.cache_mb, Some(32));
         assert_eq!(options.changed_immutable_option(&MountRequest::default(), 0), Some("cache_mb"));
+        assert_eq!(read("cache_mb=256").unwrap().changed_immutable_option(&MountRequest::default(), 0), None);
         assert!(["cache_mb=7", "cache_mb=1G", "cache_mb=65537"].iter().all(|text| read(text).is_err()));
     }
 
