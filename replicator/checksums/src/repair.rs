@@ -27,10 +27,18 @@ impl Io {
     /// See [`Access::Preserve`]. Blocks of zeroes are left out, because most of them have never been used.
     pub async fn preserve(&self, request: &mut Request) -> Result<(), IoError> {
         let guard = self.lock(request.offset, request.len, LockMode::Shared).await;
-        // The write may still succeed if the old contents are unreadable.
-        let Ok(old) = self.fetch(&self.disk, request.offset, request.len).await else { return Ok(()) };
-        let blocks = guard.blocks.clone().zip(old.chunks_exact(BLOCK_BYTES as usize));
-        for ((block, data), new_sum) in blocks.zip(checksums(request.offset, &request.bufs)) {
+        let old = self.fetch(&self.disk, request.offset, request.len).await;
+        let mut old_blocks = old.iter().flat_map(|old| old.chunks_exact(BLOCK_BYTES as usize));
+        for (block, new_sum) in guard.blocks.clone().zip(checksums(request.offset, &request.bufs)) {
+            let single;
+            let data = if let Some(data) = old_blocks.next() {
+                data
+            } else {
+                // An unreadable block holds nothing to save, but its neighbors may.
+                single = self.fetch(&self.disk, block * BLOCK_BYTES, BLOCK_BYTES).await;
+                let Ok(data) = &single else { continue };
+                &data[..]
+            };
             let sum = checksum(block, data);
             if sum != new_sum
                 && !base::bytes::is_zero(data)
