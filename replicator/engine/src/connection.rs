@@ -33,6 +33,8 @@ use crate::requests::RequestRefusal;
 use crate::resource::payload_bytes;
 use crate::sockets::SocketPurpose;
 
+const PEER_WRITES_LOST: &str = "the peer is a primary whose mounts may be stale, because they depend on this node's disk, which failed with \
+    unflushed writes; unmount them and run `drbdadm secondary` on the peer, then run `drbdadm connect` here";
 const STALE_DISKLESS_PRIMARY: &str = "the peer is a diskless primary whose mounts may be stale, because this node may have been primary \
     since they were last connected; unmount them and run `drbdadm secondary` on the peer, then run `drbdadm connect` here";
 
@@ -554,6 +556,10 @@ impl ReplicationEngine {
             DisconnectReason::PeerDiskTooSmall(message) => (message.as_str().into(), true),
             DisconnectReason::TwoPrimaries => ("Multiple primaries not allowed by config".into(), true),
             DisconnectReason::StaleDisklessPrimary => (STALE_DISKLESS_PRIMARY.into(), true),
+            DisconnectReason::PeerWritesLost => (PEER_WRITES_LOST.into(), true),
+            DisconnectReason::OnlyCopyLost => {
+                ("the only up-to-date disk was lost during the handshake".into(), false)
+            }
             DisconnectReason::ProtocolViolation(message) => (message.as_str().into(), false),
             DisconnectReason::Congested => {
                 ("writes exceed the link's bandwidth (on-congestion disconnect)".into(), true)

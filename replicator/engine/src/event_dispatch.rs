@@ -39,6 +39,9 @@ impl ReplicationEngine {
                 self.cluster.report_event(ReplicaEvent::Changed { device: volume.device.name().to_owned() });
             }
             VolumeEvent::ReturnAbandoned(recovery) => self.begin_revocation(minor, recovery),
+            VolumeEvent::StalenessChanged(staleness) => self.save_staleness(minor, staleness),
+            VolumeEvent::WritesLost => self.revoke_after_lost_writes(minor),
+            VolumeEvent::OnlyCopyMissing(is_missing) => self.record_missing_only_copy(minor, is_missing),
             // The connection closes next, and the caller gets its reply then.
             VolumeEvent::DisconnectResult(Ok(())) => {}
             VolumeEvent::PeerRestarting => {

@@ -1,4 +1,4 @@
-//! Takes a device from the users of a former primary, whose caches are stale if the peer has written.
+//! Takes a device from the users of a former primary, whose caches are stale if the peer has written or their writes were lost.
 //!
 //! Mounts outlive the daemon, and a resync removes the evidence of the peer's writes. The steps therefore have this order:
 //!
@@ -14,7 +14,7 @@ use std::path::PathBuf;
 use base::Root;
 use reactor::ReactorCallError;
 use replicator_conf::request::{DeviceAction, ReplicatorRequest};
-use replicator_peer::RoleRecovery;
+use replicator_peer::{PeerStaleness, RoleRecovery};
 use serde::{Deserialize, Serialize};
 use state::Stored;
 
@@ -29,6 +29,17 @@ struct RevocationRecord {
 }
 
 impl Stored for RevocationRecord {
+    const VERSION: u32 = 1;
+}
+
+/// See [`PeerStaleness`]. If the record is unreadable, both are assumed.
+#[derive(Serialize, Deserialize)]
+struct StalenessRecord {
+    data: bool,
+    applications: bool,
+}
+
+impl Stored for StalenessRecord {
     const VERSION: u32 = 1;
 }
 
@@ -56,6 +67,27 @@ impl Revocations {
         self.by_minor.contains_key(&minor)
     }
 
+    fn staleness_path(&self, minor: u32) -> Option<PathBuf> {
+        self.record_path(minor).map(|path| path.with_extension("stale-peer"))
+    }
+
+    pub fn saved_staleness(&self, minor: u32) -> PeerStaleness {
+        match self.staleness_path(minor).map_or(Ok(None), |path| state::read(&path)) {
+            Ok(Some(StalenessRecord { data, applications })) => PeerStaleness { data, applications },
+            Ok(None) => PeerStaleness::default(),
+            Err(error) => {
+                tracing::warn!(minor, %error, "assuming that the peer is stale");
+                PeerStaleness { data: true, applications: true }
+            }
+        }
+    }
+
+    fn remove_record(&self, minor: u32) {
+        if let Some(Err(e)) = self.record_path(minor).map(std::fs::remove_file) {
+            tracing::warn!(minor, error = %e, "cannot remove the record of the stale mounts");
+        }
+    }
+
     fn record_path(&self, minor: u32) -> Option<PathBuf> {
         self.root.as_ref().map(|root| root.join(format!("/run/plinth/replica-{minor}.revocation")))
     }
@@ -64,15 +96,49 @@ impl Revocations {
 impl ReplicationEngine {
     /// Closes a former primary's device, and asks the daemon to remove its users.
     pub fn begin_revocation(&mut self, minor: u32, recovery: RoleRecovery) {
-        let Ok((key, number)) = self.find_minor(minor) else { return };
-        if self.revocations.by_minor.insert(minor, recovery).is_none() {
+        self.revoke(minor, recovery, "cannot restore the primary role", "the peer may have written");
+    }
+
+    pub fn revoke_after_lost_writes(&mut self, minor: u32) {
+        self.revoke(
+            minor,
+            RoleRecovery::Manual,
+            "cannot keep the primary role",
+            "completed writes may have been lost with the only up-to-date disk",
+        );
+    }
+
+    /// Keeps a record while a primary waits for its disk, because the next daemon would not know that the peer's data is older.
+    pub fn record_missing_only_copy(&mut self, minor: u32, is_missing: bool) {
+        if is_missing {
             tracing::error!(
                 minor,
-                "cannot restore the primary role: the peer may have written in the meantime; this node is secondary"
+                "the peer's data is older than the lost disk's; not connecting until `drbdadm attach` or `drbdadm down`"
             );
+            self.write_revocation_record(minor);
+        } else if !self.revocations.is_pending(minor) {
+            self.revocations.remove_record(minor);
         }
+    }
+
+    pub fn save_staleness(&self, minor: u32, PeerStaleness { data, applications }: PeerStaleness) {
+        let Some(path) = self.revocations.staleness_path(minor) else { return };
+        let result = if data || applications {
+            // An empty file needs no free space.
+            state::write(&path, &StalenessRecord { data, applications }, 0o600)
+                .or_else(|_| std::fs::write(&path, ""))
+        } else {
+            std::fs::remove_file(&path)
+        };
+        if let Err(error) = result {
+            tracing::error!(minor, %error, file = %path.display(), "cannot record whether the peer is stale; unmount the device before restarting the daemon");
+        }
+    }
+
+    fn write_revocation_record(&mut self, minor: u32) {
         if let Some(path) = self.revocations.record_path(minor)
             && let Err(e) = state::write(&path, &RevocationRecord { minor }, 0o600)
+            && let Ok((key, _)) = self.find_minor(minor)
         {
             // Without a resync, the next daemon reaches the same decision.
             self.close_peer_link(
@@ -81,10 +147,18 @@ impl ReplicationEngine {
                 true,
             );
         }
+    }
+
+    fn revoke(&mut self, minor: u32, recovery: RoleRecovery, summary: &str, reason: &'static str) {
+        let Ok((key, number)) = self.find_minor(minor) else { return };
+        if self.revocations.by_minor.insert(minor, recovery).is_none() {
+            tracing::error!(minor, "{summary}: {reason}; this node is secondary");
+        }
+        self.write_revocation_record(minor);
         // Otherwise, the next restart or resize would promote this node.
         self.persisted_config()
             .record_request(&ReplicatorRequest::Device { minor, action: DeviceAction::Secondary });
-        self.fence_promoting_device(key, number, "the peer may have written");
+        self.fence_promoting_device(key, number, reason);
         self.update_io_gates(key);
         self.update_device(key, number);
         self.request_pending_revocation(minor);
@@ -101,9 +175,7 @@ impl ReplicationEngine {
 
     fn finish_revocation(&mut self, minor: u32) -> Option<RoleRecovery> {
         self.refresh_now();
-        if let Some(Err(e)) = self.revocations.record_path(minor).map(std::fs::remove_file) {
-            tracing::warn!(minor, error = %e, "cannot remove the record of the stale mounts");
-        }
+        self.revocations.remove_record(minor);
         let recovery = self.revocations.by_minor.remove(&minor);
         if let Ok((key, _)) = self.find_minor(minor) {
             self.update_io_gates(key);

@@ -249,6 +249,10 @@ pub enum DisconnectReason {
     TwoPrimaries,
     /// The peer is a primary without a disk, and this node may have written in its absence. Retrying is pointless.
     StaleDisklessPrimary,
+    /// The disk whose newer generation was reported in the handshake is gone.
+    OnlyCopyLost,
+    /// The peer is a primary that depends on this node's disk, which has lost writes. Retrying is pointless.
+    PeerWritesLost,
     /// The peer's disk is smaller than the device, or its sectors are too large. Retrying is pointless.
     PeerDiskTooSmall(String),
     /// The link is congested, and the policy is to disconnect instead of delaying writes.
@@ -287,6 +291,12 @@ pub enum VolumeEvent {
     /// After a daemon restart, this node stays secondary, and its applications may have stale caches. They must lose the device before it
     /// is promoted again. This event precedes all writes that make the local disk match the peer's.
     ReturnAbandoned(RoleRecovery),
+    /// This node becomes secondary, because the available data may lack completed writes. Its applications must lose the device.
+    WritesLost,
+    /// This primary starts or stops waiting for a detached disk, which alone has its applications' data.
+    OnlyCopyMissing(bool),
+    /// These must be saved before the next action, and passed to the next daemon's state machine.
+    StalenessChanged(PeerStaleness),
     /// The device has grown.
     Grew {
         /// Its new size.
@@ -341,6 +351,15 @@ pub enum VolumeEvent {
     DiskFailed,
     /// The disk is no longer used, and all in-memory state has been written to it.
     Detached,
+}
+
+/// What a node must remember about its peer for as long as mounts can live, even without its disk.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct PeerStaleness {
+    /// The peer's disk lacks writes of this node's applications.
+    pub data: bool,
+    /// This node's disk has lost writes, and the peer may still have applications that depend on it.
+    pub applications: bool,
 }
 
 /// How a former primary gets its role back after [`VolumeEvent::ReturnAbandoned`].

@@ -5,7 +5,9 @@ use replicator_wire::packet::DataHead;
 use replicator_wire::{DataPacket, Digest, MetaPacket, Seq};
 
 use crate::api::{DisconnectReason, EngineAction};
-use crate::volume::{PeerWriteOp, ReplicatedVolume, SourceRequestKind, VolumeContext, is_repair_id};
+use crate::volume::{
+    PeerWriteOp, ReplicatedVolume, SourceRequestKind, VolumeContext, is_flush_id, is_repair_id,
+};
 
 pub(crate) fn dispatch_data_packet(
     v: &mut ReplicatedVolume,
@@ -29,6 +31,10 @@ pub(crate) fn dispatch_data_packet(
         }
         DataPacket::DataReply(head) if is_repair_id(head.id) => {
             v.handle_repair_reply(env, head.extent, head.id, Some((head.flags, payload)));
+            v.advance(env);
+        }
+        DataPacket::DataReply(head) if is_flush_id(head.id) => {
+            v.handle_flush_reply(env, head.id);
             v.advance(env);
         }
         DataPacket::DataReply(head) => {
@@ -108,6 +114,10 @@ pub(crate) fn dispatch_meta_packet(
         }
         MetaPacket::NegDreply(ack) if is_repair_id(ack.id) => {
             v.handle_repair_reply(env, ack.extent, ack.id, None);
+            record_seq(v, env, ack.seq);
+        }
+        MetaPacket::NegDreply(ack) if is_flush_id(ack.id) => {
+            v.handle_flush_reply(env, ack.id);
             record_seq(v, env, ack.seq);
         }
         MetaPacket::NegDreply(ack) => {

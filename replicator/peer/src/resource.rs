@@ -15,7 +15,7 @@ use replicator_wire::{
 
 use crate::api::{
     CallContext, ConnectionParameters, DisconnectReason, DiskAttachment, DiskToken, EngineAction,
-    InFlightCounts, RoleRecovery, VolumeConfig,
+    InFlightCounts, PeerStaleness, RoleRecovery, VolumeConfig,
 };
 use crate::dispatch::{dispatch_data_packet, dispatch_meta_packet};
 use crate::generation::ComparisonRules;
@@ -61,6 +61,13 @@ impl ReplicatedResource {
     /// Announces a volume that was just added, so that its handshake starts as soon as a connected peer has it too.
     pub fn announce_volume(&mut self, cx: &mut CallContext<'_>, volume: u16) {
         self.with_volume(cx, volume, |v, env| v.announce_volume(env));
+    }
+
+    /// Restores what [`crate::VolumeEvent::StalenessChanged`] last reported for a volume that was just added.
+    pub fn restore_staleness(&mut self, volume: u16, staleness: PeerStaleness) {
+        if let Some(volume) = self.volumes.get_mut(&volume) {
+            volume.staleness = staleness;
+        }
     }
 
     /// Removes a diskless volume.

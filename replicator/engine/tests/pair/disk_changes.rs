@@ -397,3 +397,78 @@ fn only_good_disk_stays_attached_after_resync_read_error() {
     a.stop();
     b.stop();
 }
+
+#[test]
+fn users_are_revoked_if_the_only_disk_fails_with_unflushed_writes_or_is_missing_at_a_restart() {
+    for is_flushed in [false, true] {
+        let dir = tempfile::tempdir().unwrap();
+        let start = || {
+            let [cluster, _] = mock_clusters();
+            let node = TestNode::of_cluster(dir.path(), 0, cluster.clone(), Arc::new(handler));
+            (node, cluster)
+        };
+        create_with(&dir.path().join("disk0"), SIZE);
+        let ((node, cluster), gate) = (start(), Arc::new(Gate::new(FencedReads::Refused)));
+        let file = FileDevice::open_at_startup(&node.disk, &FileOptions::default(), Instant::now()).unwrap();
+        node.registry
+            .insert("/dev/bad", Arc::new(GatedDevice::new(Arc::new(file), Arc::clone(&gate))))
+            .unwrap();
+        let node = node.attached_on("/dev/bad".into(), MetaDisk::Internal);
+        node.device(DeviceAction::Primary { force: true });
+        let device = node.open();
+        device.write(0, &[1; 4096], false).unwrap();
+        if is_flushed {
+            assert_eq!(node.call(&ReplicatorRequest::Detach { minor: 0, force: true }).code, 0);
+            let config = node.replicator.persisted_config();
+            assert!(config.is_primary(0));
+            node.stop();
+            let (node, cluster) = start();
+            node.replicator.restore(&config);
+            cluster.wait_for_event(&ReplicaEvent::StaleUsers { minor: 0 });
+            node.stop();
+        } else {
+            assert!(gate.set(GateState::Fenced { epoch: 2 }) && device.flush().is_err());
+            cluster.wait_for_event(&ReplicaEvent::StaleUsers { minor: 0 });
+            assert_eq!(node.device(DeviceAction::Role), "Secondary/Unknown\n");
+            node.stop();
+        }
+    }
+}
+
+#[test]
+fn restarted_primary_without_its_disk_does_not_resume_on_older_data() {
+    let (dir, [one, two]) = (tempfile::tempdir().unwrap(), ports());
+    let (a, b) = (TestNode::start(dir.path(), 0), TestNode::start(dir.path(), 1));
+    a.device(DeviceAction::Primary { force: true });
+    a.connect([one, two], false);
+    b.connect([two, one], false);
+    [&a, &b].into_iter().for_each(|node| node.wait_for("the nodes are in sync", synced));
+    a.replicator.remove_persisted_disk(0);
+    let config = a.replicator.persisted_config();
+    let [local, peer] = [two, one].map(|port| super::HostAddress {
+        family: super::TransportFamily::Ipv4,
+        ip: "127.0.0.1".into(),
+        port,
+    });
+    b.call_ok(&ReplicatorRequest::Disconnect { local, peer, force: false });
+    a.wait_for("the peer is gone", |status| status.contains("connection:Connecting"));
+    a.open().write(0, &[1; 4096], true).unwrap();
+    a.stop();
+    let [cluster, _] = mock_clusters();
+    cluster.key.store(0, Ordering::Release);
+    let a = TestNode::of_cluster(dir.path(), 0, cluster, Arc::new(handler));
+    b.connect([two, one], false);
+    assert_eq!(a.replicator.restore(&config), []);
+    b.wait_for("the peer has connected", |status| status.contains("peer-disk:Diskless"));
+    assert_eq!(a.device(DeviceAction::Role).split('/').next(), Some("Secondary"));
+    let disk = a.disk.display().to_string();
+    a.call_ok(&ReplicatorRequest::Attach {
+        minor: 0,
+        disk,
+        meta_disk: MetaDisk::Internal,
+        options: DiskOptions::default(),
+    });
+    assert_eq!(a.open().read(0, 4096).unwrap()[..], [1; 4096]);
+    a.stop();
+    b.stop();
+}

@@ -29,7 +29,10 @@ impl ReplicatedVolume {
         self.drop_peer_requests();
         if !link.received.is_empty() && self.has_disk() {
             // No barrier will follow the peer's last writes, and this may now be their only copy.
-            let key = self.operations.insert(VolumeOperation::EpochFlush { is_stale: true });
+            let key = self.operations.insert(VolumeOperation::EpochFlush {
+                is_stale: true,
+                covers: self.shared_flushes.peer_writes(),
+            });
             self.submit_disk_request(env, key, block::Request::flush());
         }
         self.stop_bitmap_exchange();
@@ -141,25 +144,29 @@ impl ReplicatedVolume {
         if self.state.connection >= Conn::WFReportParams {
             return;
         }
-        self.io_policy.begin_forced_demotion();
         self.generation.clear();
+        let in_doubt = self.state.disk == DiskState::UpToDate && self.state.peer_disk > DiskState::Outdated;
+        self.demote_and_fail_requests(env, if in_doubt { DiskState::Consistent } else { self.state.disk });
+        self.continue_standalone(env);
+        self.advance(env);
+    }
+
+    pub(super) fn demote_and_fail_requests(&mut self, env: &mut VolumeContext<'_, '_>, disk: DiskState) {
+        self.io_policy.begin_forced_demotion();
         env.fails_requests = true;
         for request in self.waiters.take_held() {
             finish(env, request, Ok(()));
         }
-        let in_doubt = self.state.disk == DiskState::UpToDate && self.state.peer_disk > DiskState::Outdated;
         self.unflushed.request_drain();
         let state = ReplicaState {
             role: Role::Secondary,
-            disk: if in_doubt { DiskState::Consistent } else { self.state.disk },
+            disk,
             suspended_fencing: false,
             suspended_no_data: false,
             ..self.state
         };
         self.change_state(env, state);
         self.thaw(env);
-        self.continue_standalone(env);
-        self.advance(env);
     }
 
     /// Finishes the demotion once no request is in flight. The node may then connect and be promoted again.

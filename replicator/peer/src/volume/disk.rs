@@ -69,6 +69,7 @@ impl ReplicatedVolume {
             // The flag overrides the on-disk bitmap, for example after an interrupted bitmap move.
             self.mark_all_out_of_sync();
         }
+        self.check_attached_disk(env);
         // If the handshake has started, the peer has already been told that this node is diskless.
         let new = if self.state.connection >= Conn::WFReportParams {
             ReplicaState { disk: DiskState::Attaching, ..self.state }
@@ -107,6 +108,7 @@ impl ReplicatedVolume {
     /// [`VolumeEvent::Detached`] follows.
     pub(super) fn begin_disk_detach(&mut self, env: &mut VolumeContext<'_, '_>) {
         if self.disk.is_some() && self.disk_lifecycle.stage() == DetachStage::None {
+            self.await_only_copy(env);
             self.rewrite_superblock(env);
             self.disk_lifecycle.begin_detach();
             self.change_state(env, ReplicaState { disk: DiskState::Failed, ..self.state });
@@ -178,8 +180,7 @@ impl ReplicatedVolume {
     /// the request fails, but the rest of the disk stays usable.
     pub(super) fn handle_data_io_error(&mut self, env: &mut VolumeContext<'_, '_>) {
         let state = &self.state;
-        let peer_has_data = state.connection >= Conn::Connected && state.peer_disk == DiskState::UpToDate;
-        if peer_has_data || state.role != Role::Primary && state.peer != Role::Primary {
+        if self.has_up_to_date_peer() || state.role != Role::Primary && state.peer != Role::Primary {
             return self.fail_disk(env);
         }
         self.notify(env, VolumeEvent::DiskIoError);
@@ -203,11 +204,16 @@ impl ReplicatedVolume {
             self.state.connection < Conn::Connected && self.state.peer_disk == DiskState::Outdated;
         // A secondary can hold the only copy too, if it was demoted after writing without its peer.
         let has_newer_data = self.disk.as_ref().is_some_and(|disk| disk.superblock.bitmap & !1 != 0);
-        self.disk_lifecycle.fail(is_peer_outdated && (self.state.role == Role::Primary || has_newer_data));
+        let is_awaited = self.await_only_copy(env);
+        self.check_failed_disk_for_lost_writes(env);
+        self.disk_lifecycle
+            .fail(is_awaited || is_peer_outdated && (self.state.role == Role::Primary || has_newer_data));
         if let Some(disk) = &mut self.disk {
             disk.metadata.fail();
         }
-        if self.state.connection >= Conn::Connected && self.state.peer_disk == DiskState::UpToDate {
+        if self.has_up_to_date_peer() {
+            // The superblock write may fail too.
+            self.disk_lifecycle.record_missed_write();
             self.mark_outdated(env);
         }
         self.notify(env, VolumeEvent::DiskFailed);

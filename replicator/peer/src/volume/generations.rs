@@ -94,10 +94,11 @@ impl ReplicatedVolume {
         disk.superblock.flags = disk.superblock.flags.with_sector_bytes(sector);
         disk.superblock.size_sectors = self.sizes.device();
         disk.superblock.is_attached = true;
-        if disk.superblock == before && disk.superblock_writes.has_revisions() {
-            return;
+        let is_unchanged = disk.superblock == before && disk.superblock_writes.has_revisions();
+        self.update_staleness(env);
+        if !is_unchanged {
+            self.save_superblock(env);
         }
-        self.save_superblock(env);
     }
 
     /// Marks a failing disk as outdated, because I/O continues on the peer's disk. This is best effort: nothing waits for the

@@ -25,6 +25,7 @@ impl ReplicatedVolume {
     pub fn is_ready_for_handshake(&mut self) -> bool {
         !self.is_force_demoting()
             && !self.disk_lifecycle.has_lost_only_copy()
+            && !self.only_copy.is_awaited()
             && !self.is_superblock_pending()
             && self.are_bitmaps_idle()
             && (self.disk.is_none() || self.out_of_sync().is_some())
@@ -152,8 +153,8 @@ impl ReplicatedVolume {
             }
             return;
         }
-        if old.connection == Conn::WFReportParams && self.is_stale_diskless_primary(peer) {
-            return env.actions.push_back(EngineAction::Disconnect(DisconnectReason::StaleDisklessPrimary));
+        if let Some(reason) = self.refuse_stale_primary(env, peer) {
+            return env.actions.push_back(EngineAction::Disconnect(reason));
         }
         if self.should_consider_resync(&old, peer, peer_disk) {
             let Some(connection) = self.apply_sync_decision(env, peer, peer_disk) else { return };
@@ -205,8 +206,10 @@ impl ReplicatedVolume {
         peer_disk: DiskState,
     ) -> Option<SyncDecision> {
         let (parameters, uuids) = (env.link.as_ref()?.parameters, self.handshake.peer_uuids()?);
-        // Both nodes must decide from the same reported values, even if more blocks were marked since.
-        let reported = self.handshake.reported_bits();
+        // Both nodes must decide from the same reported values, even if more blocks were marked since. A peer that has just attached
+        // its disk gets a new report.
+        let reports_again = peer.disk == DiskState::Negotiating && self.state.disk != DiskState::Negotiating;
+        let reported = self.handshake.reported_bits().filter(|_| !reports_again);
         let mut local_uuids = self.local_uuids(parameters.discard_my_data)?;
         local_uuids.bits_set = reported.unwrap_or(local_uuids.bits_set);
         self.handshake.record_reported_bits(local_uuids.bits_set);
@@ -374,7 +377,8 @@ impl ReplicatedVolume {
         if !has_replica(new.peer_disk)
             && (has_replica(old.peer_disk) || old.peer != new.peer)
             && primary
-            && !has_bitmap_base
+            // A target that has finished its resync already has the current generation.
+            && (!has_bitmap_base || self.resync_end.has_target_report() && super::sizes::is_plinth_peer(env))
             && new.disk == DiskState::UpToDate
         {
             // From now on, only this disk has all writes.

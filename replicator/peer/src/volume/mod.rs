@@ -29,8 +29,10 @@ mod generations;
 mod handshake;
 mod in_flight_counts;
 mod late_handshake;
+mod only_copy;
 mod out_of_sync_list;
 mod parts;
+mod peer_flushes;
 mod peer_requests;
 mod reads;
 mod repair;
@@ -69,6 +71,7 @@ pub(crate) use disk_loss::DISK_LOSS_PROBE_ID;
 pub use out_of_sync_list::OutOfSyncBatch;
 use parts::units::{BLOCK_BYTES, BLOCK_SECTORS, SECTOR_BYTES, blocks, extent, sectors, whole_blocks};
 use parts::{CompetingIo, WaitReason};
+pub(crate) use peer_flushes::is_flush_id;
 pub(crate) use peer_requests::PeerWriteOp;
 pub(crate) use repair::is_repair_id;
 pub(crate) use resync_source::SourceRequestKind;
@@ -94,6 +97,7 @@ enum VolumeOperation {
     Flush(flushes::ApplicationFlush),
     PeerWrite(peer_requests::PeerWrite),
     PeerRead(peer_requests::PeerRead),
+    PeerFlush(peer_flushes::PeerFlush),
     Repair(repair::BlockRepair),
     /// Resync blocks that come from the peer.
     Fetch(resync::ResyncFetch),
@@ -107,6 +111,8 @@ enum VolumeOperation {
     /// A flush for one of the peer's epochs. It is stale if the connection of that epoch has ended.
     EpochFlush {
         is_stale: bool,
+        /// The number of the peer's writes that it covers.
+        covers: u64,
     },
     /// A flush before a resync from this node.
     SourceFlush,
@@ -131,6 +137,9 @@ pub(crate) struct ReplicatedVolume {
     disk_loss: parts::DiskLoss,
     generation: parts::PendingGeneration,
     marks: parts::BitmapMarks,
+    only_copy: parts::OnlyCopy,
+    pub staleness: crate::api::PeerStaleness,
+    shared_flushes: parts::SharedFlushes,
     unflushed: parts::UnflushedWrites,
     /// The keys of the repairs in flight.
     repairs: Vec<usize>,
@@ -181,6 +190,9 @@ impl ReplicatedVolume {
             generation: parts::PendingGeneration::default(),
             marks: parts::BitmapMarks::default(),
             unflushed: parts::UnflushedWrites::default(),
+            only_copy: parts::OnlyCopy::default(),
+            staleness: Default::default(),
+            shared_flushes: parts::SharedFlushes::default(),
             repairs: Vec::new(),
             handshake: parts::VolumeHandshake::default(),
             sizes: parts::KnownSizes::default(),
@@ -269,6 +281,7 @@ impl ReplicatedVolume {
             Some(VolumeOperation::Flush(_)) => self.flush_done(env, key, request, result),
             Some(VolumeOperation::PeerWrite(_)) => self.peer_write_done(env, key, result),
             Some(VolumeOperation::PeerRead(_)) => self.peer_read_done(env, key, request, result),
+            Some(VolumeOperation::PeerFlush(_)) => self.peer_flush_done(env, key, result),
             Some(VolumeOperation::Repair(_)) => self.repair_done(env, key, result),
             Some(VolumeOperation::Fetch(_)) => self.fetch_done(env, key, &request, result),
             Some(VolumeOperation::Verify(_)) => self.verify_read_done(env, key, &request, result),
@@ -359,11 +372,11 @@ impl ReplicatedVolume {
             made_progress |= self.persist_full_bitmap(env);
             made_progress |= self.start_diskless_peer_writes(env);
             made_progress |= self.flush_superseding_writes(env);
+            made_progress |= self.demote_after_lost_writes(env);
             self.finish_forced_demotion(env);
             made_progress |= self.announce_attached_disk(env);
             made_progress |= self.advance_detach(env);
-            let Some(disk) = &mut self.disk else { break };
-            while let Some(io) = disk.metadata.next_io() {
+            while let Some(io) = self.disk.as_mut().and_then(|disk| disk.metadata.next_io()) {
                 self.disk_lifecycle.io_submitted();
                 env.actions.push_back(EngineAction::Metadata { volume: self.config.number, io });
             }
@@ -477,6 +490,7 @@ impl ReplicatedVolume {
         let has_grace_ended = self.io_policy.state_changed(env.cx.now, &old, &new);
         self.waiters.wake_if(has_grace_ended || is_suspended(&old) && !is_suspended(&new));
         self.notify(env, VolumeEvent::State { old, new });
+        self.check_data_source(env, &old);
         self.after_state_change(env, &old, &new);
     }
 

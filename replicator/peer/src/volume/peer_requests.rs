@@ -264,6 +264,8 @@ impl ReplicatedVolume {
     ) {
         let Some(write) = self.remove_peer_write(key) else { return };
         self.release_range(key, &sectors(write.extent));
+        self.shared_flushes
+            .record_peer_write(self.disk.as_ref().is_some_and(|disk| disk.attachment.volatile_cache));
         // A write that was never submitted, because the disk is being detached, is not a disk error.
         if result.is_err() && write.request.is_none() {
             self.handle_data_io_error(env);
@@ -303,7 +305,10 @@ impl ReplicatedVolume {
             && let Some(link) = env.link.as_mut()
         {
             link.flushes += 1;
-            let key = self.operations.insert(VolumeOperation::EpochFlush { is_stale: false });
+            let key = self.operations.insert(VolumeOperation::EpochFlush {
+                is_stale: false,
+                covers: self.shared_flushes.peer_writes(),
+            });
             self.submit_disk_request(env, key, Request::flush());
         }
     }
@@ -314,11 +319,12 @@ impl ReplicatedVolume {
         key: usize,
         result: Result<(), IoError>,
     ) {
+        let VolumeOperation::EpochFlush { is_stale, covers } = self.operations.remove(key) else { return };
         // A stale flush must not complete an epoch of the current connection, because that connection does not count the flush.
-        let is_counted =
-            matches!(self.operations.remove(key), VolumeOperation::EpochFlush { is_stale: false });
-        if result.is_err() {
-            self.fail_disk(env);
+        let is_counted = !is_stale;
+        match result {
+            Ok(()) => self.shared_flushes.record_local_flush(covers),
+            Err(_) => self.fail_disk(env),
         }
         let was_deferred = self.disk_loss.is_holding_epoch();
         let is_deferred = result.is_err() && self.defer_epoch_ack(env);
@@ -343,6 +349,9 @@ impl ReplicatedVolume {
         if request.id == DISK_LOSS_PROBE_ID {
             let (extent, id, seq) = (request.extent, request.id, self.ids.next_seq());
             return self.send_meta(env, MetaPacket::NegDreply(BlockAck { extent, id, seq }));
+        }
+        if super::is_flush_id(request.id) && super::sizes::is_plinth_peer(env) {
+            return self.handle_flush_request(env, request);
         }
         self.load.record_request(env.cx.now);
         let read = PeerRead {
@@ -431,7 +440,8 @@ impl ReplicatedVolume {
                         self.release_range(key, &range);
                     }
                 }
-                Some(VolumeOperation::EpochFlush { is_stale }) => *is_stale = true,
+                Some(VolumeOperation::EpochFlush { is_stale, .. }) => *is_stale = true,
+                Some(VolumeOperation::PeerFlush(flush)) => flush.request = None,
                 _ => {}
             }
         }

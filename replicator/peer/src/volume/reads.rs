@@ -35,6 +35,8 @@ pub(super) struct ApplicationRead {
     repairs: u8,
     /// The last repair found no usable copy of some block.
     has_failed_repair: bool,
+    /// A repair has started while the peer was up to date.
+    has_tried_identical_peer: bool,
 }
 
 impl ApplicationRead {
@@ -87,6 +89,7 @@ impl ReplicatedVolume {
             serial: 0,
             repairs: 0,
             has_failed_repair: false,
+            has_tried_identical_peer: false,
         };
         let key = self.operations.insert(VolumeOperation::Read(read));
         if self.lock_range_or_queue(key, sectors, RangeLockKind::Read) {
@@ -148,11 +151,16 @@ impl ReplicatedVolume {
         result: Result<(), IoError>,
     ) {
         let damage = result.err().filter(|error| self.is_repairable(error));
+        let has_identical_peer = self.has_identical_peer();
         let Some(VolumeOperation::Read(read)) = self.operations.get_mut(key) else {
             return request.abandon();
         };
         let bytes = request.offset..request.offset + request.len;
         read.request = Some(request);
+        if has_identical_peer && !std::mem::replace(&mut read.has_tried_identical_peer, true) {
+            // Attempts before the end of a resync do not count.
+            read.repairs = 0;
+        }
         if damage.is_some() && read.repairs < REPAIRS_MAX {
             read.repairs += 1;
             let sectors = read.sectors();
@@ -227,6 +235,10 @@ impl ReplicatedVolume {
         }
         read.has_peer_request = false;
         let (Some(data), Some(request)) = (data, read.request.as_mut()) else {
+            // The resync of the local disk may have ended in the meantime.
+            if self.has_data() {
+                return self.start_read(env, key);
+            }
             return self.complete_read(env, key, Err(IoErrorKind::Medium.into()));
         };
         buffer_copy::copy_into(&mut request.bufs, read.received_bytes, data);

@@ -620,6 +620,7 @@ impl ReplicatedVolume {
 
     /// Stops the resync after a disconnect.
     pub(super) fn stop_resync(&mut self) {
+        self.resync_end.take_target_report();
         let is_idle = |(key, operation): (usize, &VolumeOperation)| match operation {
             // Skip the fetches that have a disk request in flight.
             VolumeOperation::Fetch(fetch)

@@ -309,6 +309,8 @@ impl ReplicatedVolume {
             return made_progress;
         }
         match self.out_of_sync() {
+            // This node could otherwise give up its own disk for one that still counts as inconsistent.
+            Some(0) if super::sizes::is_plinth_peer(env) && !self.resync_end.has_target_report() => {}
             Some(0) => self.end_resync(env),
             Some(_) if self.resync_end.take_target_report() => {
                 // The peer does not know of all out-of-sync blocks, so exchange the bitmaps again.

@@ -95,11 +95,12 @@ impl ReplicatedVolume {
         self.handshake.peer_uuids().is_some_and(|uuids| uuids.flags.has(flag))
     }
 
-    /// Whether writes by the peer cannot have made the applications' caches stale. Applications on two primaries coordinate their
+    /// Whether the peer's data matches the applications' caches. Applications on two primaries coordinate their
     /// caches, but not with a peer that was promoted or demoted during this node's absence.
     fn is_return_confirmed(&self, env: &VolumeContext<'_, '_>) -> bool {
-        self.peer_reports(UuidFlags::RECEIVER_WAS_LAST_PRIMARY)
-            || allows_two_primaries(env) && self.peer_reports(UuidFlags::BOTH_WERE_PRIMARY)
+        !self.staleness.data
+            && (self.peer_reports(UuidFlags::RECEIVER_WAS_LAST_PRIMARY)
+                || allows_two_primaries(env) && self.peer_reports(UuidFlags::BOTH_WERE_PRIMARY))
     }
 
     /// Whether the peer is connected, but this node cannot tell yet whether the peer has written.

@@ -11,7 +11,7 @@ use crate::api::EngineAction;
 use crate::link::LinkState;
 
 impl ReplicatedVolume {
-    /// Whether epochs may be batched. They are not with two primaries, because a flush on one node must cover the writes of both.
+    /// Whether epochs may be batched. They are not with two primaries.
     pub(super) fn batches_epochs(&self, env: &VolumeContext<'_, '_>) -> bool {
         let is_suitable = |link: &LinkState| {
             link.parameters.protocol == Protocol::C

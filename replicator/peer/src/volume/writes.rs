@@ -526,6 +526,13 @@ impl ReplicatedVolume {
         let Some(VolumeOperation::Write(write)) = self.operations.try_remove(key) else { return };
         self.release_range(key, &write.sectors);
         self.displaced.remove(key);
+        if (write.disk, write.peer) == (WriteStatus::Failed, WriteStatus::Done)
+            && self.has_data()
+            && self.has_up_to_date_peer()
+        {
+            // The peer's resync has ended since the error.
+            self.fail_disk(env);
+        }
         // If the local disk is the only up-to-date one, it stays attached despite errors and serves later reads. A write that reached
         // only the peer then counts as failed.
         let failed_disk_stays_attached = write.disk == WriteStatus::Failed && self.has_data();

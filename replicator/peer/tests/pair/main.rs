@@ -80,7 +80,7 @@ fn pair_survives_node_power_loss() {
 
 #[test]
 fn long_epochs_survive_each_kind_of_fault() {
-    run_seeds(24, |plan| {
+    run_seeds_and(24, &[316, 461, 2084, 2708, 5399], |plan| {
         let plan = SimPlan { long_epochs: true, link_failures: 1, ..plan };
         match plan.seed / 2 % 4 {
             0 => SimPlan { crashes: 3, ..plan },
@@ -147,6 +147,19 @@ fn pair_survives_disk_errors_on_either_node() {
         primaries: 1 + plan.seed as usize % 2,
         disk_errors: 3,
         link_failures: plan.seed as u32 / 2 % 2,
+        ..plan
+    });
+}
+
+#[test]
+fn users_never_continue_on_stale_data_after_the_only_copy_fails() {
+    run_seeds_and(24, &[59, 1023], |plan| SimPlan {
+        // Version 95 cannot report a failed write to the resync target, which then refuses a second resync if it is primary.
+        primaries: if plan.seed % 3 == 0 && plan.seed % 7 != 3 { 2 } else { 1 },
+        long_epochs: plan.seed / 2 % 2 == 0,
+        fails_only_copy: true,
+        disk_errors: 2,
+        link_failures: 2,
         ..plan
     });
 }

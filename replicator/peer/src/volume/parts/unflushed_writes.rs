@@ -49,6 +49,11 @@ impl UnflushedWrites {
         self.completed
     }
 
+    /// Whether the local disk could still lose a completed write.
+    pub fn has_volatile_writes(&self) -> bool {
+        self.durable < self.completed
+    }
+
     /// Whether the first `count` completed writes have all left the list.
     pub fn has_retired(&self, count: u64) -> bool {
         self.writes.front().is_none_or(|write| write.number > count)

@@ -103,6 +103,9 @@ impl PairSimulation {
         let is_connected = state.connection == Conn::Connected
             || state.connection == Conn::SyncTarget && state.peer_disk == DiskState::UpToDate;
         if is_connected || other_off && self.plan.primaries == 1 {
+            // The only attached disk has lost power, and with it the unflushed writes.
+            self.is_blackout |= self.incarnations[node] > 0 && state.peer_disk < DiskState::Inconsistent
+                || self.incarnations[1 - node] > 0 && state.disk < DiskState::Inconsistent;
             self.nodes[node].call(now, |r, cx| r.promote(cx, 0, false));
         }
         self.time.after(us(3000), SimEvent::Promote(node));

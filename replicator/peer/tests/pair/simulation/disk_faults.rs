@@ -3,7 +3,8 @@
 use base::Entropy;
 use std::time::Duration;
 
-use block::IoErrorKind;
+use block::{IoErrorKind, Op};
+use replicator_wire::DiskState;
 use world::RandomExt;
 use world::disk::{Fault, FaultEffect, FaultScope, InFlightPolicy};
 
@@ -13,14 +14,19 @@ use super::{EXTENT, EXTENTS, METADATA_BYTES, PairSimulation, SimEvent, trace_eve
 const GROWTH_BYTES: u64 = 2 << 20;
 
 impl PairSimulation {
-    /// Injects errors into one disk, once both disks are in sync.
+    /// Injects errors into one disk.
     pub(super) fn inject_disk_error(&mut self) {
-        if !self.is_in_sync() || self.is_blackout {
+        let is_exposed =
+            self.plan.fails_only_copy && !self.is_powered_off[0] && self.state(0).disk == DiskState::UpToDate;
+        // On the product's devices, no flush succeeds after a failed FUA write has lost data. See `block::WriteLossTracker`.
+        let is_flushing =
+            is_exposed && self.nodes[0].disk.in_flight().iter().any(|held| held.op == Op::Flush);
+        if !(self.is_in_sync() || is_exposed) || is_flushing || self.is_blackout {
             self.time.after(us(1000), SimEvent::DiskError);
             return;
         }
         // Never fail both disks, because data that is not yet durable on either disk would be lost when the second disk fails.
-        let any = self.random.below(2) as usize;
+        let any = if self.plan.fails_only_copy { 0 } else { self.random.below(2) as usize };
         let node = *self.failing_disk_node.get_or_insert(any);
         let scope =
             self.random.pick(&[FaultScope::Reads, FaultScope::Writes, FaultScope::Flushes, FaultScope::All]);
@@ -28,8 +34,12 @@ impl PairSimulation {
         let data = EXTENTS * EXTENT;
         let range = [0..data, data..u64::MAX, 0..u64::MAX][self.random.below(3) as usize].clone();
         trace_event!(self, "{node}'s disk fails: {scope:?} of {range:?}");
-        let fault = Fault::whole_device(scope, FaultEffect::Fail(IoErrorKind::Medium)).within(range).times(3);
-        self.nodes[node].disk.inject(fault);
+        let fault = Fault::whole_device(scope, FaultEffect::Fail(IoErrorKind::Medium)).within(range);
+        self.nodes[node].disk.inject(if is_exposed && scope == FaultScope::Flushes {
+            fault
+        } else {
+            fault.times(3)
+        });
     }
 
     /// Handles a detached disk, and schedules its reattachment.

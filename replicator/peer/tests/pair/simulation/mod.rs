@@ -59,6 +59,8 @@ pub struct SimPlan {
     pub blackouts: u32,
     /// How often a disk fails.
     pub disk_errors: u32,
+    /// The first node's disk fails at any time, even if it is the only up-to-date one.
+    pub fails_only_copy: bool,
     /// Both disks have checksums.
     pub checksums: bool,
     /// How often a block is silently corrupted.
@@ -204,7 +206,7 @@ pub struct PairSimulation {
     is_connection_lost: bool,
     is_link_down: bool,
     is_connecting: bool,
-    /// Both nodes lost power, and are not back in sync yet. Users wait meanwhile.
+    /// Unflushed writes may have been lost, as when both nodes lose power. Users wait until the nodes are back in sync.
     is_blackout: bool,
     /// How many more times a blackout is postponed to wait for a resync.
     postponements: u32,
@@ -252,7 +254,7 @@ pub fn config() -> VolumeConfig {
 pub fn disk(seed: u64) -> FaultDevice {
     let disk = FaultDevice::new(FaultConfig::harsh(EXTENTS * EXTENT + METADATA_BYTES, 512, seed));
     create(&disk);
-    disk
+    disk.without_redundant_writes()
 }
 
 /// Returns the byte offset of a block.

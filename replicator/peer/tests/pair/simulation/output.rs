@@ -28,12 +28,22 @@ impl PairSimulation {
                 self.send(1 - node, SimPacket::Meta(packet));
             }
             EngineAction::Finish { request, result, .. } => self.finish(node, request, result),
+            EngineAction::Disconnect(DisconnectReason::PeerWritesLost) if self.plan.fails_only_copy => {
+                // An administrator follows the advice in the log.
+                self.drop_connection();
+                self.is_up[1 - node] = false;
+                self.nodes[1 - node].call(self.time.now(), |r, cx| {
+                    r.disconnected(cx, replicator_wire::ConnectionState::WFConnection);
+                    r.force_demote(cx);
+                });
+                self.handle_event(1 - node, VolumeEvent::WritesLost);
+            }
             EngineAction::Disconnect(reason) => {
                 trace_event!(self, "{node} hangs up: {reason:?}");
                 // A diskless node cannot outdate itself, so it may leave without consent.
                 self.disconnected_gracefully =
                     reason == DisconnectReason::Requested && self.state(node).disk >= DiskState::Inconsistent;
-                if reason != DisconnectReason::Requested {
+                if !matches!(reason, DisconnectReason::Requested | DisconnectReason::OnlyCopyLost) {
                     self.refused.push(reason);
                 }
                 self.drop_connection();
@@ -62,6 +72,13 @@ impl PairSimulation {
                 self.has_failed[node] = true;
                 // The peer's disk is now the only one, so it must not fail.
                 self.nodes[1 - node].disk.clear_all();
+            }
+            VolumeEvent::WritesLost => {
+                Invariant::NoError
+                    .check(self.plan.disk_errors > 0, || format!("{:?}: {node} is demoted", self.plan));
+                // The users restart, and can rely only on what they have flushed.
+                self.is_blackout = true;
+                self.time.after(us(3000), SimEvent::Promote(node));
             }
             VolumeEvent::Detached => self.handle_detach(node),
             VolumeEvent::HandshakeDecided(decision) => self.check_handshake_decision(node, &decision),

@@ -2,8 +2,9 @@
 
 use std::rc::Rc;
 
-use block::{Buf, Bufs, Request};
-use replicator_wire::ConnectionState as Conn;
+use block::{Buf, Bufs, IoErrorKind, Request};
+use replicator_wire::{ConnectionState as Conn, DiskState, Role};
+use world::disk::{Fault, FaultEffect, FaultScope};
 
 use super::{BLOCK, PairSimulation, SimPlan};
 use crate::sim_node::CompletionCollector;
@@ -15,10 +16,14 @@ impl PairSimulation {
         pair
     }
 
-    fn succeeds(&mut self, mut request: Request) -> bool {
+    fn succeeds(&mut self, request: Request) -> bool {
+        self.succeeds_on(0, request)
+    }
+
+    fn succeeds_on(&mut self, node: usize, mut request: Request) -> bool {
         let (collector, mut completed) = (Rc::<CompletionCollector>::default(), Vec::new());
         request.push_frame(collector.clone(), 0);
-        self.nodes[0].call(self.time.now(), |r, cx| r.submit(cx, 0, request));
+        self.nodes[node].call(self.time.now(), |r, cx| r.submit(cx, 0, request));
         self.run_until("a request completes", |_| {
             completed.extend(collector.take());
             !completed.is_empty()
@@ -80,8 +85,52 @@ fn resync_preserves_the_verified_copy_of_a_block_that_is_in_doubt() {
     assert!(pair.write(0, &[2; 4096]));
     pair.nodes[0].overwrite(BLOCK, &[0xee; 4096]);
     pair.crash(0);
+    let unreadable = Fault::whole_device(FaultScope::Reads, FaultEffect::Fail(IoErrorKind::Medium));
+    pair.nodes[1].disk.inject(unreadable.within(2 * BLOCK..3 * BLOCK));
     pair.is_link_down = false;
     pair.run_until_idle("the resync ends");
     let device = &pair.nodes[1].checksums.as_ref().unwrap().device;
     assert!(std::iter::from_fn(|| device.take_preserved()).eq([(1, vec![1; 4096])]));
+}
+
+#[test]
+fn flush_covers_the_writes_of_the_other_primary_on_both_disks() {
+    let mut pair = PairSimulation::new(SimPlan { primaries: 2, ..SimPlan::new(0) });
+    pair.connect_and_promote();
+    assert!(pair.write(BLOCK, &[1; 512]));
+    pair.run_until_idle("the epoch ends");
+    assert_eq!(pair.nodes[0].disk.unflushed_blocks(), 1);
+    assert!(pair.succeeds_on(1, Request::flush()));
+    assert!(pair.nodes.iter().all(|node| node.disk.unflushed_blocks() == 0));
+}
+
+#[test]
+fn primary_outlives_a_failure_of_the_only_disk_only_if_its_writes_were_flushed() {
+    for (is_flushed, role) in [(true, Role::Primary), (false, Role::Secondary)] {
+        let mut pair = PairSimulation::connected(false);
+        (pair.plan.disk_errors, pair.is_primary) = (1, [false; 2]);
+        pair.cut_link();
+        assert!(pair.write(BLOCK, &[1; 512]) && (!is_flushed || pair.succeeds(Request::flush())));
+        pair.nodes[0]
+            .disk
+            .inject(Fault::whole_device(FaultScope::Flushes, FaultEffect::Fail(IoErrorKind::Medium)));
+        assert_eq!(pair.succeeds(Request::flush()), is_flushed);
+        pair.is_link_down = false;
+        pair.run_until_idle("the disk is back");
+        assert_eq!((pair.state(0).role, pair.state(0).disk), (role, DiskState::UpToDate));
+    }
+}
+
+#[test]
+fn primary_does_not_continue_on_older_data_after_a_forced_detach() {
+    let mut pair = PairSimulation::connected(false);
+    (pair.plan.disk_errors, pair.is_primary) = (1, [false; 2]);
+    pair.cut_link();
+    assert!(pair.write(BLOCK, &[1; 512]));
+    pair.nodes[0].call(pair.time.now(), |r, cx| r.detach(cx, 0, true));
+    pair.run_until("the disk is detached", |pair| pair.state(0).disk == DiskState::Diskless);
+    assert!(!pair.nodes[0].resource.can_connect());
+    crate::sim_node::create(&pair.nodes[0].disk);
+    pair.run_until("a new disk is attached", |pair| pair.state(0).disk == DiskState::Inconsistent);
+    assert_eq!(pair.state(0).role, Role::Secondary);
 }

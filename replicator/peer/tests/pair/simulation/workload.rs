@@ -103,6 +103,7 @@ impl PairSimulation {
                     .is_some()
         };
         let may_fail = self.plan.self_fences
+            || self.plan.fails_only_copy && (node == 1 || state.role == Role::Secondary)
             || state.disk < DiskState::UpToDate && has_corrupt_block(1 - node)
             || is_only_copy
                 && (self.plan.disk_errors > 0 || has_corrupt_block(node) || state.disk < DiskState::UpToDate);
