@@ -67,7 +67,10 @@ impl ReplicatedVolume {
         // Under DRBD's rules, blocks that a verify found are copied only from a newer generation.
         let has_untracked_differences =
             link.parameters.policies.rules == ComparisonRules::Drbd && self.out_of_sync() != Some(0);
-        if (has_in_doubt_writes || has_untracked_differences) && self.state.role == Role::Primary {
+        // A source that has missed the end of its resync would otherwise seem to have the newer data.
+        if (has_in_doubt_writes || has_untracked_differences || was_resync_unconfirmed)
+            && self.state.role == Role::Primary
+        {
             self.schedule_new_generation();
         }
         self.fail_requested_repairs(env);

@@ -51,6 +51,10 @@ impl ReplicatedVolume {
         if self.disk_lifecycle.has_missed_writes() {
             recorded_state = recorded_state.min(DiskState::Outdated);
         }
+        if self.state.connection < Conn::WFReportParams && superblock.flags.has(SuperblockFlags::CONNECTED) {
+            // The disk may have been the source of a resync, and missed its end.
+            self.generation.connection_lost(superblock.bitmap & !1 != 0);
+        }
         self.disk_lifecycle.attached();
         self.sector_size.attached(&attachment, self.state.role);
         self.disk = Some(AttachedDisk {

@@ -134,3 +134,20 @@ fn primary_does_not_continue_on_older_data_after_a_forced_detach() {
     pair.run_until("a new disk is attached", |pair| pair.state(0).disk == DiskState::Inconsistent);
     assert_eq!(pair.state(0).role, Role::Secondary);
 }
+
+#[test]
+fn source_that_crashes_before_the_end_of_its_resync_writes_in_a_new_generation() {
+    let mut pair = PairSimulation::connected(false);
+    pair.cut_link();
+    assert!(pair.write(BLOCK, &[1; 512]));
+    pair.is_link_down = false;
+    pair.run_until("the resync starts", |pair| pair.state(1).connection == Conn::SyncTarget);
+    pair.run_until("the target has finished", |pair| pair.state(1).disk == DiskState::UpToDate);
+    pair.is_link_down = true;
+    pair.crash(0);
+    pair.run_until("the source restarts", |pair| !pair.is_powered_off[0]);
+    pair.nodes[0].call(pair.time.now(), |r, cx| r.promote(cx, 0, false));
+    assert!(pair.write(BLOCK, &[2; 512]));
+    let [source, target] = pair.nodes.each_ref().map(|node| node.resource.uuids(0).unwrap().current);
+    assert!(!source.is_same(target));
+}
