@@ -99,9 +99,15 @@ impl ReplicaManager {
         self.replicator().map(|replicator| replicator.with_persisted_config(list)).unwrap_or_default()
     }
 
-    /// Why devices of the previous daemon could not be restored.
-    pub fn restore_problems(&self) -> Vec<RestoreFailure> {
-        lock(&self.running).problems.clone()
+    /// Why devices of the previous daemon could not be restored. Forgets those that `resources` shows to be healthy again.
+    pub fn restore_problems(&self, resources: &[ResourceStatus]) -> Vec<RestoreFailure> {
+        let problems = &mut lock(&self.running).problems;
+        for volume in
+            resources.iter().filter(|resource| resource.is_healthy()).flat_map(|resource| &resource.volumes)
+        {
+            problems.retain(|problem| problem.devices.first() != Some(&format!("/dev/drbd{}", volume.minor)));
+        }
+        problems.clone()
     }
 
     /// Whether this node has joined the group that decides which replica continues.

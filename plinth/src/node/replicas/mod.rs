@@ -126,12 +126,13 @@ impl Subsystem for Replicas {
 
     fn status(&self, context: &NodeContext, daemon: &mut DaemonStatus, problems: &mut Problems) {
         let replicas = context.replicas();
-        for failure in replicas.restore_problems() {
+        let resources = replicas.view();
+        for failure in replicas.restore_problems(resources.as_deref().unwrap_or_default()) {
             let problem = format!("cannot restore a replicated device: {}", failure.message);
             problems.subjects.add_all(failure.devices, &problem);
             problems.failures.push(problem);
         }
-        let Some(resources) = replicas.view() else {
+        let Some(resources) = resources else {
             let problem =
                 "the replicator is not responding; if this persists, run `systemctl restart plinthd`";
             return problems.missing.push(problem.into());
