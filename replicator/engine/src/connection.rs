@@ -33,6 +33,8 @@ use crate::requests::RequestRefusal;
 use crate::resource::payload_bytes;
 use crate::sockets::SocketPurpose;
 
+const ONLY_COPY_LOST: &str =
+    "the peer's data is older than that of the lost disk, so this node does not connect until it has a disk";
 const PEER_WRITES_LOST: &str = "the peer is a primary whose mounts may be stale, because they depend on this node's disk, which failed with \
     unflushed writes; unmount them and run `drbdadm secondary` on the peer, then run `drbdadm connect` here";
 const STALE_DISKLESS_PRIMARY: &str = "the peer is a diskless primary whose mounts may be stale, because this node may have been primary \
@@ -309,6 +311,9 @@ impl ReplicationEngine {
             return;
         }
         if !resource.state_machine.can_connect() {
+            if resource.state_machine.lacks_only_copy() {
+                connection.last_error = Some(ONLY_COPY_LOST.into());
+            }
             connection.stage = ConnectionStage::Waiting(now + Duration::from_millis(20));
             return;
         }
@@ -557,9 +562,7 @@ impl ReplicationEngine {
             DisconnectReason::TwoPrimaries => ("Multiple primaries not allowed by config".into(), true),
             DisconnectReason::StaleDisklessPrimary => (STALE_DISKLESS_PRIMARY.into(), true),
             DisconnectReason::PeerWritesLost => (PEER_WRITES_LOST.into(), true),
-            DisconnectReason::OnlyCopyLost => {
-                ("the only up-to-date disk was lost during the handshake".into(), false)
-            }
+            DisconnectReason::OnlyCopyLost => (ONLY_COPY_LOST.into(), false),
             DisconnectReason::ProtocolViolation(message) => (message.as_str().into(), false),
             DisconnectReason::Congested => {
                 ("writes exceed the link's bandwidth (on-congestion disconnect)".into(), true)

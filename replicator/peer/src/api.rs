@@ -249,7 +249,7 @@ pub enum DisconnectReason {
     TwoPrimaries,
     /// The peer is a primary without a disk, and this node may have written in its absence. Retrying is pointless.
     StaleDisklessPrimary,
-    /// The disk whose newer generation was reported in the handshake is gone.
+    /// The disk with newer data than the peer's was lost during the connection attempt.
     OnlyCopyLost,
     /// The peer is a primary that depends on this node's disk, which has lost writes. Retrying is pointless.
     PeerWritesLost,

@@ -236,6 +236,11 @@ impl ReplicatedResource {
         self.link.is_none() && self.volumes.values_mut().all(ReplicatedVolume::is_ready_for_handshake)
     }
 
+    /// Whether a volume must not connect before it has a disk again, because the peer's data is older.
+    pub fn lacks_only_copy(&self) -> bool {
+        self.volumes.values().any(ReplicatedVolume::lacks_only_copy)
+    }
+
     /// Whether writes arrive faster than the link can carry them.
     pub fn is_congested(&self) -> bool {
         self.volumes.values().any(ReplicatedVolume::is_congested)
@@ -417,6 +422,10 @@ impl ReplicatedResource {
 
     /// The handshake has succeeded with these parameters.
     pub fn connected(&mut self, cx: &mut CallContext<'_>, parameters: ConnectionParameters) {
+        // The disk may have been lost since the attempt started.
+        if self.lacks_only_copy() {
+            return self.actions.push_back(EngineAction::Disconnect(DisconnectReason::OnlyCopyLost));
+        }
         self.link = Some(LinkState::new(parameters));
         self.each_volume(cx, |v, env| v.start_volume_handshake(env));
     }

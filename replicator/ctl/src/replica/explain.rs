@@ -199,7 +199,8 @@ fn explain_suspension(r: &ResourceStatus, v: &VolumeStatus) -> Option<String> {
         return Some(format!(
             "I/O is suspended because this node was primary before its daemon restarted, and without its disk it cannot tell whether the \
              peer has written since then. Run `drbdadm attach {0}` when the disk is available. To continue without it, run \
-             `drbdadm primary {0}`; existing mounts then get I/O errors, and you must mount the device again.",
+             `drbdadm primary {0}`; existing mounts then get I/O errors, and you must mount the device again. If the peer's data is older, \
+             that needs `--force`, and gives up the newer data.",
             r.name
         ));
     }
@@ -267,6 +268,9 @@ fn explain_local_disk(r: &ResourceStatus, v: &VolumeStatus) -> Option<String> {
             "The local disk has a mix of old and new data, because a resync from the peer was interrupted. The resync resumes when the \
              peer reconnects.".to_owned()
         }
+        Disk::Inconsistent if v.state.peer_disk == Disk::Diskless => format!(
+            "No usable data is available, because the resync's source has lost its disk. Run `drbdadm attach {name}` on the peer."
+        ),
         Disk::Inconsistent => "The local disk receives its data from the peer.".to_owned(),
         Disk::Outdated => {
             format!(

@@ -24,8 +24,7 @@ impl ReplicatedVolume {
     /// disk with the newest data waits for that disk, because applications would otherwise continue with the peer's stale data.
     pub fn is_ready_for_handshake(&mut self) -> bool {
         !self.is_force_demoting()
-            && !self.disk_lifecycle.has_lost_only_copy()
-            && !self.only_copy.is_awaited()
+            && !self.lacks_only_copy()
             && !self.is_superblock_pending()
             && self.are_bitmaps_idle()
             && (self.disk.is_none() || self.out_of_sync().is_some())

@@ -11,6 +11,24 @@ use super::{ReplicatedVolume, VolumeContext, VolumeOperation};
 use crate::api::{DisconnectReason, EngineAction, PeerStaleness, RoleRecovery, VolumeEvent};
 
 impl ReplicatedVolume {
+    pub(crate) fn lacks_only_copy(&self) -> bool {
+        self.disk_lifecycle.has_lost_only_copy() || self.only_copy.is_awaited()
+    }
+
+    /// Whether a promotion would serve the peer's older data in place of a detached disk's. Forcing it gives up that disk's data.
+    pub(super) fn refuses_diskless_promotion(
+        &mut self,
+        env: &mut VolumeContext<'_, '_>,
+        forced: bool,
+    ) -> bool {
+        let is_stale =
+            self.staleness.data && self.state.disk <= DiskState::Failed && self.has_up_to_date_peer();
+        if is_stale && (forced || self.state.peer == Role::Primary) {
+            self.set_staleness(env, PeerStaleness { data: false, ..self.staleness });
+        }
+        is_stale && self.staleness.data
+    }
+
     pub(super) fn has_up_to_date_peer(&self) -> bool {
         self.state.connection >= Conn::Connected && self.state.peer_disk == DiskState::UpToDate
     }

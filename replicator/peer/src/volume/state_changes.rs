@@ -25,6 +25,9 @@ pub(super) fn with_change(state: &ReplicaState, change: StateChange) -> ReplicaS
 impl ReplicatedVolume {
     /// Promotes this node. `forced` does so regardless of the state of its data. [`VolumeEvent::AdminResult`] follows.
     pub fn promote(&mut self, env: &mut VolumeContext<'_, '_>, forced: bool) {
+        if self.refuses_diskless_promotion(env, forced) {
+            return self.queue_admin_reply(env, Err(StateChangeReply::NO_UP_TO_DATE_DISK));
+        }
         let forces_up_to_date = forced && self.state.disk < DiskState::UpToDate && self.has_disk();
         let disk = forces_up_to_date.then_some(DiskState::UpToDate);
         let change = StateChange { role: Some(Role::Primary), disk, ..StateChange::default() };

@@ -130,6 +130,9 @@ fn primary_does_not_continue_on_older_data_after_a_forced_detach() {
     pair.nodes[0].call(pair.time.now(), |r, cx| r.detach(cx, 0, true));
     pair.run_until("the disk is detached", |pair| pair.state(0).disk == DiskState::Diskless);
     assert!(!pair.nodes[0].resource.can_connect());
+    let earlier_attempt = super::connection_parameters(true, pair.plan);
+    pair.nodes[0].call(pair.time.now(), |r, cx| r.connected(cx, earlier_attempt));
+    assert!(!pair.nodes[0].resource.is_connected());
     crate::sim_node::create(&pair.nodes[0].disk);
     pair.run_until("a new disk is attached", |pair| pair.state(0).disk == DiskState::Inconsistent);
     assert_eq!(pair.state(0).role, Role::Secondary);
@@ -150,4 +153,26 @@ fn source_that_crashes_before_the_end_of_its_resync_writes_in_a_new_generation()
     assert!(pair.write(BLOCK, &[2; 512]));
     let [source, target] = pair.nodes.each_ref().map(|node| node.resource.uuids(0).unwrap().current);
     assert!(!source.is_same(target));
+}
+
+#[test]
+fn diskless_promotion_on_older_data_needs_force() {
+    let mut pair = PairSimulation::connected(false);
+    pair.plan.disk_errors = 1;
+    pair.cut_link();
+    assert!(pair.write(BLOCK, &[1; 512]));
+    pair.nodes[0].call(pair.time.now(), |r, cx| {
+        r.demote(cx, 0);
+        r.detach(cx, 0, true);
+    });
+    pair.run_until("the disk is detached", |pair| pair.state(0).disk == DiskState::Diskless);
+    // Cancel the reattachment.
+    pair.incarnations[0] += 1;
+    pair.is_link_down = false;
+    pair.run_until_idle("both are connected");
+    for (forced, role) in [(false, Role::Secondary), (true, Role::Primary)] {
+        pair.nodes[0].call(pair.time.now(), |r, cx| r.promote(cx, 0, forced));
+        pair.run_until_idle("the promotion ends");
+        assert_eq!(pair.state(0).role, role);
+    }
 }
