@@ -429,7 +429,7 @@ fn users_are_revoked_if_the_only_disk_fails_with_unflushed_writes_or_is_missing_
         } else {
             assert!(gate.set(GateState::Fenced { epoch: 2 }) && device.flush().is_err());
             cluster.wait_for_event(&ReplicaEvent::StaleUsers { minor: 0 });
-            assert_eq!(node.device(DeviceAction::Role), "Secondary/Unknown\n");
+            assert!(!node.replicator.persisted_config().is_primary(0) && device.read(0, 4096).is_err());
             node.stop();
         }
     }

@@ -169,6 +169,7 @@ fn node_does_not_resync_if_it_cannot_record_the_revocation() {
     let dir = tempfile::tempdir().unwrap();
     let (a, b) = start_pair(dir.path(), false);
     let config = take_over(a, &b);
+    std::fs::remove_dir_all(dir.path().join("run")).unwrap();
     std::os::unix::fs::symlink("missing", dir.path().join("run")).unwrap();
     let a = restore(dir.path(), 0, &config);
     assert!(a.open().write(0, &[7; 4096], true).is_err());

@@ -11,7 +11,9 @@ use replicator_cluster::{
 use replicator_kit::{InjectedFaults, SimReplica, create};
 use replicator_ondisk::{MetadataLayout, Superblock};
 use replicator_peer::state_rules::{FencingPolicy, UNCONFIGURED_STATE};
-use replicator_peer::{AdminAction, EngineAction, ReplicatedResource, VolumeConfig, VolumeEvent};
+use replicator_peer::{
+    AdminAction, DisconnectReason, EngineAction, ReplicatedResource, VolumeConfig, VolumeEvent,
+};
 use replicator_wire::{ConnectionState as Conn, DiskState, ReplicaState};
 use world::disk::InFlightPolicy;
 use world::{FaultConfig, FaultDevice, RandomExt, SkewedClock};
@@ -218,6 +220,13 @@ impl ReplicaSim {
                     self.finish(cluster, node, request, result);
                 }
             }
+            EngineAction::Disconnect(DisconnectReason::OnlyCopyLost) => self.close_peer_link(cluster, node),
+            EngineAction::Disconnect(DisconnectReason::PeerWritesLost) => {
+                // An administrator demotes the peer, as the log advises.
+                (0..2).for_each(|node| self.close_peer_link(cluster, node));
+                self.nodes[1 - node].call(cluster.time.now(), ReplicatedResource::force_demote);
+                self.handle_event(cluster, 1 - node, &VolumeEvent::WritesLost);
+            }
             EngineAction::Disconnect(reason) => {
                 cluster
                     .trace
@@ -244,6 +253,10 @@ impl ReplicaSim {
                 // Skip the initial sync as an administrator would, because both disks are new and identical.
                 self.is_new = false;
                 self.nodes[node].call(now, |r, cx| r.run_admin_action(cx, 0, AdminAction::SkipInitialSync));
+            }
+            VolumeEvent::WritesLost => {
+                // An administrator promotes the node again.
+                self.nodes[node].live.iter_mut().for_each(|live| live.guard.set_repromote(0, true));
             }
             VolumeEvent::DiskFailed => {
                 if let Some(live) = &mut self.nodes[node].live {
