@@ -19,6 +19,9 @@ pub enum RangeLockKind {
     Yielding,
     /// A write from the peer.
     PeerWrite,
+    /// Like a peer write, but a waiting local write does not yield to it. The repair may be queued behind a resync request that waits
+    /// for that write.
+    Repair,
     /// Newer data has been requested from the peer.
     Fetching,
     /// Resync data is being written, or read for the peer.
@@ -29,6 +32,7 @@ impl RangeLockKind {
     /// Whether a `new` lock must wait while this one is held.
     const fn excludes(self, new: RangeLockKind) -> bool {
         match (self, new) {
+            (_, RangeLockKind::Repair) => self.excludes(RangeLockKind::PeerWrite),
             (RangeLockKind::Read | RangeLockKind::RemoteRead, RangeLockKind::Read) => false,
             // The peer replies to the read only after its own overlapping write has completed.
             (RangeLockKind::RemoteRead, RangeLockKind::PeerWrite) => false,
@@ -44,7 +48,10 @@ impl RangeLockKind {
     /// requests, because the peer does not know of those requests yet.
     const fn precedes(self, new: RangeLockKind) -> bool {
         match (self, new) {
-            (RangeLockKind::Write | RangeLockKind::Read, RangeLockKind::PeerWrite) => false,
+            (
+                RangeLockKind::Write | RangeLockKind::Read,
+                RangeLockKind::PeerWrite | RangeLockKind::Repair,
+            ) => false,
             _ => self.excludes(new),
         }
     }

@@ -329,11 +329,9 @@ impl ReplicatedVolume {
         let was_deferred = self.disk_loss.is_holding_epoch();
         let is_deferred = result.is_err() && self.defer_epoch_ack(env);
         let Some(link) = env.link.as_mut() else { return };
-        if is_counted && !is_deferred {
-            link.flushes = link.flushes.saturating_sub(1);
-        } else if !is_counted && is_deferred && !was_deferred {
-            link.flushes += 1;
-        }
+        // A held epoch counts as one flush, however many probes it waits for.
+        link.flushes =
+            link.flushes.saturating_sub(is_counted.into()) + u32::from(is_deferred && !was_deferred);
     }
 
     // Reads.

@@ -268,7 +268,7 @@ impl ReplicatedVolume {
         };
         repair.stage = RepairStage::Received(copy, data);
         let sectors = repair.sectors();
-        if self.lock_range_or_queue(key, sectors, RangeLockKind::PeerWrite) {
+        if self.lock_range_or_queue(key, sectors, RangeLockKind::Repair) {
             self.submit_repair(env, key);
         }
     }

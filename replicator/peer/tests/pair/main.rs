@@ -80,7 +80,7 @@ fn pair_survives_node_power_loss() {
 
 #[test]
 fn long_epochs_survive_each_kind_of_fault() {
-    run_seeds_and(24, &[316, 461, 2084, 2708, 5399], |plan| {
+    run_seeds_and(24, &[316, 461, 1108, 2084, 2708, 5399], |plan| {
         let plan = SimPlan { long_epochs: true, link_failures: 1, ..plan };
         match plan.seed / 2 % 4 {
             0 => SimPlan { crashes: 3, ..plan },
@@ -240,7 +240,7 @@ fn ahead_mode_on_slow_link_returns_to_sync() {
 
 #[test]
 fn corruption_is_repaired_during_crashes_and_resyncs() {
-    run_seeds_and(24, &[9459, 9673], |plan| {
+    run_seeds_and(24, &[7223, 9459, 9673], |plan| {
         let (primaries, faults) = (1 + plan.seed as usize % 2, plan.seed as u32 / 6 % 4);
         SimPlan {
             primaries,
