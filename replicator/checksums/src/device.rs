@@ -39,7 +39,7 @@ pub enum Access {
     Verified,
     /// A map request reads the medium, computes missing checksums, and lists the suspect blocks as extents. A flush is a checkpoint.
     Scan,
-    /// A write is not performed. The verified blocks that it would change are copied for [`ChecksumDevice::take_preserved`].
+    /// A write is not performed. It succeeds once the verified blocks that it would change are in the archive.
     Preserve,
     /// Reads the block again.
     Check,
@@ -152,9 +152,9 @@ impl ChecksumDevice {
         ranges
     }
 
-    /// Removes a block that [`Access::Preserve`] has copied, and returns it with its number.
-    pub fn take_preserved(&self) -> Option<(u64, Vec<u8>)> {
-        lock(&self.state).preserved.pop_first()
+    /// Sets where [`Access::Preserve`] saves blocks.
+    pub fn set_archive(&self, archive: crate::ArchiveFn) {
+        lock(&self.state).archive = Some(archive);
     }
 
     /// Disables a mechanism.

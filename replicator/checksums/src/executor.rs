@@ -27,7 +27,7 @@ pub(crate) struct Io {
     pub context: ChannelContext,
     /// The number of pages that were scanned since the last hole.
     pub pages_since_hole: Cell<u64>,
-    state: Arc<Mutex<State>>,
+    pub state: Arc<Mutex<State>>,
     executor: Weak<Executor>,
     /// Requests to the lower devices: the task of each, and the request once it has completed.
     lower: RefCell<Slab<(usize, Option<Request>)>>,

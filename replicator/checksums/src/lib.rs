@@ -21,6 +21,7 @@ mod format;
 #[cfg(feature = "fuzzing")]
 mod fuzz;
 mod locks;
+mod preserve;
 mod reads;
 mod regions;
 mod repair;
@@ -35,7 +36,8 @@ pub use device::{Access, ChecksumDevice, Devices, PeerCopy, records_damage};
 pub use format::{BLOCK_BYTES, HEADER_OFFSETS, Header, PAGE_DATA_BYTES, store_bytes};
 #[cfg(feature = "fuzzing")]
 pub use fuzz::fuzz;
-pub use state::{Counters, Mutation, PRESERVED_BLOCKS_MAX};
+pub use preserve::{ARCHIVE_REQUESTS_MAX, ArchiveFn, ArchiveRequest};
+pub use state::{Counters, Mutation};
 
 /// Linux reports a failed integrity check with this number too.
 const EILSEQ: i32 = 84;

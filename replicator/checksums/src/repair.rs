@@ -7,7 +7,7 @@ use crate::executor::Io;
 use crate::format::{BLOCK_BYTES, LOST, PAGE_BLOCKS, Page, Verdict, checksum, checksums};
 use crate::locks::LockMode;
 use crate::mismatch;
-use crate::state::{Mutation, PRESERVED_BLOCKS_MAX};
+use crate::state::Mutation;
 
 impl Page {
     fn accepts_copy(&self, block: u64, verdict: Verdict, copy: PeerCopy, sum: u32) -> bool {
@@ -24,33 +24,6 @@ impl Page {
 }
 
 impl Io {
-    /// See [`Access::Preserve`]. Blocks of zeroes are left out, because most of them have never been used.
-    pub async fn preserve(&self, request: &mut Request) -> Result<(), IoError> {
-        let guard = self.lock(request.offset, request.len, LockMode::Shared).await;
-        let old = self.fetch(&self.disk, request.offset, request.len).await;
-        let mut old_blocks = old.iter().flat_map(|old| old.chunks_exact(BLOCK_BYTES as usize));
-        for (block, new_sum) in guard.blocks.clone().zip(checksums(request.offset, &request.bufs)) {
-            let single;
-            let data = if let Some(data) = old_blocks.next() {
-                data
-            } else {
-                // An unreadable block holds nothing to save, but its neighbors may.
-                single = self.fetch(&self.disk, block * BLOCK_BYTES, BLOCK_BYTES).await;
-                let Ok(data) = &single else { continue };
-                &data[..]
-            };
-            let sum = checksum(block, data);
-            if sum != new_sum
-                && !base::bytes::is_zero(data)
-                && self.inspect(block / PAGE_BLOCKS, |page| page.sum(block) == sum).await
-                && self.state().preserved.len() < PRESERVED_BLOCKS_MAX
-            {
-                self.state().preserved.insert(block, data.to_vec());
-            }
-        }
-        Ok(())
-    }
-
     /// Handles one block. Fails with a mismatch if it is still unusable.
     pub async fn repair(&self, request: &mut Request) -> Result<(), IoError> {
         let guard = self.lock(request.offset, request.len, LockMode::Exclusive).await;

@@ -12,8 +12,6 @@ use crate::regions::RegionMap;
 
 /// Damage is listed for at most this many pages. All of it is stored and enforced.
 const LISTED_PAGES_MAX: usize = 4096;
-/// The limit for blocks that [`crate::Access::Preserve`] has copied.
-pub const PRESERVED_BLOCKS_MAX: usize = 16_384;
 
 /// What has happened since a device was opened.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -74,7 +72,8 @@ pub(crate) struct State {
     /// Incremented whenever `waiters` is emptied.
     pub wakeups: u64,
     pub mutation: Option<Mutation>,
-    pub preserved: BTreeMap<u64, Vec<u8>>,
+    pub archive: Option<crate::ArchiveFn>,
+    pub archive_requests: usize,
     damaged: BTreeMap<u64, BlockSet>,
 }
 

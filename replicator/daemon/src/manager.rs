@@ -180,7 +180,7 @@ pub fn start(host: &Arc<dyn ReplicaHost>) -> anyhow::Result<()> {
     replicator.set_snapshot_dir(host.root().join(DIVERGENCE_SNAPSHOT_DIR));
     replicator
         .set_revision_dir(host.root().join(REVISIONS_DIRECTORY))
-        .context("cannot start the thread that records revisions")?;
+        .with_context(|| format!("cannot use {REVISIONS_DIRECTORY}"))?;
     match PersistedConfig::load(host.root()) {
         Ok(None) => {}
         Ok(Some(config)) => {

@@ -32,6 +32,7 @@ use crate::resource::{DiskIo, EngineResource};
 use crate::revocation::Revocations;
 use crate::rollback_detection::RevisionStore;
 use crate::sockets::PeerSocket;
+use crate::stale_peer_markers::StalePeerMarkers;
 
 /// The queue of completed disk requests.
 #[derive(Default)]
@@ -71,6 +72,7 @@ pub(crate) struct ReplicationEngine {
     pub inbox: Rc<DeviceInbox>,
     pub promoting: PromotingDevices,
     pub revocations: Revocations,
+    pub stale_peers: StalePeerMarkers,
     /// Resources whose state machine was called and may have output.
     pub resources_to_poll: Vec<u32>,
     /// Sockets with something to send.
@@ -126,6 +128,7 @@ impl ReplicationEngine {
             inbox: Rc::default(),
             promoting: PromotingDevices::default(),
             revocations: Revocations::default(),
+            stale_peers: StalePeerMarkers::default(),
             resources_to_poll: Vec::new(),
             unsent: Vec::new(),
             paused_sockets: Vec::new(),

@@ -41,7 +41,10 @@ impl ReplicationEngine {
             VolumeEvent::ReturnAbandoned(recovery) => self.begin_revocation(minor, recovery),
             VolumeEvent::StalenessChanged(staleness) => self.save_staleness(minor, staleness),
             VolumeEvent::WritesLost => self.revoke_after_lost_writes(minor),
-            VolumeEvent::OnlyCopyMissing(is_missing) => self.record_missing_only_copy(minor, is_missing),
+            VolumeEvent::OnlyCopyMissing => tracing::error!(
+                minor,
+                "the peer's data is older than the lost disk's; not connecting until `drbdadm attach` or `drbdadm down`"
+            ),
             // The connection closes next, and the caller gets its reply then.
             VolumeEvent::DisconnectResult(Ok(())) => {}
             VolumeEvent::PeerRestarting => {

@@ -77,6 +77,7 @@ mod rollback_detection;
 mod sector_emulation;
 pub mod show;
 mod sockets;
+mod stale_peer_markers;
 mod status;
 mod suspensions;
 mod sync_progress;

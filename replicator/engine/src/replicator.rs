@@ -146,11 +146,12 @@ impl Replicator {
         })
     }
 
-    /// Enables the detection of rolled-back disks, with records in `directory`. Call this before creating resources.
+    /// Enables the detection of rolled-back disks and of stale peers, with records in `directory`. Call this before creating resources.
     ///
     /// # Errors
-    /// The thread that writes the records cannot be started.
+    /// The directory is unreadable, or a thread cannot be started.
     pub fn set_revision_dir(&self, directory: std::path::PathBuf) -> io::Result<()> {
+        self.start_stale_peer_markers(directory.clone())?;
         self.revisions.start(directory)
     }
 

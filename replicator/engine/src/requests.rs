@@ -251,7 +251,9 @@ impl ReplicationEngine {
             return Err(RequestRefusal::unknown_minor());
         };
         resource.state_machine.add(volume_config(number, &DiskOptions::default(), &resource.options, None));
-        resource.state_machine.restore_staleness(number, self.revocations.saved_staleness(minor));
+        let mut staleness = self.revocations.saved_staleness(minor);
+        staleness.data = self.stale_peers.restore(minor, (name, number), staleness.data);
+        resource.state_machine.restore_staleness(number, staleness);
         let state_machine = &resource.state_machine;
         let (Some(geometry), Some(features)) =
             (state_machine.geometry(number), state_machine.features(number))

@@ -483,6 +483,9 @@ impl ReplicationEngine {
                         self.volume(resource, volume).filter(|_| ok).map(|volume| volume.minor)
                     {
                         self.revisions.record_persisted(minor, revision);
+                        if self.stale_peers.delay_superblock(minor, number) {
+                            continue;
+                        }
                     }
                     self.with_state_machine(resource, |m, cx| m.superblock_saved(cx, volume, number, ok));
                 }

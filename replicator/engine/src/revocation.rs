@@ -37,6 +37,7 @@ impl Stored for RevocationRecord {
 struct StalenessRecord {
     data: bool,
     applications: bool,
+    only_copy: Option<[u64; 3]>,
 }
 
 impl Stored for StalenessRecord {
@@ -73,11 +74,13 @@ impl Revocations {
 
     pub fn saved_staleness(&self, minor: u32) -> PeerStaleness {
         match self.staleness_path(minor).map_or(Ok(None), |path| state::read(&path)) {
-            Ok(Some(StalenessRecord { data, applications })) => PeerStaleness { data, applications },
+            Ok(Some(StalenessRecord { data, applications, only_copy })) => {
+                PeerStaleness { data, applications, only_copy }
+            }
             Ok(None) => PeerStaleness::default(),
             Err(error) => {
                 tracing::warn!(minor, %error, "assuming that the peer is stale");
-                PeerStaleness { data: true, applications: true }
+                PeerStaleness { data: true, applications: true, only_copy: None }
             }
         }
     }
@@ -108,27 +111,23 @@ impl ReplicationEngine {
         );
     }
 
-    /// Keeps a record while a primary waits for its disk, because the next daemon would not know that the peer's data is older.
-    pub fn record_missing_only_copy(&mut self, minor: u32, is_missing: bool) {
-        if is_missing {
-            tracing::error!(
-                minor,
-                "the peer's data is older than the lost disk's; not connecting until `drbdadm attach` or `drbdadm down`"
-            );
-            self.write_revocation_record(minor);
-        } else if !self.revocations.is_pending(minor) {
-            self.revocations.remove_record(minor);
-        }
-    }
-
-    pub fn save_staleness(&self, minor: u32, PeerStaleness { data, applications }: PeerStaleness) {
+    pub fn save_staleness(
+        &mut self,
+        minor: u32,
+        PeerStaleness { data, applications, only_copy }: PeerStaleness,
+    ) {
+        self.stale_peers.set(minor, data);
         let Some(path) = self.revocations.staleness_path(minor) else { return };
         let result = if data || applications {
-            // An empty file needs no free space.
-            state::write(&path, &StalenessRecord { data, applications }, 0o600)
-                .or_else(|_| std::fs::write(&path, ""))
+            // An empty file needs no free space, but cannot identify a disk.
+            state::write(&path, &StalenessRecord { data, applications, only_copy }, 0o600).or_else(|_| {
+                let revocation = self.revocations.record_path(minor).filter(|_| only_copy.is_some());
+                revocation.iter().chain([&path]).try_for_each(|path| std::fs::write(path, ""))
+            })
         } else {
+            // After a reboot, only the marker exists.
             std::fs::remove_file(&path)
+                .or_else(|e| if e.kind() == std::io::ErrorKind::NotFound { Ok(()) } else { Err(e) })
         };
         if let Err(error) = result {
             tracing::error!(minor, %error, file = %path.display(), "cannot record whether the peer is stale; unmount the device before restarting the daemon");

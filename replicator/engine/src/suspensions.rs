@@ -261,6 +261,13 @@ impl ReplicationEngine {
     pub fn resume(&mut self, minor: u32, by: &CallingProcess) -> Result<RequestOutcome, RequestRefusal> {
         self.refresh_now();
         let (key, number) = self.find_minor(minor)?;
+        // The end of a snapshot's suspension is not consent.
+        if self.volume(key, number).is_some_and(|volume| !volume.suspensions.is_io_suspended())
+            && self.waive_failed_marker(minor)
+        {
+            // A suspension for fencing needs a command of its own.
+            return Ok(RequestOutcome::Done(ok(String::new())));
+        }
         if self.is_awaited(key, AwaitedResult::AdminAction(number)) {
             return Ok(RequestOutcome::Retry);
         }

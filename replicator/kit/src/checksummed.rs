@@ -33,6 +33,7 @@ impl SimChecksums {
                 store.visible(offset, &mut block);
                 Ok(block)
             });
+        device.set_archive(Arc::new(checksums::ArchiveRequest::confirm));
         SimChecksums { store, device, channels: BTreeMap::new(), background_requests: 0 }
     }
 

@@ -293,8 +293,8 @@ pub enum VolumeEvent {
     ReturnAbandoned(RoleRecovery),
     /// This node becomes secondary, because the available data may lack completed writes. Its applications must lose the device.
     WritesLost,
-    /// This primary starts or stops waiting for a detached disk, which alone has its applications' data.
-    OnlyCopyMissing(bool),
+    /// This primary waits for a detached disk, which alone has its applications' data.
+    OnlyCopyMissing,
     /// These must be saved before the next action, and passed to the next daemon's state machine.
     StalenessChanged(PeerStaleness),
     /// The device has grown.
@@ -353,13 +353,15 @@ pub enum VolumeEvent {
     Detached,
 }
 
-/// What a node must remember about its peer for as long as mounts can live, even without its disk.
+/// What a node must remember about its peer, even without its disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PeerStaleness {
     /// The peer's disk lacks writes of this node's applications.
     pub data: bool,
     /// This node's disk has lost writes, and the peer may still have applications that depend on it.
     pub applications: bool,
+    /// The generations that a detached disk may have when it returns, if only that disk has the applications' data.
+    pub only_copy: Option<[u64; 3]>,
 }
 
 /// How a former primary gets its role back after [`VolumeEvent::ReturnAbandoned`].

@@ -6,7 +6,7 @@ use replicator_wire::{DataPacket, Digest, MetaPacket, Seq};
 
 use crate::api::{DisconnectReason, EngineAction};
 use crate::volume::{
-    PeerWriteOp, ReplicatedVolume, SourceRequestKind, VolumeContext, is_flush_id, is_repair_id,
+    EMPTY_WRITE_ID, PeerWriteOp, ReplicatedVolume, SourceRequestKind, VolumeContext, is_repair_id,
 };
 
 pub(crate) fn dispatch_data_packet(
@@ -31,10 +31,6 @@ pub(crate) fn dispatch_data_packet(
         }
         DataPacket::DataReply(head) if is_repair_id(head.id) => {
             v.handle_repair_reply(env, head.extent, head.id, Some((head.flags, payload)));
-            v.advance(env);
-        }
-        DataPacket::DataReply(head) if is_flush_id(head.id) => {
-            v.handle_flush_reply(env, head.id);
             v.advance(env);
         }
         DataPacket::DataReply(head) => {
@@ -80,6 +76,10 @@ pub(crate) fn dispatch_meta_packet(
     let record_seq =
         |v: &mut ReplicatedVolume, env: &mut VolumeContext<'_, '_>, seq: Seq| v.record_ack_seq(env, seq);
     match packet {
+        // The flush waits for the barrier's acknowledgement.
+        MetaPacket::WriteAck(ack) | MetaPacket::NegAck(ack) if ack.id == EMPTY_WRITE_ID => {
+            record_seq(v, env, ack.seq);
+        }
         MetaPacket::RecvAck(ack) | MetaPacket::WriteAck(ack) => {
             v.write_acked(env, ack, true);
             record_seq(v, env, ack.seq);
@@ -114,10 +114,6 @@ pub(crate) fn dispatch_meta_packet(
         }
         MetaPacket::NegDreply(ack) if is_repair_id(ack.id) => {
             v.handle_repair_reply(env, ack.extent, ack.id, None);
-            record_seq(v, env, ack.seq);
-        }
-        MetaPacket::NegDreply(ack) if is_flush_id(ack.id) => {
-            v.handle_flush_reply(env, ack.id);
             record_seq(v, env, ack.seq);
         }
         MetaPacket::NegDreply(ack) => {

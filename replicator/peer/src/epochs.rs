@@ -51,6 +51,8 @@ impl std::fmt::Display for ExpectedAck {
 #[derive(Debug, Default)]
 struct OutgoingEpoch {
     writes: u32,
+    /// Those of `writes` that only force a barrier.
+    empty_writes: u32,
     bytes: u64,
     /// The peer is a DRBD kernel module and has rejected one of the epoch's writes. DRBD never acknowledges such an epoch, even if
     /// it accepted the other writes.
@@ -84,6 +86,17 @@ impl SentEpochs {
         self.epochs[last].writes += 1;
         self.epochs[last].bytes += bytes;
         WriteEpoch(self.first + last as u64)
+    }
+
+    /// Records an outgoing write that changes nothing.
+    pub fn empty_write(&mut self) {
+        self.write(0);
+        self.epochs.back_mut().into_iter().for_each(|epoch| epoch.empty_writes += 1);
+    }
+
+    /// Whether the peer could still lose a change.
+    pub fn has_volatile_changes(&self) -> bool {
+        self.epochs.iter().any(|epoch| epoch.writes > epoch.empty_writes)
     }
 
     /// Bytes that the peer may not have on stable storage.

@@ -9,18 +9,18 @@ use std::time::{Instant, UNIX_EPOCH};
 
 use base::Entropy;
 use block::{BlockDevice, Buf, IoErrorKind};
-use checksums::{
-    BLOCK_BYTES, ChecksumDevice, Devices, HEADER_OFFSETS, Header, PRESERVED_BLOCKS_MAX, store_bytes,
-};
+use checksums::{BLOCK_BYTES, ChecksumDevice, Devices, HEADER_OFFSETS, Header, store_bytes};
 use reactor::{FileDevice, FileOptions, SystemEntropy};
 use serde::{Deserialize, Serialize};
+
+use crate::archive;
 
 /// The directory of all checksum files.
 pub const DIRECTORY: &str = "/var/lib/plinth/checksums";
 /// 64 MiB, which cover 60 GiB of data. The kernel's page cache holds more.
 const CACHED_PAGES: usize = 16_384;
 /// The free space that is left for the node's other state.
-const RESERVED_BYTES: u64 = 16 << 20;
+pub(crate) const RESERVED_BYTES: u64 = 16 << 20;
 
 /// Whether a disk has checksums. Of two nodes' settings, the greater one wins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -252,6 +252,7 @@ impl ChecksumFiles {
             file,
             files: self.clone(),
         };
+        store.device.set_archive(archive::start(store.saved_blocks_directory()).map_err(self.error())?);
         store.schedule_new_space();
         store.count_saved_blocks();
         store.save_header().and_then(|()| store.save_header()).map(|()| store)
@@ -284,33 +285,7 @@ impl ChecksumStore {
     }
 
     pub(crate) fn count_saved_blocks(&mut self) {
-        self.saved_blocks =
-            std::fs::read_dir(self.saved_blocks_directory()).map_or(0, Iterator::count) as u64;
-    }
-
-    /// Writes each block that a resync has preserved to a file of its own, as raw data.
-    pub(crate) fn save_preserved(&mut self) -> io::Result<()> {
-        let blocks =
-            Vec::from_iter(std::iter::from_fn(|| self.device.take_preserved()).take(PRESERVED_BLOCKS_MAX));
-        if blocks.is_empty() {
-            return Ok(());
-        }
-        let (directory, time) = (self.saved_blocks_directory(), unix_time());
-        state::make_dir(&directory)?;
-        let space = rustix::fs::fstatvfs(&self.file)?;
-        let free_blocks =
-            space.f_bavail.saturating_mul(space.f_frsize).saturating_sub(RESERVED_BYTES) / BLOCK_BYTES;
-        let capacity = PRESERVED_BLOCKS_MAX.saturating_sub(std::fs::read_dir(&directory)?.count());
-        let saved = blocks.len().min(capacity).min(free_blocks as usize);
-        for (block, data) in &blocks[..saved] {
-            let path = directory.join(format!("{time}-{block}"));
-            let file = File::options().write(true).create(true).truncate(true).mode(0o600).open(path)?;
-            file.write_all_at(data, 0).and_then(|()| file.sync_data())?;
-        }
-        File::open(&directory)?.sync_all()?;
-        self.count_saved_blocks();
-        tracing::warn!(directory = %directory.display(), saved, without_space = blocks.len() - saved, "a resync brought blocks that the peer could not verify after a crash; saved their previous contents");
-        Ok(())
+        self.saved_blocks = archive::count_blocks(&self.saved_blocks_directory());
     }
 
     pub(crate) fn save_header(&mut self) -> Result<(), StoreError> {

@@ -2,6 +2,7 @@
 //! single-machine pools both use it.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
+mod archive;
 mod files;
 mod scrubber;
 mod status;

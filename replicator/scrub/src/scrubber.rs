@@ -249,9 +249,6 @@ impl Thread<'_> {
     }
 
     fn publish(&mut self) {
-        if let Err(error) = self.store.save_preserved() {
-            tracing::error!(disk = %self.name, %error, "cannot save the blocks that a resync has overwritten");
-        }
         self.count();
         self.handle.list_damage(&self.store.device);
         let store_error =

@@ -138,6 +138,9 @@ impl Subsystem for Replicas {
             return problems.missing.push(problem.into());
         };
         problems.failures.extend(resources.iter().flat_map(|resource| resource.integrity_problems()));
+        problems
+            .failures
+            .extend(replicas.replicator().and_then(|replicator| replicator.stale_peer_problem()));
         let lines: Vec<String> = resources.iter().map(status::summary).collect();
         if !lines.is_empty() {
             daemon.sections.insert("Replicas".to_owned(), lines);

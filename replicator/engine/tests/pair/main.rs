@@ -13,6 +13,7 @@ mod encryption;
 mod fence_handlers;
 mod node;
 mod node_failures;
+mod older_data;
 mod read_fast_path;
 mod returning_primary;
 mod services;

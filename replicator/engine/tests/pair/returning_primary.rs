@@ -12,14 +12,14 @@ use testkit::wait::wait_for_value;
 
 use crate::node::{SIZE, TestNode, create, ports, synced};
 
-const PROMOTE: DeviceAction = DeviceAction::Primary { force: false };
+pub const PROMOTE: DeviceAction = DeviceAction::Primary { force: false };
 
 /// Returns a primary and its connected peer.
 fn start_pair(dir: &Path, two_primaries: bool) -> (TestNode, TestNode) {
     connect_pair([0, 1].map(|minor| TestNode::start(dir, minor)), two_primaries)
 }
 
-fn connect_pair([a, b]: [TestNode; 2], two_primaries: bool) -> (TestNode, TestNode) {
+pub fn connect_pair([a, b]: [TestNode; 2], two_primaries: bool) -> (TestNode, TestNode) {
     let [one, two] = ports();
     a.connect([one, two], two_primaries);
     b.connect([two, one], two_primaries);
@@ -41,20 +41,20 @@ fn take_over(a: TestNode, b: &TestNode) -> PersistedConfig {
     config
 }
 
-fn restore(dir: &Path, minor: u32, config: &PersistedConfig) -> TestNode {
+pub fn restore(dir: &Path, minor: u32, config: &PersistedConfig) -> TestNode {
     let node = TestNode::without_resources(dir, minor);
     assert_eq!(node.replicator.restore(config), []);
     node
 }
 
-fn restart(dir: &Path, node: TestNode) -> TestNode {
+pub fn restart(dir: &Path, node: TestNode) -> TestNode {
     let (config, minor) = (node.replicator.persisted_config(), node.minor);
     node.stop();
     restore(dir, minor, &config)
 }
 
 /// Waits for a revocation, and confirms it as the daemon would.
-fn confirm_revocation(node: &TestNode, minor: u32) -> RoleRecovery {
+pub fn confirm_revocation(node: &TestNode, minor: u32) -> RoleRecovery {
     wait_for_value("a revocation", || node.replicator.revoke_stale_users(minor, || Ok(())).unwrap())
 }
 

@@ -57,10 +57,7 @@ impl ReplicatedVolume {
 
     /// Whether to stop reading the peer's packets.
     pub fn is_busy(&self) -> bool {
-        self.marks.is_full()
-            || self.source_requests.is_full()
-            || self.peer_writes.is_full()
-            || self.shared_flushes.is_full()
+        self.marks.is_full() || self.source_requests.is_full() || self.peer_writes.is_full()
     }
 
     /// Starts sending this node's bitmap.

@@ -29,11 +29,7 @@ impl ReplicatedVolume {
         self.drop_peer_requests();
         if !link.received.is_empty() && self.has_disk() {
             // No barrier will follow the peer's last writes, and this may now be their only copy.
-            let key = self.operations.insert(VolumeOperation::EpochFlush {
-                is_stale: true,
-                covers: self.shared_flushes.peer_writes(),
-            });
-            self.submit_disk_request(env, key, block::Request::flush());
+            self.submit_epoch_flush(env, true);
         }
         self.stop_bitmap_exchange();
         self.stop_resync();

@@ -1,15 +1,20 @@
 //! Application flushes, which make all completed writes durable on both nodes.
+//!
+//! An initiator may write through one primary and flush through the other. A peer flushes its whole disk for a barrier, but only if the
+//! epoch has a write. The flush therefore adds an empty write, which DRBD and all releases accept.
 
 use block::{IoError, IoErrorKind, Request};
-use replicator_wire::packet::BlockRequest;
-use replicator_wire::{BlockId, DataPacket, Extent, Protocol, Role};
+use replicator_wire::packet::DataHead;
+use replicator_wire::{BlockId, DataPacket, DpFlags, Extent, Protocol, Role};
 
-use super::peer_flushes::FLUSH_KEY;
-use super::submit::{finish, make_block_id, split_block_id};
+use super::submit::finish;
 use super::{ReplicatedVolume, VolumeContext, VolumeOperation, WaitReason};
 use crate::api::EngineAction;
 use crate::epochs::WriteEpoch;
 use crate::link::LinkState;
+
+/// No operation has this key.
+pub(crate) const EMPTY_WRITE_ID: BlockId = BlockId::from_u64(1 << 30);
 
 /// An application's flush.
 #[derive(Debug)]
@@ -22,10 +27,8 @@ pub(super) struct ApplicationFlush {
     is_peer_lost: bool,
     /// The number of the peer's writes that the flush covers here.
     peer_writes: u64,
-    /// The peer was primary, so some of those writes may not have completed on its own disk.
-    was_peer_primary: bool,
-    /// The unanswered request for the peer to flush its own writes.
-    peer_request: Option<BlockId>,
+    /// `epoch` covers all of those on the peer's disk too. On a primary, some may still have been in flight.
+    covers_peer_disk: bool,
 }
 
 impl ApplicationFlush {
@@ -35,11 +38,7 @@ impl ApplicationFlush {
 
     /// Records that the peer was lost and may lack some writes.
     pub(super) fn record_peer_loss(&mut self) {
-        self.is_peer_lost |= self.epoch.take().is_some() | self.peer_request.take().is_some();
-    }
-
-    pub(super) fn waits_for_peer(&self) -> bool {
-        self.peer_request.is_some()
+        self.is_peer_lost |= self.epoch.take().is_some();
     }
 }
 
@@ -47,33 +46,37 @@ impl ReplicatedVolume {
     pub(super) fn new_flush(&mut self, env: &mut VolumeContext<'_, '_>, request: Request) {
         // Protocols A and B do not wait for the peer's disk.
         let waits_for_peer = |link: &&LinkState| link.parameters.protocol == Protocol::C;
+        let is_peer_primary = self.state.peer == Role::Primary;
+        // No barrier covers the peer's own writes, or what a node without data wrote on an earlier connection.
+        let forces_barrier = (is_peer_primary || !self.has_data() || self.shared_flushes.needs_peer_flush())
+            && env.link.as_ref().filter(waits_for_peer).is_some()
+            && self.replicates_to_peer();
+        if forces_barrier {
+            self.send_empty_write(env);
+        }
         let epoch = env.link.as_ref().filter(waits_for_peer).and_then(|l| l.sent.newest());
         env.actions.extend(env.link.as_mut().and_then(|l| l.sent.close()).map(EngineAction::barrier));
-        let was_peer_primary = self.state.peer == Role::Primary;
-        let asks_peer = (was_peer_primary || !self.has_data() || self.shared_flushes.needs_peer_flush())
-            && env.link.as_ref().filter(waits_for_peer).is_some()
-            && super::sizes::is_plinth_peer(env)
-            && self.replicates_to_peer();
-        let peer_request = Extent::new(0, 4096).filter(|_| asks_peer).map(|extent| {
-            let id = make_block_id(self.ids.next_serial(), self.operations.vacant_key() | FLUSH_KEY);
-            self.send(env, DataPacket::DataRequest(BlockRequest { extent, id }));
-            env.link.as_mut().map(|link| link.last_progress_at.get_or_insert(env.cx.now));
-            id
-        });
         let flush = ApplicationFlush {
             request: None,
             covers: self.unflushed.completed_count(),
             epoch,
             is_peer_lost: false,
             peer_writes: self.shared_flushes.peer_writes(),
-            was_peer_primary,
-            peer_request,
+            covers_peer_disk: forces_barrier && !is_peer_primary,
         };
         let key = self.operations.insert(VolumeOperation::Flush(flush));
         if self.has_disk() {
             return self.submit_disk_request(env, key, request);
         }
         self.flush_done(env, key, request, Ok(()));
+    }
+
+    fn send_empty_write(&mut self, env: &mut VolumeContext<'_, '_>) {
+        let (Some(link), Some(extent)) = (env.link.as_mut(), Extent::new(0, 0)) else { return };
+        link.last_progress_at.get_or_insert(env.cx.now);
+        link.sent.empty_write();
+        let (seq, flags) = (self.ids.next_seq(), DpFlags::FLUSH | DpFlags::SYNC | DpFlags::SEND_WRITE_ACK);
+        self.send(env, DataPacket::Data(DataHead { extent, id: EMPTY_WRITE_ID, seq, flags }));
     }
 
     pub(super) fn flush_done(
@@ -97,24 +100,6 @@ impl ReplicatedVolume {
         self.try_complete_flush(env, key);
     }
 
-    /// Handles the peer's confirmation that its own writes are durable.
-    pub fn handle_flush_reply(&mut self, env: &mut VolumeContext<'_, '_>, id: BlockId) {
-        let key = split_block_id(id).1 & !FLUSH_KEY;
-        match self.operations.get_mut(key) {
-            Some(VolumeOperation::Flush(flush)) if flush.peer_request == Some(id) => {
-                flush.peer_request = None;
-                if !flush.was_peer_primary {
-                    self.shared_flushes.record_peer_flush(flush.peer_writes);
-                }
-                self.try_complete_flush(env, key);
-            }
-            _ => self.abort_on_protocol_error(
-                env,
-                "received a reply to a flush that was not requested".to_owned(),
-            ),
-        }
-    }
-
     /// Rechecks the waiting flushes after the peer has acknowledged more epochs.
     pub(super) fn recheck_flushes(&mut self, env: &mut VolumeContext<'_, '_>) {
         for key in self.waiters.take(WaitReason::PeerEpoch) {
@@ -124,12 +109,15 @@ impl ReplicatedVolume {
 
     pub(super) fn try_complete_flush(&mut self, env: &mut VolumeContext<'_, '_>, key: usize) {
         let Some(VolumeOperation::Flush(flush)) = self.operations.get(key) else { return };
-        if flush.request.is_none() || flush.waits_for_peer() {
+        if flush.request.is_none() {
             return;
         }
         let durable = |epoch| env.link.as_ref().is_some_and(|l| l.sent.is_durable(epoch));
         if !flush.is_peer_lost && flush.epoch.is_some_and(|epoch| !durable(epoch)) {
             return self.waiters.push(WaitReason::PeerEpoch, key);
+        }
+        if flush.covers_peer_disk && !flush.is_peer_lost {
+            self.shared_flushes.record_peer_flush(flush.peer_writes);
         }
         // If the valid data is elsewhere, the next resync overwrites this node's copy, even if it was flushed.
         let has_valid_copy = self.has_data() || self.replicates_to_peer();

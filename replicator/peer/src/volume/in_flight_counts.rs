@@ -10,7 +10,6 @@ impl ReplicatedVolume {
             VolumeOperation::Write(write) => write.waits_for_peer(),
             VolumeOperation::Read(read) => read.waits_for_peer(),
             VolumeOperation::Repair(repair) => repair.waits_for_peer(),
-            VolumeOperation::Flush(flush) => flush.waits_for_peer(),
             _ => false,
         })
     }

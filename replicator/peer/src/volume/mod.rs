@@ -32,7 +32,6 @@ mod late_handshake;
 mod only_copy;
 mod out_of_sync_list;
 mod parts;
-mod peer_flushes;
 mod peer_requests;
 mod reads;
 mod repair;
@@ -68,10 +67,10 @@ use crate::state_rules::{StateRules, UNCONFIGURED_STATE, is_suspended, sanitize_
 pub use admin::AdminAction;
 use disk::AttachedDisk;
 pub(crate) use disk_loss::DISK_LOSS_PROBE_ID;
+pub(crate) use flushes::EMPTY_WRITE_ID;
 pub use out_of_sync_list::OutOfSyncBatch;
 use parts::units::{BLOCK_BYTES, BLOCK_SECTORS, SECTOR_BYTES, blocks, extent, sectors, whole_blocks};
 use parts::{CompetingIo, WaitReason};
-pub(crate) use peer_flushes::is_flush_id;
 pub(crate) use peer_requests::PeerWriteOp;
 pub(crate) use repair::is_repair_id;
 pub(crate) use resync_source::SourceRequestKind;
@@ -97,7 +96,6 @@ enum VolumeOperation {
     Flush(flushes::ApplicationFlush),
     PeerWrite(peer_requests::PeerWrite),
     PeerRead(peer_requests::PeerRead),
-    PeerFlush(peer_flushes::PeerFlush),
     Repair(repair::BlockRepair),
     /// Resync blocks that come from the peer.
     Fetch(resync::ResyncFetch),
@@ -113,6 +111,8 @@ enum VolumeOperation {
         is_stale: bool,
         /// The number of the peer's writes that it covers.
         covers: u64,
+        /// The number of this node's writes that it covers.
+        own_writes: u64,
     },
     /// A flush before a resync from this node.
     SourceFlush,
@@ -281,7 +281,6 @@ impl ReplicatedVolume {
             Some(VolumeOperation::Flush(_)) => self.flush_done(env, key, request, result),
             Some(VolumeOperation::PeerWrite(_)) => self.peer_write_done(env, key, result),
             Some(VolumeOperation::PeerRead(_)) => self.peer_read_done(env, key, request, result),
-            Some(VolumeOperation::PeerFlush(_)) => self.peer_flush_done(env, key, result),
             Some(VolumeOperation::Repair(_)) => self.repair_done(env, key, result),
             Some(VolumeOperation::Fetch(_)) => self.fetch_done(env, key, &request, result),
             Some(VolumeOperation::Verify(_)) => self.verify_read_done(env, key, &request, result),

@@ -3,7 +3,7 @@
 //! If the disk had unflushed writes, no such data may exist any more, so the node is demoted at once. Otherwise, it waits for that disk
 //! if the peer's data is older, and is demoted if other data appears instead.
 
-use replicator_wire::{ConnectionState as Conn, DiskState, ReplicaState, Role};
+use replicator_wire::{ConnectionState as Conn, DiskState, ReplicaState, Role, Uuid};
 
 use super::generations::from_superblock;
 use super::parts::PrimaryReturn;
@@ -53,8 +53,18 @@ impl ReplicatedVolume {
         {
             return false;
         }
-        self.only_copy.await_disk(&uuids, disk.superblock_writes.is_pending());
-        self.notify(env, VolumeEvent::OnlyCopyMissing(true));
+        // The disk may still record the previous generation. No write has completed in the current one then.
+        let generations = if disk.superblock_writes.is_pending() {
+            [uuids.current, uuids.bitmap, uuids.history[0]]
+        } else {
+            [uuids.current; 3]
+        };
+        self.only_copy.await_disk();
+        self.set_staleness(
+            env,
+            PeerStaleness { data: true, only_copy: Some(generations.map(|uuid| uuid.0)), ..self.staleness },
+        );
+        self.notify(env, VolumeEvent::OnlyCopyMissing);
         if self.state.connection == Conn::WFReportParams {
             env.actions.push_back(EngineAction::Disconnect(DisconnectReason::OnlyCopyLost));
         }
@@ -121,8 +131,8 @@ impl ReplicatedVolume {
             && new.disk < DiskState::UpToDate
             && old.peer_disk == DiskState::UpToDate
             && new.peer_disk <= DiskState::Failed;
-        let has_unflushed =
-            new.peer == Role::Primary || env.link.as_ref().is_some_and(|link| link.sent.newest().is_some());
+        let has_unflushed = new.peer == Role::Primary
+            || env.link.as_ref().is_some_and(|link| link.sent.has_volatile_changes());
         let is_stale_source = new.role == Role::Primary
             && new.connection == Conn::WFBitMapS
             && old.disk < DiskState::UpToDate
@@ -133,26 +143,29 @@ impl ReplicatedVolume {
         {
             self.fail_stale_applications(env);
         }
-        if new.role == Role::Secondary && !self.is_repromoting() {
+        if self.only_copy.is_awaited() && new.role == Role::Secondary && !self.is_repromoting()
+            || (old.role, new.role) == (Role::Secondary, Role::Primary)
+        {
             self.stop_awaiting_only_copy(env);
         }
     }
 
-    /// Checks that a newly attached disk is the one that the applications are waiting for.
+    /// Checks that a newly attached disk is the one that the applications are waiting for, which they may have begun under another daemon.
     pub(super) fn check_attached_disk(&mut self, env: &mut VolumeContext<'_, '_>) {
-        let Some(disk) = self.disk.as_ref().filter(|_| self.only_copy.is_awaited()) else { return };
-        if disk.recorded_state < DiskState::Consistent
-            || !self.only_copy.matches(from_superblock(&disk.superblock).current)
-        {
+        let (Some(disk), Some(generations)) = (&self.disk, self.staleness.only_copy) else { return };
+        let is_same = disk.recorded_state >= DiskState::Consistent
+            && generations.iter().any(|uuid| Uuid(*uuid).is_same(Uuid(disk.superblock.current)));
+        if !is_same && self.only_copy.is_awaited() {
             self.fail_stale_applications(env);
+        } else if !is_same && self.is_waiting_to_return() {
+            self.abandon_return(env, RoleRecovery::Manual);
         }
         self.stop_awaiting_only_copy(env);
     }
 
     fn stop_awaiting_only_copy(&mut self, env: &mut VolumeContext<'_, '_>) {
-        if self.only_copy.stop_waiting() {
-            self.notify(env, VolumeEvent::OnlyCopyMissing(false));
-        }
+        self.only_copy.stop_waiting();
+        self.set_staleness(env, PeerStaleness { only_copy: None, ..self.staleness });
     }
 
     /// Fails all requests from now on. The demotion follows at the end of the event, because the caller may be changing the state.

@@ -107,7 +107,7 @@ impl ReplicatedVolume {
         };
         let data_bytes = if op == PeerWriteOp::Write { len } else { 0 };
         let (request, epoch) = (Some(request), Some(epoch));
-        let is_unmarked = self.state.peer_disk < DiskState::Inconsistent;
+        let is_unmarked = len > 0 && self.state.peer_disk < DiskState::Inconsistent;
         let write = PeerWrite { request, extent, id, seq, flags, epoch, data_bytes, is_unmarked };
         if is_unmarked {
             // Mark the blocks immediately, so that the next bitmap sent includes them.
@@ -215,6 +215,9 @@ impl ReplicatedVolume {
         if !self.can_start_peer_write(env, write) {
             return self.peer_writes.wait_for_epoch(key);
         }
+        if write.extent.bytes() == 0 {
+            return self.peer_write_done(env, key, Ok(()));
+        }
         if !self.has_disk() {
             self.disk_lifecycle.record_missed_write();
             return self.peer_write_done(env, key, Err(block::IoErrorKind::Gone.into()));
@@ -264,8 +267,10 @@ impl ReplicatedVolume {
     ) {
         let Some(write) = self.remove_peer_write(key) else { return };
         self.release_range(key, &sectors(write.extent));
-        self.shared_flushes
-            .record_peer_write(self.disk.as_ref().is_some_and(|disk| disk.attachment.volatile_cache));
+        if write.extent.bytes() > 0 {
+            self.shared_flushes
+                .record_peer_write(self.disk.as_ref().is_some_and(|disk| disk.attachment.volatile_cache));
+        }
         // A write that was never submitted, because the disk is being detached, is not a disk error.
         if result.is_err() && write.request.is_none() {
             self.handle_data_io_error(env);
@@ -301,16 +306,19 @@ impl ReplicatedVolume {
         }
         let volatile = self.disk.as_ref().is_some_and(|d| d.attachment.volatile_cache);
         if volatile
+            && (self.shared_flushes.has_volatile_peer_writes() || self.unflushed.has_volatile_writes())
             && self.has_disk()
             && let Some(link) = env.link.as_mut()
         {
             link.flushes += 1;
-            let key = self.operations.insert(VolumeOperation::EpochFlush {
-                is_stale: false,
-                covers: self.shared_flushes.peer_writes(),
-            });
-            self.submit_disk_request(env, key, Request::flush());
+            self.submit_epoch_flush(env, false);
         }
+    }
+
+    pub(super) fn submit_epoch_flush(&mut self, env: &mut VolumeContext<'_, '_>, is_stale: bool) {
+        let (covers, own_writes) = (self.shared_flushes.peer_writes(), self.unflushed.completed_count());
+        let key = self.operations.insert(VolumeOperation::EpochFlush { is_stale, covers, own_writes });
+        self.submit_disk_request(env, key, Request::flush());
     }
 
     pub(super) fn handle_epoch_flushed(
@@ -319,11 +327,16 @@ impl ReplicatedVolume {
         key: usize,
         result: Result<(), IoError>,
     ) {
-        let VolumeOperation::EpochFlush { is_stale, covers } = self.operations.remove(key) else { return };
+        let VolumeOperation::EpochFlush { is_stale, covers, own_writes } = self.operations.remove(key) else {
+            return;
+        };
         // A stale flush must not complete an epoch of the current connection, because that connection does not count the flush.
         let is_counted = !is_stale;
         match result {
-            Ok(()) => self.shared_flushes.record_local_flush(covers),
+            Ok(()) => {
+                self.shared_flushes.record_local_flush(covers);
+                self.unflushed.record_flush(own_writes);
+            }
             Err(_) => self.fail_disk(env),
         }
         let was_deferred = self.disk_loss.is_holding_epoch();
@@ -347,9 +360,6 @@ impl ReplicatedVolume {
         if request.id == DISK_LOSS_PROBE_ID {
             let (extent, id, seq) = (request.extent, request.id, self.ids.next_seq());
             return self.send_meta(env, MetaPacket::NegDreply(BlockAck { extent, id, seq }));
-        }
-        if super::is_flush_id(request.id) && super::sizes::is_plinth_peer(env) {
-            return self.handle_flush_request(env, request);
         }
         self.load.record_request(env.cx.now);
         let read = PeerRead {
@@ -439,7 +449,6 @@ impl ReplicatedVolume {
                     }
                 }
                 Some(VolumeOperation::EpochFlush { is_stale, .. }) => *is_stale = true,
-                Some(VolumeOperation::PeerFlush(flush)) => flush.request = None,
                 _ => {}
             }
         }

@@ -136,7 +136,7 @@ impl ReplicatedVolume {
     }
 
     /// Stays secondary, and fails the waiting requests.
-    fn abandon_return(&mut self, env: &mut VolumeContext<'_, '_>, recovery: RoleRecovery) {
+    pub(super) fn abandon_return(&mut self, env: &mut VolumeContext<'_, '_>, recovery: RoleRecovery) {
         self.primary_return = PrimaryReturn::Abandoned(recovery);
         self.notify(env, VolumeEvent::ReturnAbandoned(recovery));
         // Suspended I/O could otherwise resume after a later promotion.

@@ -1,15 +1,11 @@
 //! Tracks the peer's writes, which a flush on this node must cover on both disks.
 
-/// The node stops reading packets while it performs this many flushes for the peer.
-const SERVING_MAX: u32 = 1024;
-
 #[derive(Debug, Default)]
 pub struct SharedFlushes {
     /// The number of the peer's writes that have completed here, over all connections.
     peer_writes: u64,
     durable_here: u64,
     durable_on_peer: u64,
-    serving: u32,
 }
 
 impl SharedFlushes {
@@ -39,17 +35,5 @@ impl SharedFlushes {
     /// Whether the peer's disk could still lose some of the peer's own writes.
     pub fn needs_peer_flush(&self) -> bool {
         self.durable_on_peer < self.peer_writes
-    }
-
-    pub fn begin_serving(&mut self) {
-        self.serving += 1;
-    }
-
-    pub fn end_serving(&mut self) {
-        self.serving -= 1;
-    }
-
-    pub fn is_full(&self) -> bool {
-        self.serving >= SERVING_MAX
     }
 }

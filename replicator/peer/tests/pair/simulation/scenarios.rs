@@ -1,7 +1,9 @@
 //! Fixed sequences of requests and faults that the random workload does not produce or observe.
 
 use std::rc::Rc;
+use std::sync::{Arc, Mutex};
 
+use base::lock;
 use block::{Buf, Bufs, IoErrorKind, Request};
 use replicator_wire::{ConnectionState as Conn, DiskState, Role};
 use world::disk::{Fault, FaultEffect, FaultScope};
@@ -75,8 +77,8 @@ fn partial_write_to_a_corrupt_block_fails_alone_and_repairs_it_during_a_resync()
     assert!(pair.nodes.iter().all(|node| node.read(BLOCK, BLOCK) == [&[3; 512][..], &[1; 3584]].concat()));
 }
 
-#[test]
-fn resync_preserves_the_verified_copy_of_a_block_that_is_in_doubt() {
+/// Runs a resync until it has to replace a verified block with one that is in doubt.
+fn resync_block_in_doubt() -> (PairSimulation, checksums::ArchiveRequest) {
     let mut pair = PairSimulation::connected(true);
     assert!(
         pair.write(BLOCK, &[1; 8192]) && pair.succeeds(Request::flush()) && pair.nodes[0].settle_block(BLOCK)
@@ -88,20 +90,46 @@ fn resync_preserves_the_verified_copy_of_a_block_that_is_in_doubt() {
     let unreadable = Fault::whole_device(FaultScope::Reads, FaultEffect::Fail(IoErrorKind::Medium));
     pair.nodes[1].disk.inject(unreadable.within(2 * BLOCK..3 * BLOCK));
     pair.is_link_down = false;
+    let requests = Arc::new(Mutex::new(Vec::new()));
+    let queue = Arc::clone(&requests);
+    pair.nodes[1]
+        .checksums
+        .as_ref()
+        .unwrap()
+        .device
+        .set_archive(Arc::new(move |request| lock(&queue).push(request)));
+    pair.run_until("the block is to be saved", |_| !lock(&requests).is_empty());
+    let request = lock(&requests).remove(0);
+    assert_eq!(request.blocks, [(1, vec![1; 4096])]);
+    (pair, request)
+}
+
+#[test]
+fn resync_replaces_a_verified_block_only_after_saving_it() {
+    let (mut pair, request) = resync_block_in_doubt();
+    request.confirm();
     pair.run_until_idle("the resync ends");
-    let device = &pair.nodes[1].checksums.as_ref().unwrap().device;
-    assert!(std::iter::from_fn(|| device.take_preserved()).eq([(1, vec![1; 4096])]));
+    assert_eq!(pair.nodes[1].read(BLOCK, BLOCK), [0xee; 4096]);
+
+    let (mut pair, request) = resync_block_in_doubt();
+    // The detach is not a false alarm.
+    (pair.plan.disk_errors, pair.plan.checksums) = (1, false);
+    drop(request);
+    pair.run_until("the disk is detached", |pair| pair.state(1).disk == DiskState::Diskless);
+    assert_eq!(pair.nodes[1].read(BLOCK, BLOCK), [1; 4096]);
 }
 
 #[test]
 fn flush_covers_the_writes_of_the_other_primary_on_both_disks() {
-    let mut pair = PairSimulation::new(SimPlan { primaries: 2, ..SimPlan::new(0) });
-    pair.connect_and_promote();
-    assert!(pair.write(BLOCK, &[1; 512]));
-    pair.run_until_idle("the epoch ends");
-    assert_eq!(pair.nodes[0].disk.unflushed_blocks(), 1);
-    assert!(pair.succeeds_on(1, Request::flush()));
-    assert!(pair.nodes.iter().all(|node| node.disk.unflushed_blocks() == 0));
+    for drbd in [false, true] {
+        let mut pair = PairSimulation::new(SimPlan { primaries: 2, drbd, ..SimPlan::new(0) });
+        pair.connect_and_promote();
+        assert!(pair.write(BLOCK, &[1; 512]));
+        pair.run_until_idle("the epoch ends");
+        assert_eq!(pair.nodes[0].disk.unflushed_blocks(), 1);
+        assert!(pair.succeeds_on(1, Request::flush()));
+        assert!(pair.nodes.iter().all(|node| node.disk.unflushed_blocks() == 0));
+    }
 }
 
 #[test]

@@ -1,0 +1,88 @@
+//! Saves verified blocks before a resync replaces them with data that the peer cannot verify.
+
+use std::sync::{Arc, Mutex, OnceLock, Weak};
+
+use block::{IoError, IoErrorKind, Request};
+
+use crate::executor::Io;
+use crate::format::{BLOCK_BYTES, PAGE_BLOCKS, checksum, checksums};
+use crate::locks::LockMode;
+use crate::state::State;
+
+/// The maximum number of unfinished [`ArchiveRequest`]s of a device.
+pub const ARCHIVE_REQUESTS_MAX: usize = 64;
+
+/// Starts to save blocks, without blocking.
+pub type ArchiveFn = Arc<dyn Fn(ArchiveRequest) + Send + Sync>;
+
+/// Blocks to save. The request fails if it is dropped without [`ArchiveRequest::confirm`].
+#[derive(Debug)]
+pub struct ArchiveRequest {
+    /// The number and the contents of each block.
+    pub blocks: Vec<(u64, Vec<u8>)>,
+    is_saved: Arc<OnceLock<bool>>,
+    state: Weak<Mutex<State>>,
+}
+
+impl ArchiveRequest {
+    /// Reports that the blocks are on stable storage.
+    pub fn confirm(self) {
+        self.is_saved.get_or_init(|| true);
+    }
+}
+
+impl Drop for ArchiveRequest {
+    fn drop(&mut self) {
+        self.is_saved.get_or_init(|| false);
+        if let Some(state) = self.state.upgrade() {
+            let mut state = base::lock(&state);
+            state.archive_requests -= 1;
+            state.wake();
+        }
+    }
+}
+
+impl Io {
+    /// See [`crate::Access::Preserve`]. Blocks of zeroes are left out, because most of them have never been used.
+    pub async fn preserve(&self, request: &mut Request) -> Result<(), IoError> {
+        let guard = self.lock(request.offset, request.len, LockMode::Shared).await;
+        let old = self.fetch(&self.disk, request.offset, request.len).await;
+        let mut old_blocks = old.iter().flat_map(|old| old.chunks_exact(BLOCK_BYTES as usize));
+        let mut blocks = Vec::new();
+        for (block, new_sum) in guard.blocks.clone().zip(checksums(request.offset, &request.bufs)) {
+            let single;
+            let data = if let Some(data) = old_blocks.next() {
+                data
+            } else {
+                // An unreadable block holds nothing to save, but its neighbors may.
+                single = self.fetch(&self.disk, block * BLOCK_BYTES, BLOCK_BYTES).await;
+                let Ok(data) = &single else { continue };
+                &data[..]
+            };
+            let sum = checksum(block, data);
+            if sum != new_sum
+                && !base::bytes::is_zero(data)
+                && self.inspect(block / PAGE_BLOCKS, |page| page.sum(block) == sum).await
+            {
+                blocks.push((block, data.to_vec()));
+            }
+        }
+        drop(guard);
+        if blocks.is_empty() { Ok(()) } else { self.archive(blocks).await }
+    }
+
+    async fn archive(&self, blocks: Vec<(u64, Vec<u8>)>) -> Result<(), IoError> {
+        let archive = self.state().archive.clone().ok_or(IoErrorKind::Other)?;
+        self.wait_for(|state| {
+            (state.archive_requests < ARCHIVE_REQUESTS_MAX).then(|| state.archive_requests += 1)
+        })
+        .await;
+        let is_saved = Arc::default();
+        archive(ArchiveRequest {
+            blocks,
+            is_saved: Arc::clone(&is_saved),
+            state: Arc::downgrade(&self.state),
+        });
+        self.wait_for(|_| is_saved.get().copied()).await.then_some(()).ok_or(IoErrorKind::Other.into())
+    }
+}
