@@ -152,7 +152,7 @@ impl ChecksumDevice {
         ranges
     }
 
-    /// Sets where [`Access::Preserve`] saves blocks.
+    /// Sets where [`Access::Preserve`] and the repair of a block in doubt save the old contents. Both fail without it.
     pub fn set_archive(&self, archive: crate::ArchiveFn) {
         lock(&self.state).archive = Some(archive);
     }

@@ -1,4 +1,4 @@
-//! Saves verified blocks before a resync replaces them with data that the peer cannot verify.
+//! Saves blocks before a resync or a repair replaces them, if a crash has left it open which copy is right.
 
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 
@@ -71,7 +71,7 @@ impl Io {
         if blocks.is_empty() { Ok(()) } else { self.archive(blocks).await }
     }
 
-    async fn archive(&self, blocks: Vec<(u64, Vec<u8>)>) -> Result<(), IoError> {
+    pub async fn archive(&self, blocks: Vec<(u64, Vec<u8>)>) -> Result<(), IoError> {
         let archive = self.state().archive.clone().ok_or(IoErrorKind::Other)?;
         self.wait_for(|state| {
             (state.archive_requests < ARCHIVE_REQUESTS_MAX).then(|| state.archive_requests += 1)

@@ -73,6 +73,11 @@ impl Io {
             && (self.inspect(index, |page| page.accepts_copy(block, verdict, copy, offered)).await
                 || self.state().is_mutated(Mutation::TrustAnyCopy))
         {
+            if verdict == Verdict::InDoubt && sum != Some(offered) {
+                // This may be the good copy, if the peer's disk has lost the last write.
+                let old = self.fetch(&self.disk, request.offset, BLOCK_BYTES).await?;
+                self.archive(vec![(block, old.to_vec())]).await?;
+            }
             self.write_locked(request, &(block..block + 1)).await?;
             if self.current_sum(block).await? != Some(offered) {
                 self.update(index, |page, counters| page.mark_damaged(block, counters)).await;

@@ -96,6 +96,7 @@ impl Node {
         let devices =
             Devices { disk: Arc::new(disk.clone()), uncached: None, store: Arc::new(store.clone()) };
         let device = ChecksumDevice::load(devices, DISK_BYTES, 3, |offset| Ok(contents(&store, offset)));
+        device.set_archive(Arc::new(crate::ArchiveRequest::confirm));
         let threads = [(); 2].map(|()| ChannelContext::in_memory_only());
         Node {
             disk,
@@ -513,4 +514,24 @@ fn discard_keeps_the_checksums_of_partial_blocks() {
 #[test]
 fn store_takes_a_thousandth_of_the_disk() {
     assert_eq!(store_bytes(100 << 40) >> 30, 106);
+}
+
+#[test]
+fn block_in_doubt_is_saved_before_a_repair_replaces_it() {
+    for copy in [PeerCopy::Authoritative, PeerCopy::Verified, PeerCopy::Unverified] {
+        let mut node = Node::new(1);
+        assert!(node.succeeds(Access::Normal, write(5, 1)));
+        node.make_clean();
+        assert!(
+            node.succeeds(Access::Normal, write(5, 2)) && node.succeeds(Access::Normal, Request::flush())
+        );
+        node.crash();
+        node.device.set_archive(Arc::new(drop));
+        assert!(!node.succeeds(Access::Repair(copy), write(5, 1)));
+        node.device.set_archive(Arc::new(|request| {
+            assert_eq!(request.blocks, [(5, vec![2; BLOCK_BYTES as usize])]);
+            request.confirm();
+        }));
+        assert!(node.succeeds(Access::Repair(copy), write(5, 1)));
+    }
 }

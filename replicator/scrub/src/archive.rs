@@ -1,4 +1,4 @@
-//! The archive of the verified blocks that resyncs have replaced with unverifiable data.
+//! The archive of the blocks that were replaced after a crash, although they may have been the good copies.
 //!
 //! `TIME.blocks` holds raw blocks. Each line of `TIME.index-v1` has a block's number on the disk and its position in that file. Both
 //! files only grow, and a line is written only after its block is durable.
@@ -24,7 +24,7 @@ pub(crate) fn start(directory: PathBuf) -> io::Result<ArchiveFn> {
         for first in &requests {
             let batch = Vec::from_iter([first].into_iter().chain(requests.try_iter()));
             let path = current.take().filter(|path: &PathBuf| path.exists()).unwrap_or_else(|| {
-                tracing::warn!(directory = %directory.display(), "a resync brings blocks that the peer cannot verify after its crash; saving their previous contents");
+                tracing::warn!(directory = %directory.display(), "the peer's data replaces blocks whose checksums a crash has left in doubt; saving their previous contents");
                 directory.join(format!("{}.blocks", unix_time()))
             });
             let blocks = Vec::from_iter(batch.iter().flat_map(|request| &request.blocks));
@@ -34,7 +34,7 @@ pub(crate) fn start(directory: PathBuf) -> io::Result<ArchiveFn> {
                     batch.into_iter().for_each(ArchiveRequest::confirm);
                 }
                 Err(error) => {
-                    tracing::error!(directory = %directory.display(), %error, "cannot save the blocks that the resync would overwrite; free some space there, then run `drbdadm attach`");
+                    tracing::error!(directory = %directory.display(), %error, "cannot save the blocks that the peer's data would overwrite; free some space there, then run `drbdadm attach`");
                 }
             }
         }

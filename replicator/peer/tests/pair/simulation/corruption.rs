@@ -1,7 +1,7 @@
 //! Silent corruption of data and checksums, and the scrubs that repair it.
 //!
 //! The faults stay within what the manual promises: a block is corrupted on one node at a time, and a node whose checksums are in doubt
-//! does not lose its peer while it has a corrupt block.
+//! does not lose its peer while it has a corrupt block. A lost write is repaired before both nodes' checksums are in doubt.
 
 use base::Entropy;
 use block::{BlockDevice, IoErrorKind};
@@ -25,8 +25,11 @@ impl PairSimulation {
     /// Whether a node needs its peer to recognize a corrupt block.
     pub(super) fn depends_on_peer(&self) -> bool {
         (0..2).any(|node| {
-            !self.nodes[node].corrupted.is_empty()
-                && (self.incarnations[node] > 0 || self.has_faulty_store(node))
+            let has_lost_write =
+                self.nodes[node].corrupted.values().any(|(_, bytes)| base::bytes::is_zero(bytes));
+            has_lost_write && self.incarnations[1 - node] > 0 && self.is_in_sync()
+                || !self.nodes[node].corrupted.is_empty()
+                    && (self.incarnations[node] > 0 || self.has_faulty_store(node))
         })
     }
 

@@ -456,8 +456,10 @@ impl PairSimulation {
         Invariant::Quiescence.check(is_done(self), || {
             let SimPlan { seed, .. } = self.plan;
             format!(
-                "{seed}: {goal}: timed out after 100 s: {states:?}, {:?}, {:?}",
-                self.refused, self.pending_requests
+                "{seed}: {goal}: timed out after 100 s: {states:?}, {:?}, {:?}, next: {:?}",
+                self.refused,
+                self.pending_requests,
+                self.time.planned().next()
             )
         });
     }
