@@ -122,7 +122,7 @@ fn dual_primary_resolves_conflicting_writes() {
 
 #[test]
 fn pair_survives_link_failure_at_any_packet() {
-    run_seeds(40, |plan| SimPlan {
+    run_seeds_and(40, &[631], |plan| SimPlan {
         primaries: 1 + plan.seed as usize % 2,
         flaps: 8,
         duplicates_states: true,
@@ -153,7 +153,7 @@ fn pair_survives_disk_errors_on_either_node() {
 
 #[test]
 fn users_never_continue_on_stale_data_after_the_only_copy_fails() {
-    run_seeds_and(24, &[59, 1023], |plan| SimPlan {
+    run_seeds_and(24, &[59, 1023, 2631], |plan| SimPlan {
         // Version 95 cannot report a failed write to the resync target, which then refuses a second resync if it is primary.
         primaries: if plan.seed % 3 == 0 && plan.seed % 7 != 3 { 2 } else { 1 },
         long_epochs: plan.seed / 2 % 2 == 0,

@@ -142,10 +142,11 @@ impl PairSimulation {
         let now = self.time.now();
         self.is_up[node] = false;
         let state = self.state(node);
-        if state.peer == Role::Primary && state.disk < DiskState::UpToDate {
+        self.nodes[node].call(now, |r, cx| r.disconnected(cx, Conn::WFConnection));
+        // A resync target becomes outdated if the source has not confirmed the end.
+        if state.peer == Role::Primary && state.disk.min(self.state(node).disk) < DiskState::UpToDate {
             self.primary_lost_at[node] = self.clock;
         }
-        self.nodes[node].call(now, |r, cx| r.disconnected(cx, Conn::WFConnection));
     }
 
     pub(super) fn fail_link(&mut self) {

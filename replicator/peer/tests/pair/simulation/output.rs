@@ -28,7 +28,9 @@ impl PairSimulation {
                 self.send(1 - node, SimPacket::Meta(packet));
             }
             EngineAction::Finish { request, result, .. } => self.finish(node, request, result),
-            EngineAction::Disconnect(DisconnectReason::PeerWritesLost) if self.plan.fails_only_copy => {
+            EngineAction::Disconnect(
+                DisconnectReason::PeerWritesLost | DisconnectReason::StaleDisklessPrimary,
+            ) if self.plan.fails_only_copy => {
                 // An administrator follows the advice in the log.
                 self.drop_connection();
                 self.is_up[1 - node] = false;
