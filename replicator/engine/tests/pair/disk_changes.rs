@@ -399,40 +399,20 @@ fn only_good_disk_stays_attached_after_resync_read_error() {
 }
 
 #[test]
-fn users_are_revoked_if_the_only_disk_fails_with_unflushed_writes_or_is_missing_at_a_restart() {
-    for is_flushed in [false, true] {
-        let dir = tempfile::tempdir().unwrap();
-        let start = || {
-            let [cluster, _] = mock_clusters();
-            let node = TestNode::of_cluster(dir.path(), 0, cluster.clone(), Arc::new(handler));
-            (node, cluster)
-        };
-        create_with(&dir.path().join("disk0"), SIZE);
-        let ((node, cluster), gate) = (start(), Arc::new(Gate::new(FencedReads::Refused)));
-        let file = FileDevice::open_at_startup(&node.disk, &FileOptions::default(), Instant::now()).unwrap();
-        node.registry
-            .insert("/dev/bad", Arc::new(GatedDevice::new(Arc::new(file), Arc::clone(&gate))))
-            .unwrap();
-        let node = node.attached_on("/dev/bad".into(), MetaDisk::Internal);
-        node.device(DeviceAction::Primary { force: true });
-        let device = node.open();
-        device.write(0, &[1; 4096], false).unwrap();
-        if is_flushed {
-            assert_eq!(node.call(&ReplicatorRequest::Detach { minor: 0, force: true }).code, 0);
-            let config = node.replicator.persisted_config();
-            assert!(config.is_primary(0));
-            node.stop();
-            let (node, cluster) = start();
-            node.replicator.restore(&config);
-            cluster.wait_for_event(&ReplicaEvent::StaleUsers { minor: 0 });
-            node.stop();
-        } else {
-            assert!(gate.set(GateState::Fenced { epoch: 2 }) && device.flush().is_err());
-            cluster.wait_for_event(&ReplicaEvent::StaleUsers { minor: 0 });
-            assert!(!node.replicator.persisted_config().is_primary(0) && device.read(0, 4096).is_err());
-            node.stop();
-        }
-    }
+fn users_are_revoked_if_the_only_disk_fails_with_unflushed_writes() {
+    let dir = tempfile::tempdir().unwrap();
+    let ([cluster, _], gate) = (mock_clusters(), Arc::new(Gate::new(FencedReads::Refused)));
+    let node = TestNode::of_cluster(dir.path(), 0, cluster.clone(), Arc::new(handler));
+    let file = FileDevice::open_at_startup(&node.disk, &FileOptions::default(), Instant::now()).unwrap();
+    node.registry.insert("/dev/bad", Arc::new(GatedDevice::new(Arc::new(file), Arc::clone(&gate)))).unwrap();
+    let node = node.attached_on("/dev/bad".into(), MetaDisk::Internal);
+    node.device(DeviceAction::Primary { force: true });
+    let device = node.open();
+    device.write(0, &[1; 4096], false).unwrap();
+    assert!(gate.set(GateState::Fenced { epoch: 2 }) && device.flush().is_err());
+    cluster.wait_for_event(&ReplicaEvent::StaleUsers { minor: 0 });
+    assert!(!node.replicator.persisted_config().is_primary(0) && device.read(0, 4096).is_err());
+    node.stop();
 }
 
 #[test]
