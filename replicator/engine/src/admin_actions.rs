@@ -154,7 +154,13 @@ impl ReplicationEngine {
             Err(StateChangeReply::IN_TRANSIENT_STATE | StateChangeReply::CONCURRENT_CHANGE) => {
                 DeferredReply::Retry
             }
-            Err(refusal) => DeferredReply::Done(state_refused(minor, refusal).to_reply()),
+            Err(refusal) => {
+                let mut reply = state_refused(minor, refusal).to_reply();
+                if refusal == StateChangeReply::NO_UP_TO_DATE_DISK {
+                    reply.stderr.extend(self.describe_missing_newer_disk(minor).map(|advice| advice + "\n"));
+                }
+                DeferredReply::Done(reply)
+            }
         };
         self.reply_to_waiters(key, completed, &reply);
     }

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::time::{Duration, Instant};
 
-use replicator_wire::DiskState;
+use replicator_wire::{DiskState, ReplicaState};
 
 use crate::engine::ReplicationEngine;
 use crate::replicator::{ENGINE_CALL_TIMEOUT, Replicator};
@@ -85,6 +85,16 @@ impl StalePeerMarkers {
         self.error.or(is_hung.then_some(io::ErrorKind::TimedOut))
     }
 
+    fn describe_failure(&self) -> Option<String> {
+        let (error, directory) = (self.failure()?, self.directory.display());
+        let waiting = String::from_iter(self.unsaved.keys().map(|minor| {
+            format!("; /dev/drbd{minor} waits for that, or for `drbdadm resume-io minor-{minor}`")
+        }));
+        Some(format!(
+            "cannot record which peers have older data ({error}); make {directory} writable{waiting}"
+        ))
+    }
+
     /// Returns whether the completion of a superblock write has to wait.
     pub fn delay_superblock(&mut self, minor: u32, number: u64) -> bool {
         self.unsaved.get_mut(&minor).map(|delayed| *delayed = Some(number)).is_some()
@@ -107,19 +117,31 @@ impl ReplicationEngine {
             let name = markers.names.get(&minor).filter(|name| markers.stale.contains(*name));
             if name.is_none_or(|name| markers.error.is_none() && written.contains(name)) {
                 self.stop_waiting_for_marker(minor);
-            } else if self.is_losing_disk(minor) {
+            } else if self
+                .state_of_minor(minor)
+                .is_some_and(|state| matches!(state.disk, DiskState::Failed | DiskState::Diskless))
+            {
                 let delayed = self.stale_peers.unsaved.insert(minor, None);
                 self.complete_delayed_superblock(minor, delayed.flatten());
             }
         }
     }
 
-    fn is_losing_disk(&self, minor: u32) -> bool {
-        let state = |(key, volume)| self.resources.get(key as usize)?.state_machine.state(volume);
-        self.find_minor(minor)
-            .ok()
-            .and_then(state)
-            .is_some_and(|state| matches!(state.disk, DiskState::Failed | DiskState::Diskless))
+    fn state_of_minor(&self, minor: u32) -> Option<ReplicaState> {
+        let (key, volume) = self.find_minor(minor).ok()?;
+        self.resources.get(key as usize)?.state_machine.state(volume)
+    }
+
+    /// What to do if the device's disk is missing, and the connected peer's data is older.
+    pub fn describe_missing_newer_disk(&self, minor: u32) -> Option<String> {
+        self.stale_peers.names.get(&minor).filter(|name| self.stale_peers.stale.contains(*name))?;
+        let state = self.state_of_minor(minor)?;
+        ((state.disk, state.peer_disk) == (DiskState::Diskless, DiskState::UpToDate)).then(|| {
+            format!(
+                "the missing disk of /dev/drbd{minor} has newer data than the peer; run `drbdadm attach minor-{minor}`, or give up that \
+                 data with `drbdadm primary --force minor-{minor}`"
+            )
+        })
     }
 
     /// Lets a device continue although its marker cannot be written. Returns whether it was waiting for that.
@@ -168,18 +190,16 @@ impl Replicator {
         })
     }
 
-    /// Why this node cannot record which peers have older data, and what to do.
-    pub fn stale_peer_problem(&self) -> Option<String> {
+    /// The problems with peers that have older data, each with its remedy.
+    pub fn stale_peer_problems(&self) -> Vec<String> {
         let describe = |engine: &mut ReplicationEngine| {
-            let markers = &engine.stale_peers;
-            let (error, directory) = (markers.failure()?, markers.directory.display());
-            let waiting = String::from_iter(markers.unsaved.keys().map(|minor| {
-                format!("; /dev/drbd{minor} waits for that, or for `drbdadm resume-io minor-{minor}`")
-            }));
-            Some(format!(
-                "cannot record which peers have older data ({error}); make {directory} writable{waiting}"
-            ))
+            let missing = engine
+                .stale_peers
+                .names
+                .keys()
+                .filter_map(|minor| engine.describe_missing_newer_disk(*minor));
+            missing.chain(engine.stale_peers.describe_failure()).collect()
         };
-        self.engine.call(ENGINE_CALL_TIMEOUT, describe).ok()?
+        self.engine.call(ENGINE_CALL_TIMEOUT, describe).unwrap_or_default()
     }
 }

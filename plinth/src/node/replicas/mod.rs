@@ -140,7 +140,7 @@ impl Subsystem for Replicas {
         problems.failures.extend(resources.iter().flat_map(|resource| resource.integrity_problems()));
         problems
             .failures
-            .extend(replicas.replicator().and_then(|replicator| replicator.stale_peer_problem()));
+            .extend(replicas.replicator().iter().flat_map(|replicator| replicator.stale_peer_problems()));
         let lines: Vec<String> = resources.iter().map(status::summary).collect();
         if !lines.is_empty() {
             daemon.sections.insert("Replicas".to_owned(), lines);

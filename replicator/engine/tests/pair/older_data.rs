@@ -47,7 +47,14 @@ fn diskless_promotion_on_older_data_needs_force_after_a_reboot() {
     let (a, b) = (start_with_markers(dir.path()), restart_peer());
     assert_eq!(a.replicator.restore(&config), []);
     a.wait_for("the connection", |s| s.contains("peer-disk:UpToDate"));
-    assert_eq!(a.call(&ReplicatorRequest::Device { minor: 0, action: PROMOTE }).code, 17);
+    let (reply, problems) = (
+        a.call(&ReplicatorRequest::Device { minor: 0, action: PROMOTE }),
+        a.replicator.stale_peer_problems(),
+    );
+    assert!(
+        reply.code == 17 && reply.stderr.contains(&problems[0]) && problems[0].contains("--force"),
+        "{reply:?}"
+    );
     a.device(DeviceAction::Primary { force: true });
     wait_for_value("the marker is gone", || (!marker.exists()).then_some(()));
     a.stop();
@@ -63,7 +70,7 @@ fn write_without_the_peer_waits_for_the_marker_or_the_administrator() {
         std::thread::scope(|scope| {
             let write = scope.spawn(|| a.open().write(0, &[7; 4096], true).unwrap());
             wait_for_value("the problem", || {
-                a.replicator.stale_peer_problem().filter(|text| text.contains("resume-io minor-0"))
+                a.replicator.stale_peer_problems().pop().filter(|text| text.contains("resume-io minor-0"))
             });
             assert!(!write.is_finished() && a.bytes(0, 1) == [0]);
             if is_repaired {
@@ -72,7 +79,7 @@ fn write_without_the_peer_waits_for_the_marker_or_the_administrator() {
                 a.device(DeviceAction::ResumeIo);
             }
         });
-        assert_eq!(a.replicator.stale_peer_problem().is_none(), is_repaired);
+        assert_eq!(a.replicator.stale_peer_problems().is_empty(), is_repaired);
         a.stop();
     }
 }
