@@ -9,7 +9,7 @@ use crate::generation::ComparisonRules;
 use crate::graceful_disconnect::DisconnectTerms;
 use crate::link::LinkState;
 use crate::sequence::SeenSequences;
-use crate::state_rules::{check, sanitize_state};
+use crate::state_rules::{FencingPolicy, check, sanitize_state};
 
 impl ReplicatedVolume {
     /// Handles the loss of the connection `link`. The new connection state is `connection`.
@@ -55,8 +55,9 @@ impl ReplicatedVolume {
         if has_all_writes {
             disconnected.disk = DiskState::UpToDate;
         }
-        if was_resync_unconfirmed && self.state.peer == Role::Primary {
-            // The source still considers this disk a resync target, and will continue alone without fencing this node.
+        let relies_on_fencing = self.config.rules.fencing != FencingPolicy::DontCare;
+        if was_resync_unconfirmed && (self.state.peer == Role::Primary || relies_on_fencing) {
+            // The source still considers this disk a resync target, and may continue alone without fencing this node.
             disconnected.disk = disconnected.disk.min(DiskState::Outdated);
         }
         self.change_state(env, ReplicaState { connection, ..disconnected });

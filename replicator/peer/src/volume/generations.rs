@@ -254,6 +254,12 @@ impl ReplicatedVolume {
 
     /// Records the start of a resync to this node.
     pub(super) fn record_target_sync_start(&mut self, env: &mut VolumeContext<'_, '_>, uuid: Uuid) {
+        // The source may have rebased its bitmap since the handshake. Both histories must agree in case it misses the end.
+        let base = Uuid(uuid.0.wrapping_sub(RESYNC_STEP));
+        if self.uuids().is_some_and(|local| local.current.is_same(base)) {
+            self.handshake
+                .set_peer_uuids(self.handshake.peer_uuids().map(|peer| Uuids { bitmap: base, ..peer }));
+        }
         self.update_superblock(env, |uuids| (uuids.current, uuids.bitmap) = (uuid, Uuid::NONE));
     }
 

@@ -197,8 +197,9 @@ fn requests_complete_despite_hostile_peer() {
         world.disconnect();
         world.run_until_idle();
         world.node.call(world.now, |r, cx| r.mark_peer_fenced(cx));
+        // A primary without data waits 10 s for its peer.
         for _ in 0..200 {
-            world.advance_time(us(5000));
+            world.advance_time(us(60_000));
             world.run_until_idle();
         }
         let state = world.node.resource.state(0);

@@ -191,7 +191,7 @@ fn admin_actions_are_safe_during_io() {
 
 #[test]
 fn admin_actions_are_safe_during_link_failures_and_crashes() {
-    run_seeds_and(25, &[106], |plan| {
+    run_seeds_and(25, &[106, 850], |plan| {
         let (primaries, crashes) = if plan.seed % 2 == 0 { (1, 2) } else { (2, 0) };
         SimPlan { primaries, crashes, link_failures: 2, admin_actions: 4, ..plan }
     });

@@ -204,3 +204,20 @@ fn diskless_promotion_on_older_data_needs_force() {
         assert_eq!(pair.state(0).role, role);
     }
 }
+
+#[test]
+fn target_is_outdated_if_a_secondary_source_could_be_promoted_without_fencing_it() {
+    // This plan has fencing.
+    let mut pair = PairSimulation::new(SimPlan { admin_actions: 1, ..SimPlan::new(0) });
+    pair.connect_and_promote();
+    pair.is_primary = [false; 2];
+    pair.cut_link();
+    assert!(pair.write(BLOCK, &[1; 512]));
+    pair.nodes[0].call(pair.time.now(), |r, cx| r.demote(cx, 0));
+    pair.is_link_down = false;
+    pair.run_until("the resync starts", |pair| pair.state(1).connection == Conn::SyncTarget);
+    pair.run_until("the target has finished", |pair| pair.state(1).disk == DiskState::UpToDate);
+    assert_eq!(pair.state(1).peer, Role::Secondary);
+    pair.cut_link();
+    assert_eq!(pair.state(1).disk, DiskState::Outdated);
+}
