@@ -3,6 +3,7 @@
 # Usage, as root: whole-path.sh PLINTH DIR [files] [devices]. It needs fio, ping, qemu-storage-daemon, and 3 GiB in DIR for each kind of disk.
 # "devices" are loop devices with direct I/O. ROUNDS and RUN_SECONDS set the number and the length of the runs.
 set -euo pipefail
+hash fio ping qemu-storage-daemon
 [[ -v IN_NAMESPACE ]] || IN_NAMESPACE=1 exec unshare --net "$0" "$@"
 ip link set lo up
 export LC_ALL=C

@@ -212,7 +212,7 @@ impl Workload {
                 PendingIo::Discard(_, token) => oracle.discard_done(token),
                 PendingIo::Flush(_, token) => oracle.flush_done(token, true),
                 PendingIo::Read(_, token) => {
-                    let bytes: Vec<u8> = request.bufs.iter().flat_map(|buf| buf.to_vec()).collect();
+                    let bytes = Vec::from_iter(request.bufs.iter().map(|buf| &**buf)).concat();
                     oracle
                         .read_done(token, &bytes)
                         .unwrap_or_else(|mismatch| panic!("volume {volume}: {mismatch}"));
