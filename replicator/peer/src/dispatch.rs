@@ -78,6 +78,9 @@ pub(crate) fn dispatch_meta_packet(
     match packet {
         // The flush waits for the barrier's acknowledgement.
         MetaPacket::WriteAck(ack) | MetaPacket::NegAck(ack) if ack.id == EMPTY_WRITE_ID => {
+            if matches!(packet, MetaPacket::NegAck(_)) {
+                v.handle_empty_write_failure(env);
+            }
             record_seq(v, env, ack.seq);
         }
         MetaPacket::RecvAck(ack) | MetaPacket::WriteAck(ack) => {

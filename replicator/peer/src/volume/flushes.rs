@@ -16,6 +16,13 @@ use crate::link::LinkState;
 /// No operation has this key.
 pub(crate) const EMPTY_WRITE_ID: BlockId = BlockId::from_u64(1 << 30);
 
+/// Why a flush does not cover the peer's disk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum PeerFailure {
+    ConnectionLost,
+    DiskError,
+}
+
 /// An application's flush.
 #[derive(Debug)]
 pub(super) struct ApplicationFlush {
@@ -24,7 +31,7 @@ pub(super) struct ApplicationFlush {
     covers: u64,
     /// The epoch that must be durable on the peer.
     epoch: Option<WriteEpoch>,
-    is_peer_lost: bool,
+    peer_failure: Option<PeerFailure>,
     /// The number of the peer's writes that the flush covers here.
     peer_writes: u64,
     /// `epoch` covers all of those on the peer's disk too. On a primary, some may still have been in flight.
@@ -38,7 +45,9 @@ impl ApplicationFlush {
 
     /// Records that the peer was lost and may lack some writes.
     pub(super) fn record_peer_loss(&mut self) {
-        self.is_peer_lost |= self.epoch.take().is_some();
+        if self.epoch.take().is_some() {
+            self.peer_failure.get_or_insert(PeerFailure::ConnectionLost);
+        }
     }
 }
 
@@ -60,7 +69,7 @@ impl ReplicatedVolume {
             request: None,
             covers: self.unflushed.completed_count(),
             epoch,
-            is_peer_lost: false,
+            peer_failure: None,
             peer_writes: self.shared_flushes.peer_writes(),
             covers_peer_disk: forces_barrier && !is_peer_primary,
         };
@@ -100,6 +109,18 @@ impl ReplicatedVolume {
         self.try_complete_flush(env, key);
     }
 
+    /// DRBD acknowledges the barrier even if its disk has failed. Plinth delays that until this node knows the new state.
+    pub fn handle_empty_write_failure(&mut self, env: &VolumeContext<'_, '_>) {
+        if super::sizes::is_plinth_peer(env) {
+            return;
+        }
+        for (_, operation) in &mut self.operations {
+            if let VolumeOperation::Flush(flush) = operation {
+                flush.peer_failure = Some(PeerFailure::DiskError);
+            }
+        }
+    }
+
     /// Rechecks the waiting flushes after the peer has acknowledged more epochs.
     pub(super) fn recheck_flushes(&mut self, env: &mut VolumeContext<'_, '_>) {
         for key in self.waiters.take(WaitReason::PeerEpoch) {
@@ -113,16 +134,17 @@ impl ReplicatedVolume {
             return;
         }
         let durable = |epoch| env.link.as_ref().is_some_and(|l| l.sent.is_durable(epoch));
-        if !flush.is_peer_lost && flush.epoch.is_some_and(|epoch| !durable(epoch)) {
+        if flush.epoch.is_some_and(|epoch| !durable(epoch)) {
             return self.waiters.push(WaitReason::PeerEpoch, key);
         }
-        if flush.covers_peer_disk && !flush.is_peer_lost {
+        if flush.covers_peer_disk && flush.peer_failure.is_none() {
             self.shared_flushes.record_peer_flush(flush.peer_writes);
         }
         // If the valid data is elsewhere, the next resync overwrites this node's copy, even if it was flushed.
-        let has_valid_copy = self.has_data() || self.replicates_to_peer();
-        let must_repeat = flush.is_peer_lost && !self.has_data() && has_valid_copy;
-        if flush.is_peer_lost || !self.replicates_to_peer() {
+        let has_valid_copy = self.has_data()
+            || self.replicates_to_peer() && flush.peer_failure != Some(PeerFailure::DiskError);
+        let must_repeat = flush.peer_failure.is_some() && !self.has_data() && has_valid_copy;
+        if flush.peer_failure.is_some() || !self.replicates_to_peer() {
             // The data is durable only on this disk, so the disk must record a new generation before the flush completes.
             if self.is_frozen() {
                 return self.waiters.push(WaitReason::Resume, key);

@@ -5,7 +5,9 @@ use std::sync::{Arc, Mutex};
 
 use base::lock;
 use block::{Buf, Bufs, IoErrorKind, Request};
-use replicator_wire::{ConnectionState as Conn, DiskState, Role};
+use plinth_replicator_peer::EngineAction;
+use replicator_wire::packet::{BarrierAck, BlockAck};
+use replicator_wire::{ConnectionState as Conn, DataPacket, DiskState, MetaPacket, Role, Seq};
 use world::disk::{Fault, FaultEffect, FaultScope};
 
 use super::{BLOCK, PairSimulation, SimPlan};
@@ -220,4 +222,33 @@ fn target_is_outdated_if_a_secondary_source_could_be_promoted_without_fencing_it
     assert_eq!(pair.state(1).peer, Role::Secondary);
     pair.cut_link();
     assert_eq!(pair.state(1).disk, DiskState::Outdated);
+}
+
+#[test]
+fn diskless_flush_fails_if_drbd_rejects_the_empty_write_and_acknowledges_the_barrier() {
+    for is_rejected in [false, true] {
+        let mut pair = PairSimulation::new(SimPlan { drbd: true, disk_errors: 1, ..SimPlan::new(0) });
+        pair.connect_and_promote();
+        pair.nodes[0].call(pair.time.now(), |r, cx| r.detach(cx, 0, true));
+        pair.run_until("the disk is detached", |pair| pair.state(1).peer_disk == DiskState::Diskless);
+        let (now, node) = (pair.time.now(), &mut pair.nodes[0]);
+        node.call(now, |r, cx| r.submit(cx, 0, Request::flush()));
+        for action in node.drain() {
+            let reply = match action {
+                EngineAction::Data { packet: DataPacket::Data(head), .. } if is_rejected => {
+                    MetaPacket::NegAck(BlockAck { extent: head.extent, id: head.id, seq: Seq(10) })
+                }
+                EngineAction::Data { packet: DataPacket::Barrier(barrier), .. } => {
+                    MetaPacket::BarrierAck(BarrierAck { barrier, writes: 1 })
+                }
+                _ => continue,
+            };
+            node.call(now, |r, cx| r.handle_meta_packet(cx, 0, &reply));
+        }
+        let actions = node.drain();
+        assert!(
+            matches!(&actions[..], [EngineAction::Finish { result, .. }] if result.is_err() == is_rejected),
+            "{actions:?}"
+        );
+    }
 }
