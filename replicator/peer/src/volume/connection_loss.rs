@@ -22,7 +22,9 @@ impl ReplicatedVolume {
     ) {
         // In Ahead mode, the peer has this node's generation but not all of its data.
         let was_ahead = self.state.connection == Conn::Ahead;
-        let was_source = matches!(self.state.connection, Conn::SyncSource | Conn::PausedSyncS);
+        let was_source = matches!(self.state.connection, Conn::SyncSource | Conn::PausedSyncS)
+            || was_ahead
+            || self.resync_end.has_target_report();
         self.generation
             .connection_lost(was_source && link.parameters.policies.rules != ComparisonRules::Drbd);
         let has_in_doubt_writes = self.mark_unacked_out_of_sync(link) || was_ahead;

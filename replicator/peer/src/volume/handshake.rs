@@ -103,6 +103,14 @@ impl ReplicatedVolume {
         if self.handle_peer_verify_done(peer) {
             return self.advance(env);
         }
+        if peer.connection == Conn::WFBitMapS
+            && matches!(old.connection, Conn::SyncTarget | Conn::PausedSyncT | Conn::Behind)
+            && super::sizes::is_plinth_peer(env)
+        {
+            // The source took a late report of the previous resync for the end of this one, and has stopped replicating.
+            return self
+                .abort_on_protocol_error(env, "the peer restarted a resync that is still running".into());
+        }
         self.resync_end.peer_state_received(peer);
         let inconsistent = self.handshake.peer_uuids().is_some_and(|u| u.flags.has(UuidFlags::INCONSISTENT));
         let mut peer_disk = match peer.disk {
@@ -373,11 +381,12 @@ impl ReplicatedVolume {
         }
         let primary = new.role == Role::Primary || new.peer == Role::Primary;
         let has_bitmap_base = self.disk.as_ref().is_none_or(|d| d.superblock.bitmap & !1 != 0);
+        // A target that has finished its resync already has the current generation. Its report is not tracked while Ahead.
+        let may_have_finished = self.resync_end.has_target_report() || old.connection == Conn::Ahead;
         if !has_replica(new.peer_disk)
             && (has_replica(old.peer_disk) || old.peer != new.peer)
             && primary
-            // A target that has finished its resync already has the current generation.
-            && (!has_bitmap_base || self.resync_end.has_target_report() && super::sizes::is_plinth_peer(env))
+            && (!has_bitmap_base || may_have_finished && super::sizes::is_plinth_peer(env))
             && new.disk == DiskState::UpToDate
         {
             // From now on, only this disk has all writes.

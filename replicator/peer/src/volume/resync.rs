@@ -575,7 +575,7 @@ impl ReplicatedVolume {
         let is_drbd =
             env.link.as_ref().is_some_and(|link| link.parameters.policies.rules == ComparisonRules::Drbd);
         self.resync = None;
-        self.resync_end.take_target_report();
+        self.resync_end.discard_target_report();
         self.fallback.discard();
         if let Some(disk) = &mut self.disk {
             disk.superblock.flags = disk.superblock.flags.with(SuperblockFlags::VERIFY_MISMATCH, false);
@@ -620,7 +620,7 @@ impl ReplicatedVolume {
 
     /// Stops the resync after a disconnect.
     pub(super) fn stop_resync(&mut self) {
-        self.resync_end.take_target_report();
+        self.resync_end.discard_target_report();
         let is_idle = |(key, operation): (usize, &VolumeOperation)| match operation {
             // Skip the fetches that have a disk request in flight.
             VolumeOperation::Fetch(fetch)

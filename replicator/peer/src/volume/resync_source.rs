@@ -63,6 +63,7 @@ impl ReplicatedVolume {
             return false;
         }
         self.exchange.set_unsent_sync_uuid(None);
+        self.resync_end.discard_target_report();
         let peer_disk = DiskState::Inconsistent;
         self.change_state(env, ReplicaState { connection: Conn::SyncSource, peer_disk, ..self.state });
         self.send(env, DataPacket::SyncUuid(uuid));
@@ -312,7 +313,7 @@ impl ReplicatedVolume {
             // This node could otherwise give up its own disk for one that still counts as inconsistent.
             Some(0) if super::sizes::is_plinth_peer(env) && !self.resync_end.has_target_report() => {}
             Some(0) => self.end_resync(env),
-            Some(_) if self.resync_end.take_target_report() => {
+            Some(_) if self.resync_end.has_target_report() => {
                 // The peer does not know of all out-of-sync blocks, so exchange the bitmaps again.
                 self.exchange.restart();
                 self.send_uuids(env);

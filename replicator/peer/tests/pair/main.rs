@@ -235,7 +235,11 @@ fn each_mutation_is_detected_by_its_invariant() {
 
 #[test]
 fn ahead_mode_on_slow_link_returns_to_sync() {
-    run_seeds(25, |plan| SimPlan { link_failures: (plan.seed % 3) as u32, ahead: true, ..plan });
+    run_seeds_and(25, &[7064, 7753], |plan| SimPlan {
+        link_failures: (plan.seed % 3) as u32,
+        ahead: true,
+        ..plan
+    });
 }
 
 #[test]

@@ -82,9 +82,9 @@ impl ResyncEnd {
         self.is_target_done
     }
 
-    /// Consumes the target's report. Returns whether there was one.
-    pub fn take_target_report(&mut self) -> bool {
-        std::mem::take(&mut self.is_target_done)
+    /// Forgets the target's report, so that it is not mistaken for the end of the next resync.
+    pub fn discard_target_report(&mut self) {
+        self.is_target_done = false;
     }
 
     pub fn source_finished(&mut self, is_drbd_peer: bool) {

@@ -2,6 +2,7 @@
 
 use std::rc::Rc;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use base::lock;
 use block::{Buf, Bufs, IoErrorKind, Request};
@@ -250,5 +251,45 @@ fn diskless_flush_fails_if_drbd_rejects_the_empty_write_and_acknowledges_the_bar
             matches!(&actions[..], [EngineAction::Finish { result, .. }] if result.is_err() == is_rejected),
             "{actions:?}"
         );
+    }
+}
+
+/// Returns a pair whose source has gone Ahead, while the target's report of a finished resync is in flight for `delay`.
+fn ahead_after_the_target_has_finished(delay: Duration) -> PairSimulation {
+    let mut pair = PairSimulation::new(SimPlan { ahead: true, ..SimPlan::new(0) });
+    pair.connect_and_promote();
+    pair.cut_link();
+    assert!(pair.write(BLOCK, &[1; 512]));
+    pair.is_link_down = false;
+    pair.run_until("the resync starts", |pair| pair.state(1).connection == Conn::SyncTarget);
+    pair.lags[0] = [Duration::from_millis(50), delay];
+    pair.run_until("the target has finished", |pair| pair.state(1).disk == DiskState::UpToDate);
+    (0..8).for_each(|value| assert!(pair.write(8 * BLOCK, &[value; 8192])));
+    assert_eq!(pair.state(0).connection, Conn::Ahead);
+    pair.lags = Default::default();
+    pair
+}
+
+#[test]
+fn late_report_of_an_earlier_resync_does_not_stall_the_next() {
+    let mut pair = ahead_after_the_target_has_finished(Duration::from_secs(3));
+    pair.run_until("the target disconnects", |pair| pair.refused.pop().is_some());
+    pair.run_until("both are in sync", |pair| pair.is_in_sync());
+    assert_eq!(pair.nodes[1].read(8 * BLOCK, 8192), [7; 8192]);
+}
+
+#[test]
+fn source_that_is_ahead_of_a_finished_target_continues_in_a_new_generation() {
+    let faults: [fn(&mut PairSimulation); 2] = [PairSimulation::cut_link, |pair| {
+        pair.plan.disk_errors = 1;
+        pair.nodes[1].call(pair.time.now(), |r, cx| r.detach(cx, 0, true));
+        pair.run_until("the source has noticed", |pair| pair.state(0).peer_disk < DiskState::Inconsistent);
+    }];
+    for fault in faults {
+        let mut pair = ahead_after_the_target_has_finished(Duration::from_millis(50));
+        let target = pair.nodes[1].resource.uuids(0).unwrap().current;
+        fault(&mut pair);
+        assert!(pair.write(BLOCK, &[2; 512]));
+        assert!(!pair.nodes[0].resource.uuids(0).unwrap().current.is_same(target));
     }
 }
