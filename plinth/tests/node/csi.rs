@@ -264,6 +264,30 @@ fn snapshot_outlives_its_volume_and_unknown_data_is_never_formatted_needs_root()
 }
 
 #[test]
+fn disk_with_the_same_wwn_on_another_lun_is_not_published_needs_root() {
+    let (driver, access) = (Driver::start(), capability(true, READ_WRITE_ONCE));
+    let id = driver.create("v", access.clone(), None).unwrap();
+    let results = driver.with_volume(&id, true, |path| {
+        [0, 1].map(|distance| {
+            let mut publish_context = driver.attach(&id, NODE, access.clone()).unwrap();
+            let mut address: serde_json::Value = publish_context["iscsi.v1"].parse().unwrap();
+            address["lun"] = (address["lun"].as_u64().unwrap() + distance).into();
+            publish_context.insert("iscsi.v1".into(), address.to_string());
+            let publish = NodePublish {
+                volume_id: id.clone(),
+                publish_context,
+                staging_path: driver.rig.path("/staging").to_str().unwrap().into(),
+                target_path: path.into(),
+                volume_capability: Some(access.clone()),
+                readonly: false,
+            };
+            driver.run("Node/NodePublishVolume", &publish)
+        })
+    });
+    assert_eq!(results, Ok([Ok(()), Err(FAILED_PRECONDITION)]));
+}
+
+#[test]
 fn node_releases_only_its_own_stale_luns() {
     let (driver, access) = (Driver::start(), capability(false, READ_WRITE_ONCE));
     let id = driver.create("v", access.clone(), None).unwrap();

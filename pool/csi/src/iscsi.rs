@@ -4,6 +4,7 @@ use std::fs;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
+use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use base::{Root, lock};
@@ -22,6 +23,7 @@ const NAME_FILE: &str = "/etc/iscsi/initiatorname.iscsi";
 const FLAT_SPACE_ADDRESSING: u16 = 0x4000;
 const EXIT_SESSION_EXISTS: i32 = 15;
 const EXIT_NO_OBJECTS: i32 = 21;
+const RESCAN_INTERVAL: Duration = Duration::from_secs(2);
 
 /// How a node reaches a published volume.
 #[derive(Serialize, Deserialize)]
@@ -158,14 +160,21 @@ impl Initiator {
         )
     }
 
+    fn run_on_node_record(
+        &self,
+        address: &LunAddress,
+        arguments: &[&str],
+        tolerated: Option<i32>,
+    ) -> CsiResult<bool> {
+        self.iscsiadm(
+            &[&["-m", "node", "-T", &address.target, "-p", &address.portal], arguments].concat(),
+            tolerated,
+        )
+    }
+
     fn log_in(&self, address: &LunAddress, secrets: &StringMap) -> CsiResult<()> {
         let _guard = lock(&self.changes);
-        let node = |arguments: &[&str], tolerated| {
-            self.iscsiadm(
-                &[&["-m", "node", "-T", &address.target, "-p", &address.portal], arguments].concat(),
-                tolerated,
-            )
-        };
+        let node = |arguments: &[&str], tolerated| self.run_on_node_record(address, arguments, tolerated);
         if !node(&[], Some(EXIT_NO_OBJECTS))? {
             node(&["-o", "new"], None)?;
         }
@@ -179,22 +188,40 @@ impl Initiator {
         node(&["--rescan"], None).map(drop)
     }
 
+    /// Finds a disk by its links. After a volume has moved to another LUN, its WWN leads to the old disk until that one is idle.
+    fn linked_disk(&self, address: &LunAddress) -> Option<Disk> {
+        let disk = Disk::at(&self.root.join(format!("/dev/disk/by-id/wwn-0x{}", address.wwn))).ok()?;
+        let suffix = format!("-lun-{}", address.lun);
+        let entries = fs::read_dir(self.root.join("/dev/disk/by-path")).into_iter().flatten().flatten();
+        let mut links = Vec::from_iter(entries.map(|entry| entry.path()));
+        links.retain(|link| Disk::at(link).is_ok_and(|found| found == disk));
+        // A disk has no by-path link if the LUN's previous disk still had that name.
+        (links.is_empty() || links.iter().any(|link| link.to_string_lossy().ends_with(&suffix)))
+            .then_some(disk)
+    }
+
     /// Finds a volume's disk. For the kernel's disks, udev's links are not used, because they can outlive a mapping.
     pub fn find(&self, address: &LunAddress) -> Option<Disk> {
         let mut disks = fs::read_dir("/sys/block")
             .ok()?
             .filter_map(|entry| entry.ok()?.path().canonicalize().ok().map(Disk));
-        let linked = || Disk::at(&self.root.join(format!("/dev/disk/by-id/wwn-0x{}", address.wwn))).ok();
         let disk = disks
             .find(|disk| disk.is_lun(address))
-            .or_else(|| linked().filter(|disk| !disk.is_kernel_iscsi()));
+            .or_else(|| self.linked_disk(address).filter(|disk| !disk.is_kernel_iscsi()));
         disk.filter(|disk| Path::new(&disk.path()).exists() && disk.size_bytes().is_ok_and(|size| size > 0))
     }
 
     pub fn attach(&self, address: &LunAddress, secrets: &StringMap) -> CsiResult<Disk> {
         self.log_in(address, secrets)?;
-        let disk =
-            wait_for(&format!("LUN {} of {}", address.lun, address.target), || Ok(self.find(address)))?;
+        let mut last_scan = Instant::now();
+        let disk = wait_for(&format!("LUN {} of {}", address.lun, address.target), || {
+            // A scan skips the LUN while the volume's old disk has commands in flight.
+            if last_scan.elapsed() >= RESCAN_INTERVAL {
+                self.run_on_node_record(address, &["--rescan"], None)?;
+                last_scan = Instant::now();
+            }
+            Ok(self.find(address))
+        })?;
         if fs::read_dir(disk.0.join("holders")).is_ok_and(|mut holders| holders.next().is_some()) {
             return Err(Status::failed_precondition(format!(
                 "multipathd or LVM has claimed {}; exclude the pool's disks from it",

@@ -40,7 +40,7 @@ pub fn run(command: &[&str]) -> CsiResult<()> {
 }
 
 /// Polls until `check` returns a value.
-pub fn wait_for<T>(what: &str, check: impl Fn() -> CsiResult<Option<T>>) -> CsiResult<T> {
+pub fn wait_for<T>(what: &str, mut check: impl FnMut() -> CsiResult<Option<T>>) -> CsiResult<T> {
     let deadline = Instant::now() + DEVICE_TIMEOUT;
     while Instant::now() < deadline {
         if let Some(value) = check()? {
