@@ -33,6 +33,10 @@ impl KnownLuns {
         }
     }
 
+    pub fn contains(&self, device: &str) -> bool {
+        lock(&self.0).contains_key(device)
+    }
+
     pub fn forget(&self, device: &str) {
         lock(&self.0).remove(device);
     }

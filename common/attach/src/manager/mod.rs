@@ -299,6 +299,10 @@ impl AttachmentManager {
             return;
         }
         let names = names_of(&self.registry, &a.name);
+        // This block device is about to be replaced, so it must not appear under the new LUN.
+        if self.luns.has_moved(&a.name, &names) && lock(&self.removed).contains_key(&a.name) {
+            return;
+        }
         self.luns.record(&a.name, &names);
         self.links.set(&a.path, names.iter().map(String::as_str));
     }
@@ -310,7 +314,18 @@ impl AttachmentManager {
         disks.for_each(|a| self.create_links(&a));
     }
 
-    /// Updates the links of one volume or replicated device.
+    /// Records the LUN of each disk that has inherited its by-path name from a removed disk. Otherwise its next move would go
+    /// undetected.
+    fn record_inherited_luns(&self) {
+        for a in self.list().iter().filter(|a| !is_volume_or_replica(&a.name) && !self.luns.contains(&a.name))
+        {
+            if names_of(&self.registry, &a.name).iter().any(|name| name.contains("/by-path/")) {
+                self.update_links_of(&a.name);
+            }
+        }
+    }
+
+    /// Updates the links of one device.
     pub(crate) fn update_links_of(&self, name: &str) {
         let _guard = self.device_locks.acquire(name);
         self.attacher.0.get(name).iter().filter(|(a, _)| !a.waiting).for_each(|(a, _)| self.create_links(a));
@@ -498,13 +513,17 @@ impl AttachmentManager {
     pub fn on_device_removed(&self, name: &str) {
         self.failures().remove(name);
         // The lock also waits for an attach that is in progress.
-        let _guard = self.device_locks.acquire(name);
+        let guard = self.device_locks.acquire(name);
         if let Some((attachment, _)) = self.attacher.0.get(name)
             && let Err(e) = self.detach_locked(&attachment, is_volume_or_replica(name))
         {
             tracing::error!(device = %name, error = %e, "the device was removed, but cannot be detached");
             self.hide_if_missing(&attachment);
             lock(&self.removed).insert(name.to_owned(), health_checks::device_lost_probe(&attachment));
+        }
+        drop(guard);
+        if !is_volume_or_replica(name) {
+            self.record_inherited_luns();
         }
     }
 

@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use block::{Buf, MemoryDevice};
-use plinth_attach::{AttachError, AttachOptions, Backend};
+use block::{BlockDevice, Buf, MemoryDevice, Registry};
+use plinth_attach::{AttachError, AttachOptions, AttachmentManager, Backend};
 use testkit::wait::wait_for;
 
 use crate::daemon::Daemon;
@@ -32,6 +32,10 @@ pub const ALL: &[Case] = &[
     ("killed_under_load_it_goes_on", killed_under_load_it_goes_on),
     ("stopped_it_is_left_to_the_next_daemon", stopped_it_is_left_to_the_next_daemon),
     ("without_its_keeper_it_is_given_up", without_its_keeper_it_is_given_up),
+    (
+        "move_from_an_inherited_lun_revokes_the_block_device",
+        move_from_an_inherited_lun_revokes_the_block_device,
+    ),
 ];
 
 fn open_direct(path: &Path, write: bool) -> File {
@@ -351,4 +355,34 @@ fn without_its_keeper_it_is_given_up() {
     let again = Daemon::start(dir.path(), &image);
     open_direct(&again.device, false).read_exact_at(&mut buf, 0).unwrap();
     again.stop();
+}
+
+fn move_from_an_inherited_lun_revokes_the_block_device() {
+    const DISK: &str = "/dev/disk/by-id/new";
+    let [first_lun, second_lun] = [1, 2].map(|lun| format!("/dev/disk/by-path/target-lun-{lun}"));
+    let (fixture, root, registry) =
+        (AttachFixture::new(), tempfile::tempdir().unwrap(), Arc::<Registry>::default());
+    let manager =
+        AttachmentManager::start(&fixture.reactor, &base::Root::new(root.path()), Arc::clone(&registry))
+            .unwrap();
+    let disk: Arc<dyn BlockDevice> = Arc::new(MemoryDevice::new(1 << 20, 512));
+    let register = |name: &str| assert!(registry.insert(name, Arc::clone(&disk)).is_ok());
+    register(DISK);
+    let path = manager.attach(DISK, options()).unwrap().path;
+    let user = open_direct(&path, true);
+    register(&first_lun);
+    manager.on_device_removed("/dev/disk/by-id/previous");
+
+    assert!(registry.remove(DISK).and(registry.remove(&first_lun)).is_some());
+    manager.on_device_removed(DISK);
+    register(DISK);
+    register(&second_lun);
+    manager.update_device_links();
+    let links = manager.links(&path);
+    manager.on_device_added(DISK);
+    let write = user.write_all_at(&Buf::zeroed(4096), 0);
+    drop(user);
+    manager.stop(Duration::from_secs(5));
+    assert!(write.is_err(), "the old block device reaches the disk under its new LUN");
+    assert!(!links.iter().any(|link| link.ends_with("target-lun-2")), "{links:?}");
 }
