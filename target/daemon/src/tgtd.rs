@@ -465,26 +465,23 @@ impl TargetHandle {
 fn serve_management(socket: MgmtSocket, plane: SharedControl, shutdown: ShutdownSender) -> io::Result<()> {
     let body = move || {
         let mut failures = 0;
-        loop {
+        let reason = loop {
             match socket.serve_one(&mut |request| apply(&plane, &request)) {
                 Ok(false) => failures = 0,
-                Ok(true) => {
-                    shutdown.request_shutdown(ShutdownReason::Request);
-                    return;
-                }
+                Ok(true) => break ShutdownReason::Request,
                 Err(e) => {
                     failures += 1;
                     tracing::error!(error = %e, "cannot accept a client on the management socket");
                     if failures > 100 {
-                        shutdown.request_shutdown(ShutdownReason::Failed(format!(
-                            "the management socket failed: {e}"
-                        )));
-                        return;
+                        break ShutdownReason::Failed(format!("the management socket failed: {e}"));
                     }
                     std::thread::sleep(Duration::from_millis(100));
                 }
             }
-        }
+        };
+        // Release the socket's lock first, because the node may restart the target immediately.
+        drop(socket);
+        shutdown.request_shutdown(reason);
     };
     task::detach("control", body)
 }
