@@ -221,7 +221,9 @@ impl ReplicaSim {
                 }
             }
             EngineAction::Disconnect(DisconnectReason::OnlyCopyLost) => self.close_peer_link(cluster, node),
-            EngineAction::Disconnect(DisconnectReason::PeerWritesLost) => {
+            EngineAction::Disconnect(
+                DisconnectReason::PeerWritesLost | DisconnectReason::StaleDisklessPrimary,
+            ) => {
                 // An administrator demotes the peer, as the log advises.
                 (0..2).for_each(|node| self.close_peer_link(cluster, node));
                 self.nodes[1 - node].call(cluster.time.now(), ReplicatedResource::force_demote);
