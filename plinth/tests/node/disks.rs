@@ -66,7 +66,7 @@ fn luns_of_one_session_with_equal_ids_are_separate_disks_needs_root() {
     host.run(&["iscsiadm", "-m", "discovery", "-t", "sendtargets", "-p", &format!("127.0.0.1:{}", rig.port)]);
     host.run(&["iscsiadm", "-m", "node", "-T", IQN, "--login"]);
     let status = host.json(&["status"]);
-    assert!(host.log().contains("two LUNs have the same SCSI ID"), "{}", host.log());
+    host.wait_for_log("two LUNs have the same SCSI ID");
     assert_eq!(status["attachments"].as_array().unwrap().len(), 2, "{status}");
     host.run(&["iscsiadm", "-m", "node", "-T", IQN, "--logout"]);
 }

@@ -25,7 +25,7 @@ fn cluster(port: u16, fence: Option<&str>) -> [Rig; 3] {
         )
     });
     let conf = format!(
-        "<?xml version=\"1.0\"?><cluster name=\"mycluster\" config_version=\"1\"><cman port=\"{port}\"/><totem token=\"500\"/>\
+        "<?xml version=\"1.0\"?><cluster name=\"mycluster\" config_version=\"1\"><cman port=\"{port}\"/><totem token=\"2000\"/>\
          <clusternodes>{}</clusternodes>{}</cluster>",
         (1..=3).map(node).collect::<String>(),
         device.unwrap_or_default()

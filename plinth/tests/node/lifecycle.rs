@@ -60,7 +60,7 @@ fn subsystems_start_when_their_config_appears() {
     rig.run(&["tgtadm", "--mode", "target", "--op", "delete", "--tid", "1", "--force"]);
     rig.run(&["tgtadm", "--mode", "system", "--op", "delete"]);
     let status = wait_for_value("the target to stop", || {
-        Some(rig.json(&["status"])).filter(|s| s["target"].is_null())
+        Some(rig.json(&["status"])).filter(|s| s["target"].is_null() && s["degraded"][0].is_string())
     });
     assert!(status["degraded"][0].as_str().unwrap().contains("stopped by tgtadm"), "{status}");
     rig.signal("HUP");

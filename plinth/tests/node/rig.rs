@@ -94,6 +94,11 @@ impl Rig {
         serde_json::from_slice(&output.stdout).unwrap_or_else(|e| panic!("{args:?}: {e}: {}", text(&output)))
     }
 
+    /// Waits for `text` in the log, which a separate thread of the daemon writes.
+    pub fn wait_for_log(&self, text: &str) {
+        testkit::wait::wait_for_state(text, || self.log(), |log| log.contains(text));
+    }
+
     pub fn log(&self) -> String {
         std::fs::read_to_string(self.path("log")).unwrap_or_default()
     }

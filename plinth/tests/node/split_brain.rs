@@ -122,7 +122,7 @@ fn discarded_data_is_readable_until_snapshot_is_dropped_needs_root() {
         explained.contains("retained as divergence snapshot 1") && explained.contains("snapshots attach 1"),
         "{explained}"
     );
-    assert!(bob.log().contains("`plinth replica snapshots` lists it minor=0 snapshot=1"), "{}", bob.log());
+    bob.wait_for_log("`plinth replica snapshots` lists it minor=0 snapshot=1");
     assert_eq!((snapshots(&alice).len(), snapshots(&bob).len()), (0, 1));
 
     // A process that has the snapshot open can still read it after the daemon is stopped or killed.
@@ -171,6 +171,7 @@ fn resync_continues_and_reports_gaps_if_snapshot_is_full_needs_root() {
     let snapshot = &snapshots(&bob)[0];
     let [copied, missing] = ["copied_bytes", "missing_bytes"].map(|name| snapshot[name].as_u64().unwrap());
     assert!((5 * MIB..8 * MIB).contains(&copied) && missing > 10 * MIB, "{snapshot}");
+    bob.wait_for_log("now incomplete: no free space");
     let output = bob.run(&["replica", "snapshots"]) + &bob.run(&["replica", "explain", "r0"]) + &bob.log();
     assert!(
         output.contains("MiB missing")

@@ -239,7 +239,7 @@ fn check_actions(san: &San, ann: &Browser) {
         job["state"] == "failed" && job["result"].as_str().unwrap().starts_with("4.0 KiB out of sync"),
         "{job}"
     );
-    assert!(san.rigs[0].log().contains(&format!("web UI action user=ann action=Drain {to}: done")));
+    san.rigs[0].wait_for_log(&format!("web UI action user=ann action=Drain {to}: done"));
 }
 
 #[test]

@@ -207,8 +207,9 @@ fn reservations_follow_the_disk(env: &TargetEnv) -> Result<()> {
         env.net.run_in_namespace(|| write_status(504, OTHER_INITIATOR))? == 0,
         "a corrupt reservation file affected another LUN"
     );
-    let log = std::fs::read_to_string(target.log())?;
-    ensure!(log.contains("move the file away"), "the log does not explain why the LUN is offline");
+    until(DEFAULT_TIMEOUT, "the log explains why the LUN is offline", || {
+        Ok(std::fs::read_to_string(target.log())?.contains("move the file away").then_some(()))
+    })?;
     ensure!(
         env.net.run_in_namespace(|| write_status(505, IQN)).is_err(),
         "a LUN with unknown reservations is served"

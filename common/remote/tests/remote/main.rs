@@ -107,6 +107,7 @@ fn disk_is_opened_once_and_closed_with_last_channel() {
     drop(same);
     user.write(512, &[7; 512], false).unwrap();
     drop(user);
+    wait_for("the opening thread has dropped its reference", || remote::find(&server.name).is_none());
     let again = BlockingDevice::open(remote::open(&server.name).unwrap()).unwrap();
     assert_eq!(again.read(512, 512).unwrap()[..], [7; 512]);
     let state = server.state.lock().unwrap();

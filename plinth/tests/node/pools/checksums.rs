@@ -9,6 +9,11 @@ use testkit::wait::wait_for_value;
 use super::{Pool, words};
 
 impl Pool {
+    /// Waits for the pool, which the daemon opens in the background.
+    fn wait_until_online(&self) {
+        wait_for_value("the pool", || self.run("status")["more"]["Pools"].is_array().then_some(()));
+    }
+
     /// Changes the second byte of the disk's block that is filled with `value`.
     fn corrupt(&self, value: u8) {
         let block = std::fs::read(&self.disk).unwrap().chunks(4096).position(|block| block == [value; 4096]);
@@ -35,6 +40,7 @@ fn corrupt_block_is_reported_and_unreadable_until_it_is_accepted() {
     let sector = pool.rig.root.write_file("/sector", [1; 512]);
     assert!(!pool.iscsi("b", 1, "write", sector.to_str().unwrap()).status.success());
     pool.crash();
+    pool.wait_until_online();
     assert_eq!(pool.read("b", 1), None);
     pool.refuses("pool integrity accept tank", "not confirmed");
     pool.run("pool integrity accept tank --yes");
@@ -76,6 +82,7 @@ fn outdated_checksums_raise_no_alarm() {
     pool.rig.stop_with_signal("TERM");
     std::fs::copy(&file, &copy).unwrap();
     pool.rig.start(&[]);
+    pool.wait_until_online();
     assert!(pool.write("b", 1, 4));
     pool.rig.stop_with_signal("TERM");
     std::fs::rename(&copy, &file).unwrap();

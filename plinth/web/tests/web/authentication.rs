@@ -9,6 +9,7 @@ use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use serde_json::json;
 use sha2::{Digest, Sha256};
+use testkit::wait::wait_for_value;
 
 use crate::browser::{Browser, HttpResponse, PASSWORD};
 use crate::rig::TestHost;
@@ -145,8 +146,8 @@ fn slow_clients_are_disconnected_and_do_not_block_others() {
     assert_eq!(anonymous.send("GET /", "").status, 200);
 }
 
-/// Logs in over TLS, trusting only `certificate`.
-fn login_with_tls(browser: &Browser, certificate: CertificateDer<'static>) -> HttpResponse {
+/// Logs in over TLS, trusting only `certificate`. Returns `None` if the handshake fails.
+fn login_with_tls(browser: &Browser, certificate: CertificateDer<'static>) -> Option<HttpResponse> {
     let mut trusted = rustls::RootCertStore::empty();
     trusted.add(certificate).unwrap();
     #[allow(deprecated, reason = "the server uses the same provider")]
@@ -157,9 +158,7 @@ fn login_with_tls(browser: &Browser, certificate: CertificateDer<'static>) -> Ht
     let client = rustls::ClientConnection::new(config, "localhost".try_into().unwrap()).unwrap();
     let login = json!({ "user": "ann", "password": PASSWORD }).to_string();
     let named = browser.with("Host", "san.example:443").with("Origin", "https://san.example:443");
-    named
-        .request_over(rustls::StreamOwned::new(client, browser.connect()), "POST /api/v1/session", &login)
-        .unwrap()
+    named.request_over(rustls::StreamOwned::new(client, browser.connect()), "POST /api/v1/session", &login)
 }
 
 #[test]
@@ -172,7 +171,7 @@ fn non_loopback_listener_uses_tls_with_a_persistent_certificate() {
     assert_eq!(file.metadata().unwrap().permissions().mode() & 0o777, 0o600);
     let self_signed = CertificateDer::from_pem_file(&file).unwrap();
     let sum: Vec<String> = Sha256::digest(&self_signed).iter().map(|byte| format!("{byte:02X}")).collect();
-    let response = login_with_tls(&browser, self_signed);
+    let response = login_with_tls(&browser, self_signed).unwrap();
     let cookie = response.header("set-cookie");
     assert!(cookie.starts_with("__Host-") && cookie.ends_with("; Secure"), "{cookie}");
     assert!(browser.request_over(browser.connect(), "GET /", "").is_none(), "plain HTTP must be refused");
@@ -189,7 +188,7 @@ fn non_loopback_listener_uses_tls_with_a_persistent_certificate() {
     }
     host.directory.write_file("/etc/plinth/web.key", installed.signing_key.serialize_pem());
     let browser = host.try_serve("0.0.0.0:0", None).unwrap();
-    assert_eq!(login_with_tls(&browser, installed.cert.der().clone()).status, 200);
+    assert_eq!(login_with_tls(&browser, installed.cert.der().clone()).unwrap().status, 200);
 }
 
 #[test]
@@ -204,6 +203,10 @@ fn reload_installs_a_valid_certificate_and_reports_an_invalid_one() {
         let server = host.server.as_mut().unwrap();
         server.reload_certificate();
         assert_eq!(server.problems().concat().contains("previous certificate"), !is_valid);
-        assert_eq!(login_with_tls(&browser, installed.cert.der().clone()).status, 200);
+        // The HTTP process receives the certificate asynchronously.
+        let response = wait_for_value("the installed certificate", || {
+            login_with_tls(&browser, installed.cert.der().clone())
+        });
+        assert_eq!(response.status, 200);
     }
 }

@@ -159,6 +159,7 @@ fn device_can_be_grown_while_the_peer_is_disconnected() {
     let dir = tempfile::tempdir().unwrap();
     let (a, b, [one, two]) = TestNode::two(dir.path());
     b.disconnect([two, one]);
+    a.wait_for("the peer is gone", |status| status.contains("connection:Connecting"));
     let grow = |node: &TestNode, assume_peer_has_space| {
         node.device(DeviceAction::Resize { size_sectors: 0, assume_peer_has_space, assume_clean: false });
     };

@@ -393,6 +393,8 @@ fn two_initial_primaries_are_reconciled_by_full_resync() {
     });
     b.wait_for("the resync", synced);
     assert!(a.bytes(0, 60 << 20) == b.bytes(0, 60 << 20), "the disks differ although the nodes are in sync");
+    a.wait_for("the source has finished the resync", synced);
+    a.wait_for_superblock();
     // Two primaries may connect only if dual primary is allowed.
     b.call_ok(&ReplicatorRequest::Disconnect { local: address(two), peer: address(one), force: false });
     b.device(DeviceAction::Primary { force: false });

@@ -84,6 +84,7 @@ impl TestNode {
         a.connect([one, two], false);
         b.connect([two, one], false);
         [&a, &b].into_iter().for_each(|node| node.wait_for("the nodes are in sync", synced));
+        [&a, &b].into_iter().for_each(TestNode::wait_for_superblock);
         (a, b, [one, two])
     }
 
@@ -183,6 +184,11 @@ impl TestNode {
     pub fn wait_for(&self, what: &str, found: impl Fn(&str) -> bool) {
         let status = || self.call_ok(&ReplicatorRequest::Status { resource: Some("r0".into()) });
         wait_for_state(what, status, |status| found(status));
+    }
+
+    /// Waits until the state that the status shows is durable. `resume-io` replies only then, and leaves a running device as it is.
+    pub fn wait_for_superblock(&self) {
+        self.device(DeviceAction::ResumeIo);
     }
 
     pub fn open(&self) -> BlockingDevice {

@@ -1,12 +1,10 @@
 //! Tests nodes that lose power, their peer, or both, and the resulting disk states and handler calls.
 
 use std::os::unix::fs::FileExt;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::mpsc::channel;
 use std::time::Duration;
 
-use base::{NodeId, NodeIncarnation};
-use plinth_replicator_engine::cluster::{ClusterError, ClusterInterface, EncryptionMode, ReplicaEvent};
 use replicator_conf::options::{DiskOptions, Fencing, NetOptions};
 use replicator_conf::request::{DeviceAction, OptionChanges, ReplicatorRequest};
 use replicator_conf::{HostAddress, TransportFamily};
@@ -116,44 +114,11 @@ fn late_fence_handler_result_does_not_apply_to_next_peer_loss() {
     a.stop();
 }
 
-/// A mock cluster that does not manage the resource. While its flag is set, it blocks the node's reactor thread.
-#[derive(Default)]
-struct FreezingCluster(AtomicBool);
-
-impl ClusterInterface for FreezingCluster {
-    fn has_peer(&self, _: &str, _: &HostAddress) -> bool {
-        false
-    }
-
-    fn encryption_mode(
-        &self,
-        _: &str,
-        _: &HostAddress,
-        _: &HostAddress,
-    ) -> Result<EncryptionMode, ClusterError> {
-        Ok(EncryptionMode::Unencrypted)
-    }
-
-    fn ended(&self, _: NodeId) -> Option<NodeIncarnation> {
-        None
-    }
-
-    fn has_lease(&self) -> bool {
-        while self.0.load(Ordering::SeqCst) {
-            std::thread::sleep(Duration::from_millis(5));
-        }
-        true
-    }
-
-    fn report_event(&self, _: ReplicaEvent) {}
-}
-
 #[test]
 fn promotion_does_not_wait_for_failed_peer_to_time_out() {
     for was_primary in [true, false] {
         let dir = tempfile::tempdir().unwrap();
-        let freezer = Arc::new(FreezingCluster::default());
-        let a = TestNode::start_in(dir.path(), 0, freezer.clone());
+        let a = TestNode::start(dir.path(), 0);
         let b = TestNode::start(dir.path(), 1);
         let [one, two] = ports();
         a.device(DeviceAction::Primary { force: true });
@@ -169,14 +134,15 @@ fn promotion_does_not_wait_for_failed_peer_to_time_out() {
         if !was_primary {
             a.device(DeviceAction::Secondary);
         }
-        freezer.0.store(true, Ordering::SeqCst);
-        std::thread::scope(|scope| {
-            scope.spawn(|| a.call_ok(&ReplicatorRequest::Status { resource: None }));
-            std::thread::sleep(Duration::from_millis(100));
-            // The peer has been silent for much less than the 10 s after which it would count as lost.
-            b.device(DeviceAction::Primary { force: false });
-            freezer.0.store(false, Ordering::SeqCst);
-        });
+        let ((blocked, wait_until_blocked), (release, released)) = (channel(), channel::<()>());
+        assert!(a.reactor_thread.run(move |_| {
+            blocked.send(()).unwrap();
+            released.recv().unwrap_err();
+        }));
+        wait_until_blocked.recv().unwrap();
+        // The peer has been silent for much less than the 10 s after which it would count as lost.
+        b.device(DeviceAction::Primary { force: false });
+        drop(release);
         a.stop();
         b.stop();
     }

@@ -27,6 +27,7 @@ pub fn connect_pair([a, b]: [TestNode; 2], two_primaries: bool) -> (TestNode, Te
     a.device(DeviceAction::NewCurrentUuid { clear_bitmap: true });
     b.wait_for("both disks are up to date", synced);
     a.device(PROMOTE);
+    b.wait_for_superblock();
     (a, b)
 }
 

@@ -32,6 +32,7 @@ fn synced_pair(directory: &Path, clusters: &Clusters, two_primaries: bool) -> [T
     a.device(DeviceAction::NewCurrentUuid { clear_bitmap: true });
     b.wait_for("equal disks", synced);
     a.device(DeviceAction::Primary { force: false });
+    b.wait_for_superblock();
     [a, b]
 }
 

@@ -171,6 +171,7 @@ mod tests {
         writer.record_rollback(&control);
         assert!(text(writer.write(|_| Some(Box::new(|_| Ok(()))))).contains("an earlier write"));
         unblock.send(()).unwrap();
+        writer.wait = CONFIG_WRITE_TIMEOUT;
         while writer.write(|_| Some(Box::new(|_| Ok(())))).is_err() {
             std::thread::sleep(Duration::from_millis(1));
         }

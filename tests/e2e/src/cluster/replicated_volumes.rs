@@ -16,7 +16,6 @@ use super::dual_primary::{
     BLOCK, DISK_MIB, aligned, drbdadm, prepare, wait_for_both_outputs, wait_until_both_primary,
 };
 use super::fixture::{ClusterSpec, Member, TestCluster, WAIT_TIMEOUT};
-use super::log::LogLine;
 use super::storage_server::StorageServer;
 use crate::target_fixture::Tmpfs;
 
@@ -287,8 +286,9 @@ fn dies_with_the_lock(cluster: &mut TestCluster<'_>, dir: &Path) -> Result<()> {
     let since = cluster.kill(1)?;
     let (status, _) = waiter.wait(WAIT_TIMEOUT)?;
     ensure!(status.success(), "the waiting command exited with {status}: {}", tail(&log, 10));
-    let is_fenced = |line: &LogLine| line.at >= since.at && line.text.contains("fence \"web1\" success");
-    ensure!(cluster.member(2).log()?.iter().any(is_fenced), "the lock was granted before web1 was fenced");
+    let finished_at = super::log::now();
+    let fenced = cluster.member(2).wait_for_log(since.at, &["fence \"web1\" success"])?;
+    ensure!(fenced.at <= finished_at, "the lock was granted before web1 was fenced");
     drop(holder);
     cluster.launch(1)?;
     cluster.wait_until_settled(&NODES)?;
