@@ -123,6 +123,7 @@ impl ReplicatedResource {
             return self.push_action(EngineAction::Disconnect(DisconnectReason::ProtocolViolation(reason)));
         };
         if reply.is_granted() {
+            let outdating_peer = DisconnectTerms { outdates_peer: true, ..terms };
             // Check again, because the state may have changed in the meantime.
             return match self.check_disconnect_allowed(terms) {
                 Ok(()) => {
@@ -130,8 +131,10 @@ impl ReplicatedResource {
                     self.emit_disconnect_result(Ok(()));
                     self.push_action(EngineAction::Disconnect(DisconnectReason::Requested));
                 }
-                Err(StateChangeReply::PRIMARY_NOP) if !terms.outdates_peer => {
-                    self.send_disconnect_request(DisconnectTerms { outdates_peer: true, ..terms });
+                Err(StateChangeReply::PRIMARY_NOP)
+                    if self.check_disconnect_allowed(outdating_peer).is_ok() =>
+                {
+                    self.send_disconnect_request(outdating_peer);
                 }
                 Err(reply) => {
                     self.send_cancellation();

@@ -198,6 +198,14 @@ impl ReplicatedVolume {
             return reply;
         }
         if change.peer_disk == Some(DiskState::Failed) {
+            // The peer may not know yet that this disk is being detached too.
+            let is_detaching =
+                self.admin.pending_change().is_some_and(|own| own.change.disk == Some(DiskState::Failed));
+            if (is_detaching || new.disk <= DiskState::Failed)
+                && [new.role, new.peer].contains(&Role::Primary)
+            {
+                return StateChangeReply::NO_UP_TO_DATE_DISK;
+            }
             self.disk_loss.record();
         }
         self.start_agreed_operation(change.connection, 0..0);

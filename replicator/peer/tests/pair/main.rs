@@ -186,7 +186,7 @@ fn online_verify_runs_concurrently_with_writes() {
 
 #[test]
 fn admin_actions_are_safe_during_io() {
-    run_seeds_and(25, &[143, 432], |plan| SimPlan { admin_actions: 4, ..plan });
+    run_seeds_and(25, &[143, 432, 2613, 3357], |plan| SimPlan { admin_actions: 4, ..plan });
 }
 
 #[test]
