@@ -129,14 +129,18 @@ impl ReplicatedVolume {
                 continue;
             };
             let both_primary = self.state.role == Role::Primary && self.state.peer == Role::Primary;
-            let resolves_conflicts =
-                both_primary && env.link.as_ref().is_some_and(|l| l.parameters.resolves_conflicts);
+            let range = sectors(write.extent);
+            let overlap = self.overlaps_unacked_write(&range);
+            // A forced demotion leaves writes in flight, which can still conflict.
+            let resolves_conflicts = env.link.as_ref().is_some_and(|link| {
+                link.parameters.resolves_conflicts
+                    && (both_primary || link.parameters.two_primaries && overlap.is_some())
+            });
             if resolves_conflicts && !self.peer_sequences.has_all_before(write.seq) {
                 return;
             }
             self.peer_writes.pop_unsequenced();
-            let range = sectors(write.extent);
-            match self.overlaps_unacked_write(&range).filter(|_| resolves_conflicts) {
+            match overlap.filter(|_| resolves_conflicts) {
                 Some(WriteOverlap::Covered(local)) => self.superseded.add(key, local),
                 Some(WriteOverlap::Partial) => self.reject_peer_write(env, key, MetaPacket::RetryWrite),
                 None => self.accept_peer_write(env, key, range),
