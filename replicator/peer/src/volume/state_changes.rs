@@ -72,12 +72,18 @@ impl ReplicatedVolume {
             || matches!(self.state.disk, DiskState::Attaching | DiskState::Negotiating)
     }
 
+    /// Whether `change` must be retried later. A disk cannot become the resync source while it may not be read yet.
+    fn must_defer(&self, env: &VolumeContext<'_, '_>, change: StateChange) -> bool {
+        env.link.as_ref().is_some_and(|link| link.is_disconnecting)
+            || change.connection == Some(Conn::StartingSyncS) && self.resync_end.awaits_confirmation()
+    }
+
     pub(super) fn request_change(&mut self, env: &mut VolumeContext<'_, '_>, change: StateChange) {
         self.negotiate_change(env, PendingStateChange { change, ..PendingStateChange::default() });
     }
 
     fn negotiate_change(&mut self, env: &mut VolumeContext<'_, '_>, request: PendingStateChange) {
-        if self.is_state_change_pending() || env.link.as_ref().is_some_and(|link| link.is_disconnecting) {
+        if self.is_state_change_pending() || self.must_defer(env, request.change) {
             return self.queue_admin_reply(env, Err(StateChangeReply::IN_TRANSIENT_STATE));
         }
         if request.change.connection == Some(self.state.connection) {
@@ -176,7 +182,7 @@ impl ReplicatedVolume {
         env: &mut VolumeContext<'_, '_>,
         change: StateChange,
     ) -> StateChangeReply {
-        if env.link.as_ref().is_some_and(|link| link.is_disconnecting) {
+        if self.must_defer(env, change) {
             return StateChangeReply::IN_TRANSIENT_STATE;
         }
         let resolves_conflicts = env.link.as_ref().is_some_and(|l| l.parameters.resolves_conflicts);
