@@ -64,6 +64,7 @@ impl ReplicatedVolume {
         }
         self.exchange.set_unsent_sync_uuid(None);
         self.resync_end.discard_target_report();
+        self.source_requests.set_stale_digests(false);
         let peer_disk = DiskState::Inconsistent;
         self.change_state(env, ReplicaState { connection: Conn::SyncSource, peer_disk, ..self.state });
         self.send(env, DataPacket::SyncUuid(uuid));
@@ -193,7 +194,10 @@ impl ReplicatedVolume {
             SourceRequestKind::ThinData if !is_in_doubt && buffer_copy::is_zero(&request.bufs) => {
                 return self.send(env, DataPacket::RsDeallocated(extent));
             }
-            SourceRequestKind::Newer(other) if digest(parameters.and_then(|a| a.csums)) == Some(other) => {
+            SourceRequestKind::Newer(other)
+                if !self.source_requests.has_stale_digests()
+                    && digest(parameters.and_then(|a| a.csums)) == Some(other) =>
+            {
                 let seq = self.ids.next_seq();
                 self.send_meta(env, MetaPacket::RsIsInSync(BlockAck { extent, id, seq }));
                 // No acknowledgement follows. The peer keeps its own bit until the block is durable there.

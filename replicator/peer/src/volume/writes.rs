@@ -540,6 +540,7 @@ impl ReplicatedVolume {
             // The page is in memory if the activity log has the extent.
             let marked = disk.metadata.set(blocks(&write.sectors));
             debug_assert!(marked.is_ok() || !write.in_log, "cannot mark a write as out of sync: {marked:?}");
+            self.source_requests.set_stale_digests(true);
             // Notify the sync target, which would otherwise finish its resync with data that the local disk does not have.
             if matches!(self.state.connection, Conn::SyncSource | Conn::PausedSyncS)
                 && env.link.as_ref().is_some_and(|link| link.parameters.dialect.has_out_of_sync())

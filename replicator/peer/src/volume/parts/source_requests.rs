@@ -25,6 +25,8 @@ pub struct SourceRequests {
     started: BTreeMap<u64, usize>,
     /// Requests whose data is durable on the peer.
     acked: Vec<usize>,
+    /// A write has failed on this disk during the resync. It may have changed the peer's blocks after the peer computed their digest.
+    has_stale_digests: bool,
 }
 
 impl SourceRequests {
@@ -97,6 +99,14 @@ impl SourceRequests {
 
     pub fn take_acknowledged(&mut self) -> Vec<usize> {
         std::mem::take(&mut self.acked)
+    }
+
+    pub fn set_stale_digests(&mut self, are_stale: bool) {
+        self.has_stale_digests = are_stale;
+    }
+
+    pub fn has_stale_digests(&self) -> bool {
+        self.has_stale_digests
     }
 
     /// Empties the queues. Each request still counts until it is removed.
