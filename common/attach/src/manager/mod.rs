@@ -157,12 +157,14 @@ impl AttachmentManager {
         registry: Arc<Registry>,
     ) -> std::io::Result<AttachmentManager> {
         let attacher = Attacher::start(reactor, root)?;
+        let luns_file = root.join(crate::attacher::DIR).join("luns");
+        let luns = lun_moves::KnownLuns::load(luns_file, |name| attacher.0.get(name).is_some());
         let manager = AttachmentManager {
             started: Instant::now(),
             registry,
             attacher,
             links: DiskLinks::start(root)?,
-            luns: Default::default(),
+            luns,
             device_locks: DeviceLocks::default(),
             files: Mutex::default(),
             failed: Mutex::default(),
