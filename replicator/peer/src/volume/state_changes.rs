@@ -1,4 +1,7 @@
 //! Requested state changes. A change that affects both nodes needs the peer's consent first.
+//!
+//! Neither node grants a request while its own is unanswered, because the peer may have granted that already: requests travel on the
+//! data socket, and can overtake replies. The node that resolves conflicts refuses such a request, and the other node defers it.
 
 use std::ops::Range;
 
@@ -31,7 +34,10 @@ impl ReplicatedVolume {
         let forces_up_to_date = forced && self.state.disk < DiskState::UpToDate && self.has_disk();
         let disk = forces_up_to_date.then_some(DiskState::UpToDate);
         let change = StateChange { role: Some(Role::Primary), disk, ..StateChange::default() };
-        self.negotiate_change(env, PendingStateChange { change, forced: forces_up_to_date, range: 0..0 });
+        self.negotiate_change(
+            env,
+            PendingStateChange { change, forced: forces_up_to_date, ..Default::default() },
+        );
     }
 
     /// Demotes this node. Applications must have finished using the device.
@@ -57,7 +63,7 @@ impl ReplicatedVolume {
     /// Compares both disks.
     pub fn verify(&mut self, env: &mut VolumeContext<'_, '_>, range: Range<u64>) {
         let change = StateChange { connection: Some(Conn::VerifyS), ..StateChange::default() };
-        self.negotiate_change(env, PendingStateChange { change, forced: false, range });
+        self.negotiate_change(env, PendingStateChange { change, range, ..Default::default() });
     }
 
     pub(crate) fn awaits_consent(&self) -> bool {
@@ -72,10 +78,11 @@ impl ReplicatedVolume {
             || matches!(self.state.disk, DiskState::Attaching | DiskState::Negotiating)
     }
 
-    /// Whether `change` must be retried later. A disk cannot become the resync source while it may not be read yet.
+    /// Whether `change` must be retried later. A disk cannot become the only up-to-date one while it may not be read yet.
     fn must_defer(&self, env: &VolumeContext<'_, '_>, change: StateChange) -> bool {
         env.link.as_ref().is_some_and(|link| link.is_disconnecting)
-            || change.connection == Some(Conn::StartingSyncS) && self.resync_end.awaits_confirmation()
+            || (change.connection == Some(Conn::StartingSyncS) || change.peer_disk == Some(DiskState::Failed))
+                && self.resync_end.awaits_confirmation()
     }
 
     pub(super) fn request_change(&mut self, env: &mut VolumeContext<'_, '_>, change: StateChange) {
@@ -163,15 +170,24 @@ impl ReplicatedVolume {
         } else {
             reply
         };
+        let deferred = request.deferred_peer_request;
         if reply.is_granted() {
-            return self.apply_change(env, request);
+            self.apply_change(env, request);
+        } else {
+            self.handle_repromotion_result(env, Err(reply));
+            self.queue_admin_reply(env, Err(reply));
         }
-        self.handle_repromotion_result(env, Err(reply));
-        self.queue_admin_reply(env, Err(reply));
+        if let Some(change) = deferred {
+            self.handle_state_change_request(env, change);
+        }
     }
 
     /// Handles the peer's state change request.
     pub fn handle_state_change_request(&mut self, env: &mut VolumeContext<'_, '_>, change: StateChange) {
+        let resolves_conflicts = env.link.as_ref().is_some_and(|link| link.parameters.resolves_conflicts);
+        if !resolves_conflicts && self.admin.defer_peer_request(change) {
+            return;
+        }
         let reply = self.decide_peer_request(env, change.mirrored());
         self.send_meta(env, MetaPacket::StateChgReply(reply));
         self.advance(env);
@@ -185,8 +201,7 @@ impl ReplicatedVolume {
         if self.must_defer(env, change) {
             return StateChangeReply::IN_TRANSIENT_STATE;
         }
-        let resolves_conflicts = env.link.as_ref().is_some_and(|l| l.parameters.resolves_conflicts);
-        if self.admin.pending_change().is_some() && resolves_conflicts {
+        if self.awaits_consent() {
             return StateChangeReply::CONCURRENT_CHANGE;
         }
         let allows_two_primaries = env.link.as_ref().is_some_and(|link| link.parameters.two_primaries);
@@ -205,11 +220,7 @@ impl ReplicatedVolume {
         }
         if change.peer_disk == Some(DiskState::Failed) {
             // The peer may not know yet that this disk is being detached too.
-            let is_detaching =
-                self.admin.pending_change().is_some_and(|own| own.change.disk == Some(DiskState::Failed));
-            if (is_detaching || new.disk <= DiskState::Failed)
-                && [new.role, new.peer].contains(&Role::Primary)
-            {
+            if new.disk <= DiskState::Failed && [new.role, new.peer].contains(&Role::Primary) {
                 return StateChangeReply::NO_UP_TO_DATE_DISK;
             }
             self.disk_loss.record();

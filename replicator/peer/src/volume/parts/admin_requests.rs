@@ -13,6 +13,8 @@ pub struct PendingStateChange {
     pub forced: bool,
     /// The blocks to verify.
     pub range: Range<u64>,
+    /// A request from the peer that arrived before the reply to this one.
+    pub deferred_peer_request: Option<StateChange>,
 }
 
 impl PendingStateChange {
@@ -42,6 +44,15 @@ impl AdminRequests {
 
     pub fn pending_change(&self) -> Option<&PendingStateChange> {
         self.pending_change.as_ref()
+    }
+
+    /// Holds the peer's request until the pending change is answered. Returns false if none is pending, or one is held already.
+    pub fn defer_peer_request(&mut self, change: StateChange) -> bool {
+        match &mut self.pending_change {
+            Some(PendingStateChange { deferred_peer_request: slot @ None, .. }) => *slot = Some(change),
+            _ => return false,
+        }
+        true
     }
 
     pub fn take_pending_change(&mut self) -> Option<PendingStateChange> {
