@@ -459,6 +459,20 @@ mod tests {
     }
 
     #[test]
+    fn batched_writes_overlap_only_the_previous_epoch() {
+        let mut received = ReceivedEpochs::default();
+        let epochs = [0, 1, 2].map(|number| {
+            let epoch = received.write();
+            received.barrier(ack(number, 0).barrier);
+            epoch
+        });
+        assert_eq!(epochs.map(|epoch| received.can_start_batched_write(epoch)), [true, true, false]);
+        received.record_write_done(epochs[0], true);
+        assert_eq!(received.durable(), Some(ack(0, 1)));
+        assert!(received.can_start_batched_write(epochs[2]));
+    }
+
+    #[test]
     fn writes_wait_for_earlier_epochs() {
         let mut received = ReceivedEpochs::default();
         let (a, b) = (received.write(), received.write());

@@ -158,15 +158,17 @@ impl ReplicatedVolume {
         self.record_sync_skipped(env);
         self.update_superblock(env, |local| *local = Uuids { current: uuid, ..Uuids::default() });
         self.mark_all_in_sync();
+        self.record_shared_generations();
         let uuids = self.local_uuids(false);
         if let Some(mut uuids) = uuids {
             uuids.bitmap = Uuid::JUST_CREATED;
             uuids.flags = UuidFlags::SKIP_INITIAL_SYNC;
             self.send(env, DataPacket::Uuids(uuids));
         }
-        let is_connected = self.state.connection >= Conn::Connected;
-        self.handshake.declared_in_sync(is_connected);
-        let peer_disk = if is_connected { DiskState::UpToDate } else { self.state.peer_disk };
+        let peer_follows =
+            self.state.connection >= Conn::Connected && self.state.peer_disk >= DiskState::Inconsistent;
+        self.handshake.declared_in_sync(peer_follows);
+        let peer_disk = if peer_follows { DiskState::UpToDate } else { self.state.peer_disk };
         self.change_state_and_reply(env, ReplicaState { disk: DiskState::UpToDate, peer_disk, ..self.state });
     }
 }

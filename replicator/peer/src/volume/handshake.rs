@@ -82,6 +82,13 @@ impl ReplicatedVolume {
         }
     }
 
+    /// Records that the peer now has this node's generations. It does not report them again before a requested full resync.
+    pub(super) fn record_shared_generations(&mut self) {
+        if let Some(local) = self.uuids() {
+            self.handshake.share_generations(local);
+        }
+    }
+
     /// Handles the peer administrator's declaration that both disks are identical.
     fn handle_skip_initial_sync(&mut self, env: &mut VolumeContext<'_, '_>, uuids: &Uuids) {
         self.record_sync_skipped(env);
@@ -90,6 +97,7 @@ impl ReplicatedVolume {
             *local = Uuids { current: uuids.current, ..Uuids::default() };
         });
         self.mark_all_in_sync();
+        self.record_shared_generations();
         let (disk, peer_disk) = (DiskState::UpToDate, DiskState::UpToDate);
         self.change_state(env, ReplicaState { disk, peer_disk, ..self.state });
         self.send_replica_state(env);
@@ -234,9 +242,11 @@ impl ReplicatedVolume {
         };
         let follows_crash = [&local_uuids, &uuids].iter().any(|u| u.flags.has(UuidFlags::CRASHED_PRIMARY));
         self.handshake.set_follows_crash(follows_crash);
+        // A target whose source restarts the resync has not used its own data yet, so even a primary can follow.
+        let is_restarted = peer.connection == Conn::WFBitMapS && self.resync_end.awaits_confirmation();
         let local = report(
             generations(local_uuids, self.state.role == Role::Primary, parameters.resolves_conflicts),
-            self.local_disk_state(),
+            if is_restarted { DiskState::Inconsistent } else { self.local_disk_state() },
             self.state.disk,
         );
         let other = report(
@@ -321,7 +331,7 @@ impl ReplicatedVolume {
 
     /// Handles the target's report that the resync is complete.
     fn handle_peer_resync_done(&mut self, env: &mut VolumeContext<'_, '_>) {
-        if self.out_of_sync() == Some(0) {
+        if self.out_of_sync() == Some(0) && self.marks.is_empty() {
             self.end_resync(env);
             return self.advance(env);
         }

@@ -10,7 +10,9 @@ use std::ops::Range;
 use block::{Bufs, IoError, Op, Request};
 use checksums::Access;
 use replicator_wire::packet::{BlockAck, BlockRequest, DataHead};
-use replicator_wire::{BlockId, DataPacket, DiskState, DpFlags, Extent, MetaPacket, Role, Seq};
+use replicator_wire::{
+    BlockId, ConnectionState as Conn, DataPacket, DiskState, DpFlags, Extent, MetaPacket, Role, Seq,
+};
 
 use super::{
     DISK_LOSS_PROBE_ID, ReplicatedVolume, SECTOR_BYTES, VolumeContext, VolumeOperation, WaitReason, blocks,
@@ -278,6 +280,10 @@ impl ReplicatedVolume {
         // A write that was never submitted, because the disk is being detached, is not a disk error.
         if result.is_err() && write.request.is_none() {
             self.handle_data_io_error(env);
+            if self.has_data() && self.state.connection > Conn::Connected {
+                self.marks.set(blocks(&sectors(write.extent)));
+                self.report_failed_write(env, &sectors(write.extent));
+            }
         }
         if let (Some(epoch), Some(link)) = (write.epoch, env.link.as_mut()) {
             link.received.record_write_done(epoch, true);

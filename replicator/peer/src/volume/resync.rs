@@ -601,9 +601,7 @@ impl ReplicatedVolume {
             // The target may continue alone once it has the confirmation, so the end must be persisted on this disk first.
             self.resync_end.source_finished(is_drbd);
         }
-        if let Some(local) = self.uuids() {
-            self.handshake.resync_ended(local);
-        }
+        self.record_shared_generations();
         if let Some(disk) = &mut self.disk {
             // Persist the cleared bits, or everything would be copied again after a crash.
             disk.metadata.start_flush();

@@ -73,6 +73,17 @@ impl ReplicatedVolume {
         true
     }
 
+    /// Tells the resync target that a write failed on this disk. It would otherwise finish with data that this disk does not have.
+    pub(super) fn report_failed_write(&mut self, env: &mut VolumeContext<'_, '_>, sectors: &Range<u64>) {
+        self.source_requests.set_stale_digests(true);
+        if matches!(self.state.connection, Conn::SyncSource | Conn::PausedSyncS)
+            && env.link.as_ref().is_some_and(|link| link.parameters.dialect.has_out_of_sync())
+            && let Some(extent) = super::extent(sectors)
+        {
+            self.send(env, DataPacket::OutOfSync(extent));
+        }
+    }
+
     /// Handles a block request from the peer.
     pub fn handle_source_request(
         &mut self,
@@ -310,6 +321,7 @@ impl ReplicatedVolume {
         if !(made_progress || self.resync_end.has_target_report())
             || self.state.connection != Conn::SyncSource
             || !self.source_requests.is_empty()
+            || !self.marks.is_empty()
         {
             return made_progress;
         }

@@ -62,6 +62,10 @@ impl ReplicatedVolume {
             return false;
         }
         let has_peer_update = self.sizes.take_peer_update();
+        // Growth starts another resync, during which an unconfirmed target could read neither disk.
+        if !has_peer_update && self.resync_end.is_unconfirmed() {
+            return false;
+        }
         if has_peer_update && self.sizes.is_peer_disk_larger() {
             self.notify(env, VolumeEvent::PeerGrew);
         }

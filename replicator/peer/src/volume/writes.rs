@@ -540,18 +540,11 @@ impl ReplicatedVolume {
             // The page is in memory if the activity log has the extent.
             let marked = disk.metadata.set(blocks(&write.sectors));
             debug_assert!(marked.is_ok() || !write.in_log, "cannot mark a write as out of sync: {marked:?}");
-            self.source_requests.set_stale_digests(true);
-            // Notify the sync target, which would otherwise finish its resync with data that the local disk does not have.
-            if matches!(self.state.connection, Conn::SyncSource | Conn::PausedSyncS)
-                && env.link.as_ref().is_some_and(|link| link.parameters.dialect.has_out_of_sync())
-                && let Some(extent) = extent(&write.sectors)
-            {
-                self.send(env, DataPacket::OutOfSync(extent));
-            }
+            self.report_failed_write(env, &write.sectors);
         }
-        // A write that reached only the local disk also counts as failed if a resync from the peer is going to overwrite it.
-        let will_be_overwritten = write.peer == WriteStatus::Failed && self.state.disk != DiskState::UpToDate;
-        let ok = write.disk == WriteStatus::Done && !will_be_overwritten
+        // A write that reached only the local disk also counts as failed if a resync from the peer may still overwrite it.
+        let may_be_overwritten = write.peer == WriteStatus::Failed && !self.has_data();
+        let ok = write.disk == WriteStatus::Done && !may_be_overwritten
             || write.peer == WriteStatus::Done && !failed_disk_stays_attached;
         let result = if ok {
             Ok(())

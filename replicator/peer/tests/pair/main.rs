@@ -154,8 +154,7 @@ fn pair_survives_disk_errors_on_either_node() {
 #[test]
 fn users_never_continue_on_stale_data_after_the_only_copy_fails() {
     run_seeds_and(24, &[59, 1023, 2631, 4800, 8495], |plan| SimPlan {
-        // Version 95 cannot report a failed write to the resync target, which then refuses a second resync if it is primary.
-        primaries: if plan.seed % 3 == 0 && plan.seed % 7 != 3 { 2 } else { 1 },
+        primaries: if plan.seed % 3 == 0 { 2 } else { 1 },
         long_epochs: plan.seed / 2 % 2 == 0,
         fails_only_copy: true,
         disk_errors: 2,

@@ -18,6 +18,8 @@ pub enum Mutation {
     SkipFlush,
     /// The secondary acknowledges barriers without a flush.
     SkipEpochFlush,
+    /// The primary's activity log forgets extents without a flush of their data.
+    SkipLogFlush,
     /// The peer's writes do not wait for earlier epochs.
     MixEpochs,
     /// After a write conflict between two primaries, the node that should retry is told that its write was superseded.
@@ -86,6 +88,7 @@ pub fn all() -> Vec<(Mutation, Invariant, SimPlan)> {
         case(MixEpochs, Invariant::EpochOrder, SimPlan { crashes: 4, unbatched: true, ..plan }),
         case(SkipEpochFlush, Invariant::EpochOrder, SimPlan { crashes: 4, long_epochs: true, ..plan }),
         case(SkipEpochFlush, Invariant::DifferencesMarked, SimPlan { blackouts: 2, ..plan }),
+        case(SkipLogFlush, Invariant::DifferencesMarked, SimPlan { blackouts: 2, ..plan }),
         case(SkipRetry, Invariant::DisksIdentical, dual_primary),
         case(DropLog, Invariant::DifferencesMarked, with_outages),
         case(DropBitmap, Invariant::DifferencesMarked, SimPlan { requests: 400, ..with_outages }),

@@ -31,6 +31,9 @@ impl InjectedFaults for Mutation {
                     && !is_target()
                     && resource.state(0).is_some_and(|s| s.role == Role::Secondary)
             }
+            Mutation::SkipLogFlush => {
+                request.op == Op::Flush && resource.state(0).is_some_and(|s| s.role == Role::Primary)
+            }
             Mutation::ClearEarly => is_data && request.op == Op::Flush && is_target(),
             Mutation::SkipDiscard => is_data && matches!(request.op, Op::WriteZeroes { .. }),
             Mutation::DropLog => is_write && is_covered_by(layout.log, layout.log_bytes()),

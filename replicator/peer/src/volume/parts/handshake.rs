@@ -26,8 +26,8 @@ impl VolumeHandshake {
         self.peer_uuids = uuids;
     }
 
-    /// Records that a resync has given both nodes the same generations.
-    pub fn resync_ended(&mut self, local: Uuids) {
+    /// Records that both nodes have the same generations.
+    pub fn share_generations(&mut self, local: Uuids) {
         if let Some(peer) = &mut self.peer_uuids {
             *peer = local;
         }
@@ -50,8 +50,8 @@ impl VolumeHandshake {
     }
 
     /// Records that this node has declared both disks identical.
-    pub fn declared_in_sync(&mut self, is_connected: bool) {
-        self.has_declared_in_sync = is_connected;
+    pub fn declared_in_sync(&mut self, peer_follows: bool) {
+        self.has_declared_in_sync = peer_follows;
     }
 
     /// Corrects a disk state that the peer sent before it received this node's declaration.

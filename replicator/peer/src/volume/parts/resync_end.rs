@@ -96,6 +96,11 @@ impl ResyncEnd {
         std::mem::take(&mut self.must_confirm)
     }
 
+    /// Whether a confirmation has yet to be sent or received.
+    pub fn is_unconfirmed(&self) -> bool {
+        self.must_confirm || self.awaits_confirmation()
+    }
+
     /// Resets the state. Returns whether this node was still waiting for a confirmation.
     pub fn connection_lost(&mut self) -> bool {
         std::mem::take(self).awaits_confirmation()

@@ -1,11 +1,15 @@
 //! Administrator actions on both nodes while the device is in use.
 
+use std::ops::Range;
+
 use base::Entropy;
 use plinth_replicator_peer::AdminAction;
 use replicator_wire::ConnectionState as Conn;
 use world::RandomExt;
 
-use super::{BLOCK, PairSimulation, SimEvent, SimPlan, block_offset, blocks, trace_event, us};
+use super::{
+    BLOCK, BLOCKS_PER_EXTENT, PairSimulation, SimEvent, SimPlan, block_offset, blocks, trace_event, us,
+};
 use crate::invariants::Invariant;
 
 /// Declares both disks equal as soon as one node has connected.
@@ -25,9 +29,21 @@ impl PairSimulation {
         self.nodes[node].call(now, |r, cx| r.run_admin_action(cx, 0, action));
     }
 
+    /// Returns a verify of the whole device or of a range, and the users' blocks that it covers.
+    fn random_verify(&mut self) -> (AdminAction, Range<u64>) {
+        if self.random.one_in(8) {
+            return (AdminAction::Verify(0..0), blocks());
+        }
+        let first = self.random.below(blocks().end - BLOCKS_PER_EXTENT);
+        let last = first + BLOCKS_PER_EXTENT;
+        (AdminAction::Verify(block_offset(first) / 512..(block_offset(last) + BLOCK) / 512), first..last + 1)
+    }
+
     /// Corrupts blocks on one disk. A verify must find exactly those blocks, and the other node's data must repair them.
     pub(super) fn corrupt_and_verify(&mut self) {
-        let mut corrupted: Vec<u64> = (0..5).map(|_| self.random.below(blocks().end)).collect();
+        let (verify, covered) = self.random_verify();
+        let mut corrupted: Vec<u64> =
+            (0..5).map(|_| covered.start + self.random.below(covered.end - covered.start)).collect();
         corrupted.sort_unstable();
         corrupted.dedup();
         for &block in &corrupted {
@@ -36,7 +52,7 @@ impl PairSimulation {
         self.corrupted_blocks = corrupted.len() as u64;
         let before = self.verify_results.len();
         let initiator = self.random.below(2) as usize;
-        self.run_admin_action(initiator, AdminAction::Verify(0..0));
+        self.run_admin_action(initiator, verify);
         self.run_until_idle("a verify");
         let bits = self.nodes.each_mut().map(|node| node.resource.out_of_sync(0));
         let is_found = self.verify_results[before..] == [self.corrupted_blocks; 2]
@@ -121,6 +137,7 @@ impl PairSimulation {
             return;
         }
         let node = self.random.below(2) as usize;
-        self.run_admin_action(node, AdminAction::Verify(0..0));
+        let (verify, _) = self.random_verify();
+        self.run_admin_action(node, verify);
     }
 }

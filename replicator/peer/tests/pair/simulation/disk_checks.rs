@@ -24,6 +24,8 @@ impl PairSimulation {
             Invariant::DisksIdentical
                 .check(both_up_to_date && bits == Some(0), || format!("{plan:?}: {state:?}, {bits:?}"));
         }
+        let [a, b] = self.nodes.each_ref().map(|node| node.resource.uuids(0).unwrap().current);
+        Invariant::DisksIdentical.check(a.is_same(b), || format!("{plan:?}: generations {a:?} and {b:?}"));
         let rest = EXTENTS * EXTENT..self.nodes[0].data_bytes().min(self.nodes[1].data_bytes());
         for at in blocks().map(block_offset).chain(rest.step_by(BLOCK as usize)) {
             let [a, b] = self.nodes.each_ref().map(|node| node.read(at, BLOCK));

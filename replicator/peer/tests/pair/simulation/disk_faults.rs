@@ -59,12 +59,12 @@ impl PairSimulation {
         self.time.after(after, SimEvent::Attach(node, self.incarnations[node]));
     }
 
-    /// Detaches a node's disk so that it can grow. Once node 0's disk has grown, schedules the same for node 1.
+    /// Detaches a node's disk so that it can grow. Once it has grown, schedules the same for the other node.
     pub(super) fn grow(&mut self, node: usize) {
         let now = self.time.now();
         if self.nodes[node].disk_bytes() > EXTENTS * EXTENT + METADATA_BYTES {
-            if node == 0 {
-                self.time.after(Duration::ZERO, SimEvent::Grow(1));
+            if self.nodes[1 - node].disk_bytes() < self.nodes[node].disk_bytes() {
+                self.time.after(Duration::ZERO, SimEvent::Grow(1 - node));
             }
             return;
         }

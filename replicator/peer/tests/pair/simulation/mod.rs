@@ -8,6 +8,7 @@ mod disk_checks;
 mod disk_faults;
 mod network;
 mod output;
+mod races;
 mod scenarios;
 mod split_brain;
 mod workload;
@@ -407,7 +408,7 @@ impl PairSimulation {
             (plan.blackouts, || SimEvent::Blackout),
             (plan.disk_errors, || SimEvent::DiskError),
             (plan.verifies, || SimEvent::Verify),
-            (plan.grows.into(), || SimEvent::Grow(0)),
+            (plan.grows.into(), if plan.seed % 4 < 2 { || SimEvent::Grow(0) } else { || SimEvent::Grow(1) }),
             (plan.corruptions, || SimEvent::Corrupt),
             (plan.checksums.into(), || SimEvent::Scrub),
         ];

@@ -21,7 +21,7 @@ impl PairSimulation {
         pair
     }
 
-    fn succeeds(&mut self, request: Request) -> bool {
+    pub(super) fn succeeds(&mut self, request: Request) -> bool {
         self.succeeds_on(0, request)
     }
 
@@ -36,7 +36,7 @@ impl PairSimulation {
         completed[0].1.result.is_ok()
     }
 
-    fn write(&mut self, offset: u64, bytes: &[u8]) -> bool {
+    pub(super) fn write(&mut self, offset: u64, bytes: &[u8]) -> bool {
         self.succeeds(Request::write(offset, Bufs::from_iter([Buf::copy_of(bytes)]), false))
     }
 
@@ -292,4 +292,16 @@ fn source_that_is_ahead_of_a_finished_target_continues_in_a_new_generation() {
         assert!(pair.write(BLOCK, &[2; 512]));
         assert!(!pair.nodes[0].resource.uuids(0).unwrap().current.is_same(target));
     }
+}
+
+#[test]
+fn skipping_the_initial_sync_does_not_declare_a_diskless_peer_up_to_date() {
+    let mut pair = PairSimulation::new(SimPlan::new(0));
+    pair.run_until_idle("both are connected");
+    pair.nodes[1].call(pair.time.now(), |r, cx| r.detach(cx, 0, true));
+    pair.run_until("the disk is detached", |pair| pair.state(0).peer_disk == DiskState::Diskless);
+    pair.run_admin_action(0, plinth_replicator_peer::AdminAction::SkipInitialSync);
+    assert_eq!(pair.state(0).peer_disk, DiskState::Diskless);
+    pair.run_until_idle("the disk is back");
+    pair.check_disks_identical();
 }
