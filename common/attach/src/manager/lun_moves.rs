@@ -58,11 +58,14 @@ impl KnownLuns {
             .is_some_and(|old| old.is_disjoint(&new) && old.iter().any(is_known_target))
     }
 
-    /// Records a disk's names, unless it is missing or has moved.
+    /// Records a disk's names, unless it is missing or has moved. Paths that are down stay known, because the disk may return on them.
     pub fn record(&self, device: &str, names: &[String]) {
-        let new = paths(names);
+        let mut new = paths(names);
         if !new.is_empty() && !self.has_moved(device, names) {
             let mut table = lock(&self.table);
+            let mut down = table.disks.get(device).cloned().unwrap_or_default();
+            down.retain(|(target, _)| new.iter().all(|(other, _)| other != target));
+            new.append(&mut down);
             if table.disks.insert(device.to_owned(), new.clone()) != Some(new) {
                 self.save(&table);
             }
@@ -84,6 +87,17 @@ impl KnownLuns {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn move_is_detected_on_a_path_that_was_down() {
+        let dir = tempfile::tempdir().unwrap();
+        let luns = KnownLuns::load(dir.path().join("luns"), |_| true);
+        let path = |portal, lun| format!("/dev/disk/by-path/{portal}-lun-{lun}");
+        luns.record("disk", &[path("a", 1), path("b", 1)]);
+        luns.record("disk", &[path("a", 1)]);
+        assert!(luns.has_moved("disk", &[path("b", 2)]));
+        assert!(!luns.has_moved("disk", &[path("b", 1)]));
+    }
 
     #[test]
     fn next_daemon_detects_the_move_of_a_disk_that_is_still_attached() {
