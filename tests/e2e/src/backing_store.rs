@@ -189,12 +189,17 @@ fn flush_fails_until_lost_writes_are_repeated(env: &TargetEnv) -> Result<()> {
     Ok(())
 }
 
-/// One reactor thread serves a file on a frozen file system, a loop device on that file system, and a healthy file.
+/// One reactor thread serves a file on a frozen file system, a loop device on that file system, and a file on another ext4.
 fn hung_backing_store(env: &TargetEnv) -> Result<()> {
     let dir = env.scratch.join("hangs");
     let memory = Tmpfs::mount(&dir.join("memory"), 128)?;
-    let (image, healthy) = (memory.at().join("image"), memory.at().join("well"));
+    let (image, healthy_image) = (memory.at().join("image"), memory.at().join("healthy"));
     sparse_file(&image, 96 * MIB as u64)?;
+    // Unlike tmpfs, ext4 needs the threads that perform blocking writes and flushes.
+    sparse_file(&healthy_image, 32 * MIB as u64)?;
+    let healthy_device = LoopDevice::on(&healthy_image)?;
+    let healthy_fs = FreezableFs::mount(&healthy_device.0, &dir.join("healthy"))?;
+    let healthy = healthy_fs.at.join("plain");
     sparse_file(&healthy, 16 * MIB as u64)?;
     let below = LoopDevice::on(&image)?;
     let mut freezer = FreezableFs::mount(&below.0, &dir.join("freezer"))?;

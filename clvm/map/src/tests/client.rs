@@ -22,7 +22,7 @@ impl CompletionHandler for Sink {
 
 pub struct TestClient {
     pub context: ChannelContext,
-    channel: Rc<dyn Channel>,
+    pub channel: Rc<dyn Channel>,
     sink: Rc<Sink>,
     next: std::cell::Cell<u64>,
 }

@@ -7,7 +7,8 @@ use std::time::Duration;
 use base::random::SeededRandom;
 use base::{Entropy, Mono};
 use block::{
-    BlockDevice, ExtentState, Geometry, IoError, IoErrorKind, MemoryDevice, Op, Request, ResizeWatcher,
+    BlockDevice, ExtentState, FastRead, Geometry, IoError, IoErrorKind, MemoryDevice, Op, Request,
+    ResizeWatcher,
 };
 use world::disk::{DiscardEffect, Latency, Timing};
 use world::{FaultConfig, FaultDevice, RandomExt, each_seed};
@@ -19,6 +20,7 @@ use crate::{
 
 const BLOCK: u64 = 512;
 const DISK_BYTES: u64 = 4 << 20;
+const STALE_FAST_READ: &str = "a fast read returned stale data";
 
 /// The disks, and the number of bytes allocated on each.
 struct Disks {
@@ -30,7 +32,9 @@ impl Disks {
     fn new(seed: u64, count: usize, timing: Timing) -> Disks {
         let disk = |n| {
             let config = FaultConfig { timing, ..FaultConfig::harsh(DISK_BYTES, 512, seed * 100 + n as u64) };
-            Arc::new(FaultDevice::new(FaultConfig { discard: DiscardEffect::Zeroes, ..config }))
+            Arc::new(
+                FaultDevice::new(FaultConfig { discard: DiscardEffect::Zeroes, ..config }).with_fast_reads(),
+            )
         };
         Disks { disks: (0..count).map(disk).collect(), used: vec![0; count] }
     }
@@ -134,6 +138,11 @@ impl TableSimulation {
             return;
         }
         let range = from as usize..to as usize;
+        for user in &self.users {
+            if let Some(FastRead::Bytes(data)) = user.channel.read_now(from, (to - from) as u32, false) {
+                assert!(*data == self.memory[range.clone()], "{STALE_FAST_READ}");
+            }
+        }
         let buffer_lengths = [self.random.below(to - from) as usize, self.random.below(to - from) as usize];
         let (request, expected) = match self.random.below(8) {
             0 => (Request::new(Op::Discard, from, to - from), None),
@@ -226,6 +235,20 @@ impl TableSimulation {
         self.step();
         assert_eq!(self.volume.geometry().size_bytes, next_size);
     }
+}
+
+#[test]
+fn simulation_detects_stale_fast_reads() {
+    let simulate = |seed| {
+        let mut world = TableSimulation::new(seed);
+        world.disks.disks.iter().for_each(|disk| disk.lie_on_fast_reads());
+        for _ in 0..100 {
+            world.request();
+            world.drain();
+        }
+    };
+    let failure = (0..10).find_map(|seed| world::catch_panic(|| simulate(seed)).err());
+    assert_eq!(failure.as_deref(), Some(STALE_FAST_READ));
 }
 
 #[test]

@@ -141,3 +141,12 @@ fn fast_path_write_changes_only_its_range() {
     expected[1024..1536].fill(9);
     assert!(std::fs::read(file.path()).unwrap() == expected);
 }
+
+#[test]
+fn aborted_channel_has_no_fast_path() {
+    let (ring, file) = (Ring::new().unwrap(), file_in("/dev/shm"));
+    let channel = block::AbortableChannel::new(open(&ring, &file, false), ring.channel_context().completions);
+    assert!(channel.read_now(0, 512, false).is_some());
+    channel.abort();
+    assert!(channel.read_now(0, 512, false).is_none());
+}

@@ -194,3 +194,24 @@ fn node_without_valid_lease_holds_reads() {
     a.stop();
     b.stop();
 }
+
+#[test]
+fn cached_read_needs_no_request_unless_a_write_is_unreplicated() {
+    let dir = tempfile::tempdir_in("/dev/shm").unwrap();
+    let [(a, _), (b, peer_gate)] = behind_gates(dir.path());
+    a.open().write(0, &[1; 4096], false).unwrap();
+    let user = RingReader::of(&a);
+    let reads_at_once = || user.channel.read_now(0, 4096, false).is_some();
+    wait_for("a read without a request", reads_at_once);
+    assert!(peer_gate.set(GateState::Frozen { epoch: 1 }));
+    std::thread::scope(|scope| {
+        scope.spawn(|| a.open().write(0, &[2; 4096], false).unwrap());
+        wait_for("the local write", || a.bytes(0, 1) == [2]);
+        let has_read = reads_at_once();
+        assert!(peer_gate.set(GateState::Open { epoch: 2 }));
+        assert!(!has_read, "a read returned data that a failover would lose");
+    });
+    drop(user);
+    a.stop();
+    b.stop();
+}
