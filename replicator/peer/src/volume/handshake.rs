@@ -243,7 +243,7 @@ impl ReplicatedVolume {
         let follows_crash = [&local_uuids, &uuids].iter().any(|u| u.flags.has(UuidFlags::CRASHED_PRIMARY));
         self.handshake.set_follows_crash(follows_crash);
         // A target whose source restarts the resync has not used its own data yet, so even a primary can follow.
-        let is_restarted = peer.connection == Conn::WFBitMapS && self.resync_end.awaits_confirmation();
+        let is_restarted = peer.connection == Conn::WFBitMapS && self.has_unconfirmed_data();
         let local = report(
             generations(local_uuids, self.state.role == Role::Primary, parameters.resolves_conflicts),
             if is_restarted { DiskState::Inconsistent } else { self.local_disk_state() },

@@ -511,6 +511,11 @@ impl ReplicatedVolume {
             && !self.resync_end.awaits_confirmation()
     }
 
+    /// Whether the local disk has finished a resync, but may not be read until the source confirms that.
+    fn has_unconfirmed_data(&self) -> bool {
+        self.state.disk == DiskState::UpToDate && self.resync_end.awaits_confirmation()
+    }
+
     fn has_disk(&self) -> bool {
         self.disk.is_some() && self.state.disk >= DiskState::Inconsistent
     }

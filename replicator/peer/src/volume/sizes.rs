@@ -63,7 +63,9 @@ impl ReplicatedVolume {
         }
         let has_peer_update = self.sizes.take_peer_update();
         // Growth starts another resync, during which an unconfirmed target could read neither disk.
-        if !has_peer_update && self.resync_end.is_unconfirmed() {
+        if !has_peer_update
+            && (self.has_unconfirmed_data() || self.has_data() && self.resync_end.must_confirm())
+        {
             return false;
         }
         if has_peer_update && self.sizes.is_peer_disk_larger() {

@@ -82,7 +82,7 @@ impl ReplicatedVolume {
     fn must_defer(&self, env: &VolumeContext<'_, '_>, change: StateChange) -> bool {
         env.link.as_ref().is_some_and(|link| link.is_disconnecting)
             || (change.connection == Some(Conn::StartingSyncS) || change.peer_disk == Some(DiskState::Failed))
-                && self.resync_end.awaits_confirmation()
+                && self.has_unconfirmed_data()
     }
 
     pub(super) fn request_change(&mut self, env: &mut VolumeContext<'_, '_>, change: StateChange) {

@@ -165,7 +165,7 @@ fn users_never_continue_on_stale_data_after_the_only_copy_fails() {
 
 #[test]
 fn resize_survives_link_failures_and_crashes() {
-    run_seeds_and(20, &[77], |plan| SimPlan {
+    run_seeds_and(20, &[77, 961, 995], |plan| SimPlan {
         grows: true,
         link_failures: 2,
         crashes: plan.seed as u32 % 2,

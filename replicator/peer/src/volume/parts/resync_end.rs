@@ -96,9 +96,8 @@ impl ResyncEnd {
         std::mem::take(&mut self.must_confirm)
     }
 
-    /// Whether a confirmation has yet to be sent or received.
-    pub fn is_unconfirmed(&self) -> bool {
-        self.must_confirm || self.awaits_confirmation()
+    pub fn must_confirm(&self) -> bool {
+        self.must_confirm
     }
 
     /// Resets the state. Returns whether this node was still waiting for a confirmation.
