@@ -180,6 +180,9 @@ impl SanSim {
             w.host.as_ref().is_none_or(Host::is_logged_out)
                 && w.other.as_ref().is_none_or(Initiator::is_logged_out)
         })?;
+        // Cutting a link twice loses the close that was in flight.
+        self.nodes.iter_mut().filter_map(TargetNode::target).for_each(|t| t.expire_keepalives(&self.net));
+        self.pump()?;
         let deadline = self.time.now() + Duration::from_secs(40);
         self.run_until(deadline, "the target's sessions and connections did not close", |w| {
             w.nodes.iter().all(TargetNode::is_idle)

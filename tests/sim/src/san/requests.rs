@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use base::Mono;
 use block::{IoErrorKind, Op, Pool, Request};
-use world::disk::{FaultDevice, FlushToken, Oracle, ReadToken, WriteToken};
+use world::disk::{FaultDevice, FlushToken, Oracle, ReadToken, Stamp, WriteToken};
 
 use crate::{Failure, fail};
 
@@ -154,7 +154,10 @@ impl RequestChecker {
 
     /// A discard or a write of zeroes.
     pub fn zero(&mut self, now: Mono, lun: usize, blocks: Range<u64>, op: Op) -> (u64, Request) {
-        let token = self.luns[lun].both(|o| o.zero(blocks.clone()));
+        // On a shared LUN, the host does not report the loss of unflushed writes that it has since discarded. A discard completes
+        // as a failed write in the oracle, and with FUA that puts these writes in doubt.
+        let forgets_writes = self.shared && op == Op::Discard;
+        let token = self.luns[lun].both(|o| o.write_stamp(blocks.clone(), forgets_writes, Stamp(0)));
         let kind = if op == Op::Discard { RequestKind::Discard(token) } else { RequestKind::Write(token) };
         let request = Request::new(op, blocks.start * BLOCK, (blocks.end - blocks.start) * BLOCK);
         self.track(now, lun, kind, request)

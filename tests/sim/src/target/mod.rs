@@ -313,6 +313,13 @@ impl Target {
         }
     }
 
+    /// Fails the connections whose link is gone without a close having arrived, as TCP keepalive does.
+    pub fn expire_keepalives(&mut self, net: &StreamNetwork) {
+        for (_, conn) in self.conns.iter_mut().filter(|(link, conn)| !conn.ended && !net.exists(**link)) {
+            (conn.ended, conn.failed) = (true, true);
+        }
+    }
+
     /// Runs until no more progress is possible at this time.
     pub fn pump(
         &mut self,

@@ -50,6 +50,13 @@ fn a_seed_replays_exactly_and_another_does_not() {
 }
 
 #[test]
+fn a_lost_close_and_a_lost_discard_are_not_failures() {
+    for (name, seed) in [("host-paths", 916), ("host-power", 1382)] {
+        assert_eq!(run_seed(AnyScenario::by_name(name).unwrap(), seed, None, false).err(), None);
+    }
+}
+
+#[test]
 fn a_failing_seed_replays_exactly() {
     let cases = [
         ("power", AnyMutation::Target(target::Mutation::AckFlushEarly)),
