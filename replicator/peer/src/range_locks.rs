@@ -15,7 +15,7 @@ pub enum RangeLockKind {
     RemoteRead,
     /// A local application write.
     Write,
-    /// A local write that lost a conflict with a peer write to the same blocks. It yields to that write and to nothing else.
+    /// A local write that lost a conflict, or failed on the peer. It yields to peer writes and to nothing else.
     Yielding,
     /// A write from the peer.
     PeerWrite,

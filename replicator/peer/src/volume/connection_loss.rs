@@ -43,7 +43,7 @@ impl ReplicatedVolume {
         self.ids.connection_lost();
         self.peer_sequences = SeenSequences::default();
         let was_resync_unconfirmed = self.resync_end.connection_lost();
-        if let Some(pending) = self.admin.take_pending_change() {
+        if let Some(pending) = self.admin.connection_lost() {
             // A change that does not need the peer can be retried.
             let reply = if pending.needs_peer() {
                 StateChangeReply::NEED_CONNECTION

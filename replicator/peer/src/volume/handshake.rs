@@ -108,6 +108,7 @@ impl ReplicatedVolume {
         if old.connection < Conn::WFReportParams {
             return;
         }
+        self.admin.peer_state_received(peer);
         if self.handle_peer_verify_done(peer) {
             return self.advance(env);
         }
@@ -134,6 +135,7 @@ impl ReplicatedVolume {
             peer_disk = DiskState::UpToDate;
         }
         peer_disk = self.handshake.correct_peer_disk(peer_disk, peer.connection);
+        let peer_role = if self.admin.unreported_grants().promotion { Role::Primary } else { peer.role };
         let both_up_to_date = peer_disk == DiskState::UpToDate && old.disk == DiskState::UpToDate;
         if both_up_to_date && old.peer_disk < DiskState::UpToDate && old.connection > Conn::Connected {
             if (Conn::StartingSyncS..Conn::SyncSource).contains(&peer.connection) {
@@ -141,10 +143,11 @@ impl ReplicatedVolume {
             } else if (Conn::SyncSource..Conn::Ahead).contains(&old.connection)
                 && peer.connection == Conn::Connected
             {
+                self.change_state(env, ReplicaState { peer: peer_role, ..old });
                 return self.handle_peer_resync_done(env);
             }
         }
-        let mut new = ReplicaState { peer: peer.role, peer_disk, ..old };
+        let mut new = ReplicaState { peer: peer_role, peer_disk, ..old };
         if old.disk == DiskState::Negotiating && self.handshake.peer_uuids().is_some() {
             new.disk = self.local_disk_state();
         }

@@ -350,6 +350,7 @@ impl ReplicatedVolume {
         loop {
             let mut made_progress = self.resume_after_superblock(env);
             made_progress |= self.resume_granted_writes(env);
+            made_progress |= self.resume_writes_failed_on_peer(env);
             while let Some(token) = self.ranges.next_ready() {
                 self.handle_range_granted(env, token);
                 made_progress = true;

@@ -581,6 +581,7 @@ impl ReplicatedVolume {
             disk.superblock.flags = disk.superblock.flags.with(SuperblockFlags::VERIFY_MISMATCH, false);
         }
         if as_target {
+            self.record_writes_during_resync();
             self.record_target_sync_end(env);
             self.change_state(
                 env,

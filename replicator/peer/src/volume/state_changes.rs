@@ -2,6 +2,7 @@
 //!
 //! Neither node grants a request while its own is unanswered, because the peer may have granted that already: requests travel on the
 //! data socket, and can overtake replies. The node that resolves conflicts refuses such a request, and the other node defers it.
+//! Earlier releases grant it instead, so a node also makes no request that conflicts with what it has granted.
 
 use std::ops::Range;
 
@@ -79,10 +80,17 @@ impl ReplicatedVolume {
     }
 
     /// Whether `change` must be retried later. A disk cannot become the only up-to-date one while it may not be read yet.
-    fn must_defer(&self, env: &VolumeContext<'_, '_>, change: StateChange) -> bool {
+    fn is_refused_for_now(&self, env: &VolumeContext<'_, '_>, change: StateChange) -> bool {
         env.link.as_ref().is_some_and(|link| link.is_disconnecting)
             || (change.connection == Some(Conn::StartingSyncS) || change.peer_disk == Some(DiskState::Failed))
                 && self.has_unconfirmed_data()
+    }
+
+    /// Whether `request` relies on a state of the peer's disk that a granted change may be about to replace.
+    fn conflicts_with_grant(&self, request: &PendingStateChange) -> bool {
+        let grants = self.admin.unreported_grants();
+        grants.detach && (request.needs_peer() || request.change.disk == Some(DiskState::Failed))
+            || grants.promotion && request.forced
     }
 
     pub(super) fn request_change(&mut self, env: &mut VolumeContext<'_, '_>, change: StateChange) {
@@ -90,7 +98,10 @@ impl ReplicatedVolume {
     }
 
     fn negotiate_change(&mut self, env: &mut VolumeContext<'_, '_>, request: PendingStateChange) {
-        if self.is_state_change_pending() || self.must_defer(env, request.change) {
+        if self.is_state_change_pending()
+            || self.is_refused_for_now(env, request.change)
+            || self.conflicts_with_grant(&request)
+        {
             return self.queue_admin_reply(env, Err(StateChangeReply::IN_TRANSIENT_STATE));
         }
         if request.change.connection == Some(self.state.connection) {
@@ -198,7 +209,7 @@ impl ReplicatedVolume {
         env: &mut VolumeContext<'_, '_>,
         change: StateChange,
     ) -> StateChangeReply {
-        if self.must_defer(env, change) {
+        if self.is_refused_for_now(env, change) {
             return StateChangeReply::IN_TRANSIENT_STATE;
         }
         if self.awaits_consent() {
@@ -224,6 +235,10 @@ impl ReplicatedVolume {
                 return StateChangeReply::NO_UP_TO_DATE_DISK;
             }
             self.disk_loss.record();
+        }
+        // DRBD checks a granted change again, and reports nothing if it then refuses it.
+        if super::sizes::is_plinth_peer(env) {
+            self.admin.record_grant(&self.state, change);
         }
         self.start_agreed_operation(change.connection, 0..0);
         // The peer reports its new disk state itself, after its generations.

@@ -57,6 +57,8 @@ pub(super) struct ApplicationWrite {
     /// Set if the peer was lost and the peer's applications may have overwritten these blocks since. The value says whether the peer
     /// had acknowledged this write.
     acked_before_peer_loss: Option<bool>,
+    /// The write was in flight during a resync to this node, or before the source had confirmed it.
+    overlaps_resync: bool,
     in_log: bool,
     /// The blocks of which it changes only a part, until their checksums have been verified.
     unchecked_edges: [Option<u64>; 2],
@@ -75,7 +77,11 @@ impl ApplicationWrite {
     }
 
     pub(super) fn waits_for_peer(&self) -> bool {
-        self.peer == WriteStatus::InFlight
+        self.peer == WriteStatus::InFlight || self.has_failed_only_on_peer()
+    }
+
+    fn has_failed_only_on_peer(&self) -> bool {
+        (self.disk, self.peer) == (WriteStatus::Done, WriteStatus::Failed)
     }
 
     /// Whether the write is in flight on the local disk.
@@ -137,6 +143,7 @@ impl ReplicatedVolume {
             epoch: None,
             conflict: None,
             acked_before_peer_loss: None,
+            overlaps_resync: false,
             in_log: false,
             sent_at: env.cx.now,
         };
@@ -199,6 +206,15 @@ impl ReplicatedVolume {
         for (_, operation) in &mut self.operations {
             if let VolumeOperation::Write(write) = operation {
                 write.in_log = false;
+            }
+        }
+    }
+
+    /// Records that the writes in flight may have reached the peer while it was the resync source.
+    pub(super) fn record_writes_during_resync(&mut self) {
+        for (_, operation) in &mut self.operations {
+            if let VolumeOperation::Write(write) = operation {
+                write.overlaps_resync = true;
             }
         }
     }
@@ -292,9 +308,10 @@ impl ReplicatedVolume {
         if disk == WriteStatus::Unused && peer != WriteStatus::Unused {
             self.disk_lifecycle.record_missed_write();
         }
+        let has_data = self.has_data();
         let Some(VolumeOperation::Write(write)) = self.operations.get_mut(key) else { return };
         (write.disk, write.peer, write.epoch, write.conflict) = (disk, peer, epoch, None);
-        write.sent_at = env.cx.now;
+        (write.sent_at, write.overlaps_resync) = (env.cx.now, !has_data);
         if disk == WriteStatus::InFlight {
             self.submit_disk_request(env, key, discard_to_zeroes(request));
         } else {
@@ -338,11 +355,14 @@ impl ReplicatedVolume {
         let (seq, Some(extent)) = (self.ids.next_seq(), extent(&sectors)) else {
             return (WriteStatus::Failed, None);
         };
+        // Protocols A and B rely on the local disk. If only the peer has up-to-date data, an error there must fail the write.
+        let relies_on_peer = !self.has_data() && super::sizes::is_plinth_peer(env);
         let Some(link) = env.link.as_mut() else { return (WriteStatus::PeerLost, None) };
         link.last_progress_at.get_or_insert(env.cx.now);
         let data_bytes = if matches!(op, Op::Write { .. }) { request.len } else { 0 };
         let epoch = link.sent.write(data_bytes);
-        let (ack_flag, peer_status) = match link.parameters.protocol {
+        let protocol = if relies_on_peer { Protocol::C } else { link.parameters.protocol };
+        let (ack_flag, peer_status) = match protocol {
             Protocol::A => (DpFlags::NONE, WriteStatus::Done),
             Protocol::B => (DpFlags::SEND_RECEIVE_ACK, WriteStatus::InFlight),
             Protocol::C => (DpFlags::SEND_WRITE_ACK, WriteStatus::InFlight),
@@ -470,10 +490,42 @@ impl ReplicatedVolume {
             && !self.operations.iter().any(|(_, operation)| overlaps(operation))
     }
 
+    /// Given that a write failed on the peer, whether both disks still count as up to date. DRBD never keeps such a disk up to date.
+    fn is_peer_error_unreported(&self, env: &VolumeContext<'_, '_>) -> bool {
+        self.has_data() && self.has_up_to_date_peer() && super::sizes::is_plinth_peer(env)
+    }
+
+    /// Finishes the writes that failed on the peer, once it is known which disk stays up to date. Returns whether there were any.
+    pub(super) fn resume_writes_failed_on_peer(&mut self, env: &mut VolumeContext<'_, '_>) -> bool {
+        if self.is_peer_error_unreported(env) {
+            return false;
+        }
+        let mut made_progress = false;
+        for key in self.waiters.take(WaitReason::PeerState) {
+            // After a connection loss, `continue_standalone` handles the write.
+            if matches!(self.operations.get(key), Some(VolumeOperation::Write(write)) if write.has_failed_only_on_peer())
+            {
+                self.finish_write(env, key);
+                made_progress = true;
+            }
+        }
+        made_progress
+    }
+
     pub(super) fn try_finish(&mut self, env: &mut VolumeContext<'_, '_>, key: usize) {
         let Some(VolumeOperation::Write(write)) = self.operations.get(key) else { return };
         if write.disk == WriteStatus::InFlight || write.peer == WriteStatus::InFlight {
             return;
+        }
+        // The error reply can overtake the packet that says whether the peer has detached its disk or has become a resync source.
+        // A peer that was the source already may send no such packet, so the write fails without waiting.
+        if write.has_failed_only_on_peer()
+            && self.is_peer_error_unreported(env)
+            && (!write.overlaps_resync || self.admin.unreported_grants().detach)
+        {
+            // The peer's writes precede that packet, so they must not wait for this one.
+            self.ranges.change(RangeLockToken(key as u64), write.sectors.start, RangeLockKind::Yielding);
+            return self.waiters.push(WaitReason::PeerState, key);
         }
         // If the peer has lost its disk, only the order of writes on the local disk matters.
         let peer_has_disk = self.state.peer_disk >= DiskState::Inconsistent;
@@ -498,7 +550,7 @@ impl ReplicatedVolume {
                 // Either the next resync would undo the write on the local disk, or there was no local disk. Send the write to the
                 // node that has up-to-date data, or fail it.
                 return match write.acked_before_peer_loss {
-                    None => self.send_write(env, key),
+                    None => self.resend_write(env, key, &write.sectors.clone()),
                     Some(was_acked) => self.finish_without_resend(env, key, was_acked),
                 };
             }
@@ -507,6 +559,15 @@ impl ReplicatedVolume {
             }
         }
         self.finish_write(env, key);
+    }
+
+    /// Sends a write again after a connection loss. If it has yielded its range, it must lock that again for conflicts to be detected.
+    fn resend_write(&mut self, env: &mut VolumeContext<'_, '_>, key: usize, sectors: &Range<u64>) {
+        if self.ranges.holders(sectors).any(|(_, _, kind)| kind == RangeLockKind::Yielding) {
+            self.requeue_write(key, sectors);
+            return self.begin_write(env, key);
+        }
+        self.send_write(env, key);
     }
 
     /// Finishes a write that must not be resent. The peer's applications may have read its data and written newer data, which a resend
@@ -542,8 +603,9 @@ impl ReplicatedVolume {
             debug_assert!(marked.is_ok() || !write.in_log, "cannot mark a write as out of sync: {marked:?}");
             self.report_failed_write(env, &write.sectors);
         }
-        // A write that reached only the local disk also counts as failed if a resync from the peer may still overwrite it.
-        let may_be_overwritten = write.peer == WriteStatus::Failed && !self.has_data();
+        // A write that reached only the local disk also counts as failed if the peer's data may still replace it.
+        let may_be_overwritten =
+            write.peer == WriteStatus::Failed && (!self.has_data() || self.is_peer_error_unreported(env));
         let ok = write.disk == WriteStatus::Done && !may_be_overwritten
             || write.peer == WriteStatus::Done && !failed_disk_stays_attached;
         let result = if ok {

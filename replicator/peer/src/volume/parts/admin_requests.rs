@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use replicator_wire::state::StateChangeReply;
-use replicator_wire::{ConnectionState as Conn, StateChange};
+use replicator_wire::{ConnectionState as Conn, DiskState, ReplicaState, Role, StateChange};
 
 /// A state change that was requested from the peer.
 #[derive(Clone, Debug, Default)]
@@ -27,11 +27,19 @@ impl PendingStateChange {
     }
 }
 
+/// The changes that were granted to the peer, and that it has not reported yet. Until the reply arrives, it reports its old state.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct UnreportedGrants {
+    pub promotion: bool,
+    pub detach: bool,
+}
+
 /// The requests that wait for the peer's consent, or for their effect to be persisted.
 #[derive(Debug, Default)]
 pub struct AdminRequests {
     /// At most one change is negotiated at a time.
     pending_change: Option<PendingStateChange>,
+    grants: UnreportedGrants,
     /// Replies that are held until the superblock is on stable storage.
     replies: Vec<Result<(), StateChangeReply>>,
 }
@@ -56,6 +64,28 @@ impl AdminRequests {
     }
 
     pub fn take_pending_change(&mut self) -> Option<PendingStateChange> {
+        self.pending_change.take()
+    }
+
+    /// Records that the peer may apply `change` to `state`. Both are from this node's point of view.
+    pub fn record_grant(&mut self, state: &ReplicaState, change: StateChange) {
+        self.grants.promotion |= change.peer == Some(Role::Primary) && state.peer != Role::Primary;
+        self.grants.detach |=
+            change.peer_disk == Some(DiskState::Failed) && state.peer_disk > DiskState::Failed;
+    }
+
+    pub fn peer_state_received(&mut self, peer: &ReplicaState) {
+        self.grants.promotion &= peer.role != Role::Primary;
+        self.grants.detach &= peer.disk >= DiskState::Inconsistent;
+    }
+
+    pub fn unreported_grants(&self) -> UnreportedGrants {
+        self.grants
+    }
+
+    /// Forgets the grants. Returns the change that will no longer be answered.
+    pub fn connection_lost(&mut self) -> Option<PendingStateChange> {
+        self.grants = UnreportedGrants::default();
         self.pending_change.take()
     }
 

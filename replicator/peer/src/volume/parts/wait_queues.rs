@@ -15,6 +15,8 @@ pub enum WaitReason {
     Link,
     /// The peer write to which this write has yielded.
     PeerWrite,
+    /// The state change that follows a write error on the peer.
+    PeerState,
     /// The peer's acknowledgement of the epoch that this flush covers.
     PeerEpoch,
 }

@@ -4,12 +4,15 @@ use std::time::Duration;
 
 use block::{Buf, Bufs, IoErrorKind, Request};
 use plinth_replicator_peer::{AdminAction, VolumeConfig};
-use replicator_wire::{ConnectionState as Conn, DiskState, Role};
+use replicator_wire::state::StateChangeReply;
+use replicator_wire::{
+    ConnectionState as Conn, DataPacket, DiskState, MetaPacket, ReplicaState, Role, StateChange,
+};
 use world::disk::{Fault, FaultEffect, FaultScope};
 
-use super::{BLOCK, PairSimulation, SimPlan};
+use super::{BLOCK, PairSimulation, SimEvent, SimPacket, SimPlan};
 
-const LAG: Duration = Duration::from_millis(50);
+const LAG: Duration = Duration::from_millis(200);
 
 impl PairSimulation {
     /// Returns a connected pair whose plan accepts refused requests.
@@ -24,6 +27,41 @@ impl PairSimulation {
     fn delay_grant(&mut self) {
         self.lags[1][0] = LAG;
         self.run_until("the reply is sent", |pair| !pair.sockets[1][0].is_empty());
+    }
+
+    /// If node 0 has sent a request, grants it in place of node 1, as earlier releases do while their own request is unanswered.
+    fn grant_like_earlier_release(&mut self) {
+        if self.nodes[0].resource.awaits_consent(0) {
+            let is_request =
+                |packet: &SimPacket| matches!(packet, SimPacket::Data(DataPacket::StateChgReq(_), _));
+            self.run_until("the request is sent", |pair| pair.sockets[1][1].iter().any(is_request));
+            self.sockets[1][1].retain(|packet| !is_request(packet));
+            self.send(0, SimPacket::Meta(MetaPacket::StateChgReply(StateChangeReply::GRANTED)));
+        }
+    }
+
+    fn fail_next_write(&mut self, node: usize) {
+        let fault = Fault::whole_device(FaultScope::Writes, FaultEffect::Fail(IoErrorKind::Medium));
+        self.nodes[node].disk.inject(fault.within(0..BLOCK).times(1));
+    }
+
+    fn device_bytes(&self) -> u64 {
+        self.nodes[0].resource.geometry(0).unwrap().size_bytes
+    }
+
+    fn limit_size(&mut self, node: usize, bytes: u64) {
+        self.nodes[node].resource.configure(VolumeConfig { size_sectors: bytes / 512, ..self.config });
+        self.run_admin_action(node, AdminAction::LimitSize);
+    }
+
+    /// Grows both disks, but not the device. Returns the device's size.
+    fn grow_disks_only(&mut self) -> u64 {
+        let size = self.device_bytes();
+        (0..2).for_each(|node| self.limit_size(node, size));
+        self.grow(0);
+        self.run_until_idle("both disks have grown");
+        assert_eq!(self.device_bytes(), size);
+        size
     }
 
     /// Returns a pair whose primary has just finished a resync as the target. The source does not know that yet.
@@ -45,10 +83,27 @@ fn promotion_that_overtakes_a_granted_promotion_is_refused() {
     pair.nodes[1].call(pair.time.now(), |r, cx| r.promote(cx, 0, false));
     pair.delay_grant();
     pair.run_admin_action(1, AdminAction::PauseSync(true));
-    pair.run_until("the old role is reported", |pair| pair.state(0).peer == Role::Secondary);
+    pair.run_until("the old role is reported", |pair| pair.state(0).paused_by_peer);
     pair.nodes[0].call(pair.time.now(), |r, cx| r.promote(cx, 0, false));
+    pair.grant_like_earlier_release();
     pair.run_until_idle("both requests are answered");
     assert_eq!([0, 1].map(|node| pair.state(node).role), [Role::Secondary, Role::Primary]);
+}
+
+#[test]
+fn promotion_from_an_earlier_release_that_overtakes_its_grant_is_refused() {
+    let mut pair = PairSimulation::with_refusals(0);
+    pair.nodes[0].call(pair.time.now(), |r, cx| r.demote(cx, 0));
+    pair.run_until_idle("both are secondary");
+    pair.nodes[1].call(pair.time.now(), |r, cx| r.promote(cx, 0, false));
+    pair.delay_grant();
+    let promotion = StateChange { role: Some(Role::Primary), ..StateChange::default() };
+    pair.send(1, SimPacket::Data(DataPacket::StateChgReq(promotion), Vec::new()));
+    pair.run_until("the request is answered", |pair| !pair.sockets[0][0].is_empty());
+    assert!(matches!(
+        pair.sockets[0][0][0],
+        SimPacket::Meta(MetaPacket::StateChgReply(StateChangeReply::TWO_PRIMARIES))
+    ));
 }
 
 #[test]
@@ -57,6 +112,7 @@ fn invalidate_that_overtakes_a_granted_detach_is_refused() {
     pair.nodes[1].call(pair.time.now(), |r, cx| r.detach(cx, 0, false));
     pair.delay_grant();
     pair.run_admin_action(0, AdminAction::Invalidate);
+    pair.grant_like_earlier_release();
     pair.run_until("both requests are answered", |pair| {
         assert_eq!(pair.state(0).disk, DiskState::UpToDate);
         pair.is_quiescent()
@@ -68,14 +124,87 @@ fn write_that_fails_on_the_source_at_the_end_of_a_resync_leaves_no_difference() 
     for (seed, reply_lags) in (0..6).zip([[0, 0], [4, 0], [0, 4]].into_iter().cycle()) {
         let mut pair = PairSimulation::after_primary_has_resynced(seed);
         pair.lags[0] = reply_lags.map(|factor| LAG * factor);
-        let fault = Fault::whole_device(FaultScope::Writes, FaultEffect::Fail(IoErrorKind::Medium));
-        pair.nodes[1].disk.inject(fault.within(0..BLOCK).times(1));
+        pair.fail_next_write(1);
         let is_acknowledged = pair.write(0, &[1; 512]);
         pair.run_until_idle("both are in sync");
         assert!(pair.is_in_sync());
         let [target, source] = pair.nodes.each_ref().map(|node| node.read(0, 512));
         assert!(target == source && (!is_acknowledged || target == [1; 512]), "seed {seed}");
     }
+}
+
+#[test]
+fn write_fails_if_an_earlier_release_confirms_the_resync_before_it_reports_the_error() {
+    let mut pair = PairSimulation::after_primary_has_resynced(0);
+    pair.fail_next_write(1);
+    let confirmation =
+        ReplicaState { connection: Conn::Connected, peer_disk: DiskState::UpToDate, ..pair.state(1) };
+    pair.lags[0][1] = LAG / 2;
+    pair.send(0, SimPacket::Data(DataPacket::State(confirmation), Vec::new()));
+    pair.lags[0] = [LAG, 4 * LAG];
+    assert!(!pair.write(0, &[1; 512]));
+    assert!(pair.is_up[0] && pair.state(0).connection == Conn::Connected);
+}
+
+#[test]
+fn write_that_fails_on_a_peer_that_has_just_started_a_resync_is_not_lost() {
+    let mut pair = PairSimulation::new(SimPlan { disk_errors: 1, primaries: 2, ..SimPlan::new(0) });
+    pair.connect_and_promote();
+    pair.is_primary = [false; 2];
+    let size = pair.grow_disks_only();
+    let write = |byte| Request::write(0, Bufs::from_iter([Buf::copy_of(&[byte; 512])]), false);
+    assert!(pair.succeeds_on(1, write(2)));
+    pair.run_until_idle("the epoch is acknowledged");
+    pair.lags[1][1] = LAG;
+    pair.limit_size(1, size + BLOCK);
+    pair.run_until("node 0 grows", |pair| pair.state(0).connection != Conn::Connected);
+    assert_eq!([0, 1].map(|node| pair.state(node).connection), [Conn::StartingSyncS, Conn::Connected]);
+    pair.fail_next_write(0);
+    let is_acknowledged = pair.succeeds_on(1, write(1));
+    pair.run_until_idle("both are in sync");
+    assert!(pair.nodes.iter().all(|node| node.read(0, 512) == [2; 512]));
+    assert!(!is_acknowledged);
+}
+
+#[test]
+fn write_succeeds_if_its_error_reply_overtakes_the_report_of_the_failed_disk() {
+    let mut pair = PairSimulation::with_refusals(0);
+    pair.lags[0][1] = LAG;
+    pair.fail_next_write(1);
+    assert!(pair.write(0, &[1; 512]));
+    assert!(pair.state(0).peer_disk <= DiskState::Failed);
+}
+
+#[test]
+fn write_that_failed_on_the_peer_survives_a_connection_loss() {
+    let mut pair = PairSimulation::with_refusals(0);
+    pair.lags[0][1] = 2 * LAG;
+    pair.fail_next_write(1);
+    pair.time.after(LAG, SimEvent::LinkDown);
+    assert!(pair.write(0, &[1; 512]));
+    assert!(pair.state(0).connection < Conn::Connected);
+    assert_eq!(pair.nodes[0].read(0, 512), [1; 512]);
+}
+
+#[test]
+fn asynchronous_write_fails_if_it_fails_on_the_only_up_to_date_disk() {
+    let mut pair = PairSimulation::new(SimPlan { disk_errors: 1, ahead: true, ..SimPlan::new(0) });
+    pair.connect_and_promote();
+    pair.is_primary = [false; 2];
+    pair.run_admin_action(0, AdminAction::PauseSync(true));
+    pair.run_admin_action(0, AdminAction::Invalidate);
+    pair.run_until("the resync is paused", |pair| pair.state(0).connection == Conn::PausedSyncT);
+    pair.fail_next_write(1);
+    assert!(!pair.write(0, &[1; 512]));
+    assert!(pair.write(0, &[2; 512]));
+}
+
+#[test]
+fn source_learns_of_a_demotion_that_overtakes_the_last_resync_acknowledgement() {
+    let mut pair = PairSimulation::after_primary_has_resynced(0);
+    pair.nodes[0].call(pair.time.now(), |r, cx| r.demote(cx, 0));
+    pair.run_until_idle("both are in sync");
+    assert_eq!(pair.state(1).peer, Role::Secondary);
 }
 
 #[test]
@@ -93,20 +222,11 @@ fn detach_of_the_source_at_the_end_of_a_resync_fails_no_write() {
 fn reads_succeed_while_a_device_grows_after_a_resync_to_its_primary() {
     for node in 0..2 {
         let mut pair = PairSimulation::with_refusals(0);
-        let size = |pair: &PairSimulation| pair.nodes[0].resource.geometry(0).unwrap().size_bytes;
-        let limit = |pair: &mut PairSimulation, node: usize, bytes: u64| {
-            pair.nodes[node].resource.configure(VolumeConfig { size_sectors: bytes / 512, ..pair.config });
-            pair.run_admin_action(node, AdminAction::LimitSize);
-        };
-        let old_size = size(&pair);
-        (0..2).for_each(|node| limit(&mut pair, node, old_size));
-        pair.grow(0);
-        pair.run_until_idle("both disks have grown");
-        assert_eq!(size(&pair), old_size);
+        let old_size = pair.grow_disks_only();
         pair.run_admin_action(0, AdminAction::Invalidate);
         pair.run_until("the resync starts", |pair| pair.state(0).connection == Conn::SyncTarget);
-        limit(&mut pair, node, old_size + BLOCK);
-        pair.run_until("the device grows", |pair| size(pair) > old_size);
+        pair.limit_size(node, old_size + BLOCK);
+        pair.run_until("the device grows", |pair| pair.device_bytes() > old_size);
         assert!(pair.succeeds(Request::read(0, Bufs::from_iter([Buf::zeroed(512)]))), "resized on {node}");
         pair.run_until_idle("both are in sync");
         pair.check_disks_identical();

@@ -25,7 +25,7 @@ impl PairSimulation {
         self.succeeds_on(0, request)
     }
 
-    fn succeeds_on(&mut self, node: usize, mut request: Request) -> bool {
+    pub(super) fn succeeds_on(&mut self, node: usize, mut request: Request) -> bool {
         let (collector, mut completed) = (Rc::<CompletionCollector>::default(), Vec::new());
         request.push_frame(collector.clone(), 0);
         self.nodes[node].call(self.time.now(), |r, cx| r.submit(cx, 0, request));
