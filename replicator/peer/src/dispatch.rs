@@ -77,7 +77,9 @@ pub(crate) fn dispatch_meta_packet(
         |v: &mut ReplicatedVolume, env: &mut VolumeContext<'_, '_>, seq: Seq| v.record_ack_seq(env, seq);
     match packet {
         // The flush waits for the barrier's acknowledgement.
-        MetaPacket::WriteAck(ack) | MetaPacket::NegAck(ack) if ack.id == EMPTY_WRITE_ID => {
+        MetaPacket::RecvAck(ack) | MetaPacket::WriteAck(ack) | MetaPacket::NegAck(ack)
+            if ack.id == EMPTY_WRITE_ID =>
+        {
             if matches!(packet, MetaPacket::NegAck(_)) {
                 v.handle_empty_write_failure(env);
             }

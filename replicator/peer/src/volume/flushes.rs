@@ -11,7 +11,6 @@ use super::submit::finish;
 use super::{ReplicatedVolume, VolumeContext, VolumeOperation, WaitReason};
 use crate::api::EngineAction;
 use crate::epochs::WriteEpoch;
-use crate::link::LinkState;
 
 /// No operation has this key.
 pub(crate) const EMPTY_WRITE_ID: BlockId = BlockId::from_u64(1 << 30);
@@ -31,6 +30,8 @@ pub(super) struct ApplicationFlush {
     covers: u64,
     /// The epoch that must be durable on the peer.
     epoch: Option<WriteEpoch>,
+    /// The protocol lets the flush complete without the peer, provided that the local disk stays up to date.
+    skips_peer: bool,
     peer_failure: Option<PeerFailure>,
     /// The number of the peer's writes that the flush covers here.
     peer_writes: u64,
@@ -53,22 +54,25 @@ impl ApplicationFlush {
 
 impl ReplicatedVolume {
     pub(super) fn new_flush(&mut self, env: &mut VolumeContext<'_, '_>, request: Request) {
-        // Protocols A and B do not wait for the peer's disk.
-        let waits_for_peer = |link: &&LinkState| link.parameters.protocol == Protocol::C;
+        // Protocols A and B wait for the peer's disk only if it has the only valid copy.
+        let skips_peer =
+            self.has_data() && env.link.as_ref().is_some_and(|link| link.parameters.protocol != Protocol::C);
         let is_peer_primary = self.state.peer == Role::Primary;
         // No barrier covers the peer's own writes, or what a node without data wrote on an earlier connection.
         let forces_barrier = (is_peer_primary || !self.has_data() || self.shared_flushes.needs_peer_flush())
-            && env.link.as_ref().filter(waits_for_peer).is_some()
+            && env.link.is_some()
+            && !skips_peer
             && self.replicates_to_peer();
         if forces_barrier {
             self.send_empty_write(env);
         }
-        let epoch = env.link.as_ref().filter(waits_for_peer).and_then(|l| l.sent.newest());
+        let epoch = env.link.as_ref().filter(|_| !skips_peer).and_then(|l| l.sent.newest());
         env.actions.extend(env.link.as_mut().and_then(|l| l.sent.close()).map(EngineAction::barrier));
         let flush = ApplicationFlush {
             request: None,
             covers: self.unflushed.completed_count(),
             epoch,
+            skips_peer,
             peer_failure: None,
             peer_writes: self.shared_flushes.peer_writes(),
             covers_peer_disk: forces_barrier && !is_peer_primary,
@@ -143,7 +147,8 @@ impl ReplicatedVolume {
         // If the valid data is elsewhere, the next resync overwrites this node's copy, even if it was flushed.
         let has_valid_copy = self.has_data()
             || self.replicates_to_peer() && flush.peer_failure != Some(PeerFailure::DiskError);
-        let must_repeat = flush.peer_failure.is_some() && !self.has_data() && has_valid_copy;
+        let must_repeat =
+            (flush.skips_peer || flush.peer_failure.is_some()) && !self.has_data() && has_valid_copy;
         if flush.peer_failure.is_some() || !self.replicates_to_peer() {
             // The data is durable only on this disk, so the disk must record a new generation before the flush completes.
             if self.is_frozen() {
@@ -160,7 +165,7 @@ impl ReplicatedVolume {
             self.operations.try_remove(key)
         {
             if must_repeat {
-                // The peer has the only valid copy, and has reconnected without confirming the flush.
+                // The peer has the only valid copy, and has not confirmed the flush.
                 return self.new_flush(env, request);
             }
             finish(env, request, if has_valid_copy { Ok(()) } else { Err(IoErrorKind::Medium.into()) });

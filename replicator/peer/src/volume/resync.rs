@@ -615,6 +615,10 @@ impl ReplicatedVolume {
         if self.resync_end.take_state_repeat() {
             self.send_replica_state(env);
         }
+        // A busy connection has no periodic pings.
+        if self.resync_end.is_repeating_state() {
+            self.send_meta(env, MetaPacket::Ping);
+        }
     }
 
     /// Stops the resync after a disconnect.

@@ -308,10 +308,10 @@ impl ReplicatedVolume {
         if disk == WriteStatus::Unused && peer != WriteStatus::Unused {
             self.disk_lifecycle.record_missed_write();
         }
-        let has_data = self.has_data();
+        let overlaps_resync = self.relies_on_peer_disk();
         let Some(VolumeOperation::Write(write)) = self.operations.get_mut(key) else { return };
         (write.disk, write.peer, write.epoch, write.conflict) = (disk, peer, epoch, None);
-        (write.sent_at, write.overlaps_resync) = (env.cx.now, !has_data);
+        (write.sent_at, write.overlaps_resync) = (env.cx.now, overlaps_resync);
         if disk == WriteStatus::InFlight {
             self.submit_disk_request(env, key, discard_to_zeroes(request));
         } else {
@@ -355,13 +355,18 @@ impl ReplicatedVolume {
         let (seq, Some(extent)) = (self.ids.next_seq(), extent(&sectors)) else {
             return (WriteStatus::Failed, None);
         };
-        // Protocols A and B rely on the local disk. If only the peer has up-to-date data, an error there must fail the write.
-        let relies_on_peer = !self.has_data() && super::sizes::is_plinth_peer(env);
         let Some(link) = env.link.as_mut() else { return (WriteStatus::PeerLost, None) };
         link.last_progress_at.get_or_insert(env.cx.now);
         let data_bytes = if matches!(op, Op::Write { .. }) { request.len } else { 0 };
         let epoch = link.sent.write(data_bytes);
-        let protocol = if relies_on_peer { Protocol::C } else { link.parameters.protocol };
+        // Protocols A and B rely on the local disk. If only the peer has up-to-date data, an error there must fail the write.
+        let can_request_ack =
+            DpFlags::SEND_WRITE_ACK.supported_in_version(link.parameters.dialect.version) != DpFlags::NONE;
+        let protocol = if self.relies_on_peer_disk() && can_request_ack {
+            Protocol::C
+        } else {
+            link.parameters.protocol
+        };
         let (ack_flag, peer_status) = match protocol {
             Protocol::A => (DpFlags::NONE, WriteStatus::Done),
             Protocol::B => (DpFlags::SEND_RECEIVE_ACK, WriteStatus::InFlight),
@@ -386,6 +391,11 @@ impl ReplicatedVolume {
             }
         }
         (peer_status, Some(epoch))
+    }
+
+    /// Whether the peer may consider its disk the only up-to-date one.
+    fn relies_on_peer_disk(&self) -> bool {
+        !self.has_data() || self.resync_end.is_repeating_state()
     }
 
     /// Marks the blocks of a write that is not replicated as out of sync.
@@ -490,7 +500,7 @@ impl ReplicatedVolume {
             && !self.operations.iter().any(|(_, operation)| overlaps(operation))
     }
 
-    /// Given that a write failed on the peer, whether both disks still count as up to date. DRBD never keeps such a disk up to date.
+    /// Given that a write failed on a Plinth peer, whether both disks still count as up to date.
     fn is_peer_error_unreported(&self, env: &VolumeContext<'_, '_>) -> bool {
         self.has_data() && self.has_up_to_date_peer() && super::sizes::is_plinth_peer(env)
     }
@@ -603,9 +613,12 @@ impl ReplicatedVolume {
             debug_assert!(marked.is_ok() || !write.in_log, "cannot mark a write as out of sync: {marked:?}");
             self.report_failed_write(env, &write.sectors);
         }
+        // With `on-io-error pass_on`, a DRBD resync source stays up to date after an error too.
+        let peer_may_stay_up_to_date =
+            self.is_peer_error_unreported(env) || write.overlaps_resync && self.has_up_to_date_peer();
         // A write that reached only the local disk also counts as failed if the peer's data may still replace it.
         let may_be_overwritten =
-            write.peer == WriteStatus::Failed && (!self.has_data() || self.is_peer_error_unreported(env));
+            write.peer == WriteStatus::Failed && (!self.has_data() || peer_may_stay_up_to_date);
         let ok = write.disk == WriteStatus::Done && !may_be_overwritten
             || write.peer == WriteStatus::Done && !failed_disk_stays_attached;
         let result = if ok {

@@ -64,6 +64,11 @@ impl ResyncEnd {
         self.confirmation == Confirmation::Pending
     }
 
+    /// Whether a DRBD source may not have noticed the end yet.
+    pub fn is_repeating_state(&self) -> bool {
+        self.state_repeats > 0
+    }
+
     /// Returns whether the caller must repeat its state after a ping reply.
     pub fn take_state_repeat(&mut self) -> bool {
         let repeats = self.state_repeats > 0;

@@ -147,6 +147,20 @@ fn write_fails_if_an_earlier_release_confirms_the_resync_before_it_reports_the_e
 }
 
 #[test]
+fn write_fails_if_it_fails_on_a_drbd_source_that_has_not_noticed_the_end_of_the_resync() {
+    let mut pair = PairSimulation::new(SimPlan { disk_errors: 1, drbd: true, ..SimPlan::new(0) });
+    pair.connect_and_promote();
+    pair.is_primary = [false; 2];
+    pair.lags[1][0] = LAG;
+    pair.run_admin_action(0, AdminAction::Invalidate);
+    pair.run_until("the resync starts", |pair| pair.state(0).connection == Conn::SyncTarget);
+    pair.run_until("the target has finished", |pair| pair.state(0).disk == DiskState::UpToDate);
+    pair.fail_next_write(1);
+    assert!(!pair.write(0, &[1; 512]));
+    assert_eq!(pair.state(1).disk, DiskState::UpToDate);
+}
+
+#[test]
 fn write_that_fails_on_a_peer_that_has_just_started_a_resync_is_not_lost() {
     let mut pair = PairSimulation::new(SimPlan { disk_errors: 1, primaries: 2, ..SimPlan::new(0) });
     pair.connect_and_promote();
@@ -176,6 +190,19 @@ fn write_succeeds_if_its_error_reply_overtakes_the_report_of_the_failed_disk() {
 }
 
 #[test]
+fn write_succeeds_if_it_fails_on_a_drbd_peer_long_after_a_resync() {
+    let mut pair = PairSimulation::new(SimPlan { disk_errors: 1, drbd: true, ..SimPlan::new(0) });
+    pair.connect_and_promote();
+    pair.is_primary = [false; 2];
+    pair.run_admin_action(0, AdminAction::Invalidate);
+    pair.run_until("the resync starts", |pair| pair.state(0).connection == Conn::SyncTarget);
+    pair.run_until_idle("both are in sync");
+    pair.lags[0][1] = LAG;
+    pair.fail_next_write(1);
+    assert!(pair.write(0, &[1; 512]));
+}
+
+#[test]
 fn write_that_failed_on_the_peer_survives_a_connection_loss() {
     let mut pair = PairSimulation::with_refusals(0);
     pair.lags[0][1] = 2 * LAG;
@@ -188,15 +215,40 @@ fn write_that_failed_on_the_peer_survives_a_connection_loss() {
 
 #[test]
 fn asynchronous_write_fails_if_it_fails_on_the_only_up_to_date_disk() {
-    let mut pair = PairSimulation::new(SimPlan { disk_errors: 1, ahead: true, ..SimPlan::new(0) });
-    pair.connect_and_promote();
-    pair.is_primary = [false; 2];
-    pair.run_admin_action(0, AdminAction::PauseSync(true));
-    pair.run_admin_action(0, AdminAction::Invalidate);
-    pair.run_until("the resync is paused", |pair| pair.state(0).connection == Conn::PausedSyncT);
-    pair.fail_next_write(1);
-    assert!(!pair.write(0, &[1; 512]));
-    assert!(pair.write(0, &[2; 512]));
+    for drbd in [false, true] {
+        let mut pair = PairSimulation::new(SimPlan { disk_errors: 1, ahead: true, drbd, ..SimPlan::new(0) });
+        pair.connect_and_promote();
+        pair.is_primary = [false; 2];
+        pair.run_admin_action(0, AdminAction::PauseSync(true));
+        pair.run_admin_action(0, AdminAction::Invalidate);
+        pair.run_until("the resync is paused", |pair| pair.state(0).connection == Conn::PausedSyncT);
+        pair.fail_next_write(1);
+        assert!(!pair.write(0, &[1; 512]));
+        assert!(pair.write(0, &[2; 512]));
+    }
+}
+
+#[test]
+fn asynchronous_flush_waits_for_the_only_up_to_date_disk() {
+    for (drbd, fails_during_flush) in [(false, false), (false, true), (true, false), (true, true)] {
+        let mut pair = PairSimulation::new(SimPlan { disk_errors: 1, ahead: true, drbd, ..SimPlan::new(0) });
+        pair.connect_and_promote();
+        pair.is_primary = [false; 2];
+        if !fails_during_flush {
+            pair.nodes[0].call(pair.time.now(), |r, cx| r.detach(cx, 0, true));
+            pair.run_until("the disk is detached", |pair| pair.state(1).peer_disk == DiskState::Diskless);
+        }
+        pair.lags[1] = [LAG; 2];
+        assert!(pair.write(0, &[7; 512]));
+        if fails_during_flush {
+            let fault = Fault::whole_device(FaultScope::Flushes, FaultEffect::Fail(IoErrorKind::Medium));
+            pair.nodes[0].disk.inject(fault.times(1));
+        }
+        assert!(pair.succeeds(Request::flush()));
+        let mut durable = [0; 512];
+        pair.nodes[1].disk.medium(0, &mut durable);
+        assert!(durable == [7; 512], "DRBD peer: {drbd}, disk fails during the flush: {fails_during_flush}");
+    }
 }
 
 #[test]
