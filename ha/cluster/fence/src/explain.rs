@@ -76,14 +76,17 @@ impl Fence {
     pub fn live_incarnation(&self, node: NodeId) -> Option<NodeIncarnation> {
         let (shared, view) = self.agreed_state()?;
         let member = shared.members.get(&node).filter(|_| shared.is_in_view(view, node))?;
-        Some(self.to_node_incarnation(node, member.member_incarnation))
+        (self.ended.get(&node) != Some(&member.member_incarnation))
+            .then(|| self.to_node_incarnation(node, member.member_incarnation))
     }
 
     /// Returns the nodes that were in use and are not yet proven fenced, each with the last incarnation that may still be writing.
     pub fn awaiting_fence(&self) -> BTreeMap<NodeId, NodeIncarnation> {
-        let Some((shared, view)) = self.agreed_state() else { return BTreeMap::new() };
-        let lost =
-            shared.members.iter().filter(|(id, member)| member.usable && !shared.is_in_view(view, **id));
+        let Some((shared, _)) = self.agreed_state() else { return BTreeMap::new() };
+        let lost = shared
+            .members
+            .iter()
+            .filter(|(id, member)| member.usable && self.live_incarnation(**id).is_none());
         let lost = lost.map(|(&id, member)| (id, member.member_incarnation));
         let victims =
             shared.victims.iter().filter_map(|(&id, victim)| Some((id, victim.member_incarnation?)));

@@ -35,6 +35,7 @@ mod fuzz;
 mod job;
 mod offline;
 mod plan;
+mod predecessors;
 mod race;
 mod state;
 mod state_machine;

@@ -10,6 +10,7 @@ use crate::disks::DiskReports;
 use crate::drill::Drill;
 use crate::job::{AbandonedRequest, FenceJob, PowerOffRequest};
 use crate::offline::OfflineFencing;
+use crate::predecessors::Admission;
 use crate::state::{AgreedFenceState, FenceBroadcast, FenceEffect, Hello, MemberIncarnation};
 use crate::unfence::Unfencing;
 use crate::{
@@ -88,6 +89,10 @@ pub struct Fence {
     pub(crate) power_on_seen_at: BTreeMap<NodeId, Mono>,
     /// The members that announced a clean leave.
     pub(crate) clean_leavers: BTreeSet<(NodeId, MemberIncarnation)>,
+    /// For each node that has rejoined without state, the incarnation that this ended. The shared state lists that incarnation until
+    /// the node's hello is delivered, which may be several views later.
+    pub(crate) ended: BTreeMap<NodeId, MemberIncarnation>,
+    pub(crate) admission: Admission,
     pub(crate) jobs: BTreeMap<NodeId, FenceJob>,
     pub(crate) abandoned_requests: BTreeMap<u64, AbandonedRequest>,
     /// The outstanding device requests that may still power off a node.
@@ -132,6 +137,8 @@ impl Fence {
             slow_starts: BTreeMap::new(),
             power_on_seen_at: BTreeMap::new(),
             clean_leavers: BTreeSet::new(),
+            ended: BTreeMap::new(),
+            admission: Admission::default(),
             jobs: BTreeMap::new(),
             abandoned_requests: BTreeMap::new(),
             power_off_requests: BTreeMap::new(),
@@ -224,6 +231,14 @@ impl Fence {
         self.enter_view(cx, view);
     }
 
+    /// Reports the nodes that have joined without state between the previous quorate view and the one that was just installed.
+    pub fn record_fresh_members(&mut self, nodes: &BTreeSet<NodeId>) {
+        let members = self.shared.iter().flat_map(|shared| &shared.members);
+        // This node keeps the state that it has built since it started alone.
+        let ended = members.filter(|(id, _)| **id != self.me && nodes.contains(id));
+        self.ended.extend(ended.map(|(&id, member)| (id, member.member_incarnation)));
+    }
+
     fn enter_view(&mut self, cx: Cx, view: View) {
         let standing = view.member(self.me).map_or(MemberStanding::Stale, |m| m.standing);
         if standing != MemberStanding::Continuing {
@@ -302,6 +317,7 @@ impl Fence {
         self.victim_known_since.clear();
         self.awaited_members = None;
         self.clean_leavers.clear();
+        self.ended.clear();
         self.abandon(cx);
         self.abandoned_requests.clear();
         self.deferred_successes.clear();
@@ -399,7 +415,13 @@ impl Fence {
         }
         let effects = shared.apply(view, from, broadcast);
         let is_synced = shared.members.get(&from).is_some_and(|member| member.synced);
-        if requests_state && !is_synced && shared.eligible_executors(view).first() == Some(&self.me) {
+        let has_state = |id: &NodeId| {
+            self.ended.get(id) != shared.members.get(id).map(|member| &member.member_incarnation)
+        };
+        if requests_state
+            && !is_synced
+            && shared.eligible_executors(view).into_iter().find(has_state) == Some(self.me)
+        {
             let shared = Box::new(shared.clone());
             self.report_disks();
             self.resend_disk_reports();
@@ -460,6 +482,7 @@ impl Fence {
         }
         self.power_on_seen_at = shared.powered_off.keys().map(|&id| (id, cx.now)).collect();
         self.shared = Some(shared);
+        self.begin_admission();
     }
 
     fn handle_effect(&mut self, cx: Cx, effect: FenceEffect) {
@@ -480,6 +503,7 @@ impl Fence {
                 let node = record.node;
                 self.victim_known_since.remove(&node);
                 self.confirmed_off.remove(&node);
+                self.admission.fenced.insert(node);
                 self.offline.results.remove(&node);
                 if record.proof == FenceProof::Acknowledged {
                     self.cancel_power_on(node);
@@ -509,6 +533,7 @@ impl Fence {
             }
             FenceEffect::Unfenced(node, MemberIncarnation { incarnation, since: epoch }) => {
                 self.log(format!("unfence {:?} success", self.name(node)));
+                self.record_admission(cx, node);
                 self.outputs.push_back(FenceOutput::Unfenced { node, incarnation, epoch });
             }
             FenceEffect::Released(node) if node == self.me => self.outputs.push_back(FenceOutput::Released),

@@ -1,5 +1,6 @@
 //! The inputs and outputs of the membership state machine.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 pub use base::cluster::{Member, MemberStanding, QuorumInput, View};
@@ -150,6 +151,8 @@ pub enum MembershipOutput {
         view: View,
         /// The number of log entries before the view.
         position: u64,
+        /// The nodes that joined without state, in this quorate view or in one that this node accepted but did not install.
+        fresh: BTreeSet<NodeId>,
     },
     /// A delivered message, in the total order across all quorate views.
     Deliver {

@@ -41,6 +41,8 @@ pub struct Membership {
     pub(crate) failed_rounds: u32,
     pub(crate) primary: Option<PrimaryView>,
     pub(crate) attempts: Vec<AcceptedView>,
+    /// The nodes that were fresh in any of `attempts`. If such a node has installed that view, it is a continuing member of the next.
+    pub(crate) fresh_in_attempts: BTreeSet<NodeId>,
     /// The quorate views that this node has seen but holds no state of.
     pub(crate) past_views: Vec<AcceptedView>,
     /// The writes to stable storage in flight, with their start times.
@@ -97,6 +99,7 @@ impl Membership {
             failed_rounds: 0,
             primary: None,
             attempts: Vec::new(),
+            fresh_in_attempts: BTreeSet::new(),
             past_views: decode_views(&config.stored.views),
             pending_persists: VecDeque::new(),
             is_storage_stalled: false,
@@ -269,8 +272,7 @@ impl Membership {
             EntryBody::Join(group) => {
                 let was_member = self.groups.get_mut(&group).is_some_and(|g| g.remove(&entry.from));
                 if was_member && entry.from != self.config.me {
-                    // The existing group member was the node's previous incarnation, which ended in a view that no current member
-                    // installed.
+                    // An earlier release keeps the node's previous incarnation in its groups if it has skipped a view.
                     self.notify_group(&group, Vec::new(), vec![entry.from]);
                 }
                 self.groups.entry(group.clone()).or_default().insert(entry.from);

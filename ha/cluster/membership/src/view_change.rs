@@ -696,6 +696,8 @@ impl Membership {
             }
             let lost = install.view.left.clone();
             views.push(AcceptedView { view: install.view.id, members, lost, log_cut: install.log_cut });
+            let fresh = install.view.members.iter().filter(|m| m.standing == MemberStanding::Fresh);
+            self.fresh_in_attempts.extend(fresh.map(|m| m.id));
         }
         cx.judge.adopt_state(&install.quorum_state);
         self.persist(cx, install.view.id);

@@ -66,7 +66,8 @@ pub enum GroupEvent {
         /// The payload.
         bytes: Bytes,
     },
-    /// This incarnation of a node and all earlier ones can no longer use their resources, which may now be taken over.
+    /// This incarnation of a node and all earlier ones can no longer use their resources, which may now be taken over. The event
+    /// repeats if a fence race fences the same incarnation again.
     Fenced(NodeIncarnation),
     /// This node may act. The event is repeated for each quorate view.
     Active {

@@ -10,6 +10,8 @@ use crate::Failure;
 
 /// The name of the group.
 pub(super) const GROUP: &str = "work";
+/// Distinguishes the numbers of repeated `Fenced` events. No simulation reaches this epoch.
+const FENCED_REPETITION: u64 = 1 << 24;
 
 /// Encodes a `Fenced` event as a message number, so that the delivery check covers it. All nodes must receive the event at the same
 /// position among the messages.
@@ -47,7 +49,12 @@ impl ClusterSim {
                     &[u64::from(id.0), u64::from(member.node.0), member.epoch.0],
                 );
                 if !self.left_group.contains(&member) {
-                    let result = self.checks.check_delivery(id, fenced_event_number(&member));
+                    // A fence race may fence an incarnation again. All nodes must then receive the repetition too.
+                    let mut number = fenced_event_number(&member);
+                    while self.checks.has(id, number) {
+                        number += FENCED_REPETITION;
+                    }
+                    let result = self.checks.check_delivery(id, number);
                     self.check(result);
                 }
                 record_latest(&mut self.taken_over, member);

@@ -57,6 +57,13 @@ fn a_lost_close_and_a_lost_discard_are_not_failures() {
 }
 
 #[test]
+fn groups_stay_consistent_after_a_skipped_view_or_a_repeated_fence() {
+    for (name, seed) in [("cluster-disk", 1392), ("cluster-disk", 2486), ("cluster-fenced", 1006)] {
+        assert_eq!(run_seed(AnyScenario::by_name(name).unwrap(), seed, None, false).err(), None);
+    }
+}
+
+#[test]
 fn a_failing_seed_replays_exactly() {
     let cases = [
         ("power", AnyMutation::Target(target::Mutation::AckFlushEarly)),

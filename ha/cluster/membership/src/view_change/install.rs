@@ -14,10 +14,13 @@ impl Membership {
         self.log("[TOTEM] entering RECOVERY state");
         let Install { view, log_cut, quorum_requests, groups_sender, .. } = install;
         let standing = view.member(self.config.me).map(|m| m.standing);
-        if view.quorate && standing != Some(MemberStanding::Stale) {
+        let is_flowing = view.quorate && standing != Some(MemberStanding::Stale);
+        let mut fresh = BTreeSet::new();
+        if is_flowing {
+            fresh = std::mem::take(&mut self.fresh_in_attempts);
             self.switch_log(&view, log_cut, standing == Some(MemberStanding::Continuing));
         }
-        let departed: BTreeSet<NodeId> = self.absent_group_members(&view);
+        let departed: BTreeSet<NodeId> = &self.absent_group_members(&view) | &fresh;
         self.log("[TOTEM] entering OPERATIONAL state");
         self.phase = ViewChangePhase::Operational;
         (self.needs_new_view, self.has_link_reconnected, self.failed_rounds) = (false, false, 0);
@@ -29,9 +32,11 @@ impl Membership {
             self.has_continued_alone =
                 alone && !renewed && (self.has_continued_alone || cx.judge.outlives_fenced_peers());
         }
-        self.outputs
-            .push_back(MembershipOutput::View { view: view.clone(), position: self.delivered_position() });
-        let is_flowing = view.quorate && standing != Some(MemberStanding::Stale);
+        self.outputs.push_back(MembershipOutput::View {
+            view: view.clone(),
+            position: self.delivered_position(),
+            fresh,
+        });
         // A node that has accepted the view is responsive again.
         self.unresponsive.retain(|&node, _| view.member(node).is_none());
         self.view = Some(view);

@@ -97,7 +97,7 @@ impl Node {
                 self.fence.interrupted(fence_cx(cx));
                 self.emit_event(NodeEvent::Interrupted);
             }
-            MembershipOutput::View { view, position } => self.handle_view(cx, view, position),
+            MembershipOutput::View { view, position, fresh } => self.handle_view(cx, view, position, &fresh),
             MembershipOutput::Deliver { group, from, bytes, position } if group == FENCE_GROUP => {
                 if !self.evicted {
                     self.fence.delivered(fence_cx(cx), from, &bytes);
@@ -143,7 +143,13 @@ impl Node {
         }
     }
 
-    pub(super) fn handle_view(&mut self, cx: &mut Cx<'_>, view: View, position: u64) {
+    pub(super) fn handle_view(
+        &mut self,
+        cx: &mut Cx<'_>,
+        view: View,
+        position: u64,
+        fresh: &BTreeSet<NodeId>,
+    ) {
         self.counter_tracker.record_view(cx.now, &view);
         let lines = log_lines::view_change(&self.addresses, &self.previous_members, &view);
         lines.into_iter().for_each(|line| self.log(line));
@@ -167,6 +173,7 @@ impl Node {
             self.fence.view(fence_cx(cx), fence_view);
         }
         if quorate {
+            self.fence.record_fresh_members(fresh);
             self.groups.handle_fencing_change(&self.fence, position);
             self.emit_group_events();
         }

@@ -1,5 +1,6 @@
 //! The node's interface for the users of groups ([`crate::group`]).
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use base::{Mono, NodeId};
@@ -65,6 +66,19 @@ impl Node {
     /// Returns the groups that are in use on this node.
     pub fn groups(&self) -> impl Iterator<Item = &str> {
         self.groups.in_use()
+    }
+
+    /// Returns the nodes that may have used groups before this node could join them, and that have not been fenced since.
+    pub fn predecessors(&self) -> BTreeSet<NodeId> {
+        self.fence.predecessors()
+    }
+
+    /// Empties [`Node::predecessors`], because they have left nothing unknown running under this version of cluster.conf. Does
+    /// nothing if the cluster has a later version.
+    pub fn clear_predecessors(&mut self, config_version: u64) {
+        if config_version >= self.conf.version.max(self.arbiter.highest_version.number()) {
+            self.fence.clear_predecessors();
+        }
     }
 
     /// Returns the expiry of the lease on this node's clock, or `None` if group members may not act. No other member of the view

@@ -15,6 +15,65 @@ use plinth_ha_fence::{DeviceAction, DrillCheck, FenceOutput, FenceProof, FenceRe
 use cluster::{CONTINUING, Cluster, FRESH, conf, device};
 
 #[test]
+fn rejoined_member_awaits_fencing_even_if_another_view_precedes_its_hello() {
+    let mut c = Cluster::fully_joined(conf(3, &[&["san"]]));
+    let previous = c.at(1).live_incarnation(NodeId(3)).unwrap();
+    c.holds_broadcasts = true;
+    c.view(true, &[(1, CONTINUING), (2, CONTINUING), (3, FRESH)]);
+    c.at(1).record_fresh_members(&[NodeId(3)].into());
+    c.view(true, &[(1, CONTINUING), (2, CONTINUING), (3, CONTINUING)]);
+    assert_eq!(c.at(1).live_incarnation(NodeId(3)), None);
+    assert_eq!(c.at(1).awaiting_fence(), [(NodeId(3), previous)].into());
+    c.holds_broadcasts = false;
+    c.run_until_idle();
+    let run = c.take_run();
+    c.complete(&run, Ok(()));
+    assert!(c.at(1).awaiting_fence().is_empty() && c.at(1).live_incarnation(NodeId(3)).is_some());
+}
+
+#[test]
+fn joining_node_gets_the_state_although_the_lowest_member_has_discarded_its_own() {
+    let mut c = Cluster::new(conf(3, &[&["san"]]), &[1, 2]);
+    c.holds_broadcasts = true;
+    c.view(true, &[(1, FRESH), (2, CONTINUING)]);
+    c.at(2).record_fresh_members(&[NodeId(1)].into());
+    c.start(3);
+    c.view(true, &[(1, CONTINUING), (2, CONTINUING), (3, FRESH)]);
+    c.broadcasts.make_contiguous().sort_by_key(|(from, _)| *from != NodeId(3));
+    c.holds_broadcasts = false;
+    c.run_until_idle();
+    assert!(c.at(3).is_usable(NodeId(3)));
+}
+
+#[test]
+fn node_that_joins_a_running_cluster_knows_its_unfenced_predecessors() {
+    let mut c = Cluster::fully_joined(conf(3, &[&["san"]]));
+    assert!(c.at(3).predecessors().is_empty());
+    c.view_with_clean_leaves(true, &[(1, CONTINUING), (2, CONTINUING)], &[3]);
+    c.start(3);
+    c.view(true, &[(1, CONTINUING), (2, CONTINUING), (3, FRESH)]);
+    c.view_with_clean_leaves(true, &[(3, CONTINUING)], &[1]);
+    assert_eq!(c.at(3).predecessors(), [NodeId(1), NodeId(2)].into());
+    let run = c.take_run();
+    c.complete(&run, Ok(()));
+    assert_eq!(c.at(3).predecessors(), [NodeId(1)].into());
+}
+
+#[test]
+fn node_whose_unfencing_is_slow_has_predecessors() {
+    for (seconds, count) in [(1, 0), (12, 2)] {
+        let mut conf = conf(3, &[&["scsi"]]);
+        conf.nodes[2].unfence = vec![device("scsi action=on")];
+        let mut c = Cluster::new(conf, &[1, 2, 3]);
+        c.advance(seconds);
+        while let Some(run) = c.runs.pop() {
+            c.complete(&run, Ok(()));
+        }
+        assert_eq!(c.at(3).predecessors().len(), count);
+    }
+}
+
+#[test]
 fn failed_member_is_fenced_once_by_lowest_node() {
     let mut c = Cluster::fully_joined(conf(3, &[&["ipmi"]]));
     c.view(true, &[(1, CONTINUING), (2, CONTINUING)]);
