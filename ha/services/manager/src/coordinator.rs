@@ -15,6 +15,7 @@ use crate::extension::Extension;
 use crate::notifications::Notifier;
 use crate::plan_progress::PlanProgress;
 use crate::planner_input::{ClockReadings, NodeConditions, PlanSnapshot};
+use crate::remaining_plan::RemainingPlan;
 use crate::replicated_state::ReplicatedState;
 use crate::wire::{BATCH_BYTES_MAX, ManagerMessage};
 
@@ -29,6 +30,7 @@ const LOGGED_STEPS_MAX: usize = 64;
 pub(crate) struct Coordinator {
     /// The plan being executed, the state generation that it was made from, and its expiry.
     progress: Option<(PlanProgress, u64, Mono)>,
+    remaining: Option<RemainingPlan>,
     /// Whether the coordinator's last message is still undelivered, so that the state does not reflect it yet.
     awaits_delivery: bool,
     /// When each fence was requested.
@@ -45,6 +47,11 @@ impl Coordinator {
 
     /// Discards the plan after a change that the shared state does not reflect.
     pub fn invalidate_plan(&mut self) {
+        (self.progress, self.remaining) = (None, None);
+    }
+
+    /// Checks again which steps may start, because a notification has progressed.
+    pub fn review_plan(&mut self) {
         self.progress = None;
     }
 
@@ -52,7 +59,7 @@ impl Coordinator {
     pub fn own_message_delivered(&mut self, is_applied: bool) {
         self.awaits_delivery = false;
         if !is_applied {
-            self.progress = None;
+            self.invalidate_plan();
         }
     }
 
@@ -93,7 +100,7 @@ impl Coordinator {
     }
 
     fn next_orders(&mut self, generation: u64, version: u64) -> Option<ManagerMessage> {
-        let (progress, ..) = self.progress.as_mut()?;
+        let ((progress, ..), remaining) = self.progress.as_mut().zip(self.remaining.as_mut())?;
         let (mut orders, mut bytes) = (Vec::new(), 0);
         while bytes < BATCH_BYTES_MAX
             && let Some(order) = progress.next()
@@ -102,9 +109,13 @@ impl Coordinator {
             orders.push(order);
         }
         if !orders.is_empty() {
+            remaining.mark_ordered(
+                &orders.iter().map(|(operation, one)| Action::Agent(*operation, one.clone())).collect(),
+            );
             return Some(ManagerMessage::Orders { generation, version, orders });
         }
         let (source, target) = progress.next_migration()?;
+        remaining.mark_ordered(&[Action::Migrate(source.clone(), target)].into());
         Some(ManagerMessage::Extension(Extension::Migrate { generation, version, source, target }))
     }
 
@@ -117,8 +128,12 @@ impl Coordinator {
         at: ClockReadings,
         outbox: &mut ManagerOutbox,
     ) -> Option<ManagerMessage> {
-        let snapshot = PlanSnapshot::of(replicated, catalog, conditions, at);
+        let mut snapshot = PlanSnapshot::of(replicated, catalog, conditions, at);
         let generation = replicated.generation;
+        if let Some(remaining) = self.remaining.take() {
+            remaining.resume(&mut snapshot, catalog, generation, at.mono);
+        }
+        self.remaining = Some(RemainingPlan::new(&snapshot, generation));
         self.notifier.track_failed_nodes(replicated, catalog);
         if let Some(&node) = snapshot.vacant.first() {
             return Some(ManagerMessage::Vacant { generation, node });

@@ -37,6 +37,7 @@ mod persisted;
 mod plan_progress;
 mod planner_input;
 mod problems;
+mod remaining_plan;
 mod replicated_state;
 mod state_machine;
 mod state_transfer;

@@ -208,10 +208,11 @@ impl Notifier {
                 };
                 let planned: CloneSteps =
                     snapshot.plan.steps.iter().filter_map(|step| own_step(&step.action)).collect();
-                let next_phase = ready.iter().find_map(own_step).map(|(operation, _)| operation);
-                self.end_phase(&view, &planned)
+                let ready: Vec<Operation> =
+                    ready.iter().filter_map(own_step).map(|(operation, _)| operation).collect();
+                self.end_phase(&view, &planned, &ready)
                     .or_else(|| self.report_fenced_instances(&view))
-                    .or_else(|| self.begin_phase(&view, planned, next_phase))
+                    .or_else(|| self.begin_phase(&view, planned, ready.first().copied()))
             },
         )
     }
@@ -223,13 +224,22 @@ impl Notifier {
             || self.transitions.get(&instance.resource).is_some_and(|one| one.announced == Some(*operation))
     }
 
-    /// Ends the announced phase if `planned` has no more steps of it, or does not continue the transition.
-    fn end_phase(&mut self, view: &CloneView, planned: &CloneSteps) -> Option<Notification> {
+    /// Ends the announced phase if `planned` has no more steps of it, or does not continue the transition. It also ends if
+    /// only other operations are `ready`, because its remaining steps may be waiting for those.
+    fn end_phase(
+        &mut self,
+        view: &CloneView,
+        planned: &CloneSteps,
+        ready: &[Operation],
+    ) -> Option<Notification> {
         let transition = self.transitions.get_mut(view.resource)?;
         let phase = transition.announced?;
         let continues = planned.is_subset(&transition.remaining)
             && transition.remaining.difference(planned).all(|(of, _)| *of == phase);
-        if continues && planned.iter().any(|(of, _)| *of == phase) {
+        if continues
+            && (ready.is_empty() || ready.contains(&phase))
+            && planned.iter().any(|(of, _)| *of == phase)
+        {
             return None;
         }
         transition.announced = None;

@@ -45,6 +45,18 @@ impl NodeConditions {
         std::mem::replace(&mut self.0, new) != self.0
     }
 
+    /// Restarts the timer of a lost node, which may rejoin so quickly that its condition never appears to change.
+    pub fn reset(&mut self, node: NodeId) {
+        if matches!(self.0.get(&node), Some((NodeCondition::Member, _))) {
+            self.0.remove(&node);
+        }
+    }
+
+    /// Expires the timer of a node that has left the group, and is about to leave the cluster.
+    pub fn stop_awaiting(&mut self, node: NodeId) {
+        self.0.entry(node).and_modify(|(_, since)| *since = Mono::ZERO);
+    }
+
     pub fn is_powered_off(&self, node: NodeId) -> bool {
         matches!(self.0.get(&node), Some((NodeCondition::PoweredOff, _)))
     }

@@ -115,6 +115,13 @@ impl ReplicatedState {
         self.members.iter().find(|member| member.node == node)
     }
 
+    pub fn detached_nodes(&self) -> impl Iterator<Item = NodeId> {
+        self.absent
+            .iter()
+            .filter(|(_, absence)| matches!(absence, Absence::Detached { .. }))
+            .map(|(node, _)| *node)
+    }
+
     pub fn has_running_instances(&self, node: NodeId) -> bool {
         self.state.running.keys().any(|instance| instance.node == node)
     }

@@ -86,6 +86,7 @@ pub struct Manager {
     join_state: JoinState,
     /// The nodes that failed before this node first received the replicated state. `None` once this node has received it.
     lost_before_join: Option<BTreeSet<NodeId>>,
+    predecessors: BTreeSet<NodeId>,
     shutdown_state: ShutdownState,
     /// `None` while the node is active, or else the end of the grace period.
     inactive_grace_end: Option<Mono>,
@@ -121,6 +122,7 @@ impl Manager {
             persisted_settings: settings,
             join_state: JoinState::NotJoined,
             lost_before_join: Some(BTreeSet::new()),
+            predecessors: BTreeSet::new(),
             shutdown_state: ShutdownState::Serving,
             inactive_grace_end: Some(now.mono + START_GRACE.max(grace)),
             clock: None,
@@ -163,6 +165,16 @@ impl Manager {
             self.coordinator.invalidate_plan();
         }
         has_changed
+    }
+
+    /// Sets [`ha_node::Node::predecessors`]. The caller must do this whenever it updates the node conditions.
+    pub fn set_predecessors(&mut self, nodes: BTreeSet<NodeId>) {
+        self.predecessors = nodes;
+    }
+
+    /// Returns the configuration version if this node has the replicated state, so that its persisted settings list the detached nodes.
+    pub fn version_with_known_absences(&self) -> Option<u64> {
+        matches!(self.join_state, JoinState::Joined(_)).then_some(self.catalog.version)
     }
 
     /// Reports an agent's result. `is_overloaded` means that the host is so overloaded that anything may time out.
@@ -257,6 +269,9 @@ impl Manager {
             .iter()
             .map(|incarnation| incarnation.node)
             .filter(|node| !members.all.contains(node));
+        lost.clone()
+            .filter(|node| members.left.contains(node))
+            .for_each(|node| self.node_conditions.reset(node));
         self.lost_before_join.iter_mut().for_each(|nodes| nodes.extend(lost.clone()));
         match &mut self.join_state {
             JoinState::Joined(replicated) => {
@@ -353,6 +368,7 @@ impl Manager {
                 }
                 self.request_reprobe(change);
             }
+            ManagerMessage::Departed { .. } if is_applied => self.node_conditions.stop_awaiting(from),
             ManagerMessage::Leaving if is_applied => {
                 self.log_line(Level::Info, format!("Member {} shutting down", self.catalog.node_name(from)));
             }
@@ -379,20 +395,50 @@ impl Manager {
 
     fn complete_group_join(&mut self, now: TimeAndLease, replicated: ReplicatedState, is_new_group: bool) {
         self.clock = Some((replicated.state.now_ms, now.mono));
+        let members: Vec<NodeId> = replicated.members.iter().map(|member| member.node).collect();
         (self.join_state, self.probed) = (JoinState::Joined(Box::new(replicated)), None);
         // Messages that were queued before the node had the state are obsolete.
         self.outbox.messages.retain(|message| matches!(message, ManagerMessage::NoState { .. }));
-        self.outbox.broadcast(ManagerMessage::Hello(self.persisted_settings.clone()));
-        // The replicated state was lost with the failed nodes. Any other absent node may have detached with its services running. Such
-        // a node left voluntarily, so it is never fenced.
-        if let Some(lost) = self.lost_before_join.take().filter(|lost| is_new_group && !lost.is_empty()) {
-            let others = self.catalog.rm.hosts.iter().map(|host| host.id).filter(|id| !lost.contains(id));
-            self.outbox.broadcast(ManagerMessage::MaybeDetached(others.collect()));
+        let lost = self.lost_before_join.take().unwrap_or_default();
+        // The state was lost if its last holder failed, or left as this node joined. Any other node may then have detached with its
+        // services running. Such a node left voluntarily, so it is never fenced.
+        let may_be_detached = |id: &NodeId| {
+            is_new_group
+                && !members.contains(id)
+                && !lost.contains(id)
+                && (!lost.is_empty()
+                    || self.predecessors.contains(id)
+                    || self.persisted_settings.detached.contains(id))
+        };
+        let unknown: Vec<NodeId> =
+            self.catalog.rm.hosts.iter().map(|host| host.id).filter(may_be_detached).collect();
+        if !unknown.is_empty() {
+            self.outbox.broadcast(ManagerMessage::MaybeDetached(unknown));
         }
+        self.outbox.broadcast(ManagerMessage::Hello(self.persisted_settings.clone()));
         self.worker.report(&mut self.outbox);
         self.outbox.messages.extend(
             matches!(self.shutdown_state, ShutdownState::HandingOver(_)).then_some(ManagerMessage::Leaving),
         );
+    }
+
+    /// Persists the group's settings if they are newer, and the nodes that may be detached. Those nodes do not raise the serial, because
+    /// this node's settings may be older than theirs.
+    fn persist_settings(&mut self) {
+        let JoinState::Joined(replicated) = &self.join_state else { return };
+        let persisted = &mut self.persisted_settings;
+        let mut detached = &replicated.settings.detached | &replicated.detached_nodes().collect();
+        // Until this node has reported, the group may not have received its list.
+        if !replicated.member(self.me).is_some_and(|me| me.has_reported) {
+            detached.extend(&persisted.detached);
+        }
+        if replicated.settings.serial > persisted.serial {
+            *persisted = replicated.settings.clone();
+        } else if detached == persisted.detached {
+            return;
+        }
+        persisted.detached = detached;
+        self.outbox.actions.push(ManagerAction::PersistSettings(persisted.clone()));
     }
 
     fn clock_readings(&self, now: TimeAndLease) -> ClockReadings {
@@ -422,12 +468,7 @@ impl Manager {
             return Vec::new();
         }
         self.deadline = Mono::NEVER;
-        if let JoinState::Joined(replicated) = &self.join_state
-            && replicated.settings.serial > self.persisted_settings.serial
-        {
-            self.persisted_settings = replicated.settings.clone();
-            self.outbox.actions.push(ManagerAction::PersistSettings(self.persisted_settings.clone()));
-        }
+        self.persist_settings();
         self.process_finished_orders(now);
         let reason = self.local_stop_reason(now);
         self.review_migrations(now, reason);
@@ -583,9 +624,11 @@ impl Manager {
         }
         let detaches = !runs_nothing || self.shutdown_state == ShutdownState::Detaching;
         if let JoinState::Joined(replicated) = &self.join_state
-            && (detaches || !replicated.settings.detached.is_empty())
+            && (detaches
+                || !replicated.settings.detached.is_empty()
+                || replicated.coordinator() == Some(self.me))
         {
-            // Wait until a newly joined node has the state, because it may become the only node that knows about detached nodes.
+            // Wait until a newly joined node has the state, because it may become the only node that knows which nodes are detached.
             if let Some(until) = self.node_conditions.join_deadline(replicated, now.mono).filter(|_| {
                 !matches!(self.shutdown_state, ShutdownState::ShuttingDown | ShutdownState::Abandoning)
             }) {

@@ -90,6 +90,11 @@ fn downward_operations(role: Role) -> &'static [Operation] {
     if role == Role::Promoted { &[Demote] } else { &[Stop] }
 }
 
+/// Whether the action's instance has failed. With `on-fail="ignore"` that is not a fault, but its node still refuses to migrate it.
+fn has_ignored_failure(facts: &PlacementFacts, action: &Action) -> bool {
+    action.instance().and_then(|one| facts.state.running.get(one)).is_some_and(|run| run.failed.is_some())
+}
+
 impl Graph<'_> {
     fn add(&mut self, action: Action, after: Vec<usize>) -> usize {
         self.steps.push(Step { action, after });
@@ -296,6 +301,7 @@ impl Graph<'_> {
                 (&decision.now[resource][..], &decision.next[resource][..], &stops[..], &starts[..])
                 && facts.state.can_migrate
                 && source.fault.is_none()
+                && !has_ignored_failure(facts, &self.steps[*stop].action)
                 && source.node != target.node
                 && !self.has_failed_dependency(decision, resource, source.node)
             {

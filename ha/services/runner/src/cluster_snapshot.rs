@@ -1,6 +1,6 @@
 //! The information about the cluster and the host that the manager needs in addition to its group's events.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use base::NodeId;
@@ -23,6 +23,8 @@ pub(crate) struct ClusterSnapshot {
     pub text: Option<String>,
     pub is_quorate: bool,
     pub node_conditions: BTreeMap<NodeId, NodeCondition>,
+    /// [`ha_node::Node::predecessors`].
+    pub predecessors: BTreeSet<NodeId>,
     /// Nodes that were fenced without having joined, each with its fence agents. A node is powered off if all of those agents are
     /// power switches.
     pub fenced_at_startup: Vec<(NodeId, Vec<String>)>,
@@ -57,10 +59,20 @@ impl ClusterSnapshot {
                 text: (version != known_version).then(|| node.text().to_owned()),
                 is_quorate: cluster.quorum.quorate,
                 node_conditions,
+                predecessors: node.predecessors(),
                 fenced_at_startup,
             }
         };
         engine.call(CLUSTER_QUERY_TIMEOUT, query).ok()
+    }
+}
+
+/// Calls [`ha_node::Node::clear_predecessors`]. If that fails, the next manager only waits for more nodes than it has to.
+pub(crate) fn clear_predecessors(engine: &Engine, config_version: u64) {
+    if let Err(e) =
+        engine.call(CLUSTER_QUERY_TIMEOUT, move |node, _, _| node.clear_predecessors(config_version))
+    {
+        tracing::debug!(error = %e, "cannot clear the list of earlier cluster members");
     }
 }
 

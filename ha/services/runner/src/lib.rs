@@ -113,6 +113,8 @@ impl Runner {
 
     fn run_main_loop(&self) {
         let (mut seen_engine, mut seen_version) = (Weak::new(), 0);
+        // Whether `seen_version` defines no services. After a syntax error, other nodes may still run those of an earlier version.
+        let mut is_valid_without_services = false;
         while !lock(&self.state).is_shutting_down {
             let accepts_services = lock(&self.state).pending_leaves == 0;
             let engine = (self.cluster)().filter(|_| accepts_services);
@@ -122,12 +124,23 @@ impl Runner {
                 (seen_engine, seen_version) = (current, 0);
             }
             let snapshot = engine.as_ref().and_then(|engine| ClusterSnapshot::of(engine, seen_version));
+            if let Some((engine, snapshot)) = engine.as_ref().zip(snapshot.as_ref())
+                && is_valid_without_services
+                && !snapshot.predecessors.is_empty()
+            {
+                cluster_snapshot::clear_predecessors(engine, seen_version);
+            }
             let mut pause = IDLE_POLL_INTERVAL;
             if let Some((engine, snapshot)) =
                 engine.zip(snapshot).filter(|(_, snapshot)| snapshot.text.is_some())
             {
                 let version = snapshot.version;
-                let result = self.serve(engine, &snapshot);
+                let catalog = Catalog::read(snapshot.text.as_deref().unwrap_or_default());
+                let is_valid = catalog.as_ref().is_ok_and(|catalog| catalog.config_error().is_none());
+                let result = catalog
+                    .map_err(SessionStartError::from)
+                    .and_then(|catalog| self.serve(&engine, &snapshot, catalog));
+                is_valid_without_services = is_valid && matches!(result, Ok(false));
                 seen_version = if matches!(result, Ok(false)) { version } else { 0 };
                 let mut state = lock(&self.state);
                 let problem = result.as_ref().err().map(ToString::to_string);
@@ -150,9 +163,15 @@ impl Runner {
     }
 
     /// Runs the manager until the node leaves the group. Returns false if it has no reason to join.
-    fn serve(&self, engine: Arc<Engine>, snapshot: &ClusterSnapshot) -> Result<bool, SessionStartError> {
-        let catalog = Catalog::read(snapshot.text.as_deref().unwrap_or_default())?;
-        let Some(session) = Session::start(self, engine, snapshot.me, catalog)? else { return Ok(false) };
+    fn serve(
+        &self,
+        engine: &Arc<Engine>,
+        snapshot: &ClusterSnapshot,
+        catalog: Catalog,
+    ) -> Result<bool, SessionStartError> {
+        let Some(session) = Session::start(self, Arc::clone(engine), snapshot.me, catalog)? else {
+            return Ok(false);
+        };
         let mut state = lock(&self.state);
         (state.session, state.problem) = (Some(Arc::clone(&session.shared)), None);
         if state.is_shutting_down || state.pending_leaves > 0 {
@@ -160,7 +179,10 @@ impl Runner {
         }
         drop(state);
         self.record_config_version(snapshot.version);
+        let shared = Arc::clone(&session.shared);
         session.run();
+        let known_version = shared.inner().manager.version_with_known_absences();
+        known_version.into_iter().for_each(|version| cluster_snapshot::clear_predecessors(engine, version));
         Ok(true)
     }
 

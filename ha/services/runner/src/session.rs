@@ -371,6 +371,7 @@ impl<'a> Session<'a> {
             .inspect_err(|reason| tracing::error!(error = %reason, "cannot parse the cluster's cluster.conf"))
             .unwrap_or_default();
         let mut inner = self.shared.inner();
+        inner.manager.set_predecessors(snapshot.predecessors);
         inner.needs_poll |=
             inner.manager.update_node_conditions(self.shared.now(), &snapshot.node_conditions)
                 || catalog.is_some();

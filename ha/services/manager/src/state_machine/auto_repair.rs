@@ -9,7 +9,6 @@ use ha_services::{Failure, Severity};
 
 use super::{JoinState, Manager};
 use crate::event::Level;
-use crate::replicated_state::Absence;
 use crate::wire::{AdminChange, InstanceKey, ManagerMessage, NO_TICKET};
 
 /// The maximum number of automatic cleanups of one resource between successful starts on this node.
@@ -80,12 +79,8 @@ impl Manager {
     /// Releases the detached nodes that fencing has powered off. They run nothing, so their services can be taken over.
     pub(super) fn release_powered_off(&mut self) {
         let JoinState::Joined(replicated) = &self.join_state else { return };
-        let detached =
-            replicated.absent.iter().filter(|(_, absence)| matches!(absence, Absence::Detached { .. }));
-        let powered_off: BTreeSet<NodeId> = detached
-            .map(|(node, _)| *node)
-            .filter(|node| self.node_conditions.is_powered_off(*node))
-            .collect();
+        let powered_off: BTreeSet<NodeId> =
+            replicated.detached_nodes().filter(|node| self.node_conditions.is_powered_off(*node)).collect();
         let sent = std::mem::replace(&mut self.auto_repair.released, powered_off.clone());
         for &node in powered_off.difference(&sent) {
             let name = self.catalog.node_name(node);

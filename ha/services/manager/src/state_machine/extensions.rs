@@ -39,7 +39,8 @@ impl Manager {
         }
         match extension {
             _ if !is_applied => {}
-            Extension::Attributes(_) | Extension::Notified(_) => self.coordinator.invalidate_plan(),
+            Extension::Attributes(_) => self.coordinator.invalidate_plan(),
+            Extension::Notified(_) => self.coordinator.review_plan(),
             Extension::ApplyAttribute(name) => {
                 self.attribute_work.delays.remove(name);
                 self.coordinator.invalidate_plan();

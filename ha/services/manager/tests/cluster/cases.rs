@@ -7,6 +7,7 @@ use ha_kit::services::{ServiceMix, cluster};
 use plinth_ha_manager::agent::OcfCode;
 use plinth_ha_manager::api::{AdminRefusal, AdminRequest, NodeState, ServiceState};
 
+use crate::group::MemberState;
 use crate::world::{SimEvent, World, ms};
 
 pub const MINUTE: Duration = Duration::from_secs(60);
@@ -81,6 +82,43 @@ fn detached_node_keeps_services_until_admin_releases_it() {
     world.power_off(0);
     world.run_request(1, &AdminRequest::Release { node: "n1".into() }).unwrap();
     assert_eq!(world.nodes_running(SCRIPT), [2]);
+}
+
+/// Returns a cluster that n2 has joined just as n1 detached. n1 has handled `request` before that, while n2 was down.
+fn joined_during_detach(request: &AdminRequest) -> World {
+    let mut world = start(2, WEB);
+    world.startup_fencing = false;
+    world.begin_shutdown(1, false);
+    world.run_for(MINUTE);
+    world.run_request(0, request).unwrap();
+    world.begin_shutdown(0, true);
+    world.run_for(ms(100));
+    // The daemon has left the group, but not yet the cluster.
+    world.hosts[0].member_state = MemberState::Outside;
+    world.boot(1);
+    world.hosts[0].member_state = MemberState::Offline;
+    world.run_for(MINUTE);
+    world
+}
+
+#[test]
+fn releasing_a_node_that_may_be_detached_keeps_its_later_settings() {
+    let mut world = joined_during_detach(&AdminRequest::Disable { service: "web".into() });
+    world.run_request(1, &AdminRequest::Release { node: "n1".into() }).unwrap();
+    world.boot_and_settle(0);
+    assert_eq!(world.status(1).services[0].state, ServiceState::Disabled);
+}
+
+#[test]
+fn node_that_joins_as_the_last_member_detaches_does_not_start_its_services() {
+    let mut world = joined_during_detach(&AdminRequest::Unlock);
+    assert_eq!((world.nodes_running(SCRIPT), world.status(1).nodes[0].state), (vec![1], NodeState::Detached));
+    world.begin_shutdown(1, false);
+    world.run_for(MINUTE);
+    world.boot(1);
+    world.run_for(MINUTE);
+    world.boot_and_settle(0);
+    assert_eq!((world.nodes_running(SCRIPT), world.count("begins")), (vec![1], 2));
 }
 
 #[test]

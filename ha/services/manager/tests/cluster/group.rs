@@ -128,10 +128,13 @@ impl World {
         if matches!(self.hosts[node].member_state, MemberState::In | MemberState::Outside) {
             self.declare_dead(node);
         }
-        if self.startup_fencing
-            && self.nodes_in_state(MemberState::In).is_empty()
-            && self.nodes_in_state(MemberState::Outside).is_empty()
-        {
+        let is_first = self.nodes_in_state(MemberState::In).is_empty()
+            && self.nodes_in_state(MemberState::Outside).is_empty();
+        let is_late = !is_first && self.group.sequence > 0;
+        let was_active =
+            |other: &usize| is_late && *other != node && !self.group.fenced_at_start.contains(other);
+        self.hosts[node].predecessors = (0..self.hosts.len()).filter(was_active).map(id).collect();
+        if self.startup_fencing && is_first {
             for other in self.nodes_in_state(MemberState::Offline).into_iter().filter(|&other| other != node)
             {
                 self.hosts[other].actual.clear();
@@ -237,6 +240,7 @@ impl World {
     pub fn complete_fence(&mut self, node: usize) {
         if self.hosts[node].member_state == MemberState::Victim {
             self.log_event(node, "is powered off");
+            self.hosts.iter_mut().for_each(|host| _ = host.predecessors.remove(&id(node)));
             self.power_off(node);
             self.hosts[node].member_state = MemberState::Offline;
             self.notify_each(&GroupEvent::Fenced(incarnation_of(node)));

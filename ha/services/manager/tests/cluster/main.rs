@@ -26,12 +26,16 @@ use crate::world::{Mutation, World};
 
 #[test]
 fn services_survive_crashes_partitions_pauses_and_bad_agents() {
-    each_seed_and(200, &[1928, 6786, 7549, 8309, 9820], |seed| World::random(seed, None).run_scenario());
+    each_seed_and(200, &[1928, 6430, 6786, 7549, 8309, 9016, 9820], |seed| {
+        World::random(seed, None).run_scenario();
+    });
 }
 
 #[test]
 fn services_with_rules_notifications_and_migrations_survive_the_same_faults() {
-    each_seed_and(16, &[], |seed| World::generated(seed, None, random_extended).run_scenario());
+    each_seed_and(16, &[1017, 2058, 4762, 7181, 9685], |seed| {
+        World::generated(seed, None, random_extended).run_scenario();
+    });
 }
 
 #[test]

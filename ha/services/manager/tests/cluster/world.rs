@@ -1,6 +1,6 @@
 //! The simulation: hosts, their daemons, and the event loop.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use base::random::SeededRandom;
@@ -73,6 +73,8 @@ pub struct SimHost {
     /// Since when the host has been unreachable.
     pub unreachable_since: Option<Mono>,
     pub actual: BTreeMap<InstanceName, ActualResource>,
+    /// The nodes that were active before this one joined, and have not been fenced since.
+    pub predecessors: BTreeSet<NodeId>,
     pub ledger: Ledger,
     pub settings: AdminSettings,
     /// The offset of the host's wall clock.
@@ -255,7 +257,9 @@ impl World {
 
     pub fn poll_node(&mut self, node: usize) {
         let (now, conditions) = (self.now(node), self.node_conditions());
+        let predecessors = self.hosts[node].predecessors.clone();
         let Some(manager) = self.manager(node) else { return };
+        manager.set_predecessors(predecessors);
         manager.update_node_conditions(now, &conditions);
         for action in manager.poll(now) {
             self.execute_action(node, action);
