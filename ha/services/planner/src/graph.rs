@@ -303,6 +303,7 @@ impl Graph<'_> {
                 && source.fault.is_none()
                 && !has_ignored_failure(facts, &self.steps[*stop].action)
                 && source.node != target.node
+                && source.number == target.number
                 && !self.has_failed_dependency(decision, resource, source.node)
             {
                 merge_into_migration(&mut self.steps, *stop, *start);

@@ -33,7 +33,7 @@ fn services_survive_crashes_partitions_pauses_and_bad_agents() {
 
 #[test]
 fn services_with_rules_notifications_and_migrations_survive_the_same_faults() {
-    each_seed_and(16, &[1017, 2058, 4762, 7181, 9685], |seed| {
+    each_seed_and(16, &[1017, 2058, 4510, 4762, 7181, 9685], |seed| {
         World::generated(seed, None, random_extended).run_scenario();
     });
 }
