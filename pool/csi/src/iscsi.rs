@@ -190,14 +190,16 @@ impl Initiator {
 
     /// Finds a disk by its links. After a volume has moved to another LUN, its WWN leads to the old disk until that one is idle.
     fn linked_disk(&self, address: &LunAddress) -> Option<Disk> {
-        let disk = Disk::at(&self.root.join(format!("/dev/disk/by-id/wwn-0x{}", address.wwn))).ok()?;
+        let by_id = || Disk::at(&self.root.join(format!("/dev/disk/by-id/wwn-0x{}", address.wwn))).ok();
+        let disk = by_id()?;
         let suffix = format!("-lun-{}", address.lun);
         let entries = fs::read_dir(self.root.join("/dev/disk/by-path")).into_iter().flatten().flatten();
         let mut links = Vec::from_iter(entries.map(|entry| entry.path()));
         links.retain(|link| Disk::at(link).is_ok_and(|found| found == disk));
         // A disk has no by-path link if the LUN's previous disk still had that name.
-        (links.is_empty() || links.iter().any(|link| link.to_string_lossy().ends_with(&suffix)))
-            .then_some(disk)
+        let is_lun = links.is_empty() || links.iter().any(|link| link.to_string_lossy().ends_with(&suffix));
+        // It also has none if it was removed during this search. Its by-id link is removed first.
+        by_id().filter(|current| is_lun && *current == disk)
     }
 
     /// Finds a volume's disk. For the kernel's disks, udev's links are not used, because they can outlive a mapping.
