@@ -399,12 +399,6 @@ impl Manager {
         (self.join_state, self.probed) = (JoinState::Joined(Box::new(replicated)), None);
         // Messages that were queued before the node had the state are obsolete.
         self.outbox.messages.retain(|message| matches!(message, ManagerMessage::NoState { .. }));
-        if self.catalog.config_error.is_none() {
-            // A node that was removed from the cluster can neither return nor be released.
-            self.persisted_settings
-                .detached
-                .retain(|&id| self.catalog.rm.hosts.iter().any(|host| host.id == id));
-        }
         let lost = self.lost_before_join.take().unwrap_or_default();
         // The state was lost if its last holder failed, or left as this node joined. Any other node may then have detached with its
         // services running. Such a node left voluntarily, so it is never fenced.

@@ -122,21 +122,6 @@ fn node_that_joins_as_the_last_member_detaches_does_not_start_its_services() {
 }
 
 #[test]
-fn removed_node_does_not_count_as_detached_after_a_restart() {
-    let mut world = start(3, WEB);
-    world.startup_fencing = false;
-    world.run_request(0, &AdminRequest::Move { service: "web".into(), node: Some("n3".into()) }).unwrap();
-    for node in [2, 1, 0] {
-        world.begin_shutdown(node, node == 2);
-        world.run_for(MINUTE);
-    }
-    world.power_off(2);
-    world.configure(&text(2, WEB));
-    world.boot_and_settle(0);
-    assert_eq!(world.nodes_running(SCRIPT), [1]);
-}
-
-#[test]
 fn slow_start_does_not_block_failover_of_other_services() {
     let slow = r#"<service name="db" autostart="0"><script name="d" file="/d"/></service>"#;
     let mut world = start(3, &[WEB, slow].concat());
