@@ -40,6 +40,9 @@ pub(crate) enum PeerConsultation {
     ConnectionNotStarted,
 }
 
+pub const WRITE_ACKS_ADVICE: &str = "a primary needs its own up-to-date disk, because a DRBD 8.3 peer reports write errors only under \
+    protocol C; to write without one, set `protocol C;` on both nodes or upgrade the peer";
+
 impl ReplicationEngine {
     pub fn add_waiter(
         &mut self,
@@ -158,6 +161,13 @@ impl ReplicationEngine {
                 let mut reply = state_refused(minor, refusal).to_reply();
                 if refusal == StateChangeReply::NO_UP_TO_DATE_DISK {
                     reply.stderr.extend(self.describe_missing_newer_disk(minor).map(|advice| advice + "\n"));
+                    if self
+                        .resources
+                        .get(key as usize)
+                        .is_some_and(|r| r.state_machine.peer_lacks_write_acks())
+                    {
+                        reply.stderr.extend([WRITE_ACKS_ADVICE, "\n"]);
+                    }
                 }
                 DeferredReply::Done(reply)
             }

@@ -688,7 +688,7 @@ impl ReplicationEngine {
         let now = self.now;
         if let Some(link) = self.established_link_mut(key).filter(|link| link.ping_sent_at.is_none()) {
             link.ping_sent_at = Some(now);
-            self.send_meta_packet(key, 0, &MetaPacket::Ping);
+            self.with_state_machine(key, |machine, _| machine.ping());
             self.next_deadline = now;
         }
     }

@@ -6,6 +6,7 @@ use replicator_peer::VolumeEvent;
 use replicator_peer::sync_decision::{ResyncDirection, SyncDecision, SyncVerdict};
 use replicator_wire::{ConnectionState, DiskState, ReplicaState};
 
+use crate::admin_actions::WRITE_ACKS_ADVICE;
 use crate::admin_actions::{AwaitedResult, final_reply};
 use crate::cluster::ReplicaEvent;
 use crate::engine::ReplicationEngine;
@@ -168,6 +169,7 @@ impl ReplicationEngine {
                 retry_in_seconds = retry_delay.as_secs(),
                 "resync failed: the peer cannot read some blocks; retrying"
             ),
+            VolumeEvent::WriteAcksUnsupported => tracing::error!(minor, "{WRITE_ACKS_ADVICE}"),
             VolumeEvent::Differs { sectors } => {
                 let (start, size) = (sectors.start, sectors.end - sectors.start);
                 tracing::warn!("block drbd{minor}: Out of sync: start={start}, size={size} (sectors)");

@@ -328,6 +328,8 @@ pub enum VolumeEvent {
         /// The delay before they are retried, or `None` if the resync has ended.
         retry_delay: Option<Duration>,
     },
+    /// A write or a state change was refused because it relies on the peer's disk, and the peer cannot acknowledge writes.
+    WriteAcksUnsupported,
     /// A verify found that sectors differ.
     Differs {
         /// The differing sectors.

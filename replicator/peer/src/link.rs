@@ -1,8 +1,9 @@
 //! The connection state that all volumes of a resource share.
 
 use base::Mono;
+use replicator_wire::{DpFlags, MetaPacket, Protocol};
 
-use crate::api::ConnectionParameters;
+use crate::api::{ConnectionParameters, EngineAction};
 use crate::epochs::{ReceivedEpochs, SentEpochs};
 
 /// The negotiated parameters and write epochs of an established connection.
@@ -17,11 +18,36 @@ pub(crate) struct LinkState {
     pub last_progress_at: Option<Mono>,
     /// A disconnect has been agreed or requested.
     pub is_disconnecting: bool,
+    /// A ping has no identifier, so replies are matched by counting them.
+    pub unanswered_pings: u32,
+    /// A write has failed because the peer cannot acknowledge it.
+    pub has_refused_write: bool,
 }
 
 impl LinkState {
     pub fn new(parameters: ConnectionParameters) -> LinkState {
         let (sent, received) = (SentEpochs::default(), ReceivedEpochs::default());
-        LinkState { parameters, sent, received, flushes: 0, last_progress_at: None, is_disconnecting: false }
+        LinkState {
+            parameters,
+            sent,
+            received,
+            flushes: 0,
+            last_progress_at: None,
+            is_disconnecting: false,
+            unanswered_pings: 0,
+            has_refused_write: false,
+        }
+    }
+
+    /// Whether the peer cannot be asked for the result of a write.
+    pub fn lacks_write_acks(&self) -> bool {
+        self.parameters.protocol != Protocol::C
+            && DpFlags::SEND_WRITE_ACK.supported_in_version(self.parameters.dialect.version) == DpFlags::NONE
+    }
+
+    /// Counts a ping, and returns the action that sends it.
+    pub fn ping(&mut self) -> EngineAction {
+        self.unanswered_pings = self.unanswered_pings.saturating_add(1);
+        EngineAction::Meta { volume: 0, packet: MetaPacket::Ping }
     }
 }

@@ -532,6 +532,22 @@ impl ReplicatedResource {
         self.flush_and_ack_epochs(cx);
     }
 
+    /// Whether the peer cannot report write errors, so that a primary needs an up-to-date disk of its own.
+    pub fn peer_lacks_write_acks(&self) -> bool {
+        self.link.as_ref().is_some_and(LinkState::lacks_write_acks)
+    }
+
+    /// Pings the peer. The engine must not send pings itself, because the state machine counts the replies.
+    pub fn ping(&mut self) {
+        self.actions.extend(self.link.as_mut().map(LinkState::ping));
+    }
+
+    fn handle_ping_ack(&mut self, cx: &mut CallContext<'_>) {
+        let Some(link) = &mut self.link else { return };
+        link.unanswered_pings = link.unanswered_pings.saturating_sub(1);
+        self.each_volume(cx, ReplicatedVolume::handle_ping_ack);
+    }
+
     /// Handles a packet from the meta socket.
     pub fn handle_meta_packet(&mut self, cx: &mut CallContext<'_>, volume: u16, packet: &MetaPacket) {
         if self.link.is_none() {
@@ -542,7 +558,7 @@ impl ReplicatedResource {
         }
         match packet {
             MetaPacket::BarrierAck(ack) => return self.epoch_acked(cx, *ack),
-            MetaPacket::PingAck => return self.each_volume(cx, ReplicatedVolume::handle_ping_ack),
+            MetaPacket::PingAck => return self.handle_ping_ack(cx),
             MetaPacket::ConnStChgReply(reply) => return self.handle_disconnect_reply(*reply),
             MetaPacket::StateChgReply(reply) if self.awaits_disconnect_reply() => {
                 return self.handle_disconnect_reply(*reply);

@@ -19,12 +19,15 @@ use crate::link::LinkState;
 impl ReplicatedVolume {
     /// Whether a write must wait for the link. If the peer's version lacks OUT_OF_SYNC, writes wait during the bitmap exchange,
     /// because the peer would not learn which blocks they changed. Under protocol A, writes also wait while too much data is
-    /// unacknowledged. Protocols B and C need no such limit, because each write waits for the peer.
+    /// unacknowledged. Protocols B and C need no such limit, because each write waits for the peer. With DRBD 8.3, writes also wait
+    /// at the end of a resync; see write_acks.rs.
     pub(super) fn must_delay_write(&self, env: &VolumeContext<'_, '_>) -> bool {
         let supports_out_of_sync = |link: &LinkState| link.parameters.dialect.has_out_of_sync();
         let reports_blocks = self.state.connection == Conn::WFBitMapS
             || self.state.connection == Conn::StartingSyncS && super::sizes::is_plinth_peer(env);
-        if reports_blocks && !env.link.as_ref().is_none_or(supports_out_of_sync) {
+        if reports_blocks && !env.link.as_ref().is_none_or(supports_out_of_sync)
+            || self.must_wait_for_resync_end(env)
+        {
             return true;
         }
         // With pull-ahead, the node goes Ahead before it reaches this limit.

@@ -1,7 +1,7 @@
 //! Application flushes, which make all completed writes durable on both nodes.
 //!
 //! An initiator may write through one primary and flush through the other. A peer flushes its whole disk for a barrier, but only if the
-//! epoch has a write. The flush therefore adds an empty write, which DRBD and all releases accept.
+//! epoch has a write. The flush therefore adds an empty write, which all releases accept, as does DRBD from 8.3.14 and 8.4.2.
 
 use block::{IoError, IoErrorKind, Request};
 use replicator_wire::packet::DataHead;
@@ -33,6 +33,8 @@ pub(super) struct ApplicationFlush {
     /// The protocol lets the flush complete without the peer, provided that the local disk stays up to date.
     skips_peer: bool,
     peer_failure: Option<PeerFailure>,
+    /// The peer may have received the flush as a resync source, whose disk can stay up to date after an error.
+    overlaps_resync: bool,
     /// The number of the peer's writes that the flush covers here.
     peer_writes: u64,
     /// `epoch` covers all of those on the peer's disk too. On a primary, some may still have been in flight.
@@ -54,9 +56,9 @@ impl ApplicationFlush {
 
 impl ReplicatedVolume {
     pub(super) fn new_flush(&mut self, env: &mut VolumeContext<'_, '_>, request: Request) {
-        // Protocols A and B wait for the peer's disk only if it has the only valid copy.
-        let skips_peer =
-            self.has_data() && env.link.as_ref().is_some_and(|link| link.parameters.protocol != Protocol::C);
+        // Protocols A and B wait for the peer's disk only if the peer may consider it the only valid copy.
+        let skips_peer = !self.relies_on_peer_disk()
+            && env.link.as_ref().is_some_and(|link| link.parameters.protocol != Protocol::C);
         let is_peer_primary = self.state.peer == Role::Primary;
         // No barrier covers the peer's own writes, or what a node without data wrote on an earlier connection.
         let forces_barrier = (is_peer_primary || !self.has_data() || self.shared_flushes.needs_peer_flush())
@@ -74,6 +76,7 @@ impl ReplicatedVolume {
             epoch,
             skips_peer,
             peer_failure: None,
+            overlaps_resync: self.relies_on_peer_disk(),
             peer_writes: self.shared_flushes.peer_writes(),
             covers_peer_disk: forces_barrier && !is_peer_primary,
         };
@@ -145,10 +148,14 @@ impl ReplicatedVolume {
             self.shared_flushes.record_peer_flush(flush.peer_writes);
         }
         // If the valid data is elsewhere, the next resync overwrites this node's copy, even if it was flushed.
-        let has_valid_copy = self.has_data()
-            || self.replicates_to_peer() && flush.peer_failure != Some(PeerFailure::DiskError);
-        let must_repeat =
-            (flush.skips_peer || flush.peer_failure.is_some()) && !self.has_data() && has_valid_copy;
+        let has_valid_copy = if flush.peer_failure == Some(PeerFailure::DiskError) {
+            self.has_data() && !(flush.overlaps_resync && self.has_up_to_date_peer())
+        } else {
+            self.has_data() || self.replicates_to_peer()
+        };
+        let must_repeat = (flush.skips_peer || flush.peer_failure.is_some())
+            && self.relies_on_peer_disk()
+            && has_valid_copy;
         if flush.peer_failure.is_some() || !self.replicates_to_peer() {
             // The data is durable only on this disk, so the disk must record a new generation before the flush completes.
             if self.is_frozen() {

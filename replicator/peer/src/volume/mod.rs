@@ -45,6 +45,7 @@ mod submit;
 mod superseded_writes;
 mod unflushed_writes;
 mod verify;
+mod write_acks;
 mod writes;
 
 use std::collections::VecDeque;

@@ -588,10 +588,11 @@ impl ReplicatedVolume {
                 ReplicaState { connection: Conn::Connected, disk: DiskState::UpToDate, ..self.state },
             );
             self.resync_end.target_finished(is_drbd);
-            if is_drbd {
+            if is_drbd && let Some(link) = env.link.as_mut() {
                 // A DRBD source notices the end only if it has processed all acknowledgements first, and those travel on the
                 // other socket.
-                self.send_meta(env, MetaPacket::Ping);
+                env.actions.push_back(link.ping());
+                self.resync_end.repeat_state_after(link.unanswered_pings);
             }
         } else {
             self.record_source_sync_end(env);
@@ -614,10 +615,7 @@ impl ReplicatedVolume {
     pub fn handle_ping_ack(&mut self, env: &mut VolumeContext<'_, '_>) {
         if self.resync_end.take_state_repeat() {
             self.send_replica_state(env);
-        }
-        // A busy connection has no periodic pings.
-        if self.resync_end.is_repeating_state() {
-            self.send_meta(env, MetaPacket::Ping);
+            self.advance(env);
         }
     }
 

@@ -13,6 +13,7 @@ use replicator_wire::{
 
 use super::parts::PendingStateChange;
 use super::{ReplicatedVolume, VolumeContext};
+use crate::api::VolumeEvent;
 use crate::state_rules::{check, check_state_transition, sanitize_state};
 
 pub(super) fn with_change(state: &ReplicaState, change: StateChange) -> ReplicaState {
@@ -103,6 +104,10 @@ impl ReplicatedVolume {
             || self.conflicts_with_grant(&request)
         {
             return self.queue_admin_reply(env, Err(StateChangeReply::IN_TRANSIENT_STATE));
+        }
+        if self.would_refuse_writes(env, request.change) {
+            self.notify(env, VolumeEvent::WriteAcksUnsupported);
+            return self.queue_admin_reply(env, Err(StateChangeReply::NO_UP_TO_DATE_DISK));
         }
         if request.change.connection == Some(self.state.connection) {
             return self.queue_admin_reply(env, Err(StateChangeReply::RESYNC_RUNNING));
@@ -228,6 +233,10 @@ impl ReplicatedVolume {
             check_state_transition(&self.state, &wanted).and_then(|()| check(&new, &self.config.rules));
         if let Err(reply) = checked {
             return reply;
+        }
+        if self.would_refuse_writes(env, change) {
+            self.notify(env, VolumeEvent::WriteAcksUnsupported);
+            return StateChangeReply::NO_UP_TO_DATE_DISK;
         }
         if change.peer_disk == Some(DiskState::Failed) {
             // The peer may not know yet that this disk is being detached too.

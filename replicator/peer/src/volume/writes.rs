@@ -254,7 +254,9 @@ impl ReplicatedVolume {
 
     /// Submits a write to the local disk and to the peer. The write must hold its range lock.
     pub(super) fn send_write(&mut self, env: &mut VolumeContext<'_, '_>, key: usize) {
-        let (frozen, waits) = (self.is_frozen(), self.must_delay_write(env) && !self.replicates_to_peer());
+        let frozen = self.is_frozen();
+        let waits =
+            self.must_delay_write(env) && !self.replicates_to_peer() || self.must_wait_for_resync_end(env);
         let Some(VolumeOperation::Write(write)) = self.operations.get_mut(key) else { return };
         let sectors = write.sectors.clone();
         if self.displaced.queue_behind(key, &sectors) {
@@ -291,8 +293,8 @@ impl ReplicatedVolume {
         self.check_congestion(env);
         let replicates_to_peer = self.replicates_to_peer() && env.link.is_some();
         let is_peer_up_to_date = replicates_to_peer && self.state.peer_disk == DiskState::UpToDate;
-        if self.state.disk != DiskState::UpToDate && !is_peer_up_to_date {
-            // The local disk is still waiting for its resync, which would overwrite this write.
+        if self.state.disk != DiskState::UpToDate && !is_peer_up_to_date || self.refuses_unacked_write(env) {
+            // The local disk is still waiting for its resync, which could overwrite this write.
             if let Some(VolumeOperation::Write(write)) = self.operations.get_mut(key) {
                 (write.request, write.disk) = (Some(request), WriteStatus::Failed);
             }
@@ -359,14 +361,7 @@ impl ReplicatedVolume {
         link.last_progress_at.get_or_insert(env.cx.now);
         let data_bytes = if matches!(op, Op::Write { .. }) { request.len } else { 0 };
         let epoch = link.sent.write(data_bytes);
-        // Protocols A and B rely on the local disk. If only the peer has up-to-date data, an error there must fail the write.
-        let can_request_ack =
-            DpFlags::SEND_WRITE_ACK.supported_in_version(link.parameters.dialect.version) != DpFlags::NONE;
-        let protocol = if self.relies_on_peer_disk() && can_request_ack {
-            Protocol::C
-        } else {
-            link.parameters.protocol
-        };
+        let protocol = if self.relies_on_peer_disk() { Protocol::C } else { link.parameters.protocol };
         let (ack_flag, peer_status) = match protocol {
             Protocol::A => (DpFlags::NONE, WriteStatus::Done),
             Protocol::B => (DpFlags::SEND_RECEIVE_ACK, WriteStatus::InFlight),
@@ -391,11 +386,6 @@ impl ReplicatedVolume {
             }
         }
         (peer_status, Some(epoch))
-    }
-
-    /// Whether the peer may consider its disk the only up-to-date one.
-    fn relies_on_peer_disk(&self) -> bool {
-        !self.has_data() || self.resync_end.is_repeating_state()
     }
 
     /// Marks the blocks of a write that is not replicated as out of sync.

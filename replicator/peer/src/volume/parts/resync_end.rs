@@ -5,10 +5,6 @@
 
 use replicator_wire::{DiskState, ReplicaState};
 
-/// How many times the target resends its state, once after each ping reply. Once is not enough, because the first reply may belong to
-/// an earlier ping.
-const STATE_REPEATS: u8 = 2;
-
 /// The source's confirmation, as the target sees it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Confirmation {
@@ -24,8 +20,8 @@ enum Confirmation {
 #[derive(Debug, Default)]
 pub struct ResyncEnd {
     confirmation: Confirmation,
-    /// How many more times the target repeats its state, because a DRBD source may have missed the end.
-    state_repeats: u8,
+    /// The number of ping replies until a DRBD source is known to have processed the last acknowledgement of the resync.
+    awaited_ping_acks: u32,
     /// The target has reported that it has everything.
     is_target_done: bool,
     /// This node, as the source, has yet to send its confirmation.
@@ -46,9 +42,11 @@ impl ResyncEnd {
         if self.confirmation != Confirmation::Received {
             self.confirmation = if is_drbd_peer { Confirmation::None } else { Confirmation::Pending };
         }
-        if is_drbd_peer {
-            self.state_repeats = STATE_REPEATS;
-        }
+    }
+
+    /// Schedules a repeat of the target's state for the reply to the newest of `unanswered_pings`.
+    pub fn repeat_state_after(&mut self, unanswered_pings: u32) {
+        self.awaited_ping_acks = unanswered_pings;
     }
 
     pub fn peer_state_received(&mut self, peer: &ReplicaState) {
@@ -66,14 +64,14 @@ impl ResyncEnd {
 
     /// Whether a DRBD source may not have noticed the end yet.
     pub fn is_repeating_state(&self) -> bool {
-        self.state_repeats > 0
+        self.awaited_ping_acks > 0
     }
 
     /// Returns whether the caller must repeat its state after a ping reply.
     pub fn take_state_repeat(&mut self) -> bool {
-        let repeats = self.state_repeats > 0;
-        self.state_repeats -= u8::from(repeats);
-        repeats
+        let is_last = self.awaited_ping_acks == 1;
+        self.awaited_ping_acks = self.awaited_ping_acks.saturating_sub(1);
+        is_last
     }
 
     // The source.

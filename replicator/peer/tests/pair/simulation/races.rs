@@ -4,15 +4,19 @@ use std::time::Duration;
 
 use block::{Buf, Bufs, IoErrorKind, Request};
 use plinth_replicator_peer::{AdminAction, VolumeConfig};
+use replicator_wire::packet::BlockAck;
 use replicator_wire::state::StateChangeReply;
 use replicator_wire::{
-    ConnectionState as Conn, DataPacket, DiskState, MetaPacket, ReplicaState, Role, StateChange,
+    BlockId, ConnectionState as Conn, DataPacket, DiskState, Extent, MetaPacket, ReplicaState, Role, Seq,
+    StateChange,
 };
 use world::disk::{Fault, FaultEffect, FaultScope};
 
 use super::{BLOCK, PairSimulation, SimEvent, SimPacket, SimPlan};
 
 const LAG: Duration = Duration::from_millis(200);
+/// A seed for which the nodes use protocol version 95.
+const DRBD_8_3_SEED: u64 = 3;
 
 impl PairSimulation {
     /// Returns a connected pair whose plan accepts refused requests.
@@ -62,6 +66,34 @@ impl PairSimulation {
         self.run_until_idle("both disks have grown");
         assert_eq!(self.device_bytes(), size);
         size
+    }
+
+    /// Returns a connected pair that uses protocol A and DRBD's rules.
+    fn asynchronous_with_drbd(seed: u64) -> PairSimulation {
+        let mut pair =
+            PairSimulation::new(SimPlan { disk_errors: 1, ahead: true, drbd: true, ..SimPlan::new(seed) });
+        pair.connect_and_promote();
+        pair.is_primary = [false; 2];
+        pair
+    }
+
+    /// Lets node 1 resync node 0, and stops while the acknowledgements are in flight. They follow `pings` unrelated pings.
+    fn resync_from_peer(&mut self, pings: usize) {
+        // The simulation reattaches the disk, and the write's extent is resynced.
+        assert!(self.write(0, &[9; 512]));
+        self.nodes[0].call(self.time.now(), |r, cx| r.detach(cx, 0, true));
+        self.run_until("the resync is about to end", |pair| {
+            pair.state(0).connection == Conn::SyncTarget && pair.nodes[0].resource.out_of_sync(0) <= Some(200)
+        });
+        self.lags[1][0] = 10 * LAG;
+        (0..pings).for_each(|_| self.nodes[0].resource.ping());
+        self.run_until("the pings are sent", |pair| pair.pings_to_peer() == pings);
+        self.lags[1][0] = 20 * LAG;
+        self.run_until("the target has finished", |pair| pair.state(0).disk == DiskState::UpToDate);
+    }
+
+    fn pings_to_peer(&self) -> usize {
+        self.sockets[1][0].iter().filter(|packet| matches!(packet, SimPacket::Meta(MetaPacket::Ping))).count()
     }
 
     /// Returns a pair whose primary has just finished a resync as the target. The source does not know that yet.
@@ -283,4 +315,84 @@ fn reads_succeed_while_a_device_grows_after_a_resync_to_its_primary() {
         pair.run_until_idle("both are in sync");
         pair.check_disks_identical();
     }
+}
+
+#[test]
+fn replies_to_earlier_pings_do_not_confirm_the_end_of_a_resync() {
+    let mut pair = PairSimulation::asynchronous_with_drbd(0);
+    pair.resync_from_peer(3);
+    assert!(pair.pings_to_peer() >= 3);
+    pair.run_until("the earlier pings are answered", |pair| {
+        pair.pings_to_peer() == 1 && pair.sockets[0][0].is_empty()
+    });
+    pair.fail_next_write(1);
+    assert!(!pair.write(0, &[1; 512]));
+    assert_eq!(pair.state(1).disk, DiskState::UpToDate);
+}
+
+#[test]
+fn asynchronous_flush_waits_for_a_drbd_source_that_has_not_noticed_the_end_of_the_resync() {
+    let mut pair = PairSimulation::asynchronous_with_drbd(0);
+    pair.resync_from_peer(0);
+    pair.lags[1][1] = LAG;
+    assert!(pair.write(0, &[7; 512]));
+    assert!(pair.succeeds(Request::flush()));
+    let mut durable = [0; 512];
+    pair.nodes[1].disk.medium(0, &mut durable);
+    assert!(durable == [7; 512]);
+}
+
+#[test]
+fn asynchronous_write_waits_until_a_drbd_8_3_source_has_noticed_the_end_of_the_resync() {
+    let mut pair = PairSimulation::asynchronous_with_drbd(DRBD_8_3_SEED);
+    pair.resync_from_peer(0);
+    assert!(pair.write(0, &[1; 512]));
+    assert_eq!(pair.state(1).peer_disk, DiskState::UpToDate);
+}
+
+#[test]
+fn asynchronous_write_fails_if_only_a_drbd_8_3_peer_is_up_to_date() {
+    for is_diskless in [false, true] {
+        let mut pair = PairSimulation::asynchronous_with_drbd(DRBD_8_3_SEED);
+        assert!(pair.write(0, &[1; 512]) && pair.succeeds(Request::flush()));
+        pair.run_admin_action(0, AdminAction::PauseSync(true));
+        pair.nodes[0].call(pair.time.now(), |r, cx| r.detach(cx, 0, true));
+        if !is_diskless {
+            pair.run_until("the resync is paused", |pair| pair.state(0).connection == Conn::PausedSyncT);
+        }
+        assert!(!pair.write(0, &[2; 512]));
+        assert!(pair.succeeds(Request::read(0, Bufs::from_iter([Buf::zeroed(512)]))));
+        assert!(pair.nodes.iter().all(|node| node.read(0, 512) != [2; 512]));
+    }
+}
+
+#[test]
+fn commands_that_would_make_an_asynchronous_primary_rely_on_a_drbd_8_3_peer_are_refused() {
+    let mut pair = PairSimulation::asynchronous_with_drbd(DRBD_8_3_SEED);
+    pair.run_admin_action(0, AdminAction::PauseSync(true));
+    pair.run_admin_action(0, AdminAction::Invalidate);
+    pair.nodes[0].call(pair.time.now(), |r, cx| r.detach(cx, 0, false));
+    assert!(!pair.nodes[0].resource.awaits_consent(0));
+    pair.run_admin_action(1, AdminAction::InvalidatePeer);
+    pair.run_until("the request is answered", |pair| !pair.nodes[1].resource.awaits_consent(0));
+    assert!(pair.write(0, &[1; 512]));
+    pair.nodes[0].call(pair.time.now(), |r, cx| r.demote(cx, 0));
+    pair.run_until("both are secondary", |pair| pair.state(1).peer == Role::Secondary);
+    pair.run_admin_action(0, AdminAction::Invalidate);
+    pair.run_until("the resync is paused", |pair| pair.state(0).connection == Conn::PausedSyncT);
+    pair.nodes[0].call(pair.time.now(), |r, cx| r.promote(cx, 0, false));
+    assert!(!pair.nodes[0].resource.awaits_consent(0));
+    assert_eq!(pair.state(0).role, Role::Secondary);
+}
+
+#[test]
+fn flush_fails_if_it_fails_on_a_drbd_source_and_the_resync_ends_before_the_reply() {
+    let mut pair = PairSimulation::asynchronous_with_drbd(0);
+    pair.run_admin_action(0, AdminAction::Invalidate);
+    pair.run_until("the resync starts", |pair| pair.state(0).connection == Conn::SyncTarget);
+    pair.lags[0][0] = 10 * LAG;
+    let (extent, empty_write) = (Extent::new(0, 0).unwrap(), BlockId::from_u64(1 << 30));
+    pair.send(0, SimPacket::Meta(MetaPacket::NegAck(BlockAck { extent, id: empty_write, seq: Seq(0) })));
+    assert!(!pair.succeeds(Request::flush()));
+    assert_eq!([0, 1].map(|node| pair.state(node).disk), [DiskState::UpToDate; 2]);
 }
