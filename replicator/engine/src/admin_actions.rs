@@ -165,6 +165,9 @@ impl ReplicationEngine {
                         .resources
                         .get(key as usize)
                         .is_some_and(|r| r.state_machine.peer_lacks_write_acks())
+                        && self
+                            .state_of_minor(minor)
+                            .is_some_and(|state| state.peer_disk == DiskState::UpToDate)
                     {
                         reply.stderr.extend([WRITE_ACKS_ADVICE, "\n"]);
                     }

@@ -61,10 +61,11 @@ impl ReplicatedVolume {
             && env.link.as_ref().is_some_and(|link| link.parameters.protocol != Protocol::C);
         let is_peer_primary = self.state.peer == Role::Primary;
         // No barrier covers the peer's own writes, or what a node without data wrote on an earlier connection.
-        let forces_barrier = (is_peer_primary || !self.has_data() || self.shared_flushes.needs_peer_flush())
-            && env.link.is_some()
-            && !skips_peer
-            && self.replicates_to_peer();
+        let forces_barrier =
+            (is_peer_primary || self.relies_on_peer_disk() || self.shared_flushes.needs_peer_flush())
+                && env.link.is_some()
+                && !skips_peer
+                && self.replicates_to_peer();
         if forces_barrier {
             self.send_empty_write(env);
         }
@@ -151,7 +152,7 @@ impl ReplicatedVolume {
         let has_valid_copy = if flush.peer_failure == Some(PeerFailure::DiskError) {
             self.has_data() && !(flush.overlaps_resync && self.has_up_to_date_peer())
         } else {
-            self.has_data() || self.replicates_to_peer()
+            self.has_data() || self.replicates_to_peer() && !self.refuses_unacked_write(env)
         };
         let must_repeat = (flush.skips_peer || flush.peer_failure.is_some())
             && self.relies_on_peer_disk()

@@ -11,7 +11,7 @@
 use base::Mono;
 use block::IoErrorKind;
 use replicator_wire::state::StateChangeReply;
-use replicator_wire::{ConnectionState as Conn, DiskState, ReplicaState, Role, UuidFlags};
+use replicator_wire::{ConnectionState as Conn, DiskState, ReplicaState, Role, StateChange, UuidFlags};
 
 use super::parts::{LastPrimary, PrimaryReturn};
 use super::submit::finish;
@@ -198,7 +198,8 @@ impl ReplicatedVolume {
         let PrimaryReturn::Scheduled(due) = self.primary_return else { return };
         let waits = self.state.connection < Conn::Connected
             && (env.cx.now < due || self.disk.as_ref().is_none_or(|disk| disk.was_connected));
-        if !waits && !self.is_state_change_pending() {
+        let promotion = StateChange { role: Some(Role::Primary), ..StateChange::default() };
+        if !waits && !self.is_state_change_pending() && !self.would_refuse_writes(env, promotion) {
             self.primary_return = PrimaryReturn::Refused;
             self.promote(env, false);
             self.advance(env);

@@ -24,7 +24,7 @@ impl ReplicatedVolume {
         self.resync_end.is_repeating_state() && lacks_write_acks(env)
     }
 
-    /// Whether a write must fail because the peer cannot acknowledge it. Reports that once per connection.
+    /// Whether a write or flush must fail because the peer cannot acknowledge it. Reports that once per connection.
     pub(super) fn refuses_unacked_write(&self, env: &mut VolumeContext<'_, '_>) -> bool {
         let refuses = self.relies_on_peer_disk() && lacks_write_acks(env);
         if refuses

@@ -361,6 +361,7 @@ fn asynchronous_write_fails_if_only_a_drbd_8_3_peer_is_up_to_date() {
             pair.run_until("the resync is paused", |pair| pair.state(0).connection == Conn::PausedSyncT);
         }
         assert!(!pair.write(0, &[2; 512]));
+        assert!(is_diskless || !pair.succeeds(Request::flush()));
         assert!(pair.succeeds(Request::read(0, Bufs::from_iter([Buf::zeroed(512)]))));
         assert!(pair.nodes.iter().all(|node| node.read(0, 512) != [2; 512]));
     }
@@ -395,4 +396,14 @@ fn flush_fails_if_it_fails_on_a_drbd_source_and_the_resync_ends_before_the_reply
     pair.send(0, SimPacket::Meta(MetaPacket::NegAck(BlockAck { extent, id: empty_write, seq: Seq(0) })));
     assert!(!pair.succeeds(Request::flush()));
     assert_eq!([0, 1].map(|node| pair.state(node).disk), [DiskState::UpToDate; 2]);
+}
+
+#[test]
+fn flush_asks_for_its_result_if_a_drbd_source_has_not_noticed_the_end_of_the_resync() {
+    let mut pair = PairSimulation::asynchronous_with_drbd(0);
+    pair.resync_from_peer(0);
+    pair.lags[1][1] = LAG;
+    let started = pair.time.now();
+    assert!(pair.succeeds(Request::flush()));
+    assert!(pair.time.now() >= started + LAG, "the flush did not reach the peer");
 }
