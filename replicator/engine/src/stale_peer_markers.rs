@@ -127,7 +127,7 @@ impl ReplicationEngine {
         }
     }
 
-    fn state_of_minor(&self, minor: u32) -> Option<ReplicaState> {
+    pub fn state_of_minor(&self, minor: u32) -> Option<ReplicaState> {
         let (key, volume) = self.find_minor(minor).ok()?;
         self.resources.get(key as usize)?.state_machine.state(volume)
     }

@@ -1,7 +1,7 @@
 //! Application flushes, which make all completed writes durable on both nodes.
 //!
 //! An initiator may write through one primary and flush through the other. A peer flushes its whole disk for a barrier, but only if the
-//! epoch has a write. The flush therefore adds an empty write, which all releases accept, as does DRBD from 8.3.14 and 8.4.2.
+//! epoch has a write. The flush therefore adds an empty write, if the peer accepts one.
 
 use block::{IoError, IoErrorKind, Request};
 use replicator_wire::packet::DataHead;
@@ -14,6 +14,15 @@ use crate::epochs::WriteEpoch;
 
 /// No operation has this key.
 pub(crate) const EMPTY_WRITE_ID: BlockId = BlockId::from_u64(1 << 30);
+
+/// DRBD disconnects on an empty write before 8.3.14 (protocol version 97), and before 8.4.2 (version 101).
+fn accepts_empty_writes(env: &VolumeContext<'_, '_>) -> bool {
+    super::sizes::is_plinth_peer(env)
+        || env
+            .link
+            .as_ref()
+            .is_some_and(|link| matches!(link.parameters.dialect.version.get(), 97..=99 | 101..))
+}
 
 /// Why a flush does not cover the peer's disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -61,13 +70,17 @@ impl ReplicatedVolume {
             && env.link.as_ref().is_some_and(|link| link.parameters.protocol != Protocol::C);
         let is_peer_primary = self.state.peer == Role::Primary;
         // No barrier covers the peer's own writes, or what a node without data wrote on an earlier connection.
-        let forces_barrier =
+        let needs_barrier =
             (is_peer_primary || self.relies_on_peer_disk() || self.shared_flushes.needs_peer_flush())
                 && env.link.is_some()
                 && !skips_peer
                 && self.replicates_to_peer();
+        let forces_barrier = needs_barrier && accepts_empty_writes(env);
         if forces_barrier {
             self.send_empty_write(env);
+        } else if needs_barrier && is_peer_primary && !self.has_data() {
+            // The peer's writes would not be durable on any up-to-date disk.
+            return finish(env, request, Err(IoErrorKind::Medium.into()));
         }
         let epoch = env.link.as_ref().filter(|_| !skips_peer).and_then(|l| l.sent.newest());
         env.actions.extend(env.link.as_mut().and_then(|l| l.sent.close()).map(EngineAction::barrier));

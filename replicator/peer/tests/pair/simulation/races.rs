@@ -407,3 +407,21 @@ fn flush_asks_for_its_result_if_a_drbd_source_has_not_noticed_the_end_of_the_res
     assert!(pair.succeeds(Request::flush()));
     assert!(pair.time.now() >= started + LAG, "the flush did not reach the peer");
 }
+
+#[test]
+fn flush_sends_no_empty_write_to_an_old_drbd_primary() {
+    let mut pair = PairSimulation::new(SimPlan {
+        disk_errors: 1,
+        primaries: 2,
+        drbd: true,
+        ..SimPlan::new(DRBD_8_3_SEED)
+    });
+    pair.connect_and_promote();
+    pair.is_primary = [false; 2];
+    pair.lags[1][1] = LAG;
+    let started = pair.time.now();
+    assert!(pair.succeeds(Request::flush()));
+    assert!(pair.time.now() < started + LAG && pair.sockets[1][1].is_empty());
+    pair.nodes[0].call(pair.time.now(), |r, cx| r.detach(cx, 0, true));
+    assert!(!pair.succeeds(Request::flush()));
+}
