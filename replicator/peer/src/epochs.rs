@@ -94,6 +94,11 @@ impl SentEpochs {
         self.epochs.back_mut().into_iter().for_each(|epoch| epoch.empty_writes += 1);
     }
 
+    /// Whether no write has been sent on this connection.
+    pub fn is_unused(&self) -> bool {
+        self.first == 0 && self.newest().is_none()
+    }
+
     /// Whether the peer could still lose a change.
     pub fn has_volatile_changes(&self) -> bool {
         self.epochs.iter().any(|epoch| epoch.writes > epoch.empty_writes)

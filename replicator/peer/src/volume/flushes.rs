@@ -78,8 +78,11 @@ impl ReplicatedVolume {
         let forces_barrier = needs_barrier && accepts_empty_writes(env);
         if forces_barrier {
             self.send_empty_write(env);
-        } else if needs_barrier && is_peer_primary && !self.has_data() {
-            // The peer's writes would not be durable on any up-to-date disk.
+        } else if needs_barrier
+            && !self.has_data()
+            && (is_peer_primary || env.link.as_ref().is_some_and(|link| link.sent.is_unused()))
+        {
+            // The peer's writes, or those of an earlier connection, may not be durable on any up-to-date disk.
             return finish(env, request, Err(IoErrorKind::Medium.into()));
         }
         let epoch = env.link.as_ref().filter(|_| !skips_peer).and_then(|l| l.sent.newest());

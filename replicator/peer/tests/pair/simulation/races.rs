@@ -425,3 +425,23 @@ fn flush_sends_no_empty_write_to_an_old_drbd_primary() {
     pair.nodes[0].call(pair.time.now(), |r, cx| r.detach(cx, 0, true));
     assert!(!pair.succeeds(Request::flush()));
 }
+
+#[test]
+fn diskless_flush_fails_until_an_old_drbd_peer_has_received_a_write_on_this_connection() {
+    for has_written in [false, true] {
+        let mut pair =
+            PairSimulation::new(SimPlan { disk_errors: 1, drbd: true, ..SimPlan::new(DRBD_8_3_SEED) });
+        pair.connect_and_promote();
+        pair.is_primary = [false; 2];
+        assert!(pair.write(0, &[1; 512]));
+        pair.drop_connection();
+        pair.run_until("node 0 has noticed", |pair| !pair.is_up[0]);
+        pair.run_until_idle("both are in sync");
+        if has_written {
+            assert!(pair.write(0, &[2; 512]));
+            pair.run_until_idle("the epoch is acknowledged");
+        }
+        pair.nodes[0].call(pair.time.now(), |r, cx| r.detach(cx, 0, true));
+        assert_eq!(pair.succeeds(Request::flush()), has_written);
+    }
+}
