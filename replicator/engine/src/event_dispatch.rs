@@ -6,8 +6,7 @@ use replicator_peer::VolumeEvent;
 use replicator_peer::sync_decision::{ResyncDirection, SyncDecision, SyncVerdict};
 use replicator_wire::{ConnectionState, DiskState, ReplicaState};
 
-use crate::admin_actions::WRITE_ACKS_ADVICE;
-use crate::admin_actions::{AwaitedResult, final_reply};
+use crate::admin_actions::{AwaitedResult, WRITE_ACKS_ADVICE, final_reply};
 use crate::cluster::ReplicaEvent;
 use crate::engine::ReplicationEngine;
 use crate::requests::ok;
