@@ -61,6 +61,7 @@ pub static GROUPS: &[Group] = &[
                 replicator_ctl::replica,
             ),
             subcommand_only("web", "show the web UI's address and manage its users", web::main),
+            subcommand_only("reload", "apply changed configuration files", commands::reload),
             subcommand_only("restart", "restart the node daemon if it is safe to do so", commands::restart),
             subcommand_only(
                 "support-bundle",
@@ -406,7 +407,7 @@ static INTERNAL: &[Command] = &[
     subcommand_only(gfs2_fs::invalidator::COMMAND, "", gfs2_fs::invalidator::main),
     subcommand_only(diagnostics::destinations::POST_COMMAND, "", diagnostics::destinations::post),
     subcommand_only(web::SERVER.command, "", |_| web::SERVER.main()),
-    subcommand_only(service::metrics::SERVER.command, "", |_| service::metrics::SERVER.main()),
+    subcommand_only(metrics::SERVER.command, "", |_| metrics::SERVER.main()),
 ];
 
 /// Returns the commands that `plinth --help` lists.

@@ -24,7 +24,7 @@ mod lock_daemons;
 mod node;
 mod tgtd;
 mod unit;
-mod uring_diagnosis;
+mod version;
 
 use std::ffi::{OsStr, OsString};
 use std::path::Path;
@@ -56,7 +56,7 @@ fn main() -> ExitCode {
             0
         }
         (None, "--version" | "-V") => {
-            println!("plinth {}", env!("CARGO_PKG_VERSION"));
+            println!("plinth {}", version::WITH_COMMIT);
             0
         }
         (None, unknown) => {

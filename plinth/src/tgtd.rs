@@ -5,9 +5,13 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use anyhow::Result;
 use base::Root;
 use clap::Parser;
-use target_daemon::tgtd::TgtdOptions;
+use metrics::MetricsEndpoint;
+use prometheus_client::registry::Registry;
+use service::{ShutdownReceiver, StartOptions, StartingDaemon, notify};
+use target_daemon::tgtd::{METRICS_PREFIX, TargetDaemon, TgtdOptions};
 
 /// The iSCSI target daemon.
 #[derive(Debug, Parser)]
@@ -77,14 +81,11 @@ pub fn main(arguments: &[OsString]) -> i32 {
         return 0;
     }
     let options = TgtdOptions {
-        foreground: parsed.foreground,
         control_port: parsed.control_port,
         threads: parsed.threads,
         pid_file: parsed.pid_file,
-        debug: parsed.debug > 0,
         iscsi: parsed.iscsi.into_iter().filter(|s| !s.is_empty()).collect::<Vec<_>>().join(","),
         persist: parsed.persist,
-        metrics: parsed.metrics,
         slow_request_ms: parsed.slow_request_ms,
         spin: !parsed.no_spin,
         root: parsed.root.map_or_else(tool::root, Root::new),
@@ -92,11 +93,44 @@ pub fn main(arguments: &[OsString]) -> i32 {
         reactor: None,
         services: std::sync::Arc::default(),
     };
-    match target_daemon::tgtd::run(options, arguments.get(1..).unwrap_or_default()) {
+    let start_options = StartOptions {
+        name: "tgtd",
+        arguments: arguments.get(1..).unwrap_or_default(),
+        foreground: parsed.foreground,
+        debug: parsed.debug > 0,
+    };
+
+    match service::run(start_options, |service| serve(options, parsed.metrics, service)) {
         Ok(()) => 0,
         Err(e) => {
-            service::logging::print_stderr(&format!("tgtd: {:#}", crate::uring_diagnosis::explain(e)));
+            service::logging::print_stderr(&format!("tgtd: {:#}", tool::uring_diagnosis::explain(e)));
             1
         }
     }
+}
+
+/// Runs the target until a signal or `tgtadm` stops it.
+fn serve(options: TgtdOptions, metrics: Option<SocketAddr>, service: &StartingDaemon) -> Result<()> {
+    let endpoint = metrics.map(MetricsEndpoint::bind).transpose()?;
+    let shutdown = ShutdownReceiver::default();
+    let daemon = TargetDaemon::start(options, shutdown.sender())?;
+
+    if let Some(endpoint) = endpoint {
+        let mut registry = Registry::with_prefix(METRICS_PREFIX);
+        registry.register_collector(daemon.metrics());
+        endpoint.serve(registry)?;
+    }
+
+    shutdown.serve_signals(|| {
+        tracing::info!("ignoring SIGHUP; run `tgt-admin --update` to reload targets.conf");
+    })?;
+    service.ready();
+    let result = shutdown.wait();
+
+    notify::stopping();
+    remote::close_unhealthy_disks();
+    daemon.stop();
+    remote::close_all(remote::CLOSE_TIMEOUT);
+
+    result
 }

@@ -52,12 +52,12 @@ pub enum VolumeTask {
 /// A kind of volume whose data an earlier release could lose. Add new variants at the end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum VolumeFeature {
-    /// The `mirror` segment type. The second release runs a mirror with a core log without recording a failed image, and copies the first
+    /// The `mirror` segment type. Release 0.2 runs a mirror with a core log without recording a failed image, and copies the first
     /// image over the second at the next activation.
     Mirror,
-    /// The `raid10` segment type. In the second release, `vgreduce --removemissing --mirrorsonly --force` removes a degraded raid10.
+    /// The `raid10` segment type. In release 0.2, `vgreduce --removemissing --mirrorsonly --force` removes a degraded raid10.
     Raid10,
-    /// A thin volume with an external origin. The second release lets users change the origin.
+    /// A thin volume with an external origin. Release 0.2 lets users change the origin.
     ExternalOrigin,
 }
 

@@ -125,7 +125,7 @@ pub(crate) fn load_counts(
         let at = INDEX_HEADER_BYTES + bitmap as usize * 16;
         let entry = IndexEntry::decode(&index[at..at + 16]);
         let entry_count = BITMAP_ENTRIES.min(total - bitmap * BITMAP_ENTRIES);
-        // The second release did not write the bitmaps of blocks that it had never used. The next commit adds them.
+        // Release 0.2 did not write the bitmaps of blocks that it had never used. The next commit adds them.
         let bytes = match entry.is_unwritten() {
             true => &[0; BLOCK_BYTES],
             false => view.block(entry.block, BlockKind::Bitmap)?,

@@ -70,7 +70,7 @@ struct InvalidRecord {
 impl Stored for AttachmentRecord {
     const VERSION: u32 = 1;
 
-    /// The first release wrote the same fields, without a version.
+    /// Release 0.1 wrote the same fields, without a version.
     fn next(_: u32, fields: Map<String, Value>) -> Result<Map<String, Value>, UpgradeError> {
         Ok(fields)
     }

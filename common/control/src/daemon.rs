@@ -21,6 +21,15 @@ impl<R: Serialize + DeserializeOwned> Operation for GetStatus<R> {
 crate::operations! {
     /// Turns debug messages on or off.
     SetLogLevel = "log.level": LogLevel => Done;
+    /// Starts newly configured engines and rereads the configuration files, and replies afterwards.
+    Reload = "reload": () => ReloadReport;
+}
+
+/// The reply to [`Reload`].
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct ReloadReport {
+    /// The engines that did not start and the files that were not applied, each with its cause.
+    pub errors: Vec<String>,
 }
 
 /// The arguments of [`SetLogLevel`].

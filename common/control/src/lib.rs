@@ -26,7 +26,7 @@ mod server;
 pub mod wire;
 
 pub use client::{CallError, ControlClient};
-pub use daemon::{GetStatus, LogLevel, SetLogLevel};
+pub use daemon::{GetStatus, LogLevel, Reload, ReloadReport, SetLogLevel};
 pub use failure::{Failure, FailureKind};
 pub use operation::{Done, Operation};
 pub use request::ControlRequest;

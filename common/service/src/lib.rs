@@ -13,7 +13,6 @@ pub mod host_shutdown;
 pub mod lock;
 mod log_queue;
 pub mod logging;
-pub mod metrics;
 pub mod mounts;
 pub mod notify;
 pub mod panics;

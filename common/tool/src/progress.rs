@@ -29,6 +29,16 @@ impl Progress {
         Progress::new(None, &format!("{{bar:30}} {{pos}} of {{len}} {label}, {{elapsed}}"), quiet)
     }
 
+    /// Creates a spinner that shows what a command is waiting for.
+    pub(crate) fn waiting() -> Progress {
+        Progress::new(None, "{spinner} {elapsed} waiting: {wide_msg}", false)
+    }
+
+    pub(crate) fn set_message(&self, message: String) {
+        self.bar.set_message(message);
+        self.bar.tick();
+    }
+
     fn new(total: Option<u64>, template: &str, quiet: bool) -> Progress {
         let shown = !quiet && std::io::stderr().is_terminal();
         let target = if shown { ProgressDrawTarget::stderr() } else { ProgressDrawTarget::hidden() };

@@ -182,7 +182,7 @@ mod tests {
     fn checkpoint_from_the_first_release_is_resumed() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("state");
-        // The state as the first release wrote it after 256 MiB of zeroes.
+        // The state as release 0.1 wrote it after 256 MiB of zeroes.
         let state_hex = "92c2e12dc5bd6376507922ce036770ec23f6356d07a63d4d72f6b61dfd123194";
         let text = format!(
             r#"{{"version":1,"from":"a","to":"b","size_bytes":629145600,"position":268435456,"sha256":"{state_hex}0000400000000000{:0128}"}}"#,

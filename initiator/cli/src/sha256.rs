@@ -72,7 +72,7 @@ impl Sha256 {
         Sha256::from_state_parts(words, len, after, u32::from_be_bytes)
     }
 
-    /// Restores a state that the first release saved, in the internal format of its SHA-256 library. That format has the hash words
+    /// Restores a state that release 0.1 saved, in the internal format of its SHA-256 library. That format has the hash words
     /// and the block count (little-endian), the length of the partial block, and the partial block padded with zeroes.
     pub fn restore_legacy_hash_state(saved: &str, len: u64) -> Option<Sha256> {
         let bytes = hex::decode(saved).filter(|bytes| bytes.len() == 32 + 8 + BLOCK)?;

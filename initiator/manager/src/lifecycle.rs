@@ -29,7 +29,7 @@ pub fn configuration_advice() -> String {
 
 /// The initiator has not been started.
 #[derive(Debug, thiserror::Error)]
-#[error("the initiator is not running on this host: {}, then send SIGHUP to plinthd", configuration_advice())]
+#[error("the initiator is not running on this host: {}, then run `plinth reload`", configuration_advice())]
 pub struct NotRunning;
 
 /// The running initiator, if there is one.

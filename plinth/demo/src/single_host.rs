@@ -57,7 +57,7 @@ fn provision(target: &DemoTarget) -> Result<()> {
          With failover: {program} demo --pool   # as root\n{}",
         web["url"].as_str().unwrap_or_default(),
         escape_for_shell(&target.dir.to_string_lossy()),
-        target.welcome_message(&program)
+        target.welcome_message(&format!("A whole SAN:   {program} demo --cluster   # as root"))
     );
     Ok(())
 }

@@ -6,13 +6,8 @@
 use std::fs::{self, File};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
-use std::process::Command;
-use std::sync::Arc;
 
-use anyhow::{Context as _, Result, bail};
-use base::Root;
-use service::ShutdownReceiver;
-use target_daemon::tgtd::{self, TargetDaemon};
+use anyhow::{Context as _, Result};
 use tool::output::escape_for_shell;
 
 const EXAMPLE: &str = include_str!("../../../examples/targets.conf");
@@ -50,49 +45,6 @@ pub fn quoted_current_exe() -> String {
     std::env::current_exe().map_or_else(|_| "plinth".into(), |path| escape_for_shell(&path.to_string_lossy()))
 }
 
-/// Runs the target until SIGINT or SIGTERM. The running program must provide the commands `tgt-admin` and `tgtadm`. `full_program` is
-/// the command that runs the complete `plinth`. The welcome message shows it in the hint about the cluster demo.
-pub fn run(dir: &Path, options: &TargetOptions, full_program: &str) -> Result<()> {
-    service::logging::start(false);
-    let target = DemoTarget::prepare(dir, options)?;
-    let DemoTarget { dir, portal, conf, .. } = &target;
-    let shutdown = ShutdownReceiver::default();
-    let options = tgtd::TgtdOptions {
-        foreground: true,
-        control_port: 0,
-        threads: 0,
-        pid_file: None,
-        debug: false,
-        iscsi: format!("portal={portal}"),
-        persist: false,
-        metrics: None,
-        slow_request_ms: 2000,
-        spin: true,
-        root: Root::new(dir),
-        registry: Arc::default(),
-        reactor: None,
-        services: std::sync::Arc::default(),
-    };
-    let daemon = TargetDaemon::start(options, shutdown.sender())?;
-    shutdown.serve_signals(|| ())?;
-    let admin =
-        Command::new(std::env::current_exe().context("cannot find the path of the running executable")?)
-            .args(["tgt-admin", "-e", "-c"])
-            .arg(conf)
-            .env(base::root::ROOT_VARIABLE, dir)
-            .env_remove(target_daemon::mgmt_socket::PATH_VARIABLE)
-            .status()
-            .context("cannot run tgt-admin")?;
-    if !admin.success() {
-        daemon.stop();
-        bail!("tgt-admin could not apply {} ({admin})", conf.display());
-    }
-    tool::output::print(format_args!("{}\n", target.welcome_message(full_program)));
-    let result = shutdown.wait();
-    daemon.stop();
-    result
-}
-
 /// Creates the disk if necessary, and returns its size in MiB.
 pub fn make_disk(disk: &Path, mib: u64) -> Result<u64> {
     let file = File::options().write(true).create(true).truncate(false).open(disk);
@@ -118,9 +70,11 @@ pub struct DemoTarget {
     pub dir: PathBuf,
     /// The address to listen on.
     pub portal: SocketAddr,
-    conf: PathBuf,
+    /// The target's targets.conf.
+    pub conf: PathBuf,
+    /// The size of the disk in MiB.
+    pub mib: u64,
     disk: PathBuf,
-    mib: u64,
 }
 
 impl DemoTarget {
@@ -138,8 +92,8 @@ impl DemoTarget {
         Ok(DemoTarget { dir, portal, conf, disk, mib })
     }
 
-    /// Says how to connect.
-    pub fn welcome_message(&self, full_program: &str) -> String {
+    /// Says how to connect. `next_steps` has the lines that name the larger demos.
+    pub fn welcome_message(&self, next_steps: &str) -> String {
         let DemoTarget { dir, portal, disk, mib, .. } = self;
         let root = format!("PLINTH_ROOT={}", escape_for_shell(&dir.to_string_lossy()));
         let program = quoted_current_exe();
@@ -147,8 +101,9 @@ impl DemoTarget {
             "\nAn iSCSI target is ready.\n\n  portal   {portal}\n  target   {TARGET}\n  LUN 1    {} ({mib} MiB)\n\n\
          Discover it:   iscsi-ls -s iscsi://{portal}\n\
          or:            iscsiadm -m discovery -t sendtargets -p {portal}\n\
+         Read it:       qemu-io -f raw -c 'read -v 0 512' iscsi://{portal}/{TARGET}/1\n\
          Inspect it:    {root} {program} tgtadm --lld iscsi --mode target --op show\n\
-         A whole SAN:   {full_program} demo --cluster   # as root\n\
+         {next_steps}\n\
          Stop it:       Ctrl-C\n",
             disk.display()
         )

@@ -37,6 +37,11 @@ fn serves_its_disk_and_keeps_the_data_across_restarts() -> Result<()> {
         assert!(targets.contains("Target 1: iqn.2026-01.com.example:disk1"), "{targets}");
         assert!(targets.contains("Size: 8 MB"), "an existing disk keeps its size:\n{targets}");
 
+        let output = fs::read_to_string(&log)?;
+        assert!(output.contains("wrote 8 MiB") && output.contains("IOPS"), "{output}");
+        assert!(output.contains("The full demo: cargo run --release demo "), "{output}");
+        assert!(!targets.contains("self-test") && !dir.join("self-test.img").exists(), "{targets}");
+
         let disk = fs::File::options().read(true).write(true).open(dir.join("disk1.img"))?;
         let mut marker = [0];
         disk.read_exact_at(&mut marker, 0)?;

@@ -1,5 +1,5 @@
 //! Commands that send requests to the node daemon: `plinth status`, `devices`, `attach`, `detach`, `multipath`, `explain`,
-//! `provide`, `remote`, `restart`, `backup` and `restore`.
+//! `provide`, `reload`, `remote`, `restart`, `backup` and `restore`.
 
 mod attach;
 mod backup;
@@ -8,6 +8,7 @@ mod devices;
 mod explain;
 mod multipath;
 mod provide;
+mod reload;
 mod remotes;
 mod restart;
 mod status;
@@ -18,6 +19,7 @@ pub use devices::main as devices;
 pub use explain::main as explain;
 pub use multipath::main as multipath;
 pub use provide::main as provide;
+pub use reload::main as reload;
 pub use remotes::main as remote;
 pub use restart::main as restart;
 pub use status::main as status;

@@ -1,13 +1,14 @@
 //! `plinth status`: shows the node's activity and problems.
 
 use std::ffi::OsString;
-use std::io::{IsTerminal, Write};
+use std::io::{ErrorKind, IsTerminal, Write};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use base::text::escape_unprintable;
 use clap::Parser;
+use control::{CallError, Failure};
 use tool::output::{self, CheckedStdout};
-use tool::size;
+use tool::{WaitOptions, size};
 
 use super::common::{CommonArgs, command, print_json};
 use crate::node::status::{DaemonStatus, EvictionRecord, GetStatus};
@@ -17,8 +18,10 @@ use crate::node::status::{DaemonStatus, EvictionRecord, GetStatus};
 #[command(name = "plinth status", version)]
 struct Arguments {
     /// Refresh the status every second until you press Ctrl-C
-    #[arg(long)]
+    #[arg(long, conflicts_with_all = ["wait", "timeout"])]
     watch: bool,
+    #[command(flatten)]
+    wait: WaitOptions,
     #[command(flatten)]
     common: CommonArgs,
 }
@@ -31,8 +34,13 @@ pub fn main(arguments: &[OsString]) -> i32 {
     let mut degraded = false;
     let code = command("status", arguments, |a: Arguments| {
         loop {
-            let status = a.common.query::<GetStatus>()?;
-            degraded = !status.degraded.is_empty();
+            let (status, timeout) = a.wait.poll(|| a.common.query::<GetStatus>(), obstacle);
+            let status = status?;
+            degraded = !status.degraded.is_empty() || timeout.is_some();
+            if let Some(timeout) = timeout {
+                eprintln!("plinth status: {timeout}");
+            }
+
             if a.watch && !a.common.json && std::io::stdout().is_terminal() {
                 // Move the cursor to the top left and clear the screen.
                 print!("\x1b[H\x1b[J");
@@ -50,6 +58,16 @@ pub fn main(arguments: &[OsString]) -> i32 {
         }
     });
     if code == 0 && degraded { EXIT_DEGRADED } else { code }
+}
+
+/// What `--wait` must still wait for. A daemon that does not respond may be starting or restarting.
+fn obstacle(status: &Result<DaemonStatus, CallError>) -> Option<String> {
+    match status {
+        Ok(status) => status.degraded.first().or(status.pending.first()).cloned(),
+        Err(CallError::NoDaemon { source, .. }) if source.kind() == ErrorKind::PermissionDenied => None,
+        Err(CallError::Refused(failure)) if failure.kind != Failure::STOPPING => None,
+        Err(error) => Some(error.to_string()),
+    }
 }
 
 fn duration_text(seconds: u64) -> String {

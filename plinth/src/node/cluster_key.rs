@@ -23,7 +23,11 @@ pub fn rotate(context: &NodeContext, request: &KeyRequest) -> Result<KeyFile, Fa
     if let Some((_, stage)) = request.step {
         let updated = engine.map(|engine| engine.set_key(tool::SHORT_REQUEST_TIMEOUT, file.key()));
         updated.transpose().map_err(|e| Failure::new(Failure::SYSTEM, e))?;
-        Witness.read_files(context);
+
+        // Another cluster's invalid key must not stop this rotation. The status reports it.
+        if let Err(error) = Witness.read_files(context) {
+            tracing::warn!(%error, "the witness cannot serve every cluster");
+        }
         tracing::info!(cluster = %request.cluster, ?stage, "rotating the cluster key");
     }
     Ok(file)

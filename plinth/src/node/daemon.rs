@@ -10,6 +10,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail};
 use base::{Root, lock};
 use control::ControlServer;
+use metrics::MetricsEndpoint;
 use service::PidFile;
 
 use super::context::NodeSettings;
@@ -63,10 +64,9 @@ impl Daemon {
         let servers =
             read_only_server.into_iter().chain([server.context("cannot open the control socket")?]).collect();
         if let Some(address) = metrics {
-            service::metrics::serve(address, subsystems.metrics())
-                .with_context(|| format!("cannot serve metrics on {address}"))?;
+            MetricsEndpoint::bind(address)?.serve(subsystems.metrics())?;
         }
-        tracing::info!(version = %env!("CARGO_PKG_VERSION"), status = %subsystems.status_line(), "plinthd started");
+        tracing::info!(version = %env!("CARGO_PKG_VERSION"), commit = %crate::version::COMMIT, status = %subsystems.status_line(), "plinthd started");
         Ok(Daemon { subsystems, servers, pid_file })
     }
 

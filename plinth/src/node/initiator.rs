@@ -73,8 +73,10 @@ impl Subsystem for Initiator {
         context.state::<RunningInitiator>().engine().is_ok()
     }
 
-    fn read_files(&self, context: &NodeContext) {
+    fn read_files(&self, context: &NodeContext) -> anyhow::Result<()> {
         context.state::<RunningInitiator>().relogin_sessions(&context.root, true);
+
+        Ok(())
     }
 
     fn operations(&self) -> &'static [&'static str] {
@@ -95,6 +97,12 @@ impl Subsystem for Initiator {
 
     fn status(&self, context: &NodeContext, status: &mut DaemonStatus, problems: &mut Problems) {
         let running = context.state::<RunningInitiator>();
+
+        // Check this first, so that a login that ends in between appears as a session or as a problem.
+        if running.is_first_login_pending() {
+            status.pending.push("automatic iSCSI logins are in progress".into());
+        }
+
         let (sessions, disks) = running.views();
         for (device, problem) in degraded(&sessions, &disks) {
             problems.subjects.add_all(device, &problem);

@@ -64,7 +64,7 @@ use daemon::{Daemon, DaemonOptions};
 
 /// Run the node daemon, which provides this host's iSCSI target, initiator and attached devices
 #[derive(Debug, Parser)]
-#[command(name = "plinthd", version)]
+#[command(name = "plinthd", version = crate::version::WITH_COMMIT)]
 struct Arguments {
     /// Run in the foreground and log to standard error
     #[arg(short = 'f', long)]

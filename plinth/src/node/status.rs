@@ -44,6 +44,9 @@ pub struct DaemonStatus {
     pub evicted: Option<EvictionRecord>,
     /// The current problems, with their causes.
     pub degraded: Vec<String>,
+    /// Work in progress that is not a problem, but that `plinth status --wait` waits for.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub pending: Vec<String>,
     /// The devices that the problems in `degraded` concern. `None` only if the daemon runs the previous release.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem_subjects: Option<ProblemSubjects>,

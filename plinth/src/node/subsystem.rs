@@ -22,7 +22,7 @@ pub trait Subsystem: Sync {
         None
     }
 
-    /// Whether the daemon exits if this subsystem cannot start. Other subsystems are retried on SIGHUP and after a cluster
+    /// Whether the daemon exits if this subsystem cannot start. Other subsystems are retried on a reload and after a cluster
     /// join, so that their failure does not make the storage unavailable.
     fn is_required(&self) -> bool {
         false
@@ -38,9 +38,11 @@ pub trait Subsystem: Sync {
     /// Whether the subsystem is running.
     fn is_running(&self, context: &NodeContext) -> bool;
 
-    /// Reads the subsystem's files. Called after all subsystems have started, and on each SIGHUP. After a cluster join, only newly
+    /// Reads the subsystem's files. Called after all subsystems have started, and on each reload. After a cluster join, only newly
     /// started subsystems read their files. Does nothing if the subsystem is not running.
-    fn read_files(&self, _context: &NodeContext) {}
+    fn read_files(&self, _context: &NodeContext) -> anyhow::Result<()> {
+        Ok(())
+    }
 
     /// The control socket operations that it handles: exact names such as `attach`, or prefixes such as `iscsi.`.
     fn operations(&self) -> &'static [&'static str] {

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result};
 use base::{Root, lock};
 use clap::builder::{PossibleValue, PossibleValuesParser};
-use control::{ControlRequest, Done, Failure, Operation, SetLogLevel};
+use control::{ControlRequest, Done, Failure, Operation, Reload, ReloadReport, SetLogLevel};
 use ha_engine::operations::JoinCluster;
 use prometheus_client::registry::Registry;
 use serde_json::Value;
@@ -84,7 +84,7 @@ fn covers(pattern: &str, op: &str) -> bool {
 enum StartTrigger {
     /// The daemon is starting. It exits if a required subsystem fails.
     Startup,
-    /// The daemon received SIGHUP.
+    /// The daemon received SIGHUP or `plinth reload`.
     Reload,
     /// The node has joined its cluster on request. Running subsystems do not reread their files, because a join must not apply
     /// unrelated edits, such as those to targets.conf.
@@ -136,7 +136,7 @@ impl Subsystems {
         selected_engines: Option<Vec<String>>,
     ) -> Result<Arc<Subsystems>> {
         let context = NodeContext::new(root, settings)
-            .map_err(crate::uring_diagnosis::explain)
+            .map_err(tool::uring_diagnosis::explain)
             .context("cannot start the node's main I/O thread")?;
         let context = Arc::new(context);
         let (starting, collectors) = Default::default();
@@ -163,12 +163,14 @@ impl Subsystems {
 
     /// Starts the enabled subsystems. If a required subsystem fails at startup, returns its error. Any other failure is
     /// recorded, and the remaining subsystems still start.
-    fn start_enabled_subsystems(&self, trigger: StartTrigger) -> Result<()> {
+    fn start_enabled_subsystems(&self, trigger: StartTrigger) -> Result<ReloadReport> {
         let _guard = lock(&self.starting);
+        let mut report = ReloadReport::default();
         let file_readers: Vec<_> = SUBSYSTEMS
             .iter()
             .filter(|subsystem| trigger != StartTrigger::ClusterJoin || !subsystem.is_running(&self.context))
             .collect();
+
         for subsystem in SUBSYSTEMS.iter().filter(|subsystem| self.should_run(**subsystem)) {
             match subsystem.start(&self.context) {
                 Ok(()) => self.context.set_running(subsystem.name()),
@@ -176,11 +178,22 @@ impl Subsystems {
                 Err(e) => {
                     tracing::error!(subsystem = subsystem.name(), error = %format_args!("{e:#}"), "cannot start subsystem");
                     self.context.set_stopped(subsystem.name(), format!("{e:#}"));
+                    report.errors.push(format!("{}: cannot start: {e:#}", subsystem.name()));
                 }
             }
         }
-        file_readers.iter().for_each(|subsystem| subsystem.read_files(&self.context));
-        Ok(())
+
+        for subsystem in file_readers {
+            let Err(error) = subsystem.read_files(&self.context) else { continue };
+            let message = format!("{error:#}");
+
+            for line in message.lines() {
+                tracing::error!(subsystem = subsystem.name(), error = %line, "cannot apply the configuration");
+            }
+            report.errors.push(format!("{}: {message}", subsystem.name()));
+        }
+
+        Ok(report)
     }
 
     /// Handles SIGHUP: starts newly configured engines and rereads the files. It uses a separate thread, so that a subsequent
@@ -216,6 +229,11 @@ impl Subsystems {
             }
             Some(subsystem) => subsystem.serve_request(&self.context, request),
             None if op == GetStatus::NAME => request.serve::<GetStatus>(|(), _| Ok(self.status())),
+            None if op == Reload::NAME => request.serve::<Reload>(|(), _| {
+                tracing::info!("reloading the configuration on request");
+                let report = self.start_enabled_subsystems(StartTrigger::Reload);
+                report.map_err(|error| Failure::new(Failure::OTHER, format!("{error:#}")))
+            }),
             None if op == SetLogLevel::NAME => request.serve::<SetLogLevel>(|level, _| {
                 service::logging::set_debug(level.debug);
                 Ok(Done {})

@@ -123,10 +123,12 @@ impl Subsystem for Target {
         lock(&context.state::<RunningTarget>().0).is_some()
     }
 
-    fn read_files(&self, context: &NodeContext) {
+    fn read_files(&self, context: &NodeContext) -> anyhow::Result<()> {
         if let Some(daemon) = context.state::<RunningTarget>().handle() {
-            apply_targets_conf(&context.root, daemon);
+            apply_targets_conf(&context.root, daemon)?;
         }
+
+        Ok(())
     }
 
     fn status(&self, context: &NodeContext, status: &mut DaemonStatus, problems: &mut Problems) {
@@ -172,14 +174,11 @@ impl Target {
     fn start_daemon(&self, context: &Arc<NodeContext>) -> Result<TargetDaemon> {
         let shutdown = ShutdownReceiver::default();
         let options = TgtdOptions {
-            foreground: true,
             control_port: 0,
             threads: context.settings.threads,
             pid_file: None,
-            debug: false,
             iscsi: context.settings.iscsi.clone(),
             persist: true,
-            metrics: None,
             slow_request_ms: 2000,
             spin: true,
             root: context.root.clone(),
@@ -195,7 +194,7 @@ impl Target {
         let (name, context) = (self.name(), Arc::downgrade(context));
         let body = move || {
             let reason = match shutdown.wait() {
-                Ok(()) => "stopped by tgtadm; send SIGHUP to start it again".to_owned(),
+                Ok(()) => "stopped by tgtadm; run `plinth reload` to start it again".to_owned(),
                 Err(e) => format!("{e:#}"),
             };
             on_target_stopped(name, &context, reason);
@@ -218,18 +217,20 @@ fn on_target_stopped(name: &'static str, context: &Weak<NodeContext>, reason: St
 
 /// Applies targets.conf. If the file defines targets, it is authoritative. Otherwise, the targets that tgtadm created are left
 /// unchanged.
-fn apply_targets_conf(root: &Root, daemon: TargetHandle) {
+fn apply_targets_conf(root: &Root, daemon: TargetHandle) -> Result<()> {
     let path = root.join(TARGETS_CONF);
     if !path.exists() {
-        return;
+        return Ok(());
     }
+
     let (code, out, err) = tool::Terminal::capture(root, "", |t| target_ctl::update_target(daemon, t));
-    for line in [out, err].iter().flat_map(|text| text.split('\n')).filter(|l| !l.is_empty()) {
-        if code == 0 { tracing::info!("{line}") } else { tracing::error!("{line}") }
+    let output = out + &err;
+    anyhow::ensure!(code == 0, "cannot apply {}\n{}", path.display(), output.trim_end());
+
+    for line in output.lines().filter(|line| !line.is_empty()) {
+        tracing::info!("{line}");
     }
-    if code != 0 {
-        tracing::error!(path = %path.display(), "cannot apply the target configuration; the target is unchanged");
-    }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -321,9 +321,11 @@ impl Subsystem for LogicalVolumes {
     }
 
     /// Runs after the target has read its files, so the devices of LUNs are known.
-    fn read_files(&self, context: &NodeContext) {
+    fn read_files(&self, context: &NodeContext) -> anyhow::Result<()> {
         context.state::<LunsRestored>().0.get_or_init(|| ());
         attachments::start_automatic_devices(context);
+
+        Ok(())
     }
 
     fn operations(&self) -> &'static [&'static str] {

@@ -88,8 +88,8 @@ impl Subsystem for Web {
         lock(&context.state::<WebState>()).is_some()
     }
 
-    fn read_files(&self, context: &NodeContext) {
-        lock(&context.state::<WebState>()).iter_mut().for_each(WebServer::reload_certificate);
+    fn read_files(&self, context: &NodeContext) -> anyhow::Result<()> {
+        lock(&context.state::<WebState>()).as_mut().map_or(Ok(()), WebServer::reload_certificate)
     }
 
     fn operations(&self) -> &'static [&'static str] {

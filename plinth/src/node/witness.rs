@@ -95,8 +95,13 @@ impl Subsystem for Witness {
         lock(&context.state::<WitnessState>()).server().is_some()
     }
 
-    fn read_files(&self, context: &NodeContext) {
-        lock(&context.state::<WitnessState>()).reload(&context.root);
+    fn read_files(&self, context: &NodeContext) -> anyhow::Result<()> {
+        let state = context.state::<WitnessState>();
+        let mut service = lock(&state);
+        service.reload(&context.root);
+
+        anyhow::ensure!(service.problems().is_empty(), "{}", service.problems().join("\n"));
+        Ok(())
     }
 
     fn status(&self, context: &NodeContext, status: &mut DaemonStatus, problems: &mut Problems) {
@@ -142,7 +147,7 @@ mod tests {
         let context = Arc::new(NodeContext::new(dir.root().clone(), settings).unwrap());
         Witness.start(&context).unwrap();
         let served = || {
-            Witness.read_files(&context);
+            Witness.read_files(&context).unwrap();
             let view = view(&lock(&context.state::<WitnessState>())).unwrap();
             view.clusters.into_iter().map(|c| c.name).collect::<Vec<_>>()
         };

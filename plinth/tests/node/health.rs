@@ -25,7 +25,7 @@ fn replaced_backing_file_is_reported_until_it_is_back() {
     let problem = wait_for_value("the report", || problems(&rig).pop());
     assert!(problem.contains("LUN 1") && problem.contains("disk.img was deleted or replaced"), "{problem}");
     std::fs::rename(rig.path("moved.img"), &image).unwrap();
-    wait_for("a healthy status", || problems(&rig).is_empty());
+    rig.run(&["status", "--wait"]);
 }
 
 #[test]

@@ -23,4 +23,5 @@ mod rig;
 mod split_brain;
 mod stale_users;
 mod volumes;
+mod waiting;
 mod web;

@@ -177,7 +177,7 @@ impl WebServer {
     }
 
     /// Rereads the certificate for new connections. If it is invalid, the previous one stays in use, and [`Self::problems`] says so.
-    pub fn reload_certificate(&mut self) {
+    pub fn reload_certificate(&mut self) -> anyhow::Result<()> {
         const PROBLEM_KEY: &str = "certificate";
         let WebOptions { root, address, .. } = &self.cache.options;
         match is_encrypted(*address).then(|| tls::load(root, address.ip())).transpose() {
@@ -186,13 +186,14 @@ impl WebServer {
                 self.identity.send_replace(identity);
                 self.listening.fingerprint = fingerprint;
                 lock(&self.cache.local_problems).remove(PROBLEM_KEY);
+                Ok(())
             }
             Err(error) => {
                 let problem = format!(
                     "the web UI still uses its previous certificate: {error:#}; fix that, and run `systemctl reload plinthd`"
                 );
-                tracing::error!("{problem}");
-                lock(&self.cache.local_problems).insert(PROBLEM_KEY, problem);
+                lock(&self.cache.local_problems).insert(PROBLEM_KEY, problem.clone());
+                Err(anyhow::Error::msg(problem))
             }
         }
     }

@@ -12,10 +12,11 @@ use ha_target::init::pools::{PoolSetup, Replication};
 use pool_catalog::api::{
     Command as PoolCommand, Edit, Outcome, PoolDetails, PoolState, PoolView, Query, StaleLuns,
 };
-use pool_catalog::{AuditEntry, names};
+use pool_catalog::{AuditEntry, ErrorKind, PoolResult, names};
+use pool_client::PoolClient;
 use pool_client::operations::{DiskAction, DiskRequest, LocalDisk, PoolDefinition, PoolKind};
 use replicator_ctl::integrity::{IntegrityCommand, ScrubArguments};
-use tool::{Terminal, size, time};
+use tool::{Terminal, WaitOptions, size, time};
 
 use crate::operands::pool_name;
 use crate::session::{self, PROBLEM_EXIT_CODE, Session, fields, joined};
@@ -53,9 +54,14 @@ enum Command {
         replication: Box<Replication>,
     },
     /// List the pools. Exit code 3: a pool has a problem
-    List,
-    /// Show a pool
-    Show(Pool),
+    List(WaitOptions),
+    /// Show a pool. Exit code 3: --wait has timed out
+    Show {
+        #[command(flatten)]
+        pool: Pool,
+        #[command(flatten)]
+        wait: WaitOptions,
+    },
     /// Use the space that was added to the pool's disks
     Grow(Pool),
     #[command(subcommand)]
@@ -140,7 +146,7 @@ struct NewPool {
 pub fn run(args: &[String], t: &mut Terminal<'_>, daemon: &dyn DaemonQueries) -> i32 {
     session::run(args, t, |command, session| {
         if session.client.is_remote()
-            && !matches!(command, Command::List | Command::Show(_) | Command::Audit(_))
+            && !matches!(command, Command::List(_) | Command::Show { .. } | Command::Audit(_))
         {
             return Err(pool_client::requires_storage_node().into());
         }
@@ -225,10 +231,10 @@ impl<'t> PoolCommands<'_, '_, 't> {
                 warnings.iter().for_each(|warning| self.session.warn(warning));
                 name
             }
-            Command::Show(Pool { name }) => return self.show(&name),
+            Command::Show { pool: Pool { name }, wait } => return self.show(&name, wait),
             Command::Integrity(command) => return self.integrity(&command.into()),
             Command::Scrub(arguments) => return self.integrity(&arguments.into()),
-            Command::List => return self.list(),
+            Command::List(wait) => return self.list(wait),
             Command::Audit(Pool { name }) => {
                 let entries: Vec<AuditEntry> = self.session.client.list(Some(&name), Query::Audit)?;
                 let row =
@@ -246,7 +252,7 @@ impl<'t> PoolCommands<'_, '_, 't> {
         };
         // Wait for a pool that is moving.
         self.session.client.query::<PoolDetails>(&name, Query::Pool)?;
-        self.show(&name)
+        self.show(&name, WaitOptions::default())
     }
 
     fn grow(&mut self, name: &str) -> Result<()> {
@@ -332,8 +338,32 @@ impl<'t> PoolCommands<'_, '_, 't> {
         self.session.deleted(&outcome, &format!("pool {name}"))
     }
 
-    fn list(&mut self) -> Result<()> {
-        let pools = self.session.client.pools()?;
+    /// Runs `query`. With `--wait`, repeats it while the result has an obstacle or the server is unavailable.
+    fn observe<T>(
+        &mut self,
+        wait: WaitOptions,
+        query: impl Fn(&PoolClient) -> PoolResult<T>,
+        obstacle: impl Fn(&T) -> Option<String>,
+    ) -> Result<T> {
+        let (result, timeout) = wait.poll(
+            || query(&self.session.client),
+            |result| match result {
+                Ok(state) => obstacle(state),
+                Err(error) => (error.kind == ErrorKind::Unavailable).then(|| error.to_string()),
+            },
+        );
+        let state = result?;
+
+        if let Some(timeout) = timeout {
+            self.session.warn(&timeout.to_string());
+            self.session.exit_code = PROBLEM_EXIT_CODE;
+        }
+        Ok(state)
+    }
+
+    fn list(&mut self, wait: WaitOptions) -> Result<()> {
+        let pools = self.observe(wait, PoolClient::pools, |pools| pools.iter().find_map(obstacle))?;
+
         self.session.list(
             &pools,
             ["POOL", "STATE", "SIZE", "USED", "VOLUMES", "NODE", "PORTALS"],
@@ -362,10 +392,20 @@ impl<'t> PoolCommands<'_, '_, 't> {
         Ok(())
     }
 
-    fn show(&mut self, name: &str) -> Result<()> {
-        let pool = self.session.client.pool(name)?;
+    fn show(&mut self, name: &str, wait: WaitOptions) -> Result<()> {
+        let pool = self.observe(wait, |client| client.pool(name), obstacle)?;
         self.session.show(&pool, describe)
     }
+}
+
+/// What `--wait` must still wait for.
+fn obstacle(pool: &PoolView) -> Option<String> {
+    let is_reclaiming = pool.usage.as_ref().is_some_and(|usage| usage.reclaiming);
+    let problem = pool.problems.first().map(String::as_str);
+
+    problem
+        .or(is_reclaiming.then_some("it is freeing space"))
+        .map(|reason| format!("{}: {reason}", pool.name))
 }
 
 fn state_name(pool: &PoolView) -> String {

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use base::{NodeIncarnation, lock};
 use health::{FailureScope, Probe, ProbeSubject};
-use pool_catalog::api::PoolDetails;
+use pool_catalog::api::{Command, PoolDetails};
 use pool_catalog::stream::{TransferReply, TransferRequest, TransferSession};
 use pool_catalog::{ErrorKind, PoolError, PoolResult};
 use pool_client::operations::{COMMAND_TIMEOUT, PoolDefinition, PoolKind, PoolRequest};
@@ -168,8 +168,19 @@ impl PoolWorker {
         }
     }
 
-    pub fn submit(&self, request: PoolRequest, reply: ReplyFn) {
-        self.enqueue(Box::new(move |served| reply(served.and_then(|served| served.execute(&request)))));
+    pub fn submit(self: &Arc<Self>, request: PoolRequest, reply: ReplyFn) {
+        let worker = Arc::clone(self);
+        let execute = move |served: &mut ServedPool| {
+            let value = served.execute(&request)?;
+
+            // The client's next command may read the node's status or metrics before the next tick.
+            if matches!(request.command, Command::Edit(_) | Command::Grow | Command::Integrity(_)) {
+                worker.publish(served.details());
+            }
+            Ok(value)
+        };
+
+        self.enqueue(Box::new(move |served| reply(served.and_then(execute))));
     }
 
     /// Performs a step of a transfer, and waits for it.

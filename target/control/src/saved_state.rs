@@ -14,7 +14,7 @@ use super::{
     AccountBindings, ControlConfig, ControlState, Lun, SystemParams, Target, Tid, identity, luns, targets,
 };
 
-/// The format version that [`SavedState::to_json`] writes, because the tools of the first release can read only this version.
+/// The format version that [`SavedState::to_json`] writes, because the tools of release 0.1 can read only this version.
 const FIRST_VERSION: u32 = 1;
 
 /// The whole configuration, including secrets.
@@ -124,7 +124,7 @@ pub enum RestoreError {
     },
 }
 
-/// Version 1 is from the first release. Version 2 also records whether each target came from targets.conf, and whether it requires
+/// Version 1 is from release 0.1. Version 2 also records whether each target came from targets.conf, and whether it requires
 /// authentication although no account is left.
 impl Stored for SavedState {
     const VERSION: u32 = 2;
@@ -156,7 +156,7 @@ impl SavedState {
         self.targets.iter().find(|t| t.name == name)
     }
 
-    /// Serializes in the first release's format, omitting the fields that were added later.
+    /// Serializes in release 0.1's format, omitting the fields that were added later.
     pub fn to_json(&self) -> serde_json::Result<String> {
         let mut state = self.clone();
         state.discovery.required = false;

@@ -1,7 +1,6 @@
-//! The target daemon: the control plane on the management socket, the engine, signal handling and the metrics endpoint.
+//! The target daemon: the control plane on the management socket, and the engine.
 
 use std::collections::BTreeSet;
-use std::ffi::OsString;
 use std::io;
 use std::net::SocketAddr;
 use std::ops::ControlFlow;
@@ -12,8 +11,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use base::Root;
 use prometheus_client::collector::Collector;
-use prometheus_client::registry::Registry;
-use service::{ShutdownReason, ShutdownReceiver, ShutdownSender, StartOptions, notify};
+use service::{ShutdownReason, ShutdownSender};
 
 use crate::engine::{Admission, ServiceTargets};
 use crate::engine::{EngineBackend, EngineConfig, TargetEngine};
@@ -37,22 +35,16 @@ const MEDIA_POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// The daemon's startup options.
 #[derive(Clone, Debug)]
 pub struct TgtdOptions {
-    /// Stay in the foreground.
-    pub foreground: bool,
     /// The control port, which selects the management socket.
     pub control_port: i16,
     /// The number of reactor threads. 0 starts one per core.
     pub threads: usize,
     /// Where to write the process id.
     pub pid_file: Option<PathBuf>,
-    /// Log debug messages.
-    pub debug: bool,
     /// A comma-separated list of `portal=host:port`, `nop_interval=N` and `nop_count=N`.
     pub iscsi: String,
     /// Persist the configuration across restarts.
     pub persist: bool,
-    /// The address on which to serve metrics, if any.
-    pub metrics: Option<std::net::SocketAddr>,
     /// Commands that take longer than this many milliseconds are logged. 0 disables the logging.
     pub slow_request_ms: u64,
     /// Spin briefly before sleeping.
@@ -65,27 +57,6 @@ pub struct TgtdOptions {
     pub reactor: Option<reactor::ReactorThread>,
     /// The link to the node's cluster, for targets that are cluster services.
     pub services: Arc<ServiceTargets>,
-}
-
-/// Runs the daemon with `options`. `arguments` is the original command line, for starting the daemon in the background. Returns
-/// when the daemon has exited or moved to the background.
-pub fn run(options: TgtdOptions, arguments: &[OsString]) -> Result<()> {
-    let start_options =
-        StartOptions { name: "tgtd", arguments, foreground: options.foreground, debug: options.debug };
-    service::run(start_options, |service| {
-        let shutdown = ShutdownReceiver::default();
-        let daemon = TargetDaemon::start(options, shutdown.sender())?;
-        shutdown.serve_signals(|| {
-            tracing::info!("ignoring SIGHUP; run `tgt-admin --update` to reload targets.conf");
-        })?;
-        service.ready();
-        let result = shutdown.wait();
-        notify::stopping();
-        remote::close_unhealthy_disks();
-        daemon.stop();
-        remote::close_all(remote::CLOSE_TIMEOUT);
-        result
-    })
 }
 
 /// The control plane, which handles one request at a time.
@@ -110,7 +81,7 @@ pub struct TargetDaemon {
 }
 
 impl TargetDaemon {
-    /// Starts the engine, the portals, the management socket and, if requested, metrics. `shutdown` is notified when `tgtadm` stops
+    /// Starts the engine, the portals and the management socket. `shutdown` is notified when `tgtadm` stops
     /// the daemon.
     pub fn start(options: TgtdOptions, shutdown: ShutdownSender) -> Result<TargetDaemon> {
         TargetDaemon::start_in(None, options, shutdown)
@@ -150,12 +121,6 @@ impl TargetDaemon {
         }
         let plane = DaemonControl { manager, backend };
         let plane = Arc::new(Mutex::new(plane));
-        if let Some(address) = options.metrics {
-            let mut registry = Registry::with_prefix(METRICS_PREFIX);
-            registry.register_collector(Box::new(UnitCollector(engine.backend())));
-            service::metrics::serve(address, registry)
-                .with_context(|| format!("cannot serve metrics on {address}"))?;
-        }
         serve_management(socket, Arc::clone(&plane), shutdown)?;
         if let Some(path) = &options.pid_file {
             std::fs::write(path, format!("{}\n", std::process::id()))

@@ -1,4 +1,4 @@
-//! Changes while a node of the second release is a cluster member.
+//! Changes while a node of release 0.2 is a cluster member.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

@@ -56,7 +56,7 @@ pub struct MockPeer {
     other: Mutex<Weak<VolumeEngine>>,
     position: AtomicU64,
     pub is_disconnected: AtomicBool,
-    /// Whether the other node runs the second release.
+    /// Whether the other node runs release 0.2.
     pub is_outdated: AtomicBool,
     /// Whether the test delivers the reload requests itself.
     pub is_reload_delayed: AtomicBool,

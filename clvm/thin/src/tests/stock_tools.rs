@@ -100,7 +100,7 @@ fn metadata_with_several_bitmaps_is_valid_and_can_be_reopened_needs_thin_check()
     check();
     reopen();
 
-    // The second release left the index entry of an unused bitmap empty.
+    // Release 0.2 left the index entry of an unused bitmap empty.
     let at = pool.read().blocks.superblock.metadata.bitmaps;
     let edit = |at: u64, kind: BlockKind, change: &mut dyn FnMut(&mut BlockBytes)| {
         let mut log = log.borrow_mut();

@@ -228,15 +228,8 @@ impl Engine {
     }
 
     /// Reloads the files. If any file is invalid, nothing changes.
-    fn reload(self: &Arc<Self>) -> Result<LoadedFilesSummary, LoadError> {
+    pub fn reload(self: &Arc<Self>) -> Result<LoadedFilesSummary, LoadError> {
         self.load(&mut lock(&self.watched))
-    }
-
-    /// Reloads the files after SIGHUP, and logs any error.
-    pub fn reload_or_log(self: &Arc<Self>) {
-        if let Err(error) = self.reload() {
-            tracing::error!(%error, "lvs: cannot reload the configuration");
-        }
     }
 
     fn load(self: &Arc<Self>, watched: &mut WatchedFiles) -> Result<LoadedFilesSummary, LoadError> {

@@ -12,7 +12,6 @@ use ha_engine::operations::{ConfigureCluster, GetClusterStatus, JOINED, JoinClus
 use ha_manager::api::AdminRequest;
 use ha_node::api::{ClusterStatus, ConfigureRequest, LeaveRequest};
 use ha_runner::operations::{Administer, Suspend};
-use rustix::process::{Pid, Signal, kill_process};
 use serde::{Deserialize, Serialize};
 use service::program::{Program, ProgramOutput};
 use tool::{LONG_REQUEST_TIMEOUT, POLL_INTERVAL, SHORT_REQUEST_TIMEOUT};
@@ -28,7 +27,6 @@ const OUTPUT_BYTES_MAX: usize = 1 << 20;
 /// The parts of the daemon's status that setup uses.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct DaemonStatus {
-    pid: i32,
     engines: Vec<EngineStatus>,
     #[serde(default)]
     pub witness: Option<WitnessStatus>,
@@ -118,10 +116,13 @@ pub fn start(root: &Root) -> Result<bool> {
     }
 }
 
-/// Makes a running daemon reread its files.
+/// Makes a running daemon reread its files. An error in a file does not fail the call, because it may
+/// concern an unrelated subsystem. The daemon logs it.
 pub fn reload(root: &Root) -> Result {
-    let Some(pid) = status(root)?.and_then(|status| Pid::from_raw(status.pid)) else { return Ok(()) };
-    Ok(kill_process(pid, Signal::HUP).map_err(|e| format!("cannot send SIGHUP to plinthd: {e}"))?)
+    if status(root)?.is_some() {
+        tool::reload(root).map_err(|error| format!("cannot reload plinthd: {error:#}"))?;
+    }
+    Ok(())
 }
 
 /// Polls `check` until it succeeds. Returns its last error after `timeout`.

@@ -30,7 +30,7 @@ pub struct IpvsCompatMetrics;
 struct LvsState {
     engine: OnceLock<Arc<Engine>>,
     /// Set by the first call of `read_files`. That call does nothing, because the engine has read the files at startup. Later
-    /// calls come from SIGHUP.
+    /// calls come from reloads.
     first_read_skipped: OnceLock<()>,
 }
 
@@ -60,12 +60,14 @@ impl Subsystem for Lvs {
         engine(context).is_some()
     }
 
-    fn read_files(&self, context: &NodeContext) {
+    fn read_files(&self, context: &NodeContext) -> anyhow::Result<()> {
         if context.state::<LvsState>().first_read_skipped.set(()).is_err()
             && let Some(engine) = engine(context)
         {
-            engine.reload_or_log();
+            engine.reload()?;
         }
+
+        Ok(())
     }
 
     fn operations(&self) -> &'static [&'static str] {

@@ -34,7 +34,9 @@ fn corrupt_block_is_reported_and_unreadable_until_it_is_accepted() {
     let status: Value = serde_json::from_slice(&scrub.stdout).unwrap();
     assert_eq!(scrub.status.code(), Some(3));
     assert_eq!(status["affected"], json!([{ "volume": "db", "offset": 0, "bytes": 4096 }]));
-    wait_for_value("a problem", || (pool.rig.try_run(&["status"]).status.code() == Some(3)).then_some(()));
+    assert_eq!(pool.rig.try_run(&["status"]).status.code(), Some(3));
+    assert_eq!(pool.rig.try_run(&words("pool show tank --wait --timeout 1")).status.code(), Some(3));
+    assert_eq!(pool.run("pool show tank")["state"], "degraded");
     assert!(!pool.rig.try_run(&words("backup tank/db -")).status.success());
     pool.refuses("pool export tank --yes", "corrupt blocks");
     let sector = pool.rig.root.write_file("/sector", [1; 512]);

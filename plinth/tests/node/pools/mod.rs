@@ -10,7 +10,6 @@ use std::time::Duration;
 use base::Entropy;
 use base::random::SeededRandom;
 use serde_json::{Value, json};
-use testkit::wait::wait_for_value;
 
 use crate::browser::Browser;
 use crate::rig::{Rig, text};
@@ -173,9 +172,7 @@ fn commands_that_a_crash_interrupts_can_be_repeated() {
         pool.run(&format!("volume unmap tank/{name} --host {host}"));
         pool.run(&format!("volume delete tank/{name} --snapshots --yes"));
     }
-    wait_for_value("all space to be free", || {
-        (pool.run("pool show tank")["usage"]["used_bytes"] == 0).then_some(())
-    });
+    assert_eq!(pool.run("pool show tank --wait")["usage"]["used_bytes"], 0);
 }
 
 #[test]

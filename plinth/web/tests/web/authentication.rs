@@ -201,7 +201,7 @@ fn reload_installs_a_valid_certificate_and_reports_an_invalid_one() {
     for (key, is_valid) in [(&installed, true), (&other, false), (&installed, true)] {
         host.directory.write_file("/etc/plinth/web.key", key.signing_key.serialize_pem());
         let server = host.server.as_mut().unwrap();
-        server.reload_certificate();
+        assert_eq!(server.reload_certificate().is_ok(), is_valid);
         assert_eq!(server.problems().concat().contains("previous certificate"), !is_valid);
         // The HTTP process receives the certificate asynchronously.
         let response = wait_for_value("the installed certificate", || {

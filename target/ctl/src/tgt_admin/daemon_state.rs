@@ -18,7 +18,7 @@ pub(super) const NO_LUNS: &str = "/";
 pub(super) enum ApplyMode {
     /// Many steps are applied as one change.
     Batch,
-    /// Step by step. The daemon is Plinth's first release, which reports its whole state, including secrets.
+    /// Step by step. The daemon is Plinth 0.1, which reports its whole state, including secrets.
     Steps,
     /// Step by step. The daemon is a stock tgtd, so only its text output is known.
     Stock,

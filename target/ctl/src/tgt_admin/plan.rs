@@ -432,7 +432,7 @@ impl Planner<'_> {
             }
         }
         if self.current.apply_mode == ApplyMode::Steps {
-            // In Plinth's first release, a target admits everyone from the moment its last account is deleted until that account is
+            // In Plinth 0.1, a target admits everyone from the moment its last account is deleted until that account is
             // bound again. Take the target offline for that time.
             let state = |to: &'static str| open.iter().map(move |t| builder.target_state(t.tid, None, to));
             steps = state("offline").chain(steps).chain(state("ready")).collect();

@@ -59,14 +59,11 @@ impl Rig {
     ) -> anyhow::Result<Rig> {
         let at = SocketAddr::from((Ipv4Addr::LOCALHOST, reserve_port()));
         let options = TgtdOptions {
-            foreground: true,
             control_port: 0,
             threads: 2,
             pid_file: None,
-            debug: false,
             iscsi: format!("portal={at}"),
             persist: true,
-            metrics: None,
             slow_request_ms: 0,
             spin: false,
             root: Root::new(dir),

@@ -129,7 +129,7 @@ pub fn reservations_survive_crash_and_pause(env: &ClusterEnv) -> Result<()> {
     let _storage = env.storage("san")?;
     let extra_config = format!("<quorumd witness=\"{}\"/>", STORAGE.address());
     let mut cluster =
-        env.cluster("units", &ClusterSpec { extra_config, join: 1, ..ClusterSpec::nodes(2) })?;
+        env.cluster("units", &ClusterSpec { extra_config, join: 1, ..ClusterSpec::with_short_token(2) })?;
     cluster.wait_until_settled(&NODES)?;
     let lun = new_lun(&format!("{} --bsopts allow-in-use:cluster=disk1", disk.display()));
     let serial = format!("--mode logicalunit --op update --tid 1 --lun {LUN} --params scsi_sn=disk1");
@@ -480,7 +480,7 @@ pub fn reservations_hold_across_two_nodes(env: &ClusterEnv) -> Result<()> {
         &ClusterSpec {
             device: StorageServer::fence_device_attributes(),
             extra_config,
-            ..ClusterSpec::nodes(2)
+            ..ClusterSpec::with_short_token(2)
         },
     )?;
     cluster.wait_until_settled(&NODES)?;

@@ -310,7 +310,7 @@ pub fn loses_no_writes(env: &ClusterEnv) -> Result<()> {
     let spec = ClusterSpec {
         device: StorageServer::fence_device_attributes(),
         extra_config,
-        ..ClusterSpec::nodes(2)
+        ..ClusterSpec::with_short_token(2)
     };
     let mut cluster = env.cluster("dual", &spec)?;
     cluster.wait_until_settled(&NODES)?;

@@ -62,10 +62,11 @@ pub fn failed_fencing_waits_for_ack(env: &ClusterEnv) -> Result<()> {
 /// Kills the same nodes as the quorum disk test, but without a quorum disk.
 pub fn survivors_lose_quorum(env: &ClusterEnv) -> Result<()> {
     let _storage = env.storage("san")?;
-    let spec = ClusterSpec { device: StorageServer::fence_device_attributes(), ..ClusterSpec::nodes(4) };
+    let spec =
+        ClusterSpec { device: StorageServer::fence_device_attributes(), ..ClusterSpec::with_short_token(4) };
     // The votes of fenced nodes are no longer expected, so the cluster survives one more failure.
     kill_one_by_one(&mut env.cluster("few", &spec)?, 2)?;
-    let mut unfenced = env.cluster("unfenced", &ClusterSpec::nodes(4))?;
+    let mut unfenced = env.cluster("unfenced", &ClusterSpec::with_short_token(4))?;
     unfenced.set_fence_device_works(false)?;
     kill_one_by_one(&mut unfenced, 1).context("fencing fails for all nodes")
 }

@@ -26,8 +26,11 @@ use super::timeline::Timeline;
 
 /// The timeout for anything that must eventually happen. It is not a performance limit.
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
-/// The token timeout in milliseconds. It is above the usual 500 because tests run on busy hosts.
-const TOKEN_MS: u64 = 1000;
+/// The default token timeout. It is long, so that a busy host causes no failover. A killed daemon is still
+/// detected within a second, by its closed port.
+const LONG_TOKEN_MS: u64 = 10_000;
+/// The token timeout for tests of failure detection.
+const SHORT_TOKEN_MS: u64 = 1000;
 
 /// A fence agent that records its requests and exits with the code stored in a file. If power control is enabled, `off` kills the
 /// victim's daemon by PID, provided that the PID still belongs to that daemon.
@@ -75,8 +78,14 @@ impl ClusterSpec {
             device: format!("agent=\"{FENCE_AGENT}\""),
             extra_config: String::new(),
             join: 20,
-            token_ms: TOKEN_MS,
+            token_ms: LONG_TOKEN_MS,
         }
+    }
+
+    /// Like [`ClusterSpec::nodes`], for a test that depends on the token: it pauses or partitions a node,
+    /// moves the vote of a quorum device, or checks for split brain.
+    pub fn with_short_token(nodes: u8) -> Self {
+        Self { token_ms: SHORT_TOKEN_MS, ..Self::nodes(nodes) }
     }
 
     /// Returns the initial cluster.conf.

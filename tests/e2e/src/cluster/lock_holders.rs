@@ -16,7 +16,7 @@ use super::fixture::{ClusterSpec, TestCluster, WAIT_TIMEOUT};
 const WAITING_COMMANDS: usize = 80;
 
 pub fn all(env: &ClusterEnv) -> Result<()> {
-    let cluster = env.cluster("holders", &ClusterSpec::nodes(3))?;
+    let cluster = env.cluster("holders", &ClusterSpec::with_short_token(3))?;
     let dir = env.scratch.at().join("holders");
     cluster.wait_until_settled(&[1, 2, 3])?;
     for _ in 0..2 {

@@ -138,7 +138,7 @@ const EXPECTED_LOG_LINES: [&str; 10] = [
 ];
 
 pub fn killed_node_is_fenced(env: &ClusterEnv) -> Result<()> {
-    let mut cluster = env.cluster("killed", &ClusterSpec::nodes(5))?;
+    let mut cluster = env.cluster("killed", &ClusterSpec::with_short_token(5))?;
     let (all, survivors) = (cluster.ids(), [1, 2, 3, 4]);
     cluster.wait_until_settled(&all)?;
     let monitor = cluster.start_quorum_monitor();

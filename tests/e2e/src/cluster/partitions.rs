@@ -11,7 +11,7 @@ use interop::star_network::{Host, one_way_pairs, pairs_between};
 use testkit::wait::until;
 
 pub fn all(env: &ClusterEnv) -> Result<()> {
-    let cluster = env.cluster("partitions", &ClusterSpec::nodes(5))?;
+    let cluster = env.cluster("partitions", &ClusterSpec::with_short_token(5))?;
     cluster.wait_until_settled(&cluster.ids())?;
     let monitor = cluster.start_quorum_monitor();
     for _ in 0..env.options.runs.max(1) {

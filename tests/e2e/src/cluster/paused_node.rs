@@ -35,7 +35,7 @@ pub fn paused_node_is_fenced_by_storage(env: &ClusterEnv) -> Result<()> {
     let storage = env.storage("san")?;
     let cluster = env.cluster(
         "stopped",
-        &ClusterSpec { device: StorageServer::fence_device_attributes(), ..ClusterSpec::nodes(3) },
+        &ClusterSpec { device: StorageServer::fence_device_attributes(), ..ClusterSpec::with_short_token(3) },
     )?;
     cluster.wait_until_settled(&[1, 2, 3])?;
     let three = cluster.member(3);

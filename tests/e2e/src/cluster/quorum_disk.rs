@@ -37,7 +37,7 @@ fn start_with_quorum_disk<'a>(env: &'a ClusterEnv, name: &str) -> Result<(Storag
     let spec = ClusterSpec {
         device: StorageServer::fence_device_attributes(),
         extra_config,
-        ..ClusterSpec::nodes(4)
+        ..ClusterSpec::with_short_token(4)
     };
     let cluster = env.cluster(name, &spec)?;
     cluster.wait_until_settled(&cluster.ids())?;

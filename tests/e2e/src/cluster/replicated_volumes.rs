@@ -339,7 +339,7 @@ pub fn clustered_group_survives_node_death(env: &ClusterEnv) -> Result<()> {
     let spec = ClusterSpec {
         device: StorageServer::fence_device_attributes(),
         extra_config,
-        ..ClusterSpec::nodes(2)
+        ..ClusterSpec::with_short_token(2)
     };
     let mut cluster = env.cluster("volumes", &spec)?;
     cluster.members.iter().try_for_each(|member| member.ok("lvmconf --enable-cluster").map(drop))?;

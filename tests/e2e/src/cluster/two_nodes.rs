@@ -13,7 +13,7 @@ use super::storage_server::StorageServer;
 
 pub fn one_node_survives_partition(env: &ClusterEnv) -> Result<()> {
     let extra_config = "<cman two_node=\"1\" expected_votes=\"1\"/>".to_owned();
-    let cluster = env.cluster("two", &ClusterSpec { extra_config, ..ClusterSpec::nodes(2) })?;
+    let cluster = env.cluster("two", &ClusterSpec { extra_config, ..ClusterSpec::with_short_token(2) })?;
     cluster.enable_power_control()?;
     partition_and_kill(cluster).context("with two_node")?;
     let _storage = env.storage("san")?;
@@ -23,7 +23,7 @@ pub fn one_node_survives_partition(env: &ClusterEnv) -> Result<()> {
         &ClusterSpec {
             device: StorageServer::fence_device_attributes(),
             extra_config,
-            ..ClusterSpec::nodes(2)
+            ..ClusterSpec::with_short_token(2)
         },
     )?;
     partition_and_kill(cluster).context("with a witness")
@@ -33,7 +33,7 @@ pub fn one_node_survives_partition(env: &ClusterEnv) -> Result<()> {
 pub fn lone_node_fences_peer_at_startup(env: &ClusterEnv) -> Result<()> {
     let extra_config = "<cman two_node=\"1\" expected_votes=\"1\"/>".to_owned();
     let mut cluster =
-        env.cluster("start", &ClusterSpec { extra_config, join: 1, ..ClusterSpec::nodes(2) })?;
+        env.cluster("start", &ClusterSpec { extra_config, join: 1, ..ClusterSpec::with_short_token(2) })?;
     cluster.enable_power_control()?;
     cluster.wait_until_settled(&[1, 2])?;
     let monitor = cluster.start_quorum_monitor();

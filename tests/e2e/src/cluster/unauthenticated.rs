@@ -101,7 +101,7 @@ pub fn unauthenticated_traffic_is_ignored(env: &ClusterEnv) -> Result<()> {
     let storage = env.storage("san")?;
     let cluster = env.cluster(
         "strangers",
-        &ClusterSpec { device: StorageServer::fence_device_attributes(), ..ClusterSpec::nodes(3) },
+        &ClusterSpec { device: StorageServer::fence_device_attributes(), ..ClusterSpec::with_short_token(3) },
     )?;
     cluster.wait_until_settled(&[1, 2, 3])?;
     let captured = capture_traffic(&cluster)?;

@@ -237,7 +237,7 @@ pub fn all(env: &ClusterEnv) -> Result<()> {
     let dir = env.scratch.at().join("failover");
     write_lvm_conf(&dir)?;
     let _storage = env.storage("san")?;
-    let mut cluster = env.cluster("failover", &ClusterSpec::nodes(3))?;
+    let mut cluster = env.cluster("failover", &ClusterSpec::with_short_token(3))?;
     cluster.wait_until_settled(&NODES)?;
     for id in [1, 2] {
         StorageServer::import(cluster.member(id), DATA_IQN, false)?;

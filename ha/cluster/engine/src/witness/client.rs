@@ -164,7 +164,7 @@ fn receive(
 /// Converts a handshake error to a message that states the problem and the remedy.
 fn handshake_error(server: &str, cluster: &str, error: &ChannelError) -> WitnessClientError {
     let remedy = format!(
-        "copy /etc/cluster/key from this node to /etc/cluster/keys/{cluster} on that host, and send SIGHUP to its plinthd"
+        "copy /etc/cluster/key from this node to /etc/cluster/keys/{cluster} on that host, and run `plinth reload` there"
     );
     WitnessClientError::Key(match error {
         ChannelError::UnknownCluster(_) => format!("{server} has no key for cluster {cluster}: {remedy}"),

@@ -16,7 +16,7 @@ fn conf_text(port: u16, version: u64, nodes: u32, extra_xml: &str) -> String {
     let node = |n| format!("<clusternode name=\"127.0.0.{n}\" nodeid=\"{n}\" votes=\"1\"/>");
     let nodes: String = (1..=nodes).map(node).collect();
     format!(
-        "<?xml version=\"1.0\"?><cluster name=\"mycluster\" config_version=\"{version}\"><cman port=\"{port}\"/><totem token=\"500\"/>{extra_xml}\
+        "<?xml version=\"1.0\"?><cluster name=\"mycluster\" config_version=\"{version}\"><cman port=\"{port}\"/><totem token=\"10000\"/>{extra_xml}\
          <clusternodes>{nodes}</clusternodes></cluster>"
     )
 }

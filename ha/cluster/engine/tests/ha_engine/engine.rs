@@ -32,8 +32,10 @@ fn configure(dir: &Path, port: u16, id: u32, nodes: u32, extra_xml: &str) -> Roo
     let nodes: String = (1..=nodes)
         .map(|n| format!("<clusternode name=\"127.0.0.{n}\" nodeid=\"{n}\" votes=\"1\"/>"))
         .collect();
+    // Only the tests of quorum devices wait for a timeout to expire.
+    let token_ms = if extra_xml.contains("<quorumd") { 500 } else { 10_000 };
     let conf = format!(
-        "<?xml version=\"1.0\"?><cluster name=\"mycluster\" config_version=\"1\"><cman port=\"{port}\"/><totem token=\"500\"/>{extra_xml}\
+        "<?xml version=\"1.0\"?><cluster name=\"mycluster\" config_version=\"1\"><cman port=\"{port}\"/><totem token=\"{token_ms}\"/>{extra_xml}\
          <clusternodes>{nodes}</clusternodes></cluster>"
     );
     std::fs::create_dir_all(root.join("/etc/cluster")).unwrap();

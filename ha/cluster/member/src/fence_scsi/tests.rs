@@ -124,14 +124,11 @@ fn start(dir: &world::TestDir) -> (TargetDaemon, [Host; 3]) {
     dir.write_file("/etc/tgt/targets.conf", conf);
     let port = testkit::ports::reserve_port();
     let options = TgtdOptions {
-        foreground: true,
         control_port: 0,
         threads: 1,
         pid_file: None,
-        debug: false,
         iscsi: format!("portal=127.0.0.1:{port}"),
         persist: true,
-        metrics: None,
         slow_request_ms: 2000,
         spin: true,
         root: dir.root().clone(),

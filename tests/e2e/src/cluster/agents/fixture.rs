@@ -13,7 +13,6 @@ use testkit::wait::until;
 
 use crate::cluster::ClusterEnv;
 use crate::cluster::fixture::{ClusterSpec, Member, TestCluster, WAIT_TIMEOUT};
-use crate::cluster::gfs2::LONG_TOKEN_MS;
 
 pub const NODES: [u8; 2] = [1, 2];
 /// Each volume group has a volume `data`, which is mounted on a directory named after the group.
@@ -41,8 +40,7 @@ impl<'a> AgentCluster<'a> {
             fs::write(etc.with_file_name("tgt").join("targets.conf"), "")?;
         }
         let extra_config = "<cman two_node=\"1\" expected_votes=\"1\"/>".to_owned();
-        let cluster = env
-            .cluster(name, &ClusterSpec { token_ms: LONG_TOKEN_MS, extra_config, ..ClusterSpec::nodes(2) })?;
+        let cluster = env.cluster(name, &ClusterSpec { extra_config, ..ClusterSpec::nodes(2) })?;
         cluster.wait_until_settled(&NODES)?;
         Ok(AgentCluster { cluster, dir })
     }

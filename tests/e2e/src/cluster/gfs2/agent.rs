@@ -6,7 +6,7 @@ use std::os::unix::process::ExitStatusExt;
 use anyhow::{Result, ensure};
 use testkit::command::{ChildGuard, TestCommand};
 
-use super::fixture::{Gfs2Cluster, LONG_TOKEN_MS, wait_until};
+use super::fixture::{Gfs2Cluster, wait_until};
 use crate::cluster::ClusterEnv;
 use crate::cluster::fixture::{ClusterSpec, WAIT_TIMEOUT};
 
@@ -151,8 +151,7 @@ fn stops_broken_mount(gfs2: &mut Gfs2Cluster<'_>) -> Result<()> {
 
 /// Runs all checks of the agent with GFS2.
 pub fn all(env: &ClusterEnv) -> Result<()> {
-    let mut gfs2 =
-        Gfs2Cluster::on_volume(env, ClusterSpec { token_ms: LONG_TOKEN_MS, ..ClusterSpec::nodes(3) }, 2)?;
+    let mut gfs2 = Gfs2Cluster::on_volume(env, ClusterSpec::nodes(3), 2)?;
     check_start(&gfs2)?;
     stops_while_in_use(&gfs2)?;
     stops_despite_copied_mount(&gfs2)?;

@@ -10,7 +10,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow, ensure};
 use testkit::command::TestCommand;
 
-use super::fixture::{Gfs2Cluster, LONG_TOKEN_MS, MIB, SHORT_TOKEN_MS, assert_refused, pattern, wait_until};
+use super::fixture::{Gfs2Cluster, MIB, assert_refused, pattern, wait_until};
 use crate::backup::BackupStream;
 use crate::cluster::ClusterEnv;
 use crate::cluster::fixture::{ClusterSpec, WAIT_TIMEOUT};
@@ -129,15 +129,15 @@ fn overwrite(gfs2: &Gfs2Cluster<'_>, ids: &[u8]) -> Result<()> {
     })
 }
 
-fn mounted_cluster(env: &ClusterEnv, token_ms: u64) -> Result<Gfs2Cluster<'_>> {
-    let gfs2 = Gfs2Cluster::on_volume(env, ClusterSpec { token_ms, ..ClusterSpec::nodes(3) }, 3)?;
+fn mounted_cluster(env: &ClusterEnv) -> Result<Gfs2Cluster<'_>> {
+    let gfs2 = Gfs2Cluster::on_volume(env, ClusterSpec::nodes(3), 3)?;
     gfs2.mount(&ALL_NODES, "rw")?;
     fs::write(gfs2.at(2).join("large"), pattern(7, LARGE_BYTES))?;
     Ok(gfs2)
 }
 
 pub fn image_is_consistent(env: &ClusterEnv) -> Result<()> {
-    let (gfs2, load) = (mounted_cluster(env, LONG_TOKEN_MS)?, SyncedFileCounts::default());
+    let (gfs2, load) = (mounted_cluster(env)?, SyncedFileCounts::default());
     let (image, description) = (gfs2.dir.join("backup"), gfs2.dir.join("backup.json"));
     let (backup, counts) = load.run_while_writing(&gfs2, || {
         load.await_progress(3)?;
@@ -186,7 +186,7 @@ pub fn image_is_consistent(env: &ClusterEnv) -> Result<()> {
 }
 
 pub fn fails_on_membership_change(env: &ClusterEnv) -> Result<()> {
-    let mut gfs2 = mounted_cluster(env, SHORT_TOKEN_MS)?;
+    let mut gfs2 = mounted_cluster(env)?;
     let backup = start_backup(&gfs2, 3, "")?.wait_for_snapshot()?;
     overwrite(&gfs2, &ALL_NODES)?;
     gfs2.cluster.kill(3)?;

@@ -16,7 +16,7 @@ use rustix::io::{ReadWriteFlags, pwritev2};
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
 use super::content::{TestRandom, assert_same_bytes, write_to_model};
-use super::fixture::{Gfs2Cluster, LONG_TOKEN_MS, MIB, assert_errno, open, pattern, run_concurrently};
+use super::fixture::{Gfs2Cluster, MIB, assert_errno, open, pattern, run_concurrently};
 use super::script_runner::run_as_user;
 use super::sys::SharedMapping;
 use crate::cluster::ClusterEnv;
@@ -282,7 +282,7 @@ fn limits_are_enforced(gfs2: &Gfs2Cluster<'_>) -> Result<()> {
 }
 
 pub fn all(env: &ClusterEnv) -> Result<()> {
-    let (gfs2, runs) = (Gfs2Cluster::on_file(env, 2, LONG_TOKEN_MS)?, env.options.runs);
+    let (gfs2, runs) = (Gfs2Cluster::on_file(env, 2)?, env.options.runs);
     gfs2.mount(&BOTH_NODES, "quota=on")?;
     (1..=u64::from(runs)).try_for_each(|seed| exercise(&gfs2, seed))?;
     env.timeline.mark("the files match their models");

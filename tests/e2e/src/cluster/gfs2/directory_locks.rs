@@ -10,7 +10,7 @@ use rustix::fs::{FlockOperation as Flock, flock};
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::file_locks::BlockingCall;
-use super::fixture::{Gfs2Cluster, SHORT_TOKEN_MS, assert_errno, run_concurrently, wait_until};
+use super::fixture::{Gfs2Cluster, assert_errno, run_concurrently, wait_until};
 use crate::cluster::ClusterEnv;
 
 /// How often each thread takes the lock per run.
@@ -166,7 +166,7 @@ fn holder_is_fenced(gfs2: &mut Gfs2Cluster<'_>) -> Result<()> {
 }
 
 pub fn all(env: &ClusterEnv) -> Result<()> {
-    let mut gfs2 = Gfs2Cluster::on_file(env, 3, SHORT_TOKEN_MS)?;
+    let mut gfs2 = Gfs2Cluster::on_file(env, 3)?;
     gfs2.mount(&[1, 2, 3], "rw")?;
     fs::create_dir(gfs2.at(1).join("jobs"))?;
     fs::write(gfs2.at(1).join("jobs/file"), "")?;

@@ -21,10 +21,6 @@ const NAME: &str = "gfs2";
 pub const MIB: u64 = 1 << 20;
 /// The offset of the volume group's only volume on its LUN.
 const VOLUME_OFFSET: u64 = MIB;
-/// The token timeout for tests in which no node dies.
-pub const LONG_TOKEN_MS: u64 = 10_000;
-/// The token timeout for tests that wait for a node failure.
-pub const SHORT_TOKEN_MS: u64 = 2500;
 
 fn mount_point(dir: &Path, id: u8) -> PathBuf {
     dir.join(format!("{id}/mnt"))
@@ -122,8 +118,8 @@ pub struct Gfs2Cluster<'a> {
 
 impl<'a> Gfs2Cluster<'a> {
     /// Creates an unmounted file system in a file that all nodes open, with one journal per node.
-    pub fn on_file(env: &'a ClusterEnv, nodes: u8, token_ms: u64) -> Result<Self> {
-        let cluster = env.cluster(NAME, &ClusterSpec { token_ms, ..ClusterSpec::nodes(nodes) })?;
+    pub fn on_file(env: &'a ClusterEnv, nodes: u8) -> Result<Self> {
+        let cluster = env.cluster(NAME, &ClusterSpec::nodes(nodes))?;
         let dir = env.scratch.at().join(NAME);
         let image = dir.join("image");
         sparse_file(&image, 96 * MIB)?;
@@ -172,12 +168,8 @@ impl<'a> Gfs2Cluster<'a> {
     /// Creates a file system for three nodes that do not fail, on a file or a volume as the options select.
     pub fn of_three(env: &'a ClusterEnv) -> Result<Self> {
         match env.options.on_volume {
-            true => Gfs2Cluster::on_volume(
-                env,
-                ClusterSpec { token_ms: LONG_TOKEN_MS, ..ClusterSpec::nodes(3) },
-                4,
-            ),
-            false => Gfs2Cluster::on_file(env, 3, LONG_TOKEN_MS),
+            true => Gfs2Cluster::on_volume(env, ClusterSpec::nodes(3), 4),
+            false => Gfs2Cluster::on_file(env, 3),
         }
     }
 

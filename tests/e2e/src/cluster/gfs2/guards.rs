@@ -10,7 +10,7 @@ use interop::target::sparse_file;
 use serde_json::{Value, json};
 use testkit::command::TestCommand;
 
-use super::fixture::{Gfs2Cluster, LONG_TOKEN_MS, MIB, assert_errno, assert_refused, open, wait_until};
+use super::fixture::{Gfs2Cluster, MIB, assert_errno, assert_refused, open, wait_until};
 use super::sys::SharedMapping;
 use crate::cluster::ClusterEnv;
 use crate::cluster::fixture::WAIT_TIMEOUT;
@@ -223,7 +223,7 @@ fn nested_mounts(env: &ClusterEnv, gfs2: &Gfs2Cluster<'_>) -> Result<()> {
 
 /// Runs all checks of the mount guards.
 pub fn all(env: &ClusterEnv) -> Result<()> {
-    let gfs2 = Gfs2Cluster::on_file(env, 2, LONG_TOKEN_MS)?;
+    let gfs2 = Gfs2Cluster::on_file(env, 2)?;
     double_mount(&gfs2)?;
     read_only_device(&gfs2)?;
     duplicate_lock_table_and_abandoned_freeze(&gfs2)?;

@@ -17,7 +17,6 @@ mod use_cases;
 mod workload;
 
 use super::Case;
-pub use fixture::LONG_TOKEN_MS;
 use fixture::in_private_mount_namespace;
 pub use fixture::{run_concurrently, wait_until};
 pub use sys::unshare_mounts;

@@ -9,9 +9,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use testkit::command::TestCommand;
 
 use super::file_locks::BlockingCall;
-use super::fixture::{
-    Gfs2Cluster, LONG_TOKEN_MS, MIB, SHORT_TOKEN_MS, assert_errno, assert_refused, open, pattern, wait_until,
-};
+use super::fixture::{Gfs2Cluster, MIB, assert_errno, assert_refused, open, pattern, wait_until};
 use super::workload::Writer;
 use crate::cluster::ClusterEnv;
 use crate::cluster::fixture::ClusterSpec;
@@ -72,8 +70,7 @@ fn freeze_and_thaw(gfs2: &Gfs2Cluster<'_>, writers: &mut [Writer]) -> Result<()>
 }
 
 pub fn grow_freeze_and_withdraw(env: &ClusterEnv) -> Result<()> {
-    let mut gfs2 =
-        Gfs2Cluster::on_volume(env, ClusterSpec { token_ms: LONG_TOKEN_MS, ..ClusterSpec::nodes(3) }, 2)?;
+    let mut gfs2 = Gfs2Cluster::on_volume(env, ClusterSpec::nodes(3), 2)?;
     gfs2.mount(&[1, 2], "rw")?;
     grow_for_third_node(&gfs2).context("growing the file system")?;
     assert_refused(&gfs2.on(2).run("cman_tool leave")?, "unmount it first")?;
@@ -134,8 +131,7 @@ fn node_dies_under_load(gfs2: &mut Gfs2Cluster<'_>) -> Result<()> {
 }
 
 pub fn synced_data_survives_kills(env: &ClusterEnv) -> Result<()> {
-    let mut gfs2 =
-        Gfs2Cluster::on_volume(env, ClusterSpec { token_ms: SHORT_TOKEN_MS, ..ClusterSpec::nodes(3) }, 3)?;
+    let mut gfs2 = Gfs2Cluster::on_volume(env, ClusterSpec::nodes(3), 3)?;
     gfs2.mount(&ALL_NODES, "rw")?;
     node_dies_under_load(&mut gfs2)?;
     gfs2.restart_daemons(&[1])?;
@@ -159,7 +155,7 @@ pub fn synced_data_survives_kills(env: &ClusterEnv) -> Result<()> {
 }
 
 pub fn failed_fence_blocks_only_locks_of_dead_node(env: &ClusterEnv) -> Result<()> {
-    let mut gfs2 = Gfs2Cluster::on_file(env, 3, SHORT_TOKEN_MS)?;
+    let mut gfs2 = Gfs2Cluster::on_file(env, 3)?;
     gfs2.mount(&ALL_NODES, "rw")?;
     for id in [1, 2] {
         fs::create_dir(gfs2.at(id).join(format!("of{id}")))?;
@@ -202,7 +198,7 @@ pub fn last_node_writes(env: &ClusterEnv) -> Result<()> {
     let extra_config = format!("<quorumd interval=\"1\" tko=\"3\" votes=\"2\" label=\"{LABEL}\"/>");
     let mut gfs2 = Gfs2Cluster::on_volume(
         env,
-        ClusterSpec { token_ms: SHORT_TOKEN_MS, extra_config, ..ClusterSpec::nodes(4) },
+        ClusterSpec { token_ms: 2500, extra_config, ..ClusterSpec::nodes(4) },
         4,
     )?;
     let mut left = gfs2.cluster.ids();
@@ -232,7 +228,7 @@ fn kernel_forwards_sync() -> Result<bool> {
 
 /// A read-only mount becomes writable, and another node replays what it wrote before `sync`. The journal's timer never commits.
 pub fn remounted_node_syncs_and_dies(env: &ClusterEnv) -> Result<()> {
-    let mut gfs2 = Gfs2Cluster::on_file(env, 3, SHORT_TOKEN_MS)?;
+    let mut gfs2 = Gfs2Cluster::on_file(env, 3)?;
     gfs2.mount(&[1], "ro,commit=3600")?;
     gfs2.mount(&[2], "rw")?;
     gfs2.mount(&[3], "spectator")?;

@@ -8,9 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use anyhow::{Context, Result, ensure};
 use testkit::command::TestCommand;
 
-use super::fixture::{
-    Gfs2Cluster, LONG_TOKEN_MS, MIB, assert_errno, open, pattern, run_concurrently, wait_until,
-};
+use super::fixture::{Gfs2Cluster, MIB, assert_errno, open, pattern, run_concurrently, wait_until};
 use super::script_runner::run_as_user;
 use super::sys::{FileHandle, SharedMapping};
 use crate::cluster::ClusterEnv;
@@ -253,7 +251,7 @@ fn discards(gfs2: &Gfs2Cluster<'_>) -> Result<()> {
 }
 
 pub fn all(env: &ClusterEnv) -> Result<()> {
-    let mut gfs2 = Gfs2Cluster::on_file(env, 3, LONG_TOKEN_MS)?;
+    let mut gfs2 = Gfs2Cluster::on_file(env, 3)?;
     gfs2.mount(&BOTH_NODES, MOUNT_OPTIONS)?;
     quotas(&gfs2).context("quotas")?;
     stale_owner_cannot_setuid(&gfs2).context("owners")?;
@@ -270,7 +268,7 @@ pub fn all(env: &ClusterEnv) -> Result<()> {
 /// Corrupts an inode so that its block count is too low. Removing the file detects the corruption.
 pub fn corrupt_inode_withdraws_node(env: &ClusterEnv) -> Result<()> {
     const BLOCKS_AT: u64 = 64;
-    let gfs2 = Gfs2Cluster::on_file(env, 2, LONG_TOKEN_MS)?;
+    let gfs2 = Gfs2Cluster::on_file(env, 2)?;
     gfs2.mount(&[1], "rw")?;
     fs::write(gfs2.at(1).join("bad"), pattern(1, 40_000))?;
     let block = fs::metadata(gfs2.at(1).join("bad"))?.ino();

@@ -17,7 +17,8 @@ pub fn register(registry: &mut CaseRegistry<'_, '_>) {
 /// The fence device kills the victim's daemon, so the victim never acknowledges the report that it was fenced.
 fn fence_live_member(env: &ClusterEnv) -> Result<()> {
     let extra_config = "<cman two_node=\"1\" expected_votes=\"1\"/>".to_owned();
-    let mut cluster = env.cluster("two", &ClusterSpec { extra_config, ..ClusterSpec::nodes(2) })?;
+    let mut cluster =
+        env.cluster("two", &ClusterSpec { extra_config, ..ClusterSpec::with_short_token(2) })?;
     cluster.enable_power_control()?;
     cluster.wait_until_settled(&[1, 2])?;
     let monitor = cluster.start_quorum_monitor();

@@ -9,7 +9,7 @@ use testkit::wait::until;
 
 use super::fixture::{ServiceFixture, domains, service};
 use crate::cluster::ClusterEnv;
-use crate::cluster::fixture::WAIT_TIMEOUT;
+use crate::cluster::fixture::{ClusterSpec, WAIT_TIMEOUT};
 use crate::cluster::log::now;
 use crate::cluster::membership::find_lines_in_order;
 
@@ -26,7 +26,11 @@ pub fn last_of_four_nodes_runs_service(env: &ClusterEnv) -> Result<()> {
         .env("PLINTH_ROOT", env.scratch.at().join("classic"));
     make.arg("-c").arg(&file).args(["-l", "classic"]).input("y\n").success()?;
     let disk = format!("<quorumd interval=\"1\" tko=\"3\" votes=\"3\" device=\"{}\"/>", file.display());
-    let mut fixture = ServiceFixture::start(env, "classic", 4, &disk)?;
+    let mut fixture = ServiceFixture::start(
+        env,
+        "classic",
+        ClusterSpec { extra_config: disk, ..ClusterSpec::with_short_token(4) },
+    )?;
     fixture.step("the service starts on the preferred node of its domain", |fixture| {
         let has_disk =
             |id| Ok(fixture.cluster.member(id).ok("cman_tool status")?.contains("Quorum device votes: 3"));

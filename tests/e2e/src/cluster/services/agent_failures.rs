@@ -7,13 +7,13 @@ use super::failed_stops;
 use super::fixture::{ServiceFixture, domains, prefers, primitive, service};
 use crate::cluster::ClusterEnv;
 use crate::cluster::fencing::assert_contains;
-use crate::cluster::fixture::WAIT_TIMEOUT;
+use crate::cluster::fixture::{ClusterSpec, WAIT_TIMEOUT};
 use crate::cluster::log::now;
 
 const MONITOR_OP: &str = "<op name=\"monitor\" interval=\"200ms\"/>";
 
 pub fn all(env: &ClusterEnv) -> Result<()> {
-    let mut fixture = ServiceFixture::start(env, "failures", 3, "")?;
+    let mut fixture = ServiceFixture::start(env, "failures", ClusterSpec::nodes(3))?;
     fixture.step("a failed service is recovered", |fixture| failed_service_is_recovered(fixture))?;
     fixture.step("a single monitor timeout is not a failure", |fixture| monitor_timeout(fixture))?;
     fixture.step("a cleanup reports its result", |fixture| cleanup(fixture))?;

@@ -6,10 +6,11 @@ use ha_manager::api::PreviewRequest;
 use super::fixture::{ServiceFixture, domains, prefers, primitive, service};
 use crate::cluster::ClusterEnv;
 use crate::cluster::fencing::assert_contains;
+use crate::cluster::fixture::ClusterSpec;
 use crate::cluster::log::now;
 
 pub fn all(env: &ClusterEnv) -> Result<()> {
-    let mut fixture = ServiceFixture::start(env, "commands", 3, "")?;
+    let mut fixture = ServiceFixture::start(env, "commands", ClusterSpec::nodes(3))?;
     fixture.step("clusvcadm", |fixture| clusvcadm(fixture))?;
     fixture.step("a failed move leaves no constraint behind", |fixture| failed_move(fixture))?;
     fixture.step("a move's constraint is shown as a notice, and expires automatically", |fixture| {

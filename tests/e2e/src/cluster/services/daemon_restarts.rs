@@ -8,10 +8,10 @@ use testkit::wait::until;
 use super::fixture::{ServiceFixture, domains, prefers, primitive, service};
 use crate::cluster::ClusterEnv;
 use crate::cluster::fencing::assert_contains;
-use crate::cluster::fixture::WAIT_TIMEOUT;
+use crate::cluster::fixture::{ClusterSpec, WAIT_TIMEOUT};
 
 pub fn all(env: &ClusterEnv) -> Result<()> {
-    let mut fixture = ServiceFixture::start(env, "daemons", 3, "")?;
+    let mut fixture = ServiceFixture::start(env, "daemons", ClusterSpec::with_short_token(3))?;
     fixture.step("a detached daemon restarts without affecting its services", detached_daemon_restarts)?;
     fixture.step("a daemon is killed and restarts immediately", killed_daemon_restarts)?;
     fixture.step("a host reboots before its failure is detected", host_reboots_undetected)?;
@@ -25,7 +25,7 @@ pub fn all(env: &ClusterEnv) -> Result<()> {
 
 /// Services fail over when their node is killed, and only some of them fail back when it returns.
 pub fn failover(env: &ClusterEnv) -> Result<()> {
-    ServiceFixture::start(env, "failover", 3, "")?.step("failover and failback", failback)
+    ServiceFixture::start(env, "failover", ClusterSpec::nodes(3))?.step("failover and failback", failback)
 }
 
 /// Configures one rgmanager service and one Pacemaker resource, which both stay on web3 once they run there.

@@ -73,31 +73,22 @@ fn install(path: &Path, text: &str) -> Result<()> {
 }
 
 impl<'a> ServiceFixture<'a> {
-    /// Starts a cluster without services. `extra_config` holds additional elements of cluster.conf.
-    pub fn start(
-        env: &'a ClusterEnv,
-        name: &str,
-        nodes: u8,
-        extra_config: &str,
-    ) -> Result<ServiceFixture<'a>> {
+    /// Starts a cluster without services.
+    pub fn start(env: &'a ClusterEnv, name: &str, spec: ClusterSpec) -> Result<ServiceFixture<'a>> {
         let dir = env.scratch.at().join(name);
         install(
             &dir.join("agents/fence_power"),
             &POWER_SWITCH_SCRIPT.replace("@ALL@", &dir.display().to_string()),
         )?;
         SERVICES.iter().try_for_each(|name| install(&dir.join("scripts").join(name), AGENT_SCRIPT))?;
-        for id in 1..=nodes {
+        for id in 1..=spec.nodes {
             for path in ["usr/lib/ocf/resource.d/test/Agent", "usr/bin/systemctl"] {
                 install(&dir.join(format!("{id}/root/{path}")), AGENT_SCRIPT)?;
             }
         }
         std::fs::create_dir(dir.join("faults"))?;
         std::fs::write(dir.join("journal"), "")?;
-        let spec = ClusterSpec {
-            device: "agent=\"fence_power\"".into(),
-            extra_config: extra_config.into(),
-            ..ClusterSpec::nodes(nodes)
-        };
+        let spec = ClusterSpec { device: "agent=\"fence_power\"".into(), ..spec };
         let cluster = env.cluster(name, &spec)?;
         cluster.wait_until_settled(&cluster.ids())?;
         Ok(ServiceFixture { cluster, spec, dir, version: Cell::new(1), read: Cell::new(0) })

@@ -8,12 +8,13 @@ use anyhow::{Result, anyhow, ensure};
 use super::fixture::ServiceFixture;
 use crate::cluster::ClusterEnv;
 use crate::cluster::fencing::assert_contains;
+use crate::cluster::fixture::ClusterSpec;
 
 /// `--force` is needed because the test's agent provides no metadata.
 const AGENT: &str = "ocf:test:Agent --force";
 
 pub fn all(env: &ClusterEnv) -> Result<()> {
-    let mut fixture = ServiceFixture::start(env, "pcs", 3, "")?;
+    let mut fixture = ServiceFixture::start(env, "pcs", ClusterSpec::nodes(3))?;
     fixture.step("a group is created, moved and stopped", |fixture| group_is_moved(fixture))?;
     fixture.step("cleanup reports its result", |fixture| cleanup(fixture))?;
     fixture.step("a node stops and starts", |fixture| stop_and_start(fixture))?;

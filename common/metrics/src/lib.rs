@@ -1,4 +1,8 @@
 //! The Prometheus endpoint, which serves a registry as OpenMetrics text at `/metrics`.
+//!
+//! Only the commands that start a daemon use this crate, so that the engines compile without an HTTP server.
+
+#![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use std::collections::VecDeque;
 use std::io::{self, Read, Write};
@@ -18,11 +22,10 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use prometheus_client::encoding::text::encode;
 use prometheus_client::registry::Registry;
+use service::sandbox::{self, Sandboxed};
 use tokio::net::TcpListener;
 use tokio::sync::Mutex;
 use tokio::task::JoinHandle;
-
-use crate::sandbox::{self, Sandboxed};
 
 /// The maximum number of connections. At the limit, a new connection replaces the oldest. Idle clients therefore can neither use up
 /// the descriptors that initiators need nor lock out Prometheus.
@@ -36,26 +39,35 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The process that speaks HTTP. It requests the metrics with one byte, and receives their length and their text.
 pub const SERVER: Sandboxed = Sandboxed { command: "metrics-server", serve: serve_http };
 
-/// Serves `registry` at `address` in the background.
-pub fn serve(address: SocketAddr, registry: Registry) -> Result<()> {
-    serve_at(address, registry).map(drop)
+/// A bound metrics port. Clients that connect before [`MetricsEndpoint::serve`] wait in its backlog.
+pub struct MetricsEndpoint {
+    listener: std::net::TcpListener,
 }
 
-/// Like [`serve`], but returns the address that the server listens on.
-fn serve_at(address: SocketAddr, registry: Registry) -> Result<SocketAddr> {
-    let listener = sandbox::listen(address).context("cannot listen")?;
-    let address = listener.local_addr()?;
-    let body = move || {
-        crate::panics::isolate_thread();
-        while let Err(error) =
-            SERVER.start(&listener).and_then(|(_process, socket)| gather(socket, &registry))
-        {
-            tracing::error!(%error, "the metrics server has failed; restarting it");
-            std::thread::sleep(sandbox::RESTART_DELAY);
-        }
-    };
-    task::detach("metrics", body)?;
-    Ok(address)
+impl MetricsEndpoint {
+    /// Listens on `address`.
+    pub fn bind(address: SocketAddr) -> Result<MetricsEndpoint> {
+        let listener =
+            sandbox::listen(address).with_context(|| format!("cannot serve metrics on {address}"))?;
+
+        Ok(MetricsEndpoint { listener })
+    }
+
+    /// Serves `registry` in the background.
+    pub fn serve(self, registry: Registry) -> Result<()> {
+        let body = move || {
+            service::panics::isolate_thread();
+
+            while let Err(error) =
+                SERVER.start(&self.listener).and_then(|(_process, socket)| gather(socket, &registry))
+            {
+                tracing::error!(%error, "the metrics server has failed; restarting it");
+                std::thread::sleep(sandbox::RESTART_DELAY);
+            }
+        };
+
+        task::detach("metrics", body).context("cannot start the metrics thread")
+    }
 }
 
 /// Answers the server's requests. An empty text reports a failure.
@@ -129,7 +141,10 @@ mod tests {
 
     #[test]
     fn idle_connections_are_closed_in_favor_of_new_ones() {
-        let address = serve_at("127.0.0.1:0".parse().unwrap(), Registry::default()).unwrap();
+        let endpoint = MetricsEndpoint::bind("127.0.0.1:0".parse().unwrap()).unwrap();
+        let address = endpoint.listener.local_addr().unwrap();
+        endpoint.serve(Registry::default()).unwrap();
+
         let connect = || {
             let socket = TcpStream::connect(address).unwrap();
             socket.set_read_timeout(Some(IDLE_TIMEOUT / 2)).unwrap();

@@ -1,0 +1,46 @@
+//! `plinth reload`: applies the configuration files, like SIGHUP, and waits for the result.
+
+use std::ffi::OsString;
+
+use anyhow::ensure;
+use base::text::escape_unprintable;
+use clap::Parser;
+use serde_json::json;
+use tool::ReloadOutcome;
+
+use super::common::{CommonArgs, command, print_json};
+
+/// Make the node daemon reread its configuration and start newly configured engines, and wait until it has
+/// done so. Exit code 1: a part of the configuration could not be applied.
+#[derive(Debug, Parser)]
+#[command(name = "plinth reload", version)]
+struct Arguments {
+    #[command(flatten)]
+    common: CommonArgs,
+}
+
+/// Runs the command and returns its exit code.
+pub fn main(arguments: &[OsString]) -> i32 {
+    command("reload", arguments, |Arguments { common }| {
+        let outcome = tool::reload(&common.root())?;
+        let is_finished = matches!(outcome, ReloadOutcome::Finished(_));
+
+        let errors = match outcome {
+            ReloadOutcome::Finished(report) => report.errors,
+            ReloadOutcome::Signaled => {
+                eprintln!("plinth reload: this daemon is older than 0.4, and reloads in the background");
+                Vec::new()
+            }
+        };
+
+        if common.json {
+            print_json(&json!({ "finished": is_finished, "errors": errors }))?;
+        }
+        for line in errors.iter().flat_map(|error| error.lines()) {
+            eprintln!("{}", escape_unprintable(line));
+        }
+
+        ensure!(errors.is_empty(), "fix these errors and reload again; everything else was applied");
+        Ok(())
+    })
+}

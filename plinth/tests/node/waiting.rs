@@ -1,0 +1,106 @@
+//! Tests the commands that let a script continue only after a change has taken effect.
+
+use std::net::TcpListener;
+use std::os::unix::process::ExitStatusExt;
+use std::process::{Command, Stdio};
+use std::sync::Arc;
+
+use control::{ControlHandler, ControlServer, Failure, PeerCredentials};
+use serde_json::{Value, json};
+
+use crate::rig::{Rig, text};
+
+const TARGET: &str = "iqn.2026-01.com.example:t";
+
+fn export(rig: &Rig, image: &str) {
+    rig.write("/etc/tgt/targets.conf", &format!("<target {TARGET}>\n backing-store {image}\n</target>\n"));
+}
+
+#[test]
+fn reload_returns_after_the_change_and_reports_an_invalid_file() {
+    let mut rig = Rig::new();
+    assert_eq!(rig.try_run(&["reload"]).status.code(), Some(20));
+    rig.start(&[]);
+
+    let image = rig.image("disk.img", 1);
+    export(&rig, &image);
+    assert_eq!(rig.json(&["reload"]), json!({ "finished": true, "errors": [] }));
+    assert_eq!(rig.json(&["status"])["target"]["targets"][0]["units"][0]["path"], image.as_str());
+
+    rig.write("/etc/tgt/targets.conf", &format!("<target {TARGET}>\n"));
+    let refused = rig.try_run(&["reload"]);
+    assert_eq!(refused.status.code(), Some(1));
+    assert!(text(&refused).contains("targets.conf:1"), "{}", text(&refused));
+    assert_eq!(rig.json(&["status"])["target"]["targets"][0]["units"][0]["path"], image.as_str());
+}
+
+#[test]
+fn reload_signals_a_daemon_of_an_earlier_release() {
+    struct EarlierDaemon(u32);
+
+    impl ControlHandler for EarlierDaemon {
+        fn handle(
+            &self,
+            _: PeerCredentials,
+            op: &str,
+            _: Value,
+            _: &mut dyn FnMut(Value),
+        ) -> Result<Value, Failure> {
+            match op {
+                "status" => Ok(json!({ "pid": self.0 })),
+                _ => Err(Failure::new(Failure::UNKNOWN_OP, op)),
+            }
+        }
+    }
+
+    let rig = Rig::new();
+    let mut process = Command::new("env").args(["--default-signal=HUP", "sleep", "60"]).spawn().unwrap();
+    let name = format!("/proc/{}/comm", process.id());
+    testkit::wait::wait_for("the default handler", || std::fs::read_to_string(&name).unwrap() == "sleep\n");
+    let _server =
+        ControlServer::bind(&rig.path(control::SOCKET), Arc::new(EarlierDaemon(process.id()))).unwrap();
+
+    assert_eq!(rig.json(&["reload"])["finished"], false);
+    assert_eq!(process.wait().unwrap().signal(), Some(1));
+}
+
+#[test]
+fn status_waits_for_the_daemon_and_for_its_problems_to_end() {
+    let mut rig = Rig::new();
+    let image = rig.image("disk.img", 1);
+    export(&rig, &image);
+    rig.start(&[]);
+    rig.stop_with_signal("TERM");
+    std::fs::rename(&image, rig.path("away.img")).unwrap();
+
+    let waiter = rig.command(&["status", "--wait", "--json"]).stdout(Stdio::piped()).spawn().unwrap();
+    assert_eq!(rig.try_run(&["status", "--wait", "--timeout", "1"]).status.code(), Some(20));
+
+    rig.start(&[]);
+    let expired = rig.try_run(&["status", "--wait", "--timeout", "1"]);
+    assert_eq!(expired.status.code(), Some(3));
+    assert!(text(&expired).contains("timed out after 1 s"), "{}", text(&expired));
+
+    std::fs::rename(rig.path("away.img"), &image).unwrap();
+    let output = waiter.wait_with_output().unwrap();
+    assert!(output.status.success());
+    assert_eq!(serde_json::from_slice::<Value>(&output.stdout).unwrap()["degraded"], json!([]));
+}
+
+#[test]
+fn status_waits_for_the_first_attempt_of_an_automatic_login() {
+    let mut rig = Rig::new();
+    let silent_target = TcpListener::bind("127.0.0.1:0").unwrap();
+    let portal = silent_target.local_addr().unwrap().to_string();
+    let record = ["iscsiadm", "-m", "node", "-T", TARGET, "-p", &portal, "-o"];
+    rig.write("/etc/iscsi/initiatorname.iscsi", "InitiatorName=iqn.2026-01.com.example:host\n");
+    rig.run(&[&record[..], &["new"]].concat());
+    rig.run(&[&record[..], &["update", "-n", "node.startup", "-v", "automatic"]].concat());
+    rig.run(&[&record[..], &["update", "-n", "node.conn[0].timeo.login_timeout", "-v", "300"]].concat());
+    rig.start(&[]);
+
+    let expired = rig.try_run(&["status", "--wait", "--timeout", "1"]);
+
+    assert_eq!(expired.status.code(), Some(3));
+    assert_eq!(rig.json(&["status"])["pending"], json!(["automatic iSCSI logins are in progress"]));
+}
