@@ -1,4 +1,4 @@
-//! Finds the commit that `plinth --version` prints.
+//! Finds the commit that `plinth --version` prints, and makes the debug build start faster.
 #![allow(clippy::disallowed_methods)]
 
 use std::path::Path;
@@ -9,6 +9,12 @@ const ARCHIVED_COMMIT: &str = "$Format:%H$";
 
 fn main() {
     println!("cargo::rerun-if-changed=build.rs");
+
+    // The tests start the debug build many thousands of times, and relocating it takes most of each start.
+    let is_debug = std::env::var("PROFILE").is_ok_and(|profile| profile == "debug");
+    if is_debug && std::env::var("CARGO_CFG_TARGET_ENV").is_ok_and(|libc| libc == "gnu") {
+        println!("cargo::rustc-link-arg-bins=-no-pie");
+    }
 
     let is_archive = !ARCHIVED_COMMIT.starts_with('$');
     let commit = if is_archive { Some(ARCHIVED_COMMIT.to_owned()) } else { checked_out_commit() };

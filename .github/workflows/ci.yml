@@ -7,7 +7,7 @@ on:
     tags: ["v*"]
   pull_request:
   schedule:
-    - cron: "17 3 * * 1"
+    - cron: "17 3 * * *"
   workflow_dispatch:
 
 permissions:
@@ -24,9 +24,9 @@ jobs:
       fail-fast: false
       matrix:
         include:
-          - { name: lint, command: cargo test-quick format lint }
-          - { name: quick, command: cargo test-quick build tests doctests }
-          - { name: integration, command: cargo test-integration }
+          - { name: lint, command: cargo test-integration format lint }
+          - { name: quick, command: cargo test-quick }
+          - { name: integration, command: cargo test-integration build long-tests suites }
           - { name: static checks, command: cargo test-all product deny doc }
     runs-on: ubuntu-24.04
     timeout-minutes: 60
@@ -37,6 +37,11 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - run: rustup toolchain install
+      # Name the build directory, because the action would otherwise prune target/, which is source code.
+      - uses: Swatinem/rust-cache@v2
+        with:
+          workspaces: . -> build
+          key: ${{ matrix.name }}
       - uses: taiki-e/install-action@v2
         with:
           tool: cargo-nextest,cargo-deny
@@ -51,10 +56,11 @@ jobs:
             tests/fuzz/artifacts
           if-no-files-found: ignore
 
+  # Includes the guests and the instrumented fuzz build, which pushes and pull requests skip.
   everything:
     if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch' || github.ref_type == 'tag'
     runs-on: ubuntu-24.04
-    timeout-minutes: 180
+    timeout-minutes: 240
     container: *debian
     steps:
       - uses: actions/checkout@v4
@@ -63,6 +69,14 @@ jobs:
         with:
           tool: cargo-nextest
       - run: cargo test-all build suites simulator
+      - run: cargo run -p plinth-fuzz -- --seconds 30
+      - if: failure()
+        uses: actions/upload-artifact@v4
+        with:
+          name: reports-everything
+          path: |
+            build/logs
+            tests/fuzz/artifacts
 
   # Built on Debian 12, so that the packages need only glibc 2.34.
   packages:

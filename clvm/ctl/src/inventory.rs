@@ -3,6 +3,7 @@
 use std::collections::{BTreeSet, HashMap};
 
 use attach::Attachment;
+use base::SharedSort;
 use clvm_engine::api::{ActiveVolume, ProblemKind};
 use clvm_metadata::vg::{Segment, SegmentKind};
 use clvm_metadata::{LogicalVolume, VolumeGroup};
@@ -163,7 +164,7 @@ impl<'w> VgView<'w> {
     pub fn sort_in_lvm2_order(&self, mut lvs: Vec<usize>) -> Vec<usize> {
         let is_pool =
             |lv: usize| self.group.lvs[lv].segments.first().is_some_and(|s| s.type_name() == "thin-pool");
-        lvs.sort_by_key(|lv| (!is_pool(*lv), *lv));
+        lvs.shared_sort_by_key(|lv| (!is_pool(*lv), *lv));
         lvs.dedup();
         lvs
     }

@@ -3,6 +3,7 @@
 //! Areas are enabled before a commit, which then fills them, and disabled after it. A crash therefore leaves too many copies, and
 //! never too few.
 
+use base::SharedSort;
 use clvm_metadata::VolumeGroup;
 use clvm_metadata::area::{AreaHeader, text_bytes_max};
 use clvm_metadata::commit::text_for;
@@ -38,7 +39,7 @@ pub fn areas_of<'s>(scan: &'s ScanResult, group: &VolumeGroup) -> Vec<(usize, &'
         scan.pvs[at].iter().flat_map(|pv| &pv.areas).enumerate().map(move |(rank, area)| (rank, at, area))
     };
     let mut areas: Vec<_> = devices.flat_map(of_device).collect();
-    areas.sort_by_key(|(rank, ..)| *rank);
+    areas.shared_sort_by_key(|(rank, ..)| *rank);
     areas.into_iter().map(|(_, at, area)| (at, area)).collect()
 }
 

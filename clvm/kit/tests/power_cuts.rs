@@ -100,7 +100,7 @@ fn check_power_cuts(
 }
 
 #[test]
-fn power_cut_during_any_command_leaves_old_or_new_state() {
+fn power_cut_during_any_command_leaves_old_or_new_state_long_running() {
     let host = SimHost::new(DISKS, DISK_BYTES);
     let initial_disks = host.after(host.blank(), COMMON_SETUP);
     let mut random = SeededRandom::new(1);

@@ -12,7 +12,7 @@ use std::io::{self, Read, Write};
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use base::Entropy;
+use base::{Entropy, SharedSort};
 use clvm_metadata::VolumeGroup;
 use clvm_metadata::area::TEXT_BYTES_MAX;
 use clvm_metadata::text::{LocalTime, TextFormat};
@@ -193,7 +193,7 @@ pub fn list(conf: &LvmConf, group: Option<&str>) -> io::Result<Vec<ArchiveFile>>
     let dir = conf.path("backup/archive_dir");
     let mut entries = entries(&dir)?;
     entries.retain(|(name, _)| group.is_none_or(|group| group == name));
-    entries.sort_by(|one, other| (&one.0, one.1.number).cmp(&(&other.0, other.1.number)));
+    entries.shared_sort_by(|one, other| (&one.0, one.1.number).cmp(&(&other.0, other.1.number)));
     let paths = entries.into_iter().map(|(name, entry)| (dir.join(entry.file(&name)), name));
     let backup = group.map(|group| (conf.path("backup/backup_dir").join(group), group.to_owned()));
     for (path, group) in paths.chain(backup.filter(|(path, _)| path.exists())) {
@@ -300,7 +300,7 @@ impl<'d> ArchiveQueues<'d> {
             .into_iter()
             .for_each(|(group, entry)| queues.entry(group).or_default().push(entry));
         for (group, mut entries) in queues {
-            entries.sort_by_key(|entry| entry.number);
+            entries.shared_sort_by_key(|entry| entry.number);
             let mut bytes = RECORD_BYTES.to_le_bytes().to_vec();
             entries.iter().for_each(|entry| bytes.extend(entry.bytes()));
             File::create(self.dir.join(group))?.write_all(&bytes)?;

@@ -9,6 +9,8 @@ use std::fs;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
+use base::SharedSort;
+
 use crate::DiskIdentity;
 use crate::conf::{ConfError, LvmConf};
 use crate::filter::DeviceFilter;
@@ -102,7 +104,7 @@ pub fn list_candidates(
             continue;
         }
         let is_preferred = |name: &str| !preferred.is_empty() && preferred.accepts(&[name]);
-        names.sort_by_key(|name| (!is_preferred(name), is_link(name), name.len(), name.clone()));
+        names.shared_sort_by_key(|name| (!is_preferred(name), is_link(name), name.len(), name.clone()));
         candidates.push(PvCandidate { path: PathBuf::from(&names[0]), names, identity });
     }
     candidates.retain(|candidate| !backing.contains(&candidate.identity));

@@ -9,6 +9,7 @@ use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use base::SharedSort;
 use clvm_metadata::assemble::{AssembledGroup, AssembledGroups};
 use clvm_metadata::label::{Label, LabelError};
 use clvm_metadata::scan::{DeviceScan, FoundPv};
@@ -301,7 +302,8 @@ impl ScanResult {
         }
         for (uuid, mut indices) in by_pv.into_iter().filter(|(_, all)| all.len() > 1) {
             let used = in_use.get(&uuid).and_then(|name| self.device(name));
-            indices.sort_by_key(|at| (Some(*at) != used, std::cmp::Reverse(self.devices[*at].layer())));
+            indices
+                .shared_sort_by_key(|at| (Some(*at) != used, std::cmp::Reverse(self.devices[*at].layer())));
             let first = indices.remove(0);
             for at in indices {
                 let is_same_disk = self.is_same_disk(first, at);

@@ -17,6 +17,7 @@
 
 use std::ops::Range;
 
+use base::SharedSort;
 use clvm_metadata::VolumeGroup;
 use clvm_metadata::vg::{Allocation, LogicalVolume, SegmentArea, SegmentKind};
 
@@ -107,7 +108,7 @@ pub(crate) fn allocate(
                 FreeArea { id, start: free.start, count, remaining: count }
             })
             .collect();
-        areas.sort_by_key(|area| std::cmp::Reverse(area.count));
+        areas.shared_sort_by_key(|area| std::cmp::Reverse(area.count));
         areas
     };
     let pvs = choice.pvs.iter().map(|(pv, ranges)| (*pv, areas(*pv, ranges))).collect();
@@ -298,7 +299,7 @@ impl Allocator<'_> {
             }
             candidates.extend(best);
         }
-        candidates.sort_by_key(|candidate| std::cmp::Reverse(candidate.count));
+        candidates.shared_sort_by_key(|candidate| std::cmp::Reverse(candidate.count));
         if let Some(is_same_site) = is_same_site {
             for one in std::mem::take(&mut candidates) {
                 if !candidates.iter().any(|other| is_same_site(other.pv, one.pv)) {
@@ -347,7 +348,7 @@ impl Allocator<'_> {
         if candidates.len() < legs {
             return false;
         }
-        candidates.sort_by_key(|candidate| std::cmp::Reverse(candidate.count));
+        candidates.shared_sort_by_key(|candidate| std::cmp::Reverse(candidate.count));
         candidates.truncate(legs);
         self.allocate_from(candidates)
     }

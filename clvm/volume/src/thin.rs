@@ -7,6 +7,7 @@
 
 use std::ops::Range;
 
+use base::SharedSort;
 use clvm_metadata::vg::{Discards, Flags, Segment, SegmentKind, Thin, ThinMessage, ThinPool};
 use clvm_metadata::{LogicalVolume, VolumeGroup};
 
@@ -174,7 +175,7 @@ pub(crate) fn select_metadata_area(
     let best = choice.clone().without(&data_pvs).pvs.into_iter().filter_map(|(pv, ranges)| {
         let mut areas: Vec<Range<u32>> =
             ranges.into_iter().flat_map(|range| extent_map.free(pv, range)).collect();
-        areas.sort_by_key(|area| std::cmp::Reverse(area.len()));
+        areas.shared_sort_by_key(|area| std::cmp::Reverse(area.len()));
         let area = areas.iter().rfind(|area| area.len() >= data_extents).or(areas.first())?.clone();
         (area.len() >= extents as usize).then_some((pv, area))
     });

@@ -3,7 +3,7 @@
 use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 
-use base::Root;
+use base::{Root, SharedSort};
 use block::{BlockDevice, Registry};
 
 /// The maximum number of symbolic links to follow, as in the kernel.
@@ -22,7 +22,7 @@ pub fn names_of(registry: &Registry, name: &str) -> Vec<String> {
         _ => registry.names(),
     };
     names.retain(|n| registry.get(n).is_some_and(|d| address(&d) == wanted));
-    names.sort_by_key(|name| is_replica_alias(name));
+    names.shared_sort_by_key(|name| is_replica_alias(name));
     names
 }
 

@@ -3,6 +3,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use base::SharedSort;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use state::{Stored, UpgradeError};
@@ -157,7 +158,7 @@ impl AttachmentRecord {
                 Err(e) => on_invalid(&path, e)?,
             }
         }
-        records.sort_by(|a, b| a.name.cmp(&b.name));
+        records.shared_sort_by(|a, b| a.name.cmp(&b.name));
         Ok(records)
     }
 

@@ -1,6 +1,6 @@
 //! Basics for all crates: time and randomness as arguments, identifiers, limits, the configuration root, command-line switches,
 //! spelling suggestions, untrusted text, the format of persisted values, byte and hex helpers, globs, a checksum,
-//! percentages, locks and the latency histogram. Nothing here reads a clock, a file or the environment.
+//! percentages, sorting, locks and the latency histogram. Nothing here reads a clock, a file or the environment.
 
 mod boolean;
 pub mod bytes;
@@ -15,6 +15,7 @@ mod lock;
 pub mod percent;
 pub mod random;
 pub mod root;
+mod sort;
 mod spelling;
 pub mod stored;
 pub mod text;
@@ -28,5 +29,6 @@ pub use lock::lock;
 pub use percent::basis_points;
 pub use random::Entropy;
 pub use root::Root;
+pub use sort::SharedSort;
 pub use spelling::nearest;
 pub use time::Mono;

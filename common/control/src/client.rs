@@ -47,6 +47,12 @@ pub enum CallError {
     Refused(Failure),
 }
 
+impl CallError {
+    fn invalid(op: &str, error: serde_json::Error) -> CallError {
+        CallError::Broken { op: op.to_owned(), source: error.into() }
+    }
+}
+
 fn connect_error_message(path: &Path, source: &io::Error) -> String {
     let path = path.display();
     match source.kind() {
@@ -93,7 +99,7 @@ impl ControlClient {
         request: &O::Request,
         timeout: Duration,
     ) -> Result<O::Reply, CallError> {
-        self.call(O::NAME, request, timeout)
+        self.request_with::<O>(request, timeout, |_| ())
     }
 
     /// Like `request`, but passes each progress line to `progress`.
@@ -101,9 +107,12 @@ impl ControlClient {
         &mut self,
         request: &O::Request,
         timeout: Duration,
-        progress: impl FnMut(Value),
+        mut progress: impl FnMut(Value),
     ) -> Result<O::Reply, CallError> {
-        self.call_with(O::NAME, request, timeout, progress)
+        let body = O::encode_request(request).map_err(|error| CallError::invalid(O::NAME, error))?;
+        let reply = self.exchange(O::NAME, body, timeout, &mut progress)?;
+
+        O::decode_reply(reply).map_err(|error| CallError::invalid(O::NAME, error))
     }
 
     /// Sends the request `op` with `body`. `timeout` applies to each line of the reply.
@@ -124,13 +133,26 @@ impl ControlClient {
         timeout: Duration,
         mut progress: impl FnMut(Value),
     ) -> Result<T, CallError> {
+        let body = serde_json::to_value(body).map_err(|error| CallError::invalid(op, error))?;
+        let reply = self.exchange(op, body, timeout, &mut progress)?;
+
+        serde_json::from_value(reply).map_err(|error| CallError::invalid(op, error))
+    }
+
+    fn exchange(
+        &mut self,
+        op: &str,
+        body: Value,
+        timeout: Duration,
+        progress: &mut dyn FnMut(Value),
+    ) -> Result<Value, CallError> {
         let failed = |source: io::Error| match source.kind() {
             io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => {
                 CallError::TimedOut { op: op.to_owned(), timeout }
             }
             _ => CallError::Broken { op: op.to_owned(), source },
         };
-        let body = serde_json::to_value(body).map_err(|e| failed(e.into()))?;
+
         let socket = self.stream.get_mut();
         let socket_timeout = Some(timeout.max(Duration::from_millis(1)));
         socket
@@ -138,12 +160,11 @@ impl ControlClient {
             .and_then(|()| socket.set_write_timeout(socket_timeout))
             .map_err(failed)?;
         write_line(socket, &WireRequest { version: VERSION, op: op.to_owned(), body }).map_err(failed)?;
+
         loop {
             match read_line(&mut self.stream).map_err(failed)? {
                 Some(WireReply::Progress(value)) => progress(value),
-                Some(WireReply::Ok(value)) => {
-                    return serde_json::from_value(value).map_err(|e| failed(e.into()));
-                }
+                Some(WireReply::Ok(value)) => return Ok(value),
                 Some(WireReply::Error(failure)) => return Err(CallError::Refused(failure)),
                 None => return Err(failed(io::ErrorKind::UnexpectedEof.into())),
             }

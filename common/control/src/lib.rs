@@ -30,6 +30,9 @@ pub use daemon::{GetStatus, LogLevel, Reload, ReloadReport, SetLogLevel};
 pub use failure::{Failure, FailureKind};
 pub use operation::{Done, Operation};
 pub use request::ControlRequest;
+/// For [`operations!`].
+#[doc(hidden)]
+pub use serde_json as json;
 pub use server::{ControlHandler, ControlServer, PeerCredentials};
 pub use wire::{LINE_BYTES_MAX, VERSION};
 

@@ -2,6 +2,7 @@
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 
 /// An operation of the control socket. Declare one with [`operations!`](crate::operations).
 ///
@@ -14,6 +15,17 @@ pub trait Operation {
     type Request: Serialize + DeserializeOwned + 'static;
     /// The result.
     type Reply: Serialize + DeserializeOwned;
+
+    /// Serializes the arguments. [`operations!`](crate::operations) implements this and `decode_reply`
+    /// without generics, so that they are compiled once, and not in every crate that sends the request.
+    fn encode_request(request: &Self::Request) -> serde_json::Result<Value> {
+        serde_json::to_value(request)
+    }
+
+    /// Parses the result.
+    fn decode_reply(reply: Value) -> serde_json::Result<Self::Reply> {
+        serde_json::from_value(reply)
+    }
 }
 
 /// The reply of an operation that has no result. It is sent as `{}`, and any reply is accepted in its place.
@@ -38,6 +50,16 @@ macro_rules! operations {
             const NAME: &'static str = $name;
             type Request = $request;
             type Reply = $reply;
+
+            #[inline(never)]
+            fn encode_request(request: &Self::Request) -> $crate::json::Result<$crate::json::Value> {
+                $crate::json::to_value(request)
+            }
+
+            #[inline(never)]
+            fn decode_reply(reply: $crate::json::Value) -> $crate::json::Result<Self::Reply> {
+                $crate::json::from_value(reply)
+            }
         }
     )+};
 }

@@ -132,9 +132,9 @@ impl ReactorThread {
         job: impl FnOnce(&Rc<ReactorContext>) -> T + Send + 'static,
     ) -> Result<T, ReactorCallError> {
         debug_assert!(!self.is_current(), "a reactor thread must not wait for itself");
-        let (reply_sender, reply) = sync_channel(1);
+        let (reply_sender, reply) = task::reply_channel(1);
         let mut request: ReactorJob =
-            Box::new(move |context: &Rc<ReactorContext>| drop(reply_sender.send(job(context))));
+            Box::new(move |context: &Rc<ReactorContext>| reply_sender.send(job(context)));
         let started = Instant::now();
         while let Err(MailboxFull(unsent)) = self.jobs.send(request) {
             if !self.jobs.is_open() {

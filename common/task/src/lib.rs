@@ -14,11 +14,13 @@
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod registry;
+mod reply;
 mod stop;
 mod thread;
 mod worker;
 
 pub use registry::running;
+pub use reply::{ReplyReceiver, ReplySender, reply_channel};
 pub use stop::StopSignal;
 pub use thread::{Task, detach, spawn};
 pub use worker::Worker;

@@ -14,6 +14,12 @@ pub fn spawn<T: Send + 'static>(
     name: &str,
     body: impl FnOnce() -> T + Send + 'static,
 ) -> io::Result<Task<T>> {
+    spawn_boxed(name, Box::new(body))
+}
+
+/// Takes a box, so that the standard library's thread setup is not compiled again for each closure.
+#[inline(never)]
+fn spawn_boxed<T: Send + 'static>(name: &str, body: Box<dyn FnOnce() -> T + Send>) -> io::Result<Task<T>> {
     let registration = Registration::new(name);
     let registered = move || {
         let _registration = registration;

@@ -47,7 +47,7 @@ fn clean_file_system_is_not_modified() {
 }
 
 #[test]
-fn every_corruption_is_detected_and_repaired() {
+fn every_corruption_is_detected_and_repaired_long_running() {
     let failure_of = |seed| {
         let corrupted = CorruptedImage::new(seed);
         let name = corrupted.name;

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
-use base::nearest;
+use base::{SharedSort, nearest};
 use roxmltree::Node;
 use serde::Serialize;
 
@@ -108,7 +108,7 @@ impl Diagnostics {
     /// Returns the notes and the warnings, or fails with the problems if there are any. Each list is in file order.
     pub fn finish(mut self, text: &str) -> Result<(Vec<Diagnostic>, Vec<Diagnostic>), Vec<Diagnostic>> {
         let locate = |mut found: Vec<(usize, String)>| -> Vec<Diagnostic> {
-            found.sort();
+            found.shared_sort();
             found.dedup();
             let diagnostic = |(at, message)| Diagnostic {
                 summary: self.summaries.get(&message).cloned(),

@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 use std::ops::Range;
 
+use base::SharedSort;
 use roxmltree::{Document, Node};
 
 use crate::xml::{children_named, elements, escape, is_name, is_text, open};
@@ -300,7 +301,7 @@ impl IndentedLines {
 type TextEdit = (Range<usize>, String);
 
 fn apply(text: &str, mut edits: Vec<TextEdit>) -> String {
-    edits.sort_by_key(|(range, _)| std::cmp::Reverse(range.start));
+    edits.shared_sort_by_key(|(range, _)| std::cmp::Reverse(range.start));
     let mut text = text.to_owned();
     edits.into_iter().for_each(|(range, new)| text.replace_range(range, &new));
     text

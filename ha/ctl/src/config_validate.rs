@@ -4,6 +4,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use base::SharedSort;
 use ha_conf::{ClusterConf, Diagnostic};
 use ha_engine::check_agents;
 use ha_node::Timing;
@@ -29,9 +30,9 @@ pub fn validate_conf_text(text: &str) -> Result<ValidatedConfig, Vec<Diagnostic>
     let ha_conf::ParsedConf { conf, mut notes, mut warnings } = ha_conf::read(text)?;
     let agents = check_agents(text);
     notes.extend(agents.notes);
-    notes.sort();
+    notes.shared_sort();
     warnings.extend(agents.warnings);
-    warnings.sort();
+    warnings.shared_sort();
     Ok(ValidatedConfig { conf, notes, warnings })
 }
 
@@ -39,7 +40,7 @@ impl ValidatedConfig {
     /// Prints the notes and warnings for the file at `path`, in file order.
     pub fn print_report(&self, path: &Path, t: &mut Terminal<'_>) {
         let mut all: Vec<&Diagnostic> = self.notes.iter().chain(&self.warnings).collect();
-        all.sort();
+        all.shared_sort();
         all.iter().for_each(|problem| t.print_stderr(&format!("{}: {problem}\n", path.display())));
     }
 }

@@ -2,6 +2,7 @@
 
 use std::fmt::Write;
 
+use base::SharedSort;
 use control::{ControlClient, Operation};
 use ha_locks::api::{self, DumpedLock, EventLogEntry, LockQuery, LockspaceStatus};
 use serde_json::json;
@@ -282,7 +283,7 @@ fn format_queue_entry(lock: &DumpedLock, me: u32, with_process: bool) -> String 
 
 fn print_by_resource(name: &str, with_processes: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
     let (mut all, me) = (fetch_locks(name, t)?, local_node_id(t)?);
-    all.sort_by(|a, b| a.name.cmp(&b.name));
+    all.shared_sort_by(|a, b| a.name.cmp(&b.name));
     let mut text = String::new();
     for locks in all.chunk_by(|a, b| a.name == b.name) {
         let (name, master) = (&locks[0].name, locks[0].master);

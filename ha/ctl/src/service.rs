@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
+use base::SharedSort;
 use clap::{Parser, Subcommand};
 use ha_conf::Diagnostic;
 use ha_conf::rm::{ParsedRm, Rm};
@@ -262,7 +263,7 @@ pub fn services(path: &Path, as_json: bool, t: &mut Terminal<'_>) -> Result<(Rm,
     let diagnostics = json!({ "problems": problems, "notes": notes, "warnings": warnings });
     if !as_json {
         let mut all: Vec<&Diagnostic> = problems.iter().chain(&notes).chain(&warnings).collect();
-        all.sort();
+        all.shared_sort();
         all.iter().for_each(|problem| t.print_stderr(&format!("{}: {problem}\n", path.display())));
     } else if rm.is_none() {
         t.json(&diagnostics)?;

@@ -5,6 +5,7 @@
 
 use std::path::{Path, PathBuf};
 
+use base::SharedSort;
 use serde::de::DeserializeOwned;
 use tool::getopt::{LongOption, OptionSpec};
 use tool::{ParsedArgs, Terminal};
@@ -77,7 +78,7 @@ impl<'a> FileSync<'a> {
         self.advance_first_versions(selection, is_requested)?;
         // A peer accepts only the files that its csync2.cfg includes, so that file comes first.
         let mut own: Vec<_> = self.scan(self.source, selection)?.into_iter().collect();
-        own.sort_by_key(|(path, _)| path != Path::new(CONFIG_PATH));
+        own.shared_sort_by_key(|(path, _)| path != Path::new(CONFIG_PATH));
         for peer in reachable {
             let mut others = match self.scan(peer, selection) {
                 Ok(inventory) => inventory,

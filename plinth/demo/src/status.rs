@@ -4,6 +4,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
+use base::SharedSort;
 use serde::{Deserialize, Serialize};
 
 use crate::demo_host::DemoHostHandle;
@@ -58,7 +59,7 @@ fn probe_host(overview: &Overview, host: &DemoHostInfo) -> DemoHostStatus {
     let mounts = service::mounts::of_process(Path::new(&format!("/proc/{}", handle.0))).unwrap_or_default();
     let shared = mounts.iter().filter(|mount| mount.kind == "fuse.gfs2");
     host_status.mounted = shared.map(|mount| mount.at.display().to_string()).collect();
-    host_status.mounted.sort();
+    host_status.mounted.shared_sort();
     let addresses = handle.run(
         &["ip", "-brief", "address", "show", "to", &overview.address.to_string()],
         &[],

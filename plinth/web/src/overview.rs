@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use base::SharedSort;
 use gfs2_fs::api::MountState;
 
 use crate::api::{ExplainTopic, HealthLevel, Machine, Mount, Overview, Problem, TopicKind};
@@ -51,11 +52,14 @@ pub fn of(snapshots: &[HostSnapshot]) -> Overview {
     let mut groups = Vec::new();
     reports().for_each(|report| add_storage(&mut overview, &mut groups, report.clone()));
     overview.volume_groups = groups.into_iter().map(|group| group.group).collect();
-    overview.replicas.iter_mut().for_each(|replica| replica.sides.sort_by(|a, b| a.machine.cmp(&b.machine)));
+    overview
+        .replicas
+        .iter_mut()
+        .for_each(|replica| replica.sides.shared_sort_by(|a, b| a.machine.cmp(&b.machine)));
     overview
         .file_systems
         .iter_mut()
-        .for_each(|file_system| file_system.mounts.sort_by(|a, b| a.machine.cmp(&b.machine)));
+        .for_each(|file_system| file_system.mounts.shared_sort_by(|a, b| a.machine.cmp(&b.machine)));
     overview.problems.extend(collect_problems(&overview));
     for snapshot in snapshots {
         snapshot
@@ -64,7 +68,7 @@ pub fn of(snapshots: &[HostSnapshot]) -> Overview {
             .flat_map(|report| &report.degraded)
             .for_each(|line| add_host_problem(&mut overview, &snapshot.name, line));
     }
-    overview.problems.sort_by_key(|problem| std::cmp::Reverse(problem.level));
+    overview.problems.shared_sort_by_key(|problem| std::cmp::Reverse(problem.level));
     if let Some(omitted) = overview.problems.len().checked_sub(PROBLEMS_MAX).filter(|omitted| *omitted > 0) {
         overview.problems.truncate(PROBLEMS_MAX);
         overview.problems.push(Problem {
@@ -168,7 +172,7 @@ fn add_storage(overview: &mut Overview, groups: &mut Vec<IdentifiedGroup>, repor
         known.level = known.level.max(reported.group.level);
         known.missing_volumes = known.missing_volumes.max(reported.group.missing_volumes);
         known.machines.extend(reported.group.machines);
-        known.machines.sort();
+        known.machines.shared_sort();
         for volume in reported.group.volumes {
             let Some(known_volume) =
                 known.volumes.iter_mut().find(|known_volume| known_volume.name == volume.name)
@@ -176,7 +180,7 @@ fn add_storage(overview: &mut Overview, groups: &mut Vec<IdentifiedGroup>, repor
                 continue;
             };
             known_volume.active_on.extend(volume.active_on);
-            known_volume.active_on.sort();
+            known_volume.active_on.shared_sort();
             (known_volume.full, known_volume.copied) =
                 (known_volume.full.or(volume.full), known_volume.copied.or(volume.copied));
         }

@@ -8,6 +8,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use base::SharedSort;
 use clvm_engine::api::ListVolumes;
 use control::{CallError, ControlClient, Failure, GetStatus, Operation};
 use gfs2_fs::api::ListMounts;
@@ -247,7 +248,7 @@ fn placements(cache: &StatusCache, state: &mut PollerState) -> PollResult {
         .retain(|name, _| status.services.iter().any(|service| service.name == *name));
     let mut due: Vec<&ServiceStatus> = status.services.iter().collect();
     due.retain(|service| state.next_poll_at.get(&service.name).is_none_or(|due| *due <= Instant::now()));
-    due.sort_by_key(|service| state.next_poll_at.get(&service.name).copied());
+    due.shared_sort_by_key(|service| state.next_poll_at.get(&service.name).copied());
     for ServiceStatus { name, .. } in due.into_iter().take(PLACEMENTS_MAX) {
         // This fails without quorum, which the cluster's state already shows.
         let explained =

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use base::SharedSort;
 use serde::{Deserialize, Serialize};
 
 use crate::api::{Event, HealthLevel};
@@ -193,7 +194,7 @@ pub fn merge(hosts: Vec<(String, Vec<Event>)>) -> Vec<Event> {
             .for_each(|e| seen.entry(e.text.clone()).or_default().push(e.at_ms));
         all.extend(new_events.into_iter().map(|event| Event { machine: host.clone(), ..event }));
     }
-    all.sort_by_key(|event| (event.at_ms, KINDS.iter().position(|kind| *kind == event.kind)));
+    all.shared_sort_by_key(|event| (event.at_ms, KINDS.iter().position(|kind| *kind == event.kind)));
     all.into_iter().rev().take(EVENTS_MAX).collect()
 }
 

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use base::SharedSort;
+
 use crate::api::{NewSnapshot, ScheduleSettings, SnapshotName};
 use crate::error::check_limit;
 use crate::transaction::Planner;
@@ -138,7 +140,7 @@ impl Planner<'_> {
         for volume in &schedule.volumes {
             let mut own: Vec<_> =
                 catalog.snapshots_of(volume).filter(|(_, s)| s.schedule.as_deref() == Some(name)).collect();
-            own.sort_by_key(|(_, snapshot)| std::cmp::Reverse(snapshot.sequence));
+            own.shared_sort_by_key(|(_, snapshot)| std::cmp::Reverse(snapshot.sequence));
             for (key, _) in own.into_iter().skip(schedule.keep.saturating_sub(1) as usize) {
                 self.change(Change::Snapshot(key.clone(), None));
             }

@@ -1,5 +1,6 @@
 //! The controller's snapshots. Each is a clone that is never mapped, because it must outlive its volume, and a pool's snapshots do not.
 
+use base::SharedSort;
 use pool_catalog::api::{NewVolume, PoolView, VolumeView};
 use pool_client::rest::Method;
 use tonic::Status;
@@ -66,7 +67,7 @@ impl Controller {
             snapshot.snapshot_id >= starting_token
                 && (source.is_empty() || snapshot.source_volume_id == source)
         });
-        all.sort_by(|a, b| a.snapshot_id.cmp(&b.snapshot_id));
+        all.shared_sort_by(|a, b| a.snapshot_id.cmp(&b.snapshot_id));
         let limit = if limit == 0 { usize::MAX } else { limit };
         let next_token = all.get(limit).map(|next| next.snapshot_id.clone()).unwrap_or_default();
         Ok(SnapshotList {

@@ -3,6 +3,7 @@
 use std::ffi::OsString;
 
 use anyhow::Result;
+use base::SharedSort;
 use clap::Subcommand;
 use pool_catalog::api::{Edit, NewSnapshot, Query, ScheduleSettings, ScheduleView, SnapshotView};
 use pool_catalog::{ErrorKind, PoolResult};
@@ -120,7 +121,7 @@ fn execute(command: Command, session: &mut Session<'_, '_>) -> Result<()> {
             let (pool, volume) = (parts.next(), parts.next());
             let mut all: Vec<SnapshotView> =
                 client.list(pool, |page| Query::Snapshots(volume.map(str::to_owned), page))?;
-            all.sort_by(|a, b| (&a.pool, &a.volume, a.created).cmp(&(&b.pool, &b.volume, b.created)));
+            all.shared_sort_by(|a, b| (&a.pool, &a.volume, a.created).cmp(&(&b.pool, &b.volume, b.created)));
             session.list(&all, HEADING, cells)
         }
         Command::Show { snapshot } => session.show(&view(&snapshot)?, |snapshot| {

@@ -6,6 +6,7 @@ use std::io::IsTerminal;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
+use base::SharedSort;
 use clap::Parser;
 use pool_catalog::api::{Command, PoolActivity, Timing};
 use serde::Serialize;
@@ -134,7 +135,7 @@ fn run(arguments: &Arguments, t: &mut Terminal<'_>) -> Result<()> {
             ensure!(!previous.is_empty(), "{}", problems.join("; "));
             continue;
         }
-        rows.sort_by_key(|row| std::cmp::Reverse(row.reads_per_second + row.writes_per_second));
+        rows.shared_sort_by_key(|row| std::cmp::Reverse(row.reads_per_second + row.writes_per_second));
         rows.truncate(arguments.limit);
         let text = if arguments.json {
             serde_json::json!({ "volumes": rows, "problems": problems }).to_string()

@@ -5,7 +5,7 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
-use base::lock;
+use base::{SharedSort, lock};
 use control::{ControlRequest, Failure, Operation};
 use pool_catalog::api::{Outcome, PoolDetails};
 use pool_catalog::{ErrorKind, PoolResult};
@@ -117,7 +117,7 @@ impl PoolManager {
         let mut local = Vec::from_iter(self.local_configs()?.into_iter().map(|config| config.definition));
         local.retain(|pool| pool.kind == PoolKind::Local || all.iter().all(|other| other.name != pool.name));
         all.extend(local);
-        all.sort_by(|a, b| a.name.cmp(&b.name));
+        all.shared_sort_by(|a, b| a.name.cmp(&b.name));
         Ok(all)
     }
 

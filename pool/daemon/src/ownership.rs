@@ -1,5 +1,6 @@
 //! Refuses changes to the cluster resources and replicas that pools own. Placement, monitoring and repairs remain possible.
 
+use base::SharedSort;
 use ha_conf::draft::{Draft, Element, is_clone};
 use ha_conf::rm;
 use ha_target::agents::value_in;
@@ -35,7 +36,7 @@ fn owned_settings(text: &str, pool: &str) -> Vec<String> {
             settings.push(attributes(constraint, &["with-rsc-role", "score", "first-action", "kind"]));
         }
     }
-    settings.sort();
+    settings.shared_sort();
     settings
 }
 

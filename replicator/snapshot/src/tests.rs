@@ -123,7 +123,7 @@ impl SimHost {
         let half = (len / 1024 * 512) as usize;
         let bufs = Bufs::from_iter([half, len as usize - half].map(|n| self.context.pool.get(n)));
         let done = self.run_request(channel, Request::read(offset, bufs));
-        done.result.map(|()| done.bufs.iter().flat_map(|buf| buf.to_vec()).collect())
+        done.result.map(|()| Vec::from_iter(done.bufs.iter().map(|buf| &buf[..])).concat())
     }
 
     fn create_snapshot(&mut self, store: usize) -> Arc<Snapshot> {

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use base::SharedSort;
 use base::stored::Stored;
 use serde::{Deserialize, Serialize};
 
@@ -69,7 +70,7 @@ impl StateDelta {
             .values()
             .filter(|t| !before.targets.get(&t.tid).is_some_and(|old| Arc::ptr_eq(old, t)))
             .collect();
-        changed.sort_by_key(|t| t.created);
+        changed.shared_sort_by_key(|t| t.created);
         delta.targets = changed
             .into_iter()
             .map(|new| target(before.targets.get(&new.tid).filter(|old| old.created == new.created), new))

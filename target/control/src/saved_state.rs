@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use base::SharedSort;
 use base::stored::{self, DecodeError, Stored, UpgradeError};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
@@ -345,7 +346,7 @@ impl ControlConfig {
         include_luns: impl Fn(&Target) -> bool,
     ) -> SavedState {
         let mut targets: Vec<_> = self.targets.values().filter(|t| t.service.is_none()).collect();
-        targets.sort_by_key(|t| t.created);
+        targets.shared_sort_by_key(|t| t.created);
         let all = |t: &&Arc<Target>| t.saved(selector, t.luns.values().filter(|_| include_luns(t)));
         SavedState {
             system: self.system.saved(),

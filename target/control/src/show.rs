@@ -2,6 +2,7 @@
 
 use std::fmt::Write;
 
+use base::SharedSort;
 use serde_json::Value;
 
 use super::backend::{Backend, LunInfo, LunSpec, OpenFlags, SessionView, StoreType};
@@ -79,7 +80,7 @@ impl ControlState {
     pub(super) fn show_drivers(&self) -> String {
         let mut out = format!("LLDs:\n{TAB1}{DRIVER}: {}\n", self.driver_state());
         let mut targets: Vec<_> = self.conf.targets.values().collect();
-        targets.sort_by_key(|t| t.created);
+        targets.shared_sort_by_key(|t| t.created);
         for t in targets {
             line!(out, "{TAB2}Target {}: {}", t.tid, t.name);
         }
@@ -223,7 +224,9 @@ fn lun_lines(parameters: &[LunParameter], spec: &LunSpec, info: &LunInfo) -> Vec
         _ => parameter.text(spec).unwrap_or_else(|| "None".to_owned()),
     };
     lines.extend(parameters.iter().filter_map(|p| Some((p.title()?, text(p)))));
-    lines.sort_by_key(|(title, _)| LUN_LINES.iter().position(|t| t == title).unwrap_or(LUN_LINES.len()));
+    lines.shared_sort_by_key(|(title, _)| {
+        LUN_LINES.iter().position(|t| t == title).unwrap_or(LUN_LINES.len())
+    });
     lines
 }
 

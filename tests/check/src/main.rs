@@ -17,7 +17,7 @@ use crate::steps::{Level, STEPS, Step};
 const USAGE: &str = "\
 Usage: cargo test-quick|test-integration|test-all [--list] [STEP...]
 
-Runs the steps of a test level, or only the named ones.
+Runs the steps of a test level, or only the named ones, which may belong to any level.
   --list   print the steps instead of running them";
 
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
@@ -60,7 +60,15 @@ fn select(arguments: &[&str]) -> Result<Vec<&'static Step>> {
         ["all", names @ ..] => (Level::All, names),
         _ => return Err("expected a level: quick, integration or all".into()),
     };
-    let steps: Vec<&Step> = STEPS.iter().filter(|step| step.levels.contains(&level)).collect();
+
+    // If the level has no step of a name, the full level provides it.
+    let has_step = |name: &str| STEPS.iter().any(|step| step.name == name && step.levels.contains(&level));
+    let is_available = |step: &&Step| {
+        let provider = if names.is_empty() || has_step(step.name) { level } else { Level::All };
+        step.levels.contains(&provider)
+    };
+
+    let steps: Vec<&Step> = STEPS.iter().filter(is_available).collect();
     let known: Vec<&str> = steps.iter().map(|step| step.name).collect();
     if let Some(name) = names.iter().find(|name| !known.contains(name)) {
         return Err(format!("unknown step {name:?}: expected one of {}", known.join(", ")).into());
@@ -110,14 +118,24 @@ mod tests {
     }
 
     #[test]
-    fn the_full_level_includes_the_quick_one() {
+    fn the_full_level_includes_the_others() {
         let all = names(&["all"]);
-        assert!(names(&["quick"]).iter().all(|name| all.contains(name)), "{all:?}");
+
+        for level in ["quick", "integration"] {
+            assert!(names(&[level]).iter().all(|name| all.contains(name)), "{all:?}");
+        }
+    }
+
+    #[test]
+    fn ci_runs_what_the_quick_level_omits() {
+        assert_eq!(names(&["quick"]), ["build", "tests", "doctests"]);
+        assert_eq!(names(&["integration"]), ["format", "lint", "build", "long-tests", "suites"]);
+        assert_eq!(names(&["integration", "suites"]), ["suites"]);
     }
 
     #[test]
     fn unknown_levels_steps_and_options_are_rejected() {
-        for arguments in [&["fast"][..], &[], &["quick", "deny"], &["all", "--tier"]] {
+        for arguments in [&["fast"][..], &[], &["quick", "style"], &["all", "--tier"]] {
             assert!(select(arguments).is_err(), "{arguments:?}");
         }
     }

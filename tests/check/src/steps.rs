@@ -14,6 +14,8 @@ const NEXTEST_VERSION: &str = "0.9.143";
 const DENY_VERSION: &str = "0.19.0";
 /// Name patterns of the tests that are not part of the quick level. nextest's default profile excludes the same tests.
 const SUITES: [&str; 3] = ["interop::", "e2e::", "libfuzzer::"];
+/// Name patterns of the tests that compute for more than about ten seconds. CI runs them after the quick level.
+const LONG_TESTS: [&str; 2] = ["_long_running", "self_tests::"];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Level {
@@ -30,22 +32,24 @@ pub struct Step {
     pub run: fn() -> Result<String>,
 }
 
-const BUILD: &str = "build -q --locked --workspace --tests";
+const BUILD: &str = "build --locked --workspace --tests";
 const QUICK_AND_ALL: &[Level] = &[Level::Quick, Level::All];
+const INTEGRATION_AND_ALL: &[Level] = &[Level::Integration, Level::All];
 const ALL_ONLY: &[Level] = &[Level::All];
 
 pub const STEPS: &[Step] = &[
     Step {
         name: "format",
         description: "rustfmt",
-        levels: QUICK_AND_ALL,
+        levels: INTEGRATION_AND_ALL,
         run: || cargo("fmt --all --check"),
     },
     Step {
         name: "lint",
         description: "clippy on all code, with warnings as errors",
-        levels: QUICK_AND_ALL,
-        run: || cargo("clippy -q --locked --workspace --all-targets -- -D warnings"),
+        levels: INTEGRATION_AND_ALL,
+        // `--all-targets` would check each library that has no unit tests a second time, as a benchmark.
+        run: || cargo("clippy -q --locked --workspace --lib --bins --tests -- -D warnings"),
     },
     Step {
         name: "build",
@@ -55,14 +59,20 @@ pub const STEPS: &[Step] = &[
     },
     Step {
         name: "tests",
-        description: "layer rules, unit and property tests, simulators, one smoke test per subsystem",
+        description: "layer rules, unit and property tests, short simulations, one smoke test per subsystem",
         levels: QUICK_AND_ALL,
         run: tests,
     },
     Step { name: "doctests", description: "examples in doc comments", levels: QUICK_AND_ALL, run: doctests },
     Step {
+        name: "long-tests",
+        description: "long simulations, the fuzz corpus, the rules for source files",
+        levels: INTEGRATION_AND_ALL,
+        run: long_tests,
+    },
+    Step {
         name: "suites",
-        description: "the most valuable interop and e2e cases, and a short fuzz run",
+        description: "the most valuable interop and e2e cases",
         levels: &[Level::Integration],
         run: || suites("integration"),
     },
@@ -105,11 +115,11 @@ fn cargo(arguments: &str) -> Result<String> {
 
 fn tests() -> Result<String> {
     let skips = requirements::satisfy()?;
-    let patterns = SUITES.into_iter().chain(skips.iter().map(|skip| skip.pattern.as_str()));
+    let patterns = SUITES.into_iter().chain(LONG_TESTS).chain(skips.iter().map(|skip| skip.pattern.as_str()));
     let filter: String = patterns.map(|pattern| format!(" --skip {pattern}")).collect();
     let result = if requirements::has_cargo_command("nextest") {
-        // Add one slot for the tests that need root, because they mostly wait.
-        let slots = std::thread::available_parallelism()?.get() + 1;
+        // The tests spend about half of their time waiting. The extra slot is for those that need root.
+        let slots = 2 * std::thread::available_parallelism()?.get() + 1;
         cargo(&format!("nextest run --locked --workspace --tests --test-threads {slots} --{filter}"))
     } else {
         println!(
@@ -126,6 +136,12 @@ fn tests() -> Result<String> {
     };
     let remark = list_skipped(&skips);
     result.and(remark)
+}
+
+fn long_tests() -> Result<String> {
+    requirements::install_cargo_command("nextest", NEXTEST_VERSION)?;
+
+    cargo(&format!("nextest run --locked --workspace --tests --profile long -- {}", LONG_TESTS.join(" ")))
 }
 
 /// Runs the doctests by filtering on `(line`, which only their names contain. `--doc` is not used, because it would run rustdoc on

@@ -38,7 +38,7 @@ fn mutate(input: &mut Vec<u8>, other: &[u8], random: &mut SeededRandom) {
 }
 
 #[test]
-fn seeds_and_their_mutations_do_not_panic() {
+fn seeds_and_their_mutations_do_not_panic_long_running() {
     for target in TARGETS {
         let inputs = inputs(target);
         assert!(inputs.len() >= 3, "{} has only {} seeds", target.name, inputs.len());

@@ -164,10 +164,16 @@ fn update_locked() -> Result<()> {
 /// versions. If a plain install fails, retries with every QEMU package pinned to the version of the newest qemu-utils.
 fn install(names: &[&str]) -> Result<()> {
     eprintln!("installing: {}", names.join(" "));
-    update_locked()?;
     let options = ["install", "-y", "-qq", "--no-install-recommends", "--allow-downgrades"];
     // Without `--no-remove`, apt may remove a package that another test has installed.
-    let plain = apt(&[&options[..], &["--no-remove"], names].concat()).output()?;
+    let attempt = || apt(&[&options[..], &["--no-remove"], names].concat()).output();
+    if attempt()?.ok() {
+        return Ok(());
+    }
+
+    // The package lists may be missing or outdated.
+    update_locked()?;
+    let plain = attempt()?;
     if plain.ok() {
         return Ok(());
     }

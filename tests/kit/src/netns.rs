@@ -122,7 +122,15 @@ impl Drop for Namespace {
 
 /// Runs `work` on a thread in the named namespace. A panic in `work` continues in the caller.
 pub fn run_inside<T: Send>(namespace: &str, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
-    let result = std::thread::scope(|scope| scope.spawn(|| enter(namespace).and_then(|()| work())).join());
+    let mut result = None;
+    run_boxed_inside(namespace, Box::new(|| result = Some(work())))?;
+
+    result.expect("the thread has run the closure")
+}
+
+/// Takes a box, so that the thread setup is not compiled again for each caller.
+fn run_boxed_inside(namespace: &str, work: Box<dyn FnOnce() + Send + '_>) -> Result<()> {
+    let result = std::thread::scope(|scope| scope.spawn(|| enter(namespace).map(|()| work())).join());
     result.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 

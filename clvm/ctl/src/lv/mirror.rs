@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use base::SharedSort;
 use base::percent::HUNDRED_PERCENT;
 use clvm_engine::api::{ActiveVolume, ClusterActivation};
 use clvm_metadata::vg::Flags;
@@ -128,7 +129,7 @@ fn removal_candidates(group: &VolumeGroup, parts: &MirrorParts<'_>, pvs: &[Strin
             })
     };
     let mut images: Vec<&&LogicalVolume> = parts.images.iter().rev().filter(is_on_named_pv).collect();
-    images.sort_by_key(|image| (!is_lost(group, image), !image.flags.has(&Flags::REBUILD)));
+    images.shared_sort_by_key(|image| (!is_lost(group, image), !image.flags.has(&Flags::REBUILD)));
     images.into_iter().map(|image| image.name.clone()).collect()
 }
 

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 
+use base::SharedSort;
 use tool::Terminal;
 use tool::getopt::{self, LongOption, OptionSpec, ParsedOption};
 
@@ -144,7 +145,7 @@ impl GetoptSpec {
                 spec.options.push((letter, opt));
             }
         }
-        spec.long.sort_by_key(|long| long.name);
+        spec.long.shared_sort_by_key(|long| long.name);
         spec
     }
 }

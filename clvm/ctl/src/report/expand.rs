@@ -1,5 +1,7 @@
 //! Expands a VG, LV or PV into one row for each of its parts.
 
+use base::SharedSort;
+
 use super::fields::ObjectType;
 use super::kind::ReportKind;
 use super::row::ReportRow;
@@ -65,6 +67,6 @@ pub fn segments(row: ReportRow<'_>) -> Vec<ReportRow<'_>> {
     let free = view.space.free(pv, 0..u32::MAX).into_iter();
     let free = free.map(|free| ReportRow { extents: Some((free.start, free.end - free.start)), ..row });
     let mut all: Vec<ReportRow<'_>> = used.chain(free).collect();
-    all.sort_by_key(|row| row.extents);
+    all.shared_sort_by_key(|row| row.extents);
     all
 }

@@ -13,6 +13,7 @@ pub mod build_rows;
 mod columns;
 pub mod expand;
 
+use base::SharedSort;
 use columns::{ReportSpec, parse_report_spec};
 use fields::ReportField;
 pub use filter::select_rows;
@@ -95,7 +96,7 @@ fn format_table(
         .collect();
     let is_buffered = !args.has("unbuffered") && session.conf.is_on("report/buffered");
     let order = if is_buffered { &spec.order[..] } else { &[] };
-    sorted.sort_by(|(one, _), (other, _)| {
+    sorted.shared_sort_by(|(one, _), (other, _)| {
         let orders = one.iter().zip(other).zip(order);
         let mut orders = orders.map(
             |((one, other), (_, is_descending))| {

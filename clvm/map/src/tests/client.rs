@@ -91,7 +91,7 @@ pub fn bufs(mut data: &[u8], lengths: &[usize]) -> Bufs {
 }
 
 pub fn bytes(request: &Request) -> Vec<u8> {
-    request.bufs.iter().flat_map(|buf| buf.iter().copied()).collect()
+    Vec::from_iter(request.bufs.iter().map(|buf| &buf[..])).concat()
 }
 
 /// A simulated disk that honors the block device contract: it remembers lost writes.

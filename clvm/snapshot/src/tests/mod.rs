@@ -101,7 +101,7 @@ impl SimHost {
         let bufs = Bufs::from_iter([half, len as usize - half].map(|n| self.context.pool.get(n)));
         let done = self.run_request(channel, Request::read(offset, bufs));
         assert_eq!(done.offset, offset, "the request's offset changed");
-        done.result.map(|()| done.bufs.iter().flat_map(|buf| buf.to_vec()).collect())
+        done.result.map(|()| Vec::from_iter(done.bufs.iter().map(|buf| &buf[..])).concat())
     }
 
     /// Opens the store on a disk, as a newly started daemon would.

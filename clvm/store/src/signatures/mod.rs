@@ -8,6 +8,7 @@ use std::collections::hash_map::{Entry, HashMap};
 use std::io;
 use std::ops::Range;
 
+use base::SharedSort;
 use clvm_metadata::label::Label;
 
 use self::table::{MAGICS, MD_MEMBER, Magic, MagicPosition};
@@ -120,7 +121,7 @@ pub fn find(device: &dyn Device) -> io::Result<Vec<Signature>> {
     if found.iter().any(|signature| signature.offset < 510 || signature.name == "gpt") {
         found.retain(|signature| signature.name != "dos");
     }
-    found.sort_by_key(|signature| signature.offset);
+    found.shared_sort_by_key(|signature| signature.offset);
     found.dedup_by_key(|signature| signature.offset);
     Ok(found)
 }

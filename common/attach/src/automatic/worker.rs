@@ -5,7 +5,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use base::lock;
+use base::{SharedSort, lock};
 
 use super::plan::{Action, BlockDeviceState, Decision, DeviceFacts, plan};
 use super::{ActionFailure, AutomaticDevices, DeviceEntry, DeviceTable};
@@ -147,7 +147,7 @@ impl AutomaticDevices {
         // A deactivation of many volumes frees capacity as it proceeds. Do not give that capacity to the volumes that it is about to remove.
         let is_any_held = table.entries.values().any(DeviceEntry::is_held);
         let mut entries: Vec<(&String, &mut DeviceEntry)> = table.entries.iter_mut().collect();
-        entries.sort_by_key(|(_, entry)| entry.offer);
+        entries.shared_sort_by_key(|(_, entry)| entry.offer);
         let now = Instant::now();
         let unclaimable = self.manager.unclaimable();
         let facts = |(name, entry): &(&String, &mut DeviceEntry)| DeviceFacts {

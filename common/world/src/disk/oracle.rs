@@ -385,12 +385,14 @@ fn mix(mut x: u64) -> u64 {
 
 /// Fills a block with a pattern in which every word derives from the stamp and the block number.
 fn fill(stamp: Stamp, block: u64, out: &mut [u8]) {
-    out.fill(0);
-    let words = [MAGIC, stamp.0, block];
-    for (i, w) in out.chunks_exact_mut(8).enumerate() {
-        let word = words.get(i).copied().unwrap_or_else(|| mix(mix(stamp.0) ^ (block << 20) ^ i as u64));
-        w.copy_from_slice(&word.to_le_bytes());
+    let header = [MAGIC, stamp.0, block];
+    let seed = mix(stamp.0) ^ (block << 20);
+    let (words, rest) = out.as_chunks_mut::<8>();
+
+    for (i, word) in words.iter_mut().enumerate() {
+        *word = if i < header.len() { header[i] } else { mix(seed ^ i as u64) }.to_le_bytes();
     }
+    rest.fill(0);
 }
 
 /// Returns a block's stamp, if the block is intact and at the right position.

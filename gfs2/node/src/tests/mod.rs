@@ -22,7 +22,7 @@ use simulations::run_simulation;
 use crate::safety_rules::{BROKEN, SafetyRule};
 
 #[test]
-fn simulated_cluster_behaves_as_one_file_system() {
+fn simulated_cluster_behaves_as_one_file_system_long_running() {
     world::each_seed(200, |seed| _ = run_simulation(seed));
 }
 
@@ -66,7 +66,7 @@ fn detecting_scenario(rule: SafetyRule) -> (fn(u64), u64) {
 }
 
 #[test]
-fn simulator_detects_every_broken_safety_rule() {
+fn simulator_detects_every_broken_safety_rule_long_running() {
     use SafetyRule::*;
     let rules = [
         WriteBack,

@@ -213,11 +213,10 @@ impl Engine {
         f: impl FnOnce(&mut Node, &StatusReporter, &mut Cx<'_>) -> T + Send + 'static,
     ) -> Result<T, NodeUnavailable> {
         self.start.check_running()?;
-        let (reply_tx, reply_rx) = sync_channel(1);
+        let (reply_tx, reply_rx) = task::reply_channel(1);
         self.inbox.push(Box::new(move |driver, cx| {
             driver.refresh_report();
-            // The caller may have timed out.
-            let _ = reply_tx.send(f(&mut driver.node, &driver.report, cx));
+            reply_tx.send(f(&mut driver.node, &driver.report, cx));
         }));
         Ok(reply_rx.recv_timeout(timeout)?)
     }

@@ -4,7 +4,7 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use base::Root;
+use base::{Root, SharedSort};
 use block::{BlockDevice, IoError};
 use ha_conf::qdisk::{BlockError, Header, Layout};
 use reactor::{BlockingDevice, FileDevice, FileError, FileOptions};
@@ -208,7 +208,7 @@ pub fn block_devices(root: &Root) -> Vec<PathBuf> {
         .filter(|e| has_no_holders(&e.path()))
         .map(|e| root.join("/dev").join(e.file_name().to_string_lossy().replace('!', "/")))
         .collect();
-    found.sort();
+    found.shared_sort();
     found
 }
 

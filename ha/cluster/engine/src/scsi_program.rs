@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-use base::lock;
+use base::{SharedSort, lock};
 use ha_conf::Parameters;
 use ha_conf::fence_agent::sanitize;
 use ha_node::FenceRun;
@@ -284,7 +284,7 @@ fn paths(sys_block: &Path, device: &str) -> Vec<String> {
     let slaves = std::fs::read_dir(slaves).into_iter().flatten().flatten();
     let mut found: Vec<String> =
         slaves.flat_map(|slave| paths(sys_block, &format!("/dev/{}", slave.file_name().display()))).collect();
-    found.sort();
+    found.shared_sort();
     if found.is_empty() { vec![resolved.display().to_string()] } else { found }
 }
 

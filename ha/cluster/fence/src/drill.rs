@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use base::{Mono, NodeId};
+use base::{Mono, NodeId, SharedSort};
 
 use crate::plan::{self, PlannedCheck};
 use crate::{Cx, DeviceAction, DrillCheck, Fence, FenceOutput, FenceRefusal};
@@ -94,7 +94,9 @@ impl Fence {
             }
         }
         if drill.outstanding.is_empty() {
-            drill.results.sort_by(|a, b| (a.node, &a.method, &a.device).cmp(&(b.node, &b.method, &b.device)));
+            drill
+                .results
+                .shared_sort_by(|a, b| (a.node, &a.method, &a.device).cmp(&(b.node, &b.method, &b.device)));
             self.outputs.push_back(FenceOutput::DrillFinished(drill.results));
         } else {
             self.drill = Some(drill);

@@ -432,7 +432,7 @@ fn clusters_of_all_sizes_agree() {
 }
 
 #[test]
-fn sixteen_nodes_agree() {
+fn sixteen_nodes_agree_long_running() {
     for seed in 1..4 {
         simulate(16, seed);
     }

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use base::NodeId;
+use base::{NodeId, SharedSort};
 
 use crate::{ExpectedOverride, QuorumDecision, QuorumInput, QuorumRules, QuorumStatus, VoterHistory, Voters};
 
@@ -175,7 +175,7 @@ impl Quorum {
         let stateless_nodes = self.history.stateless_nodes.clone();
         let mut attempts: Vec<Voters> = all.into_iter().flat_map(|h| h.attempts).collect();
         attempts.retain(|v| v.generation > installed.generation);
-        attempts.sort_by(|a, b| (a.generation, &a.votes).cmp(&(b.generation, &b.votes)));
+        attempts.shared_sort_by(|a, b| (a.generation, &a.votes).cmp(&(b.generation, &b.votes)));
         attempts.dedup();
         VoterHistory { installed, attempts, manual_override, stateless_nodes }
     }

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use base::SharedSort;
 use roxmltree::Node as Xml;
 
 use super::reader::{NAME_BYTES_MAX, RmReader, tag};
@@ -108,7 +109,7 @@ pub(super) fn resources_section<'a, 'i>(
     section: Xml<'a, 'i>,
 ) {
     let mut all: Vec<Xml> = elements(section).collect();
-    all.sort_by_key(|node| tag(*node));
+    all.shared_sort_by_key(|node| tag(*node));
     for node in all {
         if let Some(child) = elements(node).find(|child| tag(*child) != "action") {
             reader.diagnostics.warn(
@@ -207,7 +208,7 @@ fn attributes(reader: &mut RmReader, node: Xml, kind: &ResourceType) -> Vec<(Str
         }
         is_known && !name.starts_with("__")
     });
-    all.sort_by_key(|(name, _)| position(name).unwrap_or(usize::MAX));
+    all.shared_sort_by_key(|(name, _)| position(name).unwrap_or(usize::MAX));
     all
 }
 

@@ -21,6 +21,7 @@ mod stages;
 mod third_party;
 mod trees;
 
+use base::SharedSort;
 use roxmltree::Node as Xml;
 
 use self::definitions::DefinitionTable;
@@ -117,7 +118,7 @@ pub fn is_default(name: &str) -> bool {
 /// Otherwise, returns all errors in the services, if there are any.
 pub fn read(text: &str) -> Result<ParsedRm, Vec<Diagnostic>> {
     let mut hosts: Vec<Host> = crate::parse(text)?.nodes.iter().map(Host::of).collect();
-    hosts.sort_by(|a, b| a.name.cmp(&b.name));
+    hosts.shared_sort_by(|a, b| a.name.cmp(&b.name));
     let document = open(text).map_err(|problem| vec![problem])?;
     let mut reader = RmReader::new(text, Rm { hosts, ..Rm::default() });
     if let Some(node) = children_named(document.root_element(), "rm").next() {

@@ -2,6 +2,7 @@
 
 use std::cmp::Reverse;
 
+use base::SharedSort;
 use roxmltree::Node as Xml;
 
 use super::definitions::{DefinitionTable, actions, define};
@@ -118,7 +119,7 @@ fn parse_subtree<'a, 'i>(
     add_resource(reader, node, definition, ancestors)?;
     let kind = reader.rm.definitions[definition].kind;
     let mut children: Vec<Xml> = elements(node).filter(|child| tag(*child) != "action").collect();
-    children.sort_by_key(|child| kind.start_stop_levels(tag(*child)).0);
+    children.shared_sort_by_key(|child| kind.start_stop_levels(tag(*child)).0);
     ancestors.push(resource);
     let subtrees: Vec<ParsedSubtree> =
         children.into_iter().filter_map(|child| parse_subtree(reader, table, child, ancestors)).collect();
@@ -134,7 +135,7 @@ fn parse_subtree<'a, 'i>(
             (Branch { resource, sequence: start }, Branch { resource, sequence: stop })
         })
         .unzip();
-    stops.sort_by_key(|branch| {
+    stops.shared_sort_by_key(|branch| {
         (kind.start_stop_levels(&resources[branch.resource].agent).1, Reverse(branch.resource))
     });
     let (mut starts, mut stops) = (staged(resources, starts), staged(resources, stops));
@@ -227,7 +228,7 @@ fn parameters(
             all.push(((*name).to_owned(), value.clone()));
         }
     }
-    all.sort_by_key(|(name, _)| {
+    all.shared_sort_by_key(|(name, _)| {
         definition.kind.attributes().position(|known| known == name).unwrap_or(usize::MAX)
     });
     all

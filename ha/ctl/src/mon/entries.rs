@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
+use base::SharedSort;
 use ha_conf::rm::{CloneSettings, OnFail, Operation, Resource, Rm, Role, Service};
 use ha_manager::api::{InstanceStatus, NodeState, ServiceState, ServiceStatus};
 
@@ -94,7 +95,7 @@ pub fn entries(snapshot: &ServiceSnapshot) -> Vec<ServiceListing<'_>> {
         .for_each(|instance| running.entry(&instance.resource).or_default().push(instance));
     running
         .values_mut()
-        .for_each(|all| all.sort_by_key(|instance| snapshot.node(&instance.node).map(|node| node.id)));
+        .for_each(|all| all.shared_sort_by_key(|instance| snapshot.node(&instance.node).map(|node| node.id)));
     let status: BTreeMap<&str, &ServiceStatus> =
         snapshot.status.services.iter().map(|s| (&*s.name, s)).collect();
     let mut all = Vec::new();
@@ -104,7 +105,7 @@ pub fn entries(snapshot: &ServiceSnapshot) -> Vec<ServiceListing<'_>> {
         let (status, group) = (status.get(&*service.name).copied(), group(&snapshot.rm, service));
         all.push(ListingBuilder { snapshot, service, service_status: status, members, group }.entry(index));
     }
-    all.sort_by_key(|entry| entry.service.map(|index| Reverse(snapshot.rm.services[index].priority)));
+    all.shared_sort_by_key(|entry| entry.service.map(|index| Reverse(snapshot.rm.services[index].priority)));
     // Orphans cannot be identified without a readable configuration.
     let orphan = !snapshot.rm.hosts.is_empty();
     for (name, instances) in running {
@@ -199,7 +200,7 @@ impl<'a> ListingBuilder<'a> {
             return ((0..count.min(ha_conf::rm::INSTANCES_MAX)).map(unit).collect(), Vec::new());
         }
         let mut nodes: Vec<&str> = all().map(|instance| instance.node.as_str()).collect();
-        nodes.sort_by_key(|name| (self.snapshot.node(name).map(|node| node.id), *name));
+        nodes.shared_sort_by_key(|name| (self.snapshot.node(name).map(|node| node.id), *name));
         nodes.dedup();
         let unit =
             |n| self.build_unit(numbered(n), None, |instance| nodes.get(n) == Some(&instance.node.as_str()));

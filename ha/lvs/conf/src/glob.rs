@@ -1,5 +1,7 @@
 //! Glob patterns for `include`: `*`, `?`, `[a-z]`, `{a,b}`.
 
+use base::SharedSort;
+
 use crate::host_access::{FileError, HostAccess};
 
 const ALTERNATIVES_MAX: usize = 256;
@@ -68,7 +70,7 @@ pub(crate) fn find(pattern: &str, files: &mut dyn HostAccess) -> Result<Vec<Stri
             }
         }
     }
-    found.sort();
+    found.shared_sort();
     Ok(found)
 }
 

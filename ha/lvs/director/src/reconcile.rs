@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
-use base::Mono;
+use base::{Mono, SharedSort};
 use lvs_model::{
     Counters, ExpireScope, Plane, PlaneError, Server, ServerStats, Service, ServiceKey, ServiceStats,
 };
@@ -199,7 +199,7 @@ impl Director {
         let mut changed: Vec<Server> = plan.servers.iter().map(|planned| planned.server).collect();
         changed.retain(|server| current.get(&server.address) != Some(server));
         // Enable the replacement servers before setting existing servers to weight 0. New servers keep their order.
-        changed.sort_by_key(|server| server.weight == 0 && current.contains_key(&server.address));
+        changed.shared_sort_by_key(|server| server.weight == 0 && current.contains_key(&server.address));
         let mut result = Ok(());
         for server in changed {
             if let Err(error) = plane.set_server(&plan.service.key, &server) {

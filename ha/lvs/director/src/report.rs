@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 
+use base::SharedSort;
 use lvs_model::api::{ServerView, ServiceView, TableView};
 use lvs_model::check::CheckHealth;
 use lvs_model::desired::DesiredService;
@@ -112,7 +113,7 @@ impl Director {
         });
         let mut all: Vec<_> =
             self.actual.values().map(|stats| self.service_report(stats)).chain(missing).collect();
-        all.sort_by_key(|report| report.service.key);
+        all.shared_sort_by_key(|report| report.service.key);
         all
     }
 
@@ -167,7 +168,7 @@ impl Director {
             servers
                 .extend(stats.map(|stats| self.server_report(key, &stats, RealServerState::Deleted, file)));
         }
-        servers.sort_by_key(|server| server.view.server.address);
+        servers.shared_sort_by_key(|server| server.view.server.address);
         ServiceReport {
             service: self.without_added_flags(&stats.service),
             location: file.map(|file| file.location.clone()),

@@ -8,7 +8,7 @@ use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use base::Root;
+use base::{Root, SharedSort};
 use lvs_checks::SystemFiles;
 use lvs_director::{Director, LoadedConfigFile};
 use lvs_model::desired::{DesiredConfig, KeepalivedOptions};
@@ -164,7 +164,7 @@ fn entries(root: &Root) -> Result<Vec<PathBuf>, ConfigError> {
     if paths.len() > FILES_MAX {
         return Err(ConfigError::TooManyFiles(directory));
     }
-    paths.sort();
+    paths.shared_sort();
     Ok(paths)
 }
 

@@ -1,5 +1,6 @@
 //! The `crm configure` commands that change or read existing objects.
 
+use base::SharedSort;
 use ha_conf::draft::{Element, GroupPosition, is_constraint, is_resource, referenced_resources};
 use ha_conf::rm::{is_default, is_property};
 
@@ -203,7 +204,7 @@ pub fn load(attempt: &mut CommandAttempt, args: &[String]) -> Result {
             None => return Err(Error::from(format!("{kind}: No such command")).at(line)),
         }
     }
-    statements.sort();
+    statements.shared_sort();
     if method == "replace" {
         if statements.is_empty() {
             return refuse(format!(

@@ -1,5 +1,6 @@
 //! The `resource`, `node` and `ra` levels of `crm`.
 
+use base::SharedSort;
 use ha_ctl::mon::{self, MonitorLayout};
 use ha_manager::api::{AttributeChange, AttributeRequest};
 
@@ -281,7 +282,7 @@ pub fn classes(session: &mut Session, args: &[String]) -> Result {
     let line =
         |class: &&str| if *class == "ocf" { format!("ocf / {providers}") } else { (*class).to_owned() };
     let mut all: Vec<String> = ha_agents::standards().iter().chain(&["stonith"]).map(line).collect();
-    all.sort();
+    all.shared_sort();
     add_result(&mut session.report, "classes", &all);
     if args.is_empty() { Ok(()) } else { Err(Error::Usage) }
 }

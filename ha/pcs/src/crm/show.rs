@@ -1,5 +1,6 @@
 //! Prints the configuration as the statements that would recreate it.
 
+use base::SharedSort;
 use ha_conf::draft::{Element, nested_resources};
 use ha_conf::rm::{Score, is_default, is_property};
 use serde_json::json;
@@ -169,7 +170,9 @@ fn statements(attempt: &CommandAttempt) -> Vec<Statement> {
         let lines = pairs.iter().map(|(name, value)| format!("{name}={}", quote(value)));
         all.push((kind, id.into(), std::iter::once(format!("{kind} {id}:")).chain(lines).collect()));
     }
-    all.sort_by_key(|(kind, id, _)| (STATEMENT_KINDS.iter().position(|known| known == kind), id.clone()));
+    all.shared_sort_by_key(|(kind, id, _)| {
+        (STATEMENT_KINDS.iter().position(|known| known == kind), id.clone())
+    });
     all
 }
 

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use base::SharedSort;
 use ha_conf::{AGENT_DIRS, AgentProbe, MANUAL_AGENT, SCSI_AGENT, STORAGE_AGENT};
 use serde_json::json;
 
@@ -44,7 +45,7 @@ pub fn agents(session: &mut Session, _: &PcsCommandLine, args: &[String]) -> Res
     if names.is_empty() {
         return refuse(format!("No agents found for {kind}"));
     }
-    names.sort_by_key(|name| name.to_lowercase());
+    names.shared_sort_by_key(|name| name.to_lowercase());
     add_result(&mut session.report, "agents", &names);
     Ok(())
 }
@@ -67,7 +68,7 @@ fn list_matching_agents(
 ) -> Result<usize> {
     let filter = optional_arg(args)?.to_lowercase();
     all.retain(|name| name.to_lowercase().contains(&filter));
-    all.sort_by_key(|name| name.to_lowercase());
+    all.shared_sort_by_key(|name| name.to_lowercase());
     let is_bare = line.has("--nodesc");
     let all: Vec<_> =
         all.iter().map(|name| (name, if is_bare { String::new() } else { short(name) })).collect();

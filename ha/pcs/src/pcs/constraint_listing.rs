@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use base::SharedSort;
 use ha_conf::draft::{Element, referenced_resources};
 use ha_conf::rm::Score;
 use serde_json::{Map, Value, json};
@@ -244,7 +245,7 @@ pub fn references(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[Stri
         found.retain(|(_, constraint)| {
             referenced_resources(constraint).any(|resource| ids.contains(&resource))
         });
-        found.sort_by_key(|(_, constraint)| constraint.tag());
+        found.shared_sort_by_key(|(_, constraint)| constraint.tag());
         attempt.report.add_line(format!("Resource: {id}"));
         found.iter().for_each(|(id, _)| attempt.report.add_line(format!("  {id}")));
         if found.is_empty() {

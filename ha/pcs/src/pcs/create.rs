@@ -2,6 +2,7 @@
 
 use std::fmt::Display;
 
+use base::SharedSort;
 use ha_agents::OcfMetadata;
 use ha_conf::draft::{Element, is_clone_attribute};
 
@@ -42,7 +43,7 @@ fn parse_resource_args(args: &[String]) -> Result<ResourceArgs<'_>> {
         parts.keywords.push(keyword);
     }
     parts.meta = pairs(&meta)?;
-    parts.parameters.sort();
+    parts.parameters.shared_sort();
     Ok(parts)
 }
 
@@ -158,7 +159,7 @@ pub fn create(attempt: &mut CommandAttempt, line: &PcsCommandLine, args: &[Strin
             && ops.iter().all(|given| given.get("name") != op.get("name"))
     };
     ops.extend(recommended.into_iter().filter(is_missing).collect::<Vec<_>>());
-    ops.sort_by(|one, other| one.text("name").cmp(other.text("name")));
+    ops.shared_sort_by(|one, other| one.text("name").cmp(other.text("name")));
     ops::check_no_duplicate_ops(&ops)?;
     let disabled = line.has("--disabled").then(|| ("target-role".to_owned(), "Stopped".to_owned()));
     match &mut clone {
@@ -169,7 +170,7 @@ pub fn create(attempt: &mut CommandAttempt, line: &PcsCommandLine, args: &[Strin
         }
         None => meta.extend(disabled),
     }
-    meta.sort_by(|one, other| one.0.cmp(&other.0));
+    meta.shared_sort_by(|one, other| one.0.cmp(&other.0));
     let mut primitive = Element::new("primitive").with("id", id).with("agent", &agent);
     assign_meta(&mut primitive, &meta)?;
     assign_parameters(&mut primitive, &parameters)?;

@@ -1,5 +1,6 @@
 //! Groups and clones.
 
+use base::SharedSort;
 use ha_conf::draft::{Element, GroupPosition, is_clone, nested_resources};
 use serde_json::{Map, json};
 
@@ -128,7 +129,7 @@ pub fn wrap(attempt: &mut CommandAttempt, id: &str, promotable: bool, args: &[St
         return refuse("you cannot specify both promotable option and promotable keyword");
     }
     meta.extend(promotable.then(|| ("promotable".into(), "true".into())));
-    meta.sort();
+    meta.shared_sort();
     let mut clone = Element::new("clone").with("id", &name);
     assign_meta(&mut clone, &meta)?;
     if attempt.conf.parent(id).is_some() {

@@ -1,5 +1,6 @@
 //! Formats resources and fence devices as `pcs resource config` does, as text and as JSON.
 
+use base::SharedSort;
 use base::text::escape_unprintable;
 use ha_conf::draft::{Element, is_clone, is_resource, nested_resources};
 use serde_json::{Value, json};
@@ -29,7 +30,7 @@ pub fn options(op: &Element) -> NameValuePairs {
         "on-fail",
     ];
     let mut all = attributes(op, &["id", "name", "interval"]);
-    all.sort_by_key(|(name, _)| order.iter().position(|known| known == name).unwrap_or(order.len()));
+    all.shared_sort_by_key(|(name, _)| order.iter().position(|known| known == name).unwrap_or(order.len()));
     all.insert(0, ("interval".into(), ops::interval(op).into()));
     all
 }
@@ -149,7 +150,7 @@ fn report(
             .filter(|element| ids.iter().any(|id| id == element.id()))
             .map(|element| (*element).clone())
             .collect();
-        outermost.sort_by_key(|element| ids.iter().position(|id| id == element.id()));
+        outermost.shared_sort_by_key(|element| ids.iter().position(|id| id == element.id()));
         if outermost.is_empty() {
             return refuse("No resource found");
         }
@@ -157,7 +158,7 @@ fn report(
             outermost.iter().flat_map(nested_resources).map(|element| element.id().to_owned()).collect();
         outermost.retain(|element| inner.iter().all(|id| id != element.id()));
     }
-    outermost.sort_by_key(rank);
+    outermost.shared_sort_by_key(rank);
     outermost.iter().for_each(|resource| show(report, "", resource));
     for (wanted, name) in ["primitives", "groups", "clones", "bundles"].into_iter().enumerate() {
         let each =

@@ -1,5 +1,6 @@
 //! Enables, disables, moves and deletes resources.
 
+use base::SharedSort;
 use ha_conf::draft::nested_resources;
 
 use super::command_line::PcsCommandLine;
@@ -184,7 +185,7 @@ pub fn delete(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String])
             let group_note =
                 if group.is_some_and(|group| group.children().count() == 1) { " (and group)" } else { "" };
             let mut removed = attempt.conf.delete(&primitive)?;
-            removed.sort();
+            removed.shared_sort();
             attempt.report_removed_constraints(removed);
             attempt.report.add_message(format!("Deleting Resource{group_note} - {primitive}"));
         }

@@ -1,5 +1,6 @@
 //! Cluster properties, defaults and node modes.
 
+use base::SharedSort;
 use ha_conf::rm::{is_default, is_property};
 use serde_json::{Map, Value, json};
 
@@ -29,7 +30,7 @@ pub fn properties(attempt: &mut CommandAttempt, line: &PcsCommandLine, args: &[S
         all.extend(unset);
     }
     all.retain(|(name, _)| args.is_empty() || args.iter().any(|wanted| property_name(wanted) == name));
-    all.sort();
+    all.shared_sort();
     attempt.report.add_line("Cluster Properties:");
     all.iter().for_each(|(name, value)| attempt.report.add_line(format!(" {name}: {value}")));
     attempt.report.add_result("properties", object(&all));
@@ -69,7 +70,7 @@ fn requested_defaults(attempt: &mut CommandAttempt, args: &[String]) -> Result<O
         [first, rest @ ..] if first == "update" => pairs(super::require_args(rest)?)?,
         _ => pairs(args)?,
     };
-    given.sort();
+    given.shared_sort();
     attempt
         .report
         .warn("Defaults do not apply to resources which override them with their own defined values");
@@ -77,7 +78,7 @@ fn requested_defaults(attempt: &mut CommandAttempt, args: &[String]) -> Result<O
 }
 
 fn show_defaults(attempt: &mut CommandAttempt, name: &str, mut all: NameValuePairs) {
-    all.sort();
+    all.shared_sort();
     if all.is_empty() {
         attempt.report.add_line("No defaults set");
     }
@@ -164,7 +165,7 @@ pub fn attributes(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[Stri
         .filter(|node| only.as_ref().is_none_or(|only| only == node))
     {
         let mut attributes = attempt.conf.node_attributes(node);
-        attributes.sort();
+        attributes.shared_sort();
         if !attributes.is_empty() {
             attempt.report.add_line(
                 attributes

@@ -1,5 +1,6 @@
 //! The status commands, which show what runs where.
 
+use base::SharedSort;
 use ha_ctl::mon::{self, MonitorLayout};
 use ha_manager::api::NodeState;
 use serde_json::{Map, json};
@@ -112,7 +113,7 @@ pub fn failcounts(session: &mut Session, line: &PcsCommandLine, args: &[String])
     all.retain(|failure| {
         snapshot.rm.resources[range.clone()].iter().any(|resource| resource.name == failure.resource)
     });
-    all.sort_by_key(|failure| (failure.resource.clone(), failure.node.clone()));
+    all.shared_sort_by_key(|failure| (failure.resource.clone(), failure.node.clone()));
     if all.is_empty() {
         session
             .report

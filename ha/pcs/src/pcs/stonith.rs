@@ -1,5 +1,6 @@
 //! Fence devices and their levels.
 
+use base::SharedSort;
 use serde_json::json;
 
 use super::command_line::PcsCommandLine;
@@ -32,7 +33,7 @@ pub fn status(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String])
 fn set(attempt: &mut CommandAttempt, name: &str, agent: &str, args: &[String]) -> Result {
     let (first, keyword_sections) = sections(args, &["op", "meta"]);
     let (mut given, mut meta) = (pairs(first)?, NameValuePairs::new());
-    given.sort();
+    given.shared_sort();
     for (_, words) in keyword_sections.iter().filter(|(keyword, _)| *keyword == "meta") {
         meta.extend(pairs(words)?);
     }

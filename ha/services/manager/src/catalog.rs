@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use base::NodeId;
+use base::{NodeId, SharedSort};
 use ha_conf::ClusterConf;
 use ha_conf::rm::{Host, Operation, Resource, Rm, Role, Service};
 use serde::{Deserialize, Serialize};
@@ -300,7 +300,7 @@ fn digest(resource: &Resource) -> u32 {
         .iter()
         .filter(|(name, _)| !(is_root && PLACEMENT_ATTRIBUTES.contains(&name.as_str())))
         .collect();
-    parameters.sort();
+    parameters.shared_sort();
     let strings = parameters.into_iter().flat_map(|(name, value)| [name, value]);
     let add = |sum, word: &String| crc32c::crc32c_append(crc32c::crc32c_append(sum, word.as_bytes()), &[0]);
     strings.fold(add(0, &resource.agent), add)

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use base::NodeId;
+use base::{NodeId, SharedSort};
 use ha_conf::rm::{Operation, PROMOTION_ATTRIBUTE_PREFIX, Service};
 use ha_services::{Action, Instance, NodePresence, disabled_by_failures};
 
@@ -40,7 +40,7 @@ impl StatusBuilder<'_> {
             state: self.node(host.id),
         };
         let mut nodes: Vec<NodeStatus> = catalog.rm.hosts.iter().map(node).collect();
-        nodes.sort_by_key(|node| node.id);
+        nodes.shared_sort_by_key(|node| node.id);
         let status = ManagerStatus {
             config_version: catalog.version,
             coordinator: replicated.coordinator().map(|node| catalog.node_name(node)),
@@ -245,7 +245,7 @@ impl StatusBuilder<'_> {
                 });
             }
         }
-        all.sort_by_key(|failure| failure.unix);
+        all.shared_sort_by_key(|failure| failure.unix);
         all
     }
 

@@ -7,7 +7,7 @@ mod results;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use base::{Mono, NodeId};
+use base::{Mono, NodeId, SharedSort};
 use ha_conf::rm::{Operation, Role, Score};
 use ha_services::RunningInstance;
 
@@ -356,7 +356,7 @@ impl Worker {
             self.slots.iter().filter(|(_, slot)| slot.run.is_none() && has_work(slot)).collect();
         // Run probes first, because everything waits for them. Then run monitors in order of their due times, so that a monitor that
         // is always due cannot starve the others.
-        available.sort_by_key(|(_, slot)| (slot.probed_config.is_some(), slot.next_monitor_at));
+        available.shared_sort_by_key(|(_, slot)| (slot.probed_config.is_some(), slot.next_monitor_at));
         let available: Vec<InstanceKey> = available.into_iter().map(|(key, _)| key.clone()).collect();
         let mut calls = Vec::new();
         self.deadline = Mono::NEVER;

@@ -8,6 +8,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
+use base::SharedSort;
 use ha_conf::rm::{Role, Score, Service};
 
 use crate::facts::PlacementFacts;
@@ -95,7 +96,7 @@ fn candidates(facts: &PlacementFacts, now: &Placement, service: &Service) -> Vec
     let current_nodes =
         nodes(&now[service.resources.start], Role::Started, PlacedInstance::counts_for_stickiness);
     let mut all: Vec<usize> = (0..hosts).filter(|&node| scores.0[node] != Score::NEVER).collect();
-    all.sort_by_key(|&node| (!has(current_nodes, node), Reverse(scores.0[node])));
+    all.shared_sort_by_key(|&node| (!has(current_nodes, node), Reverse(scores.0[node])));
     all
 }
 

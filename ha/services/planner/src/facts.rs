@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use base::NodeId;
+use base::{NodeId, SharedSort};
 use ha_conf::rm::{NoQuorum, OnFail, Operation, Rm, Role, Score};
 
 use crate::failures::{FailureEffects, evaluate_failures, restart_scope};
@@ -60,7 +60,7 @@ impl ConstraintIndex {
             by(rm.services.len(), &mut rm.colocations.iter().map(|c| rm.resources[c.with].service));
         for list in &mut dependents {
             // Mandatory colocations come first, so that optional colocations cannot prevent them from being satisfied.
-            list.sort_by_key(|&index| {
+            list.shared_sort_by_key(|&index| {
                 let c = &rm.colocations[index];
                 (c.score != Score::ALWAYS, std::cmp::Reverse(rm.service_of(c.resource).priority))
             });
@@ -125,7 +125,7 @@ impl<'a> PlacementFacts<'a> {
         running
             .iter()
             .for_each(|&(resource, instance, run)| facts.add_running_instance(resource, instance, run));
-        facts.now.iter_mut().for_each(|instances| instances.sort_by_key(PlacedInstance::location));
+        facts.now.iter_mut().for_each(|instances| instances.shared_sort_by_key(PlacedInstance::location));
         facts.propagate_failures();
         if state.locked {
             for (bans, instances) in facts.bans.iter_mut().zip(&facts.now) {

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use base::SharedSort;
 use ha_conf::rm::{OnFail, Operation, Recovery, RestartLimit, Rm};
 
 use crate::placement::{ALL_NODES, NodeMask, only};
@@ -54,7 +55,7 @@ pub(crate) fn evaluate_failures(
     // Iterate in reverse, so that each subtree escalates its failures before its root is evaluated. A subtree has a higher index than
     // its root.
     while let Some(((resource, node), mut failures)) = scopes.pop_last() {
-        failures.sort_by_key(|failure| failure.at_ms);
+        failures.shared_sort_by_key(|failure| failure.at_ms);
         let root = rm.service_of(resource).resources.start;
         if resource == root {
             failure_effects.apply_tree_failures(rm, root, node, &failures);

@@ -6,6 +6,7 @@
 use std::cmp::Reverse;
 use std::ops::Range;
 
+use base::SharedSort;
 use ha_conf::rm::Operation::{self, Demote, Promote, Start, Stop};
 use ha_conf::rm::{OrderKind, Rm, Role, Score, Sequence, Service};
 
@@ -143,7 +144,7 @@ impl Graph<'_> {
     /// Stops the orphans after the `probes`, one at a time on each node. Returns the steps that all others wait for.
     fn add_orphan_stops(&mut self, facts: &PlacementFacts, probes: &[usize]) -> Vec<usize> {
         let mut orphans = facts.orphans.clone();
-        orphans.sort_by_key(|(instance, run)| (instance.node, Reverse(run.serial)));
+        orphans.shared_sort_by_key(|(instance, run)| (instance.node, Reverse(run.serial)));
         let mut ends = probes.to_vec();
         for on_node in orphans.chunk_by(|a, b| a.0.node == b.0.node) {
             let mut after = probes.to_vec();

@@ -7,7 +7,7 @@
 
 use std::cmp::Reverse;
 
-use base::NODES_MAX;
+use base::{NODES_MAX, SharedSort};
 use ha_conf::rm::{Rm, Role, Score, Service};
 
 use crate::colocate::ColocationPin;
@@ -378,7 +378,7 @@ impl PlacementPass<'_> {
                 instances.push(PlacedInstance::new(instance.node, instance.number));
             }
         }
-        instances.sort_by_key(PlacedInstance::location);
+        instances.shared_sort_by_key(PlacedInstance::location);
         instances
     }
 
@@ -421,7 +421,7 @@ impl PlacementPass<'_> {
         for round in 0..node_max {
             let free = ranked.iter().filter(|&&node| on(&slots, node) <= round);
             wanted.extend(free.take(max.saturating_sub(slots.len() + wanted.len())));
-            ranked.sort_by_key(|&node| on(existing, node) <= round + 1);
+            ranked.shared_sort_by_key(|&node| on(existing, node) <= round + 1);
         }
         if is_unique {
             for instance in
@@ -470,7 +470,9 @@ impl PlacementPass<'_> {
         let (is_promoted, is_started) =
             (self.sticky_nodes(service, role), self.sticky_nodes(service, Role::Started));
         let mut ranked: Vec<usize> = (0..NODES_MAX).filter(|&node| has(eligible, node)).collect();
-        ranked.sort_by_key(|&node| (Reverse(sum.0[node]), !has(is_promoted, node), !has(is_started, node)));
+        ranked.shared_sort_by_key(|&node| {
+            (Reverse(sum.0[node]), !has(is_promoted, node), !has(is_started, node))
+        });
         for node in ranked.into_iter().take(max.saturating_sub(promoted.count_ones() as usize)) {
             let was_promoted = |instance: &PlacedInstance| {
                 find_same_instance(&self.now[leader], instance).is_some_and(|existing| existing.role == role)

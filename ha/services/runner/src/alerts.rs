@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc::{SyncSender, TrySendError, sync_channel};
 use std::time::Duration;
 
-use base::Root;
+use base::{Root, SharedSort};
 use ha_manager::ManagerEvent;
 use service::program::Program;
 
@@ -79,7 +79,7 @@ fn programs(directory: &Path) -> Vec<PathBuf> {
     };
     let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
     let mut all: Vec<PathBuf> = entries.map(|entry| entry.path()).filter(is_program).collect();
-    all.sort();
+    all.shared_sort();
     all
 }
 

@@ -4,6 +4,7 @@ use std::collections::HashSet;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use base::SharedSort;
 use initiator_records::iface::DEFAULT;
 use initiator_records::node::GROUP_UNKNOWN;
 use initiator_records::value::{BoundedString, Method, Origin};
@@ -345,6 +346,8 @@ pub fn drop_untagged_duplicates(nodes: Vec<StoredNode>) -> Vec<NodeRecord> {
     let known: HashSet<_> = tagged.iter().map(session_key).collect();
     let unique = untagged.into_iter().filter(|n| !known.contains(&session_key(n)));
     let mut all: Vec<NodeRecord> = unique.chain(tagged).collect();
-    all.sort_by(|a, b| (&a.name, &a.conn.address, a.conn.port).cmp(&(&b.name, &b.conn.address, b.conn.port)));
+    all.shared_sort_by(|a, b| {
+        (&a.name, &a.conn.address, a.conn.port).cmp(&(&b.name, &b.conn.address, b.conn.port))
+    });
     all
 }

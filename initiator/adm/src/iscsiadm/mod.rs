@@ -20,6 +20,7 @@ mod session;
 mod session_ops;
 mod tree;
 
+use base::SharedSort;
 use initiator_engine::api::SessionView;
 use initiator_records::{InitiatorName, IscsidConf};
 use serde::Serialize;
@@ -114,7 +115,7 @@ impl Iscsiadm<'_, '_> {
     fn sessions(&mut self) -> Result<Vec<SessionView>, AdmError> {
         match daemon_client::request::<ListSessions>(&self.t.root, &(), SHORT_REQUEST_TIMEOUT) {
             Ok(mut sessions) => {
-                sessions.sort_by_key(|s| s.sid);
+                sessions.shared_sort_by_key(|s| s.sid);
                 Ok(sessions)
             }
             Err(error) if error.code == AdmExitCode::NoDaemon => Ok(Vec::new()),

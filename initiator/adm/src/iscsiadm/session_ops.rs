@@ -1,5 +1,6 @@
 //! Operations on existing sessions: logout, rescan and statistics.
 
+use base::SharedSort;
 use initiator_engine::api::SessionView;
 use initiator_records::NodeRecord;
 use initiator_records::value::Startup;
@@ -84,7 +85,7 @@ impl Iscsiadm<'_, '_> {
             self.info(&format!("Rescanning session {}", description(session)));
         }
         // Put logged-in sessions first, in case there are more sessions than concurrent requests.
-        sessions.sort_by_key(|s| !s.is_logged_in());
+        sessions.shared_sort_by_key(|s| !s.is_logged_in());
         let root = &self.t.root.clone();
         let rescan_one = |s: &SessionView| {
             request::<Rescan>(root, &RescanRequest { sid: s.sid }, login_reply_timeout(&s.connect))

@@ -660,7 +660,20 @@ fn shared_lun_reports_lost_writes_under_faults() {
 fn disabling_any_safety_rule_causes_a_violation() {
     for rule in SafetyRule::ALL {
         let shared = matches!(rule, SafetyRule::OrderWrites | SafetyRule::FailInDoubt);
+
+        // Start at a seed that is known to detect the rule. After a change to the disk, a later one will.
+        let first = match rule {
+            SafetyRule::DropStaleFlush => 412,
+            SafetyRule::WaitForReplays => 440,
+            SafetyRule::WaitForStaleWrites => 556,
+            SafetyRule::FlushInOrder => 936,
+            SafetyRule::LossByPath => 1225,
+            SafetyRule::DropStaleRead => 1510,
+            SafetyRule::OutliveLogins => 1513,
+            _ => 0,
+        };
+
         DISABLED_RULE.set(Some(rule));
-        assert!(first_violation(0..20_000, shared).is_some(), "disabling {rule:?} caused no violation");
+        assert!(first_violation(first..20_000, shared).is_some(), "disabling {rule:?} caused no violation");
     }
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Context as _, Result, anyhow, bail};
+use base::SharedSort;
 use ha_conf::draft::Element;
 use ha_conf::rm::{is_default, is_property};
 use roxmltree::{Document, Node as Xml, ParsingOptions};
@@ -85,7 +86,7 @@ pub fn value<'a>(pairs: &'a Pairs, name: &str) -> Option<&'a str> {
 /// has a rule.
 pub fn pairs<'a>(sets: impl Iterator<Item = Xml<'a, 'a>>) -> (Pairs, bool) {
     let mut sets: Vec<Xml> = sets.map(resolve_id_ref).collect();
-    sets.sort_by_key(|set| {
+    sets.shared_sort_by_key(|set| {
         std::cmp::Reverse(set.attribute("score").and_then(ha_conf::rm::Score::parse).unwrap_or_default())
     });
     let (with_rule, plain): (Vec<Xml>, Vec<Xml>) =
@@ -481,7 +482,7 @@ impl<'a> CibReader<'a, '_> {
         let mut settings: Pairs = attributes.chain(pairs(op.children().filter(Xml::is_element)).0).collect();
         settings.retain(|(key, _)| key != "id" && key != "name" && (key != "interval" || name == "monitor"));
         // Apply the role first, because the valid failure actions depend on it.
-        settings.sort_by_key(|(name, _)| name != "role");
+        settings.shared_sort_by_key(|(name, _)| name != "role");
         let validate_op =
             |op: &Element| self.builder.validate_resource(wrap(element.clone().with_child(op.clone())));
         let (mut converted, mut errors) = (Element::new("op").with("name", name), Vec::new());

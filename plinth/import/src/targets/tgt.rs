@@ -4,6 +4,7 @@
 use std::path::Path;
 
 use anyhow::{Error, Result, anyhow, bail};
+use base::SharedSort;
 use target_control::backend::{LunSpec, StoreType};
 use target_control::config::TargetsConf;
 use target_control::lun_params::LUN_PARAMETERS;
@@ -35,7 +36,7 @@ pub(super) fn convert(
     if sources.is_empty() && live.is_none() {
         return Ok(None);
     }
-    sources.sort_by_key(|input| input.kind == InputKind::TgtDump);
+    sources.shared_sort_by_key(|input| input.kind == InputKind::TgtDump);
     let existing = files.load(main)?.conf;
     let before = TargetsConfModel::of(&existing);
     let (mut conf, mut imported) = (before.clone(), Vec::<String>::new());
@@ -132,7 +133,7 @@ fn assign_target_ids(parsed_conf: &TargetsConf, is_dump: bool) -> Vec<(String, T
         set(&mut target.options, TID, tid.to_string());
         if is_dump {
             let mut stores: Vec<_> = parsed.stores.iter().collect();
-            stores.sort_by_key(|store| store.at.line);
+            stores.shared_sort_by_key(|store| store.at.line);
             target.luns =
                 (1..).zip(stores.iter().filter_map(|store| target.luns.remove(&store.lun))).collect();
         }
@@ -226,7 +227,7 @@ fn merge_live_state(
     let portals =
         input.text.lines().filter_map(|line| Some(line.strip_prefix("Portal: ")?.trim().replace(',', "/")));
     let mut portals: Vec<String> = portals.collect();
-    portals.sort();
+    portals.shared_sort();
     if portals == ["0.0.0.0:3260/1", "[::]:3260/1"] {
         portals.clear();
     }

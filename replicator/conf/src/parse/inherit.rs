@@ -1,5 +1,7 @@
 //! Lets hosts inherit volumes from their resource, and checks that the result is complete.
 
+use base::SharedSort;
+
 use super::host::{HostDraft, VolumeDraft};
 use super::resource::ResourceDraft;
 use crate::diagnostics::{DiagnosticSink, SourceLocation};
@@ -33,7 +35,7 @@ fn host(
             None => volumes.push(volume.clone()),
         }
     }
-    volumes.sort_by_key(|volume| volume.number);
+    volumes.shared_sort_by_key(|volume| volume.number);
     let explicit = volumes.iter().any(|volume| volume.explicit);
     if explicit && volumes.iter().any(|volume| !volume.explicit) {
         let message = format!(

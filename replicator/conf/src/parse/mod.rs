@@ -11,6 +11,8 @@ mod topology;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use base::SharedSort;
+
 use self::cursor::{StatementError, StatementResult, WordCursor};
 use self::resource::ResourceDraft;
 use crate::diagnostics::{ConfigDiagnostic, DiagnosticSink, SourceLocation, quote_for_display};
@@ -90,8 +92,8 @@ pub fn read_all(
     let order = |problem: &ConfigDiagnostic| {
         (file_order.get(&*problem.location.file).copied(), problem.location.line)
     };
-    problems.sort_by_key(order);
-    warnings.sort_by_key(order);
+    problems.shared_sort_by_key(order);
+    warnings.shared_sort_by_key(order);
     if problems.is_empty() { Ok(ParsedConfig { configuration, warnings }) } else { Err(problems) }
 }
 

@@ -8,6 +8,8 @@
 
 use std::collections::BTreeMap;
 
+use base::SharedSort;
+
 use super::connection::{ConnectionDraft, Endpoint, EndpointAddress};
 use super::host::{HostDraft, VolumeDraft};
 use super::resource::ResourceDraft;
@@ -167,7 +169,7 @@ fn resolve_path<'p>(
             }
         }
     }
-    ends.sort_by_key(|(index, _)| *index);
+    ends.shared_sort_by_key(|(index, _)| *index);
     ends
 }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
-use base::{Root, glob};
+use base::{Root, SharedSort, glob};
 use replicator_conf::{ConfigDiagnostic, FILE_BYTES_MAX, FILES_MAX, ParsedConfig, SourceFile, read_all};
 use tool::ExitError;
 
@@ -125,7 +125,7 @@ fn matching_entries(directory: &Path, pattern: &str) -> Vec<PathBuf> {
         .map(|entry| entry.file_name())
         .filter(|n| glob::matches(pattern, &n.to_string_lossy()))
         .collect();
-    names.sort();
+    names.shared_sort();
     names.into_iter().map(|name| directory.join(name)).collect()
 }
 

@@ -3,6 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
+use base::SharedSort;
+
 use super::normalize::{address, addresses, login, number, on_off, size, split_list, value, yes_no};
 use super::tree::{ConfigBlock, ConfigEntry, ConfigSetting};
 use super::{ConfigError, SourceLocation};
@@ -187,7 +189,7 @@ pub(super) fn build(entries: &[ConfigEntry]) -> Result<(TargetsConf, Vec<String>
         }
     }
     // tgt-admin sets the server before it enables iSNS.
-    conf.isns.sort_by_key(|(name, _)| (name == "iSNS", name.clone()));
+    conf.isns.shared_sort_by_key(|(name, _)| (name == "iSNS", name.clone()));
     find_passwords(&conf.accounts, conf.incoming_discovery.iter_mut().chain(&mut conf.outgoing_discovery))?;
     for (name, parts) in blocks {
         let target = target(name, &parts).and_then(|mut target| {
@@ -540,7 +542,7 @@ impl LunOptionSet {
 /// Builds the LUNs in tgt-admin's order (backing stores, then direct stores, each sorted by path). As in tgt-admin, a LUN without
 /// an explicit number gets the lowest unused one.
 fn stores(mut drafts: Vec<LunDraft<'_>>, shared: &LunOptionSet) -> Result<Vec<StoreConf>, ConfigError> {
-    drafts.sort_by(|a, b| (a.direct, &a.path).cmp(&(b.direct, &b.path)));
+    drafts.shared_sort_by(|a, b| (a.direct, &a.path).cmp(&(b.direct, &b.path)));
     for pair in drafts.windows(2) {
         if let [a, b] = pair
             && a.path == b.path

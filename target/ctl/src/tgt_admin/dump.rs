@@ -2,6 +2,7 @@
 
 use std::fmt::Write;
 
+use base::SharedSort;
 use target_control::backend::{LunSpec, OpenFlags, StoreType};
 use target_control::config::ALLOW_IN_USE;
 use target_control::lun_params::{LUN_PARAMETERS, LunParameter, ParameterKind};
@@ -17,7 +18,7 @@ pub(super) fn dump(current: &DaemonState) -> String {
         globals(&mut out, saved);
     }
     let mut targets: Vec<_> = saved.targets.iter().collect();
-    targets.sort_by_key(|t| t.tid);
+    targets.shared_sort_by_key(|t| t.tid);
     for t in targets {
         let _ = writeln!(out, "<target {}>", t.name);
         let _ = writeln!(out, "\tcontroller_tid {}", t.tid);

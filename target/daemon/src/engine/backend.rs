@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, HashMap};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs};
 use std::path::Path;
-use std::sync::mpsc::{Receiver, sync_channel};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
@@ -16,7 +15,7 @@ use super::admission::Admission;
 use super::convert;
 use super::counters::EndedSessionTotals;
 use super::health::BackingFile;
-use super::message::{ReplySender, WorkerMessage};
+use super::message::WorkerMessage;
 use super::shared::{BackedUnit, EngineShared, ResizeForwarder};
 use super::throttle::Throttle;
 use target_control::backend::{
@@ -24,6 +23,7 @@ use target_control::backend::{
     StoreType, Tid, ZERO_COPY,
 };
 use target_control::error::{MgmtError, TgtError};
+use task::{ReplySender, reply_channel};
 
 /// How long to wait for a worker's reply. A worker that takes longer is stuck in the kernel.
 const WORKER_REPLY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -100,12 +100,12 @@ impl EngineBackend {
     }
 
     /// Sends a request to every worker and collects the replies.
-    pub(super) fn query_workers<T: Send>(
+    pub(super) fn query_workers<T: 'static>(
         &self,
         make_request: impl Fn(ReplySender<T>) -> WorkerMessage,
     ) -> Vec<T> {
         let mailboxes = self.shared.mailboxes();
-        let (reply, reply_rx): (ReplySender<T>, Receiver<T>) = sync_channel(mailboxes.len().max(1));
+        let (reply, reply_rx) = reply_channel(mailboxes.len().max(1));
         let broadcast_guard = self.shared.broadcast_lock();
         for mailbox in mailboxes {
             let mut message = make_request(reply.clone());
@@ -598,7 +598,7 @@ impl EngineBackend {
     /// fewest connections.
     pub(super) fn listen_on_first_worker(&self, socket: std::os::fd::OwnedFd, address: SocketAddr, tag: u16) {
         let Some(mailbox) = self.shared.mailboxes().first() else { return };
-        let (reply, done) = sync_channel(1);
+        let (reply, done) = reply_channel(1);
         let mut message = WorkerMessage::Listen { socket, address, tag, reply };
         while let Err(full) = mailbox.send(message) {
             if !mailbox.is_open() {

@@ -4,19 +4,16 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
-use std::sync::mpsc::SyncSender;
 
 use block::IoError;
 use scsi::NexusId;
 use target_session::{ConnectionHandover, PeerInfo};
+use task::ReplySender;
 
 use super::admission::{FenceParams, FenceProgress};
 use super::session_migration::MigratingSession;
 use crate::ledger_driver::{CompletionGuard, LunOperation};
 use target_control::backend::{LunHandle, NexusStats, SessionView, Tid};
-
-/// The reply channel of a control plane request.
-pub(crate) type ReplySender<T> = SyncSender<T>;
 
 /// A request to abort the tasks of certain nexuses on certain LUNs.
 #[derive(Clone, Debug)]

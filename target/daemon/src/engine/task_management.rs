@@ -13,10 +13,11 @@ use std::sync::Arc;
 use scsi::cluster::{ClusterRequest, ClusterVerdict};
 use scsi::{AbortScope, InitiatorPort, Nexus, NexusId, ResetKind, TargetPort};
 use target_session::{CloseMode, SessionId, SessionInfo, TmfFunction, TmfId, TmfResponse};
+use task::ReplySender;
 
 use super::convert;
 use super::late_writes::Liveness;
-use super::message::{AbortRequest, ReplySender, WorkerMessage};
+use super::message::{AbortRequest, WorkerMessage};
 use super::shared::BackedUnit;
 use super::tasks::{SessionLun, SessionOwner, WorkerSession};
 use super::worker::{Worker, with_machine};
@@ -402,7 +403,7 @@ impl Worker {
             }
             self.channels.remove(unit);
             self.stalls.fenced.remove(unit);
-            let _ = reply.send(());
+            reply.send(());
             false
         });
         self.jobs.closing_units.append(&mut waiting);
@@ -486,7 +487,7 @@ impl Worker {
             {
                 return true;
             }
-            let _ = reply.send(());
+            reply.send(());
             false
         });
         self.jobs.closing_targets = waiting;

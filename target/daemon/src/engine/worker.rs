@@ -217,44 +217,33 @@ impl Worker {
             }
             WorkerMessage::Refresh { targets, reply } => {
                 self.refresh_sessions(&targets);
-                let _ = reply.send(());
+                reply.send(());
             }
             WorkerMessage::Listen { socket, address, tag, reply } => {
                 self.listen(socket, address, tag);
-                let _ = reply.send(());
+                reply.send(());
             }
             WorkerMessage::Unlisten { address, reply } => {
                 self.unlisten(address);
-                let _ = reply.send(());
+                reply.send(());
             }
-            WorkerMessage::CountTasks { unit, reply } => {
-                let _ = reply.send(self.count_lun_tasks(unit));
-            }
+            WorkerMessage::CountTasks { unit, reply } => reply.send(self.count_lun_tasks(unit)),
             WorkerMessage::CloseUnit { unit, reply } => self.close_unit(unit, reply),
             WorkerMessage::ReopenUnit { unit, reply } => {
                 self.reopen_unit(unit);
-                let _ = reply.send(());
+                reply.send(());
             }
-            WorkerMessage::UnitStats { unit, reply } => {
-                let _ = reply.send(self.unit_stats(unit));
-            }
-            WorkerMessage::AllStats { reply } => {
-                let _ = reply.send(self.all_stats());
-            }
-            WorkerMessage::Sessions { tid, reply } => {
-                let _ = reply.send(self.session_views(tid));
-            }
+            WorkerMessage::UnitStats { unit, reply } => reply.send(self.unit_stats(unit)),
+            WorkerMessage::AllStats { reply } => reply.send(self.all_stats()),
+            WorkerMessage::Sessions { tid, reply } => reply.send(self.session_views(tid)),
             WorkerMessage::DropConnection { tid, sid, cid, reply } => {
-                let _ = reply.send(self.drop_connection(tid, sid, cid));
+                reply.send(self.drop_connection(tid, sid, cid))
             }
             WorkerMessage::DropSessions { tid, sid, reply } => self.drop_sessions(tid, sid, reply),
             WorkerMessage::RequestLogout { connections, reply } => {
-                let _ = reply.send(self.request_logout(&connections));
+                reply.send(self.request_logout(&connections))
             }
-            WorkerMessage::Fence { fence, index, reply } => {
-                // The requester may have timed out.
-                let _ = reply.send((index, self.fence(&fence)));
-            }
+            WorkerMessage::Fence { fence, index, reply } => reply.send((index, self.fence(&fence))),
         }
     }
 

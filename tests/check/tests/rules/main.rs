@@ -23,7 +23,7 @@ fn crates_use_only_lower_layers() -> Result<()> {
 }
 
 #[test]
-fn files_are_short_and_have_no_import_cycles() -> Result<()> {
+fn files_are_short_and_have_no_import_cycles_long_running() -> Result<()> {
     let (metadata, mut violations) = (metadata()?, Vec::new());
     for package in metadata.workspace_packages() {
         let sources = sources_of(&metadata, package)?;

@@ -25,6 +25,11 @@ pub fn check(package: &Package, sources: &[SourceFile]) -> Vec<String> {
         in_src().any(|source| has_doctest(&source.text)),
         roots().any(|target| target.doctest),
     );
+
+    if package.targets.iter().any(|target| target.is_bench() || target.is_example()) {
+        violations.push(format!("{}: CI does not lint benches/ or examples/; use tests/bench", package.name));
+    }
+
     let programs = package.targets.iter().filter(|target| target.is_test()).count();
     // Crates in layer T are exempt, because the suites and a test that counts the process's resources each need a program of their
     // own.

@@ -510,7 +510,7 @@ fn run_scenario(seed: u64) -> (u64, u64) {
 }
 
 #[test]
-fn messages_arrive_once_and_in_order_under_faults() {
+fn messages_arrive_once_and_in_order_under_faults_long_running() {
     // SEEDS=10000 takes a few minutes.
     let mut delivered = 0;
     each_seed(200, |seed| delivered += run_scenario(seed).1);

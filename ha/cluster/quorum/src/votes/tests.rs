@@ -238,7 +238,7 @@ fn auto_tie_breaker_and_wait_for_all_affect_quorum() {
 /// Two fully installed views are never both quorate, no matter where view changes are interrupted or which node holds the device. The
 /// device preserves its holder's state for the next holder.
 #[test]
-fn two_partitions_are_never_both_quorate() {
+fn two_partitions_are_never_both_quorate_long_running() {
     let mut by_device = 0;
     for seed in 0..6000 {
         let mut random = SeededRandom::new(seed);

@@ -2,6 +2,7 @@
 
 use std::net::IpAddr;
 
+use base::SharedSort;
 use lvs_model::vrrp::{Instance, NotifyScripts, OWNER_PRIORITY, SyncGroup, Track, Tracked, VrrpConfig};
 
 use super::addresses::{addresses, routes};
@@ -263,7 +264,7 @@ impl TrackAndNotify {
             }
         }
         let mut tracks: Vec<_> = tracks.into_values().collect();
-        tracks.sort_by_key(|(at, _)| *at);
+        tracks.shared_sort_by_key(|(at, _)| *at);
         Ok(tracks.into_iter().map(|(_, track)| track).collect())
     }
 }

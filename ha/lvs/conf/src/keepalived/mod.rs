@@ -15,6 +15,7 @@ mod syntax_tree;
 mod tracked;
 mod virtual_server;
 
+use base::SharedSort;
 use lvs_model::desired::{DesiredConfig, KeepalivedOptions, KeepalivedPart, Script};
 use lvs_model::vrrp::{INSTANCES_MAX, VrrpConfig, VrrpConfigError};
 
@@ -116,7 +117,7 @@ pub(crate) fn read(
     let KeepalivedOptions { config_id, only } = command.cloned().unwrap_or_default();
     let mut lines =
         syntax_tree::build(&preprocessor::Preprocessor::read(path, text, config_id, files, &mut notices)?)?;
-    lines.sort_by_key(rank);
+    lines.shared_sort_by_key(rank);
     let script_defaults =
         Script { user: files.has_user(SCRIPT_USER).then(|| SCRIPT_USER.into()), ..Script::default() };
     let (mut file, mut parser) = (

@@ -3,6 +3,7 @@
 use std::cmp::Ordering;
 use std::net::{IpAddr, SocketAddr};
 
+use base::SharedSort;
 use lvs_model::api::{ServerView, ServiceView, SyncDaemonRole};
 use lvs_model::{
     Connection, Counters, Family, ForwardMethod, Persistence, Scheduler, Service, ServiceKey, Tunnel,
@@ -74,7 +75,7 @@ pub(super) fn sort(services: &mut Vec<ServiceView>) {
 /// because the comparison is not the total order that the sorts in `std` require.
 fn sort_wrapping<T>(items: &mut Vec<T>, key: impl Fn(&T) -> Vec<u32>) {
     let mut keyed: Vec<(Vec<u32>, T)> = items.drain(..).map(|item| (key(&item), item)).collect();
-    keyed.sort_by(|a, b| a.0.cmp(&b.0));
+    keyed.shared_sort_by(|a, b| a.0.cmp(&b.0));
     let mut sorted: Vec<(Vec<u32>, T)> = Vec::with_capacity(keyed.len());
     for item in keyed {
         let stays_before = |other: &(Vec<u32>, T)| {

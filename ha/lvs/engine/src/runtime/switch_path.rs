@@ -4,7 +4,7 @@ use std::io::ErrorKind;
 use std::sync::Arc;
 use std::time::Instant;
 
-use base::Mono;
+use base::{Mono, SharedSort};
 use lvs_model::api::{TableChange, TableChangeError};
 use lvs_model::sync::SyncTransport;
 use lvs_model::{CONNECTIONS_MAX, Connection, ServiceKey};
@@ -175,7 +175,7 @@ impl DirectorRuntime {
     pub(super) fn save_connections(&self) -> Result<(), DataPathError> {
         let Some(path) = self.path.as_ref().filter(|path| path.kernel.is_none()) else { return Ok(()) };
         let mut connections = data_path::connections(&path.plane)?;
-        connections.sort_by_key(|connection| std::cmp::Reverse(connection.expires_ms));
+        connections.shared_sort_by_key(|connection| std::cmp::Reverse(connection.expires_ms));
         if connections.len() > SAVED_CONNECTIONS_MAX {
             tracing::warn!(
                 connections = connections.len(),

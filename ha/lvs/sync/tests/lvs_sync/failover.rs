@@ -104,7 +104,7 @@ impl FailoverScenario {
 }
 
 #[test]
-fn flows_keep_their_server_through_loss_crashes_and_partitions() {
+fn flows_keep_their_server_through_loss_crashes_and_partitions_long_running() {
     each_seed(12, |seed| {
         let (nodes, lost) = (2 + seed as usize % 2, [0, 50, 150][seed as usize % 3]);
         let mut site = SimulatedSite::new(seed, nodes, seed % 4 < 2, NetworkConditions::noisy(lost));

@@ -3,6 +3,7 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
+use base::SharedSort;
 use ha_manager::agent::AgentCall;
 use interfaces::bits;
 
@@ -62,7 +63,7 @@ fn announcements(call: &AgentCall) -> StepResult<Vec<Duration>> {
     let interval = Duration::from_millis(number::<u32>(call, "arp_interval", 200)?.into());
     let first = (0..number(call, "arp_count", 5)?.clamp(1, ARP_COUNT_MAX)).map(|n| interval * n);
     let mut all: Vec<Duration> = first.chain([1, 5].map(Duration::from_secs)).collect();
-    all.sort();
+    all.shared_sort();
     Ok(all)
 }
 

@@ -25,7 +25,7 @@ use ha_kit::services::random_extended;
 use crate::world::{Mutation, World};
 
 #[test]
-fn services_survive_crashes_partitions_pauses_and_bad_agents() {
+fn services_survive_crashes_partitions_pauses_and_bad_agents_long_running() {
     each_seed_and(200, &[1928, 6430, 6786, 7549, 8309, 9016, 9820], |seed| {
         World::random(seed, None).run_scenario();
     });

@@ -20,7 +20,7 @@
 mod error;
 mod store;
 
-use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
+use std::sync::mpsc::RecvTimeoutError;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
@@ -190,8 +190,7 @@ impl Admission {
     fn sweep(&self, fence: &Arc<FenceParams>, until: Instant) -> Result<FenceProgress, FenceError> {
         let shared = self.shared.upgrade().ok_or(FenceError::ShutDown)?;
         let mailboxes = shared.mailboxes();
-        let (reply, replies): (SyncSender<(usize, FenceProgress)>, Receiver<_>) =
-            sync_channel(mailboxes.len().max(1));
+        let (reply, replies) = task::reply_channel(mailboxes.len().max(1));
         let broadcast_guard = shared.broadcast_lock();
         for (index, mailbox) in mailboxes.iter().enumerate() {
             let mut message = WorkerMessage::Fence { fence: Arc::clone(fence), index, reply: reply.clone() };

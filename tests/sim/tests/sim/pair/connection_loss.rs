@@ -47,7 +47,7 @@ fn write_and_read_back(cut_after: Option<u64>) -> u64 {
 }
 
 #[test]
-fn connection_loss_at_any_byte_loses_no_acknowledged_data() {
+fn connection_loss_at_any_byte_loses_no_acknowledged_data_long_running() {
     let total_bytes = write_and_read_back(None);
     assert!(total_bytes > 8000, "{total_bytes}");
     for at in 1..total_bytes {

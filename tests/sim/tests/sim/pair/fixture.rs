@@ -244,7 +244,7 @@ impl PairFixture {
             socket.sending = call_initiator!(self, take_tx, conn, 64, 256 * 1024);
             any = true;
         } else if let Some(batch) = socket.sending.take() {
-            let bytes: Vec<u8> = batch.segments.iter().flat_map(|&s| batch.bytes(s).to_vec()).collect();
+            let bytes: Vec<u8> = Vec::from_iter(batch.segments.iter().map(|&s| batch.bytes(s))).concat();
             assert_eq!(bytes.len(), batch.total);
             let n = if self.stalled { 0 } else { self.size(bytes.len()) };
             let socket = self.sockets.get_mut(&conn).unwrap();
@@ -365,7 +365,7 @@ impl PairFixture {
         let completed = self.outcome(token);
         match &completed.outcome {
             CommandOutcome::Completed { status: Status::Good, received, .. } => {
-                let all: Vec<u8> = completed.bufs.iter().flat_map(|b| b.to_vec()).collect();
+                let all: Vec<u8> = Vec::from_iter(completed.bufs.iter().map(|buf| &buf[..])).concat();
                 all[..(*received as usize).min(all.len())].to_vec()
             }
             other => panic!("command {token}: {other:?}"),

@@ -444,7 +444,7 @@ fn run_scenario(n: u32, seed: u64, mutation: Mutation) -> World {
 }
 
 #[test]
-fn simulated_clusters_fence_only_with_proof() {
+fn simulated_clusters_fence_only_with_proof_long_running() {
     let sizes = match std::env::var("NODES").ok().and_then(|s| s.parse().ok()) {
         Some(n) => vec![n],
         None => vec![2, 3, 4, 5],
