@@ -49,7 +49,7 @@ pub const STEPS: &[Step] = &[
         description: "clippy on all code, with warnings as errors",
         levels: INTEGRATION_AND_ALL,
         // `--all-targets` would check each library that has no unit tests a second time, as a benchmark.
-        run: || cargo("clippy -q --locked --workspace --lib --bins --tests -- -D warnings"),
+        run: || cargo("clippy -q --locked --workspace --lib --bins --tests --examples -- -D warnings"),
     },
     Step {
         name: "build",

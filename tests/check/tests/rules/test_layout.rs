@@ -26,8 +26,8 @@ pub fn check(package: &Package, sources: &[SourceFile]) -> Vec<String> {
         roots().any(|target| target.doctest),
     );
 
-    if package.targets.iter().any(|target| target.is_bench() || target.is_example()) {
-        violations.push(format!("{}: CI does not lint benches/ or examples/; use tests/bench", package.name));
+    if package.targets.iter().any(cargo_metadata::Target::is_bench) {
+        violations.push(format!("{}: CI does not lint benches/; use tests/bench", package.name));
     }
 
     let programs = package.targets.iter().filter(|target| target.is_test()).count();
