@@ -131,7 +131,7 @@ fn ownership(scan: &ScanResult) -> Vec<(String, Vec<String>, Vec<String>)> {
 }
 
 #[test]
-fn power_cut_during_transfer_leaves_each_pv_and_lv_in_one_group() {
+fn power_cut_during_transfer_leaves_each_pv_and_lv_in_one_group_long_running() {
     let host = SimHost::new(DISKS, DISK_BYTES);
     let initial_disks = host.after(host.blank(), COMMON_SETUP);
     for case in TRANSFER_CASES {

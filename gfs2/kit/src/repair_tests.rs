@@ -199,7 +199,7 @@ impl<D: Disk> Disk for RecordingDisk<D> {
 
 /// At each power cut, the last write is persisted, along with a random subset of the other unflushed writes.
 #[test]
-fn repair_survives_power_cut_at_every_write() {
+fn repair_survives_power_cut_at_every_write_long_running() {
     let kinds = [
         "a lost table",
         "a data block with two owners",
@@ -238,7 +238,7 @@ fn repair_survives_power_cut_at_every_write() {
 
 /// Corrupts several random words of metadata. One repair run must make the file system consistent, even if data is lost.
 #[test]
-fn single_run_repairs_random_corruption() {
+fn single_run_repairs_random_corruption_long_running() {
     let failure_of = |seed: u64| {
         let (mut random, fixture) = (SeededRandom::new(seed), FsFixture::get(seed.is_multiple_of(4)));
         let (system, mut disk) = (&fixture.system, Overlay::new(fixture));

@@ -29,6 +29,13 @@ fn command_behaves_the_same_as_symlink_and_subcommand() {
 }
 
 #[test]
+fn version_names_the_release_and_the_commit() {
+    let version = text(&Command::new(PLINTH).arg("--version").output().unwrap());
+
+    assert_eq!(version, format!("plinth {} (commit {})\n", env!("CARGO_PKG_VERSION"), env!("PLINTH_COMMIT")));
+}
+
+#[test]
 fn links_adds_a_plinth_link_only_outside_its_own_directory() {
     let dir = tempfile::tempdir().unwrap();
     let program = dir.path().join("plinth");

@@ -14,8 +14,9 @@ const NEXTEST_VERSION: &str = "0.9.143";
 const DENY_VERSION: &str = "0.19.0";
 /// Name patterns of the tests that are not part of the quick level. nextest's default profile excludes the same tests.
 const SUITES: [&str; 3] = ["interop::", "e2e::", "libfuzzer::"];
-/// Name patterns of the tests that compute for more than about ten seconds. CI runs them after the quick level.
-const LONG_TESTS: [&str; 2] = ["_long_running", "self_tests::"];
+/// Name patterns of the tests that compute for more than about five seconds, and of the daemon's tests with block devices, which run
+/// one at a time. CI runs them after the quick level.
+const LONG_TESTS: [&str; 4] = ["_long_running", "self_tests::", "devices::", "stale_users::"];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Level {
@@ -66,9 +67,15 @@ pub const STEPS: &[Step] = &[
     Step { name: "doctests", description: "examples in doc comments", levels: QUICK_AND_ALL, run: doctests },
     Step {
         name: "long-tests",
-        description: "long simulations, the fuzz corpus, the rules for source files",
-        levels: INTEGRATION_AND_ALL,
-        run: long_tests,
+        description: "long simulations, the fuzz corpus, the rules for source files, block devices",
+        levels: &[Level::Integration],
+        run: || long_tests("long"),
+    },
+    Step {
+        name: "long-tests",
+        description: "all long tests, including those of the simulator itself",
+        levels: ALL_ONLY,
+        run: || long_tests("all-long"),
     },
     Step {
         name: "suites",
@@ -129,7 +136,7 @@ fn tests() -> Result<String> {
         let test = "test -q --locked --workspace --tests --no-fail-fast --";
         let unprivileged = cargo(&format!("{test}{filter} --skip needs_root"));
         if requirements::is_root()? {
-            unprivileged.and(cargo(&format!("{test} needs_root --test-threads 1")))
+            unprivileged.and(cargo(&format!("{test}{filter} needs_root --test-threads 1")))
         } else {
             unprivileged
         }
@@ -138,10 +145,11 @@ fn tests() -> Result<String> {
     result.and(remark)
 }
 
-fn long_tests() -> Result<String> {
-    requirements::install_cargo_command("nextest", NEXTEST_VERSION)?;
+fn long_tests(profile: &str) -> Result<String> {
+    // The extra slot is for the tests that need root, which mostly wait.
+    let slots = std::thread::available_parallelism()?.get() + 1;
 
-    cargo(&format!("nextest run --locked --workspace --tests --profile long -- {}", LONG_TESTS.join(" ")))
+    nextest_as_root(&format!("--profile {profile} --test-threads {slots} -- {}", LONG_TESTS.join(" ")))
 }
 
 /// Runs the doctests by filtering on `(line`, which only their names contain. `--doc` is not used, because it would run rustdoc on
@@ -167,7 +175,7 @@ fn list_skipped(skips: &[SkippedTests]) -> Result<String> {
 
 fn skipped(list: &str, skips: &[SkippedTests]) -> Vec<String> {
     let names = list.lines().filter_map(|line| line.strip_suffix(": test"));
-    let quick = names.filter(|name| !SUITES.iter().any(|suite| name.contains(suite)));
+    let quick = names.filter(|name| !SUITES.iter().chain(&LONG_TESTS).any(|pattern| name.contains(pattern)));
     let line = |name: &str| {
         let skip = skips.iter().find(|skip| name.contains(&skip.pattern))?;
         Some(format!("skipped ({}): {name}", skip.reason))
@@ -176,14 +184,21 @@ fn skipped(list: &str, skips: &[SkippedTests]) -> Vec<String> {
 }
 
 fn suites(profile: &str) -> Result<String> {
-    if !requirements::is_root()? {
-        return Err("the interop and e2e cases create namespaces and mounts: run this as root".into());
-    }
-    requirements::satisfy()?;
-    requirements::install_cargo_command("nextest", NEXTEST_VERSION)?;
     // Most cases wait for timers. .config/nextest.toml assigns two slots to each CPU-bound case.
     let slots = 2 * std::thread::available_parallelism()?.get();
-    cargo(&format!("nextest run --locked --workspace --tests --profile {profile} --test-threads {slots}"))
+
+    nextest_as_root(&format!("--profile {profile} --test-threads {slots}"))
+}
+
+fn nextest_as_root(options: &str) -> Result<String> {
+    if !requirements::is_root()? {
+        return Err("these tests create namespaces and mounts: run this as root".into());
+    }
+
+    requirements::satisfy()?;
+    requirements::install_cargo_command("nextest", NEXTEST_VERSION)?;
+
+    cargo(&format!("nextest run --locked --workspace --tests {options}"))
 }
 
 /// Runs cases of one suite without nextest, which cannot pass options to them.

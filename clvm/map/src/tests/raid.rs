@@ -280,7 +280,7 @@ impl RaidSimulation {
 }
 
 #[test]
-fn raid_preserves_durable_writes_across_failures_and_crashes() {
+fn raid_preserves_durable_writes_across_failures_and_crashes_long_running() {
     each_seed(150, |seed| {
         // Every fourth seed runs a raid10 with two or three stripes.
         let mut world =

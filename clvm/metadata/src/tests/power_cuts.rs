@@ -167,7 +167,7 @@ impl CommitSimulation {
 }
 
 #[test]
-fn power_cut_leaves_old_or_new_metadata() {
+fn power_cut_leaves_old_or_new_metadata_long_running() {
     let (mut cuts, mut refused) = (0, 0);
     each_seed(2, |seed| {
         let mut world = CommitSimulation::new(seed);

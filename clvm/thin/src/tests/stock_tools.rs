@@ -26,7 +26,7 @@ fn stock_dump(file: &str) -> String {
 }
 
 #[test]
-fn stock_tools_accept_and_round_trip_metadata_needs_thin_check() {
+fn stock_tools_accept_and_round_trip_metadata_long_running_needs_thin_check() {
     each_seed(12, |seed| {
         let (mut random, test_dir) = (SeededRandom::new(seed), TestDir::new());
         let file = |name: &str| test_dir.path(name).to_str().unwrap().to_owned();

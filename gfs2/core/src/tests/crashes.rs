@@ -257,7 +257,7 @@ fn operations_continue_during_commits() {
 }
 
 #[test]
-fn synced_data_survives_power_cut() {
+fn synced_data_survives_power_cut_long_running() {
     each_seed(25, |seed| run_until_power_cut(seed, Mutation::None));
 }
 

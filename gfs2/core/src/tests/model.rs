@@ -307,7 +307,7 @@ pub(super) fn compare<D: Disk>(
 }
 
 #[test]
-fn random_operations_match_model() {
+fn random_operations_match_model_long_running() {
     each_seed(12, |seed| {
         let mut random = SeededRandom::new(seed);
         let block_bytes = [512, 1024, 4096][random.below(3) as usize];

@@ -427,7 +427,7 @@ fn simulate(n: u32, seed: u64) {
 }
 
 #[test]
-fn clusters_of_all_sizes_agree() {
+fn clusters_of_all_sizes_agree_long_running() {
     each_seed(60, |seed| [1, 2, 3, 4, 5].into_iter().for_each(|n| simulate(n, seed)));
 }
 

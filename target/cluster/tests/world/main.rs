@@ -34,7 +34,7 @@ fn acknowledged_changes_are_never_lost_or_contradicted() {
 }
 
 #[test]
-fn each_mutation_is_detected() {
+fn each_mutation_is_detected_long_running() {
     // The search starts at the seed that last detected the mutation.
     for (mutation, first, expected) in [
         (Mutation::StoredBeforeDurable, 15, "the reservation state went backward"),

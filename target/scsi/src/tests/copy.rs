@@ -351,7 +351,7 @@ proptest! {
 
     /// Any byte copy, overlapping or not, behaves like memmove and changes nothing else.
     #[test]
-    fn byte_copy_behaves_like_memmove(
+    fn byte_copy_behaves_like_memmove_long_running(
         len in 0..40_000u32,
         far in proptest::bool::weighted(0.1),
         from in (0..150u64, 0..512u16),

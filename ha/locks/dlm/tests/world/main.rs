@@ -134,7 +134,7 @@ fn deadlocks_between_processes_are_resolved() {
 }
 
 #[test]
-fn deadlocks_are_resolved_during_node_failures() {
+fn deadlocks_are_resolved_during_node_failures_long_running() {
     run_seeds(25, |params| SimParameters { crashes: 2, flaps: 2, ..greedy(params) });
 }
 
@@ -158,7 +158,7 @@ fn simulation_is_deterministic_per_seed() {
 }
 
 #[test]
-fn each_mutation_is_found_by_its_check() {
+fn each_mutation_is_found_by_its_check_long_running() {
     let mut missed = Vec::new();
     for (mutation, check, params) in mutation::all() {
         let simulate = |params| match check {

@@ -515,7 +515,7 @@ fn differential_pair(net: &TestHost, seed: u64) -> DifferentialPair {
 
 /// Set `SEEDS=1000` to run more seeds, starting at `FIRST_SEED`.
 #[test]
-fn bpf_matches_reference_on_random_tables_and_packets_needs_root() {
+fn bpf_matches_reference_on_random_tables_and_packets_long_running_needs_root() {
     let number = |name, default| std::env::var(name).map_or(default, |text| text.parse().unwrap());
     let (net, first) = (director(), number("FIRST_SEED", 0));
     for seed in first..first + number("SEEDS", 13) {

@@ -32,14 +32,14 @@ fn services_survive_crashes_partitions_pauses_and_bad_agents_long_running() {
 }
 
 #[test]
-fn services_with_rules_notifications_and_migrations_survive_the_same_faults() {
+fn services_with_rules_notifications_and_migrations_survive_the_same_faults_long_running() {
     each_seed_and(16, &[1017, 2058, 4510, 4762, 7181, 9685], |seed| {
         World::generated(seed, None, random_extended).run_scenario();
     });
 }
 
 #[test]
-fn each_mutation_violates_its_invariant() {
+fn each_mutation_violates_its_invariant_long_running() {
     let mutations = [
         (Mutation::HideRestartedNode, "I2"),
         (Mutation::ReportFenceEarly, "I3"),

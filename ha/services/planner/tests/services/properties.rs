@@ -183,7 +183,7 @@ impl World {
 }
 
 #[test]
-fn plans_satisfy_constraints_at_every_step_and_converge() {
+fn plans_satisfy_constraints_at_every_step_and_converge_long_running() {
     run_fault_rounds(300, random);
 }
 
