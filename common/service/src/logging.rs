@@ -114,7 +114,16 @@ pub(crate) fn stop_logging_to_caller() {
 
 /// Turns debug messages on or off.
 pub fn set_debug(on: bool) {
-    if let Some(Err(e)) = LEVEL.get().map(|handle| handle.reload(level(on))) {
+    set_level(level(on));
+}
+
+/// Logs only errors, until the next call of [`set_debug`].
+pub fn set_quiet() {
+    set_level(LevelFilter::ERROR);
+}
+
+fn set_level(level: LevelFilter) {
+    if let Some(Err(e)) = LEVEL.get().map(|handle| handle.reload(level)) {
         tracing::error!(error = %e, "cannot change the log level");
     }
 }

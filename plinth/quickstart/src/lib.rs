@@ -11,8 +11,8 @@ use anyhow::{Context as _, Result};
 use tool::output::escape_for_shell;
 
 const EXAMPLE: &str = include_str!("../../../examples/targets.conf");
-/// The example's disk, which the demo replaces with its own.
-const EXAMPLE_DISK: &str = "/srv/plinth/disk1.img";
+/// The file name of the disk, in the example and in the demo's directory.
+const DISK: &str = "disk1.img";
 const TARGET: &str = "iqn.2026-01.com.example:disk1";
 /// The standard iSCSI port, which the demo uses if it is free.
 const PORT: u16 = 3260;
@@ -64,6 +64,20 @@ pub fn free_port(preferred: u16) -> Result<u16> {
     Ok(bound.local_addr()?.port())
 }
 
+/// Creates targets.conf. An existing file keeps the user's edits, such as a CHAP account, and only gets the
+/// disk's current path, because the directory may have moved.
+fn update_configuration(conf: &Path, disk: &Path) -> std::io::Result<()> {
+    let existing = if conf.try_exists()? { fs::read_to_string(conf)? } else { String::new() };
+    let text = if existing.is_empty() { EXAMPLE } else { &existing };
+
+    let mut stores =
+        text.lines().filter_map(|line| line.trim().strip_prefix("<backing-store ")?.strip_suffix('>'));
+    let Some(old_path) = stores.find(|path| Path::new(path).ends_with(DISK)) else { return Ok(()) };
+    let updated = text.replace(old_path, &disk.to_string_lossy());
+
+    if updated == existing { Ok(()) } else { fs::write(conf, updated) }
+}
+
 /// The files and the address of the demo's target.
 pub struct DemoTarget {
     /// The demo's root directory.
@@ -82,13 +96,19 @@ impl DemoTarget {
     pub fn prepare(dir: &Path, &TargetOptions { size, port }: &TargetOptions) -> Result<DemoTarget> {
         fs::create_dir_all(dir).with_context(|| dir.display().to_string())?;
         let dir = dir.canonicalize().with_context(|| dir.display().to_string())?;
-        let disk = dir.join("disk1.img");
+        let disk = dir.join(DISK);
         let mib = make_disk(&disk, size)?;
         let conf = dir.join("etc/tgt/targets.conf");
         fs::create_dir_all(dir.join("etc/tgt"))?;
-        fs::write(&conf, EXAMPLE.replace(EXAMPLE_DISK, &disk.to_string_lossy()))
-            .with_context(|| conf.display().to_string())?;
-        let portal = SocketAddr::from((Ipv4Addr::LOCALHOST, port.map_or_else(|| free_port(PORT), Ok)?));
+        update_configuration(&conf, &disk).with_context(|| conf.display().to_string())?;
+
+        let port = match port {
+            None => free_port(PORT)?,
+            Some(0) => free_port(0)?,
+            Some(port) => port,
+        };
+        let portal = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
+
         Ok(DemoTarget { dir, portal, conf, disk, mib })
     }
 

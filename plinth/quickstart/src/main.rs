@@ -34,12 +34,17 @@ struct Arguments {
 
 fn main() -> ExitCode {
     let arguments: Vec<OsString> = std::env::args_os().collect();
-    let status = match arguments.get(1).and_then(|command| command.to_str()) {
-        Some("tgtadm") => target_ctl::tgtadm(&arguments[1..]),
-        Some("tgt-admin") => target_ctl::tgt_admin(&arguments[1..]),
-        _ if arguments.iter().any(|argument| argument.as_encoded_bytes().starts_with(b"--cluster")) => {
+    let command = arguments.get(1).and_then(|command| command.to_str());
+    let full_demo_option = ["--cluster", "--pool"].into_iter().find(|option| {
+        arguments.iter().any(|argument| argument.as_encoded_bytes().starts_with(option.as_bytes()))
+    });
+
+    let status = match (command, full_demo_option) {
+        (Some("tgtadm"), _) => target_ctl::tgtadm(&arguments[1..]),
+        (Some("tgt-admin"), _) => target_ctl::tgt_admin(&arguments[1..]),
+        (_, Some(option)) => {
             tool::output::print_stderr(format_args!(
-                "cargo demo: this builds only the iSCSI target; as root, run: {FULL_PROGRAM} demo --cluster\n"
+                "cargo demo: this builds only the iSCSI target; as root, run: {FULL_PROGRAM} demo {option}\n"
             ));
             2
         }
@@ -83,9 +88,13 @@ fn demo(arguments: Arguments) -> Result<()> {
 }
 
 fn serve(target: &DemoTarget, daemon: &TargetDaemon, shutdown: &ShutdownReceiver) -> Result<()> {
-    shutdown.serve_signals(|| ())?;
-
+    // The initiator logs each login and logout as a warning, as iscsid does.
+    service::logging::set_quiet();
     let report = self_test::run(target, &daemon.handle()).context("the self-test failed")?;
+    service::logging::set_debug(false);
+
+    // The self-test has no data to save, so a signal ends it immediately.
+    shutdown.serve_signals(|| ())?;
     apply_configuration(target)?;
 
     let next_steps = format!(

@@ -63,8 +63,8 @@ pub fn run(demo: &DemoTarget, daemon: &TargetHandle) -> Result<SelfTestReport> {
     manage(Mode::Target, Op::Bind, format!("initiator-name={INITIATOR}"))?;
 
     // The LUN keeps the file open, so its space is freed however the test ends.
-    let disk = demo.dir.join("self-test.img");
-    plinth_quickstart::make_disk(&disk, demo.mib.clamp(1, DISK_MIB_MAX))?;
+    let disk = demo.dir.join(format!("self-test-{}.img", std::process::id()));
+    let mib = plinth_quickstart::make_disk(&disk, demo.mib.clamp(1, DISK_MIB_MAX))?;
     let exported = manage(Mode::Device, Op::New, format!("path={}", disk.display()));
     std::fs::remove_file(&disk).with_context(|| format!("cannot remove {}", disk.display()))?;
     exported?;
@@ -72,8 +72,10 @@ pub fn run(demo: &DemoTarget, daemon: &TargetHandle) -> Result<SelfTestReport> {
     let reactor = ReactorThread::start("iscsi").context("cannot start the initiator's reactor")?;
     let registry: Arc<Registry> = Arc::default();
     let initiator = Initiator::start(&reactor, Arc::clone(&registry), |_| ())?;
-    let report = log_in(&initiator, &registry, demo.portal)
-        .and_then(|device| measure(&reactor, device).with_context(|| disk.display().to_string()));
+    let report = log_in(&initiator, &registry, demo.portal).and_then(|device| {
+        measure(&reactor, device)
+            .with_context(|| format!("cannot use a disk of {mib} MiB in {} (see --dir)", demo.dir.display()))
+    });
 
     initiator.stop(LOGOUT_TIMEOUT);
     reactor.stop();

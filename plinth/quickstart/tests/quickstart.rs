@@ -11,11 +11,11 @@ use testkit::wait::{DEFAULT_TIMEOUT, until};
 const PROGRAM: &str = env!("CARGO_BIN_EXE_plinth-quickstart");
 
 #[test]
-fn serves_its_disk_and_keeps_the_data_across_restarts() -> Result<()> {
+fn serves_its_disk_and_keeps_data_and_edits_across_a_restart_and_a_move() -> Result<()> {
     let scratch = tempfile::tempdir()?;
-    let dir = scratch.path().join("demo");
     let port = testkit::ports::reserve_port().to_string();
     for (round, size) in ["8", "16"].into_iter().enumerate() {
+        let dir = scratch.path().join(format!("demo{round}"));
         let log = scratch.path().join(format!("log{round}"));
         let mut demo = TestCommand::new(PROGRAM)
             .args(["--size", size, "--port", &port, "--dir"])
@@ -40,7 +40,12 @@ fn serves_its_disk_and_keeps_the_data_across_restarts() -> Result<()> {
         let output = fs::read_to_string(&log)?;
         assert!(output.contains("wrote 8 MiB") && output.contains("IOPS"), "{output}");
         assert!(output.contains("The full demo: cargo run --release demo "), "{output}");
-        assert!(!targets.contains("self-test") && !dir.join("self-test.img").exists(), "{targets}");
+        assert!(
+            !targets.contains("self-test") && !dir.join(format!("self-test-{}.img", demo.pid())).exists(),
+            "{targets}"
+        );
+        assert!(!output.contains("WARN Connection"), "{output}");
+        assert_eq!(targets.contains("someuser"), round == 1, "{targets}");
 
         let disk = fs::File::options().read(true).write(true).open(dir.join("disk1.img"))?;
         let mut marker = [0];
@@ -50,6 +55,21 @@ fn serves_its_disk_and_keeps_the_data_across_restarts() -> Result<()> {
 
         TestCommand::new("sh").args(["-c", &format!("kill -INT {}", demo.pid())]).success()?;
         assert!(demo.wait(DEFAULT_TIMEOUT)?.0.success());
+
+        let conf = dir.join("etc/tgt/targets.conf");
+        fs::write(&conf, fs::read_to_string(&conf)?.replace("# incominguser", "incominguser"))?;
+        fs::rename(&dir, scratch.path().join(format!("demo{}", round + 1)))?;
+    }
+    Ok(())
+}
+
+#[test]
+fn options_of_the_full_demo_name_its_command() -> Result<()> {
+    for option in ["--pool", "--cluster"] {
+        let output = std::process::Command::new(PROGRAM).arg(option).output()?;
+
+        assert_eq!(output.status.code(), Some(2));
+        assert!(String::from_utf8(output.stderr)?.contains(&format!("cargo run --release demo {option}")));
     }
     Ok(())
 }
