@@ -40,7 +40,7 @@ pub fn main(arguments: &[OsString]) -> i32 {
             eprintln!("{}", escape_unprintable(line));
         }
 
-        ensure!(errors.is_empty(), "fix these errors and reload again; everything else was applied");
+        ensure!(errors.is_empty(), "fix these errors and reload again; the other files were applied");
         Ok(())
     })
 }

@@ -76,8 +76,8 @@ impl NodeContext {
         stopped.push((name, reason));
     }
 
-    /// Records that the subsystem `name` is running.
-    pub fn set_running(&self, name: &'static str) {
+    /// Records that the subsystem `name` is running, or is no longer configured.
+    pub fn clear_stopped(&self, name: &'static str) {
         lock(&self.stopped).retain(|(other, _)| *other != name);
     }
 

@@ -171,9 +171,14 @@ impl Subsystems {
             .filter(|subsystem| trigger != StartTrigger::ClusterJoin || !subsystem.is_running(&self.context))
             .collect();
 
-        for subsystem in SUBSYSTEMS.iter().filter(|subsystem| self.should_run(**subsystem)) {
+        for subsystem in SUBSYSTEMS {
+            if !self.should_run(*subsystem) {
+                self.context.clear_stopped(subsystem.name());
+                continue;
+            }
+
             match subsystem.start(&self.context) {
-                Ok(()) => self.context.set_running(subsystem.name()),
+                Ok(()) => self.context.clear_stopped(subsystem.name()),
                 Err(e) if trigger == StartTrigger::Startup && subsystem.is_required() => return Err(e),
                 Err(e) => {
                     tracing::error!(subsystem = subsystem.name(), error = %format_args!("{e:#}"), "cannot start subsystem");

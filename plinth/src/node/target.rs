@@ -32,6 +32,10 @@ pub struct RunningTarget(Mutex<Option<TargetDaemon>>);
 #[derive(Default)]
 struct TargetStartLock(Mutex<()>);
 
+/// Why targets.conf was not applied when the daemon last read it.
+#[derive(Default)]
+struct TargetsConfError(Mutex<Option<String>>);
+
 impl RunningTarget {
     /// A handle to the target's control plane.
     pub fn handle(&self) -> Option<TargetHandle> {
@@ -124,14 +128,19 @@ impl Subsystem for Target {
     }
 
     fn read_files(&self, context: &NodeContext) -> anyhow::Result<()> {
-        if let Some(daemon) = context.state::<RunningTarget>().handle() {
-            apply_targets_conf(&context.root, daemon)?;
-        }
+        let daemon = context.state::<RunningTarget>().handle();
+        let result = daemon.map_or(Ok(()), |daemon| apply_targets_conf(&context.root, daemon));
 
-        Ok(())
+        *lock(&context.state::<TargetsConfError>().0) = result.as_ref().err().map(ToString::to_string);
+        result
     }
 
     fn status(&self, context: &NodeContext, status: &mut DaemonStatus, problems: &mut Problems) {
+        if let Some(error) = &*lock(&context.state::<TargetsConfError>().0) {
+            let error = error.trim_end_matches('.').replace('\n', " ");
+            problems.failures.push(format!("{error}; fix that, then run `plinth reload`"));
+        }
+
         status.target = context.state::<RunningTarget>().handle().and_then(|daemon| daemon.summary());
         problems.missing.extend(status.target.iter().flat_map(|t| &t.failed_portals).map(|portal| {
             format!(
@@ -225,7 +234,7 @@ fn apply_targets_conf(root: &Root, daemon: TargetHandle) -> Result<()> {
 
     let (code, out, err) = tool::Terminal::capture(root, "", |t| target_ctl::update_target(daemon, t));
     let output = out + &err;
-    anyhow::ensure!(code == 0, "cannot apply {}\n{}", path.display(), output.trim_end());
+    anyhow::ensure!(code == 0, "cannot apply {}:\n{}", path.display(), output.trim_end());
 
     for line in output.lines().filter(|line| !line.is_empty()) {
         tracing::info!("{line}");

@@ -31,7 +31,28 @@ fn reload_returns_after_the_change_and_reports_an_invalid_file() {
     let refused = rig.try_run(&["reload"]);
     assert_eq!(refused.status.code(), Some(1));
     assert!(text(&refused).contains("targets.conf:1"), "{}", text(&refused));
-    assert_eq!(rig.json(&["status"])["target"]["targets"][0]["units"][0]["path"], image.as_str());
+
+    let status = rig.try_run(&["status"]);
+    assert_eq!(status.status.code(), Some(3));
+    assert!(text(&status).contains("targets.conf:1") && text(&status).contains(&image), "{}", text(&status));
+
+    export(&rig, &image);
+    rig.run(&["reload"]);
+    rig.run(&["status"]);
+}
+
+#[test]
+fn reload_clears_the_problem_of_a_removed_file() {
+    let mut rig = Rig::new();
+    rig.start(&[]);
+
+    rig.write("/etc/cluster/cluster.conf", "junk");
+    assert_eq!(rig.try_run(&["reload"]).status.code(), Some(1));
+    assert_eq!(rig.try_run(&["status"]).status.code(), Some(3));
+
+    std::fs::remove_file(rig.path("/etc/cluster/cluster.conf")).unwrap();
+    rig.run(&["reload"]);
+    assert_eq!(rig.json(&["status"])["degraded"], json!([]));
 }
 
 #[test]

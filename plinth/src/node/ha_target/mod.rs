@@ -57,7 +57,7 @@ impl TargetHost for NodeContext {
     fn start_target_engine(self: Arc<Self>) -> anyhow::Result<()> {
         if !Target.is_running(&self) {
             Target.start(&self)?;
-            self.set_running(Target.name());
+            self.clear_stopped(Target.name());
         }
         Ok(())
     }

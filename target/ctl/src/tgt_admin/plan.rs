@@ -275,7 +275,7 @@ impl Planner<'_> {
         in_use.then(|| match action {
             "updated" => format!(
                 "Target with tid {tid} ({name}) is in use, it won't be updated: the update would remove one of its LUNs or the target \
-                 itself. Use --force to update it anyway."
+                 itself. Use `tgt-admin --update {name} --force` to update it anyway."
             ),
             _ => format!("Target with tid {tid} ({name}) is in use, it won't be {action}."),
         })
