@@ -237,11 +237,11 @@ impl Worker {
             WorkerMessage::AllStats { reply } => reply.send(self.all_stats()),
             WorkerMessage::Sessions { tid, reply } => reply.send(self.session_views(tid)),
             WorkerMessage::DropConnection { tid, sid, cid, reply } => {
-                reply.send(self.drop_connection(tid, sid, cid))
+                reply.send(self.drop_connection(tid, sid, cid));
             }
             WorkerMessage::DropSessions { tid, sid, reply } => self.drop_sessions(tid, sid, reply),
             WorkerMessage::RequestLogout { connections, reply } => {
-                reply.send(self.request_logout(&connections))
+                reply.send(self.request_logout(&connections));
             }
             WorkerMessage::Fence { fence, index, reply } => reply.send((index, self.fence(&fence))),
         }
