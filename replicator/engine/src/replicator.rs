@@ -273,8 +273,9 @@ impl Replicator {
             backing::move_to_end(&self.registry, disk, meta_disk, before)?;
             backing::prepare(&self.registry, disk, meta_disk)
         });
+        let resource = self.persisted_config_mut().resource_of(minor).unwrap_or_default().to_owned();
         let attached = prepared.and_then(|mut backing| {
-            self.revisions.check(minor, disk, &mut backing.attachment.superblock)?;
+            self.revisions.check(&resource, minor, disk, &mut backing.attachment.superblock)?;
             let open_path = backing.file.as_ref().map(|_| self.paths.add(minor, disk)).transpose();
             backing.open_path = open_path.map_err(|e| RequestRefusal::new(104, format!("{disk}: {e}")))?;
             self.check_snapshots_on_attach(disk, &mut backing.attachment.superblock);

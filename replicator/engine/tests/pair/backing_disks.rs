@@ -177,6 +177,54 @@ fn rolled_back_disk_is_refused_until_it_has_new_metadata() {
     b.stop();
 }
 
+#[test]
+fn retired_disk_is_refused_under_the_current_disks_name() {
+    let directory = tempfile::tempdir().unwrap();
+    let a = TestNode::without_resources(directory.path(), 0);
+    a.replicator.set_revision_dir(directory.path().join("revisions")).unwrap();
+    let a = a.attached(DiskOptions::default());
+    let b = TestNode::start(directory.path(), 1);
+    join(&a, &b);
+
+    let disk = a.disk.display().to_string();
+    let detach_and_copy = |name: &str| {
+        a.call_ok(&ReplicatorRequest::Detach { minor: 0, force: false });
+        std::fs::copy(&disk, directory.path().join(name)).unwrap();
+    };
+    let attach_copy = |name: &str| {
+        std::fs::copy(directory.path().join(name), &disk).unwrap();
+        attach(&a, &disk)
+    };
+
+    detach_and_copy("retired");
+    create(&a.disk);
+    assert_eq!(attach(&a, &disk).code, 0);
+    a.wait_for("the full resync", synced);
+    detach_and_copy("current");
+
+    let refused = attach_copy("retired");
+    assert!(refused.stderr.contains("is not the disk that this device last used"), "{refused:?}");
+
+    // Release 0.3 recorded only the revision.
+    let record = directory.path().join("revisions/minor-0.json");
+    let old: EarlierRecord = state::read(&record).unwrap().unwrap();
+    state::write(&record, &old, 0o644).unwrap();
+    assert_eq!(attach_copy("retired").stderr, refused.stderr);
+
+    assert_eq!(attach_copy("current").code, 0);
+    a.stop();
+    b.stop();
+}
+
+#[derive(serde::Serialize, serde::Deserialize)]
+struct EarlierRecord {
+    revision: u64,
+}
+
+impl state::Stored for EarlierRecord {
+    const VERSION: u32 = 1;
+}
+
 /// A loop device.
 struct TestLoopDevice(String);
 
