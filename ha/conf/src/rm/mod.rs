@@ -60,6 +60,10 @@ pub const ATTRIBUTE_NAME_BYTES_MAX: usize = 255;
 pub const ATTRIBUTE_VALUE_BYTES_MAX: usize = 1024;
 /// The node attribute that holds a resource's promotion score is named with this prefix and the resource's name.
 pub const PROMOTION_ATTRIBUTE_PREFIX: &str = "master-";
+/// With a storage service's name, the node attribute that lists the service's interfaces that have no carrier.
+pub const LINKS_DOWN_ATTRIBUTE_PREFIX: &str = "storage-links-down-";
+/// With a storage service's name, the node attribute that is set if none of the service's interfaces has a carrier.
+pub const ISOLATED_ATTRIBUTE_PREFIX: &str = "storage-isolated-";
 
 const POLICY: &[&str] = &[
     "symmetric-cluster",

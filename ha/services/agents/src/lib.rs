@@ -36,6 +36,7 @@ use std::sync::Arc;
 use std::sync::mpsc::{RecvTimeoutError, sync_channel};
 use std::time::{Duration, Instant};
 
+pub use address::links_without_carrier;
 pub use address::locality::AddressLocality;
 use base::Root;
 pub use catalog::{DescribeError, describe, is_installed, list, providers, standards};

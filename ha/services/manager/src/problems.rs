@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use base::NodeId;
-use ha_conf::rm::{OnFail, Operation, Role, Service};
+use ha_conf::rm::{LINKS_DOWN_ATTRIBUTE_PREFIX, OnFail, Operation, Role, Service};
 use ha_services::{Ban, PlannerState};
 
 use crate::api::{ServiceState, ServiceStatus};
@@ -33,6 +33,7 @@ impl StatusBuilder<'_> {
                 if lines.is_empty() && self.snapshot.is_settled(Some(self.catalog.constraint_group(index))) {
                     lines.extend(self.describe_unplaced(service, status));
                 }
+                lines.extend(self.describe_lost_links(service));
             }
             all.extend(lines.into_iter().map(|line| (line, self.devices_of(service))));
         }
@@ -54,6 +55,19 @@ impl StatusBuilder<'_> {
             devices.extend(volume.map(|(group, volume)| format!("/dev/{group}/{volume}")));
         }
         devices
+    }
+
+    /// Describes the nodes on which a link of a storage service is down.
+    fn describe_lost_links(&self, service: &Service) -> impl Iterator<Item = String> {
+        let name = &service.name;
+        let attribute = format!("{LINKS_DOWN_ATTRIBUTE_PREFIX}{name}");
+
+        self.replicated.extended.attributes.iter().filter_map(move |(node, published)| {
+            let links = published.current.value(&attribute)?;
+            let node = self.catalog.node_name(*node);
+
+            Some(format!("service {name} has no link on {links} of {node}; check the cable, the switch, and `ip link` on that node"))
+        })
     }
 
     /// Whether the administrator wants the service to run.

@@ -4,6 +4,7 @@ mod auto_repair;
 mod extensions;
 mod requests;
 mod service_log;
+mod storage_links;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

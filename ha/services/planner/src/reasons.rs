@@ -50,6 +50,7 @@ pub(crate) enum PlacementReason {
     Restricted(usize),
     NoFailback(usize),
     Stickiness,
+    StorageLink,
     Colocation(usize),
     /// A preference of the dependent service in this colocation.
     Dependent(usize),
@@ -140,6 +141,7 @@ impl PlacementReason {
                 format!("it runs there, and failover domain {} has nofailback", domain(d))
             }
             PlacementReason::Stickiness => "it runs there (stickiness)".into(),
+            PlacementReason::StorageLink => "another node has lost all of its storage links".into(),
             PlacementReason::Colocation(index)
             | PlacementReason::Dependent(index)
             | PlacementReason::Avoided(index) => self.describe_colocation(rm, index),

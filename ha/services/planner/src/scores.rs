@@ -1,7 +1,7 @@
 //! A resource's own score for each node, independent of where other resources are placed.
 
 use base::NODES_MAX;
-use ha_conf::rm::{Role, Score};
+use ha_conf::rm::{ISOLATED_ATTRIBUTE_PREFIX, Role, Score, Service};
 
 use crate::facts::PlacementFacts;
 use crate::ordering::NodeExclusions;
@@ -15,6 +15,8 @@ const DOMAIN_MEMBER_SCORE: i64 = 1000;
 const PRIORITY_STEP_SCORE: i64 = 10;
 /// The score that `nofailback` adds to the current node. It equals the largest score difference between two priorities.
 const NO_FAILBACK_SCORE: i64 = 100 * PRIORITY_STEP_SCORE;
+/// The score for a working storage link. It outweighs ordinary stickiness and promotion scores.
+const STORAGE_LINK_SCORE: i64 = 100_000;
 
 /// A score for each node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -136,6 +138,29 @@ pub(crate) fn placement_scores(
         score: rm.resources[resource].meta.stickiness,
         reason: PlacementReason::Stickiness,
     });
+
+    if resource == service.resources.start {
+        parts.extend(storage_link_score(facts, service));
+    }
+}
+
+/// Prefers the other nodes if a node has lost all links of `service`. A negative score for that node would stop the service if it
+/// cannot move.
+fn storage_link_score(facts: &PlacementFacts, service: &Service) -> Option<ScorePart> {
+    let name = format!("{ISOLATED_ATTRIBUTE_PREFIX}{}", service.name);
+
+    let mut isolated: NodeMask = 0;
+    for (node, host) in facts.rm.hosts.iter().enumerate() {
+        if facts.state.attributes.get(&host.id).is_some_and(|attributes| attributes.contains_key(&name)) {
+            isolated |= only(node);
+        }
+    }
+
+    (isolated != 0).then(|| ScorePart {
+        nodes: ALL_NODES & !isolated,
+        score: Score::new(STORAGE_LINK_SCORE),
+        reason: PlacementReason::StorageLink,
+    })
 }
 
 /// Collects the score parts for promoting the service whose first resource is `resource`.

@@ -19,6 +19,7 @@ pub mod operations;
 mod power_switches;
 mod requests;
 mod session;
+mod storage_links;
 mod suspend;
 
 use std::sync::{Arc, Condvar, Mutex, PoisonError, Weak};

@@ -179,6 +179,23 @@ fn reset(ip: IpAddr) {
     }
 }
 
+/// For the address of each call, returns the interface that has it or would get it, if that interface has no carrier. An address that
+/// is invalid or has no interface is not reported here, because its start fails.
+pub fn links_without_carrier(calls: &[AgentCall]) -> Result<Vec<Option<String>>, AgentOutcome> {
+    let snapshot = InterfaceSnapshot::query()?;
+
+    let lost_link = |call: &AgentCall| {
+        let spec = AddressSpec::of(call).ok()?;
+        let link = match snapshot.find_ip(spec.ip, spec.nic.as_deref()).next() {
+            Some((_, link)) => link,
+            None => snapshot.choose_interface(&spec).ok()?.1,
+        };
+
+        (!link.carries).then(|| link.name.clone())
+    };
+    Ok(calls.iter().map(lost_link).collect())
+}
+
 fn require_carrier(spec: &AddressSpec, link: &Link) -> StepResult<()> {
     if spec.needs_carrier && !link.carries {
         Err(error(format!("{} has no carrier", link.name)))

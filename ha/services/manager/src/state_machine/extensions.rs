@@ -25,7 +25,7 @@ pub(super) struct AttributeWork {
     requests: BTreeMap<Ticket, (String, Option<Result<(), AttributeError>>)>,
 }
 
-fn refusal(name: &str, error: AttributeError) -> RefusedRequest {
+pub(super) fn refusal(name: &str, error: AttributeError) -> RefusedRequest {
     RefusedRequest {
         refusal: AdminRefusal::Impossible,
         message: format!("cannot change attribute {name:?}: {error}"),

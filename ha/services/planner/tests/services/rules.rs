@@ -189,3 +189,25 @@ fn guest_restarts_if_it_cannot_migrate() {
         Cluster::running(2, &format!("<rm><group id='g'>{}{GUEST}</group></rm>", primitives("fs")));
     assert_eq!(with_storage.standby(1), "stop vm on n1 | stop fs on n1 | start fs on n2 | start vm on n2");
 }
+
+#[test]
+fn service_leaves_an_isolated_node_only_if_another_can_take_over() {
+    let pool = "<group id='tank' resource-stickiness='100'><primitive id='p' agent='ocf:x:y'/></group>
+        <colocation rsc='tank' with-rsc='db' with-rsc-role='Promoted' score='INFINITY'/>
+        <order first='db' first-action='promote' then='tank'/>";
+    let running = || Cluster::running(2, &format!("<rm>{DATABASE}{pool}</rm>"));
+    let isolate = |cluster: &mut Cluster, node| cluster.set_attribute(node, "storage-isolated-tank", "1");
+
+    let mut cluster = running();
+    assert_eq!(isolate(&mut cluster, 1), "stop p on n1 | demote d on n1 | promote d on n2 | start p on n2");
+    assert_eq!(isolate(&mut cluster, 2), "");
+    cluster.state.attributes.clear();
+    assert_eq!(cluster.run_plan(), "");
+
+    let mut outdated_peer = running();
+    outdated_peer.state.promotion.remove(&("db".into(), NodeId(2)));
+    assert_eq!(isolate(&mut outdated_peer, 1), "");
+
+    let mut shared = Cluster::running(2, &format!("<rm>{}</rm>", primitives("tank")));
+    assert_eq!(isolate(&mut shared, 1), "stop tank on n1 | start tank on n2");
+}

@@ -44,6 +44,7 @@ pub const REGRESSIONS: &[Case] = &[
     ("e2e::pools::replicated_pool_survives_failures_under_load", 2, |env| {
         runner::run(env, "replicated_pool.txt", 2)
     }),
+    ("e2e::pools::pool_leaves_a_node_without_storage_links", 2, |env| runner::run(env, "pool_links.txt", 2)),
     ("e2e::pools::interrupted_add_peer_and_key_rotation_resume", 2, |env| {
         runner::run(env, "pool_add_peer.txt", 2)
     }),
