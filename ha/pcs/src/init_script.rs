@@ -207,9 +207,15 @@ fn start_target(root: &Root) -> Result {
         files::write(&path, b"include /etc/tgt/conf.d/*.conf\n", 0o600)?;
     }
     daemon::start_engine(root, "target")?;
+
+    // The target may have kept running with older access rules, because systemd continues a restart after a refused stop.
+    // The daemon may also still be applying targets.conf, in which case an attempt conflicts with its change.
+    let update = || run_plinth(root, &["tgt-admin", "--update", "ALL"], &[]).map(drop);
+    let updated = daemon::wait_until(TARGETS_CONF_TIMEOUT, update);
+
+    // An error in one target fails the start, but does not keep the other targets offline.
     set_target_state(root, "ready")?;
-    // The daemon may still be applying targets.conf, in which case an attempt conflicts with its change.
-    daemon::wait_until(TARGETS_CONF_TIMEOUT, || run_plinth(root, &["tgt-admin", "--execute"], &[]).map(drop))
+    updated
 }
 
 /// Stops the target unless an initiator is logged in. Its configuration is restored at the next start.

@@ -16,6 +16,7 @@ pub(crate) mod dump;
 mod execute;
 mod options;
 mod plan;
+mod service_start;
 mod step;
 #[cfg(test)]
 mod tests;
@@ -35,6 +36,7 @@ use create_target::ForcedPaths;
 use daemon_state::{ApplyMode, DaemonState, NO_LUNS};
 use options::{TgtAdminAction, TgtAdminOptions, help_of, usage};
 use plan::{Plan, Planner, UpdateScope};
+use service_start::ConfiguredAccess;
 use step::StepBuilder;
 
 const CONF: &str = "/etc/tgt/targets.conf";
@@ -295,8 +297,14 @@ impl<'a, 'b> Invocation<'a, 'b> {
     }
 
     fn execute(&mut self) -> Result<i32, EarlyExit> {
+        if let Some(restored) = self.starting_service()? {
+            self.apply_edited_access_rules(&restored)?;
+        }
+
         let code = self.plan_and_apply(None, |planner| planner.execute())?;
-        if code != 0 && self.failure_stops_daemon()? {
+
+        // systemd stops a service whose ExecStartPost fails.
+        if code != 0 && self.starting_service()?.is_some_and(|current| !current.saved.targets.is_empty()) {
             let text = "exiting with code 0 despite the errors, because a failure here would stop the service's daemon and all its targets";
             self.terminal.print_stderr(&format!("tgt-admin: {text}\n"));
             return Ok(0);
@@ -304,13 +312,45 @@ impl<'a, 'b> Invocation<'a, 'b> {
         Ok(code)
     }
 
-    /// Whether a non-zero exit code would take targets down. systemd stops a service whose ExecStartPost fails.
-    fn failure_stops_daemon(&self) -> Result<bool, EarlyExit> {
-        // systemd sets this to the daemon's PID when it runs this command as a step of the service.
+    /// The daemon's state, if this command is a step of the daemon's systemd service.
+    fn starting_service(&self) -> Result<Option<DaemonState>, EarlyExit> {
         let main = self.terminal.variable("MAINPID").and_then(|pid| pid.parse::<u32>().ok());
-        let Some(main) = main else { return Ok(false) };
+        let Some(main) = main else { return Ok(None) };
+
         let current = DaemonState::fetch(&*self.control_plane, Some(NO_LUNS))?;
-        Ok(current.pid == Some(main) && !current.saved.targets.is_empty())
+        Ok((current.pid == Some(main)).then_some(current))
+    }
+
+    /// Fails, and so stops the service, if a target would otherwise run with outdated rules.
+    fn apply_edited_access_rules(&mut self, restored: &DaemonState) -> Result<(), EarlyExit> {
+        let path = ConfiguredAccess::path(&self.terminal.root, &self.step_builder.control_port);
+        let configured =
+            self.loaded.as_ref().map(|loaded| ConfiguredAccess::of(&loaded.conf)).unwrap_or_default();
+        let last_start = state::read::<ConfiguredAccess>(&path).unwrap_or_else(|error| {
+            self.terminal
+                .print_stderr(&format!("tgt-admin: cannot read the last start's access rules: {error}\n"));
+            None
+        });
+
+        for name in configured.edited_since(last_start.as_ref(), &restored.saved) {
+            let scope = UpdateScope::Name(name.clone());
+            let code = self.plan_and_apply(Some(&name), |planner| planner.update(&scope))?;
+
+            if code != 0 {
+                return Err(EarlyExit::err(
+                    format!("tgt-admin: cannot apply the new access rules of {name}"),
+                    code,
+                ));
+            }
+        }
+
+        if last_start.as_ref() != Some(&configured)
+            && !self.options.pretend
+            && let Err(error) = state::write(&path, &configured, 0o600)
+        {
+            self.terminal.print_stderr(&format!("tgt-admin: cannot record the access rules: {error}\n"));
+        }
+        Ok(())
     }
 
     fn update(&mut self, selector: &str) -> Result<i32, EarlyExit> {

@@ -628,3 +628,26 @@ fn in_process_daemon_needs_no_socket() {
     let (code, _, _) = d.admin("--update ALL");
     assert_eq!((code, d.saved()), (0, made));
 }
+
+#[test]
+fn service_start_applies_edited_access_rules_and_keeps_other_changes() {
+    let daemon = TestDaemon::new();
+    let conf = |rules: &str| format!("<target iqn.2026-01.a:t>\n{rules}\n</target>\n");
+    let start_service = |rules: &str| {
+        daemon.conf(&conf(rules));
+        let (code, _, errors) = daemon.admin_for("-e", Some(std::process::id()));
+        assert_eq!((code, errors.as_str()), (0, ""));
+
+        let target = daemon.saved().targets.remove(0);
+        [target.bindings.incoming, target.acl.addresses].concat().join(" ")
+    };
+
+    daemon.apply(&conf(""), "-e");
+    assert_eq!(start_service("incominguser alice secretsecret12"), "alice ALL");
+    assert_eq!(start_service("incominguser bob secretsecret34"), "bob ALL");
+    assert_eq!(start_service("initiator-address 10.0.0.1"), "10.0.0.1");
+
+    // The file is as at the last start, so an account from another source stays.
+    daemon.apply(&conf("initiator-address 10.0.0.1\nincominguser carol secretsecret56"), "--update ALL");
+    assert_eq!(start_service("initiator-address 10.0.0.1"), "carol 10.0.0.1");
+}
