@@ -32,4 +32,5 @@ mod sessions;
 mod sockets;
 
 pub use handle::{DiskChange, Initiator};
+pub use login_markers::has_ever_logged_in;
 pub use raw_commands::{RawCommand, RawResponse};

@@ -24,6 +24,11 @@ impl Stored for LoginMarker {
     const VERSION: u32 = 1;
 }
 
+/// Whether a daemon has ever started a session on this host. The directory outlives its markers.
+pub fn has_ever_logged_in(root: &Root) -> bool {
+    root.join(MARKER_DIR).exists()
+}
+
 /// The persisted set of target markers. The default value persists nothing.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct LoginMarkers(Option<Arc<MarkerDirectory>>);

@@ -24,7 +24,7 @@ pub struct DesiredSession {
 }
 
 impl DesiredSession {
-    fn target(&self) -> &str {
+    pub fn target(&self) -> &str {
         self.login.connect.target.as_deref().unwrap_or("?")
     }
 }

@@ -7,6 +7,7 @@
 mod auto_login;
 mod lifecycle;
 mod node;
+mod open_iscsi;
 mod session_store;
 mod sessions;
 

@@ -1,5 +1,6 @@
 //! The initiator's life cycle in the node daemon, and its control socket handler.
 
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
@@ -17,6 +18,7 @@ use serde_json::Value;
 
 use crate::auto_login::{AutoLogin, DesiredSession};
 use crate::node::NodeResources;
+use crate::open_iscsi::{self, KernelSessions};
 use crate::sessions::{EndIncarnationError, SessionManager};
 
 /// The file with the initiator name. The initiator needs it in order to run.
@@ -38,6 +40,8 @@ pub struct RunningInitiator {
     components: OnceLock<(Arc<SessionManager>, AutoLogin)>,
     /// Errors from the records of automatic sessions.
     problems: Mutex<Vec<String>>,
+    /// The targets whose automatic logins were left to open-iscsi.
+    yielded_targets: Mutex<BTreeSet<String>>,
     /// Whether the last status query failed. Only the first of consecutive failures is logged.
     has_query_failed: AtomicBool,
 }
@@ -178,7 +182,63 @@ impl RunningInitiator {
         unknown.iter().for_each(|line| tracing::warn!("{line}"));
         problems.iter().for_each(|problem| tracing::error!("{problem}"));
         *lock(&self.problems) = problems;
-        desired
+
+        self.yield_to_open_iscsi(root, desired, &persisted)
+    }
+
+    /// Removes the logins that open-iscsi has made or will make. The previous daemon's sessions stay.
+    fn yield_to_open_iscsi(
+        &self,
+        root: &Root,
+        desired: Vec<DesiredSession>,
+        persisted: &[RecordSessionKey],
+    ) -> Vec<DesiredSession> {
+        let kernel = KernelSessions::read(root);
+        let is_enabled = open_iscsi::enabled_login_unit(root).is_some();
+
+        let (own, yielded): (Vec<_>, Vec<_>) = desired.into_iter().partition(|session| {
+            let existed =
+                RecordSessionKey::of(&session.login.connect).is_some_and(|key| persisted.contains(&key));
+            existed || !(is_enabled || kernel.has(session.target()))
+        });
+
+        let targets: BTreeSet<String> = yielded.iter().map(|session| session.target().to_owned()).collect();
+        for target in &targets {
+            tracing::info!(%target, "leaving the automatic login to open-iscsi");
+        }
+        *lock(&self.yielded_targets) = targets;
+
+        own
+    }
+
+    /// Describes the targets to which both initiators are logged in. On a host that has used Plinth's initiator, also describes the
+    /// automatic logins that neither has made.
+    pub fn open_iscsi_problems(&self, root: &Root, sessions: &[SessionView]) -> Vec<String> {
+        let kernel = KernelSessions::read(root);
+        let own: BTreeSet<&String> =
+            sessions.iter().filter_map(|session| session.connect.target.as_ref()).collect();
+        let mut problems = Vec::new();
+
+        for target in own.iter().filter(|target| kernel.has(target)) {
+            problems.push(format!(
+                "Plinth and open-iscsi are both logged in to {target}, so each disk can have two block devices, and mounting both \
+                 corrupts it; log out of one, for example with `plinth iscsiadm -m node -T {target} --logout`"
+            ));
+        }
+
+        let yielded = lock(&self.yielded_targets).clone();
+        for target in yielded.iter().filter(|target| !own.contains(target) && !kernel.has(target)) {
+            if let Some(unit) = open_iscsi::enabled_login_unit(root)
+                && initiator_engine::has_ever_logged_in(root)
+            {
+                problems.push(format!(
+                    "no session to {target}: automatic logins are left to open-iscsi while it is enabled; to use Plinth's \
+                     initiator, run `systemctl disable {unit}` and `plinth reload`"
+                ));
+            }
+        }
+
+        problems
     }
 
     /// The sessions and the disks. A list is empty if the engine does not reply.

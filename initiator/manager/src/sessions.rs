@@ -21,6 +21,7 @@ use initiator_engine::{DiskChange, Initiator};
 use super::auto_login::DesiredSession;
 use super::session_store::SessionStore;
 use crate::node::{AttachmentFailure, DetachError, DiskAttachments, NodeResources, NodeServices};
+use crate::open_iscsi::KernelSessions;
 
 /// How long a rescan waits for earlier disk events. An unresponsive disk of another session can delay them.
 const DISK_EVENTS_TIMEOUT: Duration = Duration::from_secs(5);
@@ -142,6 +143,8 @@ impl SessionManager {
     /// Logs in. If the record requests it, the session's disks are attached before this returns.
     pub fn login(&self, login: &LoginParams) -> Result<LoginReply, InitiatorError> {
         let LoginParams { connect, attach, scan } = login;
+        self.check_no_kernel_session(connect)?;
+
         let policy = DiskPolicy { attach: *attach, scan: *scan, attached: BTreeSet::new() };
         let before = self.policies().insert(key(connect), policy);
         let sid = self.initiator.login_as(connect, self.services.incarnation()?).inspect_err(|e| {
@@ -160,6 +163,22 @@ impl SessionManager {
             }
         }
         Ok(reply)
+    }
+
+    /// A session of the previous daemon is exempt, because its disks may be mounted.
+    fn check_no_kernel_session(&self, connect: &ConnectParams) -> Result<(), InitiatorError> {
+        let new_session = RecordSessionKey::of(connect).filter(|key| !self.store.keys().contains(key));
+
+        match new_session {
+            Some(RecordSessionKey { target, .. }) if KernelSessions::read(&self.root).has(&target) => {
+                let message = format!(
+                    "the kernel's initiator has a session to {target}, and a second block device could corrupt its disks; \
+                     first log out with open-iscsi's iscsiadm"
+                );
+                Err(InitiatorError { kind: InitiatorErrorKind::Busy, message })
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Performs an automatic login at node startup.

@@ -108,6 +108,7 @@ impl Subsystem for Initiator {
             problems.subjects.add_all(device, &problem);
             problems.failures.push(problem);
         }
+        problems.failures.extend(running.open_iscsi_problems(&context.root, &sessions));
         problems.missing.extend(running.problems());
         status.sessions = sessions.iter().map(summarize_session).collect();
         status.disks = disks;

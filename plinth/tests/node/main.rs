@@ -22,6 +22,7 @@ mod restart;
 mod rig;
 mod split_brain;
 mod stale_users;
+mod stock_services;
 mod volumes;
 mod waiting;
 mod web;
