@@ -15,6 +15,8 @@ const UNIT_DIRECTORIES: [&str; 4] = [
     "/usr/lib/systemd/system",
     "/lib/systemd/system",
 ];
+/// Exists only if systemd has booted the host; see sd_booted(3).
+const SYSTEMD_RUNTIME_DIRECTORY: &str = "/run/systemd/system";
 /// The start of a unit that Plinth has installed under a stock name.
 const OWN_UNIT_HEADER: &[u8] = b"# Installed by plinth-names";
 
@@ -36,6 +38,11 @@ impl KernelSessions {
 
 /// The enabled unit with which open-iscsi logs in at boot. It may start before or after the daemon.
 pub fn enabled_login_unit(root: &Root) -> Option<&'static str> {
+    // Installing open-iscsi enables its unit even in a container, where nothing starts it.
+    if !root.join(SYSTEMD_RUNTIME_DIRECTORY).is_dir() {
+        return None;
+    }
+
     LOGIN_UNITS.into_iter().find(|unit| is_enabled(root, unit) && is_stock(root, unit))
 }
 
@@ -73,6 +80,9 @@ mod tests {
             let wants = dir.path("etc/systemd/system/sysinit.target.wants");
             fs::create_dir_all(&wants).unwrap();
             symlink(format!("/{stock}"), wants.join(unit)).unwrap();
+            assert_eq!(enabled_login_unit(dir.root()), None);
+
+            fs::create_dir_all(dir.path("run/systemd/system")).unwrap();
             assert_eq!(enabled_login_unit(dir.root()), Some(unit));
 
             let mask = dir.path("etc/systemd/system").join(unit);

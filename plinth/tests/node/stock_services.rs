@@ -62,6 +62,7 @@ fn automatic_records_are_left_to_an_enabled_open_iscsi() {
     let unit = "/lib/systemd/system/open-iscsi.service";
     let link = client.path("/etc/systemd/system/sysinit.target.wants/open-iscsi.service");
     client.write(unit, "[Unit]\n");
+    fs::create_dir_all(client.path("/run/systemd/system")).unwrap();
     fs::create_dir_all(link.parent().unwrap()).unwrap();
     std::os::unix::fs::symlink(unit, &link).unwrap();
     client.start(&[]);
