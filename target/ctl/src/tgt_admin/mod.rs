@@ -333,6 +333,17 @@ impl<'a, 'b> Invocation<'a, 'b> {
         });
 
         for name in configured.edited_since(last_start.as_ref(), &restored.saved) {
+            let has_chap =
+                restored.saved.target(&name).is_some_and(|target| !target.bindings.incoming.is_empty());
+            let is_chap_from_file =
+                last_start.iter().chain([&configured]).any(|file| file.requires_chap(&name));
+            if has_chap && !is_chap_from_file {
+                let text = format!(
+                    "tgt-admin: the new access rules of {name} would turn off its CHAP; add its incominguser to targets.conf"
+                );
+                return Err(EarlyExit::err(text, EINVAL));
+            }
+
             let scope = UpdateScope::Name(name.clone());
             let code = self.plan_and_apply(Some(&name), |planner| planner.update(&scope))?;
 

@@ -46,6 +46,11 @@ impl ConfiguredAccess {
         ConfiguredAccess { targets: targets.collect() }
     }
 
+    /// Whether the file has an incoming account for the target.
+    pub fn requires_chap(&self, target: &str) -> bool {
+        self.targets.get(target).is_some_and(|rules| !rules.incoming.is_empty())
+    }
+
     /// The targets of `running` that need an update. There is no `last_start` after an upgrade from 0.3.
     pub fn edited_since(&self, last_start: Option<&ConfiguredAccess>, running: &SavedState) -> Vec<String> {
         let is_edited = |target: &&SavedTarget| {

@@ -650,4 +650,8 @@ fn service_start_applies_edited_access_rules_and_keeps_other_changes() {
     // The file is as at the last start, so an account from another source stays.
     daemon.apply(&conf("initiator-address 10.0.0.1\nincominguser carol secretsecret56"), "--update ALL");
     assert_eq!(start_service("initiator-address 10.0.0.1"), "carol 10.0.0.1");
+
+    daemon.conf(&conf("initiator-address 10.0.0.2"));
+    assert_eq!(daemon.admin_for("-e", Some(std::process::id())).0, 22);
+    assert_eq!(daemon.saved().targets[0].bindings.incoming, ["carol"]);
 }
