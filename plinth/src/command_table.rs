@@ -2,7 +2,7 @@
 
 use std::ffi::OsString;
 
-use crate::{commands, ha, iscsi, links, lock_daemons, node, tgtd, unit};
+use crate::{commands, iscsi, links, lock_daemons, node, tgtd, unit};
 
 /// A section of `plinth --help`.
 pub struct Group {
@@ -61,6 +61,16 @@ pub static GROUPS: &[Group] = &[
                 replicator_ctl::replica,
             ),
             subcommand_only("web", "show the web UI's address and manage its users", web::main),
+            subcommand_only(
+                "doctor",
+                "check a host or a cluster, and name the fixes",
+                ha_setup::doctor_command::main,
+            ),
+            subcommand_only(
+                "disk",
+                "list disks with their serial numbers and uses",
+                ha_setup::disk_command::main,
+            ),
             subcommand_only("reload", "apply changed configuration files", commands::reload),
             subcommand_only("restart", "restart the node daemon if it is safe to do so", commands::restart),
             subcommand_only(
@@ -73,7 +83,7 @@ pub static GROUPS: &[Group] = &[
     Group {
         heading: "Commands for provisioning",
         commands: &[
-            subcommand_only("pool", "create and maintain storage pools", ha::pool),
+            subcommand_only("pool", "create and maintain storage pools", pool_ctl::pool),
             subcommand_only("host", "manage the hosts that may use volumes", pool_ctl::host),
             subcommand_only("volume", "create, map, resize and clone volumes", pool_ctl::volume),
             subcommand_only("snapshot", "take, schedule and roll back snapshots", pool_ctl::snapshot),
@@ -94,7 +104,11 @@ pub static GROUPS: &[Group] = &[
                 demo::main(args, node::main)
             }),
             tool("plinthd", "run the node daemon", node::main),
-            subcommand_only("ha", "set up a highly available iSCSI target on two hosts", ha::main),
+            subcommand_only(
+                "ha",
+                "set up a highly available iSCSI target on two hosts",
+                ha_setup::ha_init::main,
+            ),
             subcommand_only(
                 "init-script",
                 "start or stop a service such as cman or tgtd",
@@ -401,7 +415,8 @@ pub static GROUPS: &[Group] = &[
 /// Internal helpers of the node daemon and the demo. They are never listed or suggested.
 static INTERNAL: &[Command] = &[
     subcommand_only(attach::helper::COMMAND, "", attach::run_helper),
-    subcommand_only(ha_pcs::HOST_REQUEST_COMMAND, "", ha_pcs::host_request),
+    subcommand_only(ha_admin::protocol::COMMAND, "", crate::host_request::main),
+    subcommand_only(ha_setup::LISTENER_COMMAND, "", ha_setup::listener_main),
     subcommand_only(demo::init::COMMAND, "", demo::init::main),
     subcommand_only(clvm_backup::freeze::COMMAND, "", clvm_backup::freeze::main),
     subcommand_only(gfs2_fs::invalidator::COMMAND, "", gfs2_fs::invalidator::main),

@@ -16,8 +16,8 @@ macro_rules! eprintln {
 mod arguments;
 mod command_table;
 mod commands;
-mod ha;
 mod help;
+mod host_request;
 mod iscsi;
 mod links;
 mod lock_daemons;

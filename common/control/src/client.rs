@@ -60,7 +60,9 @@ fn connect_error_message(path: &Path, source: &io::Error) -> String {
             "this user may not access the node daemon ({path}: {source}); root has full access, and the group given to `plinthd \
              --view-group` can view its status"
         ),
-        _ => format!("cannot connect to the node daemon at {path}: {source}; start it with `plinthd`"),
+        _ => format!(
+            "cannot connect to the node daemon at {path}: {source}; if it is stopped, start it with `plinthd` or `systemctl start plinthd`"
+        ),
     }
 }
 

@@ -16,7 +16,7 @@ use tracing_subscriber::reload;
 use tracing_subscriber::util::SubscriberInitExt;
 
 use crate::log_queue::{LogQueue, LogSink};
-use crate::syslog::Syslog;
+use crate::syslog::{Syslog, severity};
 
 type LevelHandle = reload::Handle<LevelFilter, tracing_subscriber::Registry>;
 
@@ -39,7 +39,19 @@ pub(crate) fn init_daemon_logging(name: &str, debug: bool) {
 
 /// Starts logging for a daemon in the foreground. A second call has no effect.
 pub fn start(debug: bool) {
-    init_log_output(level(debug), StandardError, Some(io::stderr().is_terminal()));
+    if is_stderr_the_journal() {
+        init_log_output(level(debug), Journal, None);
+        IN_FOREGROUND.store(true, Ordering::Release);
+    } else {
+        init_log_output(level(debug), StandardError, Some(io::stderr().is_terminal()));
+    }
+}
+
+/// See `$JOURNAL_STREAM` in systemd.exec(5).
+fn is_stderr_the_journal() -> bool {
+    let Ok(stream) = std::env::var("JOURNAL_STREAM") else { return false };
+
+    rustix::fs::fstat(io::stderr()).is_ok_and(|stat| stream == format!("{}:{}", stat.st_dev, stat.st_ino))
 }
 
 /// Starts logging for a command, which logs only errors.
@@ -149,6 +161,20 @@ impl LogSink for StandardError {
                 }
                 Err(_) => return,
             }
+        }
+    }
+}
+
+/// Standard error, with the priority prefixes of sd-daemon(3).
+struct Journal;
+
+impl LogSink for Journal {
+    fn write(&mut self, event: &[u8]) {
+        let event = event.trim_ascii_start();
+        let prefix = format!("<{}>", severity(event));
+
+        for line in event.split_inclusive(|byte| *byte == b'\n') {
+            StandardError.write(&[prefix.as_bytes(), line].concat());
         }
     }
 }

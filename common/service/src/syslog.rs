@@ -8,8 +8,18 @@ use std::time::Duration;
 use crate::log_queue::LogSink;
 
 const SOCKET: &str = "/dev/log";
-/// The priority of every message: facility daemon, severity info (RFC 5424 6.2.1). The actual log level is part of the text.
-const PRIORITY: &str = "<30>";
+/// The facility "daemon", as part of a priority (RFC 5424 6.2.1).
+const FACILITY: u8 = 3 << 3;
+
+/// The syslog severity of a formatted event, which starts with its level. Only a fatal error has no level.
+pub(crate) fn severity(event: &[u8]) -> u8 {
+    match event.split(|byte| *byte == b' ').next() {
+        Some(b"DEBUG" | b"TRACE") => 7,
+        Some(b"INFO") => 6,
+        Some(b"WARN") => 4,
+        _ => 3,
+    }
+}
 /// The message size that every syslog daemon accepts (RFC 5424 6.1 recommends 2048).
 const MESSAGE_BYTES_MAX: usize = 8192;
 /// The retry delay while syslog is unavailable.
@@ -29,7 +39,7 @@ impl Syslog {
     }
 
     fn at(path: &Path, name: &str) -> Syslog {
-        let prefix = format!("{PRIORITY}{name}[{}]: ", std::process::id());
+        let prefix = format!("{name}[{}]: ", std::process::id());
         Syslog { socket: UnixDatagram::unbound().ok(), path: path.to_owned(), prefix }
     }
 
@@ -43,7 +53,8 @@ impl LogSink for Syslog {
     /// Blocks while syslog is restarting. Later lines wait in the queue.
     fn write(&mut self, line: &[u8]) {
         let text = String::from_utf8_lossy(line);
-        let mut message = format!("{}{}", self.prefix, text.trim_end()).into_bytes();
+        let mut message =
+            format!("<{}>{}{}", FACILITY | severity(line), self.prefix, text.trim_end()).into_bytes();
         message.truncate(MESSAGE_BYTES_MAX);
         while let Some(socket) = &self.socket
             && socket.send_to(&message, &self.path).is_err()
@@ -79,7 +90,7 @@ mod tests {
                 }
             });
             for when in ["early", "late"] {
-                let wanted = format!("<30>x[{}]: {round}, {when}", std::process::id());
+                let wanted = format!("<27>x[{}]: {round}, {when}", std::process::id());
                 assert_eq!(receiver.recv_timeout(Duration::from_secs(60)).unwrap(), wanted);
             }
             std::fs::remove_file(&path).unwrap();

@@ -26,7 +26,11 @@ impl Progress {
 
     /// Creates a bar for steps described by `label`, as in `3 of 7 devices queried`. [`Progress::of`] sets their number.
     pub fn steps(label: &str, quiet: bool) -> Progress {
-        Progress::new(None, &format!("{{bar:30}} {{pos}} of {{len}} {label}, {{elapsed}}"), quiet)
+        Progress::new(
+            None,
+            &format!("{{bar:30}} {{pos}} of {{len}} {label}, {{elapsed}} {{wide_msg}}"),
+            quiet,
+        )
     }
 
     /// Creates a spinner that shows what a command is waiting for.
@@ -34,7 +38,8 @@ impl Progress {
         Progress::new(None, "{spinner} {elapsed} waiting: {wide_msg}", false)
     }
 
-    pub(crate) fn set_message(&self, message: String) {
+    /// Says what is in progress.
+    pub fn set_message(&self, message: String) {
         self.bar.set_message(message);
         self.bar.tick();
     }

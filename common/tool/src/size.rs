@@ -15,7 +15,7 @@ pub fn text(bytes: u64) -> String {
     if unit == 0 { format!("{bytes} B") } else { format!("{value:.1} {unit_text}") }
 }
 
-/// A number of bytes on a command line: `4096`, `4k`, `1M`, `10GiB`, `2T`.
+/// A number of bytes on a command line: `4096`, `4k`, `1M`, `10GiB`, `1.5T`. A fraction is rounded up to 512 bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Size(pub u64);
 
@@ -25,8 +25,8 @@ pub enum ParseSizeError {
     /// The suffix is not a known unit.
     #[error("invalid size \"{0}\": expected a number with an optional unit k, M, G or T")]
     UnknownUnit(String),
-    /// The part before the unit is not an unsigned integer.
-    #[error("invalid size \"{0}\": expected a whole number with an optional unit, such as 10G")]
+    /// The part before the unit is not a decimal number, or is a fraction of a byte.
+    #[error("invalid size \"{0}\": expected a number with an optional unit, such as 10G")]
     InvalidNumber(String),
     /// The size does not fit in 64 bits.
     #[error("size \"{0}\" is too large")]
@@ -39,15 +39,22 @@ impl FromStr for Size {
     fn from_str(text: &str) -> Result<Size, ParseSizeError> {
         let digits = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
         let shift = match text.get(digits.len()..).unwrap_or_default().to_ascii_lowercase().as_str() {
-            "" => 0,
-            "k" | "kib" => 10,
-            "m" | "mib" => 20,
-            "g" | "gib" => 30,
-            "t" | "tib" => 40,
+            "" | "b" => 0,
+            "k" | "kb" | "ki" | "kib" => 10,
+            "m" | "mb" | "mi" | "mib" => 20,
+            "g" | "gb" | "gi" | "gib" => 30,
+            "t" | "tb" | "ti" | "tib" => 40,
             _ => return Err(ParseSizeError::UnknownUnit(text.into())),
         };
-        let number: u64 = digits.parse().map_err(|_| ParseSizeError::InvalidNumber(text.into()))?;
-        number.checked_mul(1 << shift).map(Size).ok_or_else(|| ParseSizeError::TooLarge(text.into()))
+
+        let invalid = || ParseSizeError::InvalidNumber(text.into());
+        let (whole, fraction) = digits.split_once('.').filter(|_| shift > 0).unwrap_or((digits, ""));
+        let number: u64 = format!("{whole}{fraction}").parse().map_err(|_| invalid())?;
+        let divisor = 10_u128.checked_pow(fraction.len() as u32).ok_or_else(invalid)?;
+
+        let granularity = if fraction.is_empty() { 1 } else { 512 };
+        let bytes = (u128::from(number) << shift).div_ceil(divisor).next_multiple_of(granularity);
+        u64::try_from(bytes).map(Size).map_err(|_| ParseSizeError::TooLarge(text.into()))
     }
 }
 
@@ -65,7 +72,11 @@ mod tests {
     fn sizes_parse_with_optional_unit() {
         let size = |text: &str| text.parse::<Size>().map(|s| s.0);
         assert_eq!([size("512"), size("4k"), size("3GiB")], [Ok(512), Ok(4096), Ok(3 << 30)]);
-        for text in ["", "k", "-1", "4q", "1.5G", "99999999999T"] {
+        assert_eq!(
+            [size("1.5T"), size("2GB"), size("1Gi"), size("0.1k")],
+            [Ok(3 << 39), Ok(2 << 30), Ok(1 << 30), Ok(512)]
+        );
+        for text in ["", "k", "-1", "4q", "1.5", "1.5.5G", ".G", "99999999999T"] {
             assert!(size(text).is_err(), "{text}");
         }
     }

@@ -22,7 +22,7 @@ fn cause(error: &io::Error, sysctl: &str, status: &str) -> &'static str {
     let is_filtered = status.lines().any(|line| line.split_whitespace().eq(["Seccomp:", "2"]));
     match Errno::from_io_error(error) {
         Some(Errno::PERM) if ["1", "2"].contains(&sysctl.trim()) => {
-            "It is disabled on this host; to enable it, run `sysctl kernel.io_uring_disabled=0`"
+            "It is disabled on this host; to enable it, run `sysctl kernel.io_uring_disabled=0`, and put that setting in /etc/sysctl.d"
         }
         Some(Errno::PERM | Errno::NOSYS) if is_filtered => {
             "This process has a seccomp filter, and the default filters of Docker, Podman and containerd block io_uring: allow \

@@ -185,6 +185,8 @@ pub struct Quorumd {
     /// `@witness`: the `HOST` or `HOST:PORT` of a witness that assigns the votes instead of a disk. With a witness, `votes` is
     /// the only other attribute that applies.
     pub witness: Option<String>,
+    /// `altname/@name`: the witness's addresses on other networks, in the same form.
+    pub witness_alternatives: Vec<String>,
     /// `@master_wins`: only the master's partition gets the device's votes. Plinth behaves this way regardless.
     pub master_wins: bool,
     /// `@allow_kill`: nodes that stop writing to the disk are evicted.
@@ -222,6 +224,7 @@ impl Quorumd {
             label: None,
             device: None,
             witness: None,
+            witness_alternatives: Vec::new(),
             master_wins: false,
             allow_kill: true,
             reboot: true,

@@ -308,6 +308,9 @@ fn quorumd(diagnostics: &mut Diagnostics, disk: Xml, token_ms: u32, nodes: usize
         label: diagnostics.optional(disk, "label").map(str::to_owned),
         device: diagnostics.optional(disk, "device").map(str::to_owned),
         witness: diagnostics.optional(disk, "witness").map(str::to_owned),
+        witness_alternatives: children_named(disk, "altname")
+            .filter_map(|name| diagnostics.required(name, "name").map(str::to_owned))
+            .collect(),
         master_wins: master_wins.map_or(master_wins_by_default, |wins| wins && is_pair_without_heuristics),
         allow_kill: diagnostics.flag(disk, "allow_kill").unwrap_or(true),
         reboot: diagnostics.flag(disk, "reboot").unwrap_or(true),

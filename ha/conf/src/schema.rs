@@ -173,7 +173,7 @@ pub(crate) static QUORUMD: ElementSchema = ElementSchema {
         (PROCESS_NOTE, &["scheduler", "priority", "use_uptime", "cman_label", "stop_cman"]),
         (IO_TIMEOUT_NOTE, &["io_timeout", "max_error_cycles", "paranoid"]),
     ],
-    children: &[&HEURISTIC],
+    children: &[&HEURISTIC, &ALTNAME],
     ..single_element("quorumd", &[])
 };
 

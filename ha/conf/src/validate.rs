@@ -32,6 +32,16 @@ pub(crate) fn check(diagnostics: &mut Diagnostics, root: Xml, conf: &ClusterConf
     check_two_node(diagnostics, root, conf);
     check_quorum_options(diagnostics, root, conf);
     if let (Some(disk), Some(quorumd)) = (section("quorumd"), &conf.quorumd) {
+        if quorumd
+            .witness_alternatives
+            .iter()
+            .any(|name| quorumd.witness.is_none() || crate::server(name).is_none())
+        {
+            diagnostics.problem(
+                start(disk),
+                "altname in quorumd requires witness, and a name of the form HOST, HOST:PORT or [IPV6]:PORT",
+            );
+        }
         if quorumd.witness.is_some() {
             check_witness(diagnostics, disk, conf, quorumd);
         } else {

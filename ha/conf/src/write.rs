@@ -109,7 +109,16 @@ fn fence_daemon(out: &mut String, daemon: &FenceDaemon) {
 
 fn quorumd(out: &mut String, disk: &Quorumd) {
     if disk.witness.is_some() {
-        element(out, "quorumd", &[("witness", disk.witness.clone()), ("votes", text(disk.votes))]);
+        let attributes = [("witness", disk.witness.clone()), ("votes", text(disk.votes))];
+        if disk.witness_alternatives.is_empty() {
+            return element(out, "quorumd", &attributes);
+        }
+
+        let _ = writeln!(out, "  <quorumd{}>", format_set_attributes(&attributes));
+        for name in &disk.witness_alternatives {
+            let _ = writeln!(out, "    <altname name=\"{}\"/>", escape(name));
+        }
+        out.push_str("  </quorumd>\n");
         return;
     }
     let attributes = format_set_attributes(&[

@@ -3,10 +3,9 @@
 use std::fmt::Write;
 use std::path::PathBuf;
 
-use anyhow::anyhow;
 use clap::{Parser, Subcommand};
 use control::CallError;
-use ha_conf::{NewClusterSpec, NewNode, Quorumd};
+use ha_admin::new_cluster::{ClusterSpec, NodeSpec, Tiebreaker};
 use ha_engine::operations::ExplainCluster;
 use ha_node::api::{ClusterQuery, ClusterStatus, FenceDomain, MembershipState, NodeStanding};
 use tool::{ExitError, SHORT_REQUEST_TIMEOUT, Terminal, arguments, time};
@@ -90,26 +89,16 @@ pub fn failed(e: &CallError) -> ExitError {
 
 /// Generates an initial cluster.conf.
 fn initial_conf(name: String, nodes: &[String], witness: Option<String>) -> anyhow::Result<String> {
-    let skeleton = NewClusterSpec { name, ..NewClusterSpec::default() };
-    let mut text = ha_conf::create(&skeleton)?;
-    for (id, name) in (1..).zip(nodes) {
-        let node = NewNode { name: name.clone(), id, ..NewNode::default() };
-        text = ha_conf::add_node(&text, &node)?;
-    }
-    let parse = |text: &str| {
-        let message = |problems: Vec<ha_conf::Diagnostic>| {
-            problems.into_iter().map(|p| p.message).collect::<Vec<_>>().join("\n")
-        };
-        ha_conf::parse(text).map_err(|problems| anyhow!(message(problems)))
+    let spec = ClusterSpec {
+        name,
+        nodes: nodes.iter().map(|name| NodeSpec::named(name)).collect(),
+        totem: vec![("token".into(), INITIAL_TOKEN_MS.to_string())],
+        tiebreaker: witness.map(Tiebreaker::Witness),
+        starts_alone: true,
+        ..ClusterSpec::default()
     };
-    let mut conf = parse(&text)?;
-    conf.version = 1;
-    conf.timers.token = Some(INITIAL_TOKEN_MS);
-    conf.cman.two_node = nodes.len() == 2 && witness.is_none();
-    conf.cman.expected_votes = conf.cman.two_node.then_some(1);
-    conf.quorumd = witness.map(|witness| Quorumd { witness: Some(witness), ..Quorumd::default() });
-    let text = ha_conf::write(&conf);
-    parse(&text).map(|_| text)
+
+    Ok(spec.text(&|_| Vec::new(), &mut drop)?)
 }
 
 fn init(

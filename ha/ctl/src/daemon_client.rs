@@ -1,10 +1,10 @@
 //! Requests to plinthd.
 
-use std::io::ErrorKind;
-
 use base::Root;
-use control::{CallError, Done, Failure, Operation};
-use ha_engine::operations::{GetClusterStatus, GetFenceStatus, NOT_JOINED};
+use control::{CallError, Done, Operation};
+pub use ha_admin::error::is_not_in_cluster;
+use ha_admin::error::is_not_joined;
+use ha_engine::operations::{GetClusterStatus, GetFenceStatus};
 use ha_node::api::{ClusterStatus, FenceDomain};
 use tool::{LONG_REQUEST_TIMEOUT, SHORT_REQUEST_TIMEOUT};
 
@@ -21,20 +21,6 @@ pub fn cluster(root: &Root) -> Result<ClusterStatus, CallError> {
 /// Requests `fence.status`.
 pub fn fencing(root: &Root) -> Result<FenceDomain, CallError> {
     tool::request::<GetFenceStatus>(root, &(), SHORT_REQUEST_TIMEOUT)
-}
-
-/// Whether the failure means that the daemon is not in a cluster, or has no cluster engine.
-fn is_not_joined(kind: &control::FailureKind) -> bool {
-    *kind == NOT_JOINED || *kind == Failure::UNKNOWN_OP
-}
-
-/// Whether the error means that this host is not a cluster member: plinthd is not running, or is not in a cluster.
-pub fn is_not_in_cluster(e: &CallError) -> bool {
-    match e {
-        CallError::NoDaemon { source, .. } => source.kind() != ErrorKind::PermissionDenied,
-        CallError::Refused(failure) => is_not_joined(&failure.kind),
-        _ => false,
-    }
 }
 
 /// Explains why the cluster is unreachable, in the wording of perror(3).

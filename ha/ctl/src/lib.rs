@@ -18,7 +18,6 @@ mod clustat_services;
 mod cluster;
 mod clusvcadm;
 mod cman_tool;
-pub mod conf_file;
 mod config_validate;
 mod crm_mon;
 mod crm_simulate;
@@ -41,6 +40,7 @@ mod xml_builder;
 
 use std::ffi::OsString;
 
+use ha_admin::conf_file;
 use tool::Terminal;
 
 /// Runs `ccs_tool`, which edits and distributes cluster.conf.

@@ -4,22 +4,18 @@
 //! last, so that only a complete disk is recognized.
 
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail};
+use anyhow::Result;
 use base::NodeId;
-use ha_conf::qdisk::{Header, LABEL_BYTES_MAX, SLOTS, SlotLiveness, SlotState, StatusBlock, slot_liveness};
-use ha_engine::{QuorumDevice, block_devices};
+use ha_admin::quorum_disk::OpenQuorumDisk;
+use ha_conf::qdisk::{Header, SlotState, StatusBlock};
+use ha_engine::block_devices;
 use serde::Serialize;
 use tool::getopt::{JSON, OptionSpec};
-use tool::{POLL_INTERVAL, ParsedArgs, Terminal, time};
+use tool::{ParsedArgs, Terminal, time};
 
 /// The exit code if no matching disk exists, or the disk cannot be created.
 const EXIT_FAILED: i32 = 255;
-/// The disk counts as in use if a running node wrote its slot at most this long ago.
-const IN_USE_SLOT_AGE_MAX: Duration = Duration::from_secs(60);
-/// How long to watch a slot with an older timestamp for updates, in case the writer's clock differs from this host's.
-const SLOT_WATCH_TIME: Duration = Duration::from_secs(3);
 
 const USAGE: &str =
     "usage: mkqdisk -L [-d] [device...] | -f <label> [-d] [device...] | -c <device> -l <label>
@@ -71,79 +67,10 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     }
 }
 
-/// An open device that is, or will become, a quorum disk.
-struct OpenQuorumDisk(QuorumDevice);
-
-impl OpenQuorumDisk {
-    fn open(path: &Path, write: bool) -> Result<OpenQuorumDisk> {
-        Ok(OpenQuorumDisk(QuorumDevice::open(path, write, write)?))
-    }
-
-    /// Reads each node's status block. An unreadable slot yields `None`.
-    fn slots(&self) -> Vec<Option<StatusBlock>> {
-        let slot = |node| {
-            let (offset, bytes) = (self.0.layout.slot(node)?, self.0.layout.sector());
-            let block = self.0.read(offset, bytes).ok()?;
-            StatusBlock::decode(node, &block).ok()
-        };
-        nodes().map(slot).collect()
-    }
-
-    /// Returns a node that is currently using the disk, if there is one.
-    fn active_node(&self) -> Option<NodeId> {
-        let is_running = |s: &StatusBlock| {
-            matches!(s.state, SlotState::Initializing | SlotState::Running | SlotState::Master)
-        };
-        let before = self.slots();
-        let now = time::now();
-        let is_fresh =
-            |s: &&StatusBlock| is_running(s) && now.abs_diff(s.written_s) <= IN_USE_SLOT_AGE_MAX.as_secs();
-        if let Some(status) = before.iter().flatten().find(is_fresh) {
-            return Some(status.node);
-        }
-        if !before.iter().flatten().any(is_running) {
-            return None;
-        }
-        let started = Instant::now();
-        while started.elapsed() < SLOT_WATCH_TIME {
-            std::thread::sleep(POLL_INTERVAL);
-            for (old, new) in before.iter().zip(self.slots()) {
-                if let (Some(old), Some(new)) = (old, new)
-                    && slot_liveness(Some(old), &Ok(new.clone())) != SlotLiveness::NoHeartbeat
-                {
-                    return Some(new.node);
-                }
-            }
-        }
-        None
-    }
-}
-
-fn nodes() -> impl Iterator<Item = NodeId> {
-    (1..=SLOTS as u32).map(NodeId)
-}
-
 fn create_quorum_disk(path: &Path, label: &str, t: &mut Terminal<'_>) -> Result<i32> {
     let device_name = path.display();
-    if label.is_empty() || label.len() > LABEL_BYTES_MAX || label.chars().any(char::is_control) {
-        bail!("invalid label: expected 1 to {LABEL_BYTES_MAX} bytes and no control characters");
-    }
-    let disk = OpenQuorumDisk::open(path, true)?;
-    let size = disk.0.blocks.geometry().size_bytes;
-    if size < disk.0.layout.bytes() {
-        bail!(
-            "{device_name} is too small: it has {size} bytes, but a quorum disk needs {}",
-            disk.0.layout.bytes()
-        );
-    }
-    if let Ok(header) = disk.0.header()
-        && let Some(node) = disk.active_node()
-    {
-        bail!(
-            "{device_name} is in use as quorum disk '{}' of a running cluster: node {node} is writing to it",
-            header.label
-        );
-    }
+    let disk = OpenQuorumDisk::open_to_format(path, label)?;
+
     let answer = t.prompt(&format!(
         "Writing new quorum disk label '{label}' to {device_name}.\n\
          WARNING: About to destroy all data on {device_name}; proceed [N/y] ? "
@@ -152,20 +79,8 @@ fn create_quorum_disk(path: &Path, label: &str, t: &mut Terminal<'_>) -> Result<
         t.print("Good thinking.\n");
         return Ok(0);
     }
-    let created_s = time::now();
-    let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
-    disk.0.write(disk.0.layout.header(), &vec![0; disk.0.layout.sector()])?;
-    for node in nodes() {
-        t.print(&format!("Initializing status block for node {node}...\n"));
-        let offset = disk
-            .0
-            .layout
-            .slot(node)
-            .with_context(|| format!("node {node} has no slot on the quorum disk"))?;
-        disk.0.write(offset, &StatusBlock::unused(node, created_s).encode(disk.0.layout))?;
-    }
-    let header = Header { label: label.to_owned(), host, created_s, sector: Some(disk.0.sector) };
-    disk.0.write(disk.0.layout.header(), &header.encode(disk.0.layout))?;
+
+    disk.format(label, &mut |node| t.print(&format!("Initializing status block for node {node}...\n")))?;
     Ok(0)
 }
 

@@ -11,9 +11,10 @@ use tool::getopt::{LongOption, OptionSpec};
 use tool::{ParsedArgs, Terminal};
 
 use crate::error::{Error, Result, refuse, refuse_all};
+use crate::host::ToolRequest;
 use crate::host::sync_config::{self, CONFIG_PATH, FileSelection};
 use crate::host::sync_store::{FileVersion, Inventory, SyncRequest};
-use crate::host::{Hosts, Request, files};
+use crate::host::{Hosts, files};
 use crate::session::Session;
 use crate::setup::node_names;
 
@@ -54,7 +55,7 @@ impl<'a> FileSync<'a> {
     }
 
     fn call<R: DeserializeOwned>(&self, host: &str, request: SyncRequest) -> Result<R> {
-        self.hosts.call(host, &Request::SyncFiles(Box::new(request)))
+        self.hosts.call(host, &ToolRequest::SyncFiles(Box::new(request)))
     }
 
     fn scan(&self, host: &str, selection: &FileSelection) -> Result<Inventory> {

@@ -6,9 +6,9 @@ use std::path::Path;
 
 use base::Root;
 use control::CallError;
+use ha_admin::error::is_not_in_cluster;
 use ha_agents::OcfMetadata;
 use ha_conf::AgentProbe;
-use ha_ctl::conf_file::is_not_in_cluster;
 use ha_engine::operations::GetClusterStatus;
 use ha_manager::api::ManagerStatus;
 use ha_node::api::ClusterStatus;
@@ -122,7 +122,7 @@ impl HostInfo for LocalHost {
         cache
             .entry(path.into())
             .or_insert_with(|| {
-                ha_ctl::conf_file::read(Path::new(file)).map_err(|error| format!("{error:#}").into())
+                ha_admin::conf_file::read(Path::new(file)).map_err(|error| format!("{error:#}").into())
             })
             .clone()
     }

@@ -16,7 +16,6 @@ mod corosync;
 mod crm;
 mod crm_resource;
 mod csync2;
-mod error;
 mod fencing;
 mod host;
 mod host_info;
@@ -28,18 +27,18 @@ mod moves;
 mod pcs;
 mod session;
 mod setup;
-pub mod ssh;
 #[cfg(test)]
 mod tests;
 
 use std::ffi::OsString;
 
+use ha_admin::{error, ssh};
 use tool::Terminal;
 
 use crate::attempt::{CommandAttempt, ReportMessage};
-pub use crate::error::Error as CommandError;
-pub use crate::host::COMMAND as HOST_REQUEST_COMMAND;
+pub use crate::host::ToolRequest;
 use crate::host_info::FenceAgentsOnly;
+pub use ha_admin::error::Error as CommandError;
 
 /// The entry point of `pcs`.
 pub fn pcs(args: &[OsString]) -> i32 {
@@ -101,16 +100,12 @@ pub fn init_script(args: &[OsString]) -> i32 {
     Terminal::run("plinth init-script", args, init_script::run)
 }
 
-/// The entry point of `plinth host-request`.
-pub fn host_request(args: &[OsString]) -> i32 {
-    Terminal::run("plinth host-request", args, host::serve)
-}
-
 /// For the fuzzer: parses `line` as a request from another host and as the arguments of `ccs` and `pcs cluster setup`. Returns the
 /// result of applying the `ccs` command to the cluster.conf `text`.
 #[cfg(feature = "fuzzing")]
 pub fn fuzz_setup(line: &str, text: &str) -> Option<String> {
-    drop(host::parse_request(line.as_bytes()));
+    drop(ha_admin::protocol::parse_request::<host::NodeRequest>(line.as_bytes()));
+    drop(ha_admin::protocol::parse_request::<ToolRequest>(line.as_bytes()));
     let words = arguments::script(line).ok()?.into_iter().next()?.1;
     drop(pcs::cluster_setup::offline_conf(&words));
     ccs::apply_offline(&words, text)

@@ -5,6 +5,8 @@ use std::io::ErrorKind;
 use std::time::{Duration, Instant};
 
 use control::CallError;
+pub use ha_admin::daemon::DEFAULT_WAIT_TIMEOUT;
+use ha_admin::error::diagnostics_to_error;
 use ha_conf::rm::{Operation, Rm, Role};
 use ha_ctl::mon::ServiceSnapshot;
 use ha_manager::api::{
@@ -18,9 +20,6 @@ use tool::{POLL_INTERVAL, SHORT_REQUEST_TIMEOUT};
 use crate::attempt::ExpectedState;
 use crate::error::{Error, NOT_RUNNING, Result, plural, quoted, refuse, refuse_all};
 use crate::session::Session;
-
-/// The timeout of `--wait` without a value.
-pub const DEFAULT_WAIT_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// The instances of a resource, or of the resources inside it, in any state.
 pub fn instances<'a>(rm: &Rm, status: &'a ManagerStatus, id: &str) -> Vec<&'a InstanceStatus> {
@@ -64,10 +63,6 @@ fn location_text(rm: &Rm, status: &ManagerStatus, id: &str) -> String {
         }
         _ => format!("resource '{id}' is {}", all.join("; ")),
     }
-}
-
-pub(crate) fn diagnostics_to_error(all: Vec<ha_conf::Diagnostic>) -> Error {
-    Error::refused(all.into_iter().map(|problem| problem.to_string()).collect())
 }
 
 impl Session<'_, '_> {

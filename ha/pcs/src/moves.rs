@@ -4,8 +4,9 @@ use ha_conf::draft::{Element, is_clone, nested_resources};
 use serde_json::json;
 
 use crate::attempt::{CommandAttempt, ExpectedState};
+use crate::error::diagnostics_to_error;
 use crate::error::{Result, refuse};
-use crate::live_cluster::{diagnostics_to_error, instances};
+use crate::live_cluster::instances;
 
 const PREFER_ID_PREFIX: &str = "cli-prefer-";
 const BAN_ID_PREFIX: &str = "cli-ban-";

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use control::{CallError, Failure};
-use ha_ctl::conf_file::{CONFIG_PATH, is_not_in_cluster, lock, read, replace_with_backup};
+use ha_admin::conf_file::{CONFIG_PATH, lock, read, replace_with_backup};
 use ha_engine::operations::{ConfigureCluster, GetClusterStatus, NOT_JOINED, NOT_NEWER};
 use ha_manager::api::PreviewRequest;
 use ha_node::api::{ClusterStatus, ConfigureRequest};
@@ -16,6 +16,7 @@ use serde_json::{Value, json};
 use tool::{LONG_REQUEST_TIMEOUT, SHORT_REQUEST_TIMEOUT, Terminal};
 
 use crate::attempt::{AttemptResult, CommandAttempt, CommandReport, ReportMessage};
+use crate::error::is_not_in_cluster;
 use crate::error::{Error, NOT_RUNNING, Result, refuse};
 use crate::host_info::LocalHost;
 

@@ -40,8 +40,11 @@ pub fn plan(inputs: &[InputFile], host_info: &HostInfo, plan: &mut ImportPlan) {
     if configuration.resources.is_empty() {
         return plan.note_imported(format!("{} defines no resources", input_paths.join(", ")));
     }
-    let local_sections =
-        local_host_sections(configuration.clone(), host_info.variables.get("__DRBD_NODE__").cloned());
+    let local_sections = local_host_sections(
+        &tool::root(),
+        configuration.clone(),
+        host_info.variables.get("__DRBD_NODE__").cloned(),
+    );
     let local_sections = local_sections.map_err(|error| plan.error(format!("{error:#}"))).unwrap_or_default();
     plan.add_todo("on each DRBD node, starting with the secondary: stop all users of the devices, run `drbdadm down all` with the stock \
              drbdadm, then `systemctl disable drbd`");

@@ -267,7 +267,7 @@ pub fn find(host_info: &HostInfo, plan: &mut ImportPlan) -> Vec<InputFile> {
         );
     }
     legacy_cluster_files.extend(first(&CIB).map(|path| (path, InputKind::Cib)));
-    if let Some(path) = first(&[ha_ctl::conf_file::CONFIG_PATH]) {
+    if let Some(path) = first(&[ha_admin::conf_file::CONFIG_PATH]) {
         let heading = format!("{} exists, so these files are read only if you specify them", path.display());
         plan.note_no_effect(
             &heading,
@@ -312,7 +312,7 @@ fn running_tgtd(host_info: &HostInfo) -> Option<InputFile> {
 pub fn nothing_found_message(root: &Root) -> String {
     let locations = [
         &LIO[..],
-        &[TARGETS_CONF, "/etc/drbd.conf", ha_ctl::conf_file::CONFIG_PATH],
+        &[TARGETS_CONF, "/etc/drbd.conf", ha_admin::conf_file::CONFIG_PATH],
         &HEARTBEAT[..1],
         &COROSYNC,
         &CIB[..1],

@@ -15,6 +15,8 @@ use ha_locks::api::{DumpLocks, DumpedLock, ListLockspaces, LockQuery, LockspaceS
 use ha_manager::api::{self as services, DetachRequest};
 use ha_node::api::{ClusterStatus, NodeStanding};
 use ha_runner::operations::{Detach, GetOutline};
+use pool_client::operations::{ListPools, PoolDefinition, PoolKind};
+use replicator_wire::{DiskState, Role};
 use serde::Serialize;
 use service::program::Program;
 use tool::SHORT_REQUEST_TIMEOUT;
@@ -39,6 +41,9 @@ struct Arguments {
     /// Only report what blocks a restart
     #[arg(long)]
     check: bool,
+    /// With --check: also report what a stop without a restart would take offline
+    #[arg(long, requires = "check")]
+    stop: bool,
     /// Maximum time to wait until the new daemon is as healthy as the old one
     #[arg(long, value_name = "SECONDS", default_value_t = 60)]
     timeout: u32,
@@ -62,6 +67,7 @@ pub fn main(arguments: &[OsString]) -> i32 {
     let code = command("restart", arguments, |a: Arguments| {
         let node = NodeSnapshot::query(&a.common)?;
         report.blockers = node.restart_blockers(&a.common)?;
+        report.blockers.extend(node.pool_blockers(&a)?);
         if report.blockers.is_empty() && !a.check {
             node.restart(&a.common)?;
             report.degraded = node.wait_for_node_recovery(&a)?;
@@ -122,6 +128,34 @@ impl NodeSnapshot {
         // Skip this check if a GFS2 file system is mounted, because GFS2 holds too many locks to scan.
         if mounts.is_empty() {
             blockers.extend(self.lock_holders(common, cluster)?);
+        }
+        Ok(blockers)
+    }
+
+    /// The pools that no other node could serve. After a restart, a replica waits for its peer, because that may have newer data.
+    fn pool_blockers(&self, a: &Arguments) -> Result<Vec<String>> {
+        let pools = match a.common.request::<ListPools>(&(), SHORT_REQUEST_TIMEOUT) {
+            Err(CallError::Refused(failure)) if failure.kind == Failure::UNKNOWN_OP => return Ok(Vec::new()),
+            pools => pools??,
+        };
+        let members = self
+            .cluster
+            .iter()
+            .flat_map(|cluster| &cluster.nodes)
+            .filter(|node| node.standing == NodeStanding::Member)
+            .count();
+
+        let mut blockers = Vec::new();
+        for PoolDefinition { name, device, kind, .. } in pools {
+            let remedy = match kind {
+                PoolKind::Replicated if serves_only_copy(&a.common, &device)? => {
+                    "bring its other node back, and wait for the resync"
+                }
+                PoolKind::Shared if a.stop && members == 1 => "start another node first",
+                PoolKind::Local if a.stop => "run `plinth pool export` first",
+                _ => continue,
+            };
+            blockers.push(format!("only this node can serve pool {name}: {remedy}"));
         }
         Ok(blockers)
     }
@@ -200,6 +234,17 @@ impl NodeSnapshot {
             std::thread::sleep(POLL_INTERVAL);
         }
     }
+}
+
+/// Whether a replica is in use, and only this node's disk is up to date.
+fn serves_only_copy(common: &CommonArgs, device: &str) -> Result<bool> {
+    let volumes =
+        common.query::<replicator_engine::api::op::View>()?.into_iter().flat_map(|resource| resource.volumes);
+    let mut states = volumes.filter(|volume| volume.device == device).map(|volume| volume.state);
+
+    Ok(states.any(|state| {
+        [state.role, state.peer].contains(&Role::Primary) && state.peer_disk != DiskState::UpToDate
+    }))
 }
 
 fn quorum_blocker(cluster: &ClusterStatus) -> Option<String> {

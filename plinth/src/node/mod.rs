@@ -182,8 +182,9 @@ fn run(service: &service::StartingDaemon, arguments: Arguments) -> anyhow::Resul
     // The notifiers keep running during the shutdown, because the handover may take longer than systemd's watchdog timeout.
     let _notifiers = supervisor::start(&daemon.subsystems)?;
     let alerts = daemon.subsystems.start_alerts()?;
+    let retries = daemon.subsystems.retry_failed_starts()?;
     let result = shutdown.wait();
-    drop(alerts);
+    drop((alerts, retries));
     notify::stopping();
     daemon.stop(Duration::from_secs(arguments.stop_timeout))?;
     watchdog.into_iter().for_each(WatchdogFeeder::disarm);

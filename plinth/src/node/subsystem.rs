@@ -22,8 +22,8 @@ pub trait Subsystem: Sync {
         None
     }
 
-    /// Whether the daemon exits if this subsystem cannot start. Other subsystems are retried on a reload and after a cluster
-    /// join, so that their failure does not make the storage unavailable.
+    /// Whether the daemon exits if this subsystem cannot start. Other subsystems are retried with backoff,
+    /// so that their failure does not make the storage unavailable.
     fn is_required(&self) -> bool {
         false
     }

@@ -57,6 +57,8 @@ pub static SUBSYSTEMS: &[&dyn Subsystem] = &[
 
 /// Each subsystem may take `1 / STOP_TIMEOUT_DIVISOR` of the shutdown timeout.
 const STOP_TIMEOUT_DIVISOR: u32 = 3;
+const START_RETRY_DELAY_MIN: Duration = Duration::from_secs(2);
+const START_RETRY_DELAY_MAX: Duration = Duration::from_secs(60);
 
 /// How long the status waits for a subsystem.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(8);
@@ -89,6 +91,8 @@ enum StartTrigger {
     /// The node has joined its cluster on request. Running subsystems do not reread their files, because a join must not apply
     /// unrelated edits, such as those to targets.conf.
     ClusterJoin,
+    /// A start has failed earlier. Only those subsystems are affected.
+    Retry,
 }
 
 /// The subsystems of a running node.
@@ -97,8 +101,8 @@ pub struct Subsystems {
     /// The engines to run. `None` selects those that have a configuration.
     selected_engines: Option<Vec<String>>,
     context: Arc<NodeContext>,
-    /// Held while subsystems are starting.
-    starting: Mutex<()>,
+    /// The subsystems whose last start has failed. The lock is held while subsystems are starting.
+    starting: Mutex<Vec<&'static str>>,
     collectors: StatusCollectors,
     _reactor_ping: Worker,
 }
@@ -135,6 +139,14 @@ impl Subsystems {
         settings: NodeSettings,
         selected_engines: Option<Vec<String>>,
     ) -> Result<Arc<Subsystems>> {
+        // Removing the package deletes the rules.
+        if let Err(error) = disks::Bindings::load(&root)
+            .map_err(Into::into)
+            .and_then(|bindings| bindings.write_host_rules(&root))
+        {
+            tracing::error!(%error, "cannot keep the host's lvm2 and multipathd off the backing disks");
+        }
+
         let context = NodeContext::new(root, settings)
             .map_err(tool::uring_diagnosis::explain)
             .context("cannot start the node's main I/O thread")?;
@@ -164,14 +176,19 @@ impl Subsystems {
     /// Starts the enabled subsystems. If a required subsystem fails at startup, returns its error. Any other failure is
     /// recorded, and the remaining subsystems still start.
     fn start_enabled_subsystems(&self, trigger: StartTrigger) -> Result<ReloadReport> {
-        let _guard = lock(&self.starting);
-        let mut report = ReloadReport::default();
-        let file_readers: Vec<_> = SUBSYSTEMS
+        let mut failed = lock(&self.starting);
+        let failed_before = std::mem::take(&mut *failed);
+        let affected = SUBSYSTEMS
             .iter()
+            .filter(|subsystem| trigger != StartTrigger::Retry || failed_before.contains(&subsystem.name()));
+
+        let mut report = ReloadReport::default();
+        let file_readers: Vec<_> = affected
+            .clone()
             .filter(|subsystem| trigger != StartTrigger::ClusterJoin || !subsystem.is_running(&self.context))
             .collect();
 
-        for subsystem in SUBSYSTEMS {
+        for subsystem in affected {
             if !self.should_run(*subsystem) {
                 self.context.clear_stopped(subsystem.name());
                 continue;
@@ -183,6 +200,7 @@ impl Subsystems {
                 Err(e) => {
                     tracing::error!(subsystem = subsystem.name(), error = %format_args!("{e:#}"), "cannot start subsystem");
                     self.context.set_stopped(subsystem.name(), format!("{e:#}"));
+                    failed.push(subsystem.name());
                     report.errors.push(format!("{}: cannot start: {e:#}", subsystem.name()));
                 }
             }
@@ -199,6 +217,23 @@ impl Subsystems {
         }
 
         Ok(report)
+    }
+
+    /// Retries failed starts with backoff, until the result is dropped.
+    pub fn retry_failed_starts(self: &Arc<Self>) -> std::io::Result<Worker> {
+        let subsystems = Arc::downgrade(self);
+
+        Worker::start("start-retries", move |stop| {
+            let mut delay = START_RETRY_DELAY_MIN;
+            while !stop.wait(delay)
+                && let Some(subsystems) = subsystems.upgrade()
+            {
+                delay = match subsystems.start_enabled_subsystems(StartTrigger::Retry) {
+                    Ok(report) if report.errors.is_empty() => START_RETRY_DELAY_MIN,
+                    _ => (delay * 2).min(START_RETRY_DELAY_MAX),
+                };
+            }
+        })
     }
 
     /// Handles SIGHUP: starts newly configured engines and rereads the files. It uses a separate thread, so that a subsequent

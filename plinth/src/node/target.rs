@@ -145,7 +145,7 @@ impl Subsystem for Target {
         problems.missing.extend(status.target.iter().flat_map(|t| &t.failed_portals).map(|portal| {
             format!(
                 "the target cannot listen on {portal}: another program is using the port (see `ss -ltnp`), or this host does not have \
-                 the address; fix that, then run `tgtadm --mode portal --op new --param portal={portal}`"
+                 the address; fix that, or run `tgtadm --mode portal --op delete --param portal={portal}`"
             )
         }));
         let targets = status.target.iter().flat_map(|t| &t.targets);

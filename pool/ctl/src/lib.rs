@@ -15,7 +15,7 @@ mod volume;
 
 pub use host::main as host;
 pub use mirror::main as mirror;
-pub use pool::run as pool;
+pub use pool::main as pool;
 pub use snapshot::main as snapshot;
 pub use token::main as token;
 pub use top::main as top;

@@ -77,7 +77,7 @@ fn age(view: &MirrorView) -> String {
 }
 
 fn list(session: &mut Session<'_, '_>, pool: Option<&str>) -> Result<()> {
-    let all: Vec<MirrorView> = session.client.list(pool, Query::Mirrors)?;
+    let all: Vec<MirrorView> = session.fetch(pool, Query::Mirrors)?;
     session.list(&all, ["MIRROR", "ROLE", "LAST COPY", "ADDRESS", "VOLUMES"], |view| {
         [
             format!("{}/{}", view.pool, view.name),

@@ -78,3 +78,13 @@ pub fn volume_size(text: &str) -> PoolResult<u64> {
         _ => Err(ErrorKind::Invalid.error("expected an absolute size of at least 1M, such as 100G")),
     }
 }
+
+/// Parses a limit in bytes per second. A small number most likely lacks its unit, and would make the host's commands time out.
+pub fn bandwidth(text: &str) -> PoolResult<tool::size::Size> {
+    const BARE_NUMBER_MIN: u64 = 64 << 10;
+
+    match text.parse::<u64>() {
+        Ok(1..BARE_NUMBER_MIN) => Err(ErrorKind::Invalid.error(format!("expected a unit, as in {text}M"))),
+        _ => text.parse().map_err(|e| ErrorKind::Invalid.error(e)),
+    }
+}

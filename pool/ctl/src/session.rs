@@ -2,10 +2,11 @@
 
 use anyhow::{Result, bail};
 use clap::{Parser, Subcommand};
-use pool_catalog::api::{Command, Edit, Outcome};
+use pool_catalog::api::{Command, Edit, Outcome, PageRequest, Query};
 use pool_catalog::{ErrorKind, PoolError};
 use pool_client::PoolClient;
 use serde::Serialize;
+use serde::de::DeserializeOwned;
 use tool::{ExitError, Table, Terminal};
 
 use crate::connection::ConnectionOptions;
@@ -82,6 +83,30 @@ impl Session<'_, '_> {
         let mut table = Table::new(heading);
         table.extend(items.iter().map(row));
         self.show(&items, |_| table.to_string())
+    }
+
+    /// Fetches a list from one pool, or from every pool that responds. JSON is never partial, because a script could mistake it for the
+    /// whole list.
+    pub fn fetch<T: DeserializeOwned>(
+        &mut self,
+        pool: Option<&str>,
+        query: impl Fn(PageRequest) -> Query,
+    ) -> Result<Vec<T>> {
+        if self.json || pool.is_some() {
+            return Ok(self.client.list(pool, query)?);
+        }
+
+        let mut all = Vec::new();
+        for pool in self.client.scope(None)? {
+            match self.client.list(Some(&pool), &query) {
+                Ok(items) => all.extend(items),
+                Err(error) => {
+                    self.warn(&format!("pool {pool} is not listed: {error}"));
+                    self.exit_code = 1;
+                }
+            }
+        }
+        Ok(all)
     }
 
     pub fn warn(&mut self, warning: &str) {

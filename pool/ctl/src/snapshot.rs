@@ -120,7 +120,7 @@ fn execute(command: Command, session: &mut Session<'_, '_>) -> Result<()> {
             let mut parts = of.iter().flat_map(|of| of.splitn(2, '/'));
             let (pool, volume) = (parts.next(), parts.next());
             let mut all: Vec<SnapshotView> =
-                client.list(pool, |page| Query::Snapshots(volume.map(str::to_owned), page))?;
+                session.fetch(pool, |page| Query::Snapshots(volume.map(str::to_owned), page))?;
             all.shared_sort_by(|a, b| (&a.pool, &a.volume, a.created).cmp(&(&b.pool, &b.volume, b.created)));
             session.list(&all, HEADING, cells)
         }
@@ -180,7 +180,7 @@ fn schedule(command: ScheduleCommand, session: &mut Session<'_, '_>) -> Result<(
             })
         }
         ScheduleCommand::List { pool } => {
-            let all: Vec<ScheduleView> = session.client.list(pool.as_deref(), Query::Schedules)?;
+            let all: Vec<ScheduleView> = session.fetch(pool.as_deref(), Query::Schedules)?;
             session.list(&all, ["SCHEDULE", "EVERY", "KEEP", "NEXT", "VOLUMES"], |schedule| {
                 let ScheduleView { pool, name, volumes, every_seconds, keep, next_run } = schedule;
                 [

@@ -103,7 +103,7 @@ struct LimitOptions {
     #[arg(long, value_name = "N")]
     iops: Option<u64>,
     /// The maximum bytes per second, such as 100M, or 0 for no limit
-    #[arg(long, value_name = "SIZE")]
+    #[arg(long, value_name = "SIZE", value_parser = crate::operands::bandwidth)]
     bandwidth: Option<Size>,
 }
 
@@ -161,7 +161,7 @@ fn execute(command: Command, session: &mut Session<'_, '_>) -> Result<()> {
         Command::Unmap(Mapping { volume, host }) => (Edit::Unmap(volume.name.clone(), host), volume),
         Command::Show { volume, system } => return show(session, volume, Some(&system)),
         Command::List { pool } => {
-            let volumes: Vec<VolumeView> = session.client.list(pool.as_deref(), Query::Volumes)?;
+            let volumes: Vec<VolumeView> = session.fetch(pool.as_deref(), Query::Volumes)?;
             return session.list(
                 &volumes,
                 ["VOLUME", "SIZE", "USED", "SNAPSHOTS", "LUN", "HOSTS"],

@@ -83,6 +83,21 @@ impl PoolDisk {
         PoolDisk::new(name, device, PoolKind::Shared)
     }
 
+    /// Opens any disk for reading, without disturbing its user.
+    pub fn inspect(path: &str) -> PoolResult<Rc<PoolDisk>> {
+        let options = FileOptions {
+            block_bytes: 4096,
+            direct: true,
+            read_only: true,
+            exclusive: false,
+            ..FileOptions::default()
+        };
+        let file =
+            FileDevice::open(Path::new(path), options).map_err(|error| ErrorKind::Storage.error(error))?;
+
+        PoolDisk::new(path, Arc::new(file), PoolKind::Local)
+    }
+
     fn open_file(path: &str, kind: PoolKind) -> PoolResult<Rc<PoolDisk>> {
         let open = |block_bytes| {
             FileDevice::open(

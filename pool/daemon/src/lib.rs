@@ -9,6 +9,7 @@
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod agent;
+mod disk_names;
 mod disks;
 mod frontend;
 mod integrity;

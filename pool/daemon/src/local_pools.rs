@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use base::lock;
+use disks::DiskUser;
 use pool_catalog::api::{AccessEdit, AccessRecords, Caller, Command, Credential, Edit, Query};
 use pool_catalog::{ErrorKind, PoolResult, Role, names};
 use pool_client::operations::{
@@ -17,6 +18,7 @@ use reactor::SystemEntropy;
 use scrub::ChecksumFiles;
 use serde::{Deserialize, Serialize};
 
+use crate::disk_names;
 use crate::disks::PoolDisk;
 use crate::integrity;
 use crate::manager::{PoolManager, check_distinct};
@@ -64,17 +66,6 @@ fn remove_checksums(files: &ChecksumFiles) -> PoolResult {
 
 fn is_same_file(a: &Path, b: &Path) -> bool {
     a == b || a.canonicalize().is_ok_and(|a| b.canonicalize().is_ok_and(|b| a == b))
-}
-
-/// Replaces a name such as /dev/sdb, which can change at a reboot, with one that follows the hardware.
-fn stable_path(path: &str) -> String {
-    let links = std::fs::read_dir("/dev/disk/by-id").into_iter().flatten().flatten();
-    // Links such as lvm-pv-uuid-* depend on the disk's contents.
-    let links =
-        links.filter(|link| !link.file_name().to_string_lossy().starts_with("lvm-")).map(|link| link.path());
-    let link =
-        links.filter(|link| !Path::new(path).is_symlink() && is_same_file(link, Path::new(path))).max();
-    link.map_or_else(|| path.to_owned(), |link| link.to_string_lossy().into_owned())
 }
 
 /// Makes sure that `disk` holds the pool `name` or is claimed for it, and returns the pool's UUID.
@@ -162,6 +153,12 @@ impl PoolManager {
                 Err(ErrorKind::InUse.error(format!("pool {pool} still exists")))
             }
             DiskAction::EraseReplica(disk) => {
+                let disk = &disk_names::resolve(
+                    self.host()?.root(),
+                    &DiskUser::Replica(pool.clone(), 0),
+                    disk,
+                    None,
+                )?;
                 let was_erased = PoolDisk::open_former_replica(&*self.host()?, disk)?.erase(pool)?;
                 remove_checksums(&ChecksumFiles::of_replica(
                     &self.host()?.root().join(scrub::DIRECTORY),
@@ -197,7 +194,7 @@ impl PoolManager {
         }
         target.iter().try_for_each(|target| names::check_target(target))?;
         let mut pool = LocalPool {
-            disk: stable_path(path),
+            disk: disks::stable_path(path),
             uuid: String::new(),
             is_released: false,
             target: target.clone().unwrap_or_default(),
@@ -255,7 +252,14 @@ impl PoolManager {
 
     fn remove_local(&self, name: &str) -> PoolResult<Option<LocalPool>> {
         let mut local = self.read_local()?;
-        let Some(pool) = local.pools.remove(name) else { return Ok(None) };
+        let Some(mut pool) = local.pools.remove(name) else { return Ok(None) };
+
+        // A pool whose disk is missing can be removed too.
+        let user = DiskUser::Pool(name.to_owned());
+        let root = self.host()?.root().clone();
+        pool.disk = disk_names::resolve(&root, &user, &pool.disk, Some(&pool.uuid)).unwrap_or(pool.disk);
+        disks::forget(&root, &|binding| binding.user == user).map_err(|e| ErrorKind::Storage.error(e))?;
+
         if pool.is_released {
             remove_checksums(&integrity::files(&*self.host()?, name))?;
             // Any worker of this name belongs to the cluster.

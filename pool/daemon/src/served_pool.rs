@@ -14,6 +14,7 @@ use serde_json::Value;
 use target_control::service_targets::ServiceTargetOp;
 
 use crate::PoolHost;
+use crate::disk_names;
 use crate::disks::PoolDisk;
 use crate::frontend::TargetFrontend;
 use crate::integrity::PoolIntegrity;
@@ -42,7 +43,15 @@ pub(crate) struct ServedPool {
 impl ServedPool {
     pub fn open(host: &Arc<dyn PoolHost>, worker: &Arc<PoolWorker>) -> PoolResult<ServedPool> {
         let config = &worker.config;
-        let PoolDefinition { name, device, kind, .. } = &config.definition;
+        let mut current = config.definition.clone();
+        current.device = disk_names::resolve(
+            host.root(),
+            &disk_names::user(&current),
+            &current.device,
+            config.uuid.as_deref(),
+        )?;
+
+        let PoolDefinition { name, device, kind, .. } = &current;
         let disk = match kind {
             PoolKind::Local => PoolDisk::open_local(&**host, device),
             PoolKind::Replicated => PoolDisk::open_replica(&**host, device),
@@ -67,7 +76,9 @@ impl ServedPool {
                     .error(format!("{device} does not hold this pool, or its label is corrupt")));
             }
         }
-        let (integrity, disk) = PoolIntegrity::open(&**host, &config.definition, disk)?;
+        disk_names::bind(host.root(), &config.definition, device);
+
+        let (integrity, disk) = PoolIntegrity::open(&**host, &current, disk)?;
         let mut target = TargetFrontend::create(Arc::clone(host), config.clone())?;
         let pool = OpenPool::open(Arc::clone(&disk.device), Rc::clone(&disk) as _, &mut target)?;
         target.open()?;

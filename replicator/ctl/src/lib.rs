@@ -4,7 +4,9 @@
 //! invokes it.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
+pub mod admin;
 mod agent;
+mod backing_disks;
 mod daemon_client;
 mod drbdadm;
 mod drbdmeta;
@@ -40,7 +42,13 @@ pub fn host_names(root: &Root, resource: &str, address: &HostAddress) -> [Vec<St
 /// # Errors
 /// The file is unreadable or invalid.
 pub fn local_backing_disks(root: &Root) -> anyhow::Result<Vec<String>> {
-    drbdadm::local_backing_disks(root)
+    let data_disks = drbdadm::backing_disks(root)?
+        .into_iter()
+        .filter(|disk| matches!(disk.user, disks::DiskUser::Replica(..)));
+
+    Ok(data_disks
+        .map(|disk| disks::resolve(root, &disk.user, &disk.path, None).unwrap_or(disk.path))
+        .collect())
 }
 
 /// Records the size of a device's disk, so that `drbdmeta ... check-resize` can find the metadata after the disk grows.

@@ -7,6 +7,7 @@
 //!                           └───────────────────┘ ─▶ "replica-users": the target and attachments
 //! ```
 
+use std::net::IpAddr;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::sync::{Arc, Mutex, PoisonError, RwLock, Weak};
 use std::time::Duration;
@@ -93,6 +94,10 @@ impl ClusterInterface for ReplicaClusterLink {
 
     fn is_service(&self, resource: &str) -> bool {
         self.host.upgrade().is_some_and(|host| services::find(&*host, resource).is_some())
+    }
+
+    fn alternate_paths(&self, local: &HostAddress, peer: &HostAddress) -> Vec<(IpAddr, IpAddr)> {
+        self.peers.alternate_paths(local, peer).unwrap_or_default()
     }
 
     fn encryption_mode(

@@ -58,7 +58,7 @@ fn read_names(root: &Root, file: &std::path::Path) -> Option<BTreeMap<u32, Confi
     let always_numbered = conf.global.udev_always_use_vnr;
     let mut names = BTreeMap::new();
     for (resource, host) in
-        replicator_ctl::local_host_sections(conf, std::env::var("__DRBD_NODE__").ok()).ok()?
+        replicator_ctl::local_host_sections(root, conf, std::env::var("__DRBD_NODE__").ok()).ok()?
     {
         let is_numbered = host.explicit || always_numbered;
         for device in host.volumes.iter().map(|volume| &volume.device) {

@@ -7,6 +7,7 @@ use anyhow::Context as _;
 use base::{Root, lock};
 use replicator_conf::MetaDisk;
 use replicator_conf::request::ReplicatorRequest;
+use replicator_engine::REVISIONS_DIRECTORY;
 use replicator_engine::api::ResourceStatus;
 use replicator_engine::{ConfigJournal, PersistedConfig, Replicator, RestoreFailure};
 
@@ -18,8 +19,6 @@ use crate::{ReplicaHost, notify, proc};
 
 /// The directory for divergence snapshots, which hold the data discarded after a split brain.
 const DIVERGENCE_SNAPSHOT_DIR: &str = "/var/lib/plinth/kept";
-/// The directory that records each disk's revision, which is used to detect a rollback.
-const REVISIONS_DIRECTORY: &str = "/var/lib/plinth/replica-revisions";
 /// The configuration files that `drbdadm` reads. Even if none exists, an earlier daemon may have left resources to restore.
 const DRBD_CONF_PATHS: &[&str] =
     &["/etc/drbd-84.conf", "/etc/drbd-83.conf", "/etc/drbd-82.conf", "/etc/drbd-08.conf", "/etc/drbd.conf"];
@@ -225,6 +224,9 @@ pub fn start(host: &Arc<dyn ReplicaHost>) -> anyhow::Result<()> {
     // The disks may have grown since the last save.
     running.save(host.root());
     drop(running);
+    if let Err(error) = replicator_ctl::admin::reconcile_disks(host.root(), &replicator.persisted_config()) {
+        tracing::warn!(%error, "cannot update the identities of the replicas' disks");
+    }
     let all: Vec<u32> = replicator.with_persisted_config(|config| config.minors().collect());
     all.into_iter().for_each(|minor| devices::update_aliases(&**host, &replicator, minor));
     minors.into_iter().for_each(|minor| notify::disk_appeared(&**host, &replicator, minor));

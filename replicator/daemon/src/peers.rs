@@ -104,6 +104,19 @@ impl PeerResolver {
         lock(&self.last_resolved).get(resource).is_some_and(|(address, _)| address == peer)
     }
 
+    /// The two nodes' addresses on the cluster's other networks. `None` unless the resource uses one of the cluster's networks, because a
+    /// dedicated replication link is the administrator's choice.
+    pub fn alternate_paths(&self, local: &HostAddress, peer: &HostAddress) -> Option<Vec<(IpAddr, IpAddr)>> {
+        let local: IpAddr = local.ip.parse().ok()?;
+        let peer: IpAddr = peer.ip.parse().ok()?;
+        let nodes = ha_engine::redundant_addresses(&ha_engine::configured(&self.root).ok()?);
+
+        let own = nodes.iter().find(|node| node.contains(&local))?;
+        let other = nodes.iter().find(|node| node.contains(&peer) && *node != own)?;
+
+        Some(own.iter().copied().zip(other.iter().copied()).filter(|path| path.1 != peer).collect())
+    }
+
     /// Whether cluster.conf sets `two_node`.
     pub fn is_two_node(&self) -> bool {
         ha_engine::configured(&self.root).is_ok_and(|conf| conf.cman.two_node)

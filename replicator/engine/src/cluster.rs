@@ -9,6 +9,7 @@
 //! Each resource has a `ResourceGuard` from `replicator/cluster`, which decides what a verdict requires. This module executes the
 //! guard's steps.
 
+use std::net::IpAddr;
 use std::time::Duration;
 
 use base::{Mono, NodeId, NodeIncarnation};
@@ -33,6 +34,11 @@ pub type ClusterError = Box<dyn std::error::Error + Send + Sync>;
 
 /// The interface to this node's cluster, if it has one.
 pub trait ClusterInterface: Send + Sync {
+    /// The local and the peer's address on each other network that the two nodes share. It may block.
+    fn alternate_paths(&self, _local: &HostAddress, _peer: &HostAddress) -> Vec<(IpAddr, IpAddr)> {
+        Vec::new()
+    }
+
     /// Whether the other end of a resource's connection is a node of this node's cluster. May read files.
     fn has_peer(&self, resource: &str, peer: &HostAddress) -> bool;
     /// Whether the cluster's configuration makes a resource a service. May read files.

@@ -29,6 +29,7 @@ use crate::disconnect_cause::DisconnectCause;
 use crate::dual_primary_grant::DualPrimaryGrant;
 use crate::engine::ReplicationEngine;
 use crate::framing::Packet;
+use crate::paths::AlternatePaths;
 use crate::requests::RequestRefusal;
 use crate::resource::payload_bytes;
 use crate::sockets::SocketPurpose;
@@ -89,6 +90,8 @@ pub(crate) struct PeerConnection {
     pub tentative: bool,
     pub stage: ConnectionStage,
     pub listener: Option<SocketId>,
+    pub alternate_listeners: Vec<SocketId>,
+    pub alternate_paths: AlternatePaths,
     /// Whether drbd.conf or `connect` on this node allows two primaries permanently.
     pub allows_two_primaries: bool,
     /// A temporary allowance for two primaries, for a migration.
@@ -132,6 +135,8 @@ impl PeerConnection {
             tentative: false,
             stage,
             listener: None,
+            alternate_listeners: Vec::new(),
+            alternate_paths: AlternatePaths::default(),
             pending_incoming: Vec::new(),
             last_error: None,
             logged_errors: Vec::new(),
@@ -290,10 +295,10 @@ fn policies(net: &NetOptions) -> (AfterSb0pri, AfterSb1pri, AfterSb2pri) {
 }
 
 impl ReplicationEngine {
-    /// The address from which a resource's peer connects.
-    pub fn peer_of(&self, resource: u32) -> Option<IpAddr> {
-        let connection = self.resources.get(resource as usize)?.connection.as_ref()?;
-        Some(connection.peer.ip().to_canonical())
+    /// Whether a resource's peer connects from this address.
+    pub fn is_peer_address(&self, resource: u32, ip: IpAddr) -> bool {
+        let connection = self.resources.get(resource as usize).and_then(|r| r.connection.as_ref());
+        connection.is_some_and(|c| c.peer.ip().to_canonical() == ip || c.alternate_paths.has_peer(ip))
     }
 
     /// Starts a connection attempt once every volume is ready for the handshake.
@@ -383,12 +388,7 @@ impl ReplicationEngine {
     fn run_handshake_action(&mut self, key: u32, action: HandshakeAction) {
         match action {
             HandshakeAction::Connect => {
-                let Some(connection) = self.resources.get(key as usize).and_then(|r| r.connection.as_ref())
-                else {
-                    return;
-                };
-                let (local, peer) = (connection.local, connection.peer);
-                if self.dial(key, local, peer).is_err() {
+                if !self.dial_first_path(key) {
                     let now = self.now;
                     if let Some(handshake) = self.handshake(key) {
                         handshake.handle_connect_failed(now, &mut SystemEntropy);

@@ -4,6 +4,7 @@
 //! regardless of what arrives from the network. If the result requires encryption, nothing is read or sent in the clear, and a host
 //! without the key cannot abort the attempt.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -70,9 +71,10 @@ impl ReplicationEngine {
         let body = move || {
             let found = cluster.encryption_mode(&name, &addresses.0, &addresses.1);
             let is_service = cluster.is_service(&name);
+            let paths = cluster.alternate_paths(&addresses.0, &addresses.1);
             me.post_unbounded(move |engine: &mut ReplicationEngine| {
                 engine.refresh_now();
-                engine.handle_encryption_mode(key, number, found, is_service);
+                engine.handle_encryption_mode(key, number, found, is_service, &paths);
             });
         };
         let spawned = task::detach("replica-peer", body);
@@ -87,10 +89,16 @@ impl ReplicationEngine {
         number: u32,
         found: Result<EncryptionMode, ClusterError>,
         is_service: bool,
+        paths: &[(IpAddr, IpAddr)],
     ) {
         let now = self.now;
         let connection = self.resources.get(key as usize).and_then(|r| r.connection.as_ref());
-        if is_service && connection.is_some_and(|c| c.query_serial == number) {
+        if connection.is_none_or(|c| c.query_serial != number) {
+            return;
+        }
+
+        self.set_alternate_paths(key, paths);
+        if is_service {
             self.update_guard(key, |guard| guard.is_service = true);
         }
         let Some(resource) = self.resources.get_mut(key as usize) else { return };

@@ -64,6 +64,7 @@ mod io_gate;
 pub mod local_disk;
 mod notify_handlers;
 mod options;
+mod paths;
 mod persisted_config;
 mod queries;
 mod read_fast_path;
@@ -92,4 +93,5 @@ pub use persisted_config::{PersistedConfig, PersistedConnection, PersistedVolume
 pub use replicator::{HandlerFn, Replicator, RestoreFailure};
 pub use replicator_peer::RoleRecovery;
 pub use revocation::RevocationError;
+pub use rollback_detection::{REVISIONS_DIRECTORY, recorded_revision};
 pub use suspensions::CallingProcess;

@@ -178,11 +178,17 @@ impl Replicator {
             }
             ReplicatorRequest::Attach { .. } => self.attach(request),
             ReplicatorRequest::Down { resource } => self.down(resource),
-            ReplicatorRequest::Connect { resource, peer, .. } => {
+            ReplicatorRequest::Connect { resource, local, peer, .. } => {
+                let has_alternate_paths = !self.cluster.alternate_paths(local, peer).is_empty();
                 let (name, has_peer) = (resource.clone(), self.cluster.has_peer(resource, peer));
                 let is_service = self.cluster.is_service(resource);
                 let prepare = move |engine: &mut ReplicationEngine| {
                     engine.prepare_connection(&name, has_peer, is_service);
+                    if let Ok(key) = engine.find(&name)
+                        && let Some(resource) = engine.resources.get_mut(key as usize)
+                    {
+                        resource.has_alternate_paths = has_alternate_paths;
+                    }
                 };
                 self.engine
                     .call(ENGINE_CALL_TIMEOUT, prepare)

@@ -221,6 +221,7 @@ impl ReplicationEngine {
             return Ok(String::new());
         }
         self.resources.insert(EngineResource {
+            has_alternate_paths: false,
             name: name.to_owned(),
             state_machine: replicator_peer::ReplicatedResource::new(),
             volumes: std::collections::BTreeMap::new(),
@@ -317,13 +318,13 @@ impl ReplicationEngine {
         if discard && resource.is_primary() {
             return Err(RequestRefusal::new(123, "--discard-my-data not allowed when primary.".into()));
         }
-        let old = resource.connection.take().and_then(|c| c.listener);
+        let old = resource.connection.take().map(|c| c.listener.into_iter().chain(c.alternate_listeners));
         let mut connection = PeerConnection::new(addresses, (local, peer), options.clone(), discard);
         connection.temporary_grant = grant;
         connection.options.allow_two_primaries |= connection.temporary_grant.is_some();
         resource.connection = Some(PeerConnection { tentative, ..connection });
         resource.configure();
-        if let Some(listener) = old {
+        for listener in old.into_iter().flatten() {
             self.close(listener);
         }
         // Apply the guard before listening. The resource is guarded even if its address is unavailable, so from now on its data must

@@ -196,6 +196,8 @@ impl Drop for EngineVolume {
 
 /// The engine's state for one resource.
 pub(crate) struct EngineResource {
+    /// The peer is reachable on several networks, so an address that is absent must not prevent a connection.
+    pub has_alternate_paths: bool,
     pub name: String,
     pub state_machine: ReplicatedResource,
     pub volumes: BTreeMap<u16, EngineVolume>,

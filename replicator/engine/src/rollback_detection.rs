@@ -88,6 +88,15 @@ fn record_path(directory: &Path, minor: u32) -> PathBuf {
     directory.join(format!("minor-{minor}.json"))
 }
 
+/// The directory in which the daemon keeps the records.
+pub const REVISIONS_DIRECTORY: &str = "/var/lib/plinth/replica-revisions";
+
+/// The last recorded revision of a device's metadata. The daemon logs an unreadable record when it attaches the disk.
+pub fn recorded_revision(root: &base::Root, resource: &str, minor: u32) -> Option<u64> {
+    let record: RevisionRecord = state::read(&record_path(&root.join(REVISIONS_DIRECTORY), minor)).ok()??;
+    record.resource.is_none_or(|recorded| recorded == resource).then_some(record.revision)
+}
+
 impl RevisionStore {
     /// Keeps the records in `directory` from now on.
     pub fn start(self: &Arc<Self>, directory: PathBuf) -> std::io::Result<()> {

@@ -1,7 +1,7 @@
 //! Socket I/O on the ring, and each socket's owner and purpose.
 
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::os::fd::OwnedFd;
 use std::rc::Rc;
 
@@ -10,12 +10,14 @@ use reactor::{Event, Handle, ReactorContext, net};
 use replicator_peer::handshake::SocketId;
 use replicator_wire::{SocketKind, WireFormat};
 use rustix::net::RecvFlags;
+use rustix::net::sockopt::set_tcp_user_timeout;
 
 use crate::connection::{ConnectionStage, PeerConnection};
 use crate::disconnect_cause::DisconnectCause;
 use crate::encryption::{AuthHandshake, SocketCipher};
 use crate::engine::ReplicationEngine;
 use crate::framing::{PacketReader, PacketWriter};
+use crate::paths;
 
 /// Maximum number of pending incoming connections. The peer opens two connections per attempt, and two more may be left over from an
 /// abandoned attempt.
@@ -62,16 +64,76 @@ impl PeerSocket {
 
 impl ReplicationEngine {
     pub fn listen(&mut self, resource: u32, address: SocketAddr) -> io::Result<SocketId> {
-        let fd = net::listen(address, false)?;
+        let is_redundant = self.resources.get(resource as usize).is_some_and(|r| r.has_alternate_paths);
+        let fd = if is_redundant {
+            paths::listen_on_absent_address(address)?
+        } else {
+            net::listen(address, false)?
+        };
         let conn = self.add_socket(resource, fd, SocketPurpose::Listening);
         let (token, handle) = (self.token(conn), self.handle(conn));
         handle.inspect(|handle| self.ring.accept(handle, token));
         Ok(conn)
     }
 
-    pub fn dial(&mut self, resource: u32, local: SocketAddr, peer: SocketAddr) -> io::Result<SocketId> {
+    fn connection_mut(&mut self, resource: u32) -> Option<&mut PeerConnection> {
+        self.resources.get_mut(resource as usize)?.connection.as_mut()
+    }
+
+    /// Sets the other networks on which a resource listens and dials.
+    pub fn set_alternate_paths(&mut self, key: u32, addresses: &[(IpAddr, IpAddr)]) {
+        let Some(resource) = self.resources.get_mut(key as usize) else { return };
+        let Some(connection) = &mut resource.connection else { return };
+        if !connection.alternate_paths.replace(addresses)
+            && connection.alternate_listeners.len() == addresses.len()
+        {
+            return;
+        }
+
+        resource.has_alternate_paths = !addresses.is_empty();
+        let port = connection.local.port();
+        for listener in std::mem::take(&mut connection.alternate_listeners) {
+            self.close(listener);
+        }
+
+        for &(local, _) in addresses {
+            match (self.listen(key, SocketAddr::new(local, port)), self.connection_mut(key)) {
+                (Ok(listener), Some(connection)) => connection.alternate_listeners.push(listener),
+                (Ok(listener), None) => self.close(listener),
+                (Err(error), _) => self
+                    .record_connection_error(key, format!("cannot listen on {local}, port {port}: {error}")),
+            }
+        }
+    }
+
+    /// Starts an outgoing connection. Returns false if no path can be dialed.
+    pub fn dial_first_path(&mut self, resource: u32) -> bool {
+        let Some(connection) = self.connection_mut(resource) else { return false };
+        let PeerConnection { local, peer, .. } = *connection;
+
+        connection.alternate_paths.begin_attempt();
+        self.dial(resource, local, peer).is_ok() || self.dial_next_path(resource)
+    }
+
+    fn dial_next_path(&mut self, resource: u32) -> bool {
+        while let Some(connection) = self.connection_mut(resource)
+            && matches!(connection.stage, ConnectionStage::Handshaking(_))
+            && let Some((local, peer)) = connection.alternate_paths.advance()
+        {
+            let peer = SocketAddr::new(peer, connection.peer.port());
+            if self.dial(resource, SocketAddr::new(local, 0), peer).is_ok() {
+                return true;
+            }
+        }
+        false
+    }
+
+    fn dial(&mut self, resource: u32, local: SocketAddr, peer: SocketAddr) -> io::Result<SocketId> {
         // Bind to the configured address, on any port, because the peer identifies this node by its source address.
         let fd = net::client_socket(peer, Some(SocketAddr::new(local.ip(), 0)), None)?;
+        if self.connection_mut(resource).is_some_and(|connection| !connection.alternate_paths.is_empty()) {
+            set_tcp_user_timeout(&fd, paths::DIAL_TIMEOUT_MS)?;
+        }
         let conn = self.add_socket(resource, fd, SocketPurpose::Dialing);
         let (token, handle) = (self.token(conn), self.handle(conn));
         handle.inspect(|handle| self.ring.connect(handle, token, peer));
@@ -142,7 +204,7 @@ impl ReplicationEngine {
         handle.inspect(|handle| self.ring.accept(handle, token));
         let Ok(fd) = result else { return };
         let from = net::peer(&fd).ok().map(|address| address.ip().to_canonical());
-        if from != self.peer_of(resource) {
+        if !from.is_some_and(|ip| self.is_peer_address(resource, ip)) {
             let name = self.resources.get(resource as usize).map(|r| r.name.as_str());
             tracing::info!(
                 resource = name, address = ?from,
@@ -183,12 +245,14 @@ impl ReplicationEngine {
     fn connected(&mut self, conn: SocketId, result: &io::Result<()>) {
         let Some(socket) = self.socket(conn) else { return };
         let resource = socket.resource;
-        match result {
-            Ok(()) => {
-                socket.usage = SocketPurpose::Handshaking;
-                self.on_connected(resource, conn);
-            }
-            Err(_) => self.handle_outgoing_failure(resource, conn),
+
+        if result.is_ok() && set_tcp_user_timeout(&*socket.handle, 0).is_ok() {
+            socket.usage = SocketPurpose::Handshaking;
+            self.on_connected(resource, conn);
+        } else if self.dial_next_path(resource) {
+            self.close(conn);
+        } else {
+            self.handle_outgoing_failure(resource, conn);
         }
     }
 

@@ -73,7 +73,10 @@ impl ReplicationEngine {
         if let Some(connection) = &resource.connection {
             resource.guard.two_primaries = connection.options.allow_two_primaries;
         }
-        let sockets = resource.connection.take().map(|c| c.listener.into_iter().chain(c.pending_incoming));
+        let sockets = resource
+            .connection
+            .take()
+            .map(|c| c.listener.into_iter().chain(c.alternate_listeners).chain(c.pending_incoming));
         sockets.into_iter().flatten().for_each(|conn| self.close(conn));
         self.persist_dual_primary_grant(key);
         self.reply_to_waiters(key, AwaitedResult::Disconnected, &final_reply(ok(String::new())));

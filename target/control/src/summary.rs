@@ -83,6 +83,11 @@ impl ControlState {
         }
     }
 
+    /// The portals on which the target could not listen.
+    pub fn absent_portals(&self) -> Vec<crate::backend::Portal> {
+        self.conf.absent_portals.clone()
+    }
+
     /// The paths of the backing stores that could not be opened.
     pub fn missing_backing_stores(&self) -> BTreeSet<String> {
         let luns = self.conf.targets.values().flat_map(|target| target.luns.values());

@@ -12,6 +12,7 @@ use anyhow::{Context as _, Result};
 use base::Root;
 use prometheus_client::collector::Collector;
 use service::{ShutdownReason, ShutdownSender};
+use target_control::backend::Portal;
 
 use crate::engine::{Admission, ServiceTargets};
 use crate::engine::{EngineBackend, EngineConfig, TargetEngine};
@@ -128,9 +129,14 @@ impl TargetDaemon {
         }
         tracing::info!(version = env!("CARGO_PKG_VERSION"), reactors = engine.threads(), "tgtd is ready");
         let daemon = TargetDaemon { engine, plane, pid_file: options.pid_file, socket_path };
-        let (handle, mut attempted_paths) = (daemon.handle(), BTreeSet::new());
-        task::Worker::every("media", MEDIA_POLL_INTERVAL, move || handle.poll_media(&mut attempted_paths))?
-            .detach();
+        let handle = daemon.handle();
+        let mut attempted_paths = BTreeSet::new();
+        let mut known_disks = Vec::new();
+        task::Worker::every("media", MEDIA_POLL_INTERVAL, move || {
+            handle.retry_portals();
+            handle.poll_media(&mut attempted_paths, &mut known_disks)
+        })?
+        .detach();
         Ok(daemon)
     }
 
@@ -342,10 +348,26 @@ impl TargetHandle {
     /// Attaches the files and devices that were missing at startup and have since appeared. Returns `Break` once the daemon has
     /// stopped. A path that fails to open stays in `attempted_paths`, and is retried only after it has disappeared and
     /// reappeared.
-    fn poll_media(&self, attempted_paths: &mut BTreeSet<String>) -> ControlFlow<()> {
+    fn poll_media(
+        &self,
+        attempted_paths: &mut BTreeSet<String>,
+        known_disks: &mut Vec<disks::Disk>,
+    ) -> ControlFlow<()> {
         let Some(plane) = self.plane.upgrade() else { return ControlFlow::Break(()) };
         let missing = lock(&plane).manager.control().missing_backing_stores();
         drop(plane);
+
+        // A disk can return under any name.
+        let (kernel_names, missing): (BTreeSet<String>, BTreeSet<String>) =
+            missing.into_iter().partition(|path| disks::is_kernel_name(path));
+        let present = if kernel_names.is_empty() { Vec::new() } else { disks::Disk::all() };
+        if present != *known_disks {
+            *known_disks = present;
+            for path in &kernel_names {
+                self.on_device_available(path);
+            }
+        }
+
         attempted_paths
             .retain(|path| missing.contains(path) && (remote::is_name(path) || Path::new(path).exists()));
         for path in missing {
@@ -359,6 +381,25 @@ impl TargetHandle {
             }
         }
         ControlFlow::Continue(())
+    }
+
+    /// Opens the portals whose address has appeared, or whose port has become free.
+    fn retry_portals(&self) {
+        let Some(plane) = self.plane.upgrade() else { return };
+        let plane = &mut *lock(&plane);
+
+        for Portal { address, tag } in plane.manager.control().absent_portals() {
+            let request = MgmtRequest {
+                payload: format!("portal={address},{tag}"),
+                ..MgmtRequest::new(Mode::Portal, Op::New)
+            };
+
+            if reactor::net::listen(address, false).is_ok()
+                && plane.manager.apply(&request, &mut plane.backend).0.is_ok()
+            {
+                tracing::info!(%address, "the portal is available now");
+            }
+        }
     }
 
     /// Updates the LUNs on the device called `name`, after other nodes have changed how they use the device.

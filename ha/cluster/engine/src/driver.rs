@@ -263,7 +263,7 @@ impl Driver {
             self.node.tick(cx);
         }
         self.debug_logger.log_links(cx.now, &self.node);
-        self.fence_monitor.poll(cx.now, &self.node, &self.agent, &self.inbox);
+        self.fence_monitor.poll(cx.now, &self.device_context.root, &self.node, &self.agent, &self.inbox);
     }
 
     /// Executes the state machine's pending outputs.
@@ -426,8 +426,9 @@ impl Driver {
     }
 
     /// Runs a fence agent on its own thread.
-    fn start_fence_agent(&mut self, run: FenceRun) {
+    fn start_fence_agent(&mut self, mut run: FenceRun) {
         let conf = self.node.conf();
+        crate::witness::add_witness_addresses(&mut run, conf);
         let name = conf.node(run.node).map_or_else(|| run.node.to_string(), |n| n.name.clone());
         let declared = conf.node(run.node).and_then(|node| conf.declared_kind(node, &run.device));
         let claimed = Arc::clone(&self.claimed_disks);
@@ -450,10 +451,14 @@ impl Driver {
         };
         let report_spawn_failure = report_result.clone();
         let built_in = Arc::clone(&self.agent);
+        let root = self.device_context.root.clone();
         let body = move || {
-            let run_external =
-                || fence_agents::run(&run, &name, declared, &claimed).map_err(FenceAgentError::failed);
-            report_result(built_in(&run, &name).unwrap_or_else(run_external));
+            let agent = |run: &FenceRun| {
+                built_in(run, &name).unwrap_or_else(|| {
+                    fence_agents::run(run, &name, declared, &claimed).map_err(FenceAgentError::failed)
+                })
+            };
+            report_result(crate::shared_disks::with_current_names(&root, &run, agent));
         };
         if let Err(e) = task::detach("fence-agent", body) {
             report_spawn_failure(Err(FenceAgentError::Failed(format!(

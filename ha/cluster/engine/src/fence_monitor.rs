@@ -14,6 +14,7 @@ use ha_node::{Cx, DeviceAction, FenceRun, Node, Registrations};
 
 use super::driver::{Driver, Inbox};
 use super::{BuiltInFencer, fence_agents};
+use super::{FenceAgentError, shared_disks};
 
 /// The interval between checks while all devices work.
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);
@@ -83,11 +84,12 @@ fn status_requests(node: &Node, peers: &[NodeId]) -> (Vec<FenceRun>, Vec<String>
     (devices.into_iter().map(request).collect(), problems)
 }
 
-fn check(run: &FenceRun, agent: &BuiltInFencer) -> Option<String> {
-    let error = match agent(run, "") {
-        Some(result) => result.err()?.to_string(),
-        None => fence_agents::check_external(run).err()?.to_string(),
+fn check(root: &base::Root, run: &FenceRun, agent: &BuiltInFencer) -> Option<String> {
+    let check = |run: &FenceRun| {
+        agent(run, "").unwrap_or_else(|| fence_agents::check_external(run).map_err(FenceAgentError::failed))
     };
+    let error = shared_disks::with_current_names(root, run, check).err()?.to_string();
+
     let (device, error) = (&run.device, ha_conf::fence_agent::sanitize(&error));
     Some(format!("fence device {device} cannot fence: {error}; repair it, then run `plinth fence --drill`"))
 }
@@ -99,7 +101,14 @@ impl FenceMonitor {
     }
 
     /// Starts a check on its own thread, if one is due.
-    pub fn poll(&mut self, now: Mono, node: &Node, agent: &BuiltInFencer, inbox: &Arc<Inbox>) {
+    pub fn poll(
+        &mut self,
+        now: Mono,
+        root: &base::Root,
+        node: &Node,
+        agent: &BuiltInFencer,
+        inbox: &Arc<Inbox>,
+    ) {
         if now < self.next_poll {
             return;
         }
@@ -111,13 +120,18 @@ impl FenceMonitor {
         if self.is_running || now < self.next_check {
             return;
         }
-        let (requests, mut problems) = status_requests(node, &self.scope.1);
+        let (mut requests, mut problems) = status_requests(node, &self.scope.1);
+        for run in &mut requests {
+            crate::witness::add_witness_addresses(run, node.conf());
+        }
+
         if requests.is_empty() {
             return self.record_check_result(now, problems);
         }
         let (agent, inbox, scope) = (Arc::clone(agent), Arc::clone(inbox), self.scope.clone());
+        let root = root.clone();
         let body = move || {
-            problems.extend(requests.iter().filter_map(|run| check(run, &agent)));
+            problems.extend(requests.iter().filter_map(|run| check(&root, run, &agent)));
             inbox.push(Box::new(move |driver: &mut Driver, cx: &mut Cx<'_>| {
                 driver.fence_monitor.is_running = false;
                 if driver.fence_monitor.scope == scope {

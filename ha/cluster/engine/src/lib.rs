@@ -34,6 +34,7 @@ mod resolver;
 mod scsi_keys;
 mod scsi_program;
 mod setup;
+mod shared_disks;
 mod sockets;
 mod start;
 mod store;
@@ -53,7 +54,7 @@ pub use fence_agents::{AgentFindings, AgentProgramError, check_agents, check_pow
 pub use fuzz::{fuzz_api_requests, fuzz_state};
 pub use group::Group;
 pub use liveness::NodeProblem;
-pub use node_addresses::AddressProblem;
+pub use node_addresses::{AddressProblem, DEFAULT_PORT, redundant_addresses};
 pub use qdisk_device::{AttachedAs, HeaderError, QuorumDevice, QuorumDeviceError, block_devices};
 pub use resolver::{ResolveError, find as addresses_of};
 pub use scsi_keys::{REGISTRATION_WINDOW, ScsiInitiator, ScsiKeyError, VictimKeys};

@@ -10,7 +10,7 @@ use ha_node::Addresses;
 use super::resolver;
 
 /// The default UDP port, which is the same as Corosync's.
-const DEFAULT_PORT: u16 = 5405;
+pub const DEFAULT_PORT: u16 = 5405;
 /// The total timeout for resolving all names.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -137,15 +137,36 @@ impl NodeAddresses {
         self.problems.iter().find(|p| p.node() == me)
     }
 
-    /// Returns the node whose addresses are all local to this host, if there is exactly one.
+    /// Returns the node that has the most addresses on this host, if there is exactly one.
     pub fn sole_local_node(&self) -> Option<NodeId> {
-        let is_local = |a: &SocketAddr| UdpSocket::bind(SocketAddr::new(a.ip(), 0)).is_ok();
-        let mut local_nodes = self
-            .addresses
-            .iter()
-            .filter(|(_, addresses)| !addresses.is_empty() && addresses.iter().all(is_local));
+        let local_count =
+            |addresses: &Vec<SocketAddr>| addresses.iter().filter(|address| is_local(address)).count();
+        let most = self.addresses.values().map(local_count).max().filter(|count| *count > 0)?;
+
+        let mut local_nodes = self.addresses.iter().filter(|(_, addresses)| local_count(addresses) == most);
         local_nodes.next().filter(|_| local_nodes.next().is_none()).map(|(&id, _)| id)
     }
+}
+
+/// Whether this host has the address now.
+pub(super) fn is_local(address: &SocketAddr) -> bool {
+    let mut any_port = *address;
+    any_port.set_port(0);
+    UdpSocket::bind(any_port).is_ok()
+}
+
+/// The addresses of each node that is on several networks, in the order of those networks.
+pub fn redundant_addresses(conf: &ClusterConf) -> Vec<Vec<IpAddr>> {
+    if conf.nodes.iter().all(|node| node.alternatives.is_empty()) {
+        return Vec::new();
+    }
+
+    let me = NodeAddresses::find(conf, None).sole_local_node();
+    let nodes = NodeAddresses::find(conf, me).addresses.into_values();
+    nodes
+        .filter(|addresses| addresses.len() > 1)
+        .map(|addresses| addresses.iter().map(SocketAddr::ip).collect())
+        .collect()
 }
 
 fn all_names(node: &ha_conf::ClusterNode) -> impl Iterator<Item = &String> {

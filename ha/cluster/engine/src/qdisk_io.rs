@@ -17,6 +17,7 @@ use super::qdisk_device::{
     AttachedAs, DiskExtent, HeaderError, QuorumDevice, QuorumDeviceError, block_devices,
 };
 use super::quorum_device::QuorumDeviceContext;
+use super::shared_disks;
 
 /// The number of requests between header checks, which detect a disk that was wiped or reused.
 const HEADER_CHECK_INTERVAL: u32 = 16;
@@ -41,6 +42,8 @@ pub(super) enum QdiskIoResult {
 /// Why the quorum disk was not found, or a request to it failed.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum QdiskIoError {
+    #[error(transparent)]
+    Identity(#[from] disks::ResolveError),
     #[error(transparent)]
     Device(#[from] QuorumDeviceError),
     #[error("the quorum disk has not been found yet")]
@@ -200,7 +203,7 @@ impl QdiskIoWorker {
     fn find(&mut self) -> Result<QdiskIoResult, QdiskIoError> {
         self.disk = None;
         let location = match (&self.device, &self.label) {
-            (Some(device), None) => self.location(device),
+            (Some(device), None) => self.location(&shared_disks::resolve(&self.root, device)?),
             (_, Some(label)) => {
                 let label = label.clone();
                 self.find_by_label(&label).ok_or(QdiskIoError::UnknownLabel(label))?
@@ -224,6 +227,9 @@ impl QdiskIoWorker {
             layout: disk.layout,
             disk_created_s: header.created_s,
         };
+        if let (Some(device), None) = (&self.device, &self.label) {
+            shared_disks::bind(&self.root, device, &location.to_string());
+        }
         (self.located, self.disk) = (Some((location, header)), Some(disk));
         Ok(found)
     }

@@ -55,7 +55,9 @@ pub(super) struct QuorumDeviceContext {
 pub(super) fn start(node: &Node, context: &QuorumDeviceContext) -> Option<Box<dyn QuorumDeviceHandle>> {
     let settings = node.conf().quorumd.as_ref()?;
     match &settings.witness {
-        Some(server) => Some(Box::new(WitnessThread::start(server, node, context))),
+        Some(server) => {
+            Some(Box::new(WitnessThread::start(server, &settings.witness_alternatives, node, context)))
+        }
         None => Some(Box::new(QuorumDiskThread::start(settings, node, context))),
     }
 }

@@ -158,11 +158,14 @@ impl NodeSettings {
         if let Some(problem) = resolved.local_address_error(me) {
             return Err(problem.clone().into());
         }
-        let bind = |&a: &std::net::SocketAddr| {
-            let socket = UdpSocket::bind(a).and_then(|s| s.set_nonblocking(true).map(|()| s));
-            socket.map_err(|e| SetupError::Socket(a, e))
-        };
+        let bind = |&address| super::sockets::bind_path(address).map_err(|e| SetupError::Socket(address, e));
         let local_addresses = resolved.addresses.get(&me).map_or(&[][..], Vec::as_slice);
+        // One working network is enough.
+        if let Some(&first) =
+            local_addresses.first().filter(|_| !local_addresses.iter().any(super::node_addresses::is_local))
+        {
+            return Err(SetupError::Socket(first, rustix::io::Errno::ADDRNOTAVAIL.into()));
+        }
         let sockets = local_addresses.iter().map(bind).collect::<Result<_, _>>()?;
         self.begin_incarnation()?;
         let Some(store) = self.store.take() else { return Err(SetupError::UnknownLocalNode) };

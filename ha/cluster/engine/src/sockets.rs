@@ -7,11 +7,11 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{SocketAddr, UdpSocket};
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, OwnedFd};
 
 use base::NodeId;
 use rustix::event::{PollFd, PollFlags};
-use rustix::net::sockopt::set_socket_reuseaddr;
+use rustix::net::sockopt::{set_ip_freebind, set_socket_reuseaddr};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, connect, socket_with};
 
 /// The maximum number of datagrams read from one socket before moving to the next.
@@ -25,6 +25,23 @@ pub(super) enum SocketInput<'a> {
     Datagram(&'a [u8]),
     /// The remote host reports that nothing listens at the address.
     Refusal,
+}
+
+/// Creates a socket that can be bound while the host lacks the address, as it does while a link is down.
+fn new_socket(address: SocketAddr) -> io::Result<OwnedFd> {
+    let family = if address.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
+    let socket = socket_with(family, SocketType::DGRAM, SocketFlags::CLOEXEC | SocketFlags::NONBLOCK, None)?;
+
+    set_ip_freebind(&socket, true)?;
+    Ok(socket)
+}
+
+/// Binds one of this node's addresses, which need not exist yet.
+pub(super) fn bind_path(address: SocketAddr) -> io::Result<UdpSocket> {
+    let socket = new_socket(address)?;
+
+    bind(&socket, &address)?;
+    Ok(socket.into())
 }
 
 /// The unconnected and per-peer sockets of a node.
@@ -49,6 +66,10 @@ impl Sockets {
         }
         self.addresses.clone_from(addresses);
         self.peers.clear();
+        if let Some(own) = addresses.get(&me) {
+            self.rebind_alternatives(own);
+        }
+
         for path in 0..self.bound.len() {
             let peers = addresses
                 .iter()
@@ -66,13 +87,30 @@ impl Sockets {
         }
     }
 
+    /// Follows a change of this node's alternative addresses. The first address never changes.
+    fn rebind_alternatives(&mut self, own: &[SocketAddr]) {
+        let pairs = self.bound.iter().zip(own).skip(1);
+        let unchanged = 1 + pairs
+            .take_while(|(socket, address)| socket.local_addr().is_ok_and(|bound| bound == **address))
+            .count();
+        self.bound.truncate(unchanged);
+
+        for &address in own.iter().skip(unchanged) {
+            match bind_path(address) {
+                Ok(socket) => self.bound.push(socket),
+                // The status shows the path as down.
+                Err(error) => {
+                    return tracing::error!(%address, %error, "cannot use this node's new address until plinthd restarts");
+                }
+            }
+        }
+    }
+
     /// Creates a socket on this node's address that receives only from `peer`.
     fn connect_to_peer(&self, path: usize, peer: SocketAddr) -> io::Result<UdpSocket> {
         let unconnected = &self.bound[path];
         let local_address = unconnected.local_addr()?;
-        let family = if local_address.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
-        let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
-        let socket = socket_with(family, SocketType::DGRAM, flags, None)?;
+        let socket = new_socket(local_address)?;
         set_socket_reuseaddr(&socket, true)?;
         // Allow reuse only during the bind, so that no other program can take this address.
         set_socket_reuseaddr(unconnected, true)?;

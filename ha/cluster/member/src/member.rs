@@ -139,6 +139,15 @@ impl ClusterMember {
         let outages = |node: &mut Node, report: &StatusReporter, cx: &mut Cx<'_>| {
             let (cluster, fencing) = (report.cluster(node), report.fencing(cx, node));
             let mut lines = Vec::new();
+            for member in cluster
+                .nodes
+                .iter()
+                .filter(|node| node.standing == ha_node::api::NodeStanding::Member && node.paths.len() > 1)
+            {
+                for path in member.paths.iter().filter(|path| !path.is_up) {
+                    lines.push(format!("{} is unreachable at {}; check that network's cables, switch and firewalls (`plinth doctor`)", member.name, path.address));
+                }
+            }
             if !cluster.quorum.quorate {
                 let reason = &cluster.quorum.reason;
                 lines.push(format!("this node has no quorum: {reason}; start or reconnect the other nodes (`plinth cluster status`)"));

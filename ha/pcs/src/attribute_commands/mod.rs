@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 
 use base::Root;
 use control::CallError;
-use ha_ctl::conf_file::is_not_in_cluster;
+use ha_admin::error::is_not_in_cluster;
 use ha_manager::api::AttributeRequest;
 use ha_runner::operations::Attribute;
 use tool::getopt::OptionSpec;

@@ -10,16 +10,16 @@ mod table;
 
 use std::path::{Path, PathBuf};
 
+use ha_admin::conf_file;
 use ha_conf::NewClusterSpec;
 use ha_conf::draft::{Draft, Element};
-use ha_ctl::conf_file;
 use tool::Terminal;
 
 use self::table::{ACTIONS, Action, Handler};
 use crate::attempt::CommandReport;
 use crate::error::{Error, Result, refuse};
 use crate::host::files::Installation;
-use crate::host::{Hosts, Request};
+use crate::host::{Hosts, NodeRequest};
 use crate::session::{self, CommonOptions, MessagePrefixes, Session};
 use crate::setup::{node_names, stop_hosts, sync};
 
@@ -224,11 +224,11 @@ impl Ccs<'_> {
     fn send(&mut self, conf: String, replaces: Option<String>) -> Result {
         let host = self.line.host();
         if self.line.has("--activate") && !self.line.has("--sync") {
-            let warnings: Vec<String> = self.hosts.call(host, &Request::Activate(conf))?;
+            let warnings: Vec<String> = self.hosts.call(host, &NodeRequest::Activate(conf))?;
             warnings.into_iter().for_each(|warning| self.report.warn(warning));
             return Ok(());
         }
-        self.hosts.call(host, &Request::Install(Installation { conf, replaces, key: None, node: None }))
+        self.hosts.call(host, &NodeRequest::Install(Installation { conf, replaces, key: None, node: None }))
     }
 
     fn edit(&mut self, handler: Handler) -> Result {
@@ -267,7 +267,7 @@ impl Ccs<'_> {
         }
         if facts.conf.is_some() {
             refuse_existing(Path::new("cluster.conf"))?;
-            self.hosts.call::<()>(host, &Request::Destroy { cluster: None })?;
+            self.hosts.call::<()>(host, &NodeRequest::Destroy { cluster: None })?;
         }
         self.send(text, None)
     }
@@ -316,12 +316,12 @@ impl Ccs<'_> {
                     "{name} lacks cluster.conf or the cluster key; run ccs with --sync first"
                 ));
             }
-            self.hosts.run_all(&names, &Request::Start)?;
+            self.hosts.run_all(&names, &NodeRequest::Start)?;
         } else {
             stop_hosts(&self.hosts, &names, &facts)?;
         }
         if !self.line.has("--noenable") {
-            self.hosts.run_all(&names, &Request::Enable(is_on))?;
+            self.hosts.run_all(&names, &NodeRequest::Enable(is_on))?;
             if !is_on {
                 self.report.warn("plinthd no longer starts at boot, and neither do its targets and sessions");
             }

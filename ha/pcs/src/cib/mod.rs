@@ -4,8 +4,8 @@ pub mod document;
 mod xpath;
 
 use control::CallError;
+use ha_admin::error::is_not_in_cluster;
 use ha_conf::draft::{Draft, Element};
-use ha_ctl::conf_file::is_not_in_cluster;
 use ha_ctl::mon::EXIT_NOT_CONNECTED;
 use ha_runner::operations::{GetConfiguration, GetOutline, GetStatus};
 use tool::getopt::{LongOption, OptionSpec};

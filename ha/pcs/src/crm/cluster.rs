@@ -3,7 +3,7 @@
 use crate::arguments::{NameValuePairs, take_pair};
 use crate::csync2;
 use crate::error::{Error, Result, refuse, refuse_all};
-use crate::host::Request;
+use crate::host::ToolRequest;
 use crate::host::shell::{CopiedFile, ShellOutput};
 use crate::session::Session;
 use crate::setup::{Activation, ClusterSpec, NodeSpec};
@@ -141,7 +141,7 @@ fn named_or_all(session: &mut Session, names: &[String]) -> Result<Vec<String>> 
 pub fn run(session: &mut Session, args: &[String]) -> Result {
     let (command, names) = args.split_first().ok_or(Error::Usage)?;
     let names = named_or_all(session, names)?;
-    let replies = session.hosts().call_all::<ShellOutput>(&names, &Request::RunShell(command.clone()));
+    let replies = session.hosts().call_all::<ShellOutput>(&names, &ToolRequest::RunShell(command.clone()));
     let mut errors = Vec::new();
     for (name, reply) in names.iter().zip(replies) {
         match reply {
@@ -160,7 +160,7 @@ pub fn copy(session: &mut Session, args: &[String]) -> Result {
     let mut names = named_or_all(session, names)?;
     let hosts = session.hosts();
     names.retain(|name| !hosts.is_local(name));
-    hosts.run_all(&names, &Request::WriteFile(CopiedFile::read(path.as_ref())?))?;
+    hosts.run_all(&names, &ToolRequest::WriteFile(CopiedFile::read(path.as_ref())?))?;
     session.report_nodes(&names, &format!("copied {path}"));
     Ok(())
 }

@@ -5,7 +5,8 @@
 
 use base::Root;
 use base::text::same_name;
-use ha_conf::draft::{Draft, Element};
+use ha_admin::new_cluster::{has_cman_option, push_node, update_two_node};
+use ha_conf::draft::Element;
 use ha_node::api::{ClusterStatus, NodeStanding};
 use serde::{Deserialize, Serialize};
 use tool::Terminal;
@@ -43,51 +44,6 @@ pub struct ChangeReply {
     /// The cluster.conf that the cluster uses now.
     pub text: String,
     pub warnings: Vec<String>,
-}
-
-fn has_cman_option(conf: &Draft, name: &str) -> bool {
-    conf.cluster().children_named("cman").any(|cman| cman.is_on(name))
-}
-
-fn has_one_vote(node: &Element) -> bool {
-    node.get("votes").is_none_or(|votes| votes.trim() == "1")
-}
-
-/// Turns `two_node` on or off as pcs does. In Corosync, it implies `wait_for_all`.
-pub fn update_two_node(conf: &mut Draft) {
-    let has_device =
-        conf.cluster().children_named("quorumd").any(|device| device.text("votes").trim() != "0");
-    let is_needed = conf.nodes().count() == 2
-        && conf.nodes().all(has_one_vote)
-        && !has_device
-        && !has_cman_option(conf, "auto_tie_breaker");
-    let was_on = has_cman_option(conf, "two_node");
-    let has_wait_for_all =
-        conf.cluster().children_named("cman").any(|cman| cman.get("wait_for_all").is_some());
-    for cman in conf.cluster_mut().children_mut().filter(|child| child.tag() == "cman") {
-        cman.unset("two_node");
-        cman.unset("expected_votes");
-        if was_on && !is_needed {
-            cman.unset("wait_for_all");
-        }
-    }
-    if is_needed {
-        let cman = conf.cluster_mut().section("cman");
-        cman.set("two_node", "1");
-        cman.set("expected_votes", "1");
-        if !has_wait_for_all {
-            cman.set("wait_for_all", "1");
-        }
-    }
-}
-
-/// Appends a `clusternode` with the next ID.
-pub fn push_node<'a>(conf: &'a mut Draft, name: &str, alternatives: &[String]) -> &'a mut Element {
-    let ids = conf.nodes().filter_map(|node| node.text("nodeid").trim().parse::<u32>().ok());
-    let id = ids.max().unwrap_or(0).saturating_add(1);
-    let mut node = Element::new("clusternode").with("name", name).with("nodeid", &id.to_string());
-    alternatives.iter().for_each(|name| node.push(Element::new("altname").with("name", name)));
-    conf.cluster_mut().section("clusternodes").child_or_insert(|_| false, node)
 }
 
 /// Removes the elements below `parent` that refer to the node `name`.

@@ -6,7 +6,7 @@ use super::command_line::PcsCommandLine;
 use crate::arguments::{NameValuePairs, pairs, sections};
 use crate::attempt::CommandReport;
 use crate::error::{Error, Result, refuse, refuse_all};
-use crate::host::Request;
+use crate::host::NodeRequest;
 use crate::session::Session;
 use crate::setup::{Activation, ClusterSpec, NodeSpec, node_names, sync};
 
@@ -125,7 +125,7 @@ fn cluster_spec(line: &PcsCommandLine, args: &[String], report: &mut CommandRepo
 #[cfg(any(test, feature = "fuzzing"))]
 pub fn offline_conf(args: &[String]) -> Result<(String, CommandReport)> {
     let (line, mut report) = (PcsCommandLine::read(args)?, CommandReport::default());
-    let text = cluster_spec(&line, &line.args, &mut report)?.text(&|_| Vec::new(), &mut report)?;
+    let text = cluster_spec(&line, &line.args, &mut report)?.text(&|_| Vec::new(), &mut drop)?;
     Ok((text, report))
 }
 
@@ -169,7 +169,7 @@ pub fn remove_nodes(session: &mut Session, line: &PcsCommandLine, args: &[String
 
 pub fn sync(session: &mut Session, _: &PcsCommandLine, args: &[String]) -> Result {
     super::require_no_args(args)?;
-    let text = ha_ctl::conf_file::read(&session.t.root.join(ha_engine::CONF_PATH))?;
+    let text = ha_admin::conf_file::read(&session.t.root.join(ha_engine::CONF_PATH))?;
     sync::distribute(&session.hosts(), &text, true)?
         .into_iter()
         .for_each(|warning| session.report.warn(warning));
@@ -181,7 +181,7 @@ pub fn sync(session: &mut Session, _: &PcsCommandLine, args: &[String]) -> Resul
 fn check_access(session: &mut Session, names: &[String], indent: &str, [good, bad]: [&str; 2]) -> Result {
     let names = if names.is_empty() { node_names(&session.text()?)? } else { names.to_vec() };
     let (mut problems, mut states) = (Vec::new(), Map::new());
-    for (name, result) in names.iter().zip(session.hosts().call_all::<()>(&names, &Request::Ping)) {
+    for (name, result) in names.iter().zip(session.hosts().call_all::<()>(&names, &NodeRequest::Ping)) {
         session.report.add_line(format!("{indent}{name}: {}", if result.is_ok() { good } else { bad }));
         states.insert(name.clone(), json!(result.is_ok()));
         problems.extend(result.err().iter().flat_map(Error::messages));

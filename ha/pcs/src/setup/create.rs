@@ -3,11 +3,11 @@
 use super::{Activation, ClusterSpec, node_names, stop_hosts};
 use crate::error::{Result, quoted, refuse, refuse_all};
 use crate::host::files::{Installation, new_key};
-use crate::host::{HostFacts, Request, cluster_name, resolve};
+use crate::host::{NodeFacts, NodeRequest, cluster_name, resolve};
 use crate::session::Session;
 
 /// Checks that the hosts are distinct, and that each can resolve all node names.
-pub(super) fn check_hosts(names: &[String], facts: &[HostFacts]) -> Result {
+pub(super) fn check_hosts(names: &[String], facts: &[NodeFacts]) -> Result {
     let mut problems = Vec::new();
     for (at, (name, host)) in names.iter().zip(facts).enumerate() {
         if let Some(first) = facts[..at].iter().position(|other| other.identity == host.identity) {
@@ -22,7 +22,7 @@ pub(super) fn check_hosts(names: &[String], facts: &[HostFacts]) -> Result {
 }
 
 /// The message for a host that must not be overwritten.
-pub(super) fn already_in_cluster(name: &str, facts: &HostFacts) -> String {
+pub(super) fn already_in_cluster(name: &str, facts: &NodeFacts) -> String {
     format!(
         "{name}: The host seems to be in a cluster already ('{}'); run `pcs cluster destroy` on it to remove that configuration",
         facts.cluster_name().unwrap_or_default()
@@ -30,9 +30,9 @@ pub(super) fn already_in_cluster(name: &str, facts: &HostFacts) -> String {
 }
 
 /// Returns the key that an interrupted run has installed together with `text`, if there is one.
-fn key_of_earlier_run(names: &[String], facts: &[HostFacts], text: &str) -> Result<Option<Vec<u8>>> {
+fn key_of_earlier_run(names: &[String], facts: &[NodeFacts], text: &str) -> Result<Option<Vec<u8>>> {
     let key = facts.iter().filter(|host| host.conf.is_some()).find_map(|host| host.key.clone());
-    let is_foreign = |host: &HostFacts| match &host.conf {
+    let is_foreign = |host: &NodeFacts| match &host.conf {
         Some(conf) => conf != text || host.key.is_some() && host.key != key,
         None => host.cluster.is_some(),
     };
@@ -49,11 +49,11 @@ impl Session<'_, '_> {
     /// Installs a new cluster's key and cluster.conf on all of its nodes.
     pub fn create_cluster(&mut self, spec: &ClusterSpec, activation: Activation) -> Result {
         self.require_live_cluster()?;
-        let text = spec.text(&resolve, &mut self.report)?;
+        let text = spec.text(&resolve, &mut |warning| self.report.warn(warning))?;
         let (hosts, names) = (self.hosts(), node_names(&text)?);
         let addresses = spec.nodes.iter().flat_map(|node| &node.addresses);
         let names_to_resolve = names.iter().chain(addresses).cloned().collect();
-        let facts: Vec<HostFacts> = hosts.require_all(&names, &Request::Inspect { names_to_resolve })?;
+        let facts: Vec<NodeFacts> = hosts.require_all(&names, &NodeRequest::Inspect { names_to_resolve })?;
         check_hosts(&names, &facts)?;
         let key = if self.options.force {
             self.report.add_message(format!(
@@ -62,7 +62,7 @@ impl Session<'_, '_> {
             ));
             self.flush();
             stop_hosts(&hosts, &names, &facts)?;
-            hosts.run_all(&names, &Request::Destroy { cluster: None })?;
+            hosts.run_all(&names, &NodeRequest::Destroy { cluster: None })?;
             None
         } else {
             key_of_earlier_run(&names, &facts, &text)?
@@ -77,7 +77,7 @@ impl Session<'_, '_> {
                 node: Some(name.clone()),
             };
             hosts
-                .call::<()>(name, &Request::Install(files))
+                .call::<()>(name, &NodeRequest::Install(files))
                 .map_err(|error| error.and("fix the problem, and run the same command again"))?;
             self.report.add_message(format!("{name}: successful distribution of the key and cluster.conf"));
         }
@@ -104,11 +104,11 @@ impl Session<'_, '_> {
             stop_hosts(&hosts, &names, &facts)?;
             // This node goes last, because a second run needs its cluster.conf.
             names.retain(|name| !hosts.is_local(name));
-            hosts.run_all(&names, &Request::Destroy { cluster: Some(cluster) })?;
+            hosts.run_all(&names, &NodeRequest::Destroy { cluster: Some(cluster) })?;
             self.report_nodes(&names, "Successfully destroyed cluster");
         }
         let local = [hosts.local_name()];
-        hosts.run_all(&local, &Request::Destroy { cluster: None })?;
+        hosts.run_all(&local, &NodeRequest::Destroy { cluster: None })?;
         self.report_nodes(&local, "Successfully destroyed cluster");
         Ok(())
     }

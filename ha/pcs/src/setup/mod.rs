@@ -5,7 +5,6 @@
 
 mod create;
 mod nodes;
-mod spec;
 pub mod sync;
 mod witness;
 
@@ -14,12 +13,13 @@ use std::time::Duration;
 use ha_conf::draft::Draft;
 use ha_node::api::{ClusterStatus, NodeStanding};
 
-pub use self::spec::{ClusterSpec, NodeSpec};
 use crate::error::{NOT_RUNNING, Result, quoted, refuse};
+use crate::host::ToolRequest;
 use crate::host::daemon::wait_until;
 use crate::host::membership_change::{ChangeReply, MembershipChange};
-use crate::host::{HostFacts, Hosts, Request};
+use crate::host::{Hosts, NodeFacts, NodeRequest};
 use crate::session::Session;
+pub use ha_admin::new_cluster::{ClusterSpec, NodeSpec};
 
 /// How long to wait for started nodes if `--wait` does not set a timeout.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(120);
@@ -39,7 +39,7 @@ pub fn node_names(text: &str) -> Result<Vec<String>> {
 
 /// Takes the hosts `names` out of their clusters. If a whole cluster stops, its services are halted first, so that they do not move
 /// from node to node.
-pub fn stop_hosts(hosts: &Hosts, names: &[String], facts: &[HostFacts]) -> Result {
+pub fn stop_hosts(hosts: &Hosts, names: &[String], facts: &[NodeFacts]) -> Result {
     let running: Vec<(&String, &ClusterStatus)> =
         names.iter().zip(facts).filter_map(|(name, facts)| Some((name, facts.cluster.as_ref()?))).collect();
     let stops_entirely = |cluster: &ClusterStatus| {
@@ -49,9 +49,9 @@ pub fn stop_hosts(hosts: &Hosts, names: &[String], facts: &[HostFacts]) -> Resul
     if let Some((name, _)) =
         running.iter().find(|(_, cluster)| cluster.quorum.quorate && stops_entirely(cluster))
     {
-        hosts.call::<()>(name, &Request::Halt)?;
+        hosts.call::<()>(name, &NodeRequest::Halt)?;
     }
-    running.iter().rev().try_for_each(|(name, _)| hosts.call(name, &Request::Leave)).map_err(|error| {
+    running.iter().rev().try_for_each(|(name, _)| hosts.call(name, &NodeRequest::Leave)).map_err(|error| {
         error.and("run the command again, or run `plinth service resume` on a remaining member to restart the services")
     })
 }
@@ -85,7 +85,7 @@ impl Session<'_, '_> {
     /// Sets whether the nodes join their cluster at boot.
     pub fn enable_nodes(&mut self, names: &[String], is_on: bool) -> Result {
         self.require_live_cluster()?;
-        self.hosts().run_all(names, &Request::Enable(is_on))?;
+        self.hosts().run_all(names, &NodeRequest::Enable(is_on))?;
         self.report_nodes(names, if is_on { "Cluster Enabled" } else { "Cluster Disabled" });
         if !is_on {
             self.report.warn(
@@ -106,7 +106,7 @@ impl Session<'_, '_> {
         }
         self.report_nodes(names, "Starting Cluster...");
         let hosts = self.hosts();
-        hosts.run_all(names, &Request::Start)?;
+        hosts.run_all(names, &NodeRequest::Start)?;
         let has_joined = || {
             let cluster = hosts.inspect(member)?.cluster.ok_or_else(|| format!("{member}: {NOT_RUNNING}"))?;
             let missing = cluster.nodes.iter().filter(|node| names.contains(&node.name) && !node.usable);
@@ -123,7 +123,7 @@ impl Session<'_, '_> {
 
     /// Commits `change` through the host `member`, and returns the new cluster.conf.
     fn change_membership(&mut self, member: &str, change: MembershipChange) -> Result<String> {
-        let reply: ChangeReply = self.hosts().call(member, &Request::Change(change))?;
+        let reply: ChangeReply = self.hosts().call(member, &ToolRequest::Change(change))?;
         reply.warnings.into_iter().for_each(|warning| self.report.warn(warning));
         Ok(reply.text)
     }

@@ -5,11 +5,11 @@ use ha_node::api::NodeStanding;
 
 use super::create::{already_in_cluster, check_hosts};
 use super::{Activation, NodeSpec};
+use crate::error::diagnostics_to_error;
 use crate::error::{Error, NOT_RUNNING, Result, refuse};
 use crate::host::files::Installation;
 use crate::host::membership_change::MembershipChange;
-use crate::host::{HostFacts, Request, resolve};
-use crate::live_cluster::diagnostics_to_error;
+use crate::host::{NodeFacts, NodeRequest, resolve};
 use crate::session::Session;
 
 impl Session<'_, '_> {
@@ -30,8 +30,8 @@ impl Session<'_, '_> {
         };
         let names_to_resolve =
             cluster.nodes.iter().map(|node| &node.name).chain([name]).chain(&node.addresses);
-        let new: HostFacts =
-            hosts.call(name, &Request::Inspect { names_to_resolve: names_to_resolve.cloned().collect() })?;
+        let new: NodeFacts = hosts
+            .call(name, &NodeRequest::Inspect { names_to_resolve: names_to_resolve.cloned().collect() })?;
         check_hosts(&[member.into(), name.clone()], &[old.clone(), new.clone()])?;
         let listed = cluster.nodes.iter().find(|node| base::text::same_name(&node.name, name));
         let is_resumed = listed.is_some() && new.key.as_ref() == Some(key);
@@ -71,7 +71,7 @@ impl Session<'_, '_> {
                 key: Some(key.clone()),
                 node: Some(name.clone()),
             };
-            hosts.call::<()>(name, &Request::Install(files)).map_err(resume)?;
+            hosts.call::<()>(name, &NodeRequest::Install(files)).map_err(resume)?;
             self.report.add_message(format!("{name}: successful distribution of the key and cluster.conf"));
         }
         self.activate_nodes(std::slice::from_ref(name), member, activation)?;
@@ -113,7 +113,7 @@ impl Session<'_, '_> {
                 // --force must not skip the check that the remaining nodes keep quorum.
                 self.options.force = false;
                 self.leave(std::slice::from_ref(name), false)?;
-                hosts.call::<()>(name, &Request::Destroy { cluster: Some(cluster.name.clone()) })?;
+                hosts.call::<()>(name, &NodeRequest::Destroy { cluster: Some(cluster.name.clone()) })?;
                 self.report.add_message(format!("{name}: Successfully destroyed cluster"));
             }
             Err(error) if node.standing != NodeStanding::Absent => return Err(error),

@@ -5,13 +5,13 @@ use ha_conf::draft::Draft;
 
 use super::create::{already_in_cluster, check_hosts};
 use super::node_names;
+use crate::error::diagnostics_to_error;
 use crate::error::{Error, Result, refuse, refuse_all};
 use crate::host::files::{self, Installation, new_key};
-use crate::host::{HostFacts, Hosts, Request, cluster_name};
-use crate::live_cluster::diagnostics_to_error;
+use crate::host::{Hosts, NodeFacts, NodeRequest, cluster_name};
 
 /// Returns the key of the hosts that belong to the cluster already, if they have one.
-fn existing_key<'a>(hosts: impl Iterator<Item = &'a HostFacts>) -> Result<Option<Vec<u8>>> {
+fn existing_key<'a>(hosts: impl Iterator<Item = &'a NodeFacts>) -> Result<Option<Vec<u8>>> {
     let keys: Vec<&Vec<u8>> =
         hosts.filter(|host| host.conf.is_some()).filter_map(|host| host.key.as_ref()).collect();
     if keys.windows(2).any(|pair| pair[0] != pair[1]) {
@@ -24,7 +24,7 @@ fn existing_key<'a>(hosts: impl Iterator<Item = &'a HostFacts>) -> Result<Option
 }
 
 /// Why `host` must not receive `text`, which has `version`.
-fn objection(name: &str, host: &HostFacts, text: &str, version: u64) -> Option<String> {
+fn objection(name: &str, host: &NodeFacts, text: &str, version: u64) -> Option<String> {
     if host.cluster_name()? != cluster_name(text) {
         return Some(already_in_cluster(name, host));
     }
@@ -50,12 +50,12 @@ pub fn distribute(hosts: &Hosts, text: &str, activate: bool) -> Result<Vec<Strin
     )?;
     let key = existing_key(facts.iter())?.map_or_else(new_key, Ok)?;
     let is_outdated =
-        |host: &HostFacts| host.cluster.as_ref().is_some_and(|cluster| cluster.config_version < version);
+        |host: &NodeFacts| host.cluster.as_ref().is_some_and(|cluster| cluster.config_version < version);
     let outdated = names.iter().zip(&facts).filter(|(_, host)| activate && is_outdated(host));
     let member =
         outdated.max_by_key(|(_, host)| host.cluster.as_ref().is_some_and(|cluster| cluster.quorum.quorate));
     let warnings =
-        member.map_or(Ok(Vec::new()), |(name, _)| hosts.call(name, &Request::Activate(text.into())))?;
+        member.map_or(Ok(Vec::new()), |(name, _)| hosts.call(name, &NodeRequest::Activate(text.into())))?;
     for (name, host) in names.iter().zip(facts) {
         let files = Installation {
             conf: text.into(),
@@ -63,7 +63,7 @@ pub fn distribute(hosts: &Hosts, text: &str, activate: bool) -> Result<Vec<Strin
             key: Some(key.clone()),
             node: Some(name.clone()),
         };
-        hosts.call::<()>(name, &Request::Install(files))?;
+        hosts.call::<()>(name, &NodeRequest::Install(files))?;
     }
     Ok(warnings)
 }
@@ -86,9 +86,9 @@ pub fn obtain_key(hosts: &Hosts, root: &Root) -> Result {
 
 fn share_key(hosts: &Hosts, text: &str) -> Result {
     let names = node_names(text)?;
-    let results = hosts.call_all::<HostFacts>(&names, &Request::Inspect { names_to_resolve: Vec::new() });
-    let is_in_cluster = |host: &&HostFacts| host.cluster_name() == Some(cluster_name(text));
-    let nodes: Vec<(&String, &HostFacts)> = names
+    let results = hosts.call_all::<NodeFacts>(&names, &NodeRequest::Inspect { names_to_resolve: Vec::new() });
+    let is_in_cluster = |host: &&NodeFacts| host.cluster_name() == Some(cluster_name(text));
+    let nodes: Vec<(&String, &NodeFacts)> = names
         .iter()
         .zip(&results)
         .filter_map(|(name, host)| Some((name, host.as_ref().ok().filter(is_in_cluster)?)))
@@ -106,7 +106,7 @@ fn share_key(hosts: &Hosts, text: &str) -> Result {
     for (name, host) in nodes.into_iter().filter(|(_, host)| host.key.is_none()) {
         let Some(conf) = host.conf.clone() else { continue };
         let files = Installation { replaces: Some(conf.clone()), conf, key: Some(key.clone()), node: None };
-        hosts.call::<()>(name, &Request::Install(files))?;
+        hosts.call::<()>(name, &NodeRequest::Install(files))?;
     }
     Ok(())
 }

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
+use crate::error::diagnostics_to_error;
 use crate::error::{Result, refuse};
 use crate::host::daemon::wait_until;
 use crate::host::membership_change::MembershipChange;
-use crate::host::{Request, files};
-use crate::live_cluster::diagnostics_to_error;
+use crate::host::{NodeRequest, files};
 use crate::session::Session;
 
 /// How long the nodes may take to reach a new witness.
@@ -25,7 +25,7 @@ impl Session<'_, '_> {
         let change = MembershipChange::AddWitness { address: address.into(), votes };
         self.check_change(&change)?;
         let (hosts, cluster) = (self.hosts(), self.running_cluster()?.name);
-        hosts.call::<()>(host, &Request::AddWitnessKey { cluster, key: self.cluster_key()? })?;
+        hosts.call::<()>(host, &NodeRequest::AddWitnessKey { cluster, key: self.cluster_key()? })?;
         self.change_membership(&hosts.local_name(), change)?;
         let is_online = || match self.running_cluster()?.disk {
             Some(device) if device.online => Ok(()),
@@ -51,7 +51,7 @@ impl Session<'_, '_> {
         let fences =
             conf.devices.values().any(|device| ha_conf::agent_name(device) == ha_conf::STORAGE_AGENT);
         let Some((host, _)) = ha_conf::server(&address).filter(|_| !fences) else { return Ok(()) };
-        let request = Request::RemoveWitnessKey { cluster: conf.name.clone(), key: self.cluster_key()? };
+        let request = NodeRequest::RemoveWitnessKey { cluster: conf.name.clone(), key: self.cluster_key()? };
         if let Err(error) = hosts.call::<()>(host, &request) {
             self.report.warn(format!(
                 "delete {}/{} on {host} yourself: {error}",

@@ -109,3 +109,6 @@ impl OcfCode {
         CODES[self as usize].2
     }
 }
+
+/// A meta attribute of the addresses of pools and highly available targets.
+pub const PORTAL_META: &str = "portal";

@@ -102,7 +102,17 @@ impl AgentSpec {
 #[error("{}", .0.first().map(ToString::to_string).unwrap_or_default())]
 pub struct CatalogError(pub Vec<ha_conf::Diagnostic>);
 
+const STORAGE_AGENTS: [&str; 2] = ["ocf:plinth:pool", "ocf:plinth:iSCSITarget"];
+pub(crate) const ADDRESS_AGENT: &str = "ocf:plinth:IPaddr2";
+
 impl Catalog {
+    /// Whether the service is a pool or a highly available target.
+    pub(crate) fn serves_storage(&self, service: &Service) -> bool {
+        self.rm.resources[service.resources.clone()]
+            .iter()
+            .any(|resource| STORAGE_AGENTS.contains(&resource.agent.as_str()))
+    }
+
     /// Builds the catalog from the text of the cluster's current cluster.conf.
     pub fn read(text: &str) -> Result<Catalog, CatalogError> {
         let conf = ha_conf::parse(text).map_err(CatalogError)?;
@@ -229,11 +239,17 @@ impl Catalog {
                 .filter(|&ms| ms > 0)
         };
         let definition = resource.definition.map(|at| &self.rm.definitions[at]);
+
+        let mut meta = self.meta(service, key, me);
+        if resource.agent == ADDRESS_AGENT && self.serves_storage(service) {
+            meta.push((crate::agent::PORTAL_META.into(), "true".into()));
+        }
+
         Some(AgentSpec {
             service: service.name.clone(),
             agent: resource.agent.clone(),
             parameters: resource.parameters.clone(),
-            meta: self.meta(service, key, me),
+            meta,
             timeouts_ms: [
                 Operation::Start,
                 Operation::Stop,

@@ -587,6 +587,7 @@ impl Manager {
             self.announce_probing();
         }
         self.release_powered_off();
+        self.retry_storage_starts(now.mono);
         let at = self.clock_readings(now);
         let JoinState::Joined(replicated) = &self.join_state else { return };
         if self.probed.is_none() && self.worker.is_fully_probed() && !self.worker.has_local_orders() {

@@ -13,9 +13,9 @@ mod rules;
 mod stonith;
 
 use anyhow::{Error, Result, anyhow, bail};
+use ha_admin::conf_file::CONFIG_PATH;
 use ha_conf::Diagnostic;
 use ha_conf::draft::{Draft, nested_resources};
-use ha_ctl::conf_file::CONFIG_PATH;
 
 use self::builder::{ClusterBasics, ClusterConfBuilder};
 use crate::HostInfo;

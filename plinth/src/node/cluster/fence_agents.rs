@@ -43,8 +43,13 @@ fn run_fence_scsi(
 ) -> Option<Result<(), FenceAgentError>> {
     let manager = attachments::manager(context);
     let name_of = |name: &str| {
-        let attachment = manager.iter().flat_map(|a| a.list()).find(|a| a.path == Path::new(name));
-        let name = attachment.map_or_else(|| name.to_owned(), |a| a.name);
+        let device =
+            context.registry.get(name).is_none().then(|| Path::new(name).canonicalize().ok()).flatten();
+        let attachment = manager.iter().flat_map(|a| a.list()).find(|a| Some(&a.path) == device.as_ref());
+
+        // A disk has its links only once it is attached, which can be after the node is unfenced.
+        let name = attachment
+            .map_or_else(|| name.replacen("/dev/disk/by-id/wwn-0x", "/dev/disk/by-id/scsi-3", 1), |a| a.name);
         names_of(&context.registry, &name).into_iter().next().unwrap_or(name)
     };
     if fence_scsi::names_only_kernel_disks(run, |name| context.registry.get(&name_of(name)).is_some()) {

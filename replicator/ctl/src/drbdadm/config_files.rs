@@ -135,6 +135,18 @@ pub(super) fn host_name() -> Result<String, ExitError> {
     Ok(name.trim().to_owned())
 }
 
+/// The addresses of this host, including its cluster addresses on networks that are down.
+pub(super) fn node_addresses(root: &Root) -> BTreeSet<String> {
+    let mut all = addresses();
+    let nodes =
+        ha_engine::configured(root).map(|conf| ha_engine::redundant_addresses(&conf)).unwrap_or_default();
+
+    if let Some(own) = nodes.iter().find(|node| node.iter().any(|ip| all.contains(&ip.to_string()))) {
+        all.extend(own.iter().map(ToString::to_string));
+    }
+    all
+}
+
 /// All addresses of this host.
 pub(super) fn addresses() -> BTreeSet<String> {
     let read = |path: &str| {

@@ -11,6 +11,7 @@ mod backend_options;
 mod cluster;
 mod command;
 mod config_files;
+mod disk_names;
 pub mod handler;
 mod help;
 mod meta;
@@ -29,6 +30,7 @@ use tool::{ExitError, Terminal};
 
 use self::arguments::DrbdadmArguments;
 use self::command::DrbdadmCommand;
+use crate::backing_disks::BackingDisk;
 
 /// Exit code: the configuration is invalid.
 const EXIT_INVALID_CONFIG: i32 = 10;
@@ -56,16 +58,19 @@ pub(crate) fn host_names(root: &Root, resource: &str, address: &HostAddress) -> 
     [matching, others].map(|hosts| hosts.into_iter().flat_map(handler::names).collect())
 }
 
-/// See [`crate::local_backing_disks`].
-pub(crate) fn local_backing_disks(root: &Root) -> anyhow::Result<Vec<String>> {
+/// The disks that drbd.conf lists for this host, including those for external metadata.
+pub fn backing_disks(root: &Root) -> anyhow::Result<Vec<BackingDisk>> {
     if !config_files::config_exists(root) {
         return Ok(Vec::new());
     }
     let parsed = config_files::read(root, None, &[])?;
     let parsed =
         parsed.map_err(|problems| anyhow!(problems.first().map(ToString::to_string).unwrap_or_default()))?;
-    let hosts = local_host_sections(parsed.configuration, std::env::var(NODE_VARIABLE).ok())?;
-    Ok(hosts.into_iter().flat_map(|(_, host)| host.volumes).map(|volume| volume.disk).collect())
+    let hosts = local_host_sections(root, parsed.configuration, std::env::var(NODE_VARIABLE).ok())?;
+    Ok(hosts
+        .iter()
+        .flat_map(|(name, host)| host.volumes.iter().flat_map(|volume| BackingDisk::of(name, volume)))
+        .collect())
 }
 
 /// The address of this host's peer for `resource` in the drbd.conf at `file`. `None` if the resource has no other host.
@@ -76,7 +81,7 @@ pub fn peer_address(root: &Root, file: &str, resource: &str) -> anyhow::Result<O
     let path = root.join(file).to_string_lossy().into_owned();
     let configuration = read_files(root, &[path]).map_err(|all| anyhow!(all.join("; ")))?.configuration;
     let hosts = configuration.resource(resource).map(|r| r.hosts.clone()).unwrap_or_default();
-    let (_, local_host) = local_host_sections(configuration, std::env::var(NODE_VARIABLE).ok())?
+    let (_, local_host) = local_host_sections(root, configuration, std::env::var(NODE_VARIABLE).ok())?
         .into_iter()
         .find(|(name, _)| name == resource)
         .ok_or_else(|| anyhow!("{file} has no resource {resource} for this host"))?;
@@ -88,11 +93,12 @@ pub fn peer_address(root: &Root, file: &str, resource: &str) -> anyhow::Result<O
 /// # Errors
 /// The host name cannot be determined.
 pub fn local_host_sections(
+    root: &Root,
     configuration: replicator_conf::Configuration,
     name: Option<String>,
 ) -> anyhow::Result<Vec<(String, replicator_conf::HostSection)>> {
     let host_name = name.map_or_else(config_files::host_name, Ok)?;
-    let local_addresses = config_files::addresses();
+    let local_addresses = config_files::node_addresses(root);
     let has_address = |address: &str| local_addresses.contains(&config_files::normalize_address(address));
     let node = LocalHost { name: &host_name, has_address: &has_address };
     let resources = configuration.resolved_for_host(&host_name).resources;
@@ -124,6 +130,44 @@ pub(crate) fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
         return handler::exit_code_for_node(result, t);
     }
     t.finish("drbdadm", result)
+}
+
+/// An operation that needs a resource's settings from drbd.conf.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum ResourceOperation {
+    CreateMetadata,
+    Attach,
+    Adjust,
+    Grow,
+    Dump,
+}
+
+/// Performs `operation` without prompts, on one resource or on all. Returns its output.
+pub(crate) fn perform(
+    root: &Root,
+    operation: ResourceOperation,
+    resource: Option<&str>,
+) -> Result<String, ExitError> {
+    let (command, option) = match operation {
+        ResourceOperation::CreateMetadata => ("create-md", Some("--force")),
+        ResourceOperation::Attach => ("attach", None),
+        ResourceOperation::Adjust => ("adjust", None),
+        ResourceOperation::Grow => ("resize", Some("--assume-clean")),
+        ResourceOperation::Dump => ("dump", None),
+    };
+    let arguments = DrbdadmArguments {
+        command: Some(command.to_owned()),
+        names: Vec::from_iter(resource.map(str::to_owned)),
+        backend: Vec::from_iter(option.map(str::to_owned)),
+        ..DrbdadmArguments::default()
+    };
+
+    let (code, output, errors) = Terminal::capture(root, "", |t| {
+        t.variables.extend(std::env::var(NODE_VARIABLE).map(|name| (NODE_VARIABLE.to_owned(), name)));
+        let result = execute(&arguments, t);
+        t.finish("drbdadm", result)
+    });
+    if code == 0 { Ok(output) } else { Err(ExitError::new(code, errors.trim())) }
 }
 
 /// This host's name in the configuration.
@@ -175,7 +219,7 @@ fn execute(arguments: &DrbdadmArguments, t: &mut Terminal<'_>) -> Result<i32, Ex
     if t.variable(NODE_VARIABLE).is_some() {
         t.print_stderr(&format!("drbdadm: using host name {host_name} from {NODE_VARIABLE}\n"));
     }
-    let local_addresses = config_files::addresses();
+    let local_addresses = config_files::node_addresses(&t.root);
     let has_address = |address: &str| local_addresses.contains(&config_files::normalize_address(address));
     let configuration = parsed.configuration.resolved_for_host(&host_name);
     let node = LocalHost { name: &host_name, has_address: &has_address };

@@ -40,7 +40,8 @@ pub(super) fn run_command(context: &DrbdadmContext<'_>, t: &mut Terminal<'_>) ->
         return Err("stacked resources need a third node, which Plinth does not support yet".into());
     }
     if context.command.name.starts_with("adjust") {
-        let node_state = query_node_state(context, t)?;
+        let mut node_state = query_node_state(context, t)?;
+        context.restore_configured_names(&mut node_state.persisted)?;
         let removals: Vec<PlannedStep> =
             selection.iter().flat_map(|selected| node_state.removal_steps(context, selected)).collect();
         steps = removals.into_iter().chain(node_state.drop_satisfied_steps(steps)).collect();
@@ -167,6 +168,15 @@ impl DrbdadmContext<'_> {
     }
 
     fn step(&self, step: &CommandStep, t: &mut Terminal<'_>) -> Result<(), RequestFailure> {
+        let mut step = step.clone();
+        let disks = self.resolve_disks(&mut step)?;
+
+        self.perform(&step, t)?;
+        self.record_disks(&step, &disks, t);
+        Ok(())
+    }
+
+    fn perform(&self, step: &CommandStep, t: &mut Terminal<'_>) -> Result<(), RequestFailure> {
         let arguments = self.arguments;
         let args = step.args();
         let program = match step {

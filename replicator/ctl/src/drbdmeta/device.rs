@@ -54,7 +54,7 @@ impl MetadataDevice {
             (remote::open(path).map_err(|e| failed(e.to_string()))?, None)
         } else {
             let file = local_disk::open(Path::new(path), location, access, DISK_RELEASE_TIMEOUT)
-                .map_err(|e| failed(e.to_string()))?;
+                .map_err(|e| failed(format!("{e}{}", disks::describe_holders(path))))?;
             (Arc::new(file.clone()), Some(file))
         };
         let opened = MetadataDevice::of(path, Arc::clone(&device))?;

@@ -3,7 +3,7 @@
 pub mod contents;
 mod convert;
 mod create;
-mod device;
+pub(crate) mod device;
 mod dump;
 mod generation;
 mod last_known_size;

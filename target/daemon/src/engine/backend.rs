@@ -15,6 +15,7 @@ use super::admission::Admission;
 use super::convert;
 use super::counters::EndedSessionTotals;
 use super::health::BackingFile;
+use super::lun_disks;
 use super::message::WorkerMessage;
 use super::shared::{BackedUnit, EngineShared, ResizeForwarder};
 use super::throttle::Throttle;
@@ -270,7 +271,7 @@ impl EngineBackend {
                 }
                 Ok(Some(Arc::new(device)))
             }
-            Err(e) => Err(MgmtError::invalid(e.to_string())),
+            Err(e) => Err(MgmtError::invalid(format!("{e}{}", disks::describe_holders(path)))),
         }
     }
 
@@ -294,7 +295,8 @@ impl EngineBackend {
 
     /// Reopens or replaces the backing store of an offline LUN. The old one is closed first, because a file can have only one
     /// writer.
-    fn replace_medium(&mut self, unit: &BackedUnit, spec: &LunSpec) -> Result<(), MgmtError> {
+    fn replace_medium(&mut self, unit: &BackedUnit, configured: &LunSpec) -> Result<(), MgmtError> {
+        let spec = &*lun_disks::resolve(&self.shared.config.root, &unit.target, configured)?;
         let set = |device| {
             std::mem::replace(&mut *unit.device.lock().unwrap_or_else(PoisonError::into_inner), device)
         };
@@ -312,6 +314,7 @@ impl EngineBackend {
         })?;
         if let Some(device) = &device {
             self.shared.identify(unit, spec)?;
+            lun_disks::bind(&self.shared.config.root, &unit.target, configured, spec);
             self.watch_path(unit, spec);
             unit.lu.resized(device.geometry());
             sync_lun_with_device(unit, &**device);
@@ -353,7 +356,8 @@ impl Backend for EngineBackend {
         std::path::Path::new("/etc/ceph").is_dir()
     }
 
-    fn open_lun(&mut self, _: Tid, target: &str, spec: &LunSpec) -> Result<LunHandle, MgmtError> {
+    fn open_lun(&mut self, _: Tid, target: &str, configured: &LunSpec) -> Result<LunHandle, MgmtError> {
+        let spec = &*lun_disks::resolve(&self.shared.config.root, target, configured)?;
         let config = convert::lu_config(spec);
         config.check().map_err(|e| MgmtError::invalid(e.to_string()))?;
         let device = self.open_device(spec)?;
@@ -386,10 +390,11 @@ impl Backend for EngineBackend {
             is_pool_volume: spec.is_pool_volume,
             taken_over_until: 0.into(),
         };
-        self.shared.attach_to_cluster(&unit, spec)?;
+        self.shared.attach_to_cluster(&unit, configured)?;
         unit.throttle.set(spec.limits.iops, spec.limits.bytes_per_second);
         if let Some(device) = &device {
             self.shared.identify(&unit, spec)?;
+            lun_disks::bind(&self.shared.config.root, target, configured, spec);
             self.watch_path(&unit, spec);
             sync_lun_with_device(&unit, &**device);
             self.watch_size(&unit, &**device);
@@ -410,7 +415,8 @@ impl Backend for EngineBackend {
             return Err(TgtError::PreventRemoval.into());
         }
         if matches!(change, LunChange::ScsiId(_) | LunChange::ScsiSn(_)) {
-            self.shared.identify(&unit, spec)?;
+            self.shared
+                .identify(&unit, &*lun_disks::resolve(&self.shared.config.root, &unit.target, spec)?)?;
         }
         if let Some(change) = convert::lu_change(change, spec) {
             unit.lu.update(&change).map_err(|e| MgmtError::invalid(e.to_string()))?;
@@ -456,6 +462,9 @@ impl Backend for EngineBackend {
         self.shared.remove_unit(handle);
         unit.device().iter().for_each(|device| self.flush_before_close(&**device));
         unit.release_binding();
+        if base::lock(&unit.backing_file).is_some() && !unit.is_service {
+            lun_disks::release(&self.shared.config.root, &unit.target, unit.lun);
+        }
         self.resize_forwarders.remove(&handle);
         Ok(())
     }

@@ -31,6 +31,7 @@ mod fence;
 mod health;
 mod identity;
 mod late_writes;
+pub(crate) mod lun_disks;
 mod message;
 mod publish;
 mod service_targets;

@@ -96,6 +96,20 @@ impl WitnessClient {
         Ok(WitnessClient { socket, frames, cipher, name: server.to_owned() })
     }
 
+    /// Like [`Self::open`], but tries a server's `alternatives` too. Returns the first error if all fail.
+    pub fn open_any(
+        server: &str,
+        alternatives: &[String],
+        cluster: &str,
+        key: &ClusterKey,
+        timeout: Duration,
+    ) -> Result<WitnessClient, WitnessClientError> {
+        let timeout = timeout / (alternatives.len() as u32 + 1);
+        let open = |address: &str| WitnessClient::open(address, cluster, key, timeout);
+
+        open(server).or_else(|error| alternatives.iter().find_map(|address| open(address).ok()).ok_or(error))
+    }
+
     /// Sends a request and waits for the reply. After an error, the connection is unusable.
     pub fn request(
         &mut self,

@@ -35,6 +35,22 @@ impl From<ParameterError> for FenceAgentError {
     }
 }
 
+/// The name of an internal parameter. cluster.conf cannot set it, because it contains a space.
+fn alternatives_parameter(server: &str) -> String {
+    format!("altname {server}")
+}
+
+/// Lets a `fence_plinth` device that names the witness reach it on all networks.
+pub(crate) fn add_witness_addresses(run: &mut FenceRun, conf: &ha_conf::ClusterConf) {
+    if ha_conf::agent_name(&run.parameters) == ha_conf::STORAGE_AGENT
+        && let Some(quorumd) =
+            conf.quorumd.as_ref().filter(|quorumd| !quorumd.witness_alternatives.is_empty())
+        && let Some(witness) = &quorumd.witness
+    {
+        run.parameters.insert(alternatives_parameter(witness), quorumd.witness_alternatives.join(","));
+    }
+}
+
 /// Splits a comma-separated parameter.
 fn list_parameter<'a>(
     run: &'a FenceRun,
@@ -79,13 +95,22 @@ fn send_fence_request(
 ) -> Result<(), FenceAgentError> {
     let remaining = || deadline.saturating_duration_since(Instant::now());
     let failed = |e: WitnessClientError| FenceAgentError::Failed(e.to_string());
-    let mut client = WitnessClient::open(server, &run.by.cluster, key, remaining().min(CONNECT_TIMEOUT))
-        .map_err(|e| match e {
-            WitnessClientError::Name(..)
-            | WitnessClientError::Unreachable(..)
-            | WitnessClientError::TimedOut(_) => FenceAgentError::Unreachable(e.to_string()),
-            WitnessClientError::Key(_) | WitnessClientError::ConnectionLost(..) => failed(e),
-        })?;
+    let alternatives = run.parameters.get(&alternatives_parameter(server));
+    let alternatives: Vec<String> =
+        alternatives.iter().flat_map(|list| list.split(',')).map(str::to_owned).collect();
+    let mut client = WitnessClient::open_any(
+        server,
+        &alternatives,
+        &run.by.cluster,
+        key,
+        remaining().min(CONNECT_TIMEOUT),
+    )
+    .map_err(|e| match e {
+        WitnessClientError::Name(..)
+        | WitnessClientError::Unreachable(..)
+        | WitnessClientError::TimedOut(_) => FenceAgentError::Unreachable(e.to_string()),
+        WitnessClientError::Key(_) | WitnessClientError::ConnectionLost(..) => failed(e),
+    })?;
     let limit = remaining();
     let request = WitnessRequest::Fence {
         by: IncarnationId::from(&run.by),

@@ -15,6 +15,7 @@ mod connection;
 mod fence_agent;
 mod handler;
 mod keys;
+mod paths;
 mod server;
 mod service;
 pub(crate) mod vote;
@@ -22,6 +23,7 @@ mod vote_files;
 
 pub use self::service::{ListenError, WitnessService};
 pub use client::{WitnessClient, WitnessClientError};
+pub(crate) use fence_agent::add_witness_addresses;
 pub use fence_agent::fence_plinth;
 pub use handler::{Admission, AdmissionError};
 pub use keys::{KEYS_DIR, is_configured, read as read_keys};

@@ -12,6 +12,7 @@ use ha_witness::holder::{HolderAction, VoteHolder, VoteOutcome};
 use ha_witness::{IncarnationId, WitnessReply, WitnessRequest};
 use reactor::clock;
 
+use super::paths::WitnessPaths;
 use super::{WitnessClient, WitnessClientError};
 use crate::driver::{Driver, Inbox};
 use crate::enable_realtime;
@@ -59,7 +60,12 @@ pub(crate) struct WitnessThread {
 }
 
 impl WitnessThread {
-    pub fn start(server: &str, node: &Node, context: &QuorumDeviceContext) -> WitnessThread {
+    pub fn start(
+        server: &str,
+        alternatives: &[String],
+        node: &Node,
+        context: &QuorumDeviceContext,
+    ) -> WitnessThread {
         let nodes: Vec<NodeId> = node.conf().nodes.iter().map(|n| n.id).collect();
         let deadtime = node.timing().timers.deadtime;
         let state = "not contacted yet".to_owned();
@@ -74,6 +80,12 @@ impl WitnessThread {
         let shared = Arc::new(VoteShared { state: Mutex::new(vote), changed: Condvar::new() });
         let (exit_tx, exited) = sync_channel(1);
         let worker = VoteWorker {
+            paths: WitnessPaths::watch(
+                server,
+                alternatives,
+                node.conf().name.clone(),
+                Arc::clone(&context.key),
+            ),
             server: server.to_owned(),
             cluster: node.conf().name.clone(),
             key: Arc::clone(&context.key),
@@ -131,6 +143,7 @@ impl QuorumDeviceHandle for WitnessThread {
 
 /// The state of the thread that requests the vote.
 struct VoteWorker {
+    paths: WitnessPaths,
     server: String,
     cluster: String,
     key: Arc<Mutex<ClusterKey>>,
@@ -231,8 +244,7 @@ impl VoteWorker {
     /// Returns the client, connecting if necessary.
     fn connected_client(&mut self) -> Result<&mut WitnessClient, WitnessClientError> {
         if self.client.is_none() {
-            self.client =
-                Some(WitnessClient::open(&self.server, &self.cluster, &self.client_key, CONNECT_TIMEOUT)?);
+            self.client = Some(self.paths.connect(&self.cluster, &self.client_key, CONNECT_TIMEOUT)?);
         }
         self.client.as_mut().ok_or_else(|| WitnessClientError::TimedOut(self.server.clone()))
     }

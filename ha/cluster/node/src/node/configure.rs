@@ -28,7 +28,7 @@ impl Node {
     pub fn configured(&mut self, cx: &mut Cx<'_>, number: u64, result: Result<Addresses, String>) {
         self.check_leases(cx);
         let own_addresses = self.addresses.get(&self.me).cloned().unwrap_or_default();
-        let differs = |resolved: &Vec<_>| !resolved.is_empty() && *resolved != own_addresses;
+        let differs = |resolved: &Vec<_>| !resolved.is_empty() && resolved.first() != own_addresses.first();
         let has_moved = |a: &Addresses| !a.is_empty() && a.get(&self.me).is_none_or(differs);
         let result = match result {
             Ok(addresses) if has_moved(&addresses) => {
@@ -36,7 +36,7 @@ impl Node {
             }
             Ok(mut addresses) => {
                 // This node's own name may not resolve at the moment, so keep its current addresses.
-                addresses.entry(self.me).and_modify(|resolved| resolved.clone_from(&own_addresses));
+                if let Some(resolved) = addresses.get_mut(&self.me).filter(|resolved| resolved.is_empty()) { resolved.clone_from(&own_addresses); }
                 Ok(addresses)
             }
             result => result,

@@ -11,6 +11,7 @@ use super::spec::AddressSpec;
 
 /// The lifetime of a leased address. The kernel checks for expiry once a second, so an address may last one second longer.
 const LEASE_S: u32 = 3;
+const LEASE: Duration = Duration::from_secs(LEASE_S as u64);
 /// The interval between renewals. Each renewal sends an event to every program that watches addresses.
 const RENEW_INTERVAL: Duration = Duration::from_millis(400);
 const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(30);
@@ -31,6 +32,8 @@ struct HeldAddress {
 #[derive(Default)]
 pub struct HeldAddresses {
     all: BTreeMap<IpAddr, HeldAddress>,
+    /// The portals that wait for their network, each with its last renewal. They expire like configured addresses.
+    waiting: BTreeMap<IpAddr, (AddressSpec, Instant)>,
     announcer: Announcer,
 }
 
@@ -114,6 +117,7 @@ impl HeldAddresses {
             announce_at,
             has_logged_error: false,
         };
+        self.waiting.remove(&held.spec.ip);
         self.all.insert(held.spec.ip, held);
     }
 
@@ -128,13 +132,34 @@ impl HeldAddresses {
 
     pub fn remove(&mut self, ip: IpAddr) {
         self.all.remove(&ip);
+        self.waiting.remove(&ip);
+    }
+
+    pub fn wait_for_network(&mut self, spec: AddressSpec) {
+        self.all.remove(&spec.ip);
+        self.waiting.insert(spec.ip, (spec, Instant::now()));
+    }
+
+    /// Whether `ip` is a portal whose lease is valid, even if no interface has it.
+    pub fn owns_portal(&self, ip: IpAddr) -> bool {
+        let configured = self.all.get(&ip).filter(|held| held.spec.is_portal).map(|held| held.renewed_at);
+        let waiting = self.waiting.get(&ip).map(|(_, renewed_at)| *renewed_at);
+
+        configured.or(waiting).is_some_and(|renewed_at| renewed_at.elapsed() < LEASE)
+    }
+
+    /// Renews the waiting portals that have not expired, and returns them.
+    pub fn renew_waiting(&mut self) -> Vec<AddressSpec> {
+        self.waiting
+            .retain(|_, (_, renewed_at)| std::mem::replace(renewed_at, Instant::now()).elapsed() < LEASE);
+        self.waiting.values().map(|(spec, _)| spec.clone()).collect()
     }
 
     pub fn restart_announcements(&mut self) {
         self.all.values_mut().for_each(HeldAddress::restart_announcements);
     }
 
-    /// Renews and announces the addresses while `has_lease` returns true. A missing address is never added again, because its service
+    /// Renews and announces the addresses while `has_lease` returns true. An expired address is never added again, because its service
     /// may have moved.
     pub fn renew_and_announce(&mut self, has_lease: impl Fn() -> bool) -> io::Result<()> {
         if self.all.is_empty() {
@@ -152,6 +177,9 @@ impl HeldAddresses {
                     "it was removed"
                 };
                 tracing::warn!(address = %ip, reason = cause, "service address has disappeared");
+                if held.spec.is_portal {
+                    self.waiting.insert(*ip, (held.spec.clone(), held.renewed_at));
+                }
                 return false;
             };
             if held.spec.is_leased && held.renewed_at.elapsed() >= RENEW_INTERVAL && has_lease() {

@@ -52,7 +52,23 @@ impl AddressAgentState {
         if self.needs_reannounce.swap(false, Ordering::Relaxed) {
             held.restart_announcements();
         }
-        held.renew_and_announce(|| confirmed_at.elapsed() < LEASE_CONFIRMATION_TTL)
+        let has_lease = || confirmed_at.elapsed() < LEASE_CONFIRMATION_TTL;
+        let renewed = held.renew_and_announce(has_lease);
+        if !has_lease() {
+            return renewed;
+        }
+
+        for spec in held.renew_waiting() {
+            let snapshot = InterfaceSnapshot::query().map_err(|failed| io::Error::other(failed.reason))?;
+            let Ok((address, link)) = snapshot.choose_interface(&spec) else { continue };
+
+            if link.carries && has_lease() {
+                leases::add_or_renew_address(&snapshot.kernel, &address, &spec)?;
+                tracing::info!(address = %spec.ip, interface = %link.name, "the portal's network is back");
+                held.add_and_announce(spec, link);
+            }
+        }
+        renewed
     }
 }
 
@@ -112,9 +128,17 @@ impl AddressAgent {
         let snapshot = InterfaceSnapshot::query()?;
         let found =
             snapshot.find_ip(ip, spec.nic.as_deref()).next().map(|(address, link)| (address.clone(), link));
-        let (address, link) = found.map_or_else(|| snapshot.choose_interface(&spec), Ok)?;
-        require_carrier(&spec, link)?;
         self.ensure_renewal_thread()?;
+        let (address, link) = match found.map_or_else(|| snapshot.choose_interface(&spec), Ok) {
+            Err(failed) if spec.is_portal && failed.code == OcfCode::InvalidParameter => {
+                tracing::warn!(address = %ip, reason = %failed.reason, "the portal waits for its network");
+                held.wait_for_network(spec);
+                return Ok(AgentOutcome::of(OcfCode::Ok));
+            }
+            chosen => chosen?,
+        };
+
+        require_carrier(&spec, link)?;
         if ip.is_ipv4() && !snapshot.has_subnet(&address) {
             enable_promote_secondaries(link)?;
         }
@@ -128,6 +152,10 @@ impl AddressAgent {
         let (mut held, ip) = (self.shared.lock_held_addresses(), spec.ip);
         let snapshot = InterfaceSnapshot::query()?;
         let Some((address, link)) = snapshot.find_ip(ip, spec.nic.as_deref()).next() else {
+            if held.owns_portal(ip) {
+                return Ok(AgentOutcome::of(OcfCode::Ok));
+            }
+
             held.remove(ip);
             let reason =
                 if is_probe { String::new() } else { format!("{ip} is not configured on any interface") };
@@ -179,8 +207,7 @@ fn reset(ip: IpAddr) {
     }
 }
 
-/// For the address of each call, returns the interface that has it or would get it, if that interface has no carrier. An address that
-/// is invalid or has no interface is not reported here, because its start fails.
+/// For the address of each call, names the interface that has it or would get it, if that interface is missing or has no carrier.
 pub fn links_without_carrier(calls: &[AgentCall]) -> Result<Vec<Option<String>>, AgentOutcome> {
     let snapshot = InterfaceSnapshot::query()?;
 
@@ -188,7 +215,10 @@ pub fn links_without_carrier(calls: &[AgentCall]) -> Result<Vec<Option<String>>,
         let spec = AddressSpec::of(call).ok()?;
         let link = match snapshot.find_ip(spec.ip, spec.nic.as_deref()).next() {
             Some((_, link)) => link,
-            None => snapshot.choose_interface(&spec).ok()?.1,
+            None => match snapshot.choose_interface(&spec) {
+                Ok((_, link)) => link,
+                Err(_) => return Some(format!("the interface for {}", spec.ip)),
+            },
         };
 
         (!link.carries).then(|| link.name.clone())

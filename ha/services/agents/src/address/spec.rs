@@ -24,6 +24,8 @@ pub struct AddressSpec {
     pub broadcast: Option<Ipv4Addr>,
     pub label: Option<String>,
     pub is_leased: bool,
+    /// A leased portal of a pool or target. It waits for its network instead of failing, because the other portals must keep working.
+    pub is_portal: bool,
     pub needs_carrier: bool,
     pub adds_prefix_route: bool,
     pub preferred_lifetime_s: u32,
@@ -95,6 +97,11 @@ impl AddressSpec {
             })
         });
         let is_forever = nonempty_parameter(call, "preferred_lft") == Some("forever");
+        let is_leased = flag(call, "lease", false)?;
+        let is_portal = is_leased && meta(call, ha_manager::agent::PORTAL_META).is_some();
+        // The kernel would make the newest IPv6 address the source of the node's own connections.
+        let default_lifetime = if is_portal && ip.is_ipv6() { 0 } else { u32::MAX };
+
         Ok(AddressSpec {
             ip,
             prefix: inline_prefix
@@ -105,13 +112,14 @@ impl AddressSpec {
             preferred_nic: text("prefer_interface"),
             broadcast: broadcast.transpose()?,
             label: text("iflabel"),
-            is_leased: flag(call, "lease", false)?,
+            is_leased,
+            is_portal,
             needs_carrier: flag(call, "monitor_link", call.agent == "ip")?,
             adds_prefix_route: !flag(call, "noprefixroute", false)?,
             preferred_lifetime_s: if is_forever {
                 u32::MAX
             } else {
-                number(call, "preferred_lft", u32::MAX)?
+                number(call, "preferred_lft", default_lifetime)?
             },
             announcements: announcements(call)?,
         })

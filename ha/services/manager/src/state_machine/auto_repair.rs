@@ -2,8 +2,9 @@
 //! understand it.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
-use base::NodeId;
+use base::{Mono, NodeId};
 use ha_conf::rm::{Operation, OrderKind, Rm};
 use ha_services::{Failure, Severity};
 
@@ -13,6 +14,8 @@ use crate::wire::{AdminChange, InstanceKey, ManagerMessage, NO_TICKET};
 
 /// The maximum number of automatic cleanups of one resource between successful starts on this node.
 const RETRIES_MAX: u8 = 3;
+const START_RETRY_DELAY_MIN: Duration = Duration::from_secs(4);
+const START_RETRY_DELAY_MAX: Duration = Duration::from_secs(30);
 
 #[derive(Default)]
 pub(super) struct AutoRepair {
@@ -20,6 +23,18 @@ pub(super) struct AutoRepair {
     retries: BTreeMap<String, u8>,
     /// The detached nodes for which this node has already sent `AdminChange::Release`.
     released: BTreeSet<NodeId>,
+    /// The storage resources that have failed to start on this node.
+    backoffs: BTreeMap<String, StartBackoff>,
+}
+
+struct StartBackoff {
+    delay: Duration,
+    /// `None` while an attempt is in progress.
+    retry_at: Option<Mono>,
+}
+
+fn is_retryable(failure: &Failure) -> bool {
+    failure.operation == Operation::Start && !failure.forgiven && failure.severity != Severity::Fatal
 }
 
 /// Returns the services that must start after `service` because of mandatory order constraints, directly or indirectly.
@@ -42,6 +57,7 @@ impl Manager {
     pub(super) fn retry_dependents(&mut self, key: &InstanceKey, succeeded: Operation) {
         if succeeded == Operation::Start {
             self.auto_repair.retries.remove(&key.resource);
+            self.auto_repair.backoffs.remove(&key.resource);
         }
         let (Operation::Promote, JoinState::Joined(replicated), Some(promoted)) =
             (succeeded, &self.join_state, self.catalog.resource(&key.resource))
@@ -50,9 +66,6 @@ impl Manager {
         };
         let (rm, retries) = (&self.catalog.rm, &mut self.auto_repair.retries);
         retries.retain(|name, _| self.catalog.resource(name).is_some());
-        let is_retryable = |failure: &Failure| {
-            failure.operation == Operation::Start && !failure.forgiven && failure.severity != Severity::Fatal
-        };
         let mut resources = Vec::new();
         for service in dependents(rm, rm.resources[promoted].service) {
             for name in rm.resources[rm.services[service].resources.clone()].iter().map(|one| &one.name) {
@@ -72,6 +85,55 @@ impl Manager {
             );
             self.log_line(Level::Info, line);
             let change = AdminChange::Cleanup { resources: Some(resources), node: Some(self.me) };
+            self.outbox.broadcast(ManagerMessage::AdminCommand { ticket: NO_TICKET, change });
+        }
+    }
+
+    /// Retries the failed starts of pools, targets and their replicas with backoff, because disks and networks can appear late. A resource
+    /// that runs on another node is left alone, because each attempt could move it.
+    pub(super) fn retry_storage_starts(&mut self, now: Mono) {
+        let JoinState::Joined(replicated) = &self.join_state else { return };
+        let rm = &self.catalog.rm;
+        self.auto_repair.backoffs.retain(|name, _| self.catalog.resource(name).is_some());
+
+        let mut due = Vec::new();
+        for ((name, node), failures) in &replicated.state.failures {
+            let has_failed = *node == self.me
+                && failures.iter().any(is_retryable)
+                && failures.iter().all(|failure| failure.operation != Operation::Stop);
+            let Some(index) = self.catalog.resource(name).filter(|_| has_failed) else { continue };
+
+            let service = rm.resources[index].service;
+            let is_storage = dependents(rm, service)
+                .into_iter()
+                .chain([service])
+                .any(|service| self.catalog.serves_storage(&rm.services[service]));
+            let is_running = replicated.state.running.keys().any(|instance| {
+                instance.resource == *name
+                    && (instance.node == self.me || rm.services[service].clone.is_none())
+            });
+            if !is_storage || is_running {
+                continue;
+            }
+
+            let backoff = self
+                .auto_repair
+                .backoffs
+                .entry(name.clone())
+                .or_insert(StartBackoff { delay: START_RETRY_DELAY_MIN, retry_at: None });
+            let retry_at = *backoff.retry_at.get_or_insert(now + backoff.delay);
+            if retry_at > now {
+                self.deadline = self.deadline.min(retry_at);
+            } else {
+                *backoff =
+                    StartBackoff { delay: (backoff.delay * 2).min(START_RETRY_DELAY_MAX), retry_at: None };
+                due.push(name.clone());
+            }
+        }
+
+        if !due.is_empty() {
+            self.log_line(Level::Info, format!("retrying the failed start of {}", due.join(", ")));
+            let change = AdminChange::Cleanup { resources: Some(due), node: Some(self.me) };
             self.outbox.broadcast(ManagerMessage::AdminCommand { ticket: NO_TICKET, change });
         }
     }

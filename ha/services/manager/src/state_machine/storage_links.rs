@@ -10,10 +10,9 @@ use super::extensions::refusal;
 use crate::actions::RefusedRequest;
 use crate::agent::AgentCall;
 use crate::api::AttributeChange;
+use crate::catalog::ADDRESS_AGENT;
 use crate::wire::InstanceKey;
 
-const STORAGE_AGENTS: [&str; 2] = ["ocf:plinth:pool", "ocf:plinth:iSCSITarget"];
-const ADDRESS_AGENT: &str = "ocf:plinth:IPaddr2";
 /// How long a change must last before it affects placement. By then, the other nodes have noticed a failed
 /// switch too.
 const DAMPENING_MS: u64 = 3000;
@@ -32,7 +31,7 @@ impl Manager {
         for service in &self.catalog.rm.services {
             let resources = &self.catalog.rm.resources[service.resources.clone()];
 
-            if resources.iter().any(|resource| STORAGE_AGENTS.contains(&resource.agent.as_str())) {
+            if self.catalog.serves_storage(service) {
                 let addresses = resources.iter().filter(|resource| resource.agent == ADDRESS_AGENT);
                 all.push((service.name.clone(), addresses.filter_map(monitor_call).collect()));
             }

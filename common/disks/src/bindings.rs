@@ -1,0 +1,185 @@
+//! The record of which disk each configured path stands for.
+use std::fmt;
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::OpenOptionsExt;
+
+use base::Root;
+use serde::{Deserialize, Serialize};
+use state::StateError;
+
+use crate::host_rules;
+use crate::inventory::{Disk, DiskIdentity, is_kernel_name};
+
+/// It is in /etc, so that it is saved and restored together with the files that have the paths.
+const FILE: &str = "/etc/plinth/disks";
+const LOCK_FILE: &str = "/run/plinth/disks.lock";
+
+/// Something that has one disk.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum DiskUser {
+    /// The data of a resource's volume.
+    Replica(String, u16),
+    /// The external metadata of a resource's volume.
+    ReplicaMetadata(String, u16),
+    /// A pool on one host.
+    Pool(String),
+    /// A target's LUN.
+    Lun(String, u64),
+    /// The shared disk that has this path in cluster.conf: a fence device, the quorum disk or a pool's disk.
+    Cluster(String),
+}
+
+impl DiskUser {
+    /// The name of the replicated resource.
+    pub fn resource(&self) -> Option<&str> {
+        match self {
+            DiskUser::Replica(name, _) | DiskUser::ReplicaMetadata(name, _) => Some(name),
+            _ => None,
+        }
+    }
+}
+
+impl fmt::Display for DiskUser {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            DiskUser::Replica(name, volume) => write!(f, "replica {name}/{volume}"),
+            DiskUser::ReplicaMetadata(name, volume) => write!(f, "the metadata of replica {name}/{volume}"),
+            DiskUser::Pool(name) => write!(f, "pool {name}"),
+            DiskUser::Lun(target, lun) => write!(f, "{target} LUN {lun}"),
+            DiskUser::Cluster(_) => f.write_str("the cluster"),
+        }
+    }
+}
+
+/// A user's disk.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Binding {
+    /// The user.
+    pub user: DiskUser,
+    /// The path in its configuration. The binding ends when the administrator changes that path.
+    pub path: String,
+    /// The disk.
+    pub identity: DiskIdentity,
+    /// Whether the host's lvm2, mdadm and multipathd are kept off the disk.
+    pub is_exclusive: bool,
+    /// multipathd's name for the disk, if it has only one path.
+    pub multipath_wwid: Option<String>,
+}
+
+/// The bindings of a host.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Bindings {
+    /// At most one for each user.
+    pub disks: Vec<Binding>,
+}
+
+impl state::Stored for Bindings {
+    const VERSION: u32 = 1;
+}
+
+impl Bindings {
+    /// Reads the bindings.
+    pub fn load(root: &Root) -> Result<Bindings, StateError> {
+        Ok(state::read(&root.join(FILE))?.unwrap_or_default())
+    }
+
+    /// The binding of `user`.
+    pub fn of(&self, user: &DiskUser) -> Option<&Binding> {
+        self.disks.iter().find(|binding| binding.user == *user)
+    }
+
+    /// The bindings to `disk`.
+    pub fn on<'a>(&'a self, disk: &'a Disk) -> impl Iterator<Item = &'a Binding> {
+        self.disks.iter().filter(|binding| match binding.identity.is_unique() {
+            true => binding.identity.matches(&disk.identity),
+            false => binding.path == disk.path,
+        })
+    }
+}
+
+/// Applies `change`, and returns whether it had an effect. Otherwise, nothing is written.
+fn update(root: &Root, change: &dyn Fn(&mut Vec<Binding>)) -> io::Result<bool> {
+    let changed = || -> io::Result<Option<Bindings>> {
+        let old = Bindings::load(root)?;
+        let mut new = old.clone();
+        change(&mut new.disks);
+        Ok((new != old).then_some(new))
+    };
+    if changed()?.is_none() {
+        return Ok(false);
+    }
+
+    let lock_path = root.join(LOCK_FILE);
+    lock_path.parent().map_or(Ok(()), state::make_dir)?;
+    let lock = File::options().append(true).create(true).mode(0o600).open(lock_path)?;
+    lock.lock()?;
+
+    let Some(new) = changed()? else { return Ok(false) };
+    state::write(&root.join(FILE), &new, 0o644)?;
+    new.write_host_rules(root)?;
+    Ok(true)
+}
+
+impl Bindings {
+    /// Generates the rules that keep the host's own tools off the exclusive disks.
+    pub fn write_host_rules(&self, root: &Root) -> io::Result<()> {
+        let exclusive = self.disks.iter().filter(|binding| binding.is_exclusive);
+        let ids = exclusive.clone().flat_map(|binding| &binding.identity.ids).map(String::as_str);
+        let wwids = exclusive.filter_map(|binding| binding.multipath_wwid.as_deref());
+
+        host_rules::write(root, &Vec::from_iter(ids), &Vec::from_iter(wwids))
+    }
+}
+
+/// Records that `path` in the configuration of `user` stands for the disk that is now called `current`.
+pub fn bind(root: &Root, user: &DiskUser, path: &str, current: &str, is_exclusive: bool) -> io::Result<()> {
+    // A logical volume has a stable name, and the host does not scan it. There can be thousands.
+    let is_volume = path.starts_with("/dev/")
+        && !is_kernel_name(path)
+        && std::fs::canonicalize(path).is_ok_and(|device| device.to_string_lossy().starts_with("/dev/dm-"));
+    let Some(disk) = (!is_volume).then(|| Disk::at(current)).flatten() else {
+        return forget(root, &|binding| binding.user == *user).map(drop);
+    };
+
+    let has_one_path =
+        || Disk::all().iter().filter(|other| other.identity.matches(&disk.identity)).count() == 1;
+    let wwid = disk.udev_property(if disk.path.starts_with("/dev/nvme") { "ID_WWN" } else { "ID_SERIAL" });
+    let multipath_wwid = wwid.filter(|_| is_exclusive && has_one_path());
+    let new = Binding {
+        user: user.clone(),
+        path: path.to_owned(),
+        identity: disk.identity,
+        is_exclusive,
+        multipath_wwid,
+    };
+
+    let replace = |all: &mut Vec<Binding>| match all.iter_mut().find(|old| old.user == *user) {
+        // udev has not processed the disk yet.
+        Some(old)
+            if old.path == path && new.identity.ids.is_empty() && old.identity.matches(&new.identity) =>
+        {
+            old.is_exclusive = is_exclusive;
+        }
+        Some(old) => old.clone_from(&new),
+        None => all.push(new.clone()),
+    };
+    update(root, &replace).map(drop)
+}
+
+/// Removes the selected bindings, and returns whether there were any.
+pub fn forget(root: &Root, is_selected: &dyn Fn(&Binding) -> bool) -> io::Result<bool> {
+    update(root, &|all| all.retain(|binding| !is_selected(binding)))
+}
+
+/// Returns the disks of the selected users to the host. The identities are kept, because scripts delete LUNs at every shutdown.
+pub fn release(root: &Root, is_selected: &dyn Fn(&DiskUser) -> bool) -> io::Result<()> {
+    let change = |all: &mut Vec<Binding>| {
+        for binding in all.iter_mut().filter(|binding| is_selected(&binding.user)) {
+            binding.is_exclusive = false;
+        }
+    };
+
+    update(root, &change).map(drop)
+}

@@ -1,0 +1,17 @@
+//! Finds the kernel's disks by their identities, for replicas, pools, LUNs and fencing.
+//!
+//! A name such as /dev/sdb can lead to another disk after a reboot. When a [`DiskUser`] first opens a path, it binds the
+//! path to the disk's identity. From then on, [`resolve`] returns that disk's current name, or fails. Files and symbolic
+//! links are never redirected, because the administrator controls where they lead.
+#![allow(clippy::disallowed_methods, clippy::disallowed_types)]
+
+mod bindings;
+mod holders;
+mod host_rules;
+mod inventory;
+mod resolver;
+
+pub use bindings::{Binding, Bindings, DiskUser, bind, forget, release};
+pub use holders::{describe_holders, remove_idle_mappings};
+pub use inventory::{Disk, DiskIdentity, is_kernel_name, stable_path};
+pub use resolver::{ContentCheck, ResolveError, resolve};

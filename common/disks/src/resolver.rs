@@ -1,0 +1,152 @@
+//! Decides which disk a configured path stands for.
+use base::Root;
+use state::StateError;
+
+use crate::bindings::{Bindings, DiskUser};
+use crate::inventory::{Disk, DiskIdentity, is_kernel_name};
+
+/// Whether the disk at a path has the user's own label. It must not write, or open the disk exclusively.
+pub type ContentCheck<'a> = &'a dyn Fn(&str) -> bool;
+
+/// Why a user has no disk.
+#[derive(Debug, thiserror::Error)]
+pub enum ResolveError {
+    /// The bindings are unreadable, so no kernel name can be trusted.
+    #[error(
+        "{0}; restore the file, or check that each configured path leads to the right disk and remove it"
+    )]
+    Bindings(StateError),
+    /// The disk is not present.
+    #[error(
+        "the disk that {user} knows as {path} ({identity}) is missing; see `plinth disk list`. If you have replaced it, run `plinth disk forget {path}`"
+    )]
+    Missing {
+        /// The user.
+        user: DiskUser,
+        /// The configured path.
+        path: String,
+        /// A description of the disk.
+        identity: String,
+    },
+    /// Several disks match, and the configured path leads to none of them.
+    #[error("{} all look like the disk of {user}; configure the right one by its name in /dev/disk/by-id or /dev/disk/by-path", candidates.join(", "))]
+    Ambiguous {
+        /// The user.
+        user: DiskUser,
+        /// Their current names.
+        candidates: Vec<String>,
+    },
+}
+
+/// The current names that may be the disk at `path`. `bound` is its recorded identity.
+fn candidates(
+    path: &str,
+    bound: Option<&DiskIdentity>,
+    disks: &[Disk],
+    has_label: Option<ContentCheck<'_>>,
+) -> Vec<String> {
+    let select = |is_match: &dyn Fn(&Disk) -> bool| -> Vec<String> {
+        disks.iter().filter(|disk| is_match(disk)).map(|disk| disk.path.clone()).collect()
+    };
+    let has_label_at_path = || has_label.is_some_and(|has_label| has_label(path));
+
+    if let Some(bound) = bound.filter(|bound| bound.is_unique()) {
+        let found = select(&|disk| bound.matches(&disk.identity));
+
+        // A virtual machine's disks get new serial numbers when it is restored or migrated.
+        return if found.is_empty() && has_label_at_path() { vec![path.to_owned()] } else { found };
+    }
+
+    if has_label_at_path() {
+        return vec![path.to_owned()];
+    }
+    let found = has_label.map(|has_label| select(&|disk| has_label(&disk.path))).unwrap_or_default();
+    let is_ruled_out =
+        |disk: &Disk| disk.path == path && bound.is_some_and(|bound| bound.is_in_other_slot(&disk.identity));
+
+    if found.is_empty() && !disks.iter().any(is_ruled_out) { vec![path.to_owned()] } else { found }
+}
+
+/// Returns the current name of the disk that `user` knows as `path`. With `has_label`, a disk without a serial number is found too.
+pub fn resolve(
+    root: &Root,
+    user: &DiskUser,
+    path: &str,
+    has_label: Option<ContentCheck<'_>>,
+) -> Result<String, ResolveError> {
+    if !is_kernel_name(path) {
+        return Ok(path.to_owned());
+    }
+
+    let bindings = Bindings::load(root).map_err(ResolveError::Bindings)?;
+    let bound = match bindings.of(user) {
+        Some(binding) if binding.path != path => return Ok(path.to_owned()),
+        binding => binding.map(|binding| &binding.identity),
+    };
+
+    let mut candidates = candidates(path, bound, &Disk::all(), has_label);
+    match candidates.len() {
+        _ if candidates.iter().any(|candidate| candidate == path) => Ok(path.to_owned()),
+        0 => Err(ResolveError::Missing {
+            user: user.clone(),
+            path: path.to_owned(),
+            identity: bound.map(ToString::to_string).unwrap_or_default(),
+        }),
+        1 => Ok(candidates.remove(0)),
+        _ => Err(ResolveError::Ambiguous { user: user.clone(), candidates }),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn serial(text: &str) -> DiskIdentity {
+        DiskIdentity { serial: Some(text.into()), ..DiskIdentity::default() }
+    }
+
+    fn slot(text: &str) -> DiskIdentity {
+        DiskIdentity { slots: [text.into()].into(), ..DiskIdentity::default() }
+    }
+
+    /// Looks for the disk that was `b` among `b` and `c`. `labelled` has the user's label.
+    fn find(bound: Option<DiskIdentity>, present: [DiskIdentity; 2], labelled: Option<&str>) -> String {
+        let disks = ["b", "c"].into_iter().zip(present).map(|(path, identity)| Disk {
+            path: path.into(),
+            identity,
+            ..Disk::default()
+        });
+        let has_label = |path: &str| labelled == Some(path);
+
+        candidates("b", bound.as_ref(), &Vec::from_iter(disks), labelled.map(|_| &has_label as _)).concat()
+    }
+
+    #[test]
+    fn renamed_disk_is_found_and_no_other_takes_its_place() {
+        assert_eq!(find(Some(serial("1")), [serial("2"), serial("1")], None), "c");
+        assert_eq!(find(Some(serial("1")), [serial("2"), serial("3")], None), "");
+        assert_eq!(find(Some(serial("1")), [serial("2"), serial("1")], Some("b")), "c", "b is a clone");
+        assert_eq!(find(Some(serial("1")), [serial("2"), serial("3")], Some("c")), "", "c is a clone");
+    }
+
+    #[test]
+    fn partitions_and_namespaces_of_one_drive_differ() {
+        let partition = |number| DiskIdentity { partition: Some(number), ..serial("1") };
+        let namespace = |wwid: &str| DiskIdentity {
+            wwid: Some(wwid.into()),
+            ids: ["shared".into()].into(),
+            ..serial("1")
+        };
+
+        assert_eq!(find(Some(partition(1)), [serial("1"), partition(1)], None), "c");
+        assert_eq!(find(Some(namespace("x")), [namespace("y"), namespace("x")], None), "c");
+    }
+
+    #[test]
+    fn disk_without_a_serial_number_is_found_by_its_label_and_never_by_its_slot() {
+        assert_eq!(find(Some(slot("1")), [slot("2"), slot("1")], Some("c")), "c");
+        assert_eq!(find(Some(slot("1")), [slot("2"), slot("1")], None), "");
+        assert_eq!(find(Some(slot("1")), [slot("1"), slot("2")], None), "b");
+        assert_eq!(find(None, [serial("1"), serial("2")], Some("c")), "c");
+    }
+}

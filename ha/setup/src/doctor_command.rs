@@ -1,0 +1,118 @@
+//! `plinth doctor`.
+use std::ffi::OsString;
+
+use anyhow::Result;
+use base::SharedSort;
+use base::text::escape_unprintable;
+use clap::Parser;
+use ha_admin::ssh::Prompts;
+use ha_node::api::NodeStanding;
+use tool::Terminal;
+
+use crate::doctor::{self, Role, Topology};
+use crate::hosts::SetupHosts;
+use crate::networks::floating_addresses;
+use crate::service::first_diagnostic;
+use crate::survey::{Finding, Severity};
+
+const EXIT_PROBLEMS: i32 = 3;
+
+/// Check this host, or through ssh its whole cluster: kernel features, names, ports, MTUs, addresses, clocks, units, disks and conflicting
+/// services. Exit code 3: there are errors or warnings. To check hosts before a setup, give that command --dry-run.
+#[derive(Debug, Parser)]
+#[command(name = "plinth doctor", version)]
+struct Arguments {
+    /// Check only this host
+    #[arg(long)]
+    local: bool,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+}
+
+/// Runs the command and returns its exit code.
+pub fn main(args: &[OsString]) -> i32 {
+    Terminal::run("plinth doctor", args, |args, t| match tool::arguments(args, t) {
+        Ok(arguments) => {
+            let result = run(&arguments, t).map_err(|error| format!("{error:#}").into());
+            t.finish("plinth doctor", result)
+        }
+        Err(code) => code,
+    })
+}
+
+/// The membership paths that this node's daemon reports as down.
+fn failed_paths(root: &base::Root) -> Vec<Finding> {
+    let nodes = match ha_admin::daemon::cluster(root) {
+        Ok(cluster) => cluster.map(|cluster| cluster.nodes).unwrap_or_default(),
+        Err(error) => {
+            return vec![Finding {
+                host: ha_admin::names::host_name(),
+                ..Severity::Error.finding("host", error, "see `plinth status`")
+            }];
+        }
+    };
+    let mut findings = Vec::new();
+
+    for node in nodes {
+        let severity =
+            if node.standing == NodeStanding::Member { Severity::Warning } else { Severity::Error };
+        for path in node.paths.iter().filter(|path| !path.is_up) {
+            let fix = "check that plinthd runs there, the link, and that both firewalls allow plinth-node";
+            findings.push(Finding {
+                host: node.name.clone(),
+                ..severity.finding("ports", format!("no heartbeats arrive from {} (UDP)", path.address), fix)
+            });
+        }
+    }
+    findings
+}
+
+fn run(arguments: &Arguments, t: &mut Terminal<'_>) -> Result<i32> {
+    let hosts = SetupHosts::new(t, None, Prompts::Forbidden);
+    let mut topology = match ha_admin::files::read_conf(&t.root)? {
+        None => Topology::local(Role::Standalone),
+        Some(text) => {
+            let conf = ha_conf::parse(&text).map_err(first_diagnostic)?;
+            let host = |name: &str| Some(hosts.host(name)).filter(|host| host.is_local || !arguments.local);
+            let floating = if arguments.local { Vec::new() } else { floating_addresses(&text) };
+
+            Topology {
+                replicas: doctor::configured_replicas(&t.root)?,
+                floating,
+                ..Topology::of_cluster(&conf, &host)
+            }
+        }
+    };
+    topology.is_complete = true;
+    if !topology.members.iter().any(|member| member.host.is_local) {
+        topology.members.extend(Topology::local(Role::Standalone).members);
+    }
+
+    let mut findings = doctor::check(&hosts, &topology).findings;
+    findings.extend(failed_paths(&t.root));
+    if let Some(node) = topology.members.iter().find(|member| member.is_node() && member.names.len() == 1) {
+        let fix = "unless its links are bonded, add a second one with `plinth pool address add` or `altname`";
+        findings.push(Finding {
+            host: node.host.name.clone(),
+            ..Severity::Note.finding("networks", "the cluster has only one network", fix)
+        });
+    }
+    findings.shared_sort_by_key(|finding| finding.severity);
+
+    let names: Vec<&str> = topology.members.iter().map(|member| member.host.name.as_str()).collect();
+    let problems = findings.iter().filter(|finding| finding.severity != Severity::Note).count();
+    if arguments.json {
+        t.json(&serde_json::json!({ "hosts": names, "findings": findings }))?;
+    } else {
+        for Finding { severity, host, problem, fix, .. } in &findings {
+            t.print(&format!(
+                "{severity:?}: {host}: {}\n    Fix: {}\n",
+                escape_unprintable(problem),
+                escape_unprintable(fix)
+            ));
+        }
+        t.print(&format!("Checked {}. Errors and warnings: {problems}.\n", names.join(", ")));
+    }
+    Ok(if problems == 0 { 0 } else { EXIT_PROBLEMS })
+}

@@ -1,0 +1,112 @@
+//! The requests of setup procedures, and their typed replies.
+use anyhow::{Context as _, Result};
+use base::Root;
+use ha_admin::protocol::{HostRequest, Hosts, Reply};
+use ha_admin::ssh::{Prompts, RemoteCommand, Ssh, SshError};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use tool::Terminal;
+
+use crate::facts::{self, FactsRequest, HostFacts};
+use crate::ports::{self, Endpoint};
+use crate::steps::{Host, Step};
+use crate::survey::{self, SurveyRequest};
+use crate::{apply, disk_list, legacy};
+
+/// A request to a host. Its error is part of a successful [`Reply`], so a failed one means that the host does not know the request.
+#[derive(Clone, Serialize, Deserialize)]
+pub enum SetupRequest {
+    /// Replies with [`HostFacts`].
+    GatherFacts(FactsRequest),
+    /// Performs a step.
+    Apply(Box<Step>),
+    /// Replies with a [`survey::HostSurvey`].
+    Survey(SurveyRequest),
+    /// Listens on these ports instead of those of an earlier request. Replies with the ones that are in use.
+    Listen(Vec<Endpoint>),
+    /// Replies with the ports that this host cannot reach.
+    Probe(Vec<Endpoint>),
+    /// Replies with the host's disks.
+    ListDisks,
+}
+
+impl SetupRequest {
+    fn run(self, root: &Root) -> Result<Value> {
+        Ok(match self {
+            SetupRequest::GatherFacts(request) => json!(facts::gather_facts(root, &request)?),
+            SetupRequest::Apply(step) => apply::apply(root, *step).map(|()| Value::Null)?,
+            SetupRequest::Survey(request) => json!(survey::survey(root, &request)?),
+            SetupRequest::Listen(endpoints) => json!(ports::listen(root, &endpoints)?),
+            SetupRequest::Probe(endpoints) => json!(ports::probe(&endpoints)),
+            SetupRequest::ListDisks => json!(disk_list::list(root)?),
+        })
+    }
+}
+
+impl HostRequest for SetupRequest {
+    fn perform(self, root: &Root) -> ha_admin::error::Result<Value> {
+        Ok(json!(self.run(root).map_err(|error| format!("{error:#}"))))
+    }
+}
+
+/// Reaches the hosts of a procedure.
+pub struct SetupHosts {
+    hosts: Hosts,
+    prompts: Prompts,
+}
+
+impl SetupHosts {
+    /// `ssh` replaces the default remote shell.
+    pub fn new(t: &Terminal<'_>, ssh: Option<&str>, prompts: Prompts) -> SetupHosts {
+        SetupHosts { hosts: Hosts { root: t.root.clone(), ssh: Ssh::new(t, ssh, prompts) }, prompts }
+    }
+
+    /// The root of this host.
+    pub fn root(&self) -> &Root {
+        &self.hosts.root
+    }
+
+    /// The host with this name.
+    pub fn host(&self, name: &str) -> Host {
+        Host { name: name.to_owned(), is_local: self.hosts.is_local(name) }
+    }
+
+    /// Returns `None` if the host runs an earlier release.
+    pub(crate) fn call<R: DeserializeOwned>(&self, host: &Host, request: &SetupRequest) -> Result<Option<R>> {
+        let invalid = |_| SshError::InvalidReply(host.name.clone());
+        if host.is_local {
+            return Ok(Some(serde_json::from_value(request.clone().run(self.root())?).map_err(invalid)?));
+        }
+
+        match self.hosts.send(&host.name, request).and_then(RemoteCommand::reply::<Reply>) {
+            Ok(Ok(reply)) => serde_json::from_value::<Result<R, String>>(reply)
+                .map_err(invalid)?
+                .map(Some)
+                .map_err(anyhow::Error::msg),
+            Ok(Err(_)) | Err(SshError::NotInstalled { .. }) => Ok(None),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Calls `request` for each item: concurrently, unless ssh may prompt.
+    pub(crate) fn map<T: Sync, R: Send>(&self, items: &[T], request: impl Fn(&T) -> R + Sync) -> Vec<R> {
+        match self.prompts {
+            Prompts::Allowed => items.iter().map(request).collect(),
+            Prompts::Forbidden => ports::concurrently(items, request),
+        }
+    }
+
+    /// Gathers the facts about a host.
+    pub fn facts(&self, host: &Host, request: FactsRequest) -> Result<HostFacts> {
+        let facts = self.call(host, &SetupRequest::GatherFacts(request.clone())).transpose();
+        let facts = facts.unwrap_or_else(|| legacy::gather_facts(&self.hosts.ssh, &host.name, request));
+
+        if host.is_local { facts } else { facts.with_context(|| host.name.clone()) }
+    }
+
+    pub(crate) fn apply(&self, host: &Host, step: &Step) -> Result<()> {
+        let done = self.call(host, &SetupRequest::Apply(Box::new(step.clone()))).transpose();
+        done.unwrap_or_else(|| legacy::apply(&self.hosts.ssh, &host.name, step.clone()))
+    }
+}

@@ -1,0 +1,31 @@
+//! Sets up and repairs storage services on several hosts. Every procedure has the same four phases:
+//!
+//! ```text
+//!   check: facts, doctor ─▶ plan: typed steps for what is missing ─▶ apply: runner, on each host ─▶ verify: wait
+//! ```
+//!
+//! A plan depends only on the facts, so repeating a command resumes it.
+#![allow(clippy::disallowed_methods, clippy::disallowed_types)]
+
+mod apply;
+pub mod disk_command;
+mod disk_list;
+pub mod doctor;
+pub mod doctor_command;
+pub mod facts;
+pub mod ha_init;
+pub mod hosts;
+mod legacy;
+pub mod networks;
+mod ports;
+pub mod replicated;
+pub mod resource_file;
+pub mod runner;
+pub mod service;
+pub mod steps;
+pub mod survey;
+#[cfg(test)]
+mod tests;
+mod wait;
+
+pub use ports::{LISTENER_COMMAND, listener_main};

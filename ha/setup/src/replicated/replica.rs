@@ -1,0 +1,188 @@
+//! Plans the disks of a replicated service, and their initial sync.
+//!
+//! A disk belongs to the resource once it has metadata and the host has the resource's file. The file is written after the disk is
+//! wiped and before the metadata is created. Therefore, wherever a run is interrupted, the next run never mistakes foreign data for
+//! the resource's data.
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use replicator_ctl::admin::ReplicaChange;
+
+use super::planner::{Node, Planner};
+use super::spec::LocalData;
+use crate::facts::{DRBD_CONF, DiskUsage};
+use crate::resource_file::{self, INCLUDE, ResourceFile};
+use crate::steps::{ReplicaId, Step};
+
+impl Planner<'_> {
+    /// The existing resource with the names of its new disks, or a new resource.
+    fn choose_resource(&self) -> Result<(ResourceFile, bool)> {
+        let name = &self.spec.service.name;
+        let path = resource_file::path(name);
+        let rename = self.workload.advice().rename;
+
+        let Some(text) = self.nodes.iter().find_map(|node| node.facts.files.get(&path)) else {
+            let [local, peer] =
+                self.nodes.each_ref().map(|node| resource_file::parse(DRBD_CONF, &node.facts.resources));
+            let existing = [local?, peer?].concat();
+            ensure!(
+                existing.iter().all(|resource| resource.name != *name),
+                "drbd.conf already has a resource {name}; {rename} to create another resource"
+            );
+
+            return Ok((
+                ResourceFile::create(
+                    name,
+                    self.nodes.each_ref().map(|node| (node.ip, node.current_disk())),
+                    &existing,
+                )?,
+                true,
+            ));
+        };
+
+        let mismatch =
+            || anyhow!("{path} already exists for other hosts or disks; {rename} to create another resource");
+        let mut file = ResourceFile::parse(name, text)?;
+        for node in self.nodes {
+            let side = file
+                .sides
+                .iter()
+                .position(|side| node.has_address(side.address.ip()))
+                .ok_or_else(mismatch)?;
+            let may_differ = node.facts.disk.usage == Some(DiskUsage::Own)
+                || self.spec.replaces_peer_disk && !node.host.is_local;
+            ensure!(
+                may_differ || [node.disk, node.current_disk()].contains(&&*file.sides[side].disk),
+                mismatch()
+            );
+
+            if !node.has_replica {
+                file.set_disk(side, node.current_disk())?;
+            }
+        }
+
+        let has_changed = file.text != *text;
+        Ok((file, has_changed))
+    }
+
+    /// Checks that a disk may join the resource, and plans to wipe it if necessary.
+    fn plan_wipe(&mut self, node: &Node<'_>) -> Result<()> {
+        let Node { host, facts, .. } = node;
+        let name = &self.spec.service.name;
+        let disk = node.current_disk();
+        let advice = self.workload.advice();
+
+        self.workload.check_size(facts.disk.bytes).with_context(|| disk.to_owned())?;
+        if let DiskUsage::Other(user) = facts.disk_usage(name, node.ip, node.disk)? {
+            bail!("{disk} is already used by another resource: {user}");
+        }
+        ensure!(facts.replica.is_none(), "resource {name} is up with another disk than {disk}");
+
+        if host.is_local && self.spec.data.is_kept() {
+            ensure!(
+                !self.nodes[1].has_replica,
+                "{} holds the data of {name}, which would overwrite {disk}; {}",
+                self.spec.peer,
+                advice.peer_data
+            );
+            ensure!(
+                !(matches!(self.spec.data, LocalData::Keep) && facts.disk.is_metadata_area_used),
+                "the end of {disk} is in use, but is needed for metadata; grow the disk or shrink its contents by 1 MiB plus 32 MiB per TiB"
+            );
+        } else if facts.disk.has_data {
+            let options = if host.is_local { advice.local_data } else { "use --overwrite to discard it" };
+            ensure!(self.spec.overwrite, "{disk} contains data; {options}");
+            self.plan.add(host, facts.disk.wipe_step(disk));
+        }
+        Ok(())
+    }
+
+    /// Checks that each disk's data fits on the other disk.
+    fn check_sizes(&self) -> Result<()> {
+        for (node, other) in self.nodes.iter().zip(self.nodes.iter().rev()) {
+            let bytes = node.facts.disk.bytes;
+            let needed = other.facts.disk.bytes;
+            let receives_kept_data = self.spec.data.is_kept() && !node.host.is_local;
+
+            if receives_kept_data && bytes < needed || node.facts.disk.capacity() < other.facts.replica_bytes
+            {
+                bail!(
+                    "{} on {} is too small: it has {bytes} bytes, but the data needs {needed}",
+                    node.disk,
+                    node.host.name
+                );
+            }
+        }
+        Ok(())
+    }
+
+    /// Plans the preparation of both disks.
+    pub(super) fn plan_disks(&mut self) -> Result<ResourceFile> {
+        let (file, has_changed) = self.choose_resource()?;
+        if let (LocalData::Released(release), None) = (&self.spec.data, self.nodes[0].facts.replica) {
+            self.plan.add(&self.nodes[0].host, Step::clone(release));
+        }
+
+        for node @ Node { host, facts, .. } in self.nodes {
+            if facts.files.get(DRBD_CONF).is_some_and(|conf| !conf.contains("drbd.d/*.res")) {
+                bail!("{}: {DRBD_CONF} must contain the line {}", host.name, INCLUDE.trim());
+            }
+
+            if !node.has_replica {
+                self.plan_wipe(node).map_err(|error| anyhow!("{}: {error:#}", host.name))?;
+                facts.plan_file(&mut self.plan, host, DRBD_CONF, INCLUDE, 0o644);
+            }
+            if has_changed
+                || !node.has_replica
+                    && facts.files.get(&resource_file::path(&file.replica.name)) != Some(&file.text)
+            {
+                self.plan.add(host, file.write_step());
+            }
+            if !node.has_replica && !matches!(self.spec.data, LocalData::Served(_)) {
+                self.plan.add(host, file.replica.step(ReplicaChange::CreateMetadata));
+            }
+        }
+
+        self.check_sizes().map(|()| file)
+    }
+
+    /// Plans to connect the replica and give it its first data. It ends up secondary.
+    pub(super) fn plan_initial_sync(&mut self, replica: &ReplicaId) -> Result<()> {
+        let [local, peer] = self.nodes;
+
+        if let LocalData::Served(release) = &self.spec.data {
+            self.plan.add(&local.host, Step::clone(release));
+            for node in self.nodes.iter().filter(|node| !node.has_replica) {
+                self.plan.add(&node.host, replica.step(ReplicaChange::CreateMetadata));
+            }
+        }
+        for node in self.nodes.iter().filter(|node| node.facts.replica.is_none()) {
+            self.plan.add(&node.host, replica.step(ReplicaChange::Adjust));
+        }
+        self.plan.add(&local.host, Step::WaitForPeer(replica.clone()));
+
+        let format =
+            self.workload.format(&replica.name, &replica.device()).filter(|_| !self.spec.data.is_kept());
+        if !self.nodes.iter().any(|node| node.has_replica && node.facts.disk.is_consistent) {
+            // An abandoned run leaves data on a disk that already belongs to the resource.
+            let has_data = |node: &Node<'_>| node.has_replica && node.facts.disk.start_is_used;
+            ensure!(
+                !has_data(peer) || self.spec.overwrite,
+                "the disk of {} contains data that was never replicated; run this command on that host, or use --overwrite to discard the data",
+                peer.host.name
+            );
+
+            let change = if format.is_some() && !has_data(local) {
+                ReplicaChange::SkipInitialSync
+            } else {
+                ReplicaChange::StartInitialSync
+            };
+            self.plan.add(&local.host, replica.step(change));
+        }
+
+        if let Some(format) = format {
+            self.plan.add(&local.host, replica.step(ReplicaChange::Promote));
+            self.plan.add(&local.host, format);
+        }
+        self.plan.add(&local.host, replica.step(ReplicaChange::Demote));
+        Ok(())
+    }
+}

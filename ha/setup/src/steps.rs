@@ -1,0 +1,113 @@
+//! The changes that a procedure can make on a host.
+use disks::DiskIdentity;
+use ha_admin::files::Installation;
+use pool_client::operations::DiskRequest;
+use replicator_ctl::admin::ReplicaChange;
+use serde::{Deserialize, Serialize};
+
+/// The state of a host's daemon when the plan was made.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum DaemonState {
+    /// It runs with this process ID.
+    Running(u32),
+    /// systemd has not started it.
+    StoppedUnit,
+    /// It is not running, and the host has no unit for it.
+    Stopped,
+}
+
+/// A resource with one volume.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReplicaId {
+    /// Its name.
+    pub name: String,
+    /// The minor number of its device.
+    pub minor: u32,
+}
+
+impl ReplicaId {
+    /// The step that applies `change`.
+    pub fn step(&self, change: ReplicaChange) -> Step {
+        Step::Replica(self.clone(), change)
+    }
+
+    /// The name of its device.
+    pub fn device(&self) -> String {
+        format!("/dev/drbd{}", self.minor)
+    }
+}
+
+/// A change or a wait. It does not implement `Debug`, because it may contain a key.
+#[derive(Clone, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "the variants describe their fields")]
+pub enum Step {
+    /// Writes a configuration file.
+    WriteFile { path: String, text: String, mode: u32 },
+    /// Removes a configuration file.
+    RemoveFile(String),
+    /// Makes the host a node of a cluster.
+    InstallCluster(Installation),
+    /// Makes the host the witness of a cluster.
+    AddWitnessKey { cluster: String, key: Vec<u8> },
+    /// Makes the daemon start at boot.
+    EnableDaemon,
+    /// Makes the daemon run these engines.
+    StartDaemon { state: DaemonState, engines: Vec<String> },
+    /// Formats a quorum disk.
+    FormatQuorumDisk { path: String, label: String },
+    /// Erases the start and the end of an unused disk, if it is still the one that was checked.
+    WipeDisk { path: String, identity: Option<DiskIdentity>, has_metadata: bool },
+    /// Marks a replica's former disk as outdated.
+    RetireDisk(String),
+    /// Returns the disks of a deleted resource to the host.
+    ForgetDisks(String),
+    /// Changes a replica.
+    Replica(ReplicaId, ReplicaChange),
+    /// Changes a pool's disk.
+    PoolDisk(DiskRequest),
+    /// Makes the cluster adopt this cluster.conf.
+    UpdateCluster(String),
+    /// Clears the failures of a cluster resource.
+    CleanUp(String),
+    /// Waits for quorum.
+    WaitForQuorum,
+    /// Waits until a replica is connected.
+    WaitForPeer(ReplicaId),
+    /// Waits until a service accepts logins.
+    WaitForService(String),
+}
+
+/// A host that takes part in a procedure.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Host {
+    /// Its name or address.
+    pub name: String,
+    /// Whether it is the host that runs the procedure.
+    pub is_local: bool,
+}
+
+impl Host {
+    /// This host.
+    pub fn local() -> Host {
+        Host { name: ha_admin::names::host_name(), is_local: true }
+    }
+
+    /// A host that is reached through ssh.
+    pub fn remote(name: &str) -> Host {
+        Host { name: name.to_owned(), is_local: false }
+    }
+}
+
+/// Steps in the order of execution.
+#[derive(Clone, Default)]
+pub struct Plan {
+    /// Each step with its host.
+    pub steps: Vec<(Host, Step)>,
+}
+
+impl Plan {
+    /// Appends a step.
+    pub fn add(&mut self, host: &Host, step: Step) {
+        self.steps.push((host.clone(), step));
+    }
+}

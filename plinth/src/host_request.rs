@@ -1,0 +1,33 @@
+//! `plinth host-request`: serves a request from another host.
+use std::ffi::OsString;
+
+use base::Root;
+use ha_admin::node::NodeRequest;
+use ha_admin::protocol::{self, HostRequest};
+use ha_pcs::ToolRequest;
+use ha_setup::hosts::SetupRequest;
+use serde::{Deserialize, Serialize};
+use tool::Terminal;
+
+#[derive(Clone, Serialize, Deserialize)]
+#[serde(untagged)]
+enum AnyRequest {
+    Node(NodeRequest),
+    Tool(ToolRequest),
+    Setup(SetupRequest),
+}
+
+impl HostRequest for AnyRequest {
+    fn perform(self, root: &Root) -> ha_admin::error::Result<serde_json::Value> {
+        match self {
+            AnyRequest::Node(request) => request.perform(root),
+            AnyRequest::Tool(request) => request.perform(root),
+            AnyRequest::Setup(request) => request.perform(root),
+        }
+    }
+}
+
+/// Runs the command and returns its exit code.
+pub fn main(args: &[OsString]) -> i32 {
+    Terminal::run("plinth host-request", args, protocol::serve::<AnyRequest>)
+}

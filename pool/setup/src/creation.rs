@@ -1,0 +1,196 @@
+//! Creates and imports pools, and gives them peers.
+use anyhow::{Context as _, Result, bail, ensure};
+use ha_setup::doctor::{self, Role, Topology};
+use ha_setup::facts::FactsRequest;
+use ha_setup::replicated::{LocalData, ReplicatedSpec};
+use ha_setup::service::{ServiceAddress, ServiceSpec};
+use ha_setup::steps::{Host, Plan, Step};
+use pool_catalog::api::{Command, Edit, Query};
+use pool_catalog::{AuditEntry, ErrorKind};
+use pool_client::operations::{DiskAction, LocalDisk, PoolDefinition, PoolKind};
+
+use crate::replicated::check_size;
+use crate::setup::PoolSetup;
+
+/// The options of a pool that fails over.
+#[derive(Clone, Debug, clap::Args)]
+#[command(next_help_heading = "Options for a highly available pool")]
+pub struct Replication {
+    /// The host that holds the second copy; root must be able to reach it over ssh
+    #[arg(long, value_name = "HOST", requires = "address", group = "failover")]
+    pub peer: Option<String>,
+    /// A floating address for initiators, not yet assigned to any host; can be repeated
+    #[arg(long, value_name = "IP[/PREFIX]", requires = "failover")]
+    pub address: Vec<ServiceAddress>,
+    /// A third host that breaks ties and fences nodes
+    #[arg(long, value_name = "HOST", requires = "peer", conflicts_with = "quorum_disk")]
+    pub witness: Option<String>,
+    /// A small shared disk to use instead of a witness
+    #[arg(long, value_name = "DEV", requires = "peer")]
+    pub quorum_disk: Option<String>,
+    /// The peer's disk, if its path differs from --disk
+    #[arg(long, value_name = "DEV", requires = "peer")]
+    pub peer_disk: Option<String>,
+    /// The node on which a new pool starts if both are available
+    #[arg(long, value_name = "NODE", requires = "failover")]
+    pub prefer: Option<String>,
+    /// Milliseconds of silence after which a node of a new cluster is declared dead
+    #[arg(long, value_name = "MS", default_value_t = 500, requires = "peer")]
+    pub token: u32,
+}
+
+impl PoolSetup {
+    pub(crate) fn service(&self, iqn: Option<String>, options: &Replication) -> ServiceSpec {
+        ServiceSpec {
+            name: self.name.clone(),
+            iqn,
+            addresses: options.address.clone(),
+            preferred_node: options.prefer.clone(),
+        }
+    }
+
+    fn spec(&self, disk: LocalDisk, options: Replication) -> Result<ReplicatedSpec> {
+        Ok(ReplicatedSpec {
+            service: self.service(disk.target, &options),
+            peer: options.peer.context("a replicated pool needs --peer")?,
+            disk: disk.path,
+            peer_disk: options.peer_disk,
+            witness: options.witness,
+            quorum_disk: options.quorum_disk,
+            token_ms: options.token,
+            overwrite: self.overwrite,
+            ..ReplicatedSpec::default()
+        })
+    }
+
+    /// Checks this host and a disk, and makes the daemon run, also after a reboot.
+    fn prepare_host(&mut self, path: &str, may_have_data: bool) -> Result<()> {
+        self.runner.require(doctor::check(&self.runner.hosts, &Topology::local(Role::Target)).findings)?;
+
+        // In a real run, the daemon checks the disk.
+        let disk = (self.is_dry_run() && self.existing()?.is_none()).then(|| path.to_owned());
+        let facts = self
+            .runner
+            .hosts
+            .facts(&Host::local(), FactsRequest { disk: disk.clone(), ..FactsRequest::default() })?;
+        if let Some(path) = disk {
+            ensure!(
+                may_have_data || !facts.disk.has_data,
+                "{path} contains data; use --overwrite to destroy it"
+            );
+            check_size(facts.disk.bytes).context(path)?;
+        }
+
+        let mut plan = Plan::default();
+        facts.plan_daemon(&mut plan, &Host::local(), &[], false);
+        self.runner.apply(&plan)
+    }
+
+    /// Creates a pool on this host, or with a peer, a replicated one.
+    pub fn create(&mut self, disk: LocalDisk, options: Replication) -> Result<()> {
+        if options.peer.is_none() {
+            let action = if self.overwrite { DiskAction::Overwrite } else { DiskAction::Create };
+            self.prepare_host(&disk.path, self.overwrite)?;
+            self.manage_disk(&format!("format {}, unless the pool exists", disk.path), action(disk))?;
+        } else if self.existing()?.is_some_and(|pool| !pool.kind.is_clustered()) {
+            bail!(ErrorKind::Exists.error(format!(
+                "pool {} already exists on this host alone; use `plinth pool add-peer`",
+                self.name
+            )));
+        } else {
+            self.complete(&self.spec(disk, options)?)?;
+        }
+
+        self.finish_creation()
+    }
+
+    /// Serves the pool that a disk already holds.
+    pub fn import(&mut self, disk: LocalDisk) -> Result<()> {
+        self.prepare_host(&disk.path, true)?;
+
+        if self.manage_disk(&format!("serve the pool on {}", disk.path), DiskAction::Import(disk))?.changed {
+            self.warn("an imported pool accepts no API token until you repeat `plinth token create`");
+        }
+        Ok(())
+    }
+
+    /// Turns the disk of a local pool into a replica. `scrub` verifies the data first.
+    pub fn add_peer(&mut self, mut options: Replication, scrub: &dyn Fn() -> Result<()>) -> Result<()> {
+        let PoolDefinition { name, mut device, target, kind } = self.definition()?;
+        let release = Box::new(Step::PoolDisk(self.disk_request(DiskAction::Release)));
+
+        let data = match kind {
+            PoolKind::Shared => bail!("pool {name} is on a shared disk, so it needs no peer"),
+            PoolKind::Replicated => {
+                let (_, [local, peer]) = self.replica()?;
+                device = local.disk;
+                options.peer_disk.get_or_insert(peer.disk);
+                LocalData::Discard
+            }
+            PoolKind::Released => LocalData::Released(release),
+            PoolKind::Local => LocalData::Served(release),
+        };
+
+        // A name in /dev/disk/by-id normally exists only on this host.
+        if options.peer_disk.is_none()
+            && device.starts_with("/dev/disk/by-id/")
+            && !self.peer_has(&options, &device)
+        {
+            let current = std::fs::canonicalize(&device)
+                .with_context(|| device.clone())?
+                .to_string_lossy()
+                .into_owned();
+            ensure!(!self.overwrite, "with --overwrite, name the peer's disk, as in --peer-disk {current}");
+            options.peer_disk = Some(current);
+        }
+
+        let spec =
+            ReplicatedSpec { data, ..self.spec(LocalDisk { path: device, target: Some(target) }, options)? };
+        if kind == PoolKind::Local {
+            self.client.send::<()>(&name, Command::CheckUnreserved)?;
+            // A scrub can take hours, so check the hosts before it too.
+            self.rehearse(&spec)?;
+            self.runner.perform("scrub the pool", scrub)?;
+        }
+
+        self.complete(&spec)?;
+        self.manage_disk("remove the pool from this host's own list", DiskAction::Forget).map(drop)
+    }
+
+    fn peer_has(&self, options: &Replication, disk: &str) -> bool {
+        let request =
+            FactsRequest { name: self.name.clone(), disk: Some(disk.to_owned()), ..FactsRequest::default() };
+        options
+            .peer
+            .as_ref()
+            .is_some_and(|peer| self.runner.hosts.facts(&Host::remote(peer), request).is_ok())
+    }
+
+    pub(crate) fn finish_creation(&mut self) -> Result<()> {
+        let name = self.name.clone();
+        if self.is_dry_run() {
+            return Ok(());
+        }
+
+        self.client.edit(&name, Edit::Retire(false))?;
+        if !self.client.list::<AuditEntry>(Some(&name), Query::Audit)?.is_empty() {
+            if self.overwrite {
+                self.warn(format!(
+                    "pool {name} already existed, so its data was kept; see `plinth pool delete`"
+                ));
+            }
+            return Ok(());
+        }
+
+        let problem = match self.client.inherit_hosts(&name) {
+            Ok(omitted) if omitted.is_empty() => return Ok(()),
+            Ok(omitted) => format!(
+                "these hosts were not copied, because the other pools differ: {}",
+                Vec::from_iter(omitted).join(", ")
+            ),
+            Err(error) => format!("cannot copy the hosts of the other pools: {error}"),
+        };
+        self.warn(format!("{problem}; add hosts with `plinth host create --pool {name}`"));
+        Ok(())
+    }
+}

@@ -1,0 +1,119 @@
+//! Deletes pools.
+use anyhow::{Result, ensure};
+use ha_manager::api::WaitRequest;
+use ha_runner::operations::WaitUntilSettled;
+use ha_setup::resource_file;
+use ha_setup::service::{open_draft, replica_clone, update_step};
+use ha_setup::steps::{Host, Plan, Step};
+use pool_catalog::api::{Edit, Outcome};
+use pool_client::operations::{DiskAction, PoolDefinition, PoolKind};
+
+use crate::setup::PoolSetup;
+
+impl PoolSetup {
+    /// Deletes a pool that has no volumes, and erases its disks.
+    pub fn delete(&mut self) -> Result<Outcome> {
+        let path = resource_file::path(&self.name);
+        let has_file = self.root().join(&path).exists();
+
+        match self.client.definition(&self.name)? {
+            Some(PoolDefinition { device, kind: PoolKind::Shared, .. }) => return self.delete_shared(device),
+            Some(PoolDefinition { kind: PoolKind::Replicated, .. }) => self.delete_replicated()?,
+            None if self.is_being_deleted() && has_file => self.delete_replicated()?,
+            None if self.is_being_deleted() => self.apply_here(Step::RemoveFile(self.deletion_marker()))?,
+            pool => {
+                ensure!(
+                    pool.is_some() || !has_file,
+                    "the cluster has no pool {}, but {path} exists and its disks may hold data; if they belonged to a pool, repeat its \
+                     `plinth pool create` command, and then delete it",
+                    self.name
+                );
+                return self.manage_disk("stop the pool, and erase its disk", DiskAction::Delete);
+            }
+        }
+        Ok(Outcome { changed: true })
+    }
+
+    /// Ensures that the pool is empty and stays empty.
+    fn retire(&mut self) -> Result<()> {
+        self.runner
+            .perform("make the pool refuse new volumes", || {
+                Ok(self.client.edit(&self.name, Edit::Retire(true))?)
+            })
+            .map(drop)
+    }
+
+    fn delete_replicated(&mut self) -> Result<()> {
+        let name = self.name.clone();
+        let path = resource_file::path(&name);
+        let (_, [local, peer]) = self.replica()?;
+        // Change nothing if the peer is unreachable.
+        self.facts(&peer, None)?;
+
+        let mut draft = open_draft(&ha_admin::files::read_conf(&self.root())?.unwrap_or_default())?;
+        if draft.resource(&name).is_some() {
+            draft.delete(&name)?;
+            draft.delete(&replica_clone(&name))?;
+
+            self.retire()?;
+            self.apply_here(Step::WriteFile {
+                path: self.deletion_marker(),
+                text: "1\n".into(),
+                mode: 0o644,
+            })?;
+            self.apply_here(update_step(&mut draft)?)?;
+        } else {
+            ensure!(self.is_being_deleted(), "cluster.conf has no service {name}");
+        }
+
+        let mut plan = Plan::default();
+        for node in [peer, local] {
+            let is_down =
+                self.wait_for_replica(&node, |facts| facts.replica.is_none() && !facts.is_diskless)?;
+            ensure!(
+                is_down,
+                "the replica is still up on {}; run `drbdadm down {name}` there, and try again",
+                node.host.name
+            );
+            if !self.facts(&node, None)?.files.contains_key(&path) {
+                continue;
+            }
+
+            let erase = Step::PoolDisk(self.disk_request(DiskAction::EraseReplica(node.disk.clone())));
+            self.runner.apply_or_warn(
+                &node.host,
+                &erase,
+                &format!("{} on {} was not erased", node.disk, node.host.name),
+            );
+            plan.add(&node.host, Step::ForgetDisks(name.clone()));
+            plan.add(&node.host, Step::RemoveFile(path.clone()));
+        }
+
+        plan.add(&Host::local(), Step::RemoveFile(self.deletion_marker()));
+        self.runner.apply(&plan)
+    }
+
+    fn delete_shared(&mut self, device: String) -> Result<Outcome> {
+        self.retire()?;
+        let mut draft = self.open_configuration()?;
+        draft.delete(&self.name)?;
+        self.apply_here(update_step(&mut draft)?)?;
+
+        if !self.is_dry_run() {
+            let wait = WaitRequest {
+                config_version: draft.version(),
+                limit_ms: tool::LONG_REQUEST_TIMEOUT.as_millis() as u64,
+            };
+            let status =
+                tool::request::<WaitUntilSettled>(&self.root(), &wait, 2 * tool::LONG_REQUEST_TIMEOUT)?;
+            let is_running =
+                status.instances.iter().any(|instance| instance.resource == format!("{}-pool", self.name));
+            ensure!(
+                status.settled && !is_running,
+                "the pool has not stopped, so its disk was not erased; see `pcs status`"
+            );
+        }
+
+        self.manage_disk(&format!("erase {device}"), DiskAction::EraseShared(device))
+    }
+}

@@ -1,0 +1,13 @@
+//! Creates, repairs and deletes pools. Each procedure can be repeated after an interruption, and changes nothing in a dry run.
+#![allow(clippy::disallowed_methods, clippy::disallowed_types)]
+
+mod addresses;
+mod creation;
+mod deletion;
+mod maintenance;
+mod replicated;
+mod setup;
+mod shared;
+
+pub use creation::Replication;
+pub use setup::PoolSetup;

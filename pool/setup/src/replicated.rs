@@ -1,0 +1,179 @@
+//! A pool as a service on a replica.
+use std::net::IpAddr;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, ensure};
+use ha_admin::names::resolve;
+use ha_agents::AddressLocality;
+use ha_conf::draft::Element;
+use ha_conf::rm::Resource;
+use ha_setup::facts::{FactsRequest, HostFacts};
+use ha_setup::replicated::{self, Advice, ReplicatedSpec, Workload};
+use ha_setup::resource_file::{self, ResourceFile};
+use ha_setup::service::{POOL_AGENT, ServiceSpec};
+use ha_setup::steps::{Host, Step};
+use pool_client::operations::{DiskAction, DiskRequest};
+
+use crate::setup::{PoolSetup, pool_resource};
+
+const DISK_BYTES_MIN: u64 = 64 << 20;
+/// How long a replica may take to stop or to grow.
+const REPLICA_TIMEOUT: Duration = Duration::from_secs(60);
+
+pub(crate) fn check_size(bytes: u64) -> Result<()> {
+    ensure!(
+        bytes >= DISK_BYTES_MIN,
+        "it has {bytes} bytes, but a pool needs at least {} MiB",
+        DISK_BYTES_MIN >> 20
+    );
+    Ok(())
+}
+
+struct PoolWorkload {
+    /// Whether hosts may still use the address of the node that had the pool alone.
+    accepts_node_addresses: bool,
+}
+
+impl Workload for PoolWorkload {
+    fn resources(&self, service: &ServiceSpec, device: &str) -> Vec<Element> {
+        vec![pool_resource(
+            service,
+            device,
+            ("node_addresses", if self.accepts_node_addresses { "true" } else { "" }),
+        )]
+    }
+
+    fn check_existing(&self, name: &str, resources: &[Resource]) -> Result<()> {
+        ensure!(
+            resources.iter().any(|resource| resource.agent == POOL_AGENT),
+            "the cluster already has another kind of service called {name}; choose a different name"
+        );
+        Ok(())
+    }
+
+    fn check_size(&self, bytes: u64) -> Result<()> {
+        check_size(bytes)
+    }
+
+    fn format(&self, name: &str, device: &str) -> Option<Step> {
+        Some(Step::PoolDisk(DiskRequest {
+            pool: name.to_owned(),
+            action: DiskAction::FormatReplica(device.to_owned()),
+        }))
+    }
+
+    fn advice(&self) -> Advice {
+        Advice {
+            rename: "use a different pool name",
+            local_data: "use --overwrite to discard it",
+            peer_data: "if that copy is obsolete, run `drbdadm down` and `drbdadm wipe-md` for it there",
+        }
+    }
+}
+
+/// One side of a pool's replica.
+pub(crate) struct ReplicaNode {
+    pub host: Host,
+    pub ip: IpAddr,
+    pub disk: String,
+    /// Its index in the resource's file.
+    pub side: usize,
+}
+
+impl ReplicaNode {
+    pub fn is_called(&self, name: &str) -> bool {
+        self.host.is_local && name == Host::local().name || resolve(name).contains(&self.ip)
+    }
+}
+
+impl PoolSetup {
+    /// Runs only the checks of [`Self::complete`], which reports their warnings.
+    pub(crate) fn rehearse(&mut self, spec: &ReplicatedSpec) -> Result<()> {
+        replicated::prepare(&mut self.runner, spec, &PoolWorkload { accepts_node_addresses: false })?;
+        self.runner.warnings.clear();
+        Ok(())
+    }
+
+    /// Creates whatever is missing of a replicated pool.
+    pub(crate) fn complete(&mut self, spec: &ReplicatedSpec) -> Result<()> {
+        ensure!(
+            !self.is_being_deleted(),
+            "pool {0} is partly deleted; run `plinth pool delete {0}` again first",
+            self.name
+        );
+        let planned = replicated::prepare(
+            &mut self.runner,
+            spec,
+            &PoolWorkload { accepts_node_addresses: spec.data.is_kept() },
+        )?;
+
+        self.runner.warnings.extend(planned.fencing_warning());
+        self.runner.apply(&planned.plan)
+    }
+
+    /// The resource's file, with this node and its peer.
+    pub(crate) fn replica(&self) -> Result<(ResourceFile, [ReplicaNode; 2])> {
+        let path = resource_file::path(&self.name);
+        let text = std::fs::read_to_string(self.root().join(&path)).with_context(|| {
+            format!("run this command on a node that has one of the pool's disks: cannot read {path}")
+        })?;
+        let file = ResourceFile::parse(&self.name, &text)?;
+        let cluster = ha_conf::parse(&ha_admin::files::read_conf(&self.root())?.unwrap_or_default())
+            .map_err(ha_setup::service::first_diagnostic)?;
+
+        let is_first_local = AddressLocality::of(file.sides[0].address.ip())? == AddressLocality::Local;
+        let order = if is_first_local { [0, 1] } else { [1, 0] };
+        let [local, peer] = order.map(|side| {
+            let ip = file.sides[side].address.ip();
+            let name = cluster
+                .nodes
+                .iter()
+                .find(|node| resolve(&node.name).contains(&ip))
+                .map_or_else(|| ip.to_string(), |node| node.name.clone());
+
+            ReplicaNode {
+                host: Host { name, is_local: side == order[0] },
+                ip,
+                disk: file.sides[side].disk.clone(),
+                side,
+            }
+        });
+
+        ensure!(
+            AddressLocality::of(local.ip)? == AddressLocality::Local,
+            "run this command on {} or {}",
+            local.host.name,
+            peer.host.name
+        );
+        Ok((file, [local, peer]))
+    }
+
+    /// The facts about a node's side of the replica, and about `disk`.
+    pub(crate) fn facts(&self, node: &ReplicaNode, disk: Option<&str>) -> Result<HostFacts> {
+        self.runner.hosts.facts(
+            &node.host,
+            FactsRequest {
+                name: self.name.clone(),
+                disk: disk.map(str::to_owned),
+                ..FactsRequest::default()
+            },
+        )
+    }
+
+    /// Waits until `is_done`, and returns false after a timeout.
+    pub(crate) fn wait_for_replica(
+        &self,
+        node: &ReplicaNode,
+        is_done: impl Fn(&HostFacts) -> bool,
+    ) -> Result<bool> {
+        let deadline = Instant::now() + REPLICA_TIMEOUT;
+
+        while !self.is_dry_run() && !is_done(&self.facts(node, None)?) {
+            if Instant::now() >= deadline {
+                return Ok(false);
+            }
+            std::thread::sleep(tool::POLL_INTERVAL);
+        }
+        Ok(true)
+    }
+}

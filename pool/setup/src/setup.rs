@@ -1,0 +1,99 @@
+//! What all procedures on a pool share.
+use anyhow::{Result, anyhow};
+use base::Root;
+use ha_conf::draft::{Draft, Element};
+use ha_runner::operations::GetConfiguration;
+use ha_setup::runner::Runner;
+use ha_setup::service::{ServiceSpec, open_draft, primitive};
+use ha_setup::steps::{Host, Plan, Step};
+use pool_catalog::api::Outcome;
+use pool_client::PoolClient;
+use pool_client::operations::{DiskAction, DiskRequest, PoolDefinition};
+
+/// Runs procedures on one pool.
+pub struct PoolSetup {
+    /// The pool.
+    pub name: String,
+    /// Whether data on new disks may be destroyed.
+    pub overwrite: bool,
+    /// The local daemon.
+    pub client: PoolClient,
+    /// Applies the steps, and collects them and the warnings.
+    pub runner: Runner,
+}
+
+/// The cluster resource that serves a pool.
+pub(crate) fn pool_resource(service: &ServiceSpec, device: &str, extra: (&str, &str)) -> Element {
+    let parameters = [
+        ("pool", service.name.as_str()),
+        ("device", device),
+        ("iqn", &service.iqn()),
+        ("portals", &service.portals()),
+        extra,
+    ];
+    let timeout = |operation| Element::new("op").with("name", operation).with("timeout", "60s");
+
+    primitive(&service.name, "pool", "pool", &parameters, "2s")
+        .with_child(timeout("start"))
+        .with_child(timeout("stop"))
+}
+
+impl PoolSetup {
+    pub(crate) fn root(&self) -> Root {
+        self.runner.hosts.root().clone()
+    }
+
+    pub(crate) fn is_dry_run(&self) -> bool {
+        self.runner.options.dry_run
+    }
+
+    pub(crate) fn warn(&mut self, warning: impl Into<String>) {
+        self.runner.warnings.push(warning.into());
+    }
+
+    pub(crate) fn definition(&self) -> Result<PoolDefinition> {
+        Ok(self.client.definition(&self.name)?.ok_or_else(|| pool_client::unknown_pool(&self.name))?)
+    }
+
+    /// The pool's definition, if a daemon is running and knows the pool.
+    pub(crate) fn existing(&self) -> Result<Option<PoolDefinition>> {
+        let has_daemon = control::ControlClient::connect(&self.root()).is_ok();
+        Ok(if has_daemon { self.client.definition(&self.name)? } else { None })
+    }
+
+    pub(crate) fn disk_request(&self, action: DiskAction) -> DiskRequest {
+        DiskRequest { pool: self.name.clone(), action }
+    }
+
+    /// Changes a disk of this host.
+    pub(crate) fn manage_disk(&mut self, description: &str, action: DiskAction) -> Result<Outcome> {
+        let request = self.disk_request(action);
+        Ok(self.runner.perform(description, || Ok(self.client.manage_disk(&request)?))?.unwrap_or_default())
+    }
+
+    pub(crate) fn apply_here(&mut self, step: Step) -> Result<()> {
+        self.runner.apply(&Plan { steps: vec![(Host::local(), step)] })
+    }
+
+    pub(crate) fn wait_for_service(&mut self) -> Result<()> {
+        self.apply_here(Step::WaitForService(self.name.clone()))
+    }
+
+    /// The cluster.conf that the cluster uses.
+    pub(crate) fn open_configuration(&self) -> Result<Draft> {
+        let text = tool::request::<GetConfiguration>(&self.root(), &(), tool::SHORT_REQUEST_TIMEOUT);
+        open_draft(&text.map_err(|error| {
+            anyhow!("{error}; this pool needs a running cluster, such as one from `pcs cluster setup`")
+        })?)
+    }
+
+    /// The file that records that the pool was empty, and that its disks may be erased.
+    pub(crate) fn deletion_marker(&self) -> String {
+        format!("/etc/drbd.d/{}.deleting", self.name)
+    }
+
+    /// Whether a deletion from this host was interrupted.
+    pub(crate) fn is_being_deleted(&self) -> bool {
+        self.root().join(self.deletion_marker()).exists()
+    }
+}

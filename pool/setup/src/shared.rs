@@ -1,0 +1,107 @@
+//! Creates pools on shared disks.
+use anyhow::{Context as _, Result, bail, ensure};
+use ha_agents::AddressLocality;
+use ha_conf::draft::{Draft, Element};
+use ha_setup::doctor::{self, Role, Topology};
+use ha_setup::networks::floating_addresses;
+use ha_setup::service::{ServiceSpec, first_diagnostic, update_step};
+use pool_client::operations::{FormatShared, LocalDisk, PoolKind, SharedDisk};
+
+use crate::creation::Replication;
+use crate::setup::{PoolSetup, pool_resource};
+
+fn settings(group: &Element) -> Option<[&str; 4]> {
+    let parameters = group.children().flat_map(|resource| resource.children_named("params")).next()?;
+    Some(["pool", "device", "iqn", "portals"].map(|key| parameters.text(key)))
+}
+
+/// Checks that no other resource has the addresses, the disk or the target.
+fn check_unused(draft: &Draft, service: &ServiceSpec, disk: &str) -> Result<()> {
+    let text = draft.text()?;
+    for ip in service.ips() {
+        ensure!(
+            !floating_addresses(&text).contains(&ip) && AddressLocality::of(ip)? == AddressLocality::OnLink,
+            "invalid --address {ip}: expected an unused address in one of this host's subnets"
+        );
+    }
+
+    for resource in ha_conf::rm::read(&text).map_err(first_diagnostic)?.rm.resources {
+        for value in [disk, &service.iqn()] {
+            if resource.parameters.iter().any(|(_, used)| used.eq_ignore_ascii_case(value)) {
+                bail!("the cluster's resource {} already uses {value}", resource.name);
+            }
+        }
+    }
+    Ok(())
+}
+
+impl PoolSetup {
+    /// Creates a pool on a disk that all nodes reach. With `adopt`, serves the pool with that UUID instead.
+    pub fn create_shared(
+        &mut self,
+        LocalDisk { path, target }: LocalDisk,
+        adopt: Option<String>,
+        options: &Replication,
+    ) -> Result<()> {
+        let name = self.name.clone();
+        ensure!(
+            path.starts_with('/') || path.starts_with("rbd:"),
+            "invalid disk {path:?}: expected an absolute path or rbd:POOL/IMAGE"
+        );
+        ensure!(
+            self.client.definition(&name)?.is_none_or(|pool| pool.kind == PoolKind::Shared),
+            "pool {name} already exists, and is not shared"
+        );
+
+        let service = self.service(target, options);
+        let group = |uuid: &str| service.group(vec![pool_resource(&service, &path, ("uuid", uuid))]);
+        let mut draft = self.open_configuration()?;
+        if let Some(existing) = draft.resource(&name) {
+            ensure!(
+                settings(existing) == settings(&group("")),
+                "the cluster already has a service {name} with other settings"
+            );
+            return self.wait_for_service().and_then(|()| self.finish_creation());
+        }
+
+        check_unused(&draft, &service, &path)?;
+        let find_node = |node: &String| {
+            draft.node(node).with_context(|| format!("invalid --prefer {node}: the cluster has no such node"))
+        };
+        let preferred = options.prefer.as_ref().map(find_node).transpose()?;
+        self.runner.require(
+            doctor::check(
+                &self.runner.hosts,
+                &Topology { floating: service.ips(), ..Topology::local(Role::Target) },
+            )
+            .findings,
+        )?;
+
+        // An empty update proves that the cluster accepts changes. Of two concurrent commands, it lets only one add its service.
+        self.apply_here(update_step(&mut draft)?)
+            .context("cannot update cluster.conf, so the disk was not changed")?;
+        let request = SharedDisk { pool: name.clone(), path: path.clone(), overwrite: self.overwrite, adopt };
+        let uuid = self.runner.perform(&format!("check {path}, and format or adopt it"), || {
+            Ok(self.client.call::<FormatShared>(&request)??)
+        })?;
+
+        if let Some(node) = preferred {
+            draft
+                .rm_mut()
+                .push(Element::new("location").with("rsc", &name).with("node", &node).with("score", "50"));
+        }
+        // After an outage of the disk, every node has failed to start the pool, and has to try again.
+        draft.rm_mut().push(group(uuid.as_deref().unwrap_or("UUID")).with("failure-timeout", "60s"));
+        self.apply_here(update_step(&mut draft)?)?;
+        self.wait_for_service()?;
+
+        // The pool may have missed revocations.
+        if request.adopt.is_some() && !self.is_dry_run() {
+            for token in self.client.tokens(Some(&name))? {
+                self.client.delete_token(Some(&name), &token.name)?;
+            }
+            self.warn("an adopted pool accepts no API token until you repeat `plinth token create`");
+        }
+        self.finish_creation()
+    }
+}

@@ -1,0 +1,118 @@
+//! Typed administration of replicas, for setup and repair procedures.
+use base::Root;
+use disks::{Bindings, DiskUser};
+use replicator_conf::request::{DeviceAction, ReplicatorRequest};
+use replicator_engine::PersistedConfig;
+use replicator_engine::api::op;
+use replicator_ondisk::{MetadataLocation, Superblock, SuperblockFlags};
+use serde::{Deserialize, Serialize};
+use tool::{ExitError, LONG_REQUEST_TIMEOUT};
+
+pub use crate::backing_disks::BackingDisk;
+use crate::backing_disks::read_superblock;
+use crate::daemon_client::RequestFailure;
+pub use crate::drbdadm::backing_disks;
+use crate::drbdadm::{ResourceOperation, perform};
+use crate::drbdmeta::device::MetadataDevice;
+use crate::drbdmeta::superblock_at;
+
+/// A change to a resource with one volume.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ReplicaChange {
+    /// Makes the disk that now has the path in drbd.conf the resource's disk, without data.
+    CreateMetadata,
+    /// Brings the resource up as drbd.conf describes it.
+    Adjust,
+    /// Attaches its disk.
+    Attach,
+    /// Detaches its disk.
+    Detach,
+    /// Declares two new disks identical.
+    SkipInitialSync,
+    /// Declares the local data current, and promotes it.
+    StartInitialSync,
+    /// Makes it primary.
+    Promote,
+    /// Makes it secondary.
+    Demote,
+    /// Extends it over the space that both disks have gained, without copying that space.
+    Grow,
+}
+
+impl ReplicaChange {
+    /// Applies the change to `resource`, whose device is `minor`.
+    pub fn apply(self, root: &Root, resource: &str, minor: u32) -> Result<(), ExitError> {
+        let configured = |operation| perform(root, operation, Some(resource)).map(drop);
+        let device = |action| send(root, &ReplicatorRequest::Device { minor, action });
+
+        match self {
+            ReplicaChange::CreateMetadata => {
+                forget_disks(root, resource).map_err(|error| error.to_string())?;
+                configured(ResourceOperation::CreateMetadata)
+            }
+            ReplicaChange::Adjust => configured(ResourceOperation::Adjust),
+            ReplicaChange::Attach => configured(ResourceOperation::Attach),
+            ReplicaChange::Grow => configured(ResourceOperation::Grow),
+            ReplicaChange::Detach => send(root, &ReplicatorRequest::Detach { minor, force: false }),
+            ReplicaChange::SkipInitialSync => device(DeviceAction::NewCurrentUuid { clear_bitmap: true }),
+            ReplicaChange::StartInitialSync => device(DeviceAction::Primary { force: true }),
+            ReplicaChange::Promote => device(DeviceAction::Primary { force: false }),
+            ReplicaChange::Demote => device(DeviceAction::Secondary),
+        }
+    }
+}
+
+fn send(root: &Root, request: &ReplicatorRequest) -> Result<(), ExitError> {
+    let reply = tool::request::<op::Request>(root, request, LONG_REQUEST_TIMEOUT)
+        .map_err(|error| RequestFailure::from(error).exit_error)?;
+
+    if reply.code == 0 { Ok(()) } else { Err(ExitError::new(reply.code.into(), reply.stderr.trim_end())) }
+}
+
+/// All of drbd.conf as one text, without includes.
+pub fn dump(root: &Root) -> Result<String, ExitError> {
+    perform(root, ResourceOperation::Dump, None)
+}
+
+/// Whether a disk's internal metadata marks it as a consistent copy. `None` if it has no metadata.
+pub fn is_consistent(path: &str) -> Option<bool> {
+    Some(read_superblock(path, MetadataLocation::Internal)?.flags.has(SuperblockFlags::CONSISTENT))
+}
+
+/// Marks a detached disk as outdated, so that no host serves it without `primary --force`. Its data stays intact.
+pub fn retire(path: &str) -> anyhow::Result<()> {
+    let device = MetadataDevice::open(path, MetadataLocation::Internal, true)?;
+    let (block, bytes) = superblock_at(path, MetadataLocation::Internal)?;
+    let (mut superblock, layout) = Superblock::decode(&block, MetadataLocation::Internal, bytes)?;
+
+    superblock.flags = superblock.flags.with(SuperblockFlags::WAS_UP_TO_DATE, false);
+    device.write(layout.superblock, &superblock.encode(&layout))?;
+    Ok(device.flush()?)
+}
+
+/// Returns a resource's disks to the host.
+pub fn forget_disks(root: &Root, resource: &str) -> std::io::Result<()> {
+    disks::forget(root, &|binding| binding.user.resource() == Some(resource)).map(drop)
+}
+
+/// Records the disks that an earlier release has attached, and releases those of resources that no longer exist.
+pub fn reconcile_disks(root: &Root, running: &PersistedConfig) -> anyhow::Result<()> {
+    let bindings = Bindings::load(root)?;
+    let configured = backing_disks(root)?;
+    let attached: Vec<String> = running.minors().flat_map(|minor| running.backing_paths(minor)).collect();
+    let is_running = |user: &DiskUser| running.resources().any(|(name, _)| user.resource() == Some(name));
+
+    for disk in &configured {
+        if is_running(&disk.user) && attached.contains(&disk.path) && bindings.of(&disk.user).is_none() {
+            disk.bind(root, &disk.path)?;
+        }
+    }
+
+    let Some(file) = crate::main_file(root) else { return Ok(()) };
+    let parsed = crate::read_files(root, &[file.to_string_lossy().into_owned()])
+        .map_err(|all| anyhow::anyhow!(all.join("; ")))?;
+    let is_deleted = |user: &DiskUser| {
+        user.resource().is_some_and(|name| parsed.configuration.resource(name).is_none()) && !is_running(user)
+    };
+    Ok(disks::release(root, &is_deleted)?)
+}

@@ -1,0 +1,113 @@
+//! Ties the disks in drbd.conf to their identities.
+use std::io;
+
+use base::Root;
+use disks::{Bindings, Disk, DiskUser, ResolveError};
+use replicator_conf::{MetaDisk, VolumeSection};
+use replicator_ondisk::{MetadataLocation, Superblock};
+use tool::ExitError;
+
+use crate::drbdmeta::superblock_at;
+
+/// A volume's disk or external metadata disk, as drbd.conf names it.
+#[derive(Clone, Debug)]
+pub struct BackingDisk {
+    /// The volume, and the purpose of the disk.
+    pub user: DiskUser,
+    /// The path in drbd.conf.
+    pub path: String,
+    minor: u32,
+    metadata: Option<MetadataLocation>,
+}
+
+/// Reads the superblock of a disk, which may be in use. `None` if it has none, or is unreadable.
+pub(crate) fn read_superblock(path: &str, location: MetadataLocation) -> Option<Superblock> {
+    let (block, bytes) = superblock_at(path, location).ok()?;
+    Some(Superblock::decode(&block, location, bytes).ok()?.0)
+}
+
+impl BackingDisk {
+    /// The disks of a volume.
+    pub(crate) fn of(resource: &str, volume: &VolumeSection) -> Vec<BackingDisk> {
+        let disk = |user: fn(String, u16) -> DiskUser, path: &String, metadata| BackingDisk {
+            user: user(resource.to_owned(), volume.number),
+            path: path.clone(),
+            minor: volume.device.minor,
+            metadata,
+        };
+
+        let (path, location) = match &volume.meta_disk {
+            MetaDisk::Internal => {
+                return vec![disk(DiskUser::Replica, &volume.disk, Some(MetadataLocation::Internal))];
+            }
+            MetaDisk::Dedicated(path) => (path, MetadataLocation::Flexible),
+            MetaDisk::Indexed(path, index) => (path, MetadataLocation::Indexed(*index)),
+        };
+        vec![
+            disk(DiskUser::Replica, &volume.disk, None),
+            disk(DiskUser::ReplicaMetadata, path, Some(location)),
+        ]
+    }
+
+    /// The disk's current name.
+    pub fn resolve(&self, root: &Root) -> Result<String, ResolveError> {
+        let revision = |path: &str| Some(read_superblock(path, self.metadata?)?.revision);
+        let recorded = self
+            .user
+            .resource()
+            .and_then(|resource| replicator_engine::recorded_revision(root, resource, self.minor));
+
+        // After `create-md`, the record still describes the previous disk.
+        let has_label = |path: &str| {
+            recorded.is_some_and(|recorded| {
+                revision(path).is_some_and(|found| found >> 32 == recorded >> 32 && found >= recorded)
+                    && revision(&self.path) != Some(0)
+            })
+        };
+        disks::resolve(root, &self.user, &self.path, Some(&has_label))
+    }
+
+    /// Whether this path was bound to a disk.
+    pub(crate) fn is_bound(&self, bindings: &Bindings) -> bool {
+        bindings.of(&self.user).is_some_and(|binding| binding.path == self.path)
+    }
+
+    /// Checks that new metadata may be written to the path. That is how an administrator announces a replacement disk.
+    pub(crate) fn check_replaceable(&self, root: &Root) -> Result<(), ExitError> {
+        let BackingDisk { user, path, .. } = self;
+        if !disks::is_kernel_name(path) {
+            return Ok(());
+        }
+        let bindings = Bindings::load(root).map_err(|error| error.to_string())?;
+        if !self.is_bound(&bindings) {
+            return Ok(());
+        }
+
+        let conflict = match self.resolve(root) {
+            Ok(current) => (current != *path).then(|| format!("the disk of {user} is now called {current}")),
+            Err(_) => Disk::at(path).and_then(|disk| {
+                let other = bindings.on(&disk).find(|other| other.path != *path)?;
+                Some(format!("{path} is now the disk of {}", other.user))
+            }),
+        };
+        conflict.map_or(Ok(()), |conflict| {
+            Err(format!("{conflict}; replace {path} in drbd.conf with the right disk's name in /dev/disk/by-id (see `plinth disk list`)").into())
+        })
+    }
+
+    /// Records that the disk is the one that is now called `current`.
+    pub(crate) fn bind(&self, root: &Root, current: &str) -> io::Result<()> {
+        disks::bind(root, &self.user, &self.path, current, true)
+    }
+
+    /// Deactivates what the host has activated from a client's data, if the disk is certainly the replica's.
+    pub(crate) fn reclaim(&self, root: &Root, current: &str) {
+        let Some(disk) = Disk::at(current).filter(|disk| !disk.holders().is_empty()) else { return };
+        let is_own = Bindings::load(root)
+            .is_ok_and(|all| all.on(&disk).any(|binding| binding.user == self.user && binding.is_exclusive));
+
+        if is_own && self.metadata.is_none_or(|location| read_superblock(current, location).is_some()) {
+            disks::remove_idle_mappings(current);
+        }
+    }
+}
