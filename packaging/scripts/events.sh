@@ -11,6 +11,11 @@ runs() {
     with_systemd && systemctl --quiet is-active "$1"
 }
 
+# Also true while a unit waits to retry a failed start.
+is_starting() {
+    with_systemd && [ "$(systemctl is-active "$1")" = activating ]
+}
+
 set_up() {
     # Members of this group may view the node's status.
     getent group plinth >/dev/null || groupadd --system plinth
@@ -29,6 +34,8 @@ END
 }
 
 upgraded() {
+    # Before 0.4, enabling the socket did not make the service start it.
+    if systemctl --quiet is-enabled plinthd.socket 2>/dev/null; then systemctl --quiet --no-reload enable plinthd.socket; fi
     set_up
     if grep -Eqs "^RESTART_ON_UPGRADE=[\"']?no" /etc/default/plinth; then
         echo "plinth: daemons keep running the old version, as set in /etc/default/plinth" >&2
@@ -54,13 +61,13 @@ removing() {
     # These mounts stop working when the daemon exits.
     ! grep -qs '^[^ ]* [^ ]* fuse\.gfs2 ' /proc/mounts ||
         refuse "a GFS2 file system that it serves is mounted (see: findmnt -t fuse.gfs2): unmount it first"
-    # If the removal is refused below, the daemon is started again, so check that a restart is safe.
+    # If the removal is refused below, the daemon is started again, so both a stop and a restart must be safe.
     code=0
-    ! runs plinthd.service || /usr/bin/plinth restart --check >/dev/null || code=$?
+    ! runs plinthd.service || /usr/bin/plinth restart --check --stop >/dev/null || code=$?
     [ $code != 28 ] || refuse "resolve the problem above first, or run: systemctl stop plinthd.socket plinthd"
     running=
     for unit in $units; do
-        ! runs "$unit" || running="$running $unit"
+        if runs "$unit" || is_starting "$unit"; then running="$running $unit"; fi
     done
     # shellcheck disable=SC2086 # a list
     [ -z "$running" ] || systemctl stop $running
@@ -83,13 +90,15 @@ removing() {
 }
 
 removed() {
+    # The daemon generates these files from /etc/plinth/disks, to keep udev and multipathd off its backing disks.
+    rm -f /etc/udev/rules.d/61-plinth-disks.rules /etc/multipath/conf.d/plinth.conf
     ! with_systemd || systemctl daemon-reload
 }
 
 # Removes, by name, the state that the daemons and commands wrote. Keeps data, and any files that others put there.
 purged() {
     state=/var/lib/plinth
-    rm -rf $state/cluster $state/csync2 $state/initiator $state/services $state/web /run/plinth
+    rm -rf $state/cluster $state/csync2 $state/initiator $state/services $state/web /run/plinth /etc/plinth/disks*
     rm -f $state/tgtd.* $state/gate.*.lock $state/lvs.json* $state/remotes.json* /etc/plinth/names /etc/plinth/web-users /etc/plinth/web-users.spare*
     [ ! -d /etc/plinth/lvs ] || find /etc/plinth/lvs -maxdepth 1 -type l -delete
     # Disks outlive the package, and so do the reservations and fencing records for them. LUN serial numbers derive from instance-id.

@@ -34,6 +34,8 @@ const FILES: &[(&str, &str)] = &[
     ("packaging/systemd/stock-names", UNITS_DIR),
     ("packaging/systemd/plinth-fstab-generator", "usr/lib/systemd/system-generators/"),
     ("packaging/systemd/default", "etc/default/plinth"),
+    ("packaging/firewall/firewalld", "usr/lib/firewalld/services"),
+    ("packaging/firewall/ufw", "etc/ufw/applications.d/plinth"),
     ("packaging/scripts/needrestart.conf", "etc/needrestart/conf.d/plinth.conf"),
     ("packaging/scripts/plinth-names", "usr/sbin/"),
     ("packaging/debian/copyright", "usr/share/doc/plinth/"),
