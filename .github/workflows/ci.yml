@@ -24,9 +24,9 @@ jobs:
       fail-fast: false
       matrix:
         include:
-          - { name: lint, command: cargo test-integration format lint }
+          - { name: lint, command: cargo test-integration format lint shellcheck }
           - { name: quick, command: cargo test-quick }
-          - { name: integration, command: cargo test-integration build long-tests suites }
+          - { name: integration, command: cargo test-integration build long-tests suites hosts }
           - { name: static checks, command: cargo test-all product deny doc }
     runs-on: ubuntu-24.04
     timeout-minutes: 60
@@ -68,7 +68,7 @@ jobs:
       - uses: taiki-e/install-action@v2
         with:
           tool: cargo-nextest
-      - run: cargo test-all build suites simulator
+      - run: cargo test-all build suites hosts simulator
       - run: cargo run -p plinth-fuzz -- --seconds 30
       - if: failure()
         uses: actions/upload-artifact@v4

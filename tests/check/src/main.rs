@@ -129,7 +129,10 @@ mod tests {
     #[test]
     fn ci_runs_what_the_quick_level_omits() {
         assert_eq!(names(&["quick"]), ["build", "tests", "doctests"]);
-        assert_eq!(names(&["integration"]), ["format", "lint", "build", "long-tests", "suites"]);
+        assert_eq!(
+            names(&["integration"]),
+            ["format", "lint", "shellcheck", "build", "long-tests", "suites", "hosts"]
+        );
         assert_eq!(names(&["integration", "suites"]), ["suites"]);
     }
 

@@ -53,6 +53,12 @@ pub const STEPS: &[Step] = &[
         run: || cargo("clippy -q --locked --workspace --lib --bins --tests --examples -- -D warnings"),
     },
     Step {
+        name: "shellcheck",
+        description: "shellcheck on the host tests and the package's scripts",
+        levels: INTEGRATION_AND_ALL,
+        run: shellcheck,
+    },
+    Step {
         name: "build",
         description: "compile the tests",
         levels: &[Level::Quick, Level::Integration, Level::All],
@@ -88,6 +94,12 @@ pub const STEPS: &[Step] = &[
         description: "all interop and e2e cases, including those of the packages, and a short fuzz run",
         levels: ALL_ONLY,
         run: || suites("suites"),
+    },
+    Step {
+        name: "hosts",
+        description: "the package and the README's commands on three Debian containers with systemd",
+        levels: INTEGRATION_AND_ALL,
+        run: hosts,
     },
     Step {
         name: "simulator",
@@ -208,6 +220,31 @@ pub fn one_suite(suite: &str, options: &[&str]) -> Result<()> {
     cargo(&format!("build --locked --workspace --bins --test {suite}"))?;
     let test = format!("cargo test -q --locked --workspace --test {suite} -- --nocapture --test-threads 1");
     run(command(&test).args(options))
+}
+
+fn shellcheck() -> Result<String> {
+    requirements::install(&[("shellcheck", "shellcheck")])?;
+    run(&mut command("shellcheck --external-sources --check-sourced tests/hosts/run"))?;
+    run(&mut command("shellcheck --shell=sh packaging/scripts/events.sh packaging/scripts/plinth-names"))?;
+    Ok(String::new())
+}
+
+fn hosts() -> Result<String> {
+    if !requirements::is_root()? {
+        return Err("these tests boot containers: run this as root".into());
+    }
+    requirements::install(&[("objcopy", "binutils")])?;
+    cargo(BUILD)?;
+
+    let runner = std::env::current_exe()?;
+    let directory = runner.with_file_name("hosts-package");
+    let mut packer = Command::new(runner.with_file_name("plinth-package"));
+    packer.args(["--plain", "--program"]).arg(runner.with_file_name("plinth")).arg("--out").arg(&directory);
+    let package = output(&mut packer)?;
+
+    let result = run(command("tests/hosts/run").arg(package.trim_end()));
+    std::fs::remove_dir_all(directory)?;
+    result.map(|()| String::new())
 }
 
 fn simulator() -> Result<String> {
