@@ -122,6 +122,7 @@ impl NodeSnapshot {
             let (path, usage) = (a.path.display(), attach::usage::of(&a.path)?);
             Some(format!("{path} {usage}, and {reason}: unmount it or move its service first"))
         }));
+        blockers.extend(lvs_ctl::restart_blockers(&common.root())?);
         let Some(cluster) = &self.cluster else { return Ok(blockers) };
         blockers.extend(quorum_blocker(cluster));
         blockers.extend(services_blocking_restart(common, cluster)?);

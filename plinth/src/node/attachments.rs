@@ -5,7 +5,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
-pub use attach::AttachmentManager;
+use attach::AttachmentManager;
 use attach::api::{Attach, AttachRequest, Detach, DetachRequest, ListAttachments, ListDevices};
 use attach::{AttachOptions, AutomaticDevices};
 use control::{ControlRequest, Failure, Operation};
@@ -16,6 +16,9 @@ use super::automatic_devices::DeviceUses;
 use super::context::NodeContext;
 use super::device_users;
 use super::metrics::gauge;
+use super::running::attachments::{
+    AttachmentsState, automatic, manager, registered_name, start_automatic_devices,
+};
 use super::status::{DaemonStatus, Problems};
 use super::subsystem::Subsystem;
 
@@ -24,30 +27,6 @@ const RESTORE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The subsystem that manages attachments.
 pub struct Attachments;
-
-#[derive(Default)]
-struct AttachmentsState(OnceLock<(Arc<AttachmentManager>, Arc<AutomaticDevices>)>);
-
-/// The attachment manager, if it is running. This subsystem starts before the subsystems that use the manager.
-pub fn manager(context: &NodeContext) -> Option<Arc<AttachmentManager>> {
-    context.state::<AttachmentsState>().0.get().map(|(manager, _)| Arc::clone(manager))
-}
-
-/// The automatic block devices, if the attachment manager is running.
-pub fn automatic(context: &NodeContext) -> Option<Arc<AutomaticDevices>> {
-    context.state::<AttachmentsState>().0.get().map(|(_, automatic)| Arc::clone(automatic))
-}
-
-/// Starts creating automatic block devices, and waits briefly for them. The target must have read its configuration.
-pub fn start_automatic_devices(context: &NodeContext) {
-    let Some(automatic) = automatic(context) else { return };
-    match automatic.start() {
-        Ok(()) => automatic.settle(|_| true, RESTORE_TIMEOUT),
-        Err(e) => {
-            tracing::error!(error = %e, "cannot start the thread that creates block devices; use `plinth attach`");
-        }
-    }
-}
 
 impl Subsystem for Attachments {
     fn name(&self) -> &'static str {
@@ -160,9 +139,4 @@ impl Subsystem for Attachments {
             None => {}
         }
     }
-}
-
-/// Returns the name under which the registry lists the device `name`.
-pub fn registered_name(context: &NodeContext, name: String) -> String {
-    attach::registered_name(&context.registry, name)
 }

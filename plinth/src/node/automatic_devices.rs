@@ -9,8 +9,9 @@ use base::lock;
 use ha_target::agents::{LUN_AGENT, POOL_AGENT};
 
 use super::context::NodeContext;
+use super::replicas;
+use super::running::{attachments, cluster, volumes};
 use super::target::RunningTarget;
-use super::{attachments, cluster, replicas, volumes};
 
 /// How long a GFS2 mount or unmount waits until its block device is claimed or released.
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(5);

@@ -6,8 +6,8 @@ use base::lock;
 use control::Failure;
 use ha_engine::key_file::{KeyFile, KeyRequest};
 
-use super::cluster;
 use super::context::NodeContext;
+use super::running::cluster;
 use super::subsystem::Subsystem;
 use super::witness::Witness;
 

@@ -14,13 +14,14 @@ use prometheus_client::encoding::DescriptorEncoder;
 use serde_json::Value;
 
 use super::automatic_devices::MountedDevice;
-use super::cluster::{self, MembershipStatus};
 use super::context::{NodeContext, names_of};
+use super::locks;
 use super::membership::Membership;
 use super::metrics::{counter, gauge};
+use super::running::attachments;
+use super::running::cluster::{self, MembershipStatus};
 use super::status::{DaemonStatus, Problems};
 use super::subsystem::Subsystem;
-use super::{attachments, locks};
 
 /// The subsystem that serves GFS2 mounts.
 pub struct FileSystems;
@@ -198,6 +199,8 @@ impl Subsystem for FileSystems {
     fn stop(&self, context: &NodeContext, limit: Duration) {
         context.state::<MountManager>().close(limit);
         // The LUNs and the mounts have now closed their image files.
-        super::attachments::manager(context).iter().for_each(|manager| manager.stop_remaining(limit));
+        super::running::attachments::manager(context)
+            .iter()
+            .for_each(|manager| manager.stop_remaining(limit));
     }
 }

@@ -19,10 +19,10 @@ use initiator_manager::{
 use prometheus_client::encoding::DescriptorEncoder;
 use serde_json::Value;
 
-use super::attachments::{self, AttachmentManager};
 use super::context::{NodeContext, names_of};
 use super::membership::Membership;
 use super::metrics::{Labels, counter, gauge};
+use super::running::attachments::{self, AttachmentManager};
 use super::status::{DaemonStatus, Problems, SessionSummary};
 use super::subsystem::{EnablingConfig, Subsystem};
 use super::target::RunningTarget;

@@ -10,9 +10,9 @@ use ha_lockd::{LockHost, LockService, QuorumState};
 use ha_locks::{ClusterError, LockManager};
 use serde_json::Value;
 
-use super::cluster::{self, MembershipStatus};
 use super::context::NodeContext;
 use super::membership::Membership;
+use super::running::cluster::{self, MembershipStatus};
 use super::status::{DaemonStatus, Problems};
 use super::subsystem::Subsystem;
 

@@ -9,15 +9,15 @@ use control::{ControlRequest, Done, Failure, Operation};
 use ha_engine::Group;
 use ha_engine::operations::NOT_JOINED;
 use ha_node::group::{GroupEvent, GroupSendError};
+use ha_target::agents::is_built_in_target;
 use serde_json::Value;
 use target_daemon::ledger_driver::{LedgerCluster, LedgerGroupMember, LedgerStore};
 use target_daemon::ledger_error::{ClusterUnavailable, LedgerStoreError};
 use target_daemon::operations::{AcceptUnitState, ForgetUnit, ListUnits};
 
-use super::cluster;
 use super::context::NodeContext;
-use super::ha_target::is_built_in_target;
 use super::membership::Membership;
+use super::running::cluster;
 use super::status::{DaemonStatus, Problems};
 use super::subsystem::Subsystem;
 

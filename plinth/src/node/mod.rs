@@ -39,6 +39,7 @@ mod pools;
 mod read_only;
 pub(crate) mod remotes;
 mod replicas;
+mod running;
 mod services;
 pub(crate) mod status;
 mod subsystem;

@@ -13,10 +13,11 @@ use target_daemon::ledger_driver::LedgerStore;
 use tool::size;
 
 use super::context::NodeContext;
+use super::lun_state;
 use super::metrics::{Labels, counter, gauge};
+use super::running::attachments;
 use super::status::{DaemonStatus, Problems};
 use super::subsystem::Subsystem;
-use super::{attachments, lun_state};
 
 /// The subsystem that serves storage pools.
 pub struct Pools;
@@ -99,7 +100,7 @@ impl PoolHost for NodeContext {
     }
 
     fn cluster_incarnation(&self) -> Option<base::NodeIncarnation> {
-        super::cluster::engine(self).ok()?.incarnation()
+        super::running::cluster::engine(self).ok()?.incarnation()
     }
 
     fn provides_device(&self, path: &str) -> bool {

@@ -16,9 +16,10 @@ use serde_json::Value;
 use super::context::NodeContext;
 use super::device_users::RemoteUserFinder;
 use super::metrics::gauge;
+use super::running::{attachments, volumes};
 use super::status::{DaemonStatus, Problems};
 use super::subsystem::Subsystem;
-use super::{attachments, replicas, target, volumes};
+use super::{replicas, target};
 
 /// The subsystem that manages remote disks.
 pub struct Remotes;

@@ -12,7 +12,7 @@ use prometheus_client::registry::Registry;
 use serde_json::Value;
 use task::Worker;
 
-use super::attachments::{self, Attachments};
+use super::attachments::Attachments;
 use super::cluster::{Cluster, QuorumDisk};
 use super::context::{NodeContext, NodeSettings};
 use super::file_systems::FileSystems;
@@ -25,6 +25,7 @@ use super::metrics::{fn_collector, gauge};
 use super::pools::Pools;
 use super::remotes::Remotes;
 use super::replicas::Replicas;
+use super::running::attachments;
 use super::services::Services;
 use super::status::{DaemonStatus, EngineView, GetStatus, Problems};
 use super::subsystem::Subsystem;

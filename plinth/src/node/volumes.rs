@@ -18,13 +18,15 @@ use control::{ControlRequest, Failure};
 use prometheus_client::encoding::DescriptorEncoder;
 use serde_json::Value;
 
-use super::cluster::MembershipStatus;
 use super::context::{NodeContext, names_of};
 use super::membership::Membership;
 use super::metrics::{Labels, gauge};
+use super::running::cluster::MembershipStatus;
+use super::running::volumes::running_engine;
+use super::running::{attachments, cluster};
 use super::status::{DaemonStatus, Problems};
 use super::subsystem::Subsystem;
-use super::{attachments, cluster, exclusive_locks, locks, replicas, target};
+use super::{exclusive_locks, locks, replicas, target};
 
 /// How long an activation waits for its block devices. Other nodes wait 60 s for this node's reply.
 const ACTIVATION_TIMEOUT: Duration = Duration::from_secs(40);
@@ -255,21 +257,6 @@ impl ClusterHost for VolumeEnvironment {
         let context = self.0.upgrade().ok_or_else(|| VolumeError::new("the node daemon is shutting down"))?;
         locks::manager(&context).map_err(|e| VolumeError::new(e.to_string()))
     }
-}
-
-/// The volume engine, if it is running.
-pub fn running_engine(context: &NodeContext) -> Option<Arc<VolumeEngine>> {
-    context.state::<VolumeService>().engine()
-}
-
-/// The names of the PVs that active volumes use.
-pub fn open_pvs(context: &NodeContext) -> Vec<String> {
-    running_engine(context).into_iter().flat_map(|engine| engine.open_pvs().into_values()).collect()
-}
-
-/// The active volumes on the device `name`.
-pub fn active_on(context: &NodeContext, name: &str) -> Vec<String> {
-    running_engine(context).map(|volumes| volumes.on(name)).unwrap_or_default()
 }
 
 /// Removes the previous daemon's block devices of volumes that will not be reactivated. Nothing would notice if another host changed them.

@@ -10,48 +10,14 @@ use ha_target::agents::{self, POOL_AGENT, value_in};
 use pool_catalog::{ErrorKind, PoolResult, names};
 use pool_client::operations::{PoolDefinition, PoolKind};
 
+use crate::config::config;
 use crate::manager::PoolManager;
-use crate::worker::{PoolConfig, WorkerState};
+use crate::worker::WorkerState;
 
 /// How long a running pool may try to reopen its replica, as after a resize, before its monitor fails.
 const REOPEN_TIMEOUT: Duration = Duration::from_secs(30);
 /// The same for a shared disk, which reports an error only after its own timeouts.
 const SHARED_REOPEN_TIMEOUT: Duration = Duration::from_secs(5);
-
-pub(crate) fn pool_resources(rm: &Rm) -> impl Iterator<Item = &Resource> {
-    rm.resources.iter().filter(|resource| resource.agent == POOL_AGENT)
-}
-
-/// The addresses that the cluster moves between nodes.
-pub(crate) fn floating_addresses(cluster_conf: &str) -> Vec<IpAddr> {
-    let resources = ha_conf::rm::read(cluster_conf).into_iter().flat_map(|parsed| parsed.rm.resources);
-    let addresses = resources.filter(|resource| resource.agent.contains("IPaddr"));
-    addresses.filter_map(|resource| value_in(&resource.parameters, "ip")?.parse().ok()).collect()
-}
-
-/// Parses a resource's parameters.
-pub(crate) fn config(parameters: &[(String, String)]) -> PoolResult<PoolConfig> {
-    let value = |name| {
-        value_in(parameters, name)
-            .map(str::to_owned)
-            .ok_or_else(|| ErrorKind::Invalid.error(format!("a pool needs the parameter {name}")))
-    };
-    let uuid = value("uuid").ok();
-    let definition = PoolDefinition {
-        name: value("pool")?,
-        device: value("device")?,
-        target: value("iqn")?,
-        kind: if uuid.is_some() { PoolKind::Shared } else { PoolKind::Replicated },
-    };
-    names::check_pool(&definition.name)?;
-    names::check_target(&definition.target)?;
-    let portals = agents::read_portals(value("portals")?.split_whitespace(), false)
-        .map_err(|e| ErrorKind::Invalid.error(e))?;
-    let accepts_node_addresses = value_in(parameters, "node_addresses")
-        .map_or(Ok(false), str::parse)
-        .map_err(|_| ErrorKind::Invalid.error("invalid node_addresses: expected true or false"))?;
-    Ok(PoolConfig { definition, uuid, portals, accepts_node_addresses, incarnation: None })
-}
 
 impl PoolManager {
     fn run_agent(&self, call: &AgentCall) -> PoolResult<OcfCode> {

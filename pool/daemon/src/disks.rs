@@ -13,7 +13,7 @@ use pool_store::layout::{self, DISK_BYTES_MIN, DiskContents, EMPTY_CHECK_BYTES, 
 use pool_store::{DiskIo, PinnedDisk};
 use reactor::{BlockingDevice, FileDevice, FileError, FileOptions, SystemEntropy};
 
-use crate::PoolHost;
+use crate::host::PoolHost;
 use crate::timed_disk::{TimedDisk, WriteTimer};
 
 const POLL_INTERVAL: Duration = Duration::from_micros(200);

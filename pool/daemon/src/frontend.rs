@@ -18,8 +18,8 @@ use target_control::pool_targets::{PoolExports, PoolTarget};
 use target_control::service_targets::{ServiceTarget, ServiceTargetOp, service_lun_spec};
 use target_daemon::tgtd::TargetHandle;
 
-use crate::PoolHost;
-use crate::worker::PoolConfig;
+use crate::config::PoolConfig;
+use crate::host::PoolHost;
 
 mod health;
 
@@ -265,7 +265,7 @@ impl Frontend for TargetFrontend {
             .map_err(|e| ErrorKind::Unavailable.error(format!("cannot list this host's addresses: {e}")))?;
         // A pool that does not fail over must not advertise another service's address, unless it has no other.
         if let Some(conf) = self.config.portals.is_empty().then(|| self.host.cluster_conf()).flatten() {
-            let floating = crate::agent::floating_addresses(&conf);
+            let floating = crate::config::floating_addresses(&conf);
             let is_fixed = |portal: &SocketAddr| !floating.contains(&portal.ip());
             if portals.iter().any(is_fixed) {
                 portals.retain(is_fixed);

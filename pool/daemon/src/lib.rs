@@ -9,14 +9,18 @@
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod agent;
+mod config;
 mod disk_names;
 mod disks;
 mod frontend;
+mod host;
 mod integrity;
+mod local_checksums;
 mod local_pools;
 mod manager;
 mod mirrors;
 mod ownership;
+mod pool_thread;
 mod router;
 mod served_pool;
 mod shared_pools;
@@ -28,17 +32,6 @@ use std::sync::Arc;
 use ha_target::agents::TargetHost;
 use target_daemon::ledger_driver::LedgerStore;
 
+pub use host::PoolHost;
 pub use manager::PoolManager;
 pub use ownership::check_conf_change;
-
-/// The daemon in which pools run.
-pub trait PoolHost: TargetHost {
-    /// The store for the reservations of clustered LUNs.
-    fn ledger(self: Arc<Self>) -> Arc<LedgerStore>;
-    /// Whether `path` is one of the daemon's devices, or the block device of one.
-    fn provides_device(&self, path: &str) -> bool;
-    /// One of the daemon's devices.
-    fn device(&self, name: &str) -> Option<Arc<dyn block::BlockDevice>>;
-    /// This node's incarnation in its cluster.
-    fn cluster_incarnation(&self) -> Option<base::NodeIncarnation>;
-}

@@ -18,11 +18,11 @@ use reactor::SystemEntropy;
 use scrub::ChecksumFiles;
 use serde::{Deserialize, Serialize};
 
+use crate::config::PoolConfig;
 use crate::disk_names;
 use crate::disks::PoolDisk;
 use crate::integrity;
 use crate::manager::{PoolManager, check_distinct};
-use crate::worker::PoolConfig;
 
 const FILE: &str = "/var/lib/plinth/pools";
 const POOLS_MAX: usize = 64;

@@ -15,10 +15,12 @@ use pool_client::operations::{
 };
 use serde_json::Value;
 
+use crate::config::{self, PoolConfig};
+use crate::host::PoolHost;
 use crate::mirrors::Listeners;
-use crate::router::Router;
-use crate::worker::{PoolConfig, PoolWorker, released};
-use crate::{PoolHost, agent};
+use crate::pool_thread;
+use crate::router::{Router, RouterHost};
+use crate::worker::{PoolWorker, released, wait_for_reply};
 
 /// Starts and stops this node's pools, and routes commands to pools on any node.
 pub struct PoolManager {
@@ -31,15 +33,6 @@ pub struct PoolManager {
     pub(crate) local_changes: Mutex<()>,
     /// The last valid cluster.conf, and its pools.
     clustered: Mutex<(String, Vec<PoolDefinition>)>,
-}
-
-pub(crate) fn wait_for_reply<T>(pool: &str, replies: &Receiver<PoolResult<T>>) -> PoolResult<T> {
-    replies.recv_timeout(COMMAND_TIMEOUT).map_err(|error| {
-        let cause =
-            if error == RecvTimeoutError::Timeout { "did not reply in time" } else { "was interrupted" };
-        ErrorKind::Unavailable
-            .error(format!("pool {pool} {cause}; the request may have taken effect, and is safe to repeat"))
-    })?
 }
 
 impl PoolManager {
@@ -75,7 +68,7 @@ impl PoolManager {
             }
             check_distinct(&worker.config.definition, &new)?;
         }
-        let worker = PoolWorker::start(self.host()?, config, Arc::clone(&self.listeners))?;
+        let worker = pool_thread::start(self.host()?, config, Arc::clone(&self.listeners))?;
         workers.insert(new.name, Arc::clone(&worker));
         Ok(worker)
     }
@@ -104,8 +97,8 @@ impl PoolManager {
         if cached.0 != text
             && let Ok(parsed) = ha_conf::rm::read(&text)
         {
-            let pools = agent::pool_resources(&parsed.rm)
-                .filter_map(|resource| agent::config(&resource.parameters).ok());
+            let pools = config::pool_resources(&parsed.rm)
+                .filter_map(|resource| config::config(&resource.parameters).ok());
             let pools = pools.map(|config| config.definition).collect();
             *cached = (text, pools);
         }
@@ -193,6 +186,20 @@ impl PoolManager {
             }),
             _ => Err(request.unknown()),
         }
+    }
+}
+
+impl RouterHost for PoolManager {
+    fn router(&self) -> &Router {
+        &self.router
+    }
+
+    fn daemon(&self) -> Option<Arc<dyn PoolHost>> {
+        self.host.upgrade()
+    }
+
+    fn local_worker(&self, pool: &str) -> Option<Arc<PoolWorker>> {
+        self.worker(pool)
     }
 }
 

@@ -7,7 +7,7 @@ use ha_target::agents::value_in;
 use pool_catalog::{ErrorKind, PoolResult};
 use replicator_conf::request::{DeviceAction, ReplicatorRequest};
 
-use crate::agent::{config, pool_resources};
+use crate::config::{config, pool_resources};
 use crate::manager::{PoolManager, check_distinct};
 
 /// The settings that a pool depends on. The list is empty once the pool is deleted.

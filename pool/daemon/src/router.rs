@@ -15,7 +15,16 @@ use reactor::SystemEntropy;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::manager::{PoolManager, wait_for_reply};
+use crate::host::PoolHost;
+use crate::worker::{PoolWorker, wait_for_reply};
+
+/// The owner of a router and of this node's pools.
+pub(crate) trait RouterHost: Send + Sync + 'static {
+    fn router(&self) -> &Router;
+    /// `None` once the daemon is shutting down.
+    fn daemon(&self) -> Option<Arc<dyn PoolHost>>;
+    fn local_worker(&self, pool: &str) -> Option<Arc<PoolWorker>>;
+}
 
 const GROUP: &str = "pools";
 const VERSION: u32 = 1;
@@ -92,7 +101,7 @@ fn send_reply(group: &Group, id: u64, reply: &PoolResult<Value>) -> PoolResult {
 
 impl Router {
     /// Keeps this node in the group from now on.
-    pub fn start(&self, manager: &Weak<PoolManager>) -> PoolResult {
+    pub fn start(&self, manager: &Weak<impl RouterHost>) -> PoolResult {
         let (mut state, manager) = (lock(&self.0), manager.clone());
         if !state.is_started {
             task::detach("pool-router", move || while run_membership(&manager).is_some() {})
@@ -160,8 +169,8 @@ impl Router {
 }
 
 /// Handles one period of membership. Returns `None` if the daemon has stopped.
-fn run_membership(manager: &Weak<PoolManager>) -> Option<()> {
-    let Some(group) = manager.upgrade()?.host().ok()?.join_group(GROUP).map(Arc::new) else {
+fn run_membership(manager: &Weak<impl RouterHost>) -> Option<()> {
+    let Some(group) = manager.upgrade()?.daemon()?.join_group(GROUP).map(Arc::new) else {
         std::thread::sleep(JOIN_RETRY_DELAY);
         return Some(());
     };
@@ -170,14 +179,14 @@ fn run_membership(manager: &Weak<PoolManager>) -> Option<()> {
         match event {
             GroupEvent::Message { from, bytes } => on_message(&manager, &group, from, &bytes),
             GroupEvent::Members(members) => {
-                manager.router.reset(|state| state.members = members.all.into_iter().collect());
+                manager.router().reset(|state| state.members = members.all.into_iter().collect());
             }
-            GroupEvent::Active { .. } => lock(&manager.router.0).group = Some(Arc::clone(&group)),
+            GroupEvent::Active { .. } => lock(&manager.router().0).group = Some(Arc::clone(&group)),
             GroupEvent::Suspended | GroupEvent::Ended { .. } => {
-                manager.router.reset(|state| state.group = None);
+                manager.router().reset(|state| state.group = None);
             }
             GroupEvent::Evicted { .. } => {
-                manager.router.reset(|state| state.group = None);
+                manager.router().reset(|state| state.group = None);
                 group.released();
             }
             GroupEvent::Fenced(_) => {}
@@ -186,17 +195,18 @@ fn run_membership(manager: &Weak<PoolManager>) -> Option<()> {
     Some(())
 }
 
-fn on_message(manager: &PoolManager, group: &Arc<Group>, from: NodeId, bytes: &[u8]) {
+fn on_message(manager: &impl RouterHost, group: &Arc<Group>, from: NodeId, bytes: &[u8]) {
     let warn = |error| tracing::warn!(%error, "cannot reply to a pool request from another node");
     let Ok(Message { version: VERSION, id, body }) = serde_json::from_slice(bytes) else {
         return tracing::warn!(%from, "ignoring a pool message of an unknown version");
     };
     let (pool, request) = match body {
         Body::Request { pool, request } => (pool, request),
-        Body::Decline => return manager.router.on_reply(from, id, None),
-        Body::Reply { text, is_last } => return manager.router.on_reply(from, id, Some((text, is_last))),
+        Body::Decline => return manager.router().on_reply(from, id, None),
+        Body::Reply { text, is_last } => return manager.router().on_reply(from, id, Some((text, is_last))),
     };
-    let Some(worker) = manager.worker(&pool).filter(|worker| worker.config.definition.kind.is_clustered())
+    let Some(worker) =
+        manager.local_worker(&pool).filter(|worker| worker.config.definition.kind.is_clustered())
     else {
         return send(group, id, Body::Decline).unwrap_or_else(warn);
     };

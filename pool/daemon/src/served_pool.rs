@@ -13,12 +13,12 @@ use scrub::IntegrityAction;
 use serde_json::Value;
 use target_control::service_targets::ServiceTargetOp;
 
-use crate::PoolHost;
 use crate::disk_names;
 use crate::disks::PoolDisk;
 use crate::frontend::TargetFrontend;
+use crate::host::PoolHost;
 use crate::integrity::PoolIntegrity;
-use crate::mirrors::Mirrors;
+use crate::mirrors::{Listeners, Mirrors};
 use crate::worker::{PoolWorker, TICK_INTERVAL, released};
 
 /// The LVM metadata is updated once edits pause for a tick, and otherwise after this time.
@@ -41,7 +41,11 @@ pub(crate) struct ServedPool {
 }
 
 impl ServedPool {
-    pub fn open(host: &Arc<dyn PoolHost>, worker: &Arc<PoolWorker>) -> PoolResult<ServedPool> {
+    pub fn open(
+        host: &Arc<dyn PoolHost>,
+        worker: &Arc<PoolWorker>,
+        listeners: &Arc<Listeners>,
+    ) -> PoolResult<ServedPool> {
         let config = &worker.config;
         let mut current = config.definition.clone();
         current.device = disk_names::resolve(
@@ -84,7 +88,7 @@ impl ServedPool {
         target.open()?;
         Ok(ServedPool {
             name: name.clone(),
-            mirrors: Mirrors::new(Arc::clone(worker)),
+            mirrors: Mirrors::new(Arc::clone(worker), Arc::clone(listeners)),
             integrity,
             target,
             pool,

@@ -10,10 +10,10 @@ use ha_engine::{BuiltInFencer, FenceAgentError, read_key};
 use ha_member::fence_scsi::{self, RegisteredKey, ScsiFenceAgent};
 use ha_node::{DeviceAction, FenceRun};
 
-use crate::node::attachments;
 use crate::node::context::{NodeContext, names_of};
 use crate::node::initiator;
 use crate::node::membership::Membership;
+use crate::node::running::attachments;
 
 /// Returns the dispatcher for the built-in agents. Each call runs on its own thread, and may take as long as the request's
 /// timeout.

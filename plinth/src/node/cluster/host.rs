@@ -11,7 +11,8 @@ use ha_member::{MemberHost, Membership};
 
 use super::fence_agents;
 use crate::node::context::NodeContext;
-use crate::node::{attachments, initiator};
+use crate::node::initiator;
+use crate::node::running::attachments;
 
 /// The daemon, as the cluster member sees it.
 pub struct DaemonHost<'a>(pub &'a Arc<NodeContext>);

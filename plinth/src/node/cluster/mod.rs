@@ -13,17 +13,18 @@ use base::NodeId;
 use control::{ControlRequest, Failure, Operation};
 use ha_engine::operations::{GetClusterStatus, JoinCluster, RotateKey};
 use ha_engine::{CONF_PATH, Group, KEY_PATH};
-pub use ha_member::{ClusterMember, MembershipStatus};
+use ha_member::{ClusterMember, MembershipStatus};
 use ha_member::{JoinGroupError, SessionOwner};
 use prometheus_client::encoding::DescriptorEncoder;
 use serde_json::Value;
 
+use super::cluster_key;
 use super::context::NodeContext;
 use super::membership::Membership;
 pub use super::membership::is_configured;
+use super::running::attachments;
 use super::status::{DaemonStatus, EvictionRecord, Problems};
 use super::subsystem::{EnablingConfig, Subsystem};
-use super::{attachments, cluster_key};
 use host::DaemonHost;
 
 /// The subsystem that runs the cluster engine.
@@ -49,37 +50,6 @@ impl Subsystem for QuorumDisk {
     fn stop(&self, context: &NodeContext, limit: Duration) {
         context.state::<ClusterMember>().hand_over_quorum_disk(limit);
     }
-}
-
-/// Joins a cluster group. Fails if this node is not in a cluster.
-pub fn join(context: &NodeContext, group: &str) -> Result<Group, JoinGroupError> {
-    context.state::<ClusterMember>().join_group(group)
-}
-
-/// Returns the cluster engine, or an error if this node is not in a cluster.
-pub fn engine(context: &NodeContext) -> Result<Arc<ha_engine::Engine>, Failure> {
-    context.state::<ClusterMember>().engine()
-}
-
-/// This node's current membership status.
-pub fn membership_status(context: &NodeContext) -> MembershipStatus {
-    context.state::<ClusterMember>().status()
-}
-
-/// Whether this node was told to leave its cluster, and has not been told to join again.
-pub fn has_left(context: &NodeContext) -> bool {
-    context.state::<ClusterMember>().has_left()
-}
-
-/// The current members, including this node. Empty if it is not in a cluster.
-pub fn members(context: &NodeContext) -> Vec<NodeId> {
-    context.state::<ClusterMember>().members()
-}
-
-/// The text of the cluster.conf that this node uses, or will use when it joins.
-pub fn configuration(context: &NodeContext) -> Option<String> {
-    let read_file = || ha_conf::text(&std::fs::read(context.root.join(CONF_PATH)).ok()?).ok();
-    context.state::<ClusterMember>().configuration().or_else(read_file)
 }
 
 impl Subsystem for Cluster {

@@ -5,16 +5,16 @@ use std::sync::Arc;
 
 use ha_agents::BuiltInAgent;
 use ha_manager::agent::{AgentCall, AgentOutcome};
+pub use ha_target::agents::TARGET_AGENT;
 use ha_target::agents::{self, AgentState, ConnectionAddresses, TargetHost};
-pub use ha_target::agents::{TARGET_AGENT, is_built_in_target};
 use replicator_daemon::{HostError, ReplicaHost};
 use target_daemon::ServiceTargets;
 use target_daemon::tgtd::TargetHandle;
 
 use super::context::NodeContext;
+use super::running::{attachments, cluster};
 use super::subsystem::Subsystem;
 use super::target::{RunningTarget, Target};
-use super::{attachments, cluster};
 
 /// Creates this node's built-in agents for replicas, targets and LUNs.
 pub fn built_in(context: &Arc<NodeContext>) -> Vec<Arc<dyn BuiltInAgent>> {

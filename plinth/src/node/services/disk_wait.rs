@@ -10,8 +10,9 @@ use base::lock;
 use ha_agents::AgentCall;
 
 use crate::node::context::NodeContext;
+use crate::node::initiator;
 use crate::node::membership::Membership;
-use crate::node::{attachments, initiator};
+use crate::node::running::attachments;
 
 /// How long a disk may take to appear after the node has joined its cluster.
 const DISK_ARRIVAL_WINDOW: Duration = Duration::from_secs(30);

@@ -62,9 +62,9 @@ impl Subsystem for Services {
 
     fn start(&self, context: &Arc<NodeContext>) -> anyhow::Result<()> {
         let state = context.state::<RunnerCell>();
-        if state.get().is_none() && super::cluster::is_configured(&context.root) {
+        if state.get().is_none() && super::running::cluster::is_configured(&context.root) {
             let weak = Arc::downgrade(context);
-            let cluster = Box::new(move || super::cluster::engine(&*weak.upgrade()?).ok());
+            let cluster = Box::new(move || super::running::cluster::engine(&*weak.upgrade()?).ok());
             let agents = Agents::new(&context.root, built_in(context))
                 .with_start_delay(disk_wait::pending_disk_check(context))
                 .with_outcome_review(resource_devices::review(context));
@@ -97,7 +97,10 @@ impl Subsystem for Services {
     ) -> Result<Value, Failure> {
         let not_joined = || Failure::new(NOT_JOINED, ClusterError::NotJoined);
         let runner = runner(context)
-            .filter(|_| super::cluster::membership_status(context) != super::cluster::MembershipStatus::Out)
+            .filter(|_| {
+                super::running::cluster::membership_status(context)
+                    != super::running::cluster::MembershipStatus::Out
+            })
             .ok_or_else(not_joined)?;
         runner.handle_request(request, || deferred_logins(context))
     }

@@ -6,7 +6,8 @@ use ha_agents::{AgentCall, AgentOutcome};
 use replicator_wire::{DiskState, Role};
 
 use crate::node::context::{NodeContext, names_of};
-use crate::node::{attachments, replicas};
+use crate::node::replicas;
+use crate::node::running::attachments;
 
 /// Returns the review function for [`ha_agents::Agents::with_outcome_review`].
 pub fn review(

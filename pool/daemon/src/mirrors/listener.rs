@@ -164,12 +164,13 @@ pub(super) struct Registration {
 
 impl Registration {
     pub fn new(
+        listeners: &Arc<Listeners>,
         worker: &Arc<PoolWorker>,
         name: &str,
         key: &Secret,
         address: SocketAddr,
     ) -> PoolResult<Registration> {
-        let listener = worker.listeners.open(address).map_err(|error| {
+        let listener = listeners.open(address).map_err(|error| {
             ErrorKind::Refused
                 .error(format!("cannot listen on {address}: {error}; see `plinth mirror accept --listen`"))
         })?;

@@ -19,13 +19,14 @@ use sender::Sender;
 /// Dropping this ends all of the pool's connections.
 pub(crate) struct Mirrors {
     worker: Arc<PoolWorker>,
+    listeners: Arc<Listeners>,
     senders: BTreeMap<String, Sender>,
     registrations: BTreeMap<String, PoolResult<Registration>>,
 }
 
 impl Mirrors {
-    pub fn new(worker: Arc<PoolWorker>) -> Mirrors {
-        Mirrors { worker, senders: BTreeMap::new(), registrations: BTreeMap::new() }
+    pub fn new(worker: Arc<PoolWorker>, listeners: Arc<Listeners>) -> Mirrors {
+        Mirrors { worker, listeners, senders: BTreeMap::new(), registrations: BTreeMap::new() }
     }
 
     /// Makes the connections match the catalog, and starts the transfers that are due.
@@ -41,7 +42,7 @@ impl Mirrors {
                 }
                 MirrorSettings::Incoming(settings) => {
                     self.registrations.entry(name.clone()).or_insert_with(|| {
-                        Registration::new(&self.worker, name, &mirror.key, settings.listen)
+                        Registration::new(&self.listeners, &self.worker, name, &mirror.key, settings.listen)
                     });
                 }
             }

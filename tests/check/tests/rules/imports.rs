@@ -66,6 +66,33 @@ impl<'ast> Visit<'ast> for Module {
     }
 }
 
+/// Returns the files below the module `scope` that import themselves through other files.
+pub fn find_file_cycles(modules: &[Module], scope: &[&str]) -> Vec<String> {
+    let in_scope = |module: &&Module| module.path.iter().take(scope.len()).eq(scope);
+    let files: BTreeMap<&[String], &Module> =
+        modules.iter().filter(in_scope).map(|module| (&module.path[..], module)).collect();
+    let file_of = |path: &Vec<String>| (1..=path.len()).rev().find_map(|n| files.get(&path[..n]).copied());
+
+    let is_in_cycle = |start: &&&Module| {
+        let mut reached = BTreeSet::new();
+        let mut open = vec![**start];
+        while let Some(from) = open.pop() {
+            open.extend(
+                from.referenced_paths
+                    .iter()
+                    .filter_map(file_of)
+                    .filter(|to| to.path != from.path && reached.insert(&to.path)),
+            );
+        }
+        reached.contains(&start.path)
+    };
+    files
+        .values()
+        .filter(is_in_cycle)
+        .map(|module| format!("{} is in an import cycle", module.path.join("::")))
+        .collect()
+}
+
 /// Returns the imports that form a cycle between unrelated directories.
 pub fn find_cycles(modules: &[Module]) -> Vec<String> {
     let all: BTreeSet<&[String]> = modules.iter().map(|m| &m.path[..]).collect();

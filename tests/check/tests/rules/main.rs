@@ -29,6 +29,13 @@ fn files_are_short_and_have_no_import_cycles_long_running() -> Result<()> {
         let sources = sources_of(&metadata, package)?;
         violations.extend(sources.iter().filter_map(file_lengths::check));
         let modules = sources.iter().filter_map(SourceFile::module).collect::<Result<Vec<Module>>>()?;
+        match package.name.as_str() {
+            "plinth" => violations.extend(imports::find_file_cycles(&modules, &["node"])),
+            "plinth-pool-daemon" | "plinth-pool-setup" | "plinth-ha-setup" | "plinth-disks" => {
+                violations.extend(imports::find_file_cycles(&modules, &[]))
+            }
+            _ => {}
+        }
         violations
             .extend(find_cycles(&modules).into_iter().map(|cycle| format!("{}: {cycle}", package.name)));
     }

@@ -1,0 +1,17 @@
+//! What pools need from the daemon.
+use std::sync::Arc;
+
+use ha_target::agents::TargetHost;
+use target_daemon::ledger_driver::LedgerStore;
+
+/// The daemon in which pools run.
+pub trait PoolHost: TargetHost {
+    /// The store for the reservations of clustered LUNs.
+    fn ledger(self: Arc<Self>) -> Arc<LedgerStore>;
+    /// Whether `path` is one of the daemon's devices, or the block device of one.
+    fn provides_device(&self, path: &str) -> bool;
+    /// One of the daemon's devices.
+    fn device(&self, name: &str) -> Option<Arc<dyn block::BlockDevice>>;
+    /// This node's incarnation in its cluster.
+    fn cluster_incarnation(&self) -> Option<base::NodeIncarnation>;
+}

@@ -1,0 +1,159 @@
+//! The thread that opens a pool, performs its jobs, and reopens it after a failure.
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::RecvTimeoutError;
+use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
+use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use base::{NodeIncarnation, lock};
+use health::{FailureScope, Probe, ProbeSubject};
+use pool_catalog::api::{Command, PoolDetails};
+use pool_catalog::stream::{TransferReply, TransferRequest, TransferSession};
+use pool_catalog::{ErrorKind, PoolError, PoolResult};
+use pool_client::operations::{COMMAND_TIMEOUT, PoolDefinition, PoolKind, PoolRequest};
+use serde_json::Value;
+use target_control::backend::Portal;
+use target_control::service_targets::ServiceTargetOp;
+
+use crate::config::PoolConfig;
+use crate::host::PoolHost;
+use crate::mirrors::Listeners;
+use crate::served_pool::ServedPool;
+use crate::worker::{Job, PoolWorker, TICK_INTERVAL, Work, WorkerState};
+
+/// The delay between steps of a deletion, in which writes can allocate space.
+const RECLAIM_DELAY: Duration = Duration::from_millis(10);
+const REOPEN_DELAY: Duration = Duration::from_millis(200);
+
+struct PoolThread {
+    worker: Arc<PoolWorker>,
+    listeners: Arc<Listeners>,
+}
+
+pub(crate) fn start(
+    host: Arc<dyn PoolHost>,
+    config: PoolConfig,
+    listeners: Arc<Listeners>,
+) -> PoolResult<Arc<PoolWorker>> {
+    let (worker, jobs) = PoolWorker::new(config);
+    let thread = PoolThread { worker: Arc::clone(&worker), listeners };
+
+    task::detach("pool", move || thread.run(&host, &jobs))
+        .map_err(|e| ErrorKind::Unavailable.error(format!("cannot start the pool's thread: {e}")))?;
+    Ok(worker)
+}
+
+impl PoolThread {
+    fn run(&self, host: &Arc<dyn PoolHost>, jobs: &Receiver<Option<Job>>) {
+        let probe = Probe::new(ProbeSubject {
+            name: format!("pool {}", self.worker.name()),
+            scope: FailureScope::Report,
+            stall_timeout: COMMAND_TIMEOUT,
+            remedy: format!(
+                "check {} with `plinth explain` or in `dmesg`",
+                self.worker.config.definition.device
+            ),
+        });
+        while !self.worker.is_stopping() {
+            probe.set_oldest(Some(Instant::now()));
+            let Err(error) = ServedPool::open(host, &self.worker, &self.listeners).and_then(|mut pool| {
+                let result = self.serve(&mut pool, jobs, &probe);
+                pool.close();
+                result
+            }) else {
+                break;
+            };
+            let (since, is_new) = match self.worker.state() {
+                WorkerState::Offline(since, previous) => (since, previous != error),
+                _ => (Instant::now(), true),
+            };
+            if is_new {
+                tracing::warn!(pool = %self.worker.name(), %error, "the pool is offline; retrying");
+            }
+            self.worker.set_state(WorkerState::Offline(since, error.clone()));
+            let delay = if error.kind == ErrorKind::Unavailable { REOPEN_DELAY } else { REOPEN_DELAY * 10 };
+            let retry_at = Instant::now() + delay;
+            while let Some(job) = retry_at
+                .checked_duration_since(Instant::now())
+                .and_then(|rest| jobs.recv_timeout(rest).ok()?)
+            {
+                job.work.fail(self.worker.offline(&error));
+            }
+        }
+        self.worker.set_state(WorkerState::Stopped);
+        jobs.try_iter().flatten().for_each(|job| job.work.fail(self.worker.stopping()));
+    }
+
+    /// Serves an open pool until it is stopped or has failed.
+    fn serve(&self, served: &mut ServedPool, jobs: &Receiver<Option<Job>>, probe: &Probe) -> PoolResult {
+        tracing::info!(pool = %self.worker.name(), volumes = served.pool.catalog().volumes.len(), "serving the pool");
+        self.worker.set_state(WorkerState::Online(served.details()));
+        let (mut last_tick, mut is_reclaiming) = (Instant::now(), false);
+        while !self.worker.is_stopping() {
+            served.pool.check().and_then(|()| self.worker.config.check_incarnation(&*served.target.host))?;
+            probe.set_oldest(Some(Instant::now()));
+            match jobs.recv_timeout(if is_reclaiming { RECLAIM_DELAY } else { TICK_INTERVAL }) {
+                Ok(None) => continue,
+                Ok(Some(job)) if Instant::now() < job.deadline => self.perform(served, job.work),
+                Ok(Some(_)) => {
+                    tracing::warn!(pool = %self.worker.name(), "dropping a request whose client has timed out");
+                }
+                // The next tick reports an error.
+                Err(_) => {
+                    is_reclaiming = is_reclaiming
+                        && served.target.check_lease().is_ok()
+                        && served.pool.reclaim().unwrap_or(false);
+                }
+            }
+            // Without a lease, I/O would block, and so would a request to stop.
+            if last_tick.elapsed() >= TICK_INTERVAL && served.target.check_lease().is_ok() {
+                served.target.check_open().and_then(|()| served.disk.check_reachable())?;
+                let result = served.maintain();
+                (is_reclaiming, served.maintenance_error) = (result == Ok(true), result.err());
+                self.publish(served.details());
+                last_tick = Instant::now();
+            }
+        }
+        // The demotion of a replica flushes it.
+        if self.worker.config.definition.kind == PoolKind::Replicated || served.target.check_lease().is_err()
+        {
+            Ok(())
+        } else {
+            served.target.serve(&ServiceTargetOp::Closed).and(served.pool.flush())
+        }
+    }
+
+    fn publish(&self, details: PoolDetails) {
+        if let WorkerState::Online(previous) = self.worker.state() {
+            for problem in details.problems.iter().filter(|problem| !previous.problems.contains(problem)) {
+                tracing::warn!(pool = %self.worker.name(), %problem, "the pool needs attention");
+            }
+        }
+        self.worker.set_state(WorkerState::Online(details));
+    }
+
+    fn perform(&self, served: &mut ServedPool, work: Work) {
+        match work {
+            Work::Command(request, reply) => {
+                let result = served.execute(&request);
+
+                // The client's next command may read the node's status or metrics before the next tick.
+                if result.is_ok()
+                    && matches!(request.command, Command::Edit(_) | Command::Grow | Command::Integrity(_))
+                {
+                    self.publish(served.details());
+                }
+                reply(result);
+            }
+            Work::Transfer(mut session, request, reply) => {
+                let result = served
+                    .target
+                    .check_lease()
+                    .and_then(|()| served.pool.transfer(&mut session, request, &mut served.target));
+
+                // The caller may have timed out.
+                drop(reply.send(result.map(|result| (session, result))));
+            }
+        }
+    }
+}
