@@ -6,8 +6,8 @@ use std::path::PathBuf;
 
 use base::Root;
 
-/// The units that make open-iscsi's automatic logins, on Debian and on Red Hat or SUSE.
-const LOGIN_UNITS: [&str; 2] = ["open-iscsi.service", "iscsi.service"];
+/// The units that make open-iscsi's automatic logins, on Debian and on Red Hat or SUSE. RHEL 9 enables only the starter.
+const LOGIN_UNITS: [&str; 3] = ["open-iscsi.service", "iscsi.service", "iscsi-starter.service"];
 /// systemd's directories, in order of precedence.
 const UNIT_DIRECTORIES: [&str; 4] = [
     "/etc/systemd/system",

@@ -10,6 +10,8 @@
 //!   /etc/iscsi/ifaces/IFACE                                an interface record
 //! ```
 //!
+//! Red Hat keeps the records, but not the two configuration files, in /var/lib/iscsi.
+//!
 //! Changes require the [`DatabaseLock`], and are durable after [`Database::commit`]. A record is replaced atomically. A name that
 //! comes from the network is rejected unless it forms exactly one path component.
 
@@ -31,6 +33,8 @@ pub use node::{NodeRecords, RecordLink, StoredNode, UnreadableRecord, drop_untag
 
 /// The database's directory, below the configuration root.
 const DATABASE_DIR: &str = "/etc/iscsi";
+/// The directory of the records on RHEL and Fedora.
+const RED_HAT_RECORDS_DIR: &str = "/var/lib/iscsi";
 /// The maximum size of a file that is read. A record has about 4 KiB, and iscsid.conf about 14 KiB.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
@@ -79,12 +83,26 @@ impl DbError {
 pub struct Database {
     root: Root,
     dir: PathBuf,
+    /// `dir` without the configuration root.
+    location: &'static str,
 }
 
 impl Database {
     /// Returns the database of `root`.
     pub fn new(root: &Root) -> Database {
-        Database { root: root.clone(), dir: root.join(DATABASE_DIR) }
+        // Earlier releases wrote their records to /etc/iscsi on every distribution.
+        let is_red_hat =
+            root.join(RED_HAT_RECORDS_DIR).join("nodes").is_dir() && !has_records(&root.join(DATABASE_DIR));
+        let location = if is_red_hat { RED_HAT_RECORDS_DIR } else { DATABASE_DIR };
+
+        Database { root: root.clone(), dir: root.join(location), location }
+    }
+
+    /// Returns a warning if both directories have records.
+    pub fn ignored_records_warning(&self) -> Option<String> {
+        (self.location == DATABASE_DIR && has_records(&self.root.join(RED_HAT_RECORDS_DIR))).then(|| {
+            format!("ignoring the records in {RED_HAT_RECORDS_DIR}, because {DATABASE_DIR} also has records; move all of them to one directory")
+        })
     }
 
     /// Takes the lock.
@@ -94,7 +112,7 @@ impl Database {
 
     /// Reads `iscsid.conf`, or returns the built-in defaults if it does not exist.
     pub fn config(&self) -> Result<IscsidConf, DbError> {
-        let path = self.dir.join("iscsid.conf");
+        let path = self.root.join(DATABASE_DIR).join("iscsid.conf");
         match read(&path)? {
             Some(text) => IscsidConf::parse(&text).map_err(|source| DbError::InvalidLine { path, source }),
             None => Ok(IscsidConf::default()),
@@ -103,7 +121,7 @@ impl Database {
 
     /// Returns the lines of `iscsid.conf` that have no effect, each prefixed with the file's path.
     pub fn unknown_settings(&self, config: &IscsidConf) -> Vec<String> {
-        let path = self.dir.join("iscsid.conf");
+        let path = self.root.join(DATABASE_DIR).join("iscsid.conf");
         config.unknown.iter().map(|line| format!("{}: {line}", path.display())).collect()
     }
 
@@ -119,7 +137,7 @@ impl Database {
     }
 
     fn initiator_path(&self) -> PathBuf {
-        self.dir.join("initiatorname.iscsi")
+        self.root.join(DATABASE_DIR).join("initiatorname.iscsi")
     }
 
     fn read_initiator(&self) -> Result<Option<(String, InitiatorName)>, DbError> {
@@ -156,7 +174,7 @@ impl Database {
     /// Returns a database directory's path for use as a link target. It omits the configuration root, so that the tree can be
     /// moved.
     fn link_target_path(&self, path: &Path) -> PathBuf {
-        Path::new(DATABASE_DIR).join(path.strip_prefix(&self.dir).unwrap_or(path))
+        Path::new(self.location).join(path.strip_prefix(&self.dir).unwrap_or(path))
     }
 
     fn write_file(&self, lock: &DatabaseLock, path: &Path, text: &str) -> Result<(), DbError> {
@@ -177,6 +195,14 @@ impl Database {
         drop(lock);
         result
     }
+}
+
+/// Whether `dir` has any record. An unreadable directory counts, so that using it reports the error.
+fn has_records(dir: &Path) -> bool {
+    let is_empty =
+        |kind| names(&dir.join(kind)).is_ok_and(|names| names.iter().all(|name| name == "iface.example"));
+
+    !["nodes", "send_targets", "ifaces"].into_iter().all(is_empty)
 }
 
 /// Reads a file as text. Returns `None` if it does not exist.

@@ -41,6 +41,12 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     };
     let db = Database::new(&t.root);
     let mut adm = Iscsiadm { t, db, options, has_warned_of_settings: false };
+    if matches!(adm.options.mode, IscsiadmMode::Node)
+        && let Some(warning) = adm.db.ignored_records_warning()
+    {
+        adm.error(&warning);
+    }
+
     let result = match adm.options.mode {
         IscsiadmMode::Discovery => adm.discovery(),
         IscsiadmMode::DiscoveryDb => adm.discovery_db(),
