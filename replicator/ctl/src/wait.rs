@@ -53,19 +53,38 @@ impl PeerWaitOptions {
 
     /// Blocks until the condition holds or the timeout expires.
     pub fn run(&self, t: &mut Terminal<'_>) -> Result<(), RequestFailure> {
-        let began = Instant::now();
+        if self.wait_since(Instant::now(), t)? {
+            Ok(())
+        } else {
+            Err(ExitError::already_reported(EXIT_TIMEOUT).into())
+        }
+    }
+
+    /// Implements `wait-con-int`, for which a timeout is no error. The timeouts of all devices count from `began`.
+    pub fn run_at_boot(&self, began: Instant, t: &mut Terminal<'_>) -> Result<(), RequestFailure> {
+        if !self.wait_since(began, t)? {
+            t.print_stderr(&format!(
+                "drbdadm: timed out waiting for the peer of minor {}; continuing without it\n",
+                self.minor
+            ));
+        }
+        Ok(())
+    }
+
+    /// Returns whether the condition held before the timeout.
+    fn wait_since(&self, began: Instant, t: &mut Terminal<'_>) -> Result<bool, RequestFailure> {
         loop {
             // Get the event position first, so that no later change is missed.
             let next = daemon_client::current_events(t)?.next;
             let all = daemon_client::view(t)?;
             let (_, volume) = daemon_client::find(&all, self.minor)?;
             if self.is_wait_finished(volume) {
-                return Ok(());
+                return Ok(true);
             }
             let limit = self.limit(volume.last_peer_state);
             let left = limit.map(|limit| limit.saturating_sub(began.elapsed()));
             if left == Some(Duration::ZERO) {
-                return Err(ExitError::already_reported(EXIT_TIMEOUT).into());
+                return Ok(false);
             }
             daemon_client::poll_events_since(t, next, left)?;
         }

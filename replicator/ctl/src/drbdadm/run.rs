@@ -1,6 +1,7 @@
 //! Executes or prints the planned steps.
 
 use std::collections::BTreeSet;
+use std::time::Instant;
 
 use replicator_conf::request::ReplicatorRequest;
 use tool::{ExitError, Terminal};
@@ -109,15 +110,16 @@ fn run_steps(
 ) -> Result<i32, ExitError> {
     let brings_up = matches!(context.command.name, "up" | "adjust" | "adjust-with-progress");
     let (mut code, mut skipped) = (0, SkipList::default());
+    let began = Instant::now();
     for PlannedStep { step, fallback } in steps {
         if skipped.has(step) {
             continue;
         }
-        let mut result = context.step(step, t);
+        let mut result = context.step(step, began, t);
         if let Some(fallback) = fallback
             && (context.arguments.dry_run || result.as_ref().is_err_and(|failure| failure.disk_is_unattached))
         {
-            result = context.step(fallback, t);
+            result = context.step(fallback, began, t);
         }
         let exit_code = match result {
             Ok(()) => continue,
@@ -166,7 +168,7 @@ impl DrbdadmContext<'_> {
         &args[..args.len().saturating_sub(if attaches { self.arguments.backend.len() } else { 0 })]
     }
 
-    fn step(&self, step: &CommandStep, t: &mut Terminal<'_>) -> Result<(), RequestFailure> {
+    fn step(&self, step: &CommandStep, began: Instant, t: &mut Terminal<'_>) -> Result<(), RequestFailure> {
         let arguments = self.arguments;
         let args = step.args();
         let program = match step {
@@ -208,6 +210,7 @@ impl DrbdadmContext<'_> {
                 }
                 Ok(())
             }
+            CommandStep::Wait(_, wait) if self.command.name == "wait-con-int" => wait.run_at_boot(began, t),
             CommandStep::Wait(_, wait) => wait.run(t),
             CommandStep::RecordSize(_, minor) => daemon_client::record_device_size(*minor, t),
             _ => match meta::run(arguments.drbdmeta.as_deref(), self.drbdmeta_args(args), t)? {
