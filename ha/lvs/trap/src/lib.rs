@@ -35,6 +35,7 @@ mod rules;
 mod stamp;
 mod sys;
 mod tap_device;
+pub mod upgrade;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
