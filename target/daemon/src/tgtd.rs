@@ -241,6 +241,16 @@ impl TargetHandle {
         }
     }
 
+    /// Drops the sessions of the target called `name`, and waits for their tasks to end.
+    pub fn drop_sessions(&self, name: &str) {
+        let Some(plane) = self.plane.upgrade() else { return };
+        let backend = &mut lock(&plane).backend;
+
+        if let Some(tid) = backend.snapshot().target_by_name(name).map(|target| target.tid) {
+            backend.drop_sessions(tid, None);
+        }
+    }
+
     /// Asks the sessions with these (local, peer) connections to log out. Returns the number of sessions.
     pub fn request_logout(&self, connections: &[(SocketAddr, SocketAddr)]) -> usize {
         self.plane.upgrade().map_or(0, |plane| lock(&plane).backend.request_logout(connections))

@@ -70,10 +70,12 @@ pub trait BuiltInAgent: Send + Sync {
     fn replaces_script(&self, _call: &AgentCall) -> bool {
         false
     }
-    /// Prepares the daemon before the script of a stock agent starts a resource.
+    /// Prepares the daemon before the script of a stock agent starts or stops a resource.
     fn prepare_script(&self, _call: &AgentCall) -> Result<(), AgentOutcome> {
         Ok(())
     }
+    /// Reports that the script of a stock agent has successfully started or stopped a resource.
+    fn finish_script(&self, _call: &AgentCall) {}
 }
 
 /// All agents of a node.

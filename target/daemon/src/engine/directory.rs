@@ -46,6 +46,9 @@ impl LoginDirectory for SharedDirectory {
             return Err(LoginRefusal::Unavailable);
         }
         let services = &self.0.config.services;
+        if services.are_logins_held(target) {
+            return Err(LoginRefusal::Unavailable);
+        }
         let unknown_target_refusal =
             || if services.has(target) { LoginRefusal::Unavailable } else { LoginRefusal::NotFound };
         let found = snapshot.target_by_name(target).ok_or_else(unknown_target_refusal)?;

@@ -11,7 +11,7 @@ use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use block::{IoError, IoErrorKind};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
@@ -31,6 +31,9 @@ const BACKLOG: i32 = 1024;
 /// How long logins are deferred after a device has refused a request because another node owns the device. Only a new request can
 /// detect that the device is usable again. Usually, the service is stopped on this node before the period ends.
 const LOGIN_DEFER_PERIOD: Duration = Duration::from_secs(3);
+/// The limit of a login hold, so that a LUN that never returns does not block its target's other LUNs.
+/// It is half of open-iscsi's default `replacement_timeout`.
+const LOGIN_HOLD_TIMEOUT: Duration = Duration::from_secs(60);
 /// The portal group tag of a service's portal, as the node's own targets see it. The service has its own tag for the portal.
 const PORTAL_GROUP: u16 = 1;
 
@@ -49,6 +52,8 @@ pub struct ServiceTargets {
     names: RwLock<BTreeSet<String>>,
     /// The same for the targets of this node's own pools.
     local_pool_names: RwLock<BTreeSet<String>>,
+    /// When each login hold expires, by the target's name in lower case and the holder.
+    login_holds: Mutex<BTreeMap<(String, String), Instant>>,
     cluster: RwLock<Option<Arc<dyn ServiceCluster>>>,
     /// Each session's target, and the local and peer addresses of its first connection.
     sessions: Mutex<BTreeMap<u64, (String, SocketAddr, SocketAddr)>>,
@@ -71,6 +76,26 @@ impl ServiceTargets {
     pub fn set_local_pool_names<'a>(&self, names: impl Iterator<Item = &'a str>) {
         *self.local_pool_names.write().unwrap_or_else(PoisonError::into_inner) =
             names.map(str::to_lowercase).collect();
+    }
+
+    /// Tells initiators to retry their logins to `target`, which need not be a service or exist yet.
+    pub fn hold_logins(&self, target: &str, holder: &str) {
+        let key = (target.to_lowercase(), holder.to_owned());
+        base::lock(&self.login_holds).insert(key, Instant::now() + LOGIN_HOLD_TIMEOUT);
+    }
+
+    /// Ends all login holds of `holder`.
+    pub fn release_logins(&self, holder: &str) {
+        base::lock(&self.login_holds).retain(|(_, other), _| other != holder);
+    }
+
+    pub(super) fn are_logins_held(&self, target: &str) -> bool {
+        let mut holds = base::lock(&self.login_holds);
+        for ((target, holder), _) in holds.extract_if(.., |_, expiry| *expiry <= Instant::now()) {
+            tracing::warn!(%target, %holder, "timed out waiting for the target's LUNs; accepting logins again");
+        }
+
+        holds.keys().any(|(held, _)| base::text::same_name(held, target))
     }
 
     /// Sets the cluster to query and notify from now on.
@@ -217,4 +242,22 @@ fn listen_freebind(address: SocketAddr) -> io::Result<OwnedFd> {
     rustix::net::bind(&socket, &address)?;
     rustix::net::listen(&socket, BACKLOG)?;
     Ok(socket)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn logins_are_held_until_the_last_holder_releases_them() {
+        let services = ServiceTargets::default();
+        services.hold_logins("iqn.A", "one");
+        services.hold_logins("iqn.a", "two");
+
+        services.release_logins("one");
+        assert!(services.are_logins_held("iqn.a") && !services.are_logins_held("iqn.b"));
+
+        services.release_logins("two");
+        assert!(!services.are_logins_held("iqn.a"));
+    }
 }

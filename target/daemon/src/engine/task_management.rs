@@ -103,9 +103,9 @@ impl Worker {
             luns: Vec::new(),
             last_work_total: 0,
         };
-        match state.target(&snapshot) {
+        match state.target(&snapshot).filter(|target| !services.are_logins_held(&target.name)) {
             Some(target) => _ = self.update_session_luns(&mut state, target),
-            // The target was deleted during the login, and another one may now have its ID.
+            // During the login, a hold began, or the target was deleted and another one may now have its ID.
             None => self.end_session(id, is_service, CloseMode::DropNow),
         }
         self.sessions.insert(id, state);

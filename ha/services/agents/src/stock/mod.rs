@@ -201,10 +201,7 @@ impl StockAgent {
             || !StartMarker::of(root, call).is()
                 && (!is_installed(root, self.name) || self.has_precedence(backends, call)?);
         if !is_replaced {
-            if call.operation == Operation::Start {
-                backends.built_in.iter().try_for_each(|agent| agent.prepare_script(call))?;
-            }
-            return Ok(backends.run_by_name(call, deadline));
+            return run_script(backends, call, deadline);
         }
         // A replacement has no use for notifications, and no state to transfer in a migration.
         let operation = match call.operation {
@@ -247,4 +244,23 @@ impl StockAgent {
             Replacement::Stateful => placeholders::stateful(environment, call),
         }
     }
+}
+
+fn run_script(backends: &AgentBackends, call: &AgentCall, deadline: Instant) -> StepResult {
+    if !matches!(call.operation, Operation::Start | Operation::Stop) {
+        return Ok(backends.run_by_name(call, deadline));
+    }
+
+    for agent in &backends.built_in {
+        agent.prepare_script(call)?;
+    }
+
+    let outcome = backends.run_by_name(call, deadline);
+    if outcome.code == OcfCode::Ok {
+        for agent in &backends.built_in {
+            agent.finish_script(call);
+        }
+    }
+
+    Ok(outcome)
 }

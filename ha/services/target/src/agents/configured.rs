@@ -74,8 +74,7 @@ pub fn refresh(host: &dyn TargetHost) -> Arc<ConfiguredTargets> {
         && let Ok(parsed) = ha_conf::rm::read(&text)
     {
         let configured = ConfiguredTargets::of(host.root(), &parsed.rm);
-        let built_in = configured.0.iter().filter(|(_, target)| target.is_built_in);
-        host.service_targets().set_names(built_in.map(|(name, _)| name.as_str()));
+        host.service_targets().set_names(configured.0.keys().map(String::as_str));
         *last = (text, Arc::new(configured));
     }
     Arc::clone(&last.1)

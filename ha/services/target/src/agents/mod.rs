@@ -80,7 +80,18 @@ impl BuiltInAgent for StorageAgents {
     }
 
     fn prepare_script(&self, call: &AgentCall) -> Result<(), AgentOutcome> {
-        stock::prepare_script(self.host.upgrade().ok_or_else(|| error("the daemon is shutting down"))?, call)
+        match self.host.upgrade() {
+            Some(host) => stock::prepare_script(host, call),
+            // A failed stop would get the node fenced.
+            None if call.operation == ha_conf::rm::Operation::Stop => Ok(()),
+            None => Err(error("the daemon is shutting down")),
+        }
+    }
+
+    fn finish_script(&self, call: &AgentCall) {
+        if let Some(host) = self.host.upgrade() {
+            stock::finish_script(&*host, call);
+        }
     }
 }
 

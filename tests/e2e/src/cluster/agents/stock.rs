@@ -17,6 +17,7 @@ use testkit::command::TestCommand;
 use super::fixture::{AgentCluster, NODES};
 use crate::cluster::ClusterEnv;
 use crate::cluster::fixture::WAIT_TIMEOUT;
+use crate::raw_initiator::RawInitiator;
 
 const ADDRESS: &str = "10.79.0.60";
 const IQN: &str = "iqn.2026-11.org.plinth.e2e:stock";
@@ -35,10 +36,10 @@ const SERVICES: &str = r#"
   <primitive id="san-group" agent="ocf:heartbeat:LVM-activate"><params vgname="web" vg_access_mode="system_id"/></primitive>
   <primitive id="san-files" agent="ocf:heartbeat:Filesystem">
     <params device="/dev/web/data" directory="DIR/web" fstype="ext4" force_unmount="safe"/></primitive>
+  <primitive id="san-address" agent="ocf:heartbeat:IPaddr2"><params ip="ADDRESS" cidr_netmask="24" arp_count="1"/></primitive>
   <primitive id="san-target" agent="ocf:heartbeat:iSCSITarget"><params implementation="tgt" iqn="IQN" tid="7" allowed_initiators="ALL"/></primitive>
   <primitive id="san-lun" agent="ocf:heartbeat:iSCSILogicalUnit">
     <params implementation="tgt" target_iqn="IQN" lun="1" path="DIR/lun" scsi_sn="stock1"/></primitive>
-  <primitive id="san-address" agent="ocf:heartbeat:IPaddr2"><params ip="ADDRESS" cidr_netmask="24" arp_count="1"/></primitive>
   <primitive id="san-server" agent="ocf:heartbeat:nginx">
     <params configfile="DIR/web/nginx.conf" httpd="STOCK/usr/sbin/nginx"/><op name="monitor" interval="1s" timeout="60s"/></primitive>
 </group>
@@ -175,11 +176,28 @@ fn kill_servers(env: &ClusterEnv) -> Result<()> {
     Ok(())
 }
 
+/// The address stops after the LUN. The session must end before a command can find the LUN missing.
+fn move_with_a_session(env: &ClusterEnv, pair: &AgentCluster<'_>) -> Result<()> {
+    let portal = format!("{ADDRESS}:3260").parse()?;
+    let mut session = env.star.run_in_namespace(NON_MEMBER, || RawInitiator::login(portal, 1, IQN))?;
+    session.clear_unit_attentions(1)?;
+
+    let client = std::thread::spawn(move || {
+        while let Ok(reply) = session.sync(1) {
+            reply.expect_good()?;
+        }
+        Ok(())
+    });
+
+    pair.cluster.show(1, "clusvcadm -r san -m web2")?;
+    client.join().ok().context("the client panicked")?
+}
+
 fn run_scenario(env: &ClusterEnv, pair: &mut AgentCluster<'_>, stock: &Path) -> Result<()> {
     prepare(env, pair, stock)?;
     assert_serves_on(env, pair, 1)?;
     check_promotion_by_scores(pair).context("a promotable clone")?;
-    pair.cluster.show(1, "clusvcadm -r san -m web2")?;
+    move_with_a_session(env, pair)?;
     assert_serves_on(env, pair, 2)?;
     pair.assert_no_failures()?;
     kill_servers(env)?;
