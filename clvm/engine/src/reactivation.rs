@@ -51,6 +51,11 @@ impl VolumeEngine {
     /// Removes the block devices that wait for the inactive volumes `names`. Fails if one is in use, even in another mount namespace.
     pub(crate) fn release_waiting(&self, names: &[String]) -> Result<(), VolumeError> {
         self.refuse_if_used(names)?;
+        self.remove_block_devices(names)
+    }
+
+    /// Removes the block devices of the volumes `names`. Fails if one is open.
+    pub(crate) fn remove_block_devices(&self, names: &[String]) -> Result<(), VolumeError> {
         names.iter().for_each(|name| self.host.device_removing(name));
         let attached = (!names.is_empty()).then(|| self.host.attached());
         match attached.into_iter().flatten().find(|(name, _)| names.contains(name)) {

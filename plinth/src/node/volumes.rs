@@ -162,6 +162,7 @@ impl VolumeHost for VolumeEnvironment {
             names.iter().for_each(|name| target.replace_removed_device(name));
         }
         target.on_device_added(&names);
+        context.state::<target_daemon::ServiceTargets>().release_logins(name);
         if let Some((manager, automatic)) =
             attachments::manager(&context).zip(attachments::automatic(&context))
         {

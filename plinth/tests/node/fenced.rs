@@ -12,7 +12,7 @@ const IQN: &str = "iqn.2026-01.com.example:shared";
 const KEY: &str = "a key of thirty-two bytes for it";
 
 /// Starts three nodes, the third of which is an initiator. If `fence` is set, the storage at that address is their fence device.
-fn cluster(port: u16, fence: Option<&str>) -> [Rig; 3] {
+pub fn cluster(port: u16, fence: Option<&str>) -> [Rig; 3] {
     let method = "<fence><method name=\"san\"><device name=\"san\"/></method></fence>";
     let node = |n| {
         let name = node_address(port, n);

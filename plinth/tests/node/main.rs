@@ -18,6 +18,7 @@ mod health;
 mod lifecycle;
 mod multicall;
 mod pools;
+mod replica_resize;
 mod restart;
 mod rig;
 mod split_brain;

@@ -56,6 +56,10 @@ pub trait ClusterInterface: Send + Sync {
     fn mount_on(&self, _minor: u32) -> Option<String> {
         None
     }
+    /// Pauses and flushes the users of the volumes on a device, whose gate is about to close briefly. May block.
+    fn pause_stacked(&self, _minor: u32) -> Result<(), ClusterError> {
+        Ok(())
+    }
     /// Reports an event to the cluster. Does not block.
     fn report_event(&self, event: ReplicaEvent);
 }

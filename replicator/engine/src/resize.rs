@@ -171,7 +171,7 @@ impl Replicator {
             .map(|v| v.minor)
             .filter(|other_minor| config.is_primary(*other_minor))
             .collect();
-        self.check_no_guarded_mount(&name, &primaries)?;
+        self.prepare_guarded_users(&name, &primaries)?;
         primaries.iter().for_each(|other_minor| self.resizing_primaries.set(*other_minor, None));
         let grown = self.grow(&config, (&name, minor), growth, || {
             backing::move_to_end(&self.registry, disk, meta_disk, old_bytes)
@@ -182,19 +182,27 @@ impl Replicator {
         grown
     }
 
-    /// Refuses to resize a guarded resource under a mount, because its brief demotion closes the I/O gates.
-    fn check_no_guarded_mount(&self, name: &str, primaries: &[u32]) -> Result<(), RequestRefusal> {
+    /// Refuses to resize a guarded resource under a mount, because its brief demotion closes the I/O gates. Pauses other users.
+    fn prepare_guarded_users(&self, name: &str, primaries: &[u32]) -> Result<(), RequestRefusal> {
         let resource = name.to_owned();
         let is_guarded = self.engine.call(ENGINE_CALL_TIMEOUT, move |engine| {
             engine.find(&resource).is_ok_and(|key| engine.resources[key as usize].is_guarded())
         });
-        if is_guarded.map_err(|e| RequestRefusal::new(122, e.to_string()))?
-            && let Some(user) = primaries.iter().find_map(|minor| self.cluster.mount_on(*minor))
-        {
+        if !is_guarded.map_err(|e| RequestRefusal::new(122, e.to_string()))? {
+            return Ok(());
+        }
+
+        if let Some(user) = primaries.iter().find_map(|minor| self.cluster.mount_on(*minor)) {
             let message = format!(
                 "cannot resize {name} while it is in use, because the cluster fences it during a resize; stop its users and retry: {user}"
             );
             return Err(RequestRefusal::new(130, message));
+        }
+
+        for minor in primaries {
+            let paused = self.cluster.pause_stacked(*minor);
+            paused
+                .map_err(|e| RequestRefusal::new(130, format!("cannot pause the volumes on {name}: {e}")))?;
         }
         Ok(())
     }
