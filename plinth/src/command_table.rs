@@ -403,6 +403,7 @@ static INTERNAL: &[Command] = &[
     subcommand_only(attach::helper::COMMAND, "", attach::run_helper),
     subcommand_only(ha_pcs::HOST_REQUEST_COMMAND, "", ha_pcs::host_request),
     subcommand_only(demo::init::COMMAND, "", demo::init::main),
+    subcommand_only(clvm_backup::admin_helper::COMMAND, "", clvm_backup::admin_helper::main),
     subcommand_only(clvm_backup::freeze::COMMAND, "", clvm_backup::freeze::main),
     subcommand_only(gfs2_fs::invalidator::COMMAND, "", gfs2_fs::invalidator::main),
     subcommand_only(diagnostics::destinations::POST_COMMAND, "", diagnostics::destinations::post),

@@ -10,42 +10,22 @@ use std::time::{Duration, Instant};
 use base::Root;
 use base::bytes::is_zero;
 use block::{BlockDevice, IoError, IoErrorKind, Op};
-use clvm_engine::backup_restore::{BackupCoordinator, RestoreCoordinator};
+use clvm_engine::backup_restore::{BackupCoordinator, RestoreCoordinator, VolumeAdmin, VolumeChange};
 use clvm_engine::{VolumeEngine, VolumeError};
 use reactor::BlockingDevice;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use service::program::Program;
 use sha2::{Digest, Sha256};
 
+use crate::admin_helper::AdminHelper;
 use crate::api::{BackupPrepared, BackupRequest, IO_CHUNK_BYTES, PROCEED_BYTE, RestoreRequest};
 
 /// How long the daemon waits for the command to connect to its data socket.
 const CONNECT_TIMEOUT: Timespec = Timespec { tv_sec: 30, tv_nsec: 0 };
 /// The interval at which all nodes are asked whether the snapshot is still valid.
 const SNAPSHOT_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// The timeout of an lvm2 command, which may wait for a failed node to be fenced.
-const LVM_COMMAND_TIMEOUT: Duration = Duration::from_secs(180);
-const LVM_OUTPUT_BYTES_MAX: usize = 1000;
 
 fn connection_lost(e: impl std::fmt::Display) -> VolumeError {
     VolumeError::new(format!("lost the connection to the command: {e}"))
-}
-
-fn run_lvm(root: &Root, args: &[&str]) -> Result<(), VolumeError> {
-    let program = Program {
-        path: Path::new("/proc/self/exe"),
-        arguments: args,
-        variables: &[(base::root::ROOT_VARIABLE, root.dir().as_os_str())],
-        input: "",
-        limit: LVM_COMMAND_TIMEOUT,
-        output_bytes_max: 1 << 20,
-    };
-    let exit = program.run().map_err(|e| VolumeError::new(format!("{}: {e}", args[0])))?;
-    if exit.status.success() {
-        return Ok(());
-    }
-    let output = exit.last(LVM_OUTPUT_BYTES_MAX);
-    Err(VolumeError::new(format!("{}: {}", args[0], output.split_whitespace().collect::<Vec<_>>().join(" "))))
 }
 
 /// Reports the path of a new socket to the command, and waits for the command to connect.
@@ -104,8 +84,8 @@ pub fn backup(
     request: &BackupRequest,
     report_socket: &mut dyn FnMut(&Path),
 ) -> Result<Vec<String>, VolumeError> {
-    let lvm = |args: &[&str]| run_lvm(root, args);
-    let mut backup = BackupCoordinator::of(volumes, request.name.vg_and_lv(), &lvm)?;
+    let admin = AdminHelper(root);
+    let mut backup = BackupCoordinator::of(volumes, request.name.vg_and_lv(), &admin)?;
     let result =
         accept_data_connection(root, report_socket).and_then(|stream| send(&mut backup, request, stream));
     log_outcome(&format!("backup of {}", request.name), result, backup.finish())
@@ -160,7 +140,8 @@ pub fn restore(
     request: &RestoreRequest,
     report_socket: &mut dyn FnMut(&Path),
 ) -> Result<Vec<String>, VolumeError> {
-    let (lvm, name) = (|args: &[&str]| run_lvm(root, args), &request.name);
+    let admin = AdminHelper(root);
+    let name = &request.name;
     match (RestoreCoordinator::volume_exists(volumes, name.vg_and_lv())?, request.create) {
         (true, true) => {
             return Err(VolumeError::new(format!(
@@ -171,9 +152,8 @@ pub fn restore(
             return Err(VolumeError::new(format!("volume {name} does not exist; use --create to create it")));
         }
         (false, true) => {
-            let size = format!("{}b", request.bytes);
-            let args = ["lvcreate", "-Zn", "-Wn", "-L", &size, "-n", &name.volume, &name.group, "--test"];
-            lvm(&args[..args.len() - usize::from(!request.is_dry_run)])?;
+            let change = VolumeChange::Create { bytes: request.bytes, is_dry_run: request.is_dry_run };
+            admin.apply(&name.group, &name.volume, change)?;
             if request.is_dry_run {
                 return Ok(Vec::new());
             }
@@ -185,7 +165,7 @@ pub fn restore(
         return Ok(Vec::new());
     }
     let result = accept_data_connection(root, report_socket)
-        .and_then(|stream| receive(restore.borrow(&lvm)?, request, stream));
+        .and_then(|stream| receive(restore.borrow(&admin)?, request, stream));
     log_outcome(&format!("restore of {name}"), result, restore.finish())
 }
 

@@ -3,6 +3,7 @@
 use clvm_engine::api::{self, ActivateRequest, ClusterActivation, DeactivateRequest};
 use clvm_metadata::vg::Flags;
 use clvm_metadata::{LogicalVolume, VolumeGroup};
+use clvm_store::autoactivation;
 use clvm_store::devices_file::DevicesFile;
 use clvm_store::volume_lists::{self, VolumeList};
 use clvm_volume::mirror::MirrorParts;
@@ -52,6 +53,9 @@ pub fn apply_activate_arg(
     let is_automatic = activate_arg == ActivateArg::Automatic;
     let lists = [volume_lists::VOLUME_LIST, volume_lists::AUTO_ACTIVATION_LIST];
     let mut listed = selected;
+    if is_automatic {
+        skip_lvm2_volumes(session, inventory, group, &mut listed);
+    }
     for list in lists.into_iter().take(1 + usize::from(is_automatic)) {
         let entries = VolumeList::of(&session.conf, list);
         let is_listed = |name: &String| group.lv(name).is_some_and(|lv| entries.admits(group, lv));
@@ -65,6 +69,24 @@ pub fn apply_activate_arg(
     }
     crate::lv::merge::complete_thin_merges(session, inventory, group, &listed)?;
     activate(session, inventory, group, &with_snapshots(group, &listed))
+}
+
+/// Removes the volumes that lvm2 has activated from `lvs`. If lvm2 also autoactivates their VG, removes all volumes.
+fn skip_lvm2_volumes(
+    session: &mut CommandSession<'_, '_>,
+    inventory: &Inventory,
+    group: &VolumeGroup,
+    lvs: &mut Vec<String>,
+) {
+    let is_in_dm = |lv: &LogicalVolume| inventory.states.is_active_in_dm(group, lv);
+    let is_lvm2_group = group.lvs.iter().any(is_in_dm)
+        && autoactivation::has_lvm2_rules(&session.t.root)
+        && !is_event_activation_disabled(session)
+        && !autoactivation::is_reserved(group);
+
+    for name in lvs.extract_if(.., |name| is_lvm2_group || group.lv(name).is_some_and(is_in_dm)) {
+        session.print_message(&format!("Skipping {}/{name}, which lvm2 manages.", group.name));
+    }
 }
 
 /// Extends `lvs` with their origins and all snapshots of those origins, because an origin and its snapshots are active together.
@@ -132,7 +154,7 @@ fn activation_applies(
     activate_arg: ActivateArg,
 ) -> bool {
     let is_skipped = lv.flags.has(&Flags::ACTIVATION_SKIP) && !session.args.has("ignoreactivationskip");
-    let is_automatic = !lv.flags.has(&Flags::NOAUTOACTIVATE) && !group.flags.has(&Flags::NOAUTOACTIVATE);
+    let is_automatic = !lv.flags.has(&Flags::NOAUTOACTIVATE) && autoactivation::is_enabled(group);
     // The COW store of a merging snapshot is part of its origin.
     let is_merging = clvm_volume::snapshot::snapshot_of_cow_store(group, &lv.name)
         .is_some_and(|snapshot| snapshot.is_merging);

@@ -22,6 +22,7 @@
 
 mod activate;
 mod activation_options;
+pub mod admin;
 mod commands;
 mod daemon;
 mod default_vg;

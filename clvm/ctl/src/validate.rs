@@ -3,14 +3,17 @@
 use clvm_store::conf;
 
 use crate::options::modes::{self, CommandMode};
-use crate::options::{ArgumentType, OPTIONS, Opt, OptionSupport, ParsedArgs};
+use crate::options::{ArgumentType, OPTIONS, Opt, OptionSupport, ParsedArgs, size};
 use crate::session::{CommandError, CommandResult, CommandSession};
 
 /// Options whose arguments accumulate. For any other option, a second argument would override the first.
 const REPEATABLE: [&str; 8] =
     ["addtag", "config", "configreport", "deltag", "devices", "options", "replace", "sort"];
 
-/// Pairs of options that cannot be combined, because a command would honor only one of the two.
+/// Options that only format the output. If one is repeated, the last argument wins.
+const OVERRIDABLE: [&str; 2] = ["separator", "units"];
+
+/// Pairs of options that cannot be combined unless they agree, because a command would honor only one of the two.
 const EXCLUSIVE: [(&str, &str); 8] = [
     ("detachprofile", "metadataprofile"),
     ("poolmetadata", "poolmetadatasize"),
@@ -65,6 +68,10 @@ pub fn check_command_line(session: &mut CommandSession<'_, '_>) -> CommandResult
 
 /// Warns about option values that are not implemented, but that cannot be rejected because earlier releases accepted them.
 fn warn_of_ineffective_options(session: &mut CommandSession<'_, '_>) {
+    if session.args.has("history") && session.conf.is_on("metadata/record_lvs_history") {
+        session.warn("WARNING: Ignoring --history: removed volumes are not listed. See vgcfgrestore --list.");
+    }
+
     // Without the driver, lvm2 only changes the metadata too.
     if session.args.yes_no_value("driverloaded") == Some(false) {
         return;
@@ -85,9 +92,11 @@ fn check_option(
 ) -> CommandResult {
     let typed = format!("--{} {value}", opt.name());
     let typed = typed.trim_end();
-    let is_overridden = |(key, other): &(&str, String)| *key == opt.key && other != value;
-    let is_repeatable =
-        REPEATABLE.contains(&opt.key) || opt.key == "select" && session.args.has_any(&["configreport"]);
+    let is_overridden = |(key, other): &(&str, String)| *key == opt.key && !is_same_value(opt, other, value);
+    let is_repeatable = REPEATABLE.contains(&opt.key)
+        || OVERRIDABLE.contains(&opt.key)
+        || !matches!(opt.support, OptionSupport::Read(_))
+        || opt.key == "select" && session.args.has_any(&["configreport"]);
     if !is_repeatable && session.args.all().iter().any(is_overridden) {
         return Err(session.usage_error(format!("Option --{} may not be repeated.", opt.name())));
     }
@@ -116,7 +125,24 @@ fn check_option(
 }
 
 fn find_conflict(args: &ParsedArgs) -> Option<(&'static str, &'static str)> {
-    EXCLUSIVE.into_iter().find(|(one, other)| args.has_any(&[one]) && args.has_any(&[other]))
+    let agrees = |one| match one {
+        "fs" => matches!(args.value("fs"), Some("resize" | "resize_fsadm")),
+        "alloc" => args.yes_no_value("contiguous") == Some(args.value("alloc") == Some("contiguous")),
+        "type" => args.value("type") == args.value("typeconfig"),
+        _ => false,
+    };
+
+    EXCLUSIVE.into_iter().find(|&(one, other)| args.has_any(&[one]) && args.has_any(&[other]) && !agrees(one))
+}
+
+/// Whether two valid arguments of an option mean the same.
+fn is_same_value(opt: &Opt, one: &str, other: &str) -> bool {
+    match opt.argument_type {
+        ArgumentType::Size(unit) => size(one, unit) == size(other, unit),
+        ArgumentType::SignedSize => size(one, 'm') == size(other, 'm'),
+        ArgumentType::YesNo => matches!(one, "y" | "1") == matches!(other, "y" | "1"),
+        _ => one == other,
+    }
 }
 
 /// Rejects unimplemented settings that would affect the mode named `mode`.

@@ -130,7 +130,7 @@ impl VolumeEngine {
         let lists = [volume_lists::VOLUME_LIST, volume_lists::AUTO_ACTIVATION_LIST]
             .map(|setting| VolumeList::of(conf, setting));
         let is_selected = |(lv, is_visible): &(&LogicalVolume, bool)| {
-            let is_skipped = vg.flags.has(&Flags::NOAUTOACTIVATE)
+            let is_skipped = !clvm_store::autoactivation::is_enabled(vg)
                 || lv.flags.has(&Flags::NOAUTOACTIVATE)
                 || lv.flags.has(&Flags::ACTIVATION_SKIP);
             *is_visible && !is_skipped && lists.iter().all(|list| list.admits(vg, lv))

@@ -23,6 +23,7 @@
 //! | [`pv`], [`signatures`] | PV labels, and the signatures of other formats |
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
+pub mod autoactivation;
 pub mod backup;
 pub mod commit;
 pub mod conf;

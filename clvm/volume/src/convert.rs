@@ -19,13 +19,28 @@ pub fn add_image(
     choice: &PvSelection,
     context: &mut ChangeContext<'_>,
 ) -> ChangeResult {
-    add_one_image(begin_change(group)?, group, (name, choice), context)
+    add_image_with_region_size(group, name, choice, None, context)
+}
+
+/// Like [`add_image`]. If the LV is linear, the new raid1 gets regions of `region_size` sectors.
+///
+/// # Errors
+/// As for [`add_image`].
+pub fn add_image_with_region_size(
+    group: &VolumeGroup,
+    name: &str,
+    choice: &PvSelection,
+    region_size: Option<u32>,
+    context: &mut ChangeContext<'_>,
+) -> ChangeResult {
+    add_one_image(begin_change(group)?, group, (name, choice), region_size, context)
 }
 
 fn add_one_image(
     mut next: VolumeGroup,
     group: &VolumeGroup,
     (name, choice): (&str, &PvSelection),
+    region_size: Option<u32>,
     context: &mut ChangeContext<'_>,
 ) -> ChangeResult {
     let lv = find_convertible_lv(group, name)?;
@@ -34,7 +49,8 @@ fn add_one_image(
     let raid = match lv.segments.first().map(|segment| &segment.kind) {
         Some(SegmentKind::Raid(raid)) if raid.level == "raid1" => raid.clone(),
         Some(SegmentKind::Striped(striped)) if striped.stripes.len() == 1 => {
-            let region_size = region_size_for(group, extents, crate::create::REGION_SIZE);
+            let region_size =
+                region_size_for(group, extents, region_size.unwrap_or(crate::create::REGION_SIZE));
             let mut raid =
                 Raid { level: "raid1".to_owned(), region_size: Some(region_size), ..Raid::default() };
             // The existing extents become the first image.
@@ -196,7 +212,7 @@ pub fn repair(
     }
     let mut repaired = begin_change_allowing_missing_pvs(group)?;
     for _ in 0..count {
-        repaired = add_one_image(repaired.clone(), &repaired, (name, choice), context)?;
+        repaired = add_one_image(repaired.clone(), &repaired, (name, choice), None, context)?;
         repaired = remove_one_image(repaired.clone(), &repaired, name, &[])?;
     }
     Ok((repaired, count))

@@ -6,10 +6,11 @@ use std::time::Duration;
 
 use base::Root;
 use ha_runner::operations::Suspend;
+use target_ctl::admin as target;
 use tool::Terminal;
 
 use crate::arguments::strs;
-use crate::error::{NOT_RUNNING, Result, refuse};
+use crate::error::{Error, NOT_RUNNING, Result, refuse};
 use crate::host::daemon::{self, run_plinth};
 use crate::host::{Hosts, files, units};
 use crate::live_cluster::DEFAULT_WAIT_TIMEOUT;
@@ -183,9 +184,10 @@ fn wait_for_quorum(root: &Root) -> Result {
     })
 }
 
-fn set_target_state(root: &Root, state: &str) -> Result {
-    let arguments = ["tgtadm", "--mode", "system", "--op", "update", "--name", "State", "--value", state];
-    run_plinth(root, &arguments, &[]).map(drop)
+impl From<target::AdminError> for Error {
+    fn from(error: target::AdminError) -> Error {
+        error.to_string().into()
+    }
 }
 
 /// Gives the initiator a name if it has none, because guides read the name before the first login.
@@ -210,28 +212,18 @@ fn start_target(root: &Root) -> Result {
 
     // The target may have kept running with older access rules, because systemd continues a restart after a refused stop.
     // The daemon may also still be applying targets.conf, in which case an attempt conflicts with its change.
-    let update = || run_plinth(root, &["tgt-admin", "--update", "ALL"], &[]).map(drop);
+    let update = || Ok(target::apply_targets_conf(root)?);
     let updated = daemon::wait_until(TARGETS_CONF_TIMEOUT, update);
 
     // An error in one target fails the start, but does not keep the other targets offline.
-    set_target_state(root, "ready")?;
+    target::set_ready(root)?;
     updated
 }
 
 /// Stops the target unless an initiator is logged in. Its configuration is restored at the next start.
 fn stop_target(root: &Root) -> Result {
-    // No initiator can log in while the target is offline.
-    set_target_state(root, "offline")?;
-    let has_sessions = prints_line(root, &["tgtadm", "--mode", "target", "--op", "show"], "I_T nexus: ");
-    let stopped = has_sessions.and_then(|has_sessions| {
-        if has_sessions {
-            return refuse("initiators still connected");
-        }
-        run_plinth(root, &["tgtadm", "--mode", "system", "--op", "delete"], &[])
-    });
-    if let Err(error) = stopped {
-        return set_target_state(root, "ready").and(Err(error));
-    }
+    target::stop_if_idle(root)?;
+
     daemon::wait_until(TARGET_STOP_TIMEOUT, || match Part::Target.is_running(root)? {
         true => refuse("the target has not stopped; see `plinth status`"),
         false => Ok(()),
@@ -250,7 +242,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
         (Some(part), [_, "stop"]) => part.stop(&root).map(|()| 0),
         (Some(part), [_, "restart"]) => part.stop(&root).and_then(|()| part.start(&root, &hosts)).map(|()| 0),
         (Some(Part::Target), [_, "reload"]) => {
-            run_plinth(&root, &["tgt-admin", "--update", "ALL"], &[]).map(|_| 0)
+            target::apply_targets_conf(&root).map(|()| 0).map_err(Error::from)
         }
         (Some(Part::Replicas), [_, "reload"]) => {
             run_plinth(&root, &["drbdadm", "adjust", "all"], &[]).map(|_| 0)

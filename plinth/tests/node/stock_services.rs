@@ -2,6 +2,7 @@
 
 use std::fs;
 
+use crate::devices::run;
 use crate::rig::{Rig, text};
 
 const TARGET: &str = "iqn.2026-01.com.example:t";
@@ -96,4 +97,45 @@ fn start_of_tgtd_applies_new_access_rules_after_a_refused_stop() {
 
     client.run(&LOGOUT);
     assert_eq!(client.try_run(&LOGIN).status.code(), Some(24));
+}
+
+#[test]
+fn records_in_var_lib_iscsi_are_used() {
+    let (_server, mut client) = server_and_client();
+    fs::create_dir_all(client.path("/var/lib/iscsi")).unwrap();
+    fs::rename(client.path("/etc/iscsi/nodes"), client.path("/var/lib/iscsi/nodes")).unwrap();
+    client.start(&[]);
+    assert_eq!(sessions(&client), 1);
+
+    run(&client, &format!("iscsiadm -m node -T {TARGET}2 -p 127.0.0.1,1 -o new"));
+    assert!(client.path(&format!("/var/lib/iscsi/nodes/{TARGET}2")).exists());
+
+    client.write("/etc/iscsi/ifaces/old", "");
+    assert_fails(&client, &["iscsiadm", "-m", "node"], 21, "/var/lib/iscsi");
+}
+
+#[test]
+fn tgtadm_explains_how_to_start_the_target() {
+    let mut rig = Rig::new();
+    let show = ["tgtadm", "--mode", "target", "--op", "show"];
+    rig.start(&[]);
+    assert_fails(&rig, &show, 107, "plinth init-script tgtd start");
+    run(&rig, "init-script tgtd reload");
+
+    run(&rig, "init-script tgtd start");
+    rig.run(&show);
+    run(&rig, "init-script tgtd stop");
+}
+
+#[test]
+fn drbd_service_promotes_after_the_wait_times_out_needs_root() {
+    let [alice, bob] = crate::split_brain::connected_pair();
+    run(&bob, "drbdadm down r0");
+    run(&alice, "drbdadm down r0");
+    let conf = fs::read_to_string(alice.path("/etc/drbd.conf")).unwrap();
+    let startup = format!("startup {{ become-primary-on {}; wfc-timeout 1; }} device minor", alice.host);
+    alice.write("/etc/drbd.conf", &conf.replace("device minor", &startup));
+
+    run(&alice, "init-script drbd start");
+    assert!(run(&alice, "drbdadm role r0").starts_with("Primary"));
 }

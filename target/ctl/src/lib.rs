@@ -4,6 +4,7 @@
 //! binary dispatches to it. Options, output and exit codes are tgt's. docs/reference/compatibility.md lists the differences.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
+pub mod admin;
 mod tgt_admin;
 mod tgtadm;
 mod tgtimg;

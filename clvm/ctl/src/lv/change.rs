@@ -58,7 +58,7 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
 }
 
 /// Like lvm2, asks for confirmation before a hidden component gets its own device.
-fn confirm_components(
+pub fn confirm_components(
     session: &mut CommandSession<'_, '_>,
     group: &VolumeGroup,
     lvs: &[String],

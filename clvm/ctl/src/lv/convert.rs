@@ -1,9 +1,10 @@
 //! `lvconvert`: selects the conversion, and adds, removes and repairs raid images.
 
-use clvm_metadata::vg::Flags;
+use clvm_metadata::vg::{Flags, SegmentKind};
 use clvm_metadata::{LogicalVolume, VolumeGroup};
 use clvm_volume::convert::{
-    self, add_image, has_image_on, incomplete_images, remove_image_on, repair, with_current_images,
+    self, add_image_with_region_size, has_image_on, incomplete_images, remove_image_on, repair,
+    with_current_images,
 };
 use clvm_volume::mirror::MirrorParts;
 use clvm_volume::pool_convert::thin_pool;
@@ -124,6 +125,7 @@ fn change_raid_images(
     if new > old {
         crate::validate::check_settings(session, "lvcreate of a raid1")?;
     }
+    let region_size = if new > 0 { requested_region_size(session, lv)? } else { None };
     if new == old {
         session.print_message(&format!("Logical volume {path} already has {} images.", old + 1));
         return Ok(());
@@ -149,11 +151,33 @@ fn change_raid_images(
     super::surviving_images::check(session, inventory, group, lv)?;
     for _ in old..new {
         let choice = session.pv_selection(&next, &pvs)?;
-        next = with_policy(session, &next, |group, context| add_image(group, &name, &choice, context))?;
+        next = with_policy(session, &next, |group, context| {
+            add_image_with_region_size(group, &name, &choice, region_size, context)
+        })?;
     }
     session.commit(inventory, Some(group), Some(&next))?;
     session.print_message(&format!("Logical volume {path} successfully converted."));
     Ok(())
+}
+
+/// Returns `--regionsize` in sectors. For an existing raid, only its current region size is accepted.
+fn requested_region_size(session: &CommandSession<'_, '_>, lv: &LogicalVolume) -> CommandResult<Option<u32>> {
+    let Some(sectors) = session.args.sectors("regionsize", 'm') else { return Ok(None) };
+    let Some(sectors) =
+        u32::try_from(sectors).ok().filter(|sectors| *sectors >= 8 && sectors.is_power_of_two())
+    else {
+        return Err(session.usage_error("Region size must be a power of 2, and at least 4 KiB."));
+    };
+
+    if let Some(SegmentKind::Raid(raid)) = lv.segments.first().map(|segment| &segment.kind)
+        && raid.region_size != Some(sectors)
+        && session.args.is_typed_any(&["regionsize"])
+    {
+        return Err(CommandError::failed(
+            "Changing the region size of an existing RAID volume is not supported.",
+        ));
+    }
+    Ok(Some(sectors))
 }
 
 /// Returns a copy of the VG in which the images of an active raid1 are marked as current or stale, as the node daemon reports them.

@@ -167,9 +167,9 @@ fn pool_of_origin(
 fn is_autoactivated(session: &CommandSession<'_, '_>, group: &VolumeGroup, name: &str) -> bool {
     let is_enabled = |flags: &Flags| !flags.has(&Flags::NOAUTOACTIVATE);
     let list = VolumeList::of(&session.conf, AUTO_ACTIVATION_LIST);
-    group
-        .lv(name)
-        .is_some_and(|lv| is_enabled(&group.flags) && is_enabled(&lv.flags) && list.admits(group, lv))
+    group.lv(name).is_some_and(|lv| {
+        clvm_store::autoactivation::is_enabled(group) && is_enabled(&lv.flags) && list.admits(group, lv)
+    })
 }
 
 /// Returns what to wipe on the new volume. Only an active, writable volume can be wiped. For any other volume, the default wipe is
@@ -203,7 +203,7 @@ pub fn with_policy(
 }
 
 /// Activates a new volume and wipes its start. Removes the volume again if either step fails.
-fn activate_and_wipe(
+pub fn activate_and_wipe(
     session: &mut CommandSession<'_, '_>,
     inventory: &Inventory,
     group: &str,

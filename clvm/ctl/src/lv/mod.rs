@@ -20,7 +20,7 @@ mod resync;
 mod snapshot;
 pub mod surviving_images;
 mod thin_notices;
-mod wipe;
+pub mod wipe;
 
 use clvm_metadata::vg::{Allocation, Flags};
 

@@ -95,7 +95,7 @@ options! {
     "colon" 'c' NoArgument, Read("Print one colon-separated line for each object");
     "columns" 'C' NoArgument, Read("Print columns, like the report commands");
     "commandprofile" ' ' Text, Read("Profile with settings for this command");
-    "compression" ' ' YesNo, NO_VDO;
+    "compression" ' ' YesNo, Only(&["n", "0"], "VDO volumes need lvm2");
     "config" ' ' Text, Read("Settings that override lvm.conf");
     "configreport" ' ' OneOf(&["vg", "pv", "lv", "pvseg", "seg"]), Read("Subreport to which the following -o, -O and -S apply");
     "contiguous" 'C' YesNo, Read("Whether to allocate contiguous extents");
@@ -103,7 +103,7 @@ options! {
     "dataalignment" ' ' Size('k'), Read("Align the first extent to a multiple of this size");
     "dataalignmentoffset" ' ' Size('k'), Read("Shift the first extent by this additional offset");
     "debug" 'd' NoArgument, Ignored("it only adds diagnostics");
-    "deduplication" ' ' YesNo, NO_VDO;
+    "deduplication" ' ' YesNo, Only(&["n", "0"], "VDO volumes need lvm2");
     "deldev" ' ' Text, Read("Remove a device from the devices file");
     "delpvid" ' ' Text, Read("Remove the device with this PV UUID from the devices file");
     "deltag" ' ' Tag, Read("Remove a tag; may be repeated");
@@ -127,7 +127,7 @@ options! {
     "fs" ' ' OneOf(&["checksize", "ignore", "resize", "resize_fsadm"]), Read("How to treat the file system: checksize (default), resize or ignore");
     "fsmode" ' ' OneOf(&["manage", "nochange", "offline"]), Read("Whether the file system may be mounted to resize it: manage, nochange or offline");
     "help" 'h' NoArgument, Read("Print help");
-    "history" 'H' NoArgument, Unsupported("removed volumes are not recorded; see vgcfgrestore --list");
+    "history" 'H' NoArgument, Ignored("removed volumes are not recorded; see vgcfgrestore --list");
     "ignoreactivationskip" 'K' NoArgument, Read("Also activate LVs that have the activation skip flag");
     "ignoreadvanced" ' ' NoArgument, Ignored("it only changes comments and the length of the listing");
     "ignorelocal" ' ' NoArgument, Unsupported("settings cannot be filtered this way; name the sections that you want");

@@ -293,3 +293,33 @@ fn ineffective_options_succeed_with_a_warning() {
     host.run_ok("lvchange -r auto vg/data");
     host.run_ok("vgchange --poll y vg");
 }
+
+#[test]
+fn harmless_options_are_accepted() {
+    let host = TestHost::with_vg(
+        2,
+        &["lvcreate -an -L4m -L4096k -R2m --nosync --compression n -Cy --alloc contiguous -n data vg"],
+    );
+    assert_eq!(host.report("lvs --history --units k -o lv_size"), "4.00");
+    host.assert_refused("lvextend -r --fs resize -l+1 vg/missing", "missing");
+    host.assert_refused("lvextend -r --fs ignore -l+1 vg/data", "cannot be used together");
+
+    host.succeeds("lvconvert -y -m1 -R1m -I64 vg/data");
+    assert_eq!(host.report("lvs -o region_size vg/data"), "1.00");
+    host.assert_refused("lvconvert -y -m1 -R2m vg/data", "region size");
+}
+
+#[test]
+fn only_plinth_autoactivates_a_group_created_beside_lvm2() {
+    let host = TestHost::new(1);
+    host.test_dir.write_file("/run/udev/control", "");
+    host.test_dir.write_file("/lib/udev/rules.d/69-lvm.rules", "");
+    host.succeeds("vgcreate vg %0");
+    host.succeeds("lvcreate -an -l1 -n data vg");
+    assert_eq!(host.report("vgs --binary -o vg_autoactivation,vg_tags"), "0 plinth_autoactivate");
+
+    // Without a daemon, the command fails only if it tries to activate the volume.
+    host.assert_refused("vgchange -aay vg", "Cannot activate vg/data");
+    host.succeeds("vgchange --setautoactivation n vg");
+    host.succeeds("vgchange -aay vg");
+}

@@ -2,6 +2,7 @@
 
 use clvm_metadata::vg::Flags;
 use clvm_metadata::{Uuid, VolumeGroup};
+use clvm_store::autoactivation::RESERVED_TAG;
 use clvm_volume::group::{
     check_no_missing_pvs, set_allocation, set_clustered, set_lock, set_system_id, tag_group,
 };
@@ -212,6 +213,7 @@ fn plan_changes(session: &mut CommandSession<'_, '_>, group: &VolumeGroup) -> Co
     }
     if let Some(is_automatic) = args.yes_no_value("setautoactivation") {
         next.flags.set(&Flags::NOAUTOACTIVATE, !is_automatic);
+        next.tags.retain(|tag| tag != RESERVED_TAG || tags("addtag").contains(&RESERVED_TAG));
     }
     next.metadata_copies = metadata_areas::requested_copies(session)?.unwrap_or(next.metadata_copies);
     if let Some(profile) = args.value("metadataprofile") {

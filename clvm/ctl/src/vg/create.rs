@@ -2,6 +2,7 @@
 
 use clvm_metadata::VolumeGroup;
 use clvm_metadata::vg::Flags;
+use clvm_store::autoactivation;
 use clvm_volume::group::{
     CreateGroup, EXTENT_SIZE, NewPv, create_group, extend_group, restore, set_lock, set_system_id,
 };
@@ -59,6 +60,13 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
     let local_id = if group.is_shared() || system_id.is_some() { None } else { session.system_id_for_vg() };
     if let Some(id) = system_id.or(local_id).filter(|id| !id.is_empty()) {
         group = set_system_id(&group, Some(&id))?;
+    }
+    if !group.is_shared()
+        && !session.args.has("setautoactivation")
+        && autoactivation::has_lvm2_rules(&session.t.root)
+    {
+        autoactivation::reserve(&mut group);
+        session.warn(&format!("lvm2 will not activate {name} at boot. To have Plinth activate it, run `systemctl enable plinth-volumes`."));
     }
     session.check_change(&inventory, None, Some(&group))?;
     let inventory = write_pvs(session, inventory, &planned)?;

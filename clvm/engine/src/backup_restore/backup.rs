@@ -12,7 +12,8 @@ use clvm_snapshot::clustered::{SavedChunkIndex, SnapshotLayout};
 use clvm_volume::extent_map::ExtentMap;
 use reactor::SystemEntropy;
 
-use super::lock::{CopyLock, RunLvmFn, STORE_TAG_PREFIX, backup_source_uuid};
+use super::admin::{VolumeAdmin, VolumeChange};
+use super::lock::{CopyLock, STORE_TAG_PREFIX, backup_source_uuid};
 use super::snapshot::{NodeArea, SnapshotHandles};
 use crate::api::{self, DeactivateRequest};
 use crate::clustered::CHANGE_LOCK_TIMEOUT;
@@ -43,7 +44,7 @@ pub enum MountScope {
 /// A backup in progress. [`BackupCoordinator::finish`] must be called, even after a failure.
 pub struct BackupCoordinator<'a> {
     copy_lock: CopyLock<'a>,
-    lvm: &'a RunLvmFn<'a>,
+    admin: &'a dyn VolumeAdmin,
     vg: VolumeGroup,
     name: String,
     id: u64,
@@ -59,12 +60,12 @@ impl<'a> BackupCoordinator<'a> {
     pub fn of(
         volumes: &'a VolumeEngine,
         (group, name): (&str, &str),
-        lvm: &'a RunLvmFn<'a>,
+        admin: &'a dyn VolumeAdmin,
     ) -> Result<BackupCoordinator<'a>, VolumeError> {
         let vg = volumes.read_vg_by_name(group)?;
         let copy_lock = CopyLock::of(volumes, &vg, name)?;
         let (id, was_active) = (SystemEntropy.next_u64(), volumes.vg_of_active_lv(copy_lock.lv).is_some());
-        Ok(BackupCoordinator { copy_lock, lvm, vg, name: name.to_owned(), id, was_active, reader: None })
+        Ok(BackupCoordinator { copy_lock, admin, vg, name: name.to_owned(), id, was_active, reader: None })
     }
 
     /// Returns the volume's UUID.
@@ -84,7 +85,7 @@ impl<'a> BackupCoordinator<'a> {
     ) -> Result<SnapshotLayout, VolumeError> {
         let volumes = self.copy_lock.volumes;
         if !self.was_active {
-            self.copy_lock.activate(&self.vg, &self.name, api::ClusterActivation::Local, self.lvm)?;
+            self.copy_lock.activate(&self.vg, &self.name, api::ClusterActivation::Local, self.admin)?;
         }
         let device = volumes.devices.registry().get(&self.copy_lock.device_name()?);
         let size_bytes = device.map_or(0, |device| device.geometry().size_bytes);
@@ -137,11 +138,12 @@ impl<'a> BackupCoordinator<'a> {
         }
         let (name, tag) =
             (format!("backup_{:08x}", self.id as u32), format!("{STORE_TAG_PREFIX}{}", self.copy_lock.lv));
-        let (extents, options) =
-            (extents.to_string(), ["-an", "-Zn", "-Wn", "-An", "--setautoactivation", "n"]);
-        let args =
-            [&["lvcreate", "-l", &extents, "-n", &name, "--addtag", &tag, &vg.name], &options[..]].concat();
-        (self.lvm)(&args)
+        self.admin
+            .apply(
+                &vg.name,
+                &name,
+                VolumeChange::CreateStore { bytes: extents.saturating_mul(extent_bytes), tag },
+            )
             .map_err(|e| VolumeError { message: format!("cannot create the snapshot store: {e}"), ..e })?;
         Ok(Some(name))
     }
@@ -167,7 +169,7 @@ impl<'a> BackupCoordinator<'a> {
             if self.copy_lock.peers.is_some() {
                 volumes.deactivate_cluster_wide(&request)?;
             }
-            (self.lvm)(&["lvremove", "-f", "-An", &format!("{}/{}", vg.name, cow_store.name)])?;
+            self.admin.apply(&vg.name, &cow_store.name, VolumeChange::RemoveStore)?;
         }
         Ok(())
     }

@@ -8,6 +8,7 @@ use clvm_cluster::BackupStep;
 use clvm_metadata::{LogicalVolume, Uuid, VolumeGroup};
 use clvm_volume::VgChangeError;
 
+use super::admin::{VolumeAdmin, VolumeChange};
 use crate::api::{ActivateRequest, ClusterActivation};
 use crate::clustered::{PeerNodes, is_clustered, local_activation_request};
 use crate::error::VolumeError;
@@ -18,9 +19,6 @@ pub(super) const STORE_TAG_PREFIX: &str = "plinth_backup_of_";
 /// How long to wait for the cleanup after a killed backup or restore command.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(5);
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(50);
-
-/// Runs an lvm2 command, which takes the VG lock and honors lvm.conf.
-pub type RunLvmFn<'a> = dyn Fn(&[&str]) -> Result<(), VolumeError> + 'a;
 
 /// Returns the UUID of the source volume if `lv` is a backup's snapshot store.
 pub(crate) fn backup_source_uuid(lv: &LogicalVolume) -> Option<Uuid> {
@@ -107,7 +105,7 @@ impl<'a> CopyLock<'a> {
         vg: &VolumeGroup,
         name: &str,
         mode: ClusterActivation,
-        lvm: &RunLvmFn<'_>,
+        admin: &dyn VolumeAdmin,
     ) -> Result<(), VolumeError> {
         let volumes = self.volumes;
         match volumes.reactivation_request(self.lv) {
@@ -120,8 +118,7 @@ impl<'a> CopyLock<'a> {
                 cluster_activation: mode,
                 ..local_activation_request(&volumes.scan_all_devices()?, vg)?
             }),
-            // Use lvchange, because it checks the VG's ownership.
-            None => lvm(&["lvchange", "-ay", "-K", &format!("{}/{name}", vg.name)]),
+            None => admin.apply(&vg.name, name, VolumeChange::Activate),
         }
     }
 

@@ -13,14 +13,15 @@
 //! immediately, and the next check fails the backup. Nothing needs recovery after a crash, and the only addition to the VG's
 //! metadata is a plain LV.
 
+mod admin;
 mod backup;
 mod lock;
 mod participant;
 mod restore;
 mod snapshot;
 
+pub use admin::{VolumeAdmin, VolumeChange};
 pub use backup::{BackupCoordinator, MountScope};
-pub use lock::RunLvmFn;
 pub(crate) use lock::backup_source_uuid;
 pub(crate) use participant::BackupTable;
 pub use restore::RestoreCoordinator;

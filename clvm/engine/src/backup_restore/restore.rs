@@ -6,7 +6,8 @@ use block::BlockDevice;
 use clvm_cluster::BackupStep;
 use clvm_metadata::VolumeGroup;
 
-use super::lock::{CopyLock, RunLvmFn};
+use super::admin::VolumeAdmin;
+use super::lock::CopyLock;
 use crate::api::{ActivateRequest, ClusterActivation};
 use crate::clustered::CHANGE_LOCK_TIMEOUT;
 use crate::error::VolumeError;
@@ -69,10 +70,10 @@ impl<'a> RestoreCoordinator<'a> {
     ///
     /// # Errors
     /// The volume has been opened in the meantime.
-    pub fn borrow(&mut self, lvm: &RunLvmFn<'_>) -> Result<Arc<dyn BlockDevice>, VolumeError> {
+    pub fn borrow(&mut self, admin: &dyn VolumeAdmin) -> Result<Arc<dyn BlockDevice>, VolumeError> {
         let (volumes, lv) = (self.copy_lock.volumes, self.copy_lock.lv);
         self.copy_lock.run_on_peers(BackupStep::TakeOffline).map_err(|e| VolumeError::busy(e.message))?;
-        self.copy_lock.activate(&self.vg, &self.name, ClusterActivation::Exclusive, lvm)?;
+        self.copy_lock.activate(&self.vg, &self.name, ClusterActivation::Exclusive, admin)?;
         let _guard = volumes.changes.lock();
         let (name, deactivated_error) =
             (self.copy_lock.device_name()?, || VolumeError::new("the volume was deactivated"));

@@ -39,7 +39,7 @@ use plan::{Plan, Planner, UpdateScope};
 use service_start::ConfiguredAccess;
 use step::StepBuilder;
 
-const CONF: &str = "/etc/tgt/targets.conf";
+pub(crate) const CONF: &str = "/etc/tgt/targets.conf";
 /// The configuration file that tgt's service scripts pass to mean "no targets at all".
 const EMPTY_CONF: &str = "/dev/null";
 /// Maximum number of planning attempts when concurrent changes keep making the plan stale. Each retry means that another caller
@@ -81,6 +81,12 @@ pub fn update(daemon: tgtd::TargetHandle, terminal: &mut Terminal<'_>) -> i32 {
         Some(Box::new(daemon)),
         terminal,
     )
+}
+
+/// Like [`update`], through the daemon's management socket.
+pub(crate) fn update_through_socket(terminal: &mut Terminal<'_>) -> i32 {
+    let conf = terminal.root.join(CONF);
+    run_invocation(TgtAdminOptions::new(TgtAdminAction::Update("ALL".into())), conf, None, terminal)
 }
 
 /// Runs the action. If `control_plane` is `None`, uses the daemon's management socket.

@@ -103,7 +103,13 @@ fn send(options: &TgtadmOptions, request: &MgmtRequest, terminal: &mut Terminal<
             print_refusal(options, request, code, &detail, terminal);
             EINVAL
         }
-        Err(ClientError::Send(_)) => not_connected(terminal),
+        Err(ClientError::Send(_)) => {
+            let code = not_connected(terminal);
+            if options.control_port == 0 && terminal.root.join(control::SOCKET).exists() {
+                terminal.print_stderr("tgtadm: plinthd is not running its target; start it with `plinth init-script tgtd start`, which creates targets.conf if necessary\n");
+            }
+            code
+        }
         Err(ClientError::Closed) => {
             terminal.print_stderr("tgtadm: tgtd closed the socket\n");
             EINVAL

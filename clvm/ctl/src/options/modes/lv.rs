@@ -65,7 +65,7 @@ pub(super) const MODES: &[CommandMode] = &[
         .ignoring(&[only("type", &["thin-pool"], "--thinpool creates a pool, or a thin volume with --type thin")]),
     mode("lvconvert to a mirror", &["alloc corelog mirrorlog mirrors regionsize type"]).when(|args| args.value("type") == Some("mirror"))
         .ignoring(&[NO_STRIPES]),
-    mode("lvconvert between linear and raid1", &["alloc mirrors type"]).ignoring(&[NO_STRIPES]),
+    mode("lvconvert between linear and raid1", &["alloc mirrors regionsize type"]).ignoring(&[NO_STRIPES]),
 
     mode("lvcreate of a linear or striped volume", &[NEW_LV, ALLOCATION_OPTIONS, "permission stripes stripesize type wipesignatures zero"])
         .when(|args| creates(args, Linear)).ignoring(&[NO_MIRROR]),

@@ -54,6 +54,29 @@ pub(super) const fn mode(name: &'static str, read: &'static [&'static str]) -> C
 /// line, and each image of a raid has its own persistent log.
 const MIRROR_LOG_OPTIONS: &str = "corelog mirrorlog";
 
+/// Options that cannot change the result of a mode that does not list them. Each entry starts with a prefix of the modes' names.
+#[rustfmt::skip]
+const HARMLESS_OPTIONS: &[(&str, IgnoredOptions)] = &[
+    ("", NO_BACKUP),
+    ("lvcreate", ignore("maxrecoveryrate minrecoveryrate", "the volume is not a raid")),
+    ("lvcreate", ignore("nosync regionsize", "the volume has no images")),
+    ("lvcreate", ignore("poolmetadataspare", "no pool is created")),
+    ("lvcreate", only("mirrors", &["0"], "the volume has no images")),
+    ("lvcreate", only("errorwhenfull", &["n"], "no pool is created")),
+    ("lvc", only("stripes", &["1"], "the result is not striped")),
+    ("lvc", ignore("stripesize", "there is only one stripe")),
+    ("lvconvert", only("readahead", &["auto"], "use lvchange")),
+    ("lvconvert --merge", ignore("alloc regionsize", "no extents are allocated")),
+    ("lvconvert --s", ignore("alloc regionsize", "no extents are allocated")),
+    ("lvconvert to a thin", ignore("regionsize", "the volume gets no images")),
+    ("lvreduce", ignore("alloc nosync stripes stripesize", "no extents are allocated")),
+    ("lvs", only("configreport", &["lv"], "there is only one report")),
+    ("pvs", only("configreport", &["pv"], "there is only one report")),
+    ("vgs", only("configreport", &["vg"], "there is only one report")),
+    ("pvmove --abort", ignore("alloc atomic", "no move is started")),
+    ("vgreduce --removemissing", ignore("all", "only missing PVs are removed")),
+];
+
 fn contains(list: &str, key: &str) -> bool {
     list.split_whitespace().any(|listed| listed == key)
 }
@@ -94,8 +117,16 @@ impl CommandMode {
     pub fn accepts(&self, key: &str, value: &str) -> bool {
         match self.ignored(key) {
             Some(ignored) => ignored.values.is_empty() || ignored.values.contains(&value),
-            None => self.lists(key) || contains(MIRROR_LOG_OPTIONS, key),
+            None => self.lists(key) || contains(MIRROR_LOG_OPTIONS, key) || self.is_harmless(key, value),
         }
+    }
+
+    fn is_harmless(&self, key: &str, value: &str) -> bool {
+        HARMLESS_OPTIONS.iter().any(|(prefix, IgnoredOptions { options, values, .. })| {
+            self.name.starts_with(prefix)
+                && contains(options, key)
+                && (values.is_empty() || values.contains(&value))
+        })
     }
 }
 
