@@ -110,7 +110,7 @@ mod tests {
     }
 
     /// Looks for the disk that was `b` among `b` and `c`. `labelled` has the user's label.
-    fn find(bound: Option<DiskIdentity>, present: [DiskIdentity; 2], labelled: Option<&str>) -> String {
+    fn find(bound: Option<&DiskIdentity>, present: [DiskIdentity; 2], labelled: Option<&str>) -> String {
         let disks = ["b", "c"].into_iter().zip(present).map(|(path, identity)| Disk {
             path: path.into(),
             identity,
@@ -118,15 +118,15 @@ mod tests {
         });
         let has_label = |path: &str| labelled == Some(path);
 
-        candidates("b", bound.as_ref(), &Vec::from_iter(disks), labelled.map(|_| &has_label as _)).concat()
+        candidates("b", bound, &Vec::from_iter(disks), labelled.map(|_| &has_label as _)).concat()
     }
 
     #[test]
     fn renamed_disk_is_found_and_no_other_takes_its_place() {
-        assert_eq!(find(Some(serial("1")), [serial("2"), serial("1")], None), "c");
-        assert_eq!(find(Some(serial("1")), [serial("2"), serial("3")], None), "");
-        assert_eq!(find(Some(serial("1")), [serial("2"), serial("1")], Some("b")), "c", "b is a clone");
-        assert_eq!(find(Some(serial("1")), [serial("2"), serial("3")], Some("c")), "", "c is a clone");
+        assert_eq!(find(Some(&serial("1")), [serial("2"), serial("1")], None), "c");
+        assert_eq!(find(Some(&serial("1")), [serial("2"), serial("3")], None), "");
+        assert_eq!(find(Some(&serial("1")), [serial("2"), serial("1")], Some("b")), "c", "b is a clone");
+        assert_eq!(find(Some(&serial("1")), [serial("2"), serial("3")], Some("c")), "", "c is a clone");
     }
 
     #[test]
@@ -138,15 +138,15 @@ mod tests {
             ..serial("1")
         };
 
-        assert_eq!(find(Some(partition(1)), [serial("1"), partition(1)], None), "c");
-        assert_eq!(find(Some(namespace("x")), [namespace("y"), namespace("x")], None), "c");
+        assert_eq!(find(Some(&partition(1)), [serial("1"), partition(1)], None), "c");
+        assert_eq!(find(Some(&namespace("x")), [namespace("y"), namespace("x")], None), "c");
     }
 
     #[test]
     fn disk_without_a_serial_number_is_found_by_its_label_and_never_by_its_slot() {
-        assert_eq!(find(Some(slot("1")), [slot("2"), slot("1")], Some("c")), "c");
-        assert_eq!(find(Some(slot("1")), [slot("2"), slot("1")], None), "");
-        assert_eq!(find(Some(slot("1")), [slot("1"), slot("2")], None), "b");
+        assert_eq!(find(Some(&slot("1")), [slot("2"), slot("1")], Some("c")), "c");
+        assert_eq!(find(Some(&slot("1")), [slot("2"), slot("1")], None), "");
+        assert_eq!(find(Some(&slot("1")), [slot("1"), slot("2")], None), "b");
         assert_eq!(find(None, [serial("1"), serial("2")], Some("c")), "c");
     }
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use base::Root;
 use ha_runner::operations::Suspend;
+use replicator_ctl::admin as replicas;
 use target_ctl::admin as target;
 use tool::Terminal;
 
@@ -104,7 +105,7 @@ impl Part {
                 daemon::start(root)?;
                 plinth(&["drbdadm", "adjust-with-progress", "all"])?;
                 // The peer may have newer data, so wait for it before become-primary-on is applied.
-                if prints_line(root, &["drbdadm", "-d", "sh-b-pri"], "drbdsetup primary ")? {
+                if replicas::promotes_at_boot(root).map_err(refusal)? {
                     plinth(&["drbdadm", "wait-con-int"])?;
                 }
                 plinth(&["drbdadm", "sh-b-pri"])
@@ -150,16 +151,9 @@ impl Part {
             }
             Part::Initiator | Part::Sessions => runs("initiator"),
             Part::Target => runs("target"),
-            Part::Replicas => {
-                Ok(daemon::status(root)?.is_some() && prints_line(root, &["drbdsetup", "show"], "resource ")?)
-            }
+            Part::Replicas => Ok(daemon::status(root)?.is_some() && replicas::is_any_up(root)?),
         }
     }
-}
-
-/// Whether a command prints a line that starts with `prefix`. Use this only for output whose format the stock tool has fixed.
-fn prints_line(root: &Root, arguments: &[&str], prefix: &str) -> Result<bool> {
-    Ok(run_plinth(root, arguments, &[])?.lines().any(|line| line.trim_start().starts_with(prefix)))
 }
 
 /// Runs `mount -a` or `umount -a` for GFS2.
@@ -184,10 +178,8 @@ fn wait_for_quorum(root: &Root) -> Result {
     })
 }
 
-impl From<target::AdminError> for Error {
-    fn from(error: target::AdminError) -> Error {
-        error.to_string().into()
-    }
+fn refusal(error: impl std::fmt::Display) -> Error {
+    error.to_string().into()
 }
 
 /// Gives the initiator a name if it has none, because guides read the name before the first login.
@@ -212,17 +204,17 @@ fn start_target(root: &Root) -> Result {
 
     // The target may have kept running with older access rules, because systemd continues a restart after a refused stop.
     // The daemon may also still be applying targets.conf, in which case an attempt conflicts with its change.
-    let update = || Ok(target::apply_targets_conf(root)?);
+    let update = || target::apply_targets_conf(root).map_err(refusal);
     let updated = daemon::wait_until(TARGETS_CONF_TIMEOUT, update);
 
     // An error in one target fails the start, but does not keep the other targets offline.
-    target::set_ready(root)?;
+    target::set_ready(root).map_err(refusal)?;
     updated
 }
 
 /// Stops the target unless an initiator is logged in. Its configuration is restored at the next start.
 fn stop_target(root: &Root) -> Result {
-    target::stop_if_idle(root)?;
+    target::stop_if_idle(root).map_err(refusal)?;
 
     daemon::wait_until(TARGET_STOP_TIMEOUT, || match Part::Target.is_running(root)? {
         true => refuse("the target has not stopped; see `plinth status`"),
@@ -241,9 +233,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
         (Some(part), [_, "start"]) => part.start(&root, &hosts).map(|()| 0),
         (Some(part), [_, "stop"]) => part.stop(&root).map(|()| 0),
         (Some(part), [_, "restart"]) => part.stop(&root).and_then(|()| part.start(&root, &hosts)).map(|()| 0),
-        (Some(Part::Target), [_, "reload"]) => {
-            target::apply_targets_conf(&root).map(|()| 0).map_err(Error::from)
-        }
+        (Some(Part::Target), [_, "reload"]) => target::apply_targets_conf(&root).map(|()| 0).map_err(refusal),
         (Some(Part::Replicas), [_, "reload"]) => {
             run_plinth(&root, &["drbdadm", "adjust", "all"], &[]).map(|_| 0)
         }

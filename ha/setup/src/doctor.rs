@@ -445,17 +445,12 @@ pub fn check(hosts: &SetupHosts, topology: &Topology) -> Report {
 
 /// Both ends of each replica in this host's drbd.conf.
 pub fn configured_replicas(root: &base::Root) -> Result<Vec<[SocketAddr; 2]>> {
-    let Some(file) = replicator_ctl::main_file(root) else { return Ok(Vec::new()) };
-    let parsed = replicator_ctl::read_files(root, &[file.to_string_lossy().into_owned()])
-        .map_err(|all| anyhow::anyhow!(all.join("; ")))?;
+    let Some(conf) = replicator_ctl::admin::configuration(root)? else { return Ok(Vec::new()) };
 
     let address = |host: &replicator_conf::HostSection| {
         Some(SocketAddr::new(host.address.ip.parse().ok()?, host.address.port))
     };
-    let ends = parsed
-        .configuration
-        .resources
-        .iter()
-        .map(|resource| Vec::from_iter(resource.hosts.iter().filter_map(address)));
+    let ends =
+        conf.resources.iter().map(|resource| Vec::from_iter(resource.hosts.iter().filter_map(address)));
     Ok(ends.filter_map(|ends| ends.try_into().ok()).collect())
 }

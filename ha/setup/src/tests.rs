@@ -119,7 +119,7 @@ impl SimulatedHosts {
                 Step::AddWitnessKey { key, .. } => {
                     _ = facts
                         .keys
-                        .insert("/etc/cluster/keys/san".into(), facts::fingerprint_or_key(key, false))
+                        .insert("/etc/cluster/keys/san".into(), facts::fingerprint_or_key(key, false));
                 }
                 Step::StartDaemon { engines, .. } => {
                     facts.engines = Some(engines);

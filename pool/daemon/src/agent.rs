@@ -1,14 +1,13 @@
 //! The resource agent that runs a pool on a replica or a shared disk.
 
-use std::net::IpAddr;
 use std::time::Duration;
 
 use ha_agents::BuiltInAgent;
-use ha_conf::rm::{Operation, Resource, Rm};
+use ha_conf::rm::Operation;
 use ha_manager::agent::{AgentCall, AgentOutcome, OcfCode};
 use ha_target::agents::{self, POOL_AGENT, value_in};
-use pool_catalog::{ErrorKind, PoolResult, names};
-use pool_client::operations::{PoolDefinition, PoolKind};
+use pool_catalog::{ErrorKind, PoolResult};
+use pool_client::operations::PoolKind;
 
 use crate::config::config;
 use crate::manager::PoolManager;

@@ -6,9 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use checksums::{Access, BLOCK_BYTES, ChecksumDevice};
-use pool_catalog::api::Command;
 use pool_catalog::{ErrorKind, PoolResult};
-use pool_client::operations::{COMMAND_TIMEOUT, PoolDefinition, PoolKind};
+use pool_client::operations::{PoolDefinition, PoolKind};
 use pool_store::layout;
 use reactor::{FileDevice, FileOptions};
 use scrub::{ChecksumFiles, IntegrityAction, IntegrityStatus, Scrubber, Settings, StoreError};

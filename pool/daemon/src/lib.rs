@@ -27,11 +27,6 @@ mod shared_pools;
 mod timed_disk;
 mod worker;
 
-use std::sync::Arc;
-
-use ha_target::agents::TargetHost;
-use target_daemon::ledger_driver::LedgerStore;
-
 pub use host::PoolHost;
 pub use manager::PoolManager;
 pub use ownership::check_conf_change;

@@ -1,16 +1,10 @@
 //! Administration of the checksums of pools on one host.
-use std::path::Path;
-use std::rc::Rc;
-use std::sync::Arc;
 use std::time::Duration;
 
-use checksums::{Access, BLOCK_BYTES, ChecksumDevice};
 use pool_catalog::api::Command;
 use pool_catalog::{ErrorKind, PoolResult};
-use pool_client::operations::{COMMAND_TIMEOUT, PoolDefinition, PoolKind};
-use pool_store::layout;
-use reactor::{FileDevice, FileOptions};
-use scrub::{ChecksumFiles, IntegrityAction, IntegrityStatus, Scrubber, Settings, StoreError};
+use pool_client::operations::{COMMAND_TIMEOUT, PoolKind};
+use scrub::{IntegrityAction, IntegrityStatus};
 
 use crate::integrity::files;
 use crate::local_pools::own_request;

@@ -1,7 +1,7 @@
 //! The pools of a node.
 
 use std::collections::BTreeMap;
-use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
+use std::sync::mpsc::sync_channel;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
@@ -10,8 +10,8 @@ use control::{ControlRequest, Failure, Operation};
 use pool_catalog::api::{Outcome, PoolDetails};
 use pool_catalog::{ErrorKind, PoolResult};
 use pool_client::operations::{
-    COMMAND_TIMEOUT, FormatShared, ListPools, ListUsage, ManageDisk, PoolDefinition, PoolKind, PoolRequest,
-    SendCommand, Transfer,
+    FormatShared, ListPools, ListUsage, ManageDisk, PoolDefinition, PoolKind, PoolRequest, SendCommand,
+    Transfer,
 };
 use serde_json::Value;
 

@@ -1,18 +1,12 @@
 //! The thread that opens a pool, performs its jobs, and reopens it after a failure.
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::mpsc::RecvTimeoutError;
-use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
-use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::sync::Arc;
+use std::sync::mpsc::Receiver;
 use std::time::{Duration, Instant};
 
-use base::{NodeIncarnation, lock};
 use health::{FailureScope, Probe, ProbeSubject};
 use pool_catalog::api::{Command, PoolDetails};
-use pool_catalog::stream::{TransferReply, TransferRequest, TransferSession};
-use pool_catalog::{ErrorKind, PoolError, PoolResult};
-use pool_client::operations::{COMMAND_TIMEOUT, PoolDefinition, PoolKind, PoolRequest};
-use serde_json::Value;
-use target_control::backend::Portal;
+use pool_catalog::{ErrorKind, PoolResult};
+use pool_client::operations::{COMMAND_TIMEOUT, PoolKind};
 use target_control::service_targets::ServiceTargetOp;
 
 use crate::config::PoolConfig;

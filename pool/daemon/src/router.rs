@@ -177,7 +177,7 @@ fn run_membership(manager: &Weak<impl RouterHost>) -> Option<()> {
     while let Some(event) = group.next(Duration::MAX) {
         let manager = manager.upgrade()?;
         match event {
-            GroupEvent::Message { from, bytes } => on_message(&manager, &group, from, &bytes),
+            GroupEvent::Message { from, bytes } => on_message(&*manager, &group, from, &bytes),
             GroupEvent::Members(members) => {
                 manager.router().reset(|state| state.members = members.all.into_iter().collect());
             }

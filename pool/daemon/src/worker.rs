@@ -6,15 +6,12 @@ use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use base::{NodeIncarnation, lock};
-use health::{FailureScope, Probe, ProbeSubject};
-use pool_catalog::api::{Command, PoolDetails};
+use base::lock;
+use pool_catalog::api::PoolDetails;
 use pool_catalog::stream::{TransferReply, TransferRequest, TransferSession};
 use pool_catalog::{ErrorKind, PoolError, PoolResult};
-use pool_client::operations::{COMMAND_TIMEOUT, PoolDefinition, PoolKind, PoolRequest};
+use pool_client::operations::{COMMAND_TIMEOUT, PoolRequest};
 use serde_json::Value;
-use target_control::backend::Portal;
-use target_control::service_targets::ServiceTargetOp;
 
 use crate::config::PoolConfig;
 

@@ -12,7 +12,7 @@ pub use crate::backing_disks::BackingDisk;
 use crate::backing_disks::read_superblock;
 use crate::daemon_client::RequestFailure;
 pub use crate::drbdadm::backing_disks;
-use crate::drbdadm::{ResourceOperation, perform};
+use crate::drbdadm::{self, ResourceOperation, perform};
 use crate::drbdmeta::device::MetadataDevice;
 use crate::drbdmeta::superblock_at;
 
@@ -69,6 +69,29 @@ fn send(root: &Root, request: &ReplicatorRequest) -> Result<(), ExitError> {
     if reply.code == 0 { Ok(()) } else { Err(ExitError::new(reply.code.into(), reply.stderr.trim_end())) }
 }
 
+/// Reads drbd.conf, if it exists.
+pub fn configuration(root: &Root) -> anyhow::Result<Option<replicator_conf::Configuration>> {
+    let Some(file) = crate::main_file(root) else { return Ok(None) };
+    let parsed = crate::read_files(root, &[file.to_string_lossy().into_owned()]);
+
+    Ok(Some(parsed.map_err(|all| anyhow::anyhow!(all.join("; ")))?.configuration))
+}
+
+/// Whether the daemon has any resource.
+pub fn is_any_up(root: &Root) -> Result<bool, control::CallError> {
+    Ok(!tool::query::<op::View>(root)?.is_empty())
+}
+
+/// Whether `become-primary-on` names this host for any resource.
+pub fn promotes_at_boot(root: &Root) -> anyhow::Result<bool> {
+    let Some(conf) = configuration(root)? else { return Ok(false) };
+    let local = crate::local_host_sections(root, conf.clone(), std::env::var(drbdadm::NODE_VARIABLE).ok())?;
+
+    Ok(local.iter().any(|(name, host)| {
+        conf.resource(name).is_some_and(|resource| drbdadm::becomes_primary(&conf, resource, host))
+    }))
+}
+
 /// All of drbd.conf as one text, without includes.
 pub fn dump(root: &Root) -> Result<String, ExitError> {
     perform(root, ResourceOperation::Dump, None)
@@ -108,11 +131,9 @@ pub fn reconcile_disks(root: &Root, running: &PersistedConfig) -> anyhow::Result
         }
     }
 
-    let Some(file) = crate::main_file(root) else { return Ok(()) };
-    let parsed = crate::read_files(root, &[file.to_string_lossy().into_owned()])
-        .map_err(|all| anyhow::anyhow!(all.join("; ")))?;
+    let Some(configuration) = configuration(root)? else { return Ok(()) };
     let is_deleted = |user: &DiskUser| {
-        user.resource().is_some_and(|name| parsed.configuration.resource(name).is_none()) && !is_running(user)
+        user.resource().is_some_and(|name| configuration.resource(name).is_none()) && !is_running(user)
     };
     Ok(disks::release(root, &is_deleted)?)
 }

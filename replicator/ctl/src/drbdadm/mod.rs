@@ -30,6 +30,7 @@ use tool::{ExitError, Terminal};
 
 use self::arguments::DrbdadmArguments;
 use self::command::DrbdadmCommand;
+pub(crate) use self::plan::becomes_primary;
 use crate::backing_disks::BackingDisk;
 
 /// Exit code: the configuration is invalid.
@@ -37,7 +38,7 @@ const EXIT_INVALID_CONFIG: i32 = 10;
 /// Exit code: a file cannot be read.
 const EXIT_UNREADABLE: i32 = 20;
 /// Overrides the host name, as in drbd-utils.
-const NODE_VARIABLE: &str = "__DRBD_NODE__";
+pub(crate) const NODE_VARIABLE: &str = "__DRBD_NODE__";
 
 /// The context of a command.
 struct DrbdadmContext<'j> {

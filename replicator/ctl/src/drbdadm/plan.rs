@@ -141,7 +141,9 @@ impl DrbdadmContext<'_> {
                 steps.extend(selection.iter().map(|selected| status_step(&selected.resource.name).into()));
             }
             "sh-b-pri" => {
-                for selected in selection.iter().filter(|selected| self.becomes_primary(selected)) {
+                for selected in selection.iter().filter(|selected| {
+                    becomes_primary(self.configuration, selected.resource, selected.local_host)
+                }) {
                     let action = |volume: &&VolumeSection| {
                         self.device("primary", volume, DeviceAction::Primary { force: false })
                     };
@@ -477,13 +479,6 @@ impl DrbdadmContext<'_> {
         ))
     }
 
-    fn becomes_primary(&self, selected: &SelectedResource<'_>) -> bool {
-        let common = self.configuration.common.as_ref().map(|common| &common.become_primary_on);
-        let resource_names = &selected.resource.sections.become_primary_on;
-        let names = if resource_names.is_empty() { common.unwrap_or(resource_names) } else { resource_names };
-        names.iter().any(|name| name == "both" || selected.local_host.matches_name(name))
-    }
-
     fn sh_status(&self, selected: &SelectedResource<'_>) -> Vec<PlannedStep> {
         let location = &selected.resource.location;
         let mut text = format!(
@@ -551,4 +546,16 @@ pub(super) fn quoted_for_shell(word: &str) -> String {
         out.push(c);
     }
     out
+}
+
+pub(crate) fn becomes_primary(
+    conf: &replicator_conf::Configuration,
+    resource: &ResourceSection,
+    host: &HostSection,
+) -> bool {
+    let own = &resource.sections.become_primary_on;
+    let names =
+        conf.common.as_ref().filter(|_| own.is_empty()).map_or(own, |common| &common.become_primary_on);
+
+    names.iter().any(|name| name == "both" || host.matches_name(name))
 }

@@ -178,7 +178,12 @@ impl DrbdadmContext<'_> {
         Ok(())
     }
 
-    fn perform(&self, step: &CommandStep, began: Instant, t: &mut Terminal<'_>) -> Result<(), RequestFailure> {
+    fn perform(
+        &self,
+        step: &CommandStep,
+        began: Instant,
+        t: &mut Terminal<'_>,
+    ) -> Result<(), RequestFailure> {
         let arguments = self.arguments;
         let args = step.args();
         let program = match step {

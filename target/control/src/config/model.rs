@@ -87,6 +87,8 @@ pub struct TargetConf {
 /// The configuration of one LUN.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StoreConf {
+    /// The current name of the disk at `path`, if the kernel has renamed it.
+    pub renamed_to: Option<String>,
     /// The backing file or device, or empty for none. A relative path is resolved against the configuration file's directory.
     pub path: String,
     /// The location in the file.
@@ -656,6 +658,7 @@ fn store(draft: &LunDraft<'_>, lun: u64, mut options: LunOptionSet) -> Result<St
     let parameters =
         LUN_DIRECTIVES.iter().filter_map(|name| Some((*name, options.single.remove(name)?))).collect();
     let store = StoreConf {
+        renamed_to: None,
         path: resolve(draft, is_file)?,
         at: draft.at.clone(),
         direct: draft.direct,
@@ -677,6 +680,11 @@ fn store(draft: &LunDraft<'_>, lun: u64, mut options: LunOptionSet) -> Result<St
 }
 
 impl StoreConf {
+    /// Where the backing store is now.
+    pub fn current_path(&self) -> &str {
+        self.renamed_to.as_deref().unwrap_or(&self.path)
+    }
+
     /// Whether the backing store is a local file or device. For other kinds, only the daemon can tell whether they exist.
     pub fn is_file(&self) -> bool {
         !self.path.is_empty() && is_file(&self.path, self.bs_type.as_ref())

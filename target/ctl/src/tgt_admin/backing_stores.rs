@@ -52,14 +52,15 @@ impl<'a> BackingStoreChecker<'a> {
             });
         }
         let will_be_created = store.create.is_some() && !std::path::Path::new(&store.path).exists();
-        if let Some(reason) = devices::unusable_reason(&store.path).filter(|_| !will_be_created) {
+        if let Some(reason) = devices::unusable_reason(store.current_path()).filter(|_| !will_be_created) {
             return Some(format!("{}: {reason}", store.at));
         }
         if store.allow_in_use || self.forced.contains(&store.path) {
             return None;
         }
-        let other = self.used_paths.insert(store.path.clone(), format!("the LUN at {}", store.at));
-        let user = other.or_else(|| self.external_user(&store.path))?;
+        let other =
+            self.used_paths.insert(store.current_path().to_owned(), format!("the LUN at {}", store.at));
+        let user = other.or_else(|| self.external_user(store.current_path()))?;
         if self.force {
             self.forced.insert(store.path.clone());
             return None;

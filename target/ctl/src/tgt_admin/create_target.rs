@@ -105,7 +105,7 @@ pub(super) fn create_lun_steps(
 ) -> Vec<PlanStep> {
     let forced = forced.contains(&store.path);
     let text = |v: &'_ Option<LocatedValue>| v.as_ref().map(|v| v.text.clone());
-    let direct = if store.direct { DirectStore::probe(&store.path) } else { DirectStore::default() };
+    let direct = if store.direct { DirectStore::probe(store.current_path()) } else { DirectStore::default() };
     let lun = store.lun;
     let (device_type, bs_type) = (text(&store.device_type), text(&store.bs_type));
     let (bsopts, bsoflags) = (store.backing_options(forced), text(&store.bsoflags));

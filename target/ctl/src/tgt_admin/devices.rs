@@ -97,6 +97,20 @@ fn serial(dir: &Path) -> Option<String> {
     (!text.is_empty() && !text.contains([',', '"'])).then(|| text.to_owned())
 }
 
+/// Makes checks and `direct-store` examine the disks that the daemon will open.
+pub fn follow_renames(target: &mut target_control::config::TargetConf, terminal: &mut tool::Terminal<'_>) {
+    for store in &mut target.stores {
+        let user = disks::DiskUser::Lun(target.name.clone(), store.lun);
+        let current = disks::resolve(&terminal.root, &user, &store.path, None).unwrap_or_else(|error| {
+            terminal.print_stderr(&format!("{}: {error}\n", store.at));
+            // No file has this name, so the LUN is treated like any other without a disk.
+            format!("{} (missing)", store.path)
+        });
+
+        store.renamed_to = (current != store.path).then_some(current);
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -191,8 +191,11 @@ impl<'a, 'b> Invocation<'a, 'b> {
         if let Some(shown) = options.conf.as_ref().filter(|_| options.verbose || options.pretend) {
             terminal.print(&format!("# Using {shown} as configuration file\n\n"));
         }
-        let loaded = load(&path, &SystemFiles(terminal.root.clone()))
+        let mut loaded = load(&path, &SystemFiles(terminal.root.clone()))
             .map_err(|e| EarlyExit::err(e.to_string(), EINVAL))?;
+        for target in loaded.conf.targets.values_mut() {
+            devices::follow_renames(target, terminal);
+        }
         for warning in &loaded.warnings {
             terminal.print_stderr(&format!("{warning}\n"));
         }

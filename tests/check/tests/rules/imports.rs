@@ -75,7 +75,7 @@ pub fn find_file_cycles(modules: &[Module], scope: &[&str]) -> Vec<String> {
 
     let is_in_cycle = |start: &&&Module| {
         let mut reached = BTreeSet::new();
-        let mut open = vec![**start];
+        let mut open: Vec<&Module> = Vec::from_iter(file_of(&start.path));
         while let Some(from) = open.pop() {
             open.extend(
                 from.referenced_paths
