@@ -1,7 +1,7 @@
 //! Attaches the node's devices as block devices of the host, and lists all devices.
 
 use std::fmt;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
@@ -16,14 +16,9 @@ use super::automatic_devices::DeviceUses;
 use super::context::NodeContext;
 use super::device_users;
 use super::metrics::gauge;
-use super::running::attachments::{
-    AttachmentsState, automatic, manager, registered_name, start_automatic_devices,
-};
+use super::running::attachments::{AttachmentsState, automatic, manager, registered_name};
 use super::status::{DaemonStatus, Problems};
 use super::subsystem::Subsystem;
-
-/// How long the start of the daemon waits for the block devices of restored volumes and replicas.
-const RESTORE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The subsystem that manages attachments.
 pub struct Attachments;

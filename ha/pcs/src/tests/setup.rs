@@ -151,7 +151,11 @@ fn password_is_never_printed() {
 
 #[test]
 fn request_of_another_version_is_refused() {
-    let error = |text: &str| crate::host::parse_request(text.as_bytes()).err().map(|error| error.to_string());
+    let error = |text: &str| {
+        ha_admin::protocol::parse_request::<crate::host::Request>(text.as_bytes())
+            .err()
+            .map(|error| error.to_string())
+    };
     assert_eq!(error(r#"{"version":1,"request":"Ping"}"#), None);
     assert!(error(r#"{"version":2,"request":"New"}"#).unwrap().contains("version 2"));
     assert!(!error(r#"{"version":1,"request":{"Enable":"secret"}}"#).unwrap().contains("secret"));

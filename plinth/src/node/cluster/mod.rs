@@ -9,12 +9,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Error;
-use base::NodeId;
 use control::{ControlRequest, Failure, Operation};
 use ha_engine::operations::{GetClusterStatus, JoinCluster, RotateKey};
-use ha_engine::{CONF_PATH, Group, KEY_PATH};
-use ha_member::{ClusterMember, MembershipStatus};
-use ha_member::{JoinGroupError, SessionOwner};
+use ha_engine::{CONF_PATH, KEY_PATH};
+use ha_member::ClusterMember;
+use ha_member::SessionOwner;
 use prometheus_client::encoding::DescriptorEncoder;
 use serde_json::Value;
 

@@ -1,17 +1,14 @@
 //! The attached block devices.
-use std::fmt;
 use std::sync::{Arc, OnceLock};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use anyhow::Context as _;
 pub use attach::AttachmentManager;
-use attach::api::{Attach, AttachRequest, Detach, DetachRequest, ListAttachments, ListDevices};
-use attach::{AttachOptions, AutomaticDevices};
-use control::{ControlRequest, Failure, Operation};
-use prometheus_client::encoding::DescriptorEncoder;
-use serde_json::Value;
+use attach::AutomaticDevices;
 
-use crate::node::context::{NodeContext, names_of};
+use crate::node::context::NodeContext;
+
+/// How long the start of the daemon waits for the block devices of restored volumes and replicas.
+const RESTORE_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Default)]
 pub struct AttachmentsState(pub OnceLock<(Arc<AttachmentManager>, Arc<AutomaticDevices>)>);

@@ -1,20 +1,14 @@
 //! The cluster engine, and the state of the membership.
-use std::fmt;
 use std::sync::Arc;
-use std::time::Duration;
 
-use anyhow::Error;
 use base::NodeId;
-use control::{ControlRequest, Failure, Operation};
-use ha_engine::operations::{GetClusterStatus, JoinCluster, RotateKey};
-use ha_engine::{CONF_PATH, Group, KEY_PATH};
+use control::Failure;
+use ha_engine::{CONF_PATH, Group};
+use ha_member::JoinGroupError;
 pub use ha_member::is_configured;
 pub use ha_member::{ClusterMember, MembershipStatus};
-use ha_member::{JoinGroupError, SessionOwner};
-use prometheus_client::encoding::DescriptorEncoder;
-use serde_json::Value;
 
-use crate::node::context::{NodeContext, names_of};
+use crate::node::context::NodeContext;
 
 /// Joins a cluster group. Fails if this node is not in a cluster.
 pub fn join(context: &NodeContext, group: &str) -> Result<Group, JoinGroupError> {

@@ -1,22 +1,10 @@
 //! The volume engine.
-use std::collections::HashMap;
-use std::fmt;
-use std::path::PathBuf;
-use std::sync::{Arc, OnceLock, Weak};
-use std::time::Duration;
+use std::sync::Arc;
 
-use attach::usage::DeviceUsage;
-use base::NodeIncarnation;
-use clvm_daemon::{
-    ActivatedVolumes, BlockDeviceHost, ClusterHost, ClusterMembership, VolumeService, VolumeStatus,
-};
-use clvm_engine::api::ActiveVolume;
-use clvm_engine::{HostError, JoinError, ReplicatedDevice, VolumeEngine, VolumeError, VolumeHost};
-use control::{ControlRequest, Failure};
-use prometheus_client::encoding::DescriptorEncoder;
-use serde_json::Value;
+use clvm_daemon::VolumeService;
+use clvm_engine::VolumeEngine;
 
-use crate::node::context::{NodeContext, names_of};
+use crate::node::context::NodeContext;
 
 /// The volume engine, if it is running.
 pub fn running_engine(context: &NodeContext) -> Option<Arc<VolumeEngine>> {
