@@ -168,10 +168,9 @@ upgrade_restarts_the_daemon() {
 }
 
 failed_start_is_retried_beyond_the_default_limit() {
-    expect 0 2s daemon_property san3 RestartUSec
     # Without the delay, the attempts soon exceed systemd's default limit of five in ten seconds.
     on san3 'mkdir /run/systemd/system/plinthd.service.d'
-    printf '[Service]\nRestartSec=100ms\n' | on san3 'cat >/run/systemd/system/plinthd.service.d/delay.conf; systemctl daemon-reload'
+    printf '[Service]\nExecStopPost=\n' | on san3 'cat >/run/systemd/system/plinthd.service.d/delay.conf; systemctl daemon-reload'
     start_with_missing_address san3
     eventually has_retried san3 7
     on san3 ip address add 192.0.2.1/32 dev lo
