@@ -36,6 +36,9 @@ enum Command {
     Forget {
         /// The path in the configuration
         path: String,
+        /// Forget a disk that is present. Delete its pool, replica or LUN first
+        #[arg(long)]
+        force: bool,
     },
 }
 
@@ -44,7 +47,7 @@ pub fn main(args: &[OsString]) -> i32 {
     Terminal::run("plinth disk", args, |args, t| {
         let result = match tool::arguments(args, t) {
             Ok(Arguments { json, command: Command::List { local } }) => list(local, json, t),
-            Ok(Arguments { json, command: Command::Forget { path } }) => forget(&path, json, t),
+            Ok(Arguments { json, command: Command::Forget { path, force } }) => forget(&path, force, json, t),
             Err(code) => return code,
         };
 
@@ -52,7 +55,7 @@ pub fn main(args: &[OsString]) -> i32 {
     })
 }
 
-fn forget(path: &str, json: bool, t: &mut Terminal<'_>) -> Result<i32> {
+fn forget(path: &str, is_forced: bool, json: bool, t: &mut Terminal<'_>) -> Result<i32> {
     let bindings = disks::Bindings::load(&t.root)?;
     let present = disks::Disk::all();
     let is_present = |binding: &&disks::Binding| {
@@ -62,6 +65,13 @@ fn forget(path: &str, json: bool, t: &mut Terminal<'_>) -> Result<i32> {
     // After a rename, two users can know different disks by one path. A replacement concerns only the missing one.
     let (found, missing): (Vec<_>, Vec<_>) =
         bindings.disks.iter().filter(|binding| binding.path == path).partition(is_present);
+    if let Some(disks::Binding { user, identity, .. }) = found.first() {
+        ensure!(
+            is_forced || !missing.is_empty(),
+            "the disk that {user} knows as {path} ({identity}) is present, and without its record another disk can take its place; if it is no longer used, add --force"
+        );
+    }
+
     let selected = if missing.is_empty() { found } else { missing };
     ensure!(
         disks::forget(&t.root, &|binding| selected.contains(&binding))?,

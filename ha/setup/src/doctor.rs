@@ -312,6 +312,16 @@ impl Report {
     }
 
     fn check_floating(&mut self, from: &Surveyed<'_>, all: &[Surveyed<'_>], topology: &Topology) {
+        for ip in &topology.floating {
+            if from.survey.interfaces.iter().any(|own| own.reserves(*ip)) {
+                let problem = format!("{ip} is a network or broadcast address");
+                self.add(
+                    from.member,
+                    Severity::Error.finding("addresses", problem, "choose an unused address"),
+                );
+            }
+        }
+
         // A node that has not replied may be the one that has the address.
         if topology.is_complete && all.len() < topology.members.len() {
             return;

@@ -46,6 +46,15 @@ impl InterfaceAddress {
         }
         .covers(ip)
     }
+
+    /// Whether `ip` is the network or broadcast address of this address's subnet.
+    pub fn reserves(&self, ip: IpAddr) -> bool {
+        let IpAddr::V4(v4) = ip else { return false };
+        let host_mask = u32::MAX.checked_shr(self.prefix.into()).unwrap_or(0);
+
+        // A /31 has neither (RFC 3021).
+        self.covers(ip) && host_mask > 1 && [0, host_mask].contains(&(v4.to_bits() & host_mask))
+    }
 }
 
 /// The addresses that a cluster moves between its nodes.

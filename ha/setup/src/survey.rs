@@ -194,7 +194,7 @@ fn check_conflicts(root: &Root, running: &[String], wanted: &[String], findings:
 
 fn check_disks(root: &Root, findings: &mut Vec<Finding>) -> Result<()> {
     let present = disks::Disk::all();
-    let bindings = Bindings::load(root)?;
+    let bindings = Bindings::load(root).map_err(disks::ResolveError::Bindings)?;
 
     for binding in bindings
         .disks

@@ -88,6 +88,8 @@ impl PoolSetup {
     /// Adds an address unless the pool has it. If it is on another network, the cluster's own traffic uses that network too.
     pub fn add_address(&mut self, address: ServiceAddress) -> Result<()> {
         let ip = address.ip;
+        ensure!(!ip.is_loopback(), "{ip} is a loopback address; expected an address that clients can reach");
+
         let mut draft = self.open_service()?;
         let before = draft.text()?;
         let floating = networks::floating_addresses(&before);

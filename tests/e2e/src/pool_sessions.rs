@@ -67,7 +67,7 @@ fn run(env: &TargetEnv) -> Result<()> {
     plinth("host create c --initiator iqn.test:c")?;
     // The first volume loses its last host, and the second one stays mapped.
     for (lun, other_hosts) in [(3, ""), (4, "--host c")] {
-        plinth(&format!("volume create tank/slow{lun} --size 8M --bandwidth 1 --host a {other_hosts}"))?;
+        plinth(&format!("volume create tank/slow{lun} --size 8M --bandwidth 1B --host a {other_hosts}"))?;
         a.clear_unit_attentions(lun)?;
         a.command(lun, &rw(0x28, 0, 1, 0), &[], 4096)?.expect_good()?;
         a.start(lun, &rw(0x2a, 0, 1, 0), &[1; 4096], 0)?;

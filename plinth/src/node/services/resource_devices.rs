@@ -81,5 +81,9 @@ fn can_fail_over(context: &NodeContext, call: &AgentCall) -> bool {
     };
     let is_replicated = replicas(context)
         .is_some_and(|all| all.iter().flat_map(|entry| &entry.volumes).all(has_current_peer));
-    is_replicated && super::runner(context).is_some_and(|runner| runner.has_failover_target(call))
+    is_replicated
+        && context
+            .state::<ha_runner::RunnerCell>()
+            .get()
+            .is_some_and(|runner| runner.has_failover_target(call))
 }
