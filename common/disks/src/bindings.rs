@@ -27,6 +27,8 @@ pub enum DiskUser {
     Pool(String),
     /// A target's LUN.
     Lun(String, u64),
+    /// A LUN that had this path until its configuration changed. The path may have moved to another LUN number.
+    FormerLun(String),
     /// The shared disk that has this path in cluster.conf: a fence device, the quorum disk or a pool's disk.
     Cluster(String),
 }
@@ -48,6 +50,7 @@ impl fmt::Display for DiskUser {
             DiskUser::ReplicaMetadata(name, volume) => write!(f, "the metadata of replica {name}/{volume}"),
             DiskUser::Pool(name) => write!(f, "pool {name}"),
             DiskUser::Lun(target, lun) => write!(f, "{target} LUN {lun}"),
+            DiskUser::FormerLun(_) => f.write_str("a LUN"),
             DiskUser::Cluster(_) => f.write_str("the cluster"),
         }
     }
@@ -60,6 +63,8 @@ pub struct Binding {
     pub user: DiskUser,
     /// The path in its configuration. The binding ends when the administrator changes that path.
     pub path: String,
+    /// The disk's name when it was last opened.
+    pub last_name: String,
     /// The disk.
     pub identity: DiskIdentity,
     /// Whether the host's lvm2, mdadm and multipathd are kept off the disk.
@@ -94,7 +99,7 @@ impl Bindings {
     pub fn on<'a>(&'a self, disk: &'a Disk) -> impl Iterator<Item = &'a Binding> {
         self.disks.iter().filter(|binding| match binding.identity.is_unique() {
             true => binding.identity.matches(&disk.identity),
-            false => binding.path == disk.path,
+            false => binding.last_name == disk.path,
         })
     }
 }
@@ -133,8 +138,26 @@ impl Bindings {
     }
 }
 
+/// Keeps the record of a LUN's previous kernel name, for [`crate::check_lun_path`].
+fn keep_former_path(all: &mut Vec<Binding>, lun: &DiskUser, path: &str) {
+    let Some(index) =
+        all.iter().position(|old| old.user == *lun && old.path != path && is_kernel_name(&old.path))
+    else {
+        return;
+    };
+    let old = all.remove(index);
+    let user = DiskUser::FormerLun(old.path.clone());
+
+    all.retain(|binding| binding.user != user);
+    all.push(Binding { user, is_exclusive: false, ..old });
+}
+
 /// Records that `path` in the configuration of `user` stands for the disk that is now called `current`.
 pub fn bind(root: &Root, user: &DiskUser, path: &str, current: &str, is_exclusive: bool) -> io::Result<()> {
+    if matches!(user, DiskUser::Lun(..)) {
+        update(root, &|all| keep_former_path(all, user, path))?;
+    }
+
     // A logical volume has a stable name, and the host does not scan it. There can be thousands.
     let is_volume = path.starts_with("/dev/")
         && !is_kernel_name(path)
@@ -150,6 +173,7 @@ pub fn bind(root: &Root, user: &DiskUser, path: &str, current: &str, is_exclusiv
     let new = Binding {
         user: user.clone(),
         path: path.to_owned(),
+        last_name: current.to_owned(),
         identity: disk.identity,
         is_exclusive,
         multipath_wwid,

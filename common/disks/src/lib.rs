@@ -14,4 +14,4 @@ mod resolver;
 pub use bindings::{Binding, Bindings, DiskUser, bind, forget, release};
 pub use holders::{describe_holders, remove_idle_mappings};
 pub use inventory::{Disk, DiskIdentity, is_kernel_name, stable_path};
-pub use resolver::{ContentCheck, ResolveError, resolve};
+pub use resolver::{ContentCheck, ResolveError, check_lun_path, resolve};

@@ -2,7 +2,7 @@
 use base::Root;
 use state::StateError;
 
-use crate::bindings::{Bindings, DiskUser};
+use crate::bindings::{Binding, Bindings, DiskUser};
 use crate::inventory::{Disk, DiskIdentity, is_kernel_name};
 
 /// Whether the disk at a path has the user's own label. It must not write, or open the disk exclusively.
@@ -26,6 +26,18 @@ pub enum ResolveError {
         /// The configured path.
         path: String,
         /// A description of the disk.
+        identity: String,
+    },
+    /// A new LUN's path can mean either the disk that has that name, or the one that had it.
+    #[error(
+        "{path} is ambiguous: {user} knew another disk ({identity}) by that name; use the right disk's name in /dev/disk/by-id (see `plinth disk list`), or run `plinth disk forget {path}`"
+    )]
+    Renamed {
+        /// The LUN that has used the path.
+        user: DiskUser,
+        /// The path.
+        path: String,
+        /// A description of that LUN's disk.
         identity: String,
     },
     /// Several disks match, and the configured path leads to none of them.
@@ -67,6 +79,34 @@ fn candidates(
     if found.is_empty() && !disks.iter().any(is_ruled_out) { vec![path.to_owned()] } else { found }
 }
 
+fn check_unambiguous(bindings: &[Binding], path: &str, disks: &[Disk]) -> Result<(), ResolveError> {
+    let luns =
+        bindings.iter().filter(|binding| matches!(binding.user, DiskUser::Lun(..) | DiskUser::FormerLun(_)));
+
+    for Binding { user, identity, is_exclusive, .. } in luns.filter(|binding| binding.path == path) {
+        let names = candidates(path, Some(identity), disks, None);
+        let is_obsolete = names.is_empty() && !is_exclusive;
+
+        if !is_obsolete && names.iter().all(|name| name != path) {
+            return Err(ResolveError::Renamed {
+                user: user.clone(),
+                path: path.to_owned(),
+                identity: identity.to_string(),
+            });
+        }
+    }
+    Ok(())
+}
+
+/// Refuses the path of a new LUN if a LUN knew another disk by it. The new one may be that LUN, with another number or target name.
+pub fn check_lun_path(root: &Root, path: &str) -> Result<(), ResolveError> {
+    if !is_kernel_name(path) {
+        return Ok(());
+    }
+
+    check_unambiguous(&Bindings::load(root).map_err(ResolveError::Bindings)?.disks, path, &Disk::all())
+}
+
 /// Returns the current name of the disk that `user` knows as `path`. With `has_label`, a disk without a serial number is found too.
 pub fn resolve(
     root: &Root,
@@ -79,8 +119,21 @@ pub fn resolve(
     }
 
     let bindings = Bindings::load(root).map_err(ResolveError::Bindings)?;
+    if matches!(user, DiskUser::Lun(..)) && bindings.of(user).is_none_or(|binding| binding.path != path) {
+        check_unambiguous(&bindings.disks, path, &Disk::all())?;
+    }
+
     let bound = match bindings.of(user) {
         Some(binding) if binding.path != path => return Ok(path.to_owned()),
+        // Only its label identifies this disk, and that was last found under another name.
+        Some(binding)
+            if has_label.is_none()
+                && user.resource().is_some()
+                && !binding.identity.is_unique()
+                && binding.last_name != path =>
+        {
+            return Ok(binding.last_name.clone());
+        }
         binding => binding.map(|binding| &binding.identity),
     };
 
@@ -127,6 +180,31 @@ mod tests {
         assert_eq!(find(Some(&serial("1")), [serial("2"), serial("3")], None), "");
         assert_eq!(find(Some(&serial("1")), [serial("2"), serial("1")], Some("b")), "c", "b is a clone");
         assert_eq!(find(Some(&serial("1")), [serial("2"), serial("3")], Some("c")), "", "c is a clone");
+    }
+
+    #[test]
+    fn new_lun_refuses_the_former_name_of_a_renamed_disk() {
+        let is_accepted = |is_exclusive, path: &str, present| {
+            let binding = Binding {
+                user: DiskUser::Lun("t".into(), 1),
+                path: "b".into(),
+                last_name: "b".into(),
+                identity: serial("1"),
+                is_exclusive,
+                multipath_wwid: None,
+            };
+            check_unambiguous(
+                &[binding],
+                "b",
+                &[Disk { path: path.into(), identity: serial(present), ..Disk::default() }],
+            )
+            .is_ok()
+        };
+
+        assert!(is_accepted(true, "b", "1"));
+        assert!(!is_accepted(false, "c", "1"));
+        assert!(!is_accepted(true, "b", "2"), "the disk may be late");
+        assert!(is_accepted(false, "b", "2"), "both the LUN and its disk are gone");
     }
 
     #[test]

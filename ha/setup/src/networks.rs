@@ -124,7 +124,9 @@ pub fn add(
 
     let Some(witness) = witness else { return };
     let element = draft.cluster_mut().section("quorumd");
-    if let Some(address) = witness.new_address(element, ip, floating) {
+    let is_unique =
+        |address: &IpAddr| nodes.iter().flat_map(|node| node.interfaces).all(|own| own.ip != *address);
+    if let Some(address) = witness.new_address(element, ip, floating).filter(is_unique) {
         let port = ha_conf::server(element.text("witness")).and_then(|(_, port)| port);
         element.push(altname(SocketAddr::new(address, port.unwrap_or(ha_engine::witness::PORT)).to_string()));
     }

@@ -151,6 +151,10 @@ impl PoolSetup {
             if !networks::remove(&mut draft, &network) {
                 self.warn(format!("{ip} is in none of the cluster's additional networks"));
             }
+
+            // The remaining networks must work.
+            let report = doctor::check(&self.runner.hosts, &self.topology(&draft)?);
+            self.runner.require(report.findings)?;
         }
         self.commit_addresses(&before, draft)
     }

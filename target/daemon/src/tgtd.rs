@@ -131,10 +131,11 @@ impl TargetDaemon {
         let daemon = TargetDaemon { engine, plane, pid_file: options.pid_file, socket_path };
         let handle = daemon.handle();
         let mut attempted_paths = BTreeSet::new();
-        let mut known_disks = Vec::new();
+        let mut known_disks = None;
+        let root = options.root;
         task::Worker::every("media", MEDIA_POLL_INTERVAL, move || {
             handle.retry_portals();
-            handle.poll_media(&mut attempted_paths, &mut known_disks)
+            handle.poll_media(&root, &mut attempted_paths, &mut known_disks)
         })?
         .detach();
         Ok(daemon)
@@ -360,17 +361,19 @@ impl TargetHandle {
     /// reappeared.
     fn poll_media(
         &self,
+        root: &Root,
         attempted_paths: &mut BTreeSet<String>,
-        known_disks: &mut Vec<disks::Disk>,
+        known_disks: &mut Option<(Vec<disks::Disk>, Option<disks::Bindings>)>,
     ) -> ControlFlow<()> {
         let Some(plane) = self.plane.upgrade() else { return ControlFlow::Break(()) };
         let missing = lock(&plane).manager.control().missing_backing_stores();
         drop(plane);
 
-        // A disk can return under any name.
+        // A disk can return under any name, and `plinth disk forget` admits its replacement.
         let (kernel_names, missing): (BTreeSet<String>, BTreeSet<String>) =
             missing.into_iter().partition(|path| disks::is_kernel_name(path));
-        let present = if kernel_names.is_empty() { Vec::new() } else { disks::Disk::all() };
+        let present =
+            (!kernel_names.is_empty()).then(|| (disks::Disk::all(), disks::Bindings::load(root).ok()));
         if present != *known_disks {
             *known_disks = present;
             for path in &kernel_names {

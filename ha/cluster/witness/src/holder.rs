@@ -194,7 +194,7 @@ impl VoteHolder {
                 self.next_request = now + RETRY_DELAY;
                 VoteOutcome::Failed(reason)
             }
-            WitnessReply::Done => {
+            WitnessReply::Done | WitnessReply::Identity(_) => {
                 self.next_request = now + RETRY_DELAY;
                 VoteOutcome::Failed("received a reply to a different request".into())
             }

@@ -93,6 +93,8 @@ pub enum WitnessRequest {
         /// The record, which replaces any earlier one.
         memory: Vec<u8>,
     },
+    /// Ask for [`WitnessReply::Identity`]. Since release 0.4.
+    Identify,
 }
 
 /// The reply to a request.
@@ -116,6 +118,8 @@ pub enum WitnessReply {
         /// The maximum time in milliseconds until the vote becomes available, unless the holder renews it.
         remaining_ms: u32,
     },
+    /// A random number that the server chose at its start.
+    Identity(u64),
 }
 
 fn encode(message: &impl Serialize) -> Vec<u8> {
@@ -147,7 +151,7 @@ impl WitnessRequest {
             WitnessRequest::Vote(vote) => {
                 (1..=LEASE_MS_MAX).contains(&vote.lease_ms) && vote.handover_ms <= LEASE_MS_MAX
             }
-            WitnessRequest::ReleaseVote { .. } => true,
+            WitnessRequest::ReleaseVote { .. } | WitnessRequest::Identify => true,
             WitnessRequest::StoreRecord { memory, .. } => memory.len() <= RECORD_BYTES_MAX,
         })
     }

@@ -77,5 +77,5 @@ fn run_fence_scsi(
 fn run_fence_plinth(root: &Root, run: &FenceRun) -> Result<(), FenceAgentError> {
     // Read the key each time, so that a replaced key takes effect immediately.
     let key = read_key(root).map_err(FenceAgentError::failed)?;
-    fence_plinth(run, &key)
+    fence_plinth(root, run, &key)
 }

@@ -1,5 +1,4 @@
 //! The subcommands of `plinth pool` that set up, repair or delete a pool.
-use std::net::IpAddr;
 
 use anyhow::{Context as _, Result};
 use clap::{Args, Subcommand};
@@ -105,7 +104,7 @@ pub enum AddressChange {
         #[command(flatten)]
         pool: Pool,
         /// The address
-        address: IpAddr,
+        address: ServiceAddress,
         /// Also stop using its network for membership, replication and the witness
         #[arg(long)]
         network: bool,
@@ -207,8 +206,9 @@ impl PoolCommands<'_, '_, '_> {
             Procedure::Import(NewPool { disk, .. }) => vec![format!(
                 "Two hosts that serve the same disk destroy its data. Is {disk} unused on all other hosts?"
             )],
-            Procedure::Address(AddressChange::Remove { address, .. }) => {
-                vec![format!("Hosts that use only {address} will lose their volumes. Remove it?")]
+            Procedure::Address(AddressChange::Remove { address, network, .. }) => {
+                let scope = if *network { ", and take its network out of the cluster" } else { "" };
+                vec![format!("Hosts that use only {} will lose their volumes. Remove it{scope}?", address.ip)]
             }
             Procedure::Delete(_) if client.definition(name)?.is_some() => {
                 client.send::<Outcome>(name, Command::Check(Edit::Retire(true)))?;
@@ -251,7 +251,7 @@ impl PoolCommands<'_, '_, '_> {
             Procedure::ReplaceNode { node, disk, .. } => setup.replace_node(&node, disk)?,
             Procedure::Address(AddressChange::Add { address, .. }) => setup.add_address(address)?,
             Procedure::Address(AddressChange::Remove { address, network, .. }) => {
-                setup.remove_address(address, network)?;
+                setup.remove_address(address.ip, network)?;
             }
             Procedure::Delete(_) => return setup.delete().map(Some),
         }

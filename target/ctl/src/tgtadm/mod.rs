@@ -37,6 +37,12 @@ fn request(args: &[String], terminal: &mut Terminal<'_>) -> Result<(TgtadmOption
         terminal.root = base::Root::new(root);
     }
     let request = build(&options, mode, op)?;
+
+    if mode == Mode::Device
+        && let Some(path) = request.payload.split(',').find_map(|parameter| parameter.strip_prefix("path="))
+    {
+        disks::check_lun_path(&terminal.root, path).map_err(|error| EarlyExit::error(error.to_string()))?;
+    }
     Ok((options, request))
 }
 

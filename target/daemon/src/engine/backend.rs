@@ -462,7 +462,10 @@ impl Backend for EngineBackend {
         self.shared.remove_unit(handle);
         unit.device().iter().for_each(|device| self.flush_before_close(&**device));
         unit.release_binding();
-        if base::lock(&unit.backing_file).is_some() && !unit.is_service {
+
+        let is_replaced =
+            || self.shared.units().iter().any(|new| new.target == unit.target && new.lun == unit.lun);
+        if base::lock(&unit.backing_file).is_some() && !unit.is_service && !is_replaced() {
             lun_disks::release(&self.shared.config.root, &unit.target, unit.lun);
         }
         self.resize_forwarders.remove(&handle);

@@ -110,6 +110,11 @@ impl WitnessClient {
         open(server).or_else(|error| alternatives.iter().find_map(|address| open(address).ok()).ok_or(error))
     }
 
+    /// The address that this client is connected to.
+    pub fn server(&self) -> &str {
+        &self.name
+    }
+
     /// Sends a request and waits for the reply. After an error, the connection is unusable.
     pub fn request(
         &mut self,

@@ -7,6 +7,7 @@ use ha_node::{DeviceAction, FenceRun};
 use ha_witness::{INITIATOR_BYTES_MAX, INITIATORS_MAX, IncarnationId, WitnessReply, WitnessRequest};
 
 use super::client::{WitnessClient, WitnessClientError};
+use super::paths::VerifiedPaths;
 use crate::FenceAgentError;
 
 /// The maximum number of storage servers in one fence device.
@@ -70,7 +71,7 @@ fn list_parameter<'a>(
 /// The servers are contacted in the order of cluster.conf, each after the previous one has confirmed. If two nodes fence each other
 /// concurrently, the first server picks the winner and refuses the loser. The loser never reaches the remaining servers, so they never
 /// refuse both nodes.
-pub fn fence_plinth(run: &FenceRun, key: &ClusterKey) -> Result<(), FenceAgentError> {
+pub fn fence_plinth(root: &base::Root, run: &FenceRun, key: &ClusterKey) -> Result<(), FenceAgentError> {
     let deadline = Instant::now() + run.limit;
     let servers = list_parameter(run, "ipaddr", SERVERS_MAX)?;
     if servers.is_empty() {
@@ -81,12 +82,13 @@ pub fn fence_plinth(run: &FenceRun, key: &ClusterKey) -> Result<(), FenceAgentEr
         return Err(ParameterError::InitiatorTooLong((*name).to_owned()).into());
     }
     for server in servers {
-        send_fence_request(run, key, server, &initiators, deadline)?;
+        send_fence_request(root, run, key, server, &initiators, deadline)?;
     }
     Ok(())
 }
 
 fn send_fence_request(
+    root: &base::Root,
     run: &FenceRun,
     key: &ClusterKey,
     server: &str,
@@ -96,8 +98,12 @@ fn send_fence_request(
     let remaining = || deadline.saturating_duration_since(Instant::now());
     let failed = |e: WitnessClientError| FenceAgentError::Failed(e.to_string());
     let alternatives = run.parameters.get(&alternatives_parameter(server));
-    let alternatives: Vec<String> =
-        alternatives.iter().flat_map(|list| list.split(',')).map(str::to_owned).collect();
+    let alternatives: Vec<String> = alternatives
+        .iter()
+        .flat_map(|list| list.split(','))
+        .filter(|address| VerifiedPaths::load(root, server).contains(address))
+        .map(str::to_owned)
+        .collect();
     let mut client = WitnessClient::open_any(
         server,
         &alternatives,
@@ -127,7 +133,7 @@ fn send_fence_request(
         WitnessReply::Refused(reason) | WitnessReply::Failed(reason) => {
             Err(FenceAgentError::Failed(format!("{server}: {reason}")))
         }
-        WitnessReply::Granted { .. } | WitnessReply::HeldByOther { .. } => {
+        WitnessReply::Granted { .. } | WitnessReply::HeldByOther { .. } | WitnessReply::Identity(_) => {
             Err(FenceAgentError::Failed(format!("{server} sent a reply that does not match the request")))
         }
     }

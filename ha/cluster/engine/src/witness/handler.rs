@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use base::{Mono, NodeId, NodeIncarnation, lock};
+use base::{Entropy as _, Mono, NodeId, NodeIncarnation, lock};
 use ha_fence::DeviceAction;
 use ha_witness::fenced::FencedIncarnations;
 use ha_witness::lease::VoteLease;
@@ -51,12 +51,18 @@ pub(super) struct RequestHandler {
     admission: Arc<dyn Admission>,
     fenced: Arc<Mutex<FencedIncarnations>>,
     votes: Arc<VoteTable>,
+    identity: u64,
 }
 
 impl RequestHandler {
     pub fn new(admission: Arc<dyn Admission>, state_dir: PathBuf) -> RequestHandler {
         let votes = VoteTable { dir: state_dir, leases: Mutex::default(), write_lock: Mutex::default() };
-        RequestHandler { admission, fenced: Arc::default(), votes: Arc::new(votes) }
+        RequestHandler {
+            admission,
+            fenced: Arc::default(),
+            votes: Arc::new(votes),
+            identity: reactor::SystemEntropy.next_u64(),
+        }
     }
 
     /// Loads the persisted vote state of these clusters, so that they can be served.
@@ -72,6 +78,7 @@ impl RequestHandler {
 
     pub fn handle(&self, now: Mono, cluster: &str, request: WitnessRequest) -> HandlerResult {
         match request {
+            WitnessRequest::Identify => HandlerResult::Immediate(WitnessReply::Identity(self.identity)),
             WitnessRequest::Fence { by, verb, last, initiators, limit_ms } => {
                 let (admission, fenced) = (Arc::clone(&self.admission), Arc::clone(&self.fenced));
                 let (by, last) = (by.to_node_incarnation(cluster), last.to_node_incarnation(cluster));

@@ -81,6 +81,7 @@ impl WitnessThread {
         let (exit_tx, exited) = sync_channel(1);
         let worker = VoteWorker {
             paths: WitnessPaths::watch(
+                context.root.clone(),
                 server,
                 alternatives,
                 node.conf().name.clone(),
@@ -243,6 +244,7 @@ impl VoteWorker {
 
     /// Returns the client, connecting if necessary.
     fn connected_client(&mut self) -> Result<&mut WitnessClient, WitnessClientError> {
+        self.client.take_if(|client| !self.paths.allows(client));
         if self.client.is_none() {
             self.client = Some(self.paths.connect(&self.cluster, &self.client_key, CONNECT_TIMEOUT)?);
         }

@@ -118,7 +118,11 @@ impl World {
     }
 
     fn fence(&self, by: u32, node: u32) -> Result<(), FenceAgentError> {
-        fence_plinth(&self.fence_request(by, node, DeviceAction::Off), &ClusterKey::new(KEY))
+        fence_plinth(
+            &base::Root::new("/nonexistent"),
+            &self.fence_request(by, node, DeviceAction::Off),
+            &ClusterKey::new(KEY),
+        )
     }
 }
 
@@ -151,7 +155,14 @@ fn claim(node: u32, holds_vote: bool) -> WitnessRequest {
 #[test]
 fn fenced_node_is_locked_out_and_cannot_fence_others() {
     let world = world();
-    assert_eq!(fence_plinth(&world.fence_request(1, 2, DeviceAction::Status), &ClusterKey::new(KEY)), Ok(()));
+    assert_eq!(
+        fence_plinth(
+            &base::Root::new("/nonexistent"),
+            &world.fence_request(1, 2, DeviceAction::Status),
+            &ClusterKey::new(KEY)
+        ),
+        Ok(())
+    );
     assert_eq!(world.fence(1, 2), Ok(()));
     assert_eq!(*world.storage.closed.lock().unwrap(), [node_incarnation(2, u64::MAX)]);
     assert_eq!(*world.storage.initiators.lock().unwrap(), ["iqn.a", "iqn.b"]);
@@ -160,8 +171,12 @@ fn fenced_node_is_locked_out_and_cannot_fence_others() {
         matches!(&refused, FenceAgentError::Refused(reason) if reason.contains("was fenced")),
         "{refused}"
     );
-    let drill =
-        fence_plinth(&world.fence_request(2, 1, DeviceAction::Status), &ClusterKey::new(KEY)).unwrap_err();
+    let drill = fence_plinth(
+        &base::Root::new("/nonexistent"),
+        &world.fence_request(2, 1, DeviceAction::Status),
+        &ClusterKey::new(KEY),
+    )
+    .unwrap_err();
     assert!(matches!(drill, FenceAgentError::Failed(_)), "a drill must not evict the node: {drill}");
 }
 
@@ -186,7 +201,10 @@ fn fencing_fails_if_storage_does_not_drain_in_time() {
     let world = world();
     *world.storage.is_draining.lock().unwrap() = true;
     let run = FenceRun { limit: Duration::from_millis(700), ..world.fence_request(1, 2, DeviceAction::Off) };
-    assert!(matches!(fence_plinth(&run, &ClusterKey::new(KEY)), Err(FenceAgentError::Failed(_))));
+    assert!(matches!(
+        fence_plinth(&base::Root::new("/nonexistent"), &run, &ClusterKey::new(KEY)),
+        Err(FenceAgentError::Failed(_))
+    ));
 }
 
 #[test]
@@ -210,7 +228,12 @@ fn errors_suggest_the_fix() {
     assert!(unreachable.contains("check that plinthd is running there"), "{unreachable}");
     let mut run = world.fence_request(1, 2, DeviceAction::Off);
     run.parameters.remove("ipaddr");
-    assert!(fence_plinth(&run, &ClusterKey::new(KEY)).unwrap_err().to_string().contains("ipaddr=\"HOST\""));
+    assert!(
+        fence_plinth(&base::Root::new("/nonexistent"), &run, &ClusterKey::new(KEY))
+            .unwrap_err()
+            .to_string()
+            .contains("ipaddr=\"HOST\"")
+    );
 }
 
 /// Sends bytes, and waits until the server closes the connection.
@@ -266,7 +289,7 @@ fn replayed_request_is_rejected() {
     let sent = record(world.address(), |name| {
         let mut run = world.fence_request(1, 2, DeviceAction::Off);
         run.parameters.insert("ipaddr".into(), name);
-        assert_eq!(fence_plinth(&run, &ClusterKey::new(KEY)), Ok(()));
+        assert_eq!(fence_plinth(&base::Root::new("/nonexistent"), &run, &ClusterKey::new(KEY)), Ok(()));
     });
     assert_eq!(world.storage.closed.lock().unwrap().len(), 1);
     let reply = send_raw(world.address(), &sent);
