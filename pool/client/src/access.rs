@@ -6,8 +6,7 @@
 use std::collections::BTreeMap;
 
 use pool_catalog::api::{
-    AccessEdit, AccessRecords, Command, Edit, HostUpdate, HostView, NewHost, NewToken, Outcome, PoolDetails,
-    Query, TokenView,
+    AccessEdit, AccessRecords, Edit, HostUpdate, HostView, NewHost, NewToken, Outcome, TokenView, typed,
 };
 use pool_catalog::{ErrorKind, Host, PoolError, PoolResult, Secret, Token};
 use sha2::{Digest, Sha256};
@@ -54,7 +53,7 @@ impl PoolClient {
         }
         for pool in pools {
             // An unauthenticated caller must not occupy a thread while a pool is down.
-            match self.without_retries().query::<PoolDetails>(&pool, Query::Pool) {
+            match self.without_retries().send(&pool, typed::Pool) {
                 Ok(_) => return Ok(()),
                 Err(error) if error.kind == ErrorKind::Login => {}
                 Err(_) => {
@@ -66,12 +65,16 @@ impl PoolClient {
     }
 
     /// Sends a revocation to all pools, so that one offline pool does not leave the others open.
-    fn revoke(&self, pool: Option<&str>, command: &Command) -> PoolResult<Outcome> {
+    fn revoke(
+        &self,
+        pool: Option<&str>,
+        command: &(impl typed::Request<Reply = Outcome> + Clone),
+    ) -> PoolResult<Outcome> {
         let (mut changed, mut failure) = (false, None);
         let attempts = self
             .scope(pool)?
             .into_iter()
-            .map(|pool| (self.without_retries().send::<Outcome>(&pool, command.clone()), pool));
+            .map(|pool| (self.without_retries().send(&pool, command.clone()), pool));
         for (attempt, pool) in attempts.collect::<Vec<_>>() {
             match attempt.or_else(|_| self.send(&pool, command.clone())) {
                 Ok(outcome) => changed |= outcome.changed,
@@ -91,7 +94,7 @@ impl PoolClient {
     }
 
     fn access_records(&self, pool: Option<&str>) -> PoolResult<Vec<(String, AccessRecords)>> {
-        self.read_each(pool, |pool| Ok((pool.to_owned(), self.query(pool, Query::Access)?)))
+        self.read_each(pool, |pool| Ok((pool.to_owned(), self.send(pool, typed::Access)?)))
     }
 
     fn edit_all(&self, pools: &[String], edit: AccessEdit) -> PoolResult<Outcome> {
@@ -105,8 +108,7 @@ impl PoolClient {
             _ => error.kind.error(format!("pool {pool}: {error}{advice}")),
         };
         for pool in pools.iter().filter(|_| pools.len() > 1) {
-            self.send::<Outcome>(pool, Command::Check(edit.clone()))
-                .map_err(|error| in_pool(pool, error, ""))?;
+            self.send(pool, typed::Check(edit.clone())).map_err(|error| in_pool(pool, error, ""))?;
         }
         for pool in pools {
             let outcome = self.edit(pool, edit.clone());
@@ -123,7 +125,7 @@ impl PoolClient {
             return api.list(&scoped("hosts", pool), "");
         }
         let mut all: BTreeMap<String, HostView> = BTreeMap::new();
-        for hosts in self.read_each(pool, |pool| self.query::<Vec<HostView>>(pool, Query::Hosts))? {
+        for hosts in self.read_each(pool, |pool| self.send(pool, typed::Hosts))? {
             for host in hosts {
                 let merged = all.entry(host.name.clone()).or_insert_with(|| HostView {
                     name: host.name,
@@ -201,7 +203,7 @@ impl PoolClient {
         if let Transport::Rest(api) = &self.transport {
             return api.delete(&scoped(&(object_path("host", name)? + "/sessions"), pool));
         }
-        let outcome = self.revoke(pool, &Command::Disconnect(name.to_owned()))?;
+        let outcome = self.revoke(pool, &typed::Disconnect(name.to_owned()))?;
         if outcome.changed { Ok(outcome) } else { Err(unknown_host(name)) }
     }
 
@@ -259,7 +261,7 @@ impl PoolClient {
         if let Transport::Rest(api) = &self.transport {
             return api.delete(&scoped(&object_path("token", name)?, pool));
         }
-        self.revoke(pool, &Command::Edit(Edit::Access(AccessEdit::DeleteToken(name.to_owned()))))
+        self.revoke(pool, &typed::Edit(Edit::Access(AccessEdit::DeleteToken(name.to_owned()))))
     }
 
     /// Copies to `pool` the hosts that it lacks and on which all other pools agree. That gives them no volume. Tokens are not copied,

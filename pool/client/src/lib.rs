@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use base::Root;
 use control::{CallError, ControlClient, Failure, Operation};
 use pool_catalog::api::{
-    Caller, Command, Edit, Outcome, Page, PageRequest, PoolDetails, PoolState, PoolView, Query,
+    Caller, Command, Edit, Outcome, Page, PageRequest, PoolDetails, PoolState, PoolView, typed,
 };
 use pool_catalog::{ErrorKind, PoolError, PoolResult};
 use serde::de::DeserializeOwned;
@@ -124,7 +124,16 @@ impl PoolClient {
     }
 
     /// Sends a command. Repeating it after a failover is safe, because every command is idempotent.
-    pub fn send<T: DeserializeOwned>(&self, pool: &str, command: Command) -> PoolResult<T> {
+    pub fn send<Q: typed::Request>(&self, pool: &str, request: Q) -> PoolResult<Q::Reply> {
+        self.exchange(pool, request.into())
+    }
+
+    /// Sends [`Command::Integrity`], whose types belong to replicator/scrub.
+    pub fn integrity<T: DeserializeOwned>(&self, pool: &str, action: serde_json::Value) -> PoolResult<T> {
+        self.exchange(pool, Command::Integrity(action))
+    }
+
+    fn exchange<T: DeserializeOwned>(&self, pool: &str, command: Command) -> PoolResult<T> {
         let request = match &self.transport {
             Transport::Daemon(_, caller) => {
                 PoolRequest { pool: pool.to_owned(), caller: caller.clone(), command }
@@ -149,23 +158,18 @@ impl PoolClient {
         }
     }
 
-    /// Sends a query.
-    pub fn query<T: DeserializeOwned>(&self, pool: &str, query: Query) -> PoolResult<T> {
-        self.send(pool, Command::Query(query))
-    }
-
     /// Sends an edit.
     pub fn edit(&self, pool: &str, edit: Edit) -> PoolResult<Outcome> {
-        self.send(pool, Command::Edit(edit))
+        self.send(pool, typed::Edit(edit))
     }
 
     /// Fetches all pages of a list from one pool, or from every pool.
-    pub fn list<T: DeserializeOwned>(
+    pub fn list<T, Q: typed::Request<Reply = Page<T>>>(
         &self,
         pool: Option<&str>,
-        query: impl Fn(PageRequest) -> Query,
+        query: impl Fn(PageRequest) -> Q,
     ) -> PoolResult<Vec<T>> {
-        let lists = self.read_each(pool, |pool| all_pages(|page| self.query(pool, query(page))))?;
+        let lists = self.read_each(pool, |pool| all_pages(|page| self.send(pool, query(page))))?;
         Ok(lists.into_iter().flatten().collect())
     }
 
@@ -213,7 +217,7 @@ impl PoolClient {
     }
 
     fn view(&self, PoolDefinition { name, device, target, kind }: PoolDefinition) -> PoolResult<PoolView> {
-        let (state, problems, usage, node, portals) = match self.without_retries().query(&name, Query::Pool) {
+        let (state, problems, usage, node, portals) = match self.without_retries().send(&name, typed::Pool) {
             Ok(PoolDetails { usage, problems, node, portals, .. }) => {
                 let state = if problems.is_empty() { PoolState::Online } else { PoolState::Degraded };
                 (state, problems, Some(usage), Some(node), portals)

@@ -8,7 +8,7 @@ use std::time::Instant;
 
 use anyhow::{Context, Result, bail, ensure};
 use base::Root;
-use pool_catalog::api::{Edit, NewSnapshot, Query, SnapshotName, SnapshotView, VolumeView};
+use pool_catalog::api::{Edit, NewSnapshot, SnapshotName, typed};
 use pool_catalog::stream::{
     Completion, StreamHeader, TransferReply, TransferRequest, TransferScope, TransferSession,
 };
@@ -115,7 +115,7 @@ impl PoolVolume {
         });
         options
             .since
-            .map(|since| self.client.query::<SnapshotView>(pool, Query::Snapshot(self.snapshot_name(since))))
+            .map(|since| self.client.send(pool, typed::Snapshot(self.snapshot_name(since))))
             .transpose()?;
         if let Some(snapshot) = &self.snapshot {
             return self.write_output(snapshot, options);
@@ -206,14 +206,14 @@ impl PoolVolume {
     /// Restores a backup from a file, or else from standard input. The volume changes only once all of it has been verified.
     pub fn restore(&self, file: Option<&Path>, is_new: bool, is_confirmed: bool) -> Result<StreamSummary> {
         if !is_new {
-            self.client.query::<VolumeView>(&self.path.pool, Query::Volume(self.path.name.clone())).map_err(
-                |error| match error.kind {
+            self.client.send(&self.path.pool, typed::Volume(self.path.name.clone())).map_err(|error| {
+                match error.kind {
                     ErrorKind::NotFound => {
                         error.kind.error(format!("volume {} does not exist; use --create", self.path))
                     }
                     _ => error,
-                },
-            )?;
+                }
+            })?;
         }
         if !is_new && !is_confirmed {
             ensure!(

@@ -5,7 +5,7 @@ use std::io::{BufRead, Read};
 
 use anyhow::{Context as _, Result};
 use clap::{ArgGroup, Args, Subcommand};
-use pool_catalog::api::{Edit, HostUpdate, HostView, NewHost, Outcome, Query, StaleLuns};
+use pool_catalog::api::{Edit, HostUpdate, HostView, NewHost, Outcome, StaleLuns, typed};
 use pool_catalog::{ErrorKind, Secret, names};
 use tool::Terminal;
 
@@ -156,7 +156,7 @@ fn execute(command: Command, session: &mut Session<'_, '_>) -> Result<()> {
         Command::Show(host) => client.host(host.pool(), &host.name)?,
         Command::List(Scope { pool }) => return list(session, pool.as_deref()),
         Command::StaleLuns(Scope { pool }) => {
-            let all: Vec<StaleLuns> = client.list(pool.as_deref(), Query::StaleLuns)?;
+            let all: Vec<StaleLuns> = client.list(pool.as_deref(), typed::StaleLuns)?;
             return session.list(&all, ["POOL", "HOST", "INITIATOR", "LUNS"], |stale| {
                 [stale.pool.clone(), joined(&stale.host), stale.initiator.clone(), lun_ranges(stale)]
             });
@@ -201,7 +201,7 @@ fn lun_ranges(stale: &StaleLuns) -> String {
 }
 
 fn release_luns(session: &mut Session<'_, '_>, pool: Option<&str>, name: &str) -> Result<()> {
-    let mut all: Vec<StaleLuns> = session.client.list(pool, Query::StaleLuns)?;
+    let mut all: Vec<StaleLuns> = session.client.list(pool, typed::StaleLuns)?;
     all.retain(|stale| stale.host.as_deref() == Some(name) || stale.initiator.eq_ignore_ascii_case(name));
     if !all.is_empty() {
         let luns = joined(all.iter().map(|stale| format!("LUN {} of {}", lun_ranges(stale), stale.pool)));

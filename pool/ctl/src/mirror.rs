@@ -8,8 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, bail, ensure};
 use base::Entropy;
 use pool_catalog::api::{
-    Command as PoolCommand, Edit, MapOptions, MirrorView, NewSnapshot, NewVolume, Outcome, Query,
-    SnapshotName, SyncMode, SyncRequest, VolumeView,
+    Edit, MapOptions, MirrorView, NewSnapshot, NewVolume, Outcome, SnapshotName, SyncMode, SyncRequest, typed,
 };
 use pool_catalog::mirrors::{Mirror, MirrorEdit, MirrorRole, MirrorUrl, OutgoingSettings, new_key};
 use pool_catalog::{ErrorKind, PoolResult, SIZE_STEP_BYTES, Secret};
@@ -77,7 +76,7 @@ fn age(view: &MirrorView) -> String {
 }
 
 fn list(session: &mut Session<'_, '_>, pool: Option<&str>) -> Result<()> {
-    let all: Vec<MirrorView> = session.fetch(pool, Query::Mirrors)?;
+    let all: Vec<MirrorView> = session.fetch(pool, typed::Mirrors)?;
     session.list(&all, ["MIRROR", "ROLE", "LAST COPY", "ADDRESS", "VOLUMES"], |view| {
         [
             format!("{}/{}", view.pool, view.name),
@@ -136,14 +135,14 @@ struct Site<'s, 'a, 't>(&'s mut Session<'a, 't>, ObjectPath);
 
 impl Site<'_, '_, '_> {
     fn record(&self) -> PoolResult<Option<Mirror>> {
-        self.0.client.query(&self.1.pool, Query::MirrorRecord(self.1.name.clone()))
+        self.0.client.send(&self.1.pool, typed::MirrorRecord(self.1.name.clone()))
     }
 
     fn view(&self) -> PoolResult<MirrorView> {
         let found = self
             .0
             .client
-            .list::<MirrorView>(Some(&self.1.pool), Query::Mirrors)?
+            .list(Some(&self.1.pool), typed::Mirrors)?
             .into_iter()
             .find(|view| view.name == self.1.name);
         found.ok_or_else(|| {
@@ -156,7 +155,7 @@ impl Site<'_, '_, '_> {
     }
 
     fn check(&self, edit: Edit) -> PoolResult<Outcome> {
-        self.0.client.send(&self.1.pool, PoolCommand::Check(edit))
+        self.0.client.send(&self.1.pool, typed::Check(edit))
     }
 
     fn apply(&self, edit: Edit) -> PoolResult {
@@ -215,7 +214,7 @@ impl Site<'_, '_, '_> {
         let request = SyncRequest { mirror: self.1.name.clone(), ticket: SystemEntropy.next_u64(), mode };
         let (progress, mut last_progress) = (Progress::bytes(Some(0), self.0.json), Instant::now());
         let mut has_warned = false;
-        while !self.0.client.send::<bool>(&self.1.pool, PoolCommand::SyncMirror(request.clone()))? {
+        while !self.0.client.send(&self.1.pool, typed::SyncMirror(request.clone()))? {
             let MirrorView { transfer, error, .. } = self.view()?;
             progress.of(transfer.unwrap_or_default().size_bytes);
             progress.at(transfer.unwrap_or_default().position);
@@ -255,8 +254,7 @@ impl Site<'_, '_, '_> {
             self.1
         );
         ensure!(view.last_copy.is_some(), "mirror {} has no complete copy yet", self.1);
-        let clone =
-            |volume: &String| client.query::<VolumeView>(&pool, Query::Volume(format!("{volume}{suffix}")));
+        let clone = |volume: &String| client.send(&pool, typed::Volume(format!("{volume}{suffix}")));
         for volume in &view.volumes {
             ensure!(
                 clone(volume).is_err(),

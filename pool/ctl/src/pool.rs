@@ -5,7 +5,7 @@ mod procedures;
 
 use anyhow::{Result, ensure};
 use clap::{Args, Subcommand};
-use pool_catalog::api::{Outcome, PoolState, PoolView, Query};
+use pool_catalog::api::{Outcome, PoolState, PoolView, typed};
 use pool_catalog::{AuditEntry, ErrorKind, PoolResult};
 use pool_client::PoolClient;
 use pool_client::operations::{DiskAction, DiskRequest, PoolDefinition};
@@ -98,7 +98,7 @@ impl PoolCommands<'_, '_, '_> {
             Command::Scrub(arguments) => self.integrity(&arguments.into()),
             Command::List(wait) => self.list(wait),
             Command::Audit(Pool { name }) => {
-                let entries: Vec<AuditEntry> = self.session.client.list(Some(&name), Query::Audit)?;
+                let entries: Vec<AuditEntry> = self.session.client.list(Some(&name), typed::Audit)?;
                 let row =
                     |entry: &AuditEntry| [time::iso(entry.time), entry.caller.clone(), entry.action.clone()];
                 self.session.list(&entries, ["TIME", "CALLER", "ACTION"], row)

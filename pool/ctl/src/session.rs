@@ -2,11 +2,10 @@
 
 use anyhow::{Result, bail};
 use clap::{Parser, Subcommand};
-use pool_catalog::api::{Command, Edit, Outcome, PageRequest, Query};
+use pool_catalog::api::{Edit, Outcome, Page, PageRequest, typed};
 use pool_catalog::{ErrorKind, PoolError};
 use pool_client::PoolClient;
 use serde::Serialize;
-use serde::de::DeserializeOwned;
 use tool::{ExitError, Table, Terminal};
 
 use crate::connection::ConnectionOptions;
@@ -87,10 +86,10 @@ impl Session<'_, '_> {
 
     /// Fetches a list from one pool, or from every pool that responds. JSON is never partial, because a script could mistake it for the
     /// whole list.
-    pub fn fetch<T: DeserializeOwned>(
+    pub fn fetch<T, Q: typed::Request<Reply = Page<T>>>(
         &mut self,
         pool: Option<&str>,
-        query: impl Fn(PageRequest) -> Query,
+        query: impl Fn(PageRequest) -> Q,
     ) -> Result<Vec<T>> {
         if self.json || pool.is_some() {
             return Ok(self.client.list(pool, query)?);
@@ -141,7 +140,7 @@ impl Session<'_, '_> {
             self.confirm(question)?;
             return Ok(self.client.edit(pool, edit)?);
         }
-        if !self.client.send::<Outcome>(pool, Command::Check(edit.clone()))?.changed {
+        if !self.client.send(pool, typed::Check(edit.clone()))?.changed {
             return Ok(Outcome::default());
         }
         self.confirm(question)?;

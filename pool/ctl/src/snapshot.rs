@@ -5,7 +5,7 @@ use std::ffi::OsString;
 use anyhow::Result;
 use base::SharedSort;
 use clap::Subcommand;
-use pool_catalog::api::{Edit, NewSnapshot, Query, ScheduleSettings, ScheduleView, SnapshotView};
+use pool_catalog::api::{Edit, NewSnapshot, ScheduleSettings, ScheduleView, SnapshotView, typed};
 use pool_catalog::{ErrorKind, PoolResult};
 use tool::time::{interval, interval_text};
 use tool::{Terminal, size, time};
@@ -90,9 +90,7 @@ fn cells(snapshot: &SnapshotView) -> [String; 5] {
 fn execute(command: Command, session: &mut Session<'_, '_>) -> Result<()> {
     const HEADING: [&str; 5] = ["SNAPSHOT", "CREATED", "SIZE", "REFERENCED", "SCHEDULE"];
     let client = session.client.clone();
-    let view = |path: &SnapshotPath| {
-        client.query::<SnapshotView>(&path.pool, Query::Snapshot(path.snapshot.clone()))
-    };
+    let view = |path: &SnapshotPath| client.send(&path.pool, typed::Snapshot(path.snapshot.clone()));
     match command {
         Command::Create { snapshots } => {
             let first = &snapshots[0];
@@ -120,7 +118,7 @@ fn execute(command: Command, session: &mut Session<'_, '_>) -> Result<()> {
             let mut parts = of.iter().flat_map(|of| of.splitn(2, '/'));
             let (pool, volume) = (parts.next(), parts.next());
             let mut all: Vec<SnapshotView> =
-                session.fetch(pool, |page| Query::Snapshots(volume.map(str::to_owned), page))?;
+                session.fetch(pool, |page| typed::Snapshots(volume.map(str::to_owned), page))?;
             all.shared_sort_by(|a, b| (&a.pool, &a.volume, a.created).cmp(&(&b.pool, &b.volume, b.created)));
             session.list(&all, HEADING, cells)
         }
@@ -161,7 +159,7 @@ fn schedule(command: ScheduleCommand, session: &mut Session<'_, '_>) -> Result<(
         ScheduleCommand::Set { schedule, volume, every, keep } => {
             let volumes =
                 volume.iter().map(|volume| within(&schedule.pool, volume)).collect::<PoolResult<_>>()?;
-            let existing: Vec<ScheduleView> = session.client.list(Some(&schedule.pool), Query::Schedules)?;
+            let existing: Vec<ScheduleView> = session.client.list(Some(&schedule.pool), typed::Schedules)?;
             if existing.iter().any(|old| old.name == schedule.name && old.keep > keep && keep > 0) {
                 session.confirm(&format!(
                     "The next run deletes all but the latest {keep} snapshots of this schedule. Continue?"
@@ -180,7 +178,7 @@ fn schedule(command: ScheduleCommand, session: &mut Session<'_, '_>) -> Result<(
             })
         }
         ScheduleCommand::List { pool } => {
-            let all: Vec<ScheduleView> = session.fetch(pool.as_deref(), Query::Schedules)?;
+            let all: Vec<ScheduleView> = session.fetch(pool.as_deref(), typed::Schedules)?;
             session.list(&all, ["SCHEDULE", "EVERY", "KEEP", "NEXT", "VOLUMES"], |schedule| {
                 let ScheduleView { pool, name, volumes, every_seconds, keep, next_run } = schedule;
                 [

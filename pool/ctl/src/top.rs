@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use base::SharedSort;
 use clap::Parser;
-use pool_catalog::api::{Command, PoolActivity, Timing};
+use pool_catalog::api::{PoolActivity, Timing, typed};
 use serde::Serialize;
 use tool::{ExitError, Table, Terminal, size};
 
@@ -121,7 +121,7 @@ fn run(arguments: &Arguments, t: &mut Terminal<'_>) -> Result<()> {
         std::thread::sleep(Duration::from_secs(arguments.interval * sample.min(1)));
         let (mut rows, mut problems) = (Vec::new(), Vec::new());
         for pool in &pools {
-            match (previous.remove(pool.as_str()), client.send::<PoolActivity>(pool, Command::Activity)) {
+            match (previous.remove(pool.as_str()), client.send(pool, typed::Activity)) {
                 (before, Ok(now)) => {
                     rows.extend(
                         before.iter().flat_map(|(before, at)| rates(pool, before, &now, at.elapsed())),

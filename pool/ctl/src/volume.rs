@@ -4,7 +4,7 @@ use std::ffi::OsString;
 
 use anyhow::Result;
 use clap::{Args, Subcommand};
-use pool_catalog::api::{Edit, MapOptions, NewVolume, Query, VolumeUpdate, VolumeView};
+use pool_catalog::api::{Edit, MapOptions, NewVolume, VolumeUpdate, VolumeView, typed};
 use pool_catalog::{ErrorKind, Limits, PORTABLE_LUN_MAX};
 use pool_client::connection_steps;
 use tool::Terminal;
@@ -161,7 +161,7 @@ fn execute(command: Command, session: &mut Session<'_, '_>) -> Result<()> {
         Command::Unmap(Mapping { volume, host }) => (Edit::Unmap(volume.name.clone(), host), volume),
         Command::Show { volume, system } => return show(session, volume, Some(&system)),
         Command::List { pool } => {
-            let volumes: Vec<VolumeView> = session.fetch(pool.as_deref(), Query::Volumes)?;
+            let volumes: Vec<VolumeView> = session.fetch(pool.as_deref(), typed::Volumes)?;
             return session.list(
                 &volumes,
                 ["VOLUME", "SIZE", "USED", "SNAPSHOTS", "LUN", "HOSTS"],
@@ -210,7 +210,7 @@ fn hosts(volume: &VolumeView) -> String {
 /// Prints a volume, with the connection steps for `system`.
 fn show(session: &mut Session<'_, '_>, path: ObjectPath, system: Option<&str>) -> Result<()> {
     let name = path.to_string();
-    let volume: VolumeView = session.client.query(&path.pool, Query::Volume(path.name))?;
+    let volume: VolumeView = session.client.send(&path.pool, typed::Volume(path.name))?;
     let Limits { iops, bytes_per_second } = volume.limits;
     let limits = [
         (iops > 0).then(|| format!("{iops} IOPS")),

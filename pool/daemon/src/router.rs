@@ -113,7 +113,10 @@ impl Router {
 
     pub fn forward(&self, request: &PoolRequest) -> PoolResult<Value> {
         let (id, (reply, replies), pool) = (SystemEntropy.next_u64(), sync_channel(1), &request.pool);
-        let body = Body::Request { pool: pool.clone(), request: pool_store::to_reply(request)? };
+        let body = Body::Request {
+            pool: pool.clone(),
+            request: serde_json::to_value(request).map_err(|e| ErrorKind::Storage.error(e))?,
+        };
         let mut state = lock(&self.0);
         let group = state.group.clone().ok_or_else(|| {
             ErrorKind::Unavailable.error(format!(

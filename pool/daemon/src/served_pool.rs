@@ -4,7 +4,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use pool_catalog::api::{Command, Outcome, Page, PoolActivity, PoolDetails, Query};
+use pool_catalog::api::{Command, Outcome, Page, PoolActivity, PoolDetails, Query, typed};
 use pool_catalog::{ErrorKind, PoolError, PoolResult};
 use pool_client::operations::{PoolDefinition, PoolKind, PoolRequest};
 use pool_store::layout::{self, DiskContents};
@@ -152,20 +152,27 @@ impl ServedPool {
                     let status = self.integrity.perform(&*self.target.host, IntegrityAction::Status);
                     details.problems.extend(status.iter().flat_map(|status| status.problems("pool", name)));
                 }
-                to_reply(details)
+                to_reply::<typed::Pool>(details)
             }
-            Command::Query(Query::Mirrors(page)) => to_reply(Page::of_mirrors(self.details().mirrors, page)?),
-            Command::SyncMirror(request) => to_reply(self.mirrors.sync(self.pool.catalog(), request)?),
+            Command::Query(Query::Mirrors(page)) => {
+                to_reply::<typed::Mirrors>(Page::of_mirrors(self.details().mirrors, page)?)
+            }
+            Command::SyncMirror(request) => {
+                to_reply::<typed::SyncMirror>(self.mirrors.sync(self.pool.catalog(), request)?)
+            }
             Command::Integrity(action) => {
                 let action =
                     serde_json::from_value(action.clone()).map_err(|e| ErrorKind::Invalid.error(e))?;
-                to_reply(self.integrity.perform(&*self.target.host, action)?)
+                serde_json::to_value(self.integrity.perform(&*self.target.host, action)?)
+                    .map_err(|e| ErrorKind::Storage.error(e))
             }
-            Command::LocateDamage(search) => to_reply(self.pool.locate_damage(search)?),
+            Command::LocateDamage(search) => {
+                to_reply::<typed::LocateDamage>(self.pool.locate_damage(search)?)
+            }
             Command::Query(query) => self.pool.query(query, &self.target),
-            Command::Check(edit) => {
-                to_reply(Outcome { changed: !self.pool.plan(edit, &mut self.target)?.changes.is_empty() })
-            }
+            Command::Check(edit) => to_reply::<typed::Check>(Outcome {
+                changed: !self.pool.plan(edit, &mut self.target)?.changes.is_empty(),
+            }),
             Command::Edit(edit) => {
                 let changed = self.pool.edit(edit, Some(&caller), &mut self.target)?;
                 if changed {
@@ -173,21 +180,23 @@ impl ServedPool {
                     self.last_edit = Instant::now();
                     self.mirrors.reconcile(self.pool.catalog());
                 }
-                to_reply(Outcome { changed })
+                to_reply::<typed::Edit>(Outcome { changed })
             }
             Command::Activity => {
                 let [disk, peer] = self
                     .target
                     .replica_timing()
                     .unwrap_or_else(|| [self.disk.timer.read(), Default::default()]);
-                to_reply(PoolActivity {
+                to_reply::<typed::Activity>(PoolActivity {
                     node: node_name(),
                     disk,
                     peer,
                     volumes: self.target.volume_activity()?,
                 })
             }
-            Command::CheckUnreserved => self.target.check_unreserved().and_then(to_reply),
+            Command::CheckUnreserved => {
+                self.target.check_unreserved().and_then(to_reply::<typed::CheckUnreserved>)
+            }
             Command::Grow => {
                 self.disk
                     .device
@@ -195,14 +204,14 @@ impl ServedPool {
                     .map_err(|e| ErrorKind::Storage.error(format!("cannot read the disk's size: {e}")))?;
                 self.integrity.extend(self.disk.usable_bytes())?;
                 let changed = self.pool.grow(self.disk.usable_bytes(), &mut self.target)?;
-                to_reply(Outcome { changed })
+                to_reply::<typed::Grow>(Outcome { changed })
             }
             Command::Disconnect(host) => {
                 tracing::info!(pool = %name, %caller, ?host, "disconnecting a host");
                 let members = self.pool.catalog().members(host);
                 let initiators = members.iter().flat_map(|(_, host)| host.initiators.clone()).collect();
                 self.target.serve(&ServiceTargetOp::Disconnect(initiators))?;
-                to_reply(Outcome { changed: !members.is_empty() })
+                to_reply::<typed::Disconnect>(Outcome { changed: !members.is_empty() })
             }
         }
     }

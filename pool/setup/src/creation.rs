@@ -5,8 +5,8 @@ use ha_setup::facts::FactsRequest;
 use ha_setup::replicated::{LocalData, ReplicatedSpec};
 use ha_setup::service::{ServiceAddress, ServiceSpec};
 use ha_setup::steps::{Host, Plan, Step};
-use pool_catalog::api::{Command, Edit, Query};
-use pool_catalog::{AuditEntry, ErrorKind};
+use pool_catalog::ErrorKind;
+use pool_catalog::api::{Edit, typed};
 use pool_client::operations::{DiskAction, LocalDisk, PoolDefinition, PoolKind};
 
 use crate::replicated::check_size;
@@ -147,7 +147,7 @@ impl PoolSetup {
         let spec =
             ReplicatedSpec { data, ..self.spec(LocalDisk { path: device, target: Some(target) }, options)? };
         if kind == PoolKind::Local {
-            self.client.send::<()>(&name, Command::CheckUnreserved)?;
+            self.client.send(&name, typed::CheckUnreserved)?;
             // A scrub can take hours, so check the hosts before it too.
             self.rehearse(&spec)?;
             self.runner.perform("scrub the pool", scrub)?;
@@ -173,7 +173,7 @@ impl PoolSetup {
         }
 
         self.client.edit(&name, Edit::Retire(false))?;
-        if !self.client.list::<AuditEntry>(Some(&name), Query::Audit)?.is_empty() {
+        if !self.client.list(Some(&name), typed::Audit)?.is_empty() {
             if self.overwrite {
                 self.warn(format!(
                     "pool {name} already existed, so its data was kept; see `plinth pool delete`"

@@ -9,7 +9,7 @@ use ha_setup::facts::{DiskUsage, FactsRequest};
 use ha_setup::replicated::{ReplicatedSpec, check_disk_path};
 use ha_setup::service::{ServiceSpec, replica_clone};
 use ha_setup::steps::{Plan, Step};
-use pool_catalog::api::{Command, Outcome};
+use pool_catalog::api::typed;
 use pool_client::operations::{PoolDefinition, PoolKind};
 use replicator_ctl::admin::ReplicaChange;
 use replicator_wire::DiskState;
@@ -188,7 +188,7 @@ impl PoolSetup {
         }
 
         let outcome = self.runner.perform("extend the pool over any new space", || {
-            Ok(self.client.send::<Outcome>(&self.name, Command::Grow)?)
+            Ok(self.client.send(&self.name, typed::Grow)?)
         })?;
         if outcome.is_some_and(|outcome| !outcome.changed) {
             self.warn("the pool already uses all of its space; enlarge each of its disks first");

@@ -4,12 +4,11 @@ use std::collections::BTreeSet;
 
 use clvm_thin::ReadOnlyCause;
 use pool_catalog::api::{
-    AccessRecords, HostView, MappingView, MirrorView, Page, PoolDetails, PoolUsage, Query, ScheduleView,
-    SnapshotView, StaleLuns, TransferView, VolumeView,
+    AccessRecords, HostView, MappingView, MirrorView, Page, PageRequest, PoolDetails, PoolUsage, Query,
+    ScheduleView, SnapshotView, StaleLuns, TransferView, VolumeView, typed,
 };
 use pool_catalog::mirrors::{Mirror, MirrorSettings, Receiver};
 use pool_catalog::{ErrorKind, Host, PoolResult, Snapshot, Volume};
-use serde::Serialize;
 use serde_json::Value;
 
 use crate::disk::BLOCK_BYTES;
@@ -18,8 +17,8 @@ use crate::open_pool::{Frontend, OpenPool};
 /// From this usage of data or metadata on, the pool reports a problem.
 const WARNING_PERCENT: u64 = 80;
 
-/// Converts a reply to JSON.
-pub fn to_reply(reply: impl Serialize) -> PoolResult<Value> {
+/// Converts the reply to `Q` to JSON.
+pub fn to_reply<Q: typed::Request>(reply: Q::Reply) -> PoolResult<Value> {
     serde_json::to_value(reply).map_err(|e| ErrorKind::Storage.error(format!("cannot encode the reply: {e}")))
 }
 
@@ -73,8 +72,8 @@ impl OpenPool {
     pub fn query(&self, query: &Query, frontend: &dyn Frontend) -> PoolResult<Value> {
         let (catalog, pool) = (&self.catalog, || self.layout.name().to_owned());
         match query {
-            Query::Pool => to_reply(self.details()),
-            Query::Volume(name) => to_reply(self.volume_view(
+            Query::Pool => to_reply::<typed::Pool>(self.details()),
+            Query::Volume(name) => to_reply::<typed::Volume>(self.volume_view(
                 name,
                 catalog.volume(name)?,
                 frontend.target()?,
@@ -83,11 +82,11 @@ impl OpenPool {
             Query::Volumes(page) => {
                 let (target, sessions) = (frontend.target()?, frontend.sessions()?);
                 let records = catalog.volumes.iter().map(|(name, volume)| (name.clone(), volume));
-                to_reply(Page::select(records, page, |name, volume| {
+                to_reply::<typed::Volumes>(Page::select(records, page, |name, volume| {
                     self.volume_view(name, volume, target.clone(), &sessions)
                 })?)
             }
-            Query::Snapshot(key) => to_reply(self.snapshot_view(
+            Query::Snapshot(key) => to_reply::<typed::Snapshot>(self.snapshot_view(
                 &key.volume,
                 &key.name,
                 catalog.snapshot(&key.volume, &key.name)?,
@@ -100,12 +99,14 @@ impl OpenPool {
                 let records = records
                     .into_iter()
                     .map(|record @ ((volume, name), _)| (format!("{volume}@{name}"), record));
-                to_reply(Page::select(records, page, |_, ((volume, name), snapshot)| {
+                to_reply::<typed::Snapshots>(Page::select(records, page, |_, ((volume, name), snapshot)| {
                     self.snapshot_view(volume, name, snapshot)
                 })?)
             }
-            Query::Schedules(page) => {
-                to_reply(Page::select(catalog.schedules.clone().into_iter(), page, |name, schedule| {
+            Query::Schedules(page) => to_reply::<typed::Schedules>(Page::select(
+                catalog.schedules.clone().into_iter(),
+                page,
+                |name, schedule| {
                     let (every_seconds, keep, next_run) =
                         (schedule.every_seconds, schedule.keep, schedule.next_run());
                     Ok(ScheduleView {
@@ -116,13 +117,15 @@ impl OpenPool {
                         keep,
                         next_run,
                     })
-                })?)
+                },
+            )?),
+            Query::Mirrors(page) => {
+                to_reply::<typed::Mirrors>(Page::of_mirrors(self.mirror_views(frontend.now()), page)?)
             }
-            Query::Mirrors(page) => to_reply(Page::of_mirrors(self.mirror_views(frontend.now()), page)?),
-            Query::MirrorRecord(name) => to_reply(catalog.mirrors.get(name)),
+            Query::MirrorRecord(name) => to_reply::<typed::MirrorRecord>(catalog.mirrors.get(name).cloned()),
             Query::Hosts => {
                 let sessions = frontend.sessions()?;
-                to_reply(
+                to_reply::<typed::Hosts>(
                     catalog
                         .hosts
                         .iter()
@@ -130,37 +133,36 @@ impl OpenPool {
                         .collect::<Vec<_>>(),
                 )
             }
-            Query::StaleLuns(page) => {
-                // Each Kubernetes node polls for its own initiator, so the others are skipped before the expensive part.
-                let search = page.search.as_deref().unwrap_or_default();
-                let initiators = catalog.bindings.keys().filter(|initiator| initiator.contains(search));
-                let records = initiators.map(|initiator| (initiator.clone(), catalog.stale_luns(initiator)));
-                to_reply(Page::select(
-                    records.filter(|(_, luns)| !luns.is_empty()),
-                    page,
-                    |initiator, luns| {
-                        let host = catalog.host_of(initiator).map(|(name, _)| name.clone());
-                        Ok(StaleLuns {
-                            pool: pool(),
-                            initiator: initiator.to_owned(),
-                            host,
-                            luns,
-                            sequence: self.journal.sequence(),
-                        })
-                    },
-                )?)
-            }
-            Query::Access => {
-                to_reply(AccessRecords { hosts: catalog.hosts.clone(), tokens: catalog.tokens.clone() })
-            }
+            Query::StaleLuns(page) => to_reply::<typed::StaleLuns>(self.stale_luns(page)?),
+            Query::Access => to_reply::<typed::Access>(AccessRecords {
+                hosts: catalog.hosts.clone(),
+                tokens: catalog.tokens.clone(),
+            }),
             Query::Audit(page) => {
                 let records = catalog
                     .audit
                     .iter()
                     .map(|entry| (format!("{:020} {}", entry.sequence, entry.action), entry));
-                to_reply(Page::select(records, page, |_, entry| Ok(entry))?)
+                to_reply::<typed::Audit>(Page::select(records, page, |_, entry| Ok(entry.clone()))?)
             }
         }
+    }
+
+    fn stale_luns(&self, page: &PageRequest) -> PoolResult<Page<StaleLuns>> {
+        // Each Kubernetes node polls for its own initiator, so the others are skipped before the expensive part.
+        let search = page.search.as_deref().unwrap_or_default();
+        let initiators = self.catalog.bindings.keys().filter(|initiator| initiator.contains(search));
+        let records = initiators.map(|initiator| (initiator.clone(), self.catalog.stale_luns(initiator)));
+
+        Page::select(records.filter(|(_, luns)| !luns.is_empty()), page, |initiator, luns| {
+            Ok(StaleLuns {
+                pool: self.layout.name().to_owned(),
+                initiator: initiator.to_owned(),
+                host: self.catalog.host_of(initiator).map(|(name, _)| name.clone()),
+                luns,
+                sequence: self.journal.sequence(),
+            })
+        })
     }
 
     /// The mirrors, without what only their connections know.

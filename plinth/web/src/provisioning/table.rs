@@ -1,13 +1,9 @@
 //! The API's operations.
 
-use pool_catalog::api::{
-    Command, ConnectionSteps, Edit, MirrorView, Outcome, Page, PoolActivity, Query, ScheduleView,
-    SnapshotName, SnapshotView, StaleLuns, VolumeView,
-};
-use pool_catalog::{AuditEntry, PoolResult};
+use pool_catalog::PoolResult;
+use pool_catalog::api::{ConnectionSteps, Edit, Outcome, Page, SnapshotName, VolumeView, typed};
 use schemars::JsonSchema;
 use serde::Deserialize;
-use serde::de::DeserializeOwned;
 
 use super::endpoint::Method::{Delete, Get, Patch, Post, Put};
 use super::endpoint::{Call, Endpoint, ParameterKind};
@@ -21,8 +17,8 @@ struct Rollback {
 }
 
 impl Call {
-    fn query<T: DeserializeOwned>(&self, query: Query) -> PoolResult<T> {
-        self.client.query(&self.get("pool"), query)
+    fn query<Q: typed::Request>(&self, query: Q) -> PoolResult<Q::Reply> {
+        self.client.send(&self.get("pool"), query)
     }
 
     fn edit(&self, edit: Edit) -> PoolResult<Outcome> {
@@ -30,7 +26,7 @@ impl Call {
     }
 
     fn volume(&self) -> PoolResult<VolumeView> {
-        self.query(Query::Volume(self.get("volume")))
+        self.query(typed::Volume(self.get("volume")))
     }
 
     fn edit_volume(&self, edit: impl FnOnce(String) -> Edit) -> PoolResult<VolumeView> {
@@ -66,19 +62,17 @@ fn pools_and_volumes() -> Vec<Endpoint> {
         .paged(),
         Endpoint::new(Get, "/pools/{pool}", "get_pool", |call, ()| call.client.pool(&call.get("pool"))),
         Endpoint::new(Get, "/pools/{pool}/activity", "get_pool_activity", |call, ()| {
-            call.client.send::<PoolActivity>(&call.get("pool"), Command::Activity)
+            call.client.send(&call.get("pool"), typed::Activity)
         }),
         Endpoint::new(Get, "/pools/{pool}/audit", "list_audit_entries", |call, ()| {
-            call.query::<Page<AuditEntry>>(Query::Audit(call.page()))
+            call.query(typed::Audit(call.page()))
         })
         .paged(),
-        Endpoint::new(Get, VOLUMES, "list_volumes", |call, ()| {
-            call.query::<Page<VolumeView>>(Query::Volumes(call.page()))
-        })
-        .paged(),
+        Endpoint::new(Get, VOLUMES, "list_volumes", |call, ()| call.query(typed::Volumes(call.page())))
+            .paged(),
         Endpoint::new(Post, VOLUMES, "create_volume", |call, new: pool_catalog::api::NewVolume| {
             let name = new.name.clone();
-            call.edit(Edit::CreateVolume(new)).and_then(|_| call.query::<VolumeView>(Query::Volume(name)))
+            call.edit(Edit::CreateVolume(new)).and_then(|_| call.query(typed::Volume(name)))
         }),
         Endpoint::new(Get, VOLUME, "get_volume", |call, ()| call.volume()),
         Endpoint::new(Patch, VOLUME, "update_volume", |call, update| {
@@ -104,7 +98,7 @@ fn pools_and_volumes() -> Vec<Endpoint> {
             call.edit_volume(|name| Edit::Unmap(name, vec![call.get("host")]))
         }),
         Endpoint::new(Get, "/pools/{pool}/stale-luns", "list_stale_luns", |call, ()| {
-            call.query::<Page<StaleLuns>>(Query::StaleLuns(call.page()))
+            call.query(typed::StaleLuns(call.page()))
         })
         .paged(),
         Endpoint::new(Post, "/pools/{pool}/stale-luns/release", "release_luns", |call, release| {
@@ -119,17 +113,12 @@ fn snapshots() -> Vec<Endpoint> {
     const SCHEDULE: &str = "/pools/{pool}/schedules/{schedule}";
     vec![
         Endpoint::new(Get, SNAPSHOTS, "list_snapshots", |call, ()| {
-            call.query::<Page<SnapshotView>>(Query::Snapshots(
-                call.optional("volume").map(str::to_owned),
-                call.page(),
-            ))
+            call.query(typed::Snapshots(call.optional("volume").map(str::to_owned), call.page()))
         })
         .paged()
         .with("volume", ParameterKind::Name, "Only the snapshots of this volume"),
         Endpoint::new(Post, SNAPSHOTS, "create_snapshots", |call, new| call.edit(Edit::CreateSnapshot(new))),
-        Endpoint::new(Get, SNAPSHOT, "get_snapshot", |call, ()| {
-            call.query::<SnapshotView>(Query::Snapshot(call.snapshot()))
-        }),
+        Endpoint::new(Get, SNAPSHOT, "get_snapshot", |call, ()| call.query(typed::Snapshot(call.snapshot()))),
         Endpoint::new(Delete, SNAPSHOT, "delete_snapshot", |call, ()| {
             call.edit(Edit::DeleteSnapshot(call.snapshot()))
         }),
@@ -142,11 +131,11 @@ fn snapshots() -> Vec<Endpoint> {
             },
         ),
         Endpoint::new(Get, "/pools/{pool}/schedules", "list_schedules", |call, ()| {
-            call.query::<Page<ScheduleView>>(Query::Schedules(call.page()))
+            call.query(typed::Schedules(call.page()))
         })
         .paged(),
         Endpoint::new(Get, "/pools/{pool}/mirrors", "list_mirrors", |call, ()| {
-            call.query::<Page<MirrorView>>(Query::Mirrors(call.page()))
+            call.query(typed::Mirrors(call.page()))
         })
         .paged(),
         Endpoint::new(Put, SCHEDULE, "set_schedule", |call, settings| {

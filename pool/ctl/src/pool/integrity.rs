@@ -2,7 +2,7 @@
 
 use anyhow::{Result, ensure};
 use pool_catalog::PoolResult;
-use pool_catalog::api::{Command, Damage, DamagePage, DamageSearch};
+use pool_catalog::api::{Damage, DamagePage, DamageSearch, typed};
 use pool_client::operations::{DiskAction, PoolKind};
 use replicator_ctl::integrity::IntegrityJob;
 use scrub::{IntegrityAction, IntegrityStatus};
@@ -30,7 +30,7 @@ struct Report {
 
 impl PoolCommands<'_, '_, '_> {
     fn request_integrity(&self, name: &str, action: IntegrityAction) -> PoolResult<IntegrityStatus> {
-        self.session.client.send(name, Command::Integrity(serde_json::json!(action)))
+        self.session.client.integrity(name, serde_json::json!(action))
     }
 
     /// Finds and repairs corruption before a disk or its checksums are discarded.
@@ -55,7 +55,7 @@ impl PoolCommands<'_, '_, '_> {
         let (mut affected, mut next) = (Vec::new(), (!status.damaged.is_empty()).then_some((0, 0)));
         while let Some(from) = next.filter(|_| affected.len() < LISTED_DAMAGE_MAX) {
             let search = DamageSearch { ranges: status.damaged.clone(), from };
-            let page: DamagePage = self.session.client.send(name, Command::LocateDamage(search))?;
+            let page: DamagePage = self.session.client.send(name, typed::LocateDamage(search))?;
             affected.extend(page.items);
             next = page.next;
         }

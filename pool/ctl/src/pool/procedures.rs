@@ -6,7 +6,7 @@ use ha_admin::ssh::Prompts;
 use ha_setup::hosts::SetupHosts;
 use ha_setup::runner::{RunOptions, Runner};
 use ha_setup::service::ServiceAddress;
-use pool_catalog::api::{Command, Edit, Outcome, PoolDetails, Query, StaleLuns};
+use pool_catalog::api::{Edit, Outcome, StaleLuns, typed};
 use pool_catalog::names;
 use pool_client::operations::LocalDisk;
 use pool_setup::{PoolSetup, Replication};
@@ -192,7 +192,7 @@ impl PoolCommands<'_, '_, '_> {
                 }
 
                 // Wait for a pool that is moving.
-                self.session.client.query::<PoolDetails>(&name, Query::Pool)?;
+                self.session.client.send(&name, typed::Pool)?;
                 self.show(&name, WaitOptions::default())
             }
         }
@@ -211,9 +211,9 @@ impl PoolCommands<'_, '_, '_> {
                 vec![format!("Hosts that use only {} will lose their volumes. Remove it{scope}?", address.ip)]
             }
             Procedure::Delete(_) if client.definition(name)?.is_some() => {
-                client.send::<Outcome>(name, Command::Check(Edit::Retire(true)))?;
+                client.send(name, typed::Check(Edit::Retire(true)))?;
 
-                let stale: Vec<StaleLuns> = client.list(Some(name), Query::StaleLuns)?;
+                let stale: Vec<StaleLuns> = client.list(Some(name), typed::StaleLuns)?;
                 let initiators = joined(stale.iter().map(|stale| &stale.initiator));
                 let logout = (!stale.is_empty()).then(|| format!("Old devices can overwrite the volumes of a later pool with this target name. Have these initiators logged out: {initiators}?"));
                 logout

@@ -32,7 +32,7 @@ fn files_are_short_and_have_no_import_cycles_long_running() -> Result<()> {
         match package.name.as_str() {
             "plinth" => violations.extend(imports::find_file_cycles(&modules, &["node"])),
             "plinth-pool-daemon" | "plinth-pool-setup" | "plinth-ha-setup" | "plinth-disks" => {
-                violations.extend(imports::find_file_cycles(&modules, &[]))
+                violations.extend(imports::find_file_cycles(&modules, &[]));
             }
             _ => {}
         }

@@ -1,0 +1,64 @@
+//! Ties each [`Command`] to the type of its reply, for both the sender and the pool.
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::requests::{AccessRecords, Command, DamageSearch, PageRequest, Query, SnapshotName, SyncRequest};
+use super::views::{
+    DamagePage, HostView, MirrorView, Outcome, Page, PoolActivity, PoolDetails, ScheduleView, SnapshotView,
+    VolumeView,
+};
+use crate::AuditEntry;
+use crate::mirrors::Mirror;
+
+/// A command with a known reply.
+pub trait Request: Into<Command> {
+    /// The reply.
+    type Reply: Serialize + DeserializeOwned;
+}
+
+impl From<Query> for Command {
+    fn from(query: Query) -> Command {
+        Command::Query(query)
+    }
+}
+
+macro_rules! requests {
+    ($($kind:ident::$name:ident $(($($field:ident: $type:ty),+))? => $reply:ty;)+) => {$(
+        #[doc = concat!("See [`", stringify!($kind), "::", stringify!($name), "`].")]
+        #[derive(Clone, Debug)]
+        pub struct $name $(($(pub $type),+))?;
+
+        impl From<$name> for Command {
+            fn from($name $(($($field),+))?: $name) -> Command {
+                $kind::$name $(($($field),+))?.into()
+            }
+        }
+
+        impl Request for $name {
+            type Reply = $reply;
+        }
+    )+};
+}
+
+requests! {
+    Query::Pool => PoolDetails;
+    Query::Volumes(page: PageRequest) => Page<VolumeView>;
+    Query::Volume(name: String) => VolumeView;
+    Query::Snapshots(volume: Option<String>, page: PageRequest) => Page<SnapshotView>;
+    Query::Snapshot(name: SnapshotName) => SnapshotView;
+    Query::Schedules(page: PageRequest) => Page<ScheduleView>;
+    Query::Mirrors(page: PageRequest) => Page<MirrorView>;
+    Query::MirrorRecord(name: String) => Option<Mirror>;
+    Query::Hosts => Vec<HostView>;
+    Query::StaleLuns(page: PageRequest) => Page<super::views::StaleLuns>;
+    Query::Access => AccessRecords;
+    Query::Audit(page: PageRequest) => Page<AuditEntry>;
+    Command::Edit(edit: super::requests::Edit) => Outcome;
+    Command::Check(edit: super::requests::Edit) => Outcome;
+    Command::Grow => Outcome;
+    Command::Disconnect(host: String) => Outcome;
+    Command::Activity => PoolActivity;
+    Command::CheckUnreserved => ();
+    Command::LocateDamage(search: DamageSearch) => DamagePage;
+    Command::SyncMirror(request: SyncRequest) => bool;
+}
