@@ -129,7 +129,8 @@ impl KindRun {
     /// Runs one process of the tool, for a suite or a single test.
     fn run_tool(&mut self, suite: &str, selection: &str, pending: &mut Vec<String>) -> Result<()> {
         let log = self.logs.join(format!("{selection}.log"));
-        let limit = Duration::from_secs(if suite == "Sanitize" { 600 } else { 150 });
+        // OrWrite combines hundreds of megabytes byte by byte, in an unoptimized build.
+        let limit = Duration::from_secs(if matches!(suite, "Sanitize" | "OrWrite") { 600 } else { 150 });
         let mut run = TestCommand::new(TOOL).limit(limit).args(["-V", "-t", &format!("ALL.{selection}")]);
         if known_results::data_loss(suite, self.kind) {
             run = run.args(["--dataloss", "--allow-sanitize"]);
