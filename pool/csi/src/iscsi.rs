@@ -24,6 +24,8 @@ const FLAT_SPACE_ADDRESSING: u16 = 0x4000;
 const EXIT_SESSION_EXISTS: i32 = 15;
 const EXIT_NO_OBJECTS: i32 = 21;
 const RESCAN_INTERVAL: Duration = Duration::from_secs(2);
+/// How long a disk that fails I/O is expected to be replaced. After that, the cause may be another node's reservation.
+const REPLACEMENT_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// How a node reaches a published volume.
 #[derive(Serialize, Deserialize)]
@@ -102,6 +104,11 @@ impl Disk {
 
     fn is_kernel_iscsi(&self) -> bool {
         self.session().is_some()
+    }
+
+    /// Whether this may be the disk of an earlier mapping, which Plinth's initiator has yet to replace.
+    fn may_be_stale(&self) -> bool {
+        !self.is_kernel_iscsi() && fs::File::open(self.path()).and_then(|device| device.sync_all()).is_err()
     }
 
     fn lun(&self) -> std::io::Result<u16> {
@@ -215,14 +222,17 @@ impl Initiator {
 
     pub fn attach(&self, address: &LunAddress, secrets: &StringMap) -> CsiResult<Disk> {
         self.log_in(address, secrets)?;
-        let mut last_scan = Instant::now();
+        let start = Instant::now();
+        let mut last_scan = start;
         let disk = wait_for(&format!("LUN {} of {}", address.lun, address.target), || {
             // A scan skips the LUN while the volume's old disk has commands in flight.
             if last_scan.elapsed() >= RESCAN_INTERVAL {
                 self.run_on_node_record(address, &["--rescan"], None)?;
                 last_scan = Instant::now();
             }
-            Ok(self.find(address))
+            Ok(self
+                .find(address)
+                .filter(|disk| start.elapsed() >= REPLACEMENT_TIMEOUT || !disk.may_be_stale()))
         })?;
         if fs::read_dir(disk.0.join("holders")).is_ok_and(|mut holders| holders.next().is_some()) {
             return Err(Status::failed_precondition(format!(
