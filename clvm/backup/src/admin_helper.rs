@@ -1,6 +1,5 @@
 //! Applies a [`VolumeChange`] in a helper process. The change scans disks, and the daemon must never wait for one that it serves.
 
-use std::ffi::OsString;
 use std::path::Path;
 use std::time::Duration;
 
@@ -9,7 +8,6 @@ use clvm_engine::VolumeError;
 use clvm_engine::backup_restore::{VolumeAdmin, VolumeChange};
 use serde::{Deserialize, Serialize};
 use service::program::Program;
-use tool::Terminal;
 
 /// The helper's subcommand.
 pub const COMMAND: &str = "volume-helper";
@@ -17,9 +15,18 @@ pub const COMMAND: &str = "volume-helper";
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(180);
 const ERROR_BYTES_MAX: usize = 1000;
 
+/// The helper's input.
 #[derive(Serialize, Deserialize)]
-enum HelperRequest {
-    V1 { group: String, name: String, change: VolumeChange },
+pub enum HelperRequest {
+    /// Changes one volume.
+    V1 {
+        /// Its group.
+        group: String,
+        /// Its name.
+        name: String,
+        /// The change.
+        change: VolumeChange,
+    },
 }
 
 pub(crate) struct AdminHelper<'a>(pub &'a Root);
@@ -44,20 +51,4 @@ impl VolumeAdmin for AdminHelper<'_> {
         let reason = Vec::from_iter(exit.last(ERROR_BYTES_MAX).split_whitespace()).join(" ");
         Err(VolumeError::new(format!("{group}/{name}: {reason}")))
     }
-}
-
-/// Applies the request on standard input, and returns the exit code.
-pub fn main(args: &[OsString]) -> i32 {
-    Terminal::run(COMMAND, args, |_, t| {
-        let result = match serde_json::from_reader(&mut *t.input) {
-            Ok(HelperRequest::V1 { group, name, change }) => {
-                clvm_ctl::admin::apply(t, &group, &name, &change)
-            }
-            Err(e) => Err(clvm_ctl::admin::CommandError::failed(format!("invalid request: {e}"))),
-        };
-
-        let Err(error) = result else { return 0 };
-        t.print_stderr(&format!("{}\n", error.lines.join("\n")));
-        error.code
-    })
 }

@@ -10,6 +10,7 @@ use state::StateError;
 
 use crate::host_rules;
 use crate::inventory::{Disk, DiskIdentity, is_kernel_name};
+use crate::samples::ContentSample;
 
 /// It is in /etc, so that it is saved and restored together with the files that have the paths.
 const FILE: &str = "/etc/plinth/disks";
@@ -71,6 +72,9 @@ pub struct Binding {
     pub is_exclusive: bool,
     /// multipathd's name for the disk, if it has only one path.
     pub multipath_wwid: Option<String>,
+    /// The contents of a LUN's disk that has no serial number.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sample: Option<ContentSample>,
 }
 
 /// The bindings of a host.
@@ -174,6 +178,7 @@ pub fn bind(root: &Root, user: &DiskUser, path: &str, current: &str, is_exclusiv
         user: user.clone(),
         path: path.to_owned(),
         last_name: current.to_owned(),
+        sample: matches!(user, DiskUser::Lun(..)).then(|| ContentSample::take(&disk)).flatten(),
         identity: disk.identity,
         is_exclusive,
         multipath_wwid,
@@ -206,4 +211,22 @@ pub fn release(root: &Root, is_selected: &dyn Fn(&DiskUser) -> bool) -> io::Resu
     };
 
     update(root, &change).map(drop)
+}
+
+/// Keeps the samples of the LUNs' disks current while clients write to them.
+pub fn renew_samples(root: &Root) -> io::Result<()> {
+    for old in Bindings::load(root)?.disks.iter().filter(|binding| matches!(binding.user, DiskUser::Lun(..)))
+    {
+        let Some(sample) = old.sample.as_ref().and_then(|sample| sample.renewed(&Disk::at(&old.last_name)?))
+        else {
+            continue;
+        };
+
+        update(root, &|all| {
+            if let Some(binding) = all.iter_mut().find(|binding| *binding == old) {
+                binding.sample = Some(sample.clone());
+            }
+        })?;
+    }
+    Ok(())
 }

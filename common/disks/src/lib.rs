@@ -10,8 +10,9 @@ mod holders;
 mod host_rules;
 mod inventory;
 mod resolver;
+mod samples;
 
-pub use bindings::{Binding, Bindings, DiskUser, bind, forget, release};
+pub use bindings::{Binding, Bindings, DiskUser, bind, forget, release, renew_samples};
 pub use holders::{describe_holders, remove_idle_mappings};
 pub use inventory::{Disk, DiskIdentity, is_kernel_name, stable_path};
 pub use resolver::{ContentCheck, ResolveError, check_lun_path, resolve};

@@ -40,6 +40,18 @@ pub enum ResolveError {
         /// A description of that LUN's disk.
         identity: String,
     },
+    /// Two disks without serial numbers may have swapped slots.
+    #[error(
+        "{path} has no serial number, and by its contents, {other} may be the disk of {user}; restore the order of the disks, or check and correct the configured paths, and run `plinth disk forget --force` for both"
+    )]
+    Swapped {
+        /// The LUN.
+        user: DiskUser,
+        /// Its path.
+        path: String,
+        /// The other disk.
+        other: String,
+    },
     /// Several disks match, and the configured path leads to none of them.
     #[error("{} all look like the disk of {user}; configure the right one by its name in /dev/disk/by-id or /dev/disk/by-path", candidates.join(", "))]
     Ambiguous {
@@ -79,11 +91,21 @@ fn candidates(
     if found.is_empty() && !disks.iter().any(is_ruled_out) { vec![path.to_owned()] } else { found }
 }
 
+fn check_contents(Binding { user, path, sample, .. }: &Binding) -> Result<(), ResolveError> {
+    match sample.as_ref().and_then(|sample| sample.swapped_with(&Disk::at(path)?)) {
+        Some(other) => Err(ResolveError::Swapped { user: user.clone(), path: path.clone(), other }),
+        None => Ok(()),
+    }
+}
+
 fn check_unambiguous(bindings: &[Binding], path: &str, disks: &[Disk]) -> Result<(), ResolveError> {
     let luns =
         bindings.iter().filter(|binding| matches!(binding.user, DiskUser::Lun(..) | DiskUser::FormerLun(_)));
 
-    for Binding { user, identity, is_exclusive, .. } in luns.filter(|binding| binding.path == path) {
+    for binding @ Binding { user, identity, is_exclusive, .. } in luns.filter(|binding| binding.path == path)
+    {
+        check_contents(binding)?;
+
         let names = candidates(path, Some(identity), disks, None);
         let is_obsolete = names.is_empty() && !is_exclusive;
 
@@ -134,7 +156,8 @@ pub fn resolve(
         {
             return Ok(binding.last_name.clone());
         }
-        binding => binding.map(|binding| &binding.identity),
+        Some(binding) => check_contents(binding).map(|()| Some(&binding.identity))?,
+        None => None,
     };
 
     let mut candidates = candidates(path, bound, &Disk::all(), has_label);
@@ -192,6 +215,7 @@ mod tests {
                 identity: serial("1"),
                 is_exclusive,
                 multipath_wwid: None,
+                sample: None,
             };
             check_unambiguous(
                 &[binding],

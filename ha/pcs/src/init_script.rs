@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use base::Root;
 use ha_runner::operations::Suspend;
+use initiator_local::iname;
 use replicator_ctl::admin as replicas;
 use target_ctl::admin as target;
 use tool::Terminal;
@@ -103,12 +104,7 @@ impl Part {
             Part::Target => start_target(root),
             Part::Replicas => {
                 daemon::start(root)?;
-                plinth(&["drbdadm", "adjust-with-progress", "all"])?;
-                // The peer may have newer data, so wait for it before become-primary-on is applied.
-                if replicas::promotes_at_boot(root).map_err(refusal)? {
-                    plinth(&["drbdadm", "wait-con-int"])?;
-                }
-                plinth(&["drbdadm", "sh-b-pri"])
+                replicas::start_all(root).map_err(refusal)
             }
         }
     }
@@ -135,7 +131,7 @@ impl Part {
                     .map(drop)
             }
             Part::Target => stop_target(root),
-            Part::Replicas => plinth(&["drbdadm", "down", "all"]),
+            Part::Replicas => replicas::stop_all(root).map_err(refusal),
         }
     }
 
@@ -191,7 +187,7 @@ fn generate_initiator_name(root: &Root) -> Result {
     if has_line("InitiatorName") || !has_line(GENERATE_NAME) {
         return Ok(());
     }
-    let name = format!("InitiatorName={}", run_plinth(root, &["iscsi-iname"], &[])?.trim());
+    let name = format!("InitiatorName={}", iname::new_name(iname::PREFIX).map_err(refusal)?);
     files::write(&path, format!("{}\n", text.trim_end().replace(GENERATE_NAME, &name)).as_bytes(), 0o644)
 }
 
@@ -234,9 +230,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
         (Some(part), [_, "stop"]) => part.stop(&root).map(|()| 0),
         (Some(part), [_, "restart"]) => part.stop(&root).and_then(|()| part.start(&root, &hosts)).map(|()| 0),
         (Some(Part::Target), [_, "reload"]) => target::apply_targets_conf(&root).map(|()| 0).map_err(refusal),
-        (Some(Part::Replicas), [_, "reload"]) => {
-            run_plinth(&root, &["drbdadm", "adjust", "all"], &[]).map(|_| 0)
-        }
+        (Some(Part::Replicas), [_, "reload"]) => replicas::adjust_all(&root).map(|()| 0).map_err(refusal),
         (Some(part), [service, "status"]) => part.is_running(&root).map(|is_running| {
             t.print(&format!("{service} is {}\n", if is_running { "running" } else { "stopped" }));
             if is_running { 0 } else { EXIT_STOPPED }

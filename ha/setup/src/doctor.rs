@@ -455,7 +455,7 @@ pub fn check(hosts: &SetupHosts, topology: &Topology) -> Report {
 
 /// Both ends of each replica in this host's drbd.conf.
 pub fn configured_replicas(root: &base::Root) -> Result<Vec<[SocketAddr; 2]>> {
-    let Some(conf) = replicator_ctl::admin::configuration(root)? else { return Ok(Vec::new()) };
+    let Some(conf) = replicator_local::configuration(root)? else { return Ok(Vec::new()) };
 
     let address = |host: &replicator_conf::HostSection| {
         Some(SocketAddr::new(host.address.ip.parse().ok()?, host.address.port))

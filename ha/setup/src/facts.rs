@@ -305,7 +305,7 @@ fn gather_disk_facts(
     path: &str,
     host: &HostFacts,
 ) -> anyhow::Result<DiskFacts> {
-    let configured = admin::backing_disks(root)?;
+    let configured = replicator_local::backing_disks(root)?;
     let (own, others): (Vec<_>, Vec<_>) =
         configured.iter().partition(|disk| disk.user.resource() == Some(&request.name));
     let own_name = host.attached_disk.clone().or_else(|| own.first()?.resolve(root).ok());

@@ -204,6 +204,14 @@ fn check_disks(root: &Root, findings: &mut Vec<Finding>) -> Result<()> {
         let disks::Binding { user, path, identity, .. } = binding;
 
         if !identity.is_unique() {
+            if let Err(error @ disks::ResolveError::Swapped { .. }) = disks::resolve(root, user, path, None) {
+                findings.push(Severity::Warning.finding(
+                    "disks",
+                    error.to_string(),
+                    "give the virtual disks serial numbers",
+                ));
+            }
+
             let problem = format!(
                 "{path}, the disk of {user}, has no serial number, so the host's lvm2 is not kept off it"
             );

@@ -8,8 +8,8 @@ use base::Root;
 use control::{CallError, Failure, Operation};
 use initiator_engine::api::ConnectParams;
 
-use crate::exit_code::{AdmError, AdmExitCode};
-use crate::operations::error_kind_of;
+use initiator_local::exit_code::{AdmError, AdmExitCode};
+use initiator_local::operations::error_kind_of;
 
 /// The maximum number of concurrent requests.
 const CONCURRENT_REQUESTS_MAX: usize = 32;

@@ -1,10 +1,10 @@
 //! `iscsi-iname`, which generates an initiator name.
 
+use initiator_local::iname::{PREFIX, new_name};
 use tool::getopt::{LongOption, OptionSpec, ParsedOption, parse};
 
 use crate::Terminal;
 
-pub(crate) const PREFIX: &str = "iqn.2016-04.com.open-iscsi";
 /// The maximum length of a prefix. A name has at most 223 bytes, including the colon and twelve digits that follow the prefix.
 const PREFIX_BYTES_MAX: usize = 210;
 
@@ -47,13 +47,6 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
             1
         }
     }
-}
-
-/// Generates a unique initiator name.
-pub(crate) fn new_name(prefix: &str) -> std::io::Result<String> {
-    let mut random = [0u8; 6];
-    rustix::rand::getrandom(&mut random, rustix::rand::GetRandomFlags::empty())?;
-    Ok(format!("{prefix}:{}", base::hex::encode(&random)))
 }
 
 fn usage_error(t: &mut Terminal<'_>, text: &str) -> i32 {

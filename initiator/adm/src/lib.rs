@@ -1,18 +1,13 @@
-//! The initiator's commands, `iscsiadm` and `iscsi-iname`, and open-iscsi's record database.
+//! The initiator's commands, `iscsiadm` and `iscsi-iname`.
 //!
 //! Each command is a function that the Plinth binary calls. It takes the arguments, starting with the name that the command was
 //! invoked by, and returns the exit code. Options, messages and exit codes match open-iscsi's (docs/migration/open-iscsi.md lists the
-//! differences). The node daemon uses [`startup::startup_records`] to read the records of the sessions that it creates automatically.
+//! differences).
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod daemon_client;
-pub mod db;
-pub mod exit_code;
 mod iname;
 mod iscsiadm;
-pub mod operations;
-pub mod session_params;
-pub mod startup;
 
 use std::ffi::OsString;
 

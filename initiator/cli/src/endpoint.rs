@@ -72,7 +72,7 @@ impl LoginOptions {
         let named = match &self.initiator {
             Some(name) => Some(name.clone()),
             None => {
-                let names = initiator_adm::db::Database::new(root).initiator()?;
+                let names = initiator_local::db::Database::new(root).initiator()?;
                 names.and_then(|n| n.name.non_empty().map(str::to_owned))
             }
         };

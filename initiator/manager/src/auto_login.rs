@@ -6,8 +6,8 @@
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use initiator_adm::startup::{LoginParams, RecordSessionKey};
 use initiator_engine::api::{ConnectParams, InitiatorError, InitiatorErrorKind};
+use initiator_local::startup::{LoginParams, RecordSessionKey};
 
 /// The number of concurrent logins.
 const WORKERS: usize = 4;

@@ -8,12 +8,12 @@ use std::time::Duration;
 use anyhow::Context as _;
 use base::{NodeIncarnation, Root, lock};
 use control::{ControlRequest, Done, Failure, Operation};
-use initiator_adm::operations::{
-    Discover, ListDisks, ListSessions, Login, Logout, NO_ENGINE, Rescan, failure_of,
-};
-use initiator_adm::startup::RecordSessionKey;
 use initiator_engine::Initiator as Engine;
 use initiator_engine::api::{DiskView, SessionView};
+use initiator_local::operations::{
+    Discover, ListDisks, ListSessions, Login, Logout, NO_ENGINE, Rescan, failure_of,
+};
+use initiator_local::startup::RecordSessionKey;
 use serde_json::Value;
 
 use crate::auto_login::{AutoLogin, DesiredSession};
@@ -67,7 +67,7 @@ impl RunningInitiator {
         self.sessions().inspect(|sessions| sessions.stop(timeout));
     }
 
-    /// Handles a request for one of [`initiator_adm::operations`].
+    /// Handles a request for one of [`initiator_local::operations`].
     pub fn serve(&self, request: &mut ControlRequest<'_>) -> Result<Value, Failure> {
         let (sessions, auto_login) =
             self.components.get().ok_or_else(|| Failure::new(NO_ENGINE, NotRunning))?;
@@ -129,7 +129,7 @@ impl RunningInitiator {
 
     /// Whether an automatic session has not logged in yet, or a target with a node record has no session. If in doubt, returns true.
     pub fn may_lack_disks(&self, root: &Root) -> bool {
-        let (Ok(targets), (sessions, _)) = (initiator_adm::startup::recorded_targets(root), self.views())
+        let (Ok(targets), (sessions, _)) = (initiator_local::startup::recorded_targets(root), self.views())
         else {
             return true;
         };
@@ -161,7 +161,7 @@ impl RunningInitiator {
     fn automatic_sessions(&self, root: &Root) -> Vec<DesiredSession> {
         let mut problems = Vec::new();
         let persisted = self.sessions().map(SessionManager::persisted_sessions).unwrap_or_default();
-        let records = initiator_adm::startup::startup_records(root, &persisted).unwrap_or_else(|e| {
+        let records = initiator_local::startup::startup_records(root, &persisted).unwrap_or_else(|e| {
             problems.push(format!("automatic login: cannot read the node records: {e}"));
             Vec::new()
         });
@@ -178,7 +178,7 @@ impl RunningInitiator {
                 Err(e) => problems.push(format!("automatic login: {}: {e}", record.record)),
             }
         }
-        let unknown = initiator_adm::startup::unknown_settings(root);
+        let unknown = initiator_local::startup::unknown_settings(root);
         unknown.iter().for_each(|line| tracing::warn!("{line}"));
         problems.iter().for_each(|problem| tracing::error!("{problem}"));
         *lock(&self.problems) = problems;

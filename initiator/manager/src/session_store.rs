@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 
 use base::{Root, lock};
-use initiator_adm::startup::RecordSessionKey;
 use initiator_engine::api::ConnectParams;
+use initiator_local::startup::RecordSessionKey;
 use serde::{Deserialize, Serialize};
 use state::{StateError, Stored};
 

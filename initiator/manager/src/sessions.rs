@@ -13,10 +13,10 @@ use std::time::Duration;
 
 use attach::Attachment;
 use base::{NodeIncarnation, Root, lock};
-use initiator_adm::operations::LoginReply;
-use initiator_adm::startup::{LoginParams, RecordSessionKey};
 use initiator_engine::api::{ConnectParams, DiskView, InitiatorError, InitiatorErrorKind, SessionView, Sid};
 use initiator_engine::{DiskChange, Initiator};
+use initiator_local::operations::LoginReply;
+use initiator_local::startup::{LoginParams, RecordSessionKey};
 
 use super::auto_login::DesiredSession;
 use super::session_store::SessionStore;

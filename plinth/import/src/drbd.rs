@@ -7,7 +7,7 @@ use replicator_conf::{
     Configuration, LocalHost, MetaDisk, ParsedConfig, ResourceSection, TransportFamily, VolumeSection, dump,
     dump_resource,
 };
-use replicator_ctl::{local_host_sections, main_file, read_files, superblock_at};
+use replicator_local::{local_host_sections, main_file, read_files, superblock_at};
 use replicator_ondisk::{DiskState, MetadataLocation, Superblock, SuperblockError, SuperblockFlags};
 
 use crate::HostInfo;

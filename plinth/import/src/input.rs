@@ -253,7 +253,7 @@ pub fn find(host_info: &HostInfo, plan: &mut ImportPlan) -> Vec<InputFile> {
         )),
         path => found.extend(path.map(|path| (path, InputKind::TargetsConf))),
     }
-    found.extend(replicator_ctl::main_file(root).map(|path| (path, InputKind::Drbd)));
+    found.extend(replicator_local::main_file(root).map(|path| (path, InputKind::Drbd)));
     let mut legacy_cluster_files: Vec<(PathBuf, InputKind)> = Vec::new();
     legacy_cluster_files.extend(first(&COROSYNC).map(|path| (path, InputKind::Corosync)));
     if let Some(path) = first(&HEARTBEAT) {

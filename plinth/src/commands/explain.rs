@@ -6,8 +6,8 @@ use anyhow::{Result, bail};
 use clap::Parser;
 use clvm_daemon::VolumeStatus;
 use clvm_engine::api::{ActiveVolume, ListVolumes};
-use initiator_adm::operations::ListSessions;
 use initiator_engine::api::{DiskView, SessionView};
+use initiator_local::operations::ListSessions;
 use replicator_engine::api::{ResourceStatus, op};
 use tool::size;
 

@@ -12,6 +12,7 @@ mod reload;
 mod remotes;
 mod restart;
 mod status;
+pub mod volume_helper;
 
 pub use attach::{attach, detach};
 pub use backup::{backup, restore};

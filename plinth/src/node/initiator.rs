@@ -9,8 +9,8 @@ use attach::Attachment;
 use base::{NodeIncarnation, Root};
 use block::Registry;
 use control::{ControlRequest, Failure, Operation};
-use initiator_adm::operations::{ListDisks, ListSessions};
 use initiator_engine::api::{InitiatorError, PathView, SessionView};
+use initiator_local::operations::{ListDisks, ListSessions};
 pub use initiator_manager::RunningInitiator;
 use initiator_manager::{
     AttachmentFailure, DetachError, DiskAttachments, INITIATOR_NAME_FILE, NodeResources, NodeServices,

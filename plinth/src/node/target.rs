@@ -152,7 +152,11 @@ impl Subsystem for Target {
         let units = targets.flat_map(|t| t.units.iter().map(move |u| (t, u)));
         for (target, unit) in units.filter(|(_, unit)| unit.missing) {
             let store = unit.path.as_deref().unwrap_or("the backing store");
-            let hint = if disks::is_kernel_name(store) { "; see `plinth disk list`" } else { "" };
+            let hint = if disks::is_kernel_name(store) {
+                "; see `plinth disk list` and `plinth doctor`"
+            } else {
+                ""
+            };
             let problem = format!("{} LUN {}: {store} is missing{hint}", target.name, unit.lun);
             if let Some(path) = &unit.path {
                 problems.subjects.add(path, &problem);

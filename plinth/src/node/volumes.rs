@@ -47,7 +47,7 @@ impl VolumeHost for VolumeEnvironment {
     }
 
     fn configured_backing_disks(&self) -> Result<Vec<String>, HostError> {
-        Ok(replicator_ctl::local_backing_disks(&self.0.upgrade().ok_or(JoinError::ShuttingDown)?.root)?)
+        Ok(replicator_local::local_backing_disks(&self.0.upgrade().ok_or(JoinError::ShuttingDown)?.root)?)
     }
 
     fn wait_for_join(&self, timeout: Duration) -> Result<bool, JoinError> {

@@ -262,6 +262,9 @@ async fn execute(app: &AppState, action: Action) -> Result<String> {
     }
     let cache = Arc::clone(&app.cache);
     run_blocking(move || {
+        if let Action::Pool(action) = &action {
+            return action.execute(&cache, ACTION_TIMEOUT);
+        }
         if let Action::Configure(edit) = &action {
             return edit.execute(&cache.options.root);
         }

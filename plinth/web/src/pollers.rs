@@ -18,7 +18,7 @@ use ha_locks::api::ExplainWaits;
 use ha_manager::api::{AdminRefusal, ExplainRequest, ServiceStatus};
 use ha_node::api::NodeStanding;
 use ha_runner::operations::{Explain, GetOutline, failure_kind};
-use initiator_adm::operations::ListDisks;
+use initiator_local::operations::ListDisks;
 use lvs_engine::api::ServiceReport;
 use replicator_engine::api::{EventBatch, EventsRequest, ResourceStatus, op};
 

@@ -1,11 +1,15 @@
-//! The web UI's actions on a pool's disks and nodes. Each runs `plinth pool`, and none can overwrite data.
+//! The web UI's actions on a pool's disks and nodes. None can overwrite data.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
+use anyhow::Context as _;
 use anyhow::{Result, ensure};
+use pool_client::procedures::{Failover, HELPER_ARGUMENTS, HelperRequest, PoolProcedure};
 use serde::{Deserialize, Serialize};
 
 use crate::api::Plan;
+use crate::status_cache::StatusCache;
 
 /// A subcommand of `plinth pool`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -75,6 +79,44 @@ impl PoolOperation {
 }
 
 impl PoolAction {
+    fn procedure(&self) -> Result<PoolProcedure> {
+        let optional = |name: &str| self.options.get(name).cloned();
+        let required = |name: &str| optional(name).with_context(|| format!("the option {name:?} is missing"));
+        let failover = |peer| {
+            anyhow::Ok(Failover {
+                peer,
+                peer_disk: optional("peer-disk"),
+                witness: optional("witness"),
+                address: required("address")?,
+            })
+        };
+        let replicated = || failover(Some(required("peer")?));
+
+        Ok(match self.operation {
+            PoolOperation::Create if self.options.len() == 1 => {
+                PoolProcedure::Create(required("disk")?, None)
+            }
+            PoolOperation::Create => PoolProcedure::Create(required("disk")?, Some(replicated()?)),
+            PoolOperation::CreateShared => PoolProcedure::Create(required("disk")?, Some(failover(None)?)),
+            PoolOperation::AddPeer => PoolProcedure::AddPeer(replicated()?),
+            PoolOperation::Grow => PoolProcedure::Grow,
+            PoolOperation::Move => PoolProcedure::Move(required("node")?),
+            PoolOperation::ReplaceDisk => {
+                PoolProcedure::ReplaceDisk { disk: required("disk")?, node: optional("node") }
+            }
+            PoolOperation::Delete => PoolProcedure::Delete,
+        })
+    }
+
+    pub(crate) fn execute(&self, cache: &StatusCache, timeout: Duration) -> Result<String> {
+        let request = serde_json::to_string(&HelperRequest::V1(self.pool.clone(), self.procedure()?))?;
+        let (succeeded, output) = cache.run_with_input(&HELPER_ARGUMENTS, &request, timeout)?;
+
+        ensure!(succeeded, "{output}");
+        Ok(output)
+    }
+
+    /// The equivalent command, for the plan.
     pub(crate) fn command(&self) -> Vec<String> {
         let words = ["plinth", "pool"]
             .into_iter()
@@ -93,6 +135,8 @@ impl PoolAction {
             ensure!(known.contains(&name.as_str()), "unknown option {name:?}: expected one of {known:?}");
             ensure!(!value.starts_with('-'), "invalid {name} {value:?}");
         }
+        self.procedure()?;
+
         let setup = self.options.get("peer").map(|peer| {
             format!("set up a cluster and a replica with {peer}, through root's ssh from {host}")
         });

@@ -131,12 +131,16 @@ impl StatusCache {
 
     /// Runs a Plinth command on this node. Returns whether it succeeded, and its output.
     pub fn run(&self, command: &[&str], timeout: Duration) -> Result<(bool, String)> {
+        self.run_with_input(command, "", timeout)
+    }
+
+    pub fn run_with_input(&self, command: &[&str], input: &str, timeout: Duration) -> Result<(bool, String)> {
         let root: [(&str, &OsStr); 1] = [(ROOT_VARIABLE, self.options.root.dir().as_os_str())];
         let program = Program {
             path: &self.options.program,
             arguments: command.strip_prefix(&["plinth"]).unwrap_or(command),
             variables: &root,
-            input: "",
+            input,
             limit: timeout,
             output_bytes_max: OUTPUT_BYTES_MAX as u64,
         };

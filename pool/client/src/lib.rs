@@ -6,6 +6,7 @@ mod access;
 mod connection_steps;
 pub mod mirror_socket;
 pub mod operations;
+pub mod procedures;
 pub mod rest;
 mod routes;
 

@@ -37,6 +37,9 @@ enum Command {
     Audit(Pool),
     /// Stop serving a pool that does not fail over, and leave its disk intact
     Export(Pool),
+    /// Run the procedure on standard input, for the web UI
+    #[command(hide = true)]
+    Helper,
     /// Format a replica, as a step of `plinth pool create`
     #[command(hide = true)]
     Format {
@@ -93,6 +96,10 @@ impl PoolCommands<'_, '_, '_> {
     fn execute(&mut self, command: Command) -> Result<()> {
         match command {
             Command::Procedure(procedure) => self.run_procedure(procedure),
+            Command::Helper => {
+                let request = serde_json::from_reader(&mut *self.session.t.input)?;
+                self.run_procedure(Procedure::of(request)?)
+            }
             Command::Show { pool: Pool { name }, wait } => self.show(&name, wait),
             Command::Integrity(command) => self.integrity(&command.into()),
             Command::Scrub(arguments) => self.integrity(&arguments.into()),

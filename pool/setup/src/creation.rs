@@ -13,7 +13,7 @@ use crate::replicated::check_size;
 use crate::setup::PoolSetup;
 
 /// The options of a pool that fails over.
-#[derive(Clone, Debug, clap::Args)]
+#[derive(Clone, Debug, Default, clap::Args)]
 #[command(next_help_heading = "Options for a highly available pool")]
 pub struct Replication {
     /// The host that holds the second copy; root must be able to reach it over ssh
@@ -35,8 +35,13 @@ pub struct Replication {
     #[arg(long, value_name = "NODE", requires = "failover")]
     pub prefer: Option<String>,
     /// Milliseconds of silence after which a node of a new cluster is declared dead
-    #[arg(long, value_name = "MS", default_value_t = 500, requires = "peer")]
+    #[arg(long, value_name = "MS", default_value_t = Replication::DEFAULT_TOKEN_MS, requires = "peer")]
     pub token: u32,
+}
+
+impl Replication {
+    /// The default of `token`.
+    pub const DEFAULT_TOKEN_MS: u32 = 500;
 }
 
 impl PoolSetup {

@@ -1,20 +1,17 @@
 //! Typed administration of replicas, for setup and repair procedures.
 use base::Root;
-use disks::{Bindings, DiskUser};
 use replicator_conf::request::{DeviceAction, ReplicatorRequest};
-use replicator_engine::PersistedConfig;
 use replicator_engine::api::op;
+use replicator_local::configuration;
 use replicator_ondisk::{MetadataLocation, Superblock, SuperblockFlags};
 use serde::{Deserialize, Serialize};
 use tool::{ExitError, LONG_REQUEST_TIMEOUT};
 
-pub use crate::backing_disks::BackingDisk;
-use crate::backing_disks::read_superblock;
 use crate::daemon_client::RequestFailure;
-pub use crate::drbdadm::backing_disks;
 use crate::drbdadm::{self, ResourceOperation, perform};
-use crate::drbdmeta::device::MetadataDevice;
-use crate::drbdmeta::superblock_at;
+use replicator_local::device::MetadataDevice;
+use replicator_local::read_superblock;
+use replicator_local::superblock_at;
 
 /// A change to a resource with one volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -42,7 +39,7 @@ pub enum ReplicaChange {
 impl ReplicaChange {
     /// Applies the change to `resource`, whose device is `minor`.
     pub fn apply(self, root: &Root, resource: &str, minor: u32) -> Result<(), ExitError> {
-        let configured = |operation| perform(root, operation, Some(resource)).map(drop);
+        let configured = |operation| perform(root, operation, Some(resource), None).map(drop);
         let device = |action| send(root, &ReplicatorRequest::Device { minor, action });
 
         match self {
@@ -69,23 +66,19 @@ fn send(root: &Root, request: &ReplicatorRequest) -> Result<(), ExitError> {
     if reply.code == 0 { Ok(()) } else { Err(ExitError::new(reply.code.into(), reply.stderr.trim_end())) }
 }
 
-/// Reads drbd.conf, if it exists.
-pub fn configuration(root: &Root) -> anyhow::Result<Option<replicator_conf::Configuration>> {
-    let Some(file) = crate::main_file(root) else { return Ok(None) };
-    let parsed = crate::read_files(root, &[file.to_string_lossy().into_owned()]);
-
-    Ok(Some(parsed.map_err(|all| anyhow::anyhow!(all.join("; ")))?.configuration))
-}
-
 /// Whether the daemon has any resource.
 pub fn is_any_up(root: &Root) -> Result<bool, control::CallError> {
     Ok(!tool::query::<op::View>(root)?.is_empty())
 }
 
 /// Whether `become-primary-on` names this host for any resource.
-pub fn promotes_at_boot(root: &Root) -> anyhow::Result<bool> {
+fn promotes_at_boot(root: &Root) -> anyhow::Result<bool> {
     let Some(conf) = configuration(root)? else { return Ok(false) };
-    let local = crate::local_host_sections(root, conf.clone(), std::env::var(drbdadm::NODE_VARIABLE).ok())?;
+    let local = replicator_local::local_host_sections(
+        root,
+        conf.clone(),
+        std::env::var(replicator_local::NODE_VARIABLE).ok(),
+    )?;
 
     Ok(local.iter().any(|(name, host)| {
         conf.resource(name).is_some_and(|resource| drbdadm::becomes_primary(&conf, resource, host))
@@ -94,7 +87,7 @@ pub fn promotes_at_boot(root: &Root) -> anyhow::Result<bool> {
 
 /// All of drbd.conf as one text, without includes.
 pub fn dump(root: &Root) -> Result<String, ExitError> {
-    perform(root, ResourceOperation::Dump, None)
+    perform(root, ResourceOperation::Dump, None, None)
 }
 
 /// Whether a disk's internal metadata marks it as a consistent copy. `None` if it has no metadata.
@@ -118,22 +111,29 @@ pub fn forget_disks(root: &Root, resource: &str) -> std::io::Result<()> {
     disks::forget(root, &|binding| binding.user.resource() == Some(resource)).map(drop)
 }
 
-/// Records the disks that an earlier release has attached, and releases those of resources that no longer exist.
-pub fn reconcile_disks(root: &Root, running: &PersistedConfig) -> anyhow::Result<()> {
-    let bindings = Bindings::load(root)?;
-    let configured = backing_disks(root)?;
-    let attached: Vec<String> = running.minors().flat_map(|minor| running.backing_paths(minor)).collect();
-    let is_running = |user: &DiskUser| running.resources().any(|(name, _)| user.resource() == Some(name));
+/// Makes a resource match the drbd.conf at `file`, from any state.
+pub fn adjust(root: &Root, resource: &str, file: String) -> Result<(), ExitError> {
+    perform(root, ResourceOperation::Adjust, Some(resource), Some(file)).map(drop)
+}
 
-    for disk in &configured {
-        if is_running(&disk.user) && attached.contains(&disk.path) && bindings.of(&disk.user).is_none() {
-            disk.bind(root, &disk.path)?;
-        }
+/// Makes all resources match drbd.conf.
+pub fn adjust_all(root: &Root) -> Result<(), ExitError> {
+    perform(root, ResourceOperation::Adjust, Some("all"), None).map(drop)
+}
+
+/// Brings all resources up, and applies `become-primary-on`.
+pub fn start_all(root: &Root) -> anyhow::Result<()> {
+    adjust_all(root)?;
+
+    // The peer may have newer data, so wait for it first.
+    if promotes_at_boot(root)? {
+        perform(root, ResourceOperation::WaitForPeers, None, None)?;
+        perform(root, ResourceOperation::PromoteAtBoot, None, None)?;
     }
+    Ok(())
+}
 
-    let Some(configuration) = configuration(root)? else { return Ok(()) };
-    let is_deleted = |user: &DiskUser| {
-        user.resource().is_some_and(|name| configuration.resource(name).is_none()) && !is_running(user)
-    };
-    Ok(disks::release(root, &is_deleted)?)
+/// Takes all resources down.
+pub fn stop_all(root: &Root) -> Result<(), ExitError> {
+    perform(root, ResourceOperation::Down, Some("all"), None).map(drop)
 }

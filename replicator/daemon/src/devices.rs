@@ -54,11 +54,11 @@ pub(crate) fn device_name(minor: u32) -> String {
 
 /// Reads the device names for this host. An invalid file has none; `drbdadm` reports its errors.
 fn read_names(root: &Root, file: &std::path::Path) -> Option<BTreeMap<u32, ConfiguredNames>> {
-    let conf = replicator_ctl::read_files(root, &[file.to_string_lossy().into_owned()]).ok()?.configuration;
+    let conf = replicator_local::read_files(root, &[file.to_string_lossy().into_owned()]).ok()?.configuration;
     let always_numbered = conf.global.udev_always_use_vnr;
     let mut names = BTreeMap::new();
     for (resource, host) in
-        replicator_ctl::local_host_sections(root, conf, std::env::var("__DRBD_NODE__").ok()).ok()?
+        replicator_local::local_host_sections(root, conf, std::env::var("__DRBD_NODE__").ok()).ok()?
     {
         let is_numbered = host.explicit || always_numbered;
         for device in host.volumes.iter().map(|volume| &volume.device) {
@@ -75,7 +75,7 @@ impl AliasTable {
     fn configured_names(&mut self, root: &Root, minor: u32) -> Option<ConfiguredNames> {
         // `drbdadm -c FILE` records its file for each device that it creates.
         let recorded = std::fs::read_link(root.join(format!("/var/lib/drbd/drbd-minor-{minor}.conf"))).ok();
-        let file = recorded.or_else(|| replicator_ctl::main_file(root))?;
+        let file = recorded.or_else(|| replicator_local::main_file(root))?;
         self.conf.take_if(|cache| {
             cache.file != file
                 || cache.read_at.elapsed() > CONF_CACHE_TTL

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use base::Root;
 use base::root::ROOT_VARIABLE;
-use replicator_ctl::handler;
+use replicator_local::handler;
 use service::program::Program;
 
 /// How many trailing bytes of a failed handler's output are logged.

@@ -42,7 +42,9 @@ impl RunningReplicator {
             );
         }
         for (minor, disk, bytes) in self.journal.disks_of(&change) {
-            if let Err(e) = replicator_ctl::save_last_known_size(root, minor, disk, bytes) {
+            if let Err(e) =
+                replicator_local::last_known_size::Minor::from(minor).store_size(root, disk, bytes)
+            {
                 tracing::error!(
                     %disk, error = %e,
                     "cannot record the disk's size; its metadata will not be found if the disk grows and this host crashes"
@@ -224,7 +226,7 @@ pub fn start(host: &Arc<dyn ReplicaHost>) -> anyhow::Result<()> {
     // The disks may have grown since the last save.
     running.save(host.root());
     drop(running);
-    if let Err(error) = replicator_ctl::admin::reconcile_disks(host.root(), &replicator.persisted_config()) {
+    if let Err(error) = replicator_local::reconcile_disks(host.root(), &replicator.persisted_config()) {
         tracing::warn!(%error, "cannot update the identities of the replicas' disks");
     }
     let all: Vec<u32> = replicator.with_persisted_config(|config| config.minors().collect());

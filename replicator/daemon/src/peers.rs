@@ -127,7 +127,7 @@ impl PeerResolver {
         if lock(&self.foreign_peers).insert(resource.to_owned(), peer.clone()).as_ref() == Some(peer) {
             return;
         }
-        let [names, _] = replicator_ctl::host_names(&self.root, resource, peer);
+        let [names, _] = replicator_local::host_names(&self.root, resource, peer);
         tracing::warn!(
             %resource, %peer, host_names = %names.join(", "),
             "the peer matches no node in cluster.conf by name or address; replication is not encrypted, and the cluster does not \
@@ -142,7 +142,7 @@ impl PeerResolver {
         resource: &str,
         host_address: &HostAddress,
     ) -> Option<NodeId> {
-        let [names, others] = replicator_ctl::host_names(&self.root, resource, host_address);
+        let [names, others] = replicator_local::host_names(&self.root, resource, host_address);
         let node = names.iter().find_map(|name| conf.node_of_host(name))?;
         // Reject an ambiguous match: `db` may be this cluster's db.north, while its replica is on db.south.
         let is_exact = names.iter().any(|name| conf.node_by_name(name) == Some(node));

@@ -63,7 +63,7 @@ pub fn has_cluster_peer(host: &dyn ReplicaHost, name: &str, drbd_conf: &str) -> 
         .with_persisted_config(|config| config.connection(name).map(|c| c.peer.clone()))
     {
         Some(peer) => Some(peer),
-        None => replicator_ctl::peer_address(host.root(), drbd_conf, name).map_err(PeerError::DrbdConf)?,
+        None => replicator_local::peer_address(host.root(), drbd_conf, name).map_err(PeerError::DrbdConf)?,
     };
     peer.map_or(Ok(false), |peer| link.is_cluster_peer(name, &peer))
 }

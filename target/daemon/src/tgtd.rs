@@ -75,6 +75,7 @@ pub(crate) fn lock(plane: &SharedControl) -> MutexGuard<'_, DaemonControl> {
 
 /// A running target daemon. Other programs can embed it.
 pub struct TargetDaemon {
+    sampler: task::Worker,
     engine: TargetEngine,
     plane: SharedControl,
     pid_file: Option<PathBuf>,
@@ -128,7 +129,9 @@ impl TargetDaemon {
                 .with_context(|| path.display().to_string())?;
         }
         tracing::info!(version = env!("CARGO_PKG_VERSION"), reactors = engine.threads(), "tgtd is ready");
-        let daemon = TargetDaemon { engine, plane, pid_file: options.pid_file, socket_path };
+        let root = options.root.clone();
+        let sampler = task::Worker::start("disk-samples", move |signal| sample_disks(&root, signal))?;
+        let daemon = TargetDaemon { engine, plane, pid_file: options.pid_file, socket_path, sampler };
         let handle = daemon.handle();
         let mut attempted_paths = BTreeSet::new();
         let mut known_disks = None;
@@ -174,12 +177,31 @@ impl TargetDaemon {
     pub fn stop(self) {
         lock(&self.plane).manager.finish();
         self.engine.stop();
+        self.sampler.stop();
         if let Some(path) = &self.pid_file
             && let Err(e) = std::fs::remove_file(path)
         {
             tracing::warn!(path = %path.display(), error = %e, "cannot remove the PID file");
         }
         tracing::info!("tgtd stopped");
+    }
+}
+
+/// Renews the samples of disks without serial numbers, and once more after the stop.
+fn sample_disks(root: &Root, signal: &task::StopSignal) {
+    let mut has_failed = false;
+
+    loop {
+        let is_stopped = signal.wait(MEDIA_POLL_INTERVAL);
+        let result = disks::renew_samples(root);
+
+        if !has_failed && let Err(error) = &result {
+            tracing::warn!(%error, "cannot update the record of the LUNs' disks");
+        }
+        has_failed = result.is_err();
+        if is_stopped {
+            return;
+        }
     }
 }
 

@@ -11,10 +11,10 @@ use super::node::{RecordsInUse, format_line, record_json, summary_json};
 use super::options::{DiscoveryType, OperationSet};
 use super::{AdmResult, EarlyExit, Iscsiadm, tree};
 use crate::daemon_client::{login_reply_timeout, request};
-use crate::db::{DbError, RecordLink};
-use crate::exit_code::{AdmError, AdmExitCode};
-use crate::operations::Discover;
-use crate::session_params;
+use initiator_local::db::{DbError, RecordLink};
+use initiator_local::exit_code::{AdmError, AdmExitCode};
+use initiator_local::operations::Discover;
+use initiator_local::session_params;
 
 const ISNS_PORT: i32 = 3205;
 const PORTAL_REQUIRED_MESSAGE: &str = "Please specify portal as <ipaddr>[:<ipport>]";

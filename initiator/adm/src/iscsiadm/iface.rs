@@ -8,8 +8,8 @@ use serde_json::json;
 use super::node::{DeleteOutcome, RecordFilter, record_json, summary_json};
 use super::options::OperationSet;
 use super::{AdmResult, EarlyExit, Iscsiadm, tree};
-use crate::db::BUILT_IN;
-use crate::exit_code::{AdmError, AdmExitCode};
+use initiator_local::db::BUILT_IN;
+use initiator_local::exit_code::{AdmError, AdmExitCode};
 
 impl Iscsiadm<'_, '_> {
     pub(super) fn iface(&mut self) -> AdmResult {

@@ -10,11 +10,11 @@ use super::node::RecordFilter;
 use super::options::usage;
 use super::{AdmResult, EarlyExit, Iscsiadm};
 use crate::daemon_client::{login_reply_timeout, request, run_concurrently};
-use crate::db::drop_untagged_duplicates;
-use crate::exit_code::{AdmError, AdmExitCode};
-use crate::operations::{Login, LoginReply};
-use crate::session_params;
-use crate::startup::LoginParams;
+use initiator_local::db::drop_untagged_duplicates;
+use initiator_local::exit_code::{AdmError, AdmExitCode};
+use initiator_local::operations::{Login, LoginReply};
+use initiator_local::session_params;
+use initiator_local::startup::LoginParams;
 
 /// The reply timeout for a `--no_wait` login. It is just long enough for the request to reach the daemon.
 const NO_WAIT: Duration = Duration::from_millis(10);

@@ -28,9 +28,9 @@ use tool::SHORT_REQUEST_TIMEOUT;
 
 use crate::Terminal;
 use crate::daemon_client;
-use crate::db::Database;
-use crate::exit_code::{AdmError, AdmExitCode};
-use crate::operations::ListSessions;
+use initiator_local::db::Database;
+use initiator_local::exit_code::{AdmError, AdmExitCode};
+use initiator_local::operations::ListSessions;
 use options::{IscsiadmMode, IscsiadmOptions};
 
 /// Runs `iscsiadm` and returns its exit code.

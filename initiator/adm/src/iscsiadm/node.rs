@@ -14,8 +14,8 @@ use serde_json::{Value, json};
 use super::options::OperationSet;
 use super::portal::format_portal;
 use super::{AdmResult, EarlyExit, Iscsiadm, tree};
-use crate::db::{NodeRecords, StoredNode, UnreadableRecord};
-use crate::exit_code::{AdmError, AdmExitCode};
+use initiator_local::db::{NodeRecords, StoredNode, UnreadableRecord};
+use initiator_local::exit_code::{AdmError, AdmExitCode};
 
 /// The timeout for a name lookup. A resolver with unreachable servers could take minutes.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -87,14 +87,12 @@ impl RecordsInUse {
     }
 }
 
-impl UnreadableRecord {
-    /// Whether `filter` matches this broken record, judging by its path.
-    fn matches_filter(&self, filter: &RecordFilter) -> bool {
-        let mut parts = self.portal.split(',');
-        let host = parts.next().unwrap_or_default();
-        let port = parts.next().and_then(|p| p.parse().ok()).unwrap_or(0);
-        filter.matches_fields(&self.target, host, port, &self.iface)
-    }
+/// Whether `filter` matches this broken record, judging by its path.
+fn may_match(record: &UnreadableRecord, filter: &RecordFilter) -> bool {
+    let mut parts = record.portal.split(',');
+    let host = parts.next().unwrap_or_default();
+    let port = parts.next().and_then(|p| p.parse().ok()).unwrap_or(0);
+    filter.matches_fields(&record.target, host, port, &record.iface)
 }
 
 /// Whether two hosts are the same, compared as text, as addresses, or by resolving their names.
@@ -224,7 +222,7 @@ impl Iscsiadm<'_, '_> {
         filter: &RecordFilter,
     ) -> AdmResult {
         let mut result = Ok(());
-        for broken in nodes.unreadable.iter().filter(|b| b.matches_filter(filter)) {
+        for broken in nodes.unreadable.iter().filter(|b| may_match(b, filter)) {
             self.error(&broken.error.to_string());
             result = Err(EarlyExit::Reported(AdmExitCode::Database));
         }
@@ -403,7 +401,7 @@ impl Iscsiadm<'_, '_> {
         let lock = self.db.lock()?;
         let nodes = self.db.nodes(filter.target.as_deref())?;
         let mut deleted = DeleteOutcome::NoMatch;
-        for broken in nodes.unreadable.iter().filter(|b| b.matches_filter(filter)) {
+        for broken in nodes.unreadable.iter().filter(|b| may_match(b, filter)) {
             self.db.remove_unreadable(&lock, broken)?;
             deleted = DeleteOutcome::All;
         }

@@ -6,7 +6,7 @@ use tool::getopt::{GetoptResult, HasArg, JSON, LongOption, OptionSpec, ParsedOpt
 use super::help::HELP;
 use super::portal::PortalArgument;
 use crate::Terminal;
-use crate::exit_code::AdmExitCode;
+use initiator_local::exit_code::AdmExitCode;
 
 const ROOT: char = '\u{2}';
 const FORCE: char = '\u{3}';

@@ -15,7 +15,7 @@ use super::options::OperationSet;
 use super::portal::format_portal;
 use super::{AdmResult, Iscsiadm};
 use crate::daemon_client::adm_error;
-use crate::exit_code::{AdmError, AdmExitCode};
+use initiator_local::exit_code::{AdmError, AdmExitCode};
 
 const EMPTY: &str = "<empty>";
 /// The version of the kernel's transport class whose attributes `-P 3` shows.

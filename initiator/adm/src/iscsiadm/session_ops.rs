@@ -11,8 +11,8 @@ use super::node::RecordFilter;
 use super::options::usage;
 use super::{AdmResult, EarlyExit, Iscsiadm};
 use crate::daemon_client::{login_reply_timeout, logout_reply_timeout, request, run_concurrently};
-use crate::exit_code::AdmExitCode;
-use crate::operations::{Logout, LogoutRequest, Rescan, RescanRequest};
+use initiator_local::exit_code::AdmExitCode;
+use initiator_local::operations::{Logout, LogoutRequest, Rescan, RescanRequest};
 
 type SessionFilter<'a> = &'a dyn Fn(&SessionView) -> bool;
 

@@ -5,8 +5,8 @@ mod client_programs;
 mod mock_daemon;
 
 use base::Root;
+use initiator_local::startup::{RecordSessionKey, StartupRecord, startup_records};
 use mock_daemon::{Fixture, GOLDENS};
-use plinth_initiator_adm::startup::{RecordSessionKey, StartupRecord, startup_records};
 
 /// Masks host numbers, because Plinth uses session IDs while the stock tool prints the kernel's numbers.
 fn without_hosts(text: &str) -> String {

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use base::Root;
 use control::{ControlHandler, ControlServer, Failure, FailureKind, PeerCredentials, SOCKET};
 use initiator_engine::api::{ConnectParams, SessionView, UnitView};
-use plinth_initiator_adm::startup::LoginParams;
+use initiator_local::startup::LoginParams;
 use plinth_initiator_adm::{Terminal, run_iscsiadm};
 use serde_json::{Value, json};
 

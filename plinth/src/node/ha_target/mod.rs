@@ -38,6 +38,12 @@ pub fn with_device(context: &NodeContext, call: &AgentCall) -> Result<AgentCall,
 }
 
 impl TargetHost for NodeContext {
+    fn adjust_replica(&self, resource: &str, file: String) -> anyhow::Result<()> {
+        // Warnings precede the error.
+        replicator_ctl::admin::adjust(&self.root, resource, file)
+            .map_err(|error| anyhow::anyhow!(error.message.lines().last().unwrap_or_default().to_owned()))
+    }
+
     fn agent_state(&self) -> Arc<AgentState> {
         self.state()
     }

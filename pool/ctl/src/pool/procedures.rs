@@ -9,6 +9,7 @@ use ha_setup::service::ServiceAddress;
 use pool_catalog::api::{Edit, Outcome, StaleLuns, typed};
 use pool_catalog::names;
 use pool_client::operations::LocalDisk;
+use pool_client::procedures::{Failover, HelperRequest, PoolProcedure};
 use pool_setup::{PoolSetup, Replication};
 use tool::WaitOptions;
 
@@ -139,7 +140,46 @@ fn absolute(path: &str) -> Result<String> {
         .into_owned())
 }
 
+fn replication(failover: Option<Failover>) -> Result<Box<Replication>> {
+    let Some(Failover { peer, peer_disk, witness, address }) = failover else { return Ok(Box::default()) };
+    let parsed =
+        address.parse().map_err(|expected| anyhow::anyhow!("invalid address {address:?}: {expected}"))?;
+
+    Ok(Box::new(Replication {
+        peer,
+        peer_disk,
+        witness,
+        address: vec![parsed],
+        token: Replication::DEFAULT_TOKEN_MS,
+        ..Replication::default()
+    }))
+}
+
 impl Procedure {
+    pub(super) fn of(HelperRequest::V1(name, procedure): HelperRequest) -> Result<Procedure> {
+        names::check_pool(&name)?;
+        let pool = Pool { name, run: RunOptions::default() };
+
+        Ok(match procedure {
+            PoolProcedure::Create(disk, failover) => Procedure::Create {
+                new: NewPool { pool, disk, iqn: None },
+                overwrite: false,
+                shared: failover.as_ref().is_some_and(|failover| failover.peer.is_none()),
+                adopt: None,
+                replication: replication(failover)?,
+            },
+            PoolProcedure::AddPeer(failover) => {
+                Procedure::AddPeer { pool, overwrite: false, replication: replication(Some(failover))? }
+            }
+            PoolProcedure::Grow => Procedure::Grow(pool),
+            PoolProcedure::Move(node) => Procedure::Move { pool, node },
+            PoolProcedure::ReplaceDisk { disk, node } => {
+                Procedure::ReplaceDisk { pool, disk, node, overwrite: false }
+            }
+            PoolProcedure::Delete => Procedure::Delete(pool),
+        })
+    }
+
     /// The pool, and whether data may be overwritten.
     fn subject(&self) -> (&Pool, bool) {
         match self {

@@ -1,6 +1,5 @@
 //! The OCF actions that Pacemaker invokes.
 
-use std::path::Path;
 use std::time::{Duration, Instant};
 
 use attach::api::{Attach, AttachRequest, Detach, DetachRequest};
@@ -8,15 +7,16 @@ use control::CallError;
 use replicator_conf::request::ReplicatorRequest;
 use replicator_engine::PersistedConfig;
 use replicator_engine::api::ResourceStatus;
+use replicator_local::agent::link_to;
 use replicator_wire::{DiskState, Role};
 use tool::ocf::{self, OcfCode, OcfError, generic};
 use tool::{LONG_REQUEST_TIMEOUT, Terminal};
 
 use super::pacemaker::{has_other_promoted_node, set_score};
-use super::parameters::AgentParameters;
-use super::score::{PromotionScore, score};
 use crate::wait::PeerWaitOptions;
 use crate::{daemon_client, drbdadm};
+use replicator_local::agent::parameters::AgentParameters;
+use replicator_local::agent::score::{PromotionScore, score};
 
 /// Delay between retries.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -37,7 +37,7 @@ pub(super) struct AgentInvocation<'a, 't> {
 }
 
 /// Runs drbdadm and returns its exit code and captured output.
-pub(super) fn run_drbdadm_captured(args: &[&str], t: &Terminal<'_>) -> (i32, String) {
+fn run_drbdadm_captured(args: &[&str], t: &Terminal<'_>) -> (i32, String) {
     let args: Vec<String> = args.iter().map(|&arg| arg.to_owned()).collect();
     let (mut out, mut err) = (Vec::new(), Vec::new());
     let code = drbdadm::run(
@@ -454,19 +454,4 @@ impl<'a, 't> AgentInvocation<'a, 't> {
         }
         Ok(OcfCode::Success)
     }
-}
-
-/// Makes `link` a symbolic link to `path`. An existing kernel device node is not replaced.
-///
-/// # Errors
-/// A file system operation failed.
-pub fn link_to(link: &Path, path: &Path) -> std::io::Result<()> {
-    if link == path {
-        return Ok(());
-    }
-    link.parent().map_or(Ok(()), std::fs::create_dir_all)?;
-    if link.is_symlink() {
-        std::fs::remove_file(link)?;
-    }
-    std::os::unix::fs::symlink(path, link)
 }

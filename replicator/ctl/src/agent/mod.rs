@@ -3,10 +3,7 @@
 //! It has the parameters, scores and return codes of ocf:linbit:drbd. It works through `drbdadm` and the node's status queries.
 
 mod actions;
-pub mod in_process;
 mod pacemaker;
-mod parameters;
-mod score;
 #[cfg(test)]
 mod tests;
 
@@ -14,7 +11,7 @@ use tool::Terminal;
 use tool::ocf::{OcfCode, OcfError};
 
 use self::actions::AgentInvocation;
-use self::parameters::{AgentParameters, DESCRIPTION};
+use replicator_local::agent::parameters::{AgentParameters, DESCRIPTION};
 
 /// Runs an action and returns its OCF code.
 pub(crate) fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {

@@ -4,7 +4,7 @@ use std::process::Command;
 
 use tool::Terminal;
 
-use super::score::PromotionScore;
+use replicator_local::agent::score::PromotionScore;
 
 /// The tools' directory, unless HA_SBIN_DIR is set.
 const DEFAULT_SBIN_DIR: &str = "/usr/sbin";

@@ -13,7 +13,7 @@ use replicator_conf::{Configuration, HostSection, ResourceSection, Setting, Volu
 use tool::{ExitError, Terminal};
 
 use super::selection::SelectedResource;
-use super::{DrbdadmContext, EXIT_INVALID_CONFIG, handler, stock_scripts};
+use super::{DrbdadmContext, EXIT_INVALID_CONFIG, stock_scripts};
 
 /// The commands that bring up a resource or a part of it.
 const STARTING_COMMANDS: [&str; 7] =
@@ -37,7 +37,7 @@ enum QuorumGap {
 
 /// A host's first name, or its address if it is floating.
 pub(super) fn display_name(host: &HostSection) -> String {
-    handler::names(host).into_iter().next().unwrap_or_else(|| host.address.ip.clone())
+    replicator_local::section_names(host).into_iter().next().unwrap_or_else(|| host.address.ip.clone())
 }
 
 /// Whether a host section describes a cluster node, by its name or else by its address.
@@ -47,7 +47,7 @@ fn is_node(conf: &ClusterConf, host: &HostSection) -> bool {
         let mut addresses = names.flat_map(|name| (name.as_str(), 0).to_socket_addrs().into_iter().flatten());
         addresses.any(|address| host.address.ip.parse::<IpAddr>() == Ok(address.ip()))
     };
-    handler::names(host).iter().any(|name| conf.node_of_host(name).is_some())
+    replicator_local::section_names(host).iter().any(|name| conf.node_of_host(name).is_some())
         || conf.nodes.iter().any(has_address)
 }
 

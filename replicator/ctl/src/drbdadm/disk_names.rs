@@ -7,7 +7,7 @@ use tool::{ExitError, Terminal};
 
 use super::DrbdadmContext;
 use super::plan::CommandStep;
-use crate::backing_disks::BackingDisk;
+use replicator_local::BackingDisk;
 
 /// The disks of one step, each with its current name.
 pub(super) type StepDisks = Vec<(BackingDisk, String)>;

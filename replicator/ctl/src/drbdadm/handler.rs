@@ -2,19 +2,13 @@
 
 use std::process::Command;
 
-use replicator_conf::{HostIdentity, HostSection};
+use replicator_local::handler::{EXIT_HANDLER_NOT_RUN, NODE_CALLER_VARIABLE};
 use tool::{ExitError, Terminal};
 
 use super::command::CommandScope;
 use super::plan::quoted_for_shell;
 use super::selection::SelectedResource;
 use super::{DrbdadmContext, cluster, stock_scripts};
-
-/// The environment variable that marks a call from the node daemon. The daemon must distinguish a handler's exit code from a
-/// failure to run the handler.
-pub const NODE_CALLER_VARIABLE: &str = "PLINTH_ASKS_HANDLER";
-/// The exit code that the daemon receives if no handler could run, because the configuration is unreadable or lacks the device.
-pub const EXIT_HANDLER_NOT_RUN: i32 = 233;
 
 /// The exit code to return to the node.
 pub(super) fn exit_code_for_node(result: Result<i32, ExitError>, t: &mut Terminal<'_>) -> i32 {
@@ -72,18 +66,11 @@ pub(super) fn environment(
         all.push(("DRBD_LL_DISK", volume.disk.clone()));
     }
     if let Ok(peer) = context.node.peer(selected.resource, context.arguments.peer.as_deref()) {
-        let names = names(peer);
+        let names = replicator_local::section_names(peer);
         all.push(("DRBD_PEER", names.first().cloned().unwrap_or_default()));
         all.push(("DRBD_PEERS", names.join(" ")));
         all.push(("DRBD_PEER_AF", peer.address.family.name().to_owned()));
         all.push(("DRBD_PEER_ADDRESS", peer.address.ip.clone()));
     }
     all
-}
-
-pub(super) fn names(host: &HostSection) -> Vec<String> {
-    match &host.identity {
-        HostIdentity::Names(names) | HostIdentity::Stacked { names, .. } => names.clone(),
-        HostIdentity::Address => Vec::new(),
-    }
 }

@@ -10,7 +10,6 @@ mod arguments;
 mod backend_options;
 mod cluster;
 mod command;
-mod config_files;
 mod disk_names;
 pub mod handler;
 mod help;
@@ -23,22 +22,17 @@ mod stock_scripts;
 #[cfg(test)]
 mod tests;
 
-use anyhow::anyhow;
 use base::Root;
-use replicator_conf::{Configuration, HostAddress, LocalHost};
+use replicator_conf::{Configuration, LocalHost};
+use replicator_local::{NODE_VARIABLE, config_files};
 use tool::{ExitError, Terminal};
 
 use self::arguments::DrbdadmArguments;
 use self::command::DrbdadmCommand;
 pub(crate) use self::plan::becomes_primary;
-use crate::backing_disks::BackingDisk;
 
 /// Exit code: the configuration is invalid.
 const EXIT_INVALID_CONFIG: i32 = 10;
-/// Exit code: a file cannot be read.
-const EXIT_UNREADABLE: i32 = 20;
-/// Overrides the host name, as in drbd-utils.
-pub(crate) const NODE_VARIABLE: &str = "__DRBD_NODE__";
 
 /// The context of a command.
 struct DrbdadmContext<'j> {
@@ -49,85 +43,12 @@ struct DrbdadmContext<'j> {
     root: &'j Root,
 }
 
-/// See [`crate::host_names`].
-pub(crate) fn host_names(root: &Root, resource: &str, address: &HostAddress) -> [Vec<String>; 2] {
-    let Ok(Ok(parsed)) = config_files::read(root, None, &[]) else { return Default::default() };
-    let resource = parsed.configuration.resource(resource);
-    let hosts = resource.into_iter().flat_map(|r| &r.hosts);
-    let (matching, others): (Vec<_>, Vec<_>) =
-        hosts.partition(|host| (&host.address.ip, host.address.port) == (&address.ip, address.port));
-    [matching, others].map(|hosts| hosts.into_iter().flat_map(handler::names).collect())
-}
-
-/// The disks that drbd.conf lists for this host, including those for external metadata.
-pub fn backing_disks(root: &Root) -> anyhow::Result<Vec<BackingDisk>> {
-    if !config_files::config_exists(root) {
-        return Ok(Vec::new());
-    }
-    let parsed = config_files::read(root, None, &[])?;
-    let parsed =
-        parsed.map_err(|problems| anyhow!(problems.first().map(ToString::to_string).unwrap_or_default()))?;
-    let hosts = local_host_sections(root, parsed.configuration, std::env::var(NODE_VARIABLE).ok())?;
-    Ok(hosts
-        .iter()
-        .flat_map(|(name, host)| host.volumes.iter().flat_map(|volume| BackingDisk::of(name, volume)))
-        .collect())
-}
-
-/// The address of this host's peer for `resource` in the drbd.conf at `file`. `None` if the resource has no other host.
-///
-/// # Errors
-/// The file is unreadable or invalid, or does not have the resource for this host.
-pub fn peer_address(root: &Root, file: &str, resource: &str) -> anyhow::Result<Option<HostAddress>> {
-    let path = root.join(file).to_string_lossy().into_owned();
-    let configuration = read_files(root, &[path]).map_err(|all| anyhow!(all.join("; ")))?.configuration;
-    let hosts = configuration.resource(resource).map(|r| r.hosts.clone()).unwrap_or_default();
-    let (_, local_host) = local_host_sections(root, configuration, std::env::var(NODE_VARIABLE).ok())?
-        .into_iter()
-        .find(|(name, _)| name == resource)
-        .ok_or_else(|| anyhow!("{file} has no resource {resource} for this host"))?;
-    Ok(hosts.into_iter().map(|host| host.address).find(|address| *address != local_host.address))
-}
-
-/// The resources of this host, or of the host `name`, each with that host's section.
-///
-/// # Errors
-/// The host name cannot be determined.
-pub fn local_host_sections(
-    root: &Root,
-    configuration: replicator_conf::Configuration,
-    name: Option<String>,
-) -> anyhow::Result<Vec<(String, replicator_conf::HostSection)>> {
-    let host_name = name.map_or_else(config_files::host_name, Ok)?;
-    let local_addresses = config_files::node_addresses(root);
-    let has_address = |address: &str| local_addresses.contains(&config_files::normalize_address(address));
-    let node = LocalHost { name: &host_name, has_address: &has_address };
-    let resources = configuration.resolved_for_host(&host_name).resources;
-    Ok(resources.iter().filter_map(|r| Some((r.name.clone(), node.host(r)?.clone()))).collect())
-}
-
-/// Reads the files `paths` and their includes as one configuration.
-///
-/// # Errors
-/// All problems that were found.
-pub fn read_files(root: &Root, paths: &[String]) -> Result<replicator_conf::ParsedConfig, Vec<String>> {
-    let read =
-        config_files::read(root, paths.first().map(String::as_str), paths.get(1..).unwrap_or_default());
-    read.map_err(|exit_error| vec![exit_error.message])?
-        .map_err(|all| all.iter().map(ToString::to_string).collect())
-}
-
-/// The drbd.conf in effect below `root`.
-pub fn main_file(root: &Root) -> Option<std::path::PathBuf> {
-    config_files::CONFIG_PATHS.iter().map(|config_path| root.join(config_path)).find(|path| path.exists())
-}
-
 /// Runs the command and returns its exit code.
 pub(crate) fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     let result = DrbdadmArguments::read(args)
         .map_err(|e| ExitError::new(1, format!("{e:#}")))
         .and_then(|arguments| execute(&arguments, t));
-    if t.variable(handler::NODE_CALLER_VARIABLE).is_some() {
+    if t.variable(replicator_local::handler::NODE_CALLER_VARIABLE).is_some() {
         return handler::exit_code_for_node(result, t);
     }
     t.finish("drbdadm", result)
@@ -141,6 +62,9 @@ pub(crate) enum ResourceOperation {
     Adjust,
     Grow,
     Dump,
+    Down,
+    WaitForPeers,
+    PromoteAtBoot,
 }
 
 /// Performs `operation` without prompts, on one resource or on all. Returns its output.
@@ -148,6 +72,7 @@ pub(crate) fn perform(
     root: &Root,
     operation: ResourceOperation,
     resource: Option<&str>,
+    file: Option<String>,
 ) -> Result<String, ExitError> {
     let (command, option) = match operation {
         ResourceOperation::CreateMetadata => ("create-md", Some("--force")),
@@ -155,9 +80,13 @@ pub(crate) fn perform(
         ResourceOperation::Adjust => ("adjust", None),
         ResourceOperation::Grow => ("resize", Some("--assume-clean")),
         ResourceOperation::Dump => ("dump", None),
+        ResourceOperation::Down => ("down", None),
+        ResourceOperation::WaitForPeers => ("wait-con-int", None),
+        ResourceOperation::PromoteAtBoot => ("sh-b-pri", None),
     };
     let arguments = DrbdadmArguments {
         command: Some(command.to_owned()),
+        configuration: file,
         names: Vec::from_iter(resource.map(str::to_owned)),
         backend: Vec::from_iter(option.map(str::to_owned)),
         ..DrbdadmArguments::default()

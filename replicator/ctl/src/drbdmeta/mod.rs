@@ -3,23 +3,19 @@
 pub mod contents;
 mod convert;
 mod create;
-pub(crate) mod device;
 mod dump;
 mod generation;
-mod last_known_size;
 mod recover;
 mod restore;
 mod size;
 #[cfg(test)]
 mod tests;
 
-use anyhow::anyhow;
+use replicator_local::device::MetadataDevice;
+use replicator_local::last_known_size::Minor;
 use replicator_ondisk::{LogStripes, MetadataLayout, MetadataLocation, Superblock};
 use tool::getopt::{LongOption, OptionSpec};
 use tool::{ExitError, ParsedArgs, Terminal};
-
-use device::MetadataDevice;
-pub use last_known_size::Minor;
 
 /// The exit codes of DRBD's drbdmeta.
 mod code {
@@ -294,22 +290,4 @@ impl DrbdmetaContext<'_, '_> {
             _ => Err(ExitError::new(code::NO, "nothing was changed")),
         }
     }
-}
-
-/// Returns the block that would hold the superblock for `location` on the disk `path`, and the disk's size. The disk may be in use.
-///
-/// # Errors
-/// The disk cannot be read, or is too small.
-pub fn superblock_at(
-    path: &str,
-    location: replicator_ondisk::MetadataLocation,
-) -> anyhow::Result<(Vec<u8>, u64)> {
-    let device = device::MetadataDevice::open_read_only(path)?;
-    let layout = replicator_ondisk::MetadataLayout::new(
-        location,
-        device.bytes,
-        replicator_ondisk::LogStripes::default(),
-    );
-    let at = layout.map_err(|e| anyhow!("{path}: {e}"))?.superblock;
-    Ok((device.read(at, replicator_ondisk::BLOCK_BYTES)?, device.bytes))
 }

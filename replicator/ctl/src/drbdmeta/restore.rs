@@ -8,8 +8,8 @@ use replicator_ondisk::dump::{DumpError, DumpReader};
 use replicator_ondisk::{BLOCK_BYTES, MetadataLayout, MetadataLocation, Superblock};
 use tool::{ExitError, Terminal};
 
-use super::device::MetadataDevice;
 use super::{DrbdmetaContext, code, convert, create};
+use replicator_local::device::MetadataDevice;
 
 /// Maximum size of a dump that is not a regular file and must be buffered in memory.
 const PIPED_BYTES_MAX: u64 = 64 << 20;

@@ -22,6 +22,35 @@ fn crates_use_only_lower_layers() -> Result<()> {
     Ok(())
 }
 
+/// The code that runs in the daemon must not depend on the imitations of other tools, even indirectly.
+#[test]
+fn daemon_crates_use_no_command_crate() -> Result<()> {
+    const DAEMON_SUFFIXES: [&str; 7] =
+        ["-daemon", "-engine", "-manager", "-member", "-runner", "-ha-target", "-web"];
+    const COMMAND_SUFFIXES: [&str; 4] = ["-ctl", "-adm", "-cli", "-pcs"];
+
+    let graph = graph(&metadata()?);
+    let is_one_of = |name: &str, suffixes: &[&str]| suffixes.iter().any(|suffix| name.ends_with(suffix));
+    let mut reached: Vec<&Crate> =
+        graph.iter().filter(|krate| is_one_of(&krate.name, &DAEMON_SUFFIXES)).collect();
+    let mut violations = Vec::new();
+
+    for index in 0..graph.len() {
+        let Some(&user) = reached.get(index) else { break };
+
+        for used in user.dependencies.iter().filter(|used| used.workspace && !used.dev) {
+            if is_one_of(&used.name, &COMMAND_SUFFIXES) {
+                violations.push(format!("the daemon uses {} through {}", used.name, user.name));
+            } else if reached.iter().all(|krate| krate.name != used.name) {
+                reached.extend(graph.iter().find(|krate| krate.name == used.name));
+            }
+        }
+    }
+
+    assert_none(&violations);
+    Ok(())
+}
+
 #[test]
 fn files_are_short_and_have_no_import_cycles_long_running() -> Result<()> {
     let (metadata, mut violations) = (metadata()?, Vec::new());

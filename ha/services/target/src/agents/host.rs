@@ -19,6 +19,9 @@ pub struct AgentState {
 
 /// The daemon in which the agents run. Threads hold only weak references to it.
 pub trait TargetHost: ReplicaHost {
+    /// Makes a resource match the drbd.conf at `file`.
+    fn adjust_replica(&self, resource: &str, file: String) -> anyhow::Result<()>;
+
     /// The daemon's single instance of the shared state.
     fn agent_state(&self) -> Arc<AgentState>;
     /// The text of the cluster.conf that this node uses, or will use when it joins.

@@ -14,13 +14,15 @@ use base::root::ROOT_VARIABLE;
 use control::Failure;
 use ha_conf::rm::{Operation, Score};
 use ha_manager::agent::{AgentCall, AgentOutcome, OcfCode};
+use replicator_conf::VolumeSection;
 use replicator_conf::options::Fencing;
 use replicator_conf::request::{DeviceAction, OptionChanges, ReplicatorRequest};
-use replicator_ctl::in_process::{self, ServiceReplica, link_to};
 use replicator_daemon::services::{self, DEFAULT_DRBD_CONF, RGMANAGER_AGENT};
 use replicator_daemon::{HostError, PeerError, ReplicaHost, ReplicaManager};
 use replicator_engine::api::{ResourceStatus, VolumeStatus};
 use replicator_engine::cluster::ServiceFencing;
+use replicator_local::agent::score::PromotionScore;
+use replicator_local::agent::{ServiceReplica, link_to};
 use replicator_wire::{ConnectionState, DiskState, Role};
 use service::program::Program;
 use tool::ocf::OcfError;
@@ -165,14 +167,10 @@ impl ReplicaAgent<'_> {
     }
 
     fn score(&self) -> Option<Score> {
-        match self
-            .status()
-            .ok()?
-            .map_or(in_process::PromotionScore::None, |resource| self.replica.score(&resource))
-        {
-            in_process::PromotionScore::Is(points) => Some(Score::new(points.into())),
-            in_process::PromotionScore::None => Some(Score::NEVER),
-            in_process::PromotionScore::Unchanged => None,
+        match self.status().ok()?.map_or(PromotionScore::None, |resource| self.replica.score(&resource)) {
+            PromotionScore::Is(points) => Some(Score::new(points.into())),
+            PromotionScore::None => Some(Score::NEVER),
+            PromotionScore::Unchanged => None,
         }
     }
 
@@ -243,7 +241,7 @@ impl ReplicaAgent<'_> {
 
     /// Activates and attaches the backing disks that are logical volumes, because neither state survives a daemon restart. If
     /// that fails, `drbdadm adjust` reports the missing disk.
-    fn activate_backing_volumes(&self) {
+    fn activate_backing_volumes(&self, volumes: &[VolumeSection]) {
         let plinth = |arguments: &[&str]| {
             let program = Program {
                 path: Path::new("/proc/self/exe"),
@@ -254,16 +252,14 @@ impl ReplicaAgent<'_> {
                 output_bytes_max: 64 << 10,
             };
             match program.run() {
-                Ok(exit) if exit.status.success() => Ok(exit.last(64 << 10)),
+                Ok(exit) if exit.status.success() => Ok(()),
                 Ok(exit) => Err(exit.last(500)),
                 Err(e) => Err(e.to_string()),
             }
         };
-        let file = self.host.root().join(self.file);
-        let disks = plinth(&["drbdadm", "-c", &file.to_string_lossy(), "sh-ll-dev", self.replica.name()]);
         let is_volume =
             |disk: &&str| disk.strip_prefix("/dev/").is_some_and(|rest| rest.matches('/').count() == 1);
-        for disk in disks.iter().flat_map(|disks| disks.lines()).filter(is_volume) {
+        for disk in volumes.iter().map(|volume| volume.disk.as_str()).filter(is_volume) {
             if !Path::new(disk).exists()
                 && let Err(reason) = plinth(&["provide", "--attach", "--timeout", "5", disk])
             {
@@ -277,15 +273,16 @@ impl ReplicaAgent<'_> {
     fn up(&self) -> Result<(), AgentOutcome> {
         let is_up = |r: &ResourceStatus| r.connection.is_some() && all_volumes(r, |v| v.disk.is_some());
         if !self.status()?.is_some_and(|r| is_up(&r)) {
-            self.replica
-                .devices()
+            let volumes = self
+                .replica
+                .volumes()
                 .map_err(|reason| AgentOutcome::because(OcfCode::NotInstalled, &reason.to_string()))?;
             // drbdadm needs the daemon's control socket, and the daemon may still be starting.
             while control::ControlClient::connect(self.host.root()).is_err() {
                 self.pause(RETRY_DELAY, "the daemon's control socket is not responding")?;
             }
-            self.activate_backing_volumes();
-            self.replica.adjust().map_err(error)?;
+            self.activate_backing_volumes(&volumes);
+            self.host.adjust_replica(self.replica.name(), self.replica.file()).map_err(error)?;
         }
         let config = self.host.replicas().config();
         let allows_two_primaries =
@@ -366,7 +363,8 @@ impl ReplicaAgent<'_> {
         if !self.host.can_attach() {
             return Err(error("block devices cannot be attached on this node"));
         }
-        for device in self.replica.devices().map_err(error)? {
+        for volume in self.replica.volumes().map_err(error)? {
+            let device = volume.device.path();
             let path = self.host.attach(&device).map_err(|e| {
                 error(format!("cannot attach {device}: {e}; set attach_devices=false to skip this step"))
             })?;

@@ -4,6 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::anyhow;
 use block::{BlockDevice, IoError, Op};
 use reactor::BlockingDevice;
 use replicator_engine::local_disk::{self, DiskAccess};
@@ -11,13 +12,16 @@ use replicator_ondisk::change::MetadataStep;
 use replicator_ondisk::{BLOCK_BYTES, MetadataLocation};
 use tool::ExitError;
 
-use super::code;
-
+/// drbdmeta's exit code for an unusable device.
+const EXIT_UNUSABLE: i32 = 20;
 /// How long to wait for a just-detached disk to be released. Reader threads close it only after their requests complete.
 const DISK_RELEASE_TIMEOUT: Duration = Duration::from_millis(500);
 
+/// An open device, with blocking I/O.
 pub struct MetadataDevice {
+    /// The name by which it was opened.
     pub path: String,
+    /// Its size.
     pub bytes: u64,
     blocks: BlockingDevice,
     _closed: CloseGuard,
@@ -49,7 +53,7 @@ impl MetadataDevice {
         location: MetadataLocation,
         access: DiskAccess,
     ) -> Result<MetadataDevice, ExitError> {
-        let failed = |reason: String| ExitError::new(code::USAGE, reason);
+        let failed = |reason: String| ExitError::new(EXIT_UNUSABLE, reason);
         let (device, file): (Arc<dyn BlockDevice>, _) = if remote::is_name(path) {
             (remote::open(path).map_err(|e| failed(e.to_string()))?, None)
         } else {
@@ -67,8 +71,8 @@ impl MetadataDevice {
     }
 
     fn of(path: &str, device: Arc<dyn BlockDevice>) -> Result<MetadataDevice, ExitError> {
-        let blocks =
-            BlockingDevice::open(device).map_err(|e| ExitError::new(code::USAGE, format!("{path}: {e}")))?;
+        let blocks = BlockingDevice::open(device)
+            .map_err(|e| ExitError::new(EXIT_UNUSABLE, format!("{path}: {e}")))?;
         Ok(MetadataDevice {
             path: path.to_owned(),
             bytes: blocks.geometry().size_bytes,
@@ -78,18 +82,21 @@ impl MetadataDevice {
     }
 
     fn failed(&self, operation: &str, offset: u64, error: &IoError) -> ExitError {
-        ExitError::new(code::USAGE, format!("{}: {operation} failed at byte {offset}: {error}", self.path))
+        ExitError::new(EXIT_UNUSABLE, format!("{}: {operation} failed at byte {offset}: {error}", self.path))
     }
 
+    /// Reads a range.
     pub fn read(&self, offset: u64, bytes: u64) -> Result<Vec<u8>, ExitError> {
         let read = self.blocks.read(offset, bytes as usize).map_err(|e| self.failed("read", offset, &e))?;
         Ok(read.to_vec())
     }
 
+    /// Writes a range without flushing it.
     pub fn write(&self, offset: u64, bytes: &[u8]) -> Result<(), ExitError> {
         self.blocks.write(offset, bytes, false).map_err(|e| self.failed("write", offset, &e))
     }
 
+    /// Makes earlier writes durable.
     pub fn flush(&self) -> Result<(), ExitError> {
         self.blocks.flush().map_err(|e| self.failed("flush", 0, &e))
     }
@@ -122,4 +129,22 @@ impl MetadataDevice {
         }
         Ok(set)
     }
+}
+
+/// Returns the block that would hold the superblock for `location` on the disk `path`, and the disk's size. The disk may be in use.
+///
+/// # Errors
+/// The disk cannot be read, or is too small.
+pub fn superblock_at(
+    path: &str,
+    location: replicator_ondisk::MetadataLocation,
+) -> anyhow::Result<(Vec<u8>, u64)> {
+    let device = MetadataDevice::open_read_only(path)?;
+    let layout = replicator_ondisk::MetadataLayout::new(
+        location,
+        device.bytes,
+        replicator_ondisk::LogStripes::default(),
+    );
+    let at = layout.map_err(|e| anyhow!("{path}: {e}"))?.superblock;
+    Ok((device.read(at, replicator_ondisk::BLOCK_BYTES)?, device.bytes))
 }

@@ -81,6 +81,7 @@ impl Minor {
         }
     }
 
+    /// Deletes the record. A failure is only a warning.
     pub fn remove_size_record(self, t: &mut Terminal<'_>) {
         let path = self.path(&t.root);
         match fs::remove_file(&path) {

@@ -18,7 +18,8 @@ applies the current drbd.conf.
 validate-all checks the parameters, and meta-data describes them.
 ";
 
-pub(super) const DESCRIPTION: AgentMetadata = AgentMetadata {
+/// The agent's OCF metadata.
+pub const DESCRIPTION: AgentMetadata = AgentMetadata {
     name: "drbd",
     short: "Plinth replicated device",
     long: "Manages a disk that is replicated between two nodes, as a promotable clone. To prevent a split brain, configure fencing \
@@ -113,20 +114,30 @@ const DRBD_RELEASE: [u32; 3] = [8, 4, 11];
 
 /// The validated parameters.
 #[derive(Clone, Debug)]
-pub(super) struct AgentParameters {
+pub struct AgentParameters {
+    /// The value of `drbd_resource`.
     pub resource: String,
+    /// The value of `drbdconf`.
     pub file: String,
+    /// The value of `adjust_master_score`.
     pub scores: [u32; 4],
+    /// Outdate the data at a stop, if the peer is primary.
     pub stop_outdates_secondary: bool,
+    /// The value of `wfc_timeout`.
     pub wait_seconds: Option<u32>,
     /// Remove the score while the peer is primary.
     pub unscore_if_peer_primary: bool,
     /// Remove the score while the peer is primary, but only if Pacemaker does not know that the peer is promoted.
     pub unscore_unexpected_primary: bool,
+    /// The value of `fail_promote_early_if_peer_primary`.
     pub fail_promote_early: bool,
+    /// The value of `unfence_if_all_uptodate`.
     pub unfences: bool,
+    /// Stay disconnected while the resource is secondary.
     pub connect_only_after_promote: bool,
+    /// The value of `attach_devices`.
     pub attaches: bool,
+    /// The value of `promoted-max`.
     pub primaries_max: u32,
 }
 

@@ -1,19 +1,22 @@
 //! The agent's parameters, scores and drbd.conf access, for a node daemon that runs the agent in-process.
 
+pub mod parameters;
+pub mod score;
+
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::anyhow;
 use base::Root;
+use replicator_conf::VolumeSection;
 use replicator_engine::api::ResourceStatus;
 use tool::Terminal;
 use tool::ocf::{OcfCode, OcfError};
 
-pub use super::actions::link_to;
-use super::actions::run_drbdadm_captured;
-use super::parameters::AgentParameters;
-pub use super::score::PromotionScore;
-use super::score::score;
+use self::parameters::AgentParameters;
+use self::score::{PromotionScore, score};
+use crate::resources::{NODE_VARIABLE, local_host_sections, read_files};
 
 /// A replicated resource as configured in a service.
 pub struct ServiceReplica {
@@ -75,37 +78,41 @@ impl ServiceReplica {
         score(resource, self.params.scores)
     }
 
-    /// The device names from drbd.conf.
-    ///
-    /// # Errors
-    /// The resource is not in drbd.conf.
-    pub fn devices(&self) -> anyhow::Result<Vec<String>> {
-        Ok(self.adm("sh-dev")?.lines().map(str::to_owned).collect())
+    /// The path of its drbd.conf.
+    pub fn file(&self) -> String {
+        self.root.join(&self.params.file).to_string_lossy().into_owned()
     }
 
-    /// Adjusts the resource to match drbd.conf, from any state.
+    /// This host's volumes in drbd.conf.
     ///
     /// # Errors
-    /// drbdadm's error message.
-    pub fn adjust(&self) -> anyhow::Result<()> {
-        self.adm("adjust").map(drop)
-    }
+    /// The file is invalid, or does not have the resource for this host.
+    pub fn volumes(&self) -> anyhow::Result<Vec<VolumeSection>> {
+        let parsed = read_files(&self.root, &[self.file()]).map_err(|all| anyhow!(all.join("; ")))?;
+        let sections = local_host_sections(
+            &self.root,
+            parsed.configuration,
+            self.variables.get(NODE_VARIABLE).cloned(),
+        )?;
 
-    fn adm(&self, command: &str) -> anyhow::Result<String> {
-        let (mut output, file) = (String::new(), self.root.join(&self.params.file));
-        let (code, ..) = Terminal::capture(&self.root, "", |t| {
-            t.variables.clone_from(&self.variables);
-            let code;
-            (code, output) = run_drbdadm_captured(
-                &["drbdadm", "-c", &file.to_string_lossy(), command, &self.params.resource],
-                t,
-            );
-            code
-        });
-        if code == 0 {
-            Ok(output)
-        } else {
-            Err(anyhow!(output.lines().last().unwrap_or_default().to_owned()))
-        }
+        let found = sections.into_iter().find(|(name, _)| name == self.name());
+        found
+            .map(|(_, host)| host.volumes)
+            .ok_or_else(|| anyhow!("{} has no resource {} for this host", self.params.file, self.name()))
     }
+}
+
+/// Makes `link` a symbolic link to `path`. An existing kernel device node is not replaced.
+///
+/// # Errors
+/// A file system operation failed.
+pub fn link_to(link: &Path, path: &Path) -> std::io::Result<()> {
+    if link == path {
+        return Ok(());
+    }
+    link.parent().map_or(Ok(()), std::fs::create_dir_all)?;
+    if link.is_symlink() {
+        std::fs::remove_file(link)?;
+    }
+    std::os::unix::fs::symlink(path, link)
 }

@@ -15,7 +15,7 @@ pub enum PromotionScore {
 }
 
 /// Computes the score from the state of `r`. `scores` holds the values of `adjust_master_score`.
-pub(super) fn score(r: &ResourceStatus, scores: [u32; 4]) -> PromotionScore {
+pub fn score(r: &ResourceStatus, scores: [u32; 4]) -> PromotionScore {
     let [maybe_outdated, only_peer_up_to_date, peer_unknown, up_to_date] = scores;
     let local_disks = || r.volumes.iter().map(|v| v.state.disk);
     let peer_disks = || r.volumes.iter().map(|v| v.state.peer_disk);

@@ -1,13 +1,17 @@
 //! Ties the disks in drbd.conf to their identities.
 use std::io;
 
+use anyhow::anyhow;
 use base::Root;
 use disks::{Bindings, Disk, DiskUser, ResolveError};
 use replicator_conf::{MetaDisk, VolumeSection};
+use replicator_engine::PersistedConfig;
 use replicator_ondisk::{MetadataLocation, Superblock};
 use tool::ExitError;
 
-use crate::drbdmeta::superblock_at;
+use crate::config_files;
+use crate::device::superblock_at;
+use crate::resources::{NODE_VARIABLE, configuration, local_host_sections};
 
 /// A volume's disk or external metadata disk, as drbd.conf names it.
 #[derive(Clone, Debug)]
@@ -21,14 +25,14 @@ pub struct BackingDisk {
 }
 
 /// Reads the superblock of a disk, which may be in use. `None` if it has none, or is unreadable.
-pub(crate) fn read_superblock(path: &str, location: MetadataLocation) -> Option<Superblock> {
+pub fn read_superblock(path: &str, location: MetadataLocation) -> Option<Superblock> {
     let (block, bytes) = superblock_at(path, location).ok()?;
     Some(Superblock::decode(&block, location, bytes).ok()?.0)
 }
 
 impl BackingDisk {
     /// The disks of a volume.
-    pub(crate) fn of(resource: &str, volume: &VolumeSection) -> Vec<BackingDisk> {
+    pub fn of(resource: &str, volume: &VolumeSection) -> Vec<BackingDisk> {
         let disk = |user: fn(String, u16) -> DiskUser, path: &String, metadata| BackingDisk {
             user: user(resource.to_owned(), volume.number),
             path: path.clone(),
@@ -68,12 +72,12 @@ impl BackingDisk {
     }
 
     /// Whether this path was bound to a disk.
-    pub(crate) fn is_bound(&self, bindings: &Bindings) -> bool {
+    pub fn is_bound(&self, bindings: &Bindings) -> bool {
         bindings.of(&self.user).is_some_and(|binding| binding.path == self.path)
     }
 
     /// Checks that new metadata may be written to the path. That is how an administrator announces a replacement disk.
-    pub(crate) fn check_replaceable(&self, root: &Root) -> Result<(), ExitError> {
+    pub fn check_replaceable(&self, root: &Root) -> Result<(), ExitError> {
         let BackingDisk { user, path, .. } = self;
         if !disks::is_kernel_name(path) {
             return Ok(());
@@ -96,12 +100,12 @@ impl BackingDisk {
     }
 
     /// Records that the disk is the one that is now called `current`.
-    pub(crate) fn bind(&self, root: &Root, current: &str) -> io::Result<()> {
+    pub fn bind(&self, root: &Root, current: &str) -> io::Result<()> {
         disks::bind(root, &self.user, &self.path, current, true)
     }
 
     /// Deactivates what the host has activated from a client's data, if the disk is certainly the replica's.
-    pub(crate) fn reclaim(&self, root: &Root, current: &str) {
+    pub fn reclaim(&self, root: &Root, current: &str) {
         let Some(disk) = Disk::at(current).filter(|disk| !disk.holders().is_empty()) else { return };
         let is_own = Bindings::load(root)
             .is_ok_and(|all| all.on(&disk).any(|binding| binding.user == self.user && binding.is_exclusive));
@@ -110,4 +114,52 @@ impl BackingDisk {
             disks::remove_idle_mappings(current);
         }
     }
+}
+
+/// The disks that drbd.conf lists for this host, including those for external metadata.
+pub fn backing_disks(root: &Root) -> anyhow::Result<Vec<BackingDisk>> {
+    if !config_files::config_exists(root) {
+        return Ok(Vec::new());
+    }
+    let parsed = config_files::read(root, None, &[])?;
+    let parsed =
+        parsed.map_err(|problems| anyhow!(problems.first().map(ToString::to_string).unwrap_or_default()))?;
+    let hosts = local_host_sections(root, parsed.configuration, std::env::var(NODE_VARIABLE).ok())?;
+    Ok(hosts
+        .iter()
+        .flat_map(|(name, host)| host.volumes.iter().flat_map(|volume| BackingDisk::of(name, volume)))
+        .collect())
+}
+
+/// The backing disks that drbd.conf lists for this host. Empty if there is no drbd.conf.
+///
+/// # Errors
+/// The file is unreadable or invalid.
+pub fn local_backing_disks(root: &Root) -> anyhow::Result<Vec<String>> {
+    let data_disks =
+        backing_disks(root)?.into_iter().filter(|disk| matches!(disk.user, disks::DiskUser::Replica(..)));
+
+    Ok(data_disks
+        .map(|disk| disks::resolve(root, &disk.user, &disk.path, None).unwrap_or(disk.path))
+        .collect())
+}
+
+/// Records the disks that an earlier release has attached, and releases those of resources that no longer exist.
+pub fn reconcile_disks(root: &Root, running: &PersistedConfig) -> anyhow::Result<()> {
+    let bindings = Bindings::load(root)?;
+    let configured = backing_disks(root)?;
+    let attached: Vec<String> = running.minors().flat_map(|minor| running.backing_paths(minor)).collect();
+    let is_running = |user: &DiskUser| running.resources().any(|(name, _)| user.resource() == Some(name));
+
+    for disk in &configured {
+        if is_running(&disk.user) && attached.contains(&disk.path) && bindings.of(&disk.user).is_none() {
+            disk.bind(root, &disk.path)?;
+        }
+    }
+
+    let Some(configuration) = configuration(root)? else { return Ok(()) };
+    let is_deleted = |user: &DiskUser| {
+        user.resource().is_some_and(|name| configuration.resource(name).is_none()) && !is_running(user)
+    };
+    Ok(disks::release(root, &is_deleted)?)
 }

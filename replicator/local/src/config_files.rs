@@ -8,10 +8,10 @@ use base::{Root, SharedSort, glob};
 use replicator_conf::{ConfigDiagnostic, FILE_BYTES_MAX, FILES_MAX, ParsedConfig, SourceFile, read_all};
 use tool::ExitError;
 
-use super::EXIT_UNREADABLE;
-
+/// Exit code: a file cannot be read.
+const EXIT_UNREADABLE: i32 = 20;
 /// Configuration paths, in DRBD's search order.
-pub(super) const CONFIG_PATHS: [&str; 5] =
+pub const CONFIG_PATHS: [&str; 5] =
     ["/etc/drbd-84.conf", "/etc/drbd-83.conf", "/etc/drbd-82.conf", "/etc/drbd-08.conf", "/etc/drbd.conf"];
 const HOST_NAME_PATH: &str = "/proc/sys/kernel/hostname";
 const IPV4_ADDRESSES_PATH: &str = "/proc/net/fib_trie";
@@ -20,7 +20,7 @@ const IPV6_ADDRESSES_PATH: &str = "/proc/net/if_inet6";
 const SYSTEM_BYTES_MAX: u64 = 8 << 20;
 
 /// Reads the file `named`, followed by the files in `tested`. If `named` is `None`, uses the first default file that exists.
-pub(super) fn read(
+pub fn read(
     root: &Root,
     named: Option<&str>,
     tested: &[String],
@@ -52,19 +52,19 @@ fn config_link_path(root: &Root, minor: u32) -> PathBuf {
 }
 
 /// If `names` is a single `minor-N`, returns the non-default configuration file from which that device was created.
-pub(super) fn config_file_of_device(root: &Root, names: &[String]) -> Option<String> {
+pub fn config_file_of_device(root: &Root, names: &[String]) -> Option<String> {
     let [name] = names else { return None };
     let minor = name.strip_prefix("minor-")?.parse().ok()?;
     Some(std::fs::read_link(config_link_path(root, minor)).ok()?.to_string_lossy().into_owned())
 }
 
 /// Whether this host has a drbd.conf.
-pub(super) fn config_exists(root: &Root) -> bool {
+pub fn config_exists(root: &Root) -> bool {
     CONFIG_PATHS.iter().any(|config_path| root.join(config_path).exists())
 }
 
 /// Records the configuration file from which a device is created, as drbd-utils does. Handlers are looked up in that file.
-pub(super) fn record_device_config(root: &Root, minor: u32, named: Option<&str>) -> std::io::Result<()> {
+pub fn record_device_config(root: &Root, minor: u32, named: Option<&str>) -> std::io::Result<()> {
     let link = config_link_path(root, minor);
     match std::fs::remove_file(&link) {
         Err(e) if e.kind() != std::io::ErrorKind::NotFound => return Err(e),
@@ -130,13 +130,13 @@ fn matching_entries(directory: &Path, pattern: &str) -> Vec<PathBuf> {
 }
 
 /// `uname -n`
-pub(super) fn host_name() -> Result<String, ExitError> {
+pub fn host_name() -> Result<String, ExitError> {
     let name = std::fs::read_to_string(HOST_NAME_PATH).map_err(|e| format!("{HOST_NAME_PATH}: {e}"))?;
     Ok(name.trim().to_owned())
 }
 
 /// The addresses of this host, including its cluster addresses on networks that are down.
-pub(super) fn node_addresses(root: &Root) -> BTreeSet<String> {
+pub fn node_addresses(root: &Root) -> BTreeSet<String> {
     let mut all = addresses();
     let nodes =
         ha_engine::configured(root).map(|conf| ha_engine::redundant_addresses(&conf)).unwrap_or_default();
@@ -148,7 +148,7 @@ pub(super) fn node_addresses(root: &Root) -> BTreeSet<String> {
 }
 
 /// All addresses of this host.
-pub(super) fn addresses() -> BTreeSet<String> {
+pub fn addresses() -> BTreeSet<String> {
     let read = |path: &str| {
         let mut text = String::new();
         let file = std::fs::File::open(path);
@@ -159,7 +159,7 @@ pub(super) fn addresses() -> BTreeSet<String> {
 }
 
 /// Normalizes an address to the form used in the address lists.
-pub(super) fn normalize_address(address: &str) -> String {
+pub fn normalize_address(address: &str) -> String {
     let address = address.split('%').next().unwrap_or(address);
     address.parse::<std::net::IpAddr>().map_or_else(|_| address.to_owned(), |ip| ip.to_string())
 }

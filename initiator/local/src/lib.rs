@@ -1,0 +1,9 @@
+//! This host's iSCSI records, and the initiator's control operations. The daemon and the commands both use them.
+#![allow(clippy::disallowed_methods, clippy::disallowed_types)]
+
+pub mod db;
+pub mod exit_code;
+pub mod iname;
+pub mod operations;
+pub mod session_params;
+pub mod startup;

@@ -1,0 +1,17 @@
+//! This host's drbd.conf, backing disks and agent parameters. The daemon and the commands both use them.
+#![allow(clippy::disallowed_methods, clippy::disallowed_types)]
+
+pub mod agent;
+mod backing_disks;
+pub mod config_files;
+pub mod device;
+pub mod handler;
+pub mod last_known_size;
+mod resources;
+
+pub use backing_disks::{BackingDisk, backing_disks, local_backing_disks, read_superblock, reconcile_disks};
+pub use device::superblock_at;
+pub use resources::{
+    NODE_VARIABLE, configuration, host_names, local_host_sections, main_file, peer_address, read_files,
+    section_names,
+};
