@@ -242,3 +242,29 @@ fn meta_data_lists_every_parameter_that_is_read() {
         assert!(text.contains(&format!("<parameter name=\"{name}\">")), "{name}");
     }
 }
+
+mod scores {
+    use crate::replica::tests::{resource, state};
+    use replicator_local::agent::score::{PromotionScore, score};
+    use replicator_wire::{DiskState as Disk, Role};
+
+    #[test]
+    fn promotion_score_increases_with_data_quality() {
+        let score_of = |states: &str| score(&resource(state(states)), [5, 10, 1000, 10_000]);
+        for (states, expected) in [
+            ("Primary/Unknown WFConnection UpToDate/DUnknown", PromotionScore::Is(10_000)),
+            ("Secondary/Secondary Connected UpToDate/UpToDate", PromotionScore::Is(10_000)),
+            ("Secondary/Secondary SyncSource UpToDate/Inconsistent", PromotionScore::Is(10_000)),
+            ("Secondary/Unknown WFConnection UpToDate/DUnknown", PromotionScore::Is(1000)),
+            ("Secondary/Primary SyncTarget Inconsistent/UpToDate", PromotionScore::Is(10)),
+            ("Secondary/Unknown WFConnection Consistent/DUnknown", PromotionScore::Is(5)),
+            ("Secondary/Unknown WFConnection Attaching/DUnknown", PromotionScore::Unchanged),
+            ("Secondary/Unknown WFConnection Outdated/DUnknown", PromotionScore::None),
+            ("Secondary/Unknown WFConnection Inconsistent/DUnknown", PromotionScore::None),
+        ] {
+            assert_eq!(score_of(states), expected, "{states}");
+        }
+        let consistent = resource(state("Secondary/Unknown WFConnection Consistent/DUnknown"));
+        assert_eq!(score(&consistent, [0, 10, 1000, 10_000]), PromotionScore::None);
+    }
+}

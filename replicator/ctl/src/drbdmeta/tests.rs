@@ -174,7 +174,7 @@ fn metadata_of_a_grown_file_is_found_by_size_the_daemon_recorded() {
     fs::remove_file(fixture.dir.path().join("var/lib/drbd/drbd-minor-0.lkbd")).unwrap();
     File::options().write(true).open(disk).unwrap().set_len(96 << 20).unwrap();
     assert_eq!(fixture.run("get-gi").0, 1);
-    crate::save_last_known_size(&Root::new(fixture.dir.path()), 0, disk, 64 << 20).unwrap();
+    super::Minor::from(0).store_size(&Root::new(fixture.dir.path()), disk, 64 << 20).unwrap();
     assert_eq!(fixture.stdout_of("check-resize"), "Internal drbd meta data successfully moved.\n");
     assert!(fixture.stdout_of("get-gi").contains(':'));
 }

@@ -36,29 +36,3 @@ pub fn score(r: &ResourceStatus, scores: [u32; 4]) -> PromotionScore {
     };
     if score == 0 || r.volumes.is_empty() { PromotionScore::None } else { PromotionScore::Is(score) }
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::replica::tests::{resource, state};
-
-    #[test]
-    fn promotion_score_increases_with_data_quality() {
-        let score_of = |states: &str| score(&resource(state(states)), [5, 10, 1000, 10_000]);
-        for (states, expected) in [
-            ("Primary/Unknown WFConnection UpToDate/DUnknown", PromotionScore::Is(10_000)),
-            ("Secondary/Secondary Connected UpToDate/UpToDate", PromotionScore::Is(10_000)),
-            ("Secondary/Secondary SyncSource UpToDate/Inconsistent", PromotionScore::Is(10_000)),
-            ("Secondary/Unknown WFConnection UpToDate/DUnknown", PromotionScore::Is(1000)),
-            ("Secondary/Primary SyncTarget Inconsistent/UpToDate", PromotionScore::Is(10)),
-            ("Secondary/Unknown WFConnection Consistent/DUnknown", PromotionScore::Is(5)),
-            ("Secondary/Unknown WFConnection Attaching/DUnknown", PromotionScore::Unchanged),
-            ("Secondary/Unknown WFConnection Outdated/DUnknown", PromotionScore::None),
-            ("Secondary/Unknown WFConnection Inconsistent/DUnknown", PromotionScore::None),
-        ] {
-            assert_eq!(score_of(states), expected, "{states}");
-        }
-        let consistent = resource(state("Secondary/Unknown WFConnection Consistent/DUnknown"));
-        assert_eq!(score(&consistent, [0, 10, 1000, 10_000]), PromotionScore::None);
-    }
-}

@@ -295,7 +295,7 @@ fn handler_receives_its_event_and_returns_its_exit_code() {
         let args: Vec<String> = line.split(' ').map(str::to_owned).collect();
         let (code, _, err) = Terminal::capture(dir.root(), "", |t| {
             t.variables.insert(super::NODE_VARIABLE.into(), "alice".into());
-            t.variables.insert(handler::NODE_CALLER_VARIABLE.into(), "yes".into());
+            t.variables.insert(replicator_local::handler::NODE_CALLER_VARIABLE.into(), "yes".into());
             super::run(&args, t)
         });
         (code, err)
@@ -304,14 +304,20 @@ fn handler_receives_its_event_and_returns_its_exit_code() {
     let dir = dir();
     dir.write_file("etc/drbd.conf", "resource r { tpyo; }");
     let (code, err) = run_as_daemon(&dir, "drbdadm before-resync-source minor-1");
-    assert!(code == handler::EXIT_HANDLER_NOT_RUN && err.contains("drbd.conf:1"), "{code}: {err}");
+    assert!(
+        code == replicator_local::handler::EXIT_HANDLER_NOT_RUN && err.contains("drbd.conf:1"),
+        "{code}: {err}"
+    );
     // A device that was created from another configuration file.
     dir.write_file("etc/other.conf", FILE);
     let other = dir.root().join("etc/other.conf");
     super::config_files::record_device_config(dir.root(), 1, other.to_str()).unwrap();
     assert_eq!(run_as_daemon(&dir, "drbdadm fence-peer minor-1").0, 4);
     super::config_files::record_device_config(dir.root(), 1, None).unwrap();
-    assert_eq!(run_as_daemon(&dir, "drbdadm fence-peer minor-1").0, handler::EXIT_HANDLER_NOT_RUN);
+    assert_eq!(
+        run_as_daemon(&dir, "drbdadm fence-peer minor-1").0,
+        replicator_local::handler::EXIT_HANDLER_NOT_RUN
+    );
 }
 
 #[test]
