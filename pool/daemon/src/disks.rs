@@ -191,6 +191,13 @@ impl PoolDisk {
         end - EMPTY_CHECK_BYTES..end
     }
 
+    /// Erases a replica's metadata behind the pool.
+    pub fn erase_behind_pool(&self) -> PoolResult {
+        let tail = self.tail();
+
+        layout::erase(self, tail.start.max(layout::describe(self)?.0)..tail.end)
+    }
+
     pub fn is_tail_empty(&self) -> PoolResult<bool> {
         let tail = self.read(self.tail().start, EMPTY_CHECK_BYTES as usize);
         Ok(base::bytes::is_zero(
@@ -198,9 +205,15 @@ impl PoolDisk {
         ))
     }
 
-    pub fn format(&self, name: &str, uuid: &str) -> PoolResult {
+    pub fn format(&self, name: &str, uuid: &str, format: u32) -> PoolResult {
         let block_bytes = self.device.geometry().logical_block_bytes;
-        let pool = NewPool { name, uuid, block_bytes, is_clustered: self.kind.is_clustered() };
+        let pool = NewPool {
+            name,
+            uuid,
+            block_bytes,
+            is_clustered: self.kind.is_clustered(),
+            has_label: format > 1,
+        };
         layout::format(self, pool, self.usable_bytes(), tool::time::now(), &mut SystemEntropy)
     }
 
@@ -217,11 +230,11 @@ impl PoolDisk {
     }
 
     /// Formats an empty replica. Returns false if it already holds the pool.
-    pub fn format_replica(&self, pool: &str) -> PoolResult<bool> {
+    pub fn format_replica(&self, pool: &str, format: u32) -> PoolResult<bool> {
         match layout::probe(self)? {
             DiskContents::Pool { name, .. } if name == pool => Ok(false),
             DiskContents::Empty | DiskContents::Claimed(_) => {
-                self.format(pool, &layout::claim(self, &mut SystemEntropy)?).map(|()| true)
+                self.format(pool, &layout::claim(self, &mut SystemEntropy)?, format).map(|()| true)
             }
             _ => Err(ErrorKind::Exists.error(format!(
                 "the replicated resource {pool} already holds other data; choose another name and disk"

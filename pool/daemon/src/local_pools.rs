@@ -11,7 +11,7 @@ use disks::DiskUser;
 use pool_catalog::api::{AccessEdit, AccessRecords, Caller, Command, Credential, Edit, Query};
 use pool_catalog::{ErrorKind, PoolResult, Role, names};
 use pool_client::operations::{
-    COMMAND_TIMEOUT, DiskAction, DiskRequest, LocalDisk, PoolDefinition, PoolKind, PoolRequest,
+    COMMAND_TIMEOUT, DiskAction, DiskRequest, LATEST_FORMAT, LocalDisk, PoolDefinition, PoolKind, PoolRequest,
 };
 use pool_store::layout::{self, DiskContents, EMPTY_CHECK_BYTES};
 use reactor::SystemEntropy;
@@ -33,6 +33,8 @@ struct LocalPool {
     uuid: String,
     target: String,
     is_released: bool,
+    #[serde(default)]
+    format: Option<u32>,
 }
 
 #[derive(Default, Serialize, Deserialize)]
@@ -44,7 +46,7 @@ impl state::Stored for LocalPools {
     const VERSION: u32 = 1;
 }
 
-fn config((name, LocalPool { disk, uuid, target, is_released }): (String, LocalPool)) -> PoolConfig {
+fn config((name, LocalPool { disk, uuid, target, is_released, format }): (String, LocalPool)) -> PoolConfig {
     let kind = if is_released { PoolKind::Released } else { PoolKind::Local };
     PoolConfig {
         definition: PoolDefinition { name, device: disk, target, kind },
@@ -52,6 +54,7 @@ fn config((name, LocalPool { disk, uuid, target, is_released }): (String, LocalP
         portals: Vec::new(),
         accepts_node_addresses: false,
         incarnation: None,
+        format,
     }
 }
 
@@ -72,13 +75,15 @@ fn is_same_file(a: &Path, b: &Path) -> bool {
 fn prepare_disk(disk: &PoolDisk, path: &str, name: &str, action: &DiskAction) -> PoolResult<String> {
     let refuse = |reason: &str| Err(ErrorKind::Refused.error(format!("{path} {reason}")));
     if !matches!(action, DiskAction::Overwrite(_)) {
-        match (layout::probe(disk)?, matches!(action, DiskAction::Import(_))) {
+        match (layout::probe(disk)?, matches!(action, DiskAction::Import(_) | DiskAction::ImportCopy(_))) {
             (DiskContents::Pool { name, is_clustered: true, .. }, _) => {
-                return refuse(&format!("belongs to the clustered pool {name}, and cannot be used alone"));
+                return refuse(&format!(
+                    "belongs to the clustered pool {name}, and cannot be used alone; see `plinth pool import`"
+                ));
             }
             (DiskContents::Pool { name: found, uuid, .. }, true) if found == name => {
                 // Replica metadata from an abandoned `add-peer` would not know of the writes from now on.
-                return layout::erase(disk, disk.tail()).map(|()| uuid);
+                return disk.erase_behind_pool().map(|()| uuid);
             }
             (DiskContents::Pool { name, .. }, true) => {
                 return refuse(&format!("holds pool {name}; import it under that name"));
@@ -134,13 +139,20 @@ impl PoolManager {
             .try_for_each(|pool| self.start_worker(config(pool)).map(drop))
     }
 
-    pub(crate) fn manage_disk(&self, DiskRequest { pool, action }: &DiskRequest) -> PoolResult<bool> {
+    pub(crate) fn manage_disk(&self, DiskRequest { pool, action, format }: &DiskRequest) -> PoolResult<bool> {
+        if let Some(format) = format.filter(|format| !(1..=LATEST_FORMAT).contains(format)) {
+            return Err(
+                ErrorKind::Invalid.error(format!("invalid format {format}: expected 1 to {LATEST_FORMAT}"))
+            );
+        }
+
         names::check_pool(pool)?;
         let _guard = lock(&self.local_changes);
         match action {
-            DiskAction::Create(disk) | DiskAction::Overwrite(disk) | DiskAction::Import(disk) => {
-                self.add_local(pool, disk, action)
-            }
+            DiskAction::Create(disk)
+            | DiskAction::Overwrite(disk)
+            | DiskAction::Import(disk)
+            | DiskAction::ImportCopy(disk) => self.add_local(pool, disk, action, *format),
             DiskAction::Forget => {
                 self.check_undamaged(pool).and_then(|()| Ok(self.remove_local(pool)?.is_some()))
             }
@@ -169,7 +181,7 @@ impl PoolManager {
             }
             DiskAction::EraseShared(disk) => PoolDisk::open_shared(&*self.host()?, disk)?.erase(pool),
             DiskAction::FormatReplica(device) => {
-                PoolDisk::open_replica(&*self.host()?, device)?.format_replica(pool)
+                PoolDisk::open_replica(&*self.host()?, device)?.format_replica(pool, format.unwrap_or(1))
             }
         }
     }
@@ -179,6 +191,7 @@ impl PoolManager {
         name: &str,
         LocalDisk { path, target }: &LocalDisk,
         action: &DiskAction,
+        format: Option<u32>,
     ) -> PoolResult<bool> {
         let mut local = self.read_local()?;
         let matches = |old: &&LocalPool| {
@@ -197,6 +210,7 @@ impl PoolManager {
             disk: disks::stable_path(path),
             uuid: String::new(),
             is_released: false,
+            format,
             target: target.clone().unwrap_or_default(),
         };
         let new = config((name.to_owned(), pool.clone())).definition;
@@ -217,16 +231,27 @@ impl PoolManager {
         if targets.any(|other| base::text::same_name(&other.name, &pool.target)) {
             return Err(ErrorKind::Exists.error(format!("this host already has the target {}", pool.target)));
         }
-        pool.uuid = PoolDisk::open_local(&*self.host()?, path).and_then(|disk| {
-            self.check_not_clustered(&disk).and_then(|()| prepare_disk(&disk, path, name, action))
-        })?;
-        if target.is_none() {
+        let disk = PoolDisk::open_local(&*self.host()?, path)?;
+        self.check_not_clustered(&disk)?;
+        if matches!(action, DiskAction::Import(_) | DiskAction::ImportCopy(_)) {
+            let previous = crate::import::prepare(
+                &*self.host()?,
+                &disk,
+                &new,
+                matches!(action, DiskAction::ImportCopy(_)),
+            )?;
+            pool.target = target.clone().or(previous).unwrap_or_default();
+        }
+        pool.uuid = prepare_disk(&disk, path, name, action)?;
+        drop(disk);
+
+        if pool.target.is_empty() {
             let id: String = pool.uuid.chars().filter(char::is_ascii_alphanumeric).take(8).collect();
             pool.target = format!("iqn.2026-01.dev.plinth:{name}.{}", id.to_lowercase());
         }
         let config = config((name.to_owned(), pool.clone()));
         local.pools.insert(name.to_owned(), pool);
-        let prepared = if matches!(action, DiskAction::Import(_)) {
+        let prepared = if matches!(action, DiskAction::Import(_) | DiskAction::ImportCopy(_)) {
             self.revoke_tokens(&config)
         } else {
             // An exported pool of this name may have left its settings.
@@ -294,7 +319,7 @@ impl PoolManager {
         // The cluster stores reservations elsewhere.
         self.send(own_request(name, Command::CheckUnreserved))?;
         self.stop_worker(name, COMMAND_TIMEOUT)?;
-        let erased = open_disk().and_then(|disk| layout::erase(&*disk, disk.tail()));
+        let erased = open_disk().and_then(|disk| disk.erase_behind_pool());
         erased
             .and_then(|()| self.write_local(&local))
             .map(|()| true)
@@ -304,7 +329,11 @@ impl PoolManager {
     /// Removes the record of a released pool that the cluster has taken over.
     pub(crate) fn forget_released(&self, name: &str) -> PoolResult {
         if self.read_local()?.pools.get(name).is_some_and(|pool| pool.is_released) {
-            self.manage_disk(&DiskRequest { pool: name.to_owned(), action: DiskAction::Forget })?;
+            self.manage_disk(&DiskRequest {
+                pool: name.to_owned(),
+                action: DiskAction::Forget,
+                format: None,
+            })?;
         }
         Ok(())
     }

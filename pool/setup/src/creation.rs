@@ -110,10 +110,12 @@ impl PoolSetup {
     }
 
     /// Serves the pool that a disk already holds.
-    pub fn import(&mut self, disk: LocalDisk) -> Result<()> {
+    /// With `accepts_copy`, that may be one disk of a replicated pool.
+    pub fn import(&mut self, disk: LocalDisk, accepts_copy: bool) -> Result<()> {
         self.prepare_host(&disk.path, true)?;
 
-        if self.manage_disk(&format!("serve the pool on {}", disk.path), DiskAction::Import(disk))?.changed {
+        let action = if accepts_copy { DiskAction::ImportCopy } else { DiskAction::Import };
+        if self.manage_disk(&format!("serve the pool on {}", disk.path), action(disk))?.changed {
             self.warn("an imported pool accepts no API token until you repeat `plinth token create`");
         }
         Ok(())

@@ -65,7 +65,12 @@ impl OpenPool {
             hosts: catalog.hosts.len() as u64,
             reclaiming: !self.thin.garbage.is_empty(),
         };
-        PoolDetails { usage, problems, ..PoolDetails::default() }
+        PoolDetails {
+            format: Some(1 + u32::from(self.layout.label.is_some())),
+            usage,
+            problems,
+            ..PoolDetails::default()
+        }
     }
 
     /// Answers a query.

@@ -18,6 +18,8 @@ pub(crate) const PAGE_BLOCKS: u64 = 960;
 /// The amount of data whose checksums are stored together.
 pub const PAGE_DATA_BYTES: u64 = PAGE_BLOCKS * BLOCK_BYTES;
 pub(crate) const REGION_PAGES: u64 = 16;
+/// The amount of data that is marked as dirty together.
+pub const REGION_DATA_BYTES: u64 = REGION_PAGES * PAGE_DATA_BYTES;
 pub(crate) const GROUP_REGIONS: u64 = 239;
 const GROUP_PAGES: u64 = GROUP_REGIONS * REGION_PAGES;
 /// The two copies of the [`Header`].
@@ -33,6 +35,13 @@ pub(crate) const LOST: u32 = 2;
 
 pub(crate) fn map_offsets(group: u64) -> [u64; 2] {
     [2, 3].map(|first| (first + group * (GROUP_PAGES + 2)) * BLOCK_BYTES)
+}
+
+/// The blocks of a store that must be zeroed when its disk grows from `old_bytes`, which is 0 for a new store.
+pub fn new_map_offsets(old_bytes: u64, new_bytes: u64) -> impl Iterator<Item = u64> {
+    let groups = |bytes: u64| (bytes / BLOCK_BYTES).div_ceil(GROUP_PAGES * PAGE_BLOCKS);
+
+    (groups(old_bytes)..groups(new_bytes)).flat_map(map_offsets)
 }
 
 pub(crate) fn page_offset(page: u64) -> u64 {
@@ -117,7 +126,7 @@ pub struct Header {
     pub sequence: U64,
     /// A random number that the disk has too, until something writes to it without updating the checksums.
     pub stamp: U64,
-    /// Identifies the file, so that a restored copy of it is not trusted.
+    /// Identifies the file, so that a restored copy of it is noticed. On a disk, it is the ID of the placement.
     pub file_id: U64,
     /// The part of the disk that has checksums.
     pub data_bytes: U64,
@@ -137,6 +146,16 @@ pub struct Header {
     pub detected_before_scrub: U64,
     /// The value of `detected` when a scrub last finished without finding new damage.
     pub detected_when_clean: U64,
+    /// 1 if `stamp` increases as the disk changes, so that an older copy of the file has a lower one. Release 0.3 zeroes the fields from here on.
+    pub has_counting_stamp: U64,
+    /// The value that all pages of this store have. It identifies them in extents that were not zeroed.
+    pub salt: U32,
+    /// The amount of data that differs from the peer's, although both disks match their checksums.
+    pub differing_bytes: U64,
+    /// The serial number of the settings.
+    pub settings_serial: U64,
+    /// The seconds between scrubs.
+    pub scrub_every: U64,
 }
 
 impl Header {
@@ -156,6 +175,8 @@ impl Header {
 pub(crate) const VERSION_UNWRITTEN: u8 = 0;
 /// No page has this version. It records a failed write.
 pub(crate) const VERSION_LOST: u8 = u8::MAX;
+/// A page's origin: none of its checksums was computed from what the disk returned.
+pub(crate) const FROM_WRITES: u8 = 1;
 /// A region's flag: its data and its pages may disagree.
 pub(crate) const DIRTY: u8 = 1;
 /// A region's flag: it has blocks that are damaged or in doubt.
@@ -198,6 +219,9 @@ pub(crate) struct Page {
     pub in_doubt: BlockSet,
     pub damaged: BlockSet,
     pub version: u8,
+    pub origin: u8,
+    /// See [`Header::salt`].
+    pub salt: U32,
 }
 
 const _: () = assert!(size_of::<Page>() <= 4092 && size_of::<Map>() <= 4092);
@@ -215,7 +239,7 @@ pub(crate) enum Verdict {
 
 impl Page {
     pub fn filled(sum: u32) -> Page {
-        Page { sums: [sum.into(); _], ..Page::new_zeroed() }
+        Page { origin: FROM_WRITES, sums: [sum.into(); _], ..Page::new_zeroed() }
     }
 
     pub fn sum(&self, block: u64) -> u32 {
@@ -233,6 +257,14 @@ impl Page {
 
     pub fn is_marked(&self, block: u64) -> bool {
         self.in_doubt.contains(block) || self.damaged.contains(block)
+    }
+
+    /// Like [`Page::store`], for the checksum of what the disk has returned.
+    pub fn adopt(&mut self, block: u64, sum: u32) -> bool {
+        if self.sum(block) != sum {
+            self.origin = 0;
+        }
+        self.store(block, sum)
     }
 
     /// Stores a block's checksum and clears its marks. Returns whether it was damaged.

@@ -27,6 +27,9 @@ impl Io {
     /// Handles one block. Fails with a mismatch if it is still unusable.
     pub async fn repair(&self, request: &mut Request) -> Result<(), IoError> {
         let guard = self.lock(request.offset, request.len, LockMode::Exclusive).await;
+        if guard.reserved.is_some() {
+            return Ok(());
+        }
         if request.len != BLOCK_BYTES || guard.blocks.start + 1 != guard.blocks.end {
             return Err(mismatch(request.offset / BLOCK_BYTES));
         }
@@ -78,6 +81,11 @@ impl Io {
                 let old = self.fetch(&self.disk, request.offset, BLOCK_BYTES).await?;
                 self.archive(vec![(block, old.to_vec())]).await?;
             }
+            if copy == PeerCopy::Stale && sum.is_some() {
+                // If the checksum is as old as the peer's copy, this is the only copy of newer data.
+                let old = self.fetch(&self.disk, request.offset, BLOCK_BYTES).await?;
+                self.archive(vec![(block, old.to_vec())]).await.map_err(|_| mismatch(block))?;
+            }
             self.write_locked(request, &(block..block + 1)).await?;
             if self.current_sum(block).await? != Some(offered) {
                 self.update(index, |page, counters| page.mark_damaged(block, counters)).await;
@@ -94,7 +102,7 @@ impl Io {
             _ if verdict == Verdict::Unknown && has_other_writers => Ok(()),
             Some(sum) if is_intact || resolves || self.access == Access::Accept => {
                 self.state().counters.resolved += u64::from(resolves);
-                if self.update(index, |page, _| page.store(block, sum)).await {
+                if self.update(index, |page, _| page.adopt(block, sum)).await {
                     self.persist_healed(index).await;
                 }
                 Ok(())

@@ -27,9 +27,12 @@ struct Edge {
 impl Edge {
     /// Returns whether the block is no longer damaged. A new checksum must not hide damage in the part that was not written.
     fn store(self, page: &mut Page, counters: &mut Counters) -> bool {
-        if matches!(self.verdict, Verdict::Good | Verdict::Unknown) {
-            return page.store(self.block, self.new_sum);
+        match self.verdict {
+            Verdict::Good => return page.store(self.block, self.new_sum),
+            Verdict::Unknown => return page.adopt(self.block, self.new_sum),
+            Verdict::InDoubt | Verdict::Damaged => {}
         }
+
         let was_damaged = page.store(self.block, LOST);
         page.damaged.set(self.block, was_damaged);
         match self.verdict {
@@ -52,6 +55,11 @@ impl Io {
             }
         }
         let guard = self.lock(request.offset, request.len, LockMode::Exclusive).await;
+        if let Some(reserved) = guard.reserved.clone() {
+            drop(guard);
+            return Box::pin(self.around(reserved, request)).await;
+        }
+
         if guard.blocks.is_empty() {
             return self.forward(request).await;
         }

@@ -1,6 +1,7 @@
 //! A node with a simulated disk, which can fail at any request.
 
 mod mirrors;
+mod redundancy;
 mod scenarios;
 mod simulation;
 
@@ -176,6 +177,7 @@ struct Node {
     disk: Arc<FailingDisk>,
     context: Rc<ChannelContext>,
     target: FakeTarget,
+    has_label: bool,
 }
 
 impl Node {
@@ -190,6 +192,7 @@ impl Node {
         Node {
             disk: Arc::new(FailingDisk { lower, budget: Arc::new(i64::MAX.into()), fence_count: 0.into() }),
             context: Rc::new(ChannelContext::in_memory_only()),
+            has_label: !seed.is_multiple_of(3),
             target: FakeTarget {
                 now: 1_800_000_000,
                 random: SeededRandom::new(!seed),
@@ -218,7 +221,13 @@ impl Node {
                 let uuid = layout::claim(&io, &mut self.target.random)?;
                 layout::format(
                     &io,
-                    layout::NewPool { name: "tank", uuid: &uuid, block_bytes: 4096, is_clustered: false },
+                    layout::NewPool {
+                        name: "tank",
+                        uuid: &uuid,
+                        block_bytes: 4096,
+                        is_clustered: false,
+                        has_label: self.has_label,
+                    },
                     self.disk.geometry().size_bytes,
                     1,
                     &mut self.target.random,
