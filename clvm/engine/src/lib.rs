@@ -10,7 +10,6 @@
 //! ```
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
-pub mod api;
 mod autoextend;
 pub mod backup_restore;
 mod boot_activation;
@@ -48,6 +47,7 @@ mod volumes;
 pub use boot_activation::BootActivation;
 pub use change_effects::{alters_locks_or_export, destructively_changed_lvs, remapped_lvs};
 pub use clustered::{PeerNodes, can_be_shared, is_clustered};
+pub use clvm_api as api;
 pub use error::{HostError, JoinError, VolumeError};
 pub use maintenance::MaintenanceWorker;
 pub use persisted::{STATE_FILE, persisted_active_lvs, record_offline_commit};

@@ -16,7 +16,6 @@
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
-pub mod api;
 pub mod bench;
 mod change_feed;
 mod config;
@@ -32,5 +31,6 @@ mod sessions;
 mod sockets;
 
 pub use handle::{DiskChange, Initiator};
+pub use initiator_api as api;
 pub use login_markers::has_ever_logged_in;
 pub use raw_commands::{RawCommand, RawResponse};

@@ -1,6 +1,6 @@
 //! The exit codes of `iscsiadm`, with open-iscsi's message for each.
 
-use initiator_engine::api::InitiatorErrorKind;
+use initiator_api::InitiatorErrorKind;
 
 use crate::db::DbError;
 

@@ -1,4 +1,4 @@
-//! This host's iSCSI records, and the initiator's control operations. The daemon and the commands both use them.
+//! This host's iSCSI records, and the control operation that logs in to them. The daemon and the commands both use them.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 pub mod db;

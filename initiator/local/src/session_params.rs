@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::path::Path;
 
-use initiator_engine::api::{Account, ConnectParams, SessionLimits};
+use initiator_api::{Account, ConnectParams, SessionLimits};
 use initiator_records::iface::TRANSPORT;
 use initiator_records::node::AuthSettings;
 use initiator_records::value::{AuthMethod, RecordValue};

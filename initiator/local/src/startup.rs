@@ -1,7 +1,7 @@
 //! Selects the records that the node daemon logs in to when it starts.
 
 use base::Root;
-use initiator_engine::api::ConnectParams;
+use initiator_api::ConnectParams;
 use initiator_records::NodeRecord;
 use initiator_records::value::{Scan, Startup};
 use serde::{Deserialize, Serialize};

@@ -9,7 +9,7 @@ use anyhow::{Context as _, Error, Result, anyhow, bail};
 use control::Operation;
 use ha_conf::draft::Draft;
 use ha_manager::api::{AdminRequest, ManagerStatus, PreviewRequest, ServiceState, WaitRequest};
-use ha_runner::operations::{GetConfiguration, GetOutline, Preview, WaitUntilSettled};
+use ha_services_api::{GetConfiguration, GetOutline, Preview, WaitUntilSettled};
 use replicator_wire::ConnectionState;
 
 use crate::api::{Action, Event, HealthLevel, Job, JobState, Overview, Plan};

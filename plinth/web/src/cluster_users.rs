@@ -6,7 +6,7 @@ use std::io::ErrorKind;
 use anyhow::{Context as _, Error, Result};
 use base::Root;
 use ha_conf::draft::{Draft, Element};
-use ha_engine::CONF_PATH;
+use ha_local::CONF_PATH;
 
 use crate::configuration;
 use crate::users::{Role, User};

@@ -284,7 +284,7 @@ pub fn services(facts: &NodeFacts, me: &str) -> Vec<Service> {
 }
 
 pub fn lock_waits(facts: &NodeFacts, view: &ClusterFacts, me: &str) -> Vec<LockWait> {
-    let to_client = |party: &ha_locks::api::LockParty, mode: Option<String>| LockClient {
+    let to_client = |party: &ha_locks_api::LockParty, mode: Option<String>| LockClient {
         machine: view.name_of(NodeId(party.node)),
         pid: party.pid,
         command: party.command.clone(),
@@ -297,7 +297,7 @@ pub fn lock_waits(facts: &NodeFacts, view: &ClusterFacts, me: &str) -> Vec<LockW
         .iter()
         .flat_map(|space| space.contended.iter().map(move |entry| (&space.lockspace, entry)));
     let to_lock_wait =
-        |(lockspace, (resource, contention)): (&String, &(String, ha_locks::api::ResourceContention))| {
+        |(lockspace, (resource, contention)): (&String, &(String, ha_locks_api::ResourceContention))| {
             LockWait {
                 lockspace: lockspace.clone(),
                 resource: resource.clone(),

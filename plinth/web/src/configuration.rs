@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 
 use anyhow::{Context as _, Error, Result, anyhow, ensure};
 use base::Root;
+use ha_cluster_api::ConfigureCluster;
 use ha_conf::draft::{Draft, Element};
-use ha_engine::operations::ConfigureCluster;
 use ha_manager::api::PreviewRequest;
 use ha_node::api::{ConfigureReply, ConfigureRequest};
-use ha_runner::operations::{GetConfiguration, Preview};
+use ha_services_api::{GetConfiguration, Preview};
 use serde::{Deserialize, Serialize};
 
 use crate::api::Plan;

@@ -1,10 +1,10 @@
 //! Derives events by comparing a subsystem's previous and current replies.
 
-use gfs2_fs::api::{MountState, MountStatus};
+use gfs2_api::{MountState, MountStatus};
 use ha_manager::api::{ManagerStatus, ServiceState};
 use ha_node::api::{FenceProof, NodeStanding, NodeStatus};
-use initiator_engine::api::DiskView;
-use lvs_engine::api::ServiceReport;
+use initiator_api::DiskView;
+use lvs_api::ServiceReport;
 
 use crate::api::{Event, HealthLevel};
 use crate::facts::{ClusterFacts, ServedTarget};
@@ -127,7 +127,7 @@ pub fn services(before: &ManagerStatus, now: &ManagerStatus) -> Vec<Event> {
 }
 
 /// Builds an event from a line of `drbdsetup events2`.
-pub fn replica(line: &replicator_engine::api::EventLine) -> Option<Event> {
+pub fn replica(line: &replicator_api::EventLine) -> Option<Event> {
     const HEALTHY_STATES: [&str; 6] = ["Connected", "Established", "UpToDate", "Primary", "Secondary", "no"];
     let (object, fields) = line.text.strip_prefix("change ")?.split_once(' ')?;
     let pairs = || fields.split(' ').filter_map(|field| field.split_once(':'));
@@ -257,7 +257,7 @@ mod tests {
     #[test]
     fn replicator_event_lines_become_timeline_events() {
         let parse = |text: &str| {
-            let line = replicator_engine::api::EventLine {
+            let line = replicator_api::EventLine {
                 at_us: 7000,
                 resource: "r0".into(),
                 text: text.into(),

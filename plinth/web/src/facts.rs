@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use base::NodeId;
 use ha_node::api::{ClusterStatus, FenceDomain};
-use initiator_engine::api::DiskView;
+use initiator_api::DiskView;
 use serde::{Deserialize, Serialize};
 
 use crate::api;
@@ -24,14 +24,14 @@ pub struct NodeFacts {
     /// The service of each resource.
     pub service_by_resource: BTreeMap<String, String>,
     pub placements: BTreeMap<String, ha_manager::api::ExplainReply>,
-    pub locks: Vec<ha_locks::api::LockspaceWaits>,
-    pub replicas: Vec<replicator_engine::api::ResourceStatus>,
-    pub active: Vec<clvm_engine::api::ActiveVolume>,
+    pub locks: Vec<ha_locks_api::LockspaceWaits>,
+    pub replicas: Vec<replicator_api::ResourceStatus>,
+    pub active: Vec<clvm_api::ActiveVolume>,
     pub groups: Vec<IdentifiedGroup>,
-    pub mounts: Option<Vec<gfs2_fs::api::MountStatus>>,
+    pub mounts: Option<Vec<gfs2_api::MountStatus>>,
     pub targets: Option<Vec<ServedTarget>>,
     pub disks: Option<Vec<DiskView>>,
-    pub balancers: Option<Vec<lvs_engine::api::ServiceReport>>,
+    pub balancers: Option<Vec<lvs_api::ServiceReport>>,
 }
 
 impl NodeFacts {
@@ -97,7 +97,7 @@ pub struct EngineStatus {
 
 #[derive(Serialize, Deserialize)]
 pub struct SessionSummary {
-    pub sid: initiator_engine::api::Sid,
+    pub sid: initiator_api::Sid,
     pub target: String,
 }
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use base::SharedSort;
-use gfs2_fs::api::MountState;
+use gfs2_api::MountState;
 
 use crate::api::{ExplainTopic, HealthLevel, Machine, Mount, Overview, Problem, TopicKind};
 use crate::facts::{HostRole, IdentifiedGroup};

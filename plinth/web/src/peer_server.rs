@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Error, Result, anyhow, bail};
 use base::Root;
-use ha_engine::witness::{is_configured, read_keys};
+use ha_local::served_keys::{is_configured, read as read_keys};
 use ha_witness::channel::ClusterKeys;
-use replicator_engine::api::{ResourceStatus, op};
+use replicator_api::{ResourceStatus, op};
 use replicator_wire::ConnectionState;
 use serde::Serialize;
 use serde_json::Value;
@@ -53,7 +53,7 @@ impl Keyring {
     /// Ignores invalid keys, because the witness reports them.
     fn read(root: &Root) -> Keyring {
         let own_cluster =
-            ha_engine::is_configured(root).then(|| ha_engine::configured(root).map(|conf| conf.name));
+            ha_local::is_configured(root).then(|| ha_local::configured(root).map(|conf| conf.name));
         Keyring(read_keys(root).0, own_cluster.map(Result::unwrap_or_default))
     }
 }

@@ -54,7 +54,7 @@ struct Roster {
 impl Roster {
     /// Ignores errors in the files, because the node's status reports them.
     fn read(root: &Root, host: &str) -> Roster {
-        let Ok(conf) = ha_engine::configured(root) else { return Roster::default() };
+        let Ok(conf) = ha_local::configured(root) else { return Roster::default() };
         let node = |node: &ha_conf::ClusterNode| ConfiguredHost {
             name: node.name.clone(),
             is_node: true,
@@ -75,10 +75,10 @@ impl Roster {
             }
         }
         hosts.truncate(HOSTS_MAX);
-        let node_name = std::fs::read_to_string(root.join(ha_engine::NODE_NAME_PATH));
+        let node_name = std::fs::read_to_string(root.join(ha_local::NODE_NAME_PATH));
         let me =
             conf.node_of_host(node_name.as_deref().map_or(host, str::trim)).map(|node| node.name.clone());
-        let keys = ha_engine::read_key(root).map(|key| (conf.name.clone(), key)).into_iter().collect();
+        let keys = ha_local::read_key(root).map(|key| (conf.name.clone(), key)).into_iter().collect();
         Roster { cluster: conf.name, keys, hosts, me }
     }
 }
@@ -171,7 +171,7 @@ impl Peers {
         let mut error = anyhow!("{} has no address", peer.name);
         for host in peer.hosts.clone() {
             let addresses =
-                run_blocking(move || ha_engine::addresses_of(&host, port, PEER_TIMEOUT).map_err(Error::msg))
+                run_blocking(move || ha_local::addresses_of(&host, port, PEER_TIMEOUT).map_err(Error::msg))
                     .await;
             for address in
                 addresses.map_err(|e| error = e).unwrap_or_default().into_iter().take(ADDRESSES_MAX)

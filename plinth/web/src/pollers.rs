@@ -9,18 +9,18 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use base::SharedSort;
-use clvm_engine::api::ListVolumes;
+use clvm_api::ListVolumes;
 use control::{CallError, ControlClient, Failure, GetStatus, Operation};
-use gfs2_fs::api::ListMounts;
+use gfs2_api::ListMounts;
+use ha_cluster_api::{GetClusterStatus, GetFenceStatus, NOT_JOINED};
 use ha_conf::draft::Draft;
-use ha_engine::operations::{GetClusterStatus, GetFenceStatus, NOT_JOINED};
-use ha_locks::api::ExplainWaits;
+use ha_locks_api::ExplainWaits;
 use ha_manager::api::{AdminRefusal, ExplainRequest, ServiceStatus};
 use ha_node::api::NodeStanding;
-use ha_runner::operations::{Explain, GetOutline, failure_kind};
-use initiator_local::operations::ListDisks;
-use lvs_engine::api::ServiceReport;
-use replicator_engine::api::{EventBatch, EventsRequest, ResourceStatus, op};
+use ha_services_api::{Explain, GetOutline, failure_kind};
+use initiator_api::operations::ListDisks;
+use lvs_api::ServiceReport;
+use replicator_api::{EventBatch, EventsRequest, ResourceStatus, op};
 
 use crate::facts::{ClusterFacts, StatusSummary};
 use crate::history::{BALANCER, FILE_SYSTEM, POOL, REPLICA, TARGET};
@@ -151,7 +151,7 @@ impl Poller {
 
 /// Returns `None` if the node has no such subsystem, or is not in a cluster.
 fn optional_reply<T>(reply: Result<T, CallError>) -> Result<Option<T>, PollError> {
-    let absent = [NOT_JOINED, failure_kind(AdminRefusal::Pending), ha_locks::api::SUSPENDED];
+    let absent = [NOT_JOINED, failure_kind(AdminRefusal::Pending), ha_locks_api::SUSPENDED];
     match reply {
         Ok(reply) => Ok(Some(reply)),
         Err(CallError::Refused(failure)) if failure.kind == Failure::UNKNOWN_OP => Ok(None),
@@ -203,7 +203,7 @@ fn cluster(cache: &StatusCache, _: &mut PollerState) -> PollResult {
 }
 
 fn services(cache: &StatusCache, _: &mut PollerState) -> PollResult {
-    let now: Option<ha_manager::api::ManagerStatus> = query::<ha_runner::operations::GetStatus>(cache)?;
+    let now: Option<ha_manager::api::ManagerStatus> = query::<ha_services_api::GetStatus>(cache)?;
     let known_version = lock(&cache.facts).drained.0;
     if let Some(now) = now.as_ref().filter(|now| now.config_version != known_version)
         && let Some(outline) = query::<GetOutline>(cache)?
@@ -297,7 +297,7 @@ fn replicas(cache: &StatusCache, state: &mut PollerState) -> PollResult {
 /// Polls the volumes. The delay between reads of the volume groups doubles after each failure. The reason is that on a hung disk,
 /// `vgs` and `lvs` time out but their requests stay blocked in the daemon.
 fn volumes(cache: &StatusCache, state: &mut PollerState) -> PollResult {
-    let active: Vec<clvm_engine::api::ActiveVolume> = query::<ListVolumes>(cache)?.unwrap_or_default();
+    let active: Vec<clvm_api::ActiveVolume> = query::<ListVolumes>(cache)?.unwrap_or_default();
     let cache_fingerprint: String = active.iter().map(|volume| volume.uuid.as_str()).collect();
     let block_reason = {
         let mut facts = lock(&cache.facts);
@@ -321,7 +321,7 @@ fn volumes(cache: &StatusCache, state: &mut PollerState) -> PollResult {
 }
 
 fn mounts(cache: &StatusCache, _: &mut PollerState) -> PollResult {
-    let now: Vec<gfs2_fs::api::MountStatus> = query::<ListMounts>(cache)?.unwrap_or_default();
+    let now: Vec<gfs2_api::MountStatus> = query::<ListMounts>(cache)?.unwrap_or_default();
     for mount in &now {
         record_sample(
             cache,
@@ -368,7 +368,7 @@ fn balancers(cache: &StatusCache, _: &mut PollerState) -> PollResult {
     let mut chunks = Vec::new();
     let call = |mut client: ControlClient| {
         // Only the progress lines are used, so the final reply is not parsed.
-        client.call_with::<control::Done>(lvs_engine::api::op::Status::NAME, &(), NO_TIMEOUT, |chunk| {
+        client.call_with::<control::Done>(lvs_api::op::Status::NAME, &(), NO_TIMEOUT, |chunk| {
             chunks.push(chunk);
         })
     };

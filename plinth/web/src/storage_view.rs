@@ -1,8 +1,8 @@
 //! Converts one host's replicas, volumes, file systems, targets, disks and load balancers for the web UI.
 
-use gfs2_fs::api::{MountState, MountStatus};
-use lvs_engine::api::{RealServerState, ServerReport, ServiceReport};
-use replicator_engine::api::{ResourceStatus, VolumeStatus};
+use gfs2_api::{MountState, MountStatus};
+use lvs_api::{RealServerState, ServerReport, ServiceReport};
+use replicator_api::{ResourceStatus, VolumeStatus};
 use replicator_wire::{ConnectionState, DiskState};
 
 use crate::api::{
@@ -136,7 +136,7 @@ pub fn targets(facts: &NodeFacts, me: &str) -> Vec<Target> {
 
 pub fn disks(facts: &NodeFacts, me: &str) -> Vec<Disk> {
     let sessions = || facts.status.iter().flat_map(|status| &status.sessions);
-    let path = |path: &initiator_engine::api::PathView| DiskPath {
+    let path = |path: &initiator_api::PathView| DiskPath {
         target: sessions()
             .find(|session| session.sid == path.sid)
             .map(|s| s.target.clone())
@@ -145,7 +145,7 @@ pub fn disks(facts: &NodeFacts, me: &str) -> Vec<Disk> {
         lun: path.lun.into(),
         state: path.state.clone(),
     };
-    let to_disk = |disk: &initiator_engine::api::DiskView| Disk {
+    let to_disk = |disk: &initiator_api::DiskView| Disk {
         machine: me.to_owned(),
         device: disk.device.clone(),
         level: match disk.paths.iter().filter(|path| path.is_usable()).count() {

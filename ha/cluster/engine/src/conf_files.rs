@@ -6,11 +6,11 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 
 use base::NodeId;
+use ha_local::node_addresses::{AddressProblem, NodeAddresses};
 use ha_node::{Addresses, ConfJobKind, ConfigurationJob, ConfigurationRecord};
 use rustix::fs::{FlockOperation, flock};
 use state::write_durably;
 
-use super::node_addresses::{AddressProblem, NodeAddresses};
 use super::versioned_file::VersionedFile;
 
 /// The path, below the root, of the [`ConfigurationRecord`] that accompanies cluster.conf.

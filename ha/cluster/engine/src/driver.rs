@@ -9,6 +9,7 @@ use std::{io, mem};
 
 use base::{Mono, NodeIncarnation};
 use ha_conf::Quorumd;
+use ha_local::node_addresses::{AddressProblem, NodeAddresses};
 use ha_node::{
     ConfChange, ConfRejection, ConfigurationJob, Cx, DrillCheck, FenceRun, Node, NodeConfig, NodeEvent,
     NodeOutput, StatusReporter, Timing,
@@ -22,13 +23,14 @@ use super::debug_log::{self, DebugLog};
 use super::fence_monitor::FenceMonitor;
 use super::group::GroupMemberships;
 use super::liveness::{HEARTBEAT_INTERVAL, Liveness};
-use super::node_addresses::{AddressProblem, NodeAddresses};
 use super::quorum_device::{self, QuorumDeviceHandle};
 use super::scsi_program::ClaimedDisks;
-use super::setup::{Setup, SetupError};
+use super::setup::Setup;
 use super::sockets::{SocketInput, Sockets};
 use super::store::StoreWriter;
-use super::{BuiltInFencer, DaemonServices, DiskIds, EventWatcher, FenceAgentError, fence_agents, rejoin};
+use super::{
+    BuiltInFencer, DaemonServices, DiskIds, EventWatcher, FenceAgentError, SetupError, fence_agents, rejoin,
+};
 
 /// The retry interval for host names that do not resolve, and for starting the thread that looks them up.
 const RESOLVE_RETRY_INTERVAL: Duration = Duration::from_secs(5);

@@ -21,16 +21,13 @@ mod fence_monitor;
 mod fuzz;
 mod group;
 mod heuristics;
-pub mod key_file;
 mod liveness;
-mod node_addresses;
 pub mod operations;
 mod qdisk;
 mod qdisk_device;
 mod qdisk_io;
 mod quorum_device;
 mod rejoin;
-mod resolver;
 mod scsi_keys;
 mod scsi_program;
 mod setup;
@@ -53,15 +50,15 @@ pub use fence_agents::{AgentFindings, AgentProgramError, check_agents, check_pow
 #[cfg(feature = "fuzzing")]
 pub use fuzz::{fuzz_api_requests, fuzz_state};
 pub use group::Group;
+pub use ha_local::node_addresses::{AddressProblem, DEFAULT_PORT, redundant_addresses};
+pub use ha_local::{
+    CONF_PATH, KEY_PATH, NODE_NAME_PATH, ResolveError, SetupError, addresses_of, configured, is_configured,
+    key_file, read_key, warn_if_key_exposed,
+};
 pub use liveness::NodeProblem;
-pub use node_addresses::{AddressProblem, DEFAULT_PORT, redundant_addresses};
 pub use qdisk_device::{AttachedAs, HeaderError, QuorumDevice, QuorumDeviceError, block_devices};
-pub use resolver::{ResolveError, find as addresses_of};
 pub use scsi_keys::{REGISTRATION_WINDOW, ScsiInitiator, ScsiKeyError, VictimKeys};
 pub use scsi_program::is_aptpl_off;
-pub use setup::{
-    CONF_PATH, KEY_PATH, NODE_NAME_PATH, SetupError, configured, is_configured, read_key, warn_if_key_exposed,
-};
 
 use driver::Inbox;
 use ha_node::api::DrillProgress;

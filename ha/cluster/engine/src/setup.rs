@@ -2,79 +2,21 @@
 
 use std::io;
 use std::net::UdpSocket;
-use std::os::unix::fs::PermissionsExt;
-use std::path::{Path, PathBuf};
 
 use base::{Epoch, NodeId, NodeIncarnation, Root};
 use ha_conf::ClusterConf;
 use ha_link::ClusterKey;
+use ha_local::node_addresses::{AddressProblem, NodeAddresses, is_local};
+use ha_local::{
+    CONF_PATH, KEY_PATH, NODE_NAME_PATH, SetupError, read_configuration, read_key, warn_if_key_exposed,
+};
 use ha_node::{NodeConfig, StoredConf};
 
 use super::conf_files::{ConfFiles, RECORD_PATH};
-use super::key_file::KeyFile;
-use super::node_addresses::{AddressProblem, NodeAddresses};
 use super::store::{self, Store};
 
-/// The path of cluster.conf below the root.
-pub const CONF_PATH: &str = "/etc/cluster/cluster.conf";
-/// The path of the 32-byte cluster key.
-pub const KEY_PATH: &str = "/etc/cluster/key";
-/// The file that holds this node's name in cluster.conf. It is needed if neither the host name nor the addresses identify the
-/// node.
-pub const NODE_NAME_PATH: &str = "/etc/cluster/nodename";
 /// The file that holds the host name (uname(2)).
 const HOST_NAME_PATH: &str = "/proc/sys/kernel/hostname";
-
-/// Why the node cannot start.
-#[derive(Debug, thiserror::Error)]
-pub enum SetupError {
-    /// A file cannot be read or written.
-    #[error("{0}: {1}")]
-    File(PathBuf, #[source] io::Error),
-    /// The node's persistent state cannot be read or written.
-    #[error("{0}")]
-    State(#[source] io::Error),
-    /// cluster.conf is invalid.
-    #[error("{0}: {1}")]
-    Configuration(PathBuf, String),
-    /// There is no cluster.conf.
-    #[error(
-        "{0} does not exist; copy it from another node, or create it with `plinth cluster init` if this is the first node"
-    )]
-    NoConfiguration(PathBuf),
-    /// There is no key.
-    #[error(
-        "{0} does not exist; copy it from another node, or create it with `plinth keygen` if this is the first node"
-    )]
-    NoKey(PathBuf),
-    /// The key file is invalid.
-    #[error("{0}: a cluster key must be 32 bytes long; `plinth keygen` creates one")]
-    Key(PathBuf),
-    /// This node has no address that the others could reach.
-    #[error(transparent)]
-    Address(#[from] AddressProblem),
-    /// The local node cannot be identified in cluster.conf.
-    #[error("cannot identify this node in {CONF_PATH}; write the name that it has there to {NODE_NAME_PATH}")]
-    UnknownLocalNode,
-    /// An address cannot be bound.
-    #[error("cannot bind UDP address {0}: {1}")]
-    Socket(std::net::SocketAddr, #[source] io::Error),
-    /// A thread, or a resource that it needs, cannot be created.
-    #[error("cannot start the cluster thread: {0}")]
-    Thread(#[source] io::Error),
-}
-
-impl SetupError {
-    /// Whether the error may clear without a change to the files, because a network, the resolver or a disk is not available yet.
-    pub fn is_transient(&self) -> bool {
-        match self {
-            SetupError::Address(_) => true,
-            SetupError::Socket(_, e) => e.kind() == io::ErrorKind::AddrNotAvailable,
-            SetupError::State(e) => e.kind() != io::ErrorKind::InvalidData,
-            _ => false,
-        }
-    }
-}
 
 /// Everything that a node starts with.
 pub(super) struct Setup {
@@ -96,16 +38,6 @@ pub(super) struct NodeSettings {
     me: Option<NodeId>,
     /// The state store, once the new incarnation has begun.
     store: Option<Store>,
-}
-
-/// Whether the files below `root` configure a cluster node.
-pub fn is_configured(root: &Root) -> bool {
-    root.join(CONF_PATH).exists() && root.join(KEY_PATH).exists()
-}
-
-/// Reads cluster.conf, whether or not the node is running.
-pub fn configured(root: &Root) -> Result<ClusterConf, SetupError> {
-    read_configuration(root).map(|(_, conf)| conf)
 }
 
 impl NodeSettings {
@@ -161,9 +93,7 @@ impl NodeSettings {
         let bind = |&address| super::sockets::bind_path(address).map_err(|e| SetupError::Socket(address, e));
         let local_addresses = resolved.addresses.get(&me).map_or(&[][..], Vec::as_slice);
         // One working network is enough.
-        if let Some(&first) =
-            local_addresses.first().filter(|_| !local_addresses.iter().any(super::node_addresses::is_local))
-        {
+        if let Some(&first) = local_addresses.first().filter(|_| !local_addresses.iter().any(is_local)) {
             return Err(SetupError::Socket(first, rustix::io::Errno::ADDRNOTAVAIL.into()));
         }
         let sockets = local_addresses.iter().map(bind).collect::<Result<_, _>>()?;
@@ -182,34 +112,6 @@ impl NodeSettings {
             file: self.file.clone(),
         };
         Ok(Setup { root: self.root.clone(), config, sockets, store, files, problems: resolved.problems })
-    }
-}
-
-fn read_configuration(root: &Root) -> Result<(String, ClusterConf), SetupError> {
-    let path = root.join(CONF_PATH);
-    let bytes = std::fs::read(&path).map_err(|e| match e.kind() {
-        io::ErrorKind::NotFound => SetupError::NoConfiguration(path.clone()),
-        _ => SetupError::File(path.clone(), e),
-    })?;
-    let text = ha_conf::text(&bytes);
-    let text = text.map_err(|e| SetupError::Configuration(path.clone(), e.to_string()))?;
-    let conf = ha_conf::parse(&text).map_err(|problems| {
-        let messages: Vec<String> = problems.iter().map(ToString::to_string).collect();
-        SetupError::Configuration(path.clone(), messages.join("; "))
-    })?;
-    Ok((text, conf))
-}
-
-/// Reads the cluster key.
-pub fn read_key(root: &Root) -> Result<ClusterKey, SetupError> {
-    KeyFile::read(&root.join(KEY_PATH)).map(KeyFile::key)
-}
-
-/// Warns if other users can access the key, because anyone who has it can act as a node.
-pub fn warn_if_key_exposed(key: &Path) {
-    if std::fs::metadata(key).is_ok_and(|m| m.permissions().mode() & 0o077 != 0) {
-        let path = key.display();
-        tracing::warn!(%path, remedy = %format_args!("chmod 600 {path}"), "the cluster key is accessible to users other than its owner");
     }
 }
 

@@ -7,8 +7,8 @@ use std::time::Duration;
 use base::{NodeIncarnation, Root};
 
 use super::driver::{Driver, Inbox, InboxCloser};
-use super::setup::{NodeSettings, Setup, SetupError};
-use super::{DaemonServices, NodeUnavailable, enable_realtime};
+use super::setup::{NodeSettings, Setup};
+use super::{DaemonServices, NodeUnavailable, SetupError, enable_realtime};
 
 /// How long the caller waits for the first attempt to start the node. That attempt usually finishes sooner.
 const START_TIMEOUT: Duration = Duration::from_secs(1);

@@ -16,7 +16,6 @@
 //! exited. If a part of the daemon has many locks and must not block, it uses a [`session`].
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
-pub mod api;
 mod cluster;
 mod command_locks;
 mod driver;
@@ -36,5 +35,6 @@ pub mod waiter;
 pub use cluster::{Cluster, ClusterError, GroupMember};
 pub use error::{LockFailure, LockManagerError, LockManagerStartError};
 pub use ha_dlm::LockRefusal;
+pub use ha_locks_api as api;
 pub use links::PORT;
 pub use manager::{HandoverGuard, LockManager};

@@ -14,10 +14,9 @@ use lvs_director::{Director, LoadedConfigFile};
 use lvs_model::desired::{DesiredConfig, KeepalivedOptions};
 use lvs_model::{sync, vrrp};
 
-use crate::api::LoadedFilesSummary;
+use crate::api::{LoadedFilesSummary, NamespaceId, namespace_path};
 use crate::error::ConfigError;
 use crate::ftp;
-use crate::namespace::{NamespaceId, namespace_path};
 
 /// The directory, relative to the root.
 pub const CONFIG_DIR: &str = "/etc/plinth/lvs";

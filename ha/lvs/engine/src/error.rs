@@ -4,6 +4,7 @@ use std::io;
 use std::net::IpAddr;
 use std::path::PathBuf;
 
+use lvs_api::NamespaceError;
 use lvs_director::{DrainedServer, ServiceConfigError};
 use lvs_model::vrrp::VrrpConfigError;
 use lvs_model::{CONNECTIONS_MAX, PlaneError, ServiceKey};
@@ -75,6 +76,12 @@ pub enum ConfigError {
     /// The files' services are invalid or conflict.
     #[error(transparent)]
     Services(#[from] ServiceConfigError),
+}
+
+impl From<NamespaceError> for ConfigError {
+    fn from(NamespaceError { path, error }: NamespaceError) -> ConfigError {
+        ConfigError::Io(path, error)
+    }
 }
 
 #[derive(Debug, thiserror::Error)]

@@ -11,10 +11,9 @@ use serde::{Deserialize, Serialize};
 use state::{StateError, Stored};
 
 use crate::Engine;
-use crate::api::{DirectorStatus, KeepalivedStart, KeepalivedStartReply};
+use crate::api::{DirectorStatus, KeepalivedStart, KeepalivedStartReply, NamespaceId};
 use crate::config_files::{self, ConfigSource, FILES_MAX, WatchedFiles};
 use crate::error::{ConfigError, LoadError, StartKeepalivedError};
-use crate::namespace::NamespaceId;
 use crate::processes::{self, ProcessStat};
 use crate::runtime::TOPIC_KEEPALIVED;
 use crate::state_files::{KEEPALIVED_PATH, STATE_FILE_MODE};
@@ -84,7 +83,7 @@ impl Engine {
         pid: i32,
         start: KeepalivedStart,
     ) -> Result<KeepalivedStartReply, StartKeepalivedError> {
-        if start.namespace != NamespaceId::current()? {
+        if start.namespace != NamespaceId::current().map_err(ConfigError::from)? {
             return Ok(KeepalivedStartReply::OtherNamespace);
         }
         let start_ticks = ProcessStat::read(pid).map_err(StartKeepalivedError::UnknownProcess)?.start_ticks;

@@ -12,7 +12,6 @@
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod agent;
-pub mod api;
 mod config_files;
 mod connection_sync;
 mod data_path;
@@ -21,7 +20,6 @@ mod explain;
 mod ftp;
 mod journal;
 mod keepalived;
-mod namespace;
 mod processes;
 mod requests;
 mod runtime;
@@ -38,11 +36,13 @@ use std::time::{Duration, Instant};
 
 use base::{Root, lock};
 use health::{FailureScope, Probe, ProbeSubject};
+pub use lvs_api as api;
 use lvs_model::api::{TableChange, TableChangeError, TableView};
 use lvs_model::{Connection, HEALTH_SCOPE, PlaneError, STALL_TIMEOUT, ServiceKey, sync};
 use lvs_trap::{FlushWatcher, PacketTrap};
 
 pub use crate::agent::LvsAgent;
+pub use crate::api::namespace_path;
 use crate::api::{
     ClientExplanation, DirectorStatus, DrainRequest, ExplainClientRequest, LoadedFilesSummary, PathSettings,
 };
@@ -51,7 +51,6 @@ pub use crate::config_files::{CONFIG_DIR, check, check_not_linked, read_keepaliv
 pub use crate::error::{ConfigError, DataPathError, HostError, WithdrawError};
 use crate::error::{DrainError, ExplainError, LoadError, SwitchPathError};
 use crate::keepalived::{KeepalivedProcesses, report_stock_keepalived};
-pub use crate::namespace::namespace_path;
 use crate::runtime::{DirectorRuntime, TOPIC_FILE_EDITED, TOPIC_KEEPALIVED};
 use crate::shared_flags::SharedFlags;
 

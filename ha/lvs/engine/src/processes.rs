@@ -3,7 +3,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::namespace::NamespaceId;
+use crate::api::NamespaceId;
 
 /// The fields of /proc/PID/stat that the director needs.
 pub struct ProcessStat {

@@ -43,10 +43,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base::Mono;
+pub use lvs_api::TrapView;
 use lvs_model::{Scheduling, Server, Service, ServiceKey, SharedPlane};
-use lvs_packet::ForwarderCounters;
 use reactor::clock;
-use serde::{Deserialize, Serialize};
 
 pub use crate::blocked_services::{BlockedService, BlockingStage};
 use crate::bridges::Bridges;
@@ -77,29 +76,6 @@ fn error_context(context: &str) -> impl Fn(io::Error) -> io::Error {
 /// Treats the error `number` as success.
 fn tolerate_errno<T>(number: i32, result: io::Result<T>) -> io::Result<()> {
     result.map(drop).or_else(|e| if e.raw_os_error() == Some(number) { Ok(()) } else { Err(e) })
-}
-
-/// Statistics for the packets that reached the daemon since it opened its device. A fragmented datagram counts as one packet in
-/// every counter except `received`.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct TrapView {
-    /// Number of packets received.
-    pub received: u64,
-    /// What the forwarder did with the packets.
-    #[serde(flatten)]
-    pub counts: ForwarderCounters,
-    /// Number of packets that the kernel refused to send.
-    pub unsent: u64,
-    /// How often the rules or the device had disappeared and were recreated.
-    pub repairs: u64,
-    /// The administrator's input chains that can drop, but that the packets of services bypass, such as `inet filter input`.
-    #[serde(rename = "passed_chains")]
-    pub bypassed_chains: Vec<String>,
-    /// The administrator's source NAT chains, such as `ip nat POSTROUTING`. They do not apply to packets for real servers.
-    pub source_nat_chains: Vec<String>,
-    /// Current problems.
-    pub problems: Vec<String>,
 }
 
 /// Diverts the packets of services to the daemon, and forwards them as a plane decides. Once the `PacketTrap` value has been dropped, the

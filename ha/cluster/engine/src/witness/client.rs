@@ -5,12 +5,12 @@ use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
 use ha_link::ClusterKey;
+use ha_local::addresses_of;
 use ha_witness::channel::{ChannelCipher, ChannelError, ClientHandshake, FrameBuffer, MESSAGE_BYTES_MAX};
 use ha_witness::{WitnessReply, WitnessRequest};
 use reactor::SystemEntropy;
 
 use super::PORT;
-use crate::resolver;
 
 /// The read buffer size.
 const READ_BUFFER_BYTES: usize = 4096;
@@ -57,7 +57,7 @@ fn connect(server: &str, deadline: Instant) -> Result<TcpStream, WitnessClientEr
     let (host, port) = ha_conf::server(server).ok_or_else(invalid_address)?;
     let port = port.unwrap_or(PORT);
     // Give the resolver only half of the time, so that the cached address can still be tried if it hangs.
-    let addresses = resolver::find(host, port, time_remaining(deadline, server)? / 2);
+    let addresses = addresses_of(host, port, time_remaining(deadline, server)? / 2);
     let addresses =
         addresses.map_err(|error| WitnessClientError::Name(server.to_owned(), error.to_string()))?;
     let mut last_error = io::Error::other("the name has no address");

@@ -6,7 +6,6 @@
 //! | `server`, `connection` | the server thread and its connections |
 //! | `handler` | request handling: storage admission, votes and their files |
 //! | `vote_files` | where each cluster's state is stored |
-//! | `keys` | the clusters that a host serves |
 //! | `client`, `fence_agent` | the client, and `fence_plinth` |
 //! | `vote` | the thread with which a node requests and renews the vote |
 
@@ -14,7 +13,6 @@ mod client;
 mod connection;
 mod fence_agent;
 mod handler;
-mod keys;
 mod paths;
 mod server;
 mod service;
@@ -25,8 +23,8 @@ pub use self::service::{ListenError, WitnessService};
 pub use client::{WitnessClient, WitnessClientError};
 pub(crate) use fence_agent::add_witness_addresses;
 pub use fence_agent::fence_plinth;
+pub use ha_local::served_keys::{KEYS_DIR, is_configured, read as read_keys};
 pub use handler::{Admission, AdmissionError};
-pub use keys::{KEYS_DIR, is_configured, read as read_keys};
 pub use server::{Server, WitnessServerStatus};
 
 /// The witness port, next to Corosync's 5405.

@@ -1,5 +1,7 @@
 //! The requests that `ipvsadm` and `plinth lvs` send to the node daemon.
 
+mod namespace;
+
 use std::net::{IpAddr, SocketAddr};
 
 pub use lvs_director::{DrainedServer, RealServerState, ServerReport, ServiceReport};
@@ -8,9 +10,10 @@ use lvs_model::{
     CONNECTIONS_DEFAULT, Connection, Counters, PathView, PredictedServer, Protocol, Scheduling, ServiceKey,
     sync, vrrp,
 };
+use lvs_packet::ForwarderCounters;
 use serde::{Deserialize, Serialize};
 
-pub use crate::namespace::NamespaceId;
+pub use crate::namespace::{NamespaceError, NamespaceId, namespace_path};
 
 /// The load balancer's operations on the control socket.
 pub mod op {
@@ -203,7 +206,30 @@ pub struct PathStatus {
     #[serde(flatten)]
     pub view: PathView,
     /// Statistics for the packets that reached the daemon.
-    pub daemon: Option<lvs_trap::TrapView>,
+    pub daemon: Option<TrapView>,
+}
+
+/// Statistics for the packets that reached the daemon since it opened its device. A fragmented datagram counts as one packet in
+/// every counter except `received`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct TrapView {
+    /// Number of packets received.
+    pub received: u64,
+    /// What the forwarder did with the packets.
+    #[serde(flatten)]
+    pub counts: ForwarderCounters,
+    /// Number of packets that the kernel refused to send.
+    pub unsent: u64,
+    /// How often the rules or the device had disappeared and were recreated.
+    pub repairs: u64,
+    /// The administrator's input chains that can drop, but that the packets of services bypass, such as `inet filter input`.
+    #[serde(rename = "passed_chains")]
+    pub bypassed_chains: Vec<String>,
+    /// The administrator's source NAT chains, such as `ip nat POSTROUTING`. They do not apply to packets for real servers.
+    pub source_nat_chains: Vec<String>,
+    /// Current problems.
+    pub problems: Vec<String>,
 }
 
 /// A request to explain which server a client is sent to.

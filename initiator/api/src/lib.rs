@@ -1,4 +1,6 @@
-//! The engine's requests and replies, as plain data that can also be sent over the control socket.
+//! The initiator engine's requests and replies, as plain data that can also be sent over the control socket.
+
+pub mod operations;
 
 use serde::{Deserialize, Serialize};
 
@@ -55,7 +57,7 @@ pub struct ConnectParams {
     pub connections: u16,
     /// The session's timeouts and limits.
     pub limits: SessionLimits,
-    /// Whether other initiators write to the same LUNs ([`initiator_disk::DiskConfig::shared`]).
+    /// Whether other initiators write to the same LUNs (`initiator_disk::DiskConfig::shared`).
     pub shared: bool,
 }
 

@@ -10,7 +10,7 @@ use base::Root;
 use ha_link::ClusterKey;
 use serde::{Deserialize, Serialize};
 
-use crate::witness::KEYS_DIR;
+use crate::served_keys::KEYS_DIR;
 use crate::{KEY_PATH, SetupError};
 
 /// Starts a file with two keys. It is followed by 0 or 1 for the key in use, the old key and the new key.

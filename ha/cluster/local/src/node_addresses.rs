@@ -52,9 +52,10 @@ impl AddressProblem {
 
 /// The resolved addresses of all nodes, and any problems with them.
 #[derive(Clone, Debug, Default)]
-pub(super) struct NodeAddresses {
+pub struct NodeAddresses {
     /// Each node's addresses in the order of its names, up to the first name that does not resolve.
     pub addresses: Addresses,
+    /// Why some names have no usable address.
     pub problems: Vec<AddressProblem>,
 }
 
@@ -149,7 +150,7 @@ impl NodeAddresses {
 }
 
 /// Whether this host has the address now.
-pub(super) fn is_local(address: &SocketAddr) -> bool {
+pub fn is_local(address: &SocketAddr) -> bool {
     let mut any_port = *address;
     any_port.set_port(0);
     UdpSocket::bind(any_port).is_ok()
