@@ -29,25 +29,18 @@ fn daemon_crates_use_no_command_crate() -> Result<()> {
         ["-daemon", "-engine", "-manager", "-member", "-runner", "-ha-target", "-web"];
     const COMMAND_SUFFIXES: [&str; 4] = ["-ctl", "-adm", "-cli", "-pcs"];
 
-    let graph = graph(&metadata()?);
-    let is_one_of = |name: &str, suffixes: &[&str]| suffixes.iter().any(|suffix| name.ends_with(suffix));
-    let mut reached: Vec<&Crate> =
-        graph.iter().filter(|krate| is_one_of(&krate.name, &DAEMON_SUFFIXES)).collect();
-    let mut violations = Vec::new();
+    assert_none(&forbidden_uses(&graph(&metadata()?), &DAEMON_SUFFIXES, &COMMAND_SUFFIXES));
+    Ok(())
+}
 
-    for index in 0..graph.len() {
-        let Some(&user) = reached.get(index) else { break };
+/// Clients of the control socket use the subsystems' API crates, so that a change to an engine does not rebuild them.
+#[test]
+fn web_ui_and_clients_use_no_engine_crate() -> Result<()> {
+    const CLIENT_SUFFIXES: [&str; 3] = ["-web", "-pool-client", "-diagnostics"];
+    const ENGINE_SUFFIXES: [&str; 7] =
+        ["-engine", "-daemon", "-runner", "-attach", "-gfs2-fs", "-ha-locks", "-lvs-trap"];
 
-        for used in user.dependencies.iter().filter(|used| used.workspace && !used.dev) {
-            if is_one_of(&used.name, &COMMAND_SUFFIXES) {
-                violations.push(format!("the daemon uses {} through {}", used.name, user.name));
-            } else if reached.iter().all(|krate| krate.name != used.name) {
-                reached.extend(graph.iter().find(|krate| krate.name == used.name));
-            }
-        }
-    }
-
-    assert_none(&violations);
+    assert_none(&forbidden_uses(&graph(&metadata()?), &CLIENT_SUFFIXES, &ENGINE_SUFFIXES));
     Ok(())
 }
 
@@ -101,6 +94,27 @@ fn product_contains_no_test_code() -> Result<()> {
     }
     assert_none(&violations);
     Ok(())
+}
+
+/// Describes each dependency through which a crate in `roots` reaches a crate in `forbidden`. Both list suffixes of package names.
+fn forbidden_uses(graph: &[Crate], roots: &[&str], forbidden: &[&str]) -> Vec<String> {
+    let is_one_of = |name: &str, suffixes: &[&str]| suffixes.iter().any(|suffix| name.ends_with(suffix));
+    let mut reached: Vec<&Crate> = graph.iter().filter(|krate| is_one_of(&krate.name, roots)).collect();
+    let mut violations = Vec::new();
+
+    for index in 0..graph.len() {
+        let Some(&user) = reached.get(index) else { break };
+
+        for used in user.dependencies.iter().filter(|used| used.workspace && !used.dev) {
+            if is_one_of(&used.name, forbidden) {
+                violations.push(format!("{} uses {}", user.name, used.name));
+            } else if reached.iter().all(|krate| krate.name != used.name) {
+                reached.extend(graph.iter().find(|krate| krate.name == used.name));
+            }
+        }
+    }
+
+    violations
 }
 
 #[track_caller]
