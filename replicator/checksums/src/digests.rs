@@ -5,7 +5,7 @@ use block::{IoError, IoErrorKind, Request};
 use serde::{Deserialize, Serialize};
 
 use crate::executor::Io;
-use crate::format::{BLOCK_BYTES, FROM_WRITES, LOST, PAGE_BLOCKS, PAGE_DATA_BYTES, Page, by_page};
+use crate::format::{BLOCK_BYTES, LOST, PAGE_BLOCKS, PAGE_DATA_BYTES, Page, by_page};
 use crate::locks::LockMode;
 
 /// The amount of data that one digest covers.
@@ -15,8 +15,6 @@ const DIGEST_BLOCKS: u64 = DIGEST_DATA_BYTES / BLOCK_BYTES;
 /// The digests of [`PAGE_DATA_BYTES`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PageDigests {
-    /// Every checksum was computed from a write, and none from what the disk returned.
-    pub is_from_writes: bool,
     /// A digest is missing if one of its blocks has no settled checksum.
     pub digests: Vec<Option<u32>>,
 }
@@ -35,7 +33,7 @@ impl PageDigests {
             .step_by(DIGEST_BLOCKS as usize)
             .map(|first| digest(first..first + DIGEST_BLOCKS));
 
-        Some(PageDigests { is_from_writes: page.origin == FROM_WRITES, digests: digests.collect() })
+        Some(PageDigests { digests: digests.collect() })
     }
 }
 

@@ -175,8 +175,6 @@ impl Header {
 pub(crate) const VERSION_UNWRITTEN: u8 = 0;
 /// No page has this version. It records a failed write.
 pub(crate) const VERSION_LOST: u8 = u8::MAX;
-/// A page's origin: none of its checksums was computed from what the disk returned.
-pub(crate) const FROM_WRITES: u8 = 1;
 /// A region's flag: its data and its pages may disagree.
 pub(crate) const DIRTY: u8 = 1;
 /// A region's flag: it has blocks that are damaged or in doubt.
@@ -219,7 +217,6 @@ pub(crate) struct Page {
     pub in_doubt: BlockSet,
     pub damaged: BlockSet,
     pub version: u8,
-    pub origin: u8,
     /// See [`Header::salt`].
     pub salt: U32,
 }
@@ -239,7 +236,7 @@ pub(crate) enum Verdict {
 
 impl Page {
     pub fn filled(sum: u32) -> Page {
-        Page { origin: FROM_WRITES, sums: [sum.into(); _], ..Page::new_zeroed() }
+        Page { sums: [sum.into(); _], ..Page::new_zeroed() }
     }
 
     pub fn sum(&self, block: u64) -> u32 {
@@ -257,14 +254,6 @@ impl Page {
 
     pub fn is_marked(&self, block: u64) -> bool {
         self.in_doubt.contains(block) || self.damaged.contains(block)
-    }
-
-    /// Like [`Page::store`], for the checksum of what the disk has returned.
-    pub fn adopt(&mut self, block: u64, sum: u32) -> bool {
-        if self.sum(block) != sum {
-            self.origin = 0;
-        }
-        self.store(block, sum)
     }
 
     /// Stores a block's checksum and clears its marks. Returns whether it was damaged.

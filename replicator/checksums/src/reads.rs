@@ -144,7 +144,7 @@ impl Io {
                         Verdict::Unknown
                             if may_compute && (page.sum(block) == UNKNOWN || page.is_marked(block)) =>
                         {
-                            _ = page.adopt(block, sum);
+                            _ = page.store(block, sum);
                         }
                         Verdict::Unknown | Verdict::InDoubt => {}
                     }

@@ -102,7 +102,7 @@ impl Io {
             _ if verdict == Verdict::Unknown && has_other_writers => Ok(()),
             Some(sum) if is_intact || resolves || self.access == Access::Accept => {
                 self.state().counters.resolved += u64::from(resolves);
-                if self.update(index, |page, _| page.adopt(block, sum)).await {
+                if self.update(index, |page, _| page.store(block, sum)).await {
                     self.persist_healed(index).await;
                 }
                 Ok(())

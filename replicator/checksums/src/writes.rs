@@ -27,10 +27,8 @@ struct Edge {
 impl Edge {
     /// Returns whether the block is no longer damaged. A new checksum must not hide damage in the part that was not written.
     fn store(self, page: &mut Page, counters: &mut Counters) -> bool {
-        match self.verdict {
-            Verdict::Good => return page.store(self.block, self.new_sum),
-            Verdict::Unknown => return page.adopt(self.block, self.new_sum),
-            Verdict::InDoubt | Verdict::Damaged => {}
+        if matches!(self.verdict, Verdict::Good | Verdict::Unknown) {
+            return page.store(self.block, self.new_sum);
         }
 
         let was_damaged = page.store(self.block, LOST);

@@ -1,6 +1,7 @@
 //! Finds data that differs between the two disks, although each matches its own checksums.
 //!
 //! That happens if a node has computed a checksum from corrupt data. A write in flight looks the same, so a difference counts only if it lasts.
+//! It also happens if one disk is an older clone, whose checksums are as valid as the newer ones. Only an administrator can choose the copy.
 use std::collections::BTreeMap;
 use std::io;
 use std::ops::Range;
@@ -73,7 +74,7 @@ impl Comparison {
         }
     }
 
-    /// Checks the differences again. Takes the peer's data where only its checksums come from writes, or everywhere with `accepts`.
+    /// Checks the differences again. With `accepts`, takes the peer's data.
     pub fn review(
         &mut self,
         owner: &dyn DiskOwner,
@@ -105,7 +106,7 @@ impl Comparison {
                 continue;
             };
 
-            if accepts || pages[1].is_from_writes && !pages[0].is_from_writes {
+            if accepts {
                 tracing::warn!(offset, "the disks differ; saving this node's blocks, and taking the peer's");
                 BlockingDevice::open(self.device.with_access(Access::Doubt))?
                     .apply(Op::Map, offset, DIGEST_DATA_BYTES)
