@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::sync::{Arc, Mutex, Weak};
 
 use base::lock;
-use block::{BlockDevice, Buf, Channel, ChannelContext, Features, Geometry, IoError, ResizeWatcher};
+use block::{BlockDevice, Buf, Channel, ChannelContext, Features, Geometry, IoError, Request, ResizeWatcher};
 
 use crate::executor::Executor;
 use crate::format::{BLOCK_BYTES, PAGE_BLOCKS, PAGE_DATA_BYTES, Page, page_offset, unseal};
@@ -132,6 +132,11 @@ impl ChecksumDevice {
     /// The extents of the disk where the store is, or is moving to.
     pub fn placement(&self) -> Option<Arc<Placement>> {
         lock(&self.state).location.placement().cloned()
+    }
+
+    /// Whether a request would lose data, because the device ignores writes to the store's extents.
+    pub fn would_drop_data(&self, request: &Request) -> bool {
+        lock(&self.state).reserved.would_drop_data(request)
     }
 
     /// The disk, without verification.

@@ -62,6 +62,25 @@ impl ReservedExtents {
     pub fn has_block(&self, block: u64) -> bool {
         self.overlap(block * BLOCK_BYTES, BLOCK_BYTES).is_some()
     }
+
+    /// Whether a request writes anything but zeroes to an extent.
+    pub fn would_drop_data(&self, request: &Request) -> bool {
+        let mut start = request.offset;
+
+        for buf in request.bufs.iter().filter(|_| matches!(request.op, Op::Write { .. })) {
+            let within = |offset: u64| offset.saturating_sub(start).min(buf.len() as u64) as usize;
+            if self
+                .0
+                .iter()
+                .any(|extent| !base::bytes::is_zero(&buf[within(extent.start)..within(extent.end)]))
+            {
+                return true;
+            }
+
+            start = start.saturating_add(buf.len() as u64);
+        }
+        false
+    }
 }
 
 async fn all(requests: impl Iterator<Item = impl Future<Output = Request>>) -> Result<(), IoError> {
@@ -185,5 +204,25 @@ impl Io {
         state.cache.release(&pages);
         state.wake();
         result
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_nonzero_writes_to_reserved_extents_drop_data() {
+        let reserved = ReservedExtents(Arc::from([8192..12_288, 65_536..69_632]));
+        let bufs = |values: [u8; 2]| Bufs::from_iter(values.map(|value| Buf::copy_of(&[value; 4096])));
+        let drops = |offset, values| reserved.would_drop_data(&Request::write(offset, bufs(values), false));
+
+        assert!(!drops(0, [1, 1]));
+        assert!(!drops(4096, [1, 0]));
+        assert!(!drops(8192, [0, 1]));
+        assert!(!reserved.would_drop_data(&Request::read(8192, bufs([1, 1]))));
+
+        assert!(drops(512, [0, 1]));
+        assert!(drops(69_120, [1, 0]));
     }
 }

@@ -13,7 +13,7 @@ use std::sync::{Arc, Weak};
 use std::time::Instant;
 
 use base::text::escape_unprintable;
-use block::{Buf, Bufs};
+use block::{Buf, Bufs, Request};
 use checksums::Placement;
 use replicator_wire::{ConnectionState, DataPacket, DiskState};
 use scrub::{Allocation, DiskContents, DiskStatus, IntegrityStatus, Scrubber, Settings};
@@ -79,6 +79,7 @@ pub(crate) struct VolumeIntegrity {
     queries: Queries,
     /// The disks must be compared once both are up to date.
     needs_scrub: bool,
+    has_logged_refused_write: bool,
     /// The thread that guides a resync has the other reference.
     guide: Arc<()>,
     file: String,
@@ -134,6 +135,21 @@ impl EngineVolume {
         scrubber.scrub(scrubber.status().scrub_round.max(peer_round).saturating_add(1));
         self.integrity.needs_scrub = false;
         Some(())
+    }
+
+    /// Whether an application's write must fail, because the disk has a pool's checksums there. A running pool avoids them itself.
+    pub fn refuses_write(&mut self, request: &Request) -> bool {
+        let is_refused = self.integrity.pool.strong_count() == 0
+            && self.checksums().is_some_and(|open| open.device.would_drop_data(request));
+
+        if is_refused && !std::mem::replace(&mut self.integrity.has_logged_refused_write, true) {
+            tracing::error!(
+                minor = self.minor,
+                offset = request.offset,
+                "refusing writes to the space that holds a pool's checksums; to store other data on this device, run `plinth replica integrity disable`"
+            );
+        }
+        is_refused
     }
 
     fn checksums(&self) -> Option<&OpenChecksums> {
