@@ -15,13 +15,12 @@ const STEPS_MAX: usize = 64;
 impl OpenPool {
     fn used_before_thin_pool(&self, end: u64) -> Vec<Range<u64>> {
         let mut used = Vec::from_iter(self.journal.used_ranges());
-        used.extend(
-            self.layout
-                .label
-                .iter()
-                .flat_map(|_| checksums::LABEL_OFFSETS)
-                .map(|offset| offset..offset + BLOCK_BYTES),
-        );
+
+        // After an interrupted upgrade, only the peer may have a label, which a resync must remove.
+        if self.catalog.reserved_devices.is_some() {
+            used.extend(checksums::LABEL_OFFSETS.map(|offset| offset..offset + BLOCK_BYTES));
+        }
+
         if !matches!(scan_recording(&*self.io, &mut used), Ok(Some(_))) {
             used.push(0..end);
         }

@@ -132,14 +132,14 @@ impl Label {
         })
     }
 
-    /// Writes the next generation. One copy is intact at any time.
+    /// Writes the next generation, over the older copy first, so that a torn write never brings back an earlier layout.
     pub(crate) fn write(&mut self, io: &dyn DiskIo) -> PoolResult {
-        let is_intact = |offset: &u64| {
-            io.read(*offset, BLOCK_BYTES as usize)
-                .is_ok_and(|block| checksums::decode_label::<Label>(*offset, &block).is_some())
+        let generation = |offset: &u64| {
+            let block = io.read(*offset, BLOCK_BYTES as usize).ok()?;
+            checksums::decode_label::<Label>(*offset, &block).map(|label| label.generation)
         };
         let mut offsets = LABEL_OFFSETS;
-        offsets.sort_unstable_by_key(is_intact);
+        offsets.sort_by_cached_key(generation);
 
         self.generation = self.generation.saturating_add(1);
         for offset in offsets {

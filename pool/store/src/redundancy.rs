@@ -8,6 +8,7 @@ use pool_catalog::{Change, ErrorKind, NewDevice, PoolResult};
 use crate::disk::{BLOCK_BYTES, io_error};
 use crate::journal::Journal;
 use crate::label::{JOURNAL, Label, Service};
+use crate::layout::erase;
 use crate::open_pool::{Frontend, OpenPool};
 use crate::ranges::{locate, push, subtract, take, total_bytes};
 
@@ -85,6 +86,17 @@ impl OpenPool {
         if self.label().is_some() {
             return Ok(false);
         }
+        if self.layout.journal_offset()? != JOURNAL.start {
+            return Err(
+                ErrorKind::Refused.error("the pool cannot be upgraded, because its catalog was moved")
+            );
+        }
+
+        // An earlier pool on this disk, or an earlier attempt on the peer's, may have left a label that would outrank the new one.
+        for offset in LABEL_OFFSETS.into_iter().filter(|_| !is_dry_run) {
+            erase(&*self.io, offset..offset + BLOCK_BYTES)?;
+        }
+
         if self.catalog.reserved_devices.is_some() {
             if is_dry_run {
                 return Ok(true);

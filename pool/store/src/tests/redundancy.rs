@@ -143,3 +143,37 @@ fn label_does_not_claim_a_reformatted_disk() {
     io.write(0, &[1; 8192]).unwrap();
     assert_eq!(layout::probe(&io).unwrap(), DiskContents::Other);
 }
+
+#[test]
+fn superblock_copy_catches_up_after_an_interrupted_commit() {
+    let (mut node, pool) = populated(2, true);
+    let io = node.handle(&*node.disk);
+    let [first, _, second] = pool.thin.ranges.clone().map(|ranges| ranges[0].start);
+
+    let stale = io.read(second, 4096).unwrap();
+    fill(&node, "db", 5..7);
+    io.write(second, &stale).unwrap();
+    node.crash(false);
+    node.open().unwrap();
+
+    node.handle(&*node.disk).write(first, &[0x5a; 4096]).unwrap();
+    node.crash(false);
+    node.open().unwrap();
+    verify(&node, "db", 0..7);
+}
+
+#[test]
+fn resync_covers_the_labels_of_an_interrupted_upgrade() {
+    let (mut node, mut pool) = populated(2, false);
+    pool.upgrade(false, &mut node.target).unwrap();
+
+    for offset in checksums::LABEL_OFFSETS {
+        node.handle(&*node.disk).write(offset, &[0; 4096]).unwrap();
+    }
+    node.crash(false);
+
+    let pool = node.open().unwrap();
+    let used = used_blocks(&pool);
+    assert!(pool.label().is_none());
+    assert!(checksums::LABEL_OFFSETS.iter().all(|offset| used.contains(offset)));
+}
