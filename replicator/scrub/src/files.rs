@@ -7,11 +7,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Instant, UNIX_EPOCH};
 
-use base::Entropy;
-use block::{BlockDevice, IoErrorKind};
+use block::IoErrorKind;
 use checksums::{ChecksumDevice, Header, store_bytes};
 use reactor::{FileDevice, FileOptions};
-use serde::{Deserialize, Serialize};
 
 use crate::archive::RESERVED_BYTES;
 use crate::settings::Settings;
