@@ -33,7 +33,13 @@ fn replica_superblock(disk: &PoolDisk) -> Option<Superblock> {
 }
 
 fn copy_state(disk: &PoolDisk, is_clustered: bool) -> CopyState {
-    match replica_superblock(disk).map(|superblock| superblock.flags) {
+    let superblock = replica_superblock(disk);
+    // An abandoned `add-peer` leaves the pool unmarked on both disks. The source is inconsistent only until it gets its first generation.
+    let has_generation =
+        superblock.as_ref().is_some_and(|found| found.current > Superblock::default().current | 1);
+
+    match superblock.map(|superblock| superblock.flags) {
+        Some(flags) if has_generation && !flags.has(SuperblockFlags::CONSISTENT) => CopyState::Incomplete,
         _ if !is_clustered => CopyState::Only,
         None => CopyState::Shared,
         Some(flags) if !flags.has(SuperblockFlags::CONSISTENT) => CopyState::Incomplete,

@@ -1,7 +1,8 @@
 //! `plinth pool import`.
 use anyhow::{Result, bail};
 use ha_setup::runner::RunOptions;
-use pool_client::operations::{FindPools, FoundPool};
+use pool_catalog::ErrorKind;
+use pool_client::operations::{CopyState, FindPools, FoundPool, PoolDefinition, PoolKind};
 
 use super::PoolCommands;
 use super::procedures::{NewPool, Pool, Procedure, absolute, target_name};
@@ -26,7 +27,30 @@ pub struct ImportArguments {
     run: RunOptions,
 }
 
+/// Whether an import only repeats the one that added `pool`.
+fn is_repeated(pool: &PoolDefinition, disk: &str, iqn: Option<&str>) -> bool {
+    let resolve = |path: &str| std::fs::canonicalize(path).ok();
+
+    pool.kind == PoolKind::Local
+        && resolve(disk).is_some_and(|path| resolve(&pool.device) == Some(path))
+        && iqn.is_none_or(|iqn| iqn == pool.target)
+}
+
 impl PoolCommands<'_, '_, '_> {
+    /// The daemon checks this too, but a dry run and the search for a disk do not get that far.
+    fn check_name_is_free(&mut self, name: &str, disk: Option<&str>, iqn: Option<&str>) -> Result<()> {
+        // An import starts the daemon if it is not running.
+        let Ok(Some(pool)) = self.session.client.definition(name) else { return Ok(()) };
+        let message =
+            format!("pool {name} already exists, on {} and with the target {}", pool.device, pool.target);
+
+        if !disk.is_some_and(|disk| is_repeated(&pool, disk, iqn)) {
+            bail!(ErrorKind::Exists.error(message));
+        }
+        self.session.warn(&message);
+        Ok(())
+    }
+
     fn find_pools(&self, disk: Option<&str>) -> Result<Vec<FoundPool>> {
         Ok(self.session.client.call::<FindPools>(&Vec::from_iter(disk.map(absolute).transpose()?))??)
     }
@@ -38,6 +62,9 @@ impl PoolCommands<'_, '_, '_> {
         match &found[..] {
             [] => bail!(
                 "no unused disk holds pool {name}; see `plinth pool import`, or name a file with --disk"
+            ),
+            [FoundPool { disk, copy: copy @ CopyState::Stale, .. }] => bail!(
+                "the only unused disk with pool {name} is {disk}, and it is {copy}; attach a current disk, or name this one with --disk"
             ),
             [only] => Ok(only.disk.clone()),
             _ => bail!(
@@ -66,6 +93,10 @@ impl PoolCommands<'_, '_, '_> {
                 },
             );
         };
+
+        if run.dry_run || disk.is_none() {
+            self.check_name_is_free(&name, disk.as_deref(), iqn.as_deref())?;
+        }
 
         let disk = disk.map_or_else(|| self.find_disk(&name), Ok)?;
         // The import reports why a disk cannot be examined.
