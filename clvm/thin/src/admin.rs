@@ -90,7 +90,7 @@ fn read(io: &mut PoolIoFn<'_>, at: u64) -> Result<Arc<BlockBytes>, IoError> {
 /// Loads an existing pool's metadata, reading the blocks that it needs one at a time.
 fn load(superblock: &Superblock, io: &mut PoolIoFn<'_>) -> Result<BlockManager, PoolOpenError> {
     let total = superblock.metadata.blocks;
-    let mut blocks = BlockManager::new(superblock.clone(), total);
+    let mut blocks = BlockManager::new(superblock.clone(), vec![1; total as usize], Vec::new());
     loop {
         match load_counts(&blocks, superblock) {
             Ok((counts, bitmaps)) => {
@@ -221,7 +221,7 @@ impl Pool {
         io(PoolIoRequest::Flush(PoolDevice::Metadata))?;
         io(PoolIoRequest::Write(0, &commit.superblock[..]))?;
         io(PoolIoRequest::Flush(PoolDevice::Metadata))?;
-        while commit.drains && !self.is_phase_drained(commit.old_phase) {
+        while !commit.freed.is_empty() && !self.is_phase_drained(commit.old_phase) {
             io(PoolIoRequest::Pause)?;
         }
         for (at, len) in self.discards(commit) {

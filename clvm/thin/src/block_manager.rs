@@ -51,7 +51,7 @@ pub(crate) struct BlockManager {
     pub superblock: Superblock,
     /// The superblock as it is on stable storage.
     committed_superblock: Superblock,
-    /// The cache, indexed by block number. It ends at the highest block that was ever cached.
+    /// The cache, indexed by block number. It has a slot for every block, and most slots are empty.
     cached: Vec<Option<MetadataBlock>>,
     /// The number of cached blocks.
     cached_count: usize,
@@ -78,17 +78,16 @@ impl BlockSource for BlockManager {
         match self.cached.get(at as usize) {
             Some(Some(block)) if block.kind == kind => Ok(&block.bytes),
             Some(Some(_)) => corruption_error(at, "referenced as two different block types"),
-            _ if (1..self.total()).contains(&at) => Err(MetadataError::Missing(vec![(at, kind)])),
+            Some(None) if at > 0 => Err(MetadataError::Missing(vec![(at, kind)])),
             _ => corruption_error(at, "referenced, but out of range"),
         }
     }
 }
 
 impl BlockManager {
-    pub fn new(superblock: Superblock, total: u64) -> BlockManager {
-        let counts = vec![0; total as usize];
-        let free = total;
-        let (cached, fresh, committed_counts) = (Vec::new(), BTreeSet::new(), BTreeMap::new());
+    pub fn new(superblock: Superblock, counts: Vec<u32>, bitmaps: Vec<IndexEntry>) -> BlockManager {
+        let free = counts.iter().filter(|count| **count == 0).count() as u64;
+        let (cached, fresh, committed_counts) = (vec![None; counts.len()], BTreeSet::new(), BTreeMap::new());
         BlockManager {
             committed_superblock: superblock.clone(),
             superblock,
@@ -99,7 +98,7 @@ impl BlockManager {
             counts,
             committed_counts,
             free,
-            bitmaps: Vec::new(),
+            bitmaps,
             has_unwritten_bitmap: false,
             cursor: 0,
         }
@@ -107,12 +106,7 @@ impl BlockManager {
 
     /// Sets the reference counts, once they have been loaded.
     pub fn set_counts(&mut self, counts: Vec<u32>, bitmaps: Vec<IndexEntry>) {
-        let used_parts = counts
-            .chunks(crate::layout::BITMAP_ENTRIES as usize)
-            .zip(&bitmaps)
-            .filter(|(_, entry)| !entry.is_unused());
-        self.free =
-            (counts.len() - used_parts.flat_map(|(part, _)| part).filter(|count| **count > 0).count()) as u64;
+        self.free = counts.iter().filter(|count| **count == 0).count() as u64;
         self.has_unwritten_bitmap = bitmaps.iter().any(|entry| entry.is_unwritten());
         (self.counts, self.bitmaps) = (counts, bitmaps);
     }
@@ -120,7 +114,7 @@ impl BlockManager {
     /// Validates a block that was read, and adds it to the cache.
     pub fn load(&mut self, at: u64, kind: BlockKind, bytes: Arc<BlockBytes>) -> Result<(), PoolCorruption> {
         kind.check(at, &bytes)?;
-        if let Some(slot @ None) = self.slot(at) {
+        if let Some(slot @ None) = self.cached.get_mut(at as usize) {
             *slot = Some(MetadataBlock { kind, bytes });
             self.cached_count += 1;
         }
@@ -128,23 +122,6 @@ impl BlockManager {
             self.evict_cached();
         }
         Ok(())
-    }
-
-    fn slot(&mut self, at: u64) -> Option<&mut Option<MetadataBlock>> {
-        if (self.cached.len() as u64..self.total()).contains(&at) {
-            self.cached.resize(at as usize + 1, None);
-        }
-        self.cached.get_mut(at as usize)
-    }
-
-    /// Whether the current transaction or the last commit uses a block.
-    pub fn is_used(&self, at: u64) -> bool {
-        self.counts.get(at as usize).is_some_and(|count| *count > 0)
-            || self.committed_counts.get(&at).is_some_and(|count| *count > 0)
-    }
-
-    pub fn has_one_reference(&self, at: u64) -> bool {
-        self.counts.get(at as usize) == Some(&1)
     }
 
     pub fn total(&self) -> u64 {
@@ -185,7 +162,7 @@ impl BlockManager {
             self.committed_counts.insert(self.total(), 0);
         }
         self.counts.resize((self.total() + more) as usize, 0);
-
+        self.cached.resize(self.counts.len(), None);
         self.free += more;
     }
 
@@ -296,8 +273,10 @@ impl MetadataUpdate<'_> {
         }
         for (at, block) in new_blocks_by_number {
             base.fresh.insert(at);
-            let is_new = base.slot(at).is_some_and(|slot| slot.replace(block).is_none());
-            base.cached_count += usize::from(is_new);
+            if let Some(slot) = base.cached.get_mut(at as usize) {
+                base.cached_count += usize::from(slot.is_none());
+                *slot = Some(block);
+            }
         }
         (base.superblock, base.free, base.cursor) = (superblock, free, cursor);
         if let Some(bitmaps) = bitmaps {

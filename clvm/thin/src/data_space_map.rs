@@ -27,11 +27,6 @@ impl IndexEntry {
         self.block == 0
     }
 
-    /// Whether all of its blocks are free. Release 0.2 did not write such bitmaps, and the next commit adds them.
-    pub fn is_unused(self) -> bool {
-        self.is_unwritten() || u64::from(self.free) == BITMAP_ENTRIES
-    }
-
     pub fn decode(bytes: &[u8]) -> IndexEntry {
         IndexEntry { block: u64_at(bytes, 0), free: u32_at(bytes, 8), first_free: u32_at(bytes, 12) }
     }
@@ -62,7 +57,7 @@ pub(crate) fn set_bits(bitmap: &mut BlockBytes, at: u64, count: u32) {
     bitmap[byte] = bitmap[byte] & !(3 << shift) | pair << shift;
 }
 
-pub(crate) fn entry(view: &impl BlockSource, map: &SpaceMap, bitmap: u64) -> MetadataResult<IndexEntry> {
+fn entry(view: &impl BlockSource, map: &SpaceMap, bitmap: u64) -> MetadataResult<IndexEntry> {
     match BITMAPS_TREE.find(view, map.bitmaps, bitmap)? {
         Some(bytes) => Ok(IndexEntry::decode(bytes)),
         None => corruption_error(map.bitmaps, "a bitmap of the data space map is missing"),

@@ -48,7 +48,6 @@ mod slow_path;
 mod state;
 #[cfg(test)]
 mod tests;
-mod usage;
 mod volume;
 
 pub use admin::{PoolDevice, PoolIoFn, PoolIoRequest, PoolMessage, PoolMessageError};
@@ -59,5 +58,4 @@ pub use layout::{BLOCK_BYTES, PoolCorruption, PoolOpenError};
 pub use mapping::{DeviceDetails, MessageRefusal};
 pub use pool::{Pool, PoolOptions};
 pub use state::{PoolStatus, ReadOnlyCause};
-pub use usage::is_intact;
 pub use volume::{ExternalOrigin, ThinVolume};

@@ -68,16 +68,6 @@ pub struct PoolStatus {
     pub is_full: bool,
 }
 
-/// Whether a block with one reference is certain to have no other user.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Sharing {
-    Settled,
-    /// The last commit, or a read in flight, may still use a reference that was dropped.
-    Changed,
-    /// The next commit settles that.
-    SettleAtCommit,
-}
-
 pub(crate) struct PoolState {
     pub blocks: BlockManager,
     /// The data blocks that are being filled and will then be mapped.
@@ -93,7 +83,6 @@ pub(crate) struct PoolState {
     uncommitted: HashSet<(u32, u64)>,
     /// The block at which the search for a free block starts.
     cursor: u64,
-    sharing: Sharing,
     /// A commit is in progress, so the metadata must not change.
     pub is_committing: bool,
     /// The phase in which new requests are counted.
@@ -147,8 +136,6 @@ pub(crate) struct CommitWrites {
     pub superblock: Box<BlockBytes>,
     /// The phase of the requests that started before this commit.
     pub old_phase: usize,
-    /// Whether the commit waits for those requests.
-    pub drains: bool,
     /// The data blocks that this commit frees.
     pub freed: BlockRangeSet,
 }
@@ -169,7 +156,6 @@ impl PoolState {
             changed: HashSet::new(),
             uncommitted: HashSet::new(),
             cursor: 0,
-            sharing: Sharing::Settled,
             is_committing: false,
             phase: 0,
             generation: 0,
@@ -221,7 +207,6 @@ impl PoolState {
         let mut update = self.blocks.begin_update();
         match step(&mut update) {
             Ok(value) => {
-                self.sharing = self.sharing.max(Sharing::Changed);
                 for block in update.finish() {
                     self.freed.insert(block);
                 }
@@ -263,11 +248,6 @@ impl PoolState {
             if !self.freed.is_empty() {
                 return Err(WaitReason::Commit);
             }
-            if let Some(data) = old
-                && self.take_over(volume, block, data)?
-            {
-                return Ok(None);
-            }
             if self.error_if_no_space {
                 self.no_space_timer = Some(NoSpaceTimer::Expired);
             }
@@ -282,29 +262,6 @@ impl PoolState {
         self.reserved.insert(data);
         self.provisioning.insert((volume, block));
         Ok(Some(PendingMapping { volume, block, data, old_block: old }))
-    }
-
-    /// Makes a block writable in place if only its timestamp says that it is shared. Returns false if it is really shared.
-    fn take_over(&mut self, volume: u32, block: u64, data: u64) -> StepResult<bool> {
-        if !self.read_step_result(crate::mapping::is_sole_owner(&self.blocks, volume, block, data))? {
-            return Ok(false);
-        }
-        if self.is_committing {
-            return Err(WaitReason::Wakeup);
-        }
-        if self.sharing != Sharing::Settled {
-            self.sharing = Sharing::SettleAtCommit;
-            return Err(WaitReason::Commit);
-        }
-
-        self.update_metadata(|update| update.renew_timestamp(volume, block, data))?;
-        self.sharing = Sharing::Settled;
-        Ok(true)
-    }
-
-    /// The data blocks that are in use although the space map has them as free.
-    pub fn unsettled_blocks(&self) -> impl Iterator<Item = Range<u64>> {
-        self.freed.iter().chain(self.reserved.iter().map(|at| *at..at + 1))
     }
 
     /// Maps a filled data block into its volume.
@@ -364,7 +321,7 @@ impl PoolState {
         }
         match &self.read_only {
             // Everything is already on stable storage, or never will be.
-            _ if !self.blocks.is_changed() && self.sharing != Sharing::SettleAtCommit => return Ok(None),
+            _ if !self.blocks.is_changed() => return Ok(None),
             None | Some(ReadOnlyCause::Full) => {}
             Some(cause) => return Err(WaitReason::Failed(cause.error_kind())),
         }
@@ -384,14 +341,13 @@ impl PoolState {
         self.is_committing = true;
         let old_phase = self.phase;
         let freed = std::mem::take(&mut self.freed);
-        let drains = !freed.is_empty() || self.sharing == Sharing::SettleAtCommit;
-        if drains {
+        if !freed.is_empty() {
             // Keep the blocks excluded from allocation until the commit has finished.
             self.freed = freed.clone();
             self.phase ^= 1;
         }
         let (blocks, superblock) = (self.blocks.unwritten(), self.blocks.superblock.encode());
-        Ok(Some(CommitWrites { blocks, superblock, old_phase, drains, freed }))
+        Ok(Some(CommitWrites { blocks, superblock, old_phase, freed }))
     }
 
     /// Ends a commit. Pass `Ok` only after the commit is on stable storage and the blocks that it freed have no requests in
@@ -401,9 +357,6 @@ impl PoolState {
         match result {
             Ok(()) => {
                 self.blocks.committed();
-                if self.sharing == Sharing::SettleAtCommit {
-                    self.sharing = Sharing::Settled;
-                }
                 self.freed = BlockRangeSet::default();
                 self.changed.clear();
                 self.uncommitted = HashSet::new();

@@ -122,9 +122,6 @@ pub struct HostFacts {
     /// The host's addresses.
     #[serde(default)]
     pub interfaces: Vec<InterfaceAddress>,
-    /// The latest pool format that the host reads. Release 0.3 reads format 1.
-    #[serde(default)]
-    pub pool_format: Option<u32>,
 }
 
 /// The facts about a disk that is to be replicated.
@@ -154,9 +151,6 @@ pub struct DiskFacts {
     /// Its identity, if it is a kernel disk.
     #[serde(default)]
     pub identity: Option<DiskIdentity>,
-    /// The data generations in the replica's metadata, newest first.
-    #[serde(default)]
-    pub generations: Vec<u64>,
 }
 
 /// What a disk is configured for.
@@ -236,11 +230,7 @@ impl DiskFacts {
 
 /// Gathers the facts about this host.
 pub fn gather_facts(root: &Root, request: &FactsRequest) -> anyhow::Result<HostFacts> {
-    let mut facts = HostFacts {
-        host: ha_admin::names::host_name(),
-        pool_format: Some(pool_client::operations::LATEST_FORMAT),
-        ..HostFacts::default()
-    };
+    let mut facts = HostFacts { host: ha_admin::names::host_name(), ..HostFacts::default() };
     for path in
         [CLUSTER_CONF, PENDING_CLUSTER_CONF, DRBD_CONF, TARGETS_CONF, &resource_file::path(&request.name)]
     {
@@ -476,7 +466,6 @@ fn examine_disk(path: &str, attached_state: Option<DiskState>) -> io::Result<Dis
     Ok(DiskFacts {
         bytes,
         has_metadata: is_consistent.is_some(),
-        generations: admin::generations(path),
         is_consistent: is_consistent == Some(true),
         has_data,
         start_is_used,

@@ -144,12 +144,9 @@ fn actions(step: Step) -> anyhow::Result<Vec<StepAction>> {
         Step::Replica(replica, change) => {
             vec![run(format!("drbdadm {} {}", replica_command(change), replica.name))]
         }
-        Step::PoolDisk(DiskRequest { pool, action, format }) => vec![run(match action {
+        Step::PoolDisk(DiskRequest { pool, action }) => vec![run(match action {
             DiskAction::Release => format!("pool release {pool}"),
-            DiskAction::FormatReplica(device) => format!(
-                "pool format {pool} {device}{}",
-                format.map(|format| format!(" --format {format}")).unwrap_or_default()
-            ),
+            DiskAction::FormatReplica(device) => format!("pool format {pool} {device}"),
             DiskAction::EraseReplica(disk) => format!("pool erase {pool} {disk}"),
             other => bail!("{other:?} is not a setup step"),
         })],

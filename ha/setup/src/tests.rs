@@ -18,7 +18,6 @@ use crate::steps::{Host, Step};
 
 const fn disk(has_data: bool, has_metadata: bool) -> DiskFacts {
     DiskFacts {
-        generations: Vec::new(),
         bytes: 1 << 30,
         has_metadata,
         is_consistent: has_metadata,

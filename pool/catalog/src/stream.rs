@@ -69,11 +69,6 @@ impl StreamHeader {
         Ok(())
     }
 
-    /// Whether it needs no earlier snapshot.
-    pub fn is_full(&self) -> bool {
-        self.volumes.iter().all(|volume| volume.base.is_none())
-    }
-
     /// The names of the volumes.
     pub fn names(&self) -> BTreeSet<String> {
         self.volumes.iter().map(|volume| volume.name.clone()).collect()

@@ -218,9 +218,7 @@ impl PoolClient {
     }
 
     fn view(&self, PoolDefinition { name, device, target, kind }: PoolDefinition) -> PoolResult<PoolView> {
-        let details = self.without_retries().send(&name, typed::Pool);
-        let format = details.as_ref().ok().map(|details| details.format.unwrap_or(1));
-        let (state, problems, usage, node, portals) = match details {
+        let (state, problems, usage, node, portals) = match self.without_retries().send(&name, typed::Pool) {
             Ok(PoolDetails { usage, problems, node, portals, .. }) => {
                 let state = if problems.is_empty() { PoolState::Online } else { PoolState::Degraded };
                 (state, problems, Some(usage), Some(node), portals)
@@ -229,18 +227,6 @@ impl PoolClient {
             Err(error) => (PoolState::Offline, vec![error.message], None, None, Vec::new()),
         };
         let (replicated, shared) = (kind == PoolKind::Replicated, kind == PoolKind::Shared);
-        Ok(PoolView {
-            name,
-            state,
-            replicated,
-            shared,
-            device,
-            target,
-            problems,
-            usage,
-            format,
-            node,
-            portals,
-        })
+        Ok(PoolView { name, state, replicated, shared, device, target, problems, usage, node, portals })
     }
 }

@@ -22,8 +22,6 @@ control::operations! {
     Transfer = "pool.transfer": (String, TransferSession, TransferRequest) => PoolResult<(TransferSession, TransferReply)>;
     /// Formats a shared disk, and returns the UUID of the new pool.
     FormatShared = "pool.format_shared": SharedDisk => PoolResult<String>;
-    /// Examines these disks, or all of this host's, and describes the pools on them.
-    FindPools = "pool.find": Vec<String> => PoolResult<Vec<FoundPool>>;
     /// Returns the usage of the pools that this node serves, without waiting for them.
     ListUsage = "pool.usage": () => Vec<(String, PoolUsage)>;
 }
@@ -93,9 +91,6 @@ pub struct DiskRequest {
     pub pool: String,
     /// The operation.
     pub action: DiskAction,
-    /// The format of a new pool. By default, a local pool gets the latest one, and a replica gets format 1.
-    #[serde(default)]
-    pub format: Option<u32>,
 }
 
 /// A disk for a pool on this node alone.
@@ -117,8 +112,6 @@ pub enum DiskAction {
     Overwrite(LocalDisk),
     /// Starts serving the local pool that a disk already holds.
     Import(LocalDisk),
-    /// The same, even if the disk is one copy of a replicated pool. It ceases to be a replica.
-    ImportCopy(LocalDisk),
     /// Stops serving a local pool, and leaves its disk intact.
     Forget,
     /// Deletes a local pool that has no volumes.
@@ -133,57 +126,4 @@ pub enum DiskAction {
     Release,
     /// Turns a local pool's checksums on or off, and optionally sets the seconds between scrubs.
     SetChecksums(bool, Option<u64>),
-}
-
-/// The format of new pools.
-pub const LATEST_FORMAT: u32 = 2;
-
-/// A pool on a disk that nothing on this host uses.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct FoundPool {
-    /// Its name.
-    pub name: String,
-    /// Its UUID.
-    pub uuid: String,
-    /// The disk.
-    pub disk: String,
-    /// Its format.
-    pub format: u32,
-    /// How current the disk is.
-    pub copy: CopyState,
-    /// The node that has served it last, as far as this disk knows.
-    pub node: Option<String>,
-    /// Of two copies, the one with the higher number was served later.
-    pub generation: Option<u64>,
-}
-
-/// What a disk's metadata says about its data.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum CopyState {
-    /// The pool was on one host.
-    Only,
-    /// The pool was on a shared disk.
-    Shared,
-    /// The peer's copy was known to be older.
-    Newest,
-    /// The peer may have continued alone.
-    MaybeStale,
-    /// The peer has continued alone, or this disk was replaced.
-    Stale,
-    /// A resync to this disk has not finished.
-    Incomplete,
-}
-
-impl std::fmt::Display for CopyState {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(match self {
-            CopyState::Only => "the only copy",
-            CopyState::Shared => "a cluster's shared disk",
-            CopyState::Newest => "the newer of two copies",
-            CopyState::MaybeStale => "one of two copies, which is stale if the other node continued alone",
-            CopyState::Stale => "a stale copy, which lacks later writes",
-            CopyState::Incomplete => "an incomplete copy",
-        })
-    }
 }

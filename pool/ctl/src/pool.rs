@@ -1,6 +1,5 @@
 //! `plinth pool`.
 
-mod import;
 mod integrity;
 mod procedures;
 
@@ -22,8 +21,6 @@ use crate::session::{self, PROBLEM_EXIT_CODE, Session, fields, joined};
 enum Command {
     #[command(flatten)]
     Procedure(Procedure),
-    /// Serve the pool that a disk holds, after an export or a reinstallation. Without a name, list the pools on unused disks
-    Import(import::ImportArguments),
     /// List the pools. Exit code 3: a pool has a problem
     List(WaitOptions),
     /// Show a pool. Exit code 3: --wait has timed out
@@ -48,8 +45,6 @@ enum Command {
     Format {
         name: String,
         device: String,
-        #[arg(long)]
-        format: Option<u32>,
     },
     /// Close a pool's disk, as a step of `plinth pool add-peer`
     #[command(hide = true)]
@@ -91,7 +86,7 @@ struct PoolCommands<'s, 'a, 't> {
 
 impl PoolCommands<'_, '_, '_> {
     fn manage(&self, name: &str, action: DiskAction) -> Result<Outcome> {
-        Ok(self.session.client.manage_disk(&DiskRequest { pool: name.to_owned(), action, format: None })?)
+        Ok(self.session.client.manage_disk(&DiskRequest { pool: name.to_owned(), action })?)
     }
 
     fn definition(&self, name: &str) -> Result<PoolDefinition> {
@@ -118,12 +113,9 @@ impl PoolCommands<'_, '_, '_> {
             Command::Export(Pool { name }) => self.export(&name),
             Command::Release(Pool { name }) => self.manage(&name, DiskAction::Release).map(drop),
             Command::Erase { name, disk } => self.manage(&name, DiskAction::EraseReplica(disk)).map(drop),
-            Command::Format { name, device, format } => Ok(self
-                .session
-                .client
-                .manage_disk(&DiskRequest { pool: name, action: DiskAction::FormatReplica(device), format })
-                .map(drop)?),
-            Command::Import(arguments) => self.import(arguments),
+            Command::Format { name, device } => {
+                self.manage(&name, DiskAction::FormatReplica(device)).map(drop)
+            }
         }
     }
 
@@ -138,7 +130,7 @@ impl PoolCommands<'_, '_, '_> {
         }
         let outcome = self.manage(name, DiskAction::Forget)?;
         self.session.show(&outcome, |_| match definition {
-            Some(_) => format!("This host does not serve pool {name} any more. If it has format 1, its checksums stay here, and another host computes new ones."),
+            Some(_) => format!("This host does not serve pool {name} any more. Its checksums stay here; another host computes new ones."),
             None => format!("This host has no pool named {name}; see `plinth pool list`."),
         })
     }
@@ -251,7 +243,6 @@ fn describe(pool: &PoolView) -> String {
                 }
             ),
         ),
-        ("Format", joined(pool.format.map(|format| format.to_string()))),
         ("Data", data),
         ("Metadata", metadata),
         ("Volumes", volumes),

@@ -95,8 +95,7 @@ impl PoolDisk {
         let file =
             FileDevice::open(Path::new(path), options).map_err(|error| ErrorKind::Storage.error(error))?;
 
-        // Only a writable disk can be pinned.
-        PoolDisk::of_device(path, Arc::new(file), Arc::default(), PoolKind::Local)
+        PoolDisk::new(path, Arc::new(file), PoolKind::Local)
     }
 
     fn open_file(path: &str, kind: PoolKind) -> PoolResult<Rc<PoolDisk>> {
@@ -139,17 +138,7 @@ impl PoolDisk {
     fn new(name: &str, device: Arc<dyn BlockDevice>, kind: PoolKind) -> PoolResult<Rc<PoolDisk>> {
         let (timer, is_replica) = (Arc::default(), kind == PoolKind::Replicated);
         let device = if is_replica { device } else { Arc::new(TimedDisk(device, Arc::clone(&timer))) };
-
-        PoolDisk::of_device(name, PinnedDisk::new(device)?, timer, kind)
-    }
-
-    fn of_device(
-        name: &str,
-        device: Arc<dyn BlockDevice>,
-        timer: Arc<WriteTimer>,
-        kind: PoolKind,
-    ) -> PoolResult<Rc<PoolDisk>> {
-        let is_replica = kind == PoolKind::Replicated;
+        let device: Arc<dyn BlockDevice> = PinnedDisk::new(device)?;
         let bytes = device.geometry().size_bytes;
         if bytes + u64::from(is_replica) * REPLICA_OVERHEAD_BYTES < DISK_BYTES_MIN {
             return Err(ErrorKind::Refused.error(format!(
@@ -202,13 +191,6 @@ impl PoolDisk {
         end - EMPTY_CHECK_BYTES..end
     }
 
-    /// Erases a replica's metadata behind the pool.
-    pub fn erase_behind_pool(&self) -> PoolResult {
-        let tail = self.tail();
-
-        layout::erase(self, tail.start.max(layout::describe(self)?.0)..tail.end)
-    }
-
     pub fn is_tail_empty(&self) -> PoolResult<bool> {
         let tail = self.read(self.tail().start, EMPTY_CHECK_BYTES as usize);
         Ok(base::bytes::is_zero(
@@ -216,15 +198,9 @@ impl PoolDisk {
         ))
     }
 
-    pub fn format(&self, name: &str, uuid: &str, format: u32) -> PoolResult {
+    pub fn format(&self, name: &str, uuid: &str) -> PoolResult {
         let block_bytes = self.device.geometry().logical_block_bytes;
-        let pool = NewPool {
-            name,
-            uuid,
-            block_bytes,
-            is_clustered: self.kind.is_clustered(),
-            has_label: format > 1,
-        };
+        let pool = NewPool { name, uuid, block_bytes, is_clustered: self.kind.is_clustered() };
         layout::format(self, pool, self.usable_bytes(), tool::time::now(), &mut SystemEntropy)
     }
 
@@ -241,11 +217,11 @@ impl PoolDisk {
     }
 
     /// Formats an empty replica. Returns false if it already holds the pool.
-    pub fn format_replica(&self, pool: &str, format: u32) -> PoolResult<bool> {
+    pub fn format_replica(&self, pool: &str) -> PoolResult<bool> {
         match layout::probe(self)? {
             DiskContents::Pool { name, .. } if name == pool => Ok(false),
             DiskContents::Empty | DiskContents::Claimed(_) => {
-                self.format(pool, &layout::claim(self, &mut SystemEntropy)?, format).map(|()| true)
+                self.format(pool, &layout::claim(self, &mut SystemEntropy)?).map(|()| true)
             }
             _ => Err(ErrorKind::Exists.error(format!(
                 "the replicated resource {pool} already holds other data; choose another name and disk"

@@ -14,7 +14,6 @@ mod disk_names;
 mod disks;
 mod frontend;
 mod host;
-mod import;
 mod integrity;
 mod local_checksums;
 mod local_pools;

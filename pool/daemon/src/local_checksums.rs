@@ -31,9 +31,7 @@ impl PoolManager {
                 "pool {name} is offline and has corrupt blocks, which would count as good data on another host; to allow that, run `plinth pool integrity disable {name}` first"
             )));
         }
-        if status.is_some_and(|status| {
-            !status.damaged.is_empty() && status.local.is_none_or(|disk| !disk.is_on_disk)
-        }) {
+        if status.is_some_and(|status| !status.damaged.is_empty()) {
             return Err(ErrorKind::Refused.error(format!(
                 "pool {name} has corrupt blocks, which would count as good data on another host; see `plinth pool integrity status {name}`"
             )));

@@ -11,7 +11,7 @@ use disks::DiskUser;
 use pool_catalog::api::{AccessEdit, AccessRecords, Caller, Command, Credential, Edit, Query};
 use pool_catalog::{ErrorKind, PoolResult, Role, names};
 use pool_client::operations::{
-    COMMAND_TIMEOUT, DiskAction, DiskRequest, LATEST_FORMAT, LocalDisk, PoolDefinition, PoolKind, PoolRequest,
+    COMMAND_TIMEOUT, DiskAction, DiskRequest, LocalDisk, PoolDefinition, PoolKind, PoolRequest,
 };
 use pool_store::layout::{self, DiskContents, EMPTY_CHECK_BYTES};
 use reactor::SystemEntropy;
@@ -33,8 +33,6 @@ struct LocalPool {
     uuid: String,
     target: String,
     is_released: bool,
-    #[serde(default)]
-    format: Option<u32>,
 }
 
 #[derive(Default, Serialize, Deserialize)]
@@ -46,7 +44,7 @@ impl state::Stored for LocalPools {
     const VERSION: u32 = 1;
 }
 
-fn config((name, LocalPool { disk, uuid, target, is_released, format }): (String, LocalPool)) -> PoolConfig {
+fn config((name, LocalPool { disk, uuid, target, is_released }): (String, LocalPool)) -> PoolConfig {
     let kind = if is_released { PoolKind::Released } else { PoolKind::Local };
     PoolConfig {
         definition: PoolDefinition { name, device: disk, target, kind },
@@ -54,7 +52,6 @@ fn config((name, LocalPool { disk, uuid, target, is_released, format }): (String
         portals: Vec::new(),
         accepts_node_addresses: false,
         incarnation: None,
-        format,
     }
 }
 
@@ -75,15 +72,13 @@ fn is_same_file(a: &Path, b: &Path) -> bool {
 fn prepare_disk(disk: &PoolDisk, path: &str, name: &str, action: &DiskAction) -> PoolResult<String> {
     let refuse = |reason: &str| Err(ErrorKind::Refused.error(format!("{path} {reason}")));
     if !matches!(action, DiskAction::Overwrite(_)) {
-        match (layout::probe(disk)?, matches!(action, DiskAction::Import(_) | DiskAction::ImportCopy(_))) {
+        match (layout::probe(disk)?, matches!(action, DiskAction::Import(_))) {
             (DiskContents::Pool { name, is_clustered: true, .. }, _) => {
-                return refuse(&format!(
-                    "belongs to the clustered pool {name}, and cannot be used alone; see `plinth pool import`"
-                ));
+                return refuse(&format!("belongs to the clustered pool {name}, and cannot be used alone"));
             }
             (DiskContents::Pool { name: found, uuid, .. }, true) if found == name => {
                 // Replica metadata from an abandoned `add-peer` would not know of the writes from now on.
-                return disk.erase_behind_pool().map(|()| uuid);
+                return layout::erase(disk, disk.tail()).map(|()| uuid);
             }
             (DiskContents::Pool { name, .. }, true) => {
                 return refuse(&format!("holds pool {name}; import it under that name"));
@@ -139,20 +134,13 @@ impl PoolManager {
             .try_for_each(|pool| self.start_worker(config(pool)).map(drop))
     }
 
-    pub(crate) fn manage_disk(&self, DiskRequest { pool, action, format }: &DiskRequest) -> PoolResult<bool> {
-        if let Some(format) = format.filter(|format| !(1..=LATEST_FORMAT).contains(format)) {
-            return Err(
-                ErrorKind::Invalid.error(format!("invalid format {format}: expected 1 to {LATEST_FORMAT}"))
-            );
-        }
-
+    pub(crate) fn manage_disk(&self, DiskRequest { pool, action }: &DiskRequest) -> PoolResult<bool> {
         names::check_pool(pool)?;
         let _guard = lock(&self.local_changes);
         match action {
-            DiskAction::Create(disk)
-            | DiskAction::Overwrite(disk)
-            | DiskAction::Import(disk)
-            | DiskAction::ImportCopy(disk) => self.add_local(pool, disk, action, *format),
+            DiskAction::Create(disk) | DiskAction::Overwrite(disk) | DiskAction::Import(disk) => {
+                self.add_local(pool, disk, action)
+            }
             DiskAction::Forget => {
                 self.check_undamaged(pool).and_then(|()| Ok(self.remove_local(pool)?.is_some()))
             }
@@ -181,7 +169,7 @@ impl PoolManager {
             }
             DiskAction::EraseShared(disk) => PoolDisk::open_shared(&*self.host()?, disk)?.erase(pool),
             DiskAction::FormatReplica(device) => {
-                PoolDisk::open_replica(&*self.host()?, device)?.format_replica(pool, format.unwrap_or(1))
+                PoolDisk::open_replica(&*self.host()?, device)?.format_replica(pool)
             }
         }
     }
@@ -191,7 +179,6 @@ impl PoolManager {
         name: &str,
         LocalDisk { path, target }: &LocalDisk,
         action: &DiskAction,
-        format: Option<u32>,
     ) -> PoolResult<bool> {
         let mut local = self.read_local()?;
         let matches = |old: &&LocalPool| {
@@ -210,7 +197,6 @@ impl PoolManager {
             disk: disks::stable_path(path),
             uuid: String::new(),
             is_released: false,
-            format,
             target: target.clone().unwrap_or_default(),
         };
         let new = config((name.to_owned(), pool.clone())).definition;
@@ -231,27 +217,16 @@ impl PoolManager {
         if targets.any(|other| base::text::same_name(&other.name, &pool.target)) {
             return Err(ErrorKind::Exists.error(format!("this host already has the target {}", pool.target)));
         }
-        let disk = PoolDisk::open_local(&*self.host()?, path)?;
-        self.check_not_clustered(&disk)?;
-        if matches!(action, DiskAction::Import(_) | DiskAction::ImportCopy(_)) {
-            let previous = crate::import::prepare(
-                &*self.host()?,
-                &disk,
-                &new,
-                matches!(action, DiskAction::ImportCopy(_)),
-            )?;
-            pool.target = target.clone().or(previous).unwrap_or_default();
-        }
-        pool.uuid = prepare_disk(&disk, path, name, action)?;
-        drop(disk);
-
-        if pool.target.is_empty() {
+        pool.uuid = PoolDisk::open_local(&*self.host()?, path).and_then(|disk| {
+            self.check_not_clustered(&disk).and_then(|()| prepare_disk(&disk, path, name, action))
+        })?;
+        if target.is_none() {
             let id: String = pool.uuid.chars().filter(char::is_ascii_alphanumeric).take(8).collect();
             pool.target = format!("iqn.2026-01.dev.plinth:{name}.{}", id.to_lowercase());
         }
         let config = config((name.to_owned(), pool.clone()));
         local.pools.insert(name.to_owned(), pool);
-        let prepared = if matches!(action, DiskAction::Import(_) | DiskAction::ImportCopy(_)) {
+        let prepared = if matches!(action, DiskAction::Import(_)) {
             self.revoke_tokens(&config)
         } else {
             // An exported pool of this name may have left its settings.
@@ -319,7 +294,7 @@ impl PoolManager {
         // The cluster stores reservations elsewhere.
         self.send(own_request(name, Command::CheckUnreserved))?;
         self.stop_worker(name, COMMAND_TIMEOUT)?;
-        let erased = open_disk().and_then(|disk| disk.erase_behind_pool());
+        let erased = open_disk().and_then(|disk| layout::erase(&*disk, disk.tail()));
         erased
             .and_then(|()| self.write_local(&local))
             .map(|()| true)
@@ -329,11 +304,7 @@ impl PoolManager {
     /// Removes the record of a released pool that the cluster has taken over.
     pub(crate) fn forget_released(&self, name: &str) -> PoolResult {
         if self.read_local()?.pools.get(name).is_some_and(|pool| pool.is_released) {
-            self.manage_disk(&DiskRequest {
-                pool: name.to_owned(),
-                action: DiskAction::Forget,
-                format: None,
-            })?;
+            self.manage_disk(&DiskRequest { pool: name.to_owned(), action: DiskAction::Forget })?;
         }
         Ok(())
     }

@@ -10,8 +10,8 @@ use control::{ControlRequest, Failure, Operation};
 use pool_catalog::api::{Outcome, PoolDetails};
 use pool_catalog::{ErrorKind, PoolResult};
 use pool_client::operations::{
-    FindPools, FormatShared, ListPools, ListUsage, ManageDisk, PoolDefinition, PoolKind, PoolRequest,
-    SendCommand, Transfer,
+    FormatShared, ListPools, ListUsage, ManageDisk, PoolDefinition, PoolKind, PoolRequest, SendCommand,
+    Transfer,
 };
 use serde_json::Value;
 
@@ -176,9 +176,6 @@ impl PoolManager {
             FormatShared::NAME => request.serve::<FormatShared>(|disk, _| {
                 let _guard = lock(&self.local_changes);
                 Ok(self.format_shared(&disk))
-            }),
-            FindPools::NAME => request.serve::<FindPools>(|paths, _| {
-                Ok(self.host().and_then(|host| crate::import::find(&*host, &paths)))
             }),
             ListUsage::NAME => request.serve::<ListUsage>(|(), _| {
                 Ok(self

@@ -108,12 +108,6 @@ impl PoolThread {
                 last_tick = Instant::now();
             }
         }
-        if served.target.check_lease().is_ok()
-            && let Err(error) = served.pool.update_lvm_metadata(&mut served.target)
-        {
-            tracing::warn!(pool = %self.worker.name(), %error, "lvm2 will not see the latest changes to the volumes");
-        }
-
         // The demotion of a replica flushes it.
         if self.worker.config.definition.kind == PoolKind::Replicated || served.target.check_lease().is_err()
         {
@@ -144,12 +138,6 @@ impl PoolThread {
                     self.publish(served.details());
                 }
                 reply(result);
-            }
-            Work::Allocation(from, reply) => {
-                // Without a reply, the caller takes all space as used.
-                if let Ok(allocation) = served.allocation(from) {
-                    drop(reply.send(allocation));
-                }
             }
             Work::Transfer(mut session, request, reply) => {
                 let result = served

@@ -6,10 +6,10 @@ use std::time::{Duration, Instant};
 
 use pool_catalog::api::{Command, Outcome, Page, PoolActivity, PoolDetails, Query, typed};
 use pool_catalog::{ErrorKind, PoolError, PoolResult};
-use pool_client::operations::{LATEST_FORMAT, PoolDefinition, PoolKind, PoolRequest};
+use pool_client::operations::{PoolDefinition, PoolKind, PoolRequest};
 use pool_store::layout::{self, DiskContents};
 use pool_store::{Frontend, OpenPool, to_reply};
-use scrub::{Allocation, IntegrityAction};
+use scrub::IntegrityAction;
 use serde_json::Value;
 use target_control::service_targets::ServiceTargetOp;
 
@@ -35,7 +35,6 @@ pub(crate) struct ServedPool {
     pub pool: OpenPool,
     pub disk: Rc<PoolDisk>,
     integrity: PoolIntegrity,
-    service: pool_store::Service,
     last_edit: Instant,
     last_lvm_update: Instant,
     pub maintenance_error: Option<PoolError>,
@@ -64,18 +63,17 @@ impl ServedPool {
                 .and_then(|disk| config.check_lease(&**host).map(|()| disk)),
             PoolKind::Released => Err(released(name)),
         }?;
-        let mut joins_cluster = false;
         match layout::probe(&*disk)? {
-            DiskContents::Claimed(uuid) if config.uuid.as_ref() == Some(&uuid) => {
-                disk.format(name, &uuid, config.format.unwrap_or(LATEST_FORMAT))?;
-            }
+            DiskContents::Claimed(uuid) if config.uuid.as_ref() == Some(&uuid) => disk.format(name, &uuid)?,
             DiskContents::Pool { is_clustered: true, .. } if !kind.is_clustered() => {
                 return Err(ErrorKind::Storage.error(format!("{device} belongs to a cluster")));
             }
             DiskContents::Pool { name: found, uuid, is_clustered }
                 if found == *name && config.uuid.as_ref().is_none_or(|own| *own == uuid) =>
             {
-                joins_cluster = kind.is_clustered() && !is_clustered;
+                if kind.is_clustered() && !is_clustered {
+                    layout::mark_clustered(&*disk, tool::time::now())?;
+                }
             }
             _ => {
                 return Err(ErrorKind::Storage
@@ -84,22 +82,11 @@ impl ServedPool {
         }
         disk_names::bind(host.root(), &config.definition, device);
 
-        let (integrity, disk) = PoolIntegrity::open(&**host, &current, disk, Some(Arc::clone(worker)))?;
-        if joins_cluster {
-            layout::set_clustered(&*disk, true, tool::time::now())?;
-        }
-
+        let (integrity, disk) = PoolIntegrity::open(&**host, &current, disk)?;
         let mut target = TargetFrontend::create(Arc::clone(host), config.clone())?;
         let pool = OpenPool::open(Arc::clone(&disk.device), Rc::clone(&disk) as _, &mut target)?;
-
-        let portals =
-            config.portals.iter().take(crate::import::PORTALS_MAX).map(|portal| portal.address.to_string());
-        let mut served = ServedPool {
-            service: pool_store::Service {
-                target: current.target.clone(),
-                portals: portals.collect(),
-                node: node_name(),
-            },
+        target.open()?;
+        Ok(ServedPool {
             name: name.clone(),
             mirrors: Mirrors::new(Arc::clone(worker), Arc::clone(listeners)),
             integrity,
@@ -109,43 +96,7 @@ impl ServedPool {
             last_edit: Instant::now(),
             last_lvm_update: Instant::now(),
             maintenance_error: None,
-        };
-        served.announce_layout()?;
-        served.target.open().map(|()| served)
-    }
-
-    fn announce_layout(&mut self) -> PoolResult {
-        self.pool.record_service(self.service.clone())?;
-        self.integrity.follow(&*self.target.host, self.pool.label().map(|label| &label.checksums));
-        Ok(())
-    }
-
-    pub fn allocation(&self, from: u64) -> PoolResult<Allocation> {
-        self.target.check_lease()?;
-        let (used, end) = self.pool.allocation(from, Allocation::RANGES_MAX)?;
-
-        Ok(Allocation { used, end, total_bytes: self.pool.details().usage.used_bytes })
-    }
-
-    fn upgrade(&mut self, is_dry_run: bool) -> PoolResult<bool> {
-        if self.pool.label().is_none() {
-            self.integrity.check_upgrade(&*self.target.host)?;
-        }
-
-        let changed = self.pool.upgrade(is_dry_run, &mut self.target)?;
-        if !is_dry_run {
-            self.announce_layout()?;
-        }
-        Ok(changed)
-    }
-
-    /// Tells the pool about the damage that scrubs and reads have found.
-    fn handle_damage(&mut self) -> PoolResult {
-        match self.integrity.perform(&*self.target.host, IntegrityAction::Status) {
-            Ok(status) => self.pool.handle_damage(&status.damaged, &mut self.target),
-            // A shared disk has no checksums, and the replicator reports its own failures.
-            Err(_) => Ok(()),
-        }
+        })
     }
 
     pub fn close(self) {
@@ -172,7 +123,6 @@ impl ServedPool {
     /// Does the periodic work. Returns whether space remains to be reclaimed.
     pub fn maintain(&mut self) -> PoolResult<bool> {
         self.mirrors.reconcile(self.pool.catalog());
-        let repaired = self.handle_damage();
         self.pool.tick(&mut self.target)?;
         let is_reclaiming = self.pool.reclaim()?;
         if self.last_edit.elapsed() >= TICK_INTERVAL || self.last_lvm_update.elapsed() >= LVM_UPDATE_DELAY_MAX
@@ -182,7 +132,7 @@ impl ServedPool {
                 self.target.delete_orphaned_reservations(&self.pool);
             }
         }
-        repaired.map(|()| is_reclaiming)
+        Ok(is_reclaiming)
     }
 
     pub fn execute(
@@ -211,9 +161,6 @@ impl ServedPool {
                 to_reply::<typed::SyncMirror>(self.mirrors.sync(self.pool.catalog(), request)?)
             }
             Command::Integrity(action) => {
-                // Damage that the pool can repair must not show in the result of a scrub.
-                self.maintenance_error = self.handle_damage().err();
-
                 let action =
                     serde_json::from_value(action.clone()).map_err(|e| ErrorKind::Invalid.error(e))?;
                 serde_json::to_value(self.integrity.perform(&*self.target.host, action)?)
@@ -249,9 +196,6 @@ impl ServedPool {
             }
             Command::CheckUnreserved => {
                 self.target.check_unreserved().and_then(to_reply::<typed::CheckUnreserved>)
-            }
-            Command::Upgrade(is_dry_run) => {
-                to_reply::<typed::Upgrade>(Outcome { changed: self.upgrade(*is_dry_run)? })
             }
             Command::Grow => {
                 self.disk

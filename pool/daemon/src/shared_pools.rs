@@ -84,6 +84,6 @@ impl PoolManager {
             }
         }
         let uuid = layout::claim(&*disk, &mut SystemEntropy)?;
-        layout::erase(&*disk, disk.tail()).and_then(|()| disk.format(pool, &uuid, 1)).map(|()| uuid)
+        layout::erase(&*disk, disk.tail()).and_then(|()| disk.format(pool, &uuid)).map(|()| uuid)
     }
 }

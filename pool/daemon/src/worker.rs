@@ -16,8 +16,6 @@ use serde_json::Value;
 use crate::config::PoolConfig;
 
 const QUEUED_COMMANDS_MAX: usize = 256;
-const ALLOCATION_TIMEOUT: Duration = Duration::from_secs(10);
-const ALLOCATION_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The interval of schedules' checks and of health updates.
 pub(crate) const TICK_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -26,8 +24,6 @@ pub(crate) type ReplyFn = Box<dyn FnOnce(PoolResult<Value>) + Send>;
 /// A request, and where its result goes.
 pub(crate) enum Work {
     Command(PoolRequest, ReplyFn),
-    /// Asks which space is in use from this offset on.
-    Allocation(u64, SyncSender<scrub::Allocation>),
     Transfer(TransferSession, TransferRequest, SyncSender<PoolResult<(TransferSession, TransferReply)>>),
 }
 
@@ -35,8 +31,6 @@ impl Work {
     pub fn fail(self, error: PoolError) {
         match self {
             Work::Command(_, reply) => reply(Err(error)),
-            Work::Allocation(..) => {}
-
             // The caller may have timed out.
             Work::Transfer(.., reply) => drop(reply.send(Err(error))),
         }
@@ -157,21 +151,6 @@ impl PoolWorker {
         let reply;
         (*session, reply) = wait_for_reply(self.name(), &replies)?;
         Ok(reply)
-    }
-
-    /// Asks which space is in use. Gives up once `is_open` is false, because a closing pool waits for its scrubber.
-    pub fn allocation(&self, from: u64, is_open: &AtomicBool) -> Option<scrub::Allocation> {
-        let (reply, replies) = sync_channel(1);
-        self.enqueue(Work::Allocation(from, reply));
-
-        let started = Instant::now();
-        while is_open.load(Ordering::Acquire) && started.elapsed() < ALLOCATION_TIMEOUT {
-            match replies.recv_timeout(ALLOCATION_POLL_INTERVAL) {
-                Err(RecvTimeoutError::Timeout) => {}
-                result => return result.ok(),
-            }
-        }
-        None
     }
 
     fn enqueue(&self, work: Work) {

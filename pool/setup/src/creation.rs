@@ -110,12 +110,10 @@ impl PoolSetup {
     }
 
     /// Serves the pool that a disk already holds.
-    /// With `accepts_copy`, that may be one disk of a replicated pool.
-    pub fn import(&mut self, disk: LocalDisk, accepts_copy: bool) -> Result<()> {
+    pub fn import(&mut self, disk: LocalDisk) -> Result<()> {
         self.prepare_host(&disk.path, true)?;
 
-        let action = if accepts_copy { DiskAction::ImportCopy } else { DiskAction::Import };
-        if self.manage_disk(&format!("serve the pool on {}", disk.path), action(disk))?.changed {
+        if self.manage_disk(&format!("serve the pool on {}", disk.path), DiskAction::Import(disk))?.changed {
             self.warn("an imported pool accepts no API token until you repeat `plinth token create`");
         }
         Ok(())

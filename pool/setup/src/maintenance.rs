@@ -196,17 +196,6 @@ impl PoolSetup {
         Ok(())
     }
 
-    /// Converts the pool to the latest format. Its nodes then move their checksums in the background.
-    pub fn upgrade(&mut self) -> Result<()> {
-        if self.client.send(&self.name, typed::Upgrade(true))?.changed {
-            self.runner
-                .perform("copy the metadata, label the disks, and move the checksums to them", || {
-                    Ok(self.client.send(&self.name, typed::Upgrade(false))?)
-                })?;
-        }
-        Ok(())
-    }
-
     /// Waits until the pool runs, and returns whether it runs on `node`.
     fn is_running_on(&mut self, node: &str) -> Result<bool> {
         self.wait_for_service()?;

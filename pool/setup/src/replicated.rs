@@ -12,7 +12,7 @@ use ha_setup::replicated::{self, Advice, ReplicatedSpec, Workload};
 use ha_setup::resource_file::{self, ResourceFile};
 use ha_setup::service::{POOL_AGENT, ServiceSpec};
 use ha_setup::steps::{Host, Step};
-use pool_client::operations::{DiskAction, DiskRequest, LATEST_FORMAT};
+use pool_client::operations::{DiskAction, DiskRequest};
 
 use crate::setup::{PoolSetup, pool_resource};
 
@@ -32,7 +32,6 @@ pub(crate) fn check_size(bytes: u64) -> Result<()> {
 struct PoolWorkload {
     /// Whether hosts may still use the address of the node that had the pool alone.
     accepts_node_addresses: bool,
-    format: Option<u32>,
 }
 
 impl Workload for PoolWorkload {
@@ -60,14 +59,13 @@ impl Workload for PoolWorkload {
         Some(Step::PoolDisk(DiskRequest {
             pool: name.to_owned(),
             action: DiskAction::FormatReplica(device.to_owned()),
-            format: self.format,
         }))
     }
 
     fn advice(&self) -> Advice {
         Advice {
             rename: "use a different pool name",
-            local_data: "use --overwrite to discard it, or see `plinth pool import` if it is a pool",
+            local_data: "use --overwrite to discard it",
             peer_data: "if that copy is obsolete, run `drbdadm down` and `drbdadm wipe-md` for it there",
         }
     }
@@ -89,41 +87,9 @@ impl ReplicaNode {
 }
 
 impl PoolSetup {
-    /// Chooses the format of a new pool, and refuses a peer that cannot read that of an existing one.
-    fn workload(&mut self, spec: &ReplicatedSpec) -> Result<PoolWorkload> {
-        spec.check()?;
-        let readable = self
-            .runner
-            .hosts
-            .facts(&Host::remote(&spec.peer), FactsRequest::default())?
-            .pool_format
-            .unwrap_or(1)
-            .min(LATEST_FORMAT);
-        let existing = match self.existing()? {
-            Some(_) if readable < LATEST_FORMAT => self.client.pool(&self.name)?.format,
-            _ => None,
-        };
-
-        let format = existing.or(self.format).unwrap_or(readable);
-        ensure!(
-            format <= readable,
-            "{} cannot read pools of format {format}; upgrade Plinth there",
-            spec.peer
-        );
-        if readable < LATEST_FORMAT {
-            self.warn(format!(
-                "{} runs an older release, so the pool has format {format}; see `plinth pool upgrade`",
-                spec.peer
-            ));
-        }
-
-        Ok(PoolWorkload { accepts_node_addresses: spec.data.is_kept(), format: Some(format) })
-    }
-
     /// Runs only the checks of [`Self::complete`], which reports their warnings.
     pub(crate) fn rehearse(&mut self, spec: &ReplicatedSpec) -> Result<()> {
-        let workload = self.workload(spec)?;
-        replicated::prepare(&mut self.runner, spec, &workload)?;
+        replicated::prepare(&mut self.runner, spec, &PoolWorkload { accepts_node_addresses: false })?;
         self.runner.warnings.clear();
         Ok(())
     }
@@ -135,8 +101,11 @@ impl PoolSetup {
             "pool {0} is partly deleted; run `plinth pool delete {0}` again first",
             self.name
         );
-        let workload = self.workload(spec)?;
-        let planned = replicated::prepare(&mut self.runner, spec, &workload)?;
+        let planned = replicated::prepare(
+            &mut self.runner,
+            spec,
+            &PoolWorkload { accepts_node_addresses: spec.data.is_kept() },
+        )?;
 
         self.runner.warnings.extend(planned.fencing_warning());
         self.runner.apply(&planned.plan)

@@ -16,8 +16,6 @@ pub struct PoolSetup {
     pub name: String,
     /// Whether data on new disks may be destroyed.
     pub overwrite: bool,
-    /// The format of a new pool, instead of the latest one that all of its nodes read.
-    pub format: Option<u32>,
     /// The local daemon.
     pub client: PoolClient,
     /// Applies the steps, and collects them and the warnings.
@@ -64,7 +62,7 @@ impl PoolSetup {
     }
 
     pub(crate) fn disk_request(&self, action: DiskAction) -> DiskRequest {
-        DiskRequest { pool: self.name.clone(), action, format: self.format }
+        DiskRequest { pool: self.name.clone(), action }
     }
 
     /// Changes a disk of this host.

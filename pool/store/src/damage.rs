@@ -19,32 +19,14 @@ fn within<'a>(ranges: &'a [Range<u64>], area: &Range<u64>) -> impl Iterator<Item
 }
 
 impl OpenPool {
-    /// Whether a device maps a chunk with known damage.
-    pub(crate) fn is_damaged(&self, device: u32) -> PoolResult<bool> {
-        let mut next = 0;
-
-        while next != u64::MAX && !self.damaged.is_empty() {
-            let delta = self.thin.delta(device, None, next)?;
-            let mut areas =
-                delta.blocks.values().filter_map(|[data, _]| self.thin.disk_ranges((*data)?, 1).next());
-            if areas.any(|area| within(&self.damaged, &area).next().is_some()) {
-                return Ok(true);
-            }
-            next = delta.end;
-        }
-        Ok(false)
-    }
-
     /// Continues a search.
     pub fn locate_damage(&self, DamageSearch { ranges, from }: &DamageSearch) -> PoolResult<DamagePage> {
         let mut items = Vec::new();
         if *from == (0, 0) {
-            let [metadata, data, copy] = self.layout.thin_ranges()?;
+            let [metadata, data] = self.layout.thin_ranges()?;
             let journal = self.layout.journal_offset()?;
             let start = 0..data.iter().chain(&metadata).fold(journal, |start, range| start.min(range.start));
-            for area in
-                [start, journal..journal + crate::journal::JOURNAL_BYTES].iter().chain(&metadata).chain(&copy)
-            {
+            for area in [start, journal..journal + crate::journal::JOURNAL_BYTES].iter().chain(&metadata) {
                 items.extend(within(ranges, area).map(|part| Damage {
                     volume: None,
                     offset: part.start,

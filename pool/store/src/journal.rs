@@ -22,7 +22,7 @@ const REGION_BYTES: u64 = COPY_BYTES / 2 - BLOCK_BYTES;
 const CHECKPOINT_INTERVAL: u64 = if cfg!(test) { 5 } else { 256 };
 const MAGIC: [u8; 8] = *b"PLINTHCJ";
 /// A journal gets a later version with its first record of that version.
-const VERSION: u32 = 3;
+const VERSION: u32 = 2;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, FromBytes, IntoBytes, Immutable)]
 #[repr(C)]
@@ -59,10 +59,10 @@ pub(crate) struct Journal {
 }
 
 impl Journal {
-    /// Writes the journal of a new pool at `start`.
-    pub fn format(io: &dyn DiskIo, start: u64, changes: &[Change]) -> PoolResult {
+    /// Writes the journal of an empty catalog at `start`.
+    pub fn format(io: &dyn DiskIo, start: u64) -> PoolResult {
         let anchor = Anchor { magic: MAGIC, version: 1.into(), ..zerocopy::FromZeros::new_zeroed() };
-        Journal { copies: [start, start + COPY_BYTES], anchor }.commit(io, changes, &Catalog::default())
+        Journal { copies: [start, start + COPY_BYTES], anchor }.commit(io, &[], &Catalog::default())
     }
 
     /// Reads the latest intact copy, and makes both copies durable and identical.
@@ -95,14 +95,6 @@ impl Journal {
         let mut journal = Journal { copies, anchor };
         journal.write_anchors(io, anchor)?;
         Ok((journal, catalog))
-    }
-
-    /// The blocks that hold the anchors and the current log.
-    pub fn used_ranges(&self) -> impl Iterator<Item = std::ops::Range<u64>> {
-        self.copies.into_iter().flat_map(|copy| {
-            let log = copy + self.anchor.region_offset();
-            [copy..copy + BLOCK_BYTES, log..log + u64::from(self.anchor.log_bytes.get())]
-        })
     }
 
     /// The number of the last transaction.

@@ -1,4 +1,4 @@
-//! The LVM2 volume group that divides a pool's disk. In format 2, it is derived from the disk's label, and rewritten if it is damaged.
+//! The LVM2 volume group that divides a pool's disk.
 //!
 //! The group also lists the volumes as thin LVs, so that `lvs` shows them and lvm2 can read them in an emergency. That list follows the
 //! catalog with a delay, because each update rewrites the whole group.
@@ -8,15 +8,13 @@ use std::fmt::Display;
 use std::ops::Range;
 
 use base::Entropy;
-use checksums::Placement;
 use clvm_metadata::area::AreaHeader;
 use clvm_metadata::assemble::AssembledGroups;
 use clvm_metadata::commit::{CommitPhase, CommitTarget, MetadataCommit, text_for};
-use clvm_metadata::label::{Label as PvLabel, PvLayout};
+use clvm_metadata::label::{Label, PvLayout};
 use clvm_metadata::scan::{DeviceScan, FoundPv};
 use clvm_metadata::text::LocalTime;
 use clvm_metadata::vg::{CreationInfo, Discards, Flags, Segment, SegmentKind, Thin};
-use clvm_metadata::vg::{SegmentArea, Striped};
 use clvm_metadata::{LogicalVolume, SECTOR_BYTES, Uuid, VolumeGroup};
 use clvm_volume::create::{CreateLv, create};
 use clvm_volume::group::{CreateGroup, NewPv, create_group, resize_pv};
@@ -29,8 +27,6 @@ use pool_catalog::{Catalog, ErrorKind, PoolError, PoolResult, SIZE_STEP_BYTES};
 
 use crate::disk::{BLOCK_BYTES, DiskIo, io_error, patch, read_range};
 use crate::journal::{JOURNAL_BYTES, Journal};
-use crate::label::{JOURNAL, Label, Service};
-use crate::ranges::subtract;
 
 /// The minimum size of a pool's disk.
 pub const DISK_BYTES_MIN: u64 = 64 << 20;
@@ -41,7 +37,6 @@ const CATALOG_LV: &str = "_catalog";
 const POOL_LV: &str = "_pool";
 const METADATA_LV: &str = "_pool_tmeta";
 const DATA_LV: &str = "_pool_tdata";
-const RESERVED_LV: &str = "_reserved";
 const EXTENT_BYTES: u64 = SIZE_STEP_BYTES;
 /// Holds two texts with the maximum number of volumes.
 const LVM_METADATA_BYTES: u64 = (4 << 20) - BLOCK_BYTES;
@@ -83,39 +78,26 @@ fn lvm_error(cause: impl Display) -> PoolError {
 
 /// Examines a disk.
 pub fn probe(io: &dyn DiskIo) -> PoolResult<DiskContents> {
-    let sector = read_range(io, &(0..SECTOR_BYTES));
-    if let Some(rest) = sector.as_ref().ok().and_then(|sector| sector.strip_prefix(CLAIM_PREFIX.as_bytes())) {
+    let start = read_range(io, &(0..EMPTY_CHECK_BYTES))?;
+    if let Some(rest) = start[..SECTOR_BYTES as usize].strip_prefix(CLAIM_PREFIX.as_bytes()) {
         return Ok(DiskContents::Claimed(String::from_utf8_lossy(rest).trim_end_matches('\0').to_owned()));
     }
     Ok(match Layout::find(io)? {
         Some(layout) => DiskContents::Pool {
             name: layout.name().to_owned(),
             uuid: layout.uuid(),
-            is_clustered: layout.is_clustered(),
+            is_clustered: layout.group.tags.iter().any(|tag| tag == CLUSTERED_TAG),
         },
-        None if base::bytes::is_zero(&read_range(io, &(0..EMPTY_CHECK_BYTES))?) => DiskContents::Empty,
+        None if base::bytes::is_zero(&start) => DiskContents::Empty,
         None => DiskContents::Other,
     })
 }
 
-/// Returns the end of the pool on a disk, and its label if it has format 2.
-pub fn describe(io: &dyn DiskIo) -> PoolResult<(u64, Option<Label>)> {
-    let layout = Layout::find(io)?.ok_or_else(|| lvm_error("it is missing"))?;
-
-    Ok((layout.bytes(), layout.label))
-}
-
-/// Changes [`NewPool::is_clustered`] on an existing pool.
-pub fn set_clustered(io: &dyn DiskIo, is_clustered: bool, now: u64) -> PoolResult {
+/// Sets [`NewPool::is_clustered`] on an existing pool.
+pub fn mark_clustered(io: &dyn DiskIo, now: u64) -> PoolResult {
     let mut layout = Layout::find(io)?.ok_or_else(|| lvm_error("it is missing"))?;
-    if let Some(label) = &mut layout.label {
-        label.is_clustered = is_clustered;
-        label.write(io)?;
-    }
-
     let mut next = layout.group.clone();
-    next.tags.retain(|tag| tag != CLUSTERED_TAG);
-    next.tags.extend(is_clustered.then(|| CLUSTERED_TAG.to_owned()));
+    next.tags.push(CLUSTERED_TAG.to_owned());
     layout.commit(io, next, now)
 }
 
@@ -165,7 +147,7 @@ fn free_extents(group: &VolumeGroup) -> u32 {
     group.pvs.first().map_or(0, |pv| pv.pe_count.saturating_sub(used))
 }
 
-fn plan_group(name: &str, label: &PvLabel, context: &mut ChangeContext<'_>) -> ChangeResult {
+fn plan_group(name: &str, label: &Label, context: &mut ChangeContext<'_>) -> ChangeResult {
     let request = CreateGroup { extent_size: (EXTENT_BYTES / SECTOR_BYTES) as u32, ..CreateGroup::new(name) };
     let group = create_group(&request, &[NewPv::of(label, name)], context)?;
     let journal = CreateLv::linear(&group, SizeSpec::Sectors(JOURNAL_BYTES / SECTOR_BYTES));
@@ -195,8 +177,6 @@ pub struct NewPool<'a> {
     pub block_bytes: u32,
     /// The pool is on a replica or a shared disk, so one host alone must not serve it.
     pub is_clustered: bool,
-    /// Whether it gets format 2.
-    pub has_label: bool,
 }
 
 /// Creates an empty pool in the first `bytes` of a claimed disk. If it is interrupted, the claim remains.
@@ -207,241 +187,44 @@ pub fn format(
     now: u64,
     entropy: &mut dyn Entropy,
 ) -> PoolResult {
-    let mut layout = Layout::plan(pool, Uuid::random(entropy), bytes, now, entropy)?;
+    let NewPool { name, uuid, block_bytes, is_clustered } = pool;
+    let pv_layout = PvLayout { metadata_bytes: LVM_METADATA_BYTES, ..PvLayout::default() };
+    let label = Label::plan(Uuid::random(entropy), bytes, &pv_layout).map_err(lvm_error)?.used(true);
+    let mut group =
+        plan_group(name, &label, &mut ChangeContext::new(entropy, now, AUTHOR)).map_err(lvm_error)?;
+    (group.uuid, group.system_id) =
+        (uuid.parse().map_err(lvm_error)?, Some(VolumeGroup::POOL_SYSTEM_ID.to_owned()));
+    group.tags.push(format!("{BLOCK_SIZE_TAG}{block_bytes}"));
+    group.tags.extend(is_clustered.then(|| CLUSTERED_TAG.to_owned()));
     erase(io, BLOCK_BYTES..EMPTY_CHECK_BYTES)?;
-    for offset in checksums::LABEL_OFFSETS {
-        erase(io, offset..offset + BLOCK_BYTES)?;
-    }
-
-    if pool.has_label {
-        let store = JOURNAL.end..JOURNAL.end + checksums::store_bytes(bytes).next_multiple_of(EXTENT_BYTES);
-        let mut label = Label {
-            bytes: JOURNAL.end,
-            metadata: Vec::new(),
-            data: Vec::new(),
-            ..layout.new_label(vec![store], Vec::new(), entropy)?
-        };
-        label.extend(bytes, u64::from(metadata_extents(bytes)) * EXTENT_BYTES);
-        label.write(io)?;
-        layout = Layout::of_label(label)?;
-    }
-
-    layout.write_pv(io)?;
-    layout.commit(io, layout.group.clone(), now)?;
-    Journal::format(
-        io,
-        layout.journal_offset()?,
-        pool.has_label.then(|| pool_catalog::Change::ReservedDevices(Some(Vec::new()))).as_slice(),
-    )?;
-    let [metadata, _, copy] = layout.thin_ranges()?;
-    for range in metadata.iter().chain(&copy) {
-        erase(io, range.start..range.start + BLOCK_BYTES)?;
-    }
-
+    label.metadata.iter().try_for_each(|area| patch(io, area.offset, &AreaHeader::default().encode(area)))?;
+    patch(io, label.sector * SECTOR_BYTES, &label.encode())?;
+    let mut layout = Layout { group: group.clone() };
+    layout.commit(io, group, now)?;
+    Journal::format(io, layout.journal_offset()?)?;
+    let [metadata, _] = layout.thin_ranges()?;
+    metadata.iter().try_for_each(|range| erase(io, range.start..range.start + BLOCK_BYTES))?;
     patch(io, 0, &[0; SECTOR_BYTES as usize])?;
     io.flush().map_err(io_error)
 }
 
 fn scan(io: &dyn DiskIo) -> PoolResult<Option<FoundPv>> {
-    scan_recording(io, &mut Vec::new())
-}
-
-/// Also appends the blocks that it reads to `blocks`.
-pub(crate) fn scan_recording(io: &dyn DiskIo, blocks: &mut Vec<Range<u64>>) -> PoolResult<Option<FoundPv>> {
     let mut scan = DeviceScan::default();
     while let Some(range) = scan.next_range() {
-        blocks.push(range.start / BLOCK_BYTES * BLOCK_BYTES..range.end.next_multiple_of(BLOCK_BYTES));
         scan.read(Some(&read_range(io, &range)?));
     }
     Ok(scan.finish().ok())
 }
 
-fn plan_pv(uuid: Uuid, bytes: u64) -> PoolResult<PvLabel> {
-    Ok(PvLabel::plan(uuid, bytes, &PvLayout { metadata_bytes: LVM_METADATA_BYTES, ..PvLayout::default() })
-        .map_err(lvm_error)?
-        .used(true))
-}
-
-fn segments(ranges: &[Range<u64>]) -> Vec<Segment> {
-    let mut next = 0;
-    let segment = |range: &Range<u64>| {
-        let count = ((range.end - range.start) / EXTENT_BYTES) as u32;
-        let area = SegmentArea::Pv { pv: 0, extent: ((range.start - JOURNAL.start) / EXTENT_BYTES) as u32 };
-
-        next += u64::from(count);
-        Segment::new(
-            (next - u64::from(count)) as u32,
-            count,
-            SegmentKind::Striped(Striped { stripe_size: 0, stripes: vec![area] }),
-        )
-    };
-
-    ranges.iter().map(segment).collect()
-}
-
-/// Whether a label belongs to the disk's current contents. It outlives `wipefs`, `mkfs` and `pvcreate`.
-fn is_current(io: &dyn DiskIo, label: &Label) -> bool {
-    let start = [0, BLOCK_BYTES].map(|offset| io.read(offset, BLOCK_BYTES as usize));
-    let [Ok(first), Ok(second)] = &start else { return true };
-
-    match scan(io) {
-        Ok(Some(pv)) => label.members.contains(&pv.label.uuid.to_string()),
-        _ => first[SECTOR_BYTES as usize..].starts_with(b"LABELONE") || second[4..].starts_with(b" LVM2 x"),
-    }
-}
-
 /// A pool's volume group.
 pub(crate) struct Layout {
     group: VolumeGroup,
-    pub label: Option<Label>,
-    /// The LVM metadata on the disk is damaged, or older than the label.
-    pub needs_rewrite: bool,
 }
 
 impl Layout {
-    fn plan(
-        pool: NewPool<'_>,
-        member: Uuid,
-        bytes: u64,
-        now: u64,
-        entropy: &mut dyn Entropy,
-    ) -> PoolResult<Layout> {
-        let mut group =
-            plan_group(pool.name, &plan_pv(member, bytes)?, &mut ChangeContext::new(entropy, now, AUTHOR))
-                .map_err(lvm_error)?;
-        group.uuid = pool.uuid.parse().map_err(lvm_error)?;
-        group.system_id = Some(VolumeGroup::POOL_SYSTEM_ID.to_owned());
-        group.tags.push(format!("{BLOCK_SIZE_TAG}{}", pool.block_bytes));
-        group.tags.extend(pool.is_clustered.then(|| CLUSTERED_TAG.to_owned()));
-
-        Ok(Layout { group, label: None, needs_rewrite: false })
-    }
-
-    fn of_label(label: Label) -> PoolResult<Layout> {
-        label.check()?;
-        let entropy = &mut base::random::SeededRandom::new(label.checksums.id);
-        let pool = NewPool {
-            name: &label.name,
-            uuid: &label.uuid,
-            block_bytes: label.block_bytes,
-            is_clustered: label.is_clustered,
-            has_label: true,
-        };
-        let mut group =
-            Layout::plan(pool, label.members[0].parse().map_err(lvm_error)?, label.bytes, 0, entropy)?.group;
-
-        for lv in &mut group.lvs {
-            match (lv.name.as_str(), lv.segments.first_mut()) {
-                (METADATA_LV, _) => lv.segments = segments(&label.metadata),
-                (DATA_LV, _) => lv.segments = segments(&label.data),
-                (_, Some(Segment { extent_count, kind: SegmentKind::ThinPool(pool), .. })) => {
-                    *extent_count = (crate::ranges::total_bytes(&label.data) / EXTENT_BYTES) as u32;
-                    pool.chunk_size = label.chunk_sectors;
-                }
-                _ => {}
-            }
-        }
-
-        let reserved =
-            subtract(Some(JOURNAL.end..label.bytes), label.metadata.iter().chain(&label.data).cloned());
-        if !reserved.is_empty() {
-            group.lvs.push(LogicalVolume {
-                flags: Flags::READ.with(&Flags::VISIBLE),
-                segments: segments(&reserved),
-                ..LogicalVolume::new(RESERVED_LV.to_owned(), Uuid::random(entropy))
-            });
-        }
-        group.check().map_err(lvm_error)?;
-        Ok(Layout { group, label: Some(label), needs_rewrite: true })
-    }
-
     pub fn find(io: &dyn DiskIo) -> PoolResult<Option<Layout>> {
-        let found = scan(io).map(|pv| AssembledGroups::of(&[pv]).groups.pop().map(|found| found.group));
-        let stored = |group: VolumeGroup| {
-            (group.is_pool_owned() && group.pvs.len() == 1).then_some(Layout {
-                group,
-                label: None,
-                needs_rewrite: false,
-            })
-        };
-        let Some(label) = Label::read(io)?.filter(|label| is_current(io, label)) else {
-            return Ok(found?.and_then(stored));
-        };
-
-        let derived = Layout::of_label(label)?;
-        let Ok(Some(group)) = found else { return Ok(Some(derived)) };
-        let Some(stored) = stored(group) else { return Ok(None) };
-
-        // A crash during a growth leaves the previous group.
-        Ok(Some(if stored.bytes() < derived.bytes() {
-            derived
-        } else {
-            Layout { label: derived.label, ..stored }
-        }))
-    }
-
-    /// Describes this layout with extents for the checksums and the metadata's copy.
-    pub fn new_label(
-        &self,
-        extents: Vec<Range<u64>>,
-        metadata_copy: Vec<Range<u64>>,
-        entropy: &mut dyn Entropy,
-    ) -> PoolResult<Label> {
-        let [metadata, data, _] = self.thin_ranges()?;
-        if self.journal_offset()? != JOURNAL.start {
-            return Err(lvm_error(format!("{CATALOG_LV} was moved")));
-        }
-
-        Ok(Label {
-            features: Label::all_features(),
-            name: self.name().to_owned(),
-            uuid: self.uuid(),
-            members: vec![self.group.pvs[0].uuid.to_string()],
-            generation: 0,
-            is_clustered: self.is_clustered(),
-            service: Service::default(),
-            checksums: Placement { id: entropy.next_u64(), base_bytes: self.bytes(), extents },
-            bytes: self.bytes(),
-            block_bytes: self.block_bytes()?,
-            chunk_sectors: self.chunk_sectors()?,
-            metadata,
-            metadata_copy,
-            data,
-        })
-    }
-
-    fn write_pv(&mut self, io: &dyn DiskIo) -> PoolResult {
-        let pv = plan_pv(self.group.pvs[0].uuid, self.bytes())?;
-        let write = |offset: u64, bytes: &[u8]| {
-            // This keeps the claim of a disk that is being formatted.
-            let start = offset / BLOCK_BYTES * BLOCK_BYTES;
-            let mut block = io
-                .read(start, BLOCK_BYTES as usize)
-                .unwrap_or_else(|_| block::Buf::zeroed(BLOCK_BYTES as usize));
-            block[(offset - start) as usize..][..bytes.len()].copy_from_slice(bytes);
-            io.write(start, &block).and_then(|()| io.flush()).map_err(io_error)
-        };
-
-        for area in &pv.metadata {
-            write(area.offset, &AreaHeader::default().encode(area))?;
-        }
-        write(pv.sector * SECTOR_BYTES, &pv.encode())?;
-        self.needs_rewrite = false;
-        Ok(())
-    }
-
-    fn is_clustered(&self) -> bool {
-        self.label.as_ref().map_or_else(
-            || self.group.tags.iter().any(|tag| tag == CLUSTERED_TAG),
-            |label| label.is_clustered,
-        )
-    }
-
-    /// The end of the last area.
-    pub fn bytes(&self) -> u64 {
-        let pv = &self.group.pvs[0];
-
-        pv.pe_start.saturating_mul(SECTOR_BYTES).saturating_add(u64::from(pv.pe_count) * EXTENT_BYTES)
+        let mut groups = AssembledGroups::of(&[scan(io)?]).groups.into_iter().map(|found| found.group);
+        Ok(groups.find(|group| group.is_pool_owned() && group.pvs.len() == 1).map(|group| Layout { group }))
     }
 
     pub fn name(&self) -> &str {
@@ -473,18 +256,9 @@ impl Layout {
         }
     }
 
-    /// Where the thin pool's metadata, its data and the metadata's copy are on the disk.
-    pub fn thin_ranges(&self) -> PoolResult<[Vec<Range<u64>>; 3]> {
-        let metadata = self.ranges(METADATA_LV)?;
-        let data = self.ranges(DATA_LV)?;
-
-        match &self.label {
-            None => Ok([metadata, data, Vec::new()]),
-            Some(label) if label.metadata == metadata && label.data == data => {
-                Ok([metadata, data, label.metadata_copy.clone()])
-            }
-            Some(_) => Err(lvm_error(format!("another program has changed {POOL_LV}"))),
-        }
+    /// Where the thin pool's metadata and data are on the disk.
+    pub fn thin_ranges(&self) -> PoolResult<[Vec<Range<u64>>; 2]> {
+        Ok([self.ranges(METADATA_LV)?, self.ranges(DATA_LV)?])
     }
 
     pub fn chunk_sectors(&self) -> PoolResult<u32> {
@@ -496,13 +270,6 @@ impl Layout {
     }
 
     fn commit(&mut self, io: &dyn DiskIo, mut next: VolumeGroup, now: u64) -> PoolResult {
-        if self.needs_rewrite {
-            erase(io, 2 * BLOCK_BYTES..JOURNAL.start)?;
-            self.write_pv(io)?;
-        }
-        // After a failure, the next commit starts from nothing.
-        self.needs_rewrite = self.label.is_some();
-
         next.seqno = self.group.seqno.saturating_add(1);
         next.sort_lvs_visible_first();
         next.check().map_err(lvm_error)?;
@@ -516,7 +283,6 @@ impl Layout {
             io.flush().map_err(io_error)?;
         }
         self.group = next;
-        self.needs_rewrite = false;
         Ok(())
     }
 
@@ -528,17 +294,6 @@ impl Layout {
         now: u64,
         entropy: &mut dyn Entropy,
     ) -> PoolResult<bool> {
-        if let Some(mut label) = self.label.clone() {
-            label.extend(bytes, u64::from(metadata_extents(bytes)) * EXTENT_BYTES);
-            if label.bytes == self.bytes() {
-                return Ok(false);
-            }
-
-            label.check_size().and_then(|()| label.write(io))?;
-            *self = Layout::of_label(label)?;
-            return Ok(true);
-        }
-
         let (pv, sectors) = (&self.group.pvs[0], bytes / SECTOR_BYTES);
         if sectors < pv.pe_start + (u64::from(pv.pe_count) + 1) * u64::from(self.group.extent_size) {
             return Ok(false);
@@ -595,6 +350,6 @@ impl Layout {
             });
         }
         next.sort_lvs_visible_first();
-        if next == self.group && !self.needs_rewrite { Ok(()) } else { self.commit(io, next, now) }
+        if next == self.group { Ok(()) } else { self.commit(io, next, now) }
     }
 }

@@ -12,18 +12,13 @@
 //! 3. An initiator sees exactly the volumes that the committed catalog maps to it.
 //! 4. If the outcome of a commit is unknown, no volume completes I/O until the pool has been reopened.
 
-mod allocation;
 mod damage;
 mod disk;
-mod duplicated;
 mod exports;
 mod journal;
-mod label;
 pub mod layout;
 mod open_pool;
 mod queries;
-mod ranges;
-mod redundancy;
 #[cfg(test)]
 mod tests;
 mod thin_devices;
@@ -31,6 +26,5 @@ mod transfers;
 
 pub use disk::{DiskIo, PinnedDisk};
 pub use exports::ExportedVolume;
-pub use label::{Label, Service};
 pub use open_pool::{Frontend, OpenPool};
 pub use queries::to_reply;

@@ -23,8 +23,6 @@ use crate::transfers::Reception;
 
 /// From this metadata usage on, new volumes and snapshots are refused, so that the rest remains for writes.
 const METADATA_PERCENT_MAX: u64 = 90;
-/// From this data usage on, schedules take no snapshots.
-const AUTOMATIC_SNAPSHOT_PERCENT_MAX: u64 = 95;
 /// How many steps of a deletion run before it is acknowledged. The others run in the background.
 const FOREGROUND_RECLAIM_STEPS: usize = 8;
 
@@ -53,7 +51,7 @@ pub trait Frontend {
 /// A pool that this node serves. One thread owns it.
 pub struct OpenPool {
     pub(crate) io: Rc<dyn DiskIo>,
-    pub(crate) disk: Arc<dyn BlockDevice>,
+    disk: Arc<dyn BlockDevice>,
     pub(crate) layout: Layout,
     pub(crate) journal: Journal,
     pub(crate) catalog: Catalog,
@@ -64,8 +62,6 @@ pub struct OpenPool {
     pub(crate) schedule_errors: BTreeMap<String, PoolError>,
     pub(crate) receptions: BTreeMap<Receiver, Reception>,
     is_lvm_list_stale: bool,
-    /// The parts of the disk that are known to be corrupt.
-    pub(crate) damaged: Vec<std::ops::Range<u64>>,
     failure: Option<PoolError>,
 }
 
@@ -78,10 +74,6 @@ impl OpenPool {
     ) -> PoolResult<OpenPool> {
         let layout = Layout::find(&*io)?.ok_or_else(|| ErrorKind::Storage.error("the disk holds no pool"))?;
         let (journal, catalog) = Journal::open(&*io, layout.journal_offset()?)?;
-        if layout.label.is_none() && catalog.reserved_devices.as_ref().is_some_and(Vec::is_empty) {
-            return Err(ErrorKind::Storage.error("both copies of the pool's label are corrupt"));
-        }
-
         let mut pool = OpenPool {
             thin: ThinDevices::open(Rc::clone(&io), &disk, &layout, &catalog)?,
             wwn_prefix: format!("60000000{:08x}", crc32c::crc32c(layout.uuid().as_bytes())),
@@ -94,7 +86,6 @@ impl OpenPool {
             schedule_errors: BTreeMap::new(),
             receptions: BTreeMap::new(),
             is_lvm_list_stale: true,
-            damaged: Vec::new(),
             failure: None,
         };
         pool.export(&pool.volume_names(), frontend)?;
@@ -126,7 +117,7 @@ impl OpenPool {
     }
 
     /// Stops the pool, because its memory, its disk and its target may disagree.
-    pub(crate) fn fail(&mut self, error: PoolError) -> PoolError {
+    fn fail(&mut self, error: PoolError) -> PoolError {
         self.fence();
         self.failure.insert(error).clone()
     }
@@ -162,16 +153,6 @@ impl OpenPool {
                 used * 100 / total
             )));
         }
-
-        // After a snapshot, even overwrites need new space.
-        let (used, total) = self.thin.status().data;
-        if matches!(edit, Edit::RunSchedule(_))
-            && !transaction.devices.is_empty()
-            && used * 100 >= total * AUTOMATIC_SNAPSHOT_PERCENT_MAX
-        {
-            return Err(ErrorKind::NoSpace.error(format!("the pool is {}% full, so a snapshot could make overwrites fail; free space, or run `plinth pool grow`", used * 100 / total)));
-        }
-
         self.check_unused(&transaction, frontend)?;
         Ok(transaction)
     }
@@ -259,7 +240,7 @@ impl OpenPool {
     }
 
     /// Commits changes, and returns the changes that revert them.
-    pub(crate) fn commit(&mut self, changes: &[Change]) -> PoolResult<Vec<Change>> {
+    fn commit(&mut self, changes: &[Change]) -> PoolResult<Vec<Change>> {
         let mut undo: Vec<Change> = changes.iter().map(|change| self.catalog.apply(change.clone())).collect();
         undo.reverse();
         match self.journal.commit(&*self.io, changes, &self.catalog) {
@@ -297,7 +278,7 @@ impl OpenPool {
             .layout
             .grow(&*self.io, bytes, frontend.now(), frontend.entropy())
             .map_err(|error| self.fail(error))?;
-        self.thin.grow(&self.disk, self.layout.thin_ranges()?).map(|()| has_grown)
+        self.thin.grow(&self.disk, &self.layout).map(|()| has_grown)
     }
 
     /// Frees some space of deleted volumes and snapshots. Returns whether more remains.
@@ -323,7 +304,7 @@ impl OpenPool {
     /// Updates the list of volumes in the LVM metadata. Returns whether volumes may have changed since the last call.
     pub fn update_lvm_metadata(&mut self, frontend: &mut dyn Frontend) -> PoolResult<bool> {
         self.check()?;
-        if self.is_lvm_list_stale || self.layout.needs_rewrite {
+        if self.is_lvm_list_stale {
             self.layout.list_volumes(&*self.io, &self.catalog, frontend.now(), frontend.entropy())?;
         }
         Ok(std::mem::take(&mut self.is_lvm_list_stale))

@@ -65,12 +65,7 @@ impl OpenPool {
             hosts: catalog.hosts.len() as u64,
             reclaiming: !self.thin.garbage.is_empty(),
         };
-        PoolDetails {
-            format: Some(1 + u32::from(self.layout.label.is_some())),
-            usage,
-            problems,
-            ..PoolDetails::default()
-        }
+        PoolDetails { usage, problems, ..PoolDetails::default() }
     }
 
     /// Answers a query.

@@ -16,9 +16,7 @@ use clvm_thin::{
 use pool_catalog::{Catalog, ErrorKind, NewDevice, PoolError, PoolResult, Volume};
 
 use crate::disk::{BLOCK_BYTES, DiskIo, drain, io_error, linear_table};
-use crate::duplicated::{Duplicated, is_bad};
 use crate::layout::Layout;
-use crate::ranges::{total_bytes, translate};
 
 /// IDs from this one on hold the parts of large devices that are being deleted.
 const FIRST_SPARE_ID: u32 = 1 << 23;
@@ -26,9 +24,9 @@ const FIRST_SPARE_ID: u32 = 1 << 23;
 pub(crate) struct ThinDevices {
     io: Rc<dyn DiskIo>,
     pool: Arc<Pool>,
-    /// The metadata and the data, as devices and as ranges of the disk. The third list has the metadata's copy, if there is one.
+    /// The metadata and the data, as devices and as ranges of the disk.
     volumes: [Arc<MappedVolume>; 2],
-    pub ranges: [Vec<Range<u64>>; 3],
+    ranges: [Vec<Range<u64>>; 2],
     pub chunk_bytes: u64,
     existing: BTreeSet<u32>,
     /// The existing devices that the committed catalog does not refer to.
@@ -45,28 +43,28 @@ fn thin_error(error: PoolMessageError) -> PoolError {
     }
 }
 
+/// Translates a part of an LV that consists of `ranges` to parts of the disk.
+fn translate(ranges: &[Range<u64>], offset: u64, len: u64) -> impl Iterator<Item = Range<u64>> {
+    let mut end = 0;
+    ranges.iter().filter_map(move |range| {
+        let start = end;
+        end += range.end - range.start;
+        let (from, to) = (offset.max(start), (offset + len).min(end));
+        (from < to).then(|| range.start + from - start..range.start + to - start)
+    })
+}
+
 fn perform(
     io: &dyn DiskIo,
-    [metadata, data, copy]: &[Vec<Range<u64>>; 3],
+    [metadata, data]: &[Vec<Range<u64>>; 2],
     request: PoolIoRequest<'_>,
 ) -> Result<Buf, IoError> {
     // Metadata I/O covers one block, which never crosses an extent.
     let block =
         |at| translate(metadata, at, 1).next().map(|range| range.start).ok_or(IoErrorKind::OutOfRange);
-    let second = |at| translate(copy, at, 1).next().map(|range| range.start);
-
     match request {
-        PoolIoRequest::Read(at, len) => {
-            let first = io.read(block(at)?, len);
-            return second(at)
-                .filter(|_| is_bad(at, first.as_deref()))
-                .map_or(first, |offset| io.read(offset, len));
-        }
-        PoolIoRequest::Write(at, bytes) => {
-            for offset in [block(at)?].into_iter().chain(second(at)) {
-                io.write(offset, bytes)?;
-            }
-        }
+        PoolIoRequest::Read(at, len) => return io.read(block(at)?, len),
+        PoolIoRequest::Write(at, bytes) => io.write(block(at)?, bytes)?,
         PoolIoRequest::Flush(_) => io.flush()?,
         PoolIoRequest::Discard(at, len) => {
             translate(data, at, len).try_for_each(|part| io.discard(part.start, part.end - part.start))?;
@@ -74,20 +72,6 @@ fn perform(
         PoolIoRequest::Pause => io.pause(),
     }
     Ok(Buf::zeroed(0))
-}
-
-fn tables(
-    disk: &Arc<dyn BlockDevice>,
-    [metadata, data, copy]: &[Vec<Range<u64>>; 3],
-) -> PoolResult<[MappingTable; 2]> {
-    let mut table = linear_table(disk, metadata)?;
-    if !copy.is_empty() {
-        let both: Arc<dyn BlockDevice> =
-            Arc::new(Duplicated([MappedVolume::new(table), MappedVolume::new(linear_table(disk, copy)?)]));
-        table = linear_table(&both, std::slice::from_ref(&(0..total_bytes(metadata))))?;
-    }
-
-    Ok([table, linear_table(disk, data)?])
 }
 
 impl ThinDevices {
@@ -98,7 +82,8 @@ impl ThinDevices {
         catalog: &Catalog,
     ) -> PoolResult<ThinDevices> {
         let (ranges, referenced) = (layout.thin_ranges()?, catalog.devices().collect::<BTreeSet<u32>>());
-        let volumes = tables(disk, &ranges)?.map(MappedVolume::new);
+        let volumes =
+            [linear_table(disk, &ranges[0])?, linear_table(disk, &ranges[1])?].map(MappedVolume::new);
         let pool_io: &mut PoolIoFn<'_> = &mut |request| perform(&*io, &ranges, request);
         let superblock = pool_io(PoolIoRequest::Read(0, BLOCK_BYTES as usize)).map_err(io_error)?;
         if base::bytes::is_zero(&superblock) && !referenced.is_empty() {
@@ -129,7 +114,7 @@ impl ThinDevices {
         Ok(ThinDevices { io, pool, volumes, ranges, chunk_bytes, existing, garbage, last_id })
     }
 
-    pub fn run<T>(
+    fn run<T>(
         &self,
         work: impl FnOnce(&Pool, &mut PoolIoFn<'_>) -> Result<T, PoolMessageError>,
     ) -> PoolResult<T> {
@@ -213,29 +198,11 @@ impl ThinDevices {
         linear_table(&device, std::slice::from_ref(&(0..volume.size_bytes)))
     }
 
-    /// Makes both copies of these metadata blocks equal. Blocks that are free become zeroes.
-    pub fn rewrite_metadata(&self, blocks: Range<u64>) -> PoolResult {
-        drain(&*self.io, [&self.volumes[0]], MappedVolume::suspend);
-        let result = self.run(|pool, io| {
-            for at in blocks {
-                let is_free = pool.used_blocks(clvm_thin::PoolDevice::Metadata, at..at + 1, io)?.0.is_empty();
-                let block = if is_free {
-                    Buf::zeroed(BLOCK_BYTES as usize)
-                } else {
-                    io(PoolIoRequest::Read(at * BLOCK_BYTES, BLOCK_BYTES as usize))?
-                };
-                io(PoolIoRequest::Write(at * BLOCK_BYTES, &block))?;
-            }
-            Ok(())
-        });
-        self.volumes[0].resume();
-        result
-    }
-
-    /// Adopts ranges that have been extended.
-    pub fn grow(&mut self, disk: &Arc<dyn BlockDevice>, ranges: [Vec<Range<u64>>; 3]) -> PoolResult {
-        self.ranges = ranges;
-        for (volume, table) in self.volumes.iter().zip(tables(disk, &self.ranges)?) {
+    /// Adopts the extents that `layout` has added.
+    pub fn grow(&mut self, disk: &Arc<dyn BlockDevice>, layout: &Layout) -> PoolResult {
+        self.ranges = layout.thin_ranges()?;
+        for (volume, ranges) in self.volumes.iter().zip(&self.ranges) {
+            let table = linear_table(disk, ranges)?;
             drain(&*self.io, [volume], MappedVolume::suspend);
             volume.exchange(table);
             volume.resume();

@@ -1,4 +1,4 @@
-//! A block device that keeps a CRC-32C for each 4 KiB of another device, in a separate store or in reserved extents of that device.
+//! A block device that keeps a CRC-32C for each 4 KiB of another device, in a separate store.
 //!
 //! ```text
 //!   write:       lock blocks ─▶ region is durably dirty ─▶ disk ─▶ update the cached page
@@ -16,19 +16,16 @@
 
 mod cache;
 mod device;
-mod digests;
 mod executor;
 mod format;
 #[cfg(feature = "fuzzing")]
 mod fuzz;
 mod locks;
-mod placement;
 mod preserve;
 mod reads;
 mod regions;
 mod repair;
 mod state;
-mod store;
 #[cfg(test)]
 mod tests;
 mod writes;
@@ -36,17 +33,11 @@ mod writes;
 use block::{IoError, IoErrorKind};
 
 pub use device::{Access, ChecksumDevice, Devices, PeerCopy, records_damage};
-pub use digests::{DIGEST_DATA_BYTES, PageDigests};
-pub use format::{
-    BLOCK_BYTES, HEADER_OFFSETS, Header, PAGE_DATA_BYTES, REGION_DATA_BYTES, new_map_offsets, store_bytes,
-};
+pub use format::{BLOCK_BYTES, HEADER_OFFSETS, Header, PAGE_DATA_BYTES, store_bytes};
 #[cfg(feature = "fuzzing")]
 pub use fuzz::fuzz;
-pub use placement::{LABEL_OFFSETS, Placement, decode_label, encode_label};
 pub use preserve::{ARCHIVE_REQUESTS_MAX, ArchiveFn, ArchiveRequest};
-pub use regions::distrust;
 pub use state::{Counters, Mutation};
-pub use store::MoveStep;
 
 /// Linux reports a failed integrity check with this number too.
 const EILSEQ: i32 = 84;

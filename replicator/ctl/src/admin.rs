@@ -137,12 +137,3 @@ pub fn start_all(root: &Root) -> anyhow::Result<()> {
 pub fn stop_all(root: &Root) -> Result<(), ExitError> {
     perform(root, ResourceOperation::Down, Some("all"), None).map(drop)
 }
-
-/// The data generations in a disk's internal metadata, newest first, without the bit for the role.
-pub fn generations(path: &str) -> Vec<u64> {
-    let all = read_superblock(path, MetadataLocation::Internal)
-        .into_iter()
-        .flat_map(|found| [found.current, found.bitmap, found.history[0], found.history[1]]);
-
-    all.filter(|uuid| *uuid > Superblock::default().current | 1).map(|uuid| uuid & !1).collect()
-}

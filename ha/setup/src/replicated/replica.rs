@@ -63,21 +63,6 @@ impl Planner<'_> {
         Ok((file, has_changed))
     }
 
-    /// Whether a reinstalled peer still has an earlier state of this node's data, so that only the changes need to be copied.
-    fn rejoins(&self, node: &Node<'_>) -> bool {
-        let disk = &node.facts.disk;
-        let is_related = disk
-            .generations
-            .first()
-            .is_some_and(|current| self.nodes[0].facts.disk.generations.contains(current));
-
-        !node.host.is_local
-            && self.nodes[0].has_replica
-            && !self.spec.overwrite
-            && disk.is_consistent
-            && is_related
-    }
-
     /// Checks that a disk may join the resource, and plans to wipe it if necessary.
     fn plan_wipe(&mut self, node: &Node<'_>) -> Result<()> {
         let Node { host, facts, .. } = node;
@@ -102,7 +87,7 @@ impl Planner<'_> {
                 !(matches!(self.spec.data, LocalData::Keep) && facts.disk.is_metadata_area_used),
                 "the end of {disk} is in use, but is needed for metadata; grow the disk or shrink its contents by 1 MiB plus 32 MiB per TiB"
             );
-        } else if facts.disk.has_data && !self.rejoins(node) {
+        } else if facts.disk.has_data {
             let options = if host.is_local { advice.local_data } else { "use --overwrite to discard it" };
             ensure!(self.spec.overwrite, "{disk} contains data; {options}");
             self.plan.add(host, facts.disk.wipe_step(disk));
@@ -151,7 +136,7 @@ impl Planner<'_> {
             {
                 self.plan.add(host, file.write_step());
             }
-            if !node.has_replica && !self.rejoins(node) && !matches!(self.spec.data, LocalData::Served(_)) {
+            if !node.has_replica && !matches!(self.spec.data, LocalData::Served(_)) {
                 self.plan.add(host, file.replica.step(ReplicaChange::CreateMetadata));
             }
         }

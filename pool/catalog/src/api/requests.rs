@@ -57,8 +57,6 @@ pub enum Command {
     LocateDamage(DamageSearch),
     /// Asks for a new copy, and returns whether it is complete. The caller repeats the request until it is.
     SyncMirror(SyncRequest),
-    /// Converts the pool to the latest format, or with `true`, only checks that this is possible.
-    Upgrade(bool),
 }
 
 /// A search for the users of damaged blocks.
@@ -102,7 +100,6 @@ impl Command {
             | Command::LocateDamage(_)
             | Command::SyncMirror(_)
             | Command::Grow
-            | Command::Upgrade(_)
             | Command::Disconnect(_) => Role::Admin,
             Command::Query(_) | Command::Activity | Command::CheckUnreserved => Role::Viewer,
             Command::Edit(edit) | Command::Check(edit) => match edit {

@@ -86,9 +86,6 @@ pub struct PoolView {
     pub problems: Vec<String>,
     /// Null while the pool is offline.
     pub usage: Option<PoolUsage>,
-    /// The format of its disks, if it is online.
-    #[serde(default)]
-    pub format: Option<u32>,
     /// The node that serves it.
     pub node: Option<String>,
     /// The addresses that hosts connect to.
@@ -98,9 +95,6 @@ pub struct PoolView {
 /// The part of a [`PoolView`] that only the serving node knows.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct PoolDetails {
-    /// The format of its disks. Release 0.3 omits it.
-    #[serde(default)]
-    pub format: Option<u32>,
     /// See [`PoolView::usage`].
     pub usage: PoolUsage,
     /// See [`PoolView::problems`].

@@ -26,9 +26,6 @@ pub enum Procedure {
         /// Destroy existing data on the disks
         #[arg(long)]
         overwrite: bool,
-        /// The format of its disks; release 0.3 reads only format 1
-        #[arg(long, value_parser = clap::value_parser!(u32).range(1..=2), conflicts_with = "shared")]
-        format: Option<u32>,
         /// All nodes of this cluster reach the disk under this name: it is a shared LUN, or rbd:POOL/IMAGE
         #[arg(long, group = "failover", requires = "address", conflicts_with_all = ["witness", "quorum_disk", "peer_disk", "token"])]
         shared: bool,
@@ -84,11 +81,8 @@ pub enum Procedure {
         #[arg(long)]
         overwrite: bool,
     },
-    /// With `true`, the disk may be one of a replicated pool.
-    #[command(skip)]
-    Import(NewPool, bool),
-    /// Convert a pool to the latest format while it is in use. Earlier releases cannot open it afterwards
-    Upgrade(Pool),
+    /// Serve the pool that a disk already holds, after an export or a reinstallation
+    Import(NewPool),
     /// Delete a pool that has no volumes
     Delete(Pool),
     /// Add or remove a floating address. Hosts reconnect, as after a move
@@ -122,28 +116,24 @@ pub enum AddressChange {
 pub struct Pool {
     /// The pool
     #[arg(value_parser = pool_name)]
-    pub name: String,
+    name: String,
     #[command(flatten)]
-    pub run: RunOptions,
+    run: RunOptions,
 }
 
 #[derive(Debug, Args)]
 pub struct NewPool {
     #[command(flatten)]
-    pub pool: Pool,
+    pool: Pool,
     /// The block device or file
     #[arg(long, value_name = "DEV")]
-    pub disk: String,
+    disk: String,
     /// The name of the pool's iSCSI target, instead of a generated one
-    #[arg(long, value_parser = target_name)]
-    pub iqn: Option<String>,
+    #[arg(long, value_parser = |name: &str| names::check_target(name).map(|()| name.to_owned()))]
+    iqn: Option<String>,
 }
 
-pub fn target_name(name: &str) -> pool_catalog::PoolResult<String> {
-    names::check_target(name).map(|()| name.to_owned())
-}
-
-pub fn absolute(path: &str) -> Result<String> {
+fn absolute(path: &str) -> Result<String> {
     Ok(std::path::absolute(path)
         .with_context(|| format!("invalid disk {path:?}"))?
         .to_string_lossy()
@@ -176,7 +166,6 @@ impl Procedure {
                 overwrite: false,
                 shared: failover.as_ref().is_some_and(|failover| failover.peer.is_none()),
                 adopt: None,
-                format: None,
                 replication: replication(failover)?,
             },
             PoolProcedure::AddPeer(failover) => {
@@ -200,8 +189,7 @@ impl Procedure {
             | Procedure::ReplaceNode { pool, overwrite, .. } => (pool, *overwrite),
             Procedure::Grow(pool)
             | Procedure::Delete(pool)
-            | Procedure::Upgrade(pool)
-            | Procedure::Import(NewPool { pool, .. }, _)
+            | Procedure::Import(NewPool { pool, .. })
             | Procedure::Move { pool, .. }
             | Procedure::Address(AddressChange::Add { pool, .. } | AddressChange::Remove { pool, .. }) => {
                 (pool, false)
@@ -214,16 +202,15 @@ impl PoolCommands<'_, '_, '_> {
     pub(super) fn run_procedure(&mut self, procedure: Procedure) -> Result<()> {
         let (Pool { name, run }, overwrite) = procedure.subject();
         let runner = Runner::new(SetupHosts::new(self.session.t, None, Prompts::Allowed), *run);
-        let format = if let Procedure::Create { format, .. } = procedure { format } else { None };
         let mut setup =
-            PoolSetup { name: name.clone(), format, overwrite, client: self.session.client.clone(), runner };
+            PoolSetup { name: name.clone(), overwrite, client: self.session.client.clone(), runner };
 
         let questions = self.questions(name, &procedure)?;
         for question in questions.iter().filter(|_| !run.dry_run) {
             self.session.confirm(question)?;
         }
 
-        let is_import = matches!(procedure, Procedure::Import(..));
+        let is_import = matches!(procedure, Procedure::Import(_));
         let result = self.call(&mut setup, procedure);
         let PoolSetup { name, runner, .. } = setup;
         for warning in &runner.warnings {
@@ -256,7 +243,7 @@ impl PoolCommands<'_, '_, '_> {
         let client = &self.session.client;
 
         Ok(match procedure {
-            Procedure::Import(NewPool { disk, .. }, _) => vec![format!(
+            Procedure::Import(NewPool { disk, .. }) => vec![format!(
                 "Two hosts that serve the same disk destroy its data. Is {disk} unused on all other hosts?"
             )],
             Procedure::Address(AddressChange::Remove { address, network, .. }) => {
@@ -287,13 +274,7 @@ impl PoolCommands<'_, '_, '_> {
                 setup.create_shared(LocalDisk { path: new.disk, target: new.iqn }, adopt, &replication)?;
             }
             Procedure::Create { new, replication, .. } => setup.create(local_disk(new)?, *replication)?,
-            Procedure::Import(new, accepts_copy) => setup.import(local_disk(new)?, accepts_copy)?,
-            Procedure::Upgrade(Pool { name, run }) => {
-                setup.upgrade()?;
-                if !run.dry_run {
-                    self.wait_for_checksums_on_disks(&name)?;
-                }
-            }
+            Procedure::Import(new) => setup.import(local_disk(new)?)?,
             Procedure::AddPeer { pool, replication, .. } => {
                 setup.add_peer(*replication, &|| self.check_by_scrub(&pool.name))?;
             }
@@ -307,12 +288,7 @@ impl PoolCommands<'_, '_, '_> {
                     Some(&|| self.check_by_scrub(&pool.name).context(skip)),
                 )?;
             }
-            Procedure::ReplaceNode { pool: Pool { name, .. }, node, disk, overwrite } => {
-                if overwrite {
-                    self.check_no_known_damage(&name)?;
-                }
-                setup.replace_node(&node, disk)?;
-            }
+            Procedure::ReplaceNode { node, disk, .. } => setup.replace_node(&node, disk)?,
             Procedure::Address(AddressChange::Add { address, .. }) => setup.add_address(address)?,
             Procedure::Address(AddressChange::Remove { address, network, .. }) => {
                 setup.remove_address(address.ip, network)?;

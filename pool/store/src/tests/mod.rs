@@ -1,7 +1,6 @@
 //! A node with a simulated disk, which can fail at any request.
 
 mod mirrors;
-mod redundancy;
 mod scenarios;
 mod simulation;
 
@@ -177,7 +176,6 @@ struct Node {
     disk: Arc<FailingDisk>,
     context: Rc<ChannelContext>,
     target: FakeTarget,
-    has_label: bool,
 }
 
 impl Node {
@@ -192,7 +190,6 @@ impl Node {
         Node {
             disk: Arc::new(FailingDisk { lower, budget: Arc::new(i64::MAX.into()), fence_count: 0.into() }),
             context: Rc::new(ChannelContext::in_memory_only()),
-            has_label: !seed.is_multiple_of(3),
             target: FakeTarget {
                 now: 1_800_000_000,
                 random: SeededRandom::new(!seed),
@@ -221,13 +218,7 @@ impl Node {
                 let uuid = layout::claim(&io, &mut self.target.random)?;
                 layout::format(
                     &io,
-                    layout::NewPool {
-                        name: "tank",
-                        uuid: &uuid,
-                        block_bytes: 4096,
-                        is_clustered: false,
-                        has_label: self.has_label,
-                    },
+                    layout::NewPool { name: "tank", uuid: &uuid, block_bytes: 4096, is_clustered: false },
                     self.disk.geometry().size_bytes,
                     1,
                     &mut self.target.random,

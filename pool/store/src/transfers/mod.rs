@@ -38,11 +38,9 @@ impl OpenPool {
         match request {
             TransferRequest::Status => {
                 let mirror = mirror.ok_or_else(out_of_order)?;
-                let hides_copies = mirror.role == pool_catalog::mirrors::MirrorRole::Destination
-                    && self.needs_full_stream(&session.scope.receiver()?);
                 return Ok(TransferReply::Status(
                     mirror.role,
-                    mirror.copies().filter(|_| !hides_copies).map(|copy| copy.name.clone()).collect(),
+                    mirror.copies().map(|copy| copy.name.clone()).collect(),
                 ));
             }
             TransferRequest::Offer { copies, hands_over } => {
