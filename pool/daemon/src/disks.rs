@@ -95,7 +95,8 @@ impl PoolDisk {
         let file =
             FileDevice::open(Path::new(path), options).map_err(|error| ErrorKind::Storage.error(error))?;
 
-        PoolDisk::new(path, Arc::new(file), PoolKind::Local)
+        // Only a writable disk can be pinned.
+        PoolDisk::of_device(path, Arc::new(file), Arc::default(), PoolKind::Local)
     }
 
     fn open_file(path: &str, kind: PoolKind) -> PoolResult<Rc<PoolDisk>> {
@@ -138,7 +139,17 @@ impl PoolDisk {
     fn new(name: &str, device: Arc<dyn BlockDevice>, kind: PoolKind) -> PoolResult<Rc<PoolDisk>> {
         let (timer, is_replica) = (Arc::default(), kind == PoolKind::Replicated);
         let device = if is_replica { device } else { Arc::new(TimedDisk(device, Arc::clone(&timer))) };
-        let device: Arc<dyn BlockDevice> = PinnedDisk::new(device)?;
+
+        PoolDisk::of_device(name, PinnedDisk::new(device)?, timer, kind)
+    }
+
+    fn of_device(
+        name: &str,
+        device: Arc<dyn BlockDevice>,
+        timer: Arc<WriteTimer>,
+        kind: PoolKind,
+    ) -> PoolResult<Rc<PoolDisk>> {
+        let is_replica = kind == PoolKind::Replicated;
         let bytes = device.geometry().size_bytes;
         if bytes + u64::from(is_replica) * REPLICA_OVERHEAD_BYTES < DISK_BYTES_MIN {
             return Err(ErrorKind::Refused.error(format!(
