@@ -237,7 +237,10 @@ fn init(options: &InitOptions, spec: &ReplicatedSpec, t: &mut Terminal<'_>) -> R
     } else {
         runner.steps.is_empty().then_some("Everything was already set up.")
     };
-    for text in summary.into_iter().chain(notes.iter().map(String::as_str)) {
+    // The first note is about logging in.
+    let notes = notes.iter().skip(options.run.dry_run.into());
+
+    for text in summary.into_iter().chain(notes.map(String::as_str)) {
         t.print(&format!("\n{text}\n"));
     }
     Ok(())

@@ -72,8 +72,13 @@ impl PoolSetup {
     fn prepare_host(&mut self, path: &str, may_have_data: bool) -> Result<()> {
         self.runner.require(doctor::check(&self.runner.hosts, &Topology::local(Role::Target)).findings)?;
 
-        // In a real run, the daemon checks the disk.
-        let disk = (self.is_dry_run() && self.existing()?.is_none()).then(|| path.to_owned());
+        // In a real run, the daemon checks the name and the disk.
+        let existing = if self.is_dry_run() { self.existing()? } else { None };
+        if let Some(pool) = existing.as_ref().filter(|pool| !is_served_from(pool, path)) {
+            bail!(ErrorKind::Exists.error(format!("pool {} already exists, on {}", pool.name, pool.device)));
+        }
+
+        let disk = (self.is_dry_run() && existing.is_none()).then(|| path.to_owned());
         let facts = self
             .runner
             .hosts
@@ -198,4 +203,11 @@ impl PoolSetup {
         self.warn(format!("{problem}; add hosts with `plinth host create --pool {name}`"));
         Ok(())
     }
+}
+
+/// Whether `pool` is a local pool on the disk at `path`.
+fn is_served_from(pool: &PoolDefinition, path: &str) -> bool {
+    let resolve = |path: &str| std::fs::canonicalize(path).ok();
+
+    pool.kind == PoolKind::Local && resolve(path).is_some_and(|path| resolve(&pool.device) == Some(path))
 }
