@@ -246,7 +246,6 @@ fn meta_data_lists_every_parameter_that_is_read() {
 mod scores {
     use crate::replica::tests::{resource, state};
     use replicator_local::agent::score::{PromotionScore, score};
-    use replicator_wire::{DiskState as Disk, Role};
 
     #[test]
     fn promotion_score_increases_with_data_quality() {

@@ -5,6 +5,7 @@ use std::fmt::Write;
 use replicator_conf::{
     HostIdentity, MetaDisk, VolumeSection, dump, dump_resource, dump_resource_xml, dump_xml, quoted,
 };
+use replicator_local::BackingDisk;
 use tool::{ExitError, Terminal};
 
 use super::selection::SelectedResource;
@@ -52,7 +53,7 @@ pub(super) fn text(context: &DrbdadmContext<'_>, t: &mut Terminal<'_>) -> Result
         "sh-dev" | "sh-minor" | "sh-ll-dev" | "sh-md-dev" | "sh-md-idx" | "sh-ip" | "sh-udev" => {
             for selected in context.selected_resources()? {
                 for volume in &selected.volumes {
-                    out.push_str(&format_volume_query(context, &selected, volume));
+                    out.push_str(&format_volume_query(context, &selected, volume)?);
                     out.push('\n');
                 }
             }
@@ -66,15 +67,14 @@ fn format_volume_query(
     context: &DrbdadmContext<'_>,
     selected: &SelectedResource<'_>,
     volume: &VolumeSection,
-) -> String {
-    match context.command.name {
+) -> Result<String, ExitError> {
+    let disks = BackingDisk::of(&selected.resource.name, volume);
+
+    Ok(match context.command.name {
         "sh-dev" => volume.device.path(),
         "sh-minor" => volume.device.minor.to_string(),
-        "sh-ll-dev" => volume.disk.clone(),
-        "sh-md-dev" => match &volume.meta_disk {
-            MetaDisk::Internal => volume.disk.clone(),
-            MetaDisk::Dedicated(disk) | MetaDisk::Indexed(disk, _) => disk.clone(),
-        },
+        "sh-ll-dev" => context.current_name(&disks[0])?,
+        "sh-md-dev" => context.current_name(&disks[disks.len() - 1])?,
         "sh-md-idx" => match &volume.meta_disk {
             MetaDisk::Internal => "internal".into(),
             MetaDisk::Dedicated(_) => "flexible".into(),
@@ -82,7 +82,7 @@ fn format_volume_query(
         },
         "sh-ip" => selected.local_host.address.ip.clone(),
         _ => udev(context, selected, volume),
-    }
+    })
 }
 
 /// The variables from which udev creates the links below /dev/drbd.

@@ -12,7 +12,6 @@ use tool::Terminal;
 
 use super::arguments::DrbdadmArguments;
 use super::command::COMMANDS;
-use super::handler;
 use super::plan::{CommandStep, PlannedStep};
 
 mod drbd9;
