@@ -418,7 +418,7 @@ static INTERNAL: &[Command] = &[
     subcommand_only(ha_admin::protocol::COMMAND, "", crate::host_request::main),
     subcommand_only(ha_setup::LISTENER_COMMAND, "", ha_setup::listener_main),
     subcommand_only(demo::init::COMMAND, "", demo::init::main),
-    subcommand_only(clvm_backup::admin_helper::COMMAND, "", crate::commands::volume_helper::main),
+    subcommand_only(clvm_helper::COMMAND, "", clvm_ctl::admin::helper_main),
     subcommand_only(clvm_backup::freeze::COMMAND, "", clvm_backup::freeze::main),
     subcommand_only(gfs2_fs::invalidator::COMMAND, "", gfs2_fs::invalidator::main),
     subcommand_only(diagnostics::destinations::POST_COMMAND, "", diagnostics::destinations::post),

@@ -10,7 +10,7 @@
 //! when their connection to the command closes, so a killed command leaves nothing behind.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
-pub mod admin_helper;
+mod admin_helper;
 pub mod api;
 mod backup;
 mod data_socket;

@@ -114,6 +114,33 @@ impl DaemonState {
     }
 }
 
+/// Returns the volumes that are active in the daemon, or that a daemon has left attached. It reads no disk.
+///
+/// # Errors
+/// The state is unknown.
+pub fn active_volumes(root: &Root) -> CommandResult<Vec<ActiveVolume>> {
+    match DaemonState::find(root).map_err(|error| unknown_state(&error))? {
+        (DaemonState::Unresponsive(reason), ..) => Err(unknown_state(&reason)),
+        (DaemonState::Running(_), active, _) => Ok(active),
+        _ => {
+            let attachments = attach::orphaned_attachments(root).map_err(|error| unknown_state(&error))?;
+            Ok(attachments.iter().filter_map(orphaned_volume).collect())
+        }
+    }
+}
+
+/// Returns the volume of an attachment whose node daemon has exited. The volume still counts as active on this node, because its
+/// users' I/O resumes when the daemon restarts.
+fn orphaned_volume(attachment: &attach::Attachment) -> Option<ActiveVolume> {
+    let (group, name) = attachment.name.strip_prefix("/dev/")?.split_once('/')?;
+    Some(ActiveVolume { group: group.to_owned(), name: name.to_owned(), ..ActiveVolume::default() })
+}
+
+/// The error for a query that the daemon has not answered.
+pub fn unknown_state(reason: &dyn std::fmt::Display) -> CommandError {
+    CommandError::failed(format!("cannot determine which volumes are active: {reason}"))
+}
+
 /// The error for a deactivation while the daemon is unresponsive.
 pub fn deactivation_error(reason: &str) -> CommandError {
     CommandError::failed(format!(

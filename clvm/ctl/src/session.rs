@@ -439,10 +439,15 @@ impl<'s, 't> CommandSession<'s, 't> {
             .iter()
             .for_each(|pv| self.warn(&format!("WARNING: Couldn't find device with uuid {}.", pv.uuid)));
         for pv in missing {
-            let last = self.last_known_devices.get(&pv.uuid).unwrap_or(&pv.device);
-            let message = format!("is missing PV {} (last written to {last})", pv.uuid);
-            self.warn(&format!("WARNING: VG {} {message}.", group.name));
+            self.warn(&format!("WARNING: VG {} is missing PV {}.", group.name, self.describe_missing_pv(pv)));
         }
+    }
+
+    /// Returns a missing PV's UUID and last known device.
+    pub fn describe_missing_pv(&self, pv: &PhysicalVolume) -> String {
+        let last = self.last_known_devices.get(&pv.uuid).unwrap_or(&pv.device);
+
+        format!("{} (last written to {last})", pv.uuid)
     }
 
     /// Returns the creator information for metadata that is written now.

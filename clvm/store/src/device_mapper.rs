@@ -3,7 +3,7 @@
 
 use std::collections::HashSet;
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use clvm_metadata::vg::Flags;
 use clvm_metadata::{LogicalVolume, Uuid, VolumeGroup};
@@ -23,14 +23,15 @@ impl DeviceMapperLvs {
     }
 
     fn read_from(block: &Path) -> DeviceMapperLvs {
-        let devices = fs::read_dir(block).into_iter().flatten().flatten();
-        let devices = devices.filter(|device| device.file_name().as_encoded_bytes().starts_with(b"dm-"));
-        // Suffixes such as `-real` and `-tpool` mark layers of the same volume.
-        let id = |device: fs::DirEntry| {
-            let uuid = fs::read(device.path().join("dm/uuid")).ok()?;
-            Some(uuid.strip_prefix(b"LVM-")?.get(..ID_BYTES)?.to_vec())
-        };
-        DeviceMapperLvs(devices.filter_map(id).collect())
+        DeviceMapperLvs(lvm_devices(block).map(|(_, id)| id).collect())
+    }
+
+    /// Returns the VG and LV names of this host's volumes, from sysfs.
+    pub fn names() -> Vec<(String, String)> {
+        let names = lvm_devices(Path::new("/sys/block"))
+            .filter_map(|(device, _)| fs::read_to_string(device.join("dm/name")).ok());
+
+        names.filter_map(|name| split_name(name.trim_end())).collect()
     }
 
     /// Whether device-mapper has no logical volume at all.
@@ -53,6 +54,26 @@ impl DeviceMapperLvs {
         let is_unaffected = |lv: &LogicalVolume| next.is_some_and(|next| is_unchanged(old, next, lv));
         old.lvs.iter().find(|lv| self.has(old.uuid, lv.uuid) && !is_unaffected(lv))
     }
+}
+
+/// Returns the sysfs directory and the ID of each volume in device-mapper.
+fn lvm_devices(block: &Path) -> impl Iterator<Item = (PathBuf, Vec<u8>)> {
+    let devices = fs::read_dir(block).into_iter().flatten().flatten();
+    let devices = devices.filter(|device| device.file_name().as_encoded_bytes().starts_with(b"dm-"));
+
+    devices.filter_map(|device| {
+        let uuid = fs::read(device.path().join("dm/uuid")).ok()?;
+        // Suffixes such as `-real` and `-tpool` mark layers of the same volume.
+        Some((device.path(), uuid.strip_prefix(b"LVM-")?.get(..ID_BYTES)?.to_vec()))
+    })
+}
+
+/// Splits `VG-LV` or `VG-LV-LAYER`, in which the names' own hyphens are doubled.
+fn split_name(name: &str) -> Option<(String, String)> {
+    let escaped = name.replace("--", "/");
+    let mut parts = escaped.split('-').map(|part| part.replace('/', "-"));
+
+    parts.next().zip(parts.next())
 }
 
 /// Whether a volume and everything below it has the same name and mapping in `next`.
@@ -89,6 +110,14 @@ mod tests {
 
     use super::*;
     use crate::tests::Disks;
+
+    #[test]
+    fn names_are_split_at_single_hyphens() {
+        for name in ["my--vg-a--b", "my--vg-a--b-real"] {
+            assert_eq!(split_name(name), Some(("my-vg".into(), "a-b".into())));
+        }
+        assert_eq!(split_name("mpatha"), None);
+    }
 
     #[test]
     fn only_changes_that_outdate_a_kernel_table_are_found() {

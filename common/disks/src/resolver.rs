@@ -198,6 +198,26 @@ mod tests {
     }
 
     #[test]
+    fn replica_disk_without_a_serial_number_is_not_taken_from_its_old_path() {
+        let dir = tempfile::tempdir().unwrap();
+        let root = Root::new(dir.path());
+        let user = DiskUser::Replica("tank".into(), 0);
+        let binding = Binding {
+            user: user.clone(),
+            path: "/dev/sdb".into(),
+            last_name: "/dev/sdc".into(),
+            identity: slot("pci-1"),
+            is_exclusive: true,
+            multipath_wwid: None,
+            sample: None,
+        };
+        state::make_dir(&root.join("/etc/plinth")).unwrap();
+        state::write(&root.join("/etc/plinth/disks"), &Bindings { disks: vec![binding] }, 0o644).unwrap();
+
+        assert_eq!(resolve(&root, &user, "/dev/sdb", None).unwrap(), "/dev/sdc");
+    }
+
+    #[test]
     fn renamed_disk_is_found_and_no_other_takes_its_place() {
         assert_eq!(find(Some(&serial("1")), [serial("2"), serial("1")], None), "c");
         assert_eq!(find(Some(&serial("1")), [serial("2"), serial("3")], None), "");

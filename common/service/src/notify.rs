@@ -56,7 +56,7 @@ fn send(path: &[u8], notification: &str) -> std::io::Result<()> {
     socket.send_to_addr(notification.as_bytes(), &address).map(drop)
 }
 
-/// Whether this host runs systemd; see sd_booted(3).
-pub fn is_systemd_running() -> bool {
-    std::path::Path::new("/run/systemd/system").is_dir()
+/// Whether systemd has booted the host at `root`; see sd_booted(3).
+pub fn is_systemd_running(root: &base::Root) -> bool {
+    root.join("/run/systemd/system").is_dir()
 }

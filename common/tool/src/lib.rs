@@ -68,5 +68,5 @@ pub use progress::Progress;
 pub use reload::{ReloadOutcome, reload};
 pub use request::{LONG_REQUEST_TIMEOUT, POLL_INTERVAL, SHORT_REQUEST_TIMEOUT, query, request};
 pub use table::Table;
-pub use terminal::{Terminal, root};
-pub use wait::{WaitOptions, WaitTimeout};
+pub use terminal::{Terminal, root, variables};
+pub use wait::{WaitOptions, WaitTimeout, retry, wait_for, wait_until};

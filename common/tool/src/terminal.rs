@@ -35,6 +35,13 @@ pub fn root() -> Root {
     std::env::var_os(ROOT_VARIABLE).map_or_else(Root::default, Root::new)
 }
 
+/// Returns the environment variables that are valid UTF-8.
+pub fn variables() -> BTreeMap<String, String> {
+    let text = |(name, value): (OsString, OsString)| name.into_string().ok().zip(value.into_string().ok());
+
+    std::env::vars_os().filter_map(text).collect()
+}
+
 impl Terminal<'_> {
     /// Runs `command` with the process's own streams and environment, and returns its exit code. `name` replaces the first of
     /// `args`, so that messages start with the plain command name. A closed output pipe stops the command's printing, but not its
@@ -44,16 +51,13 @@ impl Terminal<'_> {
         let args: Vec<String> = std::iter::once(name.to_owned()).chain(rest).collect();
         let (mut input, mut out) = (std::io::stdin().lock(), CheckedStdout);
         let mut err = std::io::stderr().lock();
-        let text =
-            |(name, value): (OsString, OsString)| name.into_string().ok().zip(value.into_string().ok());
-        let variables = std::env::vars_os().filter_map(text).collect();
         let mut terminal = Terminal {
             input: &mut input,
             out: &mut out,
             is_stdout: true,
             err: &mut err,
             root: root(),
-            variables,
+            variables: variables(),
         };
         let code = command(&args, &mut terminal);
         let _ = terminal.out.flush();

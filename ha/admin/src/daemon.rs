@@ -2,7 +2,7 @@
 
 use std::ffi::OsStr;
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use crate::error::is_not_in_cluster;
 use base::Root;
@@ -14,7 +14,7 @@ use ha_node::api::{ClusterStatus, ConfigureRequest, LeaveRequest};
 use ha_runner::operations::{Administer, Suspend};
 use serde::{Deserialize, Serialize};
 use service::program::{Program, ProgramOutput};
-use tool::{LONG_REQUEST_TIMEOUT, POLL_INTERVAL, SHORT_REQUEST_TIMEOUT};
+use tool::{LONG_REQUEST_TIMEOUT, SHORT_REQUEST_TIMEOUT};
 
 use super::units;
 use crate::error::{Error, Result, refuse};
@@ -102,23 +102,16 @@ pub fn output_of(root: &Root, path: &Path, arguments: &[&str]) -> Result<Program
         .map_err(|e| e.to_string())?)
 }
 
-/// Runs a program, and returns its output. Fails unless it exits with 0 or one of `accepted_codes`.
-pub fn run(root: &Root, path: &Path, arguments: &[&str], accepted_codes: &[i32]) -> Result<String> {
+/// Runs a program, and fails unless it exits with 0.
+pub fn run(root: &Root, path: &Path, arguments: &[&str]) -> Result {
     let output = output_of(root, path, arguments)?;
-    let text = output.first(OUTPUT_BYTES_MAX);
-    match output.status.code() {
-        Some(code) if code == 0 || accepted_codes.contains(&code) => Ok(text),
-        _ => {
-            let name = path.file_name().unwrap_or_default().to_string_lossy();
-            refuse(format!("`{name} {}` failed ({}): {}", arguments.join(" "), output.status, text.trim()))
-        }
+    if output.status.success() {
+        return Ok(());
     }
-}
 
-/// Like [`run`], for one of Plinth's own commands.
-pub fn run_plinth(root: &Root, arguments: &[&str], accepted_codes: &[i32]) -> Result<String> {
-    let program = std::env::current_exe().map_err(|e| format!("cannot find this program: {e}"))?;
-    run(root, &program, arguments, accepted_codes)
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    let text = output.first(OUTPUT_BYTES_MAX);
+    refuse(format!("`{name} {}` failed ({}): {}", arguments.join(" "), output.status, text.trim()))
 }
 
 /// Starts the daemon unless it is running. Returns whether it was started.
@@ -130,7 +123,10 @@ pub fn start(root: &Root) -> Result<bool> {
     match root.is_system().then(|| units::systemctl(root, &["start", "plinthd"])) {
         Some(Ok(())) => Ok(true),
         Some(Err(error)) if units::has_daemon_unit(root) => Err(error),
-        Some(Err(_)) | None => run_plinth(root, &["plinthd"], &[]).map(|_| true),
+        Some(Err(_)) | None => {
+            let program = std::env::current_exe().map_err(|e| format!("cannot find this program: {e}"))?;
+            run(root, &program, &["plinthd"]).map(|()| true)
+        }
     }
 }
 
@@ -141,17 +137,6 @@ pub fn reload(root: &Root) -> Result {
         tool::reload(root).map_err(|error| format!("cannot reload plinthd: {error:#}"))?;
     }
     Ok(())
-}
-
-/// Polls `check` until it succeeds. Returns its last error after `timeout`.
-pub fn wait_until<T>(timeout: Duration, check: impl Fn() -> Result<T>) -> Result<T> {
-    let begin = Instant::now();
-    loop {
-        match check() {
-            Err(_) if begin.elapsed() < timeout => std::thread::sleep(POLL_INTERVAL),
-            result => return result,
-        }
-    }
 }
 
 /// Makes the daemon run `engine`, whose configuration must exist.
@@ -170,7 +155,7 @@ pub fn start_engine(root: &Root, engine: &str) -> Result {
     if !start(root)? && check().is_err() {
         reload(root)?;
     }
-    wait_until(ENGINE_TIMEOUT, check)
+    tool::retry(Some(ENGINE_TIMEOUT), check)
 }
 
 /// Starts the daemon and joins the cluster, without resuming suspended services. Returns false if the node had joined already.
@@ -186,7 +171,7 @@ pub fn join_membership(root: &Root) -> Result<bool> {
         Err(e) => return Err(failed(&e)),
         Ok(_) => true,
     };
-    wait_until(ENGINE_TIMEOUT, || tool::query::<GetClusterStatus>(root).map_err(|e| failed(&e)))?;
+    tool::retry(Some(ENGINE_TIMEOUT), || tool::query::<GetClusterStatus>(root).map_err(|e| failed(&e)))?;
     Ok(has_joined)
 }
 

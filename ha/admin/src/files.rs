@@ -163,7 +163,7 @@ pub fn destroy(root: &Root, cluster: Option<&str>) -> Result {
     }
     daemon::leave(root)?;
     // Without its configuration, nothing would stop these resources when another node starts them.
-    daemon::wait_until(LEDGER_TIMEOUT, || match ha_runner::may_have_running_resources(root) {
+    tool::retry(Some(LEDGER_TIMEOUT), || match ha_runner::may_have_running_resources(root) {
         true => refuse(
             "resources may still be running on this host, because they are unmanaged or plinthd has crashed; start the cluster \
              here and stop them, or reboot the host",

@@ -1,6 +1,7 @@
 //! The requests that make a host a node or the witness of a cluster. Each is idempotent, so a command that failed halfway can be run again.
 use base::Root;
 use ha_node::api::ClusterStatus;
+use ha_runner::operations::GetStatus;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -49,6 +50,9 @@ pub struct NodeFacts {
     pub key: Option<Vec<u8>>,
     /// The cluster that it has joined or is joining.
     pub cluster: Option<ClusterStatus>,
+    /// Its service manager has not started yet, or has actions to finish. Release 0.3 does not report this.
+    #[serde(default)]
+    pub has_pending_services: bool,
     /// The requested names that it cannot resolve.
     pub unresolved: Vec<String>,
 }
@@ -61,14 +65,24 @@ impl NodeFacts {
     }
 }
 
+fn has_pending_services(root: &Root, cluster: &ClusterStatus) -> bool {
+    let Ok(status) = tool::query::<GetStatus>(root) else { return true };
+    let is_settled = status.settled && status.config_version >= cluster.config_version;
+
+    cluster.quorum.quorate && !is_settled
+}
+
 fn inspect(root: &Root, mut names: Vec<String>) -> Result<NodeFacts> {
     let boot_id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
     names.retain(|name| resolve(name).is_empty());
+    let cluster = daemon::cluster(root)?;
+
     Ok(NodeFacts {
         identity: format!("{} {} {}", boot_id.trim(), host_name(), root.dir().display()),
         conf: files::read_conf(root)?,
         key: files::read_key(root)?,
-        cluster: daemon::cluster(root)?,
+        has_pending_services: cluster.as_ref().is_some_and(|cluster| has_pending_services(root, cluster)),
+        cluster,
         unresolved: names,
     })
 }

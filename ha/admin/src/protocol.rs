@@ -2,6 +2,7 @@
 //! `plinth host-request`, which ssh starts and which exchanges JSON on its standard streams.
 use std::io::Read;
 use std::net::IpAddr;
+use std::time::{Duration, Instant};
 
 use base::Root;
 use ha_agents::AddressLocality;
@@ -58,6 +59,20 @@ pub fn serve<Q: HostRequest>(_: &[String], t: &mut Terminal<'_>) -> i32 {
     0
 }
 
+fn remote_reply(command: Result<RemoteCommand, SshError>) -> Reply {
+    command.and_then(RemoteCommand::reply).unwrap_or_else(|error| Err(vec![error.to_string()]))
+}
+
+fn parse_reply<R: DeserializeOwned>(host: &str, reply: Reply) -> Result<R> {
+    let parse = |value| {
+        serde_json::from_value(value).map_err(|_| vec![SshError::InvalidReply(host.into()).to_string()])
+    };
+
+    reply.and_then(parse).map_err(|problems| {
+        Error::refused(problems.iter().map(|problem| format!("{host}: {problem}")).collect())
+    })
+}
+
 /// Sends requests to hosts by name.
 pub struct Hosts {
     /// The root of this host.
@@ -103,19 +118,27 @@ impl Hosts {
         let finish = |(name, command): (&str, Option<Result<RemoteCommand, SshError>>)| {
             let reply = match command {
                 None => request.clone().perform(&self.root).map_err(|error| error.messages()),
-                Some(command) => {
-                    command.and_then(RemoteCommand::reply).unwrap_or_else(|e| Err(vec![e.to_string()]))
-                }
+                Some(command) => remote_reply(command),
             };
-            let parse = |value| {
-                serde_json::from_value(value)
-                    .map_err(|_| vec![SshError::InvalidReply(name.into()).to_string()])
-            };
-            reply.and_then(parse).map_err(|problems| {
-                Error::refused(problems.iter().map(|problem| format!("{name}: {problem}")).collect())
-            })
+            parse_reply(name, reply)
         };
         started.into_iter().map(finish).collect()
+    }
+
+    /// Like `call_all`, for hosts that are known to be other hosts, and with a time limit.
+    pub fn call_remote<R: DeserializeOwned>(
+        &self,
+        names: &[&str],
+        request: &impl HostRequest,
+        limit: Duration,
+    ) -> Vec<Result<R>> {
+        let deadline = Instant::now() + limit;
+        let started: Vec<_> = names.iter().map(|name| self.send(name, request)).collect();
+        let finish = |(name, command): (&&str, Result<RemoteCommand, SshError>)| {
+            parse_reply(name, remote_reply(command.and_then(|command| command.finish_by(deadline))))
+        };
+
+        names.iter().zip(started).map(finish).collect()
     }
 
     /// Sends `request` to all `names` concurrently, and fails with the errors of all hosts.

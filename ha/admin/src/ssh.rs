@@ -7,16 +7,17 @@
 use std::fs::File;
 use std::io::{self, Read, Seek};
 use std::process::{Child, Command};
+use std::time::Instant;
 
 use serde::de::DeserializeOwned;
-use service::program::scratch;
+use service::program::{scratch, wait_while};
 use tool::Terminal;
 
 /// The environment variable that names a program, with options, to use instead of ssh. The host and the command are appended to its
 /// arguments.
 const ENV_SSH: &str = "PLINTH_SSH";
 const DEFAULT_COMMAND: &str = "ssh -l root -o ConnectTimeout=10 -o ServerAliveInterval=10";
-/// The default for commands that exchange no key or file. It leaves the user and the host key policy to ssh's configuration.
+/// The default for commands that send no key or file. It leaves the user and the host key policy to ssh's configuration.
 const PLAIN_COMMAND: &str = "ssh -o BatchMode=yes -o ConnectTimeout=10 -o ServerAliveInterval=10";
 /// The maximum size of a remote command's output.
 const OUTPUT_BYTES_MAX: u64 = 16 << 20;
@@ -70,6 +71,9 @@ pub enum SshError {
         /// The remote shell's message.
         reason: String,
     },
+    /// The command has not finished in time. It may continue on the other host.
+    #[error("waiting timeout")]
+    TimedOut,
     /// The command ran and failed with this message.
     #[error("{0}")]
     Failed(String),
@@ -103,7 +107,7 @@ impl Ssh {
         Ssh::with_default(t, command, &default)
     }
 
-    /// Uses `PLINTH_SSH`, or else ssh as it is configured. Only for [`Ssh::run_on_all`], which exchanges no key or file.
+    /// Uses `PLINTH_SSH`, or else ssh as it is configured. Only for requests that contain no key or file.
     pub fn plain(t: &Terminal<'_>) -> Ssh {
         Ssh::with_default(t, None, PLAIN_COMMAND)
     }
@@ -133,16 +137,6 @@ impl Ssh {
         };
         spawn().map_err(|error| SshError::Io(self.program.clone(), error))
     }
-
-    /// Runs `plinth` with `args` on all `hosts` concurrently. Returns an error message for each host that failed.
-    pub fn run_on_all(&self, hosts: &[&str], args: &[&str]) -> Vec<String> {
-        let started: Vec<_> = hosts.iter().map(|host| self.spawn(host, args, "")).collect();
-        let finish = |(host, command): (&&str, Result<RemoteCommand, SshError>)| {
-            let error = command.and_then(RemoteCommand::output).err()?;
-            Some(format!("`{} {host} plinth {}`: {error}", self.program, args.join(" ")))
-        };
-        hosts.iter().zip(started).filter_map(finish).collect()
-    }
 }
 
 /// A command that is running on another host.
@@ -156,6 +150,17 @@ pub struct RemoteCommand {
 }
 
 impl RemoteCommand {
+    /// Waits for the command, and disconnects if it is still running at `deadline`.
+    pub fn finish_by(mut self, deadline: Instant) -> Result<RemoteCommand, SshError> {
+        let failed = |error| SshError::Io(self.program.clone(), error);
+        if wait_while(&mut self.child, deadline, || true).map_err(failed)?.is_some() {
+            return Ok(self);
+        }
+
+        self.child.kill().and_then(|()| self.child.wait()).map_err(failed)?;
+        Err(SshError::TimedOut)
+    }
+
     /// Waits for the command, and returns the last line of its output. The remote shell's startup files may print other lines first.
     fn output(mut self) -> Result<String, SshError> {
         let mut wait = || Ok((self.child.wait()?, last_line(&self.out)?, last_line(&self.err)?));
@@ -225,7 +230,17 @@ mod tests {
             assert!(matches!(ssh.spawn(host, &[], ""), Err(SshError::InvalidHost(_))), "{host}");
         }
         assert!(matches!(ssh.spawn("a", &["x y"], ""), Err(SshError::InvalidArgument(_))));
-        assert_eq!(ssh.run_on_all(&["n-1.example", "fe80::1%eth0", "::1"], &["--wait=3"]), [""; 0]);
+        for host in ["n-1.example", "fe80::1%eth0", "::1"] {
+            ssh.spawn(host, &["host-request"], "").unwrap().output().unwrap();
+        }
+    }
+
+    #[test]
+    fn command_is_abandoned_at_its_deadline() {
+        let ssh = Ssh { program: "sh".into(), options: vec!["-c".into(), "exec sleep 600".into()] };
+        let command = ssh.spawn("a", &[], "").unwrap();
+
+        assert!(matches!(command.finish_by(Instant::now()), Err(SshError::TimedOut)));
     }
 
     #[test]

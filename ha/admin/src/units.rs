@@ -21,12 +21,12 @@ const UNIT_HEADER: &str = "# Installed by plinth-names";
 
 /// Whether systemd manages the node at `root`; see sd_booted(3).
 pub fn has_systemd(root: &Root) -> bool {
-    root.is_system() && service::notify::is_systemd_running()
+    root.is_system() && service::notify::is_systemd_running(root)
 }
 
 /// Runs systemctl, and fails if it does.
 pub fn systemctl(root: &Root, arguments: &[&str]) -> Result {
-    daemon::run(root, Path::new("systemctl"), arguments, &[]).map(drop)
+    daemon::run(root, Path::new("systemctl"), arguments)
 }
 
 /// Whether the host is shutting down. plinthd then stops its parts in dependency order.

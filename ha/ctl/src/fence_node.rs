@@ -1,6 +1,6 @@
 //! `fence_node`: fences a node immediately, regardless of its state.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow};
 use base::NodeId;
@@ -8,7 +8,7 @@ use control::CallError;
 use ha_engine::operations::FenceNode;
 use ha_node::api::{ClusterStatus, FenceDomain, FenceProof, FenceRecord, NodeRequest, NodeStatus};
 use tool::getopt::OptionSpec;
-use tool::{POLL_INTERVAL, ParsedArgs, Terminal};
+use tool::{ParsedArgs, Terminal};
 
 use crate::daemon_client::{cluster, fencing, is_not_in_cluster, perform};
 
@@ -79,17 +79,10 @@ fn fence_or_unfence(name: Option<&str>, unfence: bool, verbose: bool, t: &mut Te
 
 /// Waits until the node is unfenced. The cluster unfences members automatically before it uses them.
 fn wait_until_unfenced(node: &NodeStatus, t: &mut Terminal<'_>) -> Result<bool> {
-    let started = Instant::now();
-    loop {
+    tool::wait_until(Some(FENCE_TIMEOUT), || {
         let cluster_status = cluster(&t.root).map_err(|e| connection_error(&e))?;
-        if find_node(&cluster_status, Some(&node.name))?.usable {
-            return Ok(true);
-        }
-        if started.elapsed() >= FENCE_TIMEOUT {
-            return Ok(false);
-        }
-        std::thread::sleep(POLL_INTERVAL);
-    }
+        Ok(find_node(&cluster_status, Some(&node.name))?.usable)
+    })
 }
 
 fn last_record(domain: &FenceDomain, node: NodeId) -> Option<FenceRecord> {
@@ -102,21 +95,18 @@ fn fence(node: &NodeStatus, verbose: bool, t: &mut Terminal<'_>) -> Result<bool>
     let before = last_record(&fencing(&t.root).map_err(|e| connection_error(&e))?, node.id);
     perform::<FenceNode>(&t.root, &NodeRequest { node: node.name.clone() })
         .map_err(|e| connection_error(&e))?;
-    let started = Instant::now();
-    loop {
+
+    let new_record = || -> Result<_> {
         let after = last_record(&fencing(&t.root).map_err(|e| connection_error(&e))?, node.id);
-        if let Some(record) = after.filter(|r| Some(r) != before.as_ref()) {
-            if verbose && record.proof == FenceProof::Returned {
-                t.print_stderr(&format!("fence {} averted because {}\n", node.name, record.by));
-            } else if verbose {
-                let result = record.error.as_deref().unwrap_or("success");
-                t.print_stderr(&format!("fence {} by {} result: {result}\n", node.name, record.by));
-            }
-            return Ok(record.success);
-        }
-        if started.elapsed() >= FENCE_TIMEOUT {
-            return Ok(false);
-        }
-        std::thread::sleep(POLL_INTERVAL);
+        Ok(after.filter(|record| Some(record) != before.as_ref()))
+    };
+    let Some(record) = tool::wait_for(Some(FENCE_TIMEOUT), new_record)? else { return Ok(false) };
+
+    if verbose && record.proof == FenceProof::Returned {
+        t.print_stderr(&format!("fence {} averted because {}\n", node.name, record.by));
+    } else if verbose {
+        let result = record.error.as_deref().unwrap_or("success");
+        t.print_stderr(&format!("fence {} by {} result: {result}\n", node.name, record.by));
     }
+    Ok(record.success)
 }

@@ -1,12 +1,12 @@
 //! `fence_tool`: shows the fence domain and the fencing log.
 
 use std::fmt::Write;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use ha_engine::operations::GetFenceLog;
 use ha_node::api::{ClusterStatus, FenceDomain, FenceProof};
 use tool::getopt::{JSON, OptionSpec};
-use tool::{ExitError, POLL_INTERVAL, ParsedArgs, SHORT_REQUEST_TIMEOUT, Terminal};
+use tool::{ExitError, ParsedArgs, SHORT_REQUEST_TIMEOUT, Terminal};
 
 use crate::daemon_client;
 
@@ -75,12 +75,10 @@ fn is_in_fence_domain(action: &str, t: &Terminal<'_>) -> Result<bool, ExitError>
 fn join(should_wait: bool, seconds: Option<&str>, t: &Terminal<'_>) -> Result<(), ExitError> {
     let limit = seconds.map(|s| s.parse().map(Duration::from_secs)).transpose();
     let limit = limit.map_err(|_| "join: -t requires a number of seconds")?;
-    let started = Instant::now();
-    while !is_in_fence_domain("join", t)? && should_wait {
-        if limit.is_some_and(|limit| started.elapsed() >= limit) {
-            return Err("join: this node is not in the fence domain yet".into());
-        }
-        std::thread::sleep(POLL_INTERVAL);
+    let is_done = || is_in_fence_domain("join", t).map(|is_member| is_member || !should_wait);
+
+    if !tool::wait_until(limit, is_done)? {
+        return Err("join: this node is not in the fence domain yet".into());
     }
     Ok(())
 }

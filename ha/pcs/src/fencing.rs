@@ -1,13 +1,11 @@
 //! Maps Pacemaker's fence devices, which list the nodes that they fence, to the fence devices of cluster.conf.
 
-use std::time::Instant;
-
 use ha_conf::AgentProbe;
 use ha_conf::draft::{Draft, Element};
 use ha_conf::fence_agent::FenceAgentMetadata;
 use ha_engine::operations::{AcknowledgeFence, FenceNode, GetFenceStatus};
 use ha_node::api::{FenceDomain, NodeRequest};
-use tool::{LONG_REQUEST_TIMEOUT, POLL_INTERVAL, SHORT_REQUEST_TIMEOUT};
+use tool::{LONG_REQUEST_TIMEOUT, SHORT_REQUEST_TIMEOUT};
 
 use crate::arguments::{NameValuePairs, assign, attributes, take_pair, value_of};
 use crate::attempt::CommandAttempt;
@@ -340,30 +338,26 @@ impl Session<'_, '_> {
                 tool::request::<GetFenceStatus>(&session.t.root, &(), SHORT_REQUEST_TIMEOUT)?;
             Ok(domain.history.into_iter().rfind(|record| record.node == node.id))
         };
-        let (before, begin) = (last(self)?, Instant::now());
+        let before = last(self)?;
         tool::request::<FenceNode>(
             &self.t.root,
             &NodeRequest { node: node.name.clone() },
             LONG_REQUEST_TIMEOUT,
         )?;
-        while begin.elapsed() < DEFAULT_WAIT_TIMEOUT {
-            match last(self)?.filter(|record| Some(record) != before.as_ref()) {
-                Some(record) if record.success => {
-                    self.report.add_message(format!("Node: {name} fenced"));
-                    return Ok(());
-                }
-                Some(record) => {
-                    return refuse(format!(
-                        "unable to fence '{name}': {}",
-                        record.error.unwrap_or(record.by)
-                    ));
-                }
-                None => std::thread::sleep(POLL_INTERVAL),
+
+        let new_record = || last(self).map(|last| last.filter(|record| Some(record) != before.as_ref()));
+        match tool::wait_for(Some(DEFAULT_WAIT_TIMEOUT), new_record)? {
+            Some(record) if record.success => {
+                self.report.add_message(format!("Node: {name} fenced"));
+                Ok(())
             }
+            Some(record) => {
+                refuse(format!("unable to fence '{name}': {}", record.error.unwrap_or(record.by)))
+            }
+            None => refuse(format!(
+                "unable to fence '{name}': timed out waiting for a result; run `fence_tool ls` to see what fencing is waiting for"
+            )),
         }
-        refuse(format!(
-            "unable to fence '{name}': timed out waiting for a result; run `fence_tool ls` to see what fencing is waiting for"
-        ))
     }
 
     /// Asks the user for confirmation, unless the command is forced.

@@ -5,7 +5,10 @@ use std::path::Path;
 use std::time::Duration;
 
 use base::Root;
+use clvm_ctl::admin as volumes;
+use clvm_helper::SetClusteredActive;
 use ha_runner::operations::Suspend;
+use initiator_adm::admin as sessions;
 use initiator_local::iname;
 use replicator_ctl::admin as replicas;
 use target_ctl::admin as target;
@@ -13,8 +16,7 @@ use tool::Terminal;
 
 use crate::arguments::strs;
 use crate::error::{Error, NOT_RUNNING, Result, refuse};
-use crate::host::daemon::{self, run_plinth};
-use crate::host::{Hosts, files, units};
+use crate::host::{Hosts, daemon, files, units};
 use crate::live_cluster::DEFAULT_WAIT_TIMEOUT;
 use crate::setup::sync::obtain_key;
 
@@ -31,8 +33,6 @@ const EXIT_STOPPED: i32 = 3;
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(45);
 const TARGET_STOP_TIMEOUT: Duration = Duration::from_secs(30);
 const TARGETS_CONF_TIMEOUT: Duration = Duration::from_secs(3);
-/// iscsiadm's exit codes if a session exists already, and if there is no record or session.
-const ISCSIADM_NOTHING_TO_DO: [i32; 2] = [15, 21];
 const INITIATOR_NAME_PATH: &str = "/etc/iscsi/initiatorname.iscsi";
 const GENERATE_NAME: &str = "GenerateName=yes";
 const TARGETS_CONF_PATH: &str = "/etc/tgt/targets.conf";
@@ -71,7 +71,6 @@ impl Part {
     }
 
     fn start(self, root: &Root, hosts: &Hosts) -> Result {
-        let plinth = |arguments: &[&str]| run_plinth(root, arguments, &[]).map(drop);
         match self {
             Part::Membership | Part::Locks => {
                 obtain_key(hosts, root).and_then(|()| daemon::join_membership(root)).map(drop)
@@ -83,7 +82,7 @@ impl Part {
             },
             Part::ClusteredVolumes => {
                 wait_for_quorum(root)?;
-                plinth(&["vgchange", "-aay", "--select", "vg_clustered=1"])
+                volumes::perform(root, SetClusteredActive { is_active: true }).map_err(refusal)
             }
             Part::FileSystems => {
                 daemon::start(root)?;
@@ -98,8 +97,7 @@ impl Part {
             }
             Part::Sessions => {
                 Part::Initiator.start(root, hosts)?;
-                run_plinth(root, &["iscsiadm", "-m", "node", "--loginall=automatic"], &ISCSIADM_NOTHING_TO_DO)
-                    .map(drop)
+                sessions::log_in_automatic(root).map_err(refusal)
             }
             Part::Target => start_target(root),
             Part::Replicas => {
@@ -113,7 +111,6 @@ impl Part {
         if !self.is_running(root)? || units::is_host_shutting_down(root) {
             return Ok(());
         }
-        let plinth = |arguments: &[&str]| run_plinth(root, arguments, &[]).map(drop);
         match self {
             Part::Membership => daemon::leave(root),
             Part::Services => {
@@ -124,12 +121,11 @@ impl Part {
             ),
             // As with dlm_controld and iscsid, existing locks and sessions are not affected.
             Part::Locks | Part::Initiator => Ok(()),
-            Part::ClusteredVolumes => plinth(&["vgchange", "-aln", "--select", "vg_clustered=1"]),
-            Part::FileSystems => run_for_gfs2(root, "umount"),
-            Part::Sessions => {
-                run_plinth(root, &["iscsiadm", "-m", "node", "--logoutall=all"], &ISCSIADM_NOTHING_TO_DO)
-                    .map(drop)
+            Part::ClusteredVolumes => {
+                volumes::perform(root, SetClusteredActive { is_active: false }).map_err(refusal)
             }
+            Part::FileSystems => run_for_gfs2(root, "umount"),
+            Part::Sessions => sessions::log_out_all(root).map_err(refusal),
             Part::Target => stop_target(root),
             Part::Replicas => replicas::stop_all(root).map_err(refusal),
         }
@@ -157,12 +153,12 @@ fn run_for_gfs2(root: &Root, program: &str) -> Result {
     if !root.is_system() {
         return refuse(format!("the host's mounts do not belong to the node in {}", root.dir().display()));
     }
-    daemon::run(root, Path::new(program), &["-a", "-t", &GFS2_TYPES.join(",")], &[]).map(drop)
+    daemon::run(root, Path::new(program), &["-a", "-t", &GFS2_TYPES.join(",")])
 }
 
 fn wait_for_quorum(root: &Root) -> Result {
     daemon::cluster(root)?.ok_or_else(|| format!("{NOT_RUNNING}; start cman first"))?;
-    daemon::wait_until(QUORUM_TIMEOUT, || match daemon::cluster(root)? {
+    tool::retry(Some(QUORUM_TIMEOUT), || match daemon::cluster(root)? {
         Some(cluster)
             if cluster.nodes.iter().any(|node| node.id == cluster.me && node.usable)
                 && cluster.quorum.quorate =>
@@ -201,7 +197,7 @@ fn start_target(root: &Root) -> Result {
     // The target may have kept running with older access rules, because systemd continues a restart after a refused stop.
     // The daemon may also still be applying targets.conf, in which case an attempt conflicts with its change.
     let update = || target::apply_targets_conf(root).map_err(refusal);
-    let updated = daemon::wait_until(TARGETS_CONF_TIMEOUT, update);
+    let updated = tool::retry(Some(TARGETS_CONF_TIMEOUT), update);
 
     // An error in one target fails the start, but does not keep the other targets offline.
     target::set_ready(root).map_err(refusal)?;
@@ -212,7 +208,7 @@ fn start_target(root: &Root) -> Result {
 fn stop_target(root: &Root) -> Result {
     target::stop_if_idle(root).map_err(refusal)?;
 
-    daemon::wait_until(TARGET_STOP_TIMEOUT, || match Part::Target.is_running(root)? {
+    tool::retry(Some(TARGET_STOP_TIMEOUT), || match Part::Target.is_running(root)? {
         true => refuse("the target has not stopped; see `plinth status`"),
         false => Ok(()),
     })

@@ -5,20 +5,19 @@ use std::time::{Duration, Instant};
 
 use ha_engine::operations::LeaveCluster;
 use ha_manager::api::{AdminRequest, ManagerStatus};
-use ha_node::api::{ClusterStatus, LeaveRequest, MembershipState, NodeStanding};
+use ha_node::api::{ClusterStatus, LeaveRequest, MembershipState, NodeStanding, NodeStatus};
 use ha_runner::operations::{Administer, GetStatus};
-use tool::{POLL_INTERVAL, SHORT_REQUEST_TIMEOUT};
+use tool::SHORT_REQUEST_TIMEOUT;
 
 use crate::arguments::strs;
 use crate::error::{Error, NOT_RUNNING, Result, quoted, refuse, refuse_all};
-use crate::host::{daemon, units};
+use crate::host::{Hosts, NodeFacts, NodeRequest, daemon, units};
 use crate::live_cluster::DEFAULT_WAIT_TIMEOUT;
 use crate::session::Session;
 use crate::setup::{node_names as configured_nodes, stop_hosts};
 use crate::ssh::Ssh;
 
 const HOSTNAME_PATH: &str = "/proc/sys/kernel/hostname";
-const START_COMMAND: [&str; 3] = ["pcs", "cluster", "start"];
 
 /// Returns the selected remote nodes. The result has only cluster members if `are_members` is true, and only non-members otherwise.
 fn selected_remote_nodes<'a>(
@@ -27,7 +26,7 @@ fn selected_remote_nodes<'a>(
     all: bool,
     are_members: bool,
 ) -> Result<Vec<&'a str>> {
-    let has_name = |name: &String, node: &ha_node::api::NodeStatus| base::text::same_name(name, &node.name);
+    let has_name = |name: &String, node: &NodeStatus| base::text::same_name(name, &node.name);
     if let Some(name) = node_names.iter().find(|name| !cluster.nodes.iter().any(|node| has_name(name, node)))
     {
         return refuse(format!("node '{name}' does not exist"));
@@ -51,9 +50,7 @@ impl Session<'_, '_> {
             && self.cluster()?.is_none()
             && self.excludes_local_node(node_names)?
         {
-            let wait = self.options.wait.map(|limit| format!("--wait={}", limit.as_secs().max(1)));
-            let args: Vec<&str> = START_COMMAND.into_iter().chain(wait.as_deref()).collect();
-            return refuse_all(self.run_on_nodes(&strs(node_names), &args));
+            return self.start_from_outside(&strs(node_names));
         }
         if daemon::join(&self.t.root)? {
             self.report.add_message("Starting Cluster...");
@@ -61,9 +58,8 @@ impl Session<'_, '_> {
         let (begin, limit) = (Instant::now(), self.options.wait.unwrap_or_default());
         let cluster = self.cluster()?.ok_or_else(|| NOT_RUNNING.to_owned())?;
         // Only warn, because these nodes may be starting, or may be members that this node has not contacted yet.
-        for failed in
-            self.run_on_nodes(&selected_remote_nodes(&cluster, node_names, all, false)?, &START_COMMAND)
-        {
+        let others = selected_remote_nodes(&cluster, node_names, all, false)?;
+        for failed in self.run_on_nodes(&others, &NodeRequest::Start, DEFAULT_WAIT_TIMEOUT) {
             self.report.warn(format!(
                 "{failed}; wait for that node to start automatically, or run `pcs cluster start` on it"
             ));
@@ -72,29 +68,49 @@ impl Session<'_, '_> {
         if self.options.wait.is_none() {
             return Ok(());
         }
-        loop {
-            let cluster = self.cluster()?.ok_or_else(|| NOT_RUNNING.to_owned())?;
+
+        self.flush();
+        let mut obstacle = String::new();
+        let joined = tool::wait_for(Some(limit.saturating_sub(begin.elapsed())), || -> Result<_> {
+            let cluster = self.running_cluster()?;
             let missing = selected_remote_nodes(&cluster, node_names, all, false)?;
-            let advice = format!("{} not in the cluster", quoted(missing.clone()));
             // The service manager starts after the node has joined.
-            let is_ready = cluster.state == MembershipState::Member
+            let is_ready = missing.is_empty()
+                && cluster.state == MembershipState::Member
                 && tool::request::<GetStatus>(&self.t.root, &(), SHORT_REQUEST_TIMEOUT).is_ok();
-            if is_ready && missing.is_empty() {
-                if cluster.quorum.quorate {
-                    self.wait_until_settled(cluster.config_version, limit.saturating_sub(begin.elapsed()))?;
-                }
-                self.report.add_message("Started");
-                return Ok(());
-            }
-            if begin.elapsed() >= limit {
-                return refuse(format!(
-                    "waiting timeout: {}",
-                    if missing.is_empty() { &cluster.quorum.reason } else { &advice }
-                ));
-            }
-            self.flush();
-            std::thread::sleep(POLL_INTERVAL);
+
+            obstacle = match missing.is_empty() {
+                true => cluster.quorum.reason.clone(),
+                false => format!("{} not in the cluster", quoted(missing)),
+            };
+            Ok(is_ready.then_some(cluster))
+        })?;
+        let Some(cluster) = joined else { return refuse(format!("waiting timeout: {obstacle}")) };
+
+        if cluster.quorum.quorate {
+            self.wait_until_settled(cluster.config_version, limit.saturating_sub(begin.elapsed()))?;
         }
+        self.report.add_message("Started");
+        Ok(())
+    }
+
+    /// Starts other nodes while this node is not a member.
+    fn start_from_outside(&self, names: &[&str]) -> Result {
+        refuse_all(self.run_on_nodes(names, &NodeRequest::Start, DEFAULT_WAIT_TIMEOUT))?;
+        let Some(limit) = self.options.wait else { return Ok(()) };
+
+        let check_started = |name: &&str| {
+            let facts = self.inspect_node(name)?;
+            match facts.cluster {
+                None => refuse(format!("{name}: {NOT_RUNNING}")),
+                Some(cluster) if cluster.state != MembershipState::Member => {
+                    refuse(format!("{name}: waiting timeout: {}", cluster.quorum.reason))
+                }
+                Some(_) if facts.has_pending_services => refuse(format!("{name}: waiting timeout")),
+                Some(_) => Ok(()),
+            }
+        };
+        tool::retry(Some(limit), || names.iter().try_for_each(check_started))
     }
 
     /// Whether this node is known to be absent from `node_names`. Returns false if the node's name cannot be determined without a
@@ -129,20 +145,10 @@ impl Session<'_, '_> {
         let is_leaving = all
             || node_names.is_empty()
             || node_names.iter().any(|name| base::text::same_name(name, &local_node.name));
-        let members = cluster.nodes.iter().filter(|node| node.standing == NodeStanding::Member);
-        let (leaving, staying): (Vec<_>, Vec<_>) = members.partition(|node| {
+        let are_members_left = self.check_quorum_remains(&cluster, |node| {
             if node.id == local_node.id { is_leaving } else { others.contains(&node.name.as_str()) }
-        });
-        let (quorum, votes) = (&cluster.quorum, leaving.iter().map(|node| node.votes).sum());
-        if !self.options.force
-            && !cluster.two_node
-            && quorum.quorate
-            && !staying.is_empty()
-            && quorum.total.saturating_sub(votes) < quorum.quorum
-        {
-            return refuse("Stopping the node will cause a loss of the quorum, use --force to override");
-        }
-        refuse_all(self.run_on_nodes(&others, &["--version"])).map_err(|error| {
+        })?;
+        refuse_all(self.run_on_nodes(&others, &NodeRequest::Ping, DEFAULT_WAIT_TIMEOUT)).map_err(|error| {
             error.and("nothing was stopped: stopping other nodes requires ssh access as root; without it, run `plinth service halt`, and \
                      then `pcs cluster stop --force` on each node")
         })?;
@@ -153,15 +159,14 @@ impl Session<'_, '_> {
         self.flush();
         let limit = self.options.wait.unwrap_or(DEFAULT_WAIT_TIMEOUT);
         // Halt the services first. Otherwise each would move to the last node, only to be stopped there.
-        let should_halt = staying.is_empty()
+        let should_halt = !are_members_left
             && !others.is_empty()
-            && quorum.quorate
+            && cluster.quorum.quorate
             && !daemon::is_suspended(&self.t.root)?;
         if should_halt {
             self.halt(limit)?;
         }
-        let wait = format!("--wait={}", limit.as_secs().max(1));
-        let failed = self.run_on_nodes(&others, &["pcs", "cluster", "stop", "--force", &wait]);
+        let failed = self.run_on_nodes(&others, &NodeRequest::Leave, limit);
         if !failed.is_empty() {
             let advice = if should_halt {
                 "; no service will start until you run `plinth service resume`"
@@ -178,6 +183,25 @@ impl Session<'_, '_> {
         Ok(())
     }
 
+    /// Refuses to stop members whose votes the others need, unless forced. Returns whether any member stays.
+    fn check_quorum_remains(
+        &self,
+        cluster: &ClusterStatus,
+        is_leaving: impl Fn(&NodeStatus) -> bool,
+    ) -> Result<bool> {
+        let members = cluster.nodes.iter().filter(|node| node.standing == NodeStanding::Member);
+        let (leaving, staying): (Vec<_>, Vec<_>) = members.partition(|node| is_leaving(node));
+
+        let quorum = &cluster.quorum;
+        let votes = quorum.total.saturating_sub(leaving.iter().map(|node| node.votes).sum());
+        let loses_quorum = !cluster.two_node && quorum.quorate && votes < quorum.quorum;
+
+        if loses_quorum && !staying.is_empty() && !self.options.force {
+            return refuse("Stopping the node will cause a loss of the quorum, use --force to override");
+        }
+        Ok(!staying.is_empty())
+    }
+
     /// Stops other nodes while this node is not a member.
     fn stop_from_outside(&mut self, node_names: &[String], all: bool) -> Result {
         let (hosts, configured) = (self.hosts(), configured_nodes(&self.text()?)?);
@@ -189,15 +213,33 @@ impl Session<'_, '_> {
         if all {
             return stop_hosts(&hosts, &configured, &hosts.inspect_all(&configured)?);
         }
-        let args: Vec<&str> =
-            ["pcs", "cluster", "stop"].into_iter().chain(self.options.force.then_some("--force")).collect();
-        // One node at a time, so that each checks that the others keep quorum.
-        let mut others = names.iter().filter(|name| !hosts.is_local(name));
-        others.try_for_each(|name| refuse_all(self.run_on_nodes(&[name], &args)))
+
+        // One node at a time, so that each check sees the votes that are left.
+        for name in names.iter().filter(|name| !hosts.is_local(name)) {
+            let Some(cluster) = self.inspect_node(name)?.cluster else { continue };
+
+            self.check_quorum_remains(&cluster, |node| node.id == cluster.me)?;
+            let limit = self.options.wait.unwrap_or(DEFAULT_WAIT_TIMEOUT);
+            refuse_all(self.run_on_nodes(&[name], &NodeRequest::Leave, limit))?;
+        }
+        Ok(())
     }
 
-    fn run_on_nodes(&self, nodes: &[&str], args: &[&str]) -> Vec<String> {
-        Ssh::plain(self.t).run_on_all(nodes, args)
+    fn configured_hosts(&self) -> Hosts {
+        Hosts { root: self.t.root.clone(), ssh: Ssh::plain(self.t) }
+    }
+
+    fn inspect_node(&self, name: &str) -> Result<NodeFacts> {
+        let request = NodeRequest::Inspect { names_to_resolve: Vec::new() };
+
+        self.configured_hosts().call_remote(&[name], &request, DEFAULT_WAIT_TIMEOUT).remove(0)
+    }
+
+    /// Returns the problems of all nodes.
+    fn run_on_nodes(&self, nodes: &[&str], request: &NodeRequest, limit: Duration) -> Vec<String> {
+        let results = self.configured_hosts().call_remote::<()>(nodes, request, limit);
+
+        results.into_iter().filter_map(Result::err).flat_map(|error| error.messages()).collect()
     }
 
     fn halt(&mut self, limit: Duration) -> Result {

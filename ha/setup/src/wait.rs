@@ -1,5 +1,5 @@
 //! Verifies that the steps of a procedure have taken effect.
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::anyhow;
 use base::Root;
@@ -13,8 +13,6 @@ use target_daemon::operations::ListUnits;
 
 /// How long to wait for the cluster to reach a state.
 const CLUSTER_WAIT_TIMEOUT: Duration = Duration::from_secs(120);
-
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Why an awaited state has not been reached.
 enum NotReady {
@@ -31,14 +29,11 @@ impl From<CallError> for NotReady {
 
 /// Polls `check` until it succeeds, fails or times out.
 fn wait_until(check: impl Fn() -> Result<(), NotReady>) -> anyhow::Result<()> {
-    let end = Instant::now() + CLUSTER_WAIT_TIMEOUT;
-    loop {
-        match check() {
-            Ok(()) => return Ok(()),
-            Err(NotReady::Pending(_)) if Instant::now() < end => std::thread::sleep(POLL_INTERVAL),
-            Err(NotReady::Pending(e) | NotReady::Failed(e)) => return Err(e),
-        }
-    }
+    tool::retry(Some(CLUSTER_WAIT_TIMEOUT), || match check() {
+        Ok(()) => Ok(Ok(())),
+        Err(NotReady::Failed(error)) => Ok(Err(error)),
+        Err(NotReady::Pending(error)) => Err(error),
+    })?
 }
 
 /// Checks that the target accepts logins. A running target defers logins until it knows the reservations of its LUNs.

@@ -12,7 +12,7 @@ mod iscsiadm;
 use std::ffi::OsString;
 
 pub use iname::run as run_iscsi_iname;
-pub use iscsiadm::run as run_iscsiadm;
+pub use iscsiadm::{admin, run as run_iscsiadm};
 pub use tool::Terminal;
 
 /// The entry point of `iscsiadm`.

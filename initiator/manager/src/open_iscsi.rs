@@ -15,8 +15,6 @@ const UNIT_DIRECTORIES: [&str; 4] = [
     "/usr/lib/systemd/system",
     "/lib/systemd/system",
 ];
-/// Exists only if systemd has booted the host; see sd_booted(3).
-const SYSTEMD_RUNTIME_DIRECTORY: &str = "/run/systemd/system";
 /// The start of a unit that Plinth has installed under a stock name.
 const OWN_UNIT_HEADER: &[u8] = b"# Installed by plinth-names";
 
@@ -39,7 +37,7 @@ impl KernelSessions {
 /// The enabled unit with which open-iscsi logs in at boot. It may start before or after the daemon.
 pub fn enabled_login_unit(root: &Root) -> Option<&'static str> {
     // Installing open-iscsi enables its unit even in a container, where nothing starts it.
-    if !root.join(SYSTEMD_RUNTIME_DIRECTORY).is_dir() {
+    if !service::notify::is_systemd_running(root) {
         return None;
     }
 

@@ -4,7 +4,6 @@ use std::ffi::OsString;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::process::Command;
-use std::time::Instant;
 
 use anyhow::{Result, ensure};
 use base::Root;
@@ -25,11 +24,10 @@ pub type Daemon = fn(&[OsString]) -> i32;
 
 /// Creates whatever is missing, and prints how to use it.
 fn provision(target: &DemoTarget) -> Result<()> {
-    let (root, deadline) = (Root::new(&target.dir), Instant::now() + COMMAND_TIMEOUT);
-    while ControlClient::connect(&root).is_err() {
-        ensure!(Instant::now() < deadline, "the daemon has not started");
-        std::thread::sleep(tool::POLL_INTERVAL);
-    }
+    let root = Root::new(&target.dir);
+    let connection = tool::retry(Some(COMMAND_TIMEOUT), || ControlClient::connect(&root));
+    ensure!(connection.map(drop).is_ok(), "the daemon has not started");
+
     let run = |line: &str, input: &str| -> Result<Value> {
         let mut command = Command::new(std::env::current_exe()?);
         command

@@ -12,7 +12,6 @@ mod reload;
 mod remotes;
 mod restart;
 mod status;
-pub mod volume_helper;
 
 pub use attach::{attach, detach};
 pub use backup::{backup, restore};

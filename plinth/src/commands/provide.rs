@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, bail};
 use attach::api::{Attach, AttachRequest, ListDevices};
 use clap::Parser;
+use clvm_helper::{Activate, ActivationMode, HelperError, Volumes};
 use serde_json::json;
-use service::program::Program;
 use tool::LONG_REQUEST_TIMEOUT;
 
 use super::common::{CommonArgs, command, print_json};
@@ -79,9 +79,9 @@ impl Arguments {
             return Ok(None);
         }
         if found.is_none()
-            && let Some(volume) = volume_of(&self.name)
+            && let Some(volume) = Volumes::at(&self.name)
         {
-            let output = self.activate(&volume)?;
+            let output = self.activate(volume)?;
             found = self.device()?;
             if found.is_none() && !output.is_empty() {
                 return Ok(Some(output));
@@ -100,53 +100,27 @@ impl Arguments {
     fn device(&self) -> Result<Option<DeviceView>> {
         let devices: Vec<DeviceView> = self.common.query::<ListDevices>()?;
         let matches_name = |name: &String| {
-            *name == self.name || volume_of(name).is_some_and(|volume| Some(volume) == volume_of(&self.name))
+            *name == self.name
+                || Volumes::at(name).is_some_and(|volume| Some(volume) == Volumes::at(&self.name))
         };
         Ok(devices
             .into_iter()
             .find(|device| matches_name(&device.name) || device.aliases.iter().any(matches_name)))
     }
 
-    /// Runs lvchange to activate the volume, and returns its output as one line.
-    fn activate(&self, volume: &str) -> Result<String> {
-        let root = self.common.root();
-        let lvchange = Program {
-            path: Path::new("/proc/self/exe"),
-            arguments: &["lvchange", if self.attach { "-aey" } else { "-asy" }, "--", volume],
-            variables: &[(base::root::ROOT_VARIABLE, root.dir().as_os_str())],
-            input: "",
-            limit: LONG_REQUEST_TIMEOUT,
-            output_bytes_max: 1 << 20,
-        };
-        Ok(lvchange.run()?.last(500).split_whitespace().collect::<Vec<_>>().join(" "))
-    }
-}
+    /// Tries to activate the volume, and returns the reason why it may still be inactive.
+    fn activate(&self, volumes: Volumes) -> Result<String> {
+        let mode = if self.attach { ActivationMode::Exclusive } else { ActivationMode::Shared };
+        let request = Activate { volumes, mode, allows_partial: false };
 
-/// Converts `/dev/VG/LV` or `/dev/mapper/VG-LV` to `VG/LV`.
-fn volume_of(name: &str) -> Option<String> {
-    let (directory, last) = name.strip_prefix("/dev/")?.split_once('/')?;
-    if last.contains('/') {
-        return None;
-    }
-    if directory != "mapper" {
-        return Some(format!("{directory}/{last}"));
-    }
-    // A double dash is an escaped dash within a name.
-    let pieces: Vec<String> = last.split("--").map(|piece| piece.replace('-', "/")).collect();
-    Some(pieces.join("-")).filter(|volume| volume.matches('/').count() == 1)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn volume_is_recognized_by_vg_path_and_mapper_name() {
-        for name in ["/dev/my-data/home", "/dev/mapper/my--data-home"] {
-            assert_eq!(volume_of(name).as_deref(), Some("my-data/home"));
-        }
-        for name in ["/dev/drbd0", "/dev/disk/by-id/scsi-1", "/dev/mapper/mpatha", "/srv/a/b"] {
-            assert_eq!(volume_of(name), None);
+        match clvm_helper::call(
+            Path::new("/proc/self/exe"),
+            &self.common.root(),
+            request,
+            LONG_REQUEST_TIMEOUT,
+        ) {
+            Ok(reason) | Err(HelperError::Failed(reason)) => Ok(reason),
+            Err(error) => Err(error.into()),
         }
     }
 }

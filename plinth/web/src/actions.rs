@@ -1,15 +1,17 @@
-//! Administrative actions in the web UI. The UI first shows a plan, and on confirmation runs the command that the plan shows.
+//! Administrative actions in the web UI. The UI first shows a plan, with the equivalent command, and carries it out on confirmation.
 
 use std::collections::VecDeque;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use anyhow::{Context as _, Error, Result, anyhow, bail};
+use anyhow::{Context as _, Error, Result, anyhow, bail, ensure};
 use control::Operation;
+use ha_cluster_api::{GetClusterStatus, RunFenceDrill};
 use ha_conf::draft::Draft;
 use ha_manager::api::{AdminRequest, ManagerStatus, PreviewRequest, ServiceState, WaitRequest};
-use ha_services_api::{GetConfiguration, GetOutline, Preview, WaitUntilSettled};
+use ha_node::api::DrillCheck;
+use ha_services_api::{Administer, GetConfiguration, GetOutline, Preview, WaitUntilSettled};
 use replicator_wire::ConnectionState;
 
 use crate::api::{Action, Event, HealthLevel, Job, JobState, Overview, Plan};
@@ -20,7 +22,7 @@ use crate::peer_channel::PeerRequest;
 use crate::routes::AppState;
 use crate::status_cache::StatusCache;
 use crate::timeline::{EventKind, event};
-use crate::{lock, now_ms, overview, pollers, run_blocking};
+use crate::{configuration, lock, now_ms, overview, pollers, run_blocking};
 
 /// The maximum number of jobs that are listed.
 const JOBS_MAX: usize = 20;
@@ -257,42 +259,38 @@ pub async fn start_action(
 }
 
 async fn execute(app: &AppState, action: Action) -> Result<String> {
-    if let Action::Verify { host, resource } = &action {
-        return verify(app, host, resource).await;
-    }
     let cache = Arc::clone(&app.cache);
-    run_blocking(move || {
-        if let Action::Pool(action) = &action {
-            return action.execute(&cache, ACTION_TIMEOUT);
-        }
-        if let Action::Configure(edit) = &action {
-            return edit.execute(&cache.options.root);
-        }
-        let (succeeded, output) = cache.run(&borrowed(&command(&action)), ACTION_TIMEOUT)?;
-        match &action {
-            _ if !succeeded => Err(Error::msg(output)),
-            Action::Move { service, to } => check_service_moved(&cache, service, to),
-            Action::Drain { node } => check_node_drained(&cache, node),
-            Action::Undrain { node } => Ok(format!("{node} can run services again.")),
-            Action::Verify { .. } | Action::Drill | Action::Pool(_) | Action::Configure(_) => Ok(output),
-        }
-    })
-    .await
+
+    match action {
+        Action::Verify { host, resource } => verify(app, &host, &resource).await,
+        Action::Pool(action) => run_blocking(move || action.execute(&cache, ACTION_TIMEOUT)).await,
+        Action::Configure(edit) => run_blocking(move || edit.execute(&cache.options.root)).await,
+        Action::Move { service, to } => run_blocking(move || move_service(&cache, &service, &to)).await,
+        Action::Drain { node } => run_blocking(move || drain(&cache, &node)).await,
+        Action::Undrain { node } => run_blocking(move || undrain(&cache, &node)).await,
+        Action::Drill => run_blocking(move || drill(&cache)).await,
+    }
 }
 
-fn wait_until_settled(cache: &StatusCache) -> Result<ManagerStatus> {
-    let wait = WaitRequest { config_version: 0, limit_ms: ACTION_TIMEOUT.as_millis() as u64 };
-    tool::request::<WaitUntilSettled>(
-        &cache.options.root,
-        &wait,
-        ACTION_TIMEOUT + tool::SHORT_REQUEST_TIMEOUT,
-    )
-    .map_err(Error::msg)
+/// Waits until the cluster has finished all actions that follow from `config_version`.
+fn wait_until_settled(cache: &StatusCache, config_version: u64) -> Result<ManagerStatus> {
+    let wait = WaitRequest { config_version, limit_ms: tool::LONG_REQUEST_TIMEOUT.as_millis() as u64 };
+    let settled = || -> Result<_> {
+        let status =
+            tool::request::<WaitUntilSettled>(&cache.options.root, &wait, 2 * tool::LONG_REQUEST_TIMEOUT)?;
+        Ok((status.settled && status.config_version >= config_version).then_some(status))
+    };
+
+    tool::wait_for(Some(ACTION_TIMEOUT), settled)?
+        .context("Services are still starting or stopping; see `pcs status`.")
 }
 
-/// Checks that the service runs on `to`, because the command succeeds if the service has started on any node.
-fn check_service_moved(cache: &StatusCache, name: &str, to: &str) -> Result<String> {
-    let status = wait_until_settled(cache)?;
+fn move_service(cache: &StatusCache, name: &str, to: &str) -> Result<String> {
+    let request = AdminRequest::Move { service: name.to_owned(), node: Some(to.to_owned()) };
+    tool::request::<Administer>(&cache.options.root, &request, ACTION_TIMEOUT)?;
+
+    // The request also succeeds if the service has started on another node.
+    let status = wait_until_settled(cache, 0)?;
     let service = status
         .services
         .iter()
@@ -300,20 +298,54 @@ fn check_service_moved(cache: &StatusCache, name: &str, to: &str) -> Result<Stri
         .with_context(|| format!("{name} no longer exists."))?;
     let owners = if service.owners.is_empty() { "no node".to_owned() } else { service.owners.join(", ") };
     let text = format!("{name} is {} on {owners}.", service.state.as_str());
+
     if service.state == ServiceState::Started && service.owners.iter().any(|owner| owner == to) {
         Ok(text)
     } else {
-        Err(Error::msg(text))
+        bail!("{text} See `plinth service explain {name}`.")
     }
 }
 
-fn check_node_drained(cache: &StatusCache, node: &str) -> Result<String> {
-    let status = wait_until_settled(cache)?;
+fn set_standby(cache: &StatusCache, node: &str, is_on: bool) -> Result<ManagerStatus> {
+    let mut draft = configuration::open(&cache.options.root)?;
+    draft.set_node_mode(node, "standby", is_on);
+
+    let committed = configuration::commit(&cache.options.root, draft)?;
+    wait_until_settled(cache, committed.to)
+}
+
+fn drain(cache: &StatusCache, node: &str) -> Result<String> {
+    let status = set_standby(cache, node, true)?;
     let remaining = status.services.iter().filter(|service| service.owners.iter().any(|owner| owner == node));
+
     match remaining.map(|service| service.name.as_str()).collect::<Vec<_>>().as_slice() {
         [] => Ok(format!("{node} is in standby and runs no services.")),
         remaining => Err(anyhow!("{node} is in standby, but still runs {}.", remaining.join(", "))),
     }
+}
+
+fn undrain(cache: &StatusCache, node: &str) -> Result<String> {
+    set_standby(cache, node, false).map(|_| format!("{node} can run services again."))
+}
+
+fn drill(cache: &StatusCache) -> Result<String> {
+    let cluster = call_daemon::<GetClusterStatus>(cache, &())?;
+    let checks = tool::request::<RunFenceDrill>(&cache.options.root, &(), ACTION_TIMEOUT)?;
+
+    let line = |check: &DrillCheck| {
+        let node = cluster.nodes.iter().find(|node| node.id == check.node);
+        let name = node.map_or_else(|| format!("node {}", check.node), |node| node.name.clone());
+
+        match &check.problem {
+            None => format!("{name}: {} works ({} ms).", check.device, check.took_ms),
+            Some(problem) if check.device.is_empty() => format!("{name}: {problem}"),
+            Some(problem) => format!("{name}: {} failed: {problem}", check.device),
+        }
+    };
+    let report = Vec::from_iter(checks.iter().map(line)).join("\n");
+
+    ensure!(checks.iter().all(|check| check.problem.is_none()), "{report}");
+    Ok(report)
 }
 
 async fn verify(app: &AppState, host: &str, resource: &str) -> Result<String> {

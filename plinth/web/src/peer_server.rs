@@ -9,6 +9,7 @@ use base::Root;
 use ha_local::served_keys::{is_configured, read as read_keys};
 use ha_witness::channel::ClusterKeys;
 use replicator_api::{ResourceStatus, op};
+use replicator_conf::request::{DeviceAction, ReplicatorRequest};
 use replicator_wire::ConnectionState;
 use serde::Serialize;
 use serde_json::Value;
@@ -211,10 +212,12 @@ fn resource(cache: &StatusCache, name: &str) -> Result<ResourceStatus> {
 
 fn start_verify(cache: &StatusCache, name: &str) -> Result<()> {
     for volume in resource(cache, name)?.volumes {
-        let (succeeded, output) =
-            cache.run(&["drbdsetup", "verify", &volume.minor.to_string()], explain::COMMAND_TIMEOUT)?;
-        if !succeeded {
-            bail!("{}", output.trim());
+        let action = DeviceAction::Verify { start_sector: 0, stop_sector: 0 };
+        let request = ReplicatorRequest::Device { minor: volume.minor, action };
+        let reply = tool::request::<op::Request>(&cache.options.root, &request, explain::COMMAND_TIMEOUT)?;
+
+        if reply.code != 0 {
+            bail!("{}", reply.stderr.trim());
         }
     }
     Ok(())

@@ -129,11 +129,6 @@ impl PoolClient {
         self.exchange(pool, request.into())
     }
 
-    /// Sends [`Command::Integrity`], whose types belong to replicator/scrub.
-    pub fn integrity<T: DeserializeOwned>(&self, pool: &str, action: serde_json::Value) -> PoolResult<T> {
-        self.exchange(pool, Command::Integrity(action))
-    }
-
     fn exchange<T: DeserializeOwned>(&self, pool: &str, command: Command) -> PoolResult<T> {
         let request = match &self.transport {
             Transport::Daemon(_, caller) => {

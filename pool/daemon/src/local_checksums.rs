@@ -17,7 +17,7 @@ impl PoolManager {
             worker.config.definition.kind == PoolKind::Local
                 && worker.wait_until_online(Duration::ZERO).is_ok()
         });
-        let request = own_request(name, Command::Integrity(serde_json::json!(IntegrityAction::Status)));
+        let request = own_request(name, Command::Integrity(IntegrityAction::Status));
         // A pool whose disk has died must remain removable.
         let status =
             is_served.then(|| serde_json::from_value::<IntegrityStatus>(self.send(request).ok()?).ok());
@@ -52,7 +52,8 @@ impl PoolManager {
         let old = files
             .settings()
             .inspect_err(|error| tracing::warn!(%error, "replacing unreadable checksum settings"));
-        let settings = old.ok().flatten().unwrap_or_default().changed(enabled, scrub_every_seconds);
+        let settings =
+            old.ok().flatten().unwrap_or_default().changed(enabled, scrub_every_seconds, scrub::unix_time());
         files.save_settings(&settings).map_err(|e| ErrorKind::Storage.error(e))?;
         if enabled
             && worker.wait_until_online(Duration::ZERO).is_ok_and(|details| details.integrity.is_some())

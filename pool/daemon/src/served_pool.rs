@@ -161,10 +161,7 @@ impl ServedPool {
                 to_reply::<typed::SyncMirror>(self.mirrors.sync(self.pool.catalog(), request)?)
             }
             Command::Integrity(action) => {
-                let action =
-                    serde_json::from_value(action.clone()).map_err(|e| ErrorKind::Invalid.error(e))?;
-                serde_json::to_value(self.integrity.perform(&*self.target.host, action)?)
-                    .map_err(|e| ErrorKind::Storage.error(e))
+                to_reply::<typed::Integrity>(self.integrity.perform(&*self.target.host, *action)?)
             }
             Command::LocateDamage(search) => {
                 to_reply::<typed::LocateDamage>(self.pool.locate_damage(search)?)

@@ -1,6 +1,6 @@
 //! A pool as a service on a replica.
 use std::net::IpAddr;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use ha_admin::names::resolve;
@@ -166,14 +166,6 @@ impl PoolSetup {
         node: &ReplicaNode,
         is_done: impl Fn(&HostFacts) -> bool,
     ) -> Result<bool> {
-        let deadline = Instant::now() + REPLICA_TIMEOUT;
-
-        while !self.is_dry_run() && !is_done(&self.facts(node, None)?) {
-            if Instant::now() >= deadline {
-                return Ok(false);
-            }
-            std::thread::sleep(tool::POLL_INTERVAL);
-        }
-        Ok(true)
+        tool::wait_until(Some(REPLICA_TIMEOUT), || Ok(self.is_dry_run() || is_done(&self.facts(node, None)?)))
     }
 }

@@ -28,7 +28,7 @@ pub mod op {
         /// Lists the divergence snapshots. It is read-only.
         ListSnapshots = "replicator.kept": () => DivergenceSnapshots;
         /// Shows or changes the checksums of the device with this minor number.
-        Integrity = "replicator.integrity": (u32, scrub::IntegrityAction) => scrub::IntegrityStatus;
+        Integrity = "replicator.integrity": (u32, integrity::IntegrityAction) => integrity::IntegrityStatus;
         /// Deletes a divergence snapshot. Released commands accept only `null` as the reply.
         DropSnapshot = "replicator.kept.drop": DropSnapshotRequest => ();
     }
@@ -150,7 +150,7 @@ pub struct VolumeStatus {
     pub disk_stalled_seconds: Option<u64>,
     /// Its checksums, if they were ever turned on.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub integrity: Option<scrub::IntegrityStatus>,
+    pub integrity: Option<integrity::IntegrityStatus>,
 }
 
 /// One caller's suspension of I/O.

@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 
-use crate::files::Settings;
+use crate::Settings;
 
 /// A disk is reported as failing from this many [`DiskStatus::recent_bad_blocks`] on.
 const FAILING_BLOCKS: u64 = 16;

@@ -10,6 +10,7 @@ use std::time::{Instant, UNIX_EPOCH};
 use base::Entropy;
 use block::{BlockDevice, Buf, IoErrorKind};
 use checksums::{BLOCK_BYTES, ChecksumDevice, Devices, HEADER_OFFSETS, Header, store_bytes};
+use integrity::Settings;
 use reactor::{FileDevice, FileOptions, SystemEntropy};
 use serde::{Deserialize, Serialize};
 
@@ -22,41 +23,16 @@ const CACHED_PAGES: usize = 16_384;
 /// The free space that is left for the node's other state.
 pub(crate) const RESERVED_BYTES: u64 = 16 << 20;
 
-/// Whether a disk has checksums. Of two nodes' settings, the greater one wins.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Settings {
-    /// Increases with each change.
-    pub serial: u64,
-    /// Whether checksums are on.
-    pub enabled: bool,
-    /// The time between scrubs, or 0 if they are not scheduled.
-    pub scrub_every_seconds: u64,
-}
+#[derive(Serialize, Deserialize)]
+#[serde(transparent)]
+struct StoredSettings(Settings);
 
-impl Default for Settings {
-    /// The settings of a new pool.
-    fn default() -> Settings {
-        Settings { serial: 0, enabled: true, scrub_every_seconds: 30 * 86_400 }
-    }
-}
-
-impl Settings {
-    /// The settings after a command.
-    #[must_use]
-    pub fn changed(self, enabled: bool, scrub_every_seconds: Option<u64>) -> Settings {
-        Settings {
-            serial: self.serial.saturating_add(1).max(unix_time()),
-            enabled,
-            scrub_every_seconds: scrub_every_seconds.unwrap_or(self.scrub_every_seconds),
-        }
-    }
-}
-
-impl state::Stored for Settings {
+impl state::Stored for StoredSettings {
     const VERSION: u32 = 1;
 }
 
-pub(crate) fn unix_time() -> u64 {
+/// The seconds since the Unix epoch.
+pub fn unix_time() -> u64 {
     UNIX_EPOCH.elapsed().map_or(0, |time| time.as_secs())
 }
 
@@ -132,12 +108,12 @@ impl ChecksumFiles {
 
     /// The settings, unless none were ever saved.
     pub fn settings(&self) -> Result<Option<Settings>, StoreError> {
-        Ok(state::read(&self.path.with_extension("json"))?)
+        Ok(state::read(&self.path.with_extension("json"))?.map(|StoredSettings(settings)| settings))
     }
 
     /// Saves the settings.
     pub fn save_settings(&self, settings: &Settings) -> Result<(), StoreError> {
-        Ok(state::write(&self.path.with_extension("json"), settings, 0o644)?)
+        Ok(state::write(&self.path.with_extension("json"), &StoredSettings(*settings), 0o644)?)
     }
 
     /// Whether the checksums, which must not be in use, list damaged blocks.

@@ -5,8 +5,7 @@
 mod archive;
 mod files;
 mod scrubber;
-mod status;
 
-pub use files::{ChecksumFiles, ChecksumStore, DIRECTORY, Settings, StoreError};
+pub use files::{ChecksumFiles, ChecksumStore, DIRECTORY, StoreError, unix_time};
+pub use integrity::{DiskStatus, IntegrityAction, IntegrityStatus, Settings};
 pub use scrubber::{RepairFn, Scrubber};
-pub use status::{DiskStatus, IntegrityAction, IntegrityStatus};

@@ -10,8 +10,8 @@ use block::{IoError, Op};
 use checksums::{Access, BLOCK_BYTES, ChecksumDevice, Counters, PAGE_DATA_BYTES, is_mismatch};
 use reactor::BlockingDevice;
 
+use crate::DiskStatus;
 use crate::files::{ChecksumStore, unix_time};
-use crate::status::DiskStatus;
 
 /// A region becomes clean one to two of these intervals after its last write.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(10);

@@ -2,21 +2,17 @@
 //! Pacemaker's LVM-activate agent, and `deps` queries. All other calls are passed to the host's dmsetup, so this command can come
 //! first in `PATH`.
 
-use std::num::NonZeroU8;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Command;
 
-use attach::Attachment;
 use clvm_engine::api::{self, ActiveVolume};
 use tool::Terminal;
 
-use crate::daemon::DaemonState;
+use crate::daemon::{self, DaemonState};
+use crate::session::CommandError;
 
 const DMSETUP_PATHS: [&str; 2] = ["/usr/sbin/dmsetup", "/sbin/dmsetup"];
-/// The environment variable that overrides the exit code for "the activation state is unknown". The LVM agents in
-/// ha/services/agents/src/volumes.rs set it because the default code, 1, is ambiguous: the host's dmsetup also exits with 1.
-const UNKNOWN_STATE_VARIABLE: &str = "PLINTH_DMSETUP_UNKNOWN_STATE_CODE";
 const USAGE: &str = "usage: plinth dmsetup info -c --noheadings [--noflush] -S 'vg_name=VG [&& lv_name=LV]'\n\
     \x20      plinth dmsetup deps -o blkdevname VG-LV\n\
     Lists active volumes, or the disks that underlie one, like dmsetup. Other calls, and queries that match no Plinth volume, are \
@@ -93,13 +89,6 @@ fn format_info_row(volume: &ActiveVolume) -> String {
     format!("{name}:-1:-1:L---:{}:::LVM-{uuid}\n", volume.users.len())
 }
 
-/// Returns the volume of an attachment whose node daemon has exited. The volume still counts as active on this node, because its
-/// users' I/O resumes when the daemon restarts.
-fn orphaned_volume(attachment: &Attachment) -> Option<ActiveVolume> {
-    let (group, name) = attachment.name.strip_prefix("/dev/")?.split_once('/')?;
-    Some(ActiveVolume { group: group.to_owned(), name: name.to_owned(), ..ActiveVolume::default() })
-}
-
 pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     if args[1..] == ["--help"] {
         t.print(USAGE);
@@ -111,19 +100,13 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
             t.print(&line);
             return 0;
         }
-        Err(reason) => return report_unknown_state(&reason.to_string(), t),
+        Err(reason) => return report_unknown_state(&daemon::unknown_state(&reason), t),
     }
     let query = parse_info_query(&args[1..]);
     if let Some(InfoQuery { group, volume }) = query {
-        let active = match DaemonState::find(&t.root).map_err(|error| error.to_string()) {
-            Ok((DaemonState::Unresponsive(reason), ..)) | Err(reason) => {
-                return report_unknown_state(&reason, t);
-            }
-            Ok((DaemonState::Running(_), active, _)) => active,
-            Ok(_) => match attach::orphaned_attachments(&t.root) {
-                Ok(attachments) => attachments.iter().filter_map(orphaned_volume).collect(),
-                Err(e) => return report_unknown_state(&e.to_string(), t),
-            },
+        let active = match daemon::active_volumes(&t.root) {
+            Ok(active) => active,
+            Err(error) => return report_unknown_state(&error, t),
         };
         let is_selected =
             |found: &&ActiveVolume| found.group == group && volume.is_none_or(|name| found.name == name);
@@ -157,13 +140,9 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
 }
 
 /// Reports that the daemon could not be queried, and returns the exit code.
-fn report_unknown_state(reason: &str, t: &mut Terminal<'_>) -> i32 {
-    t.print_stderr(&format!("dmsetup: cannot determine which volumes are active: {reason}\n"));
-    unknown_state_code(t.variable(UNKNOWN_STATE_VARIABLE))
-}
-
-fn unknown_state_code(requested: Option<&str>) -> i32 {
-    requested.and_then(|code| code.parse::<NonZeroU8>().ok()).map_or(1, |code| code.get().into())
+fn report_unknown_state(error: &CommandError, t: &mut Terminal<'_>) -> i32 {
+    t.print_stderr(&format!("dmsetup: {}\n", error.lines.join(" ")));
+    1
 }
 
 /// Whether the file is an ELF binary. A script at this path would be a wrapper that calls this command again.
@@ -176,14 +155,6 @@ fn is_elf_binary(path: &Path) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn unknown_state_exits_with_the_requested_code_but_never_zero() {
-        assert_eq!(unknown_state_code(Some("75")), 75);
-        for requested in [None, Some("0"), Some("256"), Some("")] {
-            assert_eq!(unknown_state_code(requested), 1, "{requested:?}");
-        }
-    }
 
     #[test]
     fn only_fully_supported_queries_are_handled() {

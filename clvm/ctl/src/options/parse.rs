@@ -44,6 +44,11 @@ impl ParsedArgs {
         &self.options
     }
 
+    /// Adds an option, as if it had been typed.
+    pub fn push(&mut self, name: &'static str, value: String) {
+        self.options.push((name, value));
+    }
+
     /// Sets an option's default value. A value on the command line takes precedence.
     pub fn set_default(&mut self, name: &'static str, value: String) {
         self.options.insert(0, (name, value));

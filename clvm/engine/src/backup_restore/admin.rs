@@ -1,31 +1,8 @@
 //! The changes that a backup or restore requests from the administration layer, which takes the VG lock and honors lvm.conf.
 
-use serde::{Deserialize, Serialize};
+pub use clvm_helper::VolumeChange;
 
 use crate::error::VolumeError;
-
-/// A change to one volume.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub enum VolumeChange {
-    /// Activates the volume if this host owns its VG, even if it has the activation skip flag.
-    Activate,
-    /// Creates and activates a linear volume, without wiping it.
-    Create {
-        /// The minimum size.
-        bytes: u64,
-        /// Only checks that the volume could be created.
-        is_dry_run: bool,
-    },
-    /// Creates an inactive snapshot store, which is never autoactivated.
-    CreateStore {
-        /// The size.
-        bytes: u64,
-        /// The tag that names the source volume.
-        tag: String,
-    },
-    /// Removes a snapshot store.
-    RemoveStore,
-}
 
 /// Applies [`VolumeChange`]s.
 pub trait VolumeAdmin {

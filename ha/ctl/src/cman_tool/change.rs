@@ -1,6 +1,6 @@
 //! The cman_tool operations that change the cluster.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use control::{CallError, Failure, SetLogLevel};
 use ha_engine::operations::{
@@ -10,7 +10,7 @@ use ha_node::api::{
     ConfigureRequest, ExpectedVotesRequest, LeaveRequest, MembershipState, NodeRequest, NodeVotesRequest,
 };
 use ha_runner::operations::GetConfiguration;
-use tool::{ExitError, LONG_REQUEST_TIMEOUT, POLL_INTERVAL, SHORT_REQUEST_TIMEOUT, Terminal, request};
+use tool::{ExitError, LONG_REQUEST_TIMEOUT, SHORT_REQUEST_TIMEOUT, Terminal, request};
 
 use super::{CmanOperation, CmanToolArgs, connection_error};
 use crate::daemon_client::{cluster, is_not_in_cluster, perform};
@@ -84,13 +84,10 @@ fn poll_until_done(
     mut is_done: impl FnMut(&mut Terminal<'_>) -> Result<bool, ExitError>,
 ) -> Result<(), ExitError> {
     let timeout = args.timeout.filter(|&s| s > 0).map(|s| Duration::from_secs(s.into()));
-    let started = Instant::now();
-    while !is_done(t)? {
-        if timeout.is_some_and(|timeout| started.elapsed() >= timeout) {
-            t.print_stderr("Timed-out waiting for cluster\n");
-            return Err(ExitError::already_reported(EXIT_TIMED_OUT));
-        }
-        std::thread::sleep(POLL_INTERVAL);
+
+    if !tool::wait_until(timeout, || is_done(t))? {
+        t.print_stderr("Timed-out waiting for cluster\n");
+        return Err(ExitError::already_reported(EXIT_TIMED_OUT));
     }
     Ok(())
 }

@@ -15,7 +15,6 @@ use ha_node::api::{ClusterStatus, NodeStanding};
 
 use crate::error::{NOT_RUNNING, Result, quoted, refuse};
 use crate::host::ToolRequest;
-use crate::host::daemon::wait_until;
 use crate::host::membership_change::{ChangeReply, MembershipChange};
 use crate::host::{Hosts, NodeFacts, NodeRequest};
 use crate::session::Session;
@@ -116,7 +115,7 @@ impl Session<'_, '_> {
                 _ => Ok(()),
             }
         };
-        wait_until(self.options.wait.unwrap_or(JOIN_TIMEOUT), has_joined).map_err(|error| {
+        tool::retry(Some(self.options.wait.unwrap_or(JOIN_TIMEOUT)), has_joined).map_err(|error| {
             error.and("waiting timeout; open UDP port 5405 between the nodes, check `plinth status` on each, and run the command again")
         })
     }

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use crate::error::diagnostics_to_error;
 use crate::error::{Result, refuse};
-use crate::host::daemon::wait_until;
 use crate::host::membership_change::MembershipChange;
 use crate::host::{NodeRequest, files};
 use crate::session::Session;
@@ -31,7 +30,7 @@ impl Session<'_, '_> {
             Some(device) if device.online => Ok(()),
             device => refuse(device.map(|device| device.state).unwrap_or_default()),
         };
-        match wait_until(CONNECT_TIMEOUT, is_online) {
+        match tool::retry(Some(CONNECT_TIMEOUT), is_online) {
             Ok(()) => self.report.add_message(format!("{host}: quorum device added")),
             Err(reason) => self.report.warn(format!(
                 "the quorum device was added, but is offline ({reason}); open TCP port {} on {host}",

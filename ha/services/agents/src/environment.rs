@@ -4,8 +4,8 @@ use std::ffi::{OsStr, OsString};
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::{Mutex, PoisonError};
-use std::time::Instant;
+use std::sync::{Mutex, OnceLock, PoisonError};
+use std::time::{Duration, Instant};
 use std::{env, fs, io};
 
 use base::Root;
@@ -49,11 +49,15 @@ const EXIT_REASON_PREFIX: &str = "ocf-exit-reason:";
 const LOGGED_LINES: usize = 20;
 const LOGGED_CHARS: usize = 400;
 
+type Attacher = Box<dyn Fn(&str, Duration) -> Result<(), String> + Send + Sync>;
+
 pub struct AgentEnvironment {
     pub root: Root,
     /// The path of the daemon's executable. After an upgrade, the file at this path is the new release.
     program: io::Result<PathBuf>,
     is_prepared: Mutex<bool>,
+    /// Only a daemon has one.
+    pub attacher: OnceLock<Attacher>,
 }
 
 /// The result of a program that exited normally.
@@ -67,7 +71,12 @@ impl AgentEnvironment {
     pub fn new(root: &Root) -> AgentEnvironment {
         // Agents run in `/`, so the path must be absolute.
         let root = std::path::absolute(root.dir()).map_or_else(|_| root.clone(), Root::new);
-        AgentEnvironment { root, program: env::current_exe(), is_prepared: Mutex::new(false) }
+        AgentEnvironment {
+            root,
+            program: env::current_exe(),
+            is_prepared: Mutex::new(false),
+            attacher: OnceLock::new(),
+        }
     }
 
     /// Creates the directories that OCF agents expect.

@@ -129,6 +129,16 @@ impl Agents {
         Agents { review: Box::new(review), ..self }
     }
 
+    /// Gives scripts the block devices that they expect in /dev. `attach` gets a device's name and a time limit.
+    #[must_use]
+    pub fn with_attacher(
+        self,
+        attach: impl Fn(&str, Duration) -> Result<(), String> + Send + Sync + 'static,
+    ) -> Agents {
+        self.backends.agent_environment.attacher.get_or_init(|| Box::new(attach));
+        self
+    }
+
     /// Runs the agent and waits for it, for at most the call's timeout plus a short grace period.
     pub fn run(&self, call: &AgentCall) -> AgentOutcome {
         (self.review)(call, self.run_agent(call))

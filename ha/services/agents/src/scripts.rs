@@ -124,7 +124,7 @@ pub fn run(
         heartbeat::check_parameters(call)?;
     }
     if call.operation == Operation::Start && convention == CallingConvention::Ocf {
-        attach_volumes(environment, call, deadline)?;
+        attach_volumes(environment, call, deadline);
     }
     let mut command = environment.command(path);
     if convention == CallingConvention::Heartbeat {
@@ -156,15 +156,15 @@ pub fn run(
 }
 
 /// Attaches the resource's volumes, because agents expect them in /dev. If that fails, the agent reports the missing device.
-fn attach_volumes(environment: &AgentEnvironment, call: &AgentCall, deadline: Instant) -> StepResult<()> {
+fn attach_volumes(environment: &AgentEnvironment, call: &AgentCall, deadline: Instant) {
+    let Some(attach) = environment.attacher.get() else { return };
     let devices = ["device", "path"].into_iter().filter_map(|name| nonempty_parameter(call, name));
+
     for device in devices.filter(|device| device.starts_with("/dev/") && !Path::new(device).exists()) {
-        let exit = run_to_exit(environment.self_command("attach").arg(device), call, deadline)?;
-        if exit.code != 0 {
-            tracing::warn!(resource = %call.resource, device, error = exit.output_tail(), "cannot attach the device");
+        if let Err(error) = attach(device, deadline.saturating_duration_since(Instant::now())) {
+            tracing::warn!(resource = %call.resource, device, %error, "cannot attach the device");
         }
     }
-    Ok(())
 }
 
 /// Maps an LSB exit code (LSB Core 5.0, 22.2). `status` has its own codes, to which Pacemaker adds 150 and 151.

@@ -11,11 +11,9 @@ use crate::environment::{AgentEnvironment, ProgramExit, run_to_exit};
 use crate::parameters::{StepResult, error, is_probe, roles_unsupported};
 use crate::scripts::{handle_missing_agent, run_and_record_state};
 
-/// Exists if systemd is running; see sd_booted(3).
-const SYSTEMD_BOOTED_PATH: &str = "/run/systemd/system";
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub const UNIT_DIRS: &[&str] =
-    &["/etc/systemd/system", SYSTEMD_BOOTED_PATH, "/usr/lib/systemd/system", "/lib/systemd/system"];
+    &["/etc/systemd/system", "/run/systemd/system", "/usr/lib/systemd/system", "/lib/systemd/system"];
 pub const SHOW_ARGS: [&str; 2] =
     ["show", "--property=LoadState,ActiveState,SubState,UnitFileState,Result,Description"];
 
@@ -26,7 +24,7 @@ pub struct SystemdUnavailable;
 
 pub fn systemctl(root: &Root) -> Result<PathBuf, SystemdUnavailable> {
     let program = ["/usr/bin/systemctl", "/bin/systemctl"].map(|path| root.join(path));
-    let found = program.into_iter().find(|path| path.exists() && root.join(SYSTEMD_BOOTED_PATH).is_dir());
+    let found = program.into_iter().find(|path| path.exists() && service::notify::is_systemd_running(root));
     found.ok_or(SystemdUnavailable)
 }
 

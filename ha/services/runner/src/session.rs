@@ -284,7 +284,7 @@ impl<'a> Session<'a> {
         session.spawn_task("services-recv", RunnerSessionShared::run_event_listener)?;
         session.spawn_task("services-send", move |shared| shared.run_sender(queue))?;
         session.spawn_task("services-save", move |shared| shared.run_settings_writer(&settings_path))?;
-        session.spawn_task("services-links", crate::storage_links::watch)?;
+        session.spawn_task("services-links", RunnerSessionShared::run_link_watcher)?;
         session.spawn_task("services-lease", move |shared| {
             while !shared.wait(shared.inner(), POLL_INTERVAL, |inner| !inner.is_finished).is_finished {
                 if shared.group.has_lease() {

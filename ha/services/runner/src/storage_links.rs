@@ -6,34 +6,36 @@ use crate::session::RunnerSessionShared;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Runs until the session ends. It needs its own thread, because interface queries can block in the kernel.
-pub(crate) fn watch(shared: &RunnerSessionShared) {
-    let mut logged_errors = Vec::new();
+impl RunnerSessionShared {
+    /// Runs until the session ends. It needs its own thread, because interface queries can block in the kernel.
+    pub(crate) fn run_link_watcher(&self) {
+        let mut logged_errors = Vec::new();
 
-    while !shared.wait(shared.inner(), CHECK_INTERVAL, |inner| !inner.is_finished).is_finished {
-        let services = shared.inner().manager.storage_addresses();
-        let mut errors = Vec::new();
+        while !self.wait(self.inner(), CHECK_INTERVAL, |inner| !inner.is_finished).is_finished {
+            let services = self.inner().manager.storage_addresses();
+            let mut errors = Vec::new();
 
-        for (service, addresses) in services {
-            let links = match ha_agents::links_without_carrier(&addresses) {
-                Ok(links) => links,
-                Err(outcome) => {
-                    errors.push(outcome.reason);
-                    continue;
+            for (service, addresses) in services {
+                let links = match ha_agents::links_without_carrier(&addresses) {
+                    Ok(links) => links,
+                    Err(outcome) => {
+                        errors.push(outcome.reason);
+                        continue;
+                    }
+                };
+
+                let reported = self.inner().manager.report_storage_links(&service, &links);
+                match reported {
+                    Ok(true) => self.update_and_poll(|_, _| ()),
+                    Ok(false) => {}
+                    Err(refusal) => errors.push(refusal.message),
                 }
-            };
-
-            let reported = shared.inner().manager.report_storage_links(&service, &links);
-            match reported {
-                Ok(true) => shared.update_and_poll(|_, _| ()),
-                Ok(false) => {}
-                Err(refusal) => errors.push(refusal.message),
             }
-        }
 
-        for error in errors.iter().filter(|error| !logged_errors.contains(*error)) {
-            tracing::warn!(%error, "cannot check the storage links");
+            for error in errors.iter().filter(|error| !logged_errors.contains(*error)) {
+                tracing::warn!(%error, "cannot check the storage links");
+            }
+            logged_errors = errors;
         }
-        logged_errors = errors;
     }
 }

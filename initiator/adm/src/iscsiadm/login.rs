@@ -55,6 +55,12 @@ impl Iscsiadm<'_, '_> {
             self.error(&format!("Invalid loginall option {when}."));
             return Err(EarlyExit::Reported(usage(self.t)));
         };
+
+        self.login_by_startup(startup)
+    }
+
+    /// Logs in to the records with this startup mode, or to all.
+    pub(super) fn login_by_startup(&mut self, startup: Option<Startup>) -> AdmResult {
         let nodes = self.nodes(None)?;
         let unreadable_result = self.report_unreadable_records(&nodes, &RecordFilter::default());
         let is_selected = |n: &NodeRecord| startup.is_none_or(|s| n.starts(s));

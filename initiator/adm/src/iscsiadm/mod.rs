@@ -9,6 +9,7 @@
 //!
 //! open-iscsi's informational messages go to standard output. Errors go to standard error, prefixed with `iscsiadm: `.
 
+pub mod admin;
 mod discovery;
 mod help;
 mod iface;

@@ -164,33 +164,39 @@ pub struct IscsiadmOptions {
     pub force: bool,
 }
 
+impl Default for IscsiadmOptions {
+    fn default() -> IscsiadmOptions {
+        IscsiadmOptions {
+            mode: IscsiadmMode::Node,
+            op: OperationSet::NONE,
+            params: Vec::new(),
+            kind: None,
+            portal: None,
+            target: None,
+            ifaces: Vec::new(),
+            sid: None,
+            level: -1,
+            submode: None,
+            login: false,
+            logout: false,
+            rescan: false,
+            stats: false,
+            discover: false,
+            secrets: false,
+            login_all: None,
+            logout_all: None,
+            wait: true,
+            json: false,
+            force: false,
+        }
+    }
+}
+
 /// Parses the command line. Returns `Err` with the exit code in two cases: after a usage error, and after handling an option that
 /// needs no mode, such as `--help`.
 pub fn read(args: &[String], t: &mut Terminal<'_>) -> Result<IscsiadmOptions, AdmExitCode> {
     let GetoptResult { items, bad_short_option, .. } = parse(args, &GRAMMAR);
-    let mut o = IscsiadmOptions {
-        mode: IscsiadmMode::Node,
-        op: OperationSet::NONE,
-        params: Vec::new(),
-        kind: None,
-        portal: None,
-        target: None,
-        ifaces: Vec::new(),
-        sid: None,
-        level: -1,
-        submode: None,
-        login: false,
-        logout: false,
-        rescan: false,
-        stats: false,
-        discover: false,
-        secrets: false,
-        login_all: None,
-        logout_all: None,
-        wait: true,
-        json: false,
-        force: false,
-    };
+    let mut o = IscsiadmOptions::default();
     let (mut mode, mut kill) = (None, None);
     let (mut name, mut value) = (None, None);
     for item in &items {

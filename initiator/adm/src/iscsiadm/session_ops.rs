@@ -28,12 +28,19 @@ fn description(session: &SessionView) -> String {
 }
 
 impl Iscsiadm<'_, '_> {
-    /// `--logoutall`. Sessions with `onboot` startup are kept, because the system may be running from their disks.
+    /// `--logoutall`.
     pub(super) fn logout_all(&mut self, when: &str) -> AdmResult {
         let Some(selected) = parse_startup(when).filter(|s| *s != Some(Startup::OnBoot)) else {
             self.error(&format!("Invalid logoutall option {when}."));
             return Err(EarlyExit::Reported(usage(self.t)));
         };
+
+        self.logout_by_startup(selected)
+    }
+
+    /// Logs out of the records with this startup mode, or of all. Sessions with `onboot` startup are kept, because the system may be
+    /// running from their disks.
+    pub(super) fn logout_by_startup(&mut self, selected: Option<Startup>) -> AdmResult {
         let nodes = self.nodes(None)?;
         let should_log_out =
             |n: &NodeRecord| n.startup != Startup::OnBoot && selected.is_none_or(|s| n.starts(s));

@@ -9,6 +9,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use attach::api::{Attach, AttachRequest};
 use control::{ControlRequest, Failure};
 use ha_agents::{Agents, BuiltInAgent};
 use ha_engine::operations::NOT_JOINED;
@@ -65,7 +66,14 @@ impl Subsystem for Services {
         if state.get().is_none() && super::running::cluster::is_configured(&context.root) {
             let weak = Arc::downgrade(context);
             let cluster = Box::new(move || super::running::cluster::engine(&*weak.upgrade()?).ok());
+            let root = context.root.clone();
             let agents = Agents::new(&context.root, built_in(context))
+                .with_attacher(move |name, limit| {
+                    let request = AttachRequest { name: name.to_owned(), ..AttachRequest::default() };
+                    tool::request::<Attach>(&root, &request, limit)
+                        .map(drop)
+                        .map_err(|error| error.to_string())
+                })
                 .with_start_delay(disk_wait::pending_disk_check(context))
                 .with_outcome_review(resource_devices::review(context));
             let check: ConfChangeCheck = |old, new| {

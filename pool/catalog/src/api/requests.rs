@@ -51,8 +51,8 @@ pub enum Command {
     Activity,
     /// Fails if a volume has SCSI reservations or registrations.
     CheckUnreserved,
-    /// Shows or changes the checksums of the pool's disks, with an action and a reply from replicator/scrub.
-    Integrity(serde_json::Value),
+    /// Shows or changes the checksums of the pool's disks.
+    Integrity(integrity::IntegrityAction),
     /// Returns a [`DamagePage`](super::DamagePage).
     LocateDamage(DamageSearch),
     /// Asks for a new copy, and returns whether it is complete. The caller repeats the request until it is.

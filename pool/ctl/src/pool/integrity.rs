@@ -30,7 +30,7 @@ struct Report {
 
 impl PoolCommands<'_, '_, '_> {
     fn request_integrity(&self, name: &str, action: IntegrityAction) -> PoolResult<IntegrityStatus> {
-        self.session.client.integrity(name, serde_json::json!(action))
+        self.session.client.send(name, typed::Integrity(action))
     }
 
     /// Finds and repairs corruption before a disk or its checksums are discarded.

@@ -294,10 +294,12 @@ impl Replicator {
         let control = self.integrity.get().ok_or(IntegrityError::Disabled)?;
         match action {
             IntegrityAction::Enable(every) => {
-                control.change(minor, |old| old.unwrap_or_default().changed(true, every))?;
+                control
+                    .change(minor, |old| old.unwrap_or_default().changed(true, every, scrub::unix_time()))?;
             }
             IntegrityAction::Disable => {
-                control.change(minor, |old| old.unwrap_or_default().changed(false, None))?;
+                control
+                    .change(minor, |old| old.unwrap_or_default().changed(false, None, scrub::unix_time()))?;
             }
             _ => {}
         }

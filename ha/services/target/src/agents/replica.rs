@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use base::root::ROOT_VARIABLE;
+use clvm_helper::{Activate, ActivationMode, Volumes};
 use control::Failure;
 use ha_conf::rm::{Operation, Score};
 use ha_manager::agent::{AgentCall, AgentOutcome, OcfCode};
@@ -24,11 +24,12 @@ use replicator_engine::cluster::ServiceFencing;
 use replicator_local::agent::score::PromotionScore;
 use replicator_local::agent::{ServiceReplica, link_to};
 use replicator_wire::{ConnectionState, DiskState, Role};
-use service::program::Program;
 use tool::ocf::OcfError;
 
 use super::{TargetHost, error, parameters};
 
+/// How long to wait for the disks of a backing volume.
+const BACKING_VOLUME_TIMEOUT: Duration = Duration::from_secs(5);
 /// The poll interval for an imminent state change.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// The retry delay after a rejected request.
@@ -242,30 +243,28 @@ impl ReplicaAgent<'_> {
     /// Activates and attaches the backing disks that are logical volumes, because neither state survives a daemon restart. If
     /// that fails, `drbdadm adjust` reports the missing disk.
     fn activate_backing_volumes(&self, volumes: &[VolumeSection]) {
-        let plinth = |arguments: &[&str]| {
-            let program = Program {
-                path: Path::new("/proc/self/exe"),
-                arguments,
-                variables: &[(ROOT_VARIABLE, self.host.root().dir().as_os_str())],
-                input: "",
-                limit: self.until.saturating_duration_since(Instant::now()) / 2,
-                output_bytes_max: 64 << 10,
-            };
-            match program.run() {
-                Ok(exit) if exit.status.success() => Ok(()),
-                Ok(exit) => Err(exit.last(500)),
-                Err(e) => Err(e.to_string()),
-            }
-        };
-        let is_volume =
-            |disk: &&str| disk.strip_prefix("/dev/").is_some_and(|rest| rest.matches('/').count() == 1);
-        for disk in volumes.iter().map(|volume| volume.disk.as_str()).filter(is_volume) {
-            if !Path::new(disk).exists()
-                && let Err(reason) = plinth(&["provide", "--attach", "--timeout", "5", disk])
-            {
+        for disk in volumes.iter().map(|volume| volume.disk.as_str()) {
+            let Some(volume) = Volumes::at(disk).filter(|_| !Path::new(disk).exists()) else { continue };
+
+            if let Err(reason) = tool::retry(Some(BACKING_VOLUME_TIMEOUT), || self.provide(disk, &volume)) {
                 tracing::warn!(resource = %self.replica.name(), %disk, error = %reason, "cannot provide the backing disk of a drbd resource");
             }
         }
+    }
+
+    /// Attaches a volume, after activating it if necessary.
+    fn provide(&self, disk: &str, volume: &Volumes) -> Result<(), String> {
+        if self.host.attach(disk).is_ok() {
+            return Ok(());
+        }
+
+        let request =
+            Activate { volumes: volume.clone(), mode: ActivationMode::Exclusive, allows_partial: false };
+        let limit = self.until.saturating_duration_since(Instant::now()) / 2;
+        let notices = clvm_helper::call(Path::new("/proc/self/exe"), self.host.root(), request, limit)
+            .map_err(|error| error.to_string())?;
+
+        self.host.attach(disk).map(drop).map_err(|error| format!("{error}. {notices}"))
     }
 
     /// Brings the resource up with its disks and connection. Then waits briefly for the peer, because the peer's state determines

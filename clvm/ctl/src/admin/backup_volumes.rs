@@ -1,25 +1,39 @@
-//! Typed changes to volumes, with the same locks, settings and commit as the commands.
+//! Creates, activates and removes the volumes of backups and restores.
 
-use clvm_engine::backup_restore::VolumeChange;
+use clvm_helper::{ChangeVolume, VolumeChange};
 use clvm_metadata::vg::Flags;
 use clvm_metadata::{SECTOR_BYTES, VolumeGroup};
 use clvm_volume::SizeSpec;
 use clvm_volume::create::{CreateLv, create};
-use tool::Terminal;
 
+use super::session::{Rules, with_session};
 use crate::activation_options::ActivateArg;
 use crate::lv::wipe::WipeOptions;
-use crate::options::ParsedArgs;
-pub use crate::session::CommandError;
-use crate::session::{CommandResult, CommandSession};
-use crate::{activate, commands, lv, validate};
+use crate::session::{CommandError, CommandResult, CommandSession};
+use crate::{activate, lv, validate};
 
-/// Changes the volume `name` in the VG `vg_name`. Notices and warnings go to `t`.
-///
-/// # Errors
-/// The change was refused, or its outcome is unknown.
-pub fn apply(t: &mut Terminal<'_>, vg_name: &str, name: &str, change: &VolumeChange) -> CommandResult {
-    let session = &mut open_session(t, change)?;
+pub fn change(t: &mut tool::Terminal<'_>, request: &ChangeVolume) -> CommandResult {
+    let rules = match request.change {
+        VolumeChange::Activate => {
+            Rules::of("lvchange").with("activate", "y").flag("ignoreactivationskip", true)
+        }
+        VolumeChange::Create { is_dry_run, .. } => Rules::of("lvcreate").flag("test", is_dry_run),
+        VolumeChange::CreateStore { .. } => Rules::of("lvcreate").with("autobackup", "n"),
+        VolumeChange::RemoveStore => Rules::of("lvremove").with("autobackup", "n"),
+    };
+
+    with_session(t, rules, |session| {
+        validate::check_command_line(session)?;
+        apply(session, &request.group, &request.name, &request.change)
+    })
+}
+
+fn apply(
+    session: &mut CommandSession<'_, '_>,
+    vg_name: &str,
+    name: &str,
+    change: &VolumeChange,
+) -> CommandResult {
     let (_locks, inventory) = session.lock_and_scan(&[vg_name])?;
     let group = session.find_vg(&inventory, vg_name)?;
     let names = [name.to_owned()];
@@ -59,31 +73,6 @@ pub fn apply(t: &mut Terminal<'_>, vg_name: &str, name: &str, change: &VolumeCha
             session.commit(&inventory, Some(group), Some(&plan.next))
         }
     }
-}
-
-/// Opens a session with the rules of the command that makes the same kind of change.
-fn open_session<'s, 't>(
-    t: &'s mut Terminal<'t>,
-    change: &VolumeChange,
-) -> CommandResult<CommandSession<'s, 't>> {
-    let (name, options): (_, &[(&'static str, &str)]) = match change {
-        VolumeChange::Activate => ("lvchange", &[("activate", "y"), ("ignoreactivationskip", "")]),
-        VolumeChange::Create { is_dry_run: true, .. } => ("lvcreate", &[("test", "")]),
-        VolumeChange::Create { .. } => ("lvcreate", &[]),
-        VolumeChange::CreateStore { .. } => ("lvcreate", &[("autobackup", "n")]),
-        VolumeChange::RemoveStore => ("lvremove", &[("autobackup", "n")]),
-    };
-    let command =
-        commands::find(name).ok_or_else(|| CommandError::failed(format!("No such command: {name}.")))?;
-
-    let mut args = ParsedArgs::default();
-    for &(option, value) in options {
-        args.set_default(option, value.to_owned());
-    }
-
-    let mut session = CommandSession::new(command, args, &[name.to_owned()], t, &clvm_store::open)?;
-    validate::check_command_line(&mut session)?;
-    Ok(session)
 }
 
 fn plan_linear(
