@@ -41,7 +41,13 @@ upgraded() {
         echo "plinth: daemons keep running the old version, as set in /etc/default/plinth" >&2
         return
     fi
-    ! runs plinth-tgtd.service || systemctl restart plinth-tgtd.service
+    if runs plinth-tgtd.service; then
+        if /usr/bin/plinth check-tgtd-upgrade; then
+            systemctl restart plinth-tgtd.service
+        else
+            echo "plinth: plinth-tgtd still runs the old version. When you are ready, run: systemctl restart plinth-tgtd" >&2
+        fi
+    fi
     runs plinthd.service || return 0
     code=0
     /usr/bin/plinth restart || code=$?

@@ -417,6 +417,7 @@ static INTERNAL: &[Command] = &[
     subcommand_only(attach::helper::COMMAND, "", attach::run_helper),
     subcommand_only(ha_admin::protocol::COMMAND, "", crate::host_request::main),
     subcommand_only(ha_setup::LISTENER_COMMAND, "", ha_setup::listener_main),
+    subcommand_only("check-tgtd-upgrade", "", target_ctl::check_upgrade),
     subcommand_only(demo::init::COMMAND, "", demo::init::main),
     subcommand_only(clvm_helper::COMMAND, "", clvm_ctl::admin::helper_main),
     subcommand_only(clvm_backup::freeze::COMMAND, "", clvm_backup::freeze::main),

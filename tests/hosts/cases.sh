@@ -18,6 +18,7 @@ CASES=(
     purge_stops_retries_and_deletes_generated_files
     iscsiadm_keeps_both_paths
     standalone_target_reloads_without_targets_conf
+    upgrade_names_revocations_before_it_applies_them
     setup_refuses_while_the_standalone_target_runs
     single_host_pool_refuses_removal
 )
@@ -200,6 +201,19 @@ iscsiadm_keeps_both_paths() {
 
 standalone_target_reloads_without_targets_conf() {
     on san3 'rm -f /etc/tgt/targets.conf; systemctl start plinth-tgtd; systemctl reload plinth-tgtd'
+}
+
+# Release 0.3 kept no record of the rules at the last start.
+upgrade_names_revocations_before_it_applies_them() {
+    local target=iqn.2001-04.com.example:revoked
+    printf '<target %s>\ninitiator-address 10.0.0.1\ninitiator-address 10.0.0.2\n</target>\n' $target |
+        on san3 'mkdir -p /etc/tgt; cat >/etc/tgt/targets.conf; systemctl restart plinth-tgtd'
+    on san3 'sed -i /10.0.0.2/d /etc/tgt/targets.conf; rm /var/lib/plinth/tgtd.0.access.json*'
+
+    expect 0 "revokes that access: $target" on san3 dpkg --install plinth.deb
+    expect 0 10.0.0.2 on san3 plinth tgt-admin --show
+    on san3 'systemctl restart plinth-tgtd; plinth tgt-admin --show >shown; grep -F 10.0.0.1 shown; ! grep -F 10.0.0.2 shown'
+    on san3 "rm /etc/tgt/targets.conf; plinth tgt-admin --delete $target"
 }
 
 setup_refuses_while_the_standalone_target_runs() {

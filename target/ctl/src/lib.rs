@@ -40,6 +40,11 @@ pub fn tgtimg(args: &[OsString]) -> i32 {
     Terminal::run("tgtimg", args, run_tgtimg)
 }
 
+/// `plinth check-tgtd-upgrade`
+pub fn check_upgrade(args: &[OsString]) -> i32 {
+    Terminal::run("check-tgtd-upgrade", args, tgt_admin::check_upgrade)
+}
+
 /// Helpers for other crates that read or write tgt's output and files.
 pub mod texts {
     pub use crate::tgt_admin::config_files::SystemFiles;

@@ -89,6 +89,20 @@ pub(crate) fn update_through_socket(terminal: &mut Terminal<'_>) -> i32 {
     run_invocation(TgtAdminOptions::new(TgtAdminAction::Update("ALL".into())), conf, None, terminal)
 }
 
+/// Runs `plinth check-tgtd-upgrade`, which the package runs before it restarts the standalone target.
+pub fn check_upgrade(_: &[String], terminal: &mut Terminal<'_>) -> i32 {
+    let conf = terminal.root.join(CONF);
+    if !conf.exists() {
+        return 0;
+    }
+
+    let invocation = Invocation::prepare(TgtAdminOptions::new(TgtAdminAction::Execute), conf, None, terminal);
+    match invocation.and_then(|mut invocation| invocation.check_upgrade()) {
+        Ok(code) => code,
+        Err(exit) => exit.print(terminal),
+    }
+}
+
 /// Runs the action. If `control_plane` is `None`, uses the daemon's management socket.
 fn run_invocation(
     options: TgtAdminOptions,
@@ -330,16 +344,61 @@ impl<'a, 'b> Invocation<'a, 'b> {
         Ok((current.pid == Some(main)).then_some(current))
     }
 
-    /// Fails, and so stops the service, if a target would otherwise run with outdated rules.
-    fn apply_edited_access_rules(&mut self, restored: &DaemonState) -> Result<(), EarlyExit> {
-        let path = ConfiguredAccess::path(&self.terminal.root, &self.step_builder.control_port);
-        let configured =
-            self.loaded.as_ref().map(|loaded| ConfiguredAccess::of(&loaded.conf)).unwrap_or_default();
-        let last_start = state::read::<ConfiguredAccess>(&path).unwrap_or_else(|error| {
+    fn access_path(&self) -> PathBuf {
+        ConfiguredAccess::path(&self.terminal.root, &self.step_builder.control_port)
+    }
+
+    fn configured_access(&self) -> ConfiguredAccess {
+        self.loaded.as_ref().map(|loaded| ConfiguredAccess::of(&loaded.conf)).unwrap_or_default()
+    }
+
+    fn last_start(&mut self) -> Option<ConfiguredAccess> {
+        state::read(&self.access_path()).unwrap_or_else(|error| {
             self.terminal
                 .print_stderr(&format!("tgt-admin: cannot read the last start's access rules: {error}\n"));
             None
-        });
+        })
+    }
+
+    fn apply_access_rules(
+        &mut self,
+        name: &str,
+        plan: impl Fn(&Planner<'_>) -> Plan,
+    ) -> Result<(), EarlyExit> {
+        match self.plan_and_apply(Some(name), plan)? {
+            0 => Ok(()),
+            code => {
+                Err(EarlyExit::err(format!("tgt-admin: cannot apply the new access rules of {name}"), code))
+            }
+        }
+    }
+
+    /// Fails if the service's next start would revoke access that may have been granted with `tgtadm`.
+    fn check_upgrade(&mut self) -> Result<i32, EarlyExit> {
+        let running = DaemonState::fetch(&*self.control_plane, Some(NO_LUNS))?;
+        let names = self.configured_access().too_permissive(&running.saved);
+        if names.is_empty() || self.last_start().is_some() {
+            return Ok(0);
+        }
+
+        let text = format!(
+            "plinth: these targets admit initiators or accounts that targets.conf excludes, and the next start of plinth-tgtd \
+             revokes that access: {}\nCompare targets.conf with `tgt-admin --show`, and add those that you want to keep.",
+            names.join(", ")
+        );
+        Err(EarlyExit::err(text, 1))
+    }
+
+    /// Fails, and so stops the service, if a target would otherwise run with outdated rules.
+    fn apply_edited_access_rules(&mut self, restored: &DaemonState) -> Result<(), EarlyExit> {
+        let configured = self.configured_access();
+        let last_start = self.last_start();
+
+        for name in configured.too_permissive(&restored.saved).into_iter().filter(|_| last_start.is_none()) {
+            self.terminal
+                .print_stderr(&format!("tgt-admin: {name} now admits only what targets.conf allows\n"));
+            self.apply_access_rules(&name, |planner| planner.restrict(&name))?;
+        }
 
         for name in configured.edited_since(last_start.as_ref(), &restored.saved) {
             let has_chap =
@@ -354,19 +413,12 @@ impl<'a, 'b> Invocation<'a, 'b> {
             }
 
             let scope = UpdateScope::Name(name.clone());
-            let code = self.plan_and_apply(Some(&name), |planner| planner.update(&scope))?;
-
-            if code != 0 {
-                return Err(EarlyExit::err(
-                    format!("tgt-admin: cannot apply the new access rules of {name}"),
-                    code,
-                ));
-            }
+            self.apply_access_rules(&name, |planner| planner.update(&scope))?;
         }
 
         if last_start.as_ref() != Some(&configured)
             && !self.options.pretend
-            && let Err(error) = state::write(&path, &configured, 0o600)
+            && let Err(error) = state::write(&self.access_path(), &configured, 0o600)
         {
             self.terminal.print_stderr(&format!("tgt-admin: cannot record the access rules: {error}\n"));
         }

@@ -13,6 +13,7 @@ use super::backing_stores::BackingStoreChecker;
 use super::create_target::{ForcedPaths, KnownAccounts, account, add};
 use super::daemon_state::{ApplyMode, DaemonState};
 use super::diff;
+use super::service_start::ConfiguredAccess;
 use super::step::{PlanStep, StepBuilder};
 
 /// Steps that succeed or fail together.
@@ -142,6 +143,31 @@ impl Planner<'_> {
         if plan.groups.is_empty() && plan.problems.is_empty() {
             plan.add_comment("# Nothing to change.");
         }
+        plan
+    }
+
+    /// Gives a running target the accounts and initiators of the configuration. Whatever that does not restrict stays as it is.
+    pub fn restrict(&self, name: &str) -> Plan {
+        let mut plan = self.initial_plan(&UpdateScope::Name(name.to_owned()));
+        let found = self.conf.targets.values().find(|target| target.name == name);
+        let Some((target, old)) = found.zip(self.current.saved.target(name)) else { return plan };
+
+        let steps = self.desired(target, old).map(|desired| {
+            let mut new = old.clone();
+            if !target.incoming.is_empty() {
+                new.bindings.incoming = desired.bindings.incoming;
+            }
+            if ConfiguredAccess::of(self.conf).restricts_initiators(name) {
+                new.acl = desired.acl;
+            }
+
+            let mut known = KnownAccounts::of(self.current);
+            let accounts =
+                target.incoming.iter().filter_map(|login| known.create_step(self.step_builder, login));
+            accounts.chain(diff::target(self.step_builder, old, &new).access_steps).collect()
+        });
+
+        self.add_steps(name, steps.map_err(|error| vec![format!("{error:#}")]), &mut plan);
         plan
     }
 

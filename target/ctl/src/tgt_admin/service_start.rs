@@ -3,6 +3,9 @@
 //! A service starts with `tgt-admin --execute`, which skips the targets that `tgtd --persist` has restored.
 //! They would keep their old rules. Updating all of them would instead undo changes made with `tgtadm`,
 //! which may include a CHAP account. So each start records the file's rules for the next one.
+//!
+//! Release 0.3 kept no such record, so a revoked host looks like one that was added with `tgtadm`. The first start revokes both,
+//! and the package's upgrade names the affected targets beforehand.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -49,6 +52,21 @@ impl ConfiguredAccess {
     /// Whether the file has an incoming account for the target.
     pub fn requires_chap(&self, target: &str) -> bool {
         self.targets.get(target).is_some_and(|rules| !rules.incoming.is_empty())
+    }
+
+    /// The targets of `running` that have access rules, and admit an initiator or an account that the file excludes.
+    pub fn too_permissive(&self, running: &SavedState) -> Vec<String> {
+        let is_too_permissive = |target: &&SavedTarget| {
+            let rules = self.targets.get(&target.name);
+            rules.is_some_and(|rules| rules.revokes_access_to(target) && !rules.closes_open_target(target))
+        };
+
+        running.targets.iter().filter(is_too_permissive).map(|target| target.name.clone()).collect()
+    }
+
+    /// Whether the file limits the target to certain initiators.
+    pub fn restricts_initiators(&self, target: &str) -> bool {
+        self.targets.get(target).is_some_and(AccessRules::restricts_initiators)
     }
 
     /// The targets of `running` that need an update. There is no `last_start` after an upgrade from 0.3.

@@ -655,3 +655,27 @@ fn service_start_applies_edited_access_rules_and_keeps_other_changes() {
     assert_eq!(daemon.admin_for("-e", Some(std::process::id())).0, 22);
     assert_eq!(daemon.saved().targets[0].bindings.incoming, ["carol"]);
 }
+
+#[test]
+fn first_service_start_applies_revocations_and_keeps_other_changes() {
+    let cases = [
+        ("initiator-address 10.0.0.1", "alice bob 10.0.0.1"),
+        ("incominguser carol secretsecret56", "carol 10.0.0.1 10.0.0.2"),
+    ];
+
+    for (rules, expected) in cases {
+        let daemon = TestDaemon::new();
+        let conf = |rules: &str| format!("<target iqn.2026-01.a:t>\n{rules}\n</target>\n");
+        let running = "incominguser alice secretsecret12\nincominguser bob secretsecret34\n\
+                       initiator-address 10.0.0.1\ninitiator-address 10.0.0.2\nHeaderDigest CRC32C";
+        daemon.apply(&conf(running), "-e");
+        let params = daemon.saved().targets.remove(0).params;
+
+        daemon.conf(&conf(rules));
+        assert_eq!(daemon.admin_for("-e", Some(std::process::id())).0, 0);
+
+        let target = daemon.saved().targets.remove(0);
+        assert_eq!([target.bindings.incoming, target.acl.addresses].concat().join(" "), expected);
+        assert_eq!(target.params, params);
+    }
+}
