@@ -90,7 +90,7 @@ fn read(io: &mut PoolIoFn<'_>, at: u64) -> Result<Arc<BlockBytes>, IoError> {
 /// Loads an existing pool's metadata, reading the blocks that it needs one at a time.
 fn load(superblock: &Superblock, io: &mut PoolIoFn<'_>) -> Result<BlockManager, PoolOpenError> {
     let total = superblock.metadata.blocks;
-    let mut blocks = BlockManager::new(superblock.clone(), vec![1; total as usize], Vec::new());
+    let mut blocks = BlockManager::new(superblock.clone(), total);
     loop {
         match load_counts(&blocks, superblock) {
             Ok((counts, bitmaps)) => {

@@ -51,7 +51,7 @@ pub(crate) struct BlockManager {
     pub superblock: Superblock,
     /// The superblock as it is on stable storage.
     committed_superblock: Superblock,
-    /// The cache, indexed by block number. It has a slot for every block, and most slots are empty.
+    /// The cache, indexed by block number. It ends at the highest block that was ever cached.
     cached: Vec<Option<MetadataBlock>>,
     /// The number of cached blocks.
     cached_count: usize,
@@ -78,27 +78,25 @@ impl BlockSource for BlockManager {
         match self.cached.get(at as usize) {
             Some(Some(block)) if block.kind == kind => Ok(&block.bytes),
             Some(Some(_)) => corruption_error(at, "referenced as two different block types"),
-            Some(None) if at > 0 => Err(MetadataError::Missing(vec![(at, kind)])),
+            _ if (1..self.total()).contains(&at) => Err(MetadataError::Missing(vec![(at, kind)])),
             _ => corruption_error(at, "referenced, but out of range"),
         }
     }
 }
 
 impl BlockManager {
-    pub fn new(superblock: Superblock, counts: Vec<u32>, bitmaps: Vec<IndexEntry>) -> BlockManager {
-        let free = counts.iter().filter(|count| **count == 0).count() as u64;
-        let (cached, fresh, committed_counts) = (vec![None; counts.len()], BTreeSet::new(), BTreeMap::new());
+    pub fn new(superblock: Superblock, total: u64) -> BlockManager {
         BlockManager {
             committed_superblock: superblock.clone(),
             superblock,
-            cached,
+            cached: Vec::new(),
             cached_count: 0,
             is_eviction_suspended: false,
-            fresh,
-            counts,
-            committed_counts,
-            free,
-            bitmaps,
+            fresh: BTreeSet::new(),
+            counts: vec![0; total as usize],
+            committed_counts: BTreeMap::new(),
+            free: total,
+            bitmaps: Vec::new(),
             has_unwritten_bitmap: false,
             cursor: 0,
         }
@@ -106,7 +104,12 @@ impl BlockManager {
 
     /// Sets the reference counts, once they have been loaded.
     pub fn set_counts(&mut self, counts: Vec<u32>, bitmaps: Vec<IndexEntry>) {
-        self.free = counts.iter().filter(|count| **count == 0).count() as u64;
+        let used_parts = counts
+            .chunks(crate::layout::BITMAP_ENTRIES as usize)
+            .zip(&bitmaps)
+            .filter(|(_, entry)| !entry.is_unused());
+        self.free =
+            (counts.len() - used_parts.flat_map(|(part, _)| part).filter(|count| **count > 0).count()) as u64;
         self.has_unwritten_bitmap = bitmaps.iter().any(|entry| entry.is_unwritten());
         (self.counts, self.bitmaps) = (counts, bitmaps);
     }
@@ -114,7 +117,7 @@ impl BlockManager {
     /// Validates a block that was read, and adds it to the cache.
     pub fn load(&mut self, at: u64, kind: BlockKind, bytes: Arc<BlockBytes>) -> Result<(), PoolCorruption> {
         kind.check(at, &bytes)?;
-        if let Some(slot @ None) = self.cached.get_mut(at as usize) {
+        if let Some(slot @ None) = self.slot(at) {
             *slot = Some(MetadataBlock { kind, bytes });
             self.cached_count += 1;
         }
@@ -122,6 +125,13 @@ impl BlockManager {
             self.evict_cached();
         }
         Ok(())
+    }
+
+    fn slot(&mut self, at: u64) -> Option<&mut Option<MetadataBlock>> {
+        if (self.cached.len() as u64..self.total()).contains(&at) {
+            self.cached.resize(at as usize + 1, None);
+        }
+        self.cached.get_mut(at as usize)
     }
 
     pub fn total(&self) -> u64 {
@@ -162,7 +172,6 @@ impl BlockManager {
             self.committed_counts.insert(self.total(), 0);
         }
         self.counts.resize((self.total() + more) as usize, 0);
-        self.cached.resize(self.counts.len(), None);
         self.free += more;
     }
 
@@ -273,10 +282,8 @@ impl MetadataUpdate<'_> {
         }
         for (at, block) in new_blocks_by_number {
             base.fresh.insert(at);
-            if let Some(slot) = base.cached.get_mut(at as usize) {
-                base.cached_count += usize::from(slot.is_none());
-                *slot = Some(block);
-            }
+            let is_new = base.slot(at).is_some_and(|slot| slot.replace(block).is_none());
+            base.cached_count += usize::from(is_new);
         }
         (base.superblock, base.free, base.cursor) = (superblock, free, cursor);
         if let Some(bitmaps) = bitmaps {

@@ -27,6 +27,11 @@ impl IndexEntry {
         self.block == 0
     }
 
+    /// Whether all of its blocks are free. Release 0.2 did not write such bitmaps, and the next commit adds them.
+    pub fn is_unused(self) -> bool {
+        self.is_unwritten() || u64::from(self.free) == BITMAP_ENTRIES
+    }
+
     pub fn decode(bytes: &[u8]) -> IndexEntry {
         IndexEntry { block: u64_at(bytes, 0), free: u32_at(bytes, 8), first_free: u32_at(bytes, 12) }
     }

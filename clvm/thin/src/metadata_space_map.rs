@@ -3,10 +3,12 @@
 //! All reference counts are held in memory. They are written in an order in which no step invalidates an earlier one: first the
 //! tree of large counts, then the locations of all changed bitmaps, and finally the contents of those bitmaps.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use crate::block_manager::{BlockManager, BlockSource, MetadataResult, MetadataUpdate, corruption_error};
+use crate::block_manager::{
+    BlockManager, BlockSource, MetadataError, MetadataResult, MetadataUpdate, corruption_error,
+};
 use crate::btree::{BITMAPS_TREE, DETAILS_TREE, REFCOUNT_TREE, VOLUMES_TREE};
 use crate::data_space_map::{IndexEntry, bits, set_bits};
 use crate::layout::{BITMAP_ENTRIES, BLOCK_BYTES, BlockBytes, BlockKind, SpaceMap, Superblock, u32_at};
@@ -100,7 +102,7 @@ pub(crate) fn format_metadata(total: u64, chunk_sectors: u32) -> MetadataResult<
         compat_flags: 0,
         ro_compat_flags: 0,
     };
-    let mut blocks = BlockManager::new(superblock, vec![0; total as usize], Vec::new());
+    let mut blocks = BlockManager::new(superblock, total);
     let mut update = blocks.begin_update();
     update.reserve_superblock()?;
     update.superblock.data.bitmaps = BITMAPS_TREE.create(&mut update)?;
@@ -120,26 +122,44 @@ pub(crate) fn load_counts(
 ) -> MetadataResult<(Vec<u32>, Vec<IndexEntry>)> {
     let total = superblock.metadata.blocks;
     let index = view.block(superblock.metadata.bitmaps, BlockKind::Index)?;
-    let (mut counts, mut bitmaps) = (Vec::with_capacity(total as usize), Vec::new());
-    for bitmap in 0..total.div_ceil(BITMAP_ENTRIES) {
-        let at = INDEX_HEADER_BYTES + bitmap as usize * 16;
-        let entry = IndexEntry::decode(&index[at..at + 16]);
-        let entry_count = BITMAP_ENTRIES.min(total - bitmap * BITMAP_ENTRIES);
-        // Release 0.2 did not write the bitmaps of blocks that it had never used. The next commit adds them.
-        let bytes = match entry.is_unwritten() {
-            true => &[0; BLOCK_BYTES],
-            false => view.block(entry.block, BlockKind::Bitmap)?,
-        };
-        counts.extend((0..entry_count).map(|at| bits(bytes, at)));
-        bitmaps.push(entry);
-    }
-    for at in 0..total {
-        if counts[at as usize] == 3 {
-            let Some(count) = REFCOUNT_TREE.find(view, superblock.metadata.counts, at)? else {
-                return corruption_error(at, "reference count is missing");
-            };
-            counts[at as usize] = u32_at(count, 0);
+    let entries = index[INDEX_HEADER_BYTES..].chunks_exact(16).take(total.div_ceil(BITMAP_ENTRIES) as usize);
+    let bitmaps = Vec::from_iter(entries.map(IndexEntry::decode));
+
+    // The step restarts after each batch of reads, so it collects all missing blocks.
+    let mut missing = BTreeMap::new();
+    let mut note = |error| match error {
+        MetadataError::Missing(blocks) => {
+            missing.extend(blocks);
+            Ok(())
         }
+        other => Err(other),
+    };
+    let mut counts = vec![0; total as usize];
+    for (first, entry) in
+        (0..).step_by(BITMAP_ENTRIES as usize).zip(&bitmaps).filter(|(_, entry)| !entry.is_unused())
+    {
+        let bytes = match view.block(entry.block, BlockKind::Bitmap) {
+            Ok(bytes) => bytes,
+            Err(error) => {
+                note(error)?;
+                continue;
+            }
+        };
+
+        for at in first..total.min(first + BITMAP_ENTRIES) {
+            counts[at as usize] = match bits(bytes, at - first) {
+                3 => match REFCOUNT_TREE.find(view, superblock.metadata.counts, at) {
+                    Ok(Some(count)) => u32_at(count, 0),
+                    Ok(None) => return corruption_error(at, "reference count is missing"),
+                    Err(error) => note(error).map(|()| 0)?,
+                },
+                count => count,
+            };
+        }
+    }
+
+    if !missing.is_empty() {
+        return Err(MetadataError::Missing(missing.into_iter().collect()));
     }
     if counts.first().is_none_or(|count| *count == 0) {
         return corruption_error(0, "the superblock is marked as free");

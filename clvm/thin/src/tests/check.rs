@@ -77,8 +77,7 @@ pub(super) fn check(bytes: &[u8]) -> (Superblock, usize) {
         *image.metadata.entry(u64_at(entry, 0)).or_default() += 1;
     });
     *image.metadata.entry(superblock.metadata.bitmaps).or_default() += 1;
-    let mut blocks =
-        BlockManager::new(superblock.clone(), vec![1; superblock.metadata.blocks as usize], Vec::new());
+    let mut blocks = BlockManager::new(superblock.clone(), superblock.metadata.blocks);
     let load = |blocks: &mut BlockManager, error: MetadataError| {
         let MetadataError::Missing(missing) = error else { panic!("{error:?}") };
         for (at, kind) in missing {
