@@ -93,6 +93,17 @@ pub fn is_address_rule(text: &str) -> bool {
     AddressMatcher::parse(text) != AddressMatcher::Never
 }
 
+/// Whether the address rule `wide` admits every address that `narrow` does.
+pub fn covers(wide: &str, narrow: &str) -> bool {
+    match (AddressMatcher::parse(wide), AddressMatcher::parse(narrow)) {
+        (AddressMatcher::All, _) | (_, AddressMatcher::Never) => true,
+        (wide @ AddressMatcher::Network(_, wide_bits), AddressMatcher::Network(address, bits)) => {
+            wide_bits <= bits && wide.admits(address)
+        }
+        _ => false,
+    }
+}
+
 impl AddressMatcher {
     fn parse(text: &str) -> AddressMatcher {
         if text == "ALL" {

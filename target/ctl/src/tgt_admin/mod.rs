@@ -376,7 +376,12 @@ impl<'a, 'b> Invocation<'a, 'b> {
     /// Fails if the service's next start would revoke access that may have been granted with `tgtadm`.
     fn check_upgrade(&mut self) -> Result<i32, EarlyExit> {
         let running = DaemonState::fetch(&*self.control_plane, Some(NO_LUNS))?;
-        let names = self.configured_access().too_permissive(&running.saved);
+        let configured = self.configured_access();
+
+        // An open target must not stay open until an administrator reads this.
+        let targets = running.saved.targets.iter().filter(|target| !service_start::is_open(target));
+        let affected = targets.filter(|target| configured.restricted(target).is_some());
+        let names = Vec::from_iter(affected.map(|target| target.name.as_str()));
         if names.is_empty() || self.last_start().is_some() {
             return Ok(0);
         }
@@ -394,13 +399,19 @@ impl<'a, 'b> Invocation<'a, 'b> {
         let configured = self.configured_access();
         let last_start = self.last_start();
 
-        for name in configured.too_permissive(&restored.saved).into_iter().filter(|_| last_start.is_none()) {
-            self.terminal
-                .print_stderr(&format!("tgt-admin: {name} now admits only what targets.conf allows\n"));
-            self.apply_access_rules(&name, |planner| planner.restrict(&name))?;
+        for target in restored.saved.targets.iter().filter(|_| last_start.is_none()) {
+            if configured.restricted(target).is_some() {
+                let name = &target.name;
+                self.apply_access_rules(name, |planner| planner.restrict(name))?;
+                self.terminal.print_stderr(&format!(
+                    "tgt-admin: revoked the access to {name} that targets.conf excludes; to grant what it adds, reload the service\n"
+                ));
+            }
         }
 
-        for name in configured.edited_since(last_start.as_ref(), &restored.saved) {
+        for name in
+            last_start.iter().flat_map(|last_start| configured.edited_since(last_start, &restored.saved))
+        {
             let has_chap =
                 restored.saved.target(&name).is_some_and(|target| !target.bindings.incoming.is_empty());
             let is_chap_from_file =

@@ -146,28 +146,24 @@ impl Planner<'_> {
         plan
     }
 
-    /// Gives a running target the accounts and initiators of the configuration. Whatever that does not restrict stays as it is.
+    /// Takes from a running target the access that the configuration excludes, and changes nothing else.
     pub fn restrict(&self, name: &str) -> Plan {
         let mut plan = self.initial_plan(&UpdateScope::Name(name.to_owned()));
-        let found = self.conf.targets.values().find(|target| target.name == name);
-        let Some((target, old)) = found.zip(self.current.saved.target(name)) else { return plan };
+        let Some(old) = self.current.saved.target(name) else { return plan };
+        let Some(new) = ConfiguredAccess::of(self.conf).restricted(old) else { return plan };
 
-        let steps = self.desired(target, old).map(|desired| {
-            let mut new = old.clone();
-            if !target.incoming.is_empty() {
-                new.bindings.incoming = desired.bindings.incoming;
-            }
-            if ConfiguredAccess::of(self.conf).restricts_initiators(name) {
-                new.acl = desired.acl;
-            }
+        let mut known = KnownAccounts::of(self.current);
+        let logins = self
+            .conf
+            .targets
+            .values()
+            .filter(|target| target.name == name)
+            .flat_map(|target| &target.incoming);
+        let mut steps =
+            Vec::from_iter(logins.filter_map(|login| known.create_step(self.step_builder, login)));
+        steps.extend(diff::target(self.step_builder, old, &new).access_steps);
 
-            let mut known = KnownAccounts::of(self.current);
-            let accounts =
-                target.incoming.iter().filter_map(|login| known.create_step(self.step_builder, login));
-            accounts.chain(diff::target(self.step_builder, old, &new).access_steps).collect()
-        });
-
-        self.add_steps(name, steps.map_err(|error| vec![format!("{error:#}")]), &mut plan);
+        self.add_steps(name, Ok(steps), &mut plan);
         plan
     }
 

@@ -4,8 +4,8 @@
 //! They would keep their old rules. Updating all of them would instead undo changes made with `tgtadm`,
 //! which may include a CHAP account. So each start records the file's rules for the next one.
 //!
-//! Release 0.3 kept no such record, so a revoked host looks like one that was added with `tgtadm`. The first start revokes both,
-//! and the package's upgrade names the affected targets beforehand.
+//! Release 0.3 kept no such record, so a revoked host looks like one that was added with `tgtadm`, and the reverse. The first start
+//! therefore admits only those that both the file and the target admit. The package's upgrade names the affected targets beforehand.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -14,7 +14,7 @@ use base::Root;
 use serde::{Deserialize, Serialize};
 use state::Stored;
 use target_control::config::{TargetConf, TargetsConf};
-use target_control::{SavedState, SavedTarget};
+use target_control::{SavedAcl, SavedBindings, SavedState, SavedTarget, acl};
 
 const ANY_INITIATOR: &str = "ALL";
 
@@ -54,35 +54,59 @@ impl ConfiguredAccess {
         self.targets.get(target).is_some_and(|rules| !rules.incoming.is_empty())
     }
 
-    /// The targets of `running` that have access rules, and admit an initiator or an account that the file excludes.
-    pub fn too_permissive(&self, running: &SavedState) -> Vec<String> {
-        let is_too_permissive = |target: &&SavedTarget| {
-            let rules = self.targets.get(&target.name);
-            rules.is_some_and(|rules| rules.revokes_access_to(target) && !rules.closes_open_target(target))
+    /// Returns `target` without the access that the file excludes, if it has any.
+    pub fn restricted(&self, target: &SavedTarget) -> Option<SavedTarget> {
+        let rules = self.targets.get(&target.name)?;
+        let restricted = SavedTarget {
+            bindings: rules.restrict_accounts(&target.bindings),
+            acl: rules.restrict_initiators(&target.acl),
+            ..target.clone()
         };
 
-        running.targets.iter().filter(is_too_permissive).map(|target| target.name.clone()).collect()
+        (restricted.bindings != target.bindings || restricted.acl != target.acl).then_some(restricted)
     }
 
-    /// Whether the file limits the target to certain initiators.
-    pub fn restricts_initiators(&self, target: &str) -> bool {
-        self.targets.get(target).is_some_and(AccessRules::restricts_initiators)
-    }
-
-    /// The targets of `running` that need an update. There is no `last_start` after an upgrade from 0.3.
-    pub fn edited_since(&self, last_start: Option<&ConfiguredAccess>, running: &SavedState) -> Vec<String> {
-        let is_edited = |target: &&SavedTarget| {
-            let Some(rules) = self.targets.get(&target.name) else { return false };
-            let Some(last_start) = last_start else { return rules.closes_open_target(target) };
-
-            match last_start.targets.get(&target.name) {
-                Some(last_rules) => rules != last_rules,
-                None => rules.closes_open_target(target) || rules.revokes_access_to(target),
-            }
+    /// The targets of `running` that need an update.
+    pub fn edited_since(&self, last_start: &ConfiguredAccess, running: &SavedState) -> Vec<String> {
+        let is_edited = |target: &&SavedTarget| match last_start.targets.get(&target.name) {
+            Some(last_rules) => self.targets.get(&target.name).is_some_and(|rules| rules != last_rules),
+            None => self.restricted(target).is_some(),
         };
 
         running.targets.iter().filter(is_edited).map(|target| target.name.clone()).collect()
     }
+}
+
+/// Whether anyone can log in to a target.
+pub fn is_open(SavedTarget { bindings, acl, .. }: &SavedTarget) -> bool {
+    let has_chap = bindings.required || !bindings.incoming.is_empty();
+
+    !has_chap && acl.names.is_empty() && acl.addresses.iter().any(|rule| rule == ANY_INITIATOR)
+}
+
+/// The rules of one kind that admit what both lists do. An empty list admits everyone, so `None` stands for no one.
+fn intersection(
+    running: &[String],
+    listed: &BTreeSet<String>,
+    covers: fn(&str, &str) -> bool,
+) -> Option<Vec<String>> {
+    if listed.is_empty() {
+        return Some(running.to_vec());
+    }
+    if running.is_empty() {
+        return Some(listed.iter().cloned().collect());
+    }
+
+    let mut common = running.to_vec();
+    common.retain(|rule| listed.iter().any(|wide| covers(wide, rule)));
+    for rule in listed {
+        let is_covered = |rules: &[String]| rules.iter().any(|wide| covers(wide, rule));
+        if is_covered(running) && !is_covered(&common) {
+            common.push(rule.clone());
+        }
+    }
+
+    (!common.is_empty()).then_some(common)
 }
 
 impl AccessRules {
@@ -96,30 +120,29 @@ impl AccessRules {
         }
     }
 
-    fn restricts_initiators(&self) -> bool {
-        let has_rules = self.is_closed || !self.addresses.is_empty() || !self.names.is_empty();
+    fn restrict_accounts(&self, running: &SavedBindings) -> SavedBindings {
+        if running.required && running.incoming.is_empty() {
+            return running.clone();
+        }
 
-        has_rules && !self.addresses.contains(ANY_INITIATOR)
+        match intersection(&running.incoming, &self.incoming, |one, other| one == other) {
+            Some(incoming) => SavedBindings { incoming, ..running.clone() },
+            None => SavedBindings { incoming: Vec::new(), required: true, ..running.clone() },
+        }
     }
 
-    /// Whether these rules require CHAP or restrict initiators, while `target` does not.
-    fn closes_open_target(&self, target: &SavedTarget) -> bool {
-        let lacks_chap = !self.incoming.is_empty() && target.bindings.incoming.is_empty();
-        let admits_all = target.acl.addresses.iter().any(|rule| rule == ANY_INITIATOR);
+    fn restrict_initiators(&self, running: &SavedAcl) -> SavedAcl {
+        let no_one = SavedAcl::default();
+        if *running == no_one || self.is_closed && self.addresses.is_empty() && self.names.is_empty() {
+            return no_one;
+        }
 
-        lacks_chap || (admits_all && self.restricts_initiators())
-    }
+        let addresses = match self.addresses.contains(ANY_INITIATOR) {
+            true => Some(running.addresses.clone()),
+            false => intersection(&running.addresses, &self.addresses, acl::covers),
+        };
+        let names = intersection(&running.names, &self.names, base::text::same_name);
 
-    /// Whether `target` lists an account or an initiator that these rules exclude.
-    fn revokes_access_to(&self, target: &SavedTarget) -> bool {
-        let has_other =
-            |running: &[String], listed: &BTreeSet<String>| running.iter().any(|rule| !listed.contains(rule));
-
-        let has_other_account = has_other(&target.bindings.incoming, &self.incoming);
-        let has_other_initiator =
-            has_other(&target.acl.addresses, &self.addresses) || has_other(&target.acl.names, &self.names);
-
-        (has_other_account && !self.incoming.is_empty())
-            || (has_other_initiator && self.restricts_initiators())
+        addresses.zip(names).map_or(no_one, |(addresses, names)| SavedAcl { addresses, names })
     }
 }

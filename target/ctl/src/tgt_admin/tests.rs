@@ -636,7 +636,7 @@ fn service_start_applies_edited_access_rules_and_keeps_other_changes() {
     let start_service = |rules: &str| {
         daemon.conf(&conf(rules));
         let (code, _, errors) = daemon.admin_for("-e", Some(std::process::id()));
-        assert_eq!((code, errors.as_str()), (0, ""));
+        assert_eq!(code, 0, "{errors}");
 
         let target = daemon.saved().targets.remove(0);
         [target.bindings.incoming, target.acl.addresses].concat().join(" ")
@@ -657,25 +657,44 @@ fn service_start_applies_edited_access_rules_and_keeps_other_changes() {
 }
 
 #[test]
-fn first_service_start_applies_revocations_and_keeps_other_changes() {
+fn first_service_start_only_revokes_access() {
+    // The running target, the file, and the result. `@` is an address, `=` a name and `+` an account.
     let cases = [
-        ("initiator-address 10.0.0.1", "alice bob 10.0.0.1"),
-        ("incominguser carol secretsecret56", "carol 10.0.0.1 10.0.0.2"),
+        ("+alice +bob @10.0.0.1 @10.0.0.2", "@10.0.0.1", "alice bob 10.0.0.1"),
+        ("+alice +bob @10.0.0.1", "+alice @10.0.0.1 @10.0.0.2", "alice 10.0.0.1"),
+        ("+alice @10.0.0.1", "+bob", "refused 10.0.0.1"),
+        ("@10.0.0.1", "+alice", "alice 10.0.0.1"),
+        ("+alice", "@10.0.0.1", "alice 10.0.0.1"),
+        ("@10.0.0.1", "@10.0.0.0/24", "10.0.0.1"),
+        ("@10.0.0.0/24", "@10.0.0.1 @10.0.1.1", "10.0.0.1"),
+        ("@10.0.0.0/24 =good", "@10.0.0.0/24", "10.0.0.0/24 iqn.2026-01.a:good"),
+        ("@10.0.0.1 =good", "=good", "10.0.0.1 iqn.2026-01.a:good"),
+        ("@ALL =good =bad", "@ALL =good", "ALL iqn.2026-01.a:good"),
+        ("@10.0.0.1 =bad", "@10.0.0.1 =good", ""),
     ];
+    let conf = |rules: &str, more: &str| {
+        let line = |rule: &str| match rule.split_at(1) {
+            ("@", address) => format!("initiator-address {address}\n"),
+            ("=", name) => format!("initiator-name iqn.2026-01.a:{name}\n"),
+            (_, user) => format!("incominguser {user} secretsecret12\n"),
+        };
+        format!(
+            "<target iqn.2026-01.a:t>\n{}{more}\n</target>\n",
+            String::from_iter(rules.split(' ').map(line))
+        )
+    };
 
-    for (rules, expected) in cases {
+    for (running, file, expected) in cases {
         let daemon = TestDaemon::new();
-        let conf = |rules: &str| format!("<target iqn.2026-01.a:t>\n{rules}\n</target>\n");
-        let running = "incominguser alice secretsecret12\nincominguser bob secretsecret34\n\
-                       initiator-address 10.0.0.1\ninitiator-address 10.0.0.2\nHeaderDigest CRC32C";
-        daemon.apply(&conf(running), "-e");
-        let params = daemon.saved().targets.remove(0).params;
+        daemon.apply(&conf(running, "HeaderDigest CRC32C"), "-e");
 
-        daemon.conf(&conf(rules));
-        assert_eq!(daemon.admin_for("-e", Some(std::process::id())).0, 0);
+        daemon.conf(&conf(file, ""));
+        assert_eq!(daemon.admin_for("-e", Some(std::process::id())).0, 0, "{running}; {file}");
 
         let target = daemon.saved().targets.remove(0);
-        assert_eq!([target.bindings.incoming, target.acl.addresses].concat().join(" "), expected);
-        assert_eq!(target.params, params);
+        let refused = Vec::from_iter(target.bindings.required.then(|| "refused".to_owned()));
+        let access = [refused, target.bindings.incoming, target.acl.addresses, target.acl.names].concat();
+        assert_eq!(access.join(" "), expected, "{running}; {file}");
+        assert_eq!(target.params["HeaderDigest"], "CRC32C");
     }
 }
