@@ -213,11 +213,12 @@ pub fn release(root: &Root, is_selected: &dyn Fn(&DiskUser) -> bool) -> io::Resu
     update(root, &change).map(drop)
 }
 
-/// Keeps the samples of the LUNs' disks current while clients write to them.
-pub fn renew_samples(root: &Root) -> io::Result<()> {
+/// Keeps the samples of the LUNs' disks current while clients write to them. The last call before a stop `is_final`.
+pub fn renew_samples(root: &Root, is_final: bool) -> io::Result<()> {
     for old in Bindings::load(root)?.disks.iter().filter(|binding| matches!(binding.user, DiskUser::Lun(..)))
     {
-        let Some(sample) = old.sample.as_ref().and_then(|sample| sample.renewed(&Disk::at(&old.last_name)?))
+        let Some(sample) =
+            old.sample.as_ref().and_then(|sample| sample.renewed(&Disk::at(&old.last_name)?, is_final))
         else {
             continue;
         };

@@ -40,17 +40,18 @@ pub enum ResolveError {
         /// A description of that LUN's disk.
         identity: String,
     },
-    /// Two disks without serial numbers may have swapped slots.
+    /// A disk without a serial number may have taken another one's name.
     #[error(
-        "{path} has no serial number, and by its contents, {other} may be the disk of {user}; restore the order of the disks, or check and correct the configured paths, and run `plinth disk forget --force` for both"
+        "{path} has no serial number, and by its contents, {} the disk of {user}; restore the order of the disks, or correct the configured paths. If it is the right disk, run `plinth disk forget --force {path}`",
+        other.as_ref().map_or("it is not".to_owned(), |other| format!("{other} may be"))
     )]
     Swapped {
         /// The LUN.
         user: DiskUser,
         /// Its path.
         path: String,
-        /// The other disk.
-        other: String,
+        /// A disk that may be the LUN's.
+        other: Option<String>,
     },
     /// Several disks match, and the configured path leads to none of them.
     #[error("{} all look like the disk of {user}; configure the right one by its name in /dev/disk/by-id or /dev/disk/by-path", candidates.join(", "))]
@@ -91,11 +92,18 @@ fn candidates(
     if found.is_empty() && !disks.iter().any(is_ruled_out) { vec![path.to_owned()] } else { found }
 }
 
-fn check_contents(Binding { user, path, sample, .. }: &Binding) -> Result<(), ResolveError> {
-    match sample.as_ref().and_then(|sample| sample.swapped_with(&Disk::at(path)?)) {
-        Some(other) => Err(ResolveError::Swapped { user: user.clone(), path: path.clone(), other }),
-        None => Ok(()),
-    }
+fn check_contents(Binding { user, path, sample, .. }: &Binding, all: &[Binding]) -> Result<(), ResolveError> {
+    let Some(sample) = sample else { return Ok(()) };
+    let Some(disk) = Disk::at(path) else { return Ok(()) };
+    let other_luns =
+        all.iter().filter(|other| other.path != *path && matches!(other.user, DiskUser::Lun(..)));
+    let other_samples = Vec::from_iter(other_luns.filter_map(|other| other.sample.as_ref()));
+
+    sample.verify(&disk, &other_samples).map_err(|found| ResolveError::Swapped {
+        user: user.clone(),
+        path: path.clone(),
+        other: found.lookalike,
+    })
 }
 
 fn check_unambiguous(bindings: &[Binding], path: &str, disks: &[Disk]) -> Result<(), ResolveError> {
@@ -104,7 +112,7 @@ fn check_unambiguous(bindings: &[Binding], path: &str, disks: &[Disk]) -> Result
 
     for binding @ Binding { user, identity, is_exclusive, .. } in luns.filter(|binding| binding.path == path)
     {
-        check_contents(binding)?;
+        check_contents(binding, bindings)?;
 
         let names = candidates(path, Some(identity), disks, None);
         let is_obsolete = names.is_empty() && !is_exclusive;
@@ -156,7 +164,7 @@ pub fn resolve(
         {
             return Ok(binding.last_name.clone());
         }
-        Some(binding) => check_contents(binding).map(|()| Some(&binding.identity))?,
+        Some(binding) => check_contents(binding, &bindings.disks).map(|()| Some(&binding.identity))?,
         None => None,
     };
 

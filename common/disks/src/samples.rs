@@ -11,6 +11,16 @@ use crate::inventory::{Disk, attribute};
 const AREA_OFFSETS: [u64; 2] = [0, 1 << 20];
 const AREA_BYTES: u64 = 128 << 10;
 const BLOCK_BYTES: usize = 4096;
+/// A disk is accepted if more than this share of its sample is unchanged.
+const ACCEPTED_PERCENT: usize = 50;
+/// A sample is renewed earlier, so that the last writes before a crash do not get the disk refused.
+const RENEWAL_PERCENT: usize = 75;
+
+/// A disk is not the sampled one, or may not be.
+pub(crate) struct OtherDisk {
+    /// The name of a disk that may be.
+    pub lookalike: Option<String>,
+}
 
 /// What a disk looked like at one time.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -58,14 +68,27 @@ impl ContentSample {
         self.blocks.iter().flatten().count()
     }
 
+    /// Whether more than `percent` of the used blocks are unchanged in `current`.
+    fn resembles(&self, current: &ContentSample, percent: usize) -> bool {
+        let used = self.used_blocks().max(current.used_blocks());
+
+        used == 0 || 100 * self.common_blocks(current) > percent * used
+    }
+
     /// Whether this sample may be from the disk of `other` instead of that of `current`.
     fn may_be_from(&self, other: &ContentSample, current: &ContentSample) -> bool {
         let likeness = |disk: &ContentSample| (self.common_blocks(disk), disk.size_bytes == self.size_bytes);
-        let is_tie = likeness(other) == likeness(current) && other.size_bytes == current.size_bytes;
 
-        // A blank disk is not evidence, because a client may have formatted the LUN just before a crash.
-        other.used_blocks() > 0
-            && (likeness(other) > likeness(current) || is_tie && current.blocks != self.blocks)
+        current.blocks != self.blocks
+            && self.resembles(other, ACCEPTED_PERCENT)
+            && likeness(other) >= likeness(current)
+    }
+
+    /// Whether `current` is not from this sample's disk, or fits the sample of another LUN better.
+    fn rules_out(&self, current: &ContentSample, other_luns: &[&ContentSample]) -> bool {
+        let fits_better = |other: &&ContentSample| other.common_blocks(current) > self.common_blocks(current);
+
+        !self.resembles(current, ACCEPTED_PERCENT) || other_luns.iter().any(fits_better)
     }
 
     fn lookalike(&self, disk: &Disk, current: &ContentSample) -> Option<String> {
@@ -77,31 +100,34 @@ impl ContentSample {
         Disk::all().into_iter().filter(is_other).find(is_alike).map(|other| other.path)
     }
 
-    /// Returns the name of another disk that may be the sampled one, now that `disk` has its name.
-    pub(crate) fn swapped_with(&self, disk: &Disk) -> Option<String> {
-        if instance(disk) == self.instance {
-            return None;
+    /// Checks that `disk`, which now has the name of the sampled disk, is that disk.
+    pub(crate) fn verify(&self, disk: &Disk, other_luns: &[&ContentSample]) -> Result<(), OtherDisk> {
+        // The administrator may have given the disk a serial number.
+        if instance(disk) == self.instance || disk.identity.is_unique() {
+            return Ok(());
         }
 
-        let blank =
-            || ContentSample { instance: instance(disk), size_bytes: disk.size_bytes, blocks: Vec::new() };
-        match ContentSample::take(disk) {
-            // The administrator has given the disk a serial number.
-            None if disk.identity.is_unique() => None,
-            current => self.lookalike(disk, &current.unwrap_or_else(blank)),
+        let current = ContentSample::take(disk).ok_or(OtherDisk { lookalike: None })?;
+        let lookalike = self.lookalike(disk, &current);
+
+        if lookalike.is_some() || self.rules_out(&current, other_luns) {
+            return Err(OtherDisk { lookalike });
         }
+        Ok(())
     }
 
-    /// Returns a new sample if `disk` is certainly the sampled one, and clients have made this sample too weak.
-    pub(crate) fn renewed(&self, disk: &Disk) -> Option<ContentSample> {
+    /// Returns a new sample if `disk` is certainly the sampled one, and has changed. Unless the sample `is_final`, small changes
+    /// are ignored, to save writes.
+    pub(crate) fn renewed(&self, disk: &Disk, is_final: bool) -> Option<ContentSample> {
         let current = (instance(disk) == self.instance)
             .then(|| ContentSample::take(disk))?
             .filter(|current| current != self)?;
-        let is_weak = current.size_bytes != self.size_bytes
-            || 2 * self.common_blocks(&current) <= current.used_blocks()
+        let is_due = is_final
+            || current.size_bytes != self.size_bytes
+            || !self.resembles(&current, RENEWAL_PERCENT)
             || self.lookalike(disk, &current).is_some();
 
-        is_weak.then_some(current)
+        is_due.then_some(current)
     }
 }
 
@@ -110,29 +136,42 @@ mod tests {
     use super::*;
 
     /// Each character is a block, and a dot is a blank one.
-    fn is_refused(recorded: &str, current: &str, other: &str) -> bool {
-        let sample = |text: &str| ContentSample {
+    fn sample(text: &str) -> ContentSample {
+        ContentSample {
             instance: Default::default(),
             size_bytes: text.len() as u64,
             blocks: text.chars().map(|c| (c != '.').then_some(c.into())).collect(),
-        };
+        }
+    }
 
-        sample(recorded).may_be_from(&sample(other), &sample(current))
+    fn is_refused(recorded: &str, current: &str, other_disk: &str) -> bool {
+        let recorded = sample(recorded);
+
+        recorded.rules_out(&sample(current), &[])
+            || recorded.may_be_from(&sample(other_disk), &sample(current))
     }
 
     #[test]
     fn swapped_disks_are_refused() {
         assert!(is_refused("abc", "xyz", "abc"));
-        assert!(is_refused("abc", "xbz", "abd"), "both have the same kind of file system");
+        assert!(is_refused("abcd", "xbcd", "abcd"), "both have the same kind of file system");
         assert!(is_refused("abc", "...", "add"));
-        assert!(is_refused("abc", "def", "xyz"), "either may be the disk");
+        assert!(is_refused("...", "abc", "..."), "the client of a blank LUN would format the other disk");
+        assert!(is_refused("abcd", "xbcd", "ybcd"), "either may be the disk");
+    }
+
+    #[test]
+    fn no_disk_takes_the_place_of_a_missing_one() {
+        assert!(is_refused("abc", "def", "xyz"));
+        assert!(sample("abcd").rules_out(&sample("xbcd"), &[&sample("xbcd")]));
     }
 
     #[test]
     fn disk_that_clients_have_changed_is_accepted() {
         assert!(!is_refused("abc", "abd", "xbz"));
         assert!(!is_refused("abc", "abc", "abc"), "a clone was added");
-        assert!(!is_refused("...", "abc", "..."));
-        assert!(!is_refused("abc", "def.", "system"), "it has also grown");
+        assert!(!is_refused("abc", "abd.", "xyz"), "it has also grown");
+        assert!(!is_refused("...", "...", "abc"));
+        assert!(!sample("abcd").rules_out(&sample("abcd"), &[&sample("abcd")]), "another LUN is a clone");
     }
 }

@@ -53,22 +53,49 @@ impl BackingDisk {
         ]
     }
 
-    /// The disk's current name.
+    fn recorded_revision(&self, root: &Root) -> Option<u64> {
+        replicator_engine::recorded_revision(root, self.user.resource()?, self.minor)
+    }
+
+    fn revision_at(&self, path: &str) -> Option<u64> {
+        Some(read_superblock(path, self.metadata?)?.revision)
+    }
+
+    /// The disk's current name. If it is missing and has no serial number, this may be another disk, which an attach refuses.
     pub fn resolve(&self, root: &Root) -> Result<String, ResolveError> {
-        let revision = |path: &str| Some(read_superblock(path, self.metadata?)?.revision);
-        let recorded = self
-            .user
-            .resource()
-            .and_then(|resource| replicator_engine::recorded_revision(root, resource, self.minor));
+        let recorded = self.recorded_revision(root);
 
         // After `create-md`, the record still describes the previous disk.
         let has_label = |path: &str| {
             recorded.is_some_and(|recorded| {
-                revision(path).is_some_and(|found| found >> 32 == recorded >> 32 && found >= recorded)
-                    && revision(&self.path) != Some(0)
+                self.revision_at(path).is_some_and(|found| found >> 32 == recorded >> 32 && found >= recorded)
+                    && self.revision_at(&self.path) != Some(0)
             })
         };
         disks::resolve(root, &self.user, &self.path, Some(&has_label))
+    }
+
+    /// Like [`BackingDisk::resolve`], for callers that check nothing themselves. A disk that was never used has its configured name.
+    pub fn verified_name(&self, root: &Root) -> Result<String, ResolveError> {
+        if !disks::is_kernel_name(&self.path) {
+            return Ok(self.path.clone());
+        }
+        let bindings = Bindings::load(root).map_err(ResolveError::Bindings)?;
+        let Some(binding) = bindings.of(&self.user).filter(|binding| binding.path == self.path) else {
+            return Ok(self.path.clone());
+        };
+
+        let current = self.resolve(root)?;
+        let is_foreign = |recorded: u64| {
+            self.revision_at(&current).is_none_or(|found| found != 0 && found >> 32 != recorded >> 32)
+        };
+        let is_known_by_label = !binding.identity.is_unique() && self.metadata.is_some();
+
+        if is_known_by_label && self.recorded_revision(root).is_some_and(is_foreign) {
+            let identity = binding.identity.to_string();
+            return Err(ResolveError::Missing { user: self.user.clone(), path: self.path.clone(), identity });
+        }
+        Ok(current)
     }
 
     /// Whether this path was bound to a disk.

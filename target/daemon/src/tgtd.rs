@@ -193,7 +193,7 @@ fn sample_disks(root: &Root, signal: &task::StopSignal) {
 
     loop {
         let is_stopped = signal.wait(MEDIA_POLL_INTERVAL);
-        let result = disks::renew_samples(root);
+        let result = disks::renew_samples(root, is_stopped);
 
         if !has_failed && let Err(error) = &result {
             tracing::warn!(%error, "cannot update the record of the LUNs' disks");

@@ -36,17 +36,6 @@ impl DrbdadmContext<'_> {
         found.unwrap_or_default()
     }
 
-    /// The name that scripts must use for a disk. A disk that was never used has only its configured name.
-    pub(super) fn current_name(&self, disk: &BackingDisk) -> Result<String, ExitError> {
-        if !disks::is_kernel_name(&disk.path)
-            || !disk.is_bound(&Bindings::load(self.root).map_err(|error| error.to_string())?)
-        {
-            return Ok(disk.path.clone());
-        }
-
-        Ok(disk.resolve(self.root).map_err(|error| error.to_string())?)
-    }
-
     /// Puts the disks' current names into a step that opens them.
     pub(super) fn resolve_disks(&self, step: &mut CommandStep) -> Result<StepDisks, ExitError> {
         let minor = step.minor();

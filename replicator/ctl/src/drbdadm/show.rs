@@ -69,12 +69,14 @@ fn format_volume_query(
     volume: &VolumeSection,
 ) -> Result<String, ExitError> {
     let disks = BackingDisk::of(&selected.resource.name, volume);
+    let current_name =
+        |disk: &BackingDisk| disk.verified_name(context.root).map_err(|error| error.to_string());
 
     Ok(match context.command.name {
         "sh-dev" => volume.device.path(),
         "sh-minor" => volume.device.minor.to_string(),
-        "sh-ll-dev" => context.current_name(&disks[0])?,
-        "sh-md-dev" => context.current_name(&disks[disks.len() - 1])?,
+        "sh-ll-dev" => current_name(&disks[0])?,
+        "sh-md-dev" => current_name(&disks[disks.len() - 1])?,
         "sh-md-idx" => match &volume.meta_disk {
             MetaDisk::Internal => "internal".into(),
             MetaDisk::Dedicated(_) => "flexible".into(),
