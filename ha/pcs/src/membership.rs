@@ -106,7 +106,9 @@ impl Session<'_, '_> {
                 Some(cluster) if cluster.state != MembershipState::Member => {
                     refuse(format!("{name}: waiting timeout: {}", cluster.quorum.reason))
                 }
-                Some(_) if facts.has_pending_services => refuse(format!("{name}: waiting timeout")),
+                Some(_) if facts.has_pending_services => refuse(format!(
+                    "{name}: waiting timeout: its services have not settled; run `plinth cluster explain` and `pcs status` there"
+                )),
                 Some(_) => Ok(()),
             }
         };

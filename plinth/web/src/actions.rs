@@ -337,15 +337,17 @@ fn drill(cache: &StatusCache) -> Result<String> {
         let name = node.map_or_else(|| format!("node {}", check.node), |node| node.name.clone());
 
         match &check.problem {
-            None => format!("{name}: {} works ({} ms).", check.device, check.took_ms),
+            None => {
+                format!("{name}, method {}: {} works ({} ms).", check.method, check.device, check.took_ms)
+            }
             Some(problem) if check.device.is_empty() => format!("{name}: {problem}"),
-            Some(problem) => format!("{name}: {} failed: {problem}", check.device),
+            Some(problem) => format!("{name}, method {}: {} failed: {problem}", check.method, check.device),
         }
     };
     let report = Vec::from_iter(checks.iter().map(line)).join("\n");
 
     ensure!(checks.iter().all(|check| check.problem.is_none()), "{report}");
-    Ok(report)
+    Ok(format!("{report}\nAll nodes can be fenced from this node."))
 }
 
 async fn verify(app: &AppState, host: &str, resource: &str) -> Result<String> {

@@ -23,8 +23,13 @@ pub fn log_out_all(root: &Root) -> Result<(), AdmError> {
 fn perform(root: &Root, action: fn(&mut Iscsiadm<'_, '_>) -> AdmResult) -> Result<(), AdmError> {
     let mut result = Ok(());
     let (_, _, errors) = Terminal::capture(root, "", |t| {
-        let options = IscsiadmOptions::default();
-        result = action(&mut Iscsiadm { t, db: Database::new(root), options, has_warned_of_settings: false });
+        let db = Database::new(root);
+        let mut adm = Iscsiadm { t, db, options: IscsiadmOptions::default(), has_warned_of_settings: false };
+        if let Some(warning) = adm.db.ignored_records_warning() {
+            adm.error(&warning);
+        }
+
+        result = action(&mut adm);
         0
     });
 
