@@ -695,6 +695,6 @@ fn first_service_start_only_revokes_access() {
         let refused = Vec::from_iter(target.bindings.required.then(|| "refused".to_owned()));
         let access = [refused, target.bindings.incoming, target.acl.addresses, target.acl.names].concat();
         assert_eq!(access.join(" "), expected, "{running}; {file}");
-        assert_eq!(target.params["HeaderDigest"], "CRC32C");
+        assert_eq!(target.params["HeaderDigest"], "CRC32C,None");
     }
 }
