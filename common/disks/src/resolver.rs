@@ -1,4 +1,6 @@
 //! Decides which disk a configured path stands for.
+use std::path::Path;
+
 use base::Root;
 use state::StateError;
 
@@ -94,16 +96,17 @@ fn candidates(
 
 fn check_contents(Binding { user, path, sample, .. }: &Binding, all: &[Binding]) -> Result<(), ResolveError> {
     let Some(sample) = sample else { return Ok(()) };
-    let Some(disk) = Disk::at(path) else { return Ok(()) };
+    let refusal = |other| ResolveError::Swapped { user: user.clone(), path: path.clone(), other };
+    let Some(disk) = Disk::at(path) else {
+        // Writing to the name of a missing disk creates a file.
+        return if Path::new(path).is_file() { Err(refusal(None)) } else { Ok(()) };
+    };
+
     let other_luns =
         all.iter().filter(|other| other.path != *path && matches!(other.user, DiskUser::Lun(..)));
     let other_samples = Vec::from_iter(other_luns.filter_map(|other| other.sample.as_ref()));
 
-    sample.verify(&disk, &other_samples).map_err(|found| ResolveError::Swapped {
-        user: user.clone(),
-        path: path.clone(),
-        other: found.lookalike,
-    })
+    sample.verify(&disk, &other_samples).map_err(|found| refusal(found.lookalike))
 }
 
 fn check_unambiguous(bindings: &[Binding], path: &str, disks: &[Disk]) -> Result<(), ResolveError> {
