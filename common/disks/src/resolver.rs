@@ -104,7 +104,8 @@ fn check_contents(Binding { user, path, sample, .. }: &Binding, all: &[Binding])
 
     let other_luns =
         all.iter().filter(|other| other.path != *path && matches!(other.user, DiskUser::Lun(..)));
-    let other_samples = Vec::from_iter(other_luns.filter_map(|other| other.sample.as_ref()));
+    let other_samples =
+        Vec::from_iter(other_luns.filter_map(|other| Some((other.path.as_str(), other.sample.as_ref()?))));
 
     sample.verify(&disk, &other_samples).map_err(|found| refusal(found.lookalike))
 }

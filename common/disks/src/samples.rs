@@ -100,17 +100,31 @@ impl ContentSample {
         Disk::all().into_iter().filter(is_other).find(is_alike).map(|other| other.path)
     }
 
-    /// Checks that `disk`, which now has the name of the sampled disk, is that disk.
-    pub(crate) fn verify(&self, disk: &Disk, other_luns: &[&ContentSample]) -> Result<(), OtherDisk> {
+    /// Whether `other` could be this sample's disk just as well as `current`. Blank disks have nothing to lose in a swap.
+    fn has_twin(&self, other: &ContentSample, current: &ContentSample) -> bool {
+        current.used_blocks() > 0 && other.blocks == current.blocks && other.size_bytes == self.size_bytes
+    }
+
+    /// Checks that `disk`, which now has the name of the sampled disk, is that disk. `other_luns` has their paths and samples.
+    pub(crate) fn verify(&self, disk: &Disk, other_luns: &[(&str, &ContentSample)]) -> Result<(), OtherDisk> {
         // The administrator may have given the disk a serial number.
         if instance(disk) == self.instance || disk.identity.is_unique() {
             return Ok(());
         }
 
         let current = ContentSample::take(disk).ok_or(OtherDisk { lookalike: None })?;
-        let lookalike = self.lookalike(disk, &current);
+        let is_twin = |other: &Disk| {
+            other.number != disk.number
+                && other.identity.partition == disk.identity.partition
+                && ContentSample::take(other).is_some_and(|other| self.has_twin(&other, &current))
+        };
+        let twin =
+            || other_luns.iter().filter_map(|(path, _)| Disk::at(path)).find(is_twin).map(|other| other.path);
 
-        if lookalike.is_some() || self.rules_out(&current, other_luns) {
+        let lookalike = self.lookalike(disk, &current).or_else(twin);
+        let other_samples = Vec::from_iter(other_luns.iter().map(|(_, sample)| *sample));
+
+        if lookalike.is_some() || self.rules_out(&current, &other_samples) {
             return Err(OtherDisk { lookalike });
         }
         Ok(())
@@ -172,6 +186,14 @@ mod tests {
         assert!(!is_refused("abc", "abc", "abc"), "a clone was added");
         assert!(!is_refused("abc", "abd.", "xyz"), "it has also grown");
         assert!(!is_refused("...", "...", "abc"));
-        assert!(!sample("abcd").rules_out(&sample("abcd"), &[&sample("abcd")]), "another LUN is a clone");
+    }
+
+    #[test]
+    fn luns_on_identical_disks_are_ambiguous() {
+        let has_twin = |own: &str, other: &str| sample(own).has_twin(&sample(other), &sample(own));
+
+        assert!(has_twin("abc", "abc"));
+        assert!(!has_twin("abc", "abd"));
+        assert!(!has_twin("...", "..."));
     }
 }
