@@ -47,7 +47,7 @@ pub struct RestoreArgs {
     spool: PathBuf,
     /// Read the volume back and verify it after the restore
     #[arg(long)]
-    verify: bool,
+    pub verify: bool,
 }
 
 /// The result of a completed restore.

@@ -221,7 +221,7 @@ impl Pool {
         io(PoolIoRequest::Flush(PoolDevice::Metadata))?;
         io(PoolIoRequest::Write(0, &commit.superblock[..]))?;
         io(PoolIoRequest::Flush(PoolDevice::Metadata))?;
-        while !commit.freed.is_empty() && !self.is_phase_drained(commit.old_phase) {
+        while commit.drains && !self.is_phase_drained(commit.old_phase) {
             io(PoolIoRequest::Pause)?;
         }
         for (at, len) in self.discards(commit) {

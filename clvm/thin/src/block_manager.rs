@@ -134,6 +134,16 @@ impl BlockManager {
         self.cached.get_mut(at as usize)
     }
 
+    /// Whether the current transaction or the last commit uses a block.
+    pub fn is_used(&self, at: u64) -> bool {
+        self.counts.get(at as usize).is_some_and(|count| *count > 0)
+            || self.committed_counts.get(&at).is_some_and(|count| *count > 0)
+    }
+
+    pub fn has_one_reference(&self, at: u64) -> bool {
+        self.counts.get(at as usize) == Some(&1)
+    }
+
     pub fn total(&self) -> u64 {
         self.counts.len() as u64
     }

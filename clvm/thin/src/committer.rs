@@ -90,7 +90,7 @@ impl Committer {
         loop {
             let mut slot = self.0.borrow_mut();
             let Some(job) = &mut *slot else { return };
-            if job.step == CommitStep::Drain && !job.commit.freed.is_empty() {
+            if job.step == CommitStep::Drain && job.commit.drains {
                 // Register first, so that a request that finishes after the check causes a wakeup.
                 inner.register_for_wakeup();
                 if !inner.pool.is_phase_drained(job.commit.old_phase) {

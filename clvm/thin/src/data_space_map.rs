@@ -62,7 +62,7 @@ pub(crate) fn set_bits(bitmap: &mut BlockBytes, at: u64, count: u32) {
     bitmap[byte] = bitmap[byte] & !(3 << shift) | pair << shift;
 }
 
-fn entry(view: &impl BlockSource, map: &SpaceMap, bitmap: u64) -> MetadataResult<IndexEntry> {
+pub(crate) fn entry(view: &impl BlockSource, map: &SpaceMap, bitmap: u64) -> MetadataResult<IndexEntry> {
     match BITMAPS_TREE.find(view, map.bitmaps, bitmap)? {
         Some(bytes) => Ok(IndexEntry::decode(bytes)),
         None => corruption_error(map.bitmaps, "a bitmap of the data space map is missing"),
@@ -158,15 +158,17 @@ pub(crate) fn release(update: &mut MetadataUpdate<'_>, at: u64) -> MetadataResul
     }
 }
 
-/// Finds the first free block at or after `from`, skipping those for which `is_taken` is true.
+/// Finds the first free block in a range, skipping those for which `is_taken` is true.
 pub(crate) fn find_free(
     view: &impl BlockSource,
     map: &SpaceMap,
-    from: u64,
+    range: std::ops::Range<u64>,
     is_taken: impl Fn(u64) -> bool,
 ) -> MetadataResult<Option<u64>> {
-    let mut at = from;
-    while at < map.blocks {
+    let end = range.end.min(map.blocks);
+    let mut at = range.start;
+
+    while at < end {
         let (bitmap, index) = (at / BITMAP_ENTRIES, at % BITMAP_ENTRIES);
         let (entry, next) = (entry(view, map, bitmap)?, (bitmap + 1) * BITMAP_ENTRIES);
         if entry.free == 0 {
@@ -176,7 +178,7 @@ pub(crate) fn find_free(
         let bytes = view.block(entry.block, BlockKind::Bitmap)?;
         let start = bitmap * BITMAP_ENTRIES + index.max(entry.first_free.into());
         if let Some(found) =
-            (start..next.min(map.blocks)).find(|at| bits(bytes, at % BITMAP_ENTRIES) == 0 && !is_taken(*at))
+            (start..next.min(end)).find(|at| bits(bytes, at % BITMAP_ENTRIES) == 0 && !is_taken(*at))
         {
             return Ok(Some(found));
         }

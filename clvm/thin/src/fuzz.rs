@@ -50,6 +50,25 @@ fn exercise(pool: &Pool, io: &mut PoolIoFn<'_>) {
     }
 }
 
+/// Walks everything as an offline check does.
+fn inspect(metadata: &[u8]) {
+    let read = |at: u64| {
+        metadata.chunks(BLOCK_BYTES).nth(at as usize).map(Buf::copy_of).ok_or(IoErrorKind::OutOfRange.into())
+    };
+    let Ok(Some(inspection)) = crate::Inspection::open(&read) else { return };
+    let used = inspection.space_maps(&mut Vec::new());
+
+    for root in inspection.volumes(&mut Vec::new()).into_values() {
+        let mut next = 0;
+        inspection.mappings(root, &mut std::collections::HashSet::new(), |item| {
+            let crate::MappingItem::Mapped(block, data) = item else { return false };
+            assert!(block >= next, "mappings are out of order");
+            next = block + 1;
+            !used.is_free(data)
+        });
+    }
+}
+
 /// Builds a valid pool with volumes that share blocks.
 fn valid_pool_image() -> Vec<u8> {
     let metadata = RefCell::new(vec![0; BLOCKS * BLOCK_BYTES]);
@@ -102,6 +121,8 @@ pub fn fuzz(input: &[u8]) {
         whole[offset..offset + 5].copy_from_slice(&patch[3..]);
         kind.seal(block as u64, whole);
     }
+    inspect(&bytes);
+
     let metadata = RefCell::new(bytes);
     let Some(pool) = open(&metadata) else { return };
     let mut io = io(&metadata);

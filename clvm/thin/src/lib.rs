@@ -30,6 +30,7 @@
 //!    block takes one shared lock and allocates nothing.
 
 mod admin;
+mod allocator;
 mod block_manager;
 mod btree;
 mod btree_node;
@@ -39,6 +40,7 @@ mod data_space_map;
 mod delta;
 #[cfg(feature = "fuzzing")]
 mod fuzz;
+mod inspection;
 mod layout;
 mod mapping;
 mod metadata_space_map;
@@ -48,14 +50,18 @@ mod slow_path;
 mod state;
 #[cfg(test)]
 mod tests;
+mod usage;
 mod volume;
 
 pub use admin::{PoolDevice, PoolIoFn, PoolIoRequest, PoolMessage, PoolMessageError};
+pub use allocator::Reservation;
 pub use delta::Delta;
 #[cfg(feature = "fuzzing")]
 pub use fuzz::fuzz;
+pub use inspection::{Inspection, MappingItem, UsedBlocks};
 pub use layout::{BLOCK_BYTES, PoolCorruption, PoolOpenError};
 pub use mapping::{DeviceDetails, MessageRefusal};
 pub use pool::{Pool, PoolOptions};
 pub use state::{PoolStatus, ReadOnlyCause};
+pub use usage::is_intact;
 pub use volume::{ExternalOrigin, ThinVolume};

@@ -113,6 +113,19 @@ fn root(view: &impl BlockSource, volumes: u64, volume: u32) -> MetadataResult<u6
     }
 }
 
+/// Whether no other volume maps the data block that a volume has at `block`.
+pub(crate) fn is_sole_owner(
+    blocks: &BlockManager,
+    volume: u32,
+    block: u64,
+    data: u64,
+) -> MetadataResult<bool> {
+    let path = MAPPING_TREE.path(blocks, root(blocks, blocks.superblock.mappings, volume)?, block)?;
+
+    Ok(path.nodes.iter().all(|(node, _)| blocks.has_one_reference(*node))
+        && data_space_map::count(blocks, &blocks.superblock.data, data)? == 1)
+}
+
 /// A read-only view of one volume's mappings.
 #[derive(Clone, Copy)]
 pub(crate) struct MappingView<'a> {
@@ -204,6 +217,13 @@ impl MetadataUpdate<'_> {
             }
         }
         Ok(true)
+    }
+
+    /// Makes a mapping count as unshared.
+    pub fn renew_timestamp(&mut self, volume: u32, block: u64, data: u64) -> MetadataResult<()> {
+        let mapping = pack(data, self.superblock.time);
+
+        self.with_root(volume, |update, root| MAPPING_TREE.insert(update, root, block, &mapping))
     }
 
     /// Removes a batch of mappings in a range. Returns where to continue, or `None` if the range is done.

@@ -7,7 +7,9 @@ use std::sync::Arc;
 use base::Mono;
 use block::{IoError, IoErrorKind};
 
+use crate::allocator::Allocator;
 use crate::block_manager::{BlockManager, MetadataError, MetadataResult, MetadataUpdate};
+
 use crate::data_space_map;
 use crate::layout::{BlockBytes, BlockKind, PoolCorruption};
 use crate::mapping::{BlockMapping, MappingView};
@@ -68,6 +70,16 @@ pub struct PoolStatus {
     pub is_full: bool,
 }
 
+/// Whether a block with one reference is certain to have no other user.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Sharing {
+    Settled,
+    /// The last commit, or a read in flight, may still use a reference that was dropped.
+    Changed,
+    /// The next commit settles that.
+    SettleAtCommit,
+}
+
 pub(crate) struct PoolState {
     pub blocks: BlockManager,
     /// The data blocks that are being filled and will then be mapped.
@@ -81,8 +93,10 @@ pub(crate) struct PoolState {
     changed: HashSet<u32>,
     /// The volume blocks that were mapped since the last commit.
     uncommitted: HashSet<(u32, u64)>,
-    /// The block at which the search for a free block starts.
-    cursor: u64,
+    pub allocator: Allocator,
+    /// The number of data blocks that were ever freed.
+    freed_total: u64,
+    sharing: Sharing,
     /// A commit is in progress, so the metadata must not change.
     pub is_committing: bool,
     /// The phase in which new requests are counted.
@@ -136,6 +150,8 @@ pub(crate) struct CommitWrites {
     pub superblock: Box<BlockBytes>,
     /// The phase of the requests that started before this commit.
     pub old_phase: usize,
+    /// Whether the commit waits for those requests.
+    pub drains: bool,
     /// The data blocks that this commit frees.
     pub freed: BlockRangeSet,
 }
@@ -155,7 +171,9 @@ impl PoolState {
             freed: BlockRangeSet::default(),
             changed: HashSet::new(),
             uncommitted: HashSet::new(),
-            cursor: 0,
+            allocator: Allocator::default(),
+            freed_total: 0,
+            sharing: Sharing::Settled,
             is_committing: false,
             phase: 0,
             generation: 0,
@@ -207,8 +225,10 @@ impl PoolState {
         let mut update = self.blocks.begin_update();
         match step(&mut update) {
             Ok(value) => {
+                self.sharing = self.sharing.max(Sharing::Changed);
                 for block in update.finish() {
                     self.freed.insert(block);
+                    self.freed_total += 1;
                 }
                 Ok(value)
             }
@@ -237,16 +257,24 @@ impl PoolState {
         if self.provisioning.contains(&(volume, block)) {
             return Err(WaitReason::Wakeup);
         }
-        let is_taken = |at: u64| self.reserved.contains(&at) || self.freed.contains(at);
         let map = &self.blocks.superblock.data;
-        let mut found =
-            self.read_step_result(data_space_map::find_free(&self.blocks, map, self.cursor, is_taken))?;
-        if found.is_none() {
-            found = self.read_step_result(data_space_map::find_free(&self.blocks, map, 0, is_taken))?;
-        }
-        let Some(data) = found else {
-            if !self.freed.is_empty() {
+        let free = map.blocks.saturating_sub(map.used + self.reserved.len() as u64);
+        let is_admitted = self.allocator.admits(volume, free);
+
+        let is_taken = |at: u64| self.reserved.contains(&at) || self.freed.contains(at);
+        let found = if is_admitted { self.allocator.take(&self.blocks, is_taken) } else { Ok(None) };
+        let Some(data) = self.read_step_result(found)? else {
+            if is_admitted && !self.freed.is_empty() {
                 return Err(WaitReason::Commit);
+            }
+            // A block that is being filled may free the one that it replaces.
+            if self.allocator.has_reservation(volume) && !self.provisioning.is_empty() {
+                return Err(WaitReason::Wakeup);
+            }
+            if let Some(data) = old
+                && self.take_over(volume, block, data)?
+            {
+                return Ok(None);
             }
             if self.error_if_no_space {
                 self.no_space_timer = Some(NoSpaceTimer::Expired);
@@ -257,17 +285,45 @@ impl PoolState {
             self.no_space_timer.get_or_insert(NoSpaceTimer::New);
             return Err(WaitReason::Wakeup);
         };
-        self.cursor = data + 1;
+
         self.no_space_timer = None;
         self.reserved.insert(data);
         self.provisioning.insert((volume, block));
         Ok(Some(PendingMapping { volume, block, data, old_block: old }))
     }
 
+    /// Makes a block writable in place if only its timestamp says that it is shared. Returns false if it is really shared.
+    fn take_over(&mut self, volume: u32, block: u64, data: u64) -> StepResult<bool> {
+        if !self.read_step_result(crate::mapping::is_sole_owner(&self.blocks, volume, block, data))? {
+            return Ok(false);
+        }
+        if self.is_committing {
+            return Err(WaitReason::Wakeup);
+        }
+        if self.sharing != Sharing::Settled {
+            self.sharing = Sharing::SettleAtCommit;
+            return Err(WaitReason::Commit);
+        }
+
+        self.update_metadata(|update| update.renew_timestamp(volume, block, data))?;
+        self.sharing = Sharing::Settled;
+        Ok(true)
+    }
+
+    /// The data blocks that are in use although the space map has them as free.
+    pub fn unsettled_blocks(&self) -> impl Iterator<Item = Range<u64>> {
+        self.freed.iter().chain(self.reserved.iter().map(|at| *at..at + 1))
+    }
+
     /// Maps a filled data block into its volume.
     pub fn map(&mut self, pending: &PendingMapping) -> StepResult<()> {
+        let freed_before = self.freed_total;
         let result = self.update_metadata(|update| update.map(pending.volume, pending.block, pending.data));
+
         if result.is_ok() {
+            if self.freed_total == freed_before {
+                self.allocator.consume(pending.volume);
+            }
             self.changed.insert(pending.volume);
             if self.uncommitted.len() < UNCOMMITTED_MAX {
                 self.uncommitted.insert((pending.volume, pending.block));
@@ -286,7 +342,10 @@ impl PoolState {
             // contents.
             return Err(WaitReason::Wakeup);
         }
+        let freed_before = self.freed_total;
         let next = self.update_metadata(|update| update.unmap(volume, blocks))?;
+
+        self.allocator.give_back(volume, self.freed_total - freed_before);
         self.changed.insert(volume);
         Ok(next)
     }
@@ -321,7 +380,7 @@ impl PoolState {
         }
         match &self.read_only {
             // Everything is already on stable storage, or never will be.
-            _ if !self.blocks.is_changed() => return Ok(None),
+            _ if !self.blocks.is_changed() && self.sharing != Sharing::SettleAtCommit => return Ok(None),
             None | Some(ReadOnlyCause::Full) => {}
             Some(cause) => return Err(WaitReason::Failed(cause.error_kind())),
         }
@@ -341,13 +400,14 @@ impl PoolState {
         self.is_committing = true;
         let old_phase = self.phase;
         let freed = std::mem::take(&mut self.freed);
-        if !freed.is_empty() {
+        let drains = !freed.is_empty() || self.sharing == Sharing::SettleAtCommit;
+        if drains {
             // Keep the blocks excluded from allocation until the commit has finished.
             self.freed = freed.clone();
             self.phase ^= 1;
         }
         let (blocks, superblock) = (self.blocks.unwritten(), self.blocks.superblock.encode());
-        Ok(Some(CommitWrites { blocks, superblock, old_phase, freed }))
+        Ok(Some(CommitWrites { blocks, superblock, old_phase, drains, freed }))
     }
 
     /// Ends a commit. Pass `Ok` only after the commit is on stable storage and the blocks that it freed have no requests in
@@ -357,7 +417,12 @@ impl PoolState {
         match result {
             Ok(()) => {
                 self.blocks.committed();
-                self.freed = BlockRangeSet::default();
+                if self.sharing == Sharing::SettleAtCommit {
+                    self.sharing = Sharing::Settled;
+                }
+                if !std::mem::take(&mut self.freed).is_empty() {
+                    self.allocator.forget_full_zones();
+                }
                 self.changed.clear();
                 self.uncommitted = HashSet::new();
                 self.generation += 1;

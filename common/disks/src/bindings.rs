@@ -26,6 +26,8 @@ pub enum DiskUser {
     ReplicaMetadata(String, u16),
     /// A pool on one host.
     Pool(String),
+    /// A further disk of such a pool.
+    PoolDisk(String, usize),
     /// A target's LUN.
     Lun(String, u64),
     /// A LUN that had this path until its configuration changed. The path may have moved to another LUN number.
@@ -35,6 +37,19 @@ pub enum DiskUser {
 }
 
 impl DiskUser {
+    /// The disk of a pool on one host that has this number.
+    pub fn of_pool(name: &str, index: usize) -> DiskUser {
+        if index == 0 { DiskUser::Pool(name.to_owned()) } else { DiskUser::PoolDisk(name.to_owned(), index) }
+    }
+
+    /// The name of the pool on one host.
+    pub fn pool(&self) -> Option<&str> {
+        match self {
+            DiskUser::Pool(name) | DiskUser::PoolDisk(name, _) => Some(name),
+            _ => None,
+        }
+    }
+
     /// The name of the replicated resource.
     pub fn resource(&self) -> Option<&str> {
         match self {
@@ -50,6 +65,7 @@ impl fmt::Display for DiskUser {
             DiskUser::Replica(name, volume) => write!(f, "replica {name}/{volume}"),
             DiskUser::ReplicaMetadata(name, volume) => write!(f, "the metadata of replica {name}/{volume}"),
             DiskUser::Pool(name) => write!(f, "pool {name}"),
+            DiskUser::PoolDisk(name, index) => write!(f, "pool {name}/{index}"),
             DiskUser::Lun(target, lun) => write!(f, "{target} LUN {lun}"),
             DiskUser::FormerLun(_) => f.write_str("a LUN"),
             DiskUser::Cluster(_) => f.write_str("the cluster"),

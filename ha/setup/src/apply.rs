@@ -40,8 +40,13 @@ pub fn apply(root: &Root, step: Step) -> Result<()> {
             wipe(&path, identity.as_ref()).with_context(|| format!("cannot erase {path}"))?;
         }
         Step::RetireDisk(path) => admin::retire(&path)?,
+        Step::InvalidateDisk(path) => admin::invalidate(&path)?,
+        Step::CreateBlankVolume { path, identity, generation, disk_bytes } => {
+            wipe(&path, identity.as_ref()).with_context(|| format!("cannot erase {path}"))?;
+            admin::create_blank_volume(&path, generation, disk_bytes)?;
+        }
         Step::ForgetDisks(resource) => admin::forget_disks(root, &resource)?,
-        Step::Replica(replica, change) => change.apply(root, &replica.name, replica.minor)?,
+        Step::Replica(replica, change) => change.apply(root, &replica.name, replica.volume, replica.minor)?,
         Step::PoolDisk(request) => {
             _ = tool::request::<ManageDisk>(root, &request, tool::LONG_REQUEST_TIMEOUT)??;
         }

@@ -63,6 +63,9 @@ pub struct FactsRequest {
     /// `disk` is a new disk's current name, even if drbd.conf has that path for the old disk.
     #[serde(default)]
     pub is_replacement: bool,
+    /// The volume that the facts about the replica and the disk refer to.
+    #[serde(default)]
+    pub volume: u16,
 }
 
 /// The facts about one host.
@@ -122,6 +125,9 @@ pub struct HostFacts {
     /// The host's addresses.
     #[serde(default)]
     pub interfaces: Vec<InterfaceAddress>,
+    /// The latest pool format that the host reads. Release 0.3 reads format 1.
+    #[serde(default)]
+    pub pool_format: Option<u32>,
 }
 
 /// The facts about a disk that is to be replicated.
@@ -151,6 +157,15 @@ pub struct DiskFacts {
     /// Its identity, if it is a kernel disk.
     #[serde(default)]
     pub identity: Option<DiskIdentity>,
+    /// The data generations in the replica's metadata, newest first.
+    #[serde(default)]
+    pub generations: Vec<u64>,
+    /// The UUID of the physical volume that it starts with.
+    #[serde(default)]
+    pub pv_uuid: Option<String>,
+    /// Its sector size, if it is a block device.
+    #[serde(default)]
+    pub sector_bytes: u32,
 }
 
 /// What a disk is configured for.
@@ -158,10 +173,12 @@ pub struct DiskFacts {
 pub enum DiskUsage {
     /// Nothing.
     Unused,
-    /// The requested resource.
+    /// The requested volume.
     Own,
     /// This other user.
     Other(String),
+    /// This other volume of the requested resource.
+    OtherVolume(u16),
 }
 
 impl HostFacts {
@@ -230,7 +247,11 @@ impl DiskFacts {
 
 /// Gathers the facts about this host.
 pub fn gather_facts(root: &Root, request: &FactsRequest) -> anyhow::Result<HostFacts> {
-    let mut facts = HostFacts { host: ha_admin::names::host_name(), ..HostFacts::default() };
+    let mut facts = HostFacts {
+        host: ha_admin::names::host_name(),
+        pool_format: Some(pool_client::operations::LATEST_FORMAT),
+        ..HostFacts::default()
+    };
     for path in
         [CLUSTER_CONF, PENDING_CLUSTER_CONF, DRBD_CONF, TARGETS_CONF, &resource_file::path(&request.name)]
     {
@@ -260,8 +281,10 @@ pub fn gather_facts(root: &Root, request: &FactsRequest) -> anyhow::Result<HostF
             .collect();
 
         let all = tool::query::<api::op::View>(root).map_err(|e| anyhow!("{e}"))?;
-        let volume =
-            all.into_iter().find(|r| r.name == request.name).and_then(|r| r.volumes.into_iter().next());
+        let volume = all
+            .into_iter()
+            .find(|r| r.name == request.name)
+            .and_then(|r| r.volumes.into_iter().find(|volume| volume.number == request.volume));
         facts.replica_bytes = volume.as_ref().map_or(0, |volume| volume.size_bytes);
         facts.is_diskless = volume.as_ref().is_some_and(|volume| volume.state.disk == DiskState::Diskless);
         facts.attached_disk =
@@ -306,13 +329,24 @@ fn gather_disk_facts(
     host: &HostFacts,
 ) -> anyhow::Result<DiskFacts> {
     let configured = replicator_local::backing_disks(root)?;
-    let (own, others): (Vec<_>, Vec<_>) =
-        configured.iter().partition(|disk| disk.user.resource() == Some(&request.name));
+    let (own, others): (Vec<_>, Vec<_>) = configured
+        .iter()
+        .partition(|disk| disk.user == disks::DiskUser::Replica(request.name.clone(), request.volume));
     let own_name = host.attached_disk.clone().or_else(|| own.first()?.resolve(root).ok());
 
     let follows_resource = !request.is_replacement && own.iter().any(|disk| disk.path == path);
     let current = own_name.as_deref().filter(|_| follows_resource).unwrap_or(path);
     let is_own = own_name.as_ref().is_some_and(|name| is_same_file(name, current));
+
+    for other in
+        others.iter().filter(|other| other.resolve(root).is_ok_and(|name| is_same_file(&name, current)))
+    {
+        if let disks::DiskUser::Replica(name, volume) = &other.user
+            && *name == request.name
+        {
+            return Ok(DiskFacts { usage: Some(DiskUsage::OtherVolume(*volume)), ..DiskFacts::default() });
+        }
+    }
 
     let size = || {
         File::open(current)?.seek(SeekFrom::End(0)).map(|bytes| DiskFacts { bytes, ..DiskFacts::default() })
@@ -320,9 +354,9 @@ fn gather_disk_facts(
     let facts =
         if request.is_served { size() } else { examine_disk(current, host.replica.filter(|_| is_own)) };
     let facts = facts.map_err(|e| match e.kind() {
-io::ErrorKind::NotFound if current.starts_with("/dev/") => anyhow!("{current} does not exist; see `plinth disk list`. If it is a logical volume or an iSCSI disk, attach it first: `plinth provide --attach {current}`"),
-_ => anyhow!("{current}: {e}{}", disks::describe_holders(current)),
-})?;
+        io::ErrorKind::NotFound if current.starts_with("/dev/") => anyhow!("{current} does not exist; see `plinth disk list`. If it is a logical volume or an iSCSI disk, attach it first: `plinth provide --attach {current}`"),
+        _ => anyhow!("{current}: {e}{}", disks::describe_holders(current)),
+    })?;
 
     let disk = Disk::at(current);
     let bindings = Bindings::load(root)?;
@@ -335,7 +369,7 @@ _ => anyhow!("{current}: {e}{}", disks::describe_holders(current)),
         .flat_map(|disk| bindings.on(disk))
         .filter(|binding| binding.is_exclusive)
         .map(|binding| &binding.user);
-    let mut pools = bound.filter(|user| matches!(user, disks::DiskUser::Pool(name) if *name != request.name));
+    let mut pools = bound.filter(|user| user.pool().is_some_and(|name| name != request.name));
     let user = replicas.chain(pools.next()).next().map(ToString::to_string);
 
     // drbd.conf cannot have one path twice.
@@ -427,6 +461,12 @@ pub fn used_end_offset(first_bytes: &[u8], bytes: u64) -> u64 {
     table.as_chunks().0.iter().filter_map(end).filter(|end| *end <= bytes).max().unwrap_or(0)
 }
 
+fn pv_uuid(first_bytes: &[u8]) -> Option<String> {
+    let label = first_bytes.get(512..576).filter(|label| label.starts_with(b"LABELONE"))?;
+
+    Some(String::from_utf8_lossy(&label[32..]).into_owned())
+}
+
 /// Examines a disk. `attached_state` is its state if the replicator has attached it.
 fn examine_disk(path: &str, attached_state: Option<DiskState>) -> io::Result<DiskFacts> {
     let kind = std::fs::metadata(path)?.file_type();
@@ -459,6 +499,7 @@ fn examine_disk(path: &str, attached_state: Option<DiskState>) -> io::Result<Dis
     let start_is_used = !is_zero(&file, 0, EMPTY_CHECK_BYTES)?;
     let has_data =
         is_metadata_area_used || start_is_used || !is_zero(&file, bytes - EMPTY_CHECK_BYTES, bytes)?;
+    let sector_bytes = if kind.is_block_device() { rustix::fs::ioctl_blksszget(&file)? } else { 0 };
     drop(file);
 
     let is_consistent =
@@ -466,6 +507,9 @@ fn examine_disk(path: &str, attached_state: Option<DiskState>) -> io::Result<Dis
     Ok(DiskFacts {
         bytes,
         has_metadata: is_consistent.is_some(),
+        generations: admin::generations(path),
+        pv_uuid: pv_uuid(&first_bytes),
+        sector_bytes,
         is_consistent: is_consistent == Some(true),
         has_data,
         start_is_used,

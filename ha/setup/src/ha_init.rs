@@ -155,6 +155,7 @@ impl InitOptions {
             ..
         } = self.clone();
         let spec = ReplicatedSpec {
+            more_disks: Vec::new(),
             service: ServiceSpec { name, iqn, addresses: address, preferred_node: None },
             peer,
             disk,

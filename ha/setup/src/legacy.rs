@@ -138,15 +138,29 @@ fn actions(step: Step) -> anyhow::Result<Vec<StepAction>> {
                 format!("dd if=/dev/zero of={path} bs={EMPTY_CHECK_BYTES} count=1 conv=notrunc,fsync");
             metadata.into_iter().chain([start]).map(run).collect()
         }
+        Step::InvalidateDisk(path) => vec![run(format!("drbdmeta - v08 {path} internal invalidate"))],
+        Step::CreateBlankVolume { path, .. } => {
+            vec![run(format!("drbdmeta --force - v08 {path} internal create-md"))]
+        }
         Step::RetireDisk(path) => vec![run(format!("drbdmeta - v08 {path} internal outdate"))],
         // Release 0.3 records no disks.
         Step::ForgetDisks(_) => Vec::new(),
         Step::Replica(replica, change) => {
-            vec![run(format!("drbdadm {} {}", replica_command(change), replica.name))]
+            let volume =
+                replica.volume.filter(|_| change != ReplicaChange::Adjust).map(|volume| format!("/{volume}"));
+            vec![run(format!(
+                "drbdadm {} {}{}",
+                replica_command(change),
+                replica.name,
+                volume.unwrap_or_default()
+            ))]
         }
-        Step::PoolDisk(DiskRequest { pool, action }) => vec![run(match action {
+        Step::PoolDisk(DiskRequest { pool, action, format, .. }) => vec![run(match action {
             DiskAction::Release => format!("pool release {pool}"),
-            DiskAction::FormatReplica(device) => format!("pool format {pool} {device}"),
+            DiskAction::FormatReplica(device) => format!(
+                "pool format {pool} {device}{}",
+                format.map(|format| format!(" --format {format}")).unwrap_or_default()
+            ),
             DiskAction::EraseReplica(disk) => format!("pool erase {pool} {disk}"),
             other => bail!("{other:?} is not a setup step"),
         })],

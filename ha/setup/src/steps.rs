@@ -16,13 +16,16 @@ pub enum DaemonState {
     Stopped,
 }
 
-/// A resource with one volume.
+/// One volume of a resource.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplicaId {
     /// Its name.
     pub name: String,
     /// The minor number of its device.
     pub minor: u32,
+    /// Its number, if the resource has several volumes.
+    #[serde(default)]
+    pub volume: Option<u16>,
 }
 
 impl ReplicaId {
@@ -59,6 +62,10 @@ pub enum Step {
     WipeDisk { path: String, identity: Option<DiskIdentity>, has_metadata: bool },
     /// Marks a replica's former disk as outdated.
     RetireDisk(String),
+    /// Makes a resync compare all of a disk that returns to its replica.
+    InvalidateDisk(String),
+    /// Prepares an unused disk as a further volume of a replica. `disk_bytes` is the size of the smaller of the volume's two disks.
+    CreateBlankVolume { path: String, identity: Option<DiskIdentity>, generation: u64, disk_bytes: u64 },
     /// Returns the disks of a deleted resource to the host.
     ForgetDisks(String),
     /// Changes a replica.

@@ -18,6 +18,7 @@ use crate::steps::{Host, Step};
 
 const fn disk(has_data: bool, has_metadata: bool) -> DiskFacts {
     DiskFacts {
+        generations: Vec::new(),
         bytes: 1 << 30,
         has_metadata,
         is_consistent: has_metadata,
@@ -27,6 +28,8 @@ const fn disk(has_data: bool, has_metadata: bool) -> DiskFacts {
         renamed_to: None,
         usage: None,
         identity: None,
+        pv_uuid: None,
+        sector_bytes: 512,
     }
 }
 
@@ -81,7 +84,7 @@ impl SimulatedHosts {
         replicated::plan(
             spec,
             workload,
-            &AllFacts { nodes: [local, peer], witness: Some(witness) },
+            &AllFacts { nodes: [local, peer], more_volumes: Vec::new(), witness: Some(witness) },
             &[7; 32],
             true,
         )
@@ -454,7 +457,7 @@ fn new_disk_changes_only_its_own_statement() {
     let text = "# /dev/sdb\nresource r { device minor 0; meta-disk internal;\nfloating 10.0.0.1:1 { disk /dev/sdb; }\nfloating 10.0.0.2:1 {\n disk \"/dev/sdb\";\n} }";
     let mut file = ResourceFile::parse("r", text).unwrap();
 
-    file.set_disk(1, "/dev/sdc").unwrap();
+    file.set_disk(1, 0, "/dev/sdc").unwrap();
     assert_eq!(file.text, text.replace("sdb\"", "sdc\""));
 }
 

@@ -87,7 +87,8 @@ pub fn for_quorum(root: &Root) -> anyhow::Result<()> {
 pub fn for_peer(root: &Root, name: &str) -> anyhow::Result<()> {
     wait_until(|| {
         let resource = tool::query::<View>(root)?.into_iter().find(|resource| resource.name == name);
-        let state = resource.and_then(|resource| Some(resource.volumes.first()?.state.connection));
+        let state =
+            resource.and_then(|resource| resource.volumes.iter().map(|volume| volume.state.connection).min());
 
         if state >= Some(ConnectionState::Connected) {
             return Ok(());

@@ -4,7 +4,7 @@ use std::ffi::OsString;
 
 use anyhow::{Result, bail, ensure};
 use clap::Parser;
-use pool_ctl::backup::{BackupOptions, PoolVolume, StreamSummary};
+use pool_ctl::backup::{BackupOptions, PoolVolume, RestoreOptions, StreamSummary};
 use tool::size;
 
 use super::common::{CommonArgs, command, print_json};
@@ -35,6 +35,9 @@ struct BackupArgs {
 struct RestoreArgs {
     #[command(flatten)]
     job: clvm_backup::RestoreArgs,
+    /// Restore the intact parts of a damaged backup of a pool's volume, and list the others. Exit code 1: some are lost
+    #[arg(long)]
+    salvage: bool,
     #[command(flatten)]
     common: CommonArgs,
 }
@@ -43,6 +46,18 @@ fn reject_image_option(option: Option<&str>) -> Result<()> {
     option.map_or(Ok(()), |option| {
         bail!("{option} applies only to logical volumes, not to the volumes of a pool")
     })
+}
+
+fn report_lost_parts(StreamSummary { lost, since, .. }: &StreamSummary) -> Result<()> {
+    for range in lost {
+        eprintln!("Lost: up to {} at offset {}", size::text(range.end - range.start), range.start);
+    }
+
+    match since {
+        _ if lost.is_empty() => Ok(()),
+        Some(since) => bail!("the backup is damaged; its lost parts keep the contents of {since}"),
+        None => bail!("the backup is damaged; its lost parts read as zeroes"),
+    }
 }
 
 fn print_stream_summary(summary: &StreamSummary, verb: &str, is_json: bool, uses_stderr: bool) -> Result<()> {
@@ -105,12 +120,25 @@ pub fn backup(arguments: &[OsString]) -> i32 {
 
 /// Runs `plinth restore` and returns its exit code.
 pub fn restore(arguments: &[OsString]) -> i32 {
-    command("restore", arguments, |RestoreArgs { job, common }| {
+    command("restore", arguments, |RestoreArgs { job, salvage, common }| {
         if let Some(volume) = PoolVolume::find(&common.root(), &job.to.to_string(), common.json) {
             reject_image_option(job.image_option())?;
-            let summary = volume.restore((!job.is_streamed()).then_some(&*job.from), job.create, job.yes)?;
-            return print_stream_summary(&summary, "restored", common.json, false);
+            let file = (!job.is_streamed()).then_some(&*job.from);
+            let summary = volume.restore(RestoreOptions {
+                file,
+                is_new: job.create,
+                is_confirmed: job.yes,
+                verify: job.verify,
+                salvage,
+            })?;
+
+            print_stream_summary(&summary, "restored", common.json, false)?;
+            return report_lost_parts(&summary);
         }
+        if salvage {
+            bail!("--salvage applies only to the volumes of a pool");
+        }
+
         let summary = job.run(&common.root(), common.json)?;
         summary.warnings.iter().for_each(|warning| eprintln!("plinth restore: {warning}"));
         if common.json {

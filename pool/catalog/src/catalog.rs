@@ -173,12 +173,20 @@ pub enum Change {
     Stream(Receiver, Option<PartialStream>),
     /// See [`Catalog::received_ids`].
     ReceivedId((String, String), Option<u64>),
+    /// See [`Catalog::reserved_devices`].
+    ReservedDevices(Option<Vec<u32>>),
+    /// Adds a volume to [`Catalog::reservations`], or removes it.
+    Reservation(String, bool),
 }
 
 impl Change {
     /// The first version of the journal that has this kind of record.
     pub fn journal_version(&self) -> u32 {
-        if matches!(self, Change::Mirror(..) | Change::Stream(..) | Change::ReceivedId(..)) { 2 } else { 1 }
+        match self {
+            Change::ReservedDevices(_) | Change::Reservation(..) => 3,
+            Change::Mirror(..) | Change::Stream(..) | Change::ReceivedId(..) => 2,
+            _ => 1,
+        }
     }
 
     /// The thin devices that the record refers to.
@@ -187,6 +195,7 @@ impl Change {
             Change::Volume(_, Some(Volume { device, .. }))
             | Change::Snapshot(_, Some(Snapshot { device, .. })) => std::slice::from_ref(device),
             Change::Stream(_, Some(stream)) => &stream.devices,
+            Change::ReservedDevices(Some(devices)) => devices,
             _ => &[],
         }
     }
@@ -224,6 +233,10 @@ pub struct Catalog {
     pub streams: BTreeMap<Receiver, PartialStream>,
     /// The IDs of the snapshots that were taken elsewhere.
     pub received_ids: BTreeMap<(String, String), u64>,
+    /// The thin devices whose chunks an upgrade has taken for checksums and metadata. A pool of format 1 lacks this record.
+    pub reserved_devices: Option<Vec<u32>>,
+    /// The volumes for which the pool keeps enough free space to write all of them.
+    pub reservations: BTreeSet<String>,
     /// The most recently assigned LUN.
     pub last_lun: u16,
     /// The pool is being deleted, and accepts no volumes.
@@ -277,6 +290,14 @@ impl Catalog {
                 }
                 Change::Bindings(initiator, luns)
             }
+            Change::ReservedDevices(devices) => {
+                Change::ReservedDevices(std::mem::replace(&mut self.reserved_devices, devices))
+            }
+            Change::Reservation(name, is_reserved) => {
+                let was_reserved = self.reservations.remove(&name);
+                self.reservations.extend(is_reserved.then(|| name.clone()));
+                Change::Reservation(name, was_reserved)
+            }
             Change::LastLun(lun) => Change::LastLun(std::mem::replace(&mut self.last_lun, lun)),
             Change::Retired(is_retired) => {
                 Change::Retired(std::mem::replace(&mut self.is_retired, is_retired))
@@ -308,6 +329,8 @@ impl Catalog {
                     luns.iter().map(|(lun, binding)| (*lun, Some(*binding))).collect(),
                 )
             }))
+            .chain(self.reserved_devices.clone().map(|devices| Change::ReservedDevices(Some(devices))))
+            .chain(self.reservations.iter().map(|name| Change::Reservation(name.clone(), true)))
             .chain([Change::LastLun(self.last_lun), Change::Retired(self.is_retired)])
             .chain(self.audit.iter().cloned().map(Change::Audit))
             .collect()
@@ -320,6 +343,7 @@ impl Catalog {
             .map(|volume| volume.device)
             .chain(self.snapshots.values().map(|snapshot| snapshot.device))
             .chain(self.streams.values().flat_map(|stream| stream.devices.iter().copied()))
+            .chain(self.reserved_devices.iter().flatten().copied())
     }
 
     /// Looks up a volume.

@@ -17,6 +17,8 @@ use crate::{
 pub const EXTENT_ALIGNMENT: u64 = 4096;
 /// The maximum amount of uncompressed data in a batch.
 pub const BATCH_BYTES_MAX: usize = 1 << 20;
+/// Copies are compared and repaired in aligned units of this size, which no chunk exceeds.
+pub const UNIT_BYTES: u64 = SIZE_STEP_BYTES;
 /// The maximum number of extents in a batch.
 pub const BATCH_EXTENTS_MAX: usize = 1024;
 
@@ -67,6 +69,11 @@ impl StreamHeader {
             }
         }
         Ok(())
+    }
+
+    /// Whether it needs no earlier snapshot.
+    pub fn is_full(&self) -> bool {
+        self.volumes.iter().all(|volume| volume.base.is_none())
     }
 
     /// The names of the volumes.
@@ -234,7 +241,7 @@ pub struct Completion {
     pub max_age_seconds: u64,
 }
 
-/// A step of a transfer. Mirrors exchange these in postcard, so a change needs a new protocol version.
+/// A step of a transfer. Mirrors exchange these in postcard, so new variants go last. Those after `Abort` need revision 1 of the protocol.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TransferRequest {
     /// Asks for the mirror's role and copies.
@@ -260,6 +267,23 @@ pub enum TransferRequest {
     Commit(Completion),
     /// Discards what was received, or the copy that was offered.
     Abort,
+    /// Asks the receiver for the first unit from this position on that has known corruption, or else for the stream's end.
+    FindDamage(u64),
+    /// Asks either side for the digests of its copy, from this position on.
+    Digests(u64),
+    /// Asks the sender for the whole unit at this position.
+    Resend(u64),
+    /// Replaces a unit of the receiver's copy.
+    Patch(Batch),
+}
+
+/// Describes the units between two positions.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UnitDigests {
+    /// The CRC-32C of each unit that is not all zeroes, by position. It is `None` if the unit is unreadable.
+    pub units: std::collections::BTreeMap<u64, Option<u32>>,
+    /// The position after the last unit.
+    pub end: u64,
 }
 
 /// The reply to a [`TransferRequest`].
@@ -282,4 +306,6 @@ pub enum TransferReply {
     Position(u64),
     /// The next batch.
     Batch(Batch),
+    /// The digests.
+    Digests(UnitDigests),
 }

@@ -31,6 +31,10 @@ impl Planner<'_> {
             let differences = [
                 (size.is_some_and(|size| size != old.size_bytes), "another size; see `plinth volume resize`"),
                 (new.source != old.source, "another source; choose a different name"),
+                (
+                    new.reserved && !catalog.reservations.contains(name),
+                    "no reservation; see `plinth volume reserve`",
+                ),
                 (new.limits != old.limits, "other limits; see `plinth volume limit`"),
                 (
                     new.hosts.iter().any(|host| old.mappings.get(host) != Some(&false)),
@@ -65,7 +69,15 @@ impl Planner<'_> {
             lun: 0,
             mappings: BTreeMap::new(),
         };
+        self.reserve(name, new.reserved);
+
         self.map(name, volume, &new.hosts, &MapOptions::default())
+    }
+
+    fn reserve(&mut self, name: &str, is_reserved: bool) {
+        if self.catalog.reservations.contains(name) != is_reserved {
+            self.change(Change::Reservation(name.to_owned(), is_reserved));
+        }
     }
 
     /// Returns the device and size of `VOLUME` or `VOLUME@SNAPSHOT`.
@@ -93,6 +105,10 @@ impl Planner<'_> {
         if new > old {
             self.suspend(name);
         }
+        if let Some(is_reserved) = update.reserved {
+            self.reserve(name, is_reserved);
+        }
+
         volume.size_bytes = new;
         volume.limits.iops = update.iops.unwrap_or(volume.limits.iops);
         volume.limits.bytes_per_second = update.bytes_per_second.unwrap_or(volume.limits.bytes_per_second);
@@ -203,6 +219,7 @@ impl Planner<'_> {
                 Some(schedule).filter(|s| !s.volumes.is_empty()),
             ));
         }
+        self.reserve(name, false);
         self.discard_contents(name);
         self.change(Change::Volume(name.to_owned(), None));
         Ok(())

@@ -212,8 +212,14 @@ impl PoolClient {
         views.filter(|view| !view.as_ref().is_err_and(|error| error.kind == ErrorKind::Login)).collect()
     }
 
-    fn view(&self, PoolDefinition { name, device, target, kind }: PoolDefinition) -> PoolResult<PoolView> {
-        let (state, problems, usage, node, portals) = match self.without_retries().send(&name, typed::Pool) {
+    fn view(
+        &self,
+        PoolDefinition { name, device, target, kind, .. }: PoolDefinition,
+    ) -> PoolResult<PoolView> {
+        let details = self.without_retries().send(&name, typed::Pool);
+        let format = details.as_ref().ok().map(|details| details.format.unwrap_or(1));
+        let disks = details.as_ref().map(|details| details.disks.clone()).unwrap_or_default();
+        let (state, problems, usage, node, portals) = match details {
             Ok(PoolDetails { usage, problems, node, portals, .. }) => {
                 let state = if problems.is_empty() { PoolState::Online } else { PoolState::Degraded };
                 (state, problems, Some(usage), Some(node), portals)
@@ -222,6 +228,19 @@ impl PoolClient {
             Err(error) => (PoolState::Offline, vec![error.message], None, None, Vec::new()),
         };
         let (replicated, shared) = (kind == PoolKind::Replicated, kind == PoolKind::Shared);
-        Ok(PoolView { name, state, replicated, shared, device, target, problems, usage, node, portals })
+        Ok(PoolView {
+            name,
+            state,
+            replicated,
+            shared,
+            device,
+            target,
+            problems,
+            usage,
+            format,
+            disks,
+            node,
+            portals,
+        })
     }
 }

@@ -22,6 +22,8 @@ control::operations! {
     Transfer = "pool.transfer": (String, TransferSession, TransferRequest) => PoolResult<(TransferSession, TransferReply)>;
     /// Formats a shared disk, and returns the UUID of the new pool.
     FormatShared = "pool.format_shared": SharedDisk => PoolResult<String>;
+    /// Examines these disks, or all of this host's, and describes the pools on them.
+    FindPools = "pool.find": Vec<String> => PoolResult<Vec<FoundPool>>;
     /// Returns the usage of the pools that this node serves, without waiting for them.
     ListUsage = "pool.usage": () => Vec<(String, PoolUsage)>;
 }
@@ -33,10 +35,20 @@ pub struct PoolDefinition {
     pub name: String,
     /// Its disk or replicated device.
     pub device: String,
+    /// The further disks of a pool on one host.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub more_devices: Vec<String>,
     /// Its iSCSI target.
     pub target: String,
     /// Where its data is.
     pub kind: PoolKind,
+}
+
+impl PoolDefinition {
+    /// `device` and `more_devices`.
+    pub fn devices(&self) -> impl Iterator<Item = &String> {
+        [&self.device].into_iter().chain(&self.more_devices)
+    }
 }
 
 /// Where a pool's data is.
@@ -71,6 +83,9 @@ pub struct SharedDisk {
     pub overwrite: bool,
     /// The UUID of a pool on it, which is kept instead.
     pub adopt: Option<String>,
+    /// The format. By default, the node that first serves the pool chooses the latest one that all nodes read.
+    #[serde(default)]
+    pub format: Option<u32>,
 }
 
 /// A command for a pool.
@@ -91,6 +106,31 @@ pub struct DiskRequest {
     pub pool: String,
     /// The operation.
     pub action: DiskAction,
+    /// The format of a new pool. By default, a local pool gets the latest one, and a replica gets format 1.
+    #[serde(default)]
+    pub format: Option<u32>,
+    /// How many disks a new pool will get after its first one.
+    #[serde(default)]
+    pub further_disks: u32,
+    /// The number of the disk to erase.
+    #[serde(default)]
+    pub index: u16,
+}
+
+impl DiskRequest {
+    /// A request with the default options.
+    pub fn new(pool: &str, action: DiskAction) -> DiskRequest {
+        DiskRequest { pool: pool.to_owned(), action, format: None, further_disks: 0, index: 0 }
+    }
+}
+
+/// A further or a replacement disk for a pool on this node alone.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct NewDisk {
+    /// The absolute path of a block device or file.
+    pub path: String,
+    /// Whether data on it may be destroyed.
+    pub overwrite: bool,
 }
 
 /// A disk for a pool on this node alone.
@@ -100,6 +140,9 @@ pub struct LocalDisk {
     pub path: String,
     /// The target's name, instead of a generated one.
     pub target: Option<String>,
+    /// For an import: the pool's other disks, in any order.
+    #[serde(default)]
+    pub more_paths: Vec<String>,
 }
 
 /// See [`DiskRequest`].
@@ -112,6 +155,8 @@ pub enum DiskAction {
     Overwrite(LocalDisk),
     /// Starts serving the local pool that a disk already holds.
     Import(LocalDisk),
+    /// The same, even if the disk is one copy of a replicated pool. It ceases to be a replica.
+    ImportCopy(LocalDisk),
     /// Stops serving a local pool, and leaves its disk intact.
     Forget,
     /// Deletes a local pool that has no volumes.
@@ -126,4 +171,67 @@ pub enum DiskAction {
     Release,
     /// Turns a local pool's checksums on or off, and optionally sets the seconds between scrubs.
     SetChecksums(bool, Option<u64>),
+    /// Adds a disk to a local pool, unless it has that disk.
+    Add(NewDisk),
+    /// Copies the disk of a local pool with this number to a new one. The caller repeats the request until the outcome is a change.
+    Replace(usize, NewDisk),
+}
+
+/// The format of new pools.
+pub const LATEST_FORMAT: u32 = 2;
+/// The maximum number of disks that a pool has on each node.
+pub const DISKS_MAX: usize = 32;
+
+/// A pool on a disk that nothing on this host uses.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct FoundPool {
+    /// Its name.
+    pub name: String,
+    /// Its UUID.
+    pub uuid: String,
+    /// The disk.
+    pub disk: String,
+    /// Its format.
+    pub format: u32,
+    /// The disk's number in the pool.
+    pub index: usize,
+    /// The number of disks that the pool has.
+    pub disk_count: usize,
+    /// How current the disk is.
+    pub copy: CopyState,
+    /// The node that has served it last, as far as this disk knows.
+    pub node: Option<String>,
+    /// Of two copies, the one with the higher number was served later.
+    pub generation: Option<u64>,
+}
+
+/// What a disk's metadata says about its data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum CopyState {
+    /// The pool was on one host.
+    Only,
+    /// The pool was on a shared disk.
+    Shared,
+    /// The peer's copy was known to be older.
+    Newest,
+    /// The peer may have continued alone.
+    MaybeStale,
+    /// The peer has continued alone, or this disk was replaced.
+    Stale,
+    /// A resync to this disk has not finished.
+    Incomplete,
+}
+
+impl std::fmt::Display for CopyState {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(match self {
+            CopyState::Only => "the only copy",
+            CopyState::Shared => "a cluster's shared disk",
+            CopyState::Newest => "the newer of two copies",
+            CopyState::MaybeStale => "one of two copies, which is stale if the other node continued alone",
+            CopyState::Stale => "a stale copy, which lacks later writes",
+            CopyState::Incomplete => "an incomplete copy",
+        })
+    }
 }

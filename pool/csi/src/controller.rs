@@ -119,8 +119,8 @@ impl Controller {
             name,
             size_bytes: Some(size),
             source: source.map(|source| source.name),
-            hosts: Vec::new(),
             limits,
+            ..NewVolume::default()
         };
         let created: VolumeView = self.api.send(&Method::POST, &format!("pools/{pool}/volumes"), &new)?;
         Ok(VolumeEntry {

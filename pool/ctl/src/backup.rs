@@ -1,24 +1,25 @@
 //! `plinth backup` and `plinth restore` for the volumes of pools. They use the stream of a mirror.
 
+mod restore;
+
 use std::fs::File;
-use std::io::{BufReader, IsTerminal, Read, Write};
+use std::io::{BufReader, IsTerminal, Write};
 use std::os::fd::AsFd;
 use std::path::Path;
 use std::time::Instant;
 
 use anyhow::{Context, Result, bail, ensure};
 use base::Root;
+use pool_catalog::PoolResult;
 use pool_catalog::api::{Edit, NewSnapshot, SnapshotName, typed};
-use pool_catalog::stream::{
-    Completion, StreamHeader, TransferReply, TransferRequest, TransferScope, TransferSession,
-};
-use pool_catalog::{ErrorKind, PoolResult};
+use pool_catalog::stream::{StreamHeader, TransferReply, TransferRequest, TransferScope, TransferSession};
 use pool_client::PoolClient;
 use pool_client::operations::Transfer;
 use pool_mirror::{StreamReader, StreamWriter, unexpected_reply};
 use serde::Serialize;
 use tool::Progress;
 
+pub use self::restore::RestoreOptions;
 use crate::connection::shell_caller;
 use crate::operands::ObjectPath;
 
@@ -37,6 +38,9 @@ pub struct StreamSummary {
     pub data_bytes: u64,
     /// The duration.
     pub seconds: f64,
+    /// The byte ranges that a salvage could not restore.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub lost: Vec<std::ops::Range<u64>>,
 }
 
 /// The options of a backup.
@@ -100,6 +104,7 @@ impl PoolVolume {
             bytes,
             data_bytes,
             seconds: self.started.elapsed().as_secs_f64(),
+            lost: Vec::new(),
         }
     }
 
@@ -199,62 +204,6 @@ impl PoolVolume {
             progress.at(batch.end);
             total += data_bytes(&batch);
         }
-        progress.done();
-        Ok(self.summary(header, total))
-    }
-
-    /// Restores a backup from a file, or else from standard input. The volume changes only once all of it has been verified.
-    pub fn restore(&self, file: Option<&Path>, is_new: bool, is_confirmed: bool) -> Result<StreamSummary> {
-        if !is_new {
-            self.client.send(&self.path.pool, typed::Volume(self.path.name.clone())).map_err(|error| {
-                match error.kind {
-                    ErrorKind::NotFound => {
-                        error.kind.error(format!("volume {} does not exist; use --create", self.path))
-                    }
-                    _ => error,
-                }
-            })?;
-        }
-        if !is_new && !is_confirmed {
-            ensure!(
-                file.is_some() && std::io::stdin().is_terminal(),
-                "this replaces the contents of {}; confirm that with --yes",
-                self.path
-            );
-            tool::output::print_stderr(format_args!(
-                "No host may have {} mounted. Replace its contents? [y/N] ",
-                self.path
-            ));
-            let answer = std::io::stdin().lines().next().transpose()?.unwrap_or_default();
-            ensure!(
-                ["y", "yes"].contains(&answer.trim().to_lowercase().as_str()),
-                "not confirmed, so nothing was changed"
-            );
-        }
-        let name = file.map_or("standard input".to_owned(), |path| path.display().to_string());
-        let input: Box<dyn Read> = match file {
-            Some(path) => Box::new(BufReader::new(File::open(path).context(name.clone())?)),
-            None => Box::new(std::io::stdin().lock()),
-        };
-        let (mut reader, header) = StreamReader::new(input).context(name.clone())?;
-        let session = &mut TransferScope::Restore {
-            volume: self.path.name.clone(),
-            is_new,
-            caller: self.caller.clone(),
-        }
-        .into();
-        self.call(session, TransferRequest::Begin(header.clone()))?;
-        let (progress, mut total) = (Progress::bytes(Some(header.end()), self.is_quiet), 0_u64);
-        let mut copy = || {
-            while let Some(batch) = reader.read().with_context(|| name.clone())? {
-                progress.at(batch.end);
-                total = total.saturating_add(data_bytes(&batch));
-                self.call(session, TransferRequest::Write(batch))?;
-            }
-            anyhow::Ok(self.call(session, TransferRequest::Commit(Completion::default()))?)
-        };
-        // If the abort fails too, the pool frees the space later.
-        copy().inspect_err(|_| drop(self.call(session, TransferRequest::Abort)))?;
         progress.done();
         Ok(self.summary(header, total))
     }

@@ -48,9 +48,14 @@ fn execute(command: Command, session: &mut Session<'_, '_>) -> Result<()> {
                 .collect::<PoolResult<_>>()?;
             Site(session, mirror).create(volumes, to, &options)
         }
-        Command::Sync { mirror, restart } => {
+        Command::Sync { mirror, restart, verify } => {
             let mut site = Site(session, mirror);
-            site.sync(if restart { SyncMode::Restart } else { SyncMode::Resume }).and_then(|()| site.show())
+            let mode = match (restart, verify) {
+                (true, _) => SyncMode::Restart,
+                (false, true) => SyncMode::Verify,
+                (false, false) => SyncMode::Resume,
+            };
+            site.sync(mode).and_then(|()| site.show())
         }
         Command::Test { mirror, host, suffix } => Site(session, mirror).test(&host, &suffix),
         Command::Promote { mirror, host, force } => Site(session, mirror).promote(&host, force),

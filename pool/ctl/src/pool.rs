@@ -1,11 +1,13 @@
 //! `plinth pool`.
 
+mod check;
+mod import;
 mod integrity;
 mod procedures;
 
 use anyhow::{Result, ensure};
 use clap::{Args, Subcommand};
-use pool_catalog::api::{Outcome, PoolState, PoolView, typed};
+use pool_catalog::api::{DiskView, Outcome, PoolState, PoolView, typed};
 use pool_catalog::{AuditEntry, ErrorKind, PoolResult};
 use pool_client::PoolClient;
 use pool_client::operations::{DiskAction, DiskRequest, PoolDefinition};
@@ -21,6 +23,10 @@ use crate::session::{self, PROBLEM_EXIT_CODE, Session, fields, joined};
 enum Command {
     #[command(flatten)]
     Procedure(Procedure),
+    /// Serve the pool that a disk holds, after an export or a reinstallation. Without a name, list the pools on unused disks
+    Import(import::ImportArguments),
+    /// Verify a pool that is not running, and optionally save what is intact. Exit code 3: it is damaged
+    Check(check::CheckArguments),
     /// List the pools. Exit code 3: a pool has a problem
     List(WaitOptions),
     /// Show a pool. Exit code 3: --wait has timed out
@@ -45,6 +51,8 @@ enum Command {
     Format {
         name: String,
         device: String,
+        #[arg(long)]
+        format: Option<u32>,
     },
     /// Close a pool's disk, as a step of `plinth pool add-peer`
     #[command(hide = true)]
@@ -86,7 +94,7 @@ struct PoolCommands<'s, 'a, 't> {
 
 impl PoolCommands<'_, '_, '_> {
     fn manage(&self, name: &str, action: DiskAction) -> Result<Outcome> {
-        Ok(self.session.client.manage_disk(&DiskRequest { pool: name.to_owned(), action })?)
+        Ok(self.session.client.manage_disk(&DiskRequest::new(name, action))?)
     }
 
     fn definition(&self, name: &str) -> Result<PoolDefinition> {
@@ -113,9 +121,16 @@ impl PoolCommands<'_, '_, '_> {
             Command::Export(Pool { name }) => self.export(&name),
             Command::Release(Pool { name }) => self.manage(&name, DiskAction::Release).map(drop),
             Command::Erase { name, disk } => self.manage(&name, DiskAction::EraseReplica(disk)).map(drop),
-            Command::Format { name, device } => {
-                self.manage(&name, DiskAction::FormatReplica(device)).map(drop)
-            }
+            Command::Format { name, device, format } => Ok(self
+                .session
+                .client
+                .manage_disk(&DiskRequest {
+                    format,
+                    ..DiskRequest::new(&name, DiskAction::FormatReplica(device))
+                })
+                .map(drop)?),
+            Command::Import(arguments) => self.import(arguments),
+            Command::Check(arguments) => self.check(arguments),
         }
     }
 
@@ -130,7 +145,7 @@ impl PoolCommands<'_, '_, '_> {
         }
         let outcome = self.manage(name, DiskAction::Forget)?;
         self.session.show(&outcome, |_| match definition {
-            Some(_) => format!("This host does not serve pool {name} any more. Its checksums stay here; another host computes new ones."),
+            Some(_) => format!("This host does not serve pool {name} any more. If it has format 1, its checksums stay here, and another host computes new ones."),
             None => format!("This host has no pool named {name}; see `plinth pool list`."),
         })
     }
@@ -214,11 +229,36 @@ fn state_name(pool: &PoolView) -> String {
     .to_owned()
 }
 
+fn describe_storage(pool: &PoolView) -> String {
+    match (pool.disks.len(), pool.replicated) {
+        (count @ 2.., true) => format!("{count} on each node, replicated in pairs"),
+        (count @ 2.., false) => format!("{count}, not replicated, so the failure of any one loses the pool"),
+        (_, true) => format!("{}, replicated", pool.device),
+        _ if pool.shared => format!("{}, shared", pool.device),
+        _ => format!("{}, not replicated", pool.device),
+    }
+}
+
+fn describe_disks(disks: &[DiskView]) -> String {
+    let mut table = tool::Table::new(["DISK", "DEVICE", "SIZE", "SERVING NODE", "STANDBY"]);
+
+    table.extend(disks.iter().enumerate().map(|(index, disk)| {
+        let [serving, standby] = disk.states.clone().unwrap_or_default();
+        let serving = joined(disk.local_disk.iter().chain(disk.states.is_some().then_some(&serving)));
+        [index.to_string(), disk.device.clone(), size::text(disk.size_bytes), serving, standby]
+    }));
+    format!("\n{table}")
+}
+
 fn describe(pool: &PoolView) -> String {
     let share = |used, total| format!("{} of {} used", size::text(used), size::text(total));
     let usage = pool.usage.as_ref().map(|usage| {
         [
-            share(usage.used_bytes, usage.size_bytes) + if usage.reclaiming { ", freeing space" } else { "" },
+            share(usage.used_bytes, usage.size_bytes)
+                + &(usage.reserved_bytes > 0)
+                    .then(|| format!(", {} reserved", size::text(usage.reserved_bytes)))
+                    .unwrap_or_default()
+                + if usage.reclaiming { ", freeing space" } else { "" },
             share(usage.metadata_used_bytes, usage.metadata_bytes),
             format!("{}, with {} provisioned", usage.volumes, size::text(usage.provisioned_bytes)),
             usage.snapshots.to_string(),
@@ -229,20 +269,8 @@ fn describe(pool: &PoolView) -> String {
         ("Pool", pool.name.clone()),
         ("State", state_name(pool)),
         ("Node", joined(&pool.node)),
-        (
-            "Disk",
-            format!(
-                "{}, {}",
-                pool.device,
-                if pool.replicated {
-                    "replicated"
-                } else if pool.shared {
-                    "shared"
-                } else {
-                    "not replicated"
-                }
-            ),
-        ),
+        ("Disk", describe_storage(pool)),
+        ("Format", joined(pool.format.map(|format| format.to_string()))),
         ("Data", data),
         ("Metadata", metadata),
         ("Volumes", volumes),
@@ -250,6 +278,9 @@ fn describe(pool: &PoolView) -> String {
         ("Target", pool.target.clone()),
         ("Portals", joined(&pool.portals)),
     ]);
+    if pool.disks.len() > 1 {
+        text += &describe_disks(&pool.disks);
+    }
     text.extend(pool.problems.iter().map(|problem| format!("\nProblem: {problem}")));
     text
 }

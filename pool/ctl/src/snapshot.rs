@@ -81,14 +81,21 @@ pub fn main(args: &[OsString]) -> i32 {
     Terminal::run("plinth snapshot", args, |args, t| session::run(args, t, execute))
 }
 
-fn cells(snapshot: &SnapshotView) -> [String; 5] {
+fn cells(snapshot: &SnapshotView) -> [String; 6] {
     let SnapshotView { pool, volume, name, .. } = snapshot;
     let [size, used] = [snapshot.size_bytes, snapshot.used_bytes].map(size::text);
-    [format!("{pool}/{volume}@{name}"), time::iso(snapshot.created), size, used, joined(&snapshot.schedule)]
+    [
+        format!("{pool}/{volume}@{name}"),
+        time::iso(snapshot.created),
+        size,
+        used,
+        joined(&snapshot.schedule),
+        joined(snapshot.exclusive_bytes.map(size::text)),
+    ]
 }
 
 fn execute(command: Command, session: &mut Session<'_, '_>) -> Result<()> {
-    const HEADING: [&str; 5] = ["SNAPSHOT", "CREATED", "SIZE", "REFERENCED", "SCHEDULE"];
+    const HEADING: [&str; 6] = ["SNAPSHOT", "CREATED", "SIZE", "REFERENCED", "SCHEDULE", "EXCLUSIVE"];
     let client = session.client.clone();
     let view = |path: &SnapshotPath| client.send(&path.pool, typed::Snapshot(path.snapshot.clone()));
     match command {
@@ -123,12 +130,13 @@ fn execute(command: Command, session: &mut Session<'_, '_>) -> Result<()> {
             session.list(&all, HEADING, cells)
         }
         Command::Show { snapshot } => session.show(&view(&snapshot)?, |snapshot| {
-            let [name, created, size, used, schedule] = cells(snapshot);
+            let [name, created, size, used, schedule, exclusive] = cells(snapshot);
             fields([
                 ("Snapshot", name),
                 ("Created", created),
                 ("Size", size),
                 ("Referenced", used),
+                ("Exclusive", exclusive),
                 ("Schedule", schedule),
             ])
         }),

@@ -63,6 +63,14 @@ enum Command {
         #[command(flatten)]
         limits: LimitOptions,
     },
+    /// Keep enough free space to write all of a volume, even after a snapshot
+    Reserve {
+        /// POOL/NAME
+        volume: ObjectPath,
+        /// End the reservation
+        #[arg(long)]
+        off: bool,
+    },
     /// Let hosts see a volume
     Map {
         #[command(flatten)]
@@ -93,6 +101,9 @@ struct NewOptions {
     /// Map it to this host or group; can be repeated
     #[arg(long)]
     host: Vec<String>,
+    /// Keep enough free space to write all of it
+    #[arg(long)]
+    reserve: bool,
     #[command(flatten)]
     limits: LimitOptions,
 }
@@ -122,7 +133,7 @@ pub fn main(args: &[OsString]) -> i32 {
 }
 
 fn creation(
-    NewOptions { volume, host: hosts, limits }: NewOptions,
+    NewOptions { volume, host: hosts, reserve: reserved, limits }: NewOptions,
     size_bytes: Option<u64>,
     source: Option<String>,
 ) -> (Edit, ObjectPath) {
@@ -130,7 +141,17 @@ fn creation(
         iops: limits.iops.unwrap_or(0),
         bytes_per_second: limits.bandwidth.map_or(0, |size| size.0),
     };
-    (Edit::CreateVolume(NewVolume { name: volume.name.clone(), size_bytes, source, hosts, limits }), volume)
+    (
+        Edit::CreateVolume(NewVolume {
+            name: volume.name.clone(),
+            size_bytes,
+            source,
+            hosts,
+            limits,
+            reserved,
+        }),
+        volume,
+    )
 }
 
 fn execute(command: Command, session: &mut Session<'_, '_>) -> Result<()> {
@@ -151,10 +172,20 @@ fn execute(command: Command, session: &mut Session<'_, '_>) -> Result<()> {
             return Err(ErrorKind::Invalid.error("expected --iops or --bandwidth").into());
         }
         Command::Limit { volume, limits: LimitOptions { iops, bandwidth } } => {
-            let update =
-                VolumeUpdate { size_bytes: None, iops, bytes_per_second: bandwidth.map(|size| size.0) };
+            let update = VolumeUpdate {
+                iops,
+                bytes_per_second: bandwidth.map(|size| size.0),
+                ..VolumeUpdate::default()
+            };
             (Edit::UpdateVolume(volume.name.clone(), update), volume)
         }
+        Command::Reserve { volume, off } => (
+            Edit::UpdateVolume(
+                volume.name.clone(),
+                VolumeUpdate { reserved: Some(!off), ..VolumeUpdate::default() },
+            ),
+            volume,
+        ),
         Command::Map { mapping: Mapping { volume, host }, read_only, lun } => {
             (Edit::Map(volume.name.clone(), host, MapOptions { read_only, lun, exclusive: false }), volume)
         }
@@ -164,7 +195,7 @@ fn execute(command: Command, session: &mut Session<'_, '_>) -> Result<()> {
             let volumes: Vec<VolumeView> = session.fetch(pool.as_deref(), typed::Volumes)?;
             return session.list(
                 &volumes,
-                ["VOLUME", "SIZE", "USED", "SNAPSHOTS", "LUN", "HOSTS"],
+                ["VOLUME", "SIZE", "USED", "SNAPSHOTS", "LUN", "HOSTS", "EXCLUSIVE"],
                 |volume| {
                     let [size, used] = [volume.size_bytes, volume.used_bytes].map(size::text);
                     [
@@ -174,6 +205,7 @@ fn execute(command: Command, session: &mut Session<'_, '_>) -> Result<()> {
                         volume.snapshots.to_string(),
                         volume.lun.to_string(),
                         hosts(volume),
+                        joined(volume.exclusive_bytes.map(size::text)),
                     ]
                 },
             );
@@ -226,6 +258,13 @@ fn show(session: &mut Session<'_, '_>, path: ObjectPath, system: Option<&str>) -
                 size::text(volume.used_bytes)
             ),
         ),
+        (
+            "Exclusive",
+            joined(
+                volume.exclusive_bytes.map(|bytes| format!("{}, which deleting it frees", size::text(bytes))),
+            ),
+        ),
+        ("Reserved", joined(volume.reserved.then_some("all of its size"))),
         ("Created", tool::time::iso(volume.created)),
         ("Cloned from", joined(&volume.source)),
         ("Snapshots", volume.snapshots.to_string()),

@@ -27,7 +27,7 @@ impl PoolManager {
         let name = value_in(&call.parameters, "pool").unwrap_or_default();
         let state = self
             .worker(name)
-            .filter(|worker| worker.config.definition.kind.is_clustered())
+            .filter(|worker| worker.config().definition.kind.is_clustered())
             .map(|worker| worker.state());
         let reopen_timeout =
             value_in(&call.parameters, "uuid").map_or(REOPEN_TIMEOUT, |_| SHARED_REOPEN_TIMEOUT);

@@ -22,6 +22,10 @@ pub(crate) struct PoolConfig {
     pub accepts_node_addresses: bool,
     /// For a shared disk: the incarnation on which the cluster started the pool. After it has ended, another node may own the disk.
     pub incarnation: Option<NodeIncarnation>,
+    /// The format that a local pool gets if its disk is only claimed.
+    pub format: Option<u32>,
+    /// How many disks it will get after that one.
+    pub further_disks: u32,
 }
 
 impl PoolConfig {
@@ -69,6 +73,7 @@ pub(crate) fn config(parameters: &[(String, String)]) -> PoolResult<PoolConfig> 
     let definition = PoolDefinition {
         name: value("pool")?,
         device: value("device")?,
+        more_devices: Vec::new(),
         target: value("iqn")?,
         kind: if uuid.is_some() { PoolKind::Shared } else { PoolKind::Replicated },
     };
@@ -79,5 +84,13 @@ pub(crate) fn config(parameters: &[(String, String)]) -> PoolResult<PoolConfig> 
     let accepts_node_addresses = value_in(parameters, "node_addresses")
         .map_or(Ok(false), str::parse)
         .map_err(|_| ErrorKind::Invalid.error("invalid node_addresses: expected true or false"))?;
-    Ok(PoolConfig { definition, uuid, portals, accepts_node_addresses, incarnation: None })
+    Ok(PoolConfig {
+        definition,
+        uuid,
+        portals,
+        accepts_node_addresses,
+        incarnation: None,
+        format: None,
+        further_disks: 0,
+    })
 }

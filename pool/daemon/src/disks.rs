@@ -6,11 +6,11 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use block::{BlockDevice, Buf, IoError, Op};
+use block::{BlockDevice, Buf, FencedReads, Gate, GatedDevice, IoError, Op};
 use pool_catalog::{ErrorKind, PoolResult};
 use pool_client::operations::PoolKind;
 use pool_store::layout::{self, DISK_BYTES_MIN, DiskContents, EMPTY_CHECK_BYTES, NewPool};
-use pool_store::{DiskIo, PinnedDisk};
+use pool_store::{DiskIo, MemberDisk, PinnedDisk};
 use reactor::{BlockingDevice, FileDevice, FileError, FileOptions, SystemEntropy};
 
 use crate::host::PoolHost;
@@ -19,6 +19,7 @@ use crate::timed_disk::{TimedDisk, WriteTimer};
 const POLL_INTERVAL: Duration = Duration::from_micros(200);
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(20);
 const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(50);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(2);
 const PATH_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// The number of disk bytes that one byte of DRBD's bitmap covers.
 const BYTES_PER_BITMAP_BYTE: u64 = 8 * 4096;
@@ -32,11 +33,22 @@ pub(crate) fn replica_minor(name: &str) -> PoolResult<u32> {
     })
 }
 
+fn open_with_any_sectors(path: &str, options: FileOptions) -> Result<FileDevice, FileError> {
+    let open = |block_bytes| FileDevice::open(Path::new(path), FileOptions { block_bytes, ..options });
+
+    match open(512) {
+        Err(FileError::BlockSize { device_block_bytes, .. }) => open(device_block_bytes),
+        result => result,
+    }
+}
+
 /// A pool's disk, opened for the calling thread.
 pub(crate) struct PoolDisk {
     pub device: Arc<dyn BlockDevice>,
     blocking: BlockingDevice,
     pub timer: Arc<WriteTimer>,
+    /// For a shared disk: ends the I/O of background threads.
+    pub gate: Option<Arc<Gate>>,
     kind: PoolKind,
     last_path_check: Cell<Instant>,
 }
@@ -96,20 +108,35 @@ impl PoolDisk {
             FileDevice::open(Path::new(path), options).map_err(|error| ErrorKind::Storage.error(error))?;
 
         // Only a writable disk can be pinned.
-        PoolDisk::of_device(path, Arc::new(file), Arc::default(), PoolKind::Local)
+        PoolDisk::of_device(path, Arc::new(file), Arc::default(), PoolKind::Local).map(Rc::new)
+    }
+
+    /// Opens a disk for reading, unless it is in use.
+    pub fn open_offline(path: &str) -> PoolResult<Rc<PoolDisk>> {
+        let started = Instant::now();
+
+        // A pool that is offline opens its disks briefly whenever it tries to start.
+        let file = loop {
+            match open_with_any_sectors(path, FileOptions { read_only: true, ..FileOptions::default() }) {
+                Err(FileError::InUse { .. }) if started.elapsed() < RETRY_TIMEOUT => {
+                    std::thread::sleep(RELEASE_POLL_INTERVAL)
+                }
+                Err(error @ FileError::InUse { .. }) => {
+                    return Err(ErrorKind::InUse
+                        .error(format!("{error}; stop the pool first, or use `plinth pool scrub`")));
+                }
+                result => break result.map_err(|error| ErrorKind::Storage.error(error))?,
+            }
+        };
+
+        PoolDisk::of_device(path, Arc::new(file), Arc::default(), PoolKind::Local).map(Rc::new)
     }
 
     fn open_file(path: &str, kind: PoolKind) -> PoolResult<Rc<PoolDisk>> {
-        let open = |block_bytes| {
-            FileDevice::open(
-                Path::new(path),
-                FileOptions { block_bytes, direct: kind == PoolKind::Shared, ..FileOptions::default() },
-            )
-        };
-        let file = match open(512) {
-            Err(FileError::BlockSize { device_block_bytes, .. }) => open(device_block_bytes),
-            result => result,
-        };
+        let file = open_with_any_sectors(
+            path,
+            FileOptions { direct: kind == PoolKind::Shared, ..FileOptions::default() },
+        );
         let file = file.map_err(|error| match error {
             // A daemon that was killed keeps its files open for a moment.
             FileError::InUse { .. } => ErrorKind::Unavailable.error(error),
@@ -137,10 +164,20 @@ impl PoolDisk {
     }
 
     fn new(name: &str, device: Arc<dyn BlockDevice>, kind: PoolKind) -> PoolResult<Rc<PoolDisk>> {
-        let (timer, is_replica) = (Arc::default(), kind == PoolKind::Replicated);
-        let device = if is_replica { device } else { Arc::new(TimedDisk(device, Arc::clone(&timer))) };
+        let timer = Arc::default();
+        let gate = (kind == PoolKind::Shared).then(|| Arc::new(Gate::new(FencedReads::Refused)));
+        let device = if kind == PoolKind::Replicated {
+            device
+        } else {
+            Arc::new(TimedDisk(device, Arc::clone(&timer)))
+        };
 
-        PoolDisk::of_device(name, PinnedDisk::new(device)?, timer, kind)
+        let mut device: Arc<dyn BlockDevice> = PinnedDisk::new(device)?;
+        if let Some(gate) = &gate {
+            device = Arc::new(GatedDevice::new(device, Arc::clone(gate)));
+        }
+
+        Ok(Rc::new(PoolDisk { gate, ..PoolDisk::of_device(name, device, timer, kind)? }))
     }
 
     fn of_device(
@@ -148,7 +185,7 @@ impl PoolDisk {
         device: Arc<dyn BlockDevice>,
         timer: Arc<WriteTimer>,
         kind: PoolKind,
-    ) -> PoolResult<Rc<PoolDisk>> {
+    ) -> PoolResult<PoolDisk> {
         let is_replica = kind == PoolKind::Replicated;
         let bytes = device.geometry().size_bytes;
         if bytes + u64::from(is_replica) * REPLICA_OVERHEAD_BYTES < DISK_BYTES_MIN {
@@ -159,12 +196,23 @@ impl PoolDisk {
         }
         let blocking = BlockingDevice::open(Arc::clone(&device))
             .map_err(|e| ErrorKind::Unavailable.error(format!("cannot open {name}: {e}")))?;
-        Ok(Rc::new(PoolDisk { device, blocking, timer, kind, last_path_check: Instant::now().into() }))
+        Ok(PoolDisk { device, blocking, timer, gate: None, kind, last_path_check: Instant::now().into() })
+    }
+
+    pub fn member(self: &Rc<Self>) -> MemberDisk {
+        MemberDisk { device: Arc::clone(&self.device), io: Rc::clone(self) as _ }
     }
 
     fn open_layer(&self, device: Arc<dyn BlockDevice>) -> std::io::Result<PoolDisk> {
         let (blocking, timer) = (BlockingDevice::open(Arc::clone(&device))?, Arc::clone(&self.timer));
-        Ok(PoolDisk { device, blocking, timer, kind: self.kind, last_path_check: Instant::now().into() })
+        Ok(PoolDisk {
+            device,
+            blocking,
+            timer,
+            gate: None,
+            kind: self.kind,
+            last_path_check: Instant::now().into(),
+        })
     }
 
     /// Opens a device that wraps this disk.
@@ -202,6 +250,13 @@ impl PoolDisk {
         end - EMPTY_CHECK_BYTES..end
     }
 
+    /// Erases a replica's metadata behind the pool.
+    pub fn erase_behind_pool(&self) -> PoolResult {
+        let tail = self.tail();
+
+        layout::erase(self, tail.start.max(layout::describe(self)?.0)..tail.end)
+    }
+
     pub fn is_tail_empty(&self) -> PoolResult<bool> {
         let tail = self.read(self.tail().start, EMPTY_CHECK_BYTES as usize);
         Ok(base::bytes::is_zero(
@@ -209,9 +264,28 @@ impl PoolDisk {
         ))
     }
 
-    pub fn format(&self, name: &str, uuid: &str) -> PoolResult {
+    /// Fails if the disk holds something.
+    pub fn check_empty(&self, path: &str) -> PoolResult {
+        let reason = match layout::probe(self)? {
+            DiskContents::Claimed(_) => return Ok(()),
+            DiskContents::Empty if self.is_tail_empty()? => return Ok(()),
+            DiskContents::Pool { name, .. } => format!("holds pool {name}"),
+            _ => "contains data".to_owned(),
+        };
+
+        Err(ErrorKind::Exists.error(format!("{path} {reason}; use --overwrite to destroy it")))
+    }
+
+    pub fn format(&self, name: &str, uuid: &str, format: u32, further_disks: u32) -> PoolResult {
         let block_bytes = self.device.geometry().logical_block_bytes;
-        let pool = NewPool { name, uuid, block_bytes, is_clustered: self.kind.is_clustered() };
+        let pool = NewPool {
+            name,
+            uuid,
+            block_bytes,
+            is_clustered: self.kind.is_clustered(),
+            has_label: format > 1,
+            disk_count: 1 + u64::from(further_disks),
+        };
         layout::format(self, pool, self.usable_bytes(), tool::time::now(), &mut SystemEntropy)
     }
 
@@ -222,18 +296,18 @@ impl PoolDisk {
                 layout::erase(self, self.usable_bytes()..self.tail().end)?;
                 layout::erase(self, 0..EMPTY_CHECK_BYTES).map(|()| true)
             }
-            DiskContents::Empty => Ok(false),
+            DiskContents::Empty | DiskContents::Claimed(_) => Ok(false),
             _ => Err(ErrorKind::Refused.error(format!("the disk does not hold pool {pool}"))),
         }
     }
 
     /// Formats an empty replica. Returns false if it already holds the pool.
-    pub fn format_replica(&self, pool: &str) -> PoolResult<bool> {
+    pub fn format_replica(&self, pool: &str, format: u32, further_disks: u32) -> PoolResult<bool> {
         match layout::probe(self)? {
             DiskContents::Pool { name, .. } if name == pool => Ok(false),
-            DiskContents::Empty | DiskContents::Claimed(_) => {
-                self.format(pool, &layout::claim(self, &mut SystemEntropy)?).map(|()| true)
-            }
+            DiskContents::Empty | DiskContents::Claimed(_) => self
+                .format(pool, &layout::claim(self, &mut SystemEntropy)?, format, further_disks)
+                .map(|()| true),
             _ => Err(ErrorKind::Exists.error(format!(
                 "the replicated resource {pool} already holds other data; choose another name and disk"
             ))),

@@ -1,19 +1,26 @@
-//! The checksums of a pool's disks. A replica keeps its own, and a single-machine pool puts the same layer on its disk.
+//! The checksums of one of a pool's disks. A replica keeps its own, and other pools put the same layer on their disks.
 
 use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use checksums::{Access, BLOCK_BYTES, ChecksumDevice};
-use pool_catalog::{ErrorKind, PoolResult};
+use block::{Gate, GateState};
+use checksums::{Access, BLOCK_BYTES, ChecksumDevice, Placement};
+use pool_catalog::{ErrorKind, PoolError, PoolResult};
 use pool_client::operations::{PoolDefinition, PoolKind};
-use pool_store::layout;
+use pool_store::{Label, layout};
 use reactor::{FileDevice, FileOptions};
-use scrub::{ChecksumFiles, IntegrityAction, IntegrityStatus, Scrubber, Settings, StoreError};
+use replicator_engine::PoolUser;
+use scrub::{
+    Allocation, CheckedDisk, ChecksumFiles, ChecksumStore, DiskOwner, DiskStore, IntegrityAction,
+    IntegrityStatus, Scrubber, Settings, StoreError,
+};
 
 use crate::disks::{PoolDisk, replica_minor};
 use crate::host::PoolHost;
+use crate::worker::PoolWorker;
 
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -21,64 +28,192 @@ pub(crate) fn files(host: &dyn PoolHost, pool: &str) -> ChecksumFiles {
     ChecksumFiles::of_pool(&host.root().join(scrub::DIRECTORY), pool)
 }
 
+pub(crate) fn store_error(error: StoreError) -> PoolError {
+    ErrorKind::Storage.error(error)
+}
+
+/// Leads scrubs and rebuilds to a pool's thread, for as long as the pool stays open.
+#[derive(Clone)]
+pub(crate) struct SpaceSource {
+    worker: Option<Arc<PoolWorker>>,
+    index: usize,
+    is_open: Arc<AtomicBool>,
+}
+
+impl SpaceSource {
+    fn close(&self) {
+        self.is_open.store(false, Ordering::Release);
+    }
+}
+
+impl DiskOwner for SpaceSource {
+    fn allocation(&self, from: u64) -> Option<Allocation> {
+        self.worker.as_ref()?.allocation(self.index, from, &self.is_open)
+    }
+
+    fn replica(&self) -> Option<&dyn scrub::Replica> {
+        None
+    }
+}
+
+/// The checksums of a replicated pool.
+pub(crate) struct ReplicaChecksums {
+    minor: u32,
+    space: SpaceSource,
+    declared: Option<Arc<PoolUser>>,
+}
+
+impl Drop for ReplicaChecksums {
+    fn drop(&mut self) {
+        self.space.close();
+    }
+}
+
+/// Ties the background writes to a shared disk to this node's right to use it.
+struct SharedAccess {
+    gate: Arc<Gate>,
+    has_lease: Box<dyn Fn() -> bool>,
+}
+
 pub(crate) struct LocalChecksums {
+    /// The pool's settings, and this disk's other files.
+    settings_files: ChecksumFiles,
+    shared: Option<SharedAccess>,
     files: ChecksumFiles,
     settings: Option<Settings>,
     open: Option<(ChecksumDevice, Arc<Scrubber>)>,
     error: Option<StoreError>,
+    space: SpaceSource,
 }
 
 impl Drop for LocalChecksums {
     fn drop(&mut self) {
-        if let Some((_, scrubber)) = &self.open {
-            scrubber.stop();
-            scrubber.wait(CLOSE_TIMEOUT);
+        self.space.close();
+        let Some((_, scrubber)) = &self.open else { return };
+
+        if let Some(shared) = self.shared.as_ref().filter(|shared| !(shared.has_lease)()) {
+            let is_fenced = shared.gate.set(GateState::Fenced { epoch: u64::from(u32::MAX) });
+            debug_assert!(is_fenced, "nothing else changes this gate");
         }
+        scrubber.stop();
+
+        // No other node may open a shared disk while this one can still write to it.
+        while !scrubber.wait(CLOSE_TIMEOUT) && self.shared.is_some() {}
     }
 }
 
 impl LocalChecksums {
-    /// If the files are unusable, the pool runs without checksums and reports that.
-    fn open(files: ChecksumFiles, pool: &PoolDefinition, disk: &PoolDisk) -> PoolResult<LocalChecksums> {
-        let (stamp, settings) =
-            (layout::checksum_stamp(disk)?, files.settings().map(Option::unwrap_or_default));
-        let mut own =
-            LocalChecksums { files, settings: settings.as_ref().ok().copied(), open: None, error: None };
-        let store = settings.and_then(|settings| {
-            if !settings.enabled {
-                return own.files.remove_checksums().map(|()| None);
-            }
-            // Some file systems have no direct I/O.
-            let options = FileOptions {
-                direct: true,
-                read_only: true,
-                exclusive: false,
-                block_bytes: BLOCK_BYTES as u32,
-                ..FileOptions::default()
-            };
-            own.files
-                .open(
-                    Arc::clone(&disk.device),
-                    FileDevice::open(Path::new(&pool.device), options).inspect_err(|error| tracing::warn!(%error, "scrubs of this disk cannot bypass the page cache")).ok(),
-                    disk.usable_bytes(),
-                    stamp,
-                )
-                .map(Some)
-        });
-        let store = store.map_err(|error| own.error = Some(error)).unwrap_or(None);
-        let new_stamp = store.as_ref().map_or(0, scrub::ChecksumStore::stamp);
+    /// If the files are unusable, a pool of format 1 runs without checksums and reports that.
+    fn open_file(&mut self, disk: &PoolDisk, checked: &CheckedDisk) -> PoolResult<Option<ChecksumStore>> {
+        let stamp = layout::checksum_stamp(disk)?;
+        let store = match self.settings {
+            Some(settings) if settings.enabled => self.files.open(checked, stamp).map(Some),
+            Some(_) => self.files.remove_checksums().map(|()| None),
+            None => Ok(None),
+        };
+        let store = store.map_err(|error| self.error = Some(error)).unwrap_or(None);
+
+        let new_stamp = store.as_ref().map_or(0, ChecksumStore::stamp);
         if new_stamp != stamp {
             layout::set_checksum_stamp(disk, new_stamp)?;
         }
-        if let Some((store, settings)) = store.zip(own.settings) {
-            let (device, scrubber) =
-                (store.device.clone(), Scrubber::start(format!("pool {}", pool.name), store, None));
-            let scrubber = scrubber
-                .map_err(|e| ErrorKind::Unavailable.error(format!("cannot start the scrubber: {e}")))?;
-            scrubber.schedule(settings.scrub_every_seconds);
-            own.open = Some((device, scrubber));
+        Ok(store)
+    }
+
+    fn open_on_disk(
+        &mut self,
+        disk: &PoolDisk,
+        checked: &CheckedDisk,
+        placement: &Placement,
+    ) -> PoolResult<Option<ChecksumStore>> {
+        let mut found = DiskStore::at(&disk.device, placement).map_err(store_error)?;
+        if self.settings.is_some_and(|settings| !settings.enabled) {
+            return found
+                .erase()
+                .and_then(|()| self.files.remove_checksums())
+                .map(|()| None)
+                .map_err(store_error);
         }
-        Ok(own)
+
+        // An upgrade may not have moved the checksums yet.
+        if !found.exists()
+            && let Some(store) =
+                self.files.find(checked, layout::checksum_stamp(disk)?).map_err(store_error)?
+        {
+            return Ok(Some(store));
+        }
+
+        found.recover(checked);
+        let store = found.open(checked, &self.files).map_err(store_error)?;
+        self.settings = self.settings.into_iter().chain(store.settings()).reduce(Settings::merged);
+        Ok(Some(store))
+    }
+
+    fn new(
+        host: &dyn PoolHost,
+        pool: &str,
+        shared: Option<SharedAccess>,
+        space: SpaceSource,
+    ) -> LocalChecksums {
+        let settings_files = files(host, pool);
+        // The settings of a shared pool are only on its disk.
+        let settings = if shared.is_some() { Ok(None) } else { settings_files.settings() }
+            .map(Option::unwrap_or_default);
+
+        LocalChecksums {
+            files: settings_files.of_disk(space.index),
+            settings_files,
+            shared,
+            settings: settings.as_ref().ok().copied(),
+            open: None,
+            error: settings.err(),
+            space,
+        }
+    }
+
+    /// Returns the disk with its checksums, if they are on.
+    fn open(&mut self, place: &DiskPlace<'_>, disk: Rc<PoolDisk>) -> PoolResult<Rc<PoolDisk>> {
+        // Some file systems have no direct I/O.
+        let options = FileOptions {
+            direct: true,
+            read_only: true,
+            exclusive: false,
+            block_bytes: BLOCK_BYTES as u32,
+            ..FileOptions::default()
+        };
+        let uncached = self.shared.is_none().then(|| {
+            FileDevice::open(Path::new(place.path), options).inspect_err(
+                |error| tracing::warn!(%error, "scrubs of this disk cannot bypass the page cache"),
+            )
+        });
+
+        let (pool_bytes, label) = place
+            .label
+            .map_or_else(|| layout::describe(&*disk), |label| Ok((label.bytes, Some(label.clone()))))?;
+        if pool_bytes > disk.device.geometry().size_bytes {
+            return Err(ErrorKind::Storage
+                .error(format!("the pool does not fit {}: it needs {pool_bytes} bytes", place.path)));
+        }
+
+        let checked = CheckedDisk {
+            device: Arc::clone(&disk.device),
+            uncached: uncached.and_then(Result::ok),
+            bytes: disk.usable_bytes().max(pool_bytes),
+        };
+
+        let store = match label {
+            Some(label) => self.open_on_disk(&disk, &checked, &label.checksums)?,
+            None => self.open_file(&disk, &checked)?,
+        };
+        let Some(store) = store else { return Ok(disk) };
+
+        let device = store.device.clone();
+        let name = disks::DiskUser::of_pool(&place.pool.name, place.index).to_string();
+        let scrubber = scrub::start(name, store, Box::new(self.space.clone()));
+        let scrubber =
+            scrubber.map_err(|e| ErrorKind::Unavailable.error(format!("cannot start the scrubber: {e}")))?;
+
+        disk.with_layer(self.open.insert((device, scrubber)).0.with_access(Access::SoleCopy))
     }
 
     fn status(&self) -> IntegrityStatus {
@@ -103,9 +238,19 @@ impl LocalChecksums {
                 scrubber.scrub(scrubber.status().scrub_round.saturating_add(1));
             }
             (IntegrityAction::Accept, Some(scrubber)) => scrubber.accept(),
+            (IntegrityAction::Disable, _) if self.shared.is_some() => {
+                return Err(ErrorKind::Refused.error("the checksums of a shared pool cannot be turned off"));
+            }
+            (IntegrityAction::Enable(every), Some(scrubber)) if self.shared.is_some() => {
+                scrubber.schedule(*self.settings.insert(self.settings.unwrap_or_default().changed(
+                    true,
+                    every,
+                    scrub::unix_time(),
+                )));
+            }
             (IntegrityAction::Enable(_), Some(scrubber)) => {
-                self.settings = self.files.settings().map_err(|e| ErrorKind::Storage.error(e))?;
-                scrubber.schedule(self.settings.unwrap_or_default().scrub_every_seconds);
+                self.settings = self.settings_files.settings().map_err(|e| ErrorKind::Storage.error(e))?;
+                scrubber.schedule(self.settings.unwrap_or_default());
             }
             // `PoolManager::set_checksums` has done the rest.
             _ => {}
@@ -114,68 +259,148 @@ impl LocalChecksums {
     }
 }
 
+/// Says which of a pool's disks is being opened.
+pub(crate) struct DiskPlace<'a> {
+    pub pool: &'a PoolDefinition,
+    pub index: usize,
+    /// The disk's current name.
+    pub path: &'a str,
+    /// Its label, if that is not on the disk yet.
+    pub label: Option<&'a Label>,
+}
+
 pub(crate) enum PoolIntegrity {
-    Local(LocalChecksums),
-    /// The replica's minor number.
-    Replicated(u32),
-    Shared,
+    Local(Box<LocalChecksums>),
+    Replicated(ReplicaChecksums),
+    /// A shared disk of format 1.
+    Unprotected,
 }
 
 impl PoolIntegrity {
     /// Also returns the disk that the pool must use.
     pub fn open(
-        host: &dyn PoolHost,
-        pool: &PoolDefinition,
+        host: &Arc<dyn PoolHost>,
+        place: &DiskPlace<'_>,
         disk: Rc<PoolDisk>,
+        worker: Option<&Arc<PoolWorker>>,
     ) -> PoolResult<(PoolIntegrity, Rc<PoolDisk>)> {
-        match pool.kind {
-            PoolKind::Shared => Ok((PoolIntegrity::Shared, disk)),
+        let space =
+            SpaceSource { worker: worker.cloned(), index: place.index, is_open: Arc::new(true.into()) };
+
+        match place.pool.kind {
             PoolKind::Replicated => {
-                let minor = replica_minor(&pool.device)?;
-                host.replicas()
-                    .replicator()
-                    .inspect(|replicator| replicator.enable_checksums_by_default(minor));
-                Ok((PoolIntegrity::Replicated(minor), disk))
+                let checksums = ReplicaChecksums { minor: replica_minor(place.path)?, space, declared: None };
+                return Ok((PoolIntegrity::Replicated(checksums), disk));
             }
-            PoolKind::Local | PoolKind::Released => {
-                let local = LocalChecksums::open(files(host, &pool.name), pool, &disk)?;
-                let checked = local
-                    .open
-                    .as_ref()
-                    .map(|(device, _)| disk.with_layer(device.with_access(Access::SoleCopy)))
-                    .transpose()?;
-                Ok((PoolIntegrity::Local(local), checked.unwrap_or(disk)))
+            PoolKind::Shared if layout::read_label(&*disk)?.is_none() => {
+                return Ok((PoolIntegrity::Unprotected, disk));
             }
+            _ => {}
+        }
+
+        let shared = disk.gate.clone().zip(worker).map(|(gate, worker)| {
+            let config = worker.config();
+            let host = Arc::clone(host);
+            SharedAccess { gate, has_lease: Box::new(move || config.check_lease(&*host).is_ok()) }
+        });
+        let mut local = Box::new(LocalChecksums::new(&**host, &place.pool.name, shared, space));
+        let checked = local.open(place, disk)?;
+
+        Ok((PoolIntegrity::Local(local), checked))
+    }
+
+    /// Starts scrubs, and makes the checksums follow the layout of the open pool. Its label must be durable.
+    pub fn follow(&mut self, host: &dyn PoolHost, label: Option<&Label>) {
+        let placement = label.map(|label| &label.checksums);
+
+        match self {
+            PoolIntegrity::Local(local) => {
+                let Some((device, scrubber)) = &local.open else { return };
+                if let Some(placement) = placement {
+                    device.reserve(placement);
+                }
+                scrubber.schedule(local.settings.unwrap_or_default());
+            }
+            PoolIntegrity::Replicated(replica) => {
+                let space = replica.space.clone();
+                let user = Arc::new(PoolUser {
+                    placement: placement.cloned(),
+                    paired_generation: label.map_or(0, |label| label.paired_generation).into(),
+                    allocation: Box::new(move |from| space.allocation(from)),
+                });
+                if let Some(replicator) = host.replicas().replicator() {
+                    replicator.declare_pool(replica.minor, &user);
+                }
+                replica.declared = Some(user);
+            }
+            PoolIntegrity::Unprotected => {}
         }
     }
 
-    /// The status of a single-machine pool. The replicator reports that of a replica.
+    /// Tells the replicator of a new [`Label::paired_generation`].
+    pub fn declare_paired(&self, label: Option<&Label>) {
+        if let (PoolIntegrity::Replicated(ReplicaChecksums { declared: Some(user), .. }), Some(label)) =
+            (self, label)
+        {
+            user.paired_generation.store(label.paired_generation, Ordering::Relaxed);
+        }
+    }
+
+    /// Fails if a replica's peer cannot read format 2.
+    pub fn check_upgrade(&self, host: &dyn PoolHost) -> PoolResult {
+        let PoolIntegrity::Replicated(replica) = self else { return Ok(()) };
+        if host
+            .replicas()
+            .replicator()
+            .is_some_and(|replicator| replicator.can_reserve_checksums(replica.minor))
+        {
+            return Ok(());
+        }
+
+        Err(ErrorKind::Refused.error(
+            "the other node runs an older release, or a copy is not up to date; upgrade Plinth on both nodes, and see `plinth pool show`",
+        ))
+    }
+
+    /// The status, unless the disk is a replica. The replicator reports that of a replica.
     pub fn local_status(&self) -> Option<IntegrityStatus> {
         if let PoolIntegrity::Local(local) = self { Some(local.status()) } else { None }
     }
 
     pub fn extend(&self, bytes: u64) -> PoolResult {
-        let PoolIntegrity::Local(LocalChecksums { files, open: Some((device, _)), .. }) = self else {
-            return Ok(());
+        let PoolIntegrity::Local(local) = self else { return Ok(()) };
+        let LocalChecksums { files, open: Some((device, scrubber)), .. } = &**local else { return Ok(()) };
+
+        let result = match device.placement() {
+            None => files.extend(device, bytes),
+            Some(placement) if scrubber.status().is_on_disk => {
+                DiskStore::at(&device.disk(), &placement).and_then(|store| store.extend(device, bytes))
+            }
+            Some(_) => {
+                return Err(ErrorKind::Refused
+                    .error("the checksums are still moving to the disk; wait with `plinth pool upgrade`"));
+            }
         };
-        files
-            .extend(device, bytes)
-            .map_err(|e| ErrorKind::Refused.error(format!("cannot extend the checksums: {e}")))
+        result.map_err(|e| ErrorKind::Refused.error(format!("cannot extend the checksums: {e}")))
     }
 
     pub fn perform(&mut self, host: &dyn PoolHost, action: IntegrityAction) -> PoolResult<IntegrityStatus> {
         match self {
             PoolIntegrity::Local(local) => local.perform(action),
-            PoolIntegrity::Replicated(minor) => {
+            PoolIntegrity::Replicated(ReplicaChecksums { minor, space, .. }) => {
                 let replicator = host
                     .replicas()
                     .replicator()
                     .ok_or_else(|| ErrorKind::Unavailable.error("the replicator has stopped"))?;
-                replicator.integrity(*minor, action).map_err(|e| ErrorKind::Refused.error(e))
+
+                // The scrubber must not wait for this thread while this thread waits for it.
+                space.is_open.store(action != IntegrityAction::Disable, Ordering::Release);
+                let result = replicator.integrity(*minor, action);
+                space.is_open.store(true, Ordering::Release);
+                result.map_err(|e| ErrorKind::Refused.error(e))
             }
-            PoolIntegrity::Shared => Err(ErrorKind::Refused.error(
-                "a pool on a shared disk has no checksums of its own; use those of the array or of Ceph",
-            )),
+            PoolIntegrity::Unprotected => Err(ErrorKind::Refused
+                .error("a shared pool of format 1 has no checksums; see `plinth pool upgrade`")),
         }
     }
 }

@@ -14,7 +14,7 @@ impl PoolManager {
     /// Fails if discarding the checksums of a single-machine pool would turn known damage into good data.
     pub(crate) fn check_undamaged(&self, name: &str) -> PoolResult {
         let is_served = self.worker(name).is_some_and(|worker| {
-            worker.config.definition.kind == PoolKind::Local
+            worker.config().definition.kind == PoolKind::Local
                 && worker.wait_until_online(Duration::ZERO).is_ok()
         });
         let request = own_request(name, Command::Integrity(IntegrityAction::Status));
@@ -31,7 +31,9 @@ impl PoolManager {
                 "pool {name} is offline and has corrupt blocks, which would count as good data on another host; to allow that, run `plinth pool integrity disable {name}` first"
             )));
         }
-        if status.is_some_and(|status| !status.damaged.is_empty()) {
+        if status.is_some_and(|status| {
+            !status.damaged.is_empty() && status.local.is_none_or(|disk| !disk.is_on_disk)
+        }) {
             return Err(ErrorKind::Refused.error(format!(
                 "pool {name} has corrupt blocks, which would count as good data on another host; see `plinth pool integrity status {name}`"
             )));
@@ -46,7 +48,7 @@ impl PoolManager {
         enabled: bool,
         scrub_every_seconds: Option<u64>,
     ) -> PoolResult<bool> {
-        let worker = self.worker(name).filter(|worker| worker.config.definition.kind == PoolKind::Local);
+        let worker = self.worker(name).filter(|worker| worker.config().definition.kind == PoolKind::Local);
         let (worker, files) =
             (worker.ok_or_else(|| pool_client::unknown_pool(name))?, files(&*self.host()?, name));
         let old = files
@@ -61,7 +63,7 @@ impl PoolManager {
             return Ok(false);
         }
         self.stop_worker(name, COMMAND_TIMEOUT)?;
-        let online = self.start_worker(worker.config.clone())?.wait_until_online(COMMAND_TIMEOUT);
+        let online = self.start_worker(worker.config())?.wait_until_online(COMMAND_TIMEOUT);
         let state = if enabled { "on" } else { "off" };
         online
             .map(|_| true)

@@ -11,7 +11,7 @@ use disks::DiskUser;
 use pool_catalog::api::{AccessEdit, AccessRecords, Caller, Command, Credential, Edit, Query};
 use pool_catalog::{ErrorKind, PoolResult, Role, names};
 use pool_client::operations::{
-    COMMAND_TIMEOUT, DiskAction, DiskRequest, LocalDisk, PoolDefinition, PoolKind, PoolRequest,
+    COMMAND_TIMEOUT, DiskAction, DiskRequest, LATEST_FORMAT, LocalDisk, PoolDefinition, PoolKind, PoolRequest,
 };
 use pool_store::layout::{self, DiskContents, EMPTY_CHECK_BYTES};
 use reactor::SystemEntropy;
@@ -21,8 +21,8 @@ use serde::{Deserialize, Serialize};
 use crate::config::PoolConfig;
 use crate::disk_names;
 use crate::disks::PoolDisk;
-use crate::integrity;
 use crate::manager::{PoolManager, check_distinct};
+use crate::{import, integrity};
 
 const FILE: &str = "/var/lib/plinth/pools";
 const POOLS_MAX: usize = 64;
@@ -33,6 +33,25 @@ struct LocalPool {
     uuid: String,
     target: String,
     is_released: bool,
+    #[serde(default)]
+    format: Option<u32>,
+    #[serde(default)]
+    further_disks: u32,
+    /// The last one may not be a member yet.
+    #[serde(default)]
+    more_disks: Vec<String>,
+}
+
+impl LocalPool {
+    /// The current names of its disks. A missing one keeps its recorded name.
+    fn current_disks(&self, root: &base::Root, name: &str) -> Vec<String> {
+        let resolve = |(index, path): (usize, &String)| {
+            disk_names::resolve(root, &DiskUser::of_pool(name, index), path, Some((&self.uuid, index)))
+                .unwrap_or_else(|_| path.clone())
+        };
+
+        [&self.disk].into_iter().chain(&self.more_disks).enumerate().map(resolve).collect()
+    }
 }
 
 #[derive(Default, Serialize, Deserialize)]
@@ -44,14 +63,18 @@ impl state::Stored for LocalPools {
     const VERSION: u32 = 1;
 }
 
-fn config((name, LocalPool { disk, uuid, target, is_released }): (String, LocalPool)) -> PoolConfig {
+fn config((name, pool): (String, LocalPool)) -> PoolConfig {
+    let LocalPool { disk, uuid, target, is_released, format, further_disks, more_disks } = pool;
     let kind = if is_released { PoolKind::Released } else { PoolKind::Local };
+
     PoolConfig {
-        definition: PoolDefinition { name, device: disk, target, kind },
+        definition: PoolDefinition { name, device: disk, more_devices: more_disks, target, kind },
+        further_disks,
         uuid: Some(uuid),
         portals: Vec::new(),
         accepts_node_addresses: false,
         incarnation: None,
+        format,
     }
 }
 
@@ -64,36 +87,32 @@ fn remove_checksums(files: &ChecksumFiles) -> PoolResult {
     files.remove_all().map_err(|e| ErrorKind::Storage.error(e))
 }
 
-fn is_same_file(a: &Path, b: &Path) -> bool {
+pub(crate) fn is_same_file(a: &Path, b: &Path) -> bool {
     a == b || a.canonicalize().is_ok_and(|a| b.canonicalize().is_ok_and(|b| a == b))
 }
 
-/// Makes sure that `disk` holds the pool `name` or is claimed for it, and returns the pool's UUID.
-fn prepare_disk(disk: &PoolDisk, path: &str, name: &str, action: &DiskAction) -> PoolResult<String> {
+/// Claims a disk for a new pool, and returns the pool's UUID.
+fn claim_disk(disk: &PoolDisk, path: &str, overwrites: bool) -> PoolResult<String> {
     let refuse = |reason: &str| Err(ErrorKind::Refused.error(format!("{path} {reason}")));
-    if !matches!(action, DiskAction::Overwrite(_)) {
-        match (layout::probe(disk)?, matches!(action, DiskAction::Import(_))) {
-            (DiskContents::Pool { name, is_clustered: true, .. }, _) => {
-                return refuse(&format!("belongs to the clustered pool {name}, and cannot be used alone"));
-            }
-            (DiskContents::Pool { name: found, uuid, .. }, true) if found == name => {
-                // Replica metadata from an abandoned `add-peer` would not know of the writes from now on.
-                return layout::erase(disk, disk.tail()).map(|()| uuid);
-            }
-            (DiskContents::Pool { name, .. }, true) => {
-                return refuse(&format!("holds pool {name}; import it under that name"));
-            }
-            (DiskContents::Pool { name, .. }, false) => {
-                return refuse(&format!(
-                    "holds pool {name}; use `plinth pool import` to serve it, or --overwrite to destroy it"
-                ));
-            }
-            (_, true) => return refuse("holds no pool"),
-            (DiskContents::Claimed(_), _) => {}
-            (DiskContents::Empty, _) if disk.is_tail_empty()? => {}
-            _ => return refuse("contains data; use --overwrite to destroy it"),
+
+    match layout::probe(disk) {
+        _ if overwrites => {}
+        Ok(DiskContents::Pool { name, is_clustered: true, .. }) => {
+            return refuse(&format!(
+                "belongs to the clustered pool {name}, and cannot be used alone; see `plinth pool import`"
+            ));
         }
+        Ok(DiskContents::Pool { name, .. }) => {
+            return refuse(&format!(
+                "holds pool {name}; use `plinth pool import` to serve it, or --overwrite to destroy it"
+            ));
+        }
+        Ok(DiskContents::Claimed(_)) => {}
+        Ok(DiskContents::Empty) if disk.is_tail_empty()? => {}
+        Ok(_) => return refuse("contains data; use --overwrite to destroy it"),
+        Err(error) => return Err(error),
     }
+
     let uuid = layout::claim(disk, &mut SystemEntropy)?;
     layout::erase(disk, disk.tail()).map(|()| uuid)
 }
@@ -123,6 +142,26 @@ impl PoolManager {
         Ok(self.read_local()?.pools.into_iter().map(config).collect())
     }
 
+    /// Changes the paths of a pool's disks, in the file and for its worker.
+    pub(crate) fn record_disks(&self, name: &str, change: impl FnOnce(&mut Vec<String>)) -> PoolResult {
+        let mut local = self.read_local()?;
+        let pool = local.pools.get_mut(name).ok_or_else(|| pool_client::unknown_pool(name))?;
+        let mut paths = Vec::from_iter([&pool.disk].into_iter().chain(&pool.more_disks).cloned());
+        change(&mut paths);
+
+        let count = paths.len();
+        pool.disk = paths.remove(0);
+        pool.more_disks = paths;
+        let definition = config((name.to_owned(), pool.clone())).definition;
+        self.write_local(&local)?;
+
+        if let Some(worker) = self.worker(name) {
+            worker.set_definition(definition);
+        }
+        let is_surplus = |binding: &disks::Binding| matches!(&binding.user, DiskUser::PoolDisk(pool, index) if pool == name && *index >= count);
+        disks::forget(self.host()?.root(), &is_surplus).map(drop).map_err(|e| ErrorKind::Storage.error(e))
+    }
+
     /// Starts the local pools that are not running. Does not wait for their disks.
     pub fn start_local_pools(&self) -> PoolResult {
         let (_guard, local) = (lock(&self.local_changes), self.read_local()?);
@@ -134,13 +173,23 @@ impl PoolManager {
             .try_for_each(|pool| self.start_worker(config(pool)).map(drop))
     }
 
-    pub(crate) fn manage_disk(&self, DiskRequest { pool, action }: &DiskRequest) -> PoolResult<bool> {
+    pub(crate) fn manage_disk(&self, request: &DiskRequest) -> PoolResult<bool> {
+        let DiskRequest { pool, action, format, further_disks, index } = request;
+        if let Some(format) = format.filter(|format| !(1..=LATEST_FORMAT).contains(format)) {
+            return Err(
+                ErrorKind::Invalid.error(format!("invalid format {format}: expected 1 to {LATEST_FORMAT}"))
+            );
+        }
+
         names::check_pool(pool)?;
         let _guard = lock(&self.local_changes);
         match action {
-            DiskAction::Create(disk) | DiskAction::Overwrite(disk) | DiskAction::Import(disk) => {
-                self.add_local(pool, disk, action)
-            }
+            DiskAction::Create(disk)
+            | DiskAction::Overwrite(disk)
+            | DiskAction::Import(disk)
+            | DiskAction::ImportCopy(disk) => self.add_local(request, disk),
+            DiskAction::Add(disk) => self.add_local_disk(pool, disk),
+            DiskAction::Replace(index, disk) => self.replace_local_disk(pool, *index, disk),
             DiskAction::Forget => {
                 self.check_undamaged(pool).and_then(|()| Ok(self.remove_local(pool)?.is_some()))
             }
@@ -155,7 +204,7 @@ impl PoolManager {
             DiskAction::EraseReplica(disk) => {
                 let disk = &disk_names::resolve(
                     self.host()?.root(),
-                    &DiskUser::Replica(pool.clone(), 0),
+                    &DiskUser::Replica(pool.clone(), *index),
                     disk,
                     None,
                 )?;
@@ -163,27 +212,32 @@ impl PoolManager {
                 remove_checksums(&ChecksumFiles::of_replica(
                     &self.host()?.root().join(scrub::DIRECTORY),
                     pool,
-                    0,
+                    *index,
                 ))
                 .map(|()| was_erased)
             }
             DiskAction::EraseShared(disk) => PoolDisk::open_shared(&*self.host()?, disk)?.erase(pool),
-            DiskAction::FormatReplica(device) => {
-                PoolDisk::open_replica(&*self.host()?, device)?.format_replica(pool)
-            }
+            DiskAction::FormatReplica(device) => PoolDisk::open_replica(&*self.host()?, device)?
+                .format_replica(pool, format.unwrap_or(1), *further_disks),
         }
     }
 
     fn add_local(
         &self,
-        name: &str,
-        LocalDisk { path, target }: &LocalDisk,
-        action: &DiskAction,
+        request: &DiskRequest,
+        LocalDisk { path, target, more_paths }: &LocalDisk,
     ) -> PoolResult<bool> {
+        let DiskRequest { pool: name, action, .. } = request;
+        let is_import = matches!(action, DiskAction::Import(_) | DiskAction::ImportCopy(_));
+        let host = self.host()?;
         let mut local = self.read_local()?;
+
         let matches = |old: &&LocalPool| {
             !old.is_released
-                && is_same_file(old.disk.as_ref(), path.as_ref())
+                && [&old.disk]
+                    .into_iter()
+                    .chain(&old.more_disks)
+                    .any(|disk| is_same_file(disk.as_ref(), path.as_ref()))
                 && target.as_ref().is_none_or(|new| *new == old.target)
         };
         if let Some(old) = local.pools.get(name).filter(matches) {
@@ -197,6 +251,9 @@ impl PoolManager {
             disk: disks::stable_path(path),
             uuid: String::new(),
             is_released: false,
+            format: request.format,
+            further_disks: request.further_disks,
+            more_disks: more_paths.iter().map(|path| disks::stable_path(path)).collect(),
             target: target.clone().unwrap_or_default(),
         };
         let new = config((name.to_owned(), pool.clone())).definition;
@@ -206,27 +263,31 @@ impl PoolManager {
                 ErrorKind::Limit.error(format!("too many pools on this host: the limit is {POOLS_MAX}"))
             );
         }
-        // Nothing is overwritten unless the target can run.
-        self.host()?.start_target_engine().map_err(|e| ErrorKind::Refused.error(format!("{e:#}")))?;
-        let mut targets = self
-            .host()?
-            .target_engine()
-            .and_then(|engine| engine.summary())
-            .into_iter()
-            .flat_map(|summary| summary.targets);
-        if targets.any(|other| base::text::same_name(&other.name, &pool.target)) {
-            return Err(ErrorKind::Exists.error(format!("this host already has the target {}", pool.target)));
+        self.check_target_can_run(&pool.target)?;
+
+        if is_import {
+            let found = import::open_disks(&*host, name, &[std::slice::from_ref(path), more_paths].concat())?;
+            self.check_not_clustered(&found[0].1)?;
+
+            let (uuid, previous) =
+                import::prepare(&host, &found, &new, matches!(action, DiskAction::ImportCopy(_)))?;
+            pool.uuid = uuid;
+            pool.target = target.clone().or(previous).unwrap_or_default();
+            pool.more_disks = found.iter().map(|(path, _)| disks::stable_path(path)).collect();
+            pool.disk = pool.more_disks.remove(0);
+        } else {
+            let disk = PoolDisk::open_local(&*host, path)?;
+            self.check_not_clustered(&disk)?;
+            pool.uuid = claim_disk(&disk, path, matches!(action, DiskAction::Overwrite(_)))?;
         }
-        pool.uuid = PoolDisk::open_local(&*self.host()?, path).and_then(|disk| {
-            self.check_not_clustered(&disk).and_then(|()| prepare_disk(&disk, path, name, action))
-        })?;
-        if target.is_none() {
+
+        if pool.target.is_empty() {
             let id: String = pool.uuid.chars().filter(char::is_ascii_alphanumeric).take(8).collect();
             pool.target = format!("iqn.2026-01.dev.plinth:{name}.{}", id.to_lowercase());
         }
         let config = config((name.to_owned(), pool.clone()));
         local.pools.insert(name.to_owned(), pool);
-        let prepared = if matches!(action, DiskAction::Import(_)) {
+        let prepared = if is_import {
             self.revoke_tokens(&config)
         } else {
             // An exported pool of this name may have left its settings.
@@ -236,6 +297,23 @@ impl PoolManager {
             return self.stop_worker(name, COMMAND_TIMEOUT).and(Err(error));
         }
         self.start_worker(config)?.wait_until_online(COMMAND_TIMEOUT).map(|_| true)
+    }
+
+    /// Nothing is overwritten unless this succeeds.
+    fn check_target_can_run(&self, target: &str) -> PoolResult {
+        self.host()?.start_target_engine().map_err(|e| ErrorKind::Refused.error(format!("{e:#}")))?;
+
+        let host = self.host()?;
+        let mut targets = host
+            .target_engine()
+            .and_then(|engine| engine.summary())
+            .into_iter()
+            .flat_map(|summary| summary.targets);
+        if targets.any(|other| base::text::same_name(&other.name, target)) {
+            return Err(ErrorKind::Exists.error(format!("this host already has the target {target}")));
+        }
+
+        Ok(())
     }
 
     /// Opens a pool that the file does not list yet, and deletes its tokens, because it may have missed revocations.
@@ -255,10 +333,11 @@ impl PoolManager {
         let Some(mut pool) = local.pools.remove(name) else { return Ok(None) };
 
         // A pool whose disk is missing can be removed too.
-        let user = DiskUser::Pool(name.to_owned());
         let root = self.host()?.root().clone();
-        pool.disk = disk_names::resolve(&root, &user, &pool.disk, Some(&pool.uuid)).unwrap_or(pool.disk);
-        disks::forget(&root, &|binding| binding.user == user).map_err(|e| ErrorKind::Storage.error(e))?;
+        pool.more_disks = pool.current_disks(&root, name);
+        pool.disk = pool.more_disks.remove(0);
+        disks::forget(&root, &|binding| binding.user.pool() == Some(name))
+            .map_err(|e| ErrorKind::Storage.error(e))?;
 
         if pool.is_released {
             remove_checksums(&integrity::files(&*self.host()?, name))?;
@@ -276,25 +355,31 @@ impl PoolManager {
         let mut local = self.read_local()?;
         let pool = local.pools.get_mut(name).ok_or_else(|| pool_client::unknown_pool(name))?;
         let served = config((name.to_owned(), pool.clone()));
-        // After a reboot, the path may refer to another disk.
-        let open_disk = || {
-            let (path, disk) =
-                (&served.definition.device, PoolDisk::open_local(&*self.host()?, &served.definition.device)?);
-            match layout::probe(&*disk)? {
-                DiskContents::Pool { uuid, .. } if served.uuid.as_ref() == Some(&uuid) => Ok(disk),
-                _ => Err(ErrorKind::Refused.error(format!(
-                    "{path} no longer holds pool {name}; use `plinth pool export` and `import`"
-                ))),
-            }
+        let host = self.host()?;
+        let paths = pool.current_disks(host.root(), name);
+        let uuid = pool.uuid.clone();
+
+        // After a reboot, a path may refer to another disk.
+        let open_disk = |(index, path): (usize, &String)| {
+            Some(PoolDisk::open_local(&*host, path)?)
+                .filter(|disk| disk_names::is_member(&**disk, &uuid, index))
+                .ok_or_else(|| {
+                    ErrorKind::Refused.error(format!(
+                        "{path} no longer holds pool {name}; use `plinth pool export` and `import`"
+                    ))
+                })
         };
+        let open_disks = || paths.iter().enumerate().map(open_disk).collect::<PoolResult<Vec<_>>>();
+
         if std::mem::replace(&mut pool.is_released, true) {
-            return open_disk().map(|_| false);
+            return open_disks().map(|_| false);
         }
         self.check_undamaged(name)?;
         // The cluster stores reservations elsewhere.
         self.send(own_request(name, Command::CheckUnreserved))?;
         self.stop_worker(name, COMMAND_TIMEOUT)?;
-        let erased = open_disk().and_then(|disk| layout::erase(&*disk, disk.tail()));
+        let erased =
+            open_disks().and_then(|disks| disks.iter().try_for_each(|disk| disk.erase_behind_pool()));
         erased
             .and_then(|()| self.write_local(&local))
             .map(|()| true)
@@ -304,7 +389,7 @@ impl PoolManager {
     /// Removes the record of a released pool that the cluster has taken over.
     pub(crate) fn forget_released(&self, name: &str) -> PoolResult {
         if self.read_local()?.pools.get(name).is_some_and(|pool| pool.is_released) {
-            self.manage_disk(&DiskRequest { pool: name.to_owned(), action: DiskAction::Forget })?;
+            self.manage_disk(&DiskRequest::new(name, DiskAction::Forget))?;
         }
         Ok(())
     }
@@ -316,10 +401,13 @@ impl PoolManager {
         self.send(own_request(name, Command::Edit(Edit::Retire(true))))?;
         let Some(pool) = self.remove_local(name)? else { return Ok(false) };
         remove_checksums(&integrity::files(&*self.host()?, name))?;
-        let disk = PoolDisk::open_local(&*self.host()?, &pool.disk)?;
-        if matches!(layout::probe(&*disk)?, DiskContents::Pool { uuid, .. } if uuid == pool.uuid) {
-            layout::erase(&*disk, 0..EMPTY_CHECK_BYTES)?;
+        for path in [&pool.disk].into_iter().chain(&pool.more_disks) {
+            let disk = PoolDisk::open_local(&*self.host()?, path)?;
+            if matches!(layout::probe(&*disk)?, DiskContents::Pool { uuid, .. } if uuid == pool.uuid) {
+                layout::erase(&*disk, 0..EMPTY_CHECK_BYTES)?;
+            }
         }
+
         Ok(true)
     }
 }

@@ -10,8 +10,8 @@ use control::{ControlRequest, Failure, Operation};
 use pool_catalog::api::{Outcome, PoolDetails};
 use pool_catalog::{ErrorKind, PoolResult};
 use pool_client::operations::{
-    FormatShared, ListPools, ListUsage, ManageDisk, PoolDefinition, PoolKind, PoolRequest, SendCommand,
-    Transfer,
+    FindPools, FormatShared, ListPools, ListUsage, ManageDisk, PoolDefinition, PoolKind, PoolRequest,
+    SendCommand, Transfer,
 };
 use serde_json::Value;
 
@@ -27,7 +27,7 @@ pub struct PoolManager {
     pub(crate) this: Weak<PoolManager>,
     host: Weak<dyn PoolHost>,
     workers: Mutex<BTreeMap<String, Arc<PoolWorker>>>,
-    pub(crate) router: Router,
+    pub(crate) router: Arc<Router>,
     listeners: Arc<Listeners>,
     /// Held while local pools are added or removed.
     pub(crate) local_changes: Mutex<()>,
@@ -63,12 +63,13 @@ impl PoolManager {
         let (mut workers, new) = (lock(&self.workers), config.definition.clone());
         workers.retain(|_, worker| !matches!(worker.state(), crate::worker::WorkerState::Stopped));
         for worker in workers.values() {
-            if worker.config.definition == new {
+            if worker.config().definition == new {
                 return Ok(Arc::clone(worker));
             }
-            check_distinct(&worker.config.definition, &new)?;
+            check_distinct(&worker.config().definition, &new)?;
         }
-        let worker = pool_thread::start(self.host()?, config, Arc::clone(&self.listeners))?;
+        let worker =
+            pool_thread::start(self.host()?, config, Arc::clone(&self.listeners), Arc::clone(&self.router))?;
         workers.insert(new.name, Arc::clone(&worker));
         Ok(worker)
     }
@@ -116,9 +117,8 @@ impl PoolManager {
 
     /// The pools that this node serves or tries to open, with their recent state. Never waits for a disk.
     pub fn running(&self) -> Vec<(PoolDefinition, PoolResult<PoolDetails>)> {
-        let state = |worker: &Arc<PoolWorker>| {
-            (worker.config.definition.clone(), worker.wait_until_online(Duration::ZERO))
-        };
+        let state =
+            |worker: &Arc<PoolWorker>| (worker.config().definition, worker.wait_until_online(Duration::ZERO));
         lock(&self.workers).values().map(state).collect()
     }
 
@@ -177,6 +177,9 @@ impl PoolManager {
                 let _guard = lock(&self.local_changes);
                 Ok(self.format_shared(&disk))
             }),
+            FindPools::NAME => request.serve::<FindPools>(|paths, _| {
+                Ok(self.host().and_then(|host| crate::import::find(&*host, &paths)))
+            }),
             ListUsage::NAME => request.serve::<ListUsage>(|(), _| {
                 Ok(self
                     .running()
@@ -205,7 +208,10 @@ impl RouterHost for PoolManager {
 
 /// Checks that two pools can exist side by side.
 pub(crate) fn check_distinct(old: &PoolDefinition, new: &PoolDefinition) -> PoolResult {
-    if old.name == new.name || old.device == new.device || base::text::same_name(&old.target, &new.target) {
+    if old.name == new.name
+        || old.devices().any(|device| new.devices().any(|other| other == device))
+        || base::text::same_name(&old.target, &new.target)
+    {
         let PoolDefinition { name, device, target, .. } = old;
         return Err(ErrorKind::Exists
             .error(format!("pool {name} already exists, on {device} and with the target {target}")));

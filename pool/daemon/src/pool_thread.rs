@@ -12,25 +12,28 @@ use target_control::service_targets::ServiceTargetOp;
 use crate::config::PoolConfig;
 use crate::host::PoolHost;
 use crate::mirrors::Listeners;
+use crate::router::Router;
 use crate::served_pool::ServedPool;
 use crate::worker::{Job, PoolWorker, TICK_INTERVAL, Work, WorkerState};
 
-/// The delay between steps of a deletion, in which writes can allocate space.
-const RECLAIM_DELAY: Duration = Duration::from_millis(10);
+/// The delay between steps of background work, in which the volumes have the disks to themselves.
+const BACKGROUND_DELAY: Duration = Duration::from_millis(10);
 const REOPEN_DELAY: Duration = Duration::from_millis(200);
 
 struct PoolThread {
     worker: Arc<PoolWorker>,
     listeners: Arc<Listeners>,
+    router: Arc<Router>,
 }
 
 pub(crate) fn start(
     host: Arc<dyn PoolHost>,
     config: PoolConfig,
     listeners: Arc<Listeners>,
+    router: Arc<Router>,
 ) -> PoolResult<Arc<PoolWorker>> {
     let (worker, jobs) = PoolWorker::new(config);
-    let thread = PoolThread { worker: Arc::clone(&worker), listeners };
+    let thread = PoolThread { worker: Arc::clone(&worker), listeners, router };
 
     task::detach("pool", move || thread.run(&host, &jobs))
         .map_err(|e| ErrorKind::Unavailable.error(format!("cannot start the pool's thread: {e}")))?;
@@ -45,16 +48,18 @@ impl PoolThread {
             stall_timeout: COMMAND_TIMEOUT,
             remedy: format!(
                 "check {} with `plinth explain` or in `dmesg`",
-                self.worker.config.definition.device
+                Vec::from_iter(self.worker.config().definition.devices().cloned()).join(", ")
             ),
         });
         while !self.worker.is_stopping() {
             probe.set_oldest(Some(Instant::now()));
-            let Err(error) = ServedPool::open(host, &self.worker, &self.listeners).and_then(|mut pool| {
-                let result = self.serve(&mut pool, jobs, &probe);
-                pool.close();
-                result
-            }) else {
+            let Err(error) =
+                ServedPool::open(host, &self.worker, &self.listeners, &self.router).and_then(|mut pool| {
+                    let result = self.serve(&mut pool, jobs, &probe);
+                    pool.close();
+                    result
+                })
+            else {
                 break;
             };
             let (since, is_new) = match self.worker.state() {
@@ -82,11 +87,11 @@ impl PoolThread {
     fn serve(&self, served: &mut ServedPool, jobs: &Receiver<Option<Job>>, probe: &Probe) -> PoolResult {
         tracing::info!(pool = %self.worker.name(), volumes = served.pool.catalog().volumes.len(), "serving the pool");
         self.worker.set_state(WorkerState::Online(served.details()));
-        let (mut last_tick, mut is_reclaiming) = (Instant::now(), false);
+        let (mut last_tick, mut is_busy) = (Instant::now(), false);
         while !self.worker.is_stopping() {
-            served.pool.check().and_then(|()| self.worker.config.check_incarnation(&*served.target.host))?;
+            served.check()?;
             probe.set_oldest(Some(Instant::now()));
-            match jobs.recv_timeout(if is_reclaiming { RECLAIM_DELAY } else { TICK_INTERVAL }) {
+            match jobs.recv_timeout(if is_busy { BACKGROUND_DELAY } else { TICK_INTERVAL }) {
                 Ok(None) => continue,
                 Ok(Some(job)) if Instant::now() < job.deadline => self.perform(served, job.work),
                 Ok(Some(_)) => {
@@ -94,22 +99,30 @@ impl PoolThread {
                 }
                 // The next tick reports an error.
                 Err(_) => {
-                    is_reclaiming = is_reclaiming
+                    is_busy = is_busy
                         && served.target.check_lease().is_ok()
-                        && served.pool.reclaim().unwrap_or(false);
+                        && served.work_in_background().unwrap_or(false);
                 }
             }
             // Without a lease, I/O would block, and so would a request to stop.
             if last_tick.elapsed() >= TICK_INTERVAL && served.target.check_lease().is_ok() {
-                served.target.check_open().and_then(|()| served.disk.check_reachable())?;
+                served.check_reachable()?;
                 let result = served.maintain();
-                (is_reclaiming, served.maintenance_error) = (result == Ok(true), result.err());
+                (is_busy, served.maintenance_error) = (result == Ok(true), result.err());
                 self.publish(served.details());
                 last_tick = Instant::now();
             }
         }
+        if served.target.check_lease().is_ok()
+            && let Err(error) =
+                served.pool.update_lvm_metadata(&mut served.target).and_then(|_| served.pool.outdate_copies())
+        {
+            tracing::warn!(pool = %self.worker.name(), %error, "lvm2 will not see the latest changes to the volumes");
+        }
+
         // The demotion of a replica flushes it.
-        if self.worker.config.definition.kind == PoolKind::Replicated || served.target.check_lease().is_err()
+        if self.worker.config().definition.kind == PoolKind::Replicated
+            || served.target.check_lease().is_err()
         {
             Ok(())
         } else {
@@ -133,11 +146,20 @@ impl PoolThread {
 
                 // The client's next command may read the node's status or metrics before the next tick.
                 if result.is_ok()
-                    && matches!(request.command, Command::Edit(_) | Command::Grow | Command::Integrity(_))
+                    && matches!(
+                        request.command,
+                        Command::Edit(_) | Command::Grow | Command::Integrity(_) | Command::Disks(_)
+                    )
                 {
                     self.publish(served.details());
                 }
                 reply(result);
+            }
+            Work::Allocation(index, from, reply) => {
+                // Without a reply, the caller takes all space as used.
+                if let Ok(allocation) = served.allocation(index, from) {
+                    drop(reply.send(allocation));
+                }
             }
             Work::Transfer(mut session, request, reply) => {
                 let result = served

@@ -10,7 +10,7 @@ use base::{Entropy, NodeId, lock};
 use ha_engine::Group;
 use ha_node::group::{GroupEvent, GroupSendError, MESSAGE_BYTES_MAX};
 use pool_catalog::{ErrorKind, PoolResult};
-use pool_client::operations::PoolRequest;
+use pool_client::operations::{LATEST_FORMAT, PoolRequest};
 use reactor::SystemEntropy;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -33,6 +33,8 @@ const PART_BYTES: usize = MESSAGE_BYTES_MAX / 4;
 const REPLY_BYTES_MAX: usize = 16 << 20;
 const SEND_TIMEOUT: Duration = Duration::from_secs(5);
 const JOIN_RETRY_DELAY: Duration = Duration::from_millis(200);
+const FORMAT_ATTEMPTS: usize = 50;
+const FORMAT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 #[derive(Serialize, Deserialize)]
 struct Message {
@@ -40,6 +42,9 @@ struct Message {
     /// A random number that pairs a request with its replies.
     id: u64,
     body: Body,
+    /// The latest pool format that the sender reads. Release 0.3 omits it.
+    #[serde(default)]
+    format: Option<u32>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -72,6 +77,8 @@ struct RouterState {
     /// Set while this node is an active member.
     group: Option<Arc<Group>>,
     members: BTreeSet<NodeId>,
+    /// The latest pool format of the members that have sent something since the last change of membership.
+    formats: HashMap<NodeId, u32>,
     pending: HashMap<u64, PendingRequest>,
 }
 
@@ -79,7 +86,7 @@ struct RouterState {
 pub(crate) struct Router(Mutex<RouterState>);
 
 fn send(group: &Group, id: u64, body: Body) -> PoolResult {
-    let bytes = serde_json::to_vec(&Message { version: VERSION, id, body })
+    let bytes = serde_json::to_vec(&Message { version: VERSION, id, body, format: Some(LATEST_FORMAT) })
         .map_err(|e| ErrorKind::Invalid.error(e))?;
     group.send(&bytes, SEND_TIMEOUT).map_err(|error| match error {
         GroupSendError::TooLong(_) => ErrorKind::TooLarge.error(error),
@@ -136,6 +143,30 @@ impl Router {
         result
     }
 
+    /// The latest pool format that all of these nodes read. It is unknown if one of them does not reply.
+    pub fn readable_format(&self, nodes: &[NodeId]) -> Option<u32> {
+        for _ in 0..FORMAT_ATTEMPTS {
+            let state = lock(&self.0);
+            if let Some(formats) =
+                nodes.iter().map(|node| state.formats.get(node)).collect::<Option<Vec<_>>>()
+            {
+                return formats.into_iter().copied().min();
+            }
+
+            // Each member declines a request for a pool without a name. After an error, the next attempt sends it again.
+            let group = state.group.clone();
+            drop(state);
+            drop(
+                group.map(|group| {
+                    send(&group, 0, Body::Request { pool: String::new(), request: Value::Null })
+                }),
+            );
+            std::thread::sleep(FORMAT_RETRY_DELAY);
+        }
+
+        None
+    }
+
     fn on_reply(&self, from: NodeId, id: u64, part: Option<(String, bool)>) {
         let mut state = lock(&self.0);
         let Some(pending) = state.pending.get_mut(&id).filter(|pending| pending.candidates.contains(&from))
@@ -168,6 +199,7 @@ impl Router {
         let mut state = lock(&self.0);
         change(&mut state);
         state.pending.clear();
+        state.formats.clear();
     }
 }
 
@@ -200,16 +232,18 @@ fn run_membership(manager: &Weak<impl RouterHost>) -> Option<()> {
 
 fn on_message(manager: &impl RouterHost, group: &Arc<Group>, from: NodeId, bytes: &[u8]) {
     let warn = |error| tracing::warn!(%error, "cannot reply to a pool request from another node");
-    let Ok(Message { version: VERSION, id, body }) = serde_json::from_slice(bytes) else {
+    let Ok(Message { version: VERSION, id, body, format }) = serde_json::from_slice(bytes) else {
         return tracing::warn!(%from, "ignoring a pool message of an unknown version");
     };
+    lock(&manager.router().0).formats.insert(from, format.unwrap_or(1));
+
     let (pool, request) = match body {
         Body::Request { pool, request } => (pool, request),
         Body::Decline => return manager.router().on_reply(from, id, None),
         Body::Reply { text, is_last } => return manager.router().on_reply(from, id, Some((text, is_last))),
     };
     let Some(worker) =
-        manager.local_worker(&pool).filter(|worker| worker.config.definition.kind.is_clustered())
+        manager.local_worker(&pool).filter(|worker| worker.config().definition.kind.is_clustered())
     else {
         return send(group, id, Body::Decline).unwrap_or_else(warn);
     };

@@ -3,12 +3,14 @@
 
 use ha_conf::{ClusterNode, FenceKind, MethodDevice};
 use pool_catalog::{ErrorKind, PoolResult};
-use pool_client::operations::SharedDisk;
+use pool_client::operations::{LATEST_FORMAT, SharedDisk};
 use pool_store::layout::{self, DiskContents};
 use reactor::SystemEntropy;
 
 use crate::disks::PoolDisk;
+use crate::host::PoolHost;
 use crate::manager::PoolManager;
+use crate::router::Router;
 
 /// Checks that every way of fencing a node also stops its writes to `disk`. A node without methods waits for an operator.
 pub(crate) fn check_fencing(cluster_conf: &str, disk: &str) -> PoolResult {
@@ -39,11 +41,19 @@ pub(crate) fn check_fencing(cluster_conf: &str, disk: &str) -> PoolResult {
     Ok(())
 }
 
+/// The latest pool format that every node of the cluster is known to read.
+pub(crate) fn readable_format(host: &dyn PoolHost, router: &Router) -> u32 {
+    let conf = host.cluster_conf().and_then(|text| ha_conf::parse(&text).ok());
+    let nodes = Vec::from_iter(conf.iter().flat_map(|conf| &conf.nodes).map(|node| node.id));
+
+    router.readable_format(&nodes).map_or(1, |format| format.min(LATEST_FORMAT))
+}
+
 impl PoolManager {
     /// Fails if another node might be serving the pool on `disk`.
     pub(crate) fn check_not_clustered(&self, disk: &PoolDisk) -> PoolResult {
-        match layout::probe(disk)? {
-            DiskContents::Pool { name, is_clustered: true, .. }
+        match layout::probe(disk) {
+            Ok(DiskContents::Pool { name, is_clustered: true, .. })
                 if self.clustered_pools().iter().any(|pool| pool.name == name) =>
             {
                 Err(ErrorKind::InUse
@@ -53,10 +63,10 @@ impl PoolManager {
         }
     }
 
-    /// Formats a shared disk, and returns the pool's UUID.
+    /// Claims or formats a shared disk, and returns the pool's UUID.
     pub(crate) fn format_shared(
         &self,
-        SharedDisk { pool, path, overwrite, adopt }: &SharedDisk,
+        SharedDisk { pool, path, overwrite, adopt, format }: &SharedDisk,
     ) -> PoolResult<String> {
         let host = self.host()?;
         check_fencing(&host.cluster_conf().unwrap_or_default(), path)?;
@@ -64,6 +74,11 @@ impl PoolManager {
         self.check_not_clustered(&disk)?;
         match layout::probe(&*disk)? {
             DiskContents::Pool { name, uuid, .. } if name == *pool && adopt.as_ref() == Some(&uuid) => {
+                if layout::read_label(&*disk)?.is_some_and(|label| label.members.len() > 1) {
+                    return Err(ErrorKind::Refused
+                        .error(format!("pool {pool} has several disks, but a shared pool has one")));
+                }
+
                 return Ok(uuid);
             }
             _ if adopt.is_some() => {
@@ -84,6 +99,11 @@ impl PoolManager {
             }
         }
         let uuid = layout::claim(&*disk, &mut SystemEntropy)?;
-        layout::erase(&*disk, disk.tail()).and_then(|()| disk.format(pool, &uuid)).map(|()| uuid)
+        layout::erase(&*disk, disk.tail())?;
+        if let Some(format) = format {
+            disk.format(pool, &uuid, *format, 0)?;
+        }
+
+        Ok(uuid)
     }
 }

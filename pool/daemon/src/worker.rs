@@ -10,12 +10,14 @@ use base::lock;
 use pool_catalog::api::PoolDetails;
 use pool_catalog::stream::{TransferReply, TransferRequest, TransferSession};
 use pool_catalog::{ErrorKind, PoolError, PoolResult};
-use pool_client::operations::{COMMAND_TIMEOUT, PoolRequest};
+use pool_client::operations::{COMMAND_TIMEOUT, PoolDefinition, PoolRequest};
 use serde_json::Value;
 
 use crate::config::PoolConfig;
 
 const QUEUED_COMMANDS_MAX: usize = 256;
+const ALLOCATION_TIMEOUT: Duration = Duration::from_secs(10);
+const ALLOCATION_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The interval of schedules' checks and of health updates.
 pub(crate) const TICK_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -24,6 +26,8 @@ pub(crate) type ReplyFn = Box<dyn FnOnce(PoolResult<Value>) + Send>;
 /// A request, and where its result goes.
 pub(crate) enum Work {
     Command(PoolRequest, ReplyFn),
+    /// Asks which space of a disk is in use from this offset on.
+    Allocation(usize, u64, SyncSender<scrub::Allocation>),
     Transfer(TransferSession, TransferRequest, SyncSender<PoolResult<(TransferSession, TransferReply)>>),
 }
 
@@ -31,6 +35,8 @@ impl Work {
     pub fn fail(self, error: PoolError) {
         match self {
             Work::Command(_, reply) => reply(Err(error)),
+            Work::Allocation(..) => {}
+
             // The caller may have timed out.
             Work::Transfer(.., reply) => drop(reply.send(Err(error))),
         }
@@ -52,7 +58,9 @@ pub(crate) enum WorkerState {
 }
 
 pub(crate) struct PoolWorker {
-    pub config: PoolConfig,
+    name: String,
+    /// Only the disks of a local pool change.
+    config: Mutex<PoolConfig>,
 
     /// `None` only wakes the thread.
     queue: SyncSender<Option<Job>>,
@@ -69,7 +77,8 @@ impl PoolWorker {
 
         (
             Arc::new(PoolWorker {
-                config,
+                name: config.definition.name.clone(),
+                config: config.into(),
                 queue,
                 is_stopping: false.into(),
                 state,
@@ -84,7 +93,15 @@ impl PoolWorker {
     }
 
     pub fn name(&self) -> &str {
-        &self.config.definition.name
+        &self.name
+    }
+
+    pub fn config(&self) -> PoolConfig {
+        lock(&self.config).clone()
+    }
+
+    pub fn set_definition(&self, definition: PoolDefinition) {
+        lock(&self.config).definition = definition;
     }
 
     pub fn state(&self) -> WorkerState {
@@ -151,6 +168,21 @@ impl PoolWorker {
         let reply;
         (*session, reply) = wait_for_reply(self.name(), &replies)?;
         Ok(reply)
+    }
+
+    /// Asks which space is in use. Gives up once `is_open` is false, because a closing pool waits for its scrubber.
+    pub fn allocation(&self, index: usize, from: u64, is_open: &AtomicBool) -> Option<scrub::Allocation> {
+        let (reply, replies) = sync_channel(1);
+        self.enqueue(Work::Allocation(index, from, reply));
+
+        let started = Instant::now();
+        while is_open.load(Ordering::Acquire) && started.elapsed() < ALLOCATION_TIMEOUT {
+            match replies.recv_timeout(ALLOCATION_POLL_INTERVAL) {
+                Err(RecvTimeoutError::Timeout) => {}
+                result => return result.ok(),
+            }
+        }
+        None
     }
 
     fn enqueue(&self, work: Work) {

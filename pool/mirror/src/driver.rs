@@ -5,10 +5,17 @@ use pool_catalog::mirrors::{Mirror, MirrorRole};
 use pool_catalog::stream::{TransferReply, TransferRequest};
 use pool_catalog::{ErrorKind, PoolError, PoolResult};
 
+use crate::verification::{Verification, repair_known_damage, verify};
+
 /// A pool that answers requests in order.
 pub trait Endpoint {
     /// How many requests may be unanswered.
     fn window(&self) -> usize;
+    /// Whether it can compare and repair a copy. That is known once it has replied.
+    fn can_verify(&self) -> bool {
+        true
+    }
+
     /// Sends a request.
     fn send(&mut self, request: TransferRequest) -> PoolResult;
     /// Waits for the next reply.
@@ -62,6 +69,7 @@ pub fn replicate(
     from: &mut dyn Endpoint,
     to: &mut dyn Endpoint,
     mode: SyncMode,
+    verification: Verification,
     mut progress: impl FnMut(u64, u64),
 ) -> PoolResult<bool> {
     let (role, copies) = status(to)?;
@@ -78,6 +86,16 @@ pub fn replicate(
     if mode == SyncMode::Restart && !is_current {
         return from.call(TransferRequest::Abort).map(|_| false);
     }
+    let can_verify = from.can_verify() && to.can_verify();
+    if verification == Verification::Required && !can_verify {
+        return Err(ErrorKind::Refused.error("the other site cannot verify a copy; upgrade Plinth there"));
+    }
+
+    // A change to a part of a damaged chunk would fail, so the repair comes first.
+    if can_verify {
+        repair_known_damage(from, to, end)?;
+    }
+
     from.call(TransferRequest::Seek(position))?;
     let (mut reads, mut writes) = (0, 0);
     while position < end {
@@ -95,6 +113,10 @@ pub fn replicate(
     }
     (0..reads).try_for_each(|_| from.receive().map(drop))?;
     (0..writes).try_for_each(|_| to.receive().map(drop))?;
+    if can_verify && verification != Verification::None {
+        verify(from, to, end, &mut progress)?;
+    }
+
     if completion.is_final {
         // The sender may have been promoted again during the transfer.
         let (role, copies) = status(from)?;

@@ -80,6 +80,11 @@ impl<R: Read> StreamReader<R> {
         Ok((reader, header))
     }
 
+    /// The rest of the input, and the checksum so far.
+    pub(crate) fn into_parts(self) -> (R, u32) {
+        (self.input, self.checksum)
+    }
+
     /// Reads the next batch. Returns `None` only at the end of a complete stream.
     pub fn read(&mut self) -> PoolResult<Option<Batch>> {
         if self.position >= self.end {

@@ -22,6 +22,17 @@ pub fn fuzz(input: &[u8]) {
     if let Ok((mut reader, _)) = StreamReader::new(rest) {
         while let Ok(Some(_)) = reader.read() {}
     }
+    if let Ok((mut reader, header)) = crate::SalvageReader::new(rest) {
+        let mut position = 0;
+        while let Ok(Some(batch)) = reader.read() {
+            assert_eq!(
+                std::mem::replace(&mut position, batch.end),
+                batch.start,
+                "a salvaged stream has a gap"
+            );
+        }
+        assert_eq!(position, header.end());
+    }
     drop(postcard::from_bytes::<PoolResult<TransferReply>>(rest));
     let mut stream = None;
     while let Ok((request, next)) = postcard::take_from_bytes(rest) {

@@ -11,14 +11,18 @@ mod file;
 #[cfg(feature = "fuzzing")]
 mod fuzz;
 mod link;
+mod salvage;
 #[cfg(test)]
 mod tests;
+mod verification;
 
 pub use driver::{Endpoint, LocalEndpoint, replicate, status, unexpected_reply};
 pub use file::{StreamReader, StreamWriter};
 #[cfg(feature = "fuzzing")]
 pub use fuzz::fuzz;
 pub use link::{KeyId, Link, key_id};
+pub use salvage::SalvageReader;
+pub use verification::Verification;
 
 /// The maximum size of an encoded message or record. It allows for a batch that does not compress.
 const MESSAGE_BYTES_MAX: usize = 2 * pool_catalog::stream::BATCH_BYTES_MAX;

@@ -23,6 +23,8 @@ use crate::MESSAGE_BYTES_MAX;
 use crate::driver::Endpoint;
 
 const GREETING: [u8; 9] = *b"PLINTHMR\x01";
+/// Follows each message. Release 0.3 has revision 0: it sends none, and ignores it.
+const REVISION: u8 = 1;
 const NOISE_BYTES: usize = 48;
 const TAG_BYTES: usize = 16;
 const RECORD_BYTES_MAX: usize = u16::MAX as usize - TAG_BYTES;
@@ -91,6 +93,7 @@ pub struct Link<S> {
     /// The underlying stream.
     pub stream: S,
     keys: TransportState,
+    peer_revision: u8,
 }
 
 impl<S: Read + Write> Link<S> {
@@ -118,7 +121,7 @@ impl<S: Read + Write> Link<S> {
                     .error("the other end does not speak this version of the mirror protocol"));
             }
         };
-        Ok(Link { stream, keys: noise.into_transport_mode().map_err(forged)? })
+        Ok(Link { stream, keys: noise.into_transport_mode().map_err(forged)?, peer_revision: 0 })
     }
 
     /// Accepts a connection for the mirror that `find` returns with its key. Only the first request proves that it is not a replay.
@@ -139,12 +142,12 @@ impl<S: Read + Write> Link<S> {
         let mut noise = handshake(&key, &id, entropy, false)?;
         noise.read_message(&message, &mut []).map_err(forged)?;
         write_handshake(&mut stream, &[ACCEPTED], &mut noise)?;
-        Ok((Link { stream, keys: noise.into_transport_mode().map_err(forged)? }, mirror))
+        Ok((Link { stream, keys: noise.into_transport_mode().map_err(forged)?, peer_revision: 0 }, mirror))
     }
 
     /// Sends a message.
     pub fn write_message(&mut self, message: &impl Serialize) -> PoolResult {
-        let bytes = postcard::to_stdvec(message).map_err(invalid)?;
+        let bytes = postcard::to_stdvec(&(message, REVISION)).map_err(invalid)?;
         let (full, mut record) = (bytes.chunks_exact(RECORD_BYTES_MAX), Vec::new());
         for part in full.clone().chain([full.remainder()]) {
             record.resize(2 + part.len() + TAG_BYTES, 0);
@@ -165,7 +168,9 @@ impl<S: Read + Write> Link<S> {
             let len = self.keys.read_message(&record, &mut part).map_err(forged)?;
             bytes.extend_from_slice(&part[..len]);
             if len < RECORD_BYTES_MAX {
-                return postcard::from_bytes(&bytes).map_err(invalid);
+                let (message, rest) = postcard::take_from_bytes(&bytes).map_err(invalid)?;
+                self.peer_revision = rest.first().copied().unwrap_or(0);
+                return Ok(message);
             }
         }
         Err(invalid("a message is too large"))
@@ -175,6 +180,10 @@ impl<S: Read + Write> Link<S> {
 impl<S: Read + Write> Endpoint for Link<S> {
     fn window(&self) -> usize {
         WINDOW
+    }
+
+    fn can_verify(&self) -> bool {
+        self.peer_revision > 0
     }
 
     fn send(&mut self, request: TransferRequest) -> PoolResult {

@@ -112,3 +112,35 @@ fn urls_get_the_default_port() {
         assert_eq!(parse(text), None, "{text}");
     }
 }
+
+#[test]
+fn salvage_loses_only_the_damaged_batch() {
+    const MIB: u64 = 1 << 20;
+    let volume = StreamVolume { name: "db".into(), size_bytes: 3 * MIB, id: 2, base: None };
+    let header = StreamHeader { snapshot: "b".into(), taken: 3, block_bytes: 512, volumes: vec![volume] };
+    let batches = [0, MIB, 2 * MIB].map(|offset| {
+        Batch::new(offset, offset + MIB, vec![Extent { offset, len: 4096, is_zero: false }], &[7; 4096])
+    });
+
+    let mut written = Vec::new();
+    StreamWriter::new(&mut written, &header).unwrap();
+    let header_bytes = std::mem::take(&mut written).len();
+    let mut writer = StreamWriter::new(&mut written, &header).unwrap();
+    for batch in &batches {
+        writer.write(batch).unwrap();
+    }
+
+    for index in header_bytes..written.len() {
+        let mut changed = written.clone();
+        changed[index] ^= 1;
+
+        let (mut reader, _) = SalvageReader::new(&changed[..]).unwrap();
+        let intact = Vec::from_iter(
+            std::iter::from_fn(|| reader.read().unwrap()).filter(|batch| !batch.extents.is_empty()),
+        );
+        let lost: u64 = reader.lost.iter().map(|range| (range.end - range.start) / MIB).sum();
+        // A checksum also starts that of the next batch.
+        assert!((1..=2).contains(&lost) && lost + intact.len() as u64 == 3, "byte {index}");
+        assert!(intact.iter().all(|batch| batch.unpack(&header, batch.start).unwrap().1 == [7; 4096]));
+    }
+}

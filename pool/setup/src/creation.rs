@@ -9,6 +9,7 @@ use pool_catalog::ErrorKind;
 use pool_catalog::api::{Edit, typed};
 use pool_client::operations::{DiskAction, LocalDisk, PoolDefinition, PoolKind};
 
+use crate::disks::pair_disks;
 use crate::replicated::check_size;
 use crate::setup::PoolSetup;
 
@@ -28,9 +29,9 @@ pub struct Replication {
     /// A small shared disk to use instead of a witness
     #[arg(long, value_name = "DEV", requires = "peer")]
     pub quorum_disk: Option<String>,
-    /// The peer's disk, if its path differs from --disk
+    /// The peer's disk, if its path differs from --disk; repeat it for each disk
     #[arg(long, value_name = "DEV", requires = "peer")]
-    pub peer_disk: Option<String>,
+    pub peer_disk: Vec<String>,
     /// The node on which a new pool starts if both are available
     #[arg(long, value_name = "NODE", requires = "failover")]
     pub prefer: Option<String>,
@@ -54,12 +55,20 @@ impl PoolSetup {
         }
     }
 
-    fn spec(&self, disk: LocalDisk, options: Replication) -> Result<ReplicatedSpec> {
+    fn spec(
+        &self,
+        target: Option<String>,
+        mut pairs: Vec<[String; 2]>,
+        options: Replication,
+    ) -> Result<ReplicatedSpec> {
+        let [disk, peer_disk] = pairs.remove(0);
+
         Ok(ReplicatedSpec {
-            service: self.service(disk.target, &options),
+            service: self.service(target, &options),
             peer: options.peer.context("a replicated pool needs --peer")?,
-            disk: disk.path,
-            peer_disk: options.peer_disk,
+            disk,
+            peer_disk: Some(peer_disk),
+            more_disks: pairs,
             witness: options.witness,
             quorum_disk: options.quorum_disk,
             token_ms: options.token,
@@ -96,8 +105,19 @@ impl PoolSetup {
         self.runner.apply(&plan)
     }
 
-    /// Creates a pool on this host, or with a peer, a replicated one.
-    pub fn create(&mut self, disk: LocalDisk, options: Replication) -> Result<()> {
+    /// Creates a pool on this host, or with a peer, a replicated one. It gets its further disks once it runs.
+    pub fn create(&mut self, mut disk: LocalDisk, options: Replication) -> Result<()> {
+        let paths = [vec![disk.path.clone()], std::mem::take(&mut disk.more_paths)].concat();
+        let pairs = pair_disks(&paths, &options.peer_disk)?;
+        self.further_disks = pairs.len() as u32 - 1;
+        ensure!(self.format != Some(1) || pairs.len() == 1, "several disks need format 2");
+
+        let is_replicated = options.peer.is_some();
+        let is_new = self.existing()?.is_none();
+        if is_new {
+            self.check_further_disks(&pairs[1..], options.peer.as_deref())?;
+        }
+
         if options.peer.is_none() {
             let action = if self.overwrite { DiskAction::Overwrite } else { DiskAction::Create };
             self.prepare_host(&disk.path, self.overwrite)?;
@@ -108,17 +128,39 @@ impl PoolSetup {
                 self.name
             )));
         } else {
-            self.complete(&self.spec(disk, options)?)?;
+            self.complete(&self.spec(disk.target, pairs[..1].to_vec(), options)?)?;
+        }
+
+        for (index, pair) in pairs.iter().enumerate().skip(1) {
+            if is_new && self.is_dry_run() {
+                self.runner.perform(&format!("add {} to the pool", pair[0]), || Ok(()))?;
+            } else {
+                self.add_disk(pair, Some(index))?;
+            }
+        }
+        if pairs.len() > 1 && !is_replicated {
+            self.warn_of_no_redundancy();
         }
 
         self.finish_creation()
     }
 
     /// Serves the pool that a disk already holds.
-    pub fn import(&mut self, disk: LocalDisk) -> Result<()> {
+    /// With `accepts_copy`, that may be one disk of a replicated pool.
+    pub fn import(&mut self, disk: LocalDisk, accepts_copy: bool) -> Result<()> {
         self.prepare_host(&disk.path, true)?;
 
-        if self.manage_disk(&format!("serve the pool on {}", disk.path), DiskAction::Import(disk))?.changed {
+        let action = if accepts_copy { DiskAction::ImportCopy } else { DiskAction::Import };
+        if self
+            .manage_disk(
+                &format!(
+                    "serve the pool on {}",
+                    [std::slice::from_ref(&disk.path), &disk.more_paths].concat().join(", ")
+                ),
+                action(disk),
+            )?
+            .changed
+        {
             self.warn("an imported pool accepts no API token until you repeat `plinth token create`");
         }
         Ok(())
@@ -126,36 +168,46 @@ impl PoolSetup {
 
     /// Turns the disk of a local pool into a replica. `scrub` verifies the data first.
     pub fn add_peer(&mut self, mut options: Replication, scrub: &dyn Fn() -> Result<()>) -> Result<()> {
-        let PoolDefinition { name, mut device, target, kind } = self.definition()?;
-        let release = Box::new(Step::PoolDisk(self.disk_request(DiskAction::Release)));
+        let definition = self.definition()?;
+        let mut paths = Vec::from_iter(definition.devices().cloned());
+        let PoolDefinition { name, target, kind, .. } = definition;
 
+        let release = Box::new(Step::PoolDisk(self.disk_request(DiskAction::Release)));
         let data = match kind {
             PoolKind::Shared => bail!("pool {name} is on a shared disk, so it needs no peer"),
             PoolKind::Replicated => {
                 let (_, [local, peer]) = self.replica()?;
-                device = local.disk;
-                options.peer_disk.get_or_insert(peer.disk);
+                paths = local.disks;
+                if options.peer_disk.is_empty() {
+                    options.peer_disk = peer.disks;
+                }
                 LocalData::Discard
             }
             PoolKind::Released => LocalData::Released(release),
-            PoolKind::Local => LocalData::Served(release),
+            PoolKind::Local => {
+                let is_complete =
+                    paths.len() == 1 || self.client.send(&name, typed::Pool)?.disks.len() == paths.len();
+                ensure!(is_complete, "a disk has not been added completely; repeat `plinth pool add-disk`");
+                LocalData::Served(release)
+            }
         };
 
+        let mut pairs = pair_disks(&paths, &options.peer_disk)?;
         // A name in /dev/disk/by-id normally exists only on this host.
-        if options.peer_disk.is_none()
-            && device.starts_with("/dev/disk/by-id/")
-            && !self.peer_has(&options, &device)
-        {
-            let current = std::fs::canonicalize(&device)
-                .with_context(|| device.clone())?
-                .to_string_lossy()
-                .into_owned();
-            ensure!(!self.overwrite, "with --overwrite, name the peer's disk, as in --peer-disk {current}");
-            options.peer_disk = Some(current);
+        for [path, peer_path] in pairs.iter_mut().filter(|_| options.peer_disk.is_empty()) {
+            if path.starts_with("/dev/disk/by-id/") && !self.peer_has(&options, path) {
+                *peer_path = std::fs::canonicalize(&*path)
+                    .with_context(|| path.clone())?
+                    .to_string_lossy()
+                    .into_owned();
+                ensure!(
+                    !self.overwrite,
+                    "with --overwrite, name the peer's disk, as in --peer-disk {peer_path}"
+                );
+            }
         }
+        let spec = ReplicatedSpec { data, ..self.spec(Some(target), pairs, options)? };
 
-        let spec =
-            ReplicatedSpec { data, ..self.spec(LocalDisk { path: device, target: Some(target) }, options)? };
         if kind == PoolKind::Local {
             self.client.send(&name, typed::CheckUnreserved)?;
             // A scrub can take hours, so check the hosts before it too.
@@ -209,5 +261,7 @@ impl PoolSetup {
 fn is_served_from(pool: &PoolDefinition, path: &str) -> bool {
     let resolve = |path: &str| std::fs::canonicalize(path).ok();
 
-    pool.kind == PoolKind::Local && resolve(path).is_some_and(|path| resolve(&pool.device) == Some(path))
+    pool.kind == PoolKind::Local
+        && resolve(path)
+            .is_some_and(|path| pool.devices().any(|device| resolve(device).as_ref() == Some(&path)))
 }

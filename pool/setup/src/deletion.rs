@@ -6,7 +6,7 @@ use ha_setup::resource_file;
 use ha_setup::service::{open_draft, replica_clone, update_step};
 use ha_setup::steps::{Host, Plan, Step};
 use pool_catalog::api::{Edit, Outcome};
-use pool_client::operations::{DiskAction, PoolDefinition, PoolKind};
+use pool_client::operations::{DiskAction, DiskRequest, PoolDefinition, PoolKind};
 
 use crate::setup::PoolSetup;
 
@@ -48,7 +48,7 @@ impl PoolSetup {
         let path = resource_file::path(&name);
         let (_, [local, peer]) = self.replica()?;
         // Change nothing if the peer is unreachable.
-        self.facts(&peer, None)?;
+        self.facts(&peer, 0, None)?;
 
         let mut draft = open_draft(&ha_admin::files::read_conf(&self.root())?.unwrap_or_default())?;
         if draft.resource(&name).is_some() {
@@ -69,22 +69,27 @@ impl PoolSetup {
         let mut plan = Plan::default();
         for node in [peer, local] {
             let is_down =
-                self.wait_for_replica(&node, |facts| facts.replica.is_none() && !facts.is_diskless)?;
+                self.wait_for_replica(&node, 0, |facts| facts.replica.is_none() && !facts.is_diskless)?;
             ensure!(
                 is_down,
                 "the replica is still up on {}; run `drbdadm down {name}` there, and try again",
                 node.host.name
             );
-            if !self.facts(&node, None)?.files.contains_key(&path) {
+            if !self.facts(&node, 0, None)?.files.contains_key(&path) {
                 continue;
             }
 
-            let erase = Step::PoolDisk(self.disk_request(DiskAction::EraseReplica(node.disk.clone())));
-            self.runner.apply_or_warn(
-                &node.host,
-                &erase,
-                &format!("{} on {} was not erased", node.disk, node.host.name),
-            );
+            for (index, disk) in (0..).zip(&node.disks) {
+                let erase = Step::PoolDisk(DiskRequest {
+                    index,
+                    ..self.disk_request(DiskAction::EraseReplica(disk.clone()))
+                });
+                self.runner.apply_or_warn(
+                    &node.host,
+                    &erase,
+                    &format!("{disk} on {} was not erased", node.host.name),
+                );
+            }
             plan.add(&node.host, Step::ForgetDisks(name.clone()));
             plan.add(&node.host, Step::RemoveFile(path.clone()));
         }

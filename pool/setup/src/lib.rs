@@ -4,10 +4,13 @@
 mod addresses;
 mod creation;
 mod deletion;
+mod disks;
 mod maintenance;
+mod replacement;
 mod replicated;
 mod setup;
 mod shared;
 
 pub use creation::Replication;
+pub use replacement::DiskReplacement;
 pub use setup::PoolSetup;

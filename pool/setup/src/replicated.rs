@@ -12,7 +12,7 @@ use ha_setup::replicated::{self, Advice, ReplicatedSpec, Workload};
 use ha_setup::resource_file::{self, ResourceFile};
 use ha_setup::service::{POOL_AGENT, ServiceSpec};
 use ha_setup::steps::{Host, Step};
-use pool_client::operations::{DiskAction, DiskRequest};
+use pool_client::operations::{DiskAction, DiskRequest, LATEST_FORMAT};
 
 use crate::setup::{PoolSetup, pool_resource};
 
@@ -32,6 +32,8 @@ pub(crate) fn check_size(bytes: u64) -> Result<()> {
 struct PoolWorkload {
     /// Whether hosts may still use the address of the node that had the pool alone.
     accepts_node_addresses: bool,
+    format: Option<u32>,
+    further_disks: u32,
 }
 
 impl Workload for PoolWorkload {
@@ -57,15 +59,16 @@ impl Workload for PoolWorkload {
 
     fn format(&self, name: &str, device: &str) -> Option<Step> {
         Some(Step::PoolDisk(DiskRequest {
-            pool: name.to_owned(),
-            action: DiskAction::FormatReplica(device.to_owned()),
+            format: self.format,
+            further_disks: self.further_disks,
+            ..DiskRequest::new(name, DiskAction::FormatReplica(device.to_owned()))
         }))
     }
 
     fn advice(&self) -> Advice {
         Advice {
             rename: "use a different pool name",
-            local_data: "use --overwrite to discard it",
+            local_data: "use --overwrite to discard it, or see `plinth pool import` if it is a pool",
             peer_data: "if that copy is obsolete, run `drbdadm down` and `drbdadm wipe-md` for it there",
         }
     }
@@ -75,7 +78,8 @@ impl Workload for PoolWorkload {
 pub(crate) struct ReplicaNode {
     pub host: Host,
     pub ip: IpAddr,
-    pub disk: String,
+    /// Its disks in the resource's file, by volume.
+    pub disks: Vec<String>,
     /// Its index in the resource's file.
     pub side: usize,
 }
@@ -87,9 +91,47 @@ impl ReplicaNode {
 }
 
 impl PoolSetup {
+    /// Chooses the format of a new pool, and refuses a peer that cannot read that of an existing one.
+    fn workload(&mut self, spec: &ReplicatedSpec) -> Result<PoolWorkload> {
+        spec.check()?;
+        let readable = self
+            .runner
+            .hosts
+            .facts(&Host::remote(&spec.peer), FactsRequest::default())?
+            .pool_format
+            .unwrap_or(1)
+            .min(LATEST_FORMAT);
+        let existing = match self.existing()? {
+            Some(_) if readable < LATEST_FORMAT => self.client.pool(&self.name)?.format,
+            _ => None,
+        };
+
+        let format = existing.or(self.format).unwrap_or(readable);
+        ensure!(
+            format <= readable,
+            "{} cannot read pools of format {format}; upgrade Plinth there",
+            spec.peer
+        );
+        if readable < LATEST_FORMAT {
+            self.warn(format!(
+                "{} runs an older release, so the pool has format {format}; see `plinth pool upgrade`",
+                spec.peer
+            ));
+        }
+
+        ensure!(format > 1 || self.further_disks == 0, "several disks need format 2");
+
+        Ok(PoolWorkload {
+            accepts_node_addresses: spec.data.is_kept(),
+            format: Some(format),
+            further_disks: self.further_disks,
+        })
+    }
+
     /// Runs only the checks of [`Self::complete`], which reports their warnings.
     pub(crate) fn rehearse(&mut self, spec: &ReplicatedSpec) -> Result<()> {
-        replicated::prepare(&mut self.runner, spec, &PoolWorkload { accepts_node_addresses: false })?;
+        let workload = self.workload(spec)?;
+        replicated::prepare(&mut self.runner, spec, &workload)?;
         self.runner.warnings.clear();
         Ok(())
     }
@@ -101,11 +143,8 @@ impl PoolSetup {
             "pool {0} is partly deleted; run `plinth pool delete {0}` again first",
             self.name
         );
-        let planned = replicated::prepare(
-            &mut self.runner,
-            spec,
-            &PoolWorkload { accepts_node_addresses: spec.data.is_kept() },
-        )?;
+        let workload = self.workload(spec)?;
+        let planned = replicated::prepare(&mut self.runner, spec, &workload)?;
 
         self.runner.warnings.extend(planned.fencing_warning());
         self.runner.apply(&planned.plan)
@@ -134,7 +173,7 @@ impl PoolSetup {
             ReplicaNode {
                 host: Host { name, is_local: side == order[0] },
                 ip,
-                disk: file.sides[side].disk.clone(),
+                disks: file.sides[side].disks.clone(),
                 side,
             }
         });
@@ -148,24 +187,29 @@ impl PoolSetup {
         Ok((file, [local, peer]))
     }
 
-    /// The facts about a node's side of the replica, and about `disk`.
-    pub(crate) fn facts(&self, node: &ReplicaNode, disk: Option<&str>) -> Result<HostFacts> {
-        self.runner.hosts.facts(
-            &node.host,
-            FactsRequest {
-                name: self.name.clone(),
-                disk: disk.map(str::to_owned),
-                ..FactsRequest::default()
-            },
-        )
+    /// The facts about a node's side of a volume, and about `disk`.
+    pub(crate) fn facts(&self, node: &ReplicaNode, volume: usize, disk: Option<&str>) -> Result<HostFacts> {
+        self.runner.hosts.facts(&node.host, self.facts_request(volume, disk))
+    }
+
+    pub(crate) fn facts_request(&self, volume: usize, disk: Option<&str>) -> FactsRequest {
+        FactsRequest {
+            name: self.name.clone(),
+            volume: volume as u16,
+            disk: disk.map(str::to_owned),
+            ..FactsRequest::default()
+        }
     }
 
     /// Waits until `is_done`, and returns false after a timeout.
     pub(crate) fn wait_for_replica(
         &self,
         node: &ReplicaNode,
+        volume: usize,
         is_done: impl Fn(&HostFacts) -> bool,
     ) -> Result<bool> {
-        tool::wait_until(Some(REPLICA_TIMEOUT), || Ok(self.is_dry_run() || is_done(&self.facts(node, None)?)))
+        tool::wait_until(Some(REPLICA_TIMEOUT), || {
+            Ok(self.is_dry_run() || is_done(&self.facts(node, volume, None)?))
+        })
     }
 }

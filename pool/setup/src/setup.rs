@@ -16,6 +16,10 @@ pub struct PoolSetup {
     pub name: String,
     /// Whether data on new disks may be destroyed.
     pub overwrite: bool,
+    /// The format of a new pool, instead of the latest one that all of its nodes read.
+    pub format: Option<u32>,
+    /// How many disks a new pool gets after its first one.
+    pub further_disks: u32,
     /// The local daemon.
     pub client: PoolClient,
     /// Applies the steps, and collects them and the warnings.
@@ -62,7 +66,11 @@ impl PoolSetup {
     }
 
     pub(crate) fn disk_request(&self, action: DiskAction) -> DiskRequest {
-        DiskRequest { pool: self.name.clone(), action }
+        DiskRequest {
+            format: self.format,
+            further_disks: self.further_disks,
+            ..DiskRequest::new(&self.name, action)
+        }
     }
 
     /// Changes a disk of this host.

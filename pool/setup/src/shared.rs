@@ -39,7 +39,7 @@ impl PoolSetup {
     /// Creates a pool on a disk that all nodes reach. With `adopt`, serves the pool with that UUID instead.
     pub fn create_shared(
         &mut self,
-        LocalDisk { path, target }: LocalDisk,
+        LocalDisk { path, target, .. }: LocalDisk,
         adopt: Option<String>,
         options: &Replication,
     ) -> Result<()> {
@@ -80,7 +80,13 @@ impl PoolSetup {
         // An empty update proves that the cluster accepts changes. Of two concurrent commands, it lets only one add its service.
         self.apply_here(update_step(&mut draft)?)
             .context("cannot update cluster.conf, so the disk was not changed")?;
-        let request = SharedDisk { pool: name.clone(), path: path.clone(), overwrite: self.overwrite, adopt };
+        let request = SharedDisk {
+            pool: name.clone(),
+            path: path.clone(),
+            overwrite: self.overwrite,
+            adopt,
+            format: self.format,
+        };
         let uuid = self.runner.perform(&format!("check {path}, and format or adopt it"), || {
             Ok(self.client.call::<FormatShared>(&request)??)
         })?;

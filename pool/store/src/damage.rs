@@ -5,6 +5,8 @@ use std::ops::Range;
 use pool_catalog::PoolResult;
 use pool_catalog::api::{Damage, DamagePage, DamageSearch};
 
+use crate::disk_set::disk_base;
+use crate::journal::JOURNAL_BYTES;
 use crate::open_pool::OpenPool;
 
 /// The number of metadata leaves that one request reads.
@@ -19,14 +21,36 @@ fn within<'a>(ranges: &'a [Range<u64>], area: &Range<u64>) -> impl Iterator<Item
 }
 
 impl OpenPool {
+    /// The first chunk of a device, from `next` on, that has known damage.
+    pub(crate) fn find_damage(&self, device: u32, mut next: u64) -> PoolResult<Option<u64>> {
+        let is_damaged = |data: u64| {
+            self.thin.disk_ranges(data, 1).any(|area| within(&self.damaged, &area).next().is_some())
+        };
+
+        while next != u64::MAX && !self.damaged.is_empty() {
+            let delta = self.thin.delta(device, None, next)?;
+            if let Some((chunk, _)) = delta.blocks.iter().find(|(_, [data, _])| data.is_some_and(is_damaged))
+            {
+                return Ok(Some(*chunk));
+            }
+            next = delta.end;
+        }
+
+        Ok(None)
+    }
+
     /// Continues a search.
     pub fn locate_damage(&self, DamageSearch { ranges, from }: &DamageSearch) -> PoolResult<DamagePage> {
         let mut items = Vec::new();
         if *from == (0, 0) {
-            let [metadata, data] = self.layout.thin_ranges()?;
+            let areas = &self.thin.areas;
             let journal = self.layout.journal_offset()?;
-            let start = 0..data.iter().chain(&metadata).fold(journal, |start, range| start.min(range.start));
-            for area in [start, journal..journal + crate::journal::JOURNAL_BYTES].iter().chain(&metadata) {
+            let headers =
+                (0..self.io.count()).map(disk_base).map(|base| base..base + journal + JOURNAL_BYTES);
+
+            for area in
+                &Vec::from_iter(headers.chain(areas.metadata.clone()).chain(areas.metadata_copy.clone()))
+            {
                 items.extend(within(ranges, area).map(|part| Damage {
                     volume: None,
                     offset: part.start,

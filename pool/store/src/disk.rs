@@ -39,7 +39,7 @@ pub(crate) fn io_error(error: IoError) -> PoolError {
             ErrorKind::Unavailable.error("this node has lost access to the pool's disk")
         }
         _ if checksums::is_mismatch(&error) => ErrorKind::Storage.error(format!(
-            "the pool's disk is corrupt: {error}; if the pool stays offline, see \"Detect and repair corruption\" in the manual"
+            "the pool's disk is corrupt: {error}; if the pool stays offline, see `plinth pool check`"
         )),
         _ => ErrorKind::Storage.error(format!("I/O error on the pool's disk: {error}")),
     }
@@ -65,14 +65,12 @@ pub(crate) fn patch(io: &dyn DiskIo, offset: u64, bytes: &[u8]) -> PoolResult {
     io.write(start, &blocks).map_err(io_error)
 }
 
-/// Builds a table that concatenates ranges of a device.
-pub(crate) fn linear_table(device: &Arc<dyn BlockDevice>, ranges: &[Range<u64>]) -> PoolResult<MappingTable> {
-    let segment = |range: &Range<u64>| TableSegment {
-        bytes: range.end - range.start,
-        kind: SegmentTarget::Linear(DeviceOffset { device: Arc::clone(device), offset: range.start }),
-    };
-    MappingTable::new(&ranges.iter().map(segment).collect::<Vec<_>>(), false)
-        .map_err(|e| ErrorKind::Storage.error(format!("the pool does not fit its disk: {e}")))
+/// Builds a table that maps all of a device.
+pub(crate) fn whole_table(device: Arc<dyn BlockDevice>) -> PoolResult<MappingTable> {
+    let bytes = device.geometry().size_bytes;
+    let kind = SegmentTarget::Linear(DeviceOffset { device, offset: 0 });
+
+    MappingTable::new(&[TableSegment { bytes, kind }], false).map_err(|e| ErrorKind::Storage.error(e))
 }
 
 /// Suspends or fences all `volumes` with `stop`, and then waits until none has a request in flight.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use clvm_map::MappedVolume;
 use pool_catalog::{Limits, PoolResult, Volume};
 
-use crate::disk::{drain, io_error};
+use crate::disk::{DiskIo, drain, io_error};
 use crate::open_pool::{Frontend, OpenPool};
 
 /// A volume that at least one host sees. The `Arc` around it is replaced whenever a field changes.

@@ -22,7 +22,7 @@ const REGION_BYTES: u64 = COPY_BYTES / 2 - BLOCK_BYTES;
 const CHECKPOINT_INTERVAL: u64 = if cfg!(test) { 5 } else { 256 };
 const MAGIC: [u8; 8] = *b"PLINTHCJ";
 /// A journal gets a later version with its first record of that version.
-const VERSION: u32 = 2;
+const VERSION: u32 = 3;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, FromBytes, IntoBytes, Immutable)]
 #[repr(C)]
@@ -58,15 +58,37 @@ pub(crate) struct Journal {
     anchor: Anchor,
 }
 
+/// A journal as it was found.
+pub(crate) struct StoredJournal {
+    journal: Journal,
+    pub catalog: Catalog,
+    log: Vec<u8>,
+    /// The offsets of the copies that need a repair.
+    pub corrupt_copies: Vec<u64>,
+}
+
 impl Journal {
-    /// Writes the journal of an empty catalog at `start`.
-    pub fn format(io: &dyn DiskIo, start: u64) -> PoolResult {
+    /// Writes the journal of a new pool at `start`.
+    pub fn format(io: &dyn DiskIo, start: u64, changes: &[Change]) -> PoolResult {
         let anchor = Anchor { magic: MAGIC, version: 1.into(), ..zerocopy::FromZeros::new_zeroed() };
-        Journal { copies: [start, start + COPY_BYTES], anchor }.commit(io, &[], &Catalog::default())
+        Journal { copies: [start, start + COPY_BYTES], anchor }.commit(io, changes, &Catalog::default())
     }
 
     /// Reads the latest intact copy, and makes both copies durable and identical.
     pub fn open(io: &dyn DiskIo, start: u64) -> PoolResult<(Journal, Catalog)> {
+        let StoredJournal { mut journal, catalog, log, corrupt_copies } = Journal::read(io, start)?;
+
+        for copy in corrupt_copies {
+            tracing::warn!(offset = copy, "repairing a corrupt copy of the pool's catalog");
+            io.write(copy + journal.anchor.region_offset(), &log).map_err(io_error)?;
+        }
+        journal.write_anchors(io, journal.anchor)?;
+
+        Ok((journal, catalog))
+    }
+
+    /// Reads the latest intact copy.
+    pub fn read(io: &dyn DiskIo, start: u64) -> PoolResult<StoredJournal> {
         let copies = [start, start + COPY_BYTES];
         let anchors = copies.map(|copy| read_anchor(io, copy));
         if let Some(newer) = anchors.iter().flatten().find(|anchor| anchor.version > VERSION) {
@@ -76,6 +98,7 @@ impl Journal {
             )));
         }
         // Both logs are durable before either anchor is written, so the latest anchor describes both.
+        let has_anchor = anchors.each_ref().map(Result::is_ok);
         let anchor = match anchors {
             [Ok(a), Ok(b)] => std::cmp::max_by_key(a, b, |anchor| anchor.sequence.get()),
             [a, b] => a.or(b)?,
@@ -88,13 +111,20 @@ impl Journal {
             changes.into_iter().for_each(|change| drop(catalog.apply(change)));
             rest = &next[next.len() % BLOCK_BYTES as usize..];
         }
-        for (copy, _) in copies.iter().zip(&logs).filter(|(_, log)| log.is_err()) {
-            tracing::warn!(offset = copy, "repairing a corrupt copy of the pool's catalog");
-            io.write(copy + anchor.region_offset(), log).map_err(io_error)?;
-        }
-        let mut journal = Journal { copies, anchor };
-        journal.write_anchors(io, anchor)?;
-        Ok((journal, catalog))
+        let corrupt_copies = (0..2)
+            .filter(|copy| !has_anchor[*copy] || logs[*copy].is_err())
+            .map(|copy| copies[copy])
+            .collect();
+
+        Ok(StoredJournal { journal: Journal { copies, anchor }, catalog, log: log.to_vec(), corrupt_copies })
+    }
+
+    /// The blocks that hold the anchors and the current log.
+    pub fn used_ranges(&self) -> impl Iterator<Item = std::ops::Range<u64>> {
+        self.copies.into_iter().flat_map(|copy| {
+            let log = copy + self.anchor.region_offset();
+            [copy..copy + BLOCK_BYTES, log..log + u64::from(self.anchor.log_bytes.get())]
+        })
     }
 
     /// The number of the last transaction.

@@ -1,7 +1,7 @@
-//! A storage pool on its disk. Sans-IO: the caller supplies blocking I/O, the time and the iSCSI target.
+//! A storage pool on its disks. Sans-IO: the caller supplies blocking I/O, the time and the iSCSI target.
 //!
 //! ```text
-//!   disk:  | LVM metadata | _catalog: the journal | _pool: thin metadata | _pool: thin data |
+//!   disk:  | LVM metadata | labels, and on the first disk, the journal | checksums | thin metadata, twice | thin data |
 //!
 //!   edit:  suspend volumes ─▶ create thin devices ─▶ commit to the journal ─▶ resume ─▶ export ─▶ delete unreferenced devices
 //! ```
@@ -11,20 +11,40 @@
 //! 2. Every device that the catalog refers to exists. All other devices are deleted, at the latest after the next open.
 //! 3. An initiator sees exactly the volumes that the committed catalog maps to it.
 //! 4. If the outcome of a commit is unknown, no volume completes I/O until the pool has been reopened.
+//! 5. The pool opens only with all of its disks, and not with one that has missed a change of the labels' generation.
 
+mod allocation;
+mod copies;
 mod damage;
 mod disk;
+mod disk_set;
 mod exports;
+#[cfg(feature = "fuzzing")]
+mod fuzz;
 mod journal;
+mod label;
+mod labels;
 pub mod layout;
+mod members;
+mod offline;
 mod open_pool;
 mod queries;
+mod ranges;
+mod redundancy;
+mod replacement;
+mod space;
 #[cfg(test)]
 mod tests;
 mod thin_devices;
 mod transfers;
 
 pub use disk::{DiskIo, PinnedDisk};
+pub use disk_set::{DISKS_MAX, DiskSet, MemberDisk, disk_base};
 pub use exports::ExportedVolume;
+#[cfg(feature = "fuzzing")]
+pub use fuzz::fuzz;
+pub use label::{Label, Service};
+pub use members::NewMember;
+pub use offline::{CheckReport, OfflinePool, Salvage};
 pub use open_pool::{Frontend, OpenPool};
 pub use queries::to_reply;

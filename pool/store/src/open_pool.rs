@@ -5,7 +5,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use base::Entropy;
-use block::BlockDevice;
+
 use clvm_map::MappedVolume;
 use clvm_thin::ReadOnlyCause;
 use pool_catalog::api::Edit;
@@ -15,14 +15,20 @@ use pool_catalog::{
 };
 
 use crate::disk::{DiskIo, drain, io_error};
+use crate::disk_set::{DiskSet, disk_base};
 use crate::exports::ExportedVolume;
 use crate::journal::Journal;
-use crate::layout::Layout;
+use crate::label::Service;
+use crate::layout::{self, Layout};
+use crate::replacement::Replacement;
+use crate::space::SpaceCounts;
 use crate::thin_devices::ThinDevices;
 use crate::transfers::Reception;
 
 /// From this metadata usage on, new volumes and snapshots are refused, so that the rest remains for writes.
 const METADATA_PERCENT_MAX: u64 = 90;
+/// From this data usage on, schedules take no snapshots.
+const AUTOMATIC_SNAPSHOT_PERCENT_MAX: u64 = 95;
 /// How many steps of a deletion run before it is acknowledged. The others run in the background.
 const FOREGROUND_RECLAIM_STEPS: usize = 8;
 
@@ -50,8 +56,10 @@ pub trait Frontend {
 
 /// A pool that this node serves. One thread owns it.
 pub struct OpenPool {
-    pub(crate) io: Rc<dyn DiskIo>,
-    disk: Arc<dyn BlockDevice>,
+    pub(crate) io: Rc<DiskSet>,
+    pub(crate) service: Service,
+    pub(crate) space: SpaceCounts,
+    pub(crate) replacement: Option<Replacement>,
     pub(crate) layout: Layout,
     pub(crate) journal: Journal,
     pub(crate) catalog: Catalog,
@@ -62,23 +70,39 @@ pub struct OpenPool {
     pub(crate) schedule_errors: BTreeMap<String, PoolError>,
     pub(crate) receptions: BTreeMap<Receiver, Reception>,
     is_lvm_list_stale: bool,
+    /// The parts of the disk that are known to be corrupt.
+    pub(crate) damaged: Vec<std::ops::Range<u64>>,
     failure: Option<PoolError>,
 }
 
 impl OpenPool {
-    /// Recovers the pool on `disk`, and exports its volumes. `io` must access the same disk.
-    pub fn open(
-        disk: Arc<dyn BlockDevice>,
-        io: Rc<dyn DiskIo>,
-        frontend: &mut dyn Frontend,
-    ) -> PoolResult<OpenPool> {
-        let layout = Layout::find(&*io)?.ok_or_else(|| ErrorKind::Storage.error("the disk holds no pool"))?;
+    /// Recovers the pool on its disks, and exports its volumes.
+    pub fn open(disks: DiskSet, service: Service, frontend: &mut dyn Frontend) -> PoolResult<OpenPool> {
+        let io = Rc::new(disks);
+        let mut layout = Layout::find(&*io, io.count())?
+            .ok_or_else(|| ErrorKind::Storage.error("the disk holds no pool"))?;
         let (journal, catalog) = Journal::open(&*io, layout.journal_offset()?)?;
+        if layout.labels.is_none() && catalog.reserved_devices.as_ref().is_some_and(Vec::is_empty) {
+            return Err(ErrorKind::Storage.error("both copies of the pool's label are corrupt"));
+        }
+
+        // The layout must be durable before the thin pool depends on it.
+        if let Some(labels) = &mut layout.labels {
+            labels.settle(&*io)?;
+            labels.update(|label| label.service = service.clone());
+            labels.outdate_copies(&*io)?;
+        }
+        for index in 1..io.count() {
+            layout::release_claim(&*io, disk_base(index))?;
+        }
+
         let mut pool = OpenPool {
-            thin: ThinDevices::open(Rc::clone(&io), &disk, &layout, &catalog)?,
+            thin: ThinDevices::open(Rc::clone(&io), &layout, &catalog)?,
             wwn_prefix: format!("60000000{:08x}", crc32c::crc32c(layout.uuid().as_bytes())),
             io,
-            disk,
+            service,
+            space: SpaceCounts::default(),
+            replacement: None,
             layout,
             journal,
             catalog,
@@ -86,8 +110,10 @@ impl OpenPool {
             schedule_errors: BTreeMap::new(),
             receptions: BTreeMap::new(),
             is_lvm_list_stale: true,
+            damaged: Vec::new(),
             failure: None,
         };
+        pool.restore_reservations()?;
         pool.export(&pool.volume_names(), frontend)?;
         Ok(pool)
     }
@@ -104,7 +130,7 @@ impl OpenPool {
     /// Fails if the pool must be closed and opened again.
     pub fn check(&self) -> PoolResult {
         match (&self.failure, self.thin.status().read_only) {
-            _ if self.disk.is_fenced() => Err(io_error(block::IoErrorKind::Fenced.into())),
+            _ if self.io.is_fenced() => Err(io_error(block::IoErrorKind::Fenced.into())),
             (Some(error), _) => Err(error.clone()),
             (None, Some(ReadOnlyCause::Io(error))) => Err(io_error(error)),
             (None, _) => Ok(()),
@@ -117,7 +143,7 @@ impl OpenPool {
     }
 
     /// Stops the pool, because its memory, its disk and its target may disagree.
-    fn fail(&mut self, error: PoolError) -> PoolError {
+    pub(crate) fn fail(&mut self, error: PoolError) -> PoolError {
         self.fence();
         self.failure.insert(error).clone()
     }
@@ -153,7 +179,20 @@ impl OpenPool {
                 used * 100 / total
             )));
         }
+
+        // After a snapshot, even overwrites need new space.
+        let (used, total) = self.thin.status().data;
+        let used = used + self.reserved_chunks();
+        if matches!(edit, Edit::RunSchedule(_))
+            && transaction.suspended.iter().any(|name| !self.catalog.reservations.contains(name))
+            && used * 100 >= total * AUTOMATIC_SNAPSHOT_PERCENT_MAX
+        {
+            return Err(ErrorKind::NoSpace.error(format!("the pool is {}% full, so a snapshot could make overwrites fail; free space, or run `plinth pool grow`", used * 100 / total)));
+        }
+
         self.check_unused(&transaction, frontend)?;
+        self.plan_reservations(&transaction)?;
+
         Ok(transaction)
     }
 
@@ -201,11 +240,15 @@ impl OpenPool {
             self.commit(&undo)
                 .and_then(|_| self.export_changes(&undo, frontend))
                 .map_err(|error| self.fail(error))?;
+            self.apply_reservations(&self.plan_reservations(&Transaction::default())?);
             return Err(error);
         }
         let has_freed =
             undo.iter().flat_map(Change::devices).any(|device| self.thin.garbage.contains(device));
-        if has_freed && let Err(error) = (0..FOREGROUND_RECLAIM_STEPS).try_for_each(|_| self.thin.reclaim()) {
+        if has_freed
+            && let Err(error) =
+                (0..FOREGROUND_RECLAIM_STEPS).try_for_each(|_| self.work_in_background(time).map(drop))
+        {
             tracing::warn!(pool = %self.layout.name(), %error, "cannot free the space of a deleted device yet");
         }
         Ok(true)
@@ -225,10 +268,11 @@ impl OpenPool {
             self.flush().map_err(|error| self.fail(error))?;
         }
         // A host may have logged in since the plan. One that logs in from now on cannot read the old contents.
-        let result = self
-            .check_unused(transaction, frontend)
-            .and_then(|()| self.thin.create(&transaction.devices))
-            .and_then(|()| self.commit(&transaction.changes));
+        let result = self.check_unused(transaction, frontend).and_then(|()| {
+            let reservations = self.plan_reservations(transaction)?;
+            self.thin.create(&transaction.devices)?;
+            self.commit(&transaction.changes).inspect(|_| self.apply_reservations(&reservations))
+        });
         self.check().map_err(|error| self.fail(error))?;
         for (name, device) in suspended {
             if let Some(volume) = self.catalog.volumes.get(name) {
@@ -240,7 +284,7 @@ impl OpenPool {
     }
 
     /// Commits changes, and returns the changes that revert them.
-    fn commit(&mut self, changes: &[Change]) -> PoolResult<Vec<Change>> {
+    pub(crate) fn commit(&mut self, changes: &[Change]) -> PoolResult<Vec<Change>> {
         let mut undo: Vec<Change> = changes.iter().map(|change| self.catalog.apply(change.clone())).collect();
         undo.reverse();
         match self.journal.commit(&*self.io, changes, &self.catalog) {
@@ -254,6 +298,7 @@ impl OpenPool {
         }
         self.thin.garbage.extend(undo.iter().flat_map(Change::devices));
         changes.iter().flat_map(Change::devices).for_each(|device| _ = self.thin.garbage.remove(device));
+        self.forget_counts();
         self.is_lvm_list_stale |= changes.iter().any(|change| matches!(change, Change::Volume(..)));
         Ok(undo)
     }
@@ -271,20 +316,24 @@ impl OpenPool {
         if names.is_empty() { Ok(()) } else { self.export(&names, frontend) }
     }
 
-    /// Extends the pool over the first `bytes` of its disk. Returns whether it has grown.
-    pub fn grow(&mut self, bytes: u64, frontend: &mut dyn Frontend) -> PoolResult<bool> {
-        self.check()?;
-        let has_grown = self
-            .layout
-            .grow(&*self.io, bytes, frontend.now(), frontend.entropy())
-            .map_err(|error| self.fail(error))?;
-        self.thin.grow(&self.disk, &self.layout).map(|()| has_grown)
-    }
-
     /// Frees some space of deleted volumes and snapshots. Returns whether more remains.
     pub fn reclaim(&mut self) -> PoolResult<bool> {
         self.check()?;
-        self.thin.reclaim().map(|()| !self.thin.garbage.is_empty())
+        if self.thin.garbage.is_empty() {
+            return Ok(false);
+        }
+
+        self.thin.reclaim()?;
+        if self.thin.garbage.is_empty() {
+            self.recount_reservations();
+        }
+
+        Ok(!self.thin.garbage.is_empty())
+    }
+
+    /// Frees or counts some space. Returns whether more work remains.
+    pub fn work_in_background(&mut self, now: u64) -> PoolResult<bool> {
+        Ok(self.reclaim()? || self.count_step(now)?)
     }
 
     /// Runs the schedules that are due, and commits discards so that their space is returned. Call it about once a second.
@@ -304,7 +353,7 @@ impl OpenPool {
     /// Updates the list of volumes in the LVM metadata. Returns whether volumes may have changed since the last call.
     pub fn update_lvm_metadata(&mut self, frontend: &mut dyn Frontend) -> PoolResult<bool> {
         self.check()?;
-        if self.is_lvm_list_stale {
+        if self.is_lvm_list_stale || self.layout.needs_rewrite {
             self.layout.list_volumes(&*self.io, &self.catalog, frontend.now(), frontend.entropy())?;
         }
         Ok(std::mem::take(&mut self.is_lvm_list_stale))

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use clvm_thin::ReadOnlyCause;
 use pool_catalog::api::{
-    AccessRecords, HostView, MappingView, MirrorView, Page, PageRequest, PoolDetails, PoolUsage, Query,
-    ScheduleView, SnapshotView, StaleLuns, TransferView, VolumeView, typed,
+    AccessRecords, DiskView, HostView, MappingView, MirrorView, Page, PageRequest, PoolDetails, PoolUsage,
+    Query, ScheduleView, SnapshotView, StaleLuns, TransferView, VolumeView, typed,
 };
 use pool_catalog::mirrors::{Mirror, MirrorSettings, Receiver};
 use pool_catalog::{ErrorKind, Host, PoolResult, Snapshot, Volume};
@@ -13,6 +13,7 @@ use serde_json::Value;
 
 use crate::disk::BLOCK_BYTES;
 use crate::open_pool::{Frontend, OpenPool};
+use crate::space::CountBudget;
 
 /// From this usage of data or metadata on, the pool reports a problem.
 const WARNING_PERCENT: u64 = 80;
@@ -31,14 +32,19 @@ impl OpenPool {
         for (what, (used, total), is_full) in
             [("data", status.data, false), ("metadata", status.metadata, is_metadata_full)]
         {
-            let advice =
-                format!("delete snapshots or volumes, or enlarge the disk and run `plinth pool grow {name}`");
+            let advice = format!(
+                "delete snapshots or volumes, add a disk, or enlarge one and run `plinth pool grow {name}`"
+            );
             if is_full || used >= total {
                 problems
                     .push(format!("its {what} space is full, so writes that need new space fail; {advice}"));
             } else if used * 100 >= total * WARNING_PERCENT {
                 problems.push(format!("its {what} space is {}% full; {advice}", used * 100 / total));
             }
+        }
+        let reserved = self.reserved_chunks();
+        if reserved > 0 && status.data.0 < status.data.1 && status.data.0 + reserved >= status.data.1 {
+            problems.push(format!("all of its free space is reserved, so other volumes cannot get new space; see `plinth volume reserve` and `plinth pool grow {name}`"));
         }
         problems.extend(status.read_only.filter(|_| !is_metadata_full).map(|cause| cause.to_string()));
         problems.extend(
@@ -54,6 +60,7 @@ impl OpenPool {
         let usage = PoolUsage {
             size_bytes: status.data.1 * self.thin.chunk_bytes,
             used_bytes: status.data.0 * self.thin.chunk_bytes,
+            reserved_bytes: self.reserved_chunks() * self.thin.chunk_bytes,
             provisioned_bytes: catalog
                 .volumes
                 .values()
@@ -65,12 +72,38 @@ impl OpenPool {
             hosts: catalog.hosts.len() as u64,
             reclaiming: !self.thin.garbage.is_empty(),
         };
-        PoolDetails { usage, problems, ..PoolDetails::default() }
+        PoolDetails {
+            format: Some(1 + u32::from(self.layout.labels.is_some())),
+            uuid: self.uuid(),
+            sector_bytes: self.layout.block_bytes().unwrap_or_default(),
+            disks: self
+                .layout
+                .disk_bytes()
+                .into_iter()
+                .enumerate()
+                .map(|(index, bytes)| self.disk_view(index, bytes))
+                .collect(),
+            usage,
+            problems,
+            ..PoolDetails::default()
+        }
+    }
+
+    fn disk_view(&self, index: usize, size_bytes: u64) -> DiskView {
+        let replacement = self.replacement.as_ref().filter(|replacement| replacement.index == index);
+
+        DiskView {
+            size_bytes,
+            copied_bytes: replacement.map(|replacement| replacement.position.min(size_bytes)),
+            ..DiskView::default()
+        }
     }
 
     /// Answers a query.
     pub fn query(&self, query: &Query, frontend: &dyn Frontend) -> PoolResult<Value> {
         let (catalog, pool) = (&self.catalog, || self.layout.name().to_owned());
+        let budget = &mut CountBudget::new(frontend.now());
+
         match query {
             Query::Pool => to_reply::<typed::Pool>(self.details()),
             Query::Volume(name) => to_reply::<typed::Volume>(self.volume_view(
@@ -78,18 +111,20 @@ impl OpenPool {
                 catalog.volume(name)?,
                 frontend.target()?,
                 &frontend.sessions()?,
+                budget,
             )?),
             Query::Volumes(page) => {
                 let (target, sessions) = (frontend.target()?, frontend.sessions()?);
                 let records = catalog.volumes.iter().map(|(name, volume)| (name.clone(), volume));
                 to_reply::<typed::Volumes>(Page::select(records, page, |name, volume| {
-                    self.volume_view(name, volume, target.clone(), &sessions)
+                    self.volume_view(name, volume, target.clone(), &sessions, budget)
                 })?)
             }
             Query::Snapshot(key) => to_reply::<typed::Snapshot>(self.snapshot_view(
                 &key.volume,
                 &key.name,
                 catalog.snapshot(&key.volume, &key.name)?,
+                budget,
             )?),
             Query::Snapshots(volume, page) => {
                 let records: Vec<_> = match volume {
@@ -100,7 +135,7 @@ impl OpenPool {
                     .into_iter()
                     .map(|record @ ((volume, name), _)| (format!("{volume}@{name}"), record));
                 to_reply::<typed::Snapshots>(Page::select(records, page, |_, ((volume, name), snapshot)| {
-                    self.snapshot_view(volume, name, snapshot)
+                    self.snapshot_view(volume, name, snapshot, budget)
                 })?)
             }
             Query::Schedules(page) => to_reply::<typed::Schedules>(Page::select(
@@ -213,6 +248,7 @@ impl OpenPool {
         volume: &Volume,
         (target, portals): (String, Vec<String>),
         sessions: &BTreeSet<String>,
+        budget: &mut CountBudget,
     ) -> PoolResult<VolumeView> {
         let mapping = |(host, read_only): (&String, &bool)| MappingView {
             host: host.clone(),
@@ -225,6 +261,8 @@ impl OpenPool {
             name: name.to_owned(),
             size_bytes: volume.size_bytes,
             used_bytes: self.thin.used_bytes(volume.device)?,
+            exclusive_bytes: self.exclusive_bytes(volume.device, budget)?,
+            reserved: self.catalog.reservations.contains(name),
             created: volume.created,
             source: volume.source.clone(),
             limits: volume.limits,
@@ -238,13 +276,20 @@ impl OpenPool {
         })
     }
 
-    fn snapshot_view(&self, volume: &str, name: &str, snapshot: &Snapshot) -> PoolResult<SnapshotView> {
+    fn snapshot_view(
+        &self,
+        volume: &str,
+        name: &str,
+        snapshot: &Snapshot,
+        budget: &mut CountBudget,
+    ) -> PoolResult<SnapshotView> {
         Ok(SnapshotView {
             pool: self.layout.name().to_owned(),
             volume: volume.to_owned(),
             name: name.to_owned(),
             size_bytes: snapshot.size_bytes,
             used_bytes: self.thin.used_bytes(snapshot.device)?,
+            exclusive_bytes: self.exclusive_bytes(snapshot.device, budget)?,
             created: snapshot.created,
             schedule: snapshot.schedule.clone(),
         })

@@ -15,18 +15,24 @@ use clvm_thin::{
 };
 use pool_catalog::{Catalog, ErrorKind, NewDevice, PoolError, PoolResult, Volume};
 
-use crate::disk::{BLOCK_BYTES, DiskIo, drain, io_error, linear_table};
+use crate::copies::{Copies, is_bad};
+use crate::disk::{BLOCK_BYTES, DiskIo, drain, io_error, whole_table};
+use crate::disk_set::{DiskSet, split};
+use crate::label::AreaRanges;
 use crate::layout::Layout;
+use crate::ranges::translate;
 
 /// IDs from this one on hold the parts of large devices that are being deleted.
 const FIRST_SPARE_ID: u32 = 1 << 23;
+/// Each disk supplies this much new space before the next one takes its turn.
+const RUN_BYTES: u64 = 256 << 10;
 
 pub(crate) struct ThinDevices {
-    io: Rc<dyn DiskIo>,
-    pool: Arc<Pool>,
-    /// The metadata and the data, as devices and as ranges of the disk.
+    io: Rc<DiskSet>,
+    pub pool: Arc<Pool>,
+    /// The metadata and the data.
     volumes: [Arc<MappedVolume>; 2],
-    ranges: [Vec<Range<u64>>; 2],
+    pub areas: AreaRanges,
     pub chunk_bytes: u64,
     existing: BTreeSet<u32>,
     /// The existing devices that the committed catalog does not refer to.
@@ -43,28 +49,28 @@ fn thin_error(error: PoolMessageError) -> PoolError {
     }
 }
 
-/// Translates a part of an LV that consists of `ranges` to parts of the disk.
-fn translate(ranges: &[Range<u64>], offset: u64, len: u64) -> impl Iterator<Item = Range<u64>> {
-    let mut end = 0;
-    ranges.iter().filter_map(move |range| {
-        let start = end;
-        end += range.end - range.start;
-        let (from, to) = (offset.max(start), (offset + len).min(end));
-        (from < to).then(|| range.start + from - start..range.start + to - start)
-    })
-}
-
 fn perform(
     io: &dyn DiskIo,
-    [metadata, data]: &[Vec<Range<u64>>; 2],
+    AreaRanges { metadata, metadata_copy: copy, data }: &AreaRanges,
     request: PoolIoRequest<'_>,
 ) -> Result<Buf, IoError> {
     // Metadata I/O covers one block, which never crosses an extent.
     let block =
         |at| translate(metadata, at, 1).next().map(|range| range.start).ok_or(IoErrorKind::OutOfRange);
+    let second = |at| translate(copy, at, 1).next().map(|range| range.start);
+
     match request {
-        PoolIoRequest::Read(at, len) => return io.read(block(at)?, len),
-        PoolIoRequest::Write(at, bytes) => io.write(block(at)?, bytes)?,
+        PoolIoRequest::Read(at, len) => {
+            let first = io.read(block(at)?, len);
+            return second(at)
+                .filter(|_| is_bad(at, first.as_deref()))
+                .map_or(first, |offset| io.read(offset, len));
+        }
+        PoolIoRequest::Write(at, bytes) => {
+            for offset in [block(at)?].into_iter().chain(second(at)) {
+                io.write(offset, bytes)?;
+            }
+        }
         PoolIoRequest::Flush(_) => io.flush()?,
         PoolIoRequest::Discard(at, len) => {
             translate(data, at, len).try_for_each(|part| io.discard(part.start, part.end - part.start))?;
@@ -74,21 +80,30 @@ fn perform(
     Ok(Buf::zeroed(0))
 }
 
+fn tables(disks: &DiskSet, areas: &AreaRanges) -> PoolResult<[MappingTable; 2]> {
+    let mut metadata = disks.table(&areas.metadata)?;
+    if !areas.metadata_copy.is_empty() {
+        let copy = disks.table(&areas.metadata_copy)?;
+        metadata = whole_table(Arc::new(Copies::of_thin_metadata([
+            MappedVolume::new(metadata),
+            MappedVolume::new(copy),
+        ])))?;
+    }
+
+    Ok([metadata, disks.table(&areas.data)?])
+}
+
 impl ThinDevices {
-    pub fn open(
-        io: Rc<dyn DiskIo>,
-        disk: &Arc<dyn BlockDevice>,
-        layout: &Layout,
-        catalog: &Catalog,
-    ) -> PoolResult<ThinDevices> {
-        let (ranges, referenced) = (layout.thin_ranges()?, catalog.devices().collect::<BTreeSet<u32>>());
-        let volumes =
-            [linear_table(disk, &ranges[0])?, linear_table(disk, &ranges[1])?].map(MappedVolume::new);
-        let pool_io: &mut PoolIoFn<'_> = &mut |request| perform(&*io, &ranges, request);
+    pub fn open(io: Rc<DiskSet>, layout: &Layout, catalog: &Catalog) -> PoolResult<ThinDevices> {
+        let areas = layout.areas()?;
+        let referenced: BTreeSet<u32> = catalog.devices().collect();
+        let volumes = tables(&io, &areas)?.map(MappedVolume::new);
+
+        let pool_io: &mut PoolIoFn<'_> = &mut |request| perform(&*io, &areas, request);
         let superblock = pool_io(PoolIoRequest::Read(0, BLOCK_BYTES as usize)).map_err(io_error)?;
         if base::bytes::is_zero(&superblock) && !referenced.is_empty() {
             return Err(ErrorKind::Storage
-                .error("the thin pool's superblock was erased; repair the metadata with thin_repair"));
+                .error("the thin pool's superblock was erased; see `plinth pool check`, or repair the metadata with thin_repair"));
         }
         // The last owner may have failed before its superblock was durable. The next commit reuses the blocks of the one before it.
         pool_io(PoolIoRequest::Write(0, &superblock)).and_then(|_| io.flush()).map_err(io_error)?;
@@ -111,14 +126,30 @@ impl ThinDevices {
         let (garbage, last_id) =
             (&existing - &referenced, existing.range(..FIRST_SPARE_ID).next_back().copied().unwrap_or(0));
         let chunk_bytes = u64::from(options.chunk_sectors) * SECTOR_BYTES;
-        Ok(ThinDevices { io, pool, volumes, ranges, chunk_bytes, existing, garbage, last_id })
+        let devices = ThinDevices { io, pool, volumes, areas, chunk_bytes, existing, garbage, last_id };
+        devices.spread_over_disks();
+
+        Ok(devices)
     }
 
-    fn run<T>(
+    fn spread_over_disks(&self) {
+        let mut zones = vec![Vec::new(); self.io.count()];
+        let mut position = 0;
+
+        for range in &self.areas.data {
+            let end = position + range.end - range.start;
+            zones[split(range.start).0].push(position / self.chunk_bytes..end / self.chunk_bytes);
+            position = end;
+        }
+
+        self.pool.set_zones(zones, RUN_BYTES.div_ceil(self.chunk_bytes));
+    }
+
+    pub fn run<T>(
         &self,
         work: impl FnOnce(&Pool, &mut PoolIoFn<'_>) -> Result<T, PoolMessageError>,
     ) -> PoolResult<T> {
-        work(&self.pool, &mut |request| perform(&*self.io, &self.ranges, request)).map_err(thin_error)
+        work(&self.pool, &mut |request| perform(&*self.io, &self.areas, request)).map_err(thin_error)
     }
 
     pub fn status(&self) -> PoolStatus {
@@ -177,7 +208,7 @@ impl ThinDevices {
 
     /// Where consecutive chunks of the pool are on the disk.
     pub fn disk_ranges(&self, first: u64, count: u64) -> impl Iterator<Item = Range<u64>> {
-        translate(&self.ranges[1], first * self.chunk_bytes, count * self.chunk_bytes)
+        translate(&self.areas.data, first * self.chunk_bytes, count * self.chunk_bytes)
     }
 
     /// Reads consecutive chunks of the pool, which must belong to a snapshot.
@@ -194,19 +225,58 @@ impl ThinDevices {
     /// Builds a volume's table.
     pub fn table(&self, volume: &Volume) -> PoolResult<MappingTable> {
         let thin = ThinVolume::new(Arc::clone(&self.pool), volume.device, volume.size_bytes);
-        let device: Arc<dyn BlockDevice> = Arc::new(thin.with_durable_mappings());
-        linear_table(&device, std::slice::from_ref(&(0..volume.size_bytes)))
+
+        whole_table(Arc::new(thin.with_durable_mappings()))
     }
 
-    /// Adopts the extents that `layout` has added.
-    pub fn grow(&mut self, disk: &Arc<dyn BlockDevice>, layout: &Layout) -> PoolResult {
-        self.ranges = layout.thin_ranges()?;
-        for (volume, ranges) in self.volumes.iter().zip(&self.ranges) {
-            let table = linear_table(disk, ranges)?;
-            drain(&*self.io, [volume], MappedVolume::suspend);
-            volume.exchange(table);
+    /// Makes both copies of these metadata blocks equal. Blocks that are free become zeroes.
+    pub fn rewrite_metadata(&self, blocks: Range<u64>) -> PoolResult {
+        drain(&*self.io, [&self.volumes[0]], MappedVolume::suspend);
+        let result = self.run(|pool, io| {
+            for at in blocks {
+                let is_free = pool.used_blocks(clvm_thin::PoolDevice::Metadata, at..at + 1, io)?.0.is_empty();
+                let block = if is_free {
+                    Buf::zeroed(BLOCK_BYTES as usize)
+                } else {
+                    io(PoolIoRequest::Read(at * BLOCK_BYTES, BLOCK_BYTES as usize))?
+                };
+                io(PoolIoRequest::Write(at * BLOCK_BYTES, &block))?;
+            }
+            Ok(())
+        });
+        self.volumes[0].resume();
+        result
+    }
+
+    /// Runs `work` while no volume has a request on the disks. It must not change the thin pool.
+    pub fn suspended<T>(&self, work: impl FnOnce() -> T) -> T {
+        drain(&*self.io, &self.volumes, MappedVolume::suspend);
+        let result = work();
+
+        for volume in &self.volumes {
             volume.resume();
         }
+        result
+    }
+
+    /// Makes the volumes use the current members of the disk set.
+    pub fn reload_tables(&self) -> PoolResult {
+        let tables = tables(&self.io, &self.areas)?;
+
+        self.suspended(|| {
+            for (volume, table) in self.volumes.iter().zip(tables) {
+                volume.exchange(table);
+            }
+        });
+        Ok(())
+    }
+
+    /// Adopts areas that have been extended.
+    pub fn grow(&mut self, areas: AreaRanges) -> PoolResult {
+        self.areas = areas;
+        self.reload_tables()?;
+        self.spread_over_disks();
+
         self.run(Pool::grow).and_then(|()| self.commit())
     }
 

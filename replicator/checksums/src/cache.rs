@@ -1,14 +1,13 @@
 //! The cache of checksum pages. A page that cannot be read or written is in doubt, and fails no request.
 
 use std::collections::{HashMap, HashSet, VecDeque};
+use std::ops::Range;
 
-use block::{Bufs, IoError, Request};
+use block::IoError;
 use zerocopy::IntoBytes;
 
 use crate::executor::Io;
-use crate::format::{
-    BLOCK_BYTES, LOST, Page, UNKNOWN, VERSION_LOST, VERSION_UNWRITTEN, page_offset, seal, unseal,
-};
+use crate::format::{LOST, Page, UNKNOWN, VERSION_LOST, VERSION_UNWRITTEN, page_offset, seal, unseal};
 use crate::state::{Counters, Mutation, State};
 
 struct CachedPage {
@@ -29,6 +28,19 @@ pub(crate) struct PageCache {
 }
 
 impl PageCache {
+    /// Keeps other requests from reading or writing these pages in the store, unless one is doing that.
+    pub fn claim(&mut self, pages: &Range<u64>) -> bool {
+        let is_idle = pages.clone().all(|page| !self.busy.contains(&page));
+        if is_idle {
+            self.busy.extend(pages.clone());
+        }
+        is_idle
+    }
+
+    pub fn release(&mut self, pages: &Range<u64>) {
+        self.busy.retain(|page| !pages.contains(page));
+    }
+
     pub fn get(&mut self, index: u64) -> Option<&Page> {
         let cached = self.pages.get_mut(&index)?;
         cached.is_referenced = true;
@@ -69,13 +81,19 @@ impl State {
             expected.is_none_or(|version| version == page.version)
                 || self.is_mutated(Mutation::SkipVersionCheck)
         };
-        let (mut page, is_intact) = match stored.and_then(|block| unseal::<Page>(page_offset(index), block)) {
+        let (mut page, is_intact) = match stored
+            .and_then(|block| unseal::<Page>(page_offset(index), block))
+            .filter(|page| page.salt == self.salt)
+        {
             Some(page) if is_current(&page) => (page, true),
-            None if last == VERSION_UNWRITTEN && stored.is_some_and(base::bytes::is_zero) => {
+            None if last == VERSION_UNWRITTEN
+                && stored.is_some_and(|block| self.salt != 0 || base::bytes::is_zero(block)) =>
+            {
                 (Page::filled(UNKNOWN), true)
             }
             _ => (Page::filled(LOST), false),
         };
+        page.salt = self.salt.into();
         if !is_intact {
             page.version = last;
         }
@@ -141,7 +159,7 @@ impl Io {
         if self.state().regions.version(index) == Some(VERSION_UNWRITTEN) {
             return self.state().install(index, Some(&[]));
         }
-        let stored = self.fetch(&self.store, page_offset(index), BLOCK_BYTES).await.ok();
+        let stored = self.read_store(page_offset(index)).await.ok();
         self.state().install(index, stored.as_deref());
     }
 
@@ -156,10 +174,7 @@ impl Io {
             _ => Some(None),
         });
         let Some((version, block)) = claim.await else { return };
-        let result = self
-            .submit(&self.store, Request::write(page_offset(index), Bufs::from_iter([block]), false))
-            .await
-            .result;
+        let result = self.write_store(&[(page_offset(index), block)], false).await;
         let mut state = self.state();
         state.regions.set_version(index, result.map_or(VERSION_LOST, |()| version));
         if let Err(error) = result {
@@ -170,13 +185,21 @@ impl Io {
         state.wake();
     }
 
+    /// Waits for the reads and writes of pages that are in flight.
+    pub async fn wait_for_pages(&self) {
+        let mut busy = self.state().cache.busy.clone();
+
+        self.wait_for(|state| {
+            busy.retain(|page| state.cache.busy.contains(page));
+            busy.is_empty().then_some(())
+        })
+        .await;
+    }
+
     pub async fn persist_pages(&self, pages: impl IntoIterator<Item = u64>) -> Result<(), IoError> {
         for index in pages {
             self.write_back(index).await;
         }
-        self.submit(&self.store, Request::flush())
-            .await
-            .result
-            .inspect_err(|error| self.state().counters.store_error = Some(*error))
+        self.flush_store().await.inspect_err(|error| self.state().counters.store_error = Some(*error))
     }
 }

@@ -6,12 +6,14 @@ use std::rc::Rc;
 use std::sync::{Arc, Mutex, Weak};
 
 use base::lock;
-use block::{BlockDevice, Buf, Channel, ChannelContext, Features, Geometry, IoError, ResizeWatcher};
+use block::{BlockDevice, Buf, Channel, ChannelContext, Features, Geometry, IoError, Request, ResizeWatcher};
 
 use crate::executor::Executor;
 use crate::format::{BLOCK_BYTES, PAGE_BLOCKS, PAGE_DATA_BYTES, Page, page_offset, unseal};
+use crate::placement::Placement;
 use crate::regions::RegionMap;
 use crate::state::{Counters, State};
+use crate::store::{MoveStep, ReservedExtents, StoreLocation};
 
 /// What is known about a block from the peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -41,6 +43,12 @@ pub enum Access {
     Scan,
     /// A write is not performed. It succeeds once the verified blocks that it would change are in the archive.
     Preserve,
+    /// A read of one block returns the input of [`crate::WindowSums::decode`] for its offset.
+    Sums,
+    /// Drops the checksums of a range, so that a repair saves its blocks and takes the peer's.
+    Doubt,
+    /// Moves the store.
+    Move(MoveStep),
     /// Reads the block again.
     Check,
     /// Replaces a suspect block with the request's data, if that data is trustworthy.
@@ -98,6 +106,54 @@ impl ChecksumDevice {
         ChecksumDevice { devices, state: Arc::new(Mutex::new(state)), access: Access::Normal }
     }
 
+    /// Declares that the store that was just loaded is on the disk. `salt` is that of its header.
+    #[must_use]
+    pub fn on_disk(self, placement: &Placement, salt: u32) -> ChecksumDevice {
+        self.reserve(placement);
+
+        let mut state = lock(&self.state);
+        state.location = StoreLocation::Disk(Arc::new(placement.clone()));
+        state.salt = salt;
+        drop(state);
+        self
+    }
+
+    /// Keeps requests off the extents to which the store will move.
+    pub fn reserve(&self, placement: &Placement) {
+        let mut state = lock(&self.state);
+
+        if state.location.placement().is_none() {
+            state.blocks = placement.covered_bytes(state.blocks * BLOCK_BYTES) / BLOCK_BYTES;
+            state.reserved = ReservedExtents(placement.all_extents().collect());
+            state.location = StoreLocation::Reserved(Arc::new(placement.clone()));
+        }
+    }
+
+    /// The extents of the disk where the store is, or is moving to.
+    pub fn placement(&self) -> Option<Arc<Placement>> {
+        lock(&self.state).location.placement().cloned()
+    }
+
+    /// Whether a request writes data to the store's extents, which the device refuses.
+    pub fn would_drop_data(&self, request: &Request) -> bool {
+        lock(&self.state).reserved.would_drop_data(request)
+    }
+
+    /// The disk, without verification.
+    pub fn disk(&self) -> Arc<dyn BlockDevice> {
+        Arc::clone(&self.devices.disk)
+    }
+
+    /// Calls `on_dirty`, which must not block, whenever a region has become dirty.
+    pub fn watch_changes(&self, on_dirty: Arc<dyn Fn() + Send + Sync>) {
+        lock(&self.state).on_dirty = Some(on_dirty);
+    }
+
+    /// Changes the size of the cache.
+    pub fn set_cached_pages(&self, pages: usize) {
+        lock(&self.state).cache.capacity = pages;
+    }
+
     /// The same device, with another kind of access.
     pub fn with_access(&self, access: Access) -> Arc<dyn BlockDevice> {
         Arc::new(ChecksumDevice { access, ..self.clone() })
@@ -113,7 +169,7 @@ impl ChecksumDevice {
         self.devices
             .uncached
             .iter()
-            .chain([&self.devices.store])
+            .chain(self.placement().is_none().then_some(&self.devices.store))
             .try_for_each(|device| device.refresh().map(drop))?;
         let state = &mut *lock(&self.state);
         state.blocks = state.blocks.max(data_bytes / BLOCK_BYTES);
@@ -126,6 +182,11 @@ impl ChecksumDevice {
         lock(&self.state).has_other_writers = has_other_writers;
     }
 
+    /// Declares whether the disk is the target of a resync.
+    pub fn set_resync_target(&self, is_resync_target: bool) {
+        lock(&self.state).is_resync_target = is_resync_target;
+    }
+
     /// The counters.
     pub fn counters(&self) -> Counters {
         lock(&self.state).counters
@@ -133,7 +194,10 @@ impl ChecksumDevice {
 
     /// The offset of the first [`PAGE_DATA_BYTES`] from `offset` on that may have blocks that are damaged or in doubt.
     pub fn next_unresolved(&self, offset: u64) -> Option<u64> {
-        Some(lock(&self.state).regions.next_unresolved(offset / PAGE_DATA_BYTES)? * PAGE_DATA_BYTES)
+        let state = lock(&self.state);
+
+        Some(state.regions.next_unresolved(offset / PAGE_DATA_BYTES)? * PAGE_DATA_BYTES)
+            .filter(|found| *found < state.blocks * BLOCK_BYTES)
     }
 
     /// The damaged byte ranges. The list may be incomplete if there are thousands.
@@ -188,6 +252,14 @@ impl BlockDevice for ChecksumDevice {
 
     fn refresh(&self) -> Result<Geometry, IoError> {
         self.devices.disk.refresh()
+    }
+
+    fn is_fenced(&self) -> bool {
+        self.devices.disk.is_fenced()
+    }
+
+    fn fence_count(&self) -> u64 {
+        self.devices.disk.fence_count()
     }
 
     fn write_loss(&self) -> Option<IoError> {

@@ -192,6 +192,11 @@ impl Channel for Executor {
             (Access::Scan, Op::Flush) => self.spawn(request, async |io, _| io.checkpoint().await),
             (Access::Scan, _) => self.spawn(request, Io::scan),
             (Access::Preserve, _) => self.spawn(request, Io::preserve),
+            (Access::Sums, _) => self.spawn(request, Io::read_page),
+            (Access::Doubt, _) => self.spawn(request, Io::doubt),
+            (Access::Move(step), _) => {
+                self.spawn(request, async move |io, request| io.move_store(step, request.offset).await);
+            }
             (Access::Check | Access::Repair(_) | Access::Resolve | Access::Forget | Access::Accept, _) => {
                 self.spawn(request, Io::repair);
             }

@@ -18,10 +18,14 @@ pub(crate) const PAGE_BLOCKS: u64 = 960;
 /// The amount of data whose checksums are stored together.
 pub const PAGE_DATA_BYTES: u64 = PAGE_BLOCKS * BLOCK_BYTES;
 pub(crate) const REGION_PAGES: u64 = 16;
+/// The amount of data that is marked as dirty together.
+pub const REGION_DATA_BYTES: u64 = REGION_PAGES * PAGE_DATA_BYTES;
 pub(crate) const GROUP_REGIONS: u64 = 239;
 const GROUP_PAGES: u64 = GROUP_REGIONS * REGION_PAGES;
 /// The two copies of the [`Header`].
 pub const HEADER_OFFSETS: [u64; 2] = [0, BLOCK_BYTES];
+/// The headers and the first map. Zeroing this much deletes a store.
+pub const SIGNATURE_BYTES: u64 = 4 * BLOCK_BYTES;
 const MAGIC: [u8; 12] = *b"PLINTHCS\x01\0\0\0";
 
 /// In place of a checksum: none has been computed yet.
@@ -33,6 +37,13 @@ pub(crate) const LOST: u32 = 2;
 
 pub(crate) fn map_offsets(group: u64) -> [u64; 2] {
     [2, 3].map(|first| (first + group * (GROUP_PAGES + 2)) * BLOCK_BYTES)
+}
+
+/// The blocks of a store that must be zeroed when its disk grows from `old_bytes`, which is 0 for a new store.
+pub fn new_map_offsets(old_bytes: u64, new_bytes: u64) -> impl Iterator<Item = u64> {
+    let groups = |bytes: u64| (bytes / BLOCK_BYTES).div_ceil(GROUP_PAGES * PAGE_BLOCKS);
+
+    (groups(old_bytes)..groups(new_bytes)).flat_map(map_offsets)
 }
 
 pub(crate) fn page_offset(page: u64) -> u64 {
@@ -117,7 +128,7 @@ pub struct Header {
     pub sequence: U64,
     /// A random number that the disk has too, until something writes to it without updating the checksums.
     pub stamp: U64,
-    /// Identifies the file, so that a restored copy of it is not trusted.
+    /// Identifies the file, so that a restored copy of it is noticed. On a disk, it is the ID of the placement.
     pub file_id: U64,
     /// The part of the disk that has checksums.
     pub data_bytes: U64,
@@ -137,6 +148,18 @@ pub struct Header {
     pub detected_before_scrub: U64,
     /// The value of `detected` when a scrub last finished without finding new damage.
     pub detected_when_clean: U64,
+    /// 1 if `stamp` increases as the disk changes, so that an older copy of the file has a lower one. Release 0.3 zeroes the fields from here on.
+    pub has_counting_stamp: U64,
+    /// The value that all pages of this store have. It identifies them in extents that were not zeroed.
+    pub salt: U32,
+    /// The amount of data that differs from the peer's, although both disks match their checksums.
+    pub differing_bytes: U64,
+    /// The serial number of the settings.
+    pub settings_serial: U64,
+    /// The seconds between scrubs.
+    pub scrub_every: U64,
+    /// 1 if this store replaces a lost one, until a scrub has compared it with the peer's.
+    pub is_recomputed: U64,
 }
 
 impl Header {
@@ -198,6 +221,8 @@ pub(crate) struct Page {
     pub in_doubt: BlockSet,
     pub damaged: BlockSet,
     pub version: u8,
+    /// See [`Header::salt`].
+    pub salt: U32,
 }
 
 const _: () = assert!(size_of::<Page>() <= 4092 && size_of::<Map>() <= 4092);

@@ -13,6 +13,12 @@ pub fn fuzz(input: &[u8]) {
     if let Some(header) = Header::decode(0, &seal(0, &contents)) {
         assert_eq!(Header::decode(0, &header.encode(0)), Some(header));
     }
+    let label = seal(0, &[b"PLINTH LABEL 1 ", &input[..input.len().min(4000)]].concat());
+    if let Some(placement) = crate::decode_label(0, &label).filter(crate::Placement::is_valid) {
+        let bytes = placement.covered_bytes(3 * placement.base_bytes);
+        assert!(placement.locate(store_bytes(bytes) - BLOCK_BYTES) < bytes);
+    }
+
     let context = ChannelContext::in_memory_only();
     let run = |device: &dyn BlockDevice, request| {
         let channel = device.open(&context).expect("memory can be opened");

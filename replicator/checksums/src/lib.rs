@@ -1,4 +1,4 @@
-//! A block device that keeps a CRC-32C for each 4 KiB of another device, in a separate store.
+//! A block device that keeps a CRC-32C for each 4 KiB of another device, in a separate store or in reserved extents of that device.
 //!
 //! ```text
 //!   write:       lock blocks ─▶ region is durably dirty ─▶ disk ─▶ update the cached page
@@ -15,29 +15,40 @@
 //! 3. A block that is known to be damaged stays so until it is rewritten or accepted, even in a dirty region, unless its page is lost.
 
 mod cache;
+mod comparison;
 mod device;
+
 mod executor;
 mod format;
 #[cfg(feature = "fuzzing")]
 mod fuzz;
 mod locks;
+mod placement;
 mod preserve;
 mod reads;
 mod regions;
 mod repair;
 mod state;
+mod store;
 #[cfg(test)]
 mod tests;
 mod writes;
 
 use block::{IoError, IoErrorKind};
 
+pub use comparison::{WINDOW_BYTES, WindowSums};
 pub use device::{Access, ChecksumDevice, Devices, PeerCopy, records_damage};
-pub use format::{BLOCK_BYTES, HEADER_OFFSETS, Header, PAGE_DATA_BYTES, store_bytes};
+pub use format::{
+    BLOCK_BYTES, HEADER_OFFSETS, Header, PAGE_DATA_BYTES, REGION_DATA_BYTES, SIGNATURE_BYTES,
+    new_map_offsets, store_bytes,
+};
 #[cfg(feature = "fuzzing")]
 pub use fuzz::fuzz;
+pub use placement::{LABEL_OFFSETS, Placement, decode_label, encode_label};
 pub use preserve::{ARCHIVE_REQUESTS_MAX, ArchiveFn, ArchiveRequest};
+pub use regions::{distrust, recover_salt};
 pub use state::{Counters, Mutation};
+pub use store::MoveStep;
 
 /// Linux reports a failed integrity check with this number too.
 const EILSEQ: i32 = 84;

@@ -30,6 +30,8 @@ pub(crate) struct BlockGuard<'a> {
     io: &'a Io,
     ticket: u64,
     pub blocks: Range<u64>,
+    /// The first extent of the store that the range overlaps.
+    pub reserved: Option<Range<u64>>,
 }
 
 impl BlockLocks {
@@ -56,8 +58,12 @@ impl Io {
             let mut state = self.state();
             state.counters.requests += u64::from(self.access.is_foreground());
             state.locks.last_ticket += 1;
-            let guard =
-                BlockGuard { io: self, ticket: state.locks.last_ticket, blocks: state.covered(offset, len) };
+            let guard = BlockGuard {
+                io: self,
+                ticket: state.locks.last_ticket,
+                blocks: state.covered(offset, len),
+                reserved: state.reserved.overlap(offset, len),
+            };
             let is_granted = state.locks.is_granted(&guard, mode) || state.is_mutated(Mutation::SkipLocks);
             state.locks.queue.push_back(Lock {
                 ticket: guard.ticket,

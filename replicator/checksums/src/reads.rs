@@ -29,6 +29,7 @@ impl Io {
         let blocks = state.covered(request.offset, request.len);
         (blocks.start * BLOCK_BYTES, blocks.end * BLOCK_BYTES)
             == (request.offset, request.offset + request.len)
+            && state.reserved.overlap(request.offset, request.len).is_none()
             && by_page(&blocks).all(|(index, _)| state.cache.get(index).is_some())
     }
 
@@ -57,6 +58,11 @@ impl Io {
 
     pub async fn read(&self, request: &mut Request) -> Result<(), IoError> {
         let guard = self.lock(request.offset, request.len, LockMode::Shared).await;
+        if let Some(reserved) = guard.reserved.clone() {
+            drop(guard);
+            return Box::pin(self.around(reserved, request)).await;
+        }
+
         let blocks = &guard.blocks;
         if blocks.is_empty() {
             return self.forward(request).await;
@@ -120,10 +126,15 @@ impl Io {
         sum: impl Fn(u64) -> Option<u32>,
     ) -> Result<(), IoError> {
         let may_compute = self.access == Access::Scan && !self.state().has_other_writers;
+        let reserved = self.state().reserved.clone();
         self.begin_change(blocks).await?;
         let has_new_damage = self
             .update(index, |page, counters| {
                 let before = counters.detected;
+                for block in blocks.clone().filter(|block| reserved.has_block(*block)) {
+                    page.store(block, DISCARDED);
+                }
+
                 for (block, sum) in blocks.clone().filter_map(|block| Some((block, sum(block)?))) {
                     match page.verdict(block, sum) {
                         Verdict::Damaged => page.mark_damaged(block, counters),

@@ -5,12 +5,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-use block::{Buf, Bufs, IoError, Request};
+use block::{Buf, IoError, Request};
 use zerocopy::{FromZeros, IntoBytes};
 
 use crate::executor::Io;
 use crate::format::{
-    DIRTY, GROUP_REGIONS, Map, PAGE_BLOCKS, REGION_PAGES, UNRESOLVED, map_offsets, region_count, seal, unseal,
+    BLOCK_BYTES, DIRTY, GROUP_REGIONS, Map, PAGE_BLOCKS, Page, REGION_PAGES, UNRESOLVED, VERSION_UNWRITTEN,
+    map_offsets, page_offset, region_count, seal, unseal,
 };
 use crate::state::Mutation;
 
@@ -156,6 +157,32 @@ impl RegionMap {
     }
 }
 
+/// Returns the writes that put all checksums of a store in doubt, because it may have missed writes. Known damage stays known.
+pub fn distrust(
+    data_bytes: u64,
+    read: impl FnMut(u64) -> Result<Buf, IoError>,
+) -> impl Iterator<Item = (u64, Buf)> {
+    let mut all = RegionMap::load(data_bytes / BLOCK_BYTES, read);
+    for region in all.regions.iter_mut().filter(|region| region.versions != [VERSION_UNWRITTEN; _]) {
+        region.crashed = u16::MAX;
+    }
+
+    (0..all.groups.len() as u64).flat_map(move |group| {
+        map_offsets(group).map(|offset| (offset, seal(offset, all.encode(group).as_bytes())))
+    })
+}
+
+/// Finds the salt of a store whose headers are corrupt. Returns `None` if the store was deleted, or has no checksums.
+pub fn recover_salt(mut read: impl FnMut(u64) -> Result<Buf, IoError>) -> Option<u32> {
+    let map: Map = map_offsets(0).into_iter().find_map(|offset| unseal(offset, &read(offset).ok()?))?;
+    let written =
+        (0..).zip(map.versions.as_flattened()).filter(|(_, version)| **version != VERSION_UNWRITTEN);
+
+    written
+        .map(|(page, _)| page_offset(page))
+        .find_map(|offset| Some(unseal::<Page>(offset, &read(offset).ok()?)?.salt.get()))
+}
+
 impl Io {
     /// Allows changes to these blocks and their checksums until [`Io::end_change`].
     pub async fn begin_change(&self, blocks: &Range<u64>) -> Result<(), IoError> {
@@ -167,11 +194,26 @@ impl Io {
         for group in regions.start / GROUP_REGIONS..regions.end.div_ceil(GROUP_REGIONS) {
             Box::pin(self.save_map(group)).await.inspect_err(|_| self.end_change(blocks))?;
         }
+
+        let on_dirty = self.state().on_dirty.clone();
+        if let Some(on_dirty) = on_dirty {
+            on_dirty();
+        }
         Ok(())
     }
 
     pub fn end_change(&self, blocks: &Range<u64>) {
         self.state().regions.active.range_mut(regions_of(blocks)).for_each(|(_, active)| active.writers -= 1);
+    }
+
+    pub async fn save_all_maps(&self) -> Result<(), IoError> {
+        let groups = self.state().regions.groups.len();
+
+        for group in 0..groups {
+            self.state().regions.groups[group].current += 1;
+            self.save_map(group as u64).await?;
+        }
+        Ok(())
     }
 
     /// Makes the current map of a group durable. Concurrent callers share a write.
@@ -184,14 +226,10 @@ impl Io {
             }
         });
         let Some(map) = claim.await else { return Ok(()) };
-        let write = |offset| {
-            self.submit(
-                &self.store,
-                Request::write(offset, Bufs::from_iter([seal(offset, map.as_bytes())]), true),
-            )
-        };
-        let [first, second] = map_offsets(group).map(write);
-        let result = first.await.result.and(second.await.result);
+        let result = self
+            .write_store(&map_offsets(group).map(|offset| (offset, seal(offset, map.as_bytes()))), true)
+            .await;
+
         let mut state = self.state();
         state.regions.groups[group as usize].is_saving = false;
         match result {

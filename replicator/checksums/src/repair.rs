@@ -27,6 +27,9 @@ impl Io {
     /// Handles one block. Fails with a mismatch if it is still unusable.
     pub async fn repair(&self, request: &mut Request) -> Result<(), IoError> {
         let guard = self.lock(request.offset, request.len, LockMode::Exclusive).await;
+        if guard.reserved.is_some() {
+            return Ok(());
+        }
         if request.len != BLOCK_BYTES || guard.blocks.start + 1 != guard.blocks.end {
             return Err(mismatch(request.offset / BLOCK_BYTES));
         }
@@ -77,6 +80,11 @@ impl Io {
                 // This may be the good copy, if the peer's disk has lost the last write.
                 let old = self.fetch(&self.disk, request.offset, BLOCK_BYTES).await?;
                 self.archive(vec![(block, old.to_vec())]).await?;
+            }
+            if copy == PeerCopy::Stale && sum.is_some() {
+                // If the checksum is as old as the peer's copy, this is the only copy of newer data.
+                let old = self.fetch(&self.disk, request.offset, BLOCK_BYTES).await?;
+                self.archive(vec![(block, old.to_vec())]).await.map_err(|_| mismatch(block))?;
             }
             self.write_locked(request, &(block..block + 1)).await?;
             if self.current_sum(block).await? != Some(offered) {

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::sync::Arc;
 
 use block::{ChannelNotifier, IoError};
 
@@ -9,6 +10,7 @@ use crate::cache::PageCache;
 use crate::format::{BLOCK_BYTES, BlockSet, PAGE_BLOCKS};
 use crate::locks::BlockLocks;
 use crate::regions::RegionMap;
+use crate::store::{ReservedExtents, StoreLocation};
 
 /// Damage is listed for at most this many pages. All of it is stored and enforced.
 const LISTED_PAGES_MAX: usize = 4096;
@@ -62,6 +64,13 @@ pub(crate) struct State {
     /// The number of blocks that have checksums. The rest of the disk is passed through.
     pub blocks: u64,
     pub regions: RegionMap,
+    pub location: StoreLocation,
+    pub reserved: ReservedExtents,
+    pub salt: u32,
+    /// The disk is the target of a resync, which may copy whatever the source has in the reserved extents.
+    pub is_resync_target: bool,
+    /// Called after a region has become dirty.
+    pub on_dirty: Option<Arc<dyn Fn() + Send + Sync>>,
     pub cache: PageCache,
     pub locks: BlockLocks,
     pub counters: Counters,

@@ -30,6 +30,7 @@ impl Edge {
         if matches!(self.verdict, Verdict::Good | Verdict::Unknown) {
             return page.store(self.block, self.new_sum);
         }
+
         let was_damaged = page.store(self.block, LOST);
         page.damaged.set(self.block, was_damaged);
         match self.verdict {
@@ -52,6 +53,13 @@ impl Io {
             }
         }
         let guard = self.lock(request.offset, request.len, LockMode::Exclusive).await;
+        if let Some(reserved) = guard.reserved.clone() {
+            drop(guard);
+            Box::pin(self.check_reserved_write(request)).await?;
+
+            return Box::pin(self.around(reserved, request)).await;
+        }
+
         if guard.blocks.is_empty() {
             return self.forward(request).await;
         }

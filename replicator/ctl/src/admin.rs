@@ -3,7 +3,9 @@ use base::Root;
 use replicator_conf::request::{DeviceAction, ReplicatorRequest};
 use replicator_engine::api::op;
 use replicator_local::configuration;
-use replicator_ondisk::{MetadataLocation, Superblock, SuperblockFlags};
+use replicator_ondisk::{
+    LogStripes, MetadataLayout, MetadataLocation, SECTOR_BYTES, Superblock, SuperblockFlags, change,
+};
 use serde::{Deserialize, Serialize};
 use tool::{ExitError, LONG_REQUEST_TIMEOUT};
 
@@ -13,7 +15,7 @@ use replicator_local::device::MetadataDevice;
 use replicator_local::read_superblock;
 use replicator_local::superblock_at;
 
-/// A change to a resource with one volume.
+/// A change to one volume of a resource.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ReplicaChange {
     /// Makes the disk that now has the path in drbd.conf the resource's disk, without data.
@@ -37,17 +39,25 @@ pub enum ReplicaChange {
 }
 
 impl ReplicaChange {
-    /// Applies the change to `resource`, whose device is `minor`.
-    pub fn apply(self, root: &Root, resource: &str, minor: u32) -> Result<(), ExitError> {
-        let configured = |operation| perform(root, operation, Some(resource), None).map(drop);
+    /// Applies the change to the device `minor` of `resource`. `volume` is needed if the resource has several.
+    pub fn apply(
+        self,
+        root: &Root,
+        resource: &str,
+        volume: Option<u16>,
+        minor: u32,
+    ) -> Result<(), ExitError> {
+        let operand = volume.map_or_else(|| resource.to_owned(), |volume| format!("{resource}/{volume}"));
+        let configured = |operation| perform(root, operation, Some(&operand), None).map(drop);
         let device = |action| send(root, &ReplicatorRequest::Device { minor, action });
 
         match self {
             ReplicaChange::CreateMetadata => {
-                forget_disks(root, resource).map_err(|error| error.to_string())?;
+                let user = disks::DiskUser::Replica(resource.to_owned(), volume.unwrap_or(0));
+                disks::forget(root, &|binding| binding.user == user).map_err(|error| error.to_string())?;
                 configured(ResourceOperation::CreateMetadata)
             }
-            ReplicaChange::Adjust => configured(ResourceOperation::Adjust),
+            ReplicaChange::Adjust => perform(root, ResourceOperation::Adjust, Some(resource), None).map(drop),
             ReplicaChange::Attach => configured(ResourceOperation::Attach),
             ReplicaChange::Grow => configured(ResourceOperation::Grow),
             ReplicaChange::Detach => send(root, &ReplicatorRequest::Detach { minor, force: false }),
@@ -95,15 +105,49 @@ pub fn is_consistent(path: &str) -> Option<bool> {
     Some(read_superblock(path, MetadataLocation::Internal)?.flags.has(SuperblockFlags::CONSISTENT))
 }
 
-/// Marks a detached disk as outdated, so that no host serves it without `primary --force`. Its data stays intact.
-pub fn retire(path: &str) -> anyhow::Result<()> {
+fn change_flags(path: &str, change: impl FnOnce(SuperblockFlags) -> SuperblockFlags) -> anyhow::Result<()> {
     let device = MetadataDevice::open(path, MetadataLocation::Internal, true)?;
     let (block, bytes) = superblock_at(path, MetadataLocation::Internal)?;
     let (mut superblock, layout) = Superblock::decode(&block, MetadataLocation::Internal, bytes)?;
 
-    superblock.flags = superblock.flags.with(SuperblockFlags::WAS_UP_TO_DATE, false);
+    superblock.flags = change(superblock.flags);
     device.write(layout.superblock, &superblock.encode(&layout))?;
     Ok(device.flush()?)
+}
+
+/// Marks a detached disk as outdated, so that no host serves it without `primary --force`. Its data stays intact.
+pub fn retire(path: &str) -> anyhow::Result<()> {
+    change_flags(path, |flags| flags.with(SuperblockFlags::WAS_UP_TO_DATE, false))
+}
+
+/// Makes the next resync cover all of a detached disk, and keeps the disk from being served until then.
+pub fn invalidate(path: &str) -> anyhow::Result<()> {
+    change_flags(path, |flags| {
+        flags
+            .with(SuperblockFlags::CONSISTENT, false)
+            .with(SuperblockFlags::WAS_UP_TO_DATE, false)
+            .with(SuperblockFlags::FULL_SYNC, true)
+    })
+}
+
+/// Gives an unused disk the metadata of an up-to-date volume without data, so that adding it never keeps its resource from being promoted.
+/// The peer's disk must get the same `generation` and `disk_bytes`, which is the size of the smaller disk.
+pub fn create_blank_volume(path: &str, generation: u64, disk_bytes: u64) -> anyhow::Result<()> {
+    let device = MetadataDevice::open(path, MetadataLocation::Internal, true)?;
+    let layout_of = |bytes| MetadataLayout::new(MetadataLocation::Internal, bytes, LogStripes::default());
+
+    let current = [
+        SuperblockFlags::CONSISTENT,
+        SuperblockFlags::WAS_UP_TO_DATE,
+        SuperblockFlags::PEER_OUTDATED,
+        SuperblockFlags::UNVERIFIED,
+    ];
+    let flags = current.into_iter().fold(Superblock::default().flags, |flags, flag| flags.with(flag, true));
+    let size_sectors = layout_of(disk_bytes)?.data_sectors_max();
+    let superblock = Superblock { current: generation, size_sectors, flags, ..Superblock::default() };
+
+    device.change(&change::create(&superblock, &layout_of(device.bytes)?, device.bytes / SECTOR_BYTES))?;
+    Ok(())
 }
 
 /// Returns a resource's disks to the host.
@@ -136,4 +180,13 @@ pub fn start_all(root: &Root) -> anyhow::Result<()> {
 /// Takes all resources down.
 pub fn stop_all(root: &Root) -> Result<(), ExitError> {
     perform(root, ResourceOperation::Down, Some("all"), None).map(drop)
+}
+
+/// The data generations in a disk's internal metadata, newest first, without the bit for the role.
+pub fn generations(path: &str) -> Vec<u64> {
+    let all = read_superblock(path, MetadataLocation::Internal)
+        .into_iter()
+        .flat_map(|found| [found.current, found.bitmap, found.history[0], found.history[1]]);
+
+    all.filter(|uuid| *uuid > Superblock::default().current | 1).map(|uuid| uuid & !1).collect()
 }

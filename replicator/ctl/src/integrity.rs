@@ -92,7 +92,7 @@ fn disks(status: &IntegrityStatus) -> impl Iterator<Item = &DiskStatus> {
 }
 
 fn lacks_disk(status: &IntegrityStatus) -> bool {
-    disks(status).count() <= status.is_replicated.into()
+    status.lacks_disk || disks(status).count() <= status.is_replicated.into()
 }
 
 impl IntegrityJob {
@@ -123,7 +123,9 @@ impl IntegrityJob {
                 IntegrityAction::Enable(_) => lacks_disk(&status),
                 IntegrityAction::Scrub => self.waits && lacks_disk(&status),
                 IntegrityAction::Disable => status.peer.is_some(),
-                IntegrityAction::Accept => disks(&status).any(|disk| disk.damaged_bytes > 0),
+                IntegrityAction::Accept => {
+                    disks(&status).any(|disk| disk.damaged_bytes + disk.differing_bytes > 0)
+                }
             };
             if !(is_settling && Instant::now() < deadline || self.waits && remaining > 0) {
                 progress.done();
@@ -159,7 +161,15 @@ impl IntegrityJob {
         if let Some(settings) = status.settings.filter(|settings| settings.enabled) {
             let schedule =
                 Some(settings.scrub_every_seconds).filter(|seconds| *seconds > 0).map(time::interval_text);
-            lines.push(format!("Checksums:  on, stored in {}", status.file));
+            let is_on_disk = status
+                .local
+                .as_ref()
+                .map_or(settings.contents == scrub::DiskContents::PoolWithChecksums, |disk| disk.is_on_disk);
+            lines.push(if is_on_disk {
+                "Checksums:  on, stored on the pool's disks".to_owned()
+            } else {
+                format!("Checksums:  on, stored in {}", status.file)
+            });
             lines.push(format!(
                 "Scrubs:     {}",
                 schedule.map_or("not scheduled".to_owned(), |interval| format!("every {interval}"))
@@ -177,6 +187,9 @@ impl IntegrityJob {
         }
         lines
             .extend(status.problems(kind, &self.name).iter().map(|problem| format!("Problem:    {problem}")));
+        lines.extend(status.differing.iter().map(|range| {
+            format!("Differs:    {} at disk offset {}", size::text(range.end - range.start), range.start)
+        }));
         if self.waits && lacks_disk(status) {
             lines.push("Problem:    not every disk was scrubbed".to_owned());
         }
@@ -188,8 +201,12 @@ impl IntegrityJob {
 }
 
 fn describe_disk(disk: &DiskStatus) -> String {
+    let left = disk
+        .scrub_seconds_left
+        .map(|seconds| format!(", about {} min left", seconds.div_ceil(60)))
+        .unwrap_or_default();
     let progress = format!(
-        "{} of {}",
+        "{} of {}{left}",
         size::text(disk.size_bytes.saturating_sub(disk.scrub_remaining_bytes)),
         size::text(disk.size_bytes)
     );

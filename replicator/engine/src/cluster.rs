@@ -283,10 +283,14 @@ impl ReplicationEngine {
     /// with `Fenced`, like all later requests. A "read-only" or medium error would not tell an initiator that the data is available on
     /// another path.
     pub fn submit_user_request(&mut self, key: u32, volume: u16, request: Request) {
-        match self.volume(key, volume).filter(|volume| volume.volume_gate.is_open()) {
-            Some(volume) => volume.read_path.on_request_start(&request),
-            None => return self.ring.completions().push(request, Err(IoErrorKind::Fenced.into())),
+        let Some(open) = self.volume(key, volume).filter(|volume| volume.volume_gate.is_open()) else {
+            return self.ring.completions().push(request, Err(IoErrorKind::Fenced.into()));
+        };
+        if open.refuses_write(&request) {
+            return self.ring.completions().push(request, Err(IoErrorKind::ReadOnly.into()));
         }
+
+        open.read_path.on_request_start(&request);
         self.with_state_machine(key, |m, cx| m.submit(cx, volume, request));
     }
 

@@ -94,6 +94,9 @@ impl ReplicationEngine {
         }
         self.report_changes(key);
         self.run_state_change_handlers(minor, &old, &new);
+        if new.connection != old.connection {
+            self.review_integrity(key, number);
+        }
         if new.role != old.role {
             self.update_io_gates(key);
         }

@@ -88,7 +88,7 @@ mod truncation;
 pub use config_journal::{ConfigDelta, ConfigJournal};
 pub use divergence::DivergenceError;
 pub use event_log::EventLog;
-pub use integrity::IntegrityError;
+pub use integrity::{IntegrityError, PoolUser};
 pub use persisted_config::{PersistedConfig, PersistedConnection, PersistedVolume};
 pub use replicator::{HandlerFn, Replicator, RestoreFailure};
 pub use replicator_peer::RoleRecovery;

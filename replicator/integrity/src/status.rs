@@ -49,6 +49,16 @@ pub struct DiskStatus {
     pub has_unresolved_blocks: bool,
     /// The blocks that were saved because a resync replaced them with unverified data.
     pub saved_blocks: u64,
+    /// About how long the scrub will take.
+    pub scrub_seconds_left: Option<u64>,
+    /// The amount of data that differs from the other disk's, although both match their checksums.
+    pub differing_bytes: u64,
+    /// Whether the checksums are on the disk instead of in a file.
+    pub is_on_disk: bool,
+    /// Whether the checksums were lost, and those that replace them have not been compared with the peer's yet.
+    pub is_recomputed: bool,
+    /// The progress of their move to the disk.
+    pub moved_bytes: u64,
     /// Why the checksums cannot be stored, or the disk cannot be scrubbed.
     pub error: Option<String>,
 }
@@ -67,8 +77,12 @@ pub struct IntegrityStatus {
     pub is_replicated: bool,
     /// The peer's disk, if it is connected and has checksums.
     pub peer: Option<DiskStatus>,
+    /// Whether `local` or `peer` covers only some of that node's disks.
+    pub lacks_disk: bool,
     /// The first damaged byte ranges of this node's disk.
     pub damaged: Vec<Range<u64>>,
+    /// The first byte ranges that differ between the disks.
+    pub differing: Vec<Range<u64>>,
     /// Why the settings are not in effect on this node.
     pub error: Option<String>,
     /// The same for the peer.
@@ -86,6 +100,17 @@ impl IntegrityStatus {
     /// What needs attention. `kind` is `replica` or `pool`, and `name` is the operand of its commands.
     pub fn problems(&self, kind: &str, name: &str) -> Vec<String> {
         let mut problems = Vec::new();
+        if let Some(bytes) = self
+            .local
+            .iter()
+            .chain(&self.peer)
+            .map(|disk| disk.differing_bytes)
+            .max()
+            .filter(|bytes| *bytes > 0)
+        {
+            problems.push(format!("the two disks differ within {} KiB, and their checksums cannot decide which is right; to keep the primary's data, run `plinth replica scrub {name} --wait` and `plinth replica integrity accept {name}` on the secondary", bytes >> 10));
+        }
+
         let local = if kind == "pool" { "the serving node" } else { "this node" };
         for (place, disk, error) in
             [(local, &self.local, &self.error), ("the peer", &self.peer, &self.peer_error)]

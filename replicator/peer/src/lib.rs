@@ -18,4 +18,5 @@ mod volume;
 
 pub use api::*;
 pub use resource::ReplicatedResource;
+pub use volume::unused_blocks::{SkipProgress, SkipRequest, SkipTicket};
 pub use volume::{AdminAction, OutOfSyncBatch};

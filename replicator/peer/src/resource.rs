@@ -335,6 +335,26 @@ impl ReplicatedResource {
         self.with_volume(cx, volume, |v, env| v.repair(env, bytes, None));
     }
 
+    /// The state of a resync, for leaving out unused blocks.
+    pub fn skip_progress(&mut self, volume: u16) -> Option<crate::SkipProgress> {
+        self.volumes.get_mut(&volume)?.skip_progress()
+    }
+
+    /// Returns false if the request has come too late.
+    pub fn skip_unused(
+        &mut self,
+        cx: &mut CallContext<'_>,
+        volume: u16,
+        request: crate::SkipRequest,
+    ) -> bool {
+        let mut is_accepted = false;
+        self.with_volume(cx, volume, |v, env| {
+            is_accepted = v.skip_unused(request);
+            v.advance(env);
+        });
+        is_accepted
+    }
+
     /// The number of a volume's unfinished repairs, other than those for application requests.
     pub fn repairs_in_flight(&self, volume: u16) -> usize {
         self.volumes.get(&volume).map_or(0, ReplicatedVolume::repairs_in_flight)

@@ -12,8 +12,10 @@ use std::sync::mpsc::sync_channel;
 
 use checksums::{ARCHIVE_REQUESTS_MAX, ArchiveFn, ArchiveRequest, BLOCK_BYTES};
 
-use crate::files::{RESERVED_BYTES, unix_time};
+use crate::unix_time;
 
+/// The free space that is left for the node's other state.
+pub(crate) const RESERVED_BYTES: u64 = 16 << 20;
 const INDEX_EXTENSION: &str = "index-v1";
 
 /// Starts the thread that writes to `directory`. It ends when the result is dropped.

@@ -270,8 +270,8 @@ fn characteristics(unit: &LogicalUnit, state: &LogicalUnitState, b: &mut Paramet
 fn provisioning(unit: &LogicalUnit, state: &LogicalUnitState, b: &mut ParameterDataBuilder) {
     b.u8(0); // THRESHOLD EXPONENT
     if state.config.thin {
-        // LBPU, plus LBPWS, LBPWS10 and LBPRZ if unmapped blocks read as zeroes.
-        b.u8(if unit.features.discard_zeroes { 0xe4 } else { 0x80 });
+        // LBPU, LBPWS and LBPWS10, plus LBPRZ if unmapped blocks read as zeroes.
+        b.u8(if unit.features.discard_zeroes { 0xe4 } else { 0xe0 });
         b.u8(0x02); // PROVISIONING TYPE: thin
     } else {
         b.u8(0);

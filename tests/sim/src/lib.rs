@@ -1,7 +1,7 @@
 //! The deterministic simulator. It runs the real state machines on one thread, with a virtual clock, network and disks, all
 //! driven by one seed.
 //!
-//! There are four kinds of simulation. The first has real targets and a checking initiator:
+//! There are five kinds of simulation. The first has real targets and a checking initiator:
 //!
 //! ```text
 //!   Initiator ─┐                                        ┌─ SessionMachine ── scsi Task ── LogicalUnit
@@ -12,7 +12,7 @@
 //!
 //! The second puts a real initiator host in front of the targets, with sessions, disks, multiple paths and block requests
 //! ([`san`]). The third is a cluster whose nodes agree on membership and fence failed nodes ([`cluster`]). The fourth has the
-//! directors of a load balancer ([`lvs`]).
+//! directors of a load balancer ([`lvs`]). The fifth has a storage pool and its operator ([`pool`]).
 //!
 //! | module | contents |
 //! |---|---|
@@ -25,6 +25,7 @@
 //! | [`san`] | the same for a host and its targets |
 //! | [`cluster`] | cluster nodes: network, storage, power and invariants |
 //! | [`lvs`] | directors that share an address and their connections; supports mutations |
+//! | [`pool`] | a pool on several disks, and what an operator does to them; supports mutations |
 //! | [`run`] | running one seed or many, and replay |
 //! | [`shrink`] | minimizing a failing fault schedule |
 //!
@@ -56,6 +57,7 @@ pub mod host;
 pub mod initiator;
 pub mod lvs;
 mod partial_io;
+pub mod pool;
 pub mod run;
 pub mod san;
 pub mod shrink;

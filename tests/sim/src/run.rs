@@ -4,7 +4,7 @@ use world::catch_panic;
 
 use crate::Failure;
 use crate::cluster::Schedule;
-use crate::{cluster, host, lvs, san, single_target, target};
+use crate::{cluster, host, lvs, pool, san, single_target, target};
 
 /// The statistics of a run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -43,6 +43,8 @@ pub enum AnyScenario {
     Cluster(&'static cluster::Scenario),
     /// Directors of a load balancer ([`lvs::LvsSim`]).
     Lvs,
+    /// A pool and its operator ([`pool::PoolSim`]).
+    Pool,
 }
 
 impl AnyScenario {
@@ -50,7 +52,10 @@ impl AnyScenario {
     pub fn all() -> impl Iterator<Item = AnyScenario> {
         let targets = single_target::ALL.iter().map(AnyScenario::Target);
         let clusters = cluster::ALL.iter().map(AnyScenario::Cluster);
-        targets.chain(san::ALL.iter().map(AnyScenario::Host)).chain(clusters).chain([AnyScenario::Lvs])
+        targets
+            .chain(san::ALL.iter().map(AnyScenario::Host))
+            .chain(clusters)
+            .chain([AnyScenario::Lvs, AnyScenario::Pool])
     }
 
     /// The scenario of this name.
@@ -65,6 +70,7 @@ impl AnyScenario {
             AnyScenario::Host(s) => s.name,
             AnyScenario::Cluster(s) => s.name,
             AnyScenario::Lvs => lvs::NAME,
+            AnyScenario::Pool => pool::NAME,
         }
     }
 
@@ -73,6 +79,7 @@ impl AnyScenario {
     pub fn seed_count(self, seeds: u64) -> u64 {
         let one_in = match self {
             AnyScenario::Target(_) | AnyScenario::Lvs => 1,
+            AnyScenario::Pool => 10,
             // Run all seeds, because no other scenario tests a replicated device in a cluster.
             AnyScenario::Cluster(s) if s.replica => 1,
             AnyScenario::Cluster(s) if *s.nodes == [16] => 100,
@@ -89,6 +96,7 @@ impl AnyScenario {
             AnyScenario::Host(s) => s.description,
             AnyScenario::Cluster(s) => s.description,
             AnyScenario::Lvs => lvs::DESCRIPTION,
+            AnyScenario::Pool => pool::DESCRIPTION,
         }
     }
 }
@@ -104,6 +112,8 @@ pub enum AnyMutation {
     Cluster(cluster::Mutation),
     /// A bug in a director's glue code.
     Lvs(lvs::Mutation),
+    /// A bug around a pool.
+    Pool(pool::Mutation),
 }
 
 impl AnyMutation {
@@ -112,7 +122,10 @@ impl AnyMutation {
         let target = target::Mutation::ALL.into_iter().map(AnyMutation::Target);
         let host = host::Mutation::ALL.into_iter().map(AnyMutation::Host);
         let cluster = cluster::Mutation::ALL.into_iter().map(AnyMutation::Cluster);
-        target.chain(host).chain(cluster).chain(lvs::Mutation::ALL.into_iter().map(AnyMutation::Lvs))
+        let lvs = lvs::Mutation::ALL.into_iter().map(AnyMutation::Lvs);
+        let pool = pool::Mutation::ALL.into_iter().map(AnyMutation::Pool);
+
+        target.chain(host).chain(cluster).chain(lvs).chain(pool)
     }
 
     /// Returns the name used on the command line.
@@ -122,6 +135,7 @@ impl AnyMutation {
             AnyMutation::Host(m) => format!("{m:?}"),
             AnyMutation::Cluster(m) => format!("{m:?}"),
             AnyMutation::Lvs(m) => format!("{m:?}"),
+            AnyMutation::Pool(m) => format!("{m:?}"),
         }
     }
 }
@@ -161,6 +175,10 @@ fn run_scenario(
         AnyScenario::Lvs => {
             let mutation = bug.and_then(|w| if let AnyMutation::Lvs(m) = w { Some(m) } else { None });
             lvs::LvsSim::new(seed, mutation, verbose).run()
+        }
+        AnyScenario::Pool => {
+            let mutation = bug.and_then(|w| if let AnyMutation::Pool(m) = w { Some(m) } else { None });
+            pool::PoolSim::new(seed, mutation, verbose).run()
         }
     }
 }

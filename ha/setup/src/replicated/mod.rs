@@ -17,12 +17,14 @@ use crate::facts::{DiskUsage, FactsRequest, HostFacts, PENDING_CLUSTER_CONF};
 use crate::resource_file::{self, ResourceFile};
 use crate::runner::Runner;
 use crate::service::{first_diagnostic, open_draft, replica_clone, update_step};
-use crate::steps::{Host, Plan, ReplicaId, Step};
+use crate::steps::{Host, Plan, Step};
 
 /// The facts about this host, its peer and the witness.
 #[derive(Clone)]
 pub(crate) struct AllFacts {
     pub nodes: [HostFacts; 2],
+    /// The same for each further volume.
+    pub more_volumes: Vec<[HostFacts; 2]>,
     pub witness: Option<HostFacts>,
 }
 
@@ -68,26 +70,32 @@ fn gather_facts(runner: &Runner, spec: &ReplicatedSpec) -> Result<AllFacts> {
         addresses: spec.service.ips(),
         ..FactsRequest::default()
     };
-    let [local_request, peer_request] = spec.disks().map(|disk| FactsRequest {
-        disk: Some(disk.to_owned()),
-        quorum_disk: spec.quorum_disk.clone(),
-        names: [&spec.peer, &local.name].into_iter().chain(&spec.witness).cloned().collect(),
-        ..common.clone()
-    });
-
     let is_served = matches!(spec.data, LocalData::Served(_));
-    let nodes = [
-        runner
-            .hosts
-            .facts(&local, FactsRequest { route_to: Some(spec.peer.clone()), is_served, ..local_request })?,
-        runner.hosts.facts(
-            &Host::remote(&spec.peer),
-            FactsRequest { is_replacement: spec.replaces_peer_disk, ..peer_request },
-        )?,
-    ];
+
+    let mut volumes = Vec::new();
+    for (volume, disks) in (0..).zip(spec.disks()) {
+        let [local_request, peer_request] = disks.map(|disk| FactsRequest {
+            disk: Some(disk.to_owned()),
+            volume,
+            quorum_disk: spec.quorum_disk.clone(),
+            names: [&spec.peer, &local.name].into_iter().chain(&spec.witness).cloned().collect(),
+            ..common.clone()
+        });
+        volumes.push([
+            runner.hosts.facts(
+                &local,
+                FactsRequest { route_to: Some(spec.peer.clone()), is_served, ..local_request },
+            )?,
+            runner.hosts.facts(
+                &Host::remote(&spec.peer),
+                FactsRequest { is_replacement: spec.replaces_peer_disk, ..peer_request },
+            )?,
+        ]);
+    }
+
     let witness =
         spec.witness.as_ref().map(|name| runner.hosts.facts(&Host::remote(name), common)).transpose()?;
-    Ok(AllFacts { nodes, witness })
+    Ok(AllFacts { nodes: volumes.remove(0), more_volumes: volumes, witness })
 }
 
 /// Inspects the hosts, plans the missing steps, and checks that the hosts and networks can carry the result.
@@ -123,22 +131,27 @@ pub(crate) fn plan(
     let local_name = names::local_node_name(local, peer, local_ip);
     names::check_names(spec, [(&local_name, local), (&spec.peer, peer)])?;
 
-    let node = |index: usize, host, ip| -> Result<Node<'_>> {
-        let facts = &facts.nodes[index];
-        let disk = spec.disks()[index];
+    let node = |volume: usize, index: usize, host, ip| -> Result<Node<'_>> {
+        let facts = &volume.checked_sub(1).map_or(&facts.nodes, |more| &facts.more_volumes[more])[index];
+        let disk = spec.disks()[volume][index];
         let has_file = facts.files.contains_key(&resource_file::path(&spec.service.name));
         let has_replica = has_file
             && facts.disk.has_metadata
             && facts.disk_usage(&spec.service.name, ip, disk)? == DiskUsage::Own;
-
-        Ok(Node { host, facts, ip, disk, has_replica })
+        Ok(Node { host, facts, ip, volume, disk, has_replica })
     };
-    let nodes = [
-        node(0, Host { name: local_name, is_local: true }, local_ip)?,
-        node(1, Host::remote(&spec.peer), peer_ip)?,
-    ];
+
+    let mut volumes = Vec::new();
+    for volume in 0..=spec.more_disks.len() {
+        volumes.push([
+            node(volume, 0, Host { name: local_name.clone(), is_local: true }, local_ip)?,
+            node(volume, 1, Host::remote(&spec.peer), peer_ip)?,
+        ]);
+    }
+
+    let nodes = &volumes[0];
     let witness = spec.witness.as_deref().map(Host::remote).zip(facts.witness.as_ref());
-    let mut planner = Planner { spec, workload, nodes: &nodes, witness, plan: Plan::default() };
+    let mut planner = Planner { spec, workload, nodes, volumes: &volumes, witness, plan: Plan::default() };
 
     let cluster = planner.choose_cluster(uses_storage_networks)?;
     let resource = planner.plan_disks()?;
@@ -150,9 +163,9 @@ pub(crate) fn plan(
         Some(resources) => {
             let clone =
                 Some(replica_clone(&spec.service.name)).filter(|clone| rm.resources_by_name(clone).is_some());
-            planner.plan_existing_service(resources, &resource.replica, clone.as_ref())?;
+            planner.plan_existing_service(resources, &resource, clone.as_ref())?;
         }
-        None => planner.plan_new_service(&cluster, &resource.replica)?,
+        None => planner.plan_new_service(&cluster, &resource)?,
     }
 
     if local.files.contains_key(PENDING_CLUSTER_CONF) {
@@ -163,7 +176,7 @@ pub(crate) fn plan(
 }
 
 impl Planner<'_> {
-    fn plan_new_service(&mut self, cluster: &PlannedCluster, replica: &ReplicaId) -> Result<()> {
+    fn plan_new_service(&mut self, cluster: &PlannedCluster, resource: &ResourceFile) -> Result<()> {
         let service = &self.spec.service;
         names::check_addresses(
             self.nodes.each_ref().map(|node| (node.host.name.as_str(), node.facts)),
@@ -171,7 +184,7 @@ impl Planner<'_> {
         )?;
 
         self.plan.add(&self.nodes[0].host, Step::WaitForQuorum);
-        self.plan_initial_sync(replica)?;
+        self.plan_initial_sync(resource)?;
 
         let find_preferred = |wanted: &String| {
             let found = self
@@ -192,7 +205,7 @@ impl Planner<'_> {
             .map(|node| node.name.as_str());
 
         let mut draft = open_draft(&cluster.text)?;
-        let group = service.group(self.workload.resources(service, &replica.device()));
+        let group = service.group(self.workload.resources(service, &resource.replica.device()));
         service.add_with_replica(&mut draft, group, &Vec::from_iter(others), preferred);
         self.plan.add(&self.nodes[0].host, update_step(&mut draft)?);
         Ok(())
@@ -202,7 +215,7 @@ impl Planner<'_> {
     fn plan_existing_service(
         &mut self,
         resources: &[Resource],
-        replica: &ReplicaId,
+        resource: &ResourceFile,
         clone: Option<&String>,
     ) -> Result<()> {
         let service = &self.spec.service;
@@ -218,10 +231,10 @@ impl Planner<'_> {
             self.workload.advice().rename
         );
 
-        for node in self.nodes {
+        for node in self.volumes.iter().flatten() {
             // The agent attaches a disk only when it starts the replica.
             if node.facts.is_diskless {
-                self.plan.add(&node.host, replica.step(ReplicaChange::Attach));
+                self.plan.add(&node.host, resource.volume(node.volume).step(ReplicaChange::Attach));
             }
 
             // A node that stayed in the cluster still records that the replica failed to start on the previous disk.

@@ -11,6 +11,8 @@ pub(super) struct Node<'a> {
     pub facts: &'a HostFacts,
     /// Its address on the route between the nodes.
     pub ip: IpAddr,
+    /// The volume that `facts` and the following fields refer to.
+    pub volume: usize,
     /// Its disk on the command line.
     pub disk: &'a str,
     /// Whether that disk already belongs to the resource.
@@ -33,6 +35,8 @@ pub(super) struct Planner<'a> {
     pub workload: &'a dyn Workload,
     /// This host and its peer.
     pub nodes: &'a [Node<'a>; 2],
+    /// The same for each volume.
+    pub volumes: &'a [[Node<'a>; 2]],
     pub witness: Option<(Host, &'a HostFacts)>,
     pub plan: Plan,
 }

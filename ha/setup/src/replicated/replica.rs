@@ -10,7 +10,7 @@ use super::planner::{Node, Planner};
 use super::spec::LocalData;
 use crate::facts::{DRBD_CONF, DiskUsage};
 use crate::resource_file::{self, INCLUDE, ResourceFile};
-use crate::steps::{ReplicaId, Step};
+use crate::steps::Step;
 
 impl Planner<'_> {
     /// The existing resource with the names of its new disks, or a new resource.
@@ -28,20 +28,23 @@ impl Planner<'_> {
                 "drbd.conf already has a resource {name}; {rename} to create another resource"
             );
 
-            return Ok((
-                ResourceFile::create(
-                    name,
-                    self.nodes.each_ref().map(|node| (node.ip, node.current_disk())),
-                    &existing,
-                )?,
-                true,
-            ));
+            let mut file = ResourceFile::create(
+                name,
+                self.nodes.each_ref().map(|node| (node.ip, node.current_disk())),
+                &existing,
+            )?;
+            for pair in &self.volumes[1..] {
+                let first = usize::from(file.sides[0].address.ip() != pair[0].ip);
+                file.add_volume([pair[first].current_disk(), pair[1 - first].current_disk()], &existing)?;
+            }
+            return Ok((file, true));
         };
 
         let mismatch =
             || anyhow!("{path} already exists for other hosts or disks; {rename} to create another resource");
         let mut file = ResourceFile::parse(name, text)?;
-        for node in self.nodes {
+        ensure!(file.volume_count() >= self.volumes.len(), mismatch());
+        for node in self.volumes.iter().flatten() {
             let side = file
                 .sides
                 .iter()
@@ -50,17 +53,29 @@ impl Planner<'_> {
             let may_differ = node.facts.disk.usage == Some(DiskUsage::Own)
                 || self.spec.replaces_peer_disk && !node.host.is_local;
             ensure!(
-                may_differ || [node.disk, node.current_disk()].contains(&&*file.sides[side].disk),
+                may_differ
+                    || [node.disk, node.current_disk()].contains(&&*file.sides[side].disks[node.volume]),
                 mismatch()
             );
 
             if !node.has_replica {
-                file.set_disk(side, node.current_disk())?;
+                file.set_disk(side, node.volume, node.current_disk())?;
             }
         }
 
         let has_changed = file.text != *text;
         Ok((file, has_changed))
+    }
+
+    /// Whether a reinstalled peer still has an earlier state of this node's data, so that only the differences need to be copied.
+    fn rejoins(&self, node: &Node<'_>) -> bool {
+        let [local, _] = &self.volumes[node.volume];
+        let disk = &node.facts.disk;
+        let is_related =
+            disk.generations.first().is_some_and(|current| local.facts.disk.generations.contains(current));
+        let is_same_volume = disk.pv_uuid.is_some() && disk.pv_uuid == local.facts.disk.pv_uuid;
+
+        !node.host.is_local && local.has_replica && !self.spec.overwrite && is_related && is_same_volume
     }
 
     /// Checks that a disk may join the resource, and plans to wipe it if necessary.
@@ -70,15 +85,17 @@ impl Planner<'_> {
         let disk = node.current_disk();
         let advice = self.workload.advice();
 
-        self.workload.check_size(facts.disk.bytes).with_context(|| disk.to_owned())?;
-        if let DiskUsage::Other(user) = facts.disk_usage(name, node.ip, node.disk)? {
-            bail!("{disk} is already used by another resource: {user}");
+        match facts.disk_usage(name, node.ip, node.disk)? {
+            DiskUsage::Other(user) => bail!("{disk} is already used by another resource: {user}"),
+            DiskUsage::OtherVolume(volume) => bail!("{disk} is already disk {volume} of {name}"),
+            DiskUsage::Unused | DiskUsage::Own => {}
         }
+        self.workload.check_size(facts.disk.bytes).with_context(|| disk.to_owned())?;
         ensure!(facts.replica.is_none(), "resource {name} is up with another disk than {disk}");
 
         if host.is_local && self.spec.data.is_kept() {
             ensure!(
-                !self.nodes[1].has_replica,
+                !self.volumes[node.volume][1].has_replica,
                 "{} holds the data of {name}, which would overwrite {disk}; {}",
                 self.spec.peer,
                 advice.peer_data
@@ -87,6 +104,9 @@ impl Planner<'_> {
                 !(matches!(self.spec.data, LocalData::Keep) && facts.disk.is_metadata_area_used),
                 "the end of {disk} is in use, but is needed for metadata; grow the disk or shrink its contents by 1 MiB plus 32 MiB per TiB"
             );
+        } else if self.rejoins(node) {
+            // Its generation cannot tell it from an older clone.
+            self.plan.add(host, Step::InvalidateDisk(disk.to_owned()));
         } else if facts.disk.has_data {
             let options = if host.is_local { advice.local_data } else { "use --overwrite to discard it" };
             ensure!(self.spec.overwrite, "{disk} contains data; {options}");
@@ -97,7 +117,7 @@ impl Planner<'_> {
 
     /// Checks that each disk's data fits on the other disk.
     fn check_sizes(&self) -> Result<()> {
-        for (node, other) in self.nodes.iter().zip(self.nodes.iter().rev()) {
+        for (node, other) in self.volumes.iter().flat_map(|pair| pair.iter().zip(pair.iter().rev())) {
             let bytes = node.facts.disk.bytes;
             let needed = other.facts.disk.bytes;
             let receives_kept_data = self.spec.data.is_kept() && !node.host.is_local;
@@ -121,23 +141,30 @@ impl Planner<'_> {
             self.plan.add(&self.nodes[0].host, Step::clone(release));
         }
 
-        for node @ Node { host, facts, .. } in self.nodes {
+        for (side, Node { host, facts, .. }) in self.nodes.iter().enumerate() {
             if facts.files.get(DRBD_CONF).is_some_and(|conf| !conf.contains("drbd.d/*.res")) {
                 bail!("{}: {DRBD_CONF} must contain the line {}", host.name, INCLUDE.trim());
             }
 
-            if !node.has_replica {
+            let new =
+                Vec::from_iter(self.volumes.iter().map(|pair| &pair[side]).filter(|node| !node.has_replica));
+            for node in &new {
                 self.plan_wipe(node).map_err(|error| anyhow!("{}: {error:#}", host.name))?;
+            }
+            if !new.is_empty() {
                 facts.plan_file(&mut self.plan, host, DRBD_CONF, INCLUDE, 0o644);
             }
             if has_changed
-                || !node.has_replica
+                || !new.is_empty()
                     && facts.files.get(&resource_file::path(&file.replica.name)) != Some(&file.text)
             {
                 self.plan.add(host, file.write_step());
             }
-            if !node.has_replica && !matches!(self.spec.data, LocalData::Served(_)) {
-                self.plan.add(host, file.replica.step(ReplicaChange::CreateMetadata));
+
+            for node in new.into_iter().filter(|_| !matches!(self.spec.data, LocalData::Served(_))) {
+                if !self.rejoins(node) {
+                    self.plan.add(host, file.volume(node.volume).step(ReplicaChange::CreateMetadata));
+                }
             }
         }
 
@@ -145,44 +172,55 @@ impl Planner<'_> {
     }
 
     /// Plans to connect the replica and give it its first data. It ends up secondary.
-    pub(super) fn plan_initial_sync(&mut self, replica: &ReplicaId) -> Result<()> {
-        let [local, peer] = self.nodes;
+    pub(super) fn plan_initial_sync(&mut self, file: &ResourceFile) -> Result<()> {
+        let local = &self.nodes[0].host;
+        let replica = &file.replica;
 
         if let LocalData::Served(release) = &self.spec.data {
-            self.plan.add(&local.host, Step::clone(release));
-            for node in self.nodes.iter().filter(|node| !node.has_replica) {
-                self.plan.add(&node.host, replica.step(ReplicaChange::CreateMetadata));
+            self.plan.add(local, Step::clone(release));
+            for node in self.volumes.iter().flatten().filter(|node| !node.has_replica) {
+                self.plan.add(&node.host, file.volume(node.volume).step(ReplicaChange::CreateMetadata));
             }
         }
-        for node in self.nodes.iter().filter(|node| node.facts.replica.is_none()) {
-            self.plan.add(&node.host, replica.step(ReplicaChange::Adjust));
+        for (side, node) in self.nodes.iter().enumerate() {
+            if self.volumes.iter().any(|pair| pair[side].facts.replica.is_none()) {
+                self.plan.add(&node.host, replica.step(ReplicaChange::Adjust));
+            }
         }
-        self.plan.add(&local.host, Step::WaitForPeer(replica.clone()));
+        self.plan.add(local, Step::WaitForPeer(replica.clone()));
 
         let format =
             self.workload.format(&replica.name, &replica.device()).filter(|_| !self.spec.data.is_kept());
-        if !self.nodes.iter().any(|node| node.has_replica && node.facts.disk.is_consistent) {
+        for pair in self
+            .volumes
+            .iter()
+            .filter(|pair| !pair.iter().any(|node| node.has_replica && node.facts.disk.is_consistent))
+        {
             // An abandoned run leaves data on a disk that already belongs to the resource.
-            let has_data = |node: &Node<'_>| node.has_replica && node.facts.disk.start_is_used;
+            let [local_has_data, peer_has_data] =
+                pair.each_ref().map(|node| node.has_replica && node.facts.disk.start_is_used);
             ensure!(
-                !has_data(peer) || self.spec.overwrite,
+                !peer_has_data || self.spec.overwrite,
                 "the disk of {} contains data that was never replicated; run this command on that host, or use --overwrite to discard the data",
-                peer.host.name
+                pair[1].host.name
             );
 
-            let change = if format.is_some() && !has_data(local) {
+            let change = if format.is_some() && !local_has_data {
                 ReplicaChange::SkipInitialSync
             } else {
                 ReplicaChange::StartInitialSync
             };
-            self.plan.add(&local.host, replica.step(change));
+            self.plan.add(local, file.volume(pair[0].volume).step(change));
         }
 
         if let Some(format) = format {
-            self.plan.add(&local.host, replica.step(ReplicaChange::Promote));
-            self.plan.add(&local.host, format);
+            self.plan.add(local, replica.step(ReplicaChange::Promote));
+            self.plan.add(local, format);
         }
-        self.plan.add(&local.host, replica.step(ReplicaChange::Demote));
+        for volume in 0..self.volumes.len() {
+            self.plan.add(local, file.volume(volume).step(ReplicaChange::Demote));
+        }
+
         Ok(())
     }
 }

@@ -70,6 +70,8 @@ pub struct ReplicatedSpec {
     pub disk: String,
     /// The peer's disk, if its path differs.
     pub peer_disk: Option<String>,
+    /// This host's and the peer's disk for each further volume.
+    pub more_disks: Vec<[String; 2]>,
     /// Whether `peer_disk` may take the place of another disk in an existing resource.
     pub replaces_peer_disk: bool,
     /// The witness.
@@ -100,9 +102,14 @@ pub fn check_disk_path(disk: &str) -> Result<()> {
 }
 
 impl ReplicatedSpec {
-    /// The disks of this host and of the peer.
-    pub(crate) fn disks(&self) -> [&str; 2] {
-        [&self.disk, self.peer_disk.as_ref().unwrap_or(&self.disk)]
+    /// The disks of this host and of the peer, for each volume.
+    pub(crate) fn disks(&self) -> Vec<[&str; 2]> {
+        let first: [&str; 2] = [&self.disk, self.peer_disk.as_ref().unwrap_or(&self.disk)];
+
+        [first]
+            .into_iter()
+            .chain(self.more_disks.iter().map(|pair| pair.each_ref().map(String::as_str)))
+            .collect()
     }
 
     /// Validates the options, so that they can be inserted into files and commands without escaping.
@@ -126,8 +133,14 @@ impl ReplicatedSpec {
             bail!("the witness must be a third host");
         }
         let disks = [Some(&self.disk), self.peer_disk.as_ref(), self.quorum_disk.as_ref()];
-        for disk in disks.into_iter().flatten() {
+        for disk in disks.into_iter().flatten().chain(self.more_disks.iter().flatten()) {
             check_disk_path(disk)?;
+        }
+        for side in 0..2 {
+            let paths = Vec::from_iter(self.disks().into_iter().map(|pair| pair[side]));
+            if let Some(index) = (0..paths.len()).find(|index| paths[..*index].contains(&paths[*index])) {
+                bail!("the disk {} is given twice", paths[index]);
+            }
         }
         if self.quorum_disk.is_some() && disks[..2].contains(&self.quorum_disk.as_ref()) {
             bail!("the quorum disk must be different from the replicated disk");

@@ -24,7 +24,7 @@ impl Pool {
 
 #[test]
 fn corrupt_block_is_reported_and_unreadable_until_it_is_accepted() {
-    let mut pool = Pool::new(&[]);
+    let mut pool = Pool::with_format(&[], 1);
     pool.run("volume create tank/db --size 1G --host b");
     assert!(pool.write("b", 1, 7));
     pool.rig.stop_with_signal("TERM");
@@ -51,7 +51,7 @@ fn corrupt_block_is_reported_and_unreadable_until_it_is_accepted() {
 
 #[test]
 fn offline_pool_with_known_damage_is_exported_only_without_checksums() {
-    let mut pool = Pool::new(&[]);
+    let mut pool = Pool::with_format(&[], 1);
     pool.run("volume create tank/db --size 1G --host b");
     assert!(pool.write("b", 1, 7));
     pool.corrupt(7);
@@ -66,7 +66,7 @@ fn offline_pool_with_known_damage_is_exported_only_without_checksums() {
 
 #[test]
 fn outdated_checksums_raise_no_alarm() {
-    let mut pool = Pool::new(&[]);
+    let mut pool = Pool::with_format(&[], 1);
     let (file, copy) = (pool.rig.path("/var/lib/plinth/checksums/pool-tank.crc"), pool.rig.path("/copy"));
     let is_intact = |pool: &Pool, value| {
         pool.run("pool scrub tank --wait")["local"]["bad_blocks"] == 0 && pool.read("b", 1) == Some(value)
@@ -94,7 +94,7 @@ fn outdated_checksums_raise_no_alarm() {
 
 #[test]
 fn import_keeps_the_checksums_and_corrupt_metadata_cannot_be_accepted() {
-    let pool = Pool::new(&[]);
+    let pool = Pool::with_format(&[], 1);
     pool.run("volume create tank/db --size 1G --host b");
     assert!(pool.write("b", 1, 7));
     pool.run("pool export tank --yes");
@@ -107,4 +107,68 @@ fn import_keeps_the_checksums_and_corrupt_metadata_cannot_be_accepted() {
     File::options().write(true).open(&pool.disk).unwrap().write_all_at(b"label", 512).unwrap();
     pool.refuses("pool scrub tank --wait", "before any restart");
     pool.refuses("pool integrity accept tank --yes", "cannot be accepted");
+}
+
+#[test]
+fn upgraded_pool_carries_its_checksums_and_repairs_its_label() {
+    let mut pool = Pool::with_format(&[], 1);
+    pool.run("volume create tank/db --size 1G --host b");
+    assert!(pool.write("b", 1, 7));
+    pool.run("pool scrub tank --wait");
+    pool.corrupt(7);
+    assert_eq!(pool.run("pool upgrade tank")["format"], 2);
+    assert!(!pool.rig.path("/var/lib/plinth/checksums/pool-tank.crc").exists());
+
+    pool.run("pool export tank --yes");
+    File::options().write(true).open(&pool.disk).unwrap().write_all_at(b"label", 512).unwrap();
+    assert_eq!(pool.run(&format!("pool import --disk {}", pool.disk))[0]["copy"], "only");
+    pool.run(&format!("pool import tank --disk {} --yes", pool.disk));
+    assert_eq!(pool.read("b", 1), None);
+
+    assert!(pool.write("b", 1, 8));
+    pool.crash();
+    wait_for_value("a clean scrub", || {
+        pool.rig.try_run(&words("pool scrub tank --wait")).status.success().then_some(())
+    });
+    assert_eq!(pool.read("b", 1), Some(8));
+    assert_eq!(std::fs::read(&pool.disk).unwrap()[512..520], *b"LABELONE");
+}
+
+#[test]
+fn known_damage_survives_a_copy_of_the_checksum_file() {
+    let mut pool = Pool::with_format(&[], 1);
+    pool.run("volume create tank/db --size 1G --host b");
+    assert!(pool.write("b", 1, 7));
+    pool.corrupt(7);
+    assert_eq!(pool.read("b", 1), None);
+
+    pool.rig.stop_with_signal("TERM");
+    let file = pool.rig.path("/var/lib/plinth/checksums/pool-tank.crc");
+    std::fs::copy(&file, pool.rig.path("/copy")).unwrap();
+    std::fs::rename(pool.rig.path("/copy"), file).unwrap();
+    pool.rig.start(&[]);
+
+    pool.refuses("pool scrub tank --wait", "tank/db");
+    assert_eq!(pool.read("b", 1), None);
+}
+
+#[test]
+fn incremental_restore_needs_an_intact_base() {
+    let pool = Pool::new(&[]);
+    pool.run("volume create tank/db --size 1G --host b");
+    assert!(pool.write("b", 1, 7));
+    pool.run("snapshot create tank/db@sunday");
+    let [full, changes] = ["/full", "/changes"].map(|name| pool.rig.path(name).display().to_string());
+    pool.run(&format!("backup tank/db@sunday {full}"));
+    pool.run(&format!("backup tank/db {changes} --since sunday"));
+
+    pool.corrupt(7);
+    pool.refuses("pool scrub tank --wait", "tank/db");
+    pool.run("volume unmap tank/db --host b --yes");
+    pool.refuses(&format!("restore {changes} tank/db --yes"), "corrupt blocks");
+
+    for file in [full, changes] {
+        pool.run(&format!("restore {file} tank/db --yes"));
+    }
+    pool.run(&format!("backup tank/db {}", pool.rig.path("/again").display()));
 }

@@ -28,11 +28,15 @@ fn words(line: &str) -> Vec<&str> {
 
 impl Pool {
     fn new(daemon_options: &[&str]) -> Pool {
+        Pool::with_format(daemon_options, 2)
+    }
+
+    fn with_format(daemon_options: &[&str], format: u32) -> Pool {
         let mut rig = Rig::new();
         rig.start(daemon_options);
         let disk = rig.image("disk", 64);
         let field = |line: &str, name: &str| rig.json(&words(line))[name].as_str().unwrap().to_owned();
-        let target = field(&format!("pool create tank --disk {disk}"), "target");
+        let target = field(&format!("pool create tank --disk {disk} --format {format}"), "target");
         let secret = field("host create a --initiator iqn.2001-04.com.example:a --chap", "secret");
         rig.run(&words("host create b --initiator iqn.2001-04.com.example:b"));
         Pool { rig, disk, target, secret }

@@ -57,6 +57,22 @@ pub enum Command {
     LocateDamage(DamageSearch),
     /// Asks for a new copy, and returns whether it is complete. The caller repeats the request until it is.
     SyncMirror(SyncRequest),
+    /// Converts the pool to the latest format, or with `true`, only checks that this is possible.
+    Upgrade(bool),
+    /// Changes the pool's disks. The outcome counts as a change once the step is complete.
+    Disks(DiskChange),
+}
+
+/// A step of changing a pool's disks. Disks are numbered from 0.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum DiskChange {
+    /// Formats the disk that the serving node has under this number, and allocates space on it.
+    Add(usize),
+    /// Copies a disk of a single-host pool to a claimed disk at this path. The caller repeats the request until both are identical.
+    Copy(usize, String),
+    /// Stops using the disk that was copied, and erases it.
+    Switch(usize),
 }
 
 /// A search for the users of damaged blocks.
@@ -85,6 +101,8 @@ pub struct SyncRequest {
 pub enum SyncMode {
     /// It finishes an interrupted copy first.
     Resume,
+    /// It also compares the whole copy with its source, and resends what differs.
+    Verify,
     /// It also finishes a failback, if the other site allows that.
     HandOver,
     /// It abandons an interrupted copy.
@@ -100,6 +118,8 @@ impl Command {
             | Command::LocateDamage(_)
             | Command::SyncMirror(_)
             | Command::Grow
+            | Command::Upgrade(_)
+            | Command::Disks(_)
             | Command::Disconnect(_) => Role::Admin,
             Command::Query(_) | Command::Activity | Command::CheckUnreserved => Role::Viewer,
             Command::Edit(edit) | Command::Check(edit) => match edit {
@@ -257,6 +277,9 @@ pub struct NewVolume {
     /// Its rate limits.
     #[serde(default)]
     pub limits: Limits,
+    /// Keep enough free space to write all of it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub reserved: bool,
 }
 
 /// Changes to a volume. Omitted fields keep their values.
@@ -269,6 +292,9 @@ pub struct VolumeUpdate {
     pub iops: Option<u64>,
     /// The limit on bytes per second, or 0 for none.
     pub bytes_per_second: Option<u64>,
+    /// Whether the pool keeps enough free space to write all of it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reserved: Option<bool>,
 }
 
 /// How a volume is mapped.
@@ -384,16 +410,21 @@ fn setting(label: &str, value: Option<impl fmt::Display>) -> String {
 impl fmt::Display for Edit {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Edit::CreateVolume(NewVolume { name, size_bytes, source, hosts, .. }) => {
-                let details =
-                    [setting("size", *size_bytes), clause("source", source), clause("hosts", hosts)];
+            Edit::CreateVolume(NewVolume { name, size_bytes, source, hosts, reserved, .. }) => {
+                let details = [
+                    setting("size", *size_bytes),
+                    clause("source", source),
+                    clause("hosts", hosts),
+                    setting("reserved", reserved.then_some(true)),
+                ];
                 write!(f, "create volume {name}{}", details.concat())
             }
-            Edit::UpdateVolume(name, VolumeUpdate { size_bytes, iops, bytes_per_second }) => {
+            Edit::UpdateVolume(name, VolumeUpdate { size_bytes, iops, bytes_per_second, reserved }) => {
                 let details = [
                     setting("size", *size_bytes),
                     setting("iops", *iops),
                     setting("bandwidth", *bytes_per_second),
+                    setting("reserved", *reserved),
                 ];
                 write!(f, "update volume {name}{}", details.concat())
             }

@@ -56,6 +56,8 @@ requests! {
     Command::Edit(edit: super::requests::Edit) => Outcome;
     Command::Check(edit: super::requests::Edit) => Outcome;
     Command::Grow => Outcome;
+    Command::Upgrade(is_dry_run: bool) => Outcome;
+    Command::Disks(change: super::requests::DiskChange) => Outcome;
     Command::Disconnect(host: String) => Outcome;
     Command::Activity => PoolActivity;
     Command::CheckUnreserved => ();

@@ -86,6 +86,12 @@ pub struct PoolView {
     pub problems: Vec<String>,
     /// Null while the pool is offline.
     pub usage: Option<PoolUsage>,
+    /// The format of its disks, if it is online.
+    #[serde(default)]
+    pub format: Option<u32>,
+    /// Its disks, if it is online.
+    #[serde(default)]
+    pub disks: Vec<DiskView>,
     /// The node that serves it.
     pub node: Option<String>,
     /// The addresses that hosts connect to.
@@ -95,6 +101,18 @@ pub struct PoolView {
 /// The part of a [`PoolView`] that only the serving node knows.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct PoolDetails {
+    /// The format of its disks. Release 0.3 omits it.
+    #[serde(default)]
+    pub format: Option<u32>,
+    /// The pool's UUID. Release 0.3 omits it.
+    #[serde(default)]
+    pub uuid: String,
+    /// The sector size of its volumes. Release 0.3 omits it.
+    #[serde(default)]
+    pub sector_bytes: u32,
+    /// See [`PoolView::disks`].
+    #[serde(default)]
+    pub disks: Vec<DiskView>,
     /// See [`PoolView::usage`].
     pub usage: PoolUsage,
     /// See [`PoolView::problems`].
@@ -111,6 +129,21 @@ pub struct PoolDetails {
     pub portals: Vec<String>,
 }
 
+/// One of a pool's disks. In a replicated pool, it is a pair with one disk on each node.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
+pub struct DiskView {
+    /// Its disk or replicated device.
+    pub device: String,
+    /// The part of it that the pool uses.
+    pub size_bytes: u64,
+    /// For a pair: the serving node's disk, unless it is detached.
+    pub local_disk: Option<String>,
+    /// For a pair: the states of the serving node's disk and of its peer, as `drbdadm dstate` prints them.
+    pub states: Option<[String; 2]>,
+    /// While it is being replaced on a single host: how much of it has been processed.
+    pub copied_bytes: Option<u64>,
+}
+
 /// A pool's capacity and contents.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct PoolUsage {
@@ -120,6 +153,9 @@ pub struct PoolUsage {
     pub used_bytes: u64,
     /// The sum of the volumes' sizes, which may exceed the pool's size.
     pub provisioned_bytes: u64,
+    /// The free space that only volumes with a reservation may use.
+    #[serde(default)]
+    pub reserved_bytes: u64,
     /// The space for block mappings.
     pub metadata_bytes: u64,
     /// The space that block mappings occupy.
@@ -145,6 +181,12 @@ pub struct VolumeView {
     pub size_bytes: u64,
     /// The allocated part, including what it shares with snapshots and clones.
     pub used_bytes: u64,
+    /// The part that nothing else shares, which deleting it frees. For a large one, this is up to a minute old, or null until it has been counted.
+    #[serde(default)]
+    pub exclusive_bytes: Option<u64>,
+    /// Whether the pool keeps enough free space to write all of it.
+    #[serde(default)]
+    pub reserved: bool,
     /// The creation time, in Unix seconds.
     pub created: u64,
     /// What it was cloned from.
@@ -193,6 +235,9 @@ pub struct SnapshotView {
     pub size_bytes: u64,
     /// The allocated part, including what it shares with the volume.
     pub used_bytes: u64,
+    /// The part that nothing else shares, which deleting it frees. For a large one, this is up to a minute old, or null until it has been counted.
+    #[serde(default)]
+    pub exclusive_bytes: Option<u64>,
     /// The creation time, in Unix seconds.
     pub created: u64,
     /// The schedule that created it, and will delete it.

@@ -126,12 +126,16 @@ impl Planner<'_> {
                 if catalog.mirrors.get(name).is_some_and(|old| old.key != *key) {
                     self.abort_stream(Receiver::Mirror(name.to_owned()));
                 }
-                self.configured(
+                let mut mirror = self.configured(
                     name,
                     MirrorRole::Destination,
                     key,
                     MirrorSettings::Incoming(settings.clone()),
-                )?
+                )?;
+
+                // A full pool accepts no further copy, so the surplus cannot wait for one.
+                mirror.history.drain(..mirror.history.len().saturating_sub(settings.keep as usize));
+                mirror
             }
             MirrorEdit::Promote | MirrorEdit::Delete
                 if catalog.mirror(name).is_ok_and(|mirror| mirror.role == MirrorRole::HandingBack) =>

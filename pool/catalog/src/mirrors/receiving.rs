@@ -17,11 +17,14 @@ impl Mirror {
         Err(ErrorKind::Refused.error("the copy was promoted, so it accepts no more data; use `plinth mirror failback` or `plinth mirror delete`"))
     }
 
-    fn check_stream(&self, header: &StreamHeader) -> PoolResult {
+    fn check_stream(&self, header: &StreamHeader, partial: Option<&PartialStream>) -> PoolResult {
         Mirror::check_receiving(self.role)?;
         let newest = self.copies().last().map(|copy| &copy.name);
-        let continues =
-            header.volumes.iter().all(|volume| volume.base.as_ref().map(|(name, _)| name) == newest);
+        // The sender of the partial stream has shown that it has the newest copy.
+        let is_resent =
+            header.is_full() && partial.is_some_and(|partial| partial.header.snapshot == header.snapshot);
+        let continues = is_resent
+            || header.volumes.iter().all(|volume| volume.base.as_ref().map(|(name, _)| name) == newest);
         if !self.volumes.is_empty() && self.volumes != header.names()
             || self.role != MirrorRole::FailingBack && !continues
         {
@@ -65,7 +68,7 @@ impl Planner<'_> {
         let (targets, are_new, may_repeat, advice): (Vec<String>, _, _, _) = match scope {
             TransferScope::Mirror(name, _) => {
                 let mirror = catalog.mirror(name)?;
-                mirror.check_stream(header)?;
+                mirror.check_stream(header, catalog.streams.get(&scope.receiver()?))?;
                 let targets = header.volumes.iter().map(|volume| mirror.local_name(&volume.name)).collect();
                 (
                     targets,
@@ -173,7 +176,10 @@ impl Planner<'_> {
             };
             self.put_volume(&name, record);
             let key = (name, header.snapshot.clone());
-            if !catalog.snapshots.contains_key(&key) {
+            if let Some(old) = catalog.snapshots.get(&key) {
+                // The old device may be damaged, and the next incremental stream would build on it.
+                self.change(Change::Snapshot(key, Some(Snapshot { device: *received, ..old.clone() })));
+            } else {
                 let (created, sequence) = (header.taken.min(now), self.context.sequence);
                 self.change(Change::ReceivedId(key.clone(), Some(volume.id)));
                 self.change(Change::Snapshot(

@@ -62,6 +62,9 @@ pub enum Command {
         /// Abandon an unfinished copy instead of finishing it first
         #[arg(long)]
         restart: bool,
+        /// Read the volumes at both sites, and resend what differs
+        #[arg(long, conflicts_with = "restart")]
+        verify: bool,
     },
     /// At the destination: make writable clones of the latest copy, while the mirror continues
     Test {

@@ -13,8 +13,7 @@ use super::PoolCommands;
 use crate::session::PROBLEM_EXIT_CODE;
 
 const LISTED_DAMAGE_MAX: usize = 100_000;
-const METADATA_ADVICE: &str =
-    "the pool may not open again, so back up or mirror its volumes before any restart or failover";
+const METADATA_ADVICE: &str = "if it has no intact second copy, the pool may not open again, so back up or mirror its volumes before any restart or failover";
 
 fn affects_metadata(affected: &[Damage]) -> bool {
     affected.iter().any(|damage| damage.volume.is_none())
@@ -48,6 +47,48 @@ impl PoolCommands<'_, '_, '_> {
             );
         }
         Ok(())
+    }
+
+    /// Keeps a disk from being erased while it may have the only good copy of a block.
+    pub(super) fn check_no_known_damage(&self, name: &str) -> Result<()> {
+        // A pool that is offline must remain repairable.
+        let status = self
+            .session
+            .client
+            .without_retries()
+            .send(name, typed::Integrity(IntegrityAction::Status))
+            .unwrap_or_default();
+
+        ensure!(
+            self.locate_damage(name, &status)?.0.is_empty(),
+            "this copy of pool {name} has corrupt blocks, which the other disk may have intact; omit --overwrite, and see `plinth pool integrity status {name}`"
+        );
+        Ok(())
+    }
+
+    pub(super) fn wait_for_checksums_on_disks(&self, name: &str) -> Result<()> {
+        let progress = tool::Progress::bytes(Some(0), self.session.json);
+
+        loop {
+            let status = self.request_integrity(name, IntegrityAction::Status)?;
+            let disks = Vec::from_iter(status.local.iter().chain(&status.peer));
+            let is_complete = disks.len() > status.is_replicated.into()
+                || status.settings.is_none_or(|settings| !settings.enabled);
+            ensure!(
+                is_complete && disks.iter().all(|disk| disk.error.is_none()),
+                "the pool has the new format, but a disk cannot store its checksums yet; see `plinth pool integrity status {name}`"
+            );
+
+            let Some(slowest) =
+                disks.iter().filter(|disk| !disk.is_on_disk).min_by_key(|disk| disk.moved_bytes)
+            else {
+                progress.done();
+                return Ok(());
+            };
+            progress.of(slowest.size_bytes);
+            progress.at(slowest.moved_bytes);
+            std::thread::sleep(tool::POLL_INTERVAL);
+        }
     }
 
     /// Also returns whether the list is complete.

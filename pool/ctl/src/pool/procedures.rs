@@ -8,10 +8,10 @@ use ha_setup::runner::{RunOptions, Runner};
 use ha_setup::service::ServiceAddress;
 use pool_catalog::api::{Edit, Outcome, StaleLuns, typed};
 use pool_catalog::names;
-use pool_client::operations::LocalDisk;
+use pool_client::operations::{LocalDisk, PoolKind};
 use pool_client::procedures::{Failover, HelperRequest, PoolProcedure};
-use pool_setup::{PoolSetup, Replication};
-use tool::WaitOptions;
+use pool_setup::{DiskReplacement, PoolSetup, Replication};
+use tool::{Progress, WaitOptions};
 
 use super::PoolCommands;
 use crate::operands::pool_name;
@@ -26,6 +26,9 @@ pub enum Procedure {
         /// Destroy existing data on the disks
         #[arg(long)]
         overwrite: bool,
+        /// The format of its disks; release 0.3 reads only format 1
+        #[arg(long, value_parser = clap::value_parser!(u32).range(1..=2), conflicts_with = "adopt")]
+        format: Option<u32>,
         /// All nodes of this cluster reach the disk under this name: it is a shared LUN, or rbd:POOL/IMAGE
         #[arg(long, group = "failover", requires = "address", conflicts_with_all = ["witness", "quorum_disk", "peer_disk", "token"])]
         shared: bool,
@@ -45,6 +48,20 @@ pub enum Procedure {
         #[command(flatten)]
         replication: Box<Replication>,
     },
+    /// Add disks to a pool that is in use. On one host, they add space but no redundancy
+    AddDisk {
+        #[command(flatten)]
+        pool: Pool,
+        /// The block device or file; can be repeated
+        #[arg(long, value_name = "DEV", required = true)]
+        disk: Vec<String>,
+        /// The peer's disk, if its path differs from --disk; repeat it for each disk
+        #[arg(long, value_name = "DEV")]
+        peer_disk: Vec<String>,
+        /// Destroy existing data on the disks
+        #[arg(long)]
+        overwrite: bool,
+    },
     /// Use the space that was added to the pool's disks
     Grow(Pool),
     /// Move a pool to another node
@@ -54,13 +71,16 @@ pub enum Procedure {
         /// The node
         node: String,
     },
-    /// Replace one of a replicated pool's disks, and copy the data to it in the background
+    /// Replace one of a pool's disks while it is in use. A replicated pool copies the data in the background
     ReplaceDisk {
         #[command(flatten)]
         pool: Pool,
         /// The new disk
         #[arg(long, value_name = "DEV")]
         disk: String,
+        /// The number or path of the old disk, unless the pool has only one, or only one has failed
+        #[arg(long, value_name = "DISK")]
+        old: Option<String>,
         /// The node that has it; the default is this one
         #[arg(long)]
         node: Option<String>,
@@ -74,15 +94,18 @@ pub enum Procedure {
         pool: Pool,
         /// The reinstalled node
         node: String,
-        /// Its disk, if the path has changed
+        /// Its disk, if the path has changed; repeat it for each disk
         #[arg(long, value_name = "DEV")]
-        disk: Option<String>,
+        disk: Vec<String>,
         /// Destroy existing data on its disk
         #[arg(long)]
         overwrite: bool,
     },
-    /// Serve the pool that a disk already holds, after an export or a reinstallation
-    Import(NewPool),
+    /// With `true`, the disk may be one of a replicated pool.
+    #[command(skip)]
+    Import(NewPool, bool),
+    /// Convert a pool to the latest format while it is in use. Earlier releases cannot open it afterwards
+    Upgrade(Pool),
     /// Delete a pool that has no volumes
     Delete(Pool),
     /// Add or remove a floating address. Hosts reconnect, as after a move
@@ -116,24 +139,28 @@ pub enum AddressChange {
 pub struct Pool {
     /// The pool
     #[arg(value_parser = pool_name)]
-    name: String,
+    pub name: String,
     #[command(flatten)]
-    run: RunOptions,
+    pub run: RunOptions,
 }
 
 #[derive(Debug, Args)]
 pub struct NewPool {
     #[command(flatten)]
-    pool: Pool,
-    /// The block device or file
-    #[arg(long, value_name = "DEV")]
-    disk: String,
+    pub pool: Pool,
+    /// The block device or file; repeat it for up to 32 disks. On one host, they add space but no redundancy
+    #[arg(long, value_name = "DEV", required = true)]
+    pub disk: Vec<String>,
     /// The name of the pool's iSCSI target, instead of a generated one
-    #[arg(long, value_parser = |name: &str| names::check_target(name).map(|()| name.to_owned()))]
-    iqn: Option<String>,
+    #[arg(long, value_parser = target_name)]
+    pub iqn: Option<String>,
 }
 
-fn absolute(path: &str) -> Result<String> {
+pub fn target_name(name: &str) -> pool_catalog::PoolResult<String> {
+    names::check_target(name).map(|()| name.to_owned())
+}
+
+pub fn absolute(path: &str) -> Result<String> {
     Ok(std::path::absolute(path)
         .with_context(|| format!("invalid disk {path:?}"))?
         .to_string_lossy()
@@ -147,7 +174,7 @@ fn replication(failover: Option<Failover>) -> Result<Box<Replication>> {
 
     Ok(Box::new(Replication {
         peer,
-        peer_disk,
+        peer_disk: Vec::from_iter(peer_disk),
         witness,
         address: vec![parsed],
         token: Replication::DEFAULT_TOKEN_MS,
@@ -162,10 +189,11 @@ impl Procedure {
 
         Ok(match procedure {
             PoolProcedure::Create(disk, failover) => Procedure::Create {
-                new: NewPool { pool, disk, iqn: None },
+                new: NewPool { pool, disk: vec![disk], iqn: None },
                 overwrite: false,
                 shared: failover.as_ref().is_some_and(|failover| failover.peer.is_none()),
                 adopt: None,
+                format: None,
                 replication: replication(failover)?,
             },
             PoolProcedure::AddPeer(failover) => {
@@ -174,7 +202,7 @@ impl Procedure {
             PoolProcedure::Grow => Procedure::Grow(pool),
             PoolProcedure::Move(node) => Procedure::Move { pool, node },
             PoolProcedure::ReplaceDisk { disk, node } => {
-                Procedure::ReplaceDisk { pool, disk, node, overwrite: false }
+                Procedure::ReplaceDisk { pool, disk, old: None, node, overwrite: false }
             }
             PoolProcedure::Delete => Procedure::Delete(pool),
         })
@@ -185,11 +213,13 @@ impl Procedure {
         match self {
             Procedure::Create { new: NewPool { pool, .. }, overwrite, .. }
             | Procedure::AddPeer { pool, overwrite, .. }
+            | Procedure::AddDisk { pool, overwrite, .. }
             | Procedure::ReplaceDisk { pool, overwrite, .. }
             | Procedure::ReplaceNode { pool, overwrite, .. } => (pool, *overwrite),
             Procedure::Grow(pool)
             | Procedure::Delete(pool)
-            | Procedure::Import(NewPool { pool, .. })
+            | Procedure::Upgrade(pool)
+            | Procedure::Import(NewPool { pool, .. }, _)
             | Procedure::Move { pool, .. }
             | Procedure::Address(AddressChange::Add { pool, .. } | AddressChange::Remove { pool, .. }) => {
                 (pool, false)
@@ -202,15 +232,22 @@ impl PoolCommands<'_, '_, '_> {
     pub(super) fn run_procedure(&mut self, procedure: Procedure) -> Result<()> {
         let (Pool { name, run }, overwrite) = procedure.subject();
         let runner = Runner::new(SetupHosts::new(self.session.t, None, Prompts::Allowed), *run);
-        let mut setup =
-            PoolSetup { name: name.clone(), overwrite, client: self.session.client.clone(), runner };
+        let format = if let Procedure::Create { format, .. } = procedure { format } else { None };
+        let mut setup = PoolSetup {
+            name: name.clone(),
+            format,
+            further_disks: 0,
+            overwrite,
+            client: self.session.client.clone(),
+            runner,
+        };
 
         let questions = self.questions(name, &procedure)?;
         for question in questions.iter().filter(|_| !run.dry_run) {
             self.session.confirm(question)?;
         }
 
-        let is_import = matches!(procedure, Procedure::Import(_));
+        let is_import = matches!(procedure, Procedure::Import(..));
         let result = self.call(&mut setup, procedure);
         let PoolSetup { name, runner, .. } = setup;
         for warning in &runner.warnings {
@@ -243,8 +280,9 @@ impl PoolCommands<'_, '_, '_> {
         let client = &self.session.client;
 
         Ok(match procedure {
-            Procedure::Import(NewPool { disk, .. }) => vec![format!(
-                "Two hosts that serve the same disk destroy its data. Is {disk} unused on all other hosts?"
+            Procedure::Import(NewPool { disk, .. }, _) => vec![format!(
+                "Two hosts that serve the same disk destroy its data. Is {} unused on all other hosts?",
+                joined(disk)
             )],
             Procedure::Address(AddressChange::Remove { address, network, .. }) => {
                 let scope = if *network { ", and take its network out of the cluster" } else { "" };
@@ -265,30 +303,72 @@ impl PoolCommands<'_, '_, '_> {
         })
     }
 
+    fn replace_disk(&self, setup: &mut PoolSetup, replacement: DiskReplacement<'_>) -> Result<()> {
+        let name = setup.name.clone();
+        if self.definition(&name)?.kind != PoolKind::Local {
+            let skip = "the old disk may have the only good copy of a block; to skip the scrub, run `drbdadm detach` on its node";
+            return setup.replace_disk(replacement, Some(&|| self.check_by_scrub(&name).context(skip)));
+        }
+
+        let progress = Progress::bytes(Some(0), self.session.json);
+        let result = setup.replace_local_disk(replacement, &|done, total| {
+            progress.of(total);
+            progress.at(done);
+        });
+
+        progress.done();
+        result
+    }
+
     /// Returns the outcome of a deletion.
     fn call(&self, setup: &mut PoolSetup, procedure: Procedure) -> Result<Option<Outcome>> {
-        let local_disk = |new: NewPool| absolute(&new.disk).map(|path| LocalDisk { path, target: new.iqn });
+        let all_absolute =
+            |paths: &[String]| paths.iter().map(|path| absolute(path)).collect::<Result<Vec<_>>>();
+        let local_disk = |new: NewPool| {
+            all_absolute(&new.disk).map(|mut paths| LocalDisk {
+                path: paths.remove(0),
+                more_paths: paths,
+                target: new.iqn,
+            })
+        };
 
         match procedure {
-            Procedure::Create { new, shared: true, adopt, replication, .. } => {
-                setup.create_shared(LocalDisk { path: new.disk, target: new.iqn }, adopt, &replication)?;
+            Procedure::Create { mut new, shared: true, adopt, replication, .. } => {
+                anyhow::ensure!(new.disk.len() == 1, "a shared pool has one disk; combine them in the array");
+                setup.create_shared(
+                    LocalDisk { path: new.disk.remove(0), more_paths: Vec::new(), target: new.iqn },
+                    adopt,
+                    &replication,
+                )?;
+            }
+            Procedure::AddDisk { disk, peer_disk, .. } => {
+                setup.add_disks(&all_absolute(&disk)?, &peer_disk)?
             }
             Procedure::Create { new, replication, .. } => setup.create(local_disk(new)?, *replication)?,
-            Procedure::Import(new) => setup.import(local_disk(new)?)?,
+            Procedure::Import(new, accepts_copy) => setup.import(local_disk(new)?, accepts_copy)?,
+            Procedure::Upgrade(Pool { name, run }) => {
+                setup.upgrade()?;
+                if !run.dry_run {
+                    self.wait_for_checksums_on_disks(&name)?;
+                }
+            }
             Procedure::AddPeer { pool, replication, .. } => {
                 setup.add_peer(*replication, &|| self.check_by_scrub(&pool.name))?;
             }
             Procedure::Grow(_) => setup.grow()?,
             Procedure::Move { node, .. } => setup.relocate(&node)?,
-            Procedure::ReplaceDisk { pool, disk, node, .. } => {
-                let skip = "the old disk may have the only good copy of a block; to skip the scrub, run `drbdadm detach` on its node";
-                setup.replace_disk(
-                    node.as_deref(),
-                    &absolute(&disk)?,
-                    Some(&|| self.check_by_scrub(&pool.name).context(skip)),
+            Procedure::ReplaceDisk { disk, old, node, .. } => {
+                self.replace_disk(
+                    setup,
+                    DiskReplacement { node: node.as_deref(), old: old.as_deref(), path: &absolute(&disk)? },
                 )?;
             }
-            Procedure::ReplaceNode { node, disk, .. } => setup.replace_node(&node, disk)?,
+            Procedure::ReplaceNode { pool: Pool { name, .. }, node, disk, overwrite } => {
+                if overwrite {
+                    self.check_no_known_damage(&name)?;
+                }
+                setup.replace_node(&node, disk)?;
+            }
             Procedure::Address(AddressChange::Add { address, .. }) => setup.add_address(address)?,
             Procedure::Address(AddressChange::Remove { address, network, .. }) => {
                 setup.remove_address(address.ip, network)?;

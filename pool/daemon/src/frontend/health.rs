@@ -3,40 +3,95 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use ha_agents::AddressLocality;
-use pool_catalog::api::{Timing, VolumeActivity};
+use pool_catalog::api::{PoolDetails, Timing, VolumeActivity};
 use pool_catalog::{ErrorKind, PoolResult};
 use pool_client::operations::PoolKind;
+use replicator_engine::api::{ResourceStatus, VolumeStatus};
 use replicator_wire::{ConnectionState, DiskState};
 use target_daemon::LunActivity;
 
 use super::{TargetFrontend, closed};
 
 impl TargetFrontend {
-    /// Describes a loss of redundancy.
-    pub fn replication_problem(&self) -> Option<String> {
-        let Some(resources) =
-            (self.pool.kind == PoolKind::Replicated).then(|| self.host.replicas().view())?
-        else {
-            return Some("the replicator is not responding".to_owned());
-        };
-        let (resource, state) = resources.iter().find_map(|resource| {
-            Some((resource, resource.volumes.iter().find(|volume| volume.device == self.pool.device)?.state))
-        })?;
+    /// The pool's replica, unless it has none or the replicator is not responding.
+    fn replica(&self) -> Option<ResourceStatus> {
+        let resources = (self.pool.kind == PoolKind::Replicated).then(|| self.host.replicas().view())??;
+
+        resources
+            .into_iter()
+            .find(|resource| resource.volumes.iter().any(|volume| volume.device == self.pool.device))
+    }
+
+    /// The states of both disks of each replicated pair.
+    pub fn disk_states(&self) -> Vec<[DiskState; 2]> {
+        let volumes = self.replica().into_iter().flat_map(|resource| resource.volumes);
+
+        volumes.map(|volume| [volume.state.disk, volume.state.peer_disk]).collect()
+    }
+
+    /// Describes a pair's loss of redundancy.
+    fn pair_problem(&self, volume: &VolumeStatus, is_only_pair: bool) -> Option<String> {
         let name = &self.pool.name;
+        let number = volume.number;
         let no_disk = |node| {
+            let (disk, old) = if is_only_pair {
+                ("the disk".to_owned(), String::new())
+            } else {
+                (format!("disk {number}"), format!(" --old {number}"))
+            };
             format!(
-                "the disk of the {node} node has failed or is detached; run `plinth pool replace-disk {name} --disk DEV` on that node"
+                "{disk} of the {node} node has failed or is detached; run `plinth pool replace-disk {name}{old} --disk DEV` on that node"
             )
         };
-        match (state.disk, state.peer_disk, state.connection) {
+
+        match (volume.state.disk, volume.state.peer_disk, volume.state.connection) {
             (DiskState::Diskless, DiskState::UpToDate, _) => Some(no_disk("serving")),
             (DiskState::UpToDate, DiskState::Diskless, _) => Some(no_disk("standby")),
-            (.., ConnectionState::SyncSource | ConnectionState::SyncTarget) => Some(
-                "it has only one complete copy until the resync has finished; see `plinth replica status`"
-                    .to_owned(),
-            ),
-            _ => (!resource.is_healthy()).then(|| replicator_daemon::status::problem(resource)),
+            (.., ConnectionState::SyncSource | ConnectionState::SyncTarget) => {
+                let subject = if is_only_pair { "it".to_owned() } else { format!("disk {number}") };
+                let left = volume.progress.as_ref().filter(|progress| progress.bytes_per_second > 0.0).map(
+                    |progress| {
+                        format!(
+                            ", in about {:.0} min",
+                            (progress.remaining_bytes as f64 / progress.bytes_per_second / 60.0).ceil()
+                        )
+                    },
+                );
+                Some(format!(
+                    "{subject} has only one complete copy until the resync has finished{}; see `plinth replica status`",
+                    left.unwrap_or_default()
+                ))
+            }
+            _ => None,
         }
+    }
+
+    /// Adds the states and the problems of a replicated pool's disks.
+    pub fn describe_replica(&self, details: &mut PoolDetails) {
+        let Some(resource) = self.replica() else {
+            return details.problems.push("the replicator is not responding".to_owned());
+        };
+
+        for (view, volume) in details.disks.iter_mut().zip(&resource.volumes) {
+            view.local_disk = volume.disk.clone().filter(|_| volume.state.disk != DiskState::Diskless);
+            view.states = Some([volume.state.disk, volume.state.peer_disk].map(|state| state.to_string()));
+        }
+        if resource.volumes.len() > details.disks.len() {
+            details
+                .problems
+                .push("a disk has not been added completely; repeat `plinth pool add-disk`".to_owned());
+        }
+
+        let problems = Vec::from_iter(
+            resource
+                .volumes
+                .iter()
+                .filter_map(|volume| self.pair_problem(volume, resource.volumes.len() == 1)),
+        );
+        if problems.is_empty() && !resource.is_healthy() {
+            details.problems.push(replicator_daemon::status::problem(&resource));
+        }
+        details.problems.extend(problems);
     }
 
     /// Describes the floating addresses that this node lacks.
@@ -66,12 +121,19 @@ impl TargetFrontend {
 
     /// The time that writes have taken on the local disk and on the peer, if the pool is replicated.
     pub fn replica_timing(&self) -> Option<[Timing; 2]> {
-        let resources = (self.pool.kind == PoolKind::Replicated).then(|| self.host.replicas().view())??;
-        let volume = resources
-            .iter()
-            .flat_map(|resource| &resource.volumes)
-            .find(|volume| volume.device == self.pool.device)?;
-        Some(volume.done.write_timing.map(|(count, nanoseconds)| Timing { count, nanoseconds }))
+        let mut sums = [Timing::default(); 2];
+
+        for volume in self.replica()?.volumes {
+            for (sum, (count, nanoseconds)) in sums.iter_mut().zip(volume.done.write_timing) {
+                sum.count += count;
+                sum.nanoseconds += nanoseconds;
+            }
+        }
+        Some(sums)
+    }
+
+    pub fn check_incarnation(&self) -> PoolResult {
+        self.config.check_incarnation(&*self.host)
     }
 
     fn lun_activity(&self) -> PoolResult<impl Iterator<Item = (&String, LunActivity)>> {

@@ -174,7 +174,7 @@ impl Registration {
             ErrorKind::Refused
                 .error(format!("cannot listen on {address}: {error}; see `plinth mirror accept --listen`"))
         })?;
-        let id = key_id(key, &worker.config.definition.name);
+        let id = key_id(key, &worker.config().definition.name);
         let route = Route {
             worker: Arc::clone(worker),
             name: name.to_owned(),

@@ -11,7 +11,7 @@ use pool_catalog::api::{MirrorView, SyncMode, SyncRequest, TransferView};
 use pool_catalog::mirrors::{Mirror, MirrorRole, OutgoingSettings};
 use pool_catalog::stream::TransferScope;
 use pool_catalog::{ErrorKind, PoolError, PoolResult, Secret};
-use pool_mirror::{LocalEndpoint, replicate};
+use pool_mirror::{LocalEndpoint, Verification, replicate};
 
 use crate::worker::PoolWorker;
 
@@ -42,6 +42,7 @@ struct RunConfig {
 struct Run {
     state: Arc<Mutex<RunState>>,
     tickets: Vec<u64>,
+    verification: Verification,
 }
 
 impl Drop for Run {
@@ -69,13 +70,15 @@ pub(super) struct Sender {
     /// The totals of the failed attempts at the current copy.
     interrupted: TransferView,
     last_transfer: Option<TransferView>,
+    /// The failback has compared the whole volumes, so its last transfer need not keep them offline for that.
+    has_verified: bool,
 }
 
 fn transfer(
     worker: &PoolWorker,
     name: String,
     config: RunConfig,
-    mode: SyncMode,
+    (mode, verification): (SyncMode, Verification),
     state: &Mutex<RunState>,
 ) -> PoolResult<bool> {
     let (started, before) = (Instant::now(), lock(state).progress);
@@ -93,9 +96,9 @@ fn transfer(
         lock(state).progress = TransferView { position, size_bytes, network_bytes, seconds };
     };
     if config.role.is_receiving() {
-        replicate(&mut link, &mut local, mode, progress)
+        replicate(&mut link, &mut local, mode, verification, progress)
     } else {
-        replicate(&mut local, &mut link, mode, progress)
+        replicate(&mut local, &mut link, mode, verification, progress)
     }
 }
 
@@ -145,7 +148,7 @@ impl Sender {
         if old.is_some_and(|old| {
             old != config && old != RunConfig { role: MirrorRole::FailingBack, ..config.clone() }
         }) {
-            (self.run, self.failure, self.interrupted) = Default::default();
+            (self.run, self.failure, self.interrupted, self.has_verified) = Default::default();
         }
         let waiting = Vec::from_iter(self.tickets.iter().filter(|(_, ticket)| ticket.result == Ok(false)));
         let is_due = match &self.failure {
@@ -165,21 +168,28 @@ impl Sender {
         let state = Arc::new(Mutex::new(RunState { progress: self.interrupted, ..RunState::default() }));
         let (worker, name, own) = (Arc::clone(worker), name.to_owned(), Arc::clone(&state));
         let mode = waiting.iter().map(|(_, ticket)| ticket.mode).max().unwrap_or(SyncMode::Resume);
+        let verification = match mode {
+            _ if waiting.iter().any(|(_, ticket)| ticket.mode == SyncMode::Verify) => Verification::Required,
+            SyncMode::HandOver if !self.has_verified => Verification::IfSupported,
+            _ => Verification::None,
+        };
         let body = move || {
-            let result = transfer(&worker, name, config, mode, &own);
+            let result = transfer(&worker, name, config, (mode, verification), &own);
             lock(&own).result = Some(result);
         };
         if let Err(error) = task::detach("mirror-send", body) {
             lock(&state).result =
                 Some(Err(ErrorKind::Unavailable.error(format!("cannot start a thread: {error}"))));
         }
-        self.run = Some(Run { state, tickets: waiting.into_iter().map(|(id, _)| *id).collect() });
+        self.run =
+            Some(Run { state, verification, tickets: waiting.into_iter().map(|(id, _)| *id).collect() });
     }
 
     fn finish_run(&mut self, name: &str, settings: &OutgoingSettings) -> Option<()> {
         let result = lock(&self.run.as_ref()?.state).result.take()?;
         let run = self.run.take()?;
         self.interrupted = lock(&run.state).progress;
+        self.has_verified |= result.is_ok() && run.verification == Verification::IfSupported;
         let is_transient = result.as_ref().is_err_and(|error| error.kind == ErrorKind::Unavailable);
         for (_, ticket) in self.tickets.iter_mut().filter(|(id, _)| run.tickets.contains(id) && !is_transient)
         {

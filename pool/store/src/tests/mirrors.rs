@@ -11,7 +11,7 @@ use pool_catalog::stream::{
     Batch, Completion as StreamCompletion, StreamHeader, TransferReply, TransferRequest, TransferScope,
     TransferSession,
 };
-use pool_mirror::{LocalEndpoint, replicate};
+use pool_mirror::{LocalEndpoint, Verification, replicate};
 use world::RandomExt;
 
 use super::*;
@@ -195,6 +195,10 @@ impl Simulation {
     }
 
     fn replicate(&mut self) -> PoolResult<bool> {
+        self.replicate_with(Verification::None)
+    }
+
+    fn replicate_with(&mut self, verification: Verification) -> PoolResult<bool> {
         let (from, base) =
             (usize::from(self.sites[0].mirror().role.is_receiving()), self.sites[0].mirror().base.clone());
         let restarts = self.has_faults && self.random.one_in(4);
@@ -204,7 +208,7 @@ impl Simulation {
             let mut session = session();
             LocalEndpoint::new(move |request| shared.borrow_mut().deliver(site, &mut session, request))
         });
-        let result = replicate(&mut sender, &mut receiver, mode, |_, _| ());
+        let result = replicate(&mut sender, &mut receiver, mode, verification, |_, _| ());
         let [first, second] = &mut self.sites;
         let has_received = from == 1 && first.mirror().base != base;
         for site in [has_received.then_some(&*first), second.mirror().role.is_receiving().then_some(second)]
@@ -360,4 +364,32 @@ fn the_key_cannot_shorten_the_history_or_reach_other_volumes() {
         own.replicate().unwrap();
     }
     assert!(own.sites[1].pool.catalog.snapshot("db", &first[0].name).is_err());
+}
+
+/// The address of the first chunk of the volume db.
+fn first_chunk(site: &Site) -> u64 {
+    let device = site.pool.catalog.volumes["db"].device;
+    let data = site.pool.thin.delta(device, None, 0).unwrap().blocks[&0][0].unwrap();
+
+    site.pool.thin.disk_ranges(data, 1).into_iter().next().unwrap().start
+}
+
+#[test]
+fn transfer_replaces_damaged_parts_of_the_copy() {
+    for is_known in [true, false] {
+        let mut own = Simulation::new(0, None);
+        own.sites[0].node.volume("db").write(0, &[7; 8192]).unwrap();
+        own.replicate().unwrap();
+
+        let copy = &mut own.sites[1];
+        let block = first_chunk(copy)..first_chunk(copy) + 4096;
+        copy.node.handle(&*copy.node.disk).write(block.start, &[0xbb; 4096]).unwrap();
+        if is_known {
+            copy.pool.handle_damage(&[block], &mut copy.node.target).unwrap();
+        }
+        assert_ne!(own.sites[0].contents(), own.sites[1].contents());
+
+        own.replicate_with(if is_known { Verification::None } else { Verification::Required }).unwrap();
+        assert_eq!(own.sites[0].contents(), own.sites[1].contents());
+    }
 }

@@ -1,8 +1,11 @@
 //! A node with a simulated disk, which can fail at any request.
 
+mod disks;
 mod mirrors;
+mod redundancy;
 mod scenarios;
 mod simulation;
+mod space;
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,7 +25,7 @@ use world::disk::{CrashPolicy, InFlightPolicy, TearGranularity, Timing};
 use world::{FaultConfig, FaultDevice};
 
 use crate::layout::{self, DiskContents};
-use crate::{DiskIo, ExportedVolume, Frontend, OpenPool, PinnedDisk};
+use crate::{DiskIo, DiskSet, ExportedVolume, Frontend, MemberDisk, OpenPool, PinnedDisk, Service};
 
 const CHUNK: u64 = 64 << 10;
 
@@ -174,8 +177,10 @@ impl Frontend for FakeTarget {
 
 struct Node {
     disk: Arc<FailingDisk>,
+    further_disks: Vec<Arc<FailingDisk>>,
     context: Rc<ChannelContext>,
     target: FakeTarget,
+    has_label: bool,
 }
 
 impl Node {
@@ -189,7 +194,9 @@ impl Node {
         });
         Node {
             disk: Arc::new(FailingDisk { lower, budget: Arc::new(i64::MAX.into()), fence_count: 0.into() }),
+            further_disks: Vec::new(),
             context: Rc::new(ChannelContext::in_memory_only()),
+            has_label: !seed.is_multiple_of(3),
             target: FakeTarget {
                 now: 1_800_000_000,
                 random: SeededRandom::new(!seed),
@@ -218,7 +225,14 @@ impl Node {
                 let uuid = layout::claim(&io, &mut self.target.random)?;
                 layout::format(
                     &io,
-                    layout::NewPool { name: "tank", uuid: &uuid, block_bytes: 4096, is_clustered: false },
+                    layout::NewPool {
+                        name: "tank",
+                        uuid: &uuid,
+                        block_bytes: 4096,
+                        is_clustered: false,
+                        has_label: self.has_label,
+                        disk_count: 1,
+                    },
                     self.disk.geometry().size_bytes,
                     1,
                     &mut self.target.random,
@@ -233,12 +247,34 @@ impl Node {
         Ok(pool)
     }
 
+    fn disks(&self) -> impl Iterator<Item = &Arc<FailingDisk>> {
+        std::iter::once(&self.disk).chain(&self.further_disks)
+    }
+
+    fn member(&self, disk: &Arc<FailingDisk>) -> MemberDisk {
+        let device = PinnedDisk::new(Arc::clone(disk) as _).unwrap();
+        MemberDisk { io: Rc::new(self.handle(&*device)), device }
+    }
+
+    fn disk_set(&self) -> DiskSet {
+        DiskSet::new(self.disks().map(|disk| self.member(disk)).collect()).unwrap()
+    }
+
+    fn add_disk(&mut self, pool: &mut OpenPool) {
+        let bytes = self.disk.geometry().size_bytes;
+        let lower = FaultDevice::new(FaultConfig::reliable(bytes, 4096));
+        let disk =
+            Arc::new(FailingDisk { lower, budget: Arc::clone(&self.disk.budget), fence_count: 0.into() });
+
+        let formatted = pool.format_member(&self.member(&disk), bytes, &mut self.target.random).unwrap();
+        pool.add_member(self.member(&disk), formatted).unwrap();
+        self.further_disks.push(disk);
+    }
+
     fn open(&mut self) -> PoolResult<OpenPool> {
-        let disk = PinnedDisk::new(Arc::clone(&self.disk) as _)?;
-        let io = Rc::new(self.handle(&*disk));
         // The daemon creates a new target each time.
         self.target.volumes.clear();
-        OpenPool::open(disk, io, &mut self.target)
+        OpenPool::open(self.disk_set(), Service::default(), &mut self.target)
     }
 
     fn edit(&mut self, pool: &mut OpenPool, edit: &Edit) -> PoolResult<bool> {
@@ -255,10 +291,12 @@ impl Node {
 
     /// Ends the node's incarnation. In a failover, the disk's cache survives.
     fn crash(&self, loses_power: bool) {
-        if loses_power {
-            self.disk.lower.crash(InFlightPolicy::Fail);
+        for disk in self.disks() {
+            if loses_power {
+                disk.lower.crash(InFlightPolicy::Fail);
+            }
+            disk.fence_count.fetch_add(1, Ordering::Relaxed);
         }
-        self.disk.fence_count.fetch_add(1, Ordering::Relaxed);
         self.fail_after(u64::MAX);
     }
 }

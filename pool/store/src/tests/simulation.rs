@@ -143,13 +143,7 @@ impl Simulation {
                 for (name, export) in &exports {
                     let record = &self.pool.catalog.volumes[name];
                     let thin = self.pool.thin.device(record.device, record.size_bytes);
-                    export.device.exchange(
-                        crate::disk::linear_table(
-                            &(thin as _),
-                            std::slice::from_ref(&(0..record.size_bytes)),
-                        )
-                        .unwrap(),
-                    );
+                    export.device.exchange(crate::disk::whole_table(thin).unwrap());
                 }
             }
             _ => {}
@@ -183,7 +177,7 @@ impl Simulation {
             0 => {
                 let bytes = self.node.disk.geometry().size_bytes + (200 << 20);
                 self.node.disk.lower.resize(bytes);
-                self.pool.grow(bytes, &mut self.node.target)
+                self.pool.grow(0, bytes, &mut self.node.target)
             }
             1 | 2 => self.pool.update_lvm_metadata(&mut self.node.target),
             3..18 => return self.edit(),

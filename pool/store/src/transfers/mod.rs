@@ -2,6 +2,7 @@
 
 mod receiving;
 mod sending;
+mod verifying;
 
 use pool_catalog::api::Edit;
 use pool_catalog::mirrors::{Mirror, TransferEdit};
@@ -38,9 +39,11 @@ impl OpenPool {
         match request {
             TransferRequest::Status => {
                 let mirror = mirror.ok_or_else(out_of_order)?;
+                let hides_copies = mirror.role == pool_catalog::mirrors::MirrorRole::Destination
+                    && self.needs_full_stream(&session.scope.receiver()?);
                 return Ok(TransferReply::Status(
                     mirror.role,
-                    mirror.copies().map(|copy| copy.name.clone()).collect(),
+                    mirror.copies().filter(|_| !hides_copies).map(|copy| copy.name.clone()).collect(),
                 ));
             }
             TransferRequest::Offer { copies, hands_over } => {
@@ -60,6 +63,16 @@ impl OpenPool {
             }
             TransferRequest::Write(batch) => self.write_batch(session, &batch, frontend)?,
             TransferRequest::Commit(completion) => self.commit_stream(session, completion, frontend)?,
+            TransferRequest::FindDamage(position) => {
+                return self.find_damaged_unit(session, position).map(TransferReply::Position);
+            }
+            TransferRequest::Digests(position) => {
+                return self.digests(session, position).map(TransferReply::Digests);
+            }
+            TransferRequest::Resend(position) => {
+                return self.resend(session, position).map(TransferReply::Batch);
+            }
+            TransferRequest::Patch(batch) => self.patch_unit(session, &batch)?,
             TransferRequest::Abort if session.sending.is_some() => self.drop_pending(session, frontend)?,
             TransferRequest::Abort => {
                 self.edit_transfer(TransferEdit::Abort(self.reception(session)?.0), frontend)?;

@@ -2,7 +2,7 @@
 
 use block::{IoError, IoErrorKind};
 use pool_catalog::api::Edit;
-use pool_catalog::mirrors::{PartialStream, Receiver, TransferEdit};
+use pool_catalog::mirrors::{MirrorRole, PartialStream, Receiver, TransferEdit};
 use pool_catalog::stream::{Batch, Completion, StreamHeader, TransferScope, TransferSession, invalid};
 use pool_catalog::{ErrorKind, PoolError, PoolResult};
 
@@ -21,17 +21,19 @@ pub(crate) struct Reception {
     token: u64,
     pub position: u64,
     last_checkpoint: u64,
+    /// The snapshot that the changes apply to has corrupt blocks.
+    has_damaged_base: bool,
     /// The hidden device that was written last.
     handle: Option<(u32, Box<dyn DiskIo>)>,
 }
 
-fn no_space() -> PoolError {
+pub(super) fn no_space() -> PoolError {
     ErrorKind::NoSpace.error(format!(
         "the receiving pool is at least {USED_PERCENT_MAX}% full; free space or run `plinth pool grow` there; if the volumes have shrunk since, use `plinth mirror sync --restart`"
     ))
 }
 
-fn apply(device: &dyn DiskIo, batch: &Batch, mut data: &[u8]) -> Result<(), IoError> {
+pub(super) fn apply(device: &dyn DiskIo, batch: &Batch, mut data: &[u8]) -> Result<(), IoError> {
     for extent in &batch.extents {
         if extent.is_zero {
             device.zero(extent.offset, extent.len)?;
@@ -48,6 +50,33 @@ fn apply(device: &dyn DiskIo, batch: &Batch, mut data: &[u8]) -> Result<(), IoEr
 }
 
 impl OpenPool {
+    fn reject_base(&mut self, receiver: &Receiver) -> PoolError {
+        if let Some(reception) = self.receptions.get_mut(receiver) {
+            reception.has_damaged_base = true;
+        }
+
+        let advice = match receiver {
+            Receiver::Mirror(name)
+                if self.catalog.mirror(name).is_ok_and(|mirror| mirror.role == MirrorRole::Destination) =>
+            {
+                "the next transfer sends all data again"
+            }
+            Receiver::Mirror(_) => "fail back to another pool, or see `plinth pool integrity status`",
+            Receiver::Restore(_) => "restore the full backup and the earlier incremental ones first",
+        };
+        ErrorKind::Storage.error(format!(
+            "the changes apply to a snapshot that has corrupt blocks in the receiving pool; {advice}"
+        ))
+    }
+
+    /// Whether the sender must not build on the receiver's copies.
+    pub(super) fn needs_full_stream(&self, receiver: &Receiver) -> bool {
+        self.catalog.streams.get(receiver).is_some_and(|stream| {
+            stream.header.is_full()
+                || self.receptions.get(receiver).is_some_and(|reception| reception.has_damaged_base)
+        })
+    }
+
     /// The stream that a session has claimed, and its position.
     pub(super) fn reception(&self, session: &TransferSession) -> PoolResult<(Receiver, &PartialStream, u64)> {
         let receiver = session.scope.receiver()?;
@@ -73,13 +102,36 @@ impl OpenPool {
                 header.block_bytes
             )));
         }
+        let is_other_copy = self
+            .catalog
+            .streams
+            .get(&receiver)
+            .is_some_and(|stream| stream.header.snapshot != header.snapshot);
+        let has_hidden_copies = self
+            .scoped_mirror(&session.scope)?
+            .is_some_and(|mirror| mirror.role == MirrorRole::Destination && mirror.base.is_some())
+            && self.needs_full_stream(&receiver);
+        if is_other_copy && has_hidden_copies {
+            self.edit_transfer(TransferEdit::Abort(receiver), frontend)?;
+            return Err(ErrorKind::Unavailable
+                .error("the sender has abandoned the copy that repairs this one; try again"));
+        }
+
         let is_new = self.edit_transfer(TransferEdit::Begin(session.scope.clone(), header), frontend)?;
         let written =
             self.receptions.remove(&receiver).filter(|_| !is_new).map(|reception| reception.position);
         let position = written.unwrap_or(self.catalog.streams[&receiver].position);
         let token = *session.token.insert(frontend.entropy().next_u64());
-        self.receptions
-            .insert(receiver, Reception { token, position, last_checkpoint: frontend.now(), handle: None });
+        self.receptions.insert(
+            receiver,
+            Reception {
+                token,
+                position,
+                last_checkpoint: frontend.now(),
+                handle: None,
+                has_damaged_base: false,
+            },
+        );
         // A restore must not fail only after hours because its volume is in use.
         if matches!(session.scope, TransferScope::Restore { .. })
             && let Err(error) = self.plan(
@@ -94,6 +146,19 @@ impl OpenPool {
         Ok(position)
     }
 
+    pub(super) fn check_space_to_receive(&self) -> PoolResult {
+        let status = self.thin.status();
+
+        match [status.data, status.metadata]
+            .iter()
+            .any(|(used, total)| used * 100 >= total * USED_PERCENT_MAX)
+        {
+            true if self.thin.garbage.is_empty() => Err(no_space()),
+            true => Err(ErrorKind::Unavailable.error("the receiving pool is freeing space; try again")),
+            false => Ok(()),
+        }
+    }
+
     pub(super) fn write_batch(
         &mut self,
         session: &TransferSession,
@@ -106,25 +171,24 @@ impl OpenPool {
             *stream.devices.get(index).ok_or_else(super::out_of_order)?,
             stream.header.volumes[index].size_bytes,
         );
-        let status = self.thin.status();
-        if !data.is_empty()
-            && [status.data, status.metadata]
-                .iter()
-                .any(|(used, total)| used * 100 >= total * USED_PERCENT_MAX)
-        {
-            return Err(if self.thin.garbage.is_empty() {
-                no_space()
-            } else {
-                ErrorKind::Unavailable.error("the receiving pool is freeing space; try again")
-            });
+        let is_incremental = stream.header.volumes[index].base.is_some();
+        if !data.is_empty() {
+            self.check_space_to_receive()?;
         }
+
         let reception = self.receptions.get_mut(&receiver).ok_or_else(super::out_of_order)?;
         let handle = match reception.handle.take() {
             Some((open, handle)) if open == device => handle,
             _ => self.io.open(self.thin.device(device, size_bytes)).map_err(io_error)?,
         };
-        apply(&*handle, batch, &data)
-            .map_err(|error| if error.kind == IoErrorKind::NoSpace { no_space() } else { io_error(error) })?;
+        match apply(&*handle, batch, &data) {
+            Ok(()) => {}
+            Err(error) if error.kind == IoErrorKind::NoSpace => return Err(no_space()),
+            Err(error) if error.kind == IoErrorKind::Medium && is_incremental => {
+                return Err(self.reject_base(&receiver));
+            }
+            Err(error) => return Err(io_error(error)),
+        }
         (reception.position, reception.handle) = (batch.end, Some((device, handle)));
         if frontend.now().abs_diff(reception.last_checkpoint) >= CHECKPOINT_SECONDS {
             reception.last_checkpoint = frontend.now();
@@ -149,6 +213,14 @@ impl OpenPool {
         if position != stream.header.end() {
             return Err(invalid(format!("it ends at {position} of {} bytes", stream.header.end())));
         }
+        for (device, _) in
+            stream.devices.iter().zip(&stream.header.volumes).filter(|(_, volume)| volume.base.is_some())
+        {
+            if self.find_damage(*device, 0)?.is_some() {
+                return Err(self.reject_base(&receiver));
+            }
+        }
+
         self.flush_stream()?;
         let caller = if let TransferScope::Restore { caller, .. } = &session.scope {
             Some(caller.as_str())

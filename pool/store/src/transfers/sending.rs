@@ -145,15 +145,17 @@ impl OpenPool {
         Ok(header)
     }
 
-    pub(super) fn read_batch(
-        &mut self,
-        session: &mut TransferSession,
-        frontend: &mut dyn Frontend,
-    ) -> PoolResult<TransferReply> {
-        let (header, position) = session.sending.as_mut().ok_or_else(out_of_order)?;
-        let Some((index, offset)) = header.locate(*position) else { return Ok(TransferReply::Done) };
-        let (volume, mirror) = (&header.volumes[index], self.scoped_mirror(&session.scope)?);
-        let name = mirror.map_or_else(|| volume.name.clone(), |mirror| mirror.local_name(&volume.name));
+    /// The name of a stream's volume in this pool, and the devices of its snapshot and of its base.
+    pub(super) fn offered_devices(
+        &self,
+        scope: &TransferScope,
+        header: &StreamHeader,
+        index: usize,
+    ) -> PoolResult<(String, u32, Option<u32>)> {
+        let volume = &header.volumes[index];
+        let name = self
+            .scoped_mirror(scope)?
+            .map_or_else(|| volume.name.clone(), |mirror| mirror.local_name(&volume.name));
         let device = |snapshot: &str, id| {
             let found = self.catalog.identified_snapshot(&name, snapshot, id).map(|found| found.device);
             found.ok_or_else(|| {
@@ -161,9 +163,23 @@ impl OpenPool {
                     .error(format!("snapshot {name}@{snapshot} was deleted during the transfer"))
             })
         };
+
         let base = volume.base.as_ref().map(|(base, id)| device(base, *id)).transpose()?;
-        let (chunks, end) =
-            self.changed_chunks(device(&header.snapshot, volume.id)?, base, offset, volume.size_bytes)?;
+        let snapshot = device(&header.snapshot, volume.id)?;
+
+        Ok((name, snapshot, base))
+    }
+
+    pub(super) fn read_batch(
+        &mut self,
+        session: &mut TransferSession,
+        frontend: &mut dyn Frontend,
+    ) -> PoolResult<TransferReply> {
+        let (header, position) = session.sending.as_mut().ok_or_else(out_of_order)?;
+        let Some((index, offset)) = header.locate(*position) else { return Ok(TransferReply::Done) };
+        let (name, device, base) = self.offered_devices(&session.scope, header, index)?;
+
+        let (chunks, end) = self.changed_chunks(device, base, offset, header.volumes[index].size_bytes)?;
         let Changes { extents, data } = match self.read_chunks(&chunks) {
             Err(error) if error.kind == IoErrorKind::Medium => {
                 // The next copy may lack the damage, if a host has overwritten it.

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use block::{AbortableChannel, BlockDevice, Channel, ChannelContext, IoError, Request};
 use checksums::{Access, ChecksumDevice, PeerCopy};
 use reactor::FileDevice;
-use scrub::Scrubber;
+use scrub::{Scrubber, Settings};
 
 use crate::backing::BackingDisk;
 
@@ -55,7 +55,7 @@ pub(crate) struct DiskChecksums {
     pub(super) uncached: Option<FileDevice>,
     plain: Rc<dyn Channel>,
     switch: Rc<SwitchChannel>,
-    open: Option<OpenChecksums>,
+    pub(super) open: Option<OpenChecksums>,
     channels: BTreeMap<Access, CheckedChannel>,
     /// Former channels, which may still have requests.
     retired: Vec<CheckedChannel>,
@@ -133,17 +133,17 @@ impl DiskChecksums {
         Ok(())
     }
 
-    pub(super) fn set_schedule(&self, scrub_every_seconds: u64) {
+    pub(super) fn set_schedule(&self, settings: Settings) {
         self.scrubber()
             .filter(|_| self.switched_round.is_none())
-            .inspect(|scrubber| scrubber.schedule(scrub_every_seconds));
+            .inspect(|scrubber| scrubber.schedule(settings));
     }
 
-    pub(super) fn finish_switch(&mut self, oldest_round: u64, scrub_every_seconds: u64) {
+    pub(super) fn finish_switch(&mut self, oldest_round: u64, settings: Settings) {
         if self.switched_round.take_if(|round| *round < oldest_round).is_some() {
             self.retired.clear();
             self.open.iter().for_each(|open| open.device.set_other_writers(false));
-            self.set_schedule(scrub_every_seconds);
+            self.set_schedule(settings);
         }
     }
 }

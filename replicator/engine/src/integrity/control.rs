@@ -1,16 +1,21 @@
 //! Opens and removes checksum files. This blocks, so it never runs on the reactor.
 
-use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use base::lock;
+use checksums::Placement;
 use reactor::{HandlerRef, ReactorCallError};
 use replicator_wire::DiskState;
-use scrub::{ChecksumFiles, ChecksumStore, IntegrityAction, IntegrityStatus, Scrubber, Settings, StoreError};
+use scrub::{
+    CheckedDisk, ChecksumFiles, ChecksumStore, DiskContents, DiskStore, IntegrityAction, IntegrityStatus,
+    Scrubber, Settings, StoreError,
+};
 
 use super::channels::OpenChecksums;
+use super::owner::VolumeHandle;
+use super::{PoolUser, StoreHistory};
 use crate::backing::BackingDisk;
 use crate::engine::ReplicationEngine;
 use crate::replicator::{ENGINE_CALL_TIMEOUT, Replicator};
@@ -18,8 +23,6 @@ use crate::resource::EngineVolume;
 
 /// How long a command waits for a detached disk's last checkpoint.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
-const CONCURRENT_REPAIRS: usize = 32;
-const REPAIR_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Why a request about checksums failed.
 #[derive(Debug, thiserror::Error)]
@@ -35,6 +38,9 @@ pub enum IntegrityError {
         "the peer may have an intact copy; connect it with a disk, and use the node whose disk is up to date"
     )]
     PeerNeeded,
+    /// The scrubber still has the store.
+    #[error("the checksums are still in use, or their disk has failed; try again")]
+    Busy,
     /// The files are unusable.
     #[error(transparent)]
     Store(#[from] StoreError),
@@ -57,30 +63,90 @@ pub(crate) struct PreparedChecksums {
     file: String,
     open: Option<OpenChecksums>,
     error: Option<String>,
+    needs_scrub: bool,
+    history: StoreHistory,
+    label_generation: Option<u64>,
 }
 
-fn repair(
-    engine: &HandlerRef<ReplicationEngine>,
-    minor: u32,
-    scrubber: &Scrubber,
-    mut ranges: Vec<Range<u64>>,
-) {
-    let mut in_flight = 0;
-    while !scrubber.is_stopping() && in_flight + ranges.len() > 0 {
-        let batch =
-            ranges.split_off(ranges.len().saturating_sub(CONCURRENT_REPAIRS.saturating_sub(in_flight)));
-        let submit = move |engine: &mut ReplicationEngine| {
-            let (key, number) = engine.find_minor(minor).ok()?;
-            engine.refresh_now();
-            engine.with_state_machine(key, |m, cx| {
-                batch.into_iter().for_each(|bytes| m.repair(cx, number, bytes));
-            });
-            Some(engine.resources[key as usize].state_machine.repairs_in_flight(number))
+/// When a store may be created on the disk. A resync would overwrite it until the checksum layer is in place.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum StoreCreation {
+    IfUpToDate,
+    /// The same, even if the disk is waiting for its peer to restore lost checksums.
+    Requested,
+    ResyncIsHeld,
+}
+
+/// A volume's state before a change of its settings.
+struct Current {
+    settings: Option<Settings>,
+    /// The scrubber, and whether the disk has extents for the store.
+    open: Option<(Arc<Scrubber>, bool)>,
+    disk: CheckedDisk,
+    state: DiskState,
+    placement: Option<Placement>,
+    history: StoreHistory,
+}
+
+/// Opens the store of a disk that has `stamp`. The stamp outlives the settings, for example if the host was reinstalled.
+fn open_store(
+    files: &ChecksumFiles,
+    disk: &CheckedDisk,
+    stamp: u64,
+    settings: &mut Option<Settings>,
+) -> Result<Option<ChecksumStore>, StoreError> {
+    if stamp != 0
+        && let Some(found) = DiskStore::find(&disk.device, stamp)?
+    {
+        let store = found.open(disk, files)?;
+        *settings = settings
+            .filter(|settings| settings.enabled)
+            .into_iter()
+            .chain(store.settings())
+            .reduce(Settings::merged);
+        return Ok(Some(store));
+    }
+
+    *settings = settings.or_else(|| (stamp != 0).then(Settings::default));
+    match settings.filter(|settings| settings.enabled).map(|settings| settings.contents) {
+        None => Ok(None),
+        // The pool will say where a new store belongs.
+        Some(DiskContents::PoolWithChecksums) => files.find(disk, stamp),
+        Some(_) => files.open(disk, stamp).map(Some),
+    }
+}
+
+impl Current {
+    fn create_store(
+        &self,
+        files: &ChecksumFiles,
+        settings: Settings,
+        creation: StoreCreation,
+    ) -> Result<Option<ChecksumStore>, StoreError> {
+        if settings.contents != DiskContents::PoolWithChecksums {
+            return files.open(&self.disk, 0).map(Some);
+        }
+
+        let is_up_to_date = self.state == DiskState::UpToDate;
+        let may_create = match creation {
+            StoreCreation::IfUpToDate => is_up_to_date && self.history != StoreHistory::Lost,
+            StoreCreation::Requested => is_up_to_date,
+            StoreCreation::ResyncIsHeld => true,
         };
-        // The blocks stay unresolved, so they are tried again later.
-        let Ok(Some(count)) = engine.call(ENGINE_CALL_TIMEOUT, submit) else { return };
-        in_flight = count;
-        std::thread::sleep(REPAIR_POLL_INTERVAL);
+        let Some(placement) = self.placement.as_ref().filter(|_| may_create) else {
+            return Ok(None);
+        };
+        let mut store = DiskStore::at(&self.disk.device, placement)?;
+
+        if is_up_to_date {
+            store.distrust()?;
+            if self.history != StoreHistory::Continuous {
+                store.mark_recomputed();
+            }
+        } else {
+            store.erase()?;
+        }
+        store.open(&self.disk, files).map(Some)
     }
 }
 
@@ -106,12 +172,11 @@ impl IntegrityControl {
     }
 
     fn start(&self, minor: u32, name: String, store: ChecksumStore) -> Result<OpenChecksums, StoreError> {
-        let (device, stamp, engine) = (store.device.clone(), store.stamp(), self.engine.clone());
-        let scrubber = Scrubber::start(
-            name,
-            store,
-            Some(Box::new(move |scrubber, ranges| repair(&engine, minor, scrubber, ranges))),
-        );
+        let device = store.device.clone();
+        let stamp = store.stamp();
+        let scrubber =
+            scrub::start(name, store, Box::new(VolumeHandle { engine: self.engine.clone(), minor }));
+
         Ok(OpenChecksums {
             device,
             stamp,
@@ -132,63 +197,140 @@ impl IntegrityControl {
         let stored = files
             .settings()
             .inspect_err(|error| tracing::error!(minor, %error, "cannot read the checksum settings"));
-        // The stamp outlives the settings, for example if the host was reinstalled.
-        let settings = stored.ok().flatten().or_else(|| (stamp != 0).then(Settings::default));
-        let open = settings.filter(|settings| settings.enabled).map(|_| {
-            self.start(
-                minor,
-                name,
-                files.open(Arc::clone(&backing.disk), backing.uncached.clone(), bytes, stamp)?,
-            )
-        });
-        let open = open
-            .transpose()
+        let mut settings = stored.ok().flatten();
+        let is_reinstalled = settings.is_none() && stamp != 0;
+        let disk =
+            CheckedDisk { device: Arc::clone(&backing.disk), uncached: backing.uncached.clone(), bytes };
+
+        let store = match open_store(&files, &disk, stamp, &mut settings) {
+            Err(error @ StoreError::Disk(_)) => return Err(error.into()),
+            store => store,
+        };
+
+        let found = store.as_ref().ok().and_then(Option::as_ref);
+        let needs_scrub = is_reinstalled || found.is_some_and(ChecksumStore::is_recomputed);
+        let expects_store = settings
+            .is_some_and(|settings| settings.enabled && settings.contents == DiskContents::PoolWithChecksums);
+        let has_data =
+            backing.attachment.superblock.flags.has(replicator_ondisk::SuperblockFlags::CONSISTENT);
+        let history = match found {
+            Some(_) if expects_store && is_reinstalled => StoreHistory::Rejoining,
+            None if expects_store && has_data => StoreHistory::Lost,
+            _ => StoreHistory::Continuous,
+        };
+
+        let pool_store = if expects_store && has_data { DiskStore::find(&disk.device, stamp)? } else { None };
+        let label_generation = pool_store.map(|store| store.label_generation()).transpose()?.flatten();
+
+        let open = store
+            .and_then(|store| store.map(|store| self.start(minor, name, store)).transpose())
             .inspect_err(|error| tracing::error!(minor, %error, "attaching the disk without checksums"));
         let (file, error) =
             (files.path.display().to_string(), open.as_ref().err().map(StoreError::to_string));
-        Ok((PreparedChecksums { settings, file, open: open.ok().flatten(), error }, guard))
+        Ok((
+            PreparedChecksums {
+                settings,
+                file,
+                open: open.ok().flatten(),
+                error,
+                needs_scrub,
+                history,
+                label_generation,
+            },
+            guard,
+        ))
+    }
+
+    /// Puts the wanted settings into effect, and records a failure for the status.
+    pub(super) fn apply_settings(&self, minor: u32, creation: StoreCreation) {
+        let result = self.change(minor, creation, Option::unwrap_or_default);
+
+        self.engine.post_unbounded(move |engine| {
+            let round = engine.disk_watch.round;
+            let Some(volume) =
+                engine.find_minor(minor).ok().and_then(|(key, number)| engine.volume(key, number))
+            else {
+                return;
+            };
+            let state = &mut volume.integrity;
+
+            state.next_change_round = round + if result.is_ok() { 0 } else { super::RETRY_ROUNDS };
+            if let Err(error @ IntegrityError::Store(_)) = result {
+                state.settings = state.wanted_settings();
+                state.error = Some(error.to_string());
+            }
+        });
     }
 
     /// Replaces a volume's settings, and puts them into effect.
     pub(super) fn change(
         &self,
         minor: u32,
+        creation: StoreCreation,
         change: impl FnOnce(Option<Settings>) -> Settings,
     ) -> Result<(), IntegrityError> {
         let (_guard, (name, files)) = (lock(&self.changing), self.files(minor)?);
-        let (current, is_on, disk, uncached, bytes) = self.call(minor, |engine, key, number| {
-            let EngineVolume { integrity, disk: Some(disk), .. } = engine.volume(key, number)? else {
-                return None;
-            };
-            let (current, layer) = (
-                integrity.settings.max(integrity.peer.as_ref().map(|report| report.settings)),
-                &disk.checksums,
-            );
-            Some((
-                current,
-                layer.stamp() != 0,
-                Arc::clone(&layer.disk),
-                layer.uncached.clone(),
-                disk.data_sectors * 512,
-            ))
+        let current = self.call(minor, |engine, key, number| {
+            let volume = engine.volume(key, number)?;
+            let disk = volume.disk.as_ref()?;
+
+            Some(Current {
+                settings: volume.integrity.wanted_settings(),
+                open: volume
+                    .checksums()
+                    .map(|open| (Arc::clone(&open.scrubber), open.device.placement().is_some())),
+                disk: CheckedDisk {
+                    device: Arc::clone(&disk.checksums.disk),
+                    uncached: disk.checksums.uncached.clone(),
+                    bytes: disk.data_sectors * 512,
+                },
+                state: volume.reported_state.disk,
+                placement: volume.declaration().and_then(|pool| pool.placement),
+                history: volume.integrity.history,
+            })
         })?;
-        let settings = change(current);
-        let open = (settings.enabled && !is_on)
-            .then(|| self.start(minor, name, files.open(disk, uncached, bytes, 0)?))
-            .transpose()?;
-        // The file must be gone before any write bypasses it.
+
+        let settings = change(current.settings);
+        let store = if settings.enabled && current.open.is_none() {
+            current.create_store(&files, settings, creation)?
+        } else {
+            None
+        };
+        let open = store.map(|store| self.start(minor, name, store)).transpose()?;
+
+        // The store must be gone before any write bypasses it.
         if !settings.enabled {
+            if current
+                .open
+                .is_some_and(|(scrubber, is_on_disk)| is_on_disk && !scrubber.discard(CLOSE_TIMEOUT))
+            {
+                return Err(IntegrityError::Busy);
+            }
             files.remove_checksums()?;
         }
         files.save_settings(&settings)?;
         let prepared = PreparedChecksums {
+            history: if open.is_some() || !settings.enabled {
+                StoreHistory::Continuous
+            } else {
+                current.history
+            },
             settings: Some(settings),
             file: files.path.display().to_string(),
             open,
             error: None,
+            needs_scrub: creation == StoreCreation::ResyncIsHeld,
+            label_generation: None,
         };
         self.call(minor, move |engine, key, number| {
             engine.drain_outputs(key);
+            // The disk may have been exchanged in the meantime.
+            engine
+                .volume(key, number)?
+                .disk
+                .as_ref()
+                .filter(|disk| Arc::ptr_eq(&disk.checksums.disk, &current.disk.device))?;
+
             let stamp = engine.install_checksums(key, number, prepared)?;
             engine.with_state_machine(key, |m, cx| m.set_checksum_stamp(cx, number, stamp));
             engine.send_integrity_report(key, number);
@@ -203,22 +345,30 @@ impl ReplicationEngine {
         &mut self,
         key: u32,
         number: u16,
-        PreparedChecksums { settings, file, open, mut error }: PreparedChecksums,
+        PreparedChecksums { settings, file, open, mut error, needs_scrub, history, label_generation }: PreparedChecksums,
     ) -> Option<u64> {
         let (round, context) = (self.disk_watch.round, self.ring.channel_context());
         let is_idle = self.ios.iter().all(|(_, io)| (io.resource, io.volume) != (key, number));
-        let EngineVolume { integrity, disk: Some(disk), read_path, .. } = self.volume(key, number)? else {
+        let EngineVolume { integrity, disk: Some(disk), read_path, reported_state, .. } =
+            self.volume(key, number)?
+        else {
             return None;
         };
+        if let Some(open) = &open {
+            open.device.set_resync_target(reported_state.disk == DiskState::Inconsistent);
+        }
         if open.is_some() || disk.checksums.stamp() != 0 && settings.is_none_or(|settings| !settings.enabled)
         {
             error = disk.checksums.switch(open, round, &context).err().map(|error| error.to_string());
             read_path.set_disk(Some(disk.checksums.fast_path_disk()));
         }
         if let Some(settings) = settings {
-            disk.checksums.finish_switch(if is_idle { u64::MAX } else { 0 }, settings.scrub_every_seconds);
-            disk.checksums.set_schedule(settings.scrub_every_seconds);
+            disk.checksums.finish_switch(if is_idle { u64::MAX } else { 0 }, settings);
+            disk.checksums.set_schedule(settings);
         }
+        integrity.needs_scrub |= needs_scrub;
+        integrity.history = history;
+        integrity.label_generation = label_generation;
         (integrity.settings, integrity.file, integrity.error) = (settings, file, error);
         Some(disk.checksums.stamp())
     }
@@ -226,6 +376,9 @@ impl ReplicationEngine {
     /// Makes a volume's scrubber store its checksums and release the disk.
     pub fn stop_scrubber(&mut self, key: u32, number: u16) {
         self.integrity.closing.retain(|(_, until)| Instant::now() < *until);
+        if let Some(volume) = self.volume(key, number) {
+            volume.integrity.queries = super::Queries::default();
+        }
         let scrubber = self
             .volume(key, number)
             .and_then(|volume| volume.scrubber().cloned())
@@ -258,8 +411,12 @@ impl ReplicationEngine {
             _ => {}
         }
         let damaged = volume.scrubber().map(|scrubber| scrubber.damaged()).unwrap_or_default();
-        let status =
-            IntegrityStatus { damaged, is_replicated: true, ..volume.integrity_status().unwrap_or_default() };
+        let status = IntegrityStatus {
+            damaged,
+            differing: volume.scrubber().map(|scrubber| scrubber.differing()).unwrap_or_default(),
+            is_replicated: true,
+            ..volume.integrity_status().unwrap_or_default()
+        };
         if action == IntegrityAction::Scrub {
             self.send_integrity_report(key, number);
         }
@@ -277,16 +434,33 @@ impl Replicator {
         self.engine.post_unbounded(move |engine| engine.integrity.control = Some(control));
     }
 
-    /// Turns a device's checksums on in the background, unless an administrator has turned them off.
-    pub fn enable_checksums_by_default(&self, minor: u32) {
+    /// Declares that a pool uses a device, until `pool` is dropped. Checksums are turned on in the background, unless an administrator has
+    /// turned them off.
+    pub fn declare_pool(&self, minor: u32, pool: &Arc<PoolUser>) {
+        let pool = Arc::downgrade(pool);
+
         self.engine.post_unbounded(move |engine| {
             let Ok((key, number)) = engine.find_minor(minor) else { return };
-            engine
-                .volume(key, number)
-                .into_iter()
-                .for_each(|volume| volume.integrity.is_on_by_default = true);
-            engine.follow_settings(key, number);
+            if let Some(volume) = engine.volume(key, number) {
+                volume.integrity.pool = pool;
+            }
+
+            engine.review_integrity(key, number);
         });
+    }
+
+    /// Whether both disks are up to date, and the peer can keep checksums on its disk.
+    pub fn can_reserve_checksums(&self, minor: u32) -> bool {
+        let peer = VolumeHandle { engine: self.engine.clone(), minor }.call(|engine, key, number| {
+            let volume = engine.volume(key, number)?;
+            let state = volume.reported_state;
+
+            Some(
+                volume.integrity.peer.as_ref()?.answers_queries
+                    && [state.disk, state.peer_disk] == [DiskState::UpToDate; 2],
+            )
+        });
+        peer == Some(true)
     }
 
     /// Performs a request about a device's checksums, and returns their status.
@@ -294,12 +468,14 @@ impl Replicator {
         let control = self.integrity.get().ok_or(IntegrityError::Disabled)?;
         match action {
             IntegrityAction::Enable(every) => {
-                control
-                    .change(minor, |old| old.unwrap_or_default().changed(true, every, scrub::unix_time()))?;
+                control.change(minor, StoreCreation::Requested, |old| {
+                    old.unwrap_or_default().changed(true, every, scrub::unix_time())
+                })?;
             }
             IntegrityAction::Disable => {
-                control
-                    .change(minor, |old| old.unwrap_or_default().changed(false, None, scrub::unix_time()))?;
+                control.change(minor, StoreCreation::IfUpToDate, |old| {
+                    old.unwrap_or_default().changed(false, None, scrub::unix_time())
+                })?;
             }
             _ => {}
         }

@@ -5,16 +5,24 @@
 
 mod channels;
 mod control;
+mod owner;
+mod queries;
+mod rebuild;
 
-use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Instant;
 
 use base::text::escape_unprintable;
-use block::{Buf, Bufs};
+use block::{Buf, Bufs, Request};
+use checksums::Placement;
+use replicator_peer::AdminAction;
 use replicator_wire::{ConnectionState, DataPacket, DiskState};
-use scrub::{DiskStatus, IntegrityStatus, Scrubber, Settings};
+use scrub::{Allocation, DiskContents, DiskStatus, IntegrityStatus, Scrubber, Settings};
 use serde::{Deserialize, Serialize};
 
+use self::channels::OpenChecksums;
+use self::queries::{MESSAGE_VERSION, Message, Queries};
 use crate::engine::ReplicationEngine;
 use crate::resource::EngineVolume;
 pub(crate) use channels::DiskChecksums;
@@ -22,10 +30,28 @@ pub use control::IntegrityError;
 pub(crate) use control::{IntegrityControl, PreparedChecksums};
 
 const REPORT_VERSION: u32 = 1;
+const PAYLOAD_BYTES_MAX: usize = 4080;
 /// Keeps a report within one packet.
 const ERROR_CHARS_MAX: usize = 250;
 /// How many rounds of the disk watch pass before settings that have failed are applied again.
 const RETRY_ROUNDS: u64 = 30;
+
+/// The pool that this node serves from a device.
+pub struct PoolUser {
+    /// Where the pool leaves space for the checksums, if it does.
+    pub placement: Option<Placement>,
+    /// The last generation of the pool's label that both disks are known to have had.
+    pub paired_generation: AtomicU64,
+    /// Describes the space in use from an offset on. It may block.
+    pub allocation: Box<dyn Fn(u64) -> Option<Allocation> + Send + Sync>,
+}
+
+/// What a running pool says about its disks.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+struct PoolDeclaration {
+    placement: Option<Placement>,
+    paired_generation: u64,
+}
 
 /// The JSON payload of INTEGRITY_REPORT.
 #[derive(Debug, Serialize, Deserialize)]
@@ -34,10 +60,15 @@ struct Report {
     settings: Settings,
     disk: Option<DiskStatus>,
     error: Option<String>,
+    #[serde(default)]
+    answers_queries: bool,
+    #[serde(default)]
+    pool: Option<PoolDeclaration>,
 }
 
 impl Report {
     fn sanitized(mut self) -> Report {
+        self.pool.take_if(|pool| !pool.placement.iter().all(Placement::is_valid));
         for error in self.error.iter_mut().chain(self.disk.iter_mut().flat_map(|disk| &mut disk.error)) {
             *error = escape_unprintable(error).chars().take(ERROR_CHARS_MAX).collect();
         }
@@ -45,16 +76,78 @@ impl Report {
     }
 }
 
+/// What a disk's checksums say about its data.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum StoreHistory {
+    /// They have seen every write, or the disk never had any.
+    #[default]
+    Continuous,
+    /// They are on the disk, but this host was reinstalled, and cannot tell whether the disk is an older clone.
+    Rejoining,
+    /// The disk is a clone that lacks writes which the peer's bitmap does not list, for example after a VM snapshot was restored.
+    OldClone,
+    /// The same, and its resync has been requested.
+    Recopying,
+    /// A pool's disk has lost them. It waits for the peer, whose verified data can replace its own.
+    Lost,
+    /// The same, but the peer's data is no better.
+    Irrecoverable,
+}
+
 /// The part of a volume's state that outlives its disk.
 #[derive(Default)]
 pub(crate) struct VolumeIntegrity {
     settings: Option<Settings>,
-    is_on_by_default: bool,
+    pool: Weak<PoolUser>,
+    queries: Queries,
+    /// The disks must be compared once both are up to date.
+    needs_scrub: bool,
+    history: StoreHistory,
+    /// The generation of the pool's label when the disk was attached, until it has been checked.
+    label_generation: Option<u64>,
+    has_logged_refused_write: bool,
+    /// The thread that guides a resync has the other reference.
+    guide: Arc<()>,
     file: String,
     error: Option<String>,
     peer: Option<Report>,
     /// The first round in which a background change may start.
     next_change_round: u64,
+}
+
+impl VolumeIntegrity {
+    fn wanted_settings(&self) -> Option<Settings> {
+        let of_pool = self.pool.upgrade().map(|pool| Settings {
+            contents: if pool.placement.is_some() {
+                DiskContents::PoolWithChecksums
+            } else {
+                DiskContents::Pool
+            },
+            ..Settings::default()
+        });
+
+        [self.settings, of_pool, self.peer.as_ref().map(|report| report.settings)]
+            .into_iter()
+            .flatten()
+            .reduce(Settings::merged)
+    }
+
+    fn problem(&self) -> Option<String> {
+        let lost = "they were lost, and only the other node's copy can restore them; connect that node, or give it up";
+
+        self.error.clone().or_else(|| (self.history == StoreHistory::Lost).then(|| lost.to_owned()))
+    }
+
+    fn holds_pool(&self) -> bool {
+        self.wanted_settings().is_some_and(|settings| settings.contents != DiskContents::Opaque)
+    }
+
+    fn own_declaration(&self) -> Option<PoolDeclaration> {
+        self.pool.upgrade().map(|pool| PoolDeclaration {
+            placement: pool.placement.clone(),
+            paired_generation: pool.paired_generation.load(Ordering::Relaxed),
+        })
+    }
 }
 
 /// The engine-wide state.
@@ -66,12 +159,71 @@ pub(crate) struct EngineIntegrity {
 }
 
 impl EngineVolume {
+    fn is_in_sync(&self) -> bool {
+        let state = self.reported_state;
+
+        state.connection >= ConnectionState::Connected
+            && [state.disk, state.peer_disk] == [DiskState::UpToDate; 2]
+    }
+
+    fn trusted_peer_disk(&self) -> Option<&DiskStatus> {
+        self.integrity.peer.as_ref()?.disk.as_ref().filter(|disk| !disk.is_recomputed)
+    }
+
+    fn start_owed_scrub(&mut self) -> Option<()> {
+        if self.is_in_sync() && self.integrity.history == StoreHistory::Rejoining {
+            self.integrity.history = StoreHistory::Continuous;
+        }
+
+        let is_due = self.integrity.needs_scrub
+            && self.is_in_sync()
+            && (self.declaration().is_some() || !self.integrity.holds_pool());
+        let peer_round = self.integrity.peer.as_ref()?.disk.as_ref()?.scrub_round;
+
+        let scrubber = self.scrubber().filter(|_| is_due)?;
+        scrubber.scrub(scrubber.status().scrub_round.max(peer_round).saturating_add(1));
+        self.integrity.needs_scrub = false;
+        Some(())
+    }
+
+    /// Whether an application's write must fail, because the disk has a pool's checksums there. A running pool avoids them itself.
+    pub fn refuses_write(&mut self, request: &Request) -> bool {
+        let is_refused = self.integrity.pool.strong_count() == 0
+            && self.checksums().is_some_and(|open| open.device.would_drop_data(request));
+
+        if is_refused && !std::mem::replace(&mut self.integrity.has_logged_refused_write, true) {
+            tracing::error!(
+                minor = self.minor,
+                offset = request.offset,
+                "refusing writes to the space that holds a pool's checksums; to store other data on this device, run `plinth replica integrity disable`"
+            );
+        }
+        is_refused
+    }
+
+    fn checksums(&self) -> Option<&OpenChecksums> {
+        self.disk.as_ref()?.checksums.open.as_ref()
+    }
+
+    fn declaration(&self) -> Option<PoolDeclaration> {
+        self.integrity.own_declaration().or_else(|| self.integrity.peer.as_ref()?.pool.clone())
+    }
+
+    /// Whether a store has to be created on the disk.
+    fn needs_store(&self) -> bool {
+        self.checksums().is_none()
+            && self.integrity.wanted_settings().is_some_and(|settings| settings.enabled)
+            && self.declaration().is_some_and(|pool| pool.placement.is_some())
+    }
+
     fn scrubber(&self) -> Option<&Arc<Scrubber>> {
         self.disk.as_ref()?.checksums.scrubber()
     }
 
     pub fn integrity_status(&self) -> Option<IntegrityStatus> {
-        let VolumeIntegrity { settings, file, error, peer, .. } = &self.integrity;
+        let VolumeIntegrity { settings, file, peer, .. } = &self.integrity;
+        let error = self.integrity.problem();
+
         (settings.is_some() || error.is_some()).then(|| IntegrityStatus {
             settings: *settings,
             file: file.clone(),
@@ -79,17 +231,30 @@ impl EngineVolume {
             is_replicated: true,
             peer: peer.as_ref().and_then(|report| report.disk.clone()),
             damaged: Vec::new(),
-            error: error.clone(),
+            differing: Vec::new(),
+            lacks_disk: false,
+            error,
             peer_error: peer.as_ref().and_then(|report| report.error.clone()),
         })
     }
 
     /// Reacts to a change of the replica's state.
     pub fn retry_repairs(&mut self) {
-        if !self.has_peer_disk() {
+        if self.reported_state.connection < ConnectionState::Connected {
             self.integrity.peer = None;
+            self.integrity.queries = Queries::default();
         }
-        self.scrubber().inspect(|scrubber| scrubber.retry());
+        if !self.has_peer_disk()
+            && let Some(peer) = &mut self.integrity.peer
+        {
+            peer.disk = None;
+            peer.error = None;
+        }
+
+        if let Some(open) = self.checksums() {
+            open.device.set_resync_target(self.reported_state.disk == DiskState::Inconsistent);
+            open.scrubber.retry();
+        }
     }
 
     fn has_peer_disk(&self) -> bool {
@@ -103,22 +268,118 @@ impl ReplicationEngine {
     pub fn watch_integrity(&mut self, key: u32, number: u16, oldest_round: u64) {
         let Some(volume) = self.volume(key, number) else { return };
         if let Some((disk, settings)) = volume.disk.as_mut().zip(volume.integrity.settings) {
-            disk.checksums.finish_switch(oldest_round, settings.scrub_every_seconds);
+            disk.checksums.finish_switch(oldest_round, settings);
         }
+        self.review_integrity(key, number);
+    }
+
+    /// Runs after anything that the checksums or a resync depend on may have changed.
+    pub fn review_integrity(&mut self, key: u32, number: u16) {
+        self.volume(key, number).and_then(EngineVolume::start_owed_scrub);
+        self.follow_pool(key, number);
+        self.recover_lost_store(key, number);
+        self.recopy_old_clone(key, number);
         self.follow_settings(key, number);
+        self.guide_resync(key, number);
         self.send_integrity_report(key, number);
     }
 
+    /// Rebuilds a disk that has lost its checksums, so that new ones are not computed from unverified data. If the peer's data is damaged or
+    /// unverified too, this disk may have the only good copy of a block, so a scrub compares the two instead.
+    fn recover_lost_store(&mut self, key: u32, number: u16) -> Option<()> {
+        let volume =
+            self.volume(key, number).filter(|volume| volume.integrity.history == StoreHistory::Lost)?;
+        let is_decided =
+            volume.integrity.peer.is_some() && volume.reported_state.connection == ConnectionState::Connected;
+        if !is_decided || !volume.is_in_sync() || !volume.needs_store() {
+            return None;
+        }
+
+        if volume.trusted_peer_disk().is_some_and(|disk| disk.last_scrub.is_some() && disk.damaged_bytes == 0)
+        {
+            tracing::error!(
+                minor = volume.minor,
+                "the disk has lost its checksums; rebuilding it from the peer"
+            );
+            self.with_state_machine(key, |m, cx| m.run_admin_action(cx, number, AdminAction::Invalidate));
+        } else {
+            volume.integrity.history = StoreHistory::Irrecoverable;
+        }
+
+        Some(())
+    }
+
+    /// Resyncs a disk whose label is older than one that it has already had. DRBD's generations do not show that.
+    fn recopy_old_clone(&mut self, key: u32, number: u16) -> Option<()> {
+        let volume = self.volume(key, number)?;
+        let paired_generation = volume.declaration()?.paired_generation;
+        if volume.integrity.label_generation.take().is_some_and(|own| own < paired_generation) {
+            tracing::error!(
+                minor = volume.minor,
+                "the disk is an older copy of itself; comparing all of it with the peer"
+            );
+            volume.integrity.history = StoreHistory::OldClone;
+        }
+
+        match (volume.integrity.history, volume.is_in_sync()) {
+            (StoreHistory::OldClone | StoreHistory::Recopying, true) => {
+                volume.integrity.history = StoreHistory::Recopying;
+                self.with_state_machine(key, |m, cx| m.run_admin_action(cx, number, AdminAction::Invalidate));
+            }
+            (StoreHistory::Recopying, false) if volume.reported_state.disk == DiskState::Inconsistent => {
+                volume.integrity.history = StoreHistory::Rejoining;
+            }
+            _ => {}
+        }
+
+        Some(())
+    }
+
+    /// Starts to move the checksums to the space that the pool has reserved.
+    fn follow_pool(&mut self, key: u32, number: u16) -> Option<()> {
+        let volume = self.volume(key, number)?;
+        let device = &volume.checksums()?.device;
+
+        match (device.placement(), volume.declaration()?.placement) {
+            (None, Some(wanted)) if volume.reported_state.disk == DiskState::UpToDate => {
+                device.reserve(&wanted);
+            }
+            // The disk would ignore writes to what the pool takes for data.
+            (Some(own), wanted)
+                if wanted.as_ref() != Some(&own) && volume.reported_state.disk > DiskState::Failed =>
+            {
+                tracing::error!(
+                    minor = volume.minor,
+                    "detaching a disk that has another layout than its pool; run `plinth pool replace-disk` with --overwrite"
+                );
+                self.with_state_machine(key, |m, cx| m.detach(cx, number, true));
+            }
+            _ => {}
+        }
+        Some(())
+    }
+
     fn send_integrity_report(&mut self, key: u32, number: u16) -> Option<()> {
-        self.established_link_mut(key).filter(|link| link.peer_has_integrity)?;
-        let status = self.volume(key, number).filter(|volume| volume.has_peer_disk())?.integrity_status()?;
+        let volume = self
+            .volume(key, number)
+            .filter(|volume| volume.reported_state.connection >= ConnectionState::Connected)?;
+        let state = &volume.integrity;
         let report = Report {
             version: REPORT_VERSION,
-            settings: status.settings?,
-            disk: status.local,
-            error: status.error,
+            settings: state.wanted_settings()?,
+            disk: volume.scrubber().map(|scrubber| scrubber.status()),
+            error: state.problem(),
+            answers_queries: true,
+            pool: state.own_declaration(),
         };
-        let bytes = serde_json::to_vec(&report.sanitized()).ok()?;
+
+        self.send_integrity_packet(key, number, &report.sanitized())
+    }
+
+    fn send_integrity_packet(&mut self, key: u32, number: u16, payload: &impl Serialize) -> Option<()> {
+        self.established_link_mut(key).filter(|link| link.peer_has_integrity)?;
+        let bytes = serde_json::to_vec(payload).ok().filter(|bytes| bytes.len() <= PAYLOAD_BYTES_MAX)?;
+
         self.send_data_packet(
             key,
             number,
@@ -130,10 +391,22 @@ impl ReplicationEngine {
 
     pub fn handle_integrity_report(&mut self, key: u32, number: u16, payload: &Bufs) {
         let bytes: Vec<u8> = payload.iter().flat_map(|buf| buf.iter().copied()).collect();
+        if let Ok(message @ Message { version: MESSAGE_VERSION, .. }) = serde_json::from_slice(&bytes) {
+            self.handle_message(key, number, message);
+            return;
+        }
+
         let Ok(report @ Report { version: REPORT_VERSION, .. }) = serde_json::from_slice(&bytes) else {
             return self.handle_link_lost(key, "received an invalid INTEGRITY_REPORT".to_owned());
         };
-        let Some(volume) = self.volume(key, number).filter(|volume| volume.has_peer_disk()) else { return };
+        // The report may follow the packet that has connected the volume.
+        self.drain_outputs(key);
+        let Some(volume) = self
+            .volume(key, number)
+            .filter(|volume| volume.reported_state.connection >= ConnectionState::Connected)
+        else {
+            return;
+        };
         if let Some((scrubber, new)) = volume.scrubber().zip(report.disk.as_ref()) {
             scrubber.scrub(new.scrub_round);
             if volume
@@ -146,36 +419,38 @@ impl ReplicationEngine {
                 scrubber.retry();
             }
         }
-        volume.integrity.peer = Some(report.sanitized());
+        if volume.integrity.peer.replace(report.sanitized()).is_none() {
+            self.send_integrity_report(key, number);
+        }
+        self.follow_pool(key, number);
+        self.recopy_old_clone(key, number);
         self.follow_settings(key, number);
+        self.guide_resync(key, number);
     }
 
     /// Applies the peer's settings if they are newer, or retries the local ones.
     fn follow_settings(&mut self, key: u32, number: u16) -> Option<()> {
-        let (round, control) = (self.disk_watch.round, self.integrity.control.clone()?);
-        let EngineVolume { minor, integrity: state, disk: Some(_), .. } = self.volume(key, number)? else {
-            return None;
-        };
-        let local = state.settings.or_else(|| state.is_on_by_default.then(Settings::default));
-        let (minor, wanted) = (*minor, local.max(state.peer.as_ref().map(|report| report.settings))?);
-        if round < state.next_change_round || state.settings == Some(wanted) && state.error.is_none() {
+        let round = self.disk_watch.round;
+        let control = self.integrity.control.clone()?;
+        let volume = self.volume(key, number).filter(|volume| volume.disk.is_some())?;
+        let can_create = volume.needs_store()
+            && volume.reported_state.disk == DiskState::UpToDate
+            && volume.integrity.history != StoreHistory::Lost;
+        let minor = volume.minor;
+
+        let state = &mut volume.integrity;
+        if round < state.next_change_round
+            || state.settings == Some(state.wanted_settings()?) && state.error.is_none() && !can_create
+        {
             return None;
         }
-        let change = move || {
-            let result =
-                control.change(minor, |current| current.map_or(wanted, |current| current.max(wanted)));
-            control.engine.post_unbounded(move |engine| {
-                let Some(state) = engine.volume(key, number).map(|volume| &mut volume.integrity) else {
-                    return;
-                };
-                state.next_change_round = round + if result.is_ok() { 0 } else { RETRY_ROUNDS };
-                if let Err(error @ IntegrityError::Store(_)) = result {
-                    (state.settings, state.error) =
-                        (state.settings.max(Some(wanted)), Some(error.to_string()));
-                }
-            });
-        };
+
         // If no thread can start, the next round tries again.
-        task::detach("replica-checksum", change).ok().map(|()| state.next_change_round = u64::MAX)
+        task::detach("replica-checksum", move || {
+            control.apply_settings(minor, control::StoreCreation::IfUpToDate);
+        })
+        .ok()?;
+        state.next_change_round = u64::MAX;
+        Some(())
     }
 }

@@ -115,7 +115,9 @@ fn primary_that_restarts_without_the_only_copy_returns_only_with_that_disk() {
 fn preserving_blocks_succeeds_only_if_they_are_in_the_archive() {
     let dir = tempfile::tempdir().unwrap();
     let disk: Arc<dyn BlockDevice> = Arc::new(MemoryDevice::new(1 << 20, 512));
-    let store = scrub::ChecksumFiles::of_replica(dir.path(), "r0", 0).open(disk, None, 1 << 20, 0).unwrap();
+    let store = scrub::ChecksumFiles::of_replica(dir.path(), "r0", 0)
+        .open(&scrub::CheckedDisk { device: disk, uncached: None, bytes: 1 << 20 }, 0)
+        .unwrap();
     let [normal, preserving] = [Access::Normal, Access::Preserve]
         .map(|access| BlockingDevice::open(store.device.with_access(access)).unwrap());
     let old = [[1; 4096], [2; 4096]].concat();

@@ -107,6 +107,7 @@ pub struct Bitmap {
     is_count_read_stale: bool,
     /// Counts the calls that set new bits.
     version: BitmapVersion,
+    set_calls: u64,
     has_failed: bool,
 }
 
@@ -130,6 +131,7 @@ impl Bitmap {
             is_count_read_in_flight: false,
             is_count_read_stale: false,
             version: BitmapVersion::default(),
+            set_calls: 0,
             has_failed: false,
         }
     }
@@ -226,7 +228,13 @@ impl Bitmap {
 
     /// Marks blocks as out of sync, and returns how many were newly marked. Their pages must be pinned.
     pub fn set(&mut self, blocks: Range<u64>) -> Result<u64, BitmapError> {
+        self.set_calls += 1;
         self.change(blocks, true)
+    }
+
+    /// How often blocks were marked, including those that were already out of sync.
+    pub fn set_calls(&self) -> u64 {
+        self.set_calls
     }
 
     /// Marks blocks as identical on both nodes' stable storage, and returns how many bits were cleared. Their pages must be pinned.

@@ -22,6 +22,11 @@ impl BitmapCursor {
     pub fn position(&self) -> u64 {
         self.next
     }
+
+    /// Continues at `block`.
+    pub fn seek(&mut self, block: u64) {
+        self.next = block;
+    }
 }
 
 /// The result of advancing a cursor.

@@ -44,6 +44,7 @@ mod state_changes;
 mod submit;
 mod superseded_writes;
 mod unflushed_writes;
+pub(crate) mod unused_blocks;
 mod verify;
 mod write_acks;
 mod writes;
@@ -144,6 +145,7 @@ pub(crate) struct ReplicatedVolume {
     unflushed: parts::UnflushedWrites,
     /// The keys of the repairs in flight.
     repairs: Vec<usize>,
+    unused: unused_blocks::UnusedBlocks,
 
     // What the nodes have agreed on.
     handshake: parts::VolumeHandshake,
@@ -195,6 +197,7 @@ impl ReplicatedVolume {
             staleness: Default::default(),
             shared_flushes: parts::SharedFlushes::default(),
             repairs: Vec::new(),
+            unused: unused_blocks::UnusedBlocks::default(),
             handshake: parts::VolumeHandshake::default(),
             sizes: parts::KnownSizes::default(),
             sector_size: parts::SectorSize::default(),
@@ -361,6 +364,7 @@ impl ReplicatedVolume {
                 made_progress = true;
             }
             made_progress |= self.advance_bitmaps(env);
+            made_progress |= self.advance_unused();
             made_progress |= self.advance_resync(env);
             made_progress |= self.confirm_resync_end(env);
             made_progress |= self.advance_ahead(env);
@@ -487,6 +491,7 @@ impl ReplicatedVolume {
         }
         self.state = new;
         self.overtake_repairs(&(0..u64::MAX));
+        self.unused.void_ticket(self.disk.as_mut().map(|disk| disk.metadata.bitmap()));
         self.sector_size.state_changed(&new);
         let has_grace_ended = self.io_policy.state_changed(env.cx.now, &old, &new);
         self.waiters.wake_if(has_grace_ended || is_suspended(&old) && !is_suspended(&new));

@@ -158,6 +158,7 @@ impl ReplicatedVolume {
 
     /// Starts a pass at the first block. Requests from an earlier resync on this connection stay in flight.
     fn new_resync(&mut self) {
+        self.unused.start_pass();
         match (&mut self.resync, &mut self.disk) {
             (Some(resync), Some(disk)) => resync.restart(disk.metadata.bitmap()),
             _ => self.resync = Some(Resync::new(self.ids.next_serial())),
@@ -202,6 +203,7 @@ impl ReplicatedVolume {
     /// The next blocks to request, if the window and the rate limit allow that.
     fn next_fetch(&mut self, env: &mut VolumeContext<'_, '_>) -> Option<Range<u64>> {
         let limits = FetchLimits {
+            end_block: self.unused.fetch_limit(),
             competing: self.competing_io(env.cx.now),
             packet_bytes: packet_bytes(env),
             bytes_per_second: self.config.resync_bytes_per_second,

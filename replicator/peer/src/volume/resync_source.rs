@@ -322,6 +322,7 @@ impl ReplicatedVolume {
             || self.state.connection != Conn::SyncSource
             || !self.source_requests.is_empty()
             || !self.marks.is_empty()
+            || !self.unused.is_idle()
         {
             return made_progress;
         }

@@ -64,3 +64,10 @@ pub const POOL_CATALOG: FuzzTarget = FuzzTarget {
     input_bytes_max: 1024,
     run: pool_catalog::fuzz,
 };
+
+pub const POOL_LABEL: FuzzTarget = FuzzTarget {
+    name: "pool-label",
+    description: "the labels of a storage pool's disks",
+    input_bytes_max: 2048,
+    run: pool_store::fuzz,
+};

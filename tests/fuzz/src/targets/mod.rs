@@ -85,6 +85,7 @@ pub const TARGETS: &[FuzzTarget] = &[
     lvm::SNAPSHOT,
     lvm::THIN,
     lvm::POOL_CATALOG,
+    lvm::POOL_LABEL,
     lvm::MIRROR_STREAM,
     lvm::CHECKSUM_STORE,
     lvm::RAID,

@@ -117,6 +117,9 @@ macro_rules! any_mutation {
     (lvs $mutation:ident) => {
         AnyMutation::Lvs(plinth_sim::lvs::Mutation::$mutation)
     };
+    (pool $mutation:ident) => {
+        AnyMutation::Pool(plinth_sim::pool::Mutation::$mutation)
+    };
     (host $mutation:ident) => {
         AnyMutation::Host(host::Mutation::$mutation)
     };
@@ -161,6 +164,13 @@ mutations! {
     detects_scheduling_to_weight_zero: lvs WeightAtLeastOne in "lvs" says "which has weight 0";
     detects_dropped_connection_sync: lvs DropSync in "lvs" says "is master, but has None";
     detects_takeover_before_connection_sync: lvs TakeOverEarly in "lvs" says "is master, but has None";
+    detects_dropped_volume_flush: pool DropVolumeFlush in "pool" says "a flushed write is lost";
+    detects_write_to_shared_chunk: pool WriteSharedChunk in "pool" says "a snapshot has changed";
+    detects_old_data_in_new_chunk: pool SkipChunkZeroing in "pool" says "foreign data";
+    detects_stale_disk_with_current_label: pool RefreshStaleLabels in "pool" says "a flushed write is lost";
+    detects_incomplete_rebuild: pool SkipAllocatedRange in "pool" says "a flushed write is lost";
+    detects_healthy_status_of_full_pool: pool HideProblems in "pool" says "the status is healthy";
+    detects_forgotten_reservation: pool ForgetReservation in "pool" says "has a reservation, but no space";
     detects_fua_dropped_by_initiator: host DropFua in "host-calm" says "stable storage: block";
     detects_flush_dropped_by_initiator: host SkipFlush in "host-calm" says "stable storage: block";
     detects_distinct_luns_merged: host JoinAll in "host-calm" says "holds";

@@ -53,6 +53,8 @@ pub struct ResyncFlush {
 /// What limits the next request.
 #[derive(Debug)]
 pub struct FetchLimits {
+    /// Blocks from this one on must wait.
+    pub end_block: u64,
     pub competing: CompetingIo,
     pub packet_bytes: u64,
     pub bytes_per_second: Option<u64>,
@@ -91,6 +93,21 @@ pub struct Resync {
 }
 
 impl Resync {
+    /// The next block to request or examine.
+    pub fn position(&self) -> u64 {
+        if self.pass.run_remainder.is_empty() {
+            self.pass.cursor.position()
+        } else {
+            self.pass.run_remainder.start
+        }
+    }
+
+    /// Forgets the current run of marked blocks, because some of its bits may have been cleared.
+    pub fn reread_run(&mut self) {
+        self.pass.cursor.seek(self.position());
+        self.pass.run_remainder = 0..0;
+    }
+
     pub fn new(serial: u32) -> Resync {
         Resync { serial, ..Resync::default() }
     }
@@ -174,7 +191,10 @@ impl Resync {
         }
         // Align requests to their size, so that both disks see whole megabytes.
         let end = (pass.run_remainder.start / request_blocks + 1) * request_blocks;
-        let blocks = pass.run_remainder.start..end.min(pass.run_remainder.end);
+        let blocks = pass.run_remainder.start..end.min(pass.run_remainder.end).min(limits.end_block);
+        if blocks.is_empty() {
+            return Ok(None);
+        }
         // The cursor pins the page now. The request pins it separately until its bits are cleared.
         if bitmap.pin(Bitmap::page_of(blocks.start)).is_err() {
             return Ok(None);

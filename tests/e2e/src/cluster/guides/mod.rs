@@ -46,6 +46,13 @@ pub const REGRESSIONS: &[Case] = &[
     }),
     ("e2e::pools::pool_leaves_a_node_without_storage_links", 2, |env| runner::run(env, "pool_links.txt", 2)),
     ("e2e::pools::pool_survives_the_loss_of_each_network", 2, |env| runner::run(env, "pool_networks.txt", 2)),
+    ("e2e::pools::pool_is_upgraded_rebuilt_and_imported", 2, |env| runner::run(env, "pool_format.txt", 2)),
+    ("e2e::pools::pool_on_several_disks_survives_their_failures", 2, |env| {
+        runner::run(env, "pool_disks.txt", 2)
+    }),
+    ("e2e::checksums::restored_or_lost_files_lose_no_data", 2, |env| {
+        runner::run(env, "checksum_files.txt", 2)
+    }),
     ("e2e::pools::renamed_and_late_disks_are_found", 2, |env| runner::run(env, "renamed_disks.txt", 2)),
     ("e2e::pools::interrupted_add_peer_and_key_rotation_resume", 2, |env| {
         runner::run(env, "pool_add_peer.txt", 2)

@@ -20,7 +20,7 @@ use testkit::command::TestCommand;
 use testkit::wait::DEFAULT_TIMEOUT;
 
 /// The size that the hosts' boot script gives their data disk.
-const DATA_BYTES: usize = 64 << 20;
+pub const DATA_BYTES: usize = 64 << 20;
 const SECTOR_BYTES: usize = 512;
 
 /// How a data disk treats requests.
@@ -66,7 +66,7 @@ impl FileSystem for DiskFile {
     fn handle_request(&self, request: &Request<'_>, reply: Reply) {
         match request.operation {
             Operation::Getattr | Operation::Setattr(_) => {
-                let (size, mode) = (DATA_BYTES as u64, libc::S_IFREG | 0o600);
+                let (size, mode) = (lock(&self.0.0).visible.len() as u64, libc::S_IFREG | 0o600);
                 let attributes =
                     Attributes { ino: 1, size, mode, nlink: 1, blksize: 4096, ..Attributes::default() };
                 reply.attributes(&attributes, Duration::from_secs(1 << 20));
@@ -76,7 +76,7 @@ impl FileSystem for DiskFile {
                 reply.opened(&OpenOut { handle: lock(&self.0.0).boot, flags, backing: 0 });
             }
             Operation::Read(Range { handle, offset, len, .. }) => {
-                let end = DATA_BYTES.min(offset as usize + len as usize);
+                let end = lock(&self.0.0).visible.len().min(offset as usize + len as usize);
                 match self
                     .request(handle, |cache| Some(cache.visible[end.min(offset as usize)..end].to_vec()))
                 {
@@ -124,11 +124,10 @@ pub struct DataDisk {
 
 impl DataDisk {
     /// Mounts an empty disk at the new file `path`.
-    pub fn mount(path: &Path) -> Result<DataDisk> {
-        let (visible, durable) = (vec![0; DATA_BYTES], vec![0; DATA_BYTES]);
+    pub fn mount(path: &Path, bytes: usize) -> Result<DataDisk> {
         let cache = WriteCache {
-            visible,
-            durable,
+            visible: vec![0; bytes],
+            durable: vec![0; bytes],
             unflushed: Vec::new(),
             condition: DiskCondition::Working,
             boot: 1,
@@ -160,7 +159,7 @@ impl DataDisk {
     pub fn lose_power(&self, random: &mut SeededRandom) {
         let (cache, kept_percent) = (&mut *lock(&self.file.0.0), [0, 0, 50, 90][random.below(4) as usize]);
         for start in cache.unflushed.drain(..).flat_map(|bytes| bytes.step_by(SECTOR_BYTES)) {
-            let sector = start..DATA_BYTES.min(start + SECTOR_BYTES);
+            let sector = start..cache.visible.len().min(start + SECTOR_BYTES);
             if random.below(100) < kept_percent {
                 cache.durable[sector.clone()].copy_from_slice(&cache.visible[sector]);
             } else {

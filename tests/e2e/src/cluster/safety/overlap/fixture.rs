@@ -8,7 +8,7 @@ use base::lock;
 use base::random::SeededRandom;
 use interop::star_network::{Host, STORAGE, pairs_between};
 
-use super::disks::{DataDisk, DiskCondition, RootDisk};
+use super::disks::{DATA_BYTES, DataDisk, DiskCondition, RootDisk};
 use crate::cluster::ClusterEnv;
 use crate::cluster::gfs2::run_concurrently;
 use crate::cluster::tutorials::hosts::{SimulatedHosts, name};
@@ -36,29 +36,38 @@ pub enum Fault {
 pub struct OverlapFixture<'a> {
     /// Dropped first, because the hosts' processes have the disks open.
     pub hosts: SimulatedHosts<'a>,
-    pub data: BTreeMap<Host, DataDisk>,
+    pub data: BTreeMap<Host, Vec<DataDisk>>,
     roots: BTreeMap<Host, RootDisk>,
     powered_off: Mutex<BTreeSet<Host>>,
 }
 
 impl<'a> OverlapFixture<'a> {
-    /// Starts a cluster without services, and the replica r0, which is in sync and primary on the first node.
-    pub fn start(env: &'a ClusterEnv, primaries: u8) -> Result<OverlapFixture<'a>> {
-        let (mut data, mut roots) = (BTreeMap::new(), BTreeMap::new());
+    /// Starts the hosts. `disks` are the nodes' disks, each with its path below the host's directory and its size.
+    pub fn with_disks(env: &'a ClusterEnv, disks: &[(&str, usize)]) -> Result<OverlapFixture<'a>> {
+        let mut data = BTreeMap::new();
+        let mut roots = BTreeMap::new();
+
         for host in SERVERS {
             let host_dir = env.scratch.at().join("overlap").join(host.0.to_string());
-            std::fs::create_dir_all(&host_dir)?;
+            std::fs::create_dir_all(host_dir.join("srv"))?;
             roots.insert(host, RootDisk::create(&host_dir.join("rootdisk"))?);
             if NODES.contains(&host) {
-                data.insert(host, DataDisk::mount(&host_dir.join("sdb1"))?);
+                let mounted = disks.iter().map(|(path, bytes)| DataDisk::mount(&host_dir.join(path), *bytes));
+                data.insert(host, mounted.collect::<Result<_>>()?);
             }
         }
-        let fixture = OverlapFixture {
+
+        Ok(OverlapFixture {
             hosts: SimulatedHosts::start(env, "overlap", 2)?,
             data,
             roots,
             powered_off: Mutex::default(),
-        };
+        })
+    }
+
+    /// Starts a cluster without services, and the replica r0, which is in sync and primary on the first node.
+    pub fn start(env: &'a ClusterEnv, primaries: u8) -> Result<OverlapFixture<'a>> {
+        let fixture = OverlapFixture::with_disks(env, &[("sdb1", DATA_BYTES)])?;
         let key = |path: &str| format!("printf {CLUSTER_KEY} | install -D -m 600 /dev/stdin {path}");
         let witness = format!(
             "{}; touch /etc/tgt/targets.conf; systemctl enable plinthd",
@@ -150,7 +159,11 @@ impl<'a> OverlapFixture<'a> {
                 _ => {}
             }
         }
-        conditions.into_iter().for_each(|(host, condition)| self.data[&host].set(condition));
+        // If the nodes have several disks, each one's faults hit another pair.
+        for (index, (host, condition)) in conditions.into_iter().enumerate() {
+            self.data[&host][index % self.data[&host].len()].set(condition);
+        }
+
         for host in SERVERS {
             star.cable(host, self.is_on(host) && !active.contains(&Fault::Unplugged(host)))?;
         }
@@ -164,7 +177,9 @@ impl<'a> OverlapFixture<'a> {
         for &host in &hosts {
             self.hosts.kill(host)?;
             self.roots[&host].lose_power()?;
-            self.data.get(&host).into_iter().for_each(|disk| disk.lose_power(random));
+            for disk in self.data.get(&host).into_iter().flatten() {
+                disk.lose_power(random);
+            }
         }
         hosts.iter().try_for_each(|&host| self.hosts.power_off(host).with_context(|| name(host)))
     }
@@ -173,7 +188,9 @@ impl<'a> OverlapFixture<'a> {
 impl Drop for OverlapFixture<'_> {
     /// Unblocks the disks, because a process that waits for a hung disk cannot be killed.
     fn drop(&mut self) {
-        self.data.values().for_each(|disk| disk.set(DiskCondition::Working));
+        for disk in self.data.values().flatten() {
+            disk.set(DiskCondition::Working);
+        }
     }
 }
 

@@ -36,7 +36,9 @@ fn synced(fixture: &OverlapFixture<'_>) -> Result<Vec<Vec<String>>> {
 }
 
 impl StackUnderTest for Gfs2Stack {
-    const PRIMARIES: u8 = 2;
+    fn start(env: &crate::cluster::ClusterEnv) -> Result<OverlapFixture<'_>> {
+        OverlapFixture::start(env, 2)
+    }
 
     fn configure(&self, fixture: &OverlapFixture<'_>) -> Result<()> {
         let (create, monitor) = ("pcs -f new resource create", "op monitor interval=2s");

@@ -7,6 +7,7 @@
 mod disks;
 mod fixture;
 mod gfs2_stack;
+mod pool_stack;
 mod replica_service;
 mod target_stack;
 
@@ -44,6 +45,7 @@ const REPAIR_COMMANDS: &[&str] = &[
 const CASES: &[Case] = &[
     ("e2e::overlap::ha_target_loses_no_write", 2, run::<target_stack::TargetStack>),
     ("e2e::overlap::gfs2_loses_no_write", 2, run::<gfs2_stack::Gfs2Stack>),
+    ("e2e::overlap::pool_loses_no_write", 2, run::<pool_stack::PoolStack>),
 ];
 
 /// Registers the cases.
@@ -55,9 +57,15 @@ pub fn register(registry: &mut CaseRegistry<'_, '_>) {
 
 /// The services on top of the replica, and their load.
 trait StackUnderTest: Default + Sync {
-    const PRIMARIES: u8;
+    /// The name of the replicated resource.
+    const REPLICA: &str = "r0";
 
+    fn start(env: &ClusterEnv) -> Result<OverlapFixture<'_>>;
     fn configure(&self, fixture: &OverlapFixture<'_>) -> Result<()>;
+    /// What an operator does just before a round's faults. Called while the cluster is healthy.
+    fn operate(&self, _: &OverlapFixture<'_>, _: &mut SeededRandom) -> Result<()> {
+        Ok(())
+    }
     /// Runs the part of the workload that is in the test process, until `stop` is set.
     fn load(&self, fixture: &OverlapFixture<'_>, stop: &AtomicBool) -> Result<()>;
     /// The number of acknowledged durable writes of each writer.
@@ -67,8 +75,10 @@ trait StackUnderTest: Default + Sync {
 }
 
 fn run<S: StackUnderTest>(env: &ClusterEnv) -> Result<()> {
-    let (fixture, stack, stop) =
-        (OverlapFixture::start(env, S::PRIMARIES)?, S::default(), AtomicBool::new(false));
+    let fixture = S::start(env)?;
+    let stack = S::default();
+    let stop = AtomicBool::new(false);
+
     stack.configure(&fixture)?;
     fixture.sync()?;
     std::thread::scope(|scope| {
@@ -88,6 +98,7 @@ fn rounds(fixture: &OverlapFixture<'_>, stack: &impl StackUnderTest) -> Result<(
         let schedule = schedule(&mut random, Duration::from_millis(options.token.into()));
         println!("seed {seed}: {schedule:?}");
         let mut round = || {
+            stack.operate(fixture, &mut random)?;
             inject(fixture, &schedule, &mut random)?;
             repaired += u32::from(recover(fixture, stack)?);
             stack.verify(fixture)
@@ -151,8 +162,9 @@ fn inject(fixture: &OverlapFixture<'_>, schedule: &FaultSchedule, random: &mut S
 }
 
 /// Waits until every writer makes progress and both nodes are healthy and in sync. Returns whether that took a repair.
-fn recover(fixture: &OverlapFixture<'_>, stack: &impl StackUnderTest) -> Result<bool> {
-    const IS_HEALTHY: &str = r#"plinth status && [ "$(drbdadm dstate r0)" = UpToDate/UpToDate ]"#;
+fn recover<S: StackUnderTest>(fixture: &OverlapFixture<'_>, stack: &S) -> Result<bool> {
+    let is_healthy =
+        format!(r#"plinth status && [ "$(drbdadm dstate {} | uniq)" = UpToDate/UpToDate ]"#, S::REPLICA);
     let on_nodes = |line: &str| NODES.map(|host| fixture.hosts.shell(host, line)?.output());
     let mut is_repaired = false;
     for _ in 0..OPERATOR_VISITS_MAX {
@@ -164,7 +176,7 @@ fn recover(fixture: &OverlapFixture<'_>, stack: &impl StackUnderTest) -> Result<
                 .replace(progress.clone())
                 .is_some_and(|old| old.iter().zip(&progress).all(|(a, b)| a < b));
             if advances
-                && on_nodes(IS_HEALTHY).iter().all(|output| output.as_ref().is_ok_and(|output| output.ok()))
+                && on_nodes(&is_healthy).iter().all(|output| output.as_ref().is_ok_and(|output| output.ok()))
             {
                 return Ok(is_repaired);
             }

@@ -13,10 +13,11 @@ use testkit::wait::{DEFAULT_TIMEOUT, until};
 
 use super::StackUnderTest;
 use super::fixture::{NODES, OverlapFixture};
+use crate::cluster::ClusterEnv;
 use crate::raw_initiator::{RawInitiator, rw};
 use crate::target_fixture::IQN;
 
-const ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 79, 0, 80);
+pub const ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 79, 0, 80);
 const BLOCK_BYTES: usize = 4096;
 const BLOCKS: usize = 96;
 /// Blocks are spread over the disk, so that they lie in several extents of the activity log.
@@ -64,6 +65,16 @@ impl TargetStack {
         }
     }
 
+    /// Fails if any read so far has returned wrong data.
+    pub fn check_no_loss(&self) -> Result<()> {
+        if let Some(problem) = &*lock(&self.corruption) {
+            bail!("a write is lost: {problem}");
+        }
+
+        ensure!(lock(&self.model).last_number > 0, "nothing was written");
+        Ok(())
+    }
+
     /// Runs one session until a command fails.
     fn session(&self, random: &mut SeededRandom, stop: &AtomicBool) -> Result<()> {
         let mut client = RawInitiator::login(SocketAddr::from((ADDRESS, 3260)), 1, IQN)?;
@@ -94,7 +105,9 @@ impl TargetStack {
 }
 
 impl StackUnderTest for TargetStack {
-    const PRIMARIES: u8 = 1;
+    fn start(env: &ClusterEnv) -> Result<OverlapFixture<'_>> {
+        OverlapFixture::start(env, 1)
+    }
 
     fn configure(&self, fixture: &OverlapFixture<'_>) -> Result<()> {
         let (create, monitor) = ("pcs -f new resource create", "op monitor interval=2s");
@@ -128,7 +141,7 @@ impl StackUnderTest for TargetStack {
 
     fn verify(&self, fixture: &OverlapFixture<'_>) -> Result<()> {
         let model = lock(&self.model);
-        let disks = || NODES.map(|host| fixture.data[&host].content(BLOCKS * STRIDE_BYTES));
+        let disks = || NODES.map(|host| fixture.data[&host][0].content(BLOCKS * STRIDE_BYTES));
         // A write from a session that has timed out may still be in flight.
         let content = until(DEFAULT_TIMEOUT, "both disks to be identical", || {
             let [one, other] = disks();
@@ -136,10 +149,7 @@ impl StackUnderTest for TargetStack {
         })?;
         (0..BLOCKS)
             .for_each(|block| self.check(&model, block, &content[block * STRIDE_BYTES..][..BLOCK_BYTES]));
-        if let Some(problem) = &*lock(&self.corruption) {
-            bail!("a write is lost: {problem}");
-        }
-        ensure!(model.last_number > 0, "nothing was written");
-        Ok(())
+        drop(model);
+        self.check_no_loss()
     }
 }

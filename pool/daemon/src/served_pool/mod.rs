@@ -1,25 +1,26 @@
 //! An open pool with its disk, target and mirrors, and the execution of commands.
 
-use std::rc::Rc;
+mod disks;
+
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use pool_catalog::api::{Command, Outcome, Page, PoolActivity, PoolDetails, Query, typed};
+use pool_catalog::api::{Command, Outcome, Page, PoolActivity, PoolDetails, Query, Timing, typed};
 use pool_catalog::{ErrorKind, PoolError, PoolResult};
-use pool_client::operations::{PoolDefinition, PoolKind, PoolRequest};
-use pool_store::layout::{self, DiskContents};
-use pool_store::{Frontend, OpenPool, to_reply};
-use scrub::IntegrityAction;
+use pool_client::operations::{PoolKind, PoolRequest};
+use pool_store::{Frontend, OpenPool, Service, to_reply};
+use replicator_wire::DiskState;
+use scrub::{Allocation, IntegrityAction};
 use serde_json::Value;
 use target_control::service_targets::ServiceTargetOp;
 
-use crate::disk_names;
-use crate::disks::PoolDisk;
+use self::disks::Replacement;
 use crate::frontend::TargetFrontend;
 use crate::host::PoolHost;
-use crate::integrity::PoolIntegrity;
+use crate::members::Members;
 use crate::mirrors::{Listeners, Mirrors};
-use crate::worker::{PoolWorker, TICK_INTERVAL, released};
+use crate::router::Router;
+use crate::worker::{PoolWorker, TICK_INTERVAL};
 
 /// The LVM metadata is updated once edits pause for a tick, and otherwise after this time.
 const LVM_UPDATE_DELAY_MAX: Duration = Duration::from_secs(10);
@@ -30,13 +31,19 @@ fn node_name() -> String {
 
 pub(crate) struct ServedPool {
     name: String,
+    worker: Arc<PoolWorker>,
+    router: Arc<Router>,
     mirrors: Mirrors,
     pub target: TargetFrontend,
     pub pool: OpenPool,
-    pub disk: Rc<PoolDisk>,
-    integrity: PoolIntegrity,
+    members: Members,
+    replacement: Option<Replacement>,
     last_edit: Instant,
     last_lvm_update: Instant,
+    /// When the labels' generation last advanced, and the states of the replicated disks then.
+    last_generation: Instant,
+    disk_states: Vec<[DiskState; 2]>,
+    needs_reopening: bool,
     pub maintenance_error: Option<PoolError>,
 }
 
@@ -45,58 +52,75 @@ impl ServedPool {
         host: &Arc<dyn PoolHost>,
         worker: &Arc<PoolWorker>,
         listeners: &Arc<Listeners>,
+        router: &Arc<Router>,
     ) -> PoolResult<ServedPool> {
-        let config = &worker.config;
-        let mut current = config.definition.clone();
-        current.device = disk_names::resolve(
-            host.root(),
-            &disk_names::user(&current),
-            &current.device,
-            config.uuid.as_deref(),
-        )?;
+        let config = worker.config();
+        let mut members = Members::open(host, worker, router)?;
+        let portals =
+            config.portals.iter().take(crate::import::PORTALS_MAX).map(|portal| portal.address.to_string());
+        let service = Service {
+            target: config.definition.target.clone(),
+            portals: portals.collect(),
+            node: node_name(),
+        };
 
-        let PoolDefinition { name, device, kind, .. } = &current;
-        let disk = match kind {
-            PoolKind::Local => PoolDisk::open_local(&**host, device),
-            PoolKind::Replicated => PoolDisk::open_replica(&**host, device),
-            PoolKind::Shared => PoolDisk::open_shared(&**host, device)
-                .and_then(|disk| config.check_lease(&**host).map(|()| disk)),
-            PoolKind::Released => Err(released(name)),
-        }?;
-        match layout::probe(&*disk)? {
-            DiskContents::Claimed(uuid) if config.uuid.as_ref() == Some(&uuid) => disk.format(name, &uuid)?,
-            DiskContents::Pool { is_clustered: true, .. } if !kind.is_clustered() => {
-                return Err(ErrorKind::Storage.error(format!("{device} belongs to a cluster")));
-            }
-            DiskContents::Pool { name: found, uuid, is_clustered }
-                if found == *name && config.uuid.as_ref().is_none_or(|own| *own == uuid) =>
-            {
-                if kind.is_clustered() && !is_clustered {
-                    layout::mark_clustered(&*disk, tool::time::now())?;
-                }
-            }
-            _ => {
-                return Err(ErrorKind::Storage
-                    .error(format!("{device} does not hold this pool, or its label is corrupt")));
-            }
-        }
-        disk_names::bind(host.root(), &config.definition, device);
-
-        let (integrity, disk) = PoolIntegrity::open(&**host, &current, disk)?;
         let mut target = TargetFrontend::create(Arc::clone(host), config.clone())?;
-        let pool = OpenPool::open(Arc::clone(&disk.device), Rc::clone(&disk) as _, &mut target)?;
-        target.open()?;
-        Ok(ServedPool {
-            name: name.clone(),
+        let disk_states = target.disk_states();
+        let pool = OpenPool::open(members.disk_set()?, service, &mut target)?;
+        members.follow(&**host, pool.labels());
+
+        let mut served = ServedPool {
+            name: config.definition.name,
+            worker: Arc::clone(worker),
+            router: Arc::clone(router),
             mirrors: Mirrors::new(Arc::clone(worker), Arc::clone(listeners)),
-            integrity,
             target,
             pool,
-            disk,
+            members,
+            replacement: None,
             last_edit: Instant::now(),
             last_lvm_update: Instant::now(),
+            last_generation: Instant::now(),
+            disk_states,
+            needs_reopening: false,
             maintenance_error: None,
+        };
+
+        served.target.open().map(|()| served)
+    }
+
+    /// Fails if the pool must be closed and opened again.
+    pub fn check(&self) -> PoolResult {
+        self.pool.check()?;
+        if self.needs_reopening {
+            return Err(ErrorKind::Unavailable.error("its disks have changed"));
+        }
+
+        self.target.check_incarnation()
+    }
+
+    pub fn check_reachable(&self) -> PoolResult {
+        self.target.check_open().and_then(|()| self.members.first().disk.check_reachable())
+    }
+
+    pub fn allocation(&self, index: usize, from: u64) -> PoolResult<Allocation> {
+        self.target.check_lease()?;
+        let (used, end) = self.pool.allocation(index, from, Allocation::RANGES_MAX)?;
+
+        Ok(Allocation {
+            used,
+            end,
+            total_bytes: self.pool.details().usage.used_bytes / self.members.0.len() as u64,
         })
+    }
+
+    /// Tells the pool about the damage that scrubs and reads have found.
+    fn handle_damage(&mut self) -> PoolResult {
+        match self.members.perform(&*self.target.host, IntegrityAction::Status) {
+            Ok(status) => self.pool.handle_damage(&status.damaged, &mut self.target),
+            // A shared disk may have no checksums, and the replicator reports its own failures.
+            Err(_) => Ok(()),
+        }
     }
 
     pub fn close(self) {
@@ -104,15 +128,37 @@ impl ServedPool {
         self.pool.fence();
     }
 
+    /// Does a step of copying a disk, or of freeing or counting space. Returns whether more remains.
+    pub fn work_in_background(&mut self) -> PoolResult<bool> {
+        let is_copying = self.continue_replacement();
+
+        Ok(self.pool.work_in_background(self.target.now())? || is_copying)
+    }
+
+    fn write_timing(&self) -> Timing {
+        let all = self.members.0.iter().map(|member| member.disk.timer.read());
+
+        all.fold(Timing::default(), |sum, disk| Timing {
+            count: sum.count + disk.count,
+            nanoseconds: sum.nanoseconds + disk.nanoseconds,
+        })
+    }
+
     pub fn details(&self) -> PoolDetails {
         let mut details = self.pool.details();
         details
             .problems
             .extend(self.maintenance_error.iter().map(|error| format!("its background work fails: {error}")));
-        details.problems.extend(self.target.pinned_hosts_problem());
+        details
+            .problems
+            .extend(self.target.pinned_hosts_problem().into_iter().chain(self.replacement_problem()));
+        for (view, member) in details.disks.iter_mut().zip(&self.members.0) {
+            view.device.clone_from(&member.path);
+        }
+
         details.mirrors = self.mirrors.describe(self.pool.mirror_views(self.target.now()));
         details.problems.extend(details.mirrors.iter().filter_map(|mirror| mirror.problem.clone()));
-        if let Some(status) = self.integrity.local_status() {
+        if let Some(status) = self.members.local_status() {
             details.problems.extend(status.problems("pool", &self.name));
             details.integrity =
                 status.local.map(|disk| [disk.bad_blocks, disk.damaged_bytes, disk.last_scrub.unwrap_or(0)]);
@@ -120,11 +166,13 @@ impl ServedPool {
         details
     }
 
-    /// Does the periodic work. Returns whether space remains to be reclaimed.
+    /// Does the periodic work. Returns whether background work remains.
     pub fn maintain(&mut self) -> PoolResult<bool> {
         self.mirrors.reconcile(self.pool.catalog());
+        let repaired = self.handle_damage();
         self.pool.tick(&mut self.target)?;
-        let is_reclaiming = self.pool.reclaim()?;
+        self.advance_generation()?;
+        let is_busy = self.work_in_background()?;
         if self.last_edit.elapsed() >= TICK_INTERVAL || self.last_lvm_update.elapsed() >= LVM_UPDATE_DELAY_MAX
         {
             self.last_lvm_update = Instant::now();
@@ -132,7 +180,7 @@ impl ServedPool {
                 self.target.delete_orphaned_reservations(&self.pool);
             }
         }
-        Ok(is_reclaiming)
+        repaired.map(|()| is_busy)
     }
 
     pub fn execute(
@@ -145,11 +193,10 @@ impl ServedPool {
             Command::Query(Query::Pool) => {
                 let mut details =
                     PoolDetails { node: node_name(), portals: self.target.target()?.1, ..self.details() };
-                details
-                    .problems
-                    .extend(self.target.address_problems().chain(self.target.replication_problem()));
-                if matches!(self.integrity, PoolIntegrity::Replicated(_)) {
-                    let status = self.integrity.perform(&*self.target.host, IntegrityAction::Status);
+                details.problems.extend(self.target.address_problems());
+                if self.worker.config().definition.kind == PoolKind::Replicated {
+                    self.target.describe_replica(&mut details);
+                    let status = self.members.perform(&*self.target.host, IntegrityAction::Status);
                     details.problems.extend(status.iter().flat_map(|status| status.problems("pool", name)));
                 }
                 to_reply::<typed::Pool>(details)
@@ -161,7 +208,10 @@ impl ServedPool {
                 to_reply::<typed::SyncMirror>(self.mirrors.sync(self.pool.catalog(), request)?)
             }
             Command::Integrity(action) => {
-                to_reply::<typed::Integrity>(self.integrity.perform(&*self.target.host, *action)?)
+                // Damage that the pool can repair must not show in the result of a scrub.
+                self.maintenance_error = self.handle_damage().err();
+
+                to_reply::<typed::Integrity>(self.members.perform(&*self.target.host, *action)?)
             }
             Command::LocateDamage(search) => {
                 to_reply::<typed::LocateDamage>(self.pool.locate_damage(search)?)
@@ -180,10 +230,8 @@ impl ServedPool {
                 to_reply::<typed::Edit>(Outcome { changed })
             }
             Command::Activity => {
-                let [disk, peer] = self
-                    .target
-                    .replica_timing()
-                    .unwrap_or_else(|| [self.disk.timer.read(), Default::default()]);
+                let [disk, peer] =
+                    self.target.replica_timing().unwrap_or_else(|| [self.write_timing(), Timing::default()]);
                 to_reply::<typed::Activity>(PoolActivity {
                     node: node_name(),
                     disk,
@@ -194,14 +242,12 @@ impl ServedPool {
             Command::CheckUnreserved => {
                 self.target.check_unreserved().and_then(to_reply::<typed::CheckUnreserved>)
             }
-            Command::Grow => {
-                self.disk
-                    .device
-                    .refresh()
-                    .map_err(|e| ErrorKind::Storage.error(format!("cannot read the disk's size: {e}")))?;
-                self.integrity.extend(self.disk.usable_bytes())?;
-                let changed = self.pool.grow(self.disk.usable_bytes(), &mut self.target)?;
-                to_reply::<typed::Grow>(Outcome { changed })
+            Command::Upgrade(is_dry_run) => {
+                to_reply::<typed::Upgrade>(Outcome { changed: self.upgrade(*is_dry_run)? })
+            }
+            Command::Grow => to_reply::<typed::Grow>(Outcome { changed: self.grow()? }),
+            Command::Disks(change) => {
+                to_reply::<typed::Disks>(Outcome { changed: self.change_disks(change)? })
             }
             Command::Disconnect(host) => {
                 tracing::info!(pool = %name, %caller, ?host, "disconnecting a host");

@@ -1,0 +1,194 @@
+//! `plinth pool check`.
+
+use std::fs::{DirBuilder, File};
+use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
+use std::path::PathBuf;
+
+use anyhow::{Context as _, Result, ensure};
+use pool_catalog::api::Damage;
+use pool_catalog::{ErrorKind, PoolError, PoolResult, names};
+use pool_client::operations::PoolKind;
+use pool_store::{CheckReport, Salvage};
+use serde::Serialize;
+use tool::{Progress, size};
+
+use super::PoolCommands;
+use crate::operands::pool_name;
+use crate::session::PROBLEM_EXIT_CODE;
+
+#[derive(Debug, clap::Args)]
+pub struct CheckArguments {
+    /// The pool
+    #[arg(value_parser = pool_name)]
+    name: String,
+    /// One of its disks or files; can be repeated. By default, all unused disks are examined
+    #[arg(long, value_name = "DEV")]
+    disk: Vec<String>,
+    /// Write each volume to a sparse image in this directory. Lost parts become zeroes
+    #[arg(long, value_name = "DIR")]
+    salvage: Option<PathBuf>,
+    /// Save only this VOLUME or VOLUME@SNAPSHOT; can be repeated
+    #[arg(long, value_name = "NAME", requires = "salvage")]
+    volume: Vec<String>,
+}
+
+/// Writes the images.
+struct Images {
+    directory: Option<PathBuf>,
+    wanted: Vec<String>,
+    paths: Vec<PathBuf>,
+    current: Option<File>,
+    progress: Progress,
+}
+
+impl Images {
+    fn error(&self, error: &std::io::Error) -> PoolError {
+        ErrorKind::Storage.error(format!(
+            "cannot write {}: {error}",
+            self.paths.last().cloned().unwrap_or_default().display()
+        ))
+    }
+
+    fn finish_image(&mut self) -> PoolResult {
+        self.current.take().map_or(Ok(()), |file| file.sync_all()).map_err(|error| self.error(&error))
+    }
+}
+
+impl Salvage for Images {
+    fn begin(&mut self, name: &str, size_bytes: Option<u64>) -> PoolResult<bool> {
+        self.finish_image()?;
+        let is_wanted = if self.wanted.is_empty() {
+            !name.contains('@')
+        } else {
+            self.wanted.iter().any(|wanted| wanted == name)
+        };
+        let Some(directory) = self.directory.as_ref().filter(|_| is_wanted) else { return Ok(false) };
+
+        // The name comes from the disk.
+        name.trim_start_matches('_').split('@').try_for_each(|part| names::check("volume", part))?;
+        let path = directory.join(format!("{name}.img"));
+        let file = File::options().write(true).create_new(true).mode(0o600).open(&path);
+        self.paths.push(path);
+
+        let file = file.and_then(|file| file.set_len(size_bytes.unwrap_or(0)).map(|()| file));
+        self.current = Some(file.map_err(|error| self.error(&error))?);
+        Ok(true)
+    }
+
+    fn write(&mut self, offset: u64, data: &[u8]) -> PoolResult {
+        self.current
+            .as_ref()
+            .map_or(Ok(()), |file| file.write_all_at(data, offset))
+            .map_err(|error| self.error(&error))
+    }
+
+    fn progress(&mut self, bytes: u64) {
+        self.progress.at(bytes);
+    }
+}
+
+#[derive(Serialize)]
+struct Report {
+    #[serde(flatten)]
+    check: CheckReport,
+    /// The disks whose data could be read, but not verified.
+    unverified: Vec<String>,
+    images: Vec<PathBuf>,
+}
+
+fn describe(name: &str, Report { check, images, .. }: &Report) -> String {
+    let mut lines = vec![format!(
+        "Checked:     {} volumes and snapshots, {} of data",
+        check.objects,
+        size::text(check.checked_bytes)
+    )];
+    let lost = |Damage { volume, offset, bytes }: &Damage| {
+        format!(
+            "Lost:        {name}/{}, {} at offset {offset}",
+            volume.as_deref().unwrap_or_default(),
+            size::text(*bytes)
+        )
+    };
+
+    lines.extend(check.repairable.iter().map(|problem| format!("Repairable:  {problem}")));
+    lines.extend(check.problems.iter().map(|problem| format!("Problem:     {problem}")));
+    lines.extend(check.lost.iter().map(lost));
+    lines.extend(images.iter().map(|path| format!("Saved:       {}", path.display())));
+
+    let is_repairable = check.problems.is_empty() && check.lost.is_empty();
+    lines.push(match () {
+        () if check.is_clean() => "No damage was found.".to_owned(),
+        () if is_repairable => format!(
+            "No data is lost. To repair the copies, start the pool, and run `plinth pool scrub {name}`."
+        ),
+        () if images.is_empty() => "To save what is intact, add --salvage DIR.".to_owned(),
+        () => "The images have zeroes in place of the lost parts.".to_owned(),
+    });
+
+    lines.join("\n")
+}
+
+impl PoolCommands<'_, '_, '_> {
+    fn disks_to_check(&self, name: &str) -> Result<Vec<String>> {
+        let paths = match self.session.client.definition(name)? {
+            Some(pool) if matches!(pool.kind, PoolKind::Local | PoolKind::Released) => {
+                pool_daemon::present_disks(&self.session.t.root, &pool)
+            }
+            _ => self
+                .find_pools(&[])?
+                .into_iter()
+                .filter(|found| found.name == name)
+                .map(|found| found.disk)
+                .collect(),
+        };
+        ensure!(
+            !paths.is_empty(),
+            "no unused disk holds pool {name}; stop the pool and its replica, or name its disks with --disk"
+        );
+
+        Ok(paths)
+    }
+
+    pub(super) fn check(
+        &mut self,
+        CheckArguments { name, disk, salvage, volume }: CheckArguments,
+    ) -> Result<()> {
+        let paths = if disk.is_empty() { self.disks_to_check(&name)? } else { disk };
+        let (pool, unverified) = pool_daemon::open_offline(&paths)?;
+        ensure!(pool.name == name, "{} holds pool {}", paths[0], pool.name);
+
+        for path in &unverified {
+            self.session
+                .warn(&format!("{path} has no checksums of its own, so its data is read, but not verified"));
+        }
+        if let Some(directory) = &salvage {
+            DirBuilder::new()
+                .recursive(true)
+                .mode(0o700)
+                .create(directory)
+                .with_context(|| directory.display().to_string())?;
+        }
+
+        let progress = Progress::bytes(None, self.session.json);
+        let mut images =
+            Images { directory: salvage, wanted: volume, paths: Vec::new(), current: None, progress };
+        let check = pool.check(&mut images)?;
+        images.finish_image()?;
+        images.progress.done();
+
+        for name in images
+            .wanted
+            .iter()
+            .filter(|name| !images.paths.iter().any(|path| path.file_stem() == Some(name.as_ref())))
+        {
+            self.session.warn(&format!("the pool has no volume or snapshot {name}"));
+            self.session.exit_code = 1;
+        }
+        if !check.is_clean() {
+            self.session.exit_code = PROBLEM_EXIT_CODE;
+        }
+
+        self.session
+            .show(&Report { check, unverified, images: images.paths }, |report| describe(&name, report))
+    }
+}

@@ -1,0 +1,120 @@
+//! `plinth pool import`.
+use anyhow::{Result, bail};
+use ha_setup::runner::RunOptions;
+use pool_catalog::ErrorKind;
+use pool_client::operations::{CopyState, FindPools, FoundPool, PoolDefinition, PoolKind};
+
+use super::PoolCommands;
+use super::procedures::{NewPool, Pool, Procedure, absolute, target_name};
+use crate::operands::pool_name;
+use crate::session::joined;
+
+#[derive(Debug, clap::Args)]
+pub struct ImportArguments {
+    /// The pool
+    #[arg(value_parser = pool_name)]
+    name: Option<String>,
+    /// A block device or file; repeat it for each disk. By default, all unused disks are examined
+    #[arg(long, value_name = "DEV")]
+    disk: Vec<String>,
+    /// The name of the pool's iSCSI target, instead of its previous or a generated one
+    #[arg(long, value_parser = target_name, requires = "name")]
+    iqn: Option<String>,
+    /// Import one copy of a replicated pool, whose other node will never serve it again
+    #[arg(long, requires = "name")]
+    force: bool,
+    #[command(flatten)]
+    run: RunOptions,
+}
+
+/// Whether an import only repeats the one that added `pool`.
+fn is_repeated(pool: &PoolDefinition, disk: &str, iqn: Option<&str>) -> bool {
+    let resolve = |path: &str| std::fs::canonicalize(path).ok();
+
+    pool.kind == PoolKind::Local
+        && resolve(disk)
+            .is_some_and(|path| pool.devices().any(|device| resolve(device).as_ref() == Some(&path)))
+        && iqn.is_none_or(|iqn| iqn == pool.target)
+}
+
+impl PoolCommands<'_, '_, '_> {
+    /// The daemon checks this too, but a dry run and the search for a disk do not get that far.
+    fn check_name_is_free(&mut self, name: &str, disk: Option<&str>, iqn: Option<&str>) -> Result<()> {
+        // An import starts the daemon if it is not running.
+        let Ok(Some(pool)) = self.session.client.definition(name) else { return Ok(()) };
+        let message =
+            format!("pool {name} already exists, on {} and with the target {}", pool.device, pool.target);
+
+        if !disk.is_some_and(|disk| is_repeated(&pool, disk, iqn)) {
+            bail!(ErrorKind::Exists.error(message));
+        }
+        self.session.warn(&message);
+        Ok(())
+    }
+
+    pub(super) fn find_pools(&self, disks: &[String]) -> Result<Vec<FoundPool>> {
+        let paths = disks.iter().map(|disk| absolute(disk)).collect::<Result<_>>()?;
+
+        Ok(self.session.client.call::<FindPools>(&paths)??)
+    }
+
+    fn find_disks(&self, name: &str) -> Result<Vec<String>> {
+        let mut found = self.find_pools(&[])?;
+        found.retain(|pool| pool.name == name);
+
+        let Some(first) = found.first() else {
+            bail!("no unused disk holds pool {name}; see `plinth pool import`, or name a file with --disk");
+        };
+        let has_rival = |pool: &FoundPool| {
+            pool.uuid != first.uuid || found.iter().filter(|other| other.index == pool.index).count() > 1
+        };
+        if found.iter().any(has_rival) {
+            bail!(
+                "several disks hold the same part of pool {name}; compare them with `plinth pool import`, and choose with --disk"
+            );
+        }
+        if let Some(FoundPool { disk, copy, .. }) = found.iter().find(|pool| pool.copy == CopyState::Stale) {
+            bail!(
+                "the only unused disk with its part of pool {name} is {disk}, and it is {copy}; attach a current disk, or name this one with --disk"
+            );
+        }
+
+        Ok(found.into_iter().map(|pool| pool.disk).collect())
+    }
+
+    pub(super) fn import(
+        &mut self,
+        ImportArguments { name, disk, iqn, force, run }: ImportArguments,
+    ) -> Result<()> {
+        let Some(name) = name else {
+            let row = |pool: &FoundPool| {
+                [
+                    pool.name.clone(),
+                    pool.disk.clone(),
+                    format!("{} of {}", pool.index, pool.disk_count),
+                    pool.format.to_string(),
+                    joined(pool.generation.map(|number| number.to_string())),
+                    joined(&pool.node),
+                    pool.copy.to_string(),
+                ]
+            };
+            return self.session.list(
+                &self.find_pools(&disk)?,
+                ["POOL", "DISK", "NUMBER", "FORMAT", "GENERATION", "NODE", "STATE"],
+                row,
+            );
+        };
+
+        if run.dry_run || disk.is_empty() {
+            self.check_name_is_free(&name, disk.first().map(String::as_str), iqn.as_deref())?;
+        }
+        let disk = if disk.is_empty() { self.find_disks(&name)? } else { disk };
+
+        // The import reports why a disk cannot be examined.
+        for found in force.then(|| self.find_pools(&disk)).into_iter().flatten().flatten() {
+            self.session.warn(&format!("{} is {}", found.disk, found.copy));
+        }
+
+        self.run_procedure(Procedure::Import(NewPool { pool: Pool { name, run }, disk, iqn }, force))
+    }
+}

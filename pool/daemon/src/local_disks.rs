@@ -1,0 +1,110 @@
+//! Adds and replaces the disks of pools on one host.
+//!
+//! The list of pools gets a further disk before the pool's labels do, and a replacement only once it is a complete copy.
+
+use std::time::Duration;
+
+use pool_catalog::api::{Command, DiskChange, Outcome, PoolDetails, Query};
+use pool_catalog::{ErrorKind, PoolResult};
+use pool_client::operations::{DISKS_MAX, NewDisk, PoolKind};
+use pool_store::layout::{self, DiskContents};
+
+use crate::disks::PoolDisk;
+use crate::local_pools::{is_same_file, own_request};
+use crate::manager::PoolManager;
+
+const _: () = assert!(DISKS_MAX == pool_store::DISKS_MAX);
+
+impl PoolManager {
+    fn send_own<T: serde::de::DeserializeOwned>(&self, name: &str, command: Command) -> PoolResult<T> {
+        serde_json::from_value(self.send(own_request(name, command))?)
+            .map_err(|e| ErrorKind::Storage.error(e))
+    }
+
+    fn change_disks(&self, name: &str, change: DiskChange) -> PoolResult<bool> {
+        self.send_own::<Outcome>(name, Command::Disks(change)).map(|outcome| outcome.changed)
+    }
+
+    /// The state of a local pool whose disks can be changed.
+    fn changeable_pool(&self, name: &str) -> PoolResult<PoolDetails> {
+        let worker = self.worker(name).filter(|worker| worker.config().definition.kind == PoolKind::Local);
+        worker.ok_or_else(|| pool_client::unknown_pool(name))?;
+
+        let details: PoolDetails = self.send_own(name, Command::Query(Query::Pool))?;
+        if details.format == Some(1) {
+            return Err(ErrorKind::Refused
+                .error(format!("pool {name} has format 1; run `plinth pool upgrade {name}` first")));
+        }
+
+        Ok(details)
+    }
+
+    fn claim_new_disk(&self, NewDisk { path, overwrite }: &NewDisk) -> PoolResult {
+        let disk = PoolDisk::open_local(&*self.host()?, path)?;
+        if let DiskContents::Pool { name, uuid, .. } = layout::probe(&*disk)?
+            && self.local_configs()?.iter().any(|config| {
+                config.uuid.as_ref() == Some(&uuid)
+                    && self
+                        .worker(&name)
+                        .is_none_or(|worker| worker.wait_until_online(Duration::ZERO).is_err())
+            })
+        {
+            return Err(ErrorKind::InUse.error(format!("{path} belongs to pool {name}, which is offline")));
+        }
+        self.check_not_clustered(&disk)?;
+        if !overwrite {
+            disk.check_empty(path)?;
+        }
+
+        layout::claim_for(&*disk, "").and_then(|()| layout::erase(&*disk, disk.tail()))
+    }
+
+    pub(crate) fn add_local_disk(&self, name: &str, new: &NewDisk) -> PoolResult<bool> {
+        let members = self.changeable_pool(name)?.disks;
+        let index = members.len();
+        if members.iter().any(|member| is_same_file(member.device.as_ref(), new.path.as_ref())) {
+            return Ok(false);
+        }
+        if index == DISKS_MAX {
+            return Err(
+                ErrorKind::Limit.error(format!("too many disks in the pool: the limit is {DISKS_MAX}"))
+            );
+        }
+
+        // An interrupted attempt may have recorded a disk.
+        self.record_disks(name, |paths| paths.truncate(index))?;
+        self.claim_new_disk(new)?;
+        self.record_disks(name, |paths| paths.push(disks::stable_path(&new.path)))?;
+
+        self.change_disks(name, DiskChange::Add(index)).or_else(|error| match error.kind {
+            // The outcome is unknown.
+            ErrorKind::Storage | ErrorKind::Unavailable => Err(error),
+            _ => self.record_disks(name, |paths| paths.truncate(index)).and(Err(error)),
+        })
+    }
+
+    /// Returns whether the pool uses the new disk.
+    pub(crate) fn replace_local_disk(&self, name: &str, index: usize, new: &NewDisk) -> PoolResult<bool> {
+        let members = self.changeable_pool(name)?.disks;
+        let old = members
+            .get(index)
+            .ok_or_else(|| ErrorKind::NotFound.error(format!("pool {name} has no disk {index}")))?;
+        if is_same_file(old.device.as_ref(), new.path.as_ref()) {
+            return Ok(true);
+        }
+
+        let copy = || self.change_disks(name, DiskChange::Copy(index, new.path.clone()));
+        let is_complete = match copy() {
+            Err(error) if error.kind == ErrorKind::Exists && new.overwrite => {
+                self.claim_new_disk(new).and_then(|()| copy())?
+            }
+            result => result?,
+        };
+        if !is_complete {
+            return Ok(false);
+        }
+
+        self.record_disks(name, |paths| paths[index] = disks::stable_path(&new.path))?;
+        self.change_disks(name, DiskChange::Switch(index))
+    }
+}

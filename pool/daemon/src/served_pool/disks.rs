@@ -1,0 +1,214 @@
+//! Changes the disks and the format of an open pool.
+
+use std::time::{Duration, Instant};
+
+use pool_catalog::api::DiskChange;
+use pool_catalog::{ErrorKind, PoolResult};
+use pool_client::operations::{LATEST_FORMAT, PoolKind};
+use pool_store::layout::{self, EMPTY_CHECK_BYTES};
+use reactor::SystemEntropy;
+use replicator_wire::DiskState;
+
+use super::ServedPool;
+use crate::disk_names;
+use crate::disks::PoolDisk;
+use crate::members::{Member, open_raw};
+use crate::shared_pools::readable_format;
+
+/// A clone or a detached disk that is older than this is recognized.
+const GENERATION_INTERVAL: Duration = Duration::from_secs(60);
+
+/// A disk of a single-host pool that is being copied.
+pub(super) struct Replacement {
+    index: usize,
+    new: Member,
+    /// Whether the copy is complete, or why it has ended.
+    progress: PoolResult<bool>,
+}
+
+impl ServedPool {
+    pub(super) fn change_disks(&mut self, change: &DiskChange) -> PoolResult<bool> {
+        match (change, self.worker.config().definition.kind) {
+            (_, PoolKind::Shared) => Err(ErrorKind::Refused
+                .error("a shared pool has one disk; enlarge it, and run `plinth pool grow`")),
+            (DiskChange::Add(index), _) => self.add_disk(*index),
+            (DiskChange::Copy(index, path), PoolKind::Local) => self.copy_disk(*index, path),
+            (DiskChange::Switch(index), PoolKind::Local) => self.switch_disk(*index),
+            _ => Err(ErrorKind::Refused.error("the replicator replaces the disks of this pool")),
+        }
+    }
+
+    fn add_disk(&mut self, index: usize) -> PoolResult<bool> {
+        let count = self.members.0.len();
+        if index < count {
+            return Ok(false);
+        }
+        if index > count {
+            return Err(ErrorKind::Invalid.error(format!("invalid disk number {index}: expected {count}")));
+        }
+
+        let host = &self.target.host;
+        let config = self.worker.config();
+        let (path, disk) = open_raw(&**host, &config, index, None)?;
+        disk.check_empty(&path)?;
+
+        let formatted = self.pool.format_member(&disk.member(), disk.usable_bytes(), &mut SystemEntropy)?;
+        disk_names::bind(host.root(), &config.definition, index, &path);
+        let member = Member::protect(host, &self.worker, index, (path, disk), Some(formatted.label()))?;
+
+        // If this fails, the pool may still use the disk until it is closed.
+        let disk = member.disk.member();
+        self.members.0.push(member);
+        self.needs_reopening = true;
+        self.pool.add_member(disk, formatted)?;
+        self.needs_reopening = false;
+
+        self.members.follow(&*self.target.host, self.pool.labels());
+        Ok(true)
+    }
+
+    fn copy_disk(&mut self, index: usize, path: &str) -> PoolResult<bool> {
+        match self.replacement.take() {
+            Some(Replacement { progress: Err(error), new, .. }) if new.path == path => return Err(error),
+            Some(current) if (current.index, current.new.path.as_str()) == (index, path) => {
+                return self.replacement.insert(current).progress.clone();
+            }
+            // A complete copy may be recorded at any moment.
+            Some(current @ Replacement { progress: Ok(true), .. }) => {
+                let path = &self.replacement.insert(current).new.path;
+                return Err(ErrorKind::InUse
+                    .error(format!("a disk has been copied to {path}; repeat that command to finish it")));
+            }
+            Some(_abandoned) => self.pool.cancel_replacement()?,
+            None => {}
+        }
+
+        let disk = PoolDisk::open_local(&*self.target.host, path)?;
+        disk.check_empty(path)?;
+        let label = self.pool.check_replacement(index, &disk.member(), disk.usable_bytes())?;
+        layout::claim_as_replacement(&*disk, &label.checksums)?;
+
+        let new =
+            Member::protect(&self.target.host, &self.worker, index, (path.to_owned(), disk), Some(label))?;
+        self.pool.begin_replacement(index, new.disk.member())?;
+        self.replacement = Some(Replacement { index, new, progress: Ok(false) });
+        Ok(false)
+    }
+
+    /// Returns whether more remains to be copied.
+    pub(super) fn continue_replacement(&mut self) -> bool {
+        let Some(replacement) =
+            self.replacement.as_mut().filter(|replacement| replacement.progress == Ok(false))
+        else {
+            return false;
+        };
+
+        replacement.progress = self.pool.continue_replacement();
+        replacement.progress == Ok(false)
+    }
+
+    pub(super) fn replacement_problem(&self) -> Option<String> {
+        let Replacement { index, new, progress } = self.replacement.as_ref()?;
+        let command = format!(
+            "plinth pool replace-disk {} --old {} --disk {}",
+            self.name, self.members.0[*index].path, new.path
+        );
+
+        Some(match progress {
+            Ok(_) => format!("disk {index} is being replaced; if that was interrupted, repeat `{command}`"),
+            Err(error) => format!("disk {index} could not be replaced: {error}"),
+        })
+    }
+
+    fn switch_disk(&mut self, index: usize) -> PoolResult<bool> {
+        let complete = self
+            .replacement
+            .take_if(|replacement| replacement.index == index && replacement.progress == Ok(true));
+        let Some(Replacement { new, .. }) = complete else {
+            // The pool was opened again, perhaps with the old disk.
+            self.needs_reopening = true;
+            return Ok(false);
+        };
+
+        let old = std::mem::replace(&mut self.members.0[index], new);
+        self.pool.finish_replacement()?;
+        disk_names::bind(
+            self.target.host.root(),
+            &self.worker.config().definition,
+            index,
+            &self.members.0[index].path,
+        );
+        self.members.follow(&*self.target.host, self.pool.labels());
+
+        let Member { path, disk, integrity } = old;
+        let erased = layout::erase(&*disk, 0..EMPTY_CHECK_BYTES);
+        drop(integrity);
+
+        erased.map(|()| true).map_err(|error| {
+            ErrorKind::Storage.error(format!(
+                "the pool uses the new disk, but {path} could not be erased, so remove it: {error}"
+            ))
+        })
+    }
+
+    pub(super) fn grow(&mut self) -> PoolResult<bool> {
+        let mut has_grown = false;
+
+        for (index, Member { path, disk, integrity }) in self.members.0.iter().enumerate() {
+            disk.device
+                .refresh()
+                .map_err(|e| ErrorKind::Storage.error(format!("cannot read the size of {path}: {e}")))?;
+            integrity.extend(disk.usable_bytes())?;
+            has_grown |= self.pool.grow(index, disk.usable_bytes(), &mut self.target)?;
+        }
+
+        Ok(has_grown)
+    }
+
+    pub(super) fn upgrade(&mut self, is_dry_run: bool) -> PoolResult<bool> {
+        if !self.pool.labels().is_empty() {
+            return Ok(false);
+        }
+
+        let host = &*self.target.host;
+        let is_shared = self.worker.config().definition.kind == PoolKind::Shared;
+        self.members.first().integrity.check_upgrade(host)?;
+        if is_shared && readable_format(host, &self.router) < LATEST_FORMAT {
+            return Err(ErrorKind::Refused.error("a node is down or runs an older release; upgrade and start Plinth on all nodes of the cluster"));
+        }
+
+        let changed = self.pool.upgrade(is_dry_run, &mut self.target)?;
+        if !is_dry_run {
+            self.members.follow(&*self.target.host, self.pool.labels());
+            // A shared pool gets its checksums when it is opened.
+            self.needs_reopening = is_shared;
+        }
+
+        Ok(changed)
+    }
+
+    /// Lets an import, or the peer, recognize a disk that has missed writes.
+    pub(super) fn advance_generation(&mut self) -> PoolResult {
+        let states = self.target.disk_states();
+        if self.pool.labels().len() + states.len() <= 1 {
+            return Ok(());
+        }
+
+        if self.last_generation.elapsed() >= GENERATION_INTERVAL || states != self.disk_states {
+            self.pool.outdate_copies()?;
+            self.last_generation = Instant::now();
+            self.disk_states = states;
+            return Ok(());
+        }
+
+        // The states have not changed since the labels were written.
+        for (index, member) in self.members.0.iter().enumerate() {
+            if states.get(index) == Some(&[DiskState::UpToDate; 2]) {
+                self.pool.mark_paired(index);
+                member.integrity.declare_paired(self.pool.labels().get(index));
+            }
+        }
+
+        Ok(())
+    }
+}

@@ -1,0 +1,281 @@
+//! Replaces a pool's disks and nodes.
+
+use anyhow::{Context as _, Result, bail, ensure};
+use ha_setup::facts::{DiskUsage, FactsRequest};
+use ha_setup::replicated::{ReplicatedSpec, check_disk_path};
+use ha_setup::service::{ServiceSpec, replica_clone};
+use ha_setup::steps::{Plan, Step};
+use pool_catalog::api::typed;
+use pool_client::operations::{DiskAction, NewDisk, PoolDefinition, PoolKind};
+use replicator_ctl::admin::ReplicaChange;
+use replicator_wire::DiskState;
+
+use crate::disks::is_same_file;
+use crate::replicated::ReplicaNode;
+use crate::setup::PoolSetup;
+
+/// Which disk replaces which.
+#[derive(Clone, Copy, Debug)]
+pub struct DiskReplacement<'a> {
+    /// The node that has both, unless that is this one.
+    pub node: Option<&'a str>,
+    /// The old disk's number or path. It is needed if the pool has several disks, unless exactly one has failed.
+    pub old: Option<&'a str>,
+    /// The new disk.
+    pub path: &'a str,
+}
+
+impl PoolSetup {
+    fn replicated_definition(&self) -> Result<PoolDefinition> {
+        Some(self.definition()?)
+            .filter(|pool| pool.kind == PoolKind::Replicated)
+            .with_context(|| format!("pool {} is not replicated", self.name))
+    }
+
+    /// Sorts a reinstalled peer's disks so that each is paired with the local disk that it is a copy of.
+    fn match_disks(
+        &self,
+        local: &ReplicaNode,
+        peer: &ReplicaNode,
+        mut paths: Vec<String>,
+    ) -> Result<Vec<String>> {
+        let pv_uuid =
+            |node: &ReplicaNode, request| self.runner.hosts.facts(&node.host, request).ok()?.disk.pv_uuid;
+        let mut found =
+            Vec::from_iter(paths.iter().map(|path| {
+                pv_uuid(peer, FactsRequest { disk: Some(path.clone()), ..FactsRequest::default() })
+            }));
+
+        for (volume, disk) in local.disks.iter().enumerate() {
+            let own = self.facts(local, volume, Some(disk))?.disk.pv_uuid;
+            if let Some(index) = found.iter().position(|uuid| uuid.is_some() && *uuid == own) {
+                paths.swap(volume, index);
+                found.swap(volume, index);
+            }
+        }
+
+        Ok(paths)
+    }
+
+    /// Sets up the peer again after it was reinstalled with the same name and address. `disks` are its disks, if their paths have changed.
+    pub fn replace_node(&mut self, node: &str, disks: Vec<String>) -> Result<()> {
+        let PoolDefinition { name, target, .. } = self.replicated_definition()?;
+        let (_, [local, peer]) = self.replica()?;
+        ensure!(
+            peer.is_called(node),
+            "this node's peer is {}, not {node}; run this command on the surviving node",
+            peer.host.name
+        );
+        let count = local.disks.len();
+        ensure!(
+            disks.is_empty() || disks.len() == count,
+            "expected --disk {count} times, once for each of the pool's disks"
+        );
+        for volume in 0..count {
+            ensure!(
+                self.facts(&local, volume, None)?.replica == Some(DiskState::UpToDate),
+                "this node's copy is not up to date; see `plinth replica explain {name}`"
+            );
+        }
+
+        let has_new_paths = !disks.is_empty();
+        let mut paths = if has_new_paths { disks } else { peer.disks.clone() };
+        if count > 1 {
+            paths = self.match_disks(&local, &peer, paths)?;
+        }
+
+        let replaces_peer_disk = has_new_paths || paths != peer.disks;
+        let mut pairs = Vec::from_iter(local.disks.into_iter().zip(paths).map(<[String; 2]>::from));
+        let [disk, peer_disk] = pairs.remove(0);
+        self.complete(&ReplicatedSpec {
+            service: ServiceSpec { name, iqn: Some(target), ..ServiceSpec::default() },
+            peer: peer.host.name,
+            disk,
+            peer_disk: Some(peer_disk),
+            more_disks: pairs,
+            replaces_peer_disk,
+            overwrite: self.overwrite,
+            ..ReplicatedSpec::default()
+        })
+    }
+
+    fn ambiguous_disk(&self) -> String {
+        format!(
+            "pool {0} has several disks; name the one to replace with --old, and see `plinth pool show {0}`",
+            self.name
+        )
+    }
+
+    /// Copies a disk of a single-host pool to a new one, and waits for that. `progress` gets the processed and the total bytes.
+    pub fn replace_local_disk(
+        &mut self,
+        DiskReplacement { node, old, path }: DiskReplacement<'_>,
+        progress: &dyn Fn(u64, u64),
+    ) -> Result<()> {
+        ensure!(node.is_none(), "--node needs a replicated pool");
+        let members = self.client.send(&self.name, typed::Pool)?.disks;
+        let find = |path: &str| members.iter().position(|member| is_same_file(&member.device, path));
+        if find(path).is_some() {
+            self.warn(format!("the pool already uses {path}, so nothing was changed"));
+            return Ok(());
+        }
+
+        let index = match old {
+            Some(old) => old
+                .parse()
+                .ok()
+                .filter(|index| *index < members.len())
+                .or_else(|| find(old))
+                .with_context(|| format!("the pool has no disk {old}"))?,
+            None if members.len() == 1 => 0,
+            None => bail!(self.ambiguous_disk()),
+        };
+
+        let request = self.disk_request(DiskAction::Replace(
+            index,
+            NewDisk { path: path.to_owned(), overwrite: self.overwrite },
+        ));
+        let description = format!("copy {} to {path}, and erase it", members[index].device);
+        self.runner
+            .perform(&description, || {
+                while !self.client.manage_disk(&request)?.changed {
+                    if let Some(disk) = self.client.send(&self.name, typed::Pool)?.disks.get(index) {
+                        progress(disk.copied_bytes.unwrap_or(0), disk.size_bytes);
+                    }
+                    std::thread::sleep(tool::POLL_INTERVAL);
+                }
+                Ok(())
+            })
+            .map(drop)
+    }
+
+    /// The volume whose disk on `node` is to be replaced.
+    fn choose_volume(
+        &self,
+        node: &ReplicaNode,
+        DiskReplacement { old, path, .. }: DiskReplacement<'_>,
+    ) -> Result<usize> {
+        let count = node.disks.len();
+        if let Some(old) = old {
+            let found = match old.parse() {
+                Ok(volume) => Some(volume).filter(|volume| *volume < count),
+                // A failed disk may have lost its name.
+                Err(_) => self
+                    .find_volume(node, old)
+                    .unwrap_or_else(|_| node.disks.iter().position(|disk| disk == old)),
+            };
+            return found.with_context(|| format!("the pool has no disk {old} on {}", node.host.name));
+        }
+        if count == 1 {
+            return Ok(0);
+        }
+
+        let mut failed = Vec::new();
+        for volume in 0..count {
+            failed.extend(self.facts(node, volume, None)?.replica.is_none().then_some(volume));
+        }
+
+        match failed[..] {
+            [volume] => Ok(volume),
+            _ => self.find_volume(node, path)?.with_context(|| self.ambiguous_disk()),
+        }
+    }
+
+    /// Gives a replicated pool a new disk, and starts the resync. `scrub` runs first if the old disk is up to date.
+    pub fn replace_disk(
+        &mut self,
+        replacement: DiskReplacement<'_>,
+        scrub: Option<&dyn Fn() -> Result<()>>,
+    ) -> Result<()> {
+        let DiskReplacement { node, path, .. } = replacement;
+        let name = self.replicated_definition()?.name;
+        check_disk_path(path)?;
+        let (mut file, [local, peer]) = self.replica()?;
+        let (old, source) = match node {
+            Some(node) if peer.is_called(node) => (&peer, &local),
+            Some(node) if !local.is_called(node) => {
+                bail!("invalid --node: expected {} or {}", local.host.name, peer.host.name)
+            }
+            _ => (&local, &peer),
+        };
+
+        let volume = self.choose_volume(old, replacement)?;
+        let replica = file.volume(volume);
+
+        let request = FactsRequest { is_replacement: true, ..self.facts_request(volume, Some(path)) };
+        let mut own = self.runner.hosts.facts(&old.host, request.clone())?;
+        let usage = own.disk_usage(&name, old.ip, path)?;
+        match &usage {
+            DiskUsage::Other(user) => bail!("another resource in drbd.conf uses {path}: {user}"),
+            DiskUsage::OtherVolume(other) => bail!("{path} is already disk {other} of the pool"),
+            DiskUsage::Own if own.replica.is_some() => {
+                self.warn(format!("the pool already uses {path}, so nothing was changed"));
+                return Ok(());
+            }
+            // Release 0.3 has assumed that the disk is the attached one.
+            _ if own.disk.usage.is_none() => {
+                own.disk =
+                    self.runner.hosts.facts(&old.host, FactsRequest { name: String::new(), ..request })?.disk;
+            }
+            _ => {}
+        }
+
+        let other = self.facts(source, volume, None)?;
+        let new = &own.disk;
+        // An interrupted run leaves metadata, but no data.
+        let is_resumed =
+            usage == DiskUsage::Own && new.has_metadata && !new.is_consistent && !new.start_is_used;
+        ensure!(
+            own.engines.is_some(),
+            "plinthd is not running on {}; start it, or see `plinth pool replace-node`",
+            old.host.name
+        );
+        ensure!(
+            other.replica == Some(DiskState::UpToDate),
+            "the copy on {} is not up to date, so the data would be lost; see `plinth replica explain {name}`",
+            source.host.name
+        );
+        ensure!(
+            new.capacity() >= other.replica_bytes,
+            "{path} is too small for the pool's {} bytes",
+            other.replica_bytes
+        );
+        ensure!(
+            !new.has_data || self.overwrite || is_resumed,
+            "{}: {path} contains data; use --overwrite to discard it",
+            old.host.name
+        );
+        file.set_disk(old.side, volume, new.renamed_to.as_deref().unwrap_or(path))?;
+
+        if let Some(scrub) = scrub.filter(|_| own.replica == Some(DiskState::UpToDate)) {
+            // A scrub can take hours, so the checks are repeated.
+            self.runner.perform("scrub the pool", scrub)?;
+            return self.replace_disk(replacement, None);
+        }
+
+        let mut plan = Plan::default();
+        if new.has_data {
+            plan.add(&old.host, new.wipe_step(path));
+        }
+        if own.replica.is_some() {
+            plan.add(&old.host, replica.step(ReplicaChange::Detach));
+            self.runner.apply(&std::mem::take(&mut plan))?;
+
+            let retired = own.attached_disk.as_ref().unwrap_or(&old.disks[volume]);
+            self.runner.apply_or_warn(
+                &old.host,
+                &Step::RetireDisk(retired.clone()),
+                &format!("remove or erase {retired}, because it could not be marked as outdated"),
+            );
+        }
+
+        plan.add(&peer.host, file.write_step());
+        plan.add(&local.host, file.write_step());
+        plan.add(&old.host, replica.step(ReplicaChange::CreateMetadata));
+        if own.replica.is_some() || own.is_diskless {
+            plan.add(&old.host, replica.step(ReplicaChange::Attach));
+        }
+        plan.add(&old.host, Step::CleanUp(replica_clone(&name)));
+        self.runner.apply(&plan)
+    }
+}

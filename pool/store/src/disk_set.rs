@@ -1,0 +1,139 @@
+//! A pool's disks as one address space, in which each disk starts at a multiple of the largest disk size.
+
+use std::cell::RefCell;
+use std::ops::Range;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use block::{BlockDevice, Buf, IoError, IoErrorKind};
+use checksums::Placement;
+use clvm_map::{DeviceOffset, MappingTable, SegmentTarget, TableSegment};
+use pool_catalog::{ErrorKind, PoolResult};
+
+use crate::copies::Copies;
+use crate::disk::{DiskIo, io_error};
+
+/// The maximum number of disks in a pool.
+pub const DISKS_MAX: usize = 32;
+
+/// The address of a disk's first byte.
+pub fn disk_base(index: usize) -> u64 {
+    index as u64 * Placement::DISK_BYTES_MAX
+}
+
+/// The disk that has an address, and the offset on it.
+pub(crate) fn split(address: u64) -> (usize, u64) {
+    ((address / Placement::DISK_BYTES_MAX) as usize, address % Placement::DISK_BYTES_MAX)
+}
+
+/// One disk. Both fields access the same device.
+#[derive(Clone)]
+pub struct MemberDisk {
+    /// The device, for the volumes' threads.
+    pub device: Arc<dyn BlockDevice>,
+    /// Blocking I/O for the pool's thread.
+    pub io: Rc<dyn DiskIo>,
+}
+
+/// A pool's disks, in the order of their numbers.
+pub struct DiskSet {
+    members: RefCell<Vec<MemberDisk>>,
+    /// Flushes all members concurrently.
+    all: RefCell<Rc<dyn DiskIo>>,
+}
+
+fn open_all(members: &[MemberDisk]) -> PoolResult<Rc<dyn DiskIo>> {
+    match members {
+        [] => Err(ErrorKind::Invalid.error("a pool needs a disk")),
+        [only] => Ok(Rc::clone(&only.io)),
+        [first, ..] => {
+            let copies = Copies::of_disks(members.iter().map(|member| Arc::clone(&member.device)).collect());
+            first.io.open(Arc::new(copies)).map(Rc::from).map_err(io_error)
+        }
+    }
+}
+
+impl DiskSet {
+    /// Combines at least one disk.
+    pub fn new(members: Vec<MemberDisk>) -> PoolResult<DiskSet> {
+        Ok(DiskSet { all: open_all(&members)?.into(), members: members.into() })
+    }
+
+    pub(crate) fn count(&self) -> usize {
+        self.members.borrow().len()
+    }
+
+    pub(crate) fn member(&self, index: usize) -> Option<MemberDisk> {
+        self.members.borrow().get(index).cloned()
+    }
+
+    /// Replaces a member, or appends one.
+    pub(crate) fn put(&self, index: usize, disk: MemberDisk) -> PoolResult {
+        let mut members = self.members.borrow().clone();
+        members.splice(index..members.len().min(index + 1), [disk]);
+
+        self.all.replace(open_all(&members)?);
+        self.members.replace(members);
+        Ok(())
+    }
+
+    pub(crate) fn is_fenced(&self) -> bool {
+        self.members.borrow().iter().any(|member| member.device.is_fenced())
+    }
+
+    /// Builds a table that concatenates ranges.
+    pub(crate) fn table(&self, ranges: &[Range<u64>]) -> PoolResult<MappingTable> {
+        let mut segments = Vec::new();
+
+        for range in ranges {
+            let (index, offset) = split(range.start);
+            let member = self
+                .member(index)
+                .ok_or_else(|| ErrorKind::Storage.error(format!("disk {index} is missing")))?;
+            let kind = SegmentTarget::Linear(DeviceOffset { device: member.device, offset });
+            segments.push(TableSegment { bytes: range.end - range.start, kind });
+        }
+
+        MappingTable::new(&segments, false)
+            .map_err(|e| ErrorKind::Storage.error(format!("the pool does not fit its disks: {e}")))
+    }
+
+    fn route(&self, address: u64) -> Result<(Rc<dyn DiskIo>, u64), IoError> {
+        let (index, offset) = split(address);
+
+        Ok((self.member(index).ok_or(IoErrorKind::OutOfRange)?.io, offset))
+    }
+}
+
+impl DiskIo for DiskSet {
+    fn read(&self, address: u64, len: usize) -> Result<Buf, IoError> {
+        self.route(address).and_then(|(io, offset)| io.read(offset, len))
+    }
+
+    fn write(&self, address: u64, bytes: &[u8]) -> Result<(), IoError> {
+        self.route(address).and_then(|(io, offset)| io.write(offset, bytes))
+    }
+
+    fn flush(&self) -> Result<(), IoError> {
+        self.all.borrow().flush()
+    }
+
+    fn discard(&self, address: u64, len: u64) -> Result<(), IoError> {
+        let (index, offset) = split(address);
+        let member = self.member(index).ok_or(IoErrorKind::OutOfRange)?;
+
+        if member.device.features().discard { member.io.discard(offset, len) } else { Ok(()) }
+    }
+
+    fn zero(&self, address: u64, len: u64) -> Result<(), IoError> {
+        self.route(address).and_then(|(io, offset)| io.zero(offset, len))
+    }
+
+    fn open(&self, device: Arc<dyn BlockDevice>) -> Result<Box<dyn DiskIo>, IoError> {
+        self.all.borrow().open(device)
+    }
+
+    fn pause(&self) {
+        self.all.borrow().pause();
+    }
+}

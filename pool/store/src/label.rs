@@ -1,0 +1,174 @@
+//! The label of one disk of format 2. It decides the disk's layout, and the LVM metadata only follows it.
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+
+use block::{Buf, IoErrorKind};
+use checksums::{LABEL_OFFSETS, Placement};
+use pool_catalog::{ErrorKind, PoolResult, names};
+use serde::{Deserialize, Serialize};
+
+use crate::disk::{BLOCK_BYTES, DiskIo, io_error};
+use crate::disk_set::DISKS_MAX;
+
+/// The LVM metadata is before this range, and all other areas are after it. Only the first disk has the journal there.
+pub(crate) const JOURNAL: Range<u64> = 4 << 20..20 << 20;
+const FEATURES: [&str; 3] = ["checksums", "metadata_copy", "multiple_disks"];
+/// The unit of the stored segments.
+const UNIT_BYTES: u64 = 64 << 10;
+/// The space that is kept free for the longest [`Service`].
+const SERVICE_BYTES: usize = 600;
+
+/// How a pool was last served.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Service {
+    /// Its iSCSI target.
+    pub target: String,
+    /// Its floating portals.
+    pub portals: Vec<String>,
+    /// The node.
+    pub node: String,
+}
+
+/// A part of one of the thin pool's areas.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "[u64; 3]", into = "[u64; 3]")]
+pub(crate) struct Segment {
+    /// Its offset in the area.
+    pub position: u64,
+    /// Where it is on the disk.
+    pub range: Range<u64>,
+}
+
+impl From<[u64; 3]> for Segment {
+    fn from(units: [u64; 3]) -> Segment {
+        let [position, start, end] = units.map(|units| units.saturating_mul(UNIT_BYTES));
+
+        Segment { position, range: start..end }
+    }
+}
+
+impl From<Segment> for [u64; 3] {
+    fn from(Segment { position, range }: Segment) -> [u64; 3] {
+        [position, range.start, range.end].map(|bytes| bytes / UNIT_BYTES)
+    }
+}
+
+/// One value for each of the thin pool's areas.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Areas<T> {
+    pub metadata: T,
+    /// Format 1 has none.
+    pub metadata_copy: T,
+    pub data: T,
+}
+
+/// Where the areas are among the pool's addresses.
+pub(crate) type AreaRanges = Areas<Vec<Range<u64>>>;
+
+impl<T> Areas<T> {
+    pub fn each(&self) -> [&T; 3] {
+        [&self.metadata, &self.metadata_copy, &self.data]
+    }
+}
+
+/// What a disk says about itself and its pool.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Label {
+    /// A release that lacks one of these must not open the pool.
+    pub features: BTreeSet<String>,
+    /// The pool's name.
+    pub name: String,
+    /// The pool's UUID.
+    pub uuid: String,
+    /// The UUIDs of the pool's physical volumes. The first disk's list decides.
+    pub members: Vec<String>,
+    /// This disk's number.
+    pub index: usize,
+    /// Increases with each write of the labels.
+    pub generation: u64,
+    /// The last generation that both disks of a replicated pair are known to have had, or 0.
+    pub paired_generation: u64,
+    /// Whether a cluster serves the pool.
+    pub is_clustered: bool,
+    /// How it was last served.
+    pub service: Service,
+    /// Where this disk's checksums are.
+    pub checksums: Placement,
+    /// The end of this disk's last area.
+    pub bytes: u64,
+    pub(crate) block_bytes: u32,
+    pub(crate) chunk_sectors: u32,
+    pub(crate) areas: Areas<Vec<Segment>>,
+}
+
+impl Label {
+    pub(crate) fn all_features() -> BTreeSet<String> {
+        FEATURES.map(str::to_owned).into()
+    }
+
+    /// Reads both copies from the disk that starts at `base`.
+    pub(crate) fn read_copies(io: &dyn DiskIo, base: u64) -> PoolResult<[Option<Label>; 2]> {
+        let mut copies = [None, None];
+
+        for (copy, offset) in copies.iter_mut().zip(LABEL_OFFSETS) {
+            match io.read(base + offset, BLOCK_BYTES as usize) {
+                Ok(block) => *copy = checksums::decode_label(offset, &block),
+                Err(error) if error.kind == IoErrorKind::Medium => {}
+                Err(error) => return Err(io_error(error)),
+            }
+        }
+
+        Ok(copies)
+    }
+
+    /// Reads the newer intact copy.
+    pub(crate) fn read(io: &dyn DiskIo, base: u64) -> PoolResult<Option<Label>> {
+        Ok(Label::read_copies(io, base)?.into_iter().flatten().max_by_key(|label| label.generation))
+    }
+
+    pub(crate) fn check(&self) -> PoolResult {
+        if let Some(feature) = self.features.difference(&Label::all_features()).next() {
+            return Err(ErrorKind::Storage.error(format!(
+                "the pool uses the feature {feature:?}, which this release lacks; upgrade Plinth"
+            )));
+        }
+
+        let is_within = |Segment { position, range }: &Segment| {
+            JOURNAL.end <= range.start
+                && range.start < range.end
+                && range.end <= self.bytes
+                && *position < 1 << 56
+        };
+        let is_valid = self.index < self.members.len()
+            && self.members.len() <= DISKS_MAX
+            && self.checksums.is_valid()
+            && (self.checksums.base_bytes..=Placement::DISK_BYTES_MAX).contains(&self.bytes)
+            && self.areas.each().into_iter().flatten().all(is_within)
+            && self.chunk_sectors.is_power_of_two()
+            && (128..=2048).contains(&self.chunk_sectors)
+            && names::check_pool(&self.name).is_ok();
+
+        is_valid
+            .then_some(())
+            .ok_or_else(|| ErrorKind::Storage.error("the pool's label describes an impossible layout"))
+    }
+
+    /// Fails if the label could outgrow its block.
+    pub(crate) fn check_size(&self) -> PoolResult {
+        let service = Service { target: " ".repeat(SERVICE_BYTES), ..Service::default() };
+
+        Label { service, generation: u64::MAX, paired_generation: u64::MAX, ..self.clone() }
+            .encode(0)
+            .map(drop)
+    }
+
+    pub(crate) fn encode(&self, offset: u64) -> PoolResult<Buf> {
+        checksums::encode_label(offset, self).ok_or_else(|| {
+            ErrorKind::Limit.error(format!(
+                "disk {} has too many extents for its label; mirror the volumes to a new pool",
+                self.index
+            ))
+        })
+    }
+}

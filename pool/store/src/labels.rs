@@ -1,0 +1,257 @@
+//! The labels of all of a pool's disks.
+//!
+//! Each write raises all generations by one, so a crash leaves them at most one apart. A disk that is further behind has missed writes.
+
+use std::ops::Range;
+
+use checksums::{LABEL_OFFSETS, Placement};
+use pool_catalog::{ErrorKind, PoolResult};
+
+use crate::disk::{DiskIo, io_error};
+use crate::disk_set::{DISKS_MAX, disk_base};
+use crate::label::{AreaRanges, Areas, JOURNAL, Label, Segment};
+use crate::layout::metadata_bytes;
+use crate::ranges::{subtract, take, total_bytes};
+
+const MIB: u64 = 1 << 20;
+
+/// The labels, by disk. There is at least one.
+#[derive(Clone, Debug)]
+pub(crate) struct Labels(Vec<Label>);
+
+fn area_end(labels: &[Label], area: fn(&Label) -> &Vec<Segment>) -> u64 {
+    labels.iter().flat_map(area).map(|segment| segment.range.end - segment.range.start).sum()
+}
+
+/// Appends ranges to an area that ends at `position`.
+pub(crate) fn append(segments: &mut Vec<Segment>, mut position: u64, ranges: Vec<Range<u64>>) {
+    for range in ranges {
+        let bytes = range.end - range.start;
+
+        match segments.last_mut() {
+            Some(last)
+                if last.range.end == range.start
+                    && last.position + range.start - last.range.start == position =>
+            {
+                last.range.end = range.end;
+            }
+            _ => segments.push(Segment { position, range }),
+        }
+        position += bytes;
+    }
+}
+
+/// Joins the segments of these disks. The segments of missing disks become addresses that no disk has.
+pub(crate) fn join_areas(labels: &[Label]) -> AreaRanges {
+    let join = |area: fn(&Label) -> &Vec<Segment>| {
+        let mut segments = Vec::new();
+        for label in labels {
+            segments.extend(area(label).iter().map(|segment| (segment, disk_base(label.index))));
+        }
+        segments.sort_unstable_by_key(|(segment, _)| segment.position);
+
+        let mut ranges = Vec::new();
+        let mut end = 0;
+        for (Segment { position, range }, base) in segments {
+            if *position != end {
+                ranges.push(disk_base(DISKS_MAX)..disk_base(DISKS_MAX) + position.abs_diff(end));
+            }
+            ranges.push(base + range.start..base + range.end);
+            end = position + range.end - range.start;
+        }
+        ranges
+    };
+
+    Areas {
+        metadata: join(|label| &label.areas.metadata),
+        metadata_copy: join(|label| &label.areas.metadata_copy),
+        data: join(|label| &label.areas.data),
+    }
+}
+
+/// The first disk that has missed writes.
+pub(crate) fn find_stale(labels: &[Label]) -> Option<String> {
+    let newest = labels.iter().map(|label| label.generation).max()?;
+    let Label { index, generation, .. } = labels.iter().find(|label| newest - label.generation > 1)?;
+
+    Some(format!(
+        "disk {index} is a replaced disk or an old clone: it has generation {generation}, but the pool has {newest}"
+    ))
+}
+
+impl Labels {
+    pub fn single(label: Label) -> Labels {
+        Labels(vec![label])
+    }
+
+    /// Checks that these are the current disks of one pool, in order.
+    pub fn assemble(mut labels: Vec<Label>) -> PoolResult<Labels> {
+        let refuse = |reason: String| Err(ErrorKind::Storage.error(reason));
+        let Some(first) = labels.first().cloned() else { return refuse("the pool has no disk".to_owned()) };
+
+        for (index, label) in labels.iter().enumerate() {
+            label.check()?;
+            if label.uuid != first.uuid
+                || label.index != index
+                || first.members.get(index) != label.members.get(index)
+            {
+                return refuse(format!("disk {index} of the pool is missing: another disk is in its place"));
+            }
+        }
+        if labels.len() != first.members.len() {
+            return refuse(format!(
+                "the pool has {} disks, but {} were found",
+                first.members.len(),
+                labels.len()
+            ));
+        }
+        if let Some(stale) = find_stale(&labels) {
+            return refuse(format!("{stale}; attach the current disk, or see `plinth pool check`"));
+        }
+
+        for label in &mut labels {
+            *label = Label {
+                index: label.index,
+                generation: label.generation,
+                paired_generation: label.paired_generation,
+                checksums: label.checksums.clone(),
+                bytes: label.bytes,
+                areas: label.areas.clone(),
+                ..first.clone()
+            };
+        }
+
+        let labels = Labels(labels);
+        let ranges = labels.ranges();
+        let is_complete = |area: &Vec<Range<u64>>| {
+            !area.is_empty() && area.iter().all(|range| range.start < disk_base(DISKS_MAX))
+        };
+        if !ranges.each().into_iter().all(is_complete)
+            || total_bytes(&ranges.metadata) != total_bytes(&ranges.metadata_copy)
+        {
+            return refuse("the labels of the pool's disks describe an impossible layout".to_owned());
+        }
+
+        Ok(labels)
+    }
+
+    pub fn first(&self) -> &Label {
+        &self.0[0]
+    }
+
+    pub fn all(&self) -> &[Label] {
+        &self.0
+    }
+
+    pub fn ranges(&self) -> AreaRanges {
+        join_areas(&self.0)
+    }
+
+    /// Changes something that all labels share.
+    pub fn update(&mut self, change: impl Fn(&mut Label)) {
+        for label in &mut self.0 {
+            change(label);
+        }
+    }
+
+    pub fn mark_paired(&mut self, index: usize) {
+        if let Some(label) = self.0.get_mut(index) {
+            label.paired_generation = label.generation;
+        }
+    }
+
+    pub fn check_size(&self) -> PoolResult {
+        self.0.iter().try_for_each(Label::check_size)
+    }
+
+    /// Writes each disk's older copy first, so that a torn write never brings back an earlier layout.
+    fn write_generation(&mut self, io: &dyn DiskIo, generation: u64) -> PoolResult {
+        let mut orders = Vec::new();
+        for label in &mut self.0 {
+            let stored =
+                Label::read_copies(io, disk_base(label.index))?.map(|copy| copy.map(|copy| copy.generation));
+            let [first, second] = LABEL_OFFSETS;
+
+            orders.push(if stored[0] <= stored[1] { [first, second] } else { [second, first] });
+            label.generation = generation;
+        }
+
+        for copy in 0..LABEL_OFFSETS.len() {
+            for (label, offsets) in self.0.iter().zip(&orders) {
+                io.write(disk_base(label.index) + offsets[copy], &label.encode(offsets[copy])?)
+                    .map_err(io_error)?;
+            }
+            io.flush().map_err(io_error)?;
+        }
+
+        Ok(())
+    }
+
+    fn generation(&self) -> u64 {
+        self.0.iter().map(|label| label.generation).max().unwrap_or(0)
+    }
+
+    /// Writes the next generation. After an error, the pool must be opened again.
+    pub fn write(&mut self, io: &dyn DiskIo) -> PoolResult {
+        self.write_generation(io, self.generation().saturating_add(1))
+    }
+
+    /// Completes an interrupted write, so that the next one leaves no disk two generations behind.
+    pub fn settle(&mut self, io: &dyn DiskIo) -> PoolResult {
+        if self.0.len() > 1 { self.write_generation(io, self.generation()) } else { Ok(()) }
+    }
+
+    /// Writes the labels so that earlier copies of a disk no longer fit the other disks.
+    pub fn outdate_copies(&mut self, io: &dyn DiskIo) -> PoolResult {
+        if self.0.len() > 1 {
+            self.write(io)?;
+        }
+
+        self.write(io)
+    }
+
+    /// Adds a disk that has no areas yet.
+    pub fn push(&mut self, member: String, checksums: Placement) {
+        self.update(|label| label.members.push(member.clone()));
+
+        let label = Label {
+            index: self.0.len(),
+            paired_generation: 0,
+            checksums,
+            bytes: JOURNAL.end,
+            areas: Areas::default(),
+            ..self.first().clone()
+        };
+        self.0.push(label);
+    }
+
+    /// Divides a disk's space up to `bytes`. Returns whether there was any.
+    pub fn extend(&mut self, index: usize, bytes: u64) -> bool {
+        let metadata_end = area_end(&self.0, |label| &label.areas.metadata);
+        let data_end = area_end(&self.0, |label| &label.areas.data);
+        let other_bytes: u64 =
+            self.0.iter().filter(|label| label.index != index).map(|label| label.bytes).sum();
+
+        let label = &mut self.0[index];
+        let end = label.checksums.covered_bytes(bytes) / MIB * MIB;
+        if end <= label.bytes {
+            return false;
+        }
+
+        let mut free = subtract(
+            Some(label.bytes..end),
+            label.checksums.extents.iter().cloned().chain(label.checksums.growth_extents()),
+        );
+        let wanted = metadata_bytes(other_bytes + end).saturating_sub(metadata_end);
+        let added = wanted.min(total_bytes(&free) / 8 / MIB * MIB);
+        // Small steps would fill the label with extents.
+        if added >= metadata_end / 4 {
+            append(&mut label.areas.metadata, metadata_end, take(&mut free, added));
+            append(&mut label.areas.metadata_copy, metadata_end, take(&mut free, added));
+        }
+
+        append(&mut label.areas.data, data_end, free);
+        label.bytes = end;
+        true
+    }
+}

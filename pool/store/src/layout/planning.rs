@@ -1,0 +1,207 @@
+//! Builds a pool's volume group in memory.
+
+use std::ops::Range;
+
+use base::Entropy;
+use base::random::SeededRandom;
+use clvm_metadata::label::{Label as PvLabel, PvLayout};
+use clvm_metadata::vg::{Discards, Flags, Segment, SegmentArea, SegmentKind, Striped};
+use clvm_metadata::{LogicalVolume, SECTOR_BYTES, Uuid, VolumeGroup};
+use clvm_volume::create::{CreateLv, create};
+use clvm_volume::group::{CreateGroup, NewPv, create_group, resize_pv};
+use clvm_volume::pv_selection::PvSelection;
+use clvm_volume::resize::{ExtendLv, extend};
+use clvm_volume::thin::{CreatePool, PoolLayout, create_pool_with};
+use clvm_volume::{ChangeContext, ChangeResult, SizeSpec};
+use pool_catalog::PoolResult;
+
+use super::{
+    AUTHOR, BLOCK_SIZE_TAG, CATALOG_LV, CLUSTERED_TAG, DATA_LV, EXTENT_BYTES, METADATA_LV, NewPool, POOL_LV,
+    lvm_error,
+};
+use crate::disk::BLOCK_BYTES;
+use crate::disk_set::{disk_base, split};
+use crate::journal::JOURNAL_BYTES;
+use crate::label::JOURNAL;
+use crate::labels::Labels;
+use crate::ranges::{subtract, total_bytes};
+
+const RESERVED_LV: &str = "_reserved";
+/// Holds two texts with the maximum number of volumes.
+const LVM_METADATA_BYTES: u64 = (4 << 20) - BLOCK_BYTES;
+/// The thin metadata's size limits, in extents. The upper one is the kernel's.
+const METADATA_EXTENTS: (u64, u64) = (4, 16_192);
+/// A new pool has at most this many chunks, so that the largest metadata leaves space for snapshots.
+const CHUNKS_MAX: u64 = 1 << 27;
+
+/// The size of the thin metadata for disks of this total size.
+pub(crate) fn metadata_bytes(disk_bytes: u64) -> u64 {
+    (disk_bytes / 128 / EXTENT_BYTES).clamp(METADATA_EXTENTS.0, METADATA_EXTENTS.1) * EXTENT_BYTES
+}
+
+fn metadata_extents(disk_bytes: u64) -> u32 {
+    (metadata_bytes(disk_bytes) / EXTENT_BYTES) as u32
+}
+
+fn free_extents(group: &VolumeGroup) -> u32 {
+    let used: u32 = [CATALOG_LV, METADATA_LV, DATA_LV]
+        .iter()
+        .filter_map(|name| group.lv(name))
+        .map(LogicalVolume::extents)
+        .sum();
+    group.pvs.first().map_or(0, |pv| pv.pe_count.saturating_sub(used))
+}
+
+fn empty_group(name: &str, label: &PvLabel, device: &str, context: &mut ChangeContext<'_>) -> ChangeResult {
+    let request = CreateGroup { extent_size: (EXTENT_BYTES / SECTOR_BYTES) as u32, ..CreateGroup::new(name) };
+
+    create_group(&request, &[NewPv::of(label, device)], context)
+}
+
+fn create_volumes(pool: NewPool<'_>, label: &PvLabel, context: &mut ChangeContext<'_>) -> ChangeResult {
+    let group = empty_group(pool.name, label, pool.name, context)?;
+    let journal = CreateLv::linear(&group, SizeSpec::Sectors(JOURNAL_BYTES / SECTOR_BYTES));
+    let group = create(&group, &CreateLv { name: Some(CATALOG_LV), ..journal }, context)?;
+
+    let metadata = metadata_extents(label.device_bytes);
+    let planned_bytes = label.device_bytes.saturating_mul(pool.disk_count);
+    let chunk_bytes = (planned_bytes / CHUNKS_MAX).next_power_of_two().clamp(64 << 10, EXTENT_BYTES);
+    let thin_pool = CreatePool {
+        name: Some(POOL_LV),
+        size: SizeSpec::Extents(free_extents(&group).saturating_sub(metadata)),
+        metadata_size: Some(SizeSpec::Extents(metadata)),
+        chunk_size: (chunk_bytes / SECTOR_BYTES) as u32,
+        discards: Discards::Passdown,
+        zero_new_blocks: true,
+        choice: PvSelection::all(&group),
+    };
+
+    create_pool_with(&group, &thin_pool, PoolLayout { stripes: 1, stripe_size: 0, has_spare: false }, context)
+}
+
+pub(super) fn plan_pv(uuid: Uuid, bytes: u64) -> PoolResult<PvLabel> {
+    Ok(PvLabel::plan(uuid, bytes, &PvLayout { metadata_bytes: LVM_METADATA_BYTES, ..PvLayout::default() })
+        .map_err(lvm_error)?
+        .used(true))
+}
+
+/// The group of a pool with one disk and no label.
+pub(super) fn plan_group(
+    pool: NewPool<'_>,
+    member: Uuid,
+    bytes: u64,
+    now: u64,
+    entropy: &mut dyn Entropy,
+) -> PoolResult<VolumeGroup> {
+    let context = &mut ChangeContext::new(entropy, now, AUTHOR);
+    let mut group = create_volumes(pool, &plan_pv(member, bytes)?, context).map_err(lvm_error)?;
+
+    group.uuid = pool.uuid.parse().map_err(lvm_error)?;
+    group.system_id = Some(VolumeGroup::POOL_SYSTEM_ID.to_owned());
+    group.tags.push(format!("{BLOCK_SIZE_TAG}{}", pool.block_bytes));
+    group.tags.extend(pool.is_clustered.then(|| CLUSTERED_TAG.to_owned()));
+
+    Ok(group)
+}
+
+/// Extends a group of format 1 over the first `bytes` of its disk.
+pub(super) fn plan_growth(
+    group: &VolumeGroup,
+    bytes: u64,
+    now: u64,
+    entropy: &mut dyn Entropy,
+) -> PoolResult<VolumeGroup> {
+    let sectors = bytes / SECTOR_BYTES;
+    let mut next = resize_pv(group, &group.pvs[0].device, sectors, sectors).map_err(lvm_error)?;
+    let metadata =
+        metadata_extents(bytes).saturating_sub(next.lv(METADATA_LV).map_or(0, LogicalVolume::extents));
+
+    for (name, extents) in [(METADATA_LV, metadata), (POOL_LV, free_extents(&next).saturating_sub(metadata))]
+    {
+        if extents > 0 {
+            let size = SizeSpec::Extents(extents);
+            let request = ExtendLv {
+                name,
+                size,
+                is_added: true,
+                stripes: None,
+                choice: PvSelection::all(&next),
+                allocation: None,
+            };
+            next =
+                extend(&next, &request, &mut ChangeContext::new(entropy, now, AUTHOR)).map_err(lvm_error)?;
+        }
+    }
+
+    Ok(next)
+}
+
+fn segments(ranges: &[Range<u64>]) -> PoolResult<Vec<Segment>> {
+    let extents = |bytes: u64| u32::try_from(bytes / EXTENT_BYTES).map_err(lvm_error);
+    let mut segments = Vec::new();
+    let mut position = 0;
+
+    for range in ranges {
+        let (index, offset) = split(range.start);
+        let area = SegmentArea::Pv { pv: index as _, extent: extents(offset - JOURNAL.start)? };
+        let kind = SegmentKind::Striped(Striped { stripe_size: 0, stripes: vec![area] });
+
+        segments.push(Segment::new(extents(position)?, extents(range.end - range.start)?, kind));
+        position += range.end - range.start;
+    }
+
+    extents(position).map(|_| segments)
+}
+
+/// The group that these labels describe. The same labels always give the same group.
+pub(super) fn derive_group(labels: &Labels) -> PoolResult<VolumeGroup> {
+    let first = labels.first();
+    let entropy = &mut SeededRandom::new(first.checksums.id);
+    let member = |index: usize| first.members[index].parse::<Uuid>().map_err(lvm_error);
+    let pool = NewPool {
+        name: &first.name,
+        uuid: &first.uuid,
+        block_bytes: first.block_bytes,
+        is_clustered: first.is_clustered,
+        has_label: true,
+        disk_count: 1,
+    };
+    let mut group = plan_group(pool, member(0)?, first.bytes, 0, entropy)?;
+
+    let mut whole = Vec::from_iter(Some(JOURNAL.end..first.bytes));
+    for label in &labels.all()[1..] {
+        let pv = plan_pv(member(label.index)?, label.bytes)?;
+        let device = format!("{}{}", first.name, label.index);
+        group.pvs.extend(
+            empty_group(&first.name, &pv, &device, &mut ChangeContext::new(entropy, 0, AUTHOR))
+                .map_err(lvm_error)?
+                .pvs,
+        );
+        whole.push(disk_base(label.index) + JOURNAL.start..disk_base(label.index) + label.bytes);
+    }
+
+    let areas = labels.ranges();
+    for lv in &mut group.lvs {
+        match (lv.name.as_str(), lv.segments.first_mut()) {
+            (METADATA_LV, _) => lv.segments = segments(&areas.metadata)?,
+            (DATA_LV, _) => lv.segments = segments(&areas.data)?,
+            (_, Some(Segment { extent_count, kind: SegmentKind::ThinPool(pool), .. })) => {
+                *extent_count = (total_bytes(&areas.data) / EXTENT_BYTES) as u32;
+                pool.chunk_size = first.chunk_sectors;
+            }
+            _ => {}
+        }
+    }
+
+    let reserved = subtract(whole, areas.metadata.into_iter().chain(areas.data));
+    if !reserved.is_empty() {
+        group.lvs.push(LogicalVolume {
+            flags: Flags::READ.with(&Flags::VISIBLE),
+            segments: segments(&reserved)?,
+            ..LogicalVolume::new(RESERVED_LV.to_owned(), Uuid::random(entropy))
+        });
+    }
+
+    group.check().map_err(lvm_error)?;
+    Ok(group)
+}

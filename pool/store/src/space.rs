@@ -1,0 +1,256 @@
+//! The space that only one volume or snapshot uses, and the free space that volumes reserve.
+//!
+//! A volume with a reservation may still need its size, less the chunks that it alone owns. The thin pool tracks that number from write to
+//! write. A snapshot resets it to the size. Only a new count shows how much a deletion has lowered it.
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+
+use clvm_thin::Reservation;
+use pool_catalog::{Change, ErrorKind, PoolResult, Transaction, Volume};
+
+use crate::open_pool::OpenPool;
+
+/// The number of metadata leaves that one request or background step reads.
+const STEPS_MAX: u64 = 64;
+/// A count that took more steps is repeated only after this many seconds.
+const RECOUNT_SECONDS: u64 = 60;
+
+#[derive(Clone, Copy)]
+struct Count {
+    chunks: u64,
+    steps: u64,
+    /// The thin pool's generation and the time when it began.
+    generation: u64,
+    time: u64,
+}
+
+/// A count in progress.
+struct Counting {
+    device: u32,
+    count: Count,
+    next: u64,
+    /// [`Reservation::returned`] when it began.
+    returned: u64,
+}
+
+#[derive(Default)]
+pub(crate) struct SpaceCounts {
+    counts: RefCell<BTreeMap<u32, Count>>,
+    wanted: RefCell<BTreeSet<u32>>,
+    current: Option<Counting>,
+}
+
+/// The work that one request may still do.
+pub(crate) struct CountBudget {
+    steps: u64,
+    now: u64,
+}
+
+impl CountBudget {
+    pub fn new(now: u64) -> CountBudget {
+        CountBudget { steps: 4 * STEPS_MAX, now }
+    }
+}
+
+impl OpenPool {
+    fn begin_count(&self, device: u32, now: u64) -> Counting {
+        let count = Count { chunks: 0, steps: 0, generation: self.thin.pool.generation(), time: now };
+        let returned =
+            self.thin.pool.reservations().get(&device).map_or(0, |reservation| reservation.returned);
+
+        Counting { device, count, next: 0, returned }
+    }
+
+    /// Returns whether the count is complete.
+    fn continue_count(&self, counting: &mut Counting, steps: u64) -> PoolResult<bool> {
+        for _ in 0..steps {
+            let (chunks, next) =
+                self.thin.run(|pool, io| pool.exclusive_blocks(counting.device, counting.next, io))?;
+            counting.count.chunks += chunks;
+            counting.count.steps += 1;
+            counting.next = next;
+
+            if next == u64::MAX {
+                self.space.counts.borrow_mut().insert(counting.device, counting.count);
+                return Ok(true);
+            }
+        }
+
+        Ok(false)
+    }
+
+    /// What deleting a device would free. A large one is counted in the background, and gets its previous result.
+    pub(crate) fn exclusive_bytes(&self, device: u32, budget: &mut CountBudget) -> PoolResult<Option<u64>> {
+        let known = || self.space.counts.borrow().get(&device).copied();
+        let is_small = known().is_none_or(|count| count.steps <= STEPS_MAX);
+        let is_due = known().is_none_or(|count| {
+            count.generation != self.thin.pool.generation()
+                && (is_small || count.time.abs_diff(budget.now) >= RECOUNT_SECONDS)
+        });
+
+        if is_due {
+            let mut counting = self.begin_count(device, budget.now);
+            if !self.continue_count(&mut counting, if is_small { budget.steps.min(STEPS_MAX) } else { 0 })? {
+                self.space.wanted.borrow_mut().insert(device);
+            }
+            budget.steps -= counting.count.steps;
+        }
+
+        Ok(known().map(|count| count.chunks * self.thin.chunk_bytes))
+    }
+
+    fn reserving_volumes(&self) -> impl Iterator<Item = &Volume> {
+        self.catalog.reservations.iter().filter_map(|name| self.catalog.volumes.get(name))
+    }
+
+    fn chunks(&self, volume: &Volume) -> u64 {
+        volume.size_bytes / self.thin.chunk_bytes
+    }
+
+    /// Counts the reserving volumes again, because they may share less than before.
+    pub(crate) fn recount_reservations(&mut self) {
+        self.space.wanted.borrow_mut().extend(self.reserving_volumes().map(|volume| volume.device));
+    }
+
+    /// Continues the background counts. Returns whether more remain.
+    pub(crate) fn count_step(&mut self, now: u64) -> PoolResult<bool> {
+        let next = || self.space.wanted.borrow_mut().pop_first().map(|device| self.begin_count(device, now));
+        let Some(mut counting) =
+            (if self.space.current.is_some() { None } else { next() }).or_else(|| self.space.current.take())
+        else {
+            return Ok(false);
+        };
+        if !self.catalog.devices().any(|device| device == counting.device) {
+            return Ok(true);
+        }
+        if !self.continue_count(&mut counting, STEPS_MAX)? {
+            self.space.current = Some(counting);
+            return Ok(true);
+        }
+
+        if let Some(volume) = self.reserving_volumes().find(|volume| volume.device == counting.device) {
+            // A discard may have freed chunks that were already counted.
+            let update = |old: Reservation| {
+                let owned =
+                    counting.count.chunks.saturating_sub(old.returned.saturating_sub(counting.returned));
+                Reservation { blocks: self.chunks(volume).saturating_sub(owned), ..old }
+            };
+            self.thin.pool.update_reservation(volume.device, |old| old.map(update));
+        }
+
+        Ok(!self.space.wanted.borrow().is_empty())
+    }
+
+    /// Gives a pool that was just opened its reservations. Until they have been counted, the volumes seem to share nothing.
+    pub(crate) fn restore_reservations(&mut self) -> PoolResult {
+        for volume in self.reserving_volumes() {
+            let blocks = self
+                .chunks(volume)
+                .saturating_sub(self.thin.used_bytes(volume.device)? / self.thin.chunk_bytes);
+            self.thin.pool.update_reservation(volume.device, |_| Some(Reservation { blocks, returned: 0 }));
+        }
+
+        self.recount_reservations();
+        Ok(())
+    }
+
+    pub(crate) fn reserved_chunks(&self) -> u64 {
+        self.thin.pool.reservations().values().map(|reservation| reservation.blocks).sum()
+    }
+
+    /// The chunks that each reserving volume's device would need after a transaction, in addition to its current reservation. Fails if the
+    /// pool lacks them.
+    pub(crate) fn plan_reservations(&self, transaction: &Transaction) -> PoolResult<BTreeMap<u32, u64>> {
+        let mut names = self.catalog.reservations.clone();
+        let mut changed = BTreeMap::new();
+        for change in &transaction.changes {
+            match change {
+                Change::Reservation(name, true) => _ = names.insert(name.clone()),
+                Change::Reservation(name, false) => _ = names.remove(name),
+                Change::Volume(name, Some(volume)) => _ = changed.insert(name, volume),
+                _ => {}
+            }
+        }
+        if !names.is_empty() && self.layout.labels.is_none() {
+            return Err(ErrorKind::Refused.error(format!(
+                "reservations need format 2; run `plinth pool upgrade {}` first",
+                self.layout.name()
+            )));
+        }
+
+        let current = self.thin.pool.reservations();
+        let mut additions = BTreeMap::new();
+        let mut needed = 0;
+        for name in &names {
+            let old = self.catalog.volumes.get(name);
+            let Some(volume) = changed.get(name).copied().or(old) else { continue };
+            let held = old.and_then(|old| current.get(&old.device)).map(|reservation| reservation.blocks);
+            let is_copied = transaction.devices.iter().any(|new| new.origin == Some(volume.device));
+
+            let addition = match (old.filter(|old| old.device == volume.device), held) {
+                // A replaced device frees what it owned, and the new one owns nothing.
+                (None, _) => self.chunks(volume),
+                (Some(_), _) if is_copied => self.chunks(volume),
+                (Some(old), Some(_)) => self.chunks(volume) - self.chunks(old),
+                (Some(_), None) => {
+                    let mut counting = self.begin_count(volume.device, 0);
+                    self.continue_count(&mut counting, u64::MAX)?;
+                    self.chunks(volume).saturating_sub(counting.count.chunks)
+                }
+            };
+
+            needed += match old.zip(held) {
+                Some((old, _)) if old.device != volume.device => {
+                    self.chunks(volume).saturating_sub(self.chunks(old))
+                }
+                Some((_, held)) => self.chunks(volume).min(held + addition).saturating_sub(held),
+                None => addition,
+            };
+            additions.insert(volume.device, addition);
+        }
+
+        let (used, total) = self.thin.status().data;
+        let available = total.saturating_sub(used + self.reserved_chunks());
+        if needed > available {
+            let [needed, available] =
+                [needed, available].map(|chunks| (chunks * self.thin.chunk_bytes) >> 20);
+            return Err(ErrorKind::NoSpace.error(format!(
+                "reservations would need {needed} MiB more, but only {available} MiB are free; free space, run `plinth pool grow`, or use `plinth volume reserve --off`"
+            )));
+        }
+
+        Ok(additions)
+    }
+
+    /// Applies the result of [`OpenPool::plan_reservations`], after the transaction is committed and before its volumes resume.
+    pub(crate) fn apply_reservations(&mut self, additions: &BTreeMap<u32, u64>) {
+        for device in
+            self.thin.pool.reservations().into_keys().filter(|device| !additions.contains_key(device))
+        {
+            self.thin.pool.update_reservation(device, |_| None);
+        }
+
+        for volume in self.reserving_volumes() {
+            let addition = additions.get(&volume.device).copied().unwrap_or(0);
+            self.thin.pool.update_reservation(volume.device, |old| {
+                let old = old.unwrap_or_default();
+                Some(Reservation { blocks: self.chunks(volume).min(old.blocks + addition), ..old })
+            });
+        }
+
+        // A snapshot invalidates what has been counted of its volume.
+        if let Some(counting) = self
+            .space
+            .current
+            .take_if(|counting| additions.get(&counting.device).is_some_and(|chunks| *chunks > 0))
+        {
+            self.space.wanted.borrow_mut().insert(counting.device);
+        }
+    }
+
+    /// Forgets the counts of deleted devices.
+    pub(crate) fn forget_counts(&mut self) {
+        self.space.counts.get_mut().retain(|device, _| !self.thin.garbage.contains(device));
+    }
+}
