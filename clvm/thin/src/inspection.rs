@@ -155,7 +155,7 @@ impl<'a> Inspection<'a> {
         let mut entries = Vec::new();
         let problems_before = problems.len();
         self.walk_entries(data.bitmaps, 16, problems, |bitmap, entry| {
-            entries.push((bitmap, IndexEntry::decode(entry)))
+            entries.push((bitmap, IndexEntry::decode(entry)));
         });
 
         let mut used =

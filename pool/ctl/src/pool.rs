@@ -255,9 +255,11 @@ fn describe(pool: &PoolView) -> String {
     let usage = pool.usage.as_ref().map(|usage| {
         [
             share(usage.used_bytes, usage.size_bytes)
-                + &(usage.reserved_bytes > 0)
-                    .then(|| format!(", {} reserved", size::text(usage.reserved_bytes)))
-                    .unwrap_or_default()
+                + &if usage.reserved_bytes > 0 {
+                    format!(", {} reserved", size::text(usage.reserved_bytes))
+                } else {
+                    String::new()
+                }
                 + if usage.reclaiming { ", freeing space" } else { "" },
             share(usage.metadata_used_bytes, usage.metadata_bytes),
             format!("{}, with {} provisioned", usage.volumes, size::text(usage.provisioned_bytes)),

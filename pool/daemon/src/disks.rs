@@ -14,7 +14,7 @@ use pool_store::{DiskIo, MemberDisk, PinnedDisk};
 use reactor::{BlockingDevice, FileDevice, FileError, FileOptions, SystemEntropy};
 
 use crate::host::PoolHost;
-use crate::timed_disk::{TimedDisk, WriteTimer};
+use crate::timed_disk::{DiskMonitor, TimedDisk};
 
 const POLL_INTERVAL: Duration = Duration::from_micros(200);
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(20);
@@ -33,8 +33,8 @@ pub(crate) fn replica_minor(name: &str) -> PoolResult<u32> {
     })
 }
 
-fn open_with_any_sectors(path: &str, options: FileOptions) -> Result<FileDevice, FileError> {
-    let open = |block_bytes| FileDevice::open(Path::new(path), FileOptions { block_bytes, ..options });
+fn open_with_any_sectors(path: &str, options: &FileOptions) -> Result<FileDevice, FileError> {
+    let open = |block_bytes| FileDevice::open(Path::new(path), FileOptions { block_bytes, ..*options });
 
     match open(512) {
         Err(FileError::BlockSize { device_block_bytes, .. }) => open(device_block_bytes),
@@ -46,7 +46,7 @@ fn open_with_any_sectors(path: &str, options: FileOptions) -> Result<FileDevice,
 pub(crate) struct PoolDisk {
     pub device: Arc<dyn BlockDevice>,
     blocking: BlockingDevice,
-    pub timer: Arc<WriteTimer>,
+    pub timer: Arc<DiskMonitor>,
     /// For a shared disk: ends the I/O of background threads.
     pub gate: Option<Arc<Gate>>,
     kind: PoolKind,
@@ -117,9 +117,9 @@ impl PoolDisk {
 
         // A pool that is offline opens its disks briefly whenever it tries to start.
         let file = loop {
-            match open_with_any_sectors(path, FileOptions { read_only: true, ..FileOptions::default() }) {
+            match open_with_any_sectors(path, &FileOptions { read_only: true, ..FileOptions::default() }) {
                 Err(FileError::InUse { .. }) if started.elapsed() < RETRY_TIMEOUT => {
-                    std::thread::sleep(RELEASE_POLL_INTERVAL)
+                    std::thread::sleep(RELEASE_POLL_INTERVAL);
                 }
                 Err(error @ FileError::InUse { .. }) => {
                     return Err(ErrorKind::InUse
@@ -135,7 +135,7 @@ impl PoolDisk {
     fn open_file(path: &str, kind: PoolKind) -> PoolResult<Rc<PoolDisk>> {
         let file = open_with_any_sectors(
             path,
-            FileOptions { direct: kind == PoolKind::Shared, ..FileOptions::default() },
+            &FileOptions { direct: kind == PoolKind::Shared, ..FileOptions::default() },
         );
         let file = file.map_err(|error| match error {
             // A daemon that was killed keeps its files open for a moment.
@@ -183,7 +183,7 @@ impl PoolDisk {
     fn of_device(
         name: &str,
         device: Arc<dyn BlockDevice>,
-        timer: Arc<WriteTimer>,
+        timer: Arc<DiskMonitor>,
         kind: PoolKind,
     ) -> PoolResult<PoolDisk> {
         let is_replica = kind == PoolKind::Replicated;

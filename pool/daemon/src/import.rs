@@ -78,11 +78,22 @@ fn examine(host: &dyn PoolHost, path: &str) -> PoolResult<Option<FoundPool>> {
 
 /// Without `paths`, this examines all disks, and leaves out those that are in use, too small or unreadable.
 pub(crate) fn find(host: &dyn PoolHost, paths: &[String]) -> PoolResult<Vec<FoundPool>> {
-    if paths.is_empty() {
-        return Ok(disks::Disk::all().iter().filter_map(|disk| examine(host, &disk.path).ok()?).collect());
+    let mut found: Vec<FoundPool> = if paths.is_empty() {
+        disks::Disk::all().iter().filter_map(|disk| examine(host, &disk.path).ok()?).collect()
+    } else {
+        paths.iter().filter_map(|path| examine(host, path).transpose()).collect::<PoolResult<_>>()?
+    };
+
+    let all = found.clone();
+    for pool in found.iter_mut().filter(|pool| pool.copy == CopyState::Only) {
+        if all.iter().any(|other| {
+            other.uuid == pool.uuid && other.index == pool.index && other.generation > pool.generation
+        }) {
+            pool.copy = CopyState::Stale;
+        }
     }
 
-    paths.iter().filter_map(|path| examine(host, path).transpose()).collect()
+    Ok(found)
 }
 
 /// A disk with its path.
@@ -92,8 +103,12 @@ pub(crate) type OpenDisk = (String, Rc<PoolDisk>);
 pub(crate) fn open_disks(host: &dyn PoolHost, name: &str, paths: &[String]) -> PoolResult<Vec<OpenDisk>> {
     let mut found = Vec::new();
 
-    for path in paths {
+    for (position, path) in paths.iter().enumerate() {
         let refuse = |reason: &str| Err(ErrorKind::Refused.error(format!("{path} {reason}")));
+        if paths[..position].contains(path) {
+            return refuse("is given twice");
+        }
+
         let disk = PoolDisk::open_local(host, path)?;
         let label = layout::read_label(&*disk)?;
 

@@ -39,8 +39,16 @@ impl PoolManager {
         Ok(details)
     }
 
-    fn claim_new_disk(&self, NewDisk { path, overwrite }: &NewDisk) -> PoolResult {
+    /// Erases a disk, unless it is unfit for the pool or has fewer than `bytes`.
+    fn claim_new_disk(
+        &self,
+        NewDisk { path, overwrite }: &NewDisk,
+        pool: &PoolDetails,
+        bytes: u64,
+    ) -> PoolResult {
         let disk = PoolDisk::open_local(&*self.host()?, path)?;
+        pool.check_new_disk(path, disk.device.geometry().logical_block_bytes, disk.usable_bytes(), bytes)?;
+
         if let DiskContents::Pool { name, uuid, .. } = layout::probe(&*disk)?
             && self.local_configs()?.iter().any(|config| {
                 config.uuid.as_ref() == Some(&uuid)
@@ -60,7 +68,8 @@ impl PoolManager {
     }
 
     pub(crate) fn add_local_disk(&self, name: &str, new: &NewDisk) -> PoolResult<bool> {
-        let members = self.changeable_pool(name)?.disks;
+        let details = self.changeable_pool(name)?;
+        let members = &details.disks;
         let index = members.len();
         if members.iter().any(|member| is_same_file(member.device.as_ref(), new.path.as_ref())) {
             return Ok(false);
@@ -73,7 +82,7 @@ impl PoolManager {
 
         // An interrupted attempt may have recorded a disk.
         self.record_disks(name, |paths| paths.truncate(index))?;
-        self.claim_new_disk(new)?;
+        self.claim_new_disk(new, &details, 0)?;
         self.record_disks(name, |paths| paths.push(disks::stable_path(&new.path)))?;
 
         self.change_disks(name, DiskChange::Add(index)).or_else(|error| match error.kind {
@@ -85,7 +94,8 @@ impl PoolManager {
 
     /// Returns whether the pool uses the new disk.
     pub(crate) fn replace_local_disk(&self, name: &str, index: usize, new: &NewDisk) -> PoolResult<bool> {
-        let members = self.changeable_pool(name)?.disks;
+        let details = self.changeable_pool(name)?;
+        let members = &details.disks;
         let old = members
             .get(index)
             .ok_or_else(|| ErrorKind::NotFound.error(format!("pool {name} has no disk {index}")))?;
@@ -96,7 +106,7 @@ impl PoolManager {
         let copy = || self.change_disks(name, DiskChange::Copy(index, new.path.clone()));
         let is_complete = match copy() {
             Err(error) if error.kind == ErrorKind::Exists && new.overwrite => {
-                self.claim_new_disk(new).and_then(|()| copy())?
+                self.claim_new_disk(new, &details, old.size_bytes).and_then(|()| copy())?
             }
             result => result?,
         };

@@ -149,7 +149,9 @@ impl Members {
 
         // Opening the checksums writes to a disk.
         if count > 1 {
-            layout::check_members(&DiskSet::new(found.iter().map(|(_, disk)| disk.member()).collect())?)?;
+            let paths = Vec::from_iter(found.iter().map(|(path, _)| path.as_str())).join(", ");
+            layout::check_members(&DiskSet::new(found.iter().map(|(_, disk)| disk.member()).collect())?)
+                .map_err(|error| error.kind.error(format!("{error}; from 0 on, the disks are {paths}")))?;
         }
 
         let mut members = Members(Vec::new());
@@ -168,6 +170,16 @@ impl Members {
         DiskSet::new(self.0.iter().map(|member| member.disk.member()).collect())
     }
 
+    /// Names the disks that have recently failed a request.
+    pub fn io_problems(&self) -> impl Iterator<Item = String> {
+        self.0.iter().enumerate().filter_map(|(index, Member { path, disk, .. })| {
+            let error = block::IoError::from(disk.timer.recent_error()?);
+            Some(format!(
+                "disk {index} ({path}) has failed a request in the last minute: {error}; see `dmesg`"
+            ))
+        })
+    }
+
     pub fn first(&self) -> &Member {
         &self.0[0]
     }
@@ -184,7 +196,7 @@ impl Members {
         let mut all = statuses.next()?;
 
         for (index, status) in (1..).zip(statuses) {
-            all.add_disk(status, disk_base(index));
+            all.add_disk(status, index, disk_base(index));
         }
         Some(all)
     }

@@ -86,7 +86,7 @@ impl PoolThread {
     /// Serves an open pool until it is stopped or has failed.
     fn serve(&self, served: &mut ServedPool, jobs: &Receiver<Option<Job>>, probe: &Probe) -> PoolResult {
         tracing::info!(pool = %self.worker.name(), volumes = served.pool.catalog().volumes.len(), "serving the pool");
-        self.worker.set_state(WorkerState::Online(served.details()));
+        self.worker.set_state(WorkerState::Online(Box::new(served.details())));
         let (mut last_tick, mut is_busy) = (Instant::now(), false);
         while !self.worker.is_stopping() {
             served.check()?;
@@ -136,7 +136,7 @@ impl PoolThread {
                 tracing::warn!(pool = %self.worker.name(), %problem, "the pool needs attention");
             }
         }
-        self.worker.set_state(WorkerState::Online(details));
+        self.worker.set_state(WorkerState::Online(Box::new(details)));
     }
 
     fn perform(&self, served: &mut ServedPool, work: Work) {

@@ -1,31 +1,41 @@
-//! Measures the write latency of a pool's disk. A replica measures its own disk and its peer instead.
+//! Watches the write latency and the errors of a pool's disk. A replica watches its own disk and its peer instead.
 
 use std::rc::Rc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, Mutex, Weak};
+use std::time::{Duration, Instant};
 
 use block::{
-    BlockDevice, Channel, ChannelContext, CompletionHandler, FastRead, Features, Geometry, IoError, Op,
-    Request, ResizeWatcher,
+    BlockDevice, Channel, ChannelContext, CompletionHandler, FastRead, Features, Geometry, IoError,
+    IoErrorKind, Op, Request, ResizeWatcher,
 };
 use pool_catalog::api::Timing;
 use reactor::clock;
 
-/// After each reading, this many writes are timed. The others cost one atomic load.
+/// After each reading, this many writes are timed. The others do not read the clock.
 const WRITES_PER_READING: u64 = 100_000;
+/// How long the status reports a failed request.
+const ERROR_MEMORY: Duration = Duration::from_secs(60);
+/// The start time of a request that is not timed.
+const UNTIMED: u64 = u64::MAX;
 
 #[derive(Debug, Default)]
-pub(crate) struct WriteTimer {
+pub(crate) struct DiskMonitor {
     count: AtomicU64,
     nanoseconds: AtomicU64,
     count_max: AtomicU64,
+    last_error: Mutex<Option<(Instant, IoErrorKind)>>,
 }
 
-impl WriteTimer {
+impl DiskMonitor {
     pub fn read(&self) -> Timing {
         let count = self.count.load(Relaxed);
         self.count_max.store(count + WRITES_PER_READING, Relaxed);
         Timing { count, nanoseconds: self.nanoseconds.load(Relaxed) }
+    }
+
+    pub fn recent_error(&self) -> Option<IoErrorKind> {
+        base::lock(&self.last_error).filter(|(time, _)| time.elapsed() < ERROR_MEMORY).map(|(_, kind)| kind)
     }
 
     fn is_active(&self) -> bool {
@@ -34,14 +44,25 @@ impl WriteTimer {
 }
 
 #[derive(Debug)]
-pub(crate) struct TimedDisk(pub Arc<dyn BlockDevice>, pub Arc<WriteTimer>);
+pub(crate) struct TimedDisk(pub Arc<dyn BlockDevice>, pub Arc<DiskMonitor>);
 
-struct WriteCompletion(Arc<WriteTimer>);
+struct MonitoredCompletion(Arc<DiskMonitor>);
 
-impl CompletionHandler for WriteCompletion {
+impl CompletionHandler for MonitoredCompletion {
     fn complete(&self, started_ns: u64, request: Request) {
-        self.0.nanoseconds.fetch_add(clock::now().as_nanos().saturating_sub(started_ns), Relaxed);
-        self.0.count.fetch_add(1, Relaxed);
+        if started_ns != UNTIMED {
+            self.0.nanoseconds.fetch_add(clock::now().as_nanos().saturating_sub(started_ns), Relaxed);
+            self.0.count.fetch_add(1, Relaxed);
+        }
+
+        match (request.op, request.result.map_err(|error| error.kind)) {
+            // The checksums count unreadable blocks, and know whether they hold data.
+            (_, Ok(()) | Err(IoErrorKind::Unsupported))
+            | (Op::Read, Err(IoErrorKind::Medium))
+            | (Op::Discard, _) => {}
+            (_, Err(kind)) => *base::lock(&self.0.last_error) = Some((Instant::now(), kind)),
+        }
+
         let result = request.result;
         request.complete(result);
     }
@@ -49,14 +70,17 @@ impl CompletionHandler for WriteCompletion {
 
 struct TimedChannel {
     lower: Rc<dyn Channel>,
-    completion: Rc<WriteCompletion>,
+    completion: Rc<MonitoredCompletion>,
 }
 
 impl Channel for TimedChannel {
     fn submit(&self, mut request: Request) {
-        if matches!(request.op, Op::Write { .. }) && self.completion.0.is_active() {
-            request.push_frame(Rc::clone(&self.completion) as _, clock::now().as_nanos());
-        }
+        let is_timed = matches!(request.op, Op::Write { .. }) && self.completion.0.is_active();
+
+        request.push_frame(
+            Rc::clone(&self.completion) as _,
+            if is_timed { clock::now().as_nanos() } else { UNTIMED },
+        );
         self.lower.submit(request);
     }
 
@@ -81,7 +105,7 @@ impl BlockDevice for TimedDisk {
     fn open(&self, context: &ChannelContext) -> Result<Rc<dyn Channel>, IoError> {
         Ok(Rc::new(TimedChannel {
             lower: self.0.open(context)?,
-            completion: Rc::new(WriteCompletion(Arc::clone(&self.1))),
+            completion: Rc::new(MonitoredCompletion(Arc::clone(&self.1))),
         }))
     }
 

@@ -52,7 +52,7 @@ pub(crate) struct Job {
 pub(crate) enum WorkerState {
     /// The pool has not been open since this time, for this reason.
     Offline(Instant, PoolError),
-    Online(PoolDetails),
+    Online(Box<PoolDetails>),
     /// The disk is released.
     Stopped,
 }
@@ -125,7 +125,7 @@ impl PoolWorker {
             timeout,
             |state| matches!(state, WorkerState::Offline(_, error) if error.kind == ErrorKind::Unavailable),
         ) {
-            WorkerState::Online(details) => Ok(details),
+            WorkerState::Online(details) => Ok(*details),
             WorkerState::Offline(_, error) => Err(self.offline(&error)),
             WorkerState::Stopped => Err(self.stopping()),
         }

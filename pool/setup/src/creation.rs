@@ -115,7 +115,7 @@ impl PoolSetup {
         let is_replicated = options.peer.is_some();
         let is_new = self.existing()?.is_none();
         if is_new {
-            self.check_further_disks(&pairs[1..], options.peer.as_deref())?;
+            self.check_further_disks(&pairs, options.peer.as_deref())?;
         }
 
         if options.peer.is_none() {

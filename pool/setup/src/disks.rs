@@ -87,19 +87,29 @@ impl PoolSetup {
         check_size(disk.bytes).with_context(|| format!("{}: {path}", host.name))
     }
 
-    /// Checks the disks that a new pool will get, before anything is changed.
+    /// The facts of a disk that no replica uses.
+    pub(crate) fn disk_facts(&self, host: &Host, path: &str) -> Result<HostFacts> {
+        self.runner.hosts.facts(host, FactsRequest { disk: Some(path.to_owned()), ..FactsRequest::default() })
+    }
+
+    /// Checks the disks that a new pool will get after its first ones, before anything is changed.
     pub(crate) fn check_further_disks(&self, pairs: &[[String; 2]], peer: Option<&str>) -> Result<()> {
         let hosts = Vec::from_iter([Host::local()].into_iter().chain(peer.map(Host::remote)));
 
-        for (host, path) in pairs.iter().flat_map(|pair| hosts.iter().zip(pair)) {
+        for (host, path) in pairs[1..].iter().flat_map(|pair| hosts.iter().zip(pair)) {
             if peer.is_some() {
                 check_disk_path(path)?;
             }
-            let facts = self
-                .runner
-                .hosts
-                .facts(host, FactsRequest { disk: Some(path.clone()), ..FactsRequest::default() })?;
+            let facts = self.disk_facts(host, path)?;
             self.check_new_disk(host, path, &facts, None)?;
+
+            let first = self.disk_facts(&hosts[0], &pairs[0][0])?.disk.sector_bytes;
+            ensure!(
+                facts.disk.sector_bytes <= first,
+                "{}: {path} has larger sectors than {}; name the disk with the largest sectors first",
+                host.name,
+                pairs[0][0]
+            );
         }
 
         Ok(())
@@ -153,7 +163,9 @@ impl PoolSetup {
             return self.add_pair(pair, &details);
         }
         if self.is_dry_run() {
-            self.check_further_disks(std::slice::from_ref(pair), None)?;
+            let facts = self.disk_facts(&Host::local(), &pair[0])?;
+            self.check_new_disk(&Host::local(), &pair[0], &facts, None)?;
+            details.check_new_disk(&pair[0], facts.disk.sector_bytes, facts.disk.bytes, 0)?;
         }
 
         let disk = NewDisk { path: pair[0].clone(), overwrite: self.overwrite };
@@ -253,11 +265,7 @@ impl PoolSetup {
         ];
         let disk_bytes = facts[0].disk.bytes.min(facts[1].disk.bytes);
         let sector_bytes = facts[0].disk.sector_bytes.max(facts[1].disk.sector_bytes);
-        ensure!(
-            sector_bytes <= details.sector_bytes,
-            "the new disks have sectors of {sector_bytes} bytes, but the pool's volumes have {}",
-            details.sector_bytes
-        );
+        details.check_new_disk(&pair[0], sector_bytes, disk_bytes, 0)?;
         PoolSetup::list_volume(&mut file, volume, &nodes, &facts, pair)?;
 
         let mut plan = Plan::default();

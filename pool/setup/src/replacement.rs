@@ -113,23 +113,27 @@ impl PoolSetup {
         progress: &dyn Fn(u64, u64),
     ) -> Result<()> {
         ensure!(node.is_none(), "--node needs a replicated pool");
-        let members = self.client.send(&self.name, typed::Pool)?.disks;
+        let details = self.client.send(&self.name, typed::Pool)?;
+        let members = &details.disks;
         let find = |path: &str| members.iter().position(|member| is_same_file(&member.device, path));
-        if find(path).is_some() {
+        let named =
+            old.and_then(|old| old.parse().ok().filter(|index| *index < members.len()).or_else(|| find(old)));
+
+        if let Some(index) = find(path) {
+            ensure!(named.is_none_or(|named| named == index), "{path} is already disk {index} of the pool");
             self.warn(format!("the pool already uses {path}, so nothing was changed"));
             return Ok(());
         }
 
         let index = match old {
-            Some(old) => old
-                .parse()
-                .ok()
-                .filter(|index| *index < members.len())
-                .or_else(|| find(old))
-                .with_context(|| format!("the pool has no disk {old}"))?,
+            Some(old) => named.with_context(|| format!("the pool has no disk {old}"))?,
             None if members.len() == 1 => 0,
             None => bail!(self.ambiguous_disk()),
         };
+        if self.is_dry_run() {
+            let new = self.disk_facts(&ha_setup::steps::Host::local(), path)?.disk;
+            details.check_new_disk(path, new.sector_bytes, new.bytes, members[index].size_bytes)?;
+        }
 
         let request = self.disk_request(DiskAction::Replace(
             index,

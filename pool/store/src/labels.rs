@@ -211,8 +211,8 @@ impl Labels {
     }
 
     /// Adds a disk that has no areas yet.
-    pub fn push(&mut self, member: String, checksums: Placement) {
-        self.update(|label| label.members.push(member.clone()));
+    pub fn push(&mut self, member: &str, checksums: Placement) {
+        self.update(|label| label.members.push(member.to_owned()));
 
         let label = Label {
             index: self.0.len(),

@@ -90,7 +90,7 @@ impl OpenPool {
         }
 
         let uuid = Uuid::random(entropy);
-        labels.push(uuid.to_string(), layout::new_placement(bytes, entropy));
+        labels.push(&uuid.to_string(), layout::new_placement(bytes, entropy));
         labels.extend(index, bytes);
         labels.check_size()?;
         let member = NewMember(Labels::assemble(labels.all().to_vec())?);

@@ -219,7 +219,7 @@ impl OfflinePool {
             Ok(Some(inspection)) => Walk::new(self, &inspection, &mut report, salvage).run(objects)?,
             Ok(None) if objects.is_some_and(|objects| objects.is_empty()) => {}
             Ok(None) => {
-                report.problems.push("the thin pool's superblock was erased; see thin_repair".to_owned())
+                report.problems.push("the thin pool's superblock was erased; see thin_repair".to_owned());
             }
             Err(error) => report
                 .problems

@@ -199,9 +199,6 @@ impl OpenPool {
         if let Some(error) = replacement.follower.error.get() {
             return Err(new_disk_error(*error));
         }
-        if replacement.position == u64::MAX {
-            return self.thin.suspended(|| replacement.complete()).map(|()| u64::MAX);
-        }
 
         let (mut used, end) = self.allocation(replacement.index, replacement.position, STEP_RANGES)?;
         let part = take(&mut used, STEP_BYTES);
@@ -212,19 +209,37 @@ impl OpenPool {
         Ok(used.first().map_or(end, |rest| rest.start))
     }
 
-    /// Copies a bounded part, and returns whether both disks are identical. An error cancels the replacement.
-    pub fn continue_replacement(&mut self) -> PoolResult<bool> {
+    /// Runs a step of the replacement. An error cancels it.
+    fn advance_replacement(
+        &mut self,
+        step: fn(&OpenPool, &Replacement) -> PoolResult<u64>,
+    ) -> PoolResult<bool> {
         let mut replacement =
             self.replacement.take().ok_or_else(|| ErrorKind::NotFound.error("no disk is being replaced"))?;
 
-        if !replacement.is_complete() {
-            match self.copy_step(&replacement) {
-                Ok(position) => replacement.position = position,
-                Err(error) => return self.use_disk(replacement.index, replacement.old).and(Err(error)),
-            }
+        match step(self, &replacement) {
+            Ok(position) => replacement.position = position,
+            Err(error) => return self.use_disk(replacement.index, replacement.old).and(Err(error)),
         }
 
-        Ok(self.replacement.insert(replacement).is_complete())
+        Ok(self.replacement.insert(replacement).position == u64::MAX)
+    }
+
+    /// Copies a bounded part, and returns whether only the first block remains.
+    pub fn continue_replacement(&mut self) -> PoolResult<bool> {
+        self.advance_replacement(OpenPool::copy_step)
+    }
+
+    /// Copies the first block if only that remains, and returns whether both disks are identical. The caller should record the new disk at once,
+    /// because an abandoned copy looks like the pool from now on.
+    pub fn complete_replacement(&mut self) -> PoolResult<bool> {
+        self.advance_replacement(|pool, replacement| {
+            if replacement.position == u64::MAX && !replacement.is_complete() {
+                pool.thin.suspended(|| replacement.complete())?;
+            }
+
+            Ok(replacement.position)
+        })
     }
 
     /// Stops writing to the new disk. The caller must not have recorded it.

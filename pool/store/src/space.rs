@@ -13,6 +13,8 @@ use crate::open_pool::OpenPool;
 
 /// The number of metadata leaves that one request or background step reads.
 const STEPS_MAX: u64 = 64;
+/// The number of background steps that run before a pool opens.
+const OPENING_COUNTS_MAX: usize = 16;
 /// A count that took more steps is repeated only after this many seconds.
 const RECOUNT_SECONDS: u64 = 60;
 
@@ -142,7 +144,7 @@ impl OpenPool {
         Ok(!self.space.wanted.borrow().is_empty())
     }
 
-    /// Gives a pool that was just opened its reservations. Until they have been counted, the volumes seem to share nothing.
+    /// Gives a pool that was just opened its reservations. Large volumes seem to share nothing until they have been counted.
     pub(crate) fn restore_reservations(&mut self) -> PoolResult {
         for volume in self.reserving_volumes() {
             let blocks = self
@@ -152,6 +154,10 @@ impl OpenPool {
         }
 
         self.recount_reservations();
+        for _ in 0..OPENING_COUNTS_MAX {
+            self.count_step(0)?;
+        }
+
         Ok(())
     }
 

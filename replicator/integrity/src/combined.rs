@@ -17,6 +17,11 @@ impl DiskStatus {
             last_scrub: self.last_scrub.min(other.last_scrub),
             bad_blocks: self.bad_blocks.saturating_add(other.bad_blocks),
             recent_bad_blocks: self.recent_bad_blocks.max(other.recent_bad_blocks),
+            worst_disk: if other.recent_bad_blocks > self.recent_bad_blocks {
+                other.worst_disk
+            } else {
+                self.worst_disk.or(Some(0))
+            },
             repaired_blocks: self.repaired_blocks.saturating_add(other.repaired_blocks),
             damaged_bytes: self.damaged_bytes.saturating_add(other.damaged_bytes),
             has_unresolved_blocks: self.has_unresolved_blocks || other.has_unresolved_blocks,
@@ -46,7 +51,11 @@ impl IntegrityStatus {
     }
 
     /// Adds the status of a further disk, whose ranges are listed with `base` added to their offsets.
-    pub fn add_disk(&mut self, mut other: IntegrityStatus, base: u64) {
+    pub fn add_disk(&mut self, mut other: IntegrityStatus, index: usize, base: u64) {
+        for disk in other.local.iter_mut().chain(&mut other.peer) {
+            disk.worst_disk = Some(index);
+        }
+
         self.align_rounds();
         other.align_rounds();
 

@@ -41,6 +41,9 @@ pub struct DiskStatus {
     pub bad_blocks: u64,
     /// Those since the last scrub that found none.
     pub recent_bad_blocks: u64,
+    /// In a pool with several disks, the number of the one that has had those.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub worst_disk: Option<usize>,
     /// The blocks that were rewritten from the peer.
     pub repaired_blocks: u64,
     /// The amount of data that is still damaged.
@@ -128,8 +131,9 @@ impl IntegrityStatus {
                 ));
             }
             if disk.recent_bad_blocks >= FAILING_BLOCKS {
+                let subject = disk.worst_disk.map_or("the disk".to_owned(), |index| format!("disk {index}"));
                 problems.push(format!(
-                    "the disk on {place} has had {} bad blocks and may be failing; replace it, or clear this warning with a `plinth {kind} scrub {name}` that finds no more",
+                    "{subject} on {place} has had {} bad blocks and may be failing; replace it, or clear this warning with a `plinth {kind} scrub {name}` that finds no more",
                     disk.recent_bad_blocks
                 ));
             }

@@ -129,6 +129,27 @@ pub struct PoolDetails {
     pub portals: Vec<String>,
 }
 
+impl PoolDetails {
+    /// Fails if a disk's sectors are too large for the pool, or if it has fewer bytes than are needed.
+    pub fn check_new_disk(
+        &self,
+        path: &str,
+        sector_bytes: u32,
+        bytes: u64,
+        needed_bytes: u64,
+    ) -> crate::PoolResult {
+        let reason = if sector_bytes > self.sector_bytes {
+            format!("has sectors of {sector_bytes} bytes, but the pool's volumes have {}", self.sector_bytes)
+        } else if bytes < needed_bytes {
+            format!("has {bytes} usable bytes, but the pool needs {needed_bytes}")
+        } else {
+            return Ok(());
+        };
+
+        Err(crate::ErrorKind::Refused.error(format!("{path} {reason}")))
+    }
+}
+
 /// One of a pool's disks. In a replicated pool, it is a pair with one disk on each node.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct DiskView {

@@ -342,7 +342,7 @@ impl PoolCommands<'_, '_, '_> {
                 )?;
             }
             Procedure::AddDisk { disk, peer_disk, .. } => {
-                setup.add_disks(&all_absolute(&disk)?, &peer_disk)?
+                setup.add_disks(&all_absolute(&disk)?, &peer_disk)?;
             }
             Procedure::Create { new, replication, .. } => setup.create(local_disk(new)?, *replication)?,
             Procedure::Import(new, accepts_copy) => setup.import(local_disk(new)?, accepts_copy)?,

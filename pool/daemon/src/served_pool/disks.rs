@@ -22,8 +22,9 @@ const GENERATION_INTERVAL: Duration = Duration::from_secs(60);
 pub(super) struct Replacement {
     index: usize,
     new: Member,
-    /// Whether the copy is complete, or why it has ended.
+    /// Whether the background copy has finished, or why it has failed.
     progress: PoolResult<bool>,
+    is_complete: bool,
 }
 
 impl ServedPool {
@@ -71,10 +72,12 @@ impl ServedPool {
         match self.replacement.take() {
             Some(Replacement { progress: Err(error), new, .. }) if new.path == path => return Err(error),
             Some(current) if (current.index, current.new.path.as_str()) == (index, path) => {
-                return self.replacement.insert(current).progress.clone();
+                let is_complete = self.pool.complete_replacement()?;
+                self.replacement = Some(Replacement { is_complete, ..current });
+                return Ok(is_complete);
             }
             // A complete copy may be recorded at any moment.
-            Some(current @ Replacement { progress: Ok(true), .. }) => {
+            Some(current) if current.is_complete => {
                 let path = &self.replacement.insert(current).new.path;
                 return Err(ErrorKind::InUse
                     .error(format!("a disk has been copied to {path}; repeat that command to finish it")));
@@ -91,7 +94,7 @@ impl ServedPool {
         let new =
             Member::protect(&self.target.host, &self.worker, index, (path.to_owned(), disk), Some(label))?;
         self.pool.begin_replacement(index, new.disk.member())?;
-        self.replacement = Some(Replacement { index, new, progress: Ok(false) });
+        self.replacement = Some(Replacement { index, new, progress: Ok(false), is_complete: false });
         Ok(false)
     }
 
@@ -108,7 +111,7 @@ impl ServedPool {
     }
 
     pub(super) fn replacement_problem(&self) -> Option<String> {
-        let Replacement { index, new, progress } = self.replacement.as_ref()?;
+        let Replacement { index, new, progress, .. } = self.replacement.as_ref()?;
         let command = format!(
             "plinth pool replace-disk {} --old {} --disk {}",
             self.name, self.members.0[*index].path, new.path
@@ -121,9 +124,8 @@ impl ServedPool {
     }
 
     fn switch_disk(&mut self, index: usize) -> PoolResult<bool> {
-        let complete = self
-            .replacement
-            .take_if(|replacement| replacement.index == index && replacement.progress == Ok(true));
+        let complete =
+            self.replacement.take_if(|replacement| replacement.index == index && replacement.is_complete);
         let Some(Replacement { new, .. }) = complete else {
             // The pool was opened again, perhaps with the old disk.
             self.needs_reopening = true;

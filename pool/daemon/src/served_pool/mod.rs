@@ -152,6 +152,7 @@ impl ServedPool {
         details
             .problems
             .extend(self.target.pinned_hosts_problem().into_iter().chain(self.replacement_problem()));
+        details.problems.extend(self.members.io_problems());
         for (view, member) in details.disks.iter_mut().zip(&self.members.0) {
             view.device.clone_from(&member.path);
         }

@@ -144,7 +144,7 @@ impl Layout {
         for index in 1..count {
             let missing = || {
                 ErrorKind::Storage
-                    .error(format!("disk {index} of the pool has no label; see `plinth pool check`"))
+                    .error(format!("disk {index} of the pool has no readable label; see `plinth pool check`"))
             };
             labels.push(current_label(io, disk_base(index))?.ok_or_else(missing)?);
         }

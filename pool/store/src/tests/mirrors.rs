@@ -371,7 +371,7 @@ fn first_chunk(site: &Site) -> u64 {
     let device = site.pool.catalog.volumes["db"].device;
     let data = site.pool.thin.delta(device, None, 0).unwrap().blocks[&0][0].unwrap();
 
-    site.pool.thin.disk_ranges(data, 1).into_iter().next().unwrap().start
+    site.pool.thin.disk_ranges(data, 1).next().unwrap().start
 }
 
 #[test]

@@ -11,8 +11,6 @@ use crate::open_pool::OpenPool;
 
 /// The number of units that one request reads.
 const UNITS_MAX: usize = 16;
-/// The number of metadata leaves that it reads to find them.
-const STEPS_MAX: usize = 256;
 
 /// A unit's place in one side's copy of a stream.
 struct Unit {
@@ -54,7 +52,8 @@ impl OpenPool {
             {
                 match self.thin.read_chunks(data, 1) {
                     Ok(bytes) => {
-                        unit[(chunk * chunk_bytes - offset) as usize..][..bytes.len()].copy_from_slice(&bytes)
+                        unit[(chunk * chunk_bytes - offset) as usize..][..bytes.len()]
+                            .copy_from_slice(&bytes);
                     }
                     Err(error) if error.kind == IoErrorKind::Medium => return Ok(Err(error)),
                     Err(error) => return Err(io_error(error)),
@@ -71,10 +70,9 @@ impl OpenPool {
         let chunk_bytes = self.thin.chunk_bytes;
         let mut digests = UnitDigests { units: std::collections::BTreeMap::new(), end: position };
         let mut offset = first;
-        let mut units_read = 0;
 
-        for _ in 0..STEPS_MAX {
-            if offset == size_bytes || units_read == UNITS_MAX {
+        for _ in 0..UNITS_MAX {
+            if offset == size_bytes {
                 break;
             }
 
@@ -91,7 +89,6 @@ impl OpenPool {
                 digests.units.insert(position + offset - first, unit.ok().map(|unit| crc32c::crc32c(&unit)));
             }
             offset += UNIT_BYTES;
-            units_read += 1;
         }
 
         digests.end = position + offset - first;

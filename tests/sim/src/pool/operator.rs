@@ -30,7 +30,10 @@ impl PoolSim {
             0 => self.grow(pool, index),
             1 if usage.size_bytes <= FILLED_BYTES_MAX && !is_filled => return self.fill(pool),
             2 => pool.update_lvm_metadata(&mut self.machine.target).map(drop),
-            3 => Ok(self.backup.clone_from(&self.record)),
+            3 => {
+                self.backup.clone_from(&self.record);
+                Ok(())
+            }
             _ if is_filled => Ok(()),
             4 => return self.rebuild(pool, index),
             5..8 if !is_labeled => pool.upgrade(false, &mut self.machine.target).map(drop),
@@ -74,7 +77,10 @@ impl PoolSim {
         begun.map_err(|error| self.stop(error))?;
 
         loop {
-            let is_complete = pool.continue_replacement().map_err(|error| self.stop(error))?;
+            let is_complete = pool
+                .continue_replacement()
+                .and_then(|_| pool.complete_replacement())
+                .map_err(|error| self.stop(error))?;
             self.write_randomly(pool)?;
             if is_complete {
                 break;
