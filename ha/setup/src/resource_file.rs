@@ -169,6 +169,19 @@ impl ResourceFile {
         self.adopt(Vec::from_iter(self.text.match_indices(&old).map(edit)), &expected)
     }
 
+    /// Like [`ResourceFile::set_disk`] for each side, volume and disk. Volumes may exchange their disks.
+    pub fn set_disks(&mut self, changes: &[(usize, usize, &str)]) -> Result<()> {
+        // A file that names one disk twice is invalid.
+        for (side, volume, _) in changes {
+            self.set_disk(*side, *volume, &format!("/dev/unused-{side}-{volume}"))?;
+        }
+        for (side, volume, disk) in changes {
+            self.set_disk(*side, *volume, disk)?;
+        }
+
+        Ok(())
+    }
+
     /// The texts that have one more volume after an occurrence of a side's last disk.
     fn with_volume(&self, text: &str, side: usize, minor: u32, disk: &str) -> Vec<String> {
         let count = self.volume_count();

@@ -462,6 +462,20 @@ fn new_disk_changes_only_its_own_statement() {
 }
 
 #[test]
+fn volumes_are_added_and_exchange_their_disks() {
+    let text = "resource r {\n device minor 0;\n meta-disk internal;\n floating 10.0.0.1:1 { disk /dev/sdb; }\n floating 10.0.0.2:1 { disk /dev/sdb; }\n}\n";
+    let mut file = ResourceFile::parse("r", text).unwrap();
+
+    file.add_volume(["/dev/sdc", "/dev/sdc"], &[]).unwrap();
+    file.add_volume(["/dev/sdd", "/dev/sde"], &[]).unwrap();
+    file.set_disks(&[(1, 0, "/dev/sdc"), (1, 1, "/dev/sdb")]).unwrap();
+
+    assert_eq!(file.sides[0].disks, ["/dev/sdb", "/dev/sdc", "/dev/sdd"]);
+    assert_eq!(file.sides[1].disks, ["/dev/sdc", "/dev/sdb", "/dev/sde"]);
+    assert_eq!(file.volume(2).minor, 2);
+}
+
+#[test]
 fn cluster_uses_each_storage_network_once() {
     let interface = |ip: String, interface: &str| InterfaceAddress {
         ip: ip.parse().unwrap(),

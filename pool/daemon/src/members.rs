@@ -6,7 +6,7 @@ use std::sync::Arc;
 use pool_catalog::{ErrorKind, PoolResult};
 use pool_client::operations::{LATEST_FORMAT, PoolKind};
 use pool_store::layout::{self, DiskContents};
-use pool_store::{DiskSet, Label, disk_base};
+use pool_store::{DiskSet, Label};
 use scrub::{IntegrityAction, IntegrityStatus};
 
 use crate::config::PoolConfig;
@@ -17,6 +17,8 @@ use crate::integrity::{DiskPlace, PoolIntegrity};
 use crate::router::Router;
 use crate::shared_pools::readable_format;
 use crate::worker::{PoolWorker, released};
+
+const _: () = assert!(IntegrityStatus::DISK_STRIDE == checksums::Placement::DISK_BYTES_MAX);
 
 /// An open disk.
 pub(crate) struct Member {
@@ -196,7 +198,7 @@ impl Members {
         let mut all = statuses.next()?;
 
         for (index, status) in (1..).zip(statuses) {
-            all.add_disk(status, index, disk_base(index));
+            all.add_disk(status, index);
         }
         Some(all)
     }

@@ -192,16 +192,7 @@ impl PoolSetup {
         path: &str,
         generation: u64,
     ) -> Result<HostFacts> {
-        let name = &self.name;
         check_disk_path(path)?;
-        for member in 0..volume {
-            let is_current = self.facts(node, member, None)?.replica == Some(DiskState::UpToDate);
-            ensure!(
-                is_current,
-                "disk {member} is not up to date on {}; see `plinth pool show {name}`",
-                node.host.name
-            );
-        }
 
         let facts = self.runner.hosts.facts(
             &node.host,
@@ -219,6 +210,27 @@ impl PoolSetup {
         }
 
         Ok(facts)
+    }
+
+    /// Fails if a pair is degraded. An interrupted attempt can be the cause of that, because the nodes cannot connect while only one has the volume.
+    fn check_pairs(&self, nodes: &[ReplicaNode; 2], count: usize) -> Result<()> {
+        for node in nodes {
+            if self.facts(node, count, None)?.replica.is_some() {
+                return Ok(());
+            }
+        }
+
+        for (node, volume) in nodes.iter().flat_map(|node| (0..count).map(move |volume| (node, volume))) {
+            let is_current = self.facts(node, volume, None)?.replica == Some(DiskState::UpToDate);
+            ensure!(
+                is_current,
+                "disk {volume} is not up to date on {}; see `plinth pool show {}`",
+                node.host.name,
+                self.name
+            );
+        }
+
+        Ok(())
     }
 
     fn list_volume(
@@ -259,6 +271,7 @@ impl PoolSetup {
             resource_file::path(&self.name)
         );
 
+        self.check_pairs(&nodes, volume)?;
         let facts = [
             self.examine_new_disk(&nodes[0], volume, &pair[0], generation)?,
             self.examine_new_disk(&nodes[1], volume, &pair[1], generation)?,

@@ -160,6 +160,16 @@ pub fn adjust(root: &Root, resource: &str, file: String) -> Result<(), ExitError
     perform(root, ResourceOperation::Adjust, Some(resource), Some(file)).map(drop)
 }
 
+/// Attaches one volume's disk, as the drbd.conf at `file` describes it.
+pub fn attach(root: &Root, resource: &str, volume: u16, file: String) -> Result<(), ExitError> {
+    perform(root, ResourceOperation::Attach, Some(&format!("{resource}/{volume}")), Some(file)).map(drop)
+}
+
+/// Connects a resource, as the drbd.conf at `file` describes it.
+pub fn connect(root: &Root, resource: &str, file: String) -> Result<(), ExitError> {
+    perform(root, ResourceOperation::Connect, Some(resource), Some(file)).map(drop)
+}
+
 /// Makes all resources match drbd.conf.
 pub fn adjust_all(root: &Root) -> Result<(), ExitError> {
     perform(root, ResourceOperation::Adjust, Some("all"), None).map(drop)

@@ -188,7 +188,11 @@ impl IntegrityJob {
         lines
             .extend(status.problems(kind, &self.name).iter().map(|problem| format!("Problem:    {problem}")));
         lines.extend(status.differing.iter().map(|range| {
-            format!("Differs:    {} at disk offset {}", size::text(range.end - range.start), range.start)
+            let place = match IntegrityStatus::split_address(range.start) {
+                (0, offset) => format!("disk offset {offset}"),
+                (disk, offset) => format!("offset {offset} of disk {disk}"),
+            };
+            format!("Differs:    {} at {place}", size::text(range.end - range.start))
         }));
         if self.waits && lacks_disk(status) {
             lines.push("Problem:    not every disk was scrubbed".to_owned());

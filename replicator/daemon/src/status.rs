@@ -19,8 +19,12 @@ pub fn problem(resource: &ResourceStatus) -> String {
         "has suspended I/O until it knows whether its peer has taken over".to_owned()
     } else if any(|volume| volume.disk_stalled_seconds.is_some()) {
         format!("has an unresponsive disk: check the disk, or run `drbdadm detach --force {name}`")
-    } else if any(|volume| volume.state.disk == DiskState::Diskless) {
-        format!("is diskless on this node: once the disk works, run `drbdadm attach {name}`")
+    } else if let Some(volume) =
+        resource.volumes.iter().find(|volume| volume.state.disk == DiskState::Diskless)
+    {
+        let operand =
+            if resource.volumes.len() > 1 { format!("{name}/{}", volume.number) } else { name.clone() };
+        format!("is diskless on this node: once the disk works, run `drbdadm attach {operand}`")
     } else if resource.connection_state() == ConnectionState::StandAlone {
         format!("is not connected: unless it has a split brain, run `drbdadm connect {name}`")
     } else {

@@ -41,6 +41,14 @@ fn combine(first: Option<DiskStatus>, second: Option<DiskStatus>) -> Option<Disk
 }
 
 impl IntegrityStatus {
+    /// The distance between the disks of a pool in the listed ranges.
+    pub const DISK_STRIDE: u64 = 1 << 50;
+
+    /// The number of the disk that a listed range is on, and the offset on it.
+    pub fn split_address(address: u64) -> (u64, u64) {
+        (address / Self::DISK_STRIDE, address % Self::DISK_STRIDE)
+    }
+
     /// Each pair of disks counts its own scrubs, so a peer that has not joined the latest one is shown with all of it ahead.
     fn align_rounds(&mut self) {
         if let (Some(local), Some(peer)) = (&self.local, &mut self.peer)
@@ -50,8 +58,10 @@ impl IntegrityStatus {
         }
     }
 
-    /// Adds the status of a further disk, whose ranges are listed with `base` added to their offsets.
-    pub fn add_disk(&mut self, mut other: IntegrityStatus, index: usize, base: u64) {
+    /// Adds the status of a further disk.
+    pub fn add_disk(&mut self, mut other: IntegrityStatus, index: usize) {
+        let base = index as u64 * Self::DISK_STRIDE;
+
         for disk in other.local.iter_mut().chain(&mut other.peer) {
             disk.worst_disk = Some(index);
         }

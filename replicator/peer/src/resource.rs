@@ -534,8 +534,9 @@ impl ReplicatedResource {
             }
             DataPacket::UnplugRemote | DataPacket::DelayProbe(_) | DataPacket::SyncParam(_) => {}
             _ if !self.volumes.contains_key(&volume) => {
-                let reason =
-                    format!("received a packet for volume {volume}, which is not configured on this node");
+                let reason = format!(
+                    "received a packet for volume {volume}, which is not configured on this node; see `drbdadm adjust`"
+                );
                 self.actions.push_back(EngineAction::Disconnect(DisconnectReason::ProtocolViolation(reason)));
             }
             packet => {

@@ -44,6 +44,7 @@ impl Planner<'_> {
             || anyhow!("{path} already exists for other hosts or disks; {rename} to create another resource");
         let mut file = ResourceFile::parse(name, text)?;
         ensure!(file.volume_count() >= self.volumes.len(), mismatch());
+        let mut changes = Vec::new();
         for node in self.volumes.iter().flatten() {
             let side = file
                 .sides
@@ -59,9 +60,10 @@ impl Planner<'_> {
             );
 
             if !node.has_replica {
-                file.set_disk(side, node.volume, node.current_disk())?;
+                changes.push((side, node.volume, node.current_disk()));
             }
         }
+        file.set_disks(&changes)?;
 
         let has_changed = file.text != *text;
         Ok((file, has_changed))

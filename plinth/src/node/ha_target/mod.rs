@@ -37,11 +37,27 @@ pub fn with_device(context: &NodeContext, call: &AgentCall) -> Result<AgentCall,
     agents::with_device(&context.replicas(), call)
 }
 
+/// The end of drbdadm's output, which has the cause and the failed command. Warnings precede those.
+fn last_failure(output: &str) -> anyhow::Error {
+    let lines = Vec::from_iter(output.lines());
+
+    anyhow::anyhow!(lines[lines.len().saturating_sub(2)..].join("; "))
+}
+
 impl TargetHost for NodeContext {
     fn adjust_replica(&self, resource: &str, file: String) -> anyhow::Result<()> {
-        // Warnings precede the error.
         replicator_ctl::admin::adjust(&self.root, resource, file)
-            .map_err(|error| anyhow::anyhow!(error.message.lines().last().unwrap_or_default().to_owned()))
+            .map_err(|error| last_failure(&error.message))
+    }
+
+    fn attach_replica_disk(&self, resource: &str, volume: u16, file: String) -> anyhow::Result<()> {
+        replicator_ctl::admin::attach(&self.root, resource, volume, file)
+            .map_err(|error| last_failure(&error.message))
+    }
+
+    fn connect_replica(&self, resource: &str, file: String) -> anyhow::Result<()> {
+        replicator_ctl::admin::connect(&self.root, resource, file)
+            .map_err(|error| last_failure(&error.message))
     }
 
     fn agent_state(&self) -> Arc<AgentState> {

@@ -58,9 +58,25 @@ impl PoolCommands<'_, '_, '_> {
         Ok(self.session.client.call::<FindPools>(&paths)??)
     }
 
-    fn find_disks(&self, name: &str) -> Result<Vec<String>> {
+    /// The unused disks of a pool, without the stale ones that another disk has replaced.
+    pub(super) fn find_members(&self, name: &str) -> Result<Vec<FoundPool>> {
         let mut found = self.find_pools(&[])?;
         found.retain(|pool| pool.name == name);
+
+        let current = Vec::from_iter(
+            found
+                .iter()
+                .filter(|pool| pool.copy != CopyState::Stale)
+                .map(|pool| (pool.uuid.clone(), pool.index)),
+        );
+        found.retain(|pool| {
+            pool.copy != CopyState::Stale || !current.contains(&(pool.uuid.clone(), pool.index))
+        });
+        Ok(found)
+    }
+
+    fn find_disks(&self, name: &str) -> Result<Vec<String>> {
+        let found = self.find_members(name)?;
 
         let Some(first) = found.first() else {
             bail!("no unused disk holds pool {name}; see `plinth pool import`, or name a file with --disk");

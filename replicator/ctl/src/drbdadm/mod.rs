@@ -59,6 +59,7 @@ pub(crate) fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
 pub(crate) enum ResourceOperation {
     CreateMetadata,
     Attach,
+    Connect,
     Adjust,
     Grow,
     Dump,
@@ -77,6 +78,7 @@ pub(crate) fn perform(
     let (command, option) = match operation {
         ResourceOperation::CreateMetadata => ("create-md", Some("--force")),
         ResourceOperation::Attach => ("attach", None),
+        ResourceOperation::Connect => ("connect", None),
         ResourceOperation::Adjust => ("adjust", None),
         ResourceOperation::Grow => ("resize", Some("--assume-clean")),
         ResourceOperation::Dump => ("dump", None),

@@ -129,7 +129,7 @@ impl Current {
 
         let is_up_to_date = self.state == DiskState::UpToDate;
         let may_create = match creation {
-            StoreCreation::IfUpToDate => is_up_to_date && self.history != StoreHistory::Lost,
+            StoreCreation::IfUpToDate => is_up_to_date && !self.history.awaits_rebuild(),
             StoreCreation::Requested => is_up_to_date,
             StoreCreation::ResyncIsHeld => true,
         };
@@ -140,11 +140,13 @@ impl Current {
 
         if is_up_to_date {
             store.distrust()?;
-            if self.history != StoreHistory::Continuous {
-                store.mark_recomputed();
-            }
         } else {
             store.erase()?;
+        }
+
+        // A resync may cover only a part of the disk, so the rest is unverified until a scrub has compared it.
+        if !is_up_to_date || self.history != StoreHistory::Continuous {
+            store.mark_recomputed();
         }
         store.open(&self.disk, files).map(Some)
     }

@@ -90,8 +90,16 @@ enum StoreHistory {
     Recopying,
     /// A pool's disk has lost them. It waits for the peer, whose verified data can replace its own.
     Lost,
+    /// The same, and its full resync has been requested.
+    Rebuilding,
     /// The same, but the peer's data is no better.
     Irrecoverable,
+}
+
+impl StoreHistory {
+    fn awaits_rebuild(self) -> bool {
+        matches!(self, StoreHistory::Lost | StoreHistory::Rebuilding)
+    }
 }
 
 /// The part of a volume's state that outlives its disk.
@@ -135,7 +143,7 @@ impl VolumeIntegrity {
     fn problem(&self) -> Option<String> {
         let lost = "they were lost, and only the other node's copy can restore them; connect that node, or give it up";
 
-        self.error.clone().or_else(|| (self.history == StoreHistory::Lost).then(|| lost.to_owned()))
+        self.error.clone().or_else(|| self.history.awaits_rebuild().then(|| lost.to_owned()))
     }
 
     fn holds_pool(&self) -> bool {
@@ -287,8 +295,7 @@ impl ReplicationEngine {
     /// Rebuilds a disk that has lost its checksums, so that new ones are not computed from unverified data. If the peer's data is damaged or
     /// unverified too, this disk may have the only good copy of a block, so a scrub compares the two instead.
     fn recover_lost_store(&mut self, key: u32, number: u16) -> Option<()> {
-        let volume =
-            self.volume(key, number).filter(|volume| volume.integrity.history == StoreHistory::Lost)?;
+        let volume = self.volume(key, number).filter(|volume| volume.integrity.history.awaits_rebuild())?;
         let is_decided =
             volume.integrity.peer.is_some() && volume.reported_state.connection == ConnectionState::Connected;
         if !is_decided || !volume.is_in_sync() || !volume.needs_store() {
@@ -301,6 +308,7 @@ impl ReplicationEngine {
                 minor = volume.minor,
                 "the disk has lost its checksums; rebuilding it from the peer"
             );
+            volume.integrity.history = StoreHistory::Rebuilding;
             self.with_state_machine(key, |m, cx| m.run_admin_action(cx, number, AdminAction::Invalidate));
         } else {
             volume.integrity.history = StoreHistory::Irrecoverable;
@@ -435,7 +443,7 @@ impl ReplicationEngine {
         let volume = self.volume(key, number).filter(|volume| volume.disk.is_some())?;
         let can_create = volume.needs_store()
             && volume.reported_state.disk == DiskState::UpToDate
-            && volume.integrity.history != StoreHistory::Lost;
+            && !volume.integrity.history.awaits_rebuild();
         let minor = volume.minor;
 
         let state = &mut volume.integrity;

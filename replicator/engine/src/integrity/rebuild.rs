@@ -94,7 +94,10 @@ fn guide(control: &IntegrityControl, minor: u32) {
         let volume = engine
             .volume(key, number)
             .filter(|volume| volume.reported_state.connection == ConnectionState::SyncTarget)?;
-        let needs_store = volume.needs_store() && volume.integrity.error.is_none();
+        // A store that was lost waits for a full resync, which follows this one.
+        let needs_store = volume.needs_store()
+            && volume.integrity.error.is_none()
+            && volume.integrity.history != StoreHistory::Lost;
 
         if needs_store {
             engine.skip_unused(key, number, SkipRequest::Hold);

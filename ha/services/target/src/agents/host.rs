@@ -15,12 +15,18 @@ use super::connections::ConnectionTracker;
 pub struct AgentState {
     pub(super) config: ConfigCache,
     pub(super) connections: Arc<ConnectionTracker>,
+    /// For each replica, the volumes that it was started without. Their disks may only be late.
+    pub(super) missing_disks: std::sync::Mutex<std::collections::BTreeMap<String, Vec<u16>>>,
 }
 
 /// The daemon in which the agents run. Threads hold only weak references to it.
 pub trait TargetHost: ReplicaHost {
     /// Makes a resource match the drbd.conf at `file`.
     fn adjust_replica(&self, resource: &str, file: String) -> anyhow::Result<()>;
+    /// Attaches the disk of one of its volumes.
+    fn attach_replica_disk(&self, resource: &str, volume: u16, file: String) -> anyhow::Result<()>;
+    /// Connects it to its peer.
+    fn connect_replica(&self, resource: &str, file: String) -> anyhow::Result<()>;
 
     /// The daemon's single instance of the shared state.
     fn agent_state(&self) -> Arc<AgentState>;

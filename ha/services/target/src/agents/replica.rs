@@ -267,6 +267,40 @@ impl ReplicaAgent<'_> {
         self.host.attach(disk).map(drop).map_err(|error| format!("{error}. {notices}"))
     }
 
+    /// Tries to attach the disks of these volumes, and remembers those that are still missing.
+    fn attach_missing_disks(&self, resource: &ResourceStatus, mut numbers: Vec<u16>) {
+        let name = self.replica.name();
+
+        numbers.retain(|number| {
+            let is_diskless =
+                resource.volumes.iter().any(|volume| volume.number == *number && volume.disk.is_none());
+            is_diskless && self.host.attach_replica_disk(name, *number, self.replica.file()).is_err()
+        });
+        base::lock(&self.host.agent_state().missing_disks).insert(name.to_owned(), numbers);
+    }
+
+    fn take_missing_disks(&self) -> Vec<u16> {
+        base::lock(&self.host.agent_state().missing_disks).remove(self.replica.name()).unwrap_or_default()
+    }
+
+    /// Continues a start that has failed at one of several disks. The others may have the only current copies of their volumes.
+    fn up_degraded(&self, failure: &anyhow::Error) -> Result<(), AgentOutcome> {
+        let name = self.replica.name();
+        let lacks_disk = |r: &ResourceStatus| r.volumes.len() > 1 && !all_volumes(r, |v| v.disk.is_some());
+        let resource = self.status()?.filter(lacks_disk).ok_or_else(|| error(failure))?;
+
+        self.attach_missing_disks(&resource, resource.volumes.iter().map(|volume| volume.number).collect());
+        let resource =
+            self.status()?.filter(|r| !all_volumes(r, |v| v.disk.is_none())).ok_or_else(|| error(failure))?;
+        tracing::error!(resource = %name, error = %failure, "starting without some of the disks");
+
+        if resource.connection.is_none() {
+            self.host.connect_replica(name, self.replica.file()).map_err(error)?;
+        }
+
+        Ok(())
+    }
+
     /// Brings the resource up with its disks and connection. Then waits briefly for the peer, because the peer's state determines
     /// whether the local data is current.
     fn up(&self) -> Result<(), AgentOutcome> {
@@ -281,7 +315,9 @@ impl ReplicaAgent<'_> {
                 self.pause(RETRY_DELAY, "the daemon's control socket is not responding")?;
             }
             self.activate_backing_volumes(&volumes);
-            self.host.adjust_replica(self.replica.name(), self.replica.file()).map_err(error)?;
+            self.host
+                .adjust_replica(self.replica.name(), self.replica.file())
+                .or_else(|failure| self.up_degraded(&failure))?;
         }
         let config = self.host.replicas().config();
         let allows_two_primaries =
@@ -402,6 +438,8 @@ impl ReplicaAgent<'_> {
 
     fn stop(&self) -> Result<OcfCode, AgentOutcome> {
         self.demote()?;
+        self.take_missing_disks();
+
         let resource = self.replica.name().to_owned();
         let config = || self.host.replicas().config();
         while config().resources().any(|(name, _)| name == resource) {
@@ -440,6 +478,8 @@ impl ReplicaAgent<'_> {
                 .map_err(|_| AgentOutcome::because(OcfCode::TimedOut, "the disk is still being resized"))?;
         };
         self.enable_fencing(identify_peer())?;
+        self.attach_missing_disks(&r, self.take_missing_disks());
+
         if r.role() == Role::Primary {
             return Ok(OcfCode::Promoted);
         }

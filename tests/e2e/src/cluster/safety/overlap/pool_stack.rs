@@ -56,20 +56,34 @@ impl PoolStack {
         let side = random.below(2) as usize;
         let host = NODES[side];
 
-        match event % 5 {
+        match event % 6 {
             0 => {
-                println!(
-                    "{}: a disk is cloned, the clone is used later, and then the retired disk",
-                    name(host)
-                );
+                println!("{}: an older clone takes a disk's place", name(host));
                 fixture.hosts.ok(host, "cat /srv/disk1 > /srv/clone")?;
                 reboot_after(fixture, NODES[1 - side], "true", random)?;
                 recover(fixture, self)?;
                 reboot_after(fixture, host, "ln -sf clone /srv/b", random)?;
+                std::thread::sleep(MISHAP_DURATION);
+                reboot_after(fixture, host, RESTORE_LINKS, random)
+            }
+            4 => {
+                println!("{}: a retired disk takes the place of its replacement", name(host));
+                let replace =
+                    |path: &str| format!("plinth pool replace-disk tank --old 1 --overwrite --disk {path}");
+                fixture.hosts.ok(
+                    host,
+                    &format!(
+                        "truncate -s {DISK_BYTES} /srv/spare; ln -sf spare /srv/c; {}",
+                        replace("/srv/c")
+                    ),
+                )?;
                 recover(fixture, self)?;
-                self.verify(fixture)?;
-                reboot_after(fixture, host, RESTORE_LINKS, random)?;
-                recover(fixture, self).map(drop)
+                reboot_after(fixture, host, "ln -sf disk1 /srv/c", random)?;
+                std::thread::sleep(MISHAP_DURATION);
+                reboot_after(fixture, host, "ln -sf spare /srv/c", random)?;
+                recover(fixture, self)?;
+                fixture.hosts.ok(host, &replace("/srv/b"))?;
+                recover(fixture, self).and_then(|_| fixture.sync())
             }
             1 => {
                 println!("{}: the disks are swapped", name(host));
@@ -121,7 +135,7 @@ impl StackUnderTest for PoolStack {
         let token = fixture.hosts.env.options.token;
         let commands = format!(
             "set -e
-            plinth pool create tank --disk /srv/a --format 1 --peer {peer} --witness {witness} --address {ADDRESS} --target {IQN} --token {token}
+            plinth pool create tank --disk /srv/a --format 1 --peer {peer} --witness {witness} --address {ADDRESS} --iqn {IQN} --token {token}
             plinth host create app --initiator iqn.2026-11.org.plinth.e2e:1
             plinth volume create tank/db --size 48M
             plinth volume map tank/db --host app --lun 1"
