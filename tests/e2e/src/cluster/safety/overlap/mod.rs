@@ -41,6 +41,8 @@ const REPAIR_COMMANDS: &[&str] = &[
     "umount",
     "systemctl restart plinthd",
 ];
+/// A repair that precedes one of those.
+const REMOVE_STATE: &str = "rm /var/lib/plinth/cluster/state";
 
 const CASES: &[Case] = &[
     ("e2e::overlap::ha_target_loses_no_write", 2, run::<target_stack::TargetStack>),
@@ -202,7 +204,12 @@ fn intervene(fixture: &OverlapFixture<'_>) -> Result<bool> {
             if let Some(command) =
                 commands.find(|command| REPAIR_COMMANDS.iter().any(|repair| command.starts_with(repair)))
             {
-                let output = fixture.hosts.shell(host, command)?.output()?;
+                let command = if problem.contains(REMOVE_STATE) {
+                    format!("{REMOVE_STATE}; {command}")
+                } else {
+                    command.to_owned()
+                };
+                let output = fixture.hosts.shell(host, &command)?.output()?;
                 println!("{}: {problem}\n{}# {command}\n{}", name(host), name(host), output.text());
                 has_run = true;
             }
