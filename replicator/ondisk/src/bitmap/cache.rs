@@ -15,8 +15,8 @@ use crate::{BLOCK_BYTES, DEVICE_BYTES_MAX};
 
 /// Pages per read while the whole bitmap is counted.
 const SCAN_PAGES: u32 = 256;
-/// How many unpinned pages are written together when the cache is full.
-const EVICTION_BATCH_PAGES: usize = 16;
+/// When the cache is full, this many of the oldest unpinned pages are searched for a clean one, and otherwise written together.
+const EVICTION_BATCH_PAGES: usize = 64;
 /// The bit count of a page that has not been read yet.
 const UNKNOWN_BIT_COUNT: u16 = u16::MAX;
 
@@ -215,6 +215,7 @@ impl Bitmap {
         let free = self
             .unpinned
             .iter()
+            .take(EVICTION_BATCH_PAGES)
             .find(|(_, number)| self.pages.get(number).is_some_and(CachedPage::is_page_evictable));
         if let Some((&since, &number)) = free {
             self.unpinned.remove(&since);

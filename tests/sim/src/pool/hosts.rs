@@ -144,6 +144,10 @@ impl PoolSim {
 
     /// Uses up all space that is not reserved, until the next reboot.
     pub(super) fn fill(&mut self, pool: &mut OpenPool) -> Result<(), Stop> {
+        if self.machine.has_stopped() {
+            return Err(Stop::Crash);
+        }
+
         self.machine.stop_after(None);
         pool.edit(&create(SCRATCH, Some(1 << 30), None), None, &mut self.machine.target)
             .map_err(|error| self.stop(error))?;
