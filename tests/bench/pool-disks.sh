@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Measures how a replicated pool copes with large disks and with several: takeovers, a rebuild, throughput and memory.
 # It needs thin-provisioning-tools, the blkio controller of cgroup v1 or the io controller of v2, and 20 GiB on a file system with files of 15 TiB.
-# Usage, as root: pool-disks.sh PLINTH DIR [takeover] [rebuild] [throttled] [memory]
+# Usage, as root: pool-disks.sh PLINTH DIR [takeover] [chunks] [rebuild] [throttled] [memory]
 set -euo pipefail
 plinth=$(realpath "$1")
 work=$(realpath "$(mktemp -d "$2/pool-disks.XXXXXX")")
@@ -43,6 +43,7 @@ create_sparse_pool() {
 write_4_gib() {
     for gib in 0 1 2 3; do iscsi write $lun "$work/data" --offset "${gib}G" >/dev/null; done
     sync -f "$work"
+    on san1 plinth pool scrub tank --wait >/dev/null
 }
 
 # Prints the median of three times from the loss of the serving node to the first write.
@@ -61,15 +62,22 @@ time_takeover() {
     done | sort -n | sed -n "2s/.*/takeover, $1: & ms/p"
 }
 
-# Maps ten million chunks in both copies of a disk's thin metadata, without writing their data.
+# Prints the offset in MiB at which an area starts on a disk.
+area_start() { dd if="$1" bs=4k skip=3071 count=1 status=none | grep -aoP "\"$2\":\[\[0,\K[0-9]+" | awk '{ print $1 / 16 }'; }
+
+# Maps ten million chunks in both copies of the thin metadata on these disks, without writing their data.
 map_chunks() {
     local mapping='<range_mapping origin_begin="0" data_begin="0" length="10000000" time="0"/>'
-    for area in metadata metadata_copy; do
-        IFS=, read -r start end < <(dd if="$1" bs=4k skip=3071 count=1 status=none | grep -aoP "\"$area\":\[\[0,\K[0-9,]+")
-        loop=$(losetup -f --show -o $((start << 16)) --sizelimit $(((end - start) << 16)) "$1")
-        thin_dump "$loop" | sed "/_mapping/d; s/mapped_blocks=\"[0-9]*\"/mapped_blocks=\"10000000\"/; s|</device>|$mapping&|" >"$work/thin.xml"
-        thin_restore -q -i "$work/thin.xml" -o "$loop"
-        losetup -d "$loop"
+    start=$(area_start "$1" metadata)
+    loop=$(losetup -f --show -o "${start}M" --sizelimit "$(($(area_start "$1" metadata_copy) - start))M" "$1" | tee -a "$work/loops")
+    thin_dump "$loop" | sed "/_mapping/d; s/mapped_blocks=\"[0-9]*\"/mapped_blocks=\"10000000\"/; s|</device>|$mapping&|" >"$work/thin.xml"
+    thin_restore -q -i "$work/thin.xml" -o "$loop"
+
+    dd if="$loop" of="$work/thin" bs=1M count=512 status=none
+    for disk in "$@"; do
+        for area in metadata metadata_copy; do
+            dd if="$work/thin" of="$disk" bs=1M seek="$(area_start "$disk" $area)" conv=notrunc,fsync status=none
+        done
     done
 }
 
@@ -80,11 +88,13 @@ takeover() {
     create_sparse_pool 8T
     write_4_gib
     time_takeover "8 TiB with 4 GiB of data"
+}
 
+chunks() {
     create_sparse_pool 8T
     on san1 "plinth pool integrity disable tank --yes; sleep 3; pcs cluster stop --all" >/dev/null
-    for host in san1 san2; do map_chunks "$(host_file $host "disk$pools")"; done
-    on san1 "pcs cluster start --all; plinth pool list --wait" >/dev/null
+    map_chunks "$(host_file san1 "disk$pools")" "$(host_file san2 "disk$pools")"
+    on san1 "pcs cluster start --all; plinth pool list --wait" >&2
     time_takeover "8 TiB with $(($(on san1 plinth pool show tank --json | field used_bytes) >> 16)) mapped chunks and no checksums"
 }
 
@@ -98,9 +108,9 @@ rebuild() {
     on san2 "plinth pool replace-disk tank --disk /srv/new; until [[ \$(drbdadm dstate tank) == UpToDate/UpToDate ]]; do sleep 0.1; done" >/dev/null
     echo "rebuild of 4096 MiB: $((($(on san1 plinth replica status --json | field sent_bytes) - sent) >> 20)) MiB in $(($(now) - start)) ms"
 
+    disk=$(host_file san1 "disk$pools")
     start=$(now)
-    dd if="$(host_file san1 "disk$pools")" of="$work/copy" bs=1M count=4096 conv=fsync status=none \
-        skip="$(dd if="$(host_file san1 "disk$pools")" bs=4k skip=3071 count=1 status=none | grep -aoP '"data":\[\[0,\K[0-9]+' | awk '{ print $1 / 16 }')"
+    dd if="$disk" of="$work/copy" bs=1M skip="$(area_start "$disk" data)" count=4096 conv=fsync status=none
     echo "plain copy of 4096 MiB: $(($(now) - start)) ms"
     rm "$work/copy"
 }
@@ -144,5 +154,5 @@ memory() {
 }
 
 pools=0
-[[ $# -gt 0 ]] || set -- memory takeover rebuild throttled
+[[ $# -gt 0 ]] || set -- memory takeover chunks rebuild throttled
 for section in "$@"; do "$section"; done
