@@ -15,7 +15,7 @@ use crate::disks::PoolDisk;
 use crate::host::PoolHost;
 use crate::integrity::{DiskPlace, PoolIntegrity};
 use crate::router::Router;
-use crate::shared_pools::readable_format;
+
 use crate::worker::{PoolWorker, released};
 
 const _: () = assert!(IntegrityStatus::DISK_STRIDE == checksums::Placement::DISK_BYTES_MAX);
@@ -98,6 +98,14 @@ impl Member {
 
         Ok(Member { path, disk, integrity })
     }
+}
+
+/// The latest pool format that every node of the cluster is known to read.
+pub(crate) fn readable_format(host: &dyn PoolHost, router: &Router) -> u32 {
+    let conf = host.cluster_conf().and_then(|text| ha_conf::parse(&text).ok());
+    let nodes = Vec::from_iter(conf.iter().flat_map(|conf| &conf.nodes).map(|node| node.id));
+
+    router.readable_format(&nodes).map_or(1, |format| format.min(LATEST_FORMAT))
 }
 
 /// Formats the first disk if it is only claimed. Returns whether the pool has yet to be marked as clustered.

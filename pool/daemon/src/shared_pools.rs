@@ -3,14 +3,12 @@
 
 use ha_conf::{ClusterNode, FenceKind, MethodDevice};
 use pool_catalog::{ErrorKind, PoolResult};
-use pool_client::operations::{LATEST_FORMAT, SharedDisk};
+use pool_client::operations::SharedDisk;
 use pool_store::layout::{self, DiskContents};
 use reactor::SystemEntropy;
 
 use crate::disks::PoolDisk;
-use crate::host::PoolHost;
 use crate::manager::PoolManager;
-use crate::router::Router;
 
 /// Checks that every way of fencing a node also stops its writes to `disk`. A node without methods waits for an operator.
 pub(crate) fn check_fencing(cluster_conf: &str, disk: &str) -> PoolResult {
@@ -39,14 +37,6 @@ pub(crate) fn check_fencing(cluster_conf: &str, disk: &str) -> PoolResult {
         }
     }
     Ok(())
-}
-
-/// The latest pool format that every node of the cluster is known to read.
-pub(crate) fn readable_format(host: &dyn PoolHost, router: &Router) -> u32 {
-    let conf = host.cluster_conf().and_then(|text| ha_conf::parse(&text).ok());
-    let nodes = Vec::from_iter(conf.iter().flat_map(|conf| &conf.nodes).map(|node| node.id));
-
-    router.readable_format(&nodes).map_or(1, |format| format.min(LATEST_FORMAT))
 }
 
 impl PoolManager {

@@ -12,8 +12,7 @@ use replicator_wire::DiskState;
 use super::ServedPool;
 use crate::disk_names;
 use crate::disks::PoolDisk;
-use crate::members::{Member, open_raw};
-use crate::shared_pools::readable_format;
+use crate::members::{Member, open_raw, readable_format};
 
 /// A clone or a detached disk that is older than this is recognized.
 const GENERATION_INTERVAL: Duration = Duration::from_secs(60);
