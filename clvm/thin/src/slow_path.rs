@@ -15,8 +15,8 @@ use crate::state::WaitReason;
 
 /// The maximum size of one request that fills a block.
 const FILL_REQUEST_BYTES_MAX: u64 = 1 << 20;
-/// The maximum number of extents in one reply.
-const EXTENTS_MAX: usize = 1024;
+/// The number of chunks that one request for extents looks up. It starts again after each cache miss.
+const LOOKUPS_MAX: usize = 1024;
 
 impl ChannelState {
     fn op(&self, split: usize) -> Op {
@@ -211,7 +211,11 @@ impl ChannelState {
             extents.push(Extent { offset: from, len: next - from, state: ExtentState::Mapped });
         }
         let state = self.pool.read();
-        while next < end && extents.len() < EXTENTS_MAX {
+        for _ in 0..LOOKUPS_MAX {
+            if next >= end {
+                break;
+            }
+
             let found = MappingView::new(&state.blocks, self.volume)
                 .and_then(|view| view.map(|view| view.next(next / chunk..end.div_ceil(chunk))).transpose());
             let found = state.read_step_result(found)?.ok_or(WaitReason::Failed(IoErrorKind::Gone))?;

@@ -273,6 +273,7 @@ fn get_lba_status(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, Comma
         at: start,
         end,
         window: INITIAL_MAP_BYTES,
+        requests: 0,
         max: capacity.min(LBA_STATUS_DESCRIPTORS_MAX),
         extents: Vec::new(),
         allocation_len,
@@ -284,10 +285,14 @@ fn get_lba_status(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, Comma
     Ok(HandlerOutcome::Job(Box::new(status)))
 }
 
+/// After this many requests to the device, the reply describes only the start of the range.
+const MAP_REQUESTS_MAX: u32 = 32;
+
 struct LbaStatusJob {
     at: u64,
     end: u64,
     window: u64,
+    requests: u32,
     max: usize,
     extents: Vec<Extent>,
     allocation_len: u32,
@@ -319,7 +324,8 @@ impl CommandJob for LbaStatusJob {
             }
         }
         // Collect one extent more than requested, because the last one may still grow.
-        if self.at < self.end && self.extents.len() <= self.max {
+        if self.at < self.end && self.extents.len() <= self.max && self.requests < MAP_REQUESTS_MAX {
+            self.requests += 1;
             let len = self.window.min(self.end - self.at);
             return Ok(TaskStep::Io { on: None, op: IoOp::Map { offset: self.at, len } });
         }

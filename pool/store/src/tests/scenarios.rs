@@ -123,3 +123,17 @@ fn volumes_stop_if_the_outcome_of_a_rollback_is_unknown() {
         }
     }
 }
+
+#[test]
+fn request_for_extents_does_bounded_work() {
+    let mut node = Node::new(0, 256 << 20);
+    let mut pool = node.create().unwrap();
+    node.edit(&mut pool, &new_volume("v", 1 << 30)).unwrap();
+    let volume = node.volume("v");
+    for mib in 0..65 {
+        volume.write(mib << 20, &vec![1; 1 << 20]).unwrap();
+    }
+
+    let extents = volume.run(Request::new(Op::Map, 0, 1 << 30)).unwrap().extents;
+    assert_eq!(extents, [block::Extent { offset: 0, len: 64 << 20, state: block::ExtentState::Mapped }]);
+}
