@@ -171,6 +171,11 @@ impl ServedPool {
             return Ok(false);
         }
 
+        // The client repeats the request, so it waits for a short resync.
+        if self.target.disk_states().iter().any(|pair| *pair != [DiskState::UpToDate; 2]) {
+            return Err(ErrorKind::Unavailable.error("a copy is not up to date; see `plinth pool show`"));
+        }
+
         let host = &*self.target.host;
         let is_shared = self.worker.config().definition.kind == PoolKind::Shared;
         self.members.first().integrity.check_upgrade(host)?;
