@@ -9,22 +9,13 @@ use pool_store::layout::{self, EMPTY_CHECK_BYTES};
 use reactor::SystemEntropy;
 use replicator_wire::DiskState;
 
-use super::ServedPool;
+use super::{Replacement, ServedPool};
 use crate::disk_names;
 use crate::disks::PoolDisk;
 use crate::members::{Member, open_raw, readable_format};
 
 /// A clone or a detached disk that is older than this is recognized.
 const GENERATION_INTERVAL: Duration = Duration::from_secs(60);
-
-/// A disk of a single-host pool that is being copied.
-pub(super) struct Replacement {
-    index: usize,
-    new: Member,
-    /// Whether the background copy has finished, or why it has failed.
-    progress: PoolResult<bool>,
-    is_complete: bool,
-}
 
 impl ServedPool {
     pub(super) fn change_disks(&mut self, change: &DiskChange) -> PoolResult<bool> {

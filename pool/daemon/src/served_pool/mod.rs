@@ -14,10 +14,9 @@ use scrub::{Allocation, IntegrityAction};
 use serde_json::Value;
 use target_control::service_targets::ServiceTargetOp;
 
-use self::disks::Replacement;
 use crate::frontend::TargetFrontend;
 use crate::host::PoolHost;
-use crate::members::Members;
+use crate::members::{Member, Members};
 use crate::mirrors::{Listeners, Mirrors};
 use crate::router::Router;
 use crate::worker::{PoolWorker, TICK_INTERVAL};
@@ -27,6 +26,15 @@ const LVM_UPDATE_DELAY_MAX: Duration = Duration::from_secs(10);
 
 fn node_name() -> String {
     rustix::system::uname().nodename().to_string_lossy().into_owned()
+}
+
+/// A disk of a single-host pool that is being copied.
+struct Replacement {
+    index: usize,
+    new: Member,
+    /// Whether the background copy has finished, or why it has failed.
+    progress: PoolResult<bool>,
+    is_complete: bool,
 }
 
 pub(crate) struct ServedPool {
