@@ -21,7 +21,7 @@ use target_daemon::tgtd::TargetHandle;
 use crate::config::PoolConfig;
 use crate::host::PoolHost;
 
-mod health;
+pub(crate) mod health;
 
 /// How long hosts get to log in again after a failover, before a volume without sessions counts as unused.
 const RECONNECT_PERIOD: Duration = Duration::from_secs(10);

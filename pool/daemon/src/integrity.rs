@@ -325,7 +325,7 @@ impl PoolIntegrity {
                 let space = replica.space.clone();
                 let user = Arc::new(PoolUser {
                     placement: placement.cloned(),
-                    paired_generation: label.map_or(0, |label| label.paired_generation).into(),
+                    has_recent_writes: AtomicBool::new(false),
                     allocation: Box::new(move |from| space.allocation(from)),
                 });
                 if let Some(replicator) = host.replicas().replicator() {
@@ -337,13 +337,10 @@ impl PoolIntegrity {
         }
     }
 
-    /// Tells the replicator of a new [`Label::paired_generation`].
-    pub fn declare_paired(&self, label: Option<&Label>) {
-        if let (PoolIntegrity::Replicated(ReplicaChecksums { declared: Some(user), .. }), Some(label)) =
-            (self, label)
-        {
-            user.paired_generation.store(label.paired_generation, Ordering::Relaxed);
-        }
+    /// Whether the loss of the peer would mark writes as out of sync that a newer label would cover.
+    pub fn has_recent_writes(&self) -> bool {
+        matches!(self, PoolIntegrity::Replicated(ReplicaChecksums { declared: Some(user), .. })
+            if user.has_recent_writes.load(Ordering::Relaxed))
     }
 
     /// Fails if a replica's peer cannot read format 2.

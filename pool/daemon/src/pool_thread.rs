@@ -56,7 +56,7 @@ impl PoolThread {
             let Err(error) =
                 ServedPool::open(host, &self.worker, &self.listeners, &self.router).and_then(|mut pool| {
                     let result = self.serve(&mut pool, jobs, &probe);
-                    pool.close();
+                    pool.close(result.is_ok());
                     result
                 })
             else {

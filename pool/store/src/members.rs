@@ -54,6 +54,19 @@ impl OpenPool {
         }
     }
 
+    /// Writes a generation after the last write, and stores that it is paired if the replicated disks are still in sync.
+    pub fn write_final_labels(&mut self, is_in_sync: impl Fn() -> bool) -> PoolResult {
+        self.outdate_copies()?;
+        if !is_in_sync() {
+            return Ok(());
+        }
+
+        for index in 0..self.labels().len() {
+            self.mark_paired(index);
+        }
+        self.write_labels(Labels::write)
+    }
+
     /// Fails unless a further or a new disk with this sector size can be used.
     pub(crate) fn check_new_disk(&self, disk: &MemberDisk) -> PoolResult<&Labels> {
         self.check()?;

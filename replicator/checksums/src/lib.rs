@@ -44,7 +44,7 @@ pub use format::{
 };
 #[cfg(feature = "fuzzing")]
 pub use fuzz::fuzz;
-pub use placement::{LABEL_OFFSETS, Placement, decode_label, encode_label};
+pub use placement::{LABEL_OFFSETS, LabelGenerations, Placement, decode_label, encode_label};
 pub use preserve::{ARCHIVE_REQUESTS_MAX, ArchiveFn, ArchiveRequest};
 pub use regions::{distrust, recover_salt};
 pub use state::{Counters, Mutation};

@@ -30,6 +30,15 @@ pub fn decode_label<T: DeserializeOwned>(offset: u64, block: &[u8]) -> Option<T>
     serde_json::from_slice(contents.strip_prefix(LABEL_MAGIC)?.split(|byte| *byte == 0).next()?).ok()
 }
 
+/// The generations in a pool's label.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+pub struct LabelGenerations {
+    /// Increases with each write of the labels.
+    pub generation: u64,
+    /// The last generation that both disks of the pair are known to have had.
+    pub paired_generation: u64,
+}
+
 /// Where a disk keeps its own checksums.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Placement {

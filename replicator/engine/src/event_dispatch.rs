@@ -94,7 +94,8 @@ impl ReplicationEngine {
         }
         self.report_changes(key);
         self.run_state_change_handlers(minor, &old, &new);
-        if new.connection != old.connection {
+        self.follow_pairing(key, number);
+        if (new.connection, new.peer_disk) != (old.connection, old.peer_disk) {
             self.review_integrity(key, number);
         }
         if new.role != old.role {

@@ -359,14 +359,14 @@ impl ReplicationEngine {
     fn count_metadata_write(&mut self, key: u32, volume: u16, io: &MetadataIo) {
         let Some(volume) = self.volume(key, volume) else { return };
         let Some(layout) = volume.disk.as_ref().map(|disk| disk.layout) else { return };
-        if matches!(io.kind, MetadataIoKind::Write(_)) {
+        if let MetadataIoKind::Write(bytes) = &io.kind {
             let log = layout.log..layout.log + layout.log_bytes();
             let counter = if log.contains(&io.offset) {
                 &mut volume.counters.log_writes
             } else {
                 &mut volume.counters.bitmap_writes
             };
-            *counter += 1;
+            *counter += bytes.len() as u64 / replicator_ondisk::BLOCK_BYTES;
         }
     }
 
@@ -435,6 +435,10 @@ impl ReplicationEngine {
         route: DiskRoute,
         mut request: Request,
     ) {
+        if let (DiskIoPurpose::Data(_), Some(entry)) = (&purpose, self.volume(resource, volume)) {
+            entry.record_write(&request);
+        }
+
         let io = self.ios.insert(DiskIo { resource, volume, round: self.disk_watch.round, purpose });
         request.push_frame(self.disk_completions.clone(), io as u64);
         let entry = self.resources.get_mut(resource as usize).and_then(|r| r.volumes.get_mut(&volume));

@@ -47,15 +47,15 @@ pub struct MetadataIo {
 pub enum MetadataIoKind {
     /// Read this many bytes.
     Read(u64),
-    /// Write a block. It is complete only when it is on stable storage, through FUA or a following flush.
-    Write(Box<MetadataBlock>),
+    /// Write whole blocks. They are complete only when they are on stable storage, through FUA or a following flush.
+    Write(Vec<u8>),
 }
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 enum MetadataIoPurpose {
     Transaction,
     Load(u32),
-    Save(u32),
+    Save(Range<u32>),
     CountBits(u32),
 }
 
@@ -163,15 +163,19 @@ impl AttachedMetadata {
         }
         self.advance();
         let (purpose, offset, kind) = if let Some((number, block)) = self.transactions.pop_front() {
-            (MetadataIoPurpose::Transaction, self.layout.log_block(number), MetadataIoKind::Write(block))
+            (
+                MetadataIoPurpose::Transaction,
+                self.layout.log_block(number),
+                MetadataIoKind::Write(block.to_vec()),
+            )
         } else {
             let at = |page: u32| self.layout.bitmap + u64::from(page) * BLOCK_BYTES;
             match self.bitmap.next_io()? {
                 PageIo::Load(page) => {
                     (MetadataIoPurpose::Load(page), at(page), MetadataIoKind::Read(BLOCK_BYTES))
                 }
-                PageIo::Save(page, block) => {
-                    (MetadataIoPurpose::Save(page), at(page), MetadataIoKind::Write(block))
+                PageIo::Save(pages, bytes) => {
+                    (MetadataIoPurpose::Save(pages.clone()), at(pages.start), MetadataIoKind::Write(bytes))
                 }
                 PageIo::CountBits(pages) => {
                     let bytes = pages.len() as u64 * BLOCK_BYTES;
@@ -192,7 +196,11 @@ impl AttachedMetadata {
         let Some(bytes) = result else { return self.fail() };
         match purpose {
             MetadataIoPurpose::Transaction => self.log.on_transaction_written(Ok(())),
-            MetadataIoPurpose::Save(page) => self.bitmap.saved(page, Ok(())),
+            MetadataIoPurpose::Save(pages) => {
+                for page in pages {
+                    self.bitmap.saved(page, Ok(()));
+                }
+            }
             MetadataIoPurpose::CountBits(first) => self.bitmap.count_read_done(first, Ok(bytes)),
             MetadataIoPurpose::Load(page) => match bytes.try_into() {
                 Ok(block) => self.bitmap.loaded(page, Ok(block)),

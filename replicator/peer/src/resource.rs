@@ -387,6 +387,21 @@ impl ReplicatedResource {
         self.with_volume(cx, volume, |v, env| v.run_admin_action(env, action));
     }
 
+    /// Marks all of a disconnected secondary's data for replacement by the peer's.
+    pub fn discard_data(&mut self, cx: &mut CallContext<'_>, volume: u16) {
+        self.with_volume(cx, volume, ReplicatedVolume::discard_data);
+    }
+
+    /// Adds ranges of blocks to a volume's next resync.
+    pub fn mark_out_of_sync(
+        &mut self,
+        cx: &mut CallContext<'_>,
+        volume: u16,
+        ranges: Vec<std::ops::Range<u64>>,
+    ) {
+        self.with_volume(cx, volume, |v, env| v.mark_out_of_sync(env, ranges));
+    }
+
     /// Sets or clears a volume's user suspension, without an `AdminResult` event.
     pub fn set_user_suspended(&mut self, cx: &mut CallContext<'_>, volume: u16, suspended: bool) {
         self.with_volume(cx, volume, |v, env| v.set_user_suspended(env, suspended));

@@ -14,7 +14,7 @@ mod thread;
 pub use comparison::read_sums;
 pub use files::{ChecksumFiles, DIRECTORY};
 pub use integrity::{DiskContents, DiskStatus, IntegrityAction, IntegrityStatus, Settings};
-pub use on_disk::DiskStore;
+pub use on_disk::{DiskStore, read_label_generations};
 pub use owner::{Allocation, DiskOwner, Replica};
 pub use scrubber::Scrubber;
 pub use store::{CheckedDisk, ChecksumStore, StoreError, is_same_series};

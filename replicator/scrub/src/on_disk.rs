@@ -2,7 +2,9 @@
 use std::sync::Arc;
 
 use block::{BlockDevice, Buf, IoError, IoErrorKind};
-use checksums::{BLOCK_BYTES, ChecksumDevice, Header, LABEL_OFFSETS, Placement, SIGNATURE_BYTES};
+use checksums::{
+    BLOCK_BYTES, ChecksumDevice, Header, LABEL_OFFSETS, LabelGenerations, Placement, SIGNATURE_BYTES,
+};
 use reactor::BlockingDevice;
 
 use crate::files::ChecksumFiles;
@@ -21,6 +23,20 @@ fn read_copy(raw: &BlockingDevice, offset: u64) -> Result<Option<Buf>, IoError> 
         Err(error) if matches!(error.kind, IoErrorKind::Medium | IoErrorKind::OutOfRange) => Ok(None),
         result => result.map(Some),
     }
+}
+
+/// The generations in each intact copy of a pool's label.
+pub fn read_label_generations(
+    disk: &Arc<dyn BlockDevice>,
+) -> Result<[Option<LabelGenerations>; 2], StoreError> {
+    let raw = BlockingDevice::open(Arc::clone(disk)).map_err(StoreError::Disk)?;
+    let mut copies = [None; 2];
+
+    for (copy, offset) in copies.iter_mut().zip(LABEL_OFFSETS) {
+        *copy = read_copy(&raw, offset)?.and_then(|block| checksums::decode_label(offset, &block));
+    }
+
+    Ok(copies)
 }
 
 impl DiskStore {
@@ -52,23 +68,6 @@ impl DiskStore {
             }
         }
         Ok(None)
-    }
-
-    /// The generation in the newer of the pool's labels.
-    pub fn label_generation(&self) -> Result<Option<u64>, StoreError> {
-        #[derive(serde::Deserialize)]
-        struct Label {
-            generation: u64,
-        }
-
-        let mut newest = None;
-        for offset in LABEL_OFFSETS {
-            let label = read_copy(&self.raw, offset)?
-                .and_then(|block| checksums::decode_label::<Label>(offset, &block));
-            newest = newest.max(label.map(|label| label.generation));
-        }
-
-        Ok(newest)
     }
 
     /// Whether the extents hold a store.

@@ -5,28 +5,35 @@ use std::collections::{BTreeMap, BTreeSet};
 use ha_agents::AddressLocality;
 use pool_catalog::api::{PoolDetails, Timing, VolumeActivity};
 use pool_catalog::{ErrorKind, PoolResult};
-use pool_client::operations::PoolKind;
+use pool_client::operations::{PoolDefinition, PoolKind};
 use replicator_engine::api::{ResourceStatus, VolumeStatus};
 use replicator_wire::{ConnectionState, DiskState};
 use target_daemon::LunActivity;
 
 use super::{TargetFrontend, closed};
+use crate::host::PoolHost;
+
+/// A pool's replica, unless it has none or the replicator is not responding.
+fn replica(host: &dyn PoolHost, pool: &PoolDefinition) -> Option<ResourceStatus> {
+    let resources = (pool.kind == PoolKind::Replicated).then(|| host.replicas().view())??;
+
+    resources.into_iter().find(|resource| resource.volumes.iter().any(|volume| volume.device == pool.device))
+}
+
+/// The states of both disks of each replicated pair.
+pub(crate) fn disk_states(host: &dyn PoolHost, pool: &PoolDefinition) -> Vec<[DiskState; 2]> {
+    let volumes = replica(host, pool).into_iter().flat_map(|resource| resource.volumes);
+
+    volumes.map(|volume| [volume.state.disk, volume.state.peer_disk]).collect()
+}
 
 impl TargetFrontend {
-    /// The pool's replica, unless it has none or the replicator is not responding.
     fn replica(&self) -> Option<ResourceStatus> {
-        let resources = (self.pool.kind == PoolKind::Replicated).then(|| self.host.replicas().view())??;
-
-        resources
-            .into_iter()
-            .find(|resource| resource.volumes.iter().any(|volume| volume.device == self.pool.device))
+        replica(&*self.host, &self.pool)
     }
 
-    /// The states of both disks of each replicated pair.
     pub fn disk_states(&self) -> Vec<[DiskState; 2]> {
-        let volumes = self.replica().into_iter().flat_map(|resource| resource.volumes);
-
-        volumes.map(|volume| [volume.state.disk, volume.state.peer_disk]).collect()
+        disk_states(&*self.host, &self.pool)
     }
 
     /// Describes a pair's loss of redundancy.

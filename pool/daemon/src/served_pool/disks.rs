@@ -14,8 +14,10 @@ use crate::disk_names;
 use crate::disks::PoolDisk;
 use crate::members::{Member, open_raw, readable_format};
 
-/// A clone or a detached disk that is older than this is recognized.
+/// A clone or a detached disk that is older than this does not fit the pool's other disks.
 const GENERATION_INTERVAL: Duration = Duration::from_secs(60);
+/// The interval while a replicated pool is written to. The resync after an outage repeats the writes of two such intervals.
+const BUSY_GENERATION_INTERVAL: Duration = Duration::from_secs(2);
 
 impl ServedPool {
     pub(super) fn change_disks(&mut self, change: &DiskChange) -> PoolResult<bool> {
@@ -191,7 +193,9 @@ impl ServedPool {
             return Ok(());
         }
 
-        if self.last_generation.elapsed() >= GENERATION_INTERVAL || states != self.disk_states {
+        let is_busy = self.members.0.iter().any(|member| member.integrity.has_recent_writes());
+        let interval = if is_busy { BUSY_GENERATION_INTERVAL } else { GENERATION_INTERVAL };
+        if self.last_generation.elapsed() >= interval || states != self.disk_states {
             self.pool.outdate_copies()?;
             self.last_generation = Instant::now();
             self.disk_states = states;
@@ -199,10 +203,9 @@ impl ServedPool {
         }
 
         // The states have not changed since the labels were written.
-        for (index, member) in self.members.0.iter().enumerate() {
-            if states.get(index) == Some(&[DiskState::UpToDate; 2]) {
+        for (index, pair) in states.iter().enumerate() {
+            if *pair == [DiskState::UpToDate; 2] {
                 self.pool.mark_paired(index);
-                member.integrity.declare_paired(self.pool.labels().get(index));
             }
         }
 

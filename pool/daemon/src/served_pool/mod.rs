@@ -131,9 +131,26 @@ impl ServedPool {
         }
     }
 
-    pub fn close(self) {
+    /// Stops serving. After an orderly stop, the labels tell a clone of a replicated disk that lacks any write.
+    pub fn close(mut self, is_orderly: bool) {
+        let host = Arc::clone(&self.target.host);
+        let config = self.worker.config();
+        let is_in_sync = || {
+            let states = crate::frontend::health::disk_states(&*host, &config.definition);
+
+            !states.is_empty() && states.iter().all(|pair| *pair == [DiskState::UpToDate; 2])
+        };
+        let has_lease = is_orderly && self.target.check_lease().is_ok();
+
         drop(self.target);
         self.pool.fence();
+
+        if has_lease
+            && is_in_sync()
+            && let Err(error) = self.pool.write_final_labels(is_in_sync)
+        {
+            tracing::warn!(pool = %self.worker.name(), %error, "cannot write the pool's labels");
+        }
     }
 
     /// Does a step of copying a disk, or of freeing or counting space. Returns whether more remains.

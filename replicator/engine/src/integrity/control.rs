@@ -15,6 +15,7 @@ use scrub::{
 
 use super::channels::OpenChecksums;
 use super::owner::VolumeHandle;
+use super::write_history::WriteHistory;
 use super::{PoolUser, StoreHistory};
 use crate::backing::BackingDisk;
 use crate::engine::ReplicationEngine;
@@ -65,7 +66,8 @@ pub(crate) struct PreparedChecksums {
     error: Option<String>,
     needs_scrub: bool,
     history: StoreHistory,
-    label_generation: Option<u64>,
+    /// Only for an attach.
+    writes: Option<WriteHistory>,
 }
 
 /// When a store may be created on the disk. A resync would overwrite it until the checksum layer is in place.
@@ -221,8 +223,12 @@ impl IntegrityControl {
             _ => StoreHistory::Continuous,
         };
 
-        let pool_store = if expects_store && has_data { DiskStore::find(&disk.device, stamp)? } else { None };
-        let label_generation = pool_store.map(|store| store.label_generation()).transpose()?.flatten();
+        // A disk that needs a full resync anyway has nothing to prove.
+        let superblock = &backing.attachment.superblock;
+        let has_label = settings.is_some_and(|settings| settings.contents == DiskContents::PoolWithChecksums)
+            && superblock.current & !1 != replicator_wire::Uuid::JUST_CREATED.0
+            && !superblock.flags.has(replicator_ondisk::SuperblockFlags::FULL_SYNC);
+        let labels = if has_label { scrub::read_label_generations(&disk.device)? } else { [None; 2] };
 
         let open = store
             .and_then(|store| store.map(|store| self.start(minor, name, store)).transpose())
@@ -237,7 +243,7 @@ impl IntegrityControl {
                 error,
                 needs_scrub,
                 history,
-                label_generation,
+                writes: Some(WriteHistory::new(labels)),
             },
             guard,
         ))
@@ -322,7 +328,7 @@ impl IntegrityControl {
             open,
             error: None,
             needs_scrub: creation == StoreCreation::ResyncIsHeld,
-            label_generation: None,
+            writes: None,
         };
         self.call(minor, move |engine, key, number| {
             engine.drain_outputs(key);
@@ -347,7 +353,7 @@ impl ReplicationEngine {
         &mut self,
         key: u32,
         number: u16,
-        PreparedChecksums { settings, file, open, mut error, needs_scrub, history, label_generation }: PreparedChecksums,
+        PreparedChecksums { settings, file, open, mut error, needs_scrub, history, writes }: PreparedChecksums,
     ) -> Option<u64> {
         let (round, context) = (self.disk_watch.round, self.ring.channel_context());
         let is_idle = self.ios.iter().all(|(_, io)| (io.resource, io.volume) != (key, number));
@@ -370,7 +376,7 @@ impl ReplicationEngine {
         }
         integrity.needs_scrub |= needs_scrub;
         integrity.history = history;
-        integrity.label_generation = label_generation;
+        integrity.writes = writes.or(integrity.writes.take());
         (integrity.settings, integrity.file, integrity.error) = (settings, file, error);
         Some(disk.checksums.stamp())
     }

@@ -4,12 +4,14 @@
 //! settings and joins a newer scrub, so one command covers both disks, and a replaced node needs none.
 
 mod channels;
+mod clones;
 mod control;
 mod owner;
 mod queries;
 mod rebuild;
+mod write_history;
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Weak};
 use std::time::Instant;
 
@@ -23,6 +25,7 @@ use serde::{Deserialize, Serialize};
 
 use self::channels::OpenChecksums;
 use self::queries::{MESSAGE_VERSION, Message, Queries};
+use self::write_history::WriteHistory;
 use crate::engine::ReplicationEngine;
 use crate::resource::EngineVolume;
 pub(crate) use channels::DiskChecksums;
@@ -40,8 +43,8 @@ const RETRY_ROUNDS: u64 = 30;
 pub struct PoolUser {
     /// Where the pool leaves space for the checksums, if it does.
     pub placement: Option<Placement>,
-    /// The last generation of the pool's label that both disks are known to have had.
-    pub paired_generation: AtomicU64,
+    /// Set while writes wait for the next generations of the label. Until then, the loss of the peer marks them as out of sync.
+    pub has_recent_writes: AtomicBool,
     /// Describes the space in use from an offset on. It may block.
     pub allocation: Box<dyn Fn(u64) -> Option<Allocation> + Send + Sync>,
 }
@@ -50,7 +53,6 @@ pub struct PoolUser {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct PoolDeclaration {
     placement: Option<Placement>,
-    paired_generation: u64,
 }
 
 /// The JSON payload of INTEGRITY_REPORT.
@@ -64,6 +66,9 @@ struct Report {
     answers_queries: bool,
     #[serde(default)]
     pool: Option<PoolDeclaration>,
+    /// The generation of the pool's label that the receiver's disk must have.
+    #[serde(default)]
+    paired_generation: u64,
 }
 
 impl Report {
@@ -82,12 +87,8 @@ enum StoreHistory {
     /// They have seen every write, or the disk never had any.
     #[default]
     Continuous,
-    /// They are on the disk, but this host was reinstalled, and cannot tell whether the disk is an older clone.
+    /// They are on the disk, but the disk is an older clone, or this host was reinstalled and cannot tell.
     Rejoining,
-    /// The disk is a clone that lacks writes which the peer's bitmap does not list, for example after a VM snapshot was restored.
-    OldClone,
-    /// The same, and its resync has been requested.
-    Recopying,
     /// A pool's disk has lost them. It waits for the peer, whose verified data can replace its own.
     Lost,
     /// The same, and its full resync has been requested.
@@ -111,8 +112,8 @@ pub(crate) struct VolumeIntegrity {
     /// The disks must be compared once both are up to date.
     needs_scrub: bool,
     history: StoreHistory,
-    /// The generation of the pool's label when the disk was attached, until it has been checked.
-    label_generation: Option<u64>,
+    /// Only for a pool with labels.
+    writes: Option<WriteHistory>,
     has_logged_refused_write: bool,
     /// The thread that guides a resync has the other reference.
     guide: Arc<()>,
@@ -150,11 +151,12 @@ impl VolumeIntegrity {
         self.wanted_settings().is_some_and(|settings| settings.contents != DiskContents::Opaque)
     }
 
+    fn holds_labeled_pool(&self) -> bool {
+        self.wanted_settings().is_some_and(|settings| settings.contents == DiskContents::PoolWithChecksums)
+    }
+
     fn own_declaration(&self) -> Option<PoolDeclaration> {
-        self.pool.upgrade().map(|pool| PoolDeclaration {
-            placement: pool.placement.clone(),
-            paired_generation: pool.paired_generation.load(Ordering::Relaxed),
-        })
+        self.pool.upgrade().map(|pool| PoolDeclaration { placement: pool.placement.clone() })
     }
 }
 
@@ -286,7 +288,7 @@ impl ReplicationEngine {
         self.volume(key, number).and_then(EngineVolume::start_owed_scrub);
         self.follow_pool(key, number);
         self.recover_lost_store(key, number);
-        self.recopy_old_clone(key, number);
+        self.follow_pairing(key, number);
         self.follow_settings(key, number);
         self.guide_resync(key, number);
         self.send_integrity_report(key, number);
@@ -312,32 +314,6 @@ impl ReplicationEngine {
             self.with_state_machine(key, |m, cx| m.run_admin_action(cx, number, AdminAction::Invalidate));
         } else {
             volume.integrity.history = StoreHistory::Irrecoverable;
-        }
-
-        Some(())
-    }
-
-    /// Resyncs a disk whose label is older than one that it has already had. DRBD's generations do not show that.
-    fn recopy_old_clone(&mut self, key: u32, number: u16) -> Option<()> {
-        let volume = self.volume(key, number)?;
-        let paired_generation = volume.declaration()?.paired_generation;
-        if volume.integrity.label_generation.take().is_some_and(|own| own < paired_generation) {
-            tracing::error!(
-                minor = volume.minor,
-                "the disk is an older copy of itself; comparing all of it with the peer"
-            );
-            volume.integrity.history = StoreHistory::OldClone;
-        }
-
-        match (volume.integrity.history, volume.is_in_sync()) {
-            (StoreHistory::OldClone | StoreHistory::Recopying, true) => {
-                volume.integrity.history = StoreHistory::Recopying;
-                self.with_state_machine(key, |m, cx| m.run_admin_action(cx, number, AdminAction::Invalidate));
-            }
-            (StoreHistory::Recopying, false) if volume.reported_state.disk == DiskState::Inconsistent => {
-                volume.integrity.history = StoreHistory::Rejoining;
-            }
-            _ => {}
         }
 
         Some(())
@@ -379,6 +355,7 @@ impl ReplicationEngine {
             error: state.problem(),
             answers_queries: true,
             pool: state.own_declaration(),
+            paired_generation: volume.paired_generation(),
         };
 
         self.send_integrity_packet(key, number, &report.sanitized())
@@ -409,6 +386,10 @@ impl ReplicationEngine {
         };
         // The report may follow the packet that has connected the volume.
         self.drain_outputs(key);
+        if self.reject_old_clone(key, number, report.paired_generation) {
+            return;
+        }
+
         let Some(volume) = self
             .volume(key, number)
             .filter(|volume| volume.reported_state.connection >= ConnectionState::Connected)
@@ -430,8 +411,9 @@ impl ReplicationEngine {
         if volume.integrity.peer.replace(report.sanitized()).is_none() {
             self.send_integrity_report(key, number);
         }
+        self.follow_pairing(key, number);
         self.follow_pool(key, number);
-        self.recopy_old_clone(key, number);
+
         self.follow_settings(key, number);
         self.guide_resync(key, number);
     }

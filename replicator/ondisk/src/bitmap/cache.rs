@@ -13,8 +13,8 @@ use super::page::{PAGE_BITS, PageBits};
 use crate::superblock::MetadataBlock;
 use crate::{BLOCK_BYTES, DEVICE_BYTES_MAX};
 
-/// Pages per read while the whole bitmap is counted.
-const SCAN_PAGES: u32 = 256;
+/// The maximum number of pages in one read or write.
+const IO_PAGES_MAX: u32 = 256;
 /// When the cache is full, this many of the oldest unpinned pages are searched for a clean one, and otherwise written together.
 const EVICTION_BATCH_PAGES: usize = 64;
 /// The bit count of a page that has not been read yet.
@@ -55,8 +55,8 @@ pub struct BitmapVersion(u64);
 pub enum PageIo {
     /// Read the page, then call [`Bitmap::loaded`].
     Load(u32),
-    /// Write the page to stable storage, then call [`Bitmap::saved`].
-    Save(u32, Box<MetadataBlock>),
+    /// Write the pages to stable storage, then call [`Bitmap::saved`] for each.
+    Save(Range<u32>, Vec<u8>),
     /// Read the pages, then call [`Bitmap::count_read_done`].
     CountBits(Range<u32>),
 }
@@ -82,6 +82,16 @@ struct CachedPage {
 impl CachedPage {
     fn is_page_evictable(&self) -> bool {
         self.bits.is_some() && !self.is_changed && self.saving.is_none()
+    }
+
+    /// Returns what to write, unless the page is unchanged or is being written.
+    fn begin_save(&mut self) -> Option<Box<MetadataBlock>> {
+        let bits = self.bits.as_ref().filter(|_| self.is_changed && self.saving.is_none())?;
+
+        self.is_queued = false;
+        self.is_changed = false;
+        self.saving = Some(self.version);
+        Some(bits.encode())
     }
 }
 
@@ -177,8 +187,16 @@ impl Bitmap {
             return Ok(if page.bits.is_some() { PinResult::Ready } else { PinResult::Loading });
         }
         self.ensure_cache_space()?;
+
+        // The count describes a page that is empty or full, so the page need not be read.
+        let bits = match u64::from(self.counts[number as usize]) {
+            0 => Some(PageBits::zeroed()),
+            PAGE_BITS => Some(PageBits::full()),
+            _ => None,
+        };
+        let result = if bits.is_some() { PinResult::Ready } else { PinResult::Loading };
         let page = CachedPage {
-            bits: None,
+            bits,
             pin_count: 1,
             idle_since: 0,
             version: self.version,
@@ -188,8 +206,11 @@ impl Bitmap {
             is_queued: false,
         };
         self.pages.insert(number, page);
-        self.loads.push_back(number);
-        Ok(PinResult::Loading)
+        if result == PinResult::Loading {
+            self.loads.push_back(number);
+        }
+
+        Ok(result)
     }
 
     /// Releases one pin on a page.
@@ -347,16 +368,28 @@ impl Bitmap {
         if let Some(number) = self.loads.pop_front() {
             return Some(PageIo::Load(number));
         }
+        self.next_save().or_else(|| self.next_count_read())
+    }
+
+    /// Writes a queued page together with the changed pages that follow it.
+    fn next_save(&mut self) -> Option<PageIo> {
         // Never write a page twice concurrently, because the older version could reach the disk last.
-        let free = self.saves.iter().position(|n| self.pages.get(n).is_none_or(|p| p.saving.is_none()));
-        if let Some(number) = free.and_then(|i| self.saves.remove(i))
-            && let Some(page) = self.pages.get_mut(&number)
-            && let Some(bits) = &page.bits
+        let first =
+            *self.saves.iter().find(|n| self.pages.get(n).is_some_and(|page| page.saving.is_none()))?;
+        let mut pages = first..first;
+        let mut bytes = Vec::new();
+
+        while pages.len() < IO_PAGES_MAX as usize
+            && let Some(page) = self.pages.get_mut(&pages.end).filter(|p| p.is_queued || p.pin_count == 0)
+            && let Some(block) = page.begin_save()
         {
-            (page.is_queued, page.is_changed, page.saving) = (false, false, Some(page.version));
-            return Some(PageIo::Save(number, bits.encode()));
+            bytes.extend_from_slice(&block[..]);
+            pages.end += 1;
         }
-        self.next_count_read()
+        debug_assert!(!pages.is_empty(), "a queued page has changes");
+
+        self.saves.retain(|number| !pages.contains(number));
+        Some(PageIo::Save(pages, bytes))
     }
 
     fn next_count_read(&mut self) -> Option<PageIo> {
@@ -367,7 +400,7 @@ impl Bitmap {
         self.count_position = Some(first.unwrap_or(all));
         let first = first?;
         self.is_count_read_in_flight = true;
-        Some(PageIo::CountBits(first..all.min(first + SCAN_PAGES)))
+        Some(PageIo::CountBits(first..all.min(first + IO_PAGES_MAX)))
     }
 
     /// Completes the read of a page.

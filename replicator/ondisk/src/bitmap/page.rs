@@ -17,6 +17,10 @@ impl PageBits {
         PageBits(Box::new([0; PAGE_WORDS]))
     }
 
+    pub fn full() -> PageBits {
+        PageBits(Box::new([u64::MAX; PAGE_WORDS]))
+    }
+
     pub fn decode(block: &MetadataBlock) -> PageBits {
         let mut bits = PageBits::zeroed();
         for (word, bytes) in bits.0.iter_mut().zip(block.as_chunks().0) {

@@ -125,6 +125,12 @@ impl CrashSimulation {
         self.metadata.bitmap().close(&mut cursor);
     }
 
+    fn write_blocks(&mut self, offset: u64, bytes: &[u8]) {
+        for (offset, block) in (offset..).step_by(4096).zip(bytes.as_chunks::<4096>().0) {
+            self.disk.write(offset, block);
+        }
+    }
+
     fn complete_random_io(&mut self) {
         if self.ios.is_empty() {
             return;
@@ -132,9 +138,9 @@ impl CrashSimulation {
         let io = self.ios.swap_remove(self.random.below(self.ios.len() as u64) as usize);
         match io.kind {
             MetadataIoKind::Read(len) => self.metadata.done(io.id, Some(&self.disk.read_all(io.offset, len))),
-            MetadataIoKind::Write(block) => {
+            MetadataIoKind::Write(bytes) => {
                 if !self.dropped_write_range.contains(&io.offset) {
-                    self.disk.write(io.offset, &block);
+                    self.write_blocks(io.offset, &bytes);
                     self.disk.flush();
                 }
                 self.metadata.done(io.id, Some(&[]));
@@ -144,9 +150,9 @@ impl CrashSimulation {
 
     /// Cuts the power, then recovers from stable storage. The recovery may be interrupted too.
     fn crash(&mut self) {
-        for io in self.ios.drain(..) {
-            if let MetadataIoKind::Write(block) = io.kind {
-                self.disk.write(io.offset, &block);
+        for io in std::mem::take(&mut self.ios) {
+            if let MetadataIoKind::Write(bytes) = io.kind {
+                self.write_blocks(io.offset, &bytes);
             }
         }
         self.disk.crash(&mut self.random);

@@ -102,9 +102,11 @@ fn serve(bitmap: &mut Bitmap) -> Vec<u32> {
     while let Some(io) = bitmap.next_io() {
         match io {
             PageIo::Load(page) => bitmap.loaded(page, Ok(&[0; 4096])),
-            PageIo::Save(page, _) => {
-                saved.push(page);
-                bitmap.saved(page, Ok(()));
+            PageIo::Save(pages, _) => {
+                for page in pages {
+                    saved.push(page);
+                    bitmap.saved(page, Ok(()));
+                }
             }
             PageIo::CountBits(pages) => bitmap.count_read_done(pages.start, Ok(&vec![0; pages.len() * 4096])),
         }
@@ -129,6 +131,42 @@ fn pages_in_memory_are_bounded() {
         (Ok(PinResult::Loading), false, (10, 98))
     );
     assert_eq!(bitmap.pin(100), Err(BitmapError::OutOfRange(100 * PAGE_BITS)));
+}
+
+#[test]
+fn marking_and_clearing_everything_takes_few_writes_and_no_reads() {
+    let pages = 4096;
+    let mut bitmap = Bitmap::new(u64::from(pages) * PAGE_BITS, 512);
+    bitmap.start_bit_count();
+    serve(&mut bitmap);
+
+    for byte in [0xff, 0] {
+        let mut writes = 0;
+        let mut drain = |bitmap: &mut Bitmap| {
+            while let Some(io) = bitmap.next_io() {
+                let PageIo::Save(pages, bytes) = io else { panic!("{io:?}") };
+                assert_eq!(bytes, vec![byte; pages.len() * 4096]);
+                for page in pages {
+                    bitmap.saved(page, Ok(()));
+                }
+                writes += 1;
+            }
+        };
+
+        for page in 0..pages {
+            while bitmap.pin(page) == Err(BitmapError::CacheFull) {
+                drain(&mut bitmap);
+            }
+            let blocks = u64::from(page) * PAGE_BITS..u64::from(page + 1) * PAGE_BITS;
+            assert_eq!(if byte == 0 { bitmap.clear(blocks) } else { bitmap.set(blocks) }, Ok(PAGE_BITS));
+            bitmap.release(page);
+        }
+        bitmap.write_all();
+        drain(&mut bitmap);
+
+        assert!(bitmap.is_clean());
+        assert_eq!(writes, 16);
+    }
 }
 
 #[test]
@@ -158,7 +196,7 @@ fn bits_set_during_page_writeback_are_written_again() {
     serve(&mut bitmap);
     bitmap.set(0..1).unwrap();
     let first = bitmap.write_back(0);
-    assert!(matches!(bitmap.next_io(), Some(PageIo::Save(0, _))));
+    assert!(matches!(bitmap.next_io(), Some(PageIo::Save(pages, _)) if pages == (0..1)));
     bitmap.set(1..2).unwrap();
     let second = bitmap.write_back(0);
     assert_eq!(bitmap.next_io(), None, "one write of a page at a time");

@@ -119,6 +119,27 @@ impl ReplicatedVolume {
         }
     }
 
+    /// Marks all of a disconnected secondary's data for replacement by the peer's. No `AdminResult` event follows.
+    pub fn discard_data(&mut self, env: &mut VolumeContext<'_, '_>) {
+        let ReplicaState { connection, role, disk, .. } = self.state;
+
+        if connection < Conn::WFReportParams && role == Role::Secondary && disk >= DiskState::Inconsistent {
+            self.mark_all_out_of_sync();
+            self.change_state(env, ReplicaState { disk: DiskState::Inconsistent, ..self.state });
+            self.advance(env);
+        }
+    }
+
+    /// Adds blocks to the next resync.
+    pub fn mark_out_of_sync(&mut self, env: &mut VolumeContext<'_, '_>, ranges: Vec<Range<u64>>) {
+        let Some(size) = self.disk.as_mut().map(|disk| disk.metadata.bitmap().blocks()) else { return };
+
+        for blocks in ranges {
+            self.marks.set(blocks.start..blocks.end.min(size));
+        }
+        self.advance(env);
+    }
+
     /// Pauses a resync for another device's resync, or resumes it.
     pub fn set_resync_after_paused(&mut self, env: &mut VolumeContext<'_, '_>, paused: bool) {
         self.change_state(env, ReplicaState { paused_after: paused, ..self.state });

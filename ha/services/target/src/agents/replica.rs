@@ -274,7 +274,13 @@ impl ReplicaAgent<'_> {
         numbers.retain(|number| {
             let is_diskless =
                 resource.volumes.iter().any(|volume| volume.number == *number && volume.disk.is_none());
-            is_diskless && self.host.attach_replica_disk(name, *number, self.replica.file()).is_err()
+            let attach = || {
+                self.host.attach_replica_disk(name, *number, self.replica.file()).inspect_err(
+                    |error| tracing::debug!(resource = %name, volume = number, %error, "the disk is still missing"),
+                )
+            };
+
+            is_diskless && attach().is_err()
         });
         base::lock(&self.host.agent_state().missing_disks).insert(name.to_owned(), numbers);
     }

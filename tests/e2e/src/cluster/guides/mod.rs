@@ -50,6 +50,9 @@ pub const REGRESSIONS: &[Case] = &[
     ("e2e::pools::pool_on_several_disks_survives_their_failures", 2, |env| {
         runner::run(env, "pool_disks.txt", 2)
     }),
+    ("e2e::pools::reverted_node_gets_the_writes_that_it_lacks", 2, |env| {
+        runner::run(env, "pool_clones.txt", 2)
+    }),
     ("e2e::checksums::restored_or_lost_files_lose_no_data", 2, |env| {
         runner::run(env, "checksum_files.txt", 2)
     }),
