@@ -34,6 +34,8 @@ pub enum Glock {
     Ranges(u64),
     /// Only processes on the node that holds this glock can lock the directory with flock(2).
     Directory(u64),
+    /// Shared by nodes whose kernel may have an outdated size of this open file. An exclusive request makes them update it.
+    Size(u64),
 }
 
 impl Glock {
@@ -51,6 +53,7 @@ impl Glock {
             Glock::Ranges(file) => (7, file),
             Glock::Journal(jid) => (9, jid.into()),
             Glock::Mounted(uuid) => (0x10, uuid),
+            Glock::Size(file) => (0x11, file),
         }
     }
 

@@ -12,6 +12,7 @@ use gfs2_ondisk::DinodeFlags;
 
 use crate::caller::CallingProcess;
 use crate::dispatch::{Dispatcher, send_result, send_status};
+use crate::end_locks;
 
 /// Set in a file handle if the file can be mapped for writing.
 pub const HANDLE_MAPPABLE: u64 = 1;
@@ -154,6 +155,7 @@ impl Dispatcher {
         wait_id: Option<u64>,
         thread: u32,
     ) -> Result<(), NodeError> {
+        let lock = end_locks::correct(&self.node, file, lock, thread).await?;
         if lock.kind as i32 == libc::F_UNLCK {
             return self.node.unlock(file, &range(&lock)).await;
         }
@@ -161,6 +163,17 @@ impl Dispatcher {
         // Update the kernel's file size. The new lock holder must see the size that the previous holder left, even in system calls
         // that do not request the size.
         self.node.sync_size(file, thread).await
+    }
+
+    async fn test_lock(
+        &self,
+        file: FileId,
+        lock: Lock,
+        thread: u32,
+    ) -> Result<Option<gfs2_node::RangeLock>, NodeError> {
+        let lock = end_locks::correct(&self.node, file, lock, thread).await?;
+
+        self.node.test_lock(file, &range(&lock)).await
     }
 
     pub fn dispatch_file_op(self: &Rc<Self>, request: &Request<'_>, reply: Reply) {
@@ -227,7 +240,7 @@ impl Dispatcher {
                 );
             }),
             Operation::Getlk(lock) => self.spawn(async move |this| {
-                send_result(reply, this.node.test_lock(file, &range(&lock)).await, |reply, found| {
+                send_result(reply, this.test_lock(file, lock, pid).await, |reply, found| {
                     let kind = found.map_or(libc::F_UNLCK, |found| {
                         if found.is_exclusive { libc::F_WRLCK } else { libc::F_RDLCK }
                     });

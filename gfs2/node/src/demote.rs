@@ -165,6 +165,7 @@ impl Node {
                 self.await_data_io().await?;
                 self.invalidate_kernel_cache(at, to).await?;
                 if to.is_none() {
+                    self.watch_sizes(at);
                     self.take_open_glock(at).await?;
                 }
             }

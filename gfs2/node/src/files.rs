@@ -9,6 +9,7 @@ use gfs2_core::{
 use gfs2_ondisk::{Dinode, DinodeFlags, StatfsChange};
 
 use crate::data_io::ReadChunk;
+use crate::executor::WaitTopic;
 use crate::inode_table::FileId;
 use crate::node::{Atime, Node, NodeError};
 use crate::permissions::{Caller, set_id_bits_to_clear};
@@ -148,6 +149,7 @@ impl Node {
         }
         if remaining.is_some_and(|(opens, _)| opens == 0) {
             self.release_open_glock(file);
+            self.tasks.wake(WaitTopic::Glock(Glock::Size(file.0)));
         }
     }
 
@@ -191,9 +193,13 @@ impl Node {
         changes: &SetattrRequest,
         caller: &dyn Caller,
     ) -> Result<Dinode, NodeError> {
-        let (at, context) =
-            (file.block(), OpContext { is_privileged: caller.uid() == 0, ..OpContext::default() });
+        let at = file.block();
+        // The kernel writes no pages back during a truncate. A demotion that waits for them would never let the truncate have the glock.
+        let writeback_glock = changes.size.map(|_| file.glock());
+        let context = OpContext { is_privileged: caller.uid() == 0, writeback_glock, ..OpContext::default() };
         let has_new_owner = Cell::new(false);
+        let has_grown = Cell::new(false);
+
         let is_done = self.change(context, |change| {
             let inode = self.inode(change, file)?;
             let settings = &self.check_setattr(caller, &inode, changes)?;
@@ -206,6 +212,7 @@ impl Node {
             if changes_owner || changes.size.is_some() || changes.clears_set_id {
                 remove_privileges(change, &inode, changes.clears_set_id, caller)?;
             }
+            has_grown.set(changes.size > Some(inode.size));
             let is_done = changes.size.map_or(Ok(true), |size| file_data::truncate(change, at, size))?;
             let set = file_data::set(change, at, settings)?;
             has_new_owner.set((set.uid, set.gid) != (inode.uid, inode.gid) && !inode.is_directory());
@@ -221,7 +228,17 @@ impl Node {
         if has_new_owner.get() {
             self.await_owner_cache_expiry(file).await?;
         }
-        let inode = self.stat(file).await?;
+
+        // The other nodes need the inode's glock, which cannot leave while modified pages wait for this truncate.
+        let may_be_dirty = self
+            .update_referenced(file, |state| state.has_pages && state.writable_map_opens > 0)
+            == Some(true)
+            || self.is_evicting_pages(file);
+        if has_grown.get() && !may_be_dirty {
+            self.announce_size(file).await?;
+        }
+
+        let inode = self.attempt(context, |fs| fs.with_view(|view| self.inode(view, file))).await?;
         self.update_referenced(file, |state| {
             state.access.set(&inode);
             if changes.size.is_some() {
@@ -243,13 +260,21 @@ impl Node {
     ) -> Result<(), NodeError> {
         let (context, end) =
             (OpContext { is_privileged: uid == 0, ..OpContext::default() }, offset.saturating_add(len));
+        let has_grown = Cell::new(false);
+
         let mut next = Some(offset);
         while let Some(from) = next {
             let step = self.change(context, |change| {
-                self.inode(change, file)?;
+                if self.inode(change, file)?.size < end && !keeps_size {
+                    has_grown.set(true);
+                }
                 file_data::allocate(change, file.block(), from, end - from, keeps_size)
             });
             next = step.await?;
+        }
+
+        if has_grown.get() {
+            self.announce_size(file).await?;
         }
         self.commit_if_sync().await
     }

@@ -16,6 +16,7 @@ use crate::host::LogLevel;
 use crate::kernel_size::KernelSize;
 use crate::node::Node;
 use crate::retry::OpContext;
+use crate::size_watch::SizeWatch;
 
 /// Identifies a file on all nodes and across mounts: its dinode's block, and 16 bits of its formal number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -90,6 +91,7 @@ pub(crate) struct InodeTable {
     pub resizes: BTreeMap<u64, Option<bool>>,
     /// For each file, the number of hole blocks that the kernel has cached and that a mapping may have dirtied.
     pub cached_hole_blocks: BTreeMap<FileId, u64>,
+    pub size_watches: BTreeMap<FileId, SizeWatch>,
 }
 
 impl InodeTable {

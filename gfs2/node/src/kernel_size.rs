@@ -44,6 +44,8 @@ pub(crate) struct KernelSize {
     /// offset.
     former_sizes: VecDeque<(u64, Mono)>,
     is_refresh_scheduled: bool,
+    /// Until this time, a request may arrive that the kernel built before the node last changed `i_size`.
+    unsettled_until: Mono,
     /// A thread that recently had a descriptor of the file.
     recent_thread: u32,
 }
@@ -72,6 +74,7 @@ impl KernelSize {
     /// Records that the kernel has applied this size. Only writes that are already in flight can carry a smaller one.
     fn confirm(&mut self, size: u64, now: Mono) {
         self.record_size(self.low);
+        self.unsettled_until = now + REQUEST_DELAY_MAX;
         self.low = self.low.max(size);
         self.former_sizes.retain_mut(|(former_size, until)| {
             if *former_size < size {
@@ -156,6 +159,23 @@ impl Node {
         Ok(())
     }
 
+    /// Whether the kernel may have computed an offset in a request that arrives now from an outdated size. Takes no glock from another
+    /// node.
+    pub async fn may_have_used_stale_size(&self, file: FileId) -> Result<bool, NodeError> {
+        if !self.is_shared() {
+            return Ok(false);
+        }
+        if self.fs.borrow().granted_mode(file.glock()).is_none() {
+            return Ok(true);
+        }
+
+        let actual = self.stat(file).await?.size;
+        let now = self.host.now();
+        let is_current =
+            |size: &mut KernelSize| size.low == actual && size.high == actual && now >= size.unsettled_until;
+        Ok(self.kernel_size(file, is_current) != Some(true))
+    }
+
     /// Raises the kernel's size if a request has found the file to be larger. A program that has read new data can then map it.
     pub async fn catch_up_size(&self, file: FileId) -> Result<(), NodeError> {
         if self.is_shared() && self.kernel_size(file, |size| size.low < size.actual) == Some(true) {
@@ -174,6 +194,8 @@ impl Node {
         let Some(before) = too_large.flatten().filter(|_| is_file) else { return Ok(has_grown) };
         if self.notify_kernel(file, |number| self.host.reload_size(number, file, thread)).await? {
             self.kernel_size(file, |size| {
+                size.unsettled_until = self.host.now() + REQUEST_DELAY_MAX;
+
                 // A write or a truncate in the meantime makes the result inconclusive.
                 if (size.shrink_count, size.high) == before {
                     size.high = size.actual.min(size.high).max(size.low);

@@ -49,6 +49,7 @@ mod permissions;
 mod recovery;
 mod retry;
 mod safety_rules;
+mod size_watch;
 mod status;
 #[cfg(test)]
 mod tests;

@@ -48,6 +48,8 @@ pub(crate) enum SafetyRule {
     SizeBeforePages,
     /// The kernel's size of an open file is updated after other nodes' writes, even if the kernel does not request it.
     TrackSize,
+    /// A truncate or an allocation that extends a file waits until the other nodes' kernels have the new size.
+    AnnounceSize,
     /// The node keeps the glock until the system call of an append has returned.
     HoldAppend,
     /// A write whose offset may be an outdated end of file is checked for `RWF_APPEND`.

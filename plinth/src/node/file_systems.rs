@@ -101,6 +101,10 @@ impl Subsystem for FileSystems {
         "gfs2"
     }
 
+    fn prepare(&self, _: &Arc<NodeContext>) {
+        gfs2_fs::release_killed_helpers();
+    }
+
     fn start(&self, _: &Arc<NodeContext>) -> anyhow::Result<()> {
         Ok(())
     }

@@ -125,6 +125,29 @@ fn open_file_size_is_pushed_to_kernel() {
     world::each_seed(5, an_open_file_is_resized);
 }
 
+pub fn an_open_file_is_extended(seed: u64) {
+    let (world, mounts, file) = shared_file(seed);
+
+    for size in (1..8).map(|step| step * 5000) {
+        let extender = world.below(2) as usize;
+        world.on(&mounts[extender], async move |mount| {
+            if mount.world().one_in(2) {
+                return truncate(mount, file, size).await;
+            }
+            mount.node().allocate(file, (0, size), false, 0).await.unwrap();
+            mount.inode(file, |inode| inode.extend(size));
+        });
+
+        assert_eq!(mounts[1 - extender].inode(file, |inode| inode.i_size), size, "a page fault would fail");
+        world.advance(world.below(2 * DELAY));
+    }
+}
+
+#[test]
+fn extension_returns_when_the_other_kernel_has_the_size() {
+    world::each_seed(20, an_open_file_is_extended);
+}
+
 /// Simulates one appending system call that is split into three requests. The call uses O_APPEND if `has_flag` is set. Otherwise it
 /// uses RWF_APPEND, which is not visible in the requests.
 async fn append_in_pieces(mount: &SimMount, file: FileId, tag: u8, has_flag: bool) {

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use anyhow::{Context, Result, ensure};
 use libc::EAGAIN;
 use rustix::fs::{FlockOperation as Flock, flock};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Signal, kill_process};
 
 use super::file_locks::BlockingCall;
 use super::fixture::{Gfs2Cluster, assert_errno, run_concurrently, wait_until};
@@ -109,22 +109,11 @@ fn removed_directory(gfs2: &Gfs2Cluster<'_>) -> Result<()> {
     Ok(last.join()??)
 }
 
-/// The process ID of the helper that serves a node's mount.
-fn helper(gfs2: &Gfs2Cluster<'_>, id: u8) -> Result<Pid> {
-    let device = rustix::fs::stat(gfs2.at(id))?.st_dev;
-    let wanted = format!("\0gfs2-helper\0{}\0{}\0", rustix::fs::major(device), rustix::fs::minor(device));
-    let is_helper = |process: &fs::DirEntry| {
-        fs::read_to_string(process.path().join("cmdline")).is_ok_and(|line| line.ends_with(&wanted))
-    };
-    let process = fs::read_dir("/proc")?.flatten().find(is_helper).context("no helper process")?;
-    Pid::from_raw(process.file_name().to_string_lossy().parse()?).context("invalid process ID")
-}
-
 /// A node that fails must not grant the lock that node 1 holds.
 fn other_nodes_fail(gfs2: &mut Gfs2Cluster<'_>) -> Result<()> {
     let _held = locked(gfs2, 1, "jobs", Flock::LockExclusive)?;
     let directory = open(gfs2, 2, "jobs")?;
-    kill_process(helper(gfs2, 2)?, Signal::KILL)?;
+    kill_process(gfs2.helper(2)?, Signal::KILL)?;
     wait_until("the mount withdraws", || Ok(fs::metadata(gfs2.at(2).join("jobs")).is_err()))?;
     assert_errno("without a helper", flock(&directory, Flock::NonBlockingLockExclusive), EAGAIN)?;
     drop(directory);

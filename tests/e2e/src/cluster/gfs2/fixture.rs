@@ -194,6 +194,19 @@ impl<'a> Gfs2Cluster<'a> {
         self.cluster.ids().into_iter().map(|id| self.at(id)).collect()
     }
 
+    /// The process ID of the helper that serves a node's mount.
+    pub fn helper(&self, id: u8) -> Result<rustix::process::Pid> {
+        let device = rustix::fs::stat(self.at(id))?.st_dev;
+        let wanted = format!("\0gfs2-helper\0{}\0{}\0", rustix::fs::major(device), rustix::fs::minor(device));
+        let is_helper = |process: &std::fs::DirEntry| {
+            std::fs::read_to_string(process.path().join("cmdline")).is_ok_and(|line| line.ends_with(&wanted))
+        };
+
+        let process = std::fs::read_dir("/proc")?.flatten().find(is_helper).context("no helper process")?;
+        rustix::process::Pid::from_raw(process.file_name().to_string_lossy().parse()?)
+            .context("invalid process ID")
+    }
+
     /// Runs a command on a node, with the node's mount point as the last argument.
     pub fn run(&self, id: u8, command: &str) -> Result<Output> {
         self.on(id).run(&format!("{command} {}", self.at(id).display()))

@@ -8,6 +8,7 @@ mod directory_locks;
 mod file_locks;
 mod fixture;
 mod guards;
+mod mappings;
 mod operations;
 mod posix;
 mod posix_scripts;
@@ -31,6 +32,9 @@ pub const CASES: &[Case] = &[
     }),
     ("e2e::gfs2::random_io_matches_model", 3, |w| in_private_mount_namespace(w, content::all)),
     ("e2e::gfs2::two_busy_nodes_match_one_model", 2, |w| in_private_mount_namespace(w, coherence::all)),
+    ("e2e::gfs2::mapped_files_grow_and_outlive_their_daemon", 3, |w| {
+        in_private_mount_namespace(w, mappings::all)
+    }),
     ("smoke::gfs2", 3, |w| in_private_mount_namespace(w, file_locks::all)),
     ("e2e::gfs2::directory_flocks_hold_across_nodes", 3, |w| {
         in_private_mount_namespace(w, directory_locks::all)

@@ -58,8 +58,18 @@ pub fn truncate(path: &Path, size: i64) -> io::Result<()> {
 pub type FcntlLock = (i32, i64, i64);
 
 /// Runs an fcntl(2) lock command and returns the lock structure as the kernel left it.
-pub fn fcntl(file: &File, command: i32, (kind, l_start, l_len): FcntlLock) -> io::Result<FcntlLock> {
-    let mut lock = libc::flock { l_type: kind as i16, l_whence: 0, l_start, l_len, l_pid: 0 };
+pub fn fcntl(file: &File, command: i32, lock: FcntlLock) -> io::Result<FcntlLock> {
+    fcntl_from(libc::SEEK_SET, file, command, lock)
+}
+
+/// Like [`fcntl`], with a start offset that is relative to `whence`.
+pub fn fcntl_from(
+    whence: i32,
+    file: &File,
+    command: i32,
+    (kind, l_start, l_len): FcntlLock,
+) -> io::Result<FcntlLock> {
+    let mut lock = libc::flock { l_type: kind as i16, l_whence: whence as i16, l_start, l_len, l_pid: 0 };
     // SAFETY: these commands read and write one `flock`.
     checked(unsafe { libc::fcntl(file.as_raw_fd(), command, &raw mut lock) })?;
     Ok((lock.l_type.into(), lock.l_start, lock.l_len))
