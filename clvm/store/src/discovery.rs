@@ -177,7 +177,22 @@ fn is_unusable_as_pv(dir: &Path, conf: &LvmConf) -> bool {
             || holder.starts_with("drbd")
     };
     children(&dir.join("holders")).any(is_stacked_device)
+        || conf.is_on("devices/multipath_component_detection") && awaits_multipath(Path::new("/"), dir)
         || children(dir).any(|child| dir.join(child).join("partition").exists())
+}
+
+/// Whether multipathd is about to claim a new disk. If Plinth opened the disk first, the PV would have only this path.
+fn awaits_multipath(root: &Path, dir: &Path) -> bool {
+    let read = |path: PathBuf| fs::read_to_string(path).unwrap_or_default();
+    let wwid = read(dir.join("device/wwid"));
+    let Some(("naa" | "eui", digits)) = wwid.trim().split_once('.') else { return false };
+
+    let database = root.join("run/udev/data");
+    match fs::read_to_string(database.join(format!("b{}", read(dir.join("dev")).trim()))) {
+        Ok(record) => record.lines().any(|line| line == "E:DM_MULTIPATH_DEVICE_PATH=1"),
+        // udev has not seen the disk yet.
+        Err(_) => database.exists() && read(root.join("etc/multipath/wwids")).contains(&format!("{digits}/")),
+    }
 }
 
 /// Returns the backing file of a loop device.
@@ -188,6 +203,24 @@ fn backing_file(path: &Path) -> Option<DiskIdentity> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn known_multipath_disk_is_skipped_until_udev_says_otherwise() {
+        let dir = world::TestDir::new();
+        let awaits = || awaits_multipath(&dir.path(""), &dir.path("sdb"));
+        dir.write_file("sdb/dev", "8:16\n");
+        dir.write_file("sdb/device/wwid", "naa.6001405abc\n");
+        dir.write_file("etc/multipath/wwids", "/36001405abc/\n");
+        assert!(!awaits(), "udev is not running");
+
+        dir.write_file("run/udev/data/b8:0", "");
+        assert!(awaits());
+
+        for (value, expected) in [(0, false), (1, true)] {
+            dir.write_file("run/udev/data/b8:16", format!("E:DM_MULTIPATH_DEVICE_PATH={value}\n"));
+            assert_eq!(awaits(), expected);
+        }
+    }
 
     #[test]
     fn scan_finds_files_in_directory_by_preferred_name() {

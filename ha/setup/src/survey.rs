@@ -14,6 +14,17 @@ use serde::{Deserialize, Serialize};
 
 use crate::networks::InterfaceAddress;
 
+/// Programs that look for iSCSI sessions in sysfs.
+const KERNEL_SESSION_USERS: [(&str, &str); 7] = [
+    ("libvirt", "/usr/sbin/libvirtd"),
+    ("libvirt's storage daemon", "/usr/sbin/virtstoraged"),
+    ("multipathd", "/sbin/multipathd"),
+    ("OpenStack Nova", "/usr/bin/nova-compute"),
+    ("OpenStack Cinder", "/usr/bin/cinder-volume"),
+    ("kubelet", "/usr/bin/kubelet"),
+    ("Proxmox VE", "/usr/sbin/pvesm"),
+];
+
 /// How long another machine gets to answer for an address.
 const NEIGHBOUR_TIMEOUT: Duration = Duration::from_millis(500);
 /// The kernel waits 5 s before it checks an old neighbour entry again.
@@ -192,6 +203,23 @@ fn check_conflicts(root: &Root, running: &[String], wanted: &[String], findings:
     }
 }
 
+/// Recommends the kernel data path if a program needs it, and Plinth is the host's initiator.
+fn check_data_path(root: &Root, findings: &mut Vec<Finding>) {
+    let is_installed = |path: &str| root.join(path).exists();
+    let programs = Vec::from_iter(
+        KERNEL_SESSION_USERS.iter().filter(|(_, path)| is_installed(path)).map(|(name, _)| *name),
+    );
+    let is_initiator = is_installed("/etc/iscsi/initiatorname.iscsi") && !is_installed("/sbin/iscsid");
+
+    if is_initiator && !programs.is_empty() && !initiator_local::startup::prefers_kernel(root) {
+        findings.push(Severity::Note.finding(
+            "initiator",
+            format!("iSCSI sessions in user space are invisible to {}", programs.join(", ")),
+            "to use iSCSI disks there, add `node.plinth.data_path = kernel` to /etc/iscsi/iscsid.conf, and discover the targets again",
+        ));
+    }
+}
+
 fn check_disks(root: &Root, findings: &mut Vec<Finding>) -> Result<()> {
     let present = disks::Disk::all();
     let bindings = Bindings::load(root).map_err(disks::ResolveError::Bindings)?;
@@ -239,6 +267,7 @@ pub(crate) fn survey(root: &Root, request: &SurveyRequest) -> Result<HostSurvey>
 
     if request.is_complete {
         check_disks(root, &mut findings)?;
+        check_data_path(root, &mut findings);
 
         let is_needed = !request.engines.is_empty() || root.join("/var/lib/plinth/pools").exists();
         if is_needed && status.is_none() {

@@ -4,7 +4,7 @@ pub mod operations;
 
 use serde::{Deserialize, Serialize};
 
-/// A session ID, as shown by `iscsiadm -m session`. A daemon never reuses one.
+/// A session ID, as shown by `iscsiadm -m session`. A daemon never reuses one. On the kernel data path, it is the kernel's.
 pub type Sid = u32;
 
 /// A CHAP account.
@@ -188,7 +188,7 @@ pub struct UnitView {
     pub lun: u32,
     /// Peripheral device type; 0 is a disk.
     pub device_type: u8,
-    /// The device's name in the registry, or `None` if the LUN is not a disk.
+    /// The device's name in the registry, or the kernel's block device on the kernel data path. It is `None` if the LUN is not a disk.
     pub device: Option<String>,
     /// The vendor identification.
     pub vendor: String,
@@ -207,6 +207,9 @@ pub struct UnitView {
 pub struct SessionView {
     /// The session ID.
     pub sid: Sid,
+    /// On the kernel data path: the number of the session's SCSI host.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub kernel_host: Option<u32>,
     /// The session's parameters, without secrets.
     pub connect: ConnectParams,
     /// The cluster node's incarnation that the session declared, as `CLUSTER/NODE/INCARNATION/EPOCH`. If `None`, the session

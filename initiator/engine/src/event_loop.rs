@@ -14,6 +14,7 @@
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::rc::Rc;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU32;
 use std::sync::mpsc::SyncSender;
 
 use base::{Mono, NodeIncarnation};
@@ -22,7 +23,7 @@ use initiator_scsi::{Command, CommandOutcome, CompletedCommand};
 use reactor::{DeviceInbox, Event, Handler, HandlerRef, ReactorContext, Ring, SystemEntropy};
 use slab::Slab;
 
-use crate::api::{InitiatorError, Sid};
+use crate::api::InitiatorError;
 use crate::change_feed::ChangeFeed;
 use crate::disks::{DiskEntry, DiskIdentity, PathEntry, StaleLun};
 use crate::raw_commands::RawResponse;
@@ -51,7 +52,7 @@ pub(crate) struct InitiatorEngine {
     pub change_feed: Arc<ChangeFeed>,
 
     pub sessions: Slab<SessionEntry>,
-    pub last_sid: Sid,
+    pub last_sid: Arc<AtomicU32>,
     /// The most recent of this node's incarnations that have ended.
     pub last_ended_incarnation: Option<NodeIncarnation>,
     pub sockets: Slab<SessionSocket>,
@@ -126,6 +127,7 @@ impl InitiatorEngine {
         token_range: u8,
         registry: Arc<Registry>,
         change_feed: Arc<ChangeFeed>,
+        last_sid: Arc<AtomicU32>,
     ) -> InitiatorEngine {
         InitiatorEngine {
             token_range,
@@ -136,7 +138,7 @@ impl InitiatorEngine {
             registry,
             change_feed,
             sessions: Slab::new(),
-            last_sid: 0,
+            last_sid,
             last_ended_incarnation: None,
             sockets: Slab::new(),
             socket_serial: 0,

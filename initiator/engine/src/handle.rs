@@ -3,6 +3,7 @@
 use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU32;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
 use std::time::{Duration, Instant};
 
@@ -63,6 +64,7 @@ pub struct Initiator {
     engine: HandlerRef<InitiatorEngine>,
     markers: LoginMarkers,
     change_feed: Arc<ChangeFeed>,
+    pub(crate) last_sid: Arc<AtomicU32>,
 }
 
 fn error_of(kind: InitiatorErrorKind, message: impl Into<String>) -> InitiatorError {
@@ -93,13 +95,15 @@ impl Initiator {
     ) -> io::Result<Initiator> {
         let feed = ChangeFeed::start(watch)?;
         let engine_feed = Arc::clone(&feed);
+        let last_sid = Arc::default();
+        let engine_last_sid = Arc::clone(&last_sid);
         let engine = reactor_thread.install(ENGINE_REPLY_TIMEOUT, move |context, token_range| {
-            Ok(InitiatorEngine::new(context, token_range, registry, engine_feed))
+            Ok(InitiatorEngine::new(context, token_range, registry, engine_feed, engine_last_sid))
         });
         if engine.is_err() {
             feed.close();
         }
-        Ok(Initiator { engine: engine?, markers: LoginMarkers::default(), change_feed: feed })
+        Ok(Initiator { engine: engine?, markers: LoginMarkers::default(), change_feed: feed, last_sid })
     }
 
     /// Enables the marker files under `root` that record which targets have sessions. If an earlier process was killed, the marked
@@ -123,7 +127,7 @@ impl Initiator {
     }
 
     /// Fails immediately if the host name cannot be resolved, because a session would keep retrying.
-    fn check_host(connect: &ConnectParams) -> Result<(), InitiatorError> {
+    pub(crate) fn check_host(connect: &ConnectParams) -> Result<(), InitiatorError> {
         if connect.host.parse::<IpAddr>().is_ok() {
             return Ok(());
         }

@@ -11,6 +11,7 @@
 //! | `sessions` | logins, connection losses, logouts, scans, and their waiters |
 //! | `disks` | the grouping of LUNs into disks, with their names and paths |
 //! | `incarnation` | the end of a cluster node's incarnation |
+//! | [`kernel`] | sessions whose commands the kernel sends |
 //! | `login_markers` | markers for the sessions that a killed process left behind |
 //! | `raw_commands` | individual SCSI commands for managing LUNs |
 
@@ -23,6 +24,7 @@ mod disks;
 mod event_loop;
 mod handle;
 mod incarnation;
+pub mod kernel;
 mod login_markers;
 mod raw_commands;
 mod resolve;

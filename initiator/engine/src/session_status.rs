@@ -21,6 +21,7 @@ impl InitiatorEngine {
         SessionView {
             is_scanned: entry.is_scanned,
             sid: entry.sid,
+            kernel_host: None,
             connect: without_secrets(&entry.connect),
             incarnation: entry.incarnation.as_ref().map(ToString::to_string),
             current_host: host_text(&info.current.host),
@@ -39,7 +40,7 @@ impl InitiatorEngine {
     }
 }
 
-fn without_secrets(connect: &ConnectParams) -> ConnectParams {
+pub(crate) fn without_secrets(connect: &ConnectParams) -> ConnectParams {
     let hide = |a: &Account| Account { user: a.user.clone(), secret: String::new() };
     ConnectParams {
         account: connect.account.as_ref().map(hide),
@@ -89,29 +90,54 @@ fn negotiated(info: &SessionStatus) -> Vec<(String, String)> {
 }
 
 /// What `iscsiadm -m session --stats` lists, in its order.
+pub(crate) const COUNTER_NAMES: [&str; 21] = [
+    "txdata_octets",
+    "rxdata_octets",
+    "noptx_pdus",
+    "scsicmd_pdus",
+    "tmfcmd_pdus",
+    "login_pdus",
+    "text_pdus",
+    "dataout_pdus",
+    "logout_pdus",
+    "snack_pdus",
+    "noprx_pdus",
+    "scsirsp_pdus",
+    "tmfrsp_pdus",
+    "textrsp_pdus",
+    "datain_pdus",
+    "logoutrsp_pdus",
+    "r2t_pdus",
+    "async_pdus",
+    "rjt_pdus",
+    "digest_err",
+    "timeout_err",
+];
+
 fn stats(s: &SessionStats, timed_out_commands: u64) -> Vec<(String, u64)> {
-    let all = [
-        ("txdata_octets", s.tx_bytes),
-        ("rxdata_octets", s.rx_bytes),
-        ("noptx_pdus", s.noop_tx_pdus),
-        ("scsicmd_pdus", s.scsi_cmd_pdus),
-        ("tmfcmd_pdus", s.tmf_cmd_pdus),
-        ("login_pdus", s.login_cmd_pdus),
-        ("text_pdus", s.text_cmd_pdus),
-        ("dataout_pdus", s.dataout_pdus),
-        ("logout_pdus", s.logout_cmd_pdus),
-        ("snack_pdus", s.snack_pdus),
-        ("noprx_pdus", s.noop_rx_pdus),
-        ("scsirsp_pdus", s.scsi_rsp_pdus),
-        ("tmfrsp_pdus", s.tmf_rsp_pdus),
-        ("textrsp_pdus", s.text_rsp_pdus),
-        ("datain_pdus", s.datain_pdus),
-        ("logoutrsp_pdus", s.logout_rsp_pdus),
-        ("r2t_pdus", s.r2t_pdus),
-        ("async_pdus", s.async_pdus),
-        ("rjt_pdus", s.rjt_pdus),
-        ("digest_err", s.digest_errors),
-        ("timeout_err", timed_out_commands),
+    let counters: [u64; COUNTER_NAMES.len()] = [
+        s.tx_bytes,
+        s.rx_bytes,
+        s.noop_tx_pdus,
+        s.scsi_cmd_pdus,
+        s.tmf_cmd_pdus,
+        s.login_cmd_pdus,
+        s.text_cmd_pdus,
+        s.dataout_pdus,
+        s.logout_cmd_pdus,
+        s.snack_pdus,
+        s.noop_rx_pdus,
+        s.scsi_rsp_pdus,
+        s.tmf_rsp_pdus,
+        s.text_rsp_pdus,
+        s.datain_pdus,
+        s.logout_rsp_pdus,
+        s.r2t_pdus,
+        s.async_pdus,
+        s.rjt_pdus,
+        s.digest_errors,
+        timed_out_commands,
     ];
-    all.map(|(key, value)| (key.to_owned(), value)).to_vec()
+
+    COUNTER_NAMES.map(str::to_owned).into_iter().zip(counters).collect()
 }

@@ -145,8 +145,7 @@ impl InitiatorEngine {
             );
             return Err(error(InitiatorErrorKind::SessionExists, message));
         }
-        self.last_sid += 1;
-        let sid = self.last_sid;
+        let sid = self.last_sid.fetch_add(1, std::sync::atomic::Ordering::Relaxed) + 1;
         let key = self.add_session(sid, connect, config);
         self.sessions[key as usize].login_waiter = Some(reply_tx);
         Ok(sid)
@@ -554,7 +553,7 @@ fn describe_end_reason(end: &SessionEndReason) -> String {
 
 /// Maps a login failure to the exit code of open-iscsi 2.1.8. open-iscsi reports a refused connection as a timeout. It reports a fatal
 /// error if the target fails to authenticate or violates the protocol.
-fn login_error(failure: &LoginFailure, tcp_connected: bool) -> InitiatorError {
+pub(crate) fn login_error(failure: &LoginFailure, tcp_connected: bool) -> InitiatorError {
     let kind = match failure {
         LoginFailure::Connect { .. } => InitiatorErrorKind::TransportTimeout,
         LoginFailure::ConnectionLost => InitiatorErrorKind::Transport,

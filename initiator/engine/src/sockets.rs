@@ -354,7 +354,7 @@ fn token(token_range: u8, slot: u32, serial: u32) -> u64 {
     ReactorContext::token(token_range, u64::from(serial) << SLOT_BITS | u64::from(slot))
 }
 
-fn client_socket(
+pub(crate) fn client_socket(
     to: SocketAddr,
     source: Option<IpAddr>,
     device: Option<&str>,

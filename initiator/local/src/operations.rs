@@ -10,6 +10,8 @@ use crate::startup::LoginParams;
 control::operations! {
     /// Creates a session, and attaches its disks.
     Login = "iscsi.login": LoginParams => LoginReply;
+    /// Creates a session on the kernel data path, and scans it.
+    KernelLogin = "iscsi.kernel_login": LoginParams => LoginReply;
 }
 
 /// The reply to [`Login`].

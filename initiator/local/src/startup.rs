@@ -3,7 +3,7 @@
 use base::Root;
 use initiator_api::ConnectParams;
 use initiator_records::NodeRecord;
-use initiator_records::value::{Scan, Startup};
+use initiator_records::value::{DataPath, Scan, Startup};
 use serde::{Deserialize, Serialize};
 
 use crate::db::Database;
@@ -22,12 +22,20 @@ pub struct LoginParams {
     /// `node.session.scan`: whether LUNs are picked up at login and as they appear, or only on a rescan.
     #[serde(default = "yes")]
     pub scan: bool,
+    /// `node.plinth.data_path`. It selects the operation, because an older daemon would ignore a field.
+    #[serde(skip)]
+    pub uses_kernel: bool,
 }
 
 impl LoginParams {
     /// Creates the login request for one session of `node`.
     pub fn of(node: &NodeRecord, connect: ConnectParams) -> LoginParams {
-        LoginParams { connect, attach: node.plinth.attach.on(), scan: node.session.scan == Scan::Auto }
+        LoginParams {
+            connect,
+            attach: node.plinth.attach.on(),
+            scan: node.session.scan == Scan::Auto,
+            uses_kernel: node.plinth.data_path == DataPath::Kernel,
+        }
     }
 }
 
@@ -144,6 +152,11 @@ pub fn recorded_targets(root: &Root) -> Result<Vec<String>, AdmError> {
     let (readable, broken) =
         (crate::db::drop_untagged_duplicates(records.readable), records.unreadable.into_iter());
     Ok(readable.iter().map(|node| node.name.to_string()).chain(broken.map(|record| record.target)).collect())
+}
+
+/// Whether `iscsid.conf` below `root` selects the kernel data path. If the file cannot be loaded, the code that needs it reports that.
+pub fn prefers_kernel(root: &Root) -> bool {
+    Database::new(root).config().is_ok_and(|config| config.node.plinth.data_path == DataPath::Kernel)
 }
 
 /// Returns the lines of `iscsid.conf` below `root` that have no effect, each prefixed with the file's path. If the file cannot be

@@ -225,7 +225,10 @@ mod tests {
     fn desired(target: &str, leading: bool) -> DesiredSession {
         let connect =
             ConnectParams { target: Some(target.into()), ..ConnectParams::new("127.0.0.1", 3260, "iqn.i") };
-        DesiredSession { login: LoginParams { connect, attach: true, scan: true }, leading }
+        DesiredSession {
+            login: LoginParams { connect, attach: true, scan: true, uses_kernel: false },
+            leading,
+        }
     }
 
     #[test]

@@ -5,6 +5,7 @@
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod auto_login;
+mod kernel_path;
 mod lifecycle;
 mod node;
 mod open_iscsi;

@@ -11,9 +11,9 @@ use control::{ControlRequest, Done, Failure, Operation};
 use initiator_engine::Initiator as Engine;
 use initiator_engine::api::{DiskView, SessionView};
 use initiator_local::operations::{
-    Discover, ListDisks, ListSessions, Login, Logout, NO_ENGINE, Rescan, failure_of,
+    Discover, KernelLogin, ListDisks, ListSessions, Login, Logout, NO_ENGINE, Rescan, failure_of,
 };
-use initiator_local::startup::RecordSessionKey;
+use initiator_local::startup::{LoginParams, RecordSessionKey};
 use serde_json::Value;
 
 use crate::auto_login::{AutoLogin, DesiredSession};
@@ -62,7 +62,7 @@ impl RunningInitiator {
         self.auto_login().inspect(|auto_login| auto_login.stop());
     }
 
-    /// Logs out all sessions, waiting at most `timeout`.
+    /// Logs out the sessions in user space, waiting at most `timeout`.
     pub fn stop(&self, timeout: Duration) {
         self.sessions().inspect(|sessions| sessions.stop(timeout));
     }
@@ -81,6 +81,10 @@ impl RunningInitiator {
                 auto_login.cancel(&login.connect);
                 sessions.login(&login).map_err(failure_of)
             }),
+            KernelLogin::NAME => request.serve::<KernelLogin>(|login, _| {
+                auto_login.cancel(&login.connect);
+                sessions.login(&LoginParams { uses_kernel: true, ..login }).map_err(failure_of)
+            }),
             Logout::NAME => request.serve::<Logout>(|logout, _| {
                 sessions.logout(logout.sid, logout.force).map(|()| Done {}).map_err(failure_of)
             }),
@@ -88,7 +92,7 @@ impl RunningInitiator {
                 sessions.rescan(rescan.sid).map(|()| Done {}).map_err(failure_of)
             }),
             ListSessions::NAME => {
-                request.serve::<ListSessions>(|(), _| engine.sessions().map_err(failure_of))
+                request.serve::<ListSessions>(|(), _| sessions.sessions().map_err(failure_of))
             }
             ListDisks::NAME => request.serve::<ListDisks>(|(), _| engine.disks().map_err(failure_of)),
             _ => Err(request.unknown()),
@@ -159,8 +163,11 @@ impl RunningInitiator {
     /// Returns the sessions whose records request an automatic login, and the sessions that existed when the previous daemon
     /// exited.
     fn automatic_sessions(&self, root: &Root) -> Vec<DesiredSession> {
-        let mut problems = Vec::new();
-        let persisted = self.sessions().map(SessionManager::persisted_sessions).unwrap_or_default();
+        let adoption = self.sessions().map(|sessions| sessions.kernel().adopt_at_start()).unwrap_or_default();
+        let mut problems = adoption.failures;
+        let mut persisted = self.sessions().map(SessionManager::persisted_sessions).unwrap_or_default();
+        persisted.extend(adoption.ended.iter().filter_map(RecordSessionKey::of));
+
         let records = initiator_local::startup::startup_records(root, &persisted).unwrap_or_else(|e| {
             problems.push(format!("automatic login: cannot read the node records: {e}"));
             Vec::new()
@@ -199,7 +206,8 @@ impl RunningInitiator {
         let (own, yielded): (Vec<_>, Vec<_>) = desired.into_iter().partition(|session| {
             let existed =
                 RecordSessionKey::of(&session.login.connect).is_some_and(|key| persisted.contains(&key));
-            existed || !(is_enabled || kernel.has(session.target()))
+            // The kernel data path makes its own checks, and reports them.
+            existed || session.login.uses_kernel || !(is_enabled || kernel.has(session.target()))
         });
 
         let targets: BTreeSet<String> = yielded.iter().map(|session| session.target().to_owned()).collect();
@@ -215,9 +223,12 @@ impl RunningInitiator {
     /// automatic logins that neither has made.
     pub fn open_iscsi_problems(&self, root: &Root, sessions: &[SessionView]) -> Vec<String> {
         let kernel = KernelSessions::read(root);
-        let own: BTreeSet<&String> =
-            sessions.iter().filter_map(|session| session.connect.target.as_ref()).collect();
-        let mut problems = Vec::new();
+        let own: BTreeSet<&String> = sessions
+            .iter()
+            .filter(|session| session.kernel_host.is_none())
+            .filter_map(|session| session.connect.target.as_ref())
+            .collect();
+        let mut problems = Vec::from_iter(self.sessions().and_then(|sessions| sessions.kernel().conflict()));
 
         for target in own.iter().filter(|target| kernel.has(target)) {
             problems.push(format!(
@@ -245,7 +256,7 @@ impl RunningInitiator {
     pub fn views(&self) -> (Vec<SessionView>, Vec<DiskView>) {
         let Some(sessions) = self.sessions() else { return Default::default() };
         let engine = sessions.engine();
-        let (session_views, disk_views) = (engine.sessions(), engine.disks());
+        let (session_views, disk_views) = (sessions.sessions(), engine.disks());
         let error = session_views.as_ref().err().or(disk_views.as_ref().err());
         let had_failed = self.has_query_failed.swap(error.is_some(), Ordering::Relaxed);
         if let Some(error) = error

@@ -29,6 +29,10 @@ impl KernelSessions {
         KernelSessions(names.collect())
     }
 
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     pub fn has(&self, target: &str) -> bool {
         self.0.iter().any(|name| name.trim_end().eq_ignore_ascii_case(target))
     }

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use attach::Attachment;
 use base::{NodeIncarnation, Root, lock};
@@ -20,6 +20,7 @@ use initiator_local::startup::{LoginParams, RecordSessionKey};
 
 use super::auto_login::DesiredSession;
 use super::session_store::SessionStore;
+use crate::kernel_path::{KernelPath, kernel_disk};
 use crate::node::{AttachmentFailure, DetachError, DiskAttachments, NodeResources, NodeServices};
 use crate::open_iscsi::KernelSessions;
 
@@ -34,6 +35,7 @@ const FINAL_FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 /// The initiator engine, with the state that connects its disks to the rest of the node.
 pub struct SessionManager {
     initiator: Initiator,
+    kernel: KernelPath,
     store: SessionStore,
     root: Root,
     attachments: Box<dyn DiskAttachments>,
@@ -102,6 +104,7 @@ impl SessionManager {
         })?;
         initiator.enable_login_markers(&root).map_err(std::io::Error::other)?;
         let sessions = Arc::new(SessionManager {
+            kernel: KernelPath::new(root.clone(), initiator.clone(), Arc::clone(&services)),
             initiator,
             store: SessionStore::open(&root),
             root,
@@ -140,9 +143,24 @@ impl SessionManager {
         &self.initiator
     }
 
+    /// The kernel data path.
+    pub fn kernel(&self) -> &KernelPath {
+        &self.kernel
+    }
+
+    /// The sessions of both data paths.
+    pub fn sessions(&self) -> Result<Vec<SessionView>, InitiatorError> {
+        Ok([self.initiator.sessions()?, self.kernel.sessions.sessions()].concat())
+    }
+
     /// Logs in. If the record requests it, the session's disks are attached before this returns.
     pub fn login(&self, login: &LoginParams) -> Result<LoginReply, InitiatorError> {
-        let LoginParams { connect, attach, scan } = login;
+        let LoginParams { connect, attach, scan, uses_kernel } = login;
+        if *uses_kernel {
+            // The kernel remembers its sessions itself.
+            return self.kernel.login(login).inspect(|_| self.store.remove(connect));
+        }
+
         self.check_no_kernel_session(connect)?;
 
         let policy = DiskPolicy { attach: *attach, scan: *scan, attached: BTreeSet::new() };
@@ -169,11 +187,16 @@ impl SessionManager {
     fn check_no_kernel_session(&self, connect: &ConnectParams) -> Result<(), InitiatorError> {
         let new_session = RecordSessionKey::of(connect).filter(|key| !self.store.keys().contains(key));
 
+        let has_kernel_session = |target: &str| {
+            KernelSessions::read(&self.root).has(target)
+                || self.kernel.sessions.targets().iter().any(|other| other.eq_ignore_ascii_case(target))
+        };
+
         match new_session {
-            Some(RecordSessionKey { target, .. }) if KernelSessions::read(&self.root).has(&target) => {
+            Some(RecordSessionKey { target, .. }) if has_kernel_session(&target) => {
                 let message = format!(
                     "the kernel's initiator has a session to {target}, and a second block device could corrupt its disks; \
-                     first log out with open-iscsi's iscsiadm"
+                     first log out of that one, with open-iscsi's iscsiadm if it has logged in"
                 );
                 Err(InitiatorError { kind: InitiatorErrorKind::Busy, message })
             }
@@ -184,7 +207,7 @@ impl SessionManager {
     /// Performs an automatic login at node startup.
     pub fn login_at_start(&self, desired: &DesiredSession) -> Result<(), InitiatorError> {
         let target = &desired.login.connect.target;
-        if desired.leading && self.initiator.sessions()?.iter().any(|s| s.connect.target == *target) {
+        if desired.leading && self.sessions()?.iter().any(|s| s.connect.target == *target) {
             return Ok(());
         }
         // The record may have been changed or deleted since the last attempt.
@@ -218,6 +241,10 @@ impl SessionManager {
 
     /// Scans a session for new LUNs. If the record requests it, they are attached before this returns.
     pub fn rescan(&self, sid: Sid) -> Result<(), InitiatorError> {
+        if let Some(session) = self.kernel.find(sid) {
+            return self.kernel.rescan(&session);
+        }
+
         self.initiator.rescan(sid)?;
         // If a disk has moved to another LUN, its name must not lead to the old block device any more.
         let (waiter, handled) = sync_channel(0);
@@ -250,7 +277,8 @@ impl SessionManager {
         self.services.disk_added(device);
         let attached = match self.attachments.resume(device) {
             Some(resumed) => Some(Ok(resumed)),
-            None => attach.then(|| self.attachments.attach(device)),
+            None => attach
+                .then(|| self.check_no_kernel_disk(device).and_then(|()| self.attachments.attach(device))),
         };
         if let Some(Ok(_)) = &attached {
             self.change_policy(sid, |policy| {
@@ -260,8 +288,27 @@ impl SessionManager {
         attached
     }
 
+    /// An array can offer one LUN through several targets.
+    fn check_no_kernel_disk(&self, device: &str) -> Result<(), AttachmentFailure> {
+        if KernelSessions::read(&self.root).is_empty() {
+            return Ok(());
+        }
+
+        let disk = self.initiator.disks()?.into_iter().find(|disk| disk.device == device);
+        match disk.and_then(|disk| kernel_disk(&self.root, &disk.wwid)) {
+            None => Ok(()),
+            Some(name) => Err(format!(
+                "{device} was not attached, because it is already /dev/{name}; use one data path for all of a disk's targets"
+            ).into()),
+        }
+    }
+
     /// Logs out. Unless `force` is set, this fails if a disk that would lose its last path is in use.
     pub fn logout(&self, sid: Sid, force: bool) -> Result<(), InitiatorError> {
+        if let Some(session) = self.kernel.find(sid) {
+            return self.kernel.logout(&session, force);
+        }
+
         let session = self.initiator.sessions()?.into_iter().find(|s| s.sid == sid);
         // Find the disks that have no path through another session.
         let mut losing_last_path = self.disks_of(sid)?;
@@ -332,7 +379,8 @@ impl SessionManager {
     /// Ends all sessions and attachments of the incarnations up to `last`. Fails if any remain.
     pub fn end_incarnations(&self, last: &NodeIncarnation) -> Result<(), EndIncarnationError> {
         self.store.clear();
-        let ended = self.initiator.end_incarnations(last)?;
+        let has_kernel_ended = self.kernel.sessions.end_incarnations(last);
+        let ended = self.initiator.end_incarnations(last)? && has_kernel_ended;
         self.attachments.detach_removed().map_err(EndIncarnationError::Attachment)?;
         if ended { Ok(()) } else { Err(EndIncarnationError::SessionRemains) }
     }
@@ -385,10 +433,12 @@ impl SessionManager {
         self.attachments.disk_removed(device);
     }
 
-    /// Logs out all sessions.
+    /// Logs out the sessions in user space. The kernel's sessions continue.
     pub fn stop(&self, limit: Duration) {
         self.stopping.store(true, Ordering::Release);
-        self.initiator.stop(limit);
+        let began = Instant::now();
+        self.kernel.stop(limit / 2);
+        self.initiator.stop(limit.saturating_sub(began.elapsed()));
     }
 }
 

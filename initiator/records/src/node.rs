@@ -4,8 +4,8 @@ use crate::field::{KeyAttribute, RecordField, fields};
 use crate::iface::IfaceRecord;
 use crate::record::{Record, RecordEntry};
 use crate::value::{
-    AuthMethod, BoundedString, ChapAlgorithms, DerivedValue, Digest, Origin, RecordValue, Scan, Startup,
-    Switch,
+    AuthMethod, BoundedString, ChapAlgorithms, DataPath, DerivedValue, Digest, Origin, RecordValue, Scan,
+    Startup, Switch,
 };
 
 /// The value for an unknown portal group tag.
@@ -108,6 +108,8 @@ pub struct PlinthSettings {
     pub attach: Switch,
     /// Whether other initiators write to the same LUNs.
     pub shared: Switch,
+    /// What sends the session's commands.
+    pub data_path: DataPath,
 }
 
 impl Default for NodeRecord {
@@ -123,7 +125,7 @@ impl Default for NodeRecord {
             discovery_type: Origin::Static,
             session: SessionSettings::default(),
             conn: ConnectionSettings::default(),
-            plinth: PlinthSettings { attach: Switch::Yes, shared: Switch::No },
+            plinth: PlinthSettings { attach: Switch::Yes, shared: Switch::No, data_path: DataPath::User },
             unknown: Vec::new(),
         }
     }
@@ -245,6 +247,7 @@ static FIELDS_AFTER_IFACE: &[RecordField<NodeRecord>] = fields! { NodeRecord;
     "node.conn[0].iscsi.OFMarker" => conn.ofmarker, Editable;
     "node.plinth.attach" => plinth.attach, Extension;
     "node.plinth.shared" => plinth.shared, Extension;
+    "node.plinth.data_path" => plinth.data_path, Extension;
 };
 
 impl NodeRecord {

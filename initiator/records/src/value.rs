@@ -199,6 +199,17 @@ keyword_enum! {
 }
 
 keyword_enum! {
+    /// What sends a session's SCSI commands.
+    DataPath {
+        /// The daemon.
+        #[default]
+        User = "user",
+        /// The kernel's `iscsi_tcp`.
+        Kernel = "kernel",
+    }
+}
+
+keyword_enum! {
     /// Which digests are proposed, in order.
     Digest {
         /// No digest.

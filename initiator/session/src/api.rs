@@ -50,6 +50,22 @@ pub struct ChapCredentials {
     pub algorithms: Vec<Algorithm>,
 }
 
+impl ChapCredentials {
+    /// Works around tgt, which treats CHAP algorithm 7 (SHA-256) as SHA1, and rejects the correct response as an initiator error. If
+    /// other algorithms are allowed, this stops offering SHA-256. The fallback allows no new downgrade attack, because a peer that can
+    /// provoke it could have chosen the other algorithms anyway.
+    pub fn disable_sha256(&mut self) -> bool {
+        let offered = if self.algorithms.is_empty() { &Algorithm::ALL[..] } else { &self.algorithms };
+        let others: Vec<_> = offered.iter().copied().filter(|&a| a != Algorithm::Sha256).collect();
+        if others.is_empty() || others.len() == offered.len() {
+            return false;
+        }
+
+        self.algorithms = others;
+        true
+    }
+}
+
 /// A session's timeouts, which correspond to settings in iscsid.conf.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SessionTimeouts {
@@ -221,6 +237,17 @@ pub enum LoginFailure {
     /// The target violated the protocol.
     #[error("the target violated the protocol: {0}")]
     Protocol(String),
+}
+
+impl LoginFailure {
+    /// Whether the cause is likely to be temporary.
+    pub fn is_retryable(&self) -> bool {
+        match self {
+            LoginFailure::Connect { .. } | LoginFailure::ConnectionLost | LoginFailure::TimedOut => true,
+            LoginFailure::Refused(status) => status.class() == 3,
+            LoginFailure::Auth(_) | LoginFailure::Protocol(_) | LoginFailure::Fenced(_) => false,
+        }
+    }
 }
 
 /// A session's state, in open-iscsi's terms.

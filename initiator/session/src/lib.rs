@@ -31,4 +31,6 @@ mod tmf;
 mod tx;
 
 pub use api::*;
+pub use login::{Login, LoginResult, LoginStep};
+pub use recovery::REDIRECTS_MAX;
 pub use session::Session;

@@ -9,13 +9,13 @@
 //! Either side may split a text across several PDUs (C bit). The other side replies with empty PDUs until the text is complete.
 
 use base::limits::LOGIN_EXCHANGES_MAX;
-use base::{INCARNATION_FENCED, INCARNATION_KEY, NodeIncarnation};
+use base::{Entropy, INCARNATION_FENCED, INCARNATION_KEY, NodeIncarnation};
 use iscsi::address::TargetAddress;
 use iscsi::chap::{AuthProgress, InitiatorAuth};
 use iscsi::negotiate::{Negotiator, Role};
 use iscsi::params::{ConnectionParams, Key, RECV_LEN_DEFAULT, SessionParams, SessionType};
 use iscsi::pdu::{
-    LoginRequest, LoginResponse, LoginStage, LoginStatus, RequestPdu, ResponsePdu, Tag, VERSION,
+    BHS_LEN, Bhs, LoginRequest, LoginResponse, LoginStage, LoginStatus, RequestPdu, ResponsePdu, Tag, VERSION,
 };
 use iscsi::serial::Serial;
 use iscsi::text::{DuplicateKeyPolicy, OutgoingText, Text, TextAccumulator, TextLimits, TextWriter};
@@ -30,7 +30,7 @@ pub(crate) struct LoginState {
     auth: InitiatorAuth,
     authenticated: bool,
     /// Whether the target chose CHAP algorithm 7 (SHA-256), and was sent a response that uses it.
-    pub uses_sha256: bool,
+    uses_sha256: bool,
     stage: LoginStage,
     /// The next stage that the last Login Request asked for, if it requested a transition.
     requested_stage: Option<LoginStage>,
@@ -47,7 +47,8 @@ pub(crate) struct LoginState {
 }
 
 /// The next step after a Login Response.
-pub(crate) enum LoginStep {
+#[derive(Debug)]
+pub enum LoginStep {
     /// Send another request.
     Send,
     /// The connection is in the full feature phase.
@@ -121,8 +122,21 @@ impl LoginState {
         })
     }
 
-    pub fn negotiator(&self) -> &Negotiator {
-        &self.negotiator
+    fn result(&self) -> LoginResult {
+        let declared = self.negotiator.declared();
+
+        LoginResult {
+            session: self.negotiator.session().clone(),
+            connection: self.negotiator.connection().clone(),
+            tsih: self.tsih,
+            target_alias: declared.target_alias.clone(),
+            portal_group: declared.target_portal_group_tag,
+        }
+    }
+
+    /// Whether the failure may be tgt's mistake with CHAP algorithm 7. See [`crate::ChapCredentials::disable_sha256`].
+    pub fn may_blame_sha256(&self, failure: &LoginFailure) -> bool {
+        self.uses_sha256 && *failure == LoginFailure::Refused(LoginStatus::InitiatorError)
     }
 
     /// Builds the next request and its text.
@@ -154,7 +168,7 @@ impl LoginState {
     /// Handles a Login Response.
     fn response(
         &mut self,
-        cx: &mut SessionContext<'_>,
+        entropy: &mut dyn Entropy,
         p: &LoginResponse,
         data: &[u8],
     ) -> Result<LoginStep, LoginFailure> {
@@ -193,7 +207,7 @@ impl LoginState {
         }
         let Some(text) = text else { return Ok(LoginStep::Send) };
         let mut out = TextWriter::new();
-        self.receive_login_text(cx, &text, &mut out)?;
+        self.receive_login_text(entropy, &text, &mut out)?;
         if let Some(next) = p.transit {
             // Any further keys from the target are unknown to the initiator. They need no answer, because the stage has ended.
             if !self.authenticated || !self.negotiator.is_complete() {
@@ -228,7 +242,7 @@ impl LoginState {
 
     fn receive_login_text(
         &mut self,
-        cx: &mut SessionContext<'_>,
+        entropy: &mut dyn Entropy,
         text: &Text,
         out: &mut TextWriter,
     ) -> Result<(), LoginFailure> {
@@ -240,7 +254,7 @@ impl LoginState {
                 Err(protocol_error("authentication keys arrived after authentication had finished"))
             };
         }
-        let progress = self.auth.step(&received.security, cx.entropy, out).map_err(LoginFailure::Auth)?;
+        let progress = self.auth.step(&received.security, entropy, out).map_err(LoginFailure::Auth)?;
         self.authenticated = progress == AuthProgress::Done;
         // With mutual CHAP, the target authenticates in its response to the stage's last request.
         self.wants_transit = self.authenticated || text.get(Key::ChapC.name()).is_some();
@@ -266,12 +280,71 @@ fn parse_redirect(status: LoginStatus, data: &[u8]) -> Result<LoginStep, LoginFa
 }
 
 /// The result of a successful login's negotiation.
-pub(crate) struct LoginResult {
+#[derive(Debug)]
+pub struct LoginResult {
+    /// The session's parameters.
     pub session: SessionParams,
+    /// The connection's parameters.
     pub connection: ConnectionParams,
+    /// The target session identifying handle.
     pub tsih: u16,
+    /// TargetAlias.
     pub target_alias: Option<String>,
+    /// The portal group that the target declared.
     pub portal_group: Option<u16>,
+}
+
+/// A leading login on a connection that something else owns, such as the kernel. The owner assigns the task tag and CmdSN.
+pub struct Login {
+    config: SessionConfig,
+    state: LoginState,
+    exp_stat_sn: Serial,
+}
+
+impl Login {
+    /// Starts the login.
+    pub fn new(config: SessionConfig) -> Result<Login, LoginFailure> {
+        Ok(Login { state: LoginState::new(&config, None, Tag(0))?, config, exp_stat_sn: Serial(0) })
+    }
+
+    /// The next Login Request, and its text.
+    pub fn request(&mut self) -> (Bhs, Vec<u8>) {
+        let (request, text) = self.state.request(&self.config, 0, Serial(0));
+        let mut header = [0; BHS_LEN];
+
+        RequestPdu::Login(LoginRequest { exp_stat_sn: self.exp_stat_sn, ..request }).encode(&mut header);
+        (header, text)
+    }
+
+    /// Handles the target's reply.
+    pub fn response(
+        &mut self,
+        entropy: &mut dyn Entropy,
+        header: &Bhs,
+        text: &[u8],
+    ) -> Result<LoginStep, LoginFailure> {
+        let ResponsePdu::Login(response) = ResponsePdu::parse(header).map_err(protocol_error)? else {
+            return Err(protocol_error("a PDU other than a Login Response arrived during the login"));
+        };
+
+        self.exp_stat_sn = response.sn.stat_sn.next();
+        self.state.response(entropy, &LoginResponse { itt: Tag(0), ..response }, text)
+    }
+
+    /// The next StatSN that the target will send.
+    pub fn exp_stat_sn(&self) -> Serial {
+        self.exp_stat_sn
+    }
+
+    /// What has been negotiated.
+    pub fn result(&self) -> LoginResult {
+        self.state.result()
+    }
+
+    /// Whether another attempt could succeed after [`crate::ChapCredentials::disable_sha256`].
+    pub fn may_blame_sha256(&self, failure: &LoginFailure) -> bool {
+        self.state.may_blame_sha256(failure)
+    }
 }
 
 impl Session {
@@ -321,19 +394,11 @@ impl Session {
             return;
         };
         c.exp_stat_sn = p.sn.stat_sn.next();
-        match login.response(cx, p, data) {
+        match login.response(cx.entropy, p, data) {
             Ok(LoginStep::Send) => self.login_request(conn),
             Ok(LoginStep::Redirect(to, permanent)) => self.redirected(cx, conn, to, permanent),
             Ok(LoginStep::Done) => {
-                let negotiator = login.negotiator();
-                let declared = negotiator.declared();
-                let negotiated = LoginResult {
-                    session: negotiator.session().clone(),
-                    connection: negotiator.connection().clone(),
-                    tsih: login.tsih,
-                    target_alias: declared.target_alias.clone(),
-                    portal_group: declared.target_portal_group_tag,
-                };
+                let negotiated = login.result();
                 self.logged_in(cx, conn, negotiated, p.sn);
             }
             Err(failure) => self.login_failed(cx, conn, failure),

@@ -9,7 +9,7 @@ use std::time::Duration;
 use base::Mono;
 use initiator_scsi::{CommandOutcome, CompletedCommand};
 use iscsi::address::TargetAddress;
-use iscsi::chap::Algorithm;
+
 use iscsi::pdu::{
     LoginStatus, LogoutReason, LogoutRequest, LogoutResponse, LogoutResponsePdu, RequestPdu,
     TargetSequenceNumbers,
@@ -26,7 +26,7 @@ use crate::tx::PduFormat;
 use crate::{ConnId, LoginFailure, Session, SessionAction, SessionContext, SessionEndReason};
 
 /// The maximum number of consecutive redirections. A longer chain is treated as a loop.
-const REDIRECTS_MAX: u32 = 8;
+pub const REDIRECTS_MAX: u32 = 8;
 /// A session that was up for this long counts as healthy.
 const HEALTHY_UPTIME: Duration = Duration::from_millis(500);
 /// For this long after a healthy session is lost, the retry delay does not grow, because a clustered target fails over within that
@@ -149,7 +149,7 @@ impl Session {
             return;
         };
         let leading = c.leading;
-        let uses_sha256 = c.login.as_ref().is_some_and(|login| login.uses_sha256);
+        let may_blame_sha256 = c.login.as_ref().is_some_and(|login| login.may_blame_sha256(&failure));
         self.close(conn);
         self.free_dead_conns();
         if matches!(failure, LoginFailure::Fenced(_)) {
@@ -158,19 +158,11 @@ impl Session {
             self.end_session(SessionEndReason::Failed(failure));
             return;
         }
-        if leading
-            && uses_sha256
-            && failure == LoginFailure::Refused(LoginStatus::InitiatorError)
-            && self.disable_chap_sha256()
-        {
+        if leading && may_blame_sha256 && self.config.credentials.disable_sha256() {
             self.open_connection(cx, true);
             return;
         }
-        let is_retryable = match &failure {
-            LoginFailure::Connect { .. } | LoginFailure::ConnectionLost | LoginFailure::TimedOut => true,
-            LoginFailure::Refused(status) => status.class() == 3,
-            LoginFailure::Auth(_) | LoginFailure::Protocol(_) | LoginFailure::Fenced(_) => false,
-        };
+        let is_retryable = failure.is_retryable();
         if !leading {
             // The session continues with its existing connections.
             if is_retryable {
@@ -196,22 +188,6 @@ impl Session {
         } else {
             self.schedule_retry(cx);
         }
-    }
-
-    /// Works around tgt, which treats CHAP algorithm 7 (SHA-256) as SHA1, and rejects the correct response as an initiator error. If
-    /// other algorithms are allowed, this stops offering SHA-256. The fallback allows no new downgrade attack, because a peer that can
-    /// provoke it could have chosen the other algorithms anyway.
-    fn disable_chap_sha256(&mut self) -> bool {
-        let algorithms = &mut self.config.credentials.algorithms;
-        if algorithms.is_empty() {
-            *algorithms = Algorithm::ALL.to_vec();
-        }
-        let others: Vec<_> = algorithms.iter().copied().filter(|&a| a != Algorithm::Sha256).collect();
-        if others.is_empty() || others.len() == algorithms.len() {
-            return false;
-        }
-        *algorithms = others;
-        true
     }
 
     /// Returns how long the session has been down, or `None` outside `FAST_RECONNECT_PERIOD`.

@@ -7,6 +7,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
+use attach::usage::DeviceUsage;
 use clap::Parser;
 use control::{CallError, Failure};
 use gfs2_fs::api::ListMounts;
@@ -122,6 +123,7 @@ impl NodeSnapshot {
             let (path, usage) = (a.path.display(), attach::usage::of(&a.path)?);
             Some(format!("{path} {usage}, and {reason}: unmount it or move its service first"))
         }));
+        blockers.extend(self.kernel_disk_blockers(common));
         blockers.extend(lvs_ctl::restart_blockers(&common.root())?);
         let Some(cluster) = &self.cluster else { return Ok(blockers) };
         blockers.extend(quorum_blocker(cluster));
@@ -131,6 +133,21 @@ impl NodeSnapshot {
             blockers.extend(self.lock_holders(common, cluster)?);
         }
         Ok(blockers)
+    }
+
+    fn kernel_disk_blockers(&self, common: &CommonArgs) -> Vec<String> {
+        let devices = initiator_engine::kernel::devices_of_incarnations(&common.root());
+        let is_daemon = |usage: &DeviceUsage| matches!(usage, DeviceUsage::Open { pid, .. } if *pid == self.status.pid.to_string());
+
+        let used = devices.iter().zip(attach::usage::of_all(&devices));
+        used.filter_map(|(path, usage)| {
+            let usage = usage.filter(|usage| !is_daemon(usage))?;
+            Some(format!(
+                "{} {usage}, and a node ends its previous iSCSI sessions when it joins its cluster: unmount it or move its service first",
+                path.display()
+            ))
+        })
+        .collect()
     }
 
     /// The pools that no other node could serve. After a restart, a replica waits for its peer, because that may have newer data.

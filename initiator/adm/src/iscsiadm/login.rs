@@ -12,7 +12,7 @@ use super::{AdmResult, EarlyExit, Iscsiadm};
 use crate::daemon_client::{login_reply_timeout, request, run_concurrently};
 use initiator_local::db::drop_untagged_duplicates;
 use initiator_local::exit_code::{AdmError, AdmExitCode};
-use initiator_local::operations::{Login, LoginReply};
+use initiator_local::operations::{KernelLogin, Login, LoginReply};
 use initiator_local::session_params;
 use initiator_local::startup::LoginParams;
 
@@ -170,7 +170,9 @@ impl LoginJob {
     fn run(&self, root: &base::Root, wait: bool) -> Result<Option<LoginReply>, AdmError> {
         let login = self.login.as_ref().map_err(AdmError::clone)?;
         let limit = if wait { login_reply_timeout(&login.connect) } else { NO_WAIT };
-        match request::<Login>(root, login, limit) {
+        let send = if login.uses_kernel { request::<KernelLogin> } else { request::<Login> };
+
+        match send(root, login, limit) {
             Err(error) if !wait && error.code == AdmExitCode::NoDaemon => Err(error),
             _ if !wait => Ok(None),
             reply => reply.map(Some),

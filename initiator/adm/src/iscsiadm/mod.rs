@@ -118,14 +118,16 @@ impl Iscsiadm<'_, '_> {
         Ok(self.t.json(value).map_err(|e| AdmError::new(AdmExitCode::Internal, e.to_string()))?)
     }
 
-    /// Returns all sessions, sorted by ID. If no daemon is running, there are none.
+    /// Returns all sessions, sorted by ID. If no daemon is running, only those of the kernel data path exist.
     fn sessions(&mut self) -> Result<Vec<SessionView>, AdmError> {
         match daemon_client::request::<ListSessions>(&self.t.root, &(), SHORT_REQUEST_TIMEOUT) {
             Ok(mut sessions) => {
                 sessions.shared_sort_by_key(|s| s.sid);
                 Ok(sessions)
             }
-            Err(error) if error.code == AdmExitCode::NoDaemon => Ok(Vec::new()),
+            Err(error) if error.code == AdmExitCode::NoDaemon => {
+                Ok(initiator_engine::kernel::sessions_without_daemon(&self.t.root))
+            }
             Err(error) => Err(error),
         }
     }

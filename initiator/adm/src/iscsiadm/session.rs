@@ -99,8 +99,14 @@ impl Iscsiadm<'_, '_> {
 
     /// Returns the attachment of each attached device, by device name.
     fn disks(&self) -> Result<HashMap<String, Attachment>, AdmError> {
-        let all: Vec<Attachment> = tool::request::<ListAttachments>(&self.t.root, &(), SHORT_REQUEST_TIMEOUT)
-            .map_err(|e| adm_error(&e))?;
+        let all: Vec<Attachment> =
+            match tool::request::<ListAttachments>(&self.t.root, &(), SHORT_REQUEST_TIMEOUT)
+                .map_err(|e| adm_error(&e))
+            {
+                Err(error) if error.code == AdmExitCode::NoDaemon => Vec::new(),
+                result => result?,
+            };
+
         Ok(all.into_iter().map(|a| (a.name.clone(), a)).collect())
     }
 
@@ -231,26 +237,32 @@ fn push_negotiated(text: &mut String, session: &SessionView) {
 
 fn push_devices(text: &mut String, session: &SessionView, disks: &HashMap<String, Attachment>) {
     push_heading(text, "Attached SCSI devices", 24);
-    // There is no real SCSI host. open-iscsi has one per session, numbered from 0.
-    let host = session.sid.saturating_sub(1);
+    // A session in user space has no real SCSI host. open-iscsi has one per session, numbered from 0.
+    let host = session.kernel_host.unwrap_or(session.sid.saturating_sub(1));
     text.push_str(&format!("\t\tHost Number: {host}\tState: running\n"));
     for unit in &session.luns {
         text.push_str(&format!("\t\tscsi{host} Channel 00 Id 0 Lun: {}\n", unit.lun));
-        if let Some(disk) = block_device(unit, disks) {
+        if let Some(disk) = block_device(session, unit, disks).and_then(Path::file_name) {
+            let disk = disk.display();
             text.push_str(&format!("\t\t\tAttached scsi disk {disk}\t\tState: {}\n", unit.state));
         }
     }
 }
 
-/// Returns the name of a LUN's block device, such as `loop3`, where open-iscsi would show `sdc`.
-fn block_device(unit: &UnitView, disks: &HashMap<String, Attachment>) -> Option<String> {
-    let path: &Path = &disks.get(unit.device.as_ref()?)?.path;
-    Some(path.file_name()?.to_string_lossy().into_owned())
+/// A LUN's block device, such as /dev/loop3, or /dev/sdc on the kernel data path.
+fn block_device<'a>(
+    session: &SessionView,
+    unit: &'a UnitView,
+    disks: &'a HashMap<String, Attachment>,
+) -> Option<&'a Path> {
+    let device = unit.device.as_ref()?;
+
+    if session.kernel_host.is_some() { Some(Path::new(device)) } else { Some(&disks.get(device)?.path) }
 }
 
 fn as_json(session: &SessionView, disks: &HashMap<String, Attachment>) -> Value {
     let units = session.luns.iter().map(|unit| {
-        let path = unit.device.as_ref().and_then(|d| disks.get(d)).map(|a| a.path.clone());
+        let path = block_device(session, unit, disks);
         json!({
             "lun": unit.lun, "device": unit.device, "block_device": path, "vendor": unit.vendor,
             "product": unit.product, "revision": unit.revision, "size_bytes": unit.size_bytes, "state": unit.state,
@@ -263,6 +275,7 @@ fn as_json(session: &SessionView, disks: &HashMap<String, Attachment>) -> Value 
         "initiator": session.connect.initiator, "connection_state": session.connection_state,
         "session_state": session.session_state, "why": session.down_reason,
         "negotiated": session.negotiated.iter().cloned().collect::<HashMap<_, _>>(),
+        "data_path": if session.kernel_host.is_some() { "kernel" } else { "user" },
         "units": units.collect::<Vec<_>>(),
     })
 }

@@ -115,7 +115,14 @@ impl Iscsiadm<'_, '_> {
 
     /// `--stats`.
     pub(super) fn stats(&mut self, filter: SessionFilter<'_>) -> AdmResult {
-        let sessions = self.matching_sessions(filter)?;
+        let mut sessions = self.matching_sessions(filter)?;
+        for session in sessions.iter_mut().filter(|session| session.kernel_host.is_some()) {
+            match initiator_engine::kernel::statistics(&self.t.root, session.sid) {
+                Ok(counters) => session.stats = counters,
+                Err(error) => return self.stop(AdmExitCode::Sysfs, &error.message),
+            }
+        }
+
         if self.options.json {
             let all = sessions.iter().map(|s| {
                 let counters = s.stats.iter().map(|(name, count)| (name.clone(), Value::from(*count)));

@@ -103,6 +103,7 @@ fn view(sid: u32, mut connect: ConnectParams, units: Vec<UnitView>) -> SessionVi
     let stats = counters.filter_map(|(name, count)| Some((name.to_owned(), count.parse().ok()?)));
     SessionView {
         is_scanned: true,
+        kernel_host: None,
         sid,
         current_host: connect.host.clone(),
         current_port: connect.port,

@@ -69,6 +69,7 @@ fn run_fence_scsi(
             name_of: &name_of,
             is_logging_in,
             is_incomplete,
+            has_kernel_sessions: &|| running.views().0.iter().any(|session| session.kernel_host.is_some()),
         }
         .run(run),
     )

@@ -41,6 +41,7 @@ pub fn register(suite: &mut Suite<'_>, target: Implementation) {
         add("qemu_reservations_survive_a_target_restart", scenarios::ScenarioEnv::reservations);
         add("qemu_attached_devices_survive_a_daemon_restart", scenarios::ScenarioEnv::attach);
         add("qemu_watchdog_resets_a_frozen_node", scenarios::ScenarioEnv::watchdog);
+        add("qemu_kernel_data_path_survives_restarts_of_both_sides", scenarios::ScenarioEnv::data_path);
         round.add("qemu_ublk_devices_survive_daemon_crashes", scenarios::ublk).timeout(LONG_TIMEOUT);
     }
 }

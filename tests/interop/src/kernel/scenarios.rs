@@ -145,6 +145,42 @@ impl ScenarioEnv {
             .finish()
     }
 
+    /// Runs Plinth's initiator on the kernel data path, while the target and the daemon are killed.
+    pub fn data_path(&self) -> Result<()> {
+        let mut scenario = self.start_target("data_path", 2, "")?;
+        for arguments in [
+            "--mode account --op new --user bob --password in-the-kernel-round",
+            "--mode account --op bind --tid 1 --user bob",
+            "--mode target --op update --tid 1 --name HeaderDigest --value CRC32C",
+        ] {
+            scenario.target.admin(&Vec::from_iter(arguments.split(' ')))?;
+        }
+
+        let port = |index: usize| scenario.target.portals()[index].port().to_string();
+        let values = [("iqn", IQN.to_owned()), ("port1", port(0)), ("port2", port(1))];
+        let plinth = crate::target::our_binary()?;
+        let config = GuestConfig { memory_mib: 1024, ..GuestConfig::new(ATTACH_TIMEOUT) };
+        let script = include_str!("../../guest/data_path.sh");
+        let mut guest =
+            Guest::boot_with(&self.image, &[("plinth", &plinth)], &scenario.logs, &values, script, &config)?;
+
+        for _ in 0..2 {
+            guest.mark("restart the target", ATTACH_TIMEOUT)?;
+            scenario.target.kill()?;
+            std::thread::sleep(Duration::from_secs(3));
+            scenario.target.restart()?;
+            guest.send("restarted")?;
+        }
+
+        guest.mark("add a LUN", ATTACH_TIMEOUT)?;
+        let path = scenario.file.with_extension("second");
+        sparse_file(&path, SIZE_BYTES)?;
+        scenario.target.add_lun(1, &Lun { number: 2, path, ..Lun::default() })?;
+        guest.send("added")?;
+
+        guest.finish()
+    }
+
     /// Checks that softdog resets the guest if the daemon is frozen, but not if it is healthy or has exited cleanly.
     pub fn watchdog(&self) -> Result<()> {
         let (plinth, logs) = (crate::target::our_binary()?, self.logs.join("watchdog"));

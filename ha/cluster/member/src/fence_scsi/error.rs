@@ -24,6 +24,8 @@ pub(super) enum ScsiFenceError {
     UnsupportedAction,
     #[error("this node is not logged in to any disk")]
     NoDisks,
+    #[error("this node has sessions on the kernel data path, so list the shared disks in `devices`")]
+    KernelSessions,
     #[error("{}: no such disk on this node", .0.join(", "))]
     MissingDisks(Vec<String>),
     /// The node may be missing a disk. Unless `devices` lists the disks, the node must not register until startup fencing has

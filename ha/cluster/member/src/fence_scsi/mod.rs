@@ -52,6 +52,8 @@ pub struct ScsiFenceAgent<'a> {
     pub is_logging_in: &'a dyn Fn() -> bool,
     /// Whether this node knows of a target to which it has no session, even after the first login attempt.
     pub is_incomplete: &'a dyn Fn() -> bool,
+    /// Whether this node also has sessions on the kernel data path, whose disks the agent cannot reach.
+    pub has_kernel_sessions: &'a dyn Fn() -> bool,
 }
 
 impl ScsiFenceAgent<'_> {
@@ -96,6 +98,9 @@ impl ScsiFenceAgent<'_> {
     fn select_disks(&self, run: &FenceRun) -> Result<(Vec<DiskView>, Vec<String>), ScsiFenceError> {
         let all_disks = self.initiator.disks()?;
         let names = run.devices();
+        if names.is_empty() && (self.has_kernel_sessions)() {
+            return Err(ScsiFenceError::KernelSessions);
+        }
         if names.is_empty() {
             return if all_disks.is_empty() { Err(ScsiFenceError::NoDisks) } else { Ok((all_disks, vec![])) };
         }

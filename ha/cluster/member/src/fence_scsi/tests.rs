@@ -28,6 +28,7 @@ struct Host {
     registered: RegisteredKey,
     registrations: Registrations,
     connect: ConnectParams,
+    has_kernel_sessions: bool,
 }
 
 impl Host {
@@ -52,6 +53,7 @@ impl Host {
             registered: RegisteredKey::default(),
             registrations,
             connect,
+            has_kernel_sessions: false,
         }
     }
 
@@ -91,6 +93,7 @@ impl Host {
             name_of: &|name| name.to_owned(),
             is_logging_in: &|| false,
             is_incomplete: &|| true,
+            has_kernel_sessions: &|| self.has_kernel_sessions,
         };
         agent.run(&run)
     }
@@ -141,6 +144,22 @@ fn start(dir: &world::TestDir) -> (TargetDaemon, [Host; 3]) {
         tool::Terminal::capture(dir.root(), "", |t| target_ctl::update_target(target.handle(), t));
     assert_eq!(code, 0, "{errors}");
     (target, [1, 2, 3].map(|id| Host::new(id, port)))
+}
+
+#[test]
+fn default_disks_are_refused_beside_kernel_sessions() {
+    let dir = world::TestDir::new();
+    let (_target, [mut one, two, _]) = start(&dir);
+    one.run(DeviceAction::On, 1, &[]).unwrap();
+    two.run(DeviceAction::On, 2, &[]).unwrap();
+    one.has_kernel_sessions = true;
+
+    assert_eq!(error_text(one.run(DeviceAction::Off, 2, &[])), ScsiFenceError::KernelSessions.to_string());
+    assert_eq!(two.write(), Ok(()));
+
+    let disk = one.initiator.disks().unwrap().remove(0).device;
+    one.run(DeviceAction::Off, 2, &[("devices", &disk)]).unwrap();
+    assert_eq!(two.write(), Err(IoErrorKind::ReservationConflict));
 }
 
 #[test]

@@ -1,0 +1,549 @@
+//! The kernel data path: sessions that Plinth logs in and recovers, but whose commands `iscsi_tcp` sends.
+//!
+//! Their LUNs are the kernel's own SCSI devices, so I/O continues while the daemon is down. A file under /run keeps what sysfs does
+//! not show, for the next daemon.
+
+mod abort;
+mod connection;
+mod supervisor;
+mod sysfs;
+mod transport;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Display;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::mpsc::{SyncSender, sync_channel};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use base::{NodeIncarnation, Root, lock};
+use initiator_session::SessionConfig;
+use iscsi::isid::Isid;
+use serde::{Deserialize, Serialize};
+use state::Stored;
+
+use self::connection::{AttemptError, Canceler, Connection};
+use self::supervisor::{Ending, Supervisor};
+use self::transport::{Events, Transport, TransportError};
+use crate::api::{ConnectParams, InitiatorError, InitiatorErrorKind, SessionView, Sid};
+use crate::session_status::{COUNTER_NAMES, without_secrets};
+use crate::{Initiator, config};
+pub use supervisor::Notice;
+pub use sysfs::{ScsiDevice, SysfsSession, is_iscsid_running};
+
+const DIRECTORY: &str = "/run/plinth/kernel-sessions";
+/// How long a scan waits for the disks of the LUNs that it has found.
+const DISK_TIMEOUT: Duration = Duration::from_secs(10);
+const DISK_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// The time for removing a session, after its logout.
+const DESTROY_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// What a session's next login needs.
+#[derive(Clone, Serialize, Deserialize)]
+struct SessionRecord {
+    connect: ConnectParams,
+    isid: [u8; 6],
+    /// Whether new LUNs are added without a rescan.
+    scans: bool,
+    incarnation: Option<String>,
+}
+
+impl Stored for SessionRecord {
+    const VERSION: u32 = 1;
+}
+
+fn record_path(root: &Root, sid: Sid) -> PathBuf {
+    root.join(DIRECTORY).join(format!("{sid}.json"))
+}
+
+fn error(kind: InitiatorErrorKind, message: impl Display) -> InitiatorError {
+    InitiatorError { kind, message: message.to_string() }
+}
+
+fn other_error(cause: impl Display) -> InitiatorError {
+    error(InitiatorErrorKind::Other, cause)
+}
+
+impl SessionRecord {
+    /// A session without a file belongs to open-iscsi or an initramfs.
+    fn read(root: &Root, session: &SysfsSession) -> Result<Option<SessionRecord>, InitiatorError> {
+        state::read(&record_path(root, session.sid)).map_err(other_error)
+    }
+
+    fn of_foreign(root: &Root, session: &SysfsSession) -> Option<SessionRecord> {
+        // open-iscsi derives the ISID from the session's number. Keeping it keeps the session's reservations.
+        let [_, a, b, c] = session.sid.to_be_bytes();
+
+        Some(SessionRecord {
+            connect: session.connect_params(root)?,
+            isid: [0x00, 0x02, 0x3d, a, b, c],
+            scans: true,
+            incarnation: None,
+        })
+    }
+
+    fn view(&self, root: &Root, session: &SysfsSession) -> SessionView {
+        SessionView {
+            incarnation: self.incarnation.clone(),
+            ..session.view(root, without_secrets(&self.connect))
+        }
+    }
+}
+
+/// The kernel sessions that a daemon has left behind.
+pub fn sessions_without_daemon(root: &Root) -> Vec<SessionView> {
+    let views = SysfsSession::all(root)
+        .into_iter()
+        .filter(|session| session.target().is_some())
+        .filter_map(|session| Some(SessionRecord::read(root, &session).ok()??.view(root, &session)));
+
+    views.collect()
+}
+
+/// The sessions that have declared an incarnation of this cluster node.
+fn sessions_of_incarnations(root: &Root) -> impl Iterator<Item = SysfsSession> {
+    let has_incarnation = |session: &SysfsSession| {
+        SessionRecord::read(root, session)
+            .is_ok_and(|record| record.is_some_and(|record| record.incarnation.is_some()))
+    };
+
+    SysfsSession::all(root).into_iter().filter(has_incarnation)
+}
+
+/// The block devices that fail when this cluster node's daemon restarts.
+pub fn devices_of_incarnations(root: &Root) -> Vec<PathBuf> {
+    let luns = sessions_of_incarnations(root).flat_map(|session| session.devices());
+
+    BTreeSet::from_iter(luns.flat_map(|lun| lun.top_devices())).into_iter().collect()
+}
+
+/// The outcome of [`KernelInitiator::adopt`].
+#[derive(Default)]
+pub struct Adoption {
+    /// The sessions of an earlier incarnation, which were ended instead.
+    pub ended: Vec<ConnectParams>,
+    /// A message for each session that is neither adopted nor ended.
+    pub failures: Vec<String>,
+}
+
+struct ManagedSession {
+    sysfs: SysfsSession,
+    record: SessionRecord,
+    incarnation: Option<NodeIncarnation>,
+    endings: SyncSender<Ending>,
+    canceler: Arc<Canceler>,
+    down_reason: Arc<Mutex<Option<String>>>,
+}
+
+impl ManagedSession {
+    fn request_end(&self, ending: Ending) {
+        // If an ending is queued already, this one's caller sees its channel close.
+        if self.endings.try_send(ending).is_ok() {
+            self.canceler.cancel();
+        }
+    }
+
+    fn is_for(&self, other: &ConnectParams) -> bool {
+        let own = &self.record.connect;
+
+        (&own.target, own.port, &own.iface, own.qualifier)
+            == (&other.target, other.port, &other.iface, other.qualifier)
+            && own.host.eq_ignore_ascii_case(&other.host)
+    }
+}
+
+#[derive(Default)]
+struct SessionTable {
+    sessions: BTreeMap<Sid, ManagedSession>,
+    last_ended_incarnation: Option<NodeIncarnation>,
+}
+
+/// The sessions of the kernel data path.
+pub struct KernelInitiator {
+    root: Root,
+    table: Arc<Mutex<SessionTable>>,
+    /// Shared with the sessions in user space, so that a number identifies one session.
+    last_sid: Arc<AtomicU32>,
+    notify: Arc<dyn Fn(Notice) + Send + Sync>,
+}
+
+impl KernelInitiator {
+    /// `notify` runs on a session's thread, and must not block.
+    pub fn new(
+        root: Root,
+        user_space: &Initiator,
+        notify: impl Fn(Notice) + Send + Sync + 'static,
+    ) -> KernelInitiator {
+        KernelInitiator {
+            root,
+            table: Arc::default(),
+            last_sid: Arc::clone(&user_space.last_sid),
+            notify: Arc::new(notify),
+        }
+    }
+
+    fn open_transport(&self) -> Result<(Transport, Events), InitiatorError> {
+        let handle = sysfs::transport_handle(&self.root).map_or_else(|| self.load_module(), Ok)?;
+        let sockets = Events::open().and_then(|events| Ok((Transport::open(handle)?, events)));
+
+        sockets.map_err(|cause| other_error(format!("cannot reach the kernel's iSCSI transport: {cause}")))
+    }
+
+    fn load_module(&self) -> Result<u64, InitiatorError> {
+        let modprobe = service::program::Program {
+            path: Path::new("/sbin/modprobe"),
+            arguments: &["--", "iscsi_tcp"],
+            variables: &[],
+            input: "",
+            limit: Duration::from_secs(30),
+            output_bytes_max: 1 << 16,
+        };
+        let reason = modprobe.run().map_or_else(|cause| cause.to_string(), |output| output.first(200));
+
+        sysfs::transport_handle(&self.root).ok_or_else(|| {
+            other_error(format!(
+                "the kernel data path needs the module iscsi_tcp ({}); install it, or set node.plinth.data_path = user",
+                reason.trim()
+            ))
+        })
+    }
+
+    /// Records a session, and returns its supervisor. [`Self::supervise`] must follow.
+    fn manage(
+        &self,
+        table: &mut SessionTable,
+        sysfs: SysfsSession,
+        record: SessionRecord,
+        incarnation: Option<NodeIncarnation>,
+    ) -> Result<Supervisor, InitiatorError> {
+        let mut config = SessionConfig {
+            incarnation: incarnation.clone(),
+            connections: 1,
+            ..config::session_config(&record.connect, Isid(record.isid))?
+        };
+        config.settings.session.max_connections = 1;
+
+        let (transport, events) = self.open_transport()?;
+        let canceler = Arc::new(Canceler::new().map_err(other_error)?);
+        let record = SessionRecord { incarnation: incarnation.as_ref().map(ToString::to_string), ..record };
+        state::write(&record_path(&self.root, sysfs.sid), &record, 0o600).map_err(other_error)?;
+
+        let (sender, endings) = sync_channel(1);
+        let supervisor = Supervisor {
+            root: self.root.clone(),
+            scans: record.scans,
+            connection: Connection {
+                session: sysfs.clone(),
+                transport,
+                events,
+                canceler: Arc::clone(&canceler),
+                connect: record.connect.clone(),
+                config,
+            },
+            endings,
+            down_reason: Arc::default(),
+            notify: Arc::clone(&self.notify),
+        };
+
+        let down_reason = Arc::clone(&supervisor.down_reason);
+        table.sessions.insert(
+            sysfs.sid,
+            ManagedSession { sysfs, record, incarnation, endings: sender, canceler, down_reason },
+        );
+        Ok(supervisor)
+    }
+
+    /// Returns a function that forgets a session once its supervisor has finished.
+    fn forgetter(&self, session: &SysfsSession) -> impl FnOnce() + Send + use<> {
+        let table = Arc::clone(&self.table);
+        let path = record_path(&self.root, session.sid);
+        let session = session.clone();
+
+        move || {
+            lock(&table).sessions.remove(&session.sid);
+            if !session.exists()
+                && let Err(error) = std::fs::remove_file(&path)
+            {
+                tracing::warn!(path = %path.display(), %error, "cannot remove the file of an ended session");
+            }
+        }
+    }
+
+    fn supervise(
+        &self,
+        supervisor: Supervisor,
+        relogin_reason: Option<&'static str>,
+    ) -> Result<(), InitiatorError> {
+        let session = supervisor.connection.session.clone();
+        let forget = self.forgetter(&session);
+
+        let started = task::detach("iscsi-kernel", move || {
+            supervisor.run(relogin_reason);
+            forget();
+        });
+        started.map_err(other_error).inspect_err(|_| self.forgetter(&session)())
+    }
+
+    /// Takes over the sessions of the previous daemon. With `includes_foreign`, also takes those that another program has left behind.
+    pub fn adopt(&self, includes_foreign: bool) -> Adoption {
+        let mut adoption = Adoption::default();
+
+        for session in SysfsSession::all(&self.root) {
+            match self.adopt_session(&session, includes_foreign) {
+                Ok(ended) => adoption.ended.extend(ended),
+                Err(error) => adoption.failures.push(format!(
+                    "cannot adopt kernel session {}, so it will not recover: {error}",
+                    session.sid
+                )),
+            }
+        }
+
+        adoption
+    }
+
+    /// Returns the session's parameters if it had to end.
+    fn adopt_session(
+        &self,
+        session: &SysfsSession,
+        includes_foreign: bool,
+    ) -> Result<Option<ConnectParams>, InitiatorError> {
+        let mut table = lock(&self.table);
+        if table.sessions.contains_key(&session.sid) || !session.exists() {
+            return Ok(None);
+        }
+
+        // The previous daemon may have died during the first login, or the node may have been fenced since.
+        let mut own = SessionRecord::read(&self.root, session)?;
+        if let Some(record) = own.take_if(|record| session.target().is_none() || record.incarnation.is_some())
+        {
+            abort::abort(&self.open_transport()?.0, session).map_err(other_error)?;
+            drop(table);
+
+            self.forgetter(session)();
+            tracing::warn!(
+                session = session.sid,
+                "ended the previous daemon's kernel session; users of its disks get I/O errors"
+            );
+            return Ok(Some(record.connect));
+        }
+
+        let foreign = || {
+            let mut record = SessionRecord::of_foreign(&self.root, session)?;
+            while table.sessions.values().any(|other| other.is_for(&record.connect)) {
+                record.connect.qualifier += 1;
+            }
+            Some(record)
+        };
+        let Some(record) = own.or_else(|| includes_foreign.then(foreign).flatten()) else { return Ok(None) };
+        self.last_sid.fetch_max(session.sid, Ordering::Relaxed);
+
+        // A session outside the cluster stays there, because the system may be running from it.
+        let supervisor = self.manage(&mut table, session.clone(), record, None)?;
+        drop(table);
+
+        tracing::info!(session = session.sid, "adopted a kernel session");
+        let relogin_reason =
+            (!session.is_logged_in()).then_some("the connection was lost while no daemon was running");
+        self.supervise(supervisor, relogin_reason).map(|()| None)
+    }
+
+    /// Creates a session whose number no session in user space has had.
+    fn create_session(
+        &self,
+        transport: &Transport,
+        connect: &ConnectParams,
+    ) -> Result<SysfsSession, TransportError> {
+        let limit = |value: u32| u16::try_from(value).unwrap_or(u16::MAX);
+
+        loop {
+            let (sid, host) = transport
+                .create_session(limit(connect.limits.cmds_max), limit(connect.limits.queue_depth))?;
+            if self.last_sid.fetch_max(sid, Ordering::Relaxed) < sid {
+                return Ok(SysfsSession::new(&self.root, sid, host));
+            }
+            transport.destroy_session(sid)?;
+        }
+    }
+
+    /// Logs in. The session has no LUNs until [`scan`] has run.
+    pub fn login(
+        &self,
+        connect: &ConnectParams,
+        scans: bool,
+        incarnation: Option<NodeIncarnation>,
+    ) -> Result<SysfsSession, InitiatorError> {
+        Initiator::check_host(connect)?;
+        let (transport, _) = self.open_transport()?;
+
+        let mut table = lock(&self.table);
+        if let Some((sid, _)) = table.sessions.iter().find(|(_, session)| session.is_for(connect)) {
+            return Err(error(InitiatorErrorKind::SessionExists, format!("session {sid} already exists")));
+        }
+        if let Some((own, last)) = incarnation.as_ref().zip(table.last_ended_incarnation.as_ref())
+            && own.is_covered_by(last)
+        {
+            return Err(error(
+                InitiatorErrorKind::FatalLogin,
+                format!("cannot log in as incarnation {own}, which has ended"),
+            ));
+        }
+
+        // Its multipath device would resume with the new session's disks.
+        if let Some(SysfsSession { sid, .. }) =
+            sessions_of_incarnations(&self.root).find(|session| !table.sessions.contains_key(&session.sid))
+        {
+            return Err(error(
+                InitiatorErrorKind::Busy,
+                format!("session {sid} of an earlier incarnation has not ended yet"),
+            ));
+        }
+
+        let session = self.create_session(&transport, connect).map_err(other_error)?;
+        let record = SessionRecord {
+            connect: connect.clone(),
+            isid: config::isid(connect).0,
+            scans,
+            incarnation: None,
+        };
+        let supervisor = self.manage(&mut table, session.clone(), record, incarnation);
+        drop(table);
+
+        let result = supervisor.and_then(|mut supervisor| match supervisor.log_in() {
+            Ok(()) => self.supervise(supervisor, None),
+            Err(AttemptError::Login(failure)) => Err(crate::sessions::login_error(&failure, true)),
+            Err(cause) => Err(other_error(cause)),
+        });
+        if result.is_err() {
+            transport.destroy_session(session.sid).map_err(other_error)?;
+            self.forgetter(&session)();
+        }
+
+        result.map(|()| session)
+    }
+
+    /// The session with this number.
+    pub fn find(&self, sid: Sid) -> Option<SysfsSession> {
+        lock(&self.table).sessions.get(&sid).map(|session| session.sysfs.clone())
+    }
+
+    /// The targets of all sessions, including those that are still logging in.
+    pub fn targets(&self) -> Vec<String> {
+        lock(&self.table)
+            .sessions
+            .values()
+            .filter_map(|session| session.record.connect.target.clone())
+            .collect()
+    }
+
+    /// Flushes and removes a session's disks, and logs out.
+    pub fn logout(&self, sid: Sid) -> Result<(), InitiatorError> {
+        let (reply, result) = sync_channel(1);
+        let table = lock(&self.table);
+        let session = table.sessions.get(&sid);
+        let session = session
+            .ok_or_else(|| error(InitiatorErrorKind::NoSession, format!("session {sid} does not exist")))?;
+        let timeout =
+            2 * Duration::from_secs(session.record.connect.limits.logout_timeout.into()) + DESTROY_TIMEOUT;
+
+        session.request_end(Ending::Logout(reply));
+        drop(table);
+
+        let result = result.recv_timeout(timeout);
+        let result = result
+            .map_err(|_| error(InitiatorErrorKind::Logout, format!("session {sid} is still ending")))?;
+        result.map_err(|cause| error(InitiatorErrorKind::Logout, cause))?;
+
+        // A login that follows must not find the session.
+        lock(&self.table).sessions.remove(&sid);
+        Ok(())
+    }
+
+    /// Fails the commands of all incarnations up to `last`, and removes their sessions. Returns whether they are gone.
+    pub fn end_incarnations(&self, last: &NodeIncarnation) -> bool {
+        let mut table = lock(&self.table);
+        table.last_ended_incarnation = Some(last.clone());
+
+        let mut ending = Vec::new();
+        for session in table.sessions.values() {
+            if session.incarnation.as_ref().is_some_and(|own| own.is_covered_by(last)) {
+                let (reply, result) = sync_channel(1);
+                session.request_end(Ending::Abort(reply));
+                ending.push((session.sysfs.clone(), result));
+            }
+        }
+        drop(table);
+
+        for (session, result) in ending {
+            if let Ok(Err(error)) = result.recv_timeout(DESTROY_TIMEOUT) {
+                tracing::error!(session = session.sid, %error, "cannot end the kernel session");
+            }
+        }
+
+        // This repeats an abort that has failed.
+        self.adopt(false);
+
+        let table = lock(&self.table);
+        let incarnation = |session: SysfsSession| table.sessions.get(&session.sid)?.incarnation.as_ref();
+        sessions_of_incarnations(&self.root)
+            .all(|session| incarnation(session).is_some_and(|own| !own.is_covered_by(last)))
+    }
+
+    /// The status of the sessions that have been logged in.
+    pub fn sessions(&self) -> Vec<SessionView> {
+        let snapshot = |session: &ManagedSession| {
+            (session.sysfs.clone(), session.record.clone(), lock(&session.down_reason).clone())
+        };
+        let sessions = Vec::from_iter(lock(&self.table).sessions.values().map(snapshot));
+
+        let views = sessions.into_iter().filter(|(sysfs, ..)| sysfs.target().is_some());
+        views
+            .map(|(sysfs, record, down_reason)| SessionView {
+                down_reason,
+                ..record.view(&self.root, &sysfs)
+            })
+            .collect()
+    }
+
+    /// Stops recovering the sessions, and leaves them to the next daemon.
+    pub fn release(&self) {
+        for session in lock(&self.table).sessions.values() {
+            session.request_end(Ending::Release);
+        }
+    }
+}
+
+/// A kernel session's counters. They come from the kernel and not from the daemon, because the request can wait for other sessions.
+pub fn statistics(root: &Root, sid: Sid) -> Result<Vec<(String, u64)>, InitiatorError> {
+    let handle =
+        sysfs::transport_handle(root).ok_or_else(|| other_error("cannot read the handle of iscsi_tcp"))?;
+    let counters = transport::statistics(handle, sid)
+        .map_err(|cause| other_error(format!("cannot read the statistics of session {sid}: {cause}")))?;
+
+    Ok(COUNTER_NAMES.map(str::to_owned).into_iter().zip(counters).collect())
+}
+
+/// Adds a session's new LUNs, and waits for their disks. `admit` can reject a LUN, which is then removed. Returns its reasons.
+pub fn scan(
+    session: &SysfsSession,
+    admit: impl Fn(&ScsiDevice) -> Result<(), String>,
+) -> Result<Vec<String>, InitiatorError> {
+    let failure = |cause| other_error(format!("cannot scan session {}: {cause}", session.sid));
+    let known = Vec::from_iter(session.devices().iter().map(|device| device.lun));
+    session.scan().map_err(failure)?;
+
+    let mut rejections = Vec::new();
+    for device in session.devices().iter().filter(|device| !known.contains(&device.lun)) {
+        if let Err(reason) = admit(device) {
+            device.remove().map_err(failure)?;
+            rejections.push(reason);
+        }
+    }
+
+    let deadline = Instant::now() + DISK_TIMEOUT;
+    while session.devices().iter().any(ScsiDevice::awaits_disk) && Instant::now() < deadline {
+        std::thread::sleep(DISK_POLL_INTERVAL);
+    }
+
+    Ok(rejections)
+}

@@ -1,0 +1,113 @@
+# Plinth logs in and recovers two sessions whose commands the kernel sends. The first one is left over from open-iscsi, as after an initramfs.
+configure() { echo "$*" >>/etc/iscsi/iscsid.conf; }
+configure node.session.auth.authmethod = CHAP
+configure node.session.auth.username = bob
+configure node.session.auth.password = in-the-kernel-round
+configure 'node.conn[0].iscsi.HeaderDigest = CRC32C'
+start_initiator
+iscsid=$!
+node "$iqn" "$port1"
+login "$iqn" "$port1"
+retry 30 disk_is_there 1
+first=/dev/$(disk)
+
+iscsiadm() { plinth iscsiadm "$@"; }
+start() {
+  plinth plinthd -f &>>/tmp/plinthd.log &
+  daemon=$!
+  retry 120 plinth devices &>/dev/null
+}
+# refused CODE TEXT COMMAND...
+refused() {
+  local code=0 output
+  output=$("${@:3}" 2>&1) || code=$?
+  [[ $code = "$1" && $output = *"$2"* ]] || fail "${*:3}: exit code $code: $output"
+}
+sessions_up() { [ "$(cat /sys/class/iscsi_session/*/state | grep -c LOGGED_IN)" = "$1" ]; }
+second_record() { iscsiadm -m node -T "$iqn" -p "$host:$port2" "$@"; }
+
+configure node.plinth.data_path = kernel
+start
+node "$iqn" "$port2"
+refused 28 "iscsid is running" second_record --login
+kill -9 $iscsid
+wait $iscsid || true
+
+second_record -o update -n node.session.auth.password -v not-the-right-secret
+refused 24 "refused the login" second_record --login
+second_record -o update -n node.session.auth.password -v in-the-kernel-round
+second_record -o update -n node.plinth.data_path -v user
+refused 28 "second block device" second_record --login
+second_record -o update -n node.plinth.data_path -v kernel
+login "$iqn" "$port2"
+disk_is_there 2 || fail "the login has returned before its disk exists"
+[ "$(iscsiadm -m session -P 3 | grep -c 'Attached scsi disk sd')" = 2 ] || fail "iscsiadm does not list both disks"
+iscsiadm -m session --stats | grep 'scsicmd_pdus: [1-9]' || fail "no statistics"
+
+sg_persist --no-inquiry --out --register --param-aptpl --param-sark=abc123 "$first"
+sg_persist --no-inquiry --out --reserve --param-rk=abc123 --prout-type=1 "$first"
+(while [ ! -e /tmp/stop ]; do
+  fio --name=load --filename="$first" --size=2M --rw=randwrite --direct=1 --ioengine=libaio --iodepth=8 --randrepeat=0 \
+    --verify=crc32c --verify_fatal=1 --output=/tmp/fio.log
+done) &
+load=$!
+
+# The adopted session keeps its identity, because only the holder of the reservation can write.
+mark "restart the target"
+await restarted
+retry 60 sessions_up 2
+
+kill -9 $daemon
+wait $daemon || true
+dd if="$first" of=/dev/null bs=4k count=1 iflag=direct
+[ "$(iscsiadm -m session | wc -l)" = 2 ] || fail "iscsiadm lists no sessions without the daemon"
+mark "restart the target"
+await restarted
+retry 30 sessions_up 0
+start
+retry 60 sessions_up 2
+touch /tmp/stop
+wait $load || fail "fio has failed"
+sg_persist --no-inquiry --out --clear --param-rk=abc123 "$first"
+plinth status
+
+mark "add a LUN"
+await added
+iscsiadm -m session --rescan
+disk_is_there 4 || fail "the rescan has not found the new LUN"
+
+mkfs.ext4 -q -F "$first"
+mount -t ext4 "$first" /mnt
+refused 28 "mounted or in use" iscsiadm -m session -r 1 --logout
+umount /mnt
+iscsiadm -m node --logout
+[ -z "$(ls /sys/class/iscsi_session)" ] || fail "a session remains"
+refused 21 "No active sessions" iscsiadm -m session
+
+# On a cluster node, the users of the previous daemon's disks must never write again, even through a multipath device that queues.
+kill $daemon
+wait $daemon
+mkdir -p /etc/cluster
+echo '<cluster name="one" config_version="1"><clusternodes><clusternode name="127.0.0.1" nodeid="1"/></clusternodes></cluster>' \
+  >/etc/cluster/cluster.conf
+plinth keygen
+start
+login "$iqn" "$port2"
+for module in dm_multipath dm_round_robin; do modprobe $module; done
+path=/dev/$(disk)
+dmsetup create shared --uuid mpath-shared --table "0 $(cat "/sys/block/$(disk)/size") multipath 1 queue_if_no_path 0 1 1 round-robin 0 1 1 $path 1"
+mount -t ext4 /dev/dm-0 /mnt
+refused 28 "/dev/dm-0 is mounted at /mnt" plinth restart --check
+old_session=$(ls /sys/class/iscsi_session)
+
+kill -9 $daemon
+wait $daemon || true
+start
+has_new_session() { [ -n "$(ls /sys/class/iscsi_session)" ] && [ "$(ls /sys/class/iscsi_session)" != "$old_session" ]; }
+retry 60 has_new_session
+retry 60 disk_is_there 2
+refused 1 "error" timeout 30 dd if=/dev/zero of=/mnt/stale bs=4k count=1 conv=fsync
+umount /mnt
+retry 30 test ! -e /sys/block/dm-0
+mount -t ext4 "/dev/$(disk)" /mnt
+[ ! -e /mnt/stale ] || fail "the earlier incarnation has written"
