@@ -37,6 +37,8 @@ const FILES: &[(&str, &str)] = &[
     ("packaging/firewall/firewalld", "usr/lib/firewalld/services"),
     ("packaging/firewall/ufw", "etc/ufw/applications.d/plinth"),
     ("packaging/scripts/needrestart.conf", "etc/needrestart/conf.d/plinth.conf"),
+    ("packaging/scripts/dpkg.cfg", "etc/dpkg/dpkg.cfg.d/plinth"),
+    ("packaging/scripts/init-script", "usr/share/plinth/"),
     ("packaging/scripts/plinth-names", "usr/sbin/"),
     ("packaging/debian/copyright", "usr/share/doc/plinth/"),
     ("packaging/grafana", "usr/share/doc/plinth/examples"),

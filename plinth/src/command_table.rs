@@ -202,6 +202,7 @@ pub static GROUPS: &[Group] = &[
                 "create, inspect and modify the metadata of replicated devices",
                 replicator_ctl::drbdmeta,
             ),
+            tool("drbd-overview", "show one line for each replicated device", replicator_ctl::drbd_overview),
         ],
     },
     Group {
@@ -367,6 +368,11 @@ pub static GROUPS: &[Group] = &[
             tool("corosync-quorumtool", "show the cluster's votes and members", ha_pcs::quorumtool),
             tool("corosync-cfgtool", "show the links between cluster nodes", ha_pcs::cfgtool),
             tool("corosync-cmapctl", "show cluster nodes and members as Corosync's keys", ha_pcs::cmapctl),
+            tool(
+                "corosync-keygen",
+                "generate a key for a cluster that starts from corosync.conf",
+                ha_pcs::corosync_keygen,
+            ),
             tool("crm_node", "show the names of cluster nodes (for resource agents)", ha_ctl::crm_node),
         ],
     },

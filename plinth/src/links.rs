@@ -28,6 +28,7 @@ const PACEMAKER_TOOLS: &[&str] = &[
     "corosync-quorumtool",
     "corosync-cfgtool",
     "corosync-cmapctl",
+    "corosync-keygen",
     "csync2",
 ];
 

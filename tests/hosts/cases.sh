@@ -17,6 +17,7 @@ CASES=(
     failed_start_is_retried_beyond_the_default_limit
     purge_stops_retries_and_deletes_generated_files
     iscsiadm_keeps_both_paths
+    init_script_yields_to_another_package
     standalone_target_reloads_without_targets_conf
     upgrade_names_revocations_before_it_applies_them
     setup_refuses_while_the_standalone_target_runs
@@ -186,6 +187,7 @@ purge_stops_retries_and_deletes_generated_files() {
     on san3 "mkdir -p ${rules%/*} ${blacklist%/*} /etc/plinth; touch $rules $blacklist /etc/plinth/disks"
     on san3 apt-get remove -y plinth
     [[ $(daemon_property san3 ActiveState) != activating ]] || fail "systemd still retries the removed daemon"
+    on san3 '! grep -r plinth-names /etc/init.d'
     on san3 "test ! -e $rules; test ! -e $blacklist; test -e /etc/plinth/disks"
     on san3 'apt-get purge -y plinth; test ! -e /etc/plinth/disks'
     on san3 'find /etc/systemd -name "plinth*" | diff - /dev/null'
@@ -197,6 +199,13 @@ iscsiadm_keeps_both_paths() {
     on san3 'test /usr/bin/iscsiadm -ef /usr/bin/plinth; test /usr/sbin/iscsiadm -ef /usr/bin/plinth; /usr/bin/iscsiadm --version'
     on san3 'apt-get install -y ./open-iscsi_*.deb'
     on san3 'test /usr/bin/iscsiadm -ef /usr/sbin/iscsiadm; test ! -L /usr/sbin/iscsiadm; /usr/bin/iscsiadm --version'
+}
+
+init_script_yields_to_another_package() {
+    on san3 'apt-get purge -y open-iscsi; systemctl enable open-iscsi; /etc/init.d/open-iscsi start; systemctl is-active open-iscsi'
+    on san3 '/etc/init.d/open-iscsi stop; systemctl disable open-iscsi; systemctl stop plinthd'
+    on san3 'apt-get install -y ./open-iscsi_*.deb </dev/null'
+    on san3 'grep -q plinth-names /etc/init.d/drbd; ! grep -q plinth-names /etc/init.d/open-iscsi'
 }
 
 standalone_target_reloads_without_targets_conf() {

@@ -4,7 +4,9 @@ use std::fmt::Write;
 
 use base::SharedSort;
 use control::{ControlClient, Operation};
+use ha_engine::operations::AcknowledgeFence;
 use ha_locks::api::{self, DumpedLock, EventLogEntry, LockQuery, LockspaceStatus};
+use ha_node::api::NodeRequest;
 use serde_json::json;
 use tool::getopt::{JSON, OptionSpec};
 use tool::{ExitError, LONG_REQUEST_TIMEOUT, ParsedArgs, Terminal};
@@ -16,7 +18,7 @@ const USAGE: &str = "Usage:
 dlm_tool [command] [options] [name]
 
 Commands:
-ls, status, dump, lockdump, lockdebug, join, leave
+ls, status, dump, lockdump, lockdebug, join, leave, fence_ack
 
   ls [NAME]        Show this node's lockspaces
   status           Show cluster members, and lockspaces that are waiting for fencing
@@ -25,6 +27,7 @@ ls, status, dump, lockdump, lockdebug, join, leave
   lockdebug NAME   Show all locks in a lockspace that this node knows of, by resource
   join NAME        Join a lockspace
   leave NAME       Leave a lockspace
+  fence_ack ID     Confirm that the failed node with this ID is powered off
 
 Options:
   -n               Show all node information in ls
@@ -35,8 +38,6 @@ Options:
   --json           Print JSON
   -h               Print this help, then exit
   -V               Print program version information, then exit
-
-Use fence_ack_manual instead of fence_ack.
 ";
 
 const NO_NAME: &str = "lockspace name required";
@@ -74,13 +75,20 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
         Some("join") => required_name().and_then(|name| join_lockspace(name, t)),
         Some("leave") => required_name().and_then(|name| leave_lockspace(name, t)),
         Some("dump") => print_event_log(t),
-        Some("fence_ack") => Err(
-            "fence_ack is not supported; run `fence_ack_manual NAME` to confirm that a node is powered off"
-                .into(),
-        ),
+        Some("fence_ack") => acknowledge_fence(name, t),
         Some(word) => Err(format!("unknown command {word}").into()),
     };
     t.finish("dlm_tool", result.map(|()| 0))
+}
+
+fn acknowledge_fence(id: Option<&str>, t: &Terminal<'_>) -> Result<(), ExitError> {
+    let id = id.ok_or("node ID required")?;
+    let cluster = daemon_client::cluster(&t.root).map_err(|e| e.to_string())?;
+    let node = cluster.nodes.iter().find(|node| node.id.to_string() == id);
+    let node = node.ok_or_else(|| format!("no node has the ID {id}; see `dlm_tool status`"))?.name.clone();
+
+    Ok(daemon_client::perform::<AcknowledgeFence>(&t.root, &NodeRequest { node })
+        .map_err(|e| e.to_string())?)
 }
 
 /// Prints a command's data as JSON, in the form in which the daemon returns it.

@@ -15,6 +15,7 @@ use target_ctl::admin as target;
 use tool::Terminal;
 
 use crate::arguments::strs;
+use crate::corosync_files;
 use crate::error::{Error, NOT_RUNNING, Result, refuse};
 use crate::host::{Hosts, daemon, files, units};
 use crate::live_cluster::DEFAULT_WAIT_TIMEOUT;
@@ -25,7 +26,7 @@ const USAGE: &str = "Usage: plinth init-script SERVICE start|stop|restart|reload
 Start or stop the part of plinthd that replaces a stock service. `service` and `systemctl` run this command through the package's
 units. The exit code of status is 3 if the service is stopped. Only tgtd and drbd can be reloaded.
 
-Services: cman, corosync, rgmanager, pacemaker, qdiskd, dlm, clvmd, gfs2, iscsi, iscsid, tgtd, drbd
+Services: cman, corosync, rgmanager, pacemaker, qdiskd, dlm, clvmd, gfs2, iscsi, open-iscsi, iscsid, tgtd, tgt, drbd
 ";
 /// The exit code of `status` for a stopped service (LSB).
 const EXIT_STOPPED: i32 = 3;
@@ -63,21 +64,24 @@ impl Part {
             "clvmd" => Part::ClusteredVolumes,
             "gfs2" => Part::FileSystems,
             "iscsid" => Part::Initiator,
-            "iscsi" => Part::Sessions,
-            "tgtd" => Part::Target,
+            "iscsi" | "open-iscsi" => Part::Sessions,
+            "tgtd" | "tgt" => Part::Target,
             "drbd" => Part::Replicas,
             _ => return None,
         })
     }
 
-    fn start(self, root: &Root, hosts: &Hosts) -> Result {
+    fn start(self, root: &Root, hosts: &Hosts, warnings: &mut Vec<String>) -> Result {
         match self {
-            Part::Membership | Part::Locks => {
-                obtain_key(hosts, root).and_then(|()| daemon::join_membership(root)).map(drop)
+            Part::Membership | Part::Locks | Part::Services => {
+                warnings.extend(corosync_files::adopt(root)?);
+                obtain_key(hosts, root)?;
+
+                if self == Part::Services { daemon::join(root) } else { daemon::join_membership(root) }
+                    .map(drop)
             }
-            Part::Services => obtain_key(hosts, root).and_then(|()| daemon::join(root)).map(drop),
             Part::QuorumDisk => match ha_engine::configured(root).map_err(|e| e.to_string())?.quorumd {
-                Some(_) => Part::Membership.start(root, hosts),
+                Some(_) => Part::Membership.start(root, hosts, warnings),
                 None => refuse("cluster.conf has no quorumd element"),
             },
             Part::ClusteredVolumes => {
@@ -96,13 +100,14 @@ impl Part {
                 daemon::start_engine(root, "initiator")
             }
             Part::Sessions => {
-                Part::Initiator.start(root, hosts)?;
+                Part::Initiator.start(root, hosts, warnings)?;
                 sessions::log_in_automatic(root).map_err(refusal)
             }
             Part::Target => start_target(root),
             Part::Replicas => {
                 daemon::start(root)?;
-                replicas::start_all(root).map_err(refusal)
+                warnings.extend(replicas::start_all(root).map_err(refusal)?);
+                Ok(())
             }
         }
     }
@@ -217,14 +222,17 @@ fn stop_target(root: &Root) -> Result {
 /// Runs the command and returns its exit code.
 pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     let (root, hosts, words) = (t.root.clone(), Hosts::new(t), strs(&args[1..]));
+    let mut warnings = Vec::new();
     let result = match (words.first().and_then(|service| Part::of(service)), &words[..]) {
         (_, ["-h" | "--help"]) => {
             t.print(USAGE);
             return 0;
         }
-        (Some(part), [_, "start"]) => part.start(&root, &hosts).map(|()| 0),
+        (Some(part), [_, "start"]) => part.start(&root, &hosts, &mut warnings).map(|()| 0),
         (Some(part), [_, "stop"]) => part.stop(&root).map(|()| 0),
-        (Some(part), [_, "restart"]) => part.stop(&root).and_then(|()| part.start(&root, &hosts)).map(|()| 0),
+        (Some(part), [_, "restart"]) => {
+            part.stop(&root).and_then(|()| part.start(&root, &hosts, &mut warnings)).map(|()| 0)
+        }
         (Some(Part::Target), [_, "reload"]) => target::apply_targets_conf(&root).map(|()| 0).map_err(refusal),
         (Some(Part::Replicas), [_, "reload"]) => replicas::adjust_all(&root).map(|()| 0).map_err(refusal),
         (Some(part), [service, "status"]) => part.is_running(&root).map(|is_running| {
@@ -236,5 +244,9 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
             return 2;
         }
     };
+
+    for warning in warnings {
+        t.print_stderr(&format!("{}: warning: {warning}\n", words[0]));
+    }
     t.finish(words[0], result.map_err(|error| error.messages().join("\n").into()))
 }

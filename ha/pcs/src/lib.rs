@@ -13,6 +13,7 @@ mod ccs;
 mod cib;
 mod cluster_settings;
 mod corosync;
+mod corosync_files;
 mod crm;
 mod crm_resource;
 mod csync2;
@@ -88,6 +89,11 @@ pub fn cfgtool(args: &[OsString]) -> i32 {
 /// The entry point of `corosync-cmapctl`.
 pub fn cmapctl(args: &[OsString]) -> i32 {
     Terminal::run("corosync-cmapctl", args, corosync::cmapctl)
+}
+
+/// The entry point of `corosync-keygen`.
+pub fn corosync_keygen(args: &[OsString]) -> i32 {
+    Terminal::run("corosync-keygen", args, corosync_files::keygen)
 }
 
 /// The entry point of `crm_verify`.

@@ -176,15 +176,25 @@ pub fn adjust_all(root: &Root) -> Result<(), ExitError> {
 }
 
 /// Brings all resources up, and applies `become-primary-on`.
-pub fn start_all(root: &Root) -> anyhow::Result<()> {
+/// Returns a warning if no node has data yet, as before the first sync.
+pub fn start_all(root: &Root) -> anyhow::Result<Option<String>> {
+    const EXIT_NO_UP_TO_DATE_DATA: i32 = 17;
+
     adjust_all(root)?;
+    if !promotes_at_boot(root)? {
+        return Ok(None);
+    }
 
     // The peer may have newer data, so wait for it first.
-    if promotes_at_boot(root)? {
-        perform(root, ResourceOperation::WaitForPeers, None, None)?;
-        perform(root, ResourceOperation::PromoteAtBoot, None, None)?;
+    perform(root, ResourceOperation::WaitForPeers, None, None)?;
+    match perform(root, ResourceOperation::PromoteAtBoot, None, None) {
+        Ok(_) => Ok(None),
+        Err(error) if error.code == EXIT_NO_UP_TO_DATE_DATA => Ok(Some(format!(
+            "{}\nif the disks are new, start the first sync with `drbdadm primary --force` on one node",
+            error.message
+        ))),
+        Err(error) => Err(error.into()),
     }
-    Ok(())
 }
 
 /// Takes all resources down.

@@ -11,6 +11,7 @@ mod drbdadm;
 mod drbdmeta;
 mod drbdsetup;
 pub mod integrity;
+mod overview;
 mod replica;
 mod wait;
 
@@ -24,6 +25,11 @@ use tool::Terminal;
 /// `drbdmeta`
 pub fn drbdmeta(args: &[OsString]) -> i32 {
     Terminal::run("drbdmeta", args, drbdmeta::run)
+}
+
+/// `drbd-overview`
+pub fn drbd_overview(args: &[OsString]) -> i32 {
+    Terminal::run("drbd-overview", args, overview::run)
 }
 
 /// The resource agent `ocf:plinth:drbd`

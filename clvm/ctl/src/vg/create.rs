@@ -6,6 +6,7 @@ use clvm_store::autoactivation;
 use clvm_volume::group::{
     CreateGroup, EXTENT_SIZE, NewPv, create_group, extend_group, restore, set_lock, set_system_id,
 };
+use ha_engine::operations::GetClusterStatus;
 
 use crate::inventory::Inventory;
 use crate::metadata_areas;
@@ -24,8 +25,8 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
     }
     let (max_lv, max_pv) = (args.number("maxlogicalvolumes"), args.number("maxphysicalvolumes"));
     let tags = args.values("addtag").into_iter().map(|tag| tag.trim_start_matches('@').to_owned()).collect();
-    let (is_clustered, lock_type) =
-        (args.yes_no_value("clustered") == Some(true), args.value("locktype").map(str::to_owned));
+    let is_clustered = args.yes_no_value("clustered").unwrap_or_else(|| is_clustered_by_default(session));
+    let lock_type = args.value("locktype").map(str::to_owned);
     let (system_id, is_shared) = (args.value("systemid").map(str::to_owned), args.has("shared"));
     let is_automatic = args.yes_no_value("setautoactivation") != Some(false);
     let default_extent_size = session
@@ -80,6 +81,13 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
     let owner = group.system_id.iter().map(|id| format!(" with system ID {id}")).collect::<String>();
     session.print_message(&format!("{kind} \"{name}\" successfully created{owner}"));
     Ok(())
+}
+
+/// As in lvm2 with a running clvmd, unless an option chooses another kind of ownership.
+fn is_clustered_by_default(session: &CommandSession<'_, '_>) -> bool {
+    !["shared", "locktype", "systemid"].iter().any(|option| session.args.has(option))
+        && session.conf.text("global/locking_type") == "3"
+        && tool::request::<GetClusterStatus>(&session.t.root, &(), tool::SHORT_REQUEST_TIMEOUT).is_ok()
 }
 
 /// Copies the bootloader areas of the new PVs, which start at the index `first_new`, from their labels to the VG.

@@ -1,5 +1,6 @@
 //! Resolves the nodes' names to addresses, and reports problems with them.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::time::{Duration, Instant};
 
@@ -91,6 +92,12 @@ impl NodeAddresses {
         }
         if let Some(me) = me {
             resolved.replace_loopback_address(conf, me, source_address_for);
+        }
+
+        // An altname may repeat the address of the node's name, as corosync.conf's ring0_addr usually does.
+        for addresses in resolved.addresses.values_mut() {
+            let mut seen = BTreeSet::new();
+            addresses.retain(|address| seen.insert(*address));
         }
         resolved
     }
@@ -212,6 +219,16 @@ mod tests {
             let message = found.local_address_error(NodeId(1)).unwrap().to_string();
             assert!(found.addresses[&NodeId(1)].is_empty() && message.contains("127.0.1.1"), "{message}");
         }
+    }
+
+    #[test]
+    fn repeated_address_counts_once() {
+        let mut conf = conf(&["192.168.7.1"]);
+        conf.nodes[0].alternatives = vec!["192.168.7.1".into(), "192.168.8.1".into()];
+
+        let found = NodeAddresses::find(&conf, None);
+        let addresses = Vec::from_iter(found.addresses[&NodeId(1)].iter().map(SocketAddr::ip));
+        assert_eq!(addresses, [ip("192.168.7.1"), ip("192.168.8.1")]);
     }
 
     #[test]

@@ -105,7 +105,11 @@ pub fn run(environment: &AgentEnvironment, call: &AgentCall, deadline: Instant) 
         (_, Err(reason)) => return Err(reason),
         (Operation::Start, Ok(volumes)) => volumes.start()?,
         (Operation::Stop, Ok(volumes)) => volumes.stop()?,
-        (Operation::Monitor, Ok(volumes)) if volumes.is_active()? => {}
+        (Operation::Monitor, Ok(volumes)) if volumes.is_active()? => {
+            if is_probe(call) {
+                volumes.share_found_volumes();
+            }
+        }
         (Operation::Monitor, Ok(_)) if is_probe(call) => return Ok(AgentOutcome::of(OcfCode::NotRunning)),
         (Operation::Monitor, Ok(volumes)) => {
             return Ok(AgentOutcome::because(
@@ -285,6 +289,15 @@ impl LvmAgent<'_> {
             return Err(error(format!("no volume of {} is active. {notices}", self.volumes())));
         }
         Ok(())
+    }
+
+    /// `lvcreate` activates a volume exclusively. The probe takes that for a running instance, so no start would convert its lock.
+    fn share_found_volumes(&self) {
+        if matches!(self.is_shared_mode(), Ok(true))
+            && let Err(failed) = self.start()
+        {
+            tracing::warn!(path = %self.volumes(), error = %failed.reason, "cannot share the active volumes with the other nodes");
+        }
     }
 
     fn stop(&self) -> StepResult<()> {

@@ -80,7 +80,7 @@ wait_for "[ -b $(lun 3) ]"
 lvmconf --enable-cluster
 vgcreate -cy data "$(lun 2)"; lvcreate -y -L 160M -n home data
 mkfs.gfs2 -O -t one:home -j 1 -J 8 /dev/data/home
-vgcreate far "$(lun 3)"; lvcreate -y -L 32M -n db far
+vgcreate -cn far "$(lun 3)"; lvcreate -y -L 32M -n db far
 mkfs.ext4 -q -L db "$(plinth attach /dev/far/db)"
 cat >/etc/fstab <<'END'
 /dev/data/home  /srv/home    gfs2  _netdev,noatime  0 0

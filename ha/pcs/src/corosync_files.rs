@@ -1,0 +1,138 @@
+//! Starts a new cluster from Corosync's own files: corosync.conf, and the key from `corosync-keygen`.
+
+use std::path::Path;
+
+use base::Root;
+use sha2::{Digest, Sha256};
+use tool::getopt::OptionSpec;
+use tool::{ParsedArgs, Terminal};
+
+use crate::error::{Result, refuse};
+use crate::host::{daemon, files};
+
+const CONF_PATH: &str = "/etc/corosync/corosync.conf";
+const AUTHKEY_PATH: &str = "/etc/corosync/authkey";
+const CIB_PATH: &str = "/var/lib/pacemaker/cib/cib.xml";
+/// The sizes that Corosync accepts.
+const AUTHKEY_BYTES: std::ops::RangeInclusive<usize> = 128..=4096;
+const DEFAULT_AUTHKEY_BYTES: usize = 256;
+
+const KEYGEN_USAGE: &str = "Usage: corosync-keygen [-k FILE] [-s BYTES] [-l]
+
+Generate /etc/corosync/authkey, to be copied to every node. A node that has no cluster key derives one from it when it starts.
+
+Options:
+  -k FILE   Write this file instead
+  -s BYTES  The key's size, from 128 to 4096 (default 256)
+  -l        Accepted for compatibility; the key is always random
+  -h        Print this help
+";
+
+/// Creates the missing cluster.conf and cluster key from Corosync's files. Returns a warning.
+pub fn adopt(root: &Root) -> Result<Option<String>> {
+    let source = root.join(CONF_PATH);
+    let modified = |path: &Path| path.metadata().and_then(|file| file.modified()).ok();
+    let Some(source_time) = modified(&source) else { return Ok(None) };
+
+    let warning = match modified(&root.join(ha_engine::CONF_PATH)) {
+        None => import(root, &source).map(|()| None)?,
+        Some(time) => (time < source_time).then(|| {
+            format!(
+                "{CONF_PATH} has no effect, because {} exists; change the cluster with pcs, or stop it and run `plinth import {CONF_PATH}` on each node",
+                ha_engine::CONF_PATH
+            )
+        }),
+    };
+
+    if files::read_key(root)?.is_none()
+        && let Some(authkey) = files::read(&root.join(AUTHKEY_PATH))?
+    {
+        files::write(&root.join(ha_engine::KEY_PATH), &derive_key(&authkey)?, 0o600)?;
+    }
+
+    Ok(warning)
+}
+
+fn import(root: &Root, source: &Path) -> Result {
+    if root.join(CIB_PATH).exists() {
+        return refuse(format!(
+            "this host has Pacemaker's resources as well as {CONF_PATH}; convert both with `plinth import`"
+        ));
+    }
+
+    daemon::run(root, Path::new("/proc/self/exe"), &["import", "--yes", &source.to_string_lossy()])
+}
+
+fn derive_key(authkey: &[u8]) -> Result<[u8; 32]> {
+    if !AUTHKEY_BYTES.contains(&authkey.len()) {
+        return refuse(format!(
+            "{AUTHKEY_PATH} has {} bytes; expected 128 to 4096, as from corosync-keygen",
+            authkey.len()
+        ));
+    }
+
+    Ok(Sha256::new().chain_update("plinth cluster key 1").chain_update(authkey).finalize().into())
+}
+
+fn write_authkey(path: &Path, size: Option<&str>) -> Result {
+    let size = match size.map(str::parse) {
+        None => DEFAULT_AUTHKEY_BYTES,
+        Some(Ok(size)) if AUTHKEY_BYTES.contains(&size) => size,
+        Some(_) => return refuse("invalid key size: expected 128 to 4096"),
+    };
+
+    let mut key = Vec::new();
+    while key.len() < size {
+        key.extend(files::new_key()?);
+    }
+
+    files::write(path, &key[..size], 0o400)
+}
+
+/// `corosync-keygen`
+pub fn keygen(args: &[String], t: &mut Terminal<'_>) -> i32 {
+    if args.iter().any(|argument| argument == "-h" || argument == "--help") {
+        t.print(KEYGEN_USAGE);
+        return 0;
+    }
+    let Some(parsed) =
+        ParsedArgs::read(args, &OptionSpec::short("k:s:l"), t).filter(|parsed| parsed.operands.is_empty())
+    else {
+        t.print_stderr(KEYGEN_USAGE);
+        return 1;
+    };
+
+    let path = parsed.option('k').map_or_else(|| t.root.join(AUTHKEY_PATH), Into::into);
+    let result = write_authkey(&path, parsed.option('s')).map(|()| {
+        t.print(&format!(
+            "Corosync Cluster Engine Authentication key generator.\nWriting corosync key to {}.\n",
+            path.display()
+        ));
+        0
+    });
+    t.finish("corosync-keygen", result.map_err(|error| error.to_string().into()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn nodes_with_one_authkey_derive_one_key_and_keep_an_existing_one() {
+        let dir = world::TestDir::new();
+        let key = || files::read_key(dir.root()).unwrap();
+        dir.write_file("etc/corosync/corosync.conf", "");
+        dir.write_file("etc/cluster/cluster.conf", "");
+
+        dir.write_file("etc/corosync/authkey", "secret");
+        assert!(adopt(dir.root()).unwrap_err().to_string().contains("has 6 bytes"));
+
+        dir.write_file("etc/corosync/authkey", "a".repeat(128));
+        assert_eq!(adopt(dir.root()).unwrap(), None);
+        assert_eq!(key().unwrap(), derive_key(&[b'a'; 128]).unwrap());
+
+        write_authkey(&dir.path("etc/corosync/authkey"), None).unwrap();
+        adopt(dir.root()).unwrap();
+        assert_eq!(key().unwrap(), derive_key(&[b'a'; 128]).unwrap());
+    }
+}
