@@ -134,6 +134,19 @@ impl ClusterConf {
             && devices.all(|device| self.assumed_power_agent(device).is_some())
     }
 
+    /// Like [`Self::must_power_off_for_takeover`], but an administrator may also be the one who confirms that the node is off.
+    pub fn is_off_before_takeover(&self) -> bool {
+        let is_manual =
+            |device| self.parameters(device).is_ok_and(|parameters| agent_name(&parameters) == MANUAL_AGENT);
+        let mut devices = self.nodes.iter().flat_map(|node| &node.methods).flat_map(|method| &method.devices);
+
+        // With a mix, a node's peer would not verify that its agent controls power.
+        self.must_power_off_for_takeover()
+            || self.cman.two_node
+                && self.nodes.iter().all(|node| node.unfence.is_empty())
+                && devices.all(is_manual)
+    }
+
     /// Returns the kind of fencing that cluster.conf declares for `device` on `node`. An `unfence` entry declares fabric fencing, and
     /// the action `reboot` or `on` in a method declares power fencing.
     pub fn declared_kind(&self, node: &ClusterNode, device: &str) -> Option<FenceKind> {

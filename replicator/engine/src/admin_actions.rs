@@ -117,7 +117,13 @@ impl ReplicationEngine {
             _ => false,
         };
         let guarded = resource.is_guarded();
+        let is_connecting = resource.connection.as_ref().is_some_and(|connection| {
+            connection.established_link().is_some()
+                || connection.awaits_peer_until().is_some_and(|until| self.now < until)
+        });
         let Some(volume) = resource.volumes.get_mut(&number) else { return };
+        // The cluster allows no forced promotion without the peer, and the handshake is about to supply it.
+        let awaits_handshake = guarded && volume.is_forced && is_connecting;
         let (may_fence, is_forced) = (std::mem::take(&mut volume.may_fence), volume.is_forced && !guarded);
         if result.is_err() && !self.is_awaited(key, AwaitedResult::AdminAction(number)) {
             // A detach was refused, because the data needs this disk.
@@ -126,6 +132,11 @@ impl ReplicationEngine {
         if !is_peer_unknown || !may_fence {
             return self.complete_admin_action(key, AwaitedResult::AdminAction(number), minor, result);
         }
+        if awaits_handshake {
+            let retry = Err(StateChangeReply::IN_TRANSIENT_STATE);
+            return self.complete_admin_action(key, AwaitedResult::AdminAction(number), minor, retry);
+        }
+
         self.outdate_peer(key, minor, move |engine, is_fenced| {
             if is_fenced {
                 return engine.with_state_machine(key, |m, cx| m.promote(cx, number, is_forced));

@@ -98,7 +98,7 @@ impl Replicator {
         let body = move || {
             for minor in receiver {
                 let Some(me) = me.upgrade() else { return };
-                let reply = me.resize(minor, None, false, false);
+                let reply = me.resize(minor, me.current_limit(minor), false, false);
                 save_config();
                 if reply.code != 0 {
                     tracing::warn!(minor, error = %reply.stderr.trim(), "cannot resize the device after the peer's disk grew");
@@ -106,6 +106,17 @@ impl Replicator {
             }
         };
         task::detach("replica-grow", body)
+    }
+
+    /// The limit that either node has set last. The stored configuration has only this node's own.
+    fn current_limit(&self, minor: u32) -> Option<u64> {
+        let limit = move |engine: &mut ReplicationEngine| {
+            let (key, number) = engine.find_minor(minor).ok()?;
+
+            Some(engine.volume(key, number)?.options.size_sectors).filter(|sectors| *sectors > 0)
+        };
+
+        self.engine.call(ENGINE_CALL_TIMEOUT, limit).ok()?
     }
 
     /// Whether a device was demoted only for a resize, and is expected to become primary again.

@@ -500,6 +500,8 @@ pub trait LoginDirectory {
     fn admit(&self, initiator: &LoginInitiator) -> Result<(), FenceScope>;
     /// Assigns the session of `key` to `thread`, atomically across all threads.
     fn register_session(&mut self, key: &SessionKey, thread: u32) -> RegisterOutcome;
+    /// Reports that a login from the second address replaces a session from the first. It is only for diagnostics.
+    fn record_takeover(&mut self, _key: &SessionKey, _addresses: [std::net::IpAddr; 2]) {}
     /// Looks up the location of the session of `key`.
     fn find_session(&self, key: &SessionKey) -> Option<SessionLocation>;
     /// Unregisters a session that has ended.

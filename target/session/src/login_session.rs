@@ -259,6 +259,13 @@ impl SessionMachine {
         {
             if let Some(s) = self.sessions.get_mut(old) {
                 s.successors.push(id);
+
+                let address = |conn: &ConnId| Some(self.conns.get(*conn)?.peer.peer.ip());
+                if let Some((old, new)) =
+                    s.conns.first().and_then(address).zip(address(&id)).filter(|(old, new)| old != new)
+                {
+                    cx.directory.record_takeover(key, [old, new]);
+                }
             }
             self.suspend_login(id);
             self.replace_session(cx, old);

@@ -80,6 +80,7 @@ pub(crate) const ELEMENTS: &[&str] = &[
     "service",
     "vm",
     "events",
+    "dependencies",
     "resource-defaults",
     "node",
     "op-defaults",
@@ -146,7 +147,9 @@ fn section(reader: &mut RmReader, rm: Xml) {
             "resources" => definitions::resources_section(reader, &mut table, node),
             "node" => host(reader, node),
             "op-defaults" => ops::defaults(reader, node),
-            name @ ("events" | "resource-defaults") if node.first_element_child().is_some() => {
+            name @ ("events" | "dependencies" | "resource-defaults")
+                if node.first_element_child().is_some() =>
+            {
                 reader.diagnostics.warn(start(node), format!("{name} has no effect: its content is ignored"));
             }
             _ => {}

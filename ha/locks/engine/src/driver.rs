@@ -109,7 +109,8 @@ impl Driver {
             let now = clock::now();
             let next_poll = if self.spaces.is_empty() { Mono::NEVER } else { now + LEASE_POLL_INTERVAL };
             let next_poll = if self.sessions.has_callback_requests() { now } else { next_poll };
-            self.probes.thread.set_oldest(None);
+            // A thread with lockspaces wakes regularly, so a long wait is a stall too.
+            self.probes.thread.set_oldest((next_poll != Mono::NEVER).then(Instant::now));
             let received = inputs.recv_timeout(self.dlm.next_deadline().min(next_poll).since(now));
             self.probes.thread.set_oldest(Some(Instant::now()));
             match received {

@@ -162,7 +162,13 @@ impl Director {
             plane.expire_connections(key, server, ExpireScope::All)?;
             self.remove_server(key, server, plane)?;
         }
-        if plan.is_leaving && plan.servers.is_empty() {
+        let is_in_the_way = plan.is_leaving && !plan.servers.is_empty() && self.hides_all_ports(key);
+        if is_in_the_way {
+            let message =
+                format!("{key}: removed without draining, because it would hide the service for all ports");
+            self.effects.push(DirectorEffect::Warning(message));
+        }
+        if is_in_the_way || plan.is_leaving && plan.servers.is_empty() {
             plane.remove_service(key)?;
             self.discard_service_state(key);
             return Ok(());
@@ -176,6 +182,13 @@ impl Director {
         self.set_service(&interim, plane)?;
         let result = self.set_servers(&plan, plane).and(self.set_service(&service, plane));
         result.and(self.release_clients(&plan, old.as_ref(), plane))
+    }
+
+    /// Whether the service takes connections from a desired service for all ports of its address.
+    fn hides_all_ports(&self, key: &ServiceKey) -> bool {
+        let ServiceKey::Port { protocol, address } = *key else { return false };
+
+        self.desired.contains_key(&ServiceKey::Port { protocol, address: SocketAddr::new(address.ip(), 0) })
     }
 
     fn set_service(&mut self, service: &Service, plane: &mut dyn Plane) -> Result<(), PlaneError> {

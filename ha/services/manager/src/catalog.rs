@@ -34,7 +34,7 @@ pub struct Catalog {
     /// How long quorum may be absent before `no-quorum-policy` applies.
     pub(crate) grace: Duration,
     /// Whether services keep running without quorum, regardless of `no-quorum-policy`. See
-    /// [`ClusterConf::must_power_off_for_takeover`].
+    /// [`ClusterConf::is_off_before_takeover`].
     pub(crate) survives_quorum_loss: bool,
     /// The error in the `rm` section, if any. While it is set, no resource is managed.
     pub(crate) config_error: Option<String>,
@@ -127,7 +127,7 @@ impl Catalog {
         Ok(Catalog {
             version: conf.version,
             grace: grace(&conf),
-            survives_quorum_loss: conf.must_power_off_for_takeover(),
+            survives_quorum_loss: conf.is_off_before_takeover(),
             resources: rm.resources.iter().enumerate().map(|(at, one)| (one.name.clone(), at)).collect(),
             services: rm.services.iter().enumerate().map(|(at, one)| (one.name.clone(), at)).collect(),
             constraint_groups: compute_constraint_groups(&rm),
@@ -362,7 +362,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_power_fenced_two_node_clusters_keep_services_without_quorum() {
+    fn two_node_clusters_with_power_or_manual_fencing_keep_services_without_quorum() {
         let keeps = |cman: &str, device: &str| {
             let fence = r#"<fence><method name="1"><device name="d"/></method></fence>"#;
             let node = |id| format!(r#"<clusternode name="n{id}" nodeid="{id}">{fence}</clusternode>"#);
@@ -376,6 +376,7 @@ mod tests {
         };
         let two_node = r#"<cman two_node="1" expected_votes="1"/>"#;
         assert!(keeps(two_node, "fence_apc") && !keeps(two_node, "fence_plinth") && !keeps("", "fence_apc"));
+        assert!(keeps(two_node, "fence_manual") && !keeps("", "fence_manual"));
     }
 
     #[test]

@@ -119,6 +119,10 @@ impl LoginDirectory for SharedDirectory {
         self.0.sessions().register(key, thread)
     }
 
+    fn record_takeover(&mut self, key: &SessionKey, addresses: [std::net::IpAddr; 2]) {
+        base::lock(&self.0.name_conflicts).record_takeover(key, addresses, std::time::Instant::now());
+    }
+
     fn find_session(&self, key: &SessionKey) -> Option<SessionLocation> {
         self.0.sessions().find(key)
     }

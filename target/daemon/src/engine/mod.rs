@@ -33,6 +33,7 @@ mod identity;
 mod late_writes;
 pub(crate) mod lun_disks;
 mod message;
+mod name_conflicts;
 mod publish;
 mod service_targets;
 mod session_migration;

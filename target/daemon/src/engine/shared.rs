@@ -144,6 +144,7 @@ pub(crate) struct EngineShared {
     snapshot: RwLock<Arc<Snapshot>>,
     units: RwLock<HashMap<LunHandle, Arc<BackedUnit>>>,
     sessions: Mutex<SessionTable>,
+    pub name_conflicts: Mutex<super::name_conflicts::NameConflicts>,
     pub identities: IdentityIndex,
     /// The number of connections per worker, for placing the next connection.
     pub load: Vec<AtomicUsize>,
@@ -168,6 +169,7 @@ impl EngineShared {
             snapshot: RwLock::default(),
             units: RwLock::default(),
             sessions: Mutex::default(),
+            name_conflicts: Mutex::default(),
             identities: IdentityIndex::default(),
             load: (0..threads).map(|_| AtomicUsize::new(0)).collect(),
             next_nexus: AtomicU64::new(1),
@@ -254,6 +256,7 @@ impl EngineShared {
         let body = move |stop: &StopSignal| {
             while !stop.wait(SIZE_POLL_INTERVAL) {
                 let Some(shared) = weak.upgrade() else { return };
+                base::lock(&shared.name_conflicts).expire(std::time::Instant::now());
                 for unit in shared.units() {
                     let backing_file = base::lock(&unit.backing_file).clone();
                     backing_file.iter().for_each(BackingFile::check);
