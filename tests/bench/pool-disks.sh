@@ -154,5 +154,5 @@ memory() {
 }
 
 pools=0
-[[ $# -gt 0 ]] || set -- memory takeover chunks rebuild throttled
+[[ $# -gt 0 ]] || set -- takeover chunks rebuild throttled memory
 for section in "$@"; do "$section"; done
