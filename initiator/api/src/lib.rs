@@ -102,6 +102,9 @@ pub struct SessionLimits {
     pub initial_login_retry_max: u32,
     pub cmds_max: u32,
     pub queue_depth: u32,
+    /// `FastAbort = No`: on the kernel data path, R2Ts are still answered during a LUN reset.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_slow_abort: bool,
 }
 
 impl Default for SessionLimits {
@@ -118,6 +121,7 @@ impl Default for SessionLimits {
             initial_login_retry_max: 8,
             cmds_max: 128,
             queue_depth: 32,
+            has_slow_abort: false,
         }
     }
 }

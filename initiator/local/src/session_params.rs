@@ -186,6 +186,7 @@ fn limits(node: &NodeRecord) -> Result<SessionLimits, AdmError> {
         )?,
         cmds_max: unsigned("node.session.cmds_max", session.cmds_max)?,
         queue_depth: unsigned("node.session.queue_depth", session.queue_depth)?,
+        has_slow_abort: !session.fast_abort.on(),
     })
 }
 

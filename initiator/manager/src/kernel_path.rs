@@ -1,17 +1,25 @@
 //! The rules of the kernel data path: it never competes with iscsid, and never gives a LUN a second kind of block device.
 
+use std::fs::File;
+use std::io::ErrorKind;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use attach::usage::DeviceUsage;
 use base::Root;
 use initiator_engine::Initiator;
 use initiator_engine::api::{InitiatorError, InitiatorErrorKind, Sid};
 use initiator_engine::kernel::{self, Adoption, KernelInitiator, Notice, ScsiDevice, SysfsSession};
 use initiator_local::operations::LoginReply;
 use initiator_local::startup::{LoginParams, prefers_kernel};
+use service::program::Program;
 
 use crate::node::NodeServices;
 use crate::open_iscsi;
+
+const SYNC_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The kernel's sessions, and what they must not collide with.
 pub struct KernelPath {
@@ -25,11 +33,51 @@ fn busy(message: String) -> InitiatorError {
     InitiatorError { kind: InitiatorErrorKind::Busy, message }
 }
 
+fn check_unused(devices: &[PathBuf]) -> Result<(), InitiatorError> {
+    for (path, usage) in devices.iter().zip(attach::usage::of_all(devices)) {
+        // multipathd keeps every disk open.
+        let usage =
+            usage.filter(|usage| !matches!(usage, DeviceUsage::Open { name, .. } if name == "multipathd"));
+        if let Some(usage) = usage {
+            return Err(busy(format!("{} {usage}", path.display())));
+        }
+
+        // This also finds a mount in another namespace.
+        let opened = File::options().read(true).custom_flags(libc::O_EXCL | libc::O_NONBLOCK).open(path);
+        if opened.is_err_and(|error| error.kind() == ErrorKind::ResourceBusy) {
+            return Err(busy(format!("{} is mounted or in use", path.display())));
+        }
+    }
+
+    Ok(())
+}
+
+fn sync(devices: &[PathBuf], deadline: Instant) {
+    for path in devices {
+        if let Err(error) = attach::Attacher::sync(path, deadline.saturating_duration_since(Instant::now())) {
+            tracing::error!(path = %path.display(), %error, "cannot sync the block device; unsynced writes may be lost");
+        }
+    }
+}
+
+fn is_host_shutting_down() -> bool {
+    let systemctl = Program {
+        path: Path::new("systemctl"),
+        arguments: &["is-system-running"],
+        variables: &[],
+        input: "",
+        limit: Duration::from_secs(5),
+        output_bytes_max: 1 << 10,
+    };
+
+    systemctl.run().is_ok_and(|output| output.last(100).trim() == "stopping")
+}
+
 /// Adds a session's new LUNs, except those that another target already provides in user space. Returns a message for each of those.
 fn scan(session: &SysfsSession, user_space: &Initiator) -> Result<Vec<String>, InitiatorError> {
-    let disks = user_space.disks()?;
-
     kernel::scan(session, |device| {
+        // Each path makes its disk known before it looks at the other's, so two concurrent logins cannot both miss.
+        let disks = user_space.disks().map_err(|error| error.message)?;
         let wwid = device.wwid();
 
         match disks.iter().find(|disk| Some(&disk.wwid) == wwid.as_ref()) {
@@ -91,24 +139,68 @@ impl KernelPath {
         self.sessions.adopt(prefers_kernel(&self.root) && self.competitor().is_none())
     }
 
-    /// Leaves the sessions to the next daemon. It ends those of a cluster node, so their disks are synced.
+    /// Syncs and ends the sessions of a cluster node. If the host is shutting down, also logs out of the unused ones while the
+    /// network is still up. Leaves the rest to the next daemon.
     pub fn stop(&self, limit: Duration) {
-        let began = Instant::now();
+        let deadline = Instant::now() + limit;
+        let sessions = Vec::from_iter(self.sessions.sessions().iter().filter_map(|view| self.find(view.sid)));
 
-        for path in kernel::devices_of_incarnations(&self.root) {
-            if let Err(error) = attach::Attacher::sync(&path, limit.saturating_sub(began.elapsed())) {
-                tracing::error!(path = %path.display(), %error, "cannot sync the block device; unsynced writes may be lost");
+        if !sessions.is_empty() && is_host_shutting_down() {
+            for session in sessions.iter().take_while(|_| Instant::now() < deadline) {
+                if let Err(error) = self.logout(session, false) {
+                    tracing::info!(session = session.sid, %error, "leaving the kernel session logged in");
+                }
             }
         }
 
-        self.sessions.release();
+        sync(&kernel::devices_of_incarnations(&self.root), deadline);
+        self.sessions.stop();
     }
 
-    /// Describes a conflict with an open-iscsi that has been started since the login.
-    pub fn conflict(&self) -> Option<String> {
-        let competitor = (!self.sessions.targets().is_empty()).then(|| self.competitor())??;
+    /// Describes conflicts with open-iscsi and with the disks in user space, and disks that nobody would recover.
+    pub fn problems(&self) -> Vec<String> {
+        let all = SysfsSession::all(&self.root);
+        if all.is_empty() {
+            return Vec::new();
+        }
 
-        Some(format!("Plinth and open-iscsi both manage the kernel's iSCSI sessions: {competitor}"))
+        let mut problems = Vec::new();
+        let own = self.sessions.sessions();
+        match self.competitor() {
+            Some(competitor) if !own.is_empty() => problems
+                .push(format!("Plinth and open-iscsi both manage the kernel's iSCSI sessions: {competitor}")),
+            None if prefers_kernel(&self.root) => {
+                let abandoned =
+                    all.iter().filter(|session| !session.is_logged_in() && self.find(session.sid).is_none());
+                problems.extend(abandoned.filter_map(SysfsSession::target).map(|target| {
+                    format!(
+                        "nothing recovers the kernel's session to {target}; run `plinth reload` to adopt it"
+                    )
+                }));
+            }
+            _ => {}
+        }
+
+        for session in own.iter().filter(|session| session.is_logged_in()) {
+            let offline = session.luns.iter().filter(|lun| lun.state == "offline");
+            problems.extend(offline.map(|lun| {
+                format!(
+                    "LUN {} of session {1} is offline; run `iscsiadm -m session -r {1} --rescan`",
+                    lun.lun, session.sid
+                )
+            }));
+        }
+
+        for disk in self.user_space.disks().unwrap_or_default().iter().filter(|_| !own.is_empty()) {
+            problems.extend(kernel_disk(&self.root, &disk.wwid).map(|name| {
+                format!(
+                    "{} is also /dev/{name}, and using both corrupts it; log out of one of its targets",
+                    disk.device
+                )
+            }));
+        }
+
+        problems
     }
 
     pub fn login(&self, login: &LoginParams) -> Result<LoginReply, InitiatorError> {
@@ -152,7 +244,7 @@ impl KernelPath {
         }
 
         for device in session.devices() {
-            device.refresh().map_err(|error| {
+            device.bring_online().and_then(|()| device.refresh()).map_err(|error| {
                 failure(
                     InitiatorErrorKind::Other,
                     format!("cannot rescan LUN {} of session {sid}: {error}", device.lun),
@@ -165,8 +257,14 @@ impl KernelPath {
 
     /// Unless `force` is set, this fails if a disk that would lose its last path is in use.
     pub fn logout(&self, session: &SysfsSession, force: bool) -> Result<(), InitiatorError> {
-        if !force && let Some(device) = session.devices().iter().find_map(ScsiDevice::busy_device) {
-            return Err(busy(format!("{device} is mounted or in use")));
+        let devices = Vec::from_iter(session.devices().iter().flat_map(ScsiDevice::dependent_devices));
+        if !force {
+            check_unused(&devices)?;
+        }
+
+        // Removing a disk does not write back the page cache.
+        if session.is_logged_in() {
+            sync(&devices, Instant::now() + SYNC_TIMEOUT);
         }
 
         self.sessions.logout(session.sid)

@@ -228,7 +228,7 @@ impl RunningInitiator {
             .filter(|session| session.kernel_host.is_none())
             .filter_map(|session| session.connect.target.as_ref())
             .collect();
-        let mut problems = Vec::from_iter(self.sessions().and_then(|sessions| sessions.kernel().conflict()));
+        let mut problems = self.sessions().map(|sessions| sessions.kernel().problems()).unwrap_or_default();
 
         for target in own.iter().filter(|target| kernel.has(target)) {
             problems.push(format!(

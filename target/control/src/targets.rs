@@ -311,9 +311,6 @@ impl<'a> AclRules<'a> {
             (Some(rule), _) if !is_address_rule(rule) => refuse(format!(
                 "initiator-address {rule} matches no initiator: expected one address, a network such as 10.0.0.0/8, or ALL"
             )),
-            (Some(rule @ ("0.0.0.0" | "::" | "[::]")), _) => refuse(format!(
-                "initiator-address {rule} matches no initiator: use ALL to admit every address"
-            )),
             (_, Some(rule)) if is_address_rule(rule) => refuse(format!(
                 "initiator-name {rule} matches no initiator: use --initiator-address for an address rule"
             )),

@@ -78,8 +78,16 @@ disk_is_there 4 || fail "the rescan has not found the new LUN"
 
 mkfs.ext4 -q -F "$first"
 mount -t ext4 "$first" /mnt
-refused 28 "mounted or in use" iscsiadm -m session -r 1 --logout
+refused 28 "is mounted at /mnt" iscsiadm -m session -r "/sys/block/${first#/dev/}" --logout
 umount /mnt
+exec 3<"$first"
+refused 28 "is held open" iscsiadm -m session -r 1 --logout
+exec 3<&-
+
+echo offline >"/sys/block/${first#/dev/}/device/state"
+refused 3 "LUN 1 of session 1 is offline" plinth status
+iscsiadm -m session --rescan
+plinth status >/dev/null
 iscsiadm -m node --logout
 [ -z "$(ls /sys/class/iscsi_session)" ] || fail "a session remains"
 refused 21 "No active sessions" iscsiadm -m session
@@ -111,3 +119,14 @@ umount /mnt
 retry 30 test ! -e /sys/block/dm-0
 mount -t ext4 "/dev/$(disk)" /mnt
 [ ! -e /mnt/stale ] || fail "the earlier incarnation has written"
+
+# A node that leaves syncs its disks and ends its sessions. The next daemon restores them.
+echo synced >/mnt/last
+kill $daemon
+wait $daemon
+[ -z "$(ls /sys/class/iscsi_session)" ] || fail "a node that has left can still write"
+umount /mnt
+start
+retry 60 disk_is_there 2
+mount -t ext4 "/dev/$(disk)" /mnt
+grep synced /mnt/last

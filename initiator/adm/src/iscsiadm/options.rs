@@ -236,6 +236,16 @@ pub fn read(args: &[String], t: &mut Terminal<'_>) -> Result<IscsiadmOptions, Ad
     Ok(o)
 }
 
+/// Parses a session's number, or the sysfs path of the session or of one of its disks.
+fn session_number(argument: &str) -> Option<u32> {
+    let from_path = || {
+        let path = std::fs::canonicalize(argument).ok()?;
+        path.iter().find_map(|name| name.to_str()?.strip_prefix("session")?.parse().ok())
+    };
+
+    argument.parse().ok().or_else(from_path)
+}
+
 impl IscsiadmOptions {
     fn apply_option(&mut self, c: char, argument: String, t: &mut Terminal<'_>) -> Result<(), AdmExitCode> {
         match c {
@@ -246,7 +256,7 @@ impl IscsiadmOptions {
                     return Err(invalid(t, &format!("can not recognize operation: '{argument}'")));
                 }
             }
-            'r' => match argument.parse().ok().filter(|sid| *sid > 0) {
+            'r' => match session_number(&argument).filter(|sid| *sid > 0) {
                 Some(sid) => self.sid = Some(sid),
                 None => {
                     t.print_stderr(&format!("iscsiadm: {argument} is an invalid session ID or path\n"));

@@ -224,7 +224,7 @@ impl Connection {
             (Parameter::PortalGroup, negotiated.portal_group.map_or(self.connect.group.into(), i64::from)),
             (Parameter::PersistentPort, self.connect.port.into()),
             (Parameter::RecoveryTimeout, limits.replacement_timeout.into()),
-            (Parameter::FastAbort, 1),
+            (Parameter::FastAbort, (!limits.has_slow_abort).into()),
             (Parameter::AbortTimeout, limits.abort_timeout.into()),
             (Parameter::LunResetTimeout, limits.lu_reset_timeout.into()),
             (Parameter::TargetResetTimeout, limits.tgt_reset_timeout.into()),

@@ -5,14 +5,15 @@
 
 mod abort;
 mod connection;
+mod record;
 mod supervisor;
 mod sysfs;
 mod transport;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fmt::Display;
-use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::path::Path;
+use std::sync::atomic::Ordering;
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -20,42 +21,23 @@ use std::time::{Duration, Instant};
 use base::{NodeIncarnation, Root, lock};
 use initiator_session::SessionConfig;
 use iscsi::isid::Isid;
-use serde::{Deserialize, Serialize};
-use state::Stored;
 
 use self::connection::{AttemptError, Canceler, Connection};
+use self::record::{SessionRecord, sessions_of_incarnations};
 use self::supervisor::{Ending, Supervisor};
 use self::transport::{Events, Transport, TransportError};
 use crate::api::{ConnectParams, InitiatorError, InitiatorErrorKind, SessionView, Sid};
-use crate::session_status::{COUNTER_NAMES, without_secrets};
+use crate::session_status::COUNTER_NAMES;
 use crate::{Initiator, config};
+pub use record::{devices_of_incarnations, sessions_without_daemon};
 pub use supervisor::Notice;
 pub use sysfs::{ScsiDevice, SysfsSession, is_iscsid_running};
 
-const DIRECTORY: &str = "/run/plinth/kernel-sessions";
 /// How long a scan waits for the disks of the LUNs that it has found.
 const DISK_TIMEOUT: Duration = Duration::from_secs(10);
 const DISK_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The time for removing a session, after its logout.
 const DESTROY_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// What a session's next login needs.
-#[derive(Clone, Serialize, Deserialize)]
-struct SessionRecord {
-    connect: ConnectParams,
-    isid: [u8; 6],
-    /// Whether new LUNs are added without a rescan.
-    scans: bool,
-    incarnation: Option<String>,
-}
-
-impl Stored for SessionRecord {
-    const VERSION: u32 = 1;
-}
-
-fn record_path(root: &Root, sid: Sid) -> PathBuf {
-    root.join(DIRECTORY).join(format!("{sid}.json"))
-}
 
 fn error(kind: InitiatorErrorKind, message: impl Display) -> InitiatorError {
     InitiatorError { kind, message: message.to_string() }
@@ -63,59 +45,6 @@ fn error(kind: InitiatorErrorKind, message: impl Display) -> InitiatorError {
 
 fn other_error(cause: impl Display) -> InitiatorError {
     error(InitiatorErrorKind::Other, cause)
-}
-
-impl SessionRecord {
-    /// A session without a file belongs to open-iscsi or an initramfs.
-    fn read(root: &Root, session: &SysfsSession) -> Result<Option<SessionRecord>, InitiatorError> {
-        state::read(&record_path(root, session.sid)).map_err(other_error)
-    }
-
-    fn of_foreign(root: &Root, session: &SysfsSession) -> Option<SessionRecord> {
-        // open-iscsi derives the ISID from the session's number. Keeping it keeps the session's reservations.
-        let [_, a, b, c] = session.sid.to_be_bytes();
-
-        Some(SessionRecord {
-            connect: session.connect_params(root)?,
-            isid: [0x00, 0x02, 0x3d, a, b, c],
-            scans: true,
-            incarnation: None,
-        })
-    }
-
-    fn view(&self, root: &Root, session: &SysfsSession) -> SessionView {
-        SessionView {
-            incarnation: self.incarnation.clone(),
-            ..session.view(root, without_secrets(&self.connect))
-        }
-    }
-}
-
-/// The kernel sessions that a daemon has left behind.
-pub fn sessions_without_daemon(root: &Root) -> Vec<SessionView> {
-    let views = SysfsSession::all(root)
-        .into_iter()
-        .filter(|session| session.target().is_some())
-        .filter_map(|session| Some(SessionRecord::read(root, &session).ok()??.view(root, &session)));
-
-    views.collect()
-}
-
-/// The sessions that have declared an incarnation of this cluster node.
-fn sessions_of_incarnations(root: &Root) -> impl Iterator<Item = SysfsSession> {
-    let has_incarnation = |session: &SysfsSession| {
-        SessionRecord::read(root, session)
-            .is_ok_and(|record| record.is_some_and(|record| record.incarnation.is_some()))
-    };
-
-    SysfsSession::all(root).into_iter().filter(has_incarnation)
-}
-
-/// The block devices that fail when this cluster node's daemon restarts.
-pub fn devices_of_incarnations(root: &Root) -> Vec<PathBuf> {
-    let luns = sessions_of_incarnations(root).flat_map(|session| session.devices());
-
-    BTreeSet::from_iter(luns.flat_map(|lun| lun.top_devices())).into_iter().collect()
 }
 
 /// The outcome of [`KernelInitiator::adopt`].
@@ -157,14 +86,15 @@ impl ManagedSession {
 struct SessionTable {
     sessions: BTreeMap<Sid, ManagedSession>,
     last_ended_incarnation: Option<NodeIncarnation>,
+    is_stopping: bool,
 }
 
 /// The sessions of the kernel data path.
 pub struct KernelInitiator {
     root: Root,
     table: Arc<Mutex<SessionTable>>,
-    /// Shared with the sessions in user space, so that a number identifies one session.
-    last_sid: Arc<AtomicU32>,
+    /// Shares its session numbers, so that a number identifies one session.
+    user_space: Initiator,
     notify: Arc<dyn Fn(Notice) + Send + Sync>,
 }
 
@@ -175,10 +105,14 @@ impl KernelInitiator {
         user_space: &Initiator,
         notify: impl Fn(Notice) + Send + Sync + 'static,
     ) -> KernelInitiator {
+        for session in SysfsSession::all(&root) {
+            user_space.last_sid.fetch_max(session.sid, Ordering::Relaxed);
+        }
+
         KernelInitiator {
             root,
             table: Arc::default(),
-            last_sid: Arc::clone(&user_space.last_sid),
+            user_space: user_space.clone(),
             notify: Arc::new(notify),
         }
     }
@@ -227,7 +161,7 @@ impl KernelInitiator {
         let (transport, events) = self.open_transport()?;
         let canceler = Arc::new(Canceler::new().map_err(other_error)?);
         let record = SessionRecord { incarnation: incarnation.as_ref().map(ToString::to_string), ..record };
-        state::write(&record_path(&self.root, sysfs.sid), &record, 0o600).map_err(other_error)?;
+        record.write(&self.root, sysfs.sid)?;
 
         let (sender, endings) = sync_channel(1);
         let supervisor = Supervisor {
@@ -257,15 +191,16 @@ impl KernelInitiator {
     /// Returns a function that forgets a session once its supervisor has finished.
     fn forgetter(&self, session: &SysfsSession) -> impl FnOnce() + Send + use<> {
         let table = Arc::clone(&self.table);
-        let path = record_path(&self.root, session.sid);
+        let root = self.root.clone();
         let session = session.clone();
 
         move || {
-            lock(&table).sessions.remove(&session.sid);
-            if !session.exists()
-                && let Err(error) = std::fs::remove_file(&path)
-            {
-                tracing::warn!(path = %path.display(), %error, "cannot remove the file of an ended session");
+            let mut table = lock(&table);
+            table.sessions.remove(&session.sid);
+
+            // The next daemon restores the sessions that end with this one.
+            if !session.exists() && !table.is_stopping {
+                SessionRecord::remove(&root, session.sid);
             }
         }
     }
@@ -287,7 +222,13 @@ impl KernelInitiator {
 
     /// Takes over the sessions of the previous daemon. With `includes_foreign`, also takes those that another program has left behind.
     pub fn adopt(&self, includes_foreign: bool) -> Adoption {
-        let mut adoption = Adoption::default();
+        let table = lock(&self.table);
+        let orphans = SessionRecord::take_orphans(&self.root, |sid| table.sessions.contains_key(&sid));
+        drop(table);
+
+        let ended =
+            orphans.into_iter().filter(|record| record.incarnation.is_some()).map(|record| record.connect);
+        let mut adoption = Adoption { ended: ended.collect(), failures: Vec::new() };
 
         for session in SysfsSession::all(&self.root) {
             match self.adopt_session(&session, includes_foreign) {
@@ -336,7 +277,12 @@ impl KernelInitiator {
             Some(record)
         };
         let Some(record) = own.or_else(|| includes_foreign.then(foreign).flatten()) else { return Ok(None) };
-        self.last_sid.fetch_max(session.sid, Ordering::Relaxed);
+        self.user_space.last_sid.fetch_max(session.sid, Ordering::Relaxed);
+        if self.user_space.sessions()?.iter().any(|other| other.sid == session.sid) {
+            return Err(other_error(
+                "a session in user space has the same number; log that one out and in again",
+            ));
+        }
 
         // A session outside the cluster stays there, because the system may be running from it.
         let supervisor = self.manage(&mut table, session.clone(), record, None)?;
@@ -359,7 +305,7 @@ impl KernelInitiator {
         loop {
             let (sid, host) = transport
                 .create_session(limit(connect.limits.cmds_max), limit(connect.limits.queue_depth))?;
-            if self.last_sid.fetch_max(sid, Ordering::Relaxed) < sid {
+            if self.user_space.last_sid.fetch_max(sid, Ordering::Relaxed) < sid {
                 return Ok(SysfsSession::new(&self.root, sid, host));
             }
             transport.destroy_session(sid)?;
@@ -405,6 +351,7 @@ impl KernelInitiator {
             isid: config::isid(connect).0,
             scans,
             incarnation: None,
+            inode: session.inode(),
         };
         let supervisor = self.manage(&mut table, session.clone(), record, incarnation);
         drop(table);
@@ -461,6 +408,12 @@ impl KernelInitiator {
 
     /// Fails the commands of all incarnations up to `last`, and removes their sessions. Returns whether they are gone.
     pub fn end_incarnations(&self, last: &NodeIncarnation) -> bool {
+        // This repeats an abort that has failed.
+        self.adopt(false);
+        self.abort_incarnations(last)
+    }
+
+    fn abort_incarnations(&self, last: &NodeIncarnation) -> bool {
         let mut table = lock(&self.table);
         table.last_ended_incarnation = Some(last.clone());
 
@@ -479,9 +432,6 @@ impl KernelInitiator {
                 tracing::error!(session = session.sid, %error, "cannot end the kernel session");
             }
         }
-
-        // This repeats an abort that has failed.
-        self.adopt(false);
 
         let table = lock(&self.table);
         let incarnation = |session: SysfsSession| table.sessions.get(&session.sid)?.incarnation.as_ref();
@@ -505,10 +455,20 @@ impl KernelInitiator {
             .collect()
     }
 
-    /// Stops recovering the sessions, and leaves them to the next daemon.
-    pub fn release(&self) {
-        for session in lock(&self.table).sessions.values() {
+    /// Ends the sessions of a cluster node, because nobody fences a node that has left. Leaves the others to the next daemon.
+    pub fn stop(&self) {
+        let mut table = lock(&self.table);
+        table.is_stopping = true;
+        for session in table.sessions.values().filter(|session| session.incarnation.is_none()) {
             session.request_end(Ending::Release);
+        }
+        let last = table.sessions.values().find_map(|session| session.incarnation.clone());
+        drop(table);
+
+        if last.is_some_and(|last| !self.abort_incarnations(&last)) {
+            tracing::error!(
+                "a kernel session of this cluster node is still there, and its disks can be written"
+            );
         }
     }
 }

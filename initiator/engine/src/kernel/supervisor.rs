@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   first login ─▶ up ──connection lost, or the target asks──▶ recovering ─▶ up
-//!                   └────────── logout, fenced, target removed ─────┴─▶ destroyed
+//!                   └────────── logout, or fenced ──────────────────┴─▶ destroyed
 //! ```
 use std::sync::mpsc::{Receiver, SyncSender};
 use std::sync::{Arc, Mutex};
@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use base::{NodeIncarnation, Root, lock};
 use initiator_session::LoginFailure;
-use iscsi::pdu::{AsyncEvent, LoginStatus, ResponsePdu};
+use iscsi::pdu::{AsyncEvent, ResponsePdu};
 
 use super::abort::{AbortError, abort};
 use super::connection::{AttemptError, Connection, Interruption};
@@ -177,10 +177,8 @@ impl Supervisor {
             match self.connection.log_in(connect_timeout) {
                 Ok(()) => return Some(()),
                 Err(AttemptError::Canceled) => return None,
-                Err(AttemptError::Login(
-                    failure @ (LoginFailure::Fenced(_) | LoginFailure::Refused(LoginStatus::TargetRemoved)),
-                )) => {
-                    self.give_up(failure);
+                Err(AttemptError::Login(LoginFailure::Fenced(incarnation))) => {
+                    self.give_up(incarnation);
                     return None;
                 }
                 Err(error) => self.set_down_reason(error.to_string()),
@@ -194,16 +192,14 @@ impl Supervisor {
         None
     }
 
-    fn give_up(&self, failure: LoginFailure) {
+    fn give_up(&self, incarnation: NodeIncarnation) {
         let sid = self.connection.session.sid;
-        tracing::error!(session = sid, error = %failure, "ending the kernel session; users of its disks will get I/O errors");
+        tracing::error!(session = sid, %incarnation, "ending the kernel session of a fenced incarnation; users of its disks will get I/O errors");
 
         if let Err(error) = abort(&self.connection.transport, &self.connection.session) {
             tracing::error!(session = sid, %error, "cannot remove the kernel session");
         }
-        if let LoginFailure::Fenced(incarnation) = failure {
-            (self.notify)(Notice::Fenced(incarnation));
-        }
+        (self.notify)(Notice::Fenced(incarnation));
     }
 
     /// A write to a device's state can wait for its commands, so this uses another thread.

@@ -1,5 +1,5 @@
 //! The kernel's iSCSI sessions and their SCSI devices, as sysfs shows them.
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
@@ -101,9 +101,14 @@ impl ScsiDevice {
         }
     }
 
-    /// The block device on top of this LUN that is mounted or opened exclusively, and has no other path.
-    pub fn busy_device(&self) -> Option<String> {
-        entries(&self.directory.join("block")).find_map(|(name, directory)| busy_device(&name, &directory))
+    /// The block devices on top of this LUN that would have no working path without it.
+    pub fn dependent_devices(&self) -> Vec<PathBuf> {
+        let disks = entries(&self.directory.join("block"));
+
+        disks
+            .filter(|(name, disk)| !has_other_path(name, disk))
+            .flat_map(|(name, disk)| top_devices(&name, &disk))
+            .collect()
     }
 
     /// The name of the multipath device that has this LUN as a path.
@@ -157,20 +162,12 @@ fn top_devices(name: &str, directory: &Path) -> Vec<PathBuf> {
     upper.iter().flat_map(|(name, directory)| top_devices(name, directory)).collect()
 }
 
-fn busy_device(name: &str, directory: &Path) -> Option<String> {
-    if is_multipath(directory) && entries(&directory.join("slaves")).count() > 1 {
-        return None;
-    }
+/// A map keeps listing a path that has been removed or has lost its session.
+fn has_other_path(name: &str, disk: &Path) -> bool {
+    let maps = entries(&disk.join("holders")).filter(|(_, holder)| is_multipath(holder));
+    let mut paths = maps.flat_map(|(_, map)| entries(&map.join("slaves")));
 
-    let upper = upper_devices(directory);
-    if !upper.is_empty() {
-        return upper.iter().find_map(|(name, directory)| busy_device(name, directory));
-    }
-
-    let path = format!("/dev/{name}");
-    let flags = rustix::fs::OFlags::EXCL | rustix::fs::OFlags::NONBLOCK;
-    let opened = fs::File::options().read(true).custom_flags(flags.bits() as i32).open(&path);
-    opened.is_err_and(|error| error.kind() == io::ErrorKind::ResourceBusy).then_some(path)
+    paths.any(|(other, path)| other != name && attribute(&path, "device/state").as_deref() == Some("running"))
 }
 
 /// A session of `iscsi_tcp`.
@@ -217,6 +214,11 @@ impl SysfsSession {
 
     pub(super) fn exists(&self) -> bool {
         self.session.exists()
+    }
+
+    /// Differs from that of an earlier session with the same number.
+    pub(super) fn inode(&self) -> Option<u64> {
+        self.session.metadata().ok().map(|directory| directory.ino())
     }
 
     /// `None` until the first login has succeeded.
@@ -274,6 +276,7 @@ impl SysfsSession {
             lu_reset_timeout: number(&self.session, "lu_reset_tmo")?,
             tgt_reset_timeout: number(&self.session, "tgt_reset_tmo")?,
             replacement_timeout: number(&self.session, "recovery_tmo").unwrap_or(-1),
+            has_slow_abort: number(&self.session, "fast_abort") == Some(0u8),
             ..SessionLimits::default()
         };
 

@@ -116,8 +116,6 @@ pub(super) enum AddressRuleError {
     Syntax,
     #[error("host bits are set; use {network}/{bits} for the network, or {address} for the single address")]
     HostBitsSet { address: IpAddr, network: IpAddr, bits: u32 },
-    #[error("it matches no initiator; use ALL to admit every address")]
-    Unspecified,
 }
 
 /// Parses one address rule.
@@ -131,13 +129,7 @@ pub(super) fn address(text: &str) -> Result<String, AddressRuleError> {
     };
     let bare = host.strip_prefix('[').and_then(|h| h.strip_suffix(']')).unwrap_or(host);
     let address: IpAddr = bare.parse().map_err(|_| AddressRuleError::Syntax)?;
-    let Some(bits) = bits else {
-        return if address.is_unspecified() {
-            Err(AddressRuleError::Unspecified)
-        } else {
-            Ok(text.to_owned())
-        };
-    };
+    let Some(bits) = bits else { return Ok(text.to_owned()) };
     let width = if address.is_ipv4() { 32 } else { 128 };
     let bits = prefix(bits).filter(|b| *b <= width).ok_or(AddressRuleError::Syntax)?;
     let network = match address {
@@ -188,16 +180,9 @@ mod tests {
         ] {
             assert_eq!(address(text).as_deref(), Ok(rule));
         }
-        for text in [
-            "localhost",
-            "10.0.0.*",
-            "10.0.0.1/33",
-            "10.0.0.0/255.0.255.0",
-            "[fd00::",
-            "none",
-            "10.0.0.5/8",
-            "0.0.0.0",
-        ] {
+        for text in
+            ["localhost", "10.0.0.*", "10.0.0.1/33", "10.0.0.0/255.0.255.0", "[fd00::", "none", "10.0.0.5/8"]
+        {
             assert!(address(text).is_err(), "{text}");
         }
         assert!(address("10.1.2.3/8").unwrap_err().to_string().contains("10.0.0.0/8"));
