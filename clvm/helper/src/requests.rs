@@ -49,6 +49,12 @@ requests! {
         pub volumes: Volumes,
     } => bool;
 
+    /// Whether some of the volumes are active exclusively on this node, and none of those is open.
+    IsIdleExclusive {
+        /// The volumes.
+        pub volumes: Volumes,
+    } => bool;
+
     /// Activates volumes, except those that lvm.conf or their flags exclude. Replies with the notices about those.
     Activate {
         /// The volumes.

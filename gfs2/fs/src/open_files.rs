@@ -256,7 +256,10 @@ impl Dispatcher {
             }),
             Operation::Setlk { lock, wait } => {
                 self.spawn(async move |this| {
-                    send_status(reply, this.lock(file, lock, wait.then_some(unique), pid).await);
+                    let wait_id = wait.then_some(unique);
+                    let locked =
+                        this.node.with_interrupts(file, wait_id, this.lock(file, lock, wait_id, pid));
+                    send_status(reply, locked.await);
                 });
             }
             _ => self.dispatch_directory_op(request, reply),

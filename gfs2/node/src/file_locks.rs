@@ -313,9 +313,21 @@ impl Node {
         wanted: &RangeLock,
         wait_id: Option<u64>,
     ) -> Result<(), NodeError> {
-        wait_id.map(|number| self.ranges.borrow_mut().waiting.insert(number, (file, false)));
-        let result = self.acquire_file_lock(file, wanted, wait_id).await;
-        wait_id.map(|number| self.ranges.borrow_mut().waiting.remove(&number));
+        self.with_interrupts(file, wait_id, self.acquire_file_lock(file, wanted, wait_id)).await
+    }
+
+    /// Runs `work`, which calls [`Node::lock`] with this ID. An interrupt counts even if it arrives before that call.
+    pub async fn with_interrupts<T>(
+        &self,
+        file: FileId,
+        wait_id: Option<u64>,
+        work: impl Future<Output = T>,
+    ) -> T {
+        let Some(number) = wait_id else { return work.await };
+
+        self.ranges.borrow_mut().waiting.entry(number).or_insert((file, false));
+        let result = work.await;
+        self.ranges.borrow_mut().waiting.remove(&number);
         result
     }
 

@@ -1,5 +1,6 @@
 //! Starts a new cluster from Corosync's own files: corosync.conf, and the key from `corosync-keygen`.
 
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use base::Root;
@@ -19,7 +20,7 @@ const DEFAULT_AUTHKEY_BYTES: usize = 256;
 
 const KEYGEN_USAGE: &str = "Usage: corosync-keygen [-k FILE] [-s BYTES] [-l]
 
-Generate /etc/corosync/authkey, to be copied to every node. A node that has no cluster key derives one from it when it starts.
+Generate /etc/corosync/authkey, to be copied to every node. A node that starts from corosync.conf derives its cluster key from it.
 
 Options:
   -k FILE   Write this file instead
@@ -28,29 +29,43 @@ Options:
   -h        Print this help
 ";
 
-/// Creates the missing cluster.conf and cluster key from Corosync's files. Returns a warning.
-pub fn adopt(root: &Root) -> Result<Option<String>> {
+/// Runs `join`. On a node without a cluster.conf, first creates that and the cluster key from Corosync's files.
+pub fn adopt(root: &Root, warnings: &mut Vec<String>, join: impl FnOnce() -> Result) -> Result {
     let source = root.join(CONF_PATH);
-    let modified = |path: &Path| path.metadata().and_then(|file| file.modified()).ok();
-    let Some(source_time) = modified(&source) else { return Ok(None) };
+    let conf = root.join(ha_engine::CONF_PATH);
+    // A rename counts as a change too.
+    let changed = |path: &Path| path.metadata().ok().map(|file| (file.ctime(), file.ctime_nsec()));
 
-    let warning = match modified(&root.join(ha_engine::CONF_PATH)) {
-        None => import(root, &source).map(|()| None)?,
-        Some(time) => (time < source_time).then(|| {
-            format!(
+    if conf.exists() || !source.exists() {
+        if changed(&conf) < changed(&source) {
+            warnings.push(format!(
                 "{CONF_PATH} has no effect, because {} exists; change the cluster with pcs, or stop it and run `plinth import {CONF_PATH}` on each node",
                 ha_engine::CONF_PATH
-            )
-        }),
-    };
-
-    if files::read_key(root)?.is_none()
-        && let Some(authkey) = files::read(&root.join(AUTHKEY_PATH))?
-    {
-        files::write(&root.join(ha_engine::KEY_PATH), &derive_key(&authkey)?, 0o600)?;
+            ));
+        }
+        return join();
+    }
+    if changed(&conf.with_extension("conf.old")) > changed(&source) {
+        return refuse(format!(
+            "this node's cluster was destroyed; to create it again from {CONF_PATH}, touch that file"
+        ));
     }
 
-    Ok(warning)
+    import(root, &source)?;
+    let result = install_key(root).and_then(|()| join());
+
+    // Otherwise a corrected corosync.conf would have no effect.
+    if result.is_err() && daemon::cluster(root)?.is_none() {
+        std::fs::remove_file(&conf).map_err(|error| format!("cannot remove {}: {error}", conf.display()))?;
+    }
+    result
+}
+
+/// A key without a cluster.conf is only a leftover, so this replaces it.
+fn install_key(root: &Root) -> Result {
+    let Some(authkey) = files::read(&root.join(AUTHKEY_PATH))? else { return Ok(()) };
+
+    files::write(&root.join(ha_engine::KEY_PATH), &derive_key(&authkey)?, 0o600)
 }
 
 fn import(root: &Root, source: &Path) -> Result {
@@ -118,21 +133,30 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nodes_with_one_authkey_derive_one_key_and_keep_an_existing_one() {
+    fn key_is_derived_from_a_valid_authkey() {
         let dir = world::TestDir::new();
-        let key = || files::read_key(dir.root()).unwrap();
-        dir.write_file("etc/corosync/corosync.conf", "");
-        dir.write_file("etc/cluster/cluster.conf", "");
+        dir.write_file("etc/cluster/key", "leftover");
 
         dir.write_file("etc/corosync/authkey", "secret");
-        assert!(adopt(dir.root()).unwrap_err().to_string().contains("has 6 bytes"));
+        assert!(install_key(dir.root()).unwrap_err().to_string().contains("has 6 bytes"));
 
         dir.write_file("etc/corosync/authkey", "a".repeat(128));
-        assert_eq!(adopt(dir.root()).unwrap(), None);
-        assert_eq!(key().unwrap(), derive_key(&[b'a'; 128]).unwrap());
+        install_key(dir.root()).unwrap();
+        assert_eq!(files::read_key(dir.root()).unwrap().unwrap(), derive_key(&[b'a'; 128]).unwrap());
+    }
 
+    #[test]
+    fn corosync_files_affect_neither_an_existing_cluster_nor_a_destroyed_one() {
+        let dir = world::TestDir::new();
+        dir.write_file("etc/corosync/corosync.conf", "");
         write_authkey(&dir.path("etc/corosync/authkey"), None).unwrap();
-        adopt(dir.root()).unwrap();
-        assert_eq!(key().unwrap(), derive_key(&[b'a'; 128]).unwrap());
+        std::thread::sleep(std::time::Duration::from_millis(20));
+        let conf = dir.write_file("etc/cluster/cluster.conf", "");
+
+        adopt(dir.root(), &mut Vec::new(), || Ok(())).unwrap();
+        assert_eq!(files::read_key(dir.root()).unwrap(), None);
+
+        std::fs::rename(&conf, conf.with_extension("conf.old")).unwrap();
+        assert!(adopt(dir.root(), &mut Vec::new(), || Ok(())).unwrap_err().to_string().contains("destroyed"));
     }
 }

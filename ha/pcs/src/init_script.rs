@@ -73,13 +73,12 @@ impl Part {
 
     fn start(self, root: &Root, hosts: &Hosts, warnings: &mut Vec<String>) -> Result {
         match self {
-            Part::Membership | Part::Locks | Part::Services => {
-                warnings.extend(corosync_files::adopt(root)?);
+            Part::Membership | Part::Locks | Part::Services => corosync_files::adopt(root, warnings, || {
                 obtain_key(hosts, root)?;
 
                 if self == Part::Services { daemon::join(root) } else { daemon::join_membership(root) }
                     .map(drop)
-            }
+            }),
             Part::QuorumDisk => match ha_engine::configured(root).map_err(|e| e.to_string())?.quorumd {
                 Some(_) => Part::Membership.start(root, hosts, warnings),
                 None => refuse("cluster.conf has no quorumd element"),

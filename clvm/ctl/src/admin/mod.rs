@@ -66,6 +66,9 @@ fn dispatch(t: &mut Terminal<'_>, request: VolumeRequest) -> CommandResult<Value
         VolumeRequest::ListGroups(_) => return Ok(json!(queries::list_groups(t)?)),
         VolumeRequest::InspectGroup(request) => return Ok(json!(queries::inspect_group(t, &request.group)?)),
         VolumeRequest::IsActive(request) => return Ok(json!(queries::is_active(&t.root, &request.volumes)?)),
+        VolumeRequest::IsIdleExclusive(request) => {
+            return Ok(json!(queries::is_idle_exclusive(&t.root, &request.volumes)?));
+        }
         VolumeRequest::GetSystemId(_) => return Ok(json!(queries::system_id(t)?)),
         VolumeRequest::ChangeVolume(request) => {
             return backup_volumes::change(t, &request).map(|()| Value::Null);

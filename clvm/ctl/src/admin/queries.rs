@@ -41,6 +41,13 @@ pub fn is_active(root: &Root, volumes: &Volumes) -> CommandResult<bool> {
         || mapped.iter().any(|(group, volume)| volumes.contains(group, volume)))
 }
 
+pub fn is_idle_exclusive(root: &Root, volumes: &Volumes) -> CommandResult<bool> {
+    let mut exclusive = daemon::active_volumes(root)?;
+    exclusive.retain(|found| volumes.contains(&found.group, &found.name) && !found.is_shared);
+
+    Ok(!exclusive.is_empty() && exclusive.iter().all(|found| found.users.is_empty()))
+}
+
 fn summaries(session: &mut CommandSession<'_, '_>) -> CommandResult<Vec<GroupSummary>> {
     let inventory = session.scan_inventory()?;
     let mut groups =

@@ -352,3 +352,21 @@ fn owner_cannot_clear_immutable_or_append_only_flag() {
         assert_eq!(node.set_flags(file, DinodeFlags::NO_ATIME, &TestCaller(None)).await, Ok(()));
     });
 }
+
+#[test]
+fn interrupt_before_the_wait_for_a_lock_counts() {
+    let (world, [a, b], file) = shared_file(1);
+    let lock =
+        crate::RangeLock { holder: crate::FileLockHolder::default(), start: 0, end: 9, is_exclusive: true };
+    world.on(&a, async move |mount| mount.node().lock(file, &lock, None).await.unwrap());
+
+    let result = world.on(&b, async move |mount| {
+        let node = mount.node();
+        let work = async {
+            node.interrupt(7);
+            node.lock(file, &lock, Some(7)).await
+        };
+        node.with_interrupts(file, Some(7), work).await
+    });
+    assert_eq!(result, Err(NodeError::Interrupted));
+}

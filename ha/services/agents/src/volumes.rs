@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use clvm_helper::{
     Activate, ActivationMode, ChangeTags, Deactivate, GetSystemId, GroupSummary, HelperError, InspectGroup,
-    IsActive, Locking, Request, SetClusteredActive, StartLockspace, TakeOver, Volumes,
+    IsActive, IsIdleExclusive, Locking, Request, SetClusteredActive, StartLockspace, TakeOver, Volumes,
 };
 use ha_conf::rm::Operation;
 use ha_manager::agent::{AgentCall, AgentOutcome, OcfCode};
@@ -106,8 +106,8 @@ pub fn run(environment: &AgentEnvironment, call: &AgentCall, deadline: Instant) 
         (Operation::Start, Ok(volumes)) => volumes.start()?,
         (Operation::Stop, Ok(volumes)) => volumes.stop()?,
         (Operation::Monitor, Ok(volumes)) if volumes.is_active()? => {
-            if is_probe(call) {
-                volumes.share_found_volumes();
+            if is_probe(call) && volumes.needs_sharing()? {
+                return Ok(AgentOutcome::of(OcfCode::NotRunning));
             }
         }
         (Operation::Monitor, Ok(_)) if is_probe(call) => return Ok(AgentOutcome::of(OcfCode::NotRunning)),
@@ -291,13 +291,10 @@ impl LvmAgent<'_> {
         Ok(())
     }
 
-    /// `lvcreate` activates a volume exclusively. The probe takes that for a running instance, so no start would convert its lock.
-    fn share_found_volumes(&self) {
-        if matches!(self.is_shared_mode(), Ok(true))
-            && let Err(failed) = self.start()
-        {
-            tracing::warn!(path = %self.volumes(), error = %failed.reason, "cannot share the active volumes with the other nodes");
-        }
+    /// `lvcreate` activates a volume exclusively. If a probe took that for a running instance, no start would convert its lock.
+    fn needs_sharing(&self) -> StepResult<bool> {
+        Ok(matches!(self.is_shared_mode(), Ok(true))
+            && self.send(IsIdleExclusive { volumes: self.volumes() })?)
     }
 
     fn stop(&self) -> StepResult<()> {

@@ -382,6 +382,15 @@ fn target(name: &str, parts: &[&ConfigBlock]) -> Result<TargetConf, ConfigError>
             }
         }
     }
+    let is_unspecified = |rule: &LocatedValue| ["0.0.0.0", "::", "[::]"].contains(&&*rule.text);
+    if let Some(rule) = conf.addresses.first()
+        && conf.addresses.iter().all(is_unspecified)
+        && conf.names.is_empty()
+    {
+        let text =
+            format!("initiator-address {} matches no initiator; use ALL to admit every address", rule.text);
+        return Err(ConfigError::new(&rule.at, text));
+    }
     if conf.closed && !(conf.addresses.is_empty() && conf.names.is_empty()) {
         let text =
             "initiator-address none cannot be combined with another initiator-address or initiator-name";
