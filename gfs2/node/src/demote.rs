@@ -167,6 +167,7 @@ impl Node {
                 if to.is_none() {
                     self.watch_sizes(at);
                     self.take_open_glock(at).await?;
+                    self.await_size_watches(at).await?;
                 }
             }
             // A discard of the group's free blocks may be in flight.

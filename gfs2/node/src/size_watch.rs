@@ -7,7 +7,7 @@
 //!   the node that extends the file:                                 requests `Size` exclusively ─────────────────────────────▶ granted
 //! ```
 //!
-//! No node waits for `Size` while it holds back another glock, so `Size` has no place in the lock order.
+//! Every wait for `Size` has a timeout, so `Size` has no place in the lock order.
 
 use std::time::Duration;
 
@@ -21,6 +21,8 @@ use crate::safety_rules::{SafetyRule, is_enforced};
 
 /// The longest wait for the other nodes. One of them may have failed, and it cannot use the file anyway until it has the inode's glock.
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(1);
+/// A request that takes longer is queued behind an extension, which may in turn need the glock that this node is releasing.
+const GRANT_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// The state of the one task that uses a file's [`Glock::Size`].
 #[derive(Debug, Default)]
@@ -37,11 +39,24 @@ impl Node {
         let files = self.files.borrow().at(at);
 
         for file in files {
-            // The request must reach the lock manager before another node can extend the file.
             if self.must_watch_size(file) && self.start_size_watch(file) {
                 self.request_uncached(Glock::Size(file.0), GlockMode::Shared);
             }
         }
+    }
+
+    /// Returns when the requests of [`Node::watch_sizes`] have reached the lock manager, so that the next extension waits for them.
+    pub(crate) async fn await_size_watches(&self, at: u64) -> Result<(), NodeError> {
+        let files = self.files.borrow().at(at);
+        let deadline = self.host.now() + GRANT_TIMEOUT;
+
+        for file in files {
+            let glock = Glock::Size(file.0);
+            let is_granted = || self.peek(glock, |entry| entry.requested.is_none());
+            self.until_or_deadline(WaitTopic::Glock(glock), deadline, is_granted).await?;
+        }
+
+        Ok(())
     }
 
     /// Returns when the other nodes that have the file open can map the part that this node has just added.
