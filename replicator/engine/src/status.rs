@@ -32,9 +32,9 @@ fn with_connection(resource: &EngineResource, mut state: ReplicaState) -> Replic
 pub(crate) fn last_peer_state(superblock: &Superblock) -> LastPeerState {
     let flags = superblock.flags;
     match (flags.has(SuperblockFlags::PEER_OUTDATED), flags.has(SuperblockFlags::CONNECTED)) {
-        (true, _) => LastPeerState::Outdated,
+        (true, false) => LastPeerState::Outdated,
         (false, false) => LastPeerState::Disconnected,
-        (false, true) => LastPeerState::Connected,
+        (_, true) => LastPeerState::Connected,
     }
 }
 

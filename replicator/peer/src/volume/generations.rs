@@ -33,8 +33,12 @@ pub(super) fn is_crashed_primary(superblock: &Superblock) -> bool {
 /// The states of the local disk and the peer's disk according to a superblock.
 pub(super) fn disk_states(superblock: &Superblock, rules: &StateRules) -> (DiskState, DiskState) {
     let flags = superblock.flags;
-    let peer =
-        if flags.has(SuperblockFlags::PEER_OUTDATED) { DiskState::Outdated } else { DiskState::DUnknown };
+    // A connected peer may have finished its resync and continued alone, before this disk could record the end.
+    let may_have_caught_up =
+        flags.has(SuperblockFlags::CONNECTED) && rules.fencing != FencingPolicy::DontCare;
+    let is_peer_outdated = flags.has(SuperblockFlags::PEER_OUTDATED) && !may_have_caught_up;
+
+    let peer = if is_peer_outdated { DiskState::Outdated } else { DiskState::DUnknown };
     let local = match (flags.has(SuperblockFlags::CONSISTENT), flags.has(SuperblockFlags::WAS_UP_TO_DATE)) {
         (false, _) => DiskState::Inconsistent,
         (true, false) => DiskState::Outdated,

@@ -14,6 +14,8 @@ const SEEDS: u64 = 800;
 fn regression_seeds_pass() {
     let scenario = AnyScenario::by_name("cluster-replica").expect("the scenario exists");
     assert_eq!(first_failure(scenario, [514, 6554, 7048], None), None);
+    // The source's disk hangs as a resync ends, so it still says that the peer is outdated.
+    assert_eq!(first_failure(scenario, [7_027_467_072_555_101], None), None);
     // The last holder of a lock is fenced, and releases the lock before the master learns of the fencing.
     let scenario = AnyScenario::by_name("cluster-volumes").expect("the scenario exists");
     assert_eq!(first_failure(scenario, [6133], None), None);
