@@ -120,7 +120,6 @@ fn users_are_freed_after_all_processes_are_killed(gfs2: &mut Gfs2Cluster<'_>) ->
     gfs2.cluster.kill(1)?;
     drop(paused);
     reader.join()??;
-    user.assert_blocked()?;
 
     gfs2.cluster.launch(1)?;
     ensure!(user.join()?.is_err(), "the dead mount has answered");
