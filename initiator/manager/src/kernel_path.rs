@@ -157,7 +157,7 @@ impl KernelPath {
         self.sessions.stop();
     }
 
-    /// Describes conflicts with open-iscsi and with the disks in user space, and disks that nobody would recover.
+    /// Describes conflicts with open-iscsi and with the disks in user space, offline disks, and sessions that no daemon recovers.
     pub fn problems(&self) -> Vec<String> {
         let all = SysfsSession::all(&self.root);
         if all.is_empty() {

@@ -455,7 +455,7 @@ impl KernelInitiator {
             .collect()
     }
 
-    /// Ends the sessions of a cluster node, because nobody fences a node that has left. Leaves the others to the next daemon.
+    /// Ends the sessions of a cluster node, because a node that has left is not fenced. Leaves the others to the next daemon.
     pub fn stop(&self) {
         let mut table = lock(&self.table);
         table.is_stopping = true;

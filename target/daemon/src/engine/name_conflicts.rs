@@ -9,7 +9,7 @@ use target_session::SessionKey;
 
 /// A host that changes its address replaces its own session once, and a failover to another interface and back does so twice.
 const TAKEOVERS_MIN: u32 = 4;
-/// A conflict is over after this long without a takeover.
+/// A conflict expires after this long without a session takeover.
 const QUIET_PERIOD: Duration = Duration::from_secs(30);
 
 struct Conflict {
