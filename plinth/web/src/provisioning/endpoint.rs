@@ -73,6 +73,8 @@ pub struct Endpoint {
     pub path: &'static str,
     /// The name of the method in generated clients.
     pub id: &'static str,
+    /// What the operation does, for the OpenAPI document.
+    pub description: &'static str,
     pub parameters: Vec<Parameter>,
     pub body_schema: Option<SchemaFn>,
     pub reply_schema: SchemaFn,
@@ -103,6 +105,7 @@ impl Endpoint {
             method,
             path,
             id,
+            description: "",
             parameters: Vec::new(),
             body_schema,
             reply_schema: SchemaGenerator::subschema_for::<R>,
@@ -113,6 +116,10 @@ impl Endpoint {
     pub fn with(mut self, name: &'static str, kind: ParameterKind, description: &'static str) -> Endpoint {
         self.parameters.push(Parameter { name, kind, description });
         self
+    }
+
+    pub fn describe(self, description: &'static str) -> Endpoint {
+        Endpoint { description, ..self }
     }
 
     pub fn paged(self) -> Endpoint {

@@ -50,6 +50,7 @@ pub fn document(endpoints: &[Endpoint]) -> Value {
         let mut operation = json!({
             "operationId": endpoint.id,
             "summary": endpoint.id.replace('_', " "),
+            "description": endpoint.description,
             "parameters": parameters(endpoint),
             "responses": { "200": { "description": "Success", "content": content((endpoint.reply_schema)(&mut generator)) } },
         });

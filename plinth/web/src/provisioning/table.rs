@@ -60,6 +60,7 @@ fn pools_and_volumes() -> Vec<Endpoint> {
         Endpoint::new(Get, "/pools", "list_pools", |call, ()| {
             call.page_of(call.client.pools()?, |pool| &pool.name)
         })
+        .describe("Lists the cluster's pools, with their state and usage.")
         .paged(),
         Endpoint::new(Get, "/pools/{pool}", "get_pool", |call, ()| call.client.pool(&call.get("pool"))),
         Endpoint::new(Get, "/pools/{pool}/activity", "get_pool_activity", |call, ()| {
