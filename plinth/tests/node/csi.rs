@@ -1,5 +1,7 @@
 //! Tests the CSI driver through gRPC, against a real pool and with Plinth's initiator.
 
+mod file_systems;
+
 use std::fs;
 use std::io::Write;
 use std::process::Child;
@@ -17,7 +19,9 @@ use crate::rig::Rig;
 const NODE: &str = "worker1/iqn.2001-04.com.example:worker1";
 const INVALID_ARGUMENT: u8 = 3;
 const FAILED_PRECONDITION: u8 = 9;
+const UNAVAILABLE: u8 = 14;
 const READ_WRITE_ONCE: i32 = 1;
+const READ_ONLY_MANY: i32 = 3;
 const READ_WRITE_MANY: i32 = 5;
 
 fn capability(is_block: bool, mode: i32) -> VolumeCapability {
@@ -49,16 +53,30 @@ impl Drop for Driver {
 
 impl Driver {
     fn start() -> Driver {
+        Driver::start_with(&[])
+    }
+
+    fn start_with(options: &[&str]) -> Driver {
         let mut rig = Rig::new();
         rig.write("/etc/iscsi/initiatorname.iscsi", "InitiatorName=iqn.2001-04.com.example:worker1\n");
         rig.start(&["--web", "0"]);
-        rig.run(&["pool", "create", "tank", "--disk", &rig.image("disk", 128)]);
+        rig.run(&["pool", "create", "tank", "--disk", &rig.image("disk", 512)]);
 
         rig.write(
             "/token",
             rig.json(&["token", "create", "csi", "--role", "admin"])["secret"].as_str().unwrap(),
         );
 
+        Driver { process: Driver::spawn(&rig, options), rig }
+    }
+
+    fn restart(&mut self, options: &[&str]) {
+        self.process.kill().and_then(|()| self.process.wait()).unwrap();
+        self.process = Driver::spawn(&self.rig, options);
+    }
+
+    /// Programs in the rig's `/bin` replace the host's.
+    fn spawn(rig: &Rig, options: &[&str]) -> Child {
         let iscsiadm = format!("{} iscsiadm", rig.command(&[]).get_program().display());
         let mut command = rig.command(&[
             "csi",
@@ -75,15 +93,14 @@ impl Driver {
 
         let process = command
             .args(["--api", rig.json(&["web"])["url"].as_str().unwrap()])
+            .args(options)
+            .env("PATH", format!("{}:{}", rig.path("/bin").display(), std::env::var("PATH").unwrap()))
             .current_dir(rig.root.dir())
             .spawn()
             .unwrap();
 
-        let driver = Driver { process, rig };
-        wait_for_value("the socket", || {
-            std::os::unix::net::UnixStream::connect(driver.rig.path("/csi")).ok()
-        });
-        driver
+        wait_for_value("the socket", || std::os::unix::net::UnixStream::connect(rig.path("/csi")).ok());
+        process
     }
 
     /// Returns the reply, or the status code. The driver logs the message.
@@ -103,7 +120,7 @@ impl Driver {
             )
             .unwrap();
 
-            let (head, mut body) = response.await.unwrap().into_parts();
+            let (head, mut body) = response.await.map_err(|_| UNAVAILABLE)?.into_parts();
             match head.headers.get("grpc-status") {
                 Some(code) => Err(code.to_str().unwrap().parse().unwrap()),
                 None => Ok(R::decode(&body.data().await.unwrap().unwrap()[5..]).unwrap()),
@@ -156,6 +173,14 @@ impl Driver {
             &ControllerUnpublish { volume_id: id.into(), node_id: node.into() },
         )
         .unwrap();
+    }
+
+    fn snapshot(&self, id: &str) -> Option<ContentSource> {
+        let request =
+            CreateSnapshot { source_volume_id: id.into(), name: "s".into(), ..CreateSnapshot::default() };
+        let reply: SnapshotEntry = self.call("Controller/CreateSnapshot", &request).unwrap();
+
+        Some(ContentSource { snapshot: reply.snapshot.map(|s| ObjectId { id: s.snapshot_id }), volume: None })
     }
 
     /// Runs `pod` with the volume's path. Each request is repeated, as Kubernetes may do.
@@ -244,15 +269,9 @@ fn snapshot_outlives_its_volume_and_unknown_data_is_never_formatted_needs_root()
     let access = capability(false, READ_WRITE_ONCE);
     let id = driver.create("v", access.clone(), None).unwrap();
     driver.with_volume(&id, false, |path| fs::write(format!("{path}/file"), "monday")).unwrap().unwrap();
-    let request =
-        CreateSnapshot { source_volume_id: id.clone(), name: "s".into(), ..CreateSnapshot::default() };
-    let snapshot = driver
-        .call::<SnapshotEntry>("Controller/CreateSnapshot", &request)
-        .unwrap()
-        .snapshot
-        .map(|s| ObjectId { id: s.snapshot_id });
+    let snapshot = driver.snapshot(&id);
     driver.run("Controller/DeleteVolume", &ObjectId { id }).unwrap();
-    let id = driver.create("restored", access, Some(ContentSource { snapshot, volume: None })).unwrap();
+    let id = driver.create("restored", access, snapshot).unwrap();
     assert_eq!(
         driver.with_volume(&id, false, |path| fs::read_to_string(format!("{path}/file"))).unwrap().unwrap(),
         "monday"

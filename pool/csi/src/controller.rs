@@ -1,25 +1,27 @@
-//! The controller service: volumes and their mappings.
+//! The controller service for volumes.
 
-use pool_catalog::api::{HostView, MapOptions, NewHost, NewVolume, PoolView, VolumeUpdate, VolumeView};
+use std::sync::Arc;
+
+use pool_catalog::api::{HostView, NewHost, NewVolume, PoolView, VolumeUpdate, VolumeView};
 use pool_catalog::{Limits, SIZE_STEP_BYTES, Secret, VOLUME_BYTES_MAX, names};
 use pool_client::rest::Method;
 use tonic::{Code, Status};
 
 use crate::CsiResult;
 use crate::access::VolumeAccess;
-use crate::ids::{self, CHAP_SECRET, VOLUME_PREFIX, VolumeId, required};
-use crate::iscsi::LunAddress;
+use crate::ids::{self, VOLUME_PREFIX, VolumeId, required};
 use crate::messages::{
-    CapacityRange, Confirmed, ContentSource, ControllerExpand, ControllerPublish, ControllerUnpublish,
-    CreateVolume, Empty, Expanded, ObjectId, Published, StringMap, ValidateCapabilities, Validated, Volume,
-    VolumeCapability, VolumeEntry,
+    CapacityRange, Confirmed, ContentSource, ControllerExpand, CreateVolume, Empty, Expanded, ObjectId,
+    StringMap, ValidateCapabilities, Validated, Volume, VolumeCapability, VolumeEntry,
 };
 use crate::rest::{PoolApi, found};
 
 const DEFAULT_BYTES: u64 = 1 << 30;
+/// mkfs.xfs refuses anything smaller.
+const XFS_BYTES_MIN: u64 = 300 << 20;
 
 pub struct Controller {
-    pub api: PoolApi,
+    pub api: Arc<PoolApi>,
 }
 
 /// Rejects parameters other than `known` and those that Kubernetes adds.
@@ -48,6 +50,10 @@ fn choose_size(range: Option<&CapacityRange>, floor: u64) -> CsiResult<u64> {
     Some(size).filter(|size| *size <= limit).ok_or_else(|| {
         Status::out_of_range(format!("the volume needs {size} bytes, but the limit is {limit}"))
     })
+}
+
+fn is_xfs(capability: &VolumeCapability) -> bool {
+    capability.mount.as_ref().is_some_and(|mount| mount.fs_type == "xfs")
 }
 
 fn check_capabilities(capabilities: &[VolumeCapability]) -> CsiResult<()> {
@@ -122,6 +128,9 @@ impl Controller {
             (None, Some(source)) => {
                 choose_size(range.as_ref(), self.api.get::<VolumeView>(&source.api_path())?.size_bytes)?
             }
+            (None, None) if volume_capabilities.iter().any(is_xfs) => {
+                choose_size(range.as_ref(), XFS_BYTES_MIN)?
+            }
             (None, None) => choose_size(range.as_ref(), 0)?,
         };
 
@@ -157,7 +166,7 @@ impl Controller {
     }
 
     /// Returns a node's host, after creating it if necessary.
-    fn host(
+    pub fn host(
         &self,
         pool: &str,
         (name, initiator): (&str, &str),
@@ -192,49 +201,6 @@ impl Controller {
         Err(Status::failed_precondition(format!(
             "host {name} {problem}; change it with `plinth host update {name}`"
         )))
-    }
-
-    pub fn publish(&self, request: ControllerPublish) -> CsiResult<Published> {
-        let ControllerPublish { volume_id, node_id, volume_capability, readonly, secrets } = request;
-        let access = VolumeAccess::of(volume_capability.as_ref())?;
-        let node = ids::node(&node_id)?;
-        let id = VolumeId::volume(&volume_id)?;
-        let read_only = readonly || access.is_read_only;
-        let mappings = self.api.get::<VolumeView>(&id.api_path())?.mappings;
-        if mappings.iter().any(|mapping| mapping.host == node.0 && mapping.read_only != read_only) {
-            return Err(Status::already_exists(format!(
-                "{id} is already mapped to {} with another access mode",
-                node.0
-            )));
-        }
-
-        let host = self.host(&id.pool, node, secrets.get(CHAP_SECRET))?;
-
-        // A file system that one node writes is inconsistent for all others.
-        let exclusive = access.is_single_node
-            || access.mount.is_some() && mappings.iter().any(|mapping| !mapping.read_only);
-        let path = format!("{}/mappings/{}", id.api_path(), host.name);
-        let VolumeView { target, portals, lun, wwn, .. } =
-            self.api.send(&Method::PUT, &path, &MapOptions { read_only, lun: None, exclusive })?;
-        let portal = portals
-            .into_iter()
-            .next()
-            .ok_or_else(|| Status::unavailable(format!("pool {} has no portal", id.pool)))?;
-
-        let address =
-            LunAddress { target, portal, lun, wwn, chap_user: host.chap.then_some(host.name), read_only };
-        Ok(Published { publish_context: address.to_context() })
-    }
-
-    /// When this returns, the node has no write in flight, even if it is unreachable.
-    pub fn unpublish(&self, ControllerUnpublish { volume_id, node_id }: ControllerUnpublish) -> CsiResult {
-        let Some(id) = found(VolumeId::volume(&volume_id))? else { return Ok(Empty {}) };
-        for mapping in self.find(&id)?.into_iter().flat_map(|volume| volume.mappings) {
-            if node_id.is_empty() || ids::node(&node_id).is_ok_and(|(host, _)| host == mapping.host) {
-                self.api.delete(&format!("{}/mappings/{}", id.api_path(), mapping.host))?;
-            }
-        }
-        Ok(Empty {})
     }
 
     pub fn validate(

@@ -10,6 +10,7 @@ use crate::CsiResult;
 
 pub const VOLUME_PREFIX: &str = "csi.";
 pub const SNAPSHOT_PREFIX: &str = "csi-snapshot.";
+const REPLAY_COPY_PREFIX: &str = "csi-replay.";
 /// The key of the CHAP secret in the secrets of publish and stage requests.
 pub const CHAP_SECRET: &str = "chap-secret";
 const DIGEST_BYTES: usize = 20;
@@ -56,6 +57,17 @@ impl VolumeId {
 
     pub fn api_path(&self) -> String {
         format!("pools/{}/volumes/{}", self.pool, self.name)
+    }
+
+    pub fn mapping_path(&self, host: &str) -> String {
+        format!("{}/mappings/{host}", self.api_path())
+    }
+
+    /// The clone in which a read-only host replays this volume's journal.
+    pub fn replay_copy(&self, host: &str) -> VolumeId {
+        // No name can contain a slash, so the result is always a digest.
+        let name = object_name(REPLAY_COPY_PREFIX, &format!("{}/{host}", self.name));
+        VolumeId { pool: self.pool.clone(), name }
     }
 }
 

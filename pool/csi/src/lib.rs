@@ -1,25 +1,34 @@
 //! `plinth csi`: a driver for the Container Storage Interface.
 //!
 //! ```text
-//!   Kubernetes ─ gRPC ─▶ server ─┬─▶ controller, snapshots ─▶ rest ─▶ the REST API of any node
-//!                                └─▶ node ─▶ iscsi, programs ─▶ iscsiadm, mkfs, mount
+//!   Kubernetes ─ gRPC ─▶ server ─┬─▶ controller, attachments, snapshots ─▶ rest ─▶ the REST API of any node
+//!                                └─▶ node ─┬─▶ iscsi ─▶ sysfs, iscsiadm
+//!                                          └─▶ staging, file_system ─▶ contents, mounts, mkfs, e2fsck
 //! ```
 //!
-//! The driver stores nothing: the pool's catalog and the kernel's mount table are its only state.
+//! The driver has no database. Its state is in the pool's catalog, the kernel's mount table and the staging directories.
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod access;
+mod address;
+mod attachments;
+mod contents;
 mod controller;
+mod file_system;
 mod ids;
 mod iscsi;
 pub mod messages;
+mod mounts;
 mod node;
 mod programs;
 mod rest;
 mod server;
 mod snapshots;
+mod staging;
 mod stale_luns;
+mod sysfs;
+mod volume_stats;
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -65,9 +74,11 @@ fn run(arguments: Arguments, root: &base::Root) -> anyhow::Result<()> {
 
     let api = token_file
         .map(|token_file| RestClient::new(api, token_file, ca_file.as_deref()).map(rest::PoolApi))
+        .transpose()?
+        .map(Arc::new);
+    let node = node
+        .map(|name| node::NodeService::new(&name, iscsi::Initiator::new(root, &iscsiadm), api.clone()))
         .transpose()?;
-    let node =
-        node.map(|name| node::NodeService::new(&name, iscsi::Initiator::new(root, &iscsiadm))).transpose()?;
     let driver = Arc::new(server::Driver { controller: api.map(|api| controller::Controller { api }), node });
     let services = Arc::clone(&driver);
 

@@ -161,7 +161,19 @@ messages! {
         3 used: i64 as [int64],
         4 unit: i32 as [int32],
     }
+    VolumeCondition {
+        1 abnormal: bool as [bool],
+        2 message: String as [string],
+    }
     VolumeStats {
         1 usage: Vec<VolumeUsage> as [message, repeated],
+        2 condition: Option<VolumeCondition> as [message, optional],
+    }
+}
+
+impl VolumeCondition {
+    pub(crate) fn of(problems: &[String]) -> VolumeCondition {
+        let message = if problems.is_empty() { "the volume is healthy".into() } else { problems.join("; ") };
+        VolumeCondition { abnormal: !problems.is_empty(), message }
     }
 }

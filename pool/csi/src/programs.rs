@@ -1,5 +1,7 @@
 //! Runs the node's programs, and waits for their effects.
 
+use std::fmt;
+use std::process::ExitStatus;
 use std::time::{Duration, Instant};
 
 use service::program::Program;
@@ -8,32 +10,69 @@ use tonic::Status;
 use crate::CsiResult;
 
 const PROGRAM_TIMEOUT: Duration = Duration::from_secs(600);
-const OUTPUT_BYTES_MAX: u64 = 1 << 20;
+/// A check that is killed starts over, so a shorter timeout could keep a large volume from ever being mounted.
+const SLOW_PROGRAM_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
+const OUTPUT_BYTES_MAX: u64 = 16 << 20;
 const MESSAGE_BYTES_MAX: usize = 1000;
 const DEVICE_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Runs a command, and returns false if it exits with `tolerated`. Errors omit the arguments, which may be secret.
-pub fn run_tolerating(command: &[&str], tolerated: Option<i32>) -> CsiResult<bool> {
+/// How a program has ended. It omits the arguments, which may be secret.
+pub struct ProgramExit {
+    program: String,
+    status: ExitStatus,
+    /// The end of its output.
+    pub output: String,
+}
+
+impl ProgramExit {
+    pub fn code(&self) -> Option<i32> {
+        self.status.code()
+    }
+
+    pub fn expect_success(&self) -> CsiResult<()> {
+        if self.status.success() { Ok(()) } else { Err(Status::internal(self.to_string())) }
+    }
+}
+
+impl fmt::Display for ProgramExit {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} ended with {}: {}", self.program, self.status, self.output)
+    }
+}
+
+fn run_within(command: &[&str], limit: Duration) -> CsiResult<ProgramExit> {
     let (path, arguments) = command.split_first().ok_or_else(|| Status::internal("the command is empty"))?;
     let program = Program {
         path: path.as_ref(),
         arguments,
         variables: &[],
         input: "",
-        limit: PROGRAM_TIMEOUT,
+        limit,
         output_bytes_max: OUTPUT_BYTES_MAX,
     };
 
     let output = program.run().map_err(|error| Status::internal(error.to_string()))?;
-    match output.status.code() {
-        Some(code) if code == 0 || Some(code) == tolerated => Ok(code == 0),
-        _ => Err(Status::internal(format!(
-            "{path} failed with {}: {}",
-            output.status,
-            output.last(MESSAGE_BYTES_MAX).trim()
-        ))),
+    Ok(ProgramExit {
+        program: (*path).to_owned(),
+        status: output.status,
+        output: output.last(MESSAGE_BYTES_MAX).trim().to_owned(),
+    })
+}
+
+/// Runs a command whose duration depends on the size of a volume.
+pub fn run_slow(command: &[&str]) -> CsiResult<ProgramExit> {
+    run_within(command, SLOW_PROGRAM_TIMEOUT)
+}
+
+/// Runs a command, and returns false if it exits with `tolerated`.
+pub fn run_tolerating(command: &[&str], tolerated: Option<i32>) -> CsiResult<bool> {
+    let exit = run_within(command, PROGRAM_TIMEOUT)?;
+    if tolerated.is_some() && exit.code() == tolerated {
+        return Ok(false);
     }
+
+    exit.expect_success().map(|()| true)
 }
 
 pub fn run(command: &[&str]) -> CsiResult<()> {
@@ -54,6 +93,6 @@ pub fn wait_for<T>(what: &str, mut check: impl FnMut() -> CsiResult<Option<T>>) 
 }
 
 /// Describes a failed operation on a file.
-pub fn file_error<E: std::fmt::Display>(path: &str) -> impl Fn(E) -> Status {
+pub fn file_error<E: fmt::Display>(path: &str) -> impl Fn(E) -> Status {
     move |error| Status::internal(format!("{path}: {error}"))
 }

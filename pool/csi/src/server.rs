@@ -24,14 +24,14 @@ use tonic_prost::ProstCodec;
 use crate::CsiResult;
 use crate::controller::Controller;
 use crate::messages::{Capabilities, Capability, CapabilityType, Empty, ObjectId, PluginInfo};
-use crate::node::{self, NodeService};
+use crate::node::NodeService;
 
 const DRIVER_NAME: &str = "csi.plinth.dev";
 /// `CREATE_DELETE_VOLUME`, `PUBLISH_UNPUBLISH_VOLUME`, `CREATE_DELETE_SNAPSHOT`, `LIST_SNAPSHOTS`, `CLONE_VOLUME`, `PUBLISH_READONLY`
 /// and `EXPAND_VOLUME`.
 const CONTROLLER_CAPABILITIES: [i32; 7] = [1, 2, 5, 6, 7, 8, 9];
-/// `STAGE_UNSTAGE_VOLUME`, `GET_VOLUME_STATS` and `EXPAND_VOLUME`.
-const NODE_CAPABILITIES: [i32; 3] = [1, 2, 3];
+/// `STAGE_UNSTAGE_VOLUME`, `GET_VOLUME_STATS`, `EXPAND_VOLUME` and `VOLUME_CONDITION`.
+const NODE_CAPABILITIES: [i32; 4] = [1, 2, 3, 4];
 const CONTROLLER_SERVICE: i32 = 1;
 const ONLINE_EXPANSION: i32 = 1;
 /// Below the API's limit on connections from one client.
@@ -133,14 +133,12 @@ impl GrpcCall {
                 self.serve(|_, Empty {}| Ok(capabilities(&NODE_CAPABILITIES, None)))
             }
             "Node/NodeGetInfo" => self.serve(|d, Empty {}| Ok(ObjectId { id: d.node()?.id.clone() })),
-            "Node/NodeStageVolume" => self.serve(|d, request| d.node()?.stage(request)),
-            "Node/NodeUnstageVolume" => self.serve(|d, request| d.node()?.unstage(request)),
-            "Node/NodePublishVolume" => self.serve(|d, request| d.node()?.publish(request)),
-            "Node/NodeUnpublishVolume" => self.serve(|d, request| d.node()?.unpublish(request)),
-            "Node/NodeExpandVolume" => self.serve(|d, request| d.node()?.expand(request)),
-            "Node/NodeGetVolumeStats" => {
-                self.serve(|d, request| d.node().and_then(|_| node::volume_stats(request)))
-            }
+            "Node/NodeStageVolume" => self.serve(|d, request| d.node()?.stage(&request)),
+            "Node/NodeUnstageVolume" => self.serve(|d, request| d.node()?.unstage(&request)),
+            "Node/NodePublishVolume" => self.serve(|d, request| d.node()?.publish(&request)),
+            "Node/NodeUnpublishVolume" => self.serve(|d, request| d.node()?.unpublish(&request)),
+            "Node/NodeExpandVolume" => self.serve(|d, request| d.node()?.expand(&request)),
+            "Node/NodeGetVolumeStats" => self.serve(|d, request| d.node()?.stats(&request)),
             _ => self.serve(|_, Empty {}| {
                 Err::<Empty, _>(Status::unimplemented("the driver does not have this method"))
             }),

@@ -6,10 +6,9 @@ use pool_catalog::api::{Outcome, PoolState, PoolView, StaleLuns};
 use pool_client::rest::Method;
 
 use crate::CsiResult;
-use crate::iscsi::Disk;
 use crate::node::NodeService;
-use crate::programs::file_error;
 use crate::rest::PoolApi;
+use crate::sysfs::Disk;
 
 pub struct LunReleaser<'a> {
     pub node: &'a NodeService,
@@ -50,7 +49,7 @@ impl LunReleaser<'_> {
         let Some(mut stale) = self.stale_luns(&path)? else { return Ok(()) };
 
         // Removing a leftover disk would free its device number, to which a container's device file may still refer.
-        for (lun, disk) in Disk::of_target(&pool.target).map_err(file_error("/sys/block"))? {
+        for (lun, disk) in Disk::of_target(&pool.target)? {
             if stale.luns.remove(&lun) {
                 tracing::warn!(device = disk.path(), lun, "a detached volume still has a disk");
             }

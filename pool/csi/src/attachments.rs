@@ -1,0 +1,106 @@
+//! The controller's attachments, which are mappings of a volume to a node's host.
+//!
+//! A clone of a mounted file system can be mounted only after its journal has been replayed, which a read-only disk does not allow. A node
+//! that only reads a cloned file system therefore gets a *replay copy*: a writable clone of its own, which it mounts read-only. The volume
+//! itself is mapped for as long as that copy exists, so the rules for writers and for deletion apply as usual.
+
+use pool_catalog::Limits;
+use pool_catalog::api::{MapOptions, NewVolume, VolumeView};
+use pool_client::rest::Method;
+use tonic::Status;
+
+use crate::CsiResult;
+use crate::access::VolumeAccess;
+use crate::address::{LunAddress, LunId};
+use crate::controller::Controller;
+use crate::ids::{self, CHAP_SECRET, VolumeId};
+use crate::messages::{ControllerPublish, ControllerUnpublish, Empty, Published};
+use crate::rest::found;
+
+impl Controller {
+    pub fn publish(&self, request: ControllerPublish) -> CsiResult<Published> {
+        let ControllerPublish { volume_id, node_id, volume_capability, readonly, secrets } = request;
+        let access = VolumeAccess::of(volume_capability.as_ref())?;
+        let node = ids::node(&node_id)?;
+        let id = VolumeId::volume(&volume_id)?;
+        let read_only = readonly || access.is_read_only;
+
+        let mappings = self.api.get::<VolumeView>(&id.api_path())?.mappings;
+        if mappings.iter().any(|mapping| mapping.host == node.0 && mapping.read_only != read_only) {
+            return Err(Status::already_exists(format!(
+                "{id} is already mapped to {} with another access mode",
+                node.0
+            )));
+        }
+
+        let host = self.host(&id.pool, node, secrets.get(CHAP_SECRET))?;
+
+        // A file system that one node writes is inconsistent for all others.
+        let exclusive = access.is_single_node
+            || access.mount.is_some() && mappings.iter().any(|mapping| !mapping.read_only);
+
+        // A copy that has outlived its mapping is out of date.
+        let is_reader = read_only && access.mount.is_some();
+        if is_reader && mappings.iter().all(|mapping| mapping.host != host.name) {
+            self.delete_replay_copy(&id, &host.name)?;
+        }
+
+        let mut volume = self.map(&id, &host.name, read_only, exclusive)?;
+        if is_reader && volume.source.is_some() {
+            volume = self.map_replay_copy(&id, &host.name, volume.limits)?;
+        }
+
+        let VolumeView { target, portals, lun, wwn, .. } = volume;
+        let portal = portals
+            .into_iter()
+            .next()
+            .ok_or_else(|| Status::unavailable(format!("pool {} has no portal", id.pool)))?;
+
+        let chap_user = host.chap.then_some(host.name);
+        let address = LunAddress { target, portal, id: LunId { wwn, lun }, chap_user, read_only };
+        Ok(Published { publish_context: address.to_context() })
+    }
+
+    /// In the reply, `lun` is this host's.
+    fn map(&self, id: &VolumeId, host: &str, read_only: bool, exclusive: bool) -> CsiResult<VolumeView> {
+        let options = MapOptions { read_only, exclusive, ..MapOptions::default() };
+        self.api.send(&Method::PUT, &id.mapping_path(host), &options)
+    }
+
+    fn map_replay_copy(&self, id: &VolumeId, host: &str, limits: Limits) -> CsiResult<VolumeView> {
+        let copy = id.replay_copy(host);
+        if self.find(&copy)?.is_none() {
+            let source = Some(id.name.clone());
+            let new = NewVolume { name: copy.name.clone(), source, limits, ..NewVolume::default() };
+            self.api.send::<VolumeView>(&Method::POST, &format!("pools/{}/volumes", id.pool), &new)?;
+        }
+
+        self.map(&copy, host, false, true)
+    }
+
+    fn delete_replay_copy(&self, id: &VolumeId, host: &str) -> CsiResult<()> {
+        let copy = id.replay_copy(host);
+        if self.find(&copy)?.is_some() {
+            self.api.delete(&copy.mapping_path(host))?;
+            self.api.delete(&copy.api_path())?;
+        }
+        Ok(())
+    }
+
+    /// When this returns, the node has no write in flight, even if it is unreachable.
+    pub fn unpublish(&self, ControllerUnpublish { volume_id, node_id }: ControllerUnpublish) -> CsiResult {
+        let Some(id) = found(VolumeId::volume(&volume_id))? else { return Ok(Empty {}) };
+        let mut mappings = self.find(&id)?.map(|volume| volume.mappings).unwrap_or_default();
+        mappings.retain(|mapping| {
+            node_id.is_empty() || ids::node(&node_id).is_ok_and(|(host, _)| host == mapping.host)
+        });
+
+        for mapping in mappings {
+            if mapping.read_only {
+                self.delete_replay_copy(&id, &mapping.host)?;
+            }
+            self.api.delete(&id.mapping_path(&mapping.host))?;
+        }
+        Ok(Empty {})
+    }
+}
