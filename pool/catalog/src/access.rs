@@ -2,40 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use crate::api::{AccessEdit, Caller, Credential, HostUpdate};
+use crate::api::{AccessEdit, HostUpdate};
 use crate::error::check_limit;
+use crate::mappings::check_single_lun;
 use crate::transaction::Planner;
 use crate::{
-    Catalog, Change, ErrorKind, HOST_NAMES_MAX, HOSTS_MAX, Host, PoolResult, Role, SCHEDULES_MAX,
-    VOLUME_INITIATORS_MAX, names,
+    Catalog, Change, ErrorKind, HOST_NAMES_MAX, HOSTS_MAX, Host, PoolResult, Role, SCHEDULES_MAX, Token,
+    TokenScope, VOLUME_INITIATORS_MAX, names,
 };
-
-impl Catalog {
-    /// Checks that a caller has at least the role `required`, and returns its name for the audit log.
-    pub fn authorize(&self, caller: &Caller, required: Role) -> PoolResult<String> {
-        let (role, name) = match caller.credential {
-            Credential::Role(role) => (role, caller.name.clone()),
-            Credential::Token(digest) => {
-                // The timing of this comparison reveals at most a digest, which is not a credential outside the daemon.
-                let found = self.tokens.iter().find(|(_, token)| token.digest == digest);
-                let (name, token) = found.ok_or_else(|| {
-                    ErrorKind::Login.error(
-                        "the token is invalid, was revoked, or does not cover every pool of this request",
-                    )
-                })?;
-
-                (token.role, format!("token {name} from {}", caller.name))
-            }
-        };
-
-        if role < required {
-            return Err(ErrorKind::Forbidden
-                .error(format!("this request needs the role {required}, but you have the role {role}")));
-        }
-
-        Ok(name)
-    }
-}
 
 fn updated(mut host: Host, update: &HostUpdate) -> PoolResult<Host> {
     for initiator in &update.remove_initiators {
@@ -56,7 +30,7 @@ fn updated(mut host: Host, update: &HostUpdate) -> PoolResult<Host> {
 
 impl Planner<'_> {
     pub fn edit_access(&mut self, edit: &AccessEdit) -> PoolResult {
-        let Catalog { hosts, tokens, .. } = self.catalog;
+        let hosts = &self.catalog.hosts;
         match edit {
             AccessEdit::CreateHost(name, host) => {
                 let host = self.validated(name, host.clone())?;
@@ -84,26 +58,60 @@ impl Planner<'_> {
                 )));
             }
             AccessEdit::DeleteHost(name) => self.put_host(name, None)?,
-            AccessEdit::CreateToken(name, token) => match tokens.get(name) {
-                Some(old) if old == token => {}
-                Some(_) => {
-                    return Err(
-                        ErrorKind::Exists.error(format!("token {name} already exists; delete it first"))
-                    );
-                }
-                None => {
-                    names::check("token", name)?;
-                    check_limit(tokens.len() + 1, SCHEDULES_MAX, "tokens")?;
-                    self.change(Change::Token(name.clone(), Some(token.clone())));
-                }
-            },
-            AccessEdit::DeleteToken(name) if tokens.contains_key(name) => {
-                self.change(Change::Token(name.clone(), None));
-            }
-            AccessEdit::DeleteToken(_) => {}
+            AccessEdit::CreateToken(name, token) => self.create_token(name, token, &TokenScope::default())?,
+            AccessEdit::CreateScopedToken(name, token, scope) => self.create_token(name, token, scope)?,
+            AccessEdit::DeleteToken(name) => self.delete_token(name),
         }
 
         Ok(())
+    }
+
+    fn create_token(&mut self, name: &str, token: &Token, scope: &TokenScope) -> PoolResult {
+        let catalog = self.catalog;
+        names::check("token", name)?;
+        if let Some(prefix) = &scope.prefix {
+            names::check("prefix", prefix)?;
+        }
+        if scope.is_superuser && (token.role != Role::Admin || !scope.is_unrestricted()) {
+            return Err(ErrorKind::Invalid
+                .error("a superuser token needs the role admin, and cannot be limited to a pool or prefix"));
+        }
+
+        let old_scope = catalog.token_scopes.get(name).cloned().unwrap_or_default();
+        let scope = TokenScope {
+            is_cluster_wide: scope.is_cluster_wide || old_scope.is_cluster_wide,
+            ..scope.clone()
+        };
+
+        if let Some(old) = catalog.tokens.get(name) {
+            // Repeating the request without a pool extends a token to the cluster. Nothing else about it can change.
+            if old != token
+                || scope != (TokenScope { is_cluster_wide: scope.is_cluster_wide, ..old_scope.clone() })
+            {
+                return Err(ErrorKind::Exists.error(format!("token {name} already exists; delete it first")));
+            }
+        } else {
+            if scope.expires.is_some_and(|expires| expires <= self.context.now) {
+                return Err(ErrorKind::Invalid.error(format!("token {name} would expire in the past")));
+            }
+
+            check_limit(catalog.tokens.len() + 1, SCHEDULES_MAX, "tokens")?;
+            self.change(Change::Token(name.to_owned(), Some(token.clone())));
+        }
+
+        if scope != old_scope {
+            self.change(Change::TokenScope(name.to_owned(), Some(scope)));
+        }
+        Ok(())
+    }
+
+    fn delete_token(&mut self, name: &str) {
+        if self.catalog.tokens.contains_key(name) {
+            self.change(Change::Token(name.to_owned(), None));
+        }
+        if self.catalog.token_scopes.contains_key(name) {
+            self.change(Change::TokenScope(name.to_owned(), None));
+        }
     }
 
     /// Normalizes a host, and checks it against the other hosts.
@@ -169,28 +177,39 @@ impl Planner<'_> {
             }
         }
 
+        if let Some(host) = &host {
+            self.bind_host(name, host, &next)?;
+        }
+
+        self.change(Change::Host(name.to_owned(), host));
+        Ok(())
+    }
+
+    /// Binds the LUNs of everything that a new or changed host will see. `next` has the hosts after the change.
+    fn bind_host(&mut self, name: &str, host: &Host, next: &Catalog) -> PoolResult {
+        let catalog = self.catalog;
         let mut luns = BTreeMap::new();
-        for (volume, record) in host.iter().flat_map(|host| catalog.volumes_of(name, host)) {
+
+        for (volume, record) in catalog.volumes_of(name, host) {
             check_limit(
                 next.initiators_of(record).len(),
                 VOLUME_INITIATORS_MAX,
                 "initiators for one volume",
             )?;
-            if let Some((other, _)) = luns.insert(record.lun, (volume.as_str(), record)) {
+            check_single_lun(volume, record, name, host)?;
+
+            if let Some(lun) = record.luns_for(name, host).next()
+                && let Some((other, _)) = luns.insert(lun, (volume.as_str(), record.id))
+            {
                 return Err(ErrorKind::Refused.error(format!(
-                    "host {name} would see both {other} and {volume} as LUN {}; map one of them with another LUN first",
-                    record.lun
+                    "host {name} would see both {other} and {volume} as LUN {lun}; map one of them with another LUN first"
                 )));
             }
         }
 
-        if let Some(host) = &host {
-            for initiator in &host.initiators {
-                self.bind_luns(initiator, luns.values().copied())?;
-            }
+        for initiator in &host.initiators {
+            self.bind_luns(initiator, luns.clone())?;
         }
-
-        self.change(Change::Host(name.to_owned(), host));
         Ok(())
     }
 }

@@ -1,5 +1,6 @@
 //! A pool's records. They are stored with postcard, so a new field needs a new [`Change`] variant and a new journal version.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
 
@@ -34,10 +35,26 @@ pub struct Volume {
     pub source: Option<String>,
     /// Its rate limits.
     pub limits: Limits,
-    /// The number under which all of its hosts see it.
+    /// The LUN of the mappings that [`VolumeExtras::luns`] does not list.
     pub lun: u16,
     /// The hosts and groups that see it, each with whether its access is read-only.
     pub mappings: BTreeMap<String, bool>,
+    /// These are stored as a [`Change::VolumeExtras`] after the record, unless they have their defaults.
+    #[serde(skip)]
+    pub extras: VolumeExtras,
+}
+
+/// The properties of a volume that need format 2.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VolumeExtras {
+    /// The LUNs of the mappings that do not have [`Volume::lun`].
+    pub luns: BTreeMap<String, u16>,
+    /// Its labels.
+    pub labels: BTreeMap<String, String>,
+    /// It has held data at some time. This can lag behind the first write, so also check its allocation.
+    pub was_written: bool,
+    /// It reports no write cache, so hosts send no flushes.
+    pub is_write_through: bool,
 }
 
 /// What an initiator's device for a LUN refers to.
@@ -133,6 +150,27 @@ pub struct Token {
     pub role: Role,
 }
 
+/// Where, for what and how long a token is valid. By default, it is valid without limits, but only in the pools that store it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct TokenScope {
+    /// New pools get the token.
+    pub is_cluster_wide: bool,
+    /// It may do what a superuser of the web UI may do.
+    pub is_superuser: bool,
+    /// It may use only the objects whose names start with this.
+    pub prefix: Option<String>,
+    /// The Unix time from which it is refused.
+    pub expires: Option<u64>,
+}
+
+impl TokenScope {
+    /// Whether the token is valid for everything in the cluster that its role permits.
+    pub fn is_unrestricted(&self) -> bool {
+        self.is_cluster_wide && self.prefix.is_none()
+    }
+}
+
 /// A change that someone made to the pool.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct AuditEntry {
@@ -177,16 +215,33 @@ pub enum Change {
     ReservedDevices(Option<Vec<u32>>),
     /// Adds a volume to [`Catalog::reservations`], or removes it.
     Reservation(String, bool),
+    /// Completes the preceding record of a volume or mapped snapshot. Only the encoding adds it.
+    VolumeExtras(String, VolumeExtras),
+    /// See [`Catalog::snapshot_exports`].
+    SnapshotExport(String, Option<Volume>),
+    /// See [`Catalog::token_scopes`].
+    TokenScope(String, Option<TokenScope>),
 }
 
 impl Change {
     /// The first version of the journal that has this kind of record.
     pub fn journal_version(&self) -> u32 {
         match self {
+            Change::VolumeExtras(..) | Change::SnapshotExport(..) | Change::TokenScope(..) => 4,
+            Change::Volume(..) if self.extras().is_some() => 4,
             Change::ReservedDevices(_) | Change::Reservation(..) => 3,
             Change::Mirror(..) | Change::Stream(..) | Change::ReceivedId(..) => 2,
             _ => 1,
         }
+    }
+
+    fn extras(&self) -> Option<Change> {
+        let (Change::Volume(name, Some(volume)) | Change::SnapshotExport(name, Some(volume))) = self else {
+            return None;
+        };
+
+        (volume.extras != VolumeExtras::default())
+            .then(|| Change::VolumeExtras(name.clone(), volume.extras.clone()))
     }
 
     /// The thin devices that the record refers to.
@@ -202,7 +257,13 @@ impl Change {
 
     /// Encodes the changes of one transaction.
     pub fn encode_all(changes: &[Change]) -> PoolResult<Vec<u8>> {
-        postcard::to_stdvec(changes)
+        let mut records = Vec::with_capacity(changes.len());
+        for change in changes {
+            records.push(Cow::Borrowed(change));
+            records.extend(change.extras().map(Cow::Owned));
+        }
+
+        postcard::to_stdvec(&records)
             .map_err(|e| ErrorKind::Storage.error(format!("cannot encode the catalog: {e}")))
     }
 
@@ -219,12 +280,16 @@ pub struct Catalog {
     pub volumes: BTreeMap<String, Volume>,
     /// The snapshots, by volume and name.
     pub snapshots: BTreeMap<(String, String), Snapshot>,
+    /// The mapped snapshots, by `VOLUME@SNAPSHOT`. Each uses its snapshot's device.
+    pub snapshot_exports: BTreeMap<String, Volume>,
     /// The hosts.
     pub hosts: BTreeMap<String, Host>,
     /// The schedules.
     pub schedules: BTreeMap<String, Schedule>,
     /// The API tokens.
     pub tokens: BTreeMap<String, Token>,
+    /// The scopes of the tokens that do not have the default one.
+    pub token_scopes: BTreeMap<String, TokenScope>,
     /// For each initiator, the LUNs for which it may have a device.
     pub bindings: BTreeMap<String, BTreeMap<u16, LunBinding>>,
     /// The mirrors.
@@ -280,6 +345,19 @@ impl Catalog {
             Change::Mirror(name, record) => put(&mut self.mirrors, name, record, Change::Mirror),
             Change::Stream(name, record) => put(&mut self.streams, name, record, Change::Stream),
             Change::ReceivedId(name, id) => put(&mut self.received_ids, name, id, Change::ReceivedId),
+            Change::TokenScope(name, scope) => put(&mut self.token_scopes, name, scope, Change::TokenScope),
+            Change::SnapshotExport(name, record) => {
+                put(&mut self.snapshot_exports, name, record, Change::SnapshotExport)
+            }
+            Change::VolumeExtras(name, mut extras) => {
+                if let Some(volume) =
+                    self.volumes.get_mut(&name).or_else(|| self.snapshot_exports.get_mut(&name))
+                {
+                    std::mem::swap(&mut volume.extras, &mut extras);
+                }
+
+                Change::VolumeExtras(name, extras)
+            }
             Change::Bindings(initiator, mut luns) => {
                 let bound = self.bindings.entry(initiator.clone()).or_default();
                 for (lun, binding) in &mut luns {
@@ -323,6 +401,8 @@ impl Catalog {
             .chain(records(&self.hosts, Change::Host))
             .chain(records(&self.schedules, Change::Schedule))
             .chain(records(&self.tokens, Change::Token))
+            .chain(records(&self.token_scopes, Change::TokenScope))
+            .chain(records(&self.snapshot_exports, Change::SnapshotExport))
             .chain(records(&self.mirrors, Change::Mirror))
             .chain(records(&self.streams, Change::Stream))
             .chain(records(&self.received_ids, Change::ReceivedId))
@@ -356,6 +436,16 @@ impl Catalog {
         self.volumes.get(name).ok_or_else(missing)
     }
 
+    /// The volumes and the mapped snapshots, which are what hosts can see.
+    pub fn units(&self) -> impl Iterator<Item = (&String, &Volume)> {
+        self.volumes.iter().chain(&self.snapshot_exports)
+    }
+
+    /// Looks up a volume or a mapped snapshot.
+    pub fn unit(&self, name: &str) -> Option<&Volume> {
+        self.volumes.get(name).or_else(|| self.snapshot_exports.get(name))
+    }
+
     /// Looks up a snapshot.
     pub fn snapshot(&self, volume: &str, name: &str) -> PoolResult<&Snapshot> {
         self.volume(volume)?;
@@ -385,31 +475,13 @@ impl Catalog {
         }
     }
 
-    /// The initiators that see a volume, each with whether its access is read-only. A host's own mapping overrides those of its groups,
-    /// and among groups, a read-only mapping wins.
-    pub fn initiators_of(&self, volume: &Volume) -> BTreeMap<&str, bool> {
-        let mut all = BTreeMap::new();
-        for (name, is_read_only) in &volume.mappings {
-            for (member, host) in self.members(name) {
-                for initiator in &host.initiators {
-                    *all.entry(initiator.as_str()).or_insert(false) |=
-                        volume.mappings.get(member).unwrap_or(is_read_only);
-                }
-            }
-        }
-
-        all
-    }
-
-    /// The volumes that the host `name` would see if it had the record `host`.
+    /// The volumes and snapshots that the host `name` would see if it had the record `host`.
     pub fn volumes_of<'a>(
         &'a self,
         name: &'a str,
         host: &'a Host,
     ) -> impl Iterator<Item = (&'a String, &'a Volume)> {
-        let is_mapped =
-            move |volume: &Volume| volume.mappings.keys().any(|to| to == name || host.groups.contains(to));
-        self.volumes.iter().filter(move |(_, volume)| is_mapped(volume))
+        self.units().filter(move |(_, volume)| volume.luns_for(name, host).next().is_some())
     }
 
     /// The hosts that see a volume and have an initiator in `sessions`.

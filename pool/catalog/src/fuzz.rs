@@ -30,7 +30,15 @@ pub fn fuzz(input: &[u8]) {
         drop(plan(
             &catalog,
             &edit,
-            PlanContext { now: 1 << 31, sequence: 1, sessions, entropy, unused_device },
+            PlanContext {
+                now: 1 << 31,
+                sequence: 1,
+                sessions,
+                has_format_2: true,
+                disks_have_cache: true,
+                entropy,
+                unused_device,
+            },
         ));
     }
 }

@@ -8,13 +8,17 @@
 
 mod access;
 pub mod api;
+mod authorization;
 mod catalog;
 mod error;
 #[cfg(feature = "fuzzing")]
 mod fuzz;
+mod labels;
 mod luns;
+mod mappings;
 pub mod mirrors;
 pub mod names;
+mod rename;
 mod snapshots;
 pub mod stream;
 #[cfg(test)]
@@ -22,12 +26,15 @@ mod tests;
 mod transaction;
 mod volumes;
 
+pub use authorization::Grant;
 pub use catalog::{
-    AuditEntry, Catalog, Change, Host, Limits, LunBinding, Role, Schedule, Secret, Snapshot, Token, Volume,
+    AuditEntry, Catalog, Change, Host, Limits, LunBinding, Role, Schedule, Secret, Snapshot, Token,
+    TokenScope, Volume, VolumeExtras,
 };
 pub use error::{ErrorKind, PoolError, PoolResult};
 #[cfg(feature = "fuzzing")]
 pub use fuzz::fuzz;
+pub use mappings::LunAccess;
 pub use transaction::{NewDevice, PlanContext, Transaction, plan};
 
 /// The maximum number of volumes in a pool.

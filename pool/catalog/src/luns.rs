@@ -27,8 +27,8 @@ impl Catalog {
             self.bindings.get(initiator).into_iter().flat_map(BTreeMap::keys).copied().collect();
 
         if let Some((name, host)) = self.host_of(initiator) {
-            for (_, volume) in self.volumes_of(name, host) {
-                luns.remove(&volume.lun);
+            for lun in self.units().flat_map(|(_, volume)| volume.luns_for(name, host)) {
+                luns.remove(&lun);
             }
         }
         luns
@@ -68,21 +68,21 @@ impl Planner<'_> {
         Ok(lun)
     }
 
-    /// Binds the LUNs of volumes that an initiator is about to see.
+    /// Binds the LUNs that an initiator is about to see, each to a volume with a name and an ID.
     pub fn bind_luns<'v>(
         &mut self,
         initiator: &str,
-        volumes: impl IntoIterator<Item = (&'v str, &'v Volume)>,
+        volumes: impl IntoIterator<Item = (u16, (&'v str, u64))>,
     ) -> PoolResult {
         let catalog = self.catalog;
         let mut added = Vec::new();
         let stale = LazyCell::new(|| catalog.stale_luns(initiator));
 
-        for (name, &Volume { lun, id, .. }) in volumes {
+        for (lun, (name, id)) in volumes {
             match catalog.binding(initiator, lun) {
                 Some(bound) if bound.volume != Some(id) => {
                     let host = catalog.host_of(initiator).map_or(initiator, |(host, _)| host);
-                    let owner = catalog.volumes.iter().find(|(_, other)| Some(other.id) == bound.volume);
+                    let owner = catalog.units().find(|(_, other)| Some(other.id) == bound.volume);
                     let owner = owner.map_or("a volume that was deleted or rolled back", |(name, _)| name);
                     return Err(ErrorKind::InUse.error(format!(
                         "{host} cannot get volume {name} as LUN {lun}, because it may still have a device for {owner} under that \
@@ -102,9 +102,17 @@ impl Planner<'_> {
 
     /// Keeps the old devices of logged-in hosts from reaching a volume again, because a rollback invalidates their caches.
     pub fn invalidate_stale_luns(&mut self, volume: &Volume) {
+        self.invalidate_for(self.context.sessions.iter(), volume);
+    }
+
+    /// The same for all hosts, including those that are cut off.
+    pub fn invalidate_all_stale_luns(&mut self, volume: &Volume) {
+        self.invalidate_for(self.catalog.bindings.keys(), volume);
+    }
+
+    fn invalidate_for<'i>(&mut self, initiators: impl Iterator<Item = &'i String>, volume: &Volume) {
         let catalog = self.catalog;
-        let sessions = self.context.sessions;
-        for initiator in sessions {
+        for initiator in initiators {
             let invalidated = catalog.stale_luns(initiator).into_iter().filter_map(|lun| {
                 let bound =
                     catalog.binding(initiator, lun).filter(|bound| bound.volume == Some(volume.id))?;

@@ -11,7 +11,7 @@ pub const POOL_NAME_BYTES_MAX: usize = 15;
 /// RFC 7143 4.2.7.1.
 const ISCSI_NAME_BYTES_MAX: usize = 223;
 
-fn is_word(text: &str, bytes_max: usize, punctuation: &str) -> bool {
+pub(crate) fn is_word(text: &str, bytes_max: usize, punctuation: &str) -> bool {
     text.len() <= bytes_max
         && text.starts_with(|c: char| c.is_ascii_alphanumeric())
         && text.chars().all(|c| c.is_ascii_alphanumeric() || punctuation.contains(c))

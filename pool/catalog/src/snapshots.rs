@@ -97,11 +97,36 @@ impl Planner<'_> {
         }
     }
 
-    pub fn roll_back(&mut self, SnapshotName { volume, name }: &SnapshotName) -> PoolResult {
-        let device = self.new_device(Some(self.catalog.snapshot(volume, name)?.device));
+    pub fn roll_back(
+        &mut self,
+        SnapshotName { volume, name }: &SnapshotName,
+        restores_size: bool,
+    ) -> PoolResult {
+        let catalog = self.catalog;
+        let old = catalog.volume(volume)?;
+        let snapshot = catalog.snapshot(volume, name)?;
+
+        // After an earlier rollback has shrunk the volume, a snapshot can be the larger one.
+        let size_bytes =
+            if restores_size { snapshot.size_bytes } else { snapshot.size_bytes.max(old.size_bytes) };
+        if size_bytes < old.size_bytes
+            && let Some((mirror, _)) =
+                catalog.mirrors.iter().find(|(_, mirror)| mirror.local_volumes().contains(volume))
+        {
+            return Err(ErrorKind::InUse.error(format!(
+                "volume {volume} cannot shrink, because it belongs to mirror {mirror}; roll back without restoring the size"
+            )));
+        }
+
+        if restores_size {
+            self.invalidate_all_stale_luns(old);
+        } else {
+            self.invalidate_stale_luns(old);
+        }
+
+        let device = self.new_device(Some(snapshot.device));
         self.discard_contents(volume);
-        self.invalidate_stale_luns(self.catalog.volume(volume)?);
-        self.put_volume(volume, Volume { device, ..self.catalog.volume(volume)?.clone() });
+        self.put_volume(volume, Volume { device, size_bytes, ..old.clone() });
         Ok(())
     }
 
@@ -157,7 +182,10 @@ impl Planner<'_> {
             own.shared_sort_by_key(|(_, snapshot)| std::cmp::Reverse(snapshot.sequence));
 
             for (key, _) in own.into_iter().skip(schedule.keep.saturating_sub(1) as usize) {
-                self.change(Change::Snapshot(key.clone(), None));
+                // A mapped snapshot expires in the first run after it was unmapped.
+                if !catalog.snapshot_exports.contains_key(&format!("{volume}@{}", key.1)) {
+                    self.change(Change::Snapshot(key.clone(), None));
+                }
             }
         }
 

@@ -37,6 +37,10 @@ pub struct PlanContext<'a> {
     pub sequence: u64,
     /// The initiators that are logged in. Only edits that replace a volume's contents need them.
     pub sessions: &'a BTreeSet<String>,
+    /// Whether every node that can serve the pool reads the records of format 2.
+    pub has_format_2: bool,
+    /// Whether new volumes report a write cache by default.
+    pub disks_have_cache: bool,
     /// The source of volume IDs.
     pub entropy: &'a mut dyn Entropy,
     /// Returns another unused thin device ID on each call.
@@ -58,12 +62,21 @@ pub fn plan<'a>(catalog: &'a Catalog, edit: &Edit, context: PlanContext<'a>) -> 
         Edit::Map(name, hosts, options) => {
             planner.map(name, catalog.volume(name)?.clone(), hosts, options)?;
         }
-        Edit::Unmap(name, hosts) => planner.unmap(name, hosts)?,
+        Edit::Unmap(name, hosts) => planner.unmap(name, catalog.volume(name)?.clone(), hosts)?,
+        Edit::RenameVolume(name, rename) => planner.rename_volume(name, rename)?,
+        Edit::MapSnapshot(name, hosts, options) => planner.map_snapshot(name, hosts, options.lun)?,
+        Edit::UnmapSnapshot(name, hosts) => planner.unmap_snapshot(name, hosts)?,
         Edit::ReleaseLuns(release) => planner.release_luns(release)?,
         Edit::DeleteVolume { name, snapshots } => planner.delete_volume(name, *snapshots)?,
+        Edit::DeleteVolumeWithWwn { name, snapshots, wwn } => {
+            if catalog.volumes.get(name).is_some_and(|volume| volume.has_wwn(wwn)) {
+                planner.delete_volume(name, *snapshots)?;
+            }
+        }
         Edit::CreateSnapshot(new) => planner.create_snapshot(new)?,
         Edit::DeleteSnapshot(name) => planner.delete_snapshot(&name.volume, &name.name),
-        Edit::Rollback(name) => planner.roll_back(name)?,
+        Edit::Rollback(name) => planner.roll_back(name, false)?,
+        Edit::RollbackWithSize(name) => planner.roll_back(name, true)?,
         Edit::SetSchedule(name, settings) => planner.set_schedule(name, settings)?,
         Edit::DeleteSchedule(name) => planner.delete_schedule(name),
         Edit::RunSchedule(name) => planner.run_schedule(name)?,
@@ -76,6 +89,8 @@ pub fn plan<'a>(catalog: &'a Catalog, edit: &Edit, context: PlanContext<'a>) -> 
     if !matches!(edit, Edit::Mirror(..) | Edit::Transfer(_)) {
         planner.protect_mirrors()?;
     }
+    planner.protect_mapped_snapshots()?;
+    planner.check_format()?;
 
     Ok(planner.transaction)
 }
@@ -105,11 +120,31 @@ impl Planner<'_> {
         self.transaction.discarded = Some(volume.to_owned());
     }
 
-    /// Stores a volume's record if it has changed.
+    /// Stores the record of a volume, or of a snapshot's mappings, if it has changed.
     pub fn put_volume(&mut self, name: &str, volume: Volume) {
-        if self.catalog.volumes.get(name) != Some(&volume) {
-            self.change(Change::Volume(name.to_owned(), Some(volume)));
+        let is_snapshot = name.contains('@');
+        let record = Some(volume).filter(|volume| !is_snapshot || !volume.mappings.is_empty());
+
+        if self.catalog.unit(name) != record.as_ref() {
+            let change = if is_snapshot { Change::SnapshotExport } else { Change::Volume };
+            self.change(change(name.to_owned(), record));
         }
+    }
+
+    /// Refuses records that would keep a node with release 0.3 from taking over the pool.
+    fn check_format(&self) -> PoolResult {
+        if self.context.has_format_2 {
+            return Ok(());
+        }
+
+        let feature = match self.transaction.changes.iter().find(|change| change.journal_version() > 3) {
+            None => return Ok(()),
+            Some(Change::SnapshotExport(..)) => "mapped snapshots",
+            Some(Change::TokenScope(..)) => "tokens with a prefix, an expiry or superuser rights",
+            Some(_) => "labels, a LUN for each mapping, and volumes without a write cache",
+        };
+
+        Err(ErrorKind::Refused.error(format!("{feature} need format 2; run `plinth pool upgrade` first")))
     }
 
     fn retire(&mut self, is_retired: bool) -> PoolResult {

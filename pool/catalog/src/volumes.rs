@@ -1,14 +1,13 @@
-//! The rules for volumes and their mappings.
+//! The rules for volumes.
 
 use std::collections::BTreeMap;
 
 use crate::api::{MapOptions, NewVolume, VolumeUpdate};
 use crate::error::check_limit;
-use crate::luns::LUN_MAX;
 use crate::transaction::Planner;
 use crate::{
-    Change, ErrorKind, PoolResult, SIZE_STEP_BYTES, VOLUME_BYTES_MAX, VOLUME_INITIATORS_MAX, VOLUMES_MAX,
-    Volume, names,
+    Change, ErrorKind, PoolResult, SIZE_STEP_BYTES, VOLUME_BYTES_MAX, VOLUMES_MAX, Volume, VolumeExtras,
+    labels, names,
 };
 
 fn rounded_size(bytes: u64) -> PoolResult<u64> {
@@ -18,17 +17,31 @@ fn rounded_size(bytes: u64) -> PoolResult<u64> {
     Err(ErrorKind::Invalid.error(format!("invalid size of {bytes} bytes: a volume has 1 MiB to 1024 TiB")))
 }
 
+impl Volume {
+    /// Whether a WWN of its pool is this volume's.
+    pub(crate) fn has_wwn(&self, wwn: &str) -> bool {
+        wwn.to_ascii_lowercase().ends_with(&format!("{:016x}", self.id))
+    }
+}
+
 impl Planner<'_> {
     pub fn create_volume(&mut self, new: &NewVolume) -> PoolResult {
         let catalog = self.catalog;
         let name = &new.name;
         names::check("volume", name)?;
+        labels::check(&new.labels)?;
         let size = new.size_bytes.map(rounded_size).transpose()?;
         if size.is_none() && new.source.is_none() {
             return Err(ErrorKind::Invalid.error("a new volume needs a size or a source"));
         }
 
         if let Some(old) = catalog.volumes.get(name) {
+            if new.fail_if_exists {
+                return Err(
+                    ErrorKind::Exists.error(format!("volume {name} already exists; choose a different name"))
+                );
+            }
+
             // A reused name must not give another host access to the existing data.
             let differences = [
                 (size.is_some_and(|size| size != old.size_bytes), "another size; see `plinth volume resize`"),
@@ -36,6 +49,14 @@ impl Planner<'_> {
                 (
                     new.reserved && !catalog.reservations.contains(name),
                     "no reservation; see `plinth volume reserve`",
+                ),
+                (
+                    new.labels.iter().any(|(key, value)| old.extras.labels.get(key) != Some(value)),
+                    "other labels; see `plinth volume label`",
+                ),
+                (
+                    new.write_cache == Some(old.extras.is_write_through),
+                    "another write cache setting; see `plinth volume set`",
                 ),
                 (new.limits != old.limits, "other limits; see `plinth volume limit`"),
                 (
@@ -71,6 +92,16 @@ impl Planner<'_> {
                 .error(format!("a clone of {size} bytes cannot hold its source of {needed} bytes")));
         }
 
+        let source_volume = new.source.as_ref().and_then(|source| catalog.volumes.get(source));
+        let has_write_cache =
+            new.write_cache.unwrap_or(self.context.disks_have_cache || !self.context.has_format_2);
+        let extras = VolumeExtras {
+            labels: new.labels.clone(),
+            was_written: source_volume.is_some_and(|source| source.extras.was_written),
+            is_write_through: !has_write_cache,
+            luns: BTreeMap::new(),
+        };
+
         let volume = Volume {
             id: self.context.entropy.next_u64(),
             device: self.new_device(origin),
@@ -80,13 +111,14 @@ impl Planner<'_> {
             limits: new.limits,
             lun: 0,
             mappings: BTreeMap::new(),
+            extras,
         };
         self.reserve(name, new.reserved);
 
         self.map(name, volume, &new.hosts, &MapOptions::default())
     }
 
-    fn reserve(&mut self, name: &str, is_reserved: bool) {
+    pub fn reserve(&mut self, name: &str, is_reserved: bool) {
         if self.catalog.reservations.contains(name) != is_reserved {
             self.change(Change::Reservation(name.to_owned(), is_reserved));
         }
@@ -121,6 +153,18 @@ impl Planner<'_> {
             self.reserve(name, is_reserved);
         }
 
+        if let Some(has_write_cache) = update.write_cache {
+            self.set_write_cache(name, &mut volume, has_write_cache)?;
+        }
+
+        for (key, value) in update.labels.clone() {
+            match value {
+                Some(value) => volume.extras.labels.insert(key, value),
+                None => volume.extras.labels.remove(&key),
+            };
+        }
+        labels::check(&volume.extras.labels)?;
+
         volume.size_bytes = new;
         volume.limits.iops = update.iops.unwrap_or(volume.limits.iops);
         volume.limits.bytes_per_second = update.bytes_per_second.unwrap_or(volume.limits.bytes_per_second);
@@ -128,96 +172,21 @@ impl Planner<'_> {
         Ok(())
     }
 
-    fn check_host_exists(&self, name: &str) -> PoolResult {
-        if self.catalog.members(name).is_empty() {
-            return Err(ErrorKind::NotFound.error(format!(
-                "the pool has no host or group {name:?}; create it with `plinth host create`"
-            )));
-        }
-        Ok(())
-    }
-
-    pub fn map(
-        &mut self,
-        name: &str,
-        mut volume: Volume,
-        hosts: &[String],
-        options: &MapOptions,
-    ) -> PoolResult {
-        let catalog = self.catalog;
-        let was_mapped = !volume.mappings.is_empty();
-        if options.exclusive
-            && let Some(other) = volume.mappings.keys().find(|other| !hosts.contains(other))
-        {
-            return Err(ErrorKind::InUse.error(format!("volume {name} is already mapped to {other}")));
+    /// A host reads the setting once for each device, and sends no flushes to a device that had no write cache.
+    fn set_write_cache(&mut self, name: &str, volume: &mut Volume, has_write_cache: bool) -> PoolResult {
+        if volume.extras.is_write_through != has_write_cache {
+            return Ok(());
         }
 
-        // The LUNs that these hosts already use, each with a host and its volume.
-        let mut taken = BTreeMap::new();
-        for to in hosts {
-            self.check_host_exists(to)?;
-            volume.mappings.insert(to.clone(), options.read_only);
-
-            for (host, record) in catalog.members(to) {
-                let others = catalog.volumes_of(host, record).filter(|(other, _)| *other != name);
-                taken.extend(others.map(|(other, volume)| (volume.lun, (host, other))));
-            }
+        if !volume.mappings.is_empty() {
+            return Err(ErrorKind::InUse
+                .error(format!("cannot change the write cache of volume {name} while it is mapped; run `plinth volume unmap` first")));
         }
 
-        let initiators: Vec<&str> = catalog.initiators_of(&volume).into_keys().collect();
-        check_limit(initiators.len(), VOLUME_INITIATORS_MAX, "initiators for one volume")?;
-
-        let is_bound_to_other = initiators.iter().any(|initiator| {
-            catalog.binding(initiator, volume.lun).is_some_and(|bound| bound.volume != Some(volume.id))
-        });
-        match options.lun {
-            Some(lun) if !(1..=LUN_MAX).contains(&lun) => {
-                return Err(ErrorKind::Invalid.error(format!("invalid LUN {lun}: expected 1 to {LUN_MAX}")));
-            }
-            Some(lun) if was_mapped && lun != volume.lun => {
-                return Err(ErrorKind::InUse.error(format!(
-                    "volume {name} is mapped as LUN {}; unmap it from all hosts before you change its LUN",
-                    volume.lun
-                )));
-            }
-            Some(lun) => volume.lun = lun,
-            // An exclusive mapping must not revive a mount from before a forced detach, because its cache is out of date.
-            None if !was_mapped && (options.exclusive || volume.lun == 0 || is_bound_to_other) => {
-                volume.lun = self.choose_lun(&initiators, !options.exclusive)?;
-            }
-            None => {}
+        if has_write_cache {
+            self.invalidate_all_stale_luns(volume);
         }
-
-        if let Some((host, other)) = taken.get(&volume.lun) {
-            return Err(ErrorKind::Refused.error(format!(
-                "cannot map volume {name} as LUN {}: host {host} sees volume {other} under that number; unmap one of them from all \
-                 hosts, and map it again with another LUN",
-                volume.lun
-            )));
-        }
-
-        for initiator in &initiators {
-            self.bind_luns(initiator, [(name, &volume)])?;
-        }
-        self.put_volume(name, volume);
-        Ok(())
-    }
-
-    pub fn unmap(&mut self, name: &str, hosts: &[String]) -> PoolResult {
-        let mut volume = self.catalog.volume(name)?.clone();
-        volume.mappings.retain(|host, _| !hosts.contains(host));
-
-        for host in hosts {
-            self.check_host_exists(host)?;
-            let mut groups = self.catalog.hosts.get(host).into_iter().flat_map(|record| &record.groups);
-            if let Some(group) = groups.find(|group| volume.mappings.contains_key(*group)) {
-                return Err(ErrorKind::Refused.error(format!(
-                    "host {host} sees volume {name} through group {group}; unmap the group, or remove the host from it"
-                )));
-            }
-        }
-
-        self.put_volume(name, volume);
+        volume.extras.is_write_through = !has_write_cache;
         Ok(())
     }
 

@@ -5,10 +5,8 @@
 
 use std::collections::BTreeMap;
 
-use pool_catalog::api::{
-    AccessEdit, AccessRecords, Edit, HostUpdate, HostView, NewHost, NewToken, Outcome, TokenView, typed,
-};
-use pool_catalog::{ErrorKind, Host, PoolError, PoolResult, Secret, Token};
+use pool_catalog::api::{AccessEdit, AccessRecords, Edit, HostUpdate, HostView, NewHost, Outcome, typed};
+use pool_catalog::{ErrorKind, Host, PoolError, PoolResult, Secret};
 use sha2::{Digest, Sha256};
 
 use crate::rest::Method;
@@ -17,14 +15,13 @@ use crate::{PoolClient, Transport};
 
 /// The longest secret that Windows accepts.
 const CHAP_SECRET_CHARS: usize = 16;
-const TOKEN_CHARS: usize = 43;
 
 /// The digest under which pools store a token.
 pub fn token_digest(token: &str) -> [u8; 32] {
     Sha256::digest(token).into()
 }
 
-fn random_text(chars: usize) -> PoolResult<String> {
+pub(crate) fn random_text(chars: usize) -> PoolResult<String> {
     let mut text = String::new();
     let mut bytes = [0; 256];
 
@@ -100,17 +97,20 @@ impl PoolClient {
         failure.map_or(Ok(Outcome { changed }), Err)
     }
 
-    fn access_records(&self, pool: Option<&str>) -> PoolResult<Vec<(String, AccessRecords)>> {
+    pub(crate) fn access_records(&self, pool: Option<&str>) -> PoolResult<Vec<(String, AccessRecords)>> {
         self.read_each(pool, |pool| Ok((pool.to_owned(), self.send(pool, typed::Access)?)))
     }
 
-    fn edit_all(&self, pools: &[String], edit: AccessEdit) -> PoolResult<Outcome> {
+    fn edit_all(&self, pools: &[String], edit: &AccessEdit) -> PoolResult<Outcome> {
+        self.edit_each(&Vec::from_iter(pools.iter().map(|pool| (pool.clone(), edit.clone()))))
+    }
+
+    pub(crate) fn edit_each(&self, pools: &[(String, AccessEdit)]) -> PoolResult<Outcome> {
         if pools.is_empty() {
             return Err(ErrorKind::Refused
                 .error("hosts and tokens are stored in pools; run `plinth pool create` first"));
         }
 
-        let edit = Edit::Access(edit);
         let mut changed = false;
         let in_pool = |pool: &str, error: PoolError, advice: &str| match pools {
             [_] => error,
@@ -119,13 +119,14 @@ impl PoolClient {
 
         // All pools check the edit before any performs it, because it is atomic only within each pool.
         if pools.len() > 1 {
-            for pool in pools {
-                self.send(pool, typed::Check(edit.clone())).map_err(|error| in_pool(pool, error, ""))?;
+            for (pool, edit) in pools {
+                self.send(pool, typed::Check(Edit::Access(edit.clone())))
+                    .map_err(|error| in_pool(pool, error, ""))?;
             }
         }
 
-        for pool in pools {
-            let outcome = self.edit(pool, edit.clone());
+        for (pool, edit) in pools {
+            let outcome = self.edit(pool, Edit::Access(edit.clone()));
             changed |= outcome
                 .map_err(|error| in_pool(pool, error, "; repeat the request, so that all pools agree"))?
                 .changed;
@@ -201,7 +202,7 @@ impl PoolClient {
 
         let groups = new.groups.into_iter().collect();
         let host = Host { initiators, groups, secret: known.or(generated.clone()) };
-        self.edit_all(&pools, AccessEdit::CreateHost(new.name.clone(), host))?;
+        self.edit_all(&pools, &AccessEdit::CreateHost(new.name.clone(), host))?;
 
         Ok(HostView { secret: generated, ..self.host(pool, &new.name)? })
     }
@@ -220,7 +221,7 @@ impl PoolClient {
         let needs_secret = update.chap == Some(true) && update.secret.is_none();
         let generated = needs_secret.then(|| random_text(CHAP_SECRET_CHARS).map(Secret)).transpose()?;
         update.secret = update.secret.or(generated.clone());
-        self.edit_all(&self.host(pool, name)?.pools, AccessEdit::UpdateHost(name.to_owned(), update))?;
+        self.edit_all(&self.host(pool, name)?.pools, &AccessEdit::UpdateHost(name.to_owned(), update))?;
 
         Ok(HostView { secret: generated, ..self.host(pool, name)? })
     }
@@ -240,52 +241,7 @@ impl PoolClient {
         if let Transport::Rest(api) = &self.transport {
             return api.delete(&scoped(&object_path("host", name)?, pool));
         }
-        self.edit_all(&self.scope(pool)?, AccessEdit::DeleteHost(name.to_owned()))
-    }
-
-    /// Lists the tokens.
-    pub fn tokens(&self, pool: Option<&str>) -> PoolResult<Vec<TokenView>> {
-        if let Transport::Rest(api) = &self.transport {
-            return api.list(&scoped("tokens", pool), "");
-        }
-
-        let mut all = BTreeMap::new();
-        for (pool, records) in self.access_records(pool)? {
-            for (name, Token { role, .. }) in records.tokens {
-                let view = all.entry((name.clone(), role)).or_insert(TokenView {
-                    name,
-                    role,
-                    pools: Vec::new(),
-                    secret: None,
-                });
-                view.pools.push(pool.clone());
-            }
-        }
-
-        Ok(all.into_values().collect())
-    }
-
-    /// Creates a token. If it exists, it keeps its secret, which is not returned again.
-    pub fn create_token(
-        &self,
-        pool: Option<&str>,
-        NewToken { name, role }: NewToken,
-    ) -> PoolResult<TokenView> {
-        if let Transport::Rest(api) = &self.transport {
-            return api.send(&Method::POST, &scoped("tokens", pool), &NewToken { name, role });
-        }
-
-        let (pools, records): (Vec<_>, Vec<_>) = self.access_records(pool)?.into_iter().unzip();
-        let (digest, secret) = match records.iter().find_map(|records| records.tokens.get(&name)) {
-            Some(token) => (token.digest, None),
-            None => {
-                let secret = format!("plinth_{}", random_text(TOKEN_CHARS)?);
-                (token_digest(&secret), Some(Secret(secret)))
-            }
-        };
-
-        self.edit_all(&pools, AccessEdit::CreateToken(name.clone(), Token { digest, role }))?;
-        Ok(TokenView { name, role, pools, secret })
+        self.edit_all(&self.scope(pool)?, &AccessEdit::DeleteHost(name.to_owned()))
     }
 
     /// Revokes a token.

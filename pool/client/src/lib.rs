@@ -9,6 +9,7 @@ pub mod operations;
 pub mod procedures;
 pub mod rest;
 mod routes;
+mod tokens;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -16,7 +17,7 @@ use std::time::{Duration, Instant};
 use base::Root;
 use control::{CallError, ControlClient, Failure, Operation};
 use pool_catalog::api::{
-    Caller, Command, Edit, Outcome, Page, PageRequest, PoolDetails, PoolState, PoolView, typed,
+    Caller, Command, Edit, Outcome, Page, PageRequest, PoolDetails, PoolState, PoolView, VolumeRename, typed,
 };
 use pool_catalog::{ErrorKind, PoolError, PoolResult};
 use serde::de::DeserializeOwned;
@@ -126,7 +127,7 @@ impl PoolClient {
         self.call::<ManageDisk>(request)?
     }
 
-    /// Sends a command. Repeating it after a failover is safe, because every command is idempotent.
+    /// Sends a command. Repeating it after a failover is safe, because no command has a further effect then.
     pub fn send<Q: typed::Request>(&self, pool: &str, request: Q) -> PoolResult<Q::Reply> {
         self.exchange(pool, request.into())
     }
@@ -147,8 +148,10 @@ impl PoolClient {
                 Err(error) if error.kind == ErrorKind::Unavailable && Instant::now() < deadline => {
                     is_repeated = true;
                 }
-                // Unlike other edits, a completed rollback can be refused when it is repeated.
-                Err(error) if is_repeated && matches!(request.command, Command::Edit(Edit::Rollback(_))) => {
+                Err(error)
+                    if is_repeated
+                        && matches!(&request.command, Command::Edit(edit) if edit.may_fail_when_repeated()) =>
+                {
                     return Err(ErrorKind::Unavailable.error(format!(
                         "{error}; `plinth pool audit {pool}` shows whether an earlier attempt took effect"
                     )));
@@ -162,6 +165,15 @@ impl PoolClient {
     /// Sends an edit.
     pub fn edit(&self, pool: &str, edit: Edit) -> PoolResult<Outcome> {
         self.send(pool, typed::Edit(edit))
+    }
+
+    /// Renames a volume. This survives a failover even if the request has no WWN.
+    pub fn rename_volume(&self, pool: &str, name: &str, mut rename: VolumeRename) -> PoolResult<Outcome> {
+        if rename.wwn.is_none() {
+            rename.wwn = Some(self.send(pool, typed::Volume(name.to_owned()))?.wwn);
+        }
+
+        self.edit(pool, Edit::RenameVolume(name.to_owned(), rename))
     }
 
     /// Fetches all pages of a list from one pool, or from every pool.

@@ -10,10 +10,13 @@ use pool_catalog::{ErrorKind, PoolError, PoolResult};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 pub use ureq::http::Method;
-use ureq::http::{Request, Uri};
+use ureq::http::{Request, Response, StatusCode, Uri};
 
 /// Longer than the API waits for a pool, so that an abandoned request cannot take effect after a later one.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(90);
+const OVERLOAD_RETRIES: u32 = 4;
+/// The wait after the first 429. It doubles with each further one.
+const OVERLOAD_RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// Validates the address of a web UI. A token must not cross a network unencrypted.
 pub fn base_url(text: &str) -> Result<String, &'static str> {
@@ -93,6 +96,33 @@ impl RestClient {
         Ok(token.to_owned())
     }
 
+    /// Sends a request to one node. An overloaded node has not executed it, so it is repeated.
+    fn run(
+        &self,
+        method: &Method,
+        uri: &str,
+        authorization: &str,
+        body: &[u8],
+    ) -> anyhow::Result<Response<ureq::Body>> {
+        for retry in 0..=OVERLOAD_RETRIES {
+            let head = Request::builder().method(method).uri(uri).header("authorization", authorization);
+            let response = match body {
+                [] => self.agent.run(head.body(())?),
+                _ => self.agent.run(head.header("content-type", "application/json").body(body)?),
+            }
+            .map_err(|error| with_advice(&error))?;
+
+            if response.status() != StatusCode::TOO_MANY_REQUESTS {
+                return Ok(response);
+            }
+            if retry < OVERLOAD_RETRIES {
+                std::thread::sleep(OVERLOAD_RETRY_DELAY * (1 << retry));
+            }
+        }
+
+        anyhow::bail!("the server is overloaded")
+    }
+
     /// Tries each node in turn. With several nodes, the request must be idempotent.
     fn request<T: DeserializeOwned>(&self, method: &Method, path: &str, body: &[u8]) -> PoolResult<T> {
         let authorization = format!("Bearer {}", self.token()?);
@@ -107,17 +137,7 @@ impl RestClient {
             .take(self.urls.len())
         {
             let attempt = || -> anyhow::Result<PoolResult<T>> {
-                let head = Request::builder()
-                    .method(method)
-                    .uri(format!("{url}/api/v1/{path}"))
-                    .header("authorization", &authorization);
-
-                let mut response = match body {
-                    [] => self.agent.run(head.body(())?),
-                    _ => self.agent.run(head.header("content-type", "application/json").body(body)?),
-                }
-                .map_err(|error| with_advice(&error))?;
-
+                let mut response = self.run(method, &format!("{url}/api/v1/{path}"), &authorization, body)?;
                 let bytes = response.body_mut().read_to_vec()?;
                 if response.status().is_success() {
                     return Ok(Ok(serde_json::from_slice(&bytes)?));

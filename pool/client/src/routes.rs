@@ -51,6 +51,9 @@ impl PoolRoutes<'_> {
             Query::Volume(name) => return self.volume(name),
             Query::Snapshot(name) => return self.snapshot(name),
             Query::Volumes(page) => ("volumes".into(), page),
+            Query::LabeledVolumes(selector, page) => {
+                (with_parameter("volumes", "label", Some(selector)), page)
+            }
             Query::Snapshots(volume, page) => {
                 (with_parameter("snapshots", "volume", volume.as_deref()), page)
             }
@@ -58,7 +61,7 @@ impl PoolRoutes<'_> {
             Query::StaleLuns(page) => ("stale-luns".into(), page),
             Query::Audit(page) => ("audit".into(), page),
             Query::Mirrors(page) => ("mirrors".into(), page),
-            Query::MirrorRecord(_) | Query::Pool | Query::Hosts | Query::Access => {
+            Query::MirrorRecord(_) | Query::Pool | Query::Hosts | Query::Access | Query::Identity => {
                 return Err(requires_storage_node());
             }
         };
@@ -66,40 +69,60 @@ impl PoolRoutes<'_> {
     }
 
     /// The API changes one mapping at a time, so several hosts could not be changed atomically.
-    fn mapping(&self, volume: &str, hosts: &[String]) -> PoolResult<String> {
+    fn mapping(object: &str, hosts: &[String]) -> PoolResult<String> {
         let [host] = hosts else {
             return Err(ErrorKind::Invalid.error("with --api, map or unmap one host or group at a time"));
         };
 
         names::check("host", host)?;
-        Ok(format!("{}/mappings/{host}", self.volume(volume)?))
+        Ok(format!("{object}/mappings/{host}"))
     }
 
     fn edit(&self, edit: &Edit) -> PoolResult<Outcome> {
         let api = self.api;
         let schedule = |name| object_path("schedule", name).map(|path| self.path(&path));
 
-        // These routes reply with the volume, not with an outcome.
+        // These routes reply with the object, not with an outcome.
         let changed = |_: Value| Outcome { changed: true };
         match edit {
             Edit::CreateVolume(new) => {
                 let existed = api.get::<Value>(&self.volume(&new.name)?).is_ok();
-                api.send(&Method::POST, &self.path("volumes"), new)
-                    .map(|_: Value| Outcome { changed: !existed })
+                let reply: Value = api.send(&Method::POST, &self.path("volumes"), new)?;
+
+                // The reply of release 0.3 lacks this field.
+                Ok(Outcome { changed: reply["changed"].as_bool().unwrap_or(!existed) })
             }
             Edit::UpdateVolume(name, update) => {
                 api.send(&Method::PATCH, &self.volume(name)?, update).map(changed)
             }
             Edit::Map(name, hosts, options) => {
-                api.send(&Method::PUT, &self.mapping(name, hosts)?, options).map(changed)
+                api.send(&Method::PUT, &Self::mapping(&self.volume(name)?, hosts)?, options).map(changed)
             }
-            Edit::Unmap(name, hosts) => api.delete(&self.mapping(name, hosts)?).map(changed),
+            Edit::Unmap(name, hosts) => api.delete(&Self::mapping(&self.volume(name)?, hosts)?).map(changed),
             Edit::Rollback(SnapshotName { volume, name }) => api
                 .send(&Method::POST, &(self.volume(volume)? + "/rollback"), &json!({ "snapshot": name }))
                 .map(changed),
+            Edit::RollbackWithSize(SnapshotName { volume, name }) => {
+                let body = json!({ "snapshot": name, "restore_size": true });
+                api.send(&Method::POST, &(self.volume(volume)? + "/rollback"), &body).map(changed)
+            }
+            Edit::RenameVolume(name, rename) => {
+                api.send(&Method::POST, &(self.volume(name)? + "/rename"), rename).map(changed)
+            }
+            Edit::MapSnapshot(name, hosts, options) => {
+                api.send(&Method::PUT, &Self::mapping(&self.snapshot(name)?, hosts)?, options).map(changed)
+            }
+            Edit::UnmapSnapshot(name, hosts) => {
+                api.delete(&Self::mapping(&self.snapshot(name)?, hosts)?).map(changed)
+            }
             Edit::DeleteVolume { name, snapshots } => {
                 api.delete(&format!("{}?snapshots={snapshots}", self.volume(name)?))
             }
+            Edit::DeleteVolumeWithWwn { name, snapshots, wwn } => api.delete(&with_parameter(
+                &format!("{}?snapshots={snapshots}", self.volume(name)?),
+                "wwn",
+                Some(wwn),
+            )),
             Edit::ReleaseLuns(release) => api.send(&Method::POST, &self.path("stale-luns/release"), release),
             Edit::CreateSnapshot(new) => api.send(&Method::POST, &self.path("snapshots"), new),
             Edit::DeleteSnapshot(name) => api.delete(&self.snapshot(name)?),

@@ -5,7 +5,9 @@ use std::ffi::OsString;
 use anyhow::Result;
 use base::SharedSort;
 use clap::Subcommand;
-use pool_catalog::api::{Edit, NewSnapshot, ScheduleSettings, ScheduleView, SnapshotView, typed};
+use pool_catalog::api::{
+    Edit, NewSnapshot, ScheduleSettings, ScheduleView, SnapshotMapOptions, SnapshotView, typed,
+};
 use pool_catalog::{ErrorKind, PoolResult};
 use tool::time::{interval, interval_text};
 use tool::{Terminal, size, time};
@@ -36,6 +38,28 @@ enum Command {
     Rollback {
         /// POOL/VOLUME@NAME
         snapshot: SnapshotPath,
+        /// Also give the volume the size that it had then
+        #[arg(long)]
+        restore_size: bool,
+    },
+    /// Let hosts read a snapshot
+    Map {
+        /// POOL/VOLUME@NAME
+        snapshot: SnapshotPath,
+        /// A host or group; can be repeated
+        #[arg(long, required = true)]
+        host: Vec<String>,
+        /// The LUN, instead of an automatic one
+        #[arg(long)]
+        lun: Option<u16>,
+    },
+    /// Take a snapshot away from hosts, even if they are using it
+    Unmap {
+        /// POOL/VOLUME@NAME
+        snapshot: SnapshotPath,
+        /// A host or group; can be repeated
+        #[arg(long, required = true)]
+        host: Vec<String>,
     },
     /// Delete a snapshot. Its clones are not affected
     Delete {
@@ -94,6 +118,24 @@ fn cells(snapshot: &SnapshotView) -> [String; 6] {
     ]
 }
 
+fn describe(snapshot: &SnapshotView) -> String {
+    let [name, created, size, used, schedule, exclusive] = cells(snapshot);
+    let hosts =
+        snapshot.mappings.iter().map(|mapping| format!("{} (LUN {})", mapping.host, joined(mapping.lun)));
+    let device = (!snapshot.mappings.is_empty()).then(|| format!("/dev/disk/by-id/wwn-0x{}", snapshot.wwn));
+
+    fields([
+        ("Snapshot", name),
+        ("Created", created),
+        ("Size", size),
+        ("Referenced", used),
+        ("Exclusive", exclusive),
+        ("Schedule", schedule),
+        ("Hosts", joined(hosts)),
+        ("Device", joined(device)),
+    ])
+}
+
 fn execute(command: Command, session: &mut Session<'_, '_>) -> Result<()> {
     const HEADING: [&str; 6] = ["SNAPSHOT", "CREATED", "SIZE", "REFERENCED", "SCHEDULE", "EXCLUSIVE"];
 
@@ -135,25 +177,26 @@ fn execute(command: Command, session: &mut Session<'_, '_>) -> Result<()> {
             all.shared_sort_by(|a, b| (&a.pool, &a.volume, a.created).cmp(&(&b.pool, &b.volume, b.created)));
             session.list(&all, HEADING, cells)
         }
-        Command::Show { snapshot } => session.show(&view(&snapshot)?, |snapshot| {
-            let [name, created, size, used, schedule, exclusive] = cells(snapshot);
-            fields([
-                ("Snapshot", name),
-                ("Created", created),
-                ("Size", size),
-                ("Referenced", used),
-                ("Exclusive", exclusive),
-                ("Schedule", schedule),
-            ])
-        }),
-        Command::Rollback { snapshot: path } => {
+        Command::Show { snapshot } => session.show(&view(&snapshot)?, describe),
+        Command::Map { snapshot: path, host, lun } => {
+            client.edit(
+                &path.pool,
+                Edit::MapSnapshot(path.snapshot.clone(), host, SnapshotMapOptions { lun }),
+            )?;
+            session.show(&view(&path)?, describe)
+        }
+        Command::Unmap { snapshot: path, host } => {
+            client.edit(&path.pool, Edit::UnmapSnapshot(path.snapshot.clone(), host))?;
+            session.show(&view(&path)?, describe)
+        }
+        Command::Rollback { snapshot: path, restore_size } => {
             let volume = format!("{}/{}", path.pool, path.snapshot.volume);
             let created = time::iso(view(&path)?.created);
             let question = format!(
                 "No host may have {volume} mounted. Discard everything written to it since {created}?"
             );
-            let outcome =
-                session.confirmed_edit(&path.pool, Edit::Rollback(path.snapshot.clone()), &question)?;
+            let rollback = if restore_size { Edit::RollbackWithSize } else { Edit::Rollback };
+            let outcome = session.confirmed_edit(&path.pool, rollback(path.snapshot.clone()), &question)?;
 
             session.show(&outcome, |_| format!("Rolled back to {path}."))
         }

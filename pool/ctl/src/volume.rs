@@ -1,11 +1,15 @@
 //! `plinth volume`.
 
+use std::collections::BTreeSet;
 use std::ffi::OsString;
 
 use anyhow::Result;
+use clap::builder::BoolishValueParser;
 use clap::{Args, Subcommand};
-use pool_catalog::api::{Edit, MapOptions, NewVolume, VolumeUpdate, VolumeView, typed};
-use pool_catalog::{ErrorKind, Limits, PORTABLE_LUN_MAX};
+use pool_catalog::api::{
+    Edit, MapOptions, MappingView, NewVolume, VolumeRename, VolumeUpdate, VolumeView, typed,
+};
+use pool_catalog::{ErrorKind, Limits, PORTABLE_LUN_MAX, PoolResult};
 use pool_client::connection_steps;
 use tool::Terminal;
 use tool::size::{self, Size};
@@ -39,6 +43,9 @@ enum Command {
         /// Only those of this pool
         #[arg(value_parser = pool_name)]
         pool: Option<String>,
+        /// Only those with this label
+        #[arg(long, value_name = "KEY[=VALUE]")]
+        label: Option<String>,
     },
     /// Show a volume, and how to connect to it
     Show {
@@ -55,6 +62,32 @@ enum Command {
         /// The new size
         #[arg(long, value_parser = volume_size)]
         size: u64,
+    },
+    /// Rename a volume. Its hosts notice nothing
+    Rename {
+        /// POOL/NAME
+        volume: ObjectPath,
+        /// The new name
+        name: String,
+    },
+    /// Set or remove labels
+    Label {
+        /// POOL/NAME
+        volume: ObjectPath,
+        /// The labels to set
+        #[arg(value_name = "KEY=VALUE", value_parser = label, required_unless_present = "remove")]
+        labels: Vec<(String, String)>,
+        /// A label to remove; can be repeated
+        #[arg(long, value_name = "KEY")]
+        remove: Vec<String>,
+    },
+    /// Change a setting of a volume that is not mapped
+    Set {
+        /// POOL/NAME
+        volume: ObjectPath,
+        /// Whether it reports a write cache, so that hosts send flushes
+        #[arg(long, value_name = "on|off", value_parser = BoolishValueParser::new(), action = clap::ArgAction::Set, required = true, hide_possible_values = true)]
+        write_cache: bool,
     },
     /// Change a volume's rate limits
     Limit {
@@ -104,6 +137,15 @@ struct NewOptions {
     /// Keep enough free space to write all of it
     #[arg(long)]
     reserve: bool,
+    /// Give it a label; can be repeated
+    #[arg(long, value_name = "KEY=VALUE", value_parser = label)]
+    label: Vec<(String, String)>,
+    /// Whether it reports a write cache. By default, it does if the pool's disks have one
+    #[arg(long, value_name = "on|off", value_parser = BoolishValueParser::new(), hide_possible_values = true)]
+    write_cache: Option<bool>,
+    /// Fail if a volume has this name, even if it has the same settings
+    #[arg(long)]
+    fail_if_exists: bool,
     #[command(flatten)]
     limits: LimitOptions,
 }
@@ -132,8 +174,14 @@ pub fn main(args: &[OsString]) -> i32 {
     Terminal::run("plinth volume", args, |args, t| session::run(args, t, execute))
 }
 
+fn label(text: &str) -> PoolResult<(String, String)> {
+    let (key, value) = text.split_once('=').ok_or_else(|| ErrorKind::Invalid.error("expected KEY=VALUE"))?;
+
+    Ok((key.to_owned(), value.to_owned()))
+}
+
 fn creation(
-    NewOptions { volume, host: hosts, reserve: reserved, limits }: NewOptions,
+    NewOptions { volume, host: hosts, reserve: reserved, label, write_cache, fail_if_exists, limits }: NewOptions,
     size_bytes: Option<u64>,
     source: Option<String>,
 ) -> (Edit, ObjectPath) {
@@ -149,6 +197,9 @@ fn creation(
             hosts,
             limits,
             reserved,
+            labels: label.into_iter().collect(),
+            write_cache,
+            fail_if_exists,
         }),
         volume,
     )
@@ -179,6 +230,28 @@ fn execute(command: Command, session: &mut Session<'_, '_>) -> Result<()> {
             };
             (Edit::UpdateVolume(volume.name.clone(), update), volume)
         }
+        Command::Rename { volume, name } => {
+            let name = within(&volume.pool, &name)?;
+            session.client.rename_volume(
+                &volume.pool,
+                &volume.name,
+                VolumeRename { name: name.clone(), wwn: None },
+            )?;
+
+            return show(session, ObjectPath { name, ..volume }, None);
+        }
+        Command::Label { volume, labels, remove } => {
+            let removed = remove.into_iter().map(|key| (key, None));
+            let labels = removed.chain(labels.into_iter().map(|(key, value)| (key, Some(value)))).collect();
+            (
+                Edit::UpdateVolume(volume.name.clone(), VolumeUpdate { labels, ..VolumeUpdate::default() }),
+                volume,
+            )
+        }
+        Command::Set { volume, write_cache } => {
+            let update = VolumeUpdate { write_cache: Some(write_cache), ..VolumeUpdate::default() };
+            (Edit::UpdateVolume(volume.name.clone(), update), volume)
+        }
         Command::Reserve { volume, off } => (
             Edit::UpdateVolume(
                 volume.name.clone(),
@@ -191,25 +264,7 @@ fn execute(command: Command, session: &mut Session<'_, '_>) -> Result<()> {
         }
         Command::Unmap(Mapping { volume, host }) => (Edit::Unmap(volume.name.clone(), host), volume),
         Command::Show { volume, system } => return show(session, volume, Some(&system)),
-        Command::List { pool } => {
-            let volumes: Vec<VolumeView> = session.fetch(pool.as_deref(), typed::Volumes)?;
-            return session.list(
-                &volumes,
-                ["VOLUME", "SIZE", "USED", "SNAPSHOTS", "LUN", "HOSTS", "EXCLUSIVE"],
-                |volume| {
-                    let [size, used] = [volume.size_bytes, volume.used_bytes].map(size::text);
-                    [
-                        format!("{}/{}", volume.pool, volume.name),
-                        size,
-                        used,
-                        volume.snapshots.to_string(),
-                        volume.lun.to_string(),
-                        hosts(volume),
-                        joined(volume.exclusive_bytes.map(size::text)),
-                    ]
-                },
-            );
-        }
+        Command::List { pool, label } => return list(session, pool.as_deref(), label),
         Command::Delete { volume, snapshots } => {
             let question = format!(
                 "Delete volume {volume} and all of its data{}?",
@@ -235,12 +290,39 @@ fn execute(command: Command, session: &mut Session<'_, '_>) -> Result<()> {
     show(session, volume, adds_hosts.then_some("linux"))
 }
 
+fn list(session: &mut Session<'_, '_>, pool: Option<&str>, label: Option<String>) -> Result<()> {
+    let volumes: Vec<VolumeView> = match label {
+        Some(label) => session.fetch(pool, |page| typed::LabeledVolumes(label.clone(), page))?,
+        None => session.fetch(pool, typed::Volumes)?,
+    };
+
+    session.list(&volumes, ["VOLUME", "SIZE", "USED", "SNAPSHOTS", "LUN", "HOSTS", "EXCLUSIVE"], |volume| {
+        [
+            format!("{}/{}", volume.pool, volume.name),
+            size::text(volume.size_bytes),
+            size::text(volume.used_bytes),
+            volume.snapshots.to_string(),
+            joined(luns(volume)),
+            hosts(volume),
+            joined(volume.exclusive_bytes.map(size::text)),
+        ]
+    })
+}
+
+fn luns(volume: &VolumeView) -> BTreeSet<u16> {
+    volume.mappings.iter().filter_map(|mapping| mapping.lun).chain([volume.lun]).collect()
+}
+
 fn hosts(volume: &VolumeView) -> String {
-    joined(
-        volume.mappings.iter().map(|mapping| {
-            format!("{}{}", mapping.host, if mapping.read_only { " (read-only)" } else { "" })
-        }),
-    )
+    let has_several_luns = luns(volume).len() > 1;
+    let describe = |MappingView { host, read_only, lun, .. }: &MappingView| {
+        let lun = lun.filter(|_| has_several_luns).map(|lun| format!("LUN {lun}"));
+        let details = joined(lun.into_iter().chain(read_only.then(|| "read-only".to_owned())));
+
+        if details.is_empty() { host.clone() } else { format!("{host} ({details})") }
+    };
+
+    joined(volume.mappings.iter().map(describe))
 }
 
 /// Prints a volume, with the connection steps for `system`.
@@ -274,9 +356,11 @@ fn show(session: &mut Session<'_, '_>, path: ObjectPath, system: Option<&str>) -
         ("Cloned from", joined(&volume.source)),
         ("Snapshots", volume.snapshots.to_string()),
         ("Limits", joined(limits.into_iter().flatten())),
+        ("Labels", joined(volume.labels.iter().map(|(key, value)| format!("{key}={value}")))),
+        ("Write cache", joined((!volume.write_cache).then_some("off"))),
         ("Target", volume.target.clone()),
         ("Portals", joined(&volume.portals)),
-        ("LUN", volume.lun.to_string()),
+        ("LUN", joined(luns(&volume))),
         ("Hosts", hosts(&volume)),
         ("Logged in", joined(&volume.connected)),
     ]);
@@ -297,7 +381,7 @@ fn show(session: &mut Session<'_, '_>, path: ObjectPath, system: Option<&str>) -
             text += "\nThis volume is writable for a group or for several hosts. Mount it on only one host at a time, unless it has a cluster file system.\n";
         }
 
-        if volume.lun > PORTABLE_LUN_MAX {
+        if luns(&volume).last() > Some(&PORTABLE_LUN_MAX) {
             text += "\nWindows cannot use a LUN above 254, nor ESXi one above 1023. For a lower one, see `plinth host stale-luns`, and map the volume again with --lun.\n";
         }
 

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use base::Entropy;
 use block::BlockDevice;
 use ha_target::agents;
-use pool_catalog::{ErrorKind, Host, PoolError, PoolResult};
+use pool_catalog::{ErrorKind, Host, LunAccess, PoolError, PoolResult};
 use pool_client::operations::PoolDefinition;
 use pool_store::{ExportedVolume, Frontend, OpenPool};
 use reactor::SystemEntropy;
@@ -131,14 +131,15 @@ impl TargetFrontend {
     }
 
     fn lun_spec(&self, path: &str, volume: &ExportedVolume, slot: u64) -> PoolResult<LunSpec> {
-        let ExportedVolume { wwn, lun, limits, .. } = volume;
+        let ExportedVolume { wwn, limits, .. } = volume;
         let state =
             if self.pool.kind.is_clustered() { format!(",bsopts=cluster={wwn}") } else { String::new() };
         let options = format!("path={path},blocksize={}{state}", volume.block_bytes);
-        let spec = service_lun_spec(&self.pool.target, slot, &options, &[format!("scsi_sn={wwn}")])
-            .map_err(refused)?;
+        let mut parameters = vec![format!("scsi_sn={wwn}")];
+        parameters.extend(volume.is_write_through.then(|| "write-cache=off".to_owned()));
+        let spec = service_lun_spec(&self.pool.target, slot, &options, &parameters).map_err(refused)?;
 
-        let entry = |(name, is_read_only): (&String, &bool)| {
+        let entry = |(name, LunAccess { lun, is_read_only }): (&String, &LunAccess)| {
             format!("{name}/{lun}{}", if *is_read_only { "/ro" } else { "" })
         };
         Ok(LunSpec {
@@ -153,8 +154,7 @@ impl TargetFrontend {
 
     /// Deletes the stored reservations of volumes that no longer exist.
     pub fn delete_orphaned_reservations(&self, pool: &OpenPool) {
-        let existing: HashSet<String> =
-            pool.catalog().volumes.values().map(|volume| pool.wwn(volume)).collect();
+        let existing: HashSet<String> = pool.catalog().units().map(|(_, volume)| pool.wwn(volume)).collect();
         let is_orphan = |name: &str| {
             name.starts_with(pool.wwn_prefix())
                 && name.split('.').next().is_some_and(|wwn| !existing.contains(wwn))
@@ -243,11 +243,18 @@ impl Frontend for TargetFrontend {
             self.hosts.clone_from(hosts);
         }
 
-        for (_, slot) in changed
-            .iter()
-            .filter(|name| !volumes.contains_key(*name))
-            .filter_map(|name| self.luns.remove(name))
-        {
+        let mut removed = HashMap::new();
+        for name in changed.iter().filter(|name| !volumes.contains_key(*name)) {
+            removed.extend(self.luns.remove(name).map(|(old, slot)| (old.wwn.clone(), slot)));
+        }
+
+        // A renamed volume keeps its slot, and with it its tasks and reservations.
+        let mut renamed = HashMap::new();
+        for (name, volume) in changed.iter().filter_map(|name| volumes.get_key_value(name)) {
+            renamed.extend(removed.remove(&volume.wwn).map(|slot| (name, slot)));
+        }
+
+        for slot in removed.into_values() {
             self.slots.remove(&slot);
             exports.luns.insert(slot, None);
         }
@@ -256,7 +263,7 @@ impl Frontend for TargetFrontend {
             let slot = match self.luns.get(name) {
                 Some((old, _)) if Arc::ptr_eq(old, volume) => continue,
                 Some((_, slot)) => *slot,
-                None => self.free_slot(volume.lun),
+                None => renamed.remove(name).unwrap_or_else(|| self.free_slot(volume.lun)),
             };
 
             let path = format!("pool:{}/{name}", self.pool.name);

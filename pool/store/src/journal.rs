@@ -22,7 +22,7 @@ const REGION_BYTES: u64 = COPY_BYTES / 2 - BLOCK_BYTES;
 const CHECKPOINT_INTERVAL: u64 = if cfg!(test) { 5 } else { 256 };
 const MAGIC: [u8; 8] = *b"PLINTHCJ";
 /// A journal gets a later version with its first record of that version.
-const VERSION: u32 = 3;
+const VERSION: u32 = 4;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, FromBytes, IntoBytes, Immutable)]
 #[repr(C)]

@@ -39,6 +39,7 @@ mod space;
 mod tests;
 mod thin_devices;
 mod transfers;
+mod written;
 
 pub use disk::{DiskIo, PinnedDisk};
 pub use disk_set::{DISKS_MAX, DiskSet, MemberDisk, disk_base};

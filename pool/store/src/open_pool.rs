@@ -54,6 +54,10 @@ pub trait Frontend {
     fn sessions(&self) -> PoolResult<BTreeSet<String>>;
     /// Whether the target has opened so recently that hosts may still be reconnecting.
     fn expects_reconnects(&self) -> bool;
+    /// Whether the pool's disks have a volatile cache. If not, new volumes report no write cache.
+    fn disks_have_cache(&self) -> bool {
+        true
+    }
     /// The target's name and portals.
     fn target(&self) -> PoolResult<(String, Vec<String>)>;
 }
@@ -163,7 +167,11 @@ impl OpenPool {
     }
 
     fn volume_names(&self) -> Vec<String> {
-        self.catalog.volumes.keys().cloned().collect()
+        self.catalog.units().map(|(name, _)| name.clone()).collect()
+    }
+
+    pub(crate) fn has_format_2(&self) -> bool {
+        self.layout.labels.is_some()
     }
 
     /// Fails if the pool must be closed and opened again.
@@ -209,6 +217,8 @@ impl OpenPool {
             sessions: &sessions,
             now,
             sequence,
+            has_format_2: self.has_format_2(),
+            disks_have_cache: frontend.disks_have_cache(),
             entropy: frontend.entropy(),
             unused_device: &mut || self.thin.unused_id(),
         };
@@ -281,6 +291,7 @@ impl OpenPool {
         if transaction.changes.is_empty() {
             return Ok(false);
         }
+        self.add_written_marks(&mut transaction.changes)?;
 
         let sequence = self.journal.sequence().saturating_add(1);
         let time = frontend.now();
@@ -292,8 +303,8 @@ impl OpenPool {
         let undo = self.commit_suspended(&transaction, frontend)?;
         if let Err(error) = self.export_changes(&transaction.changes, frontend) {
             // A LUN that the target refuses would keep the whole pool from starting after the next failover.
-            let must_revert =
-                error.kind == ErrorKind::Refused && matches!(edit, Edit::CreateVolume(_) | Edit::Map(..));
+            let must_revert = error.kind == ErrorKind::Refused
+                && matches!(edit, Edit::CreateVolume(_) | Edit::Map(..) | Edit::MapSnapshot(..));
             if !must_revert {
                 return Err(self.fail(error));
             }
@@ -404,6 +415,7 @@ impl OpenPool {
         let exported_name = |change: &Change| match change {
             Change::Volume(name, Some(volume)) if !volume.mappings.is_empty() => Some(name.clone()),
             Change::Volume(name, _) if self.exported.contains_key(name) => Some(name.clone()),
+            Change::SnapshotExport(name, _) => Some(name.clone()),
             _ => None,
         };
         let names: Vec<String> = changes.iter().filter_map(exported_name).collect();
@@ -450,7 +462,8 @@ impl OpenPool {
 
         self.expire_streams(frontend)?;
         self.check()?;
-        self.thin.commit()
+        self.thin.commit()?;
+        self.mark_written_volumes()
     }
 
     /// Updates the list of volumes in the LVM metadata. Returns whether volumes may have changed since the last call.

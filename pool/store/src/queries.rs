@@ -2,13 +2,14 @@
 
 use std::collections::BTreeSet;
 
+use base::text::escape_unprintable;
 use clvm_thin::ReadOnlyCause;
 use pool_catalog::api::{
-    AccessRecords, DiskView, HostView, MappingView, MirrorView, Page, PageRequest, PoolDetails, PoolUsage,
-    Query, ScheduleView, SnapshotView, StaleLuns, TransferView, VolumeView, typed,
+    AccessRecords, DiskView, HostView, Identity, MappingView, MirrorView, Page, PageRequest, PoolDetails,
+    PoolUsage, Query, ScheduleView, SnapshotView, StaleLuns, TransferView, VolumeView, typed,
 };
 use pool_catalog::mirrors::{Mirror, MirrorSettings, Receiver};
-use pool_catalog::{ErrorKind, Host, PoolResult, Snapshot, Volume};
+use pool_catalog::{AuditEntry, ErrorKind, Grant, Host, PoolResult, Snapshot, Volume};
 use serde_json::Value;
 
 use crate::disk::BLOCK_BYTES;
@@ -21,6 +22,14 @@ const WARNING_PERCENT: u64 = 80;
 /// Converts the reply to `Q` to JSON.
 pub fn to_reply<Q: typed::Request>(reply: Q::Reply) -> PoolResult<Value> {
     serde_json::to_value(reply).map_err(|e| ErrorKind::Storage.error(format!("cannot encode the reply: {e}")))
+}
+
+/// Earlier releases stored the text of requests without escaping it.
+fn printable(entry: &AuditEntry) -> AuditEntry {
+    let caller = escape_unprintable(&entry.caller).into_owned();
+    let action = escape_unprintable(&entry.action).into_owned();
+
+    AuditEntry { caller, action, ..*entry }
 }
 
 impl OpenPool {
@@ -116,8 +125,8 @@ impl OpenPool {
         }
     }
 
-    /// Answers a query.
-    pub fn query(&self, query: &Query, frontend: &dyn Frontend) -> PoolResult<Value> {
+    /// Answers an authorized query. Lists have only what the caller may see.
+    pub fn query(&self, query: &Query, grant: &Grant, frontend: &dyn Frontend) -> PoolResult<Value> {
         let catalog = &self.catalog;
         let pool = || self.layout.name().to_owned();
         let budget = &mut CountBudget::new(frontend.now());
@@ -132,17 +141,18 @@ impl OpenPool {
                 budget,
             )?),
             Query::Volumes(page) => {
-                let target = frontend.target()?;
-                let sessions = frontend.sessions()?;
-                let records = catalog.volumes.iter().map(|(name, volume)| (name.clone(), volume));
-                to_reply::<typed::Volumes>(Page::select(records, page, |name, volume| {
-                    self.volume_view(name, volume, target.clone(), &sessions, budget)
-                })?)
+                to_reply::<typed::Volumes>(self.volume_page(page, |name, _| grant.covers(name), frontend)?)
+            }
+            Query::LabeledVolumes(selector, page) => {
+                let is_selected =
+                    |name: &str, volume: &Volume| grant.covers(name) && volume.has_label(selector);
+                to_reply::<typed::LabeledVolumes>(self.volume_page(page, is_selected, frontend)?)
             }
             Query::Snapshot(key) => to_reply::<typed::Snapshot>(self.snapshot_view(
                 &key.volume,
                 &key.name,
                 catalog.snapshot(&key.volume, &key.name)?,
+                frontend.target()?,
                 budget,
             )?),
             Query::Snapshots(volume, page) => {
@@ -151,15 +161,19 @@ impl OpenPool {
                     None => catalog.snapshots.iter().collect(),
                 };
 
+                let target = frontend.target()?;
                 let records = records
                     .into_iter()
+                    .filter(|((volume, _), _)| grant.covers(volume))
                     .map(|record @ ((volume, name), _)| (format!("{volume}@{name}"), record));
                 to_reply::<typed::Snapshots>(Page::select(records, page, |_, ((volume, name), snapshot)| {
-                    self.snapshot_view(volume, name, snapshot, budget)
+                    self.snapshot_view(volume, name, snapshot, target.clone(), budget)
                 })?)
             }
             Query::Schedules(page) => to_reply::<typed::Schedules>(Page::select(
-                catalog.schedules.clone().into_iter(),
+                catalog.schedules.clone().into_iter().filter(|(name, schedule)| {
+                    grant.covers(name) && schedule.volumes.iter().all(|volume| grant.covers(volume))
+                }),
                 page,
                 |name, schedule| {
                     let every_seconds = schedule.every_seconds;
@@ -185,29 +199,67 @@ impl OpenPool {
                     catalog
                         .hosts
                         .iter()
-                        .map(|(name, host)| self.host_view(name, host, &sessions))
+                        .filter(|(name, _)| grant.covers(name))
+                        .map(|(name, host)| self.host_view(name, host, &sessions, grant))
                         .collect::<Vec<_>>(),
                 )
             }
-            Query::StaleLuns(page) => to_reply::<typed::StaleLuns>(self.stale_luns(page)?),
-            Query::Access => to_reply::<typed::Access>(AccessRecords {
-                hosts: catalog.hosts.clone(),
-                tokens: catalog.tokens.clone(),
+            Query::StaleLuns(page) => to_reply::<typed::StaleLuns>(self.stale_luns(page, grant)?),
+            Query::Access => to_reply::<typed::Access>(self.access_records(grant)),
+            Query::Identity => to_reply::<typed::Identity>(Identity {
+                name: grant.name.clone(),
+                role: grant.role,
+                is_unrestricted: grant.scope.is_unrestricted(),
+                is_superuser: grant.scope.is_superuser,
             }),
             Query::Audit(page) => {
                 let records = catalog
                     .audit
                     .iter()
                     .map(|entry| (format!("{:020} {}", entry.sequence, entry.action), entry));
-                to_reply::<typed::Audit>(Page::select(records, page, |_, entry| Ok(entry.clone()))?)
+                to_reply::<typed::Audit>(Page::select(records, page, |_, entry| Ok(printable(entry)))?)
             }
         }
     }
 
-    fn stale_luns(&self, page: &PageRequest) -> PoolResult<Page<StaleLuns>> {
+    fn volume_page(
+        &self,
+        page: &PageRequest,
+        is_selected: impl Fn(&str, &Volume) -> bool,
+        frontend: &dyn Frontend,
+    ) -> PoolResult<Page<VolumeView>> {
+        let target = frontend.target()?;
+        let sessions = frontend.sessions()?;
+        let budget = &mut CountBudget::new(frontend.now());
+        let selected = self.catalog.volumes.iter().filter(|(name, volume)| is_selected(name, volume));
+
+        Page::select(selected.map(|(name, volume)| (name.clone(), volume)), page, |name, volume| {
+            self.volume_view(name, volume, target.clone(), &sessions, budget)
+        })
+    }
+
+    fn access_records(&self, grant: &Grant) -> AccessRecords {
+        let mut hosts = self.catalog.hosts.clone();
+        if grant.scope.prefix.is_some() {
+            hosts.retain(|name, _| grant.covers(name));
+            return AccessRecords { hosts, ..AccessRecords::default() };
+        }
+
+        AccessRecords {
+            hosts,
+            tokens: self.catalog.tokens.clone(),
+            token_scopes: self.catalog.token_scopes.clone(),
+            accepts_cluster_tokens: self.has_format_2() && grant.scope.is_cluster_wide,
+        }
+    }
+
+    fn stale_luns(&self, page: &PageRequest, grant: &Grant) -> PoolResult<Page<StaleLuns>> {
         // Each Kubernetes node polls for its own initiator, so the others are skipped before the expensive part.
         let search = page.search.as_deref().unwrap_or_default();
-        let initiators = self.catalog.bindings.keys().filter(|initiator| initiator.contains(search));
+        let is_visible =
+            |initiator: &&String| grant.covers(self.catalog.host_of(initiator).map_or("", |(host, _)| host));
+        let initiators =
+            self.catalog.bindings.keys().filter(|initiator| initiator.contains(search)).filter(is_visible);
         let records = initiators.map(|initiator| (initiator.clone(), self.catalog.stale_luns(initiator)));
 
         Page::select(records.filter(|(_, luns)| !luns.is_empty()), page, |initiator, luns| {
@@ -273,17 +325,13 @@ impl OpenPool {
         sessions: &BTreeSet<String>,
         budget: &mut CountBudget,
     ) -> PoolResult<VolumeView> {
-        let mapping = |(host, read_only): (&String, &bool)| MappingView {
-            host: host.clone(),
-            read_only: *read_only,
-            group: !self.catalog.hosts.contains_key(host),
-            chap: self.catalog.members(host).iter().any(|(_, host)| host.secret.is_some()),
-        };
+        let used_bytes = self.thin.used_bytes(volume.device)?;
+
         Ok(VolumeView {
             pool: self.layout.name().to_owned(),
             name: name.to_owned(),
             size_bytes: volume.size_bytes,
-            used_bytes: self.thin.used_bytes(volume.device)?,
+            used_bytes,
             exclusive_bytes: self.exclusive_bytes(volume.device, budget)?,
             reserved: self.catalog.reservations.contains(name),
             created: volume.created,
@@ -293,10 +341,25 @@ impl OpenPool {
             target,
             lun: volume.lun,
             portals,
-            mappings: volume.mappings.iter().map(mapping).collect(),
+            mappings: self.mapping_views(volume),
             connected: self.catalog.connected_hosts(volume, sessions),
             snapshots: self.catalog.snapshots_of(name).count() as u64,
+            labels: volume.extras.labels.clone(),
+            written: volume.extras.was_written || used_bytes > 0,
+            write_cache: !volume.extras.is_write_through,
         })
+    }
+
+    fn mapping_views(&self, volume: &Volume) -> Vec<MappingView> {
+        let view = |(host, read_only): (&String, &bool)| MappingView {
+            host: host.clone(),
+            lun: Some(volume.lun_of(host)),
+            read_only: *read_only,
+            group: !self.catalog.hosts.contains_key(host),
+            chap: self.catalog.members(host).iter().any(|(_, host)| host.secret.is_some()),
+        };
+
+        volume.mappings.iter().map(view).collect()
     }
 
     fn snapshot_view(
@@ -304,8 +367,11 @@ impl OpenPool {
         volume: &str,
         name: &str,
         snapshot: &Snapshot,
+        (target, portals): (String, Vec<String>),
         budget: &mut CountBudget,
     ) -> PoolResult<SnapshotView> {
+        let export = self.catalog.snapshot_exports.get(&format!("{volume}@{name}"));
+
         Ok(SnapshotView {
             pool: self.layout.name().to_owned(),
             volume: volume.to_owned(),
@@ -315,10 +381,14 @@ impl OpenPool {
             exclusive_bytes: self.exclusive_bytes(snapshot.device, budget)?,
             created: snapshot.created,
             schedule: snapshot.schedule.clone(),
+            wwn: self.wwn_of_id(self.catalog.volume(volume)?.id_of(snapshot)),
+            target,
+            portals,
+            mappings: export.map(|export| self.mapping_views(export)).unwrap_or_default(),
         })
     }
 
-    fn host_view(&self, name: &str, host: &Host, sessions: &BTreeSet<String>) -> HostView {
+    fn host_view(&self, name: &str, host: &Host, sessions: &BTreeSet<String>, grant: &Grant) -> HostView {
         let pool = self.layout.name();
         HostView {
             name: name.to_owned(),
@@ -330,9 +400,11 @@ impl OpenPool {
             volumes: self
                 .catalog
                 .volumes_of(name, host)
+                .filter(|(volume, _)| grant.covers(volume))
                 .map(|(volume, _)| format!("{pool}/{volume}"))
                 .collect(),
             connected: !host.initiators.is_disjoint(sessions),
+            unreached: Vec::new(),
         }
     }
 }

@@ -199,8 +199,10 @@ impl OpenPool {
         let mut additions = BTreeMap::new();
         let mut needed = 0;
         for name in &names {
-            let old = self.catalog.volumes.get(name);
-            let Some(volume) = changed.get(name).copied().or(old) else { continue };
+            let namesake = self.catalog.volumes.get(name);
+            let Some(volume) = changed.get(name).copied().or(namesake) else { continue };
+            // A renamed volume keeps what it holds.
+            let old = namesake.or_else(|| self.catalog.volumes.values().find(|old| old.id == volume.id));
             let held = old.and_then(|old| current.get(&old.device)).map(|reservation| reservation.blocks);
             let is_copied = transaction.devices.iter().any(|new| new.origin == Some(volume.device));
 

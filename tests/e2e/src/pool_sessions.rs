@@ -14,6 +14,7 @@ const CAPACITY_CHANGED: Option<(u8, u8, u8)> = Some((6, 0x2a, 9));
 const INVALID_OPCODE: Option<(u8, u8, u8)> = Some((5, 0x20, 0));
 const INVALID_FIELD: Option<(u8, u8, u8)> = Some((5, 0x24, 0));
 const SCSI_RESPONSE: u8 = 0x21;
+const RESERVATION_CONFLICT: u8 = 0x18;
 
 /// Registers the cases.
 pub fn register(registry: &mut CaseRegistry<'_, '_>) {
@@ -27,6 +28,14 @@ fn expect_attention(session: &mut RawInitiator, lun: u8, expected: Option<(u8, u
     let sense = session.command(lun, &[0; 6], &[], 0)?.sense;
     ensure!(sense == expected, "LUN {lun}: expected {expected:x?}, but got {sense:x?}");
     Ok(())
+}
+
+/// Reads the WCE bit of the caching mode page.
+fn has_write_cache(session: &mut RawInitiator, lun: u8) -> Result<bool> {
+    session.clear_unit_attentions(lun)?;
+    let reply = session.command(lun, &[0x1a, 8, 8, 0, 64, 0], &[], 64)?.expect_good()?;
+
+    Ok(reply[6] & 4 != 0)
 }
 
 fn run(env: &TargetEnv) -> Result<()> {
@@ -65,6 +74,25 @@ fn run(env: &TargetEnv) -> Result<()> {
     let mut b = log_in("b", 2)?;
     plinth("volume resize tank/a --size 16M")?;
     expect_attention(&mut a, 1, CAPACITY_CHANGED)?;
+
+    // A rename causes no unit attention, and the session's reservation stays.
+    a.command(1, &[0x16, 0, 0, 0, 0, 0], &[], 0)?.expect_good()?;
+    plinth("volume rename tank/a renamed")?;
+    expect_attention(&mut a, 1, None)?;
+    plinth("volume map tank/renamed --host b")?;
+    b.clear_unit_attentions(2)?;
+    b.command(1, &[0; 6], &[], 0)?;
+    ensure!(
+        b.command(1, &[0; 6], &[], 0)?.status == RESERVATION_CONFLICT,
+        "the rename dropped a reservation"
+    );
+
+    plinth("volume create tank/direct --size 8M --write-cache off")?;
+    plinth("volume map tank/direct --host b --lun 9")?;
+    ensure!(
+        has_write_cache(&mut b, 2)? && !has_write_cache(&mut b, 9)?,
+        "a volume reports the wrong write cache"
+    );
 
     for erase in [&[0x48, 0x82, 0, 0, 0, 0, 0, 0, 0, 0][..], &[4, 0, 0, 0, 0, 0]] {
         let sense = a.command(1, erase, &[], 0)?.sense;

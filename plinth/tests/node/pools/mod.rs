@@ -2,6 +2,7 @@
 
 mod checksums;
 mod mirrors;
+mod platforms;
 
 use std::collections::BTreeMap;
 use std::process::{Output, Stdio};
@@ -370,8 +371,14 @@ fn commands_work_through_the_api_with_the_role_of_their_token() {
         "volume resize tank/db --size 2G",
         "snapshot create tank/db@s",
         "snapshot rollback tank/db@s --yes",
+        "snapshot rollback tank/db@s --restore-size --yes",
+        "snapshot map tank/db@s --host c",
+        "snapshot unmap tank/db@s --host c",
+        "volume label tank/db owner=a&b",
+        "volume set tank/db --write-cache off",
         "snapshot schedule set tank/daily --volume db --every 1000h --keep 1",
-        "volume clone tank/db@s tank/test",
+        "volume clone tank/db@s tank/clone --fail-if-exists",
+        "volume rename tank/clone test",
         "volume map tank/db --host c",
         "volume unmap tank/db --host c",
     ];
@@ -384,6 +391,7 @@ fn commands_work_through_the_api_with_the_role_of_their_token() {
         "host disconnect c",
         "token list",
         "volume list",
+        "volume list --label owner=a&b",
         "volume show tank/db",
         "snapshot list tank/db",
         "snapshot show tank/db@s",

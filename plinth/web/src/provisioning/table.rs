@@ -1,7 +1,10 @@
 //! The API's operations.
 
 use pool_catalog::PoolResult;
-use pool_catalog::api::{ConnectionSteps, Edit, Outcome, Page, SnapshotName, VolumeView, typed};
+use pool_catalog::api::{
+    ConnectionSteps, CreatedVolume, Edit, NewVolume, Outcome, Page, SnapshotName, SnapshotView, VolumeRename,
+    VolumeView, typed,
+};
 use schemars::JsonSchema;
 use serde::Deserialize;
 
@@ -14,6 +17,9 @@ use super::endpoint::{Call, Endpoint, ParameterKind};
 struct Rollback {
     /// The snapshot's name.
     snapshot: String,
+    /// Also give the volume the size that it had then. Otherwise, it never shrinks.
+    #[serde(default)]
+    restore_size: bool,
 }
 
 impl Call {
@@ -35,6 +41,11 @@ impl Call {
 
     fn snapshot(&self) -> SnapshotName {
         SnapshotName { volume: self.get("volume"), name: self.get("snapshot") }
+    }
+
+    fn edit_snapshot(&self, edit: impl FnOnce(SnapshotName) -> Edit) -> PoolResult<SnapshotView> {
+        self.edit(edit(self.snapshot()))?;
+        self.query(typed::Snapshot(self.snapshot()))
     }
 
     fn page_of<T>(&self, items: Vec<T>, name: fn(&T) -> &String) -> PoolResult<Page<T>> {
@@ -62,91 +73,144 @@ fn pools_and_volumes() -> Vec<Endpoint> {
         })
         .describe("Lists the cluster's pools, with their state and usage.")
         .paged(),
-        Endpoint::new(Get, "/pools/{pool}", "get_pool", |call, ()| call.client.pool(&call.get("pool"))),
+        Endpoint::new(Get, "/pools/{pool}", "get_pool", |call, ()| call.client.pool(&call.get("pool")))
+.describe("Returns a pool's state, usage, disks and portals."),
         Endpoint::new(Get, "/pools/{pool}/activity", "get_pool_activity", |call, ()| {
             call.client.send(&call.get("pool"), typed::Activity)
-        }),
+        })
+.describe("Returns the I/O counters of a pool and its mapped volumes. Subtract two readings to get rates."),
         Endpoint::new(Get, "/pools/{pool}/audit", "list_audit_entries", |call, ()| {
             call.query(typed::Audit(call.page()))
         })
+.describe("Lists the pool's last 1,000 changes and who made them, oldest first.")
         .paged(),
-        Endpoint::new(Get, VOLUMES, "list_volumes", |call, ()| call.query(typed::Volumes(call.page())))
-            .paged(),
-        Endpoint::new(Post, VOLUMES, "create_volume", |call, new: pool_catalog::api::NewVolume| {
+        Endpoint::new(Get, VOLUMES, "list_volumes", |call, ()| match call.optional("label") {
+            Some(selector) => call.query(typed::LabeledVolumes(selector.to_owned(), call.page())),
+            None => call.query(typed::Volumes(call.page())),
+        })
+.describe("Lists a pool's volumes.")
+        .paged()
+        .with("label", ParameterKind::Text, "Only the volumes with the label KEY, or with KEY=VALUE"),
+        Endpoint::new(Post, VOLUMES, "create_volume", |call, new: NewVolume| {
             let name = new.name.clone();
-            call.edit(Edit::CreateVolume(new)).and_then(|_| call.query(typed::Volume(name)))
-        }),
-        Endpoint::new(Get, VOLUME, "get_volume", |call, ()| call.volume()),
+            let Outcome { changed } = call.edit(Edit::CreateVolume(new))?;
+
+            Ok(CreatedVolume { volume: call.query(typed::Volume(name))?, changed })
+        })
+.describe("Creates an empty volume, or clones a volume or snapshot. If it exists with the same settings, the reply has `changed: false`."),
+        Endpoint::new(Post, "/pools/{pool}/volumes/{volume}/rename", "rename_volume", |call, rename: VolumeRename| {
+            let name = rename.name.clone();
+            call.client.rename_volume(&call.get("pool"), &call.get("volume"), rename)?;
+
+            call.query(typed::Volume(name))
+        })
+.describe("Renames a volume, even while hosts use it. It keeps its WWN, LUNs, snapshots and schedules. A volume in a mirror is refused."),
+        Endpoint::new(Get, VOLUME, "get_volume", |call, ()| call.volume())
+.describe("Returns a volume with its usage, labels and mappings."),
         Endpoint::new(Patch, VOLUME, "update_volume", |call, update| {
             call.edit_volume(|name| Edit::UpdateVolume(name, update))
-        }),
+        })
+.describe("Enlarges a volume, or changes its rate limits, reservation, labels or write cache."),
         Endpoint::new(Delete, VOLUME, "delete_volume", |call, ()| {
-            call.edit(Edit::DeleteVolume {
-                name: call.get("volume"),
-                snapshots: call.optional("snapshots") == Some("true"),
+            let name = call.get("volume");
+            let snapshots = call.optional("snapshots") == Some("true");
+
+            call.edit(match call.optional("wwn") {
+                Some(wwn) => Edit::DeleteVolumeWithWwn { name, snapshots, wwn: wwn.to_owned() },
+                None => Edit::DeleteVolume { name, snapshots },
             })
         })
-        .with("snapshots", ParameterKind::Flag, "Also delete the volume's snapshots"),
+.describe("Deletes a volume and its data. This is refused while one of its hosts is logged in.")
+        .with("snapshots", ParameterKind::Flag, "Also delete the volume's snapshots")
+.with("wwn", ParameterKind::Name, "Delete the volume only if it has this WWN"),
         Endpoint::new::<(), Vec<ConnectionSteps>>(
             Get,
             "/pools/{pool}/volumes/{volume}/connection",
             "get_connection_steps",
             |call, ()| Ok(pool_client::connection_steps(&call.volume()?)),
-        ),
+        )
+.describe("Returns the commands that connect each kind of host to a volume."),
         Endpoint::new(Put, MAPPING, "map_volume", |call, options| {
-            call.edit_volume(|name| Edit::Map(name, vec![call.get("host")], options))
-        }),
+            let host = call.get("host");
+            let volume = call.edit_volume(|name| Edit::Map(name, vec![host.clone()], options))?;
+
+            // Clients of release 0.3 read the host's LUN from this field.
+            Ok(VolumeView { lun: volume.lun_of(&host), ..volume })
+        })
+.describe("Lets a host or group see a volume. The reply's `lun` is that of this mapping."),
         Endpoint::new(Delete, MAPPING, "unmap_volume", |call, ()| {
             call.edit_volume(|name| Edit::Unmap(name, vec![call.get("host")]))
-        }),
+        })
+.describe("Takes a volume away from a host or group, and waits for its last request. Its LUN becomes stale."),
         Endpoint::new(Get, "/pools/{pool}/stale-luns", "list_stale_luns", |call, ()| {
             call.query(typed::StaleLuns(call.page()))
         })
+.describe("Lists the LUNs that initiators no longer see, but for which they may still have devices.")
         .paged(),
         Endpoint::new(Post, "/pools/{pool}/stale-luns/release", "release_luns", |call, release| {
             call.edit(Edit::ReleaseLuns(release))
-        }),
+        })
+.describe("Allows the reuse of stale LUNs. Remove the initiator's devices for them first."),
     ]
 }
 
 fn snapshots() -> Vec<Endpoint> {
     const SNAPSHOTS: &str = "/pools/{pool}/snapshots";
     const SNAPSHOT: &str = "/pools/{pool}/volumes/{volume}/snapshots/{snapshot}";
+    const MAPPING: &str = "/pools/{pool}/volumes/{volume}/snapshots/{snapshot}/mappings/{host}";
     const SCHEDULE: &str = "/pools/{pool}/schedules/{schedule}";
 
     vec![
         Endpoint::new(Get, SNAPSHOTS, "list_snapshots", |call, ()| {
             call.query(typed::Snapshots(call.optional("volume").map(str::to_owned), call.page()))
         })
+.describe("Lists the snapshots of a pool or of one volume.")
         .paged()
         .with("volume", ParameterKind::Name, "Only the snapshots of this volume"),
-        Endpoint::new(Post, SNAPSHOTS, "create_snapshots", |call, new| call.edit(Edit::CreateSnapshot(new))),
-        Endpoint::new(Get, SNAPSHOT, "get_snapshot", |call, ()| call.query(typed::Snapshot(call.snapshot()))),
+        Endpoint::new(Post, SNAPSHOTS, "create_snapshots", |call, new| call.edit(Edit::CreateSnapshot(new)))
+.describe("Takes snapshots of one or more volumes at the same instant."),
+        Endpoint::new(Get, SNAPSHOT, "get_snapshot", |call, ()| call.query(typed::Snapshot(call.snapshot())))
+.describe("Returns a snapshot with its usage and mappings."),
         Endpoint::new(Delete, SNAPSHOT, "delete_snapshot", |call, ()| {
             call.edit(Edit::DeleteSnapshot(call.snapshot()))
-        }),
+        })
+.describe("Deletes a snapshot that is not mapped. Its clones are not affected."),
         Endpoint::new(
             Post,
             "/pools/{pool}/volumes/{volume}/rollback",
             "roll_back_volume",
-            |call, Rollback { snapshot }| {
-                call.edit_volume(|volume| Edit::Rollback(SnapshotName { volume, name: snapshot }))
+            |call, Rollback { snapshot, restore_size }| {
+                let rollback = if restore_size { Edit::RollbackWithSize } else { Edit::Rollback };
+                call.edit_volume(|volume| rollback(SnapshotName { volume, name: snapshot }))
             },
-        ),
+        )
+.describe("Discards everything that was written to a volume since a snapshot. This is refused while one of its hosts is logged in."),
+        Endpoint::new(Put, MAPPING, "map_snapshot", |call, options| {
+            call.edit_snapshot(|name| Edit::MapSnapshot(name, vec![call.get("host")], options))
+        })
+.describe("Lets a host or group read a snapshot, as a disk with its own WWN and LUN."),
+        Endpoint::new(Delete, MAPPING, "unmap_snapshot", |call, ()| {
+            call.edit_snapshot(|name| Edit::UnmapSnapshot(name, vec![call.get("host")]))
+        })
+.describe("Takes a snapshot away from a host or group. Its LUN becomes stale."),
         Endpoint::new(Get, "/pools/{pool}/schedules", "list_schedules", |call, ()| {
             call.query(typed::Schedules(call.page()))
         })
+.describe("Lists a pool's snapshot schedules.")
         .paged(),
         Endpoint::new(Get, "/pools/{pool}/mirrors", "list_mirrors", |call, ()| {
             call.query(typed::Mirrors(call.page()))
         })
+.describe("Lists a pool's mirrors, with the age of their last copy and the transfer in progress.")
         .paged(),
         Endpoint::new(Put, SCHEDULE, "set_schedule", |call, settings| {
             call.edit(Edit::SetSchedule(call.get("schedule"), settings))
-        }),
+        })
+.describe("Creates a snapshot schedule, or replaces its settings."),
         Endpoint::new(Delete, SCHEDULE, "delete_schedule", |call, ()| {
             call.edit(Edit::DeleteSchedule(call.get("schedule")))
-        }),
+        })
+.describe("Deletes a schedule, and keeps its snapshots."),
     ]
 }
 
@@ -156,31 +220,40 @@ fn access() -> Vec<Endpoint> {
         Endpoint::new(Get, "/hosts", "list_hosts", |call, ()| {
             call.page_of(call.client.hosts(call.optional("pool"))?, |host| &host.name)
         })
+.describe("Lists the hosts that may log in to the pools.")
         .paged(),
         Endpoint::new(Post, "/hosts", "create_host", |call, new| {
             call.client.create_host(call.optional("pool"), new)
-        }),
+        })
+.describe("Creates a host in every pool. Only this reply has a generated CHAP secret."),
         Endpoint::new(Get, HOST, "get_host", |call, ()| {
             call.client.host(call.optional("pool"), &call.get("host"))
-        }),
+        })
+.describe("Returns a host, and the volumes that it sees."),
         Endpoint::new(Patch, HOST, "update_host", |call, update| {
             call.client.update_host(call.optional("pool"), &call.get("host"), update)
-        }),
+        })
+.describe("Changes a host's initiators, groups or CHAP secret in every pool."),
         Endpoint::new(Delete, HOST, "delete_host", |call, ()| {
             call.client.delete_host(call.optional("pool"), &call.get("host"))
-        }),
+        })
+.describe("Deletes a host that has no mappings of its own, and ends its sessions."),
         Endpoint::new(Delete, "/hosts/{host}/sessions", "disconnect_host", |call, ()| {
             call.client.disconnect_host(call.optional("pool"), &call.get("host"))
-        }),
+        })
+.describe("Ends a host's sessions, so that it has to authenticate again."),
         Endpoint::new(Get, "/tokens", "list_tokens", |call, ()| {
             call.page_of(call.client.tokens(call.optional("pool"))?, |token| &token.name)
         })
+.describe("Lists the API tokens, without their secrets.")
         .paged(),
         Endpoint::new(Post, "/tokens", "create_token", |call, new| {
             call.client.create_token(call.optional("pool"), new)
-        }),
+        })
+.describe("Creates an API token for the cluster, or with `pool`, for one pool. Only this reply has its secret."),
         Endpoint::new(Delete, "/tokens/{token}", "delete_token", |call, ()| {
             call.client.delete_token(call.optional("pool"), &call.get("token"))
-        }),
+        })
+.describe("Revokes a token in every pool of every node. The request fails if it cannot reach all of them."),
     ]
 }

@@ -1,5 +1,6 @@
 //! The requests and replies that the commands, the REST API and the nodes exchange as JSON.
 
+mod audit;
 mod requests;
 pub mod typed;
 mod views;

@@ -1,4 +1,5 @@
-//! Requests to a pool.
+//! Requests to a pool. An older release must refuse what it does not understand, so a new option needs either a new variant, or a field
+//! that is omitted by default in a type with `deny_unknown_fields`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -8,8 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::mirrors::{MirrorEdit, TransferEdit};
 use crate::names::NAME_PATTERN;
-use crate::stream::TransferScope;
-use crate::{Host, Limits, Role, Secret, Token};
+use crate::{Host, Limits, Role, Secret, Token, TokenScope};
 
 /// The maximum and default number of items on a page.
 pub const PAGE_ITEMS_MAX: u32 = 1000;
@@ -143,6 +143,8 @@ pub enum Query {
     Pool,
     /// A page of volumes.
     Volumes(PageRequest),
+    /// A page of the volumes that match `KEY` or `KEY=VALUE`.
+    LabeledVolumes(String, PageRequest),
     /// One volume.
     Volume(String),
     /// A page of the snapshots of one volume, or of all.
@@ -163,6 +165,8 @@ pub enum Query {
     Access,
     /// A page of the audit log.
     Audit(PageRequest),
+    /// The caller's [`Identity`](super::Identity).
+    Identity,
 }
 
 /// Selects a page of a list.
@@ -197,8 +201,10 @@ impl fmt::Display for SnapshotName {
 pub enum Edit {
     /// Creates or clones a volume.
     CreateVolume(NewVolume),
-    /// Changes a volume's size or limits.
+    /// Changes a volume's settings.
     UpdateVolume(String, VolumeUpdate),
+    /// Renames a volume.
+    RenameVolume(String, VolumeRename),
     /// Maps a volume to hosts or groups.
     Map(String, Vec<String>, MapOptions),
     /// Removes a volume's mappings to hosts or groups.
@@ -212,12 +218,27 @@ pub enum Edit {
         /// Also delete its snapshots.
         snapshots: bool,
     },
+    /// Deletes a volume, unless another one has taken its name.
+    DeleteVolumeWithWwn {
+        /// The volume.
+        name: String,
+        /// Also delete its snapshots.
+        snapshots: bool,
+        /// Its WWN.
+        wwn: String,
+    },
     /// Takes snapshots of some volumes at one instant.
     CreateSnapshot(NewSnapshot),
     /// Deletes a snapshot.
     DeleteSnapshot(SnapshotName),
     /// Replaces a volume's contents with those of a snapshot.
     Rollback(SnapshotName),
+    /// The same, and gives the volume the snapshot's size.
+    RollbackWithSize(SnapshotName),
+    /// Maps a snapshot read-only to hosts or groups.
+    MapSnapshot(SnapshotName, Vec<String>, SnapshotMapOptions),
+    /// Removes a snapshot's mappings to hosts or groups.
+    UnmapSnapshot(SnapshotName, Vec<String>),
     /// Creates or replaces a schedule.
     SetSchedule(String, ScheduleSettings),
     /// Deletes a schedule, and keeps its snapshots.
@@ -235,6 +256,18 @@ pub enum Edit {
     Transfer(TransferEdit),
 }
 
+impl Edit {
+    /// Whether the pool can refuse this edit because an earlier attempt has taken effect.
+    pub fn may_fail_when_repeated(&self) -> bool {
+        match self {
+            Edit::Rollback(_) | Edit::RollbackWithSize(_) => true,
+            Edit::CreateVolume(new) => new.fail_if_exists,
+            Edit::RenameVolume(_, rename) => rename.wwn.is_none(),
+            _ => false,
+        }
+    }
+}
+
 /// A change to hosts or tokens, which clients make in every pool.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -247,8 +280,21 @@ pub enum AccessEdit {
     DeleteHost(String),
     /// Creates a token.
     CreateToken(String, Token),
+    /// Creates a token that does not have the default scope.
+    CreateScopedToken(String, Token, TokenScope),
     /// Revokes a token.
     DeleteToken(String),
+}
+
+impl AccessEdit {
+    /// Creates a token, if possible with a request that release 0.3 understands.
+    pub fn create_token(name: &str, token: Token, scope: TokenScope) -> AccessEdit {
+        if scope == TokenScope::default() {
+            AccessEdit::CreateToken(name.to_owned(), token)
+        } else {
+            AccessEdit::CreateScopedToken(name.to_owned(), token, scope)
+        }
+    }
 }
 
 /// A pool's hosts and tokens.
@@ -258,6 +304,12 @@ pub struct AccessRecords {
     pub hosts: BTreeMap<String, Host>,
     /// The tokens.
     pub tokens: BTreeMap<String, Token>,
+    /// The scopes of the tokens that do not have the default one.
+    #[serde(default)]
+    pub token_scopes: BTreeMap<String, TokenScope>,
+    /// Whether the caller can store cluster-wide tokens in this pool.
+    #[serde(default)]
+    pub accepts_cluster_tokens: bool,
 }
 
 /// A volume to create. It needs a size, a source or both.
@@ -280,6 +332,15 @@ pub struct NewVolume {
     /// Keep enough free space to write all of it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub reserved: bool,
+    /// Its labels. A clone does not inherit any.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub labels: BTreeMap<String, String>,
+    /// Whether it reports a write cache. By default, it does if the pool's disks have one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub write_cache: Option<bool>,
+    /// Fail if a volume has this name, even if it has the same settings.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub fail_if_exists: bool,
 }
 
 /// Changes to a volume. Omitted fields keep their values.
@@ -295,6 +356,32 @@ pub struct VolumeUpdate {
     /// Whether the pool keeps enough free space to write all of it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reserved: Option<bool>,
+    /// Labels to set. Null removes a label.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub labels: BTreeMap<String, Option<String>>,
+    /// Whether it reports a write cache. This can change only while it is not mapped.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub write_cache: Option<bool>,
+}
+
+/// A volume's new name.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct VolumeRename {
+    /// The name.
+    #[schemars(pattern(NAME_PATTERN))]
+    pub name: String,
+    /// Rename only the volume with this WWN. With it, repeating the request succeeds.
+    pub wwn: Option<String>,
+}
+
+/// How a snapshot is mapped. It is always read-only.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct SnapshotMapOptions {
+    /// The LUN, instead of an automatic one.
+    #[schemars(range(min = 1, max = 16383))]
+    pub lun: Option<u16>,
 }
 
 /// How a volume is mapped.
@@ -303,7 +390,7 @@ pub struct VolumeUpdate {
 pub struct MapOptions {
     /// Refuse writes.
     pub read_only: bool,
-    /// The LUN. It can change only while the volume is not mapped.
+    /// The LUN of this mapping, instead of an automatic one. That of an existing mapping cannot change.
     #[schemars(range(min = 1, max = 16383))]
     pub lun: Option<u16>,
     /// Refuse the request if the volume is mapped to any other host or group. An unmapped volume also gets a new LUN.
@@ -394,107 +481,14 @@ pub struct NewToken {
     pub name: String,
     /// Its role.
     pub role: Role,
-}
-
-/// Lists `names` after `label`, unless there are none.
-fn clause<'a>(label: &str, names: impl IntoIterator<Item = &'a String>) -> String {
-    let names: BTreeSet<&str> = names.into_iter().map(String::as_str).collect();
-    if names.is_empty() { String::new() } else { format!(" {label}={}", Vec::from_iter(names).join(",")) }
-}
-
-fn setting(label: &str, value: Option<impl fmt::Display>) -> String {
-    value.map(|value| format!(" {label}={value}")).unwrap_or_default()
-}
-
-/// The text for the audit log, without secrets.
-impl fmt::Display for Edit {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Edit::CreateVolume(NewVolume { name, size_bytes, source, hosts, reserved, .. }) => {
-                let details = [
-                    setting("size", *size_bytes),
-                    clause("source", source),
-                    clause("hosts", hosts),
-                    setting("reserved", reserved.then_some(true)),
-                ];
-                write!(f, "create volume {name}{}", details.concat())
-            }
-            Edit::UpdateVolume(name, VolumeUpdate { size_bytes, iops, bytes_per_second, reserved }) => {
-                let details = [
-                    setting("size", *size_bytes),
-                    setting("iops", *iops),
-                    setting("bandwidth", *bytes_per_second),
-                    setting("reserved", *reserved),
-                ];
-                write!(f, "update volume {name}{}", details.concat())
-            }
-            Edit::Map(name, hosts, options) => {
-                write!(f, "map volume {name}{} read-only={}", clause("hosts", hosts), options.read_only)
-            }
-            Edit::Unmap(name, hosts) => write!(f, "unmap volume {name}{}", clause("hosts", hosts)),
-            Edit::ReleaseLuns(LunRelease { initiator, luns, .. }) => {
-                write!(f, "release LUNs of {initiator} count={}", luns.len())
-            }
-            Edit::DeleteVolume { name, snapshots } => write!(f, "delete volume {name} snapshots={snapshots}"),
-            Edit::CreateSnapshot(new) => {
-                write!(f, "create snapshot {}{}", new.name, clause("volumes", &new.volumes))
-            }
-            Edit::DeleteSnapshot(name) => write!(f, "delete snapshot {name}"),
-            Edit::Rollback(name) => write!(f, "roll back to {name}"),
-            Edit::SetSchedule(name, ScheduleSettings { volumes, every_seconds, keep }) => {
-                write!(
-                    f,
-                    "set schedule {name} every={every_seconds}s keep={keep}{}",
-                    clause("volumes", volumes)
-                )
-            }
-            Edit::DeleteSchedule(name) => write!(f, "delete schedule {name}"),
-            Edit::RunSchedule(name) => write!(f, "run schedule {name}"),
-            Edit::Mirror(name, edit) => match edit {
-                MirrorEdit::Create(_, settings, volumes) => {
-                    write!(f, "set mirror {name} to={}{}", settings.url, clause("volumes", volumes))
-                }
-                MirrorEdit::Accept(_, settings) => write!(
-                    f,
-                    "accept mirror {name} keep={} every={}s",
-                    settings.keep, settings.keep_every_seconds
-                ),
-                MirrorEdit::ForcePromote => write!(f, "force the promotion of mirror {name}"),
-                MirrorEdit::Promote => write!(f, "promote mirror {name}"),
-                MirrorEdit::FailBack(_, settings) => {
-                    write!(f, "fail back mirror {name} from={}", settings.url)
-                }
-                MirrorEdit::Delete => write!(f, "delete mirror {name}"),
-            },
-            Edit::Transfer(TransferEdit::Commit(TransferScope::Restore { volume, .. }, _)) => {
-                write!(f, "restore volume {volume}")
-            }
-            Edit::Transfer(TransferEdit::TakeCopy(name, true)) => write!(f, "fail back mirror {name}"),
-            Edit::Transfer(_) => f.write_str("continue a transfer"),
-            Edit::Retire(true) => f.write_str("start deleting the pool"),
-            Edit::Retire(false) => f.write_str("cancel deleting the pool"),
-            Edit::Access(AccessEdit::CreateHost(name, Host { initiators, groups, secret })) => {
-                let names = clause("initiators", initiators) + &clause("groups", groups);
-                write!(f, "create host {name} chap={}{names}", secret.is_some())
-            }
-            Edit::Access(AccessEdit::UpdateHost(name, update)) => {
-                let details = [
-                    setting(
-                        "chap",
-                        update.secret.as_ref().map(|_| "new-secret").or(update.chap.map(|_| "off")),
-                    ),
-                    clause("add-initiators", &update.add_initiators),
-                    clause("remove-initiators", &update.remove_initiators),
-                    clause("add-groups", &update.add_groups),
-                    clause("remove-groups", &update.remove_groups),
-                ];
-                write!(f, "update host {name}{}", details.concat())
-            }
-            Edit::Access(AccessEdit::DeleteHost(name)) => write!(f, "delete host {name}"),
-            Edit::Access(AccessEdit::CreateToken(name, token)) => {
-                write!(f, "create token {name} role={}", token.role)
-            }
-            Edit::Access(AccessEdit::DeleteToken(name)) => write!(f, "delete token {name}"),
-        }
-    }
+    /// Limit it to the volumes, schedules, hosts and groups whose names start with this.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(pattern(NAME_PATTERN))]
+    pub prefix: Option<String>,
+    /// The Unix time from which it is refused.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub expires: Option<u64>,
+    /// Also let it change pools and disks, which is equivalent to root. It needs the role `admin`, and no pool or prefix.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub superuser: bool,
 }

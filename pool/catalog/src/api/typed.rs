@@ -43,6 +43,7 @@ macro_rules! requests {
 requests! {
     Query::Pool => PoolDetails;
     Query::Volumes(page: PageRequest) => Page<VolumeView>;
+    Query::LabeledVolumes(selector: String, page: PageRequest) => Page<VolumeView>;
     Query::Volume(name: String) => VolumeView;
     Query::Snapshots(volume: Option<String>, page: PageRequest) => Page<SnapshotView>;
     Query::Snapshot(name: SnapshotName) => SnapshotView;
@@ -53,6 +54,7 @@ requests! {
     Query::StaleLuns(page: PageRequest) => Page<super::views::StaleLuns>;
     Query::Access => AccessRecords;
     Query::Audit(page: PageRequest) => Page<AuditEntry>;
+    Query::Identity => super::views::Identity;
     Command::Edit(edit: super::requests::Edit) => Outcome;
     Command::Check(edit: super::requests::Edit) => Outcome;
     Command::Grow => Outcome;

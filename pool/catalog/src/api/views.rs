@@ -17,6 +17,29 @@ pub struct Outcome {
     pub changed: bool,
 }
 
+/// The result of a change to a host in all pools.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct AccessOutcome {
+    /// False if the change was already in effect.
+    pub changed: bool,
+    /// The other nodes, or their unreplicated pools, that the request did not reach.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unreached: Vec<String>,
+}
+
+/// Who a caller is.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Identity {
+    /// Its name in the audit log.
+    pub name: String,
+    /// Its role.
+    pub role: Role,
+    /// Whether it is limited to neither some pools nor a prefix.
+    pub is_unrestricted: bool,
+    /// Whether it has presented a superuser token.
+    pub is_superuser: bool,
+}
+
 /// A part of a list.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "{T}Page")]
@@ -219,7 +242,7 @@ pub struct VolumeView {
     pub wwn: String,
     /// Its iSCSI target.
     pub target: String,
-    /// The LUN under which its hosts see it.
+    /// The LUN under which its hosts see it, unless their mapping has another one. In the reply to a mapping request, it is that mapping's.
     pub lun: u16,
     /// The addresses that hosts connect to.
     pub portals: Vec<String>,
@@ -229,6 +252,38 @@ pub struct VolumeView {
     pub connected: BTreeSet<String>,
     /// The number of its snapshots.
     pub snapshots: u64,
+    /// Its labels.
+    #[serde(default)]
+    pub labels: BTreeMap<String, String>,
+    /// Whether it holds data, or has held data that was discarded since. If not, it reads as zeroes. A pool of format 1 forgets discarded data.
+    #[serde(default)]
+    pub written: bool,
+    /// Whether it reports a write cache, so that hosts send flushes.
+    #[serde(default = "has_write_cache_by_default")]
+    pub write_cache: bool,
+}
+
+fn has_write_cache_by_default() -> bool {
+    true
+}
+
+impl VolumeView {
+    /// The LUN of the mapping to a host or group.
+    pub fn lun_of(&self, host: &str) -> u16 {
+        let mapping = self.mappings.iter().find(|mapping| mapping.host == host);
+
+        mapping.and_then(|mapping| mapping.lun).unwrap_or(self.lun)
+    }
+}
+
+/// The reply to a request that creates a volume.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct CreatedVolume {
+    /// The volume.
+    #[serde(flatten)]
+    pub volume: VolumeView,
+    /// False if the volume already existed, so that nothing was created or copied.
+    pub changed: bool,
 }
 
 /// A host or group that sees a volume.
@@ -236,6 +291,9 @@ pub struct VolumeView {
 pub struct MappingView {
     /// The host or group.
     pub host: String,
+    /// The LUN under which it sees the volume. It is null if release 0.3 serves the pool; use the volume's then.
+    #[serde(default)]
+    pub lun: Option<u16>,
     /// Whether writes are refused.
     pub read_only: bool,
     /// Whether `host` is a group.
@@ -264,6 +322,18 @@ pub struct SnapshotView {
     pub created: u64,
     /// The schedule that created it, and will delete it.
     pub schedule: Option<String>,
+    /// The NAA identifier that it has while it is mapped.
+    #[serde(default)]
+    pub wwn: String,
+    /// Its iSCSI target.
+    #[serde(default)]
+    pub target: String,
+    /// The addresses that hosts connect to.
+    #[serde(default)]
+    pub portals: Vec<String>,
+    /// The hosts and groups that see it.
+    #[serde(default)]
+    pub mappings: Vec<MappingView>,
 }
 
 /// A snapshot schedule.
@@ -297,12 +367,15 @@ pub struct HostView {
     /// The generated CHAP secret. Only the reply to the request that generated it has this field.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secret: Option<Secret>,
-    /// The pools that have the host.
+    /// The pools that have the host. Another node's unreplicated pool is named `POOL@NODE`.
     pub pools: Vec<String>,
-    /// The volumes that it sees, as `POOL/VOLUME`.
+    /// The volumes that it sees, as `POOL/VOLUME` or `POOL/VOLUME@SNAPSHOT`.
     pub volumes: Vec<String>,
     /// Whether it is logged in to a pool.
     pub connected: bool,
+    /// The other nodes, or their unreplicated pools, that a change did not reach.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unreached: Vec<String>,
 }
 
 /// An API token.
@@ -314,6 +387,21 @@ pub struct TokenView {
     pub role: Role,
     /// The pools that accept it.
     pub pools: Vec<String>,
+    /// Whether new pools get it.
+    #[serde(default)]
+    pub cluster_wide: bool,
+    /// Whether it may change pools and disks.
+    #[serde(default)]
+    pub superuser: bool,
+    /// It may use only the objects whose names start with this.
+    #[serde(default)]
+    pub prefix: Option<String>,
+    /// The Unix time from which it is refused.
+    #[serde(default)]
+    pub expires: Option<u64>,
+    /// The other nodes, or their unreplicated pools, that a change did not reach.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unreached: Vec<String>,
     /// The bearer token. Only the reply to the request that created it has this field.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secret: Option<Secret>,

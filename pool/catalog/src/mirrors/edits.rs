@@ -15,7 +15,7 @@ use crate::{Change, ErrorKind, PoolResult, Secret, names};
 const FIRST_COPY_AGE_SECONDS: u64 = 86_400;
 
 impl Mirror {
-    fn snapshot_names(&self) -> BTreeSet<&String> {
+    pub(crate) fn snapshot_names(&self) -> BTreeSet<&String> {
         self.copies().chain(&self.history).map(|copy| &copy.name).collect()
     }
 

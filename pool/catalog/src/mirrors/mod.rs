@@ -209,7 +209,7 @@ impl Catalog {
 
     /// The ID of a snapshot's contents.
     pub fn snapshot_id(&self, volume: &str, name: &str) -> PoolResult<u64> {
-        let own = self.volume(volume)?.id.wrapping_add(self.snapshot(volume, name)?.sequence);
+        let own = self.volume(volume)?.id_of(self.snapshot(volume, name)?);
         Ok(self.received_ids.get(&(volume.to_owned(), name.to_owned())).copied().unwrap_or(own))
     }
 

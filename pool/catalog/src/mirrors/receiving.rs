@@ -8,7 +8,9 @@ use super::{
 use crate::error::check_limit;
 use crate::stream::{Completion, StreamHeader, TransferScope, invalid};
 use crate::transaction::Planner;
-use crate::{Change, ErrorKind, Limits, PoolResult, SNAPSHOTS_MAX, Snapshot, VOLUMES_MAX, Volume, names};
+use crate::{
+    Change, ErrorKind, Limits, PoolResult, SNAPSHOTS_MAX, Snapshot, VOLUMES_MAX, Volume, VolumeExtras, names,
+};
 
 impl Mirror {
     /// Fails unless this site receives.
@@ -191,6 +193,7 @@ impl Planner<'_> {
                     limits: Limits::default(),
                     lun: 0,
                     mappings: BTreeMap::new(),
+                    extras: VolumeExtras::default(),
                 }
             };
             self.put_volume(&name, record);

@@ -229,7 +229,8 @@ impl ServedPool {
     ) -> PoolResult<Value> {
         self.target.check_lease()?;
         self.pool.check()?;
-        let caller = self.pool.catalog().authorize(caller, command.required_role())?;
+        let grant = self.pool.catalog().authorize(caller, command, self.target.now())?;
+        let caller = base::text::escape_unprintable(&grant.name);
 
         match command {
             Command::Query(Query::Pool) => {
@@ -261,7 +262,7 @@ impl ServedPool {
             Command::LocateDamage(search) => {
                 to_reply::<typed::LocateDamage>(self.pool.locate_damage(search)?)
             }
-            Command::Query(query) => self.pool.query(query, &self.target),
+            Command::Query(query) => self.pool.query(query, &grant, &self.target),
             Command::Check(edit) => {
                 let transaction = self.pool.plan(edit, &mut self.target)?;
                 to_reply::<typed::Check>(Outcome { changed: !transaction.changes.is_empty() })
@@ -279,12 +280,10 @@ impl ServedPool {
             Command::Activity => {
                 let [disk, peer] =
                     self.target.replica_timing().unwrap_or_else(|| [self.write_timing(), Timing::default()]);
-                to_reply::<typed::Activity>(PoolActivity {
-                    node: node_name(),
-                    disk,
-                    peer,
-                    volumes: self.target.volume_activity()?,
-                })
+                let mut volumes = self.target.volume_activity()?;
+                volumes.retain(|name, _| grant.covers(name));
+
+                to_reply::<typed::Activity>(PoolActivity { node: node_name(), disk, peer, volumes })
             }
             Command::CheckUnreserved => {
                 self.target.check_unreserved().and_then(to_reply::<typed::CheckUnreserved>)

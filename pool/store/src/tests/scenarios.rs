@@ -103,6 +103,44 @@ fn snapshot_waits_for_writes_in_flight_and_rollback_notices_a_late_login() {
 }
 
 #[test]
+fn volume_stays_marked_as_written_after_a_discard_and_a_crash() {
+    let (mut node, mut pool) = super::redundancy::populated(2, true);
+    node.edit(&mut pool, &new_volume("new", 1 << 20)).unwrap();
+    pool.tick(&mut node.target).unwrap();
+    node.volume("db").discard(&[(0, 5 * CHUNK)]).unwrap();
+    pool.flush().unwrap();
+
+    node.crash(true);
+    let pool = node.open().unwrap();
+    let volumes = ["db", "new"].map(|name| &pool.catalog.volumes[name]);
+    assert_eq!(volumes.map(|volume| pool.thin.used_bytes(volume.device).unwrap()), [0, 0]);
+    assert_eq!(volumes.map(|volume| volume.extras.was_written), [true, false]);
+}
+
+#[test]
+fn renamed_volume_keeps_its_device_and_its_reservation() {
+    let (mut node, mut pool) = super::redundancy::populated(2, true);
+    let usage = pool.details().usage;
+    let size_bytes = Some((usage.size_bytes - usage.used_bytes) * 2 / 3);
+    let new = NewVolume {
+        name: "v".into(),
+        size_bytes,
+        hosts: vec!["a".into()],
+        reserved: true,
+        ..NewVolume::default()
+    };
+    node.edit(&mut pool, &Edit::CreateVolume(new)).unwrap();
+
+    let device = Arc::clone(&node.target.volumes["v"].device);
+    let reserved = pool.reserved_chunks();
+    let rename = pool_catalog::api::VolumeRename { name: "a".into(), wwn: None };
+    node.edit(&mut pool, &Edit::RenameVolume("v".into(), rename)).unwrap();
+
+    assert!(Arc::ptr_eq(&device, &node.target.volumes["a"].device));
+    assert_eq!(pool.reserved_chunks(), reserved);
+}
+
+#[test]
 fn volume_that_the_target_refuses_is_not_created() {
     let (mut node, mut pool) = pool_with_volume();
     node.target.luns_max = 1;

@@ -1,7 +1,7 @@
 //! Random edits and writes against a model, with failovers and power failures at any request, also during recovery.
 
 use clvm_map::MappedVolume;
-use pool_catalog::api::{MapOptions, VolumeUpdate};
+use pool_catalog::api::{MapOptions, SnapshotMapOptions, VolumeRename, VolumeUpdate};
 use pool_catalog::{Catalog, Volume};
 use world::RandomExt;
 
@@ -58,8 +58,23 @@ impl Model {
                 next.extend(new.volumes.iter().map(|name| (format!("{name}@{}", new.name), copy(name))));
             }
             Edit::DeleteSnapshot(name) => drop(next.remove(&name.to_string())),
-            Edit::Rollback(name) => {
-                next.get_mut(&name.volume).unwrap().values = copy(&name.to_string()).values;
+            Edit::Rollback(name) | Edit::RollbackWithSize(name) => {
+                let Object { size_bytes, values, .. } = copy(&name.to_string());
+                let volume = next.get_mut(&name.volume).unwrap();
+                volume.values = values;
+
+                if size_bytes > volume.size_bytes || matches!(edit, Edit::RollbackWithSize(_)) {
+                    volume.size_bytes = size_bytes;
+                }
+            }
+            Edit::MapSnapshot(name, hosts, _) => {
+                next.get_mut(&name.to_string()).unwrap().hosts.extend(hosts.clone());
+            }
+            Edit::UnmapSnapshot(name, hosts) => {
+                next.get_mut(&name.to_string()).unwrap().hosts.retain(|host| !hosts.contains(host));
+            }
+            Edit::RenameVolume(old, new) => {
+                next = next.into_iter().map(|(key, object)| (key.replace(old, &new.name), object)).collect();
             }
             other => unreachable!("{other}"),
         }
@@ -83,6 +98,8 @@ struct Simulation {
     model: Model,
     random: SeededRandom,
     mutation: Option<Mutation>,
+    /// The WWN that each initiator has ever seen under each LUN. The simulation releases none.
+    devices: BTreeMap<(String, u16), String>,
 }
 
 /// What the failure interrupted.
@@ -103,7 +120,7 @@ impl Simulation {
         let name = format!("s{}", self.random.below(3));
         let hosts = vec![self.random.pick(&["a", "b"]).to_owned()];
 
-        match self.random.below(12) {
+        match self.random.below(18) {
             0 | 1 => new_volume(&volume, 1 << 20),
             2 => {
                 let source = Some(if self.random.one_in(2) { other } else { format!("{other}@{name}") });
@@ -117,6 +134,15 @@ impl Simulation {
                 },
             ),
             4 => Edit::Map(volume, hosts, MapOptions::default()),
+            12 => Edit::Map(
+                volume,
+                hosts,
+                MapOptions { lun: Some(1 + self.random.below(4) as u16), ..MapOptions::default() },
+            ),
+            13 => Edit::RenameVolume(volume, VolumeRename { name: other, wwn: None }),
+            14 => Edit::MapSnapshot(snapshot_name(&volume, &name), hosts, SnapshotMapOptions::default()),
+            15 | 16 => Edit::UnmapSnapshot(snapshot_name(&volume, &name), hosts),
+            17 => Edit::RollbackWithSize(snapshot_name(&volume, &name)),
             5 => Edit::Unmap(volume, hosts),
             6 => delete_volume(&volume),
             7..=9 => Edit::CreateSnapshot(NewSnapshot { name, volumes: vec![volume, other] }),
@@ -148,7 +174,7 @@ impl Simulation {
             }
             (Some(Mutation::AcknowledgeBeforeCommit), Edit::CreateSnapshot(_)) => {
                 for (name, export) in &exports {
-                    let record = &self.pool.catalog.volumes[name];
+                    let record = self.pool.catalog.unit(name).unwrap();
                     let thin = self.pool.thin.device(record.device, record.size_bytes);
                     export.device.exchange(crate::disk::whole_table(thin).unwrap());
                 }
@@ -241,7 +267,16 @@ impl Simulation {
         self.check_contents();
     }
 
-    fn check_exports(&self) {
+    fn check_exports(&mut self) {
+        for (name, volume) in &self.node.target.volumes {
+            for (initiator, access) in &volume.initiators {
+                let wwn =
+                    self.devices.entry((initiator.clone(), access.lun)).or_insert_with(|| volume.wwn.clone());
+                assert_eq!(*wwn, volume.wwn, "an old device of {initiator} reaches {name}");
+                assert_eq!(access.is_read_only, name.contains('@'));
+            }
+        }
+
         let exported = self.node.target.volumes.iter().flat_map(|(name, volume)| {
             volume
                 .initiators
@@ -316,12 +351,20 @@ fn run(seed: u64, mutation: Option<Mutation>) {
     let (pool, _) = recover(&mut node, &mut random, Node::create);
     node.disk.lower.lie_on_flush(mutation == Some(Mutation::SkipFlushes));
 
-    let mut simulation = Simulation { node, pool, model: Model::default(), random, mutation };
+    let mut simulation =
+        Simulation { node, pool, model: Model::default(), random, mutation, devices: BTreeMap::new() };
     for _ in 0..ROUNDS {
         simulation.round();
     }
 
     let Simulation { mut node, mut pool, .. } = simulation;
+    for (volume, name) in pool.catalog.snapshots.clone().into_keys() {
+        node.edit(
+            &mut pool,
+            &Edit::UnmapSnapshot(snapshot_name(&volume, &name), vec!["a".into(), "b".into()]),
+        )
+        .unwrap();
+    }
     for name in ["v0", "v1", "v2"] {
         node.edit(&mut pool, &delete_volume(name)).unwrap();
     }

@@ -1,5 +1,8 @@
 //! Tests of the catalog's rules and its stored format.
 
+mod tokens;
+mod volumes;
+
 use base::random::SeededRandom;
 
 use crate::api::*;
@@ -11,6 +14,7 @@ struct Fixture {
     now: u64,
     counter: u32,
     sequence: u64,
+    has_format_2: bool,
     sessions: std::collections::BTreeSet<String>,
 }
 
@@ -43,11 +47,14 @@ fn update(name: &str, update: HostUpdate) -> Edit {
 
 impl Fixture {
     fn with(edits: &[Edit]) -> Fixture {
-        let mut fixture = Fixture::default();
+        Fixture::default().after(edits)
+    }
+
+    fn after(mut self, edits: &[Edit]) -> Fixture {
         for edit in edits {
-            assert_eq!((fixture.run(edit), fixture.run(edit)), (Ok(true), Ok(false)), "{edit}");
+            assert_eq!((self.run(edit), self.run(edit)), (Ok(true), Ok(false)), "{edit}");
         }
-        fixture
+        self
     }
 
     fn run(&mut self, edit: &Edit) -> Result<bool, ErrorKind> {
@@ -64,6 +71,8 @@ impl Fixture {
             now: self.now,
             sequence,
             sessions,
+            has_format_2: self.has_format_2,
+            disks_have_cache: true,
             entropy: &mut SeededRandom::new(sequence),
             unused_device,
         };
@@ -130,7 +139,10 @@ fn own_mapping_overrides_groups_and_a_read_only_group_overrides_others() {
     ]);
 
     let read_only = fixture.catalog.initiators_of(&fixture.catalog.volumes["v"]);
-    assert_eq!(Vec::from_iter(read_only.into_values()), [true, false, true, false]);
+    assert_eq!(
+        Vec::from_iter(read_only.into_values().map(|access| access.is_read_only)),
+        [true, false, true, false]
+    );
     assert_eq!(fixture.run(&Edit::Unmap("v".into(), words("a"))), Err(ErrorKind::Refused));
     assert_eq!(fixture.run(&Edit::Unmap("v".into(), words("a writers"))), Ok(true));
 }
@@ -173,8 +185,17 @@ fn schedule_expires_only_its_oldest_snapshots_even_if_the_clock_is_set_back() {
 fn version_1_records_keep_their_encoding() {
     let limits = Limits { iops: 5, bytes_per_second: 6 };
     let mappings = [("h".into(), true)].into();
-    let volume =
-        Volume { id: 1, device: 2, size_bytes: 3, created: 4, source: None, limits, lun: 7, mappings };
+    let volume = Volume {
+        id: 1,
+        device: 2,
+        size_bytes: 3,
+        created: 4,
+        source: None,
+        limits,
+        lun: 7,
+        mappings,
+        extras: VolumeExtras::default(),
+    };
     let snapshot = Snapshot { device: 1, size_bytes: 2, created: 3, sequence: 4, schedule: None };
     let host = Host { initiators: ["i".into()].into(), groups: [].into(), secret: Some(Secret("p".into())) };
     let changes = [

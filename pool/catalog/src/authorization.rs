@@ -1,0 +1,244 @@
+//! Decides what a caller may do. Its role says which kinds of request it may send, and its token's prefix says for which objects.
+
+use crate::api::{AccessEdit, Caller, Command, Credential, Edit, Query};
+use crate::{Catalog, ErrorKind, PoolError, PoolResult, Role, TokenScope};
+
+/// An authenticated caller.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Grant {
+    /// Its name for the audit log.
+    pub name: String,
+    /// Its role.
+    pub role: Role,
+    /// Its limits.
+    pub scope: TokenScope,
+}
+
+impl Grant {
+    /// Whether the caller may see the object called `name`.
+    pub fn covers(&self, name: &str) -> bool {
+        self.scope.prefix.as_ref().is_none_or(|prefix| name.starts_with(prefix))
+    }
+
+    fn check<'a>(&self, kind: &str, names: impl IntoIterator<Item = &'a String>) -> PoolResult {
+        match names.into_iter().find(|name| !self.covers(name)) {
+            Some(name) => Err(self.forbidden(&format!("use the {kind} {name:?}"))),
+            None => Ok(()),
+        }
+    }
+
+    fn forbidden(&self, action: &str) -> PoolError {
+        let prefix = self.scope.prefix.as_deref().unwrap_or_default();
+
+        ErrorKind::Forbidden
+            .error(format!("this token is limited to names that start with {prefix}, so it cannot {action}"))
+    }
+
+    /// Fails if a new token would have more rights than its creator.
+    fn check_delegation(&self, new: &TokenScope) -> PoolResult {
+        let own = &self.scope;
+        let excess = if new.is_cluster_wide && !own.is_cluster_wide {
+            "is valid for the whole cluster"
+        } else if new.is_superuser && !own.is_superuser {
+            "is a superuser"
+        } else if own.expires.is_some_and(|own| new.expires.is_none_or(|new| new > own)) {
+            "expires later than itself"
+        } else {
+            return Ok(());
+        };
+
+        Err(ErrorKind::Forbidden.error(format!("this token cannot create one that {excess}")))
+    }
+}
+
+impl Catalog {
+    /// Checks that a caller may send a command at the Unix time `now`. The reply must be filtered with [`Grant::covers`].
+    pub fn authorize(&self, caller: &Caller, command: &Command, now: u64) -> PoolResult<Grant> {
+        let grant = self.authenticate(caller, now)?;
+        let required = command.required_role();
+        if grant.role < required {
+            return Err(ErrorKind::Forbidden.error(format!(
+                "this request needs the role {required}, but you have the role {}",
+                grant.role
+            )));
+        }
+
+        if grant.scope.prefix.is_some() {
+            self.check_prefix(&grant, command)?;
+        }
+
+        if let Command::Edit(Edit::Access(edit)) | Command::Check(Edit::Access(edit)) = command {
+            match edit {
+                AccessEdit::CreateToken(..) => grant.check_delegation(&TokenScope::default())?,
+                AccessEdit::CreateScopedToken(.., scope) => grant.check_delegation(scope)?,
+                _ => {}
+            }
+        }
+
+        Ok(grant)
+    }
+
+    fn authenticate(&self, caller: &Caller, now: u64) -> PoolResult<Grant> {
+        let digest = match caller.credential {
+            Credential::Role(role) => {
+                // The node that has authenticated the caller also decides whether it is a superuser.
+                let scope = TokenScope { is_cluster_wide: true, is_superuser: true, ..TokenScope::default() };
+                return Ok(Grant { name: caller.name.clone(), role, scope });
+            }
+            Credential::Token(digest) => digest,
+        };
+
+        // The timing of this comparison reveals at most a digest, which is not a credential outside the daemon.
+        let (name, token) =
+            self.tokens.iter().find(|(_, token)| token.digest == digest).ok_or_else(|| {
+                ErrorKind::Login
+                    .error("the token is invalid, was revoked, or does not cover every pool of this request")
+            })?;
+
+        let scope = self.token_scopes.get(name).cloned().unwrap_or_default();
+        if scope.expires.is_some_and(|expires| expires <= now) {
+            return Err(ErrorKind::Login.error(format!("token {name} has expired")));
+        }
+
+        Ok(Grant { name: format!("token {name} from {}", caller.name), role: token.role, scope })
+    }
+
+    fn check_prefix(&self, grant: &Grant, command: &Command) -> PoolResult {
+        match command {
+            Command::Query(Query::Volume(volume) | Query::Snapshots(Some(volume), _)) => {
+                grant.check("volume", [volume])
+            }
+            Command::Query(Query::Snapshot(snapshot)) => grant.check("volume", [&snapshot.volume]),
+            Command::Query(
+                Query::Pool
+                | Query::Identity
+                | Query::Volumes(_)
+                | Query::LabeledVolumes(..)
+                | Query::Snapshots(None, _)
+                | Query::Schedules(_)
+                | Query::Hosts
+                | Query::StaleLuns(_)
+                | Query::Access,
+            )
+            | Command::Activity => Ok(()),
+            Command::Edit(edit) | Command::Check(edit) => self.check_edit(grant, edit),
+            Command::Disconnect(name) => self.check_hosts(grant, std::slice::from_ref(name)),
+            _ => Err(grant.forbidden("send requests about the whole pool")),
+        }
+    }
+
+    fn check_edit(&self, grant: &Grant, edit: &Edit) -> PoolResult {
+        match edit {
+            Edit::CreateVolume(new) => {
+                grant.check("volume", [&new.name].into_iter().chain(&new.source))?;
+                self.check_hosts(grant, &new.hosts)
+            }
+            Edit::UpdateVolume(name, _)
+            | Edit::DeleteVolume { name, .. }
+            | Edit::DeleteVolumeWithWwn { name, .. } => grant.check("volume", [name]),
+            Edit::RenameVolume(old, new) => grant.check("volume", [old, &new.name]),
+            Edit::Map(name, hosts, _) | Edit::Unmap(name, hosts) => {
+                grant.check("volume", [name])?;
+                self.check_hosts(grant, hosts)
+            }
+            Edit::MapSnapshot(snapshot, hosts, _) | Edit::UnmapSnapshot(snapshot, hosts) => {
+                grant.check("volume", [&snapshot.volume])?;
+                self.check_hosts(grant, hosts)
+            }
+            Edit::ReleaseLuns(release) => match self.host_of(&release.initiator.to_ascii_lowercase()) {
+                Some((host, _)) if grant.covers(host) => Ok(()),
+                _ => Err(grant.forbidden("release the LUNs of an initiator that none of its hosts has")),
+            },
+            Edit::CreateSnapshot(new) => grant.check("volume", &new.volumes),
+            Edit::DeleteSnapshot(snapshot) | Edit::Rollback(snapshot) | Edit::RollbackWithSize(snapshot) => {
+                grant.check("volume", [&snapshot.volume])
+            }
+            Edit::SetSchedule(name, settings) => {
+                grant.check("volume", &settings.volumes)?;
+                self.check_schedule(grant, name)
+            }
+            Edit::DeleteSchedule(name) => self.check_schedule(grant, name),
+            Edit::Access(edit) => self.check_access_edit(grant, edit),
+            Edit::RunSchedule(_) | Edit::Retire(_) | Edit::Mirror(..) | Edit::Transfer(_) => {
+                Err(grant.forbidden("change the whole pool"))
+            }
+        }
+    }
+
+    /// Checks hosts and groups, and the members of the groups.
+    fn check_hosts(&self, grant: &Grant, names: &[String]) -> PoolResult {
+        grant.check("host or group", names)?;
+
+        for name in names {
+            if self.members(name).iter().any(|(member, _)| !grant.covers(member)) {
+                return Err(grant.forbidden(&format!("use group {name}, which has other members")));
+            }
+        }
+
+        Ok(())
+    }
+
+    fn check_schedule(&self, grant: &Grant, name: &String) -> PoolResult {
+        grant.check("schedule", [name])?;
+
+        if self.schedules.get(name).is_some_and(|old| !old.volumes.iter().all(|volume| grant.covers(volume)))
+        {
+            return Err(grant.forbidden(&format!("change schedule {name}, which has other volumes")));
+        }
+
+        Ok(())
+    }
+
+    fn check_access_edit(&self, grant: &Grant, edit: &AccessEdit) -> PoolResult {
+        match edit {
+            // This either fails or changes nothing.
+            AccessEdit::CreateHost(name, _) if self.hosts.contains_key(name) => grant.check("host", [name]),
+            AccessEdit::CreateHost(name, host) => {
+                self.check_host_change(grant, name, &Vec::from_iter(host.groups.clone()))?;
+                self.check_new_initiators(grant, name, &Vec::from_iter(host.initiators.clone()))
+            }
+            AccessEdit::UpdateHost(name, update) => {
+                self.check_host_change(grant, name, &update.add_groups)?;
+                self.check_new_initiators(grant, name, &update.add_initiators)
+            }
+            AccessEdit::DeleteHost(name) => self.check_host_change(grant, name, &[]),
+            AccessEdit::CreateToken(..) | AccessEdit::CreateScopedToken(..) | AccessEdit::DeleteToken(_) => {
+                Err(grant.forbidden("change tokens"))
+            }
+        }
+    }
+
+    /// Whoever can change a host can log in as that host, so it must not see any volume outside the prefix.
+    fn check_host_change(&self, grant: &Grant, name: &String, new_groups: &[String]) -> PoolResult {
+        let mut host = self.hosts.get(name).cloned().unwrap_or_default();
+        host.groups.extend(new_groups.iter().cloned());
+
+        grant.check("host", [name])?;
+        self.check_hosts(grant, &Vec::from_iter(host.groups.clone()))?;
+
+        if self.volumes_of(name, &host).any(|(volume, _)| !grant.covers(volume)) {
+            return Err(grant.forbidden(&format!("change host {name}, which would see other volumes")));
+        }
+
+        Ok(())
+    }
+
+    /// The owner of an initiator can release its stale LUNs, which protect the volumes that get those numbers next.
+    fn check_new_initiators(&self, grant: &Grant, host: &str, initiators: &[String]) -> PoolResult {
+        for initiator in initiators.iter().map(|name| name.to_ascii_lowercase()) {
+            let Some(bindings) = self.bindings.get(&initiator).filter(|_| self.host_of(&initiator).is_none())
+            else {
+                continue;
+            };
+
+            let mut others = self.volumes.iter().filter(|(name, _)| !grant.covers(name));
+            if others.any(|(_, volume)| bindings.values().any(|bound| bound.volume == Some(volume.id))) {
+                return Err(grant.forbidden(&format!(
+                    "give {initiator} to host {host} while it has stale LUNs of other volumes; see `plinth host release-luns`"
+                )));
+            }
+        }
+
+        Ok(())
+    }
+}

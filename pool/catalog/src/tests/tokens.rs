@@ -1,0 +1,124 @@
+//! What tokens with a prefix, an expiry or one pool may do.
+
+use super::*;
+
+fn token(name: &str, digest: u8, scope: TokenScope) -> Edit {
+    Edit::Access(AccessEdit::create_token(name, Token { digest: [digest; 32], role: Role::Admin }, scope))
+}
+
+fn check(fixture: &Fixture, digest: u8, command: &Command) -> Result<(), ErrorKind> {
+    let caller = Caller { name: "test".into(), credential: Credential::Token([digest; 32]) };
+
+    fixture.catalog.authorize(&caller, command, fixture.now).map(drop).map_err(|error| error.kind)
+}
+
+fn schedule(name: &str, volumes: &str) -> Edit {
+    Edit::SetSchedule(name.into(), ScheduleSettings { volumes: words(volumes), every_seconds: 9, keep: 1 })
+}
+
+#[test]
+fn prefix_token_reaches_nothing_outside_its_prefix() {
+    let scope = TokenScope { is_cluster_wide: true, prefix: Some("p-".into()), ..TokenScope::default() };
+    let fixture = Fixture { has_format_2: true, ..Fixture::default() }.after(&[
+        token("t", 1, scope.clone()),
+        host("other", "all p-mixed"),
+        host("gone", ""),
+        host("p-own", "p-group"),
+        host("p-lent", "p-lent-group"),
+        volume("db", "p-lent-group gone"),
+        volume("p-db", ""),
+        schedule("p-both", "db p-db"),
+        Edit::Unmap("db".into(), words("gone")),
+        Edit::Access(AccessEdit::DeleteHost("gone".into())),
+    ]);
+
+    let none = HostUpdate::default;
+    let snapshot_of = |volume: &str| SnapshotName { volume: volume.into(), name: "s".into() };
+    let clone = |source: &str| {
+        Edit::CreateVolume(NewVolume {
+            name: "p-c".into(),
+            source: Some(source.into()),
+            ..NewVolume::default()
+        })
+    };
+    let rename =
+        |old: &str, new: &str| Edit::RenameVolume(old.into(), VolumeRename { name: new.into(), wwn: None });
+
+    for edit in [
+        volume("p-new", "p-own p-group"),
+        clone("p-db@s"),
+        rename("p-db", "p-new"),
+        host("p-new", "p-group"),
+        host("p-lent", "p-lent-group"),
+        update("p-own", HostUpdate { chap: Some(false), ..none() }),
+        schedule("p-new", "p-db"),
+        release("p-own", &[1]),
+    ] {
+        assert_eq!(check(&fixture, 1, &Command::Edit(edit.clone())), Ok(()), "{edit}");
+    }
+
+    let edits = [
+        volume("new", ""),
+        volume("p-new", "other"),
+        volume("p-new", "p-mixed"),
+        clone("db@s"),
+        rename("db", "p-new"),
+        rename("p-db", "new"),
+        snapshot("p-db db", "s"),
+        Edit::RollbackWithSize(snapshot_of("db")),
+        Edit::MapSnapshot(snapshot_of("db"), words("p-own"), SnapshotMapOptions::default()),
+        Edit::Unmap("db".into(), words("p-lent-group")),
+        Edit::DeleteVolume { name: "db".into(), snapshots: true },
+        schedule("p-new", "db"),
+        schedule("p-both", "p-db"),
+        Edit::DeleteSchedule("p-both".into()),
+        release("other", &[1]),
+        release("gone", &[1]),
+        host("new", ""),
+        host("p-new", "all"),
+        host("p-new", "p-lent-group"),
+        update("other", none()),
+        update("p-lent", HostUpdate { chap: Some(false), ..none() }),
+        update("p-own", HostUpdate { add_groups: words("p-mixed"), ..none() }),
+        update("p-own", HostUpdate { add_initiators: words("IQN.2001-04.com.example:gone"), ..none() }),
+        token("p-token", 2, scope),
+        Edit::Access(AccessEdit::DeleteToken("t".into())),
+        Edit::Retire(true),
+    ];
+    let others = [
+        Command::Grow,
+        Command::Disconnect("p-mixed".into()),
+        Query::Volume("db".into()).into(),
+        Query::Snapshot(snapshot_of("db")).into(),
+        Query::Audit(PageRequest::default()).into(),
+        Query::Mirrors(PageRequest::default()).into(),
+    ];
+
+    for command in edits.into_iter().map(Command::Edit).chain(others) {
+        assert_eq!(check(&fixture, 1, &command), Err(ErrorKind::Forbidden), "{command:?}");
+    }
+}
+
+#[test]
+fn token_expires_and_cannot_create_a_stronger_one() {
+    let cluster_wide = TokenScope { is_cluster_wide: true, ..TokenScope::default() };
+    let expiring = |expires| TokenScope { expires: Some(expires), ..cluster_wide.clone() };
+    let mut fixture = Fixture { has_format_2: true, ..Fixture::default() }
+        .after(&[token("pool", 1, TokenScope::default()), token("brief", 2, expiring(100))]);
+
+    for (digest, scope, is_allowed) in [
+        (1, TokenScope::default(), true),
+        (1, cluster_wide.clone(), false),
+        (2, expiring(100), true),
+        (2, expiring(101), false),
+        (2, TokenScope::default(), false),
+        (2, TokenScope { is_superuser: true, ..expiring(100) }, false),
+    ] {
+        let edit = token("new", 3, scope);
+        assert_eq!(check(&fixture, digest, &Command::Edit(edit.clone())).is_ok(), is_allowed, "{edit}");
+    }
+
+    assert_eq!(fixture.run(&token("brief", 2, TokenScope::default())), Err(ErrorKind::Exists));
+    fixture.now = 100;
+    assert_eq!(check(&fixture, 2, &Command::Activity), Err(ErrorKind::Login));
+}

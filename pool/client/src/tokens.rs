@@ -1,0 +1,120 @@
+//! API tokens.
+
+use std::collections::BTreeMap;
+
+use pool_catalog::api::{AccessEdit, Credential, Identity, NewToken, TokenView, typed};
+use pool_catalog::{ErrorKind, PoolResult, Secret, Token, TokenScope};
+
+use crate::access::{random_text, token_digest};
+use crate::rest::Method;
+use crate::routes::scoped;
+use crate::{PoolClient, Transport, requires_storage_node};
+
+const TOKEN_CHARS: usize = 43;
+
+impl PoolClient {
+    /// Finds out who the caller is. A token is unrestricted if any pool knows it as such.
+    pub fn identify(&self) -> PoolResult<Identity> {
+        let Transport::Daemon(_, caller) = &self.transport else { return Err(requires_storage_node()) };
+        if let Credential::Role(role) = caller.credential {
+            return Ok(Identity {
+                name: caller.name.clone(),
+                role,
+                is_unrestricted: true,
+                is_superuser: false,
+            });
+        }
+
+        let mut restricted = None;
+        let mut unavailable = None;
+        for pool in self.scope(None)? {
+            match self.without_retries().send(&pool, typed::Identity) {
+                Ok(identity) if identity.is_unrestricted => return Ok(identity),
+                Ok(identity) => restricted = Some(identity),
+                Err(error) if error.kind == ErrorKind::Login => {}
+                Err(error) => {
+                    unavailable =
+                        Some(ErrorKind::Unavailable.error(format!("cannot check the token: {error}")));
+                }
+            }
+        }
+
+        let unknown = || ErrorKind::Login.error("the token is invalid, has expired, or was revoked");
+        restricted.ok_or_else(|| unavailable.unwrap_or_else(unknown))
+    }
+
+    /// Lists the tokens.
+    pub fn tokens(&self, pool: Option<&str>) -> PoolResult<Vec<TokenView>> {
+        if let Transport::Rest(api) = &self.transport {
+            return api.list(&scoped("tokens", pool), "");
+        }
+
+        let mut all = BTreeMap::new();
+        for (pool, mut records) in self.access_records(pool)? {
+            for (name, Token { role, .. }) in records.tokens {
+                let TokenScope { is_cluster_wide, is_superuser, prefix, expires } =
+                    records.token_scopes.remove(&name).unwrap_or_default();
+                let view = all.entry((name.clone(), role, prefix.clone(), expires)).or_insert(TokenView {
+                    name,
+                    role,
+                    pools: Vec::new(),
+                    cluster_wide: false,
+                    superuser: false,
+                    prefix,
+                    expires,
+                    unreached: Vec::new(),
+                    secret: None,
+                });
+
+                view.pools.push(pool.clone());
+                view.cluster_wide |= is_cluster_wide;
+                view.superuser |= is_superuser;
+            }
+        }
+
+        Ok(all.into_values().collect())
+    }
+
+    /// Creates a token. If it exists, it keeps its secret, which is not returned again.
+    pub fn create_token(&self, pool: Option<&str>, new: NewToken) -> PoolResult<TokenView> {
+        if let Transport::Rest(api) = &self.transport {
+            return api.send(&Method::POST, &scoped("tokens", pool), &new);
+        }
+
+        let NewToken { name, role, prefix, expires, superuser } = new;
+        let all = self.access_records(pool)?;
+        let (digest, secret) = match all.iter().find_map(|(_, records)| records.tokens.get(&name)) {
+            Some(token) => (token.digest, None),
+            None => {
+                let secret = format!("plinth_{}", random_text(TOKEN_CHARS)?);
+                (token_digest(&secret), Some(Secret(secret)))
+            }
+        };
+
+        // A pool of format 1 takes a token without limits, but cannot record that it is cluster-wide.
+        let mut cluster_wide = false;
+        let mut edits = Vec::new();
+        for (target, records) in &all {
+            let is_cluster_wide = pool.is_none() && (records.accepts_cluster_tokens || superuser);
+            let scope =
+                TokenScope { is_cluster_wide, is_superuser: superuser, prefix: prefix.clone(), expires };
+
+            cluster_wide |= is_cluster_wide;
+            edits.push((target.clone(), AccessEdit::create_token(&name, Token { digest, role }, scope)));
+        }
+        self.edit_each(&edits)?;
+
+        let pools = all.into_iter().map(|(pool, _)| pool).collect();
+        Ok(TokenView {
+            name,
+            role,
+            pools,
+            cluster_wide,
+            superuser,
+            prefix,
+            expires,
+            unreached: Vec::new(),
+            secret,
+        })
+    }
+}
