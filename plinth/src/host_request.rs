@@ -6,6 +6,7 @@ use ha_admin::node::NodeRequest;
 use ha_admin::protocol::{self, HostRequest};
 use ha_pcs::ToolRequest;
 use ha_setup::hosts::SetupRequest;
+use pool_ctl::AlertRequest;
 use serde::{Deserialize, Serialize};
 use tool::Terminal;
 
@@ -15,6 +16,7 @@ enum AnyRequest {
     Node(NodeRequest),
     Tool(ToolRequest),
     Setup(SetupRequest),
+    Alert(AlertRequest),
 }
 
 impl HostRequest for AnyRequest {
@@ -23,6 +25,7 @@ impl HostRequest for AnyRequest {
             AnyRequest::Node(request) => request.perform(root),
             AnyRequest::Tool(request) => request.perform(root),
             AnyRequest::Setup(request) => request.perform(root),
+            AnyRequest::Alert(request) => request.perform(root),
         }
     }
 }

@@ -1,13 +1,13 @@
 //! `plinth disk`.
 use std::ffi::OsString;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result};
 use base::text::escape_unprintable;
 use clap::{Parser, Subcommand};
 use ha_admin::ssh::Prompts;
 use tool::{Table, Terminal};
 
-use crate::disk_list::DiskView;
+use crate::disk_list::{self, DiskView};
 use crate::hosts::{SetupHosts, SetupRequest};
 use crate::steps::Host;
 
@@ -56,29 +56,8 @@ pub fn main(args: &[OsString]) -> i32 {
 }
 
 fn forget(path: &str, is_forced: bool, json: bool, t: &mut Terminal<'_>) -> Result<i32> {
-    let bindings = disks::Bindings::load(&t.root)?;
-    let present = disks::Disk::all();
-    let is_present = |binding: &&disks::Binding| {
-        present.iter().any(|disk| bindings.on(disk).any(|found| found == *binding))
-    };
+    let users = disk_list::forget(&t.root, path, is_forced)?;
 
-    // After a rename, two users can know different disks by one path. A replacement concerns only the missing one.
-    let (found, missing): (Vec<_>, Vec<_>) =
-        bindings.disks.iter().filter(|binding| binding.path == path).partition(is_present);
-    if let Some(disks::Binding { user, identity, .. }) = found.first() {
-        ensure!(
-            is_forced || !missing.is_empty(),
-            "the disk that {user} knows as {path} ({identity}) is present, and without its record another disk can take its place; if it is no longer used, add --force"
-        );
-    }
-
-    let selected = if missing.is_empty() { found } else { missing };
-    ensure!(
-        disks::forget(&t.root, &|binding| selected.contains(&binding))?,
-        "no disk is recorded for {path}; see `plinth disk list`"
-    );
-
-    let users: Vec<String> = selected.iter().map(|binding| binding.user.to_string()).collect();
     if json {
         t.json(&serde_json::json!({ "path": path, "users": users }))?;
     } else {

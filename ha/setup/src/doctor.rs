@@ -206,7 +206,7 @@ impl Report {
     }
 
     /// Returns a host's reply, or reports why there is none.
-    fn reply<R>(&mut self, member: &Member, reply: Result<Option<R>>) -> Option<R> {
+    pub(crate) fn reply<R>(&mut self, member: &Member, reply: Result<Option<R>>) -> Option<R> {
         let finding = match reply {
             Ok(Some(reply)) => return Some(reply),
             Ok(None) => Severity::Warning.finding(

@@ -68,14 +68,15 @@ fn failed_paths(root: &base::Root) -> Vec<Finding> {
     findings
 }
 
-fn run(arguments: &Arguments, t: &mut Terminal<'_>) -> Result<i32> {
+/// Checks this host or its cluster. Returns the names of the hosts, and the findings with the worst first.
+pub fn examine(t: &Terminal<'_>, is_local: bool) -> Result<(Vec<String>, Vec<Finding>)> {
     let hosts = SetupHosts::new(t, None, Prompts::Forbidden);
     let mut topology = match ha_admin::files::read_conf(&t.root)? {
         None => Topology::local(Role::Standalone),
         Some(text) => {
             let conf = ha_conf::parse(&text).map_err(first_diagnostic)?;
-            let host = |name: &str| Some(hosts.host(name)).filter(|host| host.is_local || !arguments.local);
-            let floating = if arguments.local { Vec::new() } else { floating_addresses(&text) };
+            let host = |name: &str| Some(hosts.host(name)).filter(|host| host.is_local || !is_local);
+            let floating = if is_local { Vec::new() } else { floating_addresses(&text) };
 
             Topology {
                 replicas: doctor::configured_replicas(&t.root)?,
@@ -100,7 +101,12 @@ fn run(arguments: &Arguments, t: &mut Terminal<'_>) -> Result<i32> {
     }
     findings.shared_sort_by_key(|finding| finding.severity);
 
-    let names: Vec<&str> = topology.members.iter().map(|member| member.host.name.as_str()).collect();
+    Ok((topology.members.into_iter().map(|member| member.host.name).collect(), findings))
+}
+
+fn run(arguments: &Arguments, t: &mut Terminal<'_>) -> Result<i32> {
+    let (names, findings) = examine(t, arguments.local)?;
+
     let problems = findings.iter().filter(|finding| finding.severity != Severity::Note).count();
     if arguments.json {
         t.json(&serde_json::json!({ "hosts": names, "findings": findings }))?;

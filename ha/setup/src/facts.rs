@@ -317,7 +317,7 @@ pub fn gather_facts(root: &Root, request: &FactsRequest) -> anyhow::Result<HostF
     Ok(facts)
 }
 
-fn is_same_file(a: &str, b: &str) -> bool {
+pub(crate) fn is_same_file(a: &str, b: &str) -> bool {
     a == b || std::fs::canonicalize(a).is_ok_and(|a| std::fs::canonicalize(b).is_ok_and(|b| a == b))
 }
 
@@ -476,7 +476,7 @@ fn pv_uuid(first_bytes: &[u8]) -> Option<String> {
 }
 
 /// Examines a disk. `attached_state` is its state if the replicator has attached it.
-fn examine_disk(path: &str, attached_state: Option<DiskState>) -> io::Result<DiskFacts> {
+pub(crate) fn examine_disk(path: &str, attached_state: Option<DiskState>) -> io::Result<DiskFacts> {
     let kind = std::fs::metadata(path)?.file_type();
     if !kind.is_block_device() && !kind.is_file() {
         return Err(io::Error::other("not a block device or a regular file"));
@@ -486,7 +486,10 @@ fn examine_disk(path: &str, attached_state: Option<DiskState>) -> io::Result<Dis
         && let Err(reactor::FileError::InUse { .. }) =
             reactor::FileDevice::open(path.as_ref(), reactor::FileOptions::default())
     {
-        return Err(io::Error::other("a LUN, a replica or a pool is using this file"));
+        return Err(io::Error::new(
+            io::ErrorKind::ResourceBusy,
+            "a LUN, a replica or a pool is using this file",
+        ));
     }
     // The kernel refuses an exclusive open if the device is mounted or is part of another device.
     let exclusive_flag = if kind.is_block_device() && attached_state.is_none() {

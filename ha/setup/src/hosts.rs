@@ -12,7 +12,7 @@ use crate::facts::{self, FactsRequest, HostFacts};
 use crate::ports::{self, Endpoint};
 use crate::steps::{Host, Step};
 use crate::survey::{self, SurveyRequest};
-use crate::{apply, disk_list, legacy};
+use crate::{apply, disk_list, inventory, legacy};
 
 /// A request to a host. Its error is part of a successful [`Reply`], so a failed one means that the host does not know the request.
 #[derive(Clone, Serialize, Deserialize)]
@@ -29,6 +29,10 @@ pub enum SetupRequest {
     Probe(Vec<Endpoint>),
     /// Replies with the host's disks.
     ListDisks,
+    /// Replies with a [`pool_client::procedures::Node`].
+    Inventory,
+    /// Forgets the missing disk that had this path. Replies with its users.
+    ForgetMissingDisk(String),
 }
 
 impl SetupRequest {
@@ -40,6 +44,8 @@ impl SetupRequest {
             SetupRequest::Listen(endpoints) => json!(ports::listen(root, &endpoints)?),
             SetupRequest::Probe(endpoints) => json!(ports::probe(&endpoints)),
             SetupRequest::ListDisks => json!(disk_list::list(root)?),
+            SetupRequest::Inventory => json!(inventory::gather(root)?),
+            SetupRequest::ForgetMissingDisk(path) => json!(disk_list::forget(root, &path, false)?),
         })
     }
 }

@@ -15,6 +15,7 @@ pub mod doctor_command;
 pub mod facts;
 pub mod ha_init;
 pub mod hosts;
+pub mod inventory;
 mod legacy;
 pub mod networks;
 mod ports;

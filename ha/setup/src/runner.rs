@@ -1,5 +1,6 @@
 //! Applies plans, or only records them for `--dry-run`.
 use std::fmt;
+use std::sync::Arc;
 
 use anyhow::{Result, anyhow, ensure};
 use serde::Serialize;
@@ -37,6 +38,15 @@ impl fmt::Display for ShownStep {
     }
 }
 
+/// Follows a procedure that has no terminal.
+pub trait Observer: Send + Sync {
+    /// A step begins on `host`. `ratio` is the completed part of its plan.
+    fn step(&self, host: &str, description: &str, ratio: Option<f64>);
+
+    /// The hosts were checked.
+    fn findings(&self, findings: &[Finding]);
+}
+
 /// One run of a procedure.
 pub struct Runner {
     /// Reaches the hosts.
@@ -47,23 +57,36 @@ pub struct Runner {
     pub steps: Vec<ShownStep>,
     /// Problems that do not stop the procedure.
     pub warnings: Vec<String>,
+    /// Also receives the steps. It receives the findings instead of `warnings`.
+    pub observer: Option<Arc<dyn Observer>>,
 }
 
 impl Runner {
     /// Starts a run.
     pub fn new(hosts: SetupHosts, options: RunOptions) -> Runner {
-        Runner { hosts, options, steps: Vec::new(), warnings: Vec::new() }
+        Runner { hosts, options, steps: Vec::new(), warnings: Vec::new(), observer: None }
+    }
+
+    fn notify(&self, host: &Host, description: &str, ratio: Option<f64>) {
+        if let Some(observer) = &self.observer {
+            observer.step(&host.name, description, ratio);
+        }
     }
 
     /// Fails if a finding is an error. The others become warnings.
     pub fn require(&mut self, findings: Vec<Finding>) -> Result<()> {
-        let mut errors = Vec::new();
+        if let Some(observer) = &self.observer {
+            observer.findings(&findings);
+        }
 
+        let mut errors = Vec::new();
         for finding in findings {
             match finding.severity {
                 Severity::Error if !self.options.ignore_checks => errors.push(finding.to_string()),
-                Severity::Error | Severity::Warning => self.warnings.push(finding.to_string()),
-                Severity::Note => {}
+                Severity::Error | Severity::Warning if self.observer.is_none() => {
+                    self.warnings.push(finding.to_string());
+                }
+                _ => {}
             }
         }
 
@@ -91,6 +114,7 @@ impl Runner {
     /// Applies a plan, and calls `announce` before each step.
     pub fn apply_with(&mut self, plan: &Plan, announce: &mut dyn FnMut(usize, &ShownStep)) -> Result<()> {
         for (index, (host, step)) in plan.steps.iter().enumerate() {
+            self.notify(host, &step.description(), Some(index as f64 / plan.steps.len() as f64));
             self.apply_step(host, step, &mut |shown| announce(index, shown)).map_err(|error| {
                 anyhow!(
                     "{}: {error:#}\ncompleted steps are kept; run the same command again to resume",
@@ -103,6 +127,7 @@ impl Runner {
 
     /// Applies a step whose failure only causes a warning that starts with `consequence`.
     pub fn apply_or_warn(&mut self, host: &Host, step: &Step, consequence: &str) {
+        self.notify(host, &step.description(), None);
         if let Err(error) = self.apply_step(host, step, &mut |_| ()) {
             self.warnings.push(format!("{consequence}: {error:#}"));
         }
@@ -120,6 +145,7 @@ impl Runner {
 
     /// Performs an action that only this host ever performs. Returns `None` in a dry run.
     pub fn perform<T>(&mut self, description: &str, action: impl FnOnce() -> Result<T>) -> Result<Option<T>> {
+        self.notify(&Host::local(), description, None);
         self.steps.push(ShownStep { host: Host::local().name, command: format!("({description})") });
 
         (!self.options.dry_run).then(action).transpose()

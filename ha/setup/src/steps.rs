@@ -1,7 +1,7 @@
 //! The changes that a procedure can make on a host.
 use disks::DiskIdentity;
 use ha_admin::files::Installation;
-use pool_client::operations::DiskRequest;
+use pool_client::operations::{DiskAction, DiskRequest};
 use replicator_ctl::admin::ReplicaChange;
 use serde::{Deserialize, Serialize};
 
@@ -82,6 +82,51 @@ pub enum Step {
     WaitForPeer(ReplicaId),
     /// Waits until a service accepts logins.
     WaitForService(String),
+}
+
+impl Step {
+    /// What the step does, for someone who does not need the equivalent command.
+    pub fn description(&self) -> String {
+        match self {
+            Step::WriteFile { path, .. } => format!("write {path}"),
+            Step::RemoveFile(path) => format!("remove {path}"),
+            Step::InstallCluster(_) => "install the cluster's configuration and key".to_owned(),
+            Step::AddWitnessKey { cluster, .. } => format!("become the witness of cluster {cluster}"),
+            Step::EnableDaemon => "make plinthd start at boot".to_owned(),
+            Step::StartDaemon { .. } => "make plinthd run the configuration".to_owned(),
+            Step::FormatQuorumDisk { path, .. } => format!("format the quorum disk {path}"),
+            Step::WipeDisk { path, .. } => format!("erase {path}"),
+            Step::RetireDisk(path) => format!("mark {path} as outdated"),
+            Step::InvalidateDisk(path) => format!("mark all of {path} for a resync"),
+            Step::CreateBlankVolume { path, .. } => format!("erase {path}, and prepare it for replication"),
+            Step::ForgetDisks(name) => format!("return the disks of {name} to the host"),
+            Step::Replica(ReplicaId { name, .. }, change) => {
+                let action = match change {
+                    ReplicaChange::CreateMetadata => "prepare the disk of",
+                    ReplicaChange::Adjust => "configure",
+                    ReplicaChange::Attach => "attach the disk of",
+                    ReplicaChange::Detach => "detach the disk of",
+                    ReplicaChange::SkipInitialSync => "skip the initial sync of",
+                    ReplicaChange::StartInitialSync => "start the initial sync of",
+                    ReplicaChange::Promote => "promote",
+                    ReplicaChange::Demote => "demote",
+                    ReplicaChange::Grow => "grow",
+                };
+                format!("{action} replica {name}")
+            }
+            Step::PoolDisk(DiskRequest { pool, action, .. }) => match action {
+                DiskAction::FormatReplica(device) => format!("format {device} as pool {pool}"),
+                DiskAction::EraseReplica(disk) | DiskAction::EraseShared(disk) => format!("erase {disk}"),
+                DiskAction::Release => format!("pause pool {pool}, and close its disks"),
+                _ => format!("change the disks of pool {pool}"),
+            },
+            Step::UpdateCluster(_) => "update the cluster's configuration".to_owned(),
+            Step::CleanUp(resource) => format!("clear the failures of {resource}"),
+            Step::WaitForQuorum => "wait for quorum".to_owned(),
+            Step::WaitForPeer(ReplicaId { name, .. }) => format!("wait until replica {name} is connected"),
+            Step::WaitForService(name) => format!("wait until {name} accepts logins"),
+        }
+    }
 }
 
 /// A host that takes part in a procedure.

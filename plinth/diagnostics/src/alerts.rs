@@ -149,11 +149,12 @@ struct Arguments {
     json: bool,
 }
 
-fn send_test(Arguments { json }: Arguments, t: &mut Terminal<'_>) -> Result<()> {
+/// Sends a test alert to each destination. Returns those that have accepted it, and the errors.
+pub fn test(root: &Root) -> (Vec<String>, Vec<String>) {
     let mut sent = Vec::new();
     let mut failures = Vec::new();
 
-    for line in destinations::read(&t.root) {
+    for line in destinations::read(root) {
         match line
             .and_then(|destination| destination.send(&alert("test", &[], &[], &[])).map(|()| destination))
         {
@@ -161,6 +162,12 @@ fn send_test(Arguments { json }: Arguments, t: &mut Terminal<'_>) -> Result<()> 
             Err(error) => failures.push(error.to_string()),
         }
     }
+
+    (sent, failures)
+}
+
+fn send_test(Arguments { json }: Arguments, t: &mut Terminal<'_>) -> Result<()> {
+    let (sent, failures) = test(&t.root);
 
     if json {
         t.json(&json!({ "sent": sent, "failures": failures }))?;

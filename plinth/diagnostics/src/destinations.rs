@@ -5,9 +5,10 @@ use std::fmt;
 use std::io::ErrorKind;
 use std::time::Duration;
 
-use anyhow::{Result, anyhow, bail, ensure};
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use base::Root;
 use service::program::Program;
+use sha2::{Digest, Sha256};
 
 /// The internal command that calls [`post`].
 pub const POST_COMMAND: &str = "post-webhook";
@@ -17,10 +18,15 @@ const WEBHOOK_TIMEOUT: Duration = Duration::from_secs(10);
 const PROGRAM_TIMEOUT: Duration = Duration::from_secs(30);
 const OUTPUT_BYTES_MAX: u64 = 1 << 20;
 const MESSAGE_BYTES_MAX: usize = 300;
+const URL_BYTES_MAX: usize = 2048;
+const ID_BYTES: usize = 8;
 
+/// A line of the file.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Destination {
+pub enum Destination {
+    /// A URL.
     Webhook(String),
+    /// A program's path.
     Script(String),
 }
 
@@ -37,7 +43,7 @@ impl fmt::Display for Destination {
 }
 
 /// Reads the file. An invalid line does not affect the others.
-pub(crate) fn read(root: &Root) -> Vec<Result<Destination>> {
+pub fn read(root: &Root) -> Vec<Result<Destination>> {
     let text = match std::fs::read(root.join(FILE)) {
         Ok(bytes) => String::from_utf8_lossy(&bytes).into_owned(),
         Err(e) if e.kind() == ErrorKind::NotFound => return Vec::new(),
@@ -65,8 +71,78 @@ pub(crate) fn read(root: &Root) -> Vec<Result<Destination>> {
         .collect()
 }
 
+fn line_id(line: &str) -> String {
+    base::hex::encode(&Sha256::digest(line.trim_start_matches('\u{feff}').trim())[..ID_BYTES])
+}
+
+/// Checks that `url` is a webhook, and stays one line of the file. The error does not quote it.
+pub fn check_webhook(url: &str) -> Result<()> {
+    let is_word = url.len() <= URL_BYTES_MAX && url.bytes().all(|byte| byte.is_ascii_graphic());
+    let is_http = url.starts_with("http://") || url.starts_with("https://");
+
+    ensure!(
+        is_word && is_http && !Destination::Webhook(url.to_owned()).to_string().is_empty(),
+        "invalid webhook: expected an http or https URL of at most {URL_BYTES_MAX} ASCII characters"
+    );
+    Ok(())
+}
+
+/// Changes the file's lines. The lock keeps concurrent changes from undoing each other.
+fn edit(root: &Root, change: impl FnOnce(&mut Vec<String>) -> Result<()>) -> Result<()> {
+    let path = root.join(FILE);
+    let directory = path.parent().context("the file has no directory")?;
+    state::make_dir(directory)?;
+    let guard = std::fs::File::open(directory)?;
+    guard.lock()?;
+
+    let text = match std::fs::read_to_string(&path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => String::new(),
+        text => text.with_context(|| format!("cannot read {FILE}"))?,
+    };
+    let mut lines = Vec::from_iter(text.lines().map(str::to_owned));
+    let count = lines.len();
+    change(&mut lines)?;
+
+    if lines.len() != count {
+        let text = String::from_iter(lines.iter().map(|line| format!("{line}\n")));
+        state::write_durably(&path, text.as_bytes(), 0o600)
+            .with_context(|| format!("cannot write {FILE}"))?;
+    }
+    Ok(())
+}
+
+/// Adds a webhook, unless the file has it.
+pub fn add_webhook(root: &Root, url: &str) -> Result<()> {
+    check_webhook(url)?;
+
+    edit(root, |lines| {
+        if lines.iter().all(|line| line_id(line) != line_id(url)) {
+            ensure!(
+                read(root).len() < DESTINATIONS_MAX,
+                "too many destinations; the limit is {DESTINATIONS_MAX}"
+            );
+            lines.push(url.to_owned());
+        }
+        Ok(())
+    })
+}
+
+/// Removes the destination with this [`Destination::id`], if the file has it.
+pub fn remove(root: &Root, id: &str) -> Result<()> {
+    edit(root, |lines| {
+        lines.retain(|line| line_id(line) != id);
+        Ok(())
+    })
+}
+
 impl Destination {
-    pub fn send(&self, json: &str) -> Result<()> {
+    /// Identifies it on all hosts, without revealing its URL.
+    pub fn id(&self) -> String {
+        let (Destination::Webhook(line) | Destination::Script(line)) = self;
+        line_id(line)
+    }
+
+    pub(crate) fn send(&self, json: &str) -> Result<()> {
         let (path, arguments, input): (&str, &[&str], _) = match self {
             Destination::Webhook(url) => (crate::PROGRAM, &[POST_COMMAND], format!("{url}\n{json}")),
             Destination::Script(path) => (path, &[], format!("{json}\n")),

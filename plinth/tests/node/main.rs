@@ -4,6 +4,7 @@
 //! Tests that attach a device need root, /dev/fuse and loop devices, and fail if these are missing.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, clippy::unwrap_used)]
 
+mod administration;
 #[path = "../../web/tests/web/browser.rs"]
 mod browser;
 mod callers;

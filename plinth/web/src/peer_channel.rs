@@ -39,6 +39,8 @@ pub enum PeerRequest {
     Verify(String),
     /// Returns the number of bytes that differ, or `None` while the verify is running.
     Verified(String),
+    /// Returns the host's jobs of the REST API.
+    Jobs,
 }
 
 /// The reply to a [`PeerRequest`].

@@ -194,6 +194,10 @@ pub async fn handle_request(
         PeerRequest::Verified(resource) if requester == Requester::Member => {
             value(run_blocking(move || verify_result(&worker_cache, &resource)).await?)
         }
+        PeerRequest::Jobs if requester == Requester::Member => {
+            let store = crate::provisioning::JobStore::new(&cache.options.root);
+            value(run_blocking(move || Ok(store.list()?)).await?)
+        }
         _ => Err(anyhow!("the selected host is not a node of your cluster; use that host's own web UI")),
     }
 }

@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use anyhow::{Result, ensure};
-use pool_client::procedures::{Failover, HELPER_ARGUMENTS, HelperRequest, PoolProcedure};
+use pool_client::procedures::{
+    Failover, HELPER_ARGUMENTS, HelperRequest, NewPeer, NewPool, PoolMove, PoolProcedure, ReplacementDisk,
+};
 use serde::{Deserialize, Serialize};
 
 use crate::api::Plan;
@@ -82,34 +84,48 @@ impl PoolAction {
     fn procedure(&self) -> Result<PoolProcedure> {
         let optional = |name: &str| self.options.get(name).cloned();
         let required = |name: &str| optional(name).with_context(|| format!("the option {name:?} is missing"));
-        let failover = |peer| {
+        let failover = |peer: Option<String>| {
             anyhow::Ok(Failover {
+                shared: peer.is_none(),
                 peer,
-                peer_disk: optional("peer-disk"),
+                peer_disks: Vec::from_iter(optional("peer-disk")),
                 witness: optional("witness"),
-                address: required("address")?,
+                addresses: vec![required("address")?],
+                ..Failover::default()
             })
         };
         let replicated = || failover(Some(required("peer")?));
+        let create = |failover| {
+            let disks = vec![required("disk")?];
+            anyhow::Ok(PoolProcedure::Create(NewPool {
+                name: self.pool.clone(),
+                disks,
+                failover,
+                ..NewPool::default()
+            }))
+        };
 
         Ok(match self.operation {
-            PoolOperation::Create if self.options.len() == 1 => {
-                PoolProcedure::Create(required("disk")?, None)
+            PoolOperation::Create if self.options.len() == 1 => create(None)?,
+            PoolOperation::Create => create(Some(replicated()?))?,
+            PoolOperation::CreateShared => create(Some(failover(None)?))?,
+            PoolOperation::AddPeer => {
+                PoolProcedure::AddPeer(NewPeer { failover: replicated()?, overwrite: false })
             }
-            PoolOperation::Create => PoolProcedure::Create(required("disk")?, Some(replicated()?)),
-            PoolOperation::CreateShared => PoolProcedure::Create(required("disk")?, Some(failover(None)?)),
-            PoolOperation::AddPeer => PoolProcedure::AddPeer(replicated()?),
             PoolOperation::Grow => PoolProcedure::Grow,
-            PoolOperation::Move => PoolProcedure::Move(required("node")?),
-            PoolOperation::ReplaceDisk => {
-                PoolProcedure::ReplaceDisk { disk: required("disk")?, node: optional("node") }
-            }
+            PoolOperation::Move => PoolProcedure::Move(PoolMove { node: required("node")? }),
+            PoolOperation::ReplaceDisk => PoolProcedure::ReplaceDisk(ReplacementDisk {
+                disk: required("disk")?,
+                node: optional("node"),
+                ..ReplacementDisk::default()
+            }),
             PoolOperation::Delete => PoolProcedure::Delete,
         })
     }
 
     pub(crate) fn execute(&self, cache: &StatusCache, timeout: Duration) -> Result<String> {
-        let request = serde_json::to_string(&HelperRequest::V1(self.pool.clone(), self.procedure()?))?;
+        let request =
+            serde_json::to_string(&HelperRequest::V1(self.pool.clone(), Box::new(self.procedure()?)))?;
         let (succeeded, output) = cache.run_with_input(&HELPER_ARGUMENTS, &request, timeout)?;
 
         ensure!(succeeded, "{output}");

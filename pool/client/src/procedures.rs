@@ -1,7 +1,21 @@
-//! Requests to the helper process that sets up and repairs pools for the daemon.
+//! Requests to the helper process that runs the commands' procedures for the daemon, and its replies.
 //!
 //! A procedure opens disks that the daemon may serve, and waits for the daemon, so it cannot run in the daemon's process.
+
+mod integrity;
+mod jobs;
+mod requests;
+mod views;
+
+use std::path::PathBuf;
+
+use pool_catalog::Secret;
 use serde::{Deserialize, Serialize};
+
+pub use self::integrity::*;
+pub use jobs::*;
+pub use requests::*;
+pub use views::*;
 
 /// The helper's arguments. It reads a [`HelperRequest`] from its standard input.
 pub const HELPER_ARGUMENTS: [&str; 3] = ["pool", "helper", "--yes"];
@@ -9,41 +23,108 @@ pub const HELPER_ARGUMENTS: [&str; 3] = ["pool", "helper", "--yes"];
 /// The helper's input.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum HelperRequest {
-    /// A pool's name, and what to do with it.
-    V1(String, PoolProcedure),
+    /// Runs a confirmed procedure on this pool, and prints what the command prints.
+    V1(String, Box<PoolProcedure>),
+    /// Runs a task of the REST API. It accepts only the disks that their nodes list.
+    V2(Box<Task>),
 }
 
-/// Where a pool fails over to.
+/// An authorized request to the REST API.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct Failover {
-    /// The host that holds the second copy.
-    pub peer: Option<String>,
-    /// Its disk, if the path differs.
-    pub peer_disk: Option<String>,
-    /// The host that breaks ties.
-    pub witness: Option<String>,
-    /// The floating address.
-    pub address: String,
+pub struct Task {
+    /// What to do.
+    pub action: TaskAction,
+    /// How to do it.
+    pub flags: TaskFlags,
+    /// The record that the helper completes.
+    pub job: Job,
+    /// The file in which the helper keeps that record current. Without one, it prints the final record.
+    pub job_file: Option<PathBuf>,
 }
 
-/// A procedure that never overwrites data.
+/// The options that many commands have.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+pub struct TaskFlags {
+    /// `--yes`.
+    pub confirm: bool,
+    /// `--dry-run`.
+    pub dry_run: bool,
+    /// `--ignore-checks`.
+    pub ignore_checks: bool,
+}
+
+/// What a task does.
 #[derive(Debug, Serialize, Deserialize)]
+pub enum TaskAction {
+    /// Acts on the pool with this name.
+    Pool(String, PoolTask),
+    /// Returns a [`NodeList`].
+    ListNodes,
+    /// Returns the [`Node`] with this name.
+    InspectNode(String),
+    /// Forgets a missing disk of this node.
+    ForgetDisk(String, MissingDisk),
+    /// Returns a [`DoctorReport`].
+    Doctor,
+    /// Returns each [`ImportablePool`].
+    FindPools,
+    /// Returns the [`AlertDestinations`].
+    ListAlertDestinations,
+    /// Adds a webhook on all nodes first.
+    AddWebhook(Secret),
+    /// Removes the destination with this ID from all nodes first.
+    RemoveAlertDestination(String),
+    /// Returns an [`AlertTest`].
+    TestAlerts,
+}
+
+/// What a task does with a pool.
+#[derive(Debug, Serialize, Deserialize)]
+pub enum PoolTask {
+    /// Sets up, repairs or deletes it.
+    Procedure(Box<PoolProcedure>),
+    /// Serves it from disks that already hold it.
+    Import(PoolImport),
+    /// Stops serving it.
+    Export,
+    /// Returns each [`PoolDisk`].
+    ListDisks,
+    /// Scrubs it, and waits.
+    Scrub,
+    /// Turns its checksums on or off.
+    SetIntegrity(IntegritySettings),
+    /// Makes its damaged blocks readable.
+    AcceptDamage,
+    /// Acts on its mirror with this name.
+    Mirror(String, MirrorTask),
+}
+
+/// A subcommand of `plinth pool` that runs setup steps.
+#[derive(Debug, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "each variant is the subcommand with its name")]
 pub enum PoolProcedure {
-    /// Creates a pool on this disk. If it fails over without a peer, all nodes share the disk.
-    Create(String, Option<Failover>),
-    /// Replicates the pool.
-    AddPeer(Failover),
-    /// Uses the space that was added to the disks.
+    Create(NewPool),
+    AddPeer(NewPeer),
+    AddDisk(NewDisks),
     Grow,
-    /// Moves the pool to this node.
-    Move(String),
-    /// Copies the data to a new disk.
-    ReplaceDisk {
-        /// The new disk.
-        disk: String,
-        /// The node that has it, unless that is this one.
-        node: Option<String>,
-    },
-    /// Deletes the pool if it has no volumes.
+    Move(PoolMove),
+    ReplaceDisk(ReplacementDisk),
+    ReplaceNode(ReplacementNode),
+    Upgrade,
+    AddAddress(NewAddress),
+    RemoveAddress(OldAddress),
+    Delete,
+}
+
+/// A subcommand of `plinth mirror`.
+#[derive(Debug, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "each variant is the subcommand with its name")]
+pub enum MirrorTask {
+    Accept(MirrorDestination),
+    Create(MirrorSource),
+    Sync(MirrorSync),
+    Test(MirrorTest),
+    Promote(MirrorPromotion),
+    Failback(MirrorFailback),
     Delete,
 }

@@ -1,18 +1,21 @@
 //! `plinth pool`, `plinth host`, `plinth volume`, `plinth snapshot`, `plinth mirror`, `plinth token` and `plinth top`.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
+mod alerts;
 pub mod backup;
 mod connection;
 mod host;
 mod mirror;
 mod operands;
 mod pool;
+mod recorder;
 mod session;
 mod snapshot;
 mod token;
 mod top;
 mod volume;
 
+pub use alerts::AlertRequest;
 pub use host::main as host;
 pub use mirror::main as mirror;
 pub use pool::main as pool;

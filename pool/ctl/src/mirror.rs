@@ -1,6 +1,7 @@
 //! `plinth mirror`.
 
 mod arguments;
+mod tasks;
 
 use std::ffi::OsString;
 use std::time::{Duration, Instant};
@@ -14,15 +15,18 @@ use pool_catalog::mirrors::{Mirror, MirrorEdit, MirrorRole, MirrorUrl, OutgoingS
 use pool_catalog::{ErrorKind, PoolResult, SIZE_STEP_BYTES, Secret};
 use reactor::SystemEntropy;
 use tool::time::interval_text;
-use tool::{Progress, Terminal, size};
+use tool::{Terminal, size};
 
 use crate::operands::{ObjectPath, within};
 use crate::session::{self, PROBLEM_EXIT_CODE, Session, fields, joined};
 use arguments::{Command, IncomingOptions, OutgoingOptions, incoming};
+pub use tasks::run_task;
 
 /// A command stops waiting for a transfer that has failed without progress for this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const STILL_MAPPED: &str =
+    "the changes so far were copied, but the volumes are still mapped at the other site; unmap them there";
 
 /// Runs the command and returns its exit code.
 pub fn main(args: &[OsString]) -> i32 {
@@ -36,7 +40,16 @@ fn execute(command: Command, session: &mut Session<'_, '_>) -> Result<()> {
     match command {
         Command::List { pool } => list(session, pool.as_deref()),
         Command::Show { mirror } => Site(session, mirror).show(),
-        Command::Accept { mirror, options, new_key } => Site(session, mirror).accept(options, new_key),
+        Command::Accept { mirror, options, new_key } => {
+            let mut site = Site(session, mirror);
+            let key = site.accept(options, new_key)?;
+            if let Some(error) = site.view()?.error {
+                session.warn(&error.message);
+                session.exit_code = PROBLEM_EXIT_CODE;
+            }
+
+            session.show(&serde_json::json!({ "key": key }), |_| key.0.clone())
+        }
         Command::Create { volumes, name, to, options } => {
             let mirror = ObjectPath {
                 name: name.unwrap_or_else(|| volumes[0].name.clone()),
@@ -62,18 +75,16 @@ fn execute(command: Command, session: &mut Session<'_, '_>) -> Result<()> {
         }
         Command::Test { mirror, host, suffix } => Site(session, mirror).test(&host, &suffix),
         Command::Promote { mirror, host, force } => Site(session, mirror).promote(&host, force),
-        Command::Failback { mirror, from, options } => Site(session, mirror).fail_back(from, &options),
-        Command::Delete { mirror } => {
-            let question =
-                format!("A new mirror or a failback would need a full copy. Delete mirror {mirror}?");
-            let outcome = session.confirmed_edit(
-                &mirror.pool,
-                Edit::Mirror(mirror.name.clone(), MirrorEdit::Delete),
-                &question,
-            )?;
+        Command::Failback { mirror, from, options } => {
+            let mut site = Site(session, mirror);
+            if site.fail_back(from, &options)? == MirrorRole::FailingBack {
+                site.0.warn(&format!("{STILL_MAPPED}, and run this command again"));
+                site.0.exit_code = PROBLEM_EXIT_CODE;
+            }
 
-            session.deleted(&outcome, &format!("mirror {mirror}"))
+            site.show()
         }
+        Command::Delete { mirror } => Site(session, mirror).delete(),
     }
 }
 
@@ -176,7 +187,16 @@ impl Site<'_, '_, '_> {
         Edit::Mirror(self.1.name.clone(), edit)
     }
 
-    fn accept(&mut self, options: IncomingOptions, replaces_key: bool) -> Result<()> {
+    fn delete(&mut self) -> Result<()> {
+        let question =
+            format!("A new mirror or a failback would need a full copy. Delete mirror {}?", self.1);
+        let outcome = self.0.confirmed_edit(&self.1.pool, self.edit(MirrorEdit::Delete), &question)?;
+
+        self.0.deleted(&outcome, &format!("mirror {}", self.1))
+    }
+
+    /// Returns the key.
+    fn accept(&mut self, options: IncomingOptions, replaces_key: bool) -> Result<Secret> {
         let old = self.record()?;
         let settings = options.settings(incoming(old.as_ref()));
         let retains_less = incoming(old.as_ref()).is_some_and(|old| {
@@ -191,12 +211,7 @@ impl Site<'_, '_, '_> {
         }
 
         self.apply(edit)?;
-        if let Some(error) = self.view()?.error {
-            self.0.warn(&error.message);
-            self.0.exit_code = PROBLEM_EXIT_CODE;
-        }
-
-        self.0.show(&serde_json::json!({ "key": key }), |_| key.0.clone())
+        Ok(key)
     }
 
     fn create(
@@ -229,14 +244,14 @@ impl Site<'_, '_, '_> {
 
     fn sync(&mut self, mode: SyncMode) -> Result<()> {
         let request = SyncRequest { mirror: self.1.name.clone(), ticket: SystemEntropy.next_u64(), mode };
-        let progress = Progress::bytes(Some(0), self.0.json);
+        let progress = self.0.progress("copy the volumes");
         let mut last_progress = Instant::now();
         let mut has_warned = false;
 
         while !self.0.client.send(&self.1.pool, typed::SyncMirror(request.clone()))? {
             let MirrorView { transfer, error, .. } = self.view()?;
-            progress.of(transfer.unwrap_or_default().size_bytes);
-            progress.at(transfer.unwrap_or_default().position);
+            let transfer = transfer.unwrap_or_default();
+            progress.set(transfer.position, transfer.size_bytes);
 
             match error {
                 Some(error) if last_progress.elapsed() > STALL_TIMEOUT => {
@@ -345,7 +360,8 @@ impl Site<'_, '_, '_> {
         self.show()
     }
 
-    fn fail_back(&mut self, from: Option<MirrorUrl>, options: &OutgoingOptions) -> Result<()> {
+    /// Returns this site's role afterwards.
+    fn fail_back(&mut self, from: Option<MirrorUrl>, options: &OutgoingOptions) -> Result<MirrorRole> {
         let old = self.record()?;
         let (key, settings) = options.settings(from, "--from", old.as_ref())?;
         let (role, copies) = other_site(&settings, &key)?;
@@ -368,11 +384,7 @@ impl Site<'_, '_, '_> {
         self.apply(edit)?;
         self.sync(SyncMode::HandOver)?;
 
-        if self.view()?.role == MirrorRole::FailingBack {
-            self.0.warn("the changes so far were copied, but the volumes are still mapped at the other site; unmap them there, and run this command again");
-            self.0.exit_code = PROBLEM_EXIT_CODE;
-        }
-        self.show()
+        Ok(self.view()?.role)
     }
 }
 

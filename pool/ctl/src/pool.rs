@@ -1,8 +1,10 @@
 //! `plinth pool`.
 
 mod check;
+mod helper;
 mod import;
 mod integrity;
+mod listed_disks;
 mod procedures;
 
 use anyhow::{Result, ensure};
@@ -43,7 +45,7 @@ enum Command {
     Audit(Pool),
     /// Stop serving a pool that does not fail over, and leave its disk intact
     Export(Pool),
-    /// Run the procedure on standard input, for the web UI
+    /// Run the procedure on standard input, for the web UI and the REST API
     #[command(hide = true)]
     Helper,
     /// Format a replica, as a step of `plinth pool create`
@@ -104,10 +106,7 @@ impl PoolCommands<'_, '_, '_> {
     fn execute(&mut self, command: Command) -> Result<()> {
         match command {
             Command::Procedure(procedure) => self.run_procedure(procedure),
-            Command::Helper => {
-                let request = serde_json::from_reader(&mut *self.session.t.input)?;
-                self.run_procedure(Procedure::of(request)?)
-            }
+            Command::Helper => self.run_helper(),
             Command::Show { pool: Pool { name }, wait } => self.show(&name, wait),
             Command::Integrity(command) => self.integrity(&command.into()),
             Command::Scrub(arguments) => self.integrity(&arguments.into()),

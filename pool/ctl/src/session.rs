@@ -1,14 +1,19 @@
 //! What all commands share: their options, confirmations, output and errors.
 
-use anyhow::{Result, bail};
+use std::sync::Arc;
+
+use anyhow::{Result, bail, ensure};
 use clap::{Parser, Subcommand};
+use ha_admin::ssh::Prompts;
 use pool_catalog::api::{Edit, Outcome, Page, PageRequest, typed};
 use pool_catalog::{ErrorKind, PoolError};
 use pool_client::PoolClient;
+use pool_client::procedures::Failure;
 use serde::Serialize;
-use tool::{ExitError, Table, Terminal};
+use tool::{ExitError, Progress, Table, Terminal};
 
 use crate::connection::ConnectionOptions;
+use crate::recorder::Recorder;
 
 /// The exit code of a list that shows a problem, as for `plinth cluster status`.
 pub const PROBLEM_EXIT_CODE: i32 = 3;
@@ -35,6 +40,36 @@ pub struct Session<'a, 't> {
     pub exit_code: i32,
     pub json: bool,
     yes: bool,
+    /// Present if the command runs for the REST API.
+    pub recorder: Option<Arc<Recorder>>,
+}
+
+/// Shows or records how many bytes have been processed.
+pub struct ByteProgress {
+    bar: Progress,
+    recorder: Option<Arc<Recorder>>,
+    text: &'static str,
+}
+
+impl ByteProgress {
+    pub fn set(&self, done: u64, total: u64) {
+        self.bar.of(total);
+        self.bar.at(done);
+
+        if let Some(recorder) = &self.recorder {
+            recorder.progress(self.text, (total > 0).then(|| done as f64 / total as f64));
+        }
+    }
+
+    pub fn done(self) {
+        self.bar.done();
+    }
+}
+
+/// Gives an error its kind.
+pub fn classify(error: &anyhow::Error) -> PoolError {
+    let kind = error.downcast_ref::<PoolError>().map_or(ErrorKind::Refused, |error| error.kind);
+    kind.error(format!("{error:#}"))
 }
 
 /// Parses the arguments, runs `body`, and returns the exit code.
@@ -49,25 +84,39 @@ pub fn run<C: Subcommand>(
     };
 
     let result = connection.client(t).and_then(|client| {
-        let mut session = Session { client, t, exit_code: 0, json, yes };
+        let mut session = Session { client, t, exit_code: 0, json, yes, recorder: None };
         body(command, &mut session).map(|()| session.exit_code)
     });
 
     let result = result.map_err(|error| {
-        let kind = error.downcast_ref::<PoolError>().map_or(ErrorKind::Refused, |error| error.kind);
-        let error = kind.error(format!("{error:#}"));
+        let error = classify(&error);
 
         if json {
             t.print(&format!("{:#}\n", serde_json::json!({ "error": error })));
         }
 
-        ExitError::new(if kind == ErrorKind::Invalid { 2 } else { 1 }, error.message)
+        ExitError::new(if error.kind == ErrorKind::Invalid { 2 } else { 1 }, error.message)
     });
 
     t.finish(args.first().map_or("plinth", String::as_str), result)
 }
 
-impl Session<'_, '_> {
+impl<'a, 't> Session<'a, 't> {
+    /// A session for the REST API. It prints JSON, and never prompts.
+    pub fn recorded(t: &'a mut Terminal<'t>, client: PoolClient, recorder: Arc<Recorder>, yes: bool) -> Self {
+        Session { t, client, exit_code: 0, json: true, yes, recorder: Some(recorder) }
+    }
+
+    /// Whether ssh may prompt.
+    pub fn prompts(&self) -> Prompts {
+        if self.recorder.is_some() { Prompts::Forbidden } else { Prompts::Allowed }
+    }
+
+    /// Starts to show the progress of the work that `text` describes.
+    pub fn progress(&self, text: &'static str) -> ByteProgress {
+        ByteProgress { bar: Progress::bytes(Some(0), self.json), recorder: self.recorder.clone(), text }
+    }
+
     /// Prints `value` as JSON, or else as `text`.
     pub fn show<T: Serialize>(&mut self, value: &T, text: impl FnOnce(&T) -> String) -> Result<()> {
         if self.json {
@@ -115,7 +164,10 @@ impl Session<'_, '_> {
     }
 
     pub fn warn(&mut self, warning: &str) {
-        self.t.print_stderr(&format!("Warning: {warning}\n"));
+        match &self.recorder {
+            Some(recorder) => recorder.warning(warning),
+            None => self.t.print_stderr(&format!("Warning: {warning}\n")),
+        }
     }
 
     /// Warns of hosts whose settings differ between pools.
@@ -130,7 +182,10 @@ impl Session<'_, '_> {
 
     /// Asks for confirmation, unless `--yes` was given.
     pub fn confirm(&mut self, question: &str) -> Result<()> {
-        if !self.yes {
+        if let Some(recorder) = &self.recorder {
+            recorder.question(question);
+            ensure!(self.yes, Failure::unconfirmed(question));
+        } else if !self.yes {
             self.t.print_stderr(&format!("{question} [y/N] "));
             if !self.t.prompt("").is_some_and(|answer| ["y", "yes"].contains(&answer.to_lowercase().as_str()))
             {

@@ -4,6 +4,7 @@
 mod addresses;
 mod creation;
 mod deletion;
+mod disk_states;
 mod disks;
 mod maintenance;
 mod replacement;

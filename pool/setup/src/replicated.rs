@@ -8,6 +8,7 @@ use ha_agents::AddressLocality;
 use ha_conf::draft::Element;
 use ha_conf::rm::Resource;
 use ha_setup::facts::{FactsRequest, HostFacts};
+use ha_setup::inventory::POOL_DISK_BYTES_MIN;
 use ha_setup::replicated::{self, Advice, ReplicatedSpec, Workload};
 use ha_setup::resource_file::{self, ResourceFile};
 use ha_setup::service::{POOL_AGENT, ServiceSpec};
@@ -16,15 +17,14 @@ use pool_client::operations::{DiskAction, DiskRequest, LATEST_FORMAT};
 
 use crate::setup::{PoolSetup, pool_resource};
 
-const DISK_BYTES_MIN: u64 = 64 << 20;
 /// How long a replica may take to stop or to grow.
 const REPLICA_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) fn check_size(bytes: u64) -> Result<()> {
     ensure!(
-        bytes >= DISK_BYTES_MIN,
+        bytes >= POOL_DISK_BYTES_MIN,
         "it has {bytes} bytes, but a pool needs at least {} MiB",
-        DISK_BYTES_MIN >> 20
+        POOL_DISK_BYTES_MIN >> 20
     );
     Ok(())
 }

@@ -2,15 +2,36 @@
 
 use std::any::TypeId;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use axum::routing::MethodFilter;
 use pool_catalog::api::{PAGE_ITEMS_MAX, PageRequest};
-use pool_catalog::{ErrorKind, PoolResult, names};
+use pool_catalog::{ErrorKind, PoolError, PoolResult, names};
 use pool_client::PoolClient;
+use pool_client::procedures::Failure;
 use schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
+
+use super::access::Access;
+use crate::routes::AppState;
+
+/// Why a call has failed.
+#[derive(Debug)]
+pub enum CallError {
+    Failed(Failure),
+    /// It was not started, because too many others are running.
+    Overloaded,
+}
+
+pub type CallResult<T> = Result<T, CallError>;
+
+impl From<PoolError> for CallError {
+    fn from(error: PoolError) -> CallError {
+        CallError::Failed(error.into())
+    }
+}
 
 #[derive(Clone, Copy, Debug)]
 pub enum Method {
@@ -66,7 +87,7 @@ impl Parameter {
 }
 
 type SchemaFn = fn(&mut SchemaGenerator) -> Schema;
-type Handler = Box<dyn Fn(&Call, Value) -> PoolResult<Value> + Send + Sync>;
+type Handler = Box<dyn Fn(&Call, Value) -> CallResult<Value> + Send + Sync>;
 
 pub struct Endpoint {
     pub method: Method,
@@ -75,6 +96,7 @@ pub struct Endpoint {
     pub id: &'static str,
     /// What the operation does, for the OpenAPI document.
     pub description: &'static str,
+    pub access: Access,
     pub parameters: Vec<Parameter>,
     pub body_schema: Option<SchemaFn>,
     pub reply_schema: SchemaFn,
@@ -82,7 +104,7 @@ pub struct Endpoint {
 }
 
 impl Endpoint {
-    /// Derives the schemas from the handler's types. A body of type `()` means none.
+    /// An operation that each pool authorizes. It derives the schemas from the handler's types. A body of type `()` means none.
     pub fn new<B, R>(
         method: Method,
         path: &'static str,
@@ -93,10 +115,42 @@ impl Endpoint {
         B: DeserializeOwned + JsonSchema + 'static,
         R: Serialize + JsonSchema + 'static,
     {
+        Endpoint::build(Access::Pool, method, path, id, handler)
+    }
+
+    /// An operation that needs `access`. The pools then treat its caller as an admin.
+    pub fn privileged<B, R>(
+        access: Access,
+        method: Method,
+        path: &'static str,
+        id: &'static str,
+        handler: fn(&Call, B) -> CallResult<R>,
+    ) -> Endpoint
+    where
+        B: DeserializeOwned + JsonSchema + 'static,
+        R: Serialize + JsonSchema + 'static,
+    {
+        Endpoint::build(access, method, path, id, handler)
+    }
+
+    fn build<B, R, E>(
+        access: Access,
+        method: Method,
+        path: &'static str,
+        id: &'static str,
+        handler: fn(&Call, B) -> Result<R, E>,
+    ) -> Endpoint
+    where
+        B: DeserializeOwned + JsonSchema + 'static,
+        R: Serialize + JsonSchema + 'static,
+        E: Into<CallError> + 'static,
+    {
         let handler = Box::new(move |call: &Call, body| {
             let body = serde_json::from_value(body)
                 .map_err(|e| ErrorKind::Invalid.error(format!("invalid request body: {e}")))?;
-            serde_json::to_value(handler(call, body)?).map_err(|e| ErrorKind::Storage.error(e))
+            let reply = handler(call, body).map_err(Into::into)?;
+
+            Ok(serde_json::to_value(reply).map_err(|e| ErrorKind::Storage.error(e))?)
         });
 
         let body_schema = (TypeId::of::<B>() != TypeId::of::<()>())
@@ -106,6 +160,7 @@ impl Endpoint {
             path,
             id,
             description: "",
+            access,
             parameters: Vec::new(),
             body_schema,
             reply_schema: SchemaGenerator::subschema_for::<R>,
@@ -131,13 +186,20 @@ impl Endpoint {
 
 /// A request whose path and query parameters are valid.
 pub struct Call {
+    pub app: Arc<AppState>,
     pub client: PoolClient,
+    /// The caller's name, for jobs and the timeline.
+    pub caller: String,
+    /// The endpoint's ID.
+    pub operation: &'static str,
     values: BTreeMap<String, String>,
 }
 
 impl Call {
     pub fn new(
+        app: Arc<AppState>,
         client: PoolClient,
+        caller: String,
         endpoint: &Endpoint,
         path: Vec<(String, String)>,
         query: &str,
@@ -157,7 +219,11 @@ impl Call {
             values.insert(name, value);
         }
 
-        Ok(Call { client, values })
+        Ok(Call { app, client, caller, operation: endpoint.id, values })
+    }
+
+    pub fn flag(&self, name: &str) -> bool {
+        self.optional(name) == Some("true")
     }
 
     pub fn optional(&self, name: &str) -> Option<&str> {

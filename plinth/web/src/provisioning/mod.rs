@@ -1,11 +1,18 @@
-//! The REST API for pools, volumes, snapshots, hosts and tokens. One table defines both its routes and its OpenAPI document.
+//! The REST API. Two tables define both its routes and its OpenAPI document: `table` has the requests that go straight to a pool,
+//! and `administration` has those that run the commands' code in a helper process.
 
+mod access;
+mod administration;
 mod endpoint;
+mod health;
+mod helper;
+mod jobs;
 mod openapi;
 mod table;
 
 use std::net::IpAddr;
 use std::sync::{Arc, LazyLock};
+use std::time::Duration;
 
 use axum::Router;
 use axum::extract::{FromRequestParts, RawPathParams, Request, State};
@@ -13,21 +20,32 @@ use axum::http::request::Parts;
 use axum::http::{Method, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, on};
+use base::text::escape_unprintable;
 use pool_catalog::api::{Caller, Credential};
-use pool_catalog::{ErrorKind, PoolError, Role};
+use pool_catalog::{ErrorKind, Role};
+use pool_client::procedures::Failure;
 use pool_client::{PoolClient, token_digest};
 use serde_json::Value;
 use tokio::sync::Semaphore;
 
+use crate::api::{Event, HealthLevel};
 use crate::guard::{self, ApiError, json};
 use crate::routes::AppState;
 use crate::sessions::AuthenticatedUser;
-use endpoint::{Call, Endpoint};
+use crate::status_cache::StatusCache;
+use crate::timeline::{EventKind, event};
+use crate::{now_ms, users};
+use access::{Access, Requester};
+use endpoint::{Call, CallError, CallResult, Endpoint};
+pub use jobs::JobStore;
 
-static ENDPOINTS: LazyLock<Vec<Endpoint>> = LazyLock::new(table::endpoints);
+static ENDPOINTS: LazyLock<Vec<Endpoint>> =
+    LazyLock::new(|| table::endpoints().into_iter().chain(administration::endpoints()).collect());
 static DOCUMENT: LazyLock<Value> = LazyLock::new(|| openapi::document(&ENDPOINTS));
-/// Leaves most of the control socket's connections to commands. The limit on HTTP connections bounds the queue.
+/// Leaves most of the control socket's connections to commands. The limit on HTTP requests bounds the queue.
 static CONCURRENT_CALLS: Semaphore = Semaphore::const_new(16);
+/// A request that has waited this long for its turn is rejected.
+const QUEUE_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub fn router() -> Router<Arc<AppState>> {
     let router = Router::new().route("/openapi.json", get(async || json(&*DOCUMENT)));
@@ -37,7 +55,7 @@ pub fn router() -> Router<Arc<AppState>> {
     })
 }
 
-fn error_response(error: &PoolError) -> Response {
+fn error_response(error: &Failure) -> Response {
     let status = match error.kind {
         ErrorKind::Invalid => StatusCode::BAD_REQUEST,
         ErrorKind::Login => StatusCode::UNAUTHORIZED,
@@ -52,17 +70,95 @@ fn error_response(error: &PoolError) -> Response {
     (status, json(error)).into_response()
 }
 
-async fn caller(parts: &mut Parts, app: &Arc<AppState>) -> Result<Caller, ApiError> {
+/// Adds an administrator's action to the log and to the timeline.
+fn audit(cache: &StatusCache, caller: &str, level: HealthLevel, text: &str) {
+    tracing::info!(user = %escape_unprintable(caller), action = %escape_unprintable(text), "API action");
+
+    let event = event(EventKind::Action, level, text.to_owned());
+    cache.timeline.add([Event { at_ms: now_ms(), user: Some(caller.to_owned()), ..event }]);
+}
+
+async fn requester(parts: &mut Parts, app: &Arc<AppState>) -> Result<Requester, ApiError> {
     let from = parts.extensions.get::<IpAddr>().map(|ip| ip.to_canonical().to_string()).unwrap_or_default();
     let authorization =
         guard::text(&parts.headers, header::AUTHORIZATION.as_str()).and_then(|value| value.split_once(' '));
     if let Some((_, token)) = authorization.filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer")) {
-        return Ok(Caller { name: from, credential: Credential::Token(token_digest(token.trim())) });
+        let caller = Caller { name: from, credential: Credential::Token(token_digest(token.trim())) };
+        return Ok(Requester { caller, session: None });
     }
 
     let AuthenticatedUser { name, user, .. } = AuthenticatedUser::from_request_parts(parts, app).await?;
-    let role = if user.view_only { Role::Viewer } else { Role::Admin };
-    Ok(Caller { name: format!("user {name} from {from}"), credential: Credential::Role(role) })
+    let (role, access) = match user.role() {
+        users::Role::ViewOnly => (Role::Viewer, Access::Viewer),
+        users::Role::Admin => (Role::Admin, Access::Admin),
+        users::Role::Superuser => (Role::Admin, Access::Superuser),
+    };
+
+    let caller = Caller { name: format!("user {name} from {from}"), credential: Credential::Role(role) };
+    Ok(Requester { caller, session: Some(access) })
+}
+
+/// A request that has not been authorized yet.
+struct PendingCall {
+    endpoint: &'static Endpoint,
+    app: Arc<AppState>,
+    requester: Requester,
+    parts: Parts,
+    path: Vec<(String, String)>,
+    body: Value,
+}
+
+impl PendingCall {
+    fn client(&self, caller: Caller) -> PoolClient {
+        let client = PoolClient::new(&self.app.cache.options.root, caller);
+        if self.parts.method == Method::GET { client.without_retries() } else { client }
+    }
+
+    /// Returns the caller that the pools see.
+    fn authorize(&self) -> CallResult<Caller> {
+        let client = self.client(self.requester.caller.clone());
+        if self.endpoint.access > Access::Pool {
+            return Ok(self.requester.authorize(&client, self.endpoint.access)?);
+        }
+
+        // Each pool checks the token too, but even the names of the pools are not public.
+        if self.requester.session.is_none() {
+            let pool = self.path.iter().find(|(name, _)| name == "pool").map(|(_, pool)| pool.as_str());
+            client.authenticate(pool)?;
+        }
+
+        // A pool cannot tell an admin's login from root, so it would let any admin create a superuser's token.
+        if self.body.get("superuser").is_some_and(|value| *value == true) {
+            self.requester.authorize(&client, Access::Superuser)?;
+        }
+        Ok(self.requester.caller.clone())
+    }
+
+    fn perform(self) -> CallResult<Value> {
+        let caller = self.authorize()?;
+        let client = self.client(caller.clone());
+        let PendingCall { endpoint, app, parts, path, body, .. } = self;
+
+        let call =
+            Call::new(app, client, caller.name, endpoint, path, parts.uri.query().unwrap_or_default())?;
+        let result = (endpoint.handler)(&call, body);
+
+        // The pools audit the other changes themselves.
+        if endpoint.access > Access::Pool && parts.method != Method::GET && !call.flag("dry_run") {
+            let (level, outcome) = match &result {
+                Ok(_) => (HealthLevel::Ok, "accepted".to_owned()),
+                Err(CallError::Failed(failure)) => (HealthLevel::Warn, format!("failed: {failure}")),
+                Err(CallError::Overloaded) => (HealthLevel::Warn, "throttled".to_owned()),
+            };
+            audit(
+                &call.app.cache,
+                &call.caller,
+                level,
+                &format!("{} {}: {outcome}", parts.method, parts.uri),
+            );
+        }
+        result
+    }
 }
 
 async fn serve(
@@ -71,37 +167,31 @@ async fn serve(
     request: Request,
 ) -> Result<Response, ApiError> {
     let (mut parts, body) = request.into_parts();
-    let caller = caller(&mut parts, &app).await?;
+    let requester = requester(&mut parts, &app).await?;
     let path = RawPathParams::from_request_parts(&mut parts, &())
         .await
         .map_err(|e| ApiError::Invalid(e.body_text()))?;
-    let path: Vec<(String, String)> =
-        path.iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
-
+    let path = path.iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
     let body =
         if endpoint.body_schema.is_some() { Value::Object(guard::body(body).await?) } else { Value::Null };
-    let has_token = matches!(caller.credential, Credential::Token(_));
-    let client = PoolClient::new(&app.cache.options.root, caller.clone());
-    let client = if parts.method == Method::GET { client.without_retries() } else { client };
-    let permit = CONCURRENT_CALLS.acquire().await;
 
+    let overloaded = || ApiError::Throttled(Duration::from_secs(1));
+    let permit =
+        tokio::time::timeout(QUEUE_TIMEOUT, CONCURRENT_CALLS.acquire()).await.map_err(|_| overloaded())?;
+
+    let client = requester.caller.name.clone();
+    let pending = PendingCall { endpoint, app, requester, parts, path, body };
     let work = move || {
         let _permit = permit;
-
-        // Each pool checks the token too, but even the names of the pools are not public.
-        if has_token {
-            client
-                .authenticate(path.iter().find(|(name, _)| name == "pool").map(|(_, pool)| pool.as_str()))?;
-        }
-
-        (endpoint.handler)(&Call::new(client, endpoint, path, parts.uri.query().unwrap_or_default())?, body)
+        pending.perform()
     };
 
     match tokio::task::spawn_blocking(work).await.map_err(|e| ApiError::Unavailable(e.to_string()))? {
         Ok(reply) => Ok(json(&reply)),
-        Err(error) => {
+        Err(CallError::Overloaded) => Err(overloaded()),
+        Err(CallError::Failed(error)) => {
             if matches!(error.kind, ErrorKind::Login | ErrorKind::Forbidden) {
-                tracing::warn!(client = %caller.name, operation = endpoint.id, %error, "refused an API request");
+                tracing::warn!(%client, operation = endpoint.id, %error, "refused an API request");
             }
             Ok(error_response(&error))
         }

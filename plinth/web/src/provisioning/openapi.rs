@@ -3,17 +3,19 @@
 use pool_catalog::PoolError;
 use pool_catalog::api::PAGE_ITEMS_MAX;
 use pool_catalog::names::NAME_PATTERN;
+use pool_client::procedures::Failure;
 use schemars::Schema;
 use schemars::generate::SchemaSettings;
 use serde_json::{Value, json};
 
+use super::access::Access;
 use super::endpoint::{Endpoint, Parameter, ParameterKind};
 use crate::api::PREFIX;
 
 const ERRORS: [(&str, &str); 7] = [
     ("400", "A name or value is malformed"),
     ("401", "The token is missing, invalid or revoked"),
-    ("403", "The token's role does not permit the request"),
+    ("403", "The token's role or limits do not permit the request"),
     ("404", "An object does not exist"),
     ("409", "The request conflicts with the pool's state or limits"),
     ("413", "The request body is too large"),
@@ -38,6 +40,27 @@ fn parameters(endpoint: &Endpoint) -> Vec<Value> {
     path.chain(endpoint.parameters.iter().map(query)).collect()
 }
 
+fn description(endpoint: &Endpoint) -> String {
+    match endpoint.access.holders() {
+        Some(holders) => format!("{}\n\nIt needs {holders}.", endpoint.description),
+        None => endpoint.description.to_owned(),
+    }
+}
+
+fn throttled() -> Value {
+    let schema = json!({
+        "type": "object",
+        "required": ["kind", "message"],
+        "properties": { "kind": { "const": "throttled" }, "message": { "type": "string" } },
+    });
+
+    json!({
+        "description": "The server is overloaded; the request was not executed, and can be repeated",
+        "headers": { "Retry-After": { "description": "The seconds to wait", "schema": { "type": "integer" } } },
+        "content": { "application/json": { "schema": schema } },
+    })
+}
+
 pub fn document(endpoints: &[Endpoint]) -> Value {
     let mut generator = SchemaSettings::draft2020_12()
         .with(|s| s.definitions_path = "/components/schemas".into())
@@ -45,19 +68,22 @@ pub fn document(endpoints: &[Endpoint]) -> Value {
     let content = |schema: Schema| json!({ "application/json": { "schema": schema } });
     let mut paths = json!({});
     let error = content(generator.subschema_for::<PoolError>());
+    let failure = content(generator.subschema_for::<Failure>());
 
     for endpoint in endpoints {
         let mut operation = json!({
             "operationId": endpoint.id,
             "summary": endpoint.id.replace('_', " "),
-            "description": endpoint.description,
+            "description": description(endpoint),
             "parameters": parameters(endpoint),
             "responses": { "200": { "description": "Success", "content": content((endpoint.reply_schema)(&mut generator)) } },
         });
 
+        let error = if endpoint.access == Access::Pool { &error } else { &failure };
         for (status, description) in ERRORS {
             operation["responses"][status] = json!({ "description": description, "content": error });
         }
+        operation["responses"]["429"] = json!({ "$ref": "#/components/responses/Throttled" });
 
         if let Some(schema) = endpoint.body_schema {
             operation["requestBody"] =
@@ -75,6 +101,7 @@ pub fn document(endpoints: &[Endpoint]) -> Value {
         "paths": paths,
         "components": {
             "schemas": generator.take_definitions(true),
+            "responses": { "Throttled": throttled() },
             "securitySchemes": { "token": { "type": "http", "scheme": "bearer", "description": "Create one with `plinth token create`." } },
         },
     })

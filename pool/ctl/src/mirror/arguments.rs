@@ -16,6 +16,7 @@ use tool::time::interval;
 use crate::operands::{ObjectPath, pool_name};
 
 const KEY_FILE_BYTES_MAX: u64 = 4096;
+pub const TEST_SUFFIX: &str = "-test";
 
 /// Keep copies of volumes in a pool at another site. A mirror is named POOL/NAME
 #[derive(Debug, Subcommand)]
@@ -74,7 +75,7 @@ pub enum Command {
         #[arg(long)]
         host: Vec<String>,
         /// What to append to the names of the volumes
-        #[arg(long, default_value = "-test", allow_hyphen_values = true)]
+        #[arg(long, default_value = TEST_SUFFIX, allow_hyphen_values = true)]
         suffix: String,
     },
     /// At the destination: stop receiving, and make the latest copy writable. At the source: cancel a failback
@@ -109,16 +110,16 @@ pub enum Command {
 pub struct IncomingOptions {
     /// How many earlier copies to retain [initially: 48]
     #[arg(long, value_name = "N")]
-    keep: Option<u32>,
+    pub keep: Option<u32>,
     /// The minimum time between the retained copies [initially: 1h]
     #[arg(long, value_name = "INTERVAL", value_parser = interval)]
-    keep_every: Option<u64>,
+    pub keep_every: Option<u64>,
     /// What to put before the names of the volumes
     #[arg(long)]
-    prefix: Option<String>,
+    pub prefix: Option<String>,
     /// PORT, IP or IP:PORT [initially: port 5408 of all addresses]
     #[arg(long, value_name = "ADDRESS", value_parser = listen_address)]
-    listen: Option<SocketAddr>,
+    pub listen: Option<SocketAddr>,
 }
 
 fn listen_address(text: &str) -> Result<SocketAddr, &'static str> {
@@ -150,29 +151,34 @@ impl IncomingOptions {
 pub struct OutgoingOptions {
     /// The file with the key from `plinth mirror accept`, or - for standard input
     #[arg(long, value_name = "FILE")]
-    key_file: Option<PathBuf>,
+    pub key_file: Option<PathBuf>,
+    /// The key itself, from the REST API.
+    #[arg(skip)]
+    pub key: Option<Secret>,
     /// The interval between copies [initially: 5m]
     #[arg(long, value_name = "INTERVAL", value_parser = interval)]
-    every: Option<u64>,
+    pub every: Option<u64>,
     /// Report a problem if the last complete copy is older than this [initially: three intervals, and at least 1m]
     #[arg(long, value_name = "INTERVAL", value_parser = interval)]
-    max_age: Option<u64>,
+    pub max_age: Option<u64>,
     /// The limit on network traffic in bytes per second, such as 10M, or 0 for none
     #[arg(long, value_name = "SIZE")]
-    bandwidth: Option<Size>,
+    pub bandwidth: Option<Size>,
+}
+
+fn parse_key(text: &str) -> Result<Secret> {
+    let key = Secret(text.trim_start_matches('\u{feff}').trim().to_lowercase());
+    Ok(key_bytes(&key).map(|_| key)?)
 }
 
 impl OutgoingOptions {
     fn key(&self) -> Result<Option<Secret>> {
-        let Some(path) = &self.key_file else { return Ok(None) };
+        let Some(path) = &self.key_file else {
+            return self.key.as_ref().map(|key| parse_key(&key.0)).transpose();
+        };
         let read = || -> Result<Secret> {
-            let text = std::io::read_to_string(
-                std::fs::File::open(if path == "-" { "/dev/stdin".as_ref() } else { path.as_path() })?
-                    .take(KEY_FILE_BYTES_MAX),
-            )?;
-
-            let key = Secret(text.trim_start_matches('\u{feff}').trim().to_lowercase());
-            Ok(key_bytes(&key).map(|_| key)?)
+            let file = std::fs::File::open(if path == "-" { "/dev/stdin".as_ref() } else { path.as_path() })?;
+            parse_key(&std::io::read_to_string(file.take(KEY_FILE_BYTES_MAX))?)
         };
 
         read().map(Some).with_context(|| format!("cannot read the key from the text file {}", path.display()))

@@ -3,6 +3,7 @@ use anyhow::{Result, bail};
 use ha_setup::runner::RunOptions;
 use pool_catalog::ErrorKind;
 use pool_client::operations::{CopyState, FindPools, FoundPool, PoolDefinition, PoolKind};
+use pool_client::procedures::PoolImport;
 
 use super::PoolCommands;
 use super::procedures::{NewPool, Pool, Procedure, absolute, target_name};
@@ -25,6 +26,18 @@ pub struct ImportArguments {
     force: bool,
     #[command(flatten)]
     run: RunOptions,
+}
+
+impl ImportArguments {
+    /// The arguments for a request to the helper.
+    pub fn of(
+        Pool { name, run }: Pool,
+        PoolImport { disks, iqn, force }: PoolImport,
+    ) -> Result<ImportArguments> {
+        let iqn = iqn.as_deref().map(target_name).transpose()?;
+
+        Ok(ImportArguments { name: Some(name), disk: disks, iqn, force, run })
+    }
 }
 
 /// Whether an import only repeats the one that added `pool`.

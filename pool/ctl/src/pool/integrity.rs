@@ -2,8 +2,9 @@
 
 use anyhow::{Result, ensure};
 use pool_catalog::PoolResult;
-use pool_catalog::api::{Damage, DamagePage, DamageSearch, typed};
+use pool_catalog::api::{Damage, typed};
 use pool_client::operations::{DiskAction, PoolKind};
+use pool_client::procedures::scrub_ratio;
 use replicator_ctl::integrity::IntegrityJob;
 use scrub::{IntegrityAction, IntegrityStatus};
 use serde::Serialize;
@@ -32,12 +33,22 @@ impl PoolCommands<'_, '_, '_> {
         self.session.client.send(name, typed::Integrity(action))
     }
 
+    fn run_integrity_job(&self, job: &IntegrityJob) -> PoolResult<IntegrityStatus> {
+        job.run(self.session.json, |action| {
+            let status = self.request_integrity(&job.name, action)?;
+            if let Some(recorder) = self.session.recorder.as_ref().filter(|_| job.waits) {
+                recorder.progress("scrub the pool", scrub_ratio(&status));
+            }
+
+            Ok(status)
+        })
+    }
+
     /// Finds and repairs corruption before a disk or its checksums are discarded.
     pub(super) fn check_by_scrub(&self, name: &str) -> Result<()> {
-        let request = |action| self.request_integrity(name, action);
-        if request(IntegrityAction::Status)?.local.is_some() {
+        if self.request_integrity(name, IntegrityAction::Status)?.local.is_some() {
             let job = IntegrityJob { name: name.to_owned(), action: IntegrityAction::Scrub, waits: true };
-            let IntegrityStatus { local, peer, .. } = job.run(self.session.json, request)?;
+            let IntegrityStatus { local, peer, .. } = self.run_integrity_job(&job)?;
             ensure!(
                 local
                     .iter()
@@ -68,7 +79,7 @@ impl PoolCommands<'_, '_, '_> {
     }
 
     pub(super) fn wait_for_checksums_on_disks(&self, name: &str) -> Result<()> {
-        let progress = tool::Progress::bytes(Some(0), self.session.json);
+        let progress = self.session.progress("move the checksums to the disks");
 
         loop {
             let status = self.request_integrity(name, IntegrityAction::Status)?;
@@ -86,29 +97,18 @@ impl PoolCommands<'_, '_, '_> {
                 progress.done();
                 return Ok(());
             };
-            progress.of(slowest.size_bytes);
-            progress.at(slowest.moved_bytes);
+            progress.set(slowest.moved_bytes, slowest.size_bytes);
             std::thread::sleep(tool::POLL_INTERVAL);
         }
     }
 
     /// Also returns whether the list is complete.
     fn locate_damage(&self, name: &str, status: &IntegrityStatus) -> PoolResult<(Vec<Damage>, bool)> {
-        let mut affected: Vec<Damage> = Vec::new();
-        let mut next = (!status.damaged.is_empty()).then_some((0, 0));
-        while let Some(from) = next
-            && affected.len() < LISTED_DAMAGE_MAX
-        {
-            let search = DamageSearch { ranges: status.damaged.clone(), from };
-            let page: DamagePage = self.session.client.send(name, typed::LocateDamage(search))?;
-            affected.extend(page.items);
-            next = page.next;
-        }
-
-        Ok((affected, next.is_none() && status.lists_all_damage()))
+        self.session.client.locate_damage(name, status, LISTED_DAMAGE_MAX)
     }
 
-    pub(super) fn integrity(&mut self, job: &IntegrityJob) -> Result<()> {
+    /// Asks what must be confirmed, and performs the job.
+    pub(super) fn perform_integrity_job(&mut self, job: &IntegrityJob) -> Result<IntegrityStatus> {
         let name = &job.name;
         let kind = self.definition(&job.name)?.kind;
 
@@ -134,7 +134,13 @@ impl PoolCommands<'_, '_, '_> {
             _ => {}
         }
 
-        let status = job.run(self.session.json, |action| self.request_integrity(name, action))?;
+        Ok(self.run_integrity_job(job)?)
+    }
+
+    pub(super) fn integrity(&mut self, job: &IntegrityJob) -> Result<()> {
+        let name = &job.name;
+        let status = self.perform_integrity_job(job)?;
+
         let (affected, is_complete) = self.locate_damage(name, &status)?;
         if !is_complete {
             self.session.warn("only the first part of the damage is listed");

@@ -1,17 +1,17 @@
 //! The subcommands of `plinth pool` that set up, repair or delete a pool.
 
+use std::sync::Arc;
+
 use anyhow::{Context as _, Result};
 use clap::{Args, Subcommand};
-use ha_admin::ssh::Prompts;
-use ha_setup::hosts::SetupHosts;
-use ha_setup::runner::{RunOptions, Runner};
+use ha_setup::runner::{Observer, RunOptions, Runner};
 use ha_setup::service::ServiceAddress;
 use pool_catalog::api::{Edit, Outcome, StaleLuns, typed};
-use pool_catalog::names;
+use pool_catalog::{ErrorKind, PoolResult, names};
 use pool_client::operations::{LocalDisk, PoolKind};
-use pool_client::procedures::{Failover, HelperRequest, PoolProcedure};
+use pool_client::procedures::{self as api, Failover, PoolProcedure};
 use pool_setup::{DiskReplacement, PoolSetup, Replication};
-use tool::{Progress, WaitOptions};
+use tool::WaitOptions;
 
 use super::PoolCommands;
 use crate::operands::pool_name;
@@ -156,7 +156,7 @@ pub struct NewPool {
     pub iqn: Option<String>,
 }
 
-pub fn target_name(name: &str) -> pool_catalog::PoolResult<String> {
+pub fn target_name(name: &str) -> PoolResult<String> {
     names::check_target(name).map(|()| name.to_owned())
 }
 
@@ -167,42 +167,74 @@ pub fn absolute(path: &str) -> Result<String> {
         .into_owned())
 }
 
-fn replication(failover: Option<Failover>) -> Result<Box<Replication>> {
-    let Some(Failover { peer, peer_disk, witness, address }) = failover else { return Ok(Box::default()) };
-    let parsed =
-        address.parse().map_err(|expected| anyhow::anyhow!("invalid address {address:?}: {expected}"))?;
+fn service_address(text: &str) -> PoolResult<ServiceAddress> {
+    text.parse().map_err(|expected| ErrorKind::Invalid.error(format!("invalid address {text:?}: {expected}")))
+}
+
+fn replication(failover: Option<Failover>) -> PoolResult<Box<Replication>> {
+    let Some(Failover { addresses, peer, peer_disks, shared: _, witness, quorum_disk, prefer, token_ms }) =
+        failover
+    else {
+        return Ok(Box::default());
+    };
 
     Ok(Box::new(Replication {
         peer,
-        peer_disk: Vec::from_iter(peer_disk),
+        address: addresses.iter().map(|address| service_address(address)).collect::<PoolResult<_>>()?,
         witness,
-        address: vec![parsed],
-        token: Replication::DEFAULT_TOKEN_MS,
-        ..Replication::default()
+        quorum_disk,
+        peer_disk: peer_disks,
+        prefer,
+        token: token_ms.unwrap_or(Replication::DEFAULT_TOKEN_MS),
     }))
 }
 
 impl Procedure {
-    pub(super) fn of(HelperRequest::V1(name, procedure): HelperRequest) -> Result<Procedure> {
-        names::check_pool(&name)?;
-        let pool = Pool { name, run: RunOptions::default() };
+    /// The subcommand for a request to the helper.
+    pub(super) fn of(pool: Pool, procedure: PoolProcedure) -> PoolResult<Procedure> {
+        names::check_pool(&pool.name)?;
 
         Ok(match procedure {
-            PoolProcedure::Create(disk, failover) => Procedure::Create {
-                new: NewPool { pool, disk: vec![disk], iqn: None },
-                overwrite: false,
-                shared: failover.as_ref().is_some_and(|failover| failover.peer.is_none()),
-                adopt: None,
-                format: None,
-                replication: replication(failover)?,
-            },
-            PoolProcedure::AddPeer(failover) => {
-                Procedure::AddPeer { pool, overwrite: false, replication: replication(Some(failover))? }
+            PoolProcedure::Create(api::NewPool { name: _, disks, overwrite, iqn, format, failover }) => {
+                Procedure::Create {
+                    new: NewPool { pool, disk: disks, iqn },
+                    overwrite,
+                    format,
+                    shared: failover.as_ref().is_some_and(|failover| failover.shared),
+                    adopt: None,
+                    replication: replication(failover)?,
+                }
+            }
+            PoolProcedure::AddPeer(api::NewPeer { failover, overwrite }) => {
+                Procedure::AddPeer { pool, overwrite, replication: replication(Some(failover))? }
+            }
+            PoolProcedure::AddDisk(api::NewDisks { disks, peer_disks, overwrite }) => {
+                Procedure::AddDisk { pool, disk: disks, peer_disk: peer_disks, overwrite }
             }
             PoolProcedure::Grow => Procedure::Grow(pool),
-            PoolProcedure::Move(node) => Procedure::Move { pool, node },
-            PoolProcedure::ReplaceDisk { disk, node } => {
-                Procedure::ReplaceDisk { pool, disk, old: None, node, overwrite: false }
+            PoolProcedure::Move(api::PoolMove { node }) => Procedure::Move { pool, node },
+            PoolProcedure::ReplaceDisk(api::ReplacementDisk { disk, node, index, overwrite }) => {
+                Procedure::ReplaceDisk {
+                    pool,
+                    disk,
+                    old: index.map(|index| index.to_string()),
+                    node,
+                    overwrite,
+                }
+            }
+            PoolProcedure::ReplaceNode(api::ReplacementNode { node, disks, overwrite }) => {
+                Procedure::ReplaceNode { pool, node, disk: disks, overwrite }
+            }
+            PoolProcedure::Upgrade => Procedure::Upgrade(pool),
+            PoolProcedure::AddAddress(api::NewAddress { address }) => {
+                Procedure::Address(AddressChange::Add { pool, address: service_address(&address)? })
+            }
+            PoolProcedure::RemoveAddress(api::OldAddress { address, network }) => {
+                Procedure::Address(AddressChange::Remove {
+                    pool,
+                    address: service_address(&address)?,
+                    network,
+                })
             }
             PoolProcedure::Delete => Procedure::Delete(pool),
         })
@@ -229,23 +261,29 @@ impl Procedure {
 }
 
 impl PoolCommands<'_, '_, '_> {
-    pub(super) fn run_procedure(&mut self, procedure: Procedure) -> Result<()> {
-        let (Pool { name, run }, overwrite) = procedure.subject();
-        let runner = Runner::new(SetupHosts::new(self.session.t, None, Prompts::Allowed), *run);
-        let format = if let Procedure::Create { format, .. } = procedure { format } else { None };
-        let mut setup = PoolSetup {
-            name: name.clone(),
-            format,
-            further_disks: 0,
-            overwrite,
-            client: self.session.client.clone(),
-            runner,
-        };
+    pub(super) fn setup(&self, Pool { name, run }: &Pool) -> PoolSetup {
+        let observer = self.session.recorder.clone().map(|recorder| recorder as Arc<dyn Observer>);
 
-        let questions = self.questions(name, &procedure)?;
-        if !run.dry_run {
-            for question in &questions {
+        PoolSetup {
+            name: name.clone(),
+            format: None,
+            further_disks: 0,
+            overwrite: false,
+            client: self.session.client.clone(),
+            runner: Runner { observer, ..Runner::new(self.hosts(), *run) },
+        }
+    }
+
+    pub(super) fn run_procedure(&mut self, procedure: Procedure) -> Result<()> {
+        let (pool, overwrite) = procedure.subject();
+        let format = if let Procedure::Create { format, .. } = procedure { format } else { None };
+        let mut setup = PoolSetup { format, overwrite, ..self.setup(pool) };
+
+        for question in &self.questions(&pool.name, &procedure)? {
+            if !pool.run.dry_run {
                 self.session.confirm(question)?;
+            } else if let Some(recorder) = &self.session.recorder {
+                recorder.question(question);
             }
         }
 
@@ -312,11 +350,8 @@ impl PoolCommands<'_, '_, '_> {
             return setup.replace_disk(replacement, Some(&|| self.check_by_scrub(&name).context(skip)));
         }
 
-        let progress = Progress::bytes(Some(0), self.session.json);
-        let result = setup.replace_local_disk(replacement, &|done, total| {
-            progress.of(total);
-            progress.at(done);
-        });
+        let progress = self.session.progress("copy the data to the new disk");
+        let result = setup.replace_local_disk(replacement, &|done, total| progress.set(done, total));
 
         progress.done();
         result

@@ -1,0 +1,308 @@
+//! Tests the REST API for pools, disks, scrubs, mirrors, alerts and jobs on single hosts. Only image files are ever named as disks.
+
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::TcpListener;
+use std::os::unix::fs::FileExt;
+use std::process::Stdio;
+
+use serde_json::{Value, json};
+use testkit::command::write_script;
+use testkit::ports::reserve_port;
+use testkit::wait::wait_for_value;
+
+use crate::browser::{Browser, HttpResponse, PASSWORD, find};
+use crate::rig::{Rig, tool};
+
+struct Site {
+    rig: Rig,
+    /// A superuser's login.
+    api: Browser,
+}
+
+fn login(rig: &Rig, user: &str, role: &str) -> Browser {
+    let mut passwd = rig.command(&["web", "passwd", user, "--stdin", role]);
+    let mut passwd = passwd.stdin(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap();
+    passwd.stdin.take().unwrap().write_all(PASSWORD.as_bytes()).unwrap();
+    assert!(passwd.wait().unwrap().success());
+
+    Browser::new(rig.json(&["web"])["url"].as_str().unwrap()).login(user)
+}
+
+/// Starts the daemon with a stand-in for ssh, which waits until the file `/release` exists, and then fails.
+fn start(rig: &mut Rig) -> Browser {
+    let ssh = rig.path("/ssh");
+    let script = "#!/bin/sh\ncd $PLINTH_ROOT; echo $PPID > helper.new; mv helper.new helper\n\
+                  while [ -e ssh ] && [ ! -e release ]; do sleep 0.1; done\necho no route >&2; exit 255\n";
+    write_script(&ssh, script).unwrap();
+
+    let log = std::fs::File::options().create(true).append(true).open(rig.path("log")).unwrap();
+    let portal = format!("portal=127.0.0.1:{}", rig.port);
+    let mut command = rig.command(&["plinthd", "--foreground", "--iscsi", &portal, "--web", "0"]);
+    let daemon = command.env("PLINTH_SSH", ssh).stdin(Stdio::null()).stderr(log).spawn().unwrap();
+
+    rig.adopt(daemon);
+    login(rig, "root", "--superuser")
+}
+
+fn error(response: &HttpResponse) -> (u16, Value) {
+    (response.status, serde_json::from_str::<Value>(&response.body).unwrap()["kind"].take())
+}
+
+impl Site {
+    fn new() -> Site {
+        let mut rig = Rig::new();
+        let api = start(&mut rig);
+
+        Site { rig, api }
+    }
+
+    fn with_pool() -> Site {
+        let site = Site::new();
+        site.succeed("POST pools", &json!({ "name": "tank", "disks": [site.disk("first")] }));
+        site
+    }
+
+    /// Offers an empty image as a disk.
+    fn disk(&self, name: &str) -> String {
+        std::fs::create_dir_all(self.rig.path("/var/lib/plinth/disks")).unwrap();
+        self.rig.image(&format!("/var/lib/plinth/disks/{name}"), 80)
+    }
+
+    fn send(&self, request: &str, body: &Value) -> HttpResponse {
+        self.api.send(&request.replacen(' ', " /api/v1/", 1), &body.to_string())
+    }
+
+    fn finish(&self, job: &Value) -> Value {
+        self.api.until(&format!("jobs/{}", job["id"].as_str().unwrap()), |job| job["state"] != "running")
+    }
+
+    fn job(&self, request: &str, body: &Value) -> Value {
+        self.finish(&self.send(request, body).json())
+    }
+
+    fn succeed(&self, request: &str, body: &Value) -> Value {
+        let mut job = self.job(request, body);
+        assert_eq!(job["state"], "done", "{job}");
+        job["result"].take()
+    }
+
+    fn disk_state(&self, id: &str) -> Value {
+        find(&self.api.get("nodes").json()["items"][0]["disks"], "id", id)["state"].clone()
+    }
+
+    /// Starts a job that waits for ssh, and returns it with its process ID.
+    fn blocked_job(&self) -> (Value, String) {
+        let failover = json!({ "peer": "peer.invalid", "peer_disks": ["/none"], "addresses": ["192.0.2.1"] });
+        let job = self
+            .send("POST pools", &json!({ "name": "ha", "disks": [self.disk("ha")], "failover": failover }))
+            .json();
+
+        let pid = wait_for_value("ssh", || std::fs::read_to_string(self.rig.path("/helper")).ok());
+        std::fs::remove_file(self.rig.path("/helper")).unwrap();
+        (job, pid.trim().to_owned())
+    }
+}
+
+#[test]
+fn pool_is_created_changed_and_deleted_with_listed_disks_only() {
+    let site = Site::new();
+    let [first, second, used] = ["first", "second", "used"].map(|name| site.disk(name));
+    let unlisted = site.rig.image("/unlisted", 80);
+    std::fs::File::options().write(true).open(&used).unwrap().write_all_at(b"data", 0).unwrap();
+    assert_eq!([&first, &used].map(|id| site.disk_state(id)), ["free", "has_data"]);
+
+    for path in [unlisted, first.replace("/first", "/../../../../unlisted"), "--overwrite".to_owned()] {
+        let job = site.job("POST pools", &json!({ "name": "tank", "disks": [path], "overwrite": true }));
+        assert_eq!(job["error"]["kind"], "not_found", "{job}");
+    }
+    assert_eq!(
+        error(&site.send("POST pools", &json!({ "name": "tank", "disks": [] }))),
+        (400, json!("invalid"))
+    );
+
+    let new = json!({ "name": "tank", "disks": [first] });
+    let plan = site.send("POST pools?dry_run=true", &new).json();
+    assert!(plan["state"] == "done" && !find(&plan["steps"], "text", &first).is_null(), "{plan}");
+    assert_eq!(site.disk_state(&first), "free");
+    assert_eq!(site.succeed("POST pools", &new)["state"], "online");
+
+    let other = site.job("POST pools", &json!({ "name": "other", "disks": [first], "overwrite": true }));
+    assert_eq!(other["error"]["kind"], "in_use", "{other}");
+    assert_eq!(site.job("POST pools/tank/replace-disk", &json!({ "disk": used }))["state"], "failed");
+    site.succeed("POST pools/tank/replace-disk", &json!({ "disk": used, "overwrite": true }));
+    site.succeed("POST pools/tank/add-disk", &json!({ "disks": [second] }));
+
+    let disks = site.api.get("pools/tank/disks").json();
+    assert_eq!([&disks[0]["path"], &disks[1]["path"], &disks[1]["state"]], [&used, &second, "ok"]);
+
+    site.succeed("POST pools/tank/export?confirm=true", &json!({}));
+    assert_eq!(find(&site.api.get("importable-pools").json(), "disk", &used)["name"], "tank");
+    site.succeed("POST pools/tank/import?confirm=true", &json!({ "disks": [used, second] }));
+
+    let unconfirmed = site.job("DELETE pools/tank", &json!({}));
+    assert_eq!(unconfirmed["error"]["question"], "Delete pool tank, with its hosts and tokens?");
+    assert_eq!(site.succeed("DELETE pools/tank?confirm=true", &json!({})), json!({ "changed": true }));
+
+    site.api.until("events", |reply| {
+        find(&reply["events"], "text", "Delete pool tank: done")["user"] == "user root from 127.0.0.1"
+    });
+}
+
+#[test]
+fn job_outlives_the_daemon_and_a_killed_one_is_interrupted() {
+    let mut site = Site::new();
+    let (job, pid) = site.blocked_job();
+    let second = site.send("POST pools", &json!({ "name": "tank", "disks": [site.disk("first")] }));
+    assert_eq!(error(&second), (409, json!("in_use")));
+
+    tool("kill", &["-KILL", &pid]);
+    assert_eq!(site.finish(&job)["state"], "interrupted");
+
+    let (job, _) = site.blocked_job();
+    site.rig.stop_with_signal("KILL");
+    site.api = start(&mut site.rig);
+    assert_eq!(site.api.get("jobs").json()["items"][0]["state"], "running");
+
+    site.rig.write("/release", "");
+    let job = site.finish(&job);
+    assert!(
+        job["state"] == "failed" && job["error"]["message"].as_str().unwrap().contains("no route"),
+        "{job}"
+    );
+    assert_eq!(site.api.get("nodes/peer.invalid").json()["findings"][0]["check"], "ssh");
+    assert_eq!(site.api.get("jobs/unknown").status, 404);
+}
+
+#[test]
+fn each_login_and_token_gets_only_its_access() {
+    let site = Site::with_pool();
+    let token = |options: &str| {
+        let created = site.rig.json(&Vec::from_iter(format!("token create {options}").split(' ')));
+        site.api.with("Authorization", &format!("Bearer {}", created["secret"].as_str().unwrap()))
+    };
+    let admin = login(&site.rig, "ann", "--admin");
+
+    for (name, client, expected) in [
+        ("stranger", site.api.with("Authorization", "Bearer wrong"), [401; 3]),
+        ("limited token", token("limited --role admin --pool tank"), [403; 3]),
+        ("viewer", login(&site.rig, "bob", "--view-only"), [200, 403, 403]),
+        ("admin", admin.clone(), [200, 200, 403]),
+        ("superuser", site.api.clone(), [200; 3]),
+    ] {
+        let statuses = [
+            client.get("health").status,
+            client.send("PUT /api/v1/pools/tank/integrity", r#"{"enabled": true}"#).status,
+            client.post("pools/tank/grow?dry_run=true", &json!({})).status,
+        ];
+        assert_eq!(statuses, expected, "{name}");
+    }
+
+    let escalation = admin.post("tokens", &json!({ "name": "mine", "role": "admin", "superuser": true }));
+    assert_eq!(error(&escalation), (403, json!("forbidden")));
+}
+
+#[test]
+fn scrub_reports_damage_until_it_is_accepted() {
+    let site = Site::with_pool();
+    let pattern = [0x5a; 4096];
+    site.rig.run(&["host", "create", "b", "--initiator", "iqn.2001-04.com.example:b"]);
+    let volume = site.rig.json(&["volume", "create", "tank/db", "--size", "1G", "--host", "b"]);
+    let url = format!("iscsi://127.0.0.1:{}/{}/1", site.rig.port, volume["target"].as_str().unwrap());
+    let block = site.rig.root.write_file("/block", pattern);
+    site.rig.run(&[
+        "iscsi",
+        "write",
+        "--initiator",
+        "iqn.2001-04.com.example:b",
+        &url,
+        block.to_str().unwrap(),
+    ]);
+    assert_eq!(site.succeed("POST pools/tank/scrub", &json!({}))["damaged_bytes"], 0);
+
+    let path = site.rig.path("/var/lib/plinth/disks/first");
+    let index = std::fs::read(&path).unwrap().chunks(4096).rposition(|block| block == pattern).unwrap();
+    std::fs::File::options()
+        .write(true)
+        .open(path)
+        .unwrap()
+        .write_all_at(b"rot", index as u64 * 4096)
+        .unwrap();
+
+    assert_eq!(site.job("POST pools/tank/scrub", &json!({}))["error"]["kind"], "storage");
+    assert_eq!(site.api.get("pools/tank/integrity").json()["affected"][0]["volume"], "db");
+    let health = site.api.until("health", |health| health["level"] == "bad");
+    assert_eq!([&health["alerts"][0]["kind"], &health["pools"][0]["protection"]], ["corruption", "single"]);
+
+    let unconfirmed = site.send("POST pools/tank/integrity/accept", &json!({}));
+    assert!(unconfirmed.status == 409 && unconfirmed.body.contains("\"question\""), "{unconfirmed:?}");
+    assert_eq!(
+        site.send("POST pools/tank/integrity/accept?confirm=true", &json!({})).json()["damaged_bytes"],
+        0
+    );
+}
+
+#[test]
+fn mirror_is_created_promoted_failed_back_and_deleted() {
+    let [source, remote] = [Site::with_pool(), Site::with_pool()];
+    let address = format!("127.0.0.1:{}", reserve_port());
+    let mirror = "pools/tank/mirrors/db";
+    source.rig.run(&["volume", "create", "tank/db", "--size", "1G"]);
+    remote.rig.run(&["host", "create", "b", "--initiator", "iqn.2001-04.com.example:b"]);
+
+    let key =
+        remote.send(&format!("POST {mirror}/accept"), &json!({ "listen": address })).json()["key"].take();
+    let settings = json!({ "volumes": ["db"], "url": format!("plinth://{address}/tank"), "key": key });
+    assert_eq!(source.send(&format!("PUT {mirror}"), &settings).json()["role"], "source");
+    assert!(source.succeed(&format!("POST {mirror}/sync"), &json!({}))["last_copy"].is_string());
+    assert_eq!(remote.send(&format!("POST {mirror}/test"), &json!({})).json()[0]["name"], "db-test");
+
+    let hosts = json!({ "hosts": ["b"] });
+    assert_eq!(remote.send(&format!("POST {mirror}/promote"), &hosts).status, 409);
+    assert_eq!(
+        remote.send(&format!("POST {mirror}/promote?confirm=true"), &hosts).json()["role"],
+        "promoted"
+    );
+
+    let failback = format!("POST {mirror}/failback?confirm=true");
+    assert_eq!(source.job(&failback, &json!({ "key": key }))["error"]["kind"], "in_use");
+    remote.rig.run(&["volume", "unmap", "tank/db", "--host", "b"]);
+    assert_eq!(source.succeed(&failback, &json!({}))["role"], "source");
+
+    assert_eq!(source.send(&format!("DELETE {mirror}"), &json!({})).status, 409);
+    assert_eq!(source.send(&format!("DELETE {mirror}?confirm=true"), &json!({})).json()["changed"], true);
+    assert_eq!(source.api.get(mirror).status, 404);
+
+    let records =
+        [source.rig.log(), remote.rig.log(), source.api.get("jobs").body, source.api.get("events").body];
+    assert!(!records.concat().contains(key.as_str().unwrap()));
+}
+
+#[test]
+fn webhook_is_added_tested_and_removed_without_revealing_its_url() {
+    let site = Site::new();
+    let server = TcpListener::bind("127.0.0.1:0").unwrap();
+    let url = format!("http://{}/hunter2", server.local_addr().unwrap());
+    site.rig.write("/etc/plinth/alerts", "# pager");
+
+    std::thread::spawn(move || {
+        for mut socket in server.incoming().map_while(Result::ok) {
+            let mut request = BufReader::new(socket.try_clone().unwrap().take(4096));
+            request.read_until(b'}', &mut Vec::new()).unwrap();
+            socket.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n").unwrap();
+        }
+    });
+
+    for invalid in ["/bin/true".to_owned(), format!("{url}\n/bin/true"), "http://".to_owned()] {
+        assert_eq!(site.send("POST alert-destinations", &json!({ "url": invalid })).status, 400, "{invalid}");
+    }
+
+    let [added, repeated] =
+        [(); 2].map(|()| site.send("POST alert-destinations", &json!({ "url": url })).json());
+    assert!(added == repeated && added["items"].as_array().unwrap().len() == 1, "{added}");
+    assert_eq!(site.send("POST test-alert", &json!({})).json()["sent"].as_array().unwrap().len(), 1);
+
+    let id = added["items"][0]["id"].as_str().unwrap();
+    assert_eq!(site.send(&format!("DELETE alert-destinations/{id}"), &json!({})).json()["items"], json!([]));
+    assert_eq!(std::fs::read_to_string(site.rig.path("/etc/plinth/alerts")).unwrap(), "# pager\n");
+    assert!(![added.to_string(), site.rig.log(), site.api.get("events").body].concat().contains("hunter2"));
+}

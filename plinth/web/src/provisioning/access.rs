@@ -1,0 +1,61 @@
+//! Who may use the operations that no single pool can authorize.
+
+use pool_catalog::api::{Caller, Credential};
+use pool_catalog::{ErrorKind, PoolResult, Role};
+use pool_client::PoolClient;
+
+/// What a caller may do in the whole cluster, in ascending order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Access {
+    /// Whatever each pool permits.
+    Pool,
+    Viewer,
+    Admin,
+    /// Also erase disks and reach other hosts as root.
+    Superuser,
+}
+
+impl Access {
+    /// Who has at least this access.
+    pub fn holders(self) -> Option<&'static str> {
+        match self {
+            Access::Pool => None,
+            Access::Viewer => Some("a login, or a token that is not limited to a pool or prefix"),
+            Access::Admin => {
+                Some("an admin's login, or an admin token that is not limited to a pool or prefix")
+            }
+            Access::Superuser => {
+                Some("a superuser's login, or a token from `plinth token create --superuser`")
+            }
+        }
+    }
+}
+
+/// What a request has presented.
+pub struct Requester {
+    pub caller: Caller,
+    /// The access of a login. That of a token is stored in the pools.
+    pub session: Option<Access>,
+}
+
+impl Requester {
+    /// Checks that the requester has the access `required`, and returns a caller that all pools accept.
+    pub fn authorize(&self, client: &PoolClient, required: Access) -> PoolResult<Caller> {
+        let (name, access) = match self.session {
+            Some(access) => (self.caller.name.clone(), access),
+            None => self.token_access(client)?,
+        };
+
+        match required.holders() {
+            Some(holders) if access < required => {
+                Err(ErrorKind::Forbidden.error(format!("this request needs {holders}")))
+            }
+            _ => Ok(Caller { name, credential: Credential::Role(Role::Admin) }),
+        }
+    }
+
+    fn token_access(&self, client: &PoolClient) -> PoolResult<(String, Access)> {
+        client.authenticate(None)?;
+        Ok((self.caller.name.clone(), Access::Pool))
+    }
+}
