@@ -185,6 +185,10 @@ fn each_login_and_token_gets_only_its_access() {
     for (name, client, expected) in [
         ("stranger", site.api.with("Authorization", "Bearer wrong"), [401; 3]),
         ("limited token", token("limited --role admin --pool tank"), [403; 3]),
+        ("prefix token", token("prefix --role admin --prefix pve-"), [403; 3]),
+        ("operator token", token("operator --role operator"), [200, 403, 403]),
+        ("admin token", token("admin --role admin"), [200, 200, 403]),
+        ("superuser token", token("root --role admin --superuser"), [200; 3]),
         ("viewer", login(&site.rig, "bob", "--view-only"), [200, 403, 403]),
         ("admin", admin.clone(), [200, 200, 403]),
         ("superuser", site.api.clone(), [200; 3]),
@@ -305,4 +309,20 @@ fn webhook_is_added_tested_and_removed_without_revealing_its_url() {
     assert_eq!(site.send(&format!("DELETE alert-destinations/{id}"), &json!({})).json()["items"], json!([]));
     assert_eq!(std::fs::read_to_string(site.rig.path("/etc/plinth/alerts")).unwrap(), "# pager\n");
     assert!(![added.to_string(), site.rig.log(), site.api.get("events").body].concat().contains("hunter2"));
+}
+
+#[test]
+fn every_operation_is_described_and_may_be_throttled() {
+    let document = Site::new().api.get("openapi.json").json();
+    let paths = document["paths"].as_object().unwrap();
+    let operations = Vec::from_iter(paths.values().flat_map(|path| path.as_object().unwrap().values()));
+    let ids = std::collections::BTreeSet::from_iter(
+        operations.iter().map(|operation| operation["operationId"].to_string()),
+    );
+    assert!(ids.len() == operations.len() && ids.contains("\"create_pool\""), "{ids:?}");
+
+    for operation in operations {
+        let summary = operation["description"].as_str().unwrap().lines().next().unwrap_or_default();
+        assert!(summary.ends_with('.') && operation["responses"]["429"].is_object(), "{operation}");
+    }
 }

@@ -1,6 +1,6 @@
 //! Who may use the operations that no single pool can authorize.
 
-use pool_catalog::api::{Caller, Credential};
+use pool_catalog::api::{Caller, Credential, Identity};
 use pool_catalog::{ErrorKind, PoolResult, Role};
 use pool_client::PoolClient;
 
@@ -43,7 +43,7 @@ impl Requester {
     pub fn authorize(&self, client: &PoolClient, required: Access) -> PoolResult<Caller> {
         let (name, access) = match self.session {
             Some(access) => (self.caller.name.clone(), access),
-            None => self.token_access(client)?,
+            None => token_access(client)?,
         };
 
         match required.holders() {
@@ -53,9 +53,17 @@ impl Requester {
             _ => Ok(Caller { name, credential: Credential::Role(Role::Admin) }),
         }
     }
+}
 
-    fn token_access(&self, client: &PoolClient) -> PoolResult<(String, Access)> {
-        client.authenticate(None)?;
-        Ok((self.caller.name.clone(), Access::Pool))
-    }
+/// A token's name and access.
+fn token_access(client: &PoolClient) -> PoolResult<(String, Access)> {
+    let Identity { name, role, is_unrestricted, is_superuser } = client.identify()?;
+    let access = match role {
+        _ if !is_unrestricted => Access::Pool,
+        Role::Admin if is_superuser => Access::Superuser,
+        Role::Admin => Access::Admin,
+        _ => Access::Viewer,
+    };
+
+    Ok((name, access))
 }
