@@ -433,11 +433,12 @@ impl SessionManager {
             // If the detach fails, the error is logged, and the node does not report that it has released everything.
             DiskChange::Removed { fenced: true, .. } => drop(self.attachments.detach_removed()),
             DiskChange::Removed { device, fenced: false } => {
-                // A different disk may appear under the same name.
+                self.handle_disk_removal(&device);
+
+                // A different disk may appear under the same name. Before the detach, a rescan would take the old attachment for it.
                 for policy in self.policies().values_mut() {
                     policy.attached.remove(&device);
                 }
-                self.handle_disk_removal(&device);
             }
             // Already handled in the engine's callback.
             DiskChange::Fenced { .. } => {}
