@@ -1,6 +1,8 @@
 //! Tests the CSI driver through gRPC, against a real pool and with Plinth's initiator.
 
 mod file_systems;
+mod hosts;
+mod status;
 
 use std::fs;
 use std::io::Write;
@@ -53,10 +55,6 @@ impl Drop for Driver {
 
 impl Driver {
     fn start() -> Driver {
-        Driver::start_with(&[])
-    }
-
-    fn start_with(options: &[&str]) -> Driver {
         let mut rig = Rig::new();
         rig.write("/etc/iscsi/initiatorname.iscsi", "InitiatorName=iqn.2001-04.com.example:worker1\n");
         rig.start(&["--web", "0"]);
@@ -67,7 +65,7 @@ impl Driver {
             rig.json(&["token", "create", "csi", "--role", "admin"])["secret"].as_str().unwrap(),
         );
 
-        Driver { process: Driver::spawn(&rig, options), rig }
+        Driver { process: Driver::spawn(&rig, &[]), rig }
     }
 
     fn restart(&mut self, options: &[&str]) {
@@ -87,9 +85,11 @@ impl Driver {
             "--node",
             "worker1",
             "--release-interval=1",
-            "--iscsiadm",
-            &iscsiadm,
         ]);
+
+        if !options.contains(&"--iscsiadm") {
+            command.args(["--iscsiadm", &iscsiadm]);
+        }
 
         let process = command
             .args(["--api", rig.json(&["web"])["url"].as_str().unwrap()])

@@ -33,7 +33,8 @@ impl Controller {
             )));
         }
 
-        let host = self.host(&id.pool, node, secrets.get(CHAP_SECRET))?;
+        let (host, _) = node;
+        let chap = self.register_host(&id.pool, node, secrets.get(CHAP_SECRET).map(String::as_str))?;
 
         // A file system that one node writes is inconsistent for all others.
         let exclusive = access.is_single_node
@@ -41,23 +42,22 @@ impl Controller {
 
         // A copy that has outlived its mapping is out of date.
         let is_reader = read_only && access.mount.is_some();
-        if is_reader && mappings.iter().all(|mapping| mapping.host != host.name) {
-            self.delete_replay_copy(&id, &host.name)?;
+        if is_reader && mappings.iter().all(|mapping| mapping.host != host) {
+            self.delete_replay_copy(&id, host)?;
         }
 
-        let mut volume = self.map(&id, &host.name, read_only, exclusive)?;
+        let mut volume = self.map(&id, host, read_only, exclusive)?;
         if is_reader && volume.source.is_some() {
-            volume = self.map_replay_copy(&id, &host.name, volume.limits)?;
+            volume = self.map_replay_copy(&id, host, volume.limits)?;
         }
 
         let VolumeView { target, portals, lun, wwn, .. } = volume;
-        let portal = portals
-            .into_iter()
-            .next()
-            .ok_or_else(|| Status::unavailable(format!("pool {} has no portal", id.pool)))?;
+        let mut portals = portals.into_iter();
+        let portal =
+            portals.next().ok_or_else(|| Status::unavailable(format!("pool {} has no portal", id.pool)))?;
 
-        let chap_user = host.chap.then_some(host.name);
-        let address = LunAddress { target, portal, id: LunId { wwn, lun }, chap_user, read_only };
+        let other_portals = portals.collect();
+        let address = LunAddress { target, portal, other_portals, id: LunId { wwn, lun }, chap, read_only };
         Ok(Published { publish_context: address.to_context() })
     }
 

@@ -1,11 +1,12 @@
 //! The controller service for volumes.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 
-use pool_catalog::api::{HostView, NewHost, NewVolume, PoolView, VolumeUpdate, VolumeView};
-use pool_catalog::{Limits, SIZE_STEP_BYTES, Secret, VOLUME_BYTES_MAX, names};
+use pool_catalog::api::{NewVolume, PoolView, VolumeUpdate, VolumeView};
+use pool_catalog::{Limits, SIZE_STEP_BYTES, VOLUME_BYTES_MAX, names};
 use pool_client::rest::Method;
-use tonic::{Code, Status};
+use tonic::Status;
 
 use crate::CsiResult;
 use crate::access::VolumeAccess;
@@ -22,6 +23,7 @@ const XFS_BYTES_MIN: u64 = 300 << 20;
 
 pub struct Controller {
     pub api: Arc<PoolApi>,
+    pub chap_key_file: Option<PathBuf>,
 }
 
 /// Rejects parameters other than `known` and those that Kubernetes adds.
@@ -32,6 +34,13 @@ pub fn check_parameters(parameters: &StringMap, known: &[&str]) -> CsiResult<()>
     unknown.map_or(Ok(()), |key| {
         Err(Status::invalid_argument(format!("unknown parameter {key:?}: the parameters are {known:?}")))
     })
+}
+
+pub fn pool_parameter(parameters: &StringMap) -> CsiResult<&str> {
+    let pool =
+        required("the StorageClass parameter `pool`", parameters.get("pool").map_or("", String::as_str))?;
+    names::check_pool(pool).map_err(|error| Status::invalid_argument(error.message))?;
+    Ok(pool)
 }
 
 /// Returns a size within `range` that is at least `floor`.
@@ -90,10 +99,7 @@ impl Controller {
         check_parameters(&parameters, &["pool", "iops", "bytesPerSecond"])
             .and(check_parameters(&mutable_parameters, &[]))?;
 
-        let pool =
-            required("the StorageClass parameter `pool`", parameters.get("pool").map_or("", String::as_str))?;
-        names::check_pool(pool).map_err(|error| Status::invalid_argument(error.message))?;
-
+        let pool = pool_parameter(&parameters)?;
         let limit = |key: &str| {
             parameters.get(key).map_or(Ok(0), |text| {
                 text.parse().map_err(|_| {
@@ -143,6 +149,8 @@ impl Controller {
         };
 
         let created: VolumeView = self.api.send(&Method::POST, &format!("pools/{pool}/volumes"), &new)?;
+        self.label(&id, &parameters)?;
+
         Ok(VolumeEntry {
             volume: Some(Volume {
                 capacity_bytes: created.size_bytes as i64,
@@ -163,44 +171,6 @@ impl Controller {
 
     pub fn delete_volume(&self, ObjectId { id }: ObjectId) -> CsiResult {
         self.delete(VolumeId::volume(&id))
-    }
-
-    /// Returns a node's host, after creating it if necessary.
-    pub fn host(
-        &self,
-        pool: &str,
-        (name, initiator): (&str, &str),
-        secret: Option<&String>,
-    ) -> CsiResult<HostView> {
-        let Some(host) = found(self.api.get::<HostView>(&format!("hosts/{name}?pool={pool}")))? else {
-            let new = NewHost {
-                name: name.into(),
-                initiators: vec![initiator.into()],
-                secret: secret.cloned().map(Secret),
-                ..NewHost::default()
-            };
-            return self.api.send(&Method::POST, &format!("hosts?pool={pool}"), &new).map_err(|status| {
-                // "Already exists" would mean that the volume is published.
-                let code = if status.code() == Code::AlreadyExists {
-                    Code::FailedPrecondition
-                } else {
-                    status.code()
-                };
-                Status::new(code, format!("cannot create host {name}: {}", status.message()))
-            });
-        };
-
-        let problem = match secret {
-            _ if !host.initiators.contains(initiator) => {
-                format!("does not have the node's initiator {initiator}")
-            }
-            Some(_) if !host.chap => "does not require CHAP, but the StorageClass has a secret".to_owned(),
-            _ => return Ok(host),
-        };
-
-        Err(Status::failed_precondition(format!(
-            "host {name} {problem}; change it with `plinth host update {name}`"
-        )))
     }
 
     pub fn validate(

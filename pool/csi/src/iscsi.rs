@@ -1,24 +1,23 @@
-//! Logs in to pools and finds their disks, with open-iscsi or with Plinth's initiator. All volumes of a pool share one session.
+//! Finds, grows and removes the disks of volumes, with the kernel's initiator or with Plinth's.
 
+use std::collections::BTreeSet;
 use std::fs;
-use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
-use base::{Root, lock};
+use base::Root;
 use tonic::Status;
 
 use crate::CsiResult;
 use crate::address::{LunAddress, LunId};
-use crate::ids::CHAP_SECRET;
+use crate::login::Logins;
 use crate::messages::StringMap;
 use crate::mounts::Mount;
-use crate::programs::{run_tolerating, wait_for};
+use crate::multipath::{Multipath, find_map};
+use crate::programs::{HostCommand, wait_for};
 use crate::sysfs::{Disk, KernelSession};
 
 const NAME_FILE: &str = "/etc/iscsi/initiatorname.iscsi";
-const EXIT_SESSION_EXISTS: i32 = 15;
-const EXIT_NO_OBJECTS: i32 = 21;
 const RESCAN_INTERVAL: Duration = Duration::from_secs(2);
 /// How long a disk that fails I/O is expected to be replaced. After that, the cause may be another node's reservation.
 const REPLACEMENT_TIMEOUT: Duration = Duration::from_secs(6);
@@ -30,14 +29,20 @@ fn may_be_stale(disk: &Disk) -> bool {
 
 pub struct Initiator {
     root: Root,
-    command: String,
-    /// Held while records and sessions change.
-    changes: Mutex<()>,
+    pub logins: Logins,
+    multipath: Multipath,
+    /// Whether newly staged volumes use all portals. Earlier ones may have been staged with the other setting.
+    pub uses_multipath: bool,
 }
 
 impl Initiator {
-    pub fn new(root: &Root, command: &str) -> Initiator {
-        Initiator { root: root.clone(), command: command.to_owned(), changes: Mutex::default() }
+    pub fn new(root: &Root, iscsiadm: HostCommand, host: HostCommand, uses_multipath: bool) -> Initiator {
+        Initiator {
+            root: root.clone(),
+            logins: Logins::new(iscsiadm, uses_multipath),
+            multipath: Multipath { host },
+            uses_multipath,
+        }
     }
 
     pub fn name(&self) -> anyhow::Result<String> {
@@ -57,57 +62,53 @@ impl Initiator {
         Ok(name.with_context(advice)?.trim().to_ascii_lowercase())
     }
 
-    fn iscsiadm(&self, arguments: &[&str], tolerated: Option<i32>) -> CsiResult<bool> {
-        run_tolerating(
-            &Vec::from_iter(self.command.split_whitespace().chain(arguments.iter().copied())),
-            tolerated,
-        )
-    }
-
-    fn run_on_node_record(
-        &self,
-        address: &LunAddress,
-        arguments: &[&str],
-        tolerated: Option<i32>,
-    ) -> CsiResult<bool> {
-        self.iscsiadm(
-            &[&["-m", "node", "-T", &address.target, "-p", &address.portal], arguments].concat(),
-            tolerated,
-        )
-    }
-
-    fn log_in(&self, address: &LunAddress, secrets: &StringMap) -> CsiResult<()> {
-        let _guard = lock(&self.changes);
-        let node = |arguments: &[&str], tolerated| self.run_on_node_record(address, arguments, tolerated);
-        if !node(&[], Some(EXIT_NO_OBJECTS))? {
-            node(&["-o", "new"], None)?;
-            node(&["-o", "update", "-n", "node.session.scan", "-v", "manual"], None)?;
-        }
-
-        // Without a secret, the record keeps the one that an administrator has stored.
-        if let Some((user, secret)) = address.chap_user.as_deref().zip(secrets.get(CHAP_SECRET)) {
-            for (name, value) in [("authmethod", "CHAP"), ("username", user), ("password", secret)] {
-                node(&["-o", "update", "-n", &format!("node.session.auth.{name}"), "-v", value], None)?;
-            }
-        }
-
-        node(&["--login"], Some(EXIT_SESSION_EXISTS)).map(drop)
+    pub fn kernel_sessions(&self, target: &str) -> CsiResult<Vec<KernelSession>> {
+        KernelSession::to_target(&self.root, target)
     }
 
     fn scan(&self, address: &LunAddress) -> CsiResult<()> {
         // Plinth's user-space initiator removes the disks of unmapped volumes itself, so it may scan everything.
-        let sessions = KernelSession::to_target(&address.target)?;
+        let mut sessions = self.kernel_sessions(&address.target)?;
         if sessions.is_empty() {
-            return self.run_on_node_record(address, &["--rescan"], None).map(drop);
+            return self.logins.rescan(&address.target);
         }
 
         let paths = Disk::of_lun(&address.id)?;
         paths.iter().try_for_each(Disk::refresh)?;
+        sessions.retain(KernelSession::is_logged_in);
 
-        match sessions.iter().find(|session| session.is_logged_in()) {
-            Some(session) if paths.is_empty() => session.scan(address.id.lun),
-            _ => Ok(()),
+        if self.uses_multipath {
+            self.multipath.add_paths(&address.id)?;
+        } else {
+            sessions.truncate(usize::from(paths.is_empty()));
         }
+
+        sessions.iter().try_for_each(|session| session.scan(address.id.lun))
+    }
+
+    /// Adds the paths of sessions that were down when a volume was staged.
+    pub fn scan_missing_paths(&self, target: &str) -> CsiResult<()> {
+        let disks = Disk::of_target(target)?;
+        let mut luns = BTreeSet::new();
+        for (lun, disk) in &disks {
+            if disk
+                .holders()?
+                .iter()
+                .any(|holder| holder.mapper_uuid().is_some_and(|uuid| uuid.starts_with("mpath-")))
+            {
+                luns.insert(*lun);
+            }
+        }
+
+        for session in self.kernel_sessions(target)?.iter().filter(|session| session.is_logged_in()) {
+            let present: BTreeSet<u16> = disks
+                .iter()
+                .filter(|(_, disk)| disk.session().as_ref() == Some(session))
+                .map(|(lun, _)| *lun)
+                .collect();
+            luns.difference(&present).try_for_each(|lun| session.scan(*lun))?;
+        }
+        Ok(())
     }
 
     /// Finds a disk by its links. After a volume has moved to another LUN, its WWN leads to the old disk until that one is idle.
@@ -129,7 +130,10 @@ impl Initiator {
 
     /// Finds a volume's disk. For the kernel's disks, udev's links are not used, because they can outlive a mapping.
     pub fn find(&self, id: &LunId) -> CsiResult<Option<Disk>> {
-        let disk = Disk::of_lun(id)?.pop();
+        let disk = match find_map(&id.wwn)? {
+            Some(map) if self.is_disk_of(&map, id)? => Some(map),
+            _ => Disk::of_lun(id)?.pop(),
+        };
         let disk = disk.or_else(|| self.linked_disk(id).filter(|disk| !disk.is_kernel_iscsi()));
 
         Ok(disk.filter(Disk::is_ready))
@@ -145,52 +149,79 @@ impl Initiator {
     }
 
     pub fn attach(&self, address: &LunAddress, secrets: &StringMap) -> CsiResult<Disk> {
-        self.log_in(address, secrets)?;
+        self.logins.log_in(address, secrets)?;
+        let needs_map = self.uses_multipath && !self.kernel_sessions(&address.target)?.is_empty();
+        let mut awaited = format!("LUN {} of {}", address.id.lun, address.target);
+        if needs_map {
+            self.multipath.prepare(&address.id)?;
+            awaited += " as a multipath device; check that multipathd runs, and has no blacklist for it";
+        }
+
         self.scan(address)?;
         let start = Instant::now();
         let mut last_scan = start;
 
-        let disk = wait_for(&format!("LUN {} of {}", address.id.lun, address.target), || {
+        let disk = wait_for(&awaited, || {
             // A scan skips the LUN while its session recovers, or while the volume's old disk has commands in flight.
             if last_scan.elapsed() >= RESCAN_INTERVAL {
                 self.scan(address)?;
                 last_scan = Instant::now();
             }
 
-            let disk = self.find(&address.id)?;
+            let disk = self.find(&address.id)?.filter(|disk| !needs_map || disk.mapper_uuid().is_some());
             Ok(disk.filter(|disk| start.elapsed() >= REPLACEMENT_TIMEOUT || !may_be_stale(disk)))
         })?;
 
-        if !disk.holders()?.is_empty() {
+        if !disk.holders()?.is_empty() || !needs_map && disk.mapper_uuid().is_some() {
             return Err(Status::failed_precondition(format!(
-                "multipathd or LVM has claimed {}; exclude the pool's disks from it",
+                "multipathd or LVM has claimed the volume's disk as {}; exclude the pool's disks from it, or run the driver with --multipath",
                 disk.path()
             )));
         }
 
+        if needs_map {
+            self.multipath.check_queueing(&disk)?;
+        }
         Ok(disk)
     }
 
-    /// Removes the kernel's disks for a LUN, unless the volume is also staged elsewhere.
+    /// Removes the kernel's devices for a LUN, unless the volume is also staged elsewhere.
     pub fn detach(&self, id: &LunId) -> CsiResult<()> {
-        for path in Disk::of_lun(id)? {
-            if Mount::of_disk(&path)?.is_none() {
-                path.remove()?;
+        let paths = Disk::of_lun(id)?;
+        let map = find_map(&id.wwn)?;
+        for disk in paths.iter().chain(&map) {
+            if let Some(mount) = Mount::of_disk(disk)? {
+                tracing::warn!(device = disk.path(), path = %mount.entry.at.display(), "keeping a disk that is still mounted");
+                return Ok(());
             }
         }
-        Ok(())
+
+        if map.is_some() || self.uses_multipath && !paths.is_empty() {
+            self.multipath.remove(&id.wwn)?;
+        }
+        paths.iter().try_for_each(Disk::remove)
     }
 
     /// Waits until a disk has at least `bytes`, and returns its size.
     pub fn grow(&self, disk: &Disk, bytes: i64) -> CsiResult<i64> {
         let paths = disk.paths()?;
         paths.iter().try_for_each(Disk::refresh)?;
-        if paths.is_empty() {
-            self.iscsiadm(&["-m", "session", "--rescan"], None)?;
+
+        if disk.mapper_uuid().is_some() {
+            for path in &paths {
+                wait_for_size(path, bytes)?;
+            }
+            self.multipath.resize(disk)?;
+        } else if paths.is_empty() {
+            self.logins.rescan_all()?;
         }
 
-        wait_for(&format!("{} to grow to {bytes} bytes", disk.path()), || {
-            Ok(Some(disk.size_bytes()?).filter(|size| *size >= bytes))
-        })
+        wait_for_size(disk, bytes)
     }
+}
+
+fn wait_for_size(disk: &Disk, bytes: i64) -> CsiResult<i64> {
+    wait_for(&format!("{} to grow to {bytes} bytes", disk.path()), || {
+        Ok(Some(disk.size_bytes()?).filter(|size| *size >= bytes))
+    })
 }

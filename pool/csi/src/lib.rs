@@ -1,8 +1,8 @@
 //! `plinth csi`: a driver for the Container Storage Interface.
 //!
 //! ```text
-//!   Kubernetes ─ gRPC ─▶ server ─┬─▶ controller, attachments, snapshots ─▶ rest ─▶ the REST API of any node
-//!                                └─▶ node ─┬─▶ iscsi ─▶ sysfs, iscsiadm
+//!   Kubernetes ─ gRPC ─▶ server ─┬─▶ controller, attachments, hosts, snapshots ─▶ rest ─▶ the REST API of any node
+//!                                └─▶ node ─┬─▶ iscsi ─▶ sysfs, login, multipath ─▶ the host's iscsiadm and multipathd
 //!                                          └─▶ staging, file_system ─▶ contents, mounts, mkfs, e2fsck
 //! ```
 //!
@@ -13,20 +13,27 @@
 mod access;
 mod address;
 mod attachments;
+mod chap;
 mod contents;
 mod controller;
 mod file_system;
+mod hosts;
 mod ids;
 mod iscsi;
+mod labels;
+mod liveness;
+mod login;
+mod maintenance;
 pub mod messages;
 mod mounts;
+mod multipath;
 mod node;
+mod pool_status;
 mod programs;
 mod rest;
 mod server;
 mod snapshots;
 mod staging;
-mod stale_luns;
 mod sysfs;
 mod volume_stats;
 
@@ -38,6 +45,8 @@ use std::time::Duration;
 use clap::{ArgGroup, Parser};
 use pool_client::rest::{RestClient, base_url};
 use tool::{ExitError, Terminal};
+
+use crate::programs::HostCommand;
 
 type CsiResult<T = messages::Empty> = Result<T, tonic::Status>;
 
@@ -57,35 +66,76 @@ struct Arguments {
     /// The certificates to trust, instead of the system's
     #[arg(long, value_name = "FILE", requires = "api")]
     ca_file: Option<PathBuf>,
+    /// Give each node its own CHAP secret, derived from the key in this file and the StorageClass's secret
+    #[arg(long, value_name = "FILE", requires = "api")]
+    chap_key_file: Option<PathBuf>,
+    /// Report one topology segment for all nodes, which Kubernetes needs to track capacity
+    #[arg(long)]
+    topology: bool,
+    /// Answer liveness probes at /healthz on this port
+    #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
+    health_port: Option<u16>,
     /// This node's name, which is also the name of its host in the pools
     #[arg(long, value_name = "NAME", group = "service")]
     node: Option<String>,
-    /// The command that runs the host's iscsiadm, from open-iscsi or Plinth
-    #[arg(long, value_name = "COMMAND", default_value = "iscsiadm", requires = "node")]
-    iscsiadm: String,
-    /// How often this node releases the LUNs of detached volumes. It needs --api for that
+    /// Text that precedes the node's name in its host's name
+    #[arg(long, value_name = "TEXT", requires = "node")]
+    host_prefix: Option<String>,
+    /// The command that runs a program on the host, such as nsenter with its options
+    #[arg(long, value_name = "COMMAND", requires = "node")]
+    host_exec: Option<String>,
+    /// The whole command for the host's iscsiadm, from open-iscsi or Plinth [default: iscsiadm, through --host-exec]
+    #[arg(long, value_name = "COMMAND", requires = "node")]
+    iscsiadm: Option<String>,
+    /// Log in to all addresses of a pool. With the kernel's initiator, the host must run multipathd
+    #[arg(long, requires = "node")]
+    multipath: bool,
+    /// How often this node releases the LUNs of detached volumes, and restores missing paths. It needs --api for that
     #[arg(long, value_name = "SECONDS", default_value_t = 60, requires_all = ["node", "api"], value_parser = clap::value_parser!(u64).range(1..))]
     release_interval: u64,
 }
 
-fn run(arguments: Arguments, root: &base::Root) -> anyhow::Result<()> {
-    let Arguments { endpoint, api, token_file, ca_file, node, iscsiadm, release_interval } = arguments;
+impl Arguments {
+    fn node_service(
+        &self,
+        root: &base::Root,
+        api: Option<Arc<rest::PoolApi>>,
+    ) -> anyhow::Result<Option<node::NodeService>> {
+        let Some(name) = &self.node else { return Ok(None) };
+        let host_exec = self.host_exec.clone().unwrap_or_default();
+        let iscsiadm = self.iscsiadm.clone().unwrap_or_else(|| format!("{host_exec} iscsiadm"));
+
+        let initiator =
+            iscsi::Initiator::new(root, HostCommand(iscsiadm), HostCommand(host_exec), self.multipath);
+        node::NodeService::new(self.host_prefix.as_deref().unwrap_or_default(), name, initiator, api)
+            .map(Some)
+    }
+}
+
+fn run(arguments: &Arguments, root: &base::Root) -> anyhow::Result<()> {
     service::logging::start(false);
+    if let Some(path) = &arguments.chap_key_file {
+        chap::ChapKey::read(path)?;
+    }
 
-    let api = token_file
-        .map(|token_file| RestClient::new(api, token_file, ca_file.as_deref()).map(rest::PoolApi))
-        .transpose()?
-        .map(Arc::new);
-    let node = node
-        .map(|name| node::NodeService::new(&name, iscsi::Initiator::new(root, &iscsiadm), api.clone()))
-        .transpose()?;
-    let driver = Arc::new(server::Driver { controller: api.map(|api| controller::Controller { api }), node });
+    let connect =
+        |token_file| RestClient::new(arguments.api.clone(), token_file, arguments.ca_file.as_deref());
+    let client = arguments.token_file.clone().map(connect).transpose()?;
+    let api = client.map(|client| Arc::new(rest::PoolApi(client)));
+
+    let driver = Arc::new(server::Driver {
+        node: arguments.node_service(root, api.clone())?,
+        controller: api
+            .map(|api| controller::Controller { api, chap_key_file: arguments.chap_key_file.clone() }),
+        has_topology: arguments.topology,
+    });
+
     let services = Arc::clone(&driver);
-
-    std::thread::Builder::new().name("stale-luns".into()).spawn(move || {
+    let interval = Duration::from_secs(arguments.release_interval);
+    std::thread::Builder::new().name("maintenance".into()).spawn(move || {
         match (&services.node, &services.controller) {
-            (Some(node), Some(controller::Controller { api })) => {
-                stale_luns::LunReleaser { node, api }.run(Duration::from_secs(release_interval))
+            (Some(node), Some(controller::Controller { api, .. })) => {
+                maintenance::Maintenance { node, api }.run(interval)
             }
             (Some(_), None) => {
                 tracing::warn!("without --api, this node cannot release LUNs; see `plinth host stale-luns`");
@@ -94,14 +144,14 @@ fn run(arguments: Arguments, root: &base::Root) -> anyhow::Result<()> {
         }
     })?;
 
-    server::run(endpoint.trim_start_matches("unix://").as_ref(), driver)
+    server::run(arguments.endpoint.trim_start_matches("unix://").as_ref(), arguments.health_port, driver)
 }
 
 /// Runs the command and returns its exit code.
 pub fn main(args: &[OsString]) -> i32 {
     Terminal::run("plinth csi", args, |args, t| {
         let result =
-            tool::arguments(args, t).map_or_else(Ok, |arguments| run(arguments, &t.root).map(|()| 0));
+            tool::arguments(args, t).map_or_else(Ok, |arguments| run(&arguments, &t.root).map(|()| 0));
         t.finish("plinth csi", result.map_err(|e| ExitError::new(1, format!("{e:#}"))))
     })
 }

@@ -102,6 +102,23 @@ messages! {
         1 capacity_bytes: i64 as [int64],
         2 node_expansion_required: bool as [bool],
     }
+    GetCapacity {
+        2 parameters: StringMap as [btree_map = "string, string"],
+    }
+    Int64Value {
+        1 value: i64 as [int64],
+    }
+    Capacity {
+        1 available_bytes: i64 as [int64],
+        2 maximum_volume_size: Option<Int64Value> as [message, optional],
+    }
+    VolumeStatus {
+        2 condition: Option<VolumeCondition> as [message, optional],
+    }
+    VolumeState {
+        1 volume: Option<Volume> as [message, optional],
+        2 status: Option<VolumeStatus> as [message, optional],
+    }
     CreateSnapshot {
         1 source_volume_id: String as [string],
         2 name: String as [string],
@@ -129,6 +146,13 @@ messages! {
     SnapshotList {
         1 entries: Vec<SnapshotEntry> as [message, repeated],
         2 next_token: String as [string],
+    }
+    Topology {
+        1 segments: StringMap as [btree_map = "string, string"],
+    }
+    NodeInfo {
+        1 node_id: String as [string],
+        3 topology: Option<Topology> as [message, optional],
     }
     NodeStage {
         1 volume_id: String as [string],

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
+use anyhow::Context as _;
 use base::lock;
 use pool_catalog::api::VolumeView;
 use tonic::Status;
@@ -24,7 +25,7 @@ use crate::volume_stats::volume_stats;
 pub struct NodeService {
     pub id: String,
     pub initiator_name: String,
-    /// Held shared while a volume is staged or unstaged, and exclusively while stale LUNs are released.
+    /// Held shared while a volume is staged or unstaged, and exclusively during maintenance.
     pub staging: RwLock<()>,
     pub initiator: Initiator,
     api: Option<Arc<PoolApi>>,
@@ -63,11 +64,19 @@ fn not_mounted(path: &str) -> Status {
 }
 
 impl NodeService {
-    pub fn new(name: &str, initiator: Initiator, api: Option<Arc<PoolApi>>) -> anyhow::Result<NodeService> {
+    pub fn new(
+        host_prefix: &str,
+        name: &str,
+        initiator: Initiator,
+        api: Option<Arc<PoolApi>>,
+    ) -> anyhow::Result<NodeService> {
         anyhow::ensure!(!name.is_empty(), "--node must not be empty");
+        let host = ids::object_name(host_prefix, name);
+        pool_catalog::names::check("host", &host).context("invalid --host-prefix")?;
+
         let initiator_name = initiator.name()?;
         Ok(NodeService {
-            id: format!("{}/{initiator_name}", ids::object_name("", name)),
+            id: format!("{host}/{initiator_name}"),
             initiator_name,
             staging: RwLock::default(),
             initiator,

@@ -22,7 +22,7 @@ pub struct ProgramExit {
     program: String,
     status: ExitStatus,
     /// The end of its output.
-    pub output: String,
+    output: String,
 }
 
 impl ProgramExit {
@@ -65,18 +65,37 @@ pub fn run_slow(command: &[&str]) -> CsiResult<ProgramExit> {
     run_within(command, SLOW_PROGRAM_TIMEOUT)
 }
 
-/// Runs a command, and returns false if it exits with `tolerated`.
-pub fn run_tolerating(command: &[&str], tolerated: Option<i32>) -> CsiResult<bool> {
-    let exit = run_within(command, PROGRAM_TIMEOUT)?;
-    if tolerated.is_some() && exit.code() == tolerated {
-        return Ok(false);
-    }
-
-    exit.expect_success().map(|()| true)
+pub fn run(command: &[&str]) -> CsiResult<()> {
+    run_within(command, PROGRAM_TIMEOUT)?.expect_success()
 }
 
-pub fn run(command: &[&str]) -> CsiResult<()> {
-    run_tolerating(command, None).map(drop)
+/// The first words of commands that run outside the driver's container.
+pub struct HostCommand(pub String);
+
+impl HostCommand {
+    fn start(&self, arguments: &[&str]) -> CsiResult<ProgramExit> {
+        let command = Vec::from_iter(self.0.split_whitespace().chain(arguments.iter().copied()));
+        run_within(&command, PROGRAM_TIMEOUT)
+    }
+
+    pub fn run(&self, arguments: &[&str]) -> CsiResult<()> {
+        self.start(arguments)?.expect_success()
+    }
+
+    /// Returns false if the command exits with `tolerated`.
+    pub fn run_tolerating(&self, arguments: &[&str], tolerated: Option<i32>) -> CsiResult<bool> {
+        let exit = self.start(arguments)?;
+        if tolerated.is_some() && exit.code() == tolerated {
+            return Ok(false);
+        }
+
+        exit.expect_success().map(|()| true)
+    }
+
+    pub fn output(&self, arguments: &[&str]) -> CsiResult<String> {
+        let exit = self.start(arguments)?;
+        exit.expect_success().map(|()| exit.output)
+    }
 }
 
 /// Polls until `check` returns a value.

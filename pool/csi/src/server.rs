@@ -23,16 +23,20 @@ use tonic_prost::ProstCodec;
 
 use crate::CsiResult;
 use crate::controller::Controller;
-use crate::messages::{Capabilities, Capability, CapabilityType, Empty, ObjectId, PluginInfo};
+use crate::liveness;
+use crate::messages::{Capabilities, Capability, CapabilityType, Empty, NodeInfo, PluginInfo, Topology};
 use crate::node::NodeService;
 
 const DRIVER_NAME: &str = "csi.plinth.dev";
-/// `CREATE_DELETE_VOLUME`, `PUBLISH_UNPUBLISH_VOLUME`, `CREATE_DELETE_SNAPSHOT`, `LIST_SNAPSHOTS`, `CLONE_VOLUME`, `PUBLISH_READONLY`
-/// and `EXPAND_VOLUME`.
-const CONTROLLER_CAPABILITIES: [i32; 7] = [1, 2, 5, 6, 7, 8, 9];
+/// `CREATE_DELETE_VOLUME`, `PUBLISH_UNPUBLISH_VOLUME`, `GET_CAPACITY`, `CREATE_DELETE_SNAPSHOT`, `LIST_SNAPSHOTS`, `CLONE_VOLUME`,
+/// `PUBLISH_READONLY`, `EXPAND_VOLUME`, `VOLUME_CONDITION` and `GET_VOLUME`.
+const CONTROLLER_CAPABILITIES: [i32; 10] = [1, 2, 4, 5, 6, 7, 8, 9, 11, 12];
 /// `STAGE_UNSTAGE_VOLUME`, `GET_VOLUME_STATS`, `EXPAND_VOLUME` and `VOLUME_CONDITION`.
 const NODE_CAPABILITIES: [i32; 4] = [1, 2, 3, 4];
 const CONTROLLER_SERVICE: i32 = 1;
+const ACCESSIBILITY_CONSTRAINTS: i32 = 2;
+/// Every node reaches every pool, so there is one segment, and volumes are not bound to it.
+const TOPOLOGY_SEGMENT: (&str, &str) = ("csi.plinth.dev/san", "connected");
 const ONLINE_EXPANSION: i32 = 1;
 /// Below the API's limit on connections from one client.
 static CONCURRENT_CALLS: Semaphore = Semaphore::const_new(32);
@@ -40,6 +44,7 @@ static CONCURRENT_CALLS: Semaphore = Semaphore::const_new(32);
 pub struct Driver {
     pub controller: Option<Controller>,
     pub node: Option<NodeService>,
+    pub has_topology: bool,
 }
 
 impl Driver {
@@ -49,6 +54,18 @@ impl Driver {
 
     fn node(&self) -> CsiResult<&NodeService> {
         self.node.as_ref().ok_or_else(|| Status::unimplemented("the node service needs --node"))
+    }
+
+    fn plugin_capabilities(&self) -> Capabilities {
+        let mut services = vec![CONTROLLER_SERVICE];
+        services.extend(self.has_topology.then_some(ACCESSIBILITY_CONSTRAINTS));
+        capabilities(&services, Some(ONLINE_EXPANSION))
+    }
+
+    fn node_info(&self) -> CsiResult<NodeInfo> {
+        let (key, value) = TOPOLOGY_SEGMENT;
+        let topology = self.has_topology.then(|| Topology { segments: [(key.into(), value.into())].into() });
+        Ok(NodeInfo { node_id: self.node()?.id.clone(), topology })
     }
 }
 
@@ -109,9 +126,7 @@ impl GrpcCall {
             "Identity/GetPluginInfo" => self.serve(|_, Empty {}| {
                 Ok(PluginInfo { name: DRIVER_NAME.into(), vendor_version: env!("CARGO_PKG_VERSION").into() })
             }),
-            "Identity/GetPluginCapabilities" => {
-                self.serve(|_, Empty {}| Ok(capabilities(&[CONTROLLER_SERVICE], Some(ONLINE_EXPANSION))))
-            }
+            "Identity/GetPluginCapabilities" => self.serve(|d, Empty {}| Ok(d.plugin_capabilities())),
             "Identity/Probe" => self.serve(|_, Empty {}| Ok(Empty {})),
             "Controller/ControllerGetCapabilities" => {
                 self.serve(|_, Empty {}| Ok(capabilities(&CONTROLLER_CAPABILITIES, None)))
@@ -126,13 +141,17 @@ impl GrpcCall {
                 self.serve(|d, request| d.controller()?.validate(request))
             }
             "Controller/ControllerExpandVolume" => self.serve(|d, request| d.controller()?.expand(request)),
+            "Controller/GetCapacity" => self.serve(|d, request| d.controller()?.capacity(&request)),
+            "Controller/ControllerGetVolume" => {
+                self.serve(|d, request| d.controller()?.volume_state(&request))
+            }
             "Controller/CreateSnapshot" => self.serve(|d, request| d.controller()?.create_snapshot(request)),
             "Controller/DeleteSnapshot" => self.serve(|d, request| d.controller()?.delete_snapshot(request)),
             "Controller/ListSnapshots" => self.serve(|d, request| d.controller()?.list_snapshots(request)),
             "Node/NodeGetCapabilities" => {
                 self.serve(|_, Empty {}| Ok(capabilities(&NODE_CAPABILITIES, None)))
             }
-            "Node/NodeGetInfo" => self.serve(|d, Empty {}| Ok(ObjectId { id: d.node()?.id.clone() })),
+            "Node/NodeGetInfo" => self.serve(|d, Empty {}| d.node_info()),
             "Node/NodeStageVolume" => self.serve(|d, request| d.node()?.stage(&request)),
             "Node/NodeUnstageVolume" => self.serve(|d, request| d.node()?.unstage(&request)),
             "Node/NodePublishVolume" => self.serve(|d, request| d.node()?.publish(&request)),
@@ -159,8 +178,20 @@ async fn accept(listener: UnixListener, driver: Arc<Driver>) -> std::io::Result<
     }
 }
 
+fn spawn_server(
+    runtime: &tokio::runtime::Runtime,
+    shutdown: &ShutdownReceiver,
+    server: impl Future<Output = std::io::Result<Infallible>> + Send + 'static,
+) {
+    let failures = shutdown.sender();
+    runtime.spawn(async move {
+        let Err(error) = server.await;
+        failures.request_shutdown(ShutdownReason::Failed(format!("cannot accept a connection: {error}")));
+    });
+}
+
 /// Serves the driver until SIGTERM or SIGINT, and then waits for the requests in progress.
-pub fn run(path: &Path, driver: Arc<Driver>) -> anyhow::Result<()> {
+pub fn run(path: &Path, health_port: Option<u16>, driver: Arc<Driver>) -> anyhow::Result<()> {
     if path.symlink_metadata().is_ok_and(|file| file.file_type().is_socket())
         && std::os::unix::net::UnixStream::connect(path).is_err()
     {
@@ -179,11 +210,13 @@ pub fn run(path: &Path, driver: Arc<Driver>) -> anyhow::Result<()> {
     rustix::process::umask(umask);
     shutdown.serve_signals(|| ())?;
 
-    let failures = shutdown.sender();
-    runtime.spawn(async move {
-        let Err(error) = accept(listener, driver).await;
-        failures.request_shutdown(ShutdownReason::Failed(format!("cannot accept a connection: {error}")));
-    });
+    spawn_server(&runtime, &shutdown, accept(listener, driver));
+    if let Some(port) = health_port {
+        let listener = runtime
+            .block_on(liveness::listen(port))
+            .with_context(|| format!("cannot listen on port {port}"))?;
+        spawn_server(&runtime, &shutdown, liveness::serve(listener));
+    }
 
     tracing::info!(socket = %path.display(), "serving CSI");
     runtime.block_on(runtime.spawn_blocking(move || shutdown.wait()))?

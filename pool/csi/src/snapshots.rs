@@ -32,14 +32,12 @@ impl Controller {
         check_parameters(&parameters, &[])?;
 
         let source = VolumeId::volume(&source_volume_id)?;
+        let id = VolumeId { pool: source.pool, name: name.clone() };
         let new = NewVolume { name, source: Some(source.name), ..NewVolume::default() };
-        Ok(SnapshotEntry {
-            snapshot: snapshot(self.api.send(
-                &Method::POST,
-                &format!("pools/{}/volumes", source.pool),
-                &new,
-            )?),
-        })
+        let created = self.api.send(&Method::POST, &format!("pools/{}/volumes", id.pool), &new)?;
+
+        self.label(&id, &parameters)?;
+        Ok(SnapshotEntry { snapshot: snapshot(created) })
     }
 
     pub fn delete_snapshot(&self, ObjectId { id }: ObjectId) -> CsiResult {

@@ -5,6 +5,8 @@ use std::io::{self, ErrorKind};
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
+use base::Root;
+
 use crate::CsiResult;
 use crate::address::LunId;
 use crate::programs::file_error;
@@ -40,8 +42,8 @@ fn attribute(directory: &Path, name: &str) -> io::Result<String> {
 pub struct KernelSession(PathBuf);
 
 impl KernelSession {
-    pub fn to_target(target: &str) -> CsiResult<Vec<KernelSession>> {
-        let mut sessions = linked_directories("/sys/class/iscsi_session".as_ref())?;
+    pub fn to_target(root: &Root, target: &str) -> CsiResult<Vec<KernelSession>> {
+        let mut sessions = linked_directories(&root.join("/sys/class/iscsi_session"))?;
         sessions.retain(|session| {
             attribute(session, "targetname").is_ok_and(|name| name.eq_ignore_ascii_case(target))
         });
@@ -56,8 +58,9 @@ impl KernelSession {
     /// Scans one LUN. A scan of the whole session would bring back the disks of volumes that are unstaged, but still mapped.
     pub fn scan(&self, lun: u16) -> CsiResult<()> {
         // The directory is hostH/sessionS/iscsi_session/sessionS.
-        let host = self.0.ancestors().nth(3).and_then(Path::file_name).unwrap_or_default();
-        let file = format!("/sys/class/scsi_host/{}/scan", host.display());
+        let host = self.0.ancestors().nth(3).unwrap_or(&self.0);
+        let file =
+            format!("{}/scsi_host/{}/scan", host.display(), host.file_name().unwrap_or_default().display());
         let number = if lun > 255 { lun | FLAT_SPACE_ADDRESSING } else { lun };
 
         fs::write(&file, format!("- - {number}")).map_err(file_error(&file))
@@ -141,7 +144,20 @@ impl Disk {
 
     /// The kernel initiator's disks that carry this device's I/O. Plinth's user-space initiator has none.
     pub fn paths(&self) -> CsiResult<Vec<Disk>> {
+        if self.mapper_uuid().is_some() {
+            return Ok(linked_directories(&self.0.join("slaves"))?.into_iter().map(Disk).collect());
+        }
+
         Ok(Vec::from_iter(self.is_kernel_iscsi().then(|| self.clone())))
+    }
+
+    /// Only a device-mapper device has one.
+    pub fn mapper_uuid(&self) -> Option<String> {
+        attribute(&self.0, "dm/uuid").ok()
+    }
+
+    pub fn mapper_name(&self) -> CsiResult<String> {
+        attribute(&self.0, "dm/name").map_err(file_error(&self.path()))
     }
 
     /// Whether a SCSI disk accepts commands.

@@ -94,6 +94,7 @@ fn new_volume(driver: &Driver, name: &str) -> String {
     driver.create(name, capability(false, READ_WRITE_ONCE), None).unwrap()
 }
 
+/// Runs `script` instead of a program, once. `$device` is its last argument.
 fn replace_program(driver: &Driver, name: &str, script: &str) {
     let path = format!("/bin/{name}");
     driver.rig.write(&path, &format!("#!/bin/sh -e\nrm $0\nfor device; do :; done\n{script}\n"));

@@ -1,0 +1,57 @@
+//! A CHAP secret for each node.
+//!
+//! A node's secret is derived from the StorageClass's *shared secret*, which all nodes get, and from a *salt*. Only the controller has the
+//! key that produces salts, and it puts each into the publish context of one node. So no node can compute another's secret, and a
+//! VolumeAttachment alone reveals none.
+
+use std::path::Path;
+
+use anyhow::Context as _;
+use hmac::{Hmac, KeyInit, Mac};
+use sha2::Sha256;
+
+/// A host with a derived secret is in a group with this prefix, because the API does not reveal secrets.
+pub const GROUP_PREFIX: &str = "csi-chap.";
+const KEY_BYTES_MIN: usize = 16;
+const DIGEST_BYTES: usize = 16;
+const GENERATION_CHARS: usize = 8;
+
+fn digest(key: &str, purpose: &str, text: &str) -> String {
+    let mut mac = Hmac::<Sha256>::new_from_slice(key.as_bytes())
+        .unwrap_or_else(|_| unreachable!("HMAC accepts keys of any length"));
+
+    mac.update(format!("plinth-csi v1 {purpose} {text}").as_bytes());
+    base::hex::encode(&mac.finalize().into_bytes()[..DIGEST_BYTES])
+}
+
+/// The secret with which a node logs in.
+pub fn node_secret(shared_secret: &str, salt: Option<&str>) -> String {
+    salt.map_or_else(|| shared_secret.to_owned(), |salt| digest(shared_secret, "secret", salt))
+}
+
+pub struct ChapKey(String);
+
+impl ChapKey {
+    /// The controller reads the file for each request, so that it can be replaced.
+    pub fn read(path: &Path) -> anyhow::Result<ChapKey> {
+        let text = std::fs::read_to_string(path)
+            .with_context(|| format!("cannot read the CHAP key from {}", path.display()))?;
+        let key = text.trim();
+
+        anyhow::ensure!(
+            key.len() >= KEY_BYTES_MIN,
+            "{}: expected a CHAP key of at least {KEY_BYTES_MIN} random characters",
+            path.display()
+        );
+        Ok(ChapKey(key.to_owned()))
+    }
+
+    pub fn salt(&self, host: &str) -> String {
+        digest(&self.0, "salt", host)
+    }
+
+    /// The group of the hosts whose secrets are derived from this key and `shared_secret`.
+    pub fn group(&self, shared_secret: &str) -> String {
+        format!("{GROUP_PREFIX}{}", &digest(&self.0, "generation", shared_secret)[..GENERATION_CHARS])
+    }
+}

@@ -1,0 +1,145 @@
+//! Logs in to pools, with open-iscsi or with Plinth's initiator. All volumes of a pool share its sessions.
+
+use std::collections::BTreeMap;
+use std::sync::Mutex;
+use std::time::{Duration, Instant};
+
+use base::lock;
+
+use crate::CsiResult;
+use crate::address::LunAddress;
+use crate::chap;
+use crate::ids::CHAP_SECRET;
+use crate::messages::StringMap;
+use crate::programs::HostCommand;
+
+const EXIT_SESSION_EXISTS: i32 = 15;
+const EXIT_NO_OBJECTS: i32 = 21;
+/// For this long after a failure, a portal is tried only if no other works. Each attempt may take the whole login timeout.
+const LOGIN_RETRY_DELAY: Duration = Duration::from_secs(120);
+
+struct NodeRecord<'a> {
+    iscsiadm: &'a HostCommand,
+    target: &'a str,
+    portal: &'a str,
+}
+
+impl NodeRecord<'_> {
+    fn run(&self, arguments: &[&str], tolerated: Option<i32>) -> CsiResult<bool> {
+        let selector = ["-m", "node", "-T", self.target, "-p", self.portal];
+        self.iscsiadm.run_tolerating(&[&selector, arguments].concat(), tolerated)
+    }
+
+    fn exists(&self) -> CsiResult<bool> {
+        self.run(&[], Some(EXIT_NO_OBJECTS))
+    }
+
+    fn set(&self, name: &str, value: &str) -> CsiResult<()> {
+        self.run(&["-o", "update", "-n", &format!("node.session.{name}"), "-v", value], None).map(drop)
+    }
+
+    fn log_in(&self) -> CsiResult<()> {
+        self.run(&["--login"], Some(EXIT_SESSION_EXISTS)).map(drop)
+    }
+}
+
+pub struct Logins {
+    iscsiadm: HostCommand,
+    uses_all_portals: bool,
+    /// When each portal has last failed. It is locked while records change.
+    failures: Mutex<BTreeMap<String, Instant>>,
+}
+
+impl Logins {
+    pub fn new(iscsiadm: HostCommand, uses_all_portals: bool) -> Logins {
+        Logins { iscsiadm, uses_all_portals, failures: Mutex::default() }
+    }
+
+    fn records<'a>(&'a self, address: &'a LunAddress) -> Vec<NodeRecord<'a>> {
+        let others = address.other_portals.iter().filter(|_| self.uses_all_portals);
+        let record =
+            |portal: &'a String| NodeRecord { iscsiadm: &self.iscsiadm, target: &address.target, portal };
+
+        [&address.portal].into_iter().chain(others).map(record).collect()
+    }
+
+    fn write_record(
+        &self,
+        record: &NodeRecord<'_>,
+        address: &LunAddress,
+        secrets: &StringMap,
+    ) -> CsiResult<()> {
+        let is_new = !record.exists()?;
+        if is_new {
+            record.run(&["-o", "new"], None)?;
+        }
+
+        if is_new || self.uses_all_portals {
+            record.set("scan", "manual")?;
+        }
+        if self.uses_all_portals {
+            record.set("initial_login_retry_max", "1")?;
+        }
+
+        // Without a secret, the record keeps the one that it has.
+        if let Some((user, shared_secret)) = address.chap.user.as_deref().zip(secrets.get(CHAP_SECRET)) {
+            record.set("auth.authmethod", "CHAP")?;
+            record.set("auth.username", user)?;
+            record.set("auth.password", &chap::node_secret(shared_secret, address.chap.salt.as_deref()))?;
+        }
+        Ok(())
+    }
+
+    /// Succeeds if at least one portal has a session.
+    pub fn log_in(&self, address: &LunAddress, secrets: &StringMap) -> CsiResult<()> {
+        let mut failures = lock(&self.failures);
+        let records = self.records(address);
+        for record in &records {
+            self.write_record(record, address, secrets)?;
+        }
+
+        failures.retain(|_, failed_at| failed_at.elapsed() < LOGIN_RETRY_DELAY);
+        let (suspect, preferred): (Vec<_>, Vec<_>) =
+            records.iter().partition(|record| failures.contains_key(record.portal));
+
+        let mut result = Ok(());
+        for group in [preferred, suspect] {
+            let mut has_session = false;
+            for record in group {
+                match record.log_in() {
+                    Ok(()) => has_session = true,
+                    Err(status) => {
+                        tracing::warn!(portal = record.portal, error = status.message(), "cannot log in");
+                        failures.insert(record.portal.to_owned(), Instant::now());
+                        result = Err(status);
+                    }
+                }
+            }
+
+            if has_session {
+                return Ok(());
+            }
+        }
+        result
+    }
+
+    /// Logs in to a portal if it has a record and no session.
+    pub fn restore(&self, target: &str, portal: &str) -> CsiResult<()> {
+        let record = NodeRecord { iscsiadm: &self.iscsiadm, target, portal };
+        let exists = {
+            let _records = lock(&self.failures);
+            record.exists()?
+        };
+
+        if exists { record.log_in() } else { Ok(()) }
+    }
+
+    /// Rescans the sessions of Plinth's user-space initiator to one target.
+    pub fn rescan(&self, target: &str) -> CsiResult<()> {
+        self.iscsiadm.run(&["-m", "node", "-T", target, "--rescan"])
+    }
+
+    pub fn rescan_all(&self) -> CsiResult<()> {
+        self.iscsiadm.run(&["-m", "session", "--rescan"])
+    }
+}
