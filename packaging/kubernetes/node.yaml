@@ -1,11 +1,8 @@
-apiVersion: storage.k8s.io/v1
-kind: CSIDriver
-metadata: {name: csi.plinth.dev}
-spec: {attachRequired: true, fsGroupPolicy: File}
+# Generated from chart/templates/node.yaml by `lint --update`.
 ---
 apiVersion: apps/v1
 kind: DaemonSet
-metadata: {name: plinth-csi-node}
+metadata: {name: plinth-csi-node, namespace: "plinth"}
 spec:
   selector: {matchLabels: {app: plinth-csi-node}}
   template:
@@ -13,22 +10,28 @@ spec:
     spec:
       automountServiceAccountToken: false
       priorityClassName: system-node-critical
-      nodeSelector: {kubernetes.io/os: linux}
-      tolerations: [{operator: Exists}]
-      # The driver runs the host's iscsiadm, so sessions survive a restart of this pod.
+      nodeSelector: {"kubernetes.io/os":"linux"}
+      tolerations: [{"operator":"Exists"}]
+      # The driver runs the host's iscsiadm and multipath, so sessions survive a restart of this pod.
       hostPID: true
       containers:
         - name: driver
-          image: plinth-csi
+          image: plinth-csi:0.4.0
+          imagePullPolicy: IfNotPresent
           args:
             - --node=$(NODE)
-            - --iscsiadm=nsenter --target 1 --mount --net iscsiadm
+            - --host-exec=nsenter --target 1 --mount --net --ipc
             - --api=$(URLS)
             - --token-file=/api/token
             - --ca-file=/api/ca.crt
+            - --health-port=9808
+            - --topology
           env:
             - {name: NODE, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
             - {name: URLS, valueFrom: {secretKeyRef: {name: plinth-node-api, key: urls}}}
+          resources: {"requests":{"cpu":"10m","memory":"64Mi"}}
+          startupProbe: {httpGet: {path: /healthz, port: 9808}, periodSeconds: 5, timeoutSeconds: 5, failureThreshold: 60}
+          livenessProbe: {httpGet: {path: /healthz, port: 9808}, periodSeconds: 20, timeoutSeconds: 10, failureThreshold: 5}
           securityContext: {privileged: true}
           volumeMounts:
             - {name: socket, mountPath: /csi}
@@ -39,7 +42,14 @@ spec:
             - {name: api, mountPath: /api, readOnly: true}
         - name: registrar
           image: registry.k8s.io/sig-storage/csi-node-driver-registrar:v2.13.0
-          args: [--csi-address=/csi/csi.sock, --kubelet-registration-path=/var/lib/kubelet/plugins/csi.plinth.dev/csi.sock]
+          args:
+            - --csi-address=/csi/csi.sock
+            - --kubelet-registration-path=/var/lib/kubelet/plugins/csi.plinth.dev/csi.sock
+            - --timeout=10s
+            - --http-endpoint=:9809
+          resources: {"requests":{"cpu":"10m","memory":"32Mi"}}
+          startupProbe: {httpGet: {path: /healthz, port: 9809}, periodSeconds: 5, timeoutSeconds: 5, failureThreshold: 60}
+          livenessProbe: {httpGet: {path: /healthz, port: 9809}, periodSeconds: 20, timeoutSeconds: 10, failureThreshold: 5}
           volumeMounts: [{name: socket, mountPath: /csi}, {name: registration, mountPath: /registration}]
       volumes:
         - {name: socket, hostPath: {path: /var/lib/kubelet/plugins/csi.plinth.dev, type: DirectoryOrCreate}}
@@ -49,3 +59,8 @@ spec:
         - {name: sys, hostPath: {path: /sys, type: Directory}}
         - {name: iscsi, hostPath: {path: /etc/iscsi, type: Directory}}
         - {name: api, secret: {secretName: plinth-node-api}}
+---
+apiVersion: storage.k8s.io/v1
+kind: CSIDriver
+metadata: {name: csi.plinth.dev}
+spec: {attachRequired: true, fsGroupPolicy: File, storageCapacity: true}
