@@ -76,7 +76,7 @@ fn rates(
     };
     // Counters from two nodes cannot be compared.
     after.volumes.iter().filter(|_| before.node == after.node).map(move |(name, now)| {
-        let old = before.volumes.get(name).copied().unwrap_or_default();
+        let old = before.volumes.get(name).cloned().unwrap_or_default();
         let write_us = mean_us(old.writes, now.writes);
         let disk_us = write_us.and(mean_us(before.disk, after.disk));
         let peer_us = write_us.and(mean_us(before.peer, after.peer));

@@ -426,14 +426,20 @@ pub struct Timing {
 }
 
 /// The counters of a mapped volume.
-#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct VolumeActivity {
+    /// Its NAA identifier, which a rename does not change. Empty if an earlier release serves the pool.
+    #[serde(default)]
+    pub wwn: String,
     /// Its read commands.
     pub reads: Timing,
     /// Its write commands.
     pub writes: Timing,
     /// The data that was read and written.
     pub bytes: u64,
+    /// The part of `bytes` that was read, or 0 if an earlier release serves the pool.
+    #[serde(default)]
+    pub read_bytes: u64,
 }
 
 /// A pool's counters. Only the differences between two readings from the same node are meaningful.

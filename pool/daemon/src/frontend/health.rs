@@ -154,10 +154,11 @@ impl TargetFrontend {
         let counters = |(name, LunActivity { stats, .. }): (&String, _)| {
             let [reads, writes] = [&stats.read, &stats.write]
                 .map(|io| Timing { count: io.latency.count(), nanoseconds: io.latency.sum_ns() });
-            (
-                name.clone(),
-                VolumeActivity { reads, writes, bytes: stats.read.done_bytes + stats.write.done_bytes },
-            )
+            let wwn = self.luns[name].0.wwn.clone();
+            let read_bytes = stats.read.done_bytes;
+            let bytes = read_bytes + stats.write.done_bytes;
+
+            (name.clone(), VolumeActivity { wwn, reads, writes, bytes, read_bytes })
         };
         Ok(self.lun_activity()?.map(counters).collect())
     }
