@@ -11,7 +11,10 @@ use target_control::backend::SessionView;
 use target_control::summary::{TargetView, UnitView};
 use target_daemon::TargetActivity;
 use web::api::{Target, TargetSession, Unit};
-use web::{GetEndpoint, ListTargets, ServedTarget, WebOptions, WebServer};
+use web::{
+    GetAuthority, GetEndpoint, ListTargets, ReplaceAuthority, ServedTarget, Synchronize, WebHandle,
+    WebOptions, WebServer,
+};
 
 use super::context::NodeContext;
 use super::status::{DaemonStatus, Problems};
@@ -85,7 +88,7 @@ impl Subsystem for Web {
         let root = context.root.clone();
         let peers = context.settings.web_peers;
         let server = WebServer::start(WebOptions { root, address, peers, program: PROGRAM.into() })?;
-        let web::WebEndpoint { url, fingerprint } = server.listening();
+        let web::WebEndpoint { url, fingerprint, .. } = server.handle().endpoint();
 
         tracing::info!(%url, certificate_sha256 = fingerprint.as_deref(), "serving the web UI");
         *lock(&context.state::<WebState>()) = Some(server);
@@ -101,11 +104,11 @@ impl Subsystem for Web {
     }
 
     fn operations(&self) -> &'static [&'static str] {
-        &[GetEndpoint::NAME, ListTargets::NAME]
+        &[GetEndpoint::NAME, ListTargets::NAME, GetAuthority::NAME, ReplaceAuthority::NAME, Synchronize::NAME]
     }
 
     fn views(&self) -> &'static [&'static str] {
-        &[GetEndpoint::NAME, ListTargets::NAME]
+        &[GetEndpoint::NAME, ListTargets::NAME, GetAuthority::NAME]
     }
 
     fn serve_request(
@@ -113,9 +116,21 @@ impl Subsystem for Web {
         context: &Arc<NodeContext>,
         request: &mut ControlRequest<'_>,
     ) -> Result<Value, Failure> {
+        let server = || lock(&context.state::<WebState>()).as_ref().map(WebServer::handle);
+        let failure = |error: anyhow::Error| Failure::new(Failure::OTHER, format!("{error:#}"));
+
         match request.op {
-            GetEndpoint::NAME => request.serve::<GetEndpoint>(|(), _| {
-                Ok(lock(&context.state::<WebState>()).as_ref().map(|server| server.listening().clone()))
+            GetEndpoint::NAME => {
+                request.serve::<GetEndpoint>(|(), _| Ok(server().as_ref().map(WebHandle::endpoint)))
+            }
+            GetAuthority::NAME => {
+                request.serve::<GetAuthority>(|(), _| Ok(server().as_ref().map(WebHandle::authority)))
+            }
+            ReplaceAuthority::NAME => request.serve::<ReplaceAuthority>(|(), _| {
+                server().as_ref().map(WebHandle::replace_authority).transpose().map_err(failure)
+            }),
+            Synchronize::NAME => request.serve::<Synchronize>(|(), _| {
+                server().as_ref().map(WebHandle::synchronize).transpose().map_err(failure)
             }),
             ListTargets::NAME => {
                 request.serve::<ListTargets>(|(), _| Ok(targets(&context.state::<RunningTarget>())))
@@ -126,7 +141,7 @@ impl Subsystem for Web {
 
     fn status(&self, context: &NodeContext, status: &mut DaemonStatus, problems: &mut Problems) {
         if let Some(server) = &*lock(&context.state::<WebState>()) {
-            status.sections.insert("Page".into(), vec![server.listening().url.clone()]);
+            status.sections.insert("Page".into(), vec![server.url()]);
             problems.missing.extend(server.problems());
         }
     }

@@ -343,3 +343,49 @@ fn web_ui_bind_failure_leaves_the_node_running() {
     });
     assert_eq!(rig.stop_with_signal("TERM"), Some(0), "{}", rig.log());
 }
+
+#[test]
+fn graphs_of_a_pool_and_its_volume_and_the_login_survive_a_crash_long_running() {
+    const INITIATOR: &str = "iqn.2001-04.com.example:a";
+
+    let options = ["--web", &reserve_port().to_string()];
+    let mut rig = Rig::new();
+    rig.start(&options);
+
+    let pool = rig.json(&["pool", "create", "tank", "--disk", &rig.image("disk", 64)]);
+    rig.run(&["host", "create", "a", "--initiator", INITIATOR]);
+    let lun = rig.json(&["volume", "create", "tank/db", "--size", "1M", "--host", "a"])["lun"].clone();
+    let url = format!("iscsi://127.0.0.1:{}/{}/{lun}", rig.port, pool["target"].as_str().unwrap());
+
+    web::users::set(&base::Root::new(rig.root.dir()), "ann", PASSWORD, None).unwrap();
+    let ann = Browser::new(rig.json(&["web"])["url"].as_str().unwrap()).login("ann");
+    let point_with_reads = |query: &str| {
+        let history = ann.get(&format!("history?{query}")).json();
+        history["series"][0]["points"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .find(|point| point[1].as_f64() > Some(0.0))
+            .cloned()
+    };
+
+    // The first sample has no rates, so reads before it are not counted.
+    ann.until("history?kind=pool&name=tank", |history| {
+        history["series"][0]["points"][0][8].as_f64() > Some(0.0)
+    });
+    rig.run(&["iscsi", "read", "--initiator", INITIATOR, &url, "--length", "65536"]);
+    let point = wait_for_value("a sample with reads", || point_with_reads("kind=volume&name=tank/db"));
+    assert!(point[2] == 0.0 && point[5].is_number() && point[6].is_null(), "{point}");
+
+    rig.stop_with_signal("KILL");
+    rig.start(&options);
+    assert_eq!(point_with_reads("kind=pool&name=tank&seconds=604800").unwrap()[1], point[1]);
+
+    for (query, status) in [
+        ("kind=pool&name=other", 404),
+        ("kind=volume&name=tank", 400),
+        ("kind=pool&name=tank&seconds=0", 400),
+    ] {
+        assert_eq!(ann.get(&format!("history?{query}")).status, status, "{query}");
+    }
+}

@@ -4,16 +4,23 @@
 //! |---|---|---|
 //! | `POST session` | [`LoginCredentials`] | [`Session`], and a cookie |
 //! | `GET session` | | [`Session`] |
-//! | `DELETE session` | | `{}` |
+//! | `DELETE session` | | [`Distribution`] |
+//! | `POST session/password` | [`PasswordChange`] | [`Session`], and a new cookie |
+//! | `GET users` | | [`Users`]; this and the next three only for superusers |
+//! | `POST users` | [`NewUser`] | [`Distribution`] |
+//! | `PATCH users/NAME` | [`UserUpdate`] | [`Distribution`] |
+//! | `DELETE users/NAME` | | [`Distribution`] |
+//! | `GET ca`, `GET ca.crt` | | [`CertificateAuthority`], or only its PEM text |
 //! | `GET overview` | | [`Overview`] |
-//! | `GET history` | | [`History`] |
+//! | `GET history` | | [`History`] of the last hour, from memory |
+//! | `GET history?kind=pool&name=POOL&seconds=N` | | [`History`] of up to a week; also `kind=volume&name=POOL/VOLUME` |
 //! | `GET events` | | [`Events`] |
 //! | `GET configuration` | | The objects that a [`ConfEdit`] changes; only for superusers |
 //! | `POST explain` | [`ExplainTopic`] | [`Explanation`] |
 //! | `POST plan` | [`Action`] | [`Plan`]: nothing is changed |
 //! | `POST confirm` | [`Confirm`] | [`Job`], immediately; [`Overview::jobs`] reports the result |
 //!
-//! All requests except the login need the cookie. Those that are not `GET` also need the header `X-Plinth-Csrf` with
+//! All requests except the login and the CA need the cookie. Those that are not `GET` also need the header `X-Plinth-Csrf` with
 //! [`Session::csrf`]. Bodies are `application/json`. A rejected request returns an [`Error`]: status 400, 401 (login required),
 //! 403, 404, 409 (not possible now), 413, 429 (with `Retry-After`) or 503.
 //!
@@ -25,6 +32,7 @@ use serde::{Deserialize, Serialize};
 
 pub use crate::configuration::ConfEdit;
 pub use crate::pool_actions::PoolAction;
+pub use crate::users::Role;
 
 /// The path prefix of the API.
 pub const PREFIX: &str = "/api/v1";
@@ -118,7 +126,55 @@ pub struct LoginCredentials {
     pub password: String,
 }
 
+#[derive(Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct PasswordChange {
+    pub current_password: String,
+    pub password: String,
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct NewUser {
+    pub name: String,
+    pub password: String,
+    pub role: Role,
+}
+
+/// Changes the fields that are present, and ends the user's sessions.
+#[derive(Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct UserUpdate {
+    pub password: Option<String>,
+    pub role: Option<Role>,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct UserView {
+    pub name: String,
+    pub role: Role,
+}
+
 data! {
+    pub struct Users {
+        pub users: Vec<UserView>,
+    }
+
+    /// How far a change has spread.
+    pub struct Distribution {
+        /// The nodes whose web UI cannot be reached. They receive the change when it can.
+        pub pending_nodes: Vec<String>,
+    }
+
+    pub struct CertificateAuthority {
+        /// The certificates that a client must trust.
+        pub pem: String,
+        /// The SHA-256 fingerprint of the first one.
+        pub fingerprint: String,
+        /// False if the node presents the administrator's certificate, or uses no TLS.
+        pub in_use: bool,
+    }
+
     pub struct Error {
         /// One of `invalid`, `login`, `forbidden`, `not_found`, `refused`, `too_large`, `throttled` or `unavailable`.
         pub kind: String,
@@ -425,12 +481,15 @@ data! {
 
     pub struct History {
         pub at_ms: u64,
+        /// For stored history: the interval between points. The newest points are closer together.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub step_ms: Option<u64>,
         pub series: Vec<TrafficSeries>,
     }
 
     /// The time series of one object's traffic.
     pub struct TrafficSeries {
-        /// `target`, `replica`, `file_system`, `balancer` or `pool`.
+        /// `target`, `replica`, `file_system`, `balancer`, `pool` or `volume`.
         pub kind: String,
         pub machine: String,
         /// The object's name: [`Target::name`], `RESOURCE/VOLUME`, [`FileSystem::name`] or [`Balancer::name`].

@@ -1,4 +1,4 @@
-//! `plinth web`: shows the web UI's address and manages its users.
+//! `plinth web`: shows the web UI's addresses and CA, and manages its users.
 
 use std::ffi::OsString;
 use std::io::{BufRead, IsTerminal, Read};
@@ -9,9 +9,12 @@ use control::{CallError, Failure};
 use serde_json::json;
 use tool::{ExitError, Table, Terminal, arguments};
 
-use crate::users::{self, PASSWORD_BYTES_MAX, Role};
-use crate::{GetEndpoint, WebEndpoint, cluster_users};
+use crate::api::Distribution;
+use crate::users::{self, PASSWORD_BYTES_MAX, Role, UserLocation};
+use crate::{GetAuthority, GetEndpoint, ReplaceAuthority, Synchronize, WebEndpoint, cluster_users};
 
+const NOT_SERVING: &str = "the node daemon is not serving the web UI; enable it with `plinthd --web ADDRESS:PORT`, or run \
+                           `plinth status` to see why it failed to start";
 const NO_USER: &str = "No users exist, so nobody can log in. Create one with `plinth web passwd USER`.\n";
 
 /// Show the address of this host's web UI (`plinthd --web`), and manage its users.
@@ -37,10 +40,10 @@ enum Command {
         /// Let the user run actions too (the default for a new user)
         #[arg(long, conflicts_with = "view_only")]
         admin: bool,
-        /// Also let the user change pools, fence devices and services, which is equivalent to root on all nodes
+        /// Also let the user change users, pools, fence devices and services, which is equivalent to root on all nodes
         #[arg(long, conflicts_with_all = ["view_only", "admin"])]
         superuser: bool,
-        /// Store the user in cluster.conf, for all nodes. Later changes to that user also apply to all nodes
+        /// Store the user in cluster.conf, so that changes need quorum. Other users are shared by all nodes too
         #[arg(long)]
         cluster: bool,
         /// Read the password as one line from standard input instead of prompting
@@ -53,6 +56,12 @@ enum Command {
     Remove {
         /// Login name
         user: String,
+    },
+    /// Print the CA certificates that clients must trust, in PEM format
+    Ca {
+        /// First replace the CA on all nodes. Every client then needs the new certificates
+        #[arg(long)]
+        replace: bool,
     },
 }
 
@@ -79,32 +88,92 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
         }
         Some(Command::Users) => list(json, t),
         Some(Command::Remove { user }) => remove(&user, json, t),
+        Some(Command::Ca { replace }) => authority(replace, json, t),
     };
 
     t.finish("plinth web", result.map(|()| 0))
 }
 
-fn show(as_json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
-    let listening = match tool::query::<GetEndpoint>(&t.root) {
-        Err(CallError::Refused(failure)) if failure.kind == Failure::UNKNOWN_OP => None,
-        reply => reply?,
-    };
+/// Returns `None` if the daemon has no web UI.
+fn optional<T>(reply: Result<Option<T>, CallError>) -> Result<Option<T>, CallError> {
+    match reply {
+        Err(CallError::Refused(failure)) if failure.kind == Failure::UNKNOWN_OP => Ok(None),
+        reply => reply,
+    }
+}
 
-    let WebEndpoint { url, fingerprint } =
-        listening.ok_or("the node daemon is not serving the web UI; enable it with `plinthd --web ADDRESS:PORT`, or run `plinth status` to see \
-                 why it failed to start")?;
+fn show(as_json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
+    let WebEndpoint { url, fingerprint, floating } =
+        optional(tool::query::<GetEndpoint>(&t.root))?.ok_or(NOT_SERVING)?;
+    let authority = optional(tool::query::<GetAuthority>(&t.root))?.filter(|authority| authority.in_use);
+    let ca_fingerprint = authority.map(|authority| authority.fingerprint);
     let names: Vec<String> = users::read(&t.root)?.into_keys().collect();
 
     if as_json {
-        return Ok(t.json(&json!({ "url": url, "fingerprint": fingerprint, "users": names }))?);
+        return Ok(t.json(&json!({
+            "url": url, "fingerprint": fingerprint, "floating": floating, "ca_fingerprint": ca_fingerprint, "users": names,
+        }))?);
     }
 
-    t.print(&format!("Web UI: {url}\n"));
-    if let Some(fingerprint) = fingerprint {
-        t.print(&format!("Certificate SHA-256 fingerprint: {fingerprint}\n"));
+    let floating =
+        floating.into_iter().map(|endpoint| ("Floating address", endpoint.url, endpoint.fingerprint));
+    for (label, url, fingerprint) in [("Web UI", url, fingerprint)].into_iter().chain(floating) {
+        t.print(&format!("{label}: {url}\n"));
+        if let Some(fingerprint) = fingerprint {
+            t.print(&format!("Certificate SHA-256 fingerprint: {fingerprint}\n"));
+        }
+    }
+
+    if let Some(fingerprint) = ca_fingerprint {
+        t.print(&format!("CA SHA-256 fingerprint: {fingerprint}\n"));
     }
 
     t.print(&if names.is_empty() { NO_USER.into() } else { format!("Users: {}\n", names.join(", ")) });
+    Ok(())
+}
+
+fn authority(replace: bool, as_json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
+    if replace {
+        let replaced = tool::request::<ReplaceAuthority>(&t.root, &(), tool::LONG_REQUEST_TIMEOUT);
+        warn_about_pending_nodes(&optional(replaced)?.ok_or(NOT_SERVING)?, t);
+    }
+
+    let authority = optional(tool::query::<GetAuthority>(&t.root))?.ok_or(NOT_SERVING)?;
+    if !authority.in_use {
+        t.print_stderr("warning: this node does not use the CA, because it has /etc/plinth/web.crt or listens only on loopback\n");
+    }
+
+    if as_json {
+        return Ok(t.json(&authority)?);
+    }
+
+    t.print(&authority.pem);
+    Ok(())
+}
+
+fn warn_about_pending_nodes(Distribution { pending_nodes }: &Distribution, t: &mut Terminal<'_>) {
+    for node in pending_nodes {
+        t.print_stderr(&format!(
+            "warning: {node} gets the change once its web UI runs this release and can be reached\n"
+        ));
+    }
+}
+
+/// Waits until the other nodes have a change to the user file.
+fn distribute(user: &str, t: &mut Terminal<'_>) -> Result<(), ExitError> {
+    if !ha_local::is_configured(&t.root) || cluster_users::read(&t.root)?.contains_key(user) {
+        return Ok(());
+    }
+
+    match optional(tool::request::<Synchronize>(&t.root, &(), tool::LONG_REQUEST_TIMEOUT)) {
+        Ok(Some(distribution)) => warn_about_pending_nodes(&distribution, t),
+        Ok(None) | Err(CallError::NoDaemon { .. }) => {
+            t.print_stderr("warning: the other nodes get the change once this node's web UI is running\n");
+        }
+        Err(error) => {
+            t.print_stderr(&format!("warning: the other nodes do not have the change yet: {error}\n"));
+        }
+    }
     Ok(())
 }
 
@@ -117,15 +186,16 @@ fn list(as_json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
     }
 
     let mut table = Table::new(["USER", "ACCESS"]);
-    let scope = |name| if shared.contains_key(name) { ", on all nodes" } else { "" };
-    table
-        .extend(users.iter().map(|(name, user)| [name.clone(), user.role().name().to_owned() + scope(name)]));
+    let scope = if ha_local::is_configured(&t.root) { ", on all nodes" } else { "" };
+    table.extend(users.iter().map(|(name, user)| [name.clone(), user.role().name().to_owned() + scope]));
     t.print(&if users.is_empty() { NO_USER.into() } else { table.to_string() });
     Ok(())
 }
 
 fn remove(user: &str, as_json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
     users::remove(&t.root, user)?;
+    distribute(user, t)?;
+
     if as_json {
         return Ok(t.json(&json!({ "removed": user }))?);
     }
@@ -151,11 +221,10 @@ fn passwd(
         );
     }
 
-    let (role, scope) = if cluster || shared.is_some() {
-        (users::set_in_cluster(&t.root, user, &password, role)?, "all nodes")
-    } else {
-        (users::set(&t.root, user, &password, role)?, "this host")
-    };
+    let location = if cluster { UserLocation::ClusterConf } else { UserLocation::Default };
+    let role = users::set_at(&t.root, user, &password, role, location)?;
+    let scope = if ha_local::is_configured(&t.root) { "all nodes" } else { "this host" };
+    distribute(user, t)?;
 
     if as_json {
         return Ok(t.json(&json!({ "user": user, "view_only": role == Role::ViewOnly }))?);

@@ -39,7 +39,10 @@ pub enum ApiError {
     NotFound(String),
     Refused(String),
     TooLarge,
+    /// The client must wait after failed logins.
     Throttled(Duration),
+    /// The request was not executed, and can be repeated.
+    Overloaded,
     Unavailable(String),
 }
 
@@ -61,6 +64,9 @@ impl ApiError {
             ApiError::Throttled(wait) => {
                 format!("too many failed logins from this address; try again in {} s", wait.as_secs() + 1)
             }
+            ApiError::Overloaded => {
+                "too many concurrent requests; this one was not executed, so repeat it".into()
+            }
         }
     }
 }
@@ -77,6 +83,10 @@ impl IntoResponse for ApiError {
             ApiError::TooLarge => (StatusCode::PAYLOAD_TOO_LARGE, "too_large"),
             ApiError::Throttled(wait) => {
                 headers.insert(header::RETRY_AFTER, (wait.as_secs() + 1).into());
+                (StatusCode::TOO_MANY_REQUESTS, "throttled")
+            }
+            ApiError::Overloaded => {
+                headers.insert(header::RETRY_AFTER, 1.into());
                 (StatusCode::TOO_MANY_REQUESTS, "throttled")
             }
             ApiError::Unavailable(_) => (StatusCode::SERVICE_UNAVAILABLE, "unavailable"),

@@ -12,8 +12,8 @@ use std::time::Duration;
 
 use axum::body::{Body, to_bytes};
 use axum::extract::{Request, State};
-use axum::http::StatusCode;
-use axum::response::Response;
+use axum::http::{StatusCode, header};
+use axum::response::{IntoResponse, Response};
 use axum::{Extension, Router};
 use base::lock;
 use hyper::server::conn::http1;
@@ -24,16 +24,18 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{sleep, timeout};
-use tokio_rustls::TlsAcceptor;
 
-use crate::guard::{BODY_BYTES_MAX, CLIENT_TIMEOUT};
+use crate::guard::{ApiError, BODY_BYTES_MAX, CLIENT_TIMEOUT};
 use crate::relay::{self, DaemonMessage, RelayedRequest, RelayedResponse};
 use crate::throttle::ConnectionLimiter;
-use crate::tls::TlsIdentity;
+use crate::tls::TlsAcceptors;
 
-const CONNECTIONS_MAX: usize = 128;
-/// The limit per client address. A browser opens six connections.
-const CONNECTIONS_PER_CLIENT_MAX: usize = 48;
+const CONNECTIONS_MAX: usize = 512;
+/// The limit per client address. A browser opens six connections, and a playbook one for each fork.
+const CONNECTIONS_PER_CLIENT_MAX: usize = 128;
+/// The limits on further connections, which get status 429. Only a connection beyond these is closed without a reply.
+const EXCESS_CONNECTIONS_MAX: usize = 4096;
+const EXCESS_CONNECTIONS_PER_CLIENT_MAX: usize = 2048;
 const HEAD_BYTES_MAX: usize = 32 << 10;
 /// A connection older than this is closed when its current request ends. At twice this age it is closed regardless, because the client
 /// might never read the response.
@@ -46,7 +48,7 @@ pub const SERVER: Sandboxed = Sandboxed { command: "web-server", serve };
 
 struct HttpServer {
     /// `None` for plain HTTP.
-    tls: Mutex<Option<TlsAcceptor>>,
+    tls: Mutex<Option<TlsAcceptors>>,
     daemon: mpsc::Sender<RelayedRequest>,
     last_id: AtomicU64,
     pending: Mutex<HashMap<u64, oneshot::Sender<RelayedResponse>>>,
@@ -63,7 +65,7 @@ fn serve(listener: std::net::TcpListener, daemon: UnixStream) -> io::Result<()> 
             match relay::receive(&mut input, u32::MAX).await {
                 Ok(DaemonMessage::Identity(identity)) => {
                     *lock(&server.tls) =
-                        identity.map(TlsIdentity::acceptor).transpose().map_err(io::Error::other)?;
+                        identity.as_ref().map(TlsAcceptors::new).transpose().map_err(io::Error::other)?;
                     listener.take().map(|listener| tokio::spawn(accept(listener, Arc::clone(&server))));
                 }
                 // The client may have left.
@@ -110,9 +112,17 @@ async fn forward(
     head.body(Body::from(body)).map_err(|_| StatusCode::INTERNAL_SERVER_ERROR)
 }
 
+async fn reject(request: Request) -> Response {
+    // Closing a socket with unread input would reset the connection, and the client could lose the reply.
+    drop(timeout(CLIENT_TIMEOUT, to_bytes(request.into_body(), BODY_BYTES_MAX)).await);
+    ([(header::CONNECTION, "close")], ApiError::Overloaded).into_response()
+}
+
 async fn accept(listener: TcpListener, server: Arc<HttpServer>) {
     let limiter = ConnectionLimiter::new(CONNECTIONS_MAX, CONNECTIONS_PER_CLIENT_MAX);
     let router = Router::new().fallback(forward).with_state(Arc::clone(&server));
+    let excess_limiter = ConnectionLimiter::new(EXCESS_CONNECTIONS_MAX, EXCESS_CONNECTIONS_PER_CLIENT_MAX);
+    let excess_router = Router::new().fallback(reject);
 
     loop {
         let Ok((socket, from)) = listener.accept().await else {
@@ -120,10 +130,13 @@ async fn accept(listener: TcpListener, server: Arc<HttpServer>) {
             continue;
         };
 
-        let Some(permit) = limiter.try_acquire(from.ip()) else { continue };
+        let admitted = limiter.try_acquire(from.ip()).map(|permit| (permit, router.clone()));
+        let excess = || excess_limiter.try_acquire(from.ip()).map(|permit| (permit, excess_router.clone()));
+        let Some((permit, router)) = admitted.or_else(excess) else { continue };
+        let Ok(local) = socket.local_addr() else { continue };
+
         let _ = socket.set_nodelay(true);
-        let tls = lock(&server.tls).clone();
-        let router = router.clone();
+        let tls = lock(&server.tls).as_ref().map(|acceptors| acceptors.for_address(local.ip()));
 
         tokio::spawn(async move {
             let _permit = permit;

@@ -13,14 +13,19 @@
 //! A browser's status request never waits for storage. Each subsystem has a poller thread that sends one request at a
 //! time, and stores the reply in the status cache (`StatusCache`). A hung subsystem blocks only its own poller, and is shown as
 //! unresponsive. While there are no viewers, the pollers fetch only what the timeline and graphs need, and other hosts are not
-//! queried.
+//! asked for their status.
+//!
+//! The nodes of a cluster share users, sessions and the CA (`cluster_sync`), and the pools' graphs (`pool_history`).
 //!
 //! Explanations and actions run the real commands in separate processes, so the UI can do nothing that the shell cannot.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
+mod accounts;
 mod actions;
 pub mod api;
 mod assets;
+mod certificates;
+mod cluster_sync;
 mod cluster_users;
 mod cluster_view;
 mod command;
@@ -29,14 +34,18 @@ mod events;
 mod explain;
 mod facts;
 mod guard;
+mod handle;
 mod history;
+mod history_route;
 mod http;
 mod overview;
 mod peer_channel;
 mod peer_server;
 mod peers;
+mod plans;
 mod pollers;
 mod pool_actions;
+mod pool_history;
 mod provisioning;
 mod relay;
 mod report;
@@ -56,16 +65,19 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, Result, anyhow};
 use base::{Root, lock};
-use serde::{Deserialize, Serialize};
 
 pub use command::{main, run};
 pub use facts::ServedTarget;
 #[cfg(feature = "fuzzing")]
 pub use guard::fuzz as fuzz_request;
+pub use handle::{WebEndpoint, WebHandle};
 pub use http::SERVER;
 #[cfg(feature = "fuzzing")]
 pub use overview::fuzz as fuzz_report;
 
+use certificates::Certificates;
+use cluster_sync::ClusterSync;
+use peers::Peers;
 use routes::AppState;
 use status_cache::StatusCache;
 
@@ -74,6 +86,12 @@ control::operations! {
     GetEndpoint = "web.status": () => Option<WebEndpoint>;
     /// Returns this host's targets with their I/O counters.
     ListTargets = "web.targets": () => Vec<ServedTarget>;
+    /// Returns the certificates that clients must trust, or `None` if the web UI is not running.
+    GetAuthority = "web.authority": () => Option<api::CertificateAuthority>;
+    /// Replaces the CA on all nodes. Returns `None` if the web UI is not running.
+    ReplaceAuthority = "web.replace_authority": () => Option<api::Distribution>;
+    /// Exchanges the users with the other nodes. Returns `None` if the web UI is not running.
+    Synchronize = "web.synchronize": () => Option<api::Distribution>;
 }
 
 /// The TCP port on which hosts exchange their status, next to the witness's 5406.
@@ -97,20 +115,10 @@ pub struct WebOptions {
     pub program: PathBuf,
 }
 
-/// The web UI's address and certificate.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct WebEndpoint {
-    /// The URL to open in a browser.
-    pub url: String,
-    /// The SHA-256 fingerprint of the certificate, or `None` without TLS.
-    pub fingerprint: Option<String>,
-}
-
 /// A running server, which stops on drop.
 pub struct WebServer {
-    cache: Arc<StatusCache>,
-    listening: WebEndpoint,
-    identity: tokio::sync::watch::Sender<Option<tls::TlsIdentity>>,
+    handle: WebHandle,
+    _recorder: task::Worker,
     _shutdown: tokio::sync::oneshot::Sender<()>,
 }
 
@@ -132,11 +140,12 @@ impl WebServer {
             .with_context(|| format!("cannot listen on TCP {requested}"))?;
 
         options.address = listener.local_addr()?;
-        let tls = is_encrypted(requested).then(|| tls::load(&options.root, requested.ip())).transpose()?;
-        let (identity, fingerprint) = tls.unzip();
-        let identity = tokio::sync::watch::Sender::new(identity);
+        let certificates = Certificates::open(&options.root, options.address)?;
         let cache = Arc::new(StatusCache::new(options)?);
-        let url = cache.url(&cache.host);
+        certificates.refresh(&cache)?;
+
+        let peers = Arc::new(Peers::new(Arc::clone(&cache)));
+        let sync = Arc::new(ClusterSync::open(Arc::clone(&cache), Arc::clone(&peers), certificates)?);
 
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
@@ -145,24 +154,25 @@ impl WebServer {
             .on_thread_start(service::panics::isolate_thread)
             .build()?;
 
-        let app = Arc::new(AppState::new(Arc::clone(&cache)));
+        let app = Arc::new(AppState::new(Arc::clone(&cache), Arc::clone(&peers), Arc::clone(&sync)));
         {
             let _runtime_guard = runtime.enter();
             runtime.spawn(relay::supervise(
                 listener,
-                identity.subscribe(),
+                sync.certificates.subscribe(),
                 routes::router(app),
                 Arc::clone(&cache),
             ));
 
-            runtime.spawn(peer_server::serve(Arc::clone(&cache)));
+            runtime.spawn(peer_server::serve(Arc::clone(&cache), Arc::clone(&sync)));
+            runtime.spawn(Arc::clone(&sync).run());
+            runtime.spawn(pool_history::replicate(Arc::clone(&cache), peers));
         }
 
         let (shutdown_sender, shutdown_receiver) = tokio::sync::oneshot::channel();
         let server = WebServer {
-            cache,
-            listening: WebEndpoint { url, fingerprint },
-            identity,
+            _recorder: pool_history::start(Arc::clone(&cache))?,
+            handle: WebHandle { cache, sync, runtime: runtime.handle().clone() },
             _shutdown: shutdown_sender,
         };
 
@@ -173,33 +183,35 @@ impl WebServer {
         };
 
         task::detach("web", body)?;
-        pollers::start(&server.cache)?;
+        pollers::start(&server.handle.cache)?;
         Ok(server)
     }
 
-    /// The server's URL and certificate fingerprint.
-    pub fn listening(&self) -> &WebEndpoint {
-        &self.listening
+    /// The URL under the host's own name.
+    pub fn url(&self) -> String {
+        self.handle.cache.url(&self.handle.cache.host)
+    }
+
+    /// Access for requests that may wait for files or for other nodes.
+    pub fn handle(&self) -> WebHandle {
+        self.handle.clone()
     }
 
     /// Rereads the certificate for new connections. If it is invalid, the previous one stays in use, and [`Self::problems`] says so.
     pub fn reload_certificate(&mut self) -> anyhow::Result<()> {
         const PROBLEM_KEY: &str = "certificate";
 
-        let WebOptions { root, address, .. } = &self.cache.options;
-        match is_encrypted(*address).then(|| tls::load(root, address.ip())).transpose() {
-            Ok(tls) => {
-                let (identity, fingerprint) = tls.unzip();
-                self.identity.send_replace(identity);
-                self.listening.fingerprint = fingerprint;
-                lock(&self.cache.local_problems).remove(PROBLEM_KEY);
+        let WebHandle { cache, sync, .. } = &self.handle;
+        match sync.certificates.reload(cache) {
+            Ok(()) => {
+                lock(&cache.local_problems).remove(PROBLEM_KEY);
                 Ok(())
             }
             Err(error) => {
                 let problem = format!(
                     "the web UI still uses its previous certificate: {error:#}; fix that, and run `systemctl reload plinthd`"
                 );
-                lock(&self.cache.local_problems).insert(PROBLEM_KEY, problem.clone());
+                lock(&cache.local_problems).insert(PROBLEM_KEY, problem.clone());
 
                 Err(anyhow::Error::msg(problem))
             }
@@ -208,13 +220,13 @@ impl WebServer {
 
     /// Problems with the server itself.
     pub fn problems(&self) -> Vec<String> {
-        lock(&self.cache.local_problems).values().cloned().collect()
+        lock(&self.handle.cache.local_problems).values().cloned().collect()
     }
 }
 
 impl Drop for WebServer {
     fn drop(&mut self) {
-        self.cache.shut_down();
+        self.handle.cache.shut_down();
     }
 }
 

@@ -15,7 +15,9 @@ use serde::{Deserialize, Serialize};
 use tokio::net::TcpStream;
 
 use crate::api::{Event, ExplainTopic};
+use crate::cluster_sync::NodeState;
 use crate::history::TimeSeries;
+use crate::pool_history::FrameRequest;
 use crate::report::HostReport;
 
 /// The prefix of every message. It carries the version, and distinguishes the message from the witness protocol.
@@ -43,7 +45,18 @@ pub enum PeerRequest {
     Jobs,
 }
 
-/// The reply to a [`PeerRequest`].
+/// A request that nodes send each other in the background. Unlike a [`PeerRequest`], it does not count as a viewer.
+#[derive(Serialize, Deserialize)]
+pub enum SyncRequest {
+    /// See [`crate::cluster_sync::ClusterSync::serve`].
+    #[serde(rename = "exchange")]
+    Exchange(Box<NodeState>),
+    /// Returns a [`crate::pool_history::FrameBatch`].
+    #[serde(rename = "frames_v1")]
+    Frames(FrameRequest),
+}
+
+/// The reply to a [`PeerRequest`] or a [`SyncRequest`].
 pub type PeerReply<T> = Result<T, PeerRefusal>;
 
 /// The error message that a host sends when it rejects a request.
@@ -65,7 +78,7 @@ pub enum PeerError {
     Io(#[from] io::Error),
     #[error(transparent)]
     Channel(#[from] ChannelError),
-    #[error("this host has no key for cluster {cluster}")]
+    #[error("this node has no key for cluster {cluster}")]
     NoLocalKey { cluster: String },
     #[error("the peer has no key for cluster {cluster}")]
     NoRemoteKey { cluster: String },

@@ -11,13 +11,14 @@ use ha_witness::channel::ClusterKeys;
 use replicator_api::{ResourceStatus, op};
 use replicator_conf::request::{DeviceAction, ReplicatorRequest};
 use replicator_wire::ConnectionState;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{sleep, timeout};
 
 use crate::api::TopicKind;
-use crate::peer_channel::{PeerChannel, PeerRefusal, PeerRequest, ReportReply};
+use crate::cluster_sync::ClusterSync;
+use crate::peer_channel::{PeerChannel, PeerRefusal, PeerRequest, ReportReply, SyncRequest};
 use crate::report::HostReport;
 use crate::status_cache::{StatusCache, ViewerPresence};
 use crate::storage_view::is_verifying;
@@ -87,7 +88,7 @@ async fn listen(address: Option<SocketAddr>) -> std::io::Result<TcpListener> {
 }
 
 /// Listens for other hosts as soon as this host has a key.
-pub async fn serve(cache: Arc<StatusCache>) {
+pub async fn serve(cache: Arc<StatusCache>, sync: Arc<ClusterSync>) {
     let listener = loop {
         let root = cache.options.root.clone();
         let address = cache.options.peers;
@@ -96,7 +97,7 @@ pub async fn serve(cache: Arc<StatusCache>) {
             let bound = listen(address).await;
             let port = address.map_or(PEERS_PORT, |address| address.port());
             let problem = bound.as_ref().err().map(|e| {
-                format!("cannot listen on TCP port {port}: {e}; the web UIs of other hosts cannot show this host; choose another port \
+                format!("cannot listen on TCP port {port}: {e}; the other nodes cannot show this node, or share their users and CA with it; choose another port \
                          with `plinthd --web-peers`")
             });
 
@@ -120,10 +121,11 @@ pub async fn serve(cache: Arc<StatusCache>) {
 
         let Some(permit) = limiter.try_acquire(from.ip()) else { continue };
         let cache = Arc::clone(&cache);
+        let sync = Arc::clone(&sync);
         let keyring_cache = Arc::clone(&keyring_cache);
         tokio::spawn(async move {
             let _permit = permit;
-            if let Err(error) = serve_connection(&cache, stream, &keyring_cache).await {
+            if let Err(error) = serve_connection(&cache, &sync, stream, &keyring_cache).await {
                 tracing::debug!(peer = %from, error = %format_args!("{error:#}"), "web UI peer connection ended");
             }
         });
@@ -132,6 +134,7 @@ pub async fn serve(cache: Arc<StatusCache>) {
 
 async fn serve_connection(
     cache: &Arc<StatusCache>,
+    sync: &Arc<ClusterSync>,
     stream: TcpStream,
     keyring_cache: &KeyringCache,
 ) -> Result<()> {
@@ -156,9 +159,12 @@ async fn serve_connection(
             None => Requester::Client,
         };
 
-        let reply = match serde_json::from_value(request) {
-            Ok(request) => handle_request(cache, requester, request).await,
-            Err(e) => Err(anyhow!(
+        let reply = match (SyncRequest::deserialize(&request), PeerRequest::deserialize(&request)) {
+            (Ok(request), _) if requester == Requester::Member => {
+                handle_sync_request(cache, sync, request).await
+            }
+            (_, Ok(request)) => handle_request(cache, requester, request).await,
+            (_, Err(e)) => Err(anyhow!(
                 "the peer's plinthd {} does not support this request: {e}",
                 env!("CARGO_PKG_VERSION")
             )),
@@ -170,6 +176,21 @@ async fn serve_connection(
 
 fn value(content: impl Serialize) -> Result<Value> {
     Ok(serde_json::to_value(content)?)
+}
+
+async fn handle_sync_request(
+    cache: &Arc<StatusCache>,
+    sync: &Arc<ClusterSync>,
+    request: SyncRequest,
+) -> Result<Value> {
+    let cache = Arc::clone(cache);
+    let sync = Arc::clone(sync);
+
+    run_blocking(move || match request {
+        SyncRequest::Exchange(state) => value(sync.serve(*state)),
+        SyncRequest::Frames(request) => value(cache.pool_history.export(request)?),
+    })
+    .await
 }
 
 pub async fn handle_request(
@@ -198,7 +219,7 @@ pub async fn handle_request(
             let store = crate::provisioning::JobStore::new(&cache.options.root);
             value(run_blocking(move || Ok(store.list()?)).await?)
         }
-        _ => Err(anyhow!("the selected host is not a node of your cluster; use that host's own web UI")),
+        _ => Err(anyhow!("the selected server is not a node of your cluster; use its own web UI")),
     }
 }
 
@@ -231,7 +252,7 @@ fn resource(cache: &StatusCache, name: &str) -> Result<ResourceStatus> {
     let all: Vec<ResourceStatus> = tool::query::<op::View>(&cache.options.root).map_err(Error::msg)?;
     all.into_iter()
         .find(|resource| resource.name == name)
-        .with_context(|| format!("resource {name} does not exist on this host"))
+        .with_context(|| format!("resource {name} does not exist on this node"))
 }
 
 fn start_verify(cache: &StatusCache, name: &str) -> Result<()> {

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Error, Result, anyhow};
 use base::Root;
 use ha_witness::channel::ClusterKeys;
+use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::time::{sleep, timeout};
@@ -16,7 +17,9 @@ use crate::facts::HostRole;
 use crate::guard::ApiError;
 use crate::history::History;
 use crate::overview::HostSnapshot;
-use crate::peer_channel::{PeerChannel, PeerError, PeerRefusal, PeerReply, PeerRequest, ReportReply};
+use crate::peer_channel::{
+    PeerChannel, PeerError, PeerRefusal, PeerReply, PeerRequest, ReportReply, SyncRequest,
+};
 use crate::peer_server::{self, Requester};
 use crate::report::HostReport;
 use crate::status_cache::{FRESH_POLL_INTERVAL, StatusCache, ViewerPresence};
@@ -49,12 +52,16 @@ struct Roster {
     hosts: Vec<ConfiguredHost>,
     /// This node's name, if the configuration files determine it.
     me: Option<String>,
+    /// Whether the host belongs to a cluster whose cluster.conf cannot be read.
+    is_unreadable: bool,
 }
 
 impl Roster {
     /// Ignores errors in the files, because the node's status reports them.
     fn read(root: &Root, host: &str) -> Roster {
-        let Ok(conf) = ha_local::configured(root) else { return Roster::default() };
+        let Ok(conf) = ha_local::configured(root) else {
+            return Roster { is_unreadable: ha_local::is_configured(root), ..Roster::default() };
+        };
         let node = |node: &ha_conf::ClusterNode| ConfiguredHost {
             name: node.name.clone(),
             is_node: true,
@@ -83,7 +90,7 @@ impl Roster {
             conf.node_of_host(node_name.as_deref().map_or(host, str::trim)).map(|node| node.name.clone());
         let keys = ha_local::read_key(root).map(|key| (conf.name.clone(), key)).into_iter().collect();
 
-        Roster { cluster: conf.name, keys, hosts, me }
+        Roster { cluster: conf.name, keys, hosts, me, is_unreadable: false }
     }
 }
 
@@ -126,10 +133,24 @@ impl Peers {
         self.roster().hosts.iter().filter(|peer| peer.name != me).cloned().collect()
     }
 
+    /// The names of the cluster's other nodes, or `None` if cluster.conf cannot be read.
+    pub async fn other_nodes(&self) -> Option<Vec<String>> {
+        self.reload_roster(Duration::ZERO).await;
+        let nodes = self.other_hosts().into_iter().filter(|host| host.is_node);
+        (!self.roster().is_unreadable).then(|| nodes.map(|node| node.name).collect())
+    }
+
+    /// Sends a request to one of [`Peers::other_nodes`]. The caller must add a timeout.
+    pub async fn request_node<T: DeserializeOwned>(&self, name: &str, request: &SyncRequest) -> Result<T> {
+        let node = self.other_hosts().into_iter().find(|host| host.is_node && host.name == name);
+        let mut channel = self.connect(&node.ok_or_else(|| anyhow!("{name} is no longer a node"))?).await?;
+        Ok(exchange(&mut channel, request).await??)
+    }
+
     /// Registers a viewer. Starts polling all hosts, and waits briefly for those that were not being polled.
     pub async fn register_viewer(self: &Arc<Self>) {
         self.cache.register_viewer(ViewerPresence::Local);
-        self.reload_roster().await;
+        self.reload_roster(2 * POLL_INTERVAL).await;
 
         let others = self.other_hosts();
         {
@@ -158,9 +179,9 @@ impl Peers {
         }
     }
 
-    async fn reload_roster(&self) {
+    async fn reload_roster(&self, age_max: Duration) {
         let mut read_at = self.roster_read_at.lock().await;
-        if read_at.is_some_and(|read_at| read_at.elapsed() < 2 * POLL_INTERVAL) {
+        if read_at.is_some_and(|read_at| read_at.elapsed() < age_max) {
             return;
         }
 
@@ -297,7 +318,7 @@ impl Peers {
         let name = self.cache.name();
         let mut series = lock(&self.cache.history).series(&name);
         series.extend(self.map_peers(|peer, peer_data| peer_data.history.series(&peer.name)).concat());
-        api::History { at_ms: now_ms(), series }
+        api::History { at_ms: now_ms(), step_ms: None, series }
     }
 
     pub fn events(&self) -> api::Events {
@@ -319,7 +340,7 @@ impl Peers {
                 .map_err(PeerRefusal::from)
         } else {
             let peer = self.other_hosts().into_iter().find(|peer| peer.name == name);
-            let peer = peer.ok_or_else(|| ApiError::NotFound(format!("unknown host {name:?}")))?;
+            let peer = peer.ok_or_else(|| ApiError::NotFound(format!("unknown node {name:?}")))?;
             let pending_reply = async {
                 let mut channel = self.connect(&peer).await?;
                 let time_limit = explain::COMMAND_TIMEOUT + PEER_TIMEOUT;
@@ -338,7 +359,7 @@ impl Peers {
 
 async fn exchange<T: DeserializeOwned>(
     channel: &mut PeerChannel,
-    request: &PeerRequest,
+    request: &impl Serialize,
 ) -> Result<PeerReply<T>, PeerError> {
     channel.send(request).await?;
     channel.receive().await

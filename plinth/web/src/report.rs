@@ -52,7 +52,11 @@ pub fn topic(kind: TopicKind, host: &str, name: &str) -> ExplainTopic {
 impl HostReport {
     /// Builds the report. `me` is the requester's name for this host.
     pub fn of(cache: &StatusCache, me: &str) -> HostReport {
-        let cache_problems = cache.unresponsive_subsystems().into_values().chain(cache.timeline.problem());
+        let cache_problems = cache
+            .unresponsive_subsystems()
+            .into_values()
+            .chain(cache.timeline.problem())
+            .chain(cache.pool_history.problem());
         let is_behind = cache.is_behind();
         let facts = lock(&cache.facts);
         let common = facts.view.as_ref().map(|view| {

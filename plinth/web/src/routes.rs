@@ -5,25 +5,27 @@ use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 use axum::body::Body;
-use axum::extract::{FromRequestParts, State};
-use axum::http::request::Parts;
-use axum::http::{HeaderMap, Method, Uri, header};
+use axum::extract::State;
+use axum::http::{Uri, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Extension, Router, middleware};
-use base::text::escape_unprintable;
-use subtle::ConstantTimeEq;
 use tokio::sync::Semaphore;
 
 use crate::actions::{self, Jobs};
-use crate::api::{self, Action, CSRF_HEADER, Confirm, ExplainTopic, LoginCredentials, PREFIX};
-use crate::guard::{self, ApiError, SessionCookie, body, json};
+use crate::api::{self, Action, Confirm, ExplainTopic, PREFIX};
+use crate::cluster_sync::ClusterSync;
+use crate::guard::{self, ApiError, body, json};
 use crate::peer_channel::PeerRequest;
 use crate::peers::Peers;
-use crate::sessions::{AuthenticatedUser, LoginSessions};
+use crate::plans::PendingPlans;
+use crate::sessions::AuthenticatedUser;
 use crate::status_cache::StatusCache;
 use crate::throttle::LoginThrottle;
-use crate::{assets, is_encrypted, lock, overview, run_blocking, users};
+use crate::{accounts, assets, history_route, is_encrypted, lock, overview, run_blocking, users};
+
+/// The maximum number of concurrent requests for stored history.
+const HISTORY_REQUESTS_MAX: usize = 16;
 
 type RouteResult = Result<Response, ApiError>;
 type AppStateExtractor = State<Arc<AppState>>;
@@ -33,50 +35,41 @@ pub struct AppState {
     pub cache: Arc<StatusCache>,
     pub peers: Arc<Peers>,
     pub jobs: Jobs,
-    sessions: Mutex<LoginSessions>,
-    logins: Mutex<LoginThrottle>,
+    pub sync: Arc<ClusterSync>,
+    plans: Mutex<PendingPlans>,
+    pub history_permits: Arc<Semaphore>,
+    pub logins: Mutex<LoginThrottle>,
     /// Allows only one password to be hashed at a time, because hashing takes a whole CPU and 19 MiB of memory.
-    hashing: Arc<Semaphore>,
+    pub hashing: Arc<Semaphore>,
 }
 
 impl AppState {
-    pub fn new(cache: Arc<StatusCache>) -> AppState {
+    pub fn new(cache: Arc<StatusCache>, peers: Arc<Peers>, sync: Arc<ClusterSync>) -> AppState {
         AppState {
-            peers: Arc::new(Peers::new(Arc::clone(&cache))),
+            peers,
             cache,
             jobs: Jobs::default(),
-            sessions: Mutex::default(),
+            sync,
+            plans: Mutex::default(),
+            history_permits: Arc::new(Semaphore::new(HISTORY_REQUESTS_MAX)),
             logins: Mutex::default(),
             hashing: Arc::new(Semaphore::new(1)),
         }
-    }
-
-    fn cookie(&self, headers: &HeaderMap) -> SessionCookie {
-        SessionCookie::of(headers, is_encrypted(self.cache.options.address))
-    }
-
-    fn session(&self, caller: AuthenticatedUser) -> Response {
-        json(&api::Session {
-            user: caller.name,
-            view_only: caller.user.view_only,
-            superuser: caller.user.superuser,
-            csrf: caller.csrf,
-            machine: self.cache.name(),
-            version: env!("CARGO_PKG_VERSION").into(),
-        })
     }
 }
 
 pub fn router(app: Arc<AppState>) -> Router {
     let api = Router::new()
-        .route("/session", get(session).post(login).delete(logout))
+        .route("/ca", get(authority))
+        .route("/ca.crt", get(authority_file))
         .route("/overview", get(overview))
-        .route("/history", get(history))
+        .route("/history", get(history_route::history))
         .route("/events", get(events))
         .route("/configuration", get(configuration))
         .route("/explain", post(explain))
         .route("/plan", post(plan))
         .route("/confirm", post(confirm))
+        .merge(accounts::router())
         .merge(crate::provisioning::router());
 
     let guard =
@@ -84,46 +77,11 @@ pub fn router(app: Arc<AppState>) -> Router {
     Router::new().nest(PREFIX, api).fallback(get(file)).layer(guard).with_state(app)
 }
 
-/// Logs the error and returns a generic one, so that unauthenticated clients do not learn file paths.
-fn user_store_error(error: impl std::fmt::Display) -> ApiError {
-    tracing::error!(error = %format_args!("{error:#}"), "cannot read the web UI's user file; nobody can log in");
-    ApiError::Unavailable("cannot read the user file; see the daemon's log for the reason".into())
-}
-
-impl FromRequestParts<Arc<AppState>> for AuthenticatedUser {
-    type Rejection = ApiError;
-
-    async fn from_request_parts(
-        parts: &mut Parts,
-        app: &Arc<AppState>,
-    ) -> Result<AuthenticatedUser, ApiError> {
-        let token = app.cookie(&parts.headers).read(&parts.headers);
-        let caller = token.and_then(|token| lock(&app.sessions).find(token, Instant::now()));
-        let caller = caller.ok_or(ApiError::Login("login required"))?;
-        let root = app.cache.options.root.clone();
-        if run_blocking(move || users::read(&root)).await.map_err(user_store_error)?.get(&caller.name)
-            != Some(&caller.user)
-        {
-            lock(&app.sessions).remove(&caller.token);
-            return Err(ApiError::Login("the user was changed or removed; log in again"));
-        }
-
-        let csrf = guard::text(&parts.headers, CSRF_HEADER).unwrap_or_default();
-        if parts.method != Method::GET && !bool::from(csrf.as_bytes().ct_eq(caller.csrf.as_bytes())) {
-            return Err(ApiError::Forbidden(
-                "the X-Plinth-Csrf header must contain the session's `csrf` value",
-            ));
-        }
-
-        Ok(caller)
-    }
-}
-
 fn require_admin(caller: &AuthenticatedUser) -> Result<(), ApiError> {
     if caller.user.view_only { Err(ApiError::Forbidden("this user has view-only access")) } else { Ok(()) }
 }
 
-fn require_superuser(caller: &AuthenticatedUser) -> Result<(), ApiError> {
+pub fn require_superuser(caller: &AuthenticatedUser) -> Result<(), ApiError> {
     let refusal = ApiError::Forbidden("this needs a user from `plinth web passwd USER --superuser`");
     (caller.user.role() == users::Role::Superuser).then_some(()).ok_or(refusal)
 }
@@ -140,53 +98,22 @@ async fn file(uri: Uri) -> RouteResult {
     Ok(([(header::CONTENT_TYPE, kind)], content).into_response())
 }
 
-async fn login(
-    State(app): AppStateExtractor,
-    Extension(from): Extension<IpAddr>,
-    headers: HeaderMap,
-    request_body: Body,
-) -> RouteResult {
-    let LoginCredentials { user: name, password } = body(request_body).await?;
-    lock(&app.logins).begin_attempt(from, Instant::now()).map_err(ApiError::Throttled)?;
-
-    let permit = Arc::clone(&app.hashing).acquire_owned().await;
-    let root = app.cache.options.root.clone();
-    let login_name = name.clone();
-
-    let admit = move || {
-        let _permit = permit;
-        users::admit(&root, &login_name, &password)
-    };
-    let Some(user) = run_blocking(admit).await.map_err(user_store_error)? else {
-        // Do not log the name, because it may be a password typed in the wrong field.
-        tracing::warn!(client = %from, "web UI login failed");
-        return Err(ApiError::Login("incorrect user name or password"));
-    };
-
-    lock(&app.logins).record_login_success(from);
-    let caller = lock(&app.sessions).create(&name, user, Instant::now())?;
-    tracing::info!(user = %escape_unprintable(&name), client = %from, "web UI login succeeded");
-
-    Ok((app.cookie(&headers).set(Some(&caller.token)), app.session(caller)).into_response())
+async fn trust_anchors(app: Arc<AppState>) -> Result<api::CertificateAuthority, ApiError> {
+    let anchors = run_blocking(move || Ok(app.sync.certificates.trust_anchors())).await;
+    anchors.map_err(|error| ApiError::Unavailable(error.to_string()))
 }
 
-async fn session(State(app): AppStateExtractor, caller: AuthenticatedUser) -> Response {
-    app.session(caller)
+async fn authority(State(app): AppStateExtractor) -> RouteResult {
+    Ok(json(&trust_anchors(app).await?))
 }
 
-async fn logout(State(app): AppStateExtractor, caller: AuthenticatedUser, headers: HeaderMap) -> Response {
-    lock(&app.sessions).remove(&caller.token);
-    (app.cookie(&headers).set(None), json(&serde_json::json!({}))).into_response()
+async fn authority_file(State(app): AppStateExtractor) -> RouteResult {
+    Ok(([(header::CONTENT_TYPE, "application/x-pem-file")], trust_anchors(app).await?.pem).into_response())
 }
 
 async fn overview(State(app): AppStateExtractor, _: AuthenticatedUser) -> Response {
     app.peers.register_viewer().await;
     json(&api::Overview { jobs: app.jobs.list(), ..overview::of(&app.peers.snapshots()) })
-}
-
-async fn history(State(app): AppStateExtractor, _: AuthenticatedUser) -> Response {
-    app.peers.register_viewer().await;
-    json(&app.peers.history())
 }
 
 async fn events(State(app): AppStateExtractor, _: AuthenticatedUser) -> Response {
@@ -209,7 +136,7 @@ async fn plan(State(app): AppStateExtractor, caller: AuthenticatedUser, request_
     }
 
     let plan = actions::plan(&app, &action).await?;
-    Ok(json(&lock(&app.sessions).offer(&caller, action, plan, Instant::now())?))
+    Ok(json(&lock(&app.plans).offer(&caller.token, action, plan, Instant::now())?))
 }
 
 async fn confirm(
@@ -220,7 +147,7 @@ async fn confirm(
 ) -> RouteResult {
     require_admin(&caller)?;
     let Confirm { token } = body(request_body).await?;
-    let offered = lock(&app.sessions).redeem(&caller, &token, Instant::now());
+    let offered = lock(&app.plans).redeem(&caller.token, &token, Instant::now());
     let unknown_plan =
         || ApiError::Refused("this plan has already been run or has expired; request a new plan".into());
     let (action, plan) = offered.ok_or_else(unknown_plan)?;

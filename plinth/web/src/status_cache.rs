@@ -15,6 +15,7 @@ use tokio::sync::Semaphore;
 use crate::api::HealthLevel;
 use crate::facts::NodeFacts;
 use crate::history::History;
+use crate::pool_history::PoolHistory;
 use crate::timeline::{EventKind, Timeline, event};
 use crate::{STATE_DIR, WebOptions, is_encrypted, lock, now_ms, token};
 
@@ -81,6 +82,7 @@ pub struct StatusCache {
     pub instance: String,
     pub facts: Mutex<NodeFacts>,
     pub history: Mutex<History>,
+    pub pool_history: PoolHistory,
     pub timeline: Arc<Timeline>,
     pub local_problems: Mutex<BTreeMap<&'static str, String>>,
     pub explain_permits: Arc<Semaphore>,
@@ -101,6 +103,7 @@ impl StatusCache {
         timeline.add([event(EventKind::Daemon, HealthLevel::Ok, started)]);
 
         Ok(StatusCache {
+            pool_history: PoolHistory::new(options.root.join(STATE_DIR).join("history")),
             options,
             host: host_name(),
             instance,

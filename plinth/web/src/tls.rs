@@ -1,97 +1,91 @@
-//! The web UI's certificate: either the administrator's, or a self-signed one that the server generates once.
+//! The certificates that the HTTP process presents.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, anyhow};
-use base::Root;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use tokio_rustls::TlsAcceptor;
 
-use crate::STATE_DIR;
-use crate::status_cache::host_name;
-
-const CERTIFICATE: &str = "/etc/plinth/web.crt";
-const KEY: &str = "/etc/plinth/web.key";
-/// The self-signed key and certificate share one file, so that one never exists without the other.
-const SELF_SIGNED_FILE: &str = "certificate.pem";
-
-/// A certificate chain and its private key, in DER.
-#[derive(Clone, serde::Serialize, serde::Deserialize)]
-pub struct TlsIdentity {
-    chain: Vec<Vec<u8>>,
-    key: Vec<u8>,
+/// A certificate chain and its private key, in PEM.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct KeyedChain {
+    pub certificates: String,
+    pub key: String,
 }
 
-impl TlsIdentity {
-    pub fn acceptor(self) -> Result<TlsAcceptor> {
+impl KeyedChain {
+    /// Reads a chain and its key, and checks that they are usable.
+    pub fn read(certificate: &Path, key: &Path) -> Result<KeyedChain> {
+        let read = |path: &Path| {
+            let bytes = std::fs::read(path).with_context(|| path.display().to_string())?;
+            anyhow::Ok(String::from_utf8_lossy(&bytes).into_owned())
+        };
+
+        let chain = KeyedChain { certificates: read(certificate)?, key: read(key)? };
+        chain.acceptor().with_context(|| {
+            format!("cannot use certificate {} with key {}", certificate.display(), key.display())
+        })?;
+
+        Ok(chain)
+    }
+
+    fn acceptor(&self) -> Result<TlsAcceptor> {
         #[allow(
             deprecated,
             reason = "it lacks post-quantum key exchange, and the other provider needs cmake"
         )]
         let provider = Arc::new(rustls::crypto::ring::default_provider());
 
-        let key = PrivateKeyDer::try_from(self.key).map_err(anyhow::Error::msg)?;
+        let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(self.certificates.as_bytes()).collect();
+        let chain = chain.map_err(|e| anyhow!("{e}; expected a PEM certificate"))?;
+        anyhow::ensure!(!chain.is_empty(), "no PEM certificate found");
+
+        let key = PrivateKeyDer::from_pem_slice(self.key.as_bytes())
+            .map_err(|e| anyhow!("{e}; expected a PEM private key without a passphrase"))?;
         let config = rustls::ServerConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()?
             .with_no_client_auth()
-            .with_single_cert(self.chain.into_iter().map(CertificateDer::from).collect(), key)?;
+            .with_single_cert(chain, key)?;
 
         Ok(Arc::new(config).into())
     }
 }
 
-/// Returns a usable identity and the certificate's fingerprint.
-pub fn load(root: &Root, address: IpAddr) -> Result<(TlsIdentity, String)> {
-    let mut certificate = root.join(CERTIFICATE);
-    let mut key = root.join(KEY);
-
-    // Fall back only if both files are missing. If just one exists, that is a configuration error.
-    if certificate.symlink_metadata().is_err() && key.symlink_metadata().is_err() {
-        certificate = root.join(STATE_DIR).join(SELF_SIGNED_FILE);
-        key.clone_from(&certificate);
-
-        if !certificate.exists() {
-            generate_certificate(&certificate, address).with_context(|| certificate.display().to_string())?;
-        }
-    }
-
-    let chain: Result<Vec<_>, _> = CertificateDer::pem_file_iter(&certificate).and_then(Iterator::collect);
-    let chain = chain.map_err(|e| anyhow!("{}: {e}; expected a PEM certificate", certificate.display()))?;
-    let first =
-        chain.first().with_context(|| format!("{}: no PEM certificate found", certificate.display()))?;
-    let fingerprint: Vec<String> = Sha256::digest(first).iter().map(|byte| format!("{byte:02X}")).collect();
-    let secret = PrivateKeyDer::from_pem_file(&key)
-        .map_err(|e| anyhow!("{}: {e}; expected a PEM private key without a passphrase", key.display()))?;
-
-    let identity = TlsIdentity {
-        chain: chain.iter().map(|der| der.to_vec()).collect(),
-        key: secret.secret_der().to_vec(),
-    };
-
-    identity.clone().acceptor().with_context(|| {
-        format!("cannot use certificate {} with key {}", certificate.display(), key.display())
-    })?;
-
-    Ok((identity, fingerprint.join(":")))
+/// The SHA-256 fingerprint of the first certificate in `pem`, as browsers show it.
+pub fn fingerprint(pem: &str) -> Option<String> {
+    let der = CertificateDer::from_pem_slice(pem.as_bytes()).ok()?;
+    let octets: Vec<String> = Sha256::digest(der).iter().map(|byte| format!("{byte:02X}")).collect();
+    Some(octets.join(":"))
 }
 
-fn generate_certificate(path: &Path, address: IpAddr) -> Result<()> {
-    let host = host_name();
-    let mut names = vec![host.clone(), "localhost".into()];
-    names.retain(|name| name.is_ascii());
-    names.extend((!address.is_unspecified()).then(|| address.to_string()));
+/// The certificate for each of the server's addresses.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TlsIdentity {
+    /// For the addresses that are not in `floating`.
+    pub node: KeyedChain,
+    pub floating: BTreeMap<IpAddr, KeyedChain>,
+}
 
-    let mut parameters = rcgen::CertificateParams::new(names)?;
-    parameters.distinguished_name.push(rcgen::DnType::CommonName, format!("Plinth on {host}"));
-    parameters.extended_key_usages.push(rcgen::ExtendedKeyUsagePurpose::ServerAuth);
+/// A [`TlsIdentity`] that is ready for handshakes.
+pub struct TlsAcceptors {
+    node: TlsAcceptor,
+    floating: BTreeMap<IpAddr, TlsAcceptor>,
+}
 
-    let key = rcgen::KeyPair::generate()?;
-    let text = parameters.self_signed(&key)?.pem() + &key.serialize_pem();
-    path.parent().map_or(Ok(()), state::make_dir)?;
+impl TlsAcceptors {
+    pub fn new(identity: &TlsIdentity) -> Result<TlsAcceptors> {
+        let floating = identity.floating.iter().map(|(address, chain)| Ok((*address, chain.acceptor()?)));
+        Ok(TlsAcceptors { node: identity.node.acceptor()?, floating: floating.collect::<Result<_>>()? })
+    }
 
-    Ok(state::write_durably(path, text.as_bytes(), 0o600)?)
+    /// The acceptor for a connection to this local address.
+    pub fn for_address(&self, local: IpAddr) -> TlsAcceptor {
+        self.floating.get(&local.to_canonical()).unwrap_or(&self.node).clone()
+    }
 }

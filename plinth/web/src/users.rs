@@ -1,16 +1,16 @@
-//! The web UI's users. `plinth web` writes their file, and the server reads it for each request.
+//! The web UI's users. The server reads their file for each request, and merges it with the files of the other nodes.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
-use anyhow::{Context as _, Error, Result, anyhow, bail};
+use anyhow::{Error, Result, anyhow};
 use argon2::Argon2;
 use argon2::password_hash::{PasswordHash, PasswordHasher, PasswordVerifier, SaltString};
 use base::Root;
 use serde::{Deserialize, Serialize};
 use service::lock::LockError;
 
-use crate::cluster_users;
+use crate::{cluster_users, now_ms};
 
 /// The path of the user file, relative to the root.
 pub const FILE: &str = "/etc/plinth/web-users";
@@ -18,13 +18,40 @@ const LOCK: &str = "/run/plinth/web-users.lock";
 /// How long to wait for another command's lock on the file.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 const USERS_MAX: usize = 1000;
+/// The maximum number of removals that are remembered. Beyond it, the oldest is forgotten.
+const REMOVALS_MAX: usize = 10_000;
 const NAME_BYTES_MAX: usize = 64;
 const PASSWORD_CHARS_MIN: usize = 8;
 pub(crate) const PASSWORD_BYTES_MAX: usize = 1024;
 
+/// Why a change to a user was rejected.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum UserError {
+    #[error(
+        "invalid user name: expected 1 to {NAME_BYTES_MAX} characters, using only letters, digits and ._-@"
+    )]
+    InvalidName,
+    #[error(
+        "the password must have at least {PASSWORD_CHARS_MIN} characters and at most {PASSWORD_BYTES_MAX} bytes"
+    )]
+    InvalidPassword,
+    #[error("user {0:?} already exists")]
+    Exists(String),
+    #[error("unknown user {0:?}; list the users with `plinth web users`")]
+    Unknown(String),
+    #[error("cannot add a user: the limit of {USERS_MAX} users has been reached")]
+    Limit,
+}
+
 /// A user's record.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct User {
+    /// Whether the record is a cluster's. It then wins a merge against that of a host that joins. The derived order decides merges.
+    #[serde(default)]
+    is_shared: bool,
+    /// When the record was written, or 0 for a user in cluster.conf.
+    #[serde(default)]
+    pub changed_ms: u64,
     /// The Argon2id password hash, as a PHC string.
     pub hash: String,
     pub view_only: bool,
@@ -33,13 +60,14 @@ pub(crate) struct User {
 }
 
 /// What a user may do.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
 pub enum Role {
     /// View everything.
     ViewOnly,
     /// Also run actions, and change volumes and hosts.
     Admin,
-    /// Also change pools and cluster.conf, which can run any program as root.
+    /// Also change pools, users and cluster.conf, which can run any program as root.
     Superuser,
 }
 
@@ -57,7 +85,8 @@ impl Role {
 
 impl User {
     pub fn new(hash: String, role: Role) -> User {
-        User { hash, view_only: role == Role::ViewOnly, superuser: role == Role::Superuser }
+        let view_only = role == Role::ViewOnly;
+        User { is_shared: false, changed_ms: 0, hash, view_only, superuser: role == Role::Superuser }
     }
 
     pub fn role(&self) -> Role {
@@ -69,30 +98,88 @@ impl User {
     }
 }
 
-#[derive(Default, Serialize, Deserialize)]
-struct Users {
+/// The contents of the user file. Earlier releases ignore the fields that they do not know.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct UserTable {
     users: BTreeMap<String, User>,
+    /// When each former user of the cluster was removed, so that a node that was down cannot bring the user back.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    removed_ms: BTreeMap<String, u64>,
 }
 
-impl state::Stored for Users {
+impl state::Stored for UserTable {
     const VERSION: u32 = 1;
+}
+
+impl UserTable {
+    pub fn read(root: &Root) -> Result<UserTable> {
+        let path = root.join(FILE);
+        let mut table: UserTable = state::read(&path).map_err(Error::msg)?.unwrap_or_default();
+
+        // Earlier releases did not record the time of a change.
+        for user in table.users.values_mut().filter(|user| user.changed_ms == 0) {
+            let modified = path.metadata()?.modified()?.duration_since(UNIX_EPOCH).unwrap_or_default();
+            user.changed_ms = (modified.as_millis() as u64).max(1);
+        }
+        Ok(table)
+    }
+
+    /// Stores or removes a user. The change is newer than the previous one, even if the clock is behind.
+    fn put(&mut self, name: &str, user: Option<User>, is_shared: bool, now_ms: u64) {
+        let old = self.users.remove(name);
+        let previous_ms = old.as_ref().map(|old| old.changed_ms).max(self.removed_ms.remove(name));
+        let changed_ms = now_ms.max(previous_ms.unwrap_or(0) + 1);
+
+        if let Some(user) = user {
+            self.users.insert(name.to_owned(), User { is_shared, changed_ms, ..user });
+        } else if is_shared {
+            self.removed_ms.insert(name.to_owned(), changed_ms);
+        }
+    }
+
+    /// Adds another node's table. For each name, the latest change in the cluster wins.
+    fn merge(&mut self, other: UserTable) {
+        for (name, offered) in other.users {
+            if self.users.get(&name).is_none_or(|own| offered > *own) {
+                self.users.insert(name, offered);
+            }
+        }
+
+        for (name, removed_ms) in other.removed_ms {
+            let own = self.removed_ms.entry(name).or_default();
+            *own = removed_ms.max(*own);
+        }
+
+        self.users.retain(|name, user| {
+            self.removed_ms.get(name).is_none_or(|removed_ms| user.is_shared && user.changed_ms > *removed_ms)
+        });
+        self.removed_ms.retain(|name, _| !self.users.contains_key(name));
+
+        for user in self.users.values_mut() {
+            user.is_shared = true;
+        }
+
+        while self.removed_ms.len() > REMOVALS_MAX {
+            let oldest_ms = self.removed_ms.values().min().copied();
+            self.removed_ms.retain(|_, removed_ms| Some(*removed_ms) != oldest_ms);
+        }
+    }
+
+    /// The users who can log in, given those in cluster.conf.
+    fn effective(&self, configured: &BTreeMap<String, Option<User>>) -> BTreeMap<String, User> {
+        let mut users = self.users.clone();
+        users.retain(|name, _| !configured.contains_key(name));
+        users.extend(configured.iter().filter_map(|(name, user)| Some((name.clone(), user.clone()?))));
+        users
+    }
 }
 
 /// The users who can log in on this host.
 pub(crate) fn read(root: &Root) -> Result<BTreeMap<String, User>> {
-    let mut users = read_local(root)?;
-    let shared = cluster_users::read(root)?;
-    users.retain(|name, _| !shared.contains_key(name));
-    users.extend(shared.into_iter().filter_map(|(name, user)| Some((name, user?))));
-    Ok(users)
+    Ok(UserTable::read(root)?.effective(&cluster_users::read(root)?))
 }
 
-fn read_local(root: &Root) -> Result<BTreeMap<String, User>> {
-    let users = state::read::<Users>(&root.join(FILE)).map_err(Error::msg)?;
-    Ok(users.unwrap_or_default().users)
-}
-
-fn change<T>(root: &Root, edit: impl FnOnce(&mut BTreeMap<String, User>) -> Result<T>) -> Result<T> {
+fn edit_file<T>(root: &Root, edit: impl FnOnce(&mut UserTable) -> Result<T>) -> Result<T> {
     let started_at = Instant::now();
     let _lock = loop {
         match service::lock::acquire(&root.join(LOCK)) {
@@ -103,28 +190,65 @@ fn change<T>(root: &Root, edit: impl FnOnce(&mut BTreeMap<String, User>) -> Resu
         }
     };
 
-    let mut users = read_local(root)?;
-    let result = edit(&mut users)?;
-    state::write(&root.join(FILE), &Users { users }, 0o600).map(|()| result).map_err(Error::msg)
+    let old = UserTable::read(root)?;
+    let mut table = old.clone();
+    let result = edit(&mut table)?;
+
+    if table != old {
+        state::write(&root.join(FILE), &table, 0o600).map_err(Error::msg)?;
+    }
+    Ok(result)
+}
+
+/// Merges another node's users into the file.
+pub(crate) fn merge(root: &Root, other: UserTable) -> Result<()> {
+    edit_file(root, |table| {
+        table.merge(other);
+        Ok(())
+    })
+}
+
+/// Where a user is stored.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum UserLocation {
+    /// In cluster.conf if the name is listed there, and otherwise in the user file.
+    Default,
+    ClusterConf,
+}
+
+/// Replaces a user's record with the result of `edit`, which receives the present one. `None` means that the user does not exist.
+fn change(
+    root: &Root,
+    name: &str,
+    location: UserLocation,
+    edit: impl FnOnce(Option<&User>) -> Result<Option<User>, UserError>,
+) -> Result<()> {
+    edit_file(root, |table| {
+        let configured = cluster_users::read(root)?;
+        let users = table.effective(&configured);
+        let new = edit(users.get(name))?;
+        if !users.contains_key(name) && users.len() >= USERS_MAX {
+            return Err(UserError::Limit.into());
+        }
+
+        if location == UserLocation::ClusterConf || configured.contains_key(name) {
+            return cluster_users::write(root, name, new.as_ref());
+        }
+
+        table.put(name, new, ha_local::is_configured(root), now_ms());
+        Ok(())
+    })
 }
 
 pub(crate) fn check_name(name: &str) -> Result<()> {
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || "._-@".contains(c);
-    if (1..=NAME_BYTES_MAX).contains(&name.len()) && name.chars().all(is_allowed) {
-        return Ok(());
-    }
-
-    Err(anyhow!(
-        "invalid user name: expected 1 to {NAME_BYTES_MAX} characters, using only letters, digits and ._-@"
-    ))
+    let is_valid = (1..=NAME_BYTES_MAX).contains(&name.len()) && name.chars().all(is_allowed);
+    if is_valid { Ok(()) } else { Err(UserError::InvalidName.into()) }
 }
 
-fn new_hash(name: &str, password: &str) -> Result<String> {
-    check_name(name)?;
+fn new_hash(password: &str) -> Result<String> {
     if password.chars().count() < PASSWORD_CHARS_MIN || password.len() > PASSWORD_BYTES_MAX {
-        bail!(
-            "the password must have at least {PASSWORD_CHARS_MIN} characters and at most {PASSWORD_BYTES_MAX} bytes"
-        );
+        return Err(UserError::InvalidPassword.into());
     }
 
     let mut salt = [0; 16];
@@ -132,39 +256,55 @@ fn new_hash(name: &str, password: &str) -> Result<String> {
     hash(password, &salt)
 }
 
-fn updated(users: &BTreeMap<String, User>, name: &str, hash: String, role: Option<Role>) -> Result<User> {
-    let old = users.get(name).map(User::role);
-    if old.is_none() && users.len() >= USERS_MAX {
-        bail!("cannot add a user: the limit of {USERS_MAX} users has been reached");
-    }
-
-    Ok(User::new(hash, role.or(old).unwrap_or(Role::Admin)))
+/// Creates a user, or changes a password. Without a `role`, an existing user's role is unchanged, and a new user is an admin. Returns
+/// the role.
+pub fn set(root: &Root, name: &str, password: &str, role: Option<Role>) -> Result<Role> {
+    set_at(root, name, password, role, UserLocation::Default)
 }
 
-/// Creates a user of this host, or changes a password. Without a `role`, an existing user's role is unchanged, and a new user is an
-/// admin. Returns the role.
-pub fn set(root: &Root, name: &str, password: &str, role: Option<Role>) -> Result<Role> {
-    let hash = new_hash(name, password)?;
-    change(root, |users| {
-        users.insert(name.to_owned(), updated(users, name, hash, role)?);
-        Ok(users[name].role())
+pub(crate) fn set_at(
+    root: &Root,
+    name: &str,
+    password: &str,
+    mut role: Option<Role>,
+    location: UserLocation,
+) -> Result<Role> {
+    check_name(name)?;
+    let hash = new_hash(password)?;
+
+    change(root, name, location, |old| {
+        role = role.or(old.map(User::role));
+        Ok(Some(User::new(hash, role.unwrap_or(Role::Admin))))
+    })?;
+    Ok(role.unwrap_or(Role::Admin))
+}
+
+/// Creates a user whose name is not in use.
+pub(crate) fn create(root: &Root, name: &str, password: &str, role: Role) -> Result<()> {
+    check_name(name)?;
+    let user = User::new(new_hash(password)?, role);
+
+    change(root, name, UserLocation::Default, |old| match old {
+        Some(_) => Err(UserError::Exists(name.to_owned())),
+        None => Ok(Some(user)),
     })
 }
 
-/// Like [`set`], for all nodes.
-pub(crate) fn set_in_cluster(root: &Root, name: &str, password: &str, role: Option<Role>) -> Result<Role> {
-    let user = updated(&read(root)?, name, new_hash(name, password)?, role)?;
-    cluster_users::write(root, name, Some(&user)).map(|()| user.role())
+/// Changes an existing user.
+pub(crate) fn update(root: &Root, name: &str, password: Option<&str>, role: Option<Role>) -> Result<()> {
+    let hash = password.map(new_hash).transpose()?;
+
+    change(root, name, UserLocation::Default, |old| {
+        let old = old.ok_or_else(|| UserError::Unknown(name.to_owned()))?;
+        Ok(Some(User::new(hash.unwrap_or_else(|| old.hash.clone()), role.unwrap_or(old.role()))))
+    })
 }
 
 /// Removes a user.
 pub fn remove(root: &Root, name: &str) -> Result<()> {
-    if cluster_users::read(root)?.remove(name).flatten().is_some() {
-        return cluster_users::write(root, name, None);
-    }
-    change(root, |users| {
-        let removed = users.remove(name).map(drop);
-        removed.with_context(|| format!("unknown user {name:?}; list the users with `plinth web users`"))
+    change(root, name, UserLocation::Default, |old| match old {
+        Some(_) => Ok(None),
+        None => Err(UserError::Unknown(name.to_owned())),
     })
 }
 
@@ -184,4 +324,57 @@ pub(crate) fn admit(root: &Root, name: &str, password: &str) -> Result<Option<Us
         .map_err(|e| anyhow!("{FILE}: invalid password hash for {name}: {e}"))?;
     let is_correct = Argon2::default().verify_password(password.as_bytes(), &hash).is_ok();
     Ok(is_correct.then_some(user))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn user(hash: &str) -> Option<User> {
+        Some(User::new(hash.into(), Role::Admin))
+    }
+
+    /// Merges in both directions, and returns each user's name and hash.
+    fn exchange(one: &mut UserTable, other: &mut UserTable) -> Vec<String> {
+        let before = one.clone();
+        one.merge(other.clone());
+        other.merge(before);
+
+        assert_eq!(one, other);
+        one.users.iter().map(|(name, user)| format!("{name} {}", user.hash)).collect()
+    }
+
+    #[test]
+    fn changes_win_against_a_stale_copy_even_if_the_clock_is_behind() {
+        let mut active = UserTable::default();
+        for name in ["ann", "bob", "eve"] {
+            active.put(name, user("old"), true, 1000);
+        }
+
+        let mut stale = active.clone();
+        active.put("ann", user("new"), true, 10);
+        active.put("bob", None, true, 10);
+        active.put("eve", None, true, 10);
+        assert_eq!(exchange(&mut active, &mut stale), ["ann new"]);
+
+        stale.put("bob", user("again"), true, 5);
+        assert_eq!(exchange(&mut active, &mut stale), ["ann new", "bob again"]);
+    }
+
+    #[test]
+    fn joining_host_adds_users_but_does_not_override_the_clusters() {
+        let mut cluster = UserTable::default();
+        for name in ["ann", "bob", "eve"] {
+            cluster.put(name, user("cluster"), true, 10);
+        }
+        cluster.put("eve", None, true, 20);
+
+        let mut host = UserTable::default();
+        for name in ["ann", "bob", "dan", "eve"] {
+            host.put(name, user("host"), false, 1000);
+        }
+        host.put("bob", None, false, 2000);
+
+        assert_eq!(exchange(&mut cluster, &mut host), ["ann cluster", "bob cluster", "dan host"]);
+    }
 }

@@ -2,24 +2,22 @@
 
 use std::io::{Read, Write};
 use std::os::unix::fs::PermissionsExt;
-use std::sync::Arc;
 
 use plinth_web::users;
-use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::PemObject;
 use serde_json::json;
 use sha2::{Digest, Sha256};
 use testkit::wait::wait_for_value;
 
 use crate::browser::{Browser, HttpResponse, PASSWORD};
 use crate::rig::TestHost;
+use crate::tls_client::{client, handshake};
 
 #[test]
 fn only_static_files_are_served_without_login() {
     let mut host = TestHost::new();
     let anonymous = host.serve();
 
-    for endpoint in ["session", "overview", "history", "events"] {
+    for endpoint in ["session", "overview", "history", "events", "users"] {
         assert_eq!(anonymous.get(endpoint).status, 401, "{endpoint}");
     }
 
@@ -163,18 +161,24 @@ fn slow_clients_are_disconnected_and_do_not_block_others() {
     assert_eq!(anonymous.send("GET /", "").status, 200);
 }
 
+#[test]
+fn connections_beyond_the_limit_get_429() {
+    let mut host = TestHost::new();
+    let anonymous = host.serve();
+    let streams: Vec<_> = (0..200).map(|_| anonymous.connect()).collect();
+
+    // The first connections keep their permits until they are used.
+    let last_first = streams.into_iter().rev();
+    let responses: Vec<_> =
+        last_first.map(|stream| anonymous.request_over(stream, "GET /api/v1/ca", "").unwrap()).collect();
+    assert_eq!((responses[0].status, responses[0].header("retry-after")), (429, "1"));
+    assert!(responses.iter().all(|response| [200, 429].contains(&response.status)));
+    assert_eq!(responses[199].json()["in_use"], false);
+}
+
 /// Logs in over TLS, trusting only `certificate`. Returns `None` if the handshake fails.
-fn login_with_tls(browser: &Browser, certificate: CertificateDer<'static>) -> Option<HttpResponse> {
-    let mut trusted = rustls::RootCertStore::empty();
-    trusted.add(certificate).unwrap();
-
-    #[allow(deprecated, reason = "the server uses the same provider")]
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let config =
-        rustls::ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions().unwrap();
-    let config = Arc::new(config.with_root_certificates(trusted).with_no_client_auth());
-    let client = rustls::ClientConnection::new(config, "localhost".try_into().unwrap()).unwrap();
-
+fn login_with_tls(browser: &Browser, certificate: &str) -> Option<HttpResponse> {
+    let client = client("localhost", certificate);
     let login = json!({ "user": "ann", "password": PASSWORD }).to_string();
     let named = browser.with("Host", "san.example:443").with("Origin", "https://san.example:443");
     named.request_over(rustls::StreamOwned::new(client, browser.connect()), "POST /api/v1/session", &login)
@@ -184,13 +188,14 @@ fn login_with_tls(browser: &Browser, certificate: CertificateDer<'static>) -> Op
 fn non_loopback_listener_uses_tls_with_a_persistent_certificate() {
     let mut host = TestHost::new();
     let fingerprint =
-        |host: &TestHost| host.server.as_ref().unwrap().listening().fingerprint.clone().unwrap();
+        |host: &TestHost| host.server.as_ref().unwrap().handle().endpoint().fingerprint.unwrap();
     let browser = host.try_serve("0.0.0.0:0", None).unwrap();
     let file = host.directory.path("/var/lib/plinth/web/certificate.pem");
     assert_eq!(file.metadata().unwrap().permissions().mode() & 0o777, 0o600);
-    let self_signed = CertificateDer::from_pem_file(&file).unwrap();
-    let sum: Vec<String> = Sha256::digest(&self_signed).iter().map(|byte| format!("{byte:02X}")).collect();
-    let response = login_with_tls(&browser, self_signed).unwrap();
+    let trusted = std::fs::read_to_string(&file).unwrap();
+    let chain = handshake(browser.address, "localhost", &trusted).unwrap();
+    let sum: Vec<String> = Sha256::digest(&chain[0]).iter().map(|byte| format!("{byte:02X}")).collect();
+    let response = login_with_tls(&browser, &trusted).unwrap();
     let cookie = response.header("set-cookie");
     assert!(cookie.starts_with("__Host-") && cookie.ends_with("; Secure"), "{cookie}");
     assert!(browser.request_over(browser.connect(), "GET /", "").is_none(), "plain HTTP must be refused");
@@ -207,7 +212,7 @@ fn non_loopback_listener_uses_tls_with_a_persistent_certificate() {
     }
     host.directory.write_file("/etc/plinth/web.key", installed.signing_key.serialize_pem());
     let browser = host.try_serve("0.0.0.0:0", None).unwrap();
-    assert_eq!(login_with_tls(&browser, installed.cert.der().clone()).unwrap().status, 200);
+    assert_eq!(login_with_tls(&browser, &installed.cert.pem()).unwrap().status, 200);
 }
 
 #[test]
@@ -225,9 +230,8 @@ fn reload_installs_a_valid_certificate_and_reports_an_invalid_one() {
         assert_eq!(server.problems().concat().contains("previous certificate"), !is_valid);
 
         // The HTTP process receives the certificate asynchronously.
-        let response = wait_for_value("the installed certificate", || {
-            login_with_tls(&browser, installed.cert.der().clone())
-        });
+        let response =
+            wait_for_value("the installed certificate", || login_with_tls(&browser, &installed.cert.pem()));
         assert_eq!(response.status, 200);
     }
 }

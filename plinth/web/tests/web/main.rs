@@ -4,5 +4,7 @@
 
 mod authentication;
 mod browser;
+mod cluster;
 mod polling;
 mod rig;
+mod tls_client;

@@ -81,7 +81,7 @@ impl TestHost {
         let root = self.directory.root().clone();
         let address = plinth_web::address(address).unwrap();
         let server = WebServer::start(WebOptions { root, address, peers, program: ECHO.into() })?;
-        let url = &self.server.insert(server).listening().url;
+        let url = self.server.insert(server).url();
 
         Ok(Browser::new(&format!("//127.0.0.1:{}", url.rsplit(':').next().unwrap())))
     }

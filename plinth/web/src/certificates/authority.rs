@@ -1,0 +1,299 @@
+//! A cluster's certificate authority (CA), and the server certificates that it issues.
+//!
+//! Each host creates a root before it knows its cluster, and clients may trust that root already. The nodes therefore merge their
+//! roots instead of choosing one. The oldest root signs the server certificates, and each further root cross-signs the previous
+//! one, so a client that trusts any of them accepts every node. The chain is linear because OpenSSL tries only one path.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result};
+use base::SharedSort;
+use rcgen::{
+    BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer,
+    KeyPair, KeyUsagePurpose,
+};
+use serde::{Deserialize, Serialize};
+
+use crate::tls::KeyedChain;
+use crate::token;
+
+/// rustls follows at most six intermediate certificates.
+const ROOTS_MAX: usize = 5;
+const DAY_S: u64 = 86_400;
+/// Apple's systems reject a server certificate that is valid for more than 825 days.
+const LIFETIME_S: u64 = 800 * DAY_S;
+const RENEWAL_AGE_S: u64 = 700 * DAY_S;
+/// How far a client's clock may be behind.
+const BACKDATING_S: u64 = 7 * DAY_S;
+
+/// A self-signed CA certificate, which never expires.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct RootCertificate {
+    created_s: u64,
+    /// The common name, which is unique.
+    name: String,
+    pub pem: KeyedChain,
+}
+
+fn parameters(common_name: &str, subject_names: Vec<String>) -> Result<CertificateParams> {
+    let mut parameters = CertificateParams::new(subject_names)?;
+    parameters.distinguished_name = DistinguishedName::new();
+    parameters.distinguished_name.push(DnType::CommonName, common_name);
+    parameters.use_authority_key_identifier_extension = true;
+
+    // By default the serial number derives from the key. Firefox rejects two certificates with the same issuer and number.
+    parameters.serial_number = Some(token()?.as_bytes()[..20].to_vec().into());
+    Ok(parameters)
+}
+
+fn root_parameters(name: &str) -> Result<CertificateParams> {
+    let mut parameters = parameters(name, Vec::new())?;
+    parameters.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    parameters.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+    Ok(parameters)
+}
+
+impl RootCertificate {
+    fn generate(now_s: u64) -> Result<RootCertificate> {
+        let name = format!("Plinth CA {}", &token()?[..16]);
+        let key = KeyPair::generate()?;
+        let certificates = root_parameters(&name)?.self_signed(&key)?.pem();
+
+        Ok(RootCertificate {
+            created_s: now_s,
+            name,
+            pem: KeyedChain { certificates, key: key.serialize_pem() },
+        })
+    }
+
+    fn issuer(&self) -> Result<Issuer<'static, KeyPair>> {
+        Ok(Issuer::new(root_parameters(&self.name)?, KeyPair::from_pem(&self.pem.key)?))
+    }
+}
+
+/// A server certificate with its chain.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct ServerCertificate {
+    issued_s: u64,
+    /// The names of the roots in its chain, starting with its issuer.
+    roots: Vec<String>,
+    /// The host names and addresses for which it is valid.
+    pub names: BTreeSet<String>,
+    pub pem: KeyedChain,
+}
+
+impl ServerCertificate {
+    fn is_fresh(&self, now_s: u64) -> bool {
+        self.issued_s <= now_s + BACKDATING_S && now_s.saturating_sub(self.issued_s) < RENEWAL_AGE_S
+    }
+}
+
+/// The part of the certificates that all nodes of a cluster share.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Authority {
+    /// Oldest first.
+    roots: Vec<RootCertificate>,
+    /// The names of the replaced roots, so that a node that was down cannot bring them back.
+    retired: BTreeSet<String>,
+    /// All nodes present the same bytes at a floating address, because a browser remembers a user's exception for one chain.
+    floating: BTreeMap<IpAddr, ServerCertificate>,
+}
+
+impl Authority {
+    pub fn roots(&self) -> &[RootCertificate] {
+        &self.roots
+    }
+
+    pub fn floating(&self) -> &BTreeMap<IpAddr, ServerCertificate> {
+        &self.floating
+    }
+
+    fn root_names(&self) -> Vec<String> {
+        self.roots.iter().map(|root| root.name.clone()).collect()
+    }
+
+    /// Whether the clients of at least one root accept the certificate, and it is not due for renewal.
+    pub fn is_usable(&self, certificate: &ServerCertificate, now_s: u64) -> bool {
+        certificate.is_fresh(now_s)
+            && self.roots.iter().any(|root| certificate.roots.first() == Some(&root.name))
+    }
+
+    /// Whether the clients of all roots accept the certificate, and it is not due for renewal.
+    pub fn is_current(&self, certificate: &ServerCertificate, now_s: u64) -> bool {
+        certificate.is_fresh(now_s) && certificate.roots == self.root_names()
+    }
+
+    /// Retires all roots. [`Authority::renew`] creates the next one.
+    pub fn retire_roots(&mut self) {
+        self.retired.extend(self.roots.drain(..).map(|root| root.name));
+    }
+
+    /// Adds another node's state. The order of merges does not affect the result.
+    pub fn merge(&mut self, other: Authority, now_s: u64) {
+        self.retired.extend(other.retired);
+        self.roots.extend(other.roots);
+        self.roots.retain(|root| !self.retired.contains(&root.name));
+        self.roots.shared_sort();
+        self.roots.dedup();
+        self.roots.truncate(ROOTS_MAX);
+
+        for (address, offered) in other.floating {
+            let own = self.floating.get(&address).filter(|own| self.is_current(own, now_s));
+            if self.is_current(&offered, now_s) && own.is_none_or(|own| offered < *own) {
+                self.floating.insert(address, offered);
+            }
+        }
+    }
+
+    /// Creates a root if there is none, and leaves exactly one current certificate for each of these floating addresses.
+    pub fn renew(&mut self, addresses: &BTreeSet<IpAddr>, now_s: u64) -> Result<()> {
+        if self.roots.is_empty() {
+            self.roots.push(RootCertificate::generate(now_s)?);
+        }
+
+        self.floating.retain(|address, _| addresses.contains(address));
+        for address in addresses {
+            if !self.floating.get(address).is_some_and(|certificate| self.is_current(certificate, now_s)) {
+                let name = address.to_string();
+                let certificate = self.issue(&name, [name.clone()].into(), now_s)?;
+                self.floating.insert(*address, certificate);
+            }
+        }
+
+        Ok(())
+    }
+
+    /// Issues a certificate for `names`. `label` appears in its subject.
+    pub fn issue(&self, label: &str, names: BTreeSet<String>, now_s: u64) -> Result<ServerCertificate> {
+        let (first, last) = self.roots.first().zip(self.roots.last()).context("the CA has no root")?;
+        let date = |seconds| rcgen::date_time_ymd(1970, 1, 1) + Duration::from_secs(seconds);
+
+        let mut server = parameters(&format!("Plinth at {label}"), names.iter().cloned().collect())?;
+        server.is_ca = IsCa::ExplicitNoCa;
+        server.key_usages.push(KeyUsagePurpose::DigitalSignature);
+        server.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
+        server.not_before = date(now_s.saturating_sub(BACKDATING_S));
+        server.not_after = date(now_s + LIFETIME_S);
+
+        let key = KeyPair::generate()?;
+        let mut certificates = server.signed_by(&key, &first.issuer()?)?.pem();
+        for (subject, signer) in self.roots.iter().zip(&self.roots[1..]) {
+            let subject_key = KeyPair::from_pem(&subject.pem.key)?;
+            certificates +=
+                &root_parameters(&subject.name)?.signed_by(&subject_key, &signer.issuer()?)?.pem();
+        }
+        certificates += &last.pem.certificates;
+
+        let pem = KeyedChain { certificates, key: key.serialize_pem() };
+        Ok(ServerCertificate { issued_s: now_s, roots: self.root_names(), names, pem })
+    }
+}
+
+/// Generates a certificate as releases without a CA did, and returns it followed by its key.
+pub fn self_signed(host: &str, names: BTreeSet<String>) -> Result<String> {
+    let mut parameters = parameters(&format!("Plinth on {host}"), names.into_iter().collect())?;
+    parameters.use_authority_key_identifier_extension = false;
+    parameters.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
+
+    let key = KeyPair::generate()?;
+    Ok(parameters.self_signed(&key)?.pem() + &key.serialize_pem())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use rustls::client::WebPkiServerVerifier;
+    use rustls::client::danger::ServerCertVerifier;
+    use rustls::pki_types::pem::PemObject;
+    use rustls::pki_types::{CertificateDer, UnixTime};
+
+    use super::*;
+
+    const NOW_S: u64 = 1_800_000_000;
+    const ADDRESS: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 50));
+
+    fn created(now_s: u64) -> Authority {
+        let mut authority = Authority::default();
+        authority.renew(&[ADDRESS].into(), now_s).unwrap();
+        authority
+    }
+
+    fn pull(into: &mut Authority, from: &Authority, now_s: u64) {
+        into.merge(from.clone(), now_s);
+        into.renew(&[ADDRESS].into(), now_s).unwrap();
+    }
+
+    /// Whether a client that trusts the first root of `trusted` accepts the floating address of `server`.
+    fn accepts(trusted: &Authority, server: &Authority, now_s: u64) -> bool {
+        let mut store = rustls::RootCertStore::empty();
+        store
+            .add(CertificateDer::from_pem_slice(trusted.roots[0].pem.certificates.as_bytes()).unwrap())
+            .unwrap();
+
+        #[allow(deprecated, reason = "the server uses the same provider")]
+        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let verifier = WebPkiServerVerifier::builder_with_provider(store.into(), provider).build().unwrap();
+
+        let pem = server.floating[&ADDRESS].pem.certificates.as_bytes();
+        let chain: Vec<_> = CertificateDer::pem_slice_iter(pem).map(Result::unwrap).collect();
+        let now = UnixTime::since_unix_epoch(Duration::from_secs(now_s));
+        verifier.verify_server_cert(&chain[0], &chain[1..], &ADDRESS.into(), &[], now).is_ok()
+    }
+
+    #[test]
+    fn clients_of_the_oldest_hosts_accept_the_merged_authority() {
+        let hosts: Vec<Authority> = (0..=ROOTS_MAX as u64).map(|index| created(NOW_S + index)).collect();
+        let mut merged = hosts[2].clone();
+        for host in hosts.iter().rev() {
+            pull(&mut merged, host, NOW_S);
+        }
+
+        let accepted: Vec<bool> = hosts.iter().map(|host| accepts(host, &merged, NOW_S)).collect();
+        assert_eq!(accepted, [true, true, true, true, true, false]);
+    }
+
+    #[test]
+    fn nodes_renew_concurrently_and_agree_on_one_certificate_for_decades() {
+        let original = created(NOW_S);
+        let mut one = original.clone();
+        let mut other = created(NOW_S + 1);
+
+        for now_s in (0..120).map(|quarter| NOW_S + quarter * 90 * DAY_S) {
+            let before = one.clone();
+            pull(&mut one, &other, now_s);
+            pull(&mut other, &before, now_s);
+            pull(&mut one, &other, now_s);
+            pull(&mut other, &one, now_s);
+
+            assert!(one == other);
+            assert!(accepts(&original, &one, now_s + 90 * DAY_S));
+        }
+
+        assert!(!accepts(&original, &original, NOW_S + LIFETIME_S + DAY_S));
+    }
+
+    #[test]
+    fn certificate_from_a_wrong_clock_is_replaced() {
+        let mut authority = created(NOW_S + 5000 * DAY_S);
+        authority.renew(&[ADDRESS].into(), NOW_S).unwrap();
+        assert!(accepts(&authority, &authority, NOW_S));
+    }
+
+    #[test]
+    fn returning_node_does_not_restore_a_replaced_root() {
+        let old = created(NOW_S);
+        let mut new = old.clone();
+        new.retire_roots();
+        new.renew(&[ADDRESS].into(), NOW_S + 1).unwrap();
+
+        let mut returning = old.clone();
+        pull(&mut new, &returning, NOW_S + 2);
+        pull(&mut returning, &new, NOW_S + 2);
+
+        assert!(returning == new && accepts(&new, &returning, NOW_S + 2));
+        assert!(!accepts(&old, &returning, NOW_S + 2));
+    }
+}

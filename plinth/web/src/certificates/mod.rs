@@ -1,0 +1,322 @@
+//! Chooses, stores and renews the server's certificates.
+//!
+//! The administrator's certificate, if there is one, is presented everywhere. Otherwise the cluster's CA issues one certificate for
+//! the node and one for each floating address. A node that was upgraded from a release without a CA presents its self-signed
+//! certificate instead of the former, because OpenSSL and Go accept nothing else from a server whose certificate they have pinned.
+
+mod authority;
+mod names;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Mutex;
+
+use anyhow::{Context as _, Result};
+use base::{Root, lock};
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+
+use crate::status_cache::{StatusCache, ViewerPresence, host_name};
+use crate::tls::{KeyedChain, TlsIdentity, fingerprint};
+use crate::{STATE_DIR, api, is_encrypted, now_ms};
+pub use authority::Authority;
+use authority::ServerCertificate;
+use names::ClusterNames;
+
+const INSTALLED_CERTIFICATE: &str = "/etc/plinth/web.crt";
+const INSTALLED_KEY: &str = "/etc/plinth/web.key";
+const STATE_FILE: &str = "authority";
+/// Holds a self-signed certificate and its key. Scripts read the certificate to trust from it, so new hosts store their root there.
+const PEM_FILE: &str = "certificate.pem";
+/// Starts [`PEM_FILE`] if it holds a root.
+const ROOT_HEADER: &str = "# A copy of the certificate authority. See `plinth web ca`.\n";
+const CERTIFICATE_END: &str = "-----END CERTIFICATE-----";
+
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+struct StoredCertificates {
+    /// The cluster with which `authority` was last shared.
+    cluster: Option<String>,
+    authority: Authority,
+    node: Option<ServerCertificate>,
+    /// The self-signed certificates that other nodes present.
+    self_signed_by_node: BTreeMap<String, String>,
+}
+
+impl state::Stored for StoredCertificates {
+    const VERSION: u32 = 1;
+}
+
+/// The certificate that takes precedence over the CA's.
+#[derive(Default)]
+enum Override {
+    #[default]
+    None,
+    Installed(KeyedChain),
+    SelfSigned(KeyedChain),
+}
+
+impl Override {
+    fn read(root: &Root) -> Result<Override> {
+        let certificate = root.join(INSTALLED_CERTIFICATE);
+        let key = root.join(INSTALLED_KEY);
+
+        // If just one of the files exists, that is a configuration error.
+        if certificate.symlink_metadata().is_ok() || key.symlink_metadata().is_ok() {
+            return KeyedChain::read(&certificate, &key).map(Override::Installed);
+        }
+
+        let path = root.join(STATE_DIR).join(PEM_FILE);
+        if !path.exists() {
+            return Ok(Override::None);
+        }
+
+        let chain = KeyedChain::read(&path, &path)?;
+        Ok(if chain.certificates.starts_with(ROOT_HEADER) {
+            Override::None
+        } else {
+            Override::SelfSigned(chain)
+        })
+    }
+
+    /// The self-signed certificate without its key.
+    fn self_signed_certificate(&self) -> Option<String> {
+        let Override::SelfSigned(chain) = self else { return None };
+        let start = chain.certificates.find("-----BEGIN CERTIFICATE-----")?;
+        let (certificate, _) = chain.certificates[start..].split_once(CERTIFICATE_END)?;
+        Some(format!("{certificate}{CERTIFICATE_END}\n"))
+    }
+}
+
+struct CertificateState {
+    current: StoredCertificates,
+    /// What the state file contains.
+    saved: StoredCertificates,
+    preferred: Override,
+}
+
+/// This node's certificates. The methods block.
+pub struct Certificates {
+    root: Root,
+    address: SocketAddr,
+    state: Mutex<CertificateState>,
+    /// `None` for plain HTTP.
+    identity: watch::Sender<Option<TlsIdentity>>,
+}
+
+impl Certificates {
+    /// Reads the files. This must precede everything else that writes to the state directory, and [`Certificates::refresh`] must
+    /// follow.
+    pub fn open(root: &Root, address: SocketAddr) -> Result<Certificates> {
+        let directory = root.join(STATE_DIR);
+        let saved: Option<StoredCertificates> = state::read(&directory.join(STATE_FILE))?;
+        let is_upgrade = saved.is_none() && directory.join("timeline").exists();
+        let read_override = || if is_encrypted(address) { Override::read(root) } else { Ok(Override::None) };
+        let mut preferred = read_override()?;
+
+        // The clients of an upgraded host expect a certificate that they can pin, also if it has to be generated again.
+        let path = directory.join(PEM_FILE);
+        if is_upgrade && is_encrypted(address) && matches!(preferred, Override::None) && !path.exists() {
+            let host = host_name();
+            let listen_address =
+                Some(address.ip()).filter(|ip| !ip.is_unspecified()).map(|ip| ip.to_string());
+            let names = names::valid([host.clone(), "localhost".into()].into_iter().chain(listen_address));
+
+            state::write_durably(&path, authority::self_signed(&host, names)?.as_bytes(), 0o600)
+                .with_context(|| path.display().to_string())?;
+            preferred = read_override()?;
+        }
+
+        let saved = saved.unwrap_or_default();
+        let state = Mutex::new(CertificateState { current: saved.clone(), saved, preferred });
+        Ok(Certificates { root: root.clone(), address, state, identity: watch::Sender::new(None) })
+    }
+
+    pub fn subscribe(&self) -> watch::Receiver<Option<TlsIdentity>> {
+        self.identity.subscribe()
+    }
+
+    /// Rereads the administrator's certificate and the self-signed one. If that fails, nothing changes.
+    pub fn reload(&self, cache: &StatusCache) -> Result<()> {
+        if is_encrypted(self.address) {
+            let preferred = Override::read(&self.root)?;
+            lock(&self.state).preferred = preferred;
+        }
+        self.refresh(cache)
+    }
+
+    /// Issues the certificates that are missing or due for renewal.
+    pub fn refresh(&self, cache: &StatusCache) -> Result<()> {
+        self.update(cache, |_| {})
+    }
+
+    pub fn merge(&self, cache: &StatusCache, other: Authority) -> Result<()> {
+        self.update(cache, |stored| stored.authority.merge(other, now_ms() / 1000))
+    }
+
+    /// Records what other nodes have reported as their self-signed certificates, and forgets those of former nodes.
+    pub fn set_self_signed(&self, nodes: &[String], reported: Vec<(String, Option<String>)>) {
+        let known = &mut lock(&self.state).current.self_signed_by_node;
+        known.retain(|node, _| nodes.contains(node));
+
+        for (node, certificate) in reported {
+            match certificate {
+                Some(certificate) => known.insert(node, certificate),
+                None => known.remove(&node),
+            };
+        }
+    }
+
+    /// Replaces the CA with a new one.
+    pub fn replace_authority(&self, cache: &StatusCache) -> Result<()> {
+        self.update(cache, |stored| stored.authority.retire_roots())?;
+        self.save(&mut lock(&self.state))
+    }
+
+    fn update(&self, cache: &StatusCache, change: impl FnOnce(&mut StoredCertificates)) -> Result<()> {
+        let mut state = lock(&self.state);
+        let mut next = state.current.clone();
+        let now_s = now_ms() / 1000;
+        let names = ClusterNames::read(&self.root, &cache.name()).unwrap_or_else(|| ClusterNames {
+            floating: next.authority.floating().keys().copied().collect(),
+            ..ClusterNames::default()
+        });
+
+        if let Some(cluster) = &names.cluster {
+            // One cluster's key must not reach another.
+            if next.cluster.as_ref().is_some_and(|former| former != cluster) {
+                next = StoredCertificates::default();
+            }
+            next.cluster = Some(cluster.clone());
+        }
+
+        change(&mut next);
+        next.authority.renew(&names.floating, now_s)?;
+        next.node = is_encrypted(self.address)
+            .then(|| self.node_certificate(cache, &next, names, now_s))
+            .transpose()?;
+
+        state.current = next;
+        let problem =
+            self.save(&mut state).err().map(|error| format!("cannot store the certificates: {error:#}"));
+        cache.set_problem("authority", problem);
+
+        let identity = state.identity();
+        self.identity
+            .send_if_modified(|published| std::mem::replace(published, identity.clone()) != identity);
+        Ok(())
+    }
+
+    fn node_certificate(
+        &self,
+        cache: &StatusCache,
+        stored: &StoredCertificates,
+        cluster: ClusterNames,
+        now_s: u64,
+    ) -> Result<ServerCertificate> {
+        let addresses = names::own_addresses(self.address.ip(), &cluster.floating)
+            .context("cannot list this node's addresses")?;
+        let host_names = [cache.host.clone(), "localhost".into()].into_iter().chain(cluster.node);
+        let needed: BTreeSet<String> =
+            names::valid(host_names.chain(addresses.iter().map(IpAddr::to_string)));
+
+        // A new certificate disconnects a browser whose user has accepted the old one, for example while it creates a cluster.
+        let is_watched = cache.viewer_presence() == ViewerPresence::Local;
+        let can_stay = |certificate: &&ServerCertificate| {
+            let is_complete =
+                stored.authority.is_current(certificate, now_s) && certificate.names.is_superset(&needed);
+            is_complete || is_watched && stored.authority.is_usable(certificate, now_s)
+        };
+
+        match stored.node.as_ref().filter(can_stay) {
+            Some(certificate) => Ok(certificate.clone()),
+            None => stored.authority.issue(&cache.host, needed, now_s),
+        }
+    }
+
+    fn save(&self, state: &mut CertificateState) -> Result<()> {
+        let directory = self.root.join(STATE_DIR);
+        if state.saved != state.current {
+            state::write(&directory.join(STATE_FILE), &state.current, 0o600)?;
+            state.saved = state.current.clone();
+        }
+
+        let root = state.current.authority.roots().first();
+        let Some(root) = root.filter(|_| state.is_authority_in_use()) else { return Ok(()) };
+        let copy = format!("{ROOT_HEADER}{}{}", root.pem.certificates, root.pem.key);
+        let path = directory.join(PEM_FILE);
+        let is_outdated = match std::fs::read_to_string(&path) {
+            Ok(text) => text.starts_with(ROOT_HEADER) && text != copy,
+            Err(e) => e.kind() == std::io::ErrorKind::NotFound,
+        };
+
+        if is_outdated {
+            state::write_durably(&path, copy.as_bytes(), 0o600)
+                .with_context(|| path.display().to_string())?;
+        }
+        Ok(())
+    }
+
+    /// The CA and this node's self-signed certificate, for another node.
+    pub fn shared(&self) -> (Authority, Option<String>) {
+        let state = lock(&self.state);
+        (state.current.authority.clone(), state.preferred.self_signed_certificate())
+    }
+
+    /// What clients must trust.
+    pub fn trust_anchors(&self) -> api::CertificateAuthority {
+        let state = lock(&self.state);
+        let roots = state.current.authority.roots().iter().map(|root| root.pem.certificates.clone());
+        let others = state.current.self_signed_by_node.values().cloned();
+        let pem: String = roots.chain(state.preferred.self_signed_certificate()).chain(others).collect();
+
+        api::CertificateAuthority {
+            fingerprint: fingerprint(&pem).unwrap_or_default(),
+            pem,
+            in_use: state.is_authority_in_use(),
+        }
+    }
+
+    /// The fingerprint of the certificate at the node's own addresses.
+    pub fn node_fingerprint(&self) -> Option<String> {
+        fingerprint(&self.identity.borrow().as_ref()?.node.certificates)
+    }
+
+    /// The floating addresses at which the server can be reached, each with the fingerprint of its certificate.
+    pub fn floating_fingerprints(&self) -> Vec<(IpAddr, String)> {
+        let state = lock(&self.state);
+        let Some(identity) = state.identity().filter(|_| self.address.ip().is_unspecified()) else {
+            return Vec::new();
+        };
+
+        let addresses = state.current.authority.floating().keys().copied();
+        addresses
+            .filter(|address| address.is_ipv4() || self.address.is_ipv6())
+            .filter_map(|address| {
+                let chain = identity.floating.get(&address).unwrap_or(&identity.node);
+                Some((address, fingerprint(&chain.certificates)?))
+            })
+            .collect()
+    }
+}
+
+impl CertificateState {
+    fn is_authority_in_use(&self) -> bool {
+        self.current.node.is_some() && !matches!(self.preferred, Override::Installed(_))
+    }
+
+    fn identity(&self) -> Option<TlsIdentity> {
+        let node = match &self.preferred {
+            Override::Installed(chain) => {
+                return Some(TlsIdentity { node: chain.clone(), floating: BTreeMap::new() });
+            }
+            Override::SelfSigned(chain) => chain,
+            Override::None => &self.current.node.as_ref()?.pem,
+        };
+
+        let floating = self.current.authority.floating().iter();
+        Some(TlsIdentity {
+            node: node.clone(),
+            floating: floating.map(|(address, certificate)| (*address, certificate.pem.clone())).collect(),
+        })
+    }
+}

@@ -1,0 +1,257 @@
+//! Tests what the nodes of a cluster share: users, sessions and the CA. The mock nodes never have quorum.
+
+use std::net::SocketAddr;
+
+use rustls::pki_types::CertificateDer;
+use serde_json::json;
+use testkit::ports::reserve_port;
+use testkit::wait::{wait_for, wait_for_value};
+
+use crate::browser::{Browser, PASSWORD};
+use crate::rig::TestHost;
+use crate::tls_client::handshake;
+
+const NODES: [&str; 2] = ["127.0.20.1", "127.0.20.2"];
+const FLOATING: [&str; 2] = ["127.0.20.50", "127.0.20.51"];
+const COOKIE_HOST: &str = "localhost:8443";
+
+struct Cluster {
+    hosts: [TestHost; 2],
+    peers_port: u16,
+}
+
+impl Cluster {
+    fn new() -> Cluster {
+        Cluster { hosts: [TestHost::new(), TestHost::new()], peers_port: reserve_port() }
+    }
+
+    fn configure(&self, index: usize, floating: &[&str], key: u8) {
+        let service = |address| format!("<service name='s{address}'><ip address='{address}/8'/></service>");
+        let services: String = floating.iter().map(service).collect();
+        let [one, two] = NODES;
+        let conf = format!(
+            "<cluster name='c' config_version='1'><clusternodes><clusternode name='{one}' nodeid='1'/>\
+             <clusternode name='{two}' nodeid='2'/></clusternodes><rm>{services}</rm></cluster>"
+        );
+
+        let directory = &self.hosts[index].directory;
+        directory.write_file("/etc/cluster/nodename", NODES[index]);
+        directory.write_file("/etc/cluster/key", [key; 32]);
+        directory.write_file("/etc/cluster/cluster.conf", conf);
+    }
+
+    /// Starts or restarts a node, and waits until it listens for its peer if it has one.
+    fn start(&mut self, index: usize, address: &str) -> Browser {
+        let peers = SocketAddr::new(NODES[index].parse().unwrap(), self.peers_port);
+        self.stop(index);
+
+        let browser = self.hosts[index].try_serve(address, Some(peers)).unwrap();
+        if self.hosts[index].directory.path("/etc/cluster/key").exists() {
+            wait_for("the peer port", || std::net::TcpStream::connect(peers).is_ok());
+        }
+        browser.with("Host", COOKIE_HOST)
+    }
+
+    fn stop(&mut self, index: usize) {
+        self.hosts[index].server = None;
+        let peers = (NODES[index], self.peers_port);
+        wait_for("the peer port to close", || std::net::TcpStream::connect(peers).is_err());
+    }
+
+    fn synchronize(&self, index: usize) {
+        let server = self.hosts[index].server.as_ref().unwrap().handle();
+        wait_for("the peer", || server.synchronize().unwrap().pending_nodes.is_empty());
+    }
+
+    fn authority(&self, index: usize) -> String {
+        self.hosts[index].server.as_ref().unwrap().handle().authority().pem
+    }
+
+    /// Starts two nodes with plain HTTP. Only the first has the users root and bob.
+    fn with_users() -> (Cluster, [Browser; 2]) {
+        let mut cluster = Cluster::new();
+        for line in ["passwd root --superuser --stdin", "passwd bob --stdin"] {
+            assert_eq!(cluster.hosts[0].web(line, PASSWORD).0, 0);
+        }
+
+        let browsers = [0, 1].map(|index| {
+            cluster.configure(index, &[], 1);
+            cluster.start(index, "0")
+        });
+        cluster.synchronize(0);
+        cluster.synchronize(1);
+        (cluster, browsers)
+    }
+}
+
+/// The same browser, after its address has moved to the server of `node`.
+fn moved(browser: &Browser, node: &Browser) -> Browser {
+    let mut moved = browser.clone();
+    moved.address = node.address;
+    moved
+}
+
+fn login_status(node: &Browser, user: &str) -> u16 {
+    node.post("session", &json!({ "user": user, "password": PASSWORD })).status
+}
+
+#[test]
+fn login_survives_restart_and_failover_and_logout_reaches_the_peer() {
+    let (mut cluster, [one, two]) = Cluster::with_users();
+    let [kept, ended] = [(); 2].map(|()| one.login("bob"));
+    assert_eq!(moved(&ended, &two).send("DELETE /api/v1/session", "").json(), json!({ "pending_nodes": [] }));
+    assert_eq!(ended.get("session").status, 401);
+
+    let two = cluster.start(1, "0");
+    let on_two = moved(&kept, &two);
+    assert_eq!([on_two.get("session").status, moved(&ended, &two).get("session").status], [200, 401]);
+
+    cluster.stop(0);
+    assert_eq!(on_two.get("session").json()["user"], "bob");
+
+    // Without quorum and without its peer, a node cannot know whether the user still exists.
+    wait_for("the refusal", || {
+        on_two.post("plan", &json!({ "kind": "drill" })).body.contains("accepts no changes")
+    });
+    assert_eq!(on_two.send("DELETE /api/v1/session", "").json(), json!({ "pending_nodes": [NODES[0]] }));
+
+    let one = cluster.start(0, "0");
+    assert_eq!(moved(&kept, &one).get("session").status, 401);
+}
+
+#[test]
+fn returning_node_never_accepts_a_deleted_user_or_an_old_password() {
+    let (mut cluster, [one, _]) = Cluster::with_users();
+    let bob = one.login("bob");
+    cluster.stop(1);
+    assert_eq!(cluster.hosts[0].web("remove bob", "").0, 0);
+    assert_eq!(cluster.hosts[0].web("passwd ann --stdin", "another password").0, 0);
+
+    cluster.stop(0);
+    let two = cluster.start(1, "0");
+    assert_eq!([login_status(&two, "bob"), login_status(&two, "ann")], [503, 503]);
+    assert_eq!(moved(&bob, &two).get("session").status, 503);
+
+    assert_eq!(cluster.hosts[1].web("passwd rescue --stdin", PASSWORD).0, 0);
+    assert_eq!(two.login("rescue").get("session").status, 200);
+
+    let one = cluster.start(0, "0");
+    cluster.synchronize(1);
+    cluster.synchronize(0);
+    for node in [&one, &two] {
+        assert_eq!(["rescue", "bob", "ann"].map(|user| login_status(node, user)), [200, 401, 401]);
+        assert_eq!(moved(&bob, node).get("session").status, 401);
+    }
+}
+
+#[test]
+fn superuser_manages_users_on_all_nodes() {
+    let (_cluster, [one, two]) = Cluster::with_users();
+    let root = one.login("root");
+    let eve = json!({ "name": "eve", "password": PASSWORD, "role": "view-only" });
+    assert_eq!(root.post("users", &eve).json(), json!({ "pending_nodes": [] }));
+
+    let viewer = two.login("eve");
+    for (browser, request, body, status) in [
+        (&root, "POST /api/v1/users", eve.clone(), 409),
+        (&root, "POST /api/v1/users", json!({ "name": "a b", "password": PASSWORD, "role": "admin" }), 400),
+        (&root, "PATCH /api/v1/users/eve", json!({ "password": "short" }), 400),
+        (&root, "PATCH /api/v1/users/eve", json!({}), 400),
+        (&root, "PATCH /api/v1/users/nobody", json!({ "role": "admin" }), 404),
+        (&root, "PATCH /api/v1/users/root", json!({ "role": "admin" }), 409),
+        (&root, "DELETE /api/v1/users/root", json!({}), 409),
+        (&viewer, "GET /api/v1/users", json!({}), 403),
+        (&viewer, "POST /api/v1/users", eve, 403),
+        (&viewer, "PATCH /api/v1/users/bob", json!({ "role": "superuser" }), 403),
+        (&viewer, "DELETE /api/v1/users/bob", json!({}), 403),
+        (
+            &viewer,
+            "POST /api/v1/session/password",
+            json!({ "current_password": "wrong", "password": PASSWORD }),
+            403,
+        ),
+    ] {
+        assert_eq!(browser.send(request, &body.to_string()).status, status, "{request} {body}");
+    }
+
+    let changed =
+        viewer.post("session/password", &json!({ "current_password": PASSWORD, "password": "a new one" }));
+    let renewed = viewer.with("Cookie", changed.header("set-cookie").split(';').next().unwrap());
+    assert_eq!([&viewer, &renewed].map(|browser| moved(browser, &one).get("session").status), [401, 200]);
+
+    assert_eq!(root.send("PATCH /api/v1/users/eve", r#"{"role":"admin"}"#).status, 200);
+    assert_eq!(renewed.get("session").status, 401);
+    assert_eq!(root.send("DELETE /api/v1/users/ann", "").status, 200);
+
+    let user = |name, role| json!({ "name": name, "role": role });
+    assert_eq!(
+        moved(&root, &two).get("users").json()["users"],
+        json!([user("bob", "admin"), user("eve", "admin"), user("root", "superuser")])
+    );
+}
+
+fn chain_at(node: &Browser, address: &str, trusted: &str) -> Option<Vec<CertificateDer<'static>>> {
+    handshake(SocketAddr::new(address.parse().unwrap(), node.address.port()), address, trusted)
+}
+
+#[test]
+fn one_authority_covers_later_floating_addresses_a_new_key_and_a_reinstalled_node() {
+    let mut cluster = Cluster::new();
+    let mut nodes = [0, 1].map(|index| cluster.start(index, "0.0.0.0:0"));
+    let standalone = [0, 1].map(|index| cluster.authority(index));
+    let wait_for_equal_chains = |nodes: &[Browser; 2], address, trusted: &str| {
+        wait_for_value("equal chains", || {
+            chain_at(&nodes[0], address, trusted)
+                .filter(|one| Some(one) == chain_at(&nodes[1], address, trusted).as_ref())
+        })
+    };
+
+    for index in [0, 1] {
+        cluster.configure(index, &FLOATING[..1], 1);
+    }
+    wait_for_equal_chains(&nodes, FLOATING[0], &standalone[0]);
+    let first = wait_for_equal_chains(&nodes, FLOATING[0], &standalone[1]);
+
+    for index in [0, 1] {
+        cluster.configure(index, &FLOATING, 2);
+    }
+    wait_for_equal_chains(&nodes, FLOATING[1], &standalone[0]);
+    nodes[0] = cluster.start(0, "0.0.0.0:0");
+    assert_eq!(wait_for_equal_chains(&nodes, FLOATING[0], &standalone[0]), first);
+
+    cluster.stop(0);
+    cluster.hosts[0] = TestHost::new();
+    cluster.configure(0, &FLOATING, 2);
+    nodes[0] = cluster.start(0, "0.0.0.0:0");
+    wait_for_equal_chains(&nodes, FLOATING[0], &standalone[0]);
+    wait_for_value("the node's own certificate", || chain_at(&nodes[0], NODES[0], &standalone[0]));
+
+    cluster.synchronize(0);
+    cluster.hosts[0].server.as_ref().unwrap().handle().replace_authority().unwrap();
+    wait_for_equal_chains(&nodes, FLOATING[0], &cluster.authority(1));
+    assert!(standalone.iter().all(|old| chain_at(&nodes[1], FLOATING[0], old).is_none()));
+}
+
+#[test]
+fn upgraded_node_keeps_its_pinned_certificate_except_at_floating_addresses() {
+    let mut cluster = Cluster::new();
+    let pinned = rcgen::generate_simple_self_signed([NODES[0].to_owned()]).unwrap();
+    let file = pinned.cert.pem() + &pinned.signing_key.serialize_pem();
+    let path = cluster.hosts[0].directory.write_file("/var/lib/plinth/web/certificate.pem", file);
+    let [one, _] = [0, 1].map(|index| {
+        cluster.configure(index, &FLOATING[..1], 1);
+        cluster.start(index, "0.0.0.0:0")
+    });
+    assert_eq!(chain_at(&one, NODES[0], &pinned.cert.pem()).unwrap(), [pinned.cert.der().clone()]);
+
+    cluster.synchronize(1);
+    let trusted = cluster.authority(1);
+    assert!(!trusted.contains("PRIVATE"));
+    assert!(chain_at(&one, NODES[0], &trusted).is_some() && chain_at(&one, FLOATING[0], &trusted).is_some());
+
+    std::fs::remove_file(path).unwrap();
+    cluster.hosts[0].server.as_mut().unwrap().reload_certificate().unwrap();
+    wait_for("the CA's certificate", || {
+        chain_at(&one, NODES[0], &trusted).is_some_and(|chain| chain.len() > 1)
+    });
+}
