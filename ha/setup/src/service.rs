@@ -38,6 +38,15 @@ impl FromStr for ServiceAddress {
     }
 }
 
+impl std::fmt::Display for ServiceAddress {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self.prefix {
+            Some(bits) => write!(f, "{}/{bits}", self.ip),
+            None => self.ip.fmt(f),
+        }
+    }
+}
+
 impl ServiceAddress {
     /// The portal on this address.
     pub fn portal(&self) -> String {

@@ -132,6 +132,8 @@ fn pool_is_created_changed_and_deleted_with_listed_disks_only() {
     site.succeed("POST pools/tank/replace-disk", &json!({ "disk": used, "overwrite": true }));
     site.succeed("POST pools/tank/add-disk", &json!({ "disks": [second] }));
 
+    assert_eq!(site.send("POST pools/tank/upgrade", &json!({ "dry_run": true })).status, 400);
+
     let disks = site.api.get("pools/tank/disks").json();
     assert_eq!([&disks[0]["path"], &disks[1]["path"], &disks[1]["state"]], [&used, &second, "ok"]);
 
@@ -325,4 +327,46 @@ fn every_operation_is_described_and_may_be_throttled() {
         let summary = operation["description"].as_str().unwrap().lines().next().unwrap_or_default();
         assert!(summary.ends_with('.') && operation["responses"]["429"].is_object(), "{operation}");
     }
+}
+
+#[test]
+fn pool_commands_run_as_jobs_with_the_api_option() {
+    let site = Site::with_pool();
+    let token = site.rig.json(&["token", "create", "root", "--role", "admin", "--superuser"]);
+    let file = site.rig.root.write_file("/token", token["secret"].as_str().unwrap());
+    let remote = format!("--api http://{} --token-file {}", site.api.address, file.display());
+    let run = |line: &str| site.rig.json(&Vec::from_iter(format!("pool {line} {remote}").split(' ')));
+
+    let create = format!("create second --disk {}", site.disk("second"));
+    assert_eq!(run(&format!("{create} --dry-run"))["done"], false);
+    assert_eq!(run(&create)["state"], "online");
+    assert_eq!(
+        run(&format!("add-disk second --disk {}", site.rig.image("/unlisted", 80)))["error"]["kind"],
+        "not_found"
+    );
+
+    assert_eq!(run("delete second")["error"]["kind"], "refused");
+    assert_eq!(run("delete second --yes")["changed"], true);
+    assert_eq!(site.api.get("jobs").json()["items"][0]["caller"], "token root from 127.0.0.1");
+}
+
+#[test]
+fn requests_beyond_the_limit_on_helpers_are_throttled() {
+    let site = Site::new();
+    let (sender, replies) = std::sync::mpsc::channel();
+
+    for _ in 0..9 {
+        let api = site.api.clone();
+        let sender = sender.clone();
+        std::thread::spawn(move || sender.send(api.get("nodes/peer.invalid")));
+    }
+
+    let rejected = replies.recv().unwrap();
+    assert_eq!(
+        (error(&rejected), rejected.header("retry-after").is_empty()),
+        ((429, json!("throttled")), false)
+    );
+
+    site.rig.write("/release", "");
+    assert!(replies.iter().take(8).all(|reply| reply.status == 200));
 }

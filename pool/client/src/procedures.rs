@@ -4,6 +4,7 @@
 
 mod integrity;
 mod jobs;
+mod remote;
 mod requests;
 mod views;
 

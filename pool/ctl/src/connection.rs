@@ -15,7 +15,7 @@ const HEADING: &str = "Remote access";
 
 #[derive(Debug, Args)]
 pub struct ConnectionOptions {
-    /// Use the REST API at this address, such as https://san1:8443, instead of the local daemon. It cannot create or change pools
+    /// Use the REST API at this address, such as https://san1:8443, instead of the local daemon
     #[arg(long, global = true, help_heading = HEADING, value_name = "URL", value_parser = base_url)]
     api: Option<String>,
     /// The file with a token from `plinth token create`

@@ -6,6 +6,7 @@ mod import;
 mod integrity;
 mod listed_disks;
 mod procedures;
+mod remote;
 
 use anyhow::{Result, ensure};
 use clap::{Args, Subcommand};
@@ -82,7 +83,10 @@ pub fn main(args: &[std::ffi::OsString]) -> i32 {
 fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     session::run(args, t, |command, session| {
         if session.client.is_remote()
-            && !matches!(command, Command::List(_) | Command::Show { .. } | Command::Audit(_))
+            && !matches!(
+                command,
+                Command::List(_) | Command::Show { .. } | Command::Audit(_) | Command::Procedure(_)
+            )
         {
             return Err(pool_client::requires_storage_node().into());
         }
@@ -105,6 +109,7 @@ impl PoolCommands<'_, '_, '_> {
 
     fn execute(&mut self, command: Command) -> Result<()> {
         match command {
+            Command::Procedure(procedure) if self.session.client.is_remote() => self.run_remotely(procedure),
             Command::Procedure(procedure) => self.run_procedure(procedure),
             Command::Helper => self.run_helper(),
             Command::Show { pool: Pool { name }, wait } => self.show(&name, wait),

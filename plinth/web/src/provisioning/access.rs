@@ -1,7 +1,7 @@
 //! Who may use the operations that no single pool can authorize.
 
 use pool_catalog::api::{Caller, Credential, Identity};
-use pool_catalog::{ErrorKind, PoolResult, Role};
+use pool_catalog::{ErrorKind, PoolError, PoolResult, Role};
 use pool_client::PoolClient;
 
 /// What a caller may do in the whole cluster, in ascending order.
@@ -57,7 +57,13 @@ impl Requester {
 
 /// A token's name and access.
 fn token_access(client: &PoolClient) -> PoolResult<(String, Access)> {
-    let Identity { name, role, is_unrestricted, is_superuser } = client.identify()?;
+    // The caller is not authenticated yet, so the error must not name a pool.
+    let anonymize = |error: PoolError| match error.kind {
+        ErrorKind::Login => error,
+        kind => kind.error("cannot check the token while a pool is offline"),
+    };
+
+    let Identity { name, role, is_unrestricted, is_superuser } = client.identify().map_err(anonymize)?;
     let access = match role {
         _ if !is_unrestricted => Access::Pool,
         Role::Admin if is_superuser => Access::Superuser,

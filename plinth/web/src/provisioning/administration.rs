@@ -6,11 +6,18 @@ use pool_client::procedures::{
     AcceptedMirror, AlertDestinations, AlertTest, DoctorReport, ImportablePool, Job, MirrorTask, NewPool,
     NewWebhook, Node, NodeList, PoolDisk, PoolIntegrity, PoolProcedure, PoolTask, TaskAction,
 };
+use schemars::JsonSchema;
+use serde::Deserialize;
 
 use super::access::Access::{Admin, Superuser, Viewer};
 use super::endpoint::Method::{Delete, Get, Post, Put};
 use super::endpoint::{Call, CallResult, Endpoint, ParameterKind};
 use super::{health, jobs};
+
+/// The body of a POST request without fields. A misplaced option is rejected instead of ignored.
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct EmptyBody {}
 
 impl Endpoint {
     fn confirmed(self) -> Endpoint {
@@ -87,7 +94,7 @@ fn maintenance() -> Vec<Endpoint> {
             call.change_pool("Replace a node of", PoolProcedure::ReplaceNode(node))
         })
         .describe("Starts a job that sets up a reinstalled peer again. Send it to the surviving node. Its result is the pool."),
-        Endpoint::privileged(Superuser, Post, "/pools/{pool}/grow", "grow_pool", |call, ()| {
+        Endpoint::privileged(Superuser, Post, "/pools/{pool}/grow", "grow_pool", |call, EmptyBody {}| {
             call.change_pool("Grow", PoolProcedure::Grow)
         })
         .describe("Starts a job that uses the space that was added to a pool's disks. Its result is the pool."),
@@ -95,7 +102,7 @@ fn maintenance() -> Vec<Endpoint> {
             call.change_pool("Move", PoolProcedure::Move(to))
         })
         .describe("Starts a job that serves a pool from another node. I/O pauses until its hosts have reconnected. Its result is the pool."),
-        Endpoint::privileged(Superuser, Post, "/pools/{pool}/upgrade", "upgrade_pool", |call, ()| {
+        Endpoint::privileged(Superuser, Post, "/pools/{pool}/upgrade", "upgrade_pool", |call, EmptyBody {}| {
             call.change_pool("Upgrade", PoolProcedure::Upgrade)
         })
         .describe("Starts a job that converts a pool to the latest format, which earlier releases cannot open. Its result is the pool."),
@@ -132,7 +139,7 @@ fn disks() -> Vec<Endpoint> {
             call.run::<Vec<ImportablePool>>(TaskAction::FindPools)
         })
         .describe("Lists this node's unused disks that hold a part of a pool."),
-        Endpoint::privileged(Superuser, Post, "/pools/{pool}/export", "export_pool", |call, ()| {
+        Endpoint::privileged(Superuser, Post, "/pools/{pool}/export", "export_pool", |call, EmptyBody {}| {
             call.start("Export", call.get("pool"), PoolTask::Export)
         })
         .describe("Starts a job that stops serving a pool on one node, and leaves its disks intact. It needs a confirmation. Its result is an outcome.")
@@ -153,12 +160,12 @@ fn integrity() -> Vec<Endpoint> {
         })
         .describe("Turns checksums on or off, or changes the scrub schedule. Turning them off needs a confirmation if there is damage.")
         .confirmed(),
-        Endpoint::privileged(Admin, Post, "/pools/{pool}/integrity/accept", "accept_pool_damage", |call, ()| {
+        Endpoint::privileged(Admin, Post, "/pools/{pool}/integrity/accept", "accept_pool_damage", |call, EmptyBody {}| {
             call.run_on_pool::<PoolIntegrity>(PoolTask::AcceptDamage)
         })
         .describe("Makes the blocks that cannot be repaired readable, although their contents are wrong. It needs a confirmation.")
         .confirmed(),
-        Endpoint::privileged(Admin, Post, "/pools/{pool}/scrub", jobs::SCRUB_POOL, |call, ()| {
+        Endpoint::privileged(Admin, Post, "/pools/{pool}/scrub", jobs::SCRUB_POOL, |call, EmptyBody {}| {
             call.start("Scrub", call.existing_pool()?, PoolTask::Scrub)
         })
         .describe("Starts a job that reads all disks and repairs corrupt blocks. It fails if damage remains. Its result is the pool's integrity."),
@@ -236,7 +243,7 @@ fn monitoring() -> Vec<Endpoint> {
             call.run::<AlertDestinations>(TaskAction::RemoveAlertDestination(call.get("destination")))
         })
         .describe("Removes the destination with this ID from all nodes of the cluster."),
-        Endpoint::privileged(Superuser, Post, "/test-alert", "send_test_alert", |call, ()| {
+        Endpoint::privileged(Superuser, Post, "/test-alert", "send_test_alert", |call, EmptyBody {}| {
             call.run::<AlertTest>(TaskAction::TestAlerts)
         })
         .describe("Sends a test alert from every node to each of its destinations."),

@@ -54,6 +54,7 @@ pub struct Failover {
     /// The node on which a new pool starts if both are available.
     pub prefer: Option<String>,
     /// Milliseconds of silence after which a node of a new cluster is declared dead. The default is 500.
+    #[schemars(range(max = u32::MAX))]
     pub token_ms: Option<u32>,
 }
 
@@ -169,6 +170,7 @@ pub struct IntegritySettings {
     /// False deletes the checksums.
     pub enabled: bool,
     /// With `enabled`: the time between scrubs, or 0 for never. By default, it stays as it is.
+    #[schemars(range(max = u32::MAX))]
     pub scrub_every_seconds: Option<u32>,
 }
 
@@ -278,6 +280,7 @@ pub struct MirrorPromotion {
 #[serde(deny_unknown_fields)]
 pub struct NewWebhook {
     /// Its http or https URL. No reply contains more of it than the host.
+    #[schemars(with = "String", pattern("^https?://[A-Za-z0-9\\[][!-~]*$"), length(max = 2048))]
     pub url: Secret,
 }
 

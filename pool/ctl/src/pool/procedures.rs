@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
 use clap::{Args, Subcommand};
-use ha_setup::runner::{Observer, RunOptions, Runner};
+use ha_setup::runner::{Observer, RunOptions, Runner, ShownStep};
 use ha_setup::service::ServiceAddress;
 use pool_catalog::api::{Edit, Outcome, StaleLuns, typed};
 use pool_catalog::{ErrorKind, PoolResult, names};
@@ -241,7 +241,7 @@ impl Procedure {
     }
 
     /// The pool, and whether data may be overwritten.
-    fn subject(&self) -> (&Pool, bool) {
+    pub(super) fn subject(&self) -> (&Pool, bool) {
         match self {
             Procedure::Create { new: NewPool { pool, .. }, overwrite, .. }
             | Procedure::AddPeer { pool, overwrite, .. }
@@ -295,13 +295,7 @@ impl PoolCommands<'_, '_, '_> {
         }
 
         match result? {
-            _ if runner.options.dry_run => {
-                let lines =
-                    runner.steps.iter().map(ToString::to_string).chain(["Nothing was changed.".to_owned()]);
-                self.session.show(&serde_json::json!({ "done": false, "steps": runner.steps }), |_| {
-                    Vec::from_iter(lines).join("\n")
-                })
-            }
+            _ if runner.options.dry_run => self.show_dry_run(&runner.steps),
             Some(deletion) => self.session.deleted(&deletion, &format!("pool {name}")),
             None => {
                 if is_import {
@@ -313,6 +307,13 @@ impl PoolCommands<'_, '_, '_> {
                 self.show(&name, WaitOptions::default())
             }
         }
+    }
+
+    pub(super) fn show_dry_run(&mut self, steps: &[ShownStep]) -> Result<()> {
+        let lines = steps.iter().map(ToString::to_string).chain(["Nothing was changed.".to_owned()]);
+
+        self.session
+            .show(&serde_json::json!({ "done": false, "steps": steps }), |_| Vec::from_iter(lines).join("\n"))
     }
 
     /// What the operator must confirm.
