@@ -175,9 +175,9 @@ async fn serve(
     let body =
         if endpoint.body_schema.is_some() { Value::Object(guard::body(body).await?) } else { Value::Null };
 
-    let overloaded = || ApiError::Throttled(Duration::from_secs(1));
-    let permit =
-        tokio::time::timeout(QUEUE_TIMEOUT, CONCURRENT_CALLS.acquire()).await.map_err(|_| overloaded())?;
+    let permit = tokio::time::timeout(QUEUE_TIMEOUT, CONCURRENT_CALLS.acquire())
+        .await
+        .map_err(|_| ApiError::Overloaded)?;
 
     let client = requester.caller.name.clone();
     let pending = PendingCall { endpoint, app, requester, parts, path, body };
@@ -188,7 +188,7 @@ async fn serve(
 
     match tokio::task::spawn_blocking(work).await.map_err(|e| ApiError::Unavailable(e.to_string()))? {
         Ok(reply) => Ok(json(&reply)),
-        Err(CallError::Overloaded) => Err(overloaded()),
+        Err(CallError::Overloaded) => Err(ApiError::Overloaded),
         Err(CallError::Failed(error)) => {
             if matches!(error.kind, ErrorKind::Login | ErrorKind::Forbidden) {
                 tracing::warn!(%client, operation = endpoint.id, %error, "refused an API request");
