@@ -127,7 +127,10 @@ impl Subsystem for Pools {
     }
 
     fn start(&self, context: &Arc<NodeContext>) -> anyhow::Result<()> {
-        Ok(manager(context).map_or(Ok(()), |manager| manager.start_local_pools())?)
+        let Some(manager) = manager(context) else { return Ok(()) };
+
+        manager.join_cluster()?;
+        Ok(manager.start_local_pools()?)
     }
 
     fn is_running(&self, context: &NodeContext) -> bool {

@@ -1,18 +1,21 @@
-//! Hosts and tokens. Each pool stores its own copy, so that it never depends on state that could be older than its data. A change is
-//! checked in all pools before it is made in any, and repeating an interrupted change completes it.
+//! Hosts. Each pool stores its own copy, so that it never depends on state that could be older than its data. A change is checked in
+//! all pools before it is made in any, and repeating an interrupted change completes it.
 //!
 //! The `pool` parameters restrict an operation to one pool.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use pool_catalog::api::{AccessEdit, AccessRecords, Edit, HostUpdate, HostView, NewHost, Outcome, typed};
+use pool_catalog::api::{AccessEdit, AccessOutcome, Edit, HostUpdate, HostView, NewHost, Outcome, typed};
 use pool_catalog::{ErrorKind, Host, PoolError, PoolResult, Secret};
 use sha2::{Digest, Sha256};
 
+use crate::everywhere::Replies;
 use crate::rest::Method;
 use crate::routes::{object_path, scoped};
 use crate::{PoolClient, Transport};
 
+/// How often an update compares the pools before it gives up on concurrent changes.
+const RECONCILE_ROUNDS_MAX: usize = 20;
 /// The longest secret that Windows accepts.
 const CHAP_SECRET_CHARS: usize = 16;
 
@@ -40,6 +43,24 @@ fn unknown_host(name: &str) -> PoolError {
     ErrorKind::NotFound.error(format!("host {name:?} does not exist; see `plinth host list`"))
 }
 
+/// The update that turns `host` into `model`, in the settings that `update` names.
+fn correction(update: &HostUpdate, host: &Host, model: &Host) -> HostUpdate {
+    let initiators = update.add_initiators.iter().chain(&update.remove_initiators);
+    let initiators: BTreeSet<String> = initiators.map(|name| name.to_ascii_lowercase()).collect();
+    let groups: BTreeSet<String> = update.add_groups.iter().chain(&update.remove_groups).cloned().collect();
+    let only_in = |named: &BTreeSet<String>, a: &BTreeSet<String>, b| Vec::from_iter(&(a - b) & named);
+
+    let has_wrong_secret = (update.chap.is_some() || update.secret.is_some()) && host.secret != model.secret;
+    HostUpdate {
+        add_initiators: only_in(&initiators, &model.initiators, &host.initiators),
+        remove_initiators: only_in(&initiators, &host.initiators, &model.initiators),
+        add_groups: only_in(&groups, &model.groups, &host.groups),
+        remove_groups: only_in(&groups, &host.groups, &model.groups),
+        chap: has_wrong_secret.then_some(model.secret.is_some()),
+        secret: model.secret.clone().filter(|_| has_wrong_secret),
+    }
+}
+
 impl PoolClient {
     /// Checks that `pool` accepts the caller or, if there is no such pool, that any pool does. The error reveals nothing about them.
     pub fn authenticate(&self, pool: Option<&str>) -> PoolResult {
@@ -65,74 +86,8 @@ impl PoolClient {
         Err(failure)
     }
 
-    /// Sends a revocation to all pools, so that one offline pool does not leave the others open.
-    fn revoke(
-        &self,
-        pool: Option<&str>,
-        command: &(impl typed::Request<Reply = Outcome> + Clone),
-    ) -> PoolResult<Outcome> {
-        let mut changed = false;
-        let mut failure = None;
-        let attempts = self
-            .scope(pool)?
-            .into_iter()
-            .map(|pool| (self.without_retries().send(&pool, command.clone()), pool));
-
-        for (attempt, pool) in attempts.collect::<Vec<_>>() {
-            match attempt.or_else(|_| self.send(&pool, command.clone())) {
-                Ok(outcome) => changed |= outcome.changed,
-                Err(error) => {
-                    let how = if matches!(error.kind, ErrorKind::Login | ErrorKind::Forbidden) {
-                        " with another token"
-                    } else {
-                        ""
-                    };
-                    failure = Some(error.kind.error(format!(
-                        "{error}; repeat the request{how}, because it is not in effect in pool {pool}"
-                    )));
-                }
-            }
-        }
-
-        failure.map_or(Ok(Outcome { changed }), Err)
-    }
-
-    pub(crate) fn access_records(&self, pool: Option<&str>) -> PoolResult<Vec<(String, AccessRecords)>> {
-        self.read_each(pool, |pool| Ok((pool.to_owned(), self.send(pool, typed::Access)?)))
-    }
-
-    fn edit_all(&self, pools: &[String], edit: &AccessEdit) -> PoolResult<Outcome> {
-        self.edit_each(&Vec::from_iter(pools.iter().map(|pool| (pool.clone(), edit.clone()))))
-    }
-
-    pub(crate) fn edit_each(&self, pools: &[(String, AccessEdit)]) -> PoolResult<Outcome> {
-        if pools.is_empty() {
-            return Err(ErrorKind::Refused
-                .error("hosts and tokens are stored in pools; run `plinth pool create` first"));
-        }
-
-        let mut changed = false;
-        let in_pool = |pool: &str, error: PoolError, advice: &str| match pools {
-            [_] => error,
-            _ => error.kind.error(format!("pool {pool}: {error}{advice}")),
-        };
-
-        // All pools check the edit before any performs it, because it is atomic only within each pool.
-        if pools.len() > 1 {
-            for (pool, edit) in pools {
-                self.send(pool, typed::Check(Edit::Access(edit.clone())))
-                    .map_err(|error| in_pool(pool, error, ""))?;
-            }
-        }
-
-        for (pool, edit) in pools {
-            let outcome = self.edit(pool, Edit::Access(edit.clone()));
-            changed |= outcome
-                .map_err(|error| in_pool(pool, error, "; repeat the request, so that all pools agree"))?
-                .changed;
-        }
-
-        Ok(Outcome { changed })
+    fn edit_all<T>(&self, pools: &[(String, T)], edit: &AccessEdit) -> PoolResult<Outcome> {
+        self.edit_each(&Vec::from_iter(pools.iter().map(|(pool, _)| (pool.clone(), edit.clone()))))
     }
 
     /// Lists the hosts.
@@ -142,7 +97,7 @@ impl PoolClient {
         }
 
         let mut all: BTreeMap<String, HostView> = BTreeMap::new();
-        for hosts in self.read_each(pool, |pool| self.send(pool, typed::Hosts))? {
+        for (pool, hosts) in self.query_everywhere(pool, &typed::Hosts)?.pools {
             for host in hosts {
                 let merged = all.entry(host.name.clone()).or_insert_with(|| HostView {
                     name: host.name,
@@ -152,8 +107,12 @@ impl PoolClient {
 
                 merged.initiators.extend(host.initiators);
                 merged.groups.extend(host.groups);
-                merged.pools.extend(host.pools);
-                merged.volumes.extend(host.volumes);
+                merged.pools.push(pool.clone());
+                merged.volumes.extend(
+                    host.volumes
+                        .iter()
+                        .filter_map(|path| Some(format!("{pool}/{}", path.split_once('/')?.1))),
+                );
                 merged.chap &= host.chap;
                 merged.connected |= host.connected;
             }
@@ -167,7 +126,7 @@ impl PoolClient {
         let mut first_seen = BTreeMap::new();
         let mut conflicts = Vec::new();
 
-        for (pool, records) in self.access_records(pool)? {
+        for (pool, records) in self.access_records(pool)?.pools {
             for (name, host) in records.hosts {
                 let (other, expected) =
                     first_seen.entry(name.clone()).or_insert((pool.clone(), host.clone()));
@@ -193,8 +152,8 @@ impl PoolClient {
             return api.send(&Method::POST, &scoped("hosts", pool), &new);
         }
 
-        let (pools, records): (Vec<_>, Vec<_>) = self.access_records(pool)?.into_iter().unzip();
-        let stored = records.iter().find_map(|records| records.hosts.get(&new.name)?.secret.clone());
+        let Replies { pools, unreached } = self.access_records(pool)?;
+        let stored = pools.iter().find_map(|(_, records)| records.hosts.get(&new.name)?.secret.clone());
         let known = new.secret.or(stored.filter(|_| new.chap));
         let generated =
             (new.chap && known.is_none()).then(|| random_text(CHAP_SECRET_CHARS).map(Secret)).transpose()?;
@@ -204,7 +163,7 @@ impl PoolClient {
         let host = Host { initiators, groups, secret: known.or(generated.clone()) };
         self.edit_all(&pools, &AccessEdit::CreateHost(new.name.clone(), host))?;
 
-        Ok(HostView { secret: generated, ..self.host(pool, &new.name)? })
+        Ok(HostView { secret: generated, unreached, ..self.host(pool, &new.name)? })
     }
 
     /// Changes a host.
@@ -221,54 +180,73 @@ impl PoolClient {
         let needs_secret = update.chap == Some(true) && update.secret.is_none();
         let generated = needs_secret.then(|| random_text(CHAP_SECRET_CHARS).map(Secret)).transpose()?;
         update.secret = update.secret.or(generated.clone());
-        self.edit_all(&self.host(pool, name)?.pools, &AccessEdit::UpdateHost(name.to_owned(), update))?;
 
-        Ok(HostView { secret: generated, ..self.host(pool, name)? })
+        let Replies { mut pools, unreached } = self.access_records(pool)?;
+        pools.retain(|(_, records)| records.hosts.contains_key(name));
+        if pools.is_empty() {
+            return Err(unknown_host(name));
+        }
+
+        self.edit_all(&pools, &AccessEdit::UpdateHost(name.to_owned(), update.clone()))?;
+        if pools.len() > 1 {
+            self.reconcile(&Vec::from_iter(pools.into_iter().map(|(pool, _)| pool)), name, &update)?;
+        }
+
+        Ok(HostView { secret: generated, unreached, ..self.host(pool, name)? })
+    }
+
+    /// Makes all pools agree with the first one about what `update` has changed. Concurrent updates can reach the pools in different
+    /// orders. Each caller compares after its own last write, so the caller that writes last leaves them equal.
+    fn reconcile(&self, pools: &[String], name: &str, update: &HostUpdate) -> PoolResult {
+        for _ in 0..RECONCILE_ROUNDS_MAX {
+            let mut copies = Vec::new();
+            for pool in pools {
+                copies.extend(self.send(pool, typed::Access)?.hosts.remove(name).map(|host| (pool, host)));
+            }
+
+            let mut is_settled = true;
+            for (pool, host) in &copies {
+                let correction = correction(update, host, &copies[0].1);
+                if correction != HostUpdate::default() {
+                    self.edit(pool, Edit::Access(AccessEdit::UpdateHost(name.to_owned(), correction)))?;
+                    is_settled = false;
+                }
+            }
+
+            if is_settled {
+                return Ok(());
+            }
+        }
+
+        Err(ErrorKind::Unavailable.error(format!(
+            "other requests keep changing host {name}; repeat this one, so that all pools agree"
+        )))
     }
 
     /// Drops a host's sessions.
-    pub fn disconnect_host(&self, pool: Option<&str>, name: &str) -> PoolResult<Outcome> {
+    pub fn disconnect_host(&self, pool: Option<&str>, name: &str) -> PoolResult<AccessOutcome> {
         if let Transport::Rest(api) = &self.transport {
             return api.delete(&scoped(&(object_path("host", name)? + "/sessions"), pool));
         }
 
-        let outcome = self.revoke(pool, &typed::Disconnect(name.to_owned()))?;
-        if outcome.changed { Ok(outcome) } else { Err(unknown_host(name)) }
+        let revocation = self.revoke(pool, &typed::Disconnect(name.to_owned()))?;
+        revocation.check()?;
+        if !revocation.changed {
+            return Err(unknown_host(name));
+        }
+
+        Ok(AccessOutcome { changed: true, unreached: revocation.unreached })
     }
 
     /// Deletes a host.
-    pub fn delete_host(&self, pool: Option<&str>, name: &str) -> PoolResult<Outcome> {
+    pub fn delete_host(&self, pool: Option<&str>, name: &str) -> PoolResult<AccessOutcome> {
         if let Transport::Rest(api) = &self.transport {
             return api.delete(&scoped(&object_path("host", name)?, pool));
         }
-        self.edit_all(&self.scope(pool)?, &AccessEdit::DeleteHost(name.to_owned()))
-    }
 
-    /// Revokes a token.
-    pub fn delete_token(&self, pool: Option<&str>, name: &str) -> PoolResult<Outcome> {
-        if let Transport::Rest(api) = &self.transport {
-            return api.delete(&scoped(&object_path("token", name)?, pool));
-        }
-        self.revoke(pool, &typed::Edit(Edit::Access(AccessEdit::DeleteToken(name.to_owned()))))
-    }
+        let Replies { pools, unreached } = self.access_records(pool)?;
+        let Outcome { changed } = self.edit_all(&pools, &AccessEdit::DeleteHost(name.to_owned()))?;
 
-    /// Copies to `pool` the hosts that it lacks and on which all other pools agree. That gives them no volume. Tokens are not copied,
-    /// because they would gain access. Returns the hosts that were left out.
-    pub fn inherit_hosts(&self, pool: &str) -> PoolResult<Vec<String>> {
-        let (own, others): (Vec<_>, Vec<_>) =
-            self.access_records(None)?.into_iter().partition(|(name, _)| name == pool);
-        let mut missing: BTreeMap<_, _> = others.iter().flat_map(|(_, records)| &records.hosts).collect();
-        missing.retain(|name, _| own.iter().all(|(_, records)| !records.hosts.contains_key(*name)));
-
-        let mut omitted = Vec::new();
-        for (name, host) in missing {
-            if others.iter().all(|(_, records)| records.hosts.get(name) == Some(host)) {
-                self.edit(pool, Edit::Access(AccessEdit::CreateHost(name.clone(), host.clone())))?;
-            } else {
-                omitted.push(name.clone());
-            }
-        }
-
-        Ok(omitted)
+        Ok(AccessOutcome { changed, unreached })
     }
 }

@@ -4,6 +4,8 @@
 
 mod access;
 mod connection_steps;
+mod everywhere;
+mod inheritance;
 pub mod mirror_socket;
 pub mod operations;
 pub mod procedures;

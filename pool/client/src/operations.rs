@@ -14,6 +14,8 @@ pub const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 control::operations! {
     /// Lists the pools of this node and of its cluster.
     ListPools = "pool.list": () => PoolResult<Vec<PoolDefinition>>;
+    /// Asks the other nodes of the cluster for their unreplicated pools.
+    ListRemotePools = "pool.list_remote": () => RemotePools;
     /// Sends a command to the node that serves a pool.
     SendCommand = "pool.command": PoolRequest => PoolResult<Value>;
     /// Creates or removes a pool on one of this node's disks.
@@ -26,6 +28,20 @@ control::operations! {
     FindPools = "pool.find": Vec<String> => PoolResult<Vec<FoundPool>>;
     /// Returns the usage of the pools that this node serves, without waiting for them.
     ListUsage = "pool.usage": () => Vec<(String, PoolUsage)>;
+}
+
+/// The unreplicated pools of other nodes.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct RemotePools {
+    /// The pools, as `POOL@NODE`. A [`PoolRequest`] can use that name.
+    pub pools: Vec<String>,
+    /// Describes each node whose pools are unknown.
+    pub unreached: Vec<String>,
+}
+
+/// Splits `POOL@NODE`.
+pub fn split_remote(name: &str) -> Option<(&str, &str)> {
+    name.split_once('@')
 }
 
 /// What a node's configuration says about a pool.

@@ -2,12 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use pool_catalog::api::{AccessEdit, Credential, Identity, NewToken, TokenView, typed};
+use pool_catalog::api::{AccessEdit, Credential, Edit, Identity, NewToken, Outcome, TokenView, typed};
 use pool_catalog::{ErrorKind, PoolResult, Secret, Token, TokenScope};
 
 use crate::access::{random_text, token_digest};
+use crate::everywhere::Replies;
 use crate::rest::Method;
-use crate::routes::scoped;
+use crate::routes::{object_path, scoped};
 use crate::{PoolClient, Transport, requires_storage_node};
 
 const TOKEN_CHARS: usize = 43;
@@ -50,7 +51,7 @@ impl PoolClient {
         }
 
         let mut all = BTreeMap::new();
-        for (pool, mut records) in self.access_records(pool)? {
+        for (pool, mut records) in self.access_records(pool)?.pools {
             for (name, Token { role, .. }) in records.tokens {
                 let TokenScope { is_cluster_wide, is_superuser, prefix, expires } =
                     records.token_scopes.remove(&name).unwrap_or_default();
@@ -82,7 +83,7 @@ impl PoolClient {
         }
 
         let NewToken { name, role, prefix, expires, superuser } = new;
-        let all = self.access_records(pool)?;
+        let Replies { pools: all, unreached } = self.access_records(pool)?;
         let (digest, secret) = match all.iter().find_map(|(_, records)| records.tokens.get(&name)) {
             Some(token) => (token.digest, None),
             None => {
@@ -105,16 +106,32 @@ impl PoolClient {
         self.edit_each(&edits)?;
 
         let pools = all.into_iter().map(|(pool, _)| pool).collect();
-        Ok(TokenView {
-            name,
-            role,
-            pools,
-            cluster_wide,
-            superuser,
-            prefix,
-            expires,
-            unreached: Vec::new(),
-            secret,
-        })
+        Ok(TokenView { name, role, pools, cluster_wide, superuser, prefix, expires, unreached, secret })
+    }
+
+    /// Revokes a token in every pool that can be reached, and fails if that is not all of them.
+    pub fn delete_token(&self, pool: Option<&str>, name: &str) -> PoolResult<Outcome> {
+        if let Transport::Rest(api) = &self.transport {
+            return api.delete(&scoped(&object_path("token", name)?, pool));
+        }
+
+        let deletion = typed::Edit(Edit::Access(AccessEdit::DeleteToken(name.to_owned())));
+        let revocation = self.revoke(pool, &deletion)?;
+
+        // A new pool may have copied the token meanwhile. The failures of this round say nothing new: a pool that has just revoked the
+        // caller's own token refuses it.
+        if revocation.changed && pool.is_none() {
+            self.without_retries().revoke(None, &deletion)?;
+        }
+
+        revocation.check()?;
+        if !revocation.unreached.is_empty() {
+            return Err(ErrorKind::Unavailable.error(format!(
+                "token {name} is revoked in the pools that replied, but unreplicated pools may still accept it; not reached: {}; repeat the request later, or on that node",
+                revocation.unreached.join(", ")
+            )));
+        }
+
+        Ok(Outcome { changed: revocation.changed })
     }
 }

@@ -8,7 +8,7 @@ use pool_catalog::Role;
 use pool_catalog::api::{NewToken, TokenView};
 use tool::{Terminal, time};
 
-use crate::host::{Scope, Selection};
+use crate::host::{Scope, Selection, warn_of_unreached};
 use crate::session::{self, Session, fields, joined};
 
 /// Manage the bearer tokens of the REST API, which `plinthd --web` serves
@@ -33,7 +33,7 @@ enum Command {
     },
     /// List the tokens
     List(Scope),
-    /// Revoke a token
+    /// Revoke a token in every pool of every node
     Delete(Selection),
 }
 
@@ -64,6 +64,7 @@ fn execute(command: Command, session: &mut Session<'_, '_>) -> Result<()> {
                 NewToken { name: token.name.clone(), role, prefix, expires, superuser },
             )?;
 
+            warn_of_unreached(session, &created.unreached);
             session.show(&created, |token| {
                 let [name, role, pools, prefix, expires] = cells(token);
                 let secret = token.secret.as_ref().map_or("unchanged", |secret| &secret.0).to_owned();

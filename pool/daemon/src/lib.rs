@@ -25,6 +25,7 @@ mod mirrors;
 mod offline;
 mod ownership;
 mod pool_thread;
+mod remote_pools;
 mod router;
 mod served_pool;
 mod shared_pools;

@@ -10,8 +10,8 @@ use control::{ControlRequest, Failure, Operation};
 use pool_catalog::api::{Outcome, PoolDetails};
 use pool_catalog::{ErrorKind, PoolResult};
 use pool_client::operations::{
-    FindPools, FormatShared, ListPools, ListUsage, ManageDisk, PoolDefinition, PoolKind, PoolRequest,
-    SendCommand, Transfer,
+    FindPools, FormatShared, ListPools, ListRemotePools, ListUsage, ManageDisk, PoolDefinition, PoolKind,
+    PoolRequest, SendCommand, Transfer, split_remote,
 };
 use serde_json::Value;
 
@@ -19,7 +19,7 @@ use crate::config::{self, PoolConfig};
 use crate::host::PoolHost;
 use crate::mirrors::Listeners;
 use crate::pool_thread;
-use crate::router::{Router, RouterHost};
+use crate::router::{Destination, Router, RouterHost};
 use crate::worker::{PoolWorker, released, wait_for_reply};
 
 /// Starts and stops this node's pools, and routes commands to pools on any node.
@@ -145,8 +145,17 @@ impl PoolManager {
             .collect()
     }
 
+    fn forward(&self, address: &str, request: &PoolRequest) -> PoolResult<Value> {
+        self.router.start(&self.this)?;
+        self.router.forward(address, serde_json::to_value(request).map_err(|e| ErrorKind::Storage.error(e))?)
+    }
+
     pub(crate) fn send(&self, request: PoolRequest) -> PoolResult<Value> {
         let name = request.pool.clone();
+        if let Some((pool, _)) = split_remote(&name) {
+            return self.forward(&name, &PoolRequest { pool: pool.to_owned(), ..request });
+        }
+
         if let Some(worker) = self.worker(&name) {
             let (reply, replies) = sync_channel(1);
             // The caller may have timed out.
@@ -155,10 +164,7 @@ impl PoolManager {
         }
 
         match self.definitions()?.iter().find(|pool| pool.name == name) {
-            Some(pool) if pool.kind.is_clustered() => {
-                self.router.start(&self.this)?;
-                self.router.forward(&request)
-            }
+            Some(pool) if pool.kind.is_clustered() => self.forward(&name, &request),
             Some(pool) if pool.kind == PoolKind::Released => Err(released(&name)),
             Some(_) => {
                 Err(ErrorKind::Unavailable.error(format!("pool {name} is not running; see `plinth status`")))
@@ -171,6 +177,7 @@ impl PoolManager {
     pub fn serve(&self, request: &mut ControlRequest<'_>) -> Result<Value, Failure> {
         match request.op {
             ListPools::NAME => request.serve::<ListPools>(|(), _| Ok(self.definitions())),
+            ListRemotePools::NAME => request.serve::<ListRemotePools>(|(), _| Ok(self.remote_pools())),
             SendCommand::NAME => request.serve::<SendCommand>(|body, _| Ok(self.send(body))),
             Transfer::NAME => request.serve::<Transfer>(|(pool, mut session, step), _| {
                 let reply = match self.worker(&pool) {
@@ -213,8 +220,8 @@ impl RouterHost for PoolManager {
         self.host.upgrade()
     }
 
-    fn local_worker(&self, pool: &str) -> Option<Arc<PoolWorker>> {
-        self.worker(pool)
+    fn destination(&self, address: &str) -> Option<Destination> {
+        self.resolve(address)
     }
 }
 

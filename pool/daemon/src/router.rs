@@ -10,7 +10,7 @@ use base::{Entropy, NodeId, lock};
 use ha_engine::Group;
 use ha_node::group::{GroupEvent, GroupSendError, MESSAGE_BYTES_MAX};
 use pool_catalog::{ErrorKind, PoolResult};
-use pool_client::operations::{LATEST_FORMAT, PoolRequest};
+use pool_client::operations::LATEST_FORMAT;
 use reactor::SystemEntropy;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -23,7 +23,15 @@ pub(crate) trait RouterHost: Send + Sync + 'static {
     fn router(&self) -> &Router;
     /// `None` once the daemon is shutting down.
     fn daemon(&self) -> Option<Arc<dyn PoolHost>>;
-    fn local_worker(&self, pool: &str) -> Option<Arc<PoolWorker>>;
+    /// `None` if another node is addressed.
+    fn destination(&self, address: &str) -> Option<Destination>;
+}
+
+/// Where a request for this node goes.
+pub(crate) enum Destination {
+    Worker(Arc<PoolWorker>),
+    /// It needs no pool, and this is its reply.
+    Reply(PoolResult<Value>),
 }
 
 const GROUP: &str = "pools";
@@ -121,14 +129,10 @@ impl Router {
         Ok(())
     }
 
-    pub fn forward(&self, request: &PoolRequest) -> PoolResult<Value> {
+    pub fn forward(&self, pool: &str, request: Value) -> PoolResult<Value> {
         let id = SystemEntropy.next_u64();
         let (reply, replies) = sync_channel(1);
-        let pool = &request.pool;
-        let body = Body::Request {
-            pool: pool.clone(),
-            request: serde_json::to_value(request).map_err(|e| ErrorKind::Storage.error(e))?,
-        };
+        let body = Body::Request { pool: pool.to_owned(), request };
 
         let mut state = lock(&self.0);
         let group = state.group.clone().ok_or_else(|| {
@@ -139,7 +143,7 @@ impl Router {
 
         // The request is recorded before it is sent, because a reply to an unknown ID is ignored.
         let pending = PendingRequest {
-            pool: pool.clone(),
+            pool: pool.to_owned(),
             candidates: state.members.clone(),
             text: String::new(),
             reply,
@@ -256,10 +260,10 @@ fn on_message(manager: &impl RouterHost, group: &Arc<Group>, from: NodeId, bytes
         Body::Decline => return manager.router().on_reply(from, id, None),
         Body::Reply { text, is_last } => return manager.router().on_reply(from, id, Some((text, is_last))),
     };
-    let Some(worker) =
-        manager.local_worker(&pool).filter(|worker| worker.config().definition.kind.is_clustered())
-    else {
-        return send(group, id, Body::Decline).unwrap_or_else(warn);
+    let worker = match manager.destination(&pool) {
+        Some(Destination::Worker(worker)) => worker,
+        Some(Destination::Reply(reply)) => return send_reply(group, id, &reply).unwrap_or_else(warn),
+        None => return send(group, id, Body::Decline).unwrap_or_else(warn),
     };
 
     // A queued job must not keep this node in the group.

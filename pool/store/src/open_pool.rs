@@ -227,6 +227,7 @@ impl OpenPool {
         self.check_metadata_space(&transaction)?;
         self.check_snapshot_space(edit, &transaction)?;
         self.check_unused(&transaction, frontend)?;
+        self.check_reconnected(edit, &sessions, frontend)?;
         self.plan_reservations(&transaction)?;
 
         Ok(transaction)
@@ -278,6 +279,30 @@ impl OpenPool {
             }
             None => Ok(()),
         }
+    }
+
+    /// Delays a rollback while a host with a stale device for the volume may be reconnecting, because only a session shows that the
+    /// device must be invalidated.
+    fn check_reconnected(
+        &self,
+        edit: &Edit,
+        sessions: &BTreeSet<String>,
+        frontend: &dyn Frontend,
+    ) -> PoolResult {
+        let Edit::Rollback(snapshot) = edit else { return Ok(()) };
+        let name = &snapshot.volume;
+        let id = self.catalog.volume(name)?.id;
+
+        let mut absent = self.catalog.bindings.iter().filter(|(initiator, _)| !sessions.contains(*initiator));
+        if frontend.expects_reconnects()
+            && absent.any(|(_, luns)| luns.values().any(|bound| bound.volume == Some(id)))
+        {
+            return Err(ErrorKind::Unavailable.error(format!(
+                "the pool has just started, and the former hosts of {name} may be reconnecting"
+            )));
+        }
+
+        Ok(())
     }
 
     /// Performs an edit, and records `caller` in the audit log. Returns whether anything has changed.

@@ -84,3 +84,40 @@ fn prefix_token_registers_its_hosts_and_lists_only_its_objects() {
     };
     assert_eq!([&"0".repeat(32), first["wwn"].as_str().unwrap()].map(delete), [false, true]);
 }
+
+#[test]
+fn new_pool_gets_only_the_cluster_wide_tokens() {
+    let pool = Pool::new(&["--web", "0"]);
+    let tokens = ["all --role admin", "limited --role admin --prefix p-", "one --role admin --pool tank"]
+        .map(|options| pool.api(options));
+    assert_eq!(
+        tokens[2].post("tokens", &json!({ "name": "derived", "role": "admin" })).json()["cluster_wide"],
+        false
+    );
+
+    pool.run(&format!("pool create other --disk {}", pool.rig.image("second", 64)));
+    let new = json!({ "name": "db", "size_bytes": 1 });
+    assert_eq!(tokens.each_ref().map(|api| api.post("pools/other/volumes", &new).status), [200, 403, 401]);
+
+    assert_eq!(tokens[0].send("DELETE /api/v1/tokens/all", "").status, 200);
+    assert_eq!(tokens[0].get("pools").status, 401);
+}
+
+#[test]
+fn concurrent_updates_leave_a_host_the_same_in_all_pools() {
+    let pool = Pool::new(&["--web", "0"]);
+    pool.run(&format!("pool create other --disk {}", pool.rig.image("second", 64)));
+    let api = &pool.api("admin --role admin");
+
+    for round in 0..10 {
+        std::thread::scope(|scope| {
+            for groups in ["add_groups", "remove_groups", "add_groups", "remove_groups"] {
+                let body = json!({ "chap": true, groups: ["g"] }).to_string();
+                scope.spawn(move || assert_eq!(api.send("PATCH /api/v1/hosts/a", &body).status, 200));
+            }
+        });
+
+        let listing = text(&pool.rig.try_run(&words("host list")));
+        assert!(!listing.contains("different"), "round {round}: {listing}");
+    }
+}

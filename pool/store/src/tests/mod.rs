@@ -146,6 +146,7 @@ struct FakeTarget {
     random: SeededRandom,
     volumes: BTreeMap<String, Arc<ExportedVolume>>,
     luns_max: usize,
+    expects_reconnects: bool,
     /// The initiator that each of the next queries finds logged in, last first.
     logins: RefCell<Vec<Option<&'static str>>>,
 }
@@ -179,7 +180,7 @@ impl Frontend for FakeTarget {
         Ok(self.logins.borrow_mut().pop().flatten().into_iter().map(str::to_owned).collect())
     }
     fn expects_reconnects(&self) -> bool {
-        false
+        self.expects_reconnects
     }
     fn target(&self) -> PoolResult<(String, Vec<String>)> {
         Ok(Default::default())
@@ -214,6 +215,7 @@ impl Node {
                 random: SeededRandom::new(!seed),
                 volumes: BTreeMap::new(),
                 luns_max: usize::MAX,
+                expects_reconnects: false,
                 logins: RefCell::default(),
             },
         }
