@@ -291,10 +291,17 @@ fn execute(command: Command, session: &mut Session<'_, '_>) -> Result<()> {
 }
 
 fn list(session: &mut Session<'_, '_>, pool: Option<&str>, label: Option<String>) -> Result<()> {
-    let volumes: Vec<VolumeView> = match label {
+    let mut volumes: Vec<VolumeView> = match label {
         Some(label) => session.fetch(pool, |page| typed::LabeledVolumes(label.clone(), page))?,
         None => session.fetch(pool, typed::Volumes)?,
     };
+
+    // Like the table, the JSON list has the mappings' LUNs only if they differ. Otherwise, a mapping looks as it did in release 0.3.
+    for volume in volumes.iter_mut().filter(|volume| luns(volume).len() == 1) {
+        for mapping in &mut volume.mappings {
+            mapping.lun = None;
+        }
+    }
 
     session.list(&volumes, ["VOLUME", "SIZE", "USED", "SNAPSHOTS", "LUN", "HOSTS", "EXCLUSIVE"], |volume| {
         [

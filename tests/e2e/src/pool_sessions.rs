@@ -87,13 +87,6 @@ fn run(env: &TargetEnv) -> Result<()> {
         "the rename dropped a reservation"
     );
 
-    plinth("volume create tank/direct --size 8M --write-cache off")?;
-    plinth("volume map tank/direct --host b --lun 9")?;
-    ensure!(
-        has_write_cache(&mut b, 2)? && !has_write_cache(&mut b, 9)?,
-        "a volume reports the wrong write cache"
-    );
-
     for erase in [&[0x48, 0x82, 0, 0, 0, 0, 0, 0, 0, 0][..], &[4, 0, 0, 0, 0, 0]] {
         let sense = a.command(1, erase, &[], 0)?.sense;
         ensure!(
@@ -124,5 +117,14 @@ fn run(env: &TargetEnv) -> Result<()> {
         .try_for_each(plinth)?;
     ensure!(a.command(1, &[0; 6], &[], 0).is_err(), "the disconnected host still has its session");
 
-    expect_attention(&mut b, 2, None)
+    expect_attention(&mut b, 2, None)?;
+
+    plinth("volume create tank/direct --size 8M --write-cache off")?;
+    plinth("volume map tank/direct --host b --lun 9")?;
+    ensure!(
+        has_write_cache(&mut b, 2)? && !has_write_cache(&mut b, 9)?,
+        "a volume reports the wrong write cache"
+    );
+
+    Ok(())
 }

@@ -291,8 +291,8 @@ pub struct CreatedVolume {
 pub struct MappingView {
     /// The host or group.
     pub host: String,
-    /// The LUN under which it sees the volume. It is null if release 0.3 serves the pool; use the volume's then.
-    #[serde(default)]
+    /// The LUN under which it sees the volume. If this is missing, as when release 0.3 serves the pool, it is the volume's.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lun: Option<u16>,
     /// Whether writes are refused.
     pub read_only: bool,
