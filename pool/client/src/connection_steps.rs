@@ -51,12 +51,65 @@ pub fn connection_steps(volume: &VolumeView) -> Vec<ConnectionSteps> {
         format!("esxcli storage core adapter rescan --adapter=ADAPTER\n# The disk is naa.{wwn}\n"),
     ];
 
-    let proxmox = format!(
-        "{linux}pvesm add iscsi {pool} --portal {portal} --target {target}\n# The disk is scsi-3{wwn}\n"
-    );
+    // Proxmox VE runs a discovery before each login, which resets the node record from iscsid.conf.
+    let default = |name: &str, value: &str| {
+        format!("echo 'node.session.auth.{name} = {value}' >> /etc/iscsi/iscsid.conf\n")
+    };
+    let proxmox = [
+        "# For a volume per VM disk, use the package plinth-proxmox instead of these steps.\n".to_owned(),
+        if_chap(
+            "# On every node. These settings also apply to other targets that the node discovers.\n"
+                .to_owned()
+                + &default("authmethod", "CHAP")
+                + &default("username", user)
+                + &default("password", "SECRET")
+                + "# On one node:\n",
+        ),
+        format!("pvesm add iscsi {pool} --portal {portal} --target {target}\n# The disk is scsi-3{wwn}\n"),
+    ];
+
     let linux = format!("{linux}# The disk is LUN {lun}: /dev/disk/by-id/wwn-0x{wwn}\n");
-    let all =
-        [("linux", linux), ("windows", windows.concat()), ("esxi", esxi.concat()), ("proxmox", proxmox)];
+    let all = [
+        ("linux", linux),
+        ("windows", windows.concat()),
+        ("esxi", esxi.concat()),
+        ("proxmox", proxmox.concat()),
+    ];
 
     all.map(|(system, commands)| ConnectionSteps { system: system.to_owned(), commands }).into()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn proxmox_steps(chap: bool) -> String {
+        let volume = json!({
+            "pool": "tank", "name": "vms", "size_bytes": 1, "used_bytes": 0, "created": 0, "snapshots": 0,
+            "limits": pool_catalog::Limits::default(), "wwn": "60", "target": "iqn.a", "lun": 1,
+            "portals": ["10.0.0.5:3260"], "connected": ["pve1"],
+            "mappings": [{ "host": "pve1", "read_only": false, "group": false, "chap": chap, "lun": 1 }],
+        });
+
+        let steps = connection_steps(&serde_json::from_value(volume).unwrap());
+        steps.into_iter().find(|steps| steps.system == "proxmox").unwrap().commands
+    }
+
+    #[test]
+    fn proxmox_chap_settings_survive_a_discovery() {
+        let steps = proxmox_steps(true);
+        let (before, _) = steps.split_once("pvesm add iscsi tank").unwrap();
+
+        for setting in ["authmethod = CHAP", "username = pve1", "password = SECRET"] {
+            let command = format!("echo 'node.session.auth.{setting}' >> /etc/iscsi/iscsid.conf\n");
+            assert!(before.contains(&command), "{steps}");
+        }
+    }
+
+    #[test]
+    fn proxmox_steps_without_chap_leave_iscsid_conf_alone() {
+        assert!(!proxmox_steps(false).contains("iscsid.conf"));
+    }
 }
