@@ -22,11 +22,7 @@ pub fn pack(package: &Package, out: &Path) -> Result<PathBuf> {
     let architecture = architecture.trim();
     let build = |name: &str, tree: &StagingDir| -> Result<PathBuf> {
         let file = out.join(format!("{name}_{VERSION}-{}_{architecture}.deb", package.revision));
-        let compression = if package.is_uncompressed { "-Znone" } else { "-Zgzip" };
-        let mut command = Command::new("dpkg-deb");
-        fs::set_permissions(tree.0.join("DEBIAN"), fs::Permissions::from_mode(0o755))?;
-        output(command.args(["--root-owner-group", compression, "--build"]).arg(&tree.0).arg(&file))?;
-        fs::remove_dir_all(tree.0.join("DEBIAN"))?;
+        build_archive(tree, package.is_uncompressed, &file)?;
         Ok(file)
     };
 
@@ -38,9 +34,33 @@ pub fn pack(package: &Package, out: &Path) -> Result<PathBuf> {
     build("plinth", &package.staging_dir)
 }
 
+/// Packs a tree that has its control files, and removes those from the tree.
+pub fn build_archive(tree: &StagingDir, is_uncompressed: bool, file: &Path) -> Result<()> {
+    let compression = if is_uncompressed { "-Znone" } else { "-Zgzip" };
+    let mut command = Command::new("dpkg-deb");
+
+    fs::set_permissions(tree.0.join("DEBIAN"), fs::Permissions::from_mode(0o755))?;
+    output(command.args(["--root-owner-group", compression, "--build"]).arg(&tree.0).arg(file))?;
+    Ok(fs::remove_dir_all(tree.0.join("DEBIAN"))?)
+}
+
+/// Writes the control file with the tree's size, and the lists of checksums and configuration files.
+pub fn describe_contents(tree: &StagingDir, control: &str) -> Result<()> {
+    let size = output(Command::new("du").args(["-sk", "--apparent-size"]).arg(&tree.0))?;
+    let control = control.replace("@SIZE@", size.split_whitespace().next().unwrap_or("0"));
+
+    let files = tree.paths(&["-type", "f"])?;
+    let sums = output(Command::new("md5sum").args(files.iter().map(|file| &file[1..])).current_dir(&tree.0))?;
+    let conffiles = files.iter().filter(|file| file.starts_with("/etc/")).map(|file| format!("{file}\n"));
+
+    tree.write("DEBIAN/control", 0o644, control)?;
+    tree.write("DEBIAN/md5sums", 0o644, sums)?;
+    tree.write("DEBIAN/conffiles", 0o644, conffiles.collect::<String>())?;
+    Ok(())
+}
+
 fn add_control(package: &Package, architecture: &str) -> Result<()> {
     let tree = &package.staging_dir;
-    let size = output(Command::new("du").args(["-sk", "--apparent-size"]).arg(&tree.0))?;
     let libc = libc_version(&output(
         Command::new("readelf").arg("--version-info").arg(tree.0.join("usr/bin/plinth")),
     )?);
@@ -48,17 +68,11 @@ fn add_control(package: &Package, architecture: &str) -> Result<()> {
     let control = package
         .fill(include_str!("../debian/control"), indented)
         .replace("@ARCHITECTURE@", architecture)
-        .replace("@LIBC@", &libc.context("the program references no glibc symbol version")?)
-        .replace("@SIZE@", size.split_whitespace().next().unwrap_or("0"));
+        .replace("@LIBC@", &libc.context("the program references no glibc symbol version")?);
 
-    let files = package.paths(&["-type", "f"])?;
-    let sums = output(Command::new("md5sum").args(files.iter().map(|file| &file[1..])).current_dir(&tree.0))?;
-    let conffiles = files.iter().filter(|file| file.starts_with("/etc/")).map(|file| format!("{file}\n"));
     let triggers = package.conflicting_paths()?.into_iter().map(|path| format!("interest-noawait {path}\n"));
 
-    tree.write("DEBIAN/control", 0o644, control)?;
-    tree.write("DEBIAN/md5sums", 0o644, sums)?;
-    tree.write("DEBIAN/conffiles", 0o644, conffiles.collect::<String>())?;
+    describe_contents(tree, &control)?;
     tree.write("DEBIAN/triggers", 0o644, triggers.collect::<String>())?;
 
     for (name, script) in SCRIPTS {

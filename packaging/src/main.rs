@@ -11,6 +11,7 @@ mod help;
 mod licenses;
 mod manual;
 mod package;
+mod proxmox;
 mod rpm;
 mod symbols;
 
@@ -22,15 +23,17 @@ use clap::{Parser, ValueEnum};
 
 use package::Package;
 
-#[derive(Clone, Copy, Debug, ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Format {
     /// plinth_VERSION-REVISION_ARCHITECTURE.deb
     Deb,
     /// plinth-VERSION-REVISION.ARCHITECTURE.rpm
     Rpm,
+    /// plinth-proxmox_VERSION-REVISION_all.deb, the storage plugin for Proxmox VE
+    Proxmox,
 }
 
-/// Build a package and print its path. A second package with the symbols is written next to it.
+/// Build a package and print its path. For the program, a second package with the symbols is written next to it.
 #[derive(Debug, Parser)]
 #[command(name = "cargo deb")]
 struct Arguments {
@@ -82,33 +85,41 @@ fn run(arguments: &Arguments) -> Result<Vec<PathBuf>> {
         return result.map(|_| vec![program]);
     }
 
+    let out = std::path::absolute(&arguments.out)?;
+    std::fs::create_dir_all(&out).with_context(|| out.display().to_string())?;
+    let work = tempfile::Builder::new().prefix("making-").tempdir_in(&out)?;
+
+    // The plugin does not contain the program, so building only the plugin compiles nothing.
+    let needs_program = arguments.format.iter().any(|format| *format != Format::Proxmox);
+    let package = needs_program.then(|| stage_program(repository, arguments, work.path())).transpose()?;
+    let package = || package.as_ref().context("the program was not staged");
+
+    let pack = |format: &Format| match format {
+        Format::Deb => deb::pack(package()?, &out),
+        Format::Rpm => rpm::pack(package()?, work.path(), &out),
+        Format::Proxmox => proxmox::pack(repository, arguments.revision, arguments.plain, work.path(), &out),
+    };
+
+    arguments.format.iter().map(pack).collect()
+}
+
+fn stage_program(repository: &Path, arguments: &Arguments, work: &Path) -> Result<Package> {
     let program = match &arguments.program {
         Some(program) => program.clone(),
         None => build(repository)?,
     };
 
     let program = program.canonicalize().with_context(|| program.display().to_string())?;
-    let out = std::path::absolute(&arguments.out)?;
-    std::fs::create_dir_all(&out).with_context(|| out.display().to_string())?;
+    let (tree, tools) = package::stage_files(repository, &program, work)?;
+    let symbols = symbols::split(&tree.0.join("usr/bin/plinth"), &work.join("symbols"))?;
 
-    let work = tempfile::Builder::new().prefix("making-").tempdir_in(&out)?;
-    let (tree, tools) = package::stage_files(repository, &program, work.path())?;
-    let symbols = symbols::split(&tree.0.join("usr/bin/plinth"), &work.path().join("symbols"))?;
-
-    let package = Package {
+    Ok(Package {
         staging_dir: tree,
         symbols,
         tools,
         revision: arguments.revision,
         is_uncompressed: arguments.plain,
-    };
-
-    let pack = |format: &Format| match format {
-        Format::Deb => deb::pack(&package, &out),
-        Format::Rpm => rpm::pack(&package, work.path(), &out),
-    };
-
-    arguments.format.iter().map(pack).collect()
+    })
 }
 
 /// Builds the program with the release profile, and returns its path.

@@ -83,24 +83,12 @@ impl Package {
         let tool_paths = |tool| ["/sbin", "/usr/sbin", "/usr/bin"].map(|dir| format!("{dir}/{tool}"));
         let mut paths: Vec<String> = self.tools.iter().flat_map(tool_paths).collect();
 
-        for unit in self.paths(&["-path", &format!("*/{UNITS_DIR}/*.service")])? {
+        for unit in self.staging_dir.paths(&["-path", &format!("*/{UNITS_DIR}/*.service")])? {
             let name = unit.rsplit('/').next().unwrap_or_default().trim_end_matches(".service");
             paths.extend(["/lib", "/usr/lib"].map(|dir| format!("{dir}/systemd/system/{name}.service")));
             paths.push(format!("/etc/init.d/{name}"));
         }
         Ok(paths)
-    }
-
-    /// The sorted absolute paths of the entries that match `test`, a find(1) expression.
-    pub fn paths(&self, test: &[&str]) -> Result<Vec<String>> {
-        let mut find = Command::new("find");
-        let found = output(
-            find.arg(&self.staging_dir.0).args(["-mindepth", "1"]).args(test).args(["-printf", "/%P\\n"]),
-        )?;
-        let mut all: Vec<String> = found.lines().map(str::to_owned).collect();
-
-        all.sort();
-        Ok(all)
     }
 }
 
@@ -108,6 +96,17 @@ impl Package {
 pub struct StagingDir(pub PathBuf);
 
 impl StagingDir {
+    /// The sorted absolute paths of the entries that match `test`, a find(1) expression.
+    pub fn paths(&self, test: &[&str]) -> Result<Vec<String>> {
+        let mut find = Command::new("find");
+        let found =
+            output(find.arg(&self.0).args(["-mindepth", "1"]).args(test).args(["-printf", "/%P\\n"]))?;
+        let mut all: Vec<String> = found.lines().map(str::to_owned).collect();
+
+        all.sort();
+        Ok(all)
+    }
+
     pub fn write(&self, path: &str, mode: u32, content: impl AsRef<[u8]>) -> Result<PathBuf> {
         let to = self.0.join(path);
         fs::create_dir_all(to.parent().context("the file has no parent directory")?)?;
@@ -117,7 +116,7 @@ impl StagingDir {
     }
 
     /// Copies a file, or a directory recursively.
-    fn copy(&self, from: &Path, to: &str) -> Result<()> {
+    pub fn copy(&self, from: &Path, to: &str) -> Result<()> {
         let path_text = || from.display().to_string();
         let metadata = fs::metadata(from).with_context(path_text)?;
         if metadata.is_file() {

@@ -15,8 +15,9 @@ pub fn pack(package: &Package, work: &Path, out: &Path) -> Result<PathBuf> {
         .context("rpm and rpmbuild are required (install rpm on Debian, or rpm-build elsewhere)")?;
 
     // The package owns only the directories with `/plinth` in their path. All others belong to the system.
-    let directories = package.paths(&["-type", "d"])?.into_iter().filter(|path| path.contains("/plinth"));
-    let files = package.paths(&["!", "-type", "d"])?.into_iter().map(|path| entry(&path));
+    let directories =
+        package.staging_dir.paths(&["-type", "d"])?.into_iter().filter(|path| path.contains("/plinth"));
+    let files = package.staging_dir.paths(&["!", "-type", "d"])?.into_iter().map(|path| entry(&path));
     let entries: Vec<String> = directories.map(|path| format!("%dir \"{path}\"")).chain(files).collect();
     let spec = package
         .fill(include_str!("../rpm/plinth.spec"), str::to_owned)

@@ -1,5 +1,4 @@
 //! Checks the help text from which the packages generate their manual pages.
-#![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use std::process::Command;
 

@@ -1,0 +1,75 @@
+# Decides from the state of the Proxmox VE cluster when other nodes lose their access to a disk.
+package Plinth::Proxmox::Cluster;
+
+use v5.36;
+
+use List::Util qw(any);
+use PVE::Cluster;
+use PVE::INotify;
+
+use Plinth::Proxmox::Names qw(parse_disk_name);
+
+sub this_node () {
+    return PVE::INotify::nodename();
+}
+
+sub all_nodes () {
+    return (this_node(), @{ PVE::Cluster::get_nodelist() // [] });
+}
+
+# Dies if another node may be using a disk.
+#
+# Proxmox VE leaves disks active that it no longer uses, and so does a crash. Only the guest's own node can be using one.
+sub check_unused_elsewhere ($pool, $disk) {
+    my %node_of = _other_nodes($pool, $disk);
+    my $guest_node = _guest_node($disk);
+
+    die "disk $disk->{name} is active on node $guest_node, which has its guest; stop the guest, or use that node\n"
+        if any { $node_of{$_} eq $guest_node && $disk->{mappings}{$_}{is_connected} } keys %node_of;
+    return;
+}
+
+# The other nodes remove their devices during their next maintenance.
+sub evict_other_nodes ($pool, $disk) {
+    my %node_of = _other_nodes($pool, $disk);
+    $pool->unmap_from($disk->{name}, $_) for sort keys %node_of;
+    return;
+}
+
+# Unmaps a local guest's disk from the nodes that have left the cluster. Otherwise, a node that was only cut off could
+# send its queued writes after the guest has restarted here. The source of a live migration is online, and keeps the disk.
+sub fence_offline_nodes ($pool, $disk) {
+    my %node_of = _other_nodes($pool, $disk);
+    return if !%node_of || _guest_node($disk) ne this_node() || !PVE::Cluster::check_cfs_quorum(1);
+
+    my $members = PVE::Cluster::get_members() // {};
+    for my $host (sort keys %node_of) {
+        my $member = $members->{ $node_of{$host} };
+        $pool->unmap_from($disk->{name}, $host) if $member && !$member->{online};
+    }
+
+    return;
+}
+
+# Returns pairs of a host that has the disk and its node. An administrator's mappings to other machines are left out.
+sub _other_nodes ($pool, $disk) {
+    my $prefix = $pool->settings->prefix;
+    my %is_node = map { $_ => 1 } all_nodes();
+    my %node_of;
+
+    for my $host (keys %{ $disk->{mappings} }) {
+        my ($node) = $is_node{$host} ? $host : $host =~ /\A\Q$prefix\E(.+)/;
+        $node_of{$host} = $node if defined $node && $node ne this_node();
+    }
+
+    return %node_of;
+}
+
+sub _guest_node ($disk) {
+    my $guest = parse_disk_name($disk->{name} =~ s/@.*//r)->{guest};
+    my $entry = PVE::Cluster::get_vmlist()->{ids}{$guest};
+
+    return $entry ? $entry->{node} : q{};
+}
+
+1;
