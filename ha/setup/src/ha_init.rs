@@ -11,7 +11,7 @@ use tool::{ExitError, Terminal, arguments};
 
 use crate::hosts::SetupHosts;
 use crate::legacy;
-use crate::replicated::spec::is_safe;
+use crate::quoting::is_safe;
 use crate::replicated::{self, Advice, LocalData, ReplicatedSpec, ServicePlan, Workload};
 use crate::runner::{RunOptions, Runner};
 use crate::service::{POOL_AGENT, ServiceAddress, ServiceSpec, primitive};

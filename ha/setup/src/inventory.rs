@@ -8,14 +8,11 @@ use base::{Root, SharedSort};
 use control::CallError;
 use disks::{Binding, Bindings, Disk};
 use pool_client::operations::{ListPools, PoolKind};
-use pool_client::procedures::{self, Node, NodeDisk, NodeDiskState, NodeNetwork};
+use pool_client::procedures::{Node, NodeDisk, NodeDiskState, NodeNetwork};
 
-use crate::doctor::{self, Member, Report, Role, Topology};
-use crate::hosts::{SetupHosts, SetupRequest};
 use crate::networks::{InterfaceAddress, floating_addresses};
-use crate::replicated::check_disk_path;
-use crate::steps::Host;
-use crate::{disk_list, facts, survey};
+use crate::quoting::check_disk_path;
+use crate::{disk_list, facts};
 
 /// The directory in which root offers image files, or links to other devices, as disks.
 pub const EXTRA_DISKS_DIR: &str = "/var/lib/plinth/disks";
@@ -180,68 +177,4 @@ pub(crate) fn gather(root: &Root) -> Result<Node> {
         networks: networks(root)?,
         ..Node::default()
     })
-}
-
-impl SetupHosts {
-    /// The nodes of this host's cluster, with this host first. Without a cluster, that is the only one.
-    pub fn cluster_nodes(&self) -> Result<Vec<Host>> {
-        let mut nodes = Vec::new();
-        if ha_engine::is_configured(self.root()) {
-            nodes.extend(ha_engine::configured(self.root())?.nodes.iter().map(|node| self.host(&node.name)));
-        }
-
-        if !nodes.iter().any(|node| node.is_local) {
-            nodes.push(Host::local());
-        }
-        nodes.shared_sort_by_key(|node| !node.is_local);
-        Ok(nodes)
-    }
-
-    /// The disks of a host.
-    pub fn disks(&self, host: &Host) -> Result<Vec<NodeDisk>> {
-        let node: Option<Node> =
-            self.call(host, &SetupRequest::Inventory).with_context(|| host.name.clone())?;
-        Ok(node.with_context(|| format!("{} does not have this release of Plinth", host.name))?.disks)
-    }
-
-    /// Forgets a host's missing disk.
-    pub fn forget_disk(&self, host: &Host, path: &str) -> Result<()> {
-        let reply: Option<Vec<String>> =
-            self.call(host, &SetupRequest::ForgetMissingDisk(path.to_owned()))?;
-        reply.map(drop).with_context(|| format!("{} does not have this release of Plinth", host.name))
-    }
-
-    /// Examines and checks each host, concurrently.
-    pub fn inspect(&self, hosts: &[Host]) -> Vec<Node> {
-        self.map(hosts, |host| {
-            let member = Member { host: host.clone(), role: Role::Target, names: Vec::new() };
-            let mut report = Report::default();
-
-            let node = match report.reply(&member, self.call::<Node>(host, &SetupRequest::Inventory)) {
-                Some(node) => {
-                    report = doctor::check(self, &Topology { members: vec![member], ..Topology::default() });
-                    node
-                }
-                None => Node {
-                    error: report.findings.first().map(|finding| finding.problem.clone()),
-                    ..Node::default()
-                },
-            };
-
-            let findings = report.findings.into_iter().map(Into::into).collect();
-            Node { name: host.name.clone(), local: host.is_local, findings, ..node }
-        })
-    }
-}
-
-impl From<survey::Finding> for procedures::Finding {
-    fn from(survey::Finding { severity, host, check, problem, fix }: survey::Finding) -> procedures::Finding {
-        let severity = match severity {
-            survey::Severity::Error => procedures::Severity::Error,
-            survey::Severity::Warning => procedures::Severity::Warning,
-            survey::Severity::Note => procedures::Severity::Note,
-        };
-
-        procedures::Finding { severity, node: host, check, problem, fix }
-    }
 }

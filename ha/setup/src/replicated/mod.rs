@@ -11,9 +11,10 @@ use replicator_ctl::admin::ReplicaChange;
 
 use self::cluster::PlannedCluster;
 use self::planner::{Node, Planner};
-pub use self::spec::{Advice, LocalData, ReplicatedSpec, Workload, check_disk_path};
+pub use self::spec::{Advice, LocalData, ReplicatedSpec, Workload};
 use crate::doctor::{self, Topology};
 use crate::facts::{DiskUsage, FactsRequest, HostFacts, PENDING_CLUSTER_CONF};
+pub use crate::quoting::check_disk_path;
 use crate::resource_file::{self, ResourceFile};
 use crate::runner::Runner;
 use crate::service::{first_diagnostic, open_draft, replica_clone, update_step};

@@ -1,8 +1,9 @@
 //! The description of a service on a replicated disk.
-use anyhow::{Result, anyhow, bail, ensure};
+use anyhow::{Result, anyhow, bail};
 use ha_conf::draft::Element;
 use ha_conf::rm::Resource;
 
+use crate::quoting::{check_disk_path, is_safe};
 use crate::service::ServiceSpec;
 use crate::steps::Step;
 
@@ -84,21 +85,6 @@ pub struct ReplicatedSpec {
     pub data: LocalData,
     /// Whether other data may be destroyed.
     pub overwrite: bool,
-}
-
-pub(crate) fn is_safe(text: &str, extra_chars: &str) -> bool {
-    !text.is_empty()
-        && !text.starts_with('-')
-        && text.chars().all(|c| c.is_ascii_alphanumeric() || extra_chars.contains(c))
-}
-
-/// Checks that a path needs no quoting in drbd.conf.
-pub fn check_disk_path(disk: &str) -> Result<()> {
-    ensure!(
-        is_safe(disk, "/._-:+") && disk.starts_with('/'),
-        "invalid disk {disk}: expected an absolute path that contains only letters, digits and /._-:+"
-    );
-    Ok(())
 }
 
 impl ReplicatedSpec {
