@@ -1,17 +1,38 @@
-//! Generates the list of the files in page/, so that they are embedded in the binary.
+//! Generates the list of the files below page/, so that they are embedded in the binary.
 #![allow(clippy::disallowed_methods)]
 
+use std::error::Error;
 use std::fmt::Write;
 use std::path::Path;
 
-fn main() -> Result<(), Box<dyn std::error::Error>> {
-    println!("cargo::rerun-if-changed=page");
-    let mut list = String::from("&[");
-    let names = std::fs::read_dir("page")?.map(|entry| Ok(entry?.file_name()));
-    let mut names = names.collect::<std::io::Result<Vec<_>>>()?;
+/// Adds the files below `page/{prefix}` to `names`.
+fn collect(prefix: &str, names: &mut Vec<String>) -> std::io::Result<()> {
+    for entry in std::fs::read_dir(Path::new("page").join(prefix))? {
+        let entry = entry?;
+        let name = entry.file_name().to_string_lossy().into_owned();
+        if name.starts_with('.') {
+            continue;
+        }
 
+        if entry.file_type()?.is_dir() {
+            collect(&format!("{prefix}{name}/"), names)?;
+        } else {
+            names.push(format!("{prefix}{name}"));
+        }
+    }
+
+    Ok(())
+}
+
+fn main() -> Result<(), Box<dyn Error>> {
+    println!("cargo::rerun-if-changed=page");
+
+    let mut names = Vec::new();
+    collect("", &mut names)?;
     names.sort();
-    for name in names.iter().filter_map(|name| name.to_str()).filter(|name| !name.starts_with('.')) {
+
+    let mut list = String::from("&[");
+    for name in names {
         let kind = match name.rsplit('.').next() {
             Some("html") => "text/html; charset=utf-8",
             Some("js") => "text/javascript; charset=utf-8",

@@ -1,41 +1,84 @@
-// The client for the daemon's JSON API, which src/api.rs defines.
+// The client for the daemon's JSON API.
 
 const PREFIX = 'api/v1/';
-/** GET requests return cached data. Other requests may run a command or query another host. */
-const GET_TIMEOUT_MS = 6000;
-const ACTION_TIMEOUT_MS = 45000;
+/** The status comes from the daemon's cache, so a slow reply means that the node is down. Other requests may wait for a pool or a node. */
+const STATUS_TIMEOUT_MS = 6000;
+const TIMEOUT_MS = 60000;
 
 let csrf = '';
+/** The latest request that replaces the session. Requests that overlap it can be refused although the user stays logged in. @type {Promise<any>} */
+let renewal = Promise.resolve();
 
 /** A failed request. The status is 0 if there was no response. */
 export class Failure extends Error {
-  constructor(status, message) {
+  /**
+   * @param {number} status
+   * @param {string} message
+   * @param {string} [question] What the user must confirm before the request can succeed.
+   */
+  constructor(status, message, question) {
     super(message);
     this.status = status;
+    this.question = question;
+  }
+
+  /** @param {unknown} error */
+  static of(error) {
+    return error instanceof Failure ? error : new Failure(0, error instanceof Error ? error.message : String(error));
   }
 }
 
 /** Emits `expired` when the daemon no longer accepts the session. */
 export const sessionEvents = new EventTarget();
 
-export async function request(method, path, body) {
-  const timeoutMs = method === 'GET' ? GET_TIMEOUT_MS : ACTION_TIMEOUT_MS;
+/** A template tag that escapes the names in a path. @type {(parts: TemplateStringsArray, ...names: (string | number)[]) => string} */
+export const path = (parts, ...names) => String.raw(parts, ...names.map(encodeURIComponent));
+
+/**
+ * @param {'GET' | 'POST' | 'PUT' | 'PATCH' | 'DELETE'} method
+ * @param {string} target
+ * @param {object} [body]
+ * @returns {Promise<any>}
+ */
+export async function request(method, target, body) {
+  const timeoutMs = method === 'GET' && ['overview', 'session'].includes(target) ? STATUS_TIMEOUT_MS : TIMEOUT_MS;
   const sentWith = csrf;
   const headers = { ...(csrf && { 'X-Plinth-Csrf': csrf }), ...(body && { 'Content-Type': 'application/json' }) };
-  let response, text;
+
+  let response;
+  let text;
   try {
     const signal = AbortSignal.timeout(timeoutMs);
-    response = await fetch(PREFIX + path, { method, headers, body: body && JSON.stringify(body), cache: 'no-store', signal });
+    response = await fetch(PREFIX + target, { method, headers, body: body && JSON.stringify(body), cache: 'no-store', signal });
     text = await response.text();
   } catch (error) {
-    throw new Failure(0, error.name === 'TypeError' ? 'connection failed' : `no response within ${timeoutMs / 1000} s`);
+    throw new Failure(0, error instanceof TypeError ? 'connection failed' : `no response within ${timeoutMs / 1000} s`);
   }
-  if (response.status === 401 && path !== 'session' && sentWith === csrf) sessionEvents.dispatchEvent(new Event('expired'));
+
+  if (response.status === 401 && target !== 'session') {
+    Promise.allSettled([renewal]).then(() => sentWith === csrf && sessionEvents.dispatchEvent(new Event('expired')));
+  }
+
   const reply = parseJson(text);
   if (response.ok && reply) return reply;
-  throw new Failure(response.status, reply?.message ?? `the response did not come from Plinth (HTTP ${response.status})`);
+  throw new Failure(response.status, reply?.message ?? `the response did not come from Plinth (HTTP ${response.status})`, reply?.question);
 }
 
+/** Requests all pages of a list. @type {(target: string) => Promise<any[]>} */
+export async function requestList(target) {
+  const separator = target.includes('?') ? '&' : '?';
+  let page = await request('GET', target);
+  const items = [...page.items];
+
+  while (page.next) {
+    page = await request('GET', target + separator + path`after=${page.next}`);
+    items.push(...page.items);
+  }
+
+  return items;
+}
+
+/** @param {string} text */
 function parseJson(text) {
   try {
     return JSON.parse(text);
@@ -44,18 +87,19 @@ function parseJson(text) {
   }
 }
 
+/** @param {Api.Session} session */
 function saveCsrf(session) {
   csrf = session.csrf;
   return session;
 }
 
-export const session = () => request('GET', 'session').then(saveCsrf);
+export const resumeSession = () => request('GET', 'session').then(saveCsrf);
+
+/** @type {(user: string, password: string) => Promise<Api.Session>} */
 export const logIn = (user, password) => request('POST', 'session', { user, password }).then(saveCsrf);
-export const logOut = () => request('DELETE', 'session');
-export const overview = () => request('GET', 'overview');
-export const history = () => request('GET', 'history');
-export const events = () => request('GET', 'events');
-export const pools = () => request('GET', 'pools');
-export const explain = (topic) => request('POST', 'explain', topic);
-export const plan = (action) => request('POST', 'plan', action);
-export const confirm = (token) => request('POST', 'confirm', { token });
+
+/** @type {(current: string, password: string) => Promise<Api.Session>} */
+export function changePassword(current, password) {
+  renewal = request('POST', 'session/password', { current_password: current, password }).then(saveCsrf);
+  return renewal;
+}

@@ -1,41 +1,56 @@
-// The top bar: the cluster, the serving host, the user, and a warning while the data is stale.
+// The top bar: the cluster, the serving node, the user, and a warning while the data is stale.
 
-import { h } from './dom.js';
 import { clock, duration } from './format.js';
 import { logOut } from './login.js';
-import { mark } from './marks.js';
-import { ageMs, isStale, store } from './store.js';
-import { themeButton } from './theme.js';
-import { quiet } from './widgets.js';
+import { changeOwnPassword } from './pages/users.js';
+import { ageMs, choose, chosen, isStale, store } from './store.js';
+import { h } from './ui/dom.js';
+import { icon } from './ui/icons.js';
+import { mark } from './ui/marks.js';
+import { themeButton } from './ui/theme.js';
+import { quiet } from './ui/widgets.js';
 
-export function bar() {
-  const { session, overview } = store;
+/** @param {Api.Session} session */
+export function bar(session) {
+  const { overview } = store;
+  const isMenuOpen = chosen('menu', false);
+  const toggle = { id: 'menu-toggle', key: 'menu', class: 'plain', 'aria-label': 'Menu', 'aria-controls': 'menu', 'aria-expanded': String(isMenuOpen) };
+  const moment = overview && h('span', { class: 'moment quiet' }, ` · updated ${clock(store.updatedAt)}`);
+  const user = session.view_only ? `${session.user} (view-only)` : session.user;
+
   return [
-    h('span', { class: 'brand' }, h('img', { src: 'icon.svg', alt: '', width: 22, height: 22 }), h('span', {}, 'Plinth')),
-    h('span', { class: 'whose' }, overview?.cluster && h('b', {}, overview.cluster.name), ' ', quiet(`on ${session.machine}`), overview && h('span', { class: 'moment' }, `, ${clock(store.updatedAt)}`)),
-    h('span', { class: 'who quiet' }, session.view_only ? `${session.user} (view-only)` : session.user),
+    h('button', { ...toggle, onclick: () => choose('menu', !isMenuOpen) }, icon('menu')),
+    h('a', { class: 'brand', href: '#/dashboard' }, h('img', { src: 'icon.svg', alt: '', width: 26, height: 26 }), 'Plinth'),
+    h('span', { class: 'whose' }, overview?.cluster && h('b', {}, overview.cluster.name), ' ', quiet(`on ${session.machine}`), moment),
     themeButton(),
-    h('button', { key: 'out', onclick: logOut }, 'Log out'),
+    h('button', { id: 'account', key: 'user', class: 'plain', title: 'Change your password', 'aria-label': `${user}: change password`, onclick: changeOwnPassword }, icon('users'), h('span', {}, user)),
+    h('button', { id: 'logout', key: 'out', class: 'plain', title: 'Log out', 'aria-label': 'Log out', onclick: logOut }, icon('logout')),
   ];
 }
 
+/** @param {{hostname: string}} url */
 const isNumeric = ({ hostname }) => /^\[|^[\d.]+$/.test(hostname);
 
-/** The URL of another host's web UI. That host supplies it, so only HTTP and HTTPS URLs are accepted. */
+/** The URL of another node's web UI. That node supplies it, so only HTTP and HTTPS URLs are accepted. @param {Api.Machine} node */
 function webUiUrl({ page, addresses: [address] }) {
-  if (!/^https?:\/\//.test(page ?? '') || !URL.canParse(page)) return null;
-  const url = new URL(page);
+  if (!page || !/^https?:\/\//.test(page) || !URL.canParse(page)) return null;
+
   // A user who connected by IP address may be unable to resolve the cluster's host names.
+  const url = new URL(page);
   if (address && isNumeric(location) && !isNumeric(url)) url.hostname = address.includes(':') ? `[${address}]` : address;
+
   return url.href;
 }
 
-export function stale() {
+/** @param {Api.Session} session */
+export function staleWarning(session) {
   if (!isStale()) return null;
-  const { session, overview, failures } = store;
+
+  const { overview, failure } = store;
   const others = (overview?.machines ?? []).filter((other) => other.name !== session.machine && !other.silent && webUiUrl(other));
   const links = others.map((other) => [' ', h('a', { key: other.name, href: webUiUrl(other), rel: 'noreferrer' }, other.name)]);
+
   const age = overview ? `The data shown is from ${clock(store.updatedAt)}, ${duration(ageMs() / 1000)} ago.` : '';
-  const text = [h('b', {}, `No response from ${session.machine}`), failures.overview ? `: ${failures.overview}. ` : '. ', age, ' Retrying.'];
-  return h('p', {}, mark('bad'), h('span', {}, text, others.length > 0 && [' Try another host:', links]));
+  const text = [h('b', {}, `No response from ${session.machine}`), failure ? `: ${failure}. ` : '. ', age, ' Retrying.'];
+  return h('p', {}, mark('bad'), h('span', {}, text, others.length > 0 && [' Try another node:', links]));
 }

@@ -1,62 +1,76 @@
 // The login form, and the start and end of a session.
 
-import * as api from './api.js';
-import { closeDialog, openDialog } from './dialog.js';
-import { byId } from './dom.js';
+import { Failure, logIn, request, resumeSession, sessionEvents } from './api.js';
 import { sentence } from './format.js';
-import { refresh } from './poll.js';
+import { pollStatus } from './poll.js';
 import { changed, forget, store } from './store.js';
-import { note } from './widgets.js';
+import { closeDialog, openDialog } from './ui/dialog.js';
+import { byId } from './ui/dom.js';
+import { note } from './ui/widgets.js';
 
-let submitting = false;
+const userInput = /** @type {HTMLInputElement} */ (byId('user'));
+const passwordInput = /** @type {HTMLInputElement} */ (byId('password'));
+let isSubmitting = false;
 
+/** @param {Api.Session} session */
 function startSession(session) {
   forget();
   store.session = session;
-  byId('door').hidden = true;
+  byId('login-page').hidden = true;
   byId('page').hidden = false;
-  byId('password').value = '';
+  passwordInput.value = '';
+
   changed();
-  byId('verdict').focus({ preventScroll: true });
-  refresh();
+  byId('main').focus({ preventScroll: true });
+  pollStatus();
 }
 
-function showLogin(reason) {
+/** @param {string} reason */
+export function showLogin(reason) {
   closeDialog();
   forget();
   changed();
+
   byId('page').hidden = true;
-  byId('door').hidden = false;
+  byId('login-page').hidden = false;
   byId('refusal').textContent = reason;
-  byId(byId('user').value ? 'password' : 'user').focus();
+  (userInput.value ? passwordInput : userInput).focus();
 }
 
-const describe = (failure) => (failure.status ? sentence(failure.message) : `This host is not responding: ${failure.message}.`);
+/** @param {Failure} failure */
+const describe = (failure) => (failure.status ? sentence(failure.message) : `This node is not responding: ${failure.message}.`);
 
+/** @param {Event} event */
 async function submit(event) {
   event.preventDefault();
-  if (submitting) return;
-  submitting = true;
+  if (isSubmitting) return;
+
+  isSubmitting = true;
   byId('refusal').textContent = '';
-  await api.logIn(byId('user').value.trim(), byId('password').value).then(startSession, (failure) => {
-    byId('password').value = '';
+  await logIn(userInput.value.trim(), passwordInput.value).then(startSession, (failure) => {
+    passwordInput.value = '';
     showLogin(describe(failure));
   });
-  submitting = false;
+  isSubmitting = false;
 }
 
-export function logOut() {
-  api.logOut().then(() => showLogin(''), (failure) => {
+export async function logOut() {
+  try {
+    await request('DELETE', 'session');
+    showLogin('');
+  } catch (error) {
+    const failure = Failure.of(error);
     if (failure.status === 401) showLogin('');
     else openDialog(() => ({ title: 'You are still logged in', body: note('bad', describe(failure)) }));
-  });
+  }
 }
 
 /** Resumes the browser's session, or shows the login form. */
 export function begin() {
   byId('login').addEventListener('submit', submit);
-  api.sessionEvents.addEventListener('expired', () => {
-    if (store.session) showLogin('Your session has ended because it expired or the daemon restarted.');
+  sessionEvents.addEventListener('expired', () => {
+    if (store.session) showLogin('Your session has ended. Log in again.');
   });
-  api.session().then(startSession, (failure) => showLogin(failure.status === 401 ? '' : describe(failure)));
+
+  resumeSession().then(startSession, (failure) => showLogin(failure.status === 401 ? '' : describe(failure)));
 }

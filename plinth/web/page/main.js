@@ -1,89 +1,73 @@
-// The entry point, which assembles the sections.
-//
-// A section has an `id`, a `title`, and functions that take the overview: `draw`, and optionally `entries`, `shown`, `summary` and
-// `tools`. Its health level is the worst level of its entries. A section with no entries is omitted, unless `shown` overrides that.
+// The entry point, which draws the current page inside the frame.
 
-import { balancers } from './balancers.js';
-import { bar, stale } from './bar.js';
-import { disks } from './disks.js';
-import { byId, h, show } from './dom.js';
-import { fileSystems } from './file-systems.js';
-import { jobs } from './jobs.js';
-import { locks } from './locks.js';
+import { Failure } from './api.js';
+import { bar, staleWarning } from './bar.js';
 import { begin } from './login.js';
-import { machines } from './machines.js';
-import { levelOf, mark, worst } from './marks.js';
-import { provisioning, viewLinks } from './provisioning.js';
-import { replicas } from './replicas.js';
-import { viewName } from './route.js';
-import { services } from './services.js';
-import { changed, isStale, store, watch } from './store.js';
-import { targets } from './targets.js';
-import { timeline } from './timeline.js';
-import { headline, verdict, verdictLevel } from './verdict.js';
-import { volumes } from './volumes.js';
-import { note, quiet } from './widgets.js';
+import { currentPage, leadToSetup, menu } from './navigation.js';
+import { verdict } from './pages/dashboard.js';
+import { changed, choose, chosen, forgetPageChoices, isStale, store, watch } from './store.js';
+import { byId, h, present, show } from './ui/dom.js';
+import { note } from './ui/widgets.js';
 
-const SECTIONS = [machines, services, targets, replicas, volumes, fileSystems, locks, balancers, disks];
-const SIDE = [jobs, timeline];
-const CONTAINER_IDS = ['bar', 'contents', 'stale', 'verdict', 'sections', 'side', 'spoken', 'views', 'provisioning'];
+const CONTAINER_IDS = ['bar', 'stale', 'menu', 'main', 'spoken'];
 
-function present(sections) {
-  const { overview } = store;
-  return overview ? sections.filter(({ shown, entries }) => shown?.(overview) ?? (!entries || entries(overview).length > 0)) : [];
-}
-
-function card({ id, title, summary, tools, draw }) {
-  const { overview } = store;
-  const head = [h('h2', { id: `${id}-title` }, title)];
-  let body;
+/** A rendering error must not stop the frame from updating. @returns {Page} */
+function pageOrError() {
   try {
-    head.push(summary && quiet(summary(overview)), tools && h('div', { class: 'tools' }, tools(overview)));
-    body = draw(overview);
+    return currentPage();
   } catch (error) {
-    // A rendering error in one section must not stop the others from updating.
     console.error(error);
-    body = note('bad', `Cannot display this section: ${error.message}. Reload the page.`);
+    return { title: 'Error', body: note('bad', `Cannot display this page: ${Failure.of(error).message}. Reload the page.`) };
   }
-  return h('section', { class: 'card', id, key: id, tabindex: -1, 'aria-labelledby': `${id}-title` }, h('header', {}, head), body);
 }
 
-function link({ id, title, entries }) {
-  const level = entries && (isStale() ? 'unknown' : worst(entries(store.overview)));
-  return h('a', { key: id, href: `#${id}` }, entries && mark(level), title);
+/** @param {Page} page */
+function pageView({ title, parent, badge, description, tools, body }) {
+  const heading = h('div', { class: 'title' }, parent && h('a', { href: parent[1] }, parent[0]), h('h1', {}, title), badge);
+  const header = h('header', { class: 'page-head' }, h('div', {}, heading, description && h('p', { class: 'quiet' }, description)), h('div', { class: 'tools' }, tools));
+
+  return h('div', { key: location.hash, class: 'stack' }, header, body);
 }
 
 function draw() {
-  if (!store.session) {
-    CONTAINER_IDS.forEach((id) => show(byId(id)));
+  const { session, overview } = store;
+  if (!session) {
+    for (const id of CONTAINER_IDS) show(byId(id));
     document.title = 'Plinth';
     return;
   }
+
   // A hidden tab does not poll, so its title omits the status.
-  const name = store.overview?.cluster?.name ?? store.session.machine;
-  document.title = [!document.hidden && headline(), name, 'Plinth'].filter(Boolean).join(' · ');
-  if (document.hidden) return;
-  byId('state').classList.toggle('stale', isStale());
-  byId('verdict').className = levelOf(verdictLevel());
-  show(byId('spoken'), headline());
-  show(byId('bar'), bar());
-  show(byId('stale'), stale());
-  show(byId('views'), viewLinks());
-  show(byId('provisioning'), viewName() && provisioning());
-  byId('provisioning').hidden = !viewName();
-  ['state', 'contents'].forEach((id) => byId(id).toggleAttribute('hidden', Boolean(viewName())));
-  if (viewName()) return;
-  show(byId('verdict'), verdict());
-  show(byId('contents'), present([...SECTIONS, timeline]).map(link));
-  show(byId('sections'), present(SECTIONS).map(card));
-  show(byId('side'), present(SIDE).map(card));
+  const page = pageOrError();
+  const { level, headline } = verdict();
+  const problem = !document.hidden && !['ok', 'info'].includes(level) && headline;
+  document.title = present([problem, page.title, overview?.cluster?.name ?? session.machine, 'Plinth']).join(' · ');
+
+  byId('page').classList.toggle('stale', isStale());
+  byId('page').classList.toggle('menu-open', chosen('menu', false));
+  show(byId('spoken'), headline);
+  show(byId('bar'), bar(session));
+  show(byId('stale'), staleWarning(session));
+  show(byId('menu'), menu());
+  show(byId('main'), pageView(page));
+
+  leadToSetup();
 }
 
 watch(draw);
+
+window.addEventListener('hashchange', () => {
+  forgetPageChoices();
+  choose('menu', false);
+  scrollTo(0, 0);
+  byId('main').focus({ preventScroll: true });
+});
+byId('skip').addEventListener('click', () => byId('main').focus());
+
 // Keep the displayed ages current while no response arrives.
 setInterval(() => store.session && isStale() && changed(), 1000);
-// Keep the focused element from being hidden behind the top bar, whose height varies.
-new ResizeObserver(() => {
-  document.documentElement.style.scrollPaddingTop = `${byId('top').offsetHeight + 12}px`;
-}).observe(byId('top'));
+
+// The top bar's height varies, and it must hide neither the menu nor the focused element.
+new ResizeObserver(() => document.documentElement.style.setProperty('--top', `${byId('top').offsetHeight}px`)).observe(byId('top'));
+
 begin();

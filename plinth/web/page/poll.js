@@ -1,45 +1,143 @@
-// Polls the daemon while the tab is visible. Each endpoint has at most one request in flight.
+// Polls the daemon while the tab is visible. A page calls `load` while it draws, and that path is polled until no page uses it.
 
-import * as api from './api.js';
-import { listPath } from './route.js';
-import { changed, store } from './store.js';
+import { Failure, request, requestList } from './api.js';
+import { changed, store, watch } from './store.js';
 
-const POLL_INTERVAL_MS = { overview: 1500, events: 3000, history: 4000, pools: 4000, list: 3000 };
+const STATUS_INTERVAL_MS = 1500;
+const DEFAULT_INTERVAL_MS = 4000;
+/** A slow request is repeated less often, so that a very long list does not keep its node busy. */
+const IDLE_FACTOR = 4;
+const BACKOFF_MS_MAX = 30000;
 
-async function list() {
-  const path = listPath();
-  return path ? api.request('GET', path).then((page) => ({ path, page }), ({ message }) => ({ path, failure: message })) : { path };
+/** @type {Map<string, Poller>} */
+const pollers = new Map();
+let drawCount = 0;
+let isRedrawPending = false;
+
+/** Draws once for all replies that arrive within a frame. */
+function scheduleRedraw() {
+  if (isRedrawPending) return;
+
+  isRedrawPending = true;
+  requestAnimationFrame(() => {
+    isRedrawPending = false;
+    changed();
+  });
 }
 
-const timers = {};
-const inFlight = new Set();
+/** Repeats one request, and has at most one in flight. */
+class Poller {
+  /** @type {Loaded<any>} */
+  result = {};
+  lastUsed = drawCount;
+  #timer = 0;
+  /** @type {'idle' | 'running' | 'outdated'} */
+  #state = 'idle';
 
-async function poll(name) {
+  /**
+   * @param {string} key
+   * @param {() => Promise<unknown>} send
+   * @param {number} intervalMs
+   */
+  constructor(key, send, intervalMs) {
+    this.key = key;
+    this.send = send;
+    this.intervalMs = intervalMs;
+  }
+
+  /** Polls now. A reply that is in flight may predate a change, so it is followed by another request. */
+  refresh() {
+    if (this.#state === 'idle') this.#poll();
+    else this.#state = 'outdated';
+  }
+
+  #isOutdated() {
+    return this.#state === 'outdated';
+  }
+
+  async #poll() {
+    clearTimeout(this.#timer);
+    if (document.hidden || pollers.get(this.key) !== this) return;
+    if (this.lastUsed !== drawCount) {
+      pollers.delete(this.key);
+      return;
+    }
+
+    const startedAt = performance.now();
+    this.#state = 'running';
+    try {
+      this.result = { data: await this.send() };
+    } catch (thrown) {
+      const error = Failure.of(thrown);
+      this.result = { data: error.status === 404 ? undefined : this.result.data, error };
+    }
+
+    const backoffMs = this.result.error ? 0 : Math.min(BACKOFF_MS_MAX, IDLE_FACTOR * (performance.now() - startedAt));
+    this.#timer = setTimeout(() => this.#poll(), this.#isOutdated() ? 0 : Math.max(this.intervalMs, backoffMs));
+    this.#state = 'idle';
+    scheduleRedraw();
+  }
+}
+
+/** Returns the latest result of `send`, which `key` identifies. @type {<T>(key: string, send: () => Promise<T>, intervalMs?: number) => Loaded<T>} */
+export function loadWith(key, send, intervalMs = DEFAULT_INTERVAL_MS) {
+  let poller = pollers.get(key);
+  if (!poller) {
+    poller = new Poller(key, send, intervalMs);
+    pollers.set(key, poller);
+    poller.refresh();
+  }
+
+  poller.lastUsed = drawCount;
+  return poller.result;
+}
+
+/** @type {(path: string, intervalMs?: number) => Loaded<any>} */
+export const load = (path, intervalMs) => loadWith(path, () => request('GET', path), intervalMs);
+
+/** Loads the items of all pages. @type {(path: string, intervalMs?: number) => Loaded<any[]>} */
+export const loadList = (path, intervalMs) => loadWith(`all ${path}`, () => requestList(path), intervalMs);
+
+export function refresh() {
+  for (const poller of pollers.values()) poller.refresh();
+}
+
+let statusTimer = 0;
+
+/** Polls the overview, whose age decides whether the whole page is stale. */
+export async function pollStatus() {
   const { session } = store;
-  if (!session || document.hidden || inFlight.has(name)) return;
-  clearTimeout(timers[name]);
-  inFlight.add(name);
-  const outcome = await { ...api, list }[name]().then((reply) => ({ reply }), (failure) => ({ failure }));
-  inFlight.delete(name);
-  timers[name] = setTimeout(poll, POLL_INTERVAL_MS[name], name);
-  if (store.session === session) record(name, outcome);
-  // The user may have selected another list while this request was in flight.
-  if (store.list?.path !== listPath()) poll('list');
+  clearTimeout(statusTimer);
+  if (!session || document.hidden) return;
+
+  try {
+    /** @type {Api.Overview} */
+    const overview = await request('GET', 'overview');
+    if (store.session !== session) return;
+
+    if (overview.at_ms !== store.overview?.at_ms) store.updatedAt = Date.now();
+    Object.assign(store, { overview, failure: null });
+
+    // After a failover, another node answers at the same address.
+    session.machine = overview.machine;
+  } catch (error) {
+    if (store.session !== session) return;
+    store.failure = Failure.of(error).message;
+  }
+
+  clearTimeout(statusTimer);
+  statusTimer = setTimeout(pollStatus, STATUS_INTERVAL_MS);
+  scheduleRedraw();
 }
 
-function record(name, { reply, failure }) {
-  store.failures[name] = failure?.message;
-  if (name === 'overview' && reply && reply.at_ms !== store.overview?.at_ms) store.updatedAt = Date.now();
-  if (reply) store[name] = reply;
+// Every module that calls `load` imports this one, so this watcher runs before theirs.
+watch(() => {
+  drawCount += 1;
+  if (!store.session) pollers.clear();
+});
+
+document.addEventListener('visibilitychange', () => {
   changed();
-}
-
-export const refresh = () => Object.keys(POLL_INTERVAL_MS).forEach(poll);
-
-function redraw() {
+  pollStatus();
   refresh();
-  changed();
-}
-
-document.addEventListener('visibilitychange', redraw);
-window.addEventListener('hashchange', redraw);
+});

@@ -1,24 +1,18 @@
-// The selected view, and the page of its list. The daemon filters and paginates, so a large pool costs the browser nothing.
+// The address of the current page, such as `#/volumes/tank/db`.
 
-import { chosen, store } from './store.js';
+/** The parts of the address. An invalid escape sequence leads to no page. */
+export function route() {
+  try {
+    return location.hash.split('/').slice(1).filter(Boolean).map(decodeURIComponent);
+  } catch {
+    return [location.hash];
+  }
+}
 
-export const PAGE_SIZE = 25;
-export const VIEW_NAMES = ['pools', 'volumes', 'snapshots', 'schedules', 'hosts', 'configuration'];
+/** @param {string[]} parts */
+export const href = (...parts) => `#/${parts.map(encodeURIComponent).join('/')}`;
 
-/** The provisioning view in the address, or undefined for the status page. */
-export const viewName = () => VIEW_NAMES.find((name) => location.hash === `#/${name}`);
-export const poolNames = () => store.pools?.items.map((pool) => pool.name) ?? [];
-export const poolName = () => poolNames().find((name) => name === chosen('pool')) ?? poolNames()[0];
-export const search = () => chosen(`search ${viewName()}`, '');
-/** The `after` parameters of the pages up to the current one. */
-export const cursorsKey = () => `cursors ${viewName()} ${poolName()} ${search()}`;
-export const cursors = () => chosen(cursorsKey(), []);
-
-/** The API path of the visible page, or null if the view needs none. */
-export function listPath() {
-  const view = viewName();
-  if (view === 'configuration') return view;
-  if (!view || view === 'pools' || !poolName()) return null;
-  const query = new URLSearchParams({ limit: PAGE_SIZE, search: search().trim(), after: cursors().at(-1) ?? '' });
-  return `${view === 'hosts' ? '' : `pools/${poolName()}/`}${view}?${query}`;
+/** @param {string[]} parts */
+export function go(...parts) {
+  location.hash = href(...parts);
 }

@@ -1,0 +1,104 @@
+// The disks of the pools and of the nodes, and their replacement.
+
+import { path, request } from '../api.js';
+import { acrossPools, loadDisks, loadNodes, loadPools } from '../data.js';
+import { bytes, percent } from '../format.js';
+import { isSuperuser } from '../store.js';
+import { openForm } from '../ui/form.js';
+import { dataTable } from '../ui/table.js';
+import { card, link, meter, note, status, whenLoaded } from '../ui/widgets.js';
+import { previewAndRun } from './jobs.js';
+import { DISK_STATES, atLeastOne, disksField, overwriteField } from './pickers.js';
+
+/** @type {Record<string, string[]>} */
+const STATES = { ok: ['ok', 'healthy'], outdated: ['warn', 'outdated'], failed: ['bad', 'failed'], unknown: ['unknown', 'node disconnected'] };
+
+/** A node with its disks. Until they are known, the error says why. @type {(name: string) => Api.ClusterNode} */
+export function nodeNamed(name) {
+  const { data, error } = loadNodes();
+  const reason = data ? `${name} is not a node of this cluster.` : (error?.message ?? 'Loading…');
+
+  return data?.items.find((node) => node.name === name) ?? { name, local: false, member: false, error: reason, disks: [], networks: [], findings: [] };
+}
+
+/** @param {Api.PoolDisk} disk */
+function replace({ pool, node, index, path: oldPath }) {
+  const isReplicated = loadPools().data?.find(({ name }) => name === pool)?.replicated;
+
+  openForm({
+    title: `Replace ${oldPath} on ${node}`,
+    action: 'Review',
+    intro: `The pool ${pool} stays in use while its data is copied to the new disk.`,
+    fields: (values) => [disksField('disk', nodeNamed(node), 'radios'), overwriteField(values, { disk: nodeNamed(node) })],
+    submit(values) {
+      const body = { disk: atLeastOne(values, 'disk', 'disk')[0], index, overwrite: values.flag('overwrite'), ...(isReplicated && { node }) };
+      return previewAndRun({ path: path`pools/${pool}/replace-disk`, body }, 'Replace');
+    },
+  });
+}
+
+/** @param {Api.PoolDisk} disk */
+function diskState({ state, ratio, path: diskPath }) {
+  if (state === 'syncing') return meter(ratio ?? 0, `Sync of ${diskPath}`, `syncing ${percent(ratio)}`);
+
+  const [level, text] = STATES[state] ?? ['unknown', state];
+  return status(level, text);
+}
+
+/** @param {Api.PoolDisk[]} rows */
+export const poolDiskTable = (rows) => dataTable({
+  noun: 'pool disks',
+  rows,
+  keyOf: ({ pool, node, index }) => `disk ${index} of ${pool} on ${node}`,
+  order: { title: 'Node', descending: false },
+  columns: [
+    { title: 'Disk', value: (disk) => disk.path },
+    { title: 'Node', value: ({ node }) => node },
+    { title: 'Pool', value: ({ pool }) => pool, cell: ({ pool }) => link(pool, 'pools', pool), secondary: true },
+    { title: 'Size', value: (disk) => disk.size_bytes, cell: (disk) => bytes(disk.size_bytes), numeric: true, secondary: true },
+    { title: 'State', value: ({ state }) => state, cell: diskState },
+  ],
+  actions: [isSuperuser() && { label: 'Replace', one: replace }],
+  empty: 'No disk belongs to a pool.',
+});
+
+/** @param {Api.NodeDisk & {node: string}} disk */
+const forget = ({ node, id }) => openForm({
+  title: `Forget ${id} on ${node}`,
+  action: 'Forget',
+  warning: 'The node stops waiting for this disk. Do this only if the disk is gone for good.',
+  submit: () => request('POST', path`nodes/${node}/forget-disk`, { disk: id }),
+});
+
+/** @param {Api.Nodes} nodes */
+function nodeDiskTable({ items }) {
+  const rows = items.flatMap((node) => node.disks.map((disk) => ({ ...disk, node: node.name })));
+
+  const table = dataTable({
+    noun: 'disks',
+    rows,
+    keyOf: ({ node, id }) => `${id} on ${node}`,
+    order: { title: 'Node', descending: false },
+    columns: [
+      { title: 'Disk', value: (disk) => disk.path },
+      { title: 'Node', value: ({ node }) => node },
+      { title: 'Size', value: (disk) => disk.size_bytes, cell: (disk) => bytes(disk.size_bytes), numeric: true, secondary: true },
+      { title: 'Model', value: ({ model }) => model, secondary: true },
+      { title: 'Serial number', value: ({ serial }) => serial, secondary: true },
+      { title: 'Use', value: ({ state, uses }) => [DISK_STATES[state] ?? state, ...uses].join(' · ') },
+    ],
+    actions: [rows.some(({ state }) => state === 'missing') && { label: 'Forget', one: forget, applies: ({ state }) => state === 'missing' }],
+    empty: 'No disks were found.',
+  });
+  return [items.map(({ name, error }) => error && note('warn', `Cannot list the disks of ${name}: ${error}`)), table];
+}
+
+/** @returns {Page} */
+export const disksPage = () => ({
+  title: 'Disks',
+  description: isSuperuser() ? 'To replace a disk, install the new one, and select the old one below.' : 'Only a superuser can replace a disk.',
+  body: [
+    card({ id: 'pool-disks', title: 'Disks in pools' }, whenLoaded(acrossPools(loadDisks), poolDiskTable)),
+    isSuperuser() && card({ id: 'node-disks', title: 'All disks of the nodes' }, whenLoaded(loadNodes(), nodeDiskTable)),
+  ],
+});

@@ -1,0 +1,80 @@
+// Form fields that list what exists: pools, volumes, hosts and disks.
+
+import { loadHosts, loadVolumes, onlinePools } from '../data.js';
+import { byName, bytes } from '../format.js';
+import { present } from '../ui/dom.js';
+import { choicesOf } from '../ui/fields.js';
+
+/** @typedef {import('../ui/fields.js').Values} Values */
+
+/** @type {Record<string, string>} */
+export const DISK_STATES = { free: 'empty', has_data: 'contains data', in_use: 'in use', too_small: 'too small', unreadable: 'unreadable', missing: 'missing' };
+
+/** @returns {Field} */
+export function poolField() {
+  const choices = onlinePools().map(({ name, usage }) => ({ value: name, label: `${name} (${bytes(usage && usage.size_bytes - usage.used_bytes)} free)` }));
+  return { name: 'pool', label: 'Pool', type: 'select', required: true, choices };
+}
+
+/** The pool in `poolField`, also before the user has touched the form. @param {Values} values */
+export const chosenPool = (values) => values.text('pool') || onlinePools()[0]?.name;
+
+/** @type {(pool: string | undefined, value?: string[]) => Field} */
+export function volumesField(pool, value = []) {
+  const { data, error } = pool ? loadVolumes(pool) : {};
+  const choices = choicesOf((data ?? []).map(({ name }) => name).sort(byName));
+  const empty = data ? 'This pool has no volumes.' : (error?.message ?? 'Loading…');
+
+  return { name: 'volumes', label: 'Volumes', type: 'checkboxes', value, choices, empty, hint: 'They are captured at the same instant.' };
+}
+
+/** @type {(values: Values, name: string, noun: string) => string[]} */
+export function atLeastOne(values, name, noun) {
+  const list = values.list(name);
+  if (list.length === 0) throw new Error(`select at least one ${noun}`);
+
+  return list;
+}
+
+/** @type {(label?: string) => Field} */
+export function hostsField(label = 'Map to') {
+  const { data, error } = loadHosts();
+  const hosts = data ?? [];
+  const groups = [...new Set(hosts.flatMap((host) => host.groups))];
+
+  const choices = [
+    ...choicesOf(groups.sort(byName)).map((choice) => ({ ...choice, detail: 'group' })),
+    ...hosts.toSorted((a, b) => byName(a.name, b.name)).map(({ name, initiators }) => ({ value: name, label: name, detail: initiators[0] })),
+  ];
+  const empty = data ? 'There are no hosts yet. Add one on the Hosts page.' : (error?.message ?? 'Loading…');
+  return { name: 'hosts', label, type: 'checkboxes', choices, empty };
+}
+
+/** @param {Api.NodeDisk} disk */
+const isUsable = ({ state }) => state === 'free' || state === 'has_data';
+
+/** Lists the usable disks first, and says why the others are not. @type {(name: string, node: Api.ClusterNode, type: string, value?: string[]) => Field} */
+export function disksField(name, node, type, value) {
+  const disks = node.disks.toSorted((a, b) => Number(isUsable(b)) - Number(isUsable(a)) || byName(a.path, b.path));
+  const choices = disks.map((disk) => {
+    const detail = present([bytes(disk.size_bytes), disk.model, disk.serial, DISK_STATES[disk.state] ?? disk.state, ...disk.uses]).join(' · ');
+    return { value: disk.id, label: disk.path, detail, disabled: !isUsable(disk) };
+  });
+
+  const label = `${type === 'radios' ? 'New disk' : 'Disks'} on ${node.name}`;
+  return { name, label, type, value, required: true, choices, empty: node.error ?? 'This node has no disks.' };
+}
+
+/**
+ * Makes the user agree to erase the selected disks that contain data. Selecting another such disk withdraws the agreement.
+ * @type {(values: Values, nodesByField: Record<string, Api.ClusterNode | undefined>) => Field | false}
+ */
+export function overwriteField(values, nodesByField) {
+  const doomed = Object.entries(nodesByField).flatMap(([field, node]) => {
+    const disks = node?.disks.filter(({ id, state }) => state === 'has_data' && values.list(field).includes(id)) ?? [];
+    return disks.map(({ path }) => `${path} on ${node?.name}`);
+  });
+
+  const label = `Destroy the data on ${doomed.join(', ')}`;
+  return doomed.length > 0 && { name: 'overwrite', label, type: 'checkbox', required: true, attributes: { key: label } };
+}

@@ -1,0 +1,150 @@
+// Snapshots: the list, and taking, restoring, mapping and deleting them.
+
+import { Failure, path, request } from '../api.js';
+import { acrossPools } from '../data.js';
+import { bytes, clock, dateTime, day, names, plural } from '../format.js';
+import { loadList } from '../poll.js';
+import { isAdmin } from '../store.js';
+import { nameField } from '../ui/fields.js';
+import { confirmDeletion, forEachRow, openForm } from '../ui/form.js';
+import { dataTable } from '../ui/table.js';
+import { button, card, link, tag, whenLoaded } from '../ui/widgets.js';
+import { atLeastOne, chosenPool, hostsField, poolField, volumesField } from './pickers.js';
+import { cloneVolume, volumePath } from './volume-forms.js';
+
+/** @param {Api.Snapshot} snapshot */
+const nameOf = ({ volume, name }) => `${volume}@${name}`;
+
+/** @param {{pool: string, volume: string, name: string}} snapshot */
+const snapshotPath = ({ pool, volume, name }) => path`pools/${pool}/volumes/${volume}/snapshots/${name}`;
+
+const timestamp = () => `${day(Date.now())}-${clock(Date.now()).replaceAll(':', '')}`;
+
+/** @type {(pool: string, name: string, volumes: string[]) => Promise<void>} */
+async function create(pool, name, volumes) {
+  const { changed } = await request('POST', path`pools/${pool}/snapshots`, { name, volumes });
+  if (!changed) throw new Error(`snapshot ${name} already exists, so no new snapshot was taken`);
+}
+
+/** @param {Api.Volume[]} volumes */
+export function takeSnapshots(volumes) {
+  const pools = [...new Set(volumes.map(({ pool }) => pool))];
+  /** @param {string} pool */
+  const namesIn = (pool) => volumes.filter((volume) => volume.pool === pool).map(({ name }) => name);
+
+  openForm({
+    title: `Snapshot ${volumes.length === 1 ? volumes[0].name : plural(volumes.length, 'volume')}`,
+    action: 'Take snapshot',
+    intro: volumes.length > 1 && 'The volumes of one pool are captured at the same instant.',
+    fields: () => [nameField(timestamp())],
+    submit: forEachRow(pools, String, (pool, values) => create(pool, values.text('name'), namesIn(pool))),
+  });
+}
+
+function newSnapshot() {
+  const name = timestamp();
+
+  openForm({
+    title: 'New snapshot',
+    action: 'Take snapshot',
+    fields: (values) => [nameField(name), poolField(), volumesField(chosenPool(values))],
+    submit: (values) => create(values.text('pool'), values.text('name'), atLeastOne(values, 'volumes', 'volume')),
+  });
+}
+
+/** @type {(snapshot: Api.Snapshot, keepsCurrent: boolean, restoresSize: boolean) => Promise<void>} */
+async function rollBack({ pool, volume, name }, keepsCurrent, restoresSize) {
+  const backup = { pool, volume, name: `before-restore-${timestamp()}` };
+  if (keepsCurrent) await create(pool, backup.name, [volume]);
+
+  try {
+    await request('POST', `${volumePath({ pool, name: volume })}/rollback`, { snapshot: name, ...(restoresSize && { restore_size: true }) });
+  } catch (error) {
+    // Only a refusal proves that the volume is unchanged. After any other failure, the backup may be the only copy.
+    if (keepsCurrent && Failure.of(error).status === 409) await request('DELETE', snapshotPath(backup));
+    throw error;
+  }
+}
+
+/** @param {Api.Snapshot} snapshot */
+const restore = (snapshot) => openForm({
+  title: `Restore ${nameOf(snapshot)}`,
+  action: 'Restore',
+  danger: true,
+  warning: `This rolls ${snapshot.volume} back to ${dateTime(snapshot.created)}. Unmount the volume on every host first, and then log the hosts out or unmap it.`,
+  fields: () => [
+    { name: 'backup', label: 'Keep the current contents as a snapshot', type: 'checkbox', value: true, hint: 'Otherwise, everything written since then is lost.' },
+    { name: 'size', label: `Also restore its size of ${bytes(snapshot.size_bytes)}`, type: 'checkbox' },
+  ],
+  async submit(values) {
+    await rollBack(snapshot, values.flag('backup'), values.flag('size'));
+    return () => ({ title: `Restored ${nameOf(snapshot)}`, body: `${snapshot.volume} now has its contents of ${dateTime(snapshot.created)}.` });
+  },
+});
+
+/** @param {Api.Snapshot} snapshot */
+const hostsOf = ({ mappings = [] }) => mappings.map(({ host }) => host);
+
+/** @param {Api.Snapshot} snapshot */
+const map = (snapshot) => openForm({
+  title: `Map ${nameOf(snapshot)}`,
+  action: 'Map',
+  intro: 'The hosts see the snapshot as a read-only disk, from which they can copy single files.',
+  fields: () => [hostsField('Hosts and groups')],
+  async submit(values) {
+    for (const host of atLeastOne(values, 'hosts', 'host')) await request('PUT', snapshotPath(snapshot) + path`/mappings/${host}`, {});
+  },
+});
+
+/** @param {Api.Snapshot} snapshot */
+const unmap = (snapshot) => openForm({
+  title: `Unmap ${nameOf(snapshot)}`,
+  action: 'Unmap',
+  danger: true,
+  warning: `Access ends immediately for ${names(hostsOf(snapshot))}. Unmount the snapshot there first.`,
+  submit: forEachRow(hostsOf(snapshot), String, (host) => request('DELETE', snapshotPath(snapshot) + path`/mappings/${host}`)),
+});
+
+/** @param {Api.Snapshot[]} rows */
+const remove = (rows) => confirmDeletion({
+  noun: 'snapshot',
+  rows,
+  nameOf,
+  warning: 'A deleted snapshot cannot be restored. Its volume and its clones are not affected.',
+  remove: (snapshot) => request('DELETE', snapshotPath(snapshot)),
+});
+
+/** @type {(rows: Api.Snapshot[], scope: 'one volume' | 'all') => Child} */
+export function snapshotTable(rows, scope) {
+  const hasMappings = rows.some((row) => hostsOf(row).length > 0);
+
+  return dataTable({
+    noun: 'snapshots',
+    rows,
+    keyOf: (row) => `${row.pool}/${nameOf(row)}`,
+    order: { title: 'Created', descending: true },
+    columns: [
+      { title: 'Snapshot', value: ({ name }) => name, cell: ({ name, schedule }) => [name, schedule && tag('scheduled')] },
+      scope === 'all' && { title: 'Volume', value: ({ pool, volume }) => `${pool}/${volume}`, cell: ({ pool, volume }) => link(`${pool}/${volume}`, 'volumes', pool, volume) },
+      { title: 'Created', value: ({ created }) => dateTime(created), secondary: scope === 'all' },
+      { title: 'Unshared data', value: (row) => row.exclusive_bytes, cell: (row) => bytes(row.exclusive_bytes), numeric: true, secondary: true },
+      hasMappings && { title: 'Mapped to', value: (row) => row.mappings?.map(({ host, lun }) => `${host} (LUN ${lun})`).join(', '), secondary: true },
+    ],
+    actions: isAdmin() ? [
+      { label: 'Restore', one: restore },
+      { label: 'Clone', one: (row) => cloneVolume(row.pool, nameOf(row)) },
+      { label: 'Map', one: map },
+      hasMappings && { label: 'Unmap', one: unmap, applies: (row) => hostsOf(row).length > 0 },
+      { label: 'Delete', many: remove, danger: true },
+    ] : [],
+    empty: 'No snapshots yet.',
+  });
+}
+
+/** @returns {Page} */
+export const snapshotsPage = () => ({
+  title: 'Snapshots',
+  description: 'A snapshot shares the disks of its pool, so it is not a backup.',
+  tools: isAdmin() && button('New snapshot', newSnapshot, 'primary'),
+  body: card({ id: 'snapshot-list' }, whenLoaded(acrossPools((pool) => loadList(path`pools/${pool}/snapshots`)), (rows) => snapshotTable(rows, 'all'))),
+});

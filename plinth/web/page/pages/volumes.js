@@ -1,0 +1,170 @@
+// The list of volumes, and the page of one volume.
+
+import { path } from '../api.js';
+import { acrossPools, currentRates, loadMirrors, loadSchedules, loadVolumes } from '../data.js';
+import { byteRate, bytes, count, dateTime, every, names, percent } from '../format.js';
+import { load, loadList } from '../poll.js';
+import { href } from '../route.js';
+import { isAdmin } from '../store.js';
+import { openDialog } from '../ui/dialog.js';
+import { h, present } from '../ui/dom.js';
+import { historyCard, speedTiles } from '../ui/graphs.js';
+import { dataTable } from '../ui/table.js';
+import { button, card, code, link, meter, properties, quiet, status, tag, tile, whenLoaded } from '../ui/widgets.js';
+import { mirrorState, newMirror } from './mirrors.js';
+import { editSchedule } from './schedules.js';
+import { snapshotTable, takeSnapshots } from './snapshots.js';
+import * as forms from './volume-forms.js';
+
+/** @param {Api.Volume} volume */
+const hostNames = ({ mappings }) => mappings.map(({ host }) => host);
+
+/** @param {Api.Volume} volume */
+function accessState({ mappings, connected }) {
+  if (connected.length > 0) return status('ok', 'connected');
+  return quiet(mappings.length > 0 ? 'not connected' : 'not mapped');
+}
+
+/** @param {Api.Volume[]} volumes */
+const volumeTable = (volumes) => dataTable({
+  noun: 'volumes',
+  rows: volumes,
+  keyOf: forms.fullName,
+  columns: [
+    { title: 'Volume', value: ({ name }) => name, cell: ({ pool, name }) => link(name, 'volumes', pool, name) },
+    { title: 'Pool', value: ({ pool }) => pool, secondary: true },
+    { title: 'Size', value: (volume) => volume.size_bytes, cell: (volume) => bytes(volume.size_bytes), numeric: true },
+    {
+      title: 'Used',
+      value: (volume) => volume.used_bytes,
+      cell: ({ name, used_bytes, size_bytes }) => meter(used_bytes / size_bytes, `Usage of ${name}`, bytes(used_bytes)),
+      secondary: true,
+    },
+    { title: 'Snapshots', value: ({ snapshots }) => snapshots, numeric: true, secondary: true },
+    { title: 'Hosts', value: (volume) => names(hostNames(volume)) },
+    { title: 'State', value: ({ mappings, connected }) => Math.sign(mappings.length) + Math.sign(connected.length), cell: accessState, secondary: true },
+    volumes.some((volume) => forms.labelLines(volume).length > 0) && { title: 'Labels', value: (volume) => forms.labelLines(volume).join(', '), secondary: true },
+  ],
+  actions: isAdmin() ? [
+    { label: 'Map', many: forms.mapVolumes },
+    { label: 'Snapshot', many: takeSnapshots },
+    { label: 'Clone', one: ({ pool, name }) => forms.cloneVolume(pool, name) },
+    { label: 'Edit', one: forms.editVolume },
+    { label: 'Delete', many: forms.deleteVolumes, danger: true },
+  ] : [],
+  empty: 'No volumes yet. A volume is a disk that your hosts use over iSCSI.',
+});
+
+/** @returns {Page} */
+export const volumesPage = () => ({
+  title: 'Volumes',
+  tools: isAdmin() && button('New volume', forms.newVolume, 'primary'),
+  body: card({ id: 'volume-list' }, whenLoaded(acrossPools(loadVolumes), volumeTable)),
+});
+
+/** @param {Api.Volume} volume */
+function summary(volume) {
+  const rates = currentRates(volume.pool);
+  const tiles = [
+    tile('Size', bytes(volume.size_bytes), volume.reserved ? 'reserved' : 'thin'),
+    tile('Used', bytes(volume.used_bytes), percent(volume.used_bytes / volume.size_bytes)),
+    speedTiles(rates && present([rates.get(volume.name)])),
+  ];
+
+  return card({ id: 'summary' }, h('dl', { class: 'tiles large' }, tiles));
+}
+
+/** @param {Api.Volume} volume */
+function hostsCard(volume) {
+  const table = dataTable({
+    noun: 'mappings',
+    rows: volume.mappings,
+    keyOf: ({ host }) => host,
+    columns: [
+      { title: 'Host', value: ({ host }) => host, cell: ({ host, group }) => [host, group && tag('group'), volume.connected.includes(host) && tag('connected', 'ok')] },
+      { title: 'LUN', value: ({ lun }) => lun ?? volume.lun, numeric: true },
+      { title: 'Access', value: ({ read_only }) => (read_only ? 'read-only' : 'read-write') },
+      { title: 'CHAP', value: ({ chap }) => (chap ? 'required' : 'off'), secondary: true },
+    ],
+    actions: [isAdmin() && { label: 'Unmap', many: (mappings) => forms.unmapVolume(volume, mappings), danger: true }],
+    empty: 'No host can see this volume.',
+  });
+
+  const tools = [
+    volume.mappings.length > 0 && button('How to connect', () => openDialog(forms.connectionDialog(volume))),
+    isAdmin() && button('Map', () => forms.mapVolumes([volume])),
+  ];
+  return card({ id: 'mappings', title: 'Hosts', tools }, table);
+}
+
+/** @param {Api.Volume} volume */
+function protectionCard({ pool, name }) {
+  const schedules = whenLoaded(loadSchedules(pool), (all) => {
+    const lines = all.filter(({ volumes }) => volumes.includes(name)).map((one) => h('p', {}, link(one.name, 'schedules'), `: ${every(one.every_seconds)}, keeps ${one.keep}`));
+    return lines.length > 0 ? lines : [quiet('None. '), isAdmin() && button('Add a schedule', () => editSchedule({ pool, volumes: [name] }), 'link')];
+  });
+
+  const mirrors = whenLoaded(loadMirrors(pool), (all) => {
+    const lines = all.filter(({ volumes }) => volumes.includes(name)).map((one) => h('p', {}, mirrorState(one), ' ', link(one.address, 'mirrors')));
+    return lines.length > 0 ? lines : [quiet('None. '), isAdmin() && button('Mirror to another site', () => newMirror(pool, name), 'link')];
+  });
+
+  return card({ id: 'protection', title: 'Protection' }, properties([['Schedules', schedules], ['Mirror', mirrors]]));
+}
+
+/** @param {Api.Volume} volume */
+function detailsCard(volume) {
+  const { iops, bytes_per_second } = volume.limits;
+  const limits = present([iops > 0 && `${count(iops)} IOPS`, bytes_per_second > 0 && byteRate(bytes_per_second)]).join(', ');
+  const labels = forms.labelLines(volume).map((line) => h('p', {}, line));
+
+  return card({ id: 'details', title: 'Details' }, properties([
+    ['Pool', link(volume.pool, 'pools', volume.pool)],
+    ['Created', dateTime(volume.created)],
+    volume.source && ['Cloned from', volume.source],
+    ['Unshared data', bytes(volume.exclusive_bytes)],
+    ['Limits', limits || quiet('None')],
+    ['Labels', [labels.length > 0 ? labels : quiet('None. '), isAdmin() && button('Edit labels', () => forms.editLabels(volume), 'link')]],
+    ['Portals', names(volume.portals)],
+    ['Target', code(volume.target)],
+    ['WWN', code(volume.wwn)],
+  ]));
+}
+
+/** @param {Api.Volume} volume */
+function snapshotsCard(volume) {
+  /** @type {Loaded<Api.Snapshot[]>} */
+  const snapshots = loadList(path`pools/${volume.pool}/snapshots?volume=${volume.name}`);
+  const tools = isAdmin() && button('Take snapshot', () => takeSnapshots([volume]));
+
+  return card({ id: 'snapshot-list', title: 'Snapshots', tools }, whenLoaded(snapshots, (rows) => snapshotTable(rows, 'one volume')));
+}
+
+/** @type {(pool: string, name: string) => Page} */
+export function volumePage(pool, name) {
+  /** @type {Loaded<Api.Volume>} */
+  const loaded = load(forms.volumePath({ pool, name }));
+  const { data } = loaded;
+
+  return {
+    title: name,
+    parent: ['Volumes', href('volumes')],
+    badge: data && accessState(data),
+    tools: data && isAdmin() && [
+      button('Edit', () => forms.editVolume(data)),
+      button('Rename', () => forms.renameVolume(data)),
+      button('Clone', () => forms.cloneVolume(pool, name)),
+      button('Delete', () => forms.deleteVolumes([data]), 'danger'),
+    ],
+    body: whenLoaded(loaded, (volume) => [
+      summary(volume),
+      historyCard('volume', forms.fullName(volume)),
+      h(
+        'div',
+        { class: 'with-side' },
+        h('div', { class: 'stack' }, hostsCard(volume), snapshotsCard(volume)),
+        h('div', { class: 'stack' }, protectionCard(volume), detailsCard(volume)),
+      ),
+    ]),
+  };
+}

@@ -1,0 +1,171 @@
+// The wizard that creates a pool, or gives one a second node.
+
+import { Failure } from '../api.js';
+import { loadNodes } from '../data.js';
+import { sentence } from '../format.js';
+import { IGNORE_CHECKS_FIELD, followJob, hasFailedCheck, previewView, send } from '../pages/jobs.js';
+import { refresh } from '../poll.js';
+import { go, href } from '../route.js';
+import { PAGE_CHOICES, changed, remembered } from '../store.js';
+import { h, present } from '../ui/dom.js';
+import { Values, drawField } from '../ui/fields.js';
+import { button, card, note, properties, whenLoaded } from '../ui/widgets.js';
+import { Draft } from './steps.js';
+
+/** @typedef {import('./steps.js').Step} Step */
+
+class Wizard {
+  /** The current step. The review follows the draft's steps. */
+  position = 0;
+  isBusy = false;
+  failure = '';
+  ignoresChecks = false;
+  /** @type {Map<Step, Values>} */
+  answers = new Map();
+  /** @type {Api.Job | null} */
+  preview = null;
+  /** @type {Api.Job | null} */
+  job = null;
+
+  /** @param {Draft} draft */
+  constructor(draft) {
+    this.draft = draft;
+  }
+
+  /** Runs one request at a time, and shows its failure. @param {() => Promise<unknown>} work */
+  async attempt(work) {
+    if (this.isBusy) return;
+
+    const { position } = this;
+    Object.assign(this, { isBusy: true, failure: '' });
+    changed();
+
+    try {
+      await work();
+    } catch (error) {
+      this.failure = sentence(Failure.of(error).message);
+    }
+
+    this.isBusy = false;
+    changed();
+    if (position !== this.position) document.getElementById('step-title')?.focus();
+  }
+
+  async check() {
+    this.preview = null;
+    this.preview = await send(this.draft.procedure, 'dry_run=true', this.ignoresChecks);
+  }
+
+  /** @type {(step: Step, values: Values) => Promise<void>} */
+  async advance(step, values) {
+    this.answers.set(step, values);
+    await step.save(this.draft, values);
+
+    this.ignoresChecks = false;
+    if (this.position + 1 === this.draft.steps.length) await this.check();
+    this.position += 1;
+  }
+
+  async start() {
+    this.job = await send(this.draft.procedure, 'confirm=true', this.ignoresChecks);
+    this.position += 1;
+    refresh();
+  }
+
+  /** @param {Child[]} buttons */
+  footer(...buttons) {
+    const back = () => this.attempt(async () => Object.assign(this, { position: this.position - 1, job: null }));
+
+    return [
+      this.failure && h('div', { role: 'alert' }, note('bad', this.failure)),
+      h('div', { class: 'buttons' }, this.position > 0 && button('Back', back), this.isBusy && h('span', { class: 'meter' }, h('span', { class: 'spinner' }), 'Checking…'), buttons),
+    ];
+  }
+
+  /** @param {Step} step */
+  questionView(step) {
+    const values = this.answers.get(step);
+    /** @param {Field} field A field, which gets the user's earlier answer. */
+    const restore = (field) => {
+      if (!values || field.type === 'checkbox') return field;
+      return { ...field, value: field.type === 'checkboxes' ? values.list(field.name) : values.raw(field.name) };
+    };
+
+    /** @param {Event} event */
+    const valuesOf = ({ currentTarget }) => new Values(/** @type {HTMLFormElement} */ (currentTarget));
+    /** @param {Event} event */
+    const oninput = (event) => {
+      this.answers.set(step, valuesOf(event));
+      changed();
+    };
+    /** @param {Event} event */
+    const onsubmit = (event) => {
+      event.preventDefault();
+      this.attempt(() => this.advance(step, valuesOf(event)));
+    };
+
+    const fields = present(step.fields(this.draft, values ?? new Values())).map(restore).map(drawField);
+    const next = h('button', { id: 'next', key: 'next', class: 'primary', 'aria-disabled': this.isBusy && 'true' }, 'Next');
+    return h('form', { key: step.title, class: 'fields', oninput, onsubmit }, h('div', { class: 'intro' }, step.intro(this.draft)), fields, this.footer(next));
+  }
+
+  reviewView() {
+    const { preview, draft } = this;
+    const onchange = () => {
+      this.ignoresChecks = !this.ignoresChecks;
+      this.attempt(() => this.check());
+    };
+
+    const canIgnore = this.ignoresChecks || (preview && hasFailedCheck(preview));
+    const isReady = preview && !preview.error;
+    return h(
+      'div',
+      { key: 'review', class: 'fields' },
+      properties(draft.summary),
+      preview && [isReady && preview.findings.length === 0 && note('ok', 'All checks of the nodes and networks have passed.'), previewView(preview)],
+      canIgnore && drawField({ ...IGNORE_CHECKS_FIELD, value: this.ignoresChecks, attributes: { onchange, disabled: this.isBusy } }),
+      this.footer(
+        button('Check again', () => this.attempt(() => this.check())),
+        isReady && button(draft.existing ? 'Add the node' : 'Create the pool', () => this.attempt(() => this.start()), 'primary'),
+      ),
+    );
+  }
+
+  /** @param {Api.Job} started */
+  progressView(started) {
+    const { job, view } = followJob(started);
+    const isDone = job.state === 'done';
+    const result = this.draft.existing ? 'The pool can fail over once its data has been copied.' : 'The pool is ready. Next, add a host and give it a volume.';
+
+    return h(
+      'div',
+      { key: 'progress', class: 'fields', 'aria-live': 'polite' },
+      isDone && note('ok', result),
+      view,
+      isDone ? h('div', { class: 'buttons' }, button('Go to the dashboard', () => go('dashboard'), 'primary')) : job.state !== 'running' && this.footer(),
+    );
+  }
+
+  view() {
+    const { steps } = this.draft;
+    const titles = [...steps.map(({ title }) => title), 'Review', 'Finish'];
+    const items = titles.map((title, index) => h('li', { key: title, class: index < this.position && 'passed', 'aria-current': index === this.position && 'step' }, h('span', {}, title)));
+
+    const step = steps.at(this.position);
+    const body = this.job ? this.progressView(this.job) : step ? this.questionView(step) : this.reviewView();
+    return card({ id: 'wizard' }, h('ol', { class: 'stepper' }, items), h('h2', { id: 'step-title', tabindex: -1 }, titles[this.position]), body);
+  }
+}
+
+/** @type {(existing?: string) => Page} */
+export function wizardPage(existing) {
+  const body = whenLoaded(loadNodes(), (nodes) => {
+    const wizard = remembered(`${PAGE_CHOICES}wizard`, () => new Wizard(new Draft(nodes, existing)));
+
+    // Show disks that were installed meanwhile, but keep the reviewed summary as it is.
+    if (wizard.position < wizard.draft.steps.length) wizard.draft.nodes = nodes;
+    return wizard.view();
+  });
+
+  return { title: existing ? `Add a second node to ${existing}` : 'Create a pool', parent: ['Pools', href('pools')], body };
+}

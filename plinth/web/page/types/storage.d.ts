@@ -1,0 +1,250 @@
+// The parts of the REST API that the web UI uses. /api/v1/openapi.json describes them. Times are Unix seconds.
+
+declare namespace Api {
+  interface Pool {
+    name: string;
+    state: string;
+    replicated: boolean;
+    shared: boolean;
+    target: string;
+    problems: string[];
+    usage: Usage | null;
+    format: number | null;
+    disks: { device: string; size_bytes: number }[];
+    node: string | null;
+    portals: string[];
+  }
+
+  interface Usage {
+    size_bytes: number;
+    used_bytes: number;
+    provisioned_bytes: number;
+    reserved_bytes: number;
+    metadata_bytes: number;
+    metadata_used_bytes: number;
+    volumes: number;
+    snapshots: number;
+    hosts: number;
+  }
+
+  interface Mapping {
+    host: string;
+    lun?: number;
+    read_only: boolean;
+    group: boolean;
+    chap: boolean;
+  }
+
+  interface Volume {
+    pool: string;
+    name: string;
+    size_bytes: number;
+    used_bytes: number;
+    exclusive_bytes: number | null;
+    reserved: boolean;
+    created: number;
+    source: string | null;
+    limits: { iops: number; bytes_per_second: number };
+    labels?: Record<string, string>;
+    wwn: string;
+    target: string;
+    lun: number;
+    portals: string[];
+    mappings: Mapping[];
+    connected: string[];
+    snapshots: number;
+  }
+
+  interface Snapshot {
+    pool: string;
+    volume: string;
+    name: string;
+    size_bytes: number;
+    exclusive_bytes: number | null;
+    created: number;
+    schedule: string | null;
+    mappings?: Mapping[];
+  }
+
+  interface Schedule {
+    pool: string;
+    name: string;
+    volumes: string[];
+    every_seconds: number;
+    keep: number;
+    next_run: number;
+  }
+
+  interface Host {
+    name: string;
+    initiators: string[];
+    groups: string[];
+    chap: boolean;
+    volumes: string[];
+    connected: boolean;
+  }
+
+  /** The reply to a change of a host or token. */
+  interface AccessChange {
+    name: string;
+    secret?: string;
+    unreached?: string[];
+  }
+
+  interface StaleLuns {
+    pool: string;
+    initiator: string;
+    host: string | null;
+    luns: number[];
+    sequence: number;
+  }
+
+  interface Token {
+    name: string;
+    role: string;
+    pools: string[];
+    prefix?: string | null;
+    expires?: number | null;
+    cluster_wide?: boolean;
+    superuser?: boolean;
+  }
+
+  interface User {
+    name: string;
+    role: string;
+  }
+
+  interface AuditEntry {
+    sequence: number;
+    time: number;
+    caller: string;
+    action: string;
+  }
+
+  interface Timing {
+    count: number;
+    nanoseconds: number;
+  }
+
+  interface Activity {
+    node: string;
+    volumes: Record<string, { reads: Timing; writes: Timing; bytes: number }>;
+  }
+
+  interface Mirror {
+    pool: string;
+    name: string;
+    role: string;
+    volumes: string[];
+    address: string;
+    every_seconds: number;
+    keep: number | null;
+    bytes_per_second: number;
+    last_copy: string | null;
+    age_seconds: number;
+    transfer: { position: number; size_bytes: number } | null;
+    error: { message: string } | null;
+    problem: string | null;
+  }
+
+  interface PoolDisk {
+    pool: string;
+    node: string;
+    index: number;
+    path: string;
+    size_bytes: number | null;
+    state: string;
+    ratio: number | null;
+  }
+
+  interface Integrity {
+    enabled: boolean;
+    scrub_every_seconds: number;
+    scrubbing: boolean;
+    ratio: number | null;
+    seconds_left: number | null;
+    last_scrub: number | null;
+    repaired_blocks: number;
+    damaged_bytes: number;
+    complete: boolean;
+    affected: { volume: string | null; offset: number; bytes: number }[];
+    problems: string[];
+  }
+
+  interface Finding {
+    severity: string;
+    node: string;
+    check: string;
+    problem: string;
+    fix: string;
+  }
+
+  interface NodeDisk {
+    id: string;
+    path: string;
+    size_bytes: number;
+    model: string | null;
+    serial: string | null;
+    state: string;
+    uses: string[];
+  }
+
+  interface Network {
+    interface: string;
+    address: string;
+    prefix: number;
+    mtu: number;
+  }
+
+  interface ClusterNode {
+    name: string;
+    local: boolean;
+    member: boolean;
+    error: string | null;
+    disks: NodeDisk[];
+    networks: Network[];
+    findings: Finding[];
+  }
+
+  interface Nodes {
+    items: ClusterNode[];
+    suggestions: string[];
+  }
+
+  interface Job {
+    id: string;
+    node: string;
+    title: string;
+    caller: string;
+    state: string;
+    started: number;
+    finished: number | null;
+    progress: { text: string; ratio: number | null } | null;
+    steps: { node: string; text: string }[];
+    findings: Finding[];
+    warnings: string[];
+    questions: string[];
+    error: { message: string; question?: string } | null;
+  }
+
+  interface Alert {
+    level: string;
+    kind: string;
+    text: string;
+    advice: string | null;
+    pool: string | null;
+    nodes: string[];
+  }
+
+  interface Health {
+    level: string;
+    alerts: Alert[];
+    pools: { name: string; protection: string }[];
+    pending: string[];
+  }
+
+  interface AlertDestinations {
+    items: { id: string; kind: string; name: string; nodes: string[] }[];
+    problems: string[];
+  }
+}
