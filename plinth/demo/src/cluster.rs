@@ -107,8 +107,12 @@ impl Demo {
             Ok((ControlServer::bind(socket.as_ref(), Arc::clone(&self) as _)?, root))
         };
 
-        let _relays =
-            params.hosts().iter().filter(|_| self.is_pool).map(relay).collect::<Result<Vec<_>>>()?;
+        let _relays = params
+            .hosts()
+            .iter()
+            .filter(|_| self.is_pool || self.is_bare)
+            .map(relay)
+            .collect::<Result<Vec<_>>>()?;
         std::thread::scope(|scope| {
             scope.spawn(|| {
                 if let Err(e) = self.build(params, progress_format) {

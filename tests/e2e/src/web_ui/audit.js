@@ -6,11 +6,11 @@ const report = (element, fault) => faults.push(`${fault}: ${element.outerHTML.sl
 
 const width = document.documentElement.clientWidth;
 if (document.documentElement.scrollWidth > width) faults.push(`the page is ${document.documentElement.scrollWidth} px wide, in a window of ${width}`);
-for (const box of visible('.card, #verdict, #login, dialog, dialog .body')) {
+for (const box of visible('.card, .banner, #login, dialog, dialog .body')) {
   if (box.scrollWidth > box.clientWidth + 1 || box.getBoundingClientRect().right > width) report(box, 'too wide');
 }
 
-for (const control of visible('a, button, input, select, progress, [role]:not([role=alert], [role=status])')) {
+for (const control of visible('a, button, input, select, textarea, progress, [role]:not([role=alert], [role=status])')) {
   const name = control.ariaLabel || control.getAttribute('aria-labelledby') || control.labels?.[0]?.innerText || control.innerText;
   if (!name?.trim()) report(control, 'no name');
 }

@@ -24,6 +24,8 @@ const SHIFT: char = '\u{e008}';
 pub const ESCAPE: char = '\u{e00c}';
 pub const END: char = '\u{e010}';
 pub const HOME: char = '\u{e011}';
+const CONTROL: char = '\u{e009}';
+const DOWN: char = '\u{e015}';
 
 pub const DESKTOP: (u32, u32) = (1440, 900);
 pub const PHONE: (u32, u32) = (360, 740);
@@ -121,7 +123,8 @@ impl Browser {
         let count_tabs = "const goal = document.querySelector(arguments[0]), here = document.activeElement;
             if (!goal || goal === here) return goal && 0;
             const before = (a, b) => a.compareDocumentPosition(b) & Node.DOCUMENT_POSITION_FOLLOWING;
-            const stops = [...document.querySelectorAll('a, button, input, select, [tabindex=\"0\"]')].filter((e) => e.checkVisibility());
+            const stops = [...document.querySelectorAll('a, button, input:enabled, select, textarea, [tabindex=\"0\"]')]
+                .filter((e) => e.checkVisibility() && (e.type !== 'radio' || e.checked));
             const steps = (a, b) => 1 + stops.filter((e) => before(a, e) && before(e, b)).length;
             return before(here, goal) ? steps(here, goal) : -steps(goal, here)";
 
@@ -146,6 +149,37 @@ impl Browser {
     pub fn press(&self, selector: &str) -> Result<()> {
         self.tab_to(selector)?;
         self.press_keys([ENTER])
+    }
+
+    /// Replaces the text of a field.
+    pub fn fill(&self, selector: &str, text: &str) -> Result<()> {
+        self.tab_to(selector)?;
+        self.strokes([("keyDown", CONTROL), ("keyDown", 'a'), ("keyUp", 'a'), ("keyUp", CONTROL)])?;
+        self.press_keys(text.chars())
+    }
+
+    pub fn toggle(&self, checkbox: &str) -> Result<()> {
+        self.tab_to(checkbox)?;
+        self.press_keys([' '])
+    }
+
+    /// Selects a radio button with the arrow keys.
+    pub fn choose(&self, name: &str, value: &str) -> Result<()> {
+        let wanted = format!("[name={name}][value='{value}']");
+        self.wait_for_count(&wanted, 1)?;
+
+        let checked = format!("[name={name}]:checked");
+        let first = format!("[name={name}]:enabled");
+        self.toggle(if self.texts(&checked)?.is_empty() { &first } else { &checked })?;
+
+        for _ in 0..FOCUS_ATTEMPTS_MAX {
+            if !self.texts(&format!("{wanted}:checked"))?.is_empty() {
+                return Ok(());
+            }
+            self.press_keys([DOWN])?;
+        }
+
+        bail!("the keyboard does not reach {wanted}")
     }
 
     /// Waits until the focus is on an element that matches.

@@ -4,14 +4,17 @@ use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 
-use super::browser::{Browser, DESKTOP, ENTER};
-use crate::tour::{Demo, DemoStatus};
+use super::browser::{Browser, DESKTOP, ENTER, ESCAPE};
+use crate::tour::{Demo, DemoStatus, UserHost};
 
 pub const NODES: u8 = 3;
-/// The selector for the rows of the host table.
-pub const HOST_ROWS: &str = "#machines tbody tr";
+/// The selector for the rows of the node table.
+pub const HOST_ROWS: &str = "#nodes tbody tr";
 pub const PROBLEMS: &str = "#verdict .problems li";
 pub const EVENTS: &str = "#timeline li";
+
+/// How Chromium logs the replies that the pages handle.
+const REFUSALS: [&str; 5] = ["status of 401", "status of 404", "status of 409", "status of 503", "net::ERR_"];
 
 pub struct WebUiFixture {
     pub browser: Browser,
@@ -25,9 +28,10 @@ pub fn state_of(subject: &str) -> String {
 }
 
 impl WebUiFixture {
-    pub fn start(scratch: &Path, screenshot_dir: &Path) -> Result<WebUiFixture> {
+    /// Starts a demo with `arguments` after `--cluster`.
+    pub fn start(scratch: &Path, screenshot_dir: &Path, arguments: &[&str]) -> Result<WebUiFixture> {
         interop::apt::require(&[("chromium", "chromium"), ("chromium-driver", "chromedriver")])?;
-        let demo = Demo::start(scratch, NODES)?;
+        let demo = Demo::launch(&UserHost::create(scratch)?, "demo", arguments)?.ready()?;
         let browser = Browser::start(demo.user_host.namespace.name(), scratch, screenshot_dir)?;
         Ok(WebUiFixture { browser, status: demo.status()?, demo })
     }
@@ -52,7 +56,7 @@ impl WebUiFixture {
     }
 
     pub fn shows_login_form(&self) -> Result<bool> {
-        self.browser.wait_for_count("#login, #headline", 1)?;
+        self.browser.wait_for_count("#login, #main h1", 1)?;
         Ok(!self.browser.texts("#login")?.is_empty())
     }
 
@@ -64,12 +68,52 @@ impl WebUiFixture {
         self.browser.press_keys(password.chars().chain([ENTER]))
     }
 
-    /// Opens a host's web UI as the demo's user, and waits until it reports a healthy cluster.
+    /// Opens a host's cluster page as the demo's user, and waits until it reports a healthy cluster.
     pub fn open_and_log_in(&self, host: &str) -> Result<()> {
         if self.open(host)? {
             self.log_in(&self.status.user, &self.status.password)?;
         }
+
+        self.go_to("cluster")?;
         self.wait_until_healthy()
+    }
+
+    /// Follows a link of the menu, once the previous dialog has closed.
+    pub fn go_to(&self, page: &str) -> Result<()> {
+        let link = format!("#menu a[href='#/{page}']");
+        self.browser.wait_for_count("dialog", 0)?;
+        self.browser.press(&link)?;
+
+        self.browser.wait_for_count(&format!("{link}[aria-current]"), 1)
+    }
+
+    /// Presses the button with the text `label` inside `scope`, once the previous dialog has closed.
+    pub fn press_button(&self, scope: &str, label: &str) -> Result<()> {
+        self.browser.wait_for_count("dialog", 0)?;
+        self.browser.press(&format!("{scope} [data-action='{label}']:not([aria-disabled])"))
+    }
+
+    /// Selects or deselects the row of a table that has this key.
+    pub fn select_row(&self, key: &str) -> Result<()> {
+        self.browser.wait_for_count("dialog", 0)?;
+        self.browser.toggle(&format!("[aria-label='Select {key}']"))
+    }
+
+    /// Types into the fields of the open form, and submits it.
+    pub fn submit(&self, fields: &[(&str, &str)]) -> Result<()> {
+        for (name, text) in fields {
+            self.browser.fill(&format!("#form [name={name}]"), text)?;
+        }
+
+        self.browser.press("#submit")
+    }
+
+    /// Waits until the dialog has all of `parts`, takes a screenshot, and closes the dialog.
+    pub fn expect_dialog(&self, screenshot: &str, parts: &[&str]) -> Result<()> {
+        self.browser.wait_for_text("dialog", parts)?;
+        self.screenshot_and_audit(screenshot)?;
+
+        self.browser.press_keys([ESCAPE])
     }
 
     pub fn wait_until_healthy(&self) -> Result<()> {
@@ -85,9 +129,8 @@ impl WebUiFixture {
 
     /// Asserts that the console shows only refused or unanswered API requests, and that all requests went to the hosts' web UIs.
     pub fn assert_no_console_errors(&self) -> Result<()> {
-        let is_api = |line: &str| {
-            line.contains("/api/v1/") && (line.contains("status of 401") || line.contains("net::ERR_"))
-        };
+        let is_api =
+            |line: &str| line.contains("/api/v1/") && REFUSALS.iter().any(|refusal| line.contains(refusal));
         let mut console_errors = self.browser.console_errors()?;
 
         console_errors.retain(|line| !is_api(line));

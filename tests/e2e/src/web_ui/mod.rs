@@ -1,10 +1,11 @@
-//! Tests of the web UI in Chromium, against a three-node demo. Screenshots go to the case's log directory.
+//! Tests of the web UI in Chromium, against a demo. Screenshots go to the case's log directory.
 
 mod actions;
 mod browser;
+mod configuration;
 mod fixture;
 mod node_failures;
-mod provisioning;
+mod storage;
 mod views;
 mod webdriver;
 
@@ -12,7 +13,7 @@ use std::path::Path;
 
 use anyhow::{Context, Result};
 
-use self::fixture::WebUiFixture;
+use self::fixture::{NODES, WebUiFixture};
 use crate::{CaseRegistry, LONG_TIMEOUT};
 
 /// A step's name and body. Steps share a demo and a browser, which are slow to start, so each step restores what it changes.
@@ -32,32 +33,41 @@ const CHANGE_STEPS: &[UiStep] = &[
     ("actions by keyboard", actions::all),
     ("another node dies", node_failures::other_node_dies),
     ("the serving node dies", node_failures::serving_node_dies),
+    ("configuration", configuration::edits_take_effect),
+];
+
+/// These steps build on each other, and start from nodes on which Plinth is only installed.
+const STORAGE_STEPS: &[UiStep] = &[
+    ("first pool", storage::wizard_creates_pool),
+    ("mapped volume", storage::volume_is_mapped),
+    ("restored snapshot", storage::snapshot_is_restored),
+    ("replaced disk", storage::disk_is_replaced),
+    ("tables", storage::tables_sort_and_select),
+    ("tokens and users", storage::tokens_and_users),
+    ("all pages", storage::all_pages_fit_a_phone),
 ];
 
 /// Registers the cases.
 pub fn register(registry: &mut CaseRegistry<'_, '_>) {
     registry
-        .add("e2e::web::chromium_shows_cluster_state", |scratch| run(scratch, VIEW_STEPS))
+        .add("e2e::web::chromium_shows_cluster_state", |scratch| {
+            run(scratch, &[&NODES.to_string()], VIEW_STEPS)
+        })
         .timeout(LONG_TIMEOUT);
     registry
-        .add("e2e::web::chromium_runs_actions_and_shows_failures", |scratch| run(scratch, CHANGE_STEPS))
+        .add("e2e::web::chromium_runs_actions_and_shows_failures", |scratch| {
+            run(scratch, &[&NODES.to_string()], CHANGE_STEPS)
+        })
         .timeout(LONG_TIMEOUT);
-
     registry
-        .add("e2e::web::chromium_provisions_a_volume", |scratch| {
-            run(
-                scratch,
-                &[
-                    ("provisioning", provisioning::volume_lifecycle),
-                    ("configuration", provisioning::cluster_configuration),
-                ],
-            )
+        .add("e2e::web::chromium_builds_and_maintains_a_pool", |scratch| {
+            run(scratch, &["2", "--bare"], STORAGE_STEPS)
         })
         .timeout(LONG_TIMEOUT);
 }
 
-fn run(scratch: &Path, steps: &[UiStep]) -> Result<()> {
-    let fixture = WebUiFixture::start(scratch, &testkit::suite::logs()?)?;
+fn run(scratch: &Path, demo_arguments: &[&str], steps: &[UiStep]) -> Result<()> {
+    let fixture = WebUiFixture::start(scratch, &testkit::suite::logs()?, demo_arguments)?;
     steps.iter().try_for_each(|(name, step)| {
         let result = step(&fixture).and_then(|()| fixture.assert_no_console_errors());
         result.with_context(|| format!("{name}: {}", fixture.screenshot_failure(name)))

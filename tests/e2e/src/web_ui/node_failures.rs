@@ -12,16 +12,16 @@ pub fn other_node_dies(fixture: &WebUiFixture) -> Result<()> {
     fixture.demo.verb("kill web2").success()?;
     browser.wait_for_text(PROBLEMS, &["web2 was fenced"])?;
     browser.wait_for_text(HOST_ROWS, &["web2 fenced"])?;
-    browser.wait_for_text(
-        "#machines",
-        &["2 of 3 nodes in the cluster", "Quorum quorate", "No status from web2"],
-    )?;
+    browser
+        .wait_for_text("#nodes", &["2 of 3 nodes in the cluster", "Quorum quorate", "No status from web2"])?;
     browser.wait_for_text("#replicas tr", &["web1", "Primary / Unknown"])?;
     browser.wait_for_text("#file-systems .item", &["demo:www", "2 mounts"])?;
     browser.wait_for_text("#balancers .item", &["2 of 3 servers up"])?;
     browser.wait_for_text(EVENTS, &["web2 was fenced in"])?;
+
+    browser.wait_for_text("#menu .counter", &[])?;
     let title = browser.script("return document.title", &[])?;
-    ensure!(!title.to_string().contains("No problems"), "the title is {title}");
+    ensure!(title.to_string().contains("attention"), "the title is {title}");
     fixture.screenshot_and_audit("degraded")?;
     browser.set_color_scheme("dark")?;
     browser.resize_window(PHONE)?;
@@ -48,13 +48,15 @@ pub fn serving_node_dies(fixture: &WebUiFixture) -> Result<()> {
     fixture.demo.verb("kill web3").success()?;
     browser.wait_for_text(
         "#stale",
-        &["No response from web3", "The data shown is from", "Try another host: web"],
+        &["No response from web3", "The data shown is from", "Try another node: web"],
     )?;
     browser.wait_for_text("#verdict", &["The current state is unknown", "Last known state: "])?;
     browser.wait_for_count("#contents .mark.ok, .action:not([aria-disabled])", 0)?;
     browser.press("[aria-label='Fence drill']")?;
     browser.wait_for_count("dialog", 0)?;
     fixture.screenshot_and_audit("stale")?;
+    fixture.go_to("dashboard")?;
+    browser.wait_for_text("#health", &["The current state is unknown"])?;
 
     let other = browser.wait_for_text("#stale a", &["web"])?;
     browser.press("#stale a")?;
@@ -63,7 +65,7 @@ pub fn serving_node_dies(fixture: &WebUiFixture) -> Result<()> {
         fixture.log_in(&fixture.status.user, &fixture.status.password)?;
     }
     browser.wait_for_text("#bar", &[&format!("demo on {other}")])?;
-    browser.wait_for_text(PROBLEMS, &["web3 was fenced"])?;
+    browser.wait_for_text("#tasks li", &["web3 was fenced"])?;
     fixture.demo.verb("start web3").success()?;
     fixture.demo.wait_until_healthy()
 }

@@ -6,7 +6,7 @@ use super::browser::{DESKTOP, END, ESCAPE, HOME, PHONE};
 use super::fixture::{HOST_ROWS, NODES, PROBLEMS, WebUiFixture, state_of};
 
 const MARKUP: &str = "<img src=x onerror=alert(1)>";
-const LOGOUT_SELECTOR: &str = "#bar button:last-child";
+const LOGOUT_SELECTOR: &str = "#logout";
 
 pub fn login(fixture: &WebUiFixture) -> Result<()> {
     let browser = &fixture.browser;
@@ -21,6 +21,10 @@ pub fn login(fixture: &WebUiFixture) -> Result<()> {
     browser.press("#login button")?;
     browser.wait_for_text("#bar", &["demo on web3", &status.user])?;
     ensure!(!fixture.open("web3")?, "a reload has ended the session");
+    browser.wait_for_text("#health", &["No problems", "web1", "web2", "web3"])?;
+    browser.wait_for_text("#tasks", &["There is no pool yet", "Create a pool"])?;
+    fixture.screenshot_and_audit("dashboard-without-pools")?;
+    fixture.go_to("cluster")?;
     fixture.wait_until_healthy()?;
 
     browser.press(LOGOUT_SELECTOR)?;
@@ -99,7 +103,7 @@ fn explanations(fixture: &WebUiFixture) -> Result<()> {
         ("replicas", "plinth replica explain r0"),
         ("targets", "tgtadm"),
         ("services", "plinth service explain"),
-        ("machines", "plinth cluster explain"),
+        ("nodes", "plinth cluster explain"),
     ] {
         let state = format!("#{section} .state");
         browser.press(&state)?;
@@ -213,8 +217,8 @@ pub fn lock_waiters(fixture: &WebUiFixture) -> Result<()> {
 pub fn storage_host_and_read_only_user(fixture: &WebUiFixture) -> Result<()> {
     let browser = &fixture.browser;
     fixture.open_and_log_in("san1")?;
-    browser.wait("#contents a", "the sections of a storage host", |links| {
-        links == ["Hosts", "Targets", "Timeline"]
+    browser.wait("#contents button", "the sections of a storage host", |links| {
+        links == ["Nodes", "Targets", "Timeline"]
     })?;
     browser.wait_for_count(HOST_ROWS, 1)?;
     browser.wait_for_count("#targets .chart", 3)?;
@@ -224,6 +228,10 @@ pub fn storage_host_and_read_only_user(fixture: &WebUiFixture) -> Result<()> {
     fixture.open("web3")?;
     fixture.log_in("guest", "only-looking")?;
     browser.wait_for_text("#bar", &["guest (view-only)"])?;
+    browser.wait_for_text("#tasks", &["Only a superuser can create one"])?;
+    browser
+        .wait_for_count("#main [data-action], #menu :is([href$=users], [href$=tokens], [href$=audit])", 0)?;
+    fixture.go_to("cluster")?;
     browser.wait_for_text("#services .item", &["Can move to web"])?;
     browser.wait_for_count(".action", 0)?;
     browser.press(&state_of("web1"))?;
