@@ -41,7 +41,7 @@ export const path = (parts, ...names) => String.raw(parts, ...names.map(encodeUR
  * @returns {Promise<any>}
  */
 export async function request(method, target, body) {
-  const timeoutMs = method === 'GET' && ['overview', 'session'].includes(target) ? STATUS_TIMEOUT_MS : TIMEOUT_MS;
+  const timeoutMs = method === 'GET' && ['overview', 'health', 'session'].includes(target) ? STATUS_TIMEOUT_MS : TIMEOUT_MS;
   const sentWith = csrf;
   const headers = { ...(csrf && { 'X-Plinth-Csrf': csrf }), ...(body && { 'Content-Type': 'application/json' }) };
 

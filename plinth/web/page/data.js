@@ -41,7 +41,7 @@ export const loadMirrors = (pool) => loadList(path`pools/${pool}/mirrors`);
 export const loadDisks = (pool) => load(path`pools/${pool}/disks`, 3000);
 
 /** @type {(pool: string) => Loaded<Api.Integrity>} */
-export const loadIntegrity = (pool) => load(path`pools/${pool}/integrity`);
+export const loadIntegrity = (pool) => load(path`pools/${pool}/integrity`, 10000);
 
 /** Joins one list of every pool. The error names the pools whose part is missing. @type {<T>(loadOne: (pool: string) => Loaded<T[]>) => Loaded<T[]>} */
 export function acrossPools(loadOne) {

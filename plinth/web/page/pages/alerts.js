@@ -37,7 +37,7 @@ export function alertTask(alert, detail) {
   const text = [h('p', {}, alert.text, alert.nodes.length > 0 && quiet(` (${names(alert.nodes)})`)), detail];
 
   // Strip numbers from the key, so that an alert keeps its element while its counters change.
-  return task(alert.level, text, h('a', { class: 'button', href: address }, label), alert.text.replace(/\b\d[\d.]*/g, ''));
+  return task(alert.level, text, address !== location.hash && h('a', { class: 'button', href: address }, label), alert.text.replace(/\b\d[\d.]*/g, ''));
 }
 
 /** @param {Api.Health} health */

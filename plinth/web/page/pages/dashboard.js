@@ -2,6 +2,7 @@
 
 import { acrossPools, currentRates, loadHealth, loadIntegrity, loadJobs, loadMirrors, loadPools, loadSchedules } from '../data.js';
 import { byteRate, bytes, count, names, percent, plural } from '../format.js';
+import { preference, setPreference } from '../preferences.js';
 import { go } from '../route.js';
 import { choose, chosen, isAdmin, isStale, isSuperuser, store } from '../store.js';
 import { openDialog } from '../ui/dialog.js';
@@ -127,8 +128,10 @@ function suggestion(pools) {
   if (usages.every(({ hosts }) => hosts === 0)) return suggest('Add the first host that will use the storage.', 'New host', newHost);
   if (usages.every(({ volumes }) => volumes === 0)) return suggest('Create the first volume, and map it to a host.', 'New volume', newVolume);
 
-  const hasNoSchedule = acrossPools(loadSchedules).data?.length === 0;
-  return hasNoSchedule && suggest('No snapshots are scheduled. They let you undo mistakes on your hosts.', 'New schedule', () => editSchedule({}));
+  if (preference('schedule-hint') === 'dismissed' || acrossPools(loadSchedules).data?.length !== 0) return null;
+
+  const buttons = [button('New schedule', () => editSchedule({})), button('Dismiss', () => setPreference('schedule-hint', 'dismissed'))];
+  return task('info', 'No snapshots are scheduled. They let you undo mistakes on your hosts.', buttons, 'schedule');
 }
 
 /** @param {Api.Pool[]} pools */

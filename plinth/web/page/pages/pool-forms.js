@@ -105,7 +105,12 @@ export const exportPool = ({ name }) => openForm({
   danger: true,
   warning: 'The hosts lose all volumes of the pool until you import it again. Its disks stay intact.',
   fields: () => [confirmationField(name)],
-  submit: () => request('POST', path`pools/${name}/export?confirm=true`, {}).then(jobDialog).finally(() => go('pools')),
+  async submit() {
+    const job = await request('POST', path`pools/${name}/export?confirm=true`, {});
+    go('pools');
+
+    return jobDialog(job);
+  },
 });
 
 /** @param {Api.Pool} pool */
